@@ -13,7 +13,7 @@ use tracing::{debug, info, warn};
 use super::spec::Spec;
 use crate::checks::state::{BOOTING, Standing, State};
 use crate::scripts::environment;
-use crate::scripts::script::{self, Failure, Keep, Outcome, Script};
+use crate::scripts::script::{self, Failure, Outcome, OutputLimit, Script};
 use crate::scripts::shell::Shell;
 use fyrd_core::serf::Tags;
 use fyrd_core::time::Time;
@@ -114,7 +114,7 @@ pub struct Report {
 }
 
 impl Checks {
-    /// Creates an empty set of checks for a node with this name and these tags. `rpc_socket` is the agent's Unix socket
+    /// Creates an empty set of checks for a node with this name and these tags. `rpc_addr_variable` is the agent's Unix socket
     /// for commands, as `unix:PATH`, if it has one.
     pub fn new(name: String, rpc_socket: Option<String>, tags: Tags) -> Checks {
         Checks {
@@ -297,8 +297,8 @@ impl Shared {
     /// The variables with this node's name, its tags and the agent's Unix socket. Event handlers also get the
     /// token of the RPC port, but checks do not.
     fn variables(&self) -> Vec<(String, String)> {
-        let mut variables = environment::own_variables(&self.name, &self.tags.borrow());
-        variables.extend(environment::rpc_socket(self.rpc_socket.as_deref()));
+        let mut variables = environment::node_variables(&self.name, &self.tags.borrow());
+        variables.extend(environment::rpc_addr_variable(self.rpc_socket.as_deref()));
         variables
     }
 }
@@ -336,7 +336,7 @@ impl Record {
 
     /// Notes the result of a run. Returns true if the state has changed.
     fn take(&mut self, spec: &Spec, took: Duration, outcome: &Outcome) -> bool {
-        let start = match outcome.start.as_slice() {
+        let start = match outcome.output_head.as_slice() {
             [] => &outcome.output,
             start => start,
         };
@@ -354,7 +354,7 @@ impl Record {
 
 /// The first or the last line of an output that is not blank.
 fn line(output: &[u8], last: bool) -> String {
-    let text = script::text(output);
+    let text = script::decode_output(output);
     let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
     let line = if last { lines.next_back() } else { lines.next() };
     line.unwrap_or_default().chars().take(LINE).collect()
@@ -378,18 +378,19 @@ impl Task {
                 variables: self.shared.variables(),
                 input: Vec::new(),
                 time_limit: Some(self.spec.timeout),
-                keep: Keep::Last(OUTPUT),
-                complaints_apart: false,
+                output_limit: OutputLimit::Last(OUTPUT),
+                inherit_stderr: false,
             };
             let stopped = async {
                 let _ = orders.changed().await;
             };
-            let run = script::run_repeatedly(&script, stopped);
+            let run = script::run_periodic(&script, stopped);
             let mut is_noted = false;
-            let outcome = script::watch(run, self.spec.timeout, self.spec.interval, |failure| {
-                self.note(start.elapsed(), &Outcome::failed(failure));
-                is_noted = true;
-            });
+            let outcome =
+                script::await_and_report_unkillable(run, self.spec.timeout, self.spec.interval, |failure| {
+                    self.note(start.elapsed(), &Outcome::failed(failure));
+                    is_noted = true;
+                });
             let outcome = outcome.await;
             match orders.has_changed() {
                 Err(_) => return,
@@ -425,7 +426,7 @@ impl Task {
 
     fn note(&self, took: Duration, outcome: &Outcome) {
         let name = &self.spec.name;
-        let said = outcome.last_words();
+        let said = outcome.output_excerpt();
         let is_first = !self.record.borrow().standing.has_result();
         let changed = self.record.borrow_mut().take(&self.spec, took, outcome);
         match &outcome.result {

@@ -15,7 +15,7 @@ use crate::go;
 use crate::rpc::client::Client;
 use crate::rpc::stats;
 use crate::rpc::types::HandlerReport;
-use crate::scripts::environment::{SECRET_VARIABLES, rpc_token};
+use crate::scripts::environment::{SECRET_VARIABLES, rpc_token_variable};
 use fyrd_core::serf::{Event, Member, MemberEventKind, MemberStatus, RawAddr};
 
 pub(super) fn define() -> Command {
@@ -291,7 +291,7 @@ fn process(command: &str, variables: Vec<(String, String)>) -> Process {
     }
     process
         .args([shell[1], command])
-        .envs(rpc_token())
+        .envs(rpc_token_variable())
         .envs(variables)
         .stdin(Stdio::piped());
     process

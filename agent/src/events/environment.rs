@@ -4,12 +4,12 @@
 use fyrd_core::serf::{Event, Member, Tags};
 
 use super::filter::event_kind_name;
-use crate::scripts::environment::own_variables;
+use crate::scripts::environment::node_variables;
 
 /// The variables for a script that handles this event. `name` and `tags` are those of this node.
 pub fn variables(event: &Event, name: &str, tags: &Tags) -> Vec<(String, String)> {
     let mut variables = vec![("SERF_EVENT".to_string(), event_kind_name(event).to_string())];
-    variables.extend(own_variables(name, tags));
+    variables.extend(node_variables(name, tags));
     let (name_variable, name, ltime_variable, ltime) = match event {
         Event::Member { .. } | Event::Isolation { .. } => return variables,
         Event::User { name, ltime, .. } => ("SERF_USER_EVENT", name, "SERF_USER_LTIME", ltime),

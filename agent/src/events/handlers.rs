@@ -45,7 +45,7 @@ use super::once::OwnerView;
 use super::quorum::QuorumChecker;
 use super::spec::HandlerSpec;
 use crate::go;
-use crate::scripts::environment::WayIn;
+use crate::scripts::environment::RpcAccess;
 use fyrd_core::serf::{Event, Member, MemberEventKind, NoAnswer, Tags};
 use fyrd_core::time::Time;
 use fyrd_runtime::driver::Handle;
@@ -118,7 +118,7 @@ pub struct Handlers {
 struct Shared {
     node: Handle,
     node_name: String,
-    rpc_access: WayIn,
+    rpc_access: RpcAccess,
     /// This node's tags, from the last member event about it.
     tags: RefCell<Tags>,
     /// The timeout for handlers that have none of their own (`handler_timeout`).
@@ -217,7 +217,7 @@ impl std::fmt::Display for HandlerStatistics {
 impl Handlers {
     /// Creates an empty set of handlers for the node `name`. `rpc_access` lets commands in scripts reach this
     /// agent.
-    pub fn new(node: Handle, name: String, rpc_access: WayIn) -> Handlers {
+    pub fn new(node: Handle, name: String, rpc_access: RpcAccess) -> Handlers {
         Handlers {
             shared: Rc::new(Shared {
                 node,

@@ -103,8 +103,8 @@ impl HandlerSpec {
     /// definition, or a program that cannot run. This reads the program's file, so it can block.
     pub fn find_problem(&self) -> Option<String> {
         let of_program = || match &self.file {
-            Some(file) => program::trouble_of(file),
-            None => program::trouble(&self.script, self.shell),
+            Some(file) => program::diagnose_program(file),
+            None => program::diagnose_command(&self.script, self.shell),
         };
         self.warning.clone().or_else(of_program)
     }

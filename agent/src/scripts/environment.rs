@@ -1,5 +1,5 @@
-//! The environment variables for scripts: facts about this node, and the way to reach the agent. They contain no
-//! secrets.
+//! The environment variables for scripts: this node's name and tags, and the address and token with which
+//! commands in scripts reach the agent. The agent's own secrets are removed.
 
 use std::sync::LazyLock;
 
@@ -10,10 +10,10 @@ use rand::rngs::SysRng;
 use crate::secret::Secret;
 
 /// Variables with secrets for the agent and for commands. Scripts do not inherit them, because scripts may log or
-/// upload their environment. For the exception see [`rpc_token`].
-pub const SECRET_VARIABLES: [&str; 3] = ["FYRD_ENCRYPT_KEY", "FYRD_RPC_AUTH", HANDLERS_TOKEN];
+/// upload their environment. For the exception see [`rpc_token_variable`].
+pub const SECRET_VARIABLES: [&str; 3] = ["FYRD_ENCRYPT_KEY", "FYRD_RPC_AUTH", RPC_TOKEN_VARIABLE];
 
-const HANDLERS_TOKEN: &str = "SERF_RPC_AUTH";
+const RPC_TOKEN_VARIABLE: &str = "SERF_RPC_AUTH";
 
 /// Variables with which the agent reaches the service manager. A script that inherited them could send messages in the
 /// agent's name.
@@ -26,47 +26,49 @@ const SERVICE_VARIABLES: [&str; 6] = [
     "LISTEN_FDNAMES",
 ];
 
-/// `GLIBC_TUNABLES` as the systemd unit and the container image set it. It would slow down scripts with many threads.
-/// Any other value is the operator's, and scripts may depend on it.
+/// The value of `GLIBC_TUNABLES` that the systemd unit and the container image set for the agent. Scripts do
+/// not inherit it, because it would slow down those with many threads. Any other value is the operator's, and
+/// is inherited.
 const PACKAGED_TUNABLES: &str = "glibc.malloc.mmap_threshold=131072:glibc.malloc.arena_max=1:\
     glibc.malloc.tcache_count=0:glibc.malloc.mxfast=0";
 
 /// The names of the agent's variables that scripts do not inherit.
-pub fn withheld() -> impl Iterator<Item = &'static str> {
+pub fn withheld_variables() -> impl Iterator<Item = &'static str> {
     const TUNABLES: &str = "GLIBC_TUNABLES";
     let is_packaged = std::env::var_os(TUNABLES).is_some_and(|value| value == PACKAGED_TUNABLES);
     let always = SECRET_VARIABLES.into_iter().chain(SERVICE_VARIABLES);
     always.chain(is_packaged.then_some(TUNABLES))
 }
 
-/// The way by which commands in event handlers, such as `tags`, reach the agent.
+/// The address and token with which `fyrd` commands in event handlers, such as `fyrd tags`, reach this agent.
 #[derive(Debug, Default)]
-pub struct WayIn {
+pub struct RpcAccess {
     /// The agent's Unix socket as `unix:PATH`, if it does not listen on a TCP port.
     socket: Option<String>,
     /// The token that the agent created for its handlers.
     token: Option<Secret>,
 }
 
-impl WayIn {
-    /// Creates a way in by the agent's only socket, as `unix:PATH`, with the token for handlers.
-    pub fn new(socket: Option<String>, token: Option<Secret>) -> WayIn {
-        WayIn { socket, token }
+impl RpcAccess {
+    /// Takes the agent's RPC address if that is a Unix socket, as `unix:PATH`, and the token for handlers.
+    pub fn new(socket: Option<String>, token: Option<Secret>) -> RpcAccess {
+        RpcAccess { socket, token }
     }
 
     /// The variables for commands in event handlers.
     pub fn variables(&self) -> impl Iterator<Item = (String, String)> {
         let own = self.token.as_ref();
-        own.map(|token| (HANDLERS_TOKEN.to_owned(), token.expose().to_owned()))
-            .or_else(rpc_token)
+        own.map(|token| (RPC_TOKEN_VARIABLE.to_owned(), token.expose().to_owned()))
+            .or_else(rpc_token_variable)
             .into_iter()
-            .chain(rpc_socket(self.socket.as_deref()))
+            .chain(rpc_addr_variable(self.socket.as_deref()))
     }
 }
 
-/// `TMPDIR` for event handlers of the packaged service, unless it is set. systemd removes the private `/tmp` when the
-/// agent stops, and a handler may outlive it.
-pub fn lasting_tmpdir() -> Option<(String, String)> {
+/// Creates a temporary directory for the event handlers of the packaged service, and returns it as `TMPDIR`.
+/// Returns `None` if that variable is set already. systemd removes the private `/tmp` when the agent stops,
+/// and a handler may outlive the agent.
+pub fn persistent_tmpdir() -> Option<(String, String)> {
     static NAME: LazyLock<Option<u64>> = LazyLock::new(|| SysRng.try_next_u64().ok());
     let directories = std::env::var("CACHE_DIRECTORY").ok()?;
     let parent = directories.split(':').find(|path| path.ends_with("/fyrd-tmp"))?;
@@ -81,11 +83,12 @@ pub fn lasting_tmpdir() -> Option<(String, String)> {
             std::fs::set_permissions(path, std::os::unix::fs::PermissionsExt::from_mode(mode))
         };
         if can_switch_users(&std::fs::read_to_string("/proc/self/status").unwrap_or_default()) {
-            // The other user inherits the variable, and needs a directory like /tmp.
+            // A handler may switch to another user, who inherits the variable and needs permissions like
+            // those of /tmp.
             chmod(directory.as_ref(), 0o1777).ok()?;
         } else {
             chmod(directory.as_ref(), 0o700).ok()?;
-            // Earlier agents may have left theirs open.
+            // Earlier agents may have left their directories writable for all users.
             for entry in std::fs::read_dir(parent).into_iter().flatten().flatten() {
                 let _ = chmod(&entry.path(), 0o700);
             }
@@ -109,15 +112,16 @@ fn can_switch_users(status: &str) -> bool {
         || ambient.is_some_and(|mask| mask & CAP_SETUID != 0)
 }
 
-/// The variable with the token of the RPC port. Event handlers inherit it, as with Serf.
-pub fn rpc_token() -> Option<(String, String)> {
-    let token = std::env::var(HANDLERS_TOKEN).ok()?;
-    Some((HANDLERS_TOKEN.to_string(), token))
+/// The agent's own `SERF_RPC_AUTH`, the token for its RPC port, if it is set. Event handlers inherit it, as
+/// with Serf.
+pub fn rpc_token_variable() -> Option<(String, String)> {
+    let token = std::env::var(RPC_TOKEN_VARIABLE).ok()?;
+    Some((RPC_TOKEN_VARIABLE.to_string(), token))
 }
 
-/// The variable with the agent's Unix socket, if it has one. Without this variable, commands in event handlers would
-/// try the default port.
-pub fn rpc_socket(socket: Option<&str>) -> Option<(String, String)> {
+/// `SERF_RPC_ADDR` with the agent's Unix socket, if it has one and the variable is not set already. Without
+/// it, commands in event handlers would try the default port.
+pub fn rpc_addr_variable(socket: Option<&str>) -> Option<(String, String)> {
     const ADDRESS: &str = "SERF_RPC_ADDR";
     let is_set = std::env::var_os(ADDRESS).is_some_and(|address| !address.is_empty());
     if is_set {
@@ -127,7 +131,7 @@ pub fn rpc_socket(socket: Option<&str>) -> Option<(String, String)> {
 }
 
 /// The variables with this node's name and current tags.
-pub fn own_variables(name: &str, tags: &Tags) -> Vec<(String, String)> {
+pub fn node_variables(name: &str, tags: &Tags) -> Vec<(String, String)> {
     let role = tags.get("role").map_or("", String::as_str);
     let mut variables = vec![
         ("SERF_SELF_NAME".to_string(), name.to_string()),
@@ -142,7 +146,7 @@ pub fn own_variables(name: &str, tags: &Tags) -> Vec<(String, String)> {
 /// The variable for a tag: the tag's name in capitals, with underscores for characters that variables cannot have.
 fn variable_name(tag: &str) -> String {
     let variable_char = |c: char| {
-        // A character whose upper case has several characters stays as it is.
+        // A character whose upper case has several characters, such as ß, becomes an underscore.
         let mut capital = c.to_uppercase();
         match (capital.next(), capital.next()) {
             (Some(c @ ('A'..='Z' | '0'..='9' | '_')), None) => c,

@@ -8,24 +8,26 @@
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 
-/// Marks the process of a running script, so that this module does not reap it.
+/// Registers the process ID of a running script until it is dropped, so that this module does not reap the
+/// script.
 #[derive(Debug)]
-pub struct Own(Option<i32>);
+pub struct ScriptPidGuard(Option<i32>);
 
 thread_local! {
     static OWN: RefCell<BTreeSet<i32>> = const { RefCell::new(BTreeSet::new()) };
 }
 
-impl Own {
-    /// Marks this process. Call it right after starting the process, before another task can run on the agent's thread.
-    pub fn new(id: Option<u32>) -> Own {
+impl ScriptPidGuard {
+    /// Registers this process. Call it right after starting the process, before another task can run on the
+    /// agent's thread.
+    pub fn new(id: Option<u32>) -> ScriptPidGuard {
         let id = id.and_then(|id| i32::try_from(id).ok());
         OWN.with_borrow_mut(|own| own.extend(id));
-        Own(id)
+        ScriptPidGuard(id)
     }
 }
 
-impl Drop for Own {
+impl Drop for ScriptPidGuard {
     fn drop(&mut self) {
         if let Some(id) = self.0 {
             OWN.with_borrow_mut(|own| own.remove(&id));
@@ -47,11 +49,11 @@ mod linux {
 
     use super::OWN;
 
-    /// The delay before the next attempt while an ended script hides other processes. The script itself is reaped in a
-    /// moment.
-    const AGAIN: Duration = Duration::from_millis(200);
+    /// The delay before the next attempt if `waitid` reports an exited script, which may hide orphans behind
+    /// it. The script's own task reaps it in a moment.
+    const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-    /// Reaps orphans whenever a child process ends. Returns only if the agent cannot receive the signal.
+    /// Reaps orphans whenever a child process exits. Returns only if the agent cannot receive SIGCHLD.
     pub async fn reap() {
         let mut ended = match signal(SignalKind::child()) {
             Ok(ended) => ended,
@@ -61,20 +63,21 @@ mod linux {
             }
         };
         loop {
-            if all() {
+            if reap_exited_orphans() {
                 ended.recv().await;
             } else {
-                // An event and the timeout both lead to the next attempt.
-                let _ = timeout(AGAIN, ended.recv()).await;
+                // Try again at the next SIGCHLD or after the delay, whichever comes first.
+                let _ = timeout(RETRY_DELAY, ended.recv()).await;
             }
         }
     }
 
-    /// Reaps all orphans that have ended. Returns false if the system first reports a script's process, which
-    /// may hide other processes.
-    fn all() -> bool {
+    /// Reaps all orphans that have exited. Returns false if it had to stop at an exited script, which it must
+    /// not reap: `waitid` reports that process again and again, and hides any others.
+    fn reap_exited_orphans() -> bool {
         let flags = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG;
-        // The exit status does not matter. The process must be reaped because it occupies a process number until then.
+        // The exit status does not matter. A zombie must be reaped because it occupies a process ID until
+        // then.
         while let Ok(status) = waitid(Id::All, flags | WaitPidFlag::WNOWAIT) {
             let Some(process) = status.pid() else { return true };
             if OWN.with_borrow(|own| own.contains(&process.as_raw())) {

@@ -9,43 +9,43 @@ use fyrd_runtime::problem::Problem;
 
 /// Returns the reason if the program of a command line cannot run. Nothing is executed.
 #[cfg(unix)]
-pub fn trouble(line: &str, shell: Shell) -> Option<String> {
-    let program = first(line, shell)?;
+pub fn diagnose_command(line: &str, shell: Shell) -> Option<String> {
+    let program = program_word(line, shell)?;
     let path = if program.contains('/') {
         program.into()
     } else {
-        match on_path(&program) {
+        match find_in_path(&program) {
             Some(path) => path,
-            None if shell == Shell::System && is_of_the_shell(&program) => return None,
+            None if shell == Shell::System && is_shell_builtin(&program) => return None,
             None => {
                 return Some(format!("{program}: not found in this user's PATH"));
             }
         }
     };
-    trouble_of(&path)
+    diagnose_program(&path)
 }
 
 /// Returns the reason if this program cannot run.
 #[cfg(unix)]
-pub fn trouble_of(path: &Path) -> Option<String> {
-    let why = is_program(path).err()?;
+pub fn diagnose_program(path: &Path) -> Option<String> {
+    let why = check_executable(path).err()?;
     Some(format!("{}: {why}", path.display()))
 }
 
 /// Always `None`, because this code cannot reproduce how Windows finds programs.
 #[cfg(not(unix))]
-pub fn trouble(_line: &str, _shell: Shell) -> Option<String> {
+pub fn diagnose_command(_line: &str, _shell: Shell) -> Option<String> {
     None
 }
 
-/// Always `None`, as for a command line.
+/// Always `None`, because this code cannot reproduce how Windows finds programs.
 #[cfg(not(unix))]
-pub fn trouble_of(_path: &Path) -> Option<String> {
+pub fn diagnose_program(_path: &Path) -> Option<String> {
     None
 }
 
 /// The program of a Windows command line, if it is an absolute path at which no such program exists.
-pub fn missing(line: &str) -> Option<PathBuf> {
+pub fn missing_windows_program(line: &str) -> Option<PathBuf> {
     let path = PathBuf::from(shell::split(line).ok()?.0);
     let is_literal = !path.to_str()?.contains(['%', '^', '&', '|', '<', '>', '"']);
     let exists = |extension: &&str| Path::new(&format!("{}{extension}", path.display())).exists();
@@ -53,23 +53,24 @@ pub fn missing(line: &str) -> Option<PathBuf> {
     (path.is_absolute() && is_literal && !is_found).then_some(path)
 }
 
-/// Returns the reason if the program of a command line is there, but the system cannot read its first line.
-pub fn unreadable(line: &str, shell: Shell) -> Option<String> {
+/// Returns the reason if the program of a command line exists, but its shebang line keeps the system from
+/// running it.
+pub fn diagnose_shebang(line: &str, shell: Shell) -> Option<String> {
     #[cfg(unix)]
-    return path(line, shell).and_then(|path| {
-        let why = first_line_trouble(&path)?;
+    return program_path(line, shell).and_then(|path| {
+        let why = shebang_problem(&path)?;
         Some(format!("{}: {why}", path.display()))
     });
     #[cfg(not(unix))]
-    return path(line, shell).and(None);
+    return program_path(line, shell).and(None);
 }
 
 /// The file of the program that a command line runs.
-pub fn path(line: &str, shell: Shell) -> Option<PathBuf> {
+pub fn program_path(line: &str, shell: Shell) -> Option<PathBuf> {
     #[cfg(unix)]
-    return match first(line, shell)? {
+    return match program_word(line, shell)? {
         path if path.contains('/') => Some(path.into()),
-        name => on_path(&name),
+        name => find_in_path(&name),
     };
     #[cfg(not(unix))]
     return match shell::split(line) {
@@ -80,16 +81,16 @@ pub fn path(line: &str, shell: Shell) -> Option<PathBuf> {
 
 /// The program in a command line, as written there.
 #[cfg(unix)]
-fn first(line: &str, shell: Shell) -> Option<String> {
+fn program_word(line: &str, shell: Shell) -> Option<String> {
     match shell {
         Shell::None => Some(shell::split(line).ok()?.0),
-        Shell::System => first_word(line),
+        Shell::System => shell_program_word(line),
     }
 }
 
 /// The word of a command line that the shell takes as the program. `None` if the shell would expand that word.
 #[cfg(unix)]
-fn first_word(line: &str) -> Option<String> {
+fn shell_program_word(line: &str) -> Option<String> {
     let is_assignment = |word: &&String| {
         word.split_once('=')
             .is_some_and(|(name, _)| name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_'))
@@ -104,7 +105,7 @@ fn first_word(line: &str) -> Option<String> {
 }
 
 #[cfg(unix)]
-fn is_program(path: &Path) -> Result<(), Problem> {
+fn check_executable(path: &Path) -> Result<(), Problem> {
     use std::os::unix::fs::PermissionsExt;
     let found = std::fs::metadata(path).map_err(|e| crate::go::os_error(&e))?;
     if found.is_dir() {
@@ -112,14 +113,14 @@ fn is_program(path: &Path) -> Result<(), Problem> {
     }
     match found.permissions().mode() & 0o111 {
         0 => Err(format!("it is not executable: chmod +x {}", path.display()).into()),
-        _ => first_line_trouble(path).map_or(Ok(()), |why| Err(why.into())),
+        _ => shebang_problem(path).map_or(Ok(()), |why| Err(why.into())),
     }
 }
 
-/// The reason why the system cannot run a script: the script's first line does not name a program in the form that the
-/// system reads.
+/// The reason why the system cannot run a script, if its first line shows one: a byte-order mark, CRLF line
+/// endings, or a missing interpreter.
 #[cfg(unix)]
-fn first_line_trouble(path: &Path) -> Option<String> {
+fn shebang_problem(path: &Path) -> Option<String> {
     use std::io::Read;
     // The system reads only this much of the first line.
     let mut start = Vec::new();
@@ -149,13 +150,13 @@ fn first_line_trouble(path: &Path) -> Option<String> {
     }
     let program = words.next()?;
     let is_plain = !program.starts_with('-') && !program.contains(['=', '/']);
-    (is_plain && on_path(program).is_none())
+    (is_plain && find_in_path(program).is_none())
         .then(|| format!("its interpreter {program} is not in this user's PATH"))
 }
 
 /// The program that a shell would run for this name: the first program of this name on the PATH.
 #[cfg(unix)]
-fn on_path(name: &str) -> Option<PathBuf> {
+fn find_in_path(name: &str) -> Option<PathBuf> {
     use std::os::unix::fs::PermissionsExt;
     let path = std::env::var_os("PATH").unwrap_or_default();
     let is_executable = |path: &PathBuf| {
@@ -167,9 +168,9 @@ fn on_path(name: &str) -> Option<PathBuf> {
         .find(is_executable)
 }
 
-/// True if the word is part of the shell, such as `exit`, `if` or `{`.
+/// True if the word is a shell builtin or keyword, such as `exit`, `if` or `{`.
 #[cfg(unix)]
-fn is_of_the_shell(word: &str) -> bool {
+fn is_shell_builtin(word: &str) -> bool {
     use std::io::Read;
     let asked = std::process::Command::new("/bin/sh")
         .args(["-c", "command -v -- \"$0\"", word])
@@ -221,7 +222,7 @@ mod tests {
         ] {
             std::fs::write(script, text).unwrap();
             std::fs::set_permissions(script, std::fs::Permissions::from_mode(0o755)).unwrap();
-            let found = trouble(script, Shell::System);
+            let found = diagnose_command(script, Shell::System);
             assert_eq!(found.is_some(), expected.is_some(), "{text:?}: {found:?}");
             assert!(found.unwrap_or_default().contains(expected.unwrap_or_default()));
         }
@@ -238,9 +239,9 @@ mod tests {
             ("b.cmd x", true),
         ] {
             let line = format!("{}/{name}", folder.path().display());
-            assert_eq!(missing(&line).is_some(), is_missing, "{line}");
+            assert_eq!(missing_windows_program(&line).is_some(), is_missing, "{line}");
         }
-        assert_eq!(missing("b.cmd"), None);
+        assert_eq!(missing_windows_program("b.cmd"), None);
     }
 
     #[test]
@@ -272,13 +273,13 @@ mod tests {
             ),
             (here, Some(format!("{here}: it is a directory"))),
         ] {
-            assert_eq!(trouble(line, Shell::System), expected, "{line}");
+            assert_eq!(diagnose_command(line, Shell::System), expected, "{line}");
         }
-        assert_eq!(trouble("cat a", Shell::None), None);
+        assert_eq!(diagnose_command("cat a", Shell::None), None);
         assert!(
-            trouble("cd /", Shell::None).is_some_and(|text| text.starts_with("cd: "))
+            diagnose_command("cd /", Shell::None).is_some_and(|text| text.starts_with("cd: "))
                 || Path::new("/usr/bin/cd").exists()
         );
-        assert!(trouble("'no such'/x y", Shell::None).is_some());
+        assert!(diagnose_command("'no such'/x y", Shell::None).is_some());
     }
 }

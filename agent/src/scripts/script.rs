@@ -1,10 +1,10 @@
 //! Runs one script, by the system's shell or directly, with input, environment, and one pipe for all output.
 //!
-//! A script is over when its process has exited. Processes that it leaves behind, such as a daemon, may keep the output
-//! open. That output is read and discarded.
+//! A script is finished when its process has exited. Processes that it leaves behind, such as a daemon, may
+//! keep the output open. That output is read and discarded.
 //!
-//! The script's process is reaped last. Until then, no other process group can get its number, so a signal to the group
-//! reaches no other process. On Windows, a job object replaces the group.
+//! The script's process is reaped last. Until then, no other process group can get its ID, so a signal to the
+//! group reaches no other process. On Windows, a job object replaces the group.
 
 #[cfg(unix)]
 #[path = "script/unix.rs"]
@@ -30,31 +30,31 @@ use crate::go;
 use crate::scripts::environment;
 use crate::scripts::program;
 use crate::scripts::shell::Shell;
-use crate::scripts::survivor::{self, LAST_WORDS};
+use crate::scripts::survivor::{self, SIGTERM_GRACE_PERIOD};
 use fyrd_runtime::snapshot;
-pub(crate) use system::text;
-use system::{Child, Output, as_text, command, filled_pipe, signal_name, signal_of};
+pub(crate) use system::decode_output;
+use system::{Child, Output, command, filled_pipe, normalize_line_endings, signal_name, signal_of};
 
-/// The time to read the rest of a script's output after the script has ended, while its children keep the output open.
-/// On Windows a thread reads the output, and on a busy machine it runs late.
+/// How long the agent keeps reading a script's output after the script has exited, if its children keep the
+/// pipe open. It is longer on Windows, where a thread reads the output and can lag on a busy machine.
 const HANDLER_OUTPUT_GRACE: Duration = Duration::from_millis(if cfg!(windows) { 1000 } else { 100 });
 
-/// The maximum number of outputs that children of ended scripts keep open. The agent reads them and discards the bytes.
-/// Each takes a descriptor, so further outputs are closed.
-const HANDLER_OUTPUTS_OPEN: usize = 64;
+/// The maximum number of output pipes that the agent keeps draining for background processes of finished
+/// scripts. Each takes a descriptor, so further pipes are closed.
+const MAX_BACKGROUND_OUTPUTS: usize = 64;
 
-/// The log mentions scripts that take longer than this.
-const SLOW: Duration = Duration::from_secs(1);
+/// A warning is logged for a script that runs longer than this.
+const SLOW_SCRIPT_THRESHOLD: Duration = Duration::from_secs(1);
 
-/// The number of characters that a log line shows of each end of a script's output.
-const SHOWN: usize = 300;
+/// The number of characters that the log line about a failure shows from each end of a script's output.
+const EXCERPT_CHARS: usize = 300;
 
 /// The number of bytes to keep from the start of every output for the log line about a failure. A character
 /// has at most 4 bytes.
-const START: usize = 4 * SHOWN;
+const OUTPUT_HEAD_BYTES: usize = 4 * EXCERPT_CHARS;
 
-/// The time within which a script usually ends after its time limit.
-const ENDING: Duration = Duration::from_secs(2);
+/// How long after its timeout a script may take to exit before it is reported as unkillable.
+const KILL_WAIT: Duration = Duration::from_secs(2);
 
 /// A script with its input and environment.
 #[derive(Debug)]
@@ -68,17 +68,17 @@ pub(crate) struct Script<'a> {
     pub variables: Vec<(String, String)>,
     /// The script's standard input.
     pub input: Vec<u8>,
-    /// The time limit.
+    /// The time after which the script is killed; `None` for no limit.
     pub time_limit: Option<Duration>,
     /// The part of the output to keep.
-    pub keep: Keep,
+    pub output_limit: OutputLimit,
     /// Sends the script's standard error to the agent's own standard error. Otherwise it becomes a part of the output.
-    pub complaints_apart: bool,
+    pub inherit_stderr: bool,
 }
 
-/// The part of an output to keep.
+/// Which part of a script's output is kept in memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Keep {
+pub(crate) enum OutputLimit {
     /// The whole output, or nothing if the output has more bytes than this.
     Whole(usize),
     /// The end of the output, up to this many bytes.
@@ -91,9 +91,9 @@ pub(crate) struct Outcome {
     /// The part of standard output and standard error that was kept, in the order of arrival.
     pub output: Vec<u8>,
     /// The beginning of the output, if `output` does not hold all of it.
-    pub start: Vec<u8>,
+    pub output_head: Vec<u8>,
     /// The total size of the output in bytes.
-    pub written: u64,
+    pub total_bytes: u64,
     /// Success, or the reason why the script failed.
     pub result: Result<(), Failure>,
 }
@@ -103,65 +103,67 @@ impl Outcome {
     pub fn failed(failure: Failure) -> Outcome {
         Outcome {
             output: Vec::new(),
-            start: Vec::new(),
-            written: 0,
+            output_head: Vec::new(),
+            total_bytes: 0,
             result: Err(failure),
         }
     }
 
     /// The script's output on one line, for the log line about a failure. A long output is cut in the middle, because
     /// some programs print the reason first and others print it last.
-    pub fn last_words(&self) -> String {
-        let start = in_one_line(&self.start);
-        let end = in_one_line(&self.output);
-        let is_whole = start.is_empty() && end.len() <= 2 * SHOWN;
+    pub fn output_excerpt(&self) -> String {
+        let start = join_lines(&self.output_head);
+        let end = join_lines(&self.output);
+        let is_whole = start.is_empty() && end.len() <= 2 * EXCERPT_CHARS;
         let said: String = if is_whole {
             end.into_iter().collect()
         } else {
             let start = if start.is_empty() { &end } else { &start };
-            let surplus = end.len().saturating_sub(SHOWN);
-            let start = start.iter().take(SHOWN);
+            let surplus = end.len().saturating_sub(EXCERPT_CHARS);
+            let start = start.iter().take(EXCERPT_CHARS);
             let end = end.iter().skip(surplus);
             start.chain(&[' ', '…', ' ']).chain(end).collect()
         };
         if said.is_empty() {
             return said;
         }
-        // With this status, the program itself is not executable.
+        // Status 126 means that the program itself is not executable, so a hint about the sandbox would
+        // mislead.
         let hint = match self.result {
-            Err(Failure::Status(126) | Failure::NotRunnable { .. }) => String::new(),
-            _ => crate::sandbox::hint(&text(&[&self.start[..], &self.output].concat())),
+            Err(Failure::ExitStatus(126) | Failure::NotRunnable { .. }) => String::new(),
+            _ => crate::sandbox::hint(&decode_output(&[&self.output_head[..], &self.output].concat())),
         };
         format!(", output: {}{hint}", said.trim_end())
     }
 }
 
-fn in_one_line(output: &[u8]) -> Vec<char> {
-    let text = text(output);
+fn join_lines(output: &[u8]) -> Vec<char> {
+    let text = decode_output(output);
     let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
     lines.collect::<Vec<&str>>().join(" | ").chars().collect()
 }
 
-/// The reason why a script failed. The texts are those of Go, where Go has a text for the case.
+/// The reason why a script failed. The messages match those of Go, and so of Serf, where Go has one for the
+/// case.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Failure {
     #[error("{0}")]
     NotStarted(String),
     #[error("exit status {0}{meaning}", meaning = meaning_of(*.0))]
-    Status(i32),
+    ExitStatus(i32),
     #[error("exit status {status}{meaning}: {reason}", meaning = meaning_of(*.status))]
     NotRunnable { status: i32, reason: String },
     #[error("signal: {}", signal_name(*.0))]
     Signal(i32),
     #[error("timed out after {0:?}")]
-    TimeLimit(Duration),
+    TimedOut(Duration),
     #[error("timed out after {0:?} and was killed, but has not exited")]
-    Unending(Duration),
+    Unkillable(Duration),
     #[error("stopped because the agent is shutting down")]
     Stopped,
 }
 
-/// The meaning that shells give to this exit status.
+/// The suffix that explains an exit status which shells reserve, such as " (not found)"; empty for any other.
 fn meaning_of(status: i32) -> &'static str {
     match status {
         126 => " (not executable)",
@@ -170,27 +172,28 @@ fn meaning_of(status: i32) -> &'static str {
     }
 }
 
-fn not_started(error: &io::Error) -> Failure {
+fn spawn_failure(error: &io::Error) -> Failure {
     let reason = go::os_error(error);
     Failure::NotStarted(match error.kind() {
         io::ErrorKind::NotFound => format!("{reason} (not found)"),
         io::ErrorKind::PermissionDenied => format!("{reason} (not executable)"),
-        // This error describes a mistake in the command line.
+        // This kind of error comes from parsing the command line, and needs no prefix.
         io::ErrorKind::Other => reason,
         _ => format!("failed to start a process: {reason}"),
     })
 }
 
-/// Adds the reason why the system or the shell did not run the program, if the file of the program shows the reason.
-async fn explained(failure: Failure, script: &Script<'_>) -> Failure {
+/// Adds the cause to a failure to execute the program, if the program's file shows it, such as a bad shebang
+/// line.
+async fn diagnose_failure(failure: Failure, script: &Script<'_>) -> Failure {
     let status = match failure {
-        Failure::Status(status @ (126 | 127)) => Some(status),
+        Failure::ExitStatus(status @ (126 | 127)) => Some(status),
         Failure::NotStarted(_) => None,
         other => return other,
     };
     let line = script.command.to_owned();
     let shell = script.shell;
-    let reason = spawn_blocking(move || program::unreadable(&line, shell)).await;
+    let reason = spawn_blocking(move || program::diagnose_shebang(&line, shell)).await;
     match (reason, status) {
         (Ok(Some(reason)), Some(status)) => Failure::NotRunnable { status, reason },
         (Ok(Some(reason)), None) => Failure::NotStarted(format!("{failure}: {reason}")),
@@ -198,195 +201,208 @@ async fn explained(failure: Failure, script: &Script<'_>) -> Failure {
     }
 }
 
-/// Runs a script until it ends, reaches its time limit, or `stop` completes. In the last two cases, its whole process
-/// group is ended.
+/// Runs a script until it exits, times out, or `stop` completes. In the last two cases, its whole process
+/// group is killed.
 pub(crate) async fn run(script: &Script<'_>, stop: impl Future<Output = ()>) -> Outcome {
-    noting_slowness(script, execute(script, stop, Rest::LivesOn, |_| {})).await
+    with_slow_warning(
+        script,
+        execute(script, stop, BackgroundPolicy::KeepRunning, |_| {}),
+    )
+    .await
 }
 
-/// Like [`run`], but the script goes on after `stop`, and after the agent. `started` gets its process as soon as there
-/// is one, if the system can identify it.
+/// Like [`run`], but the script keeps running after `stop`, and after the agent exits. `started` is called as
+/// soon as the script has a process, with its identity if the system can provide one.
 pub(crate) async fn run_as_handler(
     script: &Script<'_>,
     stop: impl Future<Output = ()>,
     started: impl FnOnce(Option<snapshot::Process>),
 ) -> Outcome {
-    let tell = |process: &Process| {
+    let tell = |process: &RunningScript| {
         started(
             process
                 .child
                 .id()
-                .and_then(|id| survivor::identify(id, process.pipe)),
+                .and_then(|id| survivor::identify_process(id, process.pipe_inode)),
         )
     };
-    noting_slowness(script, execute(script, stop, Rest::OutlivesAgent, tell)).await
+    with_slow_warning(
+        script,
+        execute(script, stop, BackgroundPolicy::OutliveAgent, tell),
+    )
+    .await
 }
 
-async fn noting_slowness(script: &Script<'_>, run: impl Future<Output = Outcome>) -> Outcome {
+async fn with_slow_warning(script: &Script<'_>, run: impl Future<Output = Outcome>) -> Outcome {
     tokio::select! {
         outcome = run => outcome,
         never = warn_when_slow(script.command) => match never {},
     }
 }
 
-/// Like [`run`], but for scripts that run at intervals. Processes that the script starts in its group end with it, and
-/// the log does not mention slow runs.
-pub(crate) async fn run_repeatedly(script: &Script<'_>, stop: impl Future<Output = ()>) -> Outcome {
-    execute(script, stop, Rest::Ends, |_| {}).await
+/// Like [`run`], but for scripts that run at intervals. Processes that remain in the script's group are
+/// killed when it exits, and slow runs are not logged.
+pub(crate) async fn run_periodic(script: &Script<'_>, stop: impl Future<Output = ()>) -> Outcome {
+    execute(script, stop, BackgroundPolicy::Kill, |_| {}).await
 }
 
-/// Waits for the run of a script with this time limit. The system cannot kill a process that waits for a
-/// broken disk, and the agent cannot kill a process of another user. In such a case, `report` gets a failure
-/// after the time limit, and again after each `interval`.
-pub(crate) async fn watch(
+/// Waits for `run`, and reports if its script is still there after being killed at `time_limit`. That happens
+/// to a process that waits for a broken disk, or that belongs to another user. `report` then gets a failure
+/// shortly after the timeout, and again after each `interval`.
+pub(crate) async fn await_and_report_unkillable(
     run: impl Future<Output = Outcome>,
     time_limit: Duration,
     interval: Duration,
     mut report: impl FnMut(Failure),
 ) -> Outcome {
     let mut run = pin!(run);
-    let mut max_wait = time_limit + ENDING;
+    let mut max_wait = time_limit + KILL_WAIT;
     loop {
         match timeout(max_wait, &mut run).await {
             Ok(outcome) => return outcome,
-            Err(_) => report(Failure::Unending(time_limit)),
+            Err(_) => report(Failure::Unkillable(time_limit)),
         }
         max_wait = interval;
     }
 }
 
-/// The treatment of processes that a script has started and does not wait for.
+/// What happens to the background processes that a script has started and does not wait for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Rest {
-    LivesOn,
-    Ends,
-    /// They live on, and so does the script itself when the agent stops.
-    OutlivesAgent,
+enum BackgroundPolicy {
+    /// They keep running after the script exits.
+    KeepRunning,
+    /// They are killed when the script exits.
+    Kill,
+    /// They keep running, and so does the script itself when the agent stops.
+    OutliveAgent,
 }
 
 async fn execute(
     script: &Script<'_>,
     stop: impl Future<Output = ()>,
-    rest: Rest,
-    started: impl FnOnce(&Process),
+    background: BackgroundPolicy,
+    started: impl FnOnce(&RunningScript),
 ) -> Outcome {
-    let mut process = match Process::start(script, rest) {
+    let mut process = match RunningScript::start(script, background) {
         Ok(process) => process,
-        Err(error) => return Outcome::failed(explained(not_started(&error), script).await),
+        Err(error) => return Outcome::failed(diagnose_failure(spawn_failure(&error), script).await),
     };
     started(&process);
-    if rest == Rest::Ends {
-        process.child.end_on_drop();
+    if background == BackgroundPolicy::Kill {
+        process.child.kill_on_drop();
     }
     let time_is_up = async {
         match script.time_limit {
             Some(limit) => {
                 sleep(limit).await;
-                Failure::TimeLimit(limit)
+                Failure::TimedOut(limit)
             }
             None => std::future::pending().await,
         }
     };
     let result = tokio::select! {
-        status = process.finish(&script.input, rest) => judge(status),
+        status = process.write_input_and_wait(&script.input, background) => result_from_status(status),
         failure = time_is_up => Err(failure),
         () = stop => Err(Failure::Stopped),
     };
     let result = match result {
-        Err(failure) => Err(explained(failure, script).await),
+        Err(failure) => Err(diagnose_failure(failure, script).await),
         Ok(()) => Ok(()),
     };
     match result {
-        Err(Failure::Stopped) if rest == Rest::OutlivesAgent => {}
-        Err(Failure::TimeLimit(_) | Failure::Stopped) => process.end().await,
+        Err(Failure::Stopped) if background == BackgroundPolicy::OutliveAgent => {}
+        Err(Failure::TimedOut(_) | Failure::Stopped) => process.terminate().await,
         _ => {}
     }
-    let Kept {
+    let OutputBuffer {
         bytes,
-        mut start,
-        written,
+        head: mut start,
+        total_bytes: written,
         ..
-    } = process.output.kept.take();
+    } = process.output.buffer.take();
     if bytes.len() as u64 == written {
         start.clear();
     }
-    if !(process.output.over || rest == Rest::OutlivesAgent && process.output.hand_over()) {
-        read_on(process.output);
+    if !(process.output.is_eof || background == BackgroundPolicy::OutliveAgent && process.output.detach()) {
+        drain_in_background(process.output);
     }
     Outcome {
-        output: as_text(bytes),
-        start: as_text(start),
-        written,
+        output: normalize_line_endings(bytes),
+        output_head: normalize_line_endings(start),
+        total_bytes: written,
         result,
     }
 }
 
-/// Goes on reading the output of processes that a script has left behind. Without a reader, such a process
-/// would be killed when it writes. If too many outputs are open, this output is closed.
-fn read_on(mut output: Output) {
+/// Spawns a task that reads and discards the output of processes that a script has left behind. Without a
+/// reader, such a process would get SIGPIPE when it writes. If too many pipes are open already, this one is
+/// closed instead.
+fn drain_in_background(mut output: Output) {
     thread_local! {
         static OPEN: Cell<usize> = const { Cell::new(0) };
     }
-    if OPEN.get() >= HANDLER_OUTPUTS_OPEN {
+    if OPEN.get() >= MAX_BACKGROUND_OUTPUTS {
         warn!(
             target: "agent",
-            "Closing the output of a script's background process: {HANDLER_OUTPUTS_OPEN} others are already open"
+            "Closing the output of a script's background process: {MAX_BACKGROUND_OUTPUTS} others are already open"
         );
         return;
     }
     OPEN.set(OPEN.get() + 1);
     tokio::spawn(async move {
-        // An error ends the output as well.
+        // A read error is treated like the end of the output.
         let _ = output.read_to_end().await;
         OPEN.set(OPEN.get() - 1);
     });
 }
 
-/// Logs that the command takes long, once. The future never completes.
+/// Logs one warning if the command runs for too long. The future never completes.
 async fn warn_when_slow(command: &str) -> Infallible {
-    sleep(SLOW).await;
-    warn!(target: "agent", "Script '{command}' slow, execution exceeding {SLOW:?}");
+    sleep(SLOW_SCRIPT_THRESHOLD).await;
+    warn!(target: "agent", "Script '{command}' slow, execution exceeding {SLOW_SCRIPT_THRESHOLD:?}");
     std::future::pending().await
 }
 
-fn judge(status: io::Result<ExitStatus>) -> Result<(), Failure> {
+fn result_from_status(status: io::Result<ExitStatus>) -> Result<(), Failure> {
     let status = status.map_err(|e| Failure::NotStarted(go::os_error(&e)))?;
     match status.code() {
         Some(0) => Ok(()),
-        Some(code) => Err(Failure::Status(code)),
+        Some(code) => Err(Failure::ExitStatus(code)),
         None => Err(Failure::Signal(signal_of(status))),
     }
 }
 
 /// A running script.
-struct Process {
+struct RunningScript {
     child: Child,
-    /// `None` if the script already has its input.
+    /// The pipe for input that is still to be written; `None` if all input was written before the start.
     stdin: Option<ChildStdin>,
     output: Output,
-    /// See [`survivor::keep_open`].
-    pipe: Option<u64>,
+    /// The inode of the output pipe, by which the next agent process finds it; see
+    /// [`survivor::reopen_read_write`].
+    pipe_inode: Option<u64>,
 }
 
-impl Process {
-    fn start(script: &Script<'_>, rest: Rest) -> io::Result<Process> {
+impl RunningScript {
+    fn start(script: &Script<'_>, background: BackgroundPolicy) -> io::Result<RunningScript> {
         let (output, mut writer) = io::pipe()?;
-        let pipe = match rest {
-            Rest::OutlivesAgent => survivor::keep_open(&mut writer),
-            Rest::LivesOn | Rest::Ends => None,
+        let pipe = match background {
+            BackgroundPolicy::OutliveAgent => survivor::reopen_read_write(&mut writer),
+            BackgroundPolicy::KeepRunning | BackgroundPolicy::Kill => None,
         };
         let mut command = command(script.command, script.shell)?;
-        for own in environment::withheld() {
+        for own in environment::withheld_variables() {
             command.env_remove(own);
         }
-        // A script that outlives the agent would take a part of its input for the whole. So the input is in the pipe
-        // before the script starts. Only input that is too long for that is written later, by `finish`.
+        // Write the input into the pipe before the script starts. Otherwise a script that outlives the agent
+        // could mistake partial input for the whole. Only input that does not fit is written later, by
+        // `write_input_and_wait`.
         let input = filled_pipe(&script.input).map_or_else(|_| Stdio::piped(), Stdio::from);
         command
             .envs(script.variables.iter().map(|(name, value)| (name, value)))
             .stdin(input)
             .stdout(writer.try_clone()?);
-        if script.complaints_apart {
+        if script.inherit_stderr {
             drop(writer);
             command.stderr(Stdio::inherit());
         } else {
@@ -394,16 +410,21 @@ impl Process {
         }
         let mut child = Child::spawn(command)?;
         let stdin = child.take_stdin();
-        Ok(Process {
+        Ok(RunningScript {
             child,
             stdin,
-            output: Output::new(output, script.keep)?,
-            pipe,
+            output: Output::new(output, script.output_limit)?,
+            pipe_inode: pipe,
         })
     }
 
-    /// Writes the input to the script and waits until the script ends. A script need not read its input.
-    async fn finish(&mut self, input: &[u8], rest: Rest) -> io::Result<ExitStatus> {
+    /// Writes the input to the script, collects its output, and waits until it exits. A script need not read
+    /// its input.
+    async fn write_input_and_wait(
+        &mut self,
+        input: &[u8],
+        background: BackgroundPolicy,
+    ) -> io::Result<ExitStatus> {
         let stdin = self.stdin.take();
         let feed = async {
             if let Some(mut stdin) = stdin {
@@ -418,9 +439,9 @@ impl Process {
         };
         let child = &mut self.child;
         let ended = async {
-            if rest == Rest::Ends {
-                child.ended().await;
-                child.end();
+            if background == BackgroundPolicy::Kill {
+                child.wait_without_reaping().await;
+                child.kill();
             }
             child.wait().await
         };
@@ -436,69 +457,69 @@ impl Process {
     }
 
     /// Sends SIGTERM to the process group, waits, and sends SIGKILL.
-    async fn end(&mut self) {
-        self.child.ask_to_end();
+    async fn terminate(&mut self) {
+        self.child.terminate();
         let ended = async {
             // The output ends when the group's last process has closed it. Only a process that has left the group can
             // hold the output longer than this.
             let _ = self.output.read_to_end().await;
-            // The script may have closed its output long before its end.
-            self.child.ended().await;
+            // The script may have closed its output long before it exits.
+            self.child.wait_without_reaping().await;
         };
-        let _ = timeout(LAST_WORDS, ended).await;
-        self.child.end();
+        let _ = timeout(SIGTERM_GRACE_PERIOD, ended).await;
+        self.child.kill();
         let _ = self.child.wait().await;
     }
 }
 
-/// The part of a script's output that is kept.
+/// Collects the part of a script's output that its limit allows.
 #[derive(Debug)]
-struct Kept {
-    keep: Keep,
+struct OutputBuffer {
+    limit: OutputLimit,
     bytes: Vec<u8>,
     /// The first bytes of the output, which are kept in addition to `bytes`.
-    start: Vec<u8>,
-    written: u64,
+    head: Vec<u8>,
+    total_bytes: u64,
 }
 
-impl Kept {
-    fn new(keep: Keep) -> Kept {
-        Kept {
-            keep,
+impl OutputBuffer {
+    fn new(keep: OutputLimit) -> OutputBuffer {
+        OutputBuffer {
+            limit: keep,
             bytes: Vec::new(),
-            start: Vec::new(),
-            written: 0,
+            head: Vec::new(),
+            total_bytes: 0,
         }
     }
 
     fn push(&mut self, bytes: &[u8]) {
-        let room = START - self.start.len();
-        self.start.extend_from_slice(bytes.get(..room).unwrap_or(bytes));
-        self.written = self.written.saturating_add(bytes.len() as u64);
-        match self.keep {
-            Keep::Whole(max) if self.written > max as u64 => self.bytes = Vec::new(),
-            Keep::Whole(_) => self.bytes.extend_from_slice(bytes),
-            Keep::Last(max) => {
+        let room = OUTPUT_HEAD_BYTES - self.head.len();
+        self.head.extend_from_slice(bytes.get(..room).unwrap_or(bytes));
+        self.total_bytes = self.total_bytes.saturating_add(bytes.len() as u64);
+        match self.limit {
+            OutputLimit::Whole(max) if self.total_bytes > max as u64 => self.bytes = Vec::new(),
+            OutputLimit::Whole(_) => self.bytes.extend_from_slice(bytes),
+            OutputLimit::Last(max) => {
                 self.bytes.extend_from_slice(bytes);
                 // The buffer may grow to twice the limit, because each shortening moves all kept bytes.
                 if self.bytes.len() > 2 * max {
-                    self.shorten(max);
+                    self.truncate_front(max);
                 }
             }
         }
     }
 
-    fn shorten(&mut self, max: usize) {
+    fn truncate_front(&mut self, max: usize) {
         let surplus = self.bytes.len().saturating_sub(max);
         self.bytes.drain(..surplus);
     }
 
     /// Takes the part that was kept so far. Later output is discarded.
-    fn take(&mut self) -> Kept {
-        if let Keep::Last(max) = self.keep {
-            self.shorten(max);
+    fn take(&mut self) -> OutputBuffer {
+        if let OutputLimit::Last(max) = self.limit {
+            self.truncate_front(max);
         }
-        std::mem::replace(self, Kept::new(Keep::Last(0)))
+        std::mem::replace(self, OutputBuffer::new(OutputLimit::Last(0)))
     }
 }
 
@@ -566,48 +587,48 @@ mod tests {
 
     use super::*;
 
-    const KEPT: usize = 8 * 1024;
+    const MAX_OUTPUT_BYTES: usize = 8 * 1024;
 
-    fn plain(command: &str, keep: Keep) -> Script<'_> {
+    fn plain_script(command: &str, keep: OutputLimit) -> Script<'_> {
         Script {
             command,
             shell: Shell::System,
             variables: Vec::new(),
             input: Vec::new(),
             time_limit: None,
-            keep,
-            complaints_apart: false,
+            output_limit: keep,
+            inherit_stderr: false,
         }
     }
 
-    async fn run_for(command: &str, input: &[u8], time_limit: Option<Duration>) -> Outcome {
+    async fn run_command(command: &str, input: &[u8], time_limit: Option<Duration>) -> Outcome {
         let script = Script {
             variables: vec![("SERF_EVENT".to_string(), "user".to_string())],
             input: input.to_vec(),
             time_limit,
-            ..plain(command, Keep::Last(KEPT))
+            ..plain_script(command, OutputLimit::Last(MAX_OUTPUT_BYTES))
         };
         run(&script, std::future::pending()).await
     }
 
     #[tokio::test(flavor = "current_thread")]
-    async fn outcomes() {
+    async fn outcome_has_the_output_and_exit_status_of_the_script() {
         #[rustfmt::skip]
         let table: [(&str, &str, Result<(), Failure>); 9] = [
             ("true", "", Ok(())),
             ("echo a; echo b >&2; echo c", "a\nb\nc\n", Ok(())),
             ("cat", "in\n", Ok(())),
             ("echo $SERF_EVENT $0 $#", "user /bin/sh 0\n", Ok(())),
-            ("echo x; exit 3", "x\n", Err(Failure::Status(3))),
-            ("/nonexistent/command 2>/dev/null", "", Err(Failure::Status(127))),
+            ("echo x; exit 3", "x\n", Err(Failure::ExitStatus(3))),
+            ("/nonexistent/command 2>/dev/null", "", Err(Failure::ExitStatus(127))),
             ("kill -9 $$", "", Err(Failure::Signal(9))),
             // A background process does not delay the end of its script.
             ("(sleep 5; echo late) & echo early", "early\n", Ok(())),
             // A script goes on after it has closed its output.
-            ("exec >/dev/null 2>&1; sleep 0.2; exit 4", "", Err(Failure::Status(4))),
+            ("exec >/dev/null 2>&1; sleep 0.2; exit 4", "", Err(Failure::ExitStatus(4))),
         ];
         for (command, output, result) in table {
-            let outcome = run_for(command, b"in\n", None).await;
+            let outcome = run_command(command, b"in\n", None).await;
             assert_eq!(String::from_utf8_lossy(&outcome.output), output, "{command}");
             assert_eq!(outcome.result, result, "{command}");
         }
@@ -622,8 +643,8 @@ mod tests {
                 variables: vec![("SERF_EVENT".to_string(), "user".to_string())],
                 input: b"in\n".to_vec(),
                 time_limit: None,
-                keep: Keep::Last(KEPT),
-                complaints_apart: false,
+                output_limit: OutputLimit::Last(MAX_OUTPUT_BYTES),
+                inherit_stderr: false,
             };
             run(&script, std::future::pending()).await
         };
@@ -652,13 +673,13 @@ mod tests {
 
     #[tokio::test(flavor = "current_thread")]
     async fn a_failure_shows_the_output_and_the_meaning_of_the_status() {
-        let (x, y) = ("x".repeat(SHOWN), "y".repeat(SHOWN));
+        let (x, y) = ("x".repeat(EXCERPT_CHARS), "y".repeat(EXCERPT_CHARS));
         let long = format!("echo {x}; echo {y}; exit 1");
         let cut = format!("exit status 1, output: {x} … {y}");
         // The first lines are shown even if they are not kept.
         let first: Vec<String> = (1..=200).map(|number| number.to_string()).collect();
         let first = format!("the cause | {}", first.join(" | "));
-        let first = first.get(..SHOWN).unwrap();
+        let first = first.get(..EXCERPT_CHARS).unwrap();
         let cut_early = format!("exit status 1, output: {first} …  {:0299}", 7);
         let table = [
             (
@@ -675,10 +696,10 @@ mod tests {
             ),
         ];
         for (command, expected) in table {
-            let outcome = run_for(command, b"", None).await;
+            let outcome = run_command(command, b"", None).await;
             let failure = outcome.result.as_ref().unwrap_err();
             assert_eq!(
-                format!("{failure}{}", outcome.last_words()),
+                format!("{failure}{}", outcome.output_excerpt()),
                 expected,
                 "{command}"
             );
@@ -686,14 +707,17 @@ mod tests {
     }
 
     #[tokio::test(flavor = "current_thread")]
-    async fn the_end_of_a_long_output_is_kept_while_input_waits() {
+    async fn large_input_and_output_do_not_deadlock_and_the_output_tail_is_kept() {
         // Far more than a pipe holds, in both directions: neither side may wait for the other.
         let input = vec![b'x'; 4 << 20];
-        let outcome = run_for("seq 200000; cat >/dev/null; echo end", &input, None).await;
-        assert_eq!((outcome.output.len(), outcome.written), (KEPT, 1_288_899));
+        let outcome = run_command("seq 200000; cat >/dev/null; echo end", &input, None).await;
+        assert_eq!(
+            (outcome.output.len(), outcome.total_bytes),
+            (MAX_OUTPUT_BYTES, 1_288_899)
+        );
         assert_eq!(outcome.result, Ok(()));
         assert!(outcome.output.ends_with(b"199999\n200000\nend\n"));
-        let outcome = run_for("exec <&-; sleep 0.1; echo unread", &input, None).await;
+        let outcome = run_command("exec <&-; sleep 0.1; echo unread", &input, None).await;
         assert_eq!(
             (outcome.output.as_slice(), outcome.result),
             (&b"unread\n"[..], Ok(()))
@@ -701,7 +725,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "current_thread")]
-    async fn a_handler_gets_its_whole_input_though_the_agent_does_nothing_after_starting_it() {
+    async fn handler_gets_its_whole_input_even_if_the_agent_stalls_after_the_spawn() {
         // The larger size is that of a member event about 3,000 hosts.
         let sizes = [0, 3, if cfg!(target_os = "linux") { 300_000 } else { 4000 }];
         for size in sizes {
@@ -710,7 +734,7 @@ mod tests {
             let command = format!("cat >{0}.part && mv {0}.part {0}", copy.display());
             let script = Script {
                 input: vec![b'x'; size],
-                ..plain(&command, Keep::Last(KEPT))
+                ..plain_script(&command, OutputLimit::Last(MAX_OUTPUT_BYTES))
             };
             let stall = |_| {
                 let deadline = Instant::now() + Duration::from_secs(20);
@@ -732,8 +756,8 @@ mod tests {
             variables: vec![("SERF_USER_EVENT".to_string(), "a\0b".to_string())],
             input: Vec::new(),
             time_limit: None,
-            keep: Keep::Last(KEPT),
-            complaints_apart: false,
+            output_limit: OutputLimit::Last(MAX_OUTPUT_BYTES),
+            inherit_stderr: false,
         };
         let outcome = run(&script, std::future::pending()).await;
         assert!(
@@ -751,9 +775,9 @@ mod tests {
     }
 
     #[tokio::test(flavor = "current_thread")]
-    async fn the_time_limit_ends_the_whole_group() {
+    async fn timeout_kills_the_whole_process_group() {
         let limit = Duration::from_millis(300);
-        // Each starts a process that survives unless the group is ended: one in the background, one that
+        // Each starts a process that survives unless the group is killed: one in the background, one that
         // ignores SIGTERM.
         let table = [
             "sleep 60 & echo $!; wait",
@@ -761,8 +785,8 @@ mod tests {
         ];
         for command in table {
             let start = Instant::now();
-            let outcome = run_for(command, b"", Some(limit)).await;
-            assert_eq!(outcome.result, Err(Failure::TimeLimit(limit)), "{command}");
+            let outcome = run_command(command, b"", Some(limit)).await;
+            assert_eq!(outcome.result, Err(Failure::TimedOut(limit)), "{command}");
             assert!(start.elapsed() < Duration::from_secs(20), "{command}");
             let pid = String::from_utf8(outcome.output).unwrap();
             assert!(!pid.is_empty());
@@ -775,14 +799,14 @@ mod tests {
     }
 
     #[tokio::test(flavor = "current_thread")]
-    async fn a_script_without_output_has_time_for_its_end_too() {
+    async fn script_with_closed_output_still_gets_the_sigterm_grace_period() {
         let folder = tempfile::tempdir().unwrap();
         let command = format!(
             "cd {}; exec >/dev/null 2>&1; trap 'sleep 0.05; echo >cleaned; exit' TERM; echo >ready; while :; do sleep 0.01; \
              done",
             folder.path().display()
         );
-        let script = plain(&command, Keep::Last(KEPT));
+        let script = plain_script(&command, OutputLimit::Last(MAX_OUTPUT_BYTES));
         let is_ready = async {
             while !folder.path().join("ready").exists() {
                 sleep(Duration::from_millis(5)).await;
@@ -793,13 +817,13 @@ mod tests {
     }
 
     #[tokio::test(flavor = "current_thread")]
-    async fn a_script_ends_with_its_process_and_its_background_processes_live_on() {
+    async fn script_finishes_when_its_process_exits_and_background_processes_survive() {
         // The daemon keeps the output open, and writes to it more than a pipe holds.
         let daemon = "{ while ! test -e \"$D/go\"; do sleep 0.01; done; seq 100000; echo >\"$D/lived\"; exec \
                       sleep 60; } &";
         let folder = tempfile::tempdir().unwrap();
         let command = format!("D={}; {daemon} echo $!; echo 'at once'", folder.path().display());
-        let outcome = run_for(&command, b"", Some(Duration::from_secs(30))).await;
+        let outcome = run_command(&command, b"", Some(Duration::from_secs(30))).await;
         assert_eq!(outcome.result, Ok(()), "the time limit would have ended it");
         let text = String::from_utf8(outcome.output).unwrap();
         let (pid, rest) = text.split_once('\n').unwrap();
@@ -820,18 +844,18 @@ mod tests {
     }
 
     #[tokio::test(flavor = "current_thread")]
-    async fn nothing_outlives_a_script_that_runs_repeatedly() {
+    async fn background_processes_of_a_periodic_script_are_killed() {
         let script = Script {
             command: "sleep 60 & echo $!; exit 3",
             shell: Shell::System,
             variables: Vec::new(),
             input: Vec::new(),
             time_limit: None,
-            keep: Keep::Last(KEPT),
-            complaints_apart: false,
+            output_limit: OutputLimit::Last(MAX_OUTPUT_BYTES),
+            inherit_stderr: false,
         };
-        let outcome = run_repeatedly(&script, std::future::pending()).await;
-        assert_eq!(outcome.result, Err(Failure::Status(3)));
+        let outcome = run_periodic(&script, std::future::pending()).await;
+        assert_eq!(outcome.result, Err(Failure::ExitStatus(3)));
         let pid = String::from_utf8(outcome.output).unwrap();
         let deadline = Instant::now() + Duration::from_secs(10);
         while is_running(&pid) {
@@ -841,54 +865,54 @@ mod tests {
     }
 
     #[tokio::test(flavor = "current_thread")]
-    async fn a_script_that_does_not_end_is_reported_until_it_does() {
+    async fn unkillable_script_is_reported_repeatedly_until_it_exits() {
         let limit = Duration::from_millis(1);
         let reports = Cell::new(0);
         let run = async {
             while reports.get() < 3 {
                 sleep(limit).await;
             }
-            Outcome::failed(Failure::TimeLimit(limit))
+            Outcome::failed(Failure::TimedOut(limit))
         };
-        let outcome = watch(run, limit, limit, |failure| {
-            assert_eq!(failure, Failure::Unending(limit));
+        let outcome = await_and_report_unkillable(run, limit, limit, |failure| {
+            assert_eq!(failure, Failure::Unkillable(limit));
             reports.set(reports.get() + 1);
         });
         let outcome = timeout(Duration::from_secs(60), outcome).await;
-        assert_eq!(outcome.unwrap().result, Err(Failure::TimeLimit(limit)));
+        assert_eq!(outcome.unwrap().result, Err(Failure::TimedOut(limit)));
     }
 
     #[tokio::test(flavor = "current_thread")]
-    async fn an_output_is_kept_whole_or_not_at_all() {
+    async fn whole_output_is_discarded_if_it_exceeds_the_limit() {
         for (bytes, kept) in [(1_000, 1_000), (1_001, 0)] {
             let command = format!("head -c {bytes} /dev/zero");
-            let script = plain(&command, Keep::Whole(1_000));
+            let script = plain_script(&command, OutputLimit::Whole(1_000));
             let outcome = run(&script, std::future::pending()).await;
-            assert_eq!((outcome.output.len(), outcome.written), (kept, bytes));
+            assert_eq!((outcome.output.len(), outcome.total_bytes), (kept, bytes));
         }
     }
 
     #[tokio::test(flavor = "current_thread")]
-    async fn the_time_limit_also_applies_if_a_process_left_the_group() {
+    async fn timeout_applies_even_if_a_child_has_left_the_process_group() {
         let limit = Duration::from_millis(200);
         // macOS has Perl, but no setsid.
         let command = "{ setsid sleep 5 || perl -e 'setpgrp; sleep 5'; } & wait";
-        let outcome = run_for(command, b"", Some(limit)).await;
-        assert_eq!(outcome.result, Err(Failure::TimeLimit(limit)));
+        let outcome = run_command(command, b"", Some(limit)).await;
+        assert_eq!(outcome.result, Err(Failure::TimedOut(limit)));
     }
 
     #[test]
-    fn failures_have_the_words_of_go() {
+    fn failure_messages_match_those_of_go() {
         let table = [
-            (Failure::Status(127), "exit status 127 (not found)"),
+            (Failure::ExitStatus(127), "exit status 127 (not found)"),
             (
-                not_started(&io::ErrorKind::WouldBlock.into()),
+                spawn_failure(&io::ErrorKind::WouldBlock.into()),
                 "failed to start a process: operation would block",
             ),
             (Failure::Signal(9), "signal: killed"),
             (Failure::Signal(15), "signal: terminated"),
             (Failure::Signal(40), "signal: 40"),
-            (Failure::TimeLimit(Duration::from_secs(2)), "timed out after 2s"),
+            (Failure::TimedOut(Duration::from_secs(2)), "timed out after 2s"),
         ];
         for (failure, expected) in table {
             assert_eq!(failure.to_string(), expected);

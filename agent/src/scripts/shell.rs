@@ -25,7 +25,7 @@ pub enum Shell {
 }
 
 impl Shell {
-    /// Parses the setting. An empty text means the system's shell.
+    /// Parses the setting. An empty string means the system's shell.
     pub fn parse(text: &str) -> Result<Shell, Problem> {
         match text {
             "" | "system" => Ok(Shell::System),
@@ -46,13 +46,13 @@ impl Shell {
     }
 }
 
-/// A path as one word of a command line for the system's shell.
+/// Quotes a path as one word of a command line for the system's shell.
 #[cfg(unix)]
 pub(crate) fn quoted(path: &str) -> String {
     shell_words::quote(path).into_owned()
 }
 
-/// A path as one word of a command line for the system's shell.
+/// Quotes a path as one word of a command line for the system's shell.
 #[cfg(not(unix))]
 pub(crate) fn quoted(path: &str) -> String {
     format!("\"{path}\"")
@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings() {
+    fn handler_shell_accepts_only_system_and_none() {
         assert_eq!(Shell::parse(""), Ok(Shell::System));
         assert_eq!(Shell::parse("system"), Ok(Shell::System));
         assert_eq!(Shell::parse("none"), Ok(Shell::None));
@@ -123,7 +123,7 @@ mod tests {
 
     #[cfg(unix)]
     #[test]
-    fn lines_are_split_as_a_shell_does() {
+    fn command_lines_are_split_by_posix_shell_rules() {
         let table: [(&str, &str, &[&str]); 5] = [
             ("prog", "prog", &[]),
             ("  prog  a\tb ", "prog", &["a", "b"]),
@@ -146,7 +146,7 @@ mod tests {
 
     #[cfg(windows)]
     #[test]
-    fn lines_are_split_as_windows_does() {
+    fn command_lines_are_split_into_the_program_and_its_raw_arguments() {
         let table = [
             ("prog", "prog", ""),
             (" prog  a\tb ", "prog", "a\tb"),

@@ -30,7 +30,7 @@ use crate::events::handlers::LOGGED_OUTPUT_MAX_BYTES;
 use crate::events::source::MemberSource;
 use crate::go;
 use crate::scripts::program;
-use crate::scripts::script::{self, Keep, Script};
+use crate::scripts::script::{self, OutputLimit, Script};
 use crate::scripts::shell::{Shell, quoted};
 use fyrd_core::serf::Event;
 use fyrd_core::time::Time;
@@ -477,8 +477,8 @@ impl<S: MemberSource> Task<S> {
             ],
             input: Vec::new(),
             time_limit: Some(self.spec.timeout),
-            keep: Keep::Last(LOGGED_OUTPUT_MAX_BYTES),
-            complaints_apart: false,
+            output_limit: OutputLimit::Last(LOGGED_OUTPUT_MAX_BYTES),
+            inherit_stderr: false,
         };
         let trouble = |end: String| Trouble::Command {
             what,
@@ -486,11 +486,11 @@ impl<S: MemberSource> Task<S> {
             end,
         };
         let run = script::run(&script, std::future::pending());
-        let outcome = script::watch(run, self.spec.timeout, RETRY, |failure| {
+        let outcome = script::await_and_report_unkillable(run, self.spec.timeout, RETRY, |failure| {
             self.note(Err(trouble(failure.to_string())));
         });
         let outcome = outcome.await;
-        let said = outcome.last_words();
+        let said = outcome.output_excerpt();
         outcome
             .result
             .map_err(|failure| trouble(format!("{failure}{said}")))
@@ -538,7 +538,7 @@ impl<S: MemberSource> Task<S> {
 /// True if a command line or its program contains the name of a variable with the template's paths.
 fn asks_for_file(line: &str) -> bool {
     let of_program = || {
-        let program = std::fs::read(program::path(line, Shell::System)?).ok()?;
+        let program = std::fs::read(program::program_path(line, Shell::System)?).ok()?;
         let mut parts = program.windows(VARIABLE.len());
         Some(parts.any(|part| part == VARIABLE.as_bytes()))
     };

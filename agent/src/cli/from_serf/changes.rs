@@ -273,7 +273,7 @@ fn paths_in(options: &Options) -> BTreeSet<PathBuf> {
         .event_handlers
         .iter()
         .filter_map(|text| HandlerSpec::parse(text, shell).ok());
-    let programs = handlers.filter_map(|spec| program::path(&spec.script, shell));
+    let programs = handlers.filter_map(|spec| program::program_path(&spec.script, shell));
     let without_tags = Options {
         tags: Default::default(),
         ..options.clone()

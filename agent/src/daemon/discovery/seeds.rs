@@ -8,7 +8,7 @@ use std::time::Duration;
 use fyrd_core::serf::JoinTarget;
 use tracing::warn;
 
-use crate::scripts::script::{self, Keep, Script};
+use crate::scripts::script::{self, OutputLimit, Script};
 use crate::scripts::shell::Shell;
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::seeds::resolve;
@@ -59,15 +59,15 @@ async fn run_seed_command(command: &str) -> Result<String, Problem> {
         variables: Vec::new(),
         input: Vec::new(),
         time_limit: Some(SEED_PROGRAM_TIMEOUT),
-        keep: Keep::Whole(MAX_SEED_OUTPUT_BYTES),
-        complaints_apart: true,
+        output_limit: OutputLimit::Whole(MAX_SEED_OUTPUT_BYTES),
+        inherit_stderr: true,
     };
     let outcome = script::run(&script, std::future::pending()).await;
     outcome.result.map_err(|failure| failure.to_string())?;
-    if outcome.written > outcome.output.len() as u64 {
+    if outcome.total_bytes > outcome.output.len() as u64 {
         return Err(format!(
             "it printed {} bytes, more than {MAX_SEED_OUTPUT_BYTES}",
-            outcome.written
+            outcome.total_bytes
         )
         .into());
     }

@@ -38,7 +38,7 @@ use crate::go::{self, printable};
 use crate::listen::Listener;
 use crate::rpc::dial::UNIX_PREFIX;
 use crate::rpc::server;
-use crate::scripts::environment::WayIn;
+use crate::scripts::environment::RpcAccess;
 #[cfg(target_os = "linux")]
 use crate::scripts::orphans;
 use fyrd_core::endpoint::NatMode;
@@ -490,7 +490,7 @@ fn create_agent(
     let handlers = Handlers::new(
         driver.clone(),
         setup.node().name.clone(),
-        WayIn::new(socket.cloned(), token.clone()),
+        RpcAccess::new(socket.cloned(), token.clone()),
     );
     handlers.replace(
         std::mem::take(&mut setup.reloadable.handlers),

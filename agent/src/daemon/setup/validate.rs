@@ -160,7 +160,7 @@ impl Findings {
             self.add(Degrades, format!("event handler {path}: {}", file.reason));
         }
         let files = read.handlers.iter().filter_map(|spec| spec.file.as_deref());
-        for trouble in files.filter_map(program::trouble_of) {
+        for trouble in files.filter_map(program::diagnose_program) {
             self.add(Degrades, format!("event handler {trouble}"));
         }
         Some(read.handlers)
@@ -180,10 +180,10 @@ impl Findings {
     }
 
     fn check_program(&mut self, what: &str, line: &str, shell: Shell) {
-        if let Some(trouble) = program::trouble(line, shell) {
+        if let Some(trouble) = program::diagnose_command(line, shell) {
             self.add(Degrades, format!("{what}: {trouble}"));
         } else if cfg!(windows)
-            && let Some(path) = program::missing(line)
+            && let Some(path) = program::missing_windows_program(line)
         {
             self.warn([format!("{what}: {} does not exist", path.display())]);
         }

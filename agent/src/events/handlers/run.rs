@@ -11,8 +11,8 @@ use super::{Handler, LOGGED_OUTPUT_MAX_BYTES, Shared, increment};
 use crate::events::filter::event_kind_name;
 use crate::events::once::{Owner, OwnerView};
 use crate::events::{directory, environment};
-use crate::scripts::environment::lasting_tmpdir;
-use crate::scripts::script::{self, Failure, Keep, Outcome, Script};
+use crate::scripts::environment::persistent_tmpdir;
+use crate::scripts::script::{self, Failure, Outcome, OutputLimit, Script};
 use crate::scripts::survivor;
 use fyrd_core::serf::{Answer, Command, Event, NoAnswer, STREAM_ANSWER_MAX};
 use fyrd_runtime::clock;
@@ -139,18 +139,18 @@ impl Handler {
         let command = self.spec.script.as_str();
         // Read at the start of the script, because the tags may have changed while the event waited.
         let mut variables = environment::variables(event, &shared.node_name, &shared.tags.borrow());
-        variables.extend(shared.rpc_access.variables().chain(lasting_tmpdir()));
+        variables.extend(shared.rpc_access.variables().chain(persistent_tmpdir()));
         let script = Script {
             command,
             shell: self.spec.shell,
             variables,
             input: environment::standard_input(event),
             time_limit: self.spec.rule.timeout.or(shared.default_timeout.get()),
-            keep: match event {
-                Event::Query { .. } => Keep::Whole(STREAM_ANSWER_MAX),
-                _ => Keep::Last(LOGGED_OUTPUT_MAX_BYTES),
+            output_limit: match event {
+                Event::Query { .. } => OutputLimit::Whole(STREAM_ANSWER_MAX),
+                _ => OutputLimit::Last(LOGGED_OUTPUT_MAX_BYTES),
             },
-            complaints_apart: false,
+            inherit_stderr: false,
         };
         let started = |process| {
             // A query's script is stored only if it has a timeout, which the agent must enforce even after a
@@ -180,20 +180,20 @@ impl Handler {
             }
             Err(failure) => {
                 increment(match failure {
-                    Failure::TimeLimit(_) => &self.ended,
+                    Failure::TimedOut(_) => &self.ended,
                     _ => &self.failed,
                 });
-                let said = outcome.last_words();
+                let said = outcome.output_excerpt();
                 error!(target: "agent", "Error invoking script '{command}': {failure}{said}");
                 self.record_failure(format!("{failure}{said}"));
                 if matches!(failure, Failure::Signal(signal) if STOP_SIGNALS.contains(signal)) {
                     return ScriptExit::Killed;
                 }
                 ScriptExit::Failure(match *failure {
-                    Failure::Status(status) | Failure::NotRunnable { status, .. } => {
+                    Failure::ExitStatus(status) | Failure::NotRunnable { status, .. } => {
                         NoAnswer::ExitStatus(status)
                     }
-                    Failure::TimeLimit(_) => NoAnswer::TimedOut,
+                    Failure::TimedOut(_) => NoAnswer::TimedOut,
                     _ => NoAnswer::Failed,
                 })
             }
@@ -228,17 +228,17 @@ impl Handler {
 
     fn log_output(&self, event: &Event, outcome: &Outcome) {
         let start = outcome.output.len().saturating_sub(LOGGED_OUTPUT_MAX_BYTES);
-        let shown = script::text(outcome.output.get(start..).unwrap_or_default());
+        let shown = script::decode_output(outcome.output.get(start..).unwrap_or_default());
         // The log limits bursts of lines, so the rest of a long output becomes one line.
         for line in shown.trim_end().splitn(MAX_LOGGED_LINES, '\n') {
             debug!(target: "agent", "Event '{}' script output: {line}", event_kind_name(event));
         }
         // The output for a query is the answer, which is not truncated.
-        if !matches!(event, Event::Query { .. }) && outcome.written > LOGGED_OUTPUT_MAX_BYTES as u64 {
+        if !matches!(event, Event::Query { .. }) && outcome.total_bytes > LOGGED_OUTPUT_MAX_BYTES as u64 {
             warn!(
                 target: "agent",
                 "Script '{}' generated {} bytes of output, truncated to {LOGGED_OUTPUT_MAX_BYTES}",
-                self.spec.script, outcome.written
+                self.spec.script, outcome.total_bytes
             );
         }
     }
@@ -247,13 +247,13 @@ impl Handler {
     /// the query stays without a response. With output that is `TooLarge`, the only reason why the node
     /// refuses a response to an open query.
     async fn respond(&self, node: &Handle, event: &Event, outcome: Outcome) -> NoAnswer {
-        let (Event::Query { ltime, id, name, .. }, 1..) = (event, outcome.written) else {
+        let (Event::Query { ltime, id, name, .. }, 1..) = (event, outcome.total_bytes) else {
             return NoAnswer::NoOutput;
         };
-        let refused = if outcome.written > STREAM_ANSWER_MAX as u64 {
+        let refused = if outcome.total_bytes > STREAM_ANSWER_MAX as u64 {
             Some(format!(
                 "script '{}' generated {} bytes of output, but a response is limited to {STREAM_ANSWER_MAX}",
-                self.spec.script, outcome.written
+                self.spec.script, outcome.total_bytes
             ))
         } else {
             let ltime = *ltime;

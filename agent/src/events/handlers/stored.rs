@@ -85,7 +85,7 @@ fn is_retry_entry_for(queued: &Run, started: &Run) -> bool {
 }
 
 fn was_killed(run: &Run) -> bool {
-    matches!(&run.stage, Stage::Started(Some(process)) if survivor::was_killed(process))
+    matches!(&run.stage, Stage::Started(Some(process)) if survivor::was_killed_with_host(process))
 }
 
 impl Handlers {
@@ -281,7 +281,7 @@ impl Handlers {
                     }
                     forget(&shared);
                 }
-                never = survivor::remind(&process, &what), if blocks => match never {},
+                never = survivor::warn_periodically(&process, &what), if blocks => match never {},
                 // This agent is stopping too. The run stays stored, so the next agent continues the wait.
                 () = shared.wait_until_stopped() => {}
             }
@@ -486,7 +486,7 @@ mod tests {
     async fn interrupted_run_counts_as_ended_only_for_a_user_event_and_after_a_reboot() {
         let job = handler_spec(json!({"command": "true"}));
         // The scripts are gone: their process ID now belongs to this test, which started at another time.
-        let own = survivor::identify(std::process::id(), None).unwrap();
+        let own = survivor::identify_process(std::process::id(), None).unwrap();
         let this_boot = format!("{}1", own.birth);
         for (ltime, name, birth, ended) in [
             (1, "deploy", "last-boot 1", 1),
@@ -514,7 +514,7 @@ mod tests {
     #[tokio::test(flavor = "local")]
     async fn once_job_started_during_a_leave_is_repeated_after_a_restart() {
         let job = handler_spec(json!({"command": "true", "once": "yes"}));
-        let own = survivor::identify(std::process::id(), None).unwrap();
+        let own = survivor::identify_process(std::process::id(), None).unwrap();
         let started = |birth: &str| {
             let mut process = own.clone();
             process.birth = birth.to_owned();
@@ -551,7 +551,7 @@ mod tests {
     #[tokio::test(flavor = "local")]
     async fn plain_run_started_during_a_leave_is_repeated_only_after_a_reboot() {
         let plain = handler_spec(json!({"command": "true"}));
-        let own = survivor::identify(std::process::id(), None).unwrap();
+        let own = survivor::identify_process(std::process::id(), None).unwrap();
         let this_boot = format!("{}1", own.birth);
         for (earlier, birth, runs) in [
             (Stage::Waiting, "last-boot 1", 1),

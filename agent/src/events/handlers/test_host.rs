@@ -13,7 +13,7 @@ use super::stored::handler_id;
 use super::{Handlers, Order, Readiness};
 use crate::events::spec::HandlerSpec;
 use crate::events::test_node::TestNode;
-use crate::scripts::environment::WayIn;
+use crate::scripts::environment::RpcAccess;
 use crate::scripts::shell::{Shell, quoted};
 use fyrd_core::serf::{Event, MemberEventKind};
 use fyrd_runtime::snapshot::{Restored, Run, RunId, Stage, Watch};
@@ -51,7 +51,7 @@ impl TestHost {
             snapshot = config.restored.watch.clone();
         });
         let node = node.await;
-        let mut handlers = Handlers::new(node.handle.clone(), name.to_owned(), WayIn::default());
+        let mut handlers = Handlers::new(node.handle.clone(), name.to_owned(), RpcAccess::default());
         if cluster == ClusterState::Unreachable {
             Rc::get_mut(&mut handlers.shared).unwrap().rejoin_timeout = Duration::from_millis(10);
         }

@@ -13,51 +13,53 @@ use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe::Receiver;
 use tokio::process::{ChildStdin, Command};
 
-use crate::scripts::orphans::Own;
-use crate::scripts::script::{Keep, Kept};
+use crate::scripts::orphans::ScriptPidGuard;
+use crate::scripts::script::{OutputBuffer, OutputLimit};
 use crate::scripts::shell::{Shell, split};
 use crate::scripts::survivor;
 
-/// The interval at which the agent checks for the end of a process if it cannot receive the signal about it.
+/// The interval at which the agent checks whether a process has exited, if it cannot receive SIGCHLD.
 #[cfg(target_os = "linux")]
-const LOOK: std::time::Duration = std::time::Duration::from_millis(100);
+const EXIT_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(100);
 
 /// The reading end of a script's output, with the part that was read so far.
 pub struct Output {
     pipe: Receiver,
-    pub kept: Kept,
-    pub over: bool,
+    pub buffer: OutputBuffer,
+    pub is_eof: bool,
 }
 
 impl Output {
-    pub fn new(pipe: io::PipeReader, keep: Keep) -> io::Result<Output> {
+    pub fn new(pipe: io::PipeReader, keep: OutputLimit) -> io::Result<Output> {
         Ok(Output {
             pipe: Receiver::from_owned_fd(OwnedFd::from(pipe))?,
-            kept: Kept::new(keep),
-            over: false,
+            buffer: OutputBuffer::new(keep),
+            is_eof: false,
         })
     }
 
-    /// Leaves the rest of the output to a reader that outlives the agent. Returns false if there is none.
-    pub fn hand_over(&self) -> bool {
+    /// Passes the rest of the output to a process that discards it and outlives the agent. Returns false if
+    /// that process cannot be started.
+    pub fn detach(&self) -> bool {
         let copy = self.pipe.as_fd().try_clone_to_owned();
-        copy.and_then(survivor::discard).is_ok()
+        copy.and_then(survivor::spawn_discarding_reader).is_ok()
     }
 
     /// Reads until the end of the output. Cancel safe.
     pub async fn read_to_end(&mut self) -> io::Result<()> {
         let mut buffer = [0; 4096];
-        while !self.over {
+        while !self.is_eof {
             match self.pipe.read(&mut buffer).await? {
-                0 => self.over = true,
-                len => self.kept.push(buffer.get(..len).unwrap_or_default()),
+                0 => self.is_eof = true,
+                len => self.buffer.push(buffer.get(..len).unwrap_or_default()),
             }
         }
         Ok(())
     }
 }
 
-/// A pipe that holds the whole input, and ends there. Fails if the input does not fit.
+/// Creates a pipe that contains the whole input and whose write end is closed. Fails if the input does not
+/// fit.
 pub fn filled_pipe(input: &[u8]) -> io::Result<io::PipeReader> {
     let (reader, mut writer) = io::pipe()?;
     // Linux allows 1 MiB by default. If it refuses, the usual size may still be enough.
@@ -70,7 +72,7 @@ pub fn filled_pipe(input: &[u8]) -> io::Result<io::PipeReader> {
     Ok(reader)
 }
 
-/// The process to start for a command line.
+/// Builds the command that runs a command line, with or without a shell.
 pub fn command(line: &str, shell: Shell) -> io::Result<Command> {
     match shell {
         Shell::System => {
@@ -90,25 +92,25 @@ pub fn command(line: &str, shell: Shell) -> io::Result<Command> {
 /// A script's process, which has its own process group.
 pub struct Child {
     process: tokio::process::Child,
-    /// `None` once the process has been reaped.
-    own: Option<Own>,
-    ends_on_drop: bool,
+    /// Keeps the orphan reaper away from this process; `None` once the process has been reaped.
+    pid_guard: Option<ScriptPidGuard>,
+    kills_on_drop: bool,
 }
 
 impl Child {
     pub fn spawn(mut command: Command) -> io::Result<Child> {
         let process = command.process_group(0).spawn()?;
-        let own = Some(Own::new(process.id()));
+        let own = Some(ScriptPidGuard::new(process.id()));
         Ok(Child {
             process,
-            own,
-            ends_on_drop: false,
+            pid_guard: own,
+            kills_on_drop: false,
         })
     }
 
-    /// Makes the process group end when this value is dropped, for example at the end of the agent.
-    pub fn end_on_drop(&mut self) {
-        self.ends_on_drop = true;
+    /// Makes dropping this value kill the process group, for example when the agent exits.
+    pub fn kill_on_drop(&mut self) {
+        self.kills_on_drop = true;
     }
 
     pub fn id(&self) -> Option<u32> {
@@ -119,10 +121,10 @@ impl Child {
         self.process.stdin.take()
     }
 
-    /// Waits until the process has ended, but leaves the reaping to [`Child::wait`]. Until then the group keeps its
-    /// number.
+    /// Waits until the process has exited, but leaves the reaping to [`Child::wait`]. Until then, the ID of
+    /// its group cannot be reused.
     #[cfg(target_os = "linux")]
-    pub async fn ended(&self) {
+    pub async fn wait_without_reaping(&self) {
         use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
         use tokio::signal::unix::{SignalKind, signal};
         let Some(id) = self.process.id().and_then(|id| i32::try_from(id).ok()) else {
@@ -135,31 +137,31 @@ impl Child {
                 Ok(children) => {
                     children.recv().await;
                 }
-                Err(_) => tokio::time::sleep(LOOK).await,
+                Err(_) => tokio::time::sleep(EXIT_POLL_INTERVAL).await,
             }
         }
     }
 
-    /// Waits until the process has ended. Other systems only report this by reaping the process. The group then gets no
-    /// more signals, so processes that the script has left behind live on.
+    /// Waits until the process has exited. On systems other than Linux, that reaps the process. Its group
+    /// then gets no more signals, so processes that the script has left behind keep running.
     #[cfg(not(target_os = "linux"))]
-    pub async fn ended(&mut self) {
+    pub async fn wait_without_reaping(&mut self) {
         let _ = self.process.wait().await;
     }
 
     pub async fn wait(&mut self) -> io::Result<ExitStatus> {
         let status = self.process.wait().await;
-        self.own = None;
+        self.pid_guard = None;
         status
     }
 
     /// Sends SIGTERM to the group.
-    pub fn ask_to_end(&mut self) {
+    pub fn terminate(&mut self) {
         self.signal_group(Signal::SIGTERM);
     }
 
     /// Sends SIGKILL to the group.
-    pub fn end(&mut self) {
+    pub fn kill(&mut self) {
         self.signal_group(Signal::SIGKILL);
     }
 
@@ -174,8 +176,8 @@ impl Child {
 
 impl Drop for Child {
     fn drop(&mut self) {
-        if self.ends_on_drop {
-            self.end();
+        if self.kills_on_drop {
+            self.kill();
         }
     }
 }
@@ -202,12 +204,12 @@ pub fn signal_name(number: i32) -> String {
     name.to_string()
 }
 
-/// A script's output as text for people.
-pub fn text(output: &[u8]) -> Cow<'_, str> {
+/// Decodes a script's output for log lines and error messages.
+pub fn decode_output(output: &[u8]) -> Cow<'_, str> {
     String::from_utf8_lossy(output)
 }
 
-/// The output as text for other systems. Unix needs no conversion.
-pub fn as_text(output: Vec<u8>) -> Vec<u8> {
+/// Converts the output to Unix line endings, which on Unix it has already.
+pub fn normalize_line_endings(output: Vec<u8>) -> Vec<u8> {
     output
 }

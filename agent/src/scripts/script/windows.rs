@@ -1,4 +1,4 @@
-//! Scripts on Windows. Each script has a job object. When the job ends, all its processes end.
+//! Scripts on Windows. Each script has a job object, and terminating the job kills all its processes.
 
 use std::borrow::Cow;
 use std::io::{self, Read, Write};
@@ -10,15 +10,16 @@ use tokio::sync::mpsc;
 use windows::Win32::System::Threading::CREATE_NEW_PROCESS_GROUP;
 use winsafe::{MultiByteToWideChar, co};
 
-use crate::scripts::script::{Keep, Kept};
+use crate::scripts::script::{OutputBuffer, OutputLimit};
 use crate::scripts::shell::{Shell, split};
 
-/// The bytes that a pipe takes without a reader. A longer write would block the agent.
-const PIPE_HOLDS: usize = 4000;
+/// The number of bytes that can be written to a pipe without a reader. A longer write would block the agent.
+const PIPE_CAPACITY: usize = 4000;
 
-/// A pipe that holds the whole input, and ends there. Fails if the input does not fit.
+/// Creates a pipe that contains the whole input and whose write end is closed. Fails if the input does not
+/// fit.
 pub fn filled_pipe(input: &[u8]) -> io::Result<io::PipeReader> {
-    if input.len() > PIPE_HOLDS {
+    if input.len() > PIPE_CAPACITY {
         return Err(io::ErrorKind::WouldBlock.into());
     }
     let (reader, mut writer) = io::pipe()?;
@@ -29,14 +30,14 @@ pub fn filled_pipe(input: &[u8]) -> io::Result<io::PipeReader> {
 /// A script's output, with the thread that reads it.
 pub struct Output {
     chunks: mpsc::Receiver<io::Result<Vec<u8>>>,
-    pub kept: Kept,
-    pub over: bool,
+    pub buffer: OutputBuffer,
+    pub is_eof: bool,
 }
 
 impl Output {
     /// Starts the thread that reads the output, because Windows has no asynchronous reads from such a pipe. The thread
     /// ends when the last writer closes the pipe.
-    pub fn new(mut pipe: io::PipeReader, keep: Keep) -> io::Result<Output> {
+    pub fn new(mut pipe: io::PipeReader, keep: OutputLimit) -> io::Result<Output> {
         let (sender, chunks) = mpsc::channel(1);
         let read = move || {
             let mut buffer = [0; 4096];
@@ -57,27 +58,27 @@ impl Output {
             .spawn(read)?;
         Ok(Output {
             chunks,
-            kept: Kept::new(keep),
-            over: false,
+            buffer: OutputBuffer::new(keep),
+            is_eof: false,
         })
     }
 
-    /// Returns false: a closed pipe does not end a script here, so no reader has to outlive the agent.
-    pub fn hand_over(&self) -> bool {
+    /// Returns false: on Windows a closed pipe does not kill a script, so no reader has to outlive the agent.
+    pub fn detach(&self) -> bool {
         false
     }
 
     /// Reads until the end of the output. Cancel safe.
     pub async fn read_to_end(&mut self) -> io::Result<()> {
         while let Some(chunk) = self.chunks.recv().await {
-            self.kept.push(&chunk?);
+            self.buffer.push(&chunk?);
         }
-        self.over = true;
+        self.is_eof = true;
         Ok(())
     }
 }
 
-/// The process to start for a command line.
+/// Builds the command that runs a command line, with or without a shell.
 pub fn command(line: &str, shell: Shell) -> io::Result<Command> {
     match shell {
         Shell::System => {
@@ -98,10 +99,10 @@ pub fn command(line: &str, shell: Shell) -> io::Result<Command> {
     }
 }
 
-/// A script's process, which has its own job.
+/// A script's process, which has its own job object.
 pub struct Child {
     process: Box<dyn ChildWrapper>,
-    ends_on_drop: bool,
+    kills_on_drop: bool,
 }
 
 impl Child {
@@ -114,13 +115,13 @@ impl Child {
             .wrap(JobObject);
         command.spawn().map(|process| Child {
             process,
-            ends_on_drop: false,
+            kills_on_drop: false,
         })
     }
 
-    /// Makes the job end when this value is dropped, for example at the end of the agent.
-    pub fn end_on_drop(&mut self) {
-        self.ends_on_drop = true;
+    /// Makes dropping this value kill all processes of the job object, for example when the agent exits.
+    pub fn kill_on_drop(&mut self) {
+        self.kills_on_drop = true;
     }
 
     pub fn id(&self) -> Option<u32> {
@@ -136,18 +137,19 @@ impl Child {
         self.process.inner_mut().wait().await
     }
 
-    /// Waits until the process has ended. [`Child::wait`] then returns its exit status.
-    pub async fn ended(&mut self) {
+    /// Waits until the process has exited. [`Child::wait`] then returns its exit status.
+    pub async fn wait_without_reaping(&mut self) {
         let _ = self.wait().await;
     }
 
-    /// Does nothing: Windows has no request to end that most programs understand.
-    pub fn ask_to_end(&mut self) {
-        self.end();
+    /// Kills the script's processes at once, because Windows has no equivalent of SIGTERM that most programs
+    /// understand.
+    pub fn terminate(&mut self) {
+        self.kill();
     }
 
-    /// Ends all processes of the job.
-    pub fn end(&mut self) {
+    /// Kills all processes of the job object.
+    pub fn kill(&mut self) {
         // The job may have ended already.
         let _ = self.process.start_kill();
     }
@@ -155,8 +157,8 @@ impl Child {
 
 impl Drop for Child {
     fn drop(&mut self) {
-        if self.ends_on_drop {
-            self.end();
+        if self.kills_on_drop {
+            self.kill();
         }
     }
 }
@@ -170,9 +172,10 @@ pub fn signal_name(number: i32) -> String {
     number.to_string()
 }
 
-/// A script's output as text for people. Windows programs write in the console's code page, or in UTF-8 if they are
-/// configured so. A script may run programs of both kinds.
-pub fn text(output: &[u8]) -> Cow<'_, str> {
+/// Decodes a script's output for log lines and error messages. Windows programs write in the console's code
+/// page, or in UTF-8 if they are configured so. A script may run programs of both kinds, so each line is
+/// decoded separately.
+pub fn decode_output(output: &[u8]) -> Cow<'_, str> {
     let read = |line| match str::from_utf8(line) {
         Err(error) if error.error_len().is_some() => {
             let text = MultiByteToWideChar(co::CP::OEMCP, co::MBC::NoValue, line);
@@ -188,7 +191,7 @@ pub fn text(output: &[u8]) -> Cow<'_, str> {
     lines.map(read).collect::<String>().into()
 }
 
-/// The output as text for other systems, which read the answers to queries. CR LF becomes LF.
-pub fn as_text(output: Vec<u8>) -> Vec<u8> {
+/// Converts CR LF to LF, because hosts with other operating systems read the responses to queries.
+pub fn normalize_line_endings(output: Vec<u8>) -> Vec<u8> {
     crate::scripts::script::unix_line_ends(output)
 }

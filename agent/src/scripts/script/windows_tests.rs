@@ -13,14 +13,14 @@ async fn run_for(shell: Shell, command: &str, time_limit: Option<Duration>) -> O
         variables: vec![("SERF_EVENT".to_string(), "user".to_string())],
         input: b"in\n".to_vec(),
         time_limit,
-        keep: Keep::Last(8 * 1024),
-        complaints_apart: false,
+        output_limit: OutputLimit::Last(8 * 1024),
+        inherit_stderr: false,
     };
     run(&script, std::future::pending()).await
 }
 
 #[tokio::test(flavor = "current_thread")]
-async fn outcomes() {
+async fn outcome_has_the_output_and_exit_status_of_the_script() {
     let directory = tempfile::Builder::new().prefix("a b ").tempdir().unwrap();
     let batch = directory.path().join("x y.cmd");
     std::fs::write(&batch, "@echo off\r\necho [%~1] [%~2]\r\nexit /b 3\r\n").unwrap();
@@ -37,15 +37,25 @@ async fn outcomes() {
         (Shell::System, "echo %SERF_EVENT%", "user\n", Ok(())),
         (Shell::System, &reads, "read in\n", Ok(())),
         (Shell::System, "echo \"a b\" \"c d\"", "\"a b\" \"c d\"\n", Ok(())),
-        (Shell::System, "exit 5", "", Err(Failure::Status(5))),
-        (Shell::System, &quoted, "[one two] [a]\n", Err(Failure::Status(3))),
+        (Shell::System, "exit 5", "", Err(Failure::ExitStatus(5))),
+        (
+            Shell::System,
+            &quoted,
+            "[one two] [a]\n",
+            Err(Failure::ExitStatus(3)),
+        ),
         (
             Shell::None,
             "cmd /C \"echo %SERF_EVENT%&exit 4\"",
             "user\n",
-            Err(Failure::Status(4)),
+            Err(Failure::ExitStatus(4)),
         ),
-        (Shell::None, &slashes, "[one two] [x]\n", Err(Failure::Status(3))),
+        (
+            Shell::None,
+            &slashes,
+            "[one two] [x]\n",
+            Err(Failure::ExitStatus(3)),
+        ),
     ];
     for (shell, command, output, result) in table {
         let outcome = run_for(shell, command, Some(Duration::from_secs(60))).await;
@@ -70,16 +80,16 @@ fn input_is_written_in_advance_only_if_it_fits_into_a_pipe() {
 }
 
 #[test]
-fn output_in_the_code_page_of_consoles_becomes_text() {
+fn output_in_the_console_code_page_is_decoded() {
     let page = [
         b"\x81ber\r\n".to_vec(),
         "über\r\n".into(),
         b"\xe1\r\nf\x81r".to_vec(),
     ]
     .concat();
-    assert_eq!(text(&page), "über\r\nüber\r\nß\r\nfür");
+    assert_eq!(decode_output(&page), "über\r\nüber\r\nß\r\nfür");
     assert_eq!(
-        text(&"für".as_bytes()[..2]),
+        decode_output(&"für".as_bytes()[..2]),
         "f\u{fffd}",
         "cut within a character"
     );
@@ -91,7 +101,7 @@ fn is_held(file: &Path) -> bool {
     opened.is_err_and(|error| error.kind() != std::io::ErrorKind::NotFound)
 }
 
-/// Runs a command that holds this file open, and says whether it did so before the time limit.
+/// Runs a command until it times out. Returns true if it had opened the file `held` by then.
 async fn ran_until(limit: Duration, command: &str, held: &Path) -> bool {
     let start = Instant::now();
     let script = run_for(Shell::System, command, Some(limit));
@@ -105,7 +115,7 @@ async fn ran_until(limit: Duration, command: &str, held: &Path) -> bool {
     };
     assert_eq!(
         outcome.result,
-        Err(Failure::TimeLimit(limit)),
+        Err(Failure::TimedOut(limit)),
         "{command}: {outcome:?}"
     );
     assert!(start.elapsed() < limit + Duration::from_secs(30), "{command}");
@@ -113,7 +123,7 @@ async fn ran_until(limit: Duration, command: &str, held: &Path) -> bool {
 }
 
 #[tokio::test(flavor = "current_thread")]
-async fn the_time_limit_ends_the_whole_tree() {
+async fn timeout_kills_the_whole_process_tree() {
     // A child of the shell, and a child of a second shell.
     for command in ["ping -n 600 127.0.0.1", "cmd /C ping -n 600 127.0.0.1"] {
         let directory = tempfile::tempdir().unwrap();
