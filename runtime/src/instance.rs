@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::task::JoinHandle;
 
-use crate::driver::{Driver, DriverConfig, Ended, Handle, Sockets};
+use crate::driver::{Driver, DriverConfig, Handle, Sockets, StopReason};
 use crate::hosts::{Hosts, Identity};
 use crate::problem::Problem;
 use crate::seeds::{Resolve, Seeker};
@@ -46,7 +46,7 @@ impl Instance {
             seeker: Seeker {
                 driver: handle.clone(),
                 port: seed_port,
-                home: config.home,
+                home: config.link_scope,
                 resolve_seed,
             },
             driver,
@@ -55,8 +55,8 @@ impl Instance {
     }
 
     /// Spawns the driver and the tasks that serve it. Returns the driver's task.
-    pub async fn start(self) -> JoinHandle<Ended> {
-        if let Ok(names) = self.handle.subscribe_look_ups().await {
+    pub async fn start(self) -> JoinHandle<StopReason> {
+        if let Ok(names) = self.handle.subscribe_name_lookups().await {
             tokio::spawn(self.seeker.look_up_for_node(names));
         }
         tokio::spawn(self.handle.maintain_keys());

@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tracing::{info, warn};
 
 use crate::address;
-use crate::driver::{Handle, HomeLink, Stopped};
+use crate::driver::{Handle, LinkScope, Stopped};
 use crate::go;
 use crate::problem::{Advice, Problem};
 
@@ -61,7 +61,7 @@ pub struct Seeker {
     /// The port for seeds that name none.
     pub port: u16,
     /// The network link to which link-local addresses of members belong.
-    pub home: HomeLink,
+    pub home: LinkScope,
     /// Finds the addresses of a configured seed. Such a seed may also name a program that prints addresses.
     pub resolve_seed: Resolve,
 }
@@ -192,7 +192,7 @@ impl Seeker {
             });
             let looked_up = looked_up.collect();
             known.clear();
-            if self.driver.tell(Input::LookedUp(looked_up)).await.is_err() {
+            if self.driver.send_input(Input::LookedUp(looked_up)).await.is_err() {
                 return;
             }
         }
@@ -201,7 +201,7 @@ impl Seeker {
     async fn look_up(self, name: Arc<str>, resolve: Resolve) -> LookedUp {
         let mut found = resolve(Arc::clone(&name), self.port).await;
         for target in found.iter_mut().flatten() {
-            target.addr = self.home.enter(target.addr);
+            target.addr = self.home.strip_scope(target.addr);
         }
         // The core needs only the text, for its own answers.
         let found = found.map_err(|problem| problem.to_string());

@@ -21,7 +21,9 @@ use super::view::View;
 use super::{Agent, Error, Join};
 use fyrd_runtime::address::{self, DEFAULT_PORT};
 use fyrd_runtime::clock;
-use fyrd_runtime::driver::{DriverConfig, Ended, Handle, HomeLink, Node, Patience, Sockets};
+use fyrd_runtime::driver::{
+    DriverConfig, Handle, LinkScope, MissingAddressPolicy, Node, Sockets, StopReason,
+};
 use fyrd_runtime::hosts::{self, Hosts};
 use fyrd_runtime::instance::Instance;
 use fyrd_runtime::members::reserved::ADDRESS_TAGS;
@@ -101,7 +103,7 @@ struct Running {
     seeds: Vec<String>,
     view: Arc<View>,
     joins: mpsc::UnboundedReceiver<Join>,
-    node: JoinHandle<Ended>,
+    node: JoinHandle<StopReason>,
     follower: JoinHandle<()>,
 }
 
@@ -139,7 +141,7 @@ impl Running {
         let restored = Restored::open(settings.snapshot.as_deref(), &node)?;
         let seeks = !settings.join.is_empty() || restored.remembers_living();
         let mut config = DriverConfig {
-            home: HomeLink::of(std::iter::once(bind).chain(advertise)),
+            link_scope: LinkScope::from_addresses(std::iter::once(bind).chain(advertise)),
             keyring,
             keyring_file: settings.keyring_file,
             label: settings.label,
@@ -148,20 +150,26 @@ impl Running {
             ..DriverConfig::new(node)
         };
         if settings.follow_network {
-            let patience = if seeks { Patience::Waits } else { Patience::None };
+            let patience = if seeks {
+                MissingAddressPolicy::Wait
+            } else {
+                MissingAddressPolicy::Fail
+            };
             config
-                .follow((bind, None), advertise, patience)
+                .set_dynamic_address((bind, None), advertise, patience)
                 .map_err(setting("bind"))?;
             config.nat_mode = NatMode::Auto;
         } else {
-            config.announce(bind, advertise).map_err(setting("bind"))?;
+            config
+                .set_fixed_address(bind, advertise)
+                .map_err(setting("bind"))?;
         }
         let refused = |problem: Problem| Error::Refused(problem.to_string());
         let sockets = Sockets::open(bind).await?;
         let instance = Instance::create(sockets, &mut config, seed_port, resolve_name).map_err(refused)?;
         let handle = instance.handle.clone();
         let hosts = instance.hosts.clone();
-        let view = Arc::new(View::new(Arc::clone(handle.search())));
+        let view = Arc::new(View::new(Arc::clone(handle.peer_search())));
         let events = handle.subscribe(EVENT_QUEUE).await?;
         let follower = tokio::spawn(follow(Arc::clone(&view), handle.clone(), events, hosts));
         let (sender, joins) = mpsc::unbounded_channel();
@@ -218,7 +226,7 @@ impl Running {
             }
         };
         // An error means that the node has ended. Then the agent ends as well.
-        let _ = self.seeker.driver.tell(Input::Seeds(seeds)).await;
+        let _ = self.seeker.driver.send_input(Input::Seeds(seeds)).await;
         Ok(())
     }
 
@@ -261,7 +269,7 @@ impl Running {
                     None => break self.seeker.driver.stop().await,
                 },
                 ended = &mut self.node => {
-                    if let Ok(Ended::LostName) = ended {
+                    if let Ok(StopReason::LostName) = ended {
                         self.view.note_lost_name();
                     }
                     break;

@@ -18,7 +18,7 @@ use super::zone::Zone;
 use crate::events::source::MemberSource;
 use crate::go;
 use crate::listen::{self, Connection, Listener, Slot, Slots};
-use fyrd_runtime::driver::{ACCEPT_PAUSE, Sources, is_of_one_datagram};
+use fyrd_runtime::driver::{ACCEPT_ERROR_BACKOFF, SourceAddresses, is_per_datagram_error};
 use fyrd_runtime::problem::Problem;
 
 /// The maximum size of a question. A name has at most 255 bytes. The other bytes are room for options.
@@ -86,7 +86,7 @@ impl<S: MemberSource> Names<S> {
 
 async fn datagrams<S: MemberSource>(socket: &UdpSocket, names: &Names<S>) {
     let mut buffer = vec![0; DNS_QUESTION_MAX];
-    let mut sources = Sources::of(socket);
+    let mut sources = SourceAddresses::enable_on(socket);
     loop {
         let received = socket.readable().await.and_then(|()| match &mut sources {
             Some(sources) => sources.try_recv_from(socket, &mut buffer),
@@ -104,10 +104,11 @@ async fn datagrams<S: MemberSource>(socket: &UdpSocket, names: &Names<S>) {
                 // The gossip of the agent runs on the same thread and must not wait.
                 yield_now().await;
             }
-            Err(error) if error.kind() == std::io::ErrorKind::WouldBlock || is_of_one_datagram(&error) => {}
+            Err(error) if error.kind() == std::io::ErrorKind::WouldBlock || is_per_datagram_error(&error) => {
+            }
             Err(error) => {
                 error!(target: "agent.dns", "Failed to read a query: {error}");
-                sleep(ACCEPT_PAUSE).await;
+                sleep(ACCEPT_ERROR_BACKOFF).await;
             }
         }
     }

@@ -11,11 +11,11 @@ use fyrd_core::serf::{Answer, Command, JoinTarget, MemberStatus};
 use fyrd_core::swim::members::Facts;
 use fyrd_core::swim::profile::Profile;
 use fyrd_runtime::clock;
-use fyrd_runtime::driver::{Driver, DriverConfig, Ended, Handle, Sockets};
+use fyrd_runtime::driver::{Driver, DriverConfig, Handle, Sockets, StopReason};
 
 pub(super) struct TestNode {
     pub handle: Handle,
-    driver: JoinHandle<Ended>,
+    driver: JoinHandle<StopReason>,
     /// Sockets at the address of the failed members. They stay bound, so that no other test gets their
     /// packets.
     _failed_member_sockets: Sockets,

@@ -20,7 +20,7 @@ use super::feed::Feed;
 use super::gate::Gate;
 use super::route::{self, Shared};
 use crate::listen::{self, Connection, Listener, Slot, Slots};
-use fyrd_runtime::driver::ACCEPT_PAUSE;
+use fyrd_runtime::driver::ACCEPT_ERROR_BACKOFF;
 use fyrd_runtime::pace::Pace;
 
 /// The maximum number of HTTP connections at a time. Each costs some 20 KiB of buffers, and scrapers and balancers need
@@ -72,7 +72,7 @@ pub async fn serve<B: Backend>(listener: Listener, backend: B, gate: Gate) {
 /// wait for the client.
 async fn refuse(mut connection: Connection) {
     debug!(target: "agent.http", "Refused client: {}", connection.peer);
-    let _ = timeout(ACCEPT_PAUSE, connection.writer.write_all(FULL)).await;
+    let _ = timeout(ACCEPT_ERROR_BACKOFF, connection.writer.write_all(FULL)).await;
 }
 
 /// Serves a client. Between two requests, a new client may take its slot.

@@ -7,7 +7,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::{Connection, Listener, Slot, Slots};
-use fyrd_runtime::driver::ACCEPT_PAUSE;
+use fyrd_runtime::driver::ACCEPT_ERROR_BACKOFF;
 
 /// Serves each client that gets a slot in its own task, and refuses the other clients. `log` reports clients
 /// that could not be accepted. Dropping the future closes all connections. Call this within a `LocalRuntime`.
@@ -41,6 +41,6 @@ pub(crate) async fn serve<S, R>(
             Err(error) => log(error),
         }
         // The pause keeps a client that retries at once from occupying the agent.
-        sleep(ACCEPT_PAUSE).await;
+        sleep(ACCEPT_ERROR_BACKOFF).await;
     }
 }

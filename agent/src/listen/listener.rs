@@ -11,7 +11,7 @@ use tokio::net::TcpListener;
 use crate::go;
 use crate::listen::connection::Connection;
 use crate::listen::connection::Entrance;
-use fyrd_runtime::driver::{LISTEN_BACKLOG, forbids_fallback};
+use fyrd_runtime::driver::{LISTEN_BACKLOG, forbids_ipv4_fallback};
 use fyrd_runtime::problem::Problem;
 
 /// The idle time after which the system checks that an RPC client's host is still there.
@@ -166,7 +166,7 @@ pub(crate) fn bind<T>(addr: SocketAddr, bind_one: impl Fn(SocketAddr) -> io::Res
     let both = bind_one(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), addr.port()));
     both.or_else(|error| {
         // Another program uses the port for IPv6. An agent that wants IPv6 must not silently listen on IPv4 alone.
-        if (addr.is_ipv6() && error.kind() == ErrorKind::AddrInUse) || forbids_fallback(&error) {
+        if (addr.is_ipv6() && error.kind() == ErrorKind::AddrInUse) || forbids_ipv4_fallback(&error) {
             return Err(error);
         }
         bind_one(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), addr.port()))
@@ -186,7 +186,8 @@ pub(crate) fn socket(addr: SocketAddr, kind: Type) -> io::Result<Socket> {
 
 /// True if a process listens on this TCP address.
 pub(crate) fn is_port_in_use(addr: SocketAddr) -> bool {
-    bind(addr, bind_tcp).is_err_and(|error| error.kind() == ErrorKind::AddrInUse || forbids_fallback(&error))
+    bind(addr, bind_tcp)
+        .is_err_and(|error| error.kind() == ErrorKind::AddrInUse || forbids_ipv4_fallback(&error))
 }
 
 /// True if a process listens on this Unix socket.

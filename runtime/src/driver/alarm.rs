@@ -1,8 +1,8 @@
 //! The timer of the driver's loop.
 //!
-//! Tokio keeps its timers in wheels of slots, so a timer of a second wakes the process twice: when its slot comes, and
-//! when it is due. An idle agent does little else, and on a busy host each wake has to load it into the caches again.
-//! On Linux, the driver uses a timer of the kernel, which wakes the process once.
+//! Tokio's timer wheel wakes the process twice for a timer of a second: when its slot comes up, and when it
+//! is due. An idle agent does little else, and on a busy host each wakeup starts with cold CPU caches. So on
+//! Linux the driver uses a timerfd, which wakes the process once.
 
 use fyrd_core::time::Time;
 
@@ -11,7 +11,7 @@ use crate::clock;
 /// A timer that can be set any number of times.
 #[derive(Debug, Default)]
 pub(super) struct Alarm {
-    at: Option<Time>,
+    deadline: Option<Time>,
     #[cfg(target_os = "linux")]
     kernel: Option<kernel::Timer>,
 }
@@ -20,8 +20,8 @@ impl Alarm {
     /// Creates a timer that is not set. Call this within a tokio runtime.
     pub(super) fn new() -> Alarm {
         Alarm {
-            at: None,
-            // The kernel's timer. If it cannot be created or fails, tokio's timers replace it.
+            deadline: None,
+            // If the timerfd cannot be created or fails later, tokio's timers are used instead.
             #[cfg(target_os = "linux")]
             kernel: kernel::Timer::new().ok(),
         }
@@ -29,10 +29,10 @@ impl Alarm {
 
     /// Sets the timer to this time; `None` disarms it.
     pub(super) fn set(&mut self, at: Option<Time>) {
-        if self.at == at {
+        if self.deadline == at {
             return;
         }
-        self.at = at;
+        self.deadline = at;
         #[cfg(target_os = "linux")]
         if let Some(kernel) = &self.kernel
             && kernel.set(at).is_err()
@@ -42,20 +42,20 @@ impl Alarm {
     }
 
     /// Waits until the timer expires.
-    pub(super) async fn ring(&mut self) {
+    pub(super) async fn wait(&mut self) {
         #[cfg(target_os = "linux")]
         if let Some(kernel) = &mut self.kernel {
-            if kernel.ring().await.is_ok() {
-                self.at = None;
+            if kernel.wait().await.is_ok() {
+                self.deadline = None;
                 return;
             }
             self.kernel = None;
         }
-        match self.at {
+        match self.deadline {
             Some(at) => tokio::time::sleep(at.since(clock::now())).await,
             None => std::future::pending().await,
         }
-        self.at = None;
+        self.deadline = None;
     }
 }
 
@@ -98,7 +98,7 @@ mod kernel {
             Ok(self.timer.set(left, TimerSetTimeFlags::empty())?)
         }
 
-        pub(super) async fn ring(&mut self) -> io::Result<()> {
+        pub(super) async fn wait(&mut self) -> io::Result<()> {
             // The kernel writes a count of 8 bytes. The buffer is larger, because a short read tells tokio that no data
             // is left.
             self.expirations.read(&mut [0; 16]).await.map(drop)
@@ -114,7 +114,7 @@ mod tests {
 
     use super::*;
 
-    /// The kernel's timer, if there is one, and tokio's.
+    /// One alarm that uses the timerfd where there is one, and one that uses tokio's timers.
     fn alarms() -> Vec<Alarm> {
         vec![Alarm::new(), Alarm::default()]
     }
@@ -130,30 +130,30 @@ mod tests {
                 let due = clock::now() + wait;
                 alarm.set(Some(due));
                 alarm.set(Some(due));
-                timeout(ms(30_000), alarm.ring()).await.expect("it rings");
+                timeout(ms(30_000), alarm.wait()).await.expect("it rings");
                 assert!(clock::now() >= due);
             }
-            // In the past is now.
+            // A deadline in the past expires at once.
             let past = clock::now();
             tokio::time::sleep(ms(2)).await;
             alarm.set(Some(past));
-            timeout(ms(30_000), alarm.ring()).await.expect("it rings");
+            timeout(ms(30_000), alarm.wait()).await.expect("it rings");
         }
     }
 
     #[tokio::test]
-    async fn only_the_last_time_counts() {
+    async fn setting_the_alarm_again_replaces_the_earlier_deadline() {
         for mut alarm in alarms() {
             let start = clock::now();
             alarm.set(Some(start + ms(1)));
-            // The alarm has expired, but `ring` was not called yet.
+            // The alarm has expired, but `wait` has not been called yet.
             tokio::time::sleep(ms(5)).await;
             alarm.set(Some(start + ms(60)));
-            timeout(ms(30_000), alarm.ring()).await.expect("it rings");
+            timeout(ms(30_000), alarm.wait()).await.expect("it rings");
             assert!(clock::now().since(start) >= ms(60));
             alarm.set(Some(clock::now() + ms(1)));
             alarm.set(None);
-            assert!(timeout(ms(50), alarm.ring()).await.is_err(), "it is not set");
+            assert!(timeout(ms(50), alarm.wait()).await.is_err(), "it is not set");
         }
     }
 
@@ -161,9 +161,9 @@ mod tests {
     async fn a_cancelled_wait_misses_no_expiration() {
         for mut alarm in alarms() {
             alarm.set(Some(clock::now() + ms(30)));
-            assert!(timeout(ms(1), alarm.ring()).await.is_err());
-            timeout(ms(30_000), alarm.ring()).await.expect("it rings");
-            assert!(timeout(ms(50), alarm.ring()).await.is_err(), "it rings once");
+            assert!(timeout(ms(1), alarm.wait()).await.is_err());
+            timeout(ms(30_000), alarm.wait()).await.expect("it rings");
+            assert!(timeout(ms(50), alarm.wait()).await.is_err(), "it rings once");
         }
     }
 }

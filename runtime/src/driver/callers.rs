@@ -1,4 +1,5 @@
-//! Passes answers to the callers that wait for them: the answers to commands, and those to running queries.
+//! Routes the results of commands and pings, and the replies to running queries, to the tasks that wait for
+//! them.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -9,18 +10,18 @@ use fyrd_core::endpoint::{PingError, PingId, PingReport};
 use fyrd_core::node::CommandId;
 use fyrd_core::serf::{Answer, QueryKey, QueryStatus, QueryUpdate, QueryUpdateKind};
 
-/// The maximum number of commands that wait for their answer. A join may take minutes, and each caller waits for its
-/// own.
-const COMMANDS_IN_FLIGHT: usize = 4096;
+/// The maximum number of commands that may await their result. A join can take minutes, so many may
+/// accumulate.
+const COMMANDS_IN_FLIGHT_MAX: usize = 4096;
 
-/// The maximum number of acknowledgements and answers that wait for a reader, for each query. The acknowledgements of a
-/// large cluster come in bursts, and none of them comes twice.
-const QUERY_ANSWERS_WAITING: usize = 4096;
+/// The maximum number of unread acks and responses that are queued for one query. In a large cluster, acks
+/// arrive in bursts, and a dropped one is not delivered again.
+const QUERY_REPLIES_MAX: usize = 4096;
 
-/// The maximum size of the answers that wait for a reader, for each query. Only answers above 64 KiB can reach it.
-const QUERY_ANSWERS_BYTES: usize = 256 << 20;
+/// The maximum total size of the unread responses to one query. Only responses above 64 KiB can reach it.
+const QUERY_REPLY_BYTES_MAX: usize = 256 << 20;
 
-/// The replies to a query. The queue ends when the query is over.
+/// The queue of replies to a query. It closes when the query has finished.
 pub type QueryAnswers = queue::Receiver<QueryReply>;
 
 /// What a member has sent in reply to a query.
@@ -31,62 +32,66 @@ pub enum QueryReply {
         /// The name of the member.
         from: String,
     },
-    /// The member has answered.
+    /// The member has responded.
     Response {
         /// The name of the member.
         from: String,
-        /// The answer.
+        /// The content of the response.
         payload: Vec<u8>,
     },
-    /// The member tells why it has not answered.
+    /// The member reports why it has not responded.
     Status(QueryStatus),
 }
 
-pub(super) type Asker = queue::Sender<QueryReply>;
+pub(super) type QueryReplySender = queue::Sender<QueryReply>;
 
-pub(super) type Pinger = oneshot::Sender<Result<PingReport, PingError>>;
+pub(super) type PingResultSender = oneshot::Sender<Result<PingReport, PingError>>;
 
-/// Creates the queue for the answers to one query.
-pub(super) fn answers() -> (Asker, QueryAnswers) {
-    queue::weighed(QUERY_ANSWERS_BYTES, |answer| {
+/// Creates the queue for the replies to one query.
+pub(super) fn query_reply_queue() -> (QueryReplySender, QueryAnswers) {
+    queue::weighed(QUERY_REPLY_BYTES_MAX, |answer| {
         let bytes = match answer {
             QueryReply::Response { payload, .. } => payload.len(),
             QueryReply::Ack { .. } => 0,
-            // A member sends few of them, and they must not take the place of answers.
+            // Members send few statuses. They weigh little, so that they do not displace responses.
             QueryReply::Status(_) => return size_of::<QueryReply>(),
         };
-        bytes.max(QUERY_ANSWERS_BYTES / QUERY_ANSWERS_WAITING)
+        bytes.max(QUERY_REPLY_BYTES_MAX / QUERY_REPLIES_MAX)
     })
 }
 
-/// The callers that wait for an answer.
+/// The reply channels of all commands, queries and pings that are in progress.
 #[derive(Debug, Default)]
-pub(super) struct Callers {
-    last_command: u64,
-    /// Callers whose commands are not answered yet, each with the queue for the answers to its query.
-    commands: HashMap<CommandId, (oneshot::Sender<Answer>, Option<Asker>)>,
-    /// The callers of running queries.
-    queries: BTreeMap<QueryKey, Asker>,
-    pings: BTreeMap<PingId, Pinger>,
+pub(super) struct PendingCalls {
+    last_command_id: u64,
+    /// The result channel of each pending command, and its reply queue if the command starts a query.
+    commands: HashMap<CommandId, (oneshot::Sender<Answer>, Option<QueryReplySender>)>,
+    /// The reply queue of each running query.
+    queries: BTreeMap<QueryKey, QueryReplySender>,
+    pings: BTreeMap<PingId, PingResultSender>,
 }
 
-impl Callers {
-    /// Adds the caller of a command and returns the command's number. If too many commands are waiting, the caller gets
-    /// an error.
-    pub fn add(&mut self, caller: oneshot::Sender<Answer>, asker: Option<Asker>) -> Option<CommandId> {
-        if self.commands.len() >= COMMANDS_IN_FLIGHT {
+impl PendingCalls {
+    /// Registers a command's result channel, and returns the command's id. If too many commands are pending,
+    /// sends an error to the channel and returns `None`.
+    pub fn add_command(
+        &mut self,
+        caller: oneshot::Sender<Answer>,
+        asker: Option<QueryReplySender>,
+    ) -> Option<CommandId> {
+        if self.commands.len() >= COMMANDS_IN_FLIGHT_MAX {
             let _ = caller.send(Answer::Failed("too many commands are pending".to_owned()));
             return None;
         }
-        self.last_command += 1;
-        let id = CommandId(self.last_command);
+        self.last_command_id += 1;
+        let id = CommandId(self.last_command_id);
         self.commands.insert(id, (caller, asker));
         Some(id)
     }
 
-    /// Passes the answer to the caller of a command. For a query, this answer contains the query's key, which
-    /// identifies the later answers.
-    pub fn answer(&mut self, id: CommandId, answer: Answer) {
+    /// Sends the result of a command to its caller. The result of starting a query contains the query's key,
+    /// under which its reply queue is then registered.
+    pub fn finish_command(&mut self, id: CommandId, answer: Answer) {
         let Some((caller, asker)) = self.commands.remove(&id) else {
             return;
         };
@@ -97,7 +102,7 @@ impl Callers {
         let _ = caller.send(answer);
     }
 
-    pub fn add_ping(&mut self, started: Result<PingId, PingError>, caller: Pinger) {
+    pub fn add_ping(&mut self, started: Result<PingId, PingError>, caller: PingResultSender) {
         match started {
             Ok(id) => {
                 self.pings.insert(id, caller);
@@ -114,15 +119,16 @@ impl Callers {
         }
     }
 
-    /// Passes on an acknowledgement or an answer to a query.
-    pub fn update(&mut self, update: QueryUpdate) {
+    /// Forwards an ack or a response to the query's reply queue, or closes the queue when the query has
+    /// finished.
+    pub fn handle_query_update(&mut self, update: QueryUpdate) {
         let key = (update.ltime, update.id);
         match update.kind {
             QueryUpdateKind::Ack { from } => self.reply(key, QueryReply::Ack { from }),
             QueryUpdateKind::Response { from, payload } => {
                 self.reply(key, QueryReply::Response { from, payload })
             }
-            // The end of a query closes the queue. So it needs no room, and the queue may be full.
+            // The end of a query is signalled by closing its queue, which works even if the queue is full.
             QueryUpdateKind::Done => {
                 self.queries.remove(&key);
             }
@@ -152,30 +158,30 @@ mod tests {
         update(key, QueryUpdateKind::Ack { from: "a".into() })
     }
 
-    /// Adds the caller of a query, and answers the query's command.
-    fn ask(callers: &mut Callers, answer: Answer) -> QueryAnswers {
+    /// Registers a query command, completes it with `answer`, and returns its reply queue.
+    fn register_query(callers: &mut PendingCalls, answer: Answer) -> QueryAnswers {
         let (caller, mut answered) = oneshot::channel();
-        let (asker, answers) = answers();
-        let id = callers.add(caller, Some(asker)).unwrap();
-        callers.answer(id, answer.clone());
+        let (asker, answers) = query_reply_queue();
+        let id = callers.add_command(caller, Some(asker)).unwrap();
+        callers.finish_command(id, answer.clone());
         assert_eq!(answered.try_recv(), Ok(answer));
         answers
     }
 
-    fn started() -> (Callers, QueryAnswers) {
-        let mut callers = Callers::default();
+    fn with_running_query() -> (PendingCalls, QueryAnswers) {
+        let mut callers = PendingCalls::default();
         let (ltime, id) = KEY;
-        let answers = ask(&mut callers, Answer::QueryStarted { ltime, id });
+        let answers = register_query(&mut callers, Answer::QueryStarted { ltime, id });
         (callers, answers)
     }
 
     #[test]
-    fn each_caller_gets_the_answers_to_its_query() {
-        let (mut callers, mut answers) = started();
-        callers.update(ack((1, 8)));
-        callers.update(ack(KEY));
-        callers.update(update(KEY, QueryUpdateKind::Done));
-        callers.update(ack(KEY));
+    fn a_caller_gets_only_the_replies_to_its_own_query() {
+        let (mut callers, mut answers) = with_running_query();
+        callers.handle_query_update(ack((1, 8)));
+        callers.handle_query_update(ack(KEY));
+        callers.handle_query_update(update(KEY, QueryUpdateKind::Done));
+        callers.handle_query_update(ack(KEY));
         assert_eq!(answers.try_recv(), Ok(QueryReply::Ack { from: "a".into() }));
         assert_eq!(answers.try_recv(), Err(TryRecvError::Disconnected));
         assert!(callers.queries.is_empty());
@@ -183,27 +189,27 @@ mod tests {
 
     #[test]
     fn a_slow_caller_can_miss_answers_but_not_the_end_of_a_query() {
-        let (mut callers, mut answers) = started();
-        for _ in 0..QUERY_ANSWERS_WAITING + 3 {
-            callers.update(ack(KEY));
+        let (mut callers, mut answers) = with_running_query();
+        for _ in 0..QUERY_REPLIES_MAX + 3 {
+            callers.handle_query_update(ack(KEY));
         }
-        callers.update(update(KEY, QueryUpdateKind::Done));
+        callers.handle_query_update(update(KEY, QueryUpdateKind::Done));
         let mut count = 0;
         while answers.try_recv().is_ok() {
             count += 1;
         }
-        assert_eq!((count, answers.take_lost()), (QUERY_ANSWERS_WAITING, 3));
+        assert_eq!((count, answers.take_lost()), (QUERY_REPLIES_MAX, 3));
         assert_eq!(answers.try_recv(), Err(TryRecvError::Disconnected));
     }
 
     #[test]
-    fn large_answers_that_wait_are_limited_by_their_size() {
-        let (mut callers, answers) = started();
+    fn queued_query_responses_are_limited_by_total_size() {
+        let (mut callers, answers) = with_running_query();
         let from = || "a".to_owned();
-        for _ in 0..QUERY_ANSWERS_WAITING {
-            // The system gives such memory only when it is used.
+        for _ in 0..QUERY_REPLIES_MAX {
+            // The operating system allocates zeroed pages lazily, so this uses little memory.
             let payload = vec![0; 1 << 20];
-            callers.update(update(
+            callers.handle_query_update(update(
                 KEY,
                 QueryUpdateKind::Response {
                     from: from(),
@@ -211,16 +217,16 @@ mod tests {
                 },
             ));
         }
-        let lost = QUERY_ANSWERS_WAITING - (QUERY_ANSWERS_BYTES >> 20);
+        let lost = QUERY_REPLIES_MAX - (QUERY_REPLY_BYTES_MAX >> 20);
         assert_eq!(answers.take_lost(), lost as u64);
     }
 
     #[test]
-    fn refused_queries_and_gone_callers_are_forgotten() {
-        let (mut callers, answers) = started();
+    fn refused_queries_and_dropped_receivers_leave_no_state() {
+        let (mut callers, answers) = with_running_query();
         drop(answers);
-        callers.update(ack(KEY));
-        let mut answers = ask(&mut callers, Answer::Failed("too long".into()));
+        callers.handle_query_update(ack(KEY));
+        let mut answers = register_query(&mut callers, Answer::Failed("too long".into()));
         assert_eq!(answers.try_recv(), Err(TryRecvError::Disconnected));
         assert!(callers.queries.is_empty() && callers.commands.is_empty());
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use fyrd_keys::Keyring;
 
-use super::HomeLink;
+use super::LinkScope;
 use crate::address::{self, NO_PRIVATE_ADDRESS, local::Scope};
 use crate::clock;
 use crate::go;
@@ -21,50 +21,52 @@ use fyrd_core::node::{NodeConfig, SiteSettings};
 /// The configuration of a driver.
 #[derive(Debug)]
 pub struct DriverConfig {
-    /// The node's configuration. Port 0 stands for the bound port. The driver itself sets the memory.
+    /// The node's configuration. Port 0 means the bound port. The driver sets `memory` from `restored`.
     pub node: NodeConfig,
     /// The network link to which link-local addresses of members belong.
-    pub home: HomeLink,
-    /// The keys; `None` means no encryption.
+    pub link_scope: LinkScope,
+    /// The keys; `Fail` means no encryption.
     pub keyring: Option<Keyring>,
-    /// How far the keys are in use.
-    pub step: EncryptionStep,
+    /// The current step of enabling encryption on a running cluster; `Done` if plaintext is rejected.
+    pub encryption_step: EncryptionStep,
     /// The path of the keyring file. Changes are saved there before they take effect. Without a file, changes are stored
     /// in the snapshot, if there is one.
     pub keyring_file: Option<PathBuf>,
     /// The cluster's label; empty if it has none.
     pub label: String,
-    /// The greatest difference between a packet's time and the local clock; `None` accepts any.
+    /// The maximum difference between a packet's timestamp and the local clock; `Fail` accepts any.
     pub replay_window: Option<Duration>,
-    /// Whether this host is a gateway or a guest.
+    /// Whether this host is a gateway (a relay), a guest (a host behind NAT), or neither.
     pub nat_mode: NatMode,
-    /// What the node knows of the host's addresses at its start.
+    /// How the node chooses the address that it advertises, and the host's addresses at the start.
     pub addresses: Addresses,
-    /// The addresses that the driver watches, if any.
+    /// Which of the host's addresses the driver watches for changes, if any.
     pub scope: Option<Scope>,
-    /// True if this host starts out of service, so that guests prefer other gateways.
+    /// True if this host starts out of service, so that hosts behind NAT prefer other gateways.
     pub is_draining: bool,
-    /// The site of this host, if sites have a tag.
+    /// The site (such as a data centre) of this host, if a tag that names sites is configured.
     pub site: Option<SiteSettings>,
-    /// The address of this host inside its site, and the tag that names sites.
-    pub inside: Option<(SocketAddr, String)>,
-    /// The state of the last run, from which the node continues.
+    /// The address at which members of the same site reach this host, and the name of the tag that names
+    /// sites.
+    pub site_local_address: Option<(SocketAddr, String)>,
+    /// The state that was restored from the snapshot.
     pub restored: Restored,
     /// True if the configuration names members to join.
     pub has_seeds: bool,
     /// True if members are discovered with mDNS.
-    pub discovers: bool,
+    pub uses_mdns: bool,
 }
 
 /// What a node does if its host has no private address at the start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Patience {
-    /// It does not start.
-    None,
-    /// It has seeds for one attempt, so it starts if it may announce a public address.
-    Seeds,
-    /// It waits for an address.
-    Waits,
+pub enum MissingAddressPolicy {
+    /// The start fails.
+    Fail,
+    /// The node has seeds for one join attempt, so it starts if encryption lets it advertise a public
+    /// address.
+    AllowPublic,
+    /// The node starts, and waits for an address.
+    Wait,
 }
 
 impl DriverConfig {
@@ -72,9 +74,9 @@ impl DriverConfig {
     pub fn new(node: NodeConfig) -> DriverConfig {
         DriverConfig {
             node,
-            home: HomeLink::default(),
+            link_scope: LinkScope::default(),
             keyring: None,
-            step: EncryptionStep::Done,
+            encryption_step: EncryptionStep::Done,
             keyring_file: None,
             label: String::new(),
             replay_window: None,
@@ -83,20 +85,24 @@ impl DriverConfig {
             scope: None,
             is_draining: false,
             site: None,
-            inside: None,
+            site_local_address: None,
             restored: Restored::default(),
             has_seeds: false,
-            discovers: false,
+            uses_mdns: false,
         }
     }
 
     /// True if the node starts with a keyring, and rejects plaintext.
     pub fn is_encrypted(&self) -> bool {
-        self.keyring.is_some() && self.step == EncryptionStep::Done
+        self.keyring.is_some() && self.encryption_step == EncryptionStep::Done
     }
 
-    /// Chooses the address that the node announces. `bind` is the address of its sockets.
-    pub fn announce(&mut self, bind: SocketAddr, advertise: Option<SocketAddr>) -> Result<(), Problem> {
+    /// Sets a fixed address for the node to advertise: `advertise`, or else one derived from `bind`.
+    pub fn set_fixed_address(
+        &mut self,
+        bind: SocketAddr,
+        advertise: Option<SocketAddr>,
+    ) -> Result<(), Problem> {
         self.node.addr = match advertise {
             Some(addr) => addr.ip().into(),
             None => address::announced(bind.ip())?,
@@ -105,13 +111,14 @@ impl DriverConfig {
         Ok(())
     }
 
-    /// Like [`DriverConfig::announce`], for a node that follows changes of the host's addresses. `interface` is set if
-    /// `bind` was chosen from its addresses, or is a wildcard because it has none. Returns the address to bind to.
-    pub fn follow(
+    /// Like [`DriverConfig::set_fixed_address`], but the node tracks changes of the host's addresses.
+    /// `interface` is set if `bind` is one of its addresses, or is a wildcard because it has none. Returns
+    /// the address to bind.
+    pub fn set_dynamic_address(
         &mut self,
         (bind, interface): (SocketAddr, Option<&str>),
         advertise: Option<SocketAddr>,
-        patience: Patience,
+        policy: MissingAddressPolicy,
     ) -> Result<SocketAddr, Problem> {
         let is_wildcard = bind.ip().to_canonical().is_unspecified();
         let scope = match interface {
@@ -126,15 +133,16 @@ impl DriverConfig {
             Err(error) if is_wildcard => return Err(go::os_error(&error).into()),
             Err(_) => Vec::new(),
         };
-        // A floating address may be bound while another host has it.
+        // The bound address may be a floating IP that another host has at the moment, so it is not listed.
         if is_fixed || !is_wildcard && list.is_empty() {
-            self.announce(bind, advertise)?;
+            self.set_fixed_address(bind, advertise)?;
             self.addresses = Addresses::Watched;
             self.scope = interface.map(|_| scope);
         } else {
             let private = list.iter().map(|local| local.ip).find(|ip| is_private(*ip));
-            let may_go_public = patience == Patience::Seeds && self.is_encrypted() && !list.is_empty();
-            if is_wildcard && private.is_none() && patience != Patience::Waits && !may_go_public {
+            let may_go_public =
+                policy == MissingAddressPolicy::AllowPublic && self.is_encrypted() && !list.is_empty();
+            if is_wildcard && private.is_none() && policy != MissingAddressPolicy::Wait && !may_go_public {
                 return Err(NO_PRIVATE_ADDRESS.into());
             }
             self.node.addr = match scope {
@@ -147,23 +155,25 @@ impl DriverConfig {
             self.scope = Some(scope);
         }
         Ok(match interface {
-            // Until the interface has an address, the sockets must not be open to other networks.
+            // Until the interface has an address, bind to loopback, so that other networks cannot reach the
+            // sockets.
             Some(_) if is_wildcard => SocketAddr::new(Ipv4Addr::LOCALHOST.into(), bind.port()),
             _ => bind,
         })
     }
 
-    /// Checks the configuration like [`Driver::new`](super::Driver::new), but without any socket.
+    /// Validates the configuration like [`Driver::new`](super::Driver::new), without opening a socket.
     pub fn check(mut self) -> Result<(), Problem> {
         self.create_endpoint().map(drop)
     }
 
-    /// Begins the search for a first member. Call this before the endpoint takes the memory.
-    pub(super) fn search(&self) -> Search {
+    /// Creates the state that tracks whether the node has reached another member. Call this before
+    /// `create_endpoint`, which takes the restored members.
+    pub(super) fn new_peer_search(&self) -> Search {
         Search {
             started: clock::now(),
             has_seeds: self.has_seeds.into(),
-            discovers: self.discovers,
+            discovers: self.uses_mdns,
             remembers: self.restored.remembers_living(),
             has_left: self.restored.left,
             stays_away: self.restored.stays_away,
@@ -171,7 +181,7 @@ impl DriverConfig {
         }
     }
 
-    /// Creates the endpoint, which takes the keys and continues from the last run.
+    /// Creates the endpoint, and moves the keyring and the restored state into it.
     pub(super) fn create_endpoint(&mut self) -> Result<Endpoint, Problem> {
         let node = NodeConfig {
             memory: std::mem::take(&mut self.restored.memory),
@@ -179,14 +189,15 @@ impl DriverConfig {
             records: self.restored.recorder.is_some(),
             ..self.node.clone()
         };
-        // A node that accepts plaintext is still in the cluster of a last run without a key.
+        // If the last run had no key and this one still accepts plaintext, both belong to the same cluster.
         let was_plain = !self.is_encrypted() && !self.restored.had_other_key(None);
         let has_other_key = self.restored.had_other_key(self.keyring.as_ref());
         let mut config = Config::new(node)
-            // A clone disowns its events at once, because its next run takes the snapshot for its own.
+            // A host with a cloned snapshot discards the stored events now, because its next run will treat
+            // the snapshot as its own.
             .with_other_key((has_other_key && !was_plain) || self.restored.is_foreign)
             .with_same_key(self.is_encrypted() && self.restored.key.is_some() && !has_other_key)
-            .with_encryption_step(self.step)
+            .with_encryption_step(self.encryption_step)
             .with_former_members(self.restored.recorder.iter().flat_map(Recorder::parked).collect())
             .with_keyring(self.keyring.take())
             .with_key_management()
@@ -196,7 +207,7 @@ impl DriverConfig {
             .with_addresses(self.addresses.clone())
             .with_draining(self.is_draining)
             .with_site(self.site.clone());
-        if let Some((addr, tag)) = self.inside.clone() {
+        if let Some((addr, tag)) = self.site_local_address.clone() {
             config = config.with_inside_address(addr, tag);
         }
         Endpoint::new(config, clock::now()).map_err(|error| error.to_string().into())

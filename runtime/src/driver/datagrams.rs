@@ -1,4 +1,5 @@
-//! The driver's UDP socket, and the datagrams that wait until it has room.
+//! The driver's UDP socket, with a send queue for when its buffer is full, and a backoff after receive
+//! errors.
 
 use std::collections::VecDeque;
 use std::io;
@@ -8,69 +9,75 @@ use std::time::Duration;
 
 use tokio::net::UdpSocket;
 
-use super::ledger::{Ledger, count};
-use super::sockets::{HomeLink, is_of_one_datagram, plain, to_socket_family};
-use super::source::Sources;
+use super::ledger::{NetworkStats, increment};
+use super::sockets::{LinkScope, is_per_datagram_error, to_socket_family, unmap_ipv4};
+use super::source::SourceAddresses;
 use crate::clock;
 use crate::go;
 use fyrd_core::time::Time;
 
-/// The maximum number of datagrams that wait while the operating system accepts no more. Gossip repeats itself, so
-/// older datagrams are not worth keeping.
-const UNSENT_DATAGRAMS: usize = 256;
+/// The maximum number of datagrams that are queued while the socket's send buffer is full. Gossip is
+/// redundant, so a longer queue is not worthwhile.
+const SEND_QUEUE_LEN: usize = 256;
 
-/// The time to send the waiting datagrams when the agent ends.
-const LAST_SEND: Duration = Duration::from_millis(50);
+/// How long to wait for the send queue to drain at shutdown.
+const SHUTDOWN_SEND_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// After this many receive errors in a row, the fault must lie with the socket itself.
-pub(super) const RECEIVE_ERRORS_IN_ROW: u32 = 64;
+/// The number of consecutive receive errors after which the socket itself is considered faulty.
+pub(super) const CONSECUTIVE_ERRORS_MAX: u32 = 64;
 
-/// Like [`RECEIVE_ERRORS_IN_ROW`], but for errors that each take one datagram off the queue, as on Windows. An agent of
-/// a large cluster sends fewer datagrams to dead members before it hears from a live one. With the pause that follows,
-/// even a socket that always fails costs little.
-pub(super) const RECEIVE_RESETS_IN_ROW: u32 = 4096;
+/// Like [`CONSECUTIVE_ERRORS_MAX`], but for errors that each concern one datagram, such as the connection
+/// resets of Windows. Even in a large cluster, an agent sends fewer datagrams than this to dead members
+/// before it receives one from a live member. With the backoff that follows, a socket that always fails costs
+/// little.
+pub(super) const CONSECUTIVE_RESETS_MAX: u32 = 4096;
 
 /// The pause before the driver reads a faulty socket again.
-const RECEIVE_PAUSE: Duration = Duration::from_millis(50);
+const RECEIVE_ERROR_BACKOFF: Duration = Duration::from_millis(50);
 
 /// The driver's UDP socket.
-pub(super) struct Datagrams {
+pub(super) struct DatagramSocket {
     socket: UdpSocket,
     socket_is_v6: bool,
-    sources: Option<Sources>,
-    home: HomeLink,
-    ledger: Arc<Ledger>,
-    /// Datagrams for which the operating system had no room yet.
+    sources: Option<SourceAddresses>,
+    link_scope: LinkScope,
+    stats: Arc<NetworkStats>,
+    /// Datagrams that wait for room in the socket's send buffer.
     unsent: VecDeque<(SocketAddr, Vec<u8>)>,
-    /// The failed sends that the node has not been told about yet.
+    /// The destination and error of each failed send that has not been reported to the endpoint yet.
     failed: Vec<(SocketAddr, String)>,
     /// Consecutive receive errors.
     errors_in_row: u32,
-    /// The time until which the socket rests after too many receive errors; `None` if it does not rest.
-    rest_until: Option<Time>,
+    /// Until when reading is suspended after too many receive errors, if it is.
+    backoff_until: Option<Time>,
 }
 
-impl Datagrams {
-    pub fn new(socket: UdpSocket, socket_is_v6: bool, home: HomeLink, ledger: Arc<Ledger>) -> Datagrams {
-        Datagrams {
+impl DatagramSocket {
+    pub fn new(
+        socket: UdpSocket,
+        socket_is_v6: bool,
+        home: LinkScope,
+        ledger: Arc<NetworkStats>,
+    ) -> DatagramSocket {
+        DatagramSocket {
             socket,
             socket_is_v6,
             sources: None,
-            home,
-            ledger,
+            link_scope: home,
+            stats: ledger,
             unsent: VecDeque::new(),
             failed: Vec::new(),
             errors_in_row: 0,
-            rest_until: None,
+            backoff_until: None,
         }
     }
 
-    /// Sends to each peer from the local address that it has used.
-    pub fn with_sources(self, sources: Option<Sources>) -> Datagrams {
-        Datagrams { sources, ..self }
+    /// Makes the socket send to each peer from the local address that the peer has sent to.
+    pub fn with_sources(self, sources: Option<SourceAddresses>) -> DatagramSocket {
+        DatagramSocket { sources, ..self }
     }
 
-    /// Continues with a socket at another address.
+    /// Switches to a socket at another address, and drops the queued datagrams.
     pub fn replace_socket(&mut self, socket: UdpSocket, is_v6: bool) {
         self.socket = socket;
         self.socket_is_v6 = is_v6;
@@ -78,22 +85,22 @@ impl Datagrams {
         self.unsent.clear();
     }
 
-    /// Waits for datagrams. Never completes while the socket rests.
+    /// Waits until the socket is readable. Never completes during a backoff.
     pub async fn readable(&self) -> io::Result<()> {
-        match self.rest_until {
+        match self.backoff_until {
             Some(_) => std::future::pending().await,
             None => self.socket.readable().await,
         }
     }
 
-    /// Reads a datagram with `read`, which is `UdpSocket::try_recv_from` outside of tests. Errors are counted
-    /// and logged here. `WouldBlock` means that no datagram waits, or that the socket rests.
+    /// Reads a datagram with `read`, which is `UdpSocket::try_recv_from` outside of tests. Counts and logs
+    /// errors. `WouldBlock` means that no datagram is available, or that reading is suspended by a backoff.
     pub fn receive(
         &mut self,
         buffer: &mut [u8],
         read: impl FnOnce(&UdpSocket, &mut [u8]) -> io::Result<(usize, SocketAddr)>,
     ) -> io::Result<(usize, SocketAddr)> {
-        if self.rest_until.is_some() {
+        if self.backoff_until.is_some() {
             return Err(io::ErrorKind::WouldBlock.into());
         }
         let received = match &mut self.sources {
@@ -103,85 +110,85 @@ impl Datagrams {
         match received {
             Ok((len, from)) => {
                 self.errors_in_row = 0;
-                self.ledger.traffic().udp_received.add(len as f64);
-                Ok((len, self.home.enter(plain(from))))
+                self.stats.traffic().udp_received.add(len as f64);
+                Ok((len, self.link_scope.strip_scope(unmap_ipv4(from))))
             }
             Err(error) => {
                 if error.kind() != io::ErrorKind::WouldBlock {
-                    self.note_receive_error(&error);
+                    self.record_receive_error(&error);
                 }
                 Err(error)
             }
         }
     }
 
-    /// Notes a receive error. Usually such an error concerns a single datagram and not the socket. After many errors in
-    /// a row, the socket rests for a moment. The limit is much higher for errors that each stand for one datagram.
-    pub fn note_receive_error(&mut self, error: &io::Error) {
-        count(&self.ledger.counters.receive_errors);
+    /// Counts and logs a receive error. After too many consecutive errors, suspends reading for a moment. The
+    /// limit is much higher for errors that concern only one datagram, and not the socket.
+    pub fn record_receive_error(&mut self, error: &io::Error) {
+        increment(&self.stats.counters.receive_errors);
         self.errors_in_row += 1;
-        let in_row_max = if is_of_one_datagram(error) {
-            RECEIVE_RESETS_IN_ROW
+        let in_row_max = if is_per_datagram_error(error) {
+            CONSECUTIVE_RESETS_MAX
         } else {
-            RECEIVE_ERRORS_IN_ROW
+            CONSECUTIVE_ERRORS_MAX
         };
         if self.errors_in_row >= in_row_max {
             self.errors_in_row = 0;
-            self.rest_until = Some(clock::now() + RECEIVE_PAUSE);
+            self.backoff_until = Some(clock::now() + RECEIVE_ERROR_BACKOFF);
         }
         let reason = go::os_error(error);
-        if is_of_one_datagram(error) {
-            // Windows reports each datagram to a stopped agent in this way.
+        if is_per_datagram_error(error) {
+            // Windows reports such an error for each datagram that was sent to a stopped agent.
             tracing::debug!(target: "memberlist", "Error reading UDP packet: {reason}");
             return;
         }
-        self.ledger
-            .peer_error(format_args!("Error reading UDP packet: {reason}"));
+        self.stats
+            .log_peer_error(format_args!("Error reading UDP packet: {reason}"));
     }
 
-    /// The end of the socket's rest; `None` if it does not rest.
-    pub fn rest_until(&self) -> Option<Time> {
-        self.rest_until
+    /// When the current receive backoff ends, if there is one.
+    pub fn backoff_until(&self) -> Option<Time> {
+        self.backoff_until
     }
 
-    /// Ends the socket's rest if it is over.
-    pub fn check_rest(&mut self) {
-        self.rest_until = self.rest_until.filter(|until| *until > clock::now());
+    /// Resumes reading if the receive backoff has expired.
+    pub fn end_expired_backoff(&mut self) {
+        self.backoff_until = self.backoff_until.filter(|until| *until > clock::now());
     }
 
-    /// Sends a packet. If the socket has no room, the packet waits.
+    /// Sends a packet, or queues it if the socket's send buffer is full.
     pub fn send(&mut self, to: SocketAddr, packet: &[u8]) {
         let Some(target) = to_socket_family(to, self.socket_is_v6) else {
-            self.note_failure(to, "the socket's address family does not match the destination");
+            self.record_send_failure(to, "the socket's address family does not match the destination");
             return;
         };
         if !self.unsent.is_empty() {
             // The packet must not overtake the waiting datagrams.
-            self.postpone(target, packet);
+            self.enqueue(target, packet);
             return;
         }
         match self.try_send(packet, target) {
-            Ok(len) => self.ledger.sent(len),
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.postpone(target, packet),
-            Err(error) => self.note_failure(to, &go::os_error(&error)),
+            Ok(len) => self.stats.count_sent_datagram(len),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.enqueue(target, packet),
+            Err(error) => self.record_send_failure(to, &go::os_error(&error)),
         }
     }
 
     fn try_send(&self, packet: &[u8], to: SocketAddr) -> io::Result<usize> {
         match &self.sources {
-            Some(sources) => sources.try_send_to(&self.socket, packet, self.home.leave(to)),
-            None => self.socket.try_send_to(packet, self.home.leave(to)),
+            Some(sources) => sources.try_send_to(&self.socket, packet, self.link_scope.add_scope(to)),
+            None => self.socket.try_send_to(packet, self.link_scope.add_scope(to)),
         }
     }
 
-    fn postpone(&mut self, to: SocketAddr, packet: &[u8]) {
-        if self.unsent.len() < UNSENT_DATAGRAMS {
+    fn enqueue(&mut self, to: SocketAddr, packet: &[u8]) {
+        if self.unsent.len() < SEND_QUEUE_LEN {
             self.unsent.push_back((to, packet.to_vec()));
         } else {
-            count(&self.ledger.counters.datagrams_unsent);
-            self.ledger.warning(format_args!(
+            increment(&self.stats.counters.datagrams_unsent);
+            self.stats.log_warning(format_args!(
                 "the network is congested, dropped a datagram to {}",
-                plain(to)
+                unmap_ipv4(to)
             ));
         }
     }
@@ -191,39 +198,39 @@ impl Datagrams {
         if self.unsent.is_empty() {
             std::future::pending().await;
         }
-        // On an error, `send_waiting` fails too, and reports it.
+        // On an error, `send_queued` fails too, and reports it.
         let _ = self.socket.writable().await;
     }
 
-    /// Sends waiting datagrams while the socket has room.
-    pub fn send_waiting(&mut self) {
+    /// Sends queued datagrams until the socket's send buffer is full.
+    pub fn send_queued(&mut self) {
         while let Some((to, packet)) = self.unsent.front() {
             let to = *to;
             match self.try_send(packet, to) {
-                Ok(len) => self.ledger.sent(len),
+                Ok(len) => self.stats.count_sent_datagram(len),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
-                Err(error) => self.note_failure(plain(to), &go::os_error(&error)),
+                Err(error) => self.record_send_failure(unmap_ipv4(to), &go::os_error(&error)),
             }
             self.unsent.pop_front();
         }
     }
 
-    /// Tries once more to send the waiting datagrams, because they may include the last ones of a leave.
+    /// Makes a last attempt to send the queued datagrams at shutdown, since they may include a leave message.
     pub async fn finish(&mut self) {
         if !self.unsent.is_empty() {
-            let _ = tokio::time::timeout(LAST_SEND, self.writable()).await;
-            self.send_waiting();
+            let _ = tokio::time::timeout(SHUTDOWN_SEND_TIMEOUT, self.writable()).await;
+            self.send_queued();
         }
     }
 
-    /// Counts and logs a datagram that could not be sent. The failure is kept for the node.
-    pub fn note_failure(&mut self, to: SocketAddr, reason: &str) {
-        count(&self.ledger.counters.datagrams_unsent);
-        let advice = self.home.advice(to);
-        self.ledger.peer_error(format_args!(
+    /// Counts and logs a failed send, and keeps it for [`DatagramSocket::take_failures`].
+    pub fn record_send_failure(&mut self, to: SocketAddr, reason: &str) {
+        increment(&self.stats.counters.datagrams_unsent);
+        let advice = self.link_scope.missing_scope_hint(to);
+        self.stats.log_peer_error(format_args!(
             "Failed to send UDP packet to {to}: {reason}{advice}"
         ));
-        if self.failed.len() < UNSENT_DATAGRAMS {
+        if self.failed.len() < SEND_QUEUE_LEN {
             self.failed.push((to, reason.to_owned()));
         }
     }

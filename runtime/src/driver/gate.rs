@@ -1,11 +1,13 @@
-//! Admits inbound streams. There are limits for all streams, for those of each source, and for their bytes.
+//! Admission control for inbound TCP streams: limits their total number, their number per source address, and
+//! the memory for their messages.
 //!
-//! A stream holds a [`Pass`] from accept to close, and takes bytes from the common budget as they arrive. Dropping the
-//! pass returns everything. A length that a peer only announces costs nothing.
+//! A stream holds a [`StreamPermit`] from accept to close, and reserves bytes from a shared budget as they
+//! arrive. Dropping the permit releases its slot and its bytes. A length that a peer only announces reserves
+//! nothing.
 //!
-//! A stream does not keep its slot by staying open. Until it has brought a message that the cluster's keys can decrypt,
-//! it may be closed to make room for a new stream. Addresses of members have reserved slots, which unknown peers cannot
-//! take.
+//! A stream may be evicted to make room for a new one until it is authenticated, that is, until it has
+//! delivered a message that the cluster's keys decrypt. The addresses of members have a separate pool of
+//! slots, which other peers cannot exhaust.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
@@ -13,26 +15,27 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::oneshot;
 
-use super::ledger::{Ledger, count};
+use super::ledger::{NetworkStats, increment};
 use fyrd_core::node::Node;
 use fyrd_core::serf::Event;
 
-/// The maximum number of inbound streams from strangers, and also of those from members. memberlist serves at most 127
-/// push/pulls. Twice that number stays far below the usual limit of 1,024 descriptors.
+/// The maximum number of inbound streams in each of two pools: from members, and from other addresses.
+/// memberlist serves at most 127 push/pulls. Twice that number stays far below the usual limit of 1,024
+/// descriptors.
 pub const STREAMS_MAX: usize = 256;
 
-/// The maximum number of inbound streams from one address (IPv6: one /64). It is half of all places, so that one host
-/// cannot lock out the other hosts, and a test cluster on one host works as with memberlist.
+/// The maximum number of inbound streams from one address (IPv6: one /64). It is half of a pool, so that one
+/// host cannot lock out the others, while a test cluster on a single host works as it does with memberlist.
 const STREAMS_PER_SOURCE_MAX: usize = 128;
 
 /// The maximum size of all unfinished stream messages together. It has room for three messages of the largest size, or
 /// for some hundred in a cluster of thousands.
 const STREAM_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// The limits of a [`Gate`].
+/// The limits that a [`StreamLimiter`] enforces.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limits {
-    /// The maximum number of streams from strangers, and also of those from members.
+    /// The maximum number of streams from members, and separately from other addresses.
     pub streams: usize,
     pub streams_per_source: usize,
     pub bytes: usize,
@@ -48,20 +51,20 @@ impl Default for Limits {
     }
 }
 
-/// Admits streams and counts them. Clones share the counts.
+/// Admits inbound streams within the limits. Clones share the same state.
 #[derive(Clone, Debug)]
-pub(super) struct Gate {
+pub(super) struct StreamLimiter {
     limits: Limits,
-    admitted: Arc<Mutex<Admitted>>,
+    admitted: Arc<Mutex<LimiterState>>,
 }
 
 #[derive(Debug, Default)]
-struct Admitted {
-    /// The streams by number. A lower number means an older stream.
+struct LimiterState {
+    /// The admitted streams by id. A lower id means an older stream.
     streams: BTreeMap<u64, StreamEntry>,
-    last: u64,
+    last_id: u64,
     bytes: usize,
-    /// The sources of members, as [`source_of`] returns them.
+    /// The source addresses of members, normalised by [`source_of`].
     members: HashSet<IpAddr>,
 }
 
@@ -70,42 +73,42 @@ struct Admitted {
 struct StreamEntry {
     source: IpAddr,
     is_member: bool,
-    /// Tells the stream's task to close it; `None` if the stream may stay.
-    yields: Option<oneshot::Sender<()>>,
+    /// Tells the stream's task to close it. `None` once the stream is authenticated, and cannot be evicted.
+    evict: Option<oneshot::Sender<()>>,
 }
 
-/// The permission for one stream. The stream's task holds it until it ends.
+/// A stream's slot, and its share of the byte budget. Both are released when the permit is dropped.
 #[derive(Debug)]
-pub(super) struct Pass {
-    gate: Gate,
-    /// The stream's number; `None` for an outbound stream.
-    number: Option<u64>,
+pub(super) struct StreamPermit {
+    limiter: StreamLimiter,
+    /// The stream's id; `None` for an outbound stream, which needs no slot.
+    id: Option<u64>,
     bytes: usize,
 }
 
-/// Completes when the stream must close to make room.
-pub(super) type Dismissal = oneshot::Receiver<()>;
+/// Completes when the stream is evicted to make room for another one.
+pub(super) type Eviction = oneshot::Receiver<()>;
 
 /// Counts and logs a stream that was closed to make room.
-pub(super) fn note_dismissed(ledger: &Ledger, from: SocketAddr) {
-    count(&ledger.counters.streams_yielded);
-    ledger.warning(format_args!(
+pub(super) fn record_eviction(ledger: &NetworkStats, from: SocketAddr) {
+    increment(&ledger.counters.streams_yielded);
+    ledger.log_warning(format_args!(
         "too many concurrent streams, closed an unauthenticated one from={from}"
     ));
 }
 
-impl Gate {
-    pub(super) fn new(limits: Limits) -> Gate {
-        Gate {
+impl StreamLimiter {
+    pub(super) fn new(limits: Limits) -> StreamLimiter {
+        StreamLimiter {
             limits,
             admitted: Arc::default(),
         }
     }
 
-    /// Updates the addresses of members after an event. Addresses that members have left are removed only when there
-    /// are too many. If all members were read after each event, the driver would stop for seconds when a large cluster
-    /// forgets a thousand members at once.
-    pub(super) fn follow(&self, event: &Event, node: &Node) {
+    /// Adds the addresses in a member event to the members' addresses. Obsolete addresses are pruned only
+    /// when there are too many: reading all members after each event would stall the driver for seconds when
+    /// a large cluster reaps a thousand members at once.
+    pub(super) fn handle_event(&self, event: &Event, node: &Node) {
         let Event::Member { members, .. } = event else {
             return;
         };
@@ -125,59 +128,60 @@ impl Gate {
         self.lock().members = members.map(source_of).collect();
     }
 
-    /// Admits a stream. If there is no room, another stream is closed. Returns `None` if none can be closed.
-    pub(super) fn admit(&self, from: SocketAddr) -> Option<(Pass, Dismissal)> {
+    /// Admits a stream, and evicts an unauthenticated one if a limit is reached. Returns `None` if there is
+    /// none.
+    pub(super) fn admit(&self, from: SocketAddr) -> Option<(StreamPermit, Eviction)> {
         let source = source_of(from.ip());
         let mut admitted = self.lock();
         let is_member = admitted.members.contains(&source);
         if admitted.count(|stream| stream.source == source) >= self.limits.streams_per_source {
-            admitted.make_room(|stream| stream.source == source)?;
+            admitted.evict_one(|stream| stream.source == source)?;
         }
         if admitted.count(|stream| stream.is_member == is_member) >= self.limits.streams {
-            admitted.make_room(|stream| stream.is_member == is_member)?;
+            admitted.evict_one(|stream| stream.is_member == is_member)?;
         }
-        admitted.last += 1;
-        let number = admitted.last;
+        admitted.last_id += 1;
+        let number = admitted.last_id;
         let (yields, dismissal) = oneshot::channel();
         let stream = StreamEntry {
             source,
             is_member,
-            yields: Some(yields),
+            evict: Some(yields),
         };
         admitted.streams.insert(number, stream);
-        let pass = Pass {
-            gate: self.clone(),
-            number: Some(number),
+        let pass = StreamPermit {
+            limiter: self.clone(),
+            id: Some(number),
             bytes: 0,
         };
         Some((pass, dismissal))
     }
 
-    /// Creates the pass for an outbound stream. Only its bytes are limited.
-    pub(super) fn dialled(&self) -> Pass {
-        Pass {
-            gate: self.clone(),
-            number: None,
+    /// Creates the permit for an outbound stream. Only its bytes are limited.
+    pub(super) fn outbound_permit(&self) -> StreamPermit {
+        StreamPermit {
+            limiter: self.clone(),
+            id: None,
             bytes: 0,
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Admitted> {
+    fn lock(&self) -> MutexGuard<'_, LimiterState> {
         self.admitted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Admitted {
+impl LimiterState {
     fn count(&self, of: impl Fn(&StreamEntry) -> bool) -> usize {
         self.streams.values().filter(|stream| of(stream)).count()
     }
 
-    /// Closes one of the streams that `of` selects and that may be closed: the oldest stream of the source that has
-    /// most of them. Returns `None` if there is no such stream.
-    fn make_room(&mut self, of: impl Fn(&StreamEntry) -> bool) -> Option<()> {
+    /// Evicts one unauthenticated stream among those that `of` selects: the oldest one of the source that has
+    /// the most. Returns `None` if there is no such stream.
+    fn evict_one(&mut self, of: impl Fn(&StreamEntry) -> bool) -> Option<()> {
         let yielding = || {
             let streams = self.streams.iter();
-            streams.filter(|(_, stream)| stream.yields.is_some() && of(stream))
+            streams.filter(|(_, stream)| stream.evict.is_some() && of(stream))
         };
         let mut sources: HashMap<IpAddr, usize> = HashMap::new();
         for (_, stream) in yielding() {
@@ -189,18 +193,18 @@ impl Admitted {
             .find(|(_, stream)| greedy(stream))
             .map(|(number, _)| *number)?;
         // Sending fails if the stream's task has just ended, which makes room as well.
-        let yields = self.streams.remove(&number)?.yields?;
+        let yields = self.streams.remove(&number)?.evict?;
         let _ = yields.send(());
         Some(())
     }
 }
 
-impl Pass {
-    /// Takes room for received bytes from the common budget. Returns false if the budget is used up.
-    pub(super) fn take(&mut self, bytes: usize) -> bool {
-        let mut admitted = self.gate.lock();
+impl StreamPermit {
+    /// Reserves received bytes from the shared budget. Returns false if they would exceed it.
+    pub(super) fn reserve_bytes(&mut self, bytes: usize) -> bool {
+        let mut admitted = self.limiter.lock();
         let total = admitted.bytes.saturating_add(bytes);
-        if total > self.gate.limits.bytes {
+        if total > self.limiter.limits.bytes {
             return false;
         }
         admitted.bytes = total;
@@ -208,44 +212,45 @@ impl Pass {
         true
     }
 
-    /// Returns the claim by which this stream can keep its place.
-    pub(super) fn claim(&self) -> Claim {
-        Claim {
-            gate: self.gate.clone(),
-            number: self.number,
+    /// Returns a handle with which the driver can mark this stream as authenticated.
+    pub(super) fn auth_handle(&self) -> StreamAuthHandle {
+        StreamAuthHandle {
+            limiter: self.limiter.clone(),
+            id: self.id,
         }
     }
 }
 
-/// The claim by which a stream can keep its place.
+/// Lets the driver mark a stream as authenticated, while the stream's task keeps the permit.
 #[derive(Debug)]
-pub(super) struct Claim {
-    gate: Gate,
-    number: Option<u64>,
+pub(super) struct StreamAuthHandle {
+    limiter: StreamLimiter,
+    id: Option<u64>,
 }
 
-impl Claim {
-    /// Lets the stream keep its place. Call this once the stream has brought a message that only a member can send.
-    pub(super) fn grant(self) {
-        let mut admitted = self.gate.lock();
-        if let Some(stream) = self.number.and_then(|number| admitted.streams.get_mut(&number)) {
-            stream.yields = None;
+impl StreamAuthHandle {
+    /// Protects the stream from eviction. Call this once it has delivered a message that only a member can
+    /// send.
+    pub(super) fn mark_authenticated(self) {
+        let mut admitted = self.limiter.lock();
+        if let Some(stream) = self.id.and_then(|number| admitted.streams.get_mut(&number)) {
+            stream.evict = None;
         }
     }
 }
 
-impl Drop for Pass {
+impl Drop for StreamPermit {
     fn drop(&mut self) {
-        let mut admitted = self.gate.lock();
+        let mut admitted = self.limiter.lock();
         admitted.bytes -= self.bytes;
-        if let Some(number) = self.number {
+        if let Some(number) = self.id {
             admitted.streams.remove(&number);
         }
     }
 }
 
-/// The source that counts for the limits: an IPv4 address, or an IPv6 /64, because one host can use all addresses of a
-/// /64.
+/// The address by which the per-source limit groups streams: an IPv4 address, or an IPv6 /64 prefix, because
+/// one host can use all addresses of a /64.
 fn source_of(ip: IpAddr) -> IpAddr {
     match ip.to_canonical() {
         IpAddr::V6(v6) => IpAddr::V6((u128::from(v6) & !u128::from(u64::MAX)).into()),
@@ -262,8 +267,8 @@ mod tests {
 
     use super::*;
 
-    fn gate() -> Gate {
-        Gate::new(Limits {
+    fn small_limiter() -> StreamLimiter {
+        StreamLimiter::new(Limits {
             streams: 3,
             streams_per_source: 2,
             bytes: 100,
@@ -274,38 +279,38 @@ mod tests {
         text.parse().unwrap()
     }
 
-    /// A stream that has shown a key.
-    fn trusted(gate: &Gate, from: &str) -> Option<Pass> {
+    /// Admits a stream, and marks it as authenticated.
+    fn admit_authenticated(gate: &StreamLimiter, from: &str) -> Option<StreamPermit> {
         let (pass, _) = gate.admit(addr(from))?;
-        pass.claim().grant();
+        pass.auth_handle().mark_authenticated();
         Some(pass)
     }
 
     #[test]
     fn streams_are_limited_per_source_and_in_total() {
-        let gate = gate();
-        let first = trusted(&gate, "10.0.0.1:1").unwrap();
-        let _second = trusted(&gate, "[::ffff:10.0.0.1]:2").unwrap();
+        let gate = small_limiter();
+        let first = admit_authenticated(&gate, "10.0.0.1:1").unwrap();
+        let _second = admit_authenticated(&gate, "[::ffff:10.0.0.1]:2").unwrap();
         assert!(gate.admit(addr("10.0.0.1:3")).is_none());
-        let _third = trusted(&gate, "10.0.0.2:1").unwrap();
+        let _third = admit_authenticated(&gate, "10.0.0.2:1").unwrap();
         assert!(gate.admit(addr("10.0.0.3:1")).is_none());
         drop(first);
         assert!(gate.admit(addr("10.0.0.1:4")).is_some());
     }
 
     #[test]
-    fn an_ipv6_network_is_one_source() {
-        let gate = gate();
-        let _first = trusted(&gate, "[2001:db8::1]:1").unwrap();
-        let _second = trusted(&gate, "[2001:db8::2]:1").unwrap();
+    fn an_ipv6_64_prefix_counts_as_one_source() {
+        let gate = small_limiter();
+        let _first = admit_authenticated(&gate, "[2001:db8::1]:1").unwrap();
+        let _second = admit_authenticated(&gate, "[2001:db8::2]:1").unwrap();
         assert!(gate.admit(addr("[2001:db8::3]:1")).is_none());
         assert!(gate.admit(addr("[2001:db8:0:1::3]:1")).is_some());
     }
 
     #[test]
-    fn the_oldest_unproven_stream_of_the_greediest_source_is_closed_first() {
-        let gate = gate();
-        let gone = |dismissal: &mut Dismissal| dismissal.try_recv().is_ok();
+    fn the_oldest_unauthenticated_stream_of_the_busiest_source_is_evicted_first() {
+        let gate = small_limiter();
+        let gone = |dismissal: &mut Eviction| dismissal.try_recv().is_ok();
         let (_a, mut lone) = gate.admit(addr("10.0.0.1:1")).unwrap();
         let (_b, mut first) = gate.admit(addr("10.0.0.2:1")).unwrap();
         let (_c, mut second) = gate.admit(addr("10.0.0.2:2")).unwrap();
@@ -314,7 +319,7 @@ mod tests {
             [&mut lone, &mut first, &mut second, &mut third].map(gone),
             [false, true, false, false]
         );
-        // Dropping an old pass late does not free the place of a newer stream.
+        // Dropping the permit of an evicted stream does not free the slot of a newer stream.
         drop(_b);
         let (_e, _) = gate.admit(addr("10.0.0.4:1")).unwrap();
         assert_eq!(
@@ -325,11 +330,11 @@ mod tests {
     }
 
     #[test]
-    fn members_have_places_of_their_own() {
-        let gate = gate();
+    fn non_members_cannot_exhaust_the_stream_slots_of_members() {
+        let gate = small_limiter();
         gate.set_members([addr("10.0.0.9:1").ip()].into_iter());
-        let held: Vec<Pass> = (1..4)
-            .filter_map(|n| trusted(&gate, &format!("10.0.0.{n}:1")))
+        let held: Vec<StreamPermit> = (1..4)
+            .filter_map(|n| admit_authenticated(&gate, &format!("10.0.0.{n}:1")))
             .collect();
         assert!(held.len() == 3 && gate.admit(addr("10.0.0.5:1")).is_none());
         let (_pass, mut dismissal) = gate.admit(addr("10.0.0.9:1")).unwrap();
@@ -340,10 +345,10 @@ mod tests {
     }
 
     #[test]
-    fn many_events_cost_few_looks_at_all_members() {
+    fn member_events_rarely_trigger_a_full_scan_of_the_member_list() {
         let profile = Profile::builtin("lan").unwrap();
         let node = Node::new(NodeConfig::new("n", addr("10.1.0.1:1"), profile, 1), Time::ZERO).unwrap();
-        let gate = gate();
+        let gate = small_limiter();
         let (mut looks, mut before) = (0, 0);
         for host in 0..1000_u16 {
             let [high, low] = host.to_be_bytes();
@@ -357,8 +362,8 @@ mod tests {
                 delegate: [2, 5, 5],
             };
             let (kind, members) = (MemberEventKind::Reap, vec![Arc::new(member)]);
-            gate.follow(&Event::Member { kind, members }, &node);
-            // Each event adds an address, unless the old ones are dropped.
+            gate.handle_event(&Event::Member { kind, members }, &node);
+            // Each event adds an address, so the count fails to grow only when a full scan has pruned it.
             let count = gate.lock().members.len();
             looks += usize::from(count <= before);
             before = count;
@@ -367,15 +372,15 @@ mod tests {
     }
 
     #[test]
-    fn the_common_budget_is_returned_with_the_pass() {
-        let gate = gate();
+    fn dropping_a_permit_returns_its_bytes_to_the_shared_budget() {
+        let gate = small_limiter();
         let (mut first, _) = gate.admit(addr("10.0.0.1:1")).unwrap();
         let (mut second, _) = gate.admit(addr("10.0.0.2:1")).unwrap();
-        assert!(first.take(60));
-        assert!(!second.take(41));
-        assert!(second.take(40));
+        assert!(first.reserve_bytes(60));
+        assert!(!second.reserve_bytes(41));
+        assert!(second.reserve_bytes(40));
         drop(first);
-        assert!(second.take(60));
+        assert!(second.reserve_bytes(60));
         drop(second);
         let admitted = gate.lock();
         assert_eq!((admitted.streams.len(), admitted.bytes), (0, 0));

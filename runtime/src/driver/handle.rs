@@ -1,4 +1,4 @@
-//! The interface of the driver for the rest of the agent. It works from any task or thread.
+//! [`Handle`], through which the rest of the agent uses the driver, from any task or thread.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -10,10 +10,10 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 use tracing::debug;
 
-use super::callers::{self, Asker, Pinger, QueryAnswers};
-use super::key_news::{KEY_NEWS_WAITING, KeyNews};
-use super::keyring::{KeyRequest, KeyStore, OwnKeys};
-use super::ledger::{DriverCounters, Ledger, Traffic};
+use super::callers::{self, PingResultSender, QueryAnswers, QueryReplySender};
+use super::key_news::{KEY_UPDATE_QUEUE_LEN, KeyUpdate};
+use super::keyring::{KeyRequest, KeyStore, LocalKeysResult};
+use super::ledger::{DriverCounters, NetworkStats, Traffic};
 use super::{Node, OwnAddress};
 use crate::members::outlook::{Outlook, Search};
 use crate::members::probe_timing::ProbeTiming;
@@ -27,21 +27,21 @@ use fyrd_core::serf::measures::SerfMeasures;
 use fyrd_core::serf::{Answer, Command, Event, NoAnswer, QueryKey, QueryParams, host_keys};
 use fyrd_core::swim::measures::SwimMeasures;
 
-/// The maximum number of requests that wait for the driver. If the queue is full, callers wait.
-pub(super) const DRIVER_REQUESTS: usize = 1024;
+/// The capacity of the request queue to the driver. When it is full, callers wait.
+pub(super) const REQUEST_QUEUE_LEN: usize = 1024;
 
 /// The error for a user event that had to wait too long.
 const TOO_MANY_EVENTS: &str = "too many user events at once: this one was not sent, try again later";
 
-/// The driver has ended.
+/// The error for a request to a driver that has stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the agent's network loop has stopped")]
 pub struct Stopped;
 
-/// The reason why a command was not carried out.
+/// The reason why a command was not executed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CommandError {
-    /// The driver has ended.
+    /// The driver has stopped.
     #[error(transparent)]
     Stopped(#[from] Stopped),
     /// The node has refused the command for this reason.
@@ -49,34 +49,34 @@ pub enum CommandError {
     Refused(String),
 }
 
-/// A user event that waits until the node can send it. After the time `until`, it is dropped.
+/// A user event that is queued until the node can send it. It is dropped if its deadline passes first.
 pub(super) struct WaitingEvent {
     pub event: Command,
     pub caller: oneshot::Sender<Answer>,
-    pub until: Option<Instant>,
+    pub deadline: Option<Instant>,
 }
 
 /// A message from a [`Handle`] to its driver.
 pub(super) enum Request {
     Command(Command, oneshot::Sender<Answer>),
-    Query(Command, oneshot::Sender<Answer>, Asker),
+    Query(Command, oneshot::Sender<Answer>, QueryReplySender),
     DeclineQuery(QueryKey, NoAnswer, bool),
     Read(Box<dyn FnOnce(&Node) + Send>),
     Subscribe(queue::Sender<Arc<Event>>),
-    SubscribeLookUps(mpsc::Sender<Vec<Arc<str>>>),
-    SubscribeKeyNews(mpsc::Sender<KeyNews>),
-    TellHostKeys(host_keys::Input),
-    Tell(Input<'static>),
-    Keys(oneshot::Sender<Option<KeySummary>>),
-    EncryptionStep(EncryptionStep),
-    SettledRing(oneshot::Sender<Option<Keyring>>),
+    SubscribeNameLookups(mpsc::Sender<Vec<Arc<str>>>),
+    SubscribeKeyUpdates(mpsc::Sender<KeyUpdate>),
+    HostKeyInput(host_keys::Input),
+    NodeInput(Input<'static>),
+    KeySummary(oneshot::Sender<Option<KeySummary>>),
+    SetEncryptionStep(EncryptionStep),
+    SettledKeyring(oneshot::Sender<Option<Keyring>>),
     KeyManagement(KeyRequest),
-    Ping(PingTarget, Pinger),
+    Ping(PingTarget, PingResultSender),
     TakeMeasures(oneshot::Sender<(SwimMeasures, SerfMeasures)>),
     Stop,
 }
 
-/// Facts about the keyring, without secrets.
+/// A summary of the keyring, without secrets.
 #[derive(Clone, Copy, Debug)]
 pub struct KeySummary {
     /// The number of keys.
@@ -85,7 +85,7 @@ pub struct KeySummary {
     pub fingerprint: Fingerprint,
     /// The primary key's cipher.
     pub cipher: Cipher,
-    /// How far the keys are in use.
+    /// The current step of enabling encryption on a running cluster; `Done` if plaintext is rejected.
     pub step: EncryptionStep,
 }
 
@@ -105,28 +105,28 @@ impl KeySummary {
 pub struct Handle {
     pub(super) requests: mpsc::Sender<Request>,
     events: mpsc::Sender<WaitingEvent>,
-    ledger: Arc<Ledger>,
+    stats: Arc<NetworkStats>,
     key_store: KeyStore,
     address: watch::Receiver<OwnAddress>,
-    search: Arc<Search>,
+    peer_search: Arc<Search>,
 }
 
 impl Handle {
     pub(super) fn new(
-        ledger: Arc<Ledger>,
+        ledger: Arc<NetworkStats>,
         key_store: KeyStore,
         address: watch::Receiver<OwnAddress>,
         search: Arc<Search>,
     ) -> (Handle, mpsc::Receiver<Request>, mpsc::Receiver<WaitingEvent>) {
-        let (requests, receiver) = mpsc::channel(DRIVER_REQUESTS);
-        let (events, waiting) = mpsc::channel(DRIVER_REQUESTS);
+        let (requests, receiver) = mpsc::channel(REQUEST_QUEUE_LEN);
+        let (events, waiting) = mpsc::channel(REQUEST_QUEUE_LEN);
         let handle = Handle {
             requests,
             events,
-            ledger,
+            stats: ledger,
             key_store,
             address,
-            search,
+            peer_search: search,
         };
         (handle, receiver, waiting)
     }
@@ -136,35 +136,39 @@ impl Handle {
         *self.address.borrow()
     }
 
-    /// The same, for a caller that waits for changes.
+    /// Returns a channel that reports each change of the node's addresses.
     pub fn watch_address(&self) -> watch::Receiver<OwnAddress> {
         self.address.clone()
     }
 
-    /// Sends a command to the node and waits for the answer. In a burst, user events wait until the members can take
-    /// them.
+    /// Sends a command to the node, and waits for its result. During a burst, a user event waits until the
+    /// node's backpressure admits it.
     pub async fn command(&self, command: Command) -> Result<Answer, Stopped> {
         if let Command::UserEvent { .. } = command {
-            return self.event(command, None).await;
+            return self.send_user_event(command, None).await;
         }
         let (answer, answered) = oneshot::channel();
         self.send(Request::Command(command, answer)).await?;
-        self.answer(answered).await
+        self.wait_for_response(answered).await
     }
 
     /// Sends a user event like [`Handle::command`]. If the event would have to wait for longer than `limit`, it is
     /// dropped, and the answer is an error.
     pub async fn event_within(&self, limit: Duration, event: Command) -> Result<Answer, Stopped> {
         let until = Instant::now() + limit;
-        let sent = timeout(limit, self.event(event, Some(until))).await;
+        let sent = timeout(limit, self.send_user_event(event, Some(until))).await;
         sent.unwrap_or_else(|_| Ok(Answer::Failed(TOO_MANY_EVENTS.to_owned())))
     }
 
-    async fn event(&self, event: Command, until: Option<Instant>) -> Result<Answer, Stopped> {
+    async fn send_user_event(&self, event: Command, until: Option<Instant>) -> Result<Answer, Stopped> {
         let (caller, answered) = oneshot::channel();
-        let waiting = WaitingEvent { event, caller, until };
+        let waiting = WaitingEvent {
+            event,
+            caller,
+            deadline: until,
+        };
         self.events.send(waiting).await.map_err(|_| Stopped)?;
-        self.answer(answered).await
+        self.wait_for_response(answered).await
     }
 
     /// Starts a query. Returns when the node has sent it.
@@ -172,13 +176,14 @@ impl Handle {
         self.start_query(Command::Query(params)).await
     }
 
-    /// Sends a ping with a payload directly to one member, without gossip.
-    pub async fn ask(&self, member: &str, payload: Vec<u8>) -> Result<QueryAnswers, CommandError> {
+    /// Sends a ping query with a payload directly to one member, without gossip, and returns its replies.
+    pub async fn query_member(&self, member: &str, payload: Vec<u8>) -> Result<QueryAnswers, CommandError> {
         let member = member.into();
         self.start_query(Command::Ask { member, payload }).await
     }
 
-    /// Tells the asker of a query why this host has not answered. If the reason `is_final`, it stops repeating the query.
+    /// Tells the sender of a query why this host has not responded. With `is_final`, the sender stops
+    /// retrying.
     pub async fn decline_query(
         &self,
         query: QueryKey,
@@ -190,15 +195,15 @@ impl Handle {
 
     async fn start_query(&self, query: Command) -> Result<QueryAnswers, CommandError> {
         let (answer, answered) = oneshot::channel();
-        let (asker, answers) = callers::answers();
+        let (asker, answers) = callers::query_reply_queue();
         self.send(Request::Query(query, answer, asker)).await?;
-        match self.answer(answered).await? {
+        match self.wait_for_response(answered).await? {
             Answer::Failed(reason) => Err(CommandError::Refused(reason)),
             _ => Ok(answers),
         }
     }
 
-    /// Runs `look` on the node between two steps of the node. `look` must be fast, because the driver waits for it.
+    /// Calls `look` with the node, on the driver's task. `look` must be fast, because it blocks the driver.
     pub async fn read<T: Send + 'static>(
         &self,
         look: impl FnOnce(&Node) -> T + Send + 'static,
@@ -209,21 +214,21 @@ impl Handle {
             let _ = found.send(look(node));
         });
         self.send(Request::Read(look)).await?;
-        self.answer(seen).await
+        self.wait_for_response(seen).await
     }
 
-    /// Like [`Handle::read`], for callers that must know whether the member list can be trusted.
+    /// Like [`Handle::read`], but also returns whether the member list can be trusted.
     pub async fn read_outlook<T: Send + 'static>(
         &self,
         look: impl FnOnce(&Node) -> T + Send + 'static,
     ) -> Result<(Outlook, T), Stopped> {
-        let search = Arc::clone(&self.search);
+        let search = Arc::clone(&self.peer_search);
         self.read(move |node| (search.outlook(node), look(node))).await
     }
 
-    /// The search for a first member.
-    pub fn search(&self) -> &Arc<Search> {
-        &self.search
+    /// The state that tracks whether the node has reached another member since the start.
+    pub fn peer_search(&self) -> &Arc<Search> {
+        &self.peer_search
     }
 
     /// True if the directory of the keyring file is read-only, or its disk is full.
@@ -231,8 +236,8 @@ impl Handle {
         self.key_store.cannot_save_file().await
     }
 
-    /// Answers a member that asks for this node's report. If this fails, the member does without the report.
-    pub async fn report(
+    /// Responds to a member's query for this agent's status report. A failure is only logged.
+    pub async fn send_report(
         self,
         (ltime, id): QueryKey,
         config: Option<u32>,
@@ -264,7 +269,7 @@ impl Handle {
     }
 
     /// Waits until the snapshot has stored the current clocks or has failed. Returns at once if there is no snapshot.
-    pub async fn settled(&self) -> Result<(), Stopped> {
+    pub async fn wait_for_snapshot(&self) -> Result<(), Stopped> {
         self.command(Command::Settle).await.map(drop)
     }
 
@@ -276,39 +281,39 @@ impl Handle {
         Ok(receiver)
     }
 
-    /// Subscribes to the names that the node wants to have looked up. The node sends the next names only after it has
-    /// an answer.
-    pub async fn subscribe_look_ups(&self) -> Result<mpsc::Receiver<Vec<Arc<str>>>, Stopped> {
+    /// Subscribes to the node's requests to resolve host names. The node sends another request only after it
+    /// has received the result of the last one.
+    pub async fn subscribe_name_lookups(&self) -> Result<mpsc::Receiver<Vec<Arc<str>>>, Stopped> {
         let (look_ups, receiver) = mpsc::channel(1);
-        self.send(Request::SubscribeLookUps(look_ups)).await?;
+        self.send(Request::SubscribeNameLookups(look_ups)).await?;
         Ok(receiver)
     }
 
-    /// Tests the path to another host.
+    /// Pings another host to test the network path to it.
     pub async fn ping(&self, target: PingTarget) -> Result<Result<PingReport, PingError>, Stopped> {
         let (pinger, report) = oneshot::channel();
         self.send(Request::Ping(target, pinger)).await?;
-        self.answer(report).await
+        self.wait_for_response(report).await
     }
 
-    /// Subscribes to the exchange of host keys, and to changes of the primary key.
-    pub async fn subscribe_key_news(&self) -> Result<mpsc::Receiver<KeyNews>, Stopped> {
-        let (news, receiver) = mpsc::channel(KEY_NEWS_WAITING);
-        self.send(Request::SubscribeKeyNews(news)).await?;
+    /// Subscribes to the events of the host key exchange, and to changes of the primary key.
+    pub async fn subscribe_key_updates(&self) -> Result<mpsc::Receiver<KeyUpdate>, Stopped> {
+        let (news, receiver) = mpsc::channel(KEY_UPDATE_QUEUE_LEN);
+        self.send(Request::SubscribeKeyUpdates(news)).await?;
         Ok(receiver)
     }
 
-    /// Sends an input to the exchange of host keys.
-    pub async fn tell_host_keys(&self, input: host_keys::Input) -> Result<(), Stopped> {
-        self.send(Request::TellHostKeys(input)).await
+    /// Sends an input to the protocol by which members exchange their public keys.
+    pub async fn send_host_key_input(&self, input: host_keys::Input) -> Result<(), Stopped> {
+        self.send(Request::HostKeyInput(input)).await
     }
 
     /// Sends an input to the node.
-    pub async fn tell(&self, input: Input<'static>) -> Result<(), Stopped> {
-        self.send(Request::Tell(input)).await
+    pub async fn send_input(&self, input: Input<'static>) -> Result<(), Stopped> {
+        self.send(Request::NodeInput(input)).await
     }
 
-    /// Facts about the keyring; `None` without encryption.
+    /// A summary of the keyring; `None` unless encryption is fully enabled.
     pub async fn keys(&self) -> Result<Option<KeySummary>, Stopped> {
         Ok(self
             .installed_keys()
@@ -316,42 +321,42 @@ impl Handle {
             .filter(|keys| keys.step == EncryptionStep::Done))
     }
 
-    /// Goes to another step of turning encryption on. Without a keyring, this has no effect.
+    /// Moves to another step of enabling encryption on a running cluster. Has no effect without a keyring.
     pub async fn set_encryption_step(&self, step: EncryptionStep) -> Result<(), Stopped> {
-        self.send(Request::EncryptionStep(step)).await
+        self.send(Request::SetEncryptionStep(step)).await
     }
 
     /// Like [`Handle::keys`], but also while encryption is being turned on.
     pub async fn installed_keys(&self) -> Result<Option<KeySummary>, Stopped> {
         let (summary, told) = oneshot::channel();
-        self.send(Request::Keys(summary)).await?;
-        self.answer(told).await
+        self.send(Request::KeySummary(summary)).await?;
+        self.wait_for_response(told).await
     }
 
-    /// The keyring; `None` without encryption, and while a key is held back.
-    pub async fn settled_ring(&self) -> Result<Option<Keyring>, Stopped> {
+    /// A copy of the keyring; `None` without encryption, and while a key replacement is holding a key back.
+    pub async fn settled_keyring(&self) -> Result<Option<Keyring>, Stopped> {
         let (asker, told) = oneshot::channel();
-        self.send(Request::SettledRing(asker)).await?;
-        self.answer(told).await
+        self.send(Request::SettledKeyring(asker)).await?;
+        self.wait_for_response(told).await
     }
 
-    /// Where this agent keeps its keys.
+    /// The store that saves this agent's keyring.
     pub fn key_store(&self) -> &KeyStore {
         &self.key_store
     }
 
     /// Keeps the stored keyring up to date until the driver stops.
     pub async fn maintain_keys(self) {
-        let has_met = || async { (!self.requests.is_closed()).then(|| self.search.met.load(Relaxed)) };
+        let has_met = || async { (!self.requests.is_closed()).then(|| self.peer_search.met.load(Relaxed)) };
         self.key_store.maintain(has_met).await;
     }
 
-    /// The keys of this agent alone, after the change if there is one.
-    pub async fn own_keys(&self, change: Option<Change>) -> Result<OwnKeys, Stopped> {
+    /// Applies `change`, if any, to this agent's keyring only, and returns the resulting keys.
+    pub async fn local_keys(&self, change: Option<Change>) -> Result<LocalKeysResult, Stopped> {
         let (asker, answered) = oneshot::channel();
         self.send(Request::KeyManagement(KeyRequest::Change(change, asker)))
             .await?;
-        self.answer(answered).await
+        self.wait_for_response(answered).await
     }
 
     /// Stops the driver without leaving the cluster. Returns when the driver's sockets are closed.
@@ -363,42 +368,43 @@ impl Handle {
 
     /// The driver's counters. They can also be read after the driver has ended.
     pub fn counters(&self) -> DriverCounters {
-        self.ledger.counters.read()
+        self.stats.counters.read()
     }
 
     /// The hosts from which this agent has rejected packets or streams in the last ten minutes, at most eight of them.
     pub fn rejected_senders(&self) -> Vec<IpAddr> {
-        self.ledger.rejected_senders()
+        self.stats.rejected_senders()
     }
 
-    /// The number of packets that the primary key has sealed since the start; 0 without encryption.
-    pub fn sealed_by_primary(&self) -> u64 {
-        self.ledger.sealed_by_primary.load(Relaxed)
+    /// The number of packets that this agent has encrypted with the primary key since its start; 0 without
+    /// encryption.
+    pub fn local_key_usage(&self) -> u64 {
+        self.stats.local_key_usage.load(Relaxed)
     }
 
-    /// The estimated number of packets that all members together have sealed with the primary key since this agent
-    /// started.
-    pub fn sealed_by_all(&self) -> u64 {
-        self.ledger.sealed_by_all.load(Relaxed)
+    /// The estimated number of packets that the whole cluster has encrypted with the primary key since this
+    /// agent started.
+    pub fn cluster_key_usage(&self) -> u64 {
+        self.stats.cluster_key_usage.load(Relaxed)
     }
 
-    /// Takes the statistics of node and network since the last call. Only one caller may use this function, because it
-    /// resets them.
+    /// Returns and resets the statistics of the node and the network. Because of the reset, there must be
+    /// only one caller.
     pub async fn take_measures(&self) -> Result<(SwimMeasures, SerfMeasures, Traffic), Stopped> {
         let (measures, taken) = oneshot::channel();
         self.send(Request::TakeMeasures(measures)).await?;
-        let (swim, serf) = self.answer(taken).await?;
-        Ok((swim, serf, std::mem::take(&mut *self.ledger.traffic())))
+        let (swim, serf) = self.wait_for_response(taken).await?;
+        Ok((swim, serf, std::mem::take(&mut *self.stats.traffic())))
     }
 
     pub(super) async fn send(&self, request: Request) -> Result<(), Stopped> {
         self.requests.send(request).await.map_err(|_| Stopped)
     }
 
-    /// Waits for the answer to a request. Another thread may send a request at the moment at which the driver ends.
-    /// Such a request stays in the closed channel, together with the sender of its answer, so this function also
-    /// watches the channel.
-    async fn answer<T>(&self, mut answer: oneshot::Receiver<T>) -> Result<T, Stopped> {
+    /// Waits for the response to a request, or for the driver to stop. A request that is sent just as the
+    /// driver stops stays in the closed channel, so its response sender is never dropped and cannot signal
+    /// the stop.
+    async fn wait_for_response<T>(&self, mut answer: oneshot::Receiver<T>) -> Result<T, Stopped> {
         tokio::select! {
             biased;
             answer = &mut answer => answer.map_err(|_| Stopped),
@@ -422,24 +428,24 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_request_that_meets_the_end_of_the_driver_is_answered() {
+    async fn a_request_that_races_with_driver_shutdown_fails_instead_of_hanging() {
         let local = ([127, 0, 0, 1], 7946).into();
         let (_, address) = watch::channel(OwnAddress {
             announced: local,
             local,
         });
         let (handle, requests, _events) = Handle::new(
-            Arc::new(Ledger::new()),
+            Arc::new(NetworkStats::new()),
             KeyStore::default(),
             address,
             Arc::default(),
         );
         let (answer, answered) = oneshot::channel();
-        // The driver ends between the two steps in which a request is sent.
+        // The driver stops after the request has reserved its slot in the channel, but before it is sent.
         let room = handle.requests.reserve().await.unwrap();
         drop(requests);
-        room.send(Request::Keys(answer));
-        let answer = timeout(Duration::from_secs(20), handle.answer(answered)).await;
+        room.send(Request::KeySummary(answer));
+        let answer = timeout(Duration::from_secs(20), handle.wait_for_response(answered)).await;
         assert_eq!(answer.expect("no endless wait").err(), Some(Stopped));
     }
 }

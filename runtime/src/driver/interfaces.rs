@@ -1,4 +1,5 @@
-//! Reports the host's addresses to the endpoint, and keeps the sockets of `-iface` at an address of their interface.
+//! Watches the host's addresses and reports them to the endpoint. With `-iface`, also rebinds the sockets
+//! when the interface's address changes.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
@@ -6,26 +7,26 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
 
-use super::ledger::count;
+use super::ledger::increment;
 use super::{Driver, Sockets};
 use crate::address::local::{Scope, source_towards};
 use crate::clock;
 use fyrd_core::endpoint::LinkEvent;
 use fyrd_core::node::{LocalAddress, Node};
 
-/// The time between two looks at the addresses where the system reports no changes, or after a failure.
+/// The interval for polling the addresses, on systems without change notifications or after a failure.
 const POLL: Duration = Duration::from_secs(1);
 
-/// The delay after a reported change. DHCP clients set address and routes in several steps, and a busy container host
-/// changes something all the time.
-const SETTLE: Duration = Duration::from_millis(250);
+/// The delay between a change notification and reading the addresses. DHCP clients set the address and the
+/// routes in several steps, and on a busy container host notifications never stop.
+const DEBOUNCE_DELAY: Duration = Duration::from_millis(250);
 
-/// The addresses of a node.
+/// The addresses of the local node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OwnAddress {
-    /// The address that the node announces.
+    /// The address that the node advertises to other members.
     pub announced: SocketAddr,
-    /// The same, but for a guest its address in its own network.
+    /// The node's address in its own network. It differs from `announced` only for a host behind NAT.
     pub local: SocketAddr,
 }
 
@@ -39,59 +40,59 @@ impl OwnAddress {
 }
 
 /// Watches the host's network interfaces.
-pub(super) struct Interfaces {
+pub(super) struct InterfaceWatcher {
     scope: Scope,
     bound: SocketAddr,
-    /// False if the node announces a configured address, so that only the sockets follow the interface.
-    reports: bool,
-    /// The peer whose route the endpoint has asked about.
-    peer: Option<SocketAddr>,
-    reported: Option<Vec<LocalAddress>>,
+    /// False if the node advertises a configured address. Then only the sockets follow the interface.
+    reports_to_endpoint: bool,
+    /// The peer to which the endpoint wants to know the route, and thus the source address.
+    route_target: Option<SocketAddr>,
+    last_reported: Option<Vec<LocalAddress>>,
     changes: Option<Changes>,
-    next_look: Option<Instant>,
+    next_check: Option<Instant>,
     has_warned: bool,
 }
 
-impl Interfaces {
-    pub fn new(scope: Scope, bound: SocketAddr, reports: bool) -> Interfaces {
-        Interfaces {
+impl InterfaceWatcher {
+    pub fn new(scope: Scope, bound: SocketAddr, reports: bool) -> InterfaceWatcher {
+        InterfaceWatcher {
             scope,
             bound,
-            reports,
-            peer: None,
-            reported: None,
+            reports_to_endpoint: reports,
+            route_target: None,
+            last_reported: None,
             changes: Changes::open(),
             // The addresses may have changed since the configuration was made.
-            next_look: Some(Instant::now()),
+            next_check: Some(Instant::now()),
             has_warned: false,
         }
     }
 
     /// Waits until the addresses may have changed. Never completes without interfaces to watch.
-    pub async fn changed(interfaces: &mut Option<Interfaces>) {
+    pub async fn changed(interfaces: &mut Option<InterfaceWatcher>) {
         let Some(this) = interfaces else {
             return std::future::pending().await;
         };
-        if let (None, Some(changes)) = (this.next_look, &this.changes) {
+        if let (None, Some(changes)) = (this.next_check, &this.changes) {
             changes.wait().await;
-            this.next_look = Some(Instant::now() + SETTLE);
+            this.next_check = Some(Instant::now() + DEBOUNCE_DELAY);
         }
-        sleep_until(*this.next_look.get_or_insert_with(|| Instant::now() + POLL)).await;
-        this.next_look = None;
+        sleep_until(*this.next_check.get_or_insert_with(|| Instant::now() + POLL)).await;
+        this.next_check = None;
         if let Some(changes) = &this.changes {
             changes.clear();
         }
     }
 
     fn list(&self) -> std::io::Result<Vec<LocalAddress>> {
-        let mut list = self.scope.all(self.peer)?;
+        let mut list = self.scope.all(self.route_target)?;
         list.retain(|local| self.scope != Scope::All || self.bound.is_ipv6() || local.ip.is_ipv4());
         Ok(list)
     }
 
-    /// Tries again soon, and logs the first of a series of failures.
-    fn note_failure(&mut self, problem: std::fmt::Arguments<'_>) {
-        self.next_look = Some(Instant::now() + POLL);
+    /// Schedules a retry, and logs the problem if it is the first of a series.
+    fn retry_after_failure(&mut self, problem: std::fmt::Arguments<'_>) {
+        self.next_check = Some(Instant::now() + POLL);
         if !std::mem::replace(&mut self.has_warned, true) {
             warn!(target: "agent", "{problem}");
         }
@@ -102,21 +103,22 @@ impl Driver {
     /// Reports the addresses even if they have not changed.
     pub(super) fn report_addresses_again(&mut self) {
         if let Some(interfaces) = &mut self.interfaces {
-            interfaces.reported = None;
+            interfaces.last_reported = None;
         }
         self.report_addresses(None);
     }
 
-    /// Tells the endpoint of the host's addresses if they have changed. `peer` is a new route target.
+    /// Reads the host's addresses, rebinds the sockets if necessary, and reports a change to the endpoint.
+    /// `peer` replaces the host to which the route is looked up.
     pub(super) fn report_addresses(&mut self, peer: Option<SocketAddr>) {
         let Some(interfaces) = &mut self.interfaces else {
             return;
         };
-        interfaces.peer = peer.or(interfaces.peer);
+        interfaces.route_target = peer.or(interfaces.route_target);
         let mut list = match interfaces.list() {
             Ok(list) => list,
             Err(error) => {
-                interfaces.note_failure(format_args!("Failed to list this host's addresses: {error}"));
+                interfaces.retry_after_failure(format_args!("Failed to list this host's addresses: {error}"));
                 return;
             }
         };
@@ -125,11 +127,13 @@ impl Driver {
             let bound = interfaces.bound;
             let chosen = self.endpoint.choose_bind_address(clock::now(), &list, bound.ip());
             if chosen.is_none() && !list.is_empty() {
-                // Another address becomes a fallback after a while.
-                interfaces.next_look = Some(Instant::now() + POLL);
+                // The endpoint may accept another address as a fallback after a while, so ask again.
+                interfaces.next_check = Some(Instant::now() + POLL);
             }
             list.retain(|local| Some(local.ip) == chosen);
-            let has_route = interfaces.peer.is_none_or(|peer| source_towards(peer).is_some());
+            let has_route = interfaces
+                .route_target
+                .is_none_or(|peer| source_towards(peer).is_some());
             for local in &mut list {
                 local.is_routed = has_route;
             }
@@ -145,7 +149,7 @@ impl Driver {
                 self.datagrams
                     .replace_socket(sockets.udp, interfaces.bound.is_ipv6());
                 self.streams.replace_listener(sockets.tcp);
-                for (port, problem) in self.ports.rebind(interfaces.bound.ip(), &mut self.streams) {
+                for (port, problem) in self.guest_ports.rebind(interfaces.bound.ip(), &mut self.streams) {
                     let result = Err(problem.to_string());
                     let event = LinkEvent::Listening { port, result };
                     self.endpoint.handle_link(clock::now(), event);
@@ -153,30 +157,31 @@ impl Driver {
             }
             Some(Err(error)) => {
                 // A new IPv6 address cannot be bound until duplicate address detection has ended.
-                interfaces.note_failure(format_args!("{error}"));
+                interfaces.retry_after_failure(format_args!("{error}"));
                 list.clear();
             }
             None => interfaces.has_warned = false,
         }
-        if interfaces.reports && interfaces.reported.as_ref() != Some(&list) {
-            interfaces.reported = Some(list.clone());
+        if interfaces.reports_to_endpoint && interfaces.last_reported.as_ref() != Some(&list) {
+            interfaces.last_reported = Some(list.clone());
             self.endpoint.handle_addresses(clock::now(), list);
         }
     }
 
-    /// Sends a datagram from a certain address of this host. Such a ping tests the address, so a failure is a result.
+    /// Sends a datagram from a specific local address, to test that address. A failure is counted, but not
+    /// logged.
     pub(super) fn send_from(&self, source: IpAddr, to: SocketAddr, packet: &[u8]) {
         let socket =
             UdpSocket::bind((source, 0)).and_then(|socket| socket.set_nonblocking(true).map(|()| socket));
         match socket.and_then(|socket| socket.send_to(packet, to)) {
-            Ok(len) => self.ledger.sent(len),
-            Err(_) => count(&self.ledger.counters.datagrams_unsent),
+            Ok(len) => self.ledger.count_sent_datagram(len),
+            Err(_) => increment(&self.ledger.counters.datagrams_unsent),
         }
     }
 }
 
-/// The kernel's notifications about links, addresses and routes. The notifier of `if-addrs` only gets those about links.
-/// A netlink socket is read like a UDP socket.
+/// A netlink socket, read like a UDP socket, for the kernel's notifications about links, addresses and
+/// routes. The notifier of the `if-addrs` crate only reports those about links.
 #[cfg(target_os = "linux")]
 struct Changes(tokio::net::UdpSocket);
 
@@ -209,7 +214,7 @@ impl Changes {
 
     /// Discards the notifications. Their content does not matter.
     fn clear(&self) {
-        // The bound keeps a router with a full BGP table from holding up the driver.
+        // The limit keeps the route updates of a router with a full BGP table from stalling the driver.
         for _ in 0..4096 {
             if self
                 .0
@@ -222,13 +227,14 @@ impl Changes {
     }
 }
 
-/// The notifications of Windows about interfaces. The notifier blocks, so it has a thread, which ends after the driver.
+/// Interface change notifications on Windows. The notifier blocks, so it runs on a thread, which exits after
+/// the driver has stopped.
 #[cfg(windows)]
 struct Changes(std::sync::Arc<tokio::sync::Notify>);
 
 #[cfg(windows)]
 impl Changes {
-    /// The notifier misses changes of routes and some of addresses, so the driver also looks at this interval.
+    /// The notifier misses route changes and some address changes, so the driver also polls at this interval.
     const RECHECK: Duration = Duration::from_secs(5);
 
     fn open() -> Option<Changes> {
@@ -255,7 +261,7 @@ impl Changes {
     fn clear(&self) {}
 }
 
-/// Other systems are polled.
+/// Other systems have no change notifications, so the driver polls their addresses.
 #[cfg(not(any(target_os = "linux", windows)))]
 enum Changes {}
 

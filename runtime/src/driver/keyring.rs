@@ -1,5 +1,5 @@
-//! Does the I/O for the endpoint's [key management](fyrd_core::rotation): saves keyrings, and connects operators and
-//! the keys of hosts with it.
+//! Performs the I/O for the endpoint's [key management](fyrd_core::rotation): saves keyrings, returns results
+//! to operators, and forwards jobs to the task that owns the host's key pair.
 
 #[cfg(test)]
 mod restart_tests;
@@ -21,63 +21,65 @@ use fyrd_core::rotation::{Change, Input, Job, JobId, Output, Plan, Progress, Rot
 
 pub use store::{KeyStatus, KeyStore};
 
-/// The agent's keys after a change, with the primary key first. On an error, the reason why nothing was changed.
-pub type OwnKeys = Result<Vec<OwnKey>, String>;
+/// This agent's keys after a change, with the primary key first; or the reason why the change failed.
+pub type LocalKeysResult = Result<Vec<LocalKey>, String>;
 
 /// A key of this agent, without its secret bytes.
 #[derive(Clone, Copy, Debug)]
-pub struct OwnKey {
-    /// The fingerprint.
+pub struct LocalKey {
+    /// The fingerprint that identifies the key in logs and tables.
     pub fingerprint: Fingerprint,
-    /// The cipher.
+    /// The cipher that the key is for.
     pub cipher: Cipher,
-    /// True if the agent holds the key back from other members.
-    pub is_held: bool,
-    /// True if it is held back and was installed by hand.
-    pub locks: bool,
+    /// True if the key is held back: installed, but omitted from the key lists that other members get.
+    pub is_held_back: bool,
+    /// True if the key is held back and was installed manually, which blocks key changes by other members.
+    pub locks_keyring: bool,
 }
 
-/// What a [`Lead`](super::Lead) reports.
+/// An update about a key rotation that this agent leads.
 #[derive(Debug)]
-pub enum News {
-    /// The rotation has moved on.
+pub enum RotationUpdate {
+    /// The rotation has made progress, paused or ended.
     Progress(Progress),
-    /// A [`Job::Seal`]. Pass its result to [`Handle::finish_job`](super::Handle::finish_job).
+    /// A [`Job::Seal`], which encrypts the new key for one host. Pass its result to
+    /// [`Handle::finish_job`](super::Handle::finish_job).
     Job(JobId, Job),
 }
 
-/// A message from a handle about keys.
+/// A key management request from a [`Handle`](super::Handle).
 pub(super) enum KeyRequest {
-    Change(Option<Change>, oneshot::Sender<OwnKeys>),
-    Start(RotationId, Plan, Duration, mpsc::UnboundedSender<News>),
+    Change(Option<Change>, oneshot::Sender<LocalKeysResult>),
+    Start(RotationId, Plan, Duration, mpsc::UnboundedSender<RotationUpdate>),
     SubscribeJobs(mpsc::Sender<(JobId, Job)>),
     Input(Input),
 }
 
-/// The callers and tasks that the key management waits for.
-pub(super) struct Keys {
+/// The driver's key management state: the key store, the save in progress, and the channels to waiting tasks.
+pub(super) struct KeyManagement {
     store: KeyStore,
     saving: Option<PendingSave>,
-    /// The replies that operators wait for, by the ID of their change.
-    pending_replies: HashMap<u64, oneshot::Sender<OwnKeys>>,
+    /// The reply channel of each operator change in progress, by its id.
+    pending_replies: HashMap<u64, oneshot::Sender<LocalKeysResult>>,
     last_change_id: u64,
-    leads: HashMap<RotationId, mpsc::UnboundedSender<News>>,
-    /// The task that has the keys of hosts.
+    /// The update channel of each rotation that was started on this agent.
+    rotations: HashMap<RotationId, mpsc::UnboundedSender<RotationUpdate>>,
+    /// The channel to the task that owns the host's key pair, if it has subscribed.
     jobs: Option<mpsc::Sender<(JobId, Job)>>,
 }
 
 /// A keyring that is being saved.
 struct PendingSave {
     task: JoinHandle<Result<(), Problem>>,
-    /// The change, for the log.
+    /// A description of the change, for the log.
     description: String,
 }
 
-impl Keys {
-    /// Opens the key store. A stored keyring replaces the configured key in `config`.
-    pub(super) fn open(config: &mut DriverConfig) -> Result<Keys, Problem> {
+impl KeyManagement {
+    /// Opens the key store. If it has a stored keyring, that replaces the configured key in `config`.
+    pub(super) fn open(config: &mut DriverConfig) -> Result<KeyManagement, Problem> {
         let snapshot = config.restored.watch.as_ref().map(|watch| watch.status().path);
-        Ok(Keys {
+        Ok(KeyManagement {
             store: KeyStore::open(
                 &mut config.keyring,
                 config.keyring_file.take(),
@@ -86,7 +88,7 @@ impl Keys {
             saving: None,
             pending_replies: HashMap::new(),
             last_change_id: 0,
-            leads: HashMap::new(),
+            rotations: HashMap::new(),
             jobs: None,
         })
     }
@@ -95,8 +97,9 @@ impl Keys {
         self.store.clone()
     }
 
-    /// Waits until the keyring is saved or has failed. Never completes if none is being saved.
-    pub(super) async fn saved(&mut self) -> Input {
+    /// Waits for the save in progress, and returns its result as an input for the endpoint. Never completes
+    /// if there is none.
+    pub(super) async fn wait_for_save(&mut self) -> Input {
         let Some(PendingSave { task, description }) = &mut self.saving else {
             return std::future::pending().await;
         };
@@ -115,10 +118,10 @@ impl Keys {
 }
 
 impl Driver {
-    pub(super) fn request_about_keys(&mut self, request: KeyRequest) {
+    pub(super) fn handle_key_request(&mut self, request: KeyRequest) {
         let input = match request {
             KeyRequest::Change(change, reply) => {
-                self.change_own_keys(change, reply);
+                self.change_local_keys(change, reply);
                 return;
             }
             KeyRequest::SubscribeJobs(jobs) => {
@@ -126,12 +129,12 @@ impl Driver {
                 return;
             }
             KeyRequest::Start(id, plan, timeout, news) => {
-                self.keys.leads.insert(id, news);
+                self.keys.rotations.insert(id, news);
                 Input::Start { id, plan, timeout }
             }
             KeyRequest::Input(input) => input,
         };
-        self.feed_keys(input);
+        self.handle_key_input(input);
     }
 
     pub(super) fn set_encryption_step(&mut self, step: EncryptionStep) {
@@ -141,19 +144,20 @@ impl Driver {
         self.flush();
     }
 
-    pub(super) fn feed_keys(&mut self, input: Input) {
+    pub(super) fn handle_key_input(&mut self, input: Input) {
         self.endpoint.handle_keys(clock::now(), input);
         self.flush();
     }
 
-    pub(super) fn carry_out_for_keys(&mut self, output: Output) {
+    pub(super) fn execute_key_output(&mut self, output: Output) {
         match output {
             Output::Save { ring, what } => {
                 let old = self.endpoint.installed_keyring().unwrap_or(&ring).clone();
                 let keys = ring.len();
                 let primary = ring.primary().fingerprint();
                 let description = format!("{what} (keys in the keyring: {keys}, primary: {primary})");
-                // The changes of operators come before all others.
+                // The endpoint serves operator changes first, so while one is pending, this save belongs to
+                // it.
                 let is_manual = !self.keys.pending_replies.is_empty();
                 let save = self.keys.store().save(old, *ring, is_manual);
                 self.keys.saving = Some(PendingSave {
@@ -164,14 +168,14 @@ impl Driver {
             Output::Changed { id, result } => {
                 if let Some(reply) = self.keys.pending_replies.remove(&id) {
                     // An error means that the operator's client is gone.
-                    let _ = reply.send(result.and_then(|()| own_keys(self.endpoint.keyring())));
+                    let _ = reply.send(result.and_then(|()| describe_keys(self.endpoint.keyring())));
                 }
             }
             Output::Job { id, job } => {
                 let is_delivered = match &job {
                     Job::Seal { rotation, .. } => {
-                        let lead = self.keys.leads.get(rotation);
-                        lead.is_some_and(|lead| lead.send(News::Job(id, job)).is_ok())
+                        let lead = self.keys.rotations.get(rotation);
+                        lead.is_some_and(|lead| lead.send(RotationUpdate::Job(id, job)).is_ok())
                     }
                     _ => self
                         .keys
@@ -187,20 +191,21 @@ impl Driver {
             }
             Output::Progress { id, progress } => {
                 let is_last = matches!(progress, Progress::Done { .. } | Progress::Stopped(_));
-                if let Some(lead) = self.keys.leads.get(&id) {
+                if let Some(lead) = self.keys.rotations.get(&id) {
                     // An error means that the rotation is being cancelled.
-                    let _ = lead.send(News::Progress(progress));
+                    let _ = lead.send(RotationUpdate::Progress(progress));
                 }
                 if is_last {
-                    self.keys.leads.remove(&id);
+                    self.keys.rotations.remove(&id);
                 }
             }
             other => unreachable!("the driver cannot carry out {other:?}"),
         }
     }
 
-    fn change_own_keys(&mut self, change: Option<Change>, reply: oneshot::Sender<OwnKeys>) {
-        let keys = own_keys(self.endpoint.keyring());
+    /// Applies an operator's change to this agent's keyring, or only lists the keys if `change` is `None`.
+    fn change_local_keys(&mut self, change: Option<Change>, reply: oneshot::Sender<LocalKeysResult>) {
+        let keys = describe_keys(self.endpoint.keyring());
         let Some(change) = change else {
             let _ = reply.send(keys);
             return;
@@ -212,22 +217,22 @@ impl Driver {
         self.keys.last_change_id += 1;
         let id = self.keys.last_change_id;
         self.keys.pending_replies.insert(id, reply);
-        self.feed_keys(Input::Change { id, change });
+        self.handle_key_input(Input::Change { id, change });
     }
 }
 
-/// The error for a change of this agent's own keys that a restart would undo.
+/// The error for a local key change on an agent that cannot save it, so that a restart would undo it.
 const NO_STORAGE_ERROR: &str = "-here requires a snapshot or a keyring file, and this agent has neither: configure \
     the new key and restart the agent instead";
 
-fn own_keys(ring: Option<&Keyring>) -> OwnKeys {
+fn describe_keys(ring: Option<&Keyring>) -> LocalKeysResult {
     let ring =
         ring.ok_or("Encryption is not enabled on this agent: start it with a key or a keyring file")?;
-    let own = |key: &Key| OwnKey {
+    let own = |key: &Key| LocalKey {
         fingerprint: key.fingerprint(),
         cipher: key.cipher(),
-        is_held: ring.is_held(key),
-        locks: ring.held_by_hand().any(|held| held == key),
+        is_held_back: ring.is_held(key),
+        locks_keyring: ring.held_by_hand().any(|held| held == key),
     };
     Ok(ring.keys().map(own).collect())
 }
@@ -239,7 +244,7 @@ mod tests {
 
     use fyrd_keys::file;
 
-    use super::super::{Driver, Handle, Lead, Sockets};
+    use super::super::{Driver, Handle, RotationHandle, Sockets};
     use super::*;
     use fyrd_core::node::NodeConfig;
     use fyrd_core::rotation::{self, Doubt};
@@ -255,7 +260,7 @@ mod tests {
         text.parse().unwrap()
     }
 
-    fn wire(text: &str) -> KeyBytes {
+    fn key_bytes(text: &str) -> KeyBytes {
         KeyBytes(key(text).to_wire())
     }
 
@@ -263,7 +268,7 @@ mod tests {
         Keyring::from_keys(keys.iter().map(|text| key(text)).collect()).unwrap()
     }
 
-    async fn agent(keyring: Option<Keyring>, file: Option<PathBuf>) -> Handle {
+    async fn start_agent(keyring: Option<Keyring>, file: Option<PathBuf>) -> Handle {
         let (driver, handle) = idle_driver(keyring, file).await;
         tokio::spawn(driver.run());
         handle
@@ -281,7 +286,7 @@ mod tests {
         Driver::new(sockets, &mut config).unwrap()
     }
 
-    async fn ask(agent: &Handle, op: KeyOp, key: KeyBytes) -> KeyReport {
+    async fn key_query(agent: &Handle, op: KeyOp, key: KeyBytes) -> KeyReport {
         let asking = agent.command(Command::Keys { op, key });
         match tokio::time::timeout(Duration::from_secs(20), asking).await {
             Ok(Ok(Answer::Keys(report))) => report,
@@ -289,8 +294,9 @@ mod tests {
         }
     }
 
-    async fn primary(agent: &Handle) -> (usize, Vec<String>) {
-        let report = ask(agent, KeyOp::List, KeyBytes::default()).await;
+    /// Lists the keys. Returns their number, and the primary keys.
+    async fn list_keys(agent: &Handle) -> (usize, Vec<String>) {
+        let report = key_query(agent, KeyOp::List, KeyBytes::default()).await;
         let primaries = report.primary_keys.into_keys();
         (
             report.keys.len(),
@@ -299,10 +305,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_answer_means_that_the_file_holds_the_ring() {
+    async fn a_key_change_is_in_the_keyring_file_before_it_is_confirmed() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("keyring.json");
-        let agent = agent(Some(ring(&[K1])), Some(path.clone())).await;
+        let agent = start_agent(Some(ring(&[K1])), Some(path.clone())).await;
         let steps = [
             (KeyOp::Install, K2, &[K1, K2][..]),
             (KeyOp::Install, CHACHA, &[K1, K2, CHACHA]),
@@ -310,59 +316,59 @@ mod tests {
             (KeyOp::Remove, K1, &[CHACHA, K2]),
         ];
         for (op, key, keys) in steps {
-            let report = ask(&agent, op, wire(key)).await;
+            let report = key_query(&agent, op, key_bytes(key)).await;
             assert_eq!((report.responses, report.errors), (1, 0), "{report:?}");
             assert!(file::load(&path).unwrap().keys().eq(ring(keys).keys()), "{op:?}");
         }
-        assert_eq!(primary(&agent).await, (2, vec![CHACHA.to_owned()]));
+        assert_eq!(list_keys(&agent).await, (2, vec![CHACHA.to_owned()]));
     }
 
     #[tokio::test]
-    async fn changes_asked_for_at_once_are_all_saved() {
+    async fn concurrent_key_changes_are_all_saved() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("keyring.json");
-        let agent = agent(Some(ring(&[K1])), Some(path.clone())).await;
+        let agent = start_agent(Some(ring(&[K1])), Some(path.clone())).await;
         let reports = tokio::join!(
-            ask(&agent, KeyOp::Install, wire(K2)),
-            ask(&agent, KeyOp::Install, wire(CHACHA)),
-            ask(&agent, KeyOp::Remove, wire(K1)),
+            key_query(&agent, KeyOp::Install, key_bytes(K2)),
+            key_query(&agent, KeyOp::Install, key_bytes(CHACHA)),
+            key_query(&agent, KeyOp::Remove, key_bytes(K1)),
         );
         assert_eq!((reports.0.errors, reports.1.errors, reports.2.errors), (0, 0, 1));
         assert_eq!(file::load(&path).unwrap().len(), 3);
-        assert_eq!(primary(&agent).await.0, 3);
+        assert_eq!(list_keys(&agent).await.0, 3);
     }
 
     #[tokio::test]
-    async fn a_change_that_cannot_be_saved_is_not_made() {
+    async fn a_key_change_that_cannot_be_saved_is_not_applied() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("none/keyring.json");
-        let agent = agent(Some(ring(&[K1])), Some(path.clone())).await;
-        let report = ask(&agent, KeyOp::Install, wire(K2)).await;
+        let agent = start_agent(Some(ring(&[K1])), Some(path.clone())).await;
+        let report = key_query(&agent, KeyOp::Install, key_bytes(K2)).await;
         let message = report.messages.get("n1").unwrap();
         assert!(
             message.starts_with("The keyring could not be saved, so it is unchanged: "),
             "{message}"
         );
-        assert_eq!((report.errors, primary(&agent).await.0), (1, 1));
+        assert_eq!((report.errors, list_keys(&agent).await.0), (1, 1));
         // The change succeeds once the directory exists.
         std::fs::create_dir(dir.path().join("none")).unwrap();
-        assert_eq!(ask(&agent, KeyOp::Install, wire(K2)).await.errors, 0);
+        assert_eq!(key_query(&agent, KeyOp::Install, key_bytes(K2)).await.errors, 0);
         assert_eq!(
-            (file::load(&path).unwrap().len(), primary(&agent).await.0),
+            (file::load(&path).unwrap().len(), list_keys(&agent).await.0),
             (2, 2)
         );
     }
 
     #[tokio::test]
-    async fn an_agent_without_encryption_refuses_keys() {
-        let agent = agent(None, None).await;
+    async fn an_agent_without_encryption_refuses_key_queries() {
+        let agent = start_agent(None, None).await;
         for (op, text) in [
             (KeyOp::Install, "No keyring to modify (encryption not enabled)"),
             (KeyOp::Use, "No keyring to modify (encryption not enabled)"),
             (KeyOp::Remove, "No keyring to modify (encryption not enabled)"),
             (KeyOp::List, "Keyring is empty (encryption not enabled)"),
         ] {
-            let report = ask(&agent, op, wire(K1)).await;
+            let report = key_query(&agent, op, key_bytes(K1)).await;
             assert_eq!(report.messages.get("n1").map(String::as_str), Some(text));
         }
     }
@@ -370,15 +376,15 @@ mod tests {
     #[tokio::test]
     async fn simultaneous_manual_changes_each_get_their_own_result() {
         let dir = tempfile::tempdir().unwrap();
-        let agent = agent(Some(ring(&[K1])), Some(dir.path().join("keyring.json"))).await;
+        let agent = start_agent(Some(ring(&[K1])), Some(dir.path().join("keyring.json"))).await;
         let (installed, removed) = tokio::join!(
-            agent.own_keys(Some(Change::Install(key(K2)))),
-            agent.own_keys(Some(Change::RemoveOthers)),
+            agent.local_keys(Some(Change::Install(key(K2)))),
+            agent.local_keys(Some(Change::RemoveOthers)),
         );
         let installed = installed.unwrap().unwrap();
         let flags = installed
             .iter()
-            .map(|own| (own.fingerprint, own.is_held, own.locks));
+            .map(|own| (own.fingerprint, own.is_held_back, own.locks_keyring));
         assert!(flags.eq([
             (key(K1).fingerprint(), false, false),
             (key(K2).fingerprint(), true, true)
@@ -393,30 +399,33 @@ mod tests {
 
     #[tokio::test]
     async fn an_agent_without_storage_refuses_a_manual_change() {
-        let agent = agent(Some(ring(&[K1])), None).await;
-        let changed = agent.own_keys(Some(Change::Replace(key(K2)))).await;
+        let agent = start_agent(Some(ring(&[K1])), None).await;
+        let changed = agent.local_keys(Some(Change::Replace(key(K2)))).await;
         assert_eq!(changed.unwrap().unwrap_err(), NO_STORAGE_ERROR);
-        assert_eq!(primary(&agent).await, (1, vec![K1.to_owned()]));
+        assert_eq!(list_keys(&agent).await, (1, vec![K1.to_owned()]));
     }
 
-    async fn start_rotation(agent: &Handle, plan: Plan) -> Lead {
+    async fn start_rotation(agent: &Handle, plan: Plan) -> RotationHandle {
         let id = RotationId(std::num::NonZeroU64::MIN);
-        agent.lead(id, plan, Duration::from_secs(30)).await.unwrap()
+        agent
+            .start_rotation(id, plan, Duration::from_secs(30))
+            .await
+            .unwrap()
     }
 
     /// The next report of a rotation, other than the start of a stage.
-    async fn next_report(lead: &mut Lead) -> Progress {
+    async fn next_report(lead: &mut RotationHandle) -> Progress {
         loop {
             match tokio::time::timeout(Duration::from_secs(20), lead.next()).await {
-                Ok(Some(News::Progress(Progress::Began(_)))) => {}
-                Ok(Some(News::Progress(progress))) => return progress,
+                Ok(Some(RotationUpdate::Progress(Progress::Began(_)))) => {}
+                Ok(Some(RotationUpdate::Progress(progress))) => return progress,
                 other => panic!("unexpected {other:?}"),
             }
         }
     }
 
     /// Starts an ordinary rotation from `K1` to `K2`, and lets it install the new key.
-    async fn start_switch(agent: &Handle) -> Lead {
+    async fn start_switch(agent: &Handle) -> RotationHandle {
         let skip = Default::default();
         let mut lead = start_rotation(agent, Plan::Ordinary { skip }).await;
         assert!(matches!(next_report(&mut lead).await, Progress::Surveyed(_)));
@@ -432,7 +441,7 @@ mod tests {
     #[tokio::test]
     async fn the_reports_of_a_rotation_end_after_its_last_one() {
         let dir = tempfile::tempdir().unwrap();
-        let agent = agent(Some(ring(&[K1])), Some(dir.path().join("keyring.json"))).await;
+        let agent = start_agent(Some(ring(&[K1])), Some(dir.path().join("keyring.json"))).await;
         let mut lead = start_switch(&agent).await;
         assert_eq!(next_report(&mut lead).await, Progress::Switched);
         lead.command(rotation::Command::Cancel).await;
@@ -451,13 +460,13 @@ mod tests {
         let mut lead = start_switch(&agent).await;
         let doubts = [("n1".to_owned(), Doubt::Unsaved)].into();
         assert_eq!(next_report(&mut lead).await, Progress::Waiting(doubts));
-        assert_eq!(primary(&agent).await, (2, vec![K1.to_owned()]));
+        assert_eq!(list_keys(&agent).await, (2, vec![K1.to_owned()]));
     }
 
     #[tokio::test]
     async fn an_agent_without_host_keys_refuses_the_jobs_of_a_rotation() {
         let dir = tempfile::tempdir().unwrap();
-        let agent = agent(Some(ring(&[K1])), Some(dir.path().join("keyring.json"))).await;
+        let agent = start_agent(Some(ring(&[K1])), Some(dir.path().join("keyring.json"))).await;
         let plan = Plan::Exclusive {
             key: key(K2),
             hosts: Default::default(),

@@ -1,32 +1,34 @@
-//! The driver's interface for key rotations: those that this agent leads, and the jobs that other leaders cause.
+//! The driver's API for key rotations: leading one, and executing the jobs of rotations that other agents
+//! lead.
 
 use std::time::Duration;
 
 use tokio::sync::mpsc;
 
-use super::handle::{DRIVER_REQUESTS, Handle, Request, Stopped};
-use super::keyring::{KeyRequest, News};
+use super::handle::{Handle, REQUEST_QUEUE_LEN, Request, Stopped};
+use super::keyring::{KeyRequest, RotationUpdate};
 use crate::problem::Problem;
 use fyrd_core::rotation::{Command, Input, Job, JobId, Plan, RotationId};
 use fyrd_core::serf::keyring::KeyBytes;
 
-/// A rotation that this agent leads. Dropping it cancels the rotation.
+/// A handle to a key rotation that this agent leads. Dropping it cancels the rotation.
 #[derive(Debug)]
-pub struct Lead {
+pub struct RotationHandle {
     id: RotationId,
-    news: mpsc::UnboundedReceiver<News>,
+    updates: mpsc::UnboundedReceiver<RotationUpdate>,
     requests: mpsc::Sender<Request>,
 }
 
-impl Lead {
-    /// Continues the rotation. If the driver has ended, [`Lead::next`] says so.
+impl RotationHandle {
+    /// Sends a command to the rotation. If the driver has stopped, [`RotationHandle::next`] returns `None`.
     pub async fn command(&self, command: Command) {
         let _ = self.requests.send(self.request(command)).await;
     }
 
-    /// Waits for news. `None` after the last progress, or if the driver has ended. Cancel safe.
-    pub async fn next(&mut self) -> Option<News> {
-        self.news.recv().await
+    /// Waits for the next update. Returns `None` after the final one, or if the driver has stopped. Cancel
+    /// safe.
+    pub async fn next(&mut self) -> Option<RotationUpdate> {
+        self.updates.recv().await
     }
 
     fn request(&self, command: Command) -> Request {
@@ -34,39 +36,48 @@ impl Lead {
     }
 }
 
-impl Drop for Lead {
+impl Drop for RotationHandle {
     fn drop(&mut self) {
-        // If the queue is full, the rotation stops at its next pause, which comes before any removal.
+        // If the queue is full, the rotation times out at its next pause instead, before it removes any key.
         let _ = self.requests.try_send(self.request(Command::Cancel));
     }
 }
 
 impl Handle {
     /// Starts a rotation that this agent leads.
-    pub async fn lead(&self, id: RotationId, plan: Plan, timeout: Duration) -> Result<Lead, Stopped> {
+    pub async fn start_rotation(
+        &self,
+        id: RotationId,
+        plan: Plan,
+        timeout: Duration,
+    ) -> Result<RotationHandle, Stopped> {
         let (sender, news) = mpsc::unbounded_channel();
         let requests = self.requests.clone();
         self.send(Request::KeyManagement(KeyRequest::Start(
             id, plan, timeout, sender,
         )))
         .await?;
-        Ok(Lead { id, news, requests })
+        Ok(RotationHandle {
+            id,
+            updates: news,
+            requests,
+        })
     }
 
-    /// Subscribes to the jobs that other leaders cause. Without a subscriber, this host takes no part in rotations that
-    /// exclude a host.
+    /// Subscribes to the host key operations that other agents' rotations need. Without a subscriber, this
+    /// host cannot take part in a rotation that excludes a host.
     pub async fn subscribe_key_jobs(&self) -> Result<mpsc::Receiver<(JobId, Job)>, Stopped> {
-        let (jobs, receiver) = mpsc::channel(DRIVER_REQUESTS);
+        let (jobs, receiver) = mpsc::channel(REQUEST_QUEUE_LEN);
         self.send(Request::KeyManagement(KeyRequest::SubscribeJobs(jobs)))
             .await?;
         Ok(receiver)
     }
 
-    /// Reports the result of a job.
+    /// Reports the result of a host key operation to the endpoint.
     pub async fn finish_job(&self, id: JobId, result: Result<KeyBytes, Problem>) {
         let result = result.map_err(|problem| problem.to_string());
         let done = KeyRequest::Input(Input::JobDone { id, result });
-        // An error means that the agent stops.
+        // An error means that the agent is stopping.
         let _ = self.send(Request::KeyManagement(done)).await;
     }
 }

@@ -1,4 +1,5 @@
-//! Counts and logs network errors. The number of log lines is limited by the log itself.
+//! The driver's counters and traffic statistics, and the logging of network errors. The logger rate-limits
+//! the lines.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -12,24 +13,25 @@ use fyrd_keys::Keyring;
 use crate::pace::Pace;
 use fyrd_core::swim::measures::Tally;
 
-/// The number of packets that all members together may seal with one key before the agent advises a new key. Nonces are
-/// random. At 2^32 packets, the odds that two nonces are equal reach 2^-33, the most that NIST allows for AES-GCM.
-pub const SEALED_BY_ONE_KEY: u64 = 1 << 31;
+/// The number of packets that the whole cluster may encrypt with one key before the agent recommends a
+/// rotation. Nonces are random: at 2^32 packets the probability of a collision reaches 2^-33, NIST's limit
+/// for AES-GCM.
+pub const KEY_USAGE_LIMIT: u64 = 1 << 31;
 
-/// The advice about a key that has sealed too many packets.
-pub const ROTATE: &str = "replace it with `fyrd keys rotate`";
+/// The advice for a key that has encrypted too many packets.
+pub const ROTATE_KEY_ADVICE: &str = "replace it with `fyrd keys rotate`";
 
 /// The minimum time between two log lines about another cluster's label. A host with a wrong address or label goes on
 /// sending until an operator notices.
 const OTHER_CLUSTER_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The maximum number of hosts whose rejected packets the agent remembers. Each host becomes a series of a metric, and
-/// anybody can send packets from many addresses.
-const REJECTED_MAX: usize = 8;
+/// The maximum number of senders of rejected packets that are remembered. Each becomes a metric series, and
+/// anyone can send packets from many addresses.
+const REJECTED_SENDERS_MAX: usize = 8;
 
-/// The time for which the agent remembers a host. A host with another key dials the members that it knows more often
-/// than this.
-const REJECTED_FOR: Duration = Duration::from_secs(600);
+/// How long the sender of a rejected packet is remembered. A host with the wrong key reconnects to its known
+/// members more often than this.
+const REJECTED_SENDER_TTL: Duration = Duration::from_secs(600);
 
 /// Declares the driver's counters twice: as atomics for the driver's tasks, and as plain numbers for readers.
 macro_rules! counters {
@@ -40,7 +42,7 @@ macro_rules! counters {
             $($(#[$doc])+ pub $name: u64,)+
         }
 
-        /// The running counters.
+        /// The atomic counters that the driver's tasks update.
         #[derive(Debug, Default)]
         pub(super) struct Counters {
             $(pub(super) $name: AtomicU64,)+
@@ -55,17 +57,17 @@ macro_rules! counters {
 }
 
 counters! {
-    /// Datagrams received, good and bad.
+    /// Datagrams received, whether valid or not.
     datagrams_received,
     /// Datagrams handed to the operating system.
     datagrams_sent,
-    /// Bytes of datagrams that this gateway has passed on to its guests.
+    /// Bytes of datagrams that this gateway has relayed to hosts behind NAT.
     guest_bytes,
     /// Datagrams that could not be decoded.
     datagrams_refused,
     /// Datagrams with the label of another cluster.
     datagrams_mislabelled,
-    /// Datagrams that no key opened, including plaintext when encryption is on.
+    /// Datagrams that no key could decrypt, including plaintext when encryption is on.
     datagrams_undecryptable,
     /// Datagrams outside of the replay window.
     datagrams_stale,
@@ -77,29 +79,29 @@ counters! {
     streams_accepted,
     /// Inbound streams that were closed at once because of a limit.
     streams_over_cap,
-    /// Inbound streams that had shown no key and were closed to make room for new streams.
+    /// Unauthenticated inbound streams that were closed to make room for new streams.
     streams_yielded,
-    /// Inbound streams that brought no readable message in time.
+    /// Inbound streams that did not deliver a readable message in time.
     streams_refused,
     /// Inbound streams with the label of another cluster.
     streams_mislabelled,
-    /// Events that a slow subscriber lost.
+    /// Events that were dropped because a subscriber's queue was full.
     events_dropped,
 }
 
 /// The counters and estimates that the driver's tasks share.
 #[derive(Debug)]
-pub(super) struct Ledger {
+pub(super) struct NetworkStats {
     pub(super) counters: Counters,
-    /// Packets that the primary key has sealed since the start.
-    pub(super) sealed_by_primary: AtomicU64,
-    /// The estimated number of packets that all members together have sealed with that key since the start.
-    pub(super) sealed_by_all: AtomicU64,
-    /// Limits log lines about other clusters.
-    other_clusters: Mutex<Pace>,
+    /// The number of packets that this agent has encrypted with the primary key since the start.
+    pub(super) local_key_usage: AtomicU64,
+    /// The estimated number of packets that the whole cluster has encrypted with that key since the start.
+    pub(super) cluster_key_usage: AtomicU64,
+    /// Rate-limits the log lines about packets with another cluster's label.
+    other_cluster_log_limit: Mutex<Pace>,
     traffic: Mutex<Traffic>,
     /// The hosts whose packets or streams were rejected, with the time of the last rejection.
-    rejected: Mutex<BTreeMap<IpAddr, Instant>>,
+    last_rejections: Mutex<BTreeMap<IpAddr, Instant>>,
 }
 
 /// The network traffic since the statistics were last taken.
@@ -118,7 +120,7 @@ pub struct Traffic {
 }
 
 impl Traffic {
-    /// Adds later traffic.
+    /// Adds the traffic of a later period to this one.
     pub fn merge(&mut self, later: &Traffic) {
         self.udp_sent.merge(&later.udp_sent);
         self.udp_received.merge(&later.udp_received);
@@ -128,101 +130,112 @@ impl Traffic {
     }
 }
 
-impl Ledger {
-    pub(super) fn new() -> Ledger {
-        Ledger {
+impl NetworkStats {
+    pub(super) fn new() -> NetworkStats {
+        NetworkStats {
             counters: Counters::default(),
-            sealed_by_primary: AtomicU64::new(0),
-            sealed_by_all: AtomicU64::new(0),
-            other_clusters: Mutex::new(Pace::new(OTHER_CLUSTER_LOG_INTERVAL)),
+            local_key_usage: AtomicU64::new(0),
+            cluster_key_usage: AtomicU64::new(0),
+            other_cluster_log_limit: Mutex::new(Pace::new(OTHER_CLUSTER_LOG_INTERVAL)),
             traffic: Mutex::default(),
-            rejected: Mutex::default(),
+            last_rejections: Mutex::default(),
         }
     }
 
     /// Logs an error that a peer has caused.
-    pub(super) fn peer_error(&self, text: std::fmt::Arguments<'_>) {
+    pub(super) fn log_peer_error(&self, text: std::fmt::Arguments<'_>) {
         tracing::error!(target: "memberlist", "{text}");
     }
 
     /// Logs a rejected packet or stream, and remembers its sender.
-    pub(super) fn rejected(&self, reason: impl Display, from: SocketAddr) {
-        self.peer_error(format_args!("{reason} from={from}"));
+    pub(super) fn record_rejection(&self, reason: impl Display, from: SocketAddr) {
+        self.log_peer_error(format_args!("{reason} from={from}"));
         let now = Instant::now();
-        let mut rejected = self.rejected.lock().unwrap_or_else(PoisonError::into_inner);
-        rejected.retain(|_, last| now.duration_since(*last) < REJECTED_FOR);
+        let mut rejected = self
+            .last_rejections
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        rejected.retain(|_, last| now.duration_since(*last) < REJECTED_SENDER_TTL);
         let ip = from.ip().to_canonical();
-        if rejected.len() < REJECTED_MAX || rejected.contains_key(&ip) {
+        if rejected.len() < REJECTED_SENDERS_MAX || rejected.contains_key(&ip) {
             rejected.insert(ip, now);
         }
     }
 
-    /// The hosts whose packets or streams were rejected within the last [`REJECTED_FOR`].
+    /// The hosts whose packets or streams were rejected within the last [`REJECTED_SENDER_TTL`].
     pub(super) fn rejected_senders(&self) -> Vec<IpAddr> {
-        let rejected = self.rejected.lock().unwrap_or_else(PoisonError::into_inner);
-        let lately = rejected.iter().filter(|(_, last)| last.elapsed() < REJECTED_FOR);
+        let rejected = self
+            .last_rejections
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let lately = rejected
+            .iter()
+            .filter(|(_, last)| last.elapsed() < REJECTED_SENDER_TTL);
         lately.map(|(ip, _)| *ip).collect()
     }
 
     /// Logs a packet with another cluster's label. Such packets arrive for as long as a member has the wrong address or
     /// label. So the number of these lines is limited, to leave room for other errors.
-    pub(super) fn other_cluster(&self, error: impl Display, from: SocketAddr) {
-        let pace = self.other_clusters.lock().unwrap_or_else(PoisonError::into_inner);
+    pub(super) fn log_other_cluster(&self, error: impl Display, from: SocketAddr) {
+        let pace = self
+            .other_cluster_log_limit
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         if pace.allows(Instant::now()) {
             tracing::error!(target: "memberlist", "{error} from={from}");
         }
     }
 
-    /// Logs a warning about trouble that is normal under load.
-    pub(super) fn warning(&self, text: std::fmt::Arguments<'_>) {
+    /// Logs a warning about a condition that is expected under load.
+    pub(super) fn log_warning(&self, text: std::fmt::Arguments<'_>) {
         tracing::warn!(target: "memberlist", "{text}");
     }
 
-    /// Updates the number of packets that the primary key has sealed, and warns if it is too high. `members` is the
-    /// number of members.
-    pub(super) fn note_keyring(&self, keyring: &Keyring, members: usize) {
+    /// Updates the number of packets that were encrypted with the primary key, and warns each time the
+    /// estimate for a cluster of `members` passes a multiple of [`KEY_USAGE_LIMIT`].
+    pub(super) fn check_key_usage(&self, keyring: &Keyring, members: usize) {
         let members = u64::try_from(members).unwrap_or(u64::MAX);
-        let (before, sealed) = self.note_sealed(keyring.sealed_by_primary(), members);
-        let worn = |sealed| sealed / SEALED_BY_ONE_KEY;
+        let (before, sealed) = self.update_key_usage(keyring.sealed_by_primary(), members);
+        let worn = |sealed| sealed / KEY_USAGE_LIMIT;
         if worn(sealed) > worn(before) {
             let key = keyring.primary().fingerprint();
             tracing::warn!(
                 target: "memberlist",
-                "The cluster has encrypted about {sealed} packets with key {key}: {ROTATE}"
+                "The cluster has encrypted about {sealed} packets with key {key}: {ROTATE_KEY_ADVICE}"
             );
         }
     }
 
-    /// Updates the number of packets that the primary key has sealed since the start. Returns the estimates for the
-    /// whole cluster before and after this update. The estimates assume that each of the `members` members sends as
-    /// many packets as this one.
-    fn note_sealed(&self, sealed: u64, members: u64) -> (u64, u64) {
-        let before = self.sealed_by_primary.swap(sealed, Ordering::Relaxed);
-        let all_before = self.sealed_by_all.load(Ordering::Relaxed);
+    /// Records that this agent has encrypted `sealed` packets with the primary key. Returns the cluster-wide
+    /// estimate before and after the update, assuming that each of the `members` sends as many packets as
+    /// this agent.
+    fn update_key_usage(&self, sealed: u64, members: u64) -> (u64, u64) {
+        let before = self.local_key_usage.swap(sealed, Ordering::Relaxed);
+        let all_before = self.cluster_key_usage.load(Ordering::Relaxed);
         // A lower number than before means that the primary key has changed.
         let (known, new) = match sealed.checked_sub(before) {
             Some(new) => (all_before, new),
             None => (0, sealed),
         };
         let all = known.saturating_add(new.saturating_mul(members));
-        self.sealed_by_all.store(all, Ordering::Relaxed);
+        self.cluster_key_usage.store(all, Ordering::Relaxed);
         (known, all)
     }
 
     /// Counts a sent datagram.
-    pub(super) fn sent(&self, len: usize) {
-        count(&self.counters.datagrams_sent);
+    pub(super) fn count_sent_datagram(&self, len: usize) {
+        increment(&self.counters.datagrams_sent);
         self.traffic().udp_sent.add(len as f64);
     }
 
-    /// The traffic counters. Hold the lock only for a moment.
+    /// Locks the traffic statistics. Release the guard promptly.
     pub(super) fn traffic(&self) -> std::sync::MutexGuard<'_, Traffic> {
         self.traffic.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Adds one to a counter.
-pub(super) fn count(counter: &AtomicU64) {
+pub(super) fn increment(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
 }
 
@@ -231,21 +244,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_few_senders_of_rejected_packets_are_remembered() {
-        let ledger = Ledger::new();
+    fn only_the_first_eight_rejected_senders_are_remembered() {
+        let ledger = NetworkStats::new();
         for number in (0..20).chain(0..3) {
-            ledger.rejected("no key", SocketAddr::from(([10, 0, 0, number], 7946)));
+            ledger.record_rejection("no key", SocketAddr::from(([10, 0, 0, number], 7946)));
         }
         let first = (0..8).map(|number| IpAddr::from([10, 0, 0, number]));
         assert_eq!(ledger.rejected_senders(), first.collect::<Vec<_>>());
     }
 
     #[test]
-    fn the_estimate_of_sealed_packets_follows_the_size_and_a_new_key_resets_it() {
-        let ledger = Ledger::new();
-        assert_eq!(ledger.note_sealed(10, 3), (0, 30));
-        assert_eq!(ledger.note_sealed(20, 1000), (30, 10_030));
-        assert_eq!(ledger.note_sealed(20, 1000), (10_030, 10_030));
-        assert_eq!(ledger.note_sealed(2, 1000), (0, 2000), "another key");
+    fn the_key_usage_estimate_scales_with_cluster_size_and_resets_on_rotation() {
+        let ledger = NetworkStats::new();
+        assert_eq!(ledger.update_key_usage(10, 3), (0, 30));
+        assert_eq!(ledger.update_key_usage(20, 1000), (30, 10_030));
+        assert_eq!(ledger.update_key_usage(20, 1000), (10_030, 10_030));
+        assert_eq!(ledger.update_key_usage(2, 1000), (0, 2000), "another key");
     }
 }

@@ -1,7 +1,14 @@
-//! The only I/O loop around the [`Endpoint`]: sockets, clock and operating-system randomness. It moves bytes and makes
-//! no decision that a peer could notice.
+//! The driver: the I/O loop around the sans-I/O [`Endpoint`]. It supplies the sockets, the clock and the
+//! operating system's random numbers, and makes no protocol decision that a peer could observe.
 //!
-//! One task owns endpoint and socket, so protocol state needs no locks:
+//! | term | meaning |
+//! | --- | --- |
+//! | stream, exchange | a TCP connection for one request and its reply, such as a push/pull |
+//! | gateway, guest | a relay, and a host behind NAT for which it listens on a dedicated port |
+//! | tunnel | a long-lived TCP connection that carries datagrams between a guest and its gateway |
+//! | held-back key | an installed key that the agent omits from key lists during a key replacement |
+//!
+//! One task owns the endpoint and the UDP socket, so protocol state needs no locks:
 //!
 //! ```text
 //! UDP sockets -------------------+                         +--> UDP sockets
@@ -10,9 +17,9 @@
 //! deadline ----------------------+                         +--> keyring file, snapshot
 //! ```
 //!
-//! After each input, all outputs are carried out before the next input is read. So this task also encrypts and decrypts
-//! the messages of streams. At about a gigabyte a second, even the largest message (20 MiB) holds the loop for only some
-//! 20 ms, and usual messages (below 100 kB) take no time that matters.
+//! All outputs of an input are executed before the next input is read, so this task also encrypts and
+//! decrypts stream messages. At about a gigabyte a second, even the largest message (20 MiB) blocks the loop
+//! for only some 20 ms, and the time for a typical message (below 100 kB) is negligible.
 
 mod alarm;
 mod callers;
@@ -58,87 +65,88 @@ use fyrd_core::serf::{Answer, Command, Event};
 use sockets::UDP_RECEIVE_BUFFER;
 
 pub use callers::{QueryAnswers, QueryReply};
-pub use config::{DriverConfig, Patience};
+pub use config::{DriverConfig, MissingAddressPolicy};
 pub use fyrd_core::node::Node;
 pub use gate::STREAMS_MAX;
 pub use handle::{CommandError, Handle, KeySummary, Stopped};
 pub use interfaces::OwnAddress;
-pub use key_news::KeyNews;
-pub use keyring::{KeyStatus, KeyStore, News, OwnKey, OwnKeys};
-pub use lead::Lead;
-pub use ledger::{DriverCounters, ROTATE, SEALED_BY_ONE_KEY, Traffic};
-pub use sockets::{BindError, HomeLink, LISTEN_BACKLOG, Sockets};
-pub use sockets::{forbids_fallback, is_of_one_datagram};
-pub use source::Sources;
-pub use streams::{ACCEPT_PAUSE, DIALS_MAX};
+pub use key_news::KeyUpdate;
+pub use keyring::{KeyStatus, KeyStore, LocalKey, LocalKeysResult, RotationUpdate};
+pub use lead::RotationHandle;
+pub use ledger::{DriverCounters, KEY_USAGE_LIMIT, ROTATE_KEY_ADVICE, Traffic};
+pub use sockets::{BindError, LISTEN_BACKLOG, LinkScope, Sockets};
+pub use sockets::{forbids_ipv4_fallback, is_per_datagram_error};
+pub use source::SourceAddresses;
+pub use streams::{ACCEPT_ERROR_BACKOFF, DIALS_MAX};
 pub use system::unix_time;
 
 use alarm::Alarm;
-use callers::{Asker, Callers};
-use datagrams::Datagrams;
-use gate::{Gate, Limits};
+use callers::{PendingCalls, QueryReplySender};
+use datagrams::DatagramSocket;
+use gate::{Limits, StreamLimiter};
 use handle::{Request, WaitingEvent};
-use interfaces::Interfaces;
+use interfaces::InterfaceWatcher;
 use key_news::KeySubscriber;
-use keyring::Keys;
-use ledger::Ledger;
-use ports::{GuestDatagram, Ports};
+use keyring::KeyManagement;
+use ledger::NetworkStats;
+use ports::{GuestDatagram, GuestPorts};
 use streams::{StreamEvent, Streams};
 use system::system_nonce;
 use tunnels::{TunnelEvent, Tunnels};
 
-/// The maximum number of datagrams that are read before timers, commands and other tasks get their turn. They take
-/// about a millisecond.
+/// The maximum number of datagrams that are read before timers, commands and other tasks can run. A full
+/// batch takes about a millisecond.
 const DATAGRAM_BATCH: usize = 64;
 
-/// The time to write the keyring and the snapshot to the disk when the agent ends.
-const LAST_FLUSH: Duration = Duration::from_secs(5);
+/// How long the driver waits at shutdown for the keyring and the snapshot to reach the disk.
+const SHUTDOWN_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The reason why a driver ended.
+/// The reason why [`Driver::run`] has returned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ended {
-    /// [`Handle::stop`] was called, or all handles are gone.
+pub enum StopReason {
+    /// [`Handle::stop`] was called, or all handles were dropped.
     Stopped,
-    /// Another node has won this node's name by majority.
+    /// Another node has the same name, and the majority of members has resolved the conflict in its favour.
     LostName,
-    /// The last attempt to join has failed.
+    /// The maximum number of join attempts was reached without success.
     NotJoined,
 }
 
 /// The I/O loop around an endpoint.
 pub struct Driver {
     endpoint: Endpoint,
-    datagrams: Datagrams,
+    datagrams: DatagramSocket,
     streams: Streams,
-    ports: Ports,
+    guest_ports: GuestPorts,
     tunnels: Tunnels,
-    interfaces: Option<Interfaces>,
+    interfaces: Option<InterfaceWatcher>,
     address: watch::Sender<OwnAddress>,
-    search: Arc<Search>,
-    gate: Gate,
-    /// Returns a new nonce.
-    nonces: fn() -> Drawn,
-    keys: Keys,
-    /// The buffer for the current datagram.
+    /// Tracks whether the node has reached another member since the start.
+    peer_search: Arc<Search>,
+    gate: StreamLimiter,
+    /// Generates an encryption nonce. Tests replace this function.
+    generate_nonce: fn() -> Drawn,
+    keys: KeyManagement,
+    /// The receive buffer for datagrams.
     packet: Vec<u8>,
     /// Wakes the loop at the next deadline.
     alarm: Alarm,
     requests: mpsc::Receiver<Request>,
-    /// User events from callers. They wait while the node accepts none.
-    events: mpsc::Receiver<WaitingEvent>,
-    callers: Callers,
-    /// The subscribers to events. If the member list changes without an event of the node, the driver wakes them.
+    /// User events to send. They stay in the channel while the node applies backpressure.
+    user_events: mpsc::Receiver<WaitingEvent>,
+    pending_calls: PendingCalls,
+    /// The event subscribers. They are also woken when the member list changes without an event.
     event_subscribers: Vec<queue::Sender<Arc<Event>>>,
     /// The value of [`Node::silent_changes`] at the last check.
     silent_changes: u64,
-    /// The number of missed user events that subscribers have been told about.
+    /// The number of missed user events that have already been reported to the subscribers.
     missed_events: u64,
-    /// The task that looks up names for the node.
-    look_ups: Option<mpsc::Sender<Vec<Arc<str>>>>,
+    /// The channel to the task that resolves host names for the node.
+    name_resolver: Option<mpsc::Sender<Vec<Arc<str>>>>,
     key_subscriber: KeySubscriber,
-    ledger: Arc<Ledger>,
+    ledger: Arc<NetworkStats>,
     recorder: Option<Recorder>,
-    ended: Option<Ended>,
+    stop_reason: Option<StopReason>,
 }
 
 /// The reason why the loop woke up.
@@ -148,9 +156,9 @@ enum Wake {
     Writable,
     ReceiveError(io::Error),
     Stream(StreamEvent),
-    ForGuest(GuestDatagram),
+    GuestDatagram(GuestDatagram),
     Tunnel(TunnelEvent),
-    Addresses,
+    AddressesChanged,
     KeyringSaved(rotation::Input),
     Store(StoreNews),
     Request(Option<Request>),
@@ -158,39 +166,41 @@ enum Wake {
 }
 
 impl Driver {
-    /// Creates a driver and its node. They take the keys, files and memory out of `config`. Nothing is sent or received
-    /// before [`Driver::run`].
+    /// Creates a driver and its node, and moves the keys, files and restored state out of `config`. Nothing
+    /// is sent or received before [`Driver::run`].
     pub fn new(sockets: Sockets, config: &mut DriverConfig) -> Result<(Driver, Handle), Problem> {
-        Driver::limited(sockets, config, Limits::default())
+        Driver::with_limits(sockets, config, Limits::default())
     }
 
-    fn limited(
+    fn with_limits(
         sockets: Sockets,
         config: &mut DriverConfig,
         limits: Limits,
     ) -> Result<(Driver, Handle), Problem> {
         // Fails early: without random numbers, the agent could not encrypt.
         system_nonce()?;
-        let keys = Keys::open(config)?;
-        let ledger = Arc::new(Ledger::new());
-        let gate = Gate::new(limits);
-        let home = config.home;
+        let keys = KeyManagement::open(config)?;
+        let ledger = Arc::new(NetworkStats::new());
+        let gate = StreamLimiter::new(limits);
+        let home = config.link_scope;
         let bound = sockets.local_addr();
         config.node.bind_port = bound.port();
         if config.node.port == 0 {
             config.node.port = bound.port();
         }
-        // Guests accept datagrams only from the address at which they know their gateway.
+        // A guest accepts datagrams only from the gateway address that it sends to.
         let is_gateway = matches!(config.nat_mode, NatMode::Gateway(_));
-        let sources = is_gateway.then(|| source::Sources::of(&sockets.udp)).flatten();
-        let search = Arc::new(config.search());
+        let sources = is_gateway
+            .then(|| source::SourceAddresses::enable_on(&sockets.udp))
+            .flatten();
+        let search = Arc::new(config.new_peer_search());
         let endpoint = config.create_endpoint()?;
         let (address, addresses) = watch::channel(OwnAddress::of(endpoint.node()));
         let (handle, requests, events) = Handle::new(ledger.clone(), keys.store(), addresses, search.clone());
         let reports = matches!(config.addresses, Addresses::Local(_));
         let tunnels = Tunnels::new(home, ledger.clone());
         let driver = Driver {
-            datagrams: Datagrams::new(sockets.udp, bound.is_ipv6(), home, ledger.clone())
+            datagrams: DatagramSocket::new(sockets.udp, bound.is_ipv6(), home, ledger.clone())
                 .with_sources(sources),
             streams: Streams::new(
                 sockets.tcp,
@@ -202,75 +212,75 @@ impl Driver {
                 tunnels.sender(),
             ),
             endpoint,
-            ports: Ports::new(bound.ip(), home),
+            guest_ports: GuestPorts::new(bound.ip(), home),
             tunnels,
             interfaces: config
                 .scope
                 .clone()
-                .map(|scope| Interfaces::new(scope, bound, reports)),
+                .map(|scope| InterfaceWatcher::new(scope, bound, reports)),
             address,
-            search,
+            peer_search: search,
             gate,
-            nonces: system_nonce,
+            generate_nonce: system_nonce,
             keys,
             packet: vec![0; UDP_RECEIVE_BUFFER],
             alarm: Alarm::new(),
             requests,
-            events,
-            callers: Callers::default(),
+            user_events: events,
+            pending_calls: PendingCalls::default(),
             event_subscribers: Vec::new(),
             silent_changes: 0,
             missed_events: 0,
-            look_ups: None,
+            name_resolver: None,
             key_subscriber: KeySubscriber::default(),
             ledger,
             recorder: config.restored.recorder.take(),
-            ended: None,
+            stop_reason: None,
         };
         Ok((driver, handle))
     }
 
-    /// Lets user events wait for the join. See [`Endpoint::queue_early_events`].
+    /// Makes the node queue user events until it has joined. See [`Endpoint::queue_early_events`].
     pub fn queue_early_events(&mut self, has_seeds: bool) {
         self.endpoint.queue_early_events(has_seeds);
     }
 
-    /// Runs until it is stopped, all handles are gone, or the node has lost its name.
-    pub async fn run(mut self) -> Ended {
+    /// Runs the I/O loop until the driver is stopped, all handles are dropped, or the node must exit.
+    pub async fn run(mut self) -> StopReason {
         self.streams.accept();
         let members = self.endpoint.node().members();
         self.gate
             .set_members(members.iter().map(|member| member.addr.ip()));
         self.endpoint.set_time_of_day(unix_time());
-        // Subscribers from before the start also get the node's first events, so they come before all other requests.
+        // Handle the queued subscriptions first, so that their subscribers get the node's first events.
         let mut waiting: Vec<Request> = std::iter::from_fn(|| self.requests.try_recv().ok()).collect();
         waiting.sort_by_key(|request| !matches!(request, Request::Subscribe(_)));
         for request in waiting {
-            self.request(request);
+            self.handle_request(request);
         }
         self.flush();
         let mut ticked = false;
         let ended = loop {
-            if let Some(ended) = self.ended {
+            if let Some(ended) = self.stop_reason {
                 break ended;
             }
-            // A timer that is due comes before other input, so that a flood of input cannot delay it. It cannot come
-            // twice in a row.
+            // A due timer has priority, so that a flood of input cannot delay it. It never runs twice in a
+            // row, so that it cannot starve the input either.
             let wake = if !ticked && self.tick_is_due() {
                 Wake::Tick
             } else {
-                self.wait().await
+                self.wait_for_input().await
             };
             ticked = matches!(wake, Wake::Tick);
-            if self.act(wake) == Fullness::More {
-                // More datagrams are waiting, but the other tasks get a turn first.
+            if self.handle_wake(wake) == ReceiveBacklog::More {
+                // More datagrams are waiting, but let the other tasks run first.
                 tokio::task::yield_now().await;
             }
             if let Some(keyring) = self.endpoint.keyring() {
-                self.ledger.note_keyring(keyring, self.endpoint.node().known());
-                self.key_subscriber.note_keyring(keyring);
+                self.ledger.check_key_usage(keyring, self.endpoint.node().known());
+                self.key_subscriber.notify_if_primary_changed(keyring);
             }
-            self.streams.tidy();
+            self.streams.reap_finished_tasks();
         };
         self.close().await;
         ended
@@ -282,8 +292,8 @@ impl Driver {
             .is_some_and(|deadline| deadline <= clock::now())
     }
 
-    async fn wait(&mut self) -> Wake {
-        let deadlines = [self.endpoint.next_deadline(), self.datagrams.rest_until()];
+    async fn wait_for_input(&mut self) -> Wake {
+        let deadlines = [self.endpoint.next_deadline(), self.datagrams.backoff_until()];
         self.alarm.set(deadlines.into_iter().flatten().min());
         let takes_events = self.endpoint.node().takes_events();
         tokio::select! {
@@ -293,70 +303,75 @@ impl Driver {
             },
             () = self.datagrams.writable() => Wake::Writable,
             Some(event) = self.streams.next() => Wake::Stream(event),
-            Some(datagram) = self.ports.next() => Wake::ForGuest(datagram),
+            Some(datagram) = self.guest_ports.next() => Wake::GuestDatagram(datagram),
             Some(event) = self.tunnels.next() => Wake::Tunnel(event),
-            () = Interfaces::changed(&mut self.interfaces) => Wake::Addresses,
-            result = self.keys.saved() => Wake::KeyringSaved(result),
-            news = store_news(&mut self.recorder) => Wake::Store(news),
+            () = InterfaceWatcher::changed(&mut self.interfaces) => Wake::AddressesChanged,
+            result = self.keys.wait_for_save() => Wake::KeyringSaved(result),
+            news = next_snapshot_status(&mut self.recorder) => Wake::Store(news),
             request = self.requests.recv() => Wake::Request(request),
-            Some(event) = self.events.recv(), if takes_events => Wake::Event(event),
-            () = self.alarm.ring() => Wake::Tick,
+            Some(event) = self.user_events.recv(), if takes_events => Wake::Event(event),
+            () = self.alarm.wait() => Wake::Tick,
         }
     }
 
-    fn act(&mut self, wake: Wake) -> Fullness {
+    /// Handles the input that woke the loop. Returns whether datagrams are left to read.
+    fn handle_wake(&mut self, wake: Wake) -> ReceiveBacklog {
         self.endpoint.set_time_of_day(unix_time());
         match wake {
             Wake::Tick => {
-                self.datagrams.check_rest();
+                self.datagrams.end_expired_backoff();
                 self.endpoint.handle_timeout(clock::now());
                 self.flush();
             }
-            Wake::Datagrams => return self.receive(UdpSocket::try_recv_from),
-            Wake::Writable => self.datagrams.send_waiting(),
-            Wake::ReceiveError(error) => self.datagrams.note_receive_error(&error),
+            Wake::Datagrams => return self.receive_batch(UdpSocket::try_recv_from),
+            Wake::Writable => self.datagrams.send_queued(),
+            Wake::ReceiveError(error) => self.datagrams.record_receive_error(&error),
             Wake::Stream(event) => {
                 // Processing the state of a large cluster takes as long as a hundred datagrams, and some of
                 // the waiting datagrams are pings. So datagrams are received first.
-                let fullness = self.receive(UdpSocket::try_recv_from);
-                self.stream_event(event);
+                let fullness = self.receive_batch(UdpSocket::try_recv_from);
+                self.handle_stream_event(event);
                 return fullness;
             }
-            Wake::ForGuest(datagram) => return self.receive_for_guests(datagram),
-            Wake::Tunnel(event) => self.tunnel_event(event),
-            Wake::Addresses => {
+            Wake::GuestDatagram(datagram) => return self.receive_for_guests(datagram),
+            Wake::Tunnel(event) => self.handle_tunnel_event(event),
+            Wake::AddressesChanged => {
                 self.report_addresses(None);
                 self.flush();
             }
-            Wake::KeyringSaved(result) => self.feed_keys(result),
-            Wake::Store(news) => self.feed(Input::Store(news)),
-            Wake::Request(Some(request)) => self.request(request),
-            Wake::Request(None) => self.ended = Some(Ended::Stopped),
-            Wake::Event(WaitingEvent { event, caller, until }) => {
-                // Requests come by another channel. One that was sent before the event, such as a subscription, must
-                // not come after it.
+            Wake::KeyringSaved(result) => self.handle_key_input(result),
+            Wake::Store(news) => self.handle_node_input(Input::Store(news)),
+            Wake::Request(Some(request)) => self.handle_request(request),
+            Wake::Request(None) => self.stop_reason = Some(StopReason::Stopped),
+            Wake::Event(WaitingEvent {
+                event,
+                caller,
+                deadline: until,
+            }) => {
+                // Requests use another channel. Handle them first, so that one that was sent before this
+                // event, such as a subscription, is not overtaken by it.
                 while let Ok(request) = self.requests.try_recv() {
-                    self.request(request);
+                    self.handle_request(request);
                 }
                 if until.is_none_or(|until| Instant::now() < until) {
-                    self.command(event, caller, None);
+                    self.submit_command(event, caller, None);
                 }
             }
         }
-        Fullness::Drained
+        ReceiveBacklog::Drained
     }
 
-    /// Passes an input to the node and carries out all outputs.
-    fn feed(&mut self, input: Input<'_>) {
+    /// Passes an input to the node, and executes all resulting outputs.
+    fn handle_node_input(&mut self, input: Input<'_>) {
         self.endpoint.handle_input(clock::now(), input);
         self.flush();
     }
 
-    /// Reads a batch of datagrams with the function `next`.
-    fn receive(
+    /// Reads and handles up to [`DATAGRAM_BATCH`] datagrams. `next` reads one from the socket.
+    fn receive_batch(
         &mut self,
         mut next: impl FnMut(&UdpSocket, &mut [u8]) -> io::Result<(usize, SocketAddr)>,
-    ) -> Fullness {
+    ) -> ReceiveBacklog {
         for _ in 0..DATAGRAM_BATCH {
             match self.datagrams.receive(&mut self.packet, &mut next) {
                 Ok((len, from)) => {
@@ -365,63 +380,63 @@ impl Driver {
                         .handle_datagram(clock::now(), Link::Gossip, from, packet);
                     self.flush();
                 }
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Fullness::Drained,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return ReceiveBacklog::Drained,
                 // The error concerns only this datagram, and the next one may be good.
                 Err(_) => {}
             }
-            if self.ended.is_some() {
-                return Fullness::Drained;
+            if self.stop_reason.is_some() {
+                return ReceiveBacklog::Drained;
             }
         }
-        Fullness::More
+        ReceiveBacklog::More
     }
 
-    /// Reads the datagrams that wait at the ports of guests. They come in batches like those for this node, which would
-    /// starve them otherwise.
-    fn receive_for_guests(&mut self, first: GuestDatagram) -> Fullness {
+    /// Relays a batch of datagrams that have arrived on guests' ports. They are batched like this node's own
+    /// datagrams, which would otherwise starve them.
+    fn receive_for_guests(&mut self, first: GuestDatagram) -> ReceiveBacklog {
         let mut first = Some(first);
         for _ in 0..DATAGRAM_BATCH {
             let Some(GuestDatagram {
                 port,
                 from,
                 mut packet,
-            }) = first.take().or_else(|| self.ports.try_next())
+            }) = first.take().or_else(|| self.guest_ports.try_next())
             else {
-                return Fullness::Drained;
+                return ReceiveBacklog::Drained;
             };
             self.endpoint
                 .handle_datagram(clock::now(), Link::GuestPort(port), from, &mut packet);
             self.flush();
         }
-        Fullness::More
+        ReceiveBacklog::More
     }
 
-    fn stream_event(&mut self, event: StreamEvent) {
+    fn handle_stream_event(&mut self, event: StreamEvent) {
         let now = clock::now();
         match event {
-            StreamEvent::Arrived {
+            StreamEvent::RequestReceived {
                 link,
                 from,
                 request,
-                claim,
+                auth: claim,
                 reply,
             } => {
-                let id = self.streams.hold(reply);
+                let id = self.streams.register_reply(reply);
                 if self.endpoint.handle_stream(now, link, from, id, request) {
-                    claim.grant();
+                    claim.mark_authenticated();
                 }
             }
-            StreamEvent::Exchanged {
+            StreamEvent::ExchangeFinished {
                 id,
                 to,
                 result,
-                pass: _pass,
+                permit: _pass,
             } => self.endpoint.handle_dialled(now, id, to, result),
         }
         self.flush();
     }
 
-    fn tunnel_event(&mut self, event: TunnelEvent) {
+    fn handle_tunnel_event(&mut self, event: TunnelEvent) {
         let now = clock::now();
         match event {
             TunnelEvent::Accepted(inbound) => {
@@ -429,9 +444,9 @@ impl Driver {
                 self.tunnels.serve(id, inbound);
             }
             TunnelEvent::Opened(id) => self.endpoint.handle_link(now, LinkEvent::TunnelOpened(id)),
-            TunnelEvent::Received(id, bytes) if self.tunnels.charge(id, bytes.len()) => {
+            TunnelEvent::Received(id, bytes) if self.tunnels.reserve_bytes(id, bytes.len()) => {
                 if self.endpoint.handle_tunnel(now, id, &bytes) {
-                    self.tunnels.trust(id);
+                    self.tunnels.exempt_from_limits(id);
                 }
             }
             TunnelEvent::Received(id, _) | TunnelEvent::Closed(id) => {
@@ -442,60 +457,65 @@ impl Driver {
         self.flush();
     }
 
-    fn request(&mut self, request: Request) {
+    fn handle_request(&mut self, request: Request) {
         match request {
-            Request::Command(command, answer) => self.command(command, answer, None),
-            Request::Query(query, answer, asker) => self.command(query, answer, Some(asker)),
+            Request::Command(command, answer) => self.submit_command(command, answer, None),
+            Request::Query(query, answer, asker) => self.submit_command(query, answer, Some(asker)),
             Request::DeclineQuery(query, reason, is_final) => {
                 self.endpoint.decline_query(clock::now(), query, reason, is_final);
                 self.flush();
             }
             Request::Read(look) => look(self.endpoint.node()),
             Request::Subscribe(subscriber) => self.event_subscribers.push(subscriber),
-            Request::SubscribeLookUps(look_ups) => self.look_ups = Some(look_ups),
-            Request::SubscribeKeyNews(sender) => self.key_subscriber = KeySubscriber::new(sender),
-            Request::TellHostKeys(input) => {
+            Request::SubscribeNameLookups(look_ups) => self.name_resolver = Some(look_ups),
+            Request::SubscribeKeyUpdates(sender) => self.key_subscriber = KeySubscriber::new(sender),
+            Request::HostKeyInput(input) => {
                 self.endpoint.handle_host_keys(clock::now(), input);
                 self.flush();
             }
-            Request::Tell(input) => self.feed(input),
-            Request::Keys(asker) => {
+            Request::NodeInput(input) => self.handle_node_input(input),
+            Request::KeySummary(asker) => {
                 let ring = self.endpoint.installed_keyring();
                 let step = self.endpoint.encryption_step();
                 let _ = asker.send(ring.map(|ring| KeySummary::of(ring, step)));
             }
-            Request::EncryptionStep(step) => self.set_encryption_step(step),
-            Request::SettledRing(asker) => {
+            Request::SetEncryptionStep(step) => self.set_encryption_step(step),
+            Request::SettledKeyring(asker) => {
                 let ring = self.endpoint.keyring().filter(|ring| !ring.holds_back());
                 let _ = asker.send(ring.cloned());
             }
-            Request::KeyManagement(request) => self.request_about_keys(request),
+            Request::KeyManagement(request) => self.handle_key_request(request),
             Request::Ping(target, caller) => {
-                self.callers
+                self.pending_calls
                     .add_ping(self.endpoint.ping(clock::now(), &target), caller);
                 self.flush();
             }
             Request::TakeMeasures(taker) => {
                 let _ = taker.send(self.endpoint.take_measures());
             }
-            Request::Stop => self.ended = Some(Ended::Stopped),
+            Request::Stop => self.stop_reason = Some(StopReason::Stopped),
         }
     }
 
-    fn command(&mut self, command: Command, caller: oneshot::Sender<Answer>, asker: Option<Asker>) {
-        if let Some(id) = self.callers.add(caller, asker) {
+    fn submit_command(
+        &mut self,
+        command: Command,
+        caller: oneshot::Sender<Answer>,
+        asker: Option<QueryReplySender>,
+    ) {
+        if let Some(id) = self.pending_calls.add_command(caller, asker) {
             self.endpoint.handle_command(clock::now(), id, command);
             self.flush();
         }
     }
 
-    /// Closes the streams, then the socket, and last the channel for requests. The end of that channel tells
-    /// [`Handle::stop`] that everything is closed.
+    /// Shuts down: flushes pending output and state, closes the sockets, and finally closes the request
+    /// channel. [`Handle::stop`] waits for that channel to close.
     async fn close(mut self) {
         self.endpoint.flush_early_events(clock::now());
         self.flush();
-        // The node commits the changes to other members that it has deferred.
-        self.command(Command::Settle, oneshot::channel().0, None);
+        // Make the node commit the member changes that it has deferred to the snapshot.
+        self.submit_command(Command::Settle, oneshot::channel().0, None);
         let time_left = self.retry_failed_writes().await;
         self.datagrams.finish().await;
         self.tunnels.finish().await;
@@ -507,11 +527,12 @@ impl Driver {
         drop(self.requests);
     }
 
-    /// Makes a last attempt to save what the disk has refused. Returns what is left of [`LAST_FLUSH`].
+    /// Retries failed writes of the keyring and the snapshot once. Returns the remainder of
+    /// [`SHUTDOWN_FLUSH_TIMEOUT`].
     async fn retry_failed_writes(&mut self) -> Duration {
         let snapshot = self.recorder.as_ref().map(Recorder::watch);
         let waited = snapshot.as_ref().map_or(Duration::ZERO, Watch::retrying_for);
-        let deadline = Instant::now() + LAST_FLUSH.saturating_sub(waited);
+        let deadline = Instant::now() + SHUTDOWN_FLUSH_TIMEOUT.saturating_sub(waited);
         let time_left = || deadline.saturating_duration_since(Instant::now());
         // The keyring comes first, because its loss can lock this host out.
         self.keys.store().finish().await;
@@ -520,7 +541,7 @@ impl Driver {
             loop {
                 tokio::select! {
                     () = &mut retry => break,
-                    news = store_news(&mut self.recorder) => self.feed(Input::Store(news)),
+                    news = next_snapshot_status(&mut self.recorder) => self.handle_node_input(Input::Store(news)),
                 }
             }
         }
@@ -528,15 +549,15 @@ impl Driver {
     }
 }
 
-/// Tells whether more datagrams are waiting after a batch.
+/// Whether more datagrams may be waiting after a batch.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Fullness {
+enum ReceiveBacklog {
     Drained,
     More,
 }
 
-/// Waits for the next message from the recorder. Never completes without a recorder.
-async fn store_news(recorder: &mut Option<Recorder>) -> StoreNews {
+/// Waits for the snapshot recorder's next status report. Never completes without a recorder.
+async fn next_snapshot_status(recorder: &mut Option<Recorder>) -> StoreNews {
     match recorder {
         Some(recorder) => recorder.news().await,
         None => std::future::pending().await,

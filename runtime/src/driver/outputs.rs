@@ -1,4 +1,4 @@
-//! Carries out the outputs of the endpoint.
+//! Executes the endpoint's outputs: sends packets, opens connections, publishes events and records state.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use tracing::{error, warn};
 
-use super::ledger::count;
-use super::{Driver, Ended, OwnAddress, QueryReply};
+use super::ledger::increment;
+use super::{Driver, OwnAddress, QueryReply, StopReason};
 use crate::{clock, go, queue};
 use fyrd_core::endpoint::{Link, LinkEvent, Output, Rejection};
 use fyrd_core::envelope::{Unopened, Unreadable};
@@ -17,14 +17,14 @@ use fyrd_core::node::memory::{MemberRecord, Record};
 use fyrd_core::serf::Event;
 
 impl Driver {
-    /// Carries out all outputs of the last input. Then the endpoint hears of failed sends. If its reaction causes
-    /// further failures, these wait for the next input, which prevents an endless loop.
+    /// Executes all pending outputs, and then reports failed sends to the endpoint. Sends that fail in
+    /// reaction to that are reported after the next input, which prevents an endless loop.
     pub(super) fn flush(&mut self) {
-        self.drain();
+        self.drain_outputs();
         for (to, reason) in self.datagrams.take_failures() {
             let event = LinkEvent::SendFailed { to, reason: &reason };
             self.endpoint.handle_link(clock::now(), event);
-            self.drain();
+            self.drain_outputs();
         }
         let totals = self.endpoint.counters();
         let counters = &self.ledger.counters;
@@ -34,17 +34,17 @@ impl Driver {
         counters
             .guest_bytes
             .store(totals.bytes_relayed, Ordering::Relaxed);
-        self.search.has_met(self.endpoint.node());
+        self.peer_search.has_met(self.endpoint.node());
         self.wake_subscribers();
     }
 
-    fn drain(&mut self) {
-        while let Some(output) = self.endpoint.poll(self.nonces) {
-            self.carry_out(output);
+    fn drain_outputs(&mut self) {
+        while let Some(output) = self.endpoint.poll(self.generate_nonce) {
+            self.execute_output(output);
         }
     }
 
-    fn carry_out(&mut self, output: Output) {
+    fn execute_output(&mut self, output: Output) {
         match output {
             Output::Transmit {
                 link: Link::Gossip,
@@ -56,10 +56,10 @@ impl Driver {
                 to,
                 bytes,
             } => {
-                if self.ports.send(port, to, &bytes) {
-                    self.ledger.sent(bytes.len())
+                if self.guest_ports.send(port, to, &bytes) {
+                    self.ledger.count_sent_datagram(bytes.len())
                 } else {
-                    count(&self.ledger.counters.datagrams_unsent)
+                    increment(&self.ledger.counters.datagrams_unsent)
                 }
             }
             Output::Transmit {
@@ -68,7 +68,7 @@ impl Driver {
                 bytes,
             } => self.send_from(source, to, &bytes),
             Output::FindRoute(peer) => self.report_addresses(Some(peer)),
-            Output::Unsent { to, reason } => self.datagrams.note_failure(to, &reason),
+            Output::Unsent { to, reason } => self.datagrams.record_send_failure(to, &reason),
             Output::Dial {
                 id,
                 to,
@@ -76,70 +76,71 @@ impl Driver {
                 expect_reply,
                 timeout,
             } => {
-                self.streams.exchange(id, to, bytes, expect_reply, timeout);
+                self.streams.start_exchange(id, to, bytes, expect_reply, timeout);
             }
             Output::Reply { id, bytes } => {
-                if let Some(reply) = self.streams.release(id) {
+                if let Some(reply) = self.streams.take_reply(id) {
                     // Sending fails if the stream's deadline has passed.
                     let _ = reply.send(bytes);
                 }
             }
             Output::Close(id) => {
-                self.streams.release(id);
+                self.streams.take_reply(id);
             }
             Output::Listen(port) => {
-                let result = self.ports.listen(port, &mut self.streams);
+                let result = self.guest_ports.listen(port, &mut self.streams);
                 let result = result.map_err(|problem| problem.to_string());
                 self.endpoint
                     .handle_link(clock::now(), LinkEvent::Listening { port, result });
             }
-            Output::Unlisten(port) => self.ports.close(port),
+            Output::Unlisten(port) => self.guest_ports.close(port),
             Output::OpenTunnel { id, to } => self.tunnels.connect(id, to),
             Output::WriteTunnel { id, bytes } => self.tunnels.write(id, bytes),
             Output::CloseTunnel(id) => self.tunnels.close(id),
-            Output::Rejected { from, reason } => self.note_rejection(from, &reason),
-            Output::Pinged { id, report } => self.callers.end_ping(id, *report),
-            Output::QueryStatus(status) => self.callers.reply(status.query, QueryReply::Status(status)),
-            Output::HostKeys(event) => self.key_subscriber.tell(super::KeyNews::Exchange(event)),
-            Output::Keys(output) => self.carry_out_for_keys(output),
-            Output::Node(effect) => self.perform(effect),
+            Output::Rejected { from, reason } => self.record_rejection(from, &reason),
+            Output::Pinged { id, report } => self.pending_calls.end_ping(id, *report),
+            Output::QueryStatus(status) => self.pending_calls.reply(status.query, QueryReply::Status(status)),
+            Output::HostKeys(event) => self.key_subscriber.send(super::KeyUpdate::Exchange(event)),
+            Output::Keys(output) => self.execute_key_output(output),
+            Output::Node(effect) => self.execute_effect(effect),
             other => unreachable!("the driver cannot carry out {other:?}"),
         }
     }
 
-    /// Counts and logs bytes that are not of this cluster, or damaged.
-    fn note_rejection(&self, from: SocketAddr, reason: &Rejection) {
+    /// Counts and logs a packet or stream that is damaged, or does not belong to this cluster.
+    fn record_rejection(&self, from: SocketAddr, reason: &Rejection) {
         let ledger = &self.ledger;
         let counters = &self.ledger.counters;
         let counter = match reason {
-            // A former gateway goes on relaying for some minutes, which is no error.
+            // A gateway that this host no longer uses keeps relaying for some minutes. That is not logged.
             Rejection::NotFromGateway => {
-                count(&counters.datagrams_refused);
+                increment(&counters.datagrams_refused);
                 return;
             }
             Rejection::Datagram(Unopened::Label(_)) => {
-                count(&counters.datagrams_mislabelled);
-                ledger.other_cluster(reason, from);
+                increment(&counters.datagrams_mislabelled);
+                ledger.log_other_cluster(reason, from);
                 return;
             }
             Rejection::StreamFraming(Unreadable::OtherLabel(_)) => {
-                count(&counters.streams_mislabelled);
-                ledger.other_cluster(reason, from);
+                increment(&counters.streams_mislabelled);
+                ledger.log_other_cluster(reason, from);
                 return;
             }
             Rejection::StreamFraming(_) | Rejection::StreamEncryption(_) | Rejection::StreamMalformed(_) => {
-                super::streams::note_refused(ledger, from, reason);
+                super::streams::record_refused_stream(ledger, from, reason);
                 return;
             }
             Rejection::Datagram(Unopened::Sealed(_)) => &counters.datagrams_undecryptable,
             Rejection::Datagram(Unopened::Stale(_)) => &counters.datagrams_stale,
             _ => &counters.datagrams_refused,
         };
-        count(counter);
-        ledger.rejected(reason, from);
+        increment(counter);
+        ledger.record_rejection(reason, from);
     }
 
-    /// Tells subscribers of what has changed without an event.
+    /// Notifies subscribers of changes that have no event: the node's address, silent changes of the member
+    /// list, and missed user events.
     fn wake_subscribers(&mut self) {
         let node = self.endpoint.node();
         let address = OwnAddress::of(node);
@@ -160,32 +161,32 @@ impl Driver {
         }
     }
 
-    pub(super) fn perform(&mut self, effect: Effect) {
+    pub(super) fn execute_effect(&mut self, effect: Effect) {
         match effect {
             Effect::Send { .. } | Effect::Exchange { .. } | Effect::Reply { .. } => {
                 unreachable!("the endpoint encrypts all messages")
             }
             Effect::Event(event) => {
-                self.gate.follow(&event, self.endpoint.node());
+                self.gate.handle_event(&event, self.endpoint.node());
                 if let Some(recorder) = &mut self.recorder {
                     recorder.note_event(&event);
                 }
                 self.publish(event);
             }
-            Effect::QueryUpdate(update) => self.callers.update(update),
-            Effect::Answer { id, answer } => self.callers.answer(id, answer),
+            Effect::QueryUpdate(update) => self.pending_calls.handle_query_update(update),
+            Effect::Answer { id, answer } => self.pending_calls.finish_command(id, answer),
             Effect::Keyring { .. } => unreachable!("the endpoint manages its keys"),
             Effect::LookUp(names) => {
-                if let Some(look_ups) = &self.look_ups {
-                    // The node asks again only after an answer, so the channel has room. An error means that the agent
-                    // ends.
+                if let Some(look_ups) = &self.name_resolver {
+                    // The node sends another request only after the result of the last, so the channel has
+                    // room. An error means that the agent is stopping.
                     let _ = look_ups.try_send(names);
                 }
             }
-            Effect::JoinFailed { reason, again } => self.join_failed(&reason, again),
+            Effect::JoinFailed { reason, again } => self.handle_join_failure(&reason, again),
             Effect::Record(record) => {
                 if let Some(recorder) = &mut self.recorder {
-                    recorder.note(dated(record));
+                    recorder.note(with_unix_time(record));
                 }
             }
             Effect::Commit(commit) => {
@@ -196,23 +197,23 @@ impl Driver {
                     recorder.commit(commit);
                 }
             }
-            Effect::LostName => self.ended = Some(Ended::LostName),
+            Effect::LostName => self.stop_reason = Some(StopReason::LostName),
         }
     }
 
     fn publish(&mut self, event: Arc<Event>) {
         let lost = queue::publish(&mut self.event_subscribers, &event);
         for _ in 0..lost {
-            count(&self.ledger.counters.events_dropped);
+            increment(&self.ledger.counters.events_dropped);
             self.ledger
-                .warning(format_args!("dropped an event for a subscriber that is too slow"));
+                .log_warning(format_args!("dropped an event for a subscriber that is too slow"));
         }
     }
 
-    fn join_failed(&mut self, reason: &str, again: Option<Duration>) {
+    fn handle_join_failure(&mut self, reason: &str, again: Option<Duration>) {
         let Some(again) = again else {
             error!(target: "agent", "maximum retry join attempts made, exiting");
-            self.ended = Some(Ended::NotJoined);
+            self.stop_reason = Some(StopReason::NotJoined);
             return;
         };
         let nanos = i64::try_from(again.as_nanos()).unwrap_or(i64::MAX);
@@ -222,9 +223,9 @@ impl Driver {
     }
 }
 
-/// Converts a record for the snapshot. Its times then count from the Unix epoch, so that they keep their meaning after
-/// a restart.
-fn dated(record: Record) -> Record {
+/// Converts a record's monotonic time to Unix time, so that it stays meaningful in the snapshot after a
+/// restart.
+fn with_unix_time(record: Record) -> Record {
     match record {
         Record::Member(member) => Record::Member(MemberRecord {
             since: clock::to_unix(member.since),

@@ -1,4 +1,5 @@
-//! The ports that this gateway keeps for guests. The endpoint says which ports there are, and where packets go.
+//! The ports on which a gateway (a relay) listens for its guests (hosts behind NAT). The endpoint decides
+//! which ports to open, and where their packets go.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -10,51 +11,53 @@ use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio::time::sleep;
 
-use super::sockets::{HomeLink, Sockets, UDP_RECEIVE_BUFFER, is_of_one_datagram, plain, to_socket_family};
+use super::sockets::{
+    LinkScope, Sockets, UDP_RECEIVE_BUFFER, is_per_datagram_error, to_socket_family, unmap_ipv4,
+};
 use super::streams::Streams;
 use crate::problem::Problem;
 
-/// Datagrams for guests that wait for the driver. Gossip repeats itself, so later ones are dropped.
-const WAITING_FOR_GUESTS: usize = 1024;
+/// The capacity of the queue of datagrams for guests. Further ones are dropped, because gossip is redundant.
+const GUEST_QUEUE_LEN: usize = 1024;
 
 /// Pause after a receive error.
-const RECEIVE_PAUSE: Duration = Duration::from_millis(10);
+const RECEIVE_ERROR_BACKOFF: Duration = Duration::from_millis(10);
 
-/// A datagram that has come to a guest's port.
+/// A datagram that has arrived on a guest's port.
 pub(super) struct GuestDatagram {
     pub port: u16,
     pub from: SocketAddr,
     pub packet: Vec<u8>,
 }
 
-/// The open ports.
-pub(super) struct Ports {
-    /// The address of the agent's own socket.
+/// The UDP sockets and TCP listeners that are open for guests.
+pub(super) struct GuestPorts {
+    /// The IP address to bind, which is that of the agent's own sockets.
     ip: IpAddr,
-    home: HomeLink,
+    link_scope: LinkScope,
     open: BTreeMap<u16, (Arc<UdpSocket>, [AbortHandle; 2])>,
     arrived: mpsc::Receiver<GuestDatagram>,
     sender: mpsc::Sender<GuestDatagram>,
 }
 
-impl Ports {
-    pub fn new(ip: IpAddr, home: HomeLink) -> Ports {
-        let (sender, arrived) = mpsc::channel(WAITING_FOR_GUESTS);
-        Ports {
+impl GuestPorts {
+    pub fn new(ip: IpAddr, home: LinkScope) -> GuestPorts {
+        let (sender, arrived) = mpsc::channel(GUEST_QUEUE_LEN);
+        GuestPorts {
             ip,
-            home,
+            link_scope: home,
             open: BTreeMap::new(),
             arrived,
             sender,
         }
     }
 
-    /// The next datagram for a guest.
+    /// Waits for the next datagram on any guest's port.
     pub async fn next(&mut self) -> Option<GuestDatagram> {
         self.arrived.recv().await
     }
 
-    /// The next datagram for a guest, if one waits.
+    /// Returns the next datagram on any guest's port, without waiting.
     pub fn try_next(&mut self) -> Option<GuestDatagram> {
         self.arrived.try_recv().ok()
     }
@@ -67,13 +70,15 @@ impl Ports {
         }
     }
 
-    /// Sends a datagram from a guest's port. Returns false if the system does not take it.
+    /// Sends a datagram from a guest's port. Returns false if that fails.
     pub fn send(&self, port: u16, to: SocketAddr, packet: &[u8]) -> bool {
         let target = to_socket_family(to, self.ip.is_ipv6());
         let (Some((socket, _)), Some(target)) = (self.open.get(&port), target) else {
             return false;
         };
-        socket.try_send_to(packet, self.home.leave(target)).is_ok()
+        socket
+            .try_send_to(packet, self.link_scope.add_scope(target))
+            .is_ok()
     }
 
     /// Moves all ports to another address. Returns those that cannot be opened there.
@@ -90,7 +95,7 @@ impl Ports {
     pub fn listen(&mut self, port: u16, streams: &mut Streams) -> Result<(), Problem> {
         let sockets = Sockets::bind_once(SocketAddr::new(self.ip, port))?;
         let socket = Arc::new(sockets.udp);
-        let reading = read(socket.clone(), port, self.home, self.sender.clone());
+        let reading = read(socket.clone(), port, self.link_scope, self.sender.clone());
         let tasks = [
             streams.accept_for_guest(port, sockets.tcp),
             streams.tasks.spawn(reading),
@@ -100,10 +105,10 @@ impl Ports {
     }
 }
 
-/// Reads the datagrams of a port. Never completes.
-async fn read(socket: Arc<UdpSocket>, port: u16, home: HomeLink, sender: mpsc::Sender<GuestDatagram>) {
+/// Forwards the datagrams of one port to `sender`. Never completes.
+async fn read(socket: Arc<UdpSocket>, port: u16, home: LinkScope, sender: mpsc::Sender<GuestDatagram>) {
     loop {
-        // A buffer for each port that has nothing to read would take megabytes.
+        // Allocate only once the socket is readable. A buffer for each idle port would add up to megabytes.
         let mut packet = Vec::new();
         if socket.readable().await.is_ok() {
             packet.reserve_exact(UDP_RECEIVE_BUFFER);
@@ -111,11 +116,12 @@ async fn read(socket: Arc<UdpSocket>, port: u16, home: HomeLink, sender: mpsc::S
         match socket.try_recv_buf_from(&mut packet) {
             Ok((_, from)) => {
                 packet.shrink_to_fit();
-                let from = home.enter(plain(from));
+                let from = home.strip_scope(unmap_ipv4(from));
                 let _ = sender.try_send(GuestDatagram { port, from, packet });
             }
-            Err(error) if error.kind() == std::io::ErrorKind::WouldBlock || is_of_one_datagram(&error) => {}
-            Err(_) => sleep(RECEIVE_PAUSE).await,
+            Err(error) if error.kind() == std::io::ErrorKind::WouldBlock || is_per_datagram_error(&error) => {
+            }
+            Err(_) => sleep(RECEIVE_ERROR_BACKOFF).await,
         }
     }
 }

@@ -19,8 +19,8 @@ pub const UDP_RECEIVE_BUFFER: usize = 65_536;
 /// The size that the agent requests for the kernel's buffer of waiting datagrams. memberlist requests the same.
 const UDP_KERNEL_BUFFER: usize = 2 * 1024 * 1024;
 
-/// The number of connections that may wait in the kernel until the agent accepts them. Many of them are mere port
-/// checks.
+/// The length of the kernel's queue of connections that have not been accepted yet. Many of them only check
+/// whether the port is open.
 pub const LISTEN_BACKLOG: i32 = 1024;
 
 /// The number of attempts to find a port that is free for both TCP and UDP.
@@ -34,23 +34,23 @@ pub struct Sockets {
     addr: SocketAddr,
 }
 
-/// The network link to which link-local addresses of members belong. Messages have no room for an address's scope. So
-/// inside the agent, addresses on this link have no scope. It is added when an address is passed to the system.
+/// The IPv6 scope id of the link to which members' link-local addresses belong. The wire format has no scope
+/// ids, so the agent handles addresses on this link without one, and adds it when it passes them to a socket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct HomeLink(u32);
+pub struct LinkScope(u32);
 
-impl HomeLink {
-    /// Returns the link of the first address that has a scope.
-    pub fn of(addrs: impl IntoIterator<Item = SocketAddr>) -> HomeLink {
+impl LinkScope {
+    /// Returns the scope of the first link-local address that has one.
+    pub fn from_addresses(addrs: impl IntoIterator<Item = SocketAddr>) -> LinkScope {
         let scopes = addrs.into_iter().map(|addr| match addr {
             SocketAddr::V6(v6) if v6.ip().is_unicast_link_local() => v6.scope_id(),
             _ => 0,
         });
-        HomeLink(scopes.into_iter().find(|scope| *scope != 0).unwrap_or_default())
+        LinkScope(scopes.into_iter().find(|scope| *scope != 0).unwrap_or_default())
     }
 
-    /// Removes the scope from an address on this link. Call this for every address that comes from the system.
-    pub fn enter(self, addr: SocketAddr) -> SocketAddr {
+    /// Removes the scope id from an address on this link. Call this for every address that a socket reports.
+    pub fn strip_scope(self, addr: SocketAddr) -> SocketAddr {
         match addr {
             SocketAddr::V6(v6) if !v6.ip().is_unicast_link_local() || v6.scope_id() == self.0 => {
                 SocketAddr::new(IpAddr::V6(*v6.ip()), v6.port())
@@ -59,8 +59,8 @@ impl HomeLink {
         }
     }
 
-    /// Adds the scope to an address on this link, because the system needs it.
-    pub(super) fn leave(self, addr: SocketAddr) -> SocketAddr {
+    /// Adds the scope id to a link-local address that has none, because sockets need it.
+    pub(super) fn add_scope(self, addr: SocketAddr) -> SocketAddr {
         match addr {
             SocketAddr::V6(v6) if v6.ip().is_unicast_link_local() && v6.scope_id() == 0 => {
                 SocketAddrV6::new(*v6.ip(), v6.port(), 0, self.0).into()
@@ -69,9 +69,9 @@ impl HomeLink {
         }
     }
 
-    /// The advice to append to a system error about this address. It is empty if there is none.
-    pub(super) fn advice(self, addr: SocketAddr) -> &'static str {
-        match self.leave(addr) {
+    /// A hint to append to a socket error if `addr` is link-local and has no scope id; otherwise empty.
+    pub(super) fn missing_scope_hint(self, addr: SocketAddr) -> &'static str {
+        match self.add_scope(addr) {
             SocketAddr::V6(v6) if v6.ip().is_unicast_link_local() && v6.scope_id() == 0 => {
                 ": a link-local address needs an interface; set -iface, or add a scope to -bind, as in [fe80::1%eth0]"
             }
@@ -80,7 +80,7 @@ impl HomeLink {
     }
 }
 
-/// The reason why the sockets could not be opened, in Serf's words.
+/// The reason why the sockets could not be opened. The message is the same as Serf's.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "Could not set up network transport: failed to obtain an address: Failed to start {} listener on \
@@ -110,14 +110,16 @@ impl Advice for BindError {
 }
 
 impl Sockets {
-    /// Like [`Sockets::bind`], but for the IPv4 wildcard, the agent also uses IPv6 if the host has it. Serf does the
-    /// same, because the announced address may be an IPv6 one.
+    /// Like [`Sockets::bind`], but binds the IPv4 wildcard as dual-stack if the host has IPv6. Serf does the
+    /// same, because the advertised address may be an IPv6 one.
     pub async fn open(addr: SocketAddr) -> Result<Sockets, BindError> {
         if addr.ip() == IpAddr::V4(Ipv4Addr::UNSPECIFIED) {
             let both = SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), addr.port());
             match Sockets::bind(both).await {
                 Ok(sockets) => return Ok(sockets),
-                Err(error) if forbids_fallback(&error.source) => return Err(BindError { addr, ..error }),
+                Err(error) if forbids_ipv4_fallback(&error.source) => {
+                    return Err(BindError { addr, ..error });
+                }
                 Err(_) => {}
             }
         }
@@ -143,7 +145,7 @@ impl Sockets {
         self.addr
     }
 
-    /// Binds both sockets to an address, once.
+    /// Binds both sockets to an address, without retrying.
     pub(super) fn bind_once(addr: SocketAddr) -> Result<Sockets, BindError> {
         let tcp = bind_tcp(addr)?;
         let local = tcp
@@ -172,9 +174,9 @@ impl BindError {
     }
 }
 
-/// True if this error of a dual-stack bind must not lead to a bind to IPv4 alone. Windows would grant that beside a
-/// running agent, and give it that agent's IPv4 traffic.
-pub fn forbids_fallback(error: &io::Error) -> bool {
+/// True if this error of a dual-stack bind must not be followed by an IPv4-only bind. Windows would allow
+/// that although another agent has the port, and divert that agent's IPv4 traffic to this one.
+pub fn forbids_ipv4_fallback(error: &io::Error) -> bool {
     cfg!(windows)
         && matches!(
             error.kind(),
@@ -184,7 +186,7 @@ pub fn forbids_fallback(error: &io::Error) -> bool {
 
 /// Converts an address for a socket of the given family. Returns `None` if the socket cannot reach the address.
 pub(super) fn to_socket_family(to: SocketAddr, socket_is_v6: bool) -> Option<SocketAddr> {
-    match (socket_is_v6, plain(to)) {
+    match (socket_is_v6, unmap_ipv4(to)) {
         (false, SocketAddr::V6(_)) => None,
         (true, SocketAddr::V4(v4)) => Some(SocketAddr::new(IpAddr::V6(v4.ip().to_ipv6_mapped()), v4.port())),
         (_, addr) => Some(addr),
@@ -192,7 +194,7 @@ pub(super) fn to_socket_family(to: SocketAddr, socket_is_v6: bool) -> Option<Soc
 }
 
 /// Converts a v4-mapped address to IPv4.
-pub(super) fn plain(addr: SocketAddr) -> SocketAddr {
+pub(super) fn unmap_ipv4(addr: SocketAddr) -> SocketAddr {
     match addr {
         SocketAddr::V6(v6) => match v6.ip().to_ipv4_mapped() {
             Some(v4) => SocketAddr::new(IpAddr::V4(v4), v6.port()),
@@ -205,8 +207,8 @@ pub(super) fn plain(addr: SocketAddr) -> SocketAddr {
 /// True if a receive error concerns only one datagram. Only Windows has such errors: after a datagram to a closed port,
 /// such as the port of a killed member, and for a received datagram that is larger than the buffer. Peers can cause
 /// many such errors.
-pub fn is_of_one_datagram(error: &io::Error) -> bool {
-    /// On other systems, no error has such a high number.
+pub fn is_per_datagram_error(error: &io::Error) -> bool {
+    /// Windows error codes. They cannot match on other systems, whose codes are much lower.
     const WSAEMSGSIZE: i32 = 10040;
     const WSAENETRESET: i32 = 10052;
     error.kind() == io::ErrorKind::ConnectionReset
@@ -216,7 +218,7 @@ pub fn is_of_one_datagram(error: &io::Error) -> bool {
 fn open(addr: SocketAddr, kind: Type, protocol: Protocol) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(addr), kind, Some(protocol))?;
     if addr.is_ipv6() {
-        // The option is set for both cases, because its default depends on the system.
+        // Always set IPV6_V6ONLY, because its default depends on the system.
         socket.set_only_v6(!addr.ip().is_unspecified())?;
     }
     socket.set_nonblocking(true)?;
@@ -242,12 +244,12 @@ fn bind_udp(addr: SocketAddr) -> Result<UdpSocket, BindError> {
     #[cfg(windows)]
     socket.set_exclusive_address(true).map_err(fail("setsockopt"))?;
     socket.bind(&addr.into()).map_err(fail("bind"))?;
-    widen_receive_buffer(&socket);
+    enlarge_receive_buffer(&socket);
     UdpSocket::from_std(socket.into()).map_err(fail("bind"))
 }
 
 /// Requests a large receive buffer, so that no datagrams are lost while the process is busy.
-fn widen_receive_buffer(socket: &Socket) {
+fn enlarge_receive_buffer(socket: &Socket) {
     let mut size = UDP_KERNEL_BUFFER;
     while size > UDP_RECEIVE_BUFFER && socket.set_recv_buffer_size(size).is_err() {
         size /= 2;
@@ -259,7 +261,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn port_zero_gives_one_port_for_both() {
+    async fn port_zero_binds_udp_and_tcp_to_the_same_port() {
         let sockets = Sockets::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
         let port = sockets.local_addr().port();
         assert_ne!(port, 0);
@@ -268,7 +270,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_taken_port_is_reported_in_serfs_words() {
+    async fn a_port_in_use_gives_the_same_error_as_serf() {
         let held = Sockets::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
         let port = held.local_addr().port();
         let error = Sockets::bind(held.local_addr()).await.unwrap_err().to_string();
@@ -296,9 +298,9 @@ mod tests {
     }
 
     #[test]
-    fn the_scope_of_the_home_link_is_removed() {
+    fn the_link_scope_id_is_stripped_on_input_and_added_on_output() {
         let addr = |text: &str| text.parse::<SocketAddr>().unwrap();
-        let home = HomeLink::of([
+        let home = LinkScope::from_addresses([
             addr("[2001:db8::1]:5"),
             addr("[fe80::1%3]:5"),
             addr("[fe80::1%4]:5"),
@@ -309,19 +311,22 @@ mod tests {
             ("[2001:db8::2]:5", "[2001:db8::2]:5"),
             ("10.0.0.1:5", "10.0.0.1:5"),
         ] {
-            assert_eq!(home.enter(addr(outside)), addr(inside));
-            assert_eq!(home.leave(addr(inside)), addr(outside));
-            assert_eq!(home.advice(addr(inside)), "");
+            assert_eq!(home.strip_scope(addr(outside)), addr(inside));
+            assert_eq!(home.add_scope(addr(inside)), addr(outside));
+            assert_eq!(home.missing_scope_hint(addr(inside)), "");
         }
-        let nowhere = HomeLink::default();
-        assert_eq!(nowhere.enter(addr("[2001:db8::2%3]:5")), addr("[2001:db8::2]:5"));
-        assert_eq!(nowhere.leave(addr("[fe80::2]:5")), addr("[fe80::2]:5"));
-        assert!(!nowhere.advice(addr("[fe80::2]:5")).is_empty());
-        assert_eq!(nowhere.advice(addr("[fe80::2%3]:5")), "");
+        let nowhere = LinkScope::default();
+        assert_eq!(
+            nowhere.strip_scope(addr("[2001:db8::2%3]:5")),
+            addr("[2001:db8::2]:5")
+        );
+        assert_eq!(nowhere.add_scope(addr("[fe80::2]:5")), addr("[fe80::2]:5"));
+        assert!(!nowhere.missing_scope_hint(addr("[fe80::2]:5")).is_empty());
+        assert_eq!(nowhere.missing_scope_hint(addr("[fe80::2%3]:5")), "");
     }
 
     #[test]
-    fn addresses_change_family_only_at_the_socket() {
+    fn addresses_are_converted_to_the_address_family_of_the_socket() {
         let addr = |text: &str| text.parse::<SocketAddr>().unwrap();
         let cases = [
             ("10.0.0.1:5", false, Some("10.0.0.1:5")),
@@ -338,7 +343,7 @@ mod tests {
                 "{to} on v6={v6}"
             );
         }
-        assert_eq!(plain(addr("[::ffff:10.0.0.1]:5")), addr("10.0.0.1:5"));
-        assert_eq!(plain(addr("[fe80::1%3]:5")), addr("[fe80::1%3]:5"));
+        assert_eq!(unmap_ipv4(addr("[::ffff:10.0.0.1]:5")), addr("10.0.0.1:5"));
+        assert_eq!(unmap_ipv4(addr("[fe80::1%3]:5")), addr("[fe80::1%3]:5"));
     }
 }

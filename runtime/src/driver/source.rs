@@ -1,4 +1,4 @@
-//! Replies from the address that a peer has used.
+//! Sends UDP replies from the local address that the peer has sent to.
 //!
 //! A UDP socket that is bound to a wildcard sends from the primary address of the outgoing interface. A peer that has
 //! sent to a floating or secondary address then drops the reply, and so does its NAT router or firewall. Only Linux is
@@ -10,22 +10,23 @@ use std::net::{IpAddr, SocketAddr};
 
 use tokio::net::UdpSocket;
 
-/// The number of recent peers whose destination is certainly remembered. At most twice as many are.
-const PEERS: usize = 8192;
+/// The number of peers in one generation of the cache. Between this many and twice as many are remembered.
+const PEERS_PER_GENERATION: usize = 8192;
 
 /// Remembers to which local address each peer has last sent a datagram.
 #[derive(Debug, Default)]
-pub struct Sources {
+pub struct SourceAddresses {
     recent: HashMap<SocketAddr, IpAddr>,
     older: HashMap<SocketAddr, IpAddr>,
 }
 
-impl Sources {
-    /// `None` if the socket has only one address, or the system does not report destinations.
-    pub fn of(socket: &UdpSocket) -> Option<Sources> {
+impl SourceAddresses {
+    /// Makes the socket report each datagram's destination address. Returns `None` if the socket is not bound
+    /// to a wildcard, or the operating system cannot do that.
+    pub fn enable_on(socket: &UdpSocket) -> Option<SourceAddresses> {
         let bound = socket.local_addr().ok()?;
         let is_reported = bound.ip().is_unspecified() && system::report_destinations(socket, bound.is_ipv6());
-        is_reported.then(Sources::default)
+        is_reported.then(SourceAddresses::default)
     }
 
     /// Like [`UdpSocket::try_recv_from`].
@@ -35,7 +36,7 @@ impl Sources {
         buffer: &mut [u8],
     ) -> io::Result<(usize, SocketAddr)> {
         let (len, from, destination) = system::receive(socket, buffer)?;
-        if self.recent.len() >= PEERS {
+        if self.recent.len() >= PEERS_PER_GENERATION {
             self.older = std::mem::take(&mut self.recent);
         }
         self.recent.extend(destination.map(|ip| (from, ip)));

@@ -1,9 +1,10 @@
-//! Inbound and outbound streams. Each stream has a task that only moves bytes.
+//! Inbound and outbound TCP streams. Each stream has a task that only moves bytes.
 //!
-//! The task reads until a message is complete, and passes its raw bytes to the endpoint, which decrypts, decodes and
-//! answers it. Every stream has one deadline for its whole life, and each received byte counts towards the common
-//! budget of the [`Gate`]. So a slow or greedy peer costs a bounded amount for a bounded time. A peer must send its
-//! first bytes within a second. An unauthenticated stream is closed if new streams need its slot.
+//! The task reads until a message is complete, and passes its raw bytes to the endpoint, which decrypts,
+//! decodes and answers it. Every stream has one deadline for its whole life, and each received byte counts
+//! towards the shared budget of the [`StreamLimiter`]. So a slow or abusive peer uses bounded memory for a
+//! bounded time. A peer must send its first bytes within a second. An unauthenticated stream is closed if a
+//! new one needs its slot.
 
 use std::collections::HashMap;
 use std::fmt::Display;
@@ -18,10 +19,10 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::gate::{Claim, Dismissal, Gate, Pass, note_dismissed};
-use super::ledger::{Ledger, count};
-use super::sockets::{HomeLink, plain};
-use super::tunnels::{Inbound, TunnelEvent};
+use super::gate::{Eviction, StreamAuthHandle, StreamLimiter, StreamPermit, record_eviction};
+use super::ledger::{NetworkStats, increment};
+use super::sockets::{LinkScope, unmap_ipv4};
+use super::tunnels::{InboundTunnel, TunnelEvent};
 use crate::address::DEFAULT_PORT;
 use crate::go;
 use fyrd_core::endpoint::{Framing, Link};
@@ -29,28 +30,27 @@ use fyrd_core::envelope::{Assembly, Received, Unreadable};
 use fyrd_core::node::{Cause, ExchangeId, Failure, StreamId};
 use fyrd_keys::STREAM_HEADER_LEN;
 
-/// The time for the first bytes of a stream. The peer sends them at once, so this time covers a packet that is lost and
-/// sent again. Without this limit, a silent stream would hold its place until the deadline.
-pub const STREAM_FIRST_BYTES: Duration = Duration::from_secs(1);
+/// The minimum timeout for the first bytes of an inbound stream. Peers send them at once, so it allows for
+/// one retransmission. Without it, an idle stream would occupy its slot until its deadline.
+pub const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The pause after a connection could not be accepted. Without it, the agent would retry without end while it has no
-/// descriptors left.
-pub const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+/// The delay after a failed `accept`. Without it, the agent would spin while it is out of file descriptors.
+pub const ACCEPT_ERROR_BACKOFF: Duration = Duration::from_millis(50);
 
-/// The maximum number of outbound streams. With this limit, the rejoin of a large cluster does not use up the
-/// descriptors.
+/// The maximum number of concurrent outbound streams, so that rejoining a large cluster cannot exhaust the
+/// file descriptors.
 pub const DIALS_MAX: usize = 256;
 
-/// The maximum number of stream messages that wait for the driver. If the queue is full, the streams wait.
-const STREAM_EVENTS: usize = 64;
+/// The capacity of the event queue from all streams to the driver. When it is full, the streams wait.
+const EVENT_QUEUE_LEN: usize = 64;
 
 /// The number of bytes to read from a stream at a time.
-const STREAM_READ: usize = 8 * 1024;
+const READ_CHUNK_BYTES: usize = 8 * 1024;
 
-/// The time that an answered stream waits for the peer to close.
+/// How long an inbound stream waits for the peer to close after the reply has been sent.
 const STREAM_LINGER: Duration = Duration::from_secs(1);
 
-/// The maximum number of bytes that are read and discarded in that time.
+/// The maximum number of bytes that are read and discarded during [`STREAM_LINGER`].
 const STREAM_LINGER_BYTES: usize = 1024 * 1024;
 
 /// The port of the default `-rpc-addr`.
@@ -58,21 +58,23 @@ const DEFAULT_RPC_PORT: u16 = 7373;
 
 /// A message from a stream's task to the driver.
 pub(super) enum StreamEvent {
-    /// A peer's stream brought a message, or bytes that are none. Dropping `reply` closes the stream without an answer.
-    Arrived {
+    /// An inbound stream has delivered a request, or unreadable bytes. Dropping `reply` closes it without a
+    /// reply.
+    RequestReceived {
         link: Link,
         from: SocketAddr,
         request: Result<Received, Unreadable>,
-        /// The claim to grant if the message belongs to this cluster.
-        claim: Claim,
+        /// Marks the stream as authenticated, if the request turns out to come from this cluster.
+        auth: StreamAuthHandle,
         reply: oneshot::Sender<Vec<u8>>,
     },
-    /// An exchange that this node started is over. The pass accounts for the reply until the node has processed it.
-    Exchanged {
+    /// An outbound stream has finished. The permit keeps the reply's bytes reserved until the node has
+    /// processed it.
+    ExchangeFinished {
         id: ExchangeId,
         to: SocketAddr,
         result: Result<Option<Received>, Failure>,
-        pass: Pass,
+        permit: StreamPermit,
     },
 }
 
@@ -80,11 +82,11 @@ pub(super) enum StreamEvent {
 pub(super) struct Streams {
     /// The listener, until [`Streams::accept`] takes it.
     listener: Option<TcpListener>,
-    accepting: Option<AbortHandle>,
+    accept_task: Option<AbortHandle>,
     shared: Shared,
     events: mpsc::Receiver<StreamEvent>,
     pub tasks: JoinSet<()>,
-    last: u64,
+    last_stream_id: u64,
     /// The inbound streams that wait for the node's reply.
     replies: HashMap<StreamId, oneshot::Sender<Vec<u8>>>,
 }
@@ -92,49 +94,49 @@ pub(super) struct Streams {
 /// The state that all stream tasks of a driver share.
 #[derive(Clone)]
 struct Shared {
-    gate: Gate,
-    ledger: Arc<Ledger>,
+    limiter: StreamLimiter,
+    stats: Arc<NetworkStats>,
     events: mpsc::Sender<StreamEvent>,
     tunnels: mpsc::Sender<TunnelEvent>,
-    dials: Arc<Semaphore>,
+    dial_permits: Arc<Semaphore>,
     framing: watch::Sender<Framing>,
     /// The cluster's label, for error messages.
     label: Arc<str>,
-    home: HomeLink,
+    link_scope: LinkScope,
     timeout: Duration,
-    /// The port at which these streams arrive.
+    /// The port that accepts these streams: the gossip port, or one that this gateway has opened for a guest.
     link: Link,
 }
 
 impl Streams {
     pub fn new(
         listener: TcpListener,
-        home: HomeLink,
-        gate: Gate,
-        ledger: Arc<Ledger>,
+        home: LinkScope,
+        gate: StreamLimiter,
+        ledger: Arc<NetworkStats>,
         (framing, label): (Framing, &str),
         timeout: Duration,
         tunnels: mpsc::Sender<TunnelEvent>,
     ) -> Streams {
-        let (sender, events) = mpsc::channel(STREAM_EVENTS);
+        let (sender, events) = mpsc::channel(EVENT_QUEUE_LEN);
         Streams {
             listener: Some(listener),
-            accepting: None,
+            accept_task: None,
             shared: Shared {
-                gate,
-                ledger,
+                limiter: gate,
+                stats: ledger,
                 events: sender,
                 tunnels,
-                dials: Arc::new(Semaphore::new(DIALS_MAX)),
+                dial_permits: Arc::new(Semaphore::new(DIALS_MAX)),
                 framing: watch::Sender::new(framing),
                 label: label.into(),
-                home,
+                link_scope: home,
                 timeout,
                 link: Link::Gossip,
             },
             events,
             tasks: JoinSet::new(),
-            last: 0,
+            last_stream_id: 0,
             replies: HashMap::new(),
         }
     }
@@ -154,12 +156,12 @@ impl Streams {
     /// Accepts streams at another address.
     pub fn replace_listener(&mut self, listener: TcpListener) {
         let task = self.tasks.spawn(accept(listener, self.shared.clone()));
-        if let Some(old) = self.accepting.replace(task) {
+        if let Some(old) = self.accept_task.replace(task) {
             old.abort();
         }
     }
 
-    /// Accepts streams for a guest, until the task is aborted.
+    /// Accepts streams on the port of a guest (a host behind NAT), until the returned task is aborted.
     pub fn accept_for_guest(&mut self, port: u16, listener: TcpListener) -> AbortHandle {
         let shared = Shared {
             link: Link::GuestPort(port),
@@ -173,8 +175,8 @@ impl Streams {
         self.events.recv().await
     }
 
-    /// Starts an exchange with a peer.
-    pub fn exchange(
+    /// Starts a task that connects to `to`, sends `bytes`, and reads the reply if one is expected.
+    pub fn start_exchange(
         &mut self,
         id: ExchangeId,
         to: SocketAddr,
@@ -184,7 +186,7 @@ impl Streams {
     ) {
         let job = Exchange {
             id,
-            to: plain(to),
+            to: unmap_ipv4(to),
             bytes,
             expect_reply,
             deadline: Instant::now() + timeout,
@@ -192,23 +194,24 @@ impl Streams {
         self.tasks.spawn(exchange(job, self.shared.clone()));
     }
 
-    /// Keeps an inbound stream open until the node replies.
-    pub fn hold(&mut self, reply: oneshot::Sender<Vec<u8>>) -> StreamId {
-        // A stream that has waited for a guest in vain ends at its deadline, without an output of the endpoint.
+    /// Stores the reply channel of an inbound stream until the node replies, and returns the stream's new id.
+    pub fn register_reply(&mut self, reply: oneshot::Sender<Vec<u8>>) -> StreamId {
+        // Prune the streams that have timed out while waiting for a guest. The endpoint emits no output for
+        // them.
         self.replies.retain(|_, reply| !reply.is_closed());
-        self.last += 1;
-        let id = StreamId(self.last);
+        self.last_stream_id += 1;
+        let id = StreamId(self.last_stream_id);
         self.replies.insert(id, reply);
         id
     }
 
-    /// Takes out an inbound stream that waits for its reply. Dropping the returned sender closes the stream.
-    pub fn release(&mut self, id: StreamId) -> Option<oneshot::Sender<Vec<u8>>> {
+    /// Removes and returns the reply channel of an inbound stream. Dropping it closes the stream.
+    pub fn take_reply(&mut self, id: StreamId) -> Option<oneshot::Sender<Vec<u8>>> {
         self.replies.remove(&id)
     }
 
     /// Removes the tasks that have ended.
-    pub fn tidy(&mut self) {
+    pub fn reap_finished_tasks(&mut self) {
         while self.tasks.try_join_next().is_some() {}
     }
 
@@ -222,7 +225,7 @@ impl Streams {
 struct Exchange {
     id: ExchangeId,
     to: SocketAddr,
-    /// The sealed label and message.
+    /// The label header and the encrypted message.
     bytes: Vec<u8>,
     expect_reply: bool,
     deadline: Instant,
@@ -234,33 +237,33 @@ async fn accept(listener: TcpListener, shared: Shared) {
     loop {
         match listener.accept().await {
             Ok((stream, from)) => {
-                let from = shared.home.enter(plain(from));
-                let Some((pass, dismissal)) = shared.gate.admit(from) else {
-                    count(&shared.ledger.counters.streams_over_cap);
-                    shared.ledger.warning(format_args!(
+                let from = shared.link_scope.strip_scope(unmap_ipv4(from));
+                let Some((pass, dismissal)) = shared.limiter.admit(from) else {
+                    increment(&shared.stats.counters.streams_over_cap);
+                    shared.stats.log_warning(format_args!(
                         "too many concurrent streams, closed one from={from}"
                     ));
                     continue;
                 };
-                count(&shared.ledger.counters.streams_accepted);
-                shared.ledger.traffic().tcp_accepted += 1;
+                increment(&shared.stats.counters.streams_accepted);
+                shared.stats.traffic().tcp_accepted += 1;
                 streams.spawn(serve(stream, from, pass, dismissal, shared.clone()));
             }
             Err(error) => {
                 let reason = go::os_error(&error);
                 shared
-                    .ledger
-                    .peer_error(format_args!("Error accepting TCP connection: {reason}"));
+                    .stats
+                    .log_peer_error(format_args!("Error accepting TCP connection: {reason}"));
                 // If the agent has no descriptors left, the connection stays in the backlog, and `accept` would fail
                 // again at once.
-                sleep(ACCEPT_PAUSE).await;
+                sleep(ACCEPT_ERROR_BACKOFF).await;
             }
         }
         while streams.try_join_next().is_some() {}
     }
 }
 
-/// Connects to a peer, sends a message, and reads the reply if one is expected.
+/// Runs an outbound exchange, and reports its result to the driver.
 async fn exchange(job: Exchange, shared: Shared) {
     let Exchange {
         id,
@@ -269,41 +272,47 @@ async fn exchange(job: Exchange, shared: Shared) {
         expect_reply,
         deadline,
     } = job;
-    let mut pass = shared.gate.dialled();
-    let result = converse(to, &bytes, expect_reply, deadline, &mut pass, &shared).await;
+    let mut pass = shared.limiter.outbound_permit();
+    let result = dial_and_exchange(to, &bytes, expect_reply, deadline, &mut pass, &shared).await;
     let result = result.map_err(|failure| with_port_hint(failure, to));
     // An error means that the driver has ended.
     let _ = shared
         .events
-        .send(StreamEvent::Exchanged { id, to, result, pass })
+        .send(StreamEvent::ExchangeFinished {
+            id,
+            to,
+            result,
+            permit: pass,
+        })
         .await;
 }
 
-async fn converse(
+/// Connects to a peer, sends a message, and reads the reply if one is expected.
+async fn dial_and_exchange(
     to: SocketAddr,
     bytes: &[u8],
     expect_reply: bool,
     deadline: Instant,
-    pass: &mut Pass,
+    pass: &mut StreamPermit,
     shared: &Shared,
 ) -> Result<Option<Received>, Failure> {
     let dial = async {
         let permit = shared
-            .dials
+            .dial_permits
             .acquire()
             .await
             .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?;
-        Ok::<_, io::Error>((permit, TcpStream::connect(shared.home.leave(to)).await?))
+        Ok::<_, io::Error>((permit, TcpStream::connect(shared.link_scope.add_scope(to)).await?))
     };
     let (_permit, mut stream) = timeout_at(deadline, dial)
         .await
         .map_err(|_| Failure::new(Cause::Unanswered, go::dial_timeout(to)))?
         .map_err(|error| {
-            let text = go::dial_error(to, &error) + shared.home.advice(to);
+            let text = go::dial_error(to, &error) + shared.link_scope.missing_scope_hint(to);
             Failure::new(cause_of(&error, Cause::Unanswered), text)
         })?;
-    shared.ledger.traffic().tcp_connected += 1;
-    let ends = (stream.local_addr().map_or(to, plain), to);
+    shared.stats.traffic().tcp_connected += 1;
+    let ends = (stream.local_addr().map_or(to, unmap_ipv4), to);
     let stalled = |what| Failure::new(Cause::Stalled, go::transfer_timeout(what, ends));
     let broken = |what, error: &io::Error| {
         let text = go::transfer_error(what, ends, error);
@@ -313,7 +322,7 @@ async fn converse(
         .await
         .map_err(|_| stalled("write"))?
         .map_err(|error| broken("write", &error))?;
-    shared.ledger.traffic().tcp_sent.add(bytes.len() as f64);
+    shared.stats.traffic().tcp_sent.add(bytes.len() as f64);
     if !expect_reply {
         // The message is sent, so an error of `shutdown` does not matter. Without a reply, the node could not know
         // whether the peer got it anyway.
@@ -325,13 +334,13 @@ async fn converse(
     match timeout_at(deadline, reading).await {
         Err(_) => Err(stalled("read")),
         Ok(Ok(reply)) => Ok(Some(reply)),
-        Ok(Err(Unread::Io(error))) => Err(broken("read", &error)),
-        Ok(Err(Unread::Late)) => Err(stalled("read")),
-        Ok(Err(Unread::Nothing)) => Err(Failure::new(Cause::Closed, hung_up(&shared.label))),
-        Ok(Err(Unread::Unreadable(error @ (Unreadable::Refused(_) | Unreadable::Encryption(_))))) => {
+        Ok(Err(ReadError::Io(error))) => Err(broken("read", &error)),
+        Ok(Err(ReadError::FirstBytesTimeout)) => Err(stalled("read")),
+        Ok(Err(ReadError::ClosedEmpty)) => Err(Failure::new(Cause::Closed, eof_message(&shared.label))),
+        Ok(Err(ReadError::Unreadable(error @ (Unreadable::Refused(_) | Unreadable::Encryption(_))))) => {
             Err(error.into())
         }
-        Ok(Err(Unread::Unreadable(reason))) => Err(Failure::protocol(format!("{reason} from={to}"))),
+        Ok(Err(ReadError::Unreadable(reason))) => Err(Failure::protocol(format!("{reason} from={to}"))),
     }
 }
 
@@ -350,8 +359,8 @@ fn with_port_hint(mut failure: Failure, to: SocketAddr) -> Failure {
     failure
 }
 
-/// Finds the cause of a system error on a stream. `slow` is the cause if the error is a time-out: either the peer did
-/// not accept the connection, or it did not acknowledge sent data.
+/// Classifies an I/O error on a stream. `slow` is the result for a timeout, because only the caller knows
+/// whether the peer failed to accept the connection or to acknowledge data.
 fn cause_of(error: &io::Error, slow: Cause) -> Cause {
     match error.kind() {
         io::ErrorKind::ConnectionRefused => Cause::Refused,
@@ -364,34 +373,43 @@ fn cause_of(error: &io::Error, slow: Cause) -> Cause {
     }
 }
 
-/// The error text if a peer closes the connection without an answer. Peers with another label do that.
-fn hung_up(label: &str) -> String {
+/// The error message for a peer that closes the connection without a reply, as peers with another label do.
+fn eof_message(label: &str) -> String {
     if label.is_empty() {
         return "EOF".to_owned();
     }
     format!("EOF; the peer's -label may not be {label:?}")
 }
 
-/// Serves an inbound stream until it ends, reaches its deadline, or must make room. A tunnel is handed over instead.
-async fn serve(stream: TcpStream, from: SocketAddr, pass: Pass, mut dismissal: Dismissal, shared: Shared) {
+/// Serves an inbound stream until it closes, times out or is evicted. Hands a tunnel over to the driver
+/// instead.
+async fn serve(
+    stream: TcpStream,
+    from: SocketAddr,
+    pass: StreamPermit,
+    mut dismissal: Eviction,
+    shared: Shared,
+) {
     let begun = Instant::now();
     let serving = async {
-        if shared.link == Link::Gossip && is_tunnel(&stream, begun + first_bytes(shared.timeout)).await {
+        if shared.link == Link::Gossip
+            && is_tunnel(&stream, begun + first_bytes_timeout(shared.timeout)).await
+        {
             return Some((stream, pass));
         }
-        serve_to_the_end(stream, from, pass, begun, &shared).await;
+        serve_request(stream, from, pass, begun, &shared).await;
         None
     };
     let tunnel = tokio::select! {
         tunnel = serving => tunnel,
-        Ok(()) = &mut dismissal => return note_dismissed(&shared.ledger, from),
+        Ok(()) = &mut dismissal => return record_eviction(&shared.stats, from),
     };
     if let Some((stream, pass)) = tunnel {
-        let inbound = Inbound {
+        let inbound = InboundTunnel {
             stream,
             from,
-            pass,
-            dismissal,
+            permit: pass,
+            eviction: dismissal,
         };
         // An error means that the driver has ended.
         let _ = shared.tunnels.send(TunnelEvent::Accepted(inbound)).await;
@@ -405,44 +423,45 @@ async fn is_tunnel(stream: &TcpStream, first_bytes: Instant) -> bool {
     matches!(peeked, Ok(Ok(1))) && Framing::is_tunnel(first[0])
 }
 
-async fn serve_to_the_end(
+/// Reads one request, passes it to the driver, and writes the reply.
+async fn serve_request(
     mut stream: TcpStream,
     from: SocketAddr,
-    mut pass: Pass,
+    mut pass: StreamPermit,
     begun: Instant,
     shared: &Shared,
 ) {
     let deadline = begun + shared.timeout;
-    let first_bytes = begun + first_bytes(shared.timeout);
+    let first_bytes = begun + first_bytes_timeout(shared.timeout);
     let framing = shared.framing.borrow().clone();
     let reading = read_message(&mut stream, framing.request(), &mut pass, first_bytes);
     let request = match timeout_at(deadline, reading).await {
         Ok(Ok(message)) => Ok(message),
-        Ok(Err(Unread::Unreadable(error))) => Err(error),
+        Ok(Err(ReadError::Unreadable(error))) => Err(error),
         // The peer closed without sending a byte, which is how port checks behave.
-        Ok(Err(Unread::Nothing)) => return,
-        Ok(Err(Unread::Io(error))) => {
-            note_refused(&shared.ledger, from, go::os_error(&error));
+        Ok(Err(ReadError::ClosedEmpty)) => return,
+        Ok(Err(ReadError::Io(error))) => {
+            record_refused_stream(&shared.stats, from, go::os_error(&error));
             return;
         }
-        Ok(Err(Unread::Late)) | Err(_) => {
-            note_refused(&shared.ledger, from, "i/o timeout");
+        Ok(Err(ReadError::FirstBytesTimeout)) | Err(_) => {
+            record_refused_stream(&shared.stats, from, "i/o timeout");
             return;
         }
     };
     let (reply, answered) = oneshot::channel();
-    let event = StreamEvent::Arrived {
+    let event = StreamEvent::RequestReceived {
         link: shared.link,
         from,
         request,
-        claim: pass.claim(),
+        auth: pass.auth_handle(),
         reply,
     };
     let answering = async {
         shared.events.send(event).await.ok()?;
         let answer = answered.await.ok()?;
         stream.write_all(&answer).await.ok()?;
-        shared.ledger.traffic().tcp_sent.add(answer.len() as f64);
+        shared.stats.traffic().tcp_sent.add(answer.len() as f64);
         stream.shutdown().await.ok()
     };
     if let Ok(Some(())) = timeout_at(deadline, answering).await {
@@ -450,15 +469,15 @@ async fn serve_to_the_end(
     }
 }
 
-/// The time limit for a stream's first bytes: a second, or a tenth of the profile's limit if that is longer.
-fn first_bytes(timeout: Duration) -> Duration {
-    (timeout / 10).max(STREAM_FIRST_BYTES).min(timeout)
+/// The timeout for a stream's first bytes: a tenth of `timeout`, but at least a second and at most `timeout`.
+fn first_bytes_timeout(timeout: Duration) -> Duration {
+    (timeout / 10).max(FIRST_BYTES_TIMEOUT).min(timeout)
 }
 
-/// Counts and logs an inbound stream that has brought no readable message.
-pub(super) fn note_refused(ledger: &Ledger, from: SocketAddr, reason: impl Display) {
-    count(&ledger.counters.streams_refused);
-    ledger.rejected(format_args!("failed to receive: {reason}"), from);
+/// Counts and logs an inbound stream that has not delivered a readable message.
+pub(super) fn record_refused_stream(ledger: &NetworkStats, from: SocketAddr, reason: impl Display) {
+    increment(&ledger.counters.streams_refused);
+    ledger.record_rejection(format_args!("failed to receive: {reason}"), from);
 }
 
 /// Waits a moment for the peer to close. Closing the stream with unread bytes would reset the connection, and the reset
@@ -477,50 +496,52 @@ async fn linger(stream: &mut TcpStream) {
     let _ = timeout(STREAM_LINGER, drain).await;
 }
 
-/// The reason why a stream brought no message.
+/// The reason why no message could be read from a stream.
 #[derive(Debug)]
-enum Unread {
+enum ReadError {
     /// The peer closed the stream without sending a byte.
-    Nothing,
+    ClosedEmpty,
     /// The first bytes did not arrive in time.
-    Late,
+    FirstBytesTimeout,
     Unreadable(Unreadable),
     Io(io::Error),
 }
 
-fn dropped(reason: &str) -> Unread {
-    Unread::Unreadable(Unreadable::Dropped(reason.to_owned()))
+fn unreadable(reason: &str) -> ReadError {
+    ReadError::Unreadable(Unreadable::Dropped(reason.to_owned()))
 }
 
-/// Reads one message. The bytes of the shortest header must arrive until `first_bytes`.
+/// Reads one message. At least the shortest possible header must arrive before `first_bytes_timeout`.
 async fn read_message(
     stream: &mut (impl AsyncRead + Unpin),
     mut assembly: Assembly<'_>,
-    pass: &mut Pass,
+    pass: &mut StreamPermit,
     first_bytes: Instant,
-) -> Result<Received, Unread> {
+) -> Result<Received, ReadError> {
     let mut arrived = 0;
     loop {
-        assembly.bytes.reserve(STREAM_READ);
+        assembly.bytes.reserve(READ_CHUNK_BYTES);
         let reading = stream.read_buf(&mut assembly.bytes);
         let read = if arrived < STREAM_HEADER_LEN {
-            timeout_at(first_bytes, reading).await.map_err(|_| Unread::Late)?
+            timeout_at(first_bytes, reading)
+                .await
+                .map_err(|_| ReadError::FirstBytesTimeout)?
         } else {
             reading.await
         };
-        let got = read.map_err(Unread::Io)?;
+        let got = read.map_err(ReadError::Io)?;
         if got == 0 {
             return Err(if arrived == 0 {
-                Unread::Nothing
+                ReadError::ClosedEmpty
             } else {
-                dropped("unexpected EOF")
+                unreadable("unexpected EOF")
             });
         }
         arrived += got;
-        if !pass.take(got) {
-            return Err(dropped("the memory limit for all streams has been reached"));
+        if !pass.reserve_bytes(got) {
+            return Err(unreadable("the memory limit for all streams has been reached"));
         }
-        if let Some(message) = assembly.advance().map_err(Unread::Unreadable)? {
+        if let Some(message) = assembly.advance().map_err(ReadError::Unreadable)? {
             return Ok(message);
         }
     }
@@ -542,14 +563,14 @@ mod tests {
         let node = NodeConfig::new("n", ([127, 0, 0, 1], 7946).into(), lan, 1);
         let endpoint = Endpoint::new(Config::new(node), Time::ZERO).unwrap();
         Shared {
-            gate: Gate::new(Limits::default()),
-            ledger: Arc::new(Ledger::new()),
+            limiter: StreamLimiter::new(Limits::default()),
+            stats: Arc::new(NetworkStats::new()),
             events,
             tunnels,
-            dials: Arc::new(Semaphore::new(1)),
+            dial_permits: Arc::new(Semaphore::new(1)),
             label: Arc::default(),
             framing: watch::Sender::new(endpoint.framing()),
-            home: HomeLink::default(),
+            link_scope: LinkScope::default(),
             timeout: Duration::from_secs(10),
             link: Link::Gossip,
         }
@@ -557,28 +578,28 @@ mod tests {
 
     /// The timeout of an exchange that is meant to time out.
     const SHORT: Duration = Duration::from_millis(500);
-    /// The timeout of any other. Windows retries for 2 s before it reports a refused connection.
+    /// The timeout of all other exchanges. Windows retries for 2 s before it reports a refused connection.
     const LONG: Duration = Duration::from_secs(30);
 
-    /// The cause of a failed exchange with this address.
-    async fn cause(to: SocketAddr, limit: Duration) -> Cause {
+    /// Runs an exchange that must fail, and returns the cause.
+    async fn failure_cause(to: SocketAddr, limit: Duration) -> Cause {
         let shared = shared();
         let deadline = Instant::now() + limit;
-        let mut pass = shared.gate.dialled();
-        let result = converse(to, b"hello", true, deadline, &mut pass, &shared).await;
+        let mut pass = shared.limiter.outbound_permit();
+        let result = dial_and_exchange(to, b"hello", true, deadline, &mut pass, &shared).await;
         let failure = result.map(|_| ()).expect_err("nobody answers as a member does");
         failure.cause
     }
 
     #[tokio::test]
-    async fn a_failed_exchange_has_a_cause() {
+    async fn a_failed_exchange_is_classified_by_how_the_peer_misbehaved() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let at = listener.local_addr().unwrap();
         let odd_peer = tokio::spawn(async move {
             for said in [None, Some(&b"\x63"[..]), Some(&b""[..])] {
                 let (mut stream, _) = listener.accept().await.unwrap();
                 match said {
-                    // Closed over what was not read: the system resets the connection.
+                    // Closing with unread data makes the operating system reset the connection.
                     None => stream.readable().await.unwrap(),
                     Some(said) => {
                         assert_eq!(stream.read(&mut [0; 100]).await.unwrap(), 5);
@@ -589,17 +610,17 @@ mod tests {
             let silent = listener.accept().await.unwrap();
             (silent, listener)
         });
-        let reset = cause(at, LONG).await;
-        // wine closes it as if all had been read.
+        let reset = failure_cause(at, LONG).await;
+        // Wine closes the connection normally instead.
         assert!(
             reset == Cause::Reset || cfg!(windows) && reset == Cause::Closed,
             "{reset:?}"
         );
-        assert_eq!(cause(at, LONG).await, Cause::Protocol);
-        assert_eq!(cause(at, LONG).await, Cause::Closed);
-        assert_eq!(cause(at, SHORT).await, Cause::Stalled);
+        assert_eq!(failure_cause(at, LONG).await, Cause::Protocol);
+        assert_eq!(failure_cause(at, LONG).await, Cause::Closed);
+        assert_eq!(failure_cause(at, SHORT).await, Cause::Stalled);
         drop(odd_peer.await.unwrap());
-        assert_eq!(cause(at, LONG).await, Cause::Refused);
+        assert_eq!(failure_cause(at, LONG).await, Cause::Refused);
     }
 
     /// When the listener's backlog is full, the system drops further connection requests.
@@ -613,11 +634,11 @@ mod tests {
         full.listen(0).unwrap();
         let at = full.local_addr().unwrap().as_socket().unwrap();
         let _queued = TcpStream::connect(at).await.unwrap();
-        assert_eq!(cause(at, SHORT).await, Cause::Unanswered);
+        assert_eq!(failure_cause(at, SHORT).await, Cause::Unanswered);
     }
 
     #[test]
-    fn errors_of_the_system_have_a_cause() {
+    fn io_errors_map_to_failure_causes() {
         use io::ErrorKind as Kind;
 
         for (kind, expected) in [

@@ -14,9 +14,9 @@ pub fn unix_time() -> Time {
     Time::ZERO + since.unwrap_or_default()
 }
 
-/// Twelve random bytes from the operating system. A generator in this process would be copied when a virtual machine is
-/// cloned, or a process image is restored twice. Both copies would then seal with the same nonces. The kernel reseeds
-/// its own generator in these cases.
+/// Generates a nonce of twelve random bytes from the operating system. A generator inside this process would
+/// be duplicated when a virtual machine is cloned or a process image is restored twice, and both copies would
+/// then encrypt with the same nonces. The kernel reseeds its own generator in these cases.
 pub(super) fn system_nonce() -> Drawn {
     let mut nonce = Nonce::default();
     SysRng

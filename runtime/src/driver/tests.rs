@@ -1,4 +1,4 @@
-//! The loop, with a real node in it and odd peers around it.
+//! Tests of the driver's loop, with a real node, real sockets, and peers that may misbehave.
 
 mod tunnels;
 
@@ -11,8 +11,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::datagrams::{RECEIVE_ERRORS_IN_ROW, RECEIVE_RESETS_IN_ROW};
-use super::streams::STREAM_FIRST_BYTES;
+use super::datagrams::{CONSECUTIVE_ERRORS_MAX, CONSECUTIVE_RESETS_MAX};
+use super::streams::FIRST_BYTES_TIMEOUT;
 use super::*;
 use crate::logged::Lines;
 use crate::snapshot::Restored;
@@ -59,12 +59,12 @@ struct Agent {
     handle: Handle,
     events: queue::Receiver<Arc<Event>>,
     addr: SocketAddr,
-    run: JoinHandle<Ended>,
+    run: JoinHandle<StopReason>,
 }
 
 impl Agent {
     /// The next user event's name and payload.
-    async fn next(&mut self) -> (String, Vec<u8>) {
+    async fn next_user_event(&mut self) -> (String, Vec<u8>) {
         loop {
             match &*timeout(TIMEOUT, self.events.recv()).await.unwrap().unwrap() {
                 Event::User { name, payload, .. } => return (name.clone(), payload.clone()),
@@ -74,7 +74,7 @@ impl Agent {
         }
     }
 
-    async fn say(&self, name: &str, payload: &[u8]) {
+    async fn send_user_event(&self, name: &str, payload: &[u8]) {
         let event = Command::UserEvent {
             name: name.to_owned(),
             payload: payload.to_vec(),
@@ -83,7 +83,7 @@ impl Agent {
         assert_eq!(self.handle.command(event).await, Ok(Answer::Done));
     }
 
-    /// Joins; why not, if it did not work.
+    /// Joins the agent at `to`. Returns the error message if that fails.
     async fn join(&self, to: SocketAddr) -> Result<(), String> {
         let targets = vec![JoinTarget { name: None, addr: to }];
         let join = self.handle.command(Command::Join {
@@ -103,7 +103,7 @@ impl Agent {
         }
     }
 
-    async fn until(&self, what: &str, holds: impl Fn(DriverCounters) -> bool) {
+    async fn wait_for_counters(&self, what: &str, holds: impl Fn(DriverCounters) -> bool) {
         let waiting = async {
             while !holds(self.handle.counters()) {
                 tokio::time::sleep(Duration::from_millis(2)).await;
@@ -114,8 +114,8 @@ impl Agent {
     }
 }
 
-/// A driver that does not run yet, its node's name, and where it is.
-async fn assembled(setup: Setup) -> (Driver, Handle, String, SocketAddr) {
+/// Creates a driver without running it. Also returns its handle, and its node's name and address.
+async fn new_driver(setup: Setup) -> (Driver, Handle, String, SocketAddr) {
     static COUNT: AtomicU32 = AtomicU32::new(0);
     let sockets = Sockets::bind(setup.bind.parse().unwrap()).await.unwrap();
     let addr = sockets.local_addr();
@@ -137,12 +137,12 @@ async fn assembled(setup: Setup) -> (Driver, Handle, String, SocketAddr) {
         },
         ..DriverConfig::new(node)
     };
-    let (driver, handle) = Driver::limited(sockets, &mut config, setup.limits).unwrap();
+    let (driver, handle) = Driver::with_limits(sockets, &mut config, setup.limits).unwrap();
     (driver, handle, name, addr)
 }
 
 async fn start(setup: Setup) -> Agent {
-    let (driver, handle, name, addr) = assembled(setup).await;
+    let (driver, handle, name, addr) = new_driver(setup).await;
     let run = tokio::spawn(driver.run());
     let events = handle.subscribe(10_000).await.unwrap();
     Agent {
@@ -154,7 +154,7 @@ async fn start(setup: Setup) -> Agent {
     }
 }
 
-/// A peer that seals as agents do.
+/// A UDP peer that labels and encrypts its datagrams like an agent.
 struct Peer {
     socket: UdpSocket,
     envelope: Envelope,
@@ -178,8 +178,8 @@ impl Peer {
     }
 }
 
-/// A datagram that tells of a user event, before any layer is around it.
-fn event(name: &str, payload: &[u8]) -> Vec<u8> {
+/// Encodes a datagram with a user event, without label, checksum or encryption.
+fn user_event_datagram(name: &str, payload: &[u8]) -> Vec<u8> {
     let mut plain = vec![8];
     SerfMessage::UserEvent(UserEvent {
         ltime: 1,
@@ -191,11 +191,11 @@ fn event(name: &str, payload: &[u8]) -> Vec<u8> {
     plain
 }
 
-/// Reads a stream to its end; the answer, if there was one.
+/// Reads a stream until the peer closes it, and returns the bytes.
 async fn read_to_end(stream: &mut TcpStream) -> Vec<u8> {
     let mut answer = Vec::new();
     let reading = timeout(TIMEOUT, stream.read_to_end(&mut answer)).await;
-    // A reset counts as an end.
+    // A connection reset also counts as closed.
     let _ = reading.expect("the stream must be closed");
     answer
 }
@@ -209,7 +209,7 @@ fn plain_error(answer: &[u8]) -> String {
     }
 }
 
-fn sealed_error(key: &str, answer: &[u8]) -> String {
+fn encrypted_error(key: &str, answer: &[u8]) -> String {
     let ring = Keyring::new(key.parse().unwrap());
     let (header, block) = answer.split_first_chunk().unwrap();
     let mut block = block.to_vec();
@@ -231,10 +231,12 @@ async fn only_datagrams_with_a_known_key_are_accepted() {
         (Some(KEY), ""),
     ] {
         let mut stranger = Peer::new(key, label).await;
-        stranger.send(receiver.addr, event("stranger", b"")).await;
+        stranger
+            .send(receiver.addr, user_event_datagram("stranger", b""))
+            .await;
     }
     receiver
-        .until("strangers are refused", |counters| {
+        .wait_for_counters("strangers are refused", |counters| {
             counters.datagrams_received == 4
         })
         .await;
@@ -248,20 +250,27 @@ async fn only_datagrams_with_a_known_key_are_accepted() {
         (2, 2, 0)
     );
     let mut friend = Peer::new(Some(KEY), "lab").await;
-    friend.send(receiver.addr, event("friend", b"")).await;
-    assert_eq!(receiver.next().await.0, "friend");
-    friend.send(receiver.addr, event("long", &[b'x'; 9000])).await;
-    assert_eq!(receiver.next().await.1, vec![b'x'; 9000]);
-    // And as agents send them.
+    friend
+        .send(receiver.addr, user_event_datagram("friend", b""))
+        .await;
+    assert_eq!(receiver.next_user_event().await.0, "friend");
+    friend
+        .send(receiver.addr, user_event_datagram("long", &[b'x'; 9000]))
+        .await;
+    assert_eq!(receiver.next_user_event().await.1, vec![b'x'; 9000]);
+    // Datagrams from a real agent are accepted too.
     let sender = start(labelled()).await;
     assert_eq!(sender.join(receiver.addr).await, Ok(()));
-    sender.say("agent", b"hello").await;
-    assert_eq!(receiver.next().await, ("agent".to_owned(), b"hello".to_vec()));
+    sender.send_user_event("agent", b"hello").await;
+    assert_eq!(
+        receiver.next_user_event().await,
+        ("agent".to_owned(), b"hello".to_vec())
+    );
 }
 
-/// A gateway goes on for some minutes after its guest has taken another one.
+/// A gateway keeps relaying for some minutes after a host behind NAT has switched to another gateway.
 #[tokio::test]
-async fn what_a_former_gateway_passes_on_is_dropped_in_silence() {
+async fn datagrams_relayed_by_a_former_gateway_are_dropped_silently() {
     let receiver = start(setup(Some(KEY))).await;
     let gateway = Peer::new(Some(KEY), "").await;
     let mut passed = Vec::new();
@@ -270,14 +279,14 @@ async fn what_a_former_gateway_passes_on_is_dropped_in_silence() {
     gateway.socket.send_to(&passed, receiver.addr).await.unwrap();
     let dropped = |counters: &DriverCounters| (counters.datagrams_refused, counters.datagrams_undecryptable);
     receiver
-        .until("it is dropped", |counters| dropped(&counters) != (0, 0))
+        .wait_for_counters("it is dropped", |counters| dropped(&counters) != (0, 0))
         .await;
     assert_eq!(dropped(&receiver.handle.counters()), (1, 0));
     assert!(receiver.handle.rejected_senders().is_empty());
 }
 
 #[tokio::test]
-async fn plain_datagrams_cross_between_ipv4_and_a_dual_stack_socket() {
+async fn ipv4_and_dual_stack_sockets_exchange_datagrams() {
     let Ok(probe) = Sockets::bind("[::]:0".parse().unwrap()).await else {
         return;
     };
@@ -290,14 +299,14 @@ async fn plain_datagrams_cross_between_ipv4_and_a_dual_stack_socket() {
     let source: &str = format!("from={}", peer.socket.local_addr().unwrap()).leak();
     let told = Lines::with(source);
     peer.send(local(&dual), vec![99]).await;
-    dual.until("a bad one came", |counters| counters.datagrams_refused == 1)
+    dual.wait_for_counters("a bad one came", |counters| counters.datagrams_refused == 1)
         .await;
     assert_eq!(told.count(), 1, "never in v4-mapped form");
     assert_eq!(v4.join(local(&dual)).await, Ok(()));
-    v4.say("up", b"").await;
-    assert_eq!(dual.next().await.0, "up");
-    dual.say("down", b"").await;
-    while v4.next().await.0 != "down" {}
+    v4.send_user_event("up", b"").await;
+    assert_eq!(dual.next_user_event().await.0, "up");
+    dual.send_user_event("down", b"").await;
+    while v4.next_user_event().await.0 != "down" {}
     let mapped = SocketAddr::new("::ffff:127.0.0.1".parse().unwrap(), v4.addr.port());
     assert_eq!(dual.join(mapped).await, Ok(()));
     let v6 = SocketAddr::new("::1".parse().unwrap(), dual.addr.port());
@@ -316,12 +325,12 @@ async fn plain_datagrams_cross_between_ipv4_and_a_dual_stack_socket() {
     }
     .encode(&mut plain);
     peer.send(local(&v4), plain).await;
-    v4.until("it is tried", |counters| counters.datagrams_unsent > 0)
+    v4.wait_for_counters("it is tried", |counters| counters.datagrams_unsent > 0)
         .await;
 }
 
 #[tokio::test]
-async fn exchange_errors_have_serfs_words() {
+async fn failed_joins_give_the_same_errors_as_serf() {
     let plain = start(setup(None)).await;
     let keyed = start(setup(Some(KEY))).await;
     let twin = start(setup(Some(KEY))).await;
@@ -348,9 +357,9 @@ async fn exchange_errors_have_serfs_words() {
     );
 }
 
-/// With a store, what an agent says waits until its clocks are stored, and then comes.
+/// With a snapshot, outgoing messages are held until the clocks in them have been stored.
 #[tokio::test]
-async fn replies_and_datagrams_are_sent_once_the_disk_has_stored() {
+async fn an_agent_with_a_snapshot_replies_and_persists_what_it_receives() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("snapshot");
     let settings = crate::snapshot::SnapshotConfig {
@@ -366,9 +375,9 @@ async fn replies_and_datagrams_are_sent_once_the_disk_has_stored() {
     .await;
     let second = start(setup(None)).await;
     assert_eq!(second.join(first.addr).await, Ok(()));
-    second.say("hello", b"").await;
-    assert_eq!(first.next().await.0, "hello");
-    assert_eq!(first.handle.settled().await, Ok(()));
+    second.send_user_event("hello", b"").await;
+    assert_eq!(first.next_user_event().await.0, "hello");
+    assert_eq!(first.handle.wait_for_snapshot().await, Ok(()));
     first.handle.stop().await;
     let kept = crate::snapshot::read(&path).unwrap().memory;
     assert_eq!((kept.events.len(), kept.members.len()), (1, 1));
@@ -376,7 +385,7 @@ async fn replies_and_datagrams_are_sent_once_the_disk_has_stored() {
 }
 
 #[tokio::test]
-async fn exchanges_with_odd_peers_end_in_time() {
+async fn a_join_to_a_misbehaving_peer_fails_with_a_specific_error() {
     let agent = start(Setup {
         tcp_timeout: Duration::from_millis(300),
         ..setup(None)
@@ -421,19 +430,19 @@ async fn bad_streams_are_answered_or_closed_as_serf_does() {
         stream.write_all(bytes).await.unwrap();
         read_to_end(&mut stream).await
     };
-    // A long plain stream: the answer must survive the closing over unread bytes.
+    // The error reply must reach the peer although the agent closes the stream with unread bytes.
     let mut long = vec![6; 200_000];
     let answer = send(keyed.addr, &long).await;
     assert_eq!(
-        sealed_error(KEY, &answer),
+        encrypted_error(KEY, &answer),
         "Encryption is configured but remote state is not encrypted"
     );
     assert_eq!(
-        sealed_error(KEY, &send(keyed.addr, &sealed(OTHER_KEY)).await),
+        encrypted_error(KEY, &send(keyed.addr, &sealed(OTHER_KEY)).await),
         "No installed keys could decrypt the message"
     );
     assert_eq!(
-        sealed_error(KEY, &send(keyed.addr, b"\x0a\x7f\xff\xff\xff").await),
+        encrypted_error(KEY, &send(keyed.addr, b"\x0a\x7f\xff\xff\xff").await),
         "Remote node state is larger than limit (2147483647)"
     );
     assert_eq!(
@@ -510,7 +519,7 @@ async fn a_slow_stream_is_closed_at_its_deadline() {
     let end = timeout(TIMEOUT, reader.read_to_end(&mut answer)).await;
     assert!(end.is_ok() && answer.is_empty());
     agent
-        .until("the stream is counted", |counters| counters.streams_refused == 1)
+        .wait_for_counters("the stream is counted", |counters| counters.streams_refused == 1)
         .await;
     drip.abort();
     let elapsed = begun.elapsed();
@@ -522,12 +531,12 @@ async fn a_slow_stream_is_closed_at_its_deadline() {
     let mut idle = TcpStream::connect(agent.addr).await.unwrap();
     assert_eq!(read_to_end(&mut idle).await, b"");
     agent
-        .until("the idle one too", |counters| counters.streams_refused == 2)
+        .wait_for_counters("the idle one too", |counters| counters.streams_refused == 2)
         .await;
 }
 
 #[tokio::test]
-async fn streams_without_a_key_make_room_for_others() {
+async fn unauthenticated_streams_are_evicted_to_admit_new_ones() {
     let limits = Limits {
         streams: 8,
         streams_per_source: 4,
@@ -538,18 +547,18 @@ async fn streams_without_a_key_make_room_for_others() {
         ..setup(Some(KEY))
     })
     .await;
-    // Each has sent as much as a header is long.
+    // Each stream sends a complete header, so that the timeout for the first bytes does not close it.
     let mut held = Vec::new();
     for count in 1..=40 {
         let mut stream = TcpStream::connect(agent.addr).await.unwrap();
         stream.write_all(b"\x0a\0\0\x01\0").await.unwrap();
         held.push(stream);
         agent
-            .until("it is in", |counters| counters.streams_accepted == count)
+            .wait_for_counters("it is in", |counters| counters.streams_accepted == count)
             .await;
     }
     agent
-        .until("the older ones have yielded", |counters| {
+        .wait_for_counters("the older ones have yielded", |counters| {
             counters.streams_yielded == 36
         })
         .await;
@@ -569,13 +578,13 @@ async fn a_silent_stream_is_closed_after_a_second() {
     // The stream's deadline is ten seconds.
     let elapsed = begun.elapsed();
     assert!(
-        elapsed >= STREAM_FIRST_BYTES && elapsed < Duration::from_secs(8),
+        elapsed >= FIRST_BYTES_TIMEOUT && elapsed < Duration::from_secs(8),
         "{elapsed:?}"
     );
 }
 
 #[tokio::test]
-async fn all_streams_together_respect_the_budget() {
+async fn a_stream_that_exceeds_the_shared_byte_budget_is_closed() {
     let limits = Limits {
         streams: 8,
         streams_per_source: 8,
@@ -595,7 +604,7 @@ async fn all_streams_together_respect_the_budget() {
     let _ = stream.write_all(&vec![0; 200_000]).await;
     assert_eq!(read_to_end(&mut stream).await, b"");
     agent
-        .until("closed for its greed", |counters| counters.streams_refused == 1)
+        .wait_for_counters("closed for its greed", |counters| counters.streams_refused == 1)
         .await;
 }
 
@@ -614,7 +623,7 @@ async fn a_flood_of_garbage_stops_neither_commands_nor_timers() {
         }
     });
     agent
-        .until("the flood is on", |counters| {
+        .wait_for_counters("the flood is on", |counters| {
             counters.datagrams_undecryptable > 1000
         })
         .await;
@@ -626,7 +635,7 @@ async fn a_flood_of_garbage_stops_neither_commands_nor_timers() {
         asked.push(start.elapsed());
     }
     agent
-        .until("the flood goes on", |counters| {
+        .wait_for_counters("the flood goes on", |counters| {
             counters.datagrams_undecryptable > 5_000
         })
         .await;
@@ -647,7 +656,7 @@ async fn a_flood_of_garbage_stops_neither_commands_nor_timers() {
 #[tokio::test]
 async fn stopping_closes_the_sockets_and_ends_all_requests() {
     let agent = start(setup(None)).await;
-    // Takes a connection and says nothing.
+    // A peer that accepts a connection and never replies.
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = silent.local_addr().unwrap();
     let waiting = tokio::spawn({
@@ -661,12 +670,12 @@ async fn stopping_closes_the_sockets_and_ends_all_requests() {
     let _open = silent.accept().await.unwrap();
     let mut open = TcpStream::connect(agent.addr).await.unwrap();
     agent
-        .until("the stream is in", |counters| counters.streams_accepted == 1)
+        .wait_for_counters("the stream is in", |counters| counters.streams_accepted == 1)
         .await;
     agent.handle.stop().await;
-    // All sockets are free at once.
+    // The port can be bound again immediately.
     Sockets::bind(agent.addr).await.unwrap();
-    assert_eq!(agent.run.await.unwrap(), Ended::Stopped);
+    assert_eq!(agent.run.await.unwrap(), StopReason::Stopped);
     assert_eq!(waiting.await.unwrap(), Err(Stopped));
     assert_eq!(agent.handle.read(|_| ()).await, Err(Stopped));
     assert!(agent.handle.subscribe(1).await.is_err());
@@ -675,27 +684,27 @@ async fn stopping_closes_the_sockets_and_ends_all_requests() {
 }
 
 #[tokio::test]
-async fn a_lost_name_and_lost_handles_end_the_driver() {
-    let (mut driver, _handle, ..) = assembled(setup(None)).await;
-    driver.perform(Effect::LostName);
-    assert_eq!(timeout(TIMEOUT, driver.run()).await, Ok(Ended::LostName));
+async fn the_driver_stops_after_a_lost_name_conflict_or_without_handles() {
+    let (mut driver, _handle, ..) = new_driver(setup(None)).await;
+    driver.execute_effect(Effect::LostName);
+    assert_eq!(timeout(TIMEOUT, driver.run()).await, Ok(StopReason::LostName));
 
     let Agent {
         handle, events, run, ..
     } = start(setup(None)).await;
     drop((handle, events));
-    assert_eq!(timeout(TIMEOUT, run).await.unwrap().unwrap(), Ended::Stopped);
+    assert_eq!(timeout(TIMEOUT, run).await.unwrap().unwrap(), StopReason::Stopped);
 }
 
 #[tokio::test]
 async fn a_slow_subscriber_loses_events_and_delays_no_other() {
     let mut agent = start(setup(None)).await;
-    // The event has come by now, so the late subscriber does not get it.
+    // Wait until the node's own join event is published, so that the new subscriber does not get it.
     assert_eq!(agent.handle.read(Node::known).await, Ok(1));
     let mut slow = agent.handle.subscribe(2).await.unwrap();
     for n in 0..5 {
-        agent.say("count", &[n]).await;
-        assert_eq!(agent.next().await.1, [n]);
+        agent.send_user_event("count", &[n]).await;
+        assert_eq!(agent.next_user_event().await.1, [n]);
     }
     assert_eq!(agent.handle.counters().events_dropped, 3);
     let mut kept = Vec::new();
@@ -706,15 +715,15 @@ async fn a_slow_subscriber_loses_events_and_delays_no_other() {
     }
     assert_eq!(kept, [0, 1]);
     drop(slow);
-    agent.say("count", &[9]).await;
-    agent.next().await;
+    agent.send_user_event("count", &[9]).await;
+    agent.next_user_event().await;
     assert_eq!(agent.handle.counters().events_dropped, 3);
 }
 
 #[tokio::test]
-async fn a_subscriber_from_before_the_start_gets_the_join_of_the_node_itself() {
-    let (driver, handle, name, _) = assembled(setup(None)).await;
-    handle.tell(Input::Discovered(Vec::new())).await.unwrap();
+async fn an_early_subscriber_gets_the_join_event_of_the_local_node() {
+    let (driver, handle, name, _) = new_driver(setup(None)).await;
+    handle.send_input(Input::Discovered(Vec::new())).await.unwrap();
     let mut events = handle.subscribe(10).await.unwrap();
     tokio::spawn(driver.run());
     let event = timeout(TIMEOUT, events.recv()).await.unwrap().unwrap();
@@ -728,14 +737,14 @@ async fn a_subscriber_gets_each_event_that_is_sent_after_its_subscription() {
     assert_eq!(agent.handle.read(Node::known).await, Ok(1));
     for n in 0..100 {
         let mut events = agent.handle.subscribe(10).await.unwrap();
-        agent.say("count", &[n]).await;
+        agent.send_user_event("count", &[n]).await;
         let event = events.try_recv().expect("an event was lost");
         assert!(matches!(&*event, Event::User { payload, .. } if *payload == [n]));
     }
 }
 
 #[tokio::test]
-async fn user_events_wait_for_their_turn_until_no_member_is_left() {
+async fn backpressure_delays_user_events_until_the_last_peer_leaves() {
     let without_probes = Setup {
         change_profile: |profile| profile.probe_interval = Duration::ZERO,
         ..setup(None)
@@ -758,8 +767,8 @@ async fn user_events_wait_for_their_turn_until_no_member_is_left() {
         payload: Vec::new(),
         coalesce: false,
     };
-    agent.say("first", b"").await;
-    agent.say("second", b"").await;
+    agent.send_user_event("first", b"").await;
+    agent.send_user_event("second", b"").await;
     let limit = Duration::from_millis(50);
     let Ok(Answer::Failed(reason)) = agent.handle.event_within(limit, event("late")).await else {
         panic!("it was sent");
@@ -770,7 +779,7 @@ async fn user_events_wait_for_their_turn_until_no_member_is_left() {
     assert_eq!(peer.handle.command(Command::Leave).await, Ok(Answer::Done));
     assert_eq!(timeout(TIMEOUT, third).await.unwrap().unwrap(), Ok(Answer::Done));
     for name in ["first", "second", "third"] {
-        assert_eq!(agent.next().await.0, name);
+        assert_eq!(agent.next_user_event().await.0, name);
     }
 }
 
@@ -790,18 +799,18 @@ fn message_too_long() -> io::Error {
 
 #[tokio::test]
 async fn receive_errors_neither_end_nor_spin_the_loop() {
-    let (mut driver, handle, name, addr) = assembled(setup(None)).await;
+    let (mut driver, handle, name, addr) = new_driver(setup(None)).await;
     let other = || io::Error::from(io::ErrorKind::InvalidInput);
-    for n in 1..RECEIVE_ERRORS_IN_ROW {
-        driver.act(Wake::ReceiveError(other()));
-        assert_eq!(driver.datagrams.rest_until(), None, "after {n} errors");
+    for n in 1..CONSECUTIVE_ERRORS_MAX {
+        driver.handle_wake(Wake::ReceiveError(other()));
+        assert_eq!(driver.datagrams.backoff_until(), None, "after {n} errors");
     }
-    driver.act(Wake::ReceiveError(other()));
+    driver.handle_wake(Wake::ReceiveError(other()));
     assert!(
-        driver.datagrams.rest_until().is_some(),
+        driver.datagrams.backoff_until().is_some(),
         "a socket that only fails is left alone for a moment"
     );
-    assert_eq!(driver.ended, None);
+    assert_eq!(driver.stop_reason, None);
     let run = tokio::spawn(driver.run());
     let events = handle.subscribe(10).await.unwrap();
     let mut agent = Agent {
@@ -813,17 +822,17 @@ async fn receive_errors_neither_end_nor_spin_the_loop() {
     };
     Peer::new(None, "")
         .await
-        .send(addr, event("still here", b""))
+        .send(addr, user_event_datagram("still here", b""))
         .await;
-    assert_eq!(agent.next().await.0, "still here");
+    assert_eq!(agent.next_user_event().await.0, "still here");
 }
 
-/// On Windows, half of a large cluster gone means one reset for each datagram to it: the living must be heard
-/// nevertheless, at once.
+/// Windows reports a reset for each datagram to a stopped member. Even if half of a large cluster has
+/// stopped, the datagrams of live members must be read without delay.
 #[tokio::test]
-async fn errors_of_single_datagrams_do_not_delay_the_next() {
-    let (mut driver, handle, _, addr) = assembled(setup(None)).await;
-    let packet = event("alive", b"");
+async fn per_datagram_receive_errors_do_not_delay_valid_datagrams() {
+    let (mut driver, handle, _, addr) = new_driver(setup(None)).await;
+    let packet = user_event_datagram("alive", b"");
     let mut left = 10 * DATAGRAM_BATCH;
     let mut queue = |_: &UdpSocket, buffer: &mut [u8]| {
         if left == 0 {
@@ -840,54 +849,58 @@ async fn errors_of_single_datagrams_do_not_delay_the_next() {
         }
     };
     let mut turns = 1;
-    while driver.receive(&mut queue) == Fullness::More {
+    while driver.receive_batch(&mut queue) == ReceiveBacklog::More {
         turns += 1;
     }
-    // After each batch the loop does other things, and the whole queue was read without a rest.
+    // The queue was read in batches, and without a backoff.
     assert_eq!(
-        (turns, driver.datagrams.rest_until(), driver.ended),
+        (turns, driver.datagrams.backoff_until(), driver.stop_reason),
         (11, None, None)
     );
     let counters = handle.counters();
     assert_eq!(counters.datagrams_received, 1);
     assert_eq!(counters.receive_errors as usize, 10 * DATAGRAM_BATCH - 1);
-    // A socket that has nothing else to say, without end, is left alone for a moment.
+    // A socket that returns nothing but resets eventually gets a backoff.
     let mut turns = 0;
-    while driver.datagrams.rest_until().is_none() {
-        driver.receive(|_, _| Err(connection_reset()));
+    while driver.datagrams.backoff_until().is_none() {
+        driver.receive_batch(|_, _| Err(connection_reset()));
         turns += 1;
-        assert!(turns <= RECEIVE_RESETS_IN_ROW, "it spins");
+        assert!(turns <= CONSECUTIVE_RESETS_MAX, "it spins");
     }
-    assert_eq!(driver.ended, None);
+    assert_eq!(driver.stop_reason, None);
 }
 
-/// An agent that thousands of peers ask for all members at once still answers pings, and does not fail.
+/// An agent that serves thousands of push/pulls at once must still answer pings, or it would be declared
+/// failed.
 #[tokio::test]
-async fn waiting_datagrams_are_read_between_two_streams() {
-    let (mut driver, handle, _, addr) = assembled(setup(None)).await;
-    Peer::new(None, "").await.send(addr, event("waits", b"")).await;
+async fn pending_datagrams_are_read_before_a_stream_event_is_handled() {
+    let (mut driver, handle, _, addr) = new_driver(setup(None)).await;
+    Peer::new(None, "")
+        .await
+        .send(addr, user_event_datagram("waits", b""))
+        .await;
     timeout(TIMEOUT, driver.datagrams.readable())
         .await
         .unwrap()
         .unwrap();
-    driver.act(Wake::Stream(StreamEvent::Exchanged {
+    driver.handle_wake(Wake::Stream(StreamEvent::ExchangeFinished {
         id: ExchangeId(0),
         to: addr,
         result: Err(Failure::new(Cause::Closed, "EOF")),
-        pass: driver.gate.dialled(),
+        permit: driver.gate.outbound_permit(),
     }));
     assert_eq!(handle.counters().datagrams_received, 1);
 }
 
-/// A process image that runs twice must not seal twice with one nonce, so nonces must not come from its own
-/// memory.
+/// A process image that is restored twice must not reuse a nonce, so nonces must not come from a generator in
+/// the process's memory.
 #[tokio::test]
-async fn nonces_come_from_the_system_and_without_one_nothing_is_sent() {
+async fn nonces_come_from_the_os_and_nothing_is_sent_without_one() {
     static DRAWN: std::sync::Mutex<Vec<[u8; 12]>> = std::sync::Mutex::new(Vec::new());
-    let (mut driver, handle, _, _) = assembled(setup(Some(KEY))).await;
-    let draw = driver.nonces;
+    let (mut driver, handle, _, _) = new_driver(setup(Some(KEY))).await;
+    let draw = driver.generate_nonce;
     assert_ne!(draw().unwrap(), draw().unwrap());
-    driver.nonces = || {
+    driver.generate_nonce = || {
         let nonce = system_nonce()?;
         DRAWN.lock().unwrap().push(nonce);
         Ok(nonce)
@@ -895,7 +908,7 @@ async fn nonces_come_from_the_system_and_without_one_nothing_is_sent() {
     let Peer { socket, mut envelope } = Peer::new(Some(KEY), "").await;
     let mut ping = |driver: &mut Driver| {
         let mut plain = Vec::new();
-        // A stranger gets no ack that is longer than its ping.
+        // The agent sends a non-member no ack that is longer than its ping, so pad the ping.
         let padding = "a stranger with a name that makes its ping longer than any ack: 0123456789";
         Ping {
             source_node: padding,
@@ -923,9 +936,9 @@ async fn nonces_come_from_the_system_and_without_one_nothing_is_sent() {
     }
     assert_eq!(seen, *DRAWN.lock().unwrap());
     let keyring = driver.endpoint.keyring().unwrap();
-    driver.ledger.note_keyring(keyring, 1);
-    assert_eq!(handle.sealed_by_primary(), 3);
-    driver.nonces = || Err("no randomness".to_owned());
+    driver.ledger.check_key_usage(keyring, 1);
+    assert_eq!(handle.local_key_usage(), 3);
+    driver.generate_nonce = || Err("no randomness".to_owned());
     ping(&mut driver);
     assert_eq!(handle.counters().datagrams_unsent, 1);
     let nothing = timeout(Duration::from_millis(100), socket.recv(&mut [0; 1500])).await;

@@ -1,4 +1,6 @@
-//! The TCP connections of tunnels. Each has a task that only moves bytes; the endpoint opens, frames and closes them.
+//! Tunnels: TCP connections that carry datagrams between a gateway (a relay) and a guest (a host behind NAT).
+//! Each has a task that only moves bytes; the endpoint decides when to open and close them, and does the
+//! framing.
 
 use std::collections::HashMap;
 use std::io;
@@ -12,44 +14,44 @@ use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::timeout;
 
-use super::gate::{Dismissal, Pass, note_dismissed};
-use super::ledger::{Ledger, count};
-use super::sockets::HomeLink;
+use super::gate::{Eviction, StreamPermit, record_eviction};
+use super::ledger::{NetworkStats, increment};
+use super::sockets::LinkScope;
 use fyrd_core::endpoint::TunnelId;
 
-/// The maximum number of datagrams that wait for one tunnel. Gossip repeats itself, so later ones are dropped.
-const UNSENT: usize = 64;
+/// The capacity of a tunnel's send queue. Further datagrams are dropped, because gossip is redundant.
+const SEND_QUEUE_LEN: usize = 64;
 
 /// The number of bytes to read from a tunnel at a time.
-const TUNNEL_READ: usize = 4096;
+const READ_CHUNK_BYTES: usize = 4096;
 
-/// The time to send the waiting datagrams when the agent exits.
-const LAST_SEND: Duration = Duration::from_millis(50);
+/// How long to wait for the send queues to drain at shutdown.
+const SHUTDOWN_SEND_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// Events of all tunnels that wait for the driver. If the queue is full, the tunnels wait.
-const EVENTS: usize = 64;
+/// The capacity of the event queue from all tunnels to the driver. When it is full, the tunnels stop reading.
+const EVENT_QUEUE_LEN: usize = 64;
 
 /// A message from a connection's task to the driver.
 pub(super) enum TunnelEvent {
-    /// An inbound connection has turned out to be a tunnel. Nothing has been read from it.
-    Accepted(Inbound),
+    /// The first byte of an inbound connection marks it as a tunnel. That byte has not been consumed.
+    Accepted(InboundTunnel),
     Opened(TunnelId),
     Received(TunnelId, Vec<u8>),
     Closed(TunnelId),
 }
 
-/// An inbound connection, with its place in the [`Gate`](super::gate::Gate).
-pub(super) struct Inbound {
+/// An inbound connection, with the permit that counts it towards the stream limits.
+pub(super) struct InboundTunnel {
     pub stream: TcpStream,
     pub from: SocketAddr,
-    pub pass: Pass,
-    pub dismissal: Dismissal,
+    pub permit: StreamPermit,
+    pub eviction: Eviction,
 }
 
 /// The open tunnels.
 pub(super) struct Tunnels {
-    home: HomeLink,
-    ledger: Arc<Ledger>,
+    link_scope: LinkScope,
+    stats: Arc<NetworkStats>,
     open: HashMap<TunnelId, Tunnel>,
     tasks: JoinSet<()>,
     events: mpsc::Receiver<TunnelEvent>,
@@ -59,24 +61,25 @@ pub(super) struct Tunnels {
 struct Tunnel {
     unsent: mpsc::Sender<Vec<u8>>,
     task: AbortHandle,
-    /// Held until the peer is a guest. Guests need no pass, because the number of ports limits them.
-    pass: Option<Pass>,
+    /// Counts the tunnel towards the stream limits until the peer is accepted as a guest. Guests are limited
+    /// by the number of ports instead.
+    permit: Option<StreamPermit>,
 }
 
-/// What the task of a tunnel owns besides its connection.
+/// The state of a tunnel's task, apart from its connection.
 struct Task {
     id: TunnelId,
     unsent: mpsc::Receiver<Vec<u8>>,
     events: mpsc::Sender<TunnelEvent>,
-    ledger: Arc<Ledger>,
+    stats: Arc<NetworkStats>,
 }
 
 impl Tunnels {
-    pub fn new(home: HomeLink, ledger: Arc<Ledger>) -> Tunnels {
-        let (sender, events) = mpsc::channel(EVENTS);
+    pub fn new(home: LinkScope, ledger: Arc<NetworkStats>) -> Tunnels {
+        let (sender, events) = mpsc::channel(EVENT_QUEUE_LEN);
         Tunnels {
-            home,
-            ledger,
+            link_scope: home,
+            stats: ledger,
             open: HashMap::new(),
             tasks: JoinSet::new(),
             events,
@@ -84,7 +87,7 @@ impl Tunnels {
         }
     }
 
-    /// The sender by which the listener hands over inbound tunnels.
+    /// The channel through which the TCP listener hands over inbound tunnels.
     pub fn sender(&self) -> mpsc::Sender<TunnelEvent> {
         self.sender.clone()
     }
@@ -95,11 +98,11 @@ impl Tunnels {
 
     /// Connects to a gateway.
     pub fn connect(&mut self, id: TunnelId, to: SocketAddr) {
-        let target = self.home.leave(to);
+        let target = self.link_scope.add_scope(to);
         self.spawn(id, None, |mut task| async move {
             let connected = async {
                 let stream = TcpStream::connect(target).await?;
-                task.ledger.traffic().tcp_connected += 1;
+                task.stats.traffic().tcp_connected += 1;
                 task.report(TunnelEvent::Opened(id)).await;
                 task.pump(stream).await
             };
@@ -110,59 +113,59 @@ impl Tunnels {
         });
     }
 
-    /// Serves an inbound tunnel until it ends, or must make room for other connections.
-    pub fn serve(&mut self, id: TunnelId, inbound: Inbound) {
-        let Inbound {
+    /// Serves an inbound tunnel until it closes, or is evicted to make room for other connections.
+    pub fn serve(&mut self, id: TunnelId, inbound: InboundTunnel) {
+        let InboundTunnel {
             stream,
             from,
-            pass,
-            dismissal,
+            permit: pass,
+            eviction: dismissal,
         } = inbound;
-        let ledger = self.ledger.clone();
+        let ledger = self.stats.clone();
         self.spawn(id, Some(pass), |mut task| async move {
             tokio::select! {
                 _ = task.pump(stream) => {}
-                Ok(()) = dismissal => note_dismissed(&ledger, from),
+                Ok(()) = dismissal => record_eviction(&ledger, from),
             }
             task.report(TunnelEvent::Closed(id)).await;
         });
     }
 
-    fn spawn<F>(&mut self, id: TunnelId, pass: Option<Pass>, run: impl FnOnce(Task) -> F)
+    fn spawn<F>(&mut self, id: TunnelId, pass: Option<StreamPermit>, run: impl FnOnce(Task) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
     {
         while self.tasks.try_join_next().is_some() {}
-        let (sender, unsent) = mpsc::channel(UNSENT);
+        let (sender, unsent) = mpsc::channel(SEND_QUEUE_LEN);
         let events = self.sender();
-        let ledger = self.ledger.clone();
+        let ledger = self.stats.clone();
         let task = self.tasks.spawn(run(Task {
             id,
             unsent,
             events,
-            ledger,
+            stats: ledger,
         }));
         self.open.insert(
             id,
             Tunnel {
                 unsent: sender,
                 task,
-                pass,
+                permit: pass,
             },
         );
     }
 
-    /// Charges received bytes to the budget of all streams, unless the peer is trusted. Returns false if the budget is
-    /// used up.
-    pub fn charge(&mut self, id: TunnelId, bytes: usize) -> bool {
-        let pass = self.open.get_mut(&id).and_then(|tunnel| tunnel.pass.as_mut());
-        pass.is_none_or(|pass| pass.take(bytes))
+    /// Counts received bytes against the memory limit for all streams, unless the tunnel is exempt. Returns
+    /// false if the limit is exceeded.
+    pub fn reserve_bytes(&mut self, id: TunnelId, bytes: usize) -> bool {
+        let pass = self.open.get_mut(&id).and_then(|tunnel| tunnel.permit.as_mut());
+        pass.is_none_or(|pass| pass.reserve_bytes(bytes))
     }
 
     /// Exempts a tunnel from the limits for streams.
-    pub fn trust(&mut self, id: TunnelId) {
+    pub fn exempt_from_limits(&mut self, id: TunnelId) {
         if let Some(tunnel) = self.open.get_mut(&id) {
-            tunnel.pass = None;
+            tunnel.permit = None;
         }
     }
 
@@ -170,7 +173,7 @@ impl Tunnels {
     pub fn write(&self, id: TunnelId, bytes: Vec<u8>) {
         let tunnel = self.open.get(&id);
         if tunnel.is_none_or(|tunnel| tunnel.unsent.try_send(bytes).is_err()) {
-            count(&self.ledger.counters.datagrams_unsent);
+            increment(&self.stats.counters.datagrams_unsent);
         }
     }
 
@@ -180,14 +183,15 @@ impl Tunnels {
         }
     }
 
-    /// Waits a moment for the last datagrams, which may include those of a leave, and closes all tunnels.
+    /// Waits briefly for the send queues to drain, since they may hold a leave message. Then closes all
+    /// tunnels.
     pub async fn finish(mut self) {
         let sent = async {
             for tunnel in self.open.values() {
-                let _ = tunnel.unsent.reserve_many(UNSENT).await;
+                let _ = tunnel.unsent.reserve_many(SEND_QUEUE_LEN).await;
             }
         };
-        let _ = timeout(LAST_SEND, sent).await;
+        let _ = timeout(SHUTDOWN_SEND_TIMEOUT, sent).await;
         self.tasks.shutdown().await;
     }
 }
@@ -204,7 +208,7 @@ impl Task {
         let (mut reader, mut writer) = stream.split();
         let reading = async {
             loop {
-                let mut bytes = Vec::with_capacity(TUNNEL_READ);
+                let mut bytes = Vec::with_capacity(READ_CHUNK_BYTES);
                 if reader.read_buf(&mut bytes).await? == 0 {
                     return Err(io::ErrorKind::UnexpectedEof.into());
                 }
@@ -214,7 +218,7 @@ impl Task {
         let writing = async {
             while let Some(bytes) = self.unsent.recv().await {
                 writer.write_all(&bytes).await?;
-                self.ledger.traffic().tcp_sent.add(bytes.len() as f64);
+                self.stats.traffic().tcp_sent.add(bytes.len() as f64);
             }
             Ok(())
         };

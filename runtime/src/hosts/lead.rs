@@ -11,7 +11,7 @@ use rand::TryRng;
 use rand::rngs::SysRng;
 
 use super::{Exclusion, Hosts};
-use crate::driver::{Handle, Lead, News};
+use crate::driver::{Handle, RotationHandle, RotationUpdate};
 use crate::problem::Problem;
 use fyrd_core::rotation::{Command, Job, Plan, Progress, RotationId};
 use fyrd_core::serf::keyring::KeyBytes;
@@ -19,7 +19,7 @@ use fyrd_core::serf::keyring::KeyBytes;
 /// A rotation that this agent leads for one client. Dropping it cancels the rotation.
 #[derive(Debug)]
 pub struct Rotation {
-    lead: Lead,
+    lead: RotationHandle,
     driver: Handle,
     hosts: Option<Arc<Hosts>>,
     /// The new key, once it is chosen.
@@ -61,7 +61,7 @@ impl Rotation {
         let id = SysRng.try_next_u64().map_err(|error| error.to_string())?;
         let id = RotationId(NonZeroU64::new(id).unwrap_or(NonZeroU64::MIN));
         let is_stepwise = matches!(plan, Plan::Stepwise { .. });
-        let lead = driver.lead(id, plan, timeout).await;
+        let lead = driver.start_rotation(id, plan, timeout).await;
         Ok(Rotation {
             lead: lead.map_err(|stopped| stopped.to_string())?,
             driver: driver.clone(),
@@ -138,18 +138,18 @@ impl Rotation {
         let end = tokio::time::Instant::now() + max_wait;
         while let Ok(news) = tokio::time::timeout_at(end, self.lead.next()).await {
             match (news.ok_or("the rotation has ended")?, &self.hosts) {
-                (News::Job(id, job), _) => {
+                (RotationUpdate::Job(id, job), _) => {
                     self.driver.finish_job(id, self.seal(job)).await;
                     // Sealing for thousands of hosts must not delay probes.
                     tokio::task::yield_now().await;
                 }
-                (News::Progress(Progress::Switched), Some(hosts)) if self.exclusion.is_some() => {
+                (RotationUpdate::Progress(Progress::Switched), Some(hosts)) if self.exclusion.is_some() => {
                     let exclusion = self.exclusion.take().unwrap_or_default();
                     let notes = hosts.notes_for(&exclusion).await?;
                     hosts.revoke_new_hosts(&exclusion).await?;
                     self.lead.command(Command::Store(notes)).await;
                 }
-                (News::Progress(progress), _) => return Ok(Some(progress)),
+                (RotationUpdate::Progress(progress), _) => return Ok(Some(progress)),
             }
         }
         Ok(None)
@@ -174,7 +174,7 @@ impl Rotation {
 
 impl Leading {
     async fn new(driver: &Handle, key: Key, hosts: BTreeMap<String, HostId>) -> Result<Leading, Problem> {
-        let keys = driver.own_keys(None).await;
+        let keys = driver.local_keys(None).await;
         let keys = keys.map_err(|stopped| stopped.to_string())??;
         let replaced: Vec<String> = keys.iter().map(|key| key.fingerprint.to_string()).collect();
         Ok(Leading {

@@ -15,7 +15,7 @@ use super::statement::Statement;
 use super::trust::{Basis, Trust};
 use super::{Hosts, Members, delivery, grants, identity, lock, today};
 use crate::clock;
-use crate::driver::{KeyNews, Node};
+use crate::driver::{KeyUpdate, Node};
 use crate::problem::Problem;
 use fyrd_core::serf::host_keys::{Directory, Event, Input, Peer};
 use fyrd_core::serf::{Member, MemberEventKind, MemberStatus};
@@ -64,14 +64,14 @@ struct Observed {
 impl Hosts {
     /// Runs the exchange of host keys until the node ends.
     pub async fn learn(self: Arc<Self>) {
-        let Ok(mut news) = self.driver.subscribe_key_news().await else {
+        let Ok(mut news) = self.driver.subscribe_key_updates().await else {
             return;
         };
         let listen = async {
             while let Some(news) = news.recv().await {
                 if let Some(input) = self.react(news).await {
                     // An error means that the node has ended, and so do the news.
-                    let _ = self.driver.tell_host_keys(input).await;
+                    let _ = self.driver.send_host_key_input(input).await;
                 }
             }
         };
@@ -111,9 +111,9 @@ impl Hosts {
         lock(&self.state).problems
     }
 
-    async fn react(&self, news: KeyNews) -> Option<Input> {
+    async fn react(&self, news: KeyUpdate) -> Option<Input> {
         match news {
-            KeyNews::Exchange(Event::Due {
+            KeyUpdate::Exchange(Event::Due {
                 name,
                 key,
                 delivered,
@@ -121,14 +121,14 @@ impl Hosts {
             }) => {
                 return self.deliver(name, key, delivered, takes_statements);
             }
-            KeyNews::Exchange(Event::Message { from, body }) => return self.receive(from, &body).await,
-            KeyNews::Exchange(Event::TokenWanted { stream, name, ticket }) => {
+            KeyUpdate::Exchange(Event::Message { from, body }) => return self.receive(from, &body).await,
+            KeyUpdate::Exchange(Event::TokenWanted { stream, name, ticket }) => {
                 let token = self.granted_token(&name, &ticket).await;
                 return Some(Input::Token { stream, token });
             }
-            KeyNews::Exchange(Event::Token { token, replaces }) => self.use_fetched(&token, replaces).await,
-            KeyNews::Exchange(_) => {}
-            KeyNews::Primary(fingerprint) => {
+            KeyUpdate::Exchange(Event::Token { token, replaces }) => self.use_fetched(&token, replaces).await,
+            KeyUpdate::Exchange(_) => {}
+            KeyUpdate::Primary(fingerprint) => {
                 lock(&self.state).unsaved.primaries.push(fingerprint);
                 // Records who is absent at this moment. The log has the error.
                 let _ = self.read().await;
@@ -280,9 +280,9 @@ impl Hosts {
         // An error shows in the next call.
         let _ = self
             .driver
-            .tell_host_keys(Input::Tickets(tickets.unwrap_or_default()))
+            .send_host_key_input(Input::Tickets(tickets.unwrap_or_default()))
             .await;
-        let told = self.driver.tell_host_keys(Input::Stored(directory)).await;
+        let told = self.driver.send_host_key_input(Input::Stored(directory)).await;
         told.map_err(|stopped| stopped.to_string())?;
         Ok((list, members, saved))
     }

@@ -8,7 +8,7 @@ use fyrd_core::node::NodeConfig;
 use fyrd_core::serf::{Answer, Command, Event, JoinTarget, MemberStatus, Tags};
 use fyrd_core::swim::profile::Profile;
 use fyrd_keys::Keyring;
-use fyrd_runtime::driver::{Driver, DriverConfig, Ended, Handle, Sockets};
+use fyrd_runtime::driver::{Driver, DriverConfig, Handle, Sockets, StopReason};
 
 use crate::support::{Kind, TIMEOUT};
 
@@ -85,7 +85,7 @@ async fn driver(name: &str, key: Option<&str>) -> (Driver, Handle) {
 }
 
 /// Runs a driver on a thread of its own, as the test's other half blocks on real programs.
-fn run_in_thread(key: Option<&'static str>) -> (Handle, std::thread::JoinHandle<Ended>) {
+fn run_in_thread(key: Option<&'static str>) -> (Handle, std::thread::JoinHandle<StopReason>) {
     let (sender, receiver) = std::sync::mpsc::channel();
     let thread = std::thread::spawn(move || {
         runtime().block_on(async {
@@ -176,7 +176,7 @@ fn a_node_is_an_equal_member_beside_real_serf() {
             serf.run(&["members", "-status=left"]).starts_with("fyrd ")
         });
         ask.block_on(handle.stop());
-        assert_eq!(thread.join().unwrap(), Ended::Stopped);
+        assert_eq!(thread.join().unwrap(), StopReason::Stopped);
         let counters = handle.counters();
         assert_eq!(
             counters.datagrams_refused + counters.datagrams_undecryptable,

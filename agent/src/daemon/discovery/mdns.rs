@@ -224,9 +224,9 @@ async fn poll(
         tokio::select! {
             Some(reply) = heard.recv() => {
                 let (found, questions) = round.add_reply(reply);
-                let found = found.into_iter().map(|addr| agent.0.seeker.home.enter(addr)).collect();
+                let found = found.into_iter().map(|addr| agent.0.seeker.home.strip_scope(addr)).collect();
                 // An error means that the node has stopped.
-                let _ = agent.0.driver.tell(Input::Discovered(found)).await;
+                let _ = agent.0.driver.send_input(Input::Discovered(found)).await;
                 for question in questions {
                     let _ = send_all(askers, &question).await;
                 }

@@ -88,7 +88,7 @@ impl Reloader {
         }
         let paths = self.config_paths.clone();
         let flags = self.flags.clone();
-        store.follow_configuration(move || {
+        store.set_configured_key_reader(move || {
             // Reread only files and directories, because a pipe cannot be read twice.
             let is_on_disk = |path: &String| Path::new(path).is_file() || Path::new(path).is_dir();
             if !paths.iter().all(is_on_disk) {
@@ -234,7 +234,7 @@ impl Reloader {
         // Include `start_join`, because a node that is retrying a join contacts no other seeds.
         let names = [&options.retry_join[..], &options.start_join].concat();
         if names.is_empty() {
-            agent.0.driver.search().forget_seeds();
+            agent.0.driver.peer_search().forget_seeds();
         }
         let seeds = if is_alone {
             Seeds {

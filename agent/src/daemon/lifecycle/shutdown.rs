@@ -15,7 +15,7 @@ use crate::daemon::Agent;
 use crate::daemon::log::console::Console;
 use crate::scripts::survivor;
 use fyrd_core::node::Input;
-use fyrd_runtime::driver::Ended;
+use fyrd_runtime::driver::StopReason;
 use fyrd_runtime::problem::Problem;
 
 /// The exit code of an agent that could not start, or that stopped without a leave.
@@ -30,7 +30,7 @@ const HANDLER_TIMEOUT: Duration = Duration::from_secs(3);
 /// A running agent with its tasks.
 pub(super) struct RunningAgent {
     pub agent: Agent,
-    pub driver: JoinHandle<Ended>,
+    pub driver: JoinHandle<StopReason>,
     /// The RPC server's task. It ends after a client has made the agent leave and has received the response.
     pub rpc: JoinHandle<()>,
     pub signals: Signals,
@@ -47,7 +47,7 @@ enum StopCause {
     /// An RPC client has made the agent leave, and has received the response.
     Left,
     /// The network loop has ended.
-    DriverEnded(Ended),
+    DriverEnded(StopReason),
 }
 
 /// Whether the shutdown waits for running handler scripts.
@@ -68,9 +68,9 @@ pub(super) async fn run_until_exit(mut running: RunningAgent, console: &Console)
             signal = running.signals.next() => StopCause::Signal(signal),
             served = &mut running.rpc => match served {
                 Ok(()) => StopCause::Left,
-                Err(_) => StopCause::DriverEnded(Ended::Stopped),
+                Err(_) => StopCause::DriverEnded(StopReason::Stopped),
             },
-            ended = &mut running.driver => StopCause::DriverEnded(ended.unwrap_or(Ended::Stopped)),
+            ended = &mut running.driver => StopCause::DriverEnded(ended.unwrap_or(StopReason::Stopped)),
         };
         match cause {
             StopCause::Signal(Signal::Hangup) => {
@@ -80,7 +80,7 @@ pub(super) async fn run_until_exit(mut running: RunningAgent, console: &Console)
             StopCause::Signal(signal) => break handle_stop_signal(signal, &mut running, console).await,
             StopCause::Left => break (0, ScriptPolicy::Detach),
             // Exit with an error, so that the service manager restarts the agent.
-            StopCause::DriverEnded(Ended::LostName | Ended::NotJoined | Ended::Stopped) => {
+            StopCause::DriverEnded(StopReason::LostName | StopReason::NotJoined | StopReason::Stopped) => {
                 break (EXIT_FAILURE, ScriptPolicy::Detach);
             }
         }
@@ -121,7 +121,7 @@ pub(super) async fn shut_down(mut running: RunningAgent, scripts: ScriptPolicy) 
         } else {
             warn!(target: "serf", "Shutdown without a Leave");
             handlers.cache_member_view().await;
-            let _ = node.tell(Input::GatewayEnds(true)).await;
+            let _ = node.send_input(Input::GatewayEnds(true)).await;
             // Without a snapshot, stop the node first, so that it accepts no event that would never be
             // handled. With one, stop it last: the snapshot closes with the node, and must record the scripts
             // that start and exit until then.

@@ -395,7 +395,7 @@ async fn create_node(setup: &mut Setup) -> Result<Instance, Problem> {
         warn!(target: "memberlist", "Binding to public address without encryption!");
     }
     if config.keyring.is_some() {
-        if let Some(warning) = crate::daemon::encryption::step_warning(config.step) {
+        if let Some(warning) = crate::daemon::encryption::step_warning(config.encryption_step) {
             warn!(target: "agent", "{warning}");
         }
     } else {
@@ -404,16 +404,16 @@ async fn create_node(setup: &mut Setup) -> Result<Instance, Problem> {
     }
     config.is_draining = is_drained(&config.node.tags);
     config.has_seeds = !setup.options.start_join.is_empty() || !setup.options.retry_join.is_empty();
-    config.discovers = setup.discover.is_some();
+    config.uses_mdns = setup.discover.is_some();
     config.site = setup.site.clone();
-    config.inside = setup.site_advertise.take();
+    config.site_local_address = setup.site_advertise.take();
     config.nat_mode = match (&setup.gateway, setup.options.via.as_str()) {
         (Some(limits), _) => NatMode::Gateway(limits.clone()),
         (None, "") => NatMode::Auto,
         (None, NO_GATEWAY) => NatMode::Off,
         (None, _) => NatMode::Guest(None),
     };
-    let expects_join = config.has_seeds || config.discovers;
+    let expects_join = config.has_seeds || config.uses_mdns;
     let port = sockets.local_addr().port();
     let resolve: Resolve = |seed, port| Box::pin(async move { resolve_seed(&seed, port).await });
     let mut instance = Instance::create(sockets, config, port, resolve)?;
@@ -440,7 +440,7 @@ async fn track_gateway_address(driver: Handle, gateway: String) {
             Ok(addr) if addr == known => {}
             Ok(addr) => {
                 known = addr;
-                if driver.tell(Input::Via(addr)).await.is_err() {
+                if driver.send_input(Input::Via(addr)).await.is_err() {
                     return;
                 }
             }
@@ -565,7 +565,7 @@ async fn forward_seeds(driver: Handle, mut seeds: watch::Receiver<Seeds>, offlin
     while seeds.changed().await.is_ok() {
         let latest = seeds.borrow_and_update().clone();
         // An error means that the node has stopped. The agent then exits, too.
-        let _ = driver.tell(Input::Seeds(latest)).await;
+        let _ = driver.send_input(Input::Seeds(latest)).await;
     }
 }
 

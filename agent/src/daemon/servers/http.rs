@@ -12,7 +12,7 @@ use crate::rpc::dial::UNIX_PREFIX;
 use fyrd_core::node::Node;
 use fyrd_runtime::address;
 use fyrd_runtime::clock;
-use fyrd_runtime::driver::SEALED_BY_ONE_KEY;
+use fyrd_runtime::driver::KEY_USAGE_LIMIT;
 use fyrd_runtime::members::outlook::User;
 use fyrd_runtime::members::ready::{Reason, is_drained};
 use fyrd_runtime::problem::Problem;
@@ -130,7 +130,7 @@ impl http::Backend for Agent {
             keys: shared.driver.keys().await.ok()?,
             encryption_warning: crate::daemon::encryption::step_warning_for_keys(installed),
             encryption_step: installed.map(|keys| keys.step as u8),
-            key_is_worn: shared.driver.sealed_by_all() >= SEALED_BY_ONE_KEY,
+            key_is_worn: shared.driver.cluster_key_usage() >= KEY_USAGE_LIMIT,
             host_key_problems: shared.hosts.as_ref().map(|hosts| hosts.problems()),
             handlers: shared.handlers.statistics().into_iter().collect(),
             templates: shared.templates.reports().into_iter().collect(),

@@ -40,7 +40,7 @@ use fyrd_core::node::{GatewayLimits, NodeConfig, SiteSettings, limits};
 use fyrd_core::serf::Tags;
 use fyrd_core::swim::profile::Profile;
 use fyrd_runtime::address::{self, DEFAULT_PORT, InterfaceError};
-use fyrd_runtime::driver::{DriverConfig, HomeLink};
+use fyrd_runtime::driver::{DriverConfig, LinkScope};
 use fyrd_runtime::members::reserved;
 use fyrd_runtime::problem::Problem;
 
@@ -207,9 +207,9 @@ impl Setup {
             http: http?,
             dns: dns?,
             driver: DriverConfig {
-                home: HomeLink::of(std::iter::once(bind).chain(advertise).chain(link)),
+                link_scope: LinkScope::from_addresses(std::iter::once(bind).chain(advertise).chain(link)),
                 keyring: stored?.or(key?.map(Keyring::new)),
-                step,
+                encryption_step: step,
                 keyring_file: path(&options.keyring_file),
                 label: options.label.clone(),
                 replay_window,

@@ -7,7 +7,7 @@ use tracing::warn;
 
 use super::Setup;
 use fyrd_runtime::address::local::Scope;
-use fyrd_runtime::driver::Patience;
+use fyrd_runtime::driver::MissingAddressPolicy;
 use fyrd_runtime::problem::Problem;
 
 /// The interval at which a waiting agent looks for an address before its first join.
@@ -16,22 +16,22 @@ const ADDRESS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Sets the address that the node advertises first, and returns the address to bind to.
 pub(crate) fn choose(setup: &mut Setup, snapshot_has_members: bool) -> Result<SocketAddr, Problem> {
     let patience = if snapshot_has_members || super::always_waits_for_address(&setup.options) {
-        Patience::Waits
+        MissingAddressPolicy::Wait
     } else if setup.options.start_join.is_empty() {
-        Patience::None
+        MissingAddressPolicy::Fail
     } else {
-        Patience::Seeds
+        MissingAddressPolicy::AllowPublic
     };
     let interface = setup.interface.as_deref();
     if let Some(name) = interface
-        && patience != Patience::Waits
+        && patience != MissingAddressPolicy::Wait
         && setup.bind.ip().is_unspecified()
     {
         (setup.bind, _) = super::bind_addr_on_interface(setup.bind, name)?;
     }
     setup
         .driver
-        .follow((setup.bind, interface), setup.advertise, patience)
+        .set_dynamic_address((setup.bind, interface), setup.advertise, patience)
 }
 
 /// Waits for an IP address, for an agent that has started before its host has one.
@@ -41,7 +41,7 @@ pub(crate) struct AddressWaiter {
 }
 
 impl AddressWaiter {
-    /// Returns `None` if the host has an address. Otherwise moves the seeds of `-join` to `-retry-join`, so
+    /// Returns `Fail` if the host has an address. Otherwise moves the seeds of `-join` to `-retry-join`, so
     /// that a failed first attempt does not make the agent exit.
     pub fn detect(setup: &mut Setup) -> Option<AddressWaiter> {
         let offline = AddressWaiter {

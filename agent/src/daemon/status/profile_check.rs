@@ -59,7 +59,7 @@ impl ProfileCheck {
 async fn compare_with_member(agent: &Agent, name: &str) -> Option<String> {
     let driver = &agent.0.driver;
     let own = driver.read(|node| ProbeTiming::of(node.profile())).await.ok()?;
-    let mut answers = driver.ask(name, Request::Report.encode()).await.ok()?;
+    let mut answers = driver.query_member(name, Request::Report.encode()).await.ok()?;
     loop {
         if let QueryReply::Response { payload, .. } = answers.recv().await? {
             return mismatch_warning(name, ProbeTiming::in_report(&payload)?, own);

@@ -17,7 +17,9 @@ use fyrd_core::serf::Stats;
 use fyrd_core::serf::keyring::MissedSwitch;
 use fyrd_core::time::Time;
 use fyrd_runtime::clock;
-use fyrd_runtime::driver::{DriverCounters, Handle, KeyStatus, KeySummary, ROTATE, SEALED_BY_ONE_KEY};
+use fyrd_runtime::driver::{
+    DriverCounters, Handle, KEY_USAGE_LIMIT, KeyStatus, KeySummary, ROTATE_KEY_ADVICE,
+};
 use fyrd_runtime::members::outlook::{self, User};
 use fyrd_runtime::members::reach;
 use fyrd_runtime::members::ready::is_drained;
@@ -42,7 +44,7 @@ pub(crate) async fn collect(agent: &AgentState) -> Pairs<&'static str, Group> {
     if agent.snapshot.is_some() {
         // Wait for the snapshot first, so that a Lamport time that a client has seen cannot go back after a
         // crash.
-        let _ = driver.settled().await;
+        let _ = driver.wait_for_snapshot().await;
     }
     let (outlook, (own, tags, (gateway, site_links, early_events), states)) = read.unwrap_or_default();
     let (restarting, is_overloaded) = states;
@@ -134,7 +136,7 @@ fn keyring_group(
     held: String,
     restarting: Option<String>,
 ) -> Group {
-    let mut group = key_usage_group(agent.driver.sealed_by_primary(), agent.driver.sealed_by_all());
+    let mut group = key_usage_group(agent.driver.local_key_usage(), agent.driver.cluster_key_usage());
     group.add("cipher", to_text(keys.cipher));
     group.add("primary_key", to_text(keys.fingerprint));
     group.add(stats::HELD_BACK.key, held.into());
@@ -265,14 +267,22 @@ fn refused_group(counters: &DriverCounters, stats: &Stats) -> Group {
 
 /// The fingerprints of the encryption keys that the agent does not share with other members, or "none".
 async fn withheld_key_fingerprints(driver: &Handle) -> String {
-    let keys = driver.own_keys(None).await;
-    let held = keys.into_iter().flatten().flatten().filter(|key| key.is_held);
+    let keys = driver.local_keys(None).await;
+    let held = keys
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter(|key| key.is_held_back);
     let held: Vec<String> = held
         .map(|key| {
             format!(
                 "{}{}",
                 key.fingerprint,
-                if key.locks { " (installed by hand)" } else { "" }
+                if key.locks_keyring {
+                    " (installed by hand)"
+                } else {
+                    ""
+                }
             )
         })
         .collect();
@@ -298,8 +308,9 @@ fn key_usage_group(own: u64, all: u64) -> Group {
         ("sealed_by_primary", to_text(own)),
         ("sealed_by_all", to_text(all)),
     ]);
-    if all >= SEALED_BY_ONE_KEY {
-        let warning = format!("the primary key is nearing its safe limit of encrypted packets; {ROTATE}");
+    if all >= KEY_USAGE_LIMIT {
+        let warning =
+            format!("the primary key is nearing its safe limit of encrypted packets; {ROTATE_KEY_ADVICE}");
         group.add("warning", warning.into());
     }
     group
@@ -497,10 +508,10 @@ mod tests {
 
     #[test]
     fn key_at_its_usage_limit_gets_a_rotation_warning() {
-        let fresh = to_json(key_usage_group(9, SEALED_BY_ONE_KEY - 1));
+        let fresh = to_json(key_usage_group(9, KEY_USAGE_LIMIT - 1));
         let expected = serde_json::json!({"sealed_by_primary": "9", "sealed_by_all": "2147483647"});
         assert_eq!(fresh, expected);
-        let worn = to_json(key_usage_group(9, SEALED_BY_ONE_KEY));
+        let worn = to_json(key_usage_group(9, KEY_USAGE_LIMIT));
         let warning = worn["warning"].as_str().unwrap();
         assert!(warning.ends_with("with `fyrd keys rotate`"), "{warning}");
     }

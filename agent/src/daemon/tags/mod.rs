@@ -270,7 +270,7 @@ impl OwnTags {
         command_result(self.driver.command(Command::SetTags(tags.clone())).await)?;
         checks.learn_tags(tags);
         // A drain often precedes maintenance, so a drained gateway prepares to stop relaying.
-        let _ = self.driver.tell(Input::GatewayEnds(is_drained(tags))).await;
+        let _ = self.driver.send_input(Input::GatewayEnds(is_drained(tags))).await;
         Ok(())
     }
 

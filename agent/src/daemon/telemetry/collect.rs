@@ -91,7 +91,7 @@ pub async fn fetch(metrics: &Metrics, driver: &Handle) -> Result<(), Stopped> {
     for (state, count) in ["alive", "suspect", "dead", "left"].iter().zip(in_states) {
         metrics.gauge(&format!("memberlist.node.instances.{state}"), count as f64);
     }
-    let sealed = driver.sealed_by_primary();
+    let sealed = driver.local_key_usage();
     if sealed > 0 {
         metrics.gauge("fyrd.sealed_by_primary", sealed as f64);
     }

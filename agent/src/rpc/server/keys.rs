@@ -15,7 +15,7 @@ use crate::rpc::types::{
 use fyrd_core::rotation::Change;
 use fyrd_core::serf::KeyReport;
 use fyrd_core::serf::keyring::{KeyBytes, KeyOp, KeyText, key_verdict};
-use fyrd_runtime::driver::OwnKey;
+use fyrd_runtime::driver::LocalKey;
 use fyrd_runtime::hosts::is_fingerprint;
 use fyrd_runtime::hosts::lead::Rotation;
 use fyrd_runtime::problem::Problem;
@@ -72,10 +72,10 @@ pub(super) async fn change_own(
             return reply.send(&problem.to_string(), Some(&no_keys)).await;
         }
     };
-    let report = |key: OwnKey| OwnKeyReport {
+    let report = |key: LocalKey| OwnKeyReport {
         cipher: key.cipher.to_string(),
         fingerprint: key.fingerprint.to_string(),
-        held_back: key.is_held,
+        held_back: key.is_held_back,
     };
     let keys = keys.into_iter().map(report).collect();
     reply.answer(&OwnKeysResponse { keys }).await

@@ -42,7 +42,7 @@ use fyrd_core::rotation::Change;
 use fyrd_core::serf::keyring::{KeyBytes, KeyOp};
 use fyrd_core::serf::{self, KeyReport, QueryKey, QueryParams, Tags};
 use fyrd_core::wire::WireCoordinate;
-use fyrd_runtime::driver::{OwnKey, QueryAnswers};
+use fyrd_runtime::driver::{LocalKey, QueryAnswers};
 use fyrd_runtime::hosts::lead::Rotation;
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::seeds::Joined;
@@ -125,11 +125,11 @@ pub trait Backend: Clone + 'static {
     /// members.
     async fn keys(&self, op: KeyOp, key: KeyBytes) -> Result<KeyReport, Problem>;
     /// Changes or lists the keys of this agent alone.
-    async fn own_keys(&self, change: Option<Change>) -> Result<Vec<OwnKey>, Problem>;
+    async fn own_keys(&self, change: Option<Change>) -> Result<Vec<LocalKey>, Problem>;
     /// Lists the host keys, after the changes that the request asks for.
     async fn hosts(&self, request: HostsRequest) -> Result<HostsResponse, Problem>;
     /// Takes the new key of a rotation from a text, and uses it alone. Returns the agent's keys.
-    async fn open_key(&self, text: &str) -> Result<Vec<OwnKey>, Problem>;
+    async fn open_key(&self, text: &str) -> Result<Vec<LocalKey>, Problem>;
     /// Starts, continues or follows the rotation of a client, which `slot` holds.
     async fn rotate(
         &self,

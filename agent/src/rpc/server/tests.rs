@@ -258,7 +258,7 @@ impl Backend for Fake {
         Ok(Vec::new())
     }
 
-    async fn own_keys(&self, _change: Option<Change>) -> Result<Vec<OwnKey>, Problem> {
+    async fn own_keys(&self, _change: Option<Change>) -> Result<Vec<LocalKey>, Problem> {
         Err("This agent has no local keyring".into())
     }
 
@@ -266,7 +266,7 @@ impl Backend for Fake {
         Err("This agent keeps no host keys".into())
     }
 
-    async fn open_key(&self, _text: &str) -> Result<Vec<OwnKey>, Problem> {
+    async fn open_key(&self, _text: &str) -> Result<Vec<LocalKey>, Problem> {
         Err("This agent keeps no host keys".into())
     }
 

@@ -1,4 +1,4 @@
-//! Whether the next start has the keys in use, and whether the store warns if it does not.
+//! Tests that a restart keeps the keys in use, and that the key store warns if it would not.
 
 use std::fs;
 use std::path::Path;
@@ -19,8 +19,9 @@ fn ring(numbers: &[u8]) -> Keyring {
     Keyring::from_keys(numbers.iter().copied().map(key).collect()).unwrap()
 }
 
-/// The keyring before a manual replacement, and after each of its three steps.
-fn replacement(old: u8, new: u8) -> [Keyring; 4] {
+/// The four states of a keyring while its key is replaced manually: before, and after install, use and
+/// remove.
+fn manual_replacement_states(old: u8, new: u8) -> [Keyring; 4] {
     let mut installed = ring(&[old]);
     installed.hold_by_hand(key(new)).unwrap();
     let mut used = installed.clone();
@@ -32,13 +33,13 @@ fn with_file(path: &Path, keys: Keyring) -> KeyStore {
     KeyStore::open(&mut Some(keys), Some(path.to_owned()), None).unwrap()
 }
 
-/// Starts with the configured key 1.
+/// Opens a store with the configured key 1 and this snapshot directory.
 fn with_snapshot(directory: &Path) -> KeyStore {
     KeyStore::open(&mut Some(ring(&[1])), None, Some(directory)).unwrap()
 }
 
-/// The store waits only briefly for a busy disk, and then reports its last result.
-async fn until(what: &str, holds: impl AsyncFn() -> bool) {
+/// Polls until `holds` is true. On a busy disk, the store may report an outdated status at first.
+async fn wait_until(what: &str, holds: impl AsyncFn() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(30);
     while !holds().await {
         assert!(Instant::now() < deadline, "{what}");
@@ -46,15 +47,15 @@ async fn until(what: &str, holds: impl AsyncFn() -> bool) {
     }
 }
 
-async fn reports(store: &KeyStore, expected: KeysAtRestart) {
-    until(&format!("the store reports {expected:?}"), async || {
+async fn wait_for_status(store: &KeyStore, expected: KeysAtRestart) {
+    wait_until(&format!("the store reports {expected:?}"), async || {
         store.status().await.at_restart == expected
     })
     .await;
 }
 
 #[tokio::test]
-async fn any_change_of_the_keyring_file_is_reported_except_the_order_of_its_other_keys() {
+async fn an_edited_keyring_file_is_reported_unless_only_secondary_keys_moved() {
     for changed in [Some(&[2, 1, 3][..]), Some(&[1, 2]), Some(&[1, 2, 4]), None] {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("keyring");
@@ -62,25 +63,25 @@ async fn any_change_of_the_keyring_file_is_reported_except_the_order_of_its_othe
         if let Some(keys) = changed {
             file::save(&path, &ring(keys)).unwrap();
         }
-        reports(&store, KeysAtRestart::FileChanged).await;
+        wait_for_status(&store, KeysAtRestart::FileChanged).await;
         file::save(&path, &ring(&[1, 3, 2])).unwrap();
-        reports(&store, KeysAtRestart::Kept).await;
+        wait_for_status(&store, KeysAtRestart::Kept).await;
     }
 }
 
 #[tokio::test]
-async fn an_unwritable_keyring_file_stops_a_manual_change_but_no_step_of_an_exclusive_rotation() {
+async fn an_unwritable_keyring_file_blocks_manual_changes_but_not_exclusive_rotations() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("missing/keyring");
     let store = with_file(&path, ring(&[1]));
-    for step in replacement(1, 2).windows(2) {
+    for step in manual_replacement_states(1, 2).windows(2) {
         let save = |is_manual| store.clone().save(step[0].clone(), step[1].clone(), is_manual);
         save(true).await.unwrap_err();
         save(false).await.unwrap();
-        reports(&store, KeysAtRestart::Unsaved).await;
+        wait_for_status(&store, KeysAtRestart::Unsaved).await;
     }
 
-    // The store asks before each attempt, so the first one fails and the second succeeds.
+    // `maintain` calls `has_met` before each attempt. Create the directory before the second attempt.
     let attempts = std::cell::Cell::new(0);
     let has_met = || {
         if attempts.replace(attempts.get() + 1) == 1 {
@@ -90,16 +91,16 @@ async fn an_unwritable_keyring_file_stops_a_manual_change_but_no_step_of_an_excl
     };
     tokio::select! {
         () = store.maintain(has_met) => unreachable!(),
-        () = until("the write is retried", async || !store.is_unsaved()) => {}
+        () = wait_until("the write is retried", async || !store.is_unsaved()) => {}
     }
     assert!(file::load(&path).unwrap().keys().eq([&key(2)]));
-    reports(&store, KeysAtRestart::Kept).await;
+    wait_for_status(&store, KeysAtRestart::Kept).await;
 }
 
 #[tokio::test]
-async fn only_a_finished_manual_replacement_warns_that_the_configured_key_opens_the_stored_keyring() {
-    let [before, installed, used, replaced] = replacement(1, 2);
-    let [.., returning, returned] = replacement(2, 1);
+async fn a_finished_manual_replacement_warns_that_the_old_key_still_decrypts() {
+    let [before, installed, used, replaced] = manual_replacement_states(1, 2);
+    let [.., returning, returned] = manual_replacement_states(2, 1);
     for (case, old, new, warns) in [
         ("finished", &used, &replaced, true),
         ("unfinished", &installed, &used, false),
@@ -116,27 +117,27 @@ async fn only_a_finished_manual_replacement_warns_that_the_configured_key_opens_
 }
 
 #[tokio::test]
-async fn a_reload_warns_if_the_configured_key_no_longer_opens_the_stored_keyring() {
+async fn a_reload_warns_if_the_configured_key_cannot_decrypt_the_stored_keyring() {
     let directory = tempfile::tempdir().unwrap();
     let store = with_snapshot(directory.path());
     store.clone().save(ring(&[1]), ring(&[2]), true).await.unwrap();
-    store.follow_configuration(|| Some(key(3)));
+    store.set_configured_key_reader(|| Some(key(3)));
     store.reload().await;
-    reports(&store, KeysAtRestart::Reconfigured).await;
+    wait_for_status(&store, KeysAtRestart::Reconfigured).await;
 }
 
 #[tokio::test]
-async fn a_report_restores_a_stored_keyring_that_was_deleted() {
+async fn a_status_request_restores_a_deleted_stored_keyring() {
     let directory = tempfile::tempdir().unwrap();
     let store = with_snapshot(directory.path());
     store.clone().save(ring(&[1]), ring(&[2]), true).await.unwrap();
     let files = StoredKeyring::in_directory(directory.path());
     files.delete().unwrap();
     store.status().await;
-    until("the keyring is stored again", async || files.exists()).await;
+    wait_until("the keyring is stored again", async || files.exists()).await;
 }
 
-/// A rotation stops at a member whose write has failed.
+/// A rotation would stop at a member that reports a failed write.
 #[tokio::test]
 async fn an_agent_without_storage_reports_no_failed_write() {
     let store = KeyStore::open(&mut Some(ring(&[1])), None, None).unwrap();
@@ -148,7 +149,7 @@ async fn an_agent_without_storage_reports_no_failed_write() {
     assert!(!store.is_unsaved());
 }
 
-/// `keys rotate` advises to finish a rotation with the newest key.
+/// `fyrd keys rotate` suggests finishing a rotation with the newest key, so that key must still be installed.
 #[tokio::test]
 async fn a_removed_key_is_not_reported_as_the_newest() {
     let store = KeyStore::open(&mut Some(ring(&[1, 2])), None, None).unwrap();
@@ -166,7 +167,7 @@ async fn a_removed_key_is_not_reported_as_the_newest() {
 }
 
 #[tokio::test]
-async fn a_retry_does_not_bring_back_the_keyring_from_before_a_manual_change() {
+async fn a_manual_change_supersedes_an_earlier_unsaved_keyring() {
     let directory = tempfile::tempdir().unwrap();
     let snapshot = directory.path().join("missing");
     let store = with_snapshot(&snapshot);
@@ -175,7 +176,7 @@ async fn a_retry_does_not_bring_back_the_keyring_from_before_a_manual_change() {
     fs::create_dir(&snapshot).unwrap();
     store.clone().save(ring(&[2]), ring(&[3]), true).await.unwrap();
     assert!(!store.is_unsaved());
-    reports(&store, KeysAtRestart::Kept).await;
+    wait_for_status(&store, KeysAtRestart::Kept).await;
 
     let mut keys = Some(ring(&[1]));
     KeyStore::open(&mut keys, None, Some(&snapshot)).unwrap();
@@ -221,7 +222,7 @@ async fn the_background_task_restores_a_deleted_keyring_after_a_restart() {
     let files = StoredKeyring::in_directory(directory.path());
     files.delete().unwrap();
     let is_restored = async || directory.path().join(".keyring-2").exists();
-    while_maintained(&store, |_| true, until("both copies are back", is_restored)).await;
+    while_maintained(&store, |_| true, wait_until("both copies are back", is_restored)).await;
     assert_eq!(restart(directory.path(), 1).1, [key(2)]);
 }
 
@@ -229,7 +230,7 @@ async fn the_background_task_restores_a_deleted_keyring_after_a_restart() {
 async fn the_background_task_sleeps_until_a_key_change_gives_it_work() {
     let directory = tempfile::tempdir().unwrap();
     let unwritable = directory.path().join("missing/keyring");
-    let [before, installed, ..] = replacement(1, 2);
+    let [before, installed, ..] = manual_replacement_states(1, 2);
     let stores = [
         (with_snapshot(directory.path()), true),
         (with_snapshot(&directory.path().join("missing")), false),
@@ -248,7 +249,7 @@ async fn the_background_task_sleeps_until_a_key_change_gives_it_work() {
                 .save(before.clone(), installed.clone(), is_manual)
                 .await
                 .unwrap();
-            until("the task wakes up", async || last_pass.get() > 1).await;
+            wait_until("the task wakes up", async || last_pass.get() > 1).await;
         };
         while_maintained(&store, has_met, change).await;
     }
@@ -274,7 +275,7 @@ async fn a_failed_write_to_the_snapshot_is_retried_soon() {
     while_maintained(
         &store,
         has_met,
-        until("the write succeeds", async || !store.is_unsaved()),
+        wait_until("the write succeeds", async || !store.is_unsaved()),
     )
     .await;
     assert!(store.describe_location().starts_with("saved to "));
@@ -304,7 +305,7 @@ async fn a_keyring_stored_under_another_key_is_deleted_only_after_a_member_was_r
         pass >= 2
     };
     let is_deleted = async || store.status().await.stored.is_none();
-    while_maintained(&store, has_met, until("the keyring is deleted", is_deleted)).await;
+    while_maintained(&store, has_met, wait_until("the keyring is deleted", is_deleted)).await;
     assert!(!files.exists());
     assert_eq!(store.join_hint(), None);
 }
@@ -339,11 +340,11 @@ async fn a_manual_change_that_cannot_be_stored_is_refused() {
 async fn a_key_change_is_stored_and_rereads_the_configured_key_without_the_background_task() {
     let directory = tempfile::tempdir().unwrap();
     let store = with_snapshot(directory.path());
-    store.follow_configuration(|| Some(key(3)));
+    store.set_configured_key_reader(|| Some(key(3)));
     store.clone().save(ring(&[1]), ring(&[2]), false).await.unwrap();
-    until("the keyring is stored", async || !store.is_unsaved()).await;
+    wait_until("the keyring is stored", async || !store.is_unsaved()).await;
     assert_eq!(restart(directory.path(), 1).1, [key(2)]);
-    reports(&store, KeysAtRestart::Reconfigured).await;
+    wait_for_status(&store, KeysAtRestart::Reconfigured).await;
 }
 
 #[tokio::test]
@@ -354,7 +355,7 @@ async fn a_stop_stores_the_keyring_that_the_disk_has_refused_before() {
     store.clone().save(ring(&[1]), ring(&[2]), false).await.unwrap();
     fs::create_dir(&snapshot).unwrap();
     store.finish().await;
-    until("the keyring is stored", async || !store.is_unsaved()).await;
+    wait_until("the keyring is stored", async || !store.is_unsaved()).await;
     assert_eq!(restart(&snapshot, 1).1, [key(2)]);
 }
 
@@ -381,7 +382,7 @@ async fn a_keyring_file_takes_precedence_over_the_stored_keyring_and_the_configu
         store
     };
     let store = open();
-    store.follow_configuration(|| Some(key(3)));
+    store.set_configured_key_reader(|| Some(key(3)));
     assert_eq!(
         store.reload().await.source,
         format!("keyring file {}", path.display())

@@ -1,11 +1,14 @@
-//! Keeps the keys over a restart, and knows whether the next start will have them (docs/keys.md#the-stored-keyring).
+//! Persists the keyring, and reports whether the next start will have the keys in use
+//! (docs/keys.md#the-stored-keyring).
 //!
-//! An agent with a keyring file saves each change there, and refuses a change that it cannot save. An agent with a
-//! configured key and a snapshot stores its keyring in the snapshot directory. If that write fails, the change is made
-//! anyway and the write is retried, so that the operator can go on without that disk. A change with `-here` is refused
-//! instead, because a restart would bring back the key that a thief has.
+//! An agent with a *keyring file* saves each change there, and refuses a change that it cannot save. An agent
+//! with a configured key and a snapshot keeps a *stored keyring* in the snapshot directory: two copies,
+//! encrypted with a key that is derived from the configured one. If that write fails, the change is applied
+//! anyway and the write is retried, so that a broken disk does not block the operator. A manual change
+//! (`-here`) is refused instead, because a restart would restore a key that may be stolen.
 //!
-//! A step of an exclusive rotation is always made and retried, so that a full disk does not protect a stolen host.
+//! A step of a rotation that excludes a host is always applied, and its write is retried, so that a full disk
+//! cannot keep a stolen host in the cluster.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -23,53 +26,54 @@ use crate::go;
 use crate::members::report::KeysAtRestart;
 use crate::problem::Problem;
 
-/// The time that a key change waits for the snapshot's disk.
+/// How long a key change waits for the stored keyring to be written.
 const STORE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The time that a report waits for the disk. After that, it shows the result of the last inspection.
+/// How long a status request waits for the files to be checked. After that, it returns the previous result.
 const INSPECT_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// The number of reports in a second that inspect the files. Further ones show the last result, because an inspection
-/// costs many times more than the rest of a `stats` request.
+/// The number of status requests per second that check the files. Further ones return the previous result,
+/// because a check costs many times more than the rest of a `stats` request.
 const INSPECTIONS_PER_SECOND: u32 = 20;
 
-/// The interval at which a failed write or a pending deletion is tried again.
+/// The interval at which a failed write or a pending deletion is retried.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The interval at which both copies of a stored keyring are verified, like the rest of the snapshot.
 const VERIFY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Where an agent keeps its keys. Clones refer to the same store.
+/// Saves the agent's keyring to its keyring file or snapshot directory. Clones share the same state.
 #[derive(Clone, Default)]
 pub struct KeyStore(Arc<Shared>);
 
 /// The state of a [`KeyStore`], without secrets.
 #[derive(Clone, Debug)]
 pub struct KeyStatus {
-    /// Where the keys in use come from.
+    /// A description of where the keys in use were loaded from.
     pub source: String,
     /// The state of the stored keyring, and how to discard it; `None` if there is none.
     pub stored: Option<String>,
-    /// Whether the next start has the keys in use.
+    /// Whether the next start will have the keys in use.
     pub at_restart: KeysAtRestart,
-    /// What is wrong with the keys of the next start, and what to do.
+    /// If the next start will have different keys: why, and what the operator should do.
     pub warning: Option<String>,
-    /// Why the keys are not safe, or why there are none, and what to do.
+    /// A security warning with advice: a replaced key still decrypts the stored keyring, or a key is missing.
     pub danger: Option<String>,
-    /// The key that was installed last since the start, while the keyring has others as well.
+    /// The key that was most recently installed in this run, unless it was removed or is the only key.
     pub newest: Option<Fingerprint>,
 }
 
 #[derive(Default)]
 struct Shared {
-    file: Option<PathBuf>,
-    /// The files in the snapshot directory, if there is a snapshot.
+    keyring_file: Option<PathBuf>,
+    /// The stored keyring's files in the snapshot directory, if there is a snapshot.
     stored: Option<StoredKeyring>,
-    /// Reads the key that the configuration has now.
+    /// Reads the key from the configuration as it is now, which the next start would use.
     read_configured: OnceLock<Box<dyn Fn() -> Option<Key> + Send + Sync>>,
     state: Mutex<State>,
-    /// Held during all disk access, so that a hanging disk blocks one thread at most.
-    disk: Arc<tokio::sync::Mutex<()>>,
+    /// Held during all disk access, so that a hanging disk blocks at most one thread.
+    disk_lock: Arc<tokio::sync::Mutex<()>>,
+    /// Wakes [`KeyStore::maintain`] after a key change.
     changed: Notify,
 }
 
@@ -77,42 +81,43 @@ struct Shared {
 struct State {
     /// The keys in use, the primary first.
     keys: Vec<Fingerprint>,
-    /// The last key that a change has added.
+    /// The key that was most recently added to the keyring.
     newest: Option<Fingerprint>,
-    /// The key for the stored keyring, if a key is configured.
+    /// The key that encrypts the stored keyring. It is derived from the configured key, if there is one.
     storage_key: Option<StorageKey>,
-    /// The signs that an agent without a key was meant to have one.
-    missing_key_signs: Vec<String>,
+    /// The reasons to suspect that this agent, which has no key, was meant to have one.
+    missing_key_reasons: Vec<String>,
     /// The key that the next start will find in its configuration.
     configured: Option<Fingerprint>,
-    /// The content that the stored keyring must have; `None` before the first key change.
+    /// The encrypted bytes that the stored keyring's files should contain; `None` if nothing is stored yet.
     content: Option<Content>,
-    /// The keys in use, if an exclusive rotation could not write them to the keyring file.
+    /// The keys in use, if a rotation that excludes a host could not write them to the keyring file.
     pending_keyring: Option<Keyring>,
-    /// Why that content or those keys are not on the disk.
+    /// Why the last key change has not reached the disk; `None` if it has.
     write_error: Option<String>,
     /// True once a failed write or deletion has been logged.
     is_error_logged: bool,
-    /// Why the keyring in the snapshot directory does not apply, until it is deleted.
+    /// Why the stored keyring that was found at the start is unusable. `None` once it is deleted or replaced.
     obsolete_reason: Option<String>,
     /// How the keyring file differs from the keys in use.
     file_mismatch: Option<String>,
-    /// The result of the last attempt to write beside that file.
+    /// True if the last attempt to create a temporary file next to the keyring file has failed.
     cannot_save_file: bool,
-    /// The start of the second in which inspections are being counted.
+    /// The start of the current one-second window of the rate limit for file checks.
     inspections_since: Option<Instant>,
-    /// The number of inspections that were requested in that second.
+    /// The number of file checks that were requested in that window.
     inspections: u32,
 }
 
 impl State {
-    fn note_keys(&mut self, ring: &Keyring) {
+    fn record_keys(&mut self, ring: &Keyring) {
         let old = std::mem::replace(&mut self.keys, fingerprints(ring));
         let added = self.keys.iter().find(|key| !old.contains(key));
         self.newest = added.copied().or(self.newest);
     }
 
-    /// The warning after a manual replacement of the key, until a start with the new key configured.
+    /// The warning that a manually replaced key still decrypts the stored keyring. It lasts until the agent
+    /// is restarted with the new key in its configuration.
     fn exposure_warning(&self) -> Option<String> {
         if !self.storage_key.as_ref()?.is_exposed {
             return None;
@@ -124,6 +129,7 @@ impl State {
         ))
     }
 
+    /// Counts a requested file check, and returns true if it is within the rate limit.
     fn may_inspect(&mut self, now: Instant) -> bool {
         let is_new_second = self
             .inspections_since
@@ -138,8 +144,8 @@ impl State {
 }
 
 impl KeyStore {
-    /// Opens the store, and replaces a configured key in `ring` by the keyring that was stored under it. Call this
-    /// while the snapshot is locked.
+    /// Opens the store. If the configured key in `ring` decrypts a stored keyring, that keyring replaces it.
+    /// Call this while holding the snapshot's lock.
     pub(in crate::driver) fn open(
         ring: &mut Option<Keyring>,
         file: Option<PathBuf>,
@@ -165,7 +171,7 @@ impl KeyStore {
             warn!(target: "agent", "{warning}");
         }
         Ok(KeyStore(Arc::new(Shared {
-            file,
+            keyring_file: file,
             stored,
             state: Mutex::new(state),
             ..Shared::default()
@@ -174,16 +180,17 @@ impl KeyStore {
 
     /// True if the agent has a keyring file or a snapshot.
     pub(super) fn can_save(&self) -> bool {
-        self.0.file.is_some() || self.0.stored.is_some()
+        self.0.keyring_file.is_some() || self.0.stored.is_some()
     }
 
-    /// Logs a sign that this agent, which has no key, was meant to have one.
-    pub fn warn_of_missing_key(&self, sign: &str) {
-        warn!(target: "agent", "{NO_KEY_WARNING}: {sign}");
-        self.0.state().missing_key_signs.push(sign.to_owned());
+    /// Logs and records a reason to suspect that this agent, which has no key, was meant to have one.
+    pub fn warn_of_missing_key(&self, reason: &str) {
+        warn!(target: "agent", "{NO_KEY_WARNING}: {reason}");
+        self.0.state().missing_key_reasons.push(reason.to_owned());
     }
 
-    /// Explains a failed join, if the stored keyring and the configuration disagree about the primary key.
+    /// A hint for a failed join, if the stored keyring is unusable or its primary key is not the configured
+    /// key.
     pub fn join_hint(&self) -> Option<String> {
         let files = self.0.stored.as_ref()?.pattern();
         let state = self.0.state();
@@ -201,9 +208,9 @@ impl KeyStore {
         })
     }
 
-    /// Saves a changed keyring. After an error, the change must not be made.
+    /// Saves a changed keyring. If this fails, the caller must not apply the change.
     pub(super) async fn save(self, old: Keyring, new: Keyring, is_manual: bool) -> Result<(), Problem> {
-        if let Some(path) = self.0.file.clone() {
+        if let Some(path) = self.0.keyring_file.clone() {
             let is_exclusive = !is_manual && (old.holds_back() || new.holds_back());
             let saved = self.run_blocking(move |shared| {
                 let write_error = match save_file(&path, &old, &new) {
@@ -215,7 +222,7 @@ impl KeyStore {
                     shared.changed.notify_one();
                 }
                 let mut state = shared.state();
-                state.note_keys(&new);
+                state.record_keys(&new);
                 state.pending_keyring = write_error.is_some().then_some(new);
                 state.write_error = write_error;
                 state.file_mismatch = None;
@@ -228,8 +235,8 @@ impl KeyStore {
                 .run_blocking(move |shared| shared.store_or_fail(&old, &new))
                 .await?;
         }
-        // A disk that has kept the last change waiting does not delay this one.
-        let is_stuck = self.0.state().write_error.is_some() && self.0.disk.try_lock().is_err();
+        // If the previous write is still blocked on the disk, wait only briefly for this one.
+        let is_stuck = self.0.state().write_error.is_some() && self.0.disk_lock.try_lock().is_err();
         {
             let mut state = self.0.state();
             if self.0.stored.is_some()
@@ -240,66 +247,67 @@ impl KeyStore {
                 state.obsolete_reason = None;
                 state.write_error = Some("the disk is not responding".to_owned());
             }
-            state.note_keys(&new);
+            state.record_keys(&new);
         }
         let stored = self.run_blocking(|shared| {
-            shared.verify_stored();
-            shared.verify_configured();
+            shared.repair_stored_keyring();
+            shared.reread_configured_key();
         });
         let max_wait = if is_stuck { INSPECT_TIMEOUT } else { STORE_TIMEOUT };
-        // The state has the result.
+        // The job records its result in `write_error`.
         let _ = timeout(max_wait, stored).await;
         self.0.changed.notify_one();
         Ok(())
     }
 
-    /// True if the disk lacks the last change.
+    /// True if the last key change has not reached the disk.
     pub(super) fn is_unsaved(&self) -> bool {
         self.0.state().write_error.is_some()
     }
 
-    /// Where the last change went, for the log.
+    /// Describes where the last key change was saved, for the log.
     pub(super) fn describe_location(&self) -> String {
         let state = self.0.state();
-        match (&self.0.file, &self.0.stored) {
+        match (&self.0.keyring_file, &self.0.stored) {
             (Some(file), _) if state.write_error.is_none() => format!("saved to {}", file.display()),
             (None, Some(stored)) if state.write_error.is_none() => format!("saved to {}", stored.pattern()),
             _ => "kept in memory only".to_owned(),
         }
     }
 
-    /// Sets the function that reads the configured key again. It runs after each key change and in
-    /// [`KeyStore::reload`], on a thread that may block. It returns `None` if it cannot tell.
-    pub fn follow_configuration(&self, read: impl Fn() -> Option<Key> + Send + Sync + 'static) {
+    /// Sets the function that rereads the configured key, and returns `None` if it cannot. It runs after each
+    /// key change and in [`KeyStore::reload`], on a thread that may block.
+    pub fn set_configured_key_reader(&self, read: impl Fn() -> Option<Key> + Send + Sync + 'static) {
         self.0.read_configured.get_or_init(|| Box::new(read));
     }
 
     /// Like [`KeyStore::status`], but also reads the configured key again.
     pub async fn reload(&self) -> KeyStatus {
         let read = self.run_blocking(|shared| {
-            shared.verify_configured();
+            shared.reread_configured_key();
             shared.verify_file();
         });
         let _ = timeout(STORE_TIMEOUT, read).await;
         self.status().await
     }
 
-    /// Compares the files with the keys in use, and returns the result.
+    /// Checks that the files match the keys in use, repairs the stored keyring if necessary, and returns the
+    /// status.
     pub async fn status(&self) -> KeyStatus {
-        let has_files = self.0.file.is_some() || self.0.state().content.is_some();
+        let has_files = self.0.keyring_file.is_some() || self.0.state().content.is_some();
         if has_files && self.0.state().may_inspect(Instant::now()) {
             let verified = self.run_blocking(|shared| {
                 shared.verify_file();
-                shared.verify_stored();
+                shared.repair_stored_keyring();
             });
             let _ = timeout(INSPECT_TIMEOUT, verified).await;
         }
         self.0.status()
     }
 
-    /// True if no file can be written beside the keyring file, as on a disk that is full or read-only.
+    /// True if no file can be created next to the keyring file, for example on a full or read-only disk.
     pub(in crate::driver) async fn cannot_save_file(&self) -> bool {
-        if let Some(path) = self.0.file.clone()
+        if let Some(path) = self.0.keyring_file.clone()
             && self.0.state().may_inspect(Instant::now())
         {
             let tried = self.run_blocking(move |shared| {
@@ -311,8 +319,9 @@ impl KeyStore {
         self.0.state().cannot_save_file
     }
 
-    /// Retries failed writes, repairs damaged copies, and deletes an obsolete keyring once the node has met a member.
-    /// `has_met` tells whether it has, and returns `None` when the node has stopped.
+    /// Retries failed writes and repairs damaged copies until the node stops. Also deletes an unusable stored
+    /// keyring once the node has reached another member, which proves that its keys work. `has_met` returns
+    /// whether it has reached one, or `None` once the node has stopped.
     pub(in crate::driver) async fn maintain<F: Future<Output = Option<bool>>>(
         &self,
         has_met: impl Fn() -> F,
@@ -327,9 +336,9 @@ impl KeyStore {
                 )
             };
             if has_pending_keyring {
-                let _ = self.run_blocking(Shared::rewrite_file).await;
+                let _ = self.run_blocking(Shared::retry_file_write).await;
             } else if is_stored {
-                let _ = self.run_blocking(Shared::verify_stored).await;
+                let _ = self.run_blocking(Shared::repair_stored_keyring).await;
             } else if !is_obsolete {
                 self.0.changed.notified().await;
                 continue;
@@ -345,16 +354,16 @@ impl KeyStore {
         }
     }
 
-    /// Tries a failed write once more when the node stops, and warns if the keys stay unsaved.
+    /// Retries a failed write once at shutdown, and logs a warning if the keys remain unsaved.
     pub(in crate::driver) async fn finish(&self) {
         if !self.is_unsaved() {
             return;
         }
         let stored = self.run_blocking(|shared| {
-            shared.rewrite_file();
-            shared.verify_stored();
+            shared.retry_file_write();
+            shared.repair_stored_keyring();
         });
-        // The state has the result.
+        // The job records its result in `write_error`.
         let _ = timeout(STORE_TIMEOUT, stored).await;
         if let Some(reason) = &self.0.state().write_error {
             warn!(
@@ -365,14 +374,14 @@ impl KeyStore {
         }
     }
 
-    /// Runs a job on another thread, because a sync to disk would delay gossip. A job that has begun runs to its end,
-    /// even if the caller stops waiting.
+    /// Runs a disk job on a blocking thread, because an fsync would delay gossip. A job that has started runs
+    /// to completion, even if the caller stops waiting.
     async fn run_blocking<T: Send + 'static>(
         &self,
         job: impl FnOnce(&Shared) -> T + Send + 'static,
     ) -> Result<T, Problem> {
         let shared = Arc::clone(&self.0);
-        let disk = Arc::clone(&self.0.disk).lock_owned().await;
+        let disk = Arc::clone(&self.0.disk_lock).lock_owned().await;
         let done = tokio::task::spawn_blocking(move || {
             let _disk = disk;
             job(&shared)
@@ -386,7 +395,7 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Stores a keyring, or leaves the old one in place.
+    /// Writes `new` as the stored keyring. On failure, tries to restore `old` and returns the error.
     fn store_or_fail(&self, old: &Keyring, new: &Keyring) -> Result<(), Problem> {
         let key = self.state().storage_key.clone();
         let (stored, mut key) = self.stored.as_ref().zip(key).ok_or("there is no snapshot")?;
@@ -398,12 +407,13 @@ impl Shared {
         key.is_exposed |= is_replaced;
         let content = key.encrypt(new).map_err(failed)?;
         if let Err(error) = stored.store(&content) {
-            // The first copy may have the new content. If this fails as well, it most likely has not.
+            // The first copy may already have the new content, so restore the old one. If that fails too, the
+            // first write has most likely failed as well.
             let _ = stored.store(&before);
             return Err(failed(error).into());
         }
         let mut state = self.state();
-        state.note_keys(new);
+        state.record_keys(new);
         state.storage_key = Some(key);
         state.content = Some(content);
         state.obsolete_reason = None;
@@ -415,8 +425,8 @@ impl Shared {
         Ok(())
     }
 
-    /// Writes the copies of the stored keyring that are missing, damaged or out of date.
-    fn verify_stored(&self) {
+    /// Rewrites each copy of the stored keyring that is missing, damaged or out of date.
+    fn repair_stored_keyring(&self) {
         let content = self.state().content.clone();
         let (Some(stored), Some(content)) = (&self.stored, content) else {
             return;
@@ -437,9 +447,10 @@ impl Shared {
         }
     }
 
-    fn rewrite_file(&self) {
+    /// Retries a write of the keyring file that has failed.
+    fn retry_file_write(&self) {
         let pending_keyring = self.state().pending_keyring.clone();
-        if let (Some(path), Some(ring)) = (&self.file, pending_keyring)
+        if let (Some(path), Some(ring)) = (&self.keyring_file, pending_keyring)
             && file::save(path, &ring).is_ok()
         {
             let mut state = self.state();
@@ -450,7 +461,7 @@ impl Shared {
         }
     }
 
-    fn verify_configured(&self) {
+    fn reread_configured_key(&self) {
         let is_configured = self.state().storage_key.is_some();
         if is_configured
             && let Some(read) = self.read_configured.get()
@@ -460,16 +471,19 @@ impl Shared {
         }
     }
 
+    /// Records whether the keyring file still contains the keys in use.
     fn verify_file(&self) {
         // A pipe, as in `-keyring-file=<(...)`, cannot be read twice.
         let is_pipe = |path: &Path| path.exists() && !path.is_file();
-        let Some(path) = self.file.as_deref().filter(|path| !is_pipe(path)) else {
+        let Some(path) = self.keyring_file.as_deref().filter(|path| !is_pipe(path)) else {
             return;
         };
         let found = file::load(path).map(|ring| fingerprints(&ring));
         let mut state = self.state();
         state.file_mismatch = match found {
-            Ok(keys) if is_part_of(&keys, &state.keys) && keys.len() == state.keys.len() => None,
+            Ok(keys) if is_subset_with_same_primary(&keys, &state.keys) && keys.len() == state.keys.len() => {
+                None
+            }
             Ok(keys) => Some(format!(
                 "has changed, so the next restart will use different keys: {} instead of {} (primary first)",
                 format_list(&keys),
@@ -517,7 +531,7 @@ impl Shared {
         let is_stored = state.content.is_some();
         let started_with = state.storage_key.as_ref().map(StorageKey::configured);
         KeyStatus {
-            source: match (&self.file, started_with) {
+            source: match (&self.keyring_file, started_with) {
                 (Some(file), _) => format!("keyring file {}", file.display()),
                 (None, Some(key)) if state.keys == [key] => "configured key".to_owned(),
                 (None, Some(key)) if is_stored => {
@@ -531,7 +545,7 @@ impl Shared {
             },
             at_restart,
             warning,
-            danger: match state.missing_key_signs.as_slice() {
+            danger: match state.missing_key_reasons.as_slice() {
                 [] => state.exposure_warning(),
                 signs => Some(format!("{NO_KEY_WARNING}: {}", signs.join("; "))),
             },
@@ -541,10 +555,10 @@ impl Shared {
         }
     }
 
-    /// Why the next start will not have the keys in use, with a warning for the operator.
+    /// If the next start will not have the keys in use, returns the reason and a warning for the operator.
     fn restart_warning(&self, state: &State) -> Option<(KeysAtRestart, String)> {
         let primary = state.keys.first()?;
-        if let Some(file) = &self.file {
+        if let Some(file) = &self.keyring_file {
             if let Some(reason) = &state.write_error {
                 return Some((KeysAtRestart::Unsaved, unsaved_warning(file.display(), reason)));
             }
@@ -585,7 +599,7 @@ impl std::fmt::Debug for KeyStore {
     }
 }
 
-/// Applies the stored keyring if the configured key opens it, and logs which keys apply.
+/// Replaces `ring` with the stored keyring if the configured key decrypts it, and logs which keys are used.
 fn restore(
     stored: &StoredKeyring,
     key: Option<&Key>,
@@ -602,7 +616,7 @@ fn restore(
                     "the stored keyring {files} is not used; configure the key, or delete these files"
                 );
                 warn!(target: "agent", "{NO_KEY_WARNING}: {sign}");
-                state.missing_key_signs.push(sign);
+                state.missing_key_reasons.push(sign);
             }
             return Ok(());
         }
@@ -654,7 +668,7 @@ fn fingerprints(ring: &Keyring) -> Vec<Fingerprint> {
 }
 
 /// True if both lists have the same primary key, and `all` has each key of `some`.
-fn is_part_of(some: &[Fingerprint], all: &[Fingerprint]) -> bool {
+fn is_subset_with_same_primary(some: &[Fingerprint], all: &[Fingerprint]) -> bool {
     some.first() == all.first() && some.iter().all(|key| all.contains(key))
 }
 
@@ -663,8 +677,8 @@ fn format_list(keys: &[Fingerprint]) -> String {
     keys.join(", ")
 }
 
-/// Saves a ring to the keyring file. If that fails, the old ring is put back, or the error says that the file holds
-/// the new one.
+/// Saves `new` to the keyring file. If that fails after the file was replaced, restores `old`; if that fails
+/// too, the error says so.
 fn save_file(path: &Path, old: &Keyring, new: &Keyring) -> Result<(), Problem> {
     let Err(error) = file::save(path, new) else {
         return Ok(());
@@ -691,22 +705,23 @@ mod tests {
         Keyring::from_keys(keys.iter().map(key).collect()).unwrap()
     }
 
-    /// Starts with a configured key. Returns the store, and the keys that apply.
+    /// Opens a store with this configured key. Returns the store, and the keys that the agent would use.
     fn start(configured: u8, snapshot: Option<&Path>) -> (KeyStore, Vec<Fingerprint>) {
         let mut keys = Some(ring(&[configured]));
         let store = KeyStore::open(&mut keys, None, snapshot).unwrap();
         (store, fingerprints(&keys.unwrap()))
     }
 
+    /// Saves a keyring with these keys, and returns whether a restart would keep it.
     async fn change(store: &KeyStore, keys: &[u8]) -> KeysAtRestart {
         store.clone().save(ring(&[0]), ring(keys), false).await.unwrap();
         // On a busy machine, the write may outlast the wait in `save`.
-        store.run_blocking(Shared::verify_stored).await.unwrap();
+        store.run_blocking(Shared::repair_stored_keyring).await.unwrap();
         store.status().await.at_restart
     }
 
     #[test]
-    fn a_ring_that_cannot_be_saved_is_not_in_the_file() {
+    fn saving_the_keyring_file_writes_the_keys_or_names_the_failed_path() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("keyring.json");
         save_file(&path, &ring(&[1]), &ring(&[1, 2])).unwrap();
@@ -721,7 +736,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_of_reports_causes_few_inspections() {
+    fn file_checks_for_status_requests_are_rate_limited() {
         let (mut state, start) = (State::default(), Instant::now());
         let allowed = (0..3000).filter(|ms| state.may_inspect(start + Duration::from_millis(*ms)));
         assert_eq!(allowed.count(), 3 * INSPECTIONS_PER_SECOND as usize);
@@ -736,7 +751,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_newest_key_is_known_whichever_key_is_the_primary() {
+    async fn the_newest_key_is_reported_until_it_is_the_only_one() {
         let (store, _) = start(1, None);
         let new = fingerprints(&ring(&[2])).pop();
         for (keys, newest) in [(&[1, 2][..], new), (&[2, 1], new), (&[2], None)] {
@@ -746,23 +761,23 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_hanging_disk_does_not_hold_up_a_change_and_is_reported() {
+    async fn a_hanging_disk_is_reported_but_does_not_block_a_key_change() {
         let dir = tempfile::tempdir().unwrap();
         let (store, _) = start(1, Some(dir.path()));
-        let hanging = store.0.disk.lock().await;
+        let hanging = store.0.disk_lock.lock().await;
         assert!(time_to_save(&store).await >= STORE_TIMEOUT);
         // Later changes wait only briefly. On a busy machine, one of them may be slow all the same.
         let is_quick = async || time_to_save(&store).await < STORE_TIMEOUT;
         assert!(is_quick().await || is_quick().await || is_quick().await);
         assert_eq!(store.status().await.at_restart, KeysAtRestart::Unsaved);
         drop(hanging);
-        store.run_blocking(Shared::verify_stored).await.unwrap();
+        store.run_blocking(Shared::repair_stored_keyring).await.unwrap();
         assert_eq!(store.status().await.at_restart, KeysAtRestart::Kept);
         assert_eq!(start(1, Some(dir.path())).1, fingerprints(&ring(&[2])));
     }
 
     #[tokio::test]
-    async fn a_change_under_another_configured_key_replaces_the_obsolete_keyring() {
+    async fn a_key_change_overwrites_a_keyring_stored_under_another_key() {
         let dir = tempfile::tempdir().unwrap();
         change(&start(1, Some(dir.path())).0, &[2]).await;
         let (store, keys) = start(3, Some(dir.path()));
@@ -774,7 +789,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stop_writes_the_keyring_file_that_an_exclusive_rotation_could_not() {
+    async fn shutdown_retries_a_failed_write_of_the_keyring_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("keyring.json");
         let store = KeyStore::open(&mut Some(ring(&[1])), Some(path.clone()), None).unwrap();
@@ -782,7 +797,7 @@ mod tests {
         store.0.state().write_error = Some("full".to_owned());
         store.finish().await;
         // On a busy machine, the write may outlast the wait.
-        let _written = store.0.disk.lock().await;
+        let _written = store.0.disk_lock.lock().await;
         assert!(file::load(&path).unwrap().keys().eq(ring(&[2]).keys()));
     }
 
@@ -798,10 +813,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (store, _) = start(1, Some(&dir.path().join("missing")));
         assert_eq!(change(&store, &[3]).await, KeysAtRestart::Unsaved);
-        drop(store.0.disk.lock().await);
+        drop(store.0.disk_lock.lock().await);
         // The configuration is read in the same job as the write, so this function acts as a slow disk.
         let delay = INSPECT_TIMEOUT + Duration::from_millis(50);
-        store.follow_configuration(move || {
+        store.set_configured_key_reader(move || {
             std::thread::sleep(delay);
             None
         });
@@ -810,7 +825,7 @@ mod tests {
 
     /// The status once all disk access has ended, without another inspection of the files.
     async fn last_result(store: &KeyStore) -> KeysAtRestart {
-        let _idle = store.0.disk.lock().await;
+        let _idle = store.0.disk_lock.lock().await;
         store.0.status().at_restart
     }
 
@@ -836,11 +851,11 @@ mod tests {
         assert_eq!(store.describe_location(), "kept in memory only");
         store.0.verify_file();
         std::fs::create_dir(dir.path()).unwrap();
-        store.0.rewrite_file();
+        store.0.retry_file_write();
         assert_eq!(last_result(&store).await, KeysAtRestart::Kept);
 
         file::save(&path, &ring(&[4])).unwrap();
-        store.0.rewrite_file();
+        store.0.retry_file_write();
         let kept = file::load(&path).unwrap();
         assert!(
             kept.keys().eq(ring(&[4]).keys()),
@@ -857,7 +872,7 @@ mod tests {
         store.clone().save(ring(&[1]), ring(&[2]), true).await.unwrap();
         let lines_of_three_attempts = |text| {
             let lines = Lines::with(text);
-            (0..3).for_each(|_| store.0.verify_stored());
+            (0..3).for_each(|_| store.0.repair_stored_keyring());
             lines.count()
         };
         std::fs::remove_dir_all(&snapshot).unwrap();

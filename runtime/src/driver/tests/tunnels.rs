@@ -1,4 +1,4 @@
-//! A gateway, and hosts that speak to it through tunnels.
+//! Tests of a gateway (a relay) with guests (hosts behind NAT) that connect to it through TCP tunnels.
 
 use super::*;
 use fyrd_core::swim::gateway::GatewayLimits;
@@ -6,24 +6,24 @@ use fyrd_core::wire::Message;
 use fyrd_core::wire::guest::{CARRIER, GuestMessage, Visit, Welcome};
 
 /// A host whose datagrams go through a tunnel.
-struct Tunnelled {
+struct TunnelClient {
     stream: TcpStream,
     envelope: Envelope,
 }
 
-impl Tunnelled {
-    async fn new(gateway: SocketAddr, key: &str) -> Tunnelled {
+impl TunnelClient {
+    async fn new(gateway: SocketAddr, key: &str) -> TunnelClient {
         let mut stream = TcpStream::connect(gateway).await.unwrap();
         stream.write_u8(CARRIER).await.unwrap();
         let keyring = Some(Keyring::new(key.parse().unwrap()));
-        Tunnelled {
+        TunnelClient {
             stream,
             envelope: Envelope::new(keyring, Vec::new(), true),
         }
     }
 
     /// Sends a user message to the gateway, or to another host.
-    async fn say(&mut self, to: Option<SocketAddr>, message: &GuestMessage<'_>) {
+    async fn send(&mut self, to: Option<SocketAddr>, message: &GuestMessage<'_>) {
         let (mut inner, mut plain, mut packet) = (Vec::new(), Vec::new(), Vec::new());
         message.encode(&mut inner);
         Message::User(&inner).encode(&mut plain);
@@ -36,8 +36,9 @@ impl Tunnelled {
         self.stream.write_all(&packet).await.unwrap();
     }
 
-    /// The next user message, and the address that stands before it. `None` if the connection has ended.
-    async fn hear(&mut self) -> Option<(Option<SocketAddr>, Vec<u8>)> {
+    /// Reads the next user message, and the source address in its relay header, if any. `None` if the tunnel
+    /// closed.
+    async fn receive(&mut self) -> Option<(Option<SocketAddr>, Vec<u8>)> {
         let len = timeout(TIMEOUT, self.stream.read_u16()).await.unwrap().ok()?;
         let mut packet = vec![0; len.into()];
         self.stream.read_exact(&mut packet).await.ok()?;
@@ -53,10 +54,10 @@ impl Tunnelled {
         }
     }
 
-    /// Visits the gateway; the pass and the port of the answer.
-    async fn visit(&mut self, visit: Visit<'_>) -> (u64, u16) {
-        self.say(None, &GuestMessage::Visit(visit)).await;
-        let (from, answer) = self.hear().await.expect("an answer");
+    /// Asks the gateway to allocate a port. Returns the token (`pass`) and the port in its response.
+    async fn request_port(&mut self, visit: Visit<'_>) -> (u64, u16) {
+        self.send(None, &GuestMessage::Visit(visit)).await;
+        let (from, answer) = self.receive().await.expect("an answer");
         let Some(Ok(GuestMessage::Welcome(Welcome { pass, port, .. }))) = GuestMessage::decode(&answer)
         else {
             panic!("unexpected {answer:?}");
@@ -66,7 +67,7 @@ impl Tunnelled {
     }
 }
 
-async fn gateway() -> Agent {
+async fn start_gateway() -> Agent {
     let free = Sockets::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
     let port = free.local_addr().port();
     drop(free);
@@ -83,57 +84,57 @@ async fn gateway() -> Agent {
 }
 
 #[tokio::test]
-async fn a_guest_without_udp_reaches_members_from_its_port_and_nobody_else() {
-    let gateway = gateway().await;
-    let mut guest = Tunnelled::new(gateway.addr, KEY).await;
+async fn a_gateway_relays_tunnelled_datagrams_only_to_members() {
+    let gateway = start_gateway().await;
+    let mut guest = TunnelClient::new(gateway.addr, KEY).await;
     let mut visit = Visit {
         node: "laptop",
         ..Visit::default()
     };
-    let (pass, _) = guest.visit(visit).await;
+    let (pass, _) = guest.request_port(visit).await;
     visit.pass = pass;
     let mut port = 0;
     while port == 0 {
-        (_, port) = guest.visit(visit).await;
+        (_, port) = guest.request_port(visit).await;
     }
     let stranger = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let knock = GuestMessage::Visit(visit);
     let own_port = SocketAddr::new(gateway.addr.ip(), port);
     for to in [stranger.local_addr().unwrap(), own_port] {
-        guest.say(Some(to), &knock).await;
+        guest.send(Some(to), &knock).await;
     }
-    let (from, message) = guest.hear().await.expect("the visit to its own port");
+    let (from, message) = guest.receive().await.expect("the visit to its own port");
     assert_eq!(from, Some(own_port));
     assert_eq!(GuestMessage::decode(&message), Some(Ok(knock)));
     let unheard = stranger.try_recv(&mut [0; 2000]).expect_err("no member is there");
     assert_eq!(unheard.kind(), io::ErrorKind::WouldBlock);
-    // It stays a guest for longer than strangers may hold a connection.
+    // A guest's tunnel outlives the timeout that applies to other connections.
     tokio::time::sleep(Duration::from_millis(2500)).await;
-    assert_eq!(guest.visit(visit).await.1, port);
-    // Another connection takes its place.
-    let mut second = Tunnelled::new(gateway.addr, KEY).await;
-    visit.pass = second.visit(visit).await.0;
-    assert_eq!(second.visit(visit).await.1, port);
-    guest.say(None, &knock).await;
-    while guest.hear().await.is_some() {}
+    assert_eq!(guest.request_port(visit).await.1, port);
+    // A second tunnel of the same guest replaces the first.
+    let mut second = TunnelClient::new(gateway.addr, KEY).await;
+    visit.pass = second.request_port(visit).await.0;
+    assert_eq!(second.request_port(visit).await.1, port);
+    guest.send(None, &knock).await;
+    while guest.receive().await.is_some() {}
     gateway.handle.stop().await;
 }
 
 #[tokio::test]
-async fn a_connection_without_a_guest_does_not_last() {
-    let gateway = gateway().await;
+async fn a_gateway_closes_tunnels_that_do_not_register_as_guests() {
+    let gateway = start_gateway().await;
     let begun = Instant::now();
-    let mut silent = Tunnelled::new(gateway.addr, KEY).await;
-    let mut stranger = Tunnelled::new(gateway.addr, OTHER_KEY).await;
-    let mut member = Tunnelled::new(gateway.addr, KEY).await;
+    let mut silent = TunnelClient::new(gateway.addr, KEY).await;
+    let mut stranger = TunnelClient::new(gateway.addr, OTHER_KEY).await;
+    let mut member = TunnelClient::new(gateway.addr, KEY).await;
     let parcel = GuestMessage::Parcel(Default::default());
-    stranger.say(None, &parcel).await;
-    member.say(None, &parcel).await;
-    assert_eq!(stranger.hear().await, None);
+    stranger.send(None, &parcel).await;
+    member.send(None, &parcel).await;
+    assert_eq!(stranger.receive().await, None);
     assert!(begun.elapsed() < Duration::from_secs(1), "no key opens it");
-    assert_eq!(silent.hear().await, None);
+    assert_eq!(silent.receive().await, None);
     assert!(begun.elapsed() < Duration::from_secs(2), "it has said nothing");
-    assert_eq!(member.hear().await, None);
+    assert_eq!(member.receive().await, None);
     assert!(begun.elapsed() >= Duration::from_secs(2), "it is a member");
     gateway.handle.stop().await;
 }

@@ -31,7 +31,7 @@ use fyrd_core::serf::{Answer, Command, KeyReport, Member, PAST_DEADLINE, QueryKe
 use fyrd_core::swim::measures::Tally;
 use fyrd_core::wire::WireCoordinate;
 use fyrd_runtime::clock;
-use fyrd_runtime::driver::{OwnKey, QueryAnswers, Stopped};
+use fyrd_runtime::driver::{LocalKey, QueryAnswers, Stopped};
 use fyrd_runtime::hosts::away;
 use fyrd_runtime::hosts::lead::Rotation;
 use fyrd_runtime::members::sites::count_ready;
@@ -220,13 +220,13 @@ impl Backend for Agent {
         }
     }
 
-    async fn own_keys(&self, change: Option<Change>) -> Result<Vec<OwnKey>, Problem> {
+    async fn own_keys(&self, change: Option<Change>) -> Result<Vec<LocalKey>, Problem> {
         encryption::require_last_step(&self.0.driver).await?;
-        let changed = self.0.driver.own_keys(change).await;
+        let changed = self.0.driver.local_keys(change).await;
         changed.map_err(|Stopped| SHUTDOWN_ERROR)?.map_err(Problem::from)
     }
 
-    async fn open_key(&self, text: &str) -> Result<Vec<OwnKey>, Problem> {
+    async fn open_key(&self, text: &str) -> Result<Vec<LocalKey>, Problem> {
         let hosts = self.0.hosts.as_ref().ok_or(NO_HOST_KEYS)?;
         encryption::require_last_step(&self.0.driver).await?;
         let member = away::open(hosts, &self.0.driver, text).await?;
