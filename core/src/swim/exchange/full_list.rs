@@ -8,7 +8,7 @@ use crate::swim::questions::Exchange;
 use crate::swim::{Context, encoded};
 use crate::wire::message::{PushNodeState, PushPull, RefusedNodes};
 
-/// Starts a push/pull without asking whether the member accepts digests.
+/// Starts a push/pull with the full list, without asking whether the peer accepts range digests.
 pub fn start(cx: &mut Context<'_>, members: &Members, peer: &Arc<Facts>) {
     let plain = encode_state(cx, members, false, false);
     let exchange = Exchange::PushPull(Arc::clone(peer));
@@ -28,8 +28,8 @@ pub fn encode_state(cx: &Context<'_>, members: &Members, join: bool, with_older_
     encoded(|out| message.encode(out))
 }
 
-/// The records for a push/pull. The list of a node that hears no gossip is out of date, and its own entry would bring
-/// back a dead address.
+/// The records to send in a push/pull: none while this node is withdrawn, because no member reaches it. Its
+/// list is then out of date, and its own entry would revive an address that does not work.
 pub fn listed(members: &Members) -> impl Iterator<Item = &Record> {
     members.iter().filter(|_| !members.is_withdrawn)
 }
@@ -46,7 +46,7 @@ pub fn wire_node(record: &Record) -> PushNodeState<'_> {
     }
 }
 
-/// The facts of a peer of which only the address is known.
+/// Makes up the facts for a peer of which only the address is known. The address serves as its name.
 pub fn placeholder_facts(cx: &Context<'_>, peer: SocketAddr) -> Arc<Facts> {
     Arc::new(Facts {
         name: peer.to_string().into(),

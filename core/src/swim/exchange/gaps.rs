@@ -1,4 +1,5 @@
-//! Asks peers for missing user events while later ones are held (docs/internals/user-events.md#the-order-of-events).
+//! Fetches missing user events from peers. A missing event for which later ones are held back is called a gap
+//! (docs/internals/user-events.md#the-order-of-events).
 //!
 //! Gossip closes most gaps within a gossip interval. For a gap that lasts longer, this node starts push/pulls, at the rate
 //! of [`Repair`]. Exchanges for other reasons do not delay them: this node may be the only one to know whom to ask.
@@ -17,30 +18,31 @@ use crate::swim::{Context, SyncReason};
 use crate::time::Time;
 use crate::timers::Backoff;
 
-/// Schedules the push/pulls for the first gap.
+/// Schedules the push/pulls that close the earliest gap.
 #[derive(Debug, Default)]
 pub struct Gaps {
     /// The gap for which the timer is set.
     watched: Option<u64>,
-    /// The number of push/pulls that have not closed it.
+    /// The number of push/pulls that have failed to close the watched gap.
     attempts: u32,
     /// When the last push/pull for any gap began.
     last_attempt: Option<Time>,
-    /// The sender of the last gossip.
+    /// The sender of the last user message that came by gossip.
     last_sender: Option<SocketAddr>,
     /// The peer whose gossip revealed the gap. It is closer to the events' origin, so it is asked first.
     revealed_by: Option<SocketAddr>,
 }
 
 impl Gaps {
-    /// Call this for each message of the delegate.
+    /// Records the sender of a gossiped user message, which may reveal a gap.
     pub fn note_gossip(&mut self, from: SocketAddr) {
         self.last_sender = Some(from);
     }
 
     /// Sets the timer if a gap has opened. Call this after each input.
     pub fn watch(&mut self, cx: &mut Context<'_>) {
-        // The pause after failed attempts can outlast their gap, and must not delay the next one.
+        // The backoff after failed attempts can outlast their gap, and must not delay the repair of the next
+        // gap.
         if self.attempts > 1 && cx.delegate.gap() != self.watched {
             self.watched = None;
         }
@@ -79,7 +81,8 @@ impl Gaps {
         cx.timers.set(next, Timer::Gap);
     }
 
-    /// The earliest time for the next push/pull. A new gap is new evidence, so its pauses start again from the least one.
+    /// The earliest time for the next push/pull. The backoff doubles with each attempt, and restarts for a
+    /// new gap.
     fn next_attempt(&self, cx: &Context<'_>, members: usize) -> Time {
         let min_pause = push_pull_interval(cx.config.profile.repair_interval, members);
         let pause = Backoff::new(min_pause, Duration::MAX).pause(self.attempts.saturating_sub(1));
@@ -93,7 +96,7 @@ mod tests {
     use crate::swim::testing::start;
 
     #[test]
-    fn a_new_gap_does_not_wait_for_the_long_pause_of_the_last_one() {
+    fn a_new_gap_resets_the_backoff_of_the_previous_gap() {
         for (attempts, gap, expected) in [(5, 2, (Some(2), 0)), (5, 1, (Some(1), 5)), (1, 2, (Some(1), 1))] {
             let (_, mut lab) = start(1);
             let mut gaps = Gaps {

@@ -21,7 +21,7 @@ use crate::swim::timers::Timer;
 use crate::swim::{Context, PeerError, encoded};
 use crate::wire::message::{PushPull, StreamMessage};
 
-/// The steps that joins may take.
+/// How far joins may proceed. They are restricted while this node has no tested address to announce.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum JoinMode {
     /// Joins exchange states with their targets.
@@ -29,14 +29,15 @@ pub enum JoinMode {
     Open,
     /// Joins preview a target: they read its member list, and then wait.
     ReadOnly,
-    /// Joins wait.
+    /// Joins contact no target, and wait.
     Closed,
 }
 
 /// If a target has not sent its member list after this time, the next target is asked as well.
 const PREVIEW_STAGGER: Duration = Duration::from_millis(250);
 
-/// Where UDP is blocked, the tunnel to a gateway alone takes two seconds.
+/// The minimum time that a join waits for a port. Where UDP is blocked, opening the tunnel to a gateway alone
+/// takes two seconds.
 const MIN_PORT_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// The time for which a join waits for a port at a gateway.
@@ -61,7 +62,7 @@ struct Join {
 pub struct Joins {
     open: BTreeMap<JoinId, Join>,
     mode: JoinMode,
-    /// The number of member lists that may be read at a time, or 0 if no timer is set that raises the number.
+    /// The number of previews that may run at a time. A timer raises it; it is 0 while that timer is not set.
     max_previews: usize,
     /// The last node that could not be joined because its encryption differs.
     pub mismatch: Option<(SocketAddr, Mismatch)>,
@@ -69,8 +70,8 @@ pub struct Joins {
 
 impl Joins {
     /// Begins a join. Several targets are contacted at a time. When all have ended,
-    /// [`Delegate::join_ended`](crate::swim::delegate::Delegate::join_ended) is called. `mode` tells how far the
-    /// join may go until [`Joins::release`] is called.
+    /// [`Delegate::join_ended`](crate::swim::delegate::Delegate::join_ended) is called. `mode` limits how far
+    /// all joins proceed until [`Joins::release`] is called.
     pub fn begin(
         &mut self,
         cx: &mut Context<'_>,
@@ -109,7 +110,7 @@ impl Joins {
         self.mode
     }
 
-    /// Fails all targets that wait.
+    /// Fails all targets that have not been contacted yet, with `reason` as the error.
     pub fn refuse(&mut self, cx: &mut Context<'_>, members: &Members, reason: &str) {
         for join in self.open.values_mut() {
             let fail = |contact: Contact| (contact.addr, Failure::new(Cause::Local, reason));
@@ -130,7 +131,7 @@ impl Joins {
         }
     }
 
-    /// Allows one more member list to be read at a time, if a target waits.
+    /// Handles the preview timer: allows one more concurrent preview if a target is still waiting.
     pub fn allow_next_preview(&mut self, cx: &mut Context<'_>, members: &Members) {
         if self.mode != JoinMode::ReadOnly || self.open.values().all(|join| join.waiting.is_empty()) {
             self.max_previews = 0;
@@ -141,7 +142,7 @@ impl Joins {
         self.release(cx, members, JoinMode::ReadOnly);
     }
 
-    /// Handles a target whose member list was read. The join comes back to it when joins are open.
+    /// Records that a target's member list was read. The target is queued again, for the real push/pull.
     pub fn end_preview(&mut self, id: JoinId, addr: SocketAddr) {
         if let Some(join) = self.open.get_mut(&id) {
             join.running -= 1;
@@ -149,7 +150,7 @@ impl Joins {
         }
     }
 
-    /// Ends a join that has waited for an address of this node for too long.
+    /// Fails a join that has timed out while this node was waiting for a port at a gateway.
     pub fn give_up(&mut self, cx: &mut Context<'_>, id: JoinId) {
         let Some(join) = self.open.remove(&id) else { return };
         let failure = || {
@@ -203,8 +204,9 @@ impl Joins {
         }
     }
 
-    /// Called when the ping of a target over a stream has ended. The push/pull with the target begins only if
-    /// the node there has answered to the expected name, or turns out to be another member that is missing.
+    /// Continues with a target after its TCP ping. The push/pull begins if the node there has acked the
+    /// expected `name`, or if `name` is empty. Otherwise the target fails, unless its member list is worth
+    /// reading to identify it.
     pub fn handle_ping_result(
         &mut self,
         cx: &mut Context<'_>,
@@ -245,11 +247,11 @@ impl Joins {
         self.end_target(cx, members, id, to, Err(failure));
     }
 
-    /// Takes the member list of a target that has not answered to `name`. Hosts can come back with each other's
-    /// addresses, so the push/pull begins if the node there is any member that this node is looking for.
+    /// Handles the member list of a target that has not acked a ping to `name`. Hosts can restart with each
+    /// other's addresses, so the push/pull begins if the node there is any known or missing member.
     ///
-    /// It also begins with a seed that has the key and is alone, as a renamed seed is. One with other members may be in
-    /// another cluster with the same key.
+    /// It also begins with a seed that has this node's key and no other members, as after a rename of the
+    /// seed. A seed with other members may belong to another cluster with the same key.
     pub fn handle_identity(
         &mut self,
         cx: &mut Context<'_>,
@@ -266,7 +268,7 @@ impl Joins {
             let addr = RawAddr::from_bytes(node.addr).map(|addr| addr.socket(node.port));
             node.state == State::Alive.code() && addr == Some(to)
         });
-        // The member may have been met by another join in the meantime.
+        // Another join may have added the member to the list in the meantime.
         let is_known =
             |name: &str| sought.iter().any(|facts| *facts.name == *name) || members.by_name(name).is_some();
         if at_target.any(|node| !cx.is_me(node.name) && (is_lone_seed || is_known(node.name))) {
@@ -281,7 +283,7 @@ impl Joins {
         self.end_target(cx, members, id, to, Err(failure));
     }
 
-    /// Call this when the exchange with a target has succeeded or failed.
+    /// Records the outcome of the exchange with a target, and contacts the next target or ends the join.
     pub fn end_target(
         &mut self,
         cx: &mut Context<'_>,
@@ -320,8 +322,8 @@ impl Joins {
     }
 }
 
-/// Starts the push/pull with a target of a join. Unless joins are open, the message names no member, not even this
-/// node.
+/// Starts the push/pull with a target of a join. Unless `mode` is `Open`, it is a preview, whose request
+/// names no member, not even this node.
 fn dial(cx: &mut Context<'_>, members: &Members, id: JoinId, to: SocketAddr, mode: JoinMode) {
     let plain = match mode {
         JoinMode::Open => encode_state(cx, members, true, false),
@@ -342,7 +344,7 @@ fn exchange_for(id: JoinId, to: SocketAddr, mode: JoinMode) -> Exchange {
     }
 }
 
-/// A push/pull that names no member. The peer answers with its own list.
+/// Encodes a push/pull request that names no member. The peer answers with its own list, and learns nothing.
 pub fn empty_state() -> Vec<u8> {
     let nothing = PushPull {
         join: true,
@@ -366,12 +368,14 @@ fn wrong_name_failure(cx: &mut Context<'_>, to: SocketAddr, name: &str) -> Failu
     Failure::protocol(format!("the node at that address is not named {name}"))
 }
 
-/// Returns true if the peer has ended the stream. A timeout or a refused connection says nothing about who it is.
+/// Returns true if the peer has closed or reset the stream, or sent an invalid reply. A timeout or a refused
+/// connection says nothing about the peer's identity.
 fn is_hang_up(failure: &Failure) -> bool {
     matches!(failure.cause, Cause::Closed | Cause::Reset | Cause::Protocol)
 }
 
-/// Like [`wrong_name_failure`], for a target that has not told its name. A node with another label answers nothing.
+/// Like [`wrong_name_failure`], for a target that has closed the stream without giving its name, as a node
+/// with another `-label` does.
 fn unidentified_failure(cx: &mut Context<'_>, members: &Members, to: SocketAddr, name: &str) -> Failure {
     if members
         .by_name(name)
@@ -395,7 +399,7 @@ mod tests {
     use crate::time::Time;
 
     #[test]
-    fn a_member_that_hangs_up_after_its_leave_is_not_suspected_of_another_label() {
+    fn the_join_error_suggests_a_wrong_label_unless_the_member_has_left() {
         for (from, blames_label) in [("b", false), ("c", true)] {
             let (mut swim, mut lab) = start(1);
             let cx = &mut lab.at(Time::ZERO);

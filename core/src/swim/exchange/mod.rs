@@ -1,4 +1,13 @@
-//! Push/pulls: this node and a peer exchange their states, at a join or for repair.
+//! Push/pulls: this node and a peer exchange their states over TCP, at a join or to repair what gossip has
+//! lost.
+//!
+//! | term | meaning |
+//! | --- | --- |
+//! | state | a node's member list, and the user state of its delegate (Serf's clocks, intents and events) |
+//! | target | one of the addresses that a join contacts |
+//! | preview | a push/pull that only reads the peer's member list, and announces nothing |
+//! | range | a part of the state, with one digest; peers exchange only the ranges whose digests differ |
+//! | gap | a missing user event, behind which later events are held back |
 
 pub mod full_list;
 pub mod gaps;

@@ -1,4 +1,5 @@
-//! Push/pulls: two nodes exchange all that they know (docs/internals/protocol.md#a13-merging-a-pushpull).
+//! Answers push/pulls, and merges a peer's state into this node's
+//! (docs/internals/protocol.md#a13-merging-a-pushpull).
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -19,19 +20,19 @@ use crate::time::Time;
 use crate::wire::deflate;
 use crate::wire::message::{Alive, PushNodeState, PushPull, RefusedNodes, StreamMessage};
 
-/// The time for which an answer to a push/pull is reused, for each listed member. This is far longer than the
-/// microsecond or two that encoding takes for each member. So a seed has time for its other work even while
-/// thousands of nodes join through it.
+/// The lifetime of a cached push/pull reply, per listed member. This is far longer than the microsecond or
+/// two that encoding takes per member. So a seed has time for its other work even while thousands of nodes
+/// join through it.
 const CACHE_TTL_PER_MEMBER: Duration = Duration::from_micros(100);
 
-/// With fewer members than this, each push/pull gets an answer of its own. That costs little, and sixty nodes
-/// that start together know each other at once.
+/// With fewer members than this, replies are not cached. Encoding costs little then, and fresh replies let
+/// sixty nodes that start together learn of each other at once.
 const MIN_MEMBERS_FOR_CACHE: usize = 200;
 
 /// The number of gossip intervals after which most members know a new member.
 const JOIN_SPREAD_INTERVALS: u32 = 3;
 
-/// An answer to a push/pull that may be used again.
+/// An encoded push/pull reply, and the parameters that a request must match to reuse it.
 #[derive(Debug)]
 struct CachedReply {
     created: Time,
@@ -52,8 +53,8 @@ pub struct ReplyCache {
 impl ReplyCache {
     /// Returns the encoded state of this node, which may be a moment old.
     ///
-    /// If the state lacks a new member, the peer hears of the member by gossip, which goes on for longer. But
-    /// no answer lacks a user event, because gossip about the event may have ended already.
+    /// A cached reply may lack a new member, which the peer then learns by gossip. It never lacks a user
+    /// event, because the gossip about the event may have ended already.
     pub fn answer(&mut self, cx: &Context<'_>, members: &Members, request: &PushPull<'_>) -> Vec<u8> {
         self.expire(cx, members);
         let mut digest = Vec::new();
@@ -82,9 +83,8 @@ impl ReplyCache {
         plain
     }
 
-    /// Drops the last answer when it is too old to be used again. Call this regularly, so that the answer
-    /// does not stay in memory. An answer may be used for longer if this process is slow, because its gossip
-    /// is slow, too.
+    /// Drops the cached reply once it is too old to reuse. Call this regularly, to free its memory. The
+    /// lifetime is longer while this process is slow, because its gossip is slow too.
     pub fn expire(&mut self, cx: &Context<'_>, members: &Members) {
         let number = u32::try_from(members.len()).unwrap_or(u32::MAX);
         let ttl = CACHE_TTL_PER_MEMBER.saturating_mul(number) + cx.slowness.slack();
@@ -112,7 +112,7 @@ pub fn merge_reply(
     merge(cx, liveness, state_in(result)?, Side::Reply { ignore_old }).map_err(Failure::protocol)
 }
 
-/// The state in the answer to a push/pull.
+/// Extracts the peer's state from the result of a push/pull. Any other reply is an error.
 pub fn state_in<'a>(
     result: Result<Option<&'a StreamMessage<'a>>, Failure>,
 ) -> Result<&'a PushPull<'a>, Failure> {
@@ -140,13 +140,13 @@ pub fn merge_request(cx: &mut Context<'_>, liveness: &mut Liveness, from: Socket
     }
 }
 
-/// The message of a push/pull that a peer's state comes from.
+/// Whether a peer's state came in the request or in the reply of a push/pull.
 enum Side {
     Request,
     Reply { ignore_old: bool },
 }
 
-/// Merges the state of a peer. If the versions of any node do not fit, nothing is merged.
+/// Merges the state of a peer. If the protocol versions of any node are incompatible, nothing is merged.
 fn merge(
     cx: &mut Context<'_>,
     liveness: &mut Liveness,
@@ -184,9 +184,9 @@ fn merge(
     Ok(())
 }
 
-/// Returns true if a list has many new members that no other member needs to hear of from this node. That is so if the
-/// peer lists all live members of this node, except a few that have restarted as well and look for their members
-/// themselves. Otherwise this node may be the only link between two clusters.
+/// Returns true if this node is only catching up: the list has many new members, and they need not be
+/// broadcast. That is so if the peer lists all live members of this node, except a few that have restarted as
+/// well and rejoin by themselves. Otherwise this node may be the only link between two clusters.
 fn is_only_behind(cx: &Context<'_>, members: &Members, remote: &PushPull<'_>) -> bool {
     let is_new = |node: &&PushNodeState<'_>| members.find(node.name).is_none();
     let alive = || {
@@ -202,8 +202,8 @@ fn is_only_behind(cx: &Context<'_>, members: &Members, remote: &PushPull<'_>) ->
     unlisted.len() < MIN_MEMBERS_FOR_RANGES && unlisted.iter().all(|name| cx.delegate.remembers(name))
 }
 
-/// Returns true if the answer to a push/pull lacks so many live members that they may have been merged without a
-/// broadcast.
+/// Returns true if the peer's reply lacks many of this node's live members. This node may have merged them
+/// without a broadcast, so gossip will not bring them to the peer.
 pub fn lacks_many(
     cx: &Context<'_>,
     members: &Members,
@@ -261,7 +261,8 @@ fn merge_node(cx: &mut Context<'_>, liveness: &mut Liveness, node: &PushNodeStat
                     vsn: [0; 6],
                 });
             }
-            // An accusation in this node's name counts as a confirmation, which all members broadcast again.
+            // A suspicion in this node's name counts as a confirmation, which all members broadcast again. An
+            // overloaded node does not add to that traffic.
             let is_other_suspect = state == State::Suspect.code() && !cx.is_me(node.name);
             if is_other_suspect && cx.slowness.is_overloaded(cx.now, &liveness.view.members) {
                 return;
@@ -274,8 +275,8 @@ fn merge_node(cx: &mut Context<'_>, liveness: &mut Liveness, node: &PushNodeStat
     }
 }
 
-/// Logs the first member of a peer's list that this node cannot list. Every push/pull repeats the problem, so
-/// it is logged less and less often.
+/// Counts the entries of a peer's list that the decoder has rejected, and logs the first one. Every push/pull
+/// repeats the problem, so it is logged less and less often.
 fn note_refused_nodes(cx: &mut Context<'_>, nodes: &RefusedNodes<'_>) {
     let Some((name, reason)) = &nodes.first else {
         return;
@@ -283,7 +284,7 @@ fn note_refused_nodes(cx: &mut Context<'_>, nodes: &RefusedNodes<'_>) {
     cx.peer_errors.refused += nodes.count;
     cx.peer_errors.lists_with_refused_nodes += 1;
     if cx.peer_errors.lists_with_refused_nodes.is_power_of_two() {
-        // If the name is not text, only the reason is logged.
+        // The name is empty if it was not valid text. Then only the reason is logged.
         let name = if name.is_empty() {
             String::new()
         } else {
@@ -315,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_that_ask_in_the_same_moment_get_the_same_answer_unless_there_are_events() {
+    fn a_cached_reply_is_reused_until_it_expires_or_a_user_event_arrives() {
         let (mut swim, mut lab) = start(1);
         for host in 1..=210 {
             swim.detector
@@ -344,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn an_overloaded_node_adopts_only_failures_from_a_list_and_no_suspicions() {
+    fn an_overloaded_node_merges_dead_entries_but_skips_suspect_entries() {
         for (late_timers, state, suspects) in [
             (0, State::Suspect, 1),
             (2, State::Suspect, 0),

@@ -1,10 +1,11 @@
-//! Push/pulls that carry only the ranges whose digests differ (docs/internals/membership.md#range-digests).
+//! Push/pulls that split the state into ranges, and transfer only the ranges whose digests differ
+//! (docs/internals/membership.md#range-digests).
 //!
 //! 1. The ack of a stream ping shows whether the peer accepts digests. Any other peer gets the full list.
 //! 2. The request has this node's own entry, and the digests of the list that it expects the peer to have.
 //! 3. The reply has the ranges that differ. This node fills in the others from the expected list, so the merge and the
 //!    address checks see the peer's full list.
-//! 4. If the peer lacks anything, a second stream brings it.
+//! 4. If the peer lacks any entries, this node sends them on a second stream.
 
 use std::net::SocketAddr;
 
@@ -23,17 +24,18 @@ use crate::wire::ranges::{ACCEPTS_RANGES, DEFERRED, DIGEST_LEN, Ranges, SAME, SE
 /// A list with fewer members is sent in full, because that costs less than the additional streams.
 pub(super) const MIN_MEMBERS_FOR_RANGES: usize = 12;
 
-/// With more bytes of user events, digests pay off in a cluster of any size.
+/// With more bytes of user events than this, range digests pay off in a cluster of any size.
 const MIN_EVENT_BYTES_FOR_RANGES: usize = 32 << 10;
 
-/// A message takes no more ranges of members once they have this many bytes.
+/// Once the member ranges in a message reach this size, further ones are deferred to the next request.
 const RANGE_BYTES_MAX: usize = 4 << 20;
 
-/// The highest number of requests in a row to a peer that defers ranges. It is enough for the largest list.
+/// The maximum number of requests in a row to a peer that defers ranges. It is enough for the largest list.
 const ROUNDS_MAX: u32 = 64;
 
 impl List {
-    /// This node's list, with the members and events that it remembers from its last run.
+    /// The state that this node expects a peer to have: its own, plus the members and events from its last
+    /// run.
     fn expected(cx: &Context<'_>, members: &Members) -> List {
         let with_withheld = cx.delegate.state_with_withheld_events();
         List {
@@ -57,7 +59,7 @@ fn contents_of<'a>(nodes: impl Iterator<Item = &'a Record>, state: &'a [u8]) -> 
     Contents::read(nodes.map(wire_node).collect(), state).unwrap_or_default()
 }
 
-/// Returns true if the profile allows digests. Without repair, a node exchanges states as Serf does.
+/// Returns true if the profile allows range digests. One that behaves as Serf always exchanges full lists.
 pub fn are_enabled(cx: &Context<'_>) -> bool {
     !cx.config.profile.behaves_as_serf()
 }
@@ -70,7 +72,7 @@ pub fn are_worthwhile(cx: &Context<'_>, members: &Members) -> bool {
             || members.len() + cx.delegate.unmet().len() >= MIN_MEMBERS_FOR_RANGES)
 }
 
-/// A ping that any node answers, and that tells it nothing about this node.
+/// Encodes a ping without names. Any node acks it, and learns nothing about this node.
 pub fn anonymous_ping(seq_no: u32) -> Vec<u8> {
     let ping = Ping {
         seq_no,
@@ -92,7 +94,7 @@ pub struct Reply<'a> {
     contents: Contents<'a>,
 }
 
-/// Starts `exchange` with a peer that accepts digests.
+/// Starts `exchange` as a push/pull with range digests. The peer at `to` must accept them.
 pub fn request(cx: &mut Context<'_>, members: &Members, exchange: Exchange, to: SocketAddr) {
     request_in_round(cx, members, exchange, to, 1);
 }
@@ -141,7 +143,8 @@ fn request_in_round(cx: &mut Context<'_>, members: &Members, exchange: Exchange,
     cx.dial(exchange, to, plain, cx.config.profile.tcp_timeout);
 }
 
-/// The reply to a push/pull, or `None` if that has no digests.
+/// Encodes the reply to a request with range digests. `None` if the peer must get the full list instead,
+/// because the request has no valid digests or the profile disables them.
 pub fn answer(
     cx: &mut Context<'_>,
     members: &Members,
@@ -162,7 +165,7 @@ pub fn answer(
     let verdict = |(own, theirs): (&Summary, &[u8])| if own.digest() == theirs { SAME } else { SENT };
     let mut verdicts: Vec<u8> = pairs.map(verdict).collect();
     defer_excess(cx, layout, &summaries, &mut verdicts);
-    // The peer has to know how it is listed, even as dead or left.
+    // Always send the range with the peer's own entry, so that it learns if it is listed as dead or left.
     if let Some(verdict) = verdicts.get_mut(request.own as usize) {
         *verdict = SENT;
     }
@@ -196,7 +199,7 @@ fn encode(contents: Contents<'_>, join: bool, ranges: Ranges<'_>) -> Vec<u8> {
 }
 
 impl Request {
-    /// Returns `None` unless the message is a valid reply with ranges.
+    /// Parses the reply to this request. Returns `None` unless it is a valid reply with ranges.
     pub fn read<'a>(&self, message: &'a PushPull<'a>) -> Option<Reply<'a>> {
         let ranges = Ranges::of(message.user_state);
         if ranges.verdicts.len() != self.layout.len() {
@@ -209,7 +212,8 @@ impl Request {
         })
     }
 
-    /// The peer's list, without the deferred ranges. `state` receives the state of the delegate.
+    /// Reconstructs the peer's full state from the ranges that it has sent and those that matched. Deferred
+    /// ranges are missing. `state` is the buffer for the delegate's part.
     pub fn restore<'a>(&'a self, reply: &Reply<'a>, state: &'a mut Vec<u8>) -> PushPull<'a> {
         let mut same = self.expected.contents();
         same.retain_hashed();
@@ -225,7 +229,8 @@ impl Request {
     }
 
     /// Sends the peer what it lacks, and asks for the deferred ranges. Call this after the peer's list was merged.
-    /// `reply` is `None` if the peer has answered with its full list: it was replaced since its ack.
+    /// `reply` is `None` if the peer has answered with its full list, because another version has replaced it
+    /// since its ack. It then gets a full push/pull.
     pub fn follow_up(&self, cx: &mut Context<'_>, members: &Members, reply: Option<&Reply<'_>>) {
         let Some(announced) = self.announced else { return };
         let Some(reply) = reply else {
@@ -239,6 +244,9 @@ impl Request {
         }
     }
 
+    /// Sends the peer, on a second stream, the entries of the differing ranges that it lacks or has in
+    /// another version. `announced` is the hash of this node's own entry, which the peer has from the
+    /// request.
     fn push_missing(&self, cx: &mut Context<'_>, members: &Members, reply: &Reply<'_>, announced: u64) {
         let layout = self.layout;
         let state = cx.delegate.local_state(false);

@@ -1,7 +1,8 @@
 //! Starts every push/pull outside a join: chooses its peer, and counts it by its reason.
 //!
-//! Only digests and gaps are limited to the rate of [`Repair`](crate::swim::gossip::repair::Repair), because they can repeat
-//! without end. The other reasons are single events, and a move has a deadline.
+//! Only push/pulls for differing digests and for missing events are rate-limited, by
+//! [`Repair`](crate::swim::gossip::repair::Repair), because they can repeat without end. The other reasons
+//! occur once, and an address change has a deadline.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,12 +14,12 @@ use crate::swim::members::{Facts, Members, NodeId, Record, State};
 use crate::swim::questions::Exchange;
 use crate::swim::{Context, SyncReason};
 
-/// The other side of a push/pull.
+/// Selects the peer of a push/pull.
 #[derive(Clone, Copy)]
 pub enum Peer<'a> {
     Member(&'a Arc<Facts>),
-    /// The node at this address, which need not be the one that it announces. A node that has not joined yet leaves
-    /// the push/pull to its join, which may have to ignore older events.
+    /// The node at this address, which need not be the one that it announces. If this node has not joined
+    /// yet, no push/pull starts: that is left to the join, which may have to ignore older events.
     At(SocketAddr),
     /// A random live member.
     Any,
