@@ -1,4 +1,4 @@
-//! Dispatches each message and each result of an exchange to the part of the detector that decides.
+//! Dispatches each received message, and the result of each TCP exchange, to the detector's components.
 
 use std::net::SocketAddr;
 
@@ -16,7 +16,8 @@ use crate::wire::message::{Ack, Message, StreamMessage};
 use crate::wire::ranges::Ranges;
 
 impl Detector {
-    /// Notes that a datagram of `len` bytes has arrived from the member that announces `member_addr`.
+    /// Records a received datagram of `len` bytes, for the amplification limit and as evidence of
+    /// connectivity. `member_addr` is the advertised address of its sender.
     pub fn note_arrival(
         &mut self,
         cx: &mut Context<'_>,
@@ -25,15 +26,15 @@ impl Detector {
         len: usize,
     ) {
         self.responder.note_arrival(from, len);
-        // A node answers its own queries by datagram, too. Such a datagram does not show that another member
-        // is there.
+        // A node also sends datagrams to itself, when it answers its own queries. They do not prove
+        // connectivity.
         if member_addr != cx.config.facts.socket() {
             self.liveness.note_message(cx, Some(member_addr));
         }
     }
 
-    /// Handles one message of a datagram. `member_addr` is the announced address of its sender. A ping without a
-    /// source is answered at `from`, where it came from.
+    /// Handles one message of a datagram. `member_addr` is the advertised address of its sender. A ping that
+    /// names no source address is answered at `from`, the datagram's source.
     pub fn handle_message(
         &mut self,
         cx: &mut Context<'_>,
@@ -81,10 +82,11 @@ impl Detector {
         }
     }
 
-    /// Passes an ack to the part that waits for it. The sequence number shows which part that is.
+    /// Dispatches an ack to the component that sent the ping with its sequence number.
     pub fn handle_ack(&mut self, cx: &mut Context<'_>, from: SocketAddr, ack: &Ack<'_>) {
-        // If another member announces this node's address, this node sends the acks for that member to
-        // itself. Such an ack may have the same sequence number as one of this node's pings.
+        // If another member advertises this node's address, this node sends its acks for that member to
+        // itself. Such an ack may have the same sequence number as one of this node's pings, so it is
+        // ignored.
         let is_own = from == cx.config.facts.socket();
         let liveness = &mut self.liveness;
         match cx.questions.get(ack.seq_no) {
@@ -111,15 +113,15 @@ impl Detector {
                 }
             }
             Some(Purpose::MoveNotice) => self.move_notices.handle_ack(cx, &liveness.view.members, ack),
-            // These pings are sent over streams, and so are their answers.
+            // These pings are sent over TCP, so their acks never arrive as datagrams.
             Some(Purpose::Control(..) | Purpose::Join(..)) => {}
-            // The path layer takes these.
+            // The path layer handles these.
             Some(Purpose::Gateway | Purpose::Nearby(_) | Purpose::Watch | Purpose::Echo) | None => {}
         }
     }
 
-    /// Handles the message of a stream that a peer has opened. If there is a reply, it is sent before this
-    /// method returns. With `needs_full_list`, peers are not offered range digests.
+    /// Handles the message of an inbound TCP stream, and sends any reply before it returns. With
+    /// `needs_full_list`, push/pulls exchange the whole member list instead of range digests.
     pub fn handle_stream(
         &mut self,
         cx: &mut Context<'_>,
@@ -139,7 +141,8 @@ impl Detector {
                     let plain = plain.unwrap_or_else(|| self.reply_cache.answer(cx, members, remote));
                     cx.delegate.reply(stream, plain);
                 }
-                // This node may have restarted since its ack. Its full list then makes the peer send its own.
+                // This node may have restarted since it offered range digests. It then merges no partial
+                // state; its reply is a full list, which makes the peer send its own.
                 let is_full = request == Ranges::default();
                 if is_full || (accepts_ranges && !request.is_read_only) {
                     push_pull::merge_request(cx, &mut self.liveness, from, remote);
@@ -161,7 +164,7 @@ impl Detector {
         }
     }
 
-    /// Handles the result of an exchange that this node has begun.
+    /// Handles the result of a TCP exchange that this node has started.
     pub fn handle_exchange(
         &mut self,
         cx: &mut Context<'_>,
@@ -212,7 +215,8 @@ impl Detector {
                         cx.delegate.came_back();
                     }
                     self.liveness.note_reached_at(cx, to);
-                    // Another target's members were not broadcast, and this target may be in another cluster.
+                    // The members learned from another join target were not broadcast, and this target may be
+                    // in another cluster that lacks them. So send them in a second push/pull.
                     if is_partial {
                         let peer = full_list::placeholder_facts(cx, to);
                         sync(cx, self.members(), SyncReason::PartialJoin, Peer::Member(&peer));
@@ -234,9 +238,9 @@ impl Detector {
                     error!(target: "memberlist", "Failed to send a message to {to} over a stream: {reason}");
                 }
             }
-            // These have become their inner exchange.
+            // The caller has already unwrapped these to their inner exchange.
             Exchange::Ranges(_) => {}
-            // The path layer takes these.
+            // The path layer handles these.
             Exchange::Preview(..)
             | Exchange::Survey(_)
             | Exchange::ConnectivityCheck(..)
@@ -246,7 +250,7 @@ impl Detector {
         }
     }
 
-    /// Handles the end of a ping over a stream. For some questions, an ack by datagram may still arrive.
+    /// Handles the result of a TCP ping. For some kinds of ping, a UDP ack may still arrive afterwards.
     fn handle_stream_ping_result(
         &mut self,
         cx: &mut Context<'_>,

@@ -1,8 +1,9 @@
 //! The failure detector: SWIM (Das, Gupta and Motivala, 2002) with Lifeguard's extensions (Dadgar, Phillips and
 //! Currey, 2018).
 //!
-//! It knows members by their announced addresses only. How a packet gets there is the job of the path layer, which
-//! passes all inputs on to the detector. The detector does not import it.
+//! It knows members only by their advertised addresses. The path layer decides how a packet gets there, and
+//! passes all inputs on to the detector, which does not import it. The *delegate* is the layer above, Serf. A
+//! *gone* member has failed or left.
 
 mod inputs;
 mod moves;
@@ -28,7 +29,7 @@ use super::{Context, encoded};
 use crate::wire::message::StreamMessage;
 use timeouts::{randomise_schedule, start_timers};
 
-/// Decides which members are alive.
+/// The SWIM state machine: probes members, tracks their states, and gossips the changes.
 #[derive(Debug)]
 pub(crate) struct Detector {
     pub liveness: Liveness,
@@ -41,8 +42,8 @@ pub(crate) struct Detector {
 }
 
 impl Detector {
-    /// Starts the SWIM layer of a node that is alive and alone. `gone` has the members that were gone at the
-    /// end of the last run. The node's own alive message is queued.
+    /// Starts a node that is alive and has no peers, and queues its own alive message. `gone` has the members
+    /// that had failed or left before the restart.
     pub fn new(cx: &mut Context<'_>, gone: Vec<Record>) -> Self {
         let config = cx.config;
         let now = cx.now;
@@ -71,12 +72,12 @@ impl Detector {
         detector
     }
 
-    /// The list of members. It includes members that are gone, for a while.
+    /// The member list. It keeps failed and left members for a while.
     pub fn members(&self) -> &Members {
         &self.liveness.view.members
     }
 
-    /// Plans the sending of new broadcasts, and the push/pulls for missing events.
+    /// Schedules the gossip of new broadcasts, and the push/pulls that fetch missing user events.
     pub fn spread(&mut self, cx: &mut Context<'_>) {
         let view = &mut self.liveness.view;
         let suspects = &self.liveness.suspects;
@@ -84,28 +85,27 @@ impl Detector {
         view.sender.schedule(cx, &view.members, !suspects.is_empty());
     }
 
-    /// Lets all joins continue as far as `mode` allows.
+    /// Sets the join mode, and resumes the waiting joins as far as it allows.
     pub fn release_joins(&mut self, cx: &mut Context<'_>, mode: JoinMode) {
         self.joins.release(cx, &self.liveness.view.members, mode);
     }
 
-    /// Like [`Detector::release_joins`], if the mode has changed.
+    /// Like [`Detector::release_joins`], but does nothing if the mode is unchanged.
     pub fn continue_joins(&mut self, cx: &mut Context<'_>, mode: JoinMode) {
         if self.joins.mode() != mode {
             self.release_joins(cx, mode);
         }
     }
 
-    /// Ends the joins that wait, because this node has no address to announce.
+    /// Fails the waiting joins with `reason`, because this node has no address to advertise.
     pub fn refuse_joins(&mut self, cx: &mut Context<'_>, reason: &str) {
         self.joins.refuse(cx, &self.liveness.view.members, reason);
     }
 
-    /// Relays a copy of a message to a member that this node may not reach. Call this after the message was sent to
-    /// the member itself.
+    /// Also sends a message through another member, if this node may have no direct path to `to`. Call this
+    /// after the message was sent directly.
     ///
-    /// If another member is known to reach `to`, `relay` goes to that member, which passes the message on.
-    /// `relay` is `None` if the message is too long for that.
+    /// `relay` is the message wrapped for the relaying member, or `None` if it is too long for that.
     pub fn send_through_helper(&mut self, cx: &mut Context<'_>, to: &str, relay: Option<Vec<u8>>) {
         let View { members, relays, .. } = &self.liveness.view;
         let Some(helper) = members.find(to).and_then(|id| relays.relay_for(members, id)) else {
@@ -124,15 +124,14 @@ impl Detector {
         }
     }
 
-    /// Sends a message of the delegate over a stream of its own.
+    /// Sends a Serf message over a new TCP connection.
     pub fn send_stream(&mut self, cx: &mut Context<'_>, to: SocketAddr, bytes: &[u8]) {
         let plain = encoded(|out| StreamMessage::User(bytes).encode(out));
         let timeout = cx.config.profile.tcp_timeout;
         cx.dial(Exchange::UserMessage(to), to, plain, timeout);
     }
 
-    /// Announces new metadata of this node. `token` is reported by the sender when the broadcast
-    /// has ended.
+    /// Broadcasts new metadata of this node. `token` is reported when the broadcast's gossip has finished.
     pub fn set_meta(&mut self, cx: &mut Context<'_>, meta: Vec<u8>, token: Token) {
         self.announce(cx, Some(token), |facts| facts.meta = meta.into());
     }
@@ -151,8 +150,8 @@ impl Detector {
         cx.delegate.member_updated(cx.now, &facts);
     }
 
-    /// Replaces the list of members by that of a cluster that formed without messages. All broadcasts count
-    /// as sent. Returns false, and changes nothing, if this node is not in the list.
+    /// Installs a prebuilt member list and drops all queued broadcasts, so that a simulation can start with a
+    /// formed cluster. Returns false, and changes nothing, if this node is not in the list.
     pub fn acquaint(&mut self, cx: &mut Context<'_>, members: &Members) -> bool {
         let Some(members) = members.seen_by(&cx.config.facts.name) else {
             return false;
@@ -172,7 +171,7 @@ impl Detector {
         self.liveness.suspects.checkers.are_all_of(others)
     }
 
-    /// Every table and queue by name, with its length.
+    /// The name and the length of each table and queue.
     pub fn lengths(&self) -> impl Iterator<Item = (&'static str, usize)> {
         let liveness = &self.liveness;
         let (disputes, moved) = liveness.disputes.len();

@@ -1,5 +1,5 @@
-//! The detector's part in a change of this node's own address: it tells the members, and corrects those that still list
-//! an old one.
+//! Handles a change of this node's own address, a *move*: notifies the members, and corrects those that still
+//! list an old address.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -12,8 +12,8 @@ use crate::swim::members::{Facts, State, may_accuse};
 use crate::wire::message::PushPull;
 
 impl Detector {
-    /// Announces the address that is in the configuration. With `old_addr_answers`, this node's sockets still receive
-    /// at the old one, so Fyrd's members mistake the move for a name conflict.
+    /// Advertises the address that is now in the configuration. With `old_addr_answers`, this node still
+    /// receives at the old one, so Fyrd members would mistake the move for a name conflict.
     pub fn announce_address(&mut self, cx: &mut Context<'_>, meta: Option<Vec<u8>>, old_addr_answers: bool) {
         let Facts { addr, port, .. } = cx.config.facts;
         let old_addr = self.members().own().map(|me| me.facts.socket());
@@ -30,7 +30,8 @@ impl Detector {
         }
     }
 
-    /// Call this when members list this node at an address of its last run, and no agent answers to its name there.
+    /// Announces a move from an address of the last run, at which members still list this node. Call this
+    /// once no agent has answered to its name there.
     pub fn reclaim_name(&mut self, cx: &mut Context<'_>, old_addr: SocketAddr, old_addr_answers: bool) {
         let has_rival = self.liveness.disputes.has_rival(self.members().me()) == Some(true);
         if !has_rival && !self.move_notices.is_old_addr(old_addr) && !self.members().is_withdrawn {
@@ -49,7 +50,7 @@ impl Detector {
         }
     }
 
-    /// Acts if the peer that has sent this list has this node at another address.
+    /// Corrects a peer whose push/pull lists this node at another address.
     pub fn correct_listing(&mut self, cx: &mut Context<'_>, peer: SocketAddr, list: &PushPull<'_>) {
         let Some((listed, incarnation, state)) = listed_elsewhere(cx, list) else {
             return;
@@ -69,13 +70,14 @@ impl Detector {
                 self.move_notices.add(cx, &view.members, Arc::clone(&owner.facts));
             }
         } else if state != State::Alive.code() && may_accuse(me.incarnation, incarnation) {
-            // The merge has checked the address only if the entry is alive.
+            // The merge checks the address only of alive entries, so start the dispute for this one here.
             let id = view.members.me();
             self.liveness.disputes.claim(cx, view, id, listed, incarnation);
         }
     }
 
-    /// Handles the end of a push/pull that moves this node. The answer has the list from before the move.
+    /// Handles the end of a push/pull that has announced this node's move. `answer` is the peer, and its
+    /// member list from before the move.
     pub(super) fn end_move_notice(&mut self, cx: &mut Context<'_>, answer: Option<(&Facts, &PushPull<'_>)>) {
         if let Some((peer, _)) = answer {
             self.move_notices.note_confirmed(peer);
@@ -86,7 +88,7 @@ impl Detector {
             && state == State::Dead.code()
             && self.move_notices.is_old_addr(listed.socket())
         {
-            // The entry needs one incarnation to come back at the old address, and one to move.
+            // The peer's entry needs one incarnation to become alive at the old address, and another to move.
             if view
                 .members
                 .own()
@@ -100,8 +102,8 @@ impl Detector {
         self.move_notices.end_dial(cx, &view.members);
     }
 
-    /// Returns true if this list names another member that this node knows. A peer that no member reaches sends an empty
-    /// list, which counts as well.
+    /// Returns true if a peer's member list has another member that this node knows. An empty list, as sent
+    /// by a peer that no member can reach, counts as well.
     pub fn is_own_cluster(&self, cx: &Context<'_>, list: &PushPull<'_>) -> bool {
         let mut names = list
             .nodes

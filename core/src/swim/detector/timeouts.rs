@@ -1,4 +1,5 @@
-//! The detector's timers: its three loops, and the timeouts of probes and suspicions.
+//! The detector's timers: the probe, gossip and push/pull intervals, and the timeouts of probes and
+//! suspicions.
 
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ use crate::swim::{Context, SyncReason};
 const SHORT_PAUSE_DIVISOR: u32 = 4;
 
 impl Detector {
-    /// Dispatches a timer that is due to the part that decides.
+    /// Dispatches an expired timer to the component that owns it.
     pub fn handle_timer(&mut self, cx: &mut Context<'_>, timer: Timer) {
         let prober = &mut self.prober;
         let liveness = &mut self.liveness;
@@ -52,7 +53,7 @@ impl Detector {
                 let View { sender, members, .. } = &mut liveness.view;
                 sender.crossing.tick(cx, members);
             }
-            // The path layer takes these.
+            // The path layer handles these.
             Timer::Join(_)
             | Timer::NextPreview
             | Timer::Address
@@ -77,8 +78,8 @@ impl Detector {
             .send_round(cx, &mut view.members, &view.relays, has_suspects);
     }
 
-    /// Starts a push/pull with a random member, unless the repair by digests has made it unnecessary. Called
-    /// once in each push/pull interval.
+    /// Starts a push/pull with a random member, unless the digests in recent acks show that it is
+    /// unnecessary. Called once in each push/pull interval.
     fn tick_push_pull(&mut self, cx: &mut Context<'_>) {
         let view = &mut self.liveness.view;
         let interval = push_pull_interval(cx.config.profile.push_pull_interval, view.members.len());
@@ -93,12 +94,12 @@ impl Detector {
         }
     }
 
-    /// Called when the first timer that is due is late by `pause`: this process did not run in that time.
+    /// Compensates for a time in which this process did not run: the first due timer has fired `pause` late.
     ///
-    /// On a host with too few CPUs, timers are late again and again. Other members on such hosts answer late, too. So
-    /// each probe is extended by the pause. Otherwise all members would suspect each other, which makes even more work.
-    /// Suspicions are extended only after a long pause, when many messages wait. Local health is not changed here, but
-    /// at the end of the probe.
+    /// On a host with too few CPUs, timers are often late, and other members on such hosts answer late, too.
+    /// So each probe is extended by the pause. Otherwise all members would suspect each other, which adds
+    /// even more load. Suspicions are extended only after a long pause, when many messages are waiting. The
+    /// local health score changes only at the end of the probe.
     pub fn note_late_timer(&mut self, cx: &mut Context<'_>, pause: Duration) {
         cx.slowness.note_timer(cx.config, cx.now, pause);
         let pace = self.liveness.view.sites.pace(cx.config);
@@ -113,8 +114,8 @@ impl Detector {
     }
 }
 
-/// Starts every loop at a random point of its interval. So nodes that start together do not probe and gossip
-/// at the same moments.
+/// Starts each periodic timer at a random point of its interval, so that nodes that start together do not
+/// probe and gossip at the same moments.
 pub(super) fn start_timers(cx: &mut Context<'_>) {
     let profile = &cx.config.profile;
     let push_pull = profile.push_pull_interval;
@@ -131,8 +132,8 @@ pub(super) fn start_timers(cx: &mut Context<'_>) {
     }
 }
 
-/// Sets the probe order and the time of the next push/pull at random, as if this node had been in a cluster
-/// of this size for long.
+/// Randomises the probe order and the time of the next push/pull, as if this node had long been in a cluster
+/// of this size.
 pub(super) fn randomise_schedule(cx: &mut Context<'_>, members: &mut Members) {
     if !cx.config.profile.probe_turns {
         members.order_mut().shuffle(cx.rng);

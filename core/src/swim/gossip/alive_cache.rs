@@ -14,7 +14,7 @@ use super::queue::Spot;
 use crate::swim::members::{Facts, NodeId};
 use crate::wire::Words;
 
-/// The highest number of remembered members: those about which there were recent updates. They take at most 100 kB.
+/// The maximum number of members whose last alive message is cached. The cache then takes at most 100 kB.
 const MAX_CACHED_MEMBERS: usize = 3584;
 
 /// The last accepted alive message about a member.
@@ -25,7 +25,7 @@ pub struct CachedAlive {
     hash: u64,
     pub incarnation: u32,
     pub id: NodeId,
-    /// The place of the message in the queue. The message may have left the queue since.
+    /// The message's position in the gossip queue. The message may have left the queue since.
     pub spot: Spot,
 }
 
@@ -46,13 +46,13 @@ impl AliveCache {
         }
     }
 
-    /// The entry of an accepted message with this content, if there is one.
+    /// The cached alive message that equals this one except for its incarnation, if there is one.
     pub fn find_mut(&mut self, words: &Words<'_>) -> Option<&mut CachedAlive> {
         let hash = self.hasher.hash_one(words);
         self.table.find_mut(hash, |cached| cached.hash == hash)
     }
 
-    /// Remembers an alive message about this member. Call this when the message was queued at `spot`.
+    /// Caches an alive message about this member, which has just been queued for gossip at `spot`.
     pub fn note(&mut self, message: &[u8], id: NodeId, spot: Spot) {
         let Some((words, incarnation)) = Words::split(message) else {
             return;
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_words_are_kept_than_there_is_room_for() {
+    fn the_alive_cache_stays_within_its_size_limit() {
         let id = start(1).0.members().me();
         let mut alive_cache = AliveCache::new(7);
         let mut queue = GossipQueue::default();
@@ -137,7 +137,7 @@ mod tests {
         assert!(alive_cache.table.allocation_size() < 110_000);
     }
 
-    /// All that is known of the others, what is passed on, and how many have joined.
+    /// The member list, the next gossip packet, and the number of joins reported to the delegate.
     type Outcome = (Vec<(Arc<Facts>, u32, State)>, Vec<u8>, usize);
 
     fn outcome((swim, lab): &mut (Swim, Lab)) -> Outcome {
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_recognised_has_the_effect_of_what_is_read() {
+    fn a_cache_hit_has_the_same_effect_as_decoding_the_message() {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);
         let [mut reads, mut recognises] = [start(1), start(1)];
         let mut recognised = 0;

@@ -1,30 +1,30 @@
 //! Estimates how many more messages fit into a gossip packet because of compression
 //! (docs/internals/protocol.md#a19-gossip).
 //!
-//! memberlist fills packets by their size before compression, and so sends a quarter of what the network
-//! would carry. How well a packet compresses is known only once it is full. So the estimate follows the last
-//! packets, and a packet that turns out too long is sent in parts.
+//! memberlist fills packets by their size before compression, and so sends a quarter of what a datagram could
+//! carry. How well a packet compresses is known only once it is full. So the ratio is estimated from the last
+//! packets, and a packet that turns out too long is split.
 
 use super::packet::PacketBuilder;
 use crate::wire::{DATAGRAM_PLAIN_MAX, deflate};
 
-/// The estimate is the number of plain bytes that compress to this number of bytes.
+/// The fixed-point scale of the compression ratio: this value stands for a ratio of 1.
 const RATIO_SCALE: usize = 64;
 
 /// A packet holds at most this multiple of what fits without compression. More would gain little.
 const MAX_RATIO: usize = 4;
 
-/// A packet that compresses better than the estimate has a weight of 1/`RATIO_RISE_DIVISOR` in it.
+/// When a packet compresses better than estimated, the estimate rises by the difference divided by this.
 const RATIO_RISE_DIVISOR: usize = 2;
 
-/// The part of the estimated room that is used, in percent.
+/// The percentage of the estimated capacity that is filled, as a safety margin.
 const FILL_PERCENT: usize = 90;
 
-/// While compression gains nothing, one packet of this number is still compressed, to see whether that has
+/// While compression gains nothing, one in this many packets is still compressed, to see whether that has
 /// changed.
 const PACKETS_PER_SAMPLE: u32 = 16;
 
-/// Estimates how much room a packet has if it will be compressed.
+/// Compresses gossip packets, and estimates how many bytes of messages fit into the next one.
 #[derive(Debug)]
 pub(super) struct Compressor {
     compress: bool,
@@ -44,7 +44,8 @@ impl Compressor {
         }
     }
 
-    /// Makes an empty packet of at most `size` bytes on the wire, with as much room as will probably fit.
+    /// Creates an empty packet of at most `size` bytes on the wire, with the capacity that compression will
+    /// probably allow.
     pub fn packet(&self, size: usize, overhead: usize) -> PacketBuilder {
         let packet = PacketBuilder::new(size, overhead);
         let room = packet.limit() * self.ratio * FILL_PERCENT / (100 * RATIO_SCALE);
@@ -84,8 +85,8 @@ impl Compressor {
         }
     }
 
-    /// Returns true if this packet should be compressed. A packet that is not even half full tells little
-    /// about full ones, and needs no more room.
+    /// Returns true if this packet should be compressed. One that is less than half full needs no extra
+    /// space, and says little about the ratio of full ones.
     fn is_worth_trying(&mut self, packet: &PacketBuilder) -> bool {
         if !self.compress || 2 * packet.used() < packet.limit() {
             return false;
@@ -94,8 +95,8 @@ impl Compressor {
         self.ratio > RATIO_SCALE || self.since_sample >= PACKETS_PER_SAMPLE
     }
 
-    /// Updates the estimate. It follows a packet that compresses worse at once, and a better one slowly: a
-    /// packet that has to be sent in parts costs more than one that is not full.
+    /// Updates the estimated ratio. It falls at once and rises slowly, because splitting a packet costs more
+    /// than sending one that is not full.
     fn update_ratio(&mut self, plain: usize, compressed: usize) {
         self.since_sample = 0;
         let measured = (plain * RATIO_SCALE / compressed.max(1)).clamp(RATIO_SCALE, MAX_RATIO * RATIO_SCALE);
@@ -117,8 +118,8 @@ mod tests {
     const SIZE: usize = 1400;
     const OVERHEAD: usize = 29;
 
-    /// Fills a packet with what `next` gives, finishes it, and gives the datagrams with the user messages
-    /// they hold.
+    /// Fills a packet with messages from `next`, and finishes it. Returns the datagrams, and the messages in
+    /// them.
     fn round(compressor: &mut Compressor, mut next: impl FnMut() -> Vec<u8>) -> (Vec<Vec<u8>>, Vec<Vec<u8>>) {
         let mut packet = compressor.packet(SIZE, OVERHEAD);
         let mut put = Vec::new();
@@ -164,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn packets_of_what_compresses_hold_several_times_as_much() {
+    fn packets_of_compressible_messages_hold_several_times_as_many() {
         let mut compressor = Compressor::new(true);
         let mut number = 0;
         let mut next = || {
@@ -179,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn what_turns_out_too_long_leaves_in_parts_and_makes_the_guess_small_at_once() {
+    fn an_overfull_packet_is_split_and_lowers_the_estimate_at_once() {
         let mut compressor = Compressor::new(true);
         for number in 0..100 {
             round(&mut compressor, || update(number));
@@ -196,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn what_compresses_less_than_before_leaves_in_parts_as_well() {
+    fn a_packet_that_compresses_worse_than_estimated_is_split_into_compressed_parts() {
         let mut compressor = Compressor::new(true);
         for number in 0..100 {
             round(&mut compressor, || update(number));
@@ -212,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_compress_is_tried_now_and_then_and_found_again() {
+    fn incompressible_traffic_is_sampled_so_that_compression_resumes() {
         let mut compressor = Compressor::new(true);
         let rng = &mut Xoshiro256PlusPlus::seed_from_u64(2);
         let mut tried = 0;
@@ -228,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn without_compression_packets_are_as_they_were() {
+    fn with_compression_off_each_packet_is_one_plain_compound() {
         let mut compressor = Compressor::new(false);
         for number in 0..100 {
             let (datagrams, _) = round(&mut compressor, || update(number));
@@ -237,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_packets_are_no_larger_than_a_peer_reads() {
+    fn a_packet_never_exceeds_the_decompressed_size_that_peers_accept() {
         let mut compressor = Compressor::new(true);
         compressor.ratio = MAX_RATIO * RATIO_SCALE;
         let mut packet = compressor.packet(65_507, OVERHEAD);

@@ -1,12 +1,15 @@
-//! Carries events, queries and intents between sites in at most three copies for each site
-//! (docs/internals/networking.md#one-cluster-over-many-sites).
+//! Forwards user events, queries and intents between sites, in at most three copies for each site
+//! (docs/internals/networking.md#one-cluster-over-many-sites). A *site* is a group of hosts with the same
+//! site tag.
 //!
-//! Inside a site, a broadcast spreads as in a cluster of its own. The sites form a ring, and each has a [`link`] to
-//! the next site and to the previous one, over which it passes on every broadcast. The host where a broadcast begins
-//! also sends one copy to each site that is not next to its own. So a failed link removes only one of a site's sources.
+//! Inside a site, a broadcast spreads as in a separate cluster. The sites form a ring, and each forwards
+//! every broadcast over a [`link`] to the next site and to the previous one. The host where a broadcast
+//! originates also sends one copy to each site that is not adjacent to its own. So a failed link removes only
+//! one of a site's sources.
 //!
-//! All members know the same list, so they agree on the ring without a message. Hosts without a site count as one more
-//! site. Updates about members go everywhere at random, because failure detection depends on them.
+//! All members have the same member list, so they agree on the ring without coordination. Hosts without a
+//! site count as one more site. SWIM's own messages are gossiped across the whole cluster, because failure
+//! detection depends on them.
 
 mod link;
 mod link_hosts;
@@ -29,16 +32,17 @@ use crate::swim::members::{DRAWS_PER_PICK, Facts, Members, NodeId, Record, State
 use crate::wire::Relay;
 use link::RingLinks;
 
-/// The minimum number of live hosts of a site whose members watch each other.
+/// The minimum number of live hosts for a site to run its own failure detection.
 const MIN_SITE_HOSTS: usize = 3;
 
-/// With more sites, the copies of one sender would be a burst, so broadcasts go everywhere at random.
+/// With more sites, one copy for each would be a burst for the sender, so broadcasts are gossiped without
+/// regard to sites.
 const SITES_MAX: usize = 128;
 
-/// The number of received messages that are remembered between two sends.
+/// The maximum number of received messages whose hashes are kept between two sends.
 const MAX_RECEIVED_HASHES: usize = 4096;
 
-/// Selects the messages that were not sent yet.
+/// Selects the queued messages that have not been sent yet.
 const FIRST_SEND: Pace = Pace {
     part: Part::Early(Share {
         percent: 100,
@@ -50,25 +54,29 @@ const FIRST_SEND: Pace = Pace {
 /// Decides which hosts of other sites get a broadcast from this node.
 #[derive(Debug, Default)]
 pub struct Crossing {
-    /// The live hosts of each other site, from the next site on the ring to the previous one. Empty if broadcasts go
-    /// everywhere at random.
+    /// The live hosts of each other site, in ring order from the next site to the previous one. Empty if
+    /// broadcasts are gossiped without regard to sites.
     sites: Vec<Arc<Hosts>>,
     links: RingLinks,
     /// The live hosts of this node's site.
     own_site: Arc<Hosts>,
     /// The live hosts of all other sites.
     remote_hosts: IdSet<Record>,
-    /// The other sites whose hosts do not watch each other. `None` if this site is such a site, or if there is no ring.
+    /// The other sites that are too small for their own failure detection. `None` if this site is too, or if
+    /// there is no ring.
     unwatched: Option<Vec<Arc<Hosts>>>,
-    /// The hashes of the messages that have arrived since the last send. Any other new message begins here.
+    /// The hashes of the messages that have arrived since the last send. Any other new message originates at
+    /// this node.
     received: BTreeSet<u64>,
-    /// True while the network separates this node from some members. Broadcasts then also go everywhere at random.
+    /// True while a partition separates this node from some members. Broadcasts are then also gossiped across
+    /// all sites.
     pub is_partitioned: bool,
 }
 
 impl Crossing {
-    /// Finds the ring and the links of this node, whose site is `own`. `changed` has the members whose place in
-    /// [`Members::sites`] may differ from that at the last call, in ascending order; all members if `own` is new.
+    /// Recomputes the ring of sites and this node's links; `own` is its site. `changed` has the members whose
+    /// entry in [`Members::sites`] may have changed since the last call, in ascending order; all members if
+    /// `own` is new.
     pub(crate) fn update(&mut self, members: &Members, own: &Arc<str>, changed: &[NodeId]) {
         let sites = members.sites();
         self.own_site = sites.get(own).cloned().unwrap_or_default();
@@ -99,20 +107,21 @@ impl Crossing {
         !self.is_partitioned && !self.sites.is_empty()
     }
 
-    /// Returns true if this member is at another site whose hosts watch each other, as those of this site do.
+    /// Returns true if this member is at another site, and both sites run their own failure detection.
     pub fn is_at_remote_site(&self, id: NodeId) -> bool {
         let is_watched = |small: &Vec<Arc<Hosts>>| !small.iter().any(|hosts| hosts.ids.contains(&id));
         self.remote_hosts.contains(id) && self.unwatched.as_ref().is_some_and(is_watched)
     }
 
-    /// Returns true if a packet to this address may carry broadcasts of the delegate. New messages have to cross
-    /// before they go into other packets, because only their first send crosses.
+    /// Returns true if Serf broadcasts may be piggybacked on a packet to this address. A new message must
+    /// first be forwarded to the other sites, because only its first transmission goes there.
     pub fn may_piggyback(&self, cx: &Context<'_>, to: SocketAddr) -> bool {
         self.sites.is_empty()
             || (self.is_partitioned || self.own_site.has_address(to)) && !cx.delegate.has_due(FIRST_SEND)
     }
 
-    /// Notes a message of the delegate that has arrived from this address.
+    /// Records a Serf message that has arrived from this address, so that it does not count as originating
+    /// here.
     pub fn note(&mut self, from: SocketAddr, message: &[u8]) {
         if self.sites.is_empty() {
             return;
@@ -125,17 +134,17 @@ impl Crossing {
         self.links.note(from, hash);
     }
 
-    /// Stops repeating the messages of the delegate for which `keep` returns false.
+    /// Cancels the retransmission to other sites of the Serf messages for which `keep` returns false.
     pub(crate) fn retain(&mut self, keep: impl Fn(&[u8]) -> bool) {
         self.links.retain(keep);
     }
 
-    /// Repeats the messages that have not come back over a link. Called when the timer for it fires.
+    /// Retransmits the messages that an adjacent site has not echoed in time. Called when the timer fires.
     pub fn tick(&mut self, cx: &mut Context<'_>, members: &Members) {
         self.links.tick(cx, members);
     }
 
-    /// Up to `count` random hosts of this node's site that it reaches.
+    /// Up to `count` random hosts of this node's site that it can reach directly.
     pub fn pick_at_site(
         &self,
         cx: &mut Context<'_>,
@@ -145,7 +154,7 @@ impl Crossing {
     ) -> Vec<Arc<Facts>> {
         let hosts = &self.own_site.ids;
         let fits = |id: &NodeId| *id != members.me() && !relays.needs_relay(*id);
-        // Most hosts usually fit, so a few draws are enough, and the whole site is seldom searched.
+        // Most hosts usually qualify, so a few random draws are enough, and a scan of the whole site is rare.
         let mut picked = Vec::with_capacity(count);
         for _ in 0..DRAWS_PER_PICK * count {
             if picked.len() == count || hosts.len() <= DRAWS_PER_PICK * count {
@@ -173,8 +182,8 @@ impl Crossing {
         })
     }
 
-    /// Makes the first send of each new message: to the next host of this site, as without sites, and to the other
-    /// sites that get it from this node. Returns the number of packets, without their copies.
+    /// Makes the first transmission of each new Serf broadcast: to this node's ring neighbour in its site,
+    /// and to the other sites that get it from this node. Returns the number of distinct packets.
     pub fn send_new(&mut self, cx: &mut Context<'_>, members: &mut Members, relays: &Relays) -> usize {
         if self.sites.is_empty() || !cx.delegate.has_due(FIRST_SEND) {
             return 0;
@@ -198,7 +207,7 @@ impl Crossing {
         packets
     }
 
-    /// Sends the messages that begin at this node to the sites that have no link to this one.
+    /// Sends the messages that originate at this node to the sites that are not adjacent to its own.
     fn send_own(&self, cx: &mut Context<'_>, members: &Members, relays: &Relays, packet: &PacketBuilder) {
         let is_own = |message: &&[u8]| !self.received.contains(&stable_hash([&message[1..]]));
         let own: Vec<&[u8]> = packet.messages().filter(is_own).collect();
@@ -212,7 +221,8 @@ impl Crossing {
             if place != 0 && place != self.sites.len() - 1 {
                 send_all(cx, to, &own);
             }
-            // A site that this node cannot reach may be isolated from its neighbours on the ring as well.
+            // Also use a relay: a site that this node cannot reach may be cut off from its adjacent sites as
+            // well.
             if let Some(relay) = relays.relay_for(members, id) {
                 let relayed: Vec<Vec<u8>> = own.iter().map(|message| relayed(to, message)).collect();
                 send_all(cx, &relay, &relayed);
@@ -221,7 +231,7 @@ impl Crossing {
     }
 }
 
-/// A random one of these hosts other than `except`. Suspects come last.
+/// Picks a random live host other than `except`; a suspect only if no other is alive.
 fn pick<'a>(
     cx: &mut Context<'_>,
     members: &'a Members,
@@ -238,7 +248,7 @@ fn pick<'a>(
     Some((id, &record.facts))
 }
 
-/// A user message in the form in which another member passes it on to `to`.
+/// Wraps a Serf message so that another member relays it to `to`.
 fn relayed(to: &Facts, message: &[u8]) -> Vec<u8> {
     let mut out = message[..1].to_vec();
     let relay = Relay {

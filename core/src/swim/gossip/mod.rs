@@ -1,9 +1,16 @@
 //! Gossip: decides which messages go into a packet, when packets are sent, and to which members
 //! (docs/internals/protocol.md#a19-gossip).
 //!
-//! A message waits in the [`queue`] until it was sent as often as the retransmit limit says. Most of its sends go out
-//! in [`waves`] as soon as there is an update, the others in gossip [`rounds`]. Pings and acks are filled up with messages,
-//! too.
+//! A message stays in the [`queue`] until it has reached the retransmit limit. Most of its transmissions go
+//! out in [`waves`], the others in [`rounds`]. Messages are also piggybacked on pings and acks.
+//!
+//! | term | meaning |
+//! | --- | --- |
+//! | send | one transmission of a queued message, which counts against its retransmit limit |
+//! | round | gossip at the regular interval, as in memberlist |
+//! | wave | gossip that is sent as soon as a message is queued |
+//! | ring | all live members in an order that they agree on; one gossip target is a neighbour on it |
+//! | delegate | the layer above, Serf, which has its own queues of events, queries and intents |
 
 pub mod alive_cache;
 pub mod compressor;
@@ -29,11 +36,11 @@ use packet::PacketBuilder;
 use queue::{GossipQueue, Pace, Subject, Token};
 use waves::Waves;
 
-/// In one packet of this number, the broadcasts of the delegate come first. So a storm of membership messages does
-/// not delay them.
+/// In one of this many packets, Serf's broadcasts come first, so that a storm of membership messages does not
+/// starve them.
 const DELEGATE_FIRST_EVERY: u32 = 4;
 
-/// The default number of neighbours on the ring that take turns as one target of each round.
+/// The default number of ring neighbours that alternate as one target of each gossip round.
 pub(super) const RING_NEIGHBOURS: usize = 4;
 
 /// The layers whose messages go into a packet.
@@ -49,9 +56,9 @@ enum Layers {
 pub enum Recognised {
     /// The message may be new. It has to be decoded.
     New,
-    /// The message is known already.
+    /// The message is a duplicate, or outdated.
     Repeated,
-    /// The message is known except for a higher incarnation of this member. It was queued to be passed on.
+    /// The message only raises this member's incarnation. It has been queued for rebroadcast.
     Raised(NodeId, u32),
 }
 
@@ -63,10 +70,10 @@ pub struct Sender {
     pub(super) crossing: Crossing,
     compressor: Compressor,
     waves: Waves,
-    /// True while the time between rounds is shorter, because this node leaves.
+    /// True while this node leaves, which shortens the gossip interval.
     is_leaving: bool,
-    /// The number of packets that were filled. It determines whether the broadcasts of this layer or those of the
-    /// delegate come first in a packet.
+    /// The number of packets filled so far. It decides whether SWIM's or Serf's broadcasts come first in a
+    /// packet.
     packets: u32,
 }
 
@@ -83,8 +90,8 @@ impl Sender {
         }
     }
 
-    /// Queues a priority message. It replaces the older message about the same subject. `token` is reported by
-    /// [`Sender::take_finished`] when the broadcast has ended.
+    /// Queues a priority message, which replaces any older one about the same subject.
+    /// [`Sender::take_finished`] returns `token` when its gossip has finished.
     pub fn broadcast(
         &mut self,
         subject: Subject<'_>,
@@ -95,7 +102,7 @@ impl Sender {
         self.queue.mark_priority(spot);
     }
 
-    /// The tokens of the broadcasts that have ended since the last call.
+    /// Returns the tokens of the broadcasts whose gossip has finished since the last call.
     pub fn take_finished(&mut self) -> Vec<Token> {
         self.queue.take_finished()
     }
@@ -105,19 +112,18 @@ impl Sender {
         self.queue = GossipQueue::new(seed);
     }
 
-    /// Forgets that an alive message with these facts is known, because the facts are outdated. Such a message is new
-    /// again.
+    /// Removes the alive message with these outdated facts from the cache, so that another copy of it is
+    /// decoded.
     pub fn forget_alive(&mut self, facts: &Facts) {
         self.alive_cache.forget(facts);
     }
 
-    /// Forgets which alive messages are known. Call this when members were removed from the list.
+    /// Clears the cache of alive messages. Call this when members were removed from the list.
     pub fn clear_alive_cache(&mut self) {
         self.alive_cache.clear();
     }
 
-    /// Queues an alive message with a member's record, and remembers it, because peers will send the same
-    /// message.
+    /// Queues an alive message for a member, and caches it to recognise the copies that peers will send.
     pub fn broadcast_alive(&mut self, members: &Members, id: NodeId) {
         let Some(record) = members.get(id) else { return };
         let message = record.facts.alive(record.incarnation);
@@ -127,8 +133,8 @@ impl Sender {
         self.alive_cache.note(self.queue.message(spot), id, spot);
     }
 
-    /// Compares an encoded alive message with the last accepted message about its member. If it is the same,
-    /// a peer has passed the message on, and this node sends it fewer times.
+    /// Compares an encoded alive message with the cached one for its member. A duplicate shows that a peer
+    /// has rebroadcast it, so this node transmits its own copy fewer times.
     pub fn recognise(&mut self, cx: &Context<'_>, members: &Members, message: &[u8]) -> Recognised {
         let Some((words, incarnation)) = Words::split(message) else {
             return Recognised::New;
@@ -161,15 +167,15 @@ impl Sender {
         Recognised::Raised(id, incarnation)
     }
 
-    /// Call this when a member was added to the list. Its id may have belonged to a forgotten member. Queued
-    /// messages about that member are still sent.
+    /// Records that a member was added to the list. If its id belonged to a removed member, the queued
+    /// message about that one is protected from being replaced.
     pub fn note_new_member(&mut self, cx: &Context<'_>, members: &Members, id: NodeId) {
         self.waves.note_growth(cx, members.len() - 1);
         self.queue.detach(Subject::Member(id));
     }
 
-    /// Call this when a peer has sent the message that is queued about this member, or a newer report of its failure.
-    /// This node then sends the message fewer times.
+    /// Reduces the retransmissions of the queued message about this member, because a peer has sent the same
+    /// message, or a newer report of its failure.
     pub fn note_duplicate(&mut self, cx: &Context<'_>, members: &Members, id: NodeId) {
         if !self.queue.is_empty() {
             let least = cx.config.profile.gossip_least;
@@ -183,8 +189,8 @@ impl Sender {
         retransmit_limit(cx.config.profile.retransmit_mult, members.len())
     }
 
-    /// Sends one message, and fills the packet with gossip. The packet has no checksum, because memberlist
-    /// adds one only to pure gossip (docs/internals/protocol.md#a6-crc).
+    /// Sends one message with piggybacked gossip. The packet has no checksum, because memberlist adds one
+    /// only to pure gossip (docs/internals/protocol.md#a6-crc).
     pub fn send(
         &mut self,
         cx: &mut Context<'_>,
@@ -204,7 +210,7 @@ impl Sender {
         cx.delegate.send(to, packet.finish(), false);
     }
 
-    /// Pings a member, and fills the packet with gossip.
+    /// Pings a member, with piggybacked gossip.
     pub fn ping(&mut self, cx: &mut Context<'_>, members: &Members, to: &Facts, seq_no: u32) {
         let ping = cx.config.facts.ping(&to.name, seq_no);
         self.send(cx, members, to.socket(), |out| ping.encode(out));

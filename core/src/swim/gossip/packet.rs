@@ -1,6 +1,6 @@
 //! Builds one datagram from several messages within a fixed number of bytes.
 
-/// The number of bytes in front of a compound: its type and the number of messages.
+/// The size of a compound message's header: its type byte and the number of messages.
 const COMPOUND_HEADER_BYTES: usize = 2;
 /// The number of bytes that a compound adds for each message: its length.
 const COMPOUND_ENTRY_BYTES: usize = 2;
@@ -10,7 +10,8 @@ const CRC_FRAME_BYTES: usize = 5;
 const MAX_COMPOUND_MESSAGES: usize = 255;
 /// The number of message lengths for which memory is allocated at first.
 const INITIAL_MESSAGE_CAPACITY: usize = 32;
-/// The length of the longest header of a compound. This much room is left in front of the messages.
+/// The length of the longest header of a compound message. This much space is reserved in front of the
+/// messages.
 const MAX_HEADER_BYTES: usize = COMPOUND_HEADER_BYTES + COMPOUND_ENTRY_BYTES * MAX_COMPOUND_MESSAGES;
 /// The type byte of a compound.
 const COMPOUND_TYPE: u8 = 7;
@@ -21,7 +22,8 @@ const COMPOUND_TYPE: u8 = 7;
 /// this node is longer than the configured size.
 #[derive(Debug)]
 pub struct PacketBuilder {
-    /// Room for the header, then the messages. So the messages need not move when the header is written.
+    /// Reserved space for the header, then the messages. So the messages need not move when the header is
+    /// written.
     bytes: Vec<u8>,
     lengths: Vec<u16>,
     /// The number of bytes for messages in a packet without compression.
@@ -44,8 +46,8 @@ impl PacketBuilder {
         }
     }
 
-    /// Gives the packet room for `room` bytes of messages, because it will be compressed. Each message must
-    /// still fit into a packet without compression.
+    /// Raises the capacity to `room` bytes of messages, because the packet will be compressed. Each single
+    /// message must still fit into an uncompressed packet.
     pub fn with_room(self, room: usize) -> Self {
         PacketBuilder {
             room: room.max(self.budget),
@@ -88,7 +90,7 @@ impl PacketBuilder {
         self.budget.saturating_sub(COMPOUND_ENTRY_BYTES)
     }
 
-    /// Adds the message for which the packet is built, even if it is too long.
+    /// Adds a message without checking its size, such as the ping or ack for which the packet is built.
     pub fn push_base(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         let start = self.bytes.len();
         write(&mut self.bytes);
@@ -157,7 +159,7 @@ impl PacketBuilder {
         self.bytes
     }
 
-    /// Writes the header of a compound right before its messages. Returns the place where the packet begins.
+    /// Writes the compound header right before the messages. Returns the offset at which the packet begins.
     fn write_header(&mut self) -> usize {
         if self.lengths.len() < 2 {
             return MAX_HEADER_BYTES;
@@ -190,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_single_message_travels_bare_and_several_as_a_compound() {
+    fn only_several_messages_are_wrapped_in_a_compound() {
         let mut packet = PacketBuilder::new(1400, 0);
         assert!(packet.is_empty());
         packet.push(b"ab");
@@ -202,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_compound_never_counts_beyond_its_byte() {
+    fn a_compound_holds_at_most_255_messages() {
         let mut packet = PacketBuilder::new(65_000, 0);
         for _ in 0..300 {
             packet.push(b"x");

@@ -14,10 +14,10 @@ use hashbrown::HashTable;
 use super::packet::PacketBuilder;
 use crate::swim::members::NodeId;
 
-/// The number of messages for which memory is kept while the queue is empty.
+/// The number of slots that an empty queue may keep allocated.
 const KEEP_SLOTS: usize = 64;
 
-/// The usual length of a message about a member. Most of these messages are not longer than that.
+/// The initial buffer size for a message, which is enough for most membership messages.
 const TYPICAL_MESSAGE_BYTES: usize = 96;
 
 /// The subject of a broadcast. A newer message about the same subject replaces the older one.
@@ -27,27 +27,27 @@ pub enum Subject<'a> {
     Member(NodeId),
     /// A node by its name, which need not be listed.
     Node(&'a str),
-    /// A refutation of this node. As in memberlist, this is a subject of its own. Otherwise a suspicion about
-    /// this node that is passed on would replace the refutation.
+    /// This node's refutation of an accusation. As in memberlist, it has its own subject, or a rebroadcast
+    /// suspicion about this node would replace it.
     Refutation,
 }
 
-/// Identifies a broadcast. The token is reported when the message was sent as often as the limit says, or was
-/// replaced.
+/// Identifies a broadcast whose completion the caller awaits. The token is reported when the message has
+/// reached the retransmit limit, or was replaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Token(pub u64);
 
-/// The place of a message in the queue, while the message waits.
+/// A handle to a queued message. It becomes stale when the message is removed or replaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Spot {
     slot: u32,
-    /// The lower half of the message's number. `None` once copies from other members make no difference any
-    /// more.
+    /// The low 32 bits of the message's sequence number. `None` once duplicates from other members can save
+    /// no more transmissions.
     number: Option<NonZeroU32>,
 }
 
 impl Spot {
-    /// Returns true if this is the place of the message.
+    /// Returns true if this handle refers to the message.
     fn is_of(self, item: &Item) -> bool {
         self.number
             .is_some_and(|number| number.get() == item.number as u32)
@@ -57,45 +57,45 @@ impl Spot {
 /// Selects the messages that may be sent in a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pace {
-    /// The part of each message's sends that may go into the packet.
+    /// Which of a message's transmissions may go into the packet: the first ones, the later ones, or all.
     pub part: Part,
-    /// The target of the packet; `None` if it does not matter.
+    /// Which of several gossip targets the packet is for; `None` if it does not matter.
     pub lane: Option<Lane>,
 }
 
-/// A part of a message's sends. Each message is sent a limited number of times; the first of these sends go
-/// out in waves, the rest in rounds.
+/// A subset of a message's transmissions. The first ones go out in waves, which is gossip sent at once; the
+/// rest go out in the regular gossip rounds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
-    /// All sends: for a gossip round, or for a packet that is sent anyway.
+    /// All transmissions: for a gossip round, or for piggybacking.
     All,
-    /// The first sends: for a wave.
+    /// The first transmissions: for a wave.
     Early(Share),
-    /// The other sends: for a gossip round while waves are sent.
+    /// The later transmissions: for a gossip round while waves are enabled.
     Rest(Share),
 }
 
-/// The number of a message's sends that go out in waves.
+/// How many of a message's transmissions are sent at once in waves, instead of in gossip rounds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Share {
-    /// The fraction of all sends, in percent.
+    /// The percentage of the retransmit limit.
     pub percent: u32,
-    /// The highest number of sends.
+    /// An upper bound for the number of transmissions.
     pub most: u32,
 }
 
-/// One of the targets of a wave or round.
+/// One of the targets of a gossip wave or round.
 ///
-/// A message is sent to each of them in turn, even while more messages wait than their packets can hold. So
-/// each message reaches all targets, among them the neighbours on the ring.
+/// A message's transmissions go to the targets round-robin, even if more messages are queued than the packets
+/// can hold. So each message reaches all targets, including the neighbours on the ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lane {
     /// The number of targets, at least 1.
     pub lanes: u32,
     /// The number of this target, counted from 0.
     pub lane: u32,
-    /// If several nodes take turns as this target: the number of the current node, counted from 0, and the number of
-    /// all these nodes. `None` if the target is a single node.
+    /// If several nodes alternate as this target: the index of the current node, and the number of these
+    /// nodes. `None` if the target is a single node.
     pub turn: Option<(u32, u32)>,
 }
 
@@ -106,12 +106,12 @@ impl Pace {
         lane: None,
     };
 
-    /// Returns true if this pace allows any send.
+    /// Returns true if this selection allows any transmission.
     pub fn sends_any(self) -> bool {
         self.sends(u32::MAX) > 0
     }
 
-    /// The number of sends after which a message with `limit` sends no longer belongs to this pace.
+    /// The transmit count from which this selection excludes a message whose retransmit limit is `limit`.
     fn sends(self, limit: u32) -> u32 {
         match self.part {
             Part::All | Part::Rest(_) => u32::MAX,
@@ -119,8 +119,8 @@ impl Pace {
         }
     }
 
-    /// Returns true if this pace allows the next send of a message that was already sent `transmits` times.
-    /// The caller must have compared this number with [`Pace::sends`].
+    /// Returns true if this selection includes a message that was already sent `transmits` times. The caller
+    /// must have checked that this count is below [`Pace::sends`].
     fn takes(self, transmits: u32, limit: u32) -> bool {
         let is_part = match self.part {
             Part::All | Part::Early(_) => true,
@@ -138,7 +138,7 @@ impl Share {
 }
 
 impl Lane {
-    /// Returns true if the next send of a message goes to this target, after `transmits` sends.
+    /// Returns true if a message that was sent `transmits` times goes to this target next.
     fn takes(self, transmits: u32) -> bool {
         let turn = transmits / self.lanes;
         let lane = transmits % self.lanes;
@@ -146,10 +146,9 @@ impl Lane {
     }
 }
 
-/// The rank of a run in the order of sending. The smallest rank goes first.
+/// The sort key of the queue. The smallest rank is sent first.
 ///
-/// The upper half is the number of times that the messages of the run were sent. The lower half is the
-/// complement of their length.
+/// The high 32 bits are the message's transmit count. The low 32 bits are the complement of its length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank(u64);
 
@@ -173,7 +172,7 @@ impl Rank {
     }
 }
 
-/// The slots of messages that are equally long and were sent equally often, the newest first.
+/// The slots of the messages with the same length and transmit count, the newest first.
 ///
 /// Nearly all messages are added and removed at the ends. So a packet takes its messages out and moves them
 /// to the next run without a search for each.
@@ -190,7 +189,7 @@ struct Item {
     /// The number of messages that were queued before this one.
     number: u64,
     transmits: u32,
-    /// The number of sends that copies from other members have saved.
+    /// The number of transmissions that are skipped because other members have sent duplicates.
     saved_sends: u32,
 }
 
@@ -210,23 +209,23 @@ impl Item {
     }
 }
 
-/// The messages that wait to be sent, in the order of sending.
+/// A priority queue of the messages to gossip.
 ///
-/// A message stays in its slot while its rank in the order changes. So sending it moves neither its bytes
-/// nor the entry of its subject in the index.
+/// A message stays in its slot while its rank changes. So sending it moves neither its bytes nor the entry of
+/// its subject in the index.
 #[derive(Debug, Default)]
 pub struct GossipQueue {
     slots: Vec<Option<Item>>,
     free: Vec<u32>,
-    /// The order of sending. No run is empty.
+    /// The slots in the order of sending, grouped by rank. No group is empty.
     order: BTreeMap<Rank, Run>,
     by_subject: HashTable<u32>,
     hasher: FixedState,
     pushed: u64,
     finished: Vec<Token>,
-    /// Memory for the next message, taken from the last message that was replaced.
+    /// The buffer of the last replaced message, which the next message reuses.
     recycled_buffer: Vec<u8>,
-    /// The newest priority message. It stands for the older ones, which share its packets.
+    /// The newest priority message. Older ones need no tracking, because they are sent in the same packets.
     priority: Option<Spot>,
 }
 
@@ -255,8 +254,7 @@ impl GossipQueue {
         self.order.iter().map(of_run).sum()
     }
 
-    /// Queues an encoded message. It replaces an older message with the same subject. Returns the message's
-    /// place.
+    /// Queues an encoded message, which replaces any older one with the same subject. Returns a handle to it.
     pub fn push(&mut self, subject: Option<Subject<'_>>, bytes: Vec<u8>, token: Option<Token>) -> Spot {
         let subject = subject.map(|subject| self.hash(subject));
         let known = subject.and_then(|subject| self.find(subject));
@@ -301,8 +299,8 @@ impl GossipQueue {
         }
     }
 
-    /// Like [`GossipQueue::push`], but `write` encodes the message. In a flood of updates, each message uses the memory
-    /// of the last message that was replaced.
+    /// Like [`GossipQueue::push`], but `write` encodes the message into the buffer of the last replaced one.
+    /// That avoids allocations in a flood of updates.
     pub fn write(
         &mut self,
         subject: Subject<'_>,
@@ -345,7 +343,7 @@ impl GossipQueue {
         }
     }
 
-    /// The message at this place, or nothing if it does not wait any more.
+    /// The message with this handle, or an empty slice if it is no longer queued.
     pub fn message(&self, spot: Spot) -> &[u8] {
         self.item(spot).map_or(&[], |item| &item.bytes)
     }
@@ -355,18 +353,19 @@ impl GossipQueue {
         item.filter(|item| spot.is_of(item))
     }
 
-    /// Returns true if a waiting message may be sent at this pace.
+    /// Returns true if `pace` selects a queued message.
     pub fn has_due(&self, pace: Pace, limit: u32) -> bool {
         let first = self.order.first_key_value();
         first.is_some_and(|(rank, _)| rank.transmits() < pace.sends(limit))
     }
 
-    /// Marks a waiting message as more than routine (docs/internals/membership.md#eager-gossip).
+    /// Marks a queued message as a priority update, which is gossiped at once even while routine updates are
+    /// throttled (docs/internals/membership.md#eager-gossip).
     pub(crate) fn mark_priority(&mut self, spot: Spot) {
         self.priority = Some(spot);
     }
 
-    /// The place of the waiting message about this subject.
+    /// The handle of the queued message about this subject.
     pub(crate) fn spot(&self, subject: Subject<'_>) -> Option<Spot> {
         let slot = self.find(self.hash(subject))?;
         let number = NonZeroU32::new(self.slots[slot as usize].as_ref()?.number as u32);
@@ -379,12 +378,13 @@ impl GossipQueue {
         item.is_some_and(|item| item.transmits < pace.sends(limit))
     }
 
-    /// Fills `packet` with the messages that may be sent at this pace. A message that was sent `limit` times
-    /// is removed. Returns true if a message did not fit that would fit into the next packet.
+    /// Fills `packet` with the messages that `pace` selects, and removes those that have now been sent
+    /// `limit` times. Returns true if a message did not fit that would fit into the next packet.
     pub fn fill(&mut self, packet: &mut PacketBuilder, limit: u32, pace: Pace) -> bool {
         self.drop_longer(packet.whole());
         let (packed, has_backlog) = self.pack(packet, limit, pace);
-        // The last runs are handled first: messages that leave a run may join another run of this packet.
+        // Go in reverse, because an advanced message may join a later group that this packet has also taken
+        // from.
         for &(rank, count) in packed.iter().rev() {
             self.advance(rank, count, limit);
         }
@@ -392,8 +392,8 @@ impl GossipQueue {
         has_backlog
     }
 
-    /// Drops messages that are too long for any packet, such as a very long user event. Push/pulls spread
-    /// these. Such messages would come first in the order, and each wave and round would try in vain to send
+    /// Drops messages that are too long for any packet, such as a very long user event, which push/pulls
+    /// spread instead. They would come first in the order, and every packet would try in vain to include
     /// them.
     fn drop_longer(&mut self, longest: usize) {
         while let Some(run) = self.order.first_entry().filter(|run| run.key().len() > longest) {
@@ -403,9 +403,9 @@ impl GossipQueue {
         }
     }
 
-    /// Lowers the number of sends of a message, because another member sends the message about this subject as well
-    /// ([`sends_saved_per_duplicate`]). At least `least` sends are left. A message with a token is sent as often as
-    /// the limit says.
+    /// Reduces the transmissions of the message about this subject, because another member has sent a
+    /// duplicate ([`sends_saved_per_duplicate`]). At least `least` transmissions remain. A message with a
+    /// token keeps all of them.
     pub fn spare(&mut self, subject: Subject<'_>, limit: u32, least: usize, is_same: impl Fn(&[u8]) -> bool) {
         let subject = self.hash(subject);
         if let Some(slot) = self.find(subject) {
@@ -420,8 +420,8 @@ impl GossipQueue {
         }
     }
 
-    /// Lowers the number of sends of the message in this slot, if `is_match` returns true for it. Returns true
-    /// if another copy may save more sends.
+    /// Reduces the transmissions of the message in this slot, if `is_match` returns true for it. Returns true
+    /// if another duplicate may reduce them further.
     fn spare_if(&mut self, slot: u32, limit: u32, least: usize, is_match: impl Fn(&Item) -> bool) -> bool {
         let Some(Some(item)) = self.slots.get_mut(slot as usize) else {
             return false;
@@ -482,23 +482,22 @@ impl GossipQueue {
         self.shrink_if_empty();
     }
 
-    /// The tokens of the broadcasts that have ended since the last call.
+    /// Returns the tokens of the broadcasts whose gossip has finished since the last call.
     pub fn take_finished(&mut self) -> Vec<Token> {
         std::mem::take(&mut self.finished)
     }
 
-    /// Adds the messages to `packet` that fit and may be sent at this pace, in order.
+    /// Adds the messages that `pace` selects to `packet`, in order, as far as they fit.
     ///
-    /// Returns the ranks of the runs from which messages were taken, with the number of messages of each.
-    /// These are always the first messages of the run. The second result is true if a message did not fit.
+    /// Returns each rank from which messages were taken, with their number. These are always the first
+    /// messages of that rank. The second result is true if a message did not fit.
     fn pack(&self, packet: &mut PacketBuilder, limit: u32, pace: Pace) -> (Vec<(Rank, usize)>, bool) {
         let most = pace.sends(limit);
         let mut packed = Vec::new();
         let mut has_backlog = false;
         let mut from = Rank::new(0, packet.remaining());
-        // Each new range begins after messages that are too long, or that go to another target. There is at
-        // most one range for each packed message, and two for each number of sends, which the limit keeps
-        // small.
+        // The search restarts after messages that are too long, or that go to another target. That happens at
+        // most once for each packed message, and twice for each transmit count, which the limit keeps small.
         'ranges: loop {
             for (&rank, run) in self.order.range(from..) {
                 if rank.transmits() >= most {
@@ -527,7 +526,7 @@ impl GossipQueue {
         }
     }
 
-    /// Counts a send for the first `count` messages of a run, and moves them to the next run.
+    /// Counts a transmission for the first `count` messages with this rank, and moves them to the next rank.
     fn advance(&mut self, rank: Rank, count: usize, limit: u32) {
         let btree_map::Entry::Occupied(mut run) = self.order.entry(rank) else {
             return;
@@ -565,7 +564,7 @@ impl GossipQueue {
             return;
         };
         if let btree_map::Entry::Occupied(mut run) = self.order.entry(item.rank()) {
-            // The member with the oldest update is often the first to have another.
+            // Fast path: the replaced message is often the oldest one.
             if run.get().back() == Some(&slot) {
                 run.get_mut().pop_back();
             } else {
@@ -599,7 +598,7 @@ impl GossipQueue {
         })
     }
 
-    /// Removes a message for good. It must not be in the order any more.
+    /// Frees a message's slot, and reports its token. The message must already be unlinked from the order.
     fn retire(&mut self, slot: u32) {
         let Some(item) = self.slots[slot as usize].take() else {
             return;
@@ -614,20 +613,20 @@ impl GossipQueue {
     }
 }
 
-/// The default for the minimum number of times that an update about a member is sent, even if other members pass it
-/// on as well.
+/// The default minimum number of transmissions of a membership update, even if other members send duplicates.
 pub const LEAST: usize = 4;
 
-/// The number of a message's `limit` sends that a copy from another member saves; none if `least` is 0.
+/// The number of a message's `limit` transmissions that each duplicate from another member saves; none if
+/// `least` is 0.
 ///
-/// On average a member receives as many copies as it sends. So it sends `limit / (1 + saved)` times. With a `least`
-/// of 4, this is 6 times from 100 members on, and 5 times from 1,000 on. Among fewer than 100 members, each sends all
-/// 8 times: there is little to save, and no message has to wait for a repair.
+/// On average a member receives as many copies as it sends. So it sends `limit / (1 + saved)` times. With a
+/// `least` of 4, this is 6 times from 100 members on, and 5 times from 1,000 on. Among fewer than 100
+/// members, each sends all 8 times: there is little to save, and no message has to wait for a repair.
 fn sends_saved_per_duplicate(limit: u32, least: u32) -> u32 {
     limit.checked_div(least).unwrap_or_default().saturating_sub(2)
 }
 
-/// Adds messages to a run in the order of their age. Most of them belong behind all others.
+/// Merges messages into a group that is sorted newest first. Usually they all belong at its end.
 fn merge(slots: &[Option<Item>], run: &mut Run, mut sent: Run) {
     let number = |slot: Option<&u32>| slot.map(|&slot| number_in(slots, slot));
     if number(sent.front()) < number(run.back()) {

@@ -1,4 +1,4 @@
-//! Finds out which members this node cannot reach itself, and through which other members it reaches them.
+//! Tracks which members this node cannot reach directly, and through which other members it reaches them.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -11,14 +11,14 @@ use crate::swim::members::{Facts, Members, NodeId, Record, State};
 /// The members that this node reaches only through other members, as its probes have shown.
 #[derive(Debug, Default)]
 pub struct Relays {
-    /// For each member that did not answer this node itself: the member that reached it last.
+    /// For each member that has answered only an indirect ping: the member that relayed that ping.
     reached_by: BTreeMap<NodeId, NodeId>,
-    /// The members that this node reaches itself. If the network is partitioned, only answers since the partition
-    /// count, and two missed probes in a row remove a member.
+    /// The members that this node reaches directly. During a partition, only answers since its start count,
+    /// and two missed direct pings in a row remove a member.
     direct: IdSet<Record>,
     /// The members that did not answer the last direct ping of a probe.
     silent: IdSet<Record>,
-    /// The last member that has reached another member for this node.
+    /// The member that last relayed an indirect ping successfully.
     last_relay: Option<NodeId>,
     /// The last eight probes, the newest in the lowest bit. A set bit means that the answer came through
     /// another member.
@@ -35,8 +35,8 @@ pub enum AckPath {
     Relayed(NodeId),
 }
 
-/// If this number of the last eight probes was answered through other members, the network is partitioned. A single
-/// such answer may only mean that a packet was lost.
+/// If this many of the last eight probes were answered only indirectly, the network is partitioned. A single
+/// one may only mean packet loss.
 const PARTITION_RELAYED_ACKS: u32 = 2;
 
 impl Relays {
@@ -67,14 +67,14 @@ impl Relays {
         relays
     }
 
-    /// Call this when the target of a probe has not answered the direct ping in time.
+    /// Records that the target of a probe has not answered the direct ping in time.
     pub fn note_silence(&mut self, target: NodeId) {
         self.silent.insert(target);
     }
 
-    /// Call this when the target of a probe has answered. `from` is the address of the answer: the target's own, or
-    /// that of one of the `asked` members. `has_stream_ack` tells whether the target has also answered over a stream.
-    /// Then packets were lost, and the network is not partitioned. Returns the path, if it is known.
+    /// Records the answer to a probe, and returns its path if that is known. `from` is the source of the ack:
+    /// the target, or one of the `asked` members. If the target has also answered over TCP
+    /// (`has_stream_ack`), packets were merely lost, and the network is not partitioned.
     pub fn note_answer(
         &mut self,
         members: &Members,
@@ -114,7 +114,8 @@ impl Relays {
         }
     }
 
-    /// Call this when all of these hosts are behind a link that is down. `relay` has reached one of them.
+    /// Routes these hosts through `relay`, which has reached one of them, because the direct link to them is
+    /// down.
     pub fn note_dead_link(&mut self, hosts: impl Iterator<Item = NodeId>, relay: NodeId) {
         for host in hosts.filter(|&host| host != relay) {
             self.reached_by.insert(host, relay);
@@ -122,7 +123,7 @@ impl Relays {
         }
     }
 
-    /// Call this when the link to these hosts works again.
+    /// Stops routing these hosts through a relay, because the direct link to them works again.
     pub fn note_restored_link(&mut self, hosts: impl Iterator<Item = NodeId>) {
         for host in hosts {
             self.reached_by.remove(&host);
@@ -145,8 +146,8 @@ impl Relays {
         facts_if_alive(members, self.last_relay?)
     }
 
-    /// The member that can pass on messages for `id`, if this node may not reach `id` itself. Before the
-    /// first probe of a member, this is the bridge.
+    /// The member that can relay messages to `id`, if this node may not reach `id` directly. For a member
+    /// that was not probed yet, this is [`Relays::bridge`].
     pub fn relay_for(&self, members: &Members, id: NodeId) -> Option<Arc<Facts>> {
         match self.reached_by.get(&id) {
             Some(&relay) => facts_if_alive(members, relay),
@@ -157,7 +158,7 @@ impl Relays {
         }
     }
 
-    /// Forgets members that are not listed any more, because new members get their ids.
+    /// Removes the members that are no longer listed, because their ids are reused.
     pub fn forget_unlisted(&mut self, members: &Members) {
         let is_listed = |id: &NodeId| members.get(*id).is_some();
         self.reached_by.retain(|target, _| is_listed(target));
@@ -183,7 +184,7 @@ mod tests {
     use crate::time::Time;
 
     #[test]
-    fn a_new_member_inherits_nothing_from_a_forgotten_one() {
+    fn a_reused_member_id_inherits_no_relay_state() {
         let (mut swim, mut lab) = start(1);
         swim.detector
             .liveness

@@ -1,5 +1,6 @@
-//! Anti-entropy by digests: each ack has a digest of what its sender knows. Two nodes with different digests exchange
-//! their states at once, and do not wait for the next regular push/pull (docs/internals/membership.md#repair-by-state-digests).
+//! Anti-entropy by digests: each ack has a digest of its sender's state. Two nodes with different digests
+//! start a push/pull at once, instead of waiting for the next regular one
+//! (docs/internals/membership.md#repair-by-state-digests).
 
 use std::time::Duration;
 
@@ -13,16 +14,17 @@ use crate::time::Time;
 /// interval of push/pulls. It doubles while these exchanges do not help.
 pub const MIN_REPAIR_INTERVAL: Duration = Duration::from_secs(1);
 
-/// While all probed members agree, one of this number of push/pulls takes place.
+/// While all probed members have the same digest, only one in this many regular push/pulls takes place.
 pub const PUSH_PULL_THINNING: usize = 4;
 
-/// The number of acks in a row that must agree before a push/pull is skipped.
+/// The minimum number of acks with a matching digest, and none without, for a regular push/pull to be
+/// skipped.
 const MIN_AGREEING_ACKS: u32 = 3;
 
-/// While all acks agree, only one of this number of push/pulls may go to another site.
+/// While all digests match, only one in this many regular push/pulls may go to another site.
 const REMOTE_PUSH_PULL_EVERY: u32 = 4;
 
-/// The length of the members' digest in bytes. The digest of the delegate follows.
+/// The length of the member list's digest in bytes. Serf's digest of user events follows it.
 const MEMBERS_DIGEST_BYTES: usize = 4;
 
 /// Decides from the digests in acks whether this node should exchange states with a peer.
@@ -34,14 +36,15 @@ pub struct Repair {
     changed: Time,
     /// This node's digest at the last ack, if the sender's digest differed.
     digest_at_mismatch: Option<Vec<u8>>,
-    /// The earliest time for the next exchange. `pause` is the pause after that exchange.
+    /// The earliest time for the next repair push/pull. `pause` is the backoff after that one.
     not_before: Time,
     pause: Duration,
-    /// The number of agreeing acks since the last push/pull was due. `None` if any ack has not agreed.
+    /// The number of acks with a matching digest since the last regular push/pull was due. `None` after a
+    /// mismatch.
     agreed: Option<u32>,
     /// The number of push/pulls in a row that were skipped.
     skipped: usize,
-    /// The number of push/pulls in a row that took place although all acks had agreed.
+    /// The number of consecutive regular push/pulls that took place although all digests had matched.
     routine: u32,
 }
 
@@ -60,13 +63,13 @@ impl Repair {
         }
     }
 
-    /// Call this when the list of members has changed.
+    /// Records the time at which the member list has changed.
     pub fn note_change(&mut self, now: Time) {
         self.changed = now;
     }
 
-    /// Returns true if a push/pull that is due may be skipped, because all members that this node has probed since
-    /// the last push/pull know the same as this node.
+    /// Returns true if the regular push/pull that is due may be skipped, because all members probed since the
+    /// last one had the same digest as this node.
     pub fn skip_push_pull(&mut self, cx: &Context<'_>) -> bool {
         let agreed = self
             .agreed
@@ -82,8 +85,8 @@ impl Repair {
         is_skipped
     }
 
-    /// Returns true if the push/pull that was not skipped need not cross to another site. While all acks agree, one
-    /// in [`REMOTE_PUSH_PULL_EVERY`] may.
+    /// Returns true if the regular push/pull should stay within this node's site. While all digests match,
+    /// only one in [`REMOTE_PUSH_PULL_EVERY`] may go to another site.
     pub fn stays_at_site(&self) -> bool {
         !self.routine.is_multiple_of(REMOTE_PUSH_PULL_EVERY)
     }
@@ -91,9 +94,9 @@ impl Repair {
     /// Compares the digest of an ack with this node's own. Returns true if this node should start a push/pull
     /// with the sender.
     ///
-    /// A single digest that differs may only show an update that is still spreading. So the next digest has to differ
-    /// as well, while this node has learned nothing in between. A node that has just started does not wait for this,
-    /// because its neighbours may be just as new.
+    /// A single mismatch may only show an update that is still spreading. So the next digest has to differ as
+    /// well, while this node's own stays the same. A node that has just started does not wait for this,
+    /// because the peers that it knows may be just as new.
     pub fn compare(&mut self, cx: &Context<'_>, members: &mut Members, theirs: &[u8]) -> bool {
         let Some((digest, delegate_digest)) = theirs.split_first_chunk::<MEMBERS_DIGEST_BYTES>() else {
             // Serf sends no digest. Its members get their repairs from regular push/pulls.
@@ -115,7 +118,7 @@ impl Repair {
         let differs_again = self.digest_at_mismatch.replace(own.clone()) == Some(own);
         let is_young = cx.now.since(self.started) < profile.push_pull_interval
             && cx.now.since(self.changed) >= profile.gossip_interval;
-        // Among overloaded hosts, an update is still spreading after two probes.
+        // Among overloaded hosts, an update may still be spreading after two probes.
         let is_spreading =
             cx.slowness.is_overloaded(cx.now, members) && cx.now.since(self.changed) < 2 * OVERLOAD_INTERVAL;
         let wants_exchange = (differs_again || is_young) && !is_spreading && self.allows_exchange(cx.now);
@@ -125,13 +128,13 @@ impl Repair {
         wants_exchange
     }
 
-    /// Returns true if the pause after the last exchange is over.
+    /// Returns true if the backoff after the last repair push/pull has expired.
     pub fn allows_exchange(&self, now: Time) -> bool {
         now >= self.not_before
     }
 
-    /// Sets the pause until the next exchange. Exchanges may not help, because two nodes never agree, or because
-    /// updates arrive all the time. Then the pause grows up to the interval of regular push/pulls.
+    /// Starts the backoff after a repair push/pull. It doubles up to the regular push/pull interval, because
+    /// repairs may not help: two nodes may never agree, or updates may arrive all the time.
     pub fn note_exchange(&mut self, cx: &Context<'_>, members: usize) {
         let profile = &cx.config.profile;
         let min_pause = push_pull_interval(profile.repair_interval, members);
@@ -150,7 +153,7 @@ pub fn events_differ(cx: &Context<'_>, theirs: &[u8]) -> bool {
         .is_some_and(|events| !cx.delegate.agrees(events))
 }
 
-/// The digest of all that this node knows, for an ack. It is empty if repair is off.
+/// The digest of this node's members and user events, for an ack. It is empty if repair is off.
 pub fn own_digest(cx: &Context<'_>, members: &mut Members) -> Vec<u8> {
     if cx.config.profile.behaves_as_serf() {
         return Vec::new();
@@ -171,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn the_digest_follows_the_list_in_whatever_order_it_came_about() {
+    fn the_member_digest_is_independent_of_the_order_of_updates() {
         let [(mut one, mut lab), (mut two, mut other)] = [start(1), start(2)];
         let now = Time::ZERO;
         let empty = one.detector.liveness.view.members.digest();
@@ -188,7 +191,7 @@ mod tests {
                 .handle_alive(&mut other.at(now), &alive(name, host, 1));
         }
         assert!(agree(&mut one, &mut two));
-        // A suspect is there still; a new incarnation, and a death, are changes.
+        // A suspicion does not change the digest. A new incarnation and a failure do.
         one.detector.liveness.suspect(&mut lab.at(now), "a", 1, "b");
         assert!(agree(&mut one, &mut two));
         one.detector
@@ -208,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn an_overloaded_node_repairs_its_list_once_that_has_stopped_changing() {
+    fn an_overloaded_node_delays_repair_until_its_member_list_is_stable() {
         for (late_timers, seconds, repairs) in [(0, 1, true), (2, 1, false), (2, 2, true)] {
             let (mut swim, mut lab) = after_late_timers(99, late_timers);
             let cx = lab.at(Time::ZERO + Duration::from_secs(seconds));

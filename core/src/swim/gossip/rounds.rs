@@ -1,4 +1,4 @@
-//! When gossip is sent: in a round at each gossip interval, and in [`waves`] between them.
+//! Schedules and sends gossip: a round at each gossip interval, and [`waves`] of new messages in between.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,22 +13,23 @@ use crate::swim::local_health::slowness::OVERLOAD_INTERVAL;
 use crate::swim::members::{Facts, Members, NodeId, State};
 use crate::swim::timers::Timer;
 
-/// If the packets of a round cannot hold all messages, the next round follows after this fraction of the
-/// gossip interval.
+/// If the packets of a round cannot hold all messages, the next round follows after the gossip interval
+/// divided by this.
 pub(super) const BACKLOG_INTERVAL_DIVISOR: u32 = 4;
 
-/// While a node leaves, it sends each message as often as the limit says within this time, even if the
-/// profile's gossip interval is longer.
+/// While a node leaves, it makes all retransmissions of a message within this time, even if that needs a
+/// shorter gossip interval than the profile's.
 const LEAVE_GOSSIP_TIME: Duration = Duration::from_millis(600);
 
-/// The most waves that a stopping node sends at once. They hold the 32 events that it may repeat after an outage.
+/// The maximum number of gossip bursts that a stopping node sends. They hold the 32 events that it may resend
+/// after an outage.
 const FINAL_WAVES_MAX: usize = 32;
 
 impl Sender {
     /// Sets the timers for the queued messages. Call this after each input.
     ///
-    /// `has_suspects` is true while a member is suspected. Then rounds go on even if there is nothing to send,
-    /// because their timer shows pauses of this process.
+    /// `has_suspects` is true while a member is suspected. The gossip timer then runs even if there is
+    /// nothing to send, because its lateness reveals pauses of this process.
     pub fn schedule(&mut self, cx: &mut Context<'_>, members: &Members, has_suspects: bool) {
         if members.len() > 1 && (has_suspects || self.has_broadcasts(cx)) {
             cx.timers.wake(cx.now, |timer| timer == Timer::Gossip);
@@ -41,7 +42,8 @@ impl Sender {
         !self.queue.is_empty() || !cx.delegate.is_quiet()
     }
 
-    /// Returns true if all queued messages are routine updates, and this node is not leaving.
+    /// Returns true if all queued messages are routine membership updates, such as joins, and this node is
+    /// not leaving.
     fn has_only_routine(&self, cx: &Context<'_>, members: &Members) -> bool {
         let part = Part::All;
         let limit = self.retransmit_limit(cx, members);
@@ -50,7 +52,7 @@ impl Sender {
         !(has_priority || cx.delegate.has_urgent(pace) || self.is_leaving)
     }
 
-    /// The messages that may be sent in a wave.
+    /// Finds out which classes of queued messages are due for a wave of immediate gossip.
     fn waiting(&self, cx: &Context<'_>, members: &Members) -> Waiting {
         let find = |has_due: &dyn Fn(Pace) -> bool| {
             [false, true].into_iter().find(|&is_repeated| {
@@ -69,7 +71,7 @@ impl Sender {
         }
     }
 
-    /// Sends the next wave. Called when its timer fires.
+    /// Sends a wave: immediate gossip of the messages that are due. Called when its timer fires.
     pub fn send_wave(&mut self, cx: &mut Context<'_>, members: &mut Members, relays: &Relays) {
         let waiting = self.waiting(cx, members);
         let Some(is_repeated) = self.waves.begin(cx, members, waiting) else {
@@ -87,7 +89,7 @@ impl Sender {
         self.waves.end(cx, waiting, sent.packets, sent.has_backlog);
     }
 
-    /// Makes the remaining sends of user events and queries at once.
+    /// Makes the remaining transmissions of user events and queries at once.
     pub fn flush_urgent(&mut self, cx: &mut Context<'_>, members: &mut Members, relays: &Relays) {
         for _ in 0..FINAL_WAVES_MAX {
             if !cx.delegate.has_urgent(Pace::ALL) {
@@ -142,8 +144,8 @@ impl Sender {
             };
             gets_gossip && id != me
         });
-        // Dead or unreachable targets get a copy of another target's packet. The copy does not count as a
-        // send: a message has few sends, and such a target most likely does not receive it.
+        // Dead or unreachable targets get a copy of another target's packet. The copy does not count against
+        // the retransmit limit, which is low, because such a target most likely does not receive it.
         let is_reachable =
             |id: NodeId| !relays.needs_relay(id) && members.get(id).is_some_and(|it| !it.state.is_gone());
         let (reachable, unreachable): (Vec<_>, Vec<_>) = targets
@@ -167,7 +169,7 @@ impl Sender {
         } else {
             interval
         };
-        // A packet costs nearly the same CPU time whether it is full or not.
+        // Under overload, send fewer and fuller packets: each costs nearly the same CPU time, full or not.
         if cx.slowness.is_overloaded(cx.now, members) && self.has_only_routine(cx, members) {
             pause = pause.max(OVERLOAD_INTERVAL);
         }

@@ -1,4 +1,5 @@
-//! Which members get the messages of a round or a wave: random ones, neighbours on the ring, and other sites.
+//! Sends gossip to its targets: random members, this node's neighbours on the ring of all members, and other
+//! sites.
 
 use std::sync::Arc;
 
@@ -8,11 +9,11 @@ use super::{Layers, Sender, crossing};
 use crate::swim::Context;
 use crate::swim::members::{Facts, Members};
 
-/// The packets that a round or a wave has sent.
+/// The result of sending one gossip round or wave.
 #[derive(Debug, Default)]
 pub(super) struct Sent {
-    /// The number of packets. A compressed packet counts as many as its messages would fill without
-    /// compression, because a peer handles messages one by one.
+    /// The number of packets, for the rate limit. A compressed packet counts as many as its messages would
+    /// fill uncompressed, because a peer handles messages one by one.
     pub packets: usize,
     /// True if due messages were left out because they did not fit.
     pub has_backlog: bool,
@@ -21,9 +22,9 @@ pub(super) struct Sent {
 }
 
 impl Sender {
-    /// Sends the due messages to these targets. If the cluster has sites, only the messages of the SWIM layer go to
-    /// these targets. The messages of the delegate go to members of this site, and their first send crosses to the
-    /// other sites.
+    /// Sends the due messages to these targets. If the cluster has sites, these targets get only SWIM's
+    /// messages. Serf's broadcasts then go to members of this site, except that their first transmission also
+    /// goes to the other sites.
     pub(super) fn spread(
         &mut self,
         cx: &mut Context<'_>,
@@ -50,7 +51,7 @@ impl Sender {
         sent
     }
 
-    /// Sends the due messages of the delegate to hosts of this node's site.
+    /// Sends Serf's due broadcasts to hosts of this node's site.
     fn send_within_site(
         &mut self,
         cx: &mut Context<'_>,
@@ -69,8 +70,8 @@ impl Sender {
         if !targets.is_empty() || !ring.is_empty() {
             return self.send_to_targets(cx, members, &ring, targets, part, Layers::Delegate);
         }
-        // A host that is alone at its site has no target. It uses up the sends at the usual rate, because the length
-        // of its queue holds back a burst of events until the other sites have spread them.
+        // A host that is alone at its site has no target. It still counts transmissions at the usual rate,
+        // because the length of its queue throttles a burst of events until the other sites have spread them.
         let mut sent = Sent::default();
         for _ in 0..profile.gossip_nodes {
             let mut packet = crossing::new_packet(cx);
@@ -80,10 +81,10 @@ impl Sender {
         sent
     }
 
-    /// Sends the due messages to these targets. Each message goes to each of the targets in turn.
+    /// Sends the due messages to these targets. A message's transmissions go to the targets round-robin.
     ///
-    /// If `ring` has neighbours, they take the place of the first target. There the first send of a message
-    /// goes to the nearest neighbour, and the next send to the second nearest.
+    /// The neighbours in `ring`, if any, alternate in place of the first target: a message goes first to the
+    /// nearest neighbour, and the next time to the second nearest.
     ///
     /// A packet is filled only if it has a target, because its messages count as sent. For example, the alive
     /// message of a node that is still alone has to wait for the first peer.
@@ -128,7 +129,7 @@ impl Sender {
         sent
     }
 
-    /// Sends the messages that are due at this pace to one target, if there are any.
+    /// Sends the messages that `pace` selects to one target, if there are any.
     fn send_gossip(
         &mut self,
         cx: &mut Context<'_>,
@@ -154,7 +155,8 @@ impl Sender {
     }
 }
 
-/// The neighbours on the ring that get gossip in turn, the nearest first.
+/// This node's successors on the ring of all members, which alternate as one gossip target; the nearest
+/// first.
 ///
 /// With random targets alone, gossip misses some members: one in e^L if each member sends L times. The ring leads to
 /// every member. So an update misses a member only if no random send reaches it, and if the members before it on the

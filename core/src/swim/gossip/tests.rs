@@ -1,4 +1,5 @@
-//! Tests of gossip as a whole: its targets, its rounds, and what it spares.
+//! Tests of gossip as a whole: the choice of targets, the timing of rounds, and the saving of
+//! retransmissions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,7 +13,7 @@ use crate::swim::timers::Timer;
 use crate::time::Time;
 
 #[test]
-fn nodes_are_picked_without_repetition_and_none_is_missed() {
+fn random_gossip_targets_are_distinct_and_evenly_distributed() {
     for (listed, wanted) in [(0, 3), (1, 3), (2, 3), (3, 3), (4, 3), (30, 3), (5, 0)] {
         let (mut swim, mut lab) = start(listed as u64 + 7);
         let names: Vec<String> = (0..listed).map(|i| format!("n{i}")).collect();
@@ -53,7 +54,7 @@ fn host(address: std::net::SocketAddr) -> u8 {
 }
 
 #[test]
-fn everything_goes_to_neighbours_on_the_ring_in_turn_however_much_there_is() {
+fn ring_neighbours_receive_every_message_even_under_backlog() {
     let (mut swim, mut lab) = start(3);
     for i in 0..30 {
         swim.detector
@@ -70,7 +71,7 @@ fn everything_goes_to_neighbours_on_the_ring_in_turn_however_much_there_is() {
     );
     assert_eq!(ring.len(), 4);
     let ring: Vec<u8> = ring.iter().map(|facts| host(facts.socket())).collect();
-    // A packet holds nine of them, so each neighbour gets one packet after another.
+    // A packet holds only nine of these messages, so each neighbour needs several packets.
     let update = |i: u32| [vec![8], i.to_be_bytes().to_vec(), vec![0; 145]].concat();
     for i in 0..90 {
         swim.detector
@@ -99,7 +100,7 @@ fn everything_goes_to_neighbours_on_the_ring_in_turn_however_much_there_is() {
         }
     }
     assert_eq!(sends, vec![8; 90]);
-    // Of eight sends the first, the fourth and the seventh.
+    // The nearest three neighbours get the first, fourth and seventh of each message's eight transmissions.
     for neighbour in &ring[..3] {
         let mut all = heard[neighbour].clone();
         all.sort_unstable();
@@ -110,7 +111,7 @@ fn everything_goes_to_neighbours_on_the_ring_in_turn_however_much_there_is() {
 }
 
 #[test]
-fn a_single_target_goes_everywhere() {
+fn with_one_gossip_target_per_round_all_members_get_gossip() {
     let (mut swim, mut lab) = start(3);
     for i in 0..30 {
         swim.detector
@@ -139,12 +140,12 @@ fn holds(packet: &[u8], message: &[u8]) -> bool {
 }
 
 #[test]
-fn a_lone_node_rests_until_another_comes_and_keeps_its_step() {
+fn a_lone_node_suspends_its_timers_and_resumes_them_in_phase() {
     let (mut swim, mut lab) = start(1);
     let first = lab.shared.timers.next().unwrap();
     let profile = lab.shared.config.profile.clone();
     swim.handle_tick(&mut lab.at(first + profile.probe_interval));
-    // Only push/pull is left, and nothing of it has been due.
+    // Only the push/pull timer is still running, and it has not fired yet.
     let next = lab.shared.timers.next().unwrap();
     assert!(next > Time::ZERO + profile.push_pull_interval, "{next:?}");
     let resting = lab.shared.timers.resting.clone();
@@ -162,7 +163,7 @@ fn a_lone_node_rests_until_another_comes_and_keeps_its_step() {
 }
 
 #[test]
-fn rounds_rest_while_there_is_nothing_to_say_and_go_on_in_step() {
+fn gossip_rounds_pause_while_the_queue_is_empty_and_resume_in_phase() {
     let (mut swim, mut lab) = start(1);
     for i in 0..9 {
         swim.detector
@@ -193,7 +194,7 @@ fn rounds_rest_while_there_is_nothing_to_say_and_go_on_in_step() {
 }
 
 #[test]
-fn rounds_do_not_rest_while_a_member_is_under_suspicion() {
+fn gossip_rounds_continue_while_a_member_is_suspected() {
     let (mut swim, mut lab) = start(1);
     for i in 0..9 {
         swim.detector
@@ -215,7 +216,7 @@ fn rounds_do_not_rest_while_a_member_is_under_suspicion() {
 }
 
 #[test]
-fn the_dead_overhear_what_the_living_are_told() {
+fn dead_members_get_gossip_without_using_up_retransmissions() {
     let (mut swim, mut lab) = start(1);
     let now = Time::ZERO;
     for (i, name) in ["living", "dead", "dead too"].into_iter().enumerate() {
@@ -235,13 +236,14 @@ fn the_dead_overhear_what_the_living_are_told() {
     for to in &lab.sent {
         *heard.entry(to.ip().to_string()).or_insert(0) += 1;
     }
-    // Four members: each message is sent four times, all of them to the one that lives.
+    // With four members, each message has four transmissions. All go to the live member; the others get
+    // copies.
     let each = ["10.0.0.10", "10.0.0.11", "10.0.0.12"].map(|ip| heard.get(ip).copied());
     assert_eq!(each, [Some(4), Some(4), Some(4)], "{heard:?}");
 }
 
 #[test]
-fn copies_of_news_spare_sends_in_large_clusters() {
+fn duplicates_of_an_update_reduce_its_retransmissions_in_large_clusters() {
     let sends = |members: u32, least, copy: &dyn Fn(&mut Swim, &mut Lab)| {
         let (mut swim, mut lab) = start(3);
         lab.shared.config.profile.gossip_least = least;
@@ -296,7 +298,7 @@ fn copies_of_news_spare_sends_in_large_clusters() {
 }
 
 #[test]
-fn an_update_waits_for_a_peer_and_full_packets_advance_the_next_round() {
+fn gossip_waits_for_a_peer_and_a_backlog_shortens_the_interval() {
     let (mut swim, mut lab) = start(1);
     for i in 1..50 {
         swim.detector

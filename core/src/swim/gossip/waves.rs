@@ -1,17 +1,17 @@
-//! Waves: most transmissions of an update go out immediately, without waiting for the gossip round
+//! Waves: most transmissions of an update go out immediately, without waiting for the next gossip round
 //! (docs/internals/membership.md#eager-gossip).
 //!
-//! Compared with memberlist, only the time of sending differs. A message is sent no more often, a wave goes
-//! to as many members as a round, and a part of the sends is left to the rounds. A token bucket limits the
-//! number of packets. Messages above this limit wait for the next wave or round.
+//! Compared with memberlist, only the timing differs. A message is sent no more often, a wave goes to as many
+//! members as a round, and some transmissions are left to the rounds. Token buckets limit the number of
+//! packets. Messages above the limit wait for the next wave or round.
 //!
-//! | updates | their waves count against |
+//! | class of update | token buckets besides the overall one |
 //! | --- | --- |
-//! | routine: joins, restarts, the end of a leave | a small allowance, which is enough for a single change, and the limit |
-//! | priority: all others about members | the limit |
-//! | urgent: user events and queries | a limit of their own, so that members' updates do not delay them, and the limit |
+//! | routine: joins, restarts, the end of a leave | a small one, which is enough for a single change |
+//! | priority: all other membership updates | none |
+//! | urgent: user events and queries | their own, so that membership updates do not delay them |
 //!
-//! Each wave carries whatever waits.
+//! Each wave carries all due messages, whichever class has triggered it.
 
 use std::time::Duration;
 
@@ -21,8 +21,8 @@ use crate::swim::members::Members;
 use crate::swim::timers::Timer;
 use crate::time::Time;
 
-/// The fraction of a message's sends that go out in waves, in percent. The rounds send the rest, for members that were
-/// out of reach for a moment.
+/// The percentage of a message's transmissions that go out in waves. The gossip rounds send the rest, for
+/// members that were briefly unreachable.
 pub const EAGER_PERCENT: usize = 75;
 
 /// The time for which updates are batched before their first wave. Later updates share packets because of
@@ -36,25 +36,25 @@ pub const MIN_WAVE_PAUSE: Duration = Duration::from_millis(5);
 /// pass it on.
 pub const MIN_REPEAT_PAUSE: Duration = Duration::from_millis(20);
 
-/// The number of packets a second that go out in waves in the long run. In a flood of updates each member receives
-/// about as many, and a Serf agent drops messages when 1,024 of them wait.
+/// The sustained rate limit for waves. In a flood of updates each member receives about as many packets, and
+/// a Serf agent drops messages when 1,024 are queued.
 pub const PACKETS_PER_SECOND: usize = 60;
 
-/// The number of packets that may go out in waves at once after a quiet time. They hold some hundred events.
+/// The burst size of the rate limit for waves. That many packets hold a few hundred events.
 pub const BURST_PACKETS: usize = 200;
 
-/// The allowance for routine updates: packets a second in the long run, and at once. It covers the waves of one join,
-/// which is an alive message and an intent, in a cluster of up to 10,000 members.
+/// The rate limit for waves of routine updates, in packets. It covers the waves of one join, which is an
+/// alive message and an intent, in a cluster of up to 10,000 members.
 const ROUTINE_LIMIT: Limit = Limit { rate: 2, burst: 24 };
 
 /// A cluster is forming if more than 1/`FORMING_DIVISOR` of its members are new.
 const FORMING_DIVISOR: usize = 10;
 
-/// Growth counts from the start again after this number of gossip intervals without a new member.
+/// After this many gossip intervals without a new member, earlier members no longer count as new.
 const GROWTH_GAP_INTERVALS: u32 = 5;
 
-/// The pause between waves can grow to this multiple of its least value. It grows while updates keep arriving but do
-/// not fill packets.
+/// The pause between waves can grow to this multiple of its minimum. It grows while updates keep arriving but
+/// do not fill packets.
 const MAX_PAUSE_MULT: u32 = 8;
 
 /// Decides when the next wave is sent.
@@ -63,17 +63,17 @@ pub(super) struct Waves {
     /// True if waves can be sent as soon as there is an update. False if the bucket is empty, or if the cluster is
     /// forming.
     is_unthrottled: bool,
-    /// Counts all waves.
+    /// The rate limit for all waves.
     all: Throttle,
-    /// Counts the waves that leave while an event or a query waits.
+    /// The rate limit for the waves that carry a user event or a query.
     urgent: Throttle,
-    /// Counts the waves that leave while only routine updates wait.
+    /// The rate limit for the waves that carry only routine updates.
     routine: TokenBucket,
     growth: Growth,
 }
 
-/// The messages that wait for a wave. Each value is true if all such messages were sent in a wave before, and `None`
-/// if there are none.
+/// For each class of message: `None` if none is due for a wave, `Some(false)` if one has had no wave yet, and
+/// `Some(true)` if only repeats are due.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Waiting {
     pub any: Option<bool>,
@@ -86,15 +86,15 @@ pub(super) struct Waiting {
 struct Throttle {
     /// The earliest time for the next wave.
     next: Time,
-    /// The pause before `next`.
+    /// The current pause between two waves.
     pause: Duration,
     /// The earliest time for a wave with an update that was sent in a wave before.
     next_repeat: Time,
     bucket: TokenBucket,
 }
 
-/// Detects whether the cluster is forming. An update that is sent in that time reaches few members, because the
-/// others are not known yet, and no sends would be left for them.
+/// Detects whether the cluster is still forming. A wave in that time would use up an update's transmissions
+/// on the few members that are known, and leave none for the others.
 #[derive(Debug, Default)]
 struct Growth {
     /// When a member was last added to the list.
@@ -112,7 +112,7 @@ impl Growth {
     }
 }
 
-/// A token bucket: the packets that may be sent at once. It is refilled at a steady rate.
+/// A token bucket of packets, represented by the time at which it is full again.
 #[derive(Debug, Default)]
 struct TokenBucket {
     /// When the bucket is full again.
@@ -120,7 +120,7 @@ struct TokenBucket {
 }
 
 impl TokenBucket {
-    /// The time from which on the bucket has the packets for a wave.
+    /// The time at which the bucket has enough packets for a wave.
     fn ready_at(&self, cx: &Context<'_>, limit: Limit) -> Time {
         self.full_at - limit.refill_time(limit.burst.saturating_sub(cx.config.profile.gossip_nodes))
     }
@@ -131,7 +131,7 @@ impl TokenBucket {
     }
 }
 
-/// The packets that a bucket gains in a second, and those that it holds.
+/// A rate limit: the packets that a token bucket gains per second, and its capacity.
 #[derive(Clone, Copy, Debug)]
 struct Limit {
     rate: usize,
@@ -150,8 +150,8 @@ impl Limit {
     }
 }
 
-/// The number of a message's sends that may go out in waves. It is never higher than the number of other
-/// members. Unless `is_repeated`, only the sends of the message's first wave count.
+/// The number of a message's transmissions that may go out in waves, which never exceeds the number of other
+/// members. Unless `is_repeated`, only those of the message's first wave count.
 pub fn share(cx: &Context<'_>, members: &Members, is_repeated: bool) -> Share {
     let number = |count| u32::try_from(count).unwrap_or(u32::MAX);
     let others = number(members.len() - 1);
@@ -163,7 +163,7 @@ pub fn share(cx: &Context<'_>, members: &Members, is_repeated: bool) -> Share {
 }
 
 impl Waves {
-    /// Call this when a member was added to the list. `members` is the number of members before.
+    /// Records that a member was added to the list. `members` is the number of members before.
     pub fn note_growth(&mut self, cx: &Context<'_>, members: usize) {
         if cx.now.since(self.growth.last) >= cx.config.profile.gossip_interval * GROWTH_GAP_INTERVALS {
             self.growth.from = members;
@@ -189,8 +189,8 @@ impl Waves {
         cx.timers.set_earliest(at, Timer::Eager);
     }
 
-    /// The part of a message's sends that belongs to a round, or to a packet that is sent anyway. If waves
-    /// can be sent, they make their own sends soon, so the round leaves these out.
+    /// The transmissions that a gossip round or a piggyback may make. Unless waves are throttled, that
+    /// excludes those which a wave is about to make.
     pub fn part_outside_waves(&self, cx: &Context<'_>, members: &Members) -> Part {
         if self.is_unthrottled {
             Part::Rest(share(cx, members, true))
@@ -199,15 +199,15 @@ impl Waves {
         }
     }
 
-    /// The time from which updates about members may have waves: the bucket has enough packets, and the cluster is not
-    /// forming.
+    /// The earliest time for a wave of membership updates: the bucket has enough packets, and the cluster is
+    /// not forming.
     fn not_before(&self, cx: &Context<'_>, members: &Members) -> Time {
         let refilled = self.all.bucket.ready_at(cx, Limit::of(cx));
         let grown = self.growth.ends(cx, members.len());
         grown.map_or(refilled, |grown| grown.max(refilled))
     }
 
-    /// The time from which routine updates may have waves. An overloaded node leaves them to its rounds.
+    /// The earliest time for a wave of routine updates. An overloaded node leaves them to its gossip rounds.
     fn routine_from(&self, cx: &Context<'_>, members: &Members) -> Time {
         self.routine
             .ready_at(cx, ROUTINE_LIMIT)
@@ -227,8 +227,8 @@ impl Waves {
         }
     }
 
-    /// Called when the timer of a wave fires. Returns `None` if no wave may leave, and otherwise whether it may have
-    /// messages that were sent in a wave before.
+    /// Decides whether to send a wave when its timer fires. Returns `None` if not, and otherwise whether the
+    /// wave may repeat messages of an earlier wave.
     pub fn begin(&mut self, cx: &Context<'_>, members: &Members, waiting: Waiting) -> Option<bool> {
         let urgent = self.earliest_urgent(cx, members, waiting);
         if urgent.is_some_and(|at| at <= cx.now) {
@@ -255,7 +255,8 @@ impl Waves {
         self.urgent.next = until;
     }
 
-    /// Ends the wave that began while these messages waited. [`Throttle::end`] explains the other parameters.
+    /// Charges a finished wave to the rate limits of its `waiting` classes. [`Throttle::end`] explains the
+    /// other parameters.
     pub fn end(&mut self, cx: &Context<'_>, waiting: Waiting, packets: usize, has_backlog: bool) {
         self.all.end(cx, packets, has_backlog);
         if waiting.urgent.is_some() {
@@ -267,22 +268,22 @@ impl Waves {
 }
 
 impl Throttle {
-    /// The earliest time for a wave with these messages of [`Waiting`].
+    /// The earliest time for a wave of one class of message. `waiting` is that class's field of [`Waiting`].
     fn earliest(&self, cx: &Context<'_>, waiting: Option<bool>) -> Option<Time> {
         let at = self.next.max(self.bucket.ready_at(cx, Limit::of(cx)));
         waiting.map(|is_repeated| if is_repeated { at.max(self.next_repeat) } else { at })
     }
 
-    /// Ends a wave of this number of packets. `has_backlog` is true if the packets could not hold all due
-    /// messages.
+    /// Charges a wave of this many packets, and sets the pauses before the next one. `has_backlog` is true if
+    /// the packets could not hold all due messages.
     ///
-    /// The pause between two waves is at least that of the profile. If this process runs late, it is also at least the
-    /// process's slack, because fuller packets make less work. While waves follow each other and their packets are not
-    /// full, the pause grows, so that a trickle of updates shares packets.
+    /// The pause between two waves is at least that of the profile. If this process's timers are late, it
+    /// grows with their delay, because fuller packets need less CPU time. It also grows while consecutive
+    /// waves are not full, so that a trickle of updates shares packets.
     ///
-    /// The pause between two waves with the same update is longer. It is a round trip, so that a short jam of the
-    /// network does not hit both waves, but at most a gossip interval, because a round is due then anyway. If packets
-    /// are full, this pause is not needed: sending all updates once takes long enough.
+    /// The pause before an update is repeated is longer. It is one round trip, so that brief congestion does
+    /// not hit both waves, but at most a gossip interval, when a round is due anyway. With a backlog it is
+    /// not needed, because sending all updates once takes long enough.
     fn end(&mut self, cx: &Context<'_>, packets: usize, has_backlog: bool) {
         let now = cx.now;
         let profile = &cx.config.profile;
@@ -309,14 +310,14 @@ mod tests {
     use crate::swim::testing::{Lab, alive, start};
     use crate::wire::message::Alive;
 
-    /// Long after all are known.
+    /// A time at which the cluster no longer counts as forming.
     const T: Time = Time::from_nanos(1_000_000_000);
 
     fn ms(ms: u64) -> Duration {
         Duration::from_millis(ms)
     }
 
-    /// A node that knows so many others, and has nothing to say.
+    /// A node that lists this many other members, and has an empty gossip queue.
     fn at_rest(others: u8) -> (Swim, Lab) {
         let (mut swim, mut lab) = start(1);
         for i in 1..=others {
@@ -332,7 +333,7 @@ mod tests {
         (swim, lab)
     }
 
-    /// Lets all waves leave; says when, and how many packets.
+    /// Fires all timers up to `until`. Returns the time of each, and the number of packets that it has sent.
     fn waves(swim: &mut Swim, lab: &mut Lab, until: Time) -> Vec<(Duration, usize)> {
         let mut waves = Vec::new();
         swim.spread(&mut lab.at(T));
@@ -346,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn most_sends_leave_in_waves_and_the_rest_with_the_rounds() {
+    fn most_transmissions_go_out_in_waves_and_the_rest_in_rounds() {
         let (mut swim, mut lab) = at_rest(20);
         swim.detector
             .liveness
@@ -354,7 +355,7 @@ mod tests {
         let early = waves(&mut swim, &mut lab, T + ms(100));
         assert_eq!(early, [(ms(0), 3), (ms(20), 3)]);
         assert_eq!(swim.detector.liveness.view.sender.queue.len(), 1);
-        // The limit is 8.
+        // The retransmit limit is 8.
         swim.detector.tick_gossip(&mut lab.at(T + ms(150)));
         assert_eq!(
             (lab.sent.len(), swim.detector.liveness.view.sender.queue.len()),
@@ -363,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn rounds_and_packets_that_leave_anyway_leave_waves_their_sends_unless_those_are_held_back() {
+    fn rounds_and_piggybacking_take_over_only_while_waves_are_throttled() {
         let (mut swim, mut lab) = at_rest(20);
         swim.detector
             .liveness
@@ -397,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn a_packet_that_holds_several_takes_as_many_from_the_bucket() {
+    fn a_compressed_packet_is_charged_by_its_uncompressed_size() {
         let taken_and_sent = |compress| {
             let (mut swim, mut lab) = at_rest(200);
             swim.detector.liveness.view.sender.compressor = Compressor::new(compress);
@@ -428,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn waves_are_a_round_trip_apart() {
+    fn repeated_waves_of_an_update_are_one_round_trip_apart() {
         let (mut swim, mut lab) = at_rest(20);
         lab.shared.slowness.round_trips.note(ms(80));
         swim.detector
@@ -439,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn another_update_waits_for_the_pause_and_not_for_repetitions() {
+    fn a_new_update_does_not_wait_for_the_repeat_interval_of_an_earlier_one() {
         let (mut swim, mut lab) = at_rest(20);
         swim.detector
             .liveness
@@ -455,12 +456,12 @@ mod tests {
             lab.packets.iter().filter(holds).count()
         };
         assert_eq!((mentions(b"n9"), mentions(b"n7")), (3, 0));
-        // No other timer is left, and the next wave has both.
+        // The next wave carries both updates.
         assert_eq!(waves(&mut swim, &mut lab, T + ms(24)), [(ms(20), 3)]);
     }
 
     #[test]
-    fn on_a_host_with_too_much_to_do_waves_and_rounds_are_rarer() {
+    fn late_timers_lengthen_the_pauses_between_waves_and_rounds() {
         let (mut swim, mut lab) = at_rest(20);
         for _ in 0..50 {
             swim.detector.note_late_timer(&mut lab.at(T), ms(150));
@@ -472,12 +473,12 @@ mod tests {
             .handle_alive(&mut lab.at(T), &alive("n7", 7, 2));
         let early = waves(&mut swim, &mut lab, T);
         assert_eq!(early, [(ms(0), 3)]);
-        // Another update waits as long here.
+        // The next update waits for the lengthened pause.
         swim.detector
             .liveness
             .handle_alive(&mut lab.at(T), &alive("n9", 9, 2));
         let early = waves(&mut swim, &mut lab, T + ms(300));
-        // Its own timers are in time again, so it is as quick as ever after a few more.
+        // The timers are on time again, so the pause shrinks.
         let pause = lab.shared.slowness.slack();
         assert!(pause < slack && pause > slack / 2);
         let times: Vec<_> = early.iter().map(|(at, _)| *at).collect();
@@ -500,7 +501,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_said_while_the_cluster_forms_keeps_its_sends_for_those_to_come() {
+    fn waves_wait_while_the_cluster_is_forming() {
         let (mut swim, mut lab) = at_rest(20);
         for i in 30..33 {
             swim.detector
@@ -509,7 +510,7 @@ mod tests {
         }
         let early = waves(&mut swim, &mut lab, T + ms(220));
         assert_eq!(early[..2], [(ms(200), 3), (ms(220), 3)]);
-        // One member more among many is nothing special.
+        // A single new member among many does not count as forming.
         let (mut swim, mut lab) = at_rest(20);
         swim.detector
             .liveness
@@ -519,7 +520,7 @@ mod tests {
     }
 
     #[test]
-    fn few_members_are_told_once_each_and_nothing_leaves_early_when_that_is_off() {
+    fn waves_are_limited_by_the_number_of_peers_and_can_be_disabled() {
         let (mut swim, mut lab) = at_rest(2);
         swim.detector
             .liveness
@@ -534,7 +535,7 @@ mod tests {
     }
 
     #[test]
-    fn where_all_are_gone_nothing_is_tried_before_the_next_round() {
+    fn without_live_peers_a_wave_is_postponed_by_a_gossip_interval() {
         let (mut swim, mut lab) = at_rest(3);
         for name in ["n1", "n2", "n3"] {
             swim.detector.liveness.handle_dead(&mut lab.at(T), name, 1, "me");
@@ -546,7 +547,7 @@ mod tests {
     }
 
     #[test]
-    fn a_series_of_restarts_uses_up_its_allowance_and_other_updates_keep_their_waves() {
+    fn routine_updates_exhaust_their_rate_limit_without_blocking_priority_updates() {
         type Update = fn(&mut Swim, &mut Context<'_>);
         let updates: [(Update, bool); 5] = [
             (

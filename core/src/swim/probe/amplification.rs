@@ -9,16 +9,16 @@ use std::time::Duration;
 
 use crate::time::Time;
 
-/// The number of addresses without a member whose bytes are counted.
+/// The maximum number of non-member addresses whose bytes are counted.
 const MAX_ADDRESSES: usize = 4096;
 
-/// The time for which the bytes from an address count.
+/// The time after which the byte credit of an address expires.
 const CREDIT_WINDOW: Duration = Duration::from_secs(1);
 
 /// Decides whether a message may be sent to an address at which no member is known.
 #[derive(Debug, Default)]
 pub struct AmplificationLimiter {
-    /// The address and length of the current datagram, until they are counted.
+    /// The source and length of the current datagram. It is credited only if a response is attempted.
     arrived: Option<(IpAddr, usize)>,
     accounts: BTreeMap<IpAddr, Account>,
 }
@@ -31,7 +31,7 @@ struct Account {
 }
 
 impl AmplificationLimiter {
-    /// Notes that a datagram of `len` bytes has arrived. Call this for each datagram, before its messages are
+    /// Records a received datagram of `len` bytes. Call this for each datagram, before its messages are
     /// handled.
     pub fn note_arrival(&mut self, from: SocketAddr, len: usize) {
         self.arrived = Some((from.ip(), len));
@@ -52,7 +52,7 @@ impl AmplificationLimiter {
         true
     }
 
-    /// Lets this node send `len` bytes to an address that has sent as many.
+    /// Adds `len` bytes to what this node may send to an address.
     fn credit(&mut self, now: Time, from: IpAddr, len: usize) {
         if self.accounts.len() >= MAX_ADDRESSES && !self.accounts.contains_key(&from) {
             self.accounts
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_gets_more_than_came_from_there_within_a_second() {
+    fn an_address_is_sent_at_most_the_bytes_it_sent_within_a_second() {
         let mut limits = AmplificationLimiter::default();
         let (a, b) = (addr("10.0.0.1:1"), addr("10.0.0.2:1"));
         let second = Time::ZERO + CREDIT_WINDOW;
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn invented_addresses_fill_no_memory() {
+    fn spoofed_source_addresses_do_not_grow_the_table_beyond_its_limit() {
         let mut limits = AmplificationLimiter::default();
         for n in 0..3 * MAX_ADDRESSES as u32 {
             let from = SocketAddr::from((n.to_be_bytes(), 1));
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_over_gives_way_before_what_still_counts() {
+    fn a_full_table_evicts_expired_entries_first() {
         let mut limits = AmplificationLimiter::default();
         let recent = addr("192.0.2.1:1");
         let at = |from: SocketAddr, now, limits: &mut AmplificationLimiter| {

@@ -28,16 +28,17 @@ pub struct Responder {
 }
 
 impl Responder {
-    /// Notes that a datagram of `len` bytes has arrived. Call this before its messages are handled.
+    /// Records a received datagram of `len` bytes for the amplification limit. Call this before its messages
+    /// are handled.
     pub fn note_arrival(&mut self, from: SocketAddr, len: usize) {
         self.limits.note_arrival(from, len);
     }
 
     /// Answers a ping.
     ///
-    /// The sender's name and address may be invented. If a member with this name is known at the address, the
-    /// ack has a payload and a digest, and the packet is filled with gossip. Any other sender gets a bare
-    /// ack, and no more bytes than it has sent.
+    /// The sender's name and address may be forged. If a member with this name is known at the address, the
+    /// ack has a payload, a digest and piggybacked gossip. Any other sender gets a bare ack, and no more
+    /// bytes than it has sent.
     pub fn answer_ping(
         &mut self,
         cx: &mut Context<'_>,
@@ -124,7 +125,8 @@ impl Responder {
     }
 }
 
-/// Answers an indirect ping. Call this when the target has answered, or when its time is over.
+/// Sends the ack or nack for an indirect ping. Call this when the target has answered, or the ping has timed
+/// out.
 pub fn end_relay(cx: &mut Context<'_>, view: &mut View, seq_no: u32, is_ack: bool) {
     let Some(Purpose::Relay(relay)) = cx.questions.close(seq_no) else {
         return;
@@ -180,8 +182,8 @@ pub fn is_from_itself(cx: &Context<'_>, ping: &Ping<'_>) -> bool {
     *ping == own.ping(&own.name, ping.seq_no)
 }
 
-/// Reports a node that pings this node by its name. That node lists this node, so it can bring this node back
-/// into its cluster.
+/// Reports to the Serf layer that a node has pinged this node by its name. That node still lists this one, so
+/// it can bring it back into the cluster.
 fn note_pinger(cx: &mut Context<'_>, to: SocketAddr, ping: &Ping<'_>) {
     let pinger = ping.source_node;
     if cx.is_me(ping.node) && !pinger.is_empty() && !cx.is_me(pinger) {
@@ -249,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_stranger_must_have_sent_as_many_bytes_as_the_relayed_answer_has() {
+    fn indirect_pings_from_non_members_are_subject_to_the_amplification_limit() {
         assert!(is_relayed(ping_for_c("b"), 0));
         assert!(is_relayed(ping_for_c("stranger"), MAX_RELAYED_ACK_BYTES));
         assert!(!is_relayed(ping_for_c("stranger"), MAX_RELAYED_ACK_BYTES - 1));
@@ -281,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pinger_is_reported_only_if_it_names_this_node_and_has_another_name() {
+    fn only_a_ping_by_name_from_another_named_node_is_reported() {
         let (_, mut lab) = start(1);
         for (node, source_node) in [("me", "b"), ("", "c"), ("me", ""), ("me", "me")] {
             let ping = Ping {

@@ -2,11 +2,15 @@
 //! (docs/internals/protocol.md#a15-probe-cycle).
 //!
 //! This node probes one member at a time. It first sends a direct ping. If no ack comes within the probe
-//! timeout, a few other members send indirect pings, and this node tries a ping over a stream. If the target
-//! has answered none of these pings by the end of the probe interval, it becomes suspect.
+//! timeout, a few other members send indirect pings, and this node tries a ping over a TCP stream. If the
+//! target has answered none of these by the end of the probe interval, it becomes suspect.
 //!
-//! A member that was asked for an indirect ping owes an ack or a nack. Each missing answer suggests that this node
-//! itself is slow or isolated. So it raises the local health score, which makes the next probes longer.
+//! A member that was asked for an indirect ping must send an ack or a nack. Each missing answer suggests that
+//! this node itself is slow or isolated. So it raises the local health score, which makes the next probes
+//! longer.
+//!
+//! A *neighbour* is a member of this node's own site; neighbours probe each other in a second, faster cycle.
+//! A *turn* is one step of the probe order that all members agree on.
 
 mod amplification;
 pub mod answers;
@@ -31,8 +35,8 @@ use crate::swim::{Context, PeerError, SyncReason};
 use crate::time::Time;
 use crate::wire::message::{Ack, Suspect};
 
-/// While there is no suspect, this node probes members of other sites only in one of this number of turns.
-/// Their own neighbours probe them more often.
+/// While there is no suspect, this node makes only one in this many of its scheduled probes of other sites.
+/// The members of those sites probe each other more often.
 const TURNS_PER_REMOTE_PROBE: u32 = 4;
 
 /// This many probes in a row without a UDP answer suggest a firewall. A pair of hosts has no indirect pings, so at 1 % loss it
@@ -44,7 +48,7 @@ const LASTING_UDP_MISSES: u32 = 3;
 enum Scope {
     /// All members, with the cluster's timing.
     All,
-    /// The neighbours of this node, with their site's timing.
+    /// The other members of this node's site, with the site's timing.
     Site,
 }
 
@@ -61,7 +65,7 @@ struct Probe {
     /// When the direct ping times out. Then indirect pings are sent.
     indirect_at: Time,
     indirect_sent: bool,
-    /// True if this host's system refused to send the direct ping.
+    /// True if the operating system failed to send the direct ping.
     send_failed: bool,
     /// The end of the probe. If no ack has arrived by then, the target becomes suspect.
     ends_at: Time,
@@ -78,12 +82,12 @@ struct Probe {
 }
 
 impl Probe {
-    /// Returns true if the missing answer counts against the target. `is_silent` tells whether this node hears
-    /// no message at all.
+    /// Returns true if the missing ack is a reason to suspect the target. `is_silent` is true if this node
+    /// receives no messages at all.
     ///
     /// If this host could not send the direct ping, the missing ack means nothing. The target is then suspected only
     /// if another member got no ack either. A nack shows this; members that send no nacks are assumed to have tried.
-    /// If there was no other member to ask, the target is suspected only during a silence.
+    /// If there was no other member to ask, the target is suspected only while no messages arrive.
     fn is_evidence(&self, is_silent: bool) -> bool {
         if self.relays.is_empty() {
             return !self.send_failed || is_silent;
@@ -92,7 +96,7 @@ impl Probe {
     }
 }
 
-/// The state of the ping over a stream.
+/// The state of the fallback ping over TCP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum StreamPing {
     /// The ping was not sent, or has failed.
@@ -101,7 +105,7 @@ enum StreamPing {
     Answered,
 }
 
-/// The probes of one scope: one member after the other.
+/// A sequence of probes, of which one runs at a time.
 #[derive(Debug, Default)]
 struct Cycle {
     probe: Option<Probe>,
@@ -109,14 +113,14 @@ struct Cycle {
     is_pending: bool,
 }
 
-/// Probes all members, one after the other. At the same time, it probes the neighbours of this node, also one
-/// after the other.
+/// Runs two probe cycles at the same time: one over all members, and one over the members of this node's
+/// site.
 #[derive(Debug, Default)]
 pub struct Prober {
     all: Cycle,
     site: Cycle,
     pub turns: Turns,
-    /// The probes since the last ack that were answered only over a stream.
+    /// The number of probes since the last UDP ack that were answered only over TCP.
     udp_misses: u32,
 }
 
@@ -133,7 +137,7 @@ impl Prober {
         liveness.ping_last_sender(cx, interval);
     }
 
-    /// Begins the next probe of a neighbour. Called once in each probe interval of the site.
+    /// Begins the next probe within this node's site. Called once in each probe interval of the site.
     pub fn tick_site(&mut self, cx: &mut Context<'_>, liveness: &mut Liveness) {
         let View {
             sites,
@@ -163,7 +167,7 @@ impl Prober {
         }
     }
 
-    /// Begins a probe, or notes that it is due.
+    /// Begins a probe, or defers it until the current one has ended.
     fn begin(&mut self, cx: &mut Context<'_>, liveness: &mut Liveness, scope: Scope) {
         let cycle = self.cycle(scope);
         if cycle.probe.is_some() {
@@ -242,10 +246,10 @@ impl Prober {
         }
     }
 
-    /// Returns true if this turn's probe can check a link or be left out, because the target's neighbours probe it
-    /// often.
+    /// Returns true if this probe can be skipped or used to check a link between sites, because the members
+    /// of the target's own site probe it often.
     fn is_redundant(&self, cx: &Context<'_>, view: &View, target: NodeId) -> bool {
-        // In each turn, another quarter of the members probes.
+        // The seed staggers the nodes, so that a different quarter of them probes remote sites in each turn.
         let turn = self.turns.number(cx).wrapping_add(cx.config.seed as u32);
         view.sites.is_judging()
             && view.sender.crossing.is_at_remote_site(target)
@@ -257,8 +261,8 @@ impl Prober {
         let listed = view.members.len();
         let target = self.turns.next_target(cx, &mut view.members);
         if view.members.len() < listed {
-            // The sender must forget which alive messages it knows, because a removed member may come back
-            // with the same message.
+            // Clear the cache of alive messages, because a removed member may come back with the same
+            // message.
             view.sender.clear_alive_cache();
             view.relays.forget_unlisted(&view.members);
         }
@@ -282,22 +286,22 @@ impl Prober {
         self.probe(seq_no).map(|probe| Arc::clone(&probe.facts))
     }
 
-    /// Ends the probe with this sequence number, if `is_over` returns true.
+    /// Removes and returns the probe with this sequence number, if `is_over` returns true.
     fn take(&mut self, seq_no: u32, is_over: impl Fn(&Probe) -> bool) -> Option<Probe> {
         let scope = self.probe(seq_no)?.scope;
         self.cycle(scope).probe.take_if(|probe| is_over(probe))
     }
 
-    /// Called when the ack of the direct ping is late. Pings the target over a stream, unless this process
-    /// was late itself.
+    /// Pings the target over TCP, because the ack of the direct ping is late. Does nothing if this process
+    /// has paused.
     pub fn handle_late_ack(&mut self, cx: &mut Context<'_>, seq_no: u32) {
         if self.probe(seq_no).is_some_and(|probe| !probe.paused) {
             self.send_stream_ping(cx, seq_no);
         }
     }
 
-    /// Pings the target over a stream, unless such a ping is under way or has ended. Called twice: when the ack of
-    /// the direct ping is late, and when the direct ping has timed out.
+    /// Pings the target over TCP, unless such a ping is running, was answered or was refused. Called twice:
+    /// when the ack of the direct ping is late, and when the direct ping has timed out.
     fn send_stream_ping(&mut self, cx: &mut Context<'_>, seq_no: u32) {
         let is_open = |probe: &&mut Probe| {
             let is_idle = probe.stream == StreamPing::Idle && probe.refused.is_none();
@@ -320,7 +324,7 @@ impl Prober {
         (probe.indirect_at <= now && probe.stream != StreamPing::Answered).then(|| probe.facts.socket())
     }
 
-    /// Called when the direct ping has timed out. Asks other members to ping the target.
+    /// Asks other members to ping the target, because the direct ping has timed out.
     pub fn handle_timeout(&mut self, cx: &mut Context<'_>, liveness: &mut Liveness, seq_no: u32) {
         let now = cx.now;
         if let Some(probe) = self.probe(seq_no).filter(|probe| probe.indirect_at <= now) {
@@ -346,8 +350,8 @@ impl Prober {
         }
     }
 
-    /// Called when this host's system has refused to send a datagram. If the datagram was the direct ping of
-    /// a probe, other members are asked at once to ping the target.
+    /// Handles a datagram that the operating system failed to send. If it was the direct ping of a probe,
+    /// other members are asked at once to ping the target.
     pub fn handle_send_failed(
         &mut self,
         cx: &mut Context<'_>,
@@ -366,8 +370,8 @@ impl Prober {
         }
     }
 
-    /// Called after a pause of this process. Each probe gets `pause` more time, and its round trip is not
-    /// measured.
+    /// Extends each running probe by `pause`, the time for which this process did not run. Its round trip is
+    /// not measured.
     pub fn extend_after_pause(&mut self, cx: &mut Context<'_>, pause: Duration) {
         for probe in self.probes() {
             probe.indirect_at = (probe.indirect_at + pause).max(cx.now);
@@ -379,7 +383,7 @@ impl Prober {
         }
     }
 
-    /// Called when the ping over a stream has ended.
+    /// Records the result of the TCP ping. A refused connection shortens the probe.
     pub fn handle_stream_ping_result(
         &mut self,
         cx: &mut Context<'_>,
@@ -399,7 +403,7 @@ impl Prober {
             }
             StreamPingResult::Failed(failure) => {
                 debug!(target: "memberlist", "Failed fallback ping: {failure}");
-                // If this host's system refused to send the ping, the same system may have refused the
+                // If the local system has rejected the UDP ping, it may also be what has refused the
                 // connection.
                 if failure.cause == Cause::Refused && !probe.send_failed && cx.uses_refusals() {
                     probe.refused = Some(cx.now);
@@ -437,7 +441,7 @@ impl Prober {
             let round_trip = cx.now.since(probe.sent);
             let View { sites, members, .. } = &mut liveness.view;
             sites.note_round_trip(members, probe.target, round_trip);
-            // The many probes of neighbours would hide how far away the other members are.
+            // Leave out the frequent probes within the site, which would hide the latency to other members.
             if probe.scope == Scope::All {
                 cx.slowness.round_trips.note(round_trip);
                 cx.delegate
@@ -445,7 +449,7 @@ impl Prober {
             }
         }
         let view = &mut liveness.view;
-        // An ack that another member has relayed does not tell what the target knows.
+        // A relayed ack has no digest of the target's state.
         if !probe.indirect_sent {
             liveness.after_outage.note_contact(probe.sent);
             liveness.suspects.checkers.note(ack);
@@ -496,7 +500,7 @@ impl Prober {
         true
     }
 
-    /// Called at the deadline of a probe. The target becomes suspect, unless it has answered over the stream.
+    /// Ends a probe at its deadline. The target becomes suspect, unless it has answered over TCP.
     pub fn handle_deadline(&mut self, cx: &mut Context<'_>, liveness: &mut Liveness, seq_no: u32) {
         let now = cx.now;
         if cx.slowness.is_overloaded(now, &liveness.view.members) {
@@ -521,9 +525,9 @@ impl Prober {
             self.end(cx, liveness, &probe);
             return;
         }
-        // If the target's host has refused a connection, it is the cause of the silence. So missing nacks do not
-        // count against this node. Missing nacks about a neighbour do not count either: nacks are sent with the
-        // cluster's timing, which may be too late for this probe.
+        // A refused connection shows that the target is at fault, so missing nacks do not count against this
+        // node. Nor do they in a probe within the site: nacks are sent with the cluster's timing, which may
+        // be too late.
         if probe.refused.is_none() && probe.scope == Scope::All {
             let missed = match probe.expected_nacks {
                 0 => 1,
@@ -541,8 +545,9 @@ impl Prober {
         self.end(cx, liveness, &probe);
     }
 
-    /// Counts a probe that was answered only over a stream. Returns true if it is worth a warning. Misses in a row count
-    /// across members too, because in a large cluster the next probe of the same member is minutes away.
+    /// Counts a probe that was answered only over TCP. Returns true if that is worth a warning. Consecutive
+    /// misses count across members too, because in a large cluster the next probe of the same member is
+    /// minutes away.
     fn note_udp_miss(&mut self, cx: &mut Context<'_>, name: &str) -> bool {
         self.udp_misses = self.udp_misses.saturating_add(1);
         let of_member = cx.peer_errors.repeats.count(PeerError::Datagrams, name);
@@ -590,8 +595,7 @@ fn health_delta(cx: &Context<'_>, probe: &Probe, from: SocketAddr) -> i32 {
     i32::from(cx.slowness.health_score() < profile.awareness_max_multiplier / 2)
 }
 
-/// Makes the target of a probe suspect, unless the list has another member or another address in its place by
-/// now.
+/// Suspects the target of a failed probe, unless its entry has since got another name or address.
 fn accuse(cx: &mut Context<'_>, liveness: &mut Liveness, probe: &Probe) {
     let facts = &probe.facts;
     let known = liveness.view.members.get(probe.target);
@@ -625,7 +629,7 @@ mod tests {
     use crate::swim::testing::{alive, start};
 
     #[test]
-    fn at_rest_a_node_wakes_up_once_a_probe() {
+    fn an_idle_node_wakes_up_once_per_probe_interval() {
         let (mut swim, mut lab) = start(1);
         for i in 0..9 {
             swim.detector
@@ -649,7 +653,7 @@ mod tests {
                 swim.detector.handle_ack(&mut lab.at(now), from, &ack);
             }
             swim.spread(&mut lab.at(now));
-            // The first seconds are for the updates about the members.
+            // Skip the first seconds, in which the members' alive messages are gossiped.
             wakes += usize::from(now.since(Time::ZERO).as_secs() >= 10);
         }
         // 60 probes, and two push/pulls.
@@ -685,7 +689,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_gets_no_answer_probes_all_others_in_turn_however_long_that_takes() {
+    fn slow_unanswered_probes_still_cycle_through_all_members() {
         for first in 0..40 {
             let (mut swim, mut lab) = start(1);
             swim.detector.prober.turns = Turns::at(first);
@@ -715,7 +719,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ack_from_ones_own_address_answers_no_probe() {
+    fn an_ack_from_the_nodes_own_address_does_not_end_a_probe() {
         let (mut swim, mut lab) = start(1);
         swim.detector
             .liveness
@@ -737,13 +741,13 @@ mod tests {
     }
 
     #[test]
-    fn a_late_ack_of_the_target_itself_makes_patient_but_not_for_ever() {
+    fn a_late_direct_ack_raises_the_health_score_up_to_half_its_maximum() {
         let ms = Duration::from_millis;
         for (acked, by_target, before, after) in [
             (ms(900), true, 2, 3),
             (ms(900), true, 4, 4),
             (ms(900), true, 6, 6),
-            // A relay brings it, where packets are lost.
+            // A relayed ack only shows packet loss, so the score falls.
             (ms(900), false, 2, 1),
             (ms(450), true, 2, 1),
         ] {

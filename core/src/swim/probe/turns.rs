@@ -3,30 +3,30 @@
 //! In SWIM, each member probes the others in a random order of its own (section 4.3). On average, a member is
 //! then probed once in each interval, but one pause in twenty is longer than three intervals.
 //!
-//! In Fyrd, all members lie on the same ring ([`Members::ring_from`]), and probe in numbered turns. The
-//! number of the turn tells how many places behind itself each member finds its target. So in each turn every
-//! member is probed once, each time by a different one. A turn lasts one interval. While all members agree
-//! and probe, no pause is longer than two intervals.
+//! In Fyrd, all members lie on the same ring ([`Members::ring_from`]), and probe in numbered *turns*. The
+//! turn number determines the offset on the ring from each member to its target. So in each turn every member
+//! is probed once, each time by a different one. A turn lasts one interval. While all members agree and
+//! probe, no pause is longer than two intervals.
 //!
-//! The number of the turn spreads by acks, like a Lamport clock: a member that hears of a later turn
-//! continues from there.
+//! The turn number spreads in acks, like a Lamport clock: a member that sees a later turn continues from
+//! there.
 
 use rand::seq::SliceRandom;
 
 use crate::swim::Context;
 use crate::swim::members::{Members, NodeId};
 
-/// The fraction of the golden ratio, times 2^32. It is odd, so the places stay evenly spread when the numbers
-/// of turns start again at zero.
+/// The fractional part of the golden ratio, times 2^32. It is odd, so the offsets stay evenly spread when the
+/// turn number wraps around.
 const GOLDEN_RATIO_FRACTION: u32 = 0x9e37_79b9;
 
 /// Selects the member to probe next.
 #[derive(Debug, Default)]
 pub struct Turns {
-    /// The number of the current turn. After the highest number, it starts again at zero.
+    /// The number of the current turn. It wraps around.
     current: u32,
-    /// The number of probes in the current round. At the end of a round, members that have been gone for long are
-    /// removed.
+    /// The number of probes in the current pass over the member list. After each pass, members that failed or
+    /// left long ago are removed.
     probed: usize,
 }
 
@@ -41,22 +41,20 @@ impl Turns {
         self.current = self.current.wrapping_add(1);
     }
 
-    /// Call this for the turn in each ack. If the other node is in a later turn, this node continues from
-    /// there. After a restart at zero, small numbers are later than large ones.
+    /// Adopts the turn number of an ack if it is later. The comparison allows for wrap-around.
     pub fn observe(&mut self, theirs: u32) {
         if theirs.wrapping_sub(self.current) as i32 > 0 {
             self.current = theirs;
         }
     }
 
-    /// The number of places between this node and its target in this turn; `None` if there is no other
-    /// member.
+    /// The offset on the ring from this node to its target in this turn; `None` if there is no other member.
     ///
-    /// The place follows from the fraction of a multiple of the golden ratio. Such fractions are spread
-    /// evenly: in any 2n turns in a row, a node reaches each of n others. (The gaps between n such points are
-    /// below 1.9/n, by the three-distance theorem.) With another factor, this also holds for every second or
-    /// third turn, so a slow node that leaves out some turns still reaches all others. When a member joins or
-    /// goes, each place moves by one at most, so the order of the others stays nearly the same.
+    /// The offset is taken from the fractional part of a multiple of the golden ratio. Such fractions are
+    /// spread evenly: in any 2n consecutive turns, a node reaches each of n others. (The gaps between n such
+    /// points are below 1.9/n, by the three-distance theorem.) With another factor, this also holds for every
+    /// second or third turn, so a slow node that skips some turns still reaches all others. When a member
+    /// joins or leaves, each offset changes by at most one, so the order of the others stays nearly the same.
     fn offset(&self, others: usize) -> Option<usize> {
         let others = u64::try_from(others).ok().filter(|others| *others > 0)?;
         Some(((u64::from(self.current.wrapping_mul(GOLDEN_RATIO_FRACTION)) * others) >> 32) as usize)
@@ -85,9 +83,8 @@ impl Turns {
         if !cx.config.profile.probe_turns {
             return self.next_round_robin(cx, members);
         }
-        // A turn ends with each probe, not with each interval. So even a node whose probes take several
-        // intervals, because it gets no answers, goes through all members. The next ack takes it back to the
-        // turn of the others.
+        // The turn advances with each probe, not with each interval. So a node whose unanswered probes take
+        // several intervals still goes through all members. The next ack resynchronises it with the others.
         self.advance();
         self.probed += 1;
         if self.probed > members.len() {
@@ -146,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_forgotten_member_may_come_back_with_the_same_words() {
+    fn a_removed_member_can_rejoin_with_the_same_alive_message() {
         let (mut swim, mut lab) = start(1);
         let message = encoded(|out| alive("b", 2, 1).encode(out));
         swim.detector
@@ -170,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_said_of_the_forgotten_is_told_beside_what_is_said_of_the_next() {
+    fn reusing_an_id_keeps_queued_broadcasts() {
         let (mut swim, mut lab) = start(1);
         swim.detector
             .liveness
@@ -192,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn in_each_turn_each_is_probed_once_and_in_twice_as_many_as_there_are_others_each_probes_all() {
+    fn each_turn_probes_every_member_once_and_2n_turns_cover_all_pairs() {
         for count in [2, 3, 4, 20, 50] {
             let (mut members, ids) = ring(count);
             let others = count as u32 - 1;
@@ -215,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_leaves_turns_out_still_probes_all() {
+    fn a_node_that_skips_turns_still_probes_all_members() {
         let (mut members, ids) = ring(21);
         for (step, turns) in [(2, 100), (3, 100), (4, 100), (8, 200)] {
             let probed = (0..turns).map(|turn| Turns::at(step * turn).target(ids[0], &mut members));
@@ -225,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn one_member_more_moves_no_place_by_more_than_one() {
+    fn adding_a_member_shifts_each_probe_offset_by_at_most_one() {
         for turn in 0..1000 {
             let offset = |others| Turns::at(turn).offset(others).unwrap();
             for others in 1..60 {
@@ -238,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn no_member_is_probed_that_is_gone_and_no_other_is_left_alone() {
+    fn turns_skip_failed_and_left_members_but_no_live_one() {
         let (mut members, ids) = ring(5);
         for gone in &ids[1..4] {
             members.get_mut(*gone).unwrap().state = State::Dead;
@@ -249,12 +246,12 @@ mod tests {
         }
         members.get_mut(ids[4]).unwrap().state = State::Left;
         assert_eq!(Turns::at(1).target(ids[0], &mut members), None);
-        // One that leaves still probes the others.
+        // A node that has left still probes the others.
         assert_eq!(Turns::at(1).target(ids[4], &mut members), Some(ids[0]));
     }
 
     #[test]
-    fn the_later_turn_counts_also_where_the_numbers_start_again() {
+    fn the_later_turn_number_wins_across_wraparound() {
         for (own, theirs, then) in [
             (5, 9, 9),
             (9, 5, 9),

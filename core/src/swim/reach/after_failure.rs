@@ -1,10 +1,10 @@
 //! Checks whether failed members can be reached when they claim to be alive.
 //!
-//! Some hosts reach all members but cannot be reached themselves. Examples are a host behind NAT, and a host that
-//! announces an address which it has lost. Such a member is declared failed, refutes, and is declared failed again, for
-//! as long as it runs. All members must have the same list, so they gossip about each of these changes. But users and
-//! listeners see the return only once the member has answered a ping, a probe or a stream. The node that got the answer
-//! broadcasts it.
+//! Some hosts reach all members but cannot be reached themselves. Examples are a host behind NAT, and a host
+//! that advertises an address which it has lost. Such a member is declared failed, refutes, and is declared
+//! failed again, for as long as it runs. All members must have the same list, so they gossip each of these
+//! changes. But users and event handlers see the return only once the member has answered over UDP or TCP.
+//! The node that got the answer broadcasts that.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -21,16 +21,16 @@ use crate::swim::view::View;
 use crate::time::Time;
 use crate::wire::message::Alive;
 
-/// The number of pings that this node sends to a returned member. After that, only the regular probes can get
-/// an answer.
+/// The maximum number of pings that this node sends to a returning member. After that, only regular probes
+/// reach it.
 const MAX_PINGS: u32 = 3;
 
-/// The average number of members that ping a returned member in the first turn. The number doubles in each further
-/// turn, until a ping is answered.
+/// The average number of members that ping a returning member at first. It doubles with each probe interval,
+/// until a ping is answered.
 const INITIAL_PINGERS: u32 = 5;
 
-/// The largest average number of members that ping in one turn. More pings would harm a host that was
-/// overloaded, or a cluster to which many hosts return at once.
+/// The limit for the average number of members that ping in one probe interval. More pings would harm a host
+/// that was overloaded, or a cluster to which many hosts return at once.
 const MAX_PINGERS: u32 = 200;
 
 /// A failed member that claims to be alive, and has not answered yet.
@@ -39,7 +39,7 @@ struct Return {
     since: Time,
     seq_no: u32,
     pings: u32,
-    /// The average number of members that ping in the next turn.
+    /// The average number of members that ping in the next probe interval.
     pingers: u32,
 }
 
@@ -50,7 +50,7 @@ pub struct Returns {
 }
 
 impl Returns {
-    /// Call this when a failed member claims to be alive.
+    /// Starts to check whether a failed member that claims to be alive can be reached.
     pub fn begin(&mut self, cx: &mut Context<'_>, members: &Members, id: NodeId) {
         let returned = Return {
             since: cx.now,
@@ -59,12 +59,12 @@ impl Returns {
             pingers: INITIAL_PINGERS,
         };
         self.pending.insert(id, returned);
-        // The first ping is not sent at once. The returned member would fill its ack with the update about its
-        // return, and waste a send on a node that knows of it already.
+        // Delay the first ping. The member would piggyback its own alive message on the ack, and so waste a
+        // transmission on a node that has it already.
         self.schedule_ping(cx, members, id, cx.config.profile.gossip_interval);
     }
 
-    /// Pings all returned members again. Call this after a move, because their answers went to the old address.
+    /// Restarts all checks after this node's address has changed, because the acks went to the old one.
     pub fn restart_pings(&mut self, cx: &mut Context<'_>, members: &Members) {
         for id in self.ids().collect::<Vec<_>>() {
             self.forget(cx, id);
@@ -72,8 +72,8 @@ impl Returns {
         }
     }
 
-    /// Sets the timer for this node's next ping to a random turn. The next one is after `delay`, and the others follow
-    /// one probe interval apart.
+    /// Schedules this node's next ping in a random time slot. The first slot is after `delay`, and the others
+    /// follow one probe interval apart.
     fn schedule_ping(&mut self, cx: &mut Context<'_>, members: &Members, id: NodeId, delay: Duration) {
         let Some(returned) = self.pending.get_mut(&id) else {
             return;
@@ -90,8 +90,8 @@ impl Returns {
         }
     }
 
-    /// Pings the member. Called when its timer fires. If no member has declared it failed again within twice
-    /// the longest suspicion, the member counts as back even without an answer.
+    /// Pings the member when its timer fires. If it is not declared failed again within twice the longest
+    /// suspicion timeout, its return is accepted even without an answer.
     pub fn tick(&mut self, cx: &mut Context<'_>, members: &Members, id: NodeId) {
         let profile = &cx.config.profile;
         let longest = profile.longest_suspicion(members.len());
@@ -102,8 +102,8 @@ impl Returns {
             returned.pings += 1;
             let seq_no = returned.seq_no;
             self.schedule_ping(cx, members, id, cx.config.profile.probe_interval);
-            // The ping carries no gossip. The update about the return would waste one of its sends on the member that
-            // it is about.
+            // Piggyback no gossip, or the member's own alive message would waste a transmission on that
+            // member.
             cx.ping(&record.facts, seq_no);
             return;
         }
@@ -116,7 +116,8 @@ impl Returns {
         self.end(cx, members, id);
     }
 
-    /// Reports a returned member to listeners. Returns false if the member did not have to answer first.
+    /// Ends the check, and reports the member's return to the Serf layer. Returns false if no check was
+    /// running.
     fn end(&mut self, cx: &mut Context<'_>, members: &Members, id: NodeId) -> bool {
         let Some(returned) = self.pending.remove(&id) else {
             return false;
@@ -129,8 +130,8 @@ impl Returns {
         true
     }
 
-    /// Call this when the member has answered this node or a peer. The answer is broadcast, so that not every
-    /// member has to ping it.
+    /// Confirms a member's return, because it has answered this node or a peer. The confirmation is
+    /// broadcast, so that not every member has to ping it.
     pub fn note_reached(&mut self, cx: &mut Context<'_>, view: &mut View, id: NodeId) {
         if self.end(cx, &view.members, id)
             && let Some(record) = view.members.get(id)
@@ -154,7 +155,7 @@ impl Returns {
         self.ids().find(is_there)
     }
 
-    /// Call this when the member has failed again.
+    /// Cancels the check, because the member has failed again.
     pub fn forget(&mut self, cx: &mut Context<'_>, id: NodeId) {
         if let Some(returned) = self.pending.remove(&id) {
             cx.questions.close(returned.seq_no);
@@ -182,7 +183,8 @@ mod tests {
 
     const T: Time = Time::ZERO;
 
-    /// A node that has just been told by "b", which was failed, that it lives; only that is of interest.
+    /// A node that has just received an alive message from the failed member "b". Its other timers are
+    /// cleared.
     fn returned() -> (Swim, Lab, NodeId) {
         let (mut swim, mut lab) = start(1);
         lab.requires_ack = true;
@@ -233,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_was_answered_tells_all_and_they_believe_it_of_this_life_alone() {
+    fn a_confirmed_return_is_gossiped_and_applies_only_to_its_incarnation() {
         let (mut swim, mut lab, _) = returned();
         for (incarnation, answered) in [(1, 0), (2, 1), (2, 1)] {
             let told = Alive {
@@ -243,13 +245,13 @@ mod tests {
             swim.detector.liveness.handle_alive(&mut lab.at(T), &told);
             assert_eq!(lab.answered.len(), answered, "{incarnation}");
         }
-        // It is passed on, once.
+        // The confirmation is rebroadcast.
         lab.packets.clear();
         run(&mut swim, &mut lab, 1);
         swim.detector.tick_gossip(&mut lab.at(T));
         let says_so = |packet: &Vec<u8>| packet.windows(7).any(|part| part == b"Reached");
         assert!(lab.packets.iter().any(says_so));
-        // A member that had not heard of the return takes all from one message.
+        // A node that has missed the return learns of it and of its confirmation from one message.
         let (mut swim, mut lab, id) = returned();
         swim.detector.liveness.handle_dead(&mut lab.at(T), "b", 2, "c");
         let told = Alive {
@@ -267,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_fails_again_and_returns_is_asked_at_the_same_pace() {
+    fn a_member_that_fails_and_returns_again_has_only_one_ping_timer() {
         let (mut swim, mut lab, id) = returned();
         swim.detector.liveness.handle_dead(&mut lab.at(T), "b", 2, "c");
         swim.detector
@@ -279,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn few_ask_at_first_and_all_in_time() {
+    fn few_members_ping_a_returning_member_at_first_and_all_eventually() {
         const MEMBERS: u8 = 100;
         let first_asks: Vec<u64> = (1..=200)
             .map(|seed| {
@@ -302,14 +304,14 @@ mod tests {
             })
             .collect();
         let asks = |second| first_asks.iter().filter(|at| **at == second).count();
-        // 5 of 100 in the first second, then 10, 20, 40 and 80 of those that have not asked yet.
+        // 5 of 100 ping in the first second, then 10, 20, 40 and 80 % of those that have not pinged yet.
         assert!((3..=20).contains(&asks(0)), "{first_asks:?}");
         assert!(asks(0) < asks(2), "{first_asks:?}");
         assert!(first_asks.iter().all(|at| (0..=5).contains(at)), "{first_asks:?}");
     }
 
     #[test]
-    fn a_member_that_answers_no_other_is_told_once_it_could_have_failed_again_twice() {
+    fn an_unanswered_return_is_accepted_after_twice_the_suspicion_timeout() {
         let (mut swim, mut lab, _) = returned();
         // With two members a suspicion takes 24 s at most.
         run(&mut swim, &mut lab, 47);
@@ -319,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_is_suspected_when_its_time_is_over_waits_for_the_verdict() {
+    fn an_unanswered_return_is_not_accepted_while_the_member_is_suspected() {
         let (mut swim, mut lab, _) = returned();
         run(&mut swim, &mut lab, 47);
         swim.detector

@@ -1,8 +1,10 @@
-//! Recovers the user events of an outage of this node's link (docs/internals/user-events.md#after-an-outage).
+//! Recovers the user events that were lost while this node's network link was down
+//! (docs/internals/user-events.md#after-an-outage).
 //!
-//! Gossip about an event ends within a second, and nothing shows the loss until its sender sends again. The repair by
-//! digests needs two probes without an event in between, which a busy cluster rarely has. A short outage leaves no
-//! other trace than a probe without an ack. After one, this node therefore pings the next member that it hears.
+//! Gossip about an event ends within a second, and nothing shows the loss until its sender sends again. The
+//! repair by digests needs two probes without an event in between, which a busy cluster rarely has. A short
+//! outage leaves no trace but an unanswered probe. After one, this node therefore pings the next member from
+//! which it receives a packet.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -20,9 +22,9 @@ use crate::wire::message::Ack;
 pub struct AfterOutage {
     /// The time of the last direct ping that showed this node to be connected.
     last_contact: Time,
-    /// The end of the last silence that lasted a probe interval.
+    /// The end of the last period of at least a probe interval in which no message arrived.
     silent_until: Time,
-    /// True from a sign of an outage until a member has answered the check.
+    /// True from a suspected outage until a member has answered the check's ping.
     is_check_due: bool,
     check: Option<Check>,
 }
@@ -45,30 +47,31 @@ impl AfterOutage {
         }
     }
 
-    /// Call this when the direct ping that was sent at this time has got its ack.
+    /// Records that the direct ping sent at this time was answered, unless an outage is already suspected.
     pub fn note_contact(&mut self, pinged: Time) {
         if !self.is_check_due {
             self.last_contact = pinged;
         }
     }
 
-    /// Call this for each message, with the time since the one before.
+    /// Records the time between two received messages, if it is long enough to suggest an outage.
     pub fn note_silence(&mut self, cx: &Context<'_>, silence: Duration) {
         if silence >= cx.config.profile.probe_interval {
             self.silent_until = cx.now;
         }
     }
 
-    /// Call this when the direct ping that was sent at this time has got no ack. If the target has answered over a
-    /// stream, a single packet was lost, unless a silence has ended in between.
+    /// Suspects an outage, because the direct ping sent at this time has got no ack. If the target has
+    /// answered over TCP, only a packet was lost, unless a period without any message has ended since the
+    /// ping.
     pub fn note_missed_ack(&mut self, cx: &Context<'_>, pinged: Time, has_stream_ack: bool) {
         if !has_stream_ack || pinged < self.silent_until {
             self.is_check_due = !cx.config.profile.behaves_as_serf();
         }
     }
 
-    /// Treats user events that cannot be gossiped to anyone as lost in an outage. If they stayed in the queue, they would
-    /// leave together, and coalescing would merge them.
+    /// Discards the queued user events when there is no gossip target, and treats them as lost in an outage.
+    /// In the queue they would later be sent together, and coalescing would merge them.
     pub fn note_no_gossip_target(&mut self, cx: &mut Context<'_>) {
         if !cx.config.profile.behaves_as_serf() {
             cx.delegate.discard_queued_events();
@@ -76,7 +79,7 @@ impl AfterOutage {
         }
     }
 
-    /// Call this for each datagram of a peer.
+    /// Pings the sender of a datagram for its digest, if an outage is suspected and the rate limit allows.
     pub fn note_heard(&mut self, cx: &mut Context<'_>, view: &mut View, from: SocketAddr) {
         let is_open = |check: &Check| cx.now.since(check.sent) < cx.config.profile.probe_timeout;
         if !self.is_check_due
@@ -103,13 +106,14 @@ impl AfterOutage {
         }
     }
 
-    /// Gossips this node's events again. Returns the member if its events differ, so that a push/pull has to follow.
+    /// Ends the check, and gossips this node's recent events again. Returns the member if its events differ,
+    /// for a push/pull.
     pub fn handle_ack(&mut self, cx: &mut Context<'_>, view: &mut View, ack: &Ack<'_>) -> Option<Arc<Facts>> {
         let check = self.check.take()?;
         cx.questions.close(check.seq_no);
         self.is_check_due = false;
-        // Equal digests do not make this unnecessary: the member may be the only one to have got the events, by a
-        // push/pull.
+        // Gossip them even if the digests are equal: this member may be the only one that has the events,
+        // from a push/pull.
         cx.delegate.contact_regained(cx.now, self.last_contact);
         if !events_differ(cx, ack.digest) {
             return None;
@@ -130,7 +134,8 @@ mod tests {
 
     #[test]
     fn a_single_lost_packet_is_no_outage() {
-        // A silence and its end, and whether the target of a ping at 5 s has answered over a stream.
+        // The length and end of a period without messages, and whether the target of a ping at 5 s answered
+        // over TCP.
         for (silence_ms, end, has_stream_ack, is_outage) in [
             (0, 5100, false, true),
             (1000, 5100, true, true),
@@ -148,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn events_leave_the_gossip_queue_while_the_node_lacks_a_peer_or_an_address() {
+    fn queued_events_are_discarded_while_the_node_has_no_peer_or_address() {
         for (has_peer, has_address) in [(true, true), (true, false), (false, true)] {
             let (mut swim, mut lab) = start(1);
             if has_peer {
@@ -166,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn the_check_is_repeated_until_a_live_member_answers_and_obeys_the_rate_limit() {
+    fn the_outage_check_is_rate_limited_and_repeats_until_a_live_member_answers() {
         let (mut swim, mut lab) = start(1);
         let liveness = &mut swim.detector.liveness;
         liveness.handle_alive(&mut lab.at(at(0)), &alive("live", 2, 1));

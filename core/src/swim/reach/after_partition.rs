@@ -17,29 +17,30 @@ use crate::swim::timers::Timer;
 use crate::swim::view::View;
 use crate::time::Time;
 
-/// A member counts as failed after this number of unanswered pings, ...
+/// A member stays failed after this many unanswered pings, but not before [`MIN_TIMEOUT`].
 const TIMEOUT_PINGS: u32 = 3;
 
-/// ... but not before this time has passed. The first packets after a partition may be lost. The operating system
-/// first asks for the hardware address of the next host, once a second. It drops the waiting packets after three
-/// requests without an answer.
+/// The minimum time for a member to answer. The first packets after a partition may be lost: the operating
+/// system first resolves the next hop's MAC address, with one request a second, and drops the waiting packets
+/// after three failures.
 const MIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// If a member answers but is still listed as failed, its timeout is multiplied by this number.
 const ACKED_TIMEOUT_MULT: u32 = 4;
 
-/// This number of members is pinged at once ...
+/// The maximum number of members that are pinged in one [`BATCH_INTERVAL`].
 const PINGS_PER_BATCH: usize = 50;
 
-/// ... before this pause, so that the answers do not overflow the socket's buffer. The answers are handled at
-/// the same interval.
+/// The pause between two batches of pings, so that the acks do not overflow the socket's buffer. Acks are
+/// evaluated at the same interval.
 const BATCH_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The number of members that get a push/pull. One member is not enough, because it may have been isolated as well.
+/// The maximum number of push/pulls after a partition. One is not enough, because its peer may have been
+/// isolated as well.
 const MAX_PUSH_PULLS: usize = 3;
 
-/// The highest number of rounds. Members that are declared failed during one round are pinged in the next round. If
-/// members still fail in the last round, the partition is not the reason.
+/// The maximum number of ping rounds. Members that are declared failed during one round are pinged in the
+/// next. If members still fail in the last round, the partition is not the reason.
 const MAX_ROUNDS: u32 = 3;
 
 /// Finds out which of the failed members are alive after a partition.
@@ -72,8 +73,8 @@ impl AfterPartition {
     /// Begins a round: pings the members that have failed at `since` or later, and `others`. Call this when a partition
     /// heals. Returns true if no member is left to ping.
     ///
-    /// Some of these members may be listed as alive already, because the state of a peer says so. They are
-    /// pinged too, because listeners still see them as failed.
+    /// Some of these members may be listed as alive already, because a push/pull said so. They are pinged
+    /// too, because users still see them as failed.
     pub fn begin(
         &mut self,
         cx: &mut Context<'_>,
@@ -135,8 +136,7 @@ impl AfterPartition {
         false
     }
 
-    /// Call this when a member has answered. Returns the member if this node should start a push/pull with
-    /// it.
+    /// Records a member's ack. Returns the member if this node should start a push/pull with it.
     pub fn handle_ack(&mut self, cx: &mut Context<'_>, members: &Members, seq_no: u32) -> Option<Arc<Facts>> {
         let mut targets = self.targets.iter_mut();
         let target = targets.find(|target| target.seq_no == seq_no && !target.acked)?;
@@ -168,7 +168,8 @@ fn ping_interval(cx: &Context<'_>) -> Duration {
     cx.config.profile.probe_timeout.max(BATCH_INTERVAL)
 }
 
-/// Pings a member. If the member is listed as failed, the same packet accuses it, so that it can refute.
+/// Pings a member. Unless it is listed as alive, the packet also has a suspect message, so that the member
+/// can refute.
 fn ping_failed(cx: &mut Context<'_>, members: &Members, target: &Target) {
     match members.by_name(&target.facts.name) {
         Some(record) if record.state != State::Alive => {
@@ -202,8 +203,8 @@ mod tests {
         SocketAddr::from(([10, 0, 0, host], 7946))
     }
 
-    /// A node that was isolated from so many others, all of which it lists as failed, and hears the first packet at
-    /// 60 s.
+    /// A node that has declared this many members failed during its isolation, and receives the first packet
+    /// at 60 s.
     fn after_isolation(others: u8) -> (Swim, Lab) {
         let (mut swim, mut lab) = start(1);
         let names: Vec<String> = (2..2 + others).map(|host| format!("n{host}")).collect();
@@ -233,7 +234,7 @@ mod tests {
         (swim, lab)
     }
 
-    /// Lets the timers run until then.
+    /// Fires all timers up to `until`.
     fn run(swim: &mut Swim, lab: &mut Lab, until: Time) {
         while let Some(due) = lab.shared.timers.next().filter(|due| *due <= until) {
             swim.handle_tick(&mut lab.at(due));
@@ -275,9 +276,9 @@ mod tests {
         assert_eq!(lab.isolation, [true, false]);
     }
 
-    /// It was a stream that brought the first update, with the state of a peer.
+    /// A push/pull has listed the members as alive before the first packet arrives.
     #[test]
-    fn members_that_say_that_they_live_are_asked_as_well() {
+    fn members_reported_alive_but_unconfirmed_are_pinged_too() {
         let (mut swim, mut lab) = start(1);
         lab.requires_ack = true;
         for (host, name) in [(2, "n2"), (3, "n3")] {
@@ -304,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_cluster_is_asked_a_part_at_a_time() {
+    fn failed_members_of_a_large_cluster_are_pinged_in_batches() {
         let (mut swim, mut lab) = after_isolation(120);
         assert_eq!(lab.sent.len(), PINGS_PER_BATCH);
         run(&mut swim, &mut lab, at(60_100));

@@ -30,19 +30,19 @@ use crate::time::Time;
 /// The number of pings in one dispute. On a lossy network, a single ping tells little.
 const PINGS_PER_DISPUTE: u32 = 2;
 
-/// The time after a move in which some members may not have heard of it. After that, they have learned of it
-/// by a push/pull.
+/// How long a member's old address is remembered after it has changed. By then, push/pulls have updated all
+/// members.
 const MOVE_RETENTION: Duration = Duration::from_secs(120);
 
 /// The average number of members that send a correction to the same peer. Corrections are sent if a peer
 /// accuses a member in an old incarnation, or if two nodes have the same name.
 const MEAN_CORRECTORS: f64 = 3.0;
 
-/// The pause after an answer, in probe timeouts. In this time the name is not checked again, although both
-/// nodes go on to claim it.
+/// The cooldown after a confirmed name conflict, in probe timeouts. In this time the name is not checked
+/// again, although both nodes keep claiming it.
 const COOLDOWN_TIMEOUTS: u32 = 10;
 
-/// One dispute over an address.
+/// A running check of a message that puts a known member at another address.
 #[derive(Debug)]
 struct Dispute {
     /// The facts of the node in the newest claim.
@@ -102,7 +102,7 @@ impl Disputes {
         let Some(record) = view.members.get(id) else {
             return;
         };
-        // A peer that has not heard of a move yet still repeats the old address.
+        // Ignore an old message with the old address, from a peer that has not learned of the change yet.
         let old_addr = self.old_addr(cx.now, id);
         if incarnation < record.incarnation && old_addr == Some(claimed.socket()) {
             return;
@@ -162,7 +162,7 @@ impl Disputes {
         None
     }
 
-    /// Call this when a node with the name has answered at the address in question.
+    /// Reports a name conflict, because a node with the disputed name has answered at the pinged address.
     pub fn handle_ack(&mut self, cx: &mut Context<'_>, members: &Members, id: NodeId) {
         let Some(dispute) = self.open.get_mut(&id).filter(|dispute| !dispute.acked) else {
             return;
@@ -181,13 +181,12 @@ impl Disputes {
             error!(target: "memberlist", "Conflicting address for {}. Mine: {}:{} Theirs: {addr}:{port} Old state: {state:?}",
                 known.name, known.addr, known.port);
         }
-        // This node can only report a conflict between two other nodes.
+        // A conflict between two other nodes is only logged, so it is subject to the log's rate limit.
         if should_log || id == members.me() {
             cx.delegate.name_conflict(cx.now, &known, addr, port);
         }
-        // Members that list one of the two nodes send no gossip to the other node. But both nodes must hear
-        // of the conflict. Otherwise only one of them asks for votes, and if the votes are evenly split, both
-        // stay.
+        // Members that list one of the two nodes send no gossip to the other. But both must learn of the
+        // conflict. Otherwise only one of them starts a vote, and if the votes are evenly split, both stay.
         if id != members.me() {
             correct_at_random(cx, members, dispute.claimed.socket(), &known, record.incarnation);
         }
@@ -199,8 +198,7 @@ impl Disputes {
         self.open.get(&id).map(|dispute| dispute.incarnation)
     }
 
-    /// Returns true if another node with this node's name has answered, and `None` while this node waits for
-    /// an answer.
+    /// Whether another node with this node's name has answered; `None` while that check is still running.
     pub fn has_rival(&self, me: NodeId) -> Option<bool> {
         (self.has_rival || !self.open.contains_key(&me)).then_some(self.has_rival)
     }
@@ -211,7 +209,8 @@ impl Disputes {
         self.moved.insert(id, Move { at: now, old_addr });
     }
 
-    /// Corrects a peer that has missed a move. Call this for each accusation.
+    /// Sends a member's new address to a peer that accuses it at the old one. Call this for each suspect or
+    /// dead message.
     ///
     /// The peer accuses a member in an old incarnation, because it still probes the old address. Other members ignore
     /// such an accusation, so the peer would learn of the move only by the next push/pull. Each member decides at
@@ -264,7 +263,7 @@ impl Disputes {
     }
 }
 
-/// Decides at random whether to tell a node at which address a member is listed. On average, [`MEAN_CORRECTORS`]
+/// Sends a member's alive message to a node, with a probability such that on average [`MEAN_CORRECTORS`]
 /// members do so.
 fn correct_at_random(
     cx: &mut Context<'_>,
@@ -293,7 +292,7 @@ mod tests {
 
     const T: Time = Time::ZERO;
 
-    /// After what happens next, and nothing is heard of but what `answers`.
+    /// Runs the open dispute to its end. With `answers`, the pinged node sends an ack.
     fn finish_dispute(swim: &mut Swim, lab: &mut Lab, answers: bool) {
         let dispute = swim
             .detector
@@ -328,7 +327,7 @@ mod tests {
         }
     }
 
-    /// Where a node is listed, by the last number of its address, and in which incarnation.
+    /// The last byte of a member's listed address, and its incarnation.
     fn listed(swim: &Swim, name: &str) -> (u8, u32) {
         let record = swim.members().by_name(name).expect("a member");
         let RawAddr::V4([.., last]) = record.facts.addr else {
@@ -338,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_owner_gives_way_to_a_higher_incarnation_and_one_that_answers_to_none() {
+    fn a_new_address_is_accepted_only_with_a_higher_incarnation_and_a_silent_old_address() {
         for (answers, claimed, listed_after, conflicts) in [
             (false, 6, (3, 6), 0),
             (false, 5, (2, 5), 0),
@@ -361,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn the_other_of_two_owners_is_told_by_a_few() {
+    fn only_a_few_members_notify_the_second_node_of_a_name_conflict() {
         for (others, correctors) in [(1, 20..21), (200, 0..5)] {
             let mut told = 0;
             for seed in 0..20 {
@@ -384,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_has_not_heard_of_a_move_claims_nothing() {
+    fn a_stale_alive_message_with_the_old_address_opens_no_dispute() {
         let (mut swim, mut lab) = start(1);
         swim.detector
             .liveness
@@ -398,7 +397,7 @@ mod tests {
             .liveness
             .handle_alive(&mut lab.at(T), &alive("b", 2, 5));
         assert_eq!(swim.detector.liveness.disputes.open.len(), 0, "left behind");
-        // From the old place in a new incarnation, from elsewhere, or much later, it may be true.
+        // A dispute does open for a higher incarnation, for a third address, or long after the move.
         for (host, incarnation, later) in [(2, 7, 0), (4, 5, 0), (2, 5, 121)] {
             swim.detector.liveness.handle_alive(
                 &mut lab.at(T + Duration::from_secs(later)),
@@ -434,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn our_own_name_is_defended_against_a_ghost_and_disputed_with_one_that_answers() {
+    fn a_claim_to_the_own_name_is_refuted_unless_the_claimed_address_answers() {
         for (answers, incarnation, conflicts) in [(false, 10, 0), (true, 1, 1)] {
             let (mut swim, mut lab) = start(1);
             swim.detector
@@ -447,9 +446,9 @@ mod tests {
         }
     }
 
-    /// The last run of the node has announced another address of its host.
+    /// The node's last run has advertised another address of the same host.
     #[test]
-    fn a_node_that_finds_itself_at_the_claimed_address_leaves_there() {
+    fn a_node_that_reaches_itself_at_the_claimed_address_broadcasts_a_leave_for_it() {
         for is_stream in [false, true] {
             let (mut swim, mut lab) = start(1);
             swim.detector
@@ -478,8 +477,8 @@ mod tests {
     }
 
     #[test]
-    fn a_dispute_over_our_own_name_is_never_kept_quiet() {
-        // About others it is said at the first, second and fourth time.
+    fn conflicts_over_the_own_name_are_reported_without_rate_limit() {
+        // A conflict over another name is reported only the first, second and fourth time.
         for (name, said) in [("me", 5), ("b", 3)] {
             let (mut swim, mut lab) = start(1);
             swim.detector
@@ -497,7 +496,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_that_could_not_be_refuted_is_refused_before_any_member_is_asked() {
+    fn a_claim_with_an_irrefutably_high_incarnation_is_rejected_without_a_ping() {
         for name in ["b", "me"] {
             let (mut swim, mut lab) = start(1);
             swim.detector
@@ -518,7 +517,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_claims_open_one_dispute_and_a_storm_of_names_is_bounded() {
+    fn repeated_claims_open_one_dispute_and_open_disputes_are_bounded() {
         let (mut swim, mut lab) = start(1);
         swim.detector
             .liveness
@@ -545,8 +544,9 @@ mod tests {
     }
 
     #[test]
-    fn an_accuser_that_has_missed_a_move_is_told_by_a_few() {
-        // Of how many members, and whether the accusation is old; how many would tell the accuser.
+    fn only_a_few_members_correct_an_accuser_that_has_the_old_address() {
+        // The cluster size, whether the accusation has an old incarnation, and the corrections expected in 20
+        // runs.
         for (members, old, correctors) in [(3, true, 20..21), (3, false, 0..1), (200, true, 0..5)] {
             let mut told = 0;
             for seed in 0..20 {
@@ -576,9 +576,10 @@ mod tests {
         }
     }
 
-    /// A host restarted on the default bind announces its address in 16 bytes, where it had four before.
+    /// A host that restarts with the default bind address advertises its IPv4 address in 16 bytes instead of
+    /// 4.
     #[test]
-    fn the_two_forms_of_an_address_are_no_contradiction() {
+    fn an_ipv4_mapped_form_of_the_same_address_opens_no_dispute() {
         let (mut swim, mut lab) = start(1);
         swim.detector
             .liveness

@@ -1,17 +1,18 @@
-//! Tells the other members that this node has moved to another address.
+//! Notifies the other members that this node has moved to another address.
 //!
-//! Each member gets the alive message with the new address. Fyrd's members accept it once the old address does not
-//! answer. Serf's members refuse it for as long as they list the old address as alive. But they accept a push/pull that
-//! lists this node twice: first as left, then as alive at the new address.
+//! Each member gets the alive message with the new address. Fyrd members accept it once the old address does
+//! not answer. Serf members reject it for as long as they list the old address as alive. But they accept a
+//! push/pull that lists this node twice: first as left, then as alive at the new address.
 //!
-//! So this node pings the members a moment later. A member that lists the new address answers with a digest or a turn
-//! (docs/internals/protocol.md#a15-probe-cycle). A member that answers without them gets the push/pull.
+//! So this node pings the members a moment later. A Fyrd member that lists the new address puts a digest or a
+//! turn number into its ack (docs/internals/protocol.md#a15-probe-cycle). A member that answers without them
+//! gets the push/pull.
 //!
-//! Serf's coalescer drops that pair of events, so the list ends with a change of the metadata, which its handlers get as an
-//! update.
+//! Serf's coalescer drops that pair of leave and join events. So the push/pull ends with a change of the
+//! metadata, which Serf's handlers get as an update.
 //!
-//! Serf ignores the leave of a member that it lists as failed. If its answer shows that, a second push/pull first revives
-//! this node at the old address.
+//! Serf ignores the leave of a member that it lists as failed. If its reply shows that, a second push/pull
+//! first revives this node at the old address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -45,7 +46,7 @@ const MAX_OLD_ADDRS: usize = 8;
 #[derive(Debug)]
 struct MoveNotice {
     facts: Arc<Facts>,
-    /// The packets that it got. All but the first have a ping.
+    /// The number of packets sent to the member. All but the first include a ping.
     sent: u32,
     due: Time,
 }
@@ -53,9 +54,9 @@ struct MoveNotice {
 /// Sends each member a notice of this node's move, and tracks which ones still list the old address.
 #[derive(Debug, Default)]
 pub struct Calls {
-    /// By the sequence number of the pings.
+    /// The members that have not confirmed the new address, by the sequence number of their pings.
     open: BTreeMap<u32, MoveNotice>,
-    /// True if members are pinged.
+    /// True if members are pinged to find out whether they have accepted the new address.
     sends_pings: bool,
     /// The members that still need the push/pull.
     awaiting_push_pull: Vec<Arc<Facts>>,
@@ -63,11 +64,12 @@ pub struct Calls {
     deadline: Time,
     /// The addresses that this node has left, the latest last.
     old_addrs: Vec<SocketAddr>,
-    /// True if this node may still answer at one of them. Then members that do not confirm the move get the push/pull, too.
-    /// Once members have known such an address, this stays true for all later moves, even if the address vanishes.
+    /// True if this node may still answer at an old address. Members that do not confirm the move then get
+    /// the push/pull, too. Once members have known such an address, this stays true for all later moves, even
+    /// if the address vanishes.
     old_addr_answers: bool,
-    /// In that case, the members that have confirmed the move or taken the push/pull. `None` if no member has known the
-    /// old address.
+    /// While an old address answers: the members that have confirmed the move or received the push/pull.
+    /// `None` if no member has known such an address.
     confirmed: Option<BTreeSet<Arc<str>>>,
 }
 
@@ -82,7 +84,8 @@ impl Calls {
         self.old_addr_answers = old_addr_answers || earlier_answers;
     }
 
-    /// Call this when the host's addresses have changed. An address that this node has left may answer again.
+    /// Checks whether an address that this node has left is local again, and so answers. Call this when the
+    /// host's addresses have changed.
     pub(crate) fn note_addresses(&mut self, is_local: impl Fn(SocketAddr) -> bool) {
         if self.old_addrs.iter().copied().any(is_local) {
             self.old_addr_answers = true;
@@ -90,12 +93,13 @@ impl Calls {
         }
     }
 
-    /// Returns true if no other agent can have this node's name at this address.
+    /// Returns true if this node itself has advertised this address, so that an entry with it is no name
+    /// conflict.
     pub(crate) fn is_old_addr(&self, addr: SocketAddr) -> bool {
         self.old_addrs.contains(&addr)
     }
 
-    /// Tells a member that has missed the move.
+    /// Starts to notify a member that has missed the move.
     pub(crate) fn add(&mut self, cx: &mut Context<'_>, members: &Members, facts: Arc<Facts>) {
         if self.open.values().all(|notice| notice.facts.name != facts.name) {
             self.sends_pings = true;
@@ -110,8 +114,8 @@ impl Calls {
         }
     }
 
-    /// Tells a member that was out of touch during the move. While the old address answers, it would take the new one for
-    /// a name conflict.
+    /// Notifies a member that pings this node and has not confirmed the move. While the old address answers,
+    /// that member would take the new one for a name conflict.
     pub(crate) fn note_ping(&mut self, cx: &mut Context<'_>, members: &Members, name: &str) {
         if let Some(confirmed) = &mut self.confirmed
             && self.open.is_empty()
@@ -125,7 +129,8 @@ impl Calls {
         }
     }
 
-    /// Moves this node in the list of a member that has it as failed at the address of `listed`.
+    /// Sends a push/pull that revives and then moves this node, to a member that lists it as failed at the
+    /// address of `listed`.
     pub(crate) fn revive(&mut self, cx: &mut Context<'_>, members: &Members, to: SocketAddr, listed: &Facts) {
         if let Some(me) = members
             .own()
@@ -142,7 +147,7 @@ impl Calls {
         }
     }
 
-    /// Tells all members. With `may_have_serf`, those that run Serf get a push/pull.
+    /// Starts to notify all live members. With `may_have_serf`, those that run Serf also get a push/pull.
     pub fn begin(&mut self, cx: &mut Context<'_>, members: &Members, may_have_serf: bool) {
         self.open.clear();
         self.awaiting_push_pull.clear();
@@ -190,7 +195,8 @@ impl Calls {
             }
             packet.push_base(|out| me.facts.alive(me.incarnation).encode(out));
             cx.send(&notice.facts, packet.finish());
-            // Fyrd's members ping the old address for the length of the timeout.
+            // Wait longer after the first packet, because Fyrd members ping the old address for one probe
+            // timeout.
             notice.due = now
                 + if notice.sent == 0 {
                     timeout * 3 / 2
@@ -208,10 +214,11 @@ impl Calls {
         }
     }
 
-    /// A member has answered a ping.
+    /// Handles the ack of a notified member: it either confirms the move, or shows that the member needs the
+    /// push/pull.
     pub fn handle_ack(&mut self, cx: &mut Context<'_>, members: &Members, ack: &Ack<'_>) {
         let lists_new = ack.is_from_fyrd();
-        // An ack without any payload may come from a member of Fyrd that still pings the old address.
+        // An ack without any payload may come from a Fyrd member that is still checking the old address.
         let is_conclusive =
             |notice: &MoveNotice| lists_new || !ack.payload.is_empty() || notice.sent > MAX_PINGS;
         if !self.open.get(&ack.seq_no).is_some_and(is_conclusive) {
@@ -229,14 +236,15 @@ impl Calls {
         }
     }
 
-    /// Notes that a member lists the new address. Any other gets another notice at its next ping.
+    /// Records that a member lists the new address. Any other member is notified again when it next pings
+    /// this node.
     pub(crate) fn note_confirmed(&mut self, member: &Facts) {
         if let Some(confirmed) = &mut self.confirmed {
             confirmed.insert(Arc::clone(&member.name));
         }
     }
 
-    /// A push/pull has ended.
+    /// Counts a push/pull as finished, and starts the next one.
     pub fn end_dial(&mut self, cx: &mut Context<'_>, members: &Members) {
         self.running_push_pulls = self.running_push_pulls.saturating_sub(1);
         self.start_push_pulls(cx, members);
@@ -270,12 +278,13 @@ impl Calls {
     }
 }
 
-/// A push/pull that lists this node as left, and in its current incarnation as alive. With `revived`, it first lists
-/// this node as alive at that old address. Otherwise it adds an update, which after a failure would hide the join
-/// from handlers.
+/// Encodes a push/pull that lists this node as left, and then as alive in its current incarnation. With
+/// `revived`, it first lists this node as alive at that old address. Otherwise it adds a metadata update,
+/// which after a failure would hide the join from handlers.
 fn encode_move(me: &Record, revived: Option<&Facts>) -> Vec<u8> {
     let before = me.incarnation.saturating_sub(1);
-    // Serf compares the bytes of metadata, and reads nothing behind the tags.
+    // Serf compares the metadata byte by byte, and ignores anything after the tags. So padding causes an
+    // update.
     let meta = &*me.facts.meta;
     let padded = if meta.len() < META_MAX {
         [meta, b" "].concat()

@@ -1,9 +1,9 @@
-//! The links between two sites that are neighbours on the ring of sites.
+//! Forwards broadcasts reliably between two sites that are adjacent on the ring of sites.
 //!
-//! Two hosts at each end keep a link. The **sender** passes every broadcast on to the other site's watcher. The
-//! **watcher** expects every broadcast to come from the other site: either it came from there, or the other site's
-//! sender returns it. A broadcast that does not come has not arrived, so the watcher sends it to another host of
-//! that site, a few times. The only host of a site has both roles.
+//! Two hosts at each end serve a link. The **sender** forwards every broadcast to the other site's watcher.
+//! The **watcher** expects every broadcast to arrive from the other site too: either it came from there, or
+//! the other site's sender echoes it. If it does not, the other site has missed it, so the watcher
+//! retransmits it to another host there, a few times. The only host of a site has both roles.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -20,19 +20,19 @@ use crate::swim::members::{Facts, Members, NodeId};
 use crate::swim::timers::Timer;
 use crate::time::Time;
 
-/// The number of messages from other sites that are remembered, and of those that are expected.
+/// The maximum number of remembered messages from other sites, and of messages whose echo is awaited.
 const MAX_TRACKED_MESSAGES: usize = 512;
 
-/// The number of times that a watcher sends a message that does not come back.
+/// The maximum number of times that a watcher retransmits a message that is not echoed.
 const MAX_RETRANSMITS: u32 = 4;
 
-/// The time of a round trip that was not measured yet. Few paths on earth take longer.
+/// The round-trip time that is assumed until one is measured. Few paths on earth take longer.
 const DEFAULT_ROUND_TRIP: Duration = Duration::from_millis(300);
 
 /// A hash of a site's name.
 type SiteHash = u64;
 
-/// A link for which this node is the watcher.
+/// A link to another site on which this node checks that each broadcast is echoed.
 #[derive(Debug)]
 struct Watched {
     site: SiteHash,
@@ -41,16 +41,17 @@ struct Watched {
     fallbacks: Fallbacks,
 }
 
-/// The hosts to which a watcher sends a message that has not come back.
+/// The hosts to which a message is retransmitted if the other site does not echo it.
 #[derive(Clone, Debug)]
 struct Fallbacks {
     /// All hosts of the other site.
     hosts: Arc<Hosts>,
-    /// Its watcher, which may be dead, unless that is its only host.
+    /// The other site's watcher, which is skipped because it may be dead. `None` if it is that site's only
+    /// host.
     except: Option<NodeId>,
 }
 
-/// A message that another site has to send, or else does not know.
+/// A broadcast that another site has not echoed yet, and so may have missed.
 #[derive(Debug)]
 struct Expected {
     site: SiteHash,
@@ -58,26 +59,27 @@ struct Expected {
     message: Vec<u8>,
     deadline: Time,
     retransmits_left: u32,
-    /// The fallback hosts of the link. The link may pass to other hosts, but the message still has to get there.
+    /// The retransmission targets, copied so that the message is still delivered if other hosts take over the
+    /// link.
     fallbacks: Fallbacks,
 }
 
-/// This node's part in the links of its site.
+/// This node's roles in the links between its site and the adjacent sites.
 #[derive(Debug, Default)]
 pub(super) struct RingLinks {
     /// The hosts at both ends of each link.
     link_hosts: Vec<LinkHosts>,
-    /// The watchers of the links for which this node is the sender.
+    /// The hosts in other sites to which this node forwards every broadcast.
     watchers: Vec<Arc<Facts>>,
     watched: Vec<Watched>,
-    /// The last messages from the watched sites.
+    /// The hashes of the last messages from the sites whose echoes this node checks.
     received: VecDeque<(SiteHash, u64)>,
     expected: Vec<Expected>,
 }
 
 impl RingLinks {
-    /// Takes this node's roles in the links between `own_site` and its neighbours on the ring. `changed` is as for
-    /// [`Crossing::update`](super::Crossing::update). Expected messages stay expected.
+    /// Recomputes this node's roles in the links between `own_site` and the adjacent sites. `changed` is as
+    /// for [`Crossing::update`](super::Crossing::update). Pending retransmissions are kept.
     pub fn update<'a>(
         &mut self,
         members: &Members,
@@ -120,7 +122,8 @@ impl RingLinks {
         }
     }
 
-    /// Notes the hash of a message from this address. If that is at a watched site, the site knows the message.
+    /// Records a message from this address. If that is in a watched site, the message needs no retransmission
+    /// there.
     pub fn note(&mut self, from: SocketAddr, hash: u64) {
         let Some(link) = self
             .watched
@@ -138,7 +141,8 @@ impl RingLinks {
         self.received.push_back(received);
     }
 
-    /// Sends or expects the new messages in this packet.
+    /// Forwards a packet of new broadcasts if this node is a link's sender, and awaits their echo if it is a
+    /// watcher.
     pub fn send(&mut self, cx: &mut Context<'_>, packet: &mut PacketBuilder) {
         for watcher in &self.watchers {
             cx.send(watcher, packet.plain().to_vec());
@@ -168,7 +172,7 @@ impl RingLinks {
         self.expected.retain(|expected| keep(&expected.message[1..]));
     }
 
-    /// Sends the messages that have not come back in time.
+    /// Retransmits the messages that have not been echoed in time.
     pub fn tick(&mut self, cx: &mut Context<'_>, members: &Members) {
         let now = cx.now;
         let late = self.expected.extract_if(.., |expected| expected.deadline <= now);
@@ -204,7 +208,7 @@ impl RingLinks {
     }
 }
 
-/// The time within which a message comes back from another site: there and back, and the time in which it spreads.
+/// The timeout for the echo from another site: two round trips, and a gossip interval for spreading there.
 fn reply_timeout(cx: &Context<'_>, host: &Facts) -> Duration {
     let round_trip = cx.delegate.round_trip(&host.name).unwrap_or(DEFAULT_ROUND_TRIP);
     round_trip * 2 + cx.config.profile.gossip_interval

@@ -1,4 +1,4 @@
-//! Chooses the two hosts of a site that keep its link to another site. All members choose the same ones.
+//! Chooses the two hosts of a site that forward broadcasts to another site. All members choose the same ones.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use crate::swim::members::{Members, NodeId};
 /// The name of a site, and its live hosts.
 pub(super) type NamedSite<'a> = (&'a Arc<str>, &'a Arc<Hosts>);
 
-/// The hosts of `site` whose names have the lowest hashes together with the name `other`.
+/// The two hosts of `site` that serve its link to the site `other`, chosen by rendezvous hashing.
 #[derive(Debug)]
 pub(super) struct LinkHosts {
     site: Arc<str>,
@@ -19,8 +19,8 @@ pub(super) struct LinkHosts {
 }
 
 impl LinkHosts {
-    /// Finds the link hosts. `known` are those from before the members in `changed` changed. The whole site is searched
-    /// only if the link is new, or if one of its link hosts has changed.
+    /// Finds the link hosts. `known` are the results from before the members in `changed` changed. The whole
+    /// site is searched only if the link is new, or if one of its link hosts has changed.
     pub fn find(
         members: &Members,
         (site, hosts): NamedSite<'_>,
@@ -78,7 +78,7 @@ mod tests {
     use crate::swim::testing::record;
 
     #[test]
-    fn keepers_that_follow_the_changes_are_those_of_a_full_search() {
+    fn incrementally_updated_link_hosts_match_a_full_search() {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);
         let mut members = Members::new(1);
         let ids: Vec<NodeId> = (0..12).map(|number| members.insert(record(number), 0)).collect();

@@ -15,7 +15,7 @@ fn sent(queue: &mut GossipQueue, size: usize, limit: u32) -> Vec<u8> {
 }
 
 #[test]
-fn a_message_takes_the_room_of_one_that_was_replaced_and_none_of_its_bytes() {
+fn a_new_message_reuses_the_buffer_of_a_replaced_one() {
     let mut queue = GossipQueue::default();
     let mut write = |name, text: &[u8]| {
         let spot = queue.write(Subject::Node(name), None, |out| out.extend_from_slice(text));
@@ -30,7 +30,7 @@ fn a_message_takes_the_room_of_one_that_was_replaced_and_none_of_its_bytes() {
 }
 
 #[test]
-fn a_message_replaces_the_older_one_wherever_that_was_looked_for() {
+fn rewrite_replaces_the_older_message_even_with_a_stale_handle() {
     let mut queue = GossipQueue::default();
     let [x, y] = ["x", "y"].map(|name| queue.push(node(name), name.into(), None));
     let nowhere = Spot {
@@ -47,7 +47,7 @@ fn a_message_replaces_the_older_one_wherever_that_was_looked_for() {
 }
 
 #[test]
-fn what_was_detached_is_replaced_by_nothing() {
+fn a_detached_message_is_never_replaced() {
     let mut queue = GossipQueue::default();
     queue.detach(Subject::Node("x"));
     queue.push(node("x"), b"old".to_vec(), None);
@@ -61,7 +61,7 @@ fn what_was_detached_is_replaced_by_nothing() {
 }
 
 #[test]
-fn a_message_is_sent_as_often_as_the_limit_says_and_then_reported() {
+fn a_message_is_sent_up_to_the_retransmit_limit_and_then_reported() {
     let mut queue = GossipQueue::default();
     queue.push(None, b"a".to_vec(), Some(Token(1)));
     for _ in 0..4 {
@@ -81,7 +81,7 @@ fn a_message_is_sent_once_even_when_the_limit_is_zero() {
 }
 
 #[test]
-fn a_newer_message_about_a_node_replaces_the_older_also_after_it_was_sent() {
+fn a_newer_message_replaces_an_already_transmitted_one_with_its_subject() {
     let mut queue = GossipQueue::default();
     queue.push(node("x"), b"old".to_vec(), Some(Token(1)));
     sent(&mut queue, 100, 4);
@@ -94,7 +94,7 @@ fn a_newer_message_about_a_node_replaces_the_older_also_after_it_was_sent() {
 }
 
 #[test]
-fn what_others_send_as_well_is_sent_less_often_but_not_less_than_wanted() {
+fn duplicates_reduce_retransmissions_down_to_the_minimum() {
     let x = Subject::Node("x");
     let sends = |copies_after: &[u32], least, token| {
         let mut queue = GossipQueue::default();
@@ -115,7 +115,7 @@ fn what_others_send_as_well_is_sent_less_often_but_not_less_than_wanted() {
     assert_eq!(sends(&[20], 12, None), 12);
     assert_eq!(sends(&[20], 0, None), 12, "copies do not count");
     assert_eq!(sends(&[20], 4, Some(Token(1))), 12, "somebody waits for it");
-    // The last copy comes when it has been sent often enough for that.
+    // The last duplicate arrives when the reduced limit is already reached, and removes the message.
     let mut queue = GossipQueue::default();
     let [mut old, mut new] = [b"a", b"a"].map(|text| queue.push(Some(x), text.to_vec(), None));
     for _ in 0..9 {
@@ -135,7 +135,7 @@ fn what_others_send_as_well_is_sent_less_often_but_not_less_than_wanted() {
 }
 
 #[test]
-fn a_copy_spares_more_sends_the_more_there_are() {
+fn a_duplicate_saves_more_transmissions_with_a_higher_retransmit_limit() {
     let table = [
         (4, 4, 0),
         (8, 4, 0),
@@ -155,14 +155,14 @@ fn a_copy_spares_more_sends_the_more_there_are() {
 }
 
 #[test]
-fn least_sent_first_then_longest_that_fits_then_newest() {
+fn messages_are_ordered_by_transmit_count_then_length_then_age() {
     let mut queue = GossipQueue::default();
     queue.push(None, b"seen".to_vec(), None);
     sent(&mut queue, 100, 9);
     for text in ["aa", "bb", "cccc", "ddddddddd"] {
         queue.push(None, text.as_bytes().to_vec(), None);
     }
-    // 25 bytes: 5 for a CRC, 2 + 2 each of compound: room for 18, less 2 a message.
+    // Of 25 bytes, the CRC takes 5 and the compound header 2. That leaves 18, and each message needs 2 extra.
     let packet = sent(&mut queue, 25, 9);
     assert_eq!(packet, [&[7, 2, 0, 9, 0, 4][..], b"ddddddddd", b"cccc"].concat());
     let packet = sent(&mut queue, 16, 9);
@@ -172,7 +172,7 @@ fn least_sent_first_then_longest_that_fits_then_newest() {
 }
 
 #[test]
-fn an_oversized_message_is_dropped_and_is_no_backlog() {
+fn an_oversized_message_is_dropped_and_not_reported_as_backlog() {
     let mut queue = GossipQueue::default();
     let has_backlog = |queue: &mut GossipQueue| {
         let mut packet = PacketBuilder::new(100, 0);
@@ -188,7 +188,7 @@ fn an_oversized_message_is_dropped_and_is_no_backlog() {
 }
 
 #[test]
-fn pruning_drops_what_was_sent_most() {
+fn pruning_drops_the_most_transmitted_messages() {
     let mut queue = GossipQueue::default();
     queue.push(node("x"), b"old".to_vec(), Some(Token(3)));
     sent(&mut queue, 100, 9);
@@ -218,7 +218,7 @@ fn pace() -> impl Strategy<Value = Pace> {
 }
 
 fn op() -> impl Strategy<Value = Op> {
-    // Fits all packets, or none.
+    // A message fits either every packet size of the test, or none.
     let len = prop_oneof![9 => 1..12usize, 1 => Just(60)];
     prop_oneof![
         6 => (prop::option::of(0..6u8), len).prop_map(|(subject, len)| Op::Push(subject, len)),
@@ -227,7 +227,7 @@ fn op() -> impl Strategy<Value = Op> {
     ]
 }
 
-/// A plain model of the queue: number, length, transmissions, subject.
+/// A naive model of the queue. Each item has its sequence number, length, transmit count and subject.
 #[derive(Default)]
 struct Model {
     items: Vec<(u64, usize, u32, Option<u8>)>,
@@ -284,7 +284,7 @@ impl Model {
 
 proptest! {
     #[test]
-    fn the_queue_does_what_a_plain_list_would(ops in prop::collection::vec(op(), 1..60)) {
+    fn the_queue_behaves_like_a_naive_sorted_list(ops in prop::collection::vec(op(), 1..60)) {
         let (mut queue, mut model) = (GossipQueue::new(7), Model::default());
         for (number, op) in (0..).zip(ops) {
             match op {
@@ -310,7 +310,7 @@ proptest! {
             model.finished.sort();
             prop_assert_eq!(finished, std::mem::take(&mut model.finished));
             prop_assert_eq!(queue.len(), model.items.len());
-            // Nothing is left behind in the tables.
+            // The indexes have no stale entries.
             let subjects = model.items.iter().filter(|item| item.3.is_some()).count();
             prop_assert_eq!(queue.by_subject.len(), subjects);
             prop_assert_eq!(queue.slots.iter().flatten().count(), queue.len());

@@ -1,4 +1,4 @@
-//! The steps of a single probe, and its outcome.
+//! Tests of the steps of a single probe, and of its outcome.
 
 use super::*;
 use crate::swim::encoded;
@@ -19,7 +19,7 @@ struct Bench {
     now: Time,
 }
 
-/// Something that happens before or during a probe.
+/// An action that a test case applies before or during a probe.
 type Step = fn(&mut Bench);
 
 impl Bench {
@@ -138,7 +138,7 @@ impl Bench {
         self.prober.handle_nack(from, seq_no);
     }
 
-    /// Fires the probe's last timer.
+    /// Advances the time to the probe's deadline, and fires that timer.
     fn expire(&mut self) {
         let seq_no = self.probe().seq_no;
         self.now = self.now.max(self.probe().ends_at);
@@ -173,7 +173,7 @@ fn only_a_timely_direct_ack_without_a_pause_measures_the_round_trip() {
 }
 
 #[test]
-fn an_unsent_ping_counts_against_the_target_only_if_a_relay_has_tried_as_well() {
+fn after_a_send_error_the_target_is_suspected_only_if_indirect_pings_failed() {
     for (expects_nacks, gets_nack, is_suspect) in
         [(true, false, false), (true, true, true), (false, false, true)]
     {
@@ -189,7 +189,7 @@ fn an_unsent_ping_counts_against_the_target_only_if_a_relay_has_tried_as_well() 
 }
 
 #[test]
-fn without_relays_an_unsent_ping_counts_only_after_a_long_silence() {
+fn without_indirect_pings_a_send_error_causes_suspicion_only_after_a_long_silence() {
     for (is_sent, intervals, is_suspect) in [(true, 1, true), (false, 1, false), (false, 10, true)] {
         let mut bench = Bench::probing(1);
         if !is_sent {
@@ -202,7 +202,7 @@ fn without_relays_an_unsent_ping_counts_only_after_a_long_silence() {
 }
 
 #[test]
-fn send_errors_of_other_datagrams_do_not_excuse_the_target() {
+fn send_errors_of_other_datagrams_do_not_prevent_a_suspicion() {
     let mut bench = Bench::probing(2);
     bench.fail_send_to(([10, 0, 0, 99], 7946).into());
     bench.handle_timeout();
@@ -212,7 +212,7 @@ fn send_errors_of_other_datagrams_do_not_excuse_the_target() {
 }
 
 #[test]
-fn only_the_buddy_system_adds_an_accusation_to_the_ping_and_only_for_a_suspect() {
+fn the_buddy_system_piggybacks_the_suspicion_on_a_ping_to_a_suspect() {
     let suspect = Suspect {
         from: "me",
         incarnation: 1,
@@ -224,7 +224,8 @@ fn only_the_buddy_system_adds_an_accusation_to_the_ping_and_only_for_a_suspect()
         let mut bench = Bench::among(1);
         bench.lab.shared.config.profile.refinements.buddy = buddy;
         if is_suspect {
-            // The accuser differs from this node, because its accusation is gossiped in the same packet.
+            // Use another accuser, so that the gossiped suspicion in the same packet differs from the
+            // buddy's.
             bench.liveness.suspect(&mut bench.lab.at(bench.now), "n2", 1, "x");
         }
         bench.start(Scope::All);
@@ -293,7 +294,7 @@ fn a_member_with_an_old_protocol_gets_no_stream_ping() {
 }
 
 #[test]
-fn a_target_is_silent_from_the_probe_timeout_until_it_answers_over_a_stream() {
+fn a_target_counts_as_unresponsive_from_the_probe_timeout_until_a_tcp_ack() {
     let mut bench = Bench::probing(1);
     let seq_no = bench.probe().seq_no;
     assert!(bench.prober.silent_target(bench.now, seq_no).is_none());
@@ -304,7 +305,7 @@ fn a_target_is_silent_from_the_probe_timeout_until_it_answers_over_a_stream() {
 }
 
 #[test]
-fn a_refusal_shortens_the_probe_unless_it_may_be_local_or_evidence_is_off() {
+fn a_refused_connection_shortens_the_probe_unless_local_or_disabled() {
     let turn_off: Step = |bench| bench.lab.shared.config.profile.evidence_pause = Duration::ZERO;
     let table: [(_, Step, _); 3] = [
         ("sent", |_| {}, true),
@@ -396,7 +397,7 @@ fn an_overloaded_node_extends_a_probe_only_while_its_target_may_be_restarting() 
 }
 
 #[test]
-fn a_failed_probe_does_not_count_against_a_member_that_has_moved_meanwhile() {
+fn a_failed_probe_does_not_suspect_a_member_that_has_changed_its_address() {
     let mut bench = Bench::probing(1);
     bench
         .liveness
@@ -407,7 +408,7 @@ fn a_failed_probe_does_not_count_against_a_member_that_has_moved_meanwhile() {
 }
 
 #[test]
-fn a_failed_probe_does_not_count_if_another_member_has_taken_the_id_and_the_address() {
+fn a_failed_probe_does_not_suspect_a_new_member_with_the_same_id_and_address() {
     let mut bench = Bench::probing(1);
     let id = bench.probe().target;
     bench
@@ -423,8 +424,8 @@ fn a_failed_probe_does_not_count_if_another_member_has_taken_the_id_and_the_addr
 }
 
 #[test]
-fn only_lasting_udp_misses_are_worth_a_warning() {
-    // Each probe is a miss of the named member, or an ack of n2.
+fn only_repeated_udp_probe_failures_are_logged_as_warnings() {
+    // Each word is a probe: a UDP miss of the member with that name, or an ack from n2.
     for (probes, warnings) in [
         ("n2 ack n2 n2 ack n2", &[][..]),
         ("n2 n2 n2 n2 n2 n2 n2 n2", &[3, 4, 8]),
