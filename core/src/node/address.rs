@@ -72,7 +72,7 @@ impl Node {
             return;
         }
         let address = self.swim.address();
-        let may_change = address.follows_host() && !address.is_unreachable() && self.leave.is_none();
+        let may_change = address.tracks_host_addresses() && !address.is_unreachable() && self.leave.is_none();
         if may_change && self.update_guest_tag() {
             self.announce_own_tags(now);
         }

@@ -1,4 +1,5 @@
-//! The state machine of this node's own address (docs/internals/networking.md#the-path-layer).
+//! Chooses the address that this node announces, monitors it, and replaces it when it fails. This is one
+//! state machine (docs/internals/networking.md#the-path-layer).
 //!
 //! ```text
 //! Waiting ---> Checking ---> Allocating
@@ -10,16 +11,27 @@
 //!                 +--> Unreachable <---+
 //! ```
 //!
-//! The address that first worked is the first choice. While it fails, the nearest one that works is a fallback.
+//! | term | meaning |
+//! | --- | --- |
+//! | candidate | an address of this host that the node may announce |
+//! | first choice | the address that first worked; the node returns to it when it can |
+//! | fallback | the address that the node announces while the first choice fails |
+//! | routed address | the source address of the host's route to the cluster |
+//! | gateway, guest | a relay, and a host behind NAT that announces a port of that relay |
+//! | witness | a member whose packets prove that the announced address works |
+//! | survey | the summary of a peer's member list: how it lists this node, and which gateways are alive |
+//! | check, test | a connectivity check of candidates, by dial-backs from gateways or echoes from members |
+//! | echo | the ack of a ping that names the tested address as its source |
+//! | hold-down | a time in which an address that was tried is not taken again on the same evidence |
 //!
 //! | file | job |
 //! | --- | --- |
 //! | `candidates` | which local addresses may be announced |
-//! | `first_choice` | to which of them this node returns |
+//! | `available_first_choice` | which of them this node returns to |
 //! | `watch`, `survey` | whether members reach the announced address |
 //! | `check`, `holds` | whether they would reach another one |
 //! | `retest` | whether this node can leave its fallback, or a guest its gateway |
-//! | `signs` | the inputs |
+//! | `signs` | the inputs: packets, member lists and changes of the host's addresses |
 //! | `choice`, `transition` | when the state changes, and how |
 
 mod candidates;
@@ -45,7 +57,7 @@ use crate::swim::members::Members;
 use crate::time::Time;
 use candidates::Candidates;
 use check::Check;
-use holds::Holds;
+use holds::HoldDowns;
 use retest::Retest;
 use survey::Survey;
 use transition::Reason;
@@ -54,94 +66,101 @@ use watch::{Watch, Witnesses};
 pub use local_address::LocalAddress;
 pub use status::{Obstacle, Reach, Reachability, Relay};
 
-/// How other members reach this node.
+/// The state machine that chooses this node's own address.
 #[derive(Debug, Default)]
 pub struct Address {
     /// Only [`Address::enter`] changes it.
     state: State,
-    role: Role,
+    /// The kinds of address that this node may choose from.
+    policy: AddressPolicy,
     is_gateway: bool,
-    /// The gateways, while this node has a port or asks for one.
+    /// The allocations at gateways, while this node has a port there or requests one.
     via: Option<Via>,
     candidates: Candidates,
+    /// Monitors whether members reach the announced address.
     watch: Watch,
-    holds: Holds,
-    /// The test that is under way, and one that begins once the caller has reported the route to its peer.
-    check: Option<(Goal, Check)>,
-    planned: Option<(Goal, Survey)>,
-    /// False until this run has met another member. A node that has left its cluster must not dial it again.
-    has_met: bool,
-    /// False until the announced address has been tested or reached.
+    holds: HoldDowns,
+    /// The connectivity check that is in progress, and its purpose.
+    check: Option<(CheckGoal, Check)>,
+    /// A check that starts at the next timer, so that the caller can first report the route to its peer.
+    planned_check: Option<(CheckGoal, Survey)>,
+    /// False until this process has been in contact with another member. A node that has left its cluster
+    /// must not dial it again.
+    has_contacted_member: bool,
+    /// False until the announced address has been tested, or a member has reached it.
     is_tested: bool,
     /// The last time at which a local address appeared or vanished.
-    changed: Option<Time>,
+    addresses_changed_at: Option<Time>,
     retest: Retest,
-    /// The local address that the node has yet to announce.
-    next: Option<Home>,
-    /// When to fetch the updates that members have sent to the address that this node has left.
-    catch_up: Option<Time>,
+    /// A local address that was chosen, but that the caller has not taken and announced yet.
+    pending_address: Option<Home>,
+    /// When to start the push/pull that fetches the updates which members have sent to the previous address.
+    catch_up_at: Option<Time>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum State {
     /// The host has no address that may be announced.
     Waiting,
-    /// The next join first reads a member list and tests the address. With `is_silent`, nothing is announced before.
+    /// The next join first reads a member list and tests the address. With `is_silent`, the node sends no
+    /// gossip until then.
     Checking { is_silent: bool },
-    /// This node waits for its first port. At `until`, it joins without one.
+    /// This node waits for its first port at a gateway. At `until`, it joins without one.
     Allocating { until: Option<Time> },
     /// Members reach this node at an address of its host.
     #[default]
     Direct,
     /// Members reach this node at a port of a gateway.
     Relayed,
-    /// No member reaches this node. It refutes nothing, and accuses nobody. The log tells why at `tell_at`.
+    /// No member reaches this node, so it neither refutes nor suspects. The obstacle is logged at `tell_at`,
+    /// which is `None` afterwards.
     Unreachable {
         obstacle: Obstacle,
         tell_at: Option<Time>,
     },
 }
 
-/// The addresses among which this node chooses.
+/// The kinds of address that this node may announce.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Role {
-    /// The configured one, which is not watched.
+enum AddressPolicy {
+    /// Only the configured address, which is not monitored.
     #[default]
     Static,
-    /// Those of its host.
+    /// Only addresses of its own host.
     Local,
-    /// Those of its host, then ports of gateways.
+    /// Addresses of its own host, or a port of a gateway if none of them works.
     Any,
-    /// Ports of gateways.
+    /// Only ports of gateways.
     Guest,
 }
 
-/// The question that a test answers.
+/// The purpose of a connectivity check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Goal {
-    /// Does an untested address work? A refusal before this time is checked again.
-    First { doubt_until: Time },
-    /// What replaces an address that has failed?
+enum CheckGoal {
+    /// Find out whether an untested address works. A check that fails before `retry_until` is repeated.
+    First { retry_until: Time },
+    /// Find a replacement for an address that has failed.
     Repair,
-    /// Does the first choice work again, or can a guest do without its gateway?
+    /// Find out whether the first choice works again, or whether a guest can do without its gateway.
     Return,
 }
 
 impl Address {
-    /// Lets the next join begin with a connectivity check. With `is_silent`, nothing is announced until then.
+    /// Makes the next join begin with a connectivity check. With `is_silent`, the node sends no gossip until
+    /// then.
     pub fn begin_check(&mut self, is_silent: bool) {
         if self.via.is_none() {
-            self.role = Role::Any;
+            self.policy = AddressPolicy::Any;
             if self.state != State::Waiting {
                 self.enter(State::Checking { is_silent }, Reason::Start);
             }
         }
     }
 
-    /// Makes this node a guest for good. `gateway` is `None` while the gateway's address is not known.
+    /// Makes this node a guest permanently. `gateway` is `None` while the gateway's name is not resolved.
     pub fn use_gateway(&mut self, cx: &mut Context<'_>, gateway: Option<SocketAddr>) {
-        self.candidates.begin(cx);
-        self.role = Role::Guest;
+        self.candidates.init_from_config(cx);
+        self.policy = AddressPolicy::Guest;
         self.cancel_check(cx);
         let via = self.via.get_or_insert_with(|| Via::new(cx));
         let is_waiting = via.is_waiting();
@@ -158,12 +177,13 @@ impl Address {
         matches!(self.state, State::Waiting | State::Allocating { .. })
     }
 
-    /// Returns true if joins wait for a port for as long as it takes.
+    /// Returns true if this node is configured as a guest and has no port yet. It never joins without one.
     pub fn needs_port(&self) -> bool {
         self.state == State::Allocating { until: None }
     }
 
-    /// Returns true if the node may gossip. Serf's members keep the first address that they hear.
+    /// Returns true if the node may gossip. It must not announce an address that it may have to change,
+    /// because Serf's members keep the first address that they learn.
     pub fn may_announce(&self, members: &Members) -> bool {
         match self.state {
             State::Direct | State::Relayed | State::Unreachable { .. } => true,
@@ -172,15 +192,16 @@ impl Address {
         }
     }
 
-    /// Returns true if this node is alone, and tests its addresses. It must learn of no member yet, or it would announce an
-    /// address that may fail the test.
+    /// Returns true if this node knows no other member and is testing its addresses. It must not learn of a
+    /// member yet, or it would announce an address that may fail the test.
     pub fn is_checking_alone(&self, members: &Members) -> bool {
         self.is_testing() && !self.may_announce(members)
     }
 
+    /// Returns whether joins may exchange states, only read member lists, or must wait for an address.
     pub fn join_mode(&self) -> JoinMode {
         match self.state {
-            _ if self.next.is_some() => JoinMode::Closed,
+            _ if self.pending_address.is_some() => JoinMode::Closed,
             State::Direct | State::Relayed | State::Unreachable { .. } => JoinMode::Open,
             State::Waiting | State::Checking { .. } if !self.is_testing() => JoinMode::ReadOnly,
             State::Waiting | State::Checking { .. } | State::Allocating { .. } => JoinMode::Closed,
@@ -188,7 +209,7 @@ impl Address {
     }
 
     fn is_testing(&self) -> bool {
-        self.check.is_some() || self.planned.is_some()
+        self.check.is_some() || self.planned_check.is_some()
     }
 
     pub fn via(&self) -> Option<&Via> {
@@ -199,61 +220,66 @@ impl Address {
         self.via.as_mut()
     }
 
-    /// The gateways, if the announced address is a port.
-    fn relay(&self) -> Option<&Via> {
+    /// The allocations at gateways, if the announced address is a gateway's port.
+    fn active_via(&self) -> Option<&Via> {
         self.via().filter(|via| !via.is_waiting())
     }
 
+    /// Which members can currently prove that the announced address works.
     fn witnesses(&self, cx: &Context<'_>) -> Witnesses {
-        match self.relay() {
-            Some(_) => Witnesses::Beyond(cx.config.facts.addr.ip()),
-            None if self.doubts_guests() => Witnesses::Beyond(cx.config.facts.addr.ip()),
+        match self.active_via() {
+            Some(_) => Witnesses::BeyondGateway(cx.config.facts.addr.ip()),
+            None if self.ignores_guest_packets() => Witnesses::BeyondGateway(cx.config.facts.addr.ip()),
             None if self.watch.is_flapping(cx) => Witnesses::NoGateways,
             None => Witnesses::All,
         }
     }
 
-    /// Returns true for a gateway with several addresses. The packets of its tunnelled guests leave from its own host, so
-    /// they reach any of these, even a container bridge.
-    fn doubts_guests(&self) -> bool {
-        self.is_gateway && self.candidates.has_choice()
+    /// Returns true if packets from guests prove nothing, because this node is a gateway with several
+    /// addresses. The packets of its tunnelled guests leave from its own host, so they reach any of these,
+    /// even a container bridge.
+    fn ignores_guest_packets(&self) -> bool {
+        self.is_gateway && self.candidates.has_several_addresses()
     }
 
     /// Takes the address that this node has to announce from now on.
     pub fn take_home(&mut self) -> Option<Home> {
-        self.next.take().or_else(|| self.via_mut()?.take_home())
+        self.pending_address
+            .take()
+            .or_else(|| self.via_mut()?.take_home())
     }
 
-    /// The content of a guest's tag: its address in its own network, and the number of that network.
+    /// The value of a guest's tag: its address in its own network, and the hash that identifies that network.
     pub fn guest_tag(&self) -> Option<(SocketAddr, u32)> {
-        let via = self.relay()?;
-        let (addr, port) = self.candidates.own()?;
+        let via = self.active_via()?;
+        let (addr, port) = self.candidates.chosen()?;
         Some((addr.socket(port), via.network().unwrap_or_default()))
     }
 
-    /// Returns true if the caller reports the host's addresses.
-    pub fn follows_host(&self) -> bool {
-        self.candidates.is_listed()
+    /// Returns true if the caller reports the host's addresses, so that this node can switch between them.
+    pub fn tracks_host_addresses(&self) -> bool {
+        self.candidates.has_address_list()
     }
 
-    /// The peer for whose route the caller must report the source address.
+    /// The peer to which the caller must look up the route, and report the route's source address.
     pub fn route_target(&self) -> Option<SocketAddr> {
-        self.candidates.target()
+        self.candidates.route_target()
     }
 
-    /// See [`Candidates::choose_socket`].
+    /// Returns the address to bind to if the sockets are confined to one interface; see
+    /// [`Candidates::choose_socket`].
     pub fn choose_socket(&mut self, now: Time, list: &[LocalAddress], bound: IpAddr) -> Option<IpAddr> {
         self.candidates.choose_socket(now, list, bound)
     }
 
-    /// Returns true if this node acts when its address fails.
+    /// Returns true if this node monitors its address, and reacts when it fails.
     pub fn is_watched(&self) -> bool {
-        self.role != Role::Static
+        self.policy != AddressPolicy::Static
     }
 
     /// Returns true if this node's own sockets are at this address.
     pub fn is_local(&self, addr: SocketAddr) -> bool {
-        self.candidates.is_own(addr)
+        self.candidates.is_own_socket(addr)
     }
 
     /// Returns true if this node knows that no member reaches it.
@@ -261,7 +287,7 @@ impl Address {
         matches!(self.state, State::Waiting | State::Unreachable { .. })
     }
 
-    /// Describes the state. `address` is the announced one.
+    /// Describes for operators how members reach this node. `address` is the announced address.
     pub fn status(&self, address: SocketAddr, members: &Members) -> Reachability {
         let relay = |(address, is_tunnelled)| {
             let member = members.iter().find(|record| record.facts.socket() == address);
@@ -271,10 +297,10 @@ impl Address {
                 is_tunnelled,
             }
         };
-        let reach = match (self.state, self.relay().and_then(Via::in_use)) {
-            (State::Waiting, _) => Reach::Unreachable(self.or_public(Obstacle::NoAddress)),
+        let reach = match (self.state, self.active_via().and_then(Via::in_use)) {
+            (State::Waiting, _) => Reach::Unreachable(self.refine_obstacle(Obstacle::NoAddress)),
             (State::Allocating { .. }, _) => Reach::Unreachable(Obstacle::NoPort),
-            (State::Unreachable { obstacle, .. }, _) => Reach::Unreachable(self.or_public(obstacle)),
+            (State::Unreachable { obstacle, .. }, _) => Reach::Unreachable(self.refine_obstacle(obstacle)),
             (_, Some(gateway)) => Reach::Relayed {
                 gateway: relay(gateway),
                 spare: self.via().and_then(Via::ready_spare).map(relay),
@@ -286,7 +312,7 @@ impl Address {
         Reachability {
             address,
             reach,
-            confirmed: self.watch.confirmed(),
+            confirmed: self.watch.confirmed_at(),
             fallback_from: if self.state == State::Direct {
                 self.candidates.fallback_from()
             } else {
@@ -295,16 +321,17 @@ impl Address {
         }
     }
 
-    /// Names the public address that `-advertise` could announce, if that is the cure.
-    fn or_public(&self, obstacle: Obstacle) -> Obstacle {
-        match self.candidates.forbidden() {
+    /// Replaces `obstacle` by [`Obstacle::OnlyPublic`] if the route uses a public address that `-advertise`
+    /// could announce.
+    fn refine_obstacle(&self, obstacle: Obstacle) -> Obstacle {
+        match self.candidates.forbidden_public_ip() {
             Some(public) if self.via.is_none() => Obstacle::OnlyPublic(public),
             _ => obstacle,
         }
     }
 
     fn cancel_check(&mut self, cx: &mut Context<'_>) {
-        self.planned = None;
+        self.planned_check = None;
         if let Some((_, check)) = self.check.take() {
             check.close(cx);
         }

@@ -56,7 +56,7 @@ impl Path {
             (Err(error), _) => cx.refuse(format_args!("a message from={from}: {error}")),
             (Ok(message), Some(via)) => via.handle(cx, from, &message),
             (Ok(GuestMessage::Visit(request)), None) => {
-                self.address.note_caller(cx, from);
+                self.address.note_incoming_contact(cx, from);
                 self.gateway.handle_visit(cx, members, from, &request)
             }
             (Ok(_), None) => {}
@@ -104,7 +104,7 @@ impl Path {
             _ => None,
         };
         if let Some(Ok(GuestMessage::DialBack(dial_back))) = &own
-            && let Some(answer) = self.address.recognise(dial_back)
+            && let Some(answer) = self.address.reply_to_dial_back(dial_back)
         {
             cx.delegate.reply(stream, answer);
             return;
@@ -123,7 +123,9 @@ impl Path {
             None => {
                 match message {
                     StreamMessage::Ping(ping) => self.address.note_ping(cx, detector, ping),
-                    StreamMessage::PushPull(list) if !self.address.note_visitor(cx, detector, from, list) => {
+                    StreamMessage::PushPull(list)
+                        if !self.address.note_incoming_list(cx, detector, from, list) =>
+                    {
                         return;
                     }
                     _ => {}

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use super::address::check::{Check, Evidence, Standard};
+use super::address::check::{Check, Evidence, Quorum};
 use super::address::survey::Survey;
 use crate::swim::Context;
 use crate::swim::exchange::joins::JoinMode;
@@ -58,12 +58,12 @@ impl Need {
     pub fn read(&mut self, cx: &mut Context<'_>, list: &PushPull<'_>) {
         if let Step::Open { .. } = self.0 {
             let own = &cx.config.facts;
-            let survey = Survey::of(cx, own.socket(), list);
+            let survey = Survey::from_list(cx, own.socket(), list);
             let home = (own.addr, own.port);
             self.0 = if survey.gateways.is_empty() {
                 Step::Over
             } else {
-                Step::Asking(Box::new(Check::begin(cx, survey, vec![(home, Standard::One)])))
+                Step::Asking(Box::new(Check::begin(cx, survey, vec![(home, Quorum::One)])))
             };
         }
     }
@@ -71,7 +71,7 @@ impl Need {
     /// Handles a dial-back. Returns the answer to it if this node has asked a gateway to dial.
     pub fn recognise(&mut self, dial_back: &DialBack<'_>) -> Option<Vec<u8>> {
         let Step::Asking(check) = &self.0 else { return None };
-        check.recognise(dial_back).inspect(|_| self.end())
+        check.reply_to_dial_back(dial_back).inspect(|_| self.end())
     }
 
     /// Handles a gateway's answer, or `None` if the gateway is silent. Returns the gateway that this node has to use.
@@ -89,9 +89,9 @@ impl Need {
         if !check.is_over() {
             return None;
         }
-        let is_needed = check.is_refused() && check.best(Evidence::Reached).is_none();
+        let is_needed = check.has_failed_dial_back() && check.best(Evidence::Reached).is_none();
         let gateway = if is_needed {
-            check.gateways().first().copied()
+            check.gateways_by_preference().first().copied()
         } else {
             None
         };

@@ -1,4 +1,7 @@
 //! The host's own addresses, and which of them this node may announce.
+//!
+//! The first choice is the address that first worked; any other is a fallback. An address is "routed" if it
+//! is the source address of the host's route to the cluster.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -10,27 +13,31 @@ use crate::swim::Context;
 use crate::swim::path::client::Home;
 use crate::time::Time;
 
-/// The number of local addresses in one test. Each costs every asked gateway a connection.
-const TESTED_MAX: usize = 3;
+/// The maximum number of local addresses in one connectivity check. Each costs every asked gateway a
+/// connection.
+const TESTED_ADDRESSES_MAX: usize = 3;
 
 /// A running node leaves an address only after it has failed for this long.
-pub const GRACE: Duration = Duration::from_secs(10);
+pub const FAILOVER_GRACE: Duration = Duration::from_secs(10);
 
 /// The local addresses, and the one that this node has chosen.
 #[derive(Debug, Default)]
 pub struct Candidates {
-    /// In the caller's order of preference. `None` if the address is configured and cannot be replaced.
+    /// The host's addresses in the caller's order of preference. `None` if the address is configured and
+    /// fixed.
     list: Option<Vec<LocalAddress>>,
-    /// The chosen address. A guest shows it only in its tag.
-    own: Option<Home>,
-    /// The interface on which that address was last seen.
+    /// The chosen local address. A guest, which announces a gateway's port, shows it only in its tag.
+    chosen: Option<Home>,
+    /// The interface on which the chosen address was last seen.
     interface: Option<String>,
-    vanished: Option<Time>,
-    first: FirstChoice,
-    /// The address of the sockets, if they are bound to one address of an interface. Then `list` has only that one.
-    socket: Option<IpAddr>,
-    /// The peer whose route matters.
-    target: Option<SocketAddr>,
+    /// Since when the host has lacked the chosen address.
+    vanished_at: Option<Time>,
+    first_choice: FirstChoice,
+    /// The address to which the sockets are bound, if they are confined to one interface. Then `list` has
+    /// only that address.
+    bound_ip: Option<IpAddr>,
+    /// The peer whose route decides which address is the routed one.
+    route_target: Option<SocketAddr>,
     is_encrypted: bool,
     has_seed: bool,
     /// True once a private address has worked or vanished. A dropped VPN must not move gossip onto the internet.
@@ -38,13 +45,14 @@ pub struct Candidates {
 }
 
 impl Candidates {
-    /// Notes the configured address, before the first move overwrites it.
-    pub fn begin(&mut self, cx: &Context<'_>) {
-        self.own
+    /// Records the configured address as the chosen one, unless one is chosen. Call this before the first
+    /// move overwrites the configuration.
+    pub fn init_from_config(&mut self, cx: &Context<'_>) {
+        self.chosen
             .get_or_insert((cx.config.facts.addr, cx.config.facts.port));
     }
 
-    /// Takes the current addresses. Returns true if one has appeared or vanished.
+    /// Replaces the list of the host's addresses. Returns true if one has appeared or vanished.
     pub fn update(&mut self, now: Time, list: Vec<LocalAddress>, is_encrypted: bool) -> bool {
         let is_same = |old: &[LocalAddress]| {
             old.len() == list.len() && old.iter().all(|old| list.iter().any(|new| new.ip == old.ip))
@@ -52,85 +60,98 @@ impl Candidates {
         let has_changed = self.list.as_deref().is_some_and(|old| !is_same(old));
         self.list = Some(list);
         self.is_encrypted = is_encrypted;
-        if let (Some(list), None) = (&self.list, self.socket) {
+        if let (Some(list), None) = (&self.list, self.bound_ip) {
             let best = self.preferred().cloned();
-            self.first.update(now, list, best.as_ref());
+            self.first_choice.update(now, list, best.as_ref());
         }
-        self.locate(now);
+        self.locate_chosen(now);
         has_changed
     }
 
-    /// Takes the addresses of the interface to which the sockets are confined, and returns the one to bind them to. Nothing
-    /// can test an address without sockets, so they leave only one that is gone, and go back at once.
+    /// Returns the address to bind to, given the addresses of the interface to which the sockets are
+    /// confined. An address cannot be tested without sockets, so they leave an address only when it is gone,
+    /// and return to the first choice at once.
     pub fn choose_socket(&mut self, now: Time, list: &[LocalAddress], bound: IpAddr) -> Option<IpAddr> {
-        if self.socket.replace(bound).is_none() {
-            self.first = FirstChoice::default();
+        if self.bound_ip.replace(bound).is_none() {
+            self.first_choice = FirstChoice::default();
         }
-        self.first.update(now, list, list.first());
+        self.first_choice.update(now, list, list.first());
         let is_allowed =
-            |local: &&LocalAddress| !self.is_listed() || !self.stays_private || is_private(local.ip);
+            |local: &&LocalAddress| !self.has_address_list() || !self.stays_private || is_private(local.ip);
         let current = list.iter().find(|local| local.ip == bound);
-        // The fallback is tested in the rest of the grace period.
+        // Rebind after half of the grace period, which leaves the other half for testing the fallback.
         let is_due = self
-            .first
-            .vanished()
-            .is_some_and(|since| since + GRACE / 2 <= now);
+            .first_choice
+            .vanished_at()
+            .is_some_and(|since| since + FAILOVER_GRACE / 2 <= now);
         let fallback = list
             .iter()
             .filter(is_allowed)
             .find(|local| local.is_routed && is_due);
-        let chosen = self.first.present().filter(is_allowed).or(current).or(fallback)?;
-        self.socket = Some(chosen.ip);
-        self.socket
+        let chosen = self
+            .first_choice
+            .best_available()
+            .filter(is_allowed)
+            .or(current)
+            .or(fallback)?;
+        self.bound_ip = Some(chosen.ip);
+        self.bound_ip
     }
 
-    /// Chooses another address.
+    /// Makes `home` the chosen address.
     pub fn choose(&mut self, now: Time, home: Home) {
-        self.own = Some(home);
+        self.chosen = Some(home);
         self.interface = None;
-        self.vanished = None;
-        self.locate(now);
+        self.vanished_at = None;
+        self.locate_chosen(now);
     }
 
-    fn locate(&mut self, now: Time) {
-        let (Some(list), Some(own)) = (&self.list, self.own_ip()) else {
+    /// Looks up the chosen address among the host's addresses, and records its interface or that it has
+    /// vanished.
+    fn locate_chosen(&mut self, now: Time) {
+        let (Some(list), Some(own)) = (&self.list, self.chosen_ip()) else {
             return;
         };
         if let Some(local) = list.iter().find(|local| local.ip == own) {
             self.interface = Some(local.interface.clone());
-            self.vanished = None;
+            self.vanished_at = None;
         } else {
-            self.vanished.get_or_insert(now);
-            let is_lost = !self.first.is_on_host(own) && self.fallback_from().is_none();
+            self.vanished_at.get_or_insert(now);
+            let is_lost = !self.first_choice.is_on_host(own) && self.fallback_from().is_none();
             self.stays_private |= is_private(own) && is_lost;
         }
     }
 
-    /// Notes that members have reached the chosen address.
+    /// Records that members have reached the chosen address, which may make it the first choice.
     pub fn note_proof(&mut self) {
-        self.stays_private |= self.own_ip().is_some_and(is_private);
-        if let Some(ip) = self.socket.or(self.own_ip()) {
-            self.first.note_proof(ip, self.target().is_some());
+        self.stays_private |= self.chosen_ip().is_some_and(is_private);
+        if let Some(ip) = self.bound_ip.or(self.chosen_ip()) {
+            self.first_choice.note_proof(ip, self.route_target().is_some());
         }
     }
 
-    /// Notes a peer whose route matters. With `is_seed`, this node joins the peer.
-    pub fn aim_at(&mut self, peer: SocketAddr, is_seed: bool) {
-        self.target = Some(peer);
+    /// Sets the peer whose route decides which address is the routed one. `is_seed` is true for a join
+    /// target.
+    pub fn set_route_target(&mut self, peer: SocketAddr, is_seed: bool) {
+        self.route_target = Some(peer);
         self.has_seed |= is_seed;
     }
 
-    /// The peer for whose route the caller must report the source address.
-    pub fn target(&self) -> Option<SocketAddr> {
-        if self.list.is_some() { self.target } else { None }
+    /// The peer to which the caller must look up the route, and report the route's source address.
+    pub fn route_target(&self) -> Option<SocketAddr> {
+        if self.list.is_some() {
+            self.route_target
+        } else {
+            None
+        }
     }
 
-    pub fn own(&self) -> Option<Home> {
-        self.own
+    pub fn chosen(&self) -> Option<Home> {
+        self.chosen
     }
 
-    fn own_ip(&self) -> Option<IpAddr> {
-        self.own.map(|(addr, _)| addr.ip())
+    fn chosen_ip(&self) -> Option<IpAddr> {
+        self.chosen.map(|(addr, _)| addr.ip())
     }
 
     pub fn interface(&self) -> Option<&str> {
@@ -138,17 +159,21 @@ impl Candidates {
     }
 
     /// The time since which the host lacks the chosen address.
-    pub fn vanished(&self) -> Option<Time> {
-        self.vanished
+    pub fn vanished_at(&self) -> Option<Time> {
+        self.vanished_at
     }
 
-    /// Returns true if the chosen address has vanished, and a new lease or the first choice can take over.
-    pub fn is_replaced(&self) -> bool {
-        let (Some(vanished), Some(ip), Some(name)) = (self.vanished, self.own_ip(), self.interface()) else {
+    /// Returns true if the chosen address has vanished, and a new DHCP lease or the first choice can take
+    /// over.
+    pub fn has_replacement(&self) -> bool {
+        let (Some(vanished), Some(ip), Some(name)) = (self.vanished_at, self.chosen_ip(), self.interface())
+        else {
             return false;
         };
-        let newcomer = self.first.newcomer(&LocalAddress::new(ip, name), vanished);
-        self.way_back().is_some()
+        let newcomer = self
+            .first_choice
+            .replacement_for(&LocalAddress::new(ip, name), vanished);
+        self.better_address().is_some()
             || self
                 .eligible()
                 .any(|local| Some(local.ip) == newcomer.map(|new| new.ip))
@@ -156,120 +181,132 @@ impl Candidates {
 
     /// The first choice, if the chosen address is another one.
     pub fn fallback_from(&self) -> Option<IpAddr> {
-        self.first.settled().filter(|first| Some(*first) != self.own_ip())
+        self.first_choice
+            .settled()
+            .filter(|first| Some(*first) != self.chosen_ip())
     }
 
     /// The first choice, if the host has it and may announce it.
-    fn first_choice(&self) -> Option<Home> {
-        let first = self.first.present()?;
-        self.home(self.eligible().find(|local| local.ip == first.ip)?)
+    fn available_first_choice(&self) -> Option<Home> {
+        let first = self.first_choice.best_available()?;
+        self.with_gossip_port(self.eligible().find(|local| local.ip == first.ip)?)
     }
 
-    /// A better address than the chosen one: the first choice, or while that is gone, the one with which a node would start.
-    pub fn way_back(&self) -> Option<Home> {
-        let is_on_fallback = self.vanished.is_none() && self.fallback_from().is_some();
+    /// A better address than the chosen one: the first choice or, while that is gone, the routed address with
+    /// which the node would start now.
+    pub fn better_address(&self) -> Option<Home> {
+        let is_on_fallback = self.vanished_at.is_none() && self.fallback_from().is_some();
         let stand_in = || {
-            self.home(
+            self.with_gossip_port(
                 self.preferred()
                     .filter(|local| local.is_routed && is_on_fallback)?,
             )
         };
-        self.first_choice()
+        self.available_first_choice()
             .or_else(stand_in)
-            .filter(|better| Some(*better) != self.own)
+            .filter(|better| Some(*better) != self.chosen)
     }
 
     /// Returns true if the caller reports the host's addresses.
-    pub fn is_listed(&self) -> bool {
+    pub fn has_address_list(&self) -> bool {
         self.list.is_some()
     }
 
-    pub fn has_choice(&self) -> bool {
+    pub fn has_several_addresses(&self) -> bool {
         self.all().len() > 1
     }
 
     /// Returns true if this node's own sockets are at this address.
-    pub fn is_own(&self, addr: SocketAddr) -> bool {
-        self.is_on_host(addr) && self.own.is_some_and(|(_, port)| port == addr.port())
+    pub fn is_own_socket(&self, addr: SocketAddr) -> bool {
+        self.is_on_host(addr) && self.chosen.is_some_and(|(_, port)| port == addr.port())
     }
 
-    /// Returns true for any port of this host.
+    /// Returns true if the IP address belongs to this host, whatever the port.
     pub fn is_on_host(&self, addr: SocketAddr) -> bool {
-        self.own_ip() == Some(addr.ip()) || self.all().iter().any(|local| local.ip == addr.ip())
+        self.chosen_ip() == Some(addr.ip()) || self.all().iter().any(|local| local.ip == addr.ip())
     }
 
     fn all(&self) -> &[LocalAddress] {
         self.list.as_deref().unwrap_or_default()
     }
 
+    /// Returns true for a private address, and for the chosen one. Any other public address must be the first
+    /// choice, or the routed address of an encrypted node with a seed, and the node must not be tied to
+    /// private ones.
     fn may_announce(&self, local: &LocalAddress) -> bool {
         let may_go_public = self.is_encrypted && self.has_seed && !self.stays_private;
-        let has_worked = Some(local.ip) == self.first.settled() && !self.stays_private;
+        let has_worked = Some(local.ip) == self.first_choice.settled() && !self.stays_private;
         is_private(local.ip)
             || local.is_routed && may_go_public
             || has_worked
-            || Some(local.ip) == self.own_ip()
+            || Some(local.ip) == self.chosen_ip()
     }
 
     fn eligible(&self) -> impl Iterator<Item = &LocalAddress> {
         self.all().iter().filter(|local| self.may_announce(local))
     }
 
-    /// The public address that only `-advertise` can choose, if the route leads through one.
-    pub fn forbidden(&self) -> Option<IpAddr> {
+    /// The routed address, if it is a public one that this node may not announce without `-advertise`.
+    pub fn forbidden_public_ip(&self) -> Option<IpAddr> {
         let mut routed = self.all().iter().filter(|local| local.is_routed);
         routed
             .find(|local| !self.may_announce(local))
             .map(|local| local.ip)
     }
 
-    /// The address to announce while nobody can test it.
-    pub fn untested(&self) -> Option<Home> {
-        self.first_choice().or_else(|| self.home(self.preferred()?))
+    /// The address to announce while no member can test one.
+    pub fn best_guess(&self) -> Option<Home> {
+        self.available_first_choice()
+            .or_else(|| self.with_gossip_port(self.preferred()?))
     }
 
-    /// The address with which a node starts.
+    /// The address with which the node would start now: the first private one, else the route to a public
+    /// seed.
     fn preferred(&self) -> Option<&LocalAddress> {
         let private = self.all().iter().find(|local| is_private(local.ip));
         // The route to a private seed leads through a public address until the VPN is up.
-        let is_public_seed = self.target.is_some_and(|seed| !is_private(seed.ip()));
+        let is_public_seed = self.route_target.is_some_and(|seed| !is_private(seed.ip()));
         private.or_else(|| self.eligible().find(|local| local.is_routed && is_public_seed))
     }
 
-    /// The source address of the route, if it may be announced.
+    /// The source address of the route to the cluster, if it may be announced.
     pub fn routed(&self) -> Option<Home> {
-        self.home(self.eligible().find(|local| local.is_routed)?)
+        self.with_gossip_port(self.eligible().find(|local| local.is_routed)?)
     }
 
-    /// A better address for the tag of a guest than the chosen one.
-    pub fn for_guest(&self) -> Option<Home> {
-        if self.vanished.is_none() {
-            return self.way_back();
+    /// The address that a guest should switch to in its tag, if there is a better one than the chosen one.
+    pub fn better_guest_address(&self) -> Option<Home> {
+        if self.vanished_at.is_none() {
+            return self.better_address();
         }
         let routed = self.all().iter().find(|local| local.is_routed);
         let private = |local: &&LocalAddress| is_private(local.ip);
         let local = routed.filter(private).or_else(|| self.all().iter().find(private));
-        self.home(local?)
+        self.with_gossip_port(local?)
     }
 
     /// The addresses to test, best first: the first choice, the chosen one, the source of the route, then the others.
-    pub fn to_test(&self) -> Vec<Home> {
-        let own = if self.vanished.is_none() { self.own } else { None };
-        let others = self.eligible().filter_map(|local| self.home(local));
+    pub fn addresses_to_test(&self) -> Vec<Home> {
+        let own = if self.vanished_at.is_none() {
+            self.chosen
+        } else {
+            None
+        };
+        let others = self.eligible().filter_map(|local| self.with_gossip_port(local));
         let mut homes = Vec::new();
-        for home in [self.way_back(), own, self.routed()]
+        for home in [self.better_address(), own, self.routed()]
             .into_iter()
             .flatten()
             .chain(others)
         {
-            if homes.len() < TESTED_MAX && !homes.contains(&home) {
+            if homes.len() < TESTED_ADDRESSES_MAX && !homes.contains(&home) {
                 homes.push(home);
             }
         }
         homes
     }
 
-    /// Returns true if packets to the peer leave from another local address than this one.
+    /// Returns true if packets to the cluster leave from another local address than `ip`.
     pub fn is_off_route(&self, ip: IpAddr) -> bool {
         self.all().iter().any(|local| local.is_routed && local.ip != ip)
     }
@@ -280,12 +317,13 @@ impl Candidates {
 
     /// Returns true if no address has worked yet, and the chosen one is not the source of the route.
     pub fn is_unproven_off_route(&self) -> bool {
-        self.first.settled().is_none() && self.own_ip().is_some_and(|own| self.is_off_route(own))
+        self.first_choice.settled().is_none() && self.chosen_ip().is_some_and(|own| self.is_off_route(own))
     }
 
-    /// Members compare the bytes of addresses, so a new address keeps the form of the configured one.
-    fn home(&self, local: &LocalAddress) -> Option<Home> {
-        let (own, port) = self.own?;
+    /// Combines a local IP address with the gossip port. Members compare addresses byte by byte, so the
+    /// result has the same encoding (4 or 16 bytes) as the configured address.
+    fn with_gossip_port(&self, local: &LocalAddress) -> Option<Home> {
+        let (own, port) = self.chosen?;
         Some(match own {
             RawAddr::V4(_) => (local.ip.into(), port),
             RawAddr::V16(_) => (RawAddr::mapped(local.ip), port),

@@ -1,9 +1,11 @@
 //! The connectivity check: tests local addresses without announcing them.
 //!
-//! * Gateways dial each address back over TCP. The dialled host must know a random number, because another host may
-//!   have the same address in the gateway's network. A gateway that does not answer proves nothing.
-//! * Any member, even one that runs Serf, sends the ack of a ping to the address that the ping names. Such an echo is
-//!   weaker evidence, because a stateful firewall lets answers in.
+//! * Dial-back: gateways connect to each address over TCP. The dialled host must know a random id, because
+//!   another host may have the same address in the gateway's network. A gateway that does not answer proves
+//!   nothing.
+//! * Echo: any member, even one that runs Serf, sends the ack of a ping to the address that the ping names.
+//!   This is weaker evidence, because a stateful firewall lets replies in. The pinged members are called
+//!   witnesses.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -21,68 +23,76 @@ use crate::time::Time;
 use crate::wire::ext::DialBack;
 use crate::wire::message::{Ping, StreamMessage};
 
-/// The time that a gateway's answer may need after its own timeout.
-const ANSWER_TIME: Duration = Duration::from_secs(2);
+/// The time that a gateway's result may take to arrive after the timeout of its dial-back.
+const DIAL_BACK_RESULT_MARGIN: Duration = Duration::from_secs(2);
 
-/// The pings for the echo of one address, and the pause between them.
-const PINGS: u32 = 3;
-const PING_PAUSE: Duration = Duration::from_millis(400);
+/// The number of pings that request an echo for one address.
+const ECHO_PINGS: u32 = 3;
+const ECHO_PING_INTERVAL: Duration = Duration::from_millis(400);
 
-/// What speaks for an address, weakest first.
+/// The evidence that an address is reachable, weakest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Evidence {
     None,
+    /// Members' acks arrive at the address.
     Echoed,
+    /// Enough gateways have connected to the address.
     Reached,
 }
 
-/// How many gateways must reach an address.
+/// How many gateways must reach an address for it to pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standard {
-    /// One, because members list this node there.
+pub enum Quorum {
+    /// One gateway. This is for an address at which members already list this node.
     One,
-    /// One, if a member echoes as well. This is for a host that was a member before.
+    /// All gateways that answer, or one if a member echoes as well. This is for a host that was a member
+    /// before.
     OneAndEcho,
-    /// All that answer.
-    Answering,
-    /// All that are asked. Without gateways, all witnesses must echo.
-    All,
+    /// All gateways that answer.
+    AllAnswering,
+    /// All gateways that are asked. Without gateways, all witnesses must echo.
+    AllAsked,
 }
 
-/// One test of some addresses.
+/// A connectivity check of one or more local addresses.
 #[derive(Debug)]
 pub struct Check {
+    /// The gateways and witnesses that the check can use.
     pub survey: Survey,
-    pub begun: Time,
-    subjects: Vec<Subject>,
-    asked: usize,
-    /// The gateways that have answered, the nearest first.
+    pub started_at: Time,
+    addresses: Vec<TestedAddress>,
+    gateways_asked: usize,
+    /// The gateways that have answered, in the order of their first answers, so the nearest comes first.
     answered: Vec<SocketAddr>,
-    pings: u32,
+    ping_rounds_sent: u32,
     /// When to ping again, or to stop waiting for echoes.
     next_ping: Option<Time>,
 }
 
+/// One address under test, and its results so far.
 #[derive(Debug)]
-struct Subject {
+struct TestedAddress {
     home: Home,
-    standard: Standard,
+    quorum: Quorum,
+    /// The random id of the dial-backs to this address.
     id: u64,
+    /// The sequence number of the pings that request an echo at this address.
     seq_no: u32,
-    /// The number of gateways that still owe an answer, that have reached the address, and that have not.
-    open: usize,
-    yes: usize,
-    no: usize,
-    /// The members that have echoed, and whether these are enough.
+    /// The number of gateways that have yet to report a result.
+    pending_count: usize,
+    reached_count: usize,
+    unreached_count: usize,
+    /// The members whose echo has arrived.
     echoes: BTreeSet<SocketAddr>,
+    /// True once enough members have echoed.
     is_echoed: bool,
 }
 
 impl Check {
-    /// Asks the survey's gateways to dial these addresses, which are ordered by preference.
-    pub fn begin(cx: &mut Context<'_>, survey: Survey, homes: Vec<(Home, Standard)>) -> Check {
+    /// Asks the gateways in `survey` to dial back each of these addresses, which are ordered by preference.
+    pub fn begin(cx: &mut Context<'_>, survey: Survey, homes: Vec<(Home, Quorum)>) -> Check {
         let gateways = &survey.gateways[..survey.gateways.len().min(GATEWAYS_MAX)];
-        let ask = |((addr, port), standard): (Home, Standard)| {
+        let ask = |((addr, port), standard): (Home, Quorum)| {
             let id = cx.rng.random();
             let plain = dial_back::on_stream(DialBack {
                 addr: addr.as_bytes(),
@@ -92,51 +102,56 @@ impl Check {
             });
             for &gateway in gateways {
                 let exchange = Exchange::ConnectivityCheck(gateway, id);
-                cx.dial(exchange, gateway, plain.clone(), DIAL_TIMEOUT + ANSWER_TIME);
+                cx.dial(
+                    exchange,
+                    gateway,
+                    plain.clone(),
+                    DIAL_TIMEOUT + DIAL_BACK_RESULT_MARGIN,
+                );
             }
-            Subject {
+            TestedAddress {
                 home: (addr, port),
-                standard,
+                quorum: standard,
                 id,
                 seq_no: cx.questions.open(Purpose::Echo),
-                open: gateways.len(),
-                yes: 0,
-                no: 0,
+                pending_count: gateways.len(),
+                reached_count: 0,
+                unreached_count: 0,
                 echoes: BTreeSet::new(),
                 is_echoed: false,
             }
         };
         Check {
-            subjects: homes.into_iter().map(ask).collect(),
-            asked: gateways.len(),
+            addresses: homes.into_iter().map(ask).collect(),
+            gateways_asked: gateways.len(),
             answered: Vec::new(),
-            pings: 0,
+            ping_rounds_sent: 0,
             next_ping: gateways.is_empty().then_some(cx.now),
             survey,
-            begun: cx.now,
+            started_at: cx.now,
         }
     }
 
-    /// Asks for echoes, too. Otherwise they are asked for only where the gateways' answers do not decide.
+    /// Requests echoes now. Otherwise they are requested only if the gateways' results are inconclusive.
     pub fn begin_echo(&mut self, now: Time) {
-        if self.pings == 0 {
+        if self.ping_rounds_sent == 0 {
             self.next_ping = Some(now);
         }
     }
 
     /// Sends the pings that are due.
     pub fn tick(&mut self, cx: &mut Context<'_>, candidates: &Candidates) {
-        if self.next_ping.take_if(|next| *next <= cx.now).is_none() || self.pings == PINGS {
+        if self.next_ping.take_if(|next| *next <= cx.now).is_none() || self.ping_rounds_sent == ECHO_PINGS {
             return;
         }
-        self.pings += 1;
-        self.next_ping = Some(match self.pings {
-            PINGS => cx.now + cx.config.profile.probe_timeout.max(PING_PAUSE),
-            _ => cx.now + PING_PAUSE,
+        self.ping_rounds_sent += 1;
+        self.next_ping = Some(match self.ping_rounds_sent {
+            ECHO_PINGS => cx.now + cx.config.profile.probe_timeout.max(ECHO_PING_INTERVAL),
+            _ => cx.now + ECHO_PING_INTERVAL,
         });
-        for subject in self.subjects.iter().filter(|subject| !subject.is_echoed) {
+        for subject in self.addresses.iter().filter(|subject| !subject.is_echoed) {
             let (addr, port) = subject.home;
-            // The ping names no node, or a member that is alone would join this address.
+            // The ping names no target node, because a member that is alone would then join this address.
             let ping = Ping {
                 seq_no: subject.seq_no,
                 node: "",
@@ -145,10 +160,15 @@ impl Check {
                 source_node: &cx.config.facts.name,
             };
             let plain = encoded(|out| ping.encode(out));
-            for &to in self.survey.witnesses.iter().filter(|to| !candidates.is_own(**to)) {
-                // Fyrd answers an unknown address only if the ping came from there. In a retest, the gossip socket sends
-                // from the fallback.
-                let is_retest = subject.standard == Standard::All;
+            for &to in self
+                .survey
+                .witnesses
+                .iter()
+                .filter(|to| !candidates.is_own_socket(**to))
+            {
+                // Fyrd acks to an unknown address only if the ping came from there. In a retest, the gossip
+                // socket sends from the fallback address, so only the ping from the tested address is sent.
+                let is_retest = subject.quorum == Quorum::AllAsked;
                 if is_retest || candidates.is_off_route(addr.ip()) {
                     cx.test_path(Egress::Source(addr.ip()), to, plain.clone());
                 }
@@ -164,26 +184,26 @@ impl Check {
     }
 
     pub fn note_echo(&mut self, seq_no: u32, from: SocketAddr) {
-        let lacks_echo = |subject: &&mut Subject| subject.seq_no == seq_no && !subject.is_echoed;
-        if let Some(subject) = self.subjects.iter_mut().find(lacks_echo) {
+        let lacks_echo = |subject: &&mut TestedAddress| subject.seq_no == seq_no && !subject.is_echoed;
+        if let Some(subject) = self.addresses.iter_mut().find(lacks_echo) {
             subject.echoes.insert(from);
             subject.is_echoed =
-                subject.standard != Standard::All || subject.echoes.len() >= self.survey.witnesses.len();
+                subject.quorum != Quorum::AllAsked || subject.echoes.len() >= self.survey.witnesses.len();
         }
     }
 
-    /// The random number of each address.
+    /// The random dial-back id of each tested address.
     pub fn ids(&self) -> impl Iterator<Item = u64> {
-        self.subjects.iter().map(|subject| subject.id)
+        self.addresses.iter().map(|subject| subject.id)
     }
 
-    /// The answer to a gateway that dials this node, if this check has asked for that.
-    pub fn recognise(&self, dial_back: &DialBack<'_>) -> Option<Vec<u8>> {
+    /// Returns the reply to an incoming dial-back, if this check has requested it.
+    pub fn reply_to_dial_back(&self, dial_back: &DialBack<'_>) -> Option<Vec<u8>> {
         let is_asked = self.ids().any(|id| id == dial_back.id);
         (is_asked && dial_back.addr.is_empty()).then(|| dial_back::on_stream(*dial_back))
     }
 
-    /// Takes a gateway's answer to the question with this id, or `None` if the gateway is silent.
+    /// Records a gateway's result for the dial-back `id`. `answer` is `None` if the gateway has not replied.
     pub fn note_answer(
         &mut self,
         now: Time,
@@ -191,38 +211,39 @@ impl Check {
         id: u64,
         answer: Option<&StreamMessage<'_>>,
     ) {
-        let Some(subject) = self.subjects.iter_mut().find(|subject| subject.id == id) else {
+        let Some(subject) = self.addresses.iter_mut().find(|subject| subject.id == id) else {
             return;
         };
-        subject.open = subject.open.saturating_sub(1);
+        subject.pending_count = subject.pending_count.saturating_sub(1);
         if let Some(answer) = dial_back::read(answer).filter(|answer| answer.id == id) {
             *(if answer.reached {
-                &mut subject.yes
+                &mut subject.reached_count
             } else {
-                &mut subject.no
+                &mut subject.unreached_count
             }) += 1;
             if !self.answered.contains(&gateway) {
                 self.answered.push(gateway);
             }
         }
-        let wants_echo = subject.standard == Standard::OneAndEcho && subject.yes > 0 && subject.open > 0;
-        let is_unanswered = subject.open + subject.yes + subject.no == 0;
-        if wants_echo || is_unanswered && self.subjects.len() > 1 {
+        let wants_echo =
+            subject.quorum == Quorum::OneAndEcho && subject.reached_count > 0 && subject.pending_count > 0;
+        let is_unanswered = subject.pending_count + subject.reached_count + subject.unreached_count == 0;
+        if wants_echo || is_unanswered && self.addresses.len() > 1 {
             self.begin_echo(now);
         }
     }
 
     /// Returns true if no outstanding answer can change which address is best.
     pub fn is_over(&self) -> bool {
-        for subject in &self.subjects {
-            let evidence = subject.evidence(self.asked);
+        for subject in &self.addresses {
+            let evidence = subject.evidence(self.gateways_asked);
             let is_enough =
-                matches!(subject.standard, Standard::One | Standard::OneAndEcho) && subject.no == 0;
-            let is_vouched = is_enough && (subject.standard == Standard::One || subject.is_echoed);
+                matches!(subject.quorum, Quorum::One | Quorum::OneAndEcho) && subject.unreached_count == 0;
+            let is_conclusive = is_enough && (subject.quorum == Quorum::One || subject.is_echoed);
             match evidence {
-                Evidence::Reached if subject.open == 0 || is_vouched => return true,
-                _ if subject.open > 0 => return false,
-                Evidence::Echoed if self.asked == 0 => return true,
+                Evidence::Reached if subject.pending_count == 0 || is_conclusive => return true,
+                _ if subject.pending_count > 0 => return false,
+                Evidence::Echoed if self.gateways_asked == 0 => return true,
                 Evidence::None if self.next_ping.is_some() => return false,
                 _ => {}
             }
@@ -232,8 +253,8 @@ impl Check {
 
     /// Each address with its evidence, in the order of preference.
     pub fn results(&self) -> impl Iterator<Item = (Home, Evidence)> {
-        let result = |subject: &Subject| (subject.home, subject.evidence(self.asked));
-        self.subjects.iter().map(result)
+        let result = |subject: &TestedAddress| (subject.home, subject.evidence(self.gateways_asked));
+        self.addresses.iter().map(result)
     }
 
     /// The best address with exactly this evidence.
@@ -242,17 +263,21 @@ impl Check {
         found.map(|(home, _)| home)
     }
 
-    /// Returns true if a gateway has tried an address in vain.
-    pub fn is_refused(&self) -> bool {
-        self.subjects.iter().any(|subject| subject.no > 0)
+    /// Returns true if any gateway has reported that it could not reach an address.
+    pub fn has_failed_dial_back(&self) -> bool {
+        self.addresses.iter().any(|subject| subject.unreached_count > 0)
     }
 
-    /// The gateways by preference: the last one of this node, then by the time of their answers.
-    pub fn gateways(&self) -> Vec<SocketAddr> {
+    /// The gateways by preference. Those that have answered come first: the one that this node used last,
+    /// then the others in the order of their answers.
+    pub fn gateways_by_preference(&self) -> Vec<SocketAddr> {
         let mut gateways = self.survey.gateways.clone();
         gateways.sort_by_key(|gateway| {
             let place = self.answered.iter().position(|answered| answered == gateway);
-            let is_last = self.survey.listing.is_some_and(|listing| listing.is_at(*gateway));
+            let is_last = self
+                .survey
+                .own_entry
+                .is_some_and(|listing| listing.is_at_gateway(*gateway));
             (place.is_none(), !is_last, place)
         });
         gateways
@@ -260,21 +285,21 @@ impl Check {
 
     /// Stops waiting for echoes.
     pub fn close(&self, cx: &mut Context<'_>) {
-        for subject in &self.subjects {
+        for subject in &self.addresses {
             cx.questions.close(subject.seq_no);
         }
     }
 }
 
-impl Subject {
-    fn evidence(&self, asked: usize) -> Evidence {
-        let is_reached = match self.standard {
-            Standard::One => true,
-            Standard::OneAndEcho => self.no == 0 || self.is_echoed,
-            Standard::Answering => self.no == 0,
-            Standard::All => self.yes == asked,
+impl TestedAddress {
+    fn evidence(&self, gateways_asked: usize) -> Evidence {
+        let is_reached = match self.quorum {
+            Quorum::One => true,
+            Quorum::OneAndEcho => self.unreached_count == 0 || self.is_echoed,
+            Quorum::AllAnswering => self.unreached_count == 0,
+            Quorum::AllAsked => self.reached_count == gateways_asked,
         };
-        match (is_reached && self.yes > 0, self.is_echoed) {
+        match (is_reached && self.reached_count > 0, self.is_echoed) {
             (true, _) => Evidence::Reached,
             (false, true) => Evidence::Echoed,
             (false, false) => Evidence::None,

@@ -1,16 +1,17 @@
-//! The decisions of the state machine: when this node tests, moves, or admits that no member reaches it.
+//! The decisions of the address state machine: when this node tests its addresses, switches to another one,
+//! or considers itself unreachable. The parent module defines the terms.
 
 use std::net::SocketAddr;
 
 use tracing::{info, warn};
 
-use super::candidates::GRACE;
-use super::check::{Check, Evidence, Standard};
+use super::candidates::FAILOVER_GRACE;
+use super::check::{Check, Evidence, Quorum};
 use super::retest::Retest;
 use super::survey::Survey;
-use super::transition::{Reason, incarnation};
-use super::watch::{Witnesses, interval};
-use super::{Address, Goal, Obstacle, Role, State};
+use super::transition::{Reason, own_incarnation};
+use super::watch::{Witnesses, watch_interval};
+use super::{Address, AddressPolicy, CheckGoal, Obstacle, State};
 use crate::swim::detector::Detector;
 use crate::swim::exchange::joins::{JoinMode, port_timeout};
 use crate::swim::exchange::scheduler::{Peer, sync};
@@ -21,81 +22,90 @@ use crate::swim::{Context, SyncReason};
 use crate::time::Time;
 use crate::wire::{GUEST, has_tag};
 
-/// Members accept a new address one probe timeout after they hear of it. After this many, nothing goes to the old one.
-const CATCH_UP: u32 = 3;
+/// The number of probe timeouts after a move at which a push/pull fetches missed updates. Members accept a
+/// new address one probe timeout after they learn of it, so by then nothing is sent to the old one.
+const CATCH_UP_PROBE_TIMEOUTS: u32 = 3;
 
-/// The probe timeouts that a silent gateway gets to answer after a member has. A partition may have just ended.
-const LAST_CHANCE: u32 = 2;
+/// The number of probe timeouts in which a silent gateway may still answer after a member has answered,
+/// because a network partition may have just ended.
+const GATEWAY_GRACE_PROBE_TIMEOUTS: u32 = 2;
 
-/// The probe intervals after a change of the host's addresses in which an unreachable node searches at the full rate.
-const SEARCH: u32 = 10;
+/// For this many probe intervals after the host's addresses change, an unreachable node reads member lists at
+/// the full rate.
+const FAST_SEARCH_PROBE_INTERVALS: u32 = 10;
 
 impl Address {
-    /// Handles the timer of this state machine.
+    /// Starts the planned connectivity check, if any, and advances the state machine.
     pub fn handle_timer(&mut self, cx: &mut Context<'_>, detector: &mut Detector) {
-        if let Some((goal, survey)) = self.planned.take() {
+        if let Some((goal, survey)) = self.planned_check.take() {
             self.begin_test(cx, goal, survey);
         }
         self.step(cx, detector);
     }
 
-    /// Takes the steps that are due. Call this once in each probe interval, and after an input that may decide.
+    /// Advances the state machine. Call this once in each probe interval, and after any input that may change
+    /// a decision.
     pub fn step(&mut self, cx: &mut Context<'_>, detector: &mut Detector) {
         let has_left = detector
             .members()
             .own()
             .is_none_or(|me| me.state == MemberState::Left);
-        if self.role == Role::Static || has_left && self.join_mode() == JoinMode::Open {
+        if self.policy == AddressPolicy::Static || has_left && self.join_mode() == JoinMode::Open {
             return;
         }
-        self.follow_host(cx, detector);
+        self.switch_without_test(cx, detector);
         self.continue_test(cx, detector);
-        self.catch_up(cx, detector);
+        self.sync_after_move(cx, detector);
         match self.state {
             State::Allocating { until: Some(until) } if until <= cx.now => {
                 self.give_up_allocating(cx, detector)
             }
             State::Allocating { until: Some(until) } => self.wake_at(cx, until),
             State::Waiting | State::Checking { .. } | State::Allocating { .. } => {}
-            State::Direct | State::Relayed if !self.has_met || self.next.is_some() => {}
-            State::Direct | State::Relayed => self.observe(cx, detector),
-            State::Unreachable { obstacle, tell_at } => self.search(cx, detector, obstacle, tell_at),
+            State::Direct | State::Relayed
+                if !self.has_contacted_member || self.pending_address.is_some() => {}
+            State::Direct | State::Relayed => self.monitor_address(cx, detector),
+            State::Unreachable { obstacle, tell_at } => {
+                self.search_while_unreachable(cx, detector, obstacle, tell_at)
+            }
         }
         detector.continue_joins(cx, self.join_mode());
     }
 
-    /// Call this when the node has announced the result of [`Address::take_home`].
+    /// Completes a move: restarts the monitoring, starts a push/pull and releases waiting joins. Call this
+    /// when the node has announced the result of [`Address::take_home`].
     pub fn note_announced(&mut self, cx: &mut Context<'_>, detector: &mut Detector) {
         let was_member = matches!(self.state, State::Direct | State::Unreachable { .. });
-        if self.has_met {
-            let at = cx.now + cx.config.profile.probe_timeout * CATCH_UP;
-            self.catch_up = Some(at);
+        if self.has_contacted_member {
+            let at = cx.now + cx.config.profile.probe_timeout * CATCH_UP_PROBE_TIMEOUTS;
+            self.catch_up_at = Some(at);
             self.wake_at(cx, at);
         }
         if self.state != State::Relayed {
-            self.retest = Retest::after(cx.now, self.retest_pauses(cx).0);
+            self.retest = Retest::after(cx.now, self.retest_intervals(cx).0);
         }
-        if self.relay().is_some() {
+        if self.active_via().is_some() {
             self.cancel_check(cx);
             self.enter(State::Relayed, Reason::Port);
         }
-        self.watch.restart(cx, incarnation(detector));
-        if was_member && self.has_met {
-            let peer = self.watch.fresh_contact(cx);
+        self.watch.restart(cx, own_incarnation(detector));
+        if was_member && self.has_contacted_member {
+            let peer = self.watch.recent_peer(cx);
             sync(cx, detector.members(), SyncReason::Moved, peer.into());
         }
         detector.release_joins(cx, self.join_mode());
     }
 
-    /// Starts a push/pull after a move. Guests that fail over together tell each other at the ports that they have lost.
-    fn catch_up(&mut self, cx: &mut Context<'_>, detector: &mut Detector) {
-        match self.catch_up {
+    /// Starts the delayed push/pull after a move, if it is due. Guests that fail over together send their new
+    /// addresses to each other's old ports, so those updates are lost.
+    fn sync_after_move(&mut self, cx: &mut Context<'_>, detector: &mut Detector) {
+        match self.catch_up_at {
             Some(at) if cx.now < at => self.wake_at(cx, at),
             Some(_) => {
-                self.catch_up = None;
+                self.catch_up_at = None;
                 // A random member may be the gateway that has failed, or one of its guests.
-                let gateway = self.relay().and_then(Via::gateway);
-                let peer = gateway.or(self.watch.fresh_contact(cx));
+                let gateway = self.active_via().and_then(Via::gateway);
+                let peer = gateway.or(self.watch.recent_peer(cx));
                 sync(cx, detector.members(), SyncReason::Moved, peer.into());
             }
             None => {}
@@ -106,72 +116,77 @@ impl Address {
         cx.timers.set_earliest(at.max(cx.now), Timer::Address);
     }
 
-    /// Returns true if the announced address has a successor on its interface.
+    /// Returns true if the announced address has vanished, and a new lease or the first choice can replace
+    /// it.
     pub(super) fn is_renumbered(&self) -> bool {
-        self.relay().is_none() && self.candidates.is_replaced()
+        self.active_via().is_none() && self.candidates.has_replacement()
     }
 
-    /// Returns true if the announced address is off the route and no packet has come to it, as with `docker0` after a first
-    /// test without any answer. One list that misses this node then counts, because further ones can take minutes.
+    /// Returns true if the announced address is not the source of the route and no packet has ever reached
+    /// it, as with `docker0` after a first test without any answer. One member list that lacks this node then
+    /// suffices for a move, because further lists can take minutes.
     fn is_bad_guess(&self) -> bool {
-        self.relay().is_none() && self.candidates.is_unproven_off_route() && self.watch.confirmed().is_none()
+        self.active_via().is_none()
+            && self.candidates.is_unproven_off_route()
+            && self.watch.confirmed_at().is_none()
     }
 
     /// Returns true if the announced address is a port of a gateway that does not answer.
-    fn is_port_lost(&self) -> bool {
-        self.relay().is_some_and(|via| !via.is_ready())
+    fn is_gateway_silent(&self) -> bool {
+        self.active_via().is_some_and(|via| !via.is_ready())
     }
 
-    /// Follows the host's addresses where no test is needed, or nobody can test.
-    fn follow_host(&mut self, cx: &mut Context<'_>, detector: &mut Detector) {
-        let vanished = self.candidates.vanished();
-        if self.role == Role::Guest || self.relay().is_some() {
-            if let Some(home) = self.candidates.for_guest() {
+    /// Switches between the host's addresses without a test, where none is needed or no member could run one.
+    fn switch_without_test(&mut self, cx: &mut Context<'_>, detector: &mut Detector) {
+        let vanished = self.candidates.vanished_at();
+        if self.policy == AddressPolicy::Guest || self.active_via().is_some() {
+            if let Some(home) = self.candidates.better_guest_address() {
                 self.candidates.choose(cx.now, home);
             }
             return;
         }
         if !self.is_tested
             && self.via.is_none()
-            && let Some(first) = self.candidates.way_back()
+            && let Some(first) = self.candidates.better_address()
         {
             self.cancel_check(cx);
-            self.take(cx, detector, first, Reason::Untested);
+            self.switch_to(cx, detector, first, Reason::Untested);
             return;
         }
         let is_starting = matches!(self.state, State::Waiting | State::Checking { .. });
         if !is_starting && vanished.is_none() || self.is_testing() || self.via.is_some() {
             return;
         }
-        let Some(home) = self.candidates.untested() else {
+        let Some(home) = self.candidates.best_guess() else {
             return;
         };
         let members = detector.members();
         let can_test = |record: &Record| {
             !record.state.is_gone() && !cx.is_me(&record.facts.name) && !has_tag(&record.facts.meta, GUEST)
         };
-        if Some(home) == self.candidates.own() || members.iter().any(can_test) {
+        if Some(home) == self.candidates.chosen() || members.iter().any(can_test) {
             return;
         }
         if let Some(vanished) = vanished
             && !is_starting
             && !self.is_renumbered()
-            && cx.now < vanished + GRACE
+            && cx.now < vanished + FAILOVER_GRACE
         {
-            self.wake_at(cx, vanished + GRACE);
+            self.wake_at(cx, vanished + FAILOVER_GRACE);
             return;
         }
-        self.take(cx, detector, home, Reason::Untested);
+        self.switch_to(cx, detector, home, Reason::Untested);
     }
 
-    /// Watches an address that has worked so far.
-    fn observe(&mut self, cx: &mut Context<'_>, detector: &mut Detector) {
+    /// Monitors an address that has worked so far: pings a witness and reads member lists when packets stop
+    /// coming.
+    fn monitor_address(&mut self, cx: &mut Context<'_>, detector: &mut Detector) {
         let witnesses = self.witnesses(cx);
-        let has_witness = self.watch.ping(cx, detector.members(), witnesses);
-        let is_deaf = self.watch.is_deaf(cx);
-        let is_doubtful = self.watch.is_quiet(cx) && (has_witness || is_deaf || self.watch.misses() > 0);
+        let has_witness = self.watch.ping_witness(cx, detector.members(), witnesses);
+        let is_deaf = self.watch.receives_nothing(cx);
+        let is_doubtful = self.watch.lacks_proof(cx) && (has_witness || is_deaf || self.watch.misses() > 0);
         if is_doubtful || self.is_renumbered() {
-            let has_vanished = self.relay().is_none() && self.candidates.vanished().is_some();
+            let has_vanished = self.active_via().is_none() && self.candidates.vanished_at().is_some();
             if has_vanished && is_deaf && has_witness {
                 self.withdraw(cx, detector, Obstacle::Vanished);
             }
@@ -179,33 +194,33 @@ impl Address {
                 self.wake_at(cx, next);
             }
         }
-        // A fallback that few members reach is in doubt most of the time.
+        // A fallback that few members reach is in doubt most of the time, which must not block the retest.
         if !is_doubtful || self.state == State::Direct {
             self.plan_retest(cx, detector);
         }
     }
 
     /// Looks for an address while no member reaches this node.
-    fn search(
+    fn search_while_unreachable(
         &mut self,
         cx: &mut Context<'_>,
         detector: &mut Detector,
         obstacle: Obstacle,
-        tell_at: Option<Time>,
+        log_at: Option<Time>,
     ) {
         let is_back = match obstacle {
-            Obstacle::Vanished => self.candidates.vanished().is_none(),
-            Obstacle::GatewayDown => self.relay().is_some_and(Via::is_ready),
+            Obstacle::Vanished => self.candidates.vanished_at().is_none(),
+            Obstacle::GatewayDown => self.active_via().is_some_and(Via::is_ready),
             _ => false,
         };
-        if is_back && self.next.is_none() {
+        if is_back && self.pending_address.is_none() {
             self.resume(cx, detector, Reason::Contact);
             return;
         }
-        match tell_at {
+        match log_at {
             Some(at) if cx.now < at => self.wake_at(cx, at),
             Some(_) => {
-                let reason = self.or_public(obstacle);
+                let reason = self.refine_obstacle(obstacle);
                 warn!(target: "memberlist", "No member can reach this host at {}: {reason}", cx.config.facts.socket());
                 let tell_at = None;
                 self.enter(State::Unreachable { obstacle, tell_at }, Reason::Failed);
@@ -213,18 +228,18 @@ impl Address {
             None => {}
         }
         let is_settled = self
-            .changed
-            .is_none_or(|at| cx.now.since(at) > interval(cx) * SEARCH);
-        let is_patient = tell_at.is_none() && is_settled;
+            .addresses_changed_at
+            .is_none_or(|at| cx.now.since(at) > watch_interval(cx) * FAST_SEARCH_PROBE_INTERVALS);
+        let is_slow = log_at.is_none() && is_settled;
         let witnesses = self.witnesses(cx);
-        let next = self
-            .watch
-            .read_list(cx, detector.members(), witnesses, is_patient);
-        self.wake_at(cx, next.unwrap_or(cx.now + GRACE));
+        let next = self.watch.read_list(cx, detector.members(), witnesses, is_slow);
+        self.wake_at(cx, next.unwrap_or(cx.now + FAILOVER_GRACE));
     }
 
-    /// Weighs a member list that was read because the address may have failed.
-    pub(super) fn judge(
+    /// Evaluates a peer's member list while the address is in doubt. If the list shows that the address
+    /// fails, this changes the gateway, withdraws the node, or plans a test. With `is_merged`, the peer has
+    /// this node's list too.
+    pub(super) fn evaluate_survey(
         &mut self,
         cx: &mut Context<'_>,
         detector: &mut Detector,
@@ -234,14 +249,14 @@ impl Address {
         let witnesses = self.witnesses(cx);
         let is_witness = match witnesses {
             Witnesses::All => true,
-            Witnesses::Beyond(gateway) => survey.peer.ip() != gateway,
+            Witnesses::BeyondGateway(gateway) => survey.peer.ip() != gateway,
             Witnesses::NoGateways => {
                 let mut members = detector.members().iter();
                 members.any(|record| record.facts.socket() == survey.peer && witnesses.include(&record.facts))
             }
         };
-        let has_lost_all = self.watch.is_deaf(cx) || self.is_unreachable() || self.is_renumbered();
-        if !is_witness && !self.watch.lacks_witness() && (self.relay().is_some() || !has_lost_all) {
+        let has_lost_all = self.watch.receives_nothing(cx) || self.is_unreachable() || self.is_renumbered();
+        if !is_witness && !self.watch.lacks_witness() && (self.active_via().is_some() || !has_lost_all) {
             return;
         }
         if !is_witness && !has_lost_all {
@@ -249,19 +264,22 @@ impl Address {
             return;
         }
         if is_witness {
-            self.watch.note_contact(cx.now, survey.peer);
+            self.watch.note_peer(cx.now, survey.peer);
         }
-        // Hosts that all announce the same container bridge withdraw one by one, and leave the last one without a list.
-        let is_last =
-            !survey.has_others && self.candidates.forbidden().is_some() && self.watch.confirmed().is_none();
-        let is_missed = survey.misses_me() || is_last || witnesses == Witnesses::NoGateways && is_witness;
+        // Hosts that all announce the same container bridge withdraw one by one, and then send empty lists.
+        // The last host has to take an empty list as a miss.
+        let is_last = !survey.has_others
+            && self.candidates.forbidden_public_ip().is_some()
+            && self.watch.confirmed_at().is_none();
+        let is_missed =
+            survey.lacks_me_as_alive() || is_last || witnesses == Witnesses::NoGateways && is_witness;
         // Members may list a guest as alive for minutes after its gateway has failed, because it refutes over TCP.
-        let is_port_lost = self.is_port_lost();
-        let is_news = (is_missed || is_port_lost) && self.watch.note_miss(cx);
-        if is_news && is_missed {
+        let is_port_lost = self.is_gateway_silent();
+        let is_new_miss = (is_missed || is_port_lost) && self.watch.note_miss(cx);
+        if is_new_miss && is_missed {
             detector.liveness.accusations.add(cx.now, None);
         }
-        if is_news && self.watch.misses() == 1 && !is_merged && !is_port_lost && !self.is_unreachable() {
+        if is_new_miss && self.watch.misses() == 1 && !is_merged && !is_port_lost && !self.is_unreachable() {
             // After a partition, a refutation is all that is needed.
             sync(
                 cx,
@@ -272,79 +290,99 @@ impl Address {
         }
         if let Some(via) = self.via.as_mut().filter(|via| !via.is_waiting()) {
             via.offer(cx, &survey.gateways);
-            if is_witness && self.watch.note_list(cx) && self.leave_gateway(cx, &survey) {
+            if is_witness && self.watch.note_list(cx) && self.leave_isolated_gateway(cx, &survey) {
                 return;
             }
         }
         let is_dead_port = is_port_lost && self.watch.misses() >= 2;
-        if is_dead_port && (survey.lists_failed() || self.watch.has_verdict()) {
+        if is_dead_port && (survey.lists_me_as_failed() || self.watch.has_failed()) {
             self.withdraw(cx, detector, Obstacle::GatewayDown);
         }
-        let has_changed =
-            self.relay().is_none() && self.changed.is_some_and(|at| at + GRACE > self.watch.proof());
-        let has_failed = self.watch.has_verdict() || self.is_unreachable() || self.is_renumbered();
+        let has_changed = self.active_via().is_none()
+            && self
+                .addresses_changed_at
+                .is_some_and(|at| at + FAILOVER_GRACE > self.watch.last_proof_at());
+        let has_failed = self.watch.has_failed() || self.is_unreachable() || self.is_renumbered();
         let is_suspect = is_missed && (has_changed || self.is_bad_guess());
         if !self.is_testing() && (has_failed || is_port_lost || is_suspect) {
-            self.plan(cx, Goal::Repair, survey);
+            self.plan_check(cx, CheckGoal::Repair, survey);
         }
     }
 
-    /// Goes to the spare gateway if the one in use answers this node, but not the members. Returns true if it has.
-    fn leave_gateway(&mut self, cx: &mut Context<'_>, survey: &Survey) -> bool {
+    /// Fails over to the spare if the active gateway answers this node, but members cannot reach this node
+    /// through it. Returns true on success.
+    fn leave_isolated_gateway(&mut self, cx: &mut Context<'_>, survey: &Survey) -> bool {
         let Some(via) = self.via.as_mut().filter(|via| via.is_ready()) else {
             return false;
         };
         let spare = via
             .ready_spare()
             .filter(|(spare, _)| survey.gateways.contains(spare));
-        let is_free = spare.is_some_and(|(spare, _)| self.holds.weigh(cx.now, spare, Evidence::Reached));
-        if is_free && let Some(left) = via.gateway() {
-            self.holds.place(cx.now, left, Evidence::Reached);
+        let is_allowed =
+            spare.is_some_and(|(spare, _)| self.holds.check_allowed(cx.now, spare, Evidence::Reached));
+        if is_allowed && let Some(left) = via.gateway() {
+            self.holds.start(cx.now, left, Evidence::Reached);
             return via.leave(cx, "answers, but no other host can reach this host through it");
         }
         false
     }
 
-    fn begin_test(&mut self, cx: &mut Context<'_>, goal: Goal, mut survey: Survey) {
-        let mut homes = match self.role {
-            Role::Guest => Vec::new(),
-            _ if goal == Goal::Return && self.relay().is_none() => Vec::from_iter(self.candidates.way_back()),
-            _ => self.candidates.to_test(),
+    /// Starts a connectivity check: selects the addresses for this goal, and the quorum for each.
+    fn begin_test(&mut self, cx: &mut Context<'_>, goal: CheckGoal, mut survey: Survey) {
+        let mut homes = match self.policy {
+            AddressPolicy::Guest => Vec::new(),
+            _ if goal == CheckGoal::Return && self.active_via().is_none() => {
+                Vec::from_iter(self.candidates.better_address())
+            }
+            _ => self.candidates.addresses_to_test(),
         };
-        let is_first = matches!(goal, Goal::First { .. });
-        if is_first && survey.gateways.is_empty() && self.candidates.vanished().is_none() {
-            // Without a gateway, only the source of the route can do better.
-            let own = self.candidates.own();
+        let is_first = matches!(goal, CheckGoal::First { .. });
+        if is_first && survey.gateways.is_empty() && self.candidates.vanished_at().is_none() {
+            // Without a gateway, only test whether the source address of the route is better than the chosen
+            // one.
+            let own = self.candidates.chosen();
             let routed = self.candidates.routed();
             homes.retain(|home| routed.is_some() && routed != own && [own, routed].contains(&Some(*home)));
         }
-        if let Some(gateway) = self.relay().filter(|via| !via.is_ready()).and_then(Via::gateway) {
+        if let Some(gateway) = self
+            .active_via()
+            .filter(|via| !via.is_ready())
+            .and_then(Via::gateway)
+        {
             survey.gateways.retain(|listed| *listed != gateway);
         }
-        let standard = |(addr, port): Home| match survey.listing {
-            _ if goal == Goal::Return => Standard::All,
-            Some(listing) if is_first && listing.addr == addr.socket(port) => Standard::One,
-            None if is_first && cx.config.incarnation > 1 => Standard::OneAndEcho,
-            _ => Standard::Answering,
+        let quorum = |(addr, port): Home| match survey.own_entry {
+            _ if goal == CheckGoal::Return => Quorum::AllAsked,
+            Some(listing) if is_first && listing.addr == addr.socket(port) => Quorum::One,
+            None if is_first && cx.config.incarnation > 1 => Quorum::OneAndEcho,
+            _ => Quorum::AllAnswering,
         };
-        let homes = homes.into_iter().map(|home| (home, standard(home))).collect();
+        let homes = homes.into_iter().map(|home| (home, quorum(home))).collect();
         let mut check = Check::begin(cx, survey, homes);
-        if goal == Goal::Repair {
+        if goal == CheckGoal::Repair {
             check.begin_echo(cx.now);
         }
         self.check = Some((goal, check));
     }
 
+    /// Sends the due pings of the running check, and acts on its result once it is over. A repair also waits
+    /// for the grace period, unless the address has certainly failed.
     fn continue_test(&mut self, cx: &mut Context<'_>, detector: &mut Detector) {
-        // A sleep restarts the watch, but the time for which the address has been gone still counts.
-        let vanished = self.candidates.vanished();
-        let is_long_gone = self.relay().is_none() && vanished.is_some_and(|since| since + GRACE <= cx.now);
-        let is_urgent = self.is_renumbered() || self.watch.has_verdict() || is_long_gone;
-        let last_chance = cx.config.profile.probe_timeout * if self.is_port_lost() { LAST_CHANCE } else { 0 };
-        let last_sign = match self.witnesses(cx) {
-            // Guests in one network go on hearing each other without any gateway.
-            Witnesses::Beyond(_) => self.watch.proof(),
-            Witnesses::All | Witnesses::NoGateways => self.watch.heard(),
+        // A suspend restarts the monitoring, but not the time for which the address has been gone.
+        let vanished = self.candidates.vanished_at();
+        let is_long_gone =
+            self.active_via().is_none() && vanished.is_some_and(|since| since + FAILOVER_GRACE <= cx.now);
+        let is_urgent = self.is_renumbered() || self.watch.has_failed() || is_long_gone;
+        let gateway_grace = cx.config.profile.probe_timeout
+            * if self.is_gateway_silent() {
+                GATEWAY_GRACE_PROBE_TIMEOUTS
+            } else {
+                0
+            };
+        let last_packet = match self.witnesses(cx) {
+            // Guests in one network still reach each other without any gateway, so only witnesses count.
+            Witnesses::BeyondGateway(_) => self.watch.last_proof_at(),
+            Witnesses::All | Witnesses::NoGateways => self.watch.last_packet_at(),
         };
         let Some((goal, check)) = &mut self.check else {
             return;
@@ -353,7 +391,9 @@ impl Address {
             check.tick(cx, &self.candidates);
         }
         let earliest = match goal {
-            Goal::Repair if !is_urgent => (last_sign + GRACE).max(check.begun + last_chance),
+            CheckGoal::Repair if !is_urgent => {
+                (last_packet + FAILOVER_GRACE).max(check.started_at + gateway_grace)
+            }
             _ => cx.now,
         };
         if !check.is_over() {
@@ -365,46 +405,50 @@ impl Address {
         } else if let Some((goal, check)) = self.check.take() {
             check.close(cx);
             match goal {
-                Goal::First { doubt_until } => self.end_first_test(cx, detector, check, doubt_until),
-                Goal::Repair => self.repair(cx, detector, &check),
-                Goal::Return => self.end_retest(cx, detector, &check),
+                CheckGoal::First {
+                    retry_until: doubt_until,
+                } => self.end_first_test(cx, detector, check, doubt_until),
+                CheckGoal::Repair => self.repair(cx, detector, &check),
+                CheckGoal::Return => self.end_retest(cx, detector, &check),
             }
         }
     }
 
+    /// Acts on the first test of an address: announces the best address, repeats the test, or requests a
+    /// port.
     fn end_first_test(
         &mut self,
         cx: &mut Context<'_>,
         detector: &mut Detector,
         check: Check,
-        doubt_until: Time,
+        retry_until: Time,
     ) {
         if let Some(home) = check.best(Evidence::Reached) {
-            self.take(cx, detector, home, Reason::Tested);
+            self.switch_to(cx, detector, home, Reason::Tested);
             return;
         }
-        let by_route = if self.doubts_guests() {
+        let by_route = if self.ignores_guest_packets() {
             self.candidates.routed()
         } else {
             None
         };
         if self.state == State::Direct
             && by_route.is_none()
-            && self.watch.confirmed().is_some()
+            && self.watch.confirmed_at().is_some()
             && check.best(Evidence::Echoed).is_none()
         {
             // Members reach this node, whatever the gateways say.
             self.enter(State::Direct, Reason::Tested);
             return;
         }
-        if check.is_refused() && cx.now < doubt_until {
-            self.plan(cx, Goal::First { doubt_until }, check.survey);
+        if check.has_failed_dial_back() && cx.now < retry_until {
+            self.plan_check(cx, CheckGoal::First { retry_until }, check.survey);
             return;
         }
-        let has_no_address = self.candidates.to_test().is_empty();
-        let gateways = check.gateways();
+        let has_no_address = self.candidates.addresses_to_test().is_empty();
+        let gateways = check.gateways_by_preference();
         if let Some(gateway) = gateways.first()
-            && (check.is_refused() || has_no_address)
+            && (check.has_failed_dial_back() || has_no_address)
         {
             warn!(target: "memberlist", "The gateway {gateway} cannot reach this host at {} (NAT or firewall), so \
                 this host becomes its guest (disable with -via=none)", cx.config.facts.socket());
@@ -420,32 +464,35 @@ impl Address {
             info!(target: "memberlist", "No gateway answered the connectivity check, so this host joins without a \
                 gateway");
         }
-        match check
-            .best(Evidence::Echoed)
-            .or(by_route)
-            .or(self.candidates.to_test().first().copied())
+        match check.best(Evidence::Echoed).or(by_route).or(self
+            .candidates
+            .addresses_to_test()
+            .first()
+            .copied())
         {
-            Some(home) => self.take(cx, detector, home, Reason::Tested),
+            Some(home) => self.switch_to(cx, detector, home, Reason::Tested),
             None if self.state == State::Waiting => self.refuse_joins(cx, detector),
             None => _ = self.enter(State::Direct, Reason::Tested),
         }
     }
 
+    /// Fails the waiting joins, because the host has no address that it may announce.
     pub(super) fn refuse_joins(&self, cx: &mut Context<'_>, detector: &mut Detector) {
         let reason = format!(
             "no member can reach this host: {}",
-            self.or_public(Obstacle::NoAddress)
+            self.refine_obstacle(Obstacle::NoAddress)
         );
         detector.refuse_joins(cx, &reason);
     }
 
+    /// Handles the timeout of the first allocation: continues with a local address, if there is one.
     fn give_up_allocating(&mut self, cx: &mut Context<'_>, detector: &mut Detector) {
         if let Some(gateway) = self.via.take().and_then(|via| via.gateway()) {
             warn!(target: "memberlist", "The gateway {gateway} did not allocate a port for this host, so this host \
                 joins without a gateway");
         }
-        match self.candidates.to_test().first() {
-            Some(&home) => self.take(cx, detector, home, Reason::NoPort),
+        match self.candidates.addresses_to_test().first() {
+            Some(&home) => self.switch_to(cx, detector, home, Reason::NoPort),
             None if cx.config.facts.addr.ip().is_unspecified() => {
                 self.enter(State::Waiting, Reason::NoPort);
                 self.refuse_joins(cx, detector);
@@ -454,36 +501,37 @@ impl Address {
         }
     }
 
-    /// Replaces an address that has failed: by a local one that gateways reach, a port, a local one that members echo, or
-    /// the source of the route, in this order.
+    /// Replaces an address that has failed. In order of preference, the replacement is a local address that
+    /// gateways reach, a gateway's port, a local address that members echo, or the source address of the
+    /// route.
     fn repair(&mut self, cx: &mut Context<'_>, detector: &mut Detector, check: &Check) {
         let now = cx.now;
         let own = cx.config.facts.socket();
-        let is_fresh_verdict = self.watch.has_verdict() && !self.is_unreachable();
+        let is_fresh_verdict = self.watch.has_failed() && !self.is_unreachable();
         let is_misleading = is_fresh_verdict && self.witnesses(cx) == Witnesses::NoGateways;
         let mut usable = Vec::new();
         for ((addr, port), evidence) in check.results() {
             if is_misleading && addr.socket(port) == own {
                 self.holds.renew(now, own, evidence);
             }
-            if self.holds.weigh(now, addr.socket(port), evidence) {
+            if self.holds.check_allowed(now, addr.socket(port), evidence) {
                 usable.push(((addr, port), evidence));
             }
         }
         let with = |wanted| usable.iter().copied().find(|(_, evidence)| *evidence == wanted);
-        let gateways = check.gateways();
-        let asks_for_port = self.role == Role::Any && self.via.is_none() && !gateways.is_empty();
+        let gateways = check.gateways_by_preference();
+        let asks_for_port = self.policy == AddressPolicy::Any && self.via.is_none() && !gateways.is_empty();
         let routed = self
             .candidates
             .routed()
             .filter(|(addr, port)| addr.socket(*port) != own);
         let by_route = usable.iter().copied().find(|(home, _)| Some(*home) == routed);
-        let trusts_route = self.via.is_none() && !check.is_refused();
+        let trusts_route = self.via.is_none() && !check.has_failed_dial_back();
         let by_route = if trusts_route { by_route } else { None };
-        let has_failed = self.watch.has_verdict() || self.is_unreachable() || self.is_renumbered();
-        // The gateway answers again, or another one may still take over.
+        let has_failed = self.watch.has_failed() || self.is_unreachable() || self.is_renumbered();
+        // Keep the port if its gateway answers again, or another gateway may still take over.
         let expects_port = self
-            .relay()
+            .active_via()
             .is_some_and(|via| via.is_ready() || !gateways.is_empty())
             && !has_failed;
         let weak = if asks_for_port || expects_port {
@@ -493,12 +541,12 @@ impl Address {
         };
         if let Some(((addr, port), evidence)) = with(Evidence::Reached).or(weak) {
             if has_failed || evidence != Evidence::None || self.is_bad_guess() {
-                self.holds.place(now, addr.socket(port), evidence);
-                self.take(cx, detector, (addr, port), Reason::Failed);
+                self.holds.start(now, addr.socket(port), evidence);
+                self.switch_to(cx, detector, (addr, port), Reason::Failed);
             }
             return;
         }
-        if asks_for_port && (has_failed || check.is_refused()) {
+        if asks_for_port && (has_failed || check.has_failed_dial_back()) {
             warn!(target: "memberlist", "Members cannot reach this host at {own} (NAT or firewall), so it becomes \
                 the guest of a gateway (disable with -via=none)");
             self.via.insert(Via::new(cx)).offer(cx, &gateways);
@@ -512,14 +560,15 @@ impl Address {
                 Some(via) if via.is_waiting() => Obstacle::NoPort,
                 Some(via) if via.is_ready() => Obstacle::GatewayIsolated,
                 Some(_) => Obstacle::GatewayDown,
-                None if self.candidates.vanished().is_some() => Obstacle::Vanished,
+                None if self.candidates.vanished_at().is_some() => Obstacle::Vanished,
                 None => Obstacle::Blocked,
             };
             self.withdraw(cx, detector, obstacle);
         }
     }
 
-    /// Announces the same port again once members list its gateway as alive. Returns true if it has.
+    /// Resumes at the current port if its gateway answers and is among the `live` ones. Returns true on
+    /// success.
     fn retry_port(
         &mut self,
         cx: &mut Context<'_>,
@@ -527,7 +576,7 @@ impl Address {
         live: &[SocketAddr],
         is_fresh_verdict: bool,
     ) -> bool {
-        let Some((via, gateway)) = self.relay().and_then(|via| Some((via, via.gateway()?))) else {
+        let Some((via, gateway)) = self.active_via().and_then(|via| Some((via, via.gateway()?))) else {
             return false;
         };
         let is_listed = live.iter().any(|live| live.ip() == cx.config.facts.addr.ip());
@@ -536,13 +585,13 @@ impl Address {
         } else {
             Evidence::None
         };
-        let is_free = self.holds.weigh(cx.now, gateway, evidence) && evidence == Evidence::Reached;
-        if is_free {
-            self.holds.place(cx.now, gateway, evidence);
+        let is_allowed = self.holds.check_allowed(cx.now, gateway, evidence) && evidence == Evidence::Reached;
+        if is_allowed {
+            self.holds.start(cx.now, gateway, evidence);
         }
-        if is_free && !is_fresh_verdict {
+        if is_allowed && !is_fresh_verdict {
             self.resume(cx, detector, Reason::Contact);
         }
-        is_free && !is_fresh_verdict
+        is_allowed && !is_fresh_verdict
     }
 }

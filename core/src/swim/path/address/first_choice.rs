@@ -1,4 +1,5 @@
-//! The address to which this node returns: the one that first worked, or its successor. Any other is a fallback.
+//! Tracks the first choice, the address to which this node returns after a failover. It is the address that
+//! first worked, or its successor, such as a new DHCP lease. Any other address is a fallback.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -8,50 +9,56 @@ use super::local_address::LocalAddress;
 use crate::addr::is_private;
 use crate::time::Time;
 
-/// A successor appears at most this long before its predecessor vanishes, and this long after.
-const BEFORE: Duration = Duration::from_secs(5);
-const AFTER: Duration = Duration::from_secs(60);
+/// A new address is a successor only if it appears at most this long before the old one vanishes.
+const SUCCESSOR_LEAD_MAX: Duration = Duration::from_secs(5);
+/// A new address is a successor only if it appears at most this long after the old one has vanished.
+const SUCCESSOR_DELAY_MAX: Duration = Duration::from_secs(60);
 
-/// The first choice, and the history of the host's addresses that tells its successor from a bystander.
+/// The first choice, and the history of the host's addresses that distinguishes a successor from an unrelated
+/// address.
 #[derive(Debug, Default)]
 pub struct FirstChoice {
     /// The host's addresses, the preferred one first.
     list: Vec<LocalAddress>,
     /// When each address appeared. Those that the host had at the start are missing.
-    appeared: BTreeMap<IpAddr, Time>,
-    /// When each address vanished. One that is back soon is not new.
-    gone: BTreeMap<IpAddr, Time>,
-    is_begun: bool,
+    appeared_at: BTreeMap<IpAddr, Time>,
+    /// When each address vanished. One that returns soon does not count as new.
+    removed_at: BTreeMap<IpAddr, Time>,
+    has_initial_list: bool,
     first: Option<LocalAddress>,
-    vanished: Option<Time>,
-    /// False until an address has worked. So far, the first choice is the one with which the node would start now.
+    /// Since when the host has lacked the first choice.
+    vanished_at: Option<Time>,
+    /// False until an address has worked. Until then, the first choice is the address with which the node
+    /// would start now.
     is_settled: bool,
 }
 
 impl FirstChoice {
-    /// Takes the current addresses. A node that started now would announce `best`.
+    /// Applies the host's current addresses. `best` is the one that a node would announce if it started now.
     pub fn update(&mut self, now: Time, list: &[LocalAddress], best: Option<&LocalAddress>) {
         self.note_changes(now, list);
         if let Some(first) = &self.first {
-            if has(list, first.ip) {
-                self.vanished = None;
+            if contains_ip(list, first.ip) {
+                self.vanished_at = None;
             } else {
-                self.vanished.get_or_insert(now);
+                self.vanished_at.get_or_insert(now);
             }
         }
         let is_timely = |next: &&LocalAddress| {
-            let appeared = self.appeared.get(&next.ip).zip(self.vanished);
-            appeared.is_some_and(|(at, vanished)| *at <= vanished + AFTER)
+            let appeared = self.appeared_at.get(&next.ip).zip(self.vanished_at);
+            appeared.is_some_and(|(at, vanished)| *at <= vanished + SUCCESSOR_DELAY_MAX)
         };
-        if let Some(successor) = self.present().filter(is_timely).cloned() {
-            // A lease that comes back is a successor in turn.
+        if let Some(successor) = self.best_available().filter(is_timely).cloned() {
+            // Forget the old address, so that it counts as a new lease if it returns.
             let replaced = self.first.replace(successor);
-            self.gone
+            self.removed_at
                 .retain(|ip, _| replaced.as_ref().is_none_or(|old| old.ip != *ip));
-            self.vanished = None;
+            self.vanished_at = None;
         }
-        // The order of like addresses changes when one is added again, so it says nothing.
-        let is_outranked = |first, best| self.vanished.is_none() && !is_like(first, best);
+        // Addresses of one interface and family change their order when one is added again, so ignore that
+        // order.
+        let is_outranked =
+            |first, best| self.vanished_at.is_none() && !is_same_interface_and_family(first, best);
         let best = best.filter(|best| self.first.as_ref().is_none_or(|first| is_outranked(first, best)));
         if let Some(best) = best
             && !self.is_settled
@@ -61,23 +68,25 @@ impl FirstChoice {
     }
 
     fn note_changes(&mut self, now: Time, list: &[LocalAddress]) {
-        self.gone.retain(|_, at| now.since(*at) < AFTER);
-        for old in self.list.iter().filter(|old| !has(list, old.ip)) {
-            self.gone.insert(old.ip, now);
+        self.removed_at
+            .retain(|_, at| now.since(*at) < SUCCESSOR_DELAY_MAX);
+        for old in self.list.iter().filter(|old| !contains_ip(list, old.ip)) {
+            self.removed_at.insert(old.ip, now);
         }
-        self.appeared
-            .retain(|ip, _| has(&self.list, *ip) || self.gone.contains_key(ip));
-        for new in list.iter().filter(|new| !has(&self.list, new.ip)) {
-            if self.gone.remove(&new.ip).is_none() && self.is_begun {
-                self.appeared.insert(new.ip, now);
+        self.appeared_at
+            .retain(|ip, _| contains_ip(&self.list, *ip) || self.removed_at.contains_key(ip));
+        for new in list.iter().filter(|new| !contains_ip(&self.list, new.ip)) {
+            if self.removed_at.remove(&new.ip).is_none() && self.has_initial_list {
+                self.appeared_at.insert(new.ip, now);
             }
         }
         self.list = list.to_vec();
-        self.is_begun = true;
+        self.has_initial_list = true;
     }
 
-    /// Notes that members have reached this address. Off the route to the seeds, it becomes the first choice only if the
-    /// node prefers it to the source of that route.
+    /// Records that members have reached `ip`, which settles the first choice. If the route to the seeds has
+    /// another private source address, that one wins unless `ip` is the host's preferred address. While there
+    /// is no route to the seeds, nothing is settled.
     pub fn note_proof(&mut self, ip: IpAddr, has_seed: bool) {
         if self.is_settled {
             return;
@@ -93,7 +102,7 @@ impl FirstChoice {
             None => return,
         };
         self.first = Some(first.clone());
-        self.vanished = None;
+        self.vanished_at = None;
         self.is_settled = true;
     }
 
@@ -107,39 +116,40 @@ impl FirstChoice {
 
     /// Returns true if the host has this address, with or without sockets there.
     pub fn is_on_host(&self, ip: IpAddr) -> bool {
-        has(&self.list, ip)
+        contains_ip(&self.list, ip)
     }
 
     /// The time since which the host lacks the first choice.
-    pub fn vanished(&self) -> Option<Time> {
-        self.vanished
+    pub fn vanished_at(&self) -> Option<Time> {
+        self.vanished_at
     }
 
-    /// The first choice. While the host lacks it, an address that has come to its interface since is the best fallback.
-    pub fn present(&self) -> Option<&LocalAddress> {
+    /// The first choice if the host has it. Otherwise the address that has since appeared on its interface,
+    /// which is the best fallback.
+    pub fn best_available(&self) -> Option<&LocalAddress> {
         let first = self.first.as_ref()?;
         let itself = self.list.iter().find(|local| local.ip == first.ip);
-        itself.or_else(|| self.newcomer(first, self.vanished?))
+        itself.or_else(|| self.replacement_for(first, self.vanished_at?))
     }
 
-    /// An address that has taken the place of one that vanished at this time, as a new DHCP lease does.
-    pub fn newcomer(&self, old: &LocalAddress, vanished: Time) -> Option<&LocalAddress> {
+    /// The address that has replaced `old`, which vanished at the time `vanished`, as a new DHCP lease does.
+    pub fn replacement_for(&self, old: &LocalAddress, vanished: Time) -> Option<&LocalAddress> {
         self.list.iter().find(|new| {
             let is_new = self
-                .appeared
+                .appeared_at
                 .get(&new.ip)
-                .is_some_and(|at| *at + BEFORE >= vanished);
-            is_new && is_like(old, new) && (is_private(new.ip) || !is_private(old.ip))
+                .is_some_and(|at| *at + SUCCESSOR_LEAD_MAX >= vanished);
+            is_new && is_same_interface_and_family(old, new) && (is_private(new.ip) || !is_private(old.ip))
         })
     }
 }
 
-fn has(list: &[LocalAddress], ip: IpAddr) -> bool {
+fn contains_ip(list: &[LocalAddress], ip: IpAddr) -> bool {
     list.iter().any(|local| local.ip == ip)
 }
 
-/// Returns true for addresses of one interface and family.
-fn is_like(one: &LocalAddress, other: &LocalAddress) -> bool {
+/// Returns true if both addresses have the same interface and IP version.
+fn is_same_interface_and_family(one: &LocalAddress, other: &LocalAddress) -> bool {
     one.interface == other.interface && one.ip.is_ipv4() == other.ip.is_ipv4()
 }
 
@@ -147,9 +157,9 @@ fn is_like(one: &LocalAddress, other: &LocalAddress) -> bool {
 mod tests {
     use super::*;
 
-    /// Plays steps of the form `SECOND interface=IP...`, in which `*` marks the source of the route, and `!` an address
-    /// that members reach. Returns the first choice, and the address to return to.
-    fn play(steps: &str) -> String {
+    /// Runs steps of the form `SECOND interface=IP...`, in which `*` marks the source of the route, and `!`
+    /// an address that members reach. Returns the settled first choice, and the best available address.
+    fn run_steps(steps: &str) -> String {
         let mut choice = FirstChoice::default();
         for step in steps.split(", ") {
             let mut words = step.split(' ');
@@ -168,12 +178,12 @@ mod tests {
         format!(
             "{} {}",
             show(choice.settled()),
-            show(choice.present().map(|local| local.ip))
+            show(choice.best_available().map(|local| local.ip))
         )
     }
 
     #[test]
-    fn only_a_successor_replaces_the_first_choice() {
+    fn only_a_new_lease_on_the_same_interface_replaces_the_first_choice() {
         #[rustfmt::skip]
         let table = [
             ("100 e=10.0.0.2", "10.0.0.2 10.0.0.2"),
@@ -196,7 +206,11 @@ mod tests {
             ("10 e=10.0.0.1 e=10.0.0.9, 40 e=10.0.0.1, 100 e=10.0.0.9", "10.0.0.9 10.0.0.9"),
         ];
         for (steps, expected) in table {
-            assert_eq!(play(&format!("0 e=10.0.0.1*!, {steps}")), expected, "{steps}");
+            assert_eq!(
+                run_steps(&format!("0 e=10.0.0.1*!, {steps}")),
+                expected,
+                "{steps}"
+            );
         }
     }
 
@@ -217,7 +231,7 @@ mod tests {
             ("0 e=8.8.8.8*!, 9 e=8.8.4.4", "8.8.4.4 8.8.4.4"),
         ];
         for (steps, expected) in table {
-            assert_eq!(play(steps), expected, "{steps}");
+            assert_eq!(run_steps(steps), expected, "{steps}");
         }
     }
 }

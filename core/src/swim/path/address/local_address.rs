@@ -10,12 +10,13 @@ pub struct LocalAddress {
     pub ip: IpAddr,
     /// The name of its network interface.
     pub interface: String,
-    /// True if it is the source address of the route that the endpoint has last asked about.
+    /// True if it is the source address of the host's route to the peer that the endpoint has last asked
+    /// about.
     pub is_routed: bool,
 }
 
 impl LocalAddress {
-    /// An address that is not the source of the route.
+    /// Creates an address with `is_routed` set to false.
     pub fn new(ip: IpAddr, interface: impl Into<String>) -> LocalAddress {
         LocalAddress {
             ip,

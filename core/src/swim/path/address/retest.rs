@@ -1,5 +1,6 @@
-//! A node on a fallback tests its first choice now and then, and a guest its own addresses. Each takes back one that has
-//! passed twice in a row.
+//! Periodic retests of a better address. A node on a fallback address tests its first choice, and a guest (a
+//! host that is relayed by a gateway) tests its own addresses. The node switches after two passed tests in a
+//! row.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -9,8 +10,8 @@ use rand::seq::IteratorRandom;
 use super::check::{Check, Evidence};
 use super::survey::{GATEWAYS_MAX, Survey};
 use super::transition::Reason;
-use super::watch::interval;
-use super::{Address, Goal, Role, State};
+use super::watch::watch_interval;
+use super::{Address, AddressPolicy, CheckGoal, State};
 use crate::swim::Context;
 use crate::swim::detector::Detector;
 use crate::swim::members::State as MemberState;
@@ -18,22 +19,24 @@ use crate::swim::path::client::Home;
 use crate::time::Time;
 use crate::wire::{GATEWAY, GUEST, has_tag};
 
-/// The shortest and the longest pause between the tests of a guest.
-const GUEST_PAUSES: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(300));
+/// The minimum and maximum interval between a guest's retests.
+const GUEST_RETEST_INTERVALS: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(300));
 
-/// The shortest pause on a fallback, and the longest in probe intervals. Both follow from the deadlines in
+/// The minimum interval between retests on a fallback. Like the maximum, it follows from the deadlines in
 /// docs/addresses.md, with room for a test that fails by chance.
-const FALLBACK_PAUSE: Duration = Duration::from_secs(4);
-const FALLBACK_PAUSE_MAX: u32 = 12;
+const FALLBACK_RETEST_INTERVAL_MIN: Duration = Duration::from_secs(4);
+/// The maximum interval between retests on a fallback, in probe intervals.
+const FALLBACK_RETEST_PROBE_INTERVALS_MAX: u32 = 12;
 
-/// The number of members that must echo the first choice in each test.
-const WITNESSES: usize = 2;
+/// The number of members whose acks must arrive at the first choice in each retest without gateways.
+const RETEST_WITNESSES: usize = 2;
 
-/// The schedule of the tests.
+/// The schedule of the retests.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Retest {
-    pub at: Time,
-    pause: Duration,
+    pub due_at: Time,
+    /// The current interval, which doubles after each failed test.
+    interval: Duration,
     /// The address that has passed the last test.
     passed: Option<Home>,
 }
@@ -41,36 +44,40 @@ pub struct Retest {
 impl Retest {
     pub fn after(now: Time, pause: Duration) -> Retest {
         Retest {
-            at: now + pause,
-            pause,
+            due_at: now + pause,
+            interval: pause,
             passed: None,
         }
     }
 }
 
 impl Address {
-    /// The pause between two tests that an address has to pass, and the longest one after a failure.
-    pub(super) fn retest_pauses(&self, cx: &Context<'_>) -> (Duration, Duration) {
-        match self.relay() {
-            Some(_) => GUEST_PAUSES,
-            None => (FALLBACK_PAUSE, interval(cx) * FALLBACK_PAUSE_MAX),
+    /// The interval between the two tests that an address has to pass, and the maximum interval after
+    /// failures.
+    pub(super) fn retest_intervals(&self, cx: &Context<'_>) -> (Duration, Duration) {
+        match self.active_via() {
+            Some(_) => GUEST_RETEST_INTERVALS,
+            None => (
+                FALLBACK_RETEST_INTERVAL_MIN,
+                watch_interval(cx) * FALLBACK_RETEST_PROBE_INTERVALS_MAX,
+            ),
         }
     }
 
     /// Plans a test if there is a better address than the announced one, and the test is due.
     pub(super) fn plan_retest(&mut self, cx: &mut Context<'_>, detector: &Detector) {
         let first = if self.state == State::Direct {
-            self.candidates.way_back()
+            self.candidates.better_address()
         } else {
             None
         };
-        let is_guest = self.state == State::Relayed && self.role == Role::Any;
+        let is_guest = self.state == State::Relayed && self.policy == AddressPolicy::Any;
         if first.is_none() && !is_guest || self.is_testing() {
             return;
         }
-        if cx.now < self.retest.at {
+        if cx.now < self.retest.due_at {
             if first.is_some() {
-                self.wake_at(cx, self.retest.at);
+                self.wake_at(cx, self.retest.due_at);
             }
             return;
         }
@@ -85,42 +92,43 @@ impl Address {
             others.sample(cx.rng, count)
         };
         let gateways = sample(GATEWAYS_MAX, &|meta| {
-            self.role == Role::Any && has_tag(meta, GATEWAY)
+            self.policy == AddressPolicy::Any && has_tag(meta, GATEWAY)
         });
         let witnesses = if is_guest || !gateways.is_empty() {
             Vec::new()
         } else {
-            sample(WITNESSES, &|meta| !has_tag(meta, GUEST))
+            sample(RETEST_WITNESSES, &|meta| !has_tag(meta, GUEST))
         };
         let Some(&peer) = gateways.first().or(witnesses.first()) else {
-            self.retest.at = cx.now + self.retest_pauses(cx).0;
+            self.retest.due_at = cx.now + self.retest_intervals(cx).0;
             return;
         };
         let survey = Survey {
             witnesses,
             ..Survey::without_list(peer, gateways)
         };
-        self.plan(cx, Goal::Return, survey);
+        self.plan_check(cx, CheckGoal::Return, survey);
     }
 
+    /// Acts on the result of a retest: switches after the second pass in a row, or schedules the next test.
     pub(super) fn end_retest(&mut self, cx: &mut Context<'_>, detector: &mut Detector, check: &Check) {
         let mut passed = None;
         for ((addr, port), evidence) in check.results() {
-            if self.holds.weigh(cx.now, addr.socket(port), evidence) && evidence != Evidence::None {
+            if self.holds.check_allowed(cx.now, addr.socket(port), evidence) && evidence != Evidence::None {
                 passed = passed.or(Some(((addr, port), evidence)));
             }
         }
-        let (shortest, longest) = self.retest_pauses(cx);
+        let (shortest, longest) = self.retest_intervals(cx);
         match passed {
             Some(((addr, port), evidence)) if Some((addr, port)) == self.retest.passed => {
-                self.holds.place(cx.now, addr.socket(port), evidence);
-                self.take(cx, detector, (addr, port), Reason::Return);
+                self.holds.start(cx.now, addr.socket(port), evidence);
+                self.switch_to(cx, detector, (addr, port), Reason::Return);
             }
             Some((home, _)) => {
-                self.retest.at = cx.now + shortest;
+                self.retest.due_at = cx.now + shortest;
                 self.retest.passed = Some(home);
             }
-            None => self.retest = Retest::after(cx.now, (self.retest.pause * 2).clamp(shortest, longest)),
+            None => self.retest = Retest::after(cx.now, (self.retest.interval * 2).clamp(shortest, longest)),
         }
     }
 }

@@ -1,16 +1,18 @@
-//! The inputs of the state machine. Each notes what it shows, and leaves decisions to [`Address::step`].
+//! The inputs of the address state machine: packets, member lists, and changes of the host's addresses. Each
+//! handler records what its input shows, and leaves decisions to [`Address::step`]. The parent module defines
+//! the terms.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::candidates::GRACE;
+use super::candidates::FAILOVER_GRACE;
 use super::check::Evidence;
-use super::holds::Holds;
+use super::holds::HoldDowns;
 use super::retest::Retest;
-use super::survey::{Survey, is_foreign};
-use super::transition::{Reason, incarnation};
+use super::survey::{Survey, is_from_other_cluster};
+use super::transition::{Reason, own_incarnation};
 use super::watch::Witnesses;
-use super::{Address, Goal, LocalAddress, Role, State};
+use super::{Address, AddressPolicy, CheckGoal, LocalAddress, State};
 use crate::swim::delegate::Contact;
 use crate::swim::detector::Detector;
 use crate::swim::exchange::scheduler::{Peer, sync};
@@ -20,28 +22,29 @@ use crate::wire::ext::DialBack;
 use crate::wire::message::{Ping, PushPull, StreamMessage};
 use crate::wire::{INSIDE, has_tag};
 
-/// The time for which a restarted member repeats a failed check of the address at which it is listed. So a short fault
-/// during a restart changes nothing.
-const DOUBT: Duration = Duration::from_secs(10);
+/// How long a restarted member repeats a failed check of the address at which it is listed. So a short fault
+/// during a restart does not change its address.
+const RECHECK_PERIOD: Duration = Duration::from_secs(10);
 
-/// A longer pause of this process counts as a sleep.
-const SLEEP: Duration = Duration::from_secs(2);
+/// If this process stalls for longer than this, the host is assumed to have been suspended.
+const SUSPEND_THRESHOLD: Duration = Duration::from_secs(2);
 
 impl Address {
-    /// Makes this node watch its address, even if it uses no gateway.
+    /// Makes this node monitor its address, even if it uses no gateway.
     pub fn begin_watch(&mut self, cx: &mut Context<'_>) {
-        self.candidates.begin(cx);
-        if self.role == Role::Static {
-            self.role = Role::Local;
+        self.candidates.init_from_config(cx);
+        if self.policy == AddressPolicy::Static {
+            self.policy = AddressPolicy::Local;
         }
     }
 
-    /// Notes that this node takes guests.
+    /// Records that this node is a gateway.
     pub(crate) fn note_gateway_role(&mut self) {
         self.is_gateway = true;
     }
 
-    /// Takes the current addresses of the host. Returns true if one has appeared or vanished, or got its route.
+    /// Handles a report of the host's addresses. Returns true if one has appeared or vanished, or if the
+    /// route has appeared soon after such a change.
     pub fn handle_addresses(
         &mut self,
         cx: &mut Context<'_>,
@@ -49,24 +52,27 @@ impl Address {
         list: Vec<LocalAddress>,
         is_encrypted: bool,
     ) -> bool {
-        let is_first = !self.candidates.is_listed();
+        let is_first = !self.candidates.has_address_list();
         self.begin_watch(cx);
         // DHCP clients add the routes after the address.
-        let awaits_route = !self.candidates.has_route() && self.changed.is_some_and(|at| cx.now < at + GRACE);
+        let awaits_route = !self.candidates.has_route()
+            && self
+                .addresses_changed_at
+                .is_some_and(|at| cx.now < at + FAILOVER_GRACE);
         let has_changed = self.candidates.update(cx.now, list, is_encrypted);
-        if is_first && self.role != Role::Guest {
+        if is_first && self.policy != AddressPolicy::Guest {
             if cx.config.facts.addr.ip().is_unspecified() {
                 self.enter(State::Waiting, Reason::Start);
-            } else if self.state == State::Direct && self.candidates.has_choice() {
+            } else if self.state == State::Direct && self.candidates.has_several_addresses() {
                 self.enter(State::Checking { is_silent: false }, Reason::Start);
             }
         }
         if has_changed {
             detector.move_notices.note_addresses(|addr| self.is_local(addr));
-            self.changed = Some(cx.now);
-            self.holds = Holds::default();
+            self.addresses_changed_at = Some(cx.now);
+            self.holds = HoldDowns::default();
             self.retest = Retest::after(cx.now, Duration::ZERO);
-            self.watch.hurry();
+            self.watch.reset_read_backoff();
             self.cancel_check(cx);
             if let Some(via) = &mut self.via {
                 via.hurry(cx);
@@ -76,27 +82,30 @@ impl Address {
         has_changed || awaits_route && self.candidates.has_route()
     }
 
-    /// Notes the targets of a join. The route to them orders the candidates.
+    /// Selects a target of a join as the peer whose route decides which local address is preferred.
     pub fn note_join(&mut self, cx: &Context<'_>, targets: &[Contact]) {
-        self.candidates.begin(cx);
-        let mut others = targets.iter().filter(|seed| !self.candidates.is_own(seed.addr));
+        self.candidates.init_from_config(cx);
+        let mut others = targets
+            .iter()
+            .filter(|seed| !self.candidates.is_own_socket(seed.addr));
         if let Some(seed) = others.next().or(targets.first()) {
             let peer = if self.is_tested {
-                self.watch.contact()
+                self.watch.last_peer()
             } else {
                 None
             };
-            self.candidates.aim_at(peer.unwrap_or(seed.addr), true);
+            self.candidates.set_route_target(peer.unwrap_or(seed.addr), true);
         }
     }
 
-    /// Notes that this process has not run for a while. The host may be in another network now.
+    /// Handles a stall of this process. After a long one, the monitoring restarts, because the host may have
+    /// been suspended and be in another network now.
     pub fn note_pause(&mut self, cx: &mut Context<'_>, detector: &Detector, pause: Duration) {
-        if self.role != Role::Static && pause > SLEEP {
-            self.watch.restart(cx, incarnation(detector));
-            // A dial-back that this process has slept through says nothing.
+        if self.policy != AddressPolicy::Static && pause > SUSPEND_THRESHOLD {
+            self.watch.restart(cx, own_incarnation(detector));
+            // A dial-back may have failed only because this process was suspended.
             self.cancel_check(cx);
-            self.retest.at = self.retest.at.min(cx.now + DOUBT);
+            self.retest.due_at = self.retest.due_at.min(cx.now + RECHECK_PERIOD);
             self.wake_at(cx, cx.now);
         }
     }
@@ -106,24 +115,27 @@ impl Address {
         self.watch.note_failure(cx.now, incarnation);
     }
 
-    /// Notes a ping. Members send their pings to the address that they list.
+    /// Records a ping as a sign that the announced address works, because members ping the address that they
+    /// list.
     pub fn note_ping(&mut self, cx: &mut Context<'_>, detector: &mut Detector, ping: &Ping<'_>) {
-        if self.role == Role::Static || !cx.is_me(ping.node) || cx.is_me(ping.source_node) {
+        if self.policy == AddressPolicy::Static || !cx.is_me(ping.node) || cx.is_me(ping.source_node) {
             return;
         }
         let is_witness = match self.witnesses(cx) {
-            // The sender may list another address of this host. Only an ack surely comes to the announced one.
-            _ if self.relay().is_none() && self.candidates.is_unproven_off_route() => false,
+            // The sender may list another address of this host. Only an ack is sure to come to the announced
+            // one.
+            _ if self.active_via().is_none() && self.candidates.is_unproven_off_route() => false,
             Witnesses::All => true,
             witnesses => {
                 let sender = detector.members().by_name(ping.source_node);
                 sender.is_none_or(|sender| witnesses.include(&sender.facts))
             }
         };
-        self.note_sign(cx, detector, is_witness);
+        self.note_packet(cx, detector, is_witness);
     }
 
-    /// Notes the ack of a ping to `target`, which is `None` for a witness.
+    /// Records an ack as a sign that the announced address works. `target` is the probed member, or `None` if
+    /// the ping went to a witness.
     pub fn note_ack(
         &mut self,
         cx: &mut Context<'_>,
@@ -131,59 +143,66 @@ impl Address {
         from: SocketAddr,
         target: Option<&Facts>,
     ) {
-        if self.role == Role::Static {
+        if self.policy == AddressPolicy::Static {
             return;
         }
         let is_witness = match self.witnesses(cx) {
             Witnesses::All => true,
-            // An ack that another guest has relayed proves as little as that guest's own.
-            witnesses @ Witnesses::Beyond(_) => {
+            // An indirect ack may have come through another guest, so it proves as little as a guest's own
+            // ack.
+            witnesses @ Witnesses::BeyondGateway(_) => {
                 target.is_none_or(|target| witnesses.include(target) && target.socket() == from)
             }
             // A stateful firewall lets acks in.
             Witnesses::NoGateways => false,
         };
-        self.note_sign(cx, detector, is_witness);
+        self.note_packet(cx, detector, is_witness);
     }
 
-    fn note_sign(&mut self, cx: &mut Context<'_>, detector: &mut Detector, is_witness: bool) {
-        self.has_met = true;
-        let has_vanished = self.relay().is_none() && self.candidates.vanished().is_some();
+    /// Records that a member's packet has arrived. One from a witness proves the address, and ends a search
+    /// for another.
+    fn note_packet(&mut self, cx: &mut Context<'_>, detector: &mut Detector, is_witness: bool) {
+        self.has_contacted_member = true;
+        let has_vanished = self.active_via().is_none() && self.candidates.vanished_at().is_some();
         let has_inside = || {
             detector
                 .members()
                 .own()
                 .is_some_and(|me| has_tag(&me.facts.meta, INSIDE))
         };
-        if has_vanished && (self.candidates.is_replaced() || has_inside()) {
-            // The packet was under way, or has come to the inside address.
+        if has_vanished && (self.candidates.has_replacement() || has_inside()) {
+            // The packet was in flight when the address vanished, or has come to the address inside the site.
             return;
         }
         if !is_witness {
-            self.watch.note_heard(cx.now);
+            self.watch.note_packet(cx.now);
             return;
         }
         match self.state {
-            // The hole that the last run has left in a firewall soon closes, so the check goes on.
+            // The last run may have left a pinhole in a stateful firewall. That closes soon, so the check
+            // goes on.
             State::Waiting | State::Checking { .. } | State::Allocating { .. } => return,
             State::Unreachable { .. } => self.resume(cx, detector, Reason::Contact),
             State::Direct | State::Relayed => {}
         }
         self.watch.note_proof(cx);
-        if !self.is_tested && (self.candidates.has_choice() || self.candidates.fallback_from().is_some()) {
-            // The member may have sent it to another address of this host, which was announced before.
+        if !self.is_tested
+            && (self.candidates.has_several_addresses() || self.candidates.fallback_from().is_some())
+        {
+            // The member may have sent the packet to another address of this host that was announced before.
             return;
         }
-        if self.relay().is_none() {
+        if self.active_via().is_none() {
             self.candidates.note_proof();
             self.via = None;
         }
         self.is_tested = true;
-        if !matches!(self.check, Some((Goal::Return, _))) {
+        if !matches!(self.check, Some((CheckGoal::Return, _))) {
             self.cancel_check(cx);
         }
     }
 
+    /// Passes an ack that has arrived at a tested address to the running connectivity check.
     pub fn note_echo(
         &mut self,
         cx: &mut Context<'_>,
@@ -197,12 +216,12 @@ impl Address {
         }
     }
 
-    /// The answer to a gateway that dials this node, if this node has asked for that.
-    pub fn recognise(&self, dial_back: &DialBack<'_>) -> Option<Vec<u8>> {
-        self.check.as_ref()?.1.recognise(dial_back)
+    /// Returns the reply to an incoming dial-back, if the running connectivity check has requested it.
+    pub fn reply_to_dial_back(&self, dial_back: &DialBack<'_>) -> Option<Vec<u8>> {
+        self.check.as_ref()?.1.reply_to_dial_back(dial_back)
     }
 
-    /// Takes a gateway's answer to a request for a dial-back, or `None` if the gateway is silent.
+    /// Handles a gateway's result for the dial-back `id`. `answer` is `None` if the gateway has not replied.
     pub fn note_dial_back(
         &mut self,
         cx: &mut Context<'_>,
@@ -216,42 +235,46 @@ impl Address {
         }
     }
 
-    /// Returns true if [`Address::note_visitor`] would look for this node's entry in a peer's list.
+    /// Returns true if [`Address::note_incoming_list`] needs a peer's full list, to find this node's entry in
+    /// it.
     pub fn needs_full_list(&self) -> bool {
-        self.role != Role::Static && !self.is_tested && self.relay().is_none()
+        self.policy != AddressPolicy::Static && !self.is_tested && self.active_via().is_none()
     }
 
-    /// Notes that a host has reached this node at some address. If the announced one has vanished and no member can be
-    /// asked to test another, the route to that host decides. A withdrawn node never finds out that its members are down.
-    pub(crate) fn note_caller(&mut self, cx: &mut Context<'_>, from: SocketAddr) {
+    /// Handles an incoming request from `from`. If the announced address has vanished and no member can be
+    /// asked to test another, the route to that host selects the new address. This is needed because an
+    /// unreachable node does not probe, and so never finds out that its members are down.
+    pub(crate) fn note_incoming_contact(&mut self, cx: &mut Context<'_>, from: SocketAddr) {
         let is_stranded = matches!(self.state, State::Unreachable { .. })
             && self.via.is_none()
-            && self.candidates.vanished().is_some()
-            && self.watch.fresh_contact(cx).is_none();
+            && self.candidates.vanished_at().is_some()
+            && self.watch.recent_peer(cx).is_none();
         if is_stranded && !self.is_testing() && !self.candidates.is_on_host(from) {
-            self.plan(cx, Goal::Repair, Survey::without_list(from, Vec::new()));
+            self.plan_check(cx, CheckGoal::Repair, Survey::without_list(from, Vec::new()));
         }
     }
 
-    /// Notes that a peer has sent its member list on a stream that it has opened. So it reaches this host, though perhaps
-    /// at another address than the announced one. Returns false if the peer must get no answer yet.
-    pub fn note_visitor(
+    /// Handles a push/pull that a peer has started. It shows that the peer reaches this host, though perhaps
+    /// not at the announced address. Returns false if the peer must get no reply yet.
+    pub fn note_incoming_list(
         &mut self,
         cx: &mut Context<'_>,
         detector: &mut Detector,
         from: SocketAddr,
         list: &PushPull<'_>,
     ) -> bool {
-        self.note_caller(cx, from);
-        if self.role == Role::Static || list.nodes.is_empty() || self.relay().is_some() {
+        self.note_incoming_contact(cx, from);
+        if self.policy == AddressPolicy::Static || list.nodes.is_empty() || self.active_via().is_some() {
             return true;
         }
-        self.candidates.begin(cx);
+        self.candidates.init_from_config(cx);
         let own = cx.config.facts.socket();
-        self.has_met |= list.nodes.iter().any(|node| !cx.is_me(node.name));
+        self.has_contacted_member |= list.nodes.iter().any(|node| !cx.is_me(node.name));
         if let State::Unreachable { .. } = self.state {
-            if self.candidates.vanished().is_none() && self.holds.weigh(cx.now, own, Evidence::Reached) {
-                self.holds.place(cx.now, own, Evidence::Reached);
+            if self.candidates.vanished_at().is_none()
+                && self.holds.check_allowed(cx.now, own, Evidence::Reached)
+            {
+                self.holds.start(cx.now, own, Evidence::Reached);
                 self.resume(cx, detector, Reason::Contact);
             }
             return true;
@@ -259,28 +282,31 @@ impl Address {
         if self.is_tested {
             return true;
         }
-        let mut survey = Survey::of(cx, SocketAddr::new(from.ip(), own.port()), list);
+        let mut survey = Survey::from_list(cx, SocketAddr::new(from.ip(), own.port()), list);
         survey.gateways.clear();
-        let listed = survey.listing.map(|listing| listing.addr);
-        // The answer would move this node away from the address that the last run has found to be better.
+        let listed = survey.own_entry.map(|listing| listing.addr);
+        // The peer lists this node at another local address, which the last run has found to be better. A
+        // reply would replace that entry with the untested address.
         let must_wait =
             self.state != State::Direct && listed.is_some_and(|at| at != own && self.is_local(at));
         if self.state != State::Direct && !must_wait {
             self.cancel_check(cx);
             self.enter(State::Direct, Reason::Contact);
-            self.watch.restart(cx, incarnation(detector));
+            self.watch.restart(cx, own_incarnation(detector));
         }
         if !self.is_local(survey.peer) {
-            self.watch.guess_contact(survey.peer);
+            self.watch.guess_peer(survey.peer);
         }
         if survey.has_others && !self.is_testing() {
-            self.plan_first(cx, detector, survey);
+            self.plan_first_check(cx, detector, survey);
         }
         self.step(cx, detector);
         !must_wait
     }
 
-    /// Takes the member list of a peer that this node has dialled. With `is_merged`, the peer has got this node's list.
+    /// Handles the member list of a peer that this node has dialled: starts the first test, or evaluates an
+    /// address that is in doubt. With `is_merged`, it was a full push/pull, so the peer has this node's list
+    /// too.
     pub fn note_list(
         &mut self,
         cx: &mut Context<'_>,
@@ -288,12 +314,12 @@ impl Address {
         (peer, is_merged): (SocketAddr, bool),
         list: &PushPull<'_>,
     ) {
-        if self.role == Role::Static {
+        if self.policy == AddressPolicy::Static {
             return;
         }
-        self.candidates.begin(cx);
+        self.candidates.init_from_config(cx);
         if is_merged {
-            self.has_met |= !self.candidates.is_own(peer);
+            self.has_contacted_member |= !self.candidates.is_own_socket(peer);
             detector.correct_listing(cx, peer, list);
         }
         let mut own = list.nodes.iter().filter(|node| cx.is_me(node.name));
@@ -307,60 +333,69 @@ impl Address {
             State::Relayed | State::Unreachable { .. } => false,
         };
         if is_first && !self.is_local(peer) {
-            self.watch.note_contact(cx.now, peer);
+            self.watch.note_peer(cx.now, peer);
         }
-        let is_in_trouble = self.is_unreachable() || self.watch.is_quiet(cx) || self.is_renumbered();
+        let is_in_trouble = self.is_unreachable() || self.watch.lacks_proof(cx) || self.is_renumbered();
         if !is_first && !is_in_trouble || is_first && self.is_testing() {
             return;
         }
-        let mut survey = Survey::of(cx, peer, list);
-        if self.role == Role::Local {
+        let mut survey = Survey::from_list(cx, peer, list);
+        if self.policy == AddressPolicy::Local {
             survey.gateways.clear();
         }
-        if self.candidates.is_own(peer) {
-            // A seed is another address of this host.
+        if self.candidates.is_own_socket(peer) {
+            // The seed is this node itself, at one of the host's addresses.
             if let State::Checking { .. } = self.state {
                 self.enter(State::Direct, Reason::Contact);
             } else if self.state == State::Waiting {
                 self.refuse_joins(cx, detector);
             }
         } else if is_first {
-            if !is_merged && self.state == State::Direct && survey.misses_me() {
+            if !is_merged && self.state == State::Direct && survey.lacks_me_as_alive() {
                 sync(cx, detector.members(), SyncReason::NotListed, Peer::At(peer));
             }
-            self.plan_first(cx, detector, survey);
-        } else if is_merged || self.is_unreachable() || !is_foreign(cx, detector.members(), list) {
-            // A foreign list is no sign of a fault, but its sender can help an unreachable node to test an address.
-            self.judge(cx, detector, survey, is_merged);
+            self.plan_first_check(cx, detector, survey);
+        } else if is_merged || self.is_unreachable() || !is_from_other_cluster(cx, detector.members(), list) {
+            // The list of another cluster says nothing against the address, but its sender can help an
+            // unreachable node to test one.
+            self.evaluate_survey(cx, detector, survey, is_merged);
         }
         self.step(cx, detector);
     }
 
-    fn plan_first(&mut self, cx: &mut Context<'_>, detector: &Detector, survey: Survey) {
+    /// Plans the first test. A failure is retried for a while if the peer lists this node at its current
+    /// address.
+    fn plan_first_check(&mut self, cx: &mut Context<'_>, detector: &Detector, survey: Survey) {
         let own = cx.config.facts.socket();
-        let is_listed_here = survey.listing.is_some_and(|listing| listing.addr == own);
-        let doubt = if is_listed_here { DOUBT } else { Duration::ZERO };
-        self.watch.restart(cx, incarnation(detector));
-        self.plan(
+        let is_listed_here = survey.own_entry.is_some_and(|listing| listing.addr == own);
+        let retry_period = if is_listed_here {
+            RECHECK_PERIOD
+        } else {
+            Duration::ZERO
+        };
+        self.watch.restart(cx, own_incarnation(detector));
+        self.plan_check(
             cx,
-            Goal::First {
-                doubt_until: cx.now + doubt,
+            CheckGoal::First {
+                retry_until: cx.now + retry_period,
             },
             survey,
         );
     }
 
-    /// Lets a test begin after the caller has seen the new route target.
-    pub(super) fn plan(&mut self, cx: &mut Context<'_>, goal: Goal, mut survey: Survey) {
+    /// Schedules a connectivity check for the next timer, so that the caller can first report the route to
+    /// its peer.
+    pub(super) fn plan_check(&mut self, cx: &mut Context<'_>, goal: CheckGoal, mut survey: Survey) {
         let mut target = survey.peer;
-        if self.doubts_guests() && self.candidates.is_on_host(target) {
-            // The peer is a guest of this gateway, so neither its echo nor the route to its port tells anything.
+        if self.ignores_guest_packets() && self.candidates.is_on_host(target) {
+            // The peer is a guest of this gateway, so neither its echo nor the route to its port proves
+            // anything.
             survey.witnesses.retain(|witness| *witness != target);
             let other = survey.witnesses.first().copied();
-            target = other.or(self.candidates.target()).unwrap_or(target);
+            target = other.or(self.candidates.route_target()).unwrap_or(target);
         }
-        self.candidates.aim_at(target, false);
-        self.planned = Some((goal, survey));
+        self.candidates.set_route_target(target, false);
+        self.planned_check = Some((goal, survey));
         self.wake_at(cx, cx.now);
     }
 }

@@ -1,4 +1,4 @@
-//! How members reach this node, for operators.
+//! The status of this node's own address, as it is reported to operators.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -14,9 +14,10 @@ pub struct Reachability {
     pub address: SocketAddr,
     /// How members reach the node there.
     pub reach: Reach,
-    /// The last time at which a member did. `None` if none has yet, or if the node does not watch its address.
+    /// When a member last reached the node. `None` if none has yet, or if the node does not monitor its
+    /// address.
     pub confirmed: Option<Time>,
-    /// The first choice, if the node announces another address of its host as a fallback.
+    /// The address that the node normally announces, while it uses another address of its host as a fallback.
     #[doc(hidden)]
     pub fallback_from: Option<IpAddr>,
 }
@@ -25,13 +26,13 @@ pub struct Reachability {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Reach {
-    /// At an address of its own host.
+    /// Members reach the node at an address of its own host.
     #[non_exhaustive]
     Direct {
         /// The interface with that address, if the node knows the host's addresses.
         interface: Option<String>,
     },
-    /// At a port of a gateway.
+    /// Members reach the node at a port of a gateway, which relays their packets.
     #[non_exhaustive]
     Relayed {
         /// The gateway in use.
@@ -39,7 +40,7 @@ pub enum Reach {
         /// The gateway that takes over if that one fails. It has a port for the node, and has answered its last refresh.
         spare: Option<Relay>,
     },
-    /// Not at all.
+    /// No member reaches the node, for this reason.
     Unreachable(Obstacle),
 }
 
@@ -86,7 +87,7 @@ impl Reachability {
 }
 
 impl Obstacle {
-    /// The cause and the cure, without any address.
+    /// A message with the cause and the remedy. It contains no address.
     pub fn text(self) -> &'static str {
         match self {
             Obstacle::NoAddress => "it has no private IP address yet; connect it, or set -bind or -advertise",

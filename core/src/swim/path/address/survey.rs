@@ -1,4 +1,5 @@
-//! What a peer's member list says about this node's address.
+//! Summarises a peer's member list: how it lists this node, and which gateways and members could test this
+//! node's address.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -19,19 +20,19 @@ pub const GATEWAYS_MAX: usize = 3;
 pub struct Survey {
     /// The address at which this node reaches the list's owner.
     pub peer: SocketAddr,
-    /// Members that can answer a ping: the peer, and another one.
+    /// The members to ping for a test of an address: the peer, and a random other one that is not behind NAT.
     pub witnesses: Vec<SocketAddr>,
-    /// Live gateways. The one at which the list has this node comes first.
+    /// The live gateways in random order. If the list has this node at a port of one, that one comes first.
     pub gateways: Vec<SocketAddr>,
-    /// This node's entry.
-    pub listing: Option<Listing>,
+    /// This node's entry in the list.
+    pub own_entry: Option<OwnEntry>,
     /// False if the list names no other member: the peer is this node itself, or has no working address.
     pub has_others: bool,
 }
 
 /// The entry of this node in a peer's list.
 #[derive(Clone, Copy, Debug)]
-pub struct Listing {
+pub struct OwnEntry {
     pub addr: SocketAddr,
     pub is_alive: bool,
     pub is_failed: bool,
@@ -39,20 +40,21 @@ pub struct Listing {
 }
 
 impl Survey {
-    pub fn of(cx: &mut Context<'_>, peer: SocketAddr, list: &PushPull<'_>) -> Survey {
+    /// Summarises the member list that `peer` has sent.
+    pub fn from_list(cx: &mut Context<'_>, peer: SocketAddr, list: &PushPull<'_>) -> Survey {
         let own = cx.config;
         let is_other = |node: &&PushNodeState<'_>| node.name != &*own.facts.name;
         let listing = list
             .nodes
             .iter()
             .find(|node| !is_other(node))
-            .and_then(Listing::of);
+            .and_then(OwnEntry::from_node);
         let live = list.nodes.iter().filter(is_other);
         let live = live.filter(|node| node.state == State::Alive.code());
         let gateways = live.clone().filter(|node| has_tag(node.meta, GATEWAY));
         let mut gateways: Vec<SocketAddr> = gateways.filter_map(address_of).collect();
         gateways.shuffle(cx.rng);
-        gateways.sort_by_key(|gateway| !listing.is_some_and(|listing| listing.is_at(*gateway)));
+        gateways.sort_by_key(|gateway| !listing.is_some_and(|listing| listing.is_at_gateway(*gateway)));
         let direct = live
             .filter(|node| !has_tag(node.meta, GUEST))
             .filter_map(address_of);
@@ -61,36 +63,37 @@ impl Survey {
             peer,
             witnesses: [peer].into_iter().chain(other.choose(cx.rng)).collect(),
             gateways,
-            listing,
+            own_entry: listing,
             has_others: list.nodes.iter().any(|node| is_other(&node)),
         }
     }
 
-    /// Stands in for a list where only the route to `peer` is known, and perhaps some gateways.
+    /// Creates a survey without a member list, from only a peer and perhaps some gateways.
     pub fn without_list(peer: SocketAddr, gateways: Vec<SocketAddr>) -> Survey {
         Survey {
             peer,
             witnesses: Vec::new(),
             gateways,
-            listing: None,
+            own_entry: None,
             has_others: true,
         }
     }
 
     /// Returns true if the peer has declared this node failed, or has forgotten it.
-    pub fn lists_failed(&self) -> bool {
-        self.has_others && self.listing.is_none_or(|listing| listing.is_failed)
+    pub fn lists_me_as_failed(&self) -> bool {
+        self.has_others && self.own_entry.is_none_or(|listing| listing.is_failed)
     }
 
-    /// Returns true if the peer gets no answers from this node.
-    pub fn misses_me(&self) -> bool {
-        self.has_others && self.listing.is_none_or(|listing| !listing.is_alive)
+    /// Returns true if the peer does not list this node as alive, which suggests that its packets do not
+    /// arrive.
+    pub fn lacks_me_as_alive(&self) -> bool {
+        self.has_others && self.own_entry.is_none_or(|listing| !listing.is_alive)
     }
 }
 
 /// Returns true if this list belongs to another cluster: it names neither this node nor any of its live or failed
 /// members. A host that has left and started on its own sends such a list.
-pub fn is_foreign(cx: &Context<'_>, members: &Members, list: &PushPull<'_>) -> bool {
+pub fn is_from_other_cluster(cx: &Context<'_>, members: &Members, list: &PushPull<'_>) -> bool {
     let sought = cx.delegate.sought();
     let sought: BTreeSet<&str> = sought.iter().map(|facts| &*facts.name).collect();
     let is_member = |name: &str| {
@@ -103,9 +106,9 @@ pub fn is_foreign(cx: &Context<'_>, members: &Members, list: &PushPull<'_>) -> b
     !list.nodes.is_empty() && !list.nodes.iter().any(|node| is_member(node.name))
 }
 
-impl Listing {
-    fn of(node: &PushNodeState<'_>) -> Option<Listing> {
-        Some(Listing {
+impl OwnEntry {
+    fn from_node(node: &PushNodeState<'_>) -> Option<OwnEntry> {
+        Some(OwnEntry {
             addr: address_of(node)?,
             is_alive: node.state == State::Alive.code(),
             is_failed: node.state >= State::Dead.code(),
@@ -114,7 +117,7 @@ impl Listing {
     }
 
     /// Returns true if the entry is a port of this gateway.
-    pub fn is_at(&self, gateway: SocketAddr) -> bool {
+    pub fn is_at_gateway(&self, gateway: SocketAddr) -> bool {
         self.is_guest && self.addr.ip() == gateway.ip()
     }
 }
@@ -133,7 +136,7 @@ mod tests {
     use crate::time::Time;
 
     #[test]
-    fn a_list_is_foreign_only_if_it_names_nobody_but_strangers() {
+    fn a_list_is_from_another_cluster_only_if_it_names_no_known_member() {
         let (mut swim, mut lab) = start(1);
         let liveness = &mut swim.detector.liveness;
         liveness.handle_alive(&mut lab.at(Time::ZERO), &alive("live", 2, 1));
@@ -158,7 +161,7 @@ mod tests {
                 ..Default::default()
             };
             assert_eq!(
-                is_foreign(&lab.at(Time::ZERO), swim.members(), &list),
+                is_from_other_cluster(&lab.at(Time::ZERO), swim.members(), &list),
                 expected,
                 "{names}"
             );

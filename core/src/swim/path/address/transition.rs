@@ -1,27 +1,28 @@
-//! Changes the state, and the announced address with it. Every transition passes through [`Address::enter`].
+//! The transitions of the address state machine, and their effects on the announced address. Every transition
+//! passes through [`Address::enter`].
 
 use std::time::Duration;
 
 use tracing::{debug, info};
 
-use super::watch::interval;
+use super::watch::watch_interval;
 use super::{Address, Obstacle, State};
 use crate::swim::detector::Detector;
 use crate::swim::exchange::scheduler::sync;
 use crate::swim::path::client::Home;
 use crate::swim::{Context, SyncReason};
 
-/// The time that the search for another address gets before the log reports an unreachable host.
-const SEARCH_TIME: Duration = Duration::from_secs(8);
+/// How long an unreachable node searches for another address before it logs a warning.
+const UNREACHABLE_LOG_DELAY: Duration = Duration::from_secs(8);
 
 /// The reason for a transition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
-    /// The configuration and the host's addresses at the start.
+    /// The node starts, with the state that its configuration and the host's addresses imply.
     Start,
     /// The host's addresses have changed, and nobody has tested the new one.
     Untested,
-    /// The first test has ended.
+    /// The first connectivity check has ended.
     Tested,
     /// The announced address has failed.
     Failed,
@@ -29,14 +30,14 @@ pub enum Reason {
     Return,
     /// A gateway has allocated a port.
     Port,
-    /// No gateway has in time.
+    /// No gateway has allocated a port in time.
     NoPort,
     /// A peer has reached this host, or the obstacle is gone.
     Contact,
 }
 
 impl Address {
-    /// Enters a state. The reason decides whether the address counts as tested. Returns the state that has ended.
+    /// Enters a state, and returns the previous one. The reason decides whether the address counts as tested.
     pub(super) fn enter(&mut self, state: State, reason: Reason) -> State {
         let state = match (self.state, reason) {
             // The first test is still to come.
@@ -56,8 +57,15 @@ impl Address {
         std::mem::replace(&mut self.state, state)
     }
 
-    /// Announces a local address, which may be the present one.
-    pub(super) fn take(&mut self, cx: &mut Context<'_>, detector: &mut Detector, home: Home, reason: Reason) {
+    /// Switches to the local address `home`, which may be the current one, and gives up any port at a
+    /// gateway.
+    pub(super) fn switch_to(
+        &mut self,
+        cx: &mut Context<'_>,
+        detector: &mut Detector,
+        home: Home,
+        reason: Reason,
+    ) {
         let (ip, port) = home;
         let addr = ip.socket(port);
         self.candidates.choose(cx.now, home);
@@ -71,24 +79,24 @@ impl Address {
         let fallback = fallback.map(|first| format!(", as a fallback from {first}"));
         info!(target: "memberlist", "This host now advertises {addr}{}{}", interface.unwrap_or_default(),
             fallback.unwrap_or_default());
-        self.next = Some(home);
+        self.pending_address = Some(home);
         self.enter(State::Direct, reason);
     }
 
-    /// Admits that no member reaches this node.
+    /// Enters [`State::Unreachable`], and stops the failure detector from refuting and suspecting.
     pub(super) fn withdraw(&mut self, cx: &mut Context<'_>, detector: &mut Detector, obstacle: Obstacle) {
         let tell_at = match self.state {
             State::Unreachable { tell_at, .. } => tell_at,
-            _ => Some(cx.now + SEARCH_TIME),
+            _ => Some(cx.now + UNREACHABLE_LOG_DELAY),
         };
         self.enter(State::Unreachable { obstacle, tell_at }, Reason::Failed);
         detector.liveness.withdraw(cx);
-        self.wake_at(cx, cx.now + interval(cx));
+        self.wake_at(cx, cx.now + watch_interval(cx));
     }
 
-    /// Carries on at the announced address.
+    /// Continues at the announced address. A node that was unreachable rejoins the cluster with a push/pull.
     pub(super) fn resume(&mut self, cx: &mut Context<'_>, detector: &mut Detector, reason: Reason) {
-        let is_relayed = self.relay().is_some();
+        let is_relayed = self.active_via().is_some();
         let state = if is_relayed { State::Relayed } else { State::Direct };
         if let State::Unreachable { tell_at, .. } = self.enter(state, reason) {
             if tell_at.is_none() {
@@ -97,13 +105,13 @@ impl Address {
             self.cancel_check(cx);
             self.via.take_if(|via| via.is_waiting());
             detector.liveness.rejoin(cx);
-            let peer = self.watch.fresh_contact(cx);
+            let peer = self.watch.recent_peer(cx);
             sync(cx, detector.members(), SyncReason::Reachable, peer.into());
         }
-        self.watch.restart(cx, incarnation(detector));
+        self.watch.restart(cx, own_incarnation(detector));
     }
 }
 
-pub(super) fn incarnation(detector: &Detector) -> u32 {
+pub(super) fn own_incarnation(detector: &Detector) -> u32 {
     detector.members().own().map_or(0, |me| me.incarnation)
 }

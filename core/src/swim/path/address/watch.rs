@@ -1,9 +1,11 @@
-//! Collects the signs that members reach the announced address.
+//! Monitors whether members reach the announced address.
 //!
-//! Members send their pings and acks to the announced address, so a healthy node needs no packet of its own for this.
-//! When the signs stop, the node pings a member, and then reads member lists over TCP, without announcing anything.
-//! Silence alone may be a network partition. So only a list counts against the address: one that misses this node, or
-//! one that arrives while this guest's gateway does not answer.
+//! Members send their pings and acks to the announced address, so a healthy node needs no extra packets for
+//! this. A witness is a member whose packets are accepted as proof ([`Witnesses`]). When proofs stop, the
+//! node pings a witness, and then reads member lists over TCP, without announcing anything.
+//!
+//! Silence alone may be a network partition, so only a list counts against the address. Such a list is a
+//! miss: it does not have this node as alive, or it arrives while this node's gateway does not answer.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -18,195 +20,208 @@ use crate::swim::questions::{Exchange, Purpose};
 use crate::time::Time;
 use crate::wire::{GATEWAY, GUEST, has_tag};
 
-/// Probe intervals without a sign after which this node pings members, and after which it reads their lists.
-const PING_AFTER: u32 = 2;
-const QUIET_AFTER: u32 = 4;
+/// The number of probe intervals without proof after which this node pings a witness.
+const PING_AFTER_INTERVALS: u32 = 2;
+/// The number of probe intervals without proof after which this node reads member lists.
+const QUIET_AFTER_INTERVALS: u32 = 4;
 
-/// This many lists in a row that miss this node are a verdict. They span ten probe intervals.
-const VERDICT: u32 = 4;
+/// The address has failed after this many misses in a row. They span ten probe intervals.
+const MISSES_FOR_FAILURE: u32 = 4;
 
-/// After this many lists that could not be read, a member that is no witness will do, and this node reads less often.
-const UNREAD_MAX: u32 = 3;
+/// After this many unanswered requests for a list, this node asks less often, and also accepts lists from
+/// members that are not witnesses.
+const UNANSWERED_READS_MAX: u32 = 3;
 
-/// The members that an isolated node picks for each reading. Most of those that it lists as alive may be gone by now.
-const ISOLATED_PICKS: usize = 5;
+/// The number of members that an isolated node asks for their lists at a time. Most of those that it lists as
+/// alive may be gone by now.
+const PEERS_ASKED_WHEN_ISOLATED: usize = 5;
 
-/// Two failures within this number of probe intervals show that too few members reach the address.
-const FLAPPING: u32 = 120;
+/// If this node is declared failed twice within this many probe intervals, too few members reach its address.
+const FLAP_WINDOW_INTERVALS: u32 = 120;
 
 /// The members whose packets prove that the address works.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Witnesses {
     All,
-    /// The address belongs to the gateway at this IP address, which proves nothing. Nor do guests, because they may
-    /// still reach a gateway that has lost the servers.
-    Beyond(IpAddr),
-    /// This node fails again and again, although a gateway next to it may reach it.
+    /// All members except guests and the gateway at this IP address, to which the announced address belongs.
+    /// Guests may still reach a gateway that the other members cannot.
+    BeyondGateway(IpAddr),
+    /// All members except gateways. This is for a node that fails repeatedly, although a nearby gateway may
+    /// reach it.
     NoGateways,
 }
 
 impl Witnesses {
+    /// Returns true if this member is a witness.
     pub fn include(self, member: &Facts) -> bool {
         match self {
             Witnesses::All => true,
-            Witnesses::Beyond(gateway) => member.addr.ip() != gateway && !has_tag(&member.meta, GUEST),
+            Witnesses::BeyondGateway(gateway) => member.addr.ip() != gateway && !has_tag(&member.meta, GUEST),
             Witnesses::NoGateways => !has_tag(&member.meta, GATEWAY),
         }
     }
 }
 
-/// The signs for and against the announced address.
+/// The evidence for and against the announced address.
 #[derive(Debug, Default)]
 pub struct Watch {
-    /// The last sign from any member, and from a witness.
-    heard: Time,
-    proof: Time,
-    /// False while `proof` is only the start of the watch.
+    /// When the last packet came from any member.
+    last_packet_at: Time,
+    /// When the last packet came from a witness.
+    last_proof_at: Time,
+    /// False while `last_proof_at` is only the time at which the monitoring started.
     is_proven: bool,
     /// The sequence number of the pings since the last proof, and the time of the last one.
     ping: Option<(u32, Time)>,
-    /// The lists since the last proof that have missed this node, and the time of the last one.
+    /// The number of misses since the last proof.
     misses: u32,
-    missed: Time,
-    /// The lists that were asked for since the last one came, and the time of the last request.
-    unread: u32,
-    asked: Option<Time>,
-    /// The time of the first list since the last proof.
-    first_list: Option<Time>,
-    /// The address of the last peer whose list came, and the time if this node had dialled it there.
-    contact: Option<SocketAddr>,
-    contacted: Option<Time>,
-    /// The last two times at which this node was declared failed, and the lowest incarnation of a further failure.
+    last_miss_at: Time,
+    /// The number of requests for a member list since a witness last answered one.
+    unanswered_reads: u32,
+    last_read_at: Option<Time>,
+    /// When the first list of a witness came after the last proof.
+    first_list_at: Option<Time>,
+    /// The address of the last peer that has sent its list.
+    last_peer: Option<SocketAddr>,
+    /// When `last_peer` answered at that address; `None` if the address is only a guess.
+    last_peer_answered_at: Option<Time>,
+    /// The last two times at which this node was declared failed, the older one first.
     failures: [Option<Time>; 2],
-    unfailed: u32,
+    /// The lowest incarnation in which a dead message about this node counts as a new failure.
+    next_failure_incarnation: u32,
 }
 
 impl Watch {
-    /// Forgets all signs, because the address is new or this process has slept.
+    /// Discards all evidence, because the address is new or this process was suspended.
     pub fn restart(&mut self, cx: &mut Context<'_>, incarnation: u32) {
         self.note_proof(cx);
         self.is_proven = false;
         self.failures = [None; 2];
-        self.unfailed = incarnation;
+        self.next_failure_incarnation = incarnation;
     }
 
-    pub fn note_heard(&mut self, now: Time) {
-        self.heard = now;
+    /// Records a packet from a member that is not a witness.
+    pub fn note_packet(&mut self, now: Time) {
+        self.last_packet_at = now;
     }
 
+    /// Records a packet from a witness, which clears all misses.
     pub fn note_proof(&mut self, cx: &mut Context<'_>) {
-        self.heard = cx.now;
-        self.proof = cx.now;
+        self.last_packet_at = cx.now;
+        self.last_proof_at = cx.now;
         self.is_proven = true;
         self.misses = 0;
-        self.first_list = None;
-        self.hurry();
+        self.first_list_at = None;
+        self.reset_read_backoff();
         if let Some((seq_no, _)) = self.ping.take() {
             cx.questions.close(seq_no);
         }
     }
 
-    /// Lets the next list be read at once.
-    pub fn hurry(&mut self) {
-        self.unread = 0;
-        self.asked = None;
+    /// Resets the backoff, so that the next member list can be read at once.
+    pub fn reset_read_backoff(&mut self) {
+        self.unanswered_reads = 0;
+        self.last_read_at = None;
     }
 
     /// Notes that a member has declared this node failed in this incarnation.
     pub fn note_failure(&mut self, now: Time, incarnation: u32) {
-        if incarnation >= self.unfailed {
-            self.unfailed = incarnation.saturating_add(1);
+        if incarnation >= self.next_failure_incarnation {
+            self.next_failure_incarnation = incarnation.saturating_add(1);
             self.failures = [self.failures[1], Some(now)];
         }
     }
 
+    /// Returns true if this node was declared failed twice within a short time.
     pub fn is_flapping(&self, cx: &Context<'_>) -> bool {
-        self.failures[0].is_some_and(|first| cx.now.since(first) < interval(cx) * FLAPPING)
+        self.failures[0].is_some_and(|first| cx.now.since(first) < watch_interval(cx) * FLAP_WINDOW_INTERVALS)
     }
 
-    pub fn heard(&self) -> Time {
-        self.heard
+    pub fn last_packet_at(&self) -> Time {
+        self.last_packet_at
     }
 
-    pub fn proof(&self) -> Time {
-        self.proof
+    pub fn last_proof_at(&self) -> Time {
+        self.last_proof_at
     }
 
     /// The last time at which a member reached the address.
-    pub fn confirmed(&self) -> Option<Time> {
-        (self.is_proven || self.heard > self.proof).then_some(self.heard)
+    pub fn confirmed_at(&self) -> Option<Time> {
+        (self.is_proven || self.last_packet_at > self.last_proof_at).then_some(self.last_packet_at)
     }
 
     /// Returns true if no witness has reached the address for a while.
-    pub fn is_quiet(&self, cx: &Context<'_>) -> bool {
-        cx.now.since(self.proof) >= interval(cx) * QUIET_AFTER
+    pub fn lacks_proof(&self, cx: &Context<'_>) -> bool {
+        cx.now.since(self.last_proof_at) >= watch_interval(cx) * QUIET_AFTER_INTERVALS
     }
 
-    /// Returns true if no member at all has.
-    pub fn is_deaf(&self, cx: &Context<'_>) -> bool {
-        cx.now.since(self.heard) >= interval(cx) * QUIET_AFTER
+    /// Returns true if no member at all has reached the address for a while.
+    pub fn receives_nothing(&self, cx: &Context<'_>) -> bool {
+        cx.now.since(self.last_packet_at) >= watch_interval(cx) * QUIET_AFTER_INTERVALS
     }
 
     pub fn misses(&self) -> u32 {
         self.misses
     }
 
-    pub fn has_verdict(&self) -> bool {
-        self.misses >= VERDICT
+    /// Returns true if there were enough misses to conclude that the address has failed.
+    pub fn has_failed(&self) -> bool {
+        self.misses >= MISSES_FOR_FAILURE
     }
 
-    pub fn contact(&self) -> Option<SocketAddr> {
-        self.contact
+    pub fn last_peer(&self) -> Option<SocketAddr> {
+        self.last_peer
     }
 
-    /// The same, if it has just answered. An older address may belong to another cluster by now.
-    pub fn fresh_contact(&self, cx: &Context<'_>) -> Option<SocketAddr> {
+    /// The last peer that has sent its list, if it did so recently. An older address may belong to another
+    /// cluster by now.
+    pub fn recent_peer(&self, cx: &Context<'_>) -> Option<SocketAddr> {
         let is_fresh = self
-            .contacted
-            .is_some_and(|at| cx.now.since(at) < list_pause(cx) * 3);
-        if is_fresh { self.contact } else { None }
+            .last_peer_answered_at
+            .is_some_and(|at| cx.now.since(at) < list_interval(cx) * 3);
+        if is_fresh { self.last_peer } else { None }
     }
 
-    /// Notes a member that has answered at this address.
-    pub fn note_contact(&mut self, now: Time, peer: SocketAddr) {
-        self.contact = Some(peer);
-        self.contacted = Some(now);
-        self.unread = 0;
+    /// Records that a member has sent its list when it was dialled at `peer`.
+    pub fn note_peer(&mut self, now: Time, peer: SocketAddr) {
+        self.last_peer = Some(peer);
+        self.last_peer_answered_at = Some(now);
+        self.unanswered_reads = 0;
     }
 
-    /// Notes the probable address of a peer that has dialled this node.
-    pub fn guess_contact(&mut self, peer: SocketAddr) {
-        self.contact.get_or_insert(peer);
+    /// Records the probable address of a peer that has dialled this node, unless a peer is known already.
+    pub fn guess_peer(&mut self, peer: SocketAddr) {
+        self.last_peer.get_or_insert(peer);
     }
 
-    /// Notes the list of a witness. Returns true if this node has been able to connect to witnesses for a while, and still
-    /// has no proof.
+    /// Records that a witness has sent its list. Returns true if such lists have been arriving for a while
+    /// without any proof of the address.
     pub fn note_list(&mut self, cx: &Context<'_>) -> bool {
-        cx.now.since(*self.first_list.get_or_insert(cx.now)) >= list_pause(cx) * 3 / 4
+        cx.now.since(*self.first_list_at.get_or_insert(cx.now)) >= list_interval(cx) * 3 / 4
     }
 
-    /// Counts a list that misses this node. Returns false if it came too soon after the last one.
+    /// Counts a miss. Returns false, and does not count it, if it came too soon after the last one.
     pub fn note_miss(&mut self, cx: &Context<'_>) -> bool {
-        let counts = self.misses == 0 || cx.now.since(self.missed) >= list_pause(cx) * 3 / 4;
+        let counts = self.misses == 0 || cx.now.since(self.last_miss_at) >= list_interval(cx) * 3 / 4;
         if counts {
             self.misses = self.misses.saturating_add(1);
-            self.missed = cx.now;
+            self.last_miss_at = cx.now;
         }
         counts
     }
 
     /// Returns true if no witness has sent its list for a while. Perhaps none is left.
     pub fn lacks_witness(&self) -> bool {
-        self.unread > UNREAD_MAX
+        self.unanswered_reads > UNANSWERED_READS_MAX
     }
 
     pub fn forget_misses(&mut self) {
         self.misses = 0;
     }
 
-    /// Pings a witness if the signs have stopped. Returns false if they have, and no witness is alive.
-    pub fn ping(&mut self, cx: &mut Context<'_>, members: &Members, witnesses: Witnesses) -> bool {
-        if cx.now.since(self.proof) < interval(cx) * PING_AFTER {
+    /// Pings a witness if proofs have stopped. Returns false if a ping is needed, but no witness is alive.
+    pub fn ping_witness(&mut self, cx: &mut Context<'_>, members: &Members, witnesses: Witnesses) -> bool {
+        if cx.now.since(self.last_proof_at) < watch_interval(cx) * PING_AFTER_INTERVALS {
             return true;
         }
         let Some(witness) = pick_live(cx, members, |facts| witnesses.include(facts)) else {
@@ -214,7 +229,7 @@ impl Watch {
         };
         if self
             .ping
-            .is_none_or(|(_, at)| cx.now.since(at) >= interval(cx) / 2)
+            .is_none_or(|(_, at)| cx.now.since(at) >= watch_interval(cx) / 2)
         {
             let open = self
                 .ping
@@ -226,36 +241,36 @@ impl Watch {
         true
     }
 
-    /// Reads the list of a member, if that is due. Returns the time of the next reading, or `None` if no member is
-    /// known. With `is_patient`, lists are read less often.
+    /// Requests a member's list, if that is due. Returns the time of the next request, or `None` if no member
+    /// is known. With `use_slow_rate`, the interval is three times as long.
     pub fn read_list(
         &mut self,
         cx: &mut Context<'_>,
         members: &Members,
         witnesses: Witnesses,
-        is_patient: bool,
+        use_slow_rate: bool,
     ) -> Option<Time> {
         let is_stuck = self.misses == 0
             && self
-                .first_list
-                .is_some_and(|at| cx.now.since(at) > interval(cx) * 30);
-        let is_slow = is_patient || is_stuck || self.lacks_witness();
-        let pause = list_pause(cx) * if is_slow { 3 } else { 1 };
+                .first_list_at
+                .is_some_and(|at| cx.now.since(at) > watch_interval(cx) * 30);
+        let is_slow = use_slow_rate || is_stuck || self.lacks_witness();
+        let pause = list_interval(cx) * if is_slow { 3 } else { 1 };
         if let Some(next) = self
-            .asked
+            .last_read_at
             .map(|asked| asked + pause)
             .filter(|next| cx.now < *next)
         {
             return Some(next);
         }
-        let is_isolated = self.is_deaf(cx) && self.lacks_witness();
-        let picks = if is_isolated { ISOLATED_PICKS } else { 1 };
+        let is_isolated = self.receives_nothing(cx) && self.lacks_witness();
+        let picks = if is_isolated { PEERS_ASKED_WHEN_ISOLATED } else { 1 };
         let mut peers: Vec<_> = (0..picks)
             .map(|_| self.pick_peer(cx, members, witnesses))
             .collect::<Option<_>>()?;
         // The last peer that has answered is asked, too, because many members may be down.
-        if self.unread > 0 {
-            peers.extend(self.contact);
+        if self.unanswered_reads > 0 {
+            peers.extend(self.last_peer);
         }
         peers.sort_unstable();
         peers.dedup();
@@ -267,18 +282,21 @@ impl Watch {
                 cx.config.profile.tcp_timeout,
             );
         }
-        self.unread = self.unread.saturating_add(1);
-        self.asked = Some(cx.now);
+        self.unanswered_reads = self.unanswered_reads.saturating_add(1);
+        self.last_read_at = Some(cx.now);
         Some(cx.now + pause)
     }
 
+    /// Picks the member to ask for its list: preferably a witness, else any member that is not a guest, else
+    /// the last peer.
     fn pick_peer(&self, cx: &mut Context<'_>, members: &Members, witnesses: Witnesses) -> Option<SocketAddr> {
         let own = cx.config.facts.socket();
         let is_peer = |facts: &Facts| !has_tag(&facts.meta, GUEST) && facts.socket() != own;
         let mut pick = |fits: &dyn Fn(&Facts) -> bool| {
             let live = pick_live(cx, members, fits);
             // After an outage, the members that this node lists as alive may be the wrong ones.
-            let is_sought_due = live.is_none() || self.unread > UNREAD_MAX && self.unread.is_multiple_of(2);
+            let is_sought_due = live.is_none()
+                || self.unanswered_reads > UNANSWERED_READS_MAX && self.unanswered_reads.is_multiple_of(2);
             let sought = if is_sought_due {
                 cx.delegate.sought()
             } else {
@@ -290,10 +308,10 @@ impl Watch {
                 .choose(cx.rng)
                 .or(live)
         };
-        let takes_any = self.unread % (UNREAD_MAX + 1) == UNREAD_MAX;
+        let takes_any = self.unanswered_reads % (UNANSWERED_READS_MAX + 1) == UNANSWERED_READS_MAX;
         let witness = pick(&|facts| is_peer(facts) && (takes_any || witnesses.include(facts)));
         let peer = witness.or_else(|| pick(&is_peer));
-        peer.map(|facts| facts.socket()).or(self.contact)
+        peer.map(|facts| facts.socket()).or(self.last_peer)
     }
 }
 
@@ -305,11 +323,12 @@ fn pick_live(cx: &mut Context<'_>, members: &Members, fits: impl Fn(&Facts) -> b
     picked.pop()
 }
 
-/// The time in which a healthy node gets a ping and an ack.
-pub fn interval(cx: &Context<'_>) -> Duration {
+/// The probe interval, but at least 1 s. In this time a healthy node receives a ping and an ack.
+pub fn watch_interval(cx: &Context<'_>) -> Duration {
     cx.config.profile.probe_interval.max(Duration::from_secs(1))
 }
 
-fn list_pause(cx: &Context<'_>) -> Duration {
-    interval(cx) * 10 / (VERDICT - 1)
+/// The normal interval between two requests for a member list.
+fn list_interval(cx: &Context<'_>) -> Duration {
+    watch_interval(cx) * 10 / (MISSES_FOR_FAILURE - 1)
 }

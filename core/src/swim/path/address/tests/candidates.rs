@@ -16,13 +16,13 @@ fn at(seconds: u64) -> Time {
 fn after(own: &str, steps: &str) -> Candidates {
     let own = member_at("me", (ip(own), 7946).into(), &[]);
     let mut candidates = Candidates::default();
-    TestNode::start_as(&own, &[]).with(|_, cx| candidates.begin(cx));
+    TestNode::start_as(&own, &[]).with(|_, cx| candidates.init_from_config(cx));
     let mut is_encrypted = true;
     for (index, step) in (0..).zip(steps.split(", ")) {
         let now = at(index * 100);
         match step.split_once(' ').unwrap_or((step, "")) {
-            ("seed", seed) => candidates.aim_at((ip(seed), 7946).into(), true),
-            ("peer", peer) => candidates.aim_at((ip(peer), 7946).into(), false),
+            ("seed", seed) => candidates.set_route_target((ip(seed), 7946).into(), true),
+            ("peer", peer) => candidates.set_route_target((ip(peer), 7946).into(), false),
             ("choose", address) => candidates.choose(now, (ip(address).into(), 7946)),
             ("proof", _) => candidates.note_proof(),
             ("unencrypted", _) => is_encrypted = false,
@@ -54,7 +54,7 @@ fn a_public_address_is_a_candidate_only_for_an_encrypted_node_that_never_relied_
         ("8.8.8.8", "e=8.8.8.8*, proof, v=10.0.0.1, choose 10.0.0.1, proof, e=8.8.8.8", ""),
     ];
     for (own, steps, expected) in table {
-        assert_eq!(show(after(own, steps).to_test()), expected, "{steps}");
+        assert_eq!(show(after(own, steps).addresses_to_test()), expected, "{steps}");
     }
 }
 
@@ -62,10 +62,13 @@ fn a_public_address_is_a_candidate_only_for_an_encrypted_node_that_never_relied_
 fn a_test_has_the_first_choice_the_chosen_and_the_routed_address_in_this_order() {
     let steps = "a=10.0.0.1*, proof, d=10.4.0.1 c=10.3.0.1* b=10.2.0.1 a=10.0.0.1, choose 10.2.0.1";
     let candidates = after("10.0.0.1", steps);
-    assert_eq!(show(candidates.to_test()), "10.0.0.1 10.2.0.1 10.3.0.1");
+    assert_eq!(show(candidates.addresses_to_test()), "10.0.0.1 10.2.0.1 10.3.0.1");
     assert_eq!(candidates.interface(), Some("b"));
-    assert!(candidates.is_own(socket("10.4.0.1:7946")) && !candidates.is_own(socket("10.4.0.1:7947")));
-    assert!(after("10.0.0.1", "proof").is_own(addr(1)));
+    assert!(
+        candidates.is_own_socket(socket("10.4.0.1:7946"))
+            && !candidates.is_own_socket(socket("10.4.0.1:7947"))
+    );
+    assert!(after("10.0.0.1", "proof").is_own_socket(addr(1)));
 }
 
 #[test]
@@ -79,8 +82,8 @@ fn an_untested_node_takes_a_public_route_only_to_a_public_seed() {
         ("8.8.8.8", "e=8.8.8.8*", "", None),
     ] {
         let candidates = after(own, steps);
-        assert_eq!(show(candidates.untested()), expected, "{steps}");
-        assert_eq!(candidates.forbidden(), forbidden, "{steps}");
+        assert_eq!(show(candidates.best_guess()), expected, "{steps}");
+        assert_eq!(candidates.forbidden_public_ip(), forbidden, "{steps}");
     }
 }
 
@@ -95,8 +98,8 @@ fn without_its_first_choice_a_node_on_a_fallback_prefers_the_routed_start_addres
         ("b=10.2.0.1*", "", false),
     ] {
         let candidates = after("10.0.0.1", &format!("a=10.0.0.1*, proof, {steps}"));
-        assert_eq!(show(candidates.way_back()), better, "{steps}");
-        assert_eq!(candidates.is_replaced(), is_replaced, "{steps}");
+        assert_eq!(show(candidates.better_address()), better, "{steps}");
+        assert_eq!(candidates.has_replacement(), is_replaced, "{steps}");
     }
 }
 
@@ -109,7 +112,7 @@ fn a_guests_tag_changes_only_for_a_vanished_address_or_the_first_choice() {
         ("a=10.0.0.1 b=10.2.0.1*, choose 10.2.0.1", "10.0.0.1"),
     ] {
         let candidates = after("10.0.0.1", &format!("a=10.0.0.1*, {steps}"));
-        assert_eq!(show(candidates.for_guest()), expected, "{steps}");
+        assert_eq!(show(candidates.better_guest_address()), expected, "{steps}");
     }
 }
 
@@ -179,7 +182,7 @@ fn rebinding_to_another_address_of_the_interface_does_not_count_as_losing_a_priv
     let mut candidates = after("10.0.0.1", "seed 9.9.9.9, e=10.0.0.1");
     rebind(&mut candidates, 300, "e=10.0.0.1 e=8.8.8.8*", "10.0.0.1");
     candidates.update(at(300), local_addresses("e=8.8.8.8*"), true);
-    assert_eq!(show(candidates.to_test()), "8.8.8.8");
+    assert_eq!(show(candidates.addresses_to_test()), "8.8.8.8");
 }
 
 #[test]

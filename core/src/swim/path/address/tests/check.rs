@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::swim::exchange::joins::JoinMode;
 use crate::swim::members::{Record, State};
 use crate::swim::path::address::candidates::Candidates;
-use crate::swim::path::address::check::{Check, Evidence, Standard};
+use crate::swim::path::address::check::{Check, Evidence, Quorum};
 use crate::swim::path::address::survey::Survey;
 use crate::swim::path::need::Need;
 use crate::swim::test_node::*;
@@ -15,13 +15,13 @@ use crate::wire::ext::{DialBack, GuestMessage};
 
 fn survey_of(node: &mut TestNode, list: &[Record]) -> Survey {
     with_push_pull(&member_list(list), |list| {
-        node.with(|_, cx| Survey::of(cx, addr(2), list))
+        node.with(|_, cx| Survey::from_list(cx, addr(2), list))
     })
 }
 
 /// Begins a check of 10.0.0.1, 10.1.0.1 and so on, with the gateways from 10.0.0.10 upwards and two
 /// witnesses.
-fn begin(node: &mut TestNode, gateways: u8, quorum: Standard, addresses: u8) -> Check {
+fn begin(node: &mut TestNode, gateways: u8, quorum: Quorum, addresses: u8) -> Check {
     let survey = Survey {
         witnesses: vec![addr(2), addr(3)],
         ..Survey::without_list(addr(2), (10..10 + gateways).map(addr).collect())
@@ -64,7 +64,7 @@ fn apply(node: &TestNode, check: &mut Check, events: &str) {
 #[test]
 fn the_quorum_decides_when_a_check_is_over_and_what_it_shows() {
     use Evidence::{Echoed, Reached};
-    use Standard::{All, Answering, One, OneAndEcho};
+    use Quorum::{AllAnswering, AllAsked, One, OneAndEcho};
     // The quorum, the number of gateways and the events; then the final evidence, and whether echoes are
     // requested.
     for row @ (quorum, gateways, events, result, wants_echo) in [
@@ -79,16 +79,16 @@ fn the_quorum_decides_when_a_check_is_over_and_what_it_shows() {
         (OneAndEcho, 2, "ye", Some(Reached), true),
         (OneAndEcho, 2, "ny", Some(Evidence::None), false),
         (OneAndEcho, 2, "yne", Some(Reached), true),
-        (Answering, 2, "ye", None, false),
-        (Answering, 2, "ys", Some(Reached), false),
-        (Answering, 2, "yn", Some(Evidence::None), false),
-        (Answering, 2, "yne", Some(Echoed), false),
-        (Answering, 1, "s", Some(Evidence::None), false),
-        (Answering, 0, "e", Some(Echoed), true),
-        (All, 2, "ys", Some(Evidence::None), false),
-        (All, 2, "yy", Some(Reached), false),
-        (All, 0, "e", None, true),
-        (All, 0, "ee", Some(Echoed), true),
+        (AllAnswering, 2, "ye", None, false),
+        (AllAnswering, 2, "ys", Some(Reached), false),
+        (AllAnswering, 2, "yn", Some(Evidence::None), false),
+        (AllAnswering, 2, "yne", Some(Echoed), false),
+        (AllAnswering, 1, "s", Some(Evidence::None), false),
+        (AllAnswering, 0, "e", Some(Echoed), true),
+        (AllAsked, 2, "ys", Some(Evidence::None), false),
+        (AllAsked, 2, "yy", Some(Reached), false),
+        (AllAsked, 0, "e", None, true),
+        (AllAsked, 0, "ee", Some(Echoed), true),
     ] {
         let mut node = TestNode::new(&[]);
         let mut check = begin(&mut node, gateways, quorum, 1);
@@ -108,7 +108,7 @@ fn with_several_addresses_an_echo_ends_the_check_only_without_gateways() {
         (1, "y", true, false),
     ] {
         let mut node = TestNode::new(&[]);
-        let mut check = begin(&mut node, gateways, Standard::Answering, 2);
+        let mut check = begin(&mut node, gateways, Quorum::AllAnswering, 2);
         apply(&node, &mut check, events);
         assert_eq!(
             (check.is_over(), check.deadline().is_some()),
@@ -121,7 +121,7 @@ fn with_several_addresses_an_echo_ends_the_check_only_without_gateways() {
 #[test]
 fn a_check_asks_three_gateways_and_answers_only_their_dial_backs() {
     let mut node = TestNode::new(&[]);
-    let check = begin(&mut node, 4, Standard::One, 1);
+    let check = begin(&mut node, 4, Quorum::One, 1);
     assert_eq!(
         Vec::from_iter(node.take_dials().iter().map(|dial| dial.to)),
         [10, 11, 12].map(addr)
@@ -131,9 +131,9 @@ fn a_check_asks_three_gateways_and_answers_only_their_dial_backs() {
         addr: &[10, 0, 0, 1],
         ..dial_back(id, false)
     };
-    assert!(check.recognise(&dial_back(id, false)).is_some());
-    assert_eq!(check.recognise(&dial_back(id ^ 1, false)), None);
-    assert_eq!(check.recognise(&own_request), None);
+    assert!(check.reply_to_dial_back(&dial_back(id, false)).is_some());
+    assert_eq!(check.reply_to_dial_back(&dial_back(id ^ 1, false)), None);
+    assert_eq!(check.reply_to_dial_back(&own_request), None);
     node.with(|_, cx| check.close(cx));
     assert!(node.lab.shared.questions.get(1).is_none());
 }
@@ -142,13 +142,13 @@ fn a_check_asks_three_gateways_and_answers_only_their_dial_backs() {
 fn echoes_are_requested_three_times_from_other_hosts_and_also_from_an_address_off_the_route() {
     let from_tested_address = (Egress::Source(addr(1).ip()), addr(2));
     for (quorum, addresses, from_gossip_socket, from_address) in [
-        (Standard::Answering, "a=10.0.0.1* b=10.0.0.3", true, false),
-        (Standard::Answering, "a=10.0.0.1 b=10.0.0.3*", true, true),
-        (Standard::All, "a=10.0.0.1* b=10.0.0.3", false, true),
+        (Quorum::AllAnswering, "a=10.0.0.1* b=10.0.0.3", true, false),
+        (Quorum::AllAnswering, "a=10.0.0.1 b=10.0.0.3*", true, true),
+        (Quorum::AllAsked, "a=10.0.0.1* b=10.0.0.3", false, true),
     ] {
         let mut node = TestNode::new(&[]);
         let mut candidates = Candidates::default();
-        node.with(|_, cx| candidates.begin(cx));
+        node.with(|_, cx| candidates.init_from_config(cx));
         candidates.update(node.now, local_addresses(addresses), false);
         let mut check = begin(&mut node, 0, quorum, 1);
         for (millis, is_due) in [
@@ -192,7 +192,7 @@ fn gateways_that_answer_are_preferred_and_among_them_the_last_one_in_use() {
     ] {
         let mut node = TestNode::new(&[]);
         let survey = survey_of(&mut node, &[own_entry, gateway(10), gateway(11), gateway(12)]);
-        let homes = vec![((addr(1).ip().into(), 7946), Standard::One)];
+        let homes = vec![((addr(1).ip().into(), 7946), Quorum::One)];
         let mut check = node.with(|_, cx| Check::begin(cx, survey, homes));
         let id = check.ids().next().unwrap();
         with_stream_message(
@@ -203,7 +203,7 @@ fn gateways_that_answer_are_preferred_and_among_them_the_last_one_in_use() {
                 }
             },
         );
-        assert_eq!(check.gateways(), expected.map(addr));
+        assert_eq!(check.gateways_by_preference(), expected.map(addr));
     }
 }
 
@@ -248,7 +248,7 @@ fn a_list_counts_against_a_node_only_if_it_names_other_members() {
         list.extend(has_others.then(|| member(2)));
         let survey = survey_of(&mut TestNode::new(&[]), &list);
         assert_eq!(
-            (survey.misses_me(), survey.lists_failed()),
+            (survey.lacks_me_as_alive(), survey.lists_me_as_failed()),
             (is_missed, is_failed),
             "{own_state:?}"
         );

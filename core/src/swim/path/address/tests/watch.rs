@@ -31,7 +31,7 @@ fn possible_peers(
     for _ in 0..20 {
         let mut watch = Watch::default();
         for request in 0..=unanswered {
-            watch.note_heard(node.now + Duration::from_secs(10));
+            watch.note_packet(node.now + Duration::from_secs(10));
             let asked = read_list(&mut node, &mut watch, witnesses);
             assert_eq!(asked.len(), 1);
             if request == unanswered {
@@ -46,7 +46,7 @@ fn possible_peers(
 fn lists_are_requested_from_witnesses_and_every_fourth_time_from_any_host() {
     let twin = member_at("twin", addr(1), &[]);
     let members = [member(2), gateway(3), guest("laptop", 4, 100), twin];
-    let beyond = Witnesses::Beyond(addr(3).ip());
+    let beyond = Witnesses::BeyondGateway(addr(3).ip());
     assert_eq!(possible_peers(&members, &[], Witnesses::All, 0), [2, 3].map(addr));
     assert_eq!(possible_peers(&members, &[], Witnesses::NoGateways, 0), [addr(2)]);
     assert_eq!(possible_peers(&members, &[], beyond, 2), [addr(2)]);
@@ -71,7 +71,7 @@ fn failed_members_are_asked_in_turn_once_the_live_ones_do_not_answer() {
 fn an_isolated_node_asks_up_to_five_members_and_the_last_peer_once_each() {
     let mut node = TestNode::new(&Vec::from_iter((2..5).map(member)));
     let mut watch = Watch::default();
-    watch.note_contact(node.now, addr(9));
+    watch.note_peer(node.now, addr(9));
     let mut counts = Vec::new();
     for request in 0..30 {
         let asked = read_list(&mut node, &mut watch, Witnesses::All);
@@ -87,10 +87,10 @@ fn an_isolated_node_asks_up_to_five_members_and_the_last_peer_once_each() {
 fn a_witness_is_pinged_after_two_silent_intervals_and_at_most_twice_a_second() {
     let mut node = TestNode::new(&[member(2), gateway(3), guest("laptop", 4, 100)]);
     let mut watch = Watch::default();
-    let witnesses = Witnesses::Beyond(addr(3).ip());
+    let witnesses = Witnesses::BeyondGateway(addr(3).ip());
     let mut ping = |node: &mut TestNode, millis| {
         node.now += Duration::from_millis(millis);
-        assert!(node.with(|swim, cx| watch.ping(cx, swim.members(), witnesses)));
+        assert!(node.with(|swim, cx| watch.ping_witness(cx, swim.members(), witnesses)));
         let (to, plain) = node.take_datagrams().pop()?;
         assert_eq!(to, addr(2));
         match Message::decode(&plain) {
@@ -108,7 +108,7 @@ fn a_witness_is_pinged_after_two_silent_intervals_and_at_most_twice_a_second() {
 
     node.set_state("n2", State::Dead);
     node.now += Duration::from_secs(2);
-    assert!(!node.with(|swim, cx| watch.ping(cx, swim.members(), witnesses)));
+    assert!(!node.with(|swim, cx| watch.ping_witness(cx, swim.members(), witnesses)));
 }
 
 #[test]
@@ -116,12 +116,12 @@ fn lists_in_quick_succession_count_as_one_miss_and_a_proof_clears_all() {
     let mut node = TestNode::new(&[]);
     let mut watch = Watch::default();
     for (millis, misses) in [(0, 1), (2499, 1), (1, 2), (2500, 3), (2500, 4)] {
-        assert!(!watch.has_verdict());
+        assert!(!watch.has_failed());
         node.now += Duration::from_millis(millis);
         node.with(|_, cx| watch.note_miss(cx));
         assert_eq!(watch.misses(), misses);
     }
-    assert!(watch.has_verdict());
+    assert!(watch.has_failed());
     node.with(|_, cx| watch.note_proof(cx));
     assert_eq!(watch.misses(), 0);
 }
@@ -154,9 +154,9 @@ fn any_packet_confirms_the_address_but_a_restart_of_the_watch_does_not() {
     let mut node = TestNode::new(&[]);
     let mut watch = Watch::default();
     node.with(|_, cx| watch.restart(cx, 1));
-    assert_eq!(watch.confirmed(), None);
+    assert_eq!(watch.confirmed_at(), None);
     node.now += Duration::from_secs(4);
-    watch.note_heard(node.now);
-    assert_eq!(watch.confirmed(), Some(node.now));
-    assert!(node.with(|_, cx| watch.is_quiet(cx) && !watch.is_deaf(cx)));
+    watch.note_packet(node.now);
+    assert_eq!(watch.confirmed_at(), Some(node.now));
+    assert!(node.with(|_, cx| watch.lacks_proof(cx) && !watch.receives_nothing(cx)));
 }
