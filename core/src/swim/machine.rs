@@ -46,7 +46,7 @@ impl Swim {
     /// messages.
     pub fn note_arrival(&mut self, cx: &mut Context<'_>, from: SocketAddr, len: usize) {
         self.detector
-            .note_arrival(cx, from, self.path.nearby.speaker(from), len);
+            .note_arrival(cx, from, self.path.nearby.announced_sender(from), len);
     }
 
     /// Handles an encoded alive message without decoding it, if it repeats what is known of a member or only
@@ -54,7 +54,7 @@ impl Swim {
     /// [`Swim::handle_message`].
     pub fn recognise(&mut self, cx: &mut Context<'_>, message: &[u8]) -> bool {
         let is_handled = self.detector.liveness.recognise(cx, message);
-        self.path.follow(cx, &mut self.detector);
+        self.path.apply_member_changes(cx, &mut self.detector);
         is_handled
     }
 
@@ -116,7 +116,7 @@ impl Swim {
 
     /// Call this when the operating system has refused to send a datagram to this address.
     pub fn handle_send_failed(&mut self, cx: &mut Context<'_>, to: SocketAddr, reason: &str) {
-        let to = self.path.nearby.addressee(to);
+        let to = self.path.nearby.announced_recipient(to);
         let detector = &mut self.detector;
         detector
             .prober

@@ -68,7 +68,7 @@ impl TestNode {
         let alive = member.facts.alive(member.incarnation);
         self.with(|swim, cx| {
             swim.detector.liveness.handle_alive(cx, &alive);
-            swim.path.follow(cx, &mut swim.detector);
+            swim.path.apply_member_changes(cx, &mut swim.detector);
         });
         self.set_state(&member.facts.name, member.state);
     }

@@ -297,7 +297,7 @@ impl Address {
                 is_tunnelled,
             }
         };
-        let reach = match (self.state, self.active_via().and_then(Via::in_use)) {
+        let reach = match (self.state, self.active_via().and_then(Via::active_gateway)) {
             (State::Waiting, _) => Reach::Unreachable(self.refine_obstacle(Obstacle::NoAddress)),
             (State::Allocating { .. }, _) => Reach::Unreachable(Obstacle::NoPort),
             (State::Unreachable { obstacle, .. }, _) => Reach::Unreachable(self.refine_obstacle(obstacle)),

@@ -1,7 +1,8 @@
-//! The port that one gateway has allocated to this guest, and the refreshes that keep it.
+//! The port that one gateway has allocated to this guest (a host behind NAT), and the periodic requests that
+//! keep it allocated, called refreshes.
 //!
-//! The gateway gives the port in its answer to a refresh. Then this node sends a refresh to the port itself. When that comes
-//! back, the port is open.
+//! The gateway names the port in its answer to a refresh. The guest then checks the port by sending a refresh
+//! to the port itself. When the gateway relays that packet back, the port is known to be open.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -9,7 +10,7 @@ use std::time::Duration;
 use rand::RngExt;
 use tracing::{error, info, warn};
 
-use super::server::{datagram, tell};
+use super::server::{encode_guest_message, send_guest_message};
 use super::tunnel::Tunnel;
 use crate::addr::RawAddr;
 use crate::swim::questions::{Exchange, Purpose};
@@ -19,25 +20,26 @@ use crate::timers::Backoff;
 use crate::wire::ext::{GuestMessage, Visit, Welcome};
 use crate::wire::message::StreamMessage;
 
-/// Refreshes without an answer, and packets to the port that have not come back, before the log says so.
+/// The number of unanswered refreshes, or of failed port checks, after which an error is logged and the
+/// gateway counts as unusable.
 const UNANSWERED_MAX: u32 = 5;
 
-/// Marks the numbers of refreshes that go by UDP although a connection is open.
-const BY_UDP: u32 = 1 << 31;
+/// The bit that is flipped in the number of a refresh that is sent by UDP while a tunnel is open.
+const UDP_COPY_BIT: u32 = 1 << 31;
 
-/// Refreshes that may still come back from the port, or be answered.
-const UNDER_WAY: u32 = 8;
+/// Answers and returning port checks are accepted for this many of the latest refreshes.
+const IN_FLIGHT_WINDOW: u32 = 8;
 
-/// The pause between refreshes doubles at most this often because answers come late.
-const LATE_MAX: u32 = 3;
+/// The maximum number of times that late answers double the retry interval.
+const LATE_ANSWERS_MAX: u32 = 3;
 
-/// An address for this node to announce: a port of a gateway.
+/// An IP address and port that this node can announce: one of its own host, or a port of a gateway.
 pub type Home = (RawAddr, u16);
 
-/// The facts that this node tells in each refresh.
+/// The fields of a refresh that are the same for all gateways.
 #[derive(Clone, Copy, Debug)]
 pub struct Identity {
-    /// Random.
+    /// A random id of this process, by which a gateway tells apart two guests with the same name.
     pub id: u64,
     /// The port that this node announces.
     pub port: Option<u16>,
@@ -46,60 +48,63 @@ pub struct Identity {
 /// This guest's port at one gateway.
 #[derive(Debug)]
 pub struct Allocation {
-    /// Its gossip address.
+    /// The gateway's gossip address.
     gateway: SocketAddr,
-    number: u32,
-    pass: u64,
-    /// Refreshes without an answer.
+    /// The sequence number of the last refresh.
+    refresh_number: u32,
+    /// The cookie from the gateway's last challenge. Repeating it proves that this node receives the answers.
+    cookie: u64,
+    /// The number of refreshes since the last answer.
     unanswered: u32,
-    /// Answers that came after the next refresh had left, since the port was last confirmed in time. Each refresh voids
-    /// the pass of the one before, so the pause must grow beyond the round trip.
-    late: u32,
+    /// The number of answers that arrived after the next refresh was sent, since the last timely confirmation
+    /// of the port. Each refresh invalidates the previous cookie, so the retry interval must outgrow the
+    /// round trip.
+    late_answers: u32,
     /// True if the gateway has answered a ping since the last answer to a refresh.
-    is_pinged: bool,
-    /// Refreshes that were answered at once by another.
-    hurries: u32,
+    has_acked_ping: bool,
+    /// The number of answers in a row without a port. Only the first two are followed by a refresh at once.
+    answers_without_port: u32,
     last_refresh: Time,
-    /// The port that the gateway keeps for this node.
-    given: Option<Home>,
-    /// True if a packet to that port has come back.
+    /// The port that the gateway has allocated to this node. It may not be checked yet.
+    allocated: Option<Home>,
+    /// True if a packet to the allocated port has been relayed back to this node.
     is_open: bool,
-    /// Packets to that port that have not come back.
-    port_checks: u32,
-    /// True if the port is closed for TCP.
+    /// The number of packets to the allocated port that have not been relayed back.
+    unanswered_port_checks: u32,
+    /// True if the last TCP connection to the allocated port has failed.
     closed_tcp: bool,
-    /// True while a connection to the port is tried.
-    is_dialling: bool,
+    /// True while the TCP check of the allocated port is in progress.
+    is_checking_tcp: bool,
     /// True if the last answer to a refresh was a refusal.
     is_refused: bool,
-    /// True if the gateway is about to end.
-    ends: bool,
-    /// The address from which the gateway hears this node.
-    outer: Option<IpAddr>,
-    /// The connection for networks without UDP.
+    /// True if the gateway has announced that it is shutting down.
+    is_shutting_down: bool,
+    /// This node's IP address as the gateway sees it, which is the public address of the NAT.
+    public_ip: Option<IpAddr>,
+    /// The TCP tunnel to the gateway, for networks that block UDP.
     tunnel: Tunnel,
 }
 
 impl Allocation {
-    /// For a gateway that has had no request yet.
+    /// Creates the state for a gateway that has not been asked for a port yet.
     pub fn new(cx: &mut Context<'_>, gateway: SocketAddr) -> Allocation {
         Allocation {
             gateway,
-            number: cx.rng.random(),
-            pass: 0,
+            refresh_number: cx.rng.random(),
+            cookie: 0,
             unanswered: 0,
-            late: 0,
-            is_pinged: false,
-            hurries: 0,
+            late_answers: 0,
+            has_acked_ping: false,
+            answers_without_port: 0,
             last_refresh: cx.now,
-            given: None,
+            allocated: None,
             is_open: false,
-            port_checks: 0,
+            unanswered_port_checks: 0,
             closed_tcp: false,
-            is_dialling: false,
+            is_checking_tcp: false,
             is_refused: false,
-            ends: false,
-            outer: None,
+            is_shutting_down: false,
+            public_ip: None,
             tunnel: Tunnel::default(),
         }
     }
@@ -109,25 +114,25 @@ impl Allocation {
         self.gateway
     }
 
-    /// The address from which the gateway hears this node.
-    pub fn outer(&self) -> Option<IpAddr> {
-        self.outer
+    /// This node's IP address as the gateway sees it.
+    pub fn public_ip(&self) -> Option<IpAddr> {
+        self.public_ip
     }
 
-    /// Returns true if a datagram from this address may be this node's own check of the port. It comes from the port
-    /// itself if a connection has carried it to the gateway. Other hosts behind the same NAT have the same IP address,
-    /// so none counts once the check has passed.
-    pub fn sends_from(&self, source: SocketAddr) -> bool {
+    /// Returns true if a relayed datagram from `source` may be this node's own port check. A check that went
+    /// through the tunnel has the port itself as its source. Other hosts behind the same NAT share this
+    /// node's IP address, so the result is always false once the check has passed.
+    pub fn may_be_own_port_check(&self, source: SocketAddr) -> bool {
         let is_port = |(addr, port): Home| addr.socket(port) == source;
-        !self.is_open && (self.outer == Some(source.ip()) || self.given.is_some_and(is_port))
+        !self.is_open && (self.public_ip == Some(source.ip()) || self.allocated.is_some_and(is_port))
     }
 
-    /// The port at which others reach this node, once it has shown that it is open.
-    pub fn home(&self) -> Option<Home> {
-        if self.is_open { self.given } else { None }
+    /// The allocated port, once the port check has shown that it is open.
+    pub fn open_port(&self) -> Option<Home> {
+        if self.is_open { self.allocated } else { None }
     }
 
-    /// When the last refresh was.
+    /// The time at which the last refresh was sent.
     pub fn last_refresh(&self) -> Time {
         self.last_refresh
     }
@@ -139,92 +144,101 @@ impl Allocation {
 
     /// Returns true if this node can use the port at once.
     pub fn is_ready(&self) -> bool {
-        self.is_open && self.unanswered == 0 && !self.ends
+        self.is_open && self.unanswered == 0 && !self.is_shutting_down
     }
 
-    /// Returns true if the port is open, and at most one refresh is under way.
+    /// Returns true if the port is open, and at most one refresh is unanswered.
     pub fn is_answering(&self) -> bool {
         self.is_open && self.unanswered < 2
     }
 
-    /// Lets the next retries come quickly again.
-    pub fn end_backoff(&mut self) {
+    /// Resets the exponential backoff between retries.
+    pub fn reset_backoff(&mut self) {
         self.unanswered = self.unanswered.min(1);
     }
 
-    /// Returns true if the gateway is about to end.
-    pub fn ends(&self) -> bool {
-        self.ends
+    /// Returns true if the gateway has announced that it is shutting down.
+    pub fn is_shutting_down(&self) -> bool {
+        self.is_shutting_down
     }
 
-    /// Returns true if this node gets no port here that it can use.
-    pub fn is_useless(&self) -> bool {
-        self.ends || self.is_refused || self.unanswered > UNANSWERED_MAX || self.port_checks > UNANSWERED_MAX
+    /// Returns true if the gateway is shutting down, refuses this node, is silent, or has a blocked port.
+    pub fn is_unusable(&self) -> bool {
+        self.is_shutting_down
+            || self.is_refused
+            || self.unanswered > UNANSWERED_MAX
+            || self.unanswered_port_checks > UNANSWERED_MAX
     }
 
-    /// When to refresh again while an answer is missing. The pause doubles after the second refresh, up to `most`.
-    pub fn retry(&self, pause: Duration, most: Duration) -> Time {
-        let doublings = self.unanswered.saturating_sub(2).clamp(self.late, 8);
-        self.last_refresh + Backoff::new(pause, most).pause(doublings)
+    /// The time at which an unanswered refresh is repeated. The interval starts at `pause`, and doubles from
+    /// the third unanswered refresh on, up to `max_pause`.
+    pub fn next_retry(&self, pause: Duration, max_pause: Duration) -> Time {
+        let doublings = self.unanswered.saturating_sub(2).clamp(self.late_answers, 8);
+        self.last_refresh + Backoff::new(pause, max_pause).pause(doublings)
     }
 
-    /// The connection that has to carry the datagrams to and from the gateway.
+    /// The state of the TCP tunnel to this gateway.
     pub fn tunnel(&self) -> &Tunnel {
         &self.tunnel
     }
 
-    /// Takes the refresh that has to go by UDP although a connection is open.
+    /// Takes the copy of a refresh that must bypass the open tunnel, to test whether UDP works again.
     pub fn take_udp_refresh(&mut self) -> Option<Vec<u8>> {
         self.tunnel.take_udp_refresh()
     }
 
-    /// The connection is open, or has ended. Call [`Allocation::refresh`] if it is open.
+    /// Records that the tunnel has opened or closed. If it has opened, call [`Allocation::refresh`] next.
     pub fn note_tunnel(&mut self, is_open: bool) {
-        self.tunnel.note(is_open, self.number);
-        self.is_pinged &= is_open;
+        self.tunnel.set_open(is_open, self.refresh_number);
+        self.has_acked_ping &= is_open;
         self.unanswered = self.unanswered.max(1);
     }
 
-    /// Refreshes the allocation.
+    /// Sends a refresh, together with any port check or ping that is due.
     pub fn refresh(&mut self, cx: &mut Context<'_>, identity: Identity) {
-        let is_regular = self.unanswered == 0 && self.hurries == 0 && self.is_open;
+        let is_regular = self.unanswered == 0 && self.answers_without_port == 0 && self.is_open;
         if self.tunnel.is_open() && self.unanswered > UNANSWERED_MAX {
             // The host may have lost power since its ack, which leaves the connection half-open.
-            self.is_pinged = false;
+            self.has_acked_ping = false;
         }
-        if !self.is_pinged {
-            // Otherwise the host answers, but is no gateway.
+        if !self.has_acked_ping {
+            // If the host acks pings, UDP works and a tunnel would not help: the host is not a gateway.
             self.tunnel.note_refresh();
         }
-        self.number = self.number.wrapping_add(1);
+        self.refresh_number = self.refresh_number.wrapping_add(1);
         self.last_refresh = cx.now;
         let config = cx.config;
         let name = &config.facts.name;
         let refresh = Visit {
             closed_tcp: self.closed_tcp,
-            closed_udp: self.port_checks > UNANSWERED_MAX,
+            closed_udp: self.unanswered_port_checks > UNANSWERED_MAX,
             id: identity.id,
             node: name,
-            number: self.number,
-            pass: self.pass,
-            port: self.given.map(|(_, port)| port).or(identity.port).unwrap_or(0),
+            number: self.refresh_number,
+            pass: self.cookie,
+            port: self
+                .allocated
+                .map(|(_, port)| port)
+                .or(identity.port)
+                .unwrap_or(0),
         };
-        tell(cx, self.gateway, &GuestMessage::Visit(refresh));
+        send_guest_message(cx, self.gateway, &GuestMessage::Visit(refresh));
         if is_regular && self.tunnel.is_open() {
             let by_udp = Visit {
-                number: self.number ^ BY_UDP,
+                number: self.refresh_number ^ UDP_COPY_BIT,
                 ..refresh
             };
             self.tunnel
-                .try_udp(by_udp.number, datagram(&GuestMessage::Visit(by_udp)));
+                .try_udp(by_udp.number, encode_guest_message(&GuestMessage::Visit(by_udp)));
         }
-        if self.unanswered > 0 && !self.is_pinged {
-            // An answer tells a host that is no gateway from one that is not there.
+        if self.unanswered > 0 && !self.has_acked_ping {
+            // An ack distinguishes a host that is not a gateway from one that is down.
             let seq_no = cx.questions.open(Purpose::Gateway);
             let plain = encoded(|out| {
                 let ping = crate::wire::Ping {
                     seq_no,
-                    // Hosts answer a stranger only if the ack is no longer than the ping.
+                    // A host answers an unknown address only if the ack is no longer than the ping, so add
+                    // the name.
                     source_node: name,
                     ..Default::default()
                 };
@@ -232,12 +246,12 @@ impl Allocation {
             });
             cx.delegate.send(self.gateway, plain, false);
         }
-        if let Some(given) = self.given {
+        if let Some(given) = self.allocated {
             self.check_port(cx, given, &refresh);
         }
         let gateway = self.gateway;
-        if self.unanswered == UNANSWERED_MAX && is_news(cx, gateway) {
-            if self.is_pinged {
+        if self.unanswered == UNANSWERED_MAX && should_log(cx, gateway) {
+            if self.has_acked_ping {
                 error!(target: "memberlist", "{gateway} answers, but is not a gateway: start its agent with -gateway");
             } else {
                 error!(target: "memberlist", "The gateway {gateway} does not answer");
@@ -246,11 +260,12 @@ impl Allocation {
         self.unanswered += 1;
     }
 
-    /// Tries a port that is new, or was closed. A packet to it comes back if it is open.
+    /// Checks a port that is new or was found closed: connects to it over TCP, and sends it a datagram, which
+    /// the gateway relays back if the port is open.
     fn check_port(&mut self, cx: &mut Context<'_>, (addr, port): Home, refresh: &Visit<'_>) {
         let to = addr.socket(port);
-        if !self.is_dialling && (self.closed_tcp || !self.is_open && self.port_checks == 0) {
-            self.is_dialling = true;
+        if !self.is_checking_tcp && (self.closed_tcp || !self.is_open && self.unanswered_port_checks == 0) {
+            self.is_checking_tcp = true;
             let inner = encoded(|out| refresh.encode(out));
             let plain = encoded(|out| StreamMessage::User(&inner).encode(out));
             cx.dial(Exchange::PortCheck(to), to, plain, cx.config.profile.tcp_timeout);
@@ -258,20 +273,20 @@ impl Allocation {
         if self.is_open {
             return;
         }
-        tell(cx, to, &GuestMessage::Visit(*refresh));
-        self.port_checks += 1;
-        if self.port_checks == UNANSWERED_MAX && is_news(cx, self.gateway) {
+        send_guest_message(cx, to, &GuestMessage::Visit(*refresh));
+        self.unanswered_port_checks += 1;
+        if self.unanswered_port_checks == UNANSWERED_MAX && should_log(cx, self.gateway) {
             error!(target: "memberlist", "This host cannot reach its port {port} on the gateway {addr} over UDP: \
                 open the gateway_ports range in the gateway's firewall");
         }
     }
 
-    /// The port takes connections, or does not.
+    /// Records the result of the TCP check of the port `to`. `error` is `None` if the connection succeeded.
     pub fn end_port_check(&mut self, to: SocketAddr, error: Option<&str>) {
-        if self.given.is_none_or(|(addr, port)| addr.socket(port) != to) {
+        if self.allocated.is_none_or(|(addr, port)| addr.socket(port) != to) {
             return;
         }
-        self.is_dialling = false;
+        self.is_checking_tcp = false;
         let was_closed = std::mem::replace(&mut self.closed_tcp, error.is_some());
         if let Some(error) = error
             && !was_closed
@@ -281,16 +296,18 @@ impl Allocation {
         }
     }
 
-    /// The host has answered a ping.
+    /// Records that the gateway's host has acked a ping.
     pub fn note_ack(&mut self) {
-        self.is_pinged = true;
+        self.has_acked_ping = true;
     }
 
-    /// A refresh has come back from a port. If it is that of this gateway, the port is open.
-    pub fn note_return(&mut self, cx: &mut Context<'_>, refresh: &Visit<'_>) {
-        let is_own = self.number.wrapping_sub(refresh.number) < UNDER_WAY && self.given.is_some();
+    /// Handles a port check that was relayed back. If it has the number of a recent refresh of this
+    /// allocation, the port is open.
+    pub fn handle_returned_port_check(&mut self, cx: &mut Context<'_>, refresh: &Visit<'_>) {
+        let is_own =
+            self.refresh_number.wrapping_sub(refresh.number) < IN_FLIGHT_WINDOW && self.allocated.is_some();
         if is_own {
-            self.port_checks = 0;
+            self.unanswered_port_checks = 0;
             self.is_open = true;
             cx.peer_errors
                 .repeats
@@ -298,30 +315,31 @@ impl Allocation {
         }
     }
 
-    /// Takes the answer to a refresh. Returns whether the gateway waits for another refresh at once.
+    /// Handles the gateway's answer to a refresh. Returns true if another refresh has to follow at once.
     pub fn handle_welcome(&mut self, cx: &mut Context<'_>, welcome: &Welcome<'_>) -> bool {
-        if self.tunnel.note_answer(welcome.number, self.number) {
+        if self.tunnel.note_answer(welcome.number, self.refresh_number) {
             self.unanswered = 0;
-            self.pass = welcome.pass;
+            self.cookie = welcome.pass;
             return true;
         }
-        if self.number.wrapping_sub(welcome.number) >= UNDER_WAY {
+        if self.refresh_number.wrapping_sub(welcome.number) >= IN_FLIGHT_WINDOW {
             return false;
         }
-        self.ends = welcome.ends;
-        if welcome.number != self.number {
-            // It was under way for long, but the gateway is there.
+        self.is_shutting_down = welcome.ends;
+        if welcome.number != self.refresh_number {
+            // The answer is to an earlier refresh. It only shows that the gateway is up.
             self.unanswered = 0;
-            self.late = (self.late + 1).min(LATE_MAX);
+            self.late_answers = (self.late_answers + 1).min(LATE_ANSWERS_MAX);
             return false;
         }
         if self.unanswered > UNANSWERED_MAX {
             info!(target: "memberlist", "The gateway {} answers again", self.gateway);
         }
-        self.is_pinged = false;
-        self.outer = RawAddr::from_bytes(welcome.outer).map(|addr| addr.ip());
+        self.has_acked_ping = false;
+        self.public_ip = RawAddr::from_bytes(welcome.outer).map(|addr| addr.ip());
         let is_refused = !welcome.refusal.is_empty();
-        if !std::mem::replace(&mut self.is_refused, is_refused) && is_refused && is_news(cx, self.gateway) {
+        if !std::mem::replace(&mut self.is_refused, is_refused) && is_refused && should_log(cx, self.gateway)
+        {
             error!(target: "memberlist", "The gateway refused to allocate a port for this host: {}", welcome.refusal);
         }
         self.unanswered = 0;
@@ -335,30 +353,31 @@ impl Allocation {
             RawAddr::from_bytes(welcome.addr)
         };
         let Some(addr) = addr else {
-            self.pass = welcome.pass;
-            self.hurries += 1;
-            // The gateway wants to see that its answer has arrived.
-            let hurries = welcome.pass != 0 && self.hurries <= 2;
-            self.unanswered = u32::from(!hurries);
-            return hurries;
+            self.cookie = welcome.pass;
+            self.answers_without_port += 1;
+            // A cookie is a challenge: the gateway wants it back as proof that its answer has arrived.
+            let retries_at_once = welcome.pass != 0 && self.answers_without_port <= 2;
+            self.unanswered = u32::from(!retries_at_once);
+            return retries_at_once;
         };
-        self.hurries = 0;
+        self.answers_without_port = 0;
         let given = (addr, welcome.port);
-        if self.given.replace(given) == Some(given) {
+        if self.allocated.replace(given) == Some(given) {
             if self.is_open {
-                self.late = 0;
+                self.late_answers = 0;
             }
             return false;
         }
-        self.port_checks = 0;
+        self.unanswered_port_checks = 0;
         self.is_open = false;
-        self.is_dialling = false;
+        self.is_checking_tcp = false;
         true
     }
 }
 
-/// Returns true if a trouble with this gateway is worth a log line. A gateway that is no help is tried again and again.
-fn is_news(cx: &mut Context<'_>, gateway: SocketAddr) -> bool {
+/// Counts an error with this gateway, and returns true if it should be logged. The log is throttled, because
+/// an unusable gateway is retried without end.
+fn should_log(cx: &mut Context<'_>, gateway: SocketAddr) -> bool {
     let gateway = gateway.to_string();
     cx.peer_errors.repeats.again(PeerError::Gateway, &gateway)
 }

@@ -1,16 +1,16 @@
 //! This node as a guest: a host behind NAT that other members reach through a gateway. The allocation and its refreshes
 //! are modelled on TURN (RFC 8656).
 //!
-//! The node asks the gateway for a port, checks that packets to this port come back to it, and only then announces the
-//! port as its address: Serf's members keep the first address that they hear. From then on it refreshes the allocation
-//! often enough for its NAT mapping to stay open. It also does so when nothing has come through the port for longer
-//! than a probe interval.
+//! The node asks the gateway for a port, checks that packets to this port are relayed back to it, and only
+//! then announces the port as its address, because Serf's members keep the first address that they learn.
+//! From then on it renews the allocation (a refresh) often enough to keep its NAT mapping open. It also does
+//! so when no packet has come through the port for longer than a probe interval.
 //!
-//! The node keeps a port at a second gateway, a spare. It fails over to the spare if the first one shuts down. If the
-//! first one is silent, the node refreshes both at the same moment. It fails over if only the second one answers,
-//! several times in a row. If neither answers, the node's own network is down.
+//! The node keeps a spare allocation at a second gateway, and fails over to it if the active gateway shuts
+//! down. If the active gateway is silent, the node refreshes both at the same moment. It fails over if only
+//! the spare answers, several times in a row. If neither answers, the node's own network is down.
 //!
-//! Until the node has an address, it joins no other node and says nothing.
+//! Until the node has an address, it neither joins nor gossips.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
@@ -38,76 +38,78 @@ use crate::wire::{GATEWAY, has_tag};
 /// The longest time between two refreshes. Many routers drop a NAT mapping after 30 s without a packet.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(15);
 
-/// Probe intervals between two refreshes of the allocation in use, if that is less.
-const REFRESH_PROBES: u32 = 10;
+/// The active allocation is refreshed after this many probe intervals, or after [`REFRESH_INTERVAL`] if that
+/// is shorter.
+const PROBE_INTERVALS_PER_REFRESH: u32 = 10;
 
-/// The shortest pause before a refresh is repeated.
-const RETRY: Duration = Duration::from_millis(250);
+/// The minimum interval before an unanswered refresh is repeated.
+const MIN_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The number of refreshes in a row that only the second gateway answers before this node goes there. With two, a guest
-/// whose network loses 2 % of the packets would move several times a day.
-const LOST: u32 = 3;
+/// This node fails over after this many refreshes in a row that only the spare gateway has answered. With
+/// two, a guest whose network loses 2 % of the packets would fail over several times a day.
+const FAILOVER_THRESHOLD: u32 = 3;
 
-/// The time for which the first port waits for the preferred gateway, although another one is ready.
-const HEAD_START: Duration = Duration::from_secs(1);
+/// How long a node without an address waits for its preferred gateway after another one has a port ready.
+const PREFERRED_GATEWAY_WAIT: Duration = Duration::from_secs(1);
 
-/// Marks the streams that were relayed. The driver counts its own from 1.
-const RELAYED: u64 = 1 << 63;
+/// The bit that marks the ids of streams relayed by the gateway. The driver numbers its own streams from 1.
+const RELAYED_STREAM_BIT: u64 = 1 << 63;
 
-/// The gateways over which other members reach this node.
+/// A guest's allocations: the active one, through which members reach this node, and a spare.
 #[derive(Debug)]
 pub struct Via {
-    /// Random.
+    /// A random id of this process, by which a gateway tells apart two guests with the same name.
     id: u64,
-    /// The gateway that the user has named, once its name was looked up. It is the first choice.
-    named: Option<SocketAddr>,
-    /// The gateway in use.
+    /// The gateway that the user has configured, once its name is resolved. It is preferred to all others.
+    configured_gateway: Option<SocketAddr>,
+    /// The active allocation.
     allocation: Option<Allocation>,
-    /// Another gateway, for the case that the first one ends.
+    /// An allocation at another gateway, for failover.
     spare: Option<Allocation>,
-    /// The last gateway that was no help. Another one is preferred.
-    useless: Option<SocketAddr>,
-    /// When to look for another gateway, if there is no spare.
-    next_look: Time,
-    /// The number of refreshes in a row that only the second gateway has answered. `None` if not both were refreshed.
-    lost: Option<u32>,
-    /// The last packet that came through the port.
-    last_passed: Time,
+    /// The last gateway that was dropped as unusable. Any other is preferred.
+    last_unusable: Option<SocketAddr>,
+    /// When to search for a spare gateway, if there is none.
+    next_spare_search: Time,
+    /// The number of refreshes in a row that only the spare gateway has answered. `None` unless the active
+    /// gateway is silent, so that both are refreshed together.
+    spare_only_answers: Option<u32>,
+    /// When the active gateway last relayed a packet to this node.
+    last_relayed_at: Time,
     /// The gateways that may give this node its first port, in the order in which they are tried.
     offered: VecDeque<SocketAddr>,
-    /// The time since which the second gateway has had a port, while this node still has no address.
-    spare_ready: Option<Time>,
-    /// The port that this node announces.
-    home: Option<Home>,
-    /// Whether [`Via::take_home`] has something new.
+    /// Since when the spare has had an open port while this node still has no address.
+    spare_ready_since: Option<Time>,
+    /// The gateway's IP address and port that this node announces.
+    announced: Option<Home>,
+    /// True if the address to announce has changed since the last call of [`Via::take_home`].
     has_moved: bool,
-    /// Relayed streams that are being fetched.
+    /// The ids of the relayed streams whose message is being fetched from the gateway.
     fetching: BTreeSet<u64>,
 }
 
 impl Via {
-    /// For a node that has announced nothing yet.
+    /// Creates the state of a guest that has no gateway and no port yet.
     pub fn new(cx: &mut Context<'_>) -> Via {
         Via {
             id: cx.rng.random(),
-            named: None,
+            configured_gateway: None,
             allocation: None,
             spare: None,
-            useless: None,
-            next_look: cx.now,
-            lost: None,
-            last_passed: cx.now,
+            last_unusable: None,
+            next_spare_search: cx.now,
+            spare_only_answers: None,
+            last_relayed_at: cx.now,
             offered: VecDeque::new(),
-            spare_ready: None,
-            home: None,
+            spare_ready_since: None,
+            announced: None,
             has_moved: false,
             fetching: BTreeSet::new(),
         }
     }
 
-    /// Whether this node has no address yet at which others reach it.
+    /// Returns true if this node still waits for its first port.
     pub fn is_waiting(&self) -> bool {
-        self.home.is_none()
+        self.announced.is_none()
     }
 
     /// The address of the gateway in use, if it is known.
@@ -115,10 +117,10 @@ impl Via {
         self.allocation.as_ref().map(Allocation::gateway)
     }
 
-    /// A number that is the same for all guests whose packets come from one outer address. It does not show the
-    /// address.
+    /// Identifies this guest's network: a hash of its public IP address. It is the same for all guests behind
+    /// one NAT, and does not show the address.
     pub fn network(&self) -> Option<u32> {
-        let outer = match self.allocation.as_ref()?.outer()? {
+        let outer = match self.allocation.as_ref()?.public_ip()? {
             IpAddr::V4(ip) => ip.to_ipv6_mapped(),
             IpAddr::V6(ip) => ip,
         };
@@ -127,87 +129,93 @@ impl Via {
 
     /// Takes the address that this node has to announce from now on.
     pub fn take_home(&mut self) -> Option<Home> {
-        std::mem::take(&mut self.has_moved).then_some(self.home)?
+        std::mem::take(&mut self.has_moved).then_some(self.announced)?
     }
 
-    /// The gateway that the user has named is at this address. If this node has a port at another one, it stays there
-    /// while that one answers.
+    /// Sets the resolved address of the gateway that the user has configured. If this node already announces
+    /// a port of another gateway, it stays there, and the configured one becomes the spare.
     pub fn find(&mut self, cx: &mut Context<'_>, gateway: SocketAddr) {
-        if self.named.replace(gateway) == Some(gateway) || self.gateway() == Some(gateway) {
+        if self.configured_gateway.replace(gateway) == Some(gateway) || self.gateway() == Some(gateway) {
             return;
         }
         let allocation = Some(Allocation::new(cx, gateway));
-        if self.home.is_none() {
+        if self.announced.is_none() {
             self.allocation = allocation;
             self.refresh(cx);
         } else {
             self.spare = allocation;
             self.refresh_spare(cx);
         }
-        self.wait(cx);
+        self.set_timer(cx);
     }
 
-    /// Returns true if the port in use is open, and at most one refresh is under way.
+    /// Returns true if the active port is open, and at most one refresh is unanswered.
     pub(crate) fn is_ready(&self) -> bool {
         self.allocation.as_ref().is_some_and(Allocation::is_answering)
     }
 
-    /// The gateway in use, and whether a tunnel leads there.
-    pub(crate) fn in_use(&self) -> Option<(SocketAddr, bool)> {
-        self.allocation.as_ref().map(describe)
+    /// The address of the active gateway, and whether a TCP tunnel to it is open.
+    pub(crate) fn active_gateway(&self) -> Option<(SocketAddr, bool)> {
+        self.allocation.as_ref().map(gateway_and_tunnel_state)
     }
 
-    /// The same for the second gateway, if this node could go there.
+    /// The address of the spare gateway and whether a TCP tunnel to it is open, if this node could fail over
+    /// to it.
     pub(crate) fn ready_spare(&self) -> Option<(SocketAddr, bool)> {
         let spare = self.spare.as_ref();
         spare
-            .filter(|spare| spare.is_answering() && !spare.ends())
-            .map(describe)
+            .filter(|spare| spare.is_answering() && !spare.is_shutting_down())
+            .map(gateway_and_tunnel_state)
     }
 
-    /// Takes the gateways that a member has just listed as alive, the best first.
-    pub(crate) fn offer(&mut self, cx: &mut Context<'_>, gateways: &[SocketAddr]) {
+    /// Supplies the gateways that a member has just listed as alive, the best first. This node requests its
+    /// first port from them, or picks a spare among them.
+    pub(crate) fn offer_gateways(&mut self, cx: &mut Context<'_>, gateways: &[SocketAddr]) {
         let is_listed = |allocation: &Allocation| gateways.contains(&allocation.gateway());
-        if self.home.is_none() {
+        if self.announced.is_none() {
             self.allocation.take_if(|allocation| !is_listed(allocation));
             self.spare.take_if(|spare| !is_listed(spare));
             self.offered = gateways.iter().copied().collect();
             self.seek_first_port(cx);
-            self.wait(cx);
+            self.set_timer(cx);
             return;
         }
-        let here = self.home.map(|(addr, _)| addr.ip());
+        let active_ip = self.announced.map(|(addr, _)| addr.ip());
         let others = gateways
             .iter()
-            .filter(|other| Some(other.ip()) != here && Some(**other) != self.gateway());
-        let other = others.min_by_key(|other| Some(**other) == self.useless).copied();
+            .filter(|other| Some(other.ip()) != active_ip && Some(**other) != self.gateway());
+        let other = others
+            .min_by_key(|other| Some(**other) == self.last_unusable)
+            .copied();
         if let Some(other) = other
             && !self.spare.as_ref().is_some_and(is_listed)
         {
             self.spare = Some(Allocation::new(cx, other));
             self.refresh_spare(cx);
         }
-        // The member's answer shows that this host's network works, so the backoff is out of place.
-        let is_late = |allocation: &Allocation| cx.now.since(allocation.last_refresh()) > interval(cx);
+        // The member's answer shows that this host's network works, so do not wait for the backoff.
+        let is_late =
+            |allocation: &Allocation| cx.now.since(allocation.last_refresh()) > expected_packet_interval(cx);
         if self.allocation.as_ref().is_some_and(is_late) {
             self.refresh(cx);
         }
-        self.wait(cx);
+        self.set_timer(cx);
     }
 
-    /// Asks two of the offered gateways at a time, and takes the second if the first is no help.
+    /// Requests a first port from two of the offered gateways at a time. Takes the second one's port if the
+    /// preferred gateway is unusable or too slow.
     fn seek_first_port(&mut self, cx: &mut Context<'_>) {
-        if self.home.is_some() || self.offered.is_empty() {
+        if self.announced.is_some() || self.offered.is_empty() {
             return;
         }
         let is_spare_ready = self.spare.as_ref().is_some_and(Allocation::is_ready);
-        self.spare_ready = is_spare_ready.then(|| self.spare_ready.unwrap_or(cx.now));
+        self.spare_ready_since = is_spare_ready.then(|| self.spare_ready_since.unwrap_or(cx.now));
         let is_overtaken = self
-            .spare_ready
-            .is_some_and(|since| cx.now.since(since) >= HEAD_START);
-        let is_useless = self.allocation.as_ref().is_some_and(Allocation::is_useless);
+            .spare_ready_since
+            .is_some_and(|since| cx.now.since(since) >= PREFERRED_GATEWAY_WAIT);
+        let is_useless = self.allocation.as_ref().is_some_and(Allocation::is_unusable);
         if (is_overtaken || is_useless && is_spare_ready)
-            && self.change_over(cx, "has no usable port for this host")
+            && self.fail_over(cx, "has no usable port for this host")
         {
             return;
         }
@@ -215,53 +223,55 @@ impl Via {
             self.allocation = self.spare.take().or_else(|| self.next_offered(cx));
             self.refresh(cx);
         }
-        if self.spare.is_none() && self.next_look <= cx.now {
+        if self.spare.is_none() && self.next_spare_search <= cx.now {
             self.spare = self.next_offered(cx);
             self.refresh_spare(cx);
         }
     }
 
+    /// Starts an allocation at the next offered gateway other than the active one, in round-robin order.
     fn next_offered(&mut self, cx: &mut Context<'_>) -> Option<Allocation> {
-        let place = self
+        let index = self
             .offered
             .iter()
             .position(|gateway| Some(*gateway) != self.gateway())?;
-        let gateway = self.offered.remove(place)?;
+        let gateway = self.offered.remove(index)?;
         self.offered.push_back(gateway);
         Some(Allocation::new(cx, gateway))
     }
 
-    /// Refreshes the allocations at once, because this host is in another network.
-    pub(crate) fn hurry(&mut self, cx: &mut Context<'_>) {
+    /// Refreshes both allocations at once and resets their backoff, because the host's network has changed.
+    pub(crate) fn refresh_now(&mut self, cx: &mut Context<'_>) {
         for allocation in self.allocation.iter_mut().chain(&mut self.spare) {
-            allocation.end_backoff();
+            allocation.reset_backoff();
         }
-        self.lost = None;
+        self.spare_only_answers = None;
         self.refresh(cx);
         self.refresh_spare(cx);
-        self.wait(cx);
+        self.set_timer(cx);
     }
 
-    /// Goes to the second gateway for this reason, if that has a port for this node. Returns true if it has.
-    pub(crate) fn leave(&mut self, cx: &mut Context<'_>, reason: &str) -> bool {
-        let has_moved = self.change_over(cx, reason);
-        self.wait(cx);
+    /// Fails over to the spare gateway if it has an open port, and logs `reason`. Returns true on success.
+    pub(crate) fn force_failover(&mut self, cx: &mut Context<'_>, reason: &str) -> bool {
+        let has_moved = self.fail_over(cx, reason);
+        self.set_timer(cx);
         has_moved
     }
 
-    /// The gateways of this node, each with the connection that has to carry the datagrams to it. The first one is in use.
+    /// The gateways of this node, the active one first. Each comes with the id of the TCP tunnel that the
+    /// driver has to keep open to it, or `None` while UDP works.
     pub fn carriers(&self) -> impl Iterator<Item = (SocketAddr, Option<u32>)> + Clone {
         let allocations = self.allocation.iter().chain(&self.spare);
-        allocations.map(|allocation| (allocation.gateway(), allocation.tunnel().number()))
+        allocations.map(|allocation| (allocation.gateway(), allocation.tunnel().wanted_connection()))
     }
 
-    /// Takes a refresh that has to go by UDP although a connection is open.
+    /// Takes a refresh that must bypass an open tunnel to test whether UDP works again, with its destination.
     pub fn take_udp_visit(&mut self) -> Option<(SocketAddr, Vec<u8>)> {
         let mut allocations = self.allocation.iter_mut().chain(&mut self.spare);
         allocations.find_map(|allocation| Some((allocation.gateway(), allocation.take_udp_refresh()?)))
     }
 
-    /// The connection to a gateway is open, or has ended.
+    /// Records that the TCP tunnel to `gateway` has opened or closed. A new tunnel gets a refresh at once.
     pub fn note_carrier(&mut self, cx: &mut Context<'_>, gateway: SocketAddr, is_open: bool) {
         let mut allocations = self.allocation.iter_mut().chain(&mut self.spare);
         let Some(allocation) = allocations.find(|allocation| allocation.gateway() == gateway) else {
@@ -275,103 +285,117 @@ impl Via {
                 self.refresh_spare(cx);
             }
         }
-        self.wait(cx);
+        self.set_timer(cx);
     }
 
-    /// A datagram from `source` was passed on by the gateway `by`. Returns whether this node takes it.
+    /// Records that the gateway `by` has relayed a datagram from `source`. Returns false if it must be
+    /// dropped.
     pub fn note_passed(&mut self, now: Time, by: SocketAddr, source: SocketAddr) -> bool {
         if self.gateway() == Some(by) {
-            self.last_passed = now;
+            self.last_relayed_at = now;
             return true;
         }
-        // This node does not announce its port at the second gateway. Only what it has sent there itself comes back: an
-        // answer to another member would show that it is still at an address that it has left.
+        // The port at the spare is not announced, so accept only this node's own port checks there. An answer
+        // to a member would suggest that this node is still at an address that it has left.
         let spare = self.spare.as_ref().filter(|spare| spare.gateway() == by);
-        spare.is_some_and(|spare| spare.sends_from(source))
+        spare.is_some_and(|spare| spare.may_be_own_port_check(source))
     }
 
-    /// Refreshes the allocations, unless that has time.
+    /// Sends the refreshes that are due, replaces an unusable spare, and sets the next timer.
     pub fn tick(&mut self, cx: &mut Context<'_>, members: &Members) {
         if self.next_refresh(cx).is_some_and(|next| next <= cx.now) {
             self.refresh(cx);
         }
-        let is_lost = self.allocation.as_ref().is_some_and(Allocation::is_unanswered);
-        // A host name may lead to another address of the same gateway.
-        let here = if is_lost {
+        let is_unanswered = self.allocation.as_ref().is_some_and(Allocation::is_unanswered);
+        // A host name may resolve to another address of the active gateway, which is of no use as a spare.
+        let active_addr = if is_unanswered {
             None
         } else {
-            self.home.map(|(addr, _)| addr)
+            self.announced.map(|(addr, _)| addr)
         };
-        let is_same = |spare: &Allocation| here.is_some() && spare.home().map(|(addr, _)| addr) == here;
-        if let Some(useless) = self.spare.take_if(|spare| spare.is_useless() || is_same(spare)) {
-            self.useless = Some(useless.gateway());
-            let is_urgent = is_lost || self.home.is_none() && self.offered.len() > 2;
-            self.next_look = cx.now + if is_urgent { RETRY } else { REFRESH_INTERVAL };
+        let is_same = |spare: &Allocation| {
+            active_addr.is_some() && spare.open_port().map(|(addr, _)| addr) == active_addr
+        };
+        if let Some(useless) = self.spare.take_if(|spare| spare.is_unusable() || is_same(spare)) {
+            self.last_unusable = Some(useless.gateway());
+            let is_urgent = is_unanswered || self.announced.is_none() && self.offered.len() > 2;
+            self.next_spare_search = cx.now
+                + if is_urgent {
+                    MIN_RETRY_INTERVAL
+                } else {
+                    REFRESH_INTERVAL
+                };
         }
         self.seek_first_port(cx);
-        match self.next_refresh_to_spare() {
+        match self.next_spare_refresh() {
             Some(next) if next <= cx.now => self.refresh_spare(cx),
-            None if self.next_look <= cx.now => self.look(cx, members),
+            None if self.next_spare_search <= cx.now => self.search_for_spare(cx, members),
             _ => {}
         }
-        self.wait(cx);
+        self.set_timer(cx);
     }
 
+    /// When the active allocation has to be refreshed next; `None` if there is none.
     fn next_refresh(&self, cx: &Context<'_>) -> Option<Time> {
         let allocation = self.allocation.as_ref()?;
         let profile = &cx.config.profile;
-        let most = (interval(cx) * REFRESH_PROBES).min(REFRESH_INTERVAL);
-        if self.home.is_none() {
-            return Some(allocation.retry(RETRY, most));
+        let max_pause = (expected_packet_interval(cx) * PROBE_INTERVALS_PER_REFRESH).min(REFRESH_INTERVAL);
+        if self.announced.is_none() {
+            return Some(allocation.next_retry(MIN_RETRY_INTERVAL, max_pause));
         }
         if allocation.is_unanswered() {
-            let pause = (profile.probe_timeout / 2).max(RETRY);
-            // If the second gateway answers, it is soon clear whether the first one does.
-            let most = if self.spare.as_ref().is_some_and(Allocation::is_ready) {
+            let pause = (profile.probe_timeout / 2).max(MIN_RETRY_INTERVAL);
+            // With a ready spare there is no backoff, so that the failover is decided soon.
+            let max_pause = if self.spare.as_ref().is_some_and(Allocation::is_ready) {
                 pause
             } else {
-                most
+                max_pause
             };
-            return Some(allocation.retry(pause, most));
+            return Some(allocation.next_retry(pause, max_pause));
         }
         Some(
-            self.silent_at(cx, allocation)
-                .min(allocation.last_refresh() + most),
+            self.silence_deadline(cx, allocation)
+                .min(allocation.last_refresh() + max_pause),
         )
     }
 
-    /// When the silence is so long that the gateway may be gone: each probe of this node brings a packet.
-    fn silent_at(&self, cx: &Context<'_>, allocation: &Allocation) -> Time {
-        self.last_passed.max(allocation.last_refresh()) + interval(cx) + cx.config.profile.probe_timeout / 2
+    /// The time at which the gateway counts as silent if it relays nothing until then. A working gateway
+    /// relays at least one ack in each probe interval.
+    fn silence_deadline(&self, cx: &Context<'_>, allocation: &Allocation) -> Time {
+        self.last_relayed_at.max(allocation.last_refresh())
+            + expected_packet_interval(cx)
+            + cx.config.profile.probe_timeout / 2
     }
 
-    fn next_refresh_to_spare(&self) -> Option<Time> {
+    fn next_spare_refresh(&self) -> Option<Time> {
         let spare = self.spare.as_ref()?;
         Some(if spare.is_ready() {
             spare.last_refresh() + REFRESH_INTERVAL
         } else {
-            spare.retry(RETRY, REFRESH_INTERVAL)
+            spare.next_retry(MIN_RETRY_INTERVAL, REFRESH_INTERVAL)
         })
     }
 
-    fn wait(&self, cx: &mut Context<'_>) {
+    /// Sets the timer for the next refresh, or for the next search for a spare.
+    fn set_timer(&self, cx: &mut Context<'_>) {
         cx.timers.stop(Timer::Refresh);
-        let look = self.home.map(|_| self.next_look);
-        let spare = self.next_refresh_to_spare().or(look);
+        let look = self.announced.map(|_| self.next_spare_search);
+        let spare = self.next_spare_refresh().or(look);
         if let Some(next) = self.next_refresh(cx).into_iter().chain(spare).min() {
             cx.timers.set(next.max(cx.now), Timer::Refresh);
         }
     }
 
-    /// Refreshes the allocation in use. If it was silent, this node refreshes the second one as well, or goes there.
+    /// Refreshes the active allocation. If its gateway is silent, also refreshes the spare, or fails over to
+    /// it.
     fn refresh(&mut self, cx: &mut Context<'_>) {
         let identity = self.identity();
         let Some(allocation) = &self.allocation else {
             return;
         };
-        let is_silent =
-            self.home.is_some() && (allocation.is_unanswered() || self.silent_at(cx, allocation) <= cx.now);
-        self.lost = match self.lost {
+        let is_silent = self.announced.is_some()
+            && (allocation.is_unanswered() || self.silence_deadline(cx, allocation) <= cx.now);
+        self.spare_only_answers = match self.spare_only_answers {
             Some(lost)
                 if is_silent
                     && allocation.is_unanswered()
@@ -381,7 +405,7 @@ impl Via {
             }
             _ => is_silent.then_some(0),
         };
-        if self.lost >= Some(LOST) && self.change_over(cx, "does not answer") {
+        if self.spare_only_answers >= Some(FAILOVER_THRESHOLD) && self.fail_over(cx, "does not answer") {
             return;
         }
         if let Some(allocation) = &mut self.allocation {
@@ -389,7 +413,7 @@ impl Via {
         }
         if is_silent {
             self.refresh_spare(cx);
-            self.next_look = self.next_look.min(cx.now);
+            self.next_spare_search = self.next_spare_search.min(cx.now);
         }
     }
 
@@ -403,32 +427,34 @@ impl Via {
     fn identity(&self) -> Identity {
         Identity {
             id: self.id,
-            port: self.home.map(|(_, port)| port),
+            port: self.announced.map(|(_, port)| port),
         }
     }
 
-    /// Looks for a second gateway among the members. If there is none and the first one is silent, this node asks a member
-    /// for its list: the gateway may be back at another address.
-    fn look(&mut self, cx: &mut Context<'_>, members: &Members) {
-        let Some((here, _)) = self.home else { return };
-        self.next_look = cx.now + REFRESH_INTERVAL;
-        // A second agent on the host of the gateway would end with it.
-        let is_other = |addr: &SocketAddr| addr.ip() != here.ip() && Some(*addr) != self.gateway();
+    /// Picks a spare gateway among the members. If there is none and the active one is silent, starts a
+    /// push/pull, because the gateway may be back at another address.
+    fn search_for_spare(&mut self, cx: &mut Context<'_>, members: &Members) {
+        let Some((active_addr, _)) = self.announced else {
+            return;
+        };
+        self.next_spare_search = cx.now + REFRESH_INTERVAL;
+        // A second agent on the active gateway's host would fail together with it.
+        let is_other = |addr: &SocketAddr| addr.ip() != active_addr.ip() && Some(*addr) != self.gateway();
         let is_gone = |addr: &SocketAddr| {
             let mut gone = members.iter().filter(|record| record.state.is_gone());
             gone.any(|record| record.facts.socket() == *addr)
         };
-        let named = self.named.filter(|named| !is_gone(named));
-        // While nothing comes through the port, this node may be wrong about the others.
-        let is_lost = self.allocation.as_ref().is_some_and(Allocation::is_unanswered);
-        let may_live =
-            |record: &Record| record.state == State::Alive || is_lost && record.state != State::Left;
+        let named = self.configured_gateway.filter(|named| !is_gone(named));
+        // While no gossip comes through the port, members that this node lists as failed may be alive.
+        let is_unanswered = self.allocation.as_ref().is_some_and(Allocation::is_unanswered);
+        let may_be_alive =
+            |record: &Record| record.state == State::Alive || is_unanswered && record.state != State::Left;
         let gateways = members
             .iter()
-            .filter(|record| may_live(record) && has_tag(&record.facts.meta, GATEWAY));
+            .filter(|record| may_be_alive(record) && has_tag(&record.facts.meta, GATEWAY));
         let known = gateways.map(|record| record.facts.socket()).chain(named);
         let mut others: BTreeSet<SocketAddr> = known.filter(is_other).collect();
-        if let Some(useless) = self.useless
+        if let Some(useless) = self.last_unusable
             && others.len() > 1
         {
             others.remove(&useless);
@@ -445,40 +471,41 @@ impl Via {
         if let Some(gateway) = first.or_else(|| others.into_iter().min_by_key(distance)) {
             self.spare = Some(Allocation::new(cx, gateway));
             self.refresh_spare(cx);
-        } else if is_lost {
+        } else if is_unanswered {
             sync(
                 cx,
                 members,
                 SyncReason::NoGateway,
-                Peer::Among(&|_, record| may_live(record)),
+                Peer::Among(&|_, record| may_be_alive(record)),
             );
         }
     }
 
-    /// Goes to the second gateway, if that has a port for this node. Returns whether it had.
-    fn change_over(&mut self, cx: &mut Context<'_>, reason: &str) -> bool {
+    /// Makes the spare the active allocation if it has an open port, and logs `reason`. Returns true on
+    /// success.
+    fn fail_over(&mut self, cx: &mut Context<'_>, reason: &str) -> bool {
         let Some(spare) = self.spare.take_if(|spare| spare.is_ready()) else {
             return false;
         };
         if let Some(old) = self.allocation.replace(spare) {
             warn!(target: "memberlist", "The gateway {} {reason}", old.gateway());
-            self.useless = Some(old.gateway());
+            self.last_unusable = Some(old.gateway());
         }
-        self.lost = None;
-        self.last_passed = cx.now;
-        self.next_look = cx.now + interval(cx);
+        self.spare_only_answers = None;
+        self.last_relayed_at = cx.now;
+        self.next_spare_search = cx.now + expected_packet_interval(cx);
         self.adopt_port(cx);
         true
     }
 
-    /// The port takes connections, or does not.
+    /// Records the result of the TCP check of the allocated port `to`. `error` is `None` if it succeeded.
     pub fn end_stream_knock(&mut self, to: SocketAddr, error: Option<&str>) {
         for allocation in self.allocation.iter_mut().chain(&mut self.spare) {
             allocation.end_port_check(to, error);
         }
     }
 
-    /// The host of a gateway has answered a ping.
+    /// Records that the host of the gateway at `from` has acked a ping.
     pub fn note_ack(&mut self, from: SocketAddr) {
         let mut allocations = self.allocation.iter_mut().chain(&mut self.spare);
         if let Some(allocation) = allocations.find(|allocation| allocation.gateway() == from) {
@@ -486,14 +513,14 @@ impl Via {
         }
     }
 
-    /// Takes a message of a gateway, or one of this node that has come back from its port.
+    /// Handles a message from a gateway, or a port check of this node that a gateway has relayed back.
     pub fn handle(&mut self, cx: &mut Context<'_>, from: SocketAddr, message: &GuestMessage<'_>) {
         let is_in_use = self.gateway() == Some(from);
         let mut allocations = self.allocation.iter_mut().chain(&mut self.spare);
         let refreshes_again = match message {
             GuestMessage::Visit(refresh) if refresh.id == self.id => {
                 for allocation in allocations {
-                    allocation.note_return(cx, refresh);
+                    allocation.handle_returned_port_check(cx, refresh);
                 }
                 self.adopt_port(cx);
                 false
@@ -506,7 +533,7 @@ impl Via {
                 allocations.any(|allocation| allocation.gateway() == from)
             }
             GuestMessage::Parcel(relayed) if is_in_use => {
-                self.fetch(cx, relayed.id);
+                self.fetch_relayed_stream(cx, relayed.id);
                 return;
             }
             _ => return,
@@ -518,26 +545,26 @@ impl Via {
                 self.refresh_spare(cx);
             }
         }
-        if self.allocation.as_ref().is_some_and(Allocation::ends) {
-            self.next_look = self.next_look.min(cx.now);
-            self.change_over(cx, "is shutting down");
+        if self.allocation.as_ref().is_some_and(Allocation::is_shutting_down) {
+            self.next_spare_search = self.next_spare_search.min(cx.now);
+            self.fail_over(cx, "is shutting down");
         }
         self.seek_first_port(cx);
-        self.wait(cx);
+        self.set_timer(cx);
     }
 
-    /// The port is open: it is this node's address.
+    /// Makes the active allocation's port the address to announce, if the port is open.
     fn adopt_port(&mut self, cx: &mut Context<'_>) {
         let Some((allocation, home)) = self
             .allocation
             .as_ref()
-            .and_then(|allocation| Some((allocation, allocation.home()?)))
+            .and_then(|allocation| Some((allocation, allocation.open_port()?)))
         else {
             return;
         };
-        if self.home.replace(home) != Some(home) {
+        if self.announced.replace(home) != Some(home) {
             self.has_moved = true;
-            self.next_look = self.next_look.max(cx.now + interval(cx));
+            self.next_spare_search = self.next_spare_search.max(cx.now + expected_packet_interval(cx));
             let (addr, port) = home;
             let gateway = allocation.gateway();
             info!(target: "memberlist", "Other members reach this host at {addr}:{port}, through the gateway \
@@ -545,18 +572,20 @@ impl Via {
         }
     }
 
-    fn fetch(&mut self, cx: &mut Context<'_>, id: u64) {
+    /// Fetches the message of the relayed stream `id` from the active gateway, unless that is in progress.
+    fn fetch_relayed_stream(&mut self, cx: &mut Context<'_>, id: u64) {
         let Some(gateway) = self.gateway() else {
             return;
         };
         if !self.fetching.insert(id) {
             return;
         }
-        let plain = relayed_stream(id, &[]);
+        let plain = encode_relayed_stream(id, &[]);
         cx.dial(Exchange::Fetch(id), gateway, plain, cx.config.profile.tcp_timeout);
     }
 
-    /// A relayed stream was fetched, or could not be. Returns its sender and its message.
+    /// Handles the gateway's reply to the fetch of the relayed stream `id`. Returns the original sender, a
+    /// local stream id and the message, or `None` if the fetch has failed.
     pub fn fetched<'a>(
         &mut self,
         id: u64,
@@ -571,40 +600,47 @@ impl Via {
             return None;
         };
         let from = RawAddr::from_bytes(relayed.addr)?.socket(relayed.port);
-        let stream = StreamId(id | RELAYED);
+        let stream = StreamId(id | RELAYED_STREAM_BIT);
         (!relayed.message.is_empty()).then_some((from, stream, relayed.message))
     }
 
-    /// If the reply is for a stream that was relayed: the exchange that brings it back.
+    /// If `stream` was relayed by the gateway, opens the exchange that carries `reply` back. Returns its id,
+    /// the gateway's address and the encoded message.
     pub fn send_back(
         &self,
         questions: &mut Questions,
         stream: StreamId,
         reply: &[u8],
     ) -> Option<(ExchangeId, SocketAddr, Vec<u8>)> {
-        if stream.0 & RELAYED == 0 {
+        if stream.0 & RELAYED_STREAM_BIT == 0 {
             return None;
         }
         let gateway = self.gateway()?;
         let id = questions.open_exchange(Exchange::UserMessage(gateway));
-        Some((id, gateway, relayed_stream(stream.0 & !RELAYED, reply)))
+        Some((
+            id,
+            gateway,
+            encode_relayed_stream(stream.0 & !RELAYED_STREAM_BIT, reply),
+        ))
     }
 }
 
-fn describe(allocation: &Allocation) -> (SocketAddr, bool) {
+/// The gateway's address, and whether a TCP tunnel to it is open.
+fn gateway_and_tunnel_state(allocation: &Allocation) -> (SocketAddr, bool) {
     (allocation.gateway(), allocation.tunnel().is_open())
 }
 
-/// The time between two probes of this node, each of which brings a packet.
-fn interval(cx: &Context<'_>) -> Duration {
+/// The interval in which a working gateway relays at least one packet: the probe interval, within limits.
+fn expected_packet_interval(cx: &Context<'_>) -> Duration {
     match cx.config.profile.probe_interval {
         Duration::ZERO => REFRESH_INTERVAL,
-        interval => interval.max(RETRY),
+        interval => interval.max(MIN_RETRY_INTERVAL),
     }
 }
 
-/// A relayed stream as the message of a stream.
-fn relayed_stream(id: u64, message: &[u8]) -> Vec<u8> {
+/// Encodes the stream message that fetches the relayed stream `id` if `message` is empty, or else replies to
+/// it.
+fn encode_relayed_stream(id: u64, message: &[u8]) -> Vec<u8> {
     let relayed = Parcel {
         id,
         message,

@@ -1,5 +1,5 @@
-//! The gateway's side of the connectivity check: it dials the address that a host wants to announce, and tells the host
-//! whether it was reached there.
+//! The gateway's side of the connectivity check. On request, the gateway connects to the address that a host
+//! wants to announce (a dial-back), and reports whether it reached that host there.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -13,64 +13,71 @@ use crate::swim::{Context, encoded};
 use crate::wire::ext::{DialBack, GuestMessage};
 use crate::wire::message::StreamMessage;
 
-/// The time in which a gateway has to reach a host. The system repeats the first packet of a connection after 1 s.
+/// The timeout of a dial-back. It leaves time for TCP to retransmit a lost SYN, which it does after 1 s.
 pub const DIAL_TIMEOUT: Duration = Duration::from_millis(2500);
 
-/// The number of hosts that a gateway dials at a time at the addresses from which they ask.
+/// The limit for concurrent dial-backs to the IP address from which the request came.
 const DIAL_BACKS_MAX: usize = 64;
 
-/// The number of hosts that a gateway dials at a time at other addresses. These may belong to anybody.
-const ELSEWHERE_MAX: usize = 16;
+/// The limit for concurrent dial-backs to any other IP address. It is lower, because such an address may
+/// belong to a third party.
+const THIRD_PARTY_DIAL_BACKS_MAX: usize = 16;
 
-/// The hosts that this gateway dials because they have asked. A host that cannot be reached gets its answer only when
-/// the time is over. So the answer does not tell a closed port from a silent host, and the number of hosts at a
-/// time also limits the rate.
+/// The dial-backs that this gateway has in progress. A failure is reported only after the full timeout. So a
+/// requester cannot tell a closed port from a silent host, and the limits on concurrency also limit the rate.
 #[derive(Debug, Default)]
 pub struct DialBacks {
-    open: BTreeMap<StreamId, Asker>,
+    /// The requests by the stream on which the requester waits for the result.
+    pending: BTreeMap<StreamId, DialBackRequest>,
 }
 
 #[derive(Debug)]
-struct Asker {
+struct DialBackRequest {
+    /// The random number that the dialled host must send back.
     id: u64,
-    /// True if the question came from another address than the one to dial.
-    is_elsewhere: bool,
+    /// True if the IP address to dial is not the one from which the request came.
+    is_third_party: bool,
 }
 
 impl DialBacks {
-    /// Dials the host that has asked on this stream, from the address `from`. At another address than `from`, the
-    /// gateway dials only the port that it uses for gossip itself.
+    /// Starts the dial-back that the host at `from` has requested on `stream`. To prevent port scans, another
+    /// IP address than the requester's is dialled only at this gateway's own gossip port.
     pub fn begin(
         &mut self,
         cx: &mut Context<'_>,
         stream: StreamId,
         from: SocketAddr,
-        question: &DialBack<'_>,
+        request: &DialBack<'_>,
     ) {
-        let Some(addr) = RawAddr::from_bytes(question.addr) else {
+        let Some(addr) = RawAddr::from_bytes(request.addr) else {
             return;
         };
-        let to = addr.socket(question.port);
-        let id = question.id;
-        let is_elsewhere = to.ip() != from.ip();
-        if is_elsewhere && to.port() != cx.config.facts.port {
+        let to = addr.socket(request.port);
+        let id = request.id;
+        let is_third_party = to.ip() != from.ip();
+        if is_third_party && to.port() != cx.config.facts.port {
             let port = cx.config.facts.port;
             cx.refuse(format_args!(
                 "to connect to {to} for {from}: hosts other than the requester are only contacted on port {port}"
             ));
             return;
         }
-        let most = if is_elsewhere {
-            ELSEWHERE_MAX
+        let limit = if is_third_party {
+            THIRD_PARTY_DIAL_BACKS_MAX
         } else {
             DIAL_BACKS_MAX
         };
-        let open = self.open.values();
-        if open.filter(|asker| asker.is_elsewhere == is_elsewhere).count() >= most {
+        let open = self.pending.values();
+        if open
+            .filter(|asker| asker.is_third_party == is_third_party)
+            .count()
+            >= limit
+        {
             return;
         }
-        self.open.insert(stream, Asker { id, is_elsewhere });
-        let plain = on_stream(DialBack {
+        self.pending
+            .insert(stream, DialBackRequest { id, is_third_party });
+        let plain = encode_dial_back(DialBack {
             id,
             ..DialBack::default()
         });
@@ -78,42 +85,45 @@ impl DialBacks {
         cx.timers.set(cx.now + DIAL_TIMEOUT, Timer::DialBack(stream.0));
     }
 
-    /// Handles the answer of the dialled host, or `None` if there is none.
+    /// Handles the reply of the dialled host, or `None` if there is none. Reports success if it has the right
+    /// id.
     pub fn answered(&mut self, cx: &mut Context<'_>, stream: StreamId, answer: Option<&StreamMessage<'_>>) {
-        let id = self.open.get(&stream).map(|asker| asker.id);
-        if id.is_some() && read(answer).map(|answer| answer.id) == id {
+        let id = self.pending.get(&stream).map(|asker| asker.id);
+        if id.is_some() && decode_dial_back(answer).map(|answer| answer.id) == id {
             self.end(cx, stream, true);
         }
     }
 
-    /// Answers the host that has asked on this stream, unless it has its answer already.
+    /// Sends the result to the requester on `stream`, unless that was done already.
     pub fn end(&mut self, cx: &mut Context<'_>, stream: StreamId, reached: bool) {
-        if let Some(Asker { id, .. }) = self.open.remove(&stream) {
+        if let Some(DialBackRequest { id, .. }) = self.pending.remove(&stream) {
             let answer = DialBack {
                 id,
                 reached,
                 ..DialBack::default()
             };
-            cx.delegate.reply(stream, on_stream(answer));
+            cx.delegate.reply(stream, encode_dial_back(answer));
         }
     }
 
-    /// Returns true if a host waits for its answer on this stream.
+    /// Returns true if a requester waits for its result on `stream`.
     pub fn holds(&self, stream: StreamId) -> bool {
-        self.open.contains_key(&stream)
+        self.pending.contains_key(&stream)
     }
 
     pub(super) fn len(&self) -> usize {
-        self.open.len()
+        self.pending.len()
     }
 }
 
-pub fn on_stream(message: DialBack<'_>) -> Vec<u8> {
+/// Encodes a dial-back message for a stream.
+pub fn encode_dial_back(message: DialBack<'_>) -> Vec<u8> {
     let inner = encoded(|out| message.encode(out));
     encoded(|out| StreamMessage::User(&inner).encode(out))
 }
 
-pub fn read<'a>(answer: Option<&StreamMessage<'a>>) -> Option<DialBack<'a>> {
+/// Decodes the reply on a stream as a dial-back message; `None` if it is missing or anything else.
+pub fn decode_dial_back<'a>(answer: Option<&StreamMessage<'a>>) -> Option<DialBack<'a>> {
     match answer {
         Some(StreamMessage::User(bytes)) => match GuestMessage::decode(bytes) {
             Some(Ok(GuestMessage::DialBack(dial_back))) => Some(dial_back),
@@ -129,8 +139,14 @@ mod tests {
     use crate::swim::testing::start;
     use crate::time::Time;
 
-    /// Asks a gateway, from the host 10.0.0.9, to dial this host and port.
-    fn ask(dial_backs: &mut DialBacks, cx: &mut Context<'_>, stream: u64, host: u8, port: u16) -> bool {
+    /// Requests, from 10.0.0.9, a dial-back to 10.0.0.`host`:`port`. Returns true if the gateway starts it.
+    fn request_dial_back(
+        dial_backs: &mut DialBacks,
+        cx: &mut Context<'_>,
+        stream: u64,
+        host: u8,
+        port: u16,
+    ) -> bool {
         let from = SocketAddr::from(([10, 0, 0, 9], 50_000));
         let question = DialBack {
             addr: &[10, 0, 0, host],
@@ -143,24 +159,30 @@ mod tests {
     }
 
     #[test]
-    fn a_gateway_dials_few_hosts_at_a_time_and_others_than_the_asker_only_at_its_own_port() {
+    fn dial_backs_to_third_parties_are_limited_in_number_and_to_the_gossip_port() {
         let (_, mut lab) = start(1);
         let (cx, mut dial_backs) = (&mut lab.at(Time::ZERO), DialBacks::default());
-        assert!(ask(&mut dial_backs, cx, 1, 9, 22), "the asker itself");
-        assert!(!ask(&mut dial_backs, cx, 2, 8, 22));
-        let most = ELSEWHERE_MAX as u64;
-        assert!((0..most).all(|stream| ask(&mut dial_backs, cx, 100 + stream, 8, 7946)));
-        assert!(!ask(&mut dial_backs, cx, 3, 8, 7946));
-        assert!(ask(&mut dial_backs, cx, 4, 9, 7946), "the asker itself");
+        assert!(
+            request_dial_back(&mut dial_backs, cx, 1, 9, 22),
+            "the asker itself"
+        );
+        assert!(!request_dial_back(&mut dial_backs, cx, 2, 8, 22));
+        let most = THIRD_PARTY_DIAL_BACKS_MAX as u64;
+        assert!((0..most).all(|stream| request_dial_back(&mut dial_backs, cx, 100 + stream, 8, 7946)));
+        assert!(!request_dial_back(&mut dial_backs, cx, 3, 8, 7946));
+        assert!(
+            request_dial_back(&mut dial_backs, cx, 4, 9, 7946),
+            "the asker itself"
+        );
         dial_backs.end(cx, StreamId(100), false);
-        assert!(ask(&mut dial_backs, cx, 3, 8, 7946));
+        assert!(request_dial_back(&mut dial_backs, cx, 3, 8, 7946));
     }
 
     #[test]
-    fn another_host_at_the_same_address_does_not_count_as_reached() {
+    fn a_dial_back_succeeds_only_if_the_reply_has_the_right_id() {
         let (_, mut lab) = start(1);
         let (cx, mut dial_backs) = (&mut lab.at(Time::ZERO), DialBacks::default());
-        assert!(ask(&mut dial_backs, cx, 1, 9, 7946));
+        assert!(request_dial_back(&mut dial_backs, cx, 1, 9, 7946));
         for (id, is_reached) in [(8, false), (7, true)] {
             let mut answer = Vec::new();
             DialBack {

@@ -1,4 +1,5 @@
-//! Takes the inputs that concern the path layer, and passes the others on to the failure detector.
+//! Dispatches messages, streams, exchange results and timers. The path layer handles those that concern
+//! addresses and gateways, and passes the others on to the failure detector.
 
 use std::net::SocketAddr;
 
@@ -29,19 +30,20 @@ impl Path {
             self.handle_guest_message(cx, detector.members(), from, message);
             return;
         }
-        let speaker = self.nearby.speaker(from);
+        let sender = self.nearby.announced_sender(from);
         match message {
-            Message::Ack(ack) => self.handle_ack(cx, detector, speaker, ack),
+            Message::Ack(ack) => self.handle_ack(cx, detector, sender, ack),
             _ if self.address.is_missing() => return,
-            // Serf adds gossip to its echoes.
+            // Serf piggybacks gossip on the acks that answer an address test. Learning of a member now would
+            // make this node announce an untested address.
             Message::Alive(_) if self.address.is_checking_alone(detector.members()) => return,
             Message::Ping(ping) => self.address.note_ping(cx, detector, ping),
             Message::Dead(dead) if cx.is_me(dead.node) => self.address.note_failure(cx, dead.incarnation),
             Message::Dead(dead) if dead.node == dead.from => self.gateway.note_left(cx.now, dead.node),
             _ => {}
         }
-        detector.handle_message(cx, from, speaker, message);
-        self.follow(cx, detector);
+        detector.handle_message(cx, from, sender, message);
+        self.apply_member_changes(cx, detector);
     }
 
     /// Handles a message from a guest to this gateway, or from a gateway to this guest.
@@ -63,6 +65,8 @@ impl Path {
         }
     }
 
+    /// Passes an ack to the part of the path layer that has sent the ping, or that watches this node's
+    /// address.
     pub(super) fn handle_ack(
         &mut self,
         cx: &mut Context<'_>,
@@ -70,13 +74,13 @@ impl Path {
         from: SocketAddr,
         ack: &Ack<'_>,
     ) {
-        // If another member announces this node's address, this node gets its own acks for that member.
+        // If another member announces this node's address, this node answers its own pings to that member.
         let is_own = from == cx.config.facts.socket();
         let is_local = is_own || self.address.is_local(from);
         match (cx.questions.get(ack.seq_no), self.address.via_mut()) {
-            // This node also pings itself at its two addresses.
+            // An ack from this node itself is valid only for the pings that test its own near address.
             (Some(Purpose::Nearby(announced)), _) if !is_own || announced == from => {
-                self.nearby.answered(cx, announced, ack.seq_no);
+                self.nearby.note_ack(cx, announced, ack.seq_no);
             }
             _ if is_local => {}
             (Some(Purpose::Gateway), Some(via)) => via.note_ack(from),
@@ -99,11 +103,11 @@ impl Path {
         stream: StreamId,
         message: &StreamMessage<'_>,
     ) {
-        let own = match message {
+        let guest_message = match message {
             StreamMessage::User(bytes) => GuestMessage::decode(bytes),
             _ => None,
         };
-        if let Some(Ok(GuestMessage::DialBack(dial_back))) = &own
+        if let Some(Ok(GuestMessage::DialBack(dial_back))) = &guest_message
             && let Some(answer) = self.address.reply_to_dial_back(dial_back)
         {
             cx.delegate.reply(stream, answer);
@@ -113,12 +117,12 @@ impl Path {
             return;
         }
         detector.liveness.note_message(cx, None);
-        match own {
+        match guest_message {
             Some(Ok(GuestMessage::Parcel(relayed))) => self.gateway.handle_parcel(cx, stream, &relayed),
             Some(Ok(GuestMessage::DialBack(question))) => {
                 self.gateway.handle_question(cx, stream, from, &question)
             }
-            // A guest checks whether its port takes connections.
+            // A guest checks whether its port accepts TCP connections. That needs no reply.
             Some(_) => {}
             None => {
                 match message {
@@ -131,7 +135,7 @@ impl Path {
                     _ => {}
                 }
                 detector.handle_stream(cx, from, stream, message, self.address.needs_full_list());
-                self.follow(cx, detector);
+                self.apply_member_changes(cx, detector);
             }
         }
     }
@@ -182,8 +186,8 @@ impl Path {
                 if let Some((from, stream, bytes)) =
                     via.and_then(|via| via.fetched(id, result.ok().flatten()))
                 {
-                    let mut room = Vec::new();
-                    match decode_stream(bytes, &mut room, STREAM_MESSAGE_MAX) {
+                    let mut scratch = Vec::new();
+                    match decode_stream(bytes, &mut scratch, STREAM_MESSAGE_MAX) {
                         Ok(message) => self.handle_stream(cx, detector, from, stream, &message),
                         Err(error) => cx.refuse(format_args!("a relayed stream from={from}: {error}")),
                     }
@@ -202,7 +206,7 @@ impl Path {
                 if let Some((peer, list)) = answer {
                     self.address.note_list(cx, detector, (peer, true), list);
                 }
-                self.follow(cx, detector);
+                self.apply_member_changes(cx, detector);
                 if is_join {
                     self.gateway.remember(cx, detector.members());
                 }
@@ -217,7 +221,8 @@ impl Path {
                     .set(cx.now + cx.config.profile.gossip_interval, Timer::Gossip);
             }
             Timer::Eager if self.address.is_missing() => {}
-            // After a failed check, the join waits for the timeout of the allocation.
+            // Only a node that is configured as a guest fails its join here. After a failed connectivity
+            // check, the allocation has its own timeout, after which the join goes on without a gateway.
             Timer::Join(id) if self.address.needs_port() => {
                 detector.joins.give_up(cx, JoinId(id));
             }
@@ -227,10 +232,10 @@ impl Path {
             Timer::Address => self.address.handle_timer(cx, detector),
             Timer::Dispute(_) => {
                 detector.handle_timer(cx, timer);
-                if let Some(left) = detector.liveness.vacated.take()
+                if let Some(vacated) = detector.liveness.vacated.take()
                     && self.address.is_watched()
                 {
-                    detector.reclaim_name(cx, left, self.address.is_local(left));
+                    detector.reclaim_name(cx, vacated, self.address.is_local(vacated));
                 }
             }
             Timer::DialBack(id) => self.gateway.dial_backs().end(cx, StreamId(id), false),
@@ -248,12 +253,12 @@ impl Path {
             }
             Timer::ProbeTimeout(seq_no) => {
                 if let Some(announced) = detector.prober.silent_target(cx.now, seq_no) {
-                    self.nearby.note_silence(cx, announced);
+                    self.nearby.note_probe_timeout(cx, announced);
                 }
                 detector.handle_timer(cx, timer);
             }
             timer => detector.handle_timer(cx, timer),
         }
-        self.follow(cx, detector);
+        self.apply_member_changes(cx, detector);
     }
 }

@@ -1,12 +1,13 @@
-//! Finds out which members this node reaches at an address that only hosts near them can use: that inside
-//! their site, or that of a guest in its own network (docs/internals/protocol.md#a26-addresses-for-near-hosts).
+//! Finds out which members this node reaches at a near address: a second address that only nearby hosts can
+//! use. That is a member's address inside its site, or a guest's address in its own network behind NAT
+//! (docs/internals/protocol.md#a26-addresses-for-near-hosts).
 //!
-//! Many networks have the same private addresses, so such an address counts only once the member has answered
-//! there to its name. Programs on this host then use it.
+//! Many networks use the same private addresses, so a near address is trusted only once the member has acked
+//! a ping to its name there. Programs on this host then use it.
 //!
-//! Gossip takes the address inside a site only while the announced address does not answer. All other parts
-//! know a member by its announced address alone. The address of a packet is replaced when the packet leaves
-//! ([`Nearby::route`]) and when it arrives ([`Nearby::speaker`]).
+//! Gossip uses the address inside a site only while the announced address does not answer. All other modules
+//! know a member by its announced address alone. The address of a packet is translated when the packet leaves
+//! ([`Nearby::route`]) and when it arrives ([`Nearby::announced_sender`]).
 
 mod near_member;
 
@@ -23,15 +24,15 @@ use crate::swim::members::{Facts, Members};
 use crate::swim::{Context, Egress, encoded};
 use crate::wire::message::Ping;
 use crate::wire::near::has_own_tag;
-use near_member::{Finding, NearMember};
+use near_member::{NearMember, RoundResult};
 
-/// The average number of members that are asked in a probe interval, until each has answered.
-const ASKED: f64 = 100.0;
+/// The average number of members that are pinged in a probe interval while their near address is untested.
+const PINGED_PER_INTERVAL: f64 = 100.0;
 
-/// After an answer, a member is asked this number of times less often.
-const SELDOM: f64 = 20.0;
+/// A member whose near address has a test result is pinged less often by this factor.
+const RETEST_SLOWDOWN: f64 = 20.0;
 
-/// Answers the question at which address programs on this host, and this node, reach a member.
+/// Tracks the near addresses of members, and decides whether programs on this host and gossip use them.
 #[derive(Debug, Default)]
 pub struct Nearby {
     /// The digest of the member list against which `routes` was last checked.
@@ -41,50 +42,57 @@ pub struct Nearby {
     routes: BTreeMap<SocketAddr, NearMember>,
     /// The announced address for each address inside the site.
     announced: BTreeMap<SocketAddr, SocketAddr>,
-    /// The live members that have taken the address of a member with a route. If such a member goes, the other
-    /// one may need its route again.
+    /// The live members that have taken over the announced address of a member with a route. If such a
+    /// successor fails or moves, the earlier member may need its route again.
     successors: BTreeMap<SocketAddr, Arc<str>>,
-    /// True if messages that wait for a route may have one.
-    has_decided: bool,
-    /// True if the log has said that gossip takes an address inside the site.
-    has_told: bool,
+    /// True if a route has been decided or removed, so that waiting messages should be retried.
+    has_new_decision: bool,
+    /// True once it was logged that gossip uses an address inside the site.
+    has_logged_detour: bool,
+    /// A counter that grows when a near address starts or stops working, or an announced one falls silent or
+    /// recovers.
     changes: u64,
 }
 
 impl Nearby {
-    /// Pings some of the members that have such an address. Call this once in each probe interval.
+    /// Pings a random sample of the members that have a near address. Call this once in each probe interval.
     pub fn tick(&mut self, cx: &mut Context<'_>, members: &mut Members) {
         let digest = Some(members.digest());
         if std::mem::replace(&mut self.digest, digest) != digest {
-            self.review(cx, members);
+            self.correct_stale_routes(cx, members);
         }
-        let living = self.routes.iter().filter(|(_, route)| route.is_living());
-        let living: Vec<SocketAddr> = living.map(|(&announced, _)| announced).collect();
-        let chance = ASKED / living.len() as f64;
-        for announced in living {
-            let is_due = self.change(announced, |route| {
+        let live = self.routes.iter().filter(|(_, route)| route.is_live());
+        let live: Vec<SocketAddr> = live.map(|(&announced, _)| announced).collect();
+        let chance = PINGED_PER_INTERVAL / live.len() as f64;
+        for announced in live {
+            let is_due = self.modify_route(announced, |route| {
                 if !route.is_idle() {
                     return false;
                 }
-                route.close(cx);
-                cx.rng.random::<f64>() < if route.is_known() { chance / SELDOM } else { chance }
+                route.close_round(cx);
+                cx.rng.random::<f64>()
+                    < if route.has_test_result() {
+                        chance / RETEST_SLOWDOWN
+                    } else {
+                        chance
+                    }
             });
             if is_due == Some(true) {
-                self.ask(cx, announced, false);
+                self.start_ping_round(cx, announced, false);
             }
         }
     }
 
-    /// Finds all members with an address that this host may be able to use. Members that this node tries to
-    /// join count, too.
-    pub fn find(&mut self, cx: &mut Context<'_>, members: &mut Members) {
+    /// Recomputes the routes to all members whose near address this host may be able to use. That includes
+    /// the failed members that this node tries to rejoin.
+    pub fn rebuild_routes(&mut self, cx: &mut Context<'_>, members: &mut Members) {
         self.digest = Some(members.digest());
-        self.find_at(cx, members, |_| true);
+        self.rebuild_routes_at(cx, members, |_| true);
     }
 
-    /// Corrects the routes whose members have gone or moved. [`Nearby::note`] has handled all other changes, so a node
-    /// without routes has nothing to do.
-    fn review(&mut self, cx: &mut Context<'_>, members: &Members) {
+    /// Corrects the routes whose members have failed, left or moved. [`Nearby::note_member`] has handled all
+    /// other changes, so a node without routes has nothing to do.
+    fn correct_stale_routes(&mut self, cx: &mut Context<'_>, members: &Members) {
         let lives_at = |name: &str, at: SocketAddr| {
             let record = members.by_name(name);
             record.is_some_and(|record| !record.state.is_gone() && record.facts.socket() == at)
@@ -92,7 +100,7 @@ impl Nearby {
         let sought =
             LazyCell::new(|| BTreeSet::from_iter(cx.delegate.sought().iter().map(|facts| facts.socket())));
         let routes = self.routes.iter().filter(|(at, route)| {
-            if route.is_living() {
+            if route.is_live() {
                 !lives_at(&route.name, **at)
             } else {
                 !sought.contains(at)
@@ -104,21 +112,26 @@ impl Nearby {
             .chain(vacated.map(|(at, _)| *at))
             .collect();
         if !stale.is_empty() {
-            self.find_at(cx, members, |at| stale.contains(at));
+            self.rebuild_routes_at(cx, members, |at| stale.contains(at));
         }
     }
 
-    /// Like [`Nearby::find`], for the announced addresses for which `counts` returns true.
-    fn find_at(&mut self, cx: &mut Context<'_>, members: &Members, counts: impl Fn(&SocketAddr) -> bool) {
-        self.successors.retain(|at, _| !counts(at));
+    /// Like [`Nearby::rebuild_routes`], but only for the announced addresses that `is_selected` accepts.
+    fn rebuild_routes_at(
+        &mut self,
+        cx: &mut Context<'_>,
+        members: &Members,
+        is_selected: impl Fn(&SocketAddr) -> bool,
+    ) {
+        self.successors.retain(|at, _| !is_selected(at));
         let mut known = BTreeMap::new();
         let sought = cx.delegate.sought();
         let living = members.iter().filter(|record| !record.state.is_gone());
-        // A living member comes last, because it may have the address of a failed one.
+        // Live members come last and win, because one may have the address of a failed member.
         let all = sought.iter().map(|facts| (facts, false));
         for (facts, is_living) in all.chain(living.map(|record| (&record.facts, true))) {
             let at = facts.socket();
-            if counts(&at) && (has_own_tag(&facts.meta) || known.contains_key(&at)) {
+            if is_selected(&at) && (has_own_tag(&facts.meta) || known.contains_key(&at)) {
                 let earlier = known.insert(at, (facts, is_living));
                 if is_living && earlier.is_some() {
                     self.successors.insert(at, Arc::clone(&facts.name));
@@ -128,78 +141,88 @@ impl Nearby {
         let outdated = self
             .routes
             .keys()
-            .filter(|at| counts(at) && !known.contains_key(at));
+            .filter(|at| is_selected(at) && !known.contains_key(at));
         for announced in outdated.copied().collect::<Vec<_>>() {
             self.remove(cx, announced);
         }
         let mut known: Vec<_> = known.into_values().collect();
         known.sort_by_key(|(_, is_living)| *is_living);
         for (facts, is_living) in known {
-            self.list(cx, members, facts, is_living);
+            self.update_route(cx, members, facts, is_living);
         }
     }
 
-    /// Call this when a live member has announced these facts.
-    pub fn note(&mut self, cx: &mut Context<'_>, members: &Members, facts: &Facts) {
+    /// Updates the route to a live member that has announced these facts.
+    pub fn note_member(&mut self, cx: &mut Context<'_>, members: &Members, facts: &Facts) {
         let at = facts.socket();
         if self.routes.get(&at).is_some_and(|route| route.name != facts.name) {
             self.successors.insert(at, Arc::clone(&facts.name));
         }
-        self.list(cx, members, facts, true);
+        self.update_route(cx, members, facts, true);
     }
 
-    /// Makes, keeps or removes the route to the member with these facts.
-    fn list(&mut self, cx: &mut Context<'_>, members: &Members, facts: &Facts, is_living: bool) {
+    /// Creates, keeps or removes the route to the member with these facts.
+    fn update_route(&mut self, cx: &mut Context<'_>, members: &Members, facts: &Facts, is_live: bool) {
         let announced = facts.socket();
         let near = members.own().and_then(|own| route_to(&own.facts, facts));
         let is_same = |known: &NearMember| {
-            let parts = |route: &NearMember| (Arc::clone(&route.name), route.at, route.takes_gossip);
+            let parts = |route: &NearMember| (Arc::clone(&route.name), route.near_addr, route.allows_gossip);
             near.as_ref().map(parts) == Some(parts(known))
         };
         if !self.routes.get(&announced).is_some_and(is_same) {
             self.remove(cx, announced);
         }
         let Some(near) = near else { return };
-        if near.takes_gossip {
-            self.announced.insert(near.at, announced);
+        if near.allows_gossip {
+            self.announced.insert(near.near_addr, announced);
         }
         self.routes.entry(announced).or_insert(near);
-        self.change(announced, |route| route.set_living(is_living));
+        self.modify_route(announced, |route| route.set_live(is_live));
     }
 
     fn remove(&mut self, cx: &mut Context<'_>, announced: SocketAddr) {
         let Some(mut route) = self.routes.remove(&announced) else {
             return;
         };
-        self.changes += u64::from(route.works());
-        self.has_decided = true;
-        route.close(cx);
-        if self.announced.get(&route.at) == Some(&announced) {
-            self.announced.remove(&route.at);
+        self.changes += u64::from(route.near_addr_works());
+        self.has_new_decision = true;
+        route.close_round(cx);
+        if self.announced.get(&route.near_addr) == Some(&announced) {
+            self.announced.remove(&route.near_addr);
         }
     }
 
-    /// Changes the route to the member with this address, if there is one, and notes the consequences.
-    fn change<T>(&mut self, announced: SocketAddr, change: impl FnOnce(&mut NearMember) -> T) -> Option<T> {
+    /// Applies `change` to the route for the address `announced`, if there is one, and updates the change
+    /// counter and the flag for waiting messages.
+    fn modify_route<T>(
+        &mut self,
+        announced: SocketAddr,
+        change: impl FnOnce(&mut NearMember) -> T,
+    ) -> Option<T> {
         let route = self.routes.get_mut(&announced)?;
-        let before = (route.works(), route.is_silent());
+        let before = (route.near_addr_works(), route.answers_only_nearby());
         let was_undecided = route.is_undecided();
         let result = change(route);
-        self.changes += u64::from((route.works(), route.is_silent()) != before);
-        self.has_decided |= was_undecided && !route.is_undecided();
+        self.changes += u64::from((route.near_addr_works(), route.answers_only_nearby()) != before);
+        self.has_new_decision |= was_undecided && !route.is_undecided();
         Some(result)
     }
 
-    /// Pings a member at its near address, and also at the announced one if gossip has the choice.
-    fn ask(&mut self, cx: &mut Context<'_>, announced: SocketAddr, follows_silence: bool) {
-        let ask =
-            |route: &mut NearMember| (Arc::clone(&route.name), route.ask(cx, announced, follows_silence));
-        let Some((name, pings)) = self.change(announced, ask) else {
+    /// Pings a member at its near address, and also at the announced one if gossip may use either.
+    fn start_ping_round(&mut self, cx: &mut Context<'_>, announced: SocketAddr, is_after_failed_probe: bool) {
+        let ask = |route: &mut NearMember| {
+            (
+                Arc::clone(&route.name),
+                route.start_round(cx, announced, is_after_failed_probe),
+            )
+        };
+        let Some((name, pings)) = self.modify_route(announced, ask) else {
             return;
         };
         for (to, seq_no) in pings {
-            // Without an address, the ack comes back to where this host speaks from. The sender's name makes the
-            // ping longer than the ack, which a member needs to answer an unknown address.
+            // Without a source address in the ping, the ack goes to the packet's source. The sender's name
+            // makes the ping longer than the ack, which a member requires before it answers an unknown
+            // address.
             let ping = Ping {
                 seq_no,
                 node: &name,
@@ -210,96 +233,113 @@ impl Nearby {
         }
     }
 
-    /// Notes that the member with this address has answered to its name.
-    pub fn answered(&mut self, cx: &mut Context<'_>, announced: SocketAddr, seq_no: u32) {
+    /// Records the ack of the ping `seq_no` to the member that announces `announced`.
+    pub fn note_ack(&mut self, cx: &mut Context<'_>, announced: SocketAddr, seq_no: u32) {
         cx.questions.close(seq_no);
-        self.change(announced, |route| route.answered(seq_no));
+        self.modify_route(announced, |route| route.note_ack(seq_no));
     }
 
-    /// Called when the pings to the member with this address have had their time.
+    /// Evaluates the pings to the member that announces `announced`, after their timeout.
     pub fn end_round(&mut self, cx: &Context<'_>, announced: SocketAddr) {
-        match self.change(announced, |route| route.end_round(cx.now)).flatten() {
-            // One router leads to the announced addresses of all neighbours. If each of them had to fail a probe
-            // first, the neighbours would declare each other failed meanwhile.
-            Some(Finding::Broken) => {
+        match self
+            .modify_route(announced, |route| route.end_round(cx.now))
+            .flatten()
+        {
+            // The announced addresses of all neighbours are behind one router, so retest them all. If each
+            // had to fail a probe first, the neighbours would declare each other failed meanwhile.
+            Some(RoundResult::RouteBroken) => {
                 for route in self.routes.values_mut() {
-                    route.doubt();
+                    route.require_retest();
                 }
             }
-            Some(Finding::Silent) if !self.has_told && announced != cx.config.facts.socket() => {
-                self.has_told = true;
-                let NearMember { name, at, .. } = &self.routes[&announced];
+            Some(RoundResult::AnnouncedSilent)
+                if !self.has_logged_detour && announced != cx.config.facts.socket() =>
+            {
+                self.has_logged_detour = true;
+                let NearMember {
+                    name, near_addr: at, ..
+                } = &self.routes[&announced];
                 info!(target: "memberlist", "{name} does not answer this host at {announced}, so gossip goes to \
                     {at}. The same applies to other such hosts in this site");
             }
-            Some(Finding::Silent) | None => {}
+            Some(RoundResult::AnnouncedSilent) | None => {}
         }
     }
 
-    /// Call this when the member with this address has not answered the direct ping of a probe.
-    pub fn note_silence(&mut self, cx: &mut Context<'_>, announced: SocketAddr) {
+    /// Pings both addresses of a member that has not acked the direct ping of a probe at its announced
+    /// address.
+    pub fn note_probe_timeout(&mut self, cx: &mut Context<'_>, announced: SocketAddr) {
         if self.routes.get(&announced).is_some_and(NearMember::is_direct) {
-            self.ask(cx, announced, true);
+            self.start_ping_round(cx, announced, true);
         }
     }
 
-    /// The address to which a datagram or a stream for `to` goes. `None` if the message has to wait: ask again
-    /// when [`Nearby::take_decided`] returns true.
+    /// Returns the destination for a datagram or stream to the announced address `to`. `None` if the message
+    /// must wait for a ping: call this again when [`Nearby::take_decided`] returns true.
     pub fn route(&mut self, cx: &mut Context<'_>, to: SocketAddr) -> Option<SocketAddr> {
-        let Some(route) = self.routes.get(&to).filter(|route| route.takes_gossip) else {
+        let Some(route) = self.routes.get(&to).filter(|route| route.allows_gossip) else {
             return Some(to);
         };
         if route.wants_round(cx.now) {
-            self.ask(cx, to, false);
+            self.start_ping_round(cx, to, false);
         }
         let route = &self.routes[&to];
-        (!route.is_undecided()).then_some(if route.is_detour() { route.at } else { to })
+        (!route.is_undecided()).then_some(if route.uses_near_addr() {
+            route.near_addr
+        } else {
+            to
+        })
     }
 
-    /// Returns true if a message that had to wait may have a route since the last call.
+    /// Returns true if a route has been decided since the last call, so that waiting messages should be
+    /// retried.
     pub fn take_decided(&mut self) -> bool {
-        std::mem::take(&mut self.has_decided)
+        std::mem::take(&mut self.has_new_decision)
     }
 
-    /// The announced address of the member that has sent a datagram from this address.
-    pub fn speaker(&self, from: SocketAddr) -> SocketAddr {
-        self.announced_if(from, NearMember::works)
+    /// Translates the source address of a datagram to the address that its sender announces.
+    pub fn announced_sender(&self, from: SocketAddr) -> SocketAddr {
+        self.announced_if(from, NearMember::near_addr_works)
     }
 
-    /// The address for which [`Nearby::route`] has chosen this one.
-    pub fn addressee(&self, to: SocketAddr) -> SocketAddr {
-        self.announced_if(to, NearMember::is_detour)
+    /// The inverse of [`Nearby::route`]: translates a destination back to the member's announced address.
+    pub fn announced_recipient(&self, to: SocketAddr) -> SocketAddr {
+        self.announced_if(to, NearMember::uses_near_addr)
     }
 
-    fn announced_if(&self, at: SocketAddr, counts: fn(&NearMember) -> bool) -> SocketAddr {
+    /// The announced address for the near address `at` if its route satisfies `applies`; otherwise `at`
+    /// itself.
+    fn announced_if(&self, at: SocketAddr, applies: fn(&NearMember) -> bool) -> SocketAddr {
         let announced = self.announced.get(&at).copied();
-        let counts = |announced: &SocketAddr| self.routes.get(announced).is_some_and(counts);
-        announced.filter(counts).unwrap_or(at)
+        let applies = |announced: &SocketAddr| self.routes.get(announced).is_some_and(applies);
+        announced.filter(applies).unwrap_or(at)
     }
 
-    /// The addresses that work, by the name of the member. This node may be one of them.
+    /// The near addresses that work, each with its member's name. This node may be one of these members.
     pub fn addresses(&self) -> impl Iterator<Item = (&Arc<str>, SocketAddr)> {
-        let working = self.routes.values().filter(|route| route.works());
-        working.map(|route| (&route.name, route.at))
+        let working = self.routes.values().filter(|route| route.near_addr_works());
+        working.map(|route| (&route.name, route.near_addr))
     }
 
-    /// Returns true if a member's announced address has not answered its last ping.
+    /// Returns true if a member answers at its near address, but not at its announced one.
     pub fn is_silent(&self, announced: SocketAddr) -> bool {
-        self.routes.get(&announced).is_some_and(NearMember::is_silent)
+        self.routes
+            .get(&announced)
+            .is_some_and(NearMember::answers_only_nearby)
     }
 
-    /// Grows when [`Nearby::addresses`] changes.
+    /// A counter that grows whenever [`Nearby::addresses`] or [`Nearby::is_silent`] changes.
     pub fn changes(&self) -> u64 {
         self.changes
     }
 
-    /// The number of members that have such an address.
+    /// The number of members that have a near address for this host.
     pub fn len(&self) -> usize {
         self.routes.len()
     }
 }
 
-/// A new route from the node with the facts `own` to a member, if the two hosts are near each other.
+/// Creates the route from the node `own` to `member`, if both are in the same site or network.
 fn route_to(own: &Facts, member: &Facts) -> Option<NearMember> {
     let (at, takes_gossip) = near_address(own, member)?;
     Some(NearMember::new(&member.name, at, takes_gossip))
@@ -323,11 +363,13 @@ mod tests {
         meta
     }
 
-    /// The number of addresses that work after a probe interval, and whether the member was asked in it.
-    fn working(swim: &mut Swim, lab: &mut Lab, now: &mut Time, answers: bool) -> (usize, bool) {
+    /// Runs one probe interval, in which the member acks at its near address if `answers` is true. Returns
+    /// the number of working near addresses, and whether the member was pinged.
+    fn run_probe_interval(swim: &mut Swim, lab: &mut Lab, now: &mut Time, answers: bool) -> (usize, bool) {
         let inside = "10.1.0.5:7946".parse().expect("an address");
         let announced = "10.0.0.2:7946".parse().expect("an address");
-        swim.path.follow(&mut lab.at(*now), &mut swim.detector);
+        swim.path
+            .apply_member_changes(&mut lab.at(*now), &mut swim.detector);
         swim.path
             .nearby
             .tick(&mut lab.at(*now), &mut swim.detector.liveness.view.members);
@@ -349,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_counts_from_an_answer_until_some_pings_are_in_vain() {
+    fn a_near_address_works_from_its_first_ack_until_five_pings_fail() {
         let (mut swim, mut lab) = start(1);
         let own = meta(&[("dc", "east")]);
         swim.set_meta(&mut lab.at(Time::ZERO), own, Token(1));
@@ -360,14 +402,14 @@ mod tests {
             .liveness
             .handle_alive(&mut lab.at(Time::ZERO), &member);
         let mut now = Time::ZERO;
-        let mut next = |answers| working(&mut swim, &mut lab, &mut now, answers);
+        let mut next = |answers| run_probe_interval(&mut swim, &mut lab, &mut now, answers);
         assert_eq!(
             [next(false), next(false), next(true)],
             [(0, true), (0, true), (1, true)]
         );
-        // The next question comes seldom, and the ones after a lost answer at once.
+        // A working address is pinged rarely, but after a lost ping in every interval.
         while next(false) == (1, false) {}
-        for _ in 1..near_member::PINGS {
+        for _ in 1..near_member::UNANSWERED_PINGS_MAX {
             assert_eq!(next(false), (1, true));
         }
         assert_eq!(next(false).0, 0);

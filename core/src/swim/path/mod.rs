@@ -1,16 +1,28 @@
-//! The path layer: how a packet reaches a member, and how members reach this node (docs/internals/networking.md#the-path-layer).
+//! The path layer sits below the failure detector. It decides how a packet reaches a member, and at which
+//! address members reach this node (docs/internals/networking.md#the-path-layer).
 //!
 //! | file | what it decides |
 //! | --- | --- |
 //! | `address` | which address this node announces, and whether members reach it there |
-//! | `dial_back` | whether this gateway reaches a host that asks |
-//! | `client`, `allocation` | which gateways this guest uses, and its port at each |
+//! | `dial_back` | whether this gateway can connect to a host that asks for a connectivity check |
+//! | `client`, `allocation` | which gateways this guest uses, and which port it has at each |
 //! | `tunnel` | whether a guest's datagrams go by UDP or over TCP |
 //! | `server` | which ports this gateway allocates, and what it relays |
-//! | `local` | at which of its two addresses a nearby member answers |
+//! | `local` | whether a member of the same site or network answers at its announced or its near address |
 //! | `inputs` | which inputs are for this layer, and which go on to the failure detector |
 //!
-//! Relaying follows the ideas of TURN (RFC 8656), but not its wire format.
+//! Relaying follows the ideas of TURN (RFC 8656), but not its wire format. The files share these terms:
+//!
+//! | term | meaning |
+//! | --- | --- |
+//! | announced address | the address in a member's alive message, by which the failure detector knows it |
+//! | near address | a member's second address, which only hosts of its site or network can use |
+//! | gateway, guest | a relay, and a host behind NAT that announces a port of that relay as its address |
+//! | allocation | the port that a gateway reserves for a guest |
+//! | refresh | a guest's request (`Visit`) to create or renew an allocation; the response is a `Welcome` |
+//! | spare | a guest's allocation at a second gateway, for failover |
+//! | tunnel | a TCP connection that carries a guest's datagrams where UDP is blocked |
+//! | dial-back | a gateway's TCP connection to a host, which tests whether the host is reachable |
 
 pub mod address;
 mod allocation;
@@ -40,21 +52,23 @@ pub(super) struct Path {
 }
 
 impl Path {
-    /// The address to which a message for `to` goes, or `None` if the message has to wait.
+    /// Returns the destination for a message to the announced address `to`, or `None` if the message must
+    /// wait until a ping shows which of the member's addresses works.
     pub fn route(&mut self, cx: &mut Context<'_>, to: SocketAddr) -> Option<SocketAddr> {
         match self.address.via() {
-            // A gateway knows its guest by the source address of the guest's packets.
+            // A gateway identifies a guest by the source address of its packets, so a guest never switches.
             Some(_) => Some(to),
             None => self.nearby.route(cx, to),
         }
     }
 
-    /// Returns true if the detector may gossip.
+    /// Returns true if the failure detector may gossip. It must not until this node's address is settled.
     pub fn may_announce(&self, detector: &Detector) -> bool {
         self.address.may_announce(detector.members())
     }
 
-    /// Notes that the tunnel to a gateway has opened or closed.
+    /// Records that the tunnel to `gateway` has opened or closed. A new tunnel triggers a push/pull, because
+    /// no gossip has arrived while it was down.
     pub fn note_tunnel(
         &mut self,
         cx: &mut Context<'_>,
@@ -70,16 +84,18 @@ impl Path {
         }
     }
 
-    /// Call this when this node has announced new tags. They decide which members are nearby.
+    /// Recomputes which members have a usable near address. Call this when this node's own tags have changed.
     pub fn note_own_tags(&mut self, cx: &mut Context<'_>, detector: &mut Detector) {
-        self.nearby.find(cx, &mut detector.liveness.view.members);
+        self.nearby
+            .rebuild_routes(cx, &mut detector.liveness.view.members);
     }
 
-    /// Takes the records that have changed in the detector. Call this after the detector has handled an input.
-    pub fn follow(&mut self, cx: &mut Context<'_>, detector: &mut Detector) {
+    /// Applies the detector's member changes to the near addresses. Call this after the detector has handled
+    /// an input.
+    pub fn apply_member_changes(&mut self, cx: &mut Context<'_>, detector: &mut Detector) {
         let view = &mut detector.liveness.view;
         while let Some(facts) = view.changed.pop_front() {
-            self.nearby.note(cx, &view.members, &facts);
+            self.nearby.note_member(cx, &view.members, &facts);
         }
     }
 }

@@ -1,4 +1,5 @@
-//! A released interface to the connectivity check of one address. The node itself no longer uses it.
+//! The connectivity check of a single address, which shows whether a host needs a gateway. It is kept because
+//! it is a released interface; the node itself uses the `address` module.
 
 use std::net::SocketAddr;
 
@@ -11,77 +12,83 @@ use crate::wire::message::{PushPull, StreamMessage};
 
 /// Finds out whether this node needs a gateway.
 #[derive(Debug, Default)]
-pub struct Need(Step);
+pub struct Need(CheckState);
 
 #[derive(Debug, Default)]
-enum Step {
+enum CheckState {
     #[default]
-    Over,
-    Open {
+    Finished,
+    Pending {
         is_silent: bool,
     },
-    Asking(Box<Check>),
+    Checking(Box<Check>),
     Allocating,
 }
 
 impl Need {
-    /// Lets the next join begin with the check. With `is_silent`, the node announces nothing until then.
+    /// Makes the next join begin with the check. With `is_silent`, the node sends no gossip until then.
     pub fn open(&mut self, is_silent: bool) {
-        self.0 = Step::Open { is_silent };
+        self.0 = CheckState::Pending { is_silent };
     }
 
-    /// Returns true if this node must announce nothing yet.
+    /// Returns true if this node must not gossip yet.
     pub fn is_silent(&self) -> bool {
-        !matches!(self.0, Step::Over | Step::Open { is_silent: false })
+        !matches!(
+            self.0,
+            CheckState::Finished | CheckState::Pending { is_silent: false }
+        )
     }
 
     /// Ends the check.
     pub fn end(&mut self) {
-        self.0 = Step::Over;
+        self.0 = CheckState::Finished;
     }
 
-    /// Returns true if no check is open.
+    /// Returns true if no check is pending or running.
     pub fn is_over(&self) -> bool {
-        matches!(self.0, Step::Over)
+        matches!(self.0, CheckState::Finished)
     }
 
-    /// Returns how far joins may go.
+    /// Returns whether joins may exchange states, only read member lists, or must wait.
     pub fn way(&self) -> JoinMode {
         match self.0 {
-            Step::Over => JoinMode::Open,
-            Step::Open { .. } => JoinMode::ReadOnly,
-            Step::Asking(_) | Step::Allocating => JoinMode::Closed,
+            CheckState::Finished => JoinMode::Open,
+            CheckState::Pending { .. } => JoinMode::ReadOnly,
+            CheckState::Checking(_) | CheckState::Allocating => JoinMode::Closed,
         }
     }
 
-    /// Reads the first member list, and asks the gateways in it.
+    /// Handles the first member list of a join: asks the gateways in it to dial this node back.
     pub fn read(&mut self, cx: &mut Context<'_>, list: &PushPull<'_>) {
-        if let Step::Open { .. } = self.0 {
+        if let CheckState::Pending { .. } = self.0 {
             let own = &cx.config.facts;
             let survey = Survey::from_list(cx, own.socket(), list);
             let home = (own.addr, own.port);
             self.0 = if survey.gateways.is_empty() {
-                Step::Over
+                CheckState::Finished
             } else {
-                Step::Asking(Box::new(Check::begin(cx, survey, vec![(home, Quorum::One)])))
+                CheckState::Checking(Box::new(Check::begin(cx, survey, vec![(home, Quorum::One)])))
             };
         }
     }
 
-    /// Handles a dial-back. Returns the answer to it if this node has asked a gateway to dial.
+    /// Handles an incoming dial-back. If this check has requested it, ends the check and returns the reply.
     pub fn recognise(&mut self, dial_back: &DialBack<'_>) -> Option<Vec<u8>> {
-        let Step::Asking(check) = &self.0 else { return None };
+        let CheckState::Checking(check) = &self.0 else {
+            return None;
+        };
         check.reply_to_dial_back(dial_back).inspect(|_| self.end())
     }
 
-    /// Handles a gateway's answer, or `None` if the gateway is silent. Returns the gateway that this node has to use.
+    /// Handles a gateway's result; `answer` is `None` if none came. Returns the gateway to use, if the check
+    /// has ended and found this node unreachable.
     pub fn answered(
         &mut self,
         cx: &mut Context<'_>,
         gateway: SocketAddr,
         answer: Option<&StreamMessage<'_>>,
     ) -> Option<SocketAddr> {
-        let Step::Asking(check) = &mut self.0 else {
+        let CheckState::Checking(check) = &mut self.0 else {
             return None;
         };
         let id = check.ids().next()?;
@@ -95,13 +102,13 @@ impl Need {
         } else {
             None
         };
-        self.0 = gateway.map_or(Step::Over, |_| Step::Allocating);
+        self.0 = gateway.map_or(CheckState::Finished, |_| CheckState::Allocating);
         gateway
     }
 
-    /// Handles the end of the wait for a port. Returns true if this node has to join without one.
+    /// Handles the timeout of the allocation. Returns true if this node has to join without a gateway.
     pub fn give_up(&mut self) -> bool {
-        let was_allocating = matches!(self.0, Step::Allocating);
+        let was_allocating = matches!(self.0, CheckState::Allocating);
         if was_allocating {
             self.end();
         }

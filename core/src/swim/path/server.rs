@@ -1,13 +1,15 @@
 //! This node as a gateway: a relay that allocates ports to guests, which are hosts behind NAT.
 //!
-//! A guest sends requests to the gateway's gossip port, and announces its allocated port as its address. The endpoint
-//! relays what arrives at that port to the source address of those requests.
+//! A guest sends periodic requests (refreshes) to the gateway's gossip port, and announces its allocated port
+//! as its address. The endpoint relays what arrives at that port to the source address of those requests,
+//! which is called the guest's route.
 //!
 //! * The port belongs to the guest's name. It stays with the guest when the guest moves to another network, and when the
 //!   gateway restarts.
-//! * Before the gateway sends packets to another address, a guest must answer there: a recorded packet cannot.
-//! * If another process with the name of a guest comes, the gateway first asks the known one. While that one answers,
-//!   it keeps the port.
+//! * Before the route changes, the guest must return a cookie from the new address. So a replayed request
+//!   cannot divert its traffic.
+//! * If another process claims a guest's name, the gateway first asks the known process for a refresh. As
+//!   long as that one answers, it keeps the port.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -30,34 +32,36 @@ use crate::wire::ext::{DialBack, GuestMessage, Parcel, Visit, Welcome};
 use crate::wire::message::{Message, StreamMessage};
 use crate::wire::{GUEST, has_tag};
 
-/// A guest that has been silent for so long has no route back: its router has forgotten the gateway.
-const SILENT: Duration = Duration::from_secs(180);
+/// A guest's route expires after this time without a refresh, because its NAT mapping has expired too.
+const ROUTE_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// A guest that is asked has so long to answer, on top of the profile's `probe_timeout`.
-const ANSWER: Duration = Duration::from_millis(200);
+/// The time, in addition to `probe_timeout`, in which a guest must answer when another process claims its
+/// name.
+const CLAIM_GRACE: Duration = Duration::from_millis(200);
 
-/// The longest time for which a port waits for a guest that is gone but has not left the cluster. Members forget it after
-/// that time as well.
-const KEPT: Duration = Duration::from_secs(24 * 3600);
+/// How long a port stays reserved for a guest that is offline but has not left the cluster. Members forget a
+/// failed member after the same time.
+const PORT_RETENTION: Duration = Duration::from_secs(24 * 3600);
 
-/// Streams that wait for a guest to fetch them. Members seldom dial each other, but long answers to a query of the guest
-/// come at once.
+/// The limit for open relayed streams to one guest. Members seldom dial each other, but the long responses to
+/// a guest's query all arrive at once.
 const RELAYED_STREAMS_MAX: usize = 128;
 
-/// How often a gateway tells each guest to move. The copies leave at once, because the process may be about to exit.
-const END_NOTICE_COPIES: usize = 3;
+/// How many copies of the shutdown notice each guest gets. All are sent at once, because the process may be
+/// about to exit.
+const SHUTDOWN_NOTICE_COPIES: usize = 3;
 
 /// The limits of a gateway.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GatewayLimits {
-    /// The ports for guests, one for each.
+    /// The range of ports to allocate, one for each guest.
     pub ports: RangeInclusive<u16>,
-    /// The bytes that pass to each guest in a second.
+    /// The maximum number of bytes per second that are relayed to each guest.
     pub rate: u64,
 }
 
-/// A guest refreshes a spare port every 15 s. After three missed refreshes it has departed.
-const SPARE_SILENT: Duration = Duration::from_secs(50);
+/// A spare port counts as departed after this time, in which its guest has missed three refreshes of 15 s.
+const SPARE_TIMEOUT: Duration = Duration::from_secs(50);
 
 /// The allocated ports of a gateway, by their use.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -71,91 +75,91 @@ pub struct GuestCounts {
     pub departed: usize,
 }
 
-/// A port that is kept for a guest.
+/// The allocation of one port, and the guest that owns it.
 #[derive(Debug)]
 struct Guest {
     name: Arc<str>,
-    /// Which process of that name it is.
-    id: u64,
-    /// The number of its last request.
-    number: u32,
-    /// Whether the driver listens there.
+    /// The random id of the guest's process, which tells apart two processes with the same name.
+    process_id: u64,
+    /// The sequence number of the guest's last refresh.
+    refresh_number: u32,
+    /// True once the driver listens on the port.
     is_open: bool,
-    /// The address from which the guest speaks, once it has answered there.
+    /// The source address of the guest's refreshes, once it has returned a cookie from there.
     route: Option<SocketAddr>,
-    /// When it last did.
-    heard: Time,
-    /// When it last left the cluster.
-    left: Option<Time>,
-    /// A host that speaks for it from another address.
+    /// When the last refresh was accepted.
+    refreshed_at: Time,
+    /// When the guest last left the cluster.
+    left_at: Option<Time>,
+    /// A host that requests this guest's port from another address than `route`.
     claimant: Option<Claimant>,
-    /// The datagrams that have passed to it.
-    passed: Flow,
-    /// Those that it has sent to others over a connection.
-    sent: Flow,
+    /// Limits the datagrams that are relayed to the guest.
+    inbound: RateWindow,
+    /// Limits the datagrams that the guest sends to members through its tunnel.
+    outbound: RateWindow,
 }
 
-/// The bytes that have passed since a time.
+/// A rate limiter: the start of the current one-second window, and the bytes counted in it.
 #[derive(Clone, Copy, Debug)]
-struct Flow(Time, u64);
+struct RateWindow(Time, u64);
 
-/// Speaks for a guest from another address than the known one.
+/// A host that requests a guest's port from a new address. It may be the guest itself, after a move.
 #[derive(Clone, Copy, Debug)]
 struct Claimant {
     from: SocketAddr,
-    /// Shows that it gets answers there.
-    pass: u64,
-    /// When the known guest was asked whether it is still there.
-    asked: Option<Time>,
+    /// The random cookie that the host must return, to prove that it receives packets at `from`.
+    cookie: u64,
+    /// When the port's current owner was asked to show that it is still alive.
+    owner_asked_at: Option<Time>,
 }
 
-/// A stream to a guest.
+/// A TCP stream that has arrived at a guest's port, and waits for the guest to fetch or answer its message.
 #[derive(Debug)]
 struct RelayedStream {
     port: u16,
-    /// `None` if its message has no answer.
+    /// The stream on which the sender waits for a reply; `None` if the message needs none.
     stream: Option<StreamId>,
     from: SocketAddr,
-    /// Its message, until the guest fetches it.
+    /// The encoded message. It is empty once the guest has fetched it.
     message: Vec<u8>,
-    until: Time,
+    expires_at: Time,
 }
 
-/// Keeps ports for guests.
+/// Allocates ports to guests, and decides which datagrams and streams are relayed to them.
 #[derive(Debug, Default)]
 pub struct Gateway {
-    /// `None` if this node is no gateway.
+    /// `None` if this node is not a gateway.
     limits: Option<GatewayLimits>,
-    /// By port.
+    /// The allocations by port.
     guests: BTreeMap<u16, Guest>,
-    /// Ports that the system did not give.
-    taken: BTreeSet<u16>,
-    /// By the number of the relayed.
-    waiting: BTreeMap<u64, RelayedStream>,
-    /// Hosts that have asked whether they need a port.
+    /// Ports that the driver has failed to bind. They are not allocated again.
+    unbindable_ports: BTreeSet<u16>,
+    /// The relayed streams by their random id.
+    relayed_streams: BTreeMap<u64, RelayedStream>,
+    /// The connectivity checks that this gateway runs for other hosts.
     dial_backs: DialBacks,
-    /// Grows when a port is added or given up.
+    /// A counter that grows whenever an allocation is added or removed.
     changes: u64,
-    /// True if guests have to go to other gateways.
-    is_ending: bool,
+    /// True while this gateway is shutting down, so that its guests have to fail over.
+    is_shutting_down: bool,
 }
 
 impl Gateway {
-    /// Takes guests from now on.
+    /// Makes this node a gateway, which accepts guests within these limits.
     pub fn open(&mut self, limits: GatewayLimits) {
         self.limits = Some(limits);
     }
 
-    /// Sends the guests to other gateways, because this one is about to end. Guests that know no other one stay. With
-    /// `is_ending` false, it takes guests again.
+    /// With `is_shutting_down` true, tells the guests to fail over, because this gateway is shutting down. Guests
+    /// that know no other gateway stay. With `is_shutting_down` false, returns to normal service.
     pub fn send_away(&mut self, cx: &mut Context<'_>, is_ending: bool) {
-        if std::mem::replace(&mut self.is_ending, is_ending) || !is_ending {
+        if std::mem::replace(&mut self.is_shutting_down, is_ending) || !is_ending {
             return;
         }
-        for _ in 0..END_NOTICE_COPIES {
+        for _ in 0..SHUTDOWN_NOTICE_COPIES {
             for (&port, guest) in &self.guests {
                 if let Some(route) = guest.live_route(cx.now) {
-                    answer(cx, route, guest.number, Ok(port), 0, true);
+                    send_welcome(cx, route, guest.refresh_number, Ok(port), 0, true);
                 }
             }
         }
@@ -166,18 +170,18 @@ impl Gateway {
         self.guests.keys().copied()
     }
 
-    /// Grows when the ports change.
+    /// A counter that grows whenever [`Gateway::ports`] may have changed.
     pub fn changes(&self) -> u64 {
         self.changes
     }
 
-    /// The names of the guests that are here.
+    /// The name and port of each guest whose route has not expired.
     pub fn guests(&self, now: Time) -> impl Iterator<Item = (&Arc<str>, u16)> {
-        let here = self
+        let connected = self
             .guests
             .iter()
             .filter(move |(_, guest)| guest.live_route(now).is_some());
-        here.map(|(&port, guest)| (&guest.name, port))
+        connected.map(|(&port, guest)| (&guest.name, port))
     }
 
     /// Counts the ports by their use. `own` is the gateway's IP address.
@@ -187,7 +191,7 @@ impl Gateway {
             let member = members
                 .by_name(&guest.name)
                 .filter(|record| !record.state.is_gone());
-            let is_refreshed = guest.route.is_some() && now.since(guest.heard) < SPARE_SILENT;
+            let is_refreshed = guest.route.is_some() && now.since(guest.refreshed_at) < SPARE_TIMEOUT;
             *match member {
                 Some(member) if member.facts.socket() == SocketAddr::new(own, port) => &mut counts.active,
                 Some(member) if is_refreshed && has_tag(&member.facts.meta, GUEST) => &mut counts.spare,
@@ -197,7 +201,8 @@ impl Gateway {
         counts
     }
 
-    /// The driver listens at a port, or cannot.
+    /// Records whether the driver could bind `port`. If not, the allocation is dropped, and the guest gets
+    /// another port with its next refresh.
     pub fn note_opened(&mut self, port: u16, result: Result<(), String>) {
         match result {
             Ok(()) => {
@@ -208,38 +213,40 @@ impl Gateway {
             Err(reason) => {
                 if let Some(guest) = self.guests.remove(&port) {
                     warn!(target: "memberlist", "Failed to open port {port} for the guest {}: {reason}", guest.name);
-                    self.taken.insert(port);
+                    self.unbindable_ports.insert(port);
                     self.changes += 1;
                 }
             }
         }
     }
 
-    /// Where a datagram of this length goes that has come to a guest's port; `None` if it is dropped.
+    /// Returns where to relay a datagram of `len` bytes that has arrived at a guest's port. `None` if it must
+    /// be dropped, because the guest has no route or is over the rate limit.
     pub fn pass(&mut self, now: Time, port: u16, len: usize) -> Option<SocketAddr> {
         let rate = self.limits.as_ref()?.rate;
         let guest = self.guests.get_mut(&port)?;
         guest
-            .passed
-            .takes(now, len, rate)
+            .inbound
+            .admit(now, len, rate)
             .then(|| guest.live_route(now))?
     }
 
-    /// The port from which a datagram of this length goes on that the guest at this address has sent to another member;
-    /// `None` if it is dropped.
+    /// Returns the port from which to forward a datagram of `len` bytes that the guest at `from` has
+    /// tunnelled to another member. `None` if it must be dropped, because there is no such guest or it is
+    /// over the rate limit.
     pub fn pass_from(&mut self, now: Time, from: SocketAddr, len: usize) -> Option<u16> {
         let rate = self.limits.as_ref()?.rate;
         let mut guests = self.guests.iter_mut();
         let (&port, guest) = guests.find(|(_, guest)| guest.route == Some(from))?;
-        guest.sent.takes(now, len, rate).then_some(port)
+        guest.outbound.admit(now, len, rate).then_some(port)
     }
 
-    /// Returns true if a guest speaks from this address.
+    /// Returns true if `from` is the source address of a guest.
     pub fn is_guest(&self, from: SocketAddr) -> bool {
         self.guests.values().any(|guest| guest.route == Some(from))
     }
 
-    /// The connection from this address has ended. If a guest spoke over it, it has no address until its next request.
+    /// Records that the tunnel from this address has closed. Its guest has no route until its next refresh.
     pub fn note_ended(&mut self, from: SocketAddr) {
         let mut guests = self.guests.values_mut();
         if let Some(guest) = guests.find(|guest| guest.route == Some(from)) {
@@ -247,17 +254,18 @@ impl Gateway {
         }
     }
 
-    /// Keeps the ports of members that announce one of this node: guests from before its restart. Their ports
-    /// do not refuse connections until they come back.
+    /// Restores the allocations from before a restart: reserves each port of this gateway that a live member
+    /// announces. So these ports do not refuse connections while their guests have yet to refresh.
     pub fn remember(&mut self, cx: &Context<'_>, members: &Members) {
         let Some(GatewayLimits { ports, .. }) = &self.limits else {
             return;
         };
-        let here = cx.config.facts.addr.ip();
+        let own_ip = cx.config.facts.addr.ip();
         for record in members.iter().filter(|record| !record.state.is_gone()) {
             let facts = &record.facts;
-            let is_guest = facts.addr.ip() == here && ports.contains(&facts.port) && !cx.is_me(&facts.name);
-            let is_free = !self.guests.contains_key(&facts.port) && !self.taken.contains(&facts.port);
+            let is_guest = facts.addr.ip() == own_ip && ports.contains(&facts.port) && !cx.is_me(&facts.name);
+            let is_free =
+                !self.guests.contains_key(&facts.port) && !self.unbindable_ports.contains(&facts.port);
             if is_guest && is_free && self.port_of(&facts.name).is_none() {
                 self.guests.insert(facts.port, Guest::new(&facts.name, cx.now));
                 self.changes += 1;
@@ -265,11 +273,11 @@ impl Gateway {
         }
     }
 
-    /// A member has left the cluster. If it is a guest, its port does not wait for it.
+    /// Records that a member has left the cluster. If it is a guest, its port can be reused much sooner.
     pub fn note_left(&mut self, now: Time, name: &str) {
         let mut guests = self.guests.values_mut();
         if let Some(guest) = guests.find(|guest| *guest.name == *name) {
-            guest.left = Some(now);
+            guest.left_at = Some(now);
         }
     }
 
@@ -280,16 +288,17 @@ impl Gateway {
             .map(|(&port, _)| port)
     }
 
-    /// Finds a port for a new guest: the one that it has announced, or else one that follows from its name.
-    fn keep_port(&mut self, cx: &Context<'_>, members: &Members, request: &Visit<'_>) -> Option<u16> {
+    /// Allocates a port to a new guest: the one that it announces or requests, else the first free one from a
+    /// hash of its name. If none is free, takes the port of an expired guest, or else a spare port.
+    fn allocate_port(&mut self, cx: &Context<'_>, members: &Members, request: &Visit<'_>) -> Option<u16> {
         let ports = self.limits.as_ref()?.ports.clone();
-        let here = cx.config.facts.addr.ip();
-        let announced = members.iter().filter(|record| record.facts.addr.ip() == here);
+        let own_ip = cx.config.facts.addr.ip();
+        let announced = members.iter().filter(|record| record.facts.addr.ip() == own_ip);
         let others = announced.filter(|record| *record.facts.name != *request.node);
         let others: BTreeSet<u16> = others.map(|record| record.facts.port).collect();
         let own = members
             .by_name(request.node)
-            .filter(|record| record.facts.addr.ip() == here);
+            .filter(|record| record.facts.addr.ip() == own_ip);
         let own = own.map_or(request.port, |record| record.facts.port);
         let count = u64::from(ports.end() - ports.start()) + 1;
         let first = stable_hash([request.node.as_bytes()]) % count;
@@ -297,19 +306,20 @@ impl Gateway {
         let is_free = |port: &u16| {
             ports.contains(port)
                 && !others.contains(port)
-                && !self.taken.contains(port)
+                && !self.unbindable_ports.contains(port)
                 && !self.guests.contains_key(port)
         };
         let free = [own].into_iter().chain(by_name).find(is_free);
         let port = free.or_else(|| {
-            // The guest that has been away for longest makes room.
-            let gone = self.guests.iter().filter(|(_, guest)| guest.is_gone(cx.now));
-            gone.min_by_key(|(_, guest)| guest.heard).map(|(&port, _)| port)
+            // Evict the expired guest that has been offline for longest.
+            let gone = self.guests.iter().filter(|(_, guest)| guest.is_expired(cx.now));
+            gone.min_by_key(|(_, guest)| guest.refreshed_at)
+                .map(|(&port, _)| port)
         });
-        // Guests of other gateways have a port here only for the case that theirs ends.
+        // Guests of other gateways hold only a spare port here, which a guest without any port may take over.
         let is_elsewhere = |name: &str| {
             let record = members.by_name(name);
-            record.is_some_and(|record| record.state == State::Alive && record.facts.addr.ip() != here)
+            record.is_some_and(|record| record.state == State::Alive && record.facts.addr.ip() != own_ip)
         };
         let port = port.or_else(|| {
             if is_elsewhere(request.node) {
@@ -329,7 +339,7 @@ impl Gateway {
         Some(port)
     }
 
-    /// Answers a host that asks for a port, or shows that it is still there.
+    /// Handles a guest's request to create or refresh its allocation, and sends the answer.
     pub fn handle_visit(
         &mut self,
         cx: &mut Context<'_>,
@@ -346,9 +356,9 @@ impl Gateway {
         };
         let first = *limits.ports.start();
         let last = *limits.ports.end();
-        let ends = self.is_ending;
+        let is_shutting_down = self.is_shutting_down;
         if cx.is_me(request.node) {
-            answer(
+            send_welcome(
                 cx,
                 from,
                 request.number,
@@ -360,19 +370,19 @@ impl Gateway {
         }
         let Some(port) = self
             .port_of(request.node)
-            .or_else(|| self.keep_port(cx, members, request))
+            .or_else(|| self.allocate_port(cx, members, request))
         else {
             if cx.peer_errors.repeats.again(PeerError::Guest, request.node) {
                 warn!(target: "memberlist", "No free port for the guest {}: ports {first} to {last} are all \
                     allocated; widen gateway_ports", request.node);
             }
-            answer(
+            send_welcome(
                 cx,
                 from,
                 request.number,
                 Err("all of the gateway's ports are allocated to other guests"),
                 0,
-                ends,
+                is_shutting_down,
             );
             return;
         };
@@ -380,39 +390,39 @@ impl Gateway {
             return;
         };
         if guest.route != Some(from) {
-            match guest.judge(cx, from, request) {
-                Verdict::Comes => {
+            match guest.handle_claim(cx, from, request) {
+                ClaimResult::Granted => {
                     info!(target: "memberlist", "The guest {} has port {port} and connects from {from}", request.node);
                     guest.route = Some(from);
                     guest.claimant = None;
                 }
-                Verdict::Waits(pass) => {
-                    answer(cx, from, request.number, Ok(0), pass, ends);
+                ClaimResult::Retry(pass) => {
+                    send_welcome(cx, from, request.number, Ok(0), pass, is_shutting_down);
                     return;
                 }
-                Verdict::IsAnother => {
+                ClaimResult::NameInUse => {
                     if cx.peer_errors.repeats.again(PeerError::Conflict, request.node) {
                         warn!(target: "memberlist", "Two guests are named {}: the one at {:?} keeps the port, and \
                             the one at {from} is refused", request.node, guest.route);
                     }
-                    answer(
+                    send_welcome(
                         cx,
                         from,
                         request.number,
                         Err("another live guest has the same name"),
                         0,
-                        ends,
+                        is_shutting_down,
                     );
                     return;
                 }
             }
         }
-        guest.id = request.id;
-        guest.number = request.number;
-        guest.heard = cx.now;
+        guest.process_id = request.id;
+        guest.refresh_number = request.number;
+        guest.refreshed_at = cx.now;
         if !guest.is_open {
-            // The driver opens it at this moment.
-            answer(cx, from, request.number, Ok(0), 0, ends);
+            // The driver has yet to bind the port, so the guest must ask again.
+            send_welcome(cx, from, request.number, Ok(0), 0, is_shutting_down);
             return;
         }
         for (is_closed, transport) in [(request.closed_udp, "UDP"), (request.closed_tcp, "TCP")] {
@@ -421,10 +431,10 @@ impl Gateway {
                     {transport}: open ports {first} to {last} (gateway_ports) in the firewall", request.node);
             }
         }
-        answer(cx, from, request.number, Ok(port), 0, ends);
+        send_welcome(cx, from, request.number, Ok(port), 0, is_shutting_down);
     }
 
-    /// A stream has come to a guest's port. It waits until the guest fetches it.
+    /// Stores the message of a stream that has arrived at a guest's port, and notifies the guest to fetch it.
     pub fn hold_stream(
         &mut self,
         cx: &mut Context<'_>,
@@ -433,9 +443,10 @@ impl Gateway {
         from: SocketAddr,
         message: &StreamMessage<'_>,
     ) {
-        self.waiting.retain(|_, waiting| waiting.until > cx.now);
+        self.relayed_streams
+            .retain(|_, waiting| waiting.expires_at > cx.now);
         let is_full = self
-            .waiting
+            .relayed_streams
             .values()
             .filter(|waiting| waiting.port == port)
             .count()
@@ -455,12 +466,12 @@ impl Gateway {
             stream: has_answer.then_some(stream),
             from,
             message: encoded(|out| message.encode(out)),
-            until: cx.now + cx.config.profile.tcp_timeout,
+            expires_at: cx.now + cx.config.profile.tcp_timeout,
         };
-        // The guest marks the stream by the highest bit, and 0 names none.
+        // The guest uses the highest bit to mark relayed streams, and the id 0 asks it for a refresh.
         let id = cx.rng.random_range(1..1 << 63);
-        self.waiting.insert(id, waiting);
-        call(cx, route, id);
+        self.relayed_streams.insert(id, waiting);
+        notify_guest(cx, route, id);
         cx.timers.set(
             cx.now + cx.config.profile.probe_timeout / 2,
             Timer::RelayedStream(id),
@@ -469,16 +480,17 @@ impl Gateway {
 
     /// Drops the streams that wait for a guest, or for its reply.
     pub(crate) fn drop_streams(&mut self) {
-        self.waiting.clear();
+        self.relayed_streams.clear();
     }
 
-    /// Calls a guest again that has not fetched its relayed. The call may be lost.
+    /// Handles the timer of the relayed stream `id`. Drops the stream if it has expired, or else repeats the
+    /// notification, which may have been lost, until the guest has fetched the message.
     pub fn tick_parcel(&mut self, cx: &mut Context<'_>, id: u64) {
-        let Some(waiting) = self.waiting.get(&id) else {
+        let Some(waiting) = self.relayed_streams.get(&id) else {
             return;
         };
-        if waiting.until <= cx.now {
-            self.waiting.remove(&id);
+        if waiting.expires_at <= cx.now {
+            self.relayed_streams.remove(&id);
             return;
         }
         let route = self
@@ -488,7 +500,7 @@ impl Gateway {
         if let Some(route) = route
             && !waiting.message.is_empty()
         {
-            call(cx, route, id);
+            notify_guest(cx, route, id);
             cx.timers.set(
                 cx.now + cx.config.profile.probe_timeout / 2,
                 Timer::RelayedStream(id),
@@ -496,14 +508,15 @@ impl Gateway {
         }
     }
 
-    /// A guest fetches its relayed, or sends the answer to one.
+    /// Handles a guest's stream about a relayed stream: a fetch if `relayed` has no message, or else the
+    /// reply, which is passed on to the original sender.
     pub fn handle_parcel(&mut self, cx: &mut Context<'_>, stream: StreamId, relayed: &Parcel<'_>) {
-        let Some(waiting) = self.waiting.get_mut(&relayed.id) else {
+        let Some(waiting) = self.relayed_streams.get_mut(&relayed.id) else {
             return;
         };
         if !relayed.message.is_empty() {
             let answered = waiting.stream;
-            self.waiting.remove(&relayed.id);
+            self.relayed_streams.remove(&relayed.id);
             if let Some(stream) = answered {
                 cx.delegate.reply(stream, relayed.message.to_vec());
             }
@@ -521,11 +534,11 @@ impl Gateway {
         cx.delegate
             .reply(stream, encoded(|out| StreamMessage::User(&inner).encode(out)));
         if is_over {
-            self.waiting.remove(&relayed.id);
+            self.relayed_streams.remove(&relayed.id);
         }
     }
 
-    /// A host asks whether this gateway reaches it.
+    /// Handles a host's request for a dial-back, which is a connectivity check. Only a gateway serves it.
     pub fn handle_question(
         &mut self,
         cx: &mut Context<'_>,
@@ -538,108 +551,119 @@ impl Gateway {
         }
     }
 
-    /// The hosts that this gateway dials because they have asked.
+    /// The connectivity checks that this gateway runs for other hosts.
     pub fn dial_backs(&mut self) -> &mut DialBacks {
         &mut self.dial_backs
     }
 
-    /// Returns true if the stream waits for a guest, or for a host that is dialled.
+    /// Returns true if `stream` must stay open, because it waits for a guest's reply or the result of a
+    /// dial-back.
     pub fn holds(&self, stream: StreamId) -> bool {
-        let mut waiting = self.waiting.values();
+        let mut waiting = self.relayed_streams.values();
         self.dial_backs.holds(stream) || waiting.any(|waiting| waiting.stream == Some(stream))
     }
 
-    /// Each table with its length.
+    /// The name and length of each table, for statistics.
     pub fn lengths(&self) -> [(&'static str, usize); 3] {
         [
             ("dial-backs", self.dial_backs.len()),
             ("guests", self.guests.len()),
-            ("streams to guests", self.waiting.len()),
+            ("streams to guests", self.relayed_streams.len()),
         ]
     }
 }
 
-/// What becomes of a host that speaks for a guest from another address.
-enum Verdict {
-    /// The port is its own.
-    Comes,
-    /// It has to repeat its request, with this pass.
-    Waits(u64),
-    /// The known guest is another process, and still there.
-    IsAnother,
+/// The decision about a host that requests a guest's port from a new address.
+enum ClaimResult {
+    /// The host gets the port.
+    Granted,
+    /// The host has to repeat its request with this cookie.
+    Retry(u64),
+    /// The port belongs to another process with the same name, which is still alive.
+    NameInUse,
 }
 
 impl Guest {
     fn new(name: &Arc<str>, now: Time) -> Guest {
         Guest {
             name: Arc::clone(name),
-            id: 0,
-            number: 0,
+            process_id: 0,
+            refresh_number: 0,
             is_open: false,
             route: None,
-            heard: now,
-            left: None,
+            refreshed_at: now,
+            left_at: None,
             claimant: None,
-            passed: Flow(now, 0),
-            sent: Flow(now, 0),
+            inbound: RateWindow(now, 0),
+            outbound: RateWindow(now, 0),
         }
     }
 
-    /// Where it gets its packets, unless it has been silent for too long.
+    /// The address to which the guest's packets are relayed, unless the route has expired.
     fn live_route(&self, now: Time) -> Option<SocketAddr> {
-        if now.since(self.heard) < SILENT {
+        if now.since(self.refreshed_at) < ROUTE_TIMEOUT {
             self.route
         } else {
             None
         }
     }
 
-    /// Whether another guest may have the port.
-    fn is_gone(&self, now: Time) -> bool {
+    /// Returns true if the reservation has expired, so that another guest may have the port.
+    fn is_expired(&self, now: Time) -> bool {
         // A guest that leaves may send one more refresh before it exits. One that is back keeps refreshing.
-        let has_left = self.left.is_some_and(|left| self.heard.since(left) < SILENT);
-        now.since(self.heard) > if has_left { SILENT } else { KEPT }
+        let has_left = self
+            .left_at
+            .is_some_and(|left| self.refreshed_at.since(left) < ROUTE_TIMEOUT);
+        now.since(self.refreshed_at) > if has_left { ROUTE_TIMEOUT } else { PORT_RETENTION }
     }
 
-    fn judge(&mut self, cx: &mut Context<'_>, from: SocketAddr, request: &Visit<'_>) -> Verdict {
+    /// Decides about a request for this guest's port from a new address. The sender must first return a
+    /// cookie. If it is another process, the current owner must also fail to answer.
+    fn handle_claim(&mut self, cx: &mut Context<'_>, from: SocketAddr, request: &Visit<'_>) -> ClaimResult {
         let known = self
             .claimant
-            .filter(|claimant| claimant.from == from && claimant.pass == request.pass);
+            .filter(|claimant| claimant.from == from && claimant.cookie == request.pass);
         let Some(claimant) = known else {
             let pass = cx.rng.random_range(1..=u64::MAX);
             let asked = None;
-            self.claimant = Some(Claimant { from, pass, asked });
-            return Verdict::Waits(pass);
+            self.claimant = Some(Claimant {
+                from,
+                cookie: pass,
+                owner_asked_at: asked,
+            });
+            return ClaimResult::Retry(pass);
         };
-        if self.id == request.id {
-            return Verdict::Comes;
+        if self.process_id == request.id {
+            return ClaimResult::Granted;
         }
         let Some(old) = self.live_route(cx.now) else {
-            return Verdict::Comes;
+            return ClaimResult::Granted;
         };
-        match claimant.asked {
-            Some(asked) if self.heard > asked => {
+        match claimant.owner_asked_at {
+            Some(asked) if self.refreshed_at > asked => {
                 self.claimant = None;
-                Verdict::IsAnother
+                ClaimResult::NameInUse
             }
-            Some(asked) if cx.now.since(asked) >= cx.config.profile.probe_timeout + ANSWER => Verdict::Comes,
-            Some(_) => Verdict::Waits(claimant.pass),
+            Some(asked) if cx.now.since(asked) >= cx.config.profile.probe_timeout + CLAIM_GRACE => {
+                ClaimResult::Granted
+            }
+            Some(_) => ClaimResult::Retry(claimant.cookie),
             None => {
                 self.claimant = Some(Claimant {
-                    asked: Some(cx.now),
+                    owner_asked_at: Some(cx.now),
                     ..claimant
                 });
-                call(cx, old, 0);
-                Verdict::Waits(claimant.pass)
+                notify_guest(cx, old, 0);
+                ClaimResult::Retry(claimant.cookie)
             }
         }
     }
 }
 
-impl Flow {
-    /// Counts a datagram. Returns true if it may pass.
-    fn takes(&mut self, now: Time, len: usize, rate: u64) -> bool {
-        let Flow(since, passed) = self;
+impl RateWindow {
+    /// Counts a datagram of `len` bytes. Returns true if it is within `rate` bytes for the current second.
+    fn admit(&mut self, now: Time, len: usize, rate: u64) -> bool {
+        let RateWindow(since, passed) = self;
         if now.since(*since) >= Duration::from_secs(1) {
             *since = now;
             *passed = 0;
@@ -649,37 +673,45 @@ impl Flow {
     }
 }
 
-/// Tells a guest that a stream waits for it. With the number 0 it only has to request.
-fn call(cx: &mut Context<'_>, to: SocketAddr, id: u64) {
+/// Notifies a guest that the relayed stream `id` waits for it. The id 0 asks the guest for a refresh instead.
+fn notify_guest(cx: &mut Context<'_>, to: SocketAddr, id: u64) {
     let relayed = Parcel {
         id,
         ..Parcel::default()
     };
-    tell(cx, to, &GuestMessage::Parcel(relayed));
+    send_guest_message(cx, to, &GuestMessage::Parcel(relayed));
 }
 
-/// Sends one of these messages by datagram.
-pub(super) fn tell(cx: &mut Context<'_>, to: SocketAddr, message: &GuestMessage<'_>) {
-    cx.delegate.send(to, datagram(message), false);
+/// Sends a message between a guest and a gateway as a datagram.
+pub(super) fn send_guest_message(cx: &mut Context<'_>, to: SocketAddr, message: &GuestMessage<'_>) {
+    cx.delegate.send(to, encode_guest_message(message), false);
 }
 
-pub(super) fn datagram(message: &GuestMessage<'_>) -> Vec<u8> {
+pub(super) fn encode_guest_message(message: &GuestMessage<'_>) -> Vec<u8> {
     let inner = encoded(|out| message.encode(out));
     encoded(|out| Message::User(&inner).encode(out))
 }
 
-/// Answers the request of this number with a port, with 0 if it has to come again, or with the reason why there is none.
-fn answer(cx: &mut Context<'_>, to: SocketAddr, number: u32, port: Result<u16, &str>, pass: u64, ends: bool) {
+/// Answers the refresh `number`. `port` is the allocated port, 0 if the guest has to ask again, or the reason
+/// for a refusal. `cookie` is 0 unless the guest has to return it.
+fn send_welcome(
+    cx: &mut Context<'_>,
+    to: SocketAddr,
+    number: u32,
+    port: Result<u16, &str>,
+    cookie: u64,
+    is_shutting_down: bool,
+) {
     let outer = RawAddr::from(to.ip());
     let own = cx.config.facts.addr;
     let welcome = Welcome {
         addr: own.as_bytes(),
-        ends,
+        ends: is_shutting_down,
         number,
         outer: outer.as_bytes(),
-        pass,
+        pass: cookie,
         port: port.unwrap_or(0),
         refusal: port.err().unwrap_or_default(),
     };
-    tell(cx, to, &GuestMessage::Welcome(welcome));
+    send_guest_message(cx, to, &GuestMessage::Welcome(welcome));
 }

@@ -94,7 +94,7 @@ impl Check {
         let gateways = &survey.gateways[..survey.gateways.len().min(GATEWAYS_MAX)];
         let ask = |((addr, port), standard): (Home, Quorum)| {
             let id = cx.rng.random();
-            let plain = dial_back::on_stream(DialBack {
+            let plain = dial_back::encode_dial_back(DialBack {
                 addr: addr.as_bytes(),
                 id,
                 port,
@@ -200,7 +200,7 @@ impl Check {
     /// Returns the reply to an incoming dial-back, if this check has requested it.
     pub fn reply_to_dial_back(&self, dial_back: &DialBack<'_>) -> Option<Vec<u8>> {
         let is_asked = self.ids().any(|id| id == dial_back.id);
-        (is_asked && dial_back.addr.is_empty()).then(|| dial_back::on_stream(*dial_back))
+        (is_asked && dial_back.addr.is_empty()).then(|| dial_back::encode_dial_back(*dial_back))
     }
 
     /// Records a gateway's result for the dial-back `id`. `answer` is `None` if the gateway has not replied.
@@ -215,7 +215,7 @@ impl Check {
             return;
         };
         subject.pending_count = subject.pending_count.saturating_sub(1);
-        if let Some(answer) = dial_back::read(answer).filter(|answer| answer.id == id) {
+        if let Some(answer) = dial_back::decode_dial_back(answer).filter(|answer| answer.id == id) {
             *(if answer.reached {
                 &mut subject.reached_count
             } else {

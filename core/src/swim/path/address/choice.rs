@@ -289,7 +289,7 @@ impl Address {
             );
         }
         if let Some(via) = self.via.as_mut().filter(|via| !via.is_waiting()) {
-            via.offer(cx, &survey.gateways);
+            via.offer_gateways(cx, &survey.gateways);
             if is_witness && self.watch.note_list(cx) && self.leave_isolated_gateway(cx, &survey) {
                 return;
             }
@@ -322,7 +322,7 @@ impl Address {
             spare.is_some_and(|(spare, _)| self.holds.check_allowed(cx.now, spare, Evidence::Reached));
         if is_allowed && let Some(left) = via.gateway() {
             self.holds.start(cx.now, left, Evidence::Reached);
-            return via.leave(cx, "answers, but no other host can reach this host through it");
+            return via.force_failover(cx, "answers, but no other host can reach this host through it");
         }
         false
     }
@@ -452,7 +452,9 @@ impl Address {
         {
             warn!(target: "memberlist", "The gateway {gateway} cannot reach this host at {} (NAT or firewall), so \
                 this host becomes its guest (disable with -via=none)", cx.config.facts.socket());
-            self.via.get_or_insert_with(|| Via::new(cx)).offer(cx, &gateways);
+            self.via
+                .get_or_insert_with(|| Via::new(cx))
+                .offer_gateways(cx, &gateways);
             let until = Some(cx.now + port_timeout(cx));
             match self.state {
                 State::Direct => self.enter(State::Direct, Reason::Tested),
@@ -549,11 +551,11 @@ impl Address {
         if asks_for_port && (has_failed || check.has_failed_dial_back()) {
             warn!(target: "memberlist", "Members cannot reach this host at {own} (NAT or firewall), so it becomes \
                 the guest of a gateway (disable with -via=none)");
-            self.via.insert(Via::new(cx)).offer(cx, &gateways);
+            self.via.insert(Via::new(cx)).offer_gateways(cx, &gateways);
             return;
         }
         if let Some(via) = self.via.as_mut().filter(|via| via.is_waiting()) {
-            via.offer(cx, &gateways);
+            via.offer_gateways(cx, &gateways);
         }
         if has_failed && !self.retry_port(cx, detector, &gateways, is_fresh_verdict) {
             let obstacle = match &self.via {

@@ -75,7 +75,7 @@ impl Address {
             self.watch.reset_read_backoff();
             self.cancel_check(cx);
             if let Some(via) = &mut self.via {
-                via.hurry(cx);
+                via.refresh_now(cx);
             }
         }
         self.step(cx, detector);

@@ -1,4 +1,5 @@
-//! The two addresses of one member near this node, and which of them answers.
+//! Tracks which of a nearby member's two addresses answers pings: the one that it announces to the whole
+//! cluster, or its near address, which only hosts of the same site or network can use.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -9,210 +10,221 @@ use crate::swim::questions::Purpose;
 use crate::swim::timers::Timer;
 use crate::time::Time;
 
-/// The number of pings in a row without an answer after which the near address does not work.
-pub const PINGS: u32 = 5;
+/// The number of unanswered pings in a row after which the near address counts as not working.
+pub const UNANSWERED_PINGS_MAX: u32 = 5;
 
-/// The time in which a member of the same site answers. Messages to the member wait no longer for that answer.
+/// The timeout of a ping within a site. It is also the longest time that a message waits for the result.
 const PING_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The shortest time between two rounds of pings that messages to the member cause.
-const PAUSE: Duration = Duration::from_secs(1);
+/// The minimum interval between two rounds of pings that are triggered by outgoing messages.
+const MIN_ROUND_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What the pings to the address that the member announces to all have shown.
+/// Whether the member answers pings at its announced address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Announced {
-    /// The address was not asked yet, or may have stopped answering.
+enum AnnouncedState {
+    /// The address has not been pinged yet, or may have stopped answering.
     Unknown,
     Answers,
     Silent,
 }
 
-/// The last pings to the member.
+/// The latest round of pings to the member: one to its near address, and usually one to the announced
+/// address.
 #[derive(Debug)]
-struct Round {
-    began: Time,
+struct PingRound {
+    started_at: Time,
     /// The sequence number of the ping to the near address, until it is answered.
-    near: Option<u32>,
-    /// The same for the announced address.
-    announced: Option<u32>,
-    /// True if the pings have had their [`PING_TIMEOUT`]. A later answer still counts.
-    is_over: bool,
-    /// True if a probe of the member had no answer.
-    follows_silence: bool,
+    near_seq_no: Option<u32>,
+    /// The sequence number of the ping to the announced address, until it is answered.
+    announced_seq_no: Option<u32>,
+    /// True once [`PING_TIMEOUT`] has passed. A later ack is still accepted.
+    has_timed_out: bool,
+    /// True if the round was started because a probe of the member timed out.
+    is_after_failed_probe: bool,
 }
 
-/// The conclusion from a round of pings that the near address alone has answered.
+/// The conclusion from a round in which the near address has answered, and the announced address has not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Finding {
-    /// The announced address has failed a probe, too. The route to the addresses of all neighbours may be broken.
-    Broken,
-    /// The announced address is silent.
-    Silent,
+pub enum RoundResult {
+    /// The announced address used to work, and has also failed a probe. The route to the announced addresses
+    /// of all neighbours may be broken.
+    RouteBroken,
+    /// The announced address is not known to work, and has not answered this time either.
+    AnnouncedSilent,
 }
 
-/// An address for hosts near a member, and what this node knows of it.
+/// A member's near address, and the results of the pings to its two addresses.
 #[derive(Debug)]
 pub struct NearMember {
     pub name: Arc<str>,
     /// The near address.
-    pub at: SocketAddr,
-    /// True if gossip may take this route. The address of a guest is only for programs.
-    pub takes_gossip: bool,
-    /// False for a failed member, and for one of the last run. This node pings such a member only before it
-    /// sends a message there.
-    is_living: bool,
-    round: Option<Round>,
-    /// The number of pings to the near address without an answer since the last answer.
-    silence: u32,
-    works: bool,
-    announced: Announced,
+    pub near_addr: SocketAddr,
+    /// True if gossip may use the near address. That of a guest behind NAT is only for other programs.
+    pub allows_gossip: bool,
+    /// False for a failed member, and for one that is only known from the last run. This node pings such a
+    /// member only before it sends it a message.
+    is_live: bool,
+    round: Option<PingRound>,
+    /// The number of unanswered pings to the near address since the last ack.
+    unanswered_pings: u32,
+    near_addr_works: bool,
+    announced: AnnouncedState,
 }
 
 impl NearMember {
-    pub fn new(name: &Arc<str>, at: SocketAddr, takes_gossip: bool) -> NearMember {
+    pub fn new(name: &Arc<str>, near_addr: SocketAddr, allows_gossip: bool) -> NearMember {
         NearMember {
             name: Arc::clone(name),
-            at,
-            takes_gossip,
-            is_living: false,
+            near_addr,
+            allows_gossip,
+            is_live: false,
             round: None,
-            silence: 0,
-            works: false,
-            announced: Announced::Unknown,
+            unanswered_pings: 0,
+            near_addr_works: false,
+            announced: AnnouncedState::Unknown,
         }
     }
 
-    /// Returns true if the member answers to its name at the near address.
-    pub fn works(&self) -> bool {
-        self.works
+    /// Returns true if the member acks pings to its name at the near address.
+    pub fn near_addr_works(&self) -> bool {
+        self.near_addr_works
     }
 
-    pub fn is_living(&self) -> bool {
-        self.is_living
+    pub fn is_live(&self) -> bool {
+        self.is_live
     }
 
-    /// Returns true if regular pings have a result, so that they can be rare.
-    pub fn is_known(&self) -> bool {
-        self.silence >= PINGS || self.works && self.silence == 0
+    /// Returns true if the near address clearly works or clearly does not, so that it can be pinged rarely.
+    pub fn has_test_result(&self) -> bool {
+        self.unanswered_pings >= UNANSWERED_PINGS_MAX || self.near_addr_works && self.unanswered_pings == 0
     }
 
     /// Returns true if gossip goes to the near address.
-    pub fn is_detour(&self) -> bool {
-        self.takes_gossip && self.works && self.announced != Announced::Answers
+    pub fn uses_near_addr(&self) -> bool {
+        self.allows_gossip && self.near_addr_works && self.announced != AnnouncedState::Answers
     }
 
     /// Returns true if messages have to wait, because one of the two addresses may answer in a moment.
     pub fn is_undecided(&self) -> bool {
-        let is_asking = self.round.as_ref().is_some_and(|round| !round.is_over);
-        is_asking && !self.works && self.announced != Announced::Answers
+        let is_asking = self.round.as_ref().is_some_and(|round| !round.has_timed_out);
+        is_asking && !self.near_addr_works && self.announced != AnnouncedState::Answers
     }
 
-    /// Returns true if a message to the member has to begin a round of pings.
+    /// Returns true if an outgoing message should trigger a round of pings, to find out which address to use.
     pub fn wants_round(&self, now: Time) -> bool {
-        let is_open = match self.announced {
-            Announced::Unknown => true,
-            Announced::Answers => false,
-            Announced::Silent => !self.works,
+        let is_uncertain = match self.announced {
+            AnnouncedState::Unknown => true,
+            AnnouncedState::Answers => false,
+            AnnouncedState::Silent => !self.near_addr_works,
         };
-        is_open && (self.round.as_ref()).is_none_or(|round| now.since(round.began) >= PAUSE)
+        is_uncertain
+            && (self.round.as_ref()).is_none_or(|round| now.since(round.started_at) >= MIN_ROUND_INTERVAL)
     }
 
     /// Returns true if the announced address has answered its last ping.
     pub fn is_direct(&self) -> bool {
-        self.announced == Announced::Answers
+        self.announced == AnnouncedState::Answers
     }
 
     /// Returns true if the near address works, and the announced address does not.
-    pub fn is_silent(&self) -> bool {
-        self.works && self.announced == Announced::Silent
+    pub fn answers_only_nearby(&self) -> bool {
+        self.near_addr_works && self.announced == AnnouncedState::Silent
     }
 
-    /// Notes whether the member is alive. A member that fails or returns has to answer again.
-    pub fn set_living(&mut self, is_living: bool) {
-        if std::mem::replace(&mut self.is_living, is_living) != is_living {
-            self.works &= is_living;
-            self.silence = 0;
-            self.announced = Announced::Unknown;
+    /// Records whether the member is alive. After a failure or a return, both addresses must be tested again.
+    pub fn set_live(&mut self, is_live: bool) {
+        if std::mem::replace(&mut self.is_live, is_live) != is_live {
+            self.near_addr_works &= is_live;
+            self.unanswered_pings = 0;
+            self.announced = AnnouncedState::Unknown;
         }
     }
 
-    /// Lets the next message to the member check the announced address.
-    pub fn doubt(&mut self) {
+    /// Marks a working announced address as untested, so that the next message to the member triggers a ping.
+    pub fn require_retest(&mut self) {
         if self.is_direct() {
-            self.announced = Announced::Unknown;
+            self.announced = AnnouncedState::Unknown;
         }
     }
 
     /// Begins a round of pings to the member that announces `announced`. Returns the address and the sequence
     /// number of each ping.
-    pub fn ask(
+    pub fn start_round(
         &mut self,
         cx: &mut Context<'_>,
         announced: SocketAddr,
-        follows_silence: bool,
+        is_after_failed_probe: bool,
     ) -> impl Iterator<Item = (SocketAddr, u32)> + use<> {
-        self.close(cx);
+        self.close_round(cx);
         let mut ask = || cx.questions.open(Purpose::Nearby(announced));
         let near = ask();
-        let far = self.takes_gossip.then(ask);
-        if self.takes_gossip {
+        let far = self.allows_gossip.then(ask);
+        if self.allows_gossip {
             cx.timers.set(cx.now + PING_TIMEOUT, Timer::Nearby(announced));
         }
-        self.round = Some(Round {
-            began: cx.now,
-            near: Some(near),
-            announced: far,
-            is_over: !self.takes_gossip,
-            follows_silence,
+        self.round = Some(PingRound {
+            started_at: cx.now,
+            near_seq_no: Some(near),
+            announced_seq_no: far,
+            has_timed_out: !self.allows_gossip,
+            is_after_failed_probe,
         });
         let far = far.map(|seq_no| (announced, seq_no));
-        far.into_iter().chain([(self.at, near)])
+        far.into_iter().chain([(self.near_addr, near)])
     }
 
-    /// Notes the answer to a ping.
-    pub fn answered(&mut self, seq_no: u32) {
+    /// Records the ack of a ping of the current round.
+    pub fn note_ack(&mut self, seq_no: u32) {
         let Some(round) = &mut self.round else { return };
-        if round.near.take_if(|asked| *asked == seq_no).is_some() {
-            self.works = true;
-            self.silence = 0;
-        } else if round.announced.take_if(|asked| *asked == seq_no).is_some() {
-            self.announced = Announced::Answers;
+        if round.near_seq_no.take_if(|asked| *asked == seq_no).is_some() {
+            self.near_addr_works = true;
+            self.unanswered_pings = 0;
+        } else if round.announced_seq_no.take_if(|asked| *asked == seq_no).is_some() {
+            self.announced = AnnouncedState::Answers;
         }
     }
 
-    /// Judges the announced address when the pings have had their time. A single lost ping leaves the address
-    /// unknown, so that it is asked again soon.
-    pub fn end_round(&mut self, now: Time) -> Option<Finding> {
-        let is_due = |round: &&mut Round| !round.is_over && now.since(round.began) >= PING_TIMEOUT;
+    /// Updates the state of the announced address once the round has timed out. A single lost ping only makes
+    /// the state unknown, so that the address is pinged again soon.
+    pub fn end_round(&mut self, now: Time) -> Option<RoundResult> {
+        let is_due =
+            |round: &&mut PingRound| !round.has_timed_out && now.since(round.started_at) >= PING_TIMEOUT;
         let round = self.round.as_mut().filter(is_due)?;
-        round.is_over = true;
-        round.announced?;
+        round.has_timed_out = true;
+        round.announced_seq_no?;
         let (state, finding) = match self.announced {
-            Announced::Answers => (
-                Announced::Unknown,
-                round.follows_silence.then_some(Finding::Broken),
+            AnnouncedState::Answers => (
+                AnnouncedState::Unknown,
+                round.is_after_failed_probe.then_some(RoundResult::RouteBroken),
             ),
-            Announced::Unknown | Announced::Silent => (Announced::Silent, Some(Finding::Silent)),
+            AnnouncedState::Unknown | AnnouncedState::Silent => {
+                (AnnouncedState::Silent, Some(RoundResult::AnnouncedSilent))
+            }
         };
         self.announced = state;
-        if round.near.is_none() { finding } else { None }
+        if round.near_seq_no.is_none() {
+            finding
+        } else {
+            None
+        }
     }
 
-    /// Returns true unless the pings of the last round still have time.
+    /// Returns true if no round of pings is waiting for its timeout.
     pub fn is_idle(&self) -> bool {
-        self.round.as_ref().is_none_or(|round| round.is_over)
+        self.round.as_ref().is_none_or(|round| round.has_timed_out)
     }
 
-    /// Stops waiting for the answers of the last round.
-    pub fn close(&mut self, cx: &mut Context<'_>) {
+    /// Stops waiting for the acks of the last round, and counts a missing ack from the near address as a
+    /// loss.
+    pub fn close_round(&mut self, cx: &mut Context<'_>) {
         let Some(round) = &mut self.round else { return };
-        if let Some(seq_no) = round.announced.take() {
+        if let Some(seq_no) = round.announced_seq_no.take() {
             cx.questions.close(seq_no);
         }
-        if let Some(seq_no) = round.near.take() {
+        if let Some(seq_no) = round.near_seq_no.take() {
             cx.questions.close(seq_no);
-            self.silence = self.silence.saturating_add(1);
-            self.works &= self.silence < PINGS;
+            self.unanswered_pings = self.unanswered_pings.saturating_add(1);
+            self.near_addr_works &= self.unanswered_pings < UNANSWERED_PINGS_MAX;
         }
     }
 }

@@ -82,12 +82,13 @@ impl Guest {
     fn return_port_check(&mut self, age: u32) {
         let number = self.last.number.wrapping_sub(age);
         let check = Visit { number, ..self.last };
-        self.node.with(|_, cx| self.allocation.note_return(cx, &check));
+        self.node
+            .with(|_, cx| self.allocation.handle_returned_port_check(cx, &check));
     }
 
     /// The time until the next retry, as a multiple of the shortest interval.
     fn backoff(&self) -> u64 {
-        let retry = self.allocation.retry(Duration::from_secs(1), Duration::MAX);
+        let retry = self.allocation.next_retry(Duration::from_secs(1), Duration::MAX);
         retry.since(self.allocation.last_refresh()).as_secs()
     }
 }
@@ -144,13 +145,13 @@ fn a_port_is_open_only_after_a_recent_check_of_it_has_returned() {
     assert!(!guest.allocation.is_answering());
     guest.answer(PORT, 0);
     guest.return_port_check(8);
-    assert_eq!(guest.allocation.home(), None);
+    assert_eq!(guest.allocation.open_port(), None);
     assert!(!guest.allocation.is_ready() && !guest.allocation.is_answering());
     guest.return_port_check(7);
-    assert_eq!(guest.allocation.home().map(|(_, port)| port), Some(100));
+    assert_eq!(guest.allocation.open_port().map(|(_, port)| port), Some(100));
 
     assert!(guest.answer(Welcome { port: 101, ..PORT }, 0));
-    assert_eq!(guest.allocation.home(), None);
+    assert_eq!(guest.allocation.open_port(), None);
     assert_eq!(guest.refresh(), "UDP check, TCP check");
 }
 
@@ -161,7 +162,7 @@ fn a_gateway_is_unusable_after_six_unanswered_refreshes() {
         assert_eq!(guest.refresh(), if unanswered == 1 { "" } else { "ping" });
         assert!(!guest.allocation.is_ready());
         assert_eq!(guest.allocation.is_answering(), unanswered == 1);
-        assert_eq!(guest.allocation.is_useless(), unanswered == 6);
+        assert_eq!(guest.allocation.is_unusable(), unanswered == 6);
     }
 }
 
@@ -169,7 +170,7 @@ fn a_gateway_is_unusable_after_six_unanswered_refreshes() {
 fn a_gateway_that_refuses_or_shuts_down_is_unusable() {
     let mut guest = Guest::with_open_port();
     guest.answer(Welcome { ends: true, ..PORT }, 0);
-    assert!(guest.allocation.is_useless() && !guest.allocation.is_ready());
+    assert!(guest.allocation.is_unusable() && !guest.allocation.is_ready());
 
     let mut guest = Guest::new();
     guest.refresh();
@@ -178,7 +179,7 @@ fn a_gateway_that_refuses_or_shuts_down_is_unusable() {
         ..NO_PORT_YET
     };
     assert!(!guest.answer(refusal, 0));
-    assert!(guest.allocation.is_useless());
+    assert!(guest.allocation.is_unusable());
     assert_eq!(guest.backoff(), 2);
 }
 
@@ -197,7 +198,7 @@ fn a_port_whose_udp_checks_fail_six_times_is_reported_to_the_gateway() {
             }
         );
         guest.allocation.end_port_check(socket("10.0.0.2:100"), None);
-        assert_eq!(guest.allocation.is_useless(), check >= 6);
+        assert_eq!(guest.allocation.is_unusable(), check >= 6);
         assert_eq!(guest.last.closed_udp, check == 7);
     }
 }
@@ -284,7 +285,7 @@ fn an_acked_ping_stops_further_pings_until_an_answer_or_a_broken_tunnel() {
     guest.refresh();
     guest.allocation.note_ack();
     assert_eq!([(); 8].map(|()| guest.refresh()), [""; 8]);
-    assert_eq!(guest.allocation.tunnel().number(), None);
+    assert_eq!(guest.allocation.tunnel().wanted_connection(), None);
     guest.answer(PORT, 0);
     assert_eq!([(); 2].map(|()| guest.refresh()), ["", "ping"]);
 

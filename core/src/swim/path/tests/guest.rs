@@ -37,7 +37,7 @@ fn with_via<T>(net: &mut Network, call: impl FnOnce(&mut Via, &mut Context<'_>) 
 
 fn offer(net: &mut Network, hosts: &[u8]) {
     let gateways = Vec::from_iter(hosts.iter().copied().map(addr));
-    with_via(net, |via, cx| via.offer(cx, &gateways));
+    with_via(net, |via, cx| via.offer_gateways(cx, &gateways));
 }
 
 #[test]
@@ -78,7 +78,7 @@ fn a_guest_backs_off_from_a_silent_gateway_until_its_network_changes() {
             "0.25 0.5 1 2 4 8 16 26 36: refresh g2, ping g2",
         ],
     );
-    with_via(&mut net, |via, cx| via.hurry(cx));
+    with_via(&mut net, |via, cx| via.refresh_now(cx));
     net.expect(1, &["0 0.25 0.75: refresh g2, ping g2"]);
 }
 
@@ -243,7 +243,7 @@ fn a_guest_does_not_fail_over_to_a_spare_that_cannot_relay() {
         net.add_peers_as_members();
         net.skip(1);
         assert_eq!(with_via(&mut net, |via, _| via.ready_spare()), None);
-        assert!(!with_via(&mut net, |via, cx| via.leave(cx, "is isolated")));
+        assert!(!with_via(&mut net, |via, cx| via.force_failover(cx, "is isolated")));
     }
 }
 
@@ -280,7 +280,7 @@ fn the_spare_is_a_live_gateway_on_another_host() {
     ];
     let mut net = guest_of_g2(&peers);
     with_via(&mut net, |via, cx| {
-        via.offer(cx, &[addr(2), socket("10.0.0.2:7947")])
+        via.offer_gateways(cx, &[addr(2), socket("10.0.0.2:7947")])
     });
     net.expect(15, &["0 10: refresh g2"]);
     // Without its gateway, the node may be wrong about the failure of "g3".
@@ -339,7 +339,7 @@ fn a_configured_gateway_that_resolves_late_becomes_the_spare() {
 fn a_guest_prefers_its_configured_gateway_as_the_spare_unless_that_has_failed() {
     for (state, expected) in [(State::Alive, 2), (State::Dead, 4)] {
         let mut net = guest_of_g2(&[gateway(2), gateway(3)]);
-        assert!(with_via(&mut net, |via, cx| via.leave(cx, "is isolated")));
+        assert!(with_via(&mut net, |via, cx| via.force_failover(cx, "is isolated")));
         net.node.set_state("g2", state);
         if state == State::Dead {
             net.node.add_member(&gateway(4));
@@ -473,14 +473,14 @@ fn a_guest_fetches_a_relayed_stream_once_and_replies_through_the_gateway() {
 #[test]
 fn a_change_of_the_network_refreshes_both_gateways_and_restarts_the_failover_count() {
     let mut net = guest_of_g2(&[gateway(2), gateway(3)]);
-    with_via(&mut net, |via, cx| via.hurry(cx));
+    with_via(&mut net, |via, cx| via.refresh_now(cx));
     net.expect(0, &["0: refresh g2, refresh g3"]);
     net.peer("g2").is_up = false;
     net.node.wait_ms(1250);
     net.skip(0);
     net.node.wait_ms(250);
     net.skip(0);
-    with_via(&mut net, |via, cx| via.hurry(cx));
+    with_via(&mut net, |via, cx| via.refresh_now(cx));
     net.expect(
         1,
         &[

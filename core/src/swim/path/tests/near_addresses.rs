@@ -119,8 +119,11 @@ fn the_first_message_waits_for_a_ping_and_prefers_the_announced_address() {
         let nearby = node.swim.nearby_mut();
         assert!(!nearby.take_decided());
         assert_eq!(nearby.is_silent(announced), expected == near);
-        assert_eq!(nearby.speaker(near) == announced, answering.contains(&near));
-        assert_eq!(nearby.addressee(near) == announced, expected == near);
+        assert_eq!(
+            nearby.announced_sender(near) == announced,
+            answering.contains(&near)
+        );
+        assert_eq!(nearby.announced_recipient(near) == announced, expected == near);
     }
 }
 
@@ -150,7 +153,7 @@ fn a_failed_probe_that_only_the_near_address_answers_moves_all_neighbours_there(
     for (answering, expected) in table {
         let mut node = node_after_first_round(&[2, 3, 4], &all);
         for host in [2, 4] {
-            node.with(|swim, cx| swim.nearby_mut().note_silence(cx, addr(host)));
+            node.with(|swim, cx| swim.nearby_mut().note_probe_timeout(cx, addr(host)));
         }
         assert_eq!(answer_pings(&mut node, answering), [addr(2), inside(2)]);
         node.wait_ms(100);
@@ -201,7 +204,7 @@ fn a_route_ends_with_its_member_unless_the_node_tries_to_rejoin_it() {
         assert_eq!(answer_pings(&mut node, &[inside(3)]), [addr(3), inside(3)]);
         assert_eq!(working(&node), [("n3".into(), inside(3))]);
         assert_eq!(node.swim.nearby().changes(), changes + 1);
-        assert_eq!(node.swim.nearby().speaker(inside(2)), inside(2));
+        assert_eq!(node.swim.nearby().announced_sender(inside(2)), inside(2));
         assert_eq!(node.swim.nearby().len(), 1 + usize::from(is_sought));
         assert_eq!(route(&mut node, 2), (!is_sought).then_some(addr(2)));
 
@@ -242,7 +245,7 @@ fn a_route_survives_new_tags_but_not_a_new_near_address() {
     assert_eq!(working(&node), []);
     route(&mut node, 2);
     assert_eq!(answer_pings(&mut node, &[inside(7)]), [addr(2), inside(7)]);
-    assert_eq!(node.swim.nearby().speaker(inside(2)), inside(2));
+    assert_eq!(node.swim.nearby().announced_sender(inside(2)), inside(2));
 }
 
 #[test]
@@ -257,7 +260,7 @@ fn a_member_that_moves_keeps_its_near_address_under_the_new_announced_one() {
     answer_pings(&mut node, &[inside(2)]);
     tick(&mut node);
     assert_eq!(node.swim.nearby().len(), 1);
-    assert_eq!(node.swim.nearby().speaker(inside(2)), addr(5));
+    assert_eq!(node.swim.nearby().announced_sender(inside(2)), addr(5));
 }
 
 #[test]
@@ -301,7 +304,7 @@ fn the_address_of_a_guest_in_the_same_network_is_for_programs_but_not_for_gossip
     assert_eq!(answer_pings(&mut node, &[inside(9)]), [inside(9)]);
     assert_eq!(working(&node), [("laptop".into(), inside(9))]);
     assert_eq!(route(&mut node, 2), Some(addr(2)));
-    assert_eq!(node.swim.nearby().speaker(inside(9)), inside(9));
+    assert_eq!(node.swim.nearby().announced_sender(inside(9)), inside(9));
 }
 
 #[test]
@@ -328,7 +331,7 @@ fn the_members_of_a_join_get_their_routes_at_once() {
 #[test]
 fn a_round_of_pings_is_evaluated_once_and_not_before_its_timeout() {
     let mut node = node_after_first_round(&[2], &[addr(2), inside(2)]);
-    node.with(|swim, cx| swim.nearby_mut().note_silence(cx, addr(2)));
+    node.with(|swim, cx| swim.nearby_mut().note_probe_timeout(cx, addr(2)));
     answer_pings(&mut node, &[inside(2)]);
     node.with(|swim, cx| swim.nearby_mut().end_round(cx, addr(2)));
     assert_eq!(route(&mut node, 2), Some(addr(2)));
@@ -349,7 +352,7 @@ fn a_working_address_that_misses_a_ping_is_pinged_in_each_interval_again() {
         &Vec::from_iter((10..110).flat_map(|host| [addr(host), inside(host)])),
     );
     for host in 10..110 {
-        node.with(|swim, cx| swim.nearby_mut().note_silence(cx, addr(host)));
+        node.with(|swim, cx| swim.nearby_mut().note_probe_timeout(cx, addr(host)));
     }
     answer_pings(&mut node, &[]);
     tick(&mut node);
@@ -363,7 +366,7 @@ fn a_new_search_for_nearby_members_keeps_the_routes_that_work() {
     node.with(|swim, cx| {
         swim.path
             .nearby
-            .find(cx, &mut swim.detector.liveness.view.members)
+            .rebuild_routes(cx, &mut swim.detector.liveness.view.members)
     });
     assert_eq!(route(&mut node, 2), Some(inside(2)));
 }
