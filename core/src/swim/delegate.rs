@@ -56,10 +56,11 @@ pub trait Delegate {
     /// Called when a node has appeared that was unknown, dead or left. `is_restarted` is true if its incarnation
     /// is higher than any in which it was listed before.
     ///
-    /// Returns true if the node has to prove that it is reachable. If so, [`Delegate::member_answered`] follows once
-    /// it has answered, unless it is gone before.
+    /// Returns true if the join should be reported only once the node is known to be reachable. Then
+    /// [`Delegate::member_answered`] follows, unless the node is gone before.
     fn member_joined(&mut self, now: Time, facts: &Arc<Facts>, is_restarted: bool) -> bool;
-    /// Called when a node that had to prove that it is reachable has answered, or was not suspected for long enough.
+    /// Called when a node for which [`Delegate::member_joined`] returned true has answered, or has gone
+    /// unsuspected for long enough.
     fn member_answered(&mut self, now: Time, facts: &Arc<Facts>);
     /// Called when a node was declared dead, or has left. For a node that was declared dead, a second call
     /// may report that it has left.
@@ -80,24 +81,25 @@ pub trait Delegate {
     fn has_queued_events(&self) -> bool {
         false
     }
-    /// Ends the gossip of user events, because it has no target.
+    /// Drops the user events that wait for gossip, because there is no member to send them to.
     #[doc(hidden)]
     fn discard_queued_events(&mut self) {}
     /// The members that have failed at `at` or later, and have not returned. Called after a partition.
     fn failed_since(&self, at: Time) -> Vec<Arc<Facts>>;
-    /// The nodes that the delegate tries to join by their names: failed members, and those of the last run.
+    /// The nodes that the delegate tries to reconnect to: failed members, and members from before the last
+    /// restart.
     fn sought(&self) -> Vec<Arc<Facts>>;
     /// Returns true if this is the address of a seed, and this node accepts only encrypted streams.
     #[doc(hidden)]
     fn is_encrypted_seed(&self, _addr: SocketAddr) -> bool {
         false
     }
-    /// The members of the last run that this node has not met, each with the Lamport time of its last intent. A peer
-    /// probably lists them in the same way.
+    /// The members from before the last restart that are not in the member list yet, each with the Lamport
+    /// time of its last intent. A peer probably lists them in the same way.
     fn unmet(&self) -> Vec<(Record, u64)> {
         Vec::new()
     }
-    /// Returns true if this node has restarted a moment ago, and this member was alive in its last run.
+    /// Returns true if this node has just restarted, and the named member was alive before the restart.
     fn remembers(&self, _name: &str) -> bool {
         false
     }
@@ -121,13 +123,13 @@ pub trait Delegate {
     fn user_message(&mut self, now: Time, bytes: &[u8]);
     /// Returns true if the delegate has no broadcast to send.
     fn is_quiet(&self) -> bool;
-    /// Returns true if the delegate has a broadcast that may be sent at this pace.
+    /// Returns true if the delegate has a broadcast that is due in a packet with this [`Pace`].
     fn has_due(&self, pace: Pace) -> bool;
-    /// Like [`Delegate::has_due`], for the broadcasts that updates about members must not delay.
+    /// Like [`Delegate::has_due`], but only for urgent broadcasts, which membership updates must not delay.
     fn has_urgent(&self, _pace: Pace) -> bool {
         false
     }
-    /// Like [`Delegate::has_due`], for the updates about members that are more than routine.
+    /// Like [`Delegate::has_due`], but only for membership updates that are marked as priority.
     #[doc(hidden)]
     fn has_priority(&self, _pace: Pace) -> bool {
         false
@@ -144,18 +146,20 @@ pub trait Delegate {
     }
     /// Returns true if the sender of this part of a push/pull wants older events in the answer.
     fn wants_older_events(&self, state: &[u8]) -> bool;
-    /// The delegate ignores events before this Lamport time.
+    /// The Lamport time before which the delegate ignores user events.
     fn event_floor(&self) -> u64 {
         0
     }
-    /// Returns true if the delegate treats the next state that it merges as all that the peer knows.
+    /// Returns true if the delegate needs a peer's complete state next, so that range digests must not be
+    /// used.
     fn needs_full_state(&self) -> bool {
         true
     }
     /// The state of the delegate, for a push/pull.
     fn local_state(&self, with_older_events: bool) -> Vec<u8>;
-    /// Like [`Delegate::local_state`], with the restored events that this node does not offer yet; `None` if there are
-    /// none. A peer probably has the same events. Only digests of this state may leave the node.
+    /// Like [`Delegate::local_state`], but including the events restored from the snapshot, which this node
+    /// does not send to peers yet; `None` if there are none. A peer probably has the same events. Only
+    /// digests of this state may leave the node.
     #[doc(hidden)]
     fn state_with_withheld_events(&self) -> Option<Vec<u8>> {
         None
@@ -173,7 +177,8 @@ pub trait Delegate {
     fn merge_request(&mut self, now: Time, state: &[u8]) {
         self.merge_state(now, state, false);
     }
-    /// The push/pull whose state is merged next lists a suspect that this node does not know, and will not list.
+    /// Called when a push/pull lists a suspect that this node does not know and will not add. The user state
+    /// of that push/pull is merged next.
     fn unknown_suspect(&mut self, _facts: Facts) {}
     /// Called when this node has joined a peer that listed it as gone, or did not know it.
     fn came_back(&mut self);
@@ -184,7 +189,7 @@ pub trait Delegate {
 #[derive(Debug, Default)]
 pub(crate) struct RecordingDelegate {
     pub joined: Vec<String>,
-    /// True if each node has to prove that it is reachable.
+    /// The result of `member_joined`: true if each new node must answer before its join is reported.
     pub requires_ack: bool,
     /// For each reported join, the value of `is_restarted`.
     pub restarted: Vec<bool>,
@@ -198,7 +203,7 @@ pub(crate) struct RecordingDelegate {
     pub packets: Vec<Vec<u8>>,
     /// The expected time of every round trip.
     pub round_trip: Option<Duration>,
-    /// The reports of isolation.
+    /// The argument of each call of `isolation_changed`.
     pub isolation: Vec<bool>,
     /// The digest of the delegate.
     pub digest: Vec<u8>,

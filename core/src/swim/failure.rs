@@ -23,7 +23,7 @@ pub enum Cause {
     /// This host could not open the stream or send the message. For example, no descriptor or port is free, a
     /// rule of the system forbids it, or the message is too long.
     Local,
-    /// The answer cannot be read, is an error message, or does not belong to the question.
+    /// The reply is malformed, is an error message, or does not match the request.
     Protocol,
     /// The answer cannot be decrypted.
     Encryption(Mismatch),
@@ -32,7 +32,7 @@ pub enum Cause {
 /// A failed exchange.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
-    /// The cause, for decisions.
+    /// The cause, on which the node bases its decisions.
     pub cause: Cause,
     /// The failure as text for users, for example `dial tcp 127.0.0.1:1: connect: connection refused`.
     pub text: String,
@@ -47,7 +47,7 @@ impl Failure {
         }
     }
 
-    /// A failure because of an answer that makes no sense.
+    /// Makes a failure for an invalid or unexpected reply.
     pub fn protocol(text: impl Into<String>) -> Self {
         Failure::new(Cause::Protocol, text)
     }

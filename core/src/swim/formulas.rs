@@ -64,8 +64,9 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn suspicion_bounds_match_the_table() {
-        // Demands: LAN min 4 s up to 10 nodes, 8 s at 100, 12 s at 1,000; max six times that.
+    fn suspicion_bounds_grow_with_the_logarithm_of_the_cluster_size() {
+        // With `lan`, the minimum is 4 s up to 10 nodes, 8 s at 100 and 12 s at 1,000. The maximum is six
+        // times that.
         for (n, min_ms) in [
             (0, 4000),
             (1, 4000),
@@ -84,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn confirmations_are_expected_only_of_a_cluster_that_can_give_them() {
+    fn no_confirmations_are_expected_in_a_very_small_cluster() {
         for (n, k) in [(1, 0), (2, 0), (3, 0), (4, 2), (100, 2)] {
             assert_eq!(expected_confirmations(4, n), k, "n = {n}");
         }
@@ -106,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn retransmit_limit_matches_the_table() {
+    fn the_retransmit_limit_grows_with_the_logarithm_of_the_cluster_size() {
         let table = [
             (0, 0),
             (1, 4),

@@ -1,4 +1,5 @@
-//! Gateways, which relay packets for hosts behind NAT, and their guests (docs/internals/protocol.md#a25-gateways).
+//! Gateways, which relay packets for hosts behind NAT, and these hosts, called guests
+//! (docs/internals/protocol.md#a25-gateways).
 
 pub use super::path::address::{LocalAddress, Obstacle, Reach, Reachability, Relay};
 pub use super::path::server::{Gateway, GatewayLimits, GuestCounts};
@@ -8,7 +9,7 @@ pub mod calls {
     pub use crate::swim::reach::own_move::Calls;
 }
 
-/// The check whether a host needs a gateway.
+/// The connectivity check, which shows whether a host needs a gateway.
 pub mod need {
     #[doc(hidden)]
     pub use crate::swim::path::need::Need;

@@ -1,5 +1,8 @@
-//! The effect of alive, suspect and dead messages on the list of members
-//! (docs/internals/protocol.md#a17-state-machine), and the refutations of this node.
+//! Applies alive, suspect and dead messages to the member list
+//! (docs/internals/protocol.md#a17-state-machine), and refutes those that are wrong about this node.
+//!
+//! A claim is the content of an alive message. An accusation is a suspect or dead message. A refusal is a TCP
+//! connection that a suspect's host has refused, which suggests that its process has exited.
 
 mod withdrawal;
 
@@ -48,9 +51,11 @@ pub struct Liveness {
     pub isolation: Isolation,
     pub after_partition: AfterPartition,
     pub after_outage: AfterOutage,
-    /// An address at which members list this node, and no agent answers to its name. The path layer takes it.
+    /// An old address at which members still list this node, but no agent answers to its name. The path layer
+    /// takes it, and announces the move.
     pub vacated: Option<SocketAddr>,
-    /// True during the merge of a list whose members all others know already. They are not broadcast.
+    /// True while a peer's list is merged whose entries the cluster knows already, so that new members are
+    /// not broadcast.
     pub is_catching_up: bool,
 }
 
@@ -107,7 +112,8 @@ impl Liveness {
         }
     }
 
-    /// Handles a peer's report that a member has answered in this incarnation.
+    /// Handles the `reached` flag of an alive message: a peer has got an answer from the member in this
+    /// incarnation.
     fn handle_reached(&mut self, cx: &mut Context<'_>, name: &str, incarnation: u32) {
         let members = &self.view.members;
         let is_current = |id: &NodeId| {
@@ -119,13 +125,13 @@ impl Liveness {
         }
     }
 
-    /// Call this when a member has answered this node or a peer. If the member had failed and returned,
-    /// listeners are told of its return.
+    /// Records that a member has answered this node or a peer. If it had failed and returned, its return is
+    /// now reported to the delegate.
     pub fn note_reached(&mut self, cx: &mut Context<'_>, id: NodeId) {
         self.returns.note_reached(cx, &mut self.view, id);
     }
 
-    /// Call this when a node has answered on a stream that this node opened to `addr`.
+    /// Like [`Liveness::note_reached`], for the member that has answered a TCP request to `addr`.
     pub fn note_reached_at(&mut self, cx: &mut Context<'_>, addr: SocketAddr) {
         if let Some(id) = self.returns.at(&self.view.members, addr) {
             self.note_reached(cx, id);
@@ -170,8 +176,9 @@ impl Liveness {
                 self.view.note_duplicate(cx, id);
                 return;
             }
-            // The member has restarted and used an incarnation twice. Digests do not show that, and only the member
-            // knows which tags are right. It refutes this node's record if that is the wrong one.
+            // The member has restarted and reused an incarnation with other facts. Digests do not show that,
+            // and only the member knows which tags are right. So send it this node's record, which it refutes
+            // if that is wrong.
             let plain = encoded(|out| record.facts.alive(record.incarnation).encode(out));
             cx.send(&record.facts, plain);
             return;
@@ -288,8 +295,8 @@ impl Liveness {
             }
             return;
         }
-        // If the incarnation is not higher, the record stays. If the node is there, it will hear of the
-        // record and refute it.
+        // Keep the record unless the claimed incarnation is higher. A node at the claimed address will
+        // receive the record and refute it.
         let is_older =
             |record: &&Record| record.facts.name == claimed.name && record.incarnation < incarnation;
         let Some(record) = self.view.members.get(id).filter(is_older) else {
@@ -302,11 +309,12 @@ impl Liveness {
         self.accept_alive(cx, id, Some(facts), incarnation, true);
     }
 
-    /// Call this when a ping from this node has come back to itself.
+    /// Broadcasts a leave for this node's old address, after its own ping to that address has come back to
+    /// it.
     ///
-    /// This node has checked an address that is claimed for its own name, and the address belongs to this
-    /// host: the node's last run announced it. Other members would keep that address, because this node
-    /// answers there. So this node announces that it has left there, and its name may move.
+    /// That happens when the address that is claimed for this node's name belongs to this host, because the
+    /// last run announced it. Other members would keep that address, because this node answers there. The
+    /// leave lets them accept the new one.
     pub fn leave_old_address(&mut self, cx: &mut Context<'_>) {
         let me = self.view.members.me();
         if let Some(incarnation) = self.disputes.claimed(me)
@@ -339,8 +347,8 @@ impl Liveness {
         Some((id, record.state))
     }
 
-    /// Handles an accusation from a datagram. The accusation may show more than a suspicion: the accuser was
-    /// refused a connection, or has missed a refutation or a death.
+    /// Handles a suspect message from a datagram. Beyond the suspicion itself, it may report a refused
+    /// connection, or show that its sender has missed a refutation or a dead message.
     pub fn handle_suspect(&mut self, cx: &mut Context<'_>, source: SocketAddr, suspect: &Suspect<'_>) {
         let members = &self.view.members;
         let is_old = members
@@ -371,7 +379,8 @@ impl Liveness {
         }
     }
 
-    /// Suspects a member in the name of `from`. Call this for members that a push/pull lists as suspect or dead.
+    /// Suspects a member as if `from` had sent a suspect message. This is for members that a push/pull lists
+    /// as suspect or dead.
     pub fn suspect(&mut self, cx: &mut Context<'_>, node: &str, incarnation: u32, from: &str) {
         let suspect = Suspect {
             from,
@@ -426,8 +435,8 @@ impl Liveness {
         true
     }
 
-    /// Shortens the suspicion timeout to that of the site, if both the suspect and the accuser belong to this node's
-    /// site. Returns true if the other neighbours need to know of the accusation.
+    /// Shortens the suspicion timeout to that of the site, if both the suspect and the accuser belong to this
+    /// node's site. Returns true if this is a new confirmation within the site, which should be gossiped.
     fn apply_site_timeout(&mut self, cx: &Context<'_>, id: NodeId, from: &str) -> bool {
         let Some(suspicion) = self.suspects.get_mut(id) else {
             return false;
@@ -439,7 +448,8 @@ impl Liveness {
         suspicion.fast.get_or_insert(time).accuse(from)
     }
 
-    /// Accuses a member that has not answered the probe of this node with the number `seq_no`.
+    /// Suspects a member that has failed this node's probe `seq_no`, and keeps pinging it so that it can
+    /// refute.
     pub fn accuse_after_probe(
         &mut self,
         cx: &mut Context<'_>,
@@ -479,8 +489,8 @@ impl Liveness {
         let profile = &cx.config.profile;
         let n = self.view.members.len();
         let k = expected_confirmations(profile.suspicion_mult, n);
-        // On hosts that are short of CPU time, a refutation takes longer as well. Without probes, suspicions have no
-        // time at all.
+        // On hosts that are short of CPU time, a refutation takes longer as well. If probing is turned off,
+        // the suspicion timeout is zero.
         let interval = match profile.probe_interval {
             Duration::ZERO => Duration::ZERO,
             interval => interval.saturating_add(cx.slowness.slack()),
@@ -506,7 +516,7 @@ impl Liveness {
         let Some(suspicion) = self.suspects.get(id) else {
             return;
         };
-        // A sign of life takes back the shorter timeout within a site.
+        // The deadline may have moved: a sign of life cancels the shorter timeout within a site.
         if cx.now < suspicion.deadline() {
             cx.timers.set(suspicion.deadline(), Timer::Suspicion(id));
             return;
@@ -613,15 +623,17 @@ impl Liveness {
             .note(cx.now, record, gone, self.suspects.len(), times);
     }
 
-    /// Takes the next step in gathering evidence about a suspect. Called when the timer for it fires.
+    /// Handles the evidence timer of a suspect, and declares it failed if its host has refused enough
+    /// connections.
     pub fn tick_evidence(&mut self, cx: &mut Context<'_>, id: NodeId) {
         if self.suspects.tick(cx, &mut self.view, id) {
             self.declare_failed(cx, id);
         }
     }
 
-    /// Call this when the target of a probe has refused a connection at the time `at`. `indirect` has the members
-    /// that were asked to ping the target as well, and `nacks` has those that got no answer.
+    /// Records that the target of a probe has refused a TCP connection at the time `at`, and declares it
+    /// failed if the evidence suffices. `indirect` has the members that were asked to ping it too, and
+    /// `nacks` those that got no answer.
     pub fn handle_refusal(
         &mut self,
         cx: &mut Context<'_>,
@@ -649,7 +661,8 @@ impl Liveness {
         }
     }
 
-    /// Handles the end of a control ping, which tests the network path to a suspect.
+    /// Handles the result of a control ping: a ping to another member, which shows whether the network around
+    /// the suspect `id` works.
     pub fn handle_control_result(
         &mut self,
         cx: &mut Context<'_>,
@@ -666,7 +679,8 @@ impl Liveness {
         }
     }
 
-    /// Call this for each message that arrives. For a datagram, `from` is its address.
+    /// Records the arrival of any message, for the detection of isolation. `from` is the source address of a
+    /// datagram.
     ///
     /// After a long silence, each suspicion is extended by the length of the silence, in which no refutation
     /// could arrive.
@@ -689,9 +703,9 @@ impl Liveness {
             .postpone(cx, |suspicion| suspicion.extend_after_silence(now, silence));
     }
 
-    /// Call this after a pause of this process. Suspicions are extended by the time that it takes to read the
-    /// waiting messages, but not by the whole pause: otherwise a host that pauses again and again would never
-    /// notice which members have died.
+    /// Extends the suspicions after a stall of this process. They get the time that it takes to read the
+    /// queued messages, but not the whole stall: otherwise a host that stalls repeatedly would never notice
+    /// which members have died.
     pub fn resume(&mut self, cx: &mut Context<'_>, pause: Duration) {
         self.isolation.discount_pause(cx.now, pause);
         self.disputes.extend_after_pause(cx);
@@ -701,8 +715,8 @@ impl Liveness {
             .postpone(cx, |suspicion| suspicion.extend_after_pause(now, pause, grace));
     }
 
-    /// Notes that this node or a peer has heard from a member at this address. If that ends a partition, the members
-    /// that failed during the partition are pinged first.
+    /// Records that this node or a peer has received a packet from the member at this address. If that ends a
+    /// partition, the members that failed during it are pinged before the end is reported.
     pub fn note_heard(&mut self, cx: &mut Context<'_>, from: SocketAddr) {
         let has_suspects = !self.suspects.is_empty();
         if let Some(since) = self.isolation.note_heard(cx.now, from, has_suspects)
@@ -712,8 +726,8 @@ impl Liveness {
         }
     }
 
-    /// Call this when a direct ping to this member has brought no ack in time. After several such members, this node
-    /// seems to be isolated.
+    /// Records that this member has not acked a direct ping in time. After several such members, this node
+    /// reports that it seems to be isolated.
     pub fn note_silence(&mut self, cx: &mut Context<'_>, target: NodeId) {
         if self.isolation.note_silent(cx.now, &self.view.members, target) && !self.view.members.is_withdrawn {
             cx.delegate.isolation_changed(cx.now, true);
@@ -741,18 +755,19 @@ impl Liveness {
         }
     }
 
-    /// Call this when each member that failed during the partition has answered, or has had enough time.
+    /// Reports the end of the isolation, once each member that failed during the partition has answered or
+    /// timed out.
     fn end_isolation(&mut self, cx: &mut Context<'_>) {
         if self.isolation.end() && !self.view.members.is_withdrawn {
             cx.delegate.isolation_changed(cx.now, false);
         }
     }
 
-    /// Pings the member that was heard last, if all members have been quiet for a while and one of them is
-    /// suspected. Call this once in each probe interval.
+    /// Pings the sender of the last datagram, if nothing has arrived for a while and a member is suspected.
+    /// Call this once in each probe interval.
     ///
-    /// A node that has lost most of its cluster hears little from the other members, because their probes go
-    /// to the dead. This must not count as silence. Two of these pings may be lost before a silence is long.
+    /// A node that has lost most of its cluster receives little from the survivors, because their probes go
+    /// to dead members. That must not look like isolation. Two of these pings may be lost before it does.
     pub fn ping_last_sender(&mut self, cx: &mut Context<'_>, interval: Duration) {
         if self.suspects.is_empty() {
             return;

@@ -84,7 +84,8 @@ impl Swim {
         result: Result<Option<&StreamMessage<'_>>, Failure>,
     ) {
         let exchange = cx.questions.close_exchange(id);
-        // A survey may have reached a stranger, whose answers must not keep dead members under suspicion.
+        // A member list that was only read may come from another cluster. Such a reply must not count as the
+        // end of a silence, which would extend the suspicions of dead members.
         if matches!(result, Ok(Some(_))) && !matches!(exchange, Some(Exchange::Survey(_))) {
             self.detector.liveness.note_message(cx, None);
         }
@@ -114,7 +115,8 @@ impl Swim {
         }
     }
 
-    /// Call this when the operating system has refused to send a datagram to this address.
+    /// Handles the operating system's refusal to send a datagram to `to`. This is a local error, and no sign
+    /// that the member has failed.
     pub fn handle_send_failed(&mut self, cx: &mut Context<'_>, to: SocketAddr, reason: &str) {
         let to = self.path.nearby.announced_recipient(to);
         let detector = &mut self.detector;
@@ -136,7 +138,7 @@ impl Swim {
         }
     }
 
-    /// Plans the sending of new broadcasts. Call this after each input.
+    /// Schedules the gossip of newly queued broadcasts. Call this after each input.
     pub fn spread(&mut self, cx: &mut Context<'_>) {
         let may_announce = self.path.may_announce(&self.detector);
         // The search for a live peer comes last, because it reads the whole list if there is none.
@@ -156,8 +158,8 @@ impl Swim {
         }
     }
 
-    /// Makes this node the guest of a gateway. `gateway` is `None` while the address of the gateway is not
-    /// known.
+    /// Makes this node a guest: a host that is reached through a port of a gateway. `gateway` is `None` while
+    /// the gateway's name is not resolved.
     pub fn visit(&mut self, cx: &mut Context<'_>, gateway: Option<SocketAddr>) {
         self.path.address.use_gateway(cx, gateway);
     }
@@ -168,23 +170,23 @@ impl Swim {
         self.path.address.is_missing()
     }
 
-    /// This node finds out at its next join whether it needs a gateway. If it knows one from its last run, it sends
-    /// nothing until then to members that have just failed.
+    /// Makes the next join begin with a connectivity check, which shows whether this node needs a gateway.
+    /// With `knows_gateway` (one is known from the last run), the node sends no gossip until then.
     pub fn doubt_address(&mut self, knows_gateway: bool) {
         self.path.address.begin_check(knows_gateway);
     }
 
-    /// The path through a gateway, if this node needs one.
+    /// This node's allocations at gateways, if it has or requests any.
     pub fn via(&self) -> Option<&Via> {
         self.path.address.via()
     }
 
-    /// Like [`Swim::via`], for a caller that reports packets.
+    /// Like [`Swim::via`], but mutable, so that the caller can report relayed packets.
     pub fn via_mut(&mut self) -> Option<&mut Via> {
         self.path.address.via_mut()
     }
 
-    /// Notes that the connection to a gateway of this node is open, or has ended.
+    /// Records that the TCP tunnel to `gateway` has opened or closed.
     pub fn note_carrier(&mut self, cx: &mut Context<'_>, gateway: SocketAddr, is_open: bool) {
         self.path.note_tunnel(cx, &mut self.detector, gateway, is_open);
     }
@@ -203,7 +205,8 @@ impl Swim {
         &mut self.path.address
     }
 
-    /// Takes the current addresses of the host. Returns true if one has appeared or vanished.
+    /// Handles a report of the host's addresses. Returns true if one has appeared or vanished, or has just
+    /// got its route.
     pub(crate) fn handle_addresses(
         &mut self,
         cx: &mut Context<'_>,
@@ -215,7 +218,8 @@ impl Swim {
             .handle_addresses(cx, &mut self.detector, list, is_encrypted)
     }
 
-    /// If the stream came over the gateway, returns the exchange that takes the reply back.
+    /// If `stream` was relayed by this node's gateway, returns the exchange that carries `reply` back: its
+    /// id, the gateway's address and the encoded message.
     pub fn send_back(
         &self,
         shared: &mut Shared,
@@ -225,12 +229,13 @@ impl Swim {
         self.via()?.send_back(&mut shared.questions, stream, reply)
     }
 
-    /// While `is_ending` is true, the guests of this gateway go to others.
+    /// With `is_ending` true, tells this gateway's guests to fail over to other gateways. With false, returns
+    /// to normal service.
     pub fn send_guests_away(&mut self, cx: &mut Context<'_>, is_ending: bool) {
         self.path.gateway.send_away(cx, is_ending);
     }
 
-    /// The ports for guests.
+    /// This node's state as a gateway: the ports that it has allocated to hosts behind NAT.
     pub fn gateway(&self) -> &Gateway {
         &self.path.gateway
     }
@@ -240,17 +245,17 @@ impl Swim {
         &mut self.path.gateway
     }
 
-    /// Stops repeating to other sites the messages of the delegate for which `keep` returns false.
+    /// Cancels the retransmission to other sites of those user messages for which `keep` returns false.
     pub(crate) fn retain_repeats(&mut self, keep: impl Fn(&[u8]) -> bool) {
         self.detector.liveness.view.sender.crossing.retain(keep);
     }
 
-    /// The addresses of members that only hosts near them can use.
+    /// The members' second addresses, which only hosts of the same site or network can use.
     pub fn nearby(&self) -> &Nearby {
         &self.path.nearby
     }
 
-    /// Like [`Swim::nearby`], for a caller that sends packets.
+    /// Like [`Swim::nearby`], but mutable, for a caller that routes packets.
     pub fn nearby_mut(&mut self) -> &mut Nearby {
         &mut self.path.nearby
     }
@@ -285,8 +290,8 @@ impl Swim {
         self.detector.send_stream(cx, to, bytes);
     }
 
-    /// Tells this node at which site it is. From then on, this node uses the site's timing for failure detection among
-    /// its neighbours.
+    /// Enables site-aware failure detection: among the members of its own site, this node uses the timing in
+    /// `settings`.
     pub fn settle(&mut self, cx: &mut Context<'_>, settings: SiteSettings) {
         self.detector.liveness.view.sites.begin(cx, settings);
     }
@@ -296,7 +301,7 @@ impl Swim {
         &self.detector.liveness.view.sites
     }
 
-    /// The members whose tag for sites seems to be wrong.
+    /// The names of the members whose round-trip times suggest that their site tag is wrong.
     pub fn misplaced(&self) -> Vec<Arc<str>> {
         let view = &self.detector.liveness.view;
         view.sites.misplaced(&view.members)
@@ -309,7 +314,8 @@ impl Swim {
         self.path.note_own_tags(cx, &mut self.detector);
     }
 
-    /// Announces the address that is in the configuration, and begins the joins that have waited for it.
+    /// Announces the address that is now in the configuration, after a move, and releases the joins that have
+    /// waited for it.
     pub fn announce_address(&mut self, cx: &mut Context<'_>, meta: Option<Vec<u8>>) {
         let old_addr = self.own_record().map(|me| me.facts.socket());
         let old_addr_answers = old_addr.is_some_and(|old_addr| self.path.address.is_local(old_addr));
@@ -318,8 +324,8 @@ impl Swim {
         self.path.address.note_announced(cx, &mut self.detector);
     }
 
-    /// Replaces the list of members by that of a cluster that formed without messages. All broadcasts count
-    /// as sent. Returns false, and changes nothing, if this node is not in the list.
+    /// Replaces the member list by a prebuilt one, as if the cluster had formed long ago; queued broadcasts
+    /// are dropped. Returns false, and changes nothing, if this node is not in the list.
     pub fn acquaint(&mut self, cx: &mut Context<'_>, members: &Members) -> bool {
         let is_listed = self.detector.acquaint(cx, members);
         self.path.note_own_tags(cx, &mut self.detector);
@@ -378,7 +384,8 @@ impl Swim {
         self.detector.joins.mismatch
     }
 
-    /// Returns true if this node seems to be isolated, alone or with a few other members, or if no member reaches it.
+    /// Returns true if this node seems to be cut off from most of the cluster, or if no member reaches its
+    /// address.
     pub fn is_isolated(&self) -> bool {
         self.detector.liveness.isolation.is_isolated() || self.path.address.is_unreachable()
     }
@@ -392,8 +399,8 @@ impl Swim {
         self.detector.liveness.isolation.is_in_minority(now, interval) && !self.path.address.is_unreachable()
     }
 
-    /// The number of recent accusations by other members that this node does not answer. It is 0 if there are
-    /// too few to matter.
+    /// The number of recent suspect and dead messages about this node, or 0 if they are too few to suggest a
+    /// fault of this host.
     pub fn accused(&self) -> usize {
         let heard = self.detector.liveness.isolation.last_heard();
         self.detector
@@ -417,7 +424,7 @@ impl Swim {
         self.detector.is_among_fyrd()
     }
 
-    /// Every table and queue by name, with its length.
+    /// The name and length of each internal table and queue, for statistics.
     pub fn lengths(&self) -> impl Iterator<Item = (&'static str, usize)> {
         let nearby = ("addresses for hosts near a member", self.nearby().len());
         self.detector

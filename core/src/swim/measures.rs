@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tallies() {
+    fn a_tally_reports_count_sum_extremes_mean_and_deviation() {
         let mut all = Tally::default();
         assert_eq!((all.mean(), all.deviation()), (0.0, 0.0));
         for value in [2.0, 4.0, 4.0, 4.0, 5.0, 5.0, 7.0, 9.0] {

@@ -1,14 +1,14 @@
 //! The SWIM layer finds out which members are alive, by probes, suspicions, gossip and push/pulls.
 //!
 //! This is SWIM (Das, Gupta and Motivala, 2002) with Lifeguard's extensions (Dadgar, Phillips and Currey, 2018), wire
-//! compatible with memberlist. [`Swim`] gives each message and each timer to the part that decides:
+//! compatible with memberlist. [`Swim`] dispatches each message and each timer to one of these modules:
 //!
-//! | module | what it decides |
+//! | module | responsibility |
 //! | --- | --- |
-//! | `path` | how a packet reaches a member: gateways, tunnels, inside addresses |
-//! | `detector` | which of the following parts gets an input; they know members by their announced address only |
-//! | `members` | nothing: it holds the list of members, and what each has announced |
-//! | `liveness`, `view` | which message about a member counts, and what this node broadcasts about the change |
+//! | `path` | how a packet reaches a member: gateways (relays for NAT), tunnels, site-local addresses |
+//! | `detector` | dispatches inputs to the modules below, which know members by their announced address |
+//! | `members` | the member list, and what each member has announced |
+//! | `liveness`, `view` | how alive, suspect and dead messages change the list, and what is broadcast |
 //! | `probe` | which member is probed, and what its answer or silence means |
 //! | `sites` | which members are neighbours at one site, and get faster failure detection |
 //! | `suspects` | how long a suspect has to refute, and whether its host refuses connections |
@@ -18,7 +18,15 @@
 //! | `local_health` | whether this node is isolated or slow |
 //!
 //! Each part owns its state. All parts get a [`Context`]: the time, the configuration, random numbers and
-//! timers. Packets and reports leave through [`delegate::Delegate`].
+//! timers. Packets and notifications leave through [`delegate::Delegate`].
+//!
+//! | term | meaning |
+//! | --- | --- |
+//! | facts | what a member announces about itself: name, address, metadata and protocol versions |
+//! | gone | dead or left; any other member is live |
+//! | accusation | a suspect or dead message about a member |
+//! | stream, exchange | a TCP connection; a request and its reply on one |
+//! | withdrawn | no member reaches this node, so it neither probes, accuses nor refutes |
 
 #[doc(hidden)]
 pub mod delegate;
@@ -87,7 +95,7 @@ pub use suspects::outages::Outage;
 #[derive(Clone, Debug)]
 #[doc(hidden)]
 pub struct SwimConfig {
-    /// The facts that this node announces.
+    /// The name, address, metadata and protocol versions that this node announces.
     pub facts: Facts,
     /// The port that the sockets are bound to. If a peer announces port 0, this port is used for it.
     pub bind_port: u16,
@@ -100,7 +108,7 @@ pub struct SwimConfig {
     /// The incarnation with which this node starts. It is 1 for a new node, and higher than any that the node
     /// announced in earlier runs.
     pub incarnation: u32,
-    /// The pool that shares facts with other nodes of this process.
+    /// The pool that deduplicates members' [`Facts`] among the nodes of this process.
     pub pool: FactsPool,
     /// The seed of all random numbers of the SWIM layer.
     pub seed: u64,
@@ -111,13 +119,14 @@ pub struct SwimConfig {
 struct PeerErrors {
     /// The number of refused messages.
     refused: u64,
-    /// The number of push/pulls that had nodes which this node cannot list.
+    /// The number of push/pulls whose member list had invalid entries.
     lists_with_refused_nodes: u64,
     /// The number of times that each error has occurred.
     repeats: Repeats<PeerError>,
 }
 
-/// A datagram that tests one path to a member. It shows no clock, so it does not wait for the disk.
+/// A datagram that tests one path to a member. It carries no incarnation or Lamport time, so it need not wait
+/// until the snapshot is written.
 #[derive(Debug)]
 pub(crate) struct PathTest {
     pub by: Egress,
@@ -147,7 +156,7 @@ pub struct Shared {
     slowness: Slowness,
     peer_errors: PeerErrors,
     measures: SwimMeasures,
-    /// The number of push/pulls that this node has started.
+    /// The number of push/pulls that this node has started, by reason.
     syncs: BTreeMap<SyncReason, u64>,
     pub(crate) path_tests: Outbox<PathTest>,
 }
@@ -212,12 +221,12 @@ impl Shared {
         self.slowness.is_overloaded(now, members)
     }
 
-    /// The counts since the last call.
+    /// Returns the telemetry counters since the last call, and resets them.
     pub fn take_measures(&mut self) -> SwimMeasures {
         std::mem::take(&mut self.measures)
     }
 
-    /// The length of every table by name.
+    /// The name and length of each internal table, for statistics.
     pub fn lengths(&self) -> impl Iterator<Item = (&'static str, usize)> {
         let own = [
             ("swim timers", self.timers.len()),
@@ -255,7 +264,7 @@ impl Context<'_> {
         !self.config.profile.evidence_pause.is_zero()
     }
 
-    /// The time after which an ack of this member is late.
+    /// The time after which an ack of this member counts as late, based on its usual round-trip time.
     fn ack_timeout(&self, facts: &Facts) -> Duration {
         let late = self.slowness.late_ack_timeout(self, facts);
         late.unwrap_or(self.config.profile.probe_timeout)
@@ -297,7 +306,7 @@ impl Context<'_> {
         self.send(to, packet.finish());
     }
 
-    /// Pings a node over a stream. A node with another name does not answer.
+    /// Pings the node `name` over TCP. A node with another name does not answer.
     fn ping_over_stream(&mut self, to: SocketAddr, name: &str, seq_no: u32, timeout: Duration) {
         let plain = encoded(|out| self.config.facts.ping(name, seq_no).encode(out));
         self.dial(Exchange::Ping(seq_no), to, plain, timeout);
@@ -313,7 +322,7 @@ impl Context<'_> {
         self.delegate.exchange(id, to, plain, expect_reply, timeout);
     }
 
-    /// Sends a datagram to exactly this address, even if its member answers at another one.
+    /// Queues a datagram to exactly this address, without translating it to the member's site-local one.
     fn test_path(&mut self, by: Egress, to: SocketAddr, plain: Vec<u8>) {
         self.path_tests.push_back(PathTest { by, to, plain });
     }
@@ -335,13 +344,13 @@ enum SyncReason {
     MissingEvents,
     /// Updates that were spreading during this node's join may have missed it.
     AfterJoin,
-    /// One target of a join lacks the members of another.
+    /// One target of a join lacks members that another target has listed.
     PartialJoin,
     /// A member that failed during a partition has answered.
     AfterPartition,
-    /// No gossip was exchanged since the last tunnel closed.
+    /// A TCP tunnel to a gateway has opened. Gossip may have been lost while it was down.
     TunnelOpened,
-    /// This guest has lost its gateway, and knows no other.
+    /// This node is behind NAT, its gateway is silent, and it knows no other gateway.
     NoGateway,
     /// This node has changed its address.
     Moved,
@@ -351,16 +360,16 @@ enum SyncReason {
     Reachable,
 }
 
-/// A kind of error that a peer can cause again and again.
+/// A kind of error that a peer can cause repeatedly. Log lines are throttled separately for each kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum PeerError {
     /// A member announces an address that cannot be its own.
     Address,
-    /// A member answers on streams, but not by datagram.
+    /// A member answers over TCP, but not over UDP.
     Datagrams,
     /// A ping for another name has arrived at this node.
     Ping,
-    /// A peer wants a ping to a member that is not known at that address.
+    /// A peer requests an indirect ping of a member that is not known at that address.
     Relay,
     /// A push/pull with a member or an address has failed, or its state cannot be merged.
     PushPull,
@@ -370,7 +379,7 @@ enum PeerError {
     Claim,
     /// Two nodes have the same name.
     Conflict,
-    /// A guest cannot use a port.
+    /// This gateway has no free port for a guest, or the guest cannot reach its port.
     Guest,
     /// A gateway gives this node no port that it can use.
     Gateway,
@@ -383,7 +392,7 @@ fn encoded(write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     out
 }
 
-/// A node for tests of the SWIM layer.
+/// Fixtures for tests of the SWIM layer.
 #[cfg(test)]
 pub(crate) mod testing {
     use std::ops::{Deref, DerefMut};
@@ -445,7 +454,8 @@ pub(crate) mod testing {
         (Swim::new(&mut lab.at(Time::ZERO), Vec::new()), lab)
     }
 
-    /// Starts a node that knows "n1" to "n`others`", and whose last timers were 300 ms late.
+    /// Starts a node with `others` further members ("n1", "n2", ...), and makes `timers` timers fire 300 ms
+    /// late.
     pub fn after_late_timers(others: u8, timers: usize) -> (Swim, Lab) {
         let (mut swim, mut lab) = start(1);
         let (cx, detector) = (&mut lab.at(Time::ZERO), &mut swim.detector);

@@ -147,8 +147,8 @@ profile! {
         gossip_interval: Time(MILLISECOND),
         /// The number of nodes to which a gossip round is sent.
         gossip_nodes: Count(1, 1000),
-        /// The number of ring neighbours, which take turns as one target of each gossip round; zero makes all targets
-        /// random.
+        /// The number of this node's successors on the hash ring that take turns as one target of each gossip
+        /// round; zero makes all targets random.
         gossip_ring: Count(0, 100),
         /// The minimum number of transmissions of a member update, even if other members have already forwarded it;
         /// zero means that their copies are not counted.
@@ -260,14 +260,16 @@ impl Profile {
         }
     }
 
-    /// Returns true if the node exchanges only what Serf does: no digests, failures or retries. `as_serf` selects that.
+    /// Returns true if the node sends only what Serf does: no digests, lists of failed members or retries.
+    /// `as_serf` selects that.
     #[doc(hidden)]
     pub fn behaves_as_serf(&self) -> bool {
         self.repair_interval.is_zero()
     }
 
-    /// The longest time for which a user event waits for missing earlier ones (docs/internals/user-events.md#the-order-of-events). It
-    /// allows three push/pulls at the rate of repair, and the time to complete the last one.
+    /// The longest time for which a user event waits for missing earlier ones
+    /// (docs/internals/user-events.md#the-order-of-events). It allows for three push/pulls at the repair
+    /// interval, and the timeout of the last one.
     pub fn gap_timeout(&self, members: usize) -> Duration {
         let pause = super::formulas::push_pull_interval(self.repair_interval, members);
         pause.saturating_mul(3).saturating_add(self.tcp_timeout)

@@ -1,5 +1,5 @@
-//! The requests that wait for a response, called questions: pings by their sequence numbers, and exchanges over
-//! streams. They show which part of the SWIM layer waits for an answer.
+//! The pending requests, called questions: pings by their sequence number, and exchanges over TCP by their
+//! id. Each has a purpose, which shows which module waits for the answer.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -13,37 +13,39 @@ use super::range_request::Request;
 /// A ping without an answer is forgotten after this number of newer pings, at the latest.
 const MAX_OPEN_PINGS: u32 = 10_000;
 
-/// The question behind a ping that this node has sent, or that it has asked other members to send.
+/// The purpose of a ping that this node has sent, or has asked other members to send.
 #[derive(Clone, Debug)]
 pub enum Purpose {
-    /// Does the target of the current probe answer?
+    /// The current probe.
     Probe,
-    /// Does the target of a peer's indirect ping answer?
+    /// A ping on behalf of a peer that has requested an indirect ping.
     Relay(RelayedPing),
-    /// Is this suspect alive?
+    /// A check whether this suspect is alive.
     Suspect(NodeId),
-    /// Can other members be reached while this suspect refuses connections? The number is the round of control pings.
+    /// A ping to another member, which shows whether the network works while this suspect's host refuses
+    /// connections. The number is the round of such control pings.
     Control(NodeId, u32),
-    /// Does this member answer at an address that another node claims?
+    /// A check of the address of this member, after another address was claimed for its name.
     Address(NodeId),
-    /// Is this member, which had failed, back?
+    /// A check that this member, which had failed, is reachable again.
     Return(NodeId),
-    /// Is a member that failed during a partition still alive?
+    /// A check whether a member that was declared failed during a partition is alive.
     AfterPartition,
-    /// Is this node connected again, and has it missed user events?
+    /// A check whether this node is connected again after an outage, and whether it has missed user events.
     AfterOutage,
-    /// Is the member that a join expects at this address, and does it accept range digests? The name is empty if any node
-    /// will do.
+    /// A check before a join that the named member is at this address, and whether it accepts range digests.
+    /// The name is empty if any node will do.
     Join(JoinId, SocketAddr, Arc<str>),
-    /// Does the gateway answer?
+    /// A check whether the host of a silent gateway is up.
     Gateway,
-    /// Does the member that announces this address answer there, or at its address for hosts near it?
+    /// A test of either address of the member that announces this one: the announced or the site-local
+    /// address.
     Nearby(SocketAddr),
-    /// Does an ack arrive at the address that this node announces?
+    /// A check that acks arrive at the address that this node announces.
     Watch,
-    /// Does an ack arrive at an address that this node tests?
+    /// A check that acks arrive at a candidate address of this node.
     Echo,
-    /// Does this member list the new address of this node?
+    /// A check that a member has learned of this node's new address.
     MoveNotice,
 }
 
@@ -77,11 +79,12 @@ pub enum Exchange {
     Ping(u32),
     /// A regular push/pull with this member.
     PushPull(Arc<Facts>),
-    /// A ping before such a push/pull, to learn whether the member accepts range digests.
+    /// A ping before a push/pull, to learn whether the member accepts range digests.
     Offer(Arc<Facts>),
     /// A push/pull with range digests, and its purpose: `PushPull`, `Join` or `Preview`.
     Ranges(Box<(Exchange, Request)>),
-    /// The entries that the peer of such a push/pull lacks. It has no answer.
+    /// The last step of a push/pull with range digests, which sends the entries that the peer lacks. It has
+    /// no reply.
     FollowUp,
     /// A message of the delegate, which has no answer.
     UserMessage(SocketAddr),
@@ -93,39 +96,39 @@ pub enum Exchange {
     Identify(JoinId, SocketAddr, Arc<str>),
     /// A push/pull that announces nothing, to learn how the member at this address lists this node.
     Survey(SocketAddr),
-    /// A question to this gateway whether it reaches this node, with its random number.
+    /// A request to this gateway to connect back to this node, with the request's random id.
     ConnectivityCheck(SocketAddr, u64),
-    /// A check whether this gateway reaches the host that has asked on this stream.
+    /// This gateway's connection to the host that has requested a connectivity check on this stream.
     DialBack(StreamId),
-    /// A check whether this node's port at the gateway takes connections.
+    /// A check whether this node's port at a gateway accepts TCP connections.
     PortCheck(SocketAddr),
-    /// The message of a stream to this node that waits at the gateway.
+    /// The fetch of a stream message for this node that waits at the gateway under this id.
     Fetch(u64),
-    /// A push/pull that moves this node to its new address in a member's list. It has the member if another one may
-    /// have to follow.
+    /// A push/pull that moves this node to its new address in a member's list. It names the member if a
+    /// second push/pull may be needed, because the member may list this node as failed.
     MoveNotice(Option<Arc<Facts>>),
 }
 
-/// All questions that wait for an answer.
+/// All pings and exchanges that wait for an answer.
 #[derive(Debug, Default)]
 pub struct Questions {
     last_seq_no: u32,
     open: BTreeMap<u32, Purpose>,
-    /// The number of open questions that are relays.
+    /// The number of open pings that this node has sent on behalf of peers.
     relays: usize,
     last_exchange: u64,
     exchanges: BTreeMap<ExchangeId, Exchange>,
 }
 
 impl Questions {
-    /// The sequence number for a ping whose answer does not matter.
+    /// Allocates a sequence number without registering it, for a ping whose ack does not matter.
     pub fn next_seq_no(&mut self) -> u32 {
         self.last_seq_no = self.last_seq_no.wrapping_add(1);
         self.close(self.last_seq_no.wrapping_sub(MAX_OPEN_PINGS));
         self.last_seq_no
     }
 
-    /// Opens a question. Returns the sequence number for its pings.
+    /// Registers a ping with this purpose, and returns its sequence number.
     pub fn open(&mut self, purpose: Purpose) -> u32 {
         let seq_no = self.next_seq_no();
         self.relays += usize::from(matches!(purpose, Purpose::Relay(_)));
@@ -138,13 +141,13 @@ impl Questions {
         self.open.get(&seq_no).cloned()
     }
 
-    /// Turns a probe that has ended with a suspicion into a question about the suspect. Late answers to the
-    /// probe then count for the suspicion.
+    /// Keeps the sequence number of a failed probe registered for its suspect, so that late acks and nacks
+    /// still count for the suspicion.
     pub fn keep_for_suspect(&mut self, seq_no: u32, suspect: NodeId) {
         self.open.insert(seq_no, Purpose::Suspect(suspect));
     }
 
-    /// Closes a question. Later answers to it are ignored.
+    /// Unregisters a ping, and returns its purpose. Later answers to it are ignored.
     pub fn close(&mut self, seq_no: u32) -> Option<Purpose> {
         let purpose = self.open.remove(&seq_no);
         self.relays -= usize::from(matches!(purpose, Some(Purpose::Relay(_))));
@@ -169,7 +172,7 @@ impl Questions {
         self.exchanges.remove(&id)
     }
 
-    /// The length of every table by name.
+    /// The name and length of each table, for statistics.
     pub fn lengths(&self) -> [(&'static str, usize); 2] {
         [
             ("relayed pings", self.relays),

@@ -1,4 +1,4 @@
-//! What a node keeps of a push/pull with range digests until the reply arrives.
+//! The state that a node keeps while it waits for the reply to a push/pull with range digests.
 
 use std::net::SocketAddr;
 
@@ -18,14 +18,16 @@ pub struct Request {
     pub(super) round: u32,
 }
 
-/// A member list at one moment.
+/// A copy of the members and user state from which the request's digests were computed.
 #[derive(Debug)]
 pub(super) struct List {
     pub(super) nodes: Vec<Record>,
     /// The encoded state of the delegate.
     pub(super) state: Vec<u8>,
-    /// True if the state has restored events that this node does not offer yet.
+    /// True if `state` includes events restored from the snapshot, which this node does not send to peers
+    /// yet.
     pub(super) has_withheld_events: bool,
-    /// The members of the last run that this node has not met, each with the Lamport time of its last intent.
+    /// The members from before the last restart that are not in `nodes` yet, each with the Lamport time of
+    /// its last intent.
     pub(super) unmet: Vec<(Record, u64)>,
 }

@@ -17,11 +17,11 @@ pub enum Timer {
     Relay(u32),
     /// The suspicion may have timed out: declare the member failed.
     Suspicion(NodeId),
-    /// Tell this suspect again that it has to refute.
+    /// Ping this suspect again with the suspect message, so that it can refute.
     PingSuspect(NodeId),
     /// The ack of the ping with this sequence number is late: ping the target over a stream as well.
     LateAck(u32),
-    /// Take the next step in gathering evidence about this suspect.
+    /// Take the next step in checking whether this suspect's host refuses connections.
     Evidence(NodeId),
     /// Take the next step in checking an address that is claimed for this member.
     Dispute(NodeId),
@@ -35,9 +35,9 @@ pub enum Timer {
     Eager,
     /// Start a push/pull with a random member.
     PushPull,
-    /// The extra push/pull of a new member.
+    /// Start the extra push/pull that follows a join.
     AfterJoin,
-    /// Start a push/pull if the gap in the user events is still open.
+    /// Start a push/pull if a user event is still missing.
     Gap,
     /// Give up the join with this number, because the gateway has given this node no address in time.
     Join(u64),
@@ -45,19 +45,19 @@ pub enum Timer {
     NextPreview,
     /// Take the next step in choosing this node's own address.
     Address,
-    /// The host that has asked on the stream of this number was not reached in time.
+    /// The connectivity check that a host has requested on this stream has timed out: report the failure.
     DialBack(u64),
     /// Refresh the allocations at the gateways.
     Refresh,
-    /// Tell the next members that this node has moved.
+    /// Notify the next members of this node's new address.
     MoveNotice,
-    /// Tell a guest again that a stream waits for it.
+    /// Notify a guest of this gateway again that the relayed stream with this id waits for it.
     RelayedStream(u64),
-    /// Probe the next neighbour.
+    /// Probe the next member of this node's own site.
     Neighbour,
-    /// Repeat the broadcasts to other sites that have not come back from there.
+    /// Resend the broadcasts to other sites that those have not confirmed by sending them back.
     Crossing,
-    /// The pings to the two addresses of the member that announces this one have timed out.
+    /// The pings to the announced and the site-local address of this member have timed out.
     Nearby(SocketAddr),
 }
 

@@ -28,7 +28,7 @@ pub struct View {
     pub repair: Repair,
     pub relays: Relays,
     pub sites: Sites,
-    /// The facts of members that are new, back or changed, until the path layer takes them.
+    /// The facts of members that have joined, returned or changed, queued for the path layer.
     pub changed: Outbox<Arc<Facts>>,
 }
 
@@ -44,7 +44,7 @@ impl View {
         }
     }
 
-    /// Adds a live member to the list, at a random place of the probe order.
+    /// Adds a live member to the list, at a random position in the probe order.
     pub fn add_member(&mut self, cx: &mut Context<'_>, facts: &Arc<Facts>, incarnation: u32) -> NodeId {
         cx.timers.wake(cx.now, |_| true);
         self.repair.note_change(cx.now);
@@ -78,8 +78,9 @@ impl View {
         Some(state)
     }
 
-    /// Refutes an accusation against this node: broadcasts an alive message with a higher incarnation than
-    /// `accused`. The accuser has missed this node's acks, so the local health score rises, too (Lifeguard).
+    /// Refutes a suspect or dead message about this node: broadcasts an alive message with a higher
+    /// incarnation than `accused`. The sender has missed this node's acks, so the local health score rises,
+    /// too (Lifeguard).
     pub fn refute(&mut self, cx: &mut Context<'_>, accused: u32) {
         if self.members.is_withdrawn {
             return;
@@ -157,8 +158,8 @@ impl View {
             .broadcast(Subject::Member(id), None, |out| suspect.encode(out));
     }
 
-    /// Notes that a peer has sent a known update about a member. This node then sends its own broadcast about the
-    /// member fewer times.
+    /// Records that a peer has gossiped a known update about a member. This node then retransmits its own
+    /// broadcast about the member fewer times.
     pub fn note_duplicate(&mut self, cx: &Context<'_>, id: NodeId) {
         self.sender.note_duplicate(cx, &self.members, id);
     }

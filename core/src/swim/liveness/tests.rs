@@ -26,7 +26,7 @@ fn state(swim: &Swim, node: &str) -> Option<(State, u32)> {
     Some((record.state, record.incarnation))
 }
 
-/// A node that lists these members, from 10.0.0.2 on.
+/// Starts a node that lists these members, at the addresses from 10.0.0.2 upwards.
 fn among(names: &[&str]) -> (Swim, Lab) {
     let (mut swim, mut lab) = start(1);
     for (host, name) in (2..).zip(names) {
@@ -45,7 +45,7 @@ fn tags(tags: &[(&str, &str)]) -> Vec<u8> {
     encoded(|out| crate::wire::encode_tags(tags.iter().copied(), out))
 }
 
-/// Sends all waiting broadcasts for the last time.
+/// Empties the broadcast queue.
 fn finish_gossip(liveness: &mut Liveness) {
     let queue = &mut liveness.view.sender.queue;
     while !queue.is_empty() {
@@ -54,7 +54,7 @@ fn finish_gossip(liveness: &mut Liveness) {
 }
 
 #[test]
-fn claims_and_accusations_are_bounded_where_they_could_not_be_refuted() {
+fn incarnations_too_high_to_refute_are_rejected() {
     let (half, step) = (MAX_INCARNATION, MAX_INCARNATION_STEP);
     for (current, claimed, claim, accuse) in [
         (1, 2, true, true),
@@ -75,14 +75,14 @@ fn claims_and_accusations_are_bounded_where_they_could_not_be_refuted() {
 }
 
 #[test]
-fn a_suspicion_that_is_confirmed_late_ends_at_once_and_delays_no_other() {
+fn late_confirmations_end_a_suspicion_at_once_without_moving_other_deadlines() {
     let (mut swim, mut lab) = start(1);
     for (host, name) in (2..).zip(["b", "c", "d", "e"]) {
         swim.detector
             .liveness
             .handle_alive(&mut lab.at(T), &alive(name, host, 1));
     }
-    // Only the suspicions are of interest, and there is no silence.
+    // Run only the suspicion timers, and do not extend them for silence.
     lab.shared.timers = Default::default();
     lab.shared.config.profile.refinements.minds_silence = false;
     swim.detector.liveness.suspect(&mut lab.at(T), "b", 1, "c");
@@ -101,7 +101,7 @@ fn a_suspicion_that_is_confirmed_late_ends_at_once_and_delays_no_other() {
     assert_eq!(Some(left), others_end.map(|end| vec![end]));
 }
 
-/// Runs the suspicions alone until `end`.
+/// Fires all timers that are due up to `end`.
 fn run_suspicions(swim: &mut Swim, lab: &mut Lab, end: Time) {
     while let Some(due) = lab.shared.timers.next().filter(|due| *due <= end) {
         swim.handle_tick(&mut lab.at(due));
@@ -109,18 +109,18 @@ fn run_suspicions(swim: &mut Swim, lab: &mut Lab, end: Time) {
 }
 
 #[test]
-fn a_node_that_hears_no_other_waits_with_its_verdict_for_a_limited_time() {
+fn a_node_that_receives_nothing_delays_declaring_a_failure_up_to_a_limit() {
     let secs = |secs| T + Duration::from_secs(secs);
-    // With five members an unconfirmed suspicion takes 24 s, and is held up for as long again at most.
+    // With five members, an unconfirmed suspicion takes 24 s, and is delayed by at most another 24 s.
     for (others, hears_at, ends_at) in [
-        // No other member is suspected, so some member should be heard.
+        // Other members are alive, so the silence suggests that this node is isolated.
         (3, None, 48),
-        // There is no silence.
+        // Messages arrive from the start.
         (3, Some(1), 24),
-        // The silence ends, and the suspicion gets its time back, up to the limit.
+        // The silence ends, and the suspicion is extended by its length, up to the limit.
         (3, Some(20), 44),
         (3, Some(30), 48),
-        // Of the others it expects nothing.
+        // All other members are dead, so silence is expected.
         (0, None, 24),
     ] {
         let (mut swim, mut lab) = start(1);
@@ -133,15 +133,15 @@ fn a_node_that_hears_no_other_waits_with_its_verdict_for_a_limited_time() {
         for name in &names[1 + others..] {
             swim.detector.liveness.handle_dead(&mut lab.at(T), name, 1, "me");
         }
-        // Only the suspicion is of interest.
+        // Run only the suspicion's timer.
         lab.shared.timers = Default::default();
         swim.detector.liveness.suspect(&mut lab.at(T), "b", 1, "me");
         if let Some(at) = hears_at {
             run_suspicions(&mut swim, &mut lab, secs(at));
-            // A datagram whose messages are all known.
+            // A datagram that carries no new information.
             swim.note_arrival(&mut lab.at(secs(at)), ([10, 0, 0, 3], 7946).into(), 1400);
         }
-        // From then on it hears a member each second, or none as before.
+        // From then on, a message arrives each second; without `hears_at`, none ever does.
         let first = hears_at.unwrap_or(100);
         let mut ended = None;
         for second in 1..100 {
@@ -160,7 +160,7 @@ fn a_node_that_hears_no_other_waits_with_its_verdict_for_a_limited_time() {
 }
 
 #[test]
-fn what_a_node_sends_to_itself_ends_no_silence() {
+fn a_datagram_from_the_node_itself_does_not_end_a_silence() {
     let (mut swim, mut lab) = start(1);
     for (host, name) in (2..).zip(["b", "c", "d"]) {
         swim.detector
@@ -183,8 +183,8 @@ fn what_a_node_sends_to_itself_ends_no_silence() {
 }
 
 #[test]
-fn claims_follow_the_table() {
-    // Each step: a message, then what is held of "b" afterwards.
+fn alive_suspect_and_dead_messages_override_by_incarnation() {
+    // Each step is a message, and the state and incarnation of "b" afterwards.
     enum Say {
         Alive(u32),
         Suspect(u32),
@@ -208,7 +208,7 @@ fn claims_follow_the_table() {
         (Say::Dead(5), Some((D, 5))),
         (Say::Suspect(9), Some((D, 5))),
         (Say::Alive(5), Some((D, 5))),
-        // A later death keeps an older life away.
+        // A dead message with a higher incarnation blocks older alive messages.
         (Say::Dead(7), Some((D, 7))),
         (Say::Alive(6), Some((D, 7))),
         (Say::Alive(8), Some((A, 8))),
@@ -241,7 +241,7 @@ fn claims_follow_the_table() {
 }
 
 #[test]
-fn a_left_name_moves_to_another_address_at_once_and_a_dead_one_only_if_its_owner_is_silent() {
+fn a_new_address_is_accepted_at_once_after_a_leave_but_checked_after_a_failure() {
     for (from, moves) in [("x", false), ("b", true)] {
         let (mut swim, mut lab) = start(1);
         swim.detector
@@ -260,9 +260,9 @@ fn a_left_name_moves_to_another_address_at_once_and_a_dead_one_only_if_its_owner
 }
 
 #[test]
-fn an_address_is_judged_again_when_its_member_is_back() {
+fn an_unusable_address_is_reported_again_when_its_member_returns() {
     let (mut swim, mut lab) = start(1);
-    // At the address of this node.
+    // "b" announces the address of this node.
     swim.detector
         .liveness
         .handle_alive(&mut lab.at(T), &alive("b", 1, 1));
@@ -287,14 +287,14 @@ fn bytes(alive: Alive<'_>) -> Vec<u8> {
 }
 
 #[test]
-fn what_was_accepted_is_an_echo_until_its_member_moves() {
+fn a_repeated_alive_message_is_recognised_until_the_member_moves() {
     let (mut swim, mut lab) = start(1);
     let (here, there) = (alive("b", 2, 5), alive("b", 3, 4));
     assert!(!swim.recognise(&mut lab.at(T), &bytes(here)));
     swim.detector.liveness.handle_alive(&mut lab.at(T), &here);
     assert!(swim.recognise(&mut lab.at(T), &bytes(here)));
     assert!(!swim.recognise(&mut lab.at(T), &bytes(there)));
-    // Once a member has left, its name may go anywhere, and come back.
+    // After a leave, the name may move to any address, including an earlier one.
     for (old, new) in [(here, there), (there, here), (here, there)] {
         swim.detector.liveness.handle_dead(&mut lab.at(T), "b", 9, "b");
         assert!(swim.recognise(&mut lab.at(T), &bytes(old)));
@@ -306,13 +306,13 @@ fn what_was_accepted_is_an_echo_until_its_member_moves() {
 }
 
 #[test]
-fn an_echo_counts_as_a_copy_of_what_waits() {
+fn duplicates_of_an_alive_message_count_towards_its_retransmit_limit() {
     let (mut swim, mut lab) = start(1);
     lab.shared.config.profile.gossip_least = 1;
     let (old, new) = (alive("b", 2, 1), alive("b", 2, 2));
     swim.detector.liveness.handle_alive(&mut lab.at(T), &old);
     swim.detector.liveness.handle_alive(&mut lab.at(T), &new);
-    // Each is sent once, and four times without copies.
+    // Send each broadcast once. Without duplicates from peers, it would be sent four times.
     let limit = swim
         .detector
         .liveness
@@ -334,7 +334,7 @@ fn an_echo_counts_as_a_copy_of_what_waits() {
 }
 
 #[test]
-fn accusations_of_ourselves_are_refuted_until_we_leave() {
+fn a_node_refutes_suspect_and_dead_messages_until_it_leaves() {
     let (mut swim, mut lab) = start(1);
     swim.detector.liveness.suspect(&mut lab.at(T), "me", 50, "x");
     assert_eq!(swim.incarnation(), 51);
@@ -343,7 +343,7 @@ fn accusations_of_ourselves_are_refuted_until_we_leave() {
     assert_eq!(lab.shared.health_score(), 2);
     swim.detector.liveness.suspect(&mut lab.at(T), "me", 60, "x");
     assert_eq!(swim.incarnation(), 61, "old news");
-    // The address of this claim is still being asked when the node leaves.
+    // The check of this claimed address is still running when the node leaves.
     swim.detector
         .liveness
         .handle_alive(&mut lab.at(T), &alive("me", 9, 70));
@@ -358,9 +358,8 @@ fn accusations_of_ourselves_are_refuted_until_we_leave() {
 }
 
 #[test]
-fn a_suspicion_that_begins_on_waking_is_not_drawn_out_by_the_sleep_before() {
-    // Found by the campaign, seed 67: a node that had slept for an hour held a dead node for another
-    // hour.
+fn a_suspicion_that_starts_after_a_suspend_is_not_extended_by_it() {
+    // Otherwise a node that was suspended for an hour would keep a dead member for another hour.
     let (mut swim, mut lab) = start(1);
     swim.detector
         .liveness

@@ -1,5 +1,6 @@
-//! A node that no member reaches withdraws. It cannot hear refutations, so its accusations would harm healthy members,
-//! and its own refutations would make it flap in their lists.
+//! Withdrawal: a node that no member reaches stops taking part in failure detection. It cannot receive
+//! refutations, so its suspicions would harm healthy members, and its own refutations would make it flap in
+//! their lists.
 
 use super::Liveness;
 use crate::swim::Context;
@@ -22,7 +23,7 @@ impl Liveness {
         }
     }
 
-    /// Ends a withdrawal. The caller must announce this node.
+    /// Ends a withdrawal. The caller must then broadcast an alive message for this node.
     pub fn end_withdrawal(&mut self, cx: &mut Context<'_>) {
         if std::mem::take(&mut self.view.members.is_withdrawn) && !self.isolation.is_isolated() {
             cx.delegate.isolation_changed(cx.now, false);

@@ -1,5 +1,5 @@
-//! Warns the operator if other members get no answers from this node, or if this host's system refuses to
-//! send.
+//! Warns the operator if other members repeatedly suspect this node or declare it dead (accusations), or if
+//! the operating system refuses to send.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -36,7 +36,7 @@ impl LogThrottle {
     }
 }
 
-/// The time for which an accusation counts.
+/// The time after which an accusation expires.
 const ACCUSATION_WINDOW: Duration = Duration::from_secs(180);
 
 /// The number of accusations that suggests a fault of this host, if they come from several members.
@@ -54,7 +54,7 @@ pub struct Accusations {
 }
 
 impl Accusations {
-    /// Adds an accusation, and forgets those that no longer count.
+    /// Records an accusation, and drops the expired ones.
     pub fn add(&mut self, now: Time, from: Option<&str>) {
         while self.received.len() >= MAX_ACCUSATIONS
             || self.received.front().is_some_and(|(at, _)| is_expired(*at, now))
@@ -64,8 +64,9 @@ impl Accusations {
         self.received.push_back((now, from.map(Box::from)));
     }
 
-    /// Call this for each accusation against this node. This node has received the accusation, so it is not isolated.
-    /// But other members may be unable to reach its announced address, or this host may be overloaded.
+    /// Records an accusation against this node, and logs a warning if there were several. This node has
+    /// received it, so it is not isolated. But other members may be unable to reach its announced address, or
+    /// this host may be overloaded.
     pub fn note(&mut self, cx: &Context<'_>, others: usize, from: &str) {
         self.add(cx.now, Some(from).filter(|from| !cx.is_me(from)));
         let count = self.count(cx.now, others);
@@ -77,7 +78,7 @@ impl Accusations {
         }
     }
 
-    /// Call this when this host's system has refused to send a ping.
+    /// Logs, at a limited rate, that the operating system has refused to send a ping.
     pub fn note_send_error(&mut self, now: Time, name: &str, to: SocketAddr, reason: &str) {
         if let Some(more) = self.send_error_log.admit(now) {
             warn!(target: "memberlist", "This host cannot send to {name} at {to}: {reason}. This is a local error, \
@@ -110,8 +111,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn accusations_count_when_several_make_them_or_no_other_could() {
-        // How many others there are, when which member accuses, and how many accusations count after 100 s.
+    fn three_accusations_count_unless_they_all_come_from_one_of_several_members() {
+        // The number of other members, the time and sender of each accusation, and the expected count after
+        // 100 s.
         type Said = &'static [(u64, &'static str)];
         let table: [(usize, Said, usize); 7] = [
             (5, &[(1, "a"), (2, "b")], 0),

@@ -1,10 +1,12 @@
 //! Detects whether this node is isolated, alone or with a few other members.
 //!
-//! A node that receives nothing cannot tell which members have failed, so it waits before it declares a suspect failed.
-//! The operator learns of the partition sooner. The node reports it when several members have not answered a direct
-//! ping, and fewer other members were heard in the meantime. After each ping without an answer, the node asks three
-//! other members for an indirect ping. So a node that only loses packets, or whose cluster has lost a rack, still hears
-//! enough members.
+//! A node that receives nothing cannot tell which members have failed, so it waits before it declares a
+//! suspect failed. The operator learns of the partition sooner. A member is "silent" if it has missed a
+//! direct ping, and "heard" if a packet from it has arrived. The node reports isolation when several members
+//! are silent, and fewer were heard in the meantime.
+//!
+//! After each unanswered ping, the node asks three other members for an indirect ping. So a node that only
+//! loses packets, or whose cluster has lost a rack, still hears enough members.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -17,7 +19,7 @@ use crate::time::Time;
 /// The number of members that must have missed a direct ping before this node counts as isolated.
 const MIN_SILENT_MEMBERS: usize = 3;
 
-/// The number of silent members, and of heard members, that are remembered and compared. The latest count.
+/// How many of the latest silent members, and of the latest heard members, are remembered and compared.
 const MAX_RECENT_ADDRS: usize = 8;
 
 /// The number of probe intervals without a message after which an isolated node has lost its last contact.
@@ -36,7 +38,7 @@ pub struct Isolation {
     signs: Signs,
 }
 
-/// The signs for and against a partition.
+/// The evidence for and against a partition.
 #[derive(Debug, Default)]
 struct Signs {
     /// Members that have missed a direct ping, and were not heard since.
@@ -47,7 +49,7 @@ struct Signs {
     isolated_since: Option<Time>,
 }
 
-/// The last addresses for which something happened, each with its time. The latest is last.
+/// A bounded list of distinct addresses, each with the time at which it was last added. The latest is last.
 #[derive(Debug, Default)]
 struct RecentAddrs {
     entries: VecDeque<(SocketAddr, Time)>,
@@ -100,7 +102,7 @@ impl Signs {
             .find_map(if_outnumbered)
     }
 
-    /// Notes that the partition began at `since`, and keeps only the signs that matter for its end.
+    /// Records that the partition began at `since`, and drops the evidence from before that time.
     fn begin(&mut self, since: Time) {
         self.isolated_since = Some(since);
         let Signs { silent, heard, .. } = self;
@@ -150,7 +152,8 @@ impl Isolation {
         is_long_silence(cx, interval, cx.now.since(self.last_heard))
     }
 
-    /// Returns true if this node seems to be isolated, but still hears a member. The survivors of a mass failure do.
+    /// Returns true if this node seems to be isolated, but still receives messages, as the survivors of a
+    /// mass failure do.
     pub fn is_in_minority(&self, now: Time, interval: Duration) -> bool {
         let is_in_contact = now.since(self.last_heard) <= CONTACT_TIMEOUT_INTERVALS * interval;
         is_in_contact
@@ -227,8 +230,8 @@ impl Isolation {
         None
     }
 
-    /// Notes that the member at this address is listed as gone, so the operator knows of its silence. This alone does
-    /// not end a partition: if this node hears no other member, the member may be alive.
+    /// Stops counting the member at this address as silent, because it is now reported as dead or left. This
+    /// alone does not end a partition: if this node hears no other member, the member may be alive.
     pub fn note_gone(&mut self, addr: SocketAddr) {
         self.signs.silent.forget(addr);
     }
@@ -250,15 +253,15 @@ mod tests {
     use super::*;
     use crate::swim::testing::{alive, start};
 
-    /// Says of hosts, by the last number of their address, in which second they are silent, heard or gone, and
-    /// whether this node then considers itself isolated.
+    /// An event in a test: the last byte of the host's address, the time in seconds, and whether the node
+    /// must consider itself isolated afterwards.
     enum Step {
         Silent(u8, u64, bool),
         Heard(u8, u64, bool),
         Gone(u8, u64, bool),
     }
 
-    /// A node with so many others, and after each step whether it is isolated.
+    /// Runs the steps on a node with `others` further members, and asserts after each whether it is isolated.
     fn check(others: u8, steps: &[Step]) {
         let (mut swim, mut lab) = start(1);
         let names: Vec<String> = (2..2 + others).map(|host| format!("n{host}")).collect();
@@ -328,7 +331,7 @@ mod tests {
             Silent(3, 2, false),
             Heard(9, 3, false),
             Silent(4, 4, true),
-            // It is heard all the time.
+            // Host 9 stays reachable throughout.
             Heard(9, 5, true),
             Gone(2, 6, true),
             Gone(3, 7, true),
@@ -344,7 +347,7 @@ mod tests {
             Silent(3, 3, false),
             Heard(6, 4, false),
             Silent(4, 5, false),
-            // What was heard before the last three does not count any more.
+            // Members heard before the last three missed pings no longer count.
             Silent(5, 6, true),
         ];
         check(9, &with_help_of_others);
@@ -355,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn while_a_suspicion_runs_a_member_heard_all_the_time_ends_nothing() {
+    fn a_member_that_stayed_reachable_does_not_end_the_isolation_while_suspicions_remain() {
         let (mut swim, mut lab) = start(1);
         for host in 2..11 {
             swim.detector
@@ -387,11 +390,11 @@ mod tests {
     }
 
     #[test]
-    fn it_ends_once_as_many_are_heard_as_are_silent() {
+    fn isolation_ends_once_as_many_members_are_heard_as_are_silent() {
         let alone = || vec![Silent(2, 1, false), Silent(3, 2, false), Silent(4, 3, true)];
         let heals = [Heard(9, 5, true), Heard(3, 5, false), Silent(2, 6, false)];
         check(9, &alone().into_iter().chain(heals).collect::<Vec<_>>());
-        // While no member is heard, the verdicts may be wrong.
+        // While no member is heard, the dead members may be alive, so the isolation lasts.
         let verdicts = [
             Gone(2, 4, true),
             Gone(3, 5, true),
@@ -399,12 +402,12 @@ mod tests {
             Heard(9, 7, false),
         ];
         check(9, &alone().into_iter().chain(verdicts).collect::<Vec<_>>());
-        // A probe that ends after the verdict says nothing.
+        // A probe that times out after its target was declared dead is ignored.
         check(2, &[Gone(2, 1, false), Silent(3, 2, false), Silent(2, 3, false)]);
     }
 
     #[test]
-    fn only_the_latest_addresses_are_kept() {
+    fn the_lists_of_silent_and_heard_members_are_bounded() {
         let (mut swim, mut lab) = start(1);
         for host in 2..200 {
             let name = format!("n{host}");

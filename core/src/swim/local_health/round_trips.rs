@@ -15,7 +15,7 @@ pub struct RoundTrips {
     estimate: Option<Estimate>,
 }
 
-/// The values after the first measured round trip.
+/// The smoothed and the peak round-trip time. It exists once a round trip was measured.
 #[derive(Clone, Copy, Debug)]
 struct Estimate {
     smoothed: Duration,
@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_usual_one_follows_slowly_and_the_longest_is_remembered_for_some_probes() {
+    fn the_average_round_trip_is_smoothed_and_the_peak_decays_slowly() {
         let ms = Duration::from_millis;
         let mut round_trips = RoundTrips::default();
         assert_eq!((round_trips.smoothed(), round_trips.longest()), (ms(0), None));

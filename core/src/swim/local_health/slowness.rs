@@ -33,19 +33,22 @@ const LAG_MULT: u32 = 2;
 const PEAK_RISE_DIVISOR: u32 = 2;
 const PEAK_DECAY_DIVISOR: u32 = 128;
 
-/// A host is overloaded while its timers are later than this, and for `OVERLOAD_HOLD` after that. The 16 ms ticks of
-/// Windows stay below it. Without the hold, the first relief would bring the full traffic back.
+/// A host is overloaded while its timers are later than this, and for `OVERLOAD_HOLD` after that. The 16 ms
+/// ticks of Windows stay below it. Without the hold time, full traffic would resume as soon as the load dips.
 const OVERLOAD_LAG: Duration = Duration::from_millis(25);
 const OVERLOAD_HOLD: Duration = Duration::from_secs(10);
 
-/// In a smaller cluster, gossip is too cheap to keep hosts overloaded.
+/// The minimum cluster size for overload handling. In a smaller cluster, gossip is too cheap to keep hosts
+/// overloaded.
 const OVERLOAD_MEMBERS: usize = 100;
 
 /// The time between the gossip rounds of an overloaded node, and between the pings of one of its probes.
 pub const OVERLOAD_INTERVAL: Duration = Duration::from_secs(1);
 
-/// An answer waits for the CPU once, but a starting agent about this often. The limit bounds the detection of a failure.
+/// A restart is expected to take this multiple of the peak timer delay: an ack waits for the CPU once, but a
+/// starting agent about this often.
 const RESTART_LAG_MULT: u32 = 100;
+/// The upper bound of the expected restart time, which bounds the time to detect a failure.
 const MAX_RESTART_TIME: Duration = Duration::from_secs(30);
 
 /// Measures how slow this host is, and so how much extra time the other members get for an answer.
@@ -53,7 +56,7 @@ const MAX_RESTART_TIME: Duration = Duration::from_secs(30);
 pub struct Slowness {
     /// The average delay of the last timers.
     lag: Duration,
-    /// The longest pause to expect.
+    /// The peak delay of recent timers, which decays slowly.
     peak_lag: Duration,
     overloaded_until: Time,
     pub round_trips: RoundTrips,
@@ -134,9 +137,9 @@ impl Slowness {
         self.lag * LAG_MULT
     }
 
-    /// The longest extra time for an answer, if the other hosts are as slow as this one. Probes wait this long, because
-    /// all members hear of each suspicion and its refutation. If one ping in a thousand caused a suspicion, thousands
-    /// of nodes on a few CPUs would be busy with suspicions alone.
+    /// The longest extra time for an answer, if the other hosts are as slow as this one. Probes wait this
+    /// long, because each suspicion and its refutation are gossiped to all members. If one ping in a thousand
+    /// caused a suspicion, thousands of nodes on a few CPUs would be busy with suspicions alone.
     pub fn extra_timeout(&self) -> Duration {
         self.peak_lag * LAG_MULT
     }
@@ -173,7 +176,7 @@ mod tests {
     use crate::swim::timers::Timer;
 
     #[test]
-    fn late_timers_give_others_time_and_a_single_pause_says_nothing() {
+    fn repeatedly_late_timers_extend_timeouts_but_a_single_stall_barely_does() {
         let ms = Duration::from_millis;
         let (mut swim, mut lab) = start(1);
         swim.detector
@@ -193,7 +196,7 @@ mod tests {
             "{:?}",
             lab.shared.slowness.slack()
         );
-        // Hours, as when a laptop sleeps.
+        // A stall of two hours, as when a laptop is suspended.
         swim.detector
             .note_late_timer(&mut lab.at(Time::ZERO), Duration::from_secs(7200));
         assert!(
@@ -219,7 +222,7 @@ mod tests {
                 .handle_alive(&mut lab.at(Time::ZERO), &alive("n1", 1, incarnation + 1));
             ends[0].since(Time::ZERO)
         };
-        // Where each timer is seconds late, all takes that much longer, refutations too.
+        // If every timer is seconds late, refutations take that much longer too.
         for _ in 0..80 {
             swim.detector.note_late_timer(&mut lab.at(Time::ZERO), ms(3000));
         }
@@ -228,7 +231,7 @@ mod tests {
             "{:?}",
             lab.shared.slowness.slack()
         );
-        // 4 s with two members, where no timer is late.
+        // Without late timers, this suspicion would take 4 s.
         assert!((ms(27_600)..=ms(28_000)).contains(&suspicion_ends(&mut swim, &mut lab)));
         let interval = std::mem::take(&mut lab.shared.config.profile.probe_interval);
         assert_eq!(
@@ -243,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn others_get_the_time_that_the_longest_pauses_take_and_not_the_average() {
+    fn the_extra_probe_timeout_follows_the_peak_timer_delay_not_the_average() {
         let ms = Duration::from_millis;
         let (mut swim, mut lab) = start(1);
         for number in 0..160 {
@@ -260,7 +263,7 @@ mod tests {
             "{:?}",
             lab.shared.slowness.extra_timeout()
         );
-        // The host has its CPUs back.
+        // The load ends, and timers are punctual again.
         for _ in 0..1000 {
             swim.detector
                 .note_late_timer(&mut lab.at(Time::ZERO), Duration::ZERO);
@@ -273,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ack_is_late_after_some_round_trips_within_bounds() {
+    fn the_late_ack_timeout_is_a_bounded_multiple_of_the_round_trip_time() {
         let (_, mut lab) = start(1);
         let facts = lab.shared.config.facts.clone();
         let ms = Duration::from_millis;
@@ -290,7 +293,7 @@ mod tests {
             lab.round_trip = round_trip;
             assert_eq!(late_ack_timeout(&mut lab), Some(ms(late)), "{round_trip:?}");
         }
-        // Where it is not known, those of the others tell.
+        // For a member without an estimate, the peak round trip of all members is used.
         lab.round_trip = None;
         for (measured, late) in [(ms(1), 100), (ms(40), 160), (ms(1), 155), (ms(500), 250)] {
             lab.shared.slowness.round_trips.note(measured);
@@ -301,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn only_repeated_delays_in_a_large_cluster_are_an_overload() {
+    fn overload_requires_repeatedly_late_timers_and_a_large_cluster() {
         for (others, timers, seconds, expected) in [
             (99, 2, 9, true),
             (99, 2, 10, false),

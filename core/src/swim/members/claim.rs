@@ -1,4 +1,4 @@
-//! Checks the content of alive messages.
+//! Validates alive messages. A valid one is called a claim.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -9,8 +9,8 @@ use crate::swim::members::Facts;
 use crate::swim::members::version;
 use crate::wire::message::Alive;
 
-/// The content of an alive message that was checked. It borrows from the message, because most messages
-/// repeat known facts and need no copy.
+/// The content of a validated alive message. It borrows from the message, because most messages repeat known
+/// facts and need no copy.
 pub struct Claim<'a> {
     pub incarnation: u32,
     pub name: &'a str,

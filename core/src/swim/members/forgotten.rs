@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The number of members whose last incarnation is remembered after they were removed from the list. Each
-/// takes about 100 bytes. A member that was pushed out of this memory is announced only once it has answered.
+/// The number of members whose last incarnation is remembered after their removal from the list. Each takes
+/// about 100 bytes. If an evicted member returns, its join is reported only once it has answered.
 const MAX_FORGOTTEN_MEMBERS: usize = 1 << 14;
 
 /// The highest incarnation in which each forgotten member was listed, by name. It shows whether a message
@@ -26,8 +26,8 @@ impl Forgotten {
         }
     }
 
-    /// Returns true if the incarnation shows that a member has started again. For an unknown name this is not
-    /// certain, so the result is false.
+    /// Returns true if `incarnation` is higher than the member's last one, which shows that it has restarted.
+    /// Returns false for an unknown name.
     pub fn is_restarted(&self, name: &str, incarnation: u32) -> bool {
         self.0.get(name).is_some_and(|last| incarnation > *last)
     }
@@ -48,7 +48,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_members_are_remembered_than_there_is_room_for() {
+    fn the_number_of_remembered_members_is_bounded() {
         let mut forgotten = Forgotten::default();
         for number in 0..MAX_FORGOTTEN_MEMBERS + 9 {
             forgotten.note(&number.to_string().into(), 1);

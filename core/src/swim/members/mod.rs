@@ -1,4 +1,5 @@
-//! The list of members: what each has announced, and its state.
+//! The member list: what each member has announced about itself (its facts), and its state. A member is live
+//! if it is alive or suspect, and gone if it is dead or has left.
 
 pub(crate) mod claim;
 mod forgotten;
@@ -34,8 +35,7 @@ const PMAX_CRC: u8 = 5;
 /// The number of random draws for each member to pick, before the whole list is searched.
 pub(super) const DRAWS_PER_PICK: usize = 4;
 
-/// The facts that a node announces about itself. They are shared by reference, because every layer refers to
-/// them.
+/// What a node announces about itself in its alive message. All layers share one copy through an `Arc`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Facts {
     /// The node's name.
@@ -139,8 +139,8 @@ pub struct Record {
     pub changed: Time,
 }
 
-/// Returns true if an alive message may raise a node to this incarnation. Near the largest number, the node
-/// could not refute any more. One forged message would then block its name for good.
+/// Returns true if an alive message may raise a node from the incarnation `current` to `claimed`. Near
+/// `u32::MAX`, the node could not refute any more, so one forged message would block its name permanently.
 pub fn may_claim(current: u32, claimed: u32) -> bool {
     claimed < u32::MAX && claimed <= current.max(MAX_INCARNATION).saturating_add(MAX_INCARNATION_STEP)
 }
@@ -175,32 +175,32 @@ pub struct Members {
     /// The last incarnations of members that were removed from the list.
     forgotten: Forgotten,
     order: Arc<Vec<NodeId>>,
-    /// The sum of the members' hashes, without those of `changed`.
+    /// The sum of the members' hashes, which gives the digest. It excludes the members in `changed`.
     sum: u64,
-    /// The members on the ring with their places. Members in `changed` may be missing here, or may be here
-    /// although they are gone.
+    /// The live members, sorted by their position on the ring. Members in `changed` may be missing here, or
+    /// may be here although they are gone.
     ring: Arc<Vec<(Place, NodeId)>>,
     /// Members that may have changed since `sum` and `ring` were updated. While a cluster of a thousand forms,
     /// updating both after each change would take a fifth and an eighth of the CPU time.
     changed: IdSet<Record>,
     /// `None` until [`Members::update_sites`] is called.
     site_index: Option<SiteIndex>,
-    /// True while no member reaches this node. It then probes, accuses and refutes nothing.
+    /// True while no member reaches this node. It then neither probes, suspects nor refutes.
     pub(crate) is_withdrawn: bool,
 }
 
 /// If more than 1/`RING_REBUILD_DIVISOR` of the members have changed, the whole ring is built again.
 const RING_REBUILD_DIVISOR: usize = 16;
 
-/// A place on the ring.
+/// A position on the ring.
 ///
-/// Two nodes with the same place are ordered by their ids, which differ from node to node. Then one of the
-/// two may be probed twice in a turn, and the other not at all. One in ten clusters of 30,000 nodes has such
-/// a pair.
+/// Two nodes with the same position are ordered by their ids, which differ from node to node. Then one of the
+/// two may be probed twice in a probe interval, and the other not at all. One in ten clusters of 30,000 nodes
+/// has such a pair.
 type Place = u32;
 
-/// A node's place on the ring. All nodes compute the same place. It does not follow the alphabet, so hosts of
-/// one rack with similar names are not neighbours.
+/// A node's position on the ring, which is the same at all nodes. It is a hash of the name, so hosts of one
+/// rack with similar names are not adjacent.
 fn place(name: &str) -> Place {
     (stable_hash([name.as_bytes()]) >> 32) as Place
 }
@@ -250,7 +250,7 @@ impl Members {
         others.any(|&id| self.is_live(id))
     }
 
-    /// The nearest members behind this node on the ring for which `fits` returns true.
+    /// The first `count` members after this node on the ring for which `fits` returns true.
     pub fn neighbours(&mut self, count: usize, fits: impl Fn(NodeId) -> bool) -> Vec<Arc<Facts>> {
         let [behind, before] = self.ring_from(self.me);
         let all = behind.iter().chain(before).map(|&(_, id)| id);
@@ -307,8 +307,8 @@ impl Members {
         self.get(id).is_some_and(|record| !record.state.is_gone())
     }
 
-    /// All other members on the ring, beginning behind `id`. The first part goes up to the end of the ring,
-    /// and the second part begins at its start.
+    /// All other members on the ring, in order, starting after `id`. The first slice goes up to the end of
+    /// the ring, and the second continues from its start.
     pub fn ring_from(&mut self, id: NodeId) -> [&[(Place, NodeId)]; 2] {
         self.apply_changes();
         let here = (self.place(id), id);
@@ -319,7 +319,7 @@ impl Members {
         [&behind[itself..], before]
     }
 
-    /// Notes that the record of this member is about to change.
+    /// Marks a member as about to change, so that the digest, the ring and the site index are updated later.
     fn touch(&mut self, id: NodeId) {
         if let Some(site_index) = &mut self.site_index {
             site_index.touch(id, live_facts(&self.table, id));
@@ -329,8 +329,8 @@ impl Members {
         }
     }
 
-    /// Brings [`Members::sites`] up to date. `tag` names the site of a member. Returns the members that have come, gone
-    /// or announced other facts since the last call, in ascending order.
+    /// Brings [`Members::sites`] up to date. `tag` is the name of the site tag. Returns the ids of the
+    /// members that have joined, gone or changed their facts since the last call, in ascending order.
     pub(crate) fn update_sites(&mut self, tag: &str) -> Vec<NodeId> {
         self.site_index.take_if(|site_index| *site_index.tag != *tag);
         let site_index = self.site_index.get_or_insert_with(|| {
@@ -351,7 +351,7 @@ impl Members {
             .map_or(&NO_SITES, |site_index| &site_index.sites)
     }
 
-    /// Applies the noted changes to the digest and the ring.
+    /// Updates the digest and the ring for the members in `changed`.
     fn apply_changes(&mut self) {
         let changed = std::mem::take(&mut self.changed);
         let rebuilds_ring = changed.len() * RING_REBUILD_DIVISOR > self.order.len();
@@ -458,7 +458,7 @@ impl Members {
         self.order.iter().filter_map(|&id| self.table.get(id))
     }
 
-    /// The node at this place of the probe order.
+    /// The member at this index of the probe order.
     pub fn at(&self, place: usize) -> Option<NodeId> {
         self.order.get(place).copied()
     }
@@ -469,8 +469,8 @@ impl Members {
         self.table.share();
     }
 
-    /// Adds a record at this place of the probe order. Choose the place at random: then a peer cannot predict
-    /// which member probes a new node next.
+    /// Adds a record at the index `place` of the probe order. Choose the index at random, so that a peer
+    /// cannot predict which member probes a new node next.
     pub fn insert(&mut self, record: Record, place: usize) -> NodeId {
         let id = self.table.insert(record);
         self.changed.insert(id);
@@ -485,9 +485,9 @@ impl Members {
         id
     }
 
-    /// Lists the members that were gone when this node's last run ended. Call this at the start. For members
-    /// that have been gone for longer than `keep`, only the incarnation is remembered. It keeps old messages
-    /// from bringing them back.
+    /// Restores, at the start, the members that were dead or had left when this node last stopped. For those
+    /// that have been gone for longer than `keep`, only the incarnation is remembered, so that old messages
+    /// cannot revive them.
     pub fn list_gone(&mut self, gone: Vec<Record>, keep: Duration, now: Time) {
         for record in gone {
             self.forgotten.note(&record.facts.name, record.incarnation);
@@ -515,8 +515,8 @@ impl Members {
         self.forgotten = forgotten;
     }
 
-    /// Returns true if the incarnation shows that a forgotten member has started again. For an unknown name
-    /// this is not certain, so the result is false.
+    /// Returns true if `incarnation` is higher than the last one of a member that was removed from the list,
+    /// which shows that it has restarted. Returns false for an unknown name.
     pub fn is_restarted(&self, name: &str, incarnation: u32) -> bool {
         self.forgotten.is_restarted(name, incarnation)
     }
@@ -548,7 +548,7 @@ mod tests {
     use crate::swim::testing::record;
 
     #[test]
-    fn the_ring_leads_from_each_to_all_others() {
+    fn walking_the_ring_visits_every_member_once() {
         let mut members = Members::new(1);
         let ids: Vec<_> = (0..20)
             .map(|number| members.insert(record(number), number))
@@ -566,7 +566,7 @@ mod tests {
         assert_eq!(members.ring_from(at).concat().len(), 19);
     }
 
-    /// As if nothing had been known before.
+    /// The digest of a new list with the same records, computed from scratch.
     fn fresh_digest(members: &Members) -> u32 {
         let mut anew = Members::new(2);
         for (place, record) in members.iter().enumerate() {
@@ -592,14 +592,14 @@ mod tests {
     }
 
     #[test]
-    fn ring_and_digest_follow_every_change() {
+    fn the_incrementally_updated_ring_and_digest_match_a_rebuild() {
         let mut members = Members::new(1);
         let me = members.insert(record(0), 0);
         let mut changes = 0;
         for step in 1..400 {
             let before = members.ring_from(me).concat();
             match step % 4 {
-                // Comes back, or falls, or goes for good.
+                // Add a member, toggle one between alive and dead, or remove some.
                 1 | 2 => {
                     members.insert(record(step), step / 3);
                 }

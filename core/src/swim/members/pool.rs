@@ -1,4 +1,5 @@
-//! Shares equal facts between the nodes of one process.
+//! Interns [`Facts`] (a member's name, address and metadata), so that the nodes of one process share equal
+//! ones.
 //!
 //! Every node holds the facts of every member. Without a pool, a simulated cluster would hold each member's
 //! facts once for each node. Nodes with the same pool share one copy. The pool never changes what a node
@@ -12,7 +13,7 @@ use hashbrown::HashTable;
 
 use crate::swim::members::Facts;
 
-/// The number of facts that a pool holds before it first looks for unused ones.
+/// The size at which a pool first removes its unused entries.
 const MIN_SWEEP_ENTRIES: usize = 1024;
 
 /// A pool of facts. The default is no pool: then each node holds its own facts. Clones share one pool.
@@ -80,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_facts_are_one_and_others_are_not() {
+    fn a_pool_shares_one_allocation_between_equal_facts() {
         let pool = FactsPool::shared();
         let first = pool.share(facts("a", 1));
         assert!(Arc::ptr_eq(&first, &pool.clone().share(facts("a", 1))));
@@ -94,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn facts_that_no_node_holds_leave_the_pool() {
+    fn unused_facts_are_removed_from_the_pool() {
         let pool = FactsPool::shared();
         let held: Vec<_> = (0..10).map(|port| pool.share(facts("held", port))).collect();
         for i in 0..10 * MIN_SWEEP_ENTRIES {

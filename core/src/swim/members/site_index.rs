@@ -1,4 +1,4 @@
-//! The live members of each site. It follows the member list change by change, so an update costs the same in a
+//! An index of the live members by site. It is updated incrementally, so an update costs the same in a
 //! cluster of any size.
 
 use std::collections::BTreeMap;
@@ -32,7 +32,8 @@ pub type HostsBySite = BTreeMap<Arc<str>, Arc<Hosts>>;
 pub(super) struct SiteIndex {
     pub tag: Arc<str>,
     pub sites: HostsBySite,
-    /// The members that may have changed since the last update, each with the facts under which it is counted.
+    /// The members that may have changed since the last update, each with the facts under which it is still
+    /// indexed.
     pending: BTreeMap<NodeId, Option<Arc<Facts>>>,
 }
 
@@ -45,12 +46,13 @@ impl SiteIndex {
         }
     }
 
-    /// Notes that a member is about to change. `facts` is `None` unless it is live.
+    /// Marks a member as about to change. `facts` are its current ones, or `None` if it is not live.
     pub fn touch(&mut self, id: NodeId, facts: Option<&Arc<Facts>>) {
         self.pending.entry(id).or_insert_with(|| facts.cloned());
     }
 
-    /// Applies the changes. Returns the members that have come, gone or announced other facts, in ascending order.
+    /// Applies the pending changes. Returns the ids of the members that have joined, gone or changed their
+    /// facts, in ascending order.
     pub fn update<'a>(&mut self, live: impl Fn(NodeId) -> Option<&'a Arc<Facts>>) -> Vec<NodeId> {
         let mut changed = Vec::new();
         for (id, before) in std::mem::take(&mut self.pending) {
@@ -104,7 +106,7 @@ mod tests {
     use crate::wire::encode_tags;
 
     #[test]
-    fn the_sites_follow_joins_failures_moves_and_reused_ids() {
+    fn the_site_index_stays_correct_through_joins_failures_moves_and_reused_ids() {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);
         let mut members = Members::new(1);
         for step in 0..2000 {
@@ -146,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_incarnation_or_a_suspicion_changes_no_site() {
+    fn a_new_incarnation_or_a_suspicion_does_not_change_the_site_index() {
         let mut members = Members::new(1);
         let ids = [0, 1].map(|number| members.insert(record(number), 0));
         assert_eq!(members.update_sites("dc"), ids);

@@ -4,13 +4,13 @@
 
 use std::sync::Arc;
 
-/// A longer run is split in two.
+/// The maximum number of elements in a run. A longer run is split in two.
 const MAX_RUN_LEN: usize = 128;
 
 /// A sorted set. Clones share the runs that neither has changed.
 #[derive(Clone, Debug)]
 pub struct SortedSet<T> {
-    /// No run is empty.
+    /// The elements in ascending order, in chunks. No chunk is empty.
     runs: Vec<Arc<Vec<T>>>,
     len: usize,
 }
@@ -87,7 +87,7 @@ impl<T: Copy + Ord> SortedSet<T> {
         all().skip(rank).chain(all().take(rank)).copied()
     }
 
-    /// The element that has `rank` smaller ones.
+    /// The element at the index `rank` in ascending order.
     pub fn get(&self, rank: usize) -> Option<T> {
         self.runs.iter().flat_map(|run| run.iter()).nth(rank).copied()
     }
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_set_agrees_with_a_btree_while_it_grows_and_shrinks_and_its_clones_stay_unchanged() {
+    fn a_sorted_set_matches_a_btree_set_and_leaves_its_clones_unchanged() {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);
         let (mut set, mut model) = (SortedSet::default(), BTreeSet::new());
         for inserts in [0.9, 0.5, 0.0, 0.9] {

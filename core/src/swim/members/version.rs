@@ -64,14 +64,14 @@ mod tests {
     }
 
     #[test]
-    fn two_nodes_understand_each_other_or_not() {
+    fn two_nodes_are_compatible_only_if_each_supports_the_others_version() {
         let table = [
             (SERF, true),
             ([1, 5, 2, 2, 5, 4], true),
             ([2, 2, 2, 5, 5, 5], true),
             ([0, 5, 2, 2, 5, 5], false),
             ([5, 1, 2, 2, 5, 5], false),
-            // It speaks what we do not understand, or understands nothing we speak.
+            // The node speaks a version that Serf does not support, or does not support Serf's.
             ([1, 9, 9, 2, 5, 5], false),
             ([3, 5, 3, 2, 5, 5], false),
             ([1, 5, 2, 2, 4, 4], false),
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn a_common_range_must_hold_every_node() {
+    fn every_node_must_speak_a_version_that_all_live_nodes_support() {
         let table: [(&[Speaker<'_>], bool); 6] = [
             (&[node("a", Some(SERF), true), node("b", Some(SERF), true)], true),
             (
@@ -93,7 +93,7 @@ mod tests {
                 ],
                 true,
             ),
-            // One that understands only an older range.
+            // A live node that supports only older versions.
             (
                 &[
                     node("a", Some(SERF), true),
@@ -101,7 +101,7 @@ mod tests {
                 ],
                 false,
             ),
-            // A dead one does not narrow the range, but must lie within it.
+            // A dead node does not narrow the range, but its version must lie within it.
             (
                 &[
                     node("a", Some(SERF), true),
@@ -116,7 +116,7 @@ mod tests {
                 ],
                 false,
             ),
-            // One that did not say counts as version 0.
+            // A node that has announced no versions counts as version 0.
             (&[node("a", Some(SERF), true), node("b", None, false)], false),
         ];
         for (i, (nodes, fits)) in table.iter().enumerate() {

@@ -1,5 +1,5 @@
-//! Reads profiles from TOML by the table of their keys. Only this module knows the defaults of all
-//! mechanisms.
+//! Parses profiles from TOML, driven by the table of keys in the parent module. The defaults of the internal
+//! keys are collected here.
 
 use std::time::Duration;
 
@@ -28,14 +28,14 @@ const LARGEST_FACTOR: u32 = 1000;
 /// Implements [`Profile::builtin`].
 pub(super) fn builtin(name: &str) -> Option<Profile> {
     let (name, text) = BUILTIN.iter().find(|(known, _)| *known == name)?;
-    // A test reads all built-in profiles, so a mistake in them is found before a release.
+    // A test parses all built-in profiles, so an error in them is found before a release.
     match *name {
         "lan" => changed(mechanisms(), name, &flatten(text.parse().ok()?).ok()?).ok(),
         _ => Some(parse(name, text).ok()?.0),
     }
 }
 
-/// A profile with the defaults of all mechanisms, and zeros for the keys that `lan` sets.
+/// A profile with the defaults of the internal keys, and zeros for the keys that `lan` sets.
 fn mechanisms() -> Profile {
     Profile {
         repair_interval: repair::MIN_REPAIR_INTERVAL,
@@ -105,7 +105,7 @@ fn changed(mut profile: Profile, label: &str, values: &[(String, Value)]) -> Res
     Ok(profile)
 }
 
-/// The field of a key in a profile, with the least and the largest allowed value.
+/// An accessor for the profile field of one key, with the bounds of its value.
 pub(super) enum Slot {
     Time(fn(&mut Profile) -> &mut Duration, Duration),
     Count(fn(&mut Profile) -> &mut usize, usize, usize),
@@ -197,7 +197,7 @@ mod tests {
 
     /// The values that differ between the profiles (docs/internals/protocol.md#a24-configuration).
     #[test]
-    fn builtin_profiles_have_the_values_of_the_reference() {
+    fn builtin_profiles_have_the_documented_timings() {
         #[rustfmt::skip]
         let table = [
             ("lan",   10_000, 3, 4, 4, 30_000, 1_000,   500, 200, 3, 30_000),
@@ -222,9 +222,10 @@ mod tests {
         }
     }
 
-    /// Values that Serf does not have: when a stream is tried early, and when refusals count.
+    /// Values that Serf does not have: when a late ack triggers a TCP ping, and when refused connections
+    /// count as evidence.
     #[test]
-    fn builtin_profiles_say_when_an_ack_is_late_and_what_refusals_weigh() {
+    fn builtin_profiles_set_the_late_ack_bounds_and_the_evidence_pause() {
         for (name, min, max) in [("lan", 100, 250), ("wan", 200, 1_000), ("local", 50, 100)] {
             let p = Profile::builtin(name).unwrap();
             assert_eq!((p.late_ack_min, p.late_ack_max), (ms(min), ms(max)), "{name}");
@@ -244,7 +245,7 @@ mod tests {
 
     /// The values that all profiles share (docs/internals/protocol.md#a24-configuration).
     #[test]
-    fn builtin_profiles_share_the_rest() {
+    fn builtin_profiles_agree_on_their_common_values() {
         for name in ["lan", "wan", "local"] {
             let p = Profile::builtin(name).unwrap();
             assert_eq!((p.suspicion_max_timeout_mult, p.awareness_max_multiplier), (6, 8));
@@ -286,14 +287,14 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_of_a_builtin_profile_equals_it() {
+    fn parsing_the_text_of_a_builtin_profile_gives_that_profile() {
         for (name, text) in BUILTIN {
             assert_eq!(Profile::parse(name, text).ok(), Profile::builtin(name));
         }
     }
 
     #[test]
-    fn a_profile_of_ones_own_takes_the_rest_from_its_base() {
+    fn a_custom_profile_inherits_missing_keys_from_its_base() {
         let own = Profile::parse(
             "own.toml",
             "base = 'wan'\ngossip_nodes = 7\n[serf]\nreap_interval = '1m'",
@@ -307,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn one_key_makes_gossip_and_probing_behave_as_serfs() {
+    fn as_serf_turns_off_the_extensions_of_gossip_and_probing() {
         let text = "base = 'wan'\nas_serf = true\nevidence_pause = '2s'";
         let p = Profile::parse("x.toml", text).unwrap();
         assert!(!p.probe_turns && p.late_ack_max.is_zero() && p.evidence_pause.is_zero());
@@ -317,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_that_a_complete_profile_lacks_are_those_of_lan() {
+    fn a_profile_without_a_base_takes_missing_keys_from_lan() {
         let lan = BUILTIN[0].1;
         let expected = Profile::builtin("lan").unwrap();
         let parse = |text: &str| {
@@ -336,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_profiles_are_refused_with_key_value_and_bound() {
+    fn errors_in_a_profile_name_the_key_the_value_and_the_bound() {
         #[rustfmt::skip]
         let table = [
             ("probe_timeout = \"3s\"", "probe_timeout = \"3s\" must be less than probe_interval (1s)"),
@@ -392,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn durations() {
+    fn durations_are_parsed_in_go_notation() {
         #[rustfmt::skip]
         let table = [
             ("0", Some(0)), ("0s", Some(0)), ("1ns", Some(1)), ("1us", Some(1_000)), ("1µs", Some(1_000)),

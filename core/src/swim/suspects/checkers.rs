@@ -1,5 +1,6 @@
-//! Estimates how many members check suspects themselves (docs/internals/membership.md#refused-connections-as-evidence). Members that run Serf do
-//! not check them.
+//! Estimates how many members check a suspect themselves, by connecting to it
+//! (docs/internals/membership.md#refused-connections-as-evidence). Members that run Fyrd do, and those that
+//! run Serf do not.
 
 use crate::wire::message::Ack;
 
@@ -14,8 +15,8 @@ pub struct Checkers {
 }
 
 impl Checkers {
-    /// Call this for each ack of a direct ping. A member that checks suspects also has a digest or a turn in
-    /// its acks.
+    /// Records whether the ack of a direct ping came from Fyrd, which a digest or a turn number in the ack
+    /// shows.
     pub fn note(&mut self, ack: &Ack<'_>) {
         let is_serf = !ack.is_from_fyrd();
         self.serf_acks = self.serf_acks << 1 | u64::from(is_serf);
@@ -45,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_few_acks_do_not_speak_for_a_large_cluster() {
+    fn all_members_count_as_checkers_only_after_enough_acks_from_fyrd() {
         let mut known = Checkers::default();
         assert!(known.are_all_of(0) && !known.are_all_of(1));
         let checker = Ack {
@@ -65,8 +66,9 @@ mod tests {
     }
 
     #[test]
-    fn the_last_acks_show_how_many_members_check_suspects() {
-        // Acks of members that do not and of members that do, and how many of 60 are taken to do so.
+    fn the_share_of_checkers_is_estimated_from_the_last_64_acks() {
+        // The acks from Serf and from Fyrd; then the estimate for 60 members, and whether all count as
+        // checkers.
         for (serf_acks, checkers, among, all) in [
             (0, 0, 60, false),
             (0, 9, 60, true),

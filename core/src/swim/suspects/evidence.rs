@@ -1,9 +1,10 @@
-//! Evidence that the process of a suspect has ended: its host refuses connections (docs/internals/membership.md#refused-connections-as-evidence).
+//! Declares a suspect failed early if its host refuses connections, which shows that its process has exited
+//! (docs/internals/membership.md#refused-connections-as-evidence).
 //!
-//! Silence may have many reasons, so a silent member gets as much time as with Serf. A refused connection has few
-//! reasons: the operating system of the member's host answers, but no process listens there. So when members hear of a
-//! suspicion, some of them, chosen at random, connect to the suspect themselves. If the connection is refused, the
-//! member accuses the suspect, too, and marks the accusation as a refusal.
+//! Silence may have many causes, so a silent member gets as much time as with Serf. A refused TCP connection
+//! (a refusal) has few: the host answers, but no process listens on the port. So when members learn of a
+//! suspicion, a random few of them check the suspect by connecting to it. One that is refused becomes a
+//! witness: it sends a suspect message of its own, with the `refused` flag.
 //!
 //! Members that run Serf do not report refusals. But they answer indirect pings: with a nack if the suspect
 //! does not answer them either (Lifeguard, section "LHA Probe"), and with an ack if it does. So a single
@@ -40,16 +41,17 @@ use crate::timers::Backoff;
 use crate::wire::message::{Dead, Suspect};
 
 /// The average number of members that check a suspect themselves. More than two are needed, because some of
-/// them check later.
+/// them check with a delay.
 pub const MEAN_CHECKERS: usize = 5;
 
-/// The number of other members that must have been refused as well.
+/// The number of other members whose connections the suspect's host must have refused as well.
 pub const REQUIRED_WITNESSES: usize = 2;
 
-/// The controls, which this node pings to find out whether the network works: those with the addresses nearest to the
-/// suspect's, and random ones. If half of the cluster is behind a partition, some of the random ones are most likely
-/// on the other side.
+/// The number of controls with the addresses nearest to the suspect's. Controls are other members that this
+/// node pings to find out whether the network works.
 const NEAREST_CONTROLS: usize = 2;
+/// The number of random controls. If half of the cluster is behind a partition, some of these are most likely
+/// on the other side.
 const RANDOM_CONTROLS: usize = 6;
 
 /// At most this number of members may refuse at the same time, or 1/`MEMBERS_PER_REFUSAL` of the members in a larger
@@ -57,7 +59,7 @@ const RANDOM_CONTROLS: usize = 6;
 const MAX_SIMULTANEOUS_REFUSALS: usize = 2;
 const MEMBERS_PER_REFUSAL: usize = 10;
 
-/// The number of further draws by which this node decides whether to check a suspect, while there are too few
+/// How often this node repeats its random decision whether to check a suspect, while there are too few
 /// witnesses. Each draw has twice the chance of the last one.
 const MAX_REDRAWS: u32 = 3;
 
@@ -96,7 +98,7 @@ impl Suspects {
         self.open.get_mut(&id)
     }
 
-    /// Adds a suspicion. Call this when a suspicion begins.
+    /// Adds the suspicion of a member.
     pub fn insert(&mut self, id: NodeId, suspicion: Suspicion) {
         self.open.insert(id, suspicion);
     }
@@ -115,7 +117,7 @@ impl Suspects {
         self.open.get_mut(&id).map(|suspicion| &mut suspicion.evidence)
     }
 
-    /// Changes each suspicion, and sets its timer to the new deadline.
+    /// Applies `change` to each suspicion, and moves its timer to the new deadline.
     pub fn postpone(&mut self, cx: &mut Context<'_>, change: impl Fn(&mut Suspicion)) {
         for (&id, suspicion) in &mut self.open {
             change(suspicion);
@@ -124,8 +126,8 @@ impl Suspects {
         }
     }
 
-    /// Handles an accusation against a suspect in its current incarnation. The accusation may report a refusal.
-    /// `was_broadcast` is true if the accusation was broadcast already.
+    /// Handles a suspect message about a current suspect. If it reports a refused connection, its sender
+    /// becomes a witness. `was_broadcast` is true if this node has gossiped the message already.
     pub fn handle_accusation(
         &mut self,
         cx: &mut Context<'_>,
@@ -151,11 +153,11 @@ impl Suspects {
         self.evaluate(cx, &view.members, id)
     }
 
-    /// Call this when a peer lists a member as failed in a push/pull. For this node, that is only a
+    /// Checks a member that a peer's push/pull lists as dead. For this node, such an entry is only a
     /// suspicion.
     ///
-    /// This node may have missed the death, so it checks the member itself. If the member's host refuses the
-    /// connection, this node says so in an accusation, and a peer that knows of the death repeats it
+    /// This node may have missed the dead message. If the member's host refuses the connection, this node
+    /// reports that in a suspect message, and a peer that knows of the failure resends the dead message
     /// ([`repeat_death`]). If there are many suspects, a partition has probably just healed. Then most of
     /// them are alive, and this node checks none.
     pub fn check_death(&mut self, cx: &mut Context<'_>, view: &mut View, name: &str) {
@@ -226,7 +228,7 @@ impl Suspects {
         cx.ping_over_stream(facts.socket(), &facts.name, seq_no, timeout);
     }
 
-    /// Called when the stream of a check has ended.
+    /// Handles the result of the TCP ping with which this node has checked a suspect.
     pub fn handle_check_result(
         &mut self,
         cx: &mut Context<'_>,
@@ -254,7 +256,7 @@ impl Suspects {
         }
     }
 
-    /// Called when a suspect has answered this node, or a member that was asked to ping it.
+    /// Handles a direct or indirect ack from a suspect. It clears the evidence if it answers a pending ping.
     pub fn handle_ack(&mut self, id: NodeId, seq_no: u32) {
         let suspicion = self.open.get_mut(&id);
         let awaits_ack = |suspicion: &&mut Suspicion| {
@@ -272,15 +274,15 @@ impl Suspects {
         }
     }
 
-    /// An accused neighbour that this node has not probed since the accusation.
+    /// A suspect in this node's site that this node has not probed since the suspicion began.
     pub fn accused_neighbour(&self) -> Option<NodeId> {
         let needs_probe = |suspicion: &Suspicion| suspicion.fast.as_ref().is_some_and(FastTime::needs_probe);
         let mut open = self.open.iter();
         open.find_map(|(&id, suspicion)| needs_probe(suspicion).then_some(id))
     }
 
-    /// Call this when a node with this name has pinged this node. If the name is that of a suspect, its
-    /// process is alive, and the refusals came from another host.
+    /// Clears the evidence against the member `name`, which has just pinged this node. Its process is alive,
+    /// so any refused connections came from another host.
     pub fn note_life_of(&mut self, members: &Members, name: &str) {
         if !self.open.is_empty()
             && let Some(id) = members.find(name)
@@ -310,8 +312,8 @@ impl Suspects {
         false
     }
 
-    /// Notes that a suspect's host has refused this node at the time `at`. Call this only if the suspect has
-    /// shown no sign of life since.
+    /// Records that a suspect's host has refused a connection at the time `at`, and plans the next check.
+    /// Call this only if the suspect has shown no sign of life since.
     pub fn note_refusal(&mut self, cx: &mut Context<'_>, view: &mut View, id: NodeId, at: Time) -> bool {
         let profile = &cx.config.profile;
         let Some(evidence) = self.evidence(id) else {
@@ -329,7 +331,7 @@ impl Suspects {
             evidence.due = Some(due);
             cx.timers.set(due, Timer::Evidence(id));
         }
-        // At the first refusal, the probe of the suspect may have asked other members already.
+        // At the first refusal, the failed probe may have requested indirect pings already.
         let needs_indirect_ping = if is_first {
             evidence.indirect.is_none()
         } else {
@@ -344,7 +346,8 @@ impl Suspects {
         self.evaluate(cx, &view.members, id)
     }
 
-    /// Broadcasts that this node was refused, and tells the other witnesses directly.
+    /// Broadcasts that the suspect's host has refused this node, and also sends that directly to the other
+    /// witnesses.
     fn broadcast_refusal(&self, cx: &mut Context<'_>, view: &mut View, id: NodeId) {
         let Some(record) = view.members.get(id) else {
             return;
@@ -382,8 +385,8 @@ impl Suspects {
         }
     }
 
-    /// Notes which members the probe of a suspect has asked, and counts the nacks that have arrived. Call
-    /// this when a probe ends with a refusal.
+    /// Takes over the indirect pings of a probe whose TCP connection was refused, and counts the nacks that
+    /// have arrived as witnesses.
     pub fn adopt_indirect_probe(
         &mut self,
         cx: &mut Context<'_>,
@@ -453,8 +456,8 @@ impl Suspects {
         }
     }
 
-    /// Called when the stream to a control has ended. A control whose process is frozen counts as reached, because
-    /// its system has accepted the connection.
+    /// Handles the result of the TCP ping of a control. A control whose process is frozen counts as reached,
+    /// because its kernel has accepted the connection.
     pub fn handle_control_result(
         &mut self,
         cx: &mut Context<'_>,
@@ -535,7 +538,7 @@ impl Suspects {
     }
 }
 
-/// The accusation by which this node reports that a member's host has refused it.
+/// Builds the suspect message by which this node reports that a member's host has refused a connection.
 fn refusal<'a>(own: &'a Facts, facts: &'a Facts, incarnation: u32) -> Suspect<'a> {
     Suspect {
         from: &own.name,
@@ -566,8 +569,7 @@ pub fn repeat_refutation(cx: &mut Context<'_>, members: &Members, source: Socket
     }
 }
 
-/// Repeats a death to a member that has missed it. Call this when a peer accuses a member that has failed,
-/// and reports a refusal.
+/// Resends the dead message to a peer that reports a refused connection for a member that is already dead.
 ///
 /// The other members do not suspect the dead member any more, so they confirm nothing. Without this answer,
 /// the peer would wait as long as for a silent host.
@@ -602,7 +604,7 @@ fn reply_to_accuser(
     }
 }
 
-/// The distance between two addresses. Addresses that begin with the same bits are near.
+/// The XOR distance between two addresses, which is small if they share a long prefix.
 fn address_distance(a: SocketAddr, b: SocketAddr) -> (u128, u16) {
     let bits = |addr: SocketAddr| match addr.ip() {
         IpAddr::V4(ip) => ip.to_ipv6_mapped().to_bits(),

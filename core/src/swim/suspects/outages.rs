@@ -1,4 +1,5 @@
-//! Estimates since when each member that has just failed was down. Another member takes over its work from that time on.
+//! Estimates when each failed member went down, which is earlier than its detection. The member that takes
+//! over its jobs does so from that time on.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -7,11 +8,11 @@ use std::time::Duration;
 use crate::swim::members::{Record, State};
 use crate::time::Time;
 
-/// A member that went silent, and is now listed as gone.
+/// The outage of a member that went silent, and is now listed as dead or left.
 #[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outage {
-    /// Counts the outages that this node has seen, from 1.
+    /// The sequence number of this outage among those that this node has seen, from 1.
     pub number: u64,
     pub member: Arc<str>,
     /// A time at which the member was almost certainly still working.
@@ -25,20 +26,22 @@ pub struct Outage {
 pub struct DetectionTimes {
     pub probe_interval: Duration,
     pub shortest_suspicion: Duration,
-    /// The delay that each other silent member adds. It misses its turns to probe, swallows gossip, and sends no nacks,
-    /// which makes the live members probe up to eight times more slowly.
+    /// The delay in detection that each other silent member adds. Such a member does not probe, drops gossip
+    /// and sends no nacks, which makes the live members probe up to eight times more slowly.
     pub per_silent_member: Duration,
 }
 
-/// The latest outages, oldest first. They outlast the member's return.
+/// The latest outages, oldest first. An outage is kept even if its member returns.
 #[derive(Debug, Default)]
 pub struct Outages(VecDeque<Outage>);
 
 impl Outages {
-    /// Call this before `record` changes to `gone`. `suspects` counts the other suspects.
+    /// Records an outage, unless the member has left without being suspected. Call this before `record`
+    /// changes to the state `gone`. `suspects` is the number of other suspects.
     pub fn note(&mut self, now: Time, record: &Record, gone: State, suspects: usize, times: DetectionTimes) {
         let suspected = match (record.state, gone) {
-            // A suspect that leaves has not caught up on what it has missed.
+            // This includes a suspect that leaves, because it has not caught up on what it missed while
+            // silent.
             (State::Suspect, _) => record.changed,
             (State::Alive, State::Dead) => now - times.shortest_suspicion,
             _ => return,
@@ -81,7 +84,8 @@ mod tests {
         Time::ZERO + Duration::from_secs(second)
     }
 
-    /// A member of six on `wan`, whose state has changed 3 s ago, is gone.
+    /// Records that a member of a six-node `wan` cluster changes from `state`, which it entered 3 s ago, to
+    /// `gone`.
     fn note(outages: &mut Outages, second: u64, state: State, gone: State, suspects: usize) {
         let record = Record {
             state,
@@ -115,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_gets_each_recent_outage_once_and_overlapping_ones_begin_earlier() {
+    fn outages_are_read_by_number_expire_and_start_earlier_when_they_overlap() {
         let mut outages = Outages::default();
         for second in [100, 800, 900, 901] {
             note(&mut outages, second, State::Suspect, State::Dead, 0);

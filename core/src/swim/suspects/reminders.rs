@@ -1,4 +1,5 @@
-//! Tells a suspect again and again that it has to refute (docs/internals/membership.md#pinging-a-suspect).
+//! Pings a suspect repeatedly with the suspect message, so that it can refute
+//! (docs/internals/membership.md#pinging-a-suspect).
 //!
 //! If a probe has failed because of an outage, the gossip about the suspicion is lost in the same outage. The prober also
 //! slows down its probes, so a healthy suspect might not hear of the suspicion before it times out.

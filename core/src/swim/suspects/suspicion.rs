@@ -24,9 +24,9 @@ pub struct Suspicion {
     k: u32,
     /// The members that suspect the member, the first accuser first. There are never more than k + 1.
     accusers: Vec<Box<str>>,
-    /// The refusals and signs of life of the suspect.
+    /// The refused connections and other evidence that the suspect's process has exited.
     pub evidence: Evidence,
-    /// The shorter time to refute of a neighbour, once another neighbour has accused it.
+    /// The shorter timeout for a suspect in this node's site, once a member of that site has suspected it.
     pub fast: Option<FastTime>,
     /// True if the suspect has not answered a probe of this node.
     pub has_failed_own_probe: bool,
@@ -54,7 +54,8 @@ impl Suspicion {
         fast.map_or(slow, |fast| fast.min(slow))
     }
 
-    /// Notes a sign of life of the suspect.
+    /// Records a sign of life of the suspect, which clears the evidence and cancels the site's shorter
+    /// timeout.
     pub fn note_life(&mut self) {
         self.evidence.note_life();
         if let Some(fast) = &mut self.fast {
@@ -83,13 +84,13 @@ impl Suspicion {
         }
     }
 
-    /// Extends the suspicion after a silence, which ended `now`. Other members are heard again, so the cause
-    /// was this node or its network. This holds for each further silence, too.
+    /// Extends the suspicion after a time `by` without any message, which ended `now`. Messages arrive again,
+    /// so the cause was this node or its network. Each further silence extends it again.
     pub fn extend_after_silence(&mut self, now: Time, by: Duration) {
         self.postpone(now, by.min(self.max_delay()));
     }
 
-    /// The time for which this node may delay the verdict after the deadline, if it hears no other member.
+    /// How long after the deadline this node may delay declaring the failure while it receives no messages.
     /// The delay has a limit, because the other members may really have failed.
     pub fn max_delay(&self) -> Duration {
         self.max
@@ -115,20 +116,20 @@ impl Suspicion {
     }
 }
 
-/// The evidence that the process of a suspect has ended, and the steps to find more of it.
+/// The evidence that a suspect's process has exited, and the state of the checks that collect it.
 #[derive(Debug, Default)]
 pub struct Evidence {
-    /// The other members that were refused, or that got no answer from the suspect.
+    /// The other members whose connections the suspect's host has refused, or whose indirect ping has failed.
     pub witnesses: Vec<Box<str>>,
-    /// The times of the first and the last refusal of this node, since the last sign of life.
+    /// When the suspect's host first and last refused a connection of this node, since the last sign of life.
     pub refused: Option<Refusals>,
-    /// The check that is under way.
+    /// This node's pending pings of the suspect.
     pub check: Option<Check>,
     /// The time of the next step. A timer that fires earlier is outdated.
     pub due: Option<Time>,
     /// The number of times that this node has checked the suspect.
     pub checks: u32,
-    /// The number of draws by which this node has decided whether to check the suspect.
+    /// The number of times that this node has decided at random whether to check the suspect.
     pub draws: u32,
     pub controls: ControlPings,
     /// The members that were asked to ping the suspect as well.
@@ -168,12 +169,12 @@ pub struct IndirectProbe {
 }
 
 impl Evidence {
-    /// Returns true if this node or another member was refused.
+    /// Returns true if the suspect's host has refused a connection of this node, or there is a witness.
     pub fn is_refused(&self) -> bool {
         self.refused.is_some() || !self.witnesses.is_empty()
     }
 
-    /// Returns true if this node was refused itself.
+    /// Returns true if the suspect's host has refused a connection of this node itself.
     pub fn is_first_hand(&self) -> bool {
         self.refused.is_some()
     }
@@ -185,8 +186,8 @@ impl Evidence {
         [check, indirect].contains(&Some(seq_no))
     }
 
-    /// Notes that another member was refused as well, or got no answer. Returns true if the member was not a
-    /// witness yet.
+    /// Adds a member whose connection was refused too, or whose indirect ping has failed. Returns false if it
+    /// is a witness already, or if there are enough.
     pub fn add_witness(&mut self, name: &str) -> bool {
         let is_new =
             self.witnesses.len() < MAX_WITNESSES && !self.witnesses.iter().any(|known| **known == *name);
@@ -216,7 +217,7 @@ impl Evidence {
         };
     }
 
-    /// Notes that this node was refused at the time `at`.
+    /// Records that the suspect's host has refused a connection of this node at the time `at`.
     pub fn note_refusal(&mut self, at: Time) {
         let first = self.refused.map_or(at, |refusals| refusals.first);
         self.refused = Some(Refusals { first, last: at });
@@ -228,7 +229,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_new_accusers_count_and_only_up_to_k() {
+    fn only_distinct_accusers_shorten_the_timeout_up_to_the_expected_confirmations() {
         let (min, max) = (Duration::from_secs(4), Duration::from_secs(24));
         let mut suspicion = Suspicion::new(Time::ZERO, 2, min, max, "a");
         assert_eq!(suspicion.deadline(), Time::ZERO + max);
@@ -242,19 +243,19 @@ mod tests {
     }
 
     #[test]
-    fn a_small_cluster_waits_only_the_minimum() {
+    fn without_expected_confirmations_the_timeout_is_the_minimum() {
         let (min, max) = (Duration::from_secs(4), Duration::from_secs(24));
         let suspicion = Suspicion::new(Time::ZERO, 0, min, max, "a");
         assert_eq!(suspicion.deadline(), Time::ZERO + min);
     }
 
     #[test]
-    fn after_a_pause_of_ours_there_is_time_to_read_what_has_waited_and_no_more() {
+    fn a_process_stall_extends_a_suspicion_only_by_the_grace_period() {
         let (min, max) = (Duration::from_secs(4), Duration::from_secs(24));
         let (grace, at) = (Duration::from_millis(500), |ms| {
             Time::ZERO + Duration::from_millis(ms)
         });
-        // When it began, how long nothing ran, until when; and its deadline before and after.
+        // The suspicion's start, the length and end of the stall; then the deadline before and after it.
         for (began, pause, now, before, after) in [
             (0, 1200, 5000, 24_000, 24_500),
             (0, 200, 5000, 24_000, 24_200),
@@ -270,12 +271,11 @@ mod tests {
     }
 
     #[test]
-    fn each_silence_that_ends_holds_it_up_by_its_part_of_it_and_no_longer_than_its_longest_timeout() {
+    fn each_silence_extends_a_suspicion_by_their_overlap_up_to_the_maximum_timeout() {
         let (min, max) = (Duration::from_secs(4), Duration::from_secs(24));
         let at = |secs| Time::ZERO + Duration::from_secs(secs);
         let mut suspicion = Suspicion::new(at(5), 2, min, max, "a");
-        // Until when and for how long nothing was received, and when the suspicion would have begun without
-        // that.
+        // The end and the length of each silence, and the suspicion's adjusted start.
         for (until, silent, began) in [(8, 10, 8), (20, 10, 18), (100, 30, 42), (200, 30, 66)] {
             suspicion.extend_after_silence(at(until), Duration::from_secs(silent));
             assert_eq!(suspicion.deadline(), at(began) + max, "until {until}");
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_suspect_counts_as_refusing_whether_it_has_refused_this_node_or_another() {
+    fn a_suspect_counts_as_refusing_after_a_refusal_to_this_node_or_a_witness() {
         let mut evidence = Evidence::default();
         evidence.note_refusal(Time::ZERO);
         assert!(evidence.is_refused());

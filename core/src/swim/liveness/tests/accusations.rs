@@ -1,4 +1,4 @@
-//! The effects of accusations.
+//! The effects of suspect and dead messages.
 
 use super::*;
 use crate::swim::sites::SiteSettings;
@@ -13,7 +13,7 @@ fn accusation<'a>(node: &'a str, from: &'a str) -> Suspect<'a> {
 }
 
 #[test]
-fn an_accusation_of_a_member_counts_whatever_the_incarnation_of_this_node() {
+fn a_member_is_suspected_even_if_this_node_has_a_higher_incarnation() {
     let (mut swim, mut lab) = among(&["b", "c"]);
     let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T));
     liveness.view.refute(cx, 7);
@@ -22,7 +22,7 @@ fn an_accusation_of_a_member_counts_whatever_the_incarnation_of_this_node() {
 }
 
 #[test]
-fn a_refutation_is_not_repeated_after_a_leave_or_a_withdrawal_or_as_serf() {
+fn a_refutation_is_not_repeated_after_a_leave_or_withdrawal_or_in_serf_mode() {
     type Change = fn(&mut Swim, &mut Lab);
     let table: [(Change, _); 4] = [
         (|_, _| {}, 1),
@@ -53,7 +53,7 @@ fn a_refutation_is_not_repeated_after_a_leave_or_a_withdrawal_or_as_serf() {
 }
 
 #[test]
-fn an_accuser_that_has_missed_a_failure_is_told_unless_the_node_behaves_as_serf() {
+fn a_dead_message_is_resent_to_a_late_accuser_except_in_serf_mode() {
     for (pause, told) in [(2, &[addr(3)][..]), (0, &[])] {
         let (mut swim, mut lab) = among(&["b", "c"]);
         lab.shared.config.profile.evidence_pause = Duration::from_secs(pause);
@@ -71,7 +71,7 @@ fn an_accuser_that_has_missed_a_failure_is_told_unless_the_node_behaves_as_serf(
     }
 }
 
-/// A node in one site with "b" and "c", whose suspicion of "b" has all its confirmations from other sites.
+/// A node in one site with "b" and "c". It suspects "b", and has all confirmations already, from other sites.
 fn with_suspected_neighbour() -> (Swim, Lab) {
     let far = ["x", "y", "z"];
     let (mut swim, mut lab) = among(&far);
@@ -99,11 +99,11 @@ fn with_suspected_neighbour() -> (Swim, Lab) {
 }
 
 #[test]
-fn the_accusations_of_neighbours_are_gossiped_once_even_after_enough_confirmations() {
+fn suspect_messages_from_the_own_site_are_gossiped_once_even_when_fully_confirmed() {
     let (mut swim, mut lab) = with_suspected_neighbour();
     let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T));
     let id = liveness.view.members.find("b").expect("a member");
-    // This node counts as a neighbour only after its own probe, and not for what a push/pull says.
+    // This node counts as an accuser within the site only after its own probe, not after a push/pull.
     for (from, has_probed, is_gossiped) in [
         ("me", false, false),
         ("c", false, true),
@@ -126,7 +126,7 @@ fn the_accusations_of_neighbours_are_gossiped_once_even_after_enough_confirmatio
 }
 
 #[test]
-fn a_node_that_hears_nothing_declares_a_failure_on_time_only_if_that_host_and_another_refuse_it() {
+fn silence_does_not_delay_a_failure_if_the_suspect_and_another_host_refuse_connections() {
     for (refusing, verdict) in [
         (&["b", "c"][..], State::Dead),
         (&["b"], State::Suspect),
@@ -152,7 +152,7 @@ fn a_node_that_hears_nothing_declares_a_failure_on_time_only_if_that_host_and_an
 }
 
 #[test]
-fn the_nacks_of_a_refused_probe_count_as_witnesses() {
+fn nacks_during_a_probe_with_a_refused_connection_count_as_witnesses() {
     let (mut swim, mut lab) = among(&["b", "c"]);
     let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T));
     liveness.suspect(cx, "b", 1, "me");
@@ -165,7 +165,7 @@ fn the_nacks_of_a_refused_probe_count_as_witnesses() {
 }
 
 #[test]
-fn a_withdrawn_node_does_not_count_reports_of_its_failure() {
+fn a_withdrawn_node_does_not_count_dead_messages_about_itself() {
     for (is_withdrawn, counted) in [(false, 3), (true, 0)] {
         let (mut swim, mut lab) = among(&["b"]);
         let liveness = &mut swim.detector.liveness;
@@ -180,7 +180,7 @@ fn a_withdrawn_node_does_not_count_reports_of_its_failure() {
 }
 
 #[test]
-fn a_leave_that_arrives_after_the_failure_still_counts() {
+fn a_leave_after_a_failure_changes_the_state_to_left() {
     let (mut swim, mut lab) = among(&["b"]);
     for from in ["c", "b"] {
         swim.detector.liveness.handle_dead(&mut lab.at(T), "b", 1, from);
@@ -203,7 +203,7 @@ fn a_late_ack_of_a_neighbour_restores_the_full_suspicion_timeout() {
 }
 
 #[test]
-fn only_a_failure_in_the_accused_incarnation_or_a_later_one_is_repeated() {
+fn a_dead_message_is_not_resent_for_a_leave_or_an_older_incarnation() {
     for (declared_by, incarnation, told) in [("me", 1, 1), ("me", 2, 0), ("b", 1, 0)] {
         let (mut swim, mut lab) = among(&["b", "c"]);
         let liveness = &mut swim.detector.liveness;
@@ -219,7 +219,7 @@ fn only_a_failure_in_the_accused_incarnation_or_a_later_one_is_repeated() {
 }
 
 #[test]
-fn a_suspect_is_pinged_only_during_the_suspicion_in_which_it_has_failed_a_probe_of_this_node() {
+fn a_suspect_is_pinged_again_only_until_it_refutes_the_failed_probe() {
     for (has_refuted, is_accused_again, pings) in [(false, false, 1), (true, false, 0), (true, true, 0)] {
         let (mut swim, mut lab) = among(&["b", "c"]);
         let liveness = &mut swim.detector.liveness;

@@ -14,7 +14,7 @@ fn a_node_that_has_left_still_learns_of_other_members() {
 }
 
 #[test]
-fn a_new_member_is_refused_if_it_could_never_refute() {
+fn a_new_member_with_the_maximum_incarnation_is_rejected() {
     let (mut swim, mut lab) = start(1);
     swim.detector
         .liveness
@@ -23,7 +23,7 @@ fn a_new_member_is_refused_if_it_could_never_refute() {
 }
 
 #[test]
-fn a_full_member_list_takes_no_new_member() {
+fn a_full_member_list_rejects_new_members() {
     let (mut swim, mut lab) = start(1);
     let liveness = &mut swim.detector.liveness;
     for number in 2..MAX_MEMBERS {
@@ -57,7 +57,7 @@ fn wrong_tags_of_this_node_are_refuted_unless_the_claim_is_outdated() {
 }
 
 #[test]
-fn only_a_live_member_is_told_of_other_tags_in_its_incarnation() {
+fn a_live_member_that_reuses_an_incarnation_with_other_tags_is_sent_its_record() {
     let meta = &tags(&[("role", "db")]);
     for (has_failed, told) in [(false, &[addr(2)][..]), (true, &[])] {
         let (mut swim, mut lab) = among(&["b"]);
@@ -77,7 +77,7 @@ fn only_a_live_member_is_told_of_other_tags_in_its_incarnation() {
 }
 
 #[test]
-fn new_tags_are_an_update_and_a_new_protocol_version_is_none() {
+fn new_tags_are_reported_as_an_update_but_a_new_protocol_version_is_not() {
     let (plain, meta) = (alive("b", 2, 2), &tags(&[("role", "db")]));
     let vsn = &[1, 5, 3, 2, 5, 5];
     for (claim, updates) in [(Alive { meta, ..plain }, 1), (Alive { vsn, ..plain }, 0)] {
@@ -111,14 +111,15 @@ fn new_tags_are_gossiped_eagerly_unless_they_come_with_a_restart() {
     }
 }
 
-/// The tags of a host in the site "east", with its address there.
+/// The tags of a host in the site "east", with its site-local address.
 fn inside(host: u8) -> Vec<u8> {
     tags(&[("dc", "east"), (INSIDE, &format!("192.168.0.{host}:7946/dc"))])
 }
 
 #[test]
-fn a_member_whose_site_local_address_stays_moves_without_a_check() {
-    // The new address and incarnation; then the updates for listeners, and the moves that are remembered.
+fn a_member_that_keeps_its_site_local_address_moves_without_a_check() {
+    // Whether "b" has left, its new address and incarnation; then the expected number of updates and recorded
+    // moves.
     for (has_left, host, incarnation, updates, moves) in
         [(false, 3, 6, 1, 1), (false, 2, 6, 0, 0), (true, 3, 1, 0, 0)]
     {
@@ -157,7 +158,7 @@ fn a_member_whose_site_local_address_stays_moves_without_a_check() {
 }
 
 #[test]
-fn a_clone_with_the_name_and_site_local_address_of_this_node_is_looked_for() {
+fn a_clone_with_this_nodes_name_and_site_local_address_is_pinged() {
     let (mut swim, mut lab) = start(1);
     let meta = &inside(1);
     swim.set_meta(&mut lab.at(T), meta.clone(), Token(1));
@@ -172,7 +173,7 @@ fn a_clone_with_the_name_and_site_local_address_of_this_node_is_looked_for() {
 }
 
 #[test]
-fn the_name_of_a_failed_member_is_free_only_after_the_configured_time() {
+fn a_dead_members_name_can_be_reused_only_after_the_reclaim_time() {
     for (reclaim_time, later, host) in [(0, 100, 2), (60, 60, 2), (60, 61, 3)] {
         let (mut swim, mut lab) = among(&["b"]);
         lab.shared.config.profile.dead_node_reclaim_time = Duration::from_secs(reclaim_time);
@@ -185,7 +186,7 @@ fn the_name_of_a_failed_member_is_free_only_after_the_configured_time() {
 }
 
 #[test]
-fn a_claim_about_a_forgotten_member_does_not_replace_the_member_that_has_its_id() {
+fn an_address_check_for_a_removed_member_leaves_its_reused_id_alone() {
     let (mut swim, mut lab) = among(&["b"]);
     let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T));
     let id = liveness.view.members.find("b").expect("a member");
@@ -211,7 +212,7 @@ fn a_member_that_advertises_the_wildcard_address_is_reported() {
 }
 
 #[test]
-fn an_answer_from_before_a_suspicion_does_not_announce_a_returned_member() {
+fn a_reached_flag_is_ignored_while_the_returned_member_is_suspected() {
     let (mut swim, mut lab) = among(&["b"]);
     lab.requires_ack = true;
     let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T));

@@ -1,4 +1,4 @@
-//! What a node does and reports while it hears few members.
+//! Tests of a node that is isolated or withdrawn.
 
 use super::*;
 
@@ -8,7 +8,7 @@ enum Step {
     Rejoin,
     /// No member answers a ping.
     Partition,
-    /// All members are heard again.
+    /// Packets from all members arrive again.
     Heal,
 }
 
@@ -49,7 +49,7 @@ fn a_withdrawal_and_a_partition_that_overlap_are_reported_as_one_isolation() {
 }
 
 #[test]
-fn failed_members_are_pinged_once_after_a_partition_however_many_members_are_heard() {
+fn failed_members_are_pinged_only_once_after_a_partition() {
     let (mut swim, mut lab) = among(&["b", "c"]);
     lab.failed.push((T, crate::swim::testing::record(7).facts));
     for step in [Step::Partition, Step::Heal, Step::Partition, Step::Heal] {
@@ -59,7 +59,7 @@ fn failed_members_are_pinged_once_after_a_partition_however_many_members_are_hea
 }
 
 #[test]
-fn a_node_that_hears_little_pings_the_member_that_it_heard_last_unless_that_has_failed() {
+fn a_node_in_silence_pings_the_last_sender_unless_it_is_dead() {
     for (last, pinged) in [(3, &[addr(3)][..]), (4, &[addr(4)]), (5, &[])] {
         let (mut swim, mut lab) = among(&["b", "c", "d", "e"]);
         let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T));

@@ -10,18 +10,18 @@ use crate::swim::suspects::evidence::*;
 use crate::swim::testing::{Lab, alive, start};
 use crate::wire::message::{Ack, Message, Nack, Ping, StreamMessage};
 
-/// A test of a node that has five others, b to f, of which b is suspected.
+/// A scenario for a node with five other members, "b" to "f", of which "b" is suspected.
 #[derive(Clone, Copy, Debug)]
 struct Case {
-    /// Why each check of its own fails.
+    /// The error with which this node's TCP pings fail.
     cause: Cause,
-    /// The members that say that b has refused them as well.
+    /// The members that report that "b" has refused their connections too.
     witnesses: &'static [&'static str],
-    /// Whether those it asks as neighbours answer.
+    /// True if the controls, which this node pings to test the network, answer.
     controls: bool,
-    /// Whether b says something after the first refusal.
+    /// True if "b" pings this node after the first refusal.
     life: bool,
-    /// The other members that refuse.
+    /// The other members whose hosts are reported to refuse connections.
     also_refusing: &'static [&'static str],
     /// Whether b is declared failed before any suspicion runs out.
     fails: bool,
@@ -47,7 +47,7 @@ fn accuse(swim: &mut Swim, now: Time, node: &str, from: &str, refused: bool, lab
     swim.handle_message(&mut lab.at(now), source, &Message::Suspect(suspect));
 }
 
-/// Lets every stream end that is under way.
+/// Completes the pending TCP pings of suspects and controls as `case` prescribes.
 fn end_streams(swim: &mut Swim, now: Time, case: Case, lab: &mut Lab) {
     let exchanges = lab.shared.questions.exchanges().iter();
     let pings = exchanges.filter_map(|(&id, exchange)| match exchange {
@@ -75,7 +75,7 @@ fn end_streams(swim: &mut Swim, now: Time, case: Case, lab: &mut Lab) {
     }
 }
 
-/// When b is declared failed, in milliseconds after the first check of it.
+/// Runs the scenario. Returns when "b" is declared failed, in milliseconds after its first check.
 fn declared(case: Case, pause: Duration) -> Option<u64> {
     let (mut swim, mut lab) = start(1);
     for (host, name) in (2..).zip(["b", "c", "d", "e", "f"]) {
@@ -83,7 +83,7 @@ fn declared(case: Case, pause: Duration) -> Option<u64> {
             .liveness
             .handle_alive(&mut lab.at(Time::ZERO), &alive(name, host, 1));
     }
-    // Nothing else is of interest; all check.
+    // Stop the regular timers, and make every member a checker.
     lab.shared.timers = Default::default();
     lab.shared.config.profile.evidence_looks = 1000;
     lab.shared.config.profile.evidence_pause = pause;
@@ -118,7 +118,7 @@ fn declared(case: Case, pause: Duration) -> Option<u64> {
 }
 
 #[test]
-fn only_two_refusals_with_witnesses_and_nothing_against_them_are_enough() {
+fn an_early_failure_needs_two_refusals_two_witnesses_and_no_counter_evidence() {
     let pause = Duration::from_secs(2);
     let cases = [
         GOOD,
@@ -179,14 +179,14 @@ fn only_two_refusals_with_witnesses_and_nothing_against_them_are_enough() {
     for case in cases {
         let at = declared(case, pause);
         assert_eq!(at.is_some(), case.fails, "{case:?}: {at:?}");
-        // The first refusal, and the second so much later.
+        // The failure follows the second refusal, one `pause` after the first.
         assert!(at.is_none_or(|at| (2000..3000).contains(&at)), "{case:?}: {at:?}");
     }
     assert_eq!(declared(GOOD, Duration::ZERO), None, "as with Serf");
 }
 
 #[test]
-fn an_accuser_that_has_missed_the_refutation_is_told_again_if_it_speaks_for_itself() {
+fn a_missed_refutation_is_resent_only_if_the_accuser_sent_the_message_itself() {
     for (source, incarnation, told) in [("10.0.0.2", 1, 1), ("10.0.0.3", 1, 0), ("10.0.0.2", 2, 0)] {
         let (mut swim, mut lab) = start(1);
         swim.detector
@@ -220,14 +220,14 @@ fn the_mean_number_of_checkers_does_not_depend_on_the_cluster_size() {
             accuse(&mut swim, Time::ZERO, "n2", "n3", false, &mut lab);
             checks += lab.shared.questions.exchanges().len();
         }
-        // All of them hear of it, but the suspect and its accuser.
+        // Every member but one receives the suspect message.
         let checkers = checks as f64 / 200.0 * f64::from(members - 1);
         assert!((3.0..7.0).contains(&checkers), "{members}: {checkers}");
     }
 }
 
 #[test]
-fn a_nack_of_a_member_that_was_asked_confirms_a_refusal_and_an_ack_refutes_it() {
+fn a_nack_for_an_indirect_ping_adds_a_witness_and_an_ack_clears_the_evidence() {
     let (mut swim, mut lab) = start(1);
     for (host, name) in (2..).zip(["b", "c", "d", "e", "f"]) {
         swim.detector

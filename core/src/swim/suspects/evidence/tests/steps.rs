@@ -6,7 +6,7 @@ use crate::wire::message::Alive;
 const T: Time = Time::ZERO;
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// A node that lists "b" to "f", suspects "b", and is chosen by every draw.
+/// A node that lists "b" to "f", suspects "b", and always decides to check a suspect itself.
 struct Bench {
     liveness: Liveness,
     lab: Lab,
@@ -33,7 +33,7 @@ impl Bench {
         }
     }
 
-    /// The suspect has refused this node once, "c" is a witness, and all neighbours have answered.
+    /// The suspect has refused this node once, "c" is a witness, and all control pings were answered.
     fn after_one_refusal() -> Bench {
         let mut bench = Bench::new();
         let evidence = bench.evidence();
@@ -59,7 +59,8 @@ impl Bench {
             .check_death(cx, &mut self.liveness.view, name);
     }
 
-    /// Ends a probe that was refused at `at`, and for which "d" was the relay.
+    /// Ends a probe whose TCP connection was refused at `at`, and in which "d" was asked for an indirect
+    /// ping.
     fn end_refused_probe(&mut self, at: Time, has_nack: bool) {
         let relay = &self.liveness.view.members.by_name("d").expect("a member").facts;
         let nacks = if has_nack {
@@ -85,7 +86,7 @@ impl Bench {
 }
 
 #[test]
-fn a_witness_is_answered_once_and_only_up_to_the_limit() {
+fn each_new_witness_gets_one_direct_report_up_to_the_limit() {
     let mut bench = Bench::new();
     bench.evidence().note_refusal(T);
     for (from, answers) in [("c", 1), ("c", 1), ("d", 2), ("e", 3), ("f", MAX_WITNESSES)] {
@@ -135,7 +136,7 @@ fn a_suspect_is_not_checked_if_evidence_or_stream_pings_are_unavailable() {
 }
 
 #[test]
-fn a_node_draws_again_only_while_a_reported_refusal_needs_it_as_a_witness() {
+fn a_node_reconsiders_checking_a_suspect_only_while_witnesses_are_missing() {
     let table: [(_, Change, _); 6] = [
         ("needed", |_| {}, 1),
         ("not due", |bench| bench.evidence().due = Some(T + PAUSE), 0),
@@ -160,7 +161,7 @@ fn a_node_draws_again_only_while_a_reported_refusal_needs_it_as_a_witness() {
 }
 
 #[test]
-fn a_refusal_plans_the_next_check_unless_an_earlier_refusal_has_planned_one() {
+fn a_refused_connection_schedules_the_next_check_unless_one_is_scheduled() {
     let planned = T + PAUSE * 3 / 2;
     let after_pause = T + PAUSE * 2;
     for (mut bench, before, after) in [
@@ -175,7 +176,7 @@ fn a_refusal_plans_the_next_check_unless_an_earlier_refusal_has_planned_one() {
 }
 
 #[test]
-fn a_second_refusal_is_enough_only_after_the_pause_and_with_no_check_under_way() {
+fn a_second_refusal_suffices_only_after_the_pause_and_with_no_pending_check() {
     for (after, is_checking, fails) in [
         (PAUSE, false, true),
         (PAUSE * 3 / 4, false, false),
@@ -193,7 +194,7 @@ fn a_second_refusal_is_enough_only_after_the_pause_and_with_no_check_under_way()
 }
 
 #[test]
-fn the_nack_of_a_probe_that_was_refused_between_two_checks_can_be_the_last_witness() {
+fn a_nack_during_a_refused_probe_can_supply_the_last_witness() {
     for has_nack in [false, true] {
         let mut bench = Bench::after_one_refusal();
         bench.evidence().note_refusal(T + PAUSE);
@@ -203,7 +204,7 @@ fn the_nack_of_a_probe_that_was_refused_between_two_checks_can_be_the_last_witne
 }
 
 #[test]
-fn a_nack_from_a_stranger_decides_nothing() {
+fn a_nack_from_a_member_that_was_not_asked_is_ignored() {
     let mut bench = Bench::after_one_refusal();
     bench.evidence().note_refusal(T + PAUSE);
     bench.evidence().add_witness("d");
@@ -214,7 +215,7 @@ fn a_nack_from_a_stranger_decides_nothing() {
 }
 
 #[test]
-fn the_network_check_skips_this_node_the_suspect_and_failed_members() {
+fn control_pings_skip_this_node_the_suspect_and_failed_members() {
     let mut bench = Bench::new();
     let cx = &mut bench.lab.at(T);
     for name in ["d", "e", "f"] {
