@@ -260,7 +260,7 @@ impl Node {
 
     /// The sites that this node reaches only through other members.
     pub fn dead_links(&self) -> Vec<DeadLink> {
-        self.swim.sites().links.dead().cloned().collect()
+        self.swim.sites().links.dead_links().cloned().collect()
     }
 
     /// The members that this host should reach at an address other than their announced one, by name: members

@@ -1,42 +1,45 @@
-//! The time that a neighbour has to refute, which is shorter than that of members at other sites.
+//! The short suspicion timeout of a neighbour, which is a member of this node's site. Members of other sites
+//! get the cluster's longer timeout.
 
 use std::time::Duration;
 
 use crate::time::Time;
 
-/// The number of neighbours that must have accused a member, this node among them.
-const ACCUSERS: usize = 2;
+/// The number of neighbours, including this node, that must suspect a member for the short timeout to apply.
+const REQUIRED_ACCUSERS: usize = 2;
 
 /// Decides when this node may declare a neighbour failed under their site's timing.
 ///
-/// Two neighbours must have accused it. One of them is this node, which has probed the neighbour itself, also
-/// through a member of another site. So an accusation alone makes no node declare a failure.
+/// Two neighbours must suspect it. This node must also have probed it without success, including an indirect
+/// ping through another site. So suspect messages alone make no node declare a failure.
 #[derive(Debug)]
 pub struct FastTime {
     started: Time,
     length: Duration,
     accusers: Vec<Box<str>>,
-    /// The sequence number of this node's last probe of the neighbour, if it was in vain.
-    in_vain: Option<u32>,
-    /// Whether the neighbour has shown a sign of life. Then it has the same time as all members.
-    is_over: bool,
+    /// The sequence number of this node's last failed probe of the neighbour.
+    failed_probe: Option<u32>,
+    /// True if the neighbour has shown a sign of life. Then only the cluster's timeout applies.
+    is_cancelled: bool,
 }
 
 impl FastTime {
-    /// Begins with the first accusation by a neighbour.
+    /// Starts a timeout of `length` at the time of the first suspect message from a neighbour.
     pub fn new(started: Time, length: Duration) -> FastTime {
         FastTime {
             started,
             length,
             accusers: Vec::new(),
-            in_vain: None,
-            is_over: false,
+            failed_probe: None,
+            is_cancelled: false,
         }
     }
 
-    /// Counts an accusation by a neighbour. Returns whether the other neighbours need to know of it.
+    /// Counts a suspect message from the neighbour `from`. Returns true if it is a new confirmation that is
+    /// still needed, and so should be gossiped.
     pub fn accuse(&mut self, from: &str) -> bool {
-        let is_new = self.accusers.len() < ACCUSERS && !self.accusers.iter().any(|known| **known == *from);
+        let is_new =
+            self.accusers.len() < REQUIRED_ACCUSERS && !self.accusers.iter().any(|known| **known == *from);
         if is_new {
             self.accusers.push(from.into());
         }
@@ -45,32 +48,34 @@ impl FastTime {
 
     /// Notes that the neighbour has not answered this node's own probe.
     pub fn note_silence(&mut self, seq_no: u32) {
-        self.in_vain = Some(seq_no);
+        self.failed_probe = Some(seq_no);
     }
 
-    /// Notes that the neighbour is alive, although the network of the site may be broken.
+    /// Cancels the short timeout, because the neighbour is alive, although the site's network may be broken.
     pub fn note_life(&mut self) {
-        self.is_over = true;
+        self.is_cancelled = true;
     }
 
-    /// Whether this sequence number is that of this node's own probe.
+    /// Returns true if `seq_no` belongs to this node's failed probe, so that an ack for it is a late answer.
     pub fn asks(&self, seq_no: u32) -> bool {
-        self.in_vain == Some(seq_no)
+        self.failed_probe == Some(seq_no)
     }
 
-    /// Whether this node has still to probe the neighbour.
+    /// Returns true if this node has yet to probe the neighbour itself.
     pub fn needs_probe(&self) -> bool {
-        self.in_vain.is_none() && !self.is_over
+        self.failed_probe.is_none() && !self.is_cancelled
     }
 
-    /// Extends the time, in which this node could receive nothing, up to `now`.
+    /// Extends the timeout by a time in which this node could receive nothing. Its start never moves beyond
+    /// `now`.
     pub fn postpone(&mut self, now: Time, by: Duration) {
         self.started = (self.started + by).min(now);
     }
 
     /// When this node may declare the neighbour failed; `None` if it may not.
     pub fn deadline(&self) -> Option<Time> {
-        let is_sure = self.accusers.len() >= ACCUSERS && self.in_vain.is_some() && !self.is_over;
+        let is_sure =
+            self.accusers.len() >= REQUIRED_ACCUSERS && self.failed_probe.is_some() && !self.is_cancelled;
         is_sure.then(|| self.started + self.length)
     }
 }

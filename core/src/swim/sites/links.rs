@@ -1,7 +1,7 @@
-//! What this node's probes show about each site: the round trip time, and whether the direct link works.
+//! Tracks the link to each site from this node's probes: its round-trip time, and whether it works directly.
 //!
-//! The hosts of a site share their link to this one. So a few probes that are answered only through other members
-//! stand for all of them, and messages to each of them take the relay from then on.
+//! All hosts of a site share one link to this node's site. So if a few probes are answered only indirectly,
+//! through another member (the relay), messages to all hosts of that site go through the relay from then on.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -16,17 +16,17 @@ use crate::swim::members::site_index::{Hosts, HostsBySite};
 use crate::swim::members::{Members, NodeId};
 use crate::time::Time;
 
-/// The number of round trips of which the median counts.
-const SAMPLES: usize = 5;
+/// The number of recent round trips whose median is reported.
+const ROUND_TRIP_WINDOW: usize = 5;
 
-/// The number of round trips after which a site counts as measured, because one outlier cannot be their median.
-const MEASURED: usize = 3;
+/// The number of round trips after which a site counts as measured. A single outlier cannot be their median.
+const MIN_ROUND_TRIP_SAMPLES: usize = 3;
 
 /// The number of probes in a row, each answered only through a relay, after which a link counts as down.
-const RELAYED_PROBES: u32 = 3;
+const RELAYED_PROBES_FOR_DOWN: u32 = 3;
 
 /// A site that is not measured yet, or whose link is down, is probed once in this number of probe intervals.
-const RECHECK: u32 = 6;
+const RECHECK_PROBE_INTERVALS: u32 = 6;
 
 /// A site that this node reaches only through other members.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,23 +40,24 @@ pub struct DeadLink {
     pub since: Time,
 }
 
+/// The state of the link to one site.
 #[derive(Debug, Default)]
 struct Link {
     /// The live hosts of the site.
     hosts: Arc<Hosts>,
-    /// This node, if it is one of them.
+    /// This node's id, if it belongs to the site.
     me: Option<NodeId>,
     round_trips: VecDeque<Duration>,
     /// The number of probes since the last direct answer that were answered only through a relay.
-    relayed: u32,
+    relayed_probes: u32,
     dead: Option<DeadLink>,
-    /// The time of the last extra probe.
-    checked: Option<Time>,
+    /// When a host of the site was last picked for an extra probe.
+    last_checked_at: Option<Time>,
 }
 
 impl Link {
-    /// The number of hosts without this node.
-    fn others(&self) -> usize {
+    /// The number of the site's hosts, not counting this node.
+    fn other_host_count(&self) -> usize {
         self.hosts.ids.len() - usize::from(self.me.is_some())
     }
 }
@@ -65,13 +66,14 @@ impl Link {
 #[derive(Debug, Default)]
 pub struct Links {
     links: BTreeMap<Arc<str>, Link>,
-    own: Arc<str>,
+    own_site: Arc<str>,
 }
 
 impl Links {
-    /// Takes the live members of each site.
+    /// Replaces the live members of each site, and drops the links to sites that have none. `own` is this
+    /// node's site.
     pub fn update(&mut self, me: NodeId, own: &Arc<str>, sites: &HostsBySite) {
-        self.own = Arc::clone(own);
+        self.own_site = Arc::clone(own);
         self.links.retain(|name, _| sites.contains_key(name));
         for (name, hosts) in sites {
             let link = self.links.entry(Arc::clone(name)).or_default();
@@ -80,7 +82,7 @@ impl Links {
         }
     }
 
-    fn of(&mut self, host: NodeId) -> Option<(&Arc<str>, &mut Link)> {
+    fn link_of_host(&mut self, host: NodeId) -> Option<(&Arc<str>, &mut Link)> {
         self.links
             .iter_mut()
             .find(|(_, link)| link.hosts.ids.contains(&host))
@@ -88,15 +90,16 @@ impl Links {
 
     /// Notes the round trip of a direct ping.
     pub fn note_round_trip(&mut self, host: NodeId, measured: Duration) {
-        if let Some((_, link)) = self.of(host) {
-            if link.round_trips.len() == SAMPLES {
+        if let Some((_, link)) = self.link_of_host(host) {
+            if link.round_trips.len() == ROUND_TRIP_WINDOW {
                 link.round_trips.pop_front();
             }
             link.round_trips.push_back(measured);
         }
     }
 
-    /// Notes the path on which a host has answered a probe. `tag` is the name of the tag for sites.
+    /// Records whether a host's ack came directly or through a relay, and marks its site's link as up or
+    /// down. `tag` is the name of the site tag, for the log.
     pub fn note_answer(
         &mut self,
         cx: &Context<'_>,
@@ -107,21 +110,24 @@ impl Links {
     ) {
         let is_own = self
             .links
-            .get(&self.own)
+            .get(&self.own_site)
             .is_some_and(|own| own.hosts.ids.contains(&host));
-        let Some((site, link)) = self.of(host).filter(|(site, _)| !is_own && !site.is_empty()) else {
+        let Some((site, link)) = self
+            .link_of_host(host)
+            .filter(|(site, _)| !is_own && !site.is_empty())
+        else {
             return;
         };
         let AckPath::Relayed(relay) = path else {
-            link.relayed = 0;
+            link.relayed_probes = 0;
             if link.dead.take().is_some() {
                 info!(target: "memberlist", "The link to site {tag}={site} is up again");
                 relays.note_restored_link(link.hosts.ids.iter());
             }
             return;
         };
-        link.relayed = link.relayed.saturating_add(1);
-        if link.relayed < RELAYED_PROBES {
+        link.relayed_probes = link.relayed_probes.saturating_add(1);
+        if link.relayed_probes < RELAYED_PROBES_FOR_DOWN {
             return;
         }
         let Some(record) = members.get(relay) else {
@@ -138,24 +144,28 @@ impl Links {
         link.dead = Some(DeadLink { site, relay, since });
     }
 
-    /// A host of a site whose link is unconfirmed, down, or not measured yet.
+    /// Picks a host for an extra probe, from a site whose link may be down, is down, or is not measured yet.
     pub fn next_to_check(&mut self, cx: &mut Context<'_>) -> Option<NodeId> {
-        let pause = cx.config.profile.probe_interval * RECHECK;
-        let is_in_doubt = |link: &Link| link.relayed > 0 && link.dead.is_none();
+        let pause = cx.config.profile.probe_interval * RECHECK_PROBE_INTERVALS;
+        let is_in_doubt = |link: &Link| link.relayed_probes > 0 && link.dead.is_none();
         let is_due = |link: &Link| {
-            let is_open = link.round_trips.len() < MEASURED || link.dead.is_some();
-            is_open && link.checked.is_none_or(|checked| cx.now.since(checked) >= pause)
+            let needs_samples = link.round_trips.len() < MIN_ROUND_TRIP_SAMPLES || link.dead.is_some();
+            needs_samples
+                && link
+                    .last_checked_at
+                    .is_none_or(|checked| cx.now.since(checked) >= pause)
         };
         let due = self
             .links
             .values_mut()
-            .filter(|link| link.others() > 0 && (is_in_doubt(link) || is_due(link)));
-        let link = due.min_by_key(|link| (!is_in_doubt(link), link.checked))?;
-        link.checked = Some(cx.now);
-        let rank = cx.rng.random_range(0..link.others());
+            .filter(|link| link.other_host_count() > 0 && (is_in_doubt(link) || is_due(link)));
+        let link = due.min_by_key(|link| (!is_in_doubt(link), link.last_checked_at))?;
+        link.last_checked_at = Some(cx.now);
+        let rank = cx.rng.random_range(0..link.other_host_count());
         let drawn = link.hosts.ids.get(rank).filter(|&id| Some(id) != link.me);
-        // The last host cannot be drawn if this node is among the hosts, so it takes this node's place.
-        drawn.or_else(|| link.hosts.ids.get(link.others()))
+        // The range of ranks omits the last host if this node is one of the hosts. So if this node was drawn,
+        // take the last host instead.
+        drawn.or_else(|| link.hosts.ids.get(link.other_host_count()))
     }
 
     /// The median of the last round trips to a site. `None` if none was measured, or if the link is down.
@@ -163,13 +173,14 @@ impl Links {
         let link = self
             .links
             .get(site)
-            .filter(|link| link.dead.is_none() && link.others() > 0)?;
+            .filter(|link| link.dead.is_none() && link.other_host_count() > 0)?;
         let mut samples = Vec::from(link.round_trips.clone());
         samples.sort_unstable();
         samples.get(samples.len().saturating_sub(1) / 2).copied()
     }
 
-    pub fn dead(&self) -> impl Iterator<Item = &DeadLink> {
+    /// The links that are down.
+    pub fn dead_links(&self) -> impl Iterator<Item = &DeadLink> {
         self.links.values().filter_map(|link| link.dead.as_ref())
     }
 }

@@ -1,9 +1,13 @@
 //! Decides which members are in the same site as this node, and which timing their failure detection uses
 //! (docs/internals/networking.md#one-cluster-over-many-sites).
 //!
-//! A tag names the site of a host. The other members of this node's site are its neighbours. A cluster over many sites
-//! needs long timeouts, because its links fail for a while. But the links inside a site work, so neighbours notice soon
-//! that a host is silent. All other members accept their result.
+//! A tag names the site of a host, such as its data centre. The other members of this node's site are its
+//! neighbours. A cluster over many sites needs long timeouts, because the links between sites have outages.
+//! The links inside a site are reliable, so neighbours probe each other with faster timing (a [`Pace`]). All
+//! other members accept their result.
+//!
+//! To accuse a member is to send a suspect message about it. A host is misplaced if its round-trip times show
+//! that its site tag is probably wrong; it gets the cluster's timing.
 
 pub mod fast_time;
 pub(crate) mod links;
@@ -26,36 +30,38 @@ use crate::swim::gossip::crossing::Crossing;
 use crate::swim::gossip::relays::{self, Relays};
 use crate::swim::sites::fast_time::FastTime;
 use crate::swim::sites::links::Links;
-use round::Round;
+use round::RandomOrder;
 
-/// The least number of neighbours that judge each other at the site's pace. With a single neighbour, no
-/// second accuser could confirm a failure.
-const NEIGHBOURS: usize = 2;
+/// The minimum number of neighbours for the site's timing. With a single neighbour, no second member could
+/// confirm a suspicion.
+const MIN_NEIGHBOURS: usize = 2;
 
-/// The average number of neighbours that probe an accused neighbour next, in each interval.
-const CHECKS: f64 = 3.0;
+/// The average number of neighbours that probe a suspected neighbour out of turn, in each probe interval.
+const SUSPECT_PROBES_PER_INTERVAL: f64 = 3.0;
 
-/// A round trip inside a site takes less than this time. Hosts whose round trips take longer have a wrong
-/// tag, unless all hosts are that far from each other.
-const FAR: Duration = Duration::from_millis(25);
+/// The longest plausible round trip inside a site. If this node's median is longer, its own tag is probably
+/// wrong.
+const SITE_ROUND_TRIP_MAX: Duration = Duration::from_millis(25);
 
-/// A round trip is also short if it takes no longer than this multiple of the usual one.
-const SPREAD: u32 = 4;
+/// A host is misplaced if its round trip exceeds this multiple of the site's median, plus
+/// [`SITE_ROUND_TRIP_MAX`].
+const OUTLIER_FACTOR: u32 = 4;
 
-/// The number of round trips after which a path counts as measured.
-const MEASURED: u32 = 3;
+/// The number of round trips to a member that are needed before its latency is used.
+const MIN_ROUND_TRIP_SAMPLES: u32 = 3;
 
-/// The shortest round trip grows by one part in this number with each probe, because paths change.
-const FORGET: u32 = 16;
+/// With each probe, the recorded minimum round trip may grow by itself divided by this, because routes
+/// change.
+const MIN_ROUND_TRIP_DRIFT_DIVISOR: u32 = 16;
 
-/// How fast members are probed and judged.
+/// The timing of failure detection.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Pace {
     /// The time between two probes.
     pub interval: Duration,
-    /// The time for a direct ping.
+    /// The timeout of a direct ping.
     pub timeout: Duration,
-    /// The factor in the shortest time that a suspect has to refute.
+    /// The multiplier for the minimum suspicion timeout, as memberlist's `SuspicionMult`.
     pub suspicion_mult: u32,
 }
 
@@ -81,32 +87,34 @@ impl SiteSettings {
     }
 }
 
-/// The measured path to a member with the tag of this node's site.
+/// The measured latency to a member with the same site tag as this node.
 #[derive(Clone, Copy, Debug, Default)]
 struct Latency {
+    /// The minimum round-trip time, which slowly drifts upwards.
     shortest: Duration,
-    measured: u32,
+    samples: u32,
 }
 
-/// Answers the questions which members are neighbours, and how much time they have.
+/// Tracks which members are this node's neighbours, and the timing of their failure detection.
 #[derive(Debug, Default)]
 pub struct Sites {
     settings: Option<SiteSettings>,
-    /// True if the pace of the site is faster than that of the cluster.
+    /// True if the site's probe interval is shorter than the cluster's.
     is_faster: bool,
     /// This node's id and the name of its site at the last update.
     own: Option<(NodeId, Arc<str>)>,
     /// The live members with the tag of this node's site, including this node.
-    home: Arc<Hosts>,
-    /// The paths to those of them that have answered a probe.
-    paths: BTreeMap<NodeId, Latency>,
-    /// The shortest round trip of each path that counts as measured.
+    site_hosts: Arc<Hosts>,
+    /// The latency of each host of this site that has answered a probe.
+    latencies: BTreeMap<NodeId, Latency>,
+    /// The minimum round trip of each host with enough samples, sorted to give the median.
     round_trips: SortedSet<(Duration, NodeId)>,
-    /// The members that are much further away than the others. The rest of `home` are the neighbours.
-    odd: BTreeSet<NodeId>,
-    round: Round,
-    /// Whether this node is far from all its neighbours. Then its own tag seems to be wrong.
-    is_astray: bool,
+    /// The hosts whose round trips are far longer than the median. The rest of `site_hosts` are the
+    /// neighbours.
+    outliers: BTreeSet<NodeId>,
+    probe_order: RandomOrder,
+    /// True if this node is far from most hosts of its site, so that its own tag is probably wrong.
+    is_self_misplaced: bool,
     pub(crate) links: Links,
 }
 
@@ -140,23 +148,24 @@ impl Sites {
         }
     }
 
-    /// Whether this node has enough neighbours to use the site's timing.
+    /// Returns true if the site's timing applies: it is faster, this node has enough neighbours, and its own
+    /// tag looks right.
     pub fn is_judging(&self) -> bool {
-        self.is_faster && self.neighbours() >= NEIGHBOURS && !self.is_astray
+        self.is_faster && self.neighbour_count() >= MIN_NEIGHBOURS && !self.is_self_misplaced
     }
 
-    /// Whether this member is probed with the site's timing.
+    /// Returns true if this member is a neighbour that is probed with the site's timing.
     pub fn is_near(&self, id: NodeId) -> bool {
-        self.is_judging() && self.is_at_home(id) && !self.odd.contains(&id)
+        self.is_judging() && self.is_in_own_site(id) && !self.outliers.contains(&id)
     }
 
     /// Returns true for the other live members with the tag of this node's site.
-    fn is_at_home(&self, id: NodeId) -> bool {
-        self.own.as_ref().is_some_and(|(me, _)| *me != id) && self.home.ids.contains(&id)
+    fn is_in_own_site(&self, id: NodeId) -> bool {
+        self.own.as_ref().is_some_and(|(me, _)| *me != id) && self.site_hosts.ids.contains(&id)
     }
 
-    fn neighbours(&self) -> usize {
-        self.home.ids.len().saturating_sub(1 + self.odd.len())
+    fn neighbour_count(&self) -> usize {
+        self.site_hosts.ids.len().saturating_sub(1 + self.outliers.len())
     }
 
     /// Applies the changes of the member list to the neighbours, and to the links to other sites.
@@ -184,16 +193,17 @@ impl Sites {
         } else {
             members.sites().get(&site)
         };
-        self.home = home.cloned().unwrap_or_default();
-        for id in changed.into_iter().filter(|id| !self.home.ids.contains(id)) {
-            if let Some(path) = self.paths.remove(&id) {
+        self.site_hosts = home.cloned().unwrap_or_default();
+        for id in changed.into_iter().filter(|id| !self.site_hosts.ids.contains(id)) {
+            if let Some(path) = self.latencies.remove(&id) {
                 self.round_trips.remove(&(path.shortest, id));
             }
         }
-        self.compare(members);
+        self.find_misplaced_hosts(members);
     }
 
-    /// Notes the path on which a member has answered a probe.
+    /// Records whether a member's ack came directly or through a relay, which shows the state of its site's
+    /// link.
     pub(crate) fn note_answer(
         &mut self,
         cx: &Context<'_>,
@@ -206,45 +216,50 @@ impl Sites {
         }
     }
 
-    /// The name of the tag for sites.
+    /// The name of the tag whose value is a member's site.
     pub(crate) fn tag(&self) -> Option<&str> {
         self.settings.as_ref().map(SiteSettings::tag)
     }
 
-    /// Notes how long the round trip of a direct ping took.
+    /// Records the round-trip time of a direct ping to the member `id`.
     pub fn note_round_trip(&mut self, members: &Members, id: NodeId, measured: Duration) {
         self.links.note_round_trip(id, measured);
-        if !self.is_at_home(id) {
+        if !self.is_in_own_site(id) {
             return;
         }
-        let path = self.paths.entry(id).or_default();
+        let path = self.latencies.entry(id).or_default();
         self.round_trips.remove(&(path.shortest, id));
-        path.shortest = match path.measured {
+        path.shortest = match path.samples {
             0 => measured,
-            _ => measured.min(path.shortest + path.shortest / FORGET),
+            _ => measured.min(path.shortest + path.shortest / MIN_ROUND_TRIP_DRIFT_DIVISOR),
         };
-        path.measured = path.measured.saturating_add(1);
-        if path.measured >= MEASURED {
+        path.samples = path.samples.saturating_add(1);
+        if path.samples >= MIN_ROUND_TRIP_SAMPLES {
             self.round_trips.insert((path.shortest, id));
         }
-        self.compare(members);
+        self.find_misplaced_hosts(members);
     }
 
-    /// Finds the hosts whose tag seems to be wrong, and with that the neighbours.
-    fn compare(&mut self, members: &Members) {
+    /// Recomputes which hosts are misplaced, from their round-trip times, and logs each new one.
+    fn find_misplaced_hosts(&mut self, members: &Members) {
         let median = self.round_trips.get(self.round_trips.len().saturating_sub(1) / 2);
         let usual = median.map_or(Duration::ZERO, |(shortest, _)| shortest);
         let tag = self.settings.as_ref().map_or("", |settings| &settings.tag);
-        if std::mem::replace(&mut self.is_astray, usual > FAR) != self.is_astray && self.is_astray {
+        if std::mem::replace(&mut self.is_self_misplaced, usual > SITE_ROUND_TRIP_MAX)
+            != self.is_self_misplaced
+            && self.is_self_misplaced
+        {
             warn!(target: "memberlist", "The round-trip time to the other hosts with the same {tag} tag is \
                 {usual:?}; check this host's tag");
         }
-        let was_odd = std::mem::take(&mut self.odd);
+        let previous_outliers = std::mem::take(&mut self.outliers);
         let slowest = self.round_trips.iter().rev();
-        for (shortest, id) in slowest.take_while(|(shortest, _)| *shortest > usual * SPREAD + FAR) {
-            self.odd.insert(id);
-            if !was_odd.contains(&id)
-                && !self.is_astray
+        for (shortest, id) in
+            slowest.take_while(|(shortest, _)| *shortest > usual * OUTLIER_FACTOR + SITE_ROUND_TRIP_MAX)
+        {
+            self.outliers.insert(id);
+            if !previous_outliers.contains(&id)
+                && !self.is_self_misplaced
                 && let Some(record) = members.get(id)
             {
                 warn!(target: "memberlist", "{} has this site's {tag} tag, but its round-trip time is {shortest:?}, \
@@ -255,10 +270,10 @@ impl Sites {
 
     /// The names of the hosts whose tag seems to be wrong.
     pub fn misplaced(&self, members: &Members) -> Vec<Arc<str>> {
-        let ids = if self.is_astray {
+        let ids = if self.is_self_misplaced {
             vec![members.me()]
         } else {
-            self.odd.iter().copied().collect()
+            self.outliers.iter().copied().collect()
         };
         ids.into_iter()
             .filter_map(|id| members.get(id))
@@ -266,28 +281,31 @@ impl Sites {
             .collect()
     }
 
-    /// The neighbour to probe next. In each round, each neighbour is probed once, in a random order. `accused`
-    /// is a neighbour that another one has accused. It may come first.
+    /// The neighbour to probe next. Each round probes each neighbour once, in a random order. `accused` is a
+    /// neighbour that another one suspects; it is sometimes probed out of turn.
     pub fn next(&mut self, cx: &mut Context<'_>, accused: Option<NodeId>) -> Option<NodeId> {
         if !self.is_judging() {
             return None;
         }
         if let Some(id) = accused
-            && cx.rng.random::<f64>() * (self.neighbours() as f64) < CHECKS
+            && cx.rng.random::<f64>() * (self.neighbour_count() as f64) < SUSPECT_PROBES_PER_INTERVAL
         {
             return Some(id);
         }
-        // There are neighbours, so each round has one.
+        // The loop ends, because there are neighbours and each round visits all hosts.
         loop {
-            let id = self.home.ids.get(self.round.next(cx.rng, self.home.ids.len()))?;
+            let id = self
+                .site_hosts
+                .ids
+                .get(self.probe_order.next(cx.rng, self.site_hosts.ids.len()))?;
             if self.is_near(id) {
                 return Some(id);
             }
         }
     }
 
-    /// The time that a neighbour gets after an accusation by `accuser`. `None` if the accuser cannot tell,
-    /// because one of the two is no neighbour.
+    /// Creates the short suspicion timeout for a neighbour that `accuser` suspects. `None` unless the suspect
+    /// is a neighbour, and the accuser is a neighbour or this node.
     pub fn fast_time(
         &self,
         cx: &Context<'_>,
@@ -301,12 +319,12 @@ impl Sites {
         }
         let pace = self.settings.as_ref()?.pace;
         let interval = pace.interval.saturating_add(cx.slowness.slack());
-        let (length, _) = suspicion_bounds(pace.suspicion_mult, 1, self.neighbours() + 1, interval);
+        let (length, _) = suspicion_bounds(pace.suspicion_mult, 1, self.neighbour_count() + 1, interval);
         Some(FastTime::new(cx.now, length))
     }
 
-    /// Puts a member of another site among those that are asked to ping a neighbour. If the network of the
-    /// site is broken, only a member from outside reaches the neighbour.
+    /// Makes sure that the `peers` for an indirect ping of a neighbour include a member of another site. If
+    /// the site's network is broken, only a member from outside reaches the neighbour.
     pub fn ask_outside(
         &self,
         cx: &mut Context<'_>,
@@ -337,7 +355,7 @@ mod tests {
     use crate::wire::{GUEST, encode_tags};
 
     #[test]
-    fn neighbours_have_the_same_site_and_are_no_guests_of_a_gateway() {
+    fn neighbours_are_the_members_with_the_same_site_tag_except_guests() {
         let (mut swim, mut lab) = start(1);
         let meta = |tags: &[(&str, &str)]| {
             let mut meta = Vec::new();

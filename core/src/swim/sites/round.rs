@@ -1,32 +1,32 @@
-//! A round that visits each of `n` places once, in a random order, without a list of them.
+//! Iterates over the indices `0..n` in a random order, in constant memory. Each round yields each index once.
 
 use rand::RngExt;
 use rand::rngs::Xoshiro256PlusPlus;
 
-/// Steps from a random place by a random stride that is coprime to the number of places.
+/// Starts at a random index, and steps by a random stride that is coprime to the number of indices.
 #[derive(Debug, Default)]
-pub(super) struct Round {
-    places: usize,
-    at: usize,
+pub(super) struct RandomOrder {
+    len: usize,
+    index: usize,
     stride: usize,
-    left: usize,
+    remaining: usize,
 }
 
-impl Round {
-    /// The next place below `places`, which must not be 0. A new round begins when that number changes.
+impl RandomOrder {
+    /// Returns the next index below `len`, which must not be 0. A new round begins when `len` changes.
     pub fn next(&mut self, rng: &mut Xoshiro256PlusPlus, places: usize) -> usize {
-        if self.left == 0 || self.places != places {
+        if self.remaining == 0 || self.len != places {
             let mut strides = rng.random_range(1..=places)..;
-            *self = Round {
-                places,
-                at: rng.random_range(0..places),
+            *self = RandomOrder {
+                len: places,
+                index: rng.random_range(0..places),
                 stride: strides.find(|&stride| gcd(stride, places) == 1).unwrap_or(1),
-                left: places,
+                remaining: places,
             };
         }
-        self.left -= 1;
-        self.at = (self.at + self.stride) % places;
-        self.at
+        self.remaining -= 1;
+        self.index = (self.index + self.stride) % places;
+        self.index
     }
 }
 
@@ -41,8 +41,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_round_visits_each_place_once() {
-        let (mut rng, mut round) = (Xoshiro256PlusPlus::seed_from_u64(1), Round::default());
+    fn each_round_yields_each_index_once() {
+        let (mut rng, mut round) = (Xoshiro256PlusPlus::seed_from_u64(1), RandomOrder::default());
         for places in (1..100).flat_map(|places| [places; 3]) {
             let mut visited: Vec<usize> = (0..places).map(|_| round.next(&mut rng, places)).collect();
             visited.sort_unstable();
