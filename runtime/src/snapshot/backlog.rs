@@ -1,7 +1,8 @@
-//! Keeps the runs of event handlers in the snapshot until they have finished.
+//! Persists the *runs* of event handlers (queued or started executions) until they have finished.
 //!
-//! The driver adds each user event in the batch that marks it as seen, so no crash leaves the mark without the
-//! event. The handlers then replace that entry by one run for each handler, again within one batch.
+//! The driver stores each user event in the same batch that marks it as seen, so a crash cannot lose an event
+//! that counts as delivered. The handler task then replaces that entry with one run per matching handler,
+//! again within one batch.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -13,24 +14,25 @@ use super::batch::Batch;
 use super::runs::{Payload, Run, RunId, Stage};
 use fyrd_core::serf::Event;
 
-/// The maximum size of all stored runs. Further runs wait in memory only.
+/// The maximum total size of the stored runs. Further runs are queued in memory only.
 const STORED_RUNS_BYTES: usize = 32 << 20;
 
-/// All stored runs. A new store is written from them.
+/// An in-memory copy of all stored runs, from which the store can be rebuilt.
 #[derive(Debug, Default)]
 pub(super) struct Runs {
     all: BTreeMap<RunId, Arc<Run>>,
     bytes: usize,
     next_id: u64,
-    /// The disk has no run from this number on.
+    /// Runs with this id or a higher one have not been passed to the writer thread yet.
     first_unwritten_id: u64,
-    /// The events that the handlers have not matched yet, oldest first; `None` in a program without handlers.
+    /// The stored events that have not been matched against the handlers yet, oldest first. `None` until
+    /// [`Edit::open`] is called, which a program without handlers never does.
     arrivals: Option<VecDeque<(Arc<Event>, RunId)>>,
-    /// True if a run was refused since the backlog was last empty.
+    /// True if the size limit has been hit since the backlog was last empty. It prevents repeated warnings.
     is_full: bool,
 }
 
-/// Changes of the runs that reach the disk together.
+/// A set of changes to the stored runs that is written atomically.
 #[derive(Debug)]
 pub struct Edit<'a> {
     pub(super) runs: &'a mut Runs,
@@ -40,14 +42,14 @@ pub struct Edit<'a> {
 }
 
 impl Edit<'_> {
-    /// Stores user events from now on, and returns the runs that the last agent has left, in their order. Call this
-    /// before the driver runs.
+    /// Enables storing user events, and returns the unfinished runs from before the restart, in order. Call
+    /// this before the driver runs.
     pub fn open(&mut self) -> Vec<(RunId, Arc<Run>)> {
         self.runs.arrivals.get_or_insert_default();
         self.runs.all.clone().into_iter().collect()
     }
 
-    /// Stores a run after all others. `None` if the backlog is full.
+    /// Appends a run to the backlog. Returns `None` if the backlog is full.
     pub fn add(&mut self, run: Run) -> Option<RunId> {
         if self.runs.bytes + run.size() > STORED_RUNS_BYTES {
             if !self.runs.is_full {
@@ -66,9 +68,9 @@ impl Edit<'_> {
         Some(id)
     }
 
-    /// Replaces a run, which keeps its place in the order.
+    /// Replaces a run, keeping its position in the queue.
     pub fn replace(&mut self, id: RunId, run: Run) {
-        // A crash repeats a script whose start is not on the disk yet. Queries are never resumed.
+        // Flush a start at once, or a crash would run the script again. Queries are never resumed.
         *self.flush_now |= matches!(run.stage, Stage::Started(_)) && !run.is_query();
         let run = Arc::new(run);
         self.runs.bytes += run.size();
@@ -100,7 +102,8 @@ impl Edit<'_> {
         }
     }
 
-    /// Removes the driver's entry for this event. Older entries go with it: a full queue has dropped their events.
+    /// Removes the entry that [`Edit::add_arrival`] stored for this event. Also removes all older entries,
+    /// whose events a full queue has dropped.
     pub fn remove_arrival(&mut self, event: &Arc<Event>) {
         let mut arrivals = self.runs.arrivals.iter().flatten();
         let Some(index) = arrivals.position(|(arrived, _)| Arc::ptr_eq(arrived, event)) else {
@@ -151,7 +154,7 @@ impl Run {
 }
 
 impl Runs {
-    /// Continues with the runs of the last agent.
+    /// Creates the backlog from the runs that were stored before the restart.
     pub fn new(all: BTreeMap<RunId, Arc<Run>>) -> Runs {
         let next_id = all.keys().next_back().map_or(0, |last| last.0 + 1);
         Runs {
@@ -169,7 +172,7 @@ impl Runs {
         batch.runs = all.map(|(id, run)| (*id, Some(Arc::clone(run)))).collect();
     }
 
-    /// Call this when the thread takes a batch to write it.
+    /// Marks all current runs as written. Call this when the writer thread takes a batch.
     pub fn note_taken(&mut self) {
         self.first_unwritten_id = self.next_id;
     }
@@ -199,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_backlog_has_room_again_when_a_run_starts_or_ends() {
+    fn a_full_backlog_regains_space_when_a_run_starts_or_is_removed() {
         with_edit(|mut edit| {
             let large = || run(Stage::Waiting, STORED_RUNS_BYTES / 3);
             let [first, second] = [(); 2].map(|()| edit.add(large()).unwrap());
@@ -213,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_start_is_flushed_at_once_and_an_end_only_if_the_run_is_on_the_disk() {
+    fn starting_a_run_forces_a_flush_and_only_written_runs_need_a_removal() {
         with_edit(|mut edit| {
             let written = edit.add(run(Stage::Waiting, 0)).unwrap();
             assert!(!*edit.flush_now);
@@ -228,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_start_of_a_query_is_not_flushed_at_once() {
+    fn starting_a_run_forces_a_flush_unless_it_handles_a_query() {
         for (ltime, name, is_urgent) in [(0, "query", false), (1, "query", true), (0, "member-join", true)] {
             with_edit(|mut edit| {
                 let started = Run {
@@ -242,7 +245,7 @@ mod tests {
         }
     }
 
-    /// Without handlers, nothing would ever remove them.
+    /// In a program without handlers, nothing would ever remove the stored events.
     #[test]
     fn events_are_stored_only_once_the_handlers_have_opened_the_backlog() {
         with_edit(|mut edit| {

@@ -1,5 +1,5 @@
-//! A batch of records that wait for the disk. A later record replaces an earlier record about the same member
-//! or Lamport time.
+//! A batch of state changes (records) that have not been written yet. A later record replaces an earlier one
+//! about the same member or Lamport time.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::mem;
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::runs::{Run, RunId};
 use fyrd_core::node::memory::{Marks, MemberRecord, Memory, Record, SeenEvent};
 
-/// Changes that the store takes over completely or not at all.
+/// Changes that are written to the store atomically.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Batch {
     pub marks: Marks,
@@ -19,24 +19,24 @@ pub(super) struct Batch {
     pub events: BTreeMap<u64, Slot<BTreeMap<u32, SeenEvent>>>,
     /// Queries by Lamport time.
     pub queries: BTreeMap<u64, Slot<BTreeSet<u32>>>,
-    /// Runs of event handlers. `None` removes a run.
+    /// Queued or started executions of event handlers. `None` removes one.
     pub runs: BTreeMap<RunId, Option<Arc<Run>>>,
-    /// True if the node has left.
+    /// True if the node has left the cluster gracefully.
     pub left: bool,
-    /// Identifies the primary key. `None` keeps the stored value.
+    /// A tag derived from the primary encryption key. `None` keeps the stored value.
     pub key: Option<NonZeroU64>,
 }
 
-/// The changes at one Lamport time.
+/// The changes to the seen events or queries of one Lamport time.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Slot<T> {
-    /// True if the store must first remove all its entries of this time.
+    /// True if the entries already stored for this Lamport time must be removed first.
     pub forget: bool,
     pub seen: T,
 }
 
 impl Batch {
-    /// A batch with everything that `memory` holds.
+    /// Creates a batch that writes the node's complete state.
     pub fn of(memory: Memory) -> Self {
         let mut batch = Batch {
             marks: memory.marks,
@@ -77,12 +77,13 @@ impl Batch {
         }
     }
 
-    /// The number of the node's records. All records of one Lamport time count as one.
+    /// The number of pending records, without handler runs. The events or queries of one Lamport time count
+    /// as one.
     pub fn len(&self) -> usize {
         self.members.len() + self.events.len() + self.queries.len()
     }
 
-    /// Takes out all records. The clocks stay, and the next commit sets `left` again.
+    /// Returns the batch, and leaves an empty one with the same clocks. The next commit sets `left` again.
     pub fn take(&mut self) -> Batch {
         let rest = Batch {
             marks: self.marks,
@@ -92,7 +93,7 @@ impl Batch {
     }
 }
 
-/// The higher value of each clock, because no clock runs backwards.
+/// The maximum of each clock in `a` and `b`, so that no clock goes backwards.
 pub(super) fn max_marks(a: Marks, b: Marks) -> Marks {
     Marks {
         incarnation: a.incarnation.max(b.incarnation),

@@ -1,5 +1,5 @@
-//! The format of entries: numbers in big-endian order, strings prefixed with their length. The store and the log hold
-//! the same entries.
+//! The binary format of the snapshot's entries: big-endian numbers, and length-prefixed strings. The store (a
+//! sled database) and the log hold the same entries.
 //!
 //! A damaged disk may hold anything, so the decoders accept any bytes and limit their work. They skip bytes after the
 //! known fields, because these belong to a later minor version.
@@ -16,8 +16,8 @@
 //! | `meta` | `left` | u8 |
 //! | `meta` | `identity` | 16 bytes, made at the first start |
 //!
-//! A member is: incarnation u32, status u8, status time u64, since u64 (ns from the Unix epoch), port u16, versions 6
-//! bytes, address behind a length u8, tags behind a length u16.
+//! A member is: incarnation u32, status u8, status time u64, since u64 (ns since the Unix epoch), port u16,
+//! versions (6 bytes), address with a u8 length prefix, tags with a u16 length prefix.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
@@ -35,11 +35,12 @@ use fyrd_core::time::Time;
 use fyrd_core::wire::{META_MAX, PEER_NAME_MAX};
 use fyrd_keys::Key;
 
-/// The maximum size of a value in the store. A longer event is written in parts. sled keeps up to 17 entries on a page.
-/// It writes a page above 128 KiB to a separate file, which it does not sync.
+/// The maximum size of a value in the store; a longer event is split into parts. sled keeps up to 17 entries
+/// on a page, and writes a page above 128 KiB to a separate file that it does not sync.
 const MAX_PART_BYTES: usize = 4 * 1024;
 
-/// Runs from this number on count as damaged: no agent counts that far, and later runs need higher numbers.
+/// A handler run with this id or a higher one is treated as damaged. No agent gets that far, and later runs
+/// need higher ids.
 const RUN_ID_LIMIT: u64 = 1 << 63;
 
 /// The first byte in the keys of events.
@@ -47,17 +48,17 @@ const EVENT_PREFIX: u8 = b'e';
 /// The first byte in the keys of queries.
 const QUERY_PREFIX: u8 = b'q';
 
-/// The byte for the tree `members` in the log.
+/// Identifies the `members` tree in the log.
 pub(super) const MEMBERS_TREE: u8 = b'm';
-/// The byte for the tree `seen` in the log.
+/// Identifies the `seen` tree in the log.
 pub(super) const SEEN_TREE: u8 = b's';
-/// The byte for the tree `runs` in the log.
+/// Identifies the `runs` tree in the log.
 pub(super) const RUNS_TREE: u8 = b'r';
 
 /// A change of an entry: the tree, the key, and the new value. `None` removes the entry.
 pub(super) type Change = (u8, Vec<u8>, Option<Vec<u8>>);
 
-/// The entries that a batch writes, and the removals of members.
+/// Encodes the entries that a batch writes, and the members that it removes.
 pub(super) fn changes(batch: &Batch) -> impl Iterator<Item = Change> {
     // The decoder would refuse an empty or longer name.
     let is_name = |name: &str| !name.is_empty() && name.len() <= PEER_NAME_MAX;
@@ -82,8 +83,8 @@ pub(super) fn changes(batch: &Batch) -> impl Iterator<Item = Change> {
     members.chain(events).chain(queries).chain(runs)
 }
 
-/// The prefixes of the keys that a batch removes from the tree `seen`. An event that is replaced is among them, because
-/// it may have had more parts before.
+/// The key prefixes that a batch removes from the `seen` tree. They include each event that the batch writes,
+/// because an earlier version of it may have had more parts.
 pub(super) fn removed_prefixes(batch: &Batch) -> Vec<Vec<u8>> {
     let mut prefixes = Vec::new();
     for (ltime, slot) in &batch.events {
@@ -102,8 +103,8 @@ pub(super) fn removed_prefixes(batch: &Batch) -> Vec<Vec<u8>> {
     prefixes
 }
 
-/// The clocks, with a sum over each tree. Each batch writes a new checkpoint. If the trees have other sums, the store
-/// is damaged.
+/// The node's clocks, and a checksum of each tree. Each batch writes a new checkpoint. If a tree does not
+/// match its checksum, the store is damaged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Checkpoint {
     pub marks: Marks,
@@ -111,16 +112,15 @@ pub(super) struct Checkpoint {
     pub written: u64,
     pub members: Sum,
     pub seen: Sum,
-    /// The number of the last batch; 0 if the version that wrote it did not count them.
+    /// The sequence number of the last batch; 0 if an older release wrote the checkpoint.
     pub serial: u64,
-    /// The sum of the tree `runs`; empty if the version that wrote it did not know that tree.
+    /// The checksum of the `runs` tree; all zero if an older release wrote the checkpoint.
     pub runs: Sum,
     /// Identifies the node's primary key. See [`key_tag`].
     pub key: Option<NonZeroU64>,
 }
 
-/// A fingerprint of a tree. It does not depend on the order of the entries, so it can follow a change without reading
-/// the other entries.
+/// A checksum of a tree. It does not depend on the order of the entries, so it can be updated incrementally.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Sum {
     /// The number of entries.
@@ -138,7 +138,7 @@ impl Checkpoint {
         sums.iter().fold(0, |bytes, sum| bytes.saturating_add(sum.bytes))
     }
 
-    /// The sum of a tree.
+    /// The checksum of the tree with this identifier.
     pub fn sum_mut(&mut self, tree: u8) -> &mut Sum {
         match tree {
             MEMBERS_TREE => &mut self.members,
@@ -205,16 +205,16 @@ impl<'a> Cursor<'a> {
     }
 }
 
-/// True if a node can have accepted this Lamport time. Peers can push a clock beyond [`MAX_LTIME`] by one
-/// [`MAX_LTIME_STEP`] at a time, but in no lifetime to twice its value.
+/// True if this Lamport time can be genuine. Peers can push a clock beyond [`MAX_LTIME`] by one
+/// [`MAX_LTIME_STEP`] at a time, but cannot realistically reach twice that value.
 ///
 /// [`MAX_LTIME_STEP`]: fyrd_core::serf::lamport::MAX_LTIME_STEP
 pub(super) fn is_plausible_ltime(ltime: u64) -> bool {
     ltime <= 2 * MAX_LTIME
 }
 
-/// True if a node can have accepted this incarnation. Peers can push incarnations beyond [`MAX_INCARNATION`] as well.
-/// The upper half of the range above it stays free for refutations after the restart.
+/// True if this incarnation can be genuine. Peers can push an incarnation beyond [`MAX_INCARNATION`], so the
+/// lower half of the range above it is accepted. The upper half stays free for refutations after the restart.
 pub(super) fn is_plausible_incarnation(incarnation: u32) -> bool {
     incarnation <= MAX_INCARNATION + MAX_INCARNATION / 2
 }
@@ -238,7 +238,7 @@ pub(super) fn encode_member(member: &MemberRecord) -> Vec<u8> {
     out
 }
 
-/// Decodes a member. `None` if the bytes are not a member. Times after `now` become `now`.
+/// Decodes a member, with its timestamp clamped to `now`. Returns `None` if the bytes are invalid.
 pub(super) fn decode_member(key: &[u8], value: &[u8], now: Time) -> Option<MemberRecord> {
     let name = name(key).filter(|name| !name.is_empty())?;
     let mut fields = Cursor(value);
@@ -296,8 +296,8 @@ fn seen_key(kind: u8, ltime: u64, id: u32) -> Vec<u8> {
     key
 }
 
-/// Encodes an event in parts that are small enough for sled's log. sled writes larger pages to files that it does not
-/// sync.
+/// Encodes an event as keys and values of at most [`MAX_PART_BYTES`], because sled writes larger pages to
+/// files that it does not sync.
 fn encode_event(event: &SeenEvent) -> Vec<(Vec<u8>, Vec<u8>)> {
     let name = &event.name.as_bytes()[..event.name.len().min(usize::from(u16::MAX))];
     let mut whole = Vec::with_capacity(2 + name.len() + event.payload.len());
@@ -314,7 +314,8 @@ fn encode_event(event: &SeenEvent) -> Vec<(Vec<u8>, Vec<u8>)> {
         .collect()
 }
 
-/// Decodes the key of an event's part: Lamport time, place and number of the part.
+/// Decodes the key of an event's part: the Lamport time, the event's index within that time, and the part's
+/// number.
 pub(super) fn decode_event_key(key: &[u8]) -> Option<(u64, u32, u16)> {
     let mut fields = Cursor(key);
     let kind = fields.u8()?;
@@ -347,7 +348,7 @@ pub(super) fn decode_query_key(key: &[u8]) -> Option<QueryKey> {
     is_valid.then_some((ltime, id))
 }
 
-/// The keys and values of a run's parts.
+/// Encodes a handler run as keys and values of at most [`MAX_PART_BYTES`].
 fn encode_run(id: RunId, run: &Run) -> Vec<(Vec<u8>, Vec<u8>)> {
     // Strings and numbers can always be encoded.
     let whole = rmp_serde::to_vec_named(run).unwrap_or_default();
@@ -376,7 +377,8 @@ pub(super) fn decode_runs<'a>(
     runs.map(|(id, whole)| (RunId(id), run(id, &whole))).collect()
 }
 
-/// The number by which a snapshot identifies a key: 1 for none, otherwise 2 plus its fingerprint, which is no secret.
+/// The tag by which a snapshot identifies an encryption key: 1 for no key, otherwise 2 plus the key's
+/// fingerprint, which is not secret.
 pub(super) fn key_tag(key: Option<&Key>) -> NonZeroU64 {
     let fingerprint = key.and_then(|key| u64::from_str_radix(&key.fingerprint().to_string(), 16).ok());
     NonZeroU64::MIN.saturating_add(fingerprint.map_or(0, |fingerprint| fingerprint + 1))
@@ -409,7 +411,7 @@ pub(super) fn encode_checkpoint(checkpoint: &Checkpoint) -> Vec<u8> {
     out
 }
 
-/// Decodes a checkpoint. `None` if the bytes are not a checkpoint, or hold times that no node accepts.
+/// Decodes a checkpoint. Returns `None` if the bytes are invalid, or a clock is implausibly high.
 pub(super) fn decode_checkpoint(value: &[u8]) -> Option<Checkpoint> {
     let mut fields = Cursor(value);
     let incarnation = fields.u32().filter(|it| is_plausible_incarnation(*it))?;
@@ -467,7 +469,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_reads_back_with_or_without_later_fields() {
+    fn a_member_round_trips_and_unknown_trailing_fields_are_ignored() {
         let member = member();
         let mut value = encode_member(&member);
         let now = Time::from_nanos(100);
@@ -479,7 +481,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_are_no_member_are_refused() {
+    fn truncated_or_invalid_member_entries_are_rejected() {
         let good = encode_member(&member());
         let now = Time::from_nanos(100);
         for len in 0..good.len() {
@@ -501,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn events_come_in_parts_and_read_back() {
+    fn events_round_trip_through_size_limited_parts() {
         for len in [0, 1, MAX_PART_BYTES, USER_EVENT_HARD_LIMIT] {
             let event = SeenEvent {
                 ltime: 5,
@@ -528,7 +530,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_reads_back_unless_a_part_is_missing() {
+    fn a_handler_run_round_trips_unless_a_part_is_missing() {
         let run = Run {
             handler: None,
             stage: crate::snapshot::runs::Stage::Waiting,
@@ -546,7 +548,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_that_shares_its_event_has_the_released_format() {
+    fn the_encoding_of_a_handler_run_matches_released_versions() {
         let event = Arc::new(fyrd_core::serf::Event::User {
             ltime: 5,
             name: "e".into(),
@@ -565,7 +567,7 @@ mod tests {
     }
 
     #[test]
-    fn a_checkpoint_with_impossible_times_is_refused() {
+    fn checkpoints_round_trip_and_implausible_clocks_are_rejected() {
         let checkpoint = Checkpoint {
             marks: Marks {
                 incarnation: 1,
@@ -623,7 +625,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sum_depends_on_the_entries_and_not_on_their_order() {
+    fn a_tree_checksum_depends_on_the_entries_but_not_their_order() {
         let mut sum = Sum::default();
         sum.add(b"a", b"1");
         sum.add(b"b", b"2");
@@ -639,15 +641,15 @@ mod tests {
         assert_ne!(sum, other, "the sum knows where a key ends");
     }
 
-    /// With another tag, an upgraded host would take its own cluster for another one.
+    /// If the tag changed, an upgraded host would conclude that it has moved to another cluster.
     #[test]
-    fn the_tag_of_a_key_is_that_of_released_versions() {
+    fn key_tags_match_those_of_released_versions() {
         let key: Key = "b0Zr4yQmW1Xh7uKpTgD2sVn9LcJeA6Rf".parse().unwrap();
         assert_eq!((key_tag(None).get(), key_tag(Some(&key)).get()), (1, 0x05c7_95b8));
     }
 
     #[test]
-    fn only_names_that_can_be_read_back_are_written() {
+    fn members_with_empty_or_overlong_names_are_not_written() {
         for (len, written) in [(0, 0), (PEER_NAME_MAX, 1), (PEER_NAME_MAX + 1, 0)] {
             let mut batch = Batch::default();
             batch.members.insert("n".repeat(len).into(), Some(member()));
@@ -656,7 +658,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_with_another_kind_an_impossible_time_or_extra_bytes_is_refused() {
+    fn malformed_event_and_query_keys_are_rejected() {
         let key = |kind, ltime, zeros| [seen_key(kind, ltime, 3), vec![0; zeros]].concat();
         assert_eq!(decode_event_key(&key(EVENT_PREFIX, 5, 2)), Some((5, 3, 0)));
         assert_eq!(decode_event_key(&key(QUERY_PREFIX, 5, 2)), None);

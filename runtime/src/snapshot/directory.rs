@@ -10,8 +10,8 @@
 //! PATH/unreadable-TIME/    a store that could not be read
 //! ```
 //!
-//! Released programs write each new store beside the old store, as `gen-000002` and so on. They write the
-//! name of the current store into the file `current`.
+//! Older releases write each new store next to the old one, as `gen-000002` and so on, and record the name of
+//! the current store in the file `current`.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write};
@@ -25,12 +25,12 @@ use super::files::{POLL_INTERVAL, length_if_same, make_private, names, private_f
 use super::log;
 use fyrd_keys::replace::is_leftover;
 
-/// The time to wait for the lock. After a restart, the old process may still be ending. If the agent was killed while
-/// it started a handler, that process also holds the lock until it runs the handler's program.
+/// How long to wait for the lock. After a restart, the old process may still be exiting. If the agent was
+/// killed while it spawned a handler, the child process also holds the lock until it calls exec.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The maximum number of unreadable stores that are kept in the snapshot for a later look. Older stores are
-/// removed. Otherwise, a disk that damages files could fill up with them.
+/// The maximum number of unreadable stores that are kept for later inspection. Older ones are removed, so
+/// that a disk that damages files cannot fill up with them.
 pub const MAX_STORES_SET_ASIDE: usize = 4;
 
 const LOCK_FILE: &str = "lock";
@@ -95,8 +95,8 @@ impl SnapshotDirectory {
         }
     }
 
-    /// Removes the files that released programs and crashes have left behind. Errors are ignored, because the next
-    /// start tries again.
+    /// Removes the files that older releases and crashes have left behind. Errors are ignored, because the
+    /// next start tries again.
     pub fn remove_leftovers(&self) {
         let _ = fs::remove_file(self.path.join(log::LEGACY_FILE_NAME));
         for name in names(&self.path) {
@@ -141,7 +141,8 @@ pub(super) fn lock_to_read(path: &Path) -> Result<Option<File>, OpenError> {
     Ok(Some(file))
 }
 
-/// Waits for a lock. Some network file systems have no locks. Then the result is the system's error.
+/// Waits for a file lock. Returns `Ok(Some(error))` if locking is unsupported, as on some network file
+/// systems.
 fn wait_for_lock(
     path: &Path,
     lock: impl Fn() -> Result<(), TryLockError>,
@@ -184,9 +185,9 @@ pub(super) fn store_in(path: &Path) -> PathBuf {
     path.join(name)
 }
 
-/// Refuses a directory that belongs to another program, before anything is written into it. Hidden files are allowed,
-/// and so are all files in an established snapshot, because file systems create some (`lost+found`, `.nfs...`), and
-/// people leave some.
+/// Fails if the directory seems to belong to another program, before anything is written into it. Hidden
+/// files are allowed, and so is any file next to an existing log or store, because file systems
+/// (`lost+found`, `.nfs...`) and operators leave some.
 fn refuse_foreign(path: &Path) -> Result<(), OpenError> {
     fs::read_dir(path).map_err(OpenError::io("open", path))?;
     let names = names(path);
@@ -213,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_is_foreign_only_with_an_unknown_file_and_neither_log_nor_store() {
+    fn a_directory_with_unknown_files_is_refused_unless_it_has_a_snapshot() {
         for (names, is_foreign) in [
             (["notes", LOCK_FILE], true),
             (["notes", log::FILE_NAME], false),

@@ -1,4 +1,5 @@
-//! The store and its log. Each batch is written to both, first to the store.
+//! The snapshot's two copies: the store (a sled database) and an append-only log. Each batch is written to
+//! both, first to the store.
 
 use super::batch::Batch;
 use super::directory::SnapshotDirectory;
@@ -8,12 +9,12 @@ use super::log::{self, Log};
 use super::store::Store;
 use fyrd_core::time::Time;
 
-/// The size on the disk up to which the store is never rewritten. A larger store is rewritten once it takes
-/// more than [`MAX_GROWTH_FACTOR`] times the size of its entries, and more than twice its size at the start.
-/// sled's files begin at one to two MiB.
+/// The store is never compacted below this size. Above it, it is compacted once it takes more than
+/// [`MAX_GROWTH_FACTOR`] times the size of its entries, and more than twice its size when it was opened. An
+/// empty sled database already takes one to two MiB.
 const MIN_COMPACTION_BYTES: u64 = 8 << 20;
 
-/// See [`MIN_COMPACTION_BYTES`].
+/// The ratio of the store's size on disk to the size of its entries above which it is compacted.
 const MAX_GROWTH_FACTOR: u64 = 4;
 
 #[derive(Debug)]
@@ -46,7 +47,8 @@ impl Disk {
         Ok(Disk::new(directory, Store::create(&directory.store, image)?, log))
     }
 
-    /// Continues with an open store. `owner` becomes its owner, and `batch` is written first.
+    /// Reuses an existing store: applies `batch`, records `owner` as the snapshot's node, and writes a new
+    /// log.
     pub fn resume(
         directory: &SnapshotDirectory,
         owner: &Owner,
@@ -75,7 +77,7 @@ impl Disk {
         }
     }
 
-    /// Writes a batch completely or not at all. Returns once it is on the disk in both copies.
+    /// Writes a batch atomically. Returns once both copies are synced to disk.
     pub fn write(
         &mut self,
         directory: &SnapshotDirectory,
@@ -83,7 +85,7 @@ impl Disk {
         now: Time,
     ) -> Result<(), StorageError> {
         guarded(|| {
-            // If a file was truncated, writing to it would hide that.
+            // Check first, because writing to a truncated file would hide the truncation.
             self.check_files(directory)?;
             let changes = self.store.changes(batch)?;
             self.store.apply(&changes, batch, now)?;
@@ -97,7 +99,7 @@ impl Disk {
         })
     }
 
-    /// Fails if a file has changed since this process wrote it.
+    /// Fails if a file was removed, replaced or truncated since this process wrote it.
     pub fn check_files(&self, directory: &SnapshotDirectory) -> Result<(), StorageError> {
         let files = [
             (directory.is_in_place(), directory.path.to_owned()),
@@ -110,8 +112,7 @@ impl Disk {
         }
     }
 
-    /// True if sled's file has grown so much that the store must be rewritten. The limit is at least twice the size at
-    /// the start.
+    /// True if sled's file has grown so much that the store must be rewritten. See [`MIN_COMPACTION_BYTES`].
     pub fn needs_compaction(&self) -> bool {
         let limit = MIN_COMPACTION_BYTES.max(MAX_GROWTH_FACTOR.saturating_mul(self.store.checkpoint.bytes()));
         self.store.bytes() > limit.max(self.initial_bytes.saturating_mul(2))
@@ -131,7 +132,7 @@ impl Disk {
         self.store.bytes() + self.log.len
     }
 
-    /// The number of entries.
+    /// The number of stored entries for members, events and queries.
     pub fn entries(&self) -> u64 {
         let checkpoint = &self.store.checkpoint;
         checkpoint.members.count.saturating_add(checkpoint.seen.count)

@@ -1,6 +1,6 @@
-//! Keeps the operator's reason for a drain over a restart.
+//! Persists a drain, by which the operator takes this host out of service, and its reason across restarts.
 //!
-//! The reason has its own file, because the store holds only the node's clocks and its knowledge of other
+//! The drain has its own file, because the store holds only the node's clocks and its knowledge of other
 //! members.
 
 use std::fs;
@@ -17,7 +17,7 @@ pub(super) const DRAIN_FILE: &str = "drain";
 
 #[derive(Serialize, Deserialize)]
 struct Drain {
-    /// The name of the drained node. A node with another name on a copied disk is not drained.
+    /// The name of the drained node, so that a node with another name on a cloned disk is not drained.
     node: String,
     reason: String,
 }
@@ -42,13 +42,14 @@ pub fn keep_drain(path: &Path, node: &str, reason: Option<&str>) -> io::Result<(
     replace_bytes(&file, Access::Owner, &serde_json::to_vec(&drain)?).map_err(|error| error.source)
 }
 
-/// The reason of the drain that was in force when this node ended.
+/// The stored reason why `node` is drained; `None` if it is not.
 pub fn kept_drain(path: &Path, node: &str) -> Option<String> {
     let drain: Drain = serde_json::from_slice(&fs::read(path.join(DRAIN_FILE)).ok()?).ok()?;
     (drain.node == node).then_some(drain.reason)
 }
 
-/// Fails if another program has the file open exclusively. A start without it would put the host back into service.
+/// Fails if another program has the drain file open exclusively. Starting without reading it would put a
+/// drained host back into service.
 pub(super) fn check_not_held(path: &Path) -> Result<(), OpenError> {
     let file = path.join(DRAIN_FILE);
     match fs::read(&file) {
@@ -62,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_drain_is_kept_for_its_node_until_it_is_taken_back() {
+    fn a_drain_persists_for_its_own_node_until_it_is_cleared() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path();
         assert_eq!(kept_drain(path, "a"), None);

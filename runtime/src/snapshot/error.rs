@@ -1,4 +1,4 @@
-//! The errors of a snapshot that cannot be opened, or whose disk does not work.
+//! Errors from opening a snapshot, and from reading or writing its files.
 
 use std::io;
 use std::panic::{self, AssertUnwindSafe};
@@ -7,19 +7,19 @@ use std::path::{Path, PathBuf};
 use super::SCHEMA;
 use crate::go;
 
-/// The reason why a snapshot cannot be opened. The agent shows it after Serf's prefix `Failed to setup snapshot: failed
-/// to open snapshot: `. Reasons of the operating system have the words of Go's runtime.
+/// The reason why a snapshot cannot be opened. The agent shows it after Serf's prefix
+/// `Failed to setup snapshot: failed to open snapshot: `. Operating system errors are worded as in Go.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
-    /// The operating system refused a call.
+    /// A system call failed.
     #[error("{what} {}: {}", path.display(), os_text(source))]
     Io {
         /// The name of the call: `open`, `mkdir`, `rename`.
         what: &'static str,
         /// The file or directory.
         path: PathBuf,
-        /// The system's reason.
+        /// The error that the call returned.
         source: io::Error,
     },
     /// Another process has the snapshot open.
@@ -27,7 +27,7 @@ pub enum OpenError {
     InUse {
         /// The path of the snapshot.
         path: PathBuf,
-        /// The number of that process, if it is known and the process still runs.
+        /// The ID of the process that holds the lock, if it is known and still running.
         pid: Option<u32>,
         /// The name of that process's node.
         node: Option<String>,
@@ -40,7 +40,7 @@ pub enum OpenError {
     Foreign {
         /// The directory.
         path: PathBuf,
-        /// The name of the file.
+        /// The name of the unexpected file.
         found: String,
     },
     /// A later version of the program wrote the snapshot.
@@ -57,7 +57,8 @@ pub enum OpenError {
         /// The newest schema that this program knows.
         known: u32,
     },
-    /// Both copies of the snapshot are damaged. When an agent starts, it saves the readable entries.
+    /// Both copies of the snapshot are damaged. Starting an agent recovers the entries that are still
+    /// readable.
     #[error(
         "open {}: the snapshot is damaged; start the agent once to recover what is still readable",
         path.display()
@@ -69,17 +70,17 @@ pub enum OpenError {
     /// The path leads to something that is not a snapshot.
     #[error("open {}: {found}", path.display())]
     NoSnapshot {
-        /// The path.
+        /// The path at which a snapshot was expected.
         path: PathBuf,
         /// The kind of file at the path.
         found: Found,
     },
 }
 
-/// The kind of file that stands at the path instead of a snapshot.
+/// What was found at a path instead of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Found {
-    /// A file.
+    /// A regular file instead of a directory.
     #[error("this file is not a Fyrd snapshot, but may be a Serf snapshot")]
     File,
     /// A directory without files.
@@ -119,17 +120,17 @@ fn holder(pid: Option<u32>, node: Option<&str>) -> String {
     }
 }
 
-/// The text for an error of the operating system. sled copies errors, and in a copy only the kind is reliable.
+/// The message for an operating system error. sled clones errors, and only the kind of a clone is reliable.
 pub(super) fn os_text(error: &io::Error) -> String {
     go::os_error_kind(error.kind()).map_or_else(|| go::os_error(error), str::to_owned)
 }
 
-/// The reason why the store or the log does not work.
+/// The reason why the store (the sled database) or the log cannot be read or written.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum StorageError {
     #[error("{}", os_text(.0))]
     Io(#[from] io::Error),
-    /// An error of sled, in its own words.
+    /// An error message from sled.
     #[error("{0}")]
     Sled(String),
     #[error("its contents differ from what was written")]
@@ -139,7 +140,7 @@ pub(super) enum StorageError {
     /// The store is undamaged, but the log has later batches.
     #[error("it is behind the last flush (missing batches: {0})")]
     Behind(u64),
-    /// sled waits for one of its own threads that has failed at a damaged place, and never returns.
+    /// Reading timed out. sled waits forever if one of its threads has panicked on damaged data.
     #[error("it cannot be read to the end")]
     Hangs,
     /// A later version of the program wrote the store, with this schema.
@@ -168,8 +169,8 @@ impl From<sled::Error> for StorageError {
     }
 }
 
-/// Runs code that uses sled. At some kinds of damage sled panics, and this function turns the panic into an error.
-/// Dropping a store can panic as well, so drop it in here.
+/// Runs code that uses sled, and turns a panic into an error, because sled panics on some kinds of damage.
+/// Dropping a store can panic too, so drop it inside `run`.
 pub(super) fn guarded<T>(run: impl FnOnce() -> Result<T, StorageError>) -> Result<T, StorageError> {
     panic::catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str);

@@ -1,4 +1,5 @@
-//! Files and directories that only their owner can use.
+//! File system helpers for the snapshot: private permissions, durable renames, and detection of replaced
+//! files.
 
 use std::fmt::Display;
 use std::fs::{self, File};
@@ -19,7 +20,7 @@ pub(super) fn names(path: &Path) -> Vec<String> {
         .collect()
 }
 
-/// Removes the access of other users to a directory and everything in it, as far as the system allows that.
+/// Recursively removes the permissions of group and others from a directory. Errors are ignored.
 #[cfg(unix)]
 pub(super) fn make_private(path: &Path) {
     use std::os::unix::fs::PermissionsExt;
@@ -68,7 +69,8 @@ pub(super) fn private_file() -> fs::OpenOptions {
     options
 }
 
-/// The length of the file at `path`. `None` if the path no longer leads to the open `file`.
+/// The length of the file at `path`; `None` if it is missing, or is no longer the same file as the open
+/// `file`.
 pub(super) fn length_if_same(file: Option<&File>, path: &Path) -> Option<u64> {
     let at_path = fs::metadata(path).ok()?;
     // On Windows, an open file cannot be removed or replaced.
@@ -85,7 +87,7 @@ pub(super) fn length_if_same(file: Option<&File>, path: &Path) -> Option<u64> {
     Some(at_path.len())
 }
 
-/// The present time for the names of files, in UTC, and precise enough that no two names are the same.
+/// The current UTC time for use in file names, precise enough to make them unique.
 pub(super) fn timestamp() -> impl Display {
     Utc::now().format("%Y%m%dT%H%M%S%.6fZ")
 }
@@ -101,8 +103,8 @@ pub(super) fn rename(from: &Path, to: &Path) -> io::Result<()> {
     sync_directory(parent(to))
 }
 
-/// Repeats a call until it succeeds or times out. Windows cannot rename or remove open files, and sled's
-/// threads close their files only a moment after the store.
+/// On Windows, retries `run` until it succeeds or times out. Windows cannot rename or remove open files, and
+/// sled's threads close their files only a moment after the database is dropped.
 pub(super) fn retry_until_closed(mut run: impl FnMut() -> io::Result<()>) -> io::Result<()> {
     let deadline = Instant::now() + FILE_CLOSE_TIMEOUT;
     loop {
@@ -113,10 +115,10 @@ pub(super) fn retry_until_closed(mut run: impl FnMut() -> io::Result<()>) -> io:
     }
 }
 
-/// The time that sled's threads get to close their files.
+/// How long to wait for sled's threads to close their files.
 const FILE_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The pause between two attempts.
+/// The delay between two attempts to lock, rename or remove a file.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The size of all files below a directory, without those that cannot be read.
@@ -136,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_target_of_a_symbolic_link_keeps_its_permissions() {
+    fn making_a_directory_private_does_not_follow_symbolic_links() {
         let directory = tempfile::tempdir().unwrap();
         let outside = tempfile::NamedTempFile::new().unwrap();
         fs::set_permissions(&outside, fs::Permissions::from_mode(0o644)).unwrap();
@@ -149,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_call_is_not_repeated_on_unix() {
+    fn a_failed_file_operation_is_not_retried_on_unix() {
         let mut calls = 0;
         let result = retry_until_closed(|| {
             calls += 1;

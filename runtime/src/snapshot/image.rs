@@ -1,4 +1,5 @@
-//! All entries of a snapshot as read from one of its two copies, and the node's memory that they contain.
+//! [`Image`]: all entries of a snapshot as read from one of its two copies, and their decoding into the
+//! node's state.
 
 use std::collections::BTreeMap;
 
@@ -21,26 +22,26 @@ pub(super) struct Owner {
     pub identity: u128,
 }
 
-/// Stands for an identity that has not been chosen yet, or cannot be read.
+/// The placeholder for an identity that has not been generated yet, or cannot be read.
 pub(super) const UNKNOWN_IDENTITY: u128 = 0;
 
-/// The values, by tree and key.
+/// The encoded entries of a snapshot, by sled tree and key.
 pub(super) type Entries = BTreeMap<(u8, IVec), IVec>;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Image {
     pub owner: Owner,
-    /// True if the node has left.
+    /// True if the node has left the cluster gracefully.
     pub left: bool,
-    /// The checkpoint as it was written, or the default if it cannot be read.
+    /// The stored clocks and checksums, or the default if they cannot be read.
     pub checkpoint: Checkpoint,
     pub entries: Entries,
-    /// True if the entries match the sums in the checkpoint, so none is missing.
+    /// True if the entries match the checksums in the checkpoint, so none is missing or damaged.
     pub is_intact: bool,
 }
 
 impl Image {
-    /// Creates an image from what was read, and compares the entries with the sums in the checkpoint.
+    /// Creates an image from what was read, and verifies the entries against the checkpoint's checksums.
     pub fn new(owner: Owner, left: bool, checkpoint: Checkpoint, entries: Entries) -> Image {
         let has_checkpoint = checkpoint != Checkpoint::default();
         Image {
@@ -72,7 +73,7 @@ impl Image {
         )
     }
 
-    /// Combines two damaged images. For an entry in both, the newer image counts.
+    /// Merges two damaged images. If both have an entry, the newer image wins.
     pub fn merge(self, other: Image) -> Image {
         let (newer, mut older) = if self.checkpoint.serial > other.checkpoint.serial {
             (self, other)
@@ -87,7 +88,7 @@ impl Image {
         Image::new(newer.owner, newer.left, checkpoint, older.entries)
     }
 
-    /// The memory from which a node continues, and the number of entries that no node accepts. Times after `now` become
+    /// Decodes the state with which a node starts, and counts the invalid entries. Timestamps are clamped to
     /// `now`.
     pub fn memory(&self, now: Time) -> (Memory, usize) {
         let mut memory = Memory::default();
@@ -121,7 +122,7 @@ impl Image {
         (memory, invalid)
     }
 
-    /// The runs of event handlers. A run that cannot be read is `None`.
+    /// Decodes the stored runs of event handlers. A run that cannot be decoded is `None`.
     pub fn runs(&self) -> BTreeMap<RunId, Option<Run>> {
         let entries = self.entries.iter().filter(|((tree, _), _)| *tree == RUNS_TREE);
         codec::decode_runs(entries.map(|((_, key), part)| (&**key, &**part)))
@@ -129,7 +130,7 @@ impl Image {
 
     /// Sets the clocks of `memory`. Each clock must be above all Lamport times in the entries.
     fn set_marks(&self, memory: &mut Memory) {
-        // No node accepts a later time than this, so such a time comes from damage.
+        // Ignore times above the protocol's maximum, which can only come from damage.
         let above = |clock: u64, times: &mut dyn Iterator<Item = u64>| {
             let newest = times.filter(|time| *time <= MAX_LTIME).max();
             clock.max(newest.map_or(0, |time| time + 1))
@@ -142,8 +143,8 @@ impl Image {
         marks.event = above(marks.event, &mut memory.events.iter().map(|event| event.ltime));
         marks.query = above(marks.query, &mut memory.queries.iter().map(|(ltime, _)| *ltime));
         if !self.is_intact {
-            // Some handled events are no longer known. Handling them again would be worse than missing the events since
-            // the last flush.
+            // The list of seen events is incomplete, so ignore all events up to the clock. Handling one twice
+            // would be worse than missing those since the last flush.
             marks.event_floor = marks.event_floor.max(marks.event);
             marks.query_floor = marks.query_floor.max(marks.query);
         }
@@ -151,7 +152,7 @@ impl Image {
     }
 }
 
-/// The checkpoint with the sums of these entries.
+/// Returns `checkpoint` with its checksums recomputed from `entries`.
 fn with_sums(mut checkpoint: Checkpoint, entries: &Entries) -> Checkpoint {
     checkpoint.members = Sum::default();
     checkpoint.seen = Sum::default();
@@ -168,7 +169,7 @@ mod tests {
     use fyrd_core::node::memory::{Marks, Record, SeenEvent};
 
     #[test]
-    fn clocks_are_above_all_times_that_a_node_accepts() {
+    fn restored_clocks_exceed_every_valid_stored_lamport_time() {
         let image = Image {
             checkpoint: Checkpoint {
                 marks: Marks {
@@ -190,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn two_damaged_copies_give_the_higher_clocks_and_the_newer_key() {
+    fn merging_damaged_copies_keeps_the_higher_clocks_and_the_newer_key() {
         let image = |serial, event, query| {
             let batch = Batch {
                 marks: Marks {

@@ -2,8 +2,9 @@
 //! rollback to Serf, it converts a snapshot back to text.
 //!
 //! An import writes a log with the content of the text to `PATH.importing`. Then it renames the text to
-//! `PATH.serf-imported`, and `PATH.importing` to `PATH`. There the start finds a log without a store. After a crash
-//! between the two renames, the next start does the second one. After an earlier crash, the import begins again.
+//! `PATH.serf-imported`, and `PATH.importing` to `PATH`, from whose log the store is built as usual. After a
+//! crash between the two renames, the next start does the second one. After an earlier crash, the import
+//! begins again.
 
 use std::fs;
 use std::io::{self, ErrorKind, Write};
@@ -26,12 +27,12 @@ pub(super) struct Prepared {
     pub directory: Result<SnapshotDirectory, StorageError>,
     /// The content of Serf's text snapshot, if one was at this path.
     pub text: Option<Imported>,
-    /// The path to which that text was moved.
+    /// The path to which Serf's text snapshot was moved.
     pub backup: Option<PathBuf>,
 }
 
-/// Creates the directory, or imports the text snapshot at the path. Then locks the directory. A disk that cannot be
-/// written is no error, because the snapshot's thread tries again later.
+/// Creates the snapshot's directory, or imports the text snapshot at its path, and locks the directory. An
+/// unwritable disk is not an error, because the writer thread retries later.
 pub(super) fn prepare(config: &SnapshotConfig, now: Time) -> Result<Prepared, OpenError> {
     let path = &config.path;
     let mut prepared = Prepared {
@@ -98,7 +99,7 @@ fn finish_interrupted_import(path: &Path) -> io::Result<()> {
     if !is_missing(path) || is_missing(&staging) {
         return Ok(());
     }
-    // Released programs write a store there. It is complete once the file `current` names it.
+    // Older releases stage a store instead of a log. It is complete once the file `current` exists.
     let is_complete = |name: &str| staging.join(name).exists();
     if is_complete(log::FILE_NAME) || is_complete("current") {
         files::rename(&staging, path)
@@ -107,7 +108,7 @@ fn finish_interrupted_import(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Reads the text snapshot at the path. `None` if the file is no snapshot of Serf; the file then stays as it is.
+/// Reads the text snapshot at the path. Returns `None` if the file is not a Serf snapshot.
 fn read_text(config: &SnapshotConfig, now: Time) -> Result<Option<Imported>, OpenError> {
     let reading = Reading {
         node: Some(&config.node),
@@ -160,7 +161,7 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     name.into()
 }
 
-/// A name for the replaced file that is still free.
+/// An unused path for a backup of `path`: with `suffix`, and with a timestamp if that exists already.
 fn backup_path(path: &Path, suffix: &str) -> PathBuf {
     let plain = with_suffix(path, suffix);
     if is_missing(&plain) {

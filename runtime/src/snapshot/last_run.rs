@@ -15,14 +15,15 @@ use crate::snapshot::codec::key_tag;
 use crate::snapshot::serf_text::{self, Reading};
 use crate::snapshot::{OpenError, Recorder, SnapshotConfig, Watch, log, open};
 
-/// The state of the last run, and the recorder for this run. Without a snapshot, it is empty.
+/// The state restored from the snapshot, and the recorder for this run. Without a snapshot, all fields are
+/// empty.
 #[derive(Debug, Default)]
 pub struct Restored {
     /// The state from which the node starts.
     pub memory: Memory,
     /// True if the last run ended with a leave.
     pub left: bool,
-    /// True if the snapshot has members that the node does not rejoin after its leave.
+    /// True if the snapshot has members that the node does not rejoin, because it left gracefully.
     pub stays_away: bool,
     /// True if the last run had another node name.
     pub is_foreign: bool,
@@ -35,8 +36,8 @@ pub struct Restored {
 }
 
 impl Restored {
-    /// Opens the snapshot of this node, if it has one, and logs the warnings. Call this before any socket
-    /// opens, so that a node never communicates without its clocks.
+    /// Opens this node's snapshot, if it has one, and logs the warnings. Call this before any socket opens,
+    /// so that the node never sends a message before its clocks are restored.
     ///
     /// # Errors
     /// Like [`open`].
@@ -78,7 +79,7 @@ impl Restored {
         })
     }
 
-    /// True if there are members to rejoin. After a leave, the memory has members only with `rejoin_after_leave`.
+    /// True if there are live members to rejoin. After a graceful leave, that requires `rejoin_after_leave`.
     pub fn remembers_living(&self) -> bool {
         has_live_members(&self.memory)
     }

@@ -1,9 +1,10 @@
-//! The log: a complete second copy of the store, in case the store is damaged or gone.
+//! The log: an append-only file with a complete second copy of the store (the sled database), in case the
+//! store is damaged or missing.
 //!
-//! A log begins with all entries. Each flush appends the latest changes, after the store has them on the
-//! disk. So a change is in both copies before the node learns that it is stored. If the log has a later batch
-//! than the store, the store has lost data. At each start, and when the log has grown too large, a new log is
-//! written beside the old log and renamed.
+//! A log begins with all entries. Each flush appends the latest changes, after the store has synced them. So
+//! a change is in both copies before it is reported as stored, and if the log has a later batch than the
+//! store, the store has lost data. At each start, and when the log has grown too large, a new log is written
+//! and renamed over the old one.
 //!
 //! The log consists of frames: `Fyrd`, the length of the body as u32, a CRC-32 of the body, and the body, a
 //! map in msgpack:
@@ -18,9 +19,9 @@
 //! | `left` | whether the node has left |
 //! | `checkpoint` | as in tree `clocks` |
 //! | `changes` | for each: tree u8, key length u16, value length u32 (2^32-1 for a removal), key, value |
-//! | `runs` | the same for the tree `runs`; absent if there are none. Released versions skip this key |
+//! | `runs` | the same for the tree `runs`; absent if there are none. Older releases skip this key |
 //!
-//! A reader skips damaged frames. The sums in the last checkpoint tell whether entries are missing.
+//! A reader skips damaged frames. The checksums in the last checkpoint show whether entries are missing.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read as _, Seek, SeekFrom, Write};
@@ -36,11 +37,11 @@ use super::image::{Entries, Image, Owner};
 use super::store::is_refused;
 use fyrd_keys::replace::{Access, replace};
 
-/// The name of the log's file. Released programs read and write the log under this name.
+/// The log's file name. It must not change, because older releases use it too.
 pub(super) const FILE_NAME: &str = "essence-1";
 
-/// The second file of released programs, which write the log to two files in turn. So this file can be ahead by a
-/// flush. A start removes it.
+/// A second log file of older releases, which alternate between two files, so this one can be a flush ahead.
+/// It is read and then removed at startup.
 pub(super) const LEGACY_FILE_NAME: &str = "essence-2";
 
 const FORMAT_VERSION: u8 = 1;
@@ -50,22 +51,24 @@ const HEADER_BYTES: usize = 12;
 /// The value length that marks a removal.
 const TOMBSTONE_LEN: u32 = u32::MAX;
 
-/// The size of changes after which a new frame begins. A damaged byte costs at most one frame.
+/// The size of the changes after which a new frame begins. A damaged byte loses at most one frame.
 const TARGET_FRAME_BYTES: usize = 16 * 1024;
 
-/// The maximum length of a frame: its changes, and a last change of the maximum length.
+/// The maximum length of a frame. It has room for [`TARGET_FRAME_BYTES`], plus one more change of the maximum
+/// size.
 const MAX_FRAME_BYTES: usize = 2 * TARGET_FRAME_BYTES;
 
-/// The number of damaged frames after which a reader gives up. A damaged disk causes fewer. A file that consists of
-/// such frames is still rejected at once.
+/// The number of damaged frames after which a reader gives up. Real disk damage causes fewer, and the limit
+/// keeps a file that consists of nothing but damaged frames from taking long to reject.
 const MAX_DAMAGED_FRAMES: usize = 10_000;
 
 /// The maximum number of bytes to read. It has room for the maximum number of members at their full size, and for
 /// [`MAX_GROWTH_FACTOR`] times as many changes.
 const MAX_LOG_BYTES: u64 = 512 << 20;
 
-/// The length up to which the log is never rewritten. A longer log is rewritten once it exceeds [`MAX_GROWTH_FACTOR`]
-/// times the entries. With a hundred members, that happens once in some thousand flushes.
+/// The log is never compacted below this length. Above it, it is compacted once it exceeds
+/// [`MAX_GROWTH_FACTOR`] times the size of its entries. With a hundred members, that happens once in some
+/// thousand flushes.
 const MIN_COMPACTION_BYTES: u64 = 512 * 1024;
 const MAX_GROWTH_FACTOR: u64 = 3;
 
@@ -88,7 +91,7 @@ struct Frame<'a> {
     runs: Option<&'a Bytes>,
 }
 
-/// The log of an open store.
+/// The log file, open for appending.
 #[derive(Debug)]
 pub(super) struct Log {
     path: PathBuf,
@@ -122,7 +125,7 @@ impl Log {
         })
     }
 
-    /// Appends the changes of a batch. Returns once they are on the disk. The store must already have them on the disk.
+    /// Appends the changes of a batch, and syncs the file. The store must have synced them first.
     pub fn append(
         &mut self,
         changes: &[Change],
@@ -222,7 +225,7 @@ pub(super) struct LogState {
     pub exists: bool,
     /// True if the file ends with an incomplete frame, for example after a power cut during a flush.
     pub is_truncated: bool,
-    /// The error if the system refuses to read the file, which may then be undamaged.
+    /// The error if the file cannot be read for a reason other than damage, such as missing permissions.
     pub refusal: Option<StorageError>,
 }
 
@@ -243,7 +246,8 @@ pub(super) fn read(dir: &Path) -> Result<LogState, StorageError> {
         match read.map_err(StorageError::Io) {
             Err(StorageError::Io(error)) if error.kind() == ErrorKind::NotFound => continue,
             Err(error) if is_refused(&error) => found.refusal = Some(error),
-            // If reading fails at some place, the file is damaged there, and the bytes before it count.
+            // After any other read error, treat the file as damaged from there on, and use the bytes before
+            // it.
             Ok(_) | Err(_) => {}
         }
         found.exists = true;
@@ -260,7 +264,7 @@ pub(super) fn read(dir: &Path) -> Result<LogState, StorageError> {
 /// Reads the bytes of a log. Returns its entries, and whether the log ends with an incomplete frame or flush.
 pub(super) fn replay(bytes: &[u8]) -> Result<(Option<Image>, bool), StorageError> {
     let (mut frames, end) = read_frames(bytes);
-    // A flush only counts if all its frames are complete.
+    // Discard the last flush unless all its frames are present.
     let complete = frames
         .iter()
         .rposition(|frame| !frame.more)
@@ -364,7 +368,7 @@ mod tests {
         write(log, &owner, &checkpoint, true, Some(serial - 1), changes).unwrap();
     }
 
-    /// A log of three flushes, each with a key of its own, and where each ends.
+    /// Returns a log of three flushes that each set one key, and the offset at which each flush ends.
     fn log() -> (Vec<u8>, [usize; 3]) {
         let mut bytes = Vec::new();
         let ends = [1, 2, 3].map(|serial: u8| {
@@ -374,7 +378,7 @@ mod tests {
         (bytes, ends)
     }
 
-    /// The keys in a log, and whether it is cut.
+    /// The keys in a log, and whether the log is truncated.
     fn keys(bytes: &[u8]) -> (Vec<u8>, bool) {
         let (image, is_truncated) = replay(bytes).unwrap();
         let entries = image.map(|image| image.entries).unwrap_or_default();
@@ -382,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_byte_costs_one_frame_and_a_cut_all_behind_it() {
+    fn a_damaged_byte_loses_one_frame_and_truncation_all_later_frames() {
         let (bytes, ends) = log();
         assert_eq!(keys(&bytes), (vec![1, 2, 3], false));
         for place in 0..bytes.len() {
@@ -397,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flush_counts_once_all_its_frames_are_there() {
+    fn a_flush_is_replayed_only_if_all_its_frames_are_present() {
         let (mut bytes, ends) = log();
         flush(
             &mut bytes,
@@ -413,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_of_beginnings_is_rejected_at_once() {
+    fn a_file_of_repeated_frame_magic_yields_no_entries() {
         let bytes: Vec<u8> = FRAME_MAGIC.iter().copied().cycle().take(1 << 20).collect();
         assert_eq!(keys(&bytes), (Vec::new(), true));
     }

@@ -1,5 +1,5 @@
-//! Passes records from the driver to the thread that writes them. Neither side waits while the other side
-//! works. The lock is held only while the driver adds a record, or the thread takes all records.
+//! Passes the node's state changes (records) from the driver to the writer thread. Neither blocks the other:
+//! the lock is held only while the driver adds a record, or the thread takes all records.
 
 use std::mem;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -13,17 +13,18 @@ use super::batch::Batch;
 #[derive(Debug, Default)]
 pub(super) struct Mailbox {
     pending: Mutex<PendingWrite>,
-    /// Locked only while `pending` is.
+    /// The stored runs of event handlers. Lock this only while holding the lock of `pending`.
     runs: Mutex<Runs>,
     changed: Condvar,
 }
 
-/// The handlers' end of the snapshot. No method waits for the disk.
+/// The handle through which event handlers persist their queued runs. No method waits for the disk.
 #[derive(Clone, Debug)]
 pub struct Backlog(pub(super) Arc<Mailbox>);
 
 impl Backlog {
-    /// Changes runs. The snapshot's thread waits meanwhile, so `change` must not block.
+    /// Edits the stored runs atomically. `change` must not block, because it holds a lock that the writer
+    /// thread needs.
     pub fn edit<T>(&self, change: impl FnOnce(&mut Edit<'_>) -> T) -> T {
         self.0.change_with_runs(|pending, runs| {
             change(&mut Edit {
@@ -44,32 +45,33 @@ pub(super) struct PendingWrite {
     pub last_commit: u64,
     /// True if the write has records that came after the last commit.
     pub has_uncommitted: bool,
-    /// See [`Progress::epoch`](super::worker::Progress::epoch).
+    /// The number of the last request for the node's full state. See
+    /// [`Progress::epoch`](super::worker::Progress::epoch).
     pub epoch: u64,
     /// True if the write holds all records of the node and replaces the whole store.
     pub replaces_store: bool,
-    /// True if messages of the node wait until these records are on the disk.
+    /// True if the write must skip the flush interval, for example because outgoing messages wait for it.
     pub flush_now: bool,
     /// Dropped once the write has ended, which wakes the receivers.
     pub waiters: Vec<oneshot::Sender<()>>,
-    /// True if too many records waited and were dropped.
+    /// True if the queued records exceeded their limit, and were dropped.
     pub overflowed: bool,
     /// The number of the last commit that the thread has taken.
     pub taken_commit: u64,
-    /// True if a failed disk is to be tried before its pause is over.
+    /// True if the thread should retry a failed disk without waiting for the backoff.
     pub retry_now: bool,
     /// True once the thread has been told to stop.
     pub is_stopping: bool,
 }
 
-/// The next task of the thread.
+/// What the writer thread must do next.
 pub(super) enum Task {
     Write(Box<PendingWrite>),
     /// Ask the node for all its records.
     RequestFullState,
     /// Try a failed disk again.
     Retry,
-    /// Nothing is due until the given time.
+    /// The deadline has passed without any work.
     Idle,
     Stop,
 }
@@ -114,23 +116,24 @@ impl Mailbox {
         result
     }
 
-    /// Like [`Mailbox::change`], with the runs of event handlers.
+    /// Like [`Mailbox::change`], but also gives access to the stored runs of event handlers.
     pub fn change_with_runs<T>(&self, change: impl FnOnce(&mut PendingWrite, &mut Runs) -> T) -> T {
         self.change(|pending| change(pending, &mut self.runs()))
     }
 
-    /// Tells the thread to try a failed disk at once.
+    /// Tells the writer thread to retry a failed disk now.
     pub fn retry_now(&self) {
         self.lock().retry_now = true;
         self.changed.notify_one();
     }
 
-    /// Tells the thread to end. The thread first writes the commits that wait.
+    /// Tells the writer thread to exit after it has written the pending commits.
     pub fn stop(&self) {
         self.change(|pending| pending.is_stopping = true);
     }
 
-    /// Waits for the next task, but not beyond `deadline`. A write that is not urgent is due from `flush_at` on.
+    /// Waits for the next task, at most until `deadline`. A write that is not urgent is delayed until
+    /// `flush_at`.
     pub fn next_task(&self, flush_at: Instant, deadline: Instant) -> Task {
         let mut pending = self.lock();
         loop {
@@ -180,7 +183,7 @@ mod tests {
     use crate::snapshot::RunId;
 
     #[test]
-    fn a_change_of_the_runs_is_written_without_a_commit() {
+    fn a_change_to_handler_runs_is_written_without_a_commit() {
         let mailbox = Mailbox::default();
         mailbox.change(|pending| pending.batch.runs.insert(RunId(0), None));
         let now = Instant::now();

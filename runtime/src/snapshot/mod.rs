@@ -1,10 +1,19 @@
 //! The snapshot: the state that a node needs after a restart (docs/internals/storage.md#the-snapshot).
 //!
 //! [`open`] locks and reads the snapshot before any socket opens. It returns the [`Memory`] from which the
-//! node starts, and the [`Recorder`] for later changes. The recorder belongs to the driver and never blocks.
-//! A thread writes the records in batches, first to the store and then to the log. The recorder reports which
-//! records are on the disk ([`Recorder::news`]). If the disk fails, the recording stops, but the node stays a
-//! member.
+//! node starts, and the [`Recorder`] for later changes. The driver owns the recorder, which never blocks. A
+//! writer thread saves the records in batches, first to the store and then to the log, and the recorder
+//! reports which of them are on disk ([`Recorder::news`]). If the disk fails, recording stops, but the node
+//! stays in the cluster.
+//!
+//! | term | meaning |
+//! | --- | --- |
+//! | store, log | the two copies of the state: a sled database, and an append-only file |
+//! | record | one change of the node's state, such as a member's status or a seen event |
+//! | commit, batch | records that must be saved atomically; the commits that are written together |
+//! | checkpoint | the clocks, and checksums over all entries; each batch writes a new one |
+//! | image | all entries of one copy, read into memory |
+//! | run | one execution of an event handler that is queued or in progress |
 
 mod backlog;
 mod batch;
@@ -61,23 +70,24 @@ pub struct SnapshotConfig {
     pub path: PathBuf,
     /// The name of the node.
     pub node: String,
-    /// True if the node starts without its members after a graceful leave, which is the default without
-    /// `rejoin_after_leave`. The snapshot keeps them, and the leave, until the node meets another member.
+    /// True if the node must not rejoin its former members after a graceful leave; this is the default
+    /// without `rejoin_after_leave`. They stay in the snapshot, marked with the leave, until the node sees
+    /// another member.
     pub forget_left_members: bool,
 }
 
 /// The result of opening a snapshot.
 #[derive(Clone, Debug, Default)]
 pub struct Loaded {
-    /// The state from which the node continues. This node is not among the members, and `since` is never in the future.
+    /// The state with which the node starts. The members exclude this node, and no `since` is in the future.
     pub memory: Memory,
     /// True if the last run ended with a graceful leave.
     pub left: bool,
     /// True if a node with another name has written the snapshot.
     pub is_foreign: bool,
-    /// Identifies the primary key of the last run; `None` if the version that wrote the snapshot did not store it.
+    /// A tag derived from the primary key of the last run; `None` if an older version wrote the snapshot.
     pub key: Option<NonZeroU64>,
-    /// The number of members that the node would rejoin if it had not left.
+    /// The number of stored members that the node does not rejoin, because it left gracefully.
     pub not_rejoined: usize,
     /// The path to which Serf's text snapshot was moved, if this start has imported one.
     pub imported: Option<PathBuf>,
@@ -104,12 +114,12 @@ pub struct Contents {
     pub written: Option<SystemTime>,
     /// The size on the disk.
     pub bytes: u64,
-    /// The number of entries that were left out because no node accepts them.
+    /// The number of entries that were skipped because they are invalid.
     pub unreadable: usize,
 }
 
-/// Opens or creates a snapshot, and locks it for this process. Call it before any socket opens, because it blocks while
-/// it reads. `now` counts from the Unix epoch.
+/// Opens or creates a snapshot, and locks it for this process. Call it before any socket opens, because it
+/// blocks while it reads. `now` is the time since the Unix epoch.
 ///
 /// A damaged snapshot is not an error: the node starts with the entries that can be read. If the disk is full or cannot be
 /// written, that is not an error either, and recording begins once the disk works.
@@ -117,8 +127,7 @@ pub struct Contents {
 /// # Errors
 /// If the path is not usable, another process has the snapshot open, or a later version wrote it.
 pub fn open(config: SnapshotConfig, now: Time) -> Result<(Loaded, Recorder), OpenError> {
-    // The snapshot is opened on a separate thread, because on Linux that thread may take on the file system
-    // permissions of the snapshot's owner.
+    // Use a separate thread, because on Linux it may switch its filesystem UID to the snapshot's owner.
     let path = config.path.clone();
     let opening = std::thread::Builder::new().spawn(move || {
         #[cfg(target_os = "linux")]
@@ -165,7 +174,7 @@ pub fn read(path: &Path) -> Result<Contents, OpenError> {
     }
 }
 
-/// Decodes a log, for fuzzers. Times after `now` become `now`.
+/// Decodes the bytes of a log file, for fuzzers. Timestamps are clamped to `now`.
 pub fn read_log(bytes: &[u8], now: Time) -> Option<Contents> {
     let (image, _) = log::replay(bytes).ok()?;
     image.map(|image| contents(image, now))

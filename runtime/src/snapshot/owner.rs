@@ -1,8 +1,8 @@
-//! Keeps a snapshot usable for its owner when root runs the agent by hand.
+//! Keeps a snapshot usable for the user who owns it when root runs the agent manually.
 //!
-//! Afterwards, a service with its own user must still be able to open its snapshot. So the thread that opens the
-//! snapshot works on files with the permissions of the directory's owner. Threads that it starts inherit these
-//! permissions, including those of sled.
+//! A service that runs as that user must still be able to open the snapshot afterwards. So the thread that
+//! opens the snapshot sets its filesystem UID and GID to those of the directory's owner. Threads that it
+//! starts inherit them, including those of sled.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, lchown};
@@ -36,8 +36,8 @@ pub(super) fn adopt(path: &Path) {
     }
 }
 
-/// Gives the owner the files that root has left in the directory. A file with a second hard link stays root's, because
-/// it may belong elsewhere.
+/// Recursively changes the owner of root's files under `path`. A file with a second hard link is skipped,
+/// because it may belong elsewhere.
 fn chown_from_root(path: &Path, uid: u32, gid: u32) {
     let Ok(metadata) = fs::symlink_metadata(path) else {
         return;
@@ -58,7 +58,7 @@ mod tests {
 
     /// Only root can change an owner. For other users, this checks that the errors are ignored.
     #[test]
-    fn the_owner_gets_only_what_belongs_to_root_and_has_no_second_hard_link() {
+    fn chown_skips_hard_linked_files_and_files_of_other_users() {
         const SERVICE: u32 = 4711;
         let directory = tempfile::tempdir().unwrap();
         let path = |name| directory.path().join(name);

@@ -1,4 +1,5 @@
-//! The driver's end of the snapshot. It takes the node's records, and reports which of them are on the disk.
+//! The driver's interface to the snapshot. It queues the node's state changes (records) for the writer
+//! thread, and reports which of them are on disk.
 
 use std::num::NonZeroU64;
 use std::path::PathBuf;
@@ -21,27 +22,27 @@ use fyrd_core::serf::Event;
 use fyrd_core::time::Time;
 use fyrd_keys::Keyring;
 
-/// The maximum number of records that wait for the snapshot's thread. If there are more, all are dropped, and the store
-/// is rebuilt from the node's current state. The limit is twice the number of members, because the removal of a member
-/// is also a record.
+/// The maximum number of records that are queued for the writer thread. On overflow, all are dropped, and the
+/// store is rebuilt from the node's current state. The limit is twice the maximum number of members, because
+/// the removal of a member is also a record.
 const MAX_PENDING_RECORDS: usize = 2 * MAX_MEMBERS;
 
-/// The time that the node waits for a disk that does not answer. It is shorter than the shortest suspicion timeout, so
-/// that a slow disk does not make the node look dead.
+/// How long a write may take before the disk counts as unresponsive. It is shorter than the shortest
+/// suspicion timeout, so that a slow disk does not make the node look dead.
 const DISK_STALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 const NOT_RESPONDING: &str = "the disk is not responding";
 
-/// Tells whether the node's records reach the disk.
+/// Whether the snapshot is currently being written.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum State {
-    /// The records are written.
+    /// Records are being written to the disk.
     Recording,
-    /// The disk does not work, and records are dropped. The thread tries the disk again from time to time.
+    /// Writes fail, and records are dropped. The writer thread retries periodically.
     Degraded {
-        /// The time since which nothing is recorded.
+        /// When the failure began.
         since: Time,
-        /// The reason.
+        /// The error message of the failure.
         reason: String,
     },
 }
@@ -51,7 +52,7 @@ pub enum State {
 pub struct Status {
     /// The path of the snapshot.
     pub path: PathBuf,
-    /// Tells whether records are written.
+    /// Whether records are being written.
     pub state: State,
     /// The clocks that are on the disk.
     pub durable: Marks,
@@ -67,7 +68,7 @@ pub struct Status {
     pub last_flush: Option<Time>,
 }
 
-/// Gives other tasks access to the snapshot's status.
+/// A handle through which other tasks read the snapshot's status.
 #[derive(Clone, Debug)]
 pub struct Watch {
     path: PathBuf,
@@ -76,12 +77,13 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// The stored runs of event handlers.
+    /// A handle to the stored queue of event handler runs.
     pub fn backlog(&self) -> Backlog {
         self.backlog.clone()
     }
 
-    /// Tries a failed disk at once, and waits for the result. The driver must supply the records meanwhile.
+    /// If writes are failing, triggers a retry now and waits for its result. The driver must keep running
+    /// meanwhile, because the retry requests the node's full state.
     pub async fn retry(&self, max_wait: Duration) {
         let mut progress = self.progress.clone();
         let before = progress.borrow().clone();
@@ -94,7 +96,7 @@ impl Watch {
         let _ = timeout(max_wait, tried).await;
     }
 
-    /// The time for which a failed disk has kept the current attempt waiting.
+    /// How long the current retry of a failed disk has been running; zero if there is none.
     pub(crate) fn retrying_for(&self) -> Duration {
         let progress = self.progress.borrow();
         match progress.busy_since {
@@ -130,7 +132,7 @@ impl Watch {
     }
 }
 
-/// Takes the node's records for the thread that writes them. No method blocks.
+/// Queues the node's records for the writer thread. No method blocks.
 ///
 /// The records of a commit are written together with its clocks, so no record is newer than the clocks on the disk.
 /// While the thread is busy, waiting commits are combined into one.
@@ -139,20 +141,21 @@ pub struct Recorder {
     path: PathBuf,
     mailbox: Arc<Mailbox>,
     progress: watch::Receiver<Progress>,
-    /// See [`Progress::epoch`].
+    /// The number of the last request for the node's full state that was passed on. See [`Progress::epoch`].
     epoch: u64,
-    /// True if too many records waited and were dropped. The node must then send all its records again.
+    /// True if the queue of records has overflowed and was dropped. The node must then resend its full state.
     overflowed: bool,
     /// The last commit that was reported to the node as stored.
     reported_commit: u64,
-    /// False from the report of a failure until the node is asked for all its records.
+    /// False after a failure was reported to the node, until the node is asked for its full state.
     reported_healthy: bool,
-    /// The members from before a graceful leave, which the node has started without. They stay in the store, and so
-    /// does the leave, until the node meets a member. So a later start can still rejoin them.
+    /// The members from before a graceful leave, which the node has not loaded. They stay in the store, as
+    /// does the `left` flag, until the node records another member, so that a later start can still rejoin
+    /// them.
     parked: Vec<MemberRecord>,
     /// True if the node has begun to leave in this run.
     is_leaving: bool,
-    /// Identifies the primary key in each commit. It is that of the last run until another one is noted.
+    /// The tag of the primary key, written with each commit. It starts with the value from the last run.
     pub(super) key: Option<NonZeroU64>,
 }
 
@@ -178,14 +181,14 @@ impl Recorder {
         }
     }
 
-    /// Keeps these members in the store although the node does not know them.
+    /// Keeps these members from before a graceful leave in the store, although the node has not loaded them.
     pub(super) fn park(&mut self, members: Vec<MemberRecord>) {
         self.mailbox
             .change(|pending| pending.batch.left = !members.is_empty());
         self.parked = members;
     }
 
-    /// The names of those members.
+    /// The names of the members that were passed to [`Recorder::park`] and are still stored.
     pub(crate) fn parked(&self) -> impl Iterator<Item = Arc<str>> {
         self.parked.iter().map(|member| Arc::clone(&member.facts.name))
     }
@@ -218,14 +221,13 @@ impl Recorder {
         });
     }
 
-    /// Notes which key is the primary one, for the next commit.
+    /// Records which key is the primary one. It is written with the next commit.
     pub(crate) fn note_keyring(&mut self, ring: Option<&Keyring>) {
         self.key = Some(key_tag(ring.map(Keyring::primary)));
     }
 
-    /// Commits the records that were noted since the last commit, with these clocks. No clock runs backwards.
-    /// A commit in a hurry is flushed at once, together with all earlier commits. Other commits are flushed
-    /// within 100 ms.
+    /// Commits the records that were added since the last commit, together with the node's clocks. A commit
+    /// with `hurry` is flushed at once, with all earlier commits. Other commits are flushed within 100 ms.
     pub fn commit(&mut self, commit: Commit) {
         let drops_records = self.drops_records();
         self.is_leaving |= commit.left;
@@ -242,7 +244,7 @@ impl Recorder {
         });
     }
 
-    /// Waits for the next message to the node. Cancel safe.
+    /// Waits for the next status report for the node. Cancel safe.
     pub async fn news(&mut self) -> StoreNews {
         loop {
             if let Some(news) = self.take_news() {
@@ -283,7 +285,7 @@ impl Recorder {
                 for member in &self.parked {
                     pending.batch.note(Record::Member(member.clone()));
                 }
-                // The thread takes this write once the node has sent all records.
+                // Hold the write back until the node has sent and committed its full state.
                 pending.has_uncommitted = true;
                 pending.replaces_store = true;
                 pending.epoch = epoch;
@@ -293,12 +295,13 @@ impl Recorder {
         None
     }
 
-    /// True if records are dropped until the node sends all of them again.
+    /// True if records are being dropped, after an overflow or a disk failure, until the node resends its
+    /// full state.
     fn drops_records(&self) -> bool {
         self.overflowed || self.progress.borrow().failed_epoch >= self.epoch
     }
 
-    /// Returns access to the status for other tasks.
+    /// Returns a handle through which other tasks can read the status.
     pub fn watch(&self) -> Watch {
         Watch {
             path: self.path.clone(),
@@ -357,7 +360,7 @@ mod tests {
     }
 
     impl Bench {
-        /// What the thread would do now, if a flush is due or not.
+        /// The writer thread's next task. `is_due` says whether the flush interval has passed.
         fn next(&self, is_due: bool) -> Task {
             let now = Instant::now();
             let due = if is_due {
@@ -384,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn commits_gather_until_the_thread_takes_them() {
+    fn commits_are_merged_until_the_writer_thread_takes_them() {
         let mut bench = bench();
         bench.recorder.note(Record::Query((1, 1)));
         assert!(bench.pending().is_none(), "no commit has closed it");
@@ -402,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_hurry_or_the_end_makes_a_commit_due() {
+    fn only_an_urgent_commit_or_shutdown_flushes_before_the_interval() {
         let mut bench = bench();
         bench.recorder.commit(commit(1));
         assert!(matches!(bench.next(false), Task::Idle));
@@ -420,7 +423,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn too_many_waiting_records_are_replaced_by_everything() {
+    async fn a_record_queue_overflow_requests_the_full_state() {
         let mut bench = bench();
         for name in 0..=MAX_PENDING_RECORDS {
             bench.recorder.note(Record::ForgetMember(name.to_string().into()));
@@ -439,7 +442,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_node_hears_once_of_a_thread_that_fails_or_ends() {
+    async fn a_failure_or_exit_of_the_writer_thread_is_reported_once() {
         let mut bench = bench();
         let status = |bench: &Bench| bench.recorder.watch().status().state;
         assert_eq!(status(&bench), State::Recording);
@@ -469,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_store_after_a_leave_has_the_leave() {
+    fn a_rebuilt_store_keeps_the_left_flag() {
         let mut bench = bench();
         bench.recorder.commit(Commit {
             left: true,
@@ -483,7 +486,7 @@ mod tests {
     }
 
     #[test]
-    fn clocks_never_run_backwards_but_the_event_floor_can() {
+    fn stored_clocks_never_decrease_except_for_the_event_floor() {
         let mut bench = bench();
         let all = |at: u32| Marks {
             incarnation: at,
@@ -507,7 +510,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_retry_waits_only_until_a_failed_disk_has_been_tried() {
+    async fn a_retry_returns_once_the_write_attempt_succeeds_or_fails() {
         let fail: fn(&mut Progress) = |progress| progress.fail("full".to_owned());
         for result in [fail, |progress| progress.failure = None] {
             let bench = bench();
@@ -525,7 +528,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_hanging_retry_uses_up_the_time_of_the_last_flush() {
+    fn only_a_write_after_a_failure_counts_as_retry_time() {
         for has_failed in [false, true] {
             let bench = bench();
             bench.progress.send_modify(|progress| {

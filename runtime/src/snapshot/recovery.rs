@@ -1,5 +1,5 @@
-//! Recovers a node's state from the two copies of its snapshot: reads both, lets [`choice`] decide, and applies the
-//! decision.
+//! Recovers a node's state from the two copies of its snapshot, the store (a sled database) and the log:
+//! reads both, lets [`choice`] decide which to use, and applies the decision.
 
 use super::Loaded;
 use super::choice::{self, Decision, StoreState};
@@ -10,21 +10,22 @@ use super::image::Image;
 use super::log::{self, LogState};
 use super::store::{self, Store, is_refused};
 
-/// The state from which the node continues.
+/// The recovered state, and the store to which the node writes from now on.
 pub(super) struct Recovered {
     pub image: Image,
     /// The open store. `None` if a new store must be written. An error if no store can be written for now.
     pub store: Result<Option<Store>, StorageError>,
 }
 
-/// Recovers the best state that the copies give. `loaded` gets the warnings, and the path of a store that is set aside.
+/// Recovers the most complete state from the two copies. Adds warnings to `loaded`, and the new path of a
+/// store that was moved aside.
 pub(super) fn recover(directory: &SnapshotDirectory, loaded: &mut Loaded) -> Result<Recovered, OpenError> {
     let copies = read_copies(directory).map_err(|error| OpenError::storage(&directory.path, error))?;
     let decision = choice::decide(copies.store, copies.log, loaded.imported.is_some());
     apply(decision, copies.open_store, directory, loaded)
 }
 
-/// Both copies as a start finds them.
+/// The state of the store and the log at startup.
 struct Copies {
     store: StoreState,
     /// The log, without its entries if the store is current.
@@ -33,12 +34,12 @@ struct Copies {
     open_store: Option<Store>,
 }
 
-/// Fails only if a later version has written one of the copies.
+/// Reads the store and the log. Fails only if a later version has written one of them.
 fn read_copies(directory: &SnapshotDirectory) -> Result<Copies, StorageError> {
     let mut log = log::read(&directory.path)?;
     if let Some(image) = &mut log.image {
-        // The entries take as much memory as those of the store, which is nearly always current. If it is not, the log
-        // is read again.
+        // Free the log's entries, which would double the memory use. The store is nearly always current, and
+        // if it is not, the log is read again.
         image.entries.clear();
     }
     let is_log_complete = log.is_intact() && !log.is_truncated;
@@ -57,8 +58,8 @@ fn read_copies(directory: &SnapshotDirectory) -> Result<Copies, StorageError> {
             }
         },
         Err(error @ StorageError::Newer(_)) => return Err(error),
-        // If the disk is full or read-only, the store can only be read as a copy. Without a complete log, as in
-        // snapshots of older versions, that copy is needed.
+        // On a full or read-only disk, sled can open only a temporary copy of the store. That is needed if
+        // there is no complete log, as in snapshots of older versions.
         Err(reason) if is_refused(&reason) && !is_log_complete => {
             (reason, store::read_copy(&directory.store).ok())
         }

@@ -1,8 +1,9 @@
-//! The runs of event handlers that have not finished, and their format in the tree `runs`.
+//! Unfinished runs (executions) of event handlers, and their format in the store's `runs` tree.
 //!
-//! The key is the run's number (u64) and the number of a part (u16). The joined parts are a [`Run`] in msgpack,
-//! with named fields. Released versions ignore the tree, and write checkpoints without its sum. So the entries
-//! count only while the checkpoint has that sum: after a downgrade they are outdated.
+//! A run is stored in parts. The key is the run's id (u64) and the part's number (u16), and the concatenated
+//! parts are a [`Run`] in msgpack, with named fields. Older releases ignore the tree, and write checkpoints
+//! without its checksum. So the entries are valid only while the checkpoint has that checksum; a downgrade
+//! invalidates them.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -11,17 +12,17 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use fyrd_core::serf::Event;
 
-/// The number of a run. Runs start in the order of their numbers.
+/// The sequence number of a run. Runs start in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RunId(pub(super) u64);
 
-/// A user event on its way to one handler, or another event whose script has started.
+/// One execution of a handler: queued for a user event, or started for an event of any kind.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Run {
     /// The handler; `None` until the event has been matched against the handlers.
     #[serde(default, serialize_with = "write_handler", deserialize_with = "read_handler")]
     pub handler: Option<HandlerId>,
-    /// How far the run has come.
+    /// Whether the run is still queued, or has started.
     pub stage: Stage,
     /// The event's Lamport time; 0 unless it is a user event.
     pub ltime: u64,
@@ -31,20 +32,21 @@ pub struct Run {
     pub payload: Payload,
 }
 
-/// The payload of a run. A queue can hold many megabytes of them, so its runs share their events.
+/// The event payload of a run. A queue can hold many megabytes of payloads, so runs share them where
+/// possible.
 #[derive(Clone, Debug)]
 pub enum Payload {
-    /// The payload of this user event.
+    /// The payload of this user event, shared with its other runs.
     Of(Arc<Event>),
-    /// These bytes.
+    /// An owned payload, such as one that was read from the disk.
     Own(Vec<u8>),
 }
 
-/// Identifies a handler. All its runs share this.
+/// Identifies a handler. All runs of that handler share one allocation.
 pub type HandlerId = Arc<HandlerFacts>;
 
-/// What is stored about a handler. The snapshot holds no command line: nothing in it can be executed, and arguments may
-/// contain secrets.
+/// What is stored to identify a handler. Its command line is not stored, so that the snapshot contains
+/// nothing executable and no secrets from arguments.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HandlerFacts {
     /// The SHA-256 of the command line.
@@ -54,28 +56,28 @@ pub struct HandlerFacts {
     pub label: String,
 }
 
-/// How far a run has come.
+/// The progress of a run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stage {
-    /// The script waits for its turn.
+    /// The run is queued behind earlier ones.
     Waiting,
-    /// This host has yet to confirm the handler's quorum, or that it owns the event.
+    /// The run waits until this host has confirmed the handler's quorum, or that it is the event's owner.
     NeedsQuorum,
-    /// The script has been started, as this process if the system tells.
+    /// The script has been started. Holds its process, if the operating system can identify it.
     Started(Option<Process>),
 }
 
-/// Identifies a process beyond the life of the agent.
+/// Identifies a handler's process across restarts of the agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Process {
     /// The process ID.
     pub id: u32,
-    /// Tells the process from a later one with the same ID.
+    /// Distinguishes the process from a later one that reuses its ID.
     pub birth: String,
     /// The time of its start in milliseconds since the Unix epoch. Older versions do not store it.
     #[serde(default)]
     pub started: Option<u64>,
-    /// The inode of the pipe for its output, if the next agent has to read that.
+    /// The inode of the process's output pipe, if the agent must read from it after a restart.
     #[serde(default)]
     pub output: Option<u64>,
 }

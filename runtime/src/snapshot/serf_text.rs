@@ -1,9 +1,9 @@
 //! Reads and writes Serf's text snapshot (docs/internals/protocol.md#b14-text-snapshot).
 //!
-//! The text is an append-only list of lines. They name members that came (`alive: NAME ADDR`) and went
-//! (`not-alive: NAME`), the last values of the three clocks, and a `leave`. The reader accepts any file. It
-//! leaves out lines that Serf cannot read, with a warning. Serf can rejoin a cluster from a text that this
-//! module writes, and does not handle old events again.
+//! The text is an append-only list of lines: members that joined (`alive: NAME ADDR`) or departed
+//! (`not-alive: NAME`), the last values of the three clocks, and a `leave`. The reader accepts any file, and
+//! skips with a warning the lines that Serf cannot read. From a text that this module writes, Serf can rejoin
+//! its cluster without handling old events again.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -27,7 +27,8 @@ use fyrd_core::wire::PEER_NAME_MAX;
 /// shorter.
 const MAX_TEXT_LINE_BYTES: usize = 4 * 1024;
 
-/// The maximum number of warnings about lines. A file of another kind has nothing but such lines.
+/// The maximum number of warnings about skipped lines. A file of another format would produce one for every
+/// line.
 pub const MAX_LINE_WARNINGS: usize = 20;
 
 /// The number of bytes of a line that a warning shows. They suffice for the longest name that Serf accepts, with an
@@ -44,21 +45,21 @@ pub struct Reading<'a> {
     pub node: Option<&'a str>,
     /// True if members from before a graceful leave are kept.
     pub rejoin_after_leave: bool,
-    /// The present time. The lines have an order but no times.
+    /// The current time, from which the members' timestamps are derived, because the lines have none.
     pub now: Time,
 }
 
 /// The content of a text snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Imported {
-    /// The state from which the node continues. The newest member comes first. Only name and address of members are
-    /// known. Their `since` is `now`, minus a nanosecond for each place in the list.
+    /// The state with which the node starts. The newest member comes first. Only the name and address of each
+    /// member are known; its `since` is `now`, minus one nanosecond for each member before it.
     pub memory: Memory,
     /// True if the node's last run ended with a graceful leave.
     pub left: bool,
-    /// The number of lines of a known kind, without comments.
+    /// The number of recognised lines, without comments.
     pub known_lines: usize,
-    /// Warnings about lines that were left out, in Serf's words.
+    /// Warnings about skipped lines, worded as in Serf.
     pub warnings: Warnings,
 }
 
@@ -67,7 +68,7 @@ pub struct Imported {
 pub struct Warnings {
     /// The texts of the warnings, at most [`MAX_LINE_WARNINGS`].
     pub texts: Vec<String>,
-    /// The number of warnings without a text.
+    /// The number of further warnings, whose texts were dropped.
     pub more: usize,
 }
 
@@ -89,12 +90,12 @@ impl Warnings {
 /// The reason why a file cannot be read as a text snapshot.
 #[derive(Debug, thiserror::Error)]
 pub enum Unreadable {
-    /// The operating system refused a call.
+    /// A system call failed.
     #[error("{}", os_text(source))]
     Io {
         /// The name of the call: `open` or `read`.
         what: &'static str,
-        /// The system's reason.
+        /// The error that the call returned.
         source: io::Error,
     },
     /// The file is not empty, but has no line of a known kind.
@@ -193,7 +194,7 @@ impl Reader {
         if let Some(rest) = line.strip_prefix(b"alive: ") {
             self.alive(line, rest);
         } else if let Some(name) = line.strip_prefix(b"not-alive: ") {
-            // No such member exists if the name is not UTF-8, because the reader has refused it.
+            // A name that is not UTF-8 cannot be in the list, because its `alive` line was skipped.
             if let Ok(name) = std::str::from_utf8(name) {
                 self.alive.remove(name);
             }
@@ -222,7 +223,7 @@ impl Reader {
 
     /// Reads the `NAME ADDR` of a member. Names can contain spaces, and addresses cannot.
     fn alive(&mut self, line: &[u8], rest: &[u8]) {
-        // The node has started again after its leave, because Serf writes a line about itself at each start.
+        // Serf writes an `alive` line about itself at each start, so any earlier leave is over.
         self.out.left = false;
         let pair = std::str::from_utf8(rest)
             .ok()
@@ -289,17 +290,17 @@ fn ltime(digits: &[u8]) -> Option<u64> {
     digits.parse().ok()
 }
 
-/// A node's memory as a text snapshot for Serf.
+/// A node's state, exported as a text snapshot for Serf.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Exported {
     /// The file's content.
     pub text: String,
-    /// The names of members that the text cannot hold.
+    /// The members that were omitted, because their names cannot be represented in the text.
     pub left_out: Vec<Arc<str>>,
 }
 
-/// Writes the clocks, and the members that were alive, oldest first. After a leave, the line `leave` stands before the
-/// clocks. So Serf forgets the members, as after any leave, but does not handle old events again.
+/// Writes the live members, oldest first, and the clocks. After a leave, the line `leave` comes before the
+/// clocks, so that Serf forgets the members, as after any leave, but does not handle old events again.
 pub fn write(memory: &Memory, left: bool) -> Exported {
     let present =
         |member: &&MemberRecord| matches!(member.status, MemberStatus::Alive | MemberStatus::Leaving);
@@ -345,7 +346,7 @@ mod tests {
     use super::*;
     use fyrd_core::node::memory::SeenEvent;
 
-    /// From a real agent: two members, two events, a query, and a leave.
+    /// A snapshot written by a real Serf agent: two members, two events, a query, and a leave.
     const BY_SERF: &str = "alive: b 127.0.0.9:17913\nalive: a b 127.0.0.9:17911\nclock: 1\nevent-clock: 1\n\
                            event-clock: 2\nquery-clock: 1\nleave\nclock: 2\n";
 
@@ -404,7 +405,7 @@ mod tests {
         }
     }
 
-    /// A file system leaves zeros after a crash.
+    /// After a crash, a file can contain zeros in place of data that was not written yet.
     #[test]
     fn zeros_and_overlong_lines_are_skipped() {
         let directory = tempfile::tempdir().unwrap();
@@ -430,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leave_forgets_the_members_before_it_unless_they_count() {
+    fn a_leave_discards_earlier_members_unless_rejoin_is_enabled() {
         let left = parsed(BY_SERF, false);
         assert!(left.left && left.memory.members.is_empty());
         assert_eq!(clocks(&left), [3, 1, 1, 1, 1]);
@@ -441,7 +442,7 @@ mod tests {
         for imported in [left, back] {
             assert_eq!((imported.known_lines, imported.warnings.texts.len()), (8, 0));
         }
-        // Lines behind the leave count, and a node that started again has not left.
+        // Lines after the leave are applied, and an `alive` line clears the `left` flag.
         let again = format!("{BY_SERF}alive: me 10.0.0.9:1\nalive: c 10.0.0.1:1\nevent-clock: 9\n");
         let again = parsed(&again, false);
         assert!(!again.left);
@@ -450,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn members_are_in_the_order_of_their_last_lines() {
+    fn members_are_ordered_by_their_latest_alive_line() {
         let text = "alive: a 10.0.0.1:1\nalive: b [fd00::1]:2\nalive: c 10.0.0.3:3\nalive: me 10.0.0.4:4\n\
                     not-alive: b\nalive: a 10.0.0.9:9\nnot-alive: nobody\nalive: d x 10.0.0.5:5\n\
                     alive: b [fd00::2]:2\n";
@@ -468,7 +469,7 @@ mod tests {
     }
 
     #[test]
-    fn only_complete_lines_count() {
+    fn a_last_line_without_a_newline_is_ignored() {
         for (text, clock) in [
             ("clock: 7\nclock: 12345", 8),
             ("clock: 7", 1),
@@ -521,18 +522,18 @@ mod tests {
             assert_eq!(parsed(quiet, false).warnings, Warnings::default(), "{quiet}");
         }
         assert_eq!(parsed("# junk\nx\n", false).known_lines, 0);
-        // The highest time that is taken.
+        // The highest Lamport time that is accepted.
         let highest = parsed(&format!("event-clock: {MAX_LTIME}\n"), false);
         assert_eq!(clocks(&highest)[1], MAX_LTIME + 1);
     }
 
     #[test]
-    fn a_flood_is_bounded() {
+    fn the_numbers_of_imported_members_and_warnings_are_bounded() {
         let mut text = String::new();
         for i in 0..MAX_MEMBERS + MAX_LINE_WARNINGS + 5 {
             text.push_str(&format!("alive: n{i} 1.2.3.4:5\n"));
         }
-        // A known member can still move.
+        // A known member can still change its address.
         text.push_str("alive: n0 9.9.9.9:9\n");
         let imported = parsed(&text, false);
         assert_eq!(imported.memory.members.len(), MAX_MEMBERS);
@@ -558,7 +559,7 @@ mod tests {
     }
 
     #[test]
-    fn serf_reads_the_written_text() {
+    fn the_export_lists_live_members_and_clocks_in_serfs_format() {
         let memory = Memory {
             marks: Marks {
                 incarnation: 3,
@@ -611,7 +612,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_can_be_read(text: Vec<u8>, rejoin: bool) {
+        fn arbitrary_bytes_parse_without_a_panic(text: Vec<u8>, rejoin: bool) {
             let reading = Reading { rejoin_after_leave: rejoin, ..Reading::default() };
             let imported = parse(&text, reading);
             let lines = text.iter().filter(|byte| **byte == b'\n').count();
@@ -619,7 +620,7 @@ mod tests {
         }
 
         #[test]
-        fn a_written_text_reads_back(
+        fn an_exported_snapshot_round_trips(
             names in proptest::collection::btree_set("[^\n]{1,30}", 0..20),
             times in proptest::array::uniform3(1..=MAX_LTIME),
             left: bool,
@@ -644,7 +645,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_an_overlong_line_is_no_line_of_its_own() {
+    fn the_tail_of_an_overlong_line_is_not_parsed_as_a_line() {
         let text = format!(
             "{}alive: b 10.0.0.2:1\nalive: c 10.0.0.3:1\n",
             "x".repeat(MAX_TEXT_LINE_BYTES)

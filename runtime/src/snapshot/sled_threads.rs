@@ -1,4 +1,4 @@
-//! The threads around sled: its own pool, and a watchdog for its flushes.
+//! Workarounds for sled's threading: a watchdog for stuck flushes, and a thread pool that sleeps while idle.
 
 use std::sync::mpsc::{self, Receiver, SyncSender};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,7 +15,7 @@ struct Flush {
     started: Instant,
 }
 
-/// Ends flushes that are stuck.
+/// Unblocks sled flushes that are stuck.
 ///
 /// If one of sled's threads fails to write a buffer, sled 0.34 does not wake the callers that wait for that
 /// buffer, and `flush` never returns. A second flush sees the error and wakes the first flush, which then
@@ -57,13 +57,14 @@ impl Drop for Watchdog {
     }
 }
 
-/// Sleeps through a series of flushes, and waits for the next one after it.
+/// The watchdog thread. It checks periodically while flushes are running, and otherwise sleeps until the next
+/// one.
 fn watch(flushing: &Mutex<Option<Flush>>, wakeups: &Receiver<()>) {
     while wakeups.recv().is_ok() {
         loop {
             thread::sleep(FLUSH_TIMEOUT);
             match &*lock(flushing) {
-                // A second flush that began before the failure would be stuck as well.
+                // Wait longer. If the second flush began before the write failed, it would get stuck as well.
                 Some(flush) if flush.started.elapsed() < FLUSH_TIMEOUT / 2 => {}
                 Some(flush) => {
                     // The first flush returns the error.
@@ -81,9 +82,9 @@ fn lock(flushing: &Mutex<Option<Flush>>) -> MutexGuard<'_, Option<Flush>> {
 
 /// Starts sled's pool so that it sleeps while there is no work. Call this before a store is opened.
 ///
-/// Each of its seven threads waits with a timeout of one second, for which sled has no setting. Timer slack stretches
-/// that, and threads inherit it from the one that first gives the pool work. That thread does nothing else, because each of
-/// its own timeouts would be stretched, too.
+/// Each of the pool's seven threads wakes once a second, and sled has no setting for that. A large timer
+/// slack suppresses the wakeups, and the threads inherit it from the thread that first gives the pool work.
+/// That is a throwaway thread, because the slack would delay its own timeouts too.
 #[cfg(target_os = "linux")]
 pub(super) fn start_pool() {
     /// About an hour in nanoseconds, or as much as a 32-bit system can express.
@@ -117,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flush_that_does_not_return_is_repeated() {
+    fn the_watchdog_repeats_a_stuck_flush() {
         const VALUE: &[u8] = b"only in a buffer";
         let directory = tempfile::tempdir().unwrap();
         let config = sled::Config::new().path(directory.path()).flush_every_ms(None);

@@ -1,5 +1,5 @@
-//! Opens a snapshot at the start: recovers its state, drops what belongs to another node, writes the first batch, and
-//! starts the thread that writes all later ones.
+//! Opens a snapshot at startup: recovers its state, discards what another node has stored in it, writes the
+//! first batch, and starts the writer thread.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -43,7 +43,7 @@ pub(super) fn open(config: SnapshotConfig, now: Time) -> Result<(Loaded, Recorde
     }
     let recorder = match prepared.directory {
         Ok(directory) => open_directory(config, directory, now, &mut loaded)?,
-        // The node starts from Serf's text snapshot, if there is one, and the thread tries the path again.
+        // Start from Serf's text snapshot, if there is one. The writer thread retries creating the directory.
         Err(error) => {
             loaded.memory = text.memory;
             loaded.left = text.left;
@@ -70,7 +70,7 @@ fn open_directory(
     let Recovered { image, store } = recovery::recover(&directory, loaded)?;
     load_memory(&image, path, now, loaded);
     let stored_runs = image.runs();
-    // Writing the log needs as much memory again.
+    // Free the entries now, because writing the log needs the same amount of memory again.
     drop(image.entries);
 
     let mut changes = Batch::default();
@@ -127,7 +127,8 @@ fn load_memory(image: &Image, path: &Path, now: Time, loaded: &mut Loaded) {
     }
 }
 
-/// Makes `node` the owner. If the snapshot was another node's, its members are dropped, and `changes` gets their removal.
+/// Returns `node` as the snapshot's new owner. If another node wrote the snapshot, drops its members from
+/// `loaded` and adds their removal to `changes`.
 fn take_ownership(
     previous: Owner,
     node: &str,
@@ -160,7 +161,8 @@ fn take_ownership(
     })
 }
 
-/// The stored runs that this node continues. `changes` gets the removal of the others.
+/// Returns the stored handler runs that this node resumes, and adds the removal of damaged or foreign ones to
+/// `changes`.
 fn own_runs(stored: BTreeMap<RunId, Option<Run>>, changes: &mut Batch, loaded: &mut Loaded) -> Runs {
     let mut own = BTreeMap::new();
     for (id, run) in stored {

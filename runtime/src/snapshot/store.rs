@@ -1,7 +1,8 @@
-//! The store: five sled trees in a directory.
+//! The store: the snapshot's main copy, a sled database with five trees.
 //!
 //! A batch is one transaction over all trees, so after a crash the store has the state of some batch, never a mixture.
-//! The checkpoint in `clocks` is part of the transaction, and a reader compares the trees with its sums.
+//! The checkpoint in `clocks` is part of the transaction, and a reader verifies the trees against its
+//! checksums.
 //!
 //! Some kinds of corruption make sled panic, even on drop, so all code that uses a store runs in
 //! [`guarded`](super::error::guarded).
@@ -31,8 +32,8 @@ use fyrd_keys::replace::{is_sharing_violation, sync_directory};
 /// few seconds.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The capacity of sled's page cache. The store never reaches it, because sled cannot read back a page
-/// that it dropped in the middle of a transaction.
+/// The capacity of sled's page cache. It is set so high that nothing is ever evicted, because sled cannot
+/// read back a page that it evicted in the middle of a transaction.
 const CACHE_CAPACITY: u64 = 1 << 30;
 
 /// An open store.
@@ -63,10 +64,12 @@ const CHECKPOINT_KEY: &[u8] = b"now";
 /// The length of the segments in sled's file.
 const SEGMENT_BYTES: u64 = 512 * 1024;
 
-/// While sled's file keeps its length, its smaller files are measured only once in this many batches.
+/// The store's directory is measured when sled's main file changes its length, and otherwise once in this
+/// many batches.
 const BATCHES_PER_SIZE_CHECK: u64 = 16;
 
-/// The number of entries that are added to a new store at a time. sled holds them in memory twice meanwhile.
+/// The number of entries that are inserted into a new store at a time. It limits memory use, because sled
+/// holds two copies of them meanwhile.
 const ENTRIES_PER_INSERT: usize = 512;
 
 impl Store {
@@ -123,7 +126,7 @@ impl Store {
             store.seen.apply_batch(seen)?;
             store.runs.apply_batch(runs)?;
         }
-        // The checkpoint and the schema come last: without them, an incomplete store does not count.
+        // Write the checkpoint and the schema last, so that an incomplete store is never accepted.
         store.checkpoint = image.checkpoint;
         store
             .clocks
@@ -202,12 +205,13 @@ impl Store {
         Ok(image)
     }
 
-    /// True if the store has runs that its checkpoint does not cover: a version without them has used it since.
+    /// True if the store has handler runs that its checkpoint does not cover, because an older release has
+    /// used it since.
     pub fn has_outdated_runs(&self) -> bool {
         self.checkpoint.runs.count == 0 && !self.runs.is_empty()
     }
 
-    /// Removes the runs that the checkpoint does not cover.
+    /// Removes the handler runs if an older release has used the store since they were written.
     pub fn drop_outdated_runs(&mut self) -> Result<(), StorageError> {
         if self.has_outdated_runs() {
             self.runs.clear()?;
@@ -303,8 +307,8 @@ impl Store {
         Ok(())
     }
 
-    /// True if the file is still the one that this process wrote. It may be shorter by whole segments, because sled
-    /// itself truncates it.
+    /// True if the database file has not been removed, replaced or truncated. It may have shrunk by whole
+    /// segments, because sled does that itself.
     pub fn is_in_place(&self) -> bool {
         let len = files::length_if_same(self.file.as_ref(), &self.dir.join(DATABASE_FILE));
         len.is_some_and(|len| len >= self.len || (len > 0 && len % SEGMENT_BYTES == 0))
@@ -335,10 +339,10 @@ pub(super) fn read_copy(dir: &Path) -> Result<Image, StorageError> {
     }
 }
 
-/// The time for which sled's threads may still hold the files, and so sled's lock, after a store was closed.
+/// How long to wait for sled's file lock, which its threads may still hold after a store was closed.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The interval at which sled's lock is tried meanwhile.
+/// The interval between attempts to take sled's file lock.
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 fn open_sled(dir: &Path) -> Result<sled::Db, StorageError> {
@@ -370,7 +374,8 @@ fn is_lock_held(error: &io::Error) -> bool {
     is_lock_error(error) && error.to_string().contains("WouldBlock")
 }
 
-/// True if the system refuses to open the store or the log. That copy may then be undamaged.
+/// True if the error is caused by the environment, such as permissions or a full disk, so the file may be
+/// undamaged.
 pub(super) fn is_refused(error: &StorageError) -> bool {
     use ErrorKind::*;
     const REFUSALS: [ErrorKind; 6] = [
@@ -392,7 +397,7 @@ mod tests {
     use super::*;
     use crate::snapshot::{Payload, Run, RunId, Stage};
 
-    /// A power cut would take what the system has not written yet.
+    /// Without the sync, a power failure would lose the data in the page cache.
     #[cfg(target_os = "linux")]
     #[test]
     fn a_flush_syncs_the_file() {
@@ -409,7 +414,7 @@ mod tests {
         store.flush().unwrap();
     }
 
-    /// A first start that is killed leaves such a store.
+    /// Killing the agent during its first start leaves a store without a schema.
     #[test]
     fn a_store_without_a_schema_is_damaged_only_if_it_has_entries() {
         let directory = tempfile::tempdir().unwrap();
@@ -424,7 +429,7 @@ mod tests {
     /// Otherwise an intact store would be set aside as damaged.
     #[cfg(target_os = "linux")]
     #[test]
-    fn a_locked_store_is_waited_for() {
+    fn opening_a_locked_store_waits_for_the_lock() {
         let directory = tempfile::tempdir().unwrap();
         let holder = open_sled(directory.path()).unwrap();
         assert!(is_refused(&sled::open(directory.path()).unwrap_err().into()));
@@ -437,9 +442,9 @@ mod tests {
         assert_eq!(receiver.recv(), Ok(true));
     }
 
-    /// The log would hide a loss until it is damaged itself.
+    /// The log has a copy of the runs, so losing them here would go unnoticed until the log is damaged too.
     #[test]
-    fn a_rewritten_store_has_the_queued_runs() {
+    fn a_newly_created_store_contains_the_queued_handler_runs() {
         let run = Run {
             handler: None,
             stage: Stage::Waiting,
@@ -488,7 +493,7 @@ mod tests {
     }
 
     #[test]
-    fn the_size_is_measured_at_intervals_and_when_the_database_changes_its_length() {
+    fn the_store_size_is_measured_periodically_and_after_a_resize() {
         let directory = tempfile::tempdir().unwrap();
         let mut store = Store::create(&directory.path().join("store"), &Image::default()).unwrap();
         for (serial, growth) in [(BATCHES_PER_SIZE_CHECK, 0), (BATCHES_PER_SIZE_CHECK + 1, 1)] {
@@ -501,7 +506,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_lock_that_another_process_holds_is_waited_for() {
+    fn opening_a_store_retries_only_on_lock_contention() {
         for text in ["could not acquire lock: Unsupported", "read: WouldBlock"] {
             assert!(!is_lock_held(&io::Error::other(text)), "{text}");
         }
@@ -512,7 +517,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_or_read_only_disk_is_no_damage() {
+    fn a_full_or_read_only_disk_is_not_treated_as_damage() {
         for kind in [ErrorKind::StorageFull, ErrorKind::ReadOnlyFilesystem] {
             assert!(is_refused(&StorageError::Io(kind.into())), "{kind}");
         }

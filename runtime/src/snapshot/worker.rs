@@ -1,9 +1,9 @@
 //! The thread that writes the snapshot.
 //!
-//! Between two flushes, at least [`MIN_FLUSH_INTERVAL`] passes, unless messages of the node wait for a flush. If
-//! the disk fails, the thread closes the store, because sled stops working after an error. From time to time,
-//! the thread asks the driver for all records and tries to write a new store. Until that succeeds, the log
-//! keeps the last stored state.
+//! Flushes are at least [`MIN_FLUSH_INTERVAL`] apart, unless outgoing messages wait for one. If the disk
+//! fails, the thread closes the store (a sled database), because sled stops working after an error. It then
+//! periodically asks the driver for the node's full state, and tries to write a new store. Until that
+//! succeeds, the log keeps the last stored state.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -23,13 +23,13 @@ use crate::pace::Pace;
 use fyrd_core::node::memory::Marks;
 use fyrd_core::time::Time;
 
-/// The minimum time between two flushes while no message of the node waits for a flush.
+/// The minimum time between two flushes, unless an outgoing message waits for one.
 const MIN_FLUSH_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The first pause before the thread tries a failed disk again.
+/// The initial delay before a failed disk is retried.
 const MIN_DISK_BACKOFF: Duration = Duration::from_secs(1);
 
-/// The pause doubles with each failure, up to this limit.
+/// The maximum delay before a failed disk is retried. The delay doubles with each failure.
 const MAX_DISK_BACKOFF: Duration = Duration::from_secs(60);
 
 /// The minimum time between two log lines about the same failure.
@@ -39,20 +39,20 @@ const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// removed. A check costs three system calls.
 const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The state that the thread shows to the recorder.
+/// The writer thread's status, which it publishes to the recorder.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Progress {
-    /// The clocks that are certainly on the disk.
+    /// The clocks that have been synced to the disk.
     pub durable: Marks,
     /// The number of the last commit that is on the disk, with all earlier ones.
     pub stored_commit: u64,
-    /// Starts at 1, and grows each time that the thread requests all records from the node.
+    /// Starts at 1, and is incremented each time the thread requests the node's full state.
     pub epoch: u64,
     /// The last epoch in which the disk failed. Writes of this or an earlier epoch are dropped.
     pub failed_epoch: u64,
     /// `None` while the disk works.
     pub failure: Option<Failure>,
-    /// The time since which the thread has been waiting for the disk.
+    /// When the disk operation in progress began, if there is one.
     pub busy_since: Option<Time>,
     pub bytes: u64,
     pub records: u64,
@@ -63,7 +63,7 @@ pub(super) struct Progress {
     pub last_flush: Option<Time>,
 }
 
-/// Since when nothing is recorded, and why.
+/// When recording stopped, and why.
 #[derive(Clone, Debug)]
 pub(super) struct Failure {
     pub since: Time,
@@ -79,7 +79,7 @@ impl Progress {
         }
     }
 
-    /// Notes that nothing is recorded from now on.
+    /// Records a failed write. All records of the current epoch are dropped from now on.
     pub fn fail(&mut self, reason: String) {
         if let Some(failure) = &mut self.failure {
             failure.reason = reason;
@@ -104,24 +104,26 @@ pub(super) struct Worker {
     disk: Option<Disk>,
     /// The time of the next attempt after a failure.
     retry_at: Instant,
-    /// The pause before that attempt. Each failure doubles it first, so it starts at half the minimum.
+    /// The delay before the next retry. Each failure doubles it before using it, so it starts at half the
+    /// minimum.
     backoff: Duration,
-    /// True if all records have been requested but have not arrived yet.
+    /// True if the node's full state has been requested, but has not arrived yet.
     awaits_full_state: bool,
-    /// The time from which a write that is not urgent is due.
+    /// The earliest time for the next write that is not urgent.
     flush_at: Instant,
     /// The time of the next check of the files.
     check_files_at: Instant,
-    /// The difference between the time of day and the agent's clock when the entries were written.
+    /// The offset between the wall clock and the monotonic clock at the last check, to detect a clock step.
     clock_offset: i64,
     failure_log_limit: Pace,
-    // Declared before `progress`, so that the lock is released before the recorder hears that the thread has ended.
+    // Declared before `progress`, so that the lock is released before the recorder sees that the thread has
+    // ended.
     directory: Option<SnapshotDirectory>,
     progress: watch::Sender<Progress>,
 }
 
 impl Worker {
-    /// Creates the worker. Without a directory or disk, it tries to get them later.
+    /// Creates the worker. If `directory` or `disk` is unavailable, it retries opening them later.
     pub fn new(
         config: SnapshotConfig,
         owner: Owner,
@@ -216,7 +218,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Notes the time since which the thread waits for the disk. This wakes no task, because none waits for this value.
+    /// Records that a disk operation has begun. This wakes no task, because none waits for this value.
     fn mark_busy(&self) {
         self.progress.send_if_modified(|progress| {
             progress.busy_since = Some(clock::now());
@@ -246,7 +248,7 @@ impl Worker {
         }
     }
 
-    /// Publishes a change of the progress, with the current size of the snapshot. The disk then no longer counts as busy.
+    /// Applies `change` to the published status, updates the snapshot's size, and marks the disk as idle.
     fn publish(&self, change: impl FnOnce(&mut Progress)) {
         let bytes = self.disk.as_ref().map_or(0, Disk::bytes);
         let records = self.disk.as_ref().map_or(0, Disk::entries);
@@ -258,7 +260,7 @@ impl Worker {
         });
     }
 
-    /// Checks the files while nothing is written.
+    /// Checks that the files have not been removed, replaced or truncated while the thread was idle.
     fn check_files(&mut self) {
         self.check_files_at = Instant::now() + FILE_CHECK_INTERVAL;
         if let (Some(disk), Some(directory)) = (&self.disk, &self.directory)
@@ -268,7 +270,7 @@ impl Worker {
         }
     }
 
-    /// Closes the store, and sets the time at which the disk is tried again.
+    /// Handles a write error: closes the store, logs the error, and schedules a retry.
     fn fail(&mut self, error: &StorageError) {
         self.backoff = (self.backoff * 2).min(MAX_DISK_BACKOFF);
         // If only a file was removed, the disk may be fine, so the next attempt follows at once.
@@ -288,7 +290,7 @@ impl Worker {
         self.progress.send_modify(|progress| progress.fail(reason));
     }
 
-    /// Requests all records from the driver, if it is time to try the disk again.
+    /// If a retry of the failed disk is due, starts it by requesting the node's full state.
     fn retry(&mut self) {
         if self.disk.is_some() || self.awaits_full_state || Instant::now() < self.retry_at {
             return;
@@ -300,8 +302,8 @@ impl Worker {
         }
     }
 
-    /// Requests all records if the system's clock was set, because the entries hold times of day: since when a member
-    /// is there or gone.
+    /// Requests the node's full state if the wall clock was stepped, because each member's entry holds the
+    /// wall-clock time of its last status change.
     fn check_clock(&mut self) {
         let offset = clock::offset();
         let was_set = offset != self.clock_offset;
@@ -358,7 +360,7 @@ mod tests {
         StorageError::Sled("full".to_owned())
     }
 
-    /// A worker over a new snapshot.
+    /// A worker with a new snapshot in a temporary directory.
     struct Bench {
         worker: Worker,
         progress: watch::Receiver<Progress>,
@@ -388,7 +390,7 @@ mod tests {
             self.progress.borrow().clone()
         }
 
-        /// Has the disk tried at once.
+        /// Makes the worker retry the disk now.
         fn retry(&mut self) {
             self.worker.retry_at = Instant::now();
             self.worker.retry();
@@ -402,7 +404,7 @@ mod tests {
         }
     }
 
-    /// A write whose event clock is its number.
+    /// A full-state write in which `number` is both the commit number and the event clock.
     fn pending(number: u64, epoch: u64) -> PendingWrite {
         PendingWrite {
             batch: Batch {
@@ -416,9 +418,10 @@ mod tests {
         }
     }
 
-    /// The disk would otherwise seem to work from then on, while the recorder drops all records.
+    /// Otherwise such a write would make the disk look healthy, while the recorder keeps dropping all
+    /// records.
     #[test]
-    fn records_asked_for_before_the_last_failure_are_dropped() {
+    fn a_write_queued_before_the_last_failure_is_dropped() {
         let mut bench = Bench::new();
         bench.worker.fail(&full());
         bench.worker.write(&pending(1, 1));
@@ -437,11 +440,11 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_stays_full_is_tried_less_and_less_and_logged_once() {
+    fn a_failing_disk_is_retried_with_backoff_and_logged_once() {
         let mut bench = Bench::new();
         let mut failed = Instant::now();
         bench.worker.fail(&full());
-        // A file in the place of the store, so none can be written.
+        // Replace the store's directory with a file, so that every attempt to write a store fails.
         let store = bench.directory.path().join("gen-000001");
         fs::remove_dir_all(&store).unwrap();
         fs::write(store, "").unwrap();
@@ -450,7 +453,7 @@ mod tests {
         for epoch in 2..10 {
             assert_eq!(bench.worker.backoff, pause);
             assert!(bench.worker.retry_at >= failed + pause);
-            // However slow this machine is, it is not due yet.
+            // Postpone the retry, so that it is not due even on a slow machine.
             bench.worker.retry_at += Duration::from_secs(3600);
             bench.worker.retry();
             assert_eq!(bench.progress().epoch, epoch - 1, "it was not due");
@@ -467,7 +470,7 @@ mod tests {
 
     #[cfg(unix)]
     #[test]
-    fn a_cut_log_is_noticed_while_nothing_is_written() {
+    fn a_truncated_log_is_detected_while_the_writer_is_idle() {
         let mut bench = Bench::new();
         let log = fs::File::options()
             .write(true)
@@ -478,9 +481,9 @@ mod tests {
         assert!(failure.is_some_and(|reason| reason.contains(crate::snapshot::log::FILE_NAME)));
     }
 
-    /// The recorder takes a disk that stays busy for one that hangs.
+    /// The recorder reports a disk that stays busy as unresponsive.
     #[test]
-    fn the_disk_is_busy_until_a_write_has_ended() {
+    fn a_finished_write_clears_the_busy_marker() {
         let mut bench = Bench::new();
         bench.worker.mark_busy();
         assert!(bench.progress().busy_since.is_some());
@@ -489,7 +492,7 @@ mod tests {
     }
 
     #[test]
-    fn all_records_are_requested_once_after_the_clock_was_set() {
+    fn a_wall_clock_step_requests_the_full_state_once() {
         let mut bench = Bench::new();
         bench.worker.clock_offset += 1;
         for _ in 0..2 {
@@ -500,7 +503,7 @@ mod tests {
 
     /// Otherwise the thread would spin, or sync the disk for each commit.
     #[test]
-    fn the_next_flush_and_the_next_check_wait_for_their_intervals() {
+    fn flushes_and_file_checks_respect_their_intervals() {
         let mut bench = Bench::new();
         let before = Instant::now();
         bench.worker.write(&pending(1, 1));
@@ -522,7 +525,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_disk_requests_all_records_once_and_not_before_its_retry() {
+    fn after_a_failure_only_the_retry_requests_the_full_state() {
         let mut bench = Bench::new();
         bench.worker.fail(&full());
         bench.worker.clock_offset += 1;
@@ -536,7 +539,7 @@ mod tests {
 
     #[cfg(unix)]
     #[tokio::test]
-    async fn with_a_working_disk_the_thread_sleeps_until_the_next_check_of_the_files() {
+    async fn an_idle_writer_thread_wakes_up_to_check_its_files() {
         let mut bench = Bench::new();
         fs::remove_file(bench.directory.path().join(crate::snapshot::log::FILE_NAME)).unwrap();
         bench.worker.check_files_at = Instant::now();
