@@ -14,6 +14,7 @@
 //! | gateway, guest | a relay, and a host behind NAT that members reach through a port of that relay |
 //! | site | the members that share the value of a configured tag, such as a data centre |
 
+mod accessors;
 mod address;
 mod commands;
 mod deferred;
@@ -25,7 +26,6 @@ mod leave;
 mod outgoing;
 mod own_tags;
 mod preformed;
-mod readers;
 mod relay;
 mod relayed_acks;
 mod sites;

@@ -19,7 +19,7 @@ use super::local_health::accusations::Accusations;
 use super::local_health::isolation::{self, Isolation};
 use super::members::near::is_same_host;
 use super::members::{Facts, Members, NodeId, Record, State, may_accuse, may_claim};
-use super::questions::StreamPingResult;
+use super::pending::StreamPingResult;
 use super::timers::Timer;
 use super::view::{View, refuse_incarnation};
 use super::{Context, PeerError, encoded};

@@ -14,7 +14,7 @@ use super::path::address::{Address, LocalAddress};
 use super::path::client::{Home, Via};
 use super::path::local::Nearby;
 use super::path::server::Gateway;
-use super::questions::Exchange;
+use super::pending::Exchange;
 use super::sites::SiteSettings;
 use super::{Context, Shared};
 use crate::envelope::Mismatch;

@@ -46,9 +46,9 @@ pub mod measures;
 #[doc(hidden)]
 pub mod members;
 mod path;
+mod pending;
 mod probe;
 pub mod profile;
-mod questions;
 mod range_request;
 mod reach;
 #[doc(hidden)]
@@ -76,8 +76,8 @@ use crate::swim::measures::SwimMeasures;
 use crate::swim::members::pool::FactsPool;
 use crate::swim::members::{Facts, Members};
 use crate::swim::path::client::Home;
+use crate::swim::pending::{Exchange, Questions};
 use crate::swim::profile::Profile;
-use crate::swim::questions::{Exchange, Questions};
 use crate::swim::timers::Timers;
 use crate::time::Time;
 use crate::wire::message::Suspect;

@@ -9,7 +9,7 @@ use super::exchange::full_list::wire_node;
 use super::failure::{Cause, Failure};
 use super::members::{Facts, Record, State};
 use super::path::address::LocalAddress;
-use super::questions::Exchange;
+use super::pending::Exchange;
 use super::testing::{Lab, start};
 use super::{Context, Swim, encoded};
 use crate::time::Time;

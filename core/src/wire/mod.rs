@@ -12,6 +12,7 @@
 //! user state of a push/pull carry a [`SerfMessage`]. The module [`msgpack`](crate::msgpack) describes
 //! structs by tables.
 
+mod alive_fields;
 pub(crate) mod contents;
 mod coordinate;
 mod datagram;
@@ -37,13 +38,13 @@ mod serf_state;
 mod stream;
 mod stream_scan;
 mod tags;
-mod words;
 
 /// The messages between gateways and their guests.
 pub mod guest {
     pub use super::ext::{CARRIER, DialBack, GuestMessage, Parcel, Visit, Welcome, put_source, split_source};
 }
 
+pub use alive_fields::Words;
 pub use coordinate::WireCoordinate;
 pub(crate) use datagram::with_message;
 pub use datagram::{
@@ -73,4 +74,3 @@ pub use stream::{
     finish_stream,
 };
 pub use tags::{GATEWAY, GUEST, INSIDE, META_MAX, TAGS_MAX, WireTags, decode_tags, encode_tags, has_tag};
-pub use words::Words;

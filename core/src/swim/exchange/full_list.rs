@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use crate::swim::members::{Facts, Members, Record};
-use crate::swim::questions::Exchange;
+use crate::swim::pending::Exchange;
 use crate::swim::{Context, encoded};
 use crate::wire::message::{PushNodeState, PushPull, RefusedNodes};
 

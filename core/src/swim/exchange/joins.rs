@@ -16,7 +16,7 @@ use crate::swim::exchange::full_list::encode_state;
 use crate::swim::exchange::ranges;
 use crate::swim::failure::{Cause, Failure};
 use crate::swim::members::{Members, State};
-use crate::swim::questions::{Exchange, Purpose, StreamPingResult};
+use crate::swim::pending::{Exchange, Purpose, StreamPingResult};
 use crate::swim::timers::Timer;
 use crate::swim::{Context, PeerError, encoded};
 use crate::wire::message::{PushPull, StreamMessage};

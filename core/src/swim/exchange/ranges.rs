@@ -14,7 +14,7 @@ use rand::RngExt;
 use super::full_list::{self, listed, wire_node};
 use crate::swim::failure::Failure;
 use crate::swim::members::{Members, Record};
-use crate::swim::questions::Exchange;
+use crate::swim::pending::Exchange;
 use crate::swim::range_request::{List, Request};
 use crate::swim::{Context, encoded};
 use crate::wire::contents::{Contents, Layout, Subject, Summary};

@@ -11,7 +11,7 @@ use tracing::debug;
 
 use super::{full_list, ranges};
 use crate::swim::members::{Facts, Members, NodeId, Record, State};
-use crate::swim::questions::Exchange;
+use crate::swim::pending::Exchange;
 use crate::swim::{Context, SyncReason};
 
 /// Selects the peer of a push/pull.

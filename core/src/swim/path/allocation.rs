@@ -13,7 +13,7 @@ use tracing::{error, info, warn};
 use super::server::{encode_guest_message, send_guest_message};
 use super::tunnel::Tunnel;
 use crate::addr::RawAddr;
-use crate::swim::questions::{Exchange, Purpose};
+use crate::swim::pending::{Exchange, Purpose};
 use crate::swim::{Context, PeerError, encoded};
 use crate::time::Time;
 use crate::timers::Backoff;

@@ -27,7 +27,7 @@ use crate::hash::stable_hash;
 use crate::swim::delegate::{ExchangeId, StreamId};
 use crate::swim::exchange::scheduler::{Peer, sync};
 use crate::swim::members::{Members, Record, State};
-use crate::swim::questions::{Exchange, Questions};
+use crate::swim::pending::{Exchange, Questions};
 use crate::swim::timers::Timer;
 use crate::swim::{Context, SyncReason, encoded};
 use crate::time::Time;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::addr::RawAddr;
 use crate::swim::delegate::StreamId;
-use crate::swim::questions::Exchange;
+use crate::swim::pending::Exchange;
 use crate::swim::timers::Timer;
 use crate::swim::{Context, encoded};
 use crate::wire::ext::{DialBack, GuestMessage};

@@ -10,7 +10,7 @@ use crate::swim::detector::Detector;
 use crate::swim::exchange::push_pull;
 use crate::swim::failure::Failure;
 use crate::swim::members::Members;
-use crate::swim::questions::{Exchange, Purpose};
+use crate::swim::pending::{Exchange, Purpose};
 use crate::swim::timers::Timer;
 use crate::wire::ext::GuestMessage;
 use crate::wire::message::{Ack, Message, StreamMessage};

@@ -25,7 +25,7 @@ use super::failure::Cause;
 use super::liveness::Liveness;
 use super::local_health::slowness::OVERLOAD_INTERVAL;
 use super::members::{Facts, NodeId, State};
-use super::questions::{Purpose, StreamPingResult};
+use super::pending::{Purpose, StreamPingResult};
 use super::timers::Timer;
 use super::view::View;
 use crate::swim::exchange::scheduler::{Peer, sync};

@@ -15,7 +15,7 @@ use rand::RngExt;
 use crate::swim::Context;
 use crate::swim::gossip::queue::Subject;
 use crate::swim::members::{Members, NodeId, State};
-use crate::swim::questions::Purpose;
+use crate::swim::pending::Purpose;
 use crate::swim::timers::Timer;
 use crate::swim::view::View;
 use crate::time::Time;

@@ -13,7 +13,7 @@ use std::time::Duration;
 use crate::swim::Context;
 use crate::swim::gossip::repair::events_differ;
 use crate::swim::members::Facts;
-use crate::swim::questions::Purpose;
+use crate::swim::pending::Purpose;
 use crate::swim::view::View;
 use crate::time::Time;
 use crate::wire::message::Ack;

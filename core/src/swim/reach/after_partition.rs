@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use crate::swim::Context;
 use crate::swim::members::{Facts, Members, NodeId, State};
-use crate::swim::questions::Purpose;
+use crate::swim::pending::Purpose;
 use crate::swim::reach::after_failure::Returns;
 use crate::swim::timers::Timer;
 use crate::swim::view::View;

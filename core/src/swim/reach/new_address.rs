@@ -21,7 +21,7 @@ use tracing::{error, info};
 
 use crate::bounds::MAX_LOOKS;
 use crate::swim::members::{Facts, Members, NodeId, Record, State};
-use crate::swim::questions::Purpose;
+use crate::swim::pending::Purpose;
 use crate::swim::timers::Timer;
 use crate::swim::view::View;
 use crate::swim::{Context, PeerError, encoded};

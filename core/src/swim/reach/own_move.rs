@@ -22,7 +22,7 @@ use std::time::Duration;
 use crate::bounds::MAX_PARALLEL_JOINS;
 use crate::swim::gossip::packet::PacketBuilder;
 use crate::swim::members::{Facts, Members, Record, State};
-use crate::swim::questions::{Exchange, Purpose};
+use crate::swim::pending::{Exchange, Purpose};
 use crate::swim::timers::Timer;
 use crate::swim::{Context, encoded};
 use crate::time::Time;

@@ -29,7 +29,7 @@ use tracing::{debug, info};
 use crate::bounds::MAX_WITNESSES;
 use crate::swim::failure::Cause;
 use crate::swim::members::{Facts, Members, NodeId, Record, State};
-use crate::swim::questions::{Purpose, StreamPingResult};
+use crate::swim::pending::{Purpose, StreamPingResult};
 use crate::swim::sites::fast_time::FastTime;
 use crate::swim::suspects::checkers::Checkers;
 use crate::swim::suspects::suspicion::{Check, ControlPings, Evidence, IndirectProbe, Refusals, Suspicion};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::swim::SyncReason;
 use crate::swim::exchange::scheduler::{Peer, sync};
 use crate::swim::members::State;
-use crate::swim::questions::Exchange;
+use crate::swim::pending::Exchange;
 use crate::swim::test_node::*;
 use crate::swim::timers::Timer;
 use crate::wire::message::Message;

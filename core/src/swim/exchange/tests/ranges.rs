@@ -6,7 +6,7 @@ use crate::swim::delegate::JoinId;
 use crate::swim::exchange::ranges::{are_worthwhile, request};
 use crate::swim::exchange::scheduler::{Peer, sync};
 use crate::swim::members::{Record, State};
-use crate::swim::questions::Exchange;
+use crate::swim::pending::Exchange;
 use crate::swim::test_node::*;
 use crate::swim::{SyncReason, encoded};
 use crate::wire::contents::{Contents, Layout, Subject};

@@ -17,7 +17,7 @@ use super::candidates::Candidates;
 use super::survey::{GATEWAYS_MAX, Survey};
 use crate::swim::path::client::Home;
 use crate::swim::path::dial_back::{self, DIAL_TIMEOUT};
-use crate::swim::questions::{Exchange, Purpose};
+use crate::swim::pending::{Exchange, Purpose};
 use crate::swim::{Context, Egress, encoded};
 use crate::time::Time;
 use crate::wire::ext::DialBack;

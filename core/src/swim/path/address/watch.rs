@@ -16,7 +16,7 @@ use rand::seq::IteratorRandom;
 use crate::swim::Context;
 use crate::swim::exchange::joins::empty_state;
 use crate::swim::members::{Facts, Members};
-use crate::swim::questions::{Exchange, Purpose};
+use crate::swim::pending::{Exchange, Purpose};
 use crate::time::Time;
 use crate::wire::{GATEWAY, GUEST, has_tag};
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::swim::Context;
-use crate::swim::questions::Purpose;
+use crate::swim::pending::Purpose;
 use crate::swim::timers::Timer;
 use crate::time::Time;
 

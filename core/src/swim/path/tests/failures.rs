@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::network::{Network, Service};
 use crate::swim::members::{Record, State};
-use crate::swim::questions::Purpose;
+use crate::swim::pending::Purpose;
 use crate::swim::test_node::*;
 use crate::swim::timers::Timer;
 use crate::wire::ext::{GuestMessage, Visit};

@@ -10,7 +10,7 @@ use crate::addr::RawAddr;
 use crate::swim::failure::Cause;
 use crate::swim::members::{Record, State};
 use crate::swim::path::address::{LocalAddress, Reach};
-use crate::swim::questions::Purpose;
+use crate::swim::pending::Purpose;
 use crate::swim::test_node::*;
 use crate::swim::{Egress, PathTest, SyncReason};
 use crate::time::Time;

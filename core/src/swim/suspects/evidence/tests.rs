@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::swim::Swim;
 use crate::swim::failure::Failure;
 use crate::swim::liveness::Liveness;
-use crate::swim::questions::Exchange;
+use crate::swim::pending::Exchange;
 use crate::swim::suspects::evidence::*;
 use crate::swim::testing::{Lab, alive, start};
 use crate::wire::message::{Ack, Message, Nack, Ping, StreamMessage};

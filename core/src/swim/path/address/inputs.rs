@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::candidates::FAILOVER_GRACE;
 use super::check::Evidence;
-use super::holds::HoldDowns;
+use super::hold_down::HoldDowns;
 use super::retest::Retest;
 use super::survey::{Survey, is_from_other_cluster};
 use super::transition::{Reason, own_incarnation};
