@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::task::JoinHandle;
 
 use crate::driver::{Driver, DriverConfig, Handle, Sockets, StopReason};
-use crate::hosts::{Hosts, Identity};
+use crate::host_keys::{Hosts, Identity};
 use crate::problem::Problem;
 use crate::seeds::{Resolve, Seeker};
 

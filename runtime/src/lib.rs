@@ -7,12 +7,12 @@ pub mod build;
 pub mod clock;
 pub mod driver;
 pub mod go;
-pub mod hosts;
+pub mod host_keys;
 pub mod instance;
+pub mod log_throttle;
 #[cfg(test)]
 mod logged;
 pub mod members;
-pub mod pace;
 pub mod problem;
 pub mod queue;
 pub mod seeds;

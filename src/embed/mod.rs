@@ -22,7 +22,7 @@ use std::sync::{Arc, Mutex};
 
 use fyrd_core::serf::{self, Command, Tags};
 use fyrd_core::time::Time;
-use fyrd_runtime::members::outlook::User;
+use fyrd_runtime::members::list_trust::User;
 use fyrd_runtime::members::reserved::ADDRESS_TAGS;
 use tokio::sync::{mpsc, oneshot};
 

@@ -24,7 +24,7 @@ use fyrd_runtime::clock;
 use fyrd_runtime::driver::{
     DriverConfig, Handle, LinkScope, MissingAddressPolicy, Node, Sockets, StopReason,
 };
-use fyrd_runtime::hosts::{self, Hosts};
+use fyrd_runtime::host_keys::{self, Hosts};
 use fyrd_runtime::instance::Instance;
 use fyrd_runtime::members::reserved::ADDRESS_TAGS;
 use fyrd_runtime::problem::Problem;
@@ -323,7 +323,7 @@ async fn follow(
                 hosts.note_members(*kind, members);
             }
             let uptime = clock::now().since(start);
-            match hosts::answer(event, &driver, hosts.as_ref(), None, uptime) {
+            match host_keys::answer(event, &driver, hosts.as_ref(), None, uptime) {
                 Some(answer) => {
                     tokio::spawn(answer);
                 }

@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 
 use super::{Member, Members};
 use fyrd_runtime::driver::{Handle, Node, Stopped};
-use fyrd_runtime::members::outlook::Search;
+use fyrd_runtime::members::list_trust::Search;
 use fyrd_runtime::members::reached;
 use fyrd_runtime::queue::{self, Receiver, Sender};
 

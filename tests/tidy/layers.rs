@@ -37,7 +37,7 @@ const ORDER: &[&str] = &[
     "fyrd_sim",
     "fyrd_runtime::instance",
     "fyrd_runtime::seeds",
-    "fyrd_runtime::hosts",
+    "fyrd_runtime::host_keys",
     "fyrd_runtime::driver",
     "fyrd_runtime::snapshot",
     "fyrd_runtime::members",

@@ -22,8 +22,8 @@ use fyrd_core::serf::{Event, INTERNAL_PREFIX, MemberEventKind};
 use fyrd_core::swim::profile::SerfProfile;
 use fyrd_core::time::Time;
 use fyrd_core::wire::RING_EVENTS_MAX;
-use fyrd_runtime::hosts;
-use fyrd_runtime::members::outlook::User;
+use fyrd_runtime::host_keys;
+use fyrd_runtime::members::list_trust::User;
 use fyrd_runtime::snapshot::{Run, RunId};
 
 /// The capacity of the loop's event queue. The loop cannot run during a push/pull, so the queue holds all
@@ -175,7 +175,7 @@ impl EventLoop {
         let agent = &self.agent.0;
         let config = agent.config_fingerprint.get();
         let uptime = agent.uptime();
-        hosts::answer(event, &agent.driver, agent.hosts.as_ref(), Some(config), uptime)
+        host_keys::answer(event, &agent.driver, agent.hosts.as_ref(), Some(config), uptime)
     }
 
     async fn dispatch_due_events(&mut self, now: Time) {

@@ -38,7 +38,7 @@ use crate::secret::Secret;
 use fyrd_core::serf::{Answer, Command, QueryParams};
 use fyrd_core::time::Time;
 use fyrd_runtime::driver::{CommandError, Handle, QueryAnswers, Stopped};
-use fyrd_runtime::hosts::Hosts;
+use fyrd_runtime::host_keys::Hosts;
 use fyrd_runtime::members::sites::Sites;
 use fyrd_runtime::problem::Problem;
 

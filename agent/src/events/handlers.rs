@@ -49,7 +49,7 @@ use crate::scripts::environment::RpcAccess;
 use fyrd_core::serf::{Event, Member, MemberEventKind, NoAnswer, Tags};
 use fyrd_core::time::Time;
 use fyrd_runtime::driver::Handle;
-use fyrd_runtime::pace::Pace;
+use fyrd_runtime::log_throttle::LogThrottle;
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::snapshot::HandlerId;
 use leave::LeaveProgress;
@@ -164,7 +164,7 @@ struct Handler {
     unsent: Cell<u64>,
     failing_since: Cell<Option<Time>>,
     last_failure: RefCell<Option<(Time, String)>>,
-    drop_log_throttle: Pace,
+    drop_log_throttle: LogThrottle,
     /// True if events were dropped since the last log line with their count.
     has_unlogged_drops: Cell<bool>,
     /// The once jobs that are not in the handler's queue. A reload passes them on to the handler with the
@@ -577,7 +577,7 @@ impl Handler {
             unsent: Cell::default(),
             failing_since: Cell::default(),
             last_failure: RefCell::default(),
-            drop_log_throttle: Pace::new(DROP_LOG_INTERVAL),
+            drop_log_throttle: LogThrottle::new(DROP_LOG_INTERVAL),
             has_unlogged_drops: Cell::default(),
             ownership: RefCell::new(ownership),
         }

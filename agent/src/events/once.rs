@@ -17,7 +17,7 @@ use fyrd_core::serf::{Event, Member, MemberEventKind, MemberStatus};
 use fyrd_core::time::Time;
 use fyrd_runtime::driver::Handle;
 use fyrd_runtime::members::counted;
-use fyrd_runtime::members::outlook::User;
+use fyrd_runtime::members::list_trust::User;
 use fyrd_runtime::members::owner::{self, Candidate, Quorum};
 
 /// Members that join within this time of each other count as having joined together, and cannot own the jobs

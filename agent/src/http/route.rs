@@ -24,8 +24,8 @@ use super::statistics::Statistics;
 use super::{Backend, metrics, page, states, text_format};
 use crate::events::source::View;
 use fyrd_core::duration;
+use fyrd_runtime::log_throttle::LogThrottle;
 use fyrd_runtime::members::owner::{Candidate, Quorum, owner};
-use fyrd_runtime::pace::Pace;
 
 /// The maximum time that a client may wait for a change of the list of members.
 const HTTP_WAIT: Duration = Duration::from_secs(300);
@@ -45,7 +45,7 @@ pub(super) struct Shared<B> {
     /// Limits the number of event streams and of requests that wait for a change.
     pub(super) waiting: Arc<Semaphore>,
     /// Limits the log's warnings about members that cannot be scrape targets.
-    pub(super) warnings: Pace,
+    pub(super) warnings: LogThrottle,
 }
 
 impl<B> Shared<B> {

@@ -21,7 +21,7 @@ use super::gate::Gate;
 use super::route::{self, Shared};
 use crate::listen::{self, Connection, Listener, Slot, Slots};
 use fyrd_runtime::driver::ACCEPT_ERROR_BACKOFF;
-use fyrd_runtime::pace::Pace;
+use fyrd_runtime::log_throttle::LogThrottle;
 
 /// The maximum number of HTTP connections at a time. Each costs some 20 KiB of buffers, and scrapers and balancers need
 /// a handful.
@@ -59,7 +59,7 @@ pub async fn serve<B: Backend>(listener: Listener, backend: B, gate: Gate) {
         gate,
         feed,
         waiting: Arc::new(Semaphore::new(HTTP_WAITING_MAX)),
-        warnings: Pace::new(WARNINGS),
+        warnings: LogThrottle::new(WARNINGS),
     });
     let log = |line: &str| warn!(target: "agent.http", "{line}");
     let slots = Slots::new(HTTP_CONNECTIONS_MAX, "HTTP client", "", log);

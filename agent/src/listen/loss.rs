@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use tracing::warn;
 
-use fyrd_runtime::pace::Pace;
+use fyrd_runtime::log_throttle::LogThrottle;
 
 /// The minimum time between two log lines about the losses of one client.
 const RPC_LOSS_REPORT: Duration = Duration::from_secs(10);
@@ -21,7 +21,7 @@ pub(crate) struct Loss {
     /// Writes the log line in the name of the component that has the losses.
     log: fn(&str),
     untold: Cell<u64>,
-    told: Pace,
+    told: LogThrottle,
 }
 
 impl Loss {
@@ -35,7 +35,7 @@ impl Loss {
             text,
             log,
             untold: Cell::new(0),
-            told: Pace::new(RPC_LOSS_REPORT),
+            told: LogThrottle::new(RPC_LOSS_REPORT),
         }
     }
 

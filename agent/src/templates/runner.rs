@@ -36,7 +36,7 @@ use fyrd_core::serf::Event;
 use fyrd_core::time::Time;
 use fyrd_keys::text;
 use fyrd_runtime::clock;
-use fyrd_runtime::pace::Pace;
+use fyrd_runtime::log_throttle::LogThrottle;
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::queue::Next;
 
@@ -192,7 +192,7 @@ impl Templates {
             version: None,
             written: self.written.clone(),
             others: self.written.subscribe(),
-            repeats: Pace::new(REPEAT),
+            repeats: LogThrottle::new(REPEAT),
             busy: Some(Busy::new(&common)),
             common,
             taken: Cell::default(),
@@ -236,7 +236,7 @@ struct Task<S> {
     written: watch::Sender<u64>,
     /// Notifies this task when another task writes a file.
     others: watch::Receiver<u64>,
-    repeats: Pace,
+    repeats: LogThrottle,
     /// The command, which other templates may share.
     common: Rc<Common>,
     /// Exists while this task is about to write its file. The shared command waits until then.

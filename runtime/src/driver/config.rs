@@ -10,7 +10,7 @@ use super::LinkScope;
 use crate::address::{self, NO_PRIVATE_ADDRESS, local::Scope};
 use crate::clock;
 use crate::go;
-use crate::members::outlook::Search;
+use crate::members::list_trust::Search;
 use crate::problem::Problem;
 use crate::snapshot::{Recorder, Restored};
 use fyrd_core::addr::{RawAddr, is_private};

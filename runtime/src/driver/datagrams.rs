@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::net::UdpSocket;
 
-use super::ledger::{NetworkStats, increment};
+use super::counters::{NetworkStats, increment};
 use super::sockets::{LinkScope, is_per_datagram_error, to_socket_family, unmap_ipv4};
 use super::source::SourceAddresses;
 use crate::clock;

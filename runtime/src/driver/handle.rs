@@ -11,11 +11,11 @@ use tokio::time::timeout;
 use tracing::debug;
 
 use super::callers::{self, PingResultSender, QueryAnswers, QueryReplySender};
-use super::key_news::{KEY_UPDATE_QUEUE_LEN, KeyUpdate};
+use super::counters::{DriverCounters, NetworkStats, Traffic};
+use super::key_events::{KEY_UPDATE_QUEUE_LEN, KeyUpdate};
 use super::keyring::{KeyRequest, KeyStore, LocalKeysResult};
-use super::ledger::{DriverCounters, NetworkStats, Traffic};
 use super::{Node, OwnAddress};
-use crate::members::outlook::{Outlook, Search};
+use crate::members::list_trust::{ListTrust, Search};
 use crate::members::probe_timing::ProbeTiming;
 use crate::members::report::Report;
 use crate::queue;
@@ -221,9 +221,9 @@ impl Handle {
     pub async fn read_outlook<T: Send + 'static>(
         &self,
         look: impl FnOnce(&Node) -> T + Send + 'static,
-    ) -> Result<(Outlook, T), Stopped> {
+    ) -> Result<(ListTrust, T), Stopped> {
         let search = Arc::clone(&self.peer_search);
-        self.read(move |node| (search.outlook(node), look(node))).await
+        self.read(move |node| (search.list_trust(node), look(node))).await
     }
 
     /// The state that tracks whether the node has reached another member since the start.

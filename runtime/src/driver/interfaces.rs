@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
 
-use super::ledger::increment;
+use super::counters::increment;
 use super::{Driver, Sockets};
 use crate::address::local::{Scope, source_towards};
 use crate::clock;

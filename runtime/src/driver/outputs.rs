@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tracing::{error, warn};
 
-use super::ledger::increment;
+use super::counters::increment;
 use super::{Driver, OwnAddress, QueryReply, StopReason};
 use crate::{clock, go, queue};
 use fyrd_core::endpoint::{Link, LinkEvent, Output, Rejection};

@@ -19,9 +19,9 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::gate::{Eviction, StreamAuthHandle, StreamLimiter, StreamPermit, record_eviction};
-use super::ledger::{NetworkStats, increment};
+use super::counters::{NetworkStats, increment};
 use super::sockets::{LinkScope, unmap_ipv4};
+use super::stream_limits::{Eviction, StreamAuthHandle, StreamLimiter, StreamPermit, record_eviction};
 use super::tunnels::{InboundTunnel, TunnelEvent};
 use crate::address::DEFAULT_PORT;
 use crate::go;
@@ -549,7 +549,7 @@ async fn read_message(
 
 #[cfg(test)]
 mod tests {
-    use super::super::gate::Limits;
+    use super::super::stream_limits::Limits;
     use super::*;
     use fyrd_core::endpoint::{Config, Endpoint};
     use fyrd_core::node::NodeConfig;

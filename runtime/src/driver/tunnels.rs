@@ -14,9 +14,9 @@ use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::timeout;
 
-use super::gate::{Eviction, StreamPermit, record_eviction};
-use super::ledger::{NetworkStats, increment};
+use super::counters::{NetworkStats, increment};
 use super::sockets::LinkScope;
+use super::stream_limits::{Eviction, StreamPermit, record_eviction};
 use fyrd_core::endpoint::TunnelId;
 
 /// The capacity of a tunnel's send queue. Further datagrams are dropped, because gossip is redundant.

@@ -1,7 +1,7 @@
 //! Facts that follow from the members' tags: which members are ready for work, which member owns a job, and
 //! at which port a member serves.
 
-pub mod outlook;
+pub mod list_trust;
 pub mod owner;
 pub mod probe_timing;
 pub mod reach;

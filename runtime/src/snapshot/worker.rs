@@ -19,7 +19,7 @@ use super::image::Owner;
 use super::import::{self, Prepared};
 use super::mailbox::{Mailbox, PendingWrite, Task};
 use crate::clock;
-use crate::pace::Pace;
+use crate::log_throttle::LogThrottle;
 use fyrd_core::node::memory::Marks;
 use fyrd_core::time::Time;
 
@@ -115,7 +115,7 @@ pub(super) struct Worker {
     check_files_at: Instant,
     /// The offset between the wall clock and the monotonic clock at the last check, to detect a clock step.
     clock_offset: i64,
-    failure_log_limit: Pace,
+    failure_log_limit: LogThrottle,
     // Declared before `progress`, so that the lock is released before the recorder sees that the thread has
     // ended.
     directory: Option<SnapshotDirectory>,
@@ -144,7 +144,7 @@ impl Worker {
             flush_at: now,
             check_files_at: now + FILE_CHECK_INTERVAL,
             clock_offset: clock::offset(),
-            failure_log_limit: Pace::new(FAILURE_LOG_INTERVAL),
+            failure_log_limit: LogThrottle::new(FAILURE_LOG_INTERVAL),
             directory,
             progress,
         };

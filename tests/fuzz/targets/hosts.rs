@@ -17,7 +17,7 @@ use fyrd_core::wire::ext::Request;
 use fyrd_core::wire::{Message, Query, QueryResponse, SerfMessage};
 use fyrd_keys::{Fingerprint, HostKey, Key, Keyring, KnownHosts, file};
 use fyrd_runtime::driver::{Driver, DriverConfig, Handle, Sockets};
-use fyrd_runtime::hosts::{Hosts, Identity, away};
+use fyrd_runtime::host_keys::{Hosts, Identity, recovery_token};
 use fyrd_runtime::members::report::host_of;
 
 use super::node::local;
@@ -141,10 +141,10 @@ pub fn token(input: &[u8]) {
             ),
         };
         let before = host.keys().await;
-        match away::open(&host.hosts, &host.driver, &text).await {
+        match recovery_token::open(&host.hosts, &host.driver, &text).await {
             Ok(_) => {
                 assert!(
-                    mode % 3 == 2 && away::is_sealed(&text),
+                    mode % 3 == 2 && recovery_token::is_sealed(&text),
                     "a token without a key is accepted"
                 );
                 assert_eq!(host.keys().await.len(), 1, "an old key is left");

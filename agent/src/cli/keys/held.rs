@@ -9,7 +9,7 @@ use super::names::join_names;
 use crate::cli::Terminal;
 use crate::go::printable::word;
 use fyrd_core::serf::keyring::HOLDS_BACK;
-pub(super) use fyrd_runtime::hosts::is_fingerprint;
+pub(super) use fyrd_runtime::host_keys::is_fingerprint;
 
 /// A key of an unfinished rotation, which members list only by fingerprint.
 #[derive(Debug, PartialEq, Eq, Serialize)]

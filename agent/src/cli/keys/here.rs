@@ -14,7 +14,7 @@ use crate::go;
 use crate::rpc::client::Client;
 use crate::rpc::stats;
 use crate::rpc::types::{OwnKeyReport, OwnKeysRequest};
-use fyrd_runtime::hosts::away;
+use fyrd_runtime::host_keys::recovery_token;
 use fyrd_runtime::problem::Problem;
 
 const SUBCOMMANDS: &[&str] = &["install", "use", "remove", "list"];
@@ -88,7 +88,7 @@ fn build_request(
         return Err(Failure::Usage(Some("Too many command line arguments.")));
     }
     let change = match verb {
-        "install" if away::is_sealed(&key) => "open",
+        "install" if recovery_token::is_sealed(&key) => "open",
         "remove" if words.len() > 1 => "withdraw",
         verb => verb,
     };
@@ -111,7 +111,7 @@ fn read_key(input: impl Read) -> Result<Zeroizing<String>, Problem> {
         );
     }
     let text = Text::decode(&bytes);
-    if away::is_sealed(text.as_str()) {
+    if recovery_token::is_sealed(text.as_str()) {
         return Ok(Zeroizing::new(text.as_str().to_owned()));
     }
     match text.entries().as_slice() {

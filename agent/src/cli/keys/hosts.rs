@@ -12,7 +12,7 @@ use crate::go;
 use crate::go::printable::word;
 use crate::rpc::client::Client;
 use crate::rpc::types::{HostReport, HostsRequest, HostsResponse, Member, RotateAction};
-use fyrd_runtime::hosts::Exclusion;
+use fyrd_runtime::host_keys::Exclusion;
 
 /// How many days ago a theft is assumed to have happened if `-since` is not given. A host whose key was first
 /// seen since then may belong to the thief.

@@ -12,7 +12,7 @@ use crate::cli::{Failure, Terminal, rpc, table};
 use crate::rpc::client::Client;
 use crate::rpc::types::{HostReport, HostsRequest, Member};
 use fyrd_core::serf::tags::{GATEWAY, GUEST};
-use fyrd_runtime::hosts::Exclusion;
+use fyrd_runtime::host_keys::Exclusion;
 use fyrd_runtime::problem::Problem;
 
 /// The maximum number of hosts that the table shows in each category. One further row counts the rest.

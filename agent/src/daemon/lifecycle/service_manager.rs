@@ -11,7 +11,7 @@ use crate::daemon::Agent;
 use crate::go::printable;
 use fyrd_core::serf::Tags;
 use fyrd_runtime::driver::Handle;
-use fyrd_runtime::members::outlook::User;
+use fyrd_runtime::members::list_trust::User;
 use fyrd_runtime::members::ready::{DRAIN, is_drained};
 
 /// The status text of a running agent that has no problems.

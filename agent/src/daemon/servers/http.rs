@@ -13,7 +13,7 @@ use fyrd_core::node::Node;
 use fyrd_runtime::address;
 use fyrd_runtime::clock;
 use fyrd_runtime::driver::KEY_USAGE_LIMIT;
-use fyrd_runtime::members::outlook::User;
+use fyrd_runtime::members::list_trust::User;
 use fyrd_runtime::members::ready::{Reason, is_drained};
 use fyrd_runtime::problem::Problem;
 

@@ -8,7 +8,7 @@ use crate::events::source::{ListTrust, MemberDetails, MemberSource, View};
 use fyrd_core::node::Node;
 use fyrd_core::serf::Member;
 use fyrd_runtime::members::inherited;
-use fyrd_runtime::members::outlook::{State, User};
+use fyrd_runtime::members::list_trust::{State, User};
 
 impl MemberSource for Agent {
     async fn view(&self, known: Option<u64>) -> Option<View> {

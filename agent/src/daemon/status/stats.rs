@@ -20,7 +20,7 @@ use fyrd_runtime::clock;
 use fyrd_runtime::driver::{
     DriverCounters, Handle, KEY_USAGE_LIMIT, KeyStatus, KeySummary, ROTATE_KEY_ADVICE,
 };
-use fyrd_runtime::members::outlook::{self, User};
+use fyrd_runtime::members::list_trust::{self, User};
 use fyrd_runtime::members::reach;
 use fyrd_runtime::members::ready::is_drained;
 use fyrd_runtime::snapshot::{State, Status};
@@ -100,7 +100,7 @@ pub(crate) async fn collect(agent: &AgentState) -> Pairs<&'static str, Group> {
     if !doubts.is_empty() {
         add_alone(stats::DOUBTS, doubts.join("; ").into());
     }
-    if let Some(warning) = outlook.explain(outlook::State::NotRejoined) {
+    if let Some(warning) = outlook.explain(list_trust::State::NotRejoined) {
         add_alone(stats::NOT_REJOINED, warning.into());
     }
     if stats.isolated && reachability.as_ref().and_then(Reachability::obstacle).is_none() {

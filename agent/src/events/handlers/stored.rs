@@ -23,7 +23,7 @@ use crate::events::spec::HandlerSpec;
 use crate::scripts::survivor;
 use fyrd_core::node::Node;
 use fyrd_core::serf::Event;
-use fyrd_runtime::members::outlook::User;
+use fyrd_runtime::members::list_trust::User;
 use fyrd_runtime::members::owner::Quorum;
 use fyrd_runtime::snapshot::{
     Backlog, Edit, HandlerFacts, HandlerId, Payload, Run, RunId, Stage, State, Watch,

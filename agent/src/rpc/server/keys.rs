@@ -16,8 +16,8 @@ use fyrd_core::rotation::Change;
 use fyrd_core::serf::KeyReport;
 use fyrd_core::serf::keyring::{KeyBytes, KeyOp, KeyText, key_verdict};
 use fyrd_runtime::driver::LocalKey;
-use fyrd_runtime::hosts::is_fingerprint;
-use fyrd_runtime::hosts::lead::Rotation;
+use fyrd_runtime::host_keys::is_fingerprint;
+use fyrd_runtime::host_keys::lead::Rotation;
 use fyrd_runtime::problem::Problem;
 
 /// Installs, uses or removes a key.

@@ -43,7 +43,7 @@ use fyrd_core::serf::keyring::{KeyBytes, KeyOp};
 use fyrd_core::serf::{self, KeyReport, QueryKey, QueryParams, Tags};
 use fyrd_core::wire::WireCoordinate;
 use fyrd_runtime::driver::{LocalKey, QueryAnswers};
-use fyrd_runtime::hosts::lead::Rotation;
+use fyrd_runtime::host_keys::lead::Rotation;
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::seeds::Joined;
 

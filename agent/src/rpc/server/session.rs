@@ -23,7 +23,7 @@ use crate::rpc::types::{
 };
 use fyrd_core::serf::Member;
 use fyrd_core::serf::keyring::KeyOp;
-use fyrd_runtime::hosts::lead::Rotation;
+use fyrd_runtime::host_keys::lead::Rotation;
 use fyrd_runtime::problem::Problem;
 
 /// The next step after a request.

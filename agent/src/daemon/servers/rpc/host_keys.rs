@@ -1,7 +1,7 @@
 //! The RPC command `hosts`: lists and changes host keys, and makes recovery tokens.
 
 use crate::rpc::types::{HostReport, HostsRequest, HostsResponse};
-use fyrd_runtime::hosts::{Exclusion, Hosts, ListedHost, away};
+use fyrd_runtime::host_keys::{Exclusion, Hosts, ListedHost, recovery_token};
 use fyrd_runtime::problem::Problem;
 
 /// Handles a `hosts` request. `address` is the gossip address of this agent.
@@ -24,7 +24,7 @@ pub(super) async fn handle_request(
     let tokens = if request.tokens.is_empty() {
         Default::default()
     } else {
-        away::tokens(hosts, address, request.tokens).await?
+        recovery_token::tokens(hosts, address, request.tokens).await?
     };
     let exclusion = Exclusion {
         without: request.without.into_iter().collect(),

@@ -32,8 +32,8 @@ use fyrd_core::swim::measures::Tally;
 use fyrd_core::wire::WireCoordinate;
 use fyrd_runtime::clock;
 use fyrd_runtime::driver::{LocalKey, QueryAnswers, Stopped};
-use fyrd_runtime::hosts::away;
-use fyrd_runtime::hosts::lead::Rotation;
+use fyrd_runtime::host_keys::lead::Rotation;
+use fyrd_runtime::host_keys::recovery_token;
 use fyrd_runtime::members::sites::count_ready;
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::seeds::Joined;
@@ -229,7 +229,7 @@ impl Backend for Agent {
     async fn open_key(&self, text: &str) -> Result<Vec<LocalKey>, Problem> {
         let hosts = self.0.hosts.as_ref().ok_or(NO_HOST_KEYS)?;
         encryption::require_last_step(&self.0.driver).await?;
-        let member = away::open(hosts, &self.0.driver, text).await?;
+        let member = recovery_token::open(hosts, &self.0.driver, text).await?;
         // Join at once, rather than wait for the next automatic attempt. The result is only logged.
         let agent = self.clone();
         spawn_local(async move { agent.join(vec![member], true).await });

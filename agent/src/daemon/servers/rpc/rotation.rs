@@ -17,8 +17,8 @@ use crate::rpc::types::{
 };
 use fyrd_core::node::Node;
 use fyrd_core::rotation::{Cause, Command, Doubt, Doubts, Plan, Primary, Progress, Stage, Step, Stop};
-use fyrd_runtime::hosts::lead::{ExclusiveOptions, Rotation};
-use fyrd_runtime::hosts::{Exclusion, away};
+use fyrd_runtime::host_keys::lead::{ExclusiveOptions, Rotation};
+use fyrd_runtime::host_keys::{Exclusion, recovery_token};
 use fyrd_runtime::members::report::field_of;
 use fyrd_runtime::problem::Problem;
 
@@ -136,7 +136,8 @@ pub(super) async fn run_client_driven_step(
         "seal" => {
             let leading = slot.as_ref().ok_or(NOT_STARTED)?.leading()?;
             answer.texts =
-                away::seal(hosts, leading, &driver.address().announced.to_string(), members).await?;
+                recovery_token::seal(hosts, leading, &driver.address().announced.to_string(), members)
+                    .await?;
             return Ok(answer);
         }
         step => Step::parse(step).ok_or_else(|| format!("unknown rotation step '{step}'"))?,

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use fyrd_keys::Keyring;
 
-use crate::pace::Pace;
+use crate::log_throttle::LogThrottle;
 use fyrd_core::swim::measures::Tally;
 
 /// The number of packets that the whole cluster may encrypt with one key before the agent recommends a
@@ -98,7 +98,7 @@ pub(super) struct NetworkStats {
     /// The estimated number of packets that the whole cluster has encrypted with that key since the start.
     pub(super) cluster_key_usage: AtomicU64,
     /// Rate-limits the log lines about packets with another cluster's label.
-    other_cluster_log_limit: Mutex<Pace>,
+    other_cluster_log_limit: Mutex<LogThrottle>,
     traffic: Mutex<Traffic>,
     /// The hosts whose packets or streams were rejected, with the time of the last rejection.
     last_rejections: Mutex<BTreeMap<IpAddr, Instant>>,
@@ -136,7 +136,7 @@ impl NetworkStats {
             counters: Counters::default(),
             local_key_usage: AtomicU64::new(0),
             cluster_key_usage: AtomicU64::new(0),
-            other_cluster_log_limit: Mutex::new(Pace::new(OTHER_CLUSTER_LOG_INTERVAL)),
+            other_cluster_log_limit: Mutex::new(LogThrottle::new(OTHER_CLUSTER_LOG_INTERVAL)),
             traffic: Mutex::default(),
             last_rejections: Mutex::default(),
         }

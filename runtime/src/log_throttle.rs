@@ -5,16 +5,16 @@ use std::time::{Duration, Instant};
 
 /// Decides whether the next log line is allowed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Pace {
+pub struct LogThrottle {
     every: Duration,
     next: Cell<Option<Instant>>,
 }
 
-impl Pace {
+impl LogThrottle {
     /// Creates a pace that allows one line in each interval.
-    pub fn new(every: Duration) -> Pace {
+    pub fn new(every: Duration) -> LogThrottle {
         let next = Cell::new(None);
-        Pace { every, next }
+        LogThrottle { every, next }
     }
 
     /// Returns true if a line may be logged at `now`. The interval then starts again.

@@ -38,13 +38,13 @@ pub fn is_sealed(text: &str) -> bool {
 
 /// A token for one host.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Letter {
+struct RecoveryToken {
     from: String,
     to: String,
     sealed: Vec<u8>,
 }
 
-impl Letter {
+impl RecoveryToken {
     fn to_text(&self) -> String {
         let rest = [self.from.as_bytes(), self.to.as_bytes(), &self.sealed].join(&0);
         let sum = crc32fast::hash(&rest).to_be_bytes();
@@ -60,13 +60,13 @@ impl Letter {
     }
 
     /// Reads all tokens in a mail. A damaged one is `None`.
-    fn parse_all(mail: &str) -> Vec<Option<Letter>> {
+    fn parse_all(mail: &str) -> Vec<Option<RecoveryToken>> {
         let marked = Regex::new(MARKED).expect("a valid pattern");
         let bodies = marked.captures_iter(mail).filter_map(|found| found.get(1));
-        bodies.map(|body| Letter::parse(body.as_str())).collect()
+        bodies.map(|body| RecoveryToken::parse(body.as_str())).collect()
     }
 
-    fn parse(body: &str) -> Option<Letter> {
+    fn parse(body: &str) -> Option<RecoveryToken> {
         let is_base64 = |letter: &char| letter.is_ascii_alphanumeric() || "+/".contains(*letter);
         let base64: String = body.chars().filter(is_base64).collect();
         let bytes = STANDARD_NO_PAD.decode(base64).ok()?;
@@ -75,7 +75,7 @@ impl Letter {
             return None;
         }
         let mut parts = rest.splitn(3, |byte| *byte == 0).map(<[u8]>::to_vec);
-        Some(Letter {
+        Some(RecoveryToken {
             from: String::from_utf8(parts.next()?).ok()?,
             to: String::from_utf8(parts.next()?).ok()?,
             sealed: parts.next()?,
@@ -185,7 +185,7 @@ fn token(hosts: &Hosts, list: &List, (to, id): (&str, &HostId), content: &str) -
         .find(|entry| entry.is_renewal());
     let pairs = std::iter::once(&*own).chain(missed.and_then(|entry| pair_of(&own, entry.by)));
     let text = |pair: &HostKey| {
-        let mut letter = Letter {
+        let mut letter = RecoveryToken {
             from: hosts.name.clone(),
             to: to.to_owned(),
             sealed: Vec::new(),
@@ -222,7 +222,7 @@ async fn open_as(
     mail: &str,
     change: impl FnOnce(Key) -> Change,
 ) -> Result<String, Problem> {
-    let letters = Letter::parse_all(mail);
+    let letters = RecoveryToken::parse_all(mail);
     let mut problem = None;
     for letter in letters.iter().flatten().filter(|letter| letter.to == hosts.name) {
         match read(hosts, driver, letter).await {
@@ -257,7 +257,7 @@ struct Content {
 }
 
 /// Opens a token, and checks that it replaces the key of this host.
-async fn read(hosts: &Hosts, driver: &Handle, letter: &Letter) -> Result<Content, Problem> {
+async fn read(hosts: &Hosts, driver: &Handle, letter: &RecoveryToken) -> Result<Content, Problem> {
     let from = &letter.from;
     let opened = hosts
         .open_from(from, &letter.context(hosts), &letter.sealed)
@@ -329,8 +329,8 @@ const ANOTHER_TOKEN: &str = "Get a new token with 'fyrd keys token NAME' on a lo
 mod tests {
     use super::*;
 
-    fn letter(to: &str) -> Letter {
-        Letter {
+    fn letter(to: &str) -> RecoveryToken {
+        RecoveryToken {
             from: "alpha".to_owned(),
             to: to.to_owned(),
             sealed: (0..=255).collect(),
@@ -350,10 +350,10 @@ mod tests {
             text.replace("-----END FYRD KEY-----", ""),
             format!("  {}", text.replace('\n', "  \n\n  ")),
         ] {
-            assert_eq!(Letter::parse_all(&mail), [Some(letter.clone())], "{mail}");
+            assert_eq!(RecoveryToken::parse_all(&mail), [Some(letter.clone())], "{mail}");
         }
         let both = format!("{text}\n\nb:\n{}\n", other.to_text());
-        assert_eq!(Letter::parse_all(&both), [Some(letter), Some(other)]);
+        assert_eq!(RecoveryToken::parse_all(&both), [Some(letter), Some(other)]);
     }
 
     #[test]
@@ -369,11 +369,11 @@ mod tests {
             let new = if old == 'A' { "B" } else { "A" };
             let mut damaged = text.clone();
             damaged.replace_range(at..=at, new);
-            assert_eq!(Letter::parse_all(&damaged), [None], "{damaged}");
-            assert_eq!(Letter::parse_all(&text[..at]), [None]);
+            assert_eq!(RecoveryToken::parse_all(&damaged), [None], "{damaged}");
+            assert_eq!(RecoveryToken::parse_all(&text[..at]), [None]);
         }
         assert_eq!(
-            Letter::parse_all("AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8="),
+            RecoveryToken::parse_all("AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8="),
             []
         );
         assert!(!is_sealed("AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8="));

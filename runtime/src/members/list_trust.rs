@@ -1,6 +1,6 @@
 //! Decides whether the member list can be trusted (docs/internals/membership.md#trust-in-the-member-list).
 //!
-//! An [`Outlook`] has the states that the node is in. `State::stops` is the table of who does without the list in each.
+//! An [`ListTrust`] has the states that the node is in. `State::stops` is the table of who does without the list in each.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
@@ -88,12 +88,12 @@ impl State {
 
 /// The states of a node at one moment, each with its explanation.
 #[derive(Debug, Default)]
-pub struct Outlook {
+pub struct ListTrust {
     states: Vec<(State, Reason)>,
     is_first_minute: bool,
 }
 
-impl Outlook {
+impl ListTrust {
     /// The states in which this user does without the list.
     pub fn objections(&self, user: User) -> impl Iterator<Item = &(State, Reason)> {
         self.states.iter().filter(move |(state, _)| {
@@ -154,7 +154,7 @@ impl Search {
     }
 
     /// The states that the node is in now.
-    pub fn outlook(&self, node: &Node) -> Outlook {
+    pub fn list_trust(&self, node: &Node) -> ListTrust {
         let stats = node.stats();
         let is_first_minute = self.is_first_minute();
         let refusal = node.refusal().cloned().map(Reason::Refused);
@@ -182,7 +182,7 @@ impl Search {
         if node.status_of(node.local_name()) != Some(MemberStatus::Alive) {
             states.push((State::Left, Reason::Other("this agent has left or is leaving")));
         }
-        Outlook {
+        ListTrust {
             states,
             is_first_minute,
         }
@@ -262,7 +262,7 @@ mod tests {
             (&[State::Minority, State::Unreachable], &[Dns, Resumed]),
         ] {
             for is_first_minute in [false, true] {
-                let outlook = Outlook {
+                let outlook = ListTrust {
                     states: states.iter().map(|&state| (state, Reason::Other(""))).collect(),
                     is_first_minute,
                 };
@@ -293,7 +293,7 @@ mod tests {
                 ..Search::default()
             };
             let unmet = search.unmet(&stats(has_merged, 1, 0), is_seed, remembers);
-            let outlook = Outlook {
+            let outlook = ListTrust {
                 states: Vec::from_iter(unmet.map(|(state, text)| (state, Reason::Other(text)))),
                 is_first_minute: false,
             };

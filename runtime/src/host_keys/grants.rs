@@ -15,7 +15,7 @@ use tracing::{info, warn};
 use super::list::List;
 use super::statement::{Claim, Entry, Grant, Statement};
 use super::trust::{Basis, Trust};
-use super::{Hosts, away, unix_seconds};
+use super::{Hosts, recovery_token, unix_seconds};
 use crate::problem::Problem;
 use fyrd_core::serf::host_keys::ticket;
 use fyrd_core::serf::{Command, JoinTarget};
@@ -112,12 +112,12 @@ impl Hosts {
         }
         let address = self.driver.read(own_address).await.ok()??;
         info!(target: "agent", "Sending a recovery token for {name}, which has missed a key rotation");
-        away::current_token(self, &list, ring.primary(), &address, (name, &key)).ok()
+        recovery_token::current_token(self, &list, ring.primary(), &address, (name, &key)).ok()
     }
 
     /// Installs a token that was fetched while this host encrypted with the key `replaces`, and joins its sender.
     pub(super) async fn use_fetched(&self, token: &str, replaces: Fingerprint) {
-        let address = match away::open_fetched(self, token, replaces).await {
+        let address = match recovery_token::open_fetched(self, token, replaces).await {
             Ok(address) => address,
             Err(problem) => {
                 warn!(target: "agent", "Failed to install a fetched recovery token: {problem}");

@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::oneshot;
 
-use super::ledger::{NetworkStats, increment};
+use super::counters::{NetworkStats, increment};
 use fyrd_core::node::Node;
 use fyrd_core::serf::Event;
 

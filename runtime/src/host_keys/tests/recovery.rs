@@ -34,12 +34,12 @@ impl Host {
     }
 
     async fn token(&self, name: &str) -> Result<String, Problem> {
-        let tokens = away::tokens(&self.hosts, "", vec![name.to_owned()]).await?;
+        let tokens = recovery_token::tokens(&self.hosts, "", vec![name.to_owned()]).await?;
         Ok(tokens[name].clone())
     }
 
     pub(super) async fn install(&self, token: &str) -> Result<String, Problem> {
-        away::open(&self.hosts, &self.hosts.driver, token).await
+        recovery_token::open(&self.hosts, &self.hosts.driver, token).await
     }
 
     fn has_only(&self, number: u8) -> bool {
@@ -191,7 +191,7 @@ async fn a_token_teaches_retired_keys_and_revocations_but_nothing_else() {
         key(1),
         key(3)
     );
-    let tokens = away::tokens(&a.hosts, &forged, vec!["b".to_owned()])
+    let tokens = recovery_token::tokens(&a.hosts, &forged, vec!["b".to_owned()])
         .await
         .unwrap();
     assert_eq!(b.install(&tokens["b"]).await.unwrap(), "10.0.0.1:7946");

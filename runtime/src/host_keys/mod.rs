@@ -12,7 +12,6 @@
 //! | `trust`, `listing` | which keys are trusted, and what operators see |
 //! | `away`, `grants` | recovery tokens, and who may fetch one |
 
-pub mod away;
 mod delivery;
 mod grants;
 mod identity;
@@ -20,6 +19,7 @@ pub mod lead;
 mod lines;
 mod list;
 mod listing;
+pub mod recovery_token;
 mod requests;
 mod rotation;
 mod statement;

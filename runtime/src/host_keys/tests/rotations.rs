@@ -52,7 +52,8 @@ async fn an_exclusive_rotation_replaces_the_key_and_revokes_the_stolen_host_and_
     let leading = rotation.leading().unwrap();
     assert_eq!(leading.key.cipher(), cluster_key(1).cipher());
     assert!(leading.hosts.keys().eq(["b", "offline"]));
-    let token_for = async |name: &str| away::seal(&a.hosts, leading, "", vec![name.to_owned()]).await;
+    let token_for =
+        async |name: &str| recovery_token::seal(&a.hosts, leading, "", vec![name.to_owned()]).await;
     token_for("thief").await.unwrap_err();
     offline
         .install(&token_for("offline").await.unwrap()["offline"])
