@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::{Map, Value};
 
-use crate::nearest::nearest;
+use crate::suggest::suggest;
 use fyrd_core::duration;
 use fyrd_runtime::problem::Advice;
 
@@ -52,7 +52,7 @@ impl Object {
         let Some(unknown) = object.keys().find(|key| !keys.contains(&key.as_str())) else {
             return Ok(Object(object));
         };
-        let about = match nearest(unknown, keys.iter().copied()) {
+        let about = match suggest(unknown, keys.iter().copied()) {
             Some(meant) => format!("did you mean {meant}?"),
             None => format!("valid keys are {}", keys.join(", ")),
         };

@@ -15,10 +15,10 @@ pub mod listen;
 #[path = "../../runtime/src/logged.rs"]
 mod logged;
 mod look_alike;
-mod nearest;
 mod pattern;
 pub mod rpc;
 mod sandbox;
 pub mod scripts;
 mod secret;
+mod suggest;
 pub mod templates;

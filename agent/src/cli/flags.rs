@@ -10,7 +10,7 @@ use std::io::IsTerminal;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use crate::go;
-use crate::nearest::nearest;
+use crate::suggest::suggest;
 
 /// A boolean flag. It is true when given, and a value must be attached with `=`.
 pub fn boolean(name: &'static str, help: &'static str) -> Arg {
@@ -138,7 +138,7 @@ impl FlagError {
             return self.line();
         };
         let known = command.get_arguments().filter_map(Arg::get_long);
-        Some(match nearest(name, known) {
+        Some(match suggest(name, known) {
             Some(meant) => format!("unknown flag -{name}; did you mean -{meant}?"),
             None => format!("unknown flag -{name}"),
         })

@@ -14,10 +14,11 @@
 //!   host key of an offline host. A *grant* lets that host fetch its token automatically when it returns.
 
 mod action;
+mod exclude;
 mod guard;
-mod held;
-mod here;
+mod held_back;
 mod hosts;
+mod local;
 mod missed;
 mod names;
 mod offline;
@@ -29,7 +30,6 @@ mod restart;
 mod rotate;
 mod survey;
 mod withdraw;
-mod without;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -217,9 +217,9 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
             Action::List { json: true } => list_as_json(terminal, client, flags.is_set("print")).await,
             Action::List { json: false } => list_as_text(terminal, client, flags.is_set("print")).await,
             Action::Rotate(options) => rotate::rotate(terminal, client, &options).await,
-            Action::LockOut(options) => without::rotate(terminal, client, &options).await,
+            Action::LockOut(options) => exclude::rotate(terminal, client, &options).await,
             Action::Hosts { request, json } => hosts::run(terminal, client, request, json).await,
-            Action::Here(request) => here::run(terminal, client, request).await,
+            Action::Here(request) => local::run(terminal, client, request).await,
         }
     })
 }
@@ -423,7 +423,10 @@ async fn list_as_text(
         perform_or_show_partial(terminal, client, KeyOperation::List, &LIST_MESSAGES, show).await?;
     terminal.line(format!("==> {}", LIST_MESSAGES.success));
     show(terminal, &response);
-    held::print_held_back_keys(terminal, &held::extract_from_messages(&mut response.messages));
+    held_back::print_held_back_keys(
+        terminal,
+        &held_back::extract_from_messages(&mut response.messages),
+    );
     for (node, text) in &response.messages {
         terminal.line(format!("{}: {}", word(node), word(text)));
     }
@@ -437,7 +440,7 @@ struct JsonKeys<'a> {
     keys: Vec<JsonKey<'a>>,
     /// The keys of an unfinished rotation, which members have installed but do not reveal.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    held_back: Vec<held::HeldBackKey>,
+    held_back: Vec<held_back::HeldBackKey>,
     /// The number of members that were asked.
     members: i64,
     /// The errors that members reported, by the member's name.
@@ -472,7 +475,7 @@ async fn list_as_json(
     let (mut response, error) = request::send(terminal, client, KeyOperation::List)
         .await
         .map_err(&failed)?;
-    let held_back = held::extract_from_messages(&mut response.messages);
+    let held_back = held_back::extract_from_messages(&mut response.messages);
     let members = client.members().await.map_err(&failed)?;
     let keys = response.keys.iter().flatten().map(|(text, count)| {
         let key = Key::parse(text).ok();

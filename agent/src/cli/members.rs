@@ -15,9 +15,9 @@ use super::flags::Flags;
 use super::info::Format;
 use super::{FAILED, Failure, Terminal, flags, rpc, table};
 use crate::go;
-use crate::nearest::nearest;
 use crate::rpc::client::Client;
 use crate::rpc::types::{Member, MembersFilteredRequest};
+use crate::suggest::suggest;
 use long::LongOrder;
 use screen::Screen;
 
@@ -235,7 +235,7 @@ pub(super) fn hint_at_status(pattern: &str) -> Option<String> {
     {
         return None;
     }
-    let meant = nearest(pattern, STATUSES).map(|status| format!("; did you mean {}?", go::quote(status)));
+    let meant = suggest(pattern, STATUSES).map(|status| format!("; did you mean {}?", go::quote(status)));
     Some(format!(
         "no status matches {} (valid statuses: {}){}",
         go::quote(pattern),

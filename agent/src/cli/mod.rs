@@ -51,7 +51,7 @@ use std::path::Path;
 use clap::{Arg, Command};
 
 use crate::go::{self, printable};
-use crate::nearest::nearest;
+use crate::suggest::suggest;
 use flags::FlagError;
 use fyrd_runtime::problem::Problem;
 pub use terminal::{Terminal, has_pipe};
@@ -220,7 +220,7 @@ impl WrongWord {
 
     fn tell(&self, terminal: &mut Terminal<'_>) {
         let word = go::quote(&self.word);
-        match nearest(&self.word, self.known.iter().copied()) {
+        match suggest(&self.word, self.known.iter().copied()) {
             Some(meant) => correct(&format!("unknown subcommand {word}"), &go::quote(meant), terminal),
             None => terminal.hint(&format!(
                 "unknown subcommand {word}; must be one of {}",
@@ -332,7 +332,7 @@ fn find(name: &OsStr) -> Option<&'static Subcommand> {
 /// Reports an unknown command.
 fn tell_unknown(name: &str, terminal: &mut Terminal<'_>) {
     let definitions = commands();
-    let meant = nearest(
+    let meant = suggest(
         name.trim_start_matches('-'),
         definitions.iter().map(Command::get_name),
     );
@@ -355,7 +355,7 @@ fn tell_unknown(name: &str, terminal: &mut Terminal<'_>) {
 /// Suggests the nearest flag for an unknown one.
 fn correct_flag(error: &FlagError, definition: &Command, terminal: &mut Terminal<'_>) {
     if let FlagError::Unknown(name) = error
-        && let Some(meant) = nearest(name, definition.get_arguments().filter_map(Arg::get_long))
+        && let Some(meant) = suggest(name, definition.get_arguments().filter_map(Arg::get_long))
     {
         correct(&format!("unknown flag -{name}"), &format!("-{meant}"), terminal);
     }

@@ -14,7 +14,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-use super::unfit::Unfit;
+use super::unready_since::UnreadySince;
 use super::{clock, members};
 use crate::events::filter::event_kind_name;
 use crate::events::hub::Subscription;
@@ -78,7 +78,7 @@ pub(super) struct Feed {
     /// The number of the last event.
     news: watch::Sender<u64>,
     /// The time since which each unfit member is unfit.
-    pub(super) unfit: Unfit,
+    pub(super) unready_since: UnreadySince,
 }
 
 #[derive(Debug, Default)]
@@ -99,7 +99,7 @@ impl Feed {
             life: u64::try_from(now.as_millis()).unwrap_or(u64::MAX),
             ring: RefCell::default(),
             news: watch::Sender::new(0),
-            unfit: Unfit::default(),
+            unready_since: UnreadySince::default(),
         }
     }
 
@@ -123,7 +123,8 @@ impl Feed {
     /// Adds an event, unless it is an internal query.
     pub(super) fn take(&self, event: &Event) {
         if let Event::Member { kind, members } = event {
-            self.unfit.note(*kind, members, fyrd_runtime::clock::now());
+            self.unready_since
+                .note(*kind, members, fyrd_runtime::clock::now());
         }
         let name = match event {
             Event::Query { name, .. } if name.starts_with(INTERNAL_PREFIX) => return,

@@ -69,11 +69,11 @@ struct Coordinate {
 }
 
 /// Members with their details as JSON. `details` has an entry for each member, in the same order, and an
-/// entry for the agent itself. `unfit` returns the time since which a live member is unfit for work.
+/// entry for the agent itself. `unready_since` returns the time since which a live member is unfit for work.
 pub(super) fn detailed<'a>(
     members: &'a [Arc<Member>],
     details: &[MemberDetails],
-    unfit: impl Fn(&str) -> Option<Time>,
+    unready_since: impl Fn(&str) -> Option<Time>,
     with_coordinates: bool,
 ) -> Vec<Detailed<'a>> {
     let own = details.last().and_then(|details| details.coordinate);
@@ -88,7 +88,7 @@ pub(super) fn detailed<'a>(
         Detailed {
             member: json(member),
             ready: is_ready(member),
-            since: unfit(&member.name).or(details.since).map(clock::second),
+            since: unready_since(&member.name).or(details.since).map(clock::second),
             // Digits beyond the microsecond are noise.
             rtt: rtt.map(|seconds| (seconds * 1e6).round() / 1e3),
             coordinate: with_coordinates.then_some(coordinate),

@@ -4,11 +4,11 @@
 
 mod statistics;
 
+mod auth;
 mod body;
 mod clock;
 mod events;
 mod feed;
-mod gate;
 mod handlers;
 mod members;
 mod metrics;
@@ -18,9 +18,9 @@ mod route;
 mod server;
 mod states;
 mod text_format;
-mod unfit;
+mod unready_since;
 
-pub use gate::{Gate, is_local};
+pub use auth::{Auth, is_local};
 pub use server::serve;
 pub use statistics::{MemberChanges, Statistics, Totals};
 

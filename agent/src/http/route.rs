@@ -14,10 +14,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 use tracing::warn;
 
+use super::auth::{Auth, Refusal};
 use super::body::Body;
 use super::events::{self, Wanted};
 use super::feed::{Feed, Position};
-use super::gate::{Gate, Refusal};
 use super::members::{self, Filter, ScrapePort};
 use super::params::Params;
 use super::statistics::Statistics;
@@ -40,7 +40,7 @@ const DOUBT: HeaderName = HeaderName::from_static("fyrd-doubt");
 /// The state that all requests share.
 pub(super) struct Shared<B> {
     pub(super) backend: B,
-    pub(super) gate: Gate,
+    pub(super) auth: Auth,
     pub(super) feed: Rc<Feed>,
     /// Limits the number of event streams and of requests that wait for a change.
     pub(super) waiting: Arc<Semaphore>,
@@ -94,7 +94,7 @@ pub(super) async fn answer<B: Backend>(
     request: Request<Incoming>,
     shared: Rc<Shared<B>>,
 ) -> Result<Response<Body>, Infallible> {
-    let reply = match admit(&request, &shared.gate) {
+    let reply = match admit(&request, &shared.auth) {
         Ok(()) => route(&request, &shared).await,
         Err(problem) => Err(problem),
     };
@@ -135,7 +135,7 @@ fn path(uri: &Uri) -> &str {
     }
 }
 
-fn admit(request: &Request<Incoming>, gate: &Gate) -> Result<(), Failure> {
+fn admit(request: &Request<Incoming>, gate: &Auth) -> Result<(), Failure> {
     let method = request.method();
     let is_open = OPEN.contains(&path(request.uri()));
     let reads = method == Method::GET || method == Method::HEAD;
@@ -149,7 +149,7 @@ fn admit(request: &Request<Incoming>, gate: &Gate) -> Result<(), Failure> {
 }
 
 /// Checks that a client may read the cluster's data.
-fn identify(request: &Request<Incoming>, gate: &Gate) -> Result<(), Failure> {
+fn identify(request: &Request<Incoming>, gate: &Auth) -> Result<(), Failure> {
     let headers = request.headers();
     let authorization = headers.get(header::AUTHORIZATION).map(HeaderValue::as_bytes);
     let hosts: Vec<_> = headers.get_all(header::HOST).iter().collect();
@@ -254,7 +254,7 @@ async fn route<B: Backend>(request: &Request<Incoming>, shared: &Shared<B>) -> R
 
 async fn ready<B: Backend>(request: &Request<Incoming>, shared: &Shared<B>) -> Reply {
     let statistics = statistics(shared).await?;
-    let reasons = statistics.reasons(identify(request, &shared.gate).is_ok());
+    let reasons = statistics.reasons(identify(request, &shared.auth).is_ok());
     if reasons.is_empty() {
         return Ok(plain("ready\n"));
     }
@@ -301,7 +301,7 @@ async fn list<B: Backend>(shared: &Shared<B>, params: &Params<'_>) -> Reply {
     }
     let names = members.iter().map(|member| Arc::clone(&member.name)).collect();
     let details = shared.backend.details(names).await.ok_or_else(Failure::gone)?;
-    let unfit = |name: &str| shared.feed.unfit.since(name);
+    let unfit = |name: &str| shared.feed.unready_since.since(name);
     let members = members::detailed(&members, &details, unfit, with_coordinates);
     let response = object(&json!({"index": index.to_string(), "members": members}));
     Ok(with_doubts(response, &view))

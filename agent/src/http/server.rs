@@ -15,9 +15,9 @@ use tokio_io_timeout::TimeoutStream;
 use tracing::{debug, error, warn};
 
 use super::Backend;
+use super::auth::Auth;
 use super::events::HTTP_WRITE;
 use super::feed::Feed;
-use super::gate::Gate;
 use super::route::{self, Shared};
 use crate::listen::{self, Connection, Listener, Slot, Slots};
 use fyrd_runtime::driver::ACCEPT_ERROR_BACKOFF;
@@ -49,14 +49,14 @@ const FULL: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nContent-Type: text/pla
     too many clients are connected; try again later.\n";
 
 /// Serves clients until the caller drops the future, which closes all connections. Call it within a `LocalRuntime`.
-pub async fn serve<B: Backend>(listener: Listener, backend: B, gate: Gate) {
+pub async fn serve<B: Backend>(listener: Listener, backend: B, gate: Auth) {
     let feed = Rc::new(Feed::new());
     if let Some(events) = backend.events().await {
         spawn_local(Rc::clone(&feed).run(events));
     }
     let shared = Rc::new(Shared {
         backend,
-        gate,
+        auth: gate,
         feed,
         waiting: Arc::new(Semaphore::new(HTTP_WAITING_MAX)),
         warnings: LogThrottle::new(WARNINGS),

@@ -5,8 +5,8 @@ use std::ffi::OsString;
 use zeroize::Zeroizing;
 
 use super::{
-    INSTALL_MESSAGES, LIST_MESSAGES, OperationMessages, REMOVE_MESSAGES, USE_MESSAGES, define, here, hosts,
-    offline, rotate, without,
+    INSTALL_MESSAGES, LIST_MESSAGES, OperationMessages, REMOVE_MESSAGES, USE_MESSAGES, define, exclude,
+    hosts, local, offline, rotate,
 };
 use crate::cli::flags::{self, Flags};
 use crate::cli::info::Format;
@@ -25,7 +25,7 @@ pub(super) enum Action {
     },
     Rotate(rotate::Options),
     /// `rotate -without`.
-    LockOut(without::Options),
+    LockOut(exclude::Options),
     /// `hosts`, `trust`, `renew` or `token`.
     Hosts {
         request: HostsRequest,
@@ -65,7 +65,7 @@ impl Action {
             }
             Some((operation, wording)) => Action::Serf(operation, wording),
             None if is_here && is_json(&flags)? => return usage_error("-format cannot be used with -here."),
-            None if is_here => Action::Here(here::read_request(&words)?),
+            None if is_here => Action::Here(local::read_request(&words)?),
             None => Action::from_subcommand(&words, &flags)?,
         };
         Ok((action, flags))
@@ -106,7 +106,7 @@ impl Action {
         {
             return usage_error(OFFLINE_USAGE_ERROR);
         }
-        match (verb, key, without::Options::from_flags(flags)?) {
+        match (verb, key, exclude::Options::from_flags(flags)?) {
             ("list", ..) if words.len() > 1 => usage_error("list takes no key."),
             _ if words.len() > 2 => usage_error("Too many command line arguments."),
             ("list", ..) => is_json(flags).map(|json| Action::List { json }),

@@ -1,7 +1,7 @@
 //! Sends one key operation to all members, and reports those that refuse it or do not answer.
 
 use super::survey::Survey;
-use super::{OperationMessages, held, missed};
+use super::{OperationMessages, held_back, missed};
 use crate::cli::progress::Progress;
 use crate::cli::{Failure, Terminal, rpc, table};
 use crate::rpc::client::{Client, ClientError, KeyOperation};
@@ -38,7 +38,10 @@ pub(super) async fn perform_or_show_partial(
         terminal.line("==> Keys of the members that answered:");
         show(terminal, &response);
     }
-    held::print_held_back_keys(terminal, &held::extract_from_messages(&mut response.messages));
+    held_back::print_held_back_keys(
+        terminal,
+        &held_back::extract_from_messages(&mut response.messages),
+    );
     let failures: Vec<String> = response
         .messages
         .iter()

@@ -11,7 +11,7 @@ use fyrd_keys::{Key, KeyError};
 use tokio::time::timeout;
 use zeroize::Zeroizing;
 
-use super::held::{self, HeldBackKey, is_fingerprint};
+use super::held_back::{self, HeldBackKey, is_fingerprint};
 use crate::rpc::client::{Client, ClientError, KeyOperation, Record};
 use crate::rpc::types::QueryRecordKind;
 use crate::rpc::types::{KeyResponse, Member, QueryRequest};
@@ -108,7 +108,7 @@ impl Survey {
     }
 
     pub fn new(mut response: KeyResponse, error: String, members: &[Member]) -> Survey {
-        let held = held::extract_from_messages(&mut response.messages);
+        let held = held_back::extract_from_messages(&mut response.messages);
         let MembersByStatus { alive, absent } = MembersByStatus::new(members);
         let refused = response.num_err > 0;
         let has_messages = !response.messages.is_empty();

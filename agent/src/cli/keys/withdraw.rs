@@ -1,7 +1,7 @@
 //! Cancels an unfinished rotation, when `keys remove` is given the fingerprint of that rotation's held-back
 //! key.
 
-use super::held::is_fingerprint;
+use super::held_back::is_fingerprint;
 use super::progress;
 use crate::cli::flags::Flags;
 use crate::cli::{Failure, Terminal, rpc};

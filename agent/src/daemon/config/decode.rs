@@ -4,12 +4,12 @@ use fyrd_core::serf::Tags;
 use fyrd_keys::text::Text;
 use serde_json::{Map, Value};
 
-use crate::daemon::config::mistake::JsonSource;
+use crate::daemon::config::error::JsonSource;
 use crate::daemon::config::options::{Entry, Kind, Options, TABLE, parse_duration};
 use crate::definition::{quoted, time_for};
 use crate::go;
-use crate::nearest::nearest;
 use crate::secret::Secret;
+use crate::suggest::suggest;
 use fyrd_runtime::problem::Problem;
 
 /// The key of the only nested object of options.
@@ -84,7 +84,7 @@ impl Decoder<'_> {
             let mut unknown: Vec<String> = object.into_iter().map(|(key, _)| key).collect();
             unknown.sort();
             for key in &unknown {
-                let about = match nearest(key, known.clone().map(|entry| group_and_key(entry).1)) {
+                let about = match suggest(key, known.clone().map(|entry| group_and_key(entry).1)) {
                     Some(meant) => format!("unknown key '{key}'; did you mean '{meant}'?"),
                     None => {
                         format!("unknown key '{key}'; see docs/configuration.md for the valid keys")

@@ -14,14 +14,14 @@ use fyrd_keys::text::{self, Text};
 use serde_json::Value;
 use zeroize::Zeroizing;
 
-use crate::daemon::config::mistake::{JsonSource, describe_look_alike};
+use crate::daemon::config::error::{JsonSource, describe_look_alike};
 use crate::daemon::config::options::{ENCRYPTION_KEY_OPTIONS, Options, parse_key};
 use crate::daemon::config::{decode, paths, seeds};
 use crate::definition::quoted;
 use crate::events::directory::is_hidden_or_backup;
 use crate::go;
-use crate::nearest::nearest;
 use crate::secret::Secret;
+use crate::suggest::suggest;
 use fyrd_runtime::problem::Problem;
 
 /// The name of the configuration file that is generated for a new Windows service, with its RPC token.
@@ -414,7 +414,7 @@ fn profile_key_hint(key: &str) -> Option<String> {
     if key.strip_prefix("serf.").is_some_and(exists) {
         return Some("it is a top-level key: move it above the [serf] line".to_owned());
     }
-    nearest(key, Profile::keys()).map(|meant| format!("did you mean {meant}?"))
+    suggest(key, Profile::keys()).map(|meant| format!("did you mean {meant}?"))
 }
 
 /// Reads the encryption key from a file, which keeps it out of the process list and the configuration.

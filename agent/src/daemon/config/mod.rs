@@ -9,10 +9,10 @@
 
 pub mod decode;
 pub mod encode;
+pub mod error;
 pub mod files;
 pub(super) mod fingerprint;
 pub mod groups;
-pub mod mistake;
 pub mod options;
 pub mod paths;
 #[cfg(windows)]

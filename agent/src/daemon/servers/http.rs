@@ -6,7 +6,7 @@ use tracing::info;
 use crate::daemon::config::files;
 use crate::daemon::config::options::Options;
 use crate::daemon::{Agent, telemetry};
-use crate::http::{self, Gate, Statistics};
+use crate::http::{self, Auth, Statistics};
 use crate::listen::Listener;
 use crate::rpc::dial::UNIX_PREFIX;
 use fyrd_core::node::Node;
@@ -21,7 +21,7 @@ use fyrd_runtime::problem::Problem;
 #[derive(Debug)]
 pub struct HttpConfig {
     addr: String,
-    access_control: Gate,
+    access_control: Auth,
 }
 
 impl HttpConfig {
@@ -35,7 +35,7 @@ impl HttpConfig {
         let token = (!file.is_empty()).then(|| files::read_token(file)).transpose()?;
         Ok(Some(HttpConfig {
             addr: addr.clone(),
-            access_control: Gate::new(token, options.http_hosts.clone()),
+            access_control: Auth::new(token, options.http_hosts.clone()),
         }))
     }
 
@@ -75,7 +75,7 @@ impl HttpConfig {
 /// The bound socket of the HTTP server, before it starts to answer requests.
 pub struct HttpListener {
     listener: Listener,
-    access_control: Gate,
+    access_control: Auth,
 }
 
 impl HttpListener {

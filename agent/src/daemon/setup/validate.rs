@@ -21,11 +21,11 @@ use crate::daemon::servers::http::HttpConfig;
 use crate::events::directory::HandlerDirectory;
 use crate::events::spec::HandlerSpec;
 use crate::go;
-use crate::nearest::nearest;
 use crate::rpc::client::Client;
 use crate::rpc::stats;
 use crate::scripts::program;
 use crate::scripts::shell::Shell;
+use crate::suggest::suggest;
 use crate::templates;
 use fyrd_runtime::address::{self, DEFAULT_PORT};
 
@@ -88,7 +88,7 @@ impl Findings {
                     .find(|entry| format!("FYRD_{}", entry.key.to_uppercase()) == *name);
                 let meant = by_key
                     .and_then(Entry::env_var_name)
-                    .or_else(|| nearest(name, known.iter().map(String::as_str)).map(str::to_owned));
+                    .or_else(|| suggest(name, known.iter().map(String::as_str)).map(str::to_owned));
                 let meant = meant.map_or(String::new(), |meant| format!("; did you mean {meant}?"));
                 self.warnings
                     .push(format!("unknown environment variable {name}{meant}"));

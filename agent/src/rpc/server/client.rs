@@ -10,10 +10,10 @@ use tracing::{error, warn};
 use zeroize::Zeroizing;
 
 use super::Backend;
-use super::guesses::Guesses;
+use super::auth_throttle::AuthThrottle;
 use super::members::Listing;
 use super::outbox::{Outbox, Reply};
-use super::rights::{Rights, only_reads};
+use super::permissions::{Permissions, only_reads};
 use super::session::{Next, Session, deny};
 use super::subscriptions::Subscriptions;
 use crate::listen::{Connection, Reader, Slot};
@@ -73,7 +73,7 @@ impl<B: Backend> Client<B> {
         connection: Connection,
         backend: B,
         slot: Slot,
-        guesses: Guesses,
+        auth_throttle: AuthThrottle,
         listing: Rc<Listing>,
     ) -> Client<B> {
         let Connection {
@@ -91,7 +91,7 @@ impl<B: Backend> Client<B> {
                 backend,
                 Subscriptions::new(&peer),
                 (source, entrance),
-                guesses,
+                auth_throttle,
                 listing,
             ),
             introduced_by: Instant::now() + RPC_INTRODUCTION,
@@ -216,7 +216,7 @@ impl<B: Backend> Client<B> {
     }
 
     fn is_admitted(&self) -> bool {
-        self.session.is_greeted() && self.session.rights() != Rights::None
+        self.session.is_greeted() && self.session.permissions() != Permissions::None
     }
 
     async fn handle(&mut self) -> Result<Next, Problem> {
@@ -230,7 +230,7 @@ impl<B: Backend> Client<B> {
             reply.refuse("Handshake required").await?;
             return Ok(Next::Close("Handshake required".into()));
         }
-        if self.session.rights() == Rights::None && command != "handshake" && command != "auth" {
+        if self.session.permissions() == Permissions::None && command != "handshake" && command != "auth" {
             warn!(target: "agent.ipc", "Client sending commands before auth");
             reply.refuse("Authentication required").await?;
             // If the body exceeded the limit for strangers, its error ends the connection.
@@ -241,7 +241,7 @@ impl<B: Backend> Client<B> {
             reply.refuse(UNSUPPORTED_COMMAND).await?;
             return Ok(Next::Close(format!("command '{command}' not recognized").into()));
         };
-        if let Rights::Read(socket) = self.session.rights()
+        if let Permissions::Read(socket) = self.session.permissions()
             && !only_reads(&request)
         {
             deny(&reply, &request, socket).await?;

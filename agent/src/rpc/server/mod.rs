@@ -8,16 +8,16 @@
 //! Where Serf closes a connection without an error, so does this server. There is one exception: a bad pattern in
 //! `members-filtered` is answered with an error.
 
+mod auth_throttle;
 mod client;
-mod guesses;
 mod keys;
 mod members;
 mod monitor;
 mod outbox;
 mod pairs;
 mod pending;
+mod permissions;
 mod query;
-mod rights;
 mod session;
 mod stream;
 mod subscriptions;
@@ -51,8 +51,8 @@ pub(crate) use keys::key_response;
 pub use monitor::LogTap;
 pub use pairs::{Group, Pairs, Text};
 
+use auth_throttle::AuthThrottle;
 use client::Client;
-use guesses::Guesses;
 use members::Listing;
 
 /// The default for the maximum number of RPC clients (`rpc_max_clients`). Serf has no limit. A request has at most one
@@ -190,7 +190,7 @@ pub async fn serve<B: Backend>(listener: impl Into<Listener>, backend: B) {
 }
 
 async fn accept<B: Backend>(listener: Listener, backend: B, left: Rc<Notify>) {
-    let guesses = Guesses::default();
+    let guesses = AuthThrottle::default();
     let listing = Rc::new(Listing::default());
     let max = backend.limits().clients;
     let slots = Slots::new(

@@ -9,10 +9,10 @@ use subtle::ConstantTimeEq;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
-use super::guesses::Guesses;
+use super::auth_throttle::AuthThrottle;
 use super::members::{Listing, MemberFilter, coordinate_response, members_response};
 use super::outbox::{RPC_WRITE, Reply, encode_body};
-use super::rights::Rights;
+use super::permissions::Permissions;
 use super::subscriptions::Subscriptions;
 use super::{Backend, keys};
 use crate::listen::Entrance;
@@ -47,7 +47,7 @@ pub(super) struct Session<B> {
     /// The client's address.
     source: String,
     entrance: Entrance,
-    guesses: Guesses,
+    auth_throttle: AuthThrottle,
     listing: Rc<Listing>,
 }
 
@@ -88,7 +88,7 @@ impl<B: Backend> Session<B> {
         backend: B,
         subscriptions: Subscriptions,
         (source, entrance): (String, Entrance),
-        guesses: Guesses,
+        auth_throttle: AuthThrottle,
         listing: Rc<Listing>,
     ) -> Session<B> {
         Session {
@@ -99,7 +99,7 @@ impl<B: Backend> Session<B> {
             authenticated: false,
             source,
             entrance,
-            guesses,
+            auth_throttle,
             listing,
         }
     }
@@ -110,11 +110,11 @@ impl<B: Backend> Session<B> {
     }
 
     /// The requests that the client may make.
-    pub fn rights(&self) -> Rights<'_> {
+    pub fn permissions(&self) -> Permissions<'_> {
         if self.authenticated {
-            Rights::All
+            Permissions::All
         } else {
-            Rights::of(&self.entrance, self.backend.rpc_auth().is_some())
+            Permissions::of(&self.entrance, self.backend.rpc_auth().is_some())
         }
     }
 
@@ -223,7 +223,7 @@ impl<B: Backend> Session<B> {
         if matches!(self.entrance, Entrance::Orders) {
             return reply.acknowledge(Ok(())).await;
         }
-        let pause = self.guesses.pause(&self.source);
+        let pause = self.auth_throttle.pause(&self.source);
         if !pause.is_zero() {
             sleep(pause).await;
         }
@@ -240,11 +240,11 @@ impl<B: Backend> Session<B> {
             .map(|token| token.as_bytes().ct_eq(shown));
         if !bool::from(handlers.map_or(expected, |handlers| expected | handlers)) {
             let source = &self.source;
-            let count = self.guesses.note_wrong(&self.source);
+            let count = self.auth_throttle.note_wrong(&self.source);
             warn!(target: "agent.ipc", "Wrong token from {source} (count: {count})");
             return reply.refuse("Invalid authentication token").await;
         }
-        self.guesses.forgive(&self.source);
+        self.auth_throttle.forgive(&self.source);
         // An empty token is accepted, but gives no rights.
         self.authenticated |= !shown.is_empty();
         reply.acknowledge(Ok(())).await

@@ -12,7 +12,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
 use super::RPC_SUBSCRIPTIONS_MAX;
-use super::guesses::RPC_TOKEN_PAUSE;
+use super::auth_throttle::RPC_TOKEN_PAUSE;
 use super::outbox::write_in_time;
 use super::*;
 use crate::events::hub::Hub;

@@ -11,9 +11,9 @@ use fyrd_runtime::members::ready::is_fit;
 
 /// The live members whose tags name a failing check or a drain, each with the time since which it is unfit.
 #[derive(Debug, Default)]
-pub(super) struct Unfit(RefCell<BTreeMap<Arc<str>, Option<Time>>>);
+pub(super) struct UnreadySince(RefCell<BTreeMap<Arc<str>, Option<Time>>>);
 
-impl Unfit {
+impl UnreadySince {
     /// Notes a change of members at the time `at`.
     pub(super) fn note(&self, kind: MemberEventKind, members: &[Arc<Member>], at: Time) {
         let mut unfit = self.0.borrow_mut();
@@ -57,7 +57,7 @@ mod tests {
             })]
         };
         let at = |seconds| Time::ZERO + Duration::from_secs(seconds);
-        let unfit = Unfit::default();
+        let unfit = UnreadySince::default();
         for (kind, tags, seconds, since) in [
             (MemberEventKind::Join, &[][..], 1, None),
             (MemberEventKind::Update, &[UNREADY], 2, Some(2)),

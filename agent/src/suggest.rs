@@ -2,7 +2,7 @@
 
 /// The known word that is nearest to `word`. The two may differ by a few letters that are wrong, missing or swapped, or
 /// `word` may be the beginning of the known word. Case is ignored. `None` if no known word is near enough.
-pub fn nearest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+pub fn suggest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let word = word.to_lowercase();
     let length = word.chars().count();
     let distance = |known: &str| match known.to_lowercase() {
@@ -53,8 +53,8 @@ mod tests {
             ("", None),
         ];
         for (word, expected) in table {
-            assert_eq!(nearest(word, known), expected, "{word}");
+            assert_eq!(suggest(word, known), expected, "{word}");
         }
-        assert_eq!(nearest("members", []), None);
+        assert_eq!(suggest("members", []), None);
     }
 }

@@ -21,23 +21,23 @@ const RPC_TOKEN_MEMORY: Duration = Duration::from_secs(60);
 
 /// The recent wrong tokens, by source address. Clones share the counts.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Guesses(Rc<RefCell<HashMap<String, Wrong>>>);
+pub(super) struct AuthThrottle(Rc<RefCell<HashMap<String, FailedAttempts>>>);
 
 /// The recent wrong tokens of one source address.
 #[derive(Clone, Copy, Debug)]
-struct Wrong {
+struct FailedAttempts {
     count: u32,
     last: Instant,
 }
 
-impl Guesses {
+impl AuthThrottle {
     /// The delay before the next answer about a token to this source.
     pub(super) fn pause(&self, source: &str) -> Duration {
         self.pause_at(Instant::now(), source)
     }
 
     fn pause_at(&self, now: Instant, source: &str) -> Duration {
-        let guesses = |wrong: &Wrong| wrong.count >= RPC_WRONG_TOKENS && !wrong.is_old(now);
+        let guesses = |wrong: &FailedAttempts| wrong.count >= RPC_WRONG_TOKENS && !wrong.is_old(now);
         match self.0.borrow().get(source) {
             Some(wrong) if guesses(wrong) => RPC_TOKEN_PAUSE,
             _ => Duration::ZERO,
@@ -58,7 +58,7 @@ impl Guesses {
         }
         let of_source = wrong
             .entry(source.to_owned())
-            .or_insert(Wrong { count: 0, last: now });
+            .or_insert(FailedAttempts { count: 0, last: now });
         of_source.count = of_source.count.saturating_add(1);
         of_source.last = now;
         of_source.count
@@ -70,7 +70,7 @@ impl Guesses {
     }
 }
 
-impl Wrong {
+impl FailedAttempts {
     fn is_old(&self, now: Instant) -> bool {
         now.saturating_duration_since(self.last) >= RPC_TOKEN_MEMORY
     }
@@ -82,7 +82,7 @@ mod tests {
 
     #[test]
     fn only_clients_that_guess_tokens_are_delayed() {
-        let guesses = Guesses::default();
+        let guesses = AuthThrottle::default();
         let now = Instant::now();
         for count in 1..=RPC_WRONG_TOKENS {
             assert_eq!(guesses.pause_at(now, "1"), Duration::ZERO);

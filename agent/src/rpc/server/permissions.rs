@@ -6,7 +6,7 @@ use crate::rpc::types::Request;
 
 /// The requests that a client may make.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Rights<'a> {
+pub(super) enum Permissions<'a> {
     /// The client may only send the handshake and a token.
     None,
     /// The client may also read what every user of the host may know. The text is the path of the socket for orders.
@@ -14,16 +14,16 @@ pub(super) enum Rights<'a> {
     All,
 }
 
-impl<'a> Rights<'a> {
+impl<'a> Permissions<'a> {
     /// The rights of a client that has sent no token. `has_token` is true if the agent has a token.
-    pub fn of(entrance: &'a Entrance, has_token: bool) -> Rights<'a> {
+    pub fn of(entrance: &'a Entrance, has_token: bool) -> Permissions<'a> {
         match entrance {
-            Entrance::Orders => Rights::All,
-            Entrance::Only if !has_token => Rights::All,
+            Entrance::Orders => Permissions::All,
+            Entrance::Only if !has_token => Permissions::All,
             // The token keeps other hosts out. Users of this host may read with and without a token.
-            Entrance::Local(socket) => Rights::Read(socket),
-            Entrance::Remote(socket) if !has_token => Rights::Read(socket),
-            Entrance::Only | Entrance::Remote(_) => Rights::None,
+            Entrance::Local(socket) => Permissions::Read(socket),
+            Entrance::Remote(socket) if !has_token => Permissions::Read(socket),
+            Entrance::Only | Entrance::Remote(_) => Permissions::None,
         }
     }
 }
@@ -78,17 +78,24 @@ mod tests {
     fn a_token_keeps_other_hosts_out_and_lets_this_one_read() {
         let socket: Rc<str> = "/a".into();
         for (entrance, without, with) in [
-            (Entrance::Only, Rights::All, Rights::None),
-            (Entrance::Orders, Rights::All, Rights::All),
+            (Entrance::Only, Permissions::All, Permissions::None),
+            (Entrance::Orders, Permissions::All, Permissions::All),
             (
                 Entrance::Local(socket.clone()),
-                Rights::Read("/a"),
-                Rights::Read("/a"),
+                Permissions::Read("/a"),
+                Permissions::Read("/a"),
             ),
-            (Entrance::Remote(socket), Rights::Read("/a"), Rights::None),
+            (
+                Entrance::Remote(socket),
+                Permissions::Read("/a"),
+                Permissions::None,
+            ),
         ] {
             assert_eq!(
-                (Rights::of(&entrance, false), Rights::of(&entrance, true)),
+                (
+                    Permissions::of(&entrance, false),
+                    Permissions::of(&entrance, true)
+                ),
                 (without, with),
                 "{entrance:?}"
             );

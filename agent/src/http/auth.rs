@@ -12,7 +12,7 @@ use zeroize::Zeroizing;
 
 /// The conditions for admitting a request.
 #[derive(Debug, Default)]
-pub struct Gate {
+pub struct Auth {
     token: Option<Token>,
     hosts: Vec<String>,
 }
@@ -35,11 +35,11 @@ pub(super) enum Refusal {
     Host(String),
 }
 
-impl Gate {
+impl Auth {
     /// Requires this token, if there is one. Otherwise, requests are admitted under these host names, and under names
     /// that a foreign page cannot have.
-    pub fn new(token: Option<Zeroizing<String>>, hosts: Vec<String>) -> Gate {
-        Gate {
+    pub fn new(token: Option<Zeroizing<String>>, hosts: Vec<String>) -> Auth {
+        Auth {
             token: token.map(Token),
             hosts,
         }
@@ -114,7 +114,7 @@ mod tests {
 
     #[test]
     fn without_a_token_the_host_name_must_be_known() {
-        let gate = Gate::new(None, vec!["web-1.example.com".to_owned()]);
+        let gate = Auth::new(None, vec!["web-1.example.com".to_owned()]);
         for host in [
             "127.0.0.1:8080",
             "127.0.0.1",
@@ -143,7 +143,7 @@ mod tests {
 
     #[test]
     fn a_token_must_match_completely() {
-        let gate = Gate::new(Some(Zeroizing::new("secret".to_owned())), Vec::new());
+        let gate = Auth::new(Some(Zeroizing::new("secret".to_owned())), Vec::new());
         let admit = |text: &str| gate.admit(Some(text.as_bytes()), Some("evil.example.com"));
         assert_eq!(admit("Bearer secret"), Ok(()));
         assert_eq!(admit("bearer  secret"), Ok(()));
