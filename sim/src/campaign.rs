@@ -7,13 +7,13 @@
 
 mod encryption;
 mod events;
+mod inject;
 mod journal;
+mod manual_joins;
 mod networks;
-mod plain;
 mod plan;
 mod rotation;
 mod setup;
-mod strike;
 mod theft;
 
 pub use encryption::encrypt;
@@ -31,7 +31,7 @@ use rand::{RngExt, SeedableRng};
 use self::journal::Journal;
 use self::rotation::{RIVAL_KEY, Rotation};
 use super::check::{Finding, Readable, Sealed, Timeouts, Watch, lacks_gateway};
-use super::happening::Power;
+use super::event::Power;
 use super::trace::Trace;
 use super::{Disk, HostId, World, WorldConfig};
 use fyrd_core::serf::{Command, MemberStatus, QueryParams};
@@ -251,7 +251,7 @@ impl Run {
                     self.say_something();
                 } else if let Some(&trouble) = self.plan.troubles.choose(&mut self.rng) {
                     self.note(format!("{trouble:?}"));
-                    self.strike(trouble);
+                    self.inject(trouble);
                 }
             }
             if self.plan.rotates_under_faults {

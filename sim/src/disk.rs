@@ -12,7 +12,7 @@ use std::time::Duration;
 use rand::RngExt;
 
 use super::HostId;
-use super::happening::Happening;
+use super::event::QueuedEvent;
 use super::net::Net;
 pub(super) use contents::CommonMembers;
 use contents::Contents;
@@ -225,7 +225,7 @@ impl Store {
         };
         if !is_planned {
             self.work = Work::Due(at);
-            net.agenda.set(at, Happening::Disk(id));
+            net.agenda.set(at, QueuedEvent::Disk(id));
         }
     }
 
@@ -237,7 +237,7 @@ impl Store {
                     let until = last.commit.number;
                     let done = net.now + takes;
                     self.work = Work::Flushing { until, done };
-                    net.agenda.set(done, Happening::Disk(id));
+                    net.agenda.set(done, QueuedEvent::Disk(id));
                 }
                 false
             }

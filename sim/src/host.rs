@@ -18,7 +18,7 @@ use fyrd_keys::{Key, Keyring};
 use rand::RngExt;
 
 use super::disk::Store;
-use super::happening::{Arrival, Happening, Power, Segment};
+use super::event::{Arrival, Power, QueuedEvent, Segment};
 use super::net::{Net, ReplyPath, refused};
 use super::sockets::INBOX_MAX;
 use super::transport::{Counters, Transport};
@@ -487,7 +487,7 @@ impl Host {
             // If the deadline has passed already, the wake-up comes at once.
             let at = deadline.max(net.now);
             self.wake_at = Some(at);
-            net.agenda.set(at, Happening::Wake(self.id));
+            net.agenda.set(at, QueuedEvent::Wake(self.id));
         }
     }
 

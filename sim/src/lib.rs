@@ -19,7 +19,7 @@ pub mod campaign;
 pub mod check;
 mod config;
 mod disk;
-mod happening;
+mod event;
 pub mod host;
 pub mod link;
 mod net;
@@ -36,7 +36,7 @@ pub mod trial;
 pub use addresses::Fallback;
 pub use config::WorldConfig;
 pub use disk::Disk;
-pub use happening::Power;
+pub use event::Power;
 #[cfg(feature = "campaign")]
 pub use host::fault;
 pub use net::{Net, Tapped};
@@ -49,9 +49,9 @@ use std::time::Duration;
 use fyrd_keys::{Key, Keyring};
 use rand::RngExt;
 
+use crate::event::{Arrival, QueuedEvent};
 #[cfg(feature = "campaign")]
 use crate::fault::Fault;
-use crate::happening::{Arrival, Happening};
 use crate::host::Host;
 use crate::trace::Trace;
 use fyrd_core::addr::RawAddr;
@@ -309,16 +309,16 @@ impl World {
         };
         self.net.now = at;
         match happening {
-            Happening::Arrive(id, arrival) => self.arrive(id, arrival),
-            Happening::Disk(id) => self.hosts[id.0].work_disk(&mut self.net),
-            Happening::KeyringSaved(id) => self.hosts[id.0].finish_saving(&mut self.net),
-            Happening::Finished(id) => self.hosts[id.0].finish_reading(&mut self.net),
-            Happening::Segment(from, connection) => {
+            QueuedEvent::Arrive(id, arrival) => self.arrive(id, arrival),
+            QueuedEvent::Disk(id) => self.hosts[id.0].work_disk(&mut self.net),
+            QueuedEvent::KeyringSaved(id) => self.hosts[id.0].finish_saving(&mut self.net),
+            QueuedEvent::Finished(id) => self.hosts[id.0].finish_reading(&mut self.net),
+            QueuedEvent::Segment(from, connection) => {
                 if let Some((to, arrival)) = self.net.take_segment(from, connection) {
                     self.arrive(to, arrival);
                 }
             }
-            Happening::Wake(id) => self.hosts[id.0].wake(&mut self.net),
+            QueuedEvent::Wake(id) => self.hosts[id.0].wake(&mut self.net),
         }
         true
     }

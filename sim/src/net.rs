@@ -12,7 +12,7 @@ use std::time::Duration;
 use rand::SeedableRng;
 use rand::rngs::Xoshiro256PlusPlus;
 
-use super::happening::{Arrival, Departure, Happening};
+use super::event::{Arrival, Departure, QueuedEvent};
 use super::link::Links;
 use super::trace::Trace;
 use super::{HostId, WorldConfig};
@@ -61,7 +61,7 @@ pub struct Net {
     /// The links between the hosts. Change them to partition the network.
     pub links: Links,
     pub(super) now: Time,
-    pub(super) agenda: Deadlines<Happening>,
+    pub(super) agenda: Deadlines<QueuedEvent>,
     pub(super) rng: Xoshiro256PlusPlus,
     pub(super) trace: Trace,
     /// The facts that members announce. All nodes share one copy.
@@ -233,7 +233,8 @@ impl Net {
 
     /// Lets a packet, an answer or a timeout arrive at a host after this time.
     pub(super) fn deliver(&mut self, after: Duration, to: HostId, arrival: Arrival) {
-        self.agenda.set(self.now + after, Happening::Arrive(to, arrival));
+        self.agenda
+            .set(self.now + after, QueuedEvent::Arrive(to, arrival));
     }
 
     /// Sends a packet. Returns the target of a datagram that the host's own system refuses to send.

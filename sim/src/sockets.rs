@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::HostId;
-use super::happening::{Arrival, Departure, Happening};
+use super::event::{Arrival, Departure, QueuedEvent};
 use super::net::Net;
 
 /// The number of datagrams that are kept while the operating system accepts no more. Gossip repeats itself,
@@ -94,7 +94,7 @@ impl Sockets {
     fn be_busy(&mut self, net: &mut Net, id: HostId) {
         if !self.pace.is_zero() {
             self.busy = true;
-            net.agenda.set(net.now + self.pace, Happening::Finished(id));
+            net.agenda.set(net.now + self.pace, QueuedEvent::Finished(id));
         }
     }
 

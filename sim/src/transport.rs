@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::HostId;
-use super::happening::{Arrival, Connection, Departure, Segment};
+use super::event::{Arrival, Connection, Departure, Segment};
 use super::net::{Net, Tapped};
 use super::sockets::Sockets;
 use fyrd_core::endpoint::{Link, TunnelId};

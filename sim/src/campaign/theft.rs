@@ -148,7 +148,7 @@ impl Run {
                 && self.rng.random_range(0..6) == 0
             {
                 self.note(format!("{trouble:?}"));
-                self.strike(trouble);
+                self.inject(trouble);
             }
             self.interfere(thief.as_deref_mut(), 50..150);
         }

@@ -11,7 +11,7 @@ use rand::RngExt;
 
 use super::Host;
 use crate::HostId;
-use crate::happening::{Arrival, Power};
+use crate::event::{Arrival, Power};
 use crate::net::Net;
 use crate::transport::{Plain, open_stream};
 use fyrd_core::endpoint::Output;

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use rand::RngExt;
 
 use super::Host;
-use crate::happening::{Arrival, Connection, Power, Segment};
+use crate::event::{Arrival, Connection, Power, Segment};
 use crate::net::{Net, ReplyPath, closed};
 use crate::transport::{Plain, assemble};
 use fyrd_core::endpoint::{Endpoint, Link, LinkEvent, Output, Rejection};

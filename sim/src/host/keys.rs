@@ -11,7 +11,7 @@ use fyrd_keys::{Cipher, Key, Keyring};
 use rand::RngExt;
 
 use super::Host;
-use crate::happening::{Happening, Power};
+use crate::event::{Power, QueuedEvent};
 use crate::net::Net;
 use crate::{Disk, HostId, World};
 use fyrd_core::rotation::{Cause, Change, Command, Input, Job, Output, Plan, Progress, RotationId};
@@ -164,7 +164,7 @@ impl Host {
                 };
                 let end = net.now + self.keys.save_time + delay;
                 self.keys.saving = Some((*ring, end));
-                net.agenda.set(end, Happening::KeyringSaved(self.id));
+                net.agenda.set(end, QueuedEvent::KeyringSaved(self.id));
             }
             Output::Changed { id, result } => self.keys.by_hand[id as usize].1 = Some(result),
             Output::Job { id, job } => {
@@ -222,7 +222,7 @@ impl Host {
             self.keys.on_disk = None;
         }
         if self.keys.saving.is_some() {
-            net.agenda.set(net.now, Happening::KeyringSaved(self.id));
+            net.agenda.set(net.now, QueuedEvent::KeyringSaved(self.id));
         }
     }
 

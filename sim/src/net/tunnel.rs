@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use super::Net;
 use crate::HostId;
-use crate::happening::{Arrival, Connection, Happening, Segment};
+use crate::event::{Arrival, Connection, QueuedEvent, Segment};
 use fyrd_core::time::Time;
 
 /// The delay that a lost segment causes: Linux's minimum retransmission timeout.
@@ -72,7 +72,7 @@ impl Net {
             at += RETRANSMISSION;
         }
         if direction.in_flight.is_empty() {
-            self.agenda.set(at, Happening::Segment(from, connection));
+            self.agenda.set(at, QueuedEvent::Segment(from, connection));
         }
         direction.in_flight.push_back((at, segment));
     }
@@ -113,7 +113,7 @@ impl Net {
         let ends = (self.source(connection.guest), self.addr(gateway));
         let pipe = self.tunnels.open.get_mut(&connection)?;
         let (side, to) = pipe.side_of(from, connection);
-        let next = Happening::Segment(from, connection);
+        let next = QueuedEvent::Segment(from, connection);
         let is_cut = !self.links.has_streams(connection.guest, pipe.gateway);
         let has_moved = (pipe.mapping, pipe.gateway_addr) != ends;
         if has_moved || is_cut && pipe.directions.iter().all(|direction| direction.is_closed) {

@@ -18,7 +18,7 @@ pub enum Power {
 }
 
 #[derive(Debug)]
-pub(super) enum Happening {
+pub(super) enum QueuedEvent {
     Arrive(HostId, Arrival),
     Wake(HostId),
     /// A flush of the host's disk begins or ends.

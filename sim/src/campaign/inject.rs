@@ -10,7 +10,7 @@ use crate::{Disk, HostId, Power};
 use fyrd_core::serf::Command;
 
 impl Run {
-    pub(super) fn strike(&mut self, trouble: Trouble) {
+    pub(super) fn inject(&mut self, trouble: Trouble) {
         match trouble {
             Trouble::Loss => {
                 let loss = self.rng.random_range(0.0..0.3);
