@@ -196,7 +196,7 @@ impl DatagramSocket {
     /// Waits until the socket has room for the waiting datagrams. Never completes if there are none.
     pub async fn writable(&self) {
         if self.unsent.is_empty() {
-            std::future::pending().await;
+            std::future::pending::<()>().await;
         }
         // On an error, `send_queued` fails too, and reports it.
         let _ = self.socket.writable().await;

@@ -170,7 +170,7 @@ impl Subscriptions {
     /// Waits until a subscription ends. Never completes if there is none.
     pub async fn one_ended(&mut self) {
         if self.tasks.join_next().await.is_none() {
-            std::future::pending().await;
+            std::future::pending::<()>().await;
         }
     }
 
