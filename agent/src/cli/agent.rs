@@ -94,7 +94,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         }
         terminal.help(&format!("Warning: {}\n", stray.warning()));
     }
-    let paths = paths(&flags, daemon::config::files::env_var);
+    let paths = paths(&flags, daemon::config::variables::env_var);
     let mut options = options(&flags).map_err(refuse)?;
     options.ignored_key_flag = stray.and_then(|stray| stray.refusal_without_key());
     // An agent runs for long and no longer needs the flags.

@@ -11,7 +11,7 @@ use serde::Serialize;
 use super::info::Format;
 use super::plural::counted;
 use super::{Failure, Terminal, flags};
-use crate::daemon::config::files::read_profile;
+use crate::daemon::config::profile::read_profile;
 use crate::go;
 use fyrd_core::envelope::Envelope;
 use fyrd_core::node::{SiteSettings, limits};

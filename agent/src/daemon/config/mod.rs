@@ -17,7 +17,13 @@ pub mod options;
 pub mod paths;
 #[cfg(windows)]
 pub mod permissions;
+pub mod profile;
 pub mod schema;
+pub mod secret_files;
 pub mod seeds;
+pub mod tags_file;
+#[cfg(test)]
+mod testing;
+pub mod variables;
 #[cfg(unix)]
 mod world_readable;

@@ -15,6 +15,7 @@ use tracing::{info, warn};
 use super::service_manager::{self, Notification, STATUS_SERVING};
 use crate::daemon::config::files::{self, Sources};
 use crate::daemon::config::options::{Options, parse_key};
+use crate::daemon::config::secret_files;
 use crate::daemon::log::console::Console;
 use crate::daemon::setup::ReloadableSettings;
 use crate::daemon::setup::dry_run::{self, placeholder_key};
@@ -96,7 +97,7 @@ impl Reloader {
             }
             let (options, _) = files::read_options(&paths, &flags).ok()?;
             let text = match &options.encrypt_key_file {
-                path if is_on_disk(path) => files::read_key_file(path).ok()?,
+                path if is_on_disk(path) => secret_files::read_key_file(path).ok()?,
                 _ => options.encrypt_key,
             };
             parse_key(&text).ok()

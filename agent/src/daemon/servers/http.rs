@@ -3,8 +3,8 @@
 use tokio::task::spawn_local;
 use tracing::info;
 
-use crate::daemon::config::files;
 use crate::daemon::config::options::Options;
+use crate::daemon::config::secret_files;
 use crate::daemon::{Agent, telemetry};
 use crate::http::{self, Auth, Statistics};
 use crate::listen::Listener;
@@ -32,7 +32,9 @@ impl HttpConfig {
             return Ok(None);
         }
         let file = &options.http_token_file;
-        let token = (!file.is_empty()).then(|| files::read_token(file)).transpose()?;
+        let token = (!file.is_empty())
+            .then(|| secret_files::read_token(file))
+            .transpose()?;
         Ok(Some(HttpConfig {
             addr: addr.clone(),
             access_control: Auth::new(token, options.http_hosts.clone()),

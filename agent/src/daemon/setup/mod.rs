@@ -19,8 +19,8 @@ use fyrd_keys::{Key, KeyError, Keyring};
 use rand::TryRng;
 use rand::rngs::SysRng;
 
-use super::config::files;
 use super::config::options::{self, Options, limit_to_usize, parse_key};
+use super::config::{profile, secret_files, tags_file};
 use super::discovery::mdns;
 use super::log::console::{Console, Level};
 use super::log::form::LogFormat;
@@ -358,7 +358,7 @@ fn site_advertise_addr(options: &Options, port: u16) -> Result<Option<(SocketAdd
 fn encryption_key(options: &Options) -> Result<Option<Result<Key, KeyError>>, Problem> {
     let key = match (options.encrypt_key.is_empty(), options.encrypt_key_file.as_str()) {
         (true, "") => return Ok(None),
-        (true, path) => parse_key(&files::read_key_file(path)?),
+        (true, path) => parse_key(&secret_files::read_key_file(path)?),
         (false, "") => parse_key(&options.encrypt_key),
         (false, _) => return Err("Encryption key not allowed while using an encryption key file".into()),
     };
@@ -414,7 +414,7 @@ fn may_wait_for_address(options: &Options) -> bool {
 
 /// Reads the timing profile, and applies the options that override its values.
 fn timing_profile(options: &Options) -> Result<Profile, Problem> {
-    let mut profile = files::read_profile(&options.profile)?;
+    let mut profile = profile::read_profile(&options.profile)?;
     let serf = &mut profile.serf;
     for (place, said) in [
         (&mut serf.reconnect_interval, options.reconnect_interval),
@@ -431,7 +431,7 @@ fn timing_profile(options: &Options) -> Result<Profile, Problem> {
 
 /// The settings for failure detection within a site. `None` if `site_tag` is not set.
 fn site_settings(options: &Options) -> Result<Option<SiteSettings>, Problem> {
-    let profile = files::read_profile(&options.site_profile);
+    let profile = profile::read_profile(&options.site_profile);
     let profile = profile.map_err(|problem| problem.about("site_profile"))?;
     let tag = &options.site_tag;
     Ok((!tag.is_empty()).then(|| SiteSettings::new(tag, profile.pace())))
@@ -444,7 +444,7 @@ fn starting_tags(options: &Options) -> Result<(Tags, TagLayers), Problem> {
     let path = &options.tags_file;
     if !path.is_empty()
         && let Some(file) =
-            files::read_tags(path).map_err(|e| e.with_causes(files::tags_file_advice(path)))?
+            tags_file::read_tags(path).map_err(|e| e.with_causes(tags_file::tags_file_advice(path)))?
     {
         layers.apply_file(path, file, &mut tags);
         tracing::info!(target: "agent", "Restored {} tag(s) from {path}", tags.len());
@@ -463,10 +463,10 @@ fn stored_keyring(options: &Options, found: &mut Findings) -> Option<Option<Keyr
         let problem = Problem::from("Encryption key not allowed while using a keyring");
         found.add(PreventsStartup, problem.with_causes(options.key_conflict.clone()));
     }
-    let explain = |error| Problem::from(error).with_causes(files::keyring_file_advice(path));
+    let explain = |error| Problem::from(error).with_causes(secret_files::keyring_file_advice(path));
     let ring = fyrd_keys::file::load(Path::new(path)).map_err(explain);
     let ring = found.ok_or_record(PreventsStartup, ring)?;
-    files::warn_if_exposed(path);
+    secret_files::warn_if_exposed(path);
     tracing::info!(target: "agent", "Restored keyring with {} keys from {path}", ring.len());
     Some(Some(ring))
 }
@@ -475,6 +475,7 @@ fn stored_keyring(options: &Options, found: &mut Findings) -> Option<Option<Keyr
 mod tests {
     use super::*;
     use crate::daemon::config::decode;
+    use crate::daemon::config::files::read_all;
     use crate::daemon::config::options::{DefaultValue, Kind, TABLE};
 
     fn setup_from_json(json: &str) -> Result<Setup, Problem> {
@@ -568,7 +569,7 @@ mod tests {
             ("FYRD_ENCRYPT_KEY", flag, "a flag".to_owned()),
         ] {
             let variable = |name: &str| (name == variable).then(|| "YWJj".to_owned());
-            let (options, ..) = files::read_all(&[key.clone(), ring.clone()], variable, &flags);
+            let (options, ..) = read_all(&[key.clone(), ring.clone()], variable, &flags);
             let causes = resolve(options).unwrap_err().causes().concat();
             let expected = format!("The key is set by {source}, and keyring_file by '{ring}'. Remove one");
             assert!(causes.starts_with(&expected), "{causes}");

@@ -13,6 +13,7 @@ use super::findings::{CheckMode, Findings};
 use crate::checks;
 use crate::daemon::config::files;
 use crate::daemon::config::options::{Entry, NO_GATEWAY, Options, TABLE};
+use crate::daemon::config::{secret_files, tags_file, variables};
 use crate::daemon::discovery::seeds::{self, resolve_seed};
 use crate::daemon::encryption;
 use crate::daemon::servers::admin_socket;
@@ -53,7 +54,7 @@ pub fn validate(paths: &[String], environment: &[(String, String)], flags: &Opti
         sources
             .files_with_secrets
             .iter()
-            .filter_map(|path| files::exposed(path)),
+            .filter_map(|path| secret_files::exposed(path)),
     );
     found.check_unknown_variables(environment);
     #[cfg(windows)]
@@ -104,7 +105,7 @@ impl Findings {
             ) });
         let token_file = &options.http_token_file;
         let secrets = [&options.encrypt_key_file, &options.keyring_file, token_file].into_iter();
-        self.warn(secrets.filter_map(|path| files::exposed(path)));
+        self.warn(secrets.filter_map(|path| secret_files::exposed(path)));
         self.warn_of_missing_option(admin_socket::warning(options, options.has_key()));
         if token_file.is_empty() {
             self.warn_of_missing_option(
@@ -122,7 +123,7 @@ impl Findings {
 
     /// Checks that the agent can replace the files with its state.
     fn check_state_files(&mut self, options: &Options) {
-        self.warn(files::tags_encoding_warning(&options.tags_file));
+        self.warn(tags_file::tags_encoding_warning(&options.tags_file));
         self.ok_or_record(Degrades, can_write("keyring_file", &options.keyring_file));
         self.ok_or_record(Degrades, can_write("tags_file", &options.tags_file));
         self.ok_or_record(Degrades, can_write("snapshot_path", &options.snapshot_path));
@@ -291,7 +292,7 @@ async fn running_agent_uses_interface(options: &Options) -> Option<bool> {
 /// The environment variables of this process.
 pub fn environment() -> Vec<(String, String)> {
     let text = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
-        Some((name.into_string().ok()?, files::lossy_env_value(&value)))
+        Some((name.into_string().ok()?, variables::lossy_env_value(&value)))
     };
     std::env::vars_os().filter_map(text).collect()
 }

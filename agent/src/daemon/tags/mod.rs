@@ -17,7 +17,7 @@ use tokio::sync::{Mutex, MutexGuard, watch};
 use tracing::{error, info, warn};
 
 use super::command_result;
-use super::config::files;
+use super::config::tags_file;
 use crate::checks::Checks;
 use fyrd_core::node::Input;
 use fyrd_core::serf::{Command, MemberStatus, Tags};
@@ -300,7 +300,7 @@ impl OwnTags {
                     return Err(problem);
                 }
                 Err(problem) => {
-                    let stored = spawn_file_io(path, files::read_tags).await.ok().flatten();
+                    let stored = spawn_file_io(path, tags_file::read_tags).await.ok().flatten();
                     if stored.unwrap_or_default().get(DRAIN) != wanted.get(DRAIN) {
                         warn!(target: "agent", "The drain state was not saved, so a restart will undo the change: {problem}");
                         unsaved = Some(problem.to_string());
@@ -342,8 +342,8 @@ async fn spawn_file_io<T: Send + 'static>(
 
 /// Reads the tags file of a running agent. `None` if it does not exist.
 fn read_tags_file(path: &str) -> Result<Option<Tags>, Problem> {
-    files::read_tags(path).map_err(|problem| {
-        let problem = problem.with_causes(files::tags_file_advice(path));
+    tags_file::read_tags(path).map_err(|problem| {
+        let problem = problem.with_causes(tags_file::tags_file_advice(path));
         problem.about(format!("Fix or delete {path}"))
     })
 }
@@ -356,5 +356,5 @@ fn update_file(path: &str, old: Tags, new: &Tags) -> Result<(), Problem> {
     for name in names.iter().map(String::as_str).chain([DRAIN]) {
         set_or_remove(&mut tags, name, new.get(name));
     }
-    files::write_tags(path, &tags)
+    tags_file::write_tags(path, &tags)
 }

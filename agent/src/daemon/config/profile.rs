@@ -1,0 +1,108 @@
+//! Reads a timing profile: a built-in one, or a TOML file.
+
+use std::path::Path;
+
+use fyrd_core::swim::profile::Profile;
+use fyrd_keys::text;
+use fyrd_runtime::problem::Problem;
+
+use crate::daemon::config::error::describe_look_alike;
+use crate::go;
+use crate::suggest::suggest;
+
+/// Reads a built-in timing profile, or a timing profile from a file.
+pub fn read_profile(name: &str) -> Result<Profile, Problem> {
+    if let Some(profile) = Profile::builtin(name) {
+        return Ok(profile);
+    }
+    let is_path = name.ends_with(".toml") || name.contains(['/', std::path::MAIN_SEPARATOR]);
+    if !is_path {
+        return Err(
+            format!("Unknown profile: {name} (use lan, wan, local, or the path of a .toml file)").into(),
+        );
+    }
+    let text = text::read(Path::new(name))
+        .map_err(|e| format!("profile '{name}' could not be read: {}", go::os_error(&e)))?;
+    let (profile, missing) = Profile::parse_with_missing(name, &text).map_err(|error| {
+        match (
+            error.unknown_key().and_then(profile_key_hint),
+            describe_look_alike(&text),
+        ) {
+            (Some(hint), _) => format!("{error}; {hint}"),
+            (None, Some(cause)) => format!("{error} ({cause})"),
+            (None, None) => error.to_string(),
+        }
+    })?;
+    if !missing.is_empty() {
+        tracing::info!(
+            target: "agent",
+            "Profile '{name}' does not set {}: using the values from lan (add base = \"lan\" to silence this \
+             message)",
+            missing.join(", ")
+        );
+    }
+    Ok(profile)
+}
+
+/// A hint for an unknown key in a profile: it may be in the wrong table, or misspelt.
+fn profile_key_hint(key: &str) -> Option<String> {
+    let exists = |key: &str| Profile::keys().any(|known| known == key);
+    if exists(&format!("serf.{key}")) {
+        return Some("it belongs in the [serf] table: move it below a line that says [serf]".to_owned());
+    }
+    if key.strip_prefix("serf.").is_some_and(exists) {
+        return Some("it is a top-level key: move it above the [serf] line".to_owned());
+    }
+    suggest(key, Profile::keys()).map(|meant| format!("did you mean {meant}?"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use crate::daemon::config::testing::path_of;
+
+    #[test]
+    fn profiles_are_found_by_name_or_path() {
+        let directory = tempfile::tempdir().unwrap();
+        let own = path_of(&directory, "own.toml");
+        fs::write(&own, "base = 'local'\ngossip_nodes = 5").unwrap();
+        assert_eq!(read_profile(&own).unwrap().gossip_nodes, 5);
+        assert_eq!(read_profile("wan").unwrap().gossip_nodes, 4);
+        for (text, expected) in [
+            (
+                "gosip_nodes = 5",
+                "unknown key: gosip_nodes; did you mean gossip_nodes?",
+            ),
+            (
+                "probe_interval = “1s”",
+                "(line 1: “ is a curly quote; type \" instead)",
+            ),
+            (
+                "reap_interval = \"1s\"",
+                "reap_interval; it belongs in the [serf] table",
+            ),
+            (
+                "[serf]\ngossip_nodes = 3",
+                "serf.gossip_nodes; it is a top-level key",
+            ),
+            ("# nothing\n", "it has no settings; name a base profile"),
+        ] {
+            fs::write(&own, text).unwrap();
+            let error = read_profile(&own).unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
+        }
+        assert!(
+            read_profile("LAN")
+                .unwrap_err()
+                .to_string()
+                .starts_with("Unknown profile: LAN (use lan, wan, local")
+        );
+        let missing = path_of(&directory, "missing.toml");
+        assert_eq!(
+            read_profile(&missing).unwrap_err().to_string(),
+            format!("profile '{missing}' could not be read: no such file or directory")
+        );
+    }
+}
