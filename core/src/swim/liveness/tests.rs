@@ -2,14 +2,21 @@ mod accusations;
 mod claims;
 mod isolation;
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use super::*;
 use crate::addr::RawAddr;
-use crate::bounds::{MAX_INCARNATION, MAX_INCARNATION_STEP};
+use crate::bounds::{MAX_INCARNATION, MAX_INCARNATION_STEP, MAX_MEMBERS};
 use crate::swim::gossip::packet::PacketBuilder;
 use crate::swim::gossip::queue::{Pace, Token};
+use crate::swim::members::{may_accuse, may_claim};
+use crate::swim::suspects::suspicion::IndirectProbe;
 use crate::swim::testing::{Lab, alive, start};
-use crate::swim::{Swim, encoded};
+use crate::swim::timers::Timer;
+use crate::swim::{PeerError, Swim, encoded};
 use crate::time::Time;
+use crate::wire::message::{Alive, Dead, Suspect};
 
 const T: Time = Time::ZERO;
 
