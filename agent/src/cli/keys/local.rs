@@ -191,4 +191,16 @@ mod tests {
         assert_eq!(request.change, "open");
         assert!(*request.key == mail);
     }
+
+    #[test]
+    fn a_key_is_refused_if_reading_fails_after_it() {
+        struct Broken;
+        impl Read for Broken {
+            fn read(&mut self, _: &mut [u8]) -> std::io::Result<usize> {
+                Err(std::io::ErrorKind::BrokenPipe.into())
+            }
+        }
+        assert!(read_key(KEY.as_bytes()).is_ok());
+        assert!(read_key(KEY.as_bytes().chain(Broken)).is_err());
+    }
 }

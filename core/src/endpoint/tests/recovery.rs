@@ -182,3 +182,15 @@ fn token_requests_are_limited_in_size_and_number() {
         "unanswered requests expire"
     );
 }
+
+#[test]
+fn a_host_fetches_its_token_in_a_cluster_with_a_label() {
+    let behind = config(2).with_keyring(ring(OTHER_KEY));
+    let mut network = Network::new([config(1).with_label("blue"), behind.with_label("blue")]);
+    network
+        .host(1)
+        .handle_host_keys(at(0), HostKeys::Tickets(vec![ticket(&old_key())]));
+    start_host_keys(network.host(2));
+    network.join(2, 1);
+    assert_eq!(token_requests(&mut network).len(), 1);
+}

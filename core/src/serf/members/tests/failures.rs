@@ -344,3 +344,14 @@ fn marker_tags_count_only_on_failed_members_and_within_the_limit() {
     members.extend((10..=26).map(|number| tagged(&format!("n{number}"), Failed, "fyrd-lost")));
     assert_eq!(restored(&members).members(), "a left, b left, n26 failed");
 }
+
+#[test]
+fn a_missed_prune_of_a_failed_member_emits_a_leave_event_before_the_reap() {
+    let mut node = restored(&[record("a", Failed, 5)]);
+    node.take();
+    node.push_pull_with_failures(&[prune_tombstone("a", 6)]);
+    let outputs = node.take();
+    let position = |kind: &str| outputs.iter().position(|line| line.contains(kind));
+    assert!(position("member-leave").is_some(), "{outputs:?}");
+    assert!(position("member-leave") < position("member-reap"), "{outputs:?}");
+}
