@@ -63,7 +63,7 @@ impl<'a> Keys<'a> {
     /// # Errors
     /// [`Error::Unconfirmed`] if some members have not confirmed the change.
     pub async fn install(&self, key: &Key) -> Result<(), Error> {
-        self.await_restarts().await?;
+        self.wait_for_restarting_members().await?;
         self.change(KeyOp::Install, key).await
     }
 
@@ -72,7 +72,7 @@ impl<'a> Keys<'a> {
     /// # Errors
     /// Like [`install`](Keys::install).
     pub async fn use_key(&self, key: &Key) -> Result<(), Error> {
-        self.await_restarts().await?;
+        self.wait_for_restarting_members().await?;
         self.change(KeyOp::Use, key).await
     }
 
@@ -82,7 +82,7 @@ impl<'a> Keys<'a> {
     /// Like [`install`](Keys::install). Also [`Error::Refused`] if some members, but not all, still encrypt with the
     /// key. Then no member has removed it.
     pub async fn remove(&self, key: &Key) -> Result<(), Error> {
-        self.await_restarts().await?;
+        self.wait_for_restarting_members().await?;
         // Members that encrypt with the key would refuse to remove it, and the remaining members could not read their
         // messages any more.
         let report = self.ask(KeyOp::List, KeyBytes::default()).await?;
@@ -117,7 +117,7 @@ impl<'a> Keys<'a> {
     }
 
     /// Waits for the members that have just left, unless an earlier step has waited for them in vain.
-    async fn await_restarts(&self) -> Result<(), Error> {
+    async fn wait_for_restarting_members(&self) -> Result<(), Error> {
         let agent = self.0;
         let start = clock::now();
         let awaited_before = || {

@@ -199,7 +199,7 @@ impl Agent {
     pub async fn owner(&self, job: impl Into<Job>) -> Result<Member, Error> {
         let job = job.into();
         let view = Arc::clone(&self.0.view);
-        let read = self.0.driver.read_outlook(move |node| {
+        let read = self.0.driver.read_with_list_trust(move |node| {
             view.show(node);
             let inherited = fyrd_runtime::members::inherited(node).into_iter();
             (view.members(), inherited.map(Member::from).collect::<Vec<_>>())

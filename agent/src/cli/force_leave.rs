@@ -79,7 +79,9 @@ fn clear_failed(terminal: &mut Terminal<'_>, flags: &Flags, nanos: i64) -> Resul
     let age = u64::try_from(nanos).map(Duration::from_nanos);
     let age = age.map_err(|_| Failure::error("Error: -failed-for must not be negative".to_owned()))?;
     rpc::with_agent(flags, terminal, async |terminal, mut client| {
-        let names = client.force_leave_failed(age, flags.is_set("prune")).await;
+        let names = client
+            .force_leave_failed_members(age, flags.is_set("prune"))
+            .await;
         let names = names.map_err(rpc::failed("Error force leaving"))?;
         for name in &names {
             terminal.line(printable::lines(name));

@@ -364,8 +364,12 @@ async fn change_keys(
                 return Ok(());
             }
             if !flags.is_set("force") {
-                let waited =
-                    missed::await_restarts(terminal, client, progress::timeout_from_flags(flags)).await;
+                let waited = missed::wait_for_restarting_members(
+                    terminal,
+                    client,
+                    progress::timeout_from_flags(flags),
+                )
+                .await;
                 waited.map_err(rpc::failed(messages.failure))?;
             }
             let survey = request::survey(terminal, client)

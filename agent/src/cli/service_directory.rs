@@ -9,7 +9,7 @@ use zeroize::Zeroizing;
 
 use crate::daemon::config::decode::decode;
 use crate::daemon::config::files::SERVICE_TOKEN_FILE;
-use crate::daemon::config::permissions::writable_in;
+use crate::daemon::config::permissions::writable_path_warning;
 use crate::secret::Secret;
 use fyrd_runtime::problem::Problem;
 
@@ -39,8 +39,12 @@ pub fn prepare(config: &Path) -> Result<Vec<String>, Problem> {
         // Only now can no user add a file any more.
         check_tree(config)?;
     }
-    let mut notes = Vec::from_iter(writable_in(config));
-    notes.extend(env::current_exe().ok().and_then(|binary| writable_in(&binary)));
+    let mut notes = Vec::from_iter(writable_path_warning(config));
+    notes.extend(
+        env::current_exe()
+            .ok()
+            .and_then(|binary| writable_path_warning(&binary)),
+    );
     if is_default && is_unconfigured(config)? {
         write_token(&config.join(SERVICE_TOKEN_FILE))?;
         notes.push(format!(

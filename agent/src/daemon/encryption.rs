@@ -24,21 +24,21 @@ pub(super) fn step_warning(step: EncryptionStep) -> Option<&'static str> {
 }
 
 /// The warning for the encryption step of these keys. `None` without keys, or at the last step.
-pub(super) fn step_warning_for_keys(keys: Option<KeySummary>) -> Option<&'static str> {
+pub(super) fn encryption_step_warning_for_keys(keys: Option<KeySummary>) -> Option<&'static str> {
     step_warning(keys?.step)
 }
 
 /// Fails with the step's warning while encryption is only partly enabled. Otherwise key commands would report
 /// that the agent has no key, which would mislead the operator.
-pub(super) async fn require_last_step(driver: &Handle) -> Result<(), Problem> {
-    step_warning_for_keys(driver.installed_keys().await.unwrap_or_default())
+pub(super) async fn require_full_encryption(driver: &Handle) -> Result<(), Problem> {
+    encryption_step_warning_for_keys(driver.installed_keys().await.unwrap_or_default())
         .map_or(Ok(()), |warning| Err(warning.into()))
 }
 
 /// The encryption step to use after a reload. A key that was removed from the options stays in use until the
 /// restart, and then the default options must not advance the step: that would isolate a host on which
 /// encryption is being turned off.
-pub(super) async fn step_after_reload(
+pub(super) async fn encryption_step_after_reload(
     driver: &Handle,
     options: &mut Options,
 ) -> Result<EncryptionStep, Problem> {
@@ -63,7 +63,8 @@ pub(super) async fn step_after_reload(
 pub(super) async fn apply_step(driver: &Handle, step: EncryptionStep) {
     // An error means that the agent is stopping.
     let _ = driver.set_encryption_step(step).await;
-    if let Some(warning) = step_warning_for_keys(driver.installed_keys().await.unwrap_or_default()) {
+    if let Some(warning) = encryption_step_warning_for_keys(driver.installed_keys().await.unwrap_or_default())
+    {
         warn!(target: "agent", "{warning}");
     }
 }

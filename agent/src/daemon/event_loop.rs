@@ -204,7 +204,7 @@ impl EventLoop {
 /// Reports the agent's readiness to the handlers until it is ready. Call this once startup has succeeded.
 pub(super) async fn report_readiness(agent: Agent) {
     let shared = &agent.0;
-    while let Ok((outlook, ())) = shared.driver.read_outlook(|_| ()).await {
+    while let Ok((outlook, ())) = shared.driver.read_with_list_trust(|_| ()).await {
         let readiness = Readiness {
             is_booting: shared.checks.is_booting(),
             is_alone: !outlook.allows(User::Resumed),

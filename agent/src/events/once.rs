@@ -95,7 +95,7 @@ impl OwnerView {
             });
             (changed, also(node))
         };
-        let (outlook, (changed, result)) = node.read_outlook(read).await.ok()?;
+        let (outlook, (changed, result)) = node.read_with_list_trust(read).await.ok()?;
         let mut view = view.borrow_mut();
         if let Some(changed) = changed {
             *view = changed;

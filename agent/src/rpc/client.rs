@@ -245,7 +245,7 @@ impl Client {
     }
 
     /// Marks all members as left that have been failed for at least this long. Returns their names.
-    pub async fn force_leave_failed(
+    pub async fn force_leave_failed_members(
         &mut self,
         failed_for: Duration,
         prune: bool,

@@ -65,9 +65,9 @@ impl RpcAccess {
     }
 }
 
-/// Creates a temporary directory for the event handlers of the packaged service, and returns it as `TMPDIR`.
-/// Returns `None` if that variable is set already. systemd removes the private `/tmp` when the agent stops,
-/// and a handler may outlive the agent.
+/// Creates a `TMPDIR` for event handlers in the packaged service's cache directory, because a handler may
+/// outlive the agent, and systemd removes the private `/tmp` when the agent stops. Returns `None` if `TMPDIR`
+/// is set already, or the directory is unavailable.
 pub fn persistent_tmpdir() -> Option<(String, String)> {
     static NAME: LazyLock<Option<u64>> = LazyLock::new(|| SysRng.try_next_u64().ok());
     let directories = std::env::var("CACHE_DIRECTORY").ok()?;

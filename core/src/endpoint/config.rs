@@ -161,7 +161,8 @@ impl Config {
         self
     }
 
-    /// Lets the member keep a working address when its network changes.
+    /// Sets which of the host's addresses the member may announce, and whether it monitors them. With
+    /// [`Addresses::Local`], it fails over to another address when its network changes.
     pub fn with_addresses(mut self, addresses: Addresses) -> Config {
         self.addresses = addresses;
         self

@@ -16,7 +16,7 @@ use super::{Endpoint, Output, Queued};
 use crate::envelope::{Drawn, Received};
 use crate::node::{ExchangeId, Failure, StreamId};
 use crate::serf::host_keys::{Event, ticket};
-use crate::serf::keyring::MissedSwitch;
+use crate::serf::keyring::MissedPrimaryKeyChange;
 use crate::time::Time;
 use crate::wire::put_label;
 
@@ -69,10 +69,10 @@ impl Endpoint {
             return;
         };
         let is_held = ring.held().any(|held| held.fingerprint() == key);
-        let missed = MissedSwitch { member, key, is_held };
+        let missed = MissedPrimaryKeyChange { member, key, is_held };
         if self
             .node
-            .set_missed_switch(Some(missed))
+            .set_missed_primary_key_change(Some(missed))
             .is_none_or(|old| old.key != key)
         {
             warn!(target: "serf", "{missed}");

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use super::{Effect, KeyringId, Node};
-use crate::serf::keyring::{KeyRestriction, KeyringResult, MissedSwitch};
+use crate::serf::keyring::{KeyRestriction, KeyringResult, MissedPrimaryKeyChange};
 use crate::serf::{QueryKey, QueryOwner, QueryParams};
 use crate::time::Time;
 use crate::wire::rotation::Claim;
@@ -84,13 +84,16 @@ impl Node {
 
     /// Evidence that this node or another member has missed a change of the primary key, if there is any.
     #[doc(hidden)]
-    pub fn missed_switch(&self) -> Option<MissedSwitch> {
-        self.serf.missed_switch()
+    pub fn missed_primary_key_change(&self) -> Option<MissedPrimaryKeyChange> {
+        self.serf.missed_primary_key_change()
     }
 
     /// Sets or clears the evidence of a missed key change, and returns the previous value.
-    pub(crate) fn set_missed_switch(&mut self, missed: Option<MissedSwitch>) -> Option<MissedSwitch> {
-        self.serf.set_missed_switch(missed)
+    pub(crate) fn set_missed_primary_key_change(
+        &mut self,
+        missed: Option<MissedPrimaryKeyChange>,
+    ) -> Option<MissedPrimaryKeyChange> {
+        self.serf.set_missed_primary_key_change(missed)
     }
 
     /// Returns true if this node is alone or isolated, or at least half of its members have failed or are

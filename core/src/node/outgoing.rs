@@ -21,7 +21,7 @@ impl Node {
             if let Some(test) = self.shared.path_tests.pop_front() {
                 return Some(Outgoing::PathTest(test));
             }
-            if self.swim.nearby_mut().take_decided() {
+            if self.swim.nearby_mut().take_route_decision_flag() {
                 self.output_hold
                     .requeue_released(std::mem::take(&mut self.unrouted));
             }

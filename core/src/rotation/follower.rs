@@ -125,7 +125,7 @@ impl Follower {
                 _ => None,
             };
             cx.node.stop_key_change_retries(query);
-            cx.node.set_missed_switch(None);
+            cx.node.set_missed_primary_key_change(None);
             self.interference = match receipt {
                 Receipt::Query(Source::Local(_), _) => None,
                 Receipt::Query(..) => Some(Interference::Query),

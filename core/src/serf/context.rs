@@ -10,7 +10,7 @@ use rand::rngs::Xoshiro256PlusPlus;
 use tracing::warn;
 
 use super::broadcasts::Broadcasts;
-use super::keyring::{KeyRestriction, MissedSwitch};
+use super::keyring::{KeyRestriction, MissedPrimaryKeyChange};
 use super::measures::SerfMeasures;
 use super::memory::Record;
 use super::types::{Answer, CommandId, Effect, Event, Outgoing};
@@ -36,7 +36,7 @@ pub(super) struct Context {
     /// True if this node has a keyring, and rejects plaintext.
     pub is_encrypted: bool,
     /// Evidence that the cluster uses another primary key. The next change of the keyring clears it.
-    pub missed_switch: Option<MissedSwitch>,
+    pub missed_primary_key_change: Option<MissedPrimaryKeyChange>,
     pub rng: Xoshiro256PlusPlus,
     pub timers: Timers<Timer>,
     pub broadcasts: Broadcasts,
@@ -60,7 +60,7 @@ impl Context {
             is_leaving: false,
             key_restriction: KeyRestriction::Unrestricted,
             is_encrypted: false,
-            missed_switch: None,
+            missed_primary_key_change: None,
             rng,
             timers: Timers::default(),
             broadcasts: Broadcasts::default(),

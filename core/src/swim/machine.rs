@@ -321,7 +321,7 @@ impl Swim {
         let old_addr_answers = old_addr.is_some_and(|old_addr| self.path.address.is_local(old_addr));
         self.detector.announce_address(cx, meta, old_addr_answers);
         self.path.note_own_tags(cx, &mut self.detector);
-        self.path.address.note_announced(cx, &mut self.detector);
+        self.path.address.note_address_announced(cx, &mut self.detector);
     }
 
     /// Replaces the member list by a prebuilt one, as if the cluster had formed long ago; queued broadcasts

@@ -176,7 +176,7 @@ impl DriverConfig {
             discovers: self.uses_mdns,
             remembers: self.restored.remembers_living(),
             has_left: self.restored.left,
-            stays_away: self.restored.stays_away,
+            skips_rejoin_after_leave: self.restored.skips_rejoin_after_leave,
             met: false.into(),
         }
     }

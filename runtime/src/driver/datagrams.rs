@@ -73,7 +73,7 @@ impl DatagramSocket {
     }
 
     /// Makes the socket send to each peer from the local address that the peer has sent to.
-    pub fn with_sources(self, sources: Option<SourceAddresses>) -> DatagramSocket {
+    pub fn with_source_addresses(self, sources: Option<SourceAddresses>) -> DatagramSocket {
         DatagramSocket { sources, ..self }
     }
 

@@ -154,7 +154,7 @@ impl Handle {
 
     /// Sends a user event like [`Handle::command`]. If the event would have to wait for longer than `limit`, it is
     /// dropped, and the answer is an error.
-    pub async fn event_within(&self, limit: Duration, event: Command) -> Result<Answer, Stopped> {
+    pub async fn send_user_event_within(&self, limit: Duration, event: Command) -> Result<Answer, Stopped> {
         let until = Instant::now() + limit;
         let sent = timeout(limit, self.send_user_event(event, Some(until))).await;
         sent.unwrap_or_else(|_| Ok(Answer::Failed(TOO_MANY_EVENTS.to_owned())))
@@ -218,7 +218,7 @@ impl Handle {
     }
 
     /// Like [`Handle::read`], but also returns whether the member list can be trusted.
-    pub async fn read_outlook<T: Send + 'static>(
+    pub async fn read_with_list_trust<T: Send + 'static>(
         &self,
         look: impl FnOnce(&Node) -> T + Send + 'static,
     ) -> Result<(ListTrust, T), Stopped> {

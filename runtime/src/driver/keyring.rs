@@ -19,7 +19,7 @@ use crate::problem::Problem;
 use fyrd_core::envelope::EncryptionStep;
 use fyrd_core::rotation::{Change, Input, Job, JobId, Output, Plan, Progress, RotationId};
 
-pub use store::{KeyStatus, KeyStore};
+pub use store::{KeyStore, KeyStoreStatus};
 
 /// This agent's keys after a change, with the primary key first; or the reason why the change failed.
 pub type LocalKeysResult = Result<Vec<LocalKey>, String>;

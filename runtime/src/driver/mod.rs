@@ -71,7 +71,7 @@ pub use fyrd_core::node::Node;
 pub use handle::{CommandError, Handle, KeySummary, Stopped};
 pub use interfaces::OwnAddress;
 pub use key_events::KeyUpdate;
-pub use keyring::{KeyStatus, KeyStore, LocalKey, LocalKeysResult, RotationUpdate};
+pub use keyring::{KeyStore, KeyStoreStatus, LocalKey, LocalKeysResult, RotationUpdate};
 pub use lead::RotationHandle;
 pub use sockets::{BindError, LISTEN_BACKLOG, LinkScope, Sockets};
 pub use sockets::{forbids_ipv4_fallback, is_per_datagram_error};
@@ -201,7 +201,7 @@ impl Driver {
         let tunnels = Tunnels::new(home, ledger.clone());
         let driver = Driver {
             datagrams: DatagramSocket::new(sockets.udp, bound.is_ipv6(), home, ledger.clone())
-                .with_sources(sources),
+                .with_source_addresses(sources),
             streams: Streams::new(
                 sockets.tcp,
                 home,

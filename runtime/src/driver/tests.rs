@@ -770,7 +770,7 @@ async fn backpressure_delays_user_events_until_the_last_peer_leaves() {
     agent.send_user_event("first", b"").await;
     agent.send_user_event("second", b"").await;
     let limit = Duration::from_millis(50);
-    let Ok(Answer::Failed(reason)) = agent.handle.event_within(limit, event("late")).await else {
+    let Ok(Answer::Failed(reason)) = agent.handle.send_user_event_within(limit, event("late")).await else {
         panic!("it was sent");
     };
     assert!(reason.contains("was not sent"), "{reason}");

@@ -135,7 +135,7 @@ pub struct Search {
     /// True if the last run ended with a leave.
     pub(crate) has_left: bool,
     /// True if the node does not rejoin the members that it has left.
-    pub(crate) stays_away: bool,
+    pub(crate) skips_rejoin_after_leave: bool,
     pub(crate) met: AtomicBool,
 }
 
@@ -170,12 +170,12 @@ impl Search {
         if !self.has_met(node) {
             let unmet = self.unmet(&stats, node.is_seed(), node.misses_all());
             states.extend(unmet.map(|(state, text)| (state, Reason::Other(text))));
-            if self.stays_away {
+            if self.skips_rejoin_after_leave {
                 states.push((State::NotRejoined, Reason::Other(NOT_REJOINED)));
             }
         }
         if node.has_lost_cluster()
-            && let Some(missed) = node.missed_switch()
+            && let Some(missed) = node.missed_primary_key_change()
         {
             states.push((State::Behind, Reason::Behind(missed)));
         }

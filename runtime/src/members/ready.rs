@@ -4,7 +4,7 @@ use std::fmt;
 
 use super::reach::UNREACHABLE;
 use fyrd_core::node::Obstacle;
-use fyrd_core::serf::keyring::MissedSwitch;
+use fyrd_core::serf::keyring::MissedPrimaryKeyChange;
 use fyrd_core::serf::{Member, MemberStatus, Refusal, Tags};
 
 /// The tag that lists the failing checks of a host. Only the host's own agent writes it.
@@ -27,7 +27,7 @@ pub enum Reason {
     /// No member reaches this host. The text may contain an address of this host.
     Unreachable(Obstacle),
     /// This host has missed a key change.
-    Behind(MissedSwitch),
+    Behind(MissedPrimaryKeyChange),
     /// Another reason. The text contains no names.
     Other(&'static str),
 }

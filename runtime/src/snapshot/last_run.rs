@@ -24,7 +24,7 @@ pub struct Restored {
     /// True if the last run ended with a leave.
     pub left: bool,
     /// True if the snapshot has members that the node does not rejoin, because it left gracefully.
-    pub stays_away: bool,
+    pub skips_rejoin_after_leave: bool,
     /// True if the last run had another node name.
     pub is_foreign: bool,
     /// The [`key_tag`] of the last run's primary key, if the snapshot has it.
@@ -71,7 +71,7 @@ impl Restored {
         Ok(Restored {
             memory: loaded.memory,
             left: loaded.left,
-            stays_away: loaded.not_rejoined > 0,
+            skips_rejoin_after_leave: loaded.not_rejoined > 0,
             is_foreign: loaded.is_foreign,
             key: loaded.key,
             watch: Some(recorder.watch()),

@@ -435,7 +435,7 @@ fn after_a_leave_the_members_are_kept_for_a_rejoin_until_the_node_meets_another(
 #[test]
 fn a_start_and_its_prediction_agree_on_whether_there_are_members_to_rejoin() {
     use MemberStatus::{Alive, Failed};
-    for (name, status, has_left, rejoin_after_leave, rejoins, stays_away) in [
+    for (name, status, has_left, rejoin_after_leave, rejoins, skips_rejoin_after_leave) in [
         ("a", Alive, false, false, true, false),
         ("a", Failed, false, false, false, false),
         ("a", Alive, true, false, false, true),
@@ -457,8 +457,12 @@ fn a_start_and_its_prediction_agree_on_whether_there_are_members_to_rejoin() {
         let predicted = Restored::would_remember_living(&path, &node);
         let restored = Restored::open(Some(&path), &node).unwrap();
         assert_eq!(
-            (predicted, restored.remembers_living(), restored.stays_away),
-            (rejoins, rejoins, stays_away),
+            (
+                predicted,
+                restored.remembers_living(),
+                restored.skips_rejoin_after_leave
+            ),
+            (rejoins, rejoins, skips_rejoin_after_leave),
             "{name}, {status:?}, left: {has_left}, rejoin: {rejoin_after_leave}"
         );
         run(finish(restored.recorder.unwrap()));

@@ -11,7 +11,7 @@ use super::survey::{ListedKey, Survey, display_name};
 /// or if no member has the key, because then all of them refuse it.
 pub(super) fn lockout_risks_of_use(key: &Key, survey: &Survey, silent: &BTreeSet<String>) -> Vec<String> {
     let nobody_has_it = survey.holders(key) == 0 && !survey.is_truncated;
-    if nobody_has_it || (survey.is_unanimous() && survey.all_hold(key)) {
+    if nobody_has_it || (survey.is_unanimous() && survey.all_members_hold_key(key)) {
         return Vec::new();
     }
     if !survey.is_unanimous() {

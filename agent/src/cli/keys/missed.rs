@@ -25,7 +25,7 @@ const RESTORE_MANUALLY_ADVICE: &str = "To restore a member that missed the key, 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Waits, at most for `timeout`, for members that have just left and may be restarting.
-pub(super) async fn await_restarts(
+pub(super) async fn wait_for_restarting_members(
     terminal: &mut Terminal<'_>,
     client: &mut Client,
     timeout: Duration,

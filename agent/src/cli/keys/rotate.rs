@@ -70,8 +70,9 @@ async fn rotate_through_agent(
     if options.new.is_none() && survey.keys.len() > 1 {
         fail_if_rotation_unfinished(client, &survey).await?;
     }
-    let mut reported_left = BTreeSet::new();
-    let choice = choose_and_announce_keys(terminal, client, &survey, options, &mut reported_left).await?;
+    let mut reported_left_members = BTreeSet::new();
+    let choice =
+        choose_and_announce_keys(terminal, client, &survey, options, &mut reported_left_members).await?;
     if options.offline.is_none() {
         offline::warn_of_cancelled_grants(terminal, client).await;
     }
@@ -108,7 +109,7 @@ async fn rotate_through_agent(
         options,
         removed_key_count(&choice, &done).unwrap_or(0),
     );
-    missed::warn_of_left_members(terminal, client, &mut reported_left).await;
+    missed::warn_of_left_members(terminal, client, &mut reported_left_members).await;
     let done = expect_event(RotateEvent::Done, done, Some(&choice), options)?;
     outcome::print_success(terminal, done.members, &choice.new, options.print);
     Ok(())
@@ -137,20 +138,20 @@ async fn fail_if_rotation_unfinished(client: &mut Client, survey: &Survey) -> Re
 }
 
 /// Chooses the new and old keys, and prints them. Warns about the members that have left, and adds their
-/// names to `reported_left`.
+/// names to `reported_left_members`.
 async fn choose_and_announce_keys(
     terminal: &mut Terminal<'_>,
     client: &mut Client,
     survey: &Survey,
     options: &Options,
-    reported_left: &mut BTreeSet<String>,
+    reported_left_members: &mut BTreeSet<String>,
 ) -> Result<RotationKeys, RotationError> {
     if survey.is_truncated {
         let problem = "members have too many keys to list; remove some first";
         return Err(RotationError::Other(problem.into()));
     }
     let choice = choice::choose_keys(survey, options).map_err(RotationError::Other)?;
-    missed::warn_of_left_members(terminal, client, reported_left).await;
+    missed::warn_of_left_members(terminal, client, reported_left_members).await;
     let old = match choice.old.iter().map(display_name).collect::<Vec<_>>() {
         names if names.is_empty() => "no other key".to_owned(),
         names => names.join(" and "),

@@ -191,7 +191,7 @@ impl Survey {
     }
 
     /// True if all members that were asked hold the key.
-    pub fn all_hold(&self, key: &Key) -> bool {
+    pub fn all_members_hold_key(&self, key: &Key) -> bool {
         self.holders(key) == self.asked
     }
 
@@ -394,7 +394,10 @@ pub(super) mod tests {
             survey.resolve_key("abc"),
             Err(KeyLookupError::InvalidKey(KeyError::IllegalBase64 { at: 0 }))
         );
-        assert!(survey.all_hold(&K1.parse().unwrap()) && !survey.all_hold(&K3.parse().unwrap()));
+        assert!(
+            survey.all_members_hold_key(&K1.parse().unwrap())
+                && !survey.all_members_hold_key(&K3.parse().unwrap())
+        );
     }
 
     #[test]

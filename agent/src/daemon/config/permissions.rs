@@ -12,11 +12,11 @@ pub fn warnings(paths: &[String], options: &Options) -> Vec<String> {
     let binary = std::env::current_exe().ok();
     let handlers = Some(&options.handler_dir).filter(|directory| !directory.is_empty());
     let roots = paths.iter().chain(handlers).map(PathBuf::from).chain(binary);
-    roots.filter_map(|root| writable_in(&root)).collect()
+    roots.filter_map(|root| writable_path_warning(&root)).collect()
 }
 
 /// A warning if other accounts can change this directory or a file in it, or this file or its directory.
-pub fn writable_in(root: &Path) -> Option<String> {
+pub fn writable_path_warning(root: &Path) -> Option<String> {
     let danger = |path: &Path| {
         let writers = access::other_writers(path).ok().filter(|all| !all.is_empty())?;
         let text = format!(

@@ -13,7 +13,7 @@ pub fn exposed(path: &str) -> Option<String> {
     if file.mode() & OTHERS_READ == 0 {
         return None;
     }
-    let command = match needed_group(path, file.uid()) {
+    let command = match group_needing_access(path, file.uid()) {
         Some(group) => format!("chgrp {} {path} && chmod 640 {path}", group_name(group)),
         None => format!("chmod 600 {path}"),
     };
@@ -23,7 +23,7 @@ pub fn exposed(path: &str) -> Option<String> {
 }
 
 /// The group that must keep its access, if the agent does not run as the file's owner.
-fn needed_group(path: &str, owner: u32) -> Option<Gid> {
+fn group_needing_access(path: &str, owner: u32) -> Option<Gid> {
     if !geteuid().is_root() {
         return (geteuid().as_raw() != owner).then(getegid);
     }

@@ -164,7 +164,7 @@ impl Reloader {
         for warning in &next_start_warnings {
             console.warning(warning);
         }
-        let step = encryption::step_after_reload(&agent.0.driver, &mut options).await?;
+        let step = encryption::encryption_step_after_reload(&agent.0.driver, &mut options).await?;
         let marks = options.secret_hashes(&self.hasher).into_iter();
         let secrets = marks.filter_map(|mark| (!self.secret_hashes.contains(&mark)).then_some(mark.0));
         let mut options = options.without_secrets();

@@ -90,7 +90,7 @@ pub(super) fn spawn_status_updates(agent: Agent) {
         let mut is_shown = false;
         loop {
             sleep(STATUS_INTERVAL).await;
-            let read = agent.0.driver.read_outlook(|node| node.tags().clone());
+            let read = agent.0.driver.read_with_list_trust(|node| node.tags().clone());
             let Ok((outlook, tags)) = read.await else {
                 return;
             };

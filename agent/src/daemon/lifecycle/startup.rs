@@ -183,7 +183,7 @@ async fn start_agent(
         Signals::new(signals).map_err(|e| format!("Failed to start the Serf agent: {}", go::os_error(&e)))?;
     info!(target: "agent", "Serf agent starting");
     info!(target: "agent", "Fyrd version {}", env!("CARGO_PKG_VERSION"));
-    let Some(parts) = open_parts(&mut setup, &reload, &mut signals, console).await? else {
+    let Some(parts) = open_components(&mut setup, &reload, &mut signals, console).await? else {
         return Ok(StartOutcome::Exited(EXIT_FAILURE));
     };
     let offline = AddressWaiter::detect(&mut setup);
@@ -195,7 +195,7 @@ async fn start_agent(
 }
 
 /// The components of an agent after their files and sockets are opened, and before their tasks are started.
-struct OpenedParts {
+struct OpenedComponents {
     agent: Agent,
     instance: Instance,
     rpc: Listener,
@@ -207,12 +207,12 @@ struct OpenedParts {
 }
 
 /// Opens the snapshot and all sockets. Returns `None` if a signal has aborted the start.
-async fn open_parts(
+async fn open_components(
     setup: &mut Setup,
     reload: &Reloader,
     signals: &mut Signals,
     console: &Console,
-) -> Result<Option<OpenedParts>, Problem> {
+) -> Result<Option<OpenedComponents>, Problem> {
     tokio::select! {
         biased;
         () = predecessor::wait_for_exit(setup) => {}
@@ -247,7 +247,7 @@ async fn open_parts(
     let http = listen_for_http(setup, console).await?;
     let dns = listen_for_dns(setup, console).await?;
     let agent = create_agent(setup, &instance, has_keys, checks, console)?;
-    Ok(Some(OpenedParts {
+    Ok(Some(OpenedComponents {
         agent,
         instance,
         rpc,
@@ -260,7 +260,7 @@ async fn open_parts(
 
 /// Starts the tasks of all components, and notifies the service manager that the agent is ready.
 async fn spawn_tasks(
-    parts: OpenedParts,
+    parts: OpenedComponents,
     setup: &mut Setup,
     reload: Reloader,
     signals: Signals,
@@ -485,7 +485,7 @@ fn create_agent(
     let driver = &instance.handle;
     let watch = setup.driver.restored.watch.clone();
     let socket = Some(&options.rpc_addr).filter(|address| address.starts_with(UNIX_PREFIX));
-    let token = admin_socket::socket_path(options).map(|_| admin_socket::make_token());
+    let token = admin_socket::socket_path(options).map(|_| admin_socket::generate_handlers_token());
     let token = token.transpose()?;
     let handlers = Handlers::new(
         driver.clone(),

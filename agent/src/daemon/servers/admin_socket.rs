@@ -18,7 +18,7 @@ pub(crate) fn socket_path(options: &Options) -> Option<String> {
 
 /// Creates an RPC token for event handlers. They cannot always use the admin socket, because they may run
 /// Serf's clients, which only support TCP.
-pub(crate) fn make_token() -> Result<Secret, Problem> {
+pub(crate) fn generate_handlers_token() -> Result<Secret, Problem> {
     let token = Key::random().map_err(|error| format!("Error reading random data: {error}"))?;
     Ok(Secret::new(token.to_text().to_string()))
 }
@@ -124,7 +124,10 @@ mod tests {
 
     #[test]
     fn generated_tokens_are_long_and_unique() {
-        let (one, other) = (make_token().unwrap(), make_token().unwrap());
+        let (one, other) = (
+            generate_handlers_token().unwrap(),
+            generate_handlers_token().unwrap(),
+        );
         assert!(one != other && one.expose().len() > 40);
     }
 

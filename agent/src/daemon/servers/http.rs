@@ -106,7 +106,7 @@ impl http::Backend for Agent {
         let (
             outlook,
             ((stats, reachability, is_overloaded), is_drained, (missed_events, late_events), guests),
-        ) = shared.driver.read_outlook(read).await.ok()?;
+        ) = shared.driver.read_with_list_trust(read).await.ok()?;
         let mut unready = outlook.reasons(User::Ready);
         if shared.checks.is_booting() {
             unready.push(Reason::Other("this host's web servers have not started yet"));
@@ -130,7 +130,7 @@ impl http::Backend for Agent {
             counters: shared.driver.counters(),
             rejected_senders: shared.driver.rejected_senders(),
             keys: shared.driver.keys().await.ok()?,
-            encryption_warning: crate::daemon::encryption::step_warning_for_keys(installed),
+            encryption_warning: crate::daemon::encryption::encryption_step_warning_for_keys(installed),
             encryption_step: installed.map(|keys| keys.step as u8),
             key_is_worn: shared.driver.cluster_key_usage() >= KEY_USAGE_LIMIT,
             host_key_problems: shared.hosts.as_ref().map(|hosts| hosts.problems()),

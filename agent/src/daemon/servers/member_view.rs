@@ -12,7 +12,7 @@ use fyrd_runtime::members::list_trust::{State, User};
 
 impl MemberSource for Agent {
     async fn view(&self, known: Option<u64>) -> Option<View> {
-        let read = self.0.driver.read_outlook(move |node| {
+        let read = self.0.driver.read_with_list_trust(move |node| {
             let version = node.members_version();
             let list = || (node.members(), node.nearby(), node.unconfirmed_failures());
             (version, (known != Some(version)).then(list).unwrap_or_default())

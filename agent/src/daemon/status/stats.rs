@@ -9,16 +9,16 @@ use chrono::{DateTime, SecondsFormat, Utc};
 
 use crate::checks::{self, State as CheckState};
 use crate::daemon::AgentState;
-use crate::daemon::encryption::step_warning_for_keys;
+use crate::daemon::encryption::encryption_step_warning_for_keys;
 use crate::rpc::server::{Group, Pairs, Text};
 use crate::rpc::stats::{self, Stat};
 use fyrd_core::node::{Node, Reach, Reachability};
 use fyrd_core::serf::Stats;
-use fyrd_core::serf::keyring::MissedSwitch;
+use fyrd_core::serf::keyring::MissedPrimaryKeyChange;
 use fyrd_core::time::Time;
 use fyrd_runtime::clock;
 use fyrd_runtime::driver::{
-    DriverCounters, Handle, KEY_USAGE_LIMIT, KeyStatus, KeySummary, ROTATE_KEY_ADVICE,
+    DriverCounters, Handle, KEY_USAGE_LIMIT, KeyStoreStatus, KeySummary, ROTATE_KEY_ADVICE,
 };
 use fyrd_runtime::members::list_trust::{self, User};
 use fyrd_runtime::members::reach;
@@ -29,13 +29,17 @@ use fyrd_runtime::snapshot::{State, Status};
 pub(crate) async fn collect(agent: &AgentState) -> Pairs<&'static str, Group> {
     let AgentState { driver, handlers, .. } = agent;
     let ports = agent.guest_port_count;
-    let read = driver.read_outlook(move |node| {
+    let read = driver.read_with_list_trust(move |node| {
         let groups = (
             gateway_group(node, ports),
             dead_links_group(node),
             node.early_event_count(),
         );
-        let own = (node.stats(), Some(node.reachability()), node.missed_switch());
+        let own = (
+            node.stats(),
+            Some(node.reachability()),
+            node.missed_primary_key_change(),
+        );
         let states = (restarting_members(node), node.is_overloaded(clock::now()));
         (own, node.tags().clone(), groups, states)
     });
@@ -50,7 +54,7 @@ pub(crate) async fn collect(agent: &AgentState) -> Pairs<&'static str, Group> {
     let (restarting, is_overloaded) = states;
     let (stats, reachability, missed) = own;
     let keys = keys.unwrap_or_default();
-    let is_encrypted = keys.is_some() && step_warning_for_keys(keys).is_none();
+    let is_encrypted = keys.is_some() && encryption_step_warning_for_keys(keys).is_none();
     let mut groups = Pairs::from_iter([
         (
             stats::NAME.group,
@@ -131,8 +135,8 @@ pub(crate) async fn collect(agent: &AgentState) -> Pairs<&'static str, Group> {
 fn keyring_group(
     agent: &AgentState,
     keys: KeySummary,
-    status: KeyStatus,
-    missed: Option<MissedSwitch>,
+    status: KeyStoreStatus,
+    missed: Option<MissedPrimaryKeyChange>,
     held: String,
     restarting: Option<String>,
 ) -> Group {
@@ -146,7 +150,7 @@ fn keyring_group(
     for (name, text) in [
         (
             "step_warning",
-            step_warning_for_keys(Some(keys)).map(str::to_owned),
+            encryption_step_warning_for_keys(Some(keys)).map(str::to_owned),
         ),
         ("stored_keyring", status.stored),
         ("restart_warning", status.warning),

@@ -339,7 +339,7 @@ impl Shared {
     /// Until then it may list only itself, and would be its own quorum.
     pub(super) async fn wait_for_rejoin(&self) -> bool {
         let rejoined = async {
-            while !matches!(self.node.read_outlook(|_| ()).await, Ok((outlook, ())) if outlook.allows(User::Once))
+            while !matches!(self.node.read_with_list_trust(|_| ()).await, Ok((outlook, ())) if outlook.allows(User::Once))
             {
                 sleep(REJOIN_POLL_INTERVAL).await;
             }

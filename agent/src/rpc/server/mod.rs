@@ -97,7 +97,7 @@ pub trait Backend: Clone + 'static {
     /// Marks a failed member as left, or removes it.
     async fn force_leave(&self, name: String, prune: bool) -> Result<(), Problem>;
     /// Marks all members as left that have been failed for at least `age`. Returns their names.
-    async fn force_leave_failed(&self, age: Duration, prune: bool) -> Result<Vec<String>, Problem>;
+    async fn force_leave_failed_members(&self, age: Duration, prune: bool) -> Result<Vec<String>, Problem>;
     /// Deletes the tags `delete`, then adds the tags `set`.
     async fn set_tags(&self, set: Tags, delete: Vec<String>) -> Result<(), Problem>;
     /// Ends a drain once the checks pass, or after `timeout`. In the second case, the error names the failing checks.

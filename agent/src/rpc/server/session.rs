@@ -140,7 +140,7 @@ impl<B: Backend> Session<B> {
             }
             Request::ForceLeaveFailed(body) => {
                 let age = Duration::from_nanos(body.failed_for);
-                let (error, names) = with_error(backend.force_leave_failed(age, body.prune).await);
+                let (error, names) = with_error(backend.force_leave_failed_members(age, body.prune).await);
                 reply
                     .send(&error, Some(&ForceLeaveFailedResponse { names }))
                     .await?;

@@ -246,7 +246,7 @@ impl Backend for Fake {
         Vec::new()
     }
 
-    async fn force_leave_failed(&self, _age: Duration, _prune: bool) -> Result<Vec<String>, Problem> {
+    async fn force_leave_failed_members(&self, _age: Duration, _prune: bool) -> Result<Vec<String>, Problem> {
         Ok(Vec::new())
     }
 

@@ -4,7 +4,7 @@ use fyrd_keys::Key;
 
 use super::*;
 use crate::serf::host_keys::{Directory, Event, Input as HostKeys, ticket};
-use crate::serf::keyring::MissedSwitch;
+use crate::serf::keyring::MissedPrimaryKeyChange;
 
 fn old_key() -> Key {
     OTHER_KEY.parse().unwrap()
@@ -108,12 +108,12 @@ fn a_host_that_has_installed_the_new_key_but_missed_the_switch_says_so_and_fetch
     let new: Key = KEY.parse().unwrap();
     let mut network = after_rotation(Keyring::from_keys(vec![old_key(), new.clone()]).unwrap());
     network.join(2, 1);
-    let missed = MissedSwitch {
+    let missed = MissedPrimaryKeyChange {
         member: addr(1),
         key: new.fingerprint(),
         is_held: false,
     };
-    assert_eq!(network.host(2).node().missed_switch(), Some(missed));
+    assert_eq!(network.host(2).node().missed_primary_key_change(), Some(missed));
     assert_eq!(token_requests(&mut network).len(), 1);
 }
 
@@ -133,7 +133,7 @@ fn an_error_reply_under_the_hosts_own_primary_key_is_no_missed_switch() {
             envelope(KEY).close_reply(nonce, plain).unwrap(),
         );
         endpoint.handle_dialled(at(0), id, to, Ok(reply.ok()));
-        assert_eq!(endpoint.node().missed_switch(), None);
+        assert_eq!(endpoint.node().missed_primary_key_change(), None);
         assert_eq!(outputs(&mut endpoint).len(), fetches, "{text}");
     }
 }

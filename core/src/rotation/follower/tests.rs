@@ -2,7 +2,7 @@ use super::*;
 use crate::node::{self, Effect, Node, NodeConfig, StoreNews};
 use crate::rotation::testing::*;
 use crate::rotation::{Cause, Command, Input, Plan, Progress};
-use crate::serf::keyring::{KeyRestriction, MissedSwitch};
+use crate::serf::keyring::{KeyRestriction, MissedPrimaryKeyChange};
 use crate::serf::{INTERNAL_PREFIX, Outgoing};
 use crate::wire::rotation::RotationRequest;
 use crate::wire::{Message, Query, SerfMessage};
@@ -335,16 +335,19 @@ fn only_a_saved_change_stops_a_rotation_and_clears_the_warning_about_a_missed_sw
     for (disk, is_saved) in [(Disk::Fails, false), (Disk::Works, true)] {
         let mut cluster = Cluster::new();
         cluster.start(ordinary_plan(), 10);
-        cluster.a.node.set_missed_switch(Some(MissedSwitch {
-            member: ([10, 0, 0, 2], 7946).into(),
-            key: key(NEW).fingerprint(),
-            is_held: false,
-        }));
+        cluster
+            .a
+            .node
+            .set_missed_primary_key_change(Some(MissedPrimaryKeyChange {
+                member: ([10, 0, 0, 2], 7946).into(),
+                key: key(NEW).fingerprint(),
+                is_held: false,
+            }));
         cluster.a.disk = disk;
         change_by_hand(&mut cluster.a, Change::Replace(key(NEW)));
         cluster.run(100);
         assert_eq!(matches!(cluster.last_progress(), Progress::Stopped(_)), is_saved);
-        assert_eq!(cluster.a.node.missed_switch().is_none(), is_saved);
+        assert_eq!(cluster.a.node.missed_primary_key_change().is_none(), is_saved);
     }
 }
 

@@ -14,7 +14,7 @@ use std::sync::Arc;
 pub use changes::MAX_OPEN_QUERIES;
 
 use super::Serf;
-use super::keyring::{KeyOp, KeyRestriction, KeyringResult, MissedSwitch};
+use super::keyring::{KeyOp, KeyRestriction, KeyringResult, MissedPrimaryKeyChange};
 use super::responses::OpenQuery;
 use super::types::{KeyringId, NoAnswer, QueryKey};
 use crate::time::Time;
@@ -54,12 +54,15 @@ impl Serf {
         self.cx.key_restriction
     }
 
-    pub(crate) fn missed_switch(&self) -> Option<MissedSwitch> {
-        self.cx.missed_switch
+    pub(crate) fn missed_primary_key_change(&self) -> Option<MissedPrimaryKeyChange> {
+        self.cx.missed_primary_key_change
     }
 
-    pub(crate) fn set_missed_switch(&mut self, missed: Option<MissedSwitch>) -> Option<MissedSwitch> {
-        std::mem::replace(&mut self.cx.missed_switch, missed)
+    pub(crate) fn set_missed_primary_key_change(
+        &mut self,
+        missed: Option<MissedPrimaryKeyChange>,
+    ) -> Option<MissedPrimaryKeyChange> {
+        std::mem::replace(&mut self.cx.missed_primary_key_change, missed)
     }
 
     pub(crate) fn recently_left(&self, now: Time) -> impl Iterator<Item = &Arc<str>> {

@@ -15,7 +15,7 @@ const CLOCK_SYNC_ID: u32 = u32::MAX;
 
 /// Clocks are synchronised in steps of `query_buffer` divided by this, so they differ by less than half of
 /// the buffer.
-const STEPS_PER_BUFFER: usize = 4;
+const CLOCK_SYNCS_PER_QUERY_BUFFER: usize = 4;
 
 /// Decides when this node has to broadcast its query clock.
 #[derive(Debug)]
@@ -37,7 +37,7 @@ impl ClockSync {
 
     /// The Lamport time to broadcast, if `clock` is too far ahead of the gossiped queries.
     pub fn ltime_to_broadcast(&self, clock: u64, query_buffer: usize) -> Option<u64> {
-        let step = (query_buffer / STEPS_PER_BUFFER).max(1) as u64;
+        let step = (query_buffer / CLOCK_SYNCS_PER_QUERY_BUFFER).max(1) as u64;
         let level = clock.saturating_sub(1) / step * step;
         (level >= self.highest_gossiped.saturating_add(step)).then_some(level)
     }

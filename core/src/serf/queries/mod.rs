@@ -146,7 +146,7 @@ impl Queries {
             if let Some(retry) = retry.and_then(|_| OpenQuery::new(cx, query, key, via)) {
                 self.open.reply_to_retry(cx, members, &retry);
             }
-        } else if is_new && self.count_and_match(cx, query) {
+        } else if is_new && self.count_query_and_match_filters(cx, query) {
             if let Some(open) = OpenQuery::new(cx, query, key, via) {
                 self.deliver(cx, members, keys, query, open, recipient);
             }
@@ -213,7 +213,7 @@ impl Queries {
     }
 
     /// Counts a new query in the metrics. Returns true if its filters match this node.
-    fn count_and_match(&mut self, cx: &mut Context, query: &Query<'_>) -> bool {
+    fn count_query_and_match_filters(&mut self, cx: &mut Context, query: &Query<'_>) -> bool {
         cx.measures.queries += 1;
         self.filters_match(&cx.facts, &query.filters)
             .unwrap_or_else(|reason| {
@@ -321,7 +321,7 @@ impl Queries {
             return;
         }
         if let Some(name) = internal {
-            Self::answer_internal(cx, members, name, query.payload, &open);
+            Self::answer_internal_query(cx, members, name, query.payload, &open);
             return;
         }
         let (ltime, id) = open.key;
@@ -335,7 +335,13 @@ impl Queries {
         cx.emit(recipient(Effect::Event(event.into())));
     }
 
-    fn answer_internal(cx: &mut Context, members: &MemberList, name: &str, payload: &[u8], open: &OpenQuery) {
+    fn answer_internal_query(
+        cx: &mut Context,
+        members: &MemberList,
+        name: &str,
+        payload: &[u8],
+        open: &OpenQuery,
+    ) {
         match name {
             // A ping needs no response besides the acknowledgement.
             "ping" => {}

@@ -34,7 +34,7 @@ const STREAM_BACKOFF_DIVISOR: u32 = 8;
 pub const PAST_DEADLINE: &str = "failed to respond to key query: response is past the deadline";
 
 /// Serf's error message for a second answer to a query.
-const ALREADY_SENT: &str = "failed to respond to key query: response already sent";
+const ALREADY_SENT_ERROR: &str = "failed to respond to key query: response already sent";
 
 #[derive(Debug)]
 struct Entry {
@@ -134,7 +134,7 @@ impl OpenQueries {
     ) -> Result<(), String> {
         let entry = self.entries.get(&key).ok_or(PAST_DEADLINE)?;
         if matches!(entry.progress, HandlerProgress::Answered(_)) {
-            return Err(ALREADY_SENT.to_owned());
+            return Err(ALREADY_SENT_ERROR.to_owned());
         }
         entry.query.respond(cx, members, payload)?;
         self.mark_answered(cx, key, payload);

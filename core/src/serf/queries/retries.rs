@@ -107,7 +107,7 @@ pub(super) struct Retries {
     relays: Vec<Arc<Facts>>,
     /// The pause between the early round and the first regular one; `None` once the early round is over, or
     /// without one.
-    early_pause: Option<Duration>,
+    pause_after_early_round: Option<Duration>,
     /// The number of regular rounds.
     rounds: u32,
     pause: Duration,
@@ -143,7 +143,7 @@ impl Retries {
             due: Vec::new(),
             retry_ids: Vec::new(),
             relays: Vec::new(),
-            early_pause: None,
+            pause_after_early_round: None,
             rounds: 0,
             pause: cx
                 .config
@@ -161,7 +161,7 @@ impl Retries {
     /// one.
     pub fn add_early_round(&mut self, first: Duration) -> Duration {
         let early = first / EARLY_ROUND_DIVISOR;
-        self.early_pause = Some(first - early);
+        self.pause_after_early_round = Some(first - early);
         early
     }
 
@@ -229,7 +229,7 @@ impl Retries {
         if !self.due.is_empty() {
             return budget.batch_end.map(|until| until.since(cx.now));
         }
-        if let Some(pause) = self.early_pause.take() {
+        if let Some(pause) = self.pause_after_early_round.take() {
             return (!self.is_complete()).then_some(pause);
         }
         let pause = self.pause;
@@ -249,7 +249,7 @@ impl Retries {
         let is_due = |member: &AwaitedMember| is_for_all || member.unanswered_retries > 0;
         let due = self.awaited.iter().filter(|(_, member)| is_due(member));
         self.due = due.map(|(name, _)| Arc::clone(name)).collect();
-        if self.early_pause.is_some() {
+        if self.pause_after_early_round.is_some() {
             return;
         }
         self.rounds += 1;
@@ -304,7 +304,7 @@ impl Retries {
             cx.send_any_size(relay.socket(), relayed(&encode(&relay.name)));
         }
         member.clock_at_last_retry = clock;
-        member.unanswered_retries += u32::from(self.early_pause.is_none());
+        member.unanswered_retries += u32::from(self.pause_after_early_round.is_none());
         member.retries_since_ack += u32::from(member.last_response == LastResponse::Ack);
         self.awaited.insert(Arc::clone(&to.name), member);
         1 + relays.len()

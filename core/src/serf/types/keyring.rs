@@ -273,7 +273,7 @@ pub(crate) fn encode_response(response: KeyResponse<'_>) -> Zeroizing<Vec<u8>> {
 /// that a secondary key of this node decrypts.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct MissedSwitch {
+pub struct MissedPrimaryKeyChange {
     /// The address of the member.
     pub member: SocketAddr,
     /// The key that encrypted the member's reply.
@@ -282,9 +282,9 @@ pub struct MissedSwitch {
     pub is_held: bool,
 }
 
-impl std::fmt::Display for MissedSwitch {
+impl std::fmt::Display for MissedPrimaryKeyChange {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let MissedSwitch { member, key, .. } = self;
+        let MissedPrimaryKeyChange { member, key, .. } = self;
         let cure = if self.is_held {
             format!("'fyrd keys use -here {key}' and 'fyrd keys remove -here'")
         } else {

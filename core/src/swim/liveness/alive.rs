@@ -130,8 +130,7 @@ impl Liveness {
         if is_elsewhere && (!has_moved || may_reclaim(cx, record)) {
             reclaimed = may_reclaim(cx, record);
             if !reclaimed {
-                // If the incarnation is too high, the member could not refute the claim, so the address is
-                // not checked.
+                // Refuse an incarnation that is too high to be refuted, before the new address is checked.
                 if !may_claim(current, incarnation) {
                     refuse_incarnation(cx, claim.name, current, incarnation);
                     return;

@@ -194,7 +194,7 @@ impl Address {
 
     /// Returns true if this node knows no other member and is testing its addresses. It must not learn of a
     /// member yet, or it would announce an address that may fail the test.
-    pub fn is_checking_alone(&self, members: &Members) -> bool {
+    pub fn is_testing_addresses_without_peers(&self, members: &Members) -> bool {
         self.is_testing() && !self.may_announce(members)
     }
 
@@ -221,13 +221,13 @@ impl Address {
     }
 
     /// The allocations at gateways, if the announced address is a gateway's port.
-    fn active_via(&self) -> Option<&Via> {
+    fn active_gateway_allocations(&self) -> Option<&Via> {
         self.via().filter(|via| !via.is_waiting())
     }
 
     /// Which members can currently prove that the announced address works.
     fn witnesses(&self, cx: &Context<'_>) -> Witnesses {
-        match self.active_via() {
+        match self.active_gateway_allocations() {
             Some(_) => Witnesses::BeyondGateway(cx.config.facts.addr.ip()),
             None if self.ignores_guest_packets() => Witnesses::BeyondGateway(cx.config.facts.addr.ip()),
             None if self.watch.is_flapping(cx) => Witnesses::NoGateways,
@@ -251,7 +251,7 @@ impl Address {
 
     /// The value of a guest's tag: its address in its own network, and the hash that identifies that network.
     pub fn guest_tag(&self) -> Option<(SocketAddr, u32)> {
-        let via = self.active_via()?;
+        let via = self.active_gateway_allocations()?;
         let (addr, port) = self.candidates.chosen()?;
         Some((addr.socket(port), via.network().unwrap_or_default()))
     }
@@ -297,7 +297,10 @@ impl Address {
                 is_tunnelled,
             }
         };
-        let reach = match (self.state, self.active_via().and_then(Via::active_gateway)) {
+        let reach = match (
+            self.state,
+            self.active_gateway_allocations().and_then(Via::active_gateway),
+        ) {
             (State::Waiting, _) => Reach::Unreachable(self.refine_obstacle(Obstacle::NoAddress)),
             (State::Allocating { .. }, _) => Reach::Unreachable(Obstacle::NoPort),
             (State::Unreachable { obstacle, .. }, _) => Reach::Unreachable(self.refine_obstacle(obstacle)),

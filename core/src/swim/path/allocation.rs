@@ -31,7 +31,7 @@ const UDP_COPY_BIT: u32 = 1 << 31;
 const IN_FLIGHT_WINDOW: u32 = 8;
 
 /// The maximum number of times that late answers double the retry interval.
-const LATE_ANSWERS_MAX: u32 = 3;
+const LATE_ANSWER_BACKOFFS_MAX: u32 = 3;
 
 /// An IP address and port that this node can announce: one of its own host, or a port of a gateway.
 pub type Home = (RawAddr, u16);
@@ -329,7 +329,7 @@ impl Allocation {
         if welcome.number != self.refresh_number {
             // The answer is to an earlier refresh. It only shows that the gateway is up.
             self.unanswered = 0;
-            self.late_answers = (self.late_answers + 1).min(LATE_ANSWERS_MAX);
+            self.late_answers = (self.late_answers + 1).min(LATE_ANSWER_BACKOFFS_MAX);
             return false;
         }
         if self.unanswered > UNANSWERED_MAX {

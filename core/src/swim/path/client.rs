@@ -67,7 +67,7 @@ pub struct Via {
     /// An allocation at another gateway, for failover.
     spare: Option<Allocation>,
     /// The last gateway that was dropped as unusable. Any other is preferred.
-    last_unusable: Option<SocketAddr>,
+    last_unusable_gateway: Option<SocketAddr>,
     /// When to search for a spare gateway, if there is none.
     next_spare_search: Time,
     /// The number of refreshes in a row that only the spare gateway has answered. `None` unless the active
@@ -95,7 +95,7 @@ impl Via {
             configured_gateway: None,
             allocation: None,
             spare: None,
-            last_unusable: None,
+            last_unusable_gateway: None,
             next_spare_search: cx.now,
             spare_only_answers: None,
             last_relayed_at: cx.now,
@@ -185,7 +185,7 @@ impl Via {
             .iter()
             .filter(|other| Some(other.ip()) != active_ip && Some(**other) != self.gateway());
         let other = others
-            .min_by_key(|other| Some(**other) == self.last_unusable)
+            .min_by_key(|other| Some(**other) == self.last_unusable_gateway)
             .copied();
         if let Some(other) = other
             && !self.spare.as_ref().is_some_and(is_listed)
@@ -220,17 +220,20 @@ impl Via {
             return;
         }
         if self.allocation.is_none() {
-            self.allocation = self.spare.take().or_else(|| self.next_offered(cx));
+            self.allocation = self
+                .spare
+                .take()
+                .or_else(|| self.allocate_at_next_offered_gateway(cx));
             self.refresh(cx);
         }
         if self.spare.is_none() && self.next_spare_search <= cx.now {
-            self.spare = self.next_offered(cx);
+            self.spare = self.allocate_at_next_offered_gateway(cx);
             self.refresh_spare(cx);
         }
     }
 
     /// Starts an allocation at the next offered gateway other than the active one, in round-robin order.
-    fn next_offered(&mut self, cx: &mut Context<'_>) -> Option<Allocation> {
+    fn allocate_at_next_offered_gateway(&mut self, cx: &mut Context<'_>) -> Option<Allocation> {
         let index = self
             .offered
             .iter()
@@ -317,7 +320,7 @@ impl Via {
             active_addr.is_some() && spare.open_port().map(|(addr, _)| addr) == active_addr
         };
         if let Some(useless) = self.spare.take_if(|spare| spare.is_unusable() || is_same(spare)) {
-            self.last_unusable = Some(useless.gateway());
+            self.last_unusable_gateway = Some(useless.gateway());
             let is_urgent = is_unanswered || self.announced.is_none() && self.offered.len() > 2;
             self.next_spare_search = cx.now
                 + if is_urgent {
@@ -454,7 +457,7 @@ impl Via {
             .filter(|record| may_be_alive(record) && has_tag(&record.facts.meta, GATEWAY));
         let known = gateways.map(|record| record.facts.socket()).chain(named);
         let mut others: BTreeSet<SocketAddr> = known.filter(is_other).collect();
-        if let Some(useless) = self.last_unusable
+        if let Some(useless) = self.last_unusable_gateway
             && others.len() > 1
         {
             others.remove(&useless);
@@ -489,7 +492,7 @@ impl Via {
         };
         if let Some(old) = self.allocation.replace(spare) {
             warn!(target: "memberlist", "The gateway {} {reason}", old.gateway());
-            self.last_unusable = Some(old.gateway());
+            self.last_unusable_gateway = Some(old.gateway());
         }
         self.spare_only_answers = None;
         self.last_relayed_at = cx.now;

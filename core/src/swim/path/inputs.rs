@@ -36,7 +36,13 @@ impl Path {
             _ if self.address.is_missing() => return,
             // Serf piggybacks gossip on the acks that answer an address test. Learning of a member now would
             // make this node announce an untested address.
-            Message::Alive(_) if self.address.is_checking_alone(detector.members()) => return,
+            Message::Alive(_)
+                if self
+                    .address
+                    .is_testing_addresses_without_peers(detector.members()) =>
+            {
+                return;
+            }
             Message::Ping(ping) => self.address.note_ping(cx, detector, ping),
             Message::Dead(dead) if cx.is_me(dead.node) => self.address.note_failure(cx, dead.incarnation),
             Message::Dead(dead) if dead.node == dead.from => self.gateway.note_left(cx.now, dead.node),
@@ -128,7 +134,7 @@ impl Path {
                 match message {
                     StreamMessage::Ping(ping) => self.address.note_ping(cx, detector, ping),
                     StreamMessage::PushPull(list)
-                        if !self.address.note_incoming_list(cx, detector, from, list) =>
+                        if !self.address.note_incoming_push_pull(cx, detector, from, list) =>
                     {
                         return;
                     }

@@ -27,7 +27,7 @@ use crate::wire::near::has_own_tag;
 use near_member::{NearMember, RoundResult};
 
 /// The average number of members that are pinged in a probe interval while their near address is untested.
-const PINGED_PER_INTERVAL: f64 = 100.0;
+const MEMBERS_PINGED_PER_INTERVAL: f64 = 100.0;
 
 /// A member whose near address has a test result is pinged less often by this factor.
 const RETEST_SLOWDOWN: f64 = 20.0;
@@ -46,9 +46,9 @@ pub struct Nearby {
     /// successor fails or moves, the earlier member may need its route again.
     successors: BTreeMap<SocketAddr, Arc<str>>,
     /// True if a route has been decided or removed, so that waiting messages should be retried.
-    has_new_decision: bool,
+    has_new_route_decision: bool,
     /// True once it was logged that gossip uses an address inside the site.
-    has_logged_detour: bool,
+    has_logged_near_addr_use: bool,
     /// A counter that grows when a near address starts or stops working, or an announced one falls silent or
     /// recovers.
     changes: u64,
@@ -63,7 +63,7 @@ impl Nearby {
         }
         let live = self.routes.iter().filter(|(_, route)| route.is_live());
         let live: Vec<SocketAddr> = live.map(|(&announced, _)| announced).collect();
-        let chance = PINGED_PER_INTERVAL / live.len() as f64;
+        let chance = MEMBERS_PINGED_PER_INTERVAL / live.len() as f64;
         for announced in live {
             let is_due = self.modify_route(announced, |route| {
                 if !route.is_idle() {
@@ -185,7 +185,7 @@ impl Nearby {
             return;
         };
         self.changes += u64::from(route.near_addr_works());
-        self.has_new_decision = true;
+        self.has_new_route_decision = true;
         route.close_round(cx);
         if self.announced.get(&route.near_addr) == Some(&announced) {
             self.announced.remove(&route.near_addr);
@@ -200,11 +200,11 @@ impl Nearby {
         change: impl FnOnce(&mut NearMember) -> T,
     ) -> Option<T> {
         let route = self.routes.get_mut(&announced)?;
-        let before = (route.near_addr_works(), route.answers_only_nearby());
+        let before = (route.near_addr_works(), route.answers_only_at_near_addr());
         let was_undecided = route.is_undecided();
         let result = change(route);
-        self.changes += u64::from((route.near_addr_works(), route.answers_only_nearby()) != before);
-        self.has_new_decision |= was_undecided && !route.is_undecided();
+        self.changes += u64::from((route.near_addr_works(), route.answers_only_at_near_addr()) != before);
+        self.has_new_route_decision |= was_undecided && !route.is_undecided();
         Some(result)
     }
 
@@ -253,9 +253,9 @@ impl Nearby {
                 }
             }
             Some(RoundResult::AnnouncedSilent)
-                if !self.has_logged_detour && announced != cx.config.facts.socket() =>
+                if !self.has_logged_near_addr_use && announced != cx.config.facts.socket() =>
             {
-                self.has_logged_detour = true;
+                self.has_logged_near_addr_use = true;
                 let NearMember {
                     name, near_addr: at, ..
                 } = &self.routes[&announced];
@@ -275,12 +275,12 @@ impl Nearby {
     }
 
     /// Returns the destination for a datagram or stream to the announced address `to`. `None` if the message
-    /// must wait for a ping: call this again when [`Nearby::take_decided`] returns true.
+    /// must wait for a ping: call this again when [`Nearby::take_route_decision_flag`] returns true.
     pub fn route(&mut self, cx: &mut Context<'_>, to: SocketAddr) -> Option<SocketAddr> {
         let Some(route) = self.routes.get(&to).filter(|route| route.allows_gossip) else {
             return Some(to);
         };
-        if route.wants_round(cx.now) {
+        if route.needs_ping_round(cx.now) {
             self.start_ping_round(cx, to, false);
         }
         let route = &self.routes[&to];
@@ -293,23 +293,23 @@ impl Nearby {
 
     /// Returns true if a route has been decided since the last call, so that waiting messages should be
     /// retried.
-    pub fn take_decided(&mut self) -> bool {
-        std::mem::take(&mut self.has_new_decision)
+    pub fn take_route_decision_flag(&mut self) -> bool {
+        std::mem::take(&mut self.has_new_route_decision)
     }
 
     /// Translates the source address of a datagram to the address that its sender announces.
     pub fn announced_sender(&self, from: SocketAddr) -> SocketAddr {
-        self.announced_if(from, NearMember::near_addr_works)
+        self.announced_addr_if(from, NearMember::near_addr_works)
     }
 
     /// The inverse of [`Nearby::route`]: translates a destination back to the member's announced address.
     pub fn announced_recipient(&self, to: SocketAddr) -> SocketAddr {
-        self.announced_if(to, NearMember::uses_near_addr)
+        self.announced_addr_if(to, NearMember::uses_near_addr)
     }
 
     /// The announced address for the near address `at` if its route satisfies `applies`; otherwise `at`
     /// itself.
-    fn announced_if(&self, at: SocketAddr, applies: fn(&NearMember) -> bool) -> SocketAddr {
+    fn announced_addr_if(&self, at: SocketAddr, applies: fn(&NearMember) -> bool) -> SocketAddr {
         let announced = self.announced.get(&at).copied();
         let applies = |announced: &SocketAddr| self.routes.get(announced).is_some_and(applies);
         announced.filter(applies).unwrap_or(at)
@@ -325,7 +325,7 @@ impl Nearby {
     pub fn is_silent(&self, announced: SocketAddr) -> bool {
         self.routes
             .get(&announced)
-            .is_some_and(NearMember::answers_only_nearby)
+            .is_some_and(NearMember::answers_only_at_near_addr)
     }
 
     /// A counter that grows whenever [`Nearby::addresses`] or [`Nearby::is_silent`] changes.

@@ -195,7 +195,7 @@ impl Prober {
             return;
         };
         if scope == Scope::All && suspects.is_empty() && self.is_redundant(cx, view, target) {
-            match view.sites.links.next_to_check(cx) {
+            match view.sites.links.next_host_to_probe(cx) {
                 Some(host) => target = host,
                 None if view.sender.crossing.is_on() => return,
                 None => {}

@@ -23,7 +23,7 @@ const ROUND_TRIP_WINDOW: usize = 5;
 const MIN_ROUND_TRIP_SAMPLES: usize = 3;
 
 /// The number of probes in a row, each answered only through a relay, after which a link counts as down.
-const RELAYED_PROBES_FOR_DOWN: u32 = 3;
+const RELAYED_PROBES_FOR_LINK_DOWN: u32 = 3;
 
 /// A site that is not measured yet, or whose link is down, is probed once in this number of probe intervals.
 const RECHECK_PROBE_INTERVALS: u32 = 6;
@@ -127,7 +127,7 @@ impl Links {
             return;
         };
         link.relayed_probes = link.relayed_probes.saturating_add(1);
-        if link.relayed_probes < RELAYED_PROBES_FOR_DOWN {
+        if link.relayed_probes < RELAYED_PROBES_FOR_LINK_DOWN {
             return;
         }
         let Some(record) = members.get(relay) else {
@@ -145,7 +145,7 @@ impl Links {
     }
 
     /// Picks a host for an extra probe, from a site whose link may be down, is down, or is not measured yet.
-    pub fn next_to_check(&mut self, cx: &mut Context<'_>) -> Option<NodeId> {
+    pub fn next_host_to_probe(&mut self, cx: &mut Context<'_>) -> Option<NodeId> {
         let pause = cx.config.profile.probe_interval * RECHECK_PROBE_INTERVALS;
         let is_in_doubt = |link: &Link| link.relayed_probes > 0 && link.dead.is_none();
         let is_due = |link: &Link| {

@@ -48,7 +48,7 @@ pub struct KeyStore(Arc<Shared>);
 
 /// The state of a [`KeyStore`], without secrets.
 #[derive(Clone, Debug)]
-pub struct KeyStatus {
+pub struct KeyStoreStatus {
     /// A description of where the keys in use were loaded from.
     pub source: String,
     /// The state of the stored keyring, and how to discard it; `None` if there is none.
@@ -104,7 +104,7 @@ struct State {
     /// True if the last attempt to create a temporary file next to the keyring file has failed.
     cannot_save_file: bool,
     /// The start of the current one-second window of the rate limit for file checks.
-    inspections_since: Option<Instant>,
+    inspection_window_start: Option<Instant>,
     /// The number of file checks that were requested in that window.
     inspections: u32,
 }
@@ -130,12 +130,12 @@ impl State {
     }
 
     /// Counts a requested file check, and returns true if it is within the rate limit.
-    fn may_inspect(&mut self, now: Instant) -> bool {
+    fn try_count_inspection(&mut self, now: Instant) -> bool {
         let is_new_second = self
-            .inspections_since
+            .inspection_window_start
             .is_none_or(|since| now >= since + Duration::from_secs(1));
         if is_new_second {
-            self.inspections_since = Some(now);
+            self.inspection_window_start = Some(now);
             self.inspections = 0;
         }
         self.inspections = self.inspections.saturating_add(1);
@@ -282,7 +282,7 @@ impl KeyStore {
     }
 
     /// Like [`KeyStore::status`], but also reads the configured key again.
-    pub async fn reload(&self) -> KeyStatus {
+    pub async fn reload(&self) -> KeyStoreStatus {
         let read = self.run_blocking(|shared| {
             shared.reread_configured_key();
             shared.verify_file();
@@ -293,9 +293,9 @@ impl KeyStore {
 
     /// Checks that the files match the keys in use, repairs the stored keyring if necessary, and returns the
     /// status.
-    pub async fn status(&self) -> KeyStatus {
+    pub async fn status(&self) -> KeyStoreStatus {
         let has_files = self.0.keyring_file.is_some() || self.0.state().content.is_some();
-        if has_files && self.0.state().may_inspect(Instant::now()) {
+        if has_files && self.0.state().try_count_inspection(Instant::now()) {
             let verified = self.run_blocking(|shared| {
                 shared.verify_file();
                 shared.repair_stored_keyring();
@@ -308,7 +308,7 @@ impl KeyStore {
     /// True if no file can be created next to the keyring file, for example on a full or read-only disk.
     pub(in crate::driver) async fn cannot_save_file(&self) -> bool {
         if let Some(path) = self.0.keyring_file.clone()
-            && self.0.state().may_inspect(Instant::now())
+            && self.0.state().try_count_inspection(Instant::now())
         {
             let tried = self.run_blocking(move |shared| {
                 let staged = replace::stage(&path, Access::Owner, |file| file.write_all(b"\n"));
@@ -517,7 +517,7 @@ impl Shared {
         }
     }
 
-    fn status(&self) -> KeyStatus {
+    fn status(&self) -> KeyStoreStatus {
         let state = self.state();
         let (at_restart, warning) = match self.restart_warning(&state) {
             Some((at_restart, warning)) => (at_restart, Some(warning)),
@@ -530,7 +530,7 @@ impl Shared {
             .unwrap_or_default();
         let is_stored = state.content.is_some();
         let started_with = state.storage_key.as_ref().map(StorageKey::configured);
-        KeyStatus {
+        KeyStoreStatus {
             source: match (&self.keyring_file, started_with) {
                 (Some(file), _) => format!("keyring file {}", file.display()),
                 (None, Some(key)) if state.keys == [key] => "configured key".to_owned(),
@@ -738,7 +738,7 @@ mod tests {
     #[test]
     fn file_checks_for_status_requests_are_rate_limited() {
         let (mut state, start) = (State::default(), Instant::now());
-        let allowed = (0..3000).filter(|ms| state.may_inspect(start + Duration::from_millis(*ms)));
+        let allowed = (0..3000).filter(|ms| state.try_count_inspection(start + Duration::from_millis(*ms)));
         assert_eq!(allowed.count(), 3 * INSPECTIONS_PER_SECOND as usize);
     }
 
@@ -836,7 +836,7 @@ mod tests {
         let path = dir.path().join("keyring.json");
         let store = KeyStore::open(&mut Some(ring(&[1])), Some(path.clone()), None).unwrap();
         for _ in 0..INSPECTIONS_PER_SECOND {
-            store.0.state().may_inspect(Instant::now());
+            store.0.state().try_count_inspection(Instant::now());
         }
         store.reload().await;
         assert_eq!(last_result(&store).await, KeysAtRestart::FileChanged);

@@ -128,7 +128,7 @@ pub(super) fn choose_keys(survey: &Survey, options: &Options) -> Result<Rotation
         return Err(format!("{} cannot be both the new key and an old one", display_name(&new)).into());
     }
     let fallback = match others.as_slice() {
-        [only] if survey.all_hold(only) => Some(only.clone()),
+        [only] if survey.all_members_hold_key(only) => Some(only.clone()),
         _ => None,
     };
     let kept = others.into_iter().filter(|key| !old.contains(key)).collect();

@@ -45,7 +45,7 @@ pub(super) async fn rotate(
         retry_interval: MIN_RETRY_INTERVAL,
         removed_key_count: 0,
         expected_keys: Vec::new(),
-        reported_left: BTreeSet::new(),
+        reported_left_members: BTreeSet::new(),
         terminal,
         client,
     };
@@ -71,7 +71,7 @@ struct Rotation<'r, 't> {
     /// until the keys are chosen.
     expected_keys: Vec<Key>,
     /// The members that have left the cluster and have already been named in a warning.
-    reported_left: BTreeSet<String>,
+    reported_left_members: BTreeSet<String>,
 }
 
 impl Rotation<'_, '_> {
@@ -97,7 +97,7 @@ impl Rotation<'_, '_> {
             self.client,
             &survey,
             options,
-            &mut self.reported_left,
+            &mut self.reported_left_members,
         )
         .await
     }
@@ -122,7 +122,7 @@ impl Rotation<'_, '_> {
             self.removed_key_count += 1;
         }
         let survey = self.list_keys().await?;
-        missed::warn_of_left_members(self.terminal, self.client, &mut self.reported_left).await;
+        missed::warn_of_left_members(self.terminal, self.client, &mut self.reported_left_members).await;
         outcome::print_success(self.terminal, survey.alive.len(), &choice.new, print_key);
         Ok(())
     }
@@ -137,7 +137,7 @@ impl Rotation<'_, '_> {
             if survey.is_unanimous() && survey.alive.is_subset(&installed_on) {
                 // A member that has restarted in the meantime may have come back with the old keys.
                 survey = self.list_keys().await?;
-                if survey.is_unanimous() && survey.all_hold(&choice.new) {
+                if survey.is_unanimous() && survey.all_members_hold_key(&choice.new) {
                     return Ok(());
                 }
             }
@@ -170,7 +170,7 @@ impl Rotation<'_, '_> {
             let mut survey = Survey::perform(self.client, KeyOperation::Install(key.to_text())).await?;
             if survey.is_unanimous() {
                 survey = self.list_keys().await?;
-                if survey.is_unanimous() && survey.all_hold(key) {
+                if survey.is_unanimous() && survey.all_members_hold_key(key) {
                     if rolled_back.is_none() {
                         self.begin_step();
                     }
@@ -207,7 +207,7 @@ impl Rotation<'_, '_> {
         let new = &choice.new;
         loop {
             let mut survey = self.list_keys().await?;
-            if survey.is_unanimous() && survey.all_hold(new) {
+            if survey.is_unanimous() && survey.all_members_hold_key(new) {
                 if survey.holders(old) == 0 {
                     return Ok(());
                 }
@@ -224,7 +224,7 @@ impl Rotation<'_, '_> {
                 let listed = self.list_keys().await?;
                 // A member that returns may have only the old key. So roll back to that key, provided that
                 // all live members still hold it.
-                let state = if listed.all_hold(old) && self.roll_back(choice).await {
+                let state = if listed.all_members_hold_key(old) && self.roll_back(choice).await {
                     describe_interrupted_switch(choice, true)
                 } else {
                     format!(

@@ -16,7 +16,7 @@ use fyrd_runtime::problem::Problem;
 /// intents from a queue that grows too long.
 const MAX_CONCURRENT_LEAVES: usize = 256;
 
-pub(super) async fn force_leave_failed(
+pub(super) async fn force_leave_failed_members(
     agent: &Agent,
     age: Duration,
     prune: bool,

@@ -134,8 +134,8 @@ impl Backend for Agent {
         self.command(Command::ForceLeave { name, prune }).await
     }
 
-    async fn force_leave_failed(&self, age: Duration, prune: bool) -> Result<Vec<String>, Problem> {
-        force_leave::force_leave_failed(self, age, prune).await
+    async fn force_leave_failed_members(&self, age: Duration, prune: bool) -> Result<Vec<String>, Problem> {
+        force_leave::force_leave_failed_members(self, age, prune).await
     }
 
     async fn set_tags(&self, set: Tags, delete: Vec<String>) -> Result<(), Problem> {
@@ -177,7 +177,12 @@ impl Backend for Agent {
             payload,
             coalesce,
         };
-        command_result(self.0.driver.event_within(USER_EVENT_TIMEOUT, event).await)
+        command_result(
+            self.0
+                .driver
+                .send_user_event_within(USER_EVENT_TIMEOUT, event)
+                .await,
+        )
     }
 
     fn events(&self, capacity: usize) -> Subscription {
@@ -221,14 +226,14 @@ impl Backend for Agent {
     }
 
     async fn own_keys(&self, change: Option<Change>) -> Result<Vec<LocalKey>, Problem> {
-        encryption::require_last_step(&self.0.driver).await?;
+        encryption::require_full_encryption(&self.0.driver).await?;
         let changed = self.0.driver.local_keys(change).await;
         changed.map_err(|Stopped| SHUTDOWN_ERROR)?.map_err(Problem::from)
     }
 
     async fn open_key(&self, text: &str) -> Result<Vec<LocalKey>, Problem> {
         let hosts = self.0.hosts.as_ref().ok_or(NO_HOST_KEYS)?;
-        encryption::require_last_step(&self.0.driver).await?;
+        encryption::require_full_encryption(&self.0.driver).await?;
         let member = recovery_token::open(hosts, &self.0.driver, text).await?;
         // Join at once, rather than wait for the next automatic attempt. The result is only logged.
         let agent = self.clone();
@@ -254,7 +259,7 @@ impl Backend for Agent {
     }
 
     async fn hosts(&self, request: HostsRequest) -> Result<HostsResponse, Problem> {
-        encryption::require_last_step(&self.0.driver).await?;
+        encryption::require_full_encryption(&self.0.driver).await?;
         let hosts = self.0.hosts.as_ref().ok_or(NO_HOST_KEYS)?;
         let address = self.0.driver.address().announced.to_string();
         host_keys::handle_request(hosts, &address, request).await

@@ -41,7 +41,7 @@ pub struct Candidates {
     is_encrypted: bool,
     has_seed: bool,
     /// True once a private address has worked or vanished. A dropped VPN must not move gossip onto the internet.
-    stays_private: bool,
+    requires_private_address: bool,
 }
 
 impl Candidates {
@@ -64,7 +64,7 @@ impl Candidates {
             let best = self.preferred().cloned();
             self.first_choice.update(now, list, best.as_ref());
         }
-        self.locate_chosen(now);
+        self.locate_chosen_address(now);
         has_changed
     }
 
@@ -76,8 +76,9 @@ impl Candidates {
             self.first_choice = FirstChoice::default();
         }
         self.first_choice.update(now, list, list.first());
-        let is_allowed =
-            |local: &&LocalAddress| !self.has_address_list() || !self.stays_private || is_private(local.ip);
+        let is_allowed = |local: &&LocalAddress| {
+            !self.has_address_list() || !self.requires_private_address || is_private(local.ip)
+        };
         let current = list.iter().find(|local| local.ip == bound);
         // Rebind after half of the grace period, which leaves the other half for testing the fallback.
         let is_due = self
@@ -103,12 +104,12 @@ impl Candidates {
         self.chosen = Some(home);
         self.interface = None;
         self.vanished_at = None;
-        self.locate_chosen(now);
+        self.locate_chosen_address(now);
     }
 
     /// Looks up the chosen address among the host's addresses, and records its interface or that it has
     /// vanished.
-    fn locate_chosen(&mut self, now: Time) {
+    fn locate_chosen_address(&mut self, now: Time) {
         let (Some(list), Some(own)) = (&self.list, self.chosen_ip()) else {
             return;
         };
@@ -118,15 +119,16 @@ impl Candidates {
         } else {
             self.vanished_at.get_or_insert(now);
             let is_lost = !self.first_choice.is_on_host(own) && self.fallback_from().is_none();
-            self.stays_private |= is_private(own) && is_lost;
+            self.requires_private_address |= is_private(own) && is_lost;
         }
     }
 
     /// Records that members have reached the chosen address, which may make it the first choice.
-    pub fn note_proof(&mut self) {
-        self.stays_private |= self.chosen_ip().is_some_and(is_private);
+    pub fn note_address_reached(&mut self) {
+        self.requires_private_address |= self.chosen_ip().is_some_and(is_private);
         if let Some(ip) = self.bound_ip.or(self.chosen_ip()) {
-            self.first_choice.note_proof(ip, self.route_target().is_some());
+            self.first_choice
+                .note_address_reached(ip, self.route_target().is_some());
         }
     }
 
@@ -234,8 +236,8 @@ impl Candidates {
     /// choice, or the routed address of an encrypted node with a seed, and the node must not be tied to
     /// private ones.
     fn may_announce(&self, local: &LocalAddress) -> bool {
-        let may_go_public = self.is_encrypted && self.has_seed && !self.stays_private;
-        let has_worked = Some(local.ip) == self.first_choice.settled() && !self.stays_private;
+        let may_go_public = self.is_encrypted && self.has_seed && !self.requires_private_address;
+        let has_worked = Some(local.ip) == self.first_choice.settled() && !self.requires_private_address;
         is_private(local.ip)
             || local.is_routed && may_go_public
             || has_worked

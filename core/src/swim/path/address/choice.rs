@@ -38,7 +38,7 @@ impl Address {
     /// Starts the planned connectivity check, if any, and advances the state machine.
     pub fn handle_timer(&mut self, cx: &mut Context<'_>, detector: &mut Detector) {
         if let Some((goal, survey)) = self.planned_check.take() {
-            self.begin_test(cx, goal, survey);
+            self.begin_address_test(cx, goal, survey);
         }
         self.step(cx, detector);
     }
@@ -53,8 +53,8 @@ impl Address {
         if self.policy == AddressPolicy::Static || has_left && self.join_mode() == JoinMode::Open {
             return;
         }
-        self.switch_without_test(cx, detector);
-        self.continue_test(cx, detector);
+        self.switch_address_without_test(cx, detector);
+        self.continue_address_test(cx, detector);
         self.sync_after_move(cx, detector);
         match self.state {
             State::Allocating { until: Some(until) } if until <= cx.now => {
@@ -74,7 +74,7 @@ impl Address {
 
     /// Completes a move: restarts the monitoring, starts a push/pull and releases waiting joins. Call this
     /// when the node has announced the result of [`Address::take_home`].
-    pub fn note_announced(&mut self, cx: &mut Context<'_>, detector: &mut Detector) {
+    pub fn note_address_announced(&mut self, cx: &mut Context<'_>, detector: &mut Detector) {
         let was_member = matches!(self.state, State::Direct | State::Unreachable { .. });
         if self.has_contacted_member {
             let at = cx.now + cx.config.profile.probe_timeout * CATCH_UP_PROBE_TIMEOUTS;
@@ -84,7 +84,7 @@ impl Address {
         if self.state != State::Relayed {
             self.retest = Retest::after(cx.now, self.retest_intervals(cx).0);
         }
-        if self.active_via().is_some() {
+        if self.active_gateway_allocations().is_some() {
             self.cancel_check(cx);
             self.enter(State::Relayed, Reason::Port);
         }
@@ -104,7 +104,7 @@ impl Address {
             Some(_) => {
                 self.catch_up_at = None;
                 // A random member may be the gateway that has failed, or one of its guests.
-                let gateway = self.active_via().and_then(Via::gateway);
+                let gateway = self.active_gateway_allocations().and_then(Via::gateway);
                 let peer = gateway.or(self.watch.recent_peer(cx));
                 sync(cx, detector.members(), SyncReason::Moved, peer.into());
             }
@@ -119,27 +119,28 @@ impl Address {
     /// Returns true if the announced address has vanished, and a new lease or the first choice can replace
     /// it.
     pub(super) fn is_renumbered(&self) -> bool {
-        self.active_via().is_none() && self.candidates.has_replacement()
+        self.active_gateway_allocations().is_none() && self.candidates.has_replacement()
     }
 
     /// Returns true if the announced address is not the source of the route and no packet has ever reached
     /// it, as with `docker0` after a first test without any answer. One member list that lacks this node then
     /// suffices for a move, because further lists can take minutes.
-    fn is_bad_guess(&self) -> bool {
-        self.active_via().is_none()
+    fn is_unreached_off_route_address(&self) -> bool {
+        self.active_gateway_allocations().is_none()
             && self.candidates.is_unproven_off_route()
             && self.watch.confirmed_at().is_none()
     }
 
     /// Returns true if the announced address is a port of a gateway that does not answer.
     fn is_gateway_silent(&self) -> bool {
-        self.active_via().is_some_and(|via| !via.is_ready())
+        self.active_gateway_allocations()
+            .is_some_and(|via| !via.is_ready())
     }
 
     /// Switches between the host's addresses without a test, where none is needed or no member could run one.
-    fn switch_without_test(&mut self, cx: &mut Context<'_>, detector: &mut Detector) {
+    fn switch_address_without_test(&mut self, cx: &mut Context<'_>, detector: &mut Detector) {
         let vanished = self.candidates.vanished_at();
-        if self.policy == AddressPolicy::Guest || self.active_via().is_some() {
+        if self.policy == AddressPolicy::Guest || self.active_gateway_allocations().is_some() {
             if let Some(home) = self.candidates.better_guest_address() {
                 self.candidates.choose(cx.now, home);
             }
@@ -184,9 +185,11 @@ impl Address {
         let witnesses = self.witnesses(cx);
         let has_witness = self.watch.ping_witness(cx, detector.members(), witnesses);
         let is_deaf = self.watch.receives_nothing(cx);
-        let is_doubtful = self.watch.lacks_proof(cx) && (has_witness || is_deaf || self.watch.misses() > 0);
+        let is_doubtful =
+            self.watch.lacks_recent_witness_packet(cx) && (has_witness || is_deaf || self.watch.misses() > 0);
         if is_doubtful || self.is_renumbered() {
-            let has_vanished = self.active_via().is_none() && self.candidates.vanished_at().is_some();
+            let has_vanished =
+                self.active_gateway_allocations().is_none() && self.candidates.vanished_at().is_some();
             if has_vanished && is_deaf && has_witness {
                 self.withdraw(cx, detector, Obstacle::Vanished);
             }
@@ -210,7 +213,7 @@ impl Address {
     ) {
         let is_back = match obstacle {
             Obstacle::Vanished => self.candidates.vanished_at().is_none(),
-            Obstacle::GatewayDown => self.active_via().is_some_and(Via::is_ready),
+            Obstacle::GatewayDown => self.active_gateway_allocations().is_some_and(Via::is_ready),
             _ => false,
         };
         if is_back && self.pending_address.is_none() {
@@ -256,7 +259,10 @@ impl Address {
             }
         };
         let has_lost_all = self.watch.receives_nothing(cx) || self.is_unreachable() || self.is_renumbered();
-        if !is_witness && !self.watch.lacks_witness() && (self.active_via().is_some() || !has_lost_all) {
+        if !is_witness
+            && !self.watch.lacks_witness()
+            && (self.active_gateway_allocations().is_some() || !has_lost_all)
+        {
             return;
         }
         if !is_witness && !has_lost_all {
@@ -298,12 +304,12 @@ impl Address {
         if is_dead_port && (survey.lists_me_as_failed() || self.watch.has_failed()) {
             self.withdraw(cx, detector, Obstacle::GatewayDown);
         }
-        let has_changed = self.active_via().is_none()
+        let has_changed = self.active_gateway_allocations().is_none()
             && self
                 .addresses_changed_at
-                .is_some_and(|at| at + FAILOVER_GRACE > self.watch.last_proof_at());
+                .is_some_and(|at| at + FAILOVER_GRACE > self.watch.last_witness_packet_at());
         let has_failed = self.watch.has_failed() || self.is_unreachable() || self.is_renumbered();
-        let is_suspect = is_missed && (has_changed || self.is_bad_guess());
+        let is_suspect = is_missed && (has_changed || self.is_unreached_off_route_address());
         if !self.is_testing() && (has_failed || is_port_lost || is_suspect) {
             self.plan_check(cx, CheckGoal::Repair, survey);
         }
@@ -328,10 +334,10 @@ impl Address {
     }
 
     /// Starts a connectivity check: selects the addresses for this goal, and the quorum for each.
-    fn begin_test(&mut self, cx: &mut Context<'_>, goal: CheckGoal, mut survey: Survey) {
+    fn begin_address_test(&mut self, cx: &mut Context<'_>, goal: CheckGoal, mut survey: Survey) {
         let mut homes = match self.policy {
             AddressPolicy::Guest => Vec::new(),
-            _ if goal == CheckGoal::Return && self.active_via().is_none() => {
+            _ if goal == CheckGoal::Return && self.active_gateway_allocations().is_none() => {
                 Vec::from_iter(self.candidates.better_address())
             }
             _ => self.candidates.addresses_to_test(),
@@ -345,7 +351,7 @@ impl Address {
             homes.retain(|home| routed.is_some() && routed != own && [own, routed].contains(&Some(*home)));
         }
         if let Some(gateway) = self
-            .active_via()
+            .active_gateway_allocations()
             .filter(|via| !via.is_ready())
             .and_then(Via::gateway)
         {
@@ -367,11 +373,11 @@ impl Address {
 
     /// Sends the due pings of the running check, and acts on its result once it is over. A repair also waits
     /// for the grace period, unless the address has certainly failed.
-    fn continue_test(&mut self, cx: &mut Context<'_>, detector: &mut Detector) {
+    fn continue_address_test(&mut self, cx: &mut Context<'_>, detector: &mut Detector) {
         // A suspend restarts the monitoring, but not the time for which the address has been gone.
         let vanished = self.candidates.vanished_at();
-        let is_long_gone =
-            self.active_via().is_none() && vanished.is_some_and(|since| since + FAILOVER_GRACE <= cx.now);
+        let is_long_gone = self.active_gateway_allocations().is_none()
+            && vanished.is_some_and(|since| since + FAILOVER_GRACE <= cx.now);
         let is_urgent = self.is_renumbered() || self.watch.has_failed() || is_long_gone;
         let gateway_grace = cx.config.profile.probe_timeout
             * if self.is_gateway_silent() {
@@ -381,7 +387,7 @@ impl Address {
             };
         let last_packet = match self.witnesses(cx) {
             // Guests in one network still reach each other without any gateway, so only witnesses count.
-            Witnesses::BeyondGateway(_) => self.watch.last_proof_at(),
+            Witnesses::BeyondGateway(_) => self.watch.last_witness_packet_at(),
             Witnesses::All | Witnesses::NoGateways => self.watch.last_packet_at(),
         };
         let Some((goal, check)) = &mut self.check else {
@@ -407,7 +413,7 @@ impl Address {
             match goal {
                 CheckGoal::First {
                     retry_until: doubt_until,
-                } => self.end_first_test(cx, detector, check, doubt_until),
+                } => self.end_first_address_test(cx, detector, check, doubt_until),
                 CheckGoal::Repair => self.repair(cx, detector, &check),
                 CheckGoal::Return => self.end_retest(cx, detector, &check),
             }
@@ -416,7 +422,7 @@ impl Address {
 
     /// Acts on the first test of an address: announces the best address, repeats the test, or requests a
     /// port.
-    fn end_first_test(
+    fn end_first_address_test(
         &mut self,
         cx: &mut Context<'_>,
         detector: &mut Detector,
@@ -533,7 +539,7 @@ impl Address {
         let has_failed = self.watch.has_failed() || self.is_unreachable() || self.is_renumbered();
         // Keep the port if its gateway answers again, or another gateway may still take over.
         let expects_port = self
-            .active_via()
+            .active_gateway_allocations()
             .is_some_and(|via| via.is_ready() || !gateways.is_empty())
             && !has_failed;
         let weak = if asks_for_port || expects_port {
@@ -542,7 +548,7 @@ impl Address {
             with(Evidence::Echoed).or(by_route)
         };
         if let Some(((addr, port), evidence)) = with(Evidence::Reached).or(weak) {
-            if has_failed || evidence != Evidence::None || self.is_bad_guess() {
+            if has_failed || evidence != Evidence::None || self.is_unreached_off_route_address() {
                 self.holds.start(now, addr.socket(port), evidence);
                 self.switch_to(cx, detector, (addr, port), Reason::Failed);
             }
@@ -557,7 +563,7 @@ impl Address {
         if let Some(via) = self.via.as_mut().filter(|via| via.is_waiting()) {
             via.offer_gateways(cx, &gateways);
         }
-        if has_failed && !self.retry_port(cx, detector, &gateways, is_fresh_verdict) {
+        if has_failed && !self.resume_at_gateway_port(cx, detector, &gateways, is_fresh_verdict) {
             let obstacle = match &self.via {
                 Some(via) if via.is_waiting() => Obstacle::NoPort,
                 Some(via) if via.is_ready() => Obstacle::GatewayIsolated,
@@ -571,14 +577,17 @@ impl Address {
 
     /// Resumes at the current port if its gateway answers and is among the `live` ones. Returns true on
     /// success.
-    fn retry_port(
+    fn resume_at_gateway_port(
         &mut self,
         cx: &mut Context<'_>,
         detector: &mut Detector,
         live: &[SocketAddr],
         is_fresh_verdict: bool,
     ) -> bool {
-        let Some((via, gateway)) = self.active_via().and_then(|via| Some((via, via.gateway()?))) else {
+        let Some((via, gateway)) = self
+            .active_gateway_allocations()
+            .and_then(|via| Some((via, via.gateway()?)))
+        else {
             return false;
         };
         let is_listed = live.iter().any(|live| live.ip() == cx.config.facts.addr.ip());

@@ -87,7 +87,7 @@ impl FirstChoice {
     /// Records that members have reached `ip`, which settles the first choice. If the route to the seeds has
     /// another private source address, that one wins unless `ip` is the host's preferred address. While there
     /// is no route to the seeds, nothing is settled.
-    pub fn note_proof(&mut self, ip: IpAddr, has_seed: bool) {
+    pub fn note_address_reached(&mut self, ip: IpAddr, has_seed: bool) {
         if self.is_settled {
             return;
         }
@@ -171,7 +171,7 @@ mod tests {
             let list: Vec<_> = words.clone().map(local).collect();
             choice.update(now, &list, list.first());
             if let Some(word) = words.find(|word| word.ends_with('!')) {
-                choice.note_proof(local(word).ip, true);
+                choice.note_address_reached(local(word).ip, true);
             }
         }
         let show = |ip: Option<IpAddr>| ip.map_or("-".to_owned(), |ip| ip.to_string());

@@ -72,7 +72,7 @@ impl Address {
             self.addresses_changed_at = Some(cx.now);
             self.holds = HoldDowns::default();
             self.retest = Retest::after(cx.now, Duration::ZERO);
-            self.watch.reset_read_backoff();
+            self.watch.reset_list_request_backoff();
             self.cancel_check(cx);
             if let Some(via) = &mut self.via {
                 via.refresh_now(cx);
@@ -124,7 +124,9 @@ impl Address {
         let is_witness = match self.witnesses(cx) {
             // The sender may list another address of this host. Only an ack is sure to come to the announced
             // one.
-            _ if self.active_via().is_none() && self.candidates.is_unproven_off_route() => false,
+            _ if self.active_gateway_allocations().is_none() && self.candidates.is_unproven_off_route() => {
+                false
+            }
             Witnesses::All => true,
             witnesses => {
                 let sender = detector.members().by_name(ping.source_node);
@@ -163,7 +165,8 @@ impl Address {
     /// for another.
     fn note_packet(&mut self, cx: &mut Context<'_>, detector: &mut Detector, is_witness: bool) {
         self.has_contacted_member = true;
-        let has_vanished = self.active_via().is_none() && self.candidates.vanished_at().is_some();
+        let has_vanished =
+            self.active_gateway_allocations().is_none() && self.candidates.vanished_at().is_some();
         let has_inside = || {
             detector
                 .members()
@@ -185,15 +188,15 @@ impl Address {
             State::Unreachable { .. } => self.resume(cx, detector, Reason::Contact),
             State::Direct | State::Relayed => {}
         }
-        self.watch.note_proof(cx);
+        self.watch.note_address_reached(cx);
         if !self.is_tested
             && (self.candidates.has_several_addresses() || self.candidates.fallback_from().is_some())
         {
             // The member may have sent the packet to another address of this host that was announced before.
             return;
         }
-        if self.active_via().is_none() {
-            self.candidates.note_proof();
+        if self.active_gateway_allocations().is_none() {
+            self.candidates.note_address_reached();
             self.via = None;
         }
         self.is_tested = true;
@@ -235,10 +238,10 @@ impl Address {
         }
     }
 
-    /// Returns true if [`Address::note_incoming_list`] needs a peer's full list, to find this node's entry in
+    /// Returns true if [`Address::note_incoming_push_pull`] needs a peer's full list, to find this node's entry in
     /// it.
     pub fn needs_full_list(&self) -> bool {
-        self.policy != AddressPolicy::Static && !self.is_tested && self.active_via().is_none()
+        self.policy != AddressPolicy::Static && !self.is_tested && self.active_gateway_allocations().is_none()
     }
 
     /// Handles an incoming request from `from`. If the announced address has vanished and no member can be
@@ -256,7 +259,7 @@ impl Address {
 
     /// Handles a push/pull that a peer has started. It shows that the peer reaches this host, though perhaps
     /// not at the announced address. Returns false if the peer must get no reply yet.
-    pub fn note_incoming_list(
+    pub fn note_incoming_push_pull(
         &mut self,
         cx: &mut Context<'_>,
         detector: &mut Detector,
@@ -264,7 +267,10 @@ impl Address {
         list: &PushPull<'_>,
     ) -> bool {
         self.note_incoming_contact(cx, from);
-        if self.policy == AddressPolicy::Static || list.nodes.is_empty() || self.active_via().is_some() {
+        if self.policy == AddressPolicy::Static
+            || list.nodes.is_empty()
+            || self.active_gateway_allocations().is_some()
+        {
             return true;
         }
         self.candidates.init_from_config(cx);
@@ -335,7 +341,8 @@ impl Address {
         if is_first && !self.is_local(peer) {
             self.watch.note_peer(cx.now, peer);
         }
-        let is_in_trouble = self.is_unreachable() || self.watch.lacks_proof(cx) || self.is_renumbered();
+        let is_in_trouble =
+            self.is_unreachable() || self.watch.lacks_recent_witness_packet(cx) || self.is_renumbered();
         if !is_first && !is_in_trouble || is_first && self.is_testing() {
             return;
         }

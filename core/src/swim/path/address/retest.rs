@@ -55,7 +55,7 @@ impl Address {
     /// The interval between the two tests that an address has to pass, and the maximum interval after
     /// failures.
     pub(super) fn retest_intervals(&self, cx: &Context<'_>) -> (Duration, Duration) {
-        match self.active_via() {
+        match self.active_gateway_allocations() {
             Some(_) => GUEST_RETEST_INTERVALS,
             None => (
                 FALLBACK_RETEST_INTERVAL_MIN,

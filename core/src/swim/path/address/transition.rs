@@ -96,7 +96,7 @@ impl Address {
 
     /// Continues at the announced address. A node that was unreachable rejoins the cluster with a push/pull.
     pub(super) fn resume(&mut self, cx: &mut Context<'_>, detector: &mut Detector, reason: Reason) {
-        let is_relayed = self.active_via().is_some();
+        let is_relayed = self.active_gateway_allocations().is_some();
         let state = if is_relayed { State::Relayed } else { State::Direct };
         if let State::Unreachable { tell_at, .. } = self.enter(state, reason) {
             if tell_at.is_none() {

@@ -30,7 +30,7 @@ const MISSES_FOR_FAILURE: u32 = 4;
 
 /// After this many unanswered requests for a list, this node asks less often, and also accepts lists from
 /// members that are not witnesses.
-const UNANSWERED_READS_MAX: u32 = 3;
+const UNANSWERED_LIST_REQUESTS_MAX: u32 = 3;
 
 /// The number of members that an isolated node asks for their lists at a time. Most of those that it lists as
 /// alive may be gone by now.
@@ -68,8 +68,8 @@ pub struct Watch {
     /// When the last packet came from any member.
     last_packet_at: Time,
     /// When the last packet came from a witness.
-    last_proof_at: Time,
-    /// False while `last_proof_at` is only the time at which the monitoring started.
+    last_witness_packet_at: Time,
+    /// False while `last_witness_packet_at` is only the time at which the monitoring started.
     is_proven: bool,
     /// The sequence number of the pings since the last proof, and the time of the last one.
     ping: Option<(u32, Time)>,
@@ -77,7 +77,7 @@ pub struct Watch {
     misses: u32,
     last_miss_at: Time,
     /// The number of requests for a member list since a witness last answered one.
-    unanswered_reads: u32,
+    unanswered_list_requests: u32,
     last_read_at: Option<Time>,
     /// When the first list of a witness came after the last proof.
     first_list_at: Option<Time>,
@@ -94,7 +94,7 @@ pub struct Watch {
 impl Watch {
     /// Discards all evidence, because the address is new or this process was suspended.
     pub fn restart(&mut self, cx: &mut Context<'_>, incarnation: u32) {
-        self.note_proof(cx);
+        self.note_address_reached(cx);
         self.is_proven = false;
         self.failures = [None; 2];
         self.next_failure_incarnation = incarnation;
@@ -106,21 +106,21 @@ impl Watch {
     }
 
     /// Records a packet from a witness, which clears all misses.
-    pub fn note_proof(&mut self, cx: &mut Context<'_>) {
+    pub fn note_address_reached(&mut self, cx: &mut Context<'_>) {
         self.last_packet_at = cx.now;
-        self.last_proof_at = cx.now;
+        self.last_witness_packet_at = cx.now;
         self.is_proven = true;
         self.misses = 0;
         self.first_list_at = None;
-        self.reset_read_backoff();
+        self.reset_list_request_backoff();
         if let Some((seq_no, _)) = self.ping.take() {
             cx.questions.close(seq_no);
         }
     }
 
     /// Resets the backoff, so that the next member list can be read at once.
-    pub fn reset_read_backoff(&mut self) {
-        self.unanswered_reads = 0;
+    pub fn reset_list_request_backoff(&mut self) {
+        self.unanswered_list_requests = 0;
         self.last_read_at = None;
     }
 
@@ -141,18 +141,18 @@ impl Watch {
         self.last_packet_at
     }
 
-    pub fn last_proof_at(&self) -> Time {
-        self.last_proof_at
+    pub fn last_witness_packet_at(&self) -> Time {
+        self.last_witness_packet_at
     }
 
     /// The last time at which a member reached the address.
     pub fn confirmed_at(&self) -> Option<Time> {
-        (self.is_proven || self.last_packet_at > self.last_proof_at).then_some(self.last_packet_at)
+        (self.is_proven || self.last_packet_at > self.last_witness_packet_at).then_some(self.last_packet_at)
     }
 
     /// Returns true if no witness has reached the address for a while.
-    pub fn lacks_proof(&self, cx: &Context<'_>) -> bool {
-        cx.now.since(self.last_proof_at) >= watch_interval(cx) * QUIET_AFTER_INTERVALS
+    pub fn lacks_recent_witness_packet(&self, cx: &Context<'_>) -> bool {
+        cx.now.since(self.last_witness_packet_at) >= watch_interval(cx) * QUIET_AFTER_INTERVALS
     }
 
     /// Returns true if no member at all has reached the address for a while.
@@ -186,7 +186,7 @@ impl Watch {
     pub fn note_peer(&mut self, now: Time, peer: SocketAddr) {
         self.last_peer = Some(peer);
         self.last_peer_answered_at = Some(now);
-        self.unanswered_reads = 0;
+        self.unanswered_list_requests = 0;
     }
 
     /// Records the probable address of a peer that has dialled this node, unless a peer is known already.
@@ -212,7 +212,7 @@ impl Watch {
 
     /// Returns true if no witness has sent its list for a while. Perhaps none is left.
     pub fn lacks_witness(&self) -> bool {
-        self.unanswered_reads > UNANSWERED_READS_MAX
+        self.unanswered_list_requests > UNANSWERED_LIST_REQUESTS_MAX
     }
 
     pub fn forget_misses(&mut self) {
@@ -221,10 +221,10 @@ impl Watch {
 
     /// Pings a witness if proofs have stopped. Returns false if a ping is needed, but no witness is alive.
     pub fn ping_witness(&mut self, cx: &mut Context<'_>, members: &Members, witnesses: Witnesses) -> bool {
-        if cx.now.since(self.last_proof_at) < watch_interval(cx) * PING_AFTER_INTERVALS {
+        if cx.now.since(self.last_witness_packet_at) < watch_interval(cx) * PING_AFTER_INTERVALS {
             return true;
         }
-        let Some(witness) = pick_live(cx, members, |facts| witnesses.include(facts)) else {
+        let Some(witness) = pick_live_member(cx, members, |facts| witnesses.include(facts)) else {
             return false;
         };
         if self
@@ -269,7 +269,7 @@ impl Watch {
             .map(|_| self.pick_peer(cx, members, witnesses))
             .collect::<Option<_>>()?;
         // The last peer that has answered is asked, too, because many members may be down.
-        if self.unanswered_reads > 0 {
+        if self.unanswered_list_requests > 0 {
             peers.extend(self.last_peer);
         }
         peers.sort_unstable();
@@ -282,7 +282,7 @@ impl Watch {
                 cx.config.profile.tcp_timeout,
             );
         }
-        self.unanswered_reads = self.unanswered_reads.saturating_add(1);
+        self.unanswered_list_requests = self.unanswered_list_requests.saturating_add(1);
         self.last_read_at = Some(cx.now);
         Some(cx.now + pause)
     }
@@ -293,10 +293,11 @@ impl Watch {
         let own = cx.config.facts.socket();
         let is_peer = |facts: &Facts| !has_tag(&facts.meta, GUEST) && facts.socket() != own;
         let mut pick = |fits: &dyn Fn(&Facts) -> bool| {
-            let live = pick_live(cx, members, fits);
+            let live = pick_live_member(cx, members, fits);
             // After an outage, the members that this node lists as alive may be the wrong ones.
             let is_sought_due = live.is_none()
-                || self.unanswered_reads > UNANSWERED_READS_MAX && self.unanswered_reads.is_multiple_of(2);
+                || self.unanswered_list_requests > UNANSWERED_LIST_REQUESTS_MAX
+                    && self.unanswered_list_requests.is_multiple_of(2);
             let sought = if is_sought_due {
                 cx.delegate.sought()
             } else {
@@ -308,14 +309,19 @@ impl Watch {
                 .choose(cx.rng)
                 .or(live)
         };
-        let takes_any = self.unanswered_reads % (UNANSWERED_READS_MAX + 1) == UNANSWERED_READS_MAX;
+        let takes_any = self.unanswered_list_requests % (UNANSWERED_LIST_REQUESTS_MAX + 1)
+            == UNANSWERED_LIST_REQUESTS_MAX;
         let witness = pick(&|facts| is_peer(facts) && (takes_any || witnesses.include(facts)));
         let peer = witness.or_else(|| pick(&is_peer));
         peer.map(|facts| facts.socket()).or(self.last_peer)
     }
 }
 
-fn pick_live(cx: &mut Context<'_>, members: &Members, fits: impl Fn(&Facts) -> bool) -> Option<Arc<Facts>> {
+fn pick_live_member(
+    cx: &mut Context<'_>,
+    members: &Members,
+    fits: impl Fn(&Facts) -> bool,
+) -> Option<Arc<Facts>> {
     let me = members.me();
     let mut picked = members.pick(cx.rng, 1, |id, record| {
         id != me && !record.state.is_gone() && fits(&record.facts)

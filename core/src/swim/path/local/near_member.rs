@@ -111,7 +111,7 @@ impl NearMember {
     }
 
     /// Returns true if an outgoing message should trigger a round of pings, to find out which address to use.
-    pub fn wants_round(&self, now: Time) -> bool {
+    pub fn needs_ping_round(&self, now: Time) -> bool {
         let is_uncertain = match self.announced {
             AnnouncedState::Unknown => true,
             AnnouncedState::Answers => false,
@@ -127,7 +127,7 @@ impl NearMember {
     }
 
     /// Returns true if the near address works, and the announced address does not.
-    pub fn answers_only_nearby(&self) -> bool {
+    pub fn answers_only_at_near_addr(&self) -> bool {
         self.near_addr_works && self.announced == AnnouncedState::Silent
     }
 

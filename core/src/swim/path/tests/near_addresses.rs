@@ -68,7 +68,7 @@ fn node_after_first_round(hosts: &[u8], answering: &[SocketAddr]) -> TestNode {
     }
     answer_pings(&mut node, answering);
     node.wait_ms(1000);
-    node.swim.nearby_mut().take_decided();
+    node.swim.nearby_mut().take_route_decision_flag();
     node
 }
 
@@ -98,7 +98,7 @@ fn the_first_message_waits_for_a_ping_and_prefers_the_announced_address() {
         let mut node = node_in_site(&[neighbour(2)]);
         assert_eq!(route(&mut node, 2), None);
         assert_eq!(route(&mut node, 2), None);
-        assert!(!node.swim.nearby_mut().take_decided());
+        assert!(!node.swim.nearby_mut().take_route_decision_flag());
         assert_eq!(answer_pings(&mut node, answering), [announced, near]);
         assert_eq!(open_pings(&node), 2 - answering.len());
         if answering.is_empty() {
@@ -108,16 +108,16 @@ fn the_first_message_waits_for_a_ping_and_prefers_the_announced_address() {
                     .nearby
                     .tick(cx, &mut swim.detector.liveness.view.members)
             });
-            assert!(!node.swim.nearby_mut().take_decided());
+            assert!(!node.swim.nearby_mut().take_route_decision_flag());
             assert_eq!(route(&mut node, 2), None);
             node.wait_ms(1);
         }
-        assert!(node.swim.nearby_mut().take_decided(), "{answering:?}");
+        assert!(node.swim.nearby_mut().take_route_decision_flag(), "{answering:?}");
         assert_eq!(route(&mut node, 2), Some(expected), "{answering:?}");
         assert!(!node.swim.nearby().is_silent(announced));
         node.wait_ms(100);
         let nearby = node.swim.nearby_mut();
-        assert!(!nearby.take_decided());
+        assert!(!nearby.take_route_decision_flag());
         assert_eq!(nearby.is_silent(announced), expected == near);
         assert_eq!(
             nearby.announced_sender(near) == announced,
@@ -212,7 +212,7 @@ fn a_route_ends_with_its_member_unless_the_node_tries_to_rejoin_it() {
         node.add_member(&member(9));
         tick(&mut node);
         assert_eq!(node.swim.nearby().len(), 1);
-        assert!(node.swim.nearby_mut().take_decided());
+        assert!(node.swim.nearby_mut().take_route_decision_flag());
         assert_eq!(open_pings(&node), 2);
     }
 }

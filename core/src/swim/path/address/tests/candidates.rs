@@ -24,7 +24,7 @@ fn after(own: &str, steps: &str) -> Candidates {
             ("seed", seed) => candidates.set_route_target((ip(seed), 7946).into(), true),
             ("peer", peer) => candidates.set_route_target((ip(peer), 7946).into(), false),
             ("choose", address) => candidates.choose(now, (ip(address).into(), 7946)),
-            ("proof", _) => candidates.note_proof(),
+            ("proof", _) => candidates.note_address_reached(),
             ("unencrypted", _) => is_encrypted = false,
             _ => {
                 candidates.update(now, local_addresses(step), is_encrypted);
@@ -143,7 +143,7 @@ fn confined_sockets_leave_a_vanished_address_after_five_seconds_and_return_at_on
     let mut candidates = after("10.0.0.1", "x=10.9.0.1, choose 10.9.0.1, proof");
     let all = "e=10.0.0.1 e=10.0.0.8 e=10.0.0.9*";
     assert_eq!(rebind(&mut candidates, 300, all, "10.0.0.1"), "10.0.0.1");
-    candidates.note_proof();
+    candidates.note_address_reached();
     for (second, addresses, bound, expected) in [
         (310, "e=10.0.0.8 e=10.0.0.9*", "10.0.0.1", ""),
         (314, "e=10.0.0.8 e=10.0.0.9*", "10.0.0.1", ""),

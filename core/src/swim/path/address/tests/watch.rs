@@ -103,7 +103,7 @@ fn a_witness_is_pinged_after_two_silent_intervals_and_at_most_twice_a_second() {
     // The node forgets a ping after many newer ones.
     node.lab.shared.questions.close(1);
     assert_eq!(ping(&mut node, 500), Some(2));
-    node.with(|_, cx| watch.note_proof(cx));
+    node.with(|_, cx| watch.note_address_reached(cx));
     assert!(node.lab.shared.questions.get(2).is_none());
 
     node.set_state("n2", State::Dead);
@@ -122,7 +122,7 @@ fn lists_in_quick_succession_count_as_one_miss_and_a_proof_clears_all() {
         assert_eq!(watch.misses(), misses);
     }
     assert!(watch.has_failed());
-    node.with(|_, cx| watch.note_proof(cx));
+    node.with(|_, cx| watch.note_address_reached(cx));
     assert_eq!(watch.misses(), 0);
 }
 
@@ -158,5 +158,5 @@ fn any_packet_confirms_the_address_but_a_restart_of_the_watch_does_not() {
     node.now += Duration::from_secs(4);
     watch.note_packet(node.now);
     assert_eq!(watch.confirmed_at(), Some(node.now));
-    assert!(node.with(|_, cx| watch.lacks_proof(cx) && !watch.receives_nothing(cx)));
+    assert!(node.with(|_, cx| watch.lacks_recent_witness_packet(cx) && !watch.receives_nothing(cx)));
 }
