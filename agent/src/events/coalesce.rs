@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn events_are_delivered_after_the_quiet_time_or_the_period_whichever_is_first() {
+    fn events_are_delivered_when_the_quiescent_or_the_coalesce_period_ends_whichever_is_first() {
         assert_eq!(
             coalesce(&[(0, Join, "a"), (500, Join, "b"), (1000, Leave, "c")]),
             [(2000, Join, names(&["a", "b"])), (2000, Leave, names(&["c"]))]
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_period_events_are_due_at_once() {
+    fn events_are_due_immediately_if_the_coalesce_period_is_zero() {
         let mut coalescer = MemberCoalescer::new(Duration::ZERO, Duration::from_secs(1));
         coalescer.handle(at(7), Join, &[member("a")]);
         assert_eq!(coalescer.next_deadline(), Some(at(7)));

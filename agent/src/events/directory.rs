@@ -654,7 +654,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn new_file_runs_only_after_it_has_settled_and_its_removal_is_a_change() {
+    async fn new_handler_file_runs_only_after_writes_stop_and_its_removal_marks_the_directory_changed() {
         let directory = tempfile::tempdir().unwrap();
         let directory = directory.path();
         write_file(directory, "hooks/user", 0o755, "");

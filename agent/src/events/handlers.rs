@@ -695,7 +695,7 @@ mod tests {
 
     #[cfg(unix)]
     #[tokio::test(flavor = "local")]
-    async fn idle_wait_covers_scripts_of_queries_and_of_removed_handlers() {
+    async fn waiting_until_idle_includes_running_scripts_of_queries_and_of_removed_handlers() {
         for (event, is_removed) in [(query(), false), (user_event(1), true)] {
             let host = TestHost::start("a", ClusterState::Single, &[]).await;
             let is_idle = async || {

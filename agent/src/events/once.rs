@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn other_candidates_are_determined_by_tags_regardless_of_status() {
+    fn other_members_are_candidates_for_job_owner_by_their_tags_regardless_of_status() {
         use MemberStatus::{Alive, Failed, Left};
         let spec = HandlerSpec::parse(r#"{"command": "job", "at": "db=1"}"#, Shell::System).unwrap();
         for row @ (name, status, tags, expected) in [
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn owner_recorded_at_arrival_changes_only_if_it_fails() {
+    fn job_owner_recorded_when_the_event_arrives_changes_only_if_that_owner_fails() {
         let held = user_event(1);
         let equal = user_event(1);
         let first = Owner::Other("a".into());
@@ -365,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn only_established_members_can_own_the_job_for_a_join() {
+    fn only_members_that_joined_well_before_a_join_event_can_own_its_job() {
         use MemberEventKind::{Join, Update};
         // Each row has the times at which the members joined, in seconds, the kind of an event, its members,
         // and the owners of 100 jobs without a quorum and with a majority.

@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn acks_prove_a_quorum_only_until_they_expire() {
+    async fn cached_acks_count_towards_the_quorum_only_until_they_expire() {
         let a = TestNode::start("a", &[], |_| ()).await;
         let b = TestNode::start("b", &[], |_| ()).await;
         a.join(&b).await;

@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn of_filters_the_members_of_an_event_and_at_filters_the_agent() {
+    fn of_condition_filters_event_members_and_at_condition_matches_the_local_agents_tags() {
         let tags = |role: &str| Tags::from([("role".to_owned(), role.to_owned())]);
         let member = |name: &str, role: &str| {
             Arc::new(Member {

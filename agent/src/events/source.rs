@@ -104,7 +104,7 @@ mod tests {
     use fyrd_core::serf::{RawAddr, Tags};
 
     #[test]
-    fn only_unconfirmed_failures_are_routed_to_as_alive() {
+    fn failed_member_counts_as_alive_for_routing_only_while_its_failure_is_unconfirmed() {
         let failed = |name: &str| Member {
             name: name.into(),
             addr: RawAddr::V4([127, 0, 0, 1]),

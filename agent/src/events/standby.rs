@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn jobs_assigned_since_the_owner_was_last_alive_are_taken_over_once() {
+    fn standby_takes_over_each_job_assigned_since_its_owner_was_last_alive_exactly_once() {
         for (last_alive, expected) in [(40, vec![40, 89, 90]), (99, vec![90])] {
             let mut standby = StandbyJobs::default();
             for (second, owner) in [(39, "a"), (40, "a"), (89, "a"), (90, "a"), (95, "b")] {
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn evicted_jobs_are_reported_only_if_they_fall_within_the_outage() {
+    fn standby_overflow_is_reported_only_if_jobs_were_evicted_since_their_owner_was_last_alive() {
         for (last_alive, count, has_overflowed) in [(40, 1, false), (10, STANDBY_JOBS_MAX, true)] {
             let mut standby = StandbyJobs::default();
             for second in std::iter::repeat_n(10, STANDBY_JOBS_MAX).chain([50]) {
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn watched_jobs_expire_after_the_retention_time() {
+    fn standby_forgets_jobs_of_other_owners_after_the_retention_time() {
         let mut standby = StandbyJobs::default();
         standby.watch(at(0), 0, "a".into());
         standby.watch(at(1) + STANDBY_RETENTION, 1, "b".into());

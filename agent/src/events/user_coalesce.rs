@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn held_event_is_still_superseded_after_a_partial_release() {
+    fn event_still_buffered_after_a_partial_flush_is_superseded_by_a_newer_one() {
         let mut coalescer = UserCoalescer::new(Duration::from_secs(3), Duration::from_secs(1));
         for (ltime, payload) in [(1, "ok"), (1, "fail"), (2, "ok")] {
             coalescer.handle(at(0), event(ltime, "a", payload), ltime);
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn events_are_delivered_early_when_too_many_are_held() {
+    fn events_are_delivered_early_when_too_many_are_buffered() {
         let mut coalescer = UserCoalescer::new(Duration::from_secs(3), Duration::from_secs(1));
         for number in 0..MAX_HELD_EVENTS as u64 {
             assert_eq!(coalescer.poll_events(at(0)), []);
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_period_events_are_due_at_once() {
+    fn events_are_due_immediately_if_the_coalesce_period_is_zero() {
         let mut coalescer = UserCoalescer::new(Duration::ZERO, Duration::from_secs(1));
         coalescer.handle(at(7), event(1, "a", ""), ());
         assert_eq!(coalescer.poll_events(at(7)).len(), 1);

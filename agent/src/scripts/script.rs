@@ -883,7 +883,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "current_thread")]
-    async fn whole_output_is_discarded_if_it_exceeds_the_limit() {
+    async fn output_that_must_not_be_truncated_is_discarded_if_it_exceeds_the_limit() {
         for (bytes, kept) in [(1_000, 1_000), (1_001, 0)] {
             let command = format!("head -c {bytes} /dev/zero");
             let script = plain_script(&command, OutputLimit::Whole(1_000));

@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_shell_a_line_must_name_a_program() {
+    fn command_run_without_a_shell_is_rejected_if_empty_or_missing_a_closing_quote() {
         for line in ["", "  ", "\"\" x"] {
             assert_eq!(
                 Shell::None.check(line),

@@ -513,7 +513,7 @@ fn holding_ring() -> Keyring {
 }
 
 #[test]
-fn the_asker_learns_that_all_handlers_have_finished_without_an_answer() {
+fn query_originator_gets_a_final_status_when_all_handlers_finish_without_a_response() {
     let mut network = Network::new([1, 2].map(config)).joined();
     let params = crate::serf::QueryParams {
         name: "load".to_owned(),

@@ -558,7 +558,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_clock_sent_ahead_of_a_slow_disk_is_committed_at_once() {
+    fn a_member_lamport_time_sent_before_a_slow_disk_has_stored_it_is_committed_immediately() {
         let mut scene = in_large_cluster();
         scene.broadcast("own");
         assert_eq!(scene.pass_time(250), ["own"]);
@@ -601,7 +601,7 @@ mod tests {
     }
 
     #[test]
-    fn datagrams_wait_only_for_locally_broadcast_clocks_and_stay_in_order() {
+    fn datagrams_wait_in_order_only_for_locally_broadcast_lamport_times_to_be_persisted() {
         let mut scene = Fixture::new();
         for (text, number) in [("one", 1), ("two", 2), ("three", 3)] {
             assert_eq!(scene.broadcast(text), NOTHING);
@@ -616,7 +616,7 @@ mod tests {
     }
 
     #[test]
-    fn stream_messages_also_wait_for_received_clocks() {
+    fn stream_messages_wait_until_received_lamport_times_are_persisted_too() {
         let mut scene = Fixture::new();
         assert_eq!(scene.receive_and_forward(), ["heard"]);
         let told = scene.commit;
@@ -632,7 +632,7 @@ mod tests {
 
     /// Otherwise `fyrd info` could report a failed member before that failure is on the disk.
     #[test]
-    fn the_settle_command_waits_for_records_that_change_no_clock() {
+    fn the_settle_command_waits_until_records_are_persisted_even_if_no_lamport_clock_changed() {
         let mut scene = Fixture::new();
         assert_eq!(scene.step(vec![forget_member("somebody")]), ["record"]);
         assert_eq!(scene.settle(1), NOTHING);
@@ -654,7 +654,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_disk_delays_output_only_once_until_it_catches_up() {
+    fn after_a_disk_timeout_output_is_not_delayed_again_until_the_disk_catches_up() {
         let mut scene = Fixture::new();
         scene.broadcast("one");
         assert_eq!(scene.pass_time(250), ["one"]);
@@ -677,7 +677,7 @@ mod tests {
     }
 
     #[test]
-    fn no_output_is_held_while_the_store_is_failing() {
+    fn output_is_not_delayed_while_the_store_is_failing() {
         let mut scene = Fixture::new();
         scene.broadcast("one");
         assert_eq!(scene.step(vec![reply(1)]), NOTHING);
@@ -739,7 +739,7 @@ mod tests {
 
     /// Under steady load some output is always held. That must not be mistaken for a slow disk.
     #[test]
-    fn the_hold_timeout_runs_separately_for_each_output() {
+    fn the_timeout_for_waiting_on_the_disk_runs_separately_for_each_output() {
         let mut scene = Fixture::new();
         scene.broadcast("one");
         scene.pass_time(200);
@@ -755,7 +755,7 @@ mod tests {
     }
 
     #[test]
-    fn all_held_output_is_released_when_the_limit_is_exceeded() {
+    fn all_output_waiting_for_the_disk_is_sent_when_the_queue_limit_is_exceeded() {
         let mut scene = Fixture::new();
         scene.broadcast("first");
         for _ in 1..HELD_OUTPUT {
@@ -771,7 +771,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_store_no_output_is_held_and_no_commit_is_emitted() {
+    fn without_a_store_output_is_not_delayed_and_no_commit_is_emitted() {
         let mut scene = Fixture::new();
         scene.hold = OutputHold::new(false, Marks::default(), Time::ZERO);
         assert_eq!(scene.broadcast("one"), ["one"]);
@@ -803,7 +803,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_that_starts_again_releases_all_output_and_gets_a_commit_even_without_records() {
+    fn a_restarted_store_releases_all_delayed_output_and_gets_a_commit_even_without_records() {
         let mut scene = in_large_cluster();
         scene.broadcast("one");
         assert_eq!(scene.handle_store(StoreNews::WantsEverything), ["one"]);

@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_site_is_silent_if_its_last_hosts_have_failed_together() {
+    fn a_site_is_reported_silent_if_its_last_live_members_failed_at_about_the_same_time() {
         for (failed, silent_since) in [
             (&[("a", "x", Failed, 100), ("b", "x", Failed, 130)][..], Some(130)),
             (

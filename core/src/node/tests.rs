@@ -140,7 +140,7 @@ fn broadcasts_caused_by_a_tick_are_sent_in_the_same_tick() {
 }
 
 #[test]
-fn a_lone_node_answers_all_commands_and_only_its_leave_takes_time() {
+fn a_node_without_peers_completes_every_command_immediately_except_its_first_leave() {
     let mut node = Node::new(config(), Time::ZERO).expect("the configuration is right");
     let start = Time::ZERO + Duration::from_secs(7);
     let done = Answer::Done;
@@ -411,7 +411,7 @@ fn a_broadcast_timeout_fails_a_tag_update_but_only_delays_a_leave() {
 }
 
 #[test]
-fn a_second_leave_ends_with_the_first_and_no_user_event_follows() {
+fn a_second_leave_completes_with_the_first_and_later_user_events_are_refused() {
     let mut node = with_peers(config(), 8);
     let (first_takes, _) = run_command(&mut with_peers(config(), 8), Command::Leave);
     submit(&mut node, Time::ZERO, 2, Command::Leave);
@@ -515,7 +515,7 @@ fn first_datagrams(node: &mut Node) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn a_node_that_holds_a_key_back_starts_no_key_change() {
+fn a_node_with_an_unlisted_rotation_key_starts_no_key_change() {
     for is_held in [false, true] {
         let mut node = with_peers(
             NodeConfig {

@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn an_operator_change_or_exclusive_step_refuses_queued_peer_requests() {
+    fn an_operator_key_change_or_a_step_of_an_exclusive_rotation_rejects_queued_peer_requests() {
         let step = |edit, number| Request::Step(edit, key(number));
         for (before, first, waiting) in [
             (
@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn an_operator_can_withdraw_only_a_key_that_is_held_back() {
+    fn an_operator_can_withdraw_only_the_unlisted_key_of_an_unfinished_rotation() {
         for (withdrawn, succeeds, keys) in [
             (NEW, true, vec![OLD]),
             (OLD, false, vec![NEW, OLD]),

@@ -238,7 +238,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replies_and_control_orders_round_trip() {
+    fn replies_and_control_requests_round_trip() {
         let status = |holds_back, is_unsaved| {
             Reply::Done(Some(Status {
                 run_id: 7,
@@ -268,7 +268,7 @@ mod tests {
 
     /// Released versions authenticate these bytes.
     #[test]
-    fn a_context_has_each_field_after_its_length() {
+    fn a_binding_context_encodes_each_field_with_a_length_prefix() {
         let binding = Binding::new(b"blue", "use", ("a", "bc"), &[7, 8]);
         let expected = b"fyrd rotation\0\
             \0\0\0\0\0\0\0\x05order\0\0\0\0\0\0\0\x04blue\0\0\0\0\0\0\0\x03use\

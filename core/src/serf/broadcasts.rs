@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn the_queues_take_turns_only_while_many_intents_and_queries_wait() {
+    fn broadcast_queues_are_served_round_robin_only_while_many_intents_and_queries_are_queued() {
         for (queries, expected) in [(12, "iiiiiiiiiiiiiiii"), (13, "iiiiiiiqqqqeeeei")] {
             let mut broadcasts = queues(12, queries, 1);
             let mut measures = SerfMeasures::default();

@@ -273,7 +273,7 @@ fn missed_events_are_counted_once_they_can_no_longer_arrive() {
 }
 
 #[test]
-fn clocks_and_floors_survive_a_restart() {
+fn lamport_clocks_and_minimum_accepted_times_survive_a_restart() {
     let marks = Marks {
         incarnation: 0,
         member: 7,
@@ -399,7 +399,7 @@ fn members_that_do_not_reappear_after_a_restart_are_listed_as_failed_or_left() {
 }
 
 #[test]
-fn a_restarted_node_holds_new_events_until_it_has_fetched_the_missed_ones() {
+fn a_restarted_node_buffers_new_events_until_a_push_pull_brings_the_missed_ones() {
     let mut serf = catching_up_node();
     for ltime in [7, 6, 7] {
         gossip(&mut serf, event(ltime));
@@ -557,7 +557,7 @@ fn a_peer_behind_the_snapshot_does_not_end_the_catch_up() {
 }
 
 #[test]
-fn events_behind_a_gap_stay_held_until_a_push_pull_fills_it() {
+fn events_after_a_gap_stay_buffered_until_a_push_pull_fills_the_gap() {
     let mut serf = catching_up_node();
     gossip(&mut serf, event(8));
     push_pull(&mut serf, &[5]);
@@ -591,7 +591,7 @@ fn each_gap_times_out_from_the_arrival_of_the_event_behind_it() {
 }
 
 #[test]
-fn a_held_event_is_not_stored_and_does_not_delay_local_events() {
+fn an_event_buffered_after_a_gap_is_not_stored_and_does_not_delay_local_events() {
     let mut serf = node_with_window(&Memory::default(), 8192);
     assert!(gossip(&mut serf, event(2)));
     serf.record_everything();
@@ -607,7 +607,7 @@ fn a_held_event_is_not_stored_and_does_not_delay_local_events() {
 }
 
 #[test]
-fn at_a_leave_held_events_are_delivered_unless_the_next_run_can_fetch_them() {
+fn a_leave_delivers_buffered_events_only_if_snapshots_are_disabled() {
     for (has_store, delivered) in [(true, &[][..]), (false, &[2])] {
         let mut serf = new_node();
         serf.cx.config.records = has_store;
@@ -640,7 +640,7 @@ fn a_node_that_has_left_ignores_events_from_peers() {
 }
 
 #[test]
-fn held_events_are_released_when_they_exceed_the_size_limit() {
+fn buffered_events_are_delivered_when_the_reorder_buffer_exceeds_its_size_limit() {
     let payload = vec![0; USER_EVENT_HARD_LIMIT];
     let large = |ltime| {
         SerfMessage::UserEvent(UserEvent {
@@ -834,7 +834,7 @@ fn a_request_to_one_member_is_sent_directly_and_not_gossiped() {
 }
 
 #[test]
-fn an_inherited_failure_stays_stored_when_its_lost_member_entry_is_dropped() {
+fn a_failure_learned_from_a_peer_stays_stored_when_the_members_redial_entry_is_dropped() {
     let mut lost = member_record("n2", MemberStatus::Failed);
     let meta = tags::write(&Tags::from([("fyrd-lost".to_owned(), "1".to_owned())]), 5).unwrap();
     Arc::make_mut(&mut lost.facts).meta = meta.into();

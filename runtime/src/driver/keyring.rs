@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn simultaneous_manual_changes_each_get_their_own_result() {
+    async fn simultaneous_manual_key_changes_each_get_their_own_result() {
         let dir = tempfile::tempdir().unwrap();
         let agent = start_agent(Some(ring(&[K1])), Some(dir.path().join("keyring.json"))).await;
         let (installed, removed) = tokio::join!(
@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_agent_without_storage_refuses_a_manual_change() {
+    async fn an_agent_without_storage_refuses_a_manual_key_change() {
         let agent = start_agent(Some(ring(&[K1])), None).await;
         let changed = agent.local_keys(Some(Change::Replace(key(K2)))).await;
         assert_eq!(changed.unwrap().unwrap_err(), NO_STORAGE_ERROR);
@@ -439,7 +439,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_reports_of_a_rotation_end_after_its_last_one() {
+    async fn the_progress_stream_of_a_key_rotation_closes_after_the_final_report() {
         let dir = tempfile::tempdir().unwrap();
         let agent = start_agent(Some(ring(&[K1])), Some(dir.path().join("keyring.json"))).await;
         let mut lead = start_switch(&agent).await;
@@ -464,7 +464,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_agent_without_host_keys_refuses_the_jobs_of_a_rotation() {
+    async fn an_agent_without_host_keys_refuses_the_store_command_of_a_key_rotation() {
         let dir = tempfile::tempdir().unwrap();
         let agent = start_agent(Some(ring(&[K1])), Some(dir.path().join("keyring.json"))).await;
         let plan = Plan::Exclusive {

@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_backlog_regains_space_when_a_run_starts_or_is_removed() {
+    fn a_full_backlog_regains_space_when_a_handler_run_starts_or_is_removed() {
         with_edit(|mut edit| {
             let large = || run(Stage::Waiting, STORED_RUNS_BYTES / 3);
             let [first, second] = [(); 2].map(|()| edit.add(large()).unwrap());
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn starting_a_run_forces_a_flush_and_only_written_runs_need_a_removal() {
+    fn starting_a_handler_run_forces_a_flush_and_only_persisted_runs_need_a_delete_record() {
         with_edit(|mut edit| {
             let written = edit.add(run(Stage::Waiting, 0)).unwrap();
             assert!(!*edit.flush_now);
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn starting_a_run_forces_a_flush_unless_it_handles_a_query() {
+    fn starting_a_handler_run_forces_a_flush_unless_it_handles_a_query() {
         for (ltime, name, is_urgent) in [(0, "query", false), (1, "query", true), (0, "member-join", true)] {
             with_edit(|mut edit| {
                 let started = Run {

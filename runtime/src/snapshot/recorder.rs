@@ -486,7 +486,7 @@ mod tests {
     }
 
     #[test]
-    fn stored_clocks_never_decrease_except_for_the_event_floor() {
+    fn stored_clocks_never_decrease_except_for_the_minimum_accepted_event_time() {
         let mut bench = bench();
         let all = |at: u32| Marks {
             incarnation: at,

@@ -492,7 +492,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wall_clock_step_requests_the_full_state_once() {
+    fn a_wall_clock_step_triggers_a_single_request_for_the_full_state() {
         let mut bench = Bench::new();
         bench.worker.clock_offset += 1;
         for _ in 0..2 {
@@ -525,7 +525,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_failure_only_the_retry_requests_the_full_state() {
+    fn after_a_write_failure_only_the_retry_requests_the_full_state() {
         let mut bench = Bench::new();
         bench.worker.fail(&full());
         bench.worker.clock_offset += 1;

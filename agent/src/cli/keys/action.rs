@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn serf_form_requires_exactly_one_operation_flag() {
+    fn serf_compatible_syntax_requires_exactly_one_operation_flag() {
         assert!(matches!(
             parse("-use=abc -install="),
             Ok((Action::Serf(KeyOperation::Use(_), _), _))

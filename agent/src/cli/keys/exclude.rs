@@ -418,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_are_printed_after_the_switch_and_before_old_keys_are_removed() {
+    fn recovery_tokens_are_printed_after_the_primary_key_changes_and_before_old_keys_are_removed() {
         let mut agent = leader([
             response(RotateEvent::Began, RotationStage::Install),
             response(RotateEvent::Began, RotationStage::Use),
@@ -478,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn older_agent_refuses_a_cipher_and_reports_the_new_key_only_on_request() {
+    fn with_an_older_agent_the_cipher_flag_fails_and_only_the_print_flag_shows_the_new_key() {
         let mut agent = MockAgent::new();
         agent.keys.primary_keys = Some(vec![("stale".to_owned().into(), 1), ("new".to_owned().into(), 3)]);
         let outcome = agent.run_command(run_plan, "rotate -without=thief -cipher=aes256gcm");

@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_removed_only_when_every_member_has_another() {
+    fn key_removal_is_allowed_only_if_all_members_share_another_key() {
         let failed = &[("n4", "failed")][..];
         #[rustfmt::skip]
         let table = [
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_used_only_when_every_member_has_it() {
+    fn changing_the_primary_key_is_refused_if_only_some_members_have_the_new_key() {
         #[rustfmt::skip]
         let table = [
             (survey(&[(K1, 3), (K2, 3)], 3, &[]), None),
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_removed_warning_requires_a_complete_key_list() {
+    fn warning_that_no_member_had_the_removed_key_requires_a_complete_key_list() {
         let key = K1.parse().unwrap();
         assert!(nothing_removed_warning(&key, &survey(&[(K2, 3)], 3, &[])).is_some());
         assert!(nothing_removed_warning(&key, &survey(&[(K1, 1), (K2, 3)], 3, &[])).is_none());

@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn held_back_keys_are_extracted_and_other_messages_are_kept() {
+    fn reports_of_unlisted_rotation_keys_are_extracted_and_other_member_messages_are_kept() {
         let remarks = [
             ("a", "holds back 0000000a 0000000b"),
             ("b", "holds back 0000000b (installed by hand)"),

@@ -448,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn only_hosts_that_were_known_before_the_theft_get_the_key() {
+    fn only_hosts_known_before_the_key_theft_or_explicitly_trusted_get_the_new_key() {
         let live = ["me", "old", "old2", "old3", "lost", "young", "unset", "serf"];
         let mut members = live.map(|name| member(name, "alive")).to_vec();
         members.extend([member("away", "failed"), member("young2", "left")]);
@@ -618,7 +618,7 @@ mod tests {
     }
 
     #[test]
-    fn former_member_named_by_trust_gets_a_token_even_if_it_has_left() {
+    fn former_member_named_in_the_trust_flag_gets_a_recovery_token_even_if_it_has_left() {
         let hosts = ["me", "lost", "retired"].map(|name| host(name, BEFORE_THEFT));
         let (found, _) = build_plan(&[member("me", "alive")], &hosts, &["lost"], &["retired"]).unwrap();
         assert_eq!(as_strs(&found.token_recipients), ["retired"]);

@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn host_is_in_a_minority_if_alone_or_fewer_than_half_answer() {
+    fn host_is_in_a_minority_if_it_is_alone_or_fewer_than_half_of_the_members_answer() {
         for row @ (answered, alive, absent, expected) in [
             (1, 1, 0, true),
             (1, 1, 1, true),

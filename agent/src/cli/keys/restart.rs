@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn warnings_group_live_members_by_why_they_lose_the_key() {
+    fn warnings_group_live_members_by_why_they_would_lose_the_key_at_a_restart() {
         let report = |(name, status, keys): (&str, &str, &str)| {
             let member = Member {
                 name: name.to_owned(),
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn warning_can_be_limited_to_the_members_that_got_the_key() {
+    fn warning_about_unsaved_keys_can_be_limited_to_selected_members() {
         let mut agent = super::super::testing::MockAgent::new();
         agent.without_storage = vec!["a", "b"];
         let warn_about_b = |terminal: &mut Terminal<'_>, words: &[std::ffi::OsString]| {

@@ -401,7 +401,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn survey_is_not_unanimous_after_an_error_or_a_missing_answer() {
+    fn key_listing_is_not_unanimous_after_a_member_error_or_a_missing_response() {
         for (answered, error) in [(3, "1/3 nodes reported failure"), (2, "")] {
             let survey = Survey {
                 error: error.to_owned(),
@@ -412,7 +412,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn member_message_means_refusal_with_errors_and_truncation_without() {
+    fn member_message_is_a_refusal_if_the_response_counts_errors_and_a_truncated_list_otherwise() {
         for (num_err, is_refused) in [(0, false), (1, true)] {
             let response = KeyResponse {
                 messages: [("n1".to_owned(), "a message".to_owned())].into(),

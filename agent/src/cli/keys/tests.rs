@@ -56,7 +56,7 @@ fn rotation_leader(keys: &[&str]) -> MockAgent {
 }
 
 #[test]
-fn use_and_remove_require_force_while_a_member_is_failed() {
+fn keys_use_and_keys_remove_require_the_force_flag_while_a_member_is_failed() {
     for (form, change) in [
         ("-remove=", "remove-key"),
         ("remove ", "remove-key"),
@@ -74,7 +74,7 @@ fn use_and_remove_require_force_while_a_member_is_failed() {
 }
 
 #[test]
-fn only_remove_cancels_the_rotation_of_a_held_back_key() {
+fn keys_remove_cancels_the_unfinished_rotation_to_a_key_but_keys_use_does_not() {
     for (form, changes) in [
         ("remove ", &["Withdraw"][..]),
         ("-remove=", &["Withdraw"]),
@@ -92,7 +92,7 @@ fn only_remove_cancels_the_rotation_of_a_held_back_key() {
 }
 
 #[test]
-fn remove_on_an_isolated_host_does_not_switch_to_the_missed_key() {
+fn keys_remove_on_an_isolated_host_does_not_switch_to_the_key_of_a_missed_rotation() {
     let mut agent = MockAgent::new();
     agent.set_stat(stats::MISSED_KEY, &fingerprint(K2));
     agent.keys.num_resp = 1;
@@ -101,7 +101,7 @@ fn remove_on_an_isolated_host_does_not_switch_to_the_missed_key() {
 }
 
 #[test]
-fn use_waits_for_a_restarting_member_only_until_the_timeout() {
+fn keys_use_waits_for_a_restarting_member_only_until_the_timeout() {
     let mut agent = MockAgent::new();
     agent.set_stat(stats::RESTARTING, "c");
     assert!(agent.run(&format!("use -timeout=1ms {K2}")).is_ok);
@@ -109,7 +109,7 @@ fn use_waits_for_a_restarting_member_only_until_the_timeout() {
 }
 
 #[test]
-fn failed_change_warns_of_lockout_only_after_a_partial_switch() {
+fn failed_key_command_warns_of_lockout_only_if_some_members_changed_their_primary_key() {
     for (flag, answers, refusals, warns) in [
         ("use", 1, 0, true),
         ("install", 1, 0, false),
@@ -148,7 +148,7 @@ fn unfinished_rotation_resumes_only_when_the_new_key_is_named() {
 }
 
 #[test]
-fn offline_rotation_promises_automatic_rejoin_only_if_a_token_can_be_fetched() {
+fn rotate_with_offline_flag_promises_automatic_rejoin_only_to_hosts_that_can_request_a_token() {
     for (duration, is_behind, promises) in [("1h", false, true), ("1h", true, false), ("0s", false, false)] {
         let mut agent = rotation_leader(&[K1]);
         agent.set_stat(stats::HOST_KEY, "key-of-a");
@@ -164,7 +164,7 @@ fn offline_rotation_promises_automatic_rejoin_only_if_a_token_can_be_fetched() {
 }
 
 #[test]
-fn renew_prints_the_new_host_key_or_fails_on_an_older_agent() {
+fn keys_renew_prints_the_new_host_key_or_fails_on_an_older_agent() {
     for (state, is_renewed) in [("trusted", true), ("", false)] {
         let mut agent = MockAgent::new();
         agent.hosts.hosts = vec![
@@ -181,7 +181,7 @@ fn renew_prints_the_new_host_key_or_fails_on_an_older_agent() {
 }
 
 #[test]
-fn hosts_reports_ready_only_if_rotate_without_would_reach_all_live_hosts() {
+fn keys_hosts_reports_ready_only_if_a_rotation_excluding_hosts_would_reach_all_live_hosts() {
     for (other, is_disk_full, young, is_ready) in [
         (host_report("b", "trusted", LONG_AGO), false, &[][..], true),
         (host_report("offline", "changed", RECENTLY), false, &[], true),
@@ -206,7 +206,7 @@ fn hosts_reports_ready_only_if_rotate_without_would_reach_all_live_hosts() {
 }
 
 #[test]
-fn rotate_changes_no_key_if_offline_is_unsupported_or_the_key_list_is_truncated() {
+fn rotate_changes_no_key_if_the_offline_flag_is_unsupported_or_the_key_list_is_truncated() {
     let mut older = MockAgent::new();
     assert!(!older.run(&format!("rotate -offline=1h {K2}")).is_ok);
     assert!(older.changes.is_empty());
@@ -219,7 +219,7 @@ fn rotate_changes_no_key_if_offline_is_unsupported_or_the_key_list_is_truncated(
 }
 
 #[test]
-fn stopped_rotation_suggests_offline_and_force_leave_only_where_they_apply() {
+fn stopped_rotation_suggests_offline_flag_only_with_host_keys_and_force_leave_only_on_timeout() {
     for (cause, has_host_keys) in [
         (StopCause::Timeout, true),
         (StopCause::Timeout, false),

@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn definitions_accept_quoted_numbers_and_a_boolean_for_once() {
+    fn checks_and_templates_accept_quoted_numbers_and_the_handler_option_once_accepts_a_boolean() {
         let text = r#"{"checks": [{"name": "a", "command": "x", "fall": "3", "rise": 2.0}],
             "templates": [{"src": "a", "dst": "b", "min": "2"}],
             "event_handlers": [{"command": "x", "once": true}]}"#;

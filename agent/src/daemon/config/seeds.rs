@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn a_comma_separated_list_gets_a_warning_with_the_right_flags() {
+    fn comma_separated_seed_list_gets_a_warning_that_suggests_one_flag_per_address() {
         assert_eq!(
             seed_warnings(&["a,b"], &["10.0.0.1:7946, c,"]),
             [

@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn boot_wait_ends_when_the_marker_is_gone_or_at_the_timeout() {
+    async fn boot_wait_ends_when_the_marker_file_is_removed_or_at_the_timeout() {
         let directory = tempfile::tempdir().unwrap();
         assert!(!wait_for_removal(directory.path().to_owned(), MARKER_POLL_INTERVAL).await);
         assert!(wait_for_removal(directory.path().join("gone"), BOOT_TIMEOUT).await);

@@ -703,7 +703,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn retry_max_limits_the_joins_only_if_it_is_positive() {
+    fn retry_max_attempts_limits_join_retries_only_if_it_is_positive() {
         for (retry_max_attempts, expected) in [(-1, None), (0, None), (1, Some(1))] {
             let options = Options {
                 retry_join: vec!["seed".to_owned()],

@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_headline_has_its_level_in_json_and_in_the_journal() {
+    fn status_line_includes_its_log_level_in_json_and_journal_formats() {
         let saying = |form: LogFormat, text| form.format_status_line(Level::Err, "==> ", text);
         assert_eq!(saying(LogFormat::Text, "x").as_deref(), Some("==> x"));
         assert_eq!(

@@ -133,7 +133,7 @@ mod tests {
 
     #[cfg(unix)]
     #[test]
-    fn a_socket_is_advised_only_where_the_agent_can_create_it() {
+    fn warning_suggests_rpc_socket_only_if_the_socket_directory_exists() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().display();
         assert!(advice(&format!("{path}/rpc.sock")).contains("rpc_socket"));

@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn report_of_an_older_release_implies_saved_keys_only_with_a_host_key() {
+    fn older_member_is_assumed_to_persist_its_keyring_only_if_it_reports_a_host_key() {
         let host = " host=x25519:AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
         for (more, expected) in [("", ""), (host, "kept")] {
             let mut report = MemberReport::default();

@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_reported_timing_that_differs_causes_a_warning() {
+    fn profile_mismatch_warning_requires_a_valid_report_of_different_probe_timing() {
         let lan = ProbeTiming::of(&Profile::builtin("lan").unwrap());
         let said = |report: &str| mismatch_warning("n2", ProbeTiming::in_report(report.as_bytes())?, lan);
         for report in [

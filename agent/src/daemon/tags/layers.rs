@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_edited_tags_of_the_file_are_applied() {
+    fn editing_the_tags_file_changes_only_the_edited_tags() {
         // The `drain` tag could not be saved to the file, and a command has deleted the configured tag
         // `gone`.
         let mut layers = TagLayers {

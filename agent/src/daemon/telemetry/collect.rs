@@ -277,7 +277,7 @@ mod tests {
     use fyrd_core::serf::{MemberStatus, RawAddr, Tags};
 
     #[test]
-    fn statistics_are_fetched_once_per_interval_unless_they_are_exported() {
+    fn statistics_are_collected_once_per_aggregation_interval_or_at_the_export_interval() {
         let at = |millis: i64| {
             DateTime::from_timestamp_millis(millis)
                 .unwrap()

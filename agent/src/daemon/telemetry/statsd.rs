@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn packets_fit_a_datagram() {
+    fn statsd_packets_do_not_exceed_the_datagram_size_limit() {
         let (packets, mut waiting) = queue::bounded(MAX_QUEUED_PACKETS);
         let mut outlet = Exporter {
             lines: String::new(),

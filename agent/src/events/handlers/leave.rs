@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "local")]
-    async fn leave_waits_for_once_jobs_and_keeps_later_plain_runs_stored() {
+    async fn leave_waits_for_single_host_jobs_and_keeps_later_ordinary_handler_runs_in_the_snapshot() {
         let plain = handler_spec(json!({"command": "true"}));
         let job = handler_spec(json!({"command": "true job", "once": "majority"}));
         let host = TestHost::start("a", ClusterState::Single, &[&job, &plain]).await;
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "local")]
-    async fn leave_runs_once_jobs_in_order_and_stops_at_an_unfinished_run() {
+    async fn leave_runs_single_host_jobs_in_order_and_stops_at_an_unfinished_handler_run() {
         use Order::{Independent, Sequential};
         // Each of two events triggers a handler without `once`, and then one with it.
         for row @ (order, is_signal, fetch, migrate, succeeded, stored) in [
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "local")]
-    async fn leave_without_once_jobs_neither_waits_nor_starts_stored_runs() {
+    async fn leave_without_single_host_jobs_neither_waits_nor_starts_persisted_handler_runs() {
         let plain = handler_spec(json!({"command": "true"}));
         let job = handler_spec(json!({"command": "true job", "on": "user:other", "once": "yes"}));
         let host = TestHost::start("a", ClusterState::Single, &[&plain, &job]).await;
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "local")]
-    async fn run_that_times_out_during_a_leave_does_not_block_a_once_job() {
+    async fn handler_that_times_out_during_a_leave_does_not_block_a_single_host_job() {
         let plain = handler_spec(json!({"command": "sleep 60", "timeout": "10ms"}));
         let job = handler_spec(json!({"command": "true", "once": "yes"}));
         let host = TestHost::start("a", ClusterState::Single, &[&plain, &job]).await;
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "local")]
-    async fn only_jobs_started_during_a_leave_delay_it_and_stay_stored() {
+    async fn only_jobs_started_during_a_leave_delay_the_leave_and_stay_queued_in_the_snapshot() {
         for is_started_by_leave in [true, false] {
             let host = TestHost::start("a", ClusterState::Single, &[]).await;
             host.reload(&[&handler_spec(
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "local")]
-    async fn once_job_does_not_overtake_a_run_postponed_until_the_restart() {
+    async fn single_host_job_does_not_overtake_a_handler_run_postponed_until_the_restart() {
         let job = handler_spec(json!({"command": "true", "once": "majority"}));
         // The first run waits for the agent to be ready.
         let host = TestHost::start("a", ClusterState::Single, &[&job]).await;

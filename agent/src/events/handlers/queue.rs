@@ -158,7 +158,7 @@ mod tests {
     };
 
     #[tokio::test(flavor = "local")]
-    async fn a_handler_with_once_runs_on_one_of_two_hosts() {
+    async fn handler_with_the_once_option_runs_on_only_one_of_two_hosts() {
         let job = handler_spec(json!({"command": "true", "once": "yes"}));
         let a = TestHost::start("a", ClusterState::Single, &[&job]).await;
         let b = TestHost::start("b", ClusterState::Single, &[&job]).await;
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "local")]
-    async fn resumed_run_needs_the_cluster_only_if_its_quorum_is_unconfirmed() {
+    async fn job_resumed_after_a_restart_needs_a_quorum_only_if_none_was_confirmed_before() {
         for (once, stage, cluster, runs) in [
             ("majority", Stage::NeedsQuorum, ClusterState::Single, 1),
             ("majority", Stage::NeedsQuorum, ClusterState::MostlyFailed, 0),

@@ -283,7 +283,7 @@ mod tests {
     use crate::logged::Lines;
 
     #[tokio::test(flavor = "local")]
-    async fn running_script_is_stored_unless_it_handles_a_query_without_a_timeout() {
+    async fn running_script_is_recorded_in_the_snapshot_unless_it_handles_a_query_without_a_timeout() {
         for (event, timeout, is_stored) in [
             (user_event(1), None, true),
             (member_event(), None, true),

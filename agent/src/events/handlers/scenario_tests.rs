@@ -69,7 +69,7 @@ async fn result_of(mut replies: QueryAnswers) -> String {
 }
 
 #[tokio::test(flavor = "local")]
-async fn query_gets_the_first_output_or_the_reason_why_there_is_none() {
+async fn query_response_is_the_first_handler_output_or_the_reason_why_there_is_none() {
     let too_large = format!("head -c {} /dev/zero", STREAM_ANSWER_MAX + 1);
     let host = start_host().await;
     for (commands, is_streamed, expected, unsent) in [
@@ -136,7 +136,7 @@ async fn user_event_that_does_not_fit_into_the_queue_is_not_kept_for_the_restart
 }
 
 #[tokio::test(flavor = "local")]
-async fn reload_and_directory_scan_each_keep_the_handlers_of_the_other() {
+async fn reload_keeps_directory_handlers_and_directory_scan_keeps_configured_handlers() {
     let host = start_host().await;
     let configured = |text| handler(&host.journal_command(text));
     // An old file, for which a run does not have to wait.
@@ -272,7 +272,7 @@ async fn with_independent_order_only_runs_of_the_same_handler_wait_even_after_a_
 }
 
 #[tokio::test(flavor = "local")]
-async fn close_detaches_from_the_running_script_and_keeps_only_user_events() {
+async fn shutdown_detaches_from_the_running_script_and_persists_only_queued_user_events() {
     let host = start_host().await;
     let slow = handler(&host.slow_command());
     host.reload(&[&slow]);
@@ -301,7 +301,7 @@ async fn close_detaches_from_the_running_script_and_keeps_only_user_events() {
 }
 
 #[tokio::test(flavor = "local")]
-async fn run_that_is_scheduled_but_not_started_at_the_close_stays_queued_for_the_restart() {
+async fn handler_run_scheduled_but_not_started_at_shutdown_stays_queued_for_the_restart() {
     let host = start_host().await;
     let job = handler_spec(json!({"command": host.journal_command("ran"), "once": "yes"}));
     host.reload(&[&job]);
@@ -319,7 +319,7 @@ async fn run_that_is_scheduled_but_not_started_at_the_close_stays_queued_for_the
 }
 
 #[tokio::test(flavor = "local")]
-async fn close_logs_the_deferred_jobs_of_an_isolated_host_and_keeps_them_stored() {
+async fn shutdown_logs_the_deferred_jobs_of_an_isolated_host_and_keeps_them_in_the_snapshot() {
     let job = handler_spec(json!({"command": "true", "once": "yes"}));
     let host = TestHost::start("a", ClusterState::Unreachable, &[&job]).await;
     host.deliver(&user_event(1)).await;
@@ -366,7 +366,7 @@ async fn snapshot_keeps_no_entry_for_an_event_that_is_superseded_or_has_lost_its
 }
 
 #[tokio::test(flavor = "local")]
-async fn unmatched_event_from_before_the_restart_runs_once_when_the_agent_is_ready() {
+async fn persisted_event_not_yet_matched_to_handlers_runs_each_handler_once_the_agent_is_ready() {
     let host = start_host().await;
     let plain = handler(&host.journal_command("plain"));
     let job = handler_spec(json!({"command": host.journal_command("job"), "once": "yes"}));
@@ -439,7 +439,7 @@ async fn script_from_before_the_restart_is_killed_at_its_timeout() {
 }
 
 #[tokio::test(flavor = "local")]
-async fn run_with_a_payload_that_started_during_a_leave_is_not_repeated_while_it_runs() {
+async fn user_event_script_started_during_a_leave_and_still_running_is_not_rerun_after_a_restart() {
     let previous = start_host().await;
     let slow = handler(&previous.slow_command());
     previous.reload(&[&slow]);
@@ -463,7 +463,7 @@ async fn run_with_a_payload_that_started_during_a_leave_is_not_repeated_while_it
 }
 
 #[tokio::test(flavor = "local")]
-async fn first_member_event_or_query_reads_the_member_list_to_find_its_owner() {
+async fn single_host_job_runs_if_the_first_event_after_startup_is_a_member_event_or_a_query() {
     let job = handler_spec(json!({"command": "true", "once": "yes"}));
     for event in [member_event(), query()] {
         let host = TestHost::start("a", ClusterState::Single, &[&job]).await;
@@ -485,7 +485,7 @@ async fn owner_runs_a_job_after_its_node_has_stopped_with_the_cached_member_list
 }
 
 #[tokio::test(flavor = "local")]
-async fn isolated_host_drops_joins_and_defers_leaves_until_once_is_removed() {
+async fn isolated_host_drops_join_jobs_and_defers_leave_jobs_until_the_once_option_is_removed() {
     let job = handler_spec(json!({"command": "true", "once": "yes"}));
     let host = TestHost::start("a", ClusterState::Unreachable, &[&job]).await;
     let join = Arc::new(Event::Member {
@@ -561,7 +561,7 @@ async fn new_handler_whose_program_is_missing_is_reported_once() {
 }
 
 #[tokio::test(flavor = "local")]
-async fn each_change_of_the_directory_gets_the_full_wait_for_its_files() {
+async fn each_change_of_the_handler_directory_restarts_the_wait_for_its_files_to_stop_changing() {
     let host = start_host().await;
     let mut skipped_scans = 0;
     let mut scan = |command, is_changing| {
@@ -597,7 +597,7 @@ async fn script_that_is_killed_outside_a_leave_does_not_hold_up_later_events() {
 }
 
 #[tokio::test(flavor = "local")]
-async fn resumed_run_is_queued_again_if_the_agent_closes_while_its_start_is_flushed() {
+async fn resumed_handler_run_is_requeued_if_the_agent_stops_while_its_start_is_being_persisted() {
     // The snapshot's thread may finish the flush before this test looks, so it takes several attempts.
     for _ in 0..20 {
         let host = start_host().await;
@@ -622,7 +622,7 @@ async fn resumed_run_is_queued_again_if_the_agent_closes_while_its_start_is_flus
 }
 
 #[tokio::test(flavor = "local")]
-async fn exit_of_a_query_script_from_before_the_restart_lets_no_two_runs_overlap() {
+async fn exit_of_a_query_script_from_before_the_restart_does_not_start_a_queued_handler_run_early() {
     let previous = start_host().await;
     let stage = leave_script_running(&previous, &query()).await;
     let host = start_host().await;

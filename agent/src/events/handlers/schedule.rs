@@ -482,7 +482,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn each_run_starts_once_and_exactly_when_the_rules_allow(
+        fn each_handler_run_starts_at_most_once_and_in_agreement_with_the_reference_model(
             survivors in prop::collection::vec(0..4_u8, 0..3),
             resumed in prop::collection::vec(0..3_u8, 0..4),
             actions in prop::collection::vec(action(), 0..80),
@@ -528,7 +528,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_working_snapshot_the_shutdown_postpones_runs_only_behind_blocked_resumed_ones() {
+    fn shutdown_without_a_snapshot_skips_only_resumed_runs_that_wait_for_agent_readiness() {
         for (origin, is_ready, expected) in [
             (Persistence::Stored, false, Step::Start("run")),
             (Persistence::Resumed, true, Step::Start("run")),
@@ -556,7 +556,7 @@ mod tests {
     }
 
     #[test]
-    fn leave_starts_a_stored_plain_run_only_if_a_stored_job_is_queued_behind_it() {
+    fn leave_starts_a_persisted_ordinary_run_only_if_a_persisted_single_host_job_is_behind_it() {
         const JOBS: u8 = 1;
         let mut schedule = Schedule::default();
         schedule.exempt_from_shutdown([JOBS].into());
@@ -580,7 +580,7 @@ mod tests {
     }
 
     #[test]
-    fn runs_ahead_of_a_job_that_was_queued_before_the_leave_start_only_in_sequential_order() {
+    fn leave_starts_runs_queued_ahead_of_a_single_host_job_only_if_handler_order_is_sequential() {
         const JOBS: u8 = 1;
         for (order, job, expected) in [
             (Order::Sequential, Persistence::Stored, vec![Step::Start("plain")]),

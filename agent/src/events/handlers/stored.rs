@@ -443,7 +443,7 @@ mod tests {
     use fyrd_core::serf::{Answer, Command};
 
     #[tokio::test(flavor = "local")]
-    async fn all_hosts_store_a_plain_run_but_only_the_owner_stores_a_once_job() {
+    async fn all_hosts_persist_an_ordinary_handler_run_but_only_the_owner_persists_a_single_host_job() {
         let plain = handler_spec(json!({"command": "true"}));
         let job = handler_spec(json!({"command": "true job", "once": "majority"}));
         let a = TestHost::start("a", ClusterState::Single, &[&plain, &job]).await;
@@ -512,7 +512,7 @@ mod tests {
 
     #[cfg(target_os = "linux")]
     #[tokio::test(flavor = "local")]
-    async fn once_job_started_during_a_leave_is_repeated_after_a_restart() {
+    async fn single_host_job_started_during_a_leave_is_repeated_after_a_restart() {
         let job = handler_spec(json!({"command": "true", "once": "yes"}));
         let own = survivor::identify_process(std::process::id(), None).unwrap();
         let started = |birth: &str| {
@@ -549,7 +549,7 @@ mod tests {
 
     #[cfg(target_os = "linux")]
     #[tokio::test(flavor = "local")]
-    async fn plain_run_started_during_a_leave_is_repeated_only_after_a_reboot() {
+    async fn ordinary_handler_run_started_during_a_leave_is_repeated_only_after_a_reboot() {
         let plain = handler_spec(json!({"command": "true"}));
         let own = survivor::identify_process(std::process::id(), None).unwrap();
         let this_boot = format!("{}1", own.birth);
@@ -577,7 +577,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "local")]
-    async fn plain_run_started_during_a_leave_stays_stored_until_its_script_exits() {
+    async fn ordinary_handler_run_started_during_a_leave_stays_in_the_snapshot_until_its_script_exits() {
         let last = TestHost::start("a", ClusterState::Single, &[]).await;
         let slow = handler_spec(json!({"command": last.slow_command()}));
         last.reload(&[&slow]);
@@ -607,7 +607,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "local")]
-    async fn start_is_stored_before_the_script_runs_if_it_may_be_a_repeat() {
+    async fn script_start_is_persisted_first_if_the_event_is_resumed_or_predates_the_join() {
         let job = handler_spec(json!({"command": "true"}));
         let host = TestHost::start("a", ClusterState::Single, &[&job]).await;
         let peer = TestHost::start("b", ClusterState::Single, &[]).await;

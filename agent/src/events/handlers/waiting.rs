@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn queue_holds_a_full_event_buffer_and_limits_other_kinds_separately() {
+    fn queue_fits_a_full_buffer_of_user_events_and_limits_other_event_kinds_separately() {
         let waiting = QueueUsage::default();
         let fill = |event: &Event| {
             std::iter::repeat(event)

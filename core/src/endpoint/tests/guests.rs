@@ -41,7 +41,7 @@ fn send_key_query_to_guest(gateway: &mut Endpoint) {
 
 /// The gateway would encrypt the query with a key that its sender may not have.
 #[test]
-fn a_gateway_relays_no_key_query_to_a_guest_once_it_holds_a_key_back() {
+fn a_gateway_relays_no_key_query_to_a_guest_while_it_has_an_unlisted_rotation_key() {
     let calls_guest = |gateway: &mut Endpoint| {
         outputs(gateway)
             .iter()

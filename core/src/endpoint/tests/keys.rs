@@ -19,7 +19,7 @@ fn has_key_request(network: &Network, host: u8) -> bool {
 }
 
 #[test]
-fn a_queued_key_query_is_forwarded_only_while_encryption_is_complete_and_no_key_is_held_back() {
+fn a_queued_key_query_is_forwarded_only_with_encryption_enforced_and_no_unlisted_key() {
     type Update = fn(&mut Endpoint, Time);
     let table: [(Update, bool); 4] = [
         (|host, _| host.change_keyring(|_| ()), true),
@@ -54,7 +54,7 @@ fn a_queued_key_query_is_forwarded_only_while_encryption_is_complete_and_no_key_
 
 /// A retry would be encrypted with the new key, and so make members install a key that an excluded host may know.
 #[test]
-fn an_own_key_change_is_not_retried_once_the_operator_has_installed_a_held_back_key() {
+fn a_local_key_query_is_not_retransmitted_after_the_operator_installs_an_unlisted_key() {
     for is_held in [false, true] {
         let mut network = Network::new([config(1).with_key_management(), config(2)]).joined();
         let handle_keys = |network: &mut Network, input| {

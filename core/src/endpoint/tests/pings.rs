@@ -71,7 +71,7 @@ fn a_healthy_member_answers_every_kind_of_ping() {
 }
 
 #[test]
-fn the_loss_of_one_size_of_datagrams_is_reported_a_second_after_the_last_ping() {
+fn loss_of_only_small_or_only_full_size_pings_is_reported_a_second_after_the_last_ping() {
     let only_small: fn(&mut Datagram) -> bool = |datagram| datagram.bytes.len() < 1400;
     let only_full: fn(&mut Datagram) -> bool =
         |datagram| !is_between(datagram, 1, 2) || datagram.bytes.len() == 1400;
@@ -85,7 +85,7 @@ fn the_loss_of_one_size_of_datagrams_is_reported_a_second_after_the_last_ping() 
 }
 
 #[test]
-fn another_member_is_asked_once_if_the_direct_path_is_blocked() {
+fn exactly_one_indirect_ping_request_is_sent_if_the_direct_path_is_blocked() {
     let mut network = three_members();
     network.filter = |datagram| !is_between(datagram, 1, 2);
     let (report, millis) = ping(&mut network, &member("n2"));
@@ -99,7 +99,7 @@ fn another_member_is_asked_once_if_the_direct_path_is_blocked() {
 }
 
 #[test]
-fn a_late_direct_answer_outweighs_that_through_another_member() {
+fn a_late_direct_ack_takes_precedence_over_an_indirect_ack_in_the_ping_report() {
     let mut network = three_members();
     network.filter = |datagram| !is_between(datagram, 1, 2);
     let now = network.now;
@@ -118,7 +118,7 @@ fn a_late_direct_answer_outweighs_that_through_another_member() {
 }
 
 #[test]
-fn an_announced_address_that_acks_do_not_reach_is_named() {
+fn ping_report_names_the_local_advertised_address_if_acks_sent_to_it_are_lost() {
     let mut network = three_members();
     network.filter = |datagram| {
         if datagram.from == addr(1) {
@@ -134,7 +134,7 @@ fn an_announced_address_that_acks_do_not_reach_is_named() {
 }
 
 #[test]
-fn neither_this_host_nor_a_member_that_has_left_is_pinged_through_others() {
+fn no_indirect_ping_is_sent_to_the_local_host_or_to_a_member_that_has_left() {
     for name in ["n1", "n2"] {
         let mut network = three_members();
         network.command(2, Command::Leave);
@@ -264,7 +264,7 @@ fn a_member_whose_name_leaves_no_room_for_padding_answers_small_pings() {
 }
 
 #[test]
-fn a_member_of_the_same_site_is_pinged_at_its_inside_address() {
+fn a_member_of_the_same_site_is_pinged_at_its_private_address() {
     let inside = |host| SocketAddr::from(([192, 168, 0, host], 7946));
     let in_site = |host| {
         let lan = Profile::builtin("lan").unwrap();
@@ -295,7 +295,7 @@ fn a_member_of_the_same_site_is_pinged_at_its_inside_address() {
 }
 
 #[test]
-fn a_guest_is_pinged_at_its_port_of_the_gateway_in_use() {
+fn a_guest_is_pinged_at_its_relay_port_on_its_current_gateway() {
     let gateway = |host| {
         let limits = GatewayLimits {
             ports: GUEST_PORT..=GUEST_PORT,

@@ -52,7 +52,7 @@ fn answer(network: &mut Network, stream: StreamId, token: Option<&str>) {
 }
 
 #[test]
-fn a_host_with_a_retired_key_fetches_its_token_after_a_failed_join() {
+fn a_host_with_a_retired_key_requests_its_recovery_token_after_a_failed_join() {
     let mut network = after_rotation(ring(OTHER_KEY));
     network.join(2, 1);
     let [stream] = token_requests(&mut network)[..] else {
@@ -66,7 +66,7 @@ fn a_host_with_a_retired_key_fetches_its_token_after_a_failed_join() {
 }
 
 #[test]
-fn one_fetch_runs_at_a_time_and_the_next_waits_for_a_second() {
+fn recovery_token_requests_run_one_at_a_time_and_at_least_a_second_apart() {
     let mut network = after_rotation(ring(OTHER_KEY));
     network.join(2, 1);
     network.join(2, 1);
@@ -83,7 +83,7 @@ fn one_fetch_runs_at_a_time_and_the_next_waits_for_a_second() {
 }
 
 #[test]
-fn a_host_fetches_no_token_while_it_holds_a_key_back_or_has_no_host_key() {
+fn a_host_requests_no_recovery_token_while_it_has_an_unlisted_rotation_key_or_no_host_key() {
     let mut holding = ring(OTHER_KEY);
     holding.hold(Key::from_wire(&[9; 16]).unwrap()).unwrap();
     let mut without_host_key = after_rotation(ring(OTHER_KEY));
@@ -95,7 +95,7 @@ fn a_host_fetches_no_token_while_it_holds_a_key_back_or_has_no_host_key() {
 }
 
 #[test]
-fn a_fetch_that_fails_for_lack_of_a_nonce_does_not_block_the_next() {
+fn a_recovery_token_request_that_fails_for_lack_of_a_nonce_does_not_block_the_next() {
     let mut network = after_rotation(ring(OTHER_KEY));
     network.host(2).fetch_token(addr(1));
     while network.host(2).poll(|| Err("no randomness".to_owned())).is_some() {}
@@ -104,7 +104,7 @@ fn a_fetch_that_fails_for_lack_of_a_nonce_does_not_block_the_next() {
 }
 
 #[test]
-fn a_host_that_has_installed_the_new_key_but_missed_the_switch_says_so_and_fetches_its_token() {
+fn a_host_that_missed_the_primary_key_change_reports_it_and_requests_its_recovery_token() {
     let new: Key = KEY.parse().unwrap();
     let mut network = after_rotation(Keyring::from_keys(vec![old_key(), new.clone()]).unwrap());
     network.join(2, 1);
@@ -118,7 +118,7 @@ fn a_host_that_has_installed_the_new_key_but_missed_the_switch_says_so_and_fetch
 }
 
 #[test]
-fn an_error_reply_under_the_hosts_own_primary_key_is_no_missed_switch() {
+fn an_error_reply_encrypted_with_the_local_primary_key_does_not_indicate_a_missed_rotation() {
     for (text, fetches) in [(Mismatch::OtherKey.to_string(), 1), ("too large".to_owned(), 0)] {
         let mut endpoint = start(config(1));
         start_host_keys(&mut endpoint);
@@ -140,7 +140,7 @@ fn an_error_reply_under_the_hosts_own_primary_key_is_no_missed_switch() {
 
 /// A guest without a port has no other connection that could fail.
 #[test]
-fn a_guest_without_udp_fetches_its_token_when_the_gateway_closes_its_tunnel() {
+fn a_guest_without_udp_requests_its_recovery_token_when_the_gateway_closes_its_tunnel() {
     let guest = config(2)
         .with_keyring(ring(OTHER_KEY))
         .with_nat_mode(NatMode::Guest(Some(addr(1))));
@@ -184,7 +184,7 @@ fn token_requests_are_limited_in_size_and_number() {
 }
 
 #[test]
-fn a_host_fetches_its_token_in_a_cluster_with_a_label() {
+fn a_host_requests_its_recovery_token_in_a_cluster_with_a_label() {
     let behind = config(2).with_keyring(ring(OTHER_KEY));
     let mut network = Network::new([config(1).with_label("blue"), behind.with_label("blue")]);
     network

@@ -77,7 +77,7 @@ fn the_last_exclusive_step_releases_the_lease_only_on_success() {
 }
 
 #[test]
-fn a_key_survey_takes_the_lease_and_blocks_other_rotations() {
+fn the_key_list_query_of_a_rotation_takes_the_lease_and_blocks_other_rotations() {
     let mut host = Host::new("a", 0);
     host.set_ring(ring(&[NEW, OLD]));
     receive_key_query(&mut host, KeyOp::List, OLD, Some((1, Term::Open)));
@@ -87,7 +87,7 @@ fn a_key_survey_takes_the_lease_and_blocks_other_rotations() {
 }
 
 #[test]
-fn an_unchanged_keyring_is_saved_only_for_plain_queries_and_install_retries() {
+fn an_unchanged_keyring_is_saved_only_for_serf_key_queries_and_retries_of_an_unsaved_install() {
     let step = Some((1, Term::Open));
     for (is_unsaved, op, claim, saves) in [
         (false, KeyOp::Install, None, true),
@@ -241,7 +241,7 @@ fn send_order(host: &mut Host, number: u8, step: &str, text: &str) -> Option<Rep
 
 /// A note can revoke host keys, so the cluster key, which a stolen host knows, must not authenticate it.
 #[test]
-fn a_note_is_stored_only_if_a_held_back_key_authenticates_it() {
+fn a_rotation_note_is_stored_only_if_the_unlisted_key_of_that_rotation_authenticates_it() {
     for (before, number, is_stored) in [
         (ring_with_held_back(NEW), NEW, true),
         (ring_with_held_back(NEW), OLD, false),
@@ -265,7 +265,7 @@ fn a_note_is_stored_only_if_a_held_back_key_authenticates_it() {
 }
 
 #[test]
-fn a_finished_follower_reconfirms_the_last_step_and_refuses_a_withdrawal() {
+fn a_follower_that_finished_a_rotation_acks_the_last_step_again_and_refuses_to_cancel_it() {
     let mut host = Host::new("a", 0);
     host.set_ring(ring(&[NEW]));
     assert_eq!(
@@ -295,7 +295,7 @@ fn a_queued_key_query_is_no_longer_gossiped_once_the_operator_has_replaced_the_k
 }
 
 #[test]
-fn key_queries_are_not_gossiped_from_a_manual_installation_until_its_withdrawal() {
+fn key_queries_are_not_gossiped_until_a_manually_installed_key_is_withdrawn() {
     let mut cluster = Cluster::new();
     let withdrawal = Change::Withdraw(key(NEW).fingerprint().to_string());
     for (change, is_gossiped) in [(Change::Install(key(NEW)), false), (withdrawal, true)] {
@@ -331,7 +331,7 @@ fn no_key_changes_and_no_rotation_starts_while_the_node_accepts_plaintext() {
 }
 
 #[test]
-fn only_a_saved_change_stops_a_rotation_and_clears_the_warning_about_a_missed_switch() {
+fn only_a_persisted_key_change_stops_a_rotation_and_clears_the_missed_rotation_warning() {
     for (disk, is_saved) in [(Disk::Fails, false), (Disk::Works, true)] {
         let mut cluster = Cluster::new();
         cluster.start(ordinary_plan(), 10);
@@ -361,7 +361,7 @@ fn a_rotation_without_a_lease_stops_when_another_leader_changes_the_keyring() {
 }
 
 #[test]
-fn a_withdrawal_stops_when_the_rotation_of_its_key_renews_its_lease() {
+fn withdrawing_a_key_stops_when_the_rotation_to_that_key_renews_its_lease() {
     let mut cluster = Cluster::new();
     start_exclusive_on_b(&mut cluster);
     cluster.run(300);
@@ -388,7 +388,7 @@ fn a_cancelled_exclusive_rotation_releases_its_leases_at_once() {
 }
 
 #[test]
-fn a_key_list_is_answered_during_a_rotation_and_names_no_primary_while_a_key_is_held_back() {
+fn a_key_list_query_is_answered_during_a_rotation_but_omits_the_primary_in_an_exclusive_one() {
     let old = key(OLD).to_text();
     for (plan, primary) in [(ordinary_plan(), old.as_str()), (exclusive_plan(NEW), "")] {
         let mut cluster = Cluster::new();
@@ -413,7 +413,7 @@ fn a_key_list_is_answered_during_a_rotation_and_names_no_primary_while_a_key_is_
 
 /// Gossip repeats a plain query, so after a crash it could undo a later change. Rotations use no gossip.
 #[test]
-fn only_the_answer_to_a_plain_key_query_waits_until_the_snapshot_has_recorded_the_query() {
+fn only_a_key_query_outside_a_rotation_is_answered_after_the_snapshot_has_recorded_it() {
     for claim in [None, Some((1, Term::Open))] {
         let mut host = Host::new("a", 0);
         let config = NodeConfig {
@@ -460,7 +460,7 @@ fn offer_sealed_key(host: &mut Host) -> JobId {
 }
 
 #[test]
-fn a_sealed_key_is_refused_after_a_new_challenge_but_not_after_a_plain_key_query() {
+fn an_encrypted_key_is_refused_after_a_new_challenge_but_not_after_a_serf_key_query() {
     for has_new_challenge in [true, false] {
         let mut host = Host::new("a", 0);
         let id = offer_sealed_key(&mut host);
@@ -478,7 +478,7 @@ fn a_sealed_key_is_refused_after_a_new_challenge_but_not_after_a_plain_key_query
 }
 
 #[test]
-fn no_refusal_has_the_length_of_a_challenge() {
+fn a_refusal_never_has_the_length_of_a_challenge_so_it_cannot_be_mistaken_for_one() {
     let mut host = Host::new("a", 0);
     for len in 0..2 * size_of::<Challenge>() {
         let id = offer_sealed_key(&mut host);

@@ -92,7 +92,7 @@ fn replace_leaders_key(cluster: &mut Cluster) {
 }
 
 #[test]
-fn the_requests_for_a_large_cluster_follow_in_quick_passes() {
+fn the_leader_sends_requests_to_two_hundred_members_within_five_minimum_batch_intervals() {
     let mut host = Host::new("a", 0);
     (1..200).for_each(|place| host.receive_alive(&format!("n{place}"), place, 1));
     host.manager.push(Input::Start {

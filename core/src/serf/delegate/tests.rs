@@ -95,7 +95,7 @@ fn the_gossip_queues_are_measured_at_each_check_interval() {
 }
 
 #[test]
-fn the_wait_of_a_prune_starts_at_the_command() {
+fn the_prune_delay_is_measured_from_the_force_leave_command() {
     let mut node = TestNode::in_cluster(&["a", "b"]).ignoring(&["store", "gossip"]);
     node.wait(secs(2));
     node.serf.force_leave(node.now, "a", true, Token(1));

@@ -131,7 +131,7 @@ mod tests {
     const PEER_BEHIND: PushPull = (0, 5, Some(5), None);
 
     #[test]
-    fn after_a_leave_the_first_up_to_date_peer_sets_missed_before() {
+    fn after_a_leave_events_below_the_clock_of_the_first_up_to_date_peer_count_as_missed() {
         for (meetings, missed_before, case) in [
             (
                 &[(0, 8, None, None), (0, 9, None, None)][..],
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_join_raises_the_time_that_a_node_reports_as_behind() {
+    fn a_member_join_raises_the_lamport_time_reported_by_a_node_that_is_still_catching_up() {
         let mut absence = after_push_pulls(true, &[PEER_BEHIND]);
         absence.handle_member_joined(7);
         absence.handle_member_joined(6);
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_with_an_older_clock_does_not_lower_missed_before() {
+    fn a_peer_with_an_older_clock_does_not_lower_the_lamport_time_bound_of_missed_events() {
         let mut absence = after_push_pulls(true, &[(0, 8, None, None), PEER_BEHIND]);
         absence.mark_peer_events_missed();
         assert_eq!(absence.missed_before, 8);

@@ -75,19 +75,19 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "floor has fallen")]
-    fn the_invariant_check_catches_a_lowered_floor() {
+    fn the_invariant_check_catches_a_decrease_of_the_minimum_accepted_lamport_time() {
         run_with_bug(|events| events.admission = Admission::default());
     }
 
     #[test]
     #[should_panic(expected = "withheld after the start")]
-    fn the_invariant_check_catches_an_event_withheld_after_the_start() {
+    fn the_invariant_check_catches_an_event_excluded_from_push_pulls_after_startup() {
         run_with_bug(|events| events.admission.withheld.extend([(5, 0)]));
     }
 
     #[test]
     #[should_panic(expected = "missed_before is ahead")]
-    fn the_invariant_check_catches_missed_before_ahead_of_the_clock() {
+    fn the_invariant_check_catches_a_missed_event_bound_ahead_of_the_event_clock() {
         run_with_bug(|events| events.absence.missed_before = 100);
     }
 }

@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn fetched_events_are_reassigned_only_if_both_sides_noticed_the_outage() {
+    fn jobs_from_a_push_pull_count_as_reassigned_only_if_node_and_peer_both_saw_the_outage() {
         let isolated = |changes: &[(u64, bool)]| {
             let mut node = node(0..100);
             for &(second, is_isolated) in changes {
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn events_from_before_the_join_are_reassigned_only_during_the_catch_up() {
+    fn jobs_from_before_the_join_count_as_reassigned_only_if_received_during_the_catch_up() {
         for row @ (second, has_caught_up, expected) in [
             (1, false, [true, true]),
             (1, true, [true, false]),

@@ -129,7 +129,7 @@ fn a_users_join_is_answered_and_announced_if_it_reaches_a_node() {
 }
 
 #[test]
-fn a_leaving_node_starts_no_join_and_announces_none() {
+fn a_leaving_node_starts_no_join_and_broadcasts_no_join_intent() {
     let mut node = restarted(&["a", "b", "c", "d"], |_| {});
     set_seeds(&mut node, &["web"]);
     node.serf.join(CommandId(1), targets(&["x"]), true);
@@ -237,7 +237,7 @@ fn the_old_address_of_a_moved_peer_is_dialled_if_a_missing_member_may_have_it() 
 }
 
 #[test]
-fn an_old_address_that_another_member_has_is_not_dialled_for_a_swap() {
+fn a_moved_peers_old_address_is_not_dialled_if_another_live_member_uses_it() {
     let mut node = restarted(&["a", "b", "c", "d", "e"], |_| {});
     node.serf.member_joined(node.now, &facts_at("d", "x"), true);
     node.serf.member_joined(node.now, &facts_at("y", "d"), true);
@@ -250,7 +250,7 @@ fn an_old_address_that_another_member_has_is_not_dialled_for_a_swap() {
 }
 
 #[test]
-fn a_peer_that_has_left_at_its_old_address_is_not_dialled_for_a_swap() {
+fn the_stored_address_of_a_peer_that_has_left_from_it_is_not_dialled() {
     let mut node = restarted(&["a", "b", "c", "d", "e"], |_| {});
     node.alive("d");
     node.left("d");
@@ -579,7 +579,7 @@ fn seeds_are_looked_up_three_times_as_often_while_one_is_missing() {
 }
 
 #[test]
-fn a_seed_that_is_no_member_is_dialled_and_backs_off_only_if_it_answers() {
+fn a_non_member_seed_is_dialled_with_backoff_only_if_it_answers() {
     for (cause, is_dialled_again) in [(Cause::Refused, true), (Cause::Closed, false)] {
         let mut node = lone_node();
         set_seeds(&mut node, &["web"]);
@@ -593,7 +593,7 @@ fn a_seed_that_is_no_member_is_dialled_and_backs_off_only_if_it_answers() {
 }
 
 #[test]
-fn the_backoff_of_a_seed_starts_again_once_it_has_been_a_member() {
+fn the_dial_backoff_of_a_seed_is_reset_when_the_seed_becomes_a_member() {
     let mut node = cluster(&["b"]).ignoring(&["look up"]);
     set_seeds(&mut node, &["web"]);
     for (pause, is_member) in [(0, false), (75, false), (150, true), (0, false), (75, false)] {

@@ -100,7 +100,7 @@ fn a_key_query_is_applied_once_and_a_retry_gets_the_same_result() {
 }
 
 #[test]
-fn a_malformed_key_query_and_one_too_many_reach_no_keyring() {
+fn key_queries_that_are_malformed_or_exceed_the_open_query_limit_are_not_applied() {
     let mut node = cluster(&["a"]).ignoring(&["gossip"]);
     node.receive(SerfMessage::Query(query_from_a(5, INSTALL)));
     node.expect(&[]);
@@ -117,7 +117,7 @@ fn a_malformed_key_query_and_one_too_many_reach_no_keyring() {
 }
 
 #[test]
-fn a_key_list_is_truncated_to_fit_and_names_no_primary_while_a_key_is_held_back() {
+fn a_key_list_is_truncated_to_fit_and_omits_the_primary_while_a_key_is_undisclosed() {
     let truncated = "primary=k00 'truncated key list response, showing first";
     for (keys, len, flags, is_held, expected) in [
         (
@@ -251,7 +251,7 @@ fn a_keyring_change_stops_the_retries_of_all_other_key_changes() {
 }
 
 #[test]
-fn a_node_that_holds_a_key_back_or_accepts_plaintext_starts_no_key_change() {
+fn a_node_that_has_an_undisclosed_key_or_accepts_plaintext_starts_no_key_change() {
     for (holding, op, error) in [
         (KeyRestriction::SecondaryHeldBack, KeyOp::Install, Some(HELD_BACK)),
         (KeyRestriction::PrimaryHeldBack, KeyOp::Remove, Some(HELD_BACK)),
@@ -279,7 +279,7 @@ fn a_node_that_holds_a_key_back_or_accepts_plaintext_starts_no_key_change() {
 }
 
 #[test]
-fn a_node_that_holds_a_key_back_forwards_no_key_message() {
+fn a_node_with_an_undisclosed_key_forwards_no_key_message() {
     let mut node = cluster(&["a", "b"]).ignoring(&["keys", "query"]);
     receive(&mut node, &key_query(LIST, 0));
     node.receive(SerfMessage::Query(query_from_a(6, "load")));

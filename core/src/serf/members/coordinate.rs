@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn the_adjustment_counts_only_while_the_distance_stays_positive() {
+    fn the_vivaldi_adjustment_is_ignored_unless_the_adjusted_distance_is_positive() {
         for (adjustment, expected) in [(0.25, 0.75), (-0.25, 0.25), (-0.5, 0.5), (-1.0, 0.5)] {
             let flat = WireCoordinate {
                 height: 0.0,
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peers_last_coordinate_and_last_three_round_trips_count() {
+    fn only_a_peers_last_coordinate_and_last_three_rtt_samples_are_used() {
         let mut own = node(1);
         let name: Arc<str> = Arc::from("x");
         let moved = WireCoordinate {

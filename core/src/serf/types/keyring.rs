@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn a_held_back_key_is_not_listed_and_blocks_keyring_changes() {
+    fn an_undisclosed_key_is_not_listed_and_blocks_keyring_changes() {
         let mut ring = ring(&[K1]);
         ring.hold(K2.parse().unwrap()).unwrap();
         let told = apply(Some(&mut ring), KeyOp::List, &KeyBytes::default()).unwrap();
@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn key_messages_are_blocked_at_any_relay_depth_while_a_key_is_held_back() {
+    fn key_messages_are_blocked_at_any_relay_depth_while_a_key_is_undisclosed() {
         let encoded = |message: SerfMessage<'_>| {
             let mut out = Vec::new();
             message.encode(&mut out);
@@ -486,7 +486,7 @@ mod tests {
     }
 
     #[test]
-    fn a_report_keeps_every_error_and_remark_but_no_empty_success() {
+    fn a_key_report_keeps_all_errors_and_messages_but_omits_successes_without_a_message() {
         let mut report = KeyReport {
             nodes: 4,
             ..KeyReport::default()
@@ -505,7 +505,7 @@ mod tests {
     }
 
     #[test]
-    fn the_restriction_depends_on_whether_the_held_back_key_is_the_primary() {
+    fn the_keyring_restriction_depends_on_whether_the_undisclosed_key_is_the_primary() {
         let mut ring = ring(&[K1]);
         assert_eq!(
             KeyRestriction::for_keyring(Some(&ring)),

@@ -181,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn marks_cover_others_only_if_no_field_is_lower() {
+    fn high_water_marks_cover_other_marks_only_if_no_counter_is_lower() {
         let marks = Marks {
             incarnation: 5,
             member: 5,

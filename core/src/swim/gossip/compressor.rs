@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn packets_of_compressible_messages_hold_several_times_as_many() {
+    fn compression_fits_several_times_as_many_compressible_messages_into_a_packet() {
         let mut compressor = Compressor::new(true);
         let mut number = 0;
         let mut next = || {

@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn most_transmissions_go_out_in_waves_and_the_rest_in_rounds() {
+    fn an_update_is_sent_mostly_in_immediate_bursts_and_then_in_periodic_gossip_rounds() {
         let (mut swim, mut lab) = at_rest(20);
         swim.detector
             .liveness

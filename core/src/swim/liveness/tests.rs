@@ -167,7 +167,7 @@ fn a_node_that_receives_nothing_delays_declaring_a_failure_up_to_a_limit() {
 }
 
 #[test]
-fn a_datagram_from_the_node_itself_does_not_end_a_silence() {
+fn a_datagram_from_the_node_itself_does_not_count_as_traffic_for_isolation_detection() {
     let (mut swim, mut lab) = start(1);
     for (host, name) in (2..).zip(["b", "c", "d"]) {
         swim.detector
@@ -248,7 +248,7 @@ fn alive_suspect_and_dead_messages_override_by_incarnation() {
 }
 
 #[test]
-fn a_new_address_is_accepted_at_once_after_a_leave_but_checked_after_a_failure() {
+fn a_members_new_address_is_accepted_at_once_after_a_leave_but_verified_after_a_failure() {
     for (from, moves) in [("x", false), ("b", true)] {
         let (mut swim, mut lab) = start(1);
         swim.detector
@@ -294,7 +294,7 @@ fn bytes(alive: Alive<'_>) -> Vec<u8> {
 }
 
 #[test]
-fn a_repeated_alive_message_is_recognised_until_the_member_moves() {
+fn a_duplicate_alive_message_hits_the_cache_until_the_member_changes_its_address() {
     let (mut swim, mut lab) = start(1);
     let (here, there) = (alive("b", 2, 5), alive("b", 3, 4));
     assert!(!swim.recognise(&mut lab.at(T), &bytes(here)));

@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn three_accusations_count_unless_they_all_come_from_one_of_several_members() {
+    fn three_accusations_of_this_node_count_unless_all_come_from_one_of_several_peers() {
         // The number of other members, the time and sender of each accusation, and the expected count after
         // 100 s.
         type Said = &'static [(u64, &'static str)];
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lasting_problem_is_logged_once_a_minute_with_a_count() {
+    fn a_repeated_warning_is_logged_once_a_minute_with_the_number_suppressed() {
         let mut accusation_log = LogThrottle::default();
         let logged: Vec<(u64, u32)> = (0..130)
             .filter_map(|second| {

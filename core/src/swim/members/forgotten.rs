@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_higher_incarnation_than_any_before_is_a_restart() {
+    fn a_removed_member_counts_as_restarted_only_above_its_highest_known_incarnation() {
         let mut forgotten = Forgotten::default();
         for incarnation in [5, 7, 6] {
             forgotten.note(&"n1".into(), incarnation);

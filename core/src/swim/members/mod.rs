@@ -548,7 +548,7 @@ mod tests {
     use crate::swim::testing::record;
 
     #[test]
-    fn walking_the_ring_visits_every_member_once() {
+    fn walking_the_member_ring_visits_every_member_once() {
         let mut members = Members::new(1);
         let ids: Vec<_> = (0..20)
             .map(|number| members.insert(record(number), number))

@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pool_shares_one_allocation_between_equal_facts() {
+    fn equal_member_metadata_shares_one_allocation_in_the_pool() {
         let pool = FactsPool::shared();
         let first = pool.share(facts("a", 1));
         assert!(Arc::ptr_eq(&first, &pool.clone().share(facts("a", 1))));
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn unused_facts_are_removed_from_the_pool() {
+    fn unreferenced_member_metadata_is_removed_from_the_pool() {
         let pool = FactsPool::shared();
         let held: Vec<_> = (0..10).map(|port| pool.share(facts("held", port))).collect();
         for i in 0..10 * MIN_SWEEP_ENTRIES {

@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn a_near_address_works_from_its_first_ack_until_five_pings_fail() {
+    fn a_site_local_address_is_usable_from_its_first_ack_until_five_pings_go_unanswered() {
         let (mut swim, mut lab) = start(1);
         let own = meta(&[("dc", "east")]);
         swim.set_meta(&mut lab.at(Time::ZERO), own, Token(1));

@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_answer_to_the_latest_refresh_keeps_a_connection() {
+    fn only_an_answer_to_the_latest_refresh_keeps_a_tunnel_connection_open() {
         for (age, connection) in [(0, 1), (1, 2)] {
             let mut tunnel = tunnel_with_udp_blocked();
             assert!(!tunnel.note_answer(3, 4));

@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_ping_by_name_from_another_named_node_is_reported() {
+    fn a_ping_sender_is_recorded_only_if_the_ping_names_this_node_and_a_different_sender() {
         let (_, mut lab) = start(1);
         for (node, source_node) in [("me", "b"), ("", "c"), ("me", ""), ("me", "me")] {
             let ping = Ping {

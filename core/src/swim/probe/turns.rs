@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn each_turn_probes_every_member_once_and_2n_turns_cover_all_pairs() {
+    fn each_probe_round_targets_every_member_once_and_2n_rounds_cover_all_pairs() {
         for count in [2, 3, 4, 20, 50] {
             let (mut members, ids) = ring(count);
             let others = count as u32 - 1;
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_skips_turns_still_probes_all_members() {
+    fn a_node_that_skips_probe_rounds_still_probes_all_members() {
         let (mut members, ids) = ring(21);
         for (step, turns) in [(2, 100), (3, 100), (4, 100), (8, 200)] {
             let probed = (0..turns).map(|turn| Turns::at(step * turn).target(ids[0], &mut members));
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn turns_skip_failed_and_left_members_but_no_live_one() {
+    fn probe_rounds_skip_failed_and_left_members_but_no_live_one() {
         let (mut members, ids) = ring(5);
         for gone in &ids[1..4] {
             members.get_mut(*gone).unwrap().state = State::Dead;
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn the_later_turn_number_wins_across_wraparound() {
+    fn the_later_probe_round_number_wins_across_wraparound() {
         for (own, theirs, then) in [
             (5, 9, 9),
             (9, 5, 9),
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn without_turns_a_node_probes_neither_itself_nor_failed_members() {
+    fn with_random_probe_order_a_node_probes_neither_itself_nor_failed_members() {
         let (mut swim, mut lab) = start(1);
         lab.shared.config.profile.probe_turns = false;
         let liveness = &mut swim.detector.liveness;

@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_return_is_reported_when_the_member_answers() {
+    fn a_failed_member_is_reported_as_recovered_when_it_acks_a_ping() {
         let (mut swim, mut lab, _) = returned();
         run(&mut swim, &mut lab, 2);
         assert!(!lab.sent.is_empty() && lab.sent.len() <= MAX_PINGS as usize);
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_confirmed_return_is_gossiped_and_applies_only_to_its_incarnation() {
+    fn a_confirmed_recovery_is_gossiped_and_applies_only_to_its_incarnation() {
         let (mut swim, mut lab, _) = returned();
         for (incarnation, answered) in [(1, 0), (2, 1), (2, 1)] {
             let told = Alive {
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn few_members_ping_a_returning_member_at_first_and_all_eventually() {
+    fn few_members_ping_a_recovered_member_at_first_and_all_do_eventually() {
         const MEMBERS: u8 = 100;
         let first_asks: Vec<u64> = (1..=200)
             .map(|seed| {
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unanswered_return_is_accepted_after_twice_the_suspicion_timeout() {
+    fn a_recovery_without_an_ack_is_accepted_after_twice_the_suspicion_timeout() {
         let (mut swim, mut lab, _) = returned();
         // With two members a suspicion takes 24 s at most.
         run(&mut swim, &mut lab, 47);
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unanswered_return_is_not_accepted_while_the_member_is_suspected() {
+    fn a_recovery_without_an_ack_is_not_accepted_while_the_member_is_suspected() {
         let (mut swim, mut lab, _) = returned();
         run(&mut swim, &mut lab, 47);
         swim.detector
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn the_return_of_a_member_that_fails_again_is_not_reported() {
+    fn the_recovery_of_a_member_that_fails_again_is_not_reported() {
         let (mut swim, mut lab, id) = returned();
         swim.detector.liveness.handle_dead(&mut lab.at(T), "b", 2, "c");
         assert!(!swim.detector.liveness.returns.pending.contains_key(&id));

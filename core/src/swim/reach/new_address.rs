@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stale_alive_message_with_the_old_address_opens_no_dispute() {
+    fn a_stale_alive_message_with_the_old_address_starts_no_address_conflict_check() {
         let (mut swim, mut lab) = start(1);
         swim.detector
             .liveness
@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn old_claims_open_no_dispute_however_many_members_have_moved() {
+    fn stale_alive_messages_start_no_address_conflict_check_however_many_members_have_moved() {
         let (mut swim, mut lab) = start(1);
         let names: Vec<String> = (0..2 * MAX_LOOKS).map(|number| format!("n{number}")).collect();
         for name in &names {
@@ -433,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_to_the_own_name_is_refuted_unless_the_claimed_address_answers() {
+    fn an_alive_message_with_our_name_and_another_address_is_refuted_unless_that_address_answers() {
         for (answers, incarnation, conflicts) in [(false, 10, 0), (true, 1, 1)] {
             let (mut swim, mut lab) = start(1);
             swim.detector
@@ -496,7 +496,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_with_an_irrefutably_high_incarnation_is_rejected_without_a_ping() {
+    fn an_alive_message_with_an_irrefutably_high_incarnation_is_rejected_without_a_ping() {
         for name in ["b", "me"] {
             let (mut swim, mut lab) = start(1);
             swim.detector
@@ -517,7 +517,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_claims_open_one_dispute_and_open_disputes_are_bounded() {
+    fn repeated_conflicting_alive_messages_start_one_check_and_pending_checks_are_bounded() {
         let (mut swim, mut lab) = start(1);
         swim.detector
             .liveness
@@ -579,7 +579,7 @@ mod tests {
     /// A host that restarts with the default bind address advertises its IPv4 address in 16 bytes instead of
     /// 4.
     #[test]
-    fn an_ipv4_mapped_form_of_the_same_address_opens_no_dispute() {
+    fn an_ipv4_mapped_form_of_the_same_address_starts_no_address_conflict_check() {
         let (mut swim, mut lab) = start(1);
         swim.detector
             .liveness

@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outage_begins_a_few_probes_before_its_suspicion() {
+    fn an_outage_is_backdated_to_a_few_probe_intervals_before_the_suspicion() {
         use State::{Alive, Dead, Left, Suspect};
         for row @ (state, gone, suspects, last_alive) in [
             (Suspect, Dead, 0, Some(77)),

@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn each_silence_extends_a_suspicion_by_their_overlap_up_to_the_maximum_timeout() {
+    fn local_isolation_extends_a_suspicion_by_their_overlap_up_to_the_maximum_timeout() {
         let (min, max) = (Duration::from_secs(4), Duration::from_secs(24));
         let at = |secs| Time::ZERO + Duration::from_secs(secs);
         let mut suspicion = Suspicion::new(at(5), 2, min, max, "a");
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_suspect_counts_as_refusing_after_a_refusal_to_this_node_or_a_witness() {
+    fn a_suspect_counts_as_refusing_connections_once_this_node_or_another_member_was_refused() {
         let mut evidence = Evidence::default();
         evidence.note_refusal(Time::ZERO);
         assert!(evidence.is_refused());

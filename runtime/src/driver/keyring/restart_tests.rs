@@ -55,7 +55,7 @@ async fn wait_for_status(store: &KeyStore, expected: KeysAtRestart) {
 }
 
 #[tokio::test]
-async fn an_edited_keyring_file_is_reported_unless_only_secondary_keys_moved() {
+async fn an_edited_keyring_file_is_reported_unless_only_secondary_keys_were_reordered() {
     for changed in [Some(&[2, 1, 3][..]), Some(&[1, 2]), Some(&[1, 2, 4]), None] {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("keyring");
@@ -98,7 +98,7 @@ async fn an_unwritable_keyring_file_blocks_manual_changes_but_not_exclusive_rota
 }
 
 #[tokio::test]
-async fn a_finished_manual_replacement_warns_that_the_old_key_still_decrypts() {
+async fn a_finished_manual_key_replacement_warns_that_the_old_key_still_decrypts() {
     let [before, installed, used, replaced] = manual_replacement_states(1, 2);
     let [.., returning, returned] = manual_replacement_states(2, 1);
     for (case, old, new, warns) in [
@@ -167,7 +167,7 @@ async fn a_removed_key_is_not_reported_as_the_newest() {
 }
 
 #[tokio::test]
-async fn a_manual_change_supersedes_an_earlier_unsaved_keyring() {
+async fn a_manual_key_change_supersedes_an_earlier_unsaved_keyring() {
     let directory = tempfile::tempdir().unwrap();
     let snapshot = directory.path().join("missing");
     let store = with_snapshot(&snapshot);
@@ -323,7 +323,7 @@ async fn a_manual_change_replaces_a_keyring_that_was_stored_under_another_key() 
 }
 
 #[tokio::test]
-async fn a_manual_change_that_cannot_be_stored_is_refused() {
+async fn a_manual_key_change_that_cannot_be_stored_is_refused() {
     let directory = tempfile::tempdir().unwrap();
     let store = with_snapshot(&directory.path().join("missing"));
     store
@@ -348,7 +348,7 @@ async fn a_key_change_is_stored_and_rereads_the_configured_key_without_the_backg
 }
 
 #[tokio::test]
-async fn a_stop_stores_the_keyring_that_the_disk_has_refused_before() {
+async fn shutdown_retries_a_failed_write_of_the_stored_keyring() {
     let directory = tempfile::tempdir().unwrap();
     let snapshot = directory.path().join("missing");
     let store = with_snapshot(&snapshot);
@@ -402,7 +402,7 @@ async fn a_keyring_that_came_from_a_pipe_is_not_read_again() {
 }
 
 #[tokio::test]
-async fn an_agent_without_a_key_reports_each_sign_that_it_should_have_one() {
+async fn an_agent_without_a_key_warns_of_an_unused_stored_keyring_and_an_empty_key_variable() {
     let directory = tempfile::tempdir().unwrap();
     let open = || KeyStore::open(&mut None, None, Some(directory.path())).unwrap();
     assert_eq!(open().status().await.danger, None);

@@ -809,7 +809,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_change_waits_for_a_slow_disk_even_if_the_last_write_has_failed() {
+    async fn a_key_change_waits_for_a_slow_disk_even_if_the_last_write_has_failed() {
         let dir = tempfile::tempdir().unwrap();
         let (store, _) = start(1, Some(&dir.path().join("missing")));
         assert_eq!(change(&store, &[3]).await, KeysAtRestart::Unsaved);
@@ -831,7 +831,7 @@ mod tests {
 
     /// Reports show the last result while they are too frequent for an inspection each.
     #[tokio::test]
-    async fn a_reload_and_each_successful_write_update_the_last_result_for_the_keyring_file() {
+    async fn a_reload_and_each_successful_write_update_the_reported_status_of_the_keyring_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("keyring.json");
         let store = KeyStore::open(&mut Some(ring(&[1])), Some(path.clone()), None).unwrap();

@@ -632,7 +632,7 @@ mod tests {
     }
 
     #[test]
-    fn resume_command_repeats_the_old_flags() {
+    fn suggested_resume_command_repeats_the_flags_that_name_the_old_keys() {
         let mut model = MockCluster::new(Fault::Crash, 2);
         let add = |node: &mut Node| node.keyring.extend(parse_keys(&[K3]));
         model.nodes.iter_mut().for_each(add);
@@ -716,7 +716,7 @@ mod tests {
     }
 
     #[test]
-    fn next_step_requires_the_new_key_on_all_members() {
+    fn rotation_proceeds_to_the_next_step_only_if_all_members_have_the_new_key() {
         for (at, next) in [
             (3, "Changing primary key"),
             (5, "Removing key"),

@@ -38,7 +38,7 @@ fn install_warns_that_members_that_have_left_or_failed_miss_the_key() {
 }
 
 #[test]
-fn use_and_remove_warn_of_members_that_miss_or_will_lose_the_change() {
+fn keys_use_and_keys_remove_warn_of_members_that_miss_the_change_or_lose_it_at_a_restart() {
     let mut agent = cluster_with_warnings();
     agent
         .run(&format!("use {}", fingerprint(K2)))
@@ -64,7 +64,7 @@ fn use_and_remove_warn_of_members_that_miss_or_will_lose_the_change() {
 }
 
 #[test]
-fn using_the_current_primary_key_again_cancels_no_grants() {
+fn keys_use_of_the_current_primary_key_does_not_warn_of_cancelled_grants() {
     let mut agent = cluster_with_warnings();
     agent.keys.primary_keys = listing(&[K2]).keys;
     let outcome = agent.run(&format!("use {K2}"));
@@ -72,7 +72,7 @@ fn using_the_current_primary_key_again_cancels_no_grants() {
 }
 
 #[test]
-fn serf_form_gives_the_same_warnings_and_resolves_fingerprints() {
+fn serf_compatible_flags_warn_and_resolve_fingerprints_like_the_subcommands() {
     let mut agent = cluster_with_warnings();
     agent.keys.keys = None;
     agent.run(&format!("-install={K2}")).transcript.assert_is(
@@ -106,7 +106,7 @@ fn serf_form_gives_the_same_warnings_and_resolves_fingerprints() {
 }
 
 #[test]
-fn removal_is_refused_while_some_members_encrypt_with_the_key_but_use_is_not() {
+fn keys_remove_is_refused_while_some_members_encrypt_with_the_key_but_keys_use_is_allowed() {
     let mut agent = MockAgent::new();
     agent.keys.primary_keys = Some(vec![(K1.to_owned().into(), 1), (K2.to_owned().into(), 1)]);
     for form in ["remove ", "-remove="] {
@@ -120,7 +120,7 @@ fn removal_is_refused_while_some_members_encrypt_with_the_key_but_use_is_not() {
 }
 
 #[test]
-fn use_is_refused_if_a_member_lacks_the_key() {
+fn keys_use_is_refused_if_a_member_lacks_the_key() {
     let mut agent = MockAgent::new();
     agent.keys.keys.as_mut().unwrap()[1].1 = 1;
     agent.run(&format!("use {K2}")).transcript.assert_is(
@@ -162,7 +162,7 @@ fn refused_removal_lists_silent_members_on_stderr_unless_on_a_terminal() {
 }
 
 #[test]
-fn partial_change_names_the_silent_member_and_how_to_restore_it() {
+fn partial_key_change_names_the_unresponsive_member_and_how_to_restore_its_access() {
     let mut agent = cluster_with_silent_member();
     agent.run(&format!("-use={K2}")).transcript.assert_is(
         "==> Changing primary key on all members...
@@ -174,7 +174,7 @@ fn partial_change_names_the_silent_member_and_how_to_restore_it() {
 }
 
 #[test]
-fn change_that_a_member_refuses_shows_its_error_and_warns_of_no_lockout() {
+fn key_change_refused_by_a_member_shows_its_error_without_a_lockout_warning() {
     let mut agent = cluster_with_warnings();
     agent.keys.num_err = 1;
     agent.keys.messages = [
@@ -193,7 +193,7 @@ fn change_that_a_member_refuses_shows_its_error_and_warns_of_no_lockout() {
 }
 
 #[test]
-fn use_waits_for_a_restarting_member_unless_forced() {
+fn keys_use_waits_for_a_restarting_member_unless_the_force_flag_is_set() {
     let mut agent = MockAgent::new();
     // The command reads the statistics twice before it begins to wait.
     agent.restart_polls = 4;
@@ -267,7 +267,7 @@ fn host_that_missed_a_rotation_switches_and_rejoins_only_if_it_is_in_a_minority(
 }
 
 #[test]
-fn removing_a_held_back_key_reports_the_result_of_the_withdrawal() {
+fn removing_the_key_of_an_unfinished_rotation_reports_success_or_the_unconfirmed_members() {
     let mut agent = MockAgent::new();
     agent.set_stat(
         stats::HELD_BACK,
@@ -300,7 +300,7 @@ fn removing_a_held_back_key_reports_the_result_of_the_withdrawal() {
 }
 
 #[test]
-fn here_shows_the_local_keyring_and_whether_the_step_was_already_done() {
+fn here_flag_shows_the_local_keyring_and_whether_the_step_was_already_done() {
     let own_key = |key, held_back| OwnKeyReport {
         cipher: "aes".to_owned(),
         fingerprint: fingerprint(key),

@@ -18,7 +18,7 @@ fn cluster() -> MockAgent {
 }
 
 #[test]
-fn list_shows_fingerprints_held_back_keys_and_members_that_were_not_asked() {
+fn keys_list_shows_fingerprints_keys_of_unfinished_rotations_and_members_not_queried() {
     cluster().run("list").transcript.assert_is(
         "==> Asking all members for installed keys...
          request: list
@@ -101,7 +101,7 @@ fn json_list_has_all_fields_and_fails_if_a_member_is_silent() {
 }
 
 #[test]
-fn hosts_explains_on_a_terminal_why_a_rotation_would_miss_live_hosts() {
+fn keys_hosts_explains_on_a_terminal_why_a_rotation_would_miss_live_hosts() {
     let confirmed = |host, by: &str| HostReport {
         confirmed_by: by.to_owned(),
         confirmed_on: "Monday".to_owned(),
@@ -138,7 +138,7 @@ fn hosts_explains_on_a_terminal_why_a_rotation_would_miss_live_hosts() {
 }
 
 #[test]
-fn json_hosts_derives_the_status_and_key_state_that_an_older_agent_omits() {
+fn keys_hosts_as_json_derives_the_status_and_key_state_that_an_older_agent_omits() {
     let mut agent = MockAgent::new();
     agent.hosts.hosts = ["a", "b", "c"].map(|name| host_report(name, "", LONG_AGO)).into();
     agent.hosts.hosts[0].is_usable = true;
@@ -163,7 +163,7 @@ fn json_hosts_derives_the_status_and_key_state_that_an_older_agent_omits() {
 }
 
 #[test]
-fn token_prints_only_the_tokens_or_fails_on_an_older_agent() {
+fn keys_token_prints_only_the_recovery_tokens_or_fails_on_an_older_agent() {
     let mut agent = MockAgent::new();
     agent.hosts.hosts = vec![host_report("a", "trusted", LONG_AGO)];
     agent

@@ -71,7 +71,7 @@ fn rotation_to_the_only_key_removes_nothing_and_prints_the_key_on_request() {
 }
 
 #[test]
-fn offline_rotation_prints_recovery_tokens_before_the_old_key_is_removed() {
+fn rotate_with_the_offline_flag_prints_recovery_tokens_before_the_old_key_is_removed() {
     let mut agent = rotation_leader(&[K1]);
     agent.set_stat(stats::HOST_KEY, "key-of-a");
     agent
@@ -124,7 +124,7 @@ fn offline_rotation_prints_recovery_tokens_before_the_old_key_is_removed() {
 }
 
 #[test]
-fn offline_rotation_names_at_most_fifty_former_members() {
+fn rotate_with_the_offline_flag_lists_at_most_fifty_former_members() {
     for (count, rest) in [
         (0, None),
         (50, None),
@@ -158,7 +158,7 @@ fn rotation_sends_no_request_without_encryption_or_with_unusable_options() {
 }
 
 #[test]
-fn rotation_that_stops_in_the_survey_reports_that_nothing_was_changed() {
+fn rotation_that_stops_while_listing_keys_reports_that_nothing_was_changed() {
     for (cause, problem, remedy) in [
         (
             StopCause::Timeout,
@@ -302,7 +302,7 @@ fn resume_command_keeps_the_offline_flag_and_omits_removed_keys() {
 }
 
 #[test]
-fn offline_flag_is_not_suggested_for_a_member_that_is_only_silent() {
+fn offline_flag_is_not_suggested_for_a_member_that_is_unresponsive_but_not_failed() {
     let mut agent = rotation_leader(&[K1]);
     agent.set_stat(stats::HOST_KEY, "key-of-a");
     agent.rotation_responses[0] = RotateResponse {
@@ -314,7 +314,7 @@ fn offline_flag_is_not_suggested_for_a_member_that_is_only_silent() {
 }
 
 #[test]
-fn command_takes_the_steps_itself_if_the_agent_cannot_run_a_rotation() {
+fn cli_runs_the_rotation_steps_itself_if_the_agent_does_not_support_rotations() {
     let mut agent = MockAgent::new();
     agent.keys = listing(&[K2]);
     agent.run(&format!("rotate {K2}")).transcript.assert_is(
@@ -334,7 +334,7 @@ fn command_takes_the_steps_itself_if_the_agent_cannot_run_a_rotation() {
 }
 
 #[test]
-fn rotate_without_shows_its_plan_and_refuses_to_lock_out_most_live_members() {
+fn rotation_that_excludes_hosts_shows_its_plan_and_refuses_to_lock_out_most_live_members() {
     let mut agent = rotation_leader(&[K1]);
     agent.set_stat(stats::HOST_KEY, "key-of-a");
     agent.rotation_state.granted.insert("away".to_owned());

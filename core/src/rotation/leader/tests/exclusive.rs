@@ -62,7 +62,7 @@ fn mark_b_as_older_release(cluster: &mut Cluster) {
 }
 
 #[test]
-fn after_a_refutation_the_key_is_resent_only_to_an_older_release() {
+fn after_a_member_refutes_the_new_key_is_resent_only_if_it_runs_an_older_release() {
     for (is_older, again) in [(false, &["order"; 2][..]), (true, &["challenge", "key", "order"])] {
         let mut cluster = switched_cluster();
         if is_older {
@@ -97,7 +97,7 @@ fn no_host_repeats_earlier_steps_once_key_removal_has_begun() {
 }
 
 #[test]
-fn a_lost_key_is_resent_unless_the_rotation_is_cancelled() {
+fn the_new_key_is_resent_to_a_host_that_lost_it_unless_the_rotation_is_cancelled() {
     for is_cancelled in [false, true] {
         let mut cluster = switched_cluster();
         cluster.b.set_ring(ring(&[OLD]));
@@ -183,7 +183,7 @@ fn withdraw(cluster: &mut Cluster) {
 }
 
 #[test]
-fn a_withdrawal_skips_serf_members_and_hosts_with_another_held_back_key() {
+fn withdrawing_a_key_skips_serf_members_and_hosts_with_the_key_of_another_rotation() {
     let mut cluster = Cluster::new();
     cluster.b.edit_response = |response| response.message = "";
     cluster.c.set_ring(ring_with_held_back(OTHER));
@@ -197,7 +197,7 @@ fn a_withdrawal_skips_serf_members_and_hosts_with_another_held_back_key() {
 }
 
 #[test]
-fn a_withdrawal_fails_if_an_older_release_has_a_held_back_key() {
+fn withdrawing_a_key_fails_if_a_member_on_an_older_release_has_an_unlisted_key() {
     let mut cluster = Cluster::new();
     cluster.b.edit_response = |response| (response.message, response.primary_key) = ("", "");
     withdraw(&mut cluster);
@@ -206,7 +206,7 @@ fn a_withdrawal_fails_if_an_older_release_has_a_held_back_key() {
 }
 
 #[test]
-fn only_a_forced_withdrawal_proceeds_without_a_failed_member() {
+fn withdrawing_a_key_proceeds_despite_a_failed_member_only_if_forced() {
     for is_forced in [false, true] {
         let mut cluster = Cluster::new();
         cluster.a.set_ring(ring_with_held_back(NEW));
@@ -224,7 +224,7 @@ fn only_a_forced_withdrawal_proceeds_without_a_failed_member() {
 }
 
 #[test]
-fn a_note_beyond_the_size_limit_stops_the_rotation() {
+fn a_note_for_members_to_store_stops_the_rotation_if_it_exceeds_the_size_limit() {
     let mut cluster = switched_cluster();
     cluster.command(Command::Store(vec!["x".repeat(NOTE_MAX)]), 300);
     assert_eq!(*cluster.last_progress(), Progress::Switched);
@@ -234,7 +234,7 @@ fn a_note_beyond_the_size_limit_stops_the_rotation() {
 }
 
 #[test]
-fn a_host_that_gets_a_lost_key_again_still_has_to_switch_to_it() {
+fn a_host_that_lost_the_new_key_gets_it_again_and_makes_it_primary() {
     let mut cluster = Cluster::new();
     cluster.c.disk = Disk::Hangs;
     cluster.start(exclusive_plan(NEW), 10);
@@ -276,7 +276,7 @@ fn a_stepwise_rotation_waits_a_minute_for_its_first_step_whatever_its_timeout() 
 }
 
 #[test]
-fn a_step_reports_only_its_own_hosts_and_the_end_counts_those_of_all_steps() {
+fn each_step_reports_only_its_selected_hosts_and_the_final_report_counts_hosts_of_all_steps() {
     let mut cluster = stepwise_cluster();
     run_step(&mut cluster, Step::Install, &["a", "b", "c"], 300);
     cluster.b.is_unreachable = true;
@@ -297,7 +297,7 @@ fn a_step_reports_only_its_own_hosts_and_the_end_counts_those_of_all_steps() {
 }
 
 #[test]
-fn a_step_that_has_timed_out_is_not_taken_later() {
+fn a_rotation_step_that_has_timed_out_is_not_executed_later() {
     let mut cluster = stepwise_cluster();
     // The leader installs first, so its slow disk delays the request to "b" until just before the timeout.
     cluster.a.disk = Disk::Hangs;
@@ -311,7 +311,7 @@ fn a_step_that_has_timed_out_is_not_taken_later() {
 }
 
 #[test]
-fn a_withdrawal_stops_at_a_host_that_keeps_the_key() {
+fn withdrawing_a_key_stops_if_a_host_installed_it_manually_or_completed_its_rotation() {
     let mut locked = ring(&[OLD]);
     locked.hold_by_hand(key(NEW)).unwrap();
     for (keys, reason) in [
@@ -328,7 +328,7 @@ fn a_withdrawal_stops_at_a_host_that_keeps_the_key() {
 }
 
 #[test]
-fn a_withdrawal_does_not_wait_for_a_member_that_has_just_left() {
+fn withdrawing_a_key_does_not_wait_for_a_member_that_has_just_left() {
     let mut cluster = Cluster::new();
     cluster.a.receive_dead("b", "b");
     withdraw(&mut cluster);
@@ -339,7 +339,7 @@ fn a_withdrawal_does_not_wait_for_a_member_that_has_just_left() {
 }
 
 #[test]
-fn a_forced_withdrawal_includes_a_leader_that_has_begun_to_leave() {
+fn a_forced_key_withdrawal_also_removes_the_key_from_a_leader_that_is_leaving() {
     let mut cluster = Cluster::new();
     cluster.a.set_ring(ring_with_held_back(NEW));
     let leave = crate::node::Input::Command {

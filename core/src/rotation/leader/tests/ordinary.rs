@@ -387,7 +387,7 @@ fn last_request_is(host: &Host, request: &str) -> bool {
 }
 
 #[test]
-fn each_stage_is_reported_once_and_commands_out_of_turn_are_ignored() {
+fn each_rotation_stage_is_reported_once_and_out_of_order_commands_are_ignored() {
     let mut cluster = surveyed_cluster(10);
     cluster.a.progress.clear();
     cluster.command(Command::Finish, 300);
@@ -411,7 +411,7 @@ fn each_stage_is_reported_once_and_commands_out_of_turn_are_ignored() {
 }
 
 #[test]
-fn a_survey_reports_the_remarks_of_members_but_not_their_status() {
+fn a_key_survey_reports_response_messages_but_not_status_messages() {
     let mut cluster = Cluster::new();
     cluster.b.edit_response = |response| response.message = "truncated key list";
     cluster.start(ordinary_plan(), 10);
@@ -463,7 +463,7 @@ fn neither_an_ack_nor_the_response_of_another_member_counts_as_an_answer() {
 }
 
 #[test]
-fn a_missing_member_is_reported_in_each_stage_but_not_at_once() {
+fn a_failed_member_that_blocks_a_rotation_stage_is_reported_after_a_delay() {
     let mut cluster = Cluster::new();
     cluster.a.receive_dead("b", "c");
     cluster.start(ordinary_plan(), 10);
@@ -509,7 +509,7 @@ fn a_late_cancellation_does_not_hide_why_a_rotation_has_stopped() {
 }
 
 #[test]
-fn each_step_has_the_whole_timeout() {
+fn the_timeout_restarts_at_each_step_of_a_rotation() {
     let mut cluster = surveyed_cluster(3);
     cluster.b.disk = Disk::Hangs;
     cluster.command(switch_command(&[OLD]), 2000);
@@ -535,7 +535,7 @@ fn a_member_that_keeps_vanishing_at_the_switch_does_not_extend_the_timeout() {
 }
 
 #[test]
-fn after_a_return_to_the_old_key_only_the_missing_member_starts_again() {
+fn after_a_rollback_only_the_unreachable_member_installs_the_new_key_again() {
     for disk in [Disk::Works, Disk::Fails] {
         let mut cluster = cluster_with_key_installed(switch_command(&[OLD]), 20);
         cluster.b.is_unreachable = true;
@@ -559,7 +559,7 @@ fn after_a_return_to_the_old_key_only_the_missing_member_starts_again() {
 }
 
 #[test]
-fn a_timeout_undoes_the_switch_only_where_it_was_ordered_and_then_releases_the_members() {
+fn a_timeout_rolls_back_only_members_told_to_switch_and_then_releases_the_leases() {
     let mut cluster = Cluster::new();
     cluster.a.set_ring(ring(&[OTHER, OLD]));
     cluster.start(ordinary_plan(), 1);
@@ -572,7 +572,7 @@ fn a_timeout_undoes_the_switch_only_where_it_was_ordered_and_then_releases_the_m
 }
 
 #[test]
-fn no_member_removes_the_old_key_before_a_restarted_one_has_proved_the_new_key_again() {
+fn no_member_removes_the_old_key_until_a_restarted_member_confirms_the_new_key_again() {
     let mut cluster = switched_cluster(&[OLD], 10);
     cluster.b.is_unreachable = true;
     cluster.c.is_unreachable = true;
@@ -624,7 +624,7 @@ fn an_exclusive_rotation_cannot_take_over_once_all_members_use_the_new_key() {
 }
 
 #[test]
-fn a_member_that_restarts_just_before_its_next_request_starts_again() {
+fn a_member_that_restarts_between_two_requests_repeats_all_rotation_steps() {
     let mut cluster = surveyed_cluster(10);
     cluster.a.disk = Disk::Hangs;
     cluster.command(switch_command(&[OLD]), 100);
@@ -638,7 +638,7 @@ fn a_member_that_restarts_just_before_its_next_request_starts_again() {
 }
 
 #[test]
-fn a_restart_that_only_the_members_answer_reveals_makes_it_start_again() {
+fn a_member_whose_response_reveals_a_restart_repeats_all_rotation_steps() {
     let mut cluster = switched_cluster(&[OLD], 10);
     cluster.b.manager = Manager::default();
     cluster.b.requests.clear();
@@ -647,7 +647,7 @@ fn a_restart_that_only_the_members_answer_reveals_makes_it_start_again() {
 }
 
 #[test]
-fn an_answer_from_before_a_members_failure_confirms_no_other_step() {
+fn a_response_to_a_request_from_before_a_members_failure_confirms_no_later_step() {
     let mut cluster = surveyed_cluster(10);
     cluster.b.disk = Disk::Hangs;
     cluster.command(switch_command(&[OLD]), 100);

@@ -180,7 +180,7 @@ fn events_of_another_cluster_are_skipped_for_good_only_when_a_join_has_succeeded
 }
 
 #[test]
-fn only_a_join_that_has_found_a_member_ends_the_first_fetch() {
+fn only_a_join_that_finds_another_member_ends_the_initial_event_sync() {
     for (live, fetched_before) in [(&["x"][..], 9), (&["me"], 20)] {
         let mut node = start(&Memory::default(), |_| {});
         let ignore_old = true;
@@ -257,7 +257,7 @@ fn the_next_run_shares_restored_events_only_if_this_run_stayed_in_their_cluster(
 }
 
 #[test]
-fn the_old_cluster_is_proved_by_most_live_members_or_most_shared_events() {
+fn a_peer_counts_as_the_former_cluster_if_most_live_members_or_most_events_match() {
     let mostly_new = &["a", "x", "y"];
     for (live, unknown, events, is_proved) in [
         (&["me", "a"][..], &[][..], &[][..], true),
@@ -314,7 +314,7 @@ fn a_node_that_has_left_shares_its_events_when_it_joins_its_former_members() {
 }
 
 #[test]
-fn a_snapshot_that_lists_only_this_node_or_has_no_events_counts_as_new() {
+fn a_node_whose_snapshot_has_no_peers_or_no_events_skips_earlier_events_like_a_new_node() {
     let mut memory = Memory::default();
     memory.marks.event = 1;
     memory.members = vec![crate::serf::tests::member_record("me", MemberStatus::Alive)];
@@ -338,7 +338,7 @@ fn a_snapshot_that_lists_only_this_node_or_has_no_events_counts_as_new() {
 }
 
 #[test]
-fn a_node_without_stored_members_trusts_no_inbound_peer_after_it_has_dialled_a_stranger() {
+fn without_stored_members_inbound_peers_count_as_foreign_after_dialling_a_foreign_cluster() {
     let mut memory = last_run();
     memory.members.clear();
     for is_partial in [false, true] {
@@ -371,7 +371,7 @@ fn a_restored_event_is_shared_once_a_peer_has_it_too() {
 }
 
 #[test]
-fn a_withheld_event_is_not_delivered_again_after_its_compaction() {
+fn an_event_restored_from_the_snapshot_is_not_redelivered_after_compaction() {
     let mut node = restarted().ignoring(&["gossip"]);
     gossip_event(&mut node, 1000, "new");
     node.wait(secs(180));
@@ -414,7 +414,7 @@ fn a_node_reports_the_age_of_the_oldest_event_that_it_knows_of() {
 }
 
 #[test]
-fn only_a_restarted_node_reports_that_it_is_behind_until_another_node_is_not() {
+fn only_a_restarted_node_reports_being_behind_and_only_until_it_meets_an_up_to_date_peer() {
     let as_serf = start(&last_run(), |config| {
         config.profile.repair_interval = Duration::ZERO
     });
@@ -518,7 +518,7 @@ fn after_a_failure_earlier_jobs_are_reassigned_but_not_those_gossiped_after_the_
 }
 
 #[test]
-fn a_new_node_leaves_the_jobs_from_before_its_first_real_join_to_others() {
+fn a_new_node_treats_jobs_from_before_it_first_joined_another_member_as_reassigned() {
     let mut node = start(&Memory::default(), |config| config.replay = true);
     Remote {
         live: &["me"],

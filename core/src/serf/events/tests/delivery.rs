@@ -38,7 +38,7 @@ fn last_gossiped(node: &mut TestNode) -> UserEvent<'_> {
 }
 
 #[test]
-fn fetched_events_with_one_lamport_time_are_delivered_by_name_and_are_not_late() {
+fn push_pull_events_with_equal_lamport_time_are_delivered_in_name_order_and_are_not_late() {
     let mut node = member();
     fetch(&mut node, &[(2, "c"), (1, "b"), (1, "a")]);
     node.expect(&["event 1 a", "event 1 b", "event 2 c"]);
@@ -47,7 +47,7 @@ fn fetched_events_with_one_lamport_time_are_delivered_by_name_and_are_not_late()
 }
 
 #[test]
-fn the_last_32_fetched_events_before_a_held_one_are_gossiped() {
+fn only_the_last_32_events_of_a_gap_filled_by_push_pull_are_gossiped() {
     let mut node = member().ignoring(&["event"]);
     gossip_event(&mut node, 41, "held");
     node.take();
@@ -60,7 +60,7 @@ fn the_last_32_fetched_events_before_a_held_one_are_gossiped() {
 }
 
 #[test]
-fn a_fetched_event_is_gossiped_if_it_takes_at_most_half_a_datagram() {
+fn an_event_that_fills_a_gap_by_push_pull_is_gossiped_only_if_it_fits_half_a_datagram() {
     for (len, expected) in [(700, 1), (701, 0)] {
         let mut node = member().ignoring(&["event"]);
         gossip_event(&mut node, 2, "held");
@@ -126,7 +126,7 @@ fn in_serf_mode_events_are_delivered_as_they_arrive() {
 }
 
 #[test]
-fn a_node_fetches_no_events_once_it_is_listed_as_left_and_takes_none_after_its_leave() {
+fn a_node_that_has_left_ignores_events_from_push_pulls_and_gossip() {
     let mut node = member().ignoring(&["gossip"]);
     gossip_event(&mut node, 2, "held");
     node.serf.begin_leave(node.now, Token(1));
@@ -161,7 +161,7 @@ fn the_snapshot_has_only_the_events_of_the_ring() {
 }
 
 #[test]
-fn compaction_changes_no_digest_and_releases_no_duplicate() {
+fn compaction_preserves_the_event_digest_and_duplicate_detection() {
     let [mut compacted, mut peer] = [(); 2].map(|()| member().behaving_as_serf());
     for node in [&mut compacted, &mut peer] {
         for (ltime, name) in [(1, "a"), (1, "b"), (1, "c"), (2, "a"), (1000, "a")] {
@@ -181,7 +181,7 @@ fn compaction_changes_no_digest_and_releases_no_duplicate() {
 }
 
 #[test]
-fn a_full_cache_raises_the_floor_only_above_evicted_events_of_the_ring() {
+fn a_full_cache_raises_the_minimum_lamport_time_only_past_events_evicted_from_the_ring() {
     // With a name of one byte and the overhead, eight events fill the cache exactly.
     let payload = vec![0; EVENT_RING_BYTES_MAX / 8 - 65];
     for (ltimes, floor) in [
@@ -213,7 +213,7 @@ fn an_own_event_follows_the_received_ones_and_names_its_predecessor_in_push_pull
 }
 
 #[test]
-fn a_shared_lamport_time_counts_as_announced_and_a_member_join_prevents_it() {
+fn a_coalescable_event_reuses_a_peers_lamport_time_unless_a_member_has_joined_since() {
     for (joiners, ltime) in [(&[][..], 1), (&["x"], 2)] {
         let mut node = member();
         node.receive(user_event(1, "deploy", b"peer", true));
@@ -296,7 +296,7 @@ fn a_queued_event_is_sent_after_a_minute_or_at_a_leave_and_never_queued_in_serf_
 }
 
 #[test]
-fn a_burst_of_queued_events_does_not_keep_another_event_coalescable() {
+fn a_long_queued_event_loses_its_coalesce_flag_despite_a_burst_with_another_name() {
     let mut serf = fresh_node();
     serf.queue_early_events(true);
     for name in ["other", "deploy", "deploy"] {

@@ -178,7 +178,7 @@ fn shares_restored_events(serf: &Serf) -> bool {
 }
 
 #[test]
-fn restored_events_are_shared_only_with_a_peer_proven_to_be_the_old_cluster() {
+fn restored_events_are_shared_only_with_a_peer_recognised_as_part_of_the_former_cluster() {
     let mostly_new = PushPull {
         live: &["b", "x", "y"],
         ..OLD_CLUSTER
@@ -336,7 +336,7 @@ fn a_new_or_permanently_left_node_skips_earlier_events_unless_it_replays() {
 }
 
 #[test]
-fn new_events_are_held_during_a_join_only_if_the_old_cluster_may_be_found() {
+fn new_events_are_buffered_during_a_join_only_if_the_node_may_rejoin_its_former_cluster() {
     for (before, delivered) in [(WAS_MEMBER, &[][..]), (HAD_LEFT, &[5]), (HAD_NO_PEERS, &[5])] {
         let mut serf = PreviousRun {
             replays: true,
@@ -459,7 +459,7 @@ fn a_join_skips_no_events_if_the_node_is_already_a_member() {
 }
 
 #[test]
-fn fetched_before_rises_only_in_the_first_join_and_just_after_a_rejoin() {
+fn events_count_as_catch_up_events_only_in_the_first_join_and_just_after_a_rejoin() {
     let home = PushPull {
         ignore_old: false,
         ..OLD_CLUSTER

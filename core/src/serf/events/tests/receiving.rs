@@ -29,7 +29,7 @@ fn gossip_event_with_predecessor(serf: &mut Serf) {
 }
 
 #[test]
-fn an_event_is_held_until_its_predecessor_arrives_times_out_or_is_skipped() {
+fn an_event_is_buffered_until_its_predecessor_arrives_times_out_or_is_skipped() {
     type Release = fn(&mut Serf);
     let table: [(Release, &[u64]); 5] = [
         (|serf| serf.handle_tick(at_millis(12_999)), &[]),
@@ -105,7 +105,7 @@ fn a_missing_predecessor_that_also_leaves_a_gap_is_counted_once() {
 }
 
 #[test]
-fn a_fetched_event_keeps_its_predecessor_in_push_pulls_and_gossip() {
+fn an_event_received_by_push_pull_keeps_its_predecessor_reference_when_forwarded() {
     let [mut first, mut second, mut third] = [(); 3].map(|()| fresh_node());
     gossip(&mut first, event(1));
     gossip_event_with_predecessor(&mut first);
@@ -133,7 +133,7 @@ fn a_full_reorder_buffer_ends_the_wait_for_a_predecessor() {
 }
 
 #[test]
-fn a_held_event_evicted_from_the_cache_is_not_written_to_the_snapshot() {
+fn an_undelivered_event_evicted_from_the_cache_is_not_written_to_the_snapshot() {
     let mut serf = fresh_node();
     gossip(&mut serf, event(1));
     gossip_event_with_predecessor(&mut serf);
@@ -330,7 +330,7 @@ fn only_a_node_whose_window_is_longer_than_the_ring_asks_for_older_events() {
 }
 
 #[test]
-fn event_digests_differ_only_if_the_difference_is_above_the_floor() {
+fn event_digests_ignore_differences_below_the_minimum_accepted_lamport_time() {
     // The peer's events, then this node's floor and clock. This node has events 1 and 3.
     for (theirs, floor, clock, agrees) in [
         (&[1, 3][..], 0, 4, true),
@@ -439,7 +439,7 @@ fn non_utf8_events_are_tracked_only_within_the_window() {
 }
 
 #[test]
-fn a_long_held_event_stays_coalescable_only_as_part_of_a_burst() {
+fn an_event_buffered_for_over_a_second_stays_coalescable_only_in_a_burst_of_the_same_name() {
     // Event 2, "deploy", is held. Each row has the name and arrival time of event 3, the time at which the
     // gap closes, and whether event 2 keeps its coalescing flag.
     for (name, arrives, gap_closes, is_coalescable) in [

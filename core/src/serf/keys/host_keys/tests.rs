@@ -115,7 +115,7 @@ fn probe(node: &mut TestNode, name: &str) {
 }
 
 #[test]
-fn a_key_is_accepted_only_from_the_member_that_was_asked_under_the_request_id() {
+fn a_host_key_is_accepted_only_from_the_queried_member_with_the_matching_request_id() {
     let mut node = cluster(&["a", "b"]);
     node.dead("b");
     node.wait(secs(1));
@@ -153,7 +153,7 @@ fn a_learned_key_stays_unsaved_until_the_caller_has_stored_it() {
 }
 
 #[test]
-fn a_delivery_is_forgotten_if_the_callers_statements_start_again() {
+fn a_members_delivery_progress_is_discarded_if_the_callers_message_count_decreases() {
     let mut node = cluster(&["a"]);
     store(&mut node, 2, &[]);
     answer_next(&mut node, idle());
@@ -197,7 +197,7 @@ fn a_silent_member_is_asked_with_backoff_and_then_with_a_new_lamport_time() {
 }
 
 #[test]
-fn an_answer_to_a_new_lamport_time_does_not_advance_the_clock() {
+fn an_answered_retry_with_a_new_lamport_time_leaves_the_next_request_at_time_zero() {
     let mut node = cluster(&["a"]);
     store(&mut node, 1, &[("a", known(0))]);
     for _ in 0..3 {
@@ -265,7 +265,7 @@ fn a_member_whose_key_is_not_stored_is_asked_at_each_join() {
 }
 
 #[test]
-fn after_a_restart_three_members_are_checked_unless_one_has_an_outdated_key() {
+fn a_restarted_node_queries_only_three_members_unless_one_stores_its_outdated_host_key() {
     let names = ["a", "b", "c", "d", "e"];
     let current = HostKeyAnswer {
         requester_key: Some(Some(key('A'))),
@@ -305,7 +305,7 @@ fn after_a_restart_three_members_are_checked_unless_one_has_an_outdated_key() {
 }
 
 #[test]
-fn a_member_that_has_been_checked_uses_no_further_spot_check() {
+fn a_members_stored_host_key_is_not_verified_again_after_a_successful_check() {
     let mut node = cluster(&["a"]);
     store(&mut node, 0, &[("a", known(0))]);
     answer_next(&mut node, idle());
@@ -314,7 +314,7 @@ fn a_member_that_has_been_checked_uses_no_further_spot_check() {
 }
 
 #[test]
-fn statements_are_due_until_the_member_has_them_all() {
+fn delivery_of_numbered_messages_is_retried_with_backoff_until_the_member_has_all() {
     let mut node = cluster(&["a"]);
     store(&mut node, 3, &[("a", known(1))]);
     for pause in [0, 3] {
@@ -340,7 +340,7 @@ fn statements_are_due_until_the_member_has_them_all() {
 }
 
 #[test]
-fn a_delivery_does_not_cancel_an_open_check_of_the_key() {
+fn delivering_messages_to_a_member_does_not_cancel_a_pending_host_key_check() {
     let mut node = cluster(&["a"]);
     store(&mut node, 1, &[("a", known(0))]);
     answer_next(&mut node, idle());
@@ -358,7 +358,7 @@ fn a_delivery_does_not_cancel_an_open_check_of_the_key() {
 }
 
 #[test]
-fn a_new_key_of_a_member_restarts_the_delivery_of_statements() {
+fn a_members_new_host_key_restarts_the_delivery_of_numbered_messages_to_it() {
     let mut node = cluster(&["a"]);
     store(&mut node, 2, &[("a", Peer::new(Some(key('C')), 2))]);
     answer_next(&mut node, idle());
@@ -366,7 +366,7 @@ fn a_new_key_of_a_member_restarts_the_delivery_of_statements() {
 }
 
 #[test]
-fn an_older_version_is_checked_for_an_upgrade_every_six_hours_or_when_it_asks() {
+fn a_member_on_an_older_version_is_queried_again_every_six_hours_or_on_its_own_request() {
     let report = format!("version=0.1.0 host={}", key('B'));
     let mut node = cluster(&["a"]);
     store(&mut node, 1, &[("a", known(0))]);
@@ -381,7 +381,7 @@ fn an_older_version_is_checked_for_an_upgrade_every_six_hours_or_when_it_asks() 
 }
 
 #[test]
-fn a_request_of_a_silent_member_ends_only_a_long_backoff() {
+fn a_request_from_an_unresponsive_member_resets_its_backoff_only_after_five_attempts() {
     // The number of requests, whether the last one is answered, and the seconds until the next one.
     for (requests, is_answered, pause) in [(4, false, 24), (5, false, 0), (5, true, 48)] {
         let mut node = cluster(&["a"]).ignoring(&["statements"]);
@@ -400,7 +400,7 @@ fn a_request_of_a_silent_member_ends_only_a_long_backoff() {
 }
 
 #[test]
-fn only_another_member_is_told_the_key_and_what_is_stored_for_it() {
+fn only_other_members_are_sent_this_nodes_host_key_and_the_key_stored_for_them() {
     let own = HostKeyAnswer {
         key: Some(key('A')),
         ..idle()
@@ -425,7 +425,7 @@ fn only_another_member_is_told_the_key_and_what_is_stored_for_it() {
 }
 
 #[test]
-fn a_members_key_is_fetched_again_when_it_asks_for_that_or_an_older_version_starts() {
+fn a_host_key_is_requested_again_if_its_member_asks_for_that_or_starts_an_older_version() {
     for (flags, payload, expected) in [
         (FLAG_HOST_KEYS, &b"hostkey"[..], &[REQUEST_TO_A][..]),
         (FLAG_HOST_KEYS, b"hostkeyx", &["statement of a: x"]),
@@ -441,7 +441,7 @@ fn a_members_key_is_fetched_again_when_it_asks_for_that_or_an_older_version_star
 }
 
 #[test]
-fn a_gossiped_or_unfiltered_request_is_no_part_of_the_exchange() {
+fn a_ping_query_is_a_host_key_request_only_with_the_host_keys_and_no_broadcast_flags() {
     for flags in [FLAG_HOST_KEYS, FLAG_NO_BROADCAST] {
         let mut node = cluster(&["a"]).ignoring(&["gossip"]);
         store(&mut node, 0, &[("a", Peer::new(None, 0))]);
@@ -456,7 +456,7 @@ fn a_gossiped_or_unfiltered_request_is_no_part_of_the_exchange() {
 }
 
 #[test]
-fn statements_are_sent_only_to_a_live_member() {
+fn numbered_messages_are_sent_only_to_a_live_member() {
     let mut node = cluster(&["a", "b"]);
     store(&mut node, 0, &[]);
     node.dead("b");
@@ -475,7 +475,7 @@ fn statements_are_sent_only_to_a_live_member() {
 }
 
 #[test]
-fn no_statement_is_sent_or_accepted_while_a_key_is_held_back() {
+fn no_numbered_message_is_sent_or_accepted_while_the_keyring_has_an_undisclosed_key() {
     let mut node = cluster(&["a"]);
     node.serf.hold_key_back(true);
     store(&mut node, 1, &[("a", known(0))]);
@@ -488,7 +488,7 @@ fn no_statement_is_sent_or_accepted_while_a_key_is_held_back() {
 }
 
 #[test]
-fn the_exchange_pauses_while_plaintext_is_accepted() {
+fn the_host_key_exchange_pauses_while_plaintext_is_accepted() {
     let mut node = cluster(&["a"]);
     store(&mut node, 0, &[]);
     node.serf.pause_host_keys(node.now, false);
@@ -550,7 +550,7 @@ fn unanswered_requests_are_limited_to_two_a_second_after_a_burst() {
 }
 
 #[test]
-fn acks_and_idle_answers_lift_the_rate_limit_but_reports_do_not() {
+fn acks_and_non_busy_answers_lift_the_request_rate_limit_but_old_version_answers_do_not() {
     for (flags, payload, is_fast) in [
         (0, idle().encode(), true),
         (FLAG_ACK, Vec::new(), true),
@@ -577,7 +577,7 @@ fn a_node_is_busy_while_more_than_sixteen_members_await_their_first_request() {
 }
 
 #[test]
-fn a_mass_start_defers_no_retry() {
+fn busy_answers_from_other_members_do_not_delay_the_retry_of_a_host_key_request() {
     let busy = HostKeyAnswer {
         is_busy: true,
         ..idle()

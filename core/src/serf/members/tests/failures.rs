@@ -67,7 +67,7 @@ fn a_push_pull_reports_failures_and_tombstones_newest_first() {
 }
 
 #[test]
-fn in_serf_mode_failures_are_neither_reported_nor_inherited() {
+fn in_serf_mode_push_pulls_neither_send_nor_merge_failure_reports() {
     let mut node = cluster(&["a"]).behaving_as_serf();
     node.dead("a");
     node.push_pull_with_failures(&[failure("x", 4)]);
@@ -92,7 +92,7 @@ fn the_failures_in_a_push_pull_are_limited_to_two_mebibytes() {
 }
 
 #[test]
-fn an_inherited_failure_survives_a_restart_and_expires_with_the_reconnect_timeout() {
+fn a_failure_learned_from_a_peer_survives_a_restart_and_expires_at_the_reconnect_timeout() {
     let mut node = cluster(&["a"]);
     let tags = facts_with_tags("x", &[("v", "2")]);
     let with_tags = WireFailure {
@@ -117,7 +117,7 @@ fn an_inherited_failure_survives_a_restart_and_expires_with_the_reconnect_timeou
 }
 
 #[test]
-fn a_failure_that_is_about_to_expire_is_not_inherited() {
+fn a_peers_failure_report_that_is_about_to_expire_is_ignored() {
     let mut node = cluster(&[]);
     let oldest = RECONNECT_TIMEOUT.as_secs() - 120;
     node.push_pull_with_failures(&[aged(failure("x", 1), oldest), aged(failure("y", 1), oldest + 1)]);
@@ -125,7 +125,7 @@ fn a_failure_that_is_about_to_expire_is_not_inherited() {
 }
 
 #[test]
-fn a_reported_failure_replaces_another_by_lamport_time_then_tombstone_then_age() {
+fn conflicting_failure_reports_are_ranked_by_lamport_time_then_tombstone_then_age() {
     for (first, second, expected) in [
         (failure("x", 5), failure("x", 6), "x failed 6, 101 s"),
         (failure("x", 5), aged(failure("x", 4), 500), "x failed 5, 101 s"),
@@ -145,7 +145,7 @@ fn a_reported_failure_replaces_another_by_lamport_time_then_tombstone_then_age()
 }
 
 #[test]
-fn a_leave_intent_clears_an_inherited_failure_in_either_order() {
+fn a_leave_intent_clears_a_failure_learned_from_a_peer_whichever_arrives_first() {
     for (is_leave, ltime, expected, stored) in [
         (true, 4, "x failed 5, 101 s", 1),
         (true, 5, "x cleared 5, 101 s", 0),
@@ -184,7 +184,7 @@ fn a_later_leave_intent_keeps_the_tombstone_of_a_prune() {
 }
 
 #[test]
-fn a_member_that_joins_is_no_longer_an_inherited_failure() {
+fn a_member_join_clears_its_failure_learned_from_a_peer() {
     let mut node = cluster(&[]);
     node.push_pull_with_failures(&[failure("x", 5)]);
     node.take();
@@ -279,7 +279,7 @@ fn left_members_are_not_dialled_after_they_are_reaped() {
 }
 
 #[test]
-fn a_lost_member_is_stored_until_it_returns_is_removed_or_the_cluster_recovers() {
+fn a_reaped_member_is_kept_for_redial_until_it_returns_is_removed_or_the_cluster_recovers() {
     let mut node = cluster(&["a", "b", "c"]);
     for name in ["a", "b", "c"] {
         node.join_intent(name, 5);
@@ -315,7 +315,7 @@ fn a_lost_member_is_stored_until_it_returns_is_removed_or_the_cluster_recovers()
 }
 
 #[test]
-fn at_most_sixteen_lost_members_are_kept_and_the_oldest_are_evicted() {
+fn at_most_sixteen_reaped_members_are_kept_for_redial_and_the_oldest_are_evicted() {
     let names: Vec<String> = (10..28).map(|number| format!("n{number}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     let mut node = cluster(&names);
@@ -332,7 +332,7 @@ fn at_most_sixteen_lost_members_are_kept_and_the_oldest_are_evicted() {
 }
 
 #[test]
-fn marker_tags_count_only_on_failed_members_and_within_the_limit() {
+fn lost_and_inherited_snapshot_tags_apply_only_to_a_limited_number_of_failed_members() {
     let tagged = |name: &str, status, tag| MemberRecord {
         facts: facts_with_tags(name, &[(tag, "99")]),
         ..record(name, status, 1)

@@ -126,7 +126,7 @@ fn an_empty_snapshot_is_refilled_with_listed_and_unlisted_members() {
 }
 
 #[test]
-fn a_gateway_is_remembered_whether_it_is_listed_or_missing() {
+fn a_gateway_in_the_snapshot_is_remembered_whether_it_was_alive_or_failed() {
     for status in [Alive, Failed] {
         let gateway = MemberRecord {
             facts: facts_with_tags("a", &[(GATEWAY, "1")]),

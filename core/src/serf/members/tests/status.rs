@@ -52,7 +52,7 @@ fn each_change_of_status_is_emitted_and_stored_once() {
 }
 
 #[test]
-fn a_failed_member_is_shown_as_failed_until_it_answers() {
+fn a_failed_member_reported_alive_stays_listed_as_failed_until_it_answers() {
     let mut node = cluster(&["a"]);
     node.dead("a");
     node.take();
@@ -137,7 +137,7 @@ fn a_member_may_be_restarting_for_two_minutes_after_its_own_leave() {
 }
 
 #[test]
-fn an_update_emits_an_event_unless_a_lone_node_gets_its_address() {
+fn a_member_update_emits_an_event_unless_it_changes_the_address_of_a_node_without_peers() {
     let mut node = cluster(&[]);
     node.serf.member_updated(node.now, &facts_at("me", "g"));
     node.expect(&[]);
@@ -189,7 +189,7 @@ fn failures_during_an_isolation_are_unconfirmed_until_it_ends() {
 }
 
 #[test]
-fn a_pruned_member_passes_no_unconfirmed_failure_to_its_successor() {
+fn a_new_member_does_not_inherit_the_unconfirmed_failure_of_a_pruned_member() {
     let mut node = cluster(&["a"]);
     node.serf.isolation_changed(node.now, true);
     node.dead("a");
@@ -225,7 +225,7 @@ fn failed_and_left_members_are_reaped_after_their_own_timeouts() {
 }
 
 #[test]
-fn a_node_without_a_snapshot_emits_no_records() {
+fn with_snapshots_disabled_a_node_emits_no_snapshot_records() {
     let mut node = TestNode::start(&Memory::default(), |config| config.records = false);
     node.alive("a");
     node.serf.incarnation_raised(&facts_of("a"));

@@ -231,7 +231,7 @@ fn a_direct_ping_is_neither_deduplicated_nor_counted_by_the_clock() {
 }
 
 #[test]
-fn a_clock_that_runs_ahead_of_gossip_is_broadcast_once() {
+fn a_query_clock_far_ahead_of_the_last_gossiped_time_is_broadcast_without_repeats() {
     let direct = |ltime| Query {
         flags: FLAG_NO_BROADCAST,
         ..query_from_a(ltime, PING_QUERY)
@@ -428,7 +428,7 @@ fn a_relayed_copy_may_be_exactly_as_long_as_the_size_limit() {
 }
 
 #[test]
-fn an_address_that_is_not_the_askers_gets_no_more_than_the_query_had() {
+fn a_response_to_an_address_other_than_the_senders_is_limited_to_the_size_of_the_query() {
     let padding = [0; 400];
     let from_elsewhere = Query {
         addr: &[10, 0, 0, b'x'],
@@ -456,7 +456,7 @@ fn an_address_that_is_not_the_askers_gets_no_more_than_the_query_had() {
 }
 
 #[test]
-fn a_name_conflict_is_answered_in_full_at_the_rivals_address() {
+fn a_name_conflict_query_gets_a_full_response_at_the_conflicting_nodes_address() {
     let mut node = cluster(&["a"]).ignoring(&["gossip"]);
     let conflict = Query {
         addr: &[10, 0, 0, b'x'],

@@ -84,7 +84,7 @@ fn each_unanswered_retry_adds_a_relay_and_the_relays_change() {
 }
 
 #[test]
-fn a_silent_member_relays_a_retry_only_if_no_other_can() {
+fn an_unresponsive_member_is_chosen_to_relay_a_retry_only_if_there_is_no_other_relay() {
     for (members, expected) in [
         (&["a", "b", "c"][..], &["c"][..]),
         (&["a", "b"], &["b"]),
@@ -165,7 +165,7 @@ fn an_internal_query_is_retried_under_new_ids_and_then_a_new_lamport_time() {
 }
 
 #[test]
-fn a_report_is_requested_twice_more_from_a_member_that_only_acknowledges() {
+fn a_report_query_is_retried_only_twice_for_a_member_that_acks_without_responding() {
     let mut node = cluster(&["a"]).ignoring(&["gossip", "ack"]);
     let params = QueryParams {
         name: PING_QUERY.to_owned(),

@@ -34,7 +34,7 @@ fn a_query_is_gossiped_handled_locally_and_reports_each_response_once() {
 }
 
 #[test]
-fn only_a_status_that_says_more_than_the_last_one_is_reported() {
+fn a_members_query_status_is_reported_only_if_it_is_new_and_no_final_status_preceded_it() {
     let mut node = cluster(&["a"]);
     let key = start(&mut node, &query_to(&["a"], secs(10)));
     node.take();
@@ -113,7 +113,7 @@ fn the_flags_of_a_query_depend_on_the_expected_response() {
 }
 
 #[test]
-fn a_query_that_is_too_large_too_expensive_or_one_too_many_changes_nothing() {
+fn a_query_over_the_size_filter_cost_or_open_query_limit_is_rejected_without_effect() {
     let mut node = cluster(&["a"]);
     let with_payload = |len| QueryParams {
         payload: vec![0; len],
@@ -198,7 +198,7 @@ fn report_conflict(node: &mut TestNode, name: &str) {
 }
 
 #[test]
-fn a_vote_starts_only_for_a_conflict_over_the_own_name_and_only_once() {
+fn a_name_conflict_vote_starts_only_for_this_nodes_name_and_is_not_started_twice() {
     let mut node = cluster(&["a"]);
     report_conflict(&mut node, "a");
     node.expect(&[]);

@@ -29,7 +29,7 @@ fn push_pulls_within(node: &mut TestNode, millis: u64) -> Vec<(u64, SocketAddr)>
 }
 
 #[test]
-fn a_lasting_gap_is_fetched_from_its_sender_first_and_then_with_backoff() {
+fn a_persistent_event_gap_starts_a_push_pull_with_the_sender_and_then_retries_with_backoff() {
     for sender in 2..6 {
         let mut node = TestNode::new(&[2, 3, 4, 5].map(member));
         reveal_gap(&mut node, sender, 7);
@@ -56,7 +56,7 @@ fn a_gap_that_gossip_closes_causes_no_push_pull() {
 }
 
 #[test]
-fn the_next_gap_is_fetched_one_repair_interval_after_the_last_push_pull() {
+fn a_push_pull_for_a_new_event_gap_waits_one_repair_interval_after_the_previous_one() {
     let mut node = TestNode::new(&[member(2)]);
     reveal_gap(&mut node, 2, 7);
     let first = push_pulls_within(&mut node, 400)[0].0;

@@ -73,7 +73,7 @@ const NO_NAME: &str = "0 joined: the node at that address closed the connection 
 const WRONG_NAME: &str = "0 joined: the node at that address is not named n2";
 
 #[test]
-fn a_join_dials_eight_targets_at_a_time_and_reports_once() {
+fn a_join_dials_eight_targets_at_a_time_and_reports_one_combined_result() {
     let mut node = TestNode::new(&[]);
     node.join(1, &Vec::from_iter((2..11).map(addr)));
     let dials = node.take_dials();
@@ -93,7 +93,7 @@ fn a_join_dials_eight_targets_at_a_time_and_reports_once() {
 }
 
 #[test]
-fn previews_of_all_joins_start_a_quarter_of_a_second_apart() {
+fn read_only_push_pulls_start_250_ms_apart_across_all_joins() {
     let mut node = TestNode::new(&[]);
     begin_join(&mut node, 1, &[2, 3], JoinMode::ReadOnly);
     assert!(names_in(&node.take_dial("preview").plain).is_empty());
@@ -113,7 +113,7 @@ fn previews_of_all_joins_start_a_quarter_of_a_second_apart() {
 }
 
 #[test]
-fn previews_start_again_one_at_a_time_after_joins_were_closed() {
+fn read_only_push_pulls_resume_one_at_a_time_after_joins_are_enabled_again() {
     let mut node = TestNode::new(&[]);
     set_mode(&mut node, JoinMode::ReadOnly);
     assert_eq!(node.lab.shared.next_deadline(), None);
@@ -173,7 +173,7 @@ fn an_unnamed_target_that_ignores_the_ping_gets_the_full_list() {
 }
 
 #[test]
-fn a_target_that_does_not_ack_its_name_is_identified_only_if_that_can_help() {
+fn a_target_that_fails_a_named_ping_is_asked_its_name_only_if_a_seed_or_a_peer_is_missing() {
     type Setup = fn(&mut TestNode);
     let alone: Setup = |_| {};
     let seeking: Setup = |node| node.seek(&member(3));
@@ -230,7 +230,7 @@ fn identifying_node() -> (TestNode, Dial) {
 }
 
 #[test]
-fn a_target_with_another_name_is_joined_only_as_a_known_member_or_a_lone_seed() {
+fn a_target_with_an_unexpected_name_is_joined_only_if_known_or_a_seed_without_live_peers() {
     let at_target = |name| member_at(name, addr(2), &[]);
     let joins = "join 10.0.0.2";
     let table: [(bool, &[Record], &str); 10] = [
@@ -273,7 +273,7 @@ fn a_target_with_another_name_is_joined_only_as_a_known_member_or_a_lone_seed() 
 }
 
 #[test]
-fn a_failed_identification_reports_a_network_error_as_it_is() {
+fn a_stalled_request_for_a_targets_name_is_reported_as_a_stall_and_a_reset_as_a_name_error() {
     for (cause, expected) in [(Cause::Stalled, "0 joined: Stalled"), (Cause::Reset, NO_NAME)] {
         let (mut node, request) = identifying_node();
         node.fail(&request, cause);
@@ -282,7 +282,7 @@ fn a_failed_identification_reports_a_network_error_as_it_is() {
 }
 
 #[test]
-fn a_node_has_come_back_unless_its_seed_lists_it_as_live() {
+fn a_join_counts_as_a_rejoin_unless_the_seed_lists_this_node_as_alive_or_suspect() {
     for (listed_as, comebacks) in [
         (Some(State::Alive), 0),
         (Some(State::Suspect), 0),

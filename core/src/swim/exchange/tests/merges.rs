@@ -133,7 +133,7 @@ fn many_new_members_are_gossiped_unless_the_node_is_only_catching_up() {
 }
 
 #[test]
-fn a_peers_failures_become_suspicions_and_only_dead_members_are_checked() {
+fn members_a_peer_lists_as_suspect_or_dead_are_suspected_and_only_the_dead_are_pinged() {
     let mut node = TestNode::new(&[2, 3, 4].map(member));
     let list = [
         in_state(State::Suspect, member(2)),

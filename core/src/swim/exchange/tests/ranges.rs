@@ -160,7 +160,7 @@ fn nodes_that_differ_exchange_only_the_differences_and_then_agree() {
 }
 
 #[test]
-fn the_own_entry_is_sent_again_only_after_a_refutation() {
+fn a_node_resends_its_own_record_in_a_push_pull_only_after_a_refutation() {
     for (listed_as, is_sent_again) in [(State::Alive, false), (State::Dead, true)] {
         let (mut node, mut peer) = two_nodes();
         if listed_as == State::Alive {
@@ -183,7 +183,7 @@ fn the_own_entry_is_sent_again_only_after_a_refutation() {
 }
 
 #[test]
-fn events_below_the_receivers_floor_are_neither_compared_nor_sent() {
+fn events_below_the_receivers_minimum_lamport_time_are_neither_compared_nor_sent() {
     let (mut node, mut peer) = two_nodes();
     node.lab.event_floor = 5;
     node.lab.user_state = state_with_events(&[3, 5, 6]);
@@ -237,7 +237,7 @@ fn with_status_times(state: &[u8], hosts: impl Iterator<Item = u8>) -> Vec<u8> {
 }
 
 #[test]
-fn a_matching_digest_does_not_suggest_that_the_peer_lists_the_dead() {
+fn a_peers_member_list_rebuilt_from_matching_digests_excludes_dead_members() {
     let (mut node, mut peer) = two_nodes();
     for host in 50..54 {
         node.add_member(&in_state(State::Dead, member(host)));
@@ -255,7 +255,7 @@ fn a_matching_digest_does_not_suggest_that_the_peer_lists_the_dead() {
 }
 
 #[test]
-fn a_preview_with_digests_announces_nothing_and_reads_no_events() {
+fn a_read_only_push_pull_with_digests_sends_no_members_and_receives_no_events() {
     let (mut node, mut peer) = two_nodes();
     node.add_member(&member(60));
     peer.lab.user_state = state_with_events(&[5]);

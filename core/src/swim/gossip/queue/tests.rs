@@ -47,7 +47,7 @@ fn rewrite_replaces_the_older_message_even_with_a_stale_handle() {
 }
 
 #[test]
-fn a_detached_message_is_never_replaced() {
+fn a_message_detached_from_its_subject_is_not_replaced_by_newer_messages_about_it() {
     let mut queue = GossipQueue::default();
     queue.detach(Subject::Node("x"));
     queue.push(node("x"), b"old".to_vec(), None);

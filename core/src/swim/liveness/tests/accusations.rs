@@ -22,7 +22,7 @@ fn a_member_is_suspected_even_if_this_node_has_a_higher_incarnation() {
 }
 
 #[test]
-fn a_refutation_is_not_repeated_after_a_leave_or_withdrawal_or_in_serf_mode() {
+fn a_refutation_is_not_resent_after_a_leave_with_failure_detection_paused_or_in_serf_mode() {
     type Change = fn(&mut Swim, &mut Lab);
     let table: [(Change, _); 4] = [
         (|_, _| {}, 1),
@@ -126,7 +126,7 @@ fn suspect_messages_from_the_own_site_are_gossiped_once_even_when_fully_confirme
 }
 
 #[test]
-fn silence_does_not_delay_a_failure_if_the_suspect_and_another_host_refuse_connections() {
+fn lack_of_inbound_traffic_delays_no_failure_if_suspect_and_another_host_refuse_connections() {
     for (refusing, verdict) in [
         (&["b", "c"][..], State::Dead),
         (&["b"], State::Suspect),
@@ -152,7 +152,7 @@ fn silence_does_not_delay_a_failure_if_the_suspect_and_another_host_refuse_conne
 }
 
 #[test]
-fn nacks_during_a_probe_with_a_refused_connection_count_as_witnesses() {
+fn peers_that_nack_a_probe_with_a_refused_connection_are_recorded_in_the_suspicion() {
     let (mut swim, mut lab) = among(&["b", "c"]);
     let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T));
     liveness.suspect(cx, "b", 1, "me");
@@ -165,7 +165,7 @@ fn nacks_during_a_probe_with_a_refused_connection_count_as_witnesses() {
 }
 
 #[test]
-fn a_withdrawn_node_does_not_count_dead_messages_about_itself() {
+fn a_node_with_failure_detection_paused_does_not_count_dead_messages_about_itself() {
     for (is_withdrawn, counted) in [(false, 3), (true, 0)] {
         let (mut swim, mut lab) = among(&["b"]);
         let liveness = &mut swim.detector.liveness;

@@ -117,7 +117,7 @@ fn inside(host: u8) -> Vec<u8> {
 }
 
 #[test]
-fn a_member_that_keeps_its_site_local_address_moves_without_a_check() {
+fn a_members_new_address_is_accepted_unverified_if_its_site_local_address_is_unchanged() {
     // Whether "b" has left, its new address and incarnation; then the expected number of updates and recorded
     // moves.
     for (has_left, host, incarnation, updates, moves) in
@@ -212,7 +212,7 @@ fn a_member_that_advertises_the_wildcard_address_is_reported() {
 }
 
 #[test]
-fn a_reached_flag_is_ignored_while_the_returned_member_is_suspected() {
+fn an_alive_message_with_the_reached_flag_does_not_confirm_a_suspected_members_return() {
     let (mut swim, mut lab) = among(&["b"]);
     lab.requires_ack = true;
     let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T));

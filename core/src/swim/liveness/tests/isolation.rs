@@ -31,7 +31,7 @@ fn take(step: Step, liveness: &mut Liveness, cx: &mut Context<'_>) {
 }
 
 #[test]
-fn a_withdrawal_and_a_partition_that_overlap_are_reported_as_one_isolation() {
+fn a_failure_detection_pause_that_overlaps_a_partition_is_reported_as_one_isolation() {
     use Step::{Heal, Partition, Rejoin, Withdraw};
     for steps in [
         [Withdraw, Partition, Heal, Rejoin],
@@ -59,7 +59,7 @@ fn failed_members_are_pinged_only_once_after_a_partition() {
 }
 
 #[test]
-fn a_node_in_silence_pings_the_last_sender_unless_it_is_dead() {
+fn a_node_that_receives_no_traffic_pings_the_last_sender_unless_that_member_is_dead() {
     for (last, pinged) in [(3, &[addr(3)][..]), (4, &[addr(4)]), (5, &[])] {
         let (mut swim, mut lab) = among(&["b", "c", "d", "e"]);
         let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T));

@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_new_lease_on_the_same_interface_replaces_the_first_choice() {
+    fn only_a_new_lease_on_the_same_interface_replaces_the_preferred_address() {
         #[rustfmt::skip]
         let table = [
             ("100 e=10.0.0.2", "10.0.0.2 10.0.0.2"),

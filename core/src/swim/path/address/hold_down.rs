@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hold_down_on_new_evidence_starts_at_the_initial_length() {
+    fn a_hold_down_after_a_different_check_result_starts_at_the_initial_length() {
         let (mut holds, addr) = (HoldDowns::default(), SocketAddr::from(([10, 0, 0, 1], 7946)));
         let at = |secs| Time::ZERO + Duration::from_secs(secs);
         holds.renew(at(0), addr, Evidence::None);
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_without_evidence_gets_one_try_until_its_hold_down_is_forgotten() {
+    fn an_unverified_address_is_not_retried_until_its_hold_down_record_expires() {
         let mut holds = HoldDowns::default();
         let addr = SocketAddr::from(([10, 0, 0, 1], 7946));
         let other = SocketAddr::from(([10, 0, 0, 2], 7946));
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn hold_downs_quadruple_on_the_same_evidence_and_yield_to_other_evidence() {
+    fn a_hold_down_quadruples_on_the_same_check_result_and_is_lifted_by_a_different_one() {
         let (mut holds, addr) = (HoldDowns::default(), SocketAddr::from(([10, 0, 0, 1], 7946)));
         let at = |secs| Time::ZERO + Duration::from_secs(secs);
         let mut taken = Vec::new();

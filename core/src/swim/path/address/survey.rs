@@ -136,7 +136,7 @@ mod tests {
     use crate::time::Time;
 
     #[test]
-    fn a_list_is_from_another_cluster_only_if_it_names_no_known_member() {
+    fn a_member_list_is_from_another_cluster_only_if_it_names_no_known_member() {
         let (mut swim, mut lab) = start(1);
         let liveness = &mut swim.detector.liveness;
         liveness.handle_alive(&mut lab.at(Time::ZERO), &alive("live", 2, 1));

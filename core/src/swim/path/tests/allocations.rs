@@ -94,7 +94,7 @@ impl Guest {
 }
 
 #[test]
-fn a_guest_answers_two_challenges_in_a_row_at_once_and_then_waits() {
+fn a_guest_answers_two_consecutive_cookie_challenges_at_once_and_delays_the_third() {
     let mut guest = Guest::new();
     for (answer, retries_at_once, is_unanswered) in [
         (CHALLENGE, true, false),
@@ -113,7 +113,7 @@ fn a_guest_answers_two_challenges_in_a_row_at_once_and_then_waits() {
 }
 
 #[test]
-fn late_answers_lengthen_the_retry_interval_until_the_open_port_is_confirmed_in_time() {
+fn late_gateway_answers_lengthen_the_retry_interval_until_a_timely_one_confirms_the_port() {
     let mut guest = Guest::new();
     for (age, is_unanswered, backoff) in [
         (8, true, 1),
@@ -138,7 +138,7 @@ fn late_answers_lengthen_the_retry_interval_until_the_open_port_is_confirmed_in_
 }
 
 #[test]
-fn a_port_is_open_only_after_a_recent_check_of_it_has_returned() {
+fn an_allocated_port_counts_as_open_only_after_a_recent_port_check_has_come_back_through_it() {
     let mut guest = Guest::new();
     guest.refresh();
     guest.return_port_check(0);
@@ -252,7 +252,7 @@ fn a_failed_tcp_check_reaches_the_gateway_and_another_guests_check_opens_no_port
 }
 
 #[test]
-fn only_a_regular_refresh_through_a_tunnel_is_copied_to_udp() {
+fn only_a_periodic_refresh_through_the_tunnel_is_also_sent_over_udp() {
     let mut guest = Guest::with_open_port();
     guest.allocation.note_tunnel(true);
     assert_eq!(guest.refresh(), "ping");
@@ -280,7 +280,7 @@ fn only_a_regular_refresh_through_a_tunnel_is_copied_to_udp() {
 }
 
 #[test]
-fn an_acked_ping_stops_further_pings_until_an_answer_or_a_broken_tunnel() {
+fn after_an_ack_a_guest_stops_pinging_its_gateway_until_a_refresh_reply_or_a_tunnel_failure() {
     let mut guest = Guest::with_open_port();
     guest.refresh();
     guest.allocation.note_ack();

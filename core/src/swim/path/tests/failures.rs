@@ -64,7 +64,7 @@ fn on_fallback() -> Network {
 }
 
 #[test]
-fn pings_or_acks_alone_keep_a_healthy_node_quiet() {
+fn inbound_pings_or_acks_alone_confirm_the_address_so_no_connectivity_check_runs() {
     let mut net = running(TWO_ADDRESSES, &[member(2)]);
     net.expect(30, &[]);
     net.peer("n2").sends_pings = false;
@@ -77,7 +77,7 @@ fn pings_or_acks_alone_keep_a_healthy_node_quiet() {
 }
 
 #[test]
-fn a_partition_changes_no_address_and_slows_down_the_reading_of_lists() {
+fn a_partition_changes_no_address_and_backs_off_member_list_requests() {
     let mut net = running(TWO_ADDRESSES, &[member(2)]);
     net.peer("n2").is_up = false;
     net.expect(40, &["4 7.33 10.67 14 24 34: read list"]);
@@ -86,7 +86,7 @@ fn a_partition_changes_no_address_and_slows_down_the_reading_of_lists() {
 }
 
 #[test]
-fn a_node_that_members_list_as_alive_keeps_its_address_without_any_packet() {
+fn a_node_that_members_list_as_alive_keeps_its_address_even_if_it_receives_no_packets() {
     let mut net = running(TWO_ADDRESSES, &[member(2)]);
     net.block("10.0.0.1");
     net.listed_as = Some(State::Alive);
@@ -101,7 +101,7 @@ fn a_node_that_members_list_as_alive_keeps_its_address_without_any_packet() {
 }
 
 #[test]
-fn a_blocked_node_without_another_address_withdraws_until_a_ping_arrives() {
+fn a_blocked_node_without_another_address_reports_itself_unreachable_until_traffic_returns() {
     let mut net = running(ONE_ADDRESS, &[member(2)]);
     net.block("10.0.0.1");
     net.expect(
@@ -155,7 +155,7 @@ fn each_incoming_push_pull_gives_a_blocked_address_another_try() {
 }
 
 #[test]
-fn a_blocked_node_moves_to_a_fallback_and_returns_after_two_passed_tests() {
+fn a_blocked_node_moves_to_a_fallback_address_and_returns_after_two_successful_checks() {
     let mut net = running(TWO_ADDRESSES, &[member(2)]);
     net.block("10.0.0.1");
     net.expect(
@@ -215,7 +215,7 @@ fn a_node_takes_the_same_fallback_again_only_after_its_hold_down() {
 }
 
 #[test]
-fn a_change_of_the_addresses_retests_the_first_choice_at_once() {
+fn a_local_address_change_rechecks_the_preferred_address_at_once() {
     let mut net = on_fallback();
     net.skip(30);
     net.unblock();
@@ -231,7 +231,7 @@ fn a_change_of_the_addresses_retests_the_first_choice_at_once() {
 }
 
 #[test]
-fn a_retest_needs_a_member_of_the_same_address_family() {
+fn rechecking_the_preferred_address_needs_a_live_member_of_the_same_address_family() {
     let mut net = on_fallback();
     net.node.set_state("n2", State::Suspect);
     net.node
@@ -251,7 +251,7 @@ fn a_retest_needs_a_member_of_the_same_address_family() {
 }
 
 #[test]
-fn a_retest_asks_gateways_only_if_the_node_may_use_them() {
+fn rechecking_the_preferred_address_uses_dial_backs_only_if_gateways_are_allowed() {
     let mut net = running_with_gateway(TWO_ADDRESSES);
     net.block("10.0.0.1");
     net.expect(
@@ -306,7 +306,7 @@ fn a_new_lease_replaces_the_address_without_the_grace_period() {
 }
 
 #[test]
-fn a_new_lease_is_taken_by_its_route_if_no_echo_arrives() {
+fn a_new_dhcp_lease_that_gets_no_echo_is_announced_if_it_is_the_route_source() {
     let mut net = running(ONE_ADDRESS, &[member(2)]);
     net.peer("n2").blocked.push(ip("10.0.0.7"));
     net.set_addresses("eth0=10.0.0.7");
@@ -333,7 +333,7 @@ fn a_new_lease_is_taken_by_its_route_if_no_echo_arrives() {
 }
 
 #[test]
-fn only_a_route_that_appears_soon_after_an_address_counts_as_a_change() {
+fn a_new_route_counts_as_a_network_change_only_soon_after_a_new_address() {
     let mut net = running(ONE_ADDRESS, &[member(2)]);
     net.set_addresses("eth0=10.0.0.1 eth1=10.1.0.1");
     net.skip(1);
@@ -375,7 +375,7 @@ fn another_interface_takes_over_ten_seconds_after_the_address_has_vanished() {
 }
 
 #[test]
-fn a_node_whose_address_vanishes_withdraws_until_it_is_back() {
+fn a_node_whose_only_address_vanishes_reports_itself_unreachable_until_it_is_back() {
     let mut net = running(ONE_ADDRESS, &[member(2)]);
     net.set_addresses("");
     net.expect(
@@ -407,7 +407,7 @@ fn a_dropped_vpn_does_not_move_gossip_to_a_public_address() {
 }
 
 #[test]
-fn a_node_with_only_guests_as_members_changes_its_address_without_a_test() {
+fn a_node_whose_only_peers_are_guests_changes_its_address_without_a_connectivity_check() {
     let mut net = running(TWO_ADDRESSES, &[member(2)]);
     net.node.set_state("n2", State::Dead);
     net.node.add_member(&guest("laptop", 7, 100));
@@ -440,7 +440,7 @@ fn a_node_without_live_members_is_not_reported_as_unreachable() {
 }
 
 #[test]
-fn the_route_to_a_caller_selects_the_address_of_a_node_whose_members_are_down() {
+fn a_node_whose_peers_are_down_announces_the_source_address_of_the_route_to_an_inbound_peer() {
     let refresh = GuestMessage::Visit(Visit {
         node: "laptop",
         ..Visit::default()
@@ -468,7 +468,7 @@ fn the_route_to_a_caller_selects_the_address_of_a_node_whose_members_are_down() 
 }
 
 #[test]
-fn packets_to_the_site_local_address_do_not_prove_a_vanished_one() {
+fn packets_to_the_site_local_address_do_not_confirm_a_vanished_announced_address() {
     let own = member_at("me", addr(1), &[(INSIDE, "10.1.0.1:7946/dc")]);
     let mut net = Network::around(&own, &[member(2)]);
     net.set_addresses(TWO_ADDRESSES);
@@ -483,7 +483,7 @@ fn packets_to_the_site_local_address_do_not_prove_a_vanished_one() {
 }
 
 #[test]
-fn the_list_of_another_cluster_says_nothing_against_the_address() {
+fn a_member_list_from_another_cluster_does_not_count_as_a_reachability_failure() {
     let mut net = running(TWO_ADDRESSES, &[member(2)]);
     net.node.add_member(&in_state(State::Left, member(9)));
     net.block("10.0.0.1");
@@ -494,7 +494,7 @@ fn the_list_of_another_cluster_says_nothing_against_the_address() {
 }
 
 #[test]
-fn an_empty_list_counts_against_an_unproven_address_only_beside_a_public_route() {
+fn an_empty_member_list_fails_an_unconfirmed_address_only_if_the_route_source_is_public() {
     let last_host = |addresses| {
         let mut net = Network::new(&[member(2)]);
         net.block("10.0.0.1");
@@ -528,7 +528,7 @@ fn an_empty_list_counts_against_an_unproven_address_only_beside_a_public_route()
 }
 
 #[test]
-fn a_suspend_restarts_the_count_of_failed_lists() {
+fn a_system_suspend_resets_the_count_of_member_lists_that_show_this_node_as_unreachable() {
     let mut net = running(TWO_ADDRESSES, &[member(2)]);
     net.block("10.0.0.1");
     net.skip(8);
@@ -539,7 +539,7 @@ fn a_suspend_restarts_the_count_of_failed_lists() {
 }
 
 #[test]
-fn a_suspend_cancels_a_running_test_and_brings_the_next_one_forward() {
+fn a_system_suspend_cancels_a_running_connectivity_check_and_brings_the_next_one_forward() {
     let mut net = guest_behind_nat();
     net.skip(68);
     net.expect(14, &["5: dial-back 10.0.0.1"]);
@@ -548,7 +548,7 @@ fn a_suspend_cancels_a_running_test_and_brings_the_next_one_forward() {
 }
 
 #[test]
-fn a_running_node_behind_a_new_firewall_becomes_a_guest_and_returns() {
+fn a_node_behind_a_new_firewall_becomes_a_guest_and_goes_direct_again_once_unblocked() {
     let mut net = running_with_gateway(ONE_ADDRESS);
     net.block("10.0.0.1");
     net.expect(
@@ -601,7 +601,7 @@ fn a_blocked_node_is_unreachable_while_its_gateway_gives_no_port() {
 }
 
 #[test]
-fn a_ping_ends_the_wait_for_a_port() {
+fn an_inbound_ping_ends_the_wait_for_a_gateway_port() {
     let mut net = running_with_gateway(ONE_ADDRESS);
     net.peer("g3").service = Service::Refuses;
     net.block("10.0.0.1");
@@ -619,7 +619,7 @@ fn a_guest_retests_its_own_address_with_backoff() {
 }
 
 #[test]
-fn a_node_that_fails_repeatedly_no_longer_trusts_acks_or_a_gateway_that_reaches_it() {
+fn a_node_declared_dead_repeatedly_becomes_a_guest_despite_acks_and_a_successful_dial_back() {
     let mut net = running_with_gateway(ONE_ADDRESS);
     net.peer("n2").firewalled.push(ip("10.0.0.1"));
     net.node.receive_dead("me", "n2");
@@ -642,7 +642,7 @@ fn a_node_that_fails_repeatedly_no_longer_trusts_acks_or_a_gateway_that_reaches_
 }
 
 #[test]
-fn a_guest_whose_only_gateway_is_down_withdraws_until_it_answers() {
+fn a_guest_whose_only_gateway_is_down_reports_itself_unreachable_until_the_gateway_answers() {
     let mut net = configured_guest(&[member(2), gateway(3)]);
     net.peer("g3").is_up = false;
     net.peer("g3").record.state = State::Dead;
@@ -665,7 +665,7 @@ fn a_guest_whose_only_gateway_is_down_withdraws_until_it_answers() {
 }
 
 #[test]
-fn a_guest_that_members_list_as_failed_withdraws_at_the_second_list() {
+fn a_guest_reports_its_gateway_down_after_two_member_lists_show_the_guest_as_dead() {
     let mut net = configured_guest(&[member(2), gateway(3)]);
     net.peer("g3").is_up = false;
     net.listed_as = Some(State::Dead);
@@ -698,7 +698,7 @@ fn a_guest_keeps_its_port_if_the_gateway_is_back_soon() {
 }
 
 #[test]
-fn a_guest_leaves_a_gateway_that_members_cannot_reach_but_not_back_and_forth() {
+fn a_guest_fails_over_from_a_gateway_that_members_cannot_reach_but_does_not_switch_back() {
     let mut net = configured_guest(&[member(2), gateway(3), gateway(4)]);
     net.block("10.0.0.3");
     net.expect(
@@ -723,7 +723,7 @@ fn a_guest_leaves_a_gateway_that_members_cannot_reach_but_not_back_and_forth() {
 }
 
 #[test]
-fn a_guest_of_an_isolated_gateway_withdraws_and_retries_after_a_hold_down() {
+fn a_guest_reports_an_isolated_gateway_and_retries_it_after_a_hold_down() {
     let mut net = configured_guest(&[member(2), gateway(3)]);
     net.peer("n2").blocked.push(ip("10.0.0.3"));
     net.listed_as = Some(State::Suspect);
@@ -774,13 +774,13 @@ fn a_guest_does_not_retry_a_gateway_that_members_list_as_failed() {
 }
 
 #[test]
-fn a_guest_with_only_its_gateway_and_other_guests_reads_no_lists() {
+fn a_guest_with_only_its_gateway_and_other_guests_requests_no_member_lists() {
     let mut net = configured_guest(&[gateway(3), guest("laptop", 3, 100)]);
     net.expect(40, &[]);
 }
 
 #[test]
-fn a_guest_in_another_network_keeps_its_port_and_updates_its_tag() {
+fn a_guest_that_moves_to_another_network_keeps_its_port_and_updates_its_local_address_tag() {
     let mut net = configured_guest(&[member(2), gateway(3)]);
     net.set_addresses("wlan0=192.168.0.5*");
     net.traces_gateways = true;
@@ -837,7 +837,7 @@ fn a_ping_in_the_nodes_own_name_does_not_confirm_the_address() {
 }
 
 #[test]
-fn one_suspicion_is_enough_for_a_move_soon_after_the_addresses_have_changed() {
+fn one_suspicion_soon_after_a_local_address_change_makes_a_node_switch_its_address() {
     for listed_as in [State::Suspect, State::Alive] {
         let mut net = running(ONE_ADDRESS, &[member(2)]);
         net.set_addresses(TWO_ADDRESSES);
@@ -850,7 +850,7 @@ fn one_suspicion_is_enough_for_a_move_soon_after_the_addresses_have_changed() {
 }
 
 #[test]
-fn a_change_of_the_addresses_or_a_packet_ends_the_backoff_between_lists() {
+fn a_local_address_change_or_an_inbound_packet_resets_the_backoff_of_member_list_requests() {
     let mut net = running(ONE_ADDRESS, &[member(2)]);
     net.peer("n2").is_up = false;
     net.skip(15);
@@ -890,7 +890,7 @@ fn a_dial_back_that_a_suspend_has_interrupted_does_not_count() {
 }
 
 #[test]
-fn a_gateway_with_several_addresses_takes_no_ping_of_a_guest_as_proof() {
+fn pings_from_its_guests_do_not_confirm_the_address_of_a_gateway_with_several_addresses() {
     let gateway_that_only_its_guest_reaches = |addresses| {
         let mut net = running(addresses, &[member(2), guest("laptop", 1, 7950)]);
         net.node.swim.address_mut().note_gateway_role();
@@ -912,7 +912,7 @@ fn a_gateway_with_several_addresses_takes_no_ping_of_a_guest_as_proof() {
 }
 
 #[test]
-fn only_its_own_failures_in_member_lists_make_a_node_distrust_acks() {
+fn acks_stop_confirming_the_address_only_if_member_lists_repeatedly_show_this_node_as_dead() {
     let behind_firewall = |listed_as| {
         let dead = Record {
             incarnation: 50,
@@ -972,7 +972,7 @@ fn a_gateways_port_is_preferred_to_a_new_address_that_only_gets_echoes() {
 }
 
 #[test]
-fn a_guest_that_members_list_as_alive_without_reaching_it_reads_lists_less_often_after_30_seconds() {
+fn an_unreachable_guest_that_is_listed_as_alive_requests_member_lists_less_often_after_30s() {
     let mut net = configured_guest(&[member(2), gateway(3)]);
     net.peer("n2").blocked.push(ip("10.0.0.3"));
     net.expect(
@@ -985,7 +985,7 @@ fn a_guest_that_members_list_as_alive_without_reaching_it_reads_lists_less_often
 }
 
 #[test]
-fn a_guest_believes_its_gateways_list_only_when_no_witness_answers() {
+fn a_guest_trusts_the_member_list_of_its_gateway_only_when_no_other_member_answers() {
     let mut net = configured_guest(&[member(2), gateway(3)]);
     net.peer("n2").is_up = false;
     net.node.set_state("n2", State::Dead);
@@ -1031,7 +1031,7 @@ fn moved_while_alone() -> Network {
 }
 
 #[test]
-fn an_untested_fallback_that_members_reach_is_kept_although_a_gateway_does_not() {
+fn an_unchecked_fallback_address_is_kept_if_members_reach_it_although_a_gateway_does_not() {
     let mut net = moved_while_alone();
     net.peer("g3").blocked.push(ip("10.1.0.1"));
     net.expect(2, &[]);
@@ -1040,7 +1040,7 @@ fn an_untested_fallback_that_members_reach_is_kept_although_a_gateway_does_not()
 }
 
 #[test]
-fn an_untested_fallback_that_nobody_reaches_is_replaced_by_a_gateways_port() {
+fn an_unchecked_fallback_address_that_nobody_reaches_is_replaced_by_a_gateway_port() {
     let mut net = moved_while_alone();
     net.block("10.1.0.1");
     net.expect(
@@ -1070,14 +1070,14 @@ fn a_node_checks_the_address_at_which_a_peer_lists_it_as_failed() {
 }
 
 #[test]
-fn a_guest_does_not_give_up_its_port_for_echoes_while_no_gateway_is_listed_as_alive() {
+fn a_guest_does_not_check_its_own_address_while_no_gateway_is_listed_as_alive() {
     let mut net = guest_behind_nat();
     net.node.set_state("g3", State::Suspect);
     net.expect(40, &[]);
 }
 
 #[test]
-fn a_node_with_a_fixed_address_records_no_confirmation() {
+fn a_node_with_a_fixed_address_does_not_record_acks_as_address_confirmations() {
     let mut node = TestNode::new(&[member(2)]);
     node.lab.shared.timers.set(node.now, Timer::Probe);
     node.wait_ms(1);
@@ -1089,7 +1089,7 @@ fn a_node_with_a_fixed_address_records_no_confirmation() {
 }
 
 #[test]
-fn a_caller_does_not_move_a_node_that_is_blocked_or_has_a_member_to_test_with() {
+fn an_inbound_refresh_does_not_change_the_route_target_if_the_node_is_blocked_or_has_a_peer() {
     let refresh = GuestMessage::Visit(Visit {
         node: "laptop",
         ..Visit::default()
@@ -1118,7 +1118,7 @@ fn a_guest_does_not_fail_over_to_a_spare_that_members_do_not_list_as_alive() {
 }
 
 #[test]
-fn a_node_returns_to_its_first_choice_while_no_packet_reaches_its_fallback() {
+fn a_node_returns_to_its_preferred_address_while_no_packet_reaches_its_fallback() {
     let mut net = on_fallback();
     net.peer("n2").blocked.push(ip("10.1.0.1"));
     net.skip(10);
@@ -1127,7 +1127,7 @@ fn a_node_returns_to_its_first_choice_while_no_packet_reaches_its_fallback() {
 }
 
 #[test]
-fn a_node_without_live_members_prefers_the_result_of_a_running_test_to_the_route() {
+fn a_node_without_live_members_awaits_a_running_check_before_it_picks_the_route_source() {
     let mut net = running("eth0=10.0.0.1* eth1=10.1.0.1 eth2=10.2.0.1", &[member(2)]);
     net.node.set_state("n2", State::Dead);
     net.block("10.1.0.1");
@@ -1140,7 +1140,7 @@ fn a_node_without_live_members_prefers_the_result_of_a_running_test_to_the_route
 }
 
 #[test]
-fn a_suspend_counts_towards_the_ten_seconds_for_which_an_address_must_be_missing() {
+fn time_in_system_suspend_counts_towards_the_ten_second_grace_period_of_a_vanished_address() {
     let mut net = running(TWO_ADDRESSES, &[member(2)]);
     net.set_addresses("eth1=10.1.0.1*");
     net.suspend(Duration::from_secs(60));
@@ -1148,7 +1148,7 @@ fn a_suspend_counts_towards_the_ten_seconds_for_which_an_address_must_be_missing
 }
 
 #[test]
-fn a_new_lease_is_announced_without_an_echo_before_the_node_withdraws() {
+fn a_new_dhcp_lease_is_announced_without_an_echo_before_the_node_reports_itself_unreachable() {
     let mut net = running(ONE_ADDRESS, &[member(2)]);
     net.node.set_state("n2", State::Suspect);
     net.peer("n2").blocked.push(ip("10.0.0.7"));
@@ -1157,7 +1157,7 @@ fn a_new_lease_is_announced_without_an_echo_before_the_node_withdraws() {
 }
 
 #[test]
-fn an_unreachable_node_tests_its_addresses_with_a_former_member_but_not_with_a_stranger() {
+fn an_unreachable_node_runs_checks_only_with_a_peer_whose_member_list_names_a_known_member() {
     let mut net = running(TWO_ADDRESSES, &[member(2)]);
     net.node.add_member(&in_state(State::Left, member(9)));
     net.peer("n2").own_list = Some(vec![member(8)]);
@@ -1168,7 +1168,7 @@ fn an_unreachable_node_tests_its_addresses_with_a_former_member_but_not_with_a_s
 }
 
 #[test]
-fn two_lists_at_the_same_time_count_as_one_accusation() {
+fn two_simultaneous_member_lists_that_omit_this_node_count_as_one_accusation() {
     let mut net = running(ONE_ADDRESS, &[member(2)]);
     net.block("10.0.0.1");
     net.peer("n2").own_list = Some(vec![member(2)]);
@@ -1190,7 +1190,7 @@ fn a_suspicion_that_a_join_has_refuted_needs_no_further_push_pull() {
 }
 
 #[test]
-fn a_node_beside_a_public_route_keeps_an_unproven_address_at_which_it_is_listed_as_alive() {
+fn an_unconfirmed_private_address_listed_as_alive_is_kept_despite_a_public_route() {
     let mut net = Network::new(&[member(2)]);
     net.block("10.0.0.1");
     net.set_addresses("vpn0=10.0.0.1 eth0=8.8.8.8*");
@@ -1248,7 +1248,7 @@ fn stop_n2(net: &mut Network) {
 }
 
 #[test]
-fn a_flapping_node_without_a_port_retries_its_address_only_after_the_hold_down() {
+fn a_flapping_node_without_a_gateway_port_retries_its_address_only_after_the_hold_down() {
     let mut net = flapping(ONE_ADDRESS);
     net.peer("g3").service = Service::Refuses;
     net.expect_within(20, "[NoPort]");
@@ -1258,7 +1258,7 @@ fn a_flapping_node_without_a_port_retries_its_address_only_after_the_hold_down()
 }
 
 #[test]
-fn an_unreachable_flapping_node_keeps_testing_when_only_a_gateway_is_left() {
+fn an_unreachable_flapping_node_keeps_requesting_dial_backs_when_only_a_gateway_is_left() {
     let mut net = flapping(ONE_ADDRESS);
     net.peer("g3").service = Service::Refuses;
     net.expect_within(20, "[NoPort]");
@@ -1268,7 +1268,7 @@ fn an_unreachable_flapping_node_keeps_testing_when_only_a_gateway_is_left() {
 }
 
 #[test]
-fn a_flapping_node_stays_a_guest_for_the_hold_down_whatever_its_other_addresses_do() {
+fn a_flapping_node_stays_a_guest_for_the_hold_down_even_if_it_has_a_second_address() {
     let mut net = flapping(TWO_ADDRESSES);
     net.for_all_peers(|peer| peer.blocked.push(ip("10.1.0.1")));
     net.expect_within(17, "announces g3");
@@ -1295,7 +1295,7 @@ fn a_flapping_node_keeps_its_address_while_a_gateway_lists_it_as_alive() {
 }
 
 #[test]
-fn a_silent_gateway_is_no_accusation_against_its_guest() {
+fn an_unresponsive_gateway_does_not_raise_the_accusation_count_of_its_guest() {
     let mut net = configured_guest(&[member(2), gateway(3)]);
     net.peer("g3").is_up = false;
     net.expect(12, &["4 7.33 10.67: read list"]);
@@ -1303,7 +1303,7 @@ fn a_silent_gateway_is_no_accusation_against_its_guest() {
 }
 
 #[test]
-fn a_guest_withdraws_after_ten_seconds_of_lists_without_its_gateway_even_during_a_test() {
+fn a_guest_reports_its_gateway_down_after_ten_seconds_even_during_a_connectivity_check() {
     let mut net = guest_behind_nat();
     net.peer("n2").blocked.push(ip("10.0.0.1"));
     net.peer("g3").is_up = false;
@@ -1327,7 +1327,7 @@ fn a_guest_waits_for_another_gateway_before_it_takes_an_address_that_only_gets_e
 }
 
 #[test]
-fn a_guest_does_not_retry_a_silent_gateway_because_another_one_runs_on_its_host() {
+fn another_live_gateway_on_the_same_host_does_not_make_a_guest_retry_its_unresponsive_one() {
     let same_host = member_at("same host", socket("10.0.0.3:7947"), &[(GATEWAY, "1")]);
     let mut net = configured_guest(&[member(2), gateway(3), same_host]);
     net.peer("g3").is_up = false;
@@ -1336,7 +1336,7 @@ fn a_guest_does_not_retry_a_silent_gateway_because_another_one_runs_on_its_host(
 }
 
 #[test]
-fn a_guest_does_not_fail_over_on_the_lists_of_its_own_gateway() {
+fn member_lists_from_its_own_gateway_do_not_make_a_guest_fail_over() {
     let mut net = configured_guest(&[member(2), gateway(3), gateway(4)]);
     stop_n2(&mut net);
     net.node.set_state("g4", State::Dead);
@@ -1345,7 +1345,7 @@ fn a_guest_does_not_fail_over_on_the_lists_of_its_own_gateway() {
 }
 
 #[test]
-fn one_suspicion_after_a_change_of_the_local_addresses_does_not_count_against_a_port() {
+fn one_suspicion_after_a_local_address_change_does_not_make_a_guest_check_its_own_addresses() {
     let mut net = guest_behind_nat();
     net.firewall("10.1.0.1");
     net.set_addresses(TWO_ADDRESSES);
@@ -1367,14 +1367,14 @@ fn guest_with_address_off_the_route() -> Network {
 }
 
 #[test]
-fn one_suspicion_does_not_count_against_a_port_because_the_local_address_is_off_the_route() {
+fn one_suspicion_does_not_make_a_guest_with_an_off_route_address_check_its_own_addresses() {
     let mut net = guest_with_address_off_the_route();
     net.listed_as = Some(State::Suspect);
     net.expect_no(12, "echo");
 }
 
 #[test]
-fn pings_prove_a_port_although_the_local_address_is_off_the_route() {
+fn inbound_pings_confirm_a_gateway_port_even_if_the_local_address_is_off_the_route() {
     let mut net = guest_with_address_off_the_route();
     for _ in 0..8 {
         net.receive_ping(2);
@@ -1383,7 +1383,7 @@ fn pings_prove_a_port_although_the_local_address_is_off_the_route() {
 }
 
 #[test]
-fn a_new_public_lease_does_not_make_a_guest_doubt_its_port() {
+fn a_new_public_dhcp_lease_triggers_no_connectivity_check_on_a_guest() {
     let own = member_at("me", socket("8.8.8.8:7946"), &[]);
     let mut net = Network::around(&own, &[member(2), gateway(3)]);
     let set_encrypted = |net: &mut Network, addresses| {
@@ -1399,7 +1399,7 @@ fn a_new_public_lease_does_not_make_a_guest_doubt_its_port() {
 }
 
 #[test]
-fn an_unreachable_guest_searches_at_the_full_rate_after_its_addresses_have_changed() {
+fn a_local_address_change_resets_the_member_list_backoff_of_an_unreachable_guest() {
     let mut net = configured_guest(&[member(2), gateway(3)]);
     net.peer("n2").blocked.push(ip("10.0.0.3"));
     net.peer("n2").own_list = Some(vec![member(2)]);
@@ -1409,7 +1409,7 @@ fn an_unreachable_guest_searches_at_the_full_rate_after_its_addresses_have_chang
 }
 
 #[test]
-fn a_guest_that_still_hears_its_gateway_does_not_ask_five_members_at_a_time() {
+fn a_guest_that_still_hears_its_gateway_does_not_request_five_member_lists_at_a_time() {
     let mut peers = vec![gateway(3)];
     peers.extend((10..30).map(member));
     let mut net = configured_guest(&peers);
@@ -1422,7 +1422,7 @@ fn a_guest_that_still_hears_its_gateway_does_not_ask_five_members_at_a_time() {
 }
 
 #[test]
-fn a_configured_guest_keeps_the_route_to_its_seed_whoever_calls() {
+fn an_inbound_push_pull_does_not_change_the_route_target_of_a_configured_guest() {
     let mut net = configured_guest(&[member(2), gateway(3)]);
     assert_eq!(net.node.swim.address().route_target(), Some(addr(2)));
     net.peer("g3").is_up = false;
@@ -1454,14 +1454,14 @@ fn an_ack_from_a_guests_own_port_does_not_confirm_the_port() {
 }
 
 #[test]
-fn an_untested_node_that_is_listed_as_alive_needs_no_push_pull_to_refute() {
+fn a_node_with_an_unchecked_address_sends_no_refutation_if_it_is_listed_as_alive() {
     let mut net = moved_while_alone();
     net.for_all_peers(|peer| peer.blocked.push(ip("10.1.0.1")));
     net.expect(1, &["1: read list, dial-back 10.1.0.1"]);
 }
 
 #[test]
-fn a_node_that_has_returned_from_a_gateway_does_not_return_again_within_the_hold_down() {
+fn a_node_that_becomes_a_guest_again_stays_one_until_the_hold_down_of_its_address_ends() {
     let mut net = guest_behind_nat();
     net.unblock();
     net.peer("n2").firewalled.push(ip("10.0.0.1"));
@@ -1474,7 +1474,7 @@ fn a_node_that_has_returned_from_a_gateway_does_not_return_again_within_the_hold
 }
 
 #[test]
-fn a_test_that_a_change_of_the_addresses_cancels_leaves_no_ping_open() {
+fn a_local_address_change_cancels_the_pending_echo_requests_of_a_connectivity_check() {
     let mut net = running(TWO_ADDRESSES, &[member(2)]);
     net.block("10.0.0.1");
     net.skip(14);
@@ -1490,7 +1490,7 @@ fn a_test_that_a_change_of_the_addresses_cancels_leaves_no_ping_open() {
 }
 
 #[test]
-fn a_ping_cancels_the_test_that_would_move_the_node() {
+fn an_inbound_ping_cancels_the_connectivity_check_that_would_change_the_address() {
     let mut net = running(TWO_ADDRESSES, &[member(2)]);
     net.block("10.0.0.1");
     net.skip(14);
@@ -1499,7 +1499,7 @@ fn a_ping_cancels_the_test_that_would_move_the_node() {
 }
 
 #[test]
-fn a_ping_drops_the_request_for_a_port_at_once() {
+fn an_inbound_ping_cancels_the_request_for_a_gateway_port_at_once() {
     let mut net = running_with_gateway(ONE_ADDRESS);
     net.peer("g3").service = Service::Refuses;
     net.block("10.0.0.1");
@@ -1511,7 +1511,7 @@ fn a_ping_drops_the_request_for_a_port_at_once() {
 }
 
 #[test]
-fn an_incoming_push_pull_cancels_the_test_and_the_port_request_of_an_unreachable_node() {
+fn an_inbound_push_pull_cancels_the_check_and_the_port_request_of_an_unreachable_node() {
     let mut net = running_with_gateway(ONE_ADDRESS);
     net.peer("g3").service = Service::Refuses;
     net.block("10.0.0.1");
@@ -1550,7 +1550,7 @@ fn a_guest_retests_its_own_address_again_after_its_gateway_was_isolated() {
 }
 
 #[test]
-fn the_tested_replacement_of_an_untested_fallback_needs_no_further_test() {
+fn an_address_that_passed_its_check_is_not_rechecked_when_it_replaces_an_unchecked_fallback() {
     let mut net = moved_while_alone();
     net.set_addresses("eth2=10.2.0.1*");
     net.expect_within(6, "[Vanished untested]");
@@ -1564,7 +1564,7 @@ fn the_tested_replacement_of_an_untested_fallback_needs_no_further_test() {
 }
 
 #[test]
-fn a_guest_gives_its_gateway_a_last_chance_after_a_partition() {
+fn after_a_partition_a_guest_waits_briefly_for_its_gateway_before_using_its_own_address() {
     let mut net = guest_behind_nat();
     net.for_all_peers(|peer| peer.is_up = false);
     net.skip(13);

@@ -181,7 +181,7 @@ fn a_guest_gets_the_port_that_it_announces_or_requests_unless_another_has_it() {
 }
 
 #[test]
-fn a_port_is_reused_after_a_day_or_three_minutes_after_a_leave() {
+fn a_port_is_reused_after_its_guest_is_silent_for_a_day_or_for_three_minutes_after_a_leave() {
     // Who declares the guest dead, how long it refreshes after that, and how long it is then silent.
     for (declared_by, active_ms, silent_ms, is_reused) in [
         ("other", 0, DAY, false),
@@ -284,7 +284,7 @@ fn ports_are_counted_as_active_spare_or_departed() {
 }
 
 #[test]
-fn a_route_changes_only_with_a_fresh_cookie_from_the_new_address() {
+fn a_guest_changes_its_forwarding_address_only_with_a_fresh_cookie_from_the_new_address() {
     let (mut node, mut client) = gateway_with_guest();
     let old_address = client.from;
     client.from = socket("198.51.100.1:1");
@@ -339,7 +339,7 @@ fn a_second_process_with_a_guests_name_gets_the_port_only_if_the_owner_is_silent
 }
 
 #[test]
-fn a_route_expires_three_minutes_after_the_last_refresh() {
+fn the_route_to_a_guest_expires_three_minutes_after_its_last_refresh() {
     let (mut node, client) = gateway_with_guest();
     node.wait_ms(180 * SECOND - 1);
     assert_eq!(route(&mut node), Some(client.from));
@@ -349,7 +349,7 @@ fn a_route_expires_three_minutes_after_the_last_refresh() {
 }
 
 #[test]
-fn each_direction_is_limited_to_the_rate_per_second() {
+fn relayed_bytes_per_second_are_limited_separately_in_each_direction() {
     let (mut node, client) = gateway_with_guest();
     for (millis, len, passes) in [
         (0, 600, true),
@@ -412,7 +412,7 @@ fn send_parcel(node: &mut TestNode, id: u64, message: &[u8]) -> Option<Vec<u8>> 
 }
 
 #[test]
-fn a_relayed_stream_is_offered_until_it_is_fetched_and_answered_once() {
+fn a_guest_is_notified_until_it_collects_a_relayed_stream_and_only_one_reply_is_forwarded() {
     let (mut node, client) = gateway_with_guest();
     hold_stream(&mut node, 100, 5, &stream_ping());
     node.wait_ms(500);
@@ -435,7 +435,7 @@ fn a_relayed_stream_is_offered_until_it_is_fetched_and_answered_once() {
 }
 
 #[test]
-fn a_relayed_user_message_is_handed_out_once_and_holds_no_stream() {
+fn a_relayed_user_message_is_delivered_once_and_keeps_no_stream_open() {
     let (mut node, _) = gateway_with_guest();
     hold_stream(&mut node, 100, 5, &StreamMessage::User(b"event"));
     let id = notifications(&mut node)[0].1;

@@ -60,7 +60,7 @@ fn a_guest_checks_its_port_before_it_announces_it_and_then_refreshes_it() {
 }
 
 #[test]
-fn a_guest_also_refreshes_when_nothing_comes_through_its_port() {
+fn a_guest_keeps_refreshing_its_gateways_when_no_traffic_arrives_through_its_port() {
     let mut net = guest_of_g2(&[gateway(2), gateway(3)]);
     net.peer("g2").sends_pings = false;
     net.expect(7, &["1.25 2.5 3.75 5 6.25: refresh g2, refresh g3"]);
@@ -163,7 +163,7 @@ fn a_guest_without_a_port_tries_all_offered_gateways_in_turn() {
 }
 
 #[test]
-fn a_new_offer_drops_only_the_gateways_that_it_no_longer_lists() {
+fn a_new_gateway_list_makes_a_guest_drop_only_the_gateways_that_are_missing_from_it() {
     let mut net = new_guest(&[2, 3, 4, 5].map(gateway));
     net.for_all_peers(|peer| peer.is_up = false);
     offer(&mut net, &[2, 3]);
@@ -195,7 +195,7 @@ fn a_guest_fails_over_after_three_refreshes_that_only_the_spare_answers() {
 }
 
 #[test]
-fn a_guest_stays_if_both_gateways_are_silent() {
+fn a_guest_does_not_fail_over_if_both_gateways_are_unresponsive() {
     let mut net = guest_of_g2(&[gateway(2), gateway(3)]);
     net.for_all_peers(|peer| peer.is_up = false);
     net.expect(
@@ -297,7 +297,7 @@ fn the_spare_is_a_live_gateway_on_another_host() {
 }
 
 #[test]
-fn a_guest_without_any_working_gateway_asks_a_member_for_its_list() {
+fn a_guest_without_any_working_gateway_starts_a_push_pull_with_a_member() {
     let mut net = guest_of_g2(&[gateway(2), member(5)]);
     net.node.set_state("g2", State::Left);
     net.peer("g2").is_up = false;
@@ -314,7 +314,7 @@ fn a_guest_without_any_working_gateway_asks_a_member_for_its_list() {
 }
 
 #[test]
-fn an_offer_gives_a_guest_a_spare_and_ends_its_backoff() {
+fn a_new_gateway_list_gives_a_guest_a_spare_gateway_and_resets_its_refresh_backoff() {
     let mut net = guest_of_g2(&[gateway(2)]);
     offer(&mut net, &[2, 3]);
     net.expect(0, &["0: refresh 10.0.0.3, refresh g2"]);
@@ -435,7 +435,7 @@ fn a_guest_refreshes_when_one_of_its_gateways_asks() {
 }
 
 #[test]
-fn a_guest_fetches_a_relayed_stream_once_and_replies_through_the_gateway() {
+fn a_guest_retrieves_a_relayed_stream_once_despite_repeat_notices_and_replies_via_the_gateway() {
     let mut net = guest_of_g2(&[gateway(2), gateway(3)]);
     let node = &mut net.node;
     notify(node, 3, 6);
@@ -493,7 +493,7 @@ fn a_change_of_the_network_refreshes_both_gateways_and_restarts_the_failover_cou
 }
 
 #[test]
-fn a_spare_that_answers_again_needs_three_refreshes_for_a_failover() {
+fn failover_to_a_recovered_spare_gateway_needs_three_answered_refreshes() {
     let mut net = guest_of_g2(&[gateway(2), gateway(3)]);
     net.for_all_peers(|peer| peer.is_up = false);
     net.skip(2);
@@ -576,7 +576,7 @@ fn a_guest_without_a_port_keeps_asking_two_silent_gateways() {
 }
 
 #[test]
-fn a_guest_with_a_port_does_not_hurry_to_replace_a_spare_that_refuses() {
+fn a_guest_with_a_port_waits_before_it_replaces_a_spare_gateway_that_refuses_it() {
     let mut net = new_guest(&[2, 3, 4].map(gateway));
     net.peer("g3").service = Service::Refuses;
     net.add_peers_as_members();

@@ -85,7 +85,7 @@ fn open_pings(node: &TestNode) -> usize {
 }
 
 #[test]
-fn the_first_message_waits_for_a_ping_and_prefers_the_announced_address() {
+fn the_first_message_to_a_neighbour_waits_for_a_ping_and_prefers_the_announced_address() {
     let announced = addr(2);
     let near = inside(2);
     let table: [(&[SocketAddr], SocketAddr); 4] = [
@@ -128,7 +128,7 @@ fn the_first_message_waits_for_a_ping_and_prefers_the_announced_address() {
 }
 
 #[test]
-fn messages_trigger_pings_once_a_second_until_an_address_answers() {
+fn sending_to_a_neighbour_pings_its_addresses_once_a_second_until_one_answers() {
     for answering in [addr(2), inside(2)] {
         let mut node = node_in_site(&[neighbour(2)]);
         for (millis, answers, pings) in [(0, false, 2), (999, false, 0), (1, true, 2), (5000, false, 0)] {
@@ -142,7 +142,7 @@ fn messages_trigger_pings_once_a_second_until_an_address_answers() {
 }
 
 #[test]
-fn a_failed_probe_that_only_the_near_address_answers_moves_all_neighbours_there() {
+fn all_neighbours_switch_to_site_local_addresses_if_a_probed_one_answers_only_there() {
     let all = [addr(2), inside(2), addr(3), inside(3), inside(4)];
     // Which addresses of n2 answer after its probe has failed, and the routes to n2 and n3 afterwards.
     let table: [(&[SocketAddr], _); 3] = [
@@ -173,7 +173,7 @@ fn a_probe_without_an_ack_pings_both_addresses_of_its_target() {
 }
 
 #[test]
-fn an_address_is_pinged_in_each_interval_only_while_its_state_is_unclear() {
+fn an_address_is_pinged_in_every_interval_only_while_its_reachability_is_unknown() {
     // With 100 routes, the chance of a ping is 1 for an unclear address, and 1/20 for a clear one.
     let hosts = 10..110;
     for (answering, frequent) in [(vec![], 5), (Vec::from_iter(hosts.clone().map(inside)), 1)] {
@@ -192,7 +192,7 @@ fn an_address_is_pinged_in_each_interval_only_while_its_state_is_unclear() {
 }
 
 #[test]
-fn a_route_ends_with_its_member_unless_the_node_tries_to_rejoin_it() {
+fn the_route_to_a_failed_member_is_removed_unless_the_node_tries_to_rejoin_that_member() {
     for is_sought in [false, true] {
         let mut node = node_after_first_round(&[2, 3], &[inside(2), inside(3)]);
         let changes = node.swim.nearby().changes();
@@ -231,7 +231,7 @@ fn a_member_that_returns_is_tested_at_its_announced_address_again() {
 }
 
 #[test]
-fn a_route_survives_new_tags_but_not_a_new_near_address() {
+fn a_route_survives_a_tag_change_but_not_a_new_site_local_address() {
     let mut node = node_after_first_round(&[2], &[addr(2), inside(2)]);
     let announce = |node: &mut TestNode, incarnation, near: SocketAddr| {
         let near = format!("{near}/dc");
@@ -249,7 +249,7 @@ fn a_route_survives_new_tags_but_not_a_new_near_address() {
 }
 
 #[test]
-fn a_member_that_moves_keeps_its_near_address_under_the_new_announced_one() {
+fn a_member_keeps_its_site_local_address_when_its_announced_address_changes() {
     let mut node = node_after_first_round(&[2], &[inside(2)]);
     let moved = Record {
         incarnation: 2,
@@ -264,7 +264,7 @@ fn a_member_that_moves_keeps_its_near_address_under_the_new_announced_one() {
 }
 
 #[test]
-fn a_live_member_at_a_failed_members_address_hides_that_route_until_it_fails() {
+fn the_route_to_a_failed_member_is_unused_while_a_live_member_has_the_same_address() {
     for rebuilds in [false, true] {
         let mut node = node_after_first_round(&[2, 3], &[inside(2)]);
         node.set_state("n2", State::Dead);
@@ -284,7 +284,7 @@ fn a_live_member_at_a_failed_members_address_hides_that_route_until_it_fails() {
 }
 
 #[test]
-fn routes_follow_the_nodes_own_site_tag() {
+fn site_local_routes_are_rebuilt_when_the_site_tag_of_this_node_changes() {
     let mut node = TestNode::new(&[neighbour(2)]);
     for (site, routes) in [("east", 1), ("west", 0)] {
         let meta = member_at("me", addr(1), &[("dc", site)]).facts.meta.to_vec();
@@ -294,7 +294,7 @@ fn routes_follow_the_nodes_own_site_tag() {
 }
 
 #[test]
-fn the_address_of_a_guest_in_the_same_network_is_for_programs_but_not_for_gossip() {
+fn the_local_address_of_a_guest_on_the_same_network_is_reported_but_not_used_for_gossip() {
     let own = member_at("me", addr(1), &[(GUEST, "192.168.0.1:7946/0000abcd")]);
     let mut node = TestNode::start_as(&own, &[guest("laptop", 2, 7946)]);
     assert_eq!(route(&mut node, 2), Some(addr(2)));
@@ -320,7 +320,7 @@ fn a_node_accepts_its_own_ack_only_for_the_pings_to_itself() {
 }
 
 #[test]
-fn the_members_of_a_join_get_their_routes_at_once() {
+fn members_learned_from_a_join_get_their_site_local_routes_at_once() {
     let mut node = node_in_site(&[]);
     node.join(1, &[addr(9)]);
     let join = node.take_dial("join");
@@ -360,7 +360,7 @@ fn a_working_address_that_misses_a_ping_is_pinged_in_each_interval_again() {
 }
 
 #[test]
-fn a_new_search_for_nearby_members_keeps_the_routes_that_work() {
+fn rebuilding_site_local_routes_keeps_those_that_work() {
     let mut node = node_after_first_round(&[2], &[inside(2)]);
     assert_eq!(route(&mut node, 2), Some(inside(2)));
     node.with(|swim, cx| {

@@ -25,7 +25,7 @@ fn restarted(peers: &[Record]) -> Network {
 }
 
 #[test]
-fn a_node_with_a_fixed_address_never_tests_or_monitors_it() {
+fn a_node_with_a_fixed_address_never_checks_or_monitors_its_reachability() {
     let mut net = Network::new(&[member(2), gateway(3)]);
     net.join();
     net.expect(2, &["0: [direct], joined"]);
@@ -38,7 +38,7 @@ fn a_node_with_a_fixed_address_never_tests_or_monitors_it() {
 }
 
 #[test]
-fn a_host_with_one_address_joins_without_a_test() {
+fn a_host_with_one_address_joins_without_a_connectivity_check() {
     let mut net = Network::new(&[member(2)]);
     net.set_addresses("eth0=10.0.0.1*");
     net.join();
@@ -46,7 +46,7 @@ fn a_host_with_one_address_joins_without_a_test() {
 }
 
 #[test]
-fn a_host_whose_address_is_the_source_of_the_route_joins_after_one_preview() {
+fn a_host_whose_address_is_the_route_source_joins_after_reading_one_member_list() {
     let mut net = Network::new(&[member(2)]);
     net.set_addresses("eth0=10.0.0.1* eth1=10.1.0.1");
     net.join();
@@ -97,7 +97,7 @@ fn a_host_takes_the_source_of_the_route_if_only_that_gets_an_echo() {
 }
 
 #[test]
-fn a_host_without_any_echo_moves_to_the_route_at_the_first_suspicion() {
+fn a_host_that_gets_no_echo_switches_to_the_route_source_address_at_the_first_suspicion() {
     let mut net = Network::new(&[member(2)]);
     net.set_addresses("docker0=10.0.0.1 eth0=10.1.0.1*");
     net.block("10.0.0.1");
@@ -125,7 +125,7 @@ fn a_host_without_any_echo_moves_to_the_route_at_the_first_suspicion() {
 }
 
 #[test]
-fn a_change_of_the_addresses_restarts_the_first_test() {
+fn a_local_address_change_restarts_the_initial_connectivity_check() {
     let mut net = Network::new(&[member(2)]);
     net.set_addresses("docker0=10.0.0.1 eth0=10.1.0.1*");
     net.block("10.0.0.1");
@@ -192,7 +192,7 @@ fn a_host_without_an_address_becomes_a_guest_if_a_gateway_allocates_a_port() {
 }
 
 #[test]
-fn a_seed_that_is_the_node_itself_needs_no_test() {
+fn joining_itself_as_a_seed_needs_no_connectivity_check() {
     let own_socket = member_at("me", socket("10.1.0.1:7946"), &[]);
     let mut net = Network::new(std::slice::from_ref(&own_socket));
     net.peer("me").own_list = Some(vec![me()]);
@@ -211,7 +211,7 @@ fn a_seed_that_is_the_node_itself_needs_no_test() {
 }
 
 #[test]
-fn the_route_to_the_first_other_seed_counts_until_a_member_has_answered() {
+fn the_route_target_is_the_first_remote_seed_until_a_member_has_answered() {
     let mut net = Network::new(&[member(2)]);
     net.set_addresses("eth0=10.0.0.1* eth1=10.1.0.1");
     net.node.join(1, &[socket("10.1.0.1:7946"), addr(8), addr(2)]);
@@ -297,7 +297,7 @@ fn a_host_joins_directly_if_no_gateway_answers_or_allocates_a_port() {
 }
 
 #[test]
-fn a_gateways_choice_among_several_addresses_beats_an_echo() {
+fn among_several_addresses_one_that_a_gateway_reaches_beats_one_that_only_gets_an_echo() {
     let mut net = Network::new(&[member(2), gateway(3)]);
     net.allow_gateways();
     net.set_addresses("eth0=10.0.0.1* eth1=10.1.0.1");
@@ -370,7 +370,7 @@ fn a_new_host_needs_all_gateways_to_reach_it_and_a_former_member_only_one() {
 }
 
 #[test]
-fn a_listed_member_repeats_a_failed_test_for_ten_seconds() {
+fn a_node_still_listed_as_alive_retries_a_failed_connectivity_check_for_ten_seconds() {
     let mut net = restarted(&[member(2), gateway(3)]);
     net.listed_as = Some(State::Alive);
     net.node.swim.doubt_address(true);
@@ -401,7 +401,7 @@ fn a_listed_member_repeats_a_failed_test_for_ten_seconds() {
 }
 
 #[test]
-fn an_incoming_push_pull_ends_the_first_test() {
+fn an_incoming_push_pull_ends_the_initial_connectivity_check() {
     let mut net = Network::new(&[member(2), gateway(3)]);
     net.allow_gateways();
     net.peer("g3").blocked.push(ip("10.0.0.1"));
@@ -412,7 +412,7 @@ fn an_incoming_push_pull_ends_the_first_test() {
 }
 
 #[test]
-fn a_seed_tests_its_addresses_with_the_first_node_that_joins_it() {
+fn a_seed_checks_the_reachability_of_its_addresses_with_the_first_node_that_joins_it() {
     let mut net = Network::new(&[member(2), gateway(3)]);
     net.allow_gateways();
     net.set_addresses("docker0=10.0.0.1 eth0=10.1.0.1*");
@@ -495,7 +495,7 @@ fn a_gateway_with_several_addresses_does_not_trust_the_echo_of_its_own_guest() {
 }
 
 #[test]
-fn a_lone_node_follows_its_hosts_addresses_without_tests() {
+fn a_lone_node_adopts_local_address_changes_without_connectivity_checks() {
     let mut net = Network::new(&[]);
     net.set_addresses("eth0=10.0.0.1");
     net.skip(1);
@@ -508,7 +508,7 @@ fn a_lone_node_follows_its_hosts_addresses_without_tests() {
 }
 
 #[test]
-fn a_configured_guest_is_mute_until_it_has_a_port() {
+fn a_configured_guest_neither_gossips_nor_answers_members_until_it_has_a_port() {
     let mut net = Network::new(&[gateway(2)]);
     net.peer("g2").is_up = false;
     net.use_gateway(2);
@@ -546,7 +546,7 @@ fn a_configured_guest_is_mute_until_it_has_a_port() {
 }
 
 #[test]
-fn a_node_that_is_configured_as_a_guest_during_a_test_stays_a_guest() {
+fn a_node_configured_as_a_guest_during_a_connectivity_check_stays_a_guest() {
     let mut net = Network::new(&[member(2), gateway(3)]);
     net.allow_gateways();
     net.join();
@@ -564,7 +564,7 @@ fn a_node_that_is_configured_as_a_guest_during_a_test_stays_a_guest() {
 }
 
 #[test]
-fn a_node_that_has_left_tests_its_address_only_for_a_join() {
+fn a_node_that_has_left_runs_a_connectivity_check_only_for_a_join() {
     let mut net = Network::new(&[member(2), gateway(3)]);
     net.allow_gateways();
     net.node.with(|swim, cx| swim.leave(cx, Token(1)));
@@ -581,7 +581,7 @@ fn a_node_that_has_left_tests_its_address_only_for_a_join() {
 }
 
 #[test]
-fn a_node_that_knows_members_gossips_and_learns_during_its_first_test() {
+fn a_node_that_knows_members_keeps_gossiping_during_its_initial_connectivity_check() {
     let mut net = Network::new(&[member(2), gateway(3)]);
     net.node.swim.doubt_address(true);
     net.node
@@ -595,7 +595,7 @@ fn a_node_that_knows_members_gossips_and_learns_during_its_first_test() {
 }
 
 #[test]
-fn a_join_that_starts_during_the_first_test_outlasts_the_timeout_for_a_port() {
+fn a_join_started_during_the_initial_check_outlasts_the_port_allocation_timeout() {
     let mut net = Network::new(&[member(2), gateway(3)]);
     net.allow_gateways();
     net.firewall("10.0.0.1");
@@ -607,7 +607,7 @@ fn a_join_that_starts_during_the_first_test_outlasts_the_timeout_for_a_port() {
 }
 
 #[test]
-fn an_incoming_stream_ends_a_silence() {
+fn an_incoming_stream_updates_the_time_at_which_a_peer_was_last_heard() {
     let mut node = TestNode::new(&[member(2)]);
     node.wait_ms(5000);
     node.receive_stream(addr(2), &member_list(&[]));
@@ -615,7 +615,7 @@ fn an_incoming_stream_ends_a_silence() {
 }
 
 #[test]
-fn a_node_that_has_met_no_member_in_this_run_dials_none() {
+fn a_node_that_has_contacted_no_member_since_startup_requests_no_member_lists() {
     let mut net = Network::new(&[member(2)]);
     net.peer("n2").is_up = false;
     net.add_peers_as_members();
@@ -631,7 +631,7 @@ fn a_node_that_has_met_no_member_in_this_run_dials_none() {
 }
 
 #[test]
-fn a_node_follows_the_preferred_address_until_its_first_test() {
+fn a_node_announces_the_currently_preferred_address_until_its_initial_connectivity_check() {
     let mut net = Network::new(&[member(2)]);
     net.set_addresses("eth0=10.0.0.1 eth1=10.1.0.1");
     net.set_addresses("eth1=10.1.0.1* eth0=10.0.0.1");
@@ -639,7 +639,7 @@ fn a_node_follows_the_preferred_address_until_its_first_test() {
 }
 
 #[test]
-fn the_first_test_covers_all_addresses_if_the_announced_one_has_vanished() {
+fn the_initial_connectivity_check_covers_all_addresses_if_the_announced_one_has_vanished() {
     let mut net = Network::new(&[member(2)]);
     net.add_peers_as_members();
     net.set_addresses("eth0=10.0.0.1* eth1=10.1.0.1 eth2=10.2.0.1");
@@ -660,7 +660,7 @@ fn with_container_bridge(peers: &[Record], blocked: &[&str]) -> Network {
 }
 
 #[test]
-fn one_suspicion_does_not_move_a_host_that_a_packet_has_reached() {
+fn one_suspicion_does_not_change_the_address_of_a_host_that_has_received_a_packet() {
     let mut net = with_container_bridge(&[member(2)], &["10.0.0.1", "10.1.0.1"]);
     net.join();
     net.skip(2);
@@ -671,7 +671,7 @@ fn one_suspicion_does_not_move_a_host_that_a_packet_has_reached() {
 }
 
 #[test]
-fn a_ping_during_the_first_test_does_not_outweigh_a_gateways_refusal() {
+fn an_inbound_ping_during_the_initial_check_does_not_override_a_failed_dial_back() {
     let mut net = with_container_bridge(&[member(2), gateway(3)], &["10.0.0.1", "10.1.0.1"]);
     net.allow_gateways();
     net.join();
@@ -709,7 +709,7 @@ fn a_node_that_is_no_gateway_accepts_the_echo_of_another_agent_on_its_host() {
 }
 
 #[test]
-fn a_ping_replaces_the_first_test_only_on_a_host_with_one_address() {
+fn an_inbound_ping_makes_the_initial_check_unnecessary_only_on_a_host_with_one_address() {
     for (addresses, needs_test) in [("eth0=10.0.0.1*", false), ("eth0=10.0.0.1* eth1=10.1.0.1", true)] {
         let mut net = Network::new(&[member(2)]);
         net.set_addresses("eth0=10.0.0.1*");
@@ -758,7 +758,7 @@ fn a_push_pull_before_the_first_gateway_appears_does_not_replace_the_connectivit
 }
 
 #[test]
-fn the_first_list_of_addresses_does_not_end_the_silence_before_a_connectivity_check() {
+fn learning_its_local_addresses_does_not_let_a_node_send_before_its_connectivity_check() {
     let mut net = Network::new(&[member(2)]);
     net.node.swim.doubt_address(true);
     net.set_addresses("eth0=10.0.0.1* eth1=10.1.0.1");

@@ -156,7 +156,7 @@ impl Bench {
 }
 
 #[test]
-fn only_a_timely_direct_ack_without_a_pause_measures_the_round_trip() {
+fn only_a_timely_direct_ack_without_a_process_stall_yields_an_rtt_sample() {
     let table: [(_, Step, _); 4] = [
         ("timely", |_| {}, true),
         ("late", |bench| bench.now += TIMEOUT, false),
@@ -367,7 +367,7 @@ fn missing_nacks_do_not_raise_the_health_score_after_a_refusal_or_within_a_site(
 }
 
 #[test]
-fn a_late_ack_raises_the_health_score_only_if_the_profile_notices_pauses() {
+fn a_late_ack_raises_the_health_score_only_if_stall_detection_is_enabled() {
     for (notices_pauses, score) in [(true, 1), (false, 0)] {
         let mut bench = Bench::probing(1);
         bench.lab.shared.config.profile.refinements.notices_pauses = notices_pauses;

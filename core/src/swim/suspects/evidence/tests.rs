@@ -118,7 +118,7 @@ fn declared(case: Case, pause: Duration) -> Option<u64> {
 }
 
 #[test]
-fn an_early_failure_needs_two_refusals_two_witnesses_and_no_counter_evidence() {
+fn early_failure_needs_two_refused_connections_two_confirming_members_and_no_sign_of_life() {
     let pause = Duration::from_secs(2);
     let cases = [
         GOOD,
@@ -207,7 +207,7 @@ fn a_missed_refutation_is_resent_only_if_the_accuser_sent_the_message_itself() {
 }
 
 #[test]
-fn the_mean_number_of_checkers_does_not_depend_on_the_cluster_size() {
+fn the_mean_number_of_members_that_check_a_suspect_does_not_depend_on_the_cluster_size() {
     for members in [5_u8, 40, 200] {
         let mut checks = 0;
         for seed in 0..200 {
@@ -227,7 +227,7 @@ fn the_mean_number_of_checkers_does_not_depend_on_the_cluster_size() {
 }
 
 #[test]
-fn a_nack_for_an_indirect_ping_adds_a_witness_and_an_ack_clears_the_evidence() {
+fn a_nack_to_an_indirect_ping_confirms_the_suspicion_and_an_ack_clears_all_evidence() {
     let (mut swim, mut lab) = start(1);
     for (host, name) in (2..).zip(["b", "c", "d", "e", "f"]) {
         swim.detector

@@ -39,7 +39,7 @@ fn show(homes: impl IntoIterator<Item = Home>) -> String {
 }
 
 #[test]
-fn a_public_address_is_a_candidate_only_for_an_encrypted_node_that_never_relied_on_a_private_one() {
+fn a_public_address_is_a_candidate_only_with_encryption_and_if_no_private_one_was_relied_on() {
     #[rustfmt::skip]
     let table = [
         ("0.0.0.0", "seed 9.9.9.9, e=8.8.8.8*", "8.8.8.8"),
@@ -59,7 +59,7 @@ fn a_public_address_is_a_candidate_only_for_an_encrypted_node_that_never_relied_
 }
 
 #[test]
-fn a_test_has_the_first_choice_the_chosen_and_the_routed_address_in_this_order() {
+fn candidates_are_checked_in_the_order_preferred_address_current_address_route_source() {
     let steps = "a=10.0.0.1*, proof, d=10.4.0.1 c=10.3.0.1* b=10.2.0.1 a=10.0.0.1, choose 10.2.0.1";
     let candidates = after("10.0.0.1", steps);
     assert_eq!(show(candidates.addresses_to_test()), "10.0.0.1 10.2.0.1 10.3.0.1");
@@ -72,7 +72,7 @@ fn a_test_has_the_first_choice_the_chosen_and_the_routed_address_in_this_order()
 }
 
 #[test]
-fn an_untested_node_takes_a_public_route_only_to_a_public_seed() {
+fn before_a_connectivity_check_a_public_route_source_is_chosen_only_for_a_public_seed() {
     for (own, steps, expected, forbidden) in [
         ("0.0.0.0", "seed 9.9.9.9, e=8.8.8.8*", "8.8.8.8", None),
         ("0.0.0.0", "seed 10.0.0.2, e=8.8.8.8*", "", None),
@@ -88,7 +88,7 @@ fn an_untested_node_takes_a_public_route_only_to_a_public_seed() {
 }
 
 #[test]
-fn without_its_first_choice_a_node_on_a_fallback_prefers_the_routed_start_address() {
+fn a_node_on_a_fallback_prefers_the_route_source_while_its_preferred_address_is_missing() {
     for (steps, better, is_replaced) in [
         ("b=10.2.0.1* c=10.3.0.1, choose 10.3.0.1", "10.2.0.1", false),
         ("b=10.2.0.1 c=10.3.0.1*, choose 10.3.0.1", "", false),
@@ -104,7 +104,7 @@ fn without_its_first_choice_a_node_on_a_fallback_prefers_the_routed_start_addres
 }
 
 #[test]
-fn a_guests_tag_changes_only_for_a_vanished_address_or_the_first_choice() {
+fn a_guest_retags_its_local_address_only_if_it_vanished_or_the_preferred_one_is_available() {
     for (steps, expected) in [
         ("a=10.0.0.1 b=10.2.0.1*", ""),
         ("b=10.2.0.1 c=10.3.0.1*", "10.3.0.1"),
@@ -117,7 +117,7 @@ fn a_guests_tag_changes_only_for_a_vanished_address_or_the_first_choice() {
 }
 
 #[test]
-fn an_address_is_a_guess_only_off_the_route_and_before_any_proof() {
+fn an_address_is_unproven_off_route_only_if_another_has_the_route_and_it_is_unconfirmed() {
     for (steps, is_guess) in [
         ("a=10.0.0.1 b=10.2.0.1*", true),
         ("a=10.0.0.1 b=10.2.0.1*, proof", false),
@@ -139,7 +139,7 @@ fn rebind(candidates: &mut Candidates, second: u64, addresses: &str, bound: &str
 }
 
 #[test]
-fn confined_sockets_leave_a_vanished_address_after_five_seconds_and_return_at_once() {
+fn bound_sockets_leave_a_vanished_address_after_5s_and_rebind_as_soon_as_it_returns() {
     let mut candidates = after("10.0.0.1", "x=10.9.0.1, choose 10.9.0.1, proof");
     let all = "e=10.0.0.1 e=10.0.0.8 e=10.0.0.9*";
     assert_eq!(rebind(&mut candidates, 300, all, "10.0.0.1"), "10.0.0.1");
@@ -160,7 +160,7 @@ fn confined_sockets_leave_a_vanished_address_after_five_seconds_and_return_at_on
 }
 
 #[test]
-fn confined_sockets_move_to_a_public_address_unless_a_private_one_was_announced() {
+fn sockets_rebind_to_a_public_address_unless_a_private_one_was_confirmed_reachable() {
     for (steps, expected) in [
         ("e=10.0.0.1, proof", ""),
         ("e=10.0.0.1", "8.8.8.8"),
@@ -178,7 +178,7 @@ fn confined_sockets_move_to_a_public_address_unless_a_private_one_was_announced(
 }
 
 #[test]
-fn rebinding_to_another_address_of_the_interface_does_not_count_as_losing_a_private_one() {
+fn a_public_address_stays_a_candidate_after_a_rebind_from_a_private_one_on_its_interface() {
     let mut candidates = after("10.0.0.1", "seed 9.9.9.9, e=10.0.0.1");
     rebind(&mut candidates, 300, "e=10.0.0.1 e=8.8.8.8*", "10.0.0.1");
     candidates.update(at(300), local_addresses("e=8.8.8.8*"), true);
@@ -186,7 +186,7 @@ fn rebinding_to_another_address_of_the_interface_does_not_count_as_losing_a_priv
 }
 
 #[test]
-fn an_address_that_works_becomes_the_first_choice_without_a_route_only_if_there_is_no_seed() {
+fn a_confirmed_address_without_a_route_becomes_the_preferred_one_only_if_there_is_no_seed() {
     let steps = "a=10.0.0.1 b=10.2.0.1, proof, choose 10.2.0.1";
     assert_eq!(after("10.0.0.1", steps).fallback_from(), Some(ip("10.0.0.1")));
     assert_eq!(

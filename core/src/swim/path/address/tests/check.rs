@@ -62,7 +62,7 @@ fn apply(node: &TestNode, check: &mut Check, events: &str) {
 }
 
 #[test]
-fn the_quorum_decides_when_a_check_is_over_and_what_it_shows() {
+fn the_quorum_decides_when_a_connectivity_check_ends_and_whether_the_address_is_reachable() {
     use Evidence::{Echoed, Reached};
     use Quorum::{AllAnswering, AllAsked, One, OneAndEcho};
     // The quorum, the number of gateways and the events; then the final evidence, and whether echoes are
@@ -139,7 +139,7 @@ fn a_check_asks_three_gateways_and_answers_only_their_dial_backs() {
 }
 
 #[test]
-fn echoes_are_requested_three_times_from_other_hosts_and_also_from_an_address_off_the_route() {
+fn a_check_sends_three_echo_requests_and_binds_them_to_an_address_that_is_off_the_route() {
     let from_tested_address = (Egress::Source(addr(1).ip()), addr(2));
     for (quorum, addresses, from_gossip_socket, from_address) in [
         (Quorum::AllAnswering, "a=10.0.0.1* b=10.0.0.3", true, false),
@@ -183,7 +183,7 @@ fn echoes_are_requested_three_times_from_other_hosts_and_also_from_an_address_of
 }
 
 #[test]
-fn gateways_that_answer_are_preferred_and_among_them_the_last_one_in_use() {
+fn gateways_that_answered_the_check_rank_first_and_among_them_the_last_one_used() {
     let ordinary_member = member_at("me", addr(12), &[]);
     for (own_entry, expected) in [
         (guest("me", 12, 100), [12, 11, 10]),
@@ -208,7 +208,7 @@ fn gateways_that_answer_are_preferred_and_among_them_the_last_one_in_use() {
 }
 
 #[test]
-fn a_survey_spreads_hosts_over_the_live_gateways_but_keeps_a_guest_at_its_own() {
+fn a_node_picks_a_random_live_gateway_first_unless_it_is_listed_as_the_guest_of_one() {
     let mut node = TestNode::new(&[]);
     let mut list = vec![gateway(10), gateway(11), in_state(State::Suspect, gateway(12))];
     let mut first_gateways = |list: &[Record]| {
@@ -223,7 +223,7 @@ fn a_survey_spreads_hosts_over_the_live_gateways_but_keeps_a_guest_at_its_own() 
 }
 
 #[test]
-fn the_second_witness_is_another_host_that_is_not_a_guest() {
+fn the_second_echo_peer_is_on_another_host_and_is_not_a_guest() {
     let mut node = TestNode::new(&[]);
     let mut list = vec![
         member(2),
@@ -236,7 +236,7 @@ fn the_second_witness_is_another_host_that_is_not_a_guest() {
 }
 
 #[test]
-fn a_list_counts_against_a_node_only_if_it_names_other_members() {
+fn a_member_list_that_omits_this_node_counts_as_a_failure_only_if_it_names_other_members() {
     for (own_state, has_others, is_missed, is_failed) in [
         (Some(State::Alive), true, false, false),
         (Some(State::Suspect), true, true, false),
@@ -256,7 +256,7 @@ fn a_list_counts_against_a_node_only_if_it_names_other_members() {
 }
 
 #[test]
-fn the_released_check_names_a_gateway_only_if_one_has_failed_and_none_has_reached_the_node() {
+fn the_legacy_check_selects_a_gateway_only_if_a_dial_back_failed_and_none_succeeded() {
     for (answers, is_needed) in [
         ([Some(false), None], true),
         ([Some(false), Some(true)], false),

@@ -43,7 +43,7 @@ fn possible_peers(
 }
 
 #[test]
-fn lists_are_requested_from_witnesses_and_every_fourth_time_from_any_host() {
+fn member_lists_are_requested_from_eligible_peers_and_every_fourth_time_from_gateways_too() {
     let twin = member_at("twin", addr(1), &[]);
     let members = [member(2), gateway(3), guest("laptop", 4, 100), twin];
     let beyond = Witnesses::BeyondGateway(addr(3).ip());
@@ -55,7 +55,7 @@ fn lists_are_requested_from_witnesses_and_every_fourth_time_from_any_host() {
 }
 
 #[test]
-fn failed_members_are_asked_in_turn_once_the_live_ones_do_not_answer() {
+fn failed_members_are_asked_for_their_member_list_in_turn_once_live_ones_do_not_answer() {
     let sought = [member(5), guest("laptop", 4, 100)];
     for (unanswered, host) in [(0, 2), (2, 2), (3, 2), (4, 5), (5, 2), (6, 5)] {
         assert_eq!(
@@ -68,7 +68,7 @@ fn failed_members_are_asked_in_turn_once_the_live_ones_do_not_answer() {
 }
 
 #[test]
-fn an_isolated_node_asks_up_to_five_members_and_the_last_peer_once_each() {
+fn an_isolated_node_requests_member_lists_from_up_to_five_distinct_peers_including_the_last() {
     let mut node = TestNode::new(&Vec::from_iter((2..5).map(member)));
     let mut watch = Watch::default();
     watch.note_peer(node.now, addr(9));
@@ -84,7 +84,7 @@ fn an_isolated_node_asks_up_to_five_members_and_the_last_peer_once_each() {
 }
 
 #[test]
-fn a_witness_is_pinged_after_two_silent_intervals_and_at_most_twice_a_second() {
+fn a_peer_is_pinged_after_two_intervals_without_inbound_packets_and_at_most_twice_a_second() {
     let mut node = TestNode::new(&[member(2), gateway(3), guest("laptop", 4, 100)]);
     let mut watch = Watch::default();
     let witnesses = Witnesses::BeyondGateway(addr(3).ip());
@@ -112,7 +112,7 @@ fn a_witness_is_pinged_after_two_silent_intervals_and_at_most_twice_a_second() {
 }
 
 #[test]
-fn lists_in_quick_succession_count_as_one_miss_and_a_proof_clears_all() {
+fn misses_in_quick_succession_count_as_one_and_confirmed_reachability_resets_the_count() {
     let mut node = TestNode::new(&[]);
     let mut watch = Watch::default();
     for (millis, misses) in [(0, 1), (2499, 1), (1, 2), (2500, 3), (2500, 4)] {
@@ -127,7 +127,7 @@ fn lists_in_quick_succession_count_as_one_miss_and_a_proof_clears_all() {
 }
 
 #[test]
-fn a_node_flaps_for_two_minutes_after_failures_in_two_incarnations() {
+fn a_node_counts_as_flapping_for_two_minutes_after_it_is_declared_dead_in_two_incarnations() {
     for (incarnations, seconds, is_flapping) in [
         ([5, 6], 119, true),
         ([5, 6], 120, false),
@@ -150,7 +150,7 @@ fn a_node_flaps_for_two_minutes_after_failures_in_two_incarnations() {
 }
 
 #[test]
-fn any_packet_confirms_the_address_but_a_restart_of_the_watch_does_not() {
+fn any_received_packet_confirms_the_address_but_restarting_the_monitor_does_not() {
     let mut node = TestNode::new(&[]);
     let mut watch = Watch::default();
     node.with(|_, cx| watch.restart(cx, 1));
