@@ -518,7 +518,7 @@ fn resumed_runs_and_newer_ones_wait_for_the_rejoin_and_the_boot() {
         all_alive(&[&peer, &agent]);
         stop_with_backlog(&mut agent);
         let marker = run.path().join("booting");
-        if boots {
+        if *boots {
             std::fs::create_dir(&marker).expect("the marker");
         } else {
             peer.kill();
@@ -532,7 +532,7 @@ fn resumed_runs_and_newer_ones_wait_for_the_rejoin_and_the_boot() {
         let waiting = format!("queued={} running=0", if *boots { 3 } else { 2 });
         until("all runs wait", || queued(&agent) == waiting);
         assert_eq!(agent.read("runs"), "");
-        if boots {
+        if *boots {
             std::fs::remove_dir(&marker).expect("the marker");
         } else {
             peer.restart();
