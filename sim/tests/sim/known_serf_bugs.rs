@@ -53,7 +53,7 @@ const TABLE: &[(&str, &[&str])] = &[
         "a Lamport time near 2^64 makes all later events too old",
         &[
             "sim/tests/sim/hostile.rs: no_lamport_time_silences_a_cluster",
-            "core/src/serf/lamport.rs: a_stamp_near_the_end_of_time_is_refused",
+            "core/src/serf/lamport.rs: a_lamport_time_far_above_the_limit_is_rejected",
         ],
     ),
     (
@@ -70,7 +70,7 @@ const TABLE: &[(&str, &[&str])] = &[
         "mb#370: a forged leave takes another node's address",
         &[
             "sim/tests/sim/known_serf_bugs.rs: a_forged_leave_moves_no_name_to_another_address",
-            "core/src/swim/liveness/tests.rs: a_left_name_moves_to_another_address_at_once_and_a_dead_one_only_if_its_owner_is_silent",
+            "core/src/swim/liveness/tests.rs: a_members_new_address_is_accepted_at_once_after_a_leave_but_verified_after_a_failure",
         ],
     ),
     (
@@ -87,7 +87,7 @@ const TABLE: &[(&str, &[&str])] = &[
     ),
     (
         "mb#350: in clusters of three the helper of a probe is missed now and then",
-        &["core/src/swim/gossip/tests.rs: nodes_are_picked_without_repetition_and_none_is_missed"],
+        &["core/src/swim/gossip/tests.rs: random_gossip_targets_are_distinct_and_evenly_distributed"],
     ),
     (
         "serf#684, #315, #72: IPv6",
