@@ -81,6 +81,11 @@ boot() {
     ln -s /proc/self/fd "$root/dev/fd"
     mount -t tmpfs -o mode=1777 tmpfs "$root/dev/shm"
     hostname "$name"
+    # `start` adds the interface from outside. Serf exits if it starts before the host has an address.
+    for _ in $(seq 1200); do
+        [ -z "$(ip -4 -o address show dev eth0 up 2>/dev/null)" ] || break
+        sleep 0.05
+    done
     mkdir "$root/run/old"
     cd "$root"
     pivot_root . run/old
