@@ -66,6 +66,11 @@ for package in "$out"/fyrd-*.rpm; do
         /usr/share/man/man1/fyrd-agent.1.gz "/usr/share/doc/fyrd/$notices"; do
         grep -qx "$file" <<<"$listed" || fail "$package has no $file"
     done
+    # cargo-generate-rpm takes a path that names no file for the text of the script.
+    for script in post:POSTIN preun:PREUN postun:POSTUN posttrans:POSTTRANS; do
+        source=dist/rpm/${script%:*}.sh
+        [ "$(rpm -qp --queryformat "%{${script#*:}}" "$package")" = "$(cat "$source")" ] || fail "$package lacks $source"
+    done
 done
 for archive in "$out"/fyrd-*-linux.tar.gz "$out"/fyrd-*-linux-static.tar.gz; do
     listed=$(tar -tzf "$archive")
