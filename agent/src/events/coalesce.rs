@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn events_are_delivered_when_the_quiescent_or_the_coalesce_period_ends_whichever_is_first() {
+    fn delivery_is_due_after_the_quiescent_period_or_at_most_the_coalesce_period() {
         assert_eq!(
             coalesce(&[(0, Join, "a"), (500, Join, "b"), (1000, Leave, "c")]),
             [(2000, Join, names(&["a", "b"])), (2000, Leave, names(&["c"]))]
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_latest_event_of_a_member_is_delivered_unless_it_is_a_repeat() {
+    fn a_member_event_is_dropped_if_superseded_or_a_repeat_of_the_last_delivery() {
         assert_eq!(
             coalesce(&[(0, Join, "a"), (100, Failed, "a"), (200, Join, "a")]),
             [(1200, Join, names(&["a"]))]
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn no_event_is_delivered_before_the_deadline_and_every_reap_is_delivered() {
+    fn repeated_reaps_of_a_member_are_each_delivered_at_their_deadline() {
         let mut coalescer = MemberCoalescer::new(Duration::from_secs(3), Duration::from_secs(1));
         for start in [0, 5000] {
             coalescer.handle(at(start), Join, &[member("a")]);

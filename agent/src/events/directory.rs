@@ -1,5 +1,5 @@
-//! Event handlers in a directory (`handler_dir`). A file there is a program. It names its event in its file name, or in
-//! a header of comment lines.
+//! Event handlers in a directory (`handler_dir`). A file there is a program. It names its event in its file
+//! name, or in its *header*: comment lines of the form `fyrd-KEY: VALUE` before the first line of code.
 
 use std::fs;
 use std::io::{self, Read};
@@ -59,10 +59,10 @@ impl HandlerDirectory {
     pub fn read(directory: &Path) -> io::Result<HandlerDirectory> {
         let mut found = HandlerDirectory::default();
         let mut files = Vec::new();
-        let mut folders = vec![directory.to_owned()];
+        let mut directories = vec![directory.to_owned()];
         for path in list_entries(directory)? {
             match fs::metadata(&path) {
-                Ok(about) if about.is_dir() => {
+                Ok(metadata) if metadata.is_dir() => {
                     match list_entries(&path) {
                         Ok(inner) => files.extend(inner),
                         Err(error) => found.ignored.push(IgnoredFile {
@@ -70,7 +70,7 @@ impl HandlerDirectory {
                             reason: IgnoreReason::Unreadable(error).to_string(),
                         }),
                     }
-                    folders.push(path);
+                    directories.push(path);
                 }
                 _ => files.push(path),
             }
@@ -86,9 +86,10 @@ impl HandlerDirectory {
             });
             files.truncate(FILES_MAX);
         }
-        found.is_changing = folders.iter().chain(&files).any(|path| {
-            let about = fs::metadata(path);
-            about.is_ok_and(|about| time_since_change(&about).is_some_and(|age| age < WRITE_SETTLE_TIME))
+        found.is_changing = directories.iter().chain(&files).any(|path| {
+            let metadata = fs::metadata(path);
+            metadata
+                .is_ok_and(|metadata| time_since_change(&metadata).is_some_and(|age| age < WRITE_SETTLE_TIME))
         });
         for path in files {
             match read_file(&path) {
@@ -107,10 +108,10 @@ impl HandlerDirectory {
 /// file is gone.
 pub(super) async fn wait_until_written(file: &Path) -> bool {
     for _ in 0..MAX_SETTLE_WAITS {
-        let Ok(about) = tokio::fs::metadata(file).await else {
+        let Ok(metadata) = tokio::fs::metadata(file).await else {
             return false;
         };
-        match time_since_change(&about) {
+        match time_since_change(&metadata) {
             Some(age) if age < WRITE_SETTLE_TIME => sleep(WRITE_SETTLE_TIME - age).await,
             _ => break,
         }
@@ -126,16 +127,16 @@ fn time_since_change(metadata: &fs::Metadata) -> Option<Duration> {
 /// The time of a file's last change. This is the inode's change time (ctime), because a copied file can keep
 /// the old modification time of its contents.
 #[cfg(unix)]
-fn change_time(about: &fs::Metadata) -> Option<SystemTime> {
+fn change_time(metadata: &fs::Metadata) -> Option<SystemTime> {
     use std::os::unix::fs::MetadataExt;
-    let seconds = Duration::from_secs(about.ctime().try_into().ok()?);
-    let nanos = Duration::from_nanos(about.ctime_nsec().try_into().ok()?);
+    let seconds = Duration::from_secs(metadata.ctime().try_into().ok()?);
+    let nanos = Duration::from_nanos(metadata.ctime_nsec().try_into().ok()?);
     SystemTime::UNIX_EPOCH.checked_add(seconds + nanos)
 }
 
 #[cfg(not(unix))]
-fn change_time(about: &fs::Metadata) -> Option<SystemTime> {
-    about.modified().ok()
+fn change_time(metadata: &fs::Metadata) -> Option<SystemTime> {
+    metadata.modified().ok()
 }
 
 /// The reason why a file is ignored.
@@ -187,13 +188,13 @@ fn list_entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
 /// True for the names of hidden files, and of the backup or disabled copies that editors and package managers
 /// create.
 pub(crate) fn is_hidden_or_backup(name: &str) -> bool {
-    let ending = name.rsplit_once('.').map_or("", |(_, ending)| ending);
+    let extension = name.rsplit_once('.').map_or("", |(_, extension)| extension);
     name.starts_with(['.', '#'])
         || name.ends_with('~')
-        || ["bak", "old", "orig", "save", "new", "tmp", "sample", "disabled"].contains(&ending)
-        || ending.starts_with("dpkg-")
-        || ending.starts_with("ucf-")
-        || ending.starts_with("rpm")
+        || ["bak", "old", "orig", "save", "new", "tmp", "sample", "disabled"].contains(&extension)
+        || extension.starts_with("dpkg-")
+        || extension.starts_with("ucf-")
+        || extension.starts_with("rpm")
 }
 
 /// True if a file's name marks it as documentation, such as a README next to the handlers.
@@ -201,53 +202,57 @@ fn is_documentation(path: &Path) -> bool {
     let name = path
         .file_name()
         .map_or(String::new(), |name| name.to_string_lossy().to_lowercase());
-    let endings = [".md", ".markdown", ".txt", ".rst", ".adoc", ".org", ".html"];
+    let extensions = [".md", ".markdown", ".txt", ".rst", ".adoc", ".org", ".html"];
     ["readme", "license", "copying", "changelog"].contains(&&*name)
-        || endings.iter().any(|ending| name.ends_with(ending))
+        || extensions.iter().any(|extension| name.ends_with(extension))
 }
 
 /// Reads the handler that a file defines. Returns `None` if the file is not meant as a handler.
 fn read_file(path: &Path) -> Result<Option<HandlerSpec>, IgnoreReason> {
-    let about = match fs::metadata(path) {
-        Ok(about) if about.is_file() => about,
+    let metadata = match fs::metadata(path) {
+        Ok(metadata) if metadata.is_file() => metadata,
         // The file was removed after the directory was read, or is not a regular file.
         _ => return Ok(None),
     };
-    let named = event_from_file_name(path);
+    let named_event = event_from_file_name(path);
     let Header {
         mut definition,
         result,
-        misplaced: unread,
+        misplaced,
     } = match read_header(path) {
         Ok(found) => found,
-        Err(error) if named.is_some() || is_executable(path, &about) => {
+        Err(error) if named_event.is_some() || is_executable(path, &metadata) => {
             return Err(IgnoreReason::Unreadable(error));
         }
         Err(_) => return Ok(None),
     };
     let shown = path.display().to_string();
-    let names_event = |unread: &MisplacedHeaderLine| unread.key == "on";
-    if !is_executable(path, &about) {
-        let is_meant = named.is_some() || definition.on.is_some() || unread.iter().any(names_event);
-        return if is_meant && !is_documentation(path) {
+    let names_event = |line: &MisplacedHeaderLine| line.key == "on";
+    if !is_executable(path, &metadata) {
+        let is_meant_as_handler =
+            named_event.is_some() || definition.on.is_some() || misplaced.iter().any(names_event);
+        return if is_meant_as_handler && !is_documentation(path) {
             Err(IgnoreReason::NotExecutable(shown))
         } else {
             Ok(None)
         };
     }
     result.map_err(IgnoreReason::InvalidHeader)?;
-    check_permissions(&about, shown.clone())?;
-    definition.on = definition.on.or(named);
+    check_permissions(&metadata, shown.clone())?;
+    definition.on = definition.on.or(named_event);
     if definition.on.is_none() {
-        return match unread.into_iter().find(names_event) {
+        return match misplaced.into_iter().find(names_event) {
             _ if is_documentation(path) => Ok(None),
-            Some(unread) => Err(IgnoreReason::MisplacedHeader(unread)),
+            Some(line) => Err(IgnoreReason::MisplacedHeader(line)),
             None => Err(IgnoreReason::NoEvent),
         };
     }
     let mut spec = HandlerSpec::from_file(path, definition).map_err(IgnoreReason::InvalidHeader)?;
-    let unread = unread.into_iter().next().map(|unread| unread.to_string());
-    spec.warning = spec.warning.or(unread).map(|doubt| format!("{shown}: {doubt}"));
+    let misplaced = misplaced.into_iter().next().map(|line| line.to_string());
+    spec.warning = spec
+        .warning
+        .or(misplaced)
+        .map(|warning| format!("{shown}: {warning}"));
     Ok(Some(spec))
 }
 
@@ -319,9 +324,9 @@ fn find_misplaced_lines(content: &[u8]) -> Vec<MisplacedHeaderLine> {
     static LINE: LazyLock<Regex> =
         LazyLock::new(|| pattern(r"(?i)^\W*(?:rem\s+)?fyrd([-_])(on|of|at|once|timeout)\s*(?:[:=]|\s\w)"));
     let marks: [&[u8]; 3] = [b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff"];
-    let has_mark = marks.iter().any(|mark| content.starts_with(mark));
+    let has_bom = marks.iter().any(|mark| content.starts_with(mark));
     // If all lines end with CR alone, the system sees a single line.
-    let has_old_ends = content.contains(&b'\r') && !content.contains(&b'\n');
+    let has_cr_line_endings = content.contains(&b'\r') && !content.contains(&b'\n');
     let text = Text::decode(content);
     let mut is_code = false;
     let mut end = 0;
@@ -337,9 +342,9 @@ fn find_misplaced_lines(content: &[u8]) -> Vec<MisplacedHeaderLine> {
         if mark == "_" && comment.is_none() {
             continue;
         }
-        let cure = if has_old_ends {
+        let cure = if has_cr_line_endings {
             "that line only works with Unix line endings, so save the file with LF"
-        } else if has_mark {
+        } else if has_bom {
             "that line does not work after a byte-order mark, so save the file as UTF-8 without one"
         } else if is_code {
             "it must be a comment before the first line of code"
@@ -384,28 +389,28 @@ fn comment_text(line: &str) -> Option<&str> {
 }
 
 #[cfg(unix)]
-fn is_executable(_: &Path, about: &fs::Metadata) -> bool {
+fn is_executable(_: &Path, metadata: &fs::Metadata) -> bool {
     use std::os::unix::fs::PermissionsExt;
-    about.permissions().mode() & 0o111 != 0
+    metadata.permissions().mode() & 0o111 != 0
 }
 
 /// Windows decides by a file's extension whether the file can run.
 #[cfg(not(unix))]
 fn is_executable(path: &Path, _: &fs::Metadata) -> bool {
-    let ending = path
+    let extension = path
         .extension()
-        .map(|ending| ending.to_string_lossy().to_lowercase());
-    ending.is_some_and(|ending| ["cmd", "bat", "exe", "com"].contains(&&*ending))
+        .map(|extension| extension.to_string_lossy().to_lowercase());
+    extension.is_some_and(|extension| ["cmd", "bat", "exe", "com"].contains(&&*extension))
 }
 
 /// Refuses a file that other users can change, because they could make the agent run any program.
 #[cfg(unix)]
-fn check_permissions(about: &fs::Metadata, shown: String) -> Result<(), IgnoreReason> {
+fn check_permissions(metadata: &fs::Metadata, shown: String) -> Result<(), IgnoreReason> {
     use std::os::unix::fs::MetadataExt;
-    if about.mode() & 0o022 != 0 {
+    if metadata.mode() & 0o022 != 0 {
         return Err(IgnoreReason::WritableByOthers(shown));
     }
-    if ![0, nix::unistd::geteuid().as_raw()].contains(&about.uid()) {
+    if ![0, nix::unistd::geteuid().as_raw()].contains(&metadata.uid()) {
         return Err(IgnoreReason::WrongOwner(shown));
     }
     Ok(())
@@ -598,8 +603,9 @@ mod tests {
         );
     }
 
+    /// The handler is named after its file. A header line that ends exactly at the size limit still applies.
     #[test]
-    fn handler_has_its_file_name_and_a_warning_about_a_misplaced_header_line() {
+    fn handler_with_a_misplaced_header_line_is_loaded_with_a_warning() {
         let directory = tempfile::tempdir().unwrap();
         let directory = directory.path();
         write_file(
@@ -654,7 +660,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn new_handler_file_runs_only_after_writes_stop_and_its_removal_marks_the_directory_changed() {
+    async fn directory_counts_as_changing_only_just_after_a_file_is_written_or_removed() {
         let directory = tempfile::tempdir().unwrap();
         let directory = directory.path();
         write_file(directory, "hooks/user", 0o755, "");

@@ -12,7 +12,8 @@
 //!
 //! A *run* is one invocation of a handler for one event. A handler with `once` runs only on one host of the
 //! cluster, its *owner*, and its runs are called *once jobs*. Runs for user events are *stored* in the
-//! snapshot, so that the next agent process can resume them after a restart.
+//! snapshot, so that the next agent process can resume them after a restart. A *lane* identifies a handler's
+//! queue, and stays the same across reloads.
 
 mod leave;
 mod owners;
@@ -157,6 +158,7 @@ struct Handler {
     quorum_lock: Mutex<()>,
     waiting: QueueUsage,
     running: Cell<u64>,
+    /// Runs that succeeded. This and the next counters are described at [`HandlerStatistics`].
     done: Cell<u64>,
     failed: Cell<u64>,
     ended: Cell<u64>,
@@ -322,8 +324,8 @@ impl Handlers {
     fn set_active(&self, specs: Vec<HandlerSpec>) {
         let mut old = self.active.take();
         let keep = |spec: &HandlerSpec| {
-            let place = old.iter().position(|handler| handler.spec == *spec)?;
-            Some(old.remove(place))
+            let index = old.iter().position(|handler| handler.spec == *spec)?;
+            Some(old.remove(index))
         };
         let kept: Vec<Option<Rc<Handler>>> = specs.iter().map(keep).collect();
         let mut taken = kept
@@ -377,26 +379,25 @@ impl Handlers {
     fn matching_handlers(&self, event: &Arc<Event>) -> Vec<(Rc<Handler>, Arc<Event>)> {
         let active = self.active.borrow();
         let tags = self.shared.tags.borrow();
-        let wanting = active.iter().flat_map(|handler| {
+        let matched = active.iter().flat_map(|handler| {
             let matching = handler.spec.filters.iter().filter(|filter| filter.matches(event));
             let part = handler.spec.rule.filter_event(event, &tags);
             matching.filter_map(move |_| Some((Rc::clone(handler), part.clone()?)))
         });
-        wanting.collect()
+        matched.collect()
     }
 
-    /// Runs the handlers of a query one after the other. If none responds, the sender of the query is told
-    /// why. That is final unless `is_streamed`, which means that an RPC client has the query and may still
-    /// respond.
+    /// Runs the handlers of a query one after the other. If none responds, tells the query's sender why. With
+    /// `is_streamed`, an RPC client has the query too and may still respond, so the sender keeps waiting.
     pub fn handle_query(&self, query: &Arc<Event>, is_streamed: bool) {
         let Event::Query { ltime, id, .. } = **query else {
             return;
         };
-        let wanting = self
+        let matched = self
             .matching_handlers(query)
             .into_iter()
             .map(|(handler, ..)| handler);
-        let (chain, full): (Vec<_>, Vec<_>) = wanting.partition(|handler| handler.reserve_queue_slot(query));
+        let (chain, full): (Vec<_>, Vec<_>) = matched.partition(|handler| handler.reserve_queue_slot(query));
         let mut reason = if full.is_empty() {
             NoAnswer::NoHandler
         } else {
@@ -406,7 +407,7 @@ impl Handlers {
         let query = Arc::clone(query);
         self.shared.spawn(async move {
             for handler in chain {
-                let _turn = handler.query_lock.lock().await;
+                let _guard = handler.query_lock.lock().await;
                 let job = Job::new(Rc::clone(&handler), Arc::clone(&query), None);
                 reason = reason.max(handler.run(&shared, job).await);
             }
@@ -483,16 +484,16 @@ impl Handlers {
     pub async fn definitions(&self) -> (Vec<(HandlerSpec, Option<String>)>, Vec<IgnoredFile>) {
         let specs = self.specs(|_| true);
         let ignored = self.ignored_files.borrow().clone();
-        let looked = spawn_blocking(|| {
-            let with_mistake = |spec: HandlerSpec| (spec.find_problem(), spec);
+        let checked = spawn_blocking(|| {
+            let with_error = |spec: HandlerSpec| (spec.find_problem(), spec);
             specs
                 .into_iter()
-                .map(with_mistake)
-                .map(|(mistake, spec)| (spec, mistake))
+                .map(with_error)
+                .map(|(error, spec)| (spec, error))
                 .collect()
         });
         // An error means that the runtime is shutting down.
-        (looked.await.unwrap_or_default(), ignored)
+        (checked.await.unwrap_or_default(), ignored)
     }
 
     /// The time and the reason of the last failed run of a handler.
@@ -641,8 +642,8 @@ impl Handler {
 
 /// Warns about a new handler that cannot run, so that operators know before an event is lost.
 async fn warn_if_misconfigured(spec: HandlerSpec) {
-    if let Ok(Some(mistake)) = spawn_blocking(move || spec.find_problem()).await {
-        warn!(target: "agent", "Invalid event handler: {mistake}");
+    if let Ok(Some(error)) = spawn_blocking(move || spec.find_problem()).await {
+        warn!(target: "agent", "Invalid event handler: {error}");
     }
 }
 
@@ -695,7 +696,7 @@ mod tests {
 
     #[cfg(unix)]
     #[tokio::test(flavor = "local")]
-    async fn waiting_until_idle_includes_running_scripts_of_queries_and_of_removed_handlers() {
+    async fn handlers_are_not_idle_while_a_query_script_or_a_removed_handler_runs() {
         for (event, is_removed) in [(query(), false), (user_event(1), true)] {
             let host = TestHost::start("a", ClusterState::Single, &[]).await;
             let is_idle = async || {

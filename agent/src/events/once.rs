@@ -1,5 +1,6 @@
-//! Computes the owner of a `once` handler: the one host of the cluster that runs it. A run of such a handler
-//! is a job.
+//! Computes the owner of a `once` handler: the one host of the cluster that runs it. A run of such a
+//! single-host handler is a *job*, and the members that can own it are its *candidates*. A host is *isolated*
+//! while it is out of contact with its cluster.
 //!
 //! Each host computes the owner by itself when an event arrives, from the handler's name and its own member
 //! list. [`super::standby`] holds the jobs that it may have to run later.
@@ -81,8 +82,8 @@ impl OwnerView {
         let known = view.borrow().version;
         let read = move |node: &Node| {
             let with_time = |member: Arc<Member>| {
-                let came = node.since(&member.name);
-                (member, came)
+                let changed_at = node.since(&member.name);
+                (member, changed_at)
             };
             let version = Some(node.members_version());
             // The list is read only after a change, because it takes milliseconds with thousands of members.
@@ -95,12 +96,12 @@ impl OwnerView {
             });
             (changed, also(node))
         };
-        let (outlook, (changed, result)) = node.read_with_list_trust(read).await.ok()?;
+        let (trust, (changed, result)) = node.read_with_list_trust(read).await.ok()?;
         let mut view = view.borrow_mut();
         if let Some(changed) = changed {
             *view = changed;
         }
-        view.is_isolated = !outlook.allows(User::Once);
+        view.is_isolated = !trust.allows(User::Once);
         Some(result)
     }
 
@@ -176,18 +177,18 @@ impl OwnerView {
                 .min(),
             _ => None,
         };
-        let is_new = |came: Option<Time>| {
-            joined.is_some_and(|joined| came.is_none_or(|came| came + SIMULTANEOUS_JOIN_WINDOW > joined))
+        let is_new = |changed_at: Option<Time>| {
+            joined.is_some_and(|joined| changed_at.is_none_or(|at| at + SIMULTANEOUS_JOIN_WINDOW > joined))
         };
         let chosen = self
             .members
             .iter()
             .filter(|(member, _)| rule.at.as_ref().is_none_or(|at| at.matches(&member.tags)));
         chosen
-            .map(|(member, came)| match Candidate::from(&**member) {
+            .map(|(member, changed_at)| match Candidate::from(&**member) {
                 // List a new member as failed, so that it cannot be the owner but still counts towards the
                 // total for the quorum.
-                candidate if member.status == MemberStatus::Alive && is_new(*came) => Candidate {
+                candidate if member.status == MemberStatus::Alive && is_new(*changed_at) => Candidate {
                     status: MemberStatus::Failed.as_str(),
                     ..candidate
                 },
@@ -201,15 +202,15 @@ impl OwnerView {
     }
 
     fn status_changed_at(&self, name: &str) -> Option<Time> {
-        let (_, came) = self.find(name)?;
-        *came
+        let (_, changed_at) = self.find(name)?;
+        *changed_at
     }
 
     fn find(&self, name: &str) -> Option<&(Arc<Member>, Option<Time>)> {
-        let place = self
+        let index = self
             .members
             .binary_search_by(|(member, _)| (*member.name).cmp(name));
-        self.members.get(place.ok()?)
+        self.members.get(index.ok()?)
     }
 }
 
@@ -245,11 +246,11 @@ impl OwnersAtArrival {
     /// Removes and returns the recorded owner of an event. `None` if there was no known owner when it
     /// arrived.
     pub(super) fn take(&mut self, event: &Arc<Event>) -> Option<Owner> {
-        let place = self
+        let index = self
             .0
             .iter()
             .position(|(of, _)| of.as_ptr() == Arc::as_ptr(event))?;
-        let (_, owner) = self.0.remove(place);
+        let (_, owner) = self.0.remove(index);
         match owner {
             Owner::Nobody | Owner::Unknown => None,
             owner => Some(owner),
@@ -306,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn leaving_host_still_owns_jobs_for_user_events_but_not_for_member_events() {
+    fn leaving_host_can_be_the_owner_for_user_events_but_not_member_events() {
         let spec = HandlerSpec::parse("job", Shell::System).unwrap();
         let view = view(&[("a", MemberStatus::Leaving)]);
         assert_eq!(view.owner("a", &spec, &user_event(1), None), Owner::Me);
@@ -316,8 +317,9 @@ mod tests {
         );
     }
 
+    /// A host behind NAT (with the tag `GUEST`) is never a candidate.
     #[test]
-    fn other_members_are_candidates_for_job_owner_by_their_tags_regardless_of_status() {
+    fn member_with_matching_tags_is_a_candidate_owner_whatever_its_status() {
         use MemberStatus::{Alive, Failed, Left};
         let spec = HandlerSpec::parse(r#"{"command": "job", "at": "db=1"}"#, Shell::System).unwrap();
         for row @ (name, status, tags, expected) in [
@@ -347,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn job_owner_recorded_when_the_event_arrives_changes_only_if_that_owner_fails() {
+    fn owner_recorded_for_a_coalesced_event_changes_only_if_that_owner_fails() {
         let held = user_event(1);
         let equal = user_event(1);
         let first = Owner::Other("a".into());
@@ -365,11 +367,11 @@ mod tests {
     }
 
     #[test]
-    fn only_members_that_joined_well_before_a_join_event_can_own_its_job() {
+    fn recently_joined_members_cannot_be_the_owner_for_a_join_event() {
         use MemberEventKind::{Join, Update};
         // Each row has the times at which the members joined, in seconds, the kind of an event, its members,
         // and the owners of 100 jobs without a quorum and with a majority.
-        for (came, kind, of, owners, with_majority) in [
+        for (changed_at, kind, of, owners, with_majority) in [
             // A host joins three others, as they see it, and as it sees it.
             ([100, 0, 0, 5], Join, "a", "bcd", "bcd"),
             ([100, 101, 101, 101], Join, "abcd", "", ""),
@@ -387,7 +389,7 @@ mod tests {
                     .cloned()
                     .collect(),
             };
-            let times = came.map(|came| Some(Time::ZERO + Duration::from_secs(came)));
+            let times = changed_at.map(|second| Some(Time::ZERO + Duration::from_secs(second)));
             let view = OwnerView {
                 members: members.into_iter().zip(times).collect(),
                 ..OwnerView::default()
@@ -400,7 +402,7 @@ mod tests {
                 assert_eq!(
                     found.into_iter().collect::<String>(),
                     wanted,
-                    "{came:?} {of} {quorum:?}"
+                    "{changed_at:?} {of} {quorum:?}"
                 );
             }
         }
@@ -434,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn former_owner_that_has_left_does_not_count_against_the_quorum_of_a_takeover() {
+    fn owner_that_has_left_does_not_count_against_its_successors_quorum() {
         let spec = HandlerSpec::parse(r#"{"command": "job", "once": "majority"}"#, Shell::System).unwrap();
         for (status, expected) in [
             (MemberStatus::Left, Owner::Me),
@@ -445,8 +447,9 @@ mod tests {
         }
     }
 
+    /// Both members are leaving, which `would_own` ignores.
     #[test]
-    fn only_members_with_the_tag_can_own_a_job_even_while_they_leave() {
+    fn only_a_member_that_matches_the_at_condition_can_be_the_owner() {
         let spec = HandlerSpec::parse(r#"{"command": "job", "at": "db=1"}"#, Shell::System).unwrap();
         for (tagged, owner, other) in [(0, "a", "b"), (1, "b", "a")] {
             let mut view = view(&[("a", MemberStatus::Leaving), ("b", MemberStatus::Leaving)]);

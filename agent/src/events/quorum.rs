@@ -3,6 +3,8 @@
 //! In a network partition, members are declared failed one by one. For a while, the smaller side still lists most
 //! members of the other side as alive. Therefore an agent asks the members before it runs a handler that needs a
 //! quorum.
+//!
+//! Only a handler's *candidates* count: the members whose tags allow them to run it.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -45,8 +47,8 @@ impl QuorumChecker {
         }
         // Other handlers of the same event wait here for the lock, and then use the same answers.
         let mut last = self.0.lock().await;
-        last.take_if(|(asked, _)| asked.elapsed() >= ACK_CACHE_TTL);
-        let mut calls = 0;
+        last.take_if(|(pinged_at, _)| pinged_at.elapsed() >= ACK_CACHE_TTL);
+        let mut attempts = 0;
         loop {
             let Some(Candidates { alive, total }) = Candidates::read(node, me, &spec.rule).await else {
                 // The node has stopped, so no ping is possible. Trust its last member list, which made this
@@ -63,20 +65,20 @@ impl QuorumChecker {
                 info!(target: "agent", "Skipping handler {name}: no quorum, only {count} of {total} candidates are alive");
                 return false;
             }
-            if calls == MAX_PING_ATTEMPTS {
+            if attempts == MAX_PING_ATTEMPTS {
                 let name = &spec.name;
                 let count = answered.unwrap_or_default();
                 info!(target: "agent", "Skipping handler {name}: no quorum, only {count} of {total} candidates \
                     answered");
                 return false;
             }
-            calls += 1;
-            let asked = Instant::now();
+            attempts += 1;
+            let pinged_at = Instant::now();
             let mut names = BTreeSet::from([me.to_owned()]);
             let is_enough = |count| quorum.is_met(count, total);
             // On timeout, keep the acks that have arrived so far.
             let _ = timeout(ACK_TIMEOUT, collect_acks(node, &alive, &mut names, is_enough)).await;
-            *last = Some((asked, names));
+            *last = Some((pinged_at, names));
         }
     }
 }
@@ -120,13 +122,13 @@ async fn collect_acks(
     names: &mut BTreeSet<String>,
     is_enough: impl Fn(usize) -> bool,
 ) {
-    let few = Some(candidates)
+    let node_filter = Some(candidates)
         .filter(|names| names.iter().map(String::len).sum::<usize>() <= NODE_FILTER_MAX_BYTES);
     // Members, including those that run Serf, ack this query without passing it to their handlers.
     let params = QueryParams {
         name: PING_QUERY.to_owned(),
         payload: Vec::new(),
-        filter_nodes: few.into_iter().flatten().cloned().collect(),
+        filter_nodes: node_filter.into_iter().flatten().cloned().collect(),
         filter_tags: Tags::new(),
         request_ack: true,
         relay_factor: 0,
@@ -155,7 +157,7 @@ mod tests {
     use crate::scripts::shell::Shell;
 
     #[tokio::test]
-    async fn failed_members_count_against_the_quorum_only_if_they_are_candidates() {
+    async fn failed_members_count_against_the_quorum_only_if_their_tags_match() {
         let tags = Tags::from([("role".to_owned(), "db".to_owned())]);
         let node = TestNode::start("a", &["b", "c"], |config| config.node.tags = tags).await;
         for (text, has_quorum) in [
@@ -219,7 +221,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn members_listed_as_alive_form_the_quorum_if_the_protocol_has_no_queries() {
+    async fn quorum_is_taken_from_the_member_list_if_the_protocol_has_no_queries() {
         let a = TestNode::start("a", &[], |config| config.node.protocol = 3).await;
         let b = TestNode::start("b", &[], |_| ()).await;
         a.join(&b).await;

@@ -171,7 +171,7 @@ impl RawDefinition {
 
     /// Sets a key to the value from a header line. Fails if the key is unknown.
     pub(super) fn set(&mut self, key: &str, value: &str) -> Result<(), DefinitionError> {
-        let place = match key {
+        let field = match key {
             "on" => &mut self.on,
             "of" => &mut self.of,
             "at" => &mut self.at,
@@ -180,7 +180,7 @@ impl RawDefinition {
             "about" => &mut self.about,
             _ => return Err(DefinitionError::UnknownKey(key.to_owned())),
         };
-        *place = Some(value.to_owned());
+        *field = Some(value.to_owned());
         Ok(())
     }
 
@@ -260,8 +260,8 @@ impl fmt::Display for HandlerConditions {
 impl HandlerConditions {
     /// A warning if the `of` or `at` condition is probably not what the operator meant, and may never match.
     pub(super) fn warning(&self) -> Option<String> {
-        let doubt = |key, tag: &Option<TagCondition>| tag.as_ref()?.warning(key);
-        doubt("of", &self.of).or_else(|| doubt("at", &self.at))
+        let warning = |key, tag: &Option<TagCondition>| tag.as_ref()?.warning(key);
+        warning("of", &self.of).or_else(|| warning("at", &self.at))
     }
 
     /// Applies the conditions to an event, on an agent with `own_tags`. Returns the event, reduced to the
@@ -339,8 +339,9 @@ mod tests {
         assert_eq!(rule.once, Some(Quorum::Half));
     }
 
+    /// `of` filters the members in the event, and `at` must match the tags of the local agent.
     #[test]
-    fn of_condition_filters_event_members_and_at_condition_matches_the_local_agents_tags() {
+    fn tag_conditions_select_the_members_and_the_agents_of_a_handler() {
         let tags = |role: &str| Tags::from([("role".to_owned(), role.to_owned())]);
         let member = |name: &str, role: &str| {
             Arc::new(Member {
@@ -407,10 +408,10 @@ mod tests {
             ("rack=19\"", None),
             ("role=web", None),
         ] {
-            let doubt = parse_conditions(&[("at", text)]).unwrap().warning();
-            assert_eq!(doubt.is_some(), expected.is_some(), "{text}: {doubt:?}");
+            let warning = parse_conditions(&[("at", text)]).unwrap().warning();
+            assert_eq!(warning.is_some(), expected.is_some(), "{text}: {warning:?}");
             assert!(
-                doubt
+                warning
                     .unwrap_or_default()
                     .starts_with(expected.unwrap_or_default())
             );

@@ -43,7 +43,8 @@ pub struct View {
     pub trust: ListTrust,
     /// The reasons why the list may be incomplete; empty if it is reliable.
     pub warnings: Vec<String>,
-    /// The reasons why the list cannot be used to choose the one host that owns a job; empty if it can.
+    /// The reasons why the list cannot be used to choose the one host that runs a `once` handler or a similar
+    /// task; empty if it can.
     pub owner_warnings: Vec<String>,
     /// The reason why templates must not be rendered from this list, if there is one.
     pub render_blocker: Option<String>,

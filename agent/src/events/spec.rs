@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn object_needs_a_command_that_its_shell_can_run() {
+    fn handler_object_with_an_empty_or_unparsable_command_is_rejected() {
         let parse = |command: &str, shell| {
             let object = serde_json::json!({"command": command});
             HandlerSpec::parse(&object.to_string(), shell)

@@ -1,6 +1,7 @@
-//! Holds the runs (jobs) of one `once` handler that this host has not executed, but may have to later. A job
-//! is *watched* if another member owns it, because that member may be down without being listed as failed
-//! yet. It is *deferred* if this host is isolated and cannot tell who owns it.
+//! Holds the runs (jobs) of one `once` handler that this host has not executed, but may have to later. Each
+//! job executes on a single host, its *owner*. A job is *watched* if another member owns it, because that
+//! member may be down without being listed as failed yet. It is *deferred* if this host is out of contact
+//! with its cluster and cannot tell who owns it.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,8 +17,8 @@ pub(super) const STANDBY_JOBS_MAX: usize = 4096;
 /// cluster.
 const STANDBY_RETENTION: Duration = Duration::from_secs(30 * 60);
 
-/// When an owner is declared failed, at least its jobs from this period before are taken over, because they
-/// may still have been queued or running.
+/// A takeover covers at least this much time before the owner was declared failed, because jobs from then may
+/// still have been queued or running.
 const MIN_TAKEOVER_LOOKBACK: Duration = Duration::from_secs(10);
 
 /// The jobs, of type `J`, that this host may have to run later. Both queues have the oldest job first.
@@ -138,8 +139,9 @@ mod tests {
         )
     }
 
+    /// At least those of the last `MIN_TAKEOVER_LOOKBACK` are taken over.
     #[test]
-    fn standby_takes_over_each_job_assigned_since_its_owner_was_last_alive_exactly_once() {
+    fn runs_assigned_since_a_failed_owner_was_last_alive_are_taken_over_once() {
         for (last_alive, expected) in [(40, vec![40, 89, 90]), (99, vec![90])] {
             let mut standby = StandbyJobs::default();
             for (second, owner) in [(39, "a"), (40, "a"), (89, "a"), (90, "a"), (95, "b")] {
@@ -151,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn standby_overflow_is_reported_only_if_jobs_were_evicted_since_their_owner_was_last_alive() {
+    fn overflow_is_reported_only_if_an_evicted_run_needed_a_takeover() {
         for (last_alive, count, has_overflowed) in [(40, 1, false), (10, STANDBY_JOBS_MAX, true)] {
             let mut standby = StandbyJobs::default();
             for second in std::iter::repeat_n(10, STANDBY_JOBS_MAX).chain([50]) {
@@ -167,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn standby_forgets_jobs_of_other_owners_after_the_retention_time() {
+    fn runs_of_other_hosts_are_forgotten_after_the_retention_time() {
         let mut standby = StandbyJobs::default();
         standby.watch(at(0), 0, "a".into());
         standby.watch(at(1) + STANDBY_RETENTION, 1, "b".into());
@@ -178,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn full_queue_of_deferred_jobs_evicts_the_oldest() {
+    fn full_queue_of_deferred_runs_evicts_the_oldest() {
         let mut standby = StandbyJobs::default();
         let evicted: Vec<_> = (0..STANDBY_JOBS_MAX + 2)
             .filter_map(|job| standby.defer(job))

@@ -1,5 +1,6 @@
-//! Runs this host's pending `once` jobs before it leaves the cluster
-//! (docs/handlers.md#when-the-owner-leaves).
+//! Runs this host's pending once jobs before it leaves the cluster (docs/handlers.md#when-the-owner-leaves).
+//! A *once job* is a run of a handler with `once`, which executes on a single host of the cluster, its
+//! *owner*.
 //!
 //! Peers assign a job to the host that was its owner when the event arrived, and a host that leaves may never
 //! return. So its jobs cannot wait in the snapshot for a restart, as other queued runs do.
@@ -145,8 +146,9 @@ mod tests {
             .is_ok()
     }
 
+    /// A run of another handler that is queued behind it does not start, and stays in the snapshot.
     #[tokio::test(flavor = "local")]
-    async fn leave_waits_for_single_host_jobs_and_keeps_later_ordinary_handler_runs_in_the_snapshot() {
+    async fn leave_waits_for_a_single_host_handler_to_run() {
         let plain = handler_spec(json!({"command": "true"}));
         let job = handler_spec(json!({"command": "true job", "once": "majority"}));
         let host = TestHost::start("a", ClusterState::Single, &[&job, &plain]).await;
@@ -164,8 +166,9 @@ mod tests {
         host.stop().await;
     }
 
+    /// During a leave, a run must be retried if its script is killed, or if it is a once job that fails.
     #[tokio::test(flavor = "local")]
-    async fn leave_runs_single_host_jobs_in_order_and_stops_at_an_unfinished_handler_run() {
+    async fn run_that_must_be_retried_after_a_leave_postpones_the_runs_behind_it() {
         use Order::{Independent, Sequential};
         // Each of two events triggers a handler without `once`, and then one with it.
         for row @ (order, is_signal, fetch, migrate, succeeded, stored) in [
@@ -198,8 +201,9 @@ mod tests {
         }
     }
 
+    /// The run for the user event stays in the snapshot. Only the run for the member event starts.
     #[tokio::test(flavor = "local")]
-    async fn leave_without_single_host_jobs_neither_waits_nor_starts_persisted_handler_runs() {
+    async fn leave_does_not_wait_if_no_single_host_handler_matches_an_event() {
         let plain = handler_spec(json!({"command": "true"}));
         let job = handler_spec(json!({"command": "true job", "on": "user:other", "once": "yes"}));
         let host = TestHost::start("a", ClusterState::Single, &[&plain, &job]).await;
@@ -216,7 +220,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "local")]
-    async fn handler_that_times_out_during_a_leave_does_not_block_a_single_host_job() {
+    async fn timeout_of_an_earlier_handler_does_not_block_a_single_host_handler_during_a_leave() {
         let plain = handler_spec(json!({"command": "sleep 60", "timeout": "10ms"}));
         let job = handler_spec(json!({"command": "true", "once": "yes"}));
         let host = TestHost::start("a", ClusterState::Single, &[&plain, &job]).await;
@@ -227,7 +231,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "local")]
-    async fn a_job_that_fails_or_is_killed_outside_a_leave_is_not_repeated() {
+    async fn failed_single_host_run_is_not_retried_outside_a_leave() {
         for command in ["false", "kill -TERM $$"] {
             let job = handler_spec(json!({"command": command, "once": "yes"}));
             let host = TestHost::start("a", ClusterState::Single, &[&job]).await;
@@ -241,8 +245,9 @@ mod tests {
         }
     }
 
+    /// Only such a run also stays queued in the snapshot, so that a restart can retry it.
     #[tokio::test(flavor = "local")]
-    async fn only_jobs_started_during_a_leave_delay_the_leave_and_stay_queued_in_the_snapshot() {
+    async fn leave_waits_only_for_single_host_runs_that_started_after_it_began() {
         for is_started_by_leave in [true, false] {
             let host = TestHost::start("a", ClusterState::Single, &[]).await;
             host.reload(&[&handler_spec(
@@ -264,8 +269,9 @@ mod tests {
         }
     }
 
+    /// The handler needs a majority, so the host must also still count towards the quorum.
     #[tokio::test(flavor = "local")]
-    async fn owner_that_has_left_still_runs_its_jobs_and_counts_for_the_quorum() {
+    async fn host_that_has_left_still_runs_its_single_host_handlers() {
         let job = handler_spec(json!({"command": "true", "once": "majority"}));
         let host = TestHost::start("a", ClusterState::Single, &[&job]).await;
         begin_leave_by_signal(&host);
@@ -279,7 +285,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "local")]
-    async fn single_host_job_does_not_overtake_a_handler_run_postponed_until_the_restart() {
+    async fn single_host_run_does_not_overtake_a_run_postponed_until_the_restart() {
         let job = handler_spec(json!({"command": "true", "once": "majority"}));
         // The first run waits for the agent to be ready.
         let host = TestHost::start("a", ClusterState::Single, &[&job]).await;
@@ -301,8 +307,9 @@ mod tests {
         host.stop().await;
     }
 
+    /// Nor does it wait for a once job of a user event that has already finished.
     #[tokio::test(flavor = "local")]
-    async fn leave_waits_neither_for_finished_jobs_nor_for_jobs_of_member_events() {
+    async fn leave_does_not_wait_for_single_host_handlers_of_member_events() {
         let host = TestHost::start("a", ClusterState::Single, &[]).await;
         let quick = handler_spec(json!({"command": "true", "on": "user", "once": "yes"}));
         let slow = handler_spec(json!({"command": host.slow_command(), "on": "member-leave", "once": "yes"}));

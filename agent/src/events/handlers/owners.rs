@@ -1,12 +1,12 @@
 //! Assigns each run of a `once` handler (a job) to the one host that must execute it, its owner
 //! (docs/handlers.md#handlers-with-once).
 //!
-//! A host discards a job that may be its own only if it has run it, or its peers had reason to choose another
-//! owner. So it remembers the jobs of other owners, to take them over if those fail. While it is isolated and
-//! cannot tell who the owner is, it defers jobs.
+//! A host remembers the jobs of other owners, to take them over if those fail. While it is *isolated* (out of
+//! contact with its cluster), it cannot tell who the owner is, and defers jobs. It discards a job that may be
+//! its own only after running it, or if its peers had reason to choose another owner.
 //!
-//! Only the event loop assigns jobs, and it reassigns the older ones first, with the same member list. So a
-//! job that is taken over, or was deferred, runs before newer ones.
+//! Before the event loop assigns a new job, it reassigns the older ones, using the same member list. So a job
+//! that is taken over, or was deferred, runs before newer ones.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -234,8 +234,8 @@ impl Handler {
     }
 
     fn take_deferred_jobs(self: &Rc<Self>) -> Vec<Job> {
-        let kept = self.ownership.borrow_mut().standby.take_deferred();
-        kept.into_iter().map(|job| job.attach(self)).collect()
+        let deferred = self.ownership.borrow_mut().standby.take_deferred();
+        deferred.into_iter().map(|job| job.attach(self)).collect()
     }
 
     fn owner(&self, shared: &Shared, event: &Event, failed: Option<&str>) -> Owner {
@@ -258,13 +258,13 @@ impl Job {
     /// [`Handlers::reassign_jobs`] first, so that older jobs stay ahead of it.
     pub(super) fn assign(mut self, shared: &Rc<Shared>) {
         self.sequence = shared.next_job_sequence();
-        let noted = self
+        let recorded = self
             .handler
             .ownership
             .borrow_mut()
             .owners_at_arrival
             .take(&self.event);
-        let owner = noted.unwrap_or_else(|| self.handler.owner(shared, &self.event, None));
+        let owner = recorded.unwrap_or_else(|| self.handler.owner(shared, &self.event, None));
         self.dispatch(shared, owner);
     }
 
@@ -274,7 +274,8 @@ impl Job {
         self.dispatch(shared, Owner::Unknown);
     }
 
-    /// Queues, watches, defers or skips the job, depending on its owner.
+    /// Queues the job if this host owns it, remembers it for a takeover if another host does, and otherwise
+    /// defers or skips it.
     fn dispatch(mut self, shared: &Rc<Shared>, owner: Owner) {
         let handler = Rc::clone(&self.handler);
         match owner {
@@ -306,6 +307,7 @@ impl Job {
         shared.remove_stored_run(self.stored_id);
     }
 
+    /// True if this host has stored the job, or would own it if peers listed this host as alive.
     fn may_be_ours(&self, shared: &Shared) -> bool {
         self.stored_id.is_some() || self.handler.would_own(shared, &self.event)
     }
@@ -374,8 +376,9 @@ mod tests {
     const OWNER: &str = "a";
     const NON_OWNER: &str = "b";
 
+    /// The order also holds across a reload. The owner is listed as alive again, so it keeps the last event.
     #[tokio::test(flavor = "local")]
-    async fn takeover_keeps_job_order_across_a_reload_and_the_owners_return() {
+    async fn runs_taken_over_from_a_failed_host_execute_in_event_order() {
         let file = NamedTempFile::new().unwrap();
         let first = logging_once_handler(&file, "x");
         let mut second = logging_once_handler(&file, "y");
@@ -405,8 +408,9 @@ mod tests {
         tokio::join!(host.stop(), owner.stop());
     }
 
+    /// After the join, it executes those that it owns, in order, and removes the others from the snapshot.
     #[tokio::test(flavor = "local")]
-    async fn isolated_host_defers_jobs_and_runs_its_own_in_order_after_joining() {
+    async fn isolated_host_defers_single_host_runs_until_it_has_joined() {
         for (name, peer, expected) in [(OWNER, NON_OWNER, "1 2 3 4 "), (NON_OWNER, OWNER, "")] {
             let file = NamedTempFile::new().unwrap();
             let job = logging_once_handler(&file, "");

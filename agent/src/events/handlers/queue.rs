@@ -1,5 +1,9 @@
 //! Queues handler runs for member and user events in the [`Schedule`], and starts or cancels them as it
 //! decides.
+//!
+//! A *run* is one invocation of a handler for one event; a *stored* run is recorded in the snapshot, and
+//! survives a restart. A *once job* is a run of a handler with `once`, which executes on a single host of the
+//! cluster, its *owner*, and may need a quorum of reachable members.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -73,20 +77,20 @@ impl Job {
         if self.stored_id.is_none() || self.handler.spec.rule.once.is_some() {
             self.store(shared, Stage::Waiting);
         }
-        let origin = match (self.stored_id, &self.resumed_stage) {
+        let persistence = match (self.stored_id, &self.resumed_stage) {
             (None, _) => Persistence::Unstored,
             (Some(_), None) => Persistence::Stored,
             (Some(_), Some(_)) => Persistence::Resumed,
         };
         let lane = self.handler.lane.clone();
-        shared.update_schedule(|schedule| schedule.fill(&lane, ticket, Some((self, origin))));
+        shared.update_schedule(|schedule| schedule.fill(&lane, ticket, Some((self, persistence))));
     }
 
     /// Checks the quorum, and then queues or cancels the run. The check happens when the event arrives, so
     /// that it does not wait for slow scripts earlier in the queue.
     async fn confirm_quorum(self, shared: Rc<Shared>, ticket: Ticket) {
         let handler = Rc::clone(&self.handler);
-        let _turn = handler.quorum_lock.lock().await;
+        let _guard = handler.quorum_lock.lock().await;
         let is_stored = self.stored_id.is_some();
         let is_postponed = is_stored && shared.schedule.borrow().postpones_stored_runs_of(&handler.lane);
         if !is_postponed && self.has_quorum(&shared).await {
@@ -172,7 +176,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "local")]
-    async fn job_resumed_after_a_restart_needs_a_quorum_only_if_none_was_confirmed_before() {
+    async fn resumed_run_needs_a_quorum_unless_one_was_confirmed_before_the_restart() {
         for (once, stage, cluster, runs) in [
             ("majority", Stage::NeedsQuorum, ClusterState::Single, 1),
             ("majority", Stage::NeedsQuorum, ClusterState::MostlyFailed, 0),
@@ -206,7 +210,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "local")]
-    async fn shutdown_postpones_a_stored_run_and_its_quorum_check() {
+    async fn shutdown_postpones_the_quorum_check_of_a_persisted_run() {
         let job = handler_spec(json!({"command": "true", "once": "majority"}));
         let host = TestHost::start("a", ClusterState::Single, &[&job]).await;
         let event = user_event(1);
@@ -224,7 +228,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "local")]
-    async fn the_run_of_a_handler_that_was_added_during_coalescing_survives_a_restart() {
+    async fn run_of_a_handler_added_while_the_event_is_coalesced_is_persisted() {
         let host = TestHost::start("a", ClusterState::Single, &[]).await;
         let event = user_event(1);
         let reserved = host.handlers.reserve(&event).await;

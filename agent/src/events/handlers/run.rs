@@ -1,5 +1,8 @@
 //! Runs one handler for one event: checks that the run still applies to this host, executes the script,
 //! records its result, and responds to a query with its output.
+//!
+//! A *once job* is a run of a handler with `once`, which executes on a single host of the cluster, its
+//! *owner*.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -243,9 +246,9 @@ impl Handler {
         }
     }
 
-    /// Responds to a query with the script's output, unless that is empty. Returns the reason to report if
-    /// the query stays without a response. With output that is `TooLarge`, the only reason why the node
-    /// refuses a response to an open query.
+    /// Responds to a query with the script's output, unless that is empty. Returns the reason to report in
+    /// case the query gets no response. If there was output, that is always `TooLarge`, because the node
+    /// refuses a response to an open query for no other reason.
     async fn respond(&self, node: &Handle, event: &Event, outcome: Outcome) -> NoAnswer {
         let (Event::Query { ltime, id, name, .. }, 1..) = (event, outcome.total_bytes) else {
             return NoAnswer::NoOutput;
@@ -283,7 +286,7 @@ mod tests {
     use crate::logged::Lines;
 
     #[tokio::test(flavor = "local")]
-    async fn running_script_is_recorded_in_the_snapshot_unless_it_handles_a_query_without_a_timeout() {
+    async fn running_script_is_persisted_unless_it_handles_a_query_without_a_timeout() {
         for (event, timeout, is_stored) in [
             (user_event(1), None, true),
             (member_event(), None, true),

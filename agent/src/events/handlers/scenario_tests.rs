@@ -1,4 +1,8 @@
 //! Tests of [`Handlers`] as the event loop, a reload and the shutdown use them.
+//!
+//! A *run* is one invocation of a handler for one event. A *single-host* handler has `once`, and runs only on
+//! one host of the cluster, its *owner*; its runs are also called *jobs*. An *isolated* host is out of
+//! contact with its cluster.
 
 use serde_json::json;
 
@@ -69,7 +73,7 @@ async fn result_of(mut replies: QueryAnswers) -> String {
 }
 
 #[tokio::test(flavor = "local")]
-async fn query_response_is_the_first_handler_output_or_the_reason_why_there_is_none() {
+async fn query_sender_gets_the_first_script_output_or_a_failure_reason() {
     let too_large = format!("head -c {} /dev/zero", STREAM_ANSWER_MAX + 1);
     let host = start_host().await;
     for (commands, is_streamed, expected, unsent) in [
@@ -93,8 +97,9 @@ async fn query_response_is_the_first_handler_output_or_the_reason_why_there_is_n
     host.stop().await;
 }
 
+/// The sender is told that the query has failed, and the drops are counted and logged.
 #[tokio::test(flavor = "local")]
-async fn full_queue_drops_and_logs_further_queries_and_tells_their_senders() {
+async fn query_is_dropped_if_the_handler_queue_is_full() {
     let host = start_host().await;
     let slow = handler(&host.slow_command());
     host.reload(&[&slow]);
@@ -136,7 +141,7 @@ async fn user_event_that_does_not_fit_into_the_queue_is_not_kept_for_the_restart
 }
 
 #[tokio::test(flavor = "local")]
-async fn reload_keeps_directory_handlers_and_directory_scan_keeps_configured_handlers() {
+async fn configured_handlers_and_directory_handlers_are_replaced_independently() {
     let host = start_host().await;
     let configured = |text| handler(&host.journal_command(text));
     // An old file, for which a run does not have to wait.
@@ -182,7 +187,7 @@ async fn reload_keeps_directory_handlers_and_directory_scan_keeps_configured_han
 }
 
 #[tokio::test(flavor = "local")]
-async fn statistics_show_failures_timeouts_and_the_recovery() {
+async fn handler_statistics_count_successes_failures_and_timeouts() {
     let host = start_host().await;
     let flaky = handler("exit $((SERF_USER_LTIME / 10))");
     host.reload(&[&flaky]);
@@ -249,8 +254,9 @@ async fn scripts_and_conditions_use_the_current_tags_of_this_host_only() {
     host.stop().await;
 }
 
+/// That also holds after a reload has changed the slow handler's timeout.
 #[tokio::test(flavor = "local")]
-async fn with_independent_order_only_runs_of_the_same_handler_wait_even_after_a_reload() {
+async fn with_independent_order_a_slow_handler_delays_only_its_own_runs() {
     let host = start_host().await;
     let quick = handler("true");
     let mut slow = handler(&host.slow_command());
@@ -271,8 +277,9 @@ async fn with_independent_order_only_runs_of_the_same_handler_wait_even_after_a_
     host.stop().await;
 }
 
+/// The running script continues without the agent, and stays in the snapshot as started.
 #[tokio::test(flavor = "local")]
-async fn shutdown_detaches_from_the_running_script_and_persists_only_queued_user_events() {
+async fn shutdown_keeps_queued_user_events_but_drops_queued_member_events() {
     let host = start_host().await;
     let slow = handler(&host.slow_command());
     host.reload(&[&slow]);
@@ -318,8 +325,9 @@ async fn handler_run_scheduled_but_not_started_at_shutdown_stays_queued_for_the_
     host.stop().await;
 }
 
+/// The shutdown also logs these runs.
 #[tokio::test(flavor = "local")]
-async fn shutdown_logs_the_deferred_jobs_of_an_isolated_host_and_keeps_them_in_the_snapshot() {
+async fn shutdown_of_an_isolated_host_keeps_deferred_runs_in_the_snapshot() {
     let job = handler_spec(json!({"command": "true", "once": "yes"}));
     let host = TestHost::start("a", ClusterState::Unreachable, &[&job]).await;
     host.deliver(&user_event(1)).await;
@@ -332,7 +340,7 @@ async fn shutdown_logs_the_deferred_jobs_of_an_isolated_host_and_keeps_them_in_t
 }
 
 #[tokio::test(flavor = "local")]
-async fn snapshot_keeps_no_entry_for_an_event_that_is_superseded_or_has_lost_its_handler() {
+async fn snapshot_drops_the_runs_of_a_superseded_event_or_a_removed_handler() {
     let host = start_host().await;
     host.reload(&[&handler("true"), &handler("true again")]);
     let mut events = host.node.handle.subscribe(16).await.unwrap();
@@ -365,8 +373,9 @@ async fn snapshot_keeps_no_entry_for_an_event_that_is_superseded_or_has_lost_its
     host.stop().await;
 }
 
+/// The previous agent stored the event, but stopped before it had matched the event against its handlers.
 #[tokio::test(flavor = "local")]
-async fn persisted_event_not_yet_matched_to_handlers_runs_each_handler_once_the_agent_is_ready() {
+async fn event_restored_from_the_snapshot_runs_its_handlers_when_the_agent_is_ready() {
     let host = start_host().await;
     let plain = handler(&host.journal_command("plain"));
     let job = handler_spec(json!({"command": host.journal_command("job"), "once": "yes"}));
@@ -439,7 +448,7 @@ async fn script_from_before_the_restart_is_killed_at_its_timeout() {
 }
 
 #[tokio::test(flavor = "local")]
-async fn user_event_script_started_during_a_leave_and_still_running_is_not_rerun_after_a_restart() {
+async fn script_that_outlives_a_leave_and_a_restart_is_not_started_again() {
     let previous = start_host().await;
     let slow = handler(&previous.slow_command());
     previous.reload(&[&slow]);
@@ -462,8 +471,9 @@ async fn user_event_script_started_during_a_leave_and_still_running_is_not_rerun
     host.stop().await;
 }
 
+/// No user event has loaded the member list yet, from which the owner is computed.
 #[tokio::test(flavor = "local")]
-async fn single_host_job_runs_if_the_first_event_after_startup_is_a_member_event_or_a_query() {
+async fn single_host_handler_runs_for_a_member_event_or_query_right_after_startup() {
     let job = handler_spec(json!({"command": "true", "once": "yes"}));
     for event in [member_event(), query()] {
         let host = TestHost::start("a", ClusterState::Single, &[&job]).await;
@@ -474,7 +484,7 @@ async fn single_host_job_runs_if_the_first_event_after_startup_is_a_member_event
 }
 
 #[tokio::test(flavor = "local")]
-async fn owner_runs_a_job_after_its_node_has_stopped_with_the_cached_member_list() {
+async fn single_host_handler_uses_the_cached_member_list_after_the_node_stops() {
     let job = handler_spec(json!({"command": "true", "once": "majority"}));
     let host = TestHost::start("a", ClusterState::Single, &[&job]).await;
     host.handlers.cache_member_view().await;
@@ -484,8 +494,9 @@ async fn owner_runs_a_job_after_its_node_has_stopped_with_the_cached_member_list
     host.stop().await;
 }
 
+/// A reload that removes `once` from the handler discards the deferred runs.
 #[tokio::test(flavor = "local")]
-async fn isolated_host_drops_join_jobs_and_defers_leave_jobs_until_the_once_option_is_removed() {
+async fn isolated_host_defers_single_host_runs_for_leaves_but_not_for_joins() {
     let job = handler_spec(json!({"command": "true", "once": "yes"}));
     let host = TestHost::start("a", ClusterState::Unreachable, &[&job]).await;
     let join = Arc::new(Event::Member {
@@ -506,7 +517,7 @@ async fn isolated_host_drops_join_jobs_and_defers_leave_jobs_until_the_once_opti
 }
 
 #[tokio::test(flavor = "local")]
-async fn deferred_jobs_from_before_the_restart_run_in_the_order_of_their_events() {
+async fn single_host_runs_resumed_after_a_restart_execute_in_event_order() {
     let host = start_host().await;
     let job = |text| handler_spec(json!({"command": host.journal_command(text), "once": "yes"}));
     host.reload(&[&job("x$SERF_USER_LTIME"), &job("y$SERF_USER_LTIME")]);
@@ -522,7 +533,7 @@ async fn deferred_jobs_from_before_the_restart_run_in_the_order_of_their_events(
 }
 
 #[tokio::test(flavor = "local")]
-async fn job_without_a_quorum_condition_is_resumed_even_if_the_host_is_isolated() {
+async fn isolated_host_resumes_a_single_host_run_that_needs_no_quorum() {
     let job = handler_spec(json!({"command": "true", "once": "yes"}));
     let previous = TestHost::start("a", ClusterState::Single, &[&job]).await;
     previous.handlers.reserve(&user_event(1)).await;
@@ -533,8 +544,9 @@ async fn job_without_a_quorum_condition_is_resumed_even_if_the_host_is_isolated(
     tokio::join!(host.stop(), previous.stop());
 }
 
+/// Postponed runs no longer count as queued.
 #[tokio::test(flavor = "local")]
-async fn shutdown_logs_each_postponed_job_and_frees_its_place_in_the_queue() {
+async fn shutdown_logs_single_host_runs_that_it_postpones_until_the_restart() {
     for once in ["yes", "majority"] {
         let job = handler_spec(json!({"command": "true", "once": once}));
         let host = TestHost::start("a", ClusterState::Single, &[&job]).await;
@@ -561,7 +573,7 @@ async fn new_handler_whose_program_is_missing_is_reported_once() {
 }
 
 #[tokio::test(flavor = "local")]
-async fn each_change_of_the_handler_directory_restarts_the_wait_for_its_files_to_stop_changing() {
+async fn applying_a_directory_scan_resets_the_count_of_skipped_scans() {
     let host = start_host().await;
     let mut skipped_scans = 0;
     let mut scan = |command, is_changing| {
@@ -596,8 +608,9 @@ async fn script_that_is_killed_outside_a_leave_does_not_hold_up_later_events() {
     host.stop().await;
 }
 
+/// The agent stops while it flushes the start of a resumed run to the snapshot.
 #[tokio::test(flavor = "local")]
-async fn resumed_handler_run_is_requeued_if_the_agent_stops_while_its_start_is_being_persisted() {
+async fn run_is_requeued_if_the_agent_stops_just_before_its_script_starts() {
     // The snapshot's thread may finish the flush before this test looks, so it takes several attempts.
     for _ in 0..20 {
         let host = start_host().await;
@@ -621,8 +634,9 @@ async fn resumed_handler_run_is_requeued_if_the_agent_stops_while_its_start_is_b
     panic!("the start is never stored before the script runs");
 }
 
+/// The same handler is running a script for a member event, and its next run must wait for that one.
 #[tokio::test(flavor = "local")]
-async fn exit_of_a_query_script_from_before_the_restart_does_not_start_a_queued_handler_run_early() {
+async fn exit_of_a_query_script_from_before_the_restart_starts_no_queued_run() {
     let previous = start_host().await;
     let stage = leave_script_running(&previous, &query()).await;
     let host = start_host().await;

@@ -1,5 +1,6 @@
 //! Decides when the script for a member or user event may start. It does no I/O, and no other code takes this
-//! decision.
+//! decision. A *run* is one invocation of a handler for one event. A handler with `once` runs on a single
+//! host of the cluster.
 //!
 //! * A handler runs one script at a time, in the order of the events. With [`Order::Sequential`], all
 //!   handlers together do. A script that has outlived the previous agent process counts as running.
@@ -126,12 +127,12 @@ impl<L: Clone + Ord, J> Schedule<L, J> {
     /// Puts a run into its reserved slot, or frees the slot if `run` is `None`.
     pub fn fill(&mut self, lane: &L, ticket: Ticket, run: Option<(J, Persistence)>) {
         self.take(lane, ticket);
-        let Some((job, origin)) = run else {
+        let Some((job, persistence)) = run else {
             return;
         };
-        self.has_resumed_runs |= origin == Persistence::Resumed;
-        self.insert(lane.clone(), ticket, job, origin);
-        if origin != Persistence::Unstored && self.exempt_lanes.contains(lane) {
+        self.has_resumed_runs |= persistence == Persistence::Resumed;
+        self.insert(lane.clone(), ticket, job, persistence);
+        if persistence != Persistence::Unstored && self.exempt_lanes.contains(lane) {
             self.last_once_job = self.last_once_job.max(Some(ticket));
             self.unpark();
         }
@@ -144,8 +145,8 @@ impl<L: Clone + Ord, J> Schedule<L, J> {
 
     /// Records that a script of this handler has exited, so that the next run may start.
     pub fn release(&mut self, lane: &L) {
-        if let Some(place) = self.running.iter().position(|running| running == lane) {
-            self.running.swap_remove(place);
+        if let Some(index) = self.running.iter().position(|running| running == lane) {
+            self.running.swap_remove(index);
         }
     }
 
@@ -170,9 +171,9 @@ impl<L: Clone + Ord, J> Schedule<L, J> {
 
     /// Lets the stored runs of these handlers start even after [`Schedule::begin_shutdown`].
     pub fn exempt_from_shutdown(&mut self, lanes: BTreeSet<L>) {
-        let places = lanes.iter().filter_map(|lane| self.queues.get(lane)).flatten();
+        let slots = lanes.iter().filter_map(|lane| self.queues.get(lane)).flatten();
         let jobs =
-            places.filter(|(_, run)| matches!(run, Some((_, Persistence::Stored | Persistence::Resumed))));
+            slots.filter(|(_, run)| matches!(run, Some((_, Persistence::Stored | Persistence::Resumed))));
         self.last_once_job = jobs.map(|(ticket, _)| *ticket).max();
         self.exempt_lanes = lanes;
     }
@@ -214,16 +215,16 @@ impl<L: Clone + Ord, J> Schedule<L, J> {
 
     /// Returns the next run to start or to skip. Call this after each change, until it returns `None`.
     pub fn poll(&mut self) -> Option<Step<J>> {
-        while let Some((ticket, lane, origin, fate)) = self.first_head_to_park_or_skip() {
+        while let Some((ticket, lane, persistence, disposition)) = self.first_head_to_park_or_skip() {
             let job = self.take(&lane, ticket)?;
-            if fate == Disposition::Skip {
+            if disposition == Disposition::Skip {
                 self.postpone_after(&lane, ticket);
                 return Some(Step::Skip(job));
             }
-            self.parked.insert(ticket, (lane, job, origin));
+            self.parked.insert(ticket, (lane, job, persistence));
         }
         let first_of_each = self.queue_heads();
-        let is_due = |(.., origin): &(Ticket, &L, Persistence)| self.is_ready_for(*origin);
+        let is_due = |(.., persistence): &(Ticket, &L, Persistence)| self.is_ready_for(*persistence);
         let (ticket, lane, _) = match self.order {
             Order::Sequential => first_of_each
                 .min_by_key(|(ticket, ..)| *ticket)
@@ -245,21 +246,21 @@ impl<L: Clone + Ord, J> Schedule<L, J> {
     }
 
     fn first_head_to_park_or_skip(&self) -> Option<(Ticket, L, Persistence, Disposition)> {
-        self.queue_heads().find_map(|(ticket, lane, origin)| {
-            let fate = self.disposition(ticket, lane, origin);
-            (fate != Disposition::Start).then(|| (ticket, lane.clone(), origin, fate))
+        self.queue_heads().find_map(|(ticket, lane, persistence)| {
+            let disposition = self.disposition(ticket, lane, persistence);
+            (disposition != Disposition::Start).then(|| (ticket, lane.clone(), persistence, disposition))
         })
     }
 
-    fn disposition(&self, ticket: Ticket, lane: &L, origin: Persistence) -> Disposition {
+    fn disposition(&self, ticket: Ticket, lane: &L, persistence: Persistence) -> Disposition {
         let is_sequential = self.order == Order::Sequential;
         let is_ahead = |(other, first): (&L, &Ticket)| *first < ticket && (is_sequential || other == lane);
-        let is_stored = origin != Persistence::Unstored;
+        let is_stored = persistence != Persistence::Unstored;
         if self.is_closed || (is_stored && self.first_postponed.iter().any(is_ahead)) {
             Disposition::Skip
         } else if !is_stored || !self.postpones_stored_runs {
             Disposition::Start
-        } else if !self.is_ready_for(origin) {
+        } else if !self.is_ready_for(persistence) {
             Disposition::Skip
         } else if self.exempt_lanes.contains(lane) || (is_sequential && Some(ticket) < self.last_once_job) {
             Disposition::Start
@@ -270,20 +271,20 @@ impl<L: Clone + Ord, J> Schedule<L, J> {
         }
     }
 
-    fn is_ready_for(&self, origin: Persistence) -> bool {
-        self.is_ready || origin != Persistence::Resumed
+    fn is_ready_for(&self, persistence: Persistence) -> bool {
+        self.is_ready || persistence != Persistence::Resumed
     }
 
     fn unpark(&mut self) {
-        for (ticket, (lane, job, origin)) in std::mem::take(&mut self.parked) {
-            self.insert(lane, ticket, job, origin);
+        for (ticket, (lane, job, persistence)) in std::mem::take(&mut self.parked) {
+            self.insert(lane, ticket, job, persistence);
         }
     }
 
-    fn insert(&mut self, lane: L, ticket: Ticket, job: J, origin: Persistence) {
+    fn insert(&mut self, lane: L, ticket: Ticket, job: J, persistence: Persistence) {
         let queue = self.queues.entry(lane).or_default();
-        let place = queue.partition_point(|(other, _)| *other < ticket);
-        queue.insert(place, (ticket, Some((job, origin))));
+        let index = queue.partition_point(|(other, _)| *other < ticket);
+        queue.insert(index, (ticket, Some((job, persistence))));
     }
 
     fn take(&mut self, lane: &L, ticket: Ticket) -> Option<J> {
@@ -325,7 +326,7 @@ mod tests {
     }
 
     fn action() -> impl Strategy<Value = Action> {
-        let origin = prop_oneof![Just(Persistence::Unstored), Just(Persistence::Stored)];
+        let persistence = prop_oneof![Just(Persistence::Unstored), Just(Persistence::Stored)];
         let order = prop_oneof![Just(Order::Sequential), Just(Order::Independent)];
         let observe = |(is_booting, is_alone, secs)| {
             Action::UpdateReadiness(Readiness {
@@ -335,7 +336,8 @@ mod tests {
             })
         };
         prop_oneof![
-            20 => (0..3_u8, origin, prop::bool::weighted(0.2)).prop_map(|(a, b, c)| Action::Arrive(a, b, c)),
+            20 => (0..3_u8, persistence, prop::bool::weighted(0.2))
+                .prop_map(|(a, b, c)| Action::Arrive(a, b, c)),
             8 => any::<(Index, bool)>().prop_map(|(a, b)| Action::Decide(a, b)),
             20 => any::<Index>().prop_map(Action::Exit),
             4 => order.prop_map(Action::Reload),
@@ -350,7 +352,7 @@ mod tests {
     struct Run {
         ticket: Ticket,
         lane: u8,
-        origin: Persistence,
+        persistence: Persistence,
         is_decided: bool,
     }
 
@@ -371,15 +373,15 @@ mod tests {
     impl Model {
         fn apply(&mut self, action: Action) {
             match action {
-                Action::Arrive(lane, origin, is_undecided) => {
+                Action::Arrive(lane, persistence, is_undecided) => {
                     let ticket = self.schedule.reserve(&lane);
                     if !is_undecided {
-                        self.schedule.fill(&lane, ticket, Some((ticket, origin)));
+                        self.schedule.fill(&lane, ticket, Some((ticket, persistence)));
                     }
                     self.waiting.push(Run {
                         ticket,
                         lane,
-                        origin,
+                        persistence,
                         is_decided: !is_undecided,
                     });
                 }
@@ -388,7 +390,7 @@ mod tests {
                     if !open.is_empty() {
                         let run = which.get_mut(&mut open);
                         run.is_decided = true;
-                        let (ticket, job) = (run.ticket, is_ours.then_some((run.ticket, run.origin)));
+                        let (ticket, job) = (run.ticket, is_ours.then_some((run.ticket, run.persistence)));
                         self.schedule.fill(&run.lane, ticket, job);
                         self.waiting.retain(|run| is_ours || run.ticket != ticket);
                     }
@@ -406,7 +408,7 @@ mod tests {
                     assert_eq!(self.schedule.update_readiness(agent), self.is_ready);
                 }
                 Action::BeginShutdown(snapshot_works) => {
-                    let is_held = |run: &Run| run.origin == Persistence::Resumed && !self.is_ready;
+                    let is_held = |run: &Run| run.persistence == Persistence::Resumed && !self.is_ready;
                     self.postpones_stored_runs |= snapshot_works || self.waiting.iter().any(is_held);
                     self.schedule.begin_shutdown(snapshot_works);
                 }
@@ -422,14 +424,14 @@ mod tests {
         }
 
         fn is_postponed(&self, run: &Run) -> bool {
-            let is_held = run.origin == Persistence::Resumed && !self.is_ready;
+            let is_held = run.persistence == Persistence::Resumed && !self.is_ready;
             let is_sequential = self.schedule.order == Order::Sequential;
             let is_needed = self.once_lane_in_leave == Some(run.lane)
                 || is_sequential && Some(run.ticket) < self.last_once_job;
             let is_ahead = |left: &Run| left.ticket < run.ticket && (is_sequential || left.lane == run.lane);
             let would_overtake = self.skipped.iter().any(is_ahead);
             self.postpones_stored_runs
-                && run.origin != Persistence::Unstored
+                && run.persistence != Persistence::Unstored
                 && (is_held || !is_needed || would_overtake)
         }
 
@@ -445,7 +447,7 @@ mod tests {
                 !run.is_decided,
                 self.is_closed,
                 self.is_postponed(run),
-                !self.is_ready && run.origin == Persistence::Resumed,
+                !self.is_ready && run.persistence == Persistence::Resumed,
                 self.running.iter().any(|lane| is_sequential || *lane == run.lane),
                 earlier(run.ticket)
                     .any(|other| is_ahead(other) && (is_stuck(other) || !self.is_postponed(other))),
@@ -457,16 +459,16 @@ mod tests {
             for run in &self.waiting {
                 if self.once_lane_in_leave == Some(run.lane)
                     && run.is_decided
-                    && run.origin != Persistence::Unstored
+                    && run.persistence != Persistence::Unstored
                 {
                     self.last_once_job = self.last_once_job.max(Some(run.ticket));
                 }
             }
             while let Some(step) = self.schedule.poll() {
                 let (Step::Start(ticket) | Step::Skip(ticket)) = step;
-                let place = self.waiting.iter().position(|run| run.ticket == ticket);
-                let place = place.expect("a run is handed out once");
-                let run = self.waiting[place];
+                let index = self.waiting.iter().position(|run| run.ticket == ticket);
+                let index = index.expect("a run is handed out once");
+                let run = self.waiting[index];
                 if step == Step::Start(ticket) {
                     assert!(self.may_start(&run), "{run:?} starts too early");
                     self.running.push(run.lane);
@@ -474,7 +476,7 @@ mod tests {
                     assert!(self.is_closed || self.is_postponed(&run), "{run:?} is lost");
                     self.skipped.push(run);
                 }
-                self.waiting.remove(place);
+                self.waiting.remove(index);
             }
             assert_eq!(self.waiting.iter().find(|run| self.may_start(run)), None);
         }
@@ -482,7 +484,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn each_handler_run_starts_at_most_once_and_in_agreement_with_the_reference_model(
+        fn schedule_agrees_with_the_reference_model(
             survivors in prop::collection::vec(0..4_u8, 0..3),
             resumed in prop::collection::vec(0..3_u8, 0..4),
             actions in prop::collection::vec(action(), 0..80),
@@ -516,10 +518,10 @@ mod tests {
         schedule: &mut Schedule<u8, &'static str>,
         lane: u8,
         run: &'static str,
-        origin: Persistence,
+        persistence: Persistence,
     ) -> Ticket {
         let ticket = schedule.reserve(&lane);
-        schedule.fill(&lane, ticket, Some((run, origin)));
+        schedule.fill(&lane, ticket, Some((run, persistence)));
         ticket
     }
 
@@ -527,25 +529,26 @@ mod tests {
         std::iter::from_fn(|| schedule.poll()).collect()
     }
 
+    /// The exception is a run from before the restart, while the agent is not ready.
     #[test]
-    fn shutdown_without_a_snapshot_skips_only_resumed_runs_that_wait_for_agent_readiness() {
-        for (origin, is_ready, expected) in [
+    fn shutdown_without_a_snapshot_still_starts_queued_runs() {
+        for (persistence, is_ready, expected) in [
             (Persistence::Stored, false, Step::Start("run")),
             (Persistence::Resumed, true, Step::Start("run")),
             (Persistence::Resumed, false, Step::Skip("run")),
         ] {
             let mut schedule = Schedule::default();
-            queue(&mut schedule, 0, "run", origin);
+            queue(&mut schedule, 0, "run", persistence);
             if is_ready {
                 schedule.update_readiness(READY);
             }
             schedule.begin_shutdown(false);
-            assert_eq!(steps(&mut schedule), [expected], "{origin:?}, {is_ready}");
+            assert_eq!(steps(&mut schedule), [expected], "{persistence:?}, {is_ready}");
         }
     }
 
     #[test]
-    fn failed_job_postpones_runs_that_are_queued_ahead_of_an_already_postponed_one() {
+    fn postpone_all_includes_runs_ahead_of_an_already_postponed_run() {
         let mut schedule = Schedule::default();
         queue(&mut schedule, 0, "next", Persistence::Stored);
         let without_quorum = schedule.reserve(&0);
@@ -555,8 +558,9 @@ mod tests {
         assert_eq!(steps(&mut schedule), [Step::Skip("next")]);
     }
 
+    /// The single-host run must be stored too. One for a member event overtakes the others instead.
     #[test]
-    fn leave_starts_a_persisted_ordinary_run_only_if_a_persisted_single_host_job_is_behind_it() {
+    fn leave_starts_a_persisted_run_only_if_a_single_host_run_follows_it() {
         const JOBS: u8 = 1;
         let mut schedule = Schedule::default();
         schedule.exempt_from_shutdown([JOBS].into());
@@ -580,7 +584,7 @@ mod tests {
     }
 
     #[test]
-    fn leave_starts_runs_queued_ahead_of_a_single_host_job_only_if_handler_order_is_sequential() {
+    fn leave_starts_runs_ahead_of_a_single_host_run_only_with_sequential_order() {
         const JOBS: u8 = 1;
         for (order, job, expected) in [
             (Order::Sequential, Persistence::Stored, vec![Step::Start("plain")]),

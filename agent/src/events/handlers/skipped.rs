@@ -1,4 +1,5 @@
-//! Logs the `once` jobs that this host skips although peers may expect it to run them. A host that catches up
+//! Logs the once jobs that this host skips although peers may expect it to run them. A *once job* is a run of
+//! a handler with `once`, which executes on a single host of the cluster, its *owner*. A host that catches up
 //! on missed events can skip hundreds, so they are summarised in one log line for each reason.
 
 use std::cell::RefCell;
@@ -108,7 +109,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "local")]
-    async fn job_without_a_quorum_is_logged_by_the_host_that_would_own_it() {
+    async fn single_host_run_skipped_for_lack_of_a_quorum_is_logged() {
         let job = handler_spec(json!({"command": "true", "once": "majority"}));
         let host = TestHost::start("a", ClusterState::MostlyFailed, &[&job]).await;
         host.deliver(&member_event()).await;
@@ -121,7 +122,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "local")]
-    async fn isolated_host_counts_all_dropped_jobs_but_names_a_limited_number() {
+    async fn log_line_counts_all_skipped_runs_but_names_only_a_limited_number() {
         let job = handler_spec(json!({"command": "true", "once": "yes"}));
         let host = TestHost::start("a", ClusterState::Unreachable, &[&job]).await;
         for ltime in 1..=STANDBY_JOBS_MAX + 30 {
@@ -142,7 +143,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "local")]
-    async fn shutdown_logs_postponed_once_jobs_but_not_other_runs() {
+    async fn shutdown_logs_postponed_runs_of_single_host_handlers_only() {
         let plain = handler_spec(json!({"command": "true"}));
         let job = handler_spec(json!({"command": "true job", "once": "yes"}));
         let host = TestHost::start("a", ClusterState::Unreachable, &[&plain, &job]).await;

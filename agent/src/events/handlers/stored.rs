@@ -5,6 +5,9 @@
 //! restart, the agent queues the runs that had not started, and waits for the scripts that are still running.
 //! For that wait, a run for a member event is stored too, but only while its script runs. So is a run for a
 //! query with a timeout, which the new agent enforces without delaying other runs.
+//!
+//! A *run* is one invocation of a handler for one event. A *once job* is a run of a handler with `once`,
+//! which executes on a single host of the cluster, its *owner*. A *plain run* is a run of any other handler.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
@@ -52,8 +55,8 @@ pub struct ReservedRuns(VecDeque<(Rc<Handler>, RunId)>);
 impl ReservedRuns {
     /// Removes and returns the ID of this handler's first entry.
     pub(super) fn take(&mut self, handler: &Rc<Handler>) -> Option<RunId> {
-        let place = self.0.iter().position(|(of, _)| Rc::ptr_eq(of, handler))?;
-        self.0.remove(place).map(|(_, id)| id)
+        let index = self.0.iter().position(|(of, _)| Rc::ptr_eq(of, handler))?;
+        self.0.remove(index).map(|(_, id)| id)
     }
 }
 
@@ -148,13 +151,13 @@ impl Handlers {
             .into_iter()
             .partition(|(_, run)| matches!(run.stage, Stage::Started(_)));
         for (id, run) in started {
-            let place = waiting
+            let index = waiting
                 .iter()
                 .position(|(earlier, queued)| *earlier < id && is_retry_entry_for(queued, &run));
-            let repeat = match place {
+            let repeat = match index {
                 None => RepeatPolicy::Never,
                 Some(_) if was_killed(&run) || self.is_once_job(&run) => RepeatPolicy::Now,
-                Some(place) => RepeatPolicy::IfKilled(waiting.remove(place).0),
+                Some(index) => RepeatPolicy::IfKilled(waiting.remove(index).0),
             };
             self.recover_interrupted_run(id, &run, repeat);
         }
@@ -199,15 +202,15 @@ impl Handlers {
             Some(_) => Stage::NeedsQuorum,
             None => Stage::Waiting,
         };
-        let wanting = self.matching_handlers(event);
+        let matched = self.matching_handlers(event);
         let ids = self.shared.edit_stored_runs(|edit| {
             edit.remove(id);
-            let runs = wanting
+            let runs = matched
                 .iter()
                 .map(|(handler, ..)| handler.stored_run(event, stage(handler)));
             runs.map(|run| edit.add(run?)).collect::<Vec<_>>()
         });
-        for ((handler, event), id) in wanting.into_iter().zip(ids.unwrap_or_default()) {
+        for ((handler, event), id) in matched.into_iter().zip(ids.unwrap_or_default()) {
             let mut job = Job::new(handler, event, id);
             job.resumed_stage = Some(stage(&job.handler));
             if job.handler.spec.rule.once.is_some() {
@@ -275,8 +278,8 @@ impl Handlers {
         found.as_ref().inspect(|handler| increment(&handler.running));
         self.shared.spawn(async move {
             tokio::select! {
-                is_ended = survivor::adopt(&process, limit) => {
-                    if is_ended && let Some(handler) = &found {
+                has_timed_out = survivor::adopt(&process, limit) => {
+                    if has_timed_out && let Some(handler) = &found {
                         handler.record_killed_run("timed out");
                     }
                     forget(&shared);
@@ -442,8 +445,9 @@ mod tests {
     };
     use fyrd_core::serf::{Answer, Command};
 
+    /// The run of a handler without `once` is stored on all hosts.
     #[tokio::test(flavor = "local")]
-    async fn all_hosts_persist_an_ordinary_handler_run_but_only_the_owner_persists_a_single_host_job() {
+    async fn only_the_owner_persists_the_run_of_a_single_host_handler() {
         let plain = handler_spec(json!({"command": "true"}));
         let job = handler_spec(json!({"command": "true job", "once": "majority"}));
         let a = TestHost::start("a", ClusterState::Single, &[&plain, &job]).await;
@@ -481,9 +485,10 @@ mod tests {
         }
     }
 
+    /// An interrupted run for a member event never counts.
     #[cfg(target_os = "linux")]
     #[tokio::test(flavor = "local")]
-    async fn interrupted_run_counts_as_ended_only_for_a_user_event_and_after_a_reboot() {
+    async fn interrupted_run_of_a_user_event_counts_as_killed_only_after_a_reboot() {
         let job = handler_spec(json!({"command": "true"}));
         // The scripts are gone: their process ID now belongs to this test, which started at another time.
         let own = survivor::identify_process(std::process::id(), None).unwrap();
@@ -512,7 +517,7 @@ mod tests {
 
     #[cfg(target_os = "linux")]
     #[tokio::test(flavor = "local")]
-    async fn single_host_job_started_during_a_leave_is_repeated_after_a_restart() {
+    async fn single_host_run_started_during_a_leave_is_repeated_after_a_restart() {
         let job = handler_spec(json!({"command": "true", "once": "yes"}));
         let own = survivor::identify_process(std::process::id(), None).unwrap();
         let started = |birth: &str| {
@@ -547,9 +552,10 @@ mod tests {
         }
     }
 
+    /// This applies to handlers without `once`.
     #[cfg(target_os = "linux")]
     #[tokio::test(flavor = "local")]
-    async fn ordinary_handler_run_started_during_a_leave_is_repeated_only_after_a_reboot() {
+    async fn run_started_during_a_leave_is_repeated_only_after_a_reboot() {
         let plain = handler_spec(json!({"command": "true"}));
         let own = survivor::identify_process(std::process::id(), None).unwrap();
         let this_boot = format!("{}1", own.birth);
@@ -576,8 +582,9 @@ mod tests {
         }
     }
 
+    /// The handler has no `once`, and its script outlives the agent. The next agent does not repeat the run.
     #[tokio::test(flavor = "local")]
-    async fn ordinary_handler_run_started_during_a_leave_stays_in_the_snapshot_until_its_script_exits() {
+    async fn run_started_during_a_leave_stays_persisted_until_the_script_exits() {
         let last = TestHost::start("a", ClusterState::Single, &[]).await;
         let slow = handler_spec(json!({"command": last.slow_command()}));
         last.reload(&[&slow]);
@@ -606,8 +613,9 @@ mod tests {
         next.stop().await;
     }
 
+    /// That is so for a resumed run, and for an event that was sent before this host joined.
     #[tokio::test(flavor = "local")]
-    async fn script_start_is_persisted_first_if_the_event_is_resumed_or_predates_the_join() {
+    async fn start_is_persisted_first_if_the_previous_agent_may_have_run_the_script() {
         let job = handler_spec(json!({"command": "true"}));
         let host = TestHost::start("a", ClusterState::Single, &[&job]).await;
         let peer = TestHost::start("b", ClusterState::Single, &[]).await;

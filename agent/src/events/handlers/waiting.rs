@@ -72,8 +72,9 @@ impl QueueUsage {
 mod tests {
     use super::*;
 
+    /// The limit for user events must also have room for a peer's whole event buffer.
     #[test]
-    fn queue_fits_a_full_buffer_of_user_events_and_limits_other_event_kinds_separately() {
+    fn each_kind_of_event_has_its_own_queue_limit() {
         let waiting = QueueUsage::default();
         let fill = |event: &Event| {
             std::iter::repeat(event)
