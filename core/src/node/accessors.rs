@@ -1,4 +1,8 @@
 //! The accessors of a node, for users and tests: members, health, clocks and statistics.
+//!
+//! The *last run* is this node's process before the restart. A node is *isolated* while it reaches too few
+//! members to trust its member list. A *site* is a group of members with the same value of a configured tag,
+//! such as a data centre.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -235,11 +239,11 @@ impl Node {
             let other = self.coordinate(name);
             Duration::try_from_secs_f64(distance(&own?, &other?)).ok()
         };
-        let slow_time = profile.longest_suspicion(self.known());
+        let failure_window = profile.longest_suspicion(self.known());
         let mut list = Site::group(
             self.members(),
             tag,
-            slow_time,
+            failure_window,
             |name| self.since(name),
             round_trip,
         );
@@ -281,8 +285,8 @@ impl Node {
         self.swim.misplaced()
     }
 
-    /// Returns true while the store must keep the last run's primary key on record, so that the next run also
-    /// starts [with another key](crate::endpoint::Config::with_other_key).
+    /// Returns true while the snapshot must keep naming the last run's primary key, so that the next run also
+    /// detects a [change of key](crate::endpoint::Config::with_other_key).
     #[doc(hidden)]
     pub fn keeps_last_key(&self) -> bool {
         self.serf.keeps_last_key()
@@ -296,8 +300,8 @@ impl Node {
         }
     }
 
-    /// The lowest clocks with which this node may restart without reusing a value that it has sent. They are
-    /// lower than [`Node::marks`] while only other members' messages have advanced the clocks.
+    /// The lowest clocks with which this node may restart without reusing a value that it has sent. They lag
+    /// behind [`Node::marks`] if only received messages have advanced the clocks.
     pub fn announced(&self) -> Marks {
         Marks {
             incarnation: self.swim.incarnation(),

@@ -31,10 +31,12 @@ impl Node {
         self.finish_input(now);
     }
 
+    /// Makes the node queue its own user events until it has joined the cluster.
     pub(crate) fn queue_early_events(&mut self, has_seeds: bool) {
         self.serf.queue_early_events(has_seeds);
     }
 
+    /// Sends all queued user events now, including those that wait for the join.
     pub(crate) fn flush_early_events(&mut self, now: Time) {
         self.serf.flush_early_events(now);
         self.swim.flush_events(&mut self.shared.at(now, &mut self.serf));
@@ -54,11 +56,11 @@ impl Node {
             Command::Settle => self.output_hold.complete_when_stored(id),
             Command::ForceLeave { name, prune } => {
                 let token = self.next_token();
-                let heard = self.serf.force_leave(now, &name, prune, token);
+                let has_peers = self.serf.force_leave(now, &name, prune, token);
                 self.complete_after_broadcast(
                     now,
                     id,
-                    heard.then_some(token),
+                    has_peers.then_some(token),
                     "timed out broadcasting node removal",
                 );
             }
@@ -98,10 +100,10 @@ impl Node {
     }
 
     fn set_tags(&mut self, now: Time, id: CommandId, new: Tags) {
-        let timed_out = "timeout waiting for update broadcast";
+        let timeout_error = "timeout waiting for update broadcast";
         // An alive message with new tags would resurrect a node that has announced its leave.
         if self.serf.is_leaving() {
-            self.answer(id, Answer::Failed(timed_out.to_owned()));
+            self.answer(id, Answer::Failed(timeout_error.to_owned()));
             return;
         }
         match self.encode_tags(&new) {
@@ -117,8 +119,8 @@ impl Node {
                     .set_meta(&mut self.shared.at(now, &mut self.serf), meta, token);
                 // Do not wait if no member can reach this node. It announces its tags once it is reachable
                 // again.
-                let heard = self.swim.has_peers() && !self.swim.members().is_withdrawn;
-                self.complete_after_broadcast(now, id, heard.then_some(token), timed_out);
+                let has_peers = self.swim.has_peers() && !self.swim.members().is_withdrawn;
+                self.complete_after_broadcast(now, id, has_peers.then_some(token), timeout_error);
             }
             Err(reason) => self.answer(id, Answer::Failed(reason)),
         }
@@ -136,8 +138,8 @@ impl Node {
             .send_guests_away(&mut self.shared.at(now, &mut self.serf), true);
         self.swim.hurry(&mut self.shared.at(now, &mut self.serf));
         let token = self.next_token();
-        let heard = self.serf.begin_leave(now, token);
-        let intent = self.pending_broadcast(now, heard.then_some(token));
+        let has_peers = self.serf.begin_leave(now, token);
+        let intent = self.pending_broadcast(now, has_peers.then_some(token));
         self.leave = Some(Leave::new(command, intent));
     }
 
@@ -154,9 +156,9 @@ impl Node {
             match step {
                 Step::BroadcastDead => {
                     let token = self.next_token();
-                    let heard = self.swim.has_peers();
+                    let has_peers = self.swim.has_peers();
                     self.swim.leave(&mut self.shared.at(now, &mut self.serf), token);
-                    let death = self.pending_broadcast(now, heard.then_some(token));
+                    let death = self.pending_broadcast(now, has_peers.then_some(token));
                     if let Some(leave) = &mut self.leave {
                         leave.await_dead_message(death);
                     }
@@ -187,7 +189,7 @@ impl Node {
         now: Time,
         command: CommandId,
         token: Option<Token>,
-        timed_out: &'static str,
+        timeout_error: &'static str,
     ) {
         let deadline = now + self.serf.config().profile.serf.broadcast_timeout;
         match token {
@@ -195,7 +197,7 @@ impl Node {
                 token,
                 deadline,
                 command,
-                timeout_error: timed_out,
+                timeout_error,
             }),
             None => self.answer(command, Answer::Done),
         }

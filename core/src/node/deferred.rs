@@ -3,6 +3,9 @@
 //! The node's own clocks, and the events and queries that it has handled, are committed at once. Changes to
 //! other members are batched, because a large cluster changes constantly, and a restarted node relearns them
 //! from any peer.
+//!
+//! A *record* is one change of the node's state. A *commit* tells the store to write the records so far,
+//! together with the clocks (`Marks`).
 
 use std::time::Duration;
 

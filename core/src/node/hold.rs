@@ -8,9 +8,9 @@
 //! contain them wait for the disk. Such waits are rare and short: datagrams wait only for clock values that
 //! this node has broadcast itself, and streams (push/pulls) also for values that it has received.
 //!
-//! The node sends its store (the snapshot) commits, numbered from 1. A commit covers the records since the
-//! last commit, and carries the current clocks. Each held output has the number of the commit that it waits
-//! for. A disk that is slow or fails delays the output only once, for [`HOLD_MAX`].
+//! The node sends its store (the snapshot) commits, numbered from 1. A commit covers the records (state
+//! changes) since the last commit, and carries the current clocks. Each held output has the number of the
+//! commit that it waits for. A disk that is slow or fails delays the output only once, for [`HOLD_MAX`].
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -148,23 +148,23 @@ impl OutputHold {
     /// Returns `effect` if it can be executed at once, and otherwise holds it. A record that the store does
     /// not need is dropped, and one about another member is deferred until its commit.
     pub fn filter_effect(&mut self, effect: Effect) -> Option<Effect> {
-        let (queue, needs) = match effect {
+        let (queue, required_commit) = match effect {
             Effect::Record(record) => return self.filter_record(record).map(Effect::Record),
             Effect::Send { .. } => (&mut self.datagrams, self.announced_commit),
             Effect::Exchange { .. } | Effect::Reply { .. } => (&mut self.streams, self.marks_commit),
             _ => return Some(effect),
         };
-        if !self.has_store || needs <= self.last_stored_commit {
+        if !self.has_store || required_commit <= self.last_stored_commit {
             return Some(effect);
         }
         if self.disk != DiskState::KeepsUp {
             // Peers are about to see this clock, so do not defer its commit like changes to other members.
             self.deferred.commit_now(self.now);
-            self.last_exposed_commit = self.last_exposed_commit.max(needs);
+            self.last_exposed_commit = self.last_exposed_commit.max(required_commit);
             return Some(effect);
         }
         queue.push_back(Held {
-            commit: needs,
+            commit: required_commit,
             since: self.now,
             item: effect,
         });
@@ -256,14 +256,14 @@ impl OutputHold {
     /// Completes `command` once the node's current state has been stored. If it already is, or the store is
     /// missing, slow or failing, the command completes at once.
     pub fn complete_when_stored(&mut self, command: CommandId) {
-        let needs = self.next_commit();
+        let required_commit = self.next_commit();
         self.deferred.commit_now(self.now);
-        if !self.has_store || self.disk != DiskState::KeepsUp || needs <= self.last_stored_commit {
+        if !self.has_store || self.disk != DiskState::KeepsUp || required_commit <= self.last_stored_commit {
             self.released.push_back(done(command));
             return;
         }
         self.commands.push_back(Held {
-            commit: needs,
+            commit: required_commit,
             since: self.now,
             item: command,
         });
@@ -280,10 +280,10 @@ impl OutputHold {
         self.is_leaving = true;
     }
 
-    /// Drops the held messages for which `stays` returns false.
-    pub fn retain(&mut self, stays: impl Fn(&Effect) -> bool) {
+    /// Drops the held messages for which `keep` returns false.
+    pub fn retain(&mut self, keep: impl Fn(&Effect) -> bool) {
         for queue in [&mut self.datagrams, &mut self.streams] {
-            queue.retain(|held| stays(&held.item));
+            queue.retain(|held| keep(&held.item));
         }
     }
 
@@ -326,10 +326,10 @@ impl OutputHold {
     /// The number of the commit that covers the node's current state: the last one if nothing has changed
     /// since.
     fn next_commit(&self) -> u64 {
-        let is_open = self.has_uncommitted_records
+        let has_changes = self.has_uncommitted_records
             || self.is_recording_full_state
             || self.is_leaving != self.is_leave_committed;
-        self.marks_commit.max(self.last_commit + u64::from(is_open))
+        self.marks_commit.max(self.last_commit + u64::from(has_changes))
     }
 
     /// The highest commit that any held entry waits for.
@@ -344,8 +344,8 @@ impl OutputHold {
 
     /// Adds a record to the next commit if the store needs it. Returns the record unless it is dropped or deferred.
     fn filter_record(&mut self, record: Record) -> Option<Record> {
-        let of_member = matches!(record, Record::Member(_) | Record::ForgetMember(_));
-        let is_deferred = of_member && !self.is_recording_full_state;
+        let is_about_member = matches!(record, Record::Member(_) | Record::ForgetMember(_));
+        let is_deferred = is_about_member && !self.is_recording_full_state;
         if self.disk == DiskState::Fails || (is_deferred && self.is_leaving) {
             return None;
         }
@@ -470,6 +470,8 @@ mod tests {
             self.step(Vec::new())
         }
 
+        /// Requests a sync, as `Command::Settle` does: the command completes once the current state is
+        /// stored.
         fn settle(&mut self, id: u64) -> Vec<String> {
             self.hold.complete_when_stored(CommandId(id));
             self.step(Vec::new())
@@ -514,308 +516,318 @@ mod tests {
 
     /// A node that has just stored the members of a large cluster, so that it defers further member changes.
     fn in_large_cluster() -> Fixture {
-        let mut scene = Fixture::new();
-        scene.live = 400;
-        assert_eq!(scene.step(vec![forget_member("first")]), ["record"]);
-        scene.handle_store(StoreNews::Stored(1));
-        scene
+        let mut fixture = Fixture::new();
+        fixture.live = 400;
+        assert_eq!(fixture.step(vec![forget_member("first")]), ["record"]);
+        fixture.handle_store(StoreNews::Stored(1));
+        fixture
     }
 
     #[test]
     fn changes_to_other_members_share_one_commit_within_five_seconds() {
-        let mut scene = in_large_cluster();
+        let mut fixture = in_large_cluster();
         for name in ["a", "b", "c", "d", "e"] {
-            scene.member_clock += 1;
-            assert_eq!(scene.step(vec![forget_member(name)]), NOTHING);
-            assert_eq!(scene.pass_time(999), NOTHING);
+            fixture.member_clock += 1;
+            assert_eq!(fixture.step(vec![forget_member(name)]), NOTHING);
+            assert_eq!(fixture.pass_time(999), NOTHING);
         }
-        assert_eq!(scene.hold.deadline(), Some(Time::ZERO + Duration::from_secs(5)));
-        assert_eq!(scene.pass_time(5), ["record"; 5]);
-        assert_eq!((scene.commit.number, scene.commit.marks.member), (2, 5));
-        assert_eq!(scene.hold.deadline(), None);
+        assert_eq!(fixture.hold.deadline(), Some(Time::ZERO + Duration::from_secs(5)));
+        assert_eq!(fixture.pass_time(5), ["record"; 5]);
+        assert_eq!((fixture.commit.number, fixture.commit.marks.member), (2, 5));
+        assert_eq!(fixture.hold.deadline(), None);
     }
 
     #[test]
     fn deferred_member_records_are_included_in_any_urgent_commit() {
         let causes: [fn(&mut Fixture) -> Vec<String>; 6] = [
-            |scene| scene.broadcast("own"),
+            |fixture| fixture.broadcast("own"),
             Fixture::receive_and_forward,
-            |scene| scene.settle(1),
-            |scene| scene.step(vec![reply(1)]),
-            |scene| scene.step(vec![Effect::Record(Record::Query((1, 1)))]),
-            |scene| {
-                scene.hold.begin_leave();
-                scene.step(Vec::new())
+            |fixture| fixture.settle(1),
+            |fixture| fixture.step(vec![reply(1)]),
+            |fixture| fixture.step(vec![Effect::Record(Record::Query((1, 1)))]),
+            |fixture| {
+                fixture.hold.begin_leave();
+                fixture.step(Vec::new())
             },
         ];
         for cause in causes {
-            let mut scene = in_large_cluster();
-            scene.member_clock += 1;
-            assert_eq!(scene.step(vec![forget_member("a")]), NOTHING);
-            assert_eq!(cause(&mut scene).last().unwrap(), "record");
-            assert_eq!((scene.commit.number, scene.commit.marks.member), (2, 1));
+            let mut fixture = in_large_cluster();
+            fixture.member_clock += 1;
+            assert_eq!(fixture.step(vec![forget_member("a")]), NOTHING);
+            assert_eq!(cause(&mut fixture).last().unwrap(), "record");
+            assert_eq!((fixture.commit.number, fixture.commit.marks.member), (2, 1));
         }
     }
 
     #[test]
-    fn a_member_lamport_time_sent_before_a_slow_disk_has_stored_it_is_committed_immediately() {
-        let mut scene = in_large_cluster();
-        scene.broadcast("own");
-        assert_eq!(scene.pass_time(250), ["own"]);
-        scene.member_clock += 1;
-        assert_eq!(scene.step(vec![reply(1)]), ["reply 1"]);
-        assert_eq!((scene.commit.number, scene.commit.marks.member), (3, 1));
-        scene.handle_store(StoreNews::Stored(2));
-        assert!(!scene.hold.are_sent_clocks_stored());
-        scene.handle_store(StoreNews::Stored(3));
-        assert!(scene.hold.are_sent_clocks_stored());
+    fn a_member_clock_sent_while_the_disk_is_slow_is_committed_at_once() {
+        let mut fixture = in_large_cluster();
+        fixture.broadcast("own");
+        assert_eq!(fixture.pass_time(250), ["own"]);
+        fixture.member_clock += 1;
+        assert_eq!(fixture.step(vec![reply(1)]), ["reply 1"]);
+        assert_eq!((fixture.commit.number, fixture.commit.marks.member), (3, 1));
+        fixture.handle_store(StoreNews::Stored(2));
+        assert!(!fixture.hold.are_sent_clocks_stored());
+        fixture.handle_store(StoreNews::Stored(3));
+        assert!(fixture.hold.are_sent_clocks_stored());
     }
 
     #[test]
     fn a_node_with_few_stored_peers_commits_new_members_at_once() {
-        let mut scene = in_large_cluster();
-        scene.live = MIN_STORED_PEERS;
-        assert_eq!(scene.step(vec![forget_member("most")]), NOTHING);
-        assert_eq!(scene.pass_time(5000), ["record"]);
-        scene.live = 400;
-        assert_eq!(scene.step(vec![forget_member("new")]), ["record"]);
+        let mut fixture = in_large_cluster();
+        fixture.live = MIN_STORED_PEERS;
+        assert_eq!(fixture.step(vec![forget_member("most")]), NOTHING);
+        assert_eq!(fixture.pass_time(5000), ["record"]);
+        fixture.live = 400;
+        assert_eq!(fixture.step(vec![forget_member("new")]), ["record"]);
     }
 
     #[test]
     fn deferred_records_are_bounded() {
-        let mut scene = in_large_cluster();
+        let mut fixture = in_large_cluster();
         let records = (1..DEFERRED_RECORDS_MAX).map(|_| forget_member("a"));
-        assert_eq!(scene.step(records.collect()), NOTHING);
-        assert_eq!(scene.step(vec![forget_member("b")]).len(), DEFERRED_RECORDS_MAX);
+        assert_eq!(fixture.step(records.collect()), NOTHING);
+        assert_eq!(fixture.step(vec![forget_member("b")]).len(), DEFERRED_RECORDS_MAX);
     }
 
     #[test]
     fn a_rebuilt_store_gets_no_deferred_records_from_before_the_failure() {
-        let mut scene = in_large_cluster();
-        scene.step(vec![forget_member("outdated")]);
-        scene.handle_store(StoreNews::Fails);
-        assert_eq!(scene.hold.deadline(), None);
-        scene.hold.handle_store(StoreNews::WantsEverything);
-        assert_eq!(scene.step(vec![forget_member("current")]), ["record"]);
-        assert_eq!(scene.commit.number, 2);
+        let mut fixture = in_large_cluster();
+        fixture.step(vec![forget_member("outdated")]);
+        fixture.handle_store(StoreNews::Fails);
+        assert_eq!(fixture.hold.deadline(), None);
+        fixture.hold.handle_store(StoreNews::WantsEverything);
+        assert_eq!(fixture.step(vec![forget_member("current")]), ["record"]);
+        assert_eq!(fixture.commit.number, 2);
     }
 
+    /// They are released in their original order.
     #[test]
-    fn datagrams_wait_in_order_only_for_locally_broadcast_lamport_times_to_be_persisted() {
-        let mut scene = Fixture::new();
+    fn datagrams_wait_only_until_locally_broadcast_lamport_times_are_persisted() {
+        let mut fixture = Fixture::new();
         for (text, number) in [("one", 1), ("two", 2), ("three", 3)] {
-            assert_eq!(scene.broadcast(text), NOTHING);
-            assert!(scene.commit.hurry, "somebody waits, and the store is told");
-            assert_eq!((scene.commit.number, scene.commit.marks.event), (number, number));
+            assert_eq!(fixture.broadcast(text), NOTHING);
+            assert!(fixture.commit.hurry, "somebody waits, and the store is told");
+            assert_eq!(
+                (fixture.commit.number, fixture.commit.marks.event),
+                (number, number)
+            );
         }
-        assert_eq!(scene.handle_store(StoreNews::Stored(1)), ["one"]);
-        assert_eq!(scene.handle_store(StoreNews::Stored(3)), ["two", "three"]);
-        assert_eq!(scene.receive_and_forward(), ["heard"], "others have said it");
-        assert!(!scene.commit.hurry, "nobody waits");
-        assert!(scene.hold.are_sent_clocks_stored());
+        assert_eq!(fixture.handle_store(StoreNews::Stored(1)), ["one"]);
+        assert_eq!(fixture.handle_store(StoreNews::Stored(3)), ["two", "three"]);
+        assert_eq!(fixture.receive_and_forward(), ["heard"], "others have said it");
+        assert!(!fixture.commit.hurry, "nobody waits");
+        assert!(fixture.hold.are_sent_clocks_stored());
     }
 
     #[test]
     fn stream_messages_wait_until_received_lamport_times_are_persisted_too() {
-        let mut scene = Fixture::new();
-        assert_eq!(scene.receive_and_forward(), ["heard"]);
-        let told = scene.commit;
+        let mut fixture = Fixture::new();
+        assert_eq!(fixture.receive_and_forward(), ["heard"]);
+        let told = fixture.commit;
         assert_eq!((told.number, told.hurry), (1, false));
-        assert_eq!(scene.step(vec![reply(7), dial(8), send("more")]), ["more"]);
-        assert!(scene.hold.holds_reply(StreamId(7)) && !scene.hold.holds_reply(StreamId(8)));
+        assert_eq!(fixture.step(vec![reply(7), dial(8), send("more")]), ["more"]);
+        assert!(fixture.hold.holds_reply(StreamId(7)) && !fixture.hold.holds_reply(StreamId(8)));
         let hurry = true;
-        assert_eq!(scene.commit, Commit { hurry, ..told }, "it was not urgent before");
-        assert_eq!(scene.handle_store(StoreNews::Stored(1)), ["reply 7", "dial 8"]);
-        assert!(!scene.hold.holds_reply(StreamId(7)));
-        assert_eq!(scene.step(vec![reply(9)]), ["reply 9"]);
+        assert_eq!(
+            fixture.commit,
+            Commit { hurry, ..told },
+            "it was not urgent before"
+        );
+        assert_eq!(fixture.handle_store(StoreNews::Stored(1)), ["reply 7", "dial 8"]);
+        assert!(!fixture.hold.holds_reply(StreamId(7)));
+        assert_eq!(fixture.step(vec![reply(9)]), ["reply 9"]);
     }
 
     /// Otherwise `fyrd info` could report a failed member before that failure is on the disk.
     #[test]
-    fn the_settle_command_waits_until_records_are_persisted_even_if_no_lamport_clock_changed() {
-        let mut scene = Fixture::new();
-        assert_eq!(scene.step(vec![forget_member("somebody")]), ["record"]);
-        assert_eq!(scene.settle(1), NOTHING);
-        assert!(scene.commit.hurry);
-        assert_eq!(scene.handle_store(StoreNews::Stored(1)), ["done 1"]);
-        assert_eq!(scene.settle(2), ["done 2"], "nothing is new");
+    fn a_sync_request_waits_for_records_even_if_no_clock_changed() {
+        let mut fixture = Fixture::new();
+        assert_eq!(fixture.step(vec![forget_member("somebody")]), ["record"]);
+        assert_eq!(fixture.settle(1), NOTHING);
+        assert!(fixture.commit.hurry);
+        assert_eq!(fixture.handle_store(StoreNews::Stored(1)), ["done 1"]);
+        assert_eq!(fixture.settle(2), ["done 2"], "nothing is new");
     }
 
     /// A hanging disk reports nothing, so only a timer can end the wait.
     #[test]
-    fn the_settle_command_times_out_without_further_input() {
-        let mut scene = Fixture::new();
-        scene.step(vec![forget_member("somebody")]);
-        assert_eq!(scene.settle(1), NOTHING);
-        assert_eq!(scene.hold.deadline(), Some(Time::ZERO + HOLD_MAX));
-        assert_eq!(scene.pass_time(249), NOTHING);
-        assert_eq!(scene.pass_time(1), ["done 1"]);
-        assert_eq!(scene.settle(2), ["done 2"], "and once only");
+    fn a_sync_request_times_out_without_further_input() {
+        let mut fixture = Fixture::new();
+        fixture.step(vec![forget_member("somebody")]);
+        assert_eq!(fixture.settle(1), NOTHING);
+        assert_eq!(fixture.hold.deadline(), Some(Time::ZERO + HOLD_MAX));
+        assert_eq!(fixture.pass_time(249), NOTHING);
+        assert_eq!(fixture.pass_time(1), ["done 1"]);
+        assert_eq!(fixture.settle(2), ["done 2"], "and once only");
     }
 
     #[test]
     fn after_a_disk_timeout_output_is_not_delayed_again_until_the_disk_catches_up() {
-        let mut scene = Fixture::new();
-        scene.broadcast("one");
-        assert_eq!(scene.pass_time(250), ["one"]);
-        assert!(!scene.hold.are_sent_clocks_stored());
+        let mut fixture = Fixture::new();
+        fixture.broadcast("one");
+        assert_eq!(fixture.pass_time(250), ["one"]);
+        assert!(!fixture.hold.are_sent_clocks_stored());
         // The disk is still behind, so output that would normally be held goes out at once.
-        assert_eq!(scene.broadcast("two"), ["two"]);
-        assert_eq!(scene.step(vec![reply(1)]), ["reply 1"]);
-        assert_eq!(scene.settle(1), ["done 1"]);
-        scene.handle_store(StoreNews::Stored(1));
+        assert_eq!(fixture.broadcast("two"), ["two"]);
+        assert_eq!(fixture.step(vec![reply(1)]), ["reply 1"]);
+        assert_eq!(fixture.settle(1), ["done 1"]);
+        fixture.handle_store(StoreNews::Stored(1));
         assert_eq!(
-            scene.step(vec![reply(2)]),
+            fixture.step(vec![reply(2)]),
             NOTHING,
             "it has caught up, and counts again"
         );
-        assert_eq!(scene.handle_store(StoreNews::Stored(2)), ["reply 2"]);
-        assert_eq!(scene.broadcast("three"), NOTHING);
-        let told = scene.hold.last_warning;
-        assert_eq!(scene.pass_time(250), ["three"]);
-        assert_eq!(scene.hold.last_warning, told, "users are told once in a while");
+        assert_eq!(fixture.handle_store(StoreNews::Stored(2)), ["reply 2"]);
+        assert_eq!(fixture.broadcast("three"), NOTHING);
+        let told = fixture.hold.last_warning;
+        assert_eq!(fixture.pass_time(250), ["three"]);
+        assert_eq!(fixture.hold.last_warning, told, "users are told once in a while");
     }
 
     #[test]
     fn output_is_not_delayed_while_the_store_is_failing() {
-        let mut scene = Fixture::new();
-        scene.broadcast("one");
-        assert_eq!(scene.step(vec![reply(1)]), NOTHING);
-        assert_eq!(scene.handle_store(StoreNews::Fails), ["one", "reply 1"]);
-        let last = scene.commit;
-        assert_eq!(scene.broadcast("two"), ["two"]);
+        let mut fixture = Fixture::new();
+        fixture.broadcast("one");
+        assert_eq!(fixture.step(vec![reply(1)]), NOTHING);
+        assert_eq!(fixture.handle_store(StoreNews::Fails), ["one", "reply 1"]);
+        let last = fixture.commit;
+        assert_eq!(fixture.broadcast("two"), ["two"]);
         assert_eq!(
-            scene.step(vec![forget_member("somebody")]),
+            fixture.step(vec![forget_member("somebody")]),
             NOTHING,
             "nobody would keep it"
         );
-        assert_eq!(scene.settle(1), ["done 1"]);
-        assert_eq!(scene.commit, last);
+        assert_eq!(fixture.settle(1), ["done 1"]);
+        assert_eq!(fixture.commit, last);
         // The store works again, but has not stored the clocks that were sent meanwhile.
-        scene.handle_store(StoreNews::WantsEverything);
-        assert_eq!(scene.commit.number, 2);
-        assert_eq!(scene.broadcast("three"), ["three"]);
-        assert!(!scene.hold.are_sent_clocks_stored());
-        assert_eq!(scene.handle_store(StoreNews::Stored(2)), NOTHING);
+        fixture.handle_store(StoreNews::WantsEverything);
+        assert_eq!(fixture.commit.number, 2);
+        assert_eq!(fixture.broadcast("three"), ["three"]);
+        assert!(!fixture.hold.are_sent_clocks_stored());
+        assert_eq!(fixture.handle_store(StoreNews::Stored(2)), NOTHING);
         assert!(
-            !scene.hold.are_sent_clocks_stored(),
+            !fixture.hold.are_sent_clocks_stored(),
             "the clock of the third is not stored yet"
         );
-        assert_eq!(scene.broadcast("four"), NOTHING);
-        assert_eq!(scene.handle_store(StoreNews::Stored(4)), ["four"]);
-        assert!(scene.hold.are_sent_clocks_stored());
+        assert_eq!(fixture.broadcast("four"), NOTHING);
+        assert_eq!(fixture.handle_store(StoreNews::Stored(4)), ["four"]);
+        assert!(fixture.hold.are_sent_clocks_stored());
     }
 
     #[test]
     fn a_rebuilt_store_gets_the_full_state_in_one_commit() {
-        let mut scene = Fixture::new();
-        scene.broadcast("one");
-        scene.handle_store(StoreNews::Stored(1));
-        scene.hold.handle_store(StoreNews::WantsEverything);
-        assert_eq!(scene.step(vec![forget_member("everybody")]), ["record"]);
-        assert_eq!((scene.commit.number, scene.commit.marks.event), (2, 1));
-        assert_eq!(scene.step(Vec::new()), NOTHING);
-        assert_eq!(scene.commit.number, 2);
+        let mut fixture = Fixture::new();
+        fixture.broadcast("one");
+        fixture.handle_store(StoreNews::Stored(1));
+        fixture.hold.handle_store(StoreNews::WantsEverything);
+        assert_eq!(fixture.step(vec![forget_member("everybody")]), ["record"]);
+        assert_eq!((fixture.commit.number, fixture.commit.marks.event), (2, 1));
+        assert_eq!(fixture.step(Vec::new()), NOTHING);
+        assert_eq!(fixture.commit.number, 2);
     }
 
     #[test]
     fn member_changes_are_not_recorded_after_a_leave() {
-        let mut scene = Fixture::new();
-        scene.hold.begin_leave();
-        assert_eq!(scene.step(vec![forget_member("b")]), NOTHING);
-        let left = scene.commit;
+        let mut fixture = Fixture::new();
+        fixture.hold.begin_leave();
+        assert_eq!(fixture.step(vec![forget_member("b")]), NOTHING);
+        let left = fixture.commit;
         assert!(
             (left.number, left.left, left.hurry) == (1, true, true),
             "{left:?}"
         );
         let query = Effect::Record(Record::Query((1, 1)));
-        assert_eq!(scene.step(vec![query, forget_member("c")]), ["record"]);
-        assert!(scene.commit.number == 2 && scene.commit.left);
+        assert_eq!(fixture.step(vec![query, forget_member("c")]), ["record"]);
+        assert!(fixture.commit.number == 2 && fixture.commit.left);
         // A rebuilt store still gets the members, because the node may rejoin them after a restart.
-        scene.hold.handle_store(StoreNews::WantsEverything);
-        assert_eq!(scene.step(vec![forget_member("c")]), ["record"]);
-        assert!(scene.commit.left);
+        fixture.hold.handle_store(StoreNews::WantsEverything);
+        assert_eq!(fixture.step(vec![forget_member("c")]), ["record"]);
+        assert!(fixture.commit.left);
     }
 
     /// Under steady load some output is always held. That must not be mistaken for a slow disk.
     #[test]
     fn the_timeout_for_waiting_on_the_disk_runs_separately_for_each_output() {
-        let mut scene = Fixture::new();
-        scene.broadcast("one");
-        scene.pass_time(200);
-        scene.broadcast("two");
-        scene.handle_store(StoreNews::Stored(1));
-        assert_eq!(scene.pass_time(100), NOTHING);
+        let mut fixture = Fixture::new();
+        fixture.broadcast("one");
+        fixture.pass_time(200);
+        fixture.broadcast("two");
+        fixture.handle_store(StoreNews::Stored(1));
+        assert_eq!(fixture.pass_time(100), NOTHING);
         assert_eq!(
-            scene.hold.deadline(),
+            fixture.hold.deadline(),
             Some(Time::ZERO + Duration::from_millis(450))
         );
-        assert_eq!(scene.pass_time(150), ["two"]);
-        assert_eq!(scene.hold.deadline(), None);
+        assert_eq!(fixture.pass_time(150), ["two"]);
+        assert_eq!(fixture.hold.deadline(), None);
     }
 
     #[test]
     fn all_output_waiting_for_the_disk_is_sent_when_the_queue_limit_is_exceeded() {
-        let mut scene = Fixture::new();
-        scene.broadcast("first");
+        let mut fixture = Fixture::new();
+        fixture.broadcast("first");
         for _ in 1..HELD_OUTPUT {
-            assert_eq!(scene.step(vec![send("more")]), NOTHING);
+            assert_eq!(fixture.step(vec![send("more")]), NOTHING);
         }
-        assert_eq!(scene.hold.held_count(), HELD_OUTPUT);
-        let all = scene.step(vec![send("last")]);
+        assert_eq!(fixture.hold.held_count(), HELD_OUTPUT);
+        let all = fixture.step(vec![send("last")]);
         assert_eq!(
             (all.len(), &*all[0], &*all[HELD_OUTPUT]),
             (HELD_OUTPUT + 1, "first", "last")
         );
-        assert_eq!(scene.broadcast("next"), ["next"]);
+        assert_eq!(fixture.broadcast("next"), ["next"]);
     }
 
+    /// No commit is emitted either.
     #[test]
-    fn without_a_store_output_is_not_delayed_and_no_commit_is_emitted() {
-        let mut scene = Fixture::new();
-        scene.hold = OutputHold::new(false, Marks::default(), Time::ZERO);
-        assert_eq!(scene.broadcast("one"), ["one"]);
-        assert_eq!(scene.settle(1), ["done 1"]);
-        assert_eq!(scene.commit, Commit::default());
+    fn without_a_store_output_is_not_delayed() {
+        let mut fixture = Fixture::new();
+        fixture.hold = OutputHold::new(false, Marks::default(), Time::ZERO);
+        assert_eq!(fixture.broadcast("one"), ["one"]);
+        assert_eq!(fixture.settle(1), ["done 1"]);
+        assert_eq!(fixture.commit, Commit::default());
     }
 
     #[test]
     fn a_member_clock_that_this_node_has_broadcast_is_committed_at_once() {
-        let mut scene = in_large_cluster();
+        let mut fixture = in_large_cluster();
         let marks = Marks {
             member: 1,
             ..Marks::default()
         };
-        scene.hold.observe(scene.now, marks, marks, scene.live);
-        assert!(matches!(scene.hold.poll_commit(), Some(Effect::Commit(commit)) if commit.marks == marks));
+        fixture.hold.observe(fixture.now, marks, marks, fixture.live);
+        assert!(matches!(fixture.hold.poll_commit(), Some(Effect::Commit(commit)) if commit.marks == marks));
     }
 
     #[test]
-    fn output_bypasses_a_slow_disk_until_it_has_stored_everything_from_before_the_timeout() {
-        let mut scene = in_large_cluster();
-        scene.broadcast("one");
-        scene.step(vec![forget_member("deferred")]);
-        assert_eq!(scene.pass_time(250), ["one", "record"]);
-        scene.handle_store(StoreNews::Stored(2));
-        assert_eq!(scene.broadcast("two"), ["two"]);
-        scene.step(vec![forget_member("deferred")]);
-        assert_eq!(scene.settle(1), ["done 1", "record"]);
+    fn a_slow_disk_is_bypassed_until_all_commits_before_the_timeout_are_stored() {
+        let mut fixture = in_large_cluster();
+        fixture.broadcast("one");
+        fixture.step(vec![forget_member("deferred")]);
+        assert_eq!(fixture.pass_time(250), ["one", "record"]);
+        fixture.handle_store(StoreNews::Stored(2));
+        assert_eq!(fixture.broadcast("two"), ["two"]);
+        fixture.step(vec![forget_member("deferred")]);
+        assert_eq!(fixture.settle(1), ["done 1", "record"]);
+    }
+
+    /// The store then gets a commit, even if there are no records.
+    #[test]
+    fn a_request_for_the_full_state_releases_all_delayed_output() {
+        let mut fixture = in_large_cluster();
+        fixture.broadcast("one");
+        assert_eq!(fixture.handle_store(StoreNews::WantsEverything), ["one"]);
+        assert_eq!(fixture.commit.number, 3);
     }
 
     #[test]
-    fn a_restarted_store_releases_all_delayed_output_and_gets_a_commit_even_without_records() {
-        let mut scene = in_large_cluster();
-        scene.broadcast("one");
-        assert_eq!(scene.handle_store(StoreNews::WantsEverything), ["one"]);
-        assert_eq!(scene.commit.number, 3);
-    }
-
-    #[test]
-    fn neither_a_failed_store_nor_a_missing_one_counts_as_durable() {
-        let mut scene = in_large_cluster();
-        scene.handle_store(StoreNews::Fails);
-        assert_eq!(scene.step(vec![Effect::Record(Record::Query((1, 1)))]), NOTHING);
-        assert!(!scene.hold.are_sent_clocks_stored());
+    fn sent_clocks_do_not_count_as_persisted_with_a_failed_or_missing_store() {
+        let mut fixture = in_large_cluster();
+        fixture.handle_store(StoreNews::Fails);
+        assert_eq!(fixture.step(vec![Effect::Record(Record::Query((1, 1)))]), NOTHING);
+        assert!(!fixture.hold.are_sent_clocks_stored());
         assert!(!OutputHold::new(false, Marks::default(), Time::ZERO).are_sent_clocks_stored());
     }
 }

@@ -1,5 +1,8 @@
 //! The node's part in key changes: sends the requests and responses of a [rotation](crate::rotation), and
 //! keeps key messages from being forwarded while the keyring has a key that other members must not learn.
+//!
+//! A *key message* is a query or response that may contain a key. A rotation has one *leader*, the node that
+//! runs it.
 
 use std::sync::Arc;
 
@@ -13,8 +16,8 @@ use crate::wire::{Message, STREAM_MESSAGE_MAX, Scratch, StreamMessage, decode_da
 impl Node {
     /// Sets which key messages the node may handle, and pauses the host key exchange while it accepts
     /// plaintext.
-    pub(crate) fn set_key_restriction(&mut self, now: Time, holding: KeyRestriction) {
-        self.serf.set_key_restriction(holding);
+    pub(crate) fn set_key_restriction(&mut self, now: Time, restriction: KeyRestriction) {
+        self.serf.set_key_restriction(restriction);
         self.serf.pause_host_keys(now, self.is_enabling_encryption());
     }
 
@@ -35,9 +38,9 @@ impl Node {
         self.serf.drop_key_broadcasts();
         self.swim
             .retain_repeats(|message| !KeyRestriction::PrimaryHeldBack.blocks(message));
-        let stays = |effect: &Effect| !may_carry_keys(effect);
-        self.output_hold.retain(stays);
-        self.unrouted.retain(stays);
+        let keep = |effect: &Effect| !may_carry_keys(effect);
+        self.output_hold.retain(keep);
+        self.unrouted.retain(keep);
         self.swim.gateway_mut().drop_streams();
     }
 
@@ -144,9 +147,9 @@ fn may_carry_keys(effect: &Effect) -> bool {
         }
         // A gateway relays streams to its guests in such replies.
         Effect::Reply { plain, .. } => {
-            let mut room = Vec::new();
+            let mut buffer = Vec::new();
             matches!(
-                decode_stream(plain, &mut room, STREAM_MESSAGE_MAX),
+                decode_stream(plain, &mut buffer, STREAM_MESSAGE_MAX),
                 Ok(StreamMessage::User(_))
             )
         }

@@ -1,5 +1,7 @@
 //! The node's output path: each message is held until its clocks are stored, and is then routed to the
 //! address at which its target can be reached.
+//!
+//! A host behind NAT (a *guest*) is reached through a relay (its *gateway*).
 
 use super::{Effect, Node, StreamId};
 use crate::serf::Outgoing;
@@ -25,15 +27,15 @@ impl Node {
                 self.output_hold
                     .requeue_released(std::mem::take(&mut self.unrouted));
             }
-            let stored = match self.output_hold.poll_released() {
+            let unheld = match self.output_hold.poll_released() {
                 None => match self.serf.poll_outgoing() {
                     Some(Outgoing::Effect(effect)) => self.output_hold.filter_effect(effect),
                     Some(other) => return Some(other),
                     None => return self.output_hold.poll_commit().map(Outgoing::Effect),
                 },
-                free => free,
+                released => released,
             };
-            if let Some(effect) = stored.and_then(|effect| self.route(effect)) {
+            if let Some(effect) = unheld.and_then(|effect| self.route(effect)) {
                 return Some(Outgoing::Effect(effect));
             }
         }

@@ -1,4 +1,6 @@
 //! The internal tags that the node adds to the user's, such as those that mark it as a gateway.
+//!
+//! A *gateway* is a relay for hosts behind NAT.
 
 use tracing::warn;
 

@@ -58,8 +58,9 @@ mod tests {
     use crate::serf::{Command, Tags};
     use crate::swim::profile::Profile;
 
+    /// Loading the list sends no messages, and has no effect on a node that is not in it.
     #[test]
-    fn a_prebuilt_member_list_loads_without_messages_and_is_copied_on_write() {
+    fn nodes_that_share_a_prebuilt_member_list_do_not_see_each_others_changes() {
         let start = |(name, host): (&str, u8)| {
             let profile = Profile::builtin("lan").unwrap();
             let config = NodeConfig::new(name, ([10, 0, 0, host], 7946).into(), profile, 1);

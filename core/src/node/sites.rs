@@ -1,4 +1,7 @@
 //! Groups the members by site for operators, and detects sites whose members have all failed.
+//!
+//! A *site* is a group of members with the same value of a configured tag, such as a data centre. It is
+//! *silent* if all its members have failed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,12 +29,12 @@ pub struct Site {
 }
 
 impl Site {
-    /// Groups members by the value of `tag`. Failures within `slow_time` count as simultaneous. `since`
+    /// Groups members by the value of `tag`. Failures within `failure_window` count as simultaneous. `since`
     /// returns when a member failed, and `round_trip` the round-trip time to a live member.
     pub(super) fn group(
         members: Vec<Arc<Member>>,
         tag: &str,
-        slow_time: Duration,
+        failure_window: Duration,
         since: impl Fn(&str) -> Option<Time>,
         round_trip: impl Fn(&str) -> Option<Duration>,
     ) -> Vec<Site> {
@@ -43,18 +46,18 @@ impl Site {
             }
         }
         let site = |(name, members): (String, Vec<Arc<Member>>)| {
-            let (failed, living): (Vec<_>, Vec<_>) = members
+            let (failed, live): (Vec<_>, Vec<_>) = members
                 .iter()
                 .partition(|member| member.status == MemberStatus::Failed);
-            let mut trips: Vec<Duration> = living
+            let mut trips: Vec<Duration> = live
                 .iter()
                 .filter_map(|member| round_trip(&member.name))
                 .collect();
             trips.sort_unstable();
             let failures: Vec<Time> = failed.iter().filter_map(|member| since(&member.name)).collect();
             let last = failures.iter().max().copied().filter(|last| {
-                let together = failures.iter().filter(|at| last.since(**at) <= slow_time);
-                living.is_empty() && !name.is_empty() && together.count() >= MIN_FAILURES_FOR_OUTAGE
+                let together = failures.iter().filter(|at| last.since(**at) <= failure_window);
+                live.is_empty() && !name.is_empty() && together.count() >= MIN_FAILURES_FOR_OUTAGE
             });
             Site {
                 round_trip: trips.get(trips.len() / 2).copied(),
@@ -90,7 +93,7 @@ mod tests {
                 delegate: [2, 5, 5],
             })
         });
-        let figure = |name: &str| {
+        let value_of = |name: &str| {
             known
                 .iter()
                 .find(|member| member.0 == name)
@@ -100,8 +103,8 @@ mod tests {
             members.collect(),
             "dc",
             Duration::from_secs(60),
-            |name| figure(name).map(|seconds| Time::ZERO + Duration::from_secs(seconds)),
-            |name| figure(name).map(Duration::from_millis),
+            |name| value_of(name).map(|seconds| Time::ZERO + Duration::from_secs(seconds)),
+            |name| value_of(name).map(Duration::from_millis),
         )
     }
 
@@ -126,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_site_is_reported_silent_if_its_last_live_members_failed_at_about_the_same_time() {
+    fn a_site_counts_as_down_if_its_last_members_fail_together() {
         for (failed, silent_since) in [
             (&[("a", "x", Failed, 100), ("b", "x", Failed, 130)][..], Some(130)),
             (

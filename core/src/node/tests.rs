@@ -1,3 +1,6 @@
+//! Tests of a single node, driven through its inputs and effects. A *guest* is a host behind NAT, and a
+//! *gateway* is its relay. A *key message* is a query or response that may contain an encryption key.
+
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,7 +61,7 @@ fn an_invalid_configuration_is_rejected_at_start() {
 /// A store that is rebuilt after a failure gets the node's full state. If that lacked the members of the last
 /// run that have not been contacted yet, the node would not rejoin them after the next restart.
 #[test]
-fn the_full_state_includes_restored_members_not_yet_contacted() {
+fn a_rebuilt_snapshot_includes_restored_members_not_yet_contacted() {
     let member = |name: &str, status| MemberRecord {
         facts: Arc::new(Facts {
             name: name.into(),
@@ -139,8 +142,9 @@ fn broadcasts_caused_by_a_tick_are_sent_in_the_same_tick() {
     assert!(sent > 0, "nobody was suspected");
 }
 
+/// The exception is the first leave, which waits for the propagation delay.
 #[test]
-fn a_node_without_peers_completes_every_command_immediately_except_its_first_leave() {
+fn a_node_without_peers_completes_commands_at_once() {
     let mut node = Node::new(config(), Time::ZERO).expect("the configuration is right");
     let start = Time::ZERO + Duration::from_secs(7);
     let done = Answer::Done;
@@ -204,7 +208,7 @@ fn a_query_larger_than_a_packet_is_refused_despite_a_higher_limit() {
 
 /// While its tunnel to the gateway is down, a host without UDP loses messages in both directions.
 #[test]
-fn a_guest_starts_a_push_pull_when_its_tunnel_reopens() {
+fn a_host_behind_nat_starts_a_push_pull_when_its_tunnel_reopens() {
     let now = Time::ZERO;
     let node = |name: &str| {
         let name = name.to_owned();
@@ -367,7 +371,7 @@ fn queries_need_protocol_version_4() {
 }
 
 #[test]
-fn a_tag_update_waits_for_its_broadcast_only_if_there_is_a_change_and_a_member_to_tell() {
+fn a_tag_update_completes_at_once_without_a_change_or_without_peers() {
     for (peers, command, waits) in [
         (8, set_role(), true),
         (8, Command::SetTags(Tags::new()), false),
@@ -379,7 +383,7 @@ fn a_tag_update_waits_for_its_broadcast_only_if_there_is_a_change_and_a_member_t
 }
 
 #[test]
-fn the_end_of_one_broadcast_does_not_answer_the_command_of_another() {
+fn a_second_tag_update_does_not_complete_when_the_first_broadcast_ends() {
     let (first_takes, _) = run_command(&mut with_peers(config(), 8), set_role());
     let mut node = with_peers(config(), 8);
     submit(&mut node, Time::ZERO, 1, set_role());
@@ -410,8 +414,9 @@ fn a_broadcast_timeout_fails_a_tag_update_but_only_delays_a_leave() {
     );
 }
 
+/// User events are refused after the leave.
 #[test]
-fn a_second_leave_completes_with_the_first_and_later_user_events_are_refused() {
+fn a_second_leave_completes_together_with_the_first() {
     let mut node = with_peers(config(), 8);
     let (first_takes, _) = run_command(&mut with_peers(config(), 8), Command::Leave);
     submit(&mut node, Time::ZERO, 2, Command::Leave);
@@ -455,7 +460,7 @@ fn a_flood_of_user_events_is_throttled_only_while_there_is_a_peer() {
 }
 
 #[test]
-fn a_node_has_lost_its_cluster_once_half_of_the_members_have_failed_or_it_is_isolated() {
+fn a_node_has_lost_its_cluster_if_isolated_or_half_the_members_failed() {
     assert!(with_peers(config(), 0).has_lost_cluster());
     let mut node = with_peers(config(), 3);
     for (name, is_lost) in [("p1", false), ("p2", true)] {
@@ -472,7 +477,7 @@ fn a_node_has_lost_its_cluster_once_half_of_the_members_have_failed_or_it_is_iso
 }
 
 #[test]
-fn an_ack_counts_as_relayed_while_it_comes_from_the_address_of_another_member() {
+fn a_query_ack_from_another_members_address_counts_as_relayed() {
     let mut node = with_peers(config(), 2);
     for (flags, from, is_relayed) in [
         (0, 2, false),
@@ -514,8 +519,9 @@ fn first_datagrams(node: &mut Node) -> Vec<Vec<u8>> {
     datagrams
 }
 
+/// During such a replacement, the node holds the new key back: other members must not learn it.
 #[test]
-fn a_node_with_an_unlisted_rotation_key_starts_no_key_change() {
+fn a_node_sends_no_key_change_while_it_replaces_a_stolen_key() {
     for is_held in [false, true] {
         let mut node = with_peers(
             NodeConfig {
@@ -531,8 +537,9 @@ fn a_node_with_an_unlisted_rotation_key_starts_no_key_change() {
     }
 }
 
+/// User events that wait for the disk stay.
 #[test]
-fn dropping_key_messages_also_removes_those_that_wait_for_the_disk_but_no_user_event() {
+fn dropping_key_messages_removes_those_that_wait_for_the_disk() {
     for (command, stays) in [(install_key(), false), (user_event(), true)] {
         let mut node = with_peers(
             NodeConfig {
