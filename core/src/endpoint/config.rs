@@ -1,4 +1,7 @@
 //! The settings of an endpoint.
+//!
+//! A *gateway* is a relay, and a *guest* is a host behind NAT that uses one. A *site* is a group of members
+//! with the same value of a configured tag. The *last run* is the member's process before the restart.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,4 +1,7 @@
 //! The receive path of datagrams: relay header, label, decryption, checksum, decompression, decoding.
+//!
+//! A *gateway* (a relay) forwards datagrams to its *guests* (hosts behind NAT), and puts the original source
+//! address in front of each: the *relay header*.
 
 use std::net::SocketAddr;
 

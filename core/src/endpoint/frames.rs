@@ -1,5 +1,8 @@
 //! The framing of a TCP tunnel (docs/internals/protocol.md#a25-gateways). The connecting side sends one byte
 //! as a preamble. After that, each datagram in either direction has a two-byte length prefix.
+//!
+//! A *tunnel* carries the datagrams between a gateway (a relay) and a host behind NAT whose network blocks
+//! UDP.
 
 use std::net::SocketAddr;
 
@@ -55,13 +58,13 @@ mod tests {
     #[test]
     fn the_frame_encoding_matches_released_versions() {
         assert_eq!(encode(None, b"abc").unwrap(), b"\0\x03abc");
-        let beyond = Some(([10, 0, 0, 1], 258).into());
+        let forward_to = Some(([10, 0, 0, 1], 258).into());
         assert_eq!(
-            encode(beyond, b"abc").unwrap(),
+            encode(forward_to, b"abc").unwrap(),
             b"\0\x0a\xf5\x0a\0\0\x01\x01\x02abc"
         );
         assert!(encode(None, &[0; 65_535]).is_some());
-        assert_eq!(encode(beyond, &[0; 65_529]), None);
+        assert_eq!(encode(forward_to, &[0; 65_529]), None);
     }
 
     #[test]

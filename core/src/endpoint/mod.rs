@@ -273,14 +273,14 @@ impl Endpoint {
     /// Changes the keyring, as an [`Effect::Keyring`](crate::node::Effect::Keyring) asks. The next packet uses the changed keys.
     pub fn change_keyring<T>(&mut self, change: impl FnOnce(&mut Option<Keyring>) -> T) -> T {
         let result = change(self.envelope.keyring_mut());
-        let holding = match self.encryption_step() {
+        let restriction = match self.encryption_step() {
             EncryptionStep::Done => KeyRestriction::for_keyring(self.keyring()),
             _ => KeyRestriction::AcceptsPlaintext,
         };
-        if holding != KeyRestriction::Unrestricted {
+        if restriction != KeyRestriction::Unrestricted {
             self.node.drop_key_messages();
         }
-        self.node.set_key_restriction(self.now, holding);
+        self.node.set_key_restriction(self.now, restriction);
         self.node.set_encrypted(self.keyring().is_some());
         result
     }

@@ -101,12 +101,12 @@ impl RunningPing {
     }
 
     fn record_ack(&mut self, now: Time, seq_no: u32) {
-        let Some(place) = self.unacked.iter().position(|(sent, ..)| *sent == seq_no) else {
+        let Some(index) = self.unacked.iter().position(|(sent, ..)| *sent == seq_no) else {
             return;
         };
         let had_answer = self.round_trip().is_some();
         let report = &mut self.report;
-        match self.unacked.swap_remove(place) {
+        match self.unacked.swap_remove(index) {
             (_, at, ProbeKind::Small) => {
                 report.udp.get_or_insert(now.since(at));
                 report.answered += 1;
@@ -229,8 +229,8 @@ impl Endpoint {
         let route = match &facts {
             Some(facts) if facts.socket() != to => Route::Inside,
             Some(facts) if has_tag(&facts.meta, GUEST) => {
-                let mut there = node.live_facts().filter(|other| other.addr.ip() == ip);
-                let gateway = there.find(|other| has_tag(&other.meta, GATEWAY));
+                let mut on_same_host = node.live_facts().filter(|other| other.addr.ip() == ip);
+                let gateway = on_same_host.find(|other| has_tag(&other.meta, GATEWAY));
                 Route::Gateway(gateway.map(|gateway| Arc::clone(&gateway.name)))
             }
             _ => Route::Direct,

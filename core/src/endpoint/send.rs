@@ -1,4 +1,7 @@
 //! The send path: all outputs pass through one queue, and messages are encrypted as they leave it.
+//!
+//! A *guest* is a host behind NAT. Its relay listens on a *guest port* for it, and a *tunnel* carries its
+//! datagrams over TCP if UDP is blocked.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -150,10 +153,10 @@ impl Endpoint {
             Egress::Udp => (Link::Gossip, None),
             Egress::Source(ip) => (Link::Source(ip), None),
         };
-        let Some((id, beyond)) = tunnel else {
+        let Some((id, forward_to)) = tunnel else {
             return Output::Transmit { link, to, bytes };
         };
-        match frames::encode(beyond, &bytes) {
+        match frames::encode(forward_to, &bytes) {
             Some(bytes) => Output::WriteTunnel { id, bytes },
             None => Output::Unsent {
                 to,

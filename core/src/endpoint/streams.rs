@@ -54,8 +54,8 @@ impl Endpoint {
     /// Handles the request of an inbound stream, or the error of its [`Framing`]. The caller chooses `id`, counting up
     /// from 1.
     ///
-    /// An [`Output::Reply`] or [`Output::Close`] follows, unless the request is relayed to a guest that never
-    /// replies. So the caller must close each stream after the profile's `tcp_timeout`.
+    /// An [`Output::Reply`] or [`Output::Close`] follows, unless the request is relayed to a host behind NAT
+    /// that never replies. So the caller must close each stream after the profile's `tcp_timeout`.
     ///
     /// Returns true if the request comes from this cluster. Limits for unauthenticated peers then no longer need to
     /// apply.

@@ -1,3 +1,6 @@
+//! Tests of the endpoint, at the level of packets. A *gateway* is a relay, a *guest* is a host behind NAT,
+//! and a *tunnel* carries the datagrams between the two over TCP.
+
 mod guests;
 mod keys;
 mod network;
@@ -170,7 +173,7 @@ fn without_a_nonce_a_join_fails_and_nothing_is_sent() {
 }
 
 #[test]
-fn label_tags_and_nat_mode_apply_from_the_start() {
+fn a_new_endpoint_applies_its_label_and_nat_settings() {
     let too_long = Endpoint::new(config(1).with_label([b'x'; 256]), Time::ZERO);
     assert_eq!(too_long.err(), Some(ConfigError::LabelTooLong(256)));
     start(config(1).with_label([b'x'; 255]));
@@ -211,8 +214,8 @@ fn port_request(key: &str, pass: u64) -> Vec<u8> {
         .to_vec()
 }
 
-fn frame(beyond: Option<SocketAddr>, packet: &[u8]) -> Vec<u8> {
-    frames::encode(beyond, packet).unwrap()
+fn frame(forward_to: Option<SocketAddr>, packet: &[u8]) -> Vec<u8> {
+    frames::encode(forward_to, packet).unwrap()
 }
 
 /// A gateway, and the tunnel of its only guest.
@@ -253,7 +256,7 @@ fn closed_at(endpoint: &mut Endpoint, id: TunnelId) -> Time {
 }
 
 #[test]
-fn an_inbound_tunnel_times_out_according_to_how_far_it_has_authenticated() {
+fn an_inbound_tunnel_gets_a_longer_timeout_with_each_authentication_step() {
     let after_preamble = |bytes: &[u8]| [&[PREAMBLE], bytes].concat();
     for (what, bytes, seconds) in [
         ("no preamble", vec![6], 0),
@@ -282,7 +285,7 @@ fn an_inbound_tunnel_times_out_according_to_how_far_it_has_authenticated() {
 }
 
 #[test]
-fn a_gateway_relays_only_packets_of_its_cluster() {
+fn a_relay_forwards_only_packets_of_its_cluster() {
     let (mut gateway, id) = gateway_with_guest();
     let port = Link::GuestPort(GUEST_PORT);
     gateway.handle_datagram(Time::ZERO, port, addr(3), &mut port_request(OTHER_KEY, 0));
@@ -310,7 +313,7 @@ fn a_gateway_relays_only_packets_of_its_cluster() {
 /// TCP and UDP have separate port spaces, so another host behind the guest's NAT can connect from the same
 /// address.
 #[test]
-fn a_keyless_tunnel_from_a_guests_address_does_not_evict_the_guest() {
+fn an_unauthenticated_tunnel_does_not_evict_the_relayed_host_at_its_address() {
     let (mut gateway, _) = gateway_with_guest();
     let stranger = gateway.accept_tunnel(Time::ZERO, addr(5));
     let bytes = [&[PREAMBLE][..], &frame(None, &port_request(OTHER_KEY, 0))].concat();
@@ -392,8 +395,9 @@ fn alive_message() -> Vec<u8> {
     plain
 }
 
+/// The malformed part is reported. An empty datagram is ignored, and not even counted.
 #[test]
-fn an_empty_datagram_is_ignored_and_a_partly_malformed_one_is_handled_and_reported() {
+fn the_valid_messages_of_a_partly_malformed_datagram_are_handled() {
     let mut endpoint = start(config(1));
     endpoint.handle_datagram(at(0), Link::Gossip, addr(2), &mut []);
     assert!(outputs(&mut endpoint).is_empty());
@@ -440,7 +444,7 @@ fn each_stream_gets_either_one_reply_or_one_close() {
 
 /// The time of the last input is the only clock of the work that runs during a poll.
 #[test]
-fn every_input_advances_the_clock_of_the_key_management() {
+fn every_kind_of_input_lets_an_overdue_key_rotation_time_out() {
     use crate::rotation::{self, Plan, Progress, RotationId};
 
     let inputs: [fn(&mut Endpoint, Time); 11] = [
@@ -505,7 +509,8 @@ fn key_query() -> Vec<u8> {
     message
 }
 
-/// A keyring with [`KEY`] that holds another key back.
+/// A keyring with [`KEY`] and a held-back key: one that replaces a stolen key, and that other members must
+/// not learn from this host.
 fn holding_ring() -> Keyring {
     let mut keys = ring(KEY);
     keys.hold(fyrd_keys::Key::from_wire(&[9; 16]).unwrap()).unwrap();
@@ -513,7 +518,7 @@ fn holding_ring() -> Keyring {
 }
 
 #[test]
-fn query_originator_gets_a_final_status_when_all_handlers_finish_without_a_response() {
+fn a_query_sender_is_told_when_all_handlers_finish_without_responding() {
     let mut network = Network::new([1, 2].map(config)).joined();
     let params = crate::serf::QueryParams {
         name: "load".to_owned(),
@@ -538,7 +543,7 @@ fn query_originator_gets_a_final_status_when_all_handlers_finish_without_a_respo
 }
 
 #[test]
-fn a_tag_update_is_answered_at_once_while_the_host_has_lost_its_address() {
+fn a_tag_update_completes_at_once_while_the_host_is_unreachable() {
     use crate::node::{LocalAddress, Reach};
 
     let local = |host| Addresses::Local(vec![LocalAddress::new(addr(host).ip(), "eth0")]);

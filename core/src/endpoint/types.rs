@@ -1,4 +1,7 @@
 //! The types exchanged between an endpoint and its caller.
+//!
+//! A *gateway* is a relay, and a *guest* is a host behind NAT that members reach through a port of that
+//! relay.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Gateways and their guests: ports, tunnels and relayed streams.
+//! Gateways (relays) and their guests (hosts behind NAT): ports, TCP tunnels and relayed streams.
 
 use super::network::host_at;
 use super::*;
@@ -7,7 +7,7 @@ use crate::serf::MemberStatus;
 use crate::wire::GUEST;
 
 #[test]
-fn a_gateway_forgets_a_tunnel_that_its_guest_has_closed() {
+fn a_relay_forgets_a_tunnel_that_the_peer_has_closed() {
     let (mut gateway, id) = gateway_with_guest();
     gateway.handle_link(at(0), LinkEvent::TunnelClosed(id));
     // The same address now asks for a port by UDP.
@@ -22,7 +22,7 @@ fn a_gateway_forgets_a_tunnel_that_its_guest_has_closed() {
 }
 
 #[test]
-fn a_gateway_forwards_no_tunnelled_packet_with_another_key() {
+fn a_relay_rejects_a_tunnelled_packet_encrypted_with_another_key() {
     let (mut gateway, id) = gateway_with_guest();
     gateway.handle_tunnel(at(0), id, &frame(Some(addr(1)), &port_request(OTHER_KEY, 0)));
     assert!(matches!(outputs(&mut gateway)[..], [Output::Rejected { .. }]));
@@ -41,7 +41,7 @@ fn send_key_query_to_guest(gateway: &mut Endpoint) {
 
 /// The gateway would encrypt the query with a key that its sender may not have.
 #[test]
-fn a_gateway_relays_no_key_query_to_a_guest_while_it_has_an_unlisted_rotation_key() {
+fn a_relay_forwards_no_key_query_while_it_replaces_a_stolen_key() {
     let calls_guest = |gateway: &mut Endpoint| {
         outputs(gateway)
             .iter()
@@ -62,7 +62,7 @@ fn a_gateway_relays_no_key_query_to_a_guest_while_it_has_an_unlisted_rotation_ke
 }
 
 #[test]
-fn a_guest_prefers_a_gateway_that_is_neither_draining_nor_leaving() {
+fn a_host_behind_nat_moves_away_from_a_draining_or_leaving_relay() {
     let limits = GatewayLimits {
         ports: GUEST_PORT..=GUEST_PORT,
         rate: 1 << 20,
@@ -88,7 +88,7 @@ fn a_guest_prefers_a_gateway_that_is_neither_draining_nor_leaving() {
 }
 
 #[test]
-fn a_guest_announces_its_new_local_address_unless_it_has_left() {
+fn a_host_behind_nat_announces_a_new_local_address_unless_it_has_left() {
     let local = |subnet| vec![LocalAddress::new([10, 0, subnet, 2].into(), "eth0").routed(true)];
     for has_left in [false, true] {
         let guest = config(2)

@@ -1,4 +1,7 @@
 //! The effects of a keyring change on queued key queries and on joins.
+//!
+//! While a stolen key is being replaced, the new key is *held back*: other members must not learn it from
+//! this host.
 
 use super::*;
 use crate::rotation::{self, Change};
@@ -18,8 +21,9 @@ fn has_key_request(network: &Network, host: u8) -> bool {
     outputs.any(|(from, output)| *from == host && is_request(output))
 }
 
+/// That is so while the keyring holds a key back, and while the host still accepts plaintext.
 #[test]
-fn a_queued_key_query_is_forwarded_only_with_encryption_enforced_and_no_unlisted_key() {
+fn a_queued_key_query_is_dropped_if_forwarding_it_could_leak_a_key() {
     type Update = fn(&mut Endpoint, Time);
     let table: [(Update, bool); 4] = [
         (|host, _| host.change_keyring(|_| ()), true),
@@ -54,7 +58,7 @@ fn a_queued_key_query_is_forwarded_only_with_encryption_enforced_and_no_unlisted
 
 /// A retry would be encrypted with the new key, and so make members install a key that an excluded host may know.
 #[test]
-fn a_local_key_query_is_not_retransmitted_after_the_operator_installs_an_unlisted_key() {
+fn a_key_query_is_not_retried_after_a_manual_key_install() {
     for is_held in [false, true] {
         let mut network = Network::new([config(1).with_key_management(), config(2)]).joined();
         let handle_keys = |network: &mut Network, input| {

@@ -70,8 +70,9 @@ fn a_healthy_member_answers_every_kind_of_ping() {
     }
 }
 
+/// The report comes a second after the last datagram.
 #[test]
-fn loss_of_only_small_or_only_full_size_pings_is_reported_a_second_after_the_last_ping() {
+fn a_ping_report_shows_the_loss_of_small_and_full_size_datagrams_separately() {
     let only_small: fn(&mut Datagram) -> bool = |datagram| datagram.bytes.len() < 1400;
     let only_full: fn(&mut Datagram) -> bool =
         |datagram| !is_between(datagram, 1, 2) || datagram.bytes.len() == 1400;
@@ -118,7 +119,7 @@ fn a_late_direct_ack_takes_precedence_over_an_indirect_ack_in_the_ping_report() 
 }
 
 #[test]
-fn ping_report_names_the_local_advertised_address_if_acks_sent_to_it_are_lost() {
+fn a_ping_report_shows_that_the_local_advertised_address_is_unreachable() {
     let mut network = three_members();
     network.filter = |datagram| {
         if datagram.from == addr(1) {
@@ -158,7 +159,7 @@ fn pinging_a_host_of_another_cluster_causes_no_join() {
 }
 
 #[test]
-fn the_gossip_on_the_ack_of_a_host_that_is_no_member_is_dropped_for_five_minutes() {
+fn gossip_piggybacked_on_a_non_members_ack_is_dropped_for_five_minutes() {
     for (seconds, is_dropped) in [(0, true), (300, true), (301, false)] {
         let mut endpoint = start(config(1));
         endpoint.ping(at(0), &PingTarget::Address(addr(2))).unwrap();
@@ -169,7 +170,7 @@ fn the_gossip_on_the_ack_of_a_host_that_is_no_member_is_dropped_for_five_minutes
 }
 
 #[test]
-fn the_gossip_on_the_ack_of_a_member_is_handled() {
+fn gossip_piggybacked_on_a_members_ack_is_handled() {
     let mut network = Network::new([
         config_without_probes(1),
         config_without_probes(2),
@@ -212,7 +213,7 @@ fn ack_with_gossip(seq_no: u32) -> Vec<u8> {
 }
 
 #[test]
-fn a_ping_ends_only_with_the_result_of_its_tcp_connection() {
+fn a_ping_report_waits_for_the_tcp_result() {
     let mut error = Vec::new();
     StreamMessage::Err("no").encode(&mut error);
     let error = envelope(KEY).close_reply(nonce, error).unwrap();
@@ -295,7 +296,7 @@ fn a_member_of_the_same_site_is_pinged_at_its_private_address() {
 }
 
 #[test]
-fn a_guest_is_pinged_at_its_relay_port_on_its_current_gateway() {
+fn a_host_behind_nat_is_pinged_at_its_relay_port() {
     let gateway = |host| {
         let limits = GatewayLimits {
             ports: GUEST_PORT..=GUEST_PORT,

@@ -1,4 +1,5 @@
-//! A host that has missed a rotation, and the recovery token that it fetches.
+//! A host that has missed a key rotation fetches a *recovery token*, which contains the current key. Its
+//! request is encrypted with a *ticket*, a key that is derived from the retired one.
 
 use fyrd_keys::Key;
 
@@ -65,8 +66,9 @@ fn a_host_with_a_retired_key_requests_its_recovery_token_after_a_failed_join() {
     assert_eq!((&**token, *replaces), ("the token", old_key().fingerprint()));
 }
 
+/// Only one runs at a time, and the next follows at least a second after it has ended.
 #[test]
-fn recovery_token_requests_run_one_at_a_time_and_at_least_a_second_apart() {
+fn recovery_token_requests_are_rate_limited() {
     let mut network = after_rotation(ring(OTHER_KEY));
     network.join(2, 1);
     network.join(2, 1);
@@ -83,7 +85,7 @@ fn recovery_token_requests_run_one_at_a_time_and_at_least_a_second_apart() {
 }
 
 #[test]
-fn a_host_requests_no_recovery_token_while_it_has_an_unlisted_rotation_key_or_no_host_key() {
+fn no_recovery_token_is_requested_during_a_key_replacement_or_without_a_host_key() {
     let mut holding = ring(OTHER_KEY);
     holding.hold(Key::from_wire(&[9; 16]).unwrap()).unwrap();
     let mut without_host_key = after_rotation(ring(OTHER_KEY));
@@ -95,7 +97,7 @@ fn a_host_requests_no_recovery_token_while_it_has_an_unlisted_rotation_key_or_no
 }
 
 #[test]
-fn a_recovery_token_request_that_fails_for_lack_of_a_nonce_does_not_block_the_next() {
+fn a_nonce_failure_does_not_block_the_next_recovery_token_request() {
     let mut network = after_rotation(ring(OTHER_KEY));
     network.host(2).fetch_token(addr(1));
     while network.host(2).poll(|| Err("no randomness".to_owned())).is_some() {}
@@ -103,8 +105,9 @@ fn a_recovery_token_request_that_fails_for_lack_of_a_nonce_does_not_block_the_ne
     assert_eq!(token_requests(&mut network).len(), 1);
 }
 
+/// The host then also requests its recovery token.
 #[test]
-fn a_host_that_missed_the_primary_key_change_reports_it_and_requests_its_recovery_token() {
+fn a_failed_join_reveals_a_missed_change_of_the_primary_key() {
     let new: Key = KEY.parse().unwrap();
     let mut network = after_rotation(Keyring::from_keys(vec![old_key(), new.clone()]).unwrap());
     network.join(2, 1);
@@ -118,7 +121,7 @@ fn a_host_that_missed_the_primary_key_change_reports_it_and_requests_its_recover
 }
 
 #[test]
-fn an_error_reply_encrypted_with_the_local_primary_key_does_not_indicate_a_missed_rotation() {
+fn an_error_reply_under_the_local_primary_key_indicates_no_missed_rotation() {
     for (text, fetches) in [(Mismatch::OtherKey.to_string(), 1), ("too large".to_owned(), 0)] {
         let mut endpoint = start(config(1));
         start_host_keys(&mut endpoint);
@@ -138,9 +141,9 @@ fn an_error_reply_encrypted_with_the_local_primary_key_does_not_indicate_a_misse
     }
 }
 
-/// A guest without a port has no other connection that could fail.
+/// A host behind NAT that has no relay port yet has no other connection that could fail.
 #[test]
-fn a_guest_without_udp_requests_its_recovery_token_when_the_gateway_closes_its_tunnel() {
+fn a_host_without_udp_requests_a_recovery_token_when_its_tunnel_is_closed() {
     let guest = config(2)
         .with_keyring(ring(OTHER_KEY))
         .with_nat_mode(NatMode::Guest(Some(addr(1))));
