@@ -77,7 +77,7 @@ impl PendingCalls {
     pub fn add_command(
         &mut self,
         caller: oneshot::Sender<Answer>,
-        asker: Option<QueryReplySender>,
+        replies: Option<QueryReplySender>,
     ) -> Option<CommandId> {
         if self.commands.len() >= COMMANDS_IN_FLIGHT_MAX {
             let _ = caller.send(Answer::Failed("too many commands are pending".to_owned()));
@@ -85,18 +85,18 @@ impl PendingCalls {
         }
         self.last_command_id += 1;
         let id = CommandId(self.last_command_id);
-        self.commands.insert(id, (caller, asker));
+        self.commands.insert(id, (caller, replies));
         Some(id)
     }
 
     /// Sends the result of a command to its caller. The result of starting a query contains the query's key,
     /// under which its reply queue is then registered.
     pub fn finish_command(&mut self, id: CommandId, answer: Answer) {
-        let Some((caller, asker)) = self.commands.remove(&id) else {
+        let Some((caller, replies)) = self.commands.remove(&id) else {
             return;
         };
-        if let (Some(asker), Answer::QueryStarted { ltime, id }) = (asker, &answer) {
-            self.queries.insert((*ltime, *id), asker);
+        if let (Some(replies), Answer::QueryStarted { ltime, id }) = (replies, &answer) {
+            self.queries.insert((*ltime, *id), replies);
         }
         // An error means that the caller is gone.
         let _ = caller.send(answer);
@@ -136,7 +136,7 @@ impl PendingCalls {
     }
 
     pub fn reply(&mut self, key: QueryKey, reply: QueryReply) {
-        if self.queries.get(&key).map(|asker| asker.offer(reply)) == Some(Offered::Closed) {
+        if self.queries.get(&key).map(|replies| replies.offer(reply)) == Some(Offered::Closed) {
             self.queries.remove(&key);
         }
     }
@@ -161,8 +161,8 @@ mod tests {
     /// Registers a query command, completes it with `answer`, and returns its reply queue.
     fn register_query(callers: &mut PendingCalls, answer: Answer) -> QueryAnswers {
         let (caller, mut answered) = oneshot::channel();
-        let (asker, answers) = query_reply_queue();
-        let id = callers.add_command(caller, Some(asker)).unwrap();
+        let (replies, answers) = query_reply_queue();
+        let id = callers.add_command(caller, Some(replies)).unwrap();
         callers.finish_command(id, answer.clone());
         assert_eq!(answered.try_recv(), Ok(answer));
         answers
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn refused_queries_and_dropped_receivers_leave_no_state() {
+    fn a_refused_or_abandoned_query_leaks_no_reply_queue() {
         let (mut callers, answers) = with_running_query();
         drop(answers);
         callers.handle_query_update(ack(KEY));

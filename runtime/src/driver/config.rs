@@ -25,7 +25,7 @@ pub struct DriverConfig {
     pub node: NodeConfig,
     /// The network link to which link-local addresses of members belong.
     pub link_scope: LinkScope,
-    /// The keys; `Fail` means no encryption.
+    /// The keys; `None` means no encryption.
     pub keyring: Option<Keyring>,
     /// The current step of enabling encryption on a running cluster; `Done` if plaintext is rejected.
     pub encryption_step: EncryptionStep,
@@ -34,7 +34,7 @@ pub struct DriverConfig {
     pub keyring_file: Option<PathBuf>,
     /// The cluster's label; empty if it has none.
     pub label: String,
-    /// The maximum difference between a packet's timestamp and the local clock; `Fail` accepts any.
+    /// The maximum difference between a packet's timestamp and the local clock; `None` accepts any.
     pub replay_window: Option<Duration>,
     /// Whether this host is a gateway (a relay), a guest (a host behind NAT), or neither.
     pub nat_mode: NatMode,
@@ -62,8 +62,8 @@ pub struct DriverConfig {
 pub enum MissingAddressPolicy {
     /// The start fails.
     Fail,
-    /// The node has seeds for one join attempt, so it starts if encryption lets it advertise a public
-    /// address.
+    /// The node starts if it can advertise a public address instead, which requires encryption. This is for a
+    /// node that tries its seeds only once.
     AllowPublic,
     /// The node starts, and waits for an address.
     Wait,

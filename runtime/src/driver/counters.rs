@@ -168,20 +168,20 @@ impl NetworkStats {
             .last_rejections
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        let lately = rejected
+        let recent = rejected
             .iter()
             .filter(|(_, last)| last.elapsed() < REJECTED_SENDER_TTL);
-        lately.map(|(ip, _)| *ip).collect()
+        recent.map(|(ip, _)| *ip).collect()
     }
 
     /// Logs a packet with another cluster's label. Such packets arrive for as long as a member has the wrong address or
     /// label. So the number of these lines is limited, to leave room for other errors.
     pub(super) fn log_other_cluster(&self, error: impl Display, from: SocketAddr) {
-        let pace = self
+        let throttle = self
             .other_cluster_log_limit
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        if pace.allows(Instant::now()) {
+        if throttle.allows(Instant::now()) {
             tracing::error!(target: "memberlist", "{error} from={from}");
         }
     }
@@ -196,8 +196,8 @@ impl NetworkStats {
     pub(super) fn check_key_usage(&self, keyring: &Keyring, members: usize) {
         let members = u64::try_from(members).unwrap_or(u64::MAX);
         let (before, sealed) = self.update_key_usage(keyring.sealed_by_primary(), members);
-        let worn = |sealed| sealed / KEY_USAGE_LIMIT;
-        if worn(sealed) > worn(before) {
+        let limits_passed = |sealed| sealed / KEY_USAGE_LIMIT;
+        if limits_passed(sealed) > limits_passed(before) {
             let key = keyring.primary().fingerprint();
             tracing::warn!(
                 target: "memberlist",
@@ -245,20 +245,21 @@ mod tests {
 
     #[test]
     fn only_the_first_eight_rejected_senders_are_remembered() {
-        let ledger = NetworkStats::new();
+        let stats = NetworkStats::new();
         for number in (0..20).chain(0..3) {
-            ledger.record_rejection("no key", SocketAddr::from(([10, 0, 0, number], 7946)));
+            stats.record_rejection("no key", SocketAddr::from(([10, 0, 0, number], 7946)));
         }
         let first = (0..8).map(|number| IpAddr::from([10, 0, 0, number]));
-        assert_eq!(ledger.rejected_senders(), first.collect::<Vec<_>>());
+        assert_eq!(stats.rejected_senders(), first.collect::<Vec<_>>());
     }
 
+    /// The estimate starts again when the primary key changes.
     #[test]
-    fn the_key_usage_estimate_scales_with_cluster_size_and_resets_on_rotation() {
-        let ledger = NetworkStats::new();
-        assert_eq!(ledger.update_key_usage(10, 3), (0, 30));
-        assert_eq!(ledger.update_key_usage(20, 1000), (30, 10_030));
-        assert_eq!(ledger.update_key_usage(20, 1000), (10_030, 10_030));
-        assert_eq!(ledger.update_key_usage(2, 1000), (0, 2000), "another key");
+    fn key_usage_is_estimated_from_local_packets_times_cluster_size() {
+        let stats = NetworkStats::new();
+        assert_eq!(stats.update_key_usage(10, 3), (0, 30));
+        assert_eq!(stats.update_key_usage(20, 1000), (30, 10_030));
+        assert_eq!(stats.update_key_usage(20, 1000), (10_030, 10_030));
+        assert_eq!(stats.update_key_usage(2, 1000), (0, 2000), "another key");
     }
 }

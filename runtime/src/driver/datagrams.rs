@@ -56,15 +56,15 @@ impl DatagramSocket {
     pub fn new(
         socket: UdpSocket,
         socket_is_v6: bool,
-        home: LinkScope,
-        ledger: Arc<NetworkStats>,
+        link_scope: LinkScope,
+        stats: Arc<NetworkStats>,
     ) -> DatagramSocket {
         DatagramSocket {
             socket,
             socket_is_v6,
             sources: None,
-            link_scope: home,
-            stats: ledger,
+            link_scope,
+            stats,
             unsent: VecDeque::new(),
             failed: Vec::new(),
             errors_in_row: 0,

@@ -113,7 +113,7 @@ pub struct Handle {
 
 impl Handle {
     pub(super) fn new(
-        ledger: Arc<NetworkStats>,
+        stats: Arc<NetworkStats>,
         key_store: KeyStore,
         address: watch::Receiver<OwnAddress>,
         search: Arc<Search>,
@@ -123,7 +123,7 @@ impl Handle {
         let handle = Handle {
             requests,
             events,
-            stats: ledger,
+            stats,
             key_store,
             address,
             peer_search: search,
@@ -203,27 +203,27 @@ impl Handle {
         }
     }
 
-    /// Calls `look` with the node, on the driver's task. `look` must be fast, because it blocks the driver.
+    /// Calls `read` with the node, on the driver's task. `read` must be fast, because it blocks the driver.
     pub async fn read<T: Send + 'static>(
         &self,
-        look: impl FnOnce(&Node) -> T + Send + 'static,
+        read: impl FnOnce(&Node) -> T + Send + 'static,
     ) -> Result<T, Stopped> {
         let (found, seen) = oneshot::channel();
-        let look = Box::new(move |node: &Node| {
+        let read = Box::new(move |node: &Node| {
             // An error means that the caller has given up.
-            let _ = found.send(look(node));
+            let _ = found.send(read(node));
         });
-        self.send(Request::Read(look)).await?;
+        self.send(Request::Read(read)).await?;
         self.wait_for_response(seen).await
     }
 
     /// Like [`Handle::read`], but also returns whether the member list can be trusted.
     pub async fn read_with_list_trust<T: Send + 'static>(
         &self,
-        look: impl FnOnce(&Node) -> T + Send + 'static,
+        read: impl FnOnce(&Node) -> T + Send + 'static,
     ) -> Result<(ListTrust, T), Stopped> {
         let search = Arc::clone(&self.peer_search);
-        self.read(move |node| (search.list_trust(node), look(node))).await
+        self.read(move |node| (search.list_trust(node), read(node))).await
     }
 
     /// The state that tracks whether the node has reached another member since the start.
@@ -250,7 +250,7 @@ impl Handle {
         let is_enforced = matches!(encryption, Some((EncryptionStep::Done, _)));
         let host = if is_enforced { host } else { None };
         let cannot_save = host.is_some() && self.cannot_save_keyring().await;
-        let look = move |node: &Node| {
+        let read = move |node: &Node| {
             let report = Report {
                 newest_key: keys.newest,
                 cannot_save,
@@ -259,7 +259,7 @@ impl Handle {
             };
             (report, ProbeTiming::of(node.profile()))
         };
-        let Ok((report, timing)) = self.read(look).await else {
+        let Ok((report, timing)) = self.read(read).await else {
             return;
         };
         let payload = format!("{report} {timing}").into_bytes();
@@ -284,8 +284,8 @@ impl Handle {
     /// Subscribes to the node's requests to resolve host names. The node sends another request only after it
     /// has received the result of the last one.
     pub async fn subscribe_name_lookups(&self) -> Result<mpsc::Receiver<Vec<Arc<str>>>, Stopped> {
-        let (look_ups, receiver) = mpsc::channel(1);
-        self.send(Request::SubscribeNameLookups(look_ups)).await?;
+        let (sender, receiver) = mpsc::channel(1);
+        self.send(Request::SubscribeNameLookups(sender)).await?;
         Ok(receiver)
     }
 
@@ -298,8 +298,8 @@ impl Handle {
 
     /// Subscribes to the events of the host key exchange, and to changes of the primary key.
     pub async fn subscribe_key_updates(&self) -> Result<mpsc::Receiver<KeyUpdate>, Stopped> {
-        let (news, receiver) = mpsc::channel(KEY_UPDATE_QUEUE_LEN);
-        self.send(Request::SubscribeKeyUpdates(news)).await?;
+        let (sender, receiver) = mpsc::channel(KEY_UPDATE_QUEUE_LEN);
+        self.send(Request::SubscribeKeyUpdates(sender)).await?;
         Ok(receiver)
     }
 
@@ -328,16 +328,17 @@ impl Handle {
 
     /// Like [`Handle::keys`], but also while encryption is being turned on.
     pub async fn installed_keys(&self) -> Result<Option<KeySummary>, Stopped> {
-        let (summary, told) = oneshot::channel();
+        let (summary, response) = oneshot::channel();
         self.send(Request::KeySummary(summary)).await?;
-        self.wait_for_response(told).await
+        self.wait_for_response(response).await
     }
 
-    /// A copy of the keyring; `None` without encryption, and while a key replacement is holding a key back.
+    /// A copy of the keyring; `None` without encryption, and while a key replacement is holding a key back
+    /// (hiding it from other members).
     pub async fn settled_keyring(&self) -> Result<Option<Keyring>, Stopped> {
-        let (asker, told) = oneshot::channel();
+        let (asker, response) = oneshot::channel();
         self.send(Request::SettledKeyring(asker)).await?;
-        self.wait_for_response(told).await
+        self.wait_for_response(response).await
     }
 
     /// The store that saves this agent's keyring.
@@ -442,9 +443,9 @@ mod tests {
         );
         let (answer, answered) = oneshot::channel();
         // The driver stops after the request has reserved its slot in the channel, but before it is sent.
-        let room = handle.requests.reserve().await.unwrap();
+        let permit = handle.requests.reserve().await.unwrap();
         drop(requests);
-        room.send(Request::KeySummary(answer));
+        permit.send(Request::KeySummary(answer));
         let answer = timeout(Duration::from_secs(20), handle.wait_for_response(answered)).await;
         assert_eq!(answer.expect("no endless wait").err(), Some(Stopped));
     }

@@ -31,9 +31,9 @@ impl KeySubscriber {
         }
     }
 
-    pub fn send(&self, news: KeyUpdate) {
+    pub fn send(&self, update: KeyUpdate) {
         if let Some(sender) = &self.sender {
-            let _ = sender.try_send(news);
+            let _ = sender.try_send(update);
         }
     }
 

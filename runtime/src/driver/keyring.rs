@@ -1,5 +1,8 @@
 //! Performs the I/O for the endpoint's [key management](fyrd_core::rotation): saves keyrings, returns results
 //! to operators, and forwards jobs to the task that owns the host's key pair.
+//!
+//! A *job* is an operation that needs that key pair. A *manual* key change (`-here`) applies to this agent
+//! only. An *exclusive* rotation locks a host out, by encrypting the new key for each of the other hosts.
 
 #[cfg(test)]
 mod restart_tests;
@@ -128,8 +131,8 @@ impl Driver {
                 self.keys.jobs = Some(jobs);
                 return;
             }
-            KeyRequest::Start(id, plan, timeout, news) => {
-                self.keys.rotations.insert(id, news);
+            KeyRequest::Start(id, plan, timeout, updates) => {
+                self.keys.rotations.insert(id, updates);
                 Input::Start { id, plan, timeout }
             }
             KeyRequest::Input(input) => input,
@@ -451,7 +454,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_rotation_waits_for_an_agent_that_cannot_write_the_new_key_to_its_snapshot() {
+    async fn a_rotation_waits_for_an_agent_that_cannot_persist_the_new_key() {
         let dir = tempfile::tempdir().unwrap();
         let (mut driver, agent) = idle_driver(Some(ring(&[K1])), None).await;
         let snapshot = dir.path().join("missing");
@@ -464,7 +467,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_agent_without_host_keys_refuses_the_store_command_of_a_key_rotation() {
+    async fn an_agent_without_host_keys_refuses_its_part_in_a_rotation_that_excludes_a_host() {
         let dir = tempfile::tempdir().unwrap();
         let agent = start_agent(Some(ring(&[K1])), Some(dir.path().join("keyring.json"))).await;
         let plan = Plan::Exclusive {

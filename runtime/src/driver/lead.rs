@@ -1,5 +1,7 @@
 //! The driver's API for key rotations: leading one, and executing the jobs of rotations that other agents
 //! lead.
+//!
+//! A *job* is an operation with this host's key pair, which a rotation needs if it excludes a host.
 
 use std::time::Duration;
 
@@ -51,7 +53,7 @@ impl Handle {
         plan: Plan,
         timeout: Duration,
     ) -> Result<RotationHandle, Stopped> {
-        let (sender, news) = mpsc::unbounded_channel();
+        let (sender, updates) = mpsc::unbounded_channel();
         let requests = self.requests.clone();
         self.send(Request::KeyManagement(KeyRequest::Start(
             id, plan, timeout, sender,
@@ -59,7 +61,7 @@ impl Handle {
         .await?;
         Ok(RotationHandle {
             id,
-            updates: news,
+            updates,
             requests,
         })
     }

@@ -123,6 +123,7 @@ pub struct Driver {
     address: watch::Sender<OwnAddress>,
     /// Tracks whether the node has reached another member since the start.
     peer_search: Arc<Search>,
+    /// Admission control for inbound TCP streams.
     gate: StreamLimiter,
     /// Generates an encryption nonce. Tests replace this function.
     generate_nonce: fn() -> Drawn,
@@ -144,7 +145,9 @@ pub struct Driver {
     /// The channel to the task that resolves host names for the node.
     name_resolver: Option<mpsc::Sender<Vec<Arc<str>>>>,
     key_subscriber: KeySubscriber,
+    /// The counters and traffic statistics, shared with the handles and the other tasks.
     ledger: Arc<NetworkStats>,
+    /// Writes the snapshot, if there is one.
     recorder: Option<Recorder>,
     stop_reason: Option<StopReason>,
 }
@@ -182,7 +185,7 @@ impl Driver {
         let keys = KeyManagement::open(config)?;
         let ledger = Arc::new(NetworkStats::new());
         let gate = StreamLimiter::new(limits);
-        let home = config.link_scope;
+        let link_scope = config.link_scope;
         let bound = sockets.local_addr();
         config.node.bind_port = bound.port();
         if config.node.port == 0 {
@@ -197,14 +200,14 @@ impl Driver {
         let endpoint = config.create_endpoint()?;
         let (address, addresses) = watch::channel(OwnAddress::of(endpoint.node()));
         let (handle, requests, events) = Handle::new(ledger.clone(), keys.store(), addresses, search.clone());
-        let reports = matches!(config.addresses, Addresses::Local(_));
-        let tunnels = Tunnels::new(home, ledger.clone());
+        let reports_addresses = matches!(config.addresses, Addresses::Local(_));
+        let tunnels = Tunnels::new(link_scope, ledger.clone());
         let driver = Driver {
-            datagrams: DatagramSocket::new(sockets.udp, bound.is_ipv6(), home, ledger.clone())
+            datagrams: DatagramSocket::new(sockets.udp, bound.is_ipv6(), link_scope, ledger.clone())
                 .with_source_addresses(sources),
             streams: Streams::new(
                 sockets.tcp,
-                home,
+                link_scope,
                 gate.clone(),
                 ledger.clone(),
                 (endpoint.framing(), config.label.as_str()),
@@ -212,12 +215,12 @@ impl Driver {
                 tunnels.sender(),
             ),
             endpoint,
-            guest_ports: GuestPorts::new(bound.ip(), home),
+            guest_ports: GuestPorts::new(bound.ip(), link_scope),
             tunnels,
             interfaces: config
                 .scope
                 .clone()
-                .map(|scope| InterfaceWatcher::new(scope, bound, reports)),
+                .map(|scope| InterfaceWatcher::new(scope, bound, reports_addresses)),
             address,
             peer_search: search,
             gate,
@@ -260,9 +263,9 @@ impl Driver {
         }
         self.flush();
         let mut ticked = false;
-        let ended = loop {
-            if let Some(ended) = self.stop_reason {
-                break ended;
+        let reason = loop {
+            if let Some(reason) = self.stop_reason {
+                break reason;
             }
             // A due timer has priority, so that a flood of input cannot delay it. It never runs twice in a
             // row, so that it cannot starve the input either.
@@ -283,7 +286,7 @@ impl Driver {
             self.streams.reap_finished_tasks();
         };
         self.close().await;
-        ended
+        reason
     }
 
     fn tick_is_due(&self) -> bool {
@@ -329,9 +332,9 @@ impl Driver {
             Wake::Stream(event) => {
                 // Processing the state of a large cluster takes as long as a hundred datagrams, and some of
                 // the waiting datagrams are pings. So datagrams are received first.
-                let fullness = self.receive_batch(UdpSocket::try_recv_from);
+                let backlog = self.receive_batch(UdpSocket::try_recv_from);
                 self.handle_stream_event(event);
-                return fullness;
+                return backlog;
             }
             Wake::GuestDatagram(datagram) => return self.receive_for_guests(datagram),
             Wake::Tunnel(event) => self.handle_tunnel_event(event),
@@ -418,19 +421,19 @@ impl Driver {
                 link,
                 from,
                 request,
-                auth: claim,
+                auth,
                 reply,
             } => {
                 let id = self.streams.register_reply(reply);
                 if self.endpoint.handle_stream(now, link, from, id, request) {
-                    claim.mark_authenticated();
+                    auth.mark_authenticated();
                 }
             }
             StreamEvent::ExchangeFinished {
                 id,
                 to,
                 result,
-                permit: _pass,
+                permit: _permit,
             } => self.endpoint.handle_dialled(now, id, to, result),
         }
         self.flush();
@@ -460,29 +463,29 @@ impl Driver {
     fn handle_request(&mut self, request: Request) {
         match request {
             Request::Command(command, answer) => self.submit_command(command, answer, None),
-            Request::Query(query, answer, asker) => self.submit_command(query, answer, Some(asker)),
+            Request::Query(query, answer, reply) => self.submit_command(query, answer, Some(reply)),
             Request::DeclineQuery(query, reason, is_final) => {
                 self.endpoint.decline_query(clock::now(), query, reason, is_final);
                 self.flush();
             }
-            Request::Read(look) => look(self.endpoint.node()),
+            Request::Read(read) => read(self.endpoint.node()),
             Request::Subscribe(subscriber) => self.event_subscribers.push(subscriber),
-            Request::SubscribeNameLookups(look_ups) => self.name_resolver = Some(look_ups),
+            Request::SubscribeNameLookups(resolver) => self.name_resolver = Some(resolver),
             Request::SubscribeKeyUpdates(sender) => self.key_subscriber = KeySubscriber::new(sender),
             Request::HostKeyInput(input) => {
                 self.endpoint.handle_host_keys(clock::now(), input);
                 self.flush();
             }
             Request::NodeInput(input) => self.handle_node_input(input),
-            Request::KeySummary(asker) => {
+            Request::KeySummary(reply) => {
                 let ring = self.endpoint.installed_keyring();
                 let step = self.endpoint.encryption_step();
-                let _ = asker.send(ring.map(|ring| KeySummary::of(ring, step)));
+                let _ = reply.send(ring.map(|ring| KeySummary::of(ring, step)));
             }
             Request::SetEncryptionStep(step) => self.set_encryption_step(step),
-            Request::SettledKeyring(asker) => {
+            Request::SettledKeyring(reply) => {
                 let ring = self.endpoint.keyring().filter(|ring| !ring.holds_back());
-                let _ = asker.send(ring.cloned());
+                let _ = reply.send(ring.cloned());
             }
             Request::KeyManagement(request) => self.handle_key_request(request),
             Request::Ping(target, caller) => {
@@ -490,8 +493,8 @@ impl Driver {
                     .add_ping(self.endpoint.ping(clock::now(), &target), caller);
                 self.flush();
             }
-            Request::TakeMeasures(taker) => {
-                let _ = taker.send(self.endpoint.take_measures());
+            Request::TakeMeasures(reply) => {
+                let _ = reply.send(self.endpoint.take_measures());
             }
             Request::Stop => self.stop_reason = Some(StopReason::Stopped),
         }
@@ -501,9 +504,9 @@ impl Driver {
         &mut self,
         command: Command,
         caller: oneshot::Sender<Answer>,
-        asker: Option<QueryReplySender>,
+        query_replies: Option<QueryReplySender>,
     ) {
-        if let Some(id) = self.pending_calls.add_command(caller, asker) {
+        if let Some(id) = self.pending_calls.add_command(caller, query_replies) {
             self.endpoint.handle_command(clock::now(), id, command);
             self.flush();
         }

@@ -109,7 +109,7 @@ impl Driver {
 
     /// Counts and logs a packet or stream that is damaged, or does not belong to this cluster.
     fn record_rejection(&self, from: SocketAddr, reason: &Rejection) {
-        let ledger = &self.ledger;
+        let stats = &self.ledger;
         let counters = &self.ledger.counters;
         let counter = match reason {
             // A gateway that this host no longer uses keeps relaying for some minutes. That is not logged.
@@ -119,16 +119,16 @@ impl Driver {
             }
             Rejection::Datagram(Unopened::Label(_)) => {
                 increment(&counters.datagrams_mislabelled);
-                ledger.log_other_cluster(reason, from);
+                stats.log_other_cluster(reason, from);
                 return;
             }
             Rejection::StreamFraming(Unreadable::OtherLabel(_)) => {
                 increment(&counters.streams_mislabelled);
-                ledger.log_other_cluster(reason, from);
+                stats.log_other_cluster(reason, from);
                 return;
             }
             Rejection::StreamFraming(_) | Rejection::StreamEncryption(_) | Rejection::StreamMalformed(_) => {
-                super::streams::record_refused_stream(ledger, from, reason);
+                super::streams::record_refused_stream(stats, from, reason);
                 return;
             }
             Rejection::Datagram(Unopened::Sealed(_)) => &counters.datagrams_undecryptable,
@@ -136,7 +136,7 @@ impl Driver {
             _ => &counters.datagrams_refused,
         };
         increment(counter);
-        ledger.record_rejection(reason, from);
+        stats.record_rejection(reason, from);
     }
 
     /// Notifies subscribers of changes that have no event: the node's address, silent changes of the member
@@ -177,10 +177,10 @@ impl Driver {
             Effect::Answer { id, answer } => self.pending_calls.finish_command(id, answer),
             Effect::Keyring { .. } => unreachable!("the endpoint manages its keys"),
             Effect::LookUp(names) => {
-                if let Some(look_ups) = &self.name_resolver {
+                if let Some(resolver) = &self.name_resolver {
                     // The node sends another request only after the result of the last, so the channel has
                     // room. An error means that the agent is stopping.
-                    let _ = look_ups.try_send(names);
+                    let _ = resolver.try_send(names);
                 }
             }
             Effect::JoinFailed { reason, again } => self.handle_join_failure(&reason, again),

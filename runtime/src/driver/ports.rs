@@ -41,11 +41,11 @@ pub(super) struct GuestPorts {
 }
 
 impl GuestPorts {
-    pub fn new(ip: IpAddr, home: LinkScope) -> GuestPorts {
+    pub fn new(ip: IpAddr, link_scope: LinkScope) -> GuestPorts {
         let (sender, arrived) = mpsc::channel(GUEST_QUEUE_LEN);
         GuestPorts {
             ip,
-            link_scope: home,
+            link_scope,
             open: BTreeMap::new(),
             arrived,
             sender,
@@ -106,7 +106,7 @@ impl GuestPorts {
 }
 
 /// Forwards the datagrams of one port to `sender`. Never completes.
-async fn read(socket: Arc<UdpSocket>, port: u16, home: LinkScope, sender: mpsc::Sender<GuestDatagram>) {
+async fn read(socket: Arc<UdpSocket>, port: u16, link_scope: LinkScope, sender: mpsc::Sender<GuestDatagram>) {
     loop {
         // Allocate only once the socket is readable. A buffer for each idle port would add up to megabytes.
         let mut packet = Vec::new();
@@ -116,7 +116,7 @@ async fn read(socket: Arc<UdpSocket>, port: u16, home: LinkScope, sender: mpsc::
         match socket.try_recv_buf_from(&mut packet) {
             Ok((_, from)) => {
                 packet.shrink_to_fit();
-                let from = home.strip_scope(unmap_ipv4(from));
+                let from = link_scope.strip_scope(unmap_ipv4(from));
                 let _ = sender.try_send(GuestDatagram { port, from, packet });
             }
             Err(error) if error.kind() == std::io::ErrorKind::WouldBlock || is_per_datagram_error(&error) => {

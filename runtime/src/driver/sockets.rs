@@ -300,7 +300,7 @@ mod tests {
     #[test]
     fn the_link_scope_id_is_stripped_on_input_and_added_on_output() {
         let addr = |text: &str| text.parse::<SocketAddr>().unwrap();
-        let home = LinkScope::from_addresses([
+        let scope = LinkScope::from_addresses([
             addr("[2001:db8::1]:5"),
             addr("[fe80::1%3]:5"),
             addr("[fe80::1%4]:5"),
@@ -311,9 +311,9 @@ mod tests {
             ("[2001:db8::2]:5", "[2001:db8::2]:5"),
             ("10.0.0.1:5", "10.0.0.1:5"),
         ] {
-            assert_eq!(home.strip_scope(addr(outside)), addr(inside));
-            assert_eq!(home.add_scope(addr(inside)), addr(outside));
-            assert_eq!(home.missing_scope_hint(addr(inside)), "");
+            assert_eq!(scope.strip_scope(addr(outside)), addr(inside));
+            assert_eq!(scope.add_scope(addr(inside)), addr(outside));
+            assert_eq!(scope.missing_scope_hint(addr(inside)), "");
         }
         let nowhere = LinkScope::default();
         assert_eq!(

@@ -90,9 +90,9 @@ pub(super) struct StreamPermit {
 pub(super) type Eviction = oneshot::Receiver<()>;
 
 /// Counts and logs a stream that was closed to make room.
-pub(super) fn record_eviction(ledger: &NetworkStats, from: SocketAddr) {
-    increment(&ledger.counters.streams_yielded);
-    ledger.log_warning(format_args!(
+pub(super) fn record_eviction(stats: &NetworkStats, from: SocketAddr) {
+    increment(&stats.counters.streams_yielded);
+    stats.log_warning(format_args!(
         "too many concurrent streams, closed an unauthenticated one from={from}"
     ));
 }
@@ -142,19 +142,19 @@ impl StreamLimiter {
         }
         admitted.last_id += 1;
         let number = admitted.last_id;
-        let (yields, dismissal) = oneshot::channel();
+        let (evict, eviction) = oneshot::channel();
         let stream = StreamEntry {
             source,
             is_member,
-            evict: Some(yields),
+            evict: Some(evict),
         };
         admitted.streams.insert(number, stream);
-        let pass = StreamPermit {
+        let permit = StreamPermit {
             limiter: self.clone(),
             id: Some(number),
             bytes: 0,
         };
-        Some((pass, dismissal))
+        Some((permit, eviction))
     }
 
     /// Creates the permit for an outbound stream. Only its bytes are limited.
@@ -179,22 +179,22 @@ impl LimiterState {
     /// Evicts one unauthenticated stream among those that `of` selects: the oldest one of the source that has
     /// the most. Returns `None` if there is no such stream.
     fn evict_one(&mut self, of: impl Fn(&StreamEntry) -> bool) -> Option<()> {
-        let yielding = || {
+        let evictable = || {
             let streams = self.streams.iter();
             streams.filter(|(_, stream)| stream.evict.is_some() && of(stream))
         };
         let mut sources: HashMap<IpAddr, usize> = HashMap::new();
-        for (_, stream) in yielding() {
+        for (_, stream) in evictable() {
             *sources.entry(stream.source).or_default() += 1;
         }
         let most = sources.values().copied().max()?;
-        let greedy = |stream: &StreamEntry| sources.get(&stream.source) == Some(&most);
-        let number = yielding()
-            .find(|(_, stream)| greedy(stream))
+        let is_from_busiest_source = |stream: &StreamEntry| sources.get(&stream.source) == Some(&most);
+        let number = evictable()
+            .find(|(_, stream)| is_from_busiest_source(stream))
             .map(|(number, _)| *number)?;
         // Sending fails if the stream's task has just ended, which makes room as well.
-        let yields = self.streams.remove(&number)?.evict?;
-        let _ = yields.send(());
+        let evict = self.streams.remove(&number)?.evict?;
+        let _ = evict.send(());
         Some(())
     }
 }
@@ -280,76 +280,76 @@ mod tests {
     }
 
     /// Admits a stream, and marks it as authenticated.
-    fn admit_authenticated(gate: &StreamLimiter, from: &str) -> Option<StreamPermit> {
-        let (pass, _) = gate.admit(addr(from))?;
-        pass.auth_handle().mark_authenticated();
-        Some(pass)
+    fn admit_authenticated(limiter: &StreamLimiter, from: &str) -> Option<StreamPermit> {
+        let (permit, _) = limiter.admit(addr(from))?;
+        permit.auth_handle().mark_authenticated();
+        Some(permit)
     }
 
     #[test]
     fn streams_are_limited_per_source_and_in_total() {
-        let gate = small_limiter();
-        let first = admit_authenticated(&gate, "10.0.0.1:1").unwrap();
-        let _second = admit_authenticated(&gate, "[::ffff:10.0.0.1]:2").unwrap();
-        assert!(gate.admit(addr("10.0.0.1:3")).is_none());
-        let _third = admit_authenticated(&gate, "10.0.0.2:1").unwrap();
-        assert!(gate.admit(addr("10.0.0.3:1")).is_none());
+        let limiter = small_limiter();
+        let first = admit_authenticated(&limiter, "10.0.0.1:1").unwrap();
+        let _second = admit_authenticated(&limiter, "[::ffff:10.0.0.1]:2").unwrap();
+        assert!(limiter.admit(addr("10.0.0.1:3")).is_none());
+        let _third = admit_authenticated(&limiter, "10.0.0.2:1").unwrap();
+        assert!(limiter.admit(addr("10.0.0.3:1")).is_none());
         drop(first);
-        assert!(gate.admit(addr("10.0.0.1:4")).is_some());
+        assert!(limiter.admit(addr("10.0.0.1:4")).is_some());
     }
 
     #[test]
     fn an_ipv6_64_prefix_counts_as_one_source() {
-        let gate = small_limiter();
-        let _first = admit_authenticated(&gate, "[2001:db8::1]:1").unwrap();
-        let _second = admit_authenticated(&gate, "[2001:db8::2]:1").unwrap();
-        assert!(gate.admit(addr("[2001:db8::3]:1")).is_none());
-        assert!(gate.admit(addr("[2001:db8:0:1::3]:1")).is_some());
+        let limiter = small_limiter();
+        let _first = admit_authenticated(&limiter, "[2001:db8::1]:1").unwrap();
+        let _second = admit_authenticated(&limiter, "[2001:db8::2]:1").unwrap();
+        assert!(limiter.admit(addr("[2001:db8::3]:1")).is_none());
+        assert!(limiter.admit(addr("[2001:db8:0:1::3]:1")).is_some());
     }
 
     #[test]
     fn the_oldest_unauthenticated_stream_of_the_busiest_source_is_evicted_first() {
-        let gate = small_limiter();
-        let gone = |dismissal: &mut Eviction| dismissal.try_recv().is_ok();
-        let (_a, mut lone) = gate.admit(addr("10.0.0.1:1")).unwrap();
-        let (_b, mut first) = gate.admit(addr("10.0.0.2:1")).unwrap();
-        let (_c, mut second) = gate.admit(addr("10.0.0.2:2")).unwrap();
-        let (_d, mut third) = gate.admit(addr("10.0.0.3:1")).unwrap();
+        let limiter = small_limiter();
+        let is_evicted = |eviction: &mut Eviction| eviction.try_recv().is_ok();
+        let (_a, mut lone) = limiter.admit(addr("10.0.0.1:1")).unwrap();
+        let (_b, mut first) = limiter.admit(addr("10.0.0.2:1")).unwrap();
+        let (_c, mut second) = limiter.admit(addr("10.0.0.2:2")).unwrap();
+        let (_d, mut third) = limiter.admit(addr("10.0.0.3:1")).unwrap();
         assert_eq!(
-            [&mut lone, &mut first, &mut second, &mut third].map(gone),
+            [&mut lone, &mut first, &mut second, &mut third].map(is_evicted),
             [false, true, false, false]
         );
         // Dropping the permit of an evicted stream does not free the slot of a newer stream.
         drop(_b);
-        let (_e, _) = gate.admit(addr("10.0.0.4:1")).unwrap();
+        let (_e, _) = limiter.admit(addr("10.0.0.4:1")).unwrap();
         assert_eq!(
-            [&mut lone, &mut second, &mut third].map(gone),
+            [&mut lone, &mut second, &mut third].map(is_evicted),
             [true, false, false]
         );
-        assert_eq!(gate.lock().streams.len(), 3);
+        assert_eq!(limiter.lock().streams.len(), 3);
     }
 
     #[test]
     fn non_members_cannot_exhaust_the_stream_slots_of_members() {
-        let gate = small_limiter();
-        gate.set_members([addr("10.0.0.9:1").ip()].into_iter());
+        let limiter = small_limiter();
+        limiter.set_members([addr("10.0.0.9:1").ip()].into_iter());
         let held: Vec<StreamPermit> = (1..4)
-            .filter_map(|n| admit_authenticated(&gate, &format!("10.0.0.{n}:1")))
+            .filter_map(|n| admit_authenticated(&limiter, &format!("10.0.0.{n}:1")))
             .collect();
-        assert!(held.len() == 3 && gate.admit(addr("10.0.0.5:1")).is_none());
-        let (_pass, mut dismissal) = gate.admit(addr("10.0.0.9:1")).unwrap();
+        assert!(held.len() == 3 && limiter.admit(addr("10.0.0.5:1")).is_none());
+        let (_permit, mut eviction) = limiter.admit(addr("10.0.0.9:1")).unwrap();
         drop(held);
-        let strangers = (1..9).filter_map(|n| gate.admit(addr(&format!("10.0.0.{n}:1"))));
+        let strangers = (1..9).filter_map(|n| limiter.admit(addr(&format!("10.0.0.{n}:1"))));
         assert_eq!(strangers.collect::<Vec<_>>().len(), 8);
-        assert!(dismissal.try_recv().is_err(), "strangers do not move it");
+        assert!(eviction.try_recv().is_err(), "strangers do not move it");
     }
 
     #[test]
     fn member_events_rarely_trigger_a_full_scan_of_the_member_list() {
         let profile = Profile::builtin("lan").unwrap();
         let node = Node::new(NodeConfig::new("n", addr("10.1.0.1:1"), profile, 1), Time::ZERO).unwrap();
-        let gate = small_limiter();
-        let (mut looks, mut before) = (0, 0);
+        let limiter = small_limiter();
+        let (mut scans, mut before) = (0, 0);
         for host in 0..1000_u16 {
             let [high, low] = host.to_be_bytes();
             let member = Member {
@@ -362,27 +362,27 @@ mod tests {
                 delegate: [2, 5, 5],
             };
             let (kind, members) = (MemberEventKind::Reap, vec![Arc::new(member)]);
-            gate.handle_event(&Event::Member { kind, members }, &node);
+            limiter.handle_event(&Event::Member { kind, members }, &node);
             // Each event adds an address, so the count fails to grow only when a full scan has pruned it.
-            let count = gate.lock().members.len();
-            looks += usize::from(count <= before);
+            let count = limiter.lock().members.len();
+            scans += usize::from(count <= before);
             before = count;
         }
-        assert_eq!(looks, 1000 / (STREAMS_MAX + 2));
+        assert_eq!(scans, 1000 / (STREAMS_MAX + 2));
     }
 
     #[test]
     fn dropping_a_permit_returns_its_bytes_to_the_shared_budget() {
-        let gate = small_limiter();
-        let (mut first, _) = gate.admit(addr("10.0.0.1:1")).unwrap();
-        let (mut second, _) = gate.admit(addr("10.0.0.2:1")).unwrap();
+        let limiter = small_limiter();
+        let (mut first, _) = limiter.admit(addr("10.0.0.1:1")).unwrap();
+        let (mut second, _) = limiter.admit(addr("10.0.0.2:1")).unwrap();
         assert!(first.reserve_bytes(60));
         assert!(!second.reserve_bytes(41));
         assert!(second.reserve_bytes(40));
         drop(first);
         assert!(second.reserve_bytes(60));
         drop(second);
-        let admitted = gate.lock();
+        let admitted = limiter.lock();
         assert_eq!((admitted.streams.len(), admitted.bytes), (0, 0));
     }
 }

@@ -5,6 +5,9 @@
 //! towards the shared budget of the [`StreamLimiter`]. So a slow or abusive peer uses bounded memory for a
 //! bounded time. A peer must send its first bytes within a second. An unauthenticated stream is closed if a
 //! new one needs its slot.
+//!
+//! A *guest* is a host behind NAT, for which this agent, as its *gateway*, listens on a dedicated port. A
+//! *tunnel* is a long-lived connection that carries a guest's datagrams.
 
 use std::collections::HashMap;
 use std::fmt::Display;
@@ -111,9 +114,9 @@ struct Shared {
 impl Streams {
     pub fn new(
         listener: TcpListener,
-        home: LinkScope,
-        gate: StreamLimiter,
-        ledger: Arc<NetworkStats>,
+        link_scope: LinkScope,
+        limiter: StreamLimiter,
+        stats: Arc<NetworkStats>,
         (framing, label): (Framing, &str),
         timeout: Duration,
         tunnels: mpsc::Sender<TunnelEvent>,
@@ -123,14 +126,14 @@ impl Streams {
             listener: Some(listener),
             accept_task: None,
             shared: Shared {
-                limiter: gate,
-                stats: ledger,
+                limiter,
+                stats,
                 events: sender,
                 tunnels,
                 dial_permits: Arc::new(Semaphore::new(DIALS_MAX)),
                 framing: watch::Sender::new(framing),
                 label: label.into(),
-                link_scope: home,
+                link_scope,
                 timeout,
                 link: Link::Gossip,
             },
@@ -238,7 +241,7 @@ async fn accept(listener: TcpListener, shared: Shared) {
         match listener.accept().await {
             Ok((stream, from)) => {
                 let from = shared.link_scope.strip_scope(unmap_ipv4(from));
-                let Some((pass, dismissal)) = shared.limiter.admit(from) else {
+                let Some((permit, eviction)) = shared.limiter.admit(from) else {
                     increment(&shared.stats.counters.streams_over_cap);
                     shared.stats.log_warning(format_args!(
                         "too many concurrent streams, closed one from={from}"
@@ -247,7 +250,7 @@ async fn accept(listener: TcpListener, shared: Shared) {
                 };
                 increment(&shared.stats.counters.streams_accepted);
                 shared.stats.traffic().tcp_accepted += 1;
-                streams.spawn(serve(stream, from, pass, dismissal, shared.clone()));
+                streams.spawn(serve(stream, from, permit, eviction, shared.clone()));
             }
             Err(error) => {
                 let reason = go::os_error(&error);
@@ -272,8 +275,8 @@ async fn exchange(job: Exchange, shared: Shared) {
         expect_reply,
         deadline,
     } = job;
-    let mut pass = shared.limiter.outbound_permit();
-    let result = dial_and_exchange(to, &bytes, expect_reply, deadline, &mut pass, &shared).await;
+    let mut permit = shared.limiter.outbound_permit();
+    let result = dial_and_exchange(to, &bytes, expect_reply, deadline, &mut permit, &shared).await;
     let result = result.map_err(|failure| with_port_hint(failure, to));
     // An error means that the driver has ended.
     let _ = shared
@@ -282,7 +285,7 @@ async fn exchange(job: Exchange, shared: Shared) {
             id,
             to,
             result,
-            permit: pass,
+            permit,
         })
         .await;
 }
@@ -293,18 +296,21 @@ async fn dial_and_exchange(
     bytes: &[u8],
     expect_reply: bool,
     deadline: Instant,
-    pass: &mut StreamPermit,
+    permit: &mut StreamPermit,
     shared: &Shared,
 ) -> Result<Option<Received>, Failure> {
     let dial = async {
-        let permit = shared
+        let dial_permit = shared
             .dial_permits
             .acquire()
             .await
             .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?;
-        Ok::<_, io::Error>((permit, TcpStream::connect(shared.link_scope.add_scope(to)).await?))
+        Ok::<_, io::Error>((
+            dial_permit,
+            TcpStream::connect(shared.link_scope.add_scope(to)).await?,
+        ))
     };
-    let (_permit, mut stream) = timeout_at(deadline, dial)
+    let (_dial_permit, mut stream) = timeout_at(deadline, dial)
         .await
         .map_err(|_| Failure::new(Cause::Unanswered, go::dial_timeout(to)))?
         .map_err(|error| {
@@ -330,7 +336,7 @@ async fn dial_and_exchange(
         return Ok(None);
     }
     let framing = shared.framing.borrow().clone();
-    let reading = read_message(&mut stream, framing.reply(), pass, deadline);
+    let reading = read_message(&mut stream, framing.reply(), permit, deadline);
     match timeout_at(deadline, reading).await {
         Err(_) => Err(stalled("read")),
         Ok(Ok(reply)) => Ok(Some(reply)),
@@ -359,12 +365,12 @@ fn with_port_hint(mut failure: Failure, to: SocketAddr) -> Failure {
     failure
 }
 
-/// Classifies an I/O error on a stream. `slow` is the result for a timeout, because only the caller knows
-/// whether the peer failed to accept the connection or to acknowledge data.
-fn cause_of(error: &io::Error, slow: Cause) -> Cause {
+/// Classifies an I/O error on a stream. `on_timeout` is the result for a timeout, because only the caller
+/// knows whether the peer failed to accept the connection or to acknowledge data.
+fn cause_of(error: &io::Error, on_timeout: Cause) -> Cause {
     match error.kind() {
         io::ErrorKind::ConnectionRefused => Cause::Refused,
-        io::ErrorKind::TimedOut => slow,
+        io::ErrorKind::TimedOut => on_timeout,
         io::ErrorKind::HostUnreachable | io::ErrorKind::NetworkUnreachable => Cause::Unreachable,
         io::ErrorKind::ConnectionReset | io::ErrorKind::ConnectionAborted | io::ErrorKind::BrokenPipe => {
             Cause::Reset
@@ -386,8 +392,8 @@ fn eof_message(label: &str) -> String {
 async fn serve(
     stream: TcpStream,
     from: SocketAddr,
-    pass: StreamPermit,
-    mut dismissal: Eviction,
+    permit: StreamPermit,
+    mut eviction: Eviction,
     shared: Shared,
 ) {
     let begun = Instant::now();
@@ -395,21 +401,21 @@ async fn serve(
         if shared.link == Link::Gossip
             && is_tunnel(&stream, begun + first_bytes_timeout(shared.timeout)).await
         {
-            return Some((stream, pass));
+            return Some((stream, permit));
         }
-        serve_request(stream, from, pass, begun, &shared).await;
+        serve_request(stream, from, permit, begun, &shared).await;
         None
     };
     let tunnel = tokio::select! {
         tunnel = serving => tunnel,
-        Ok(()) = &mut dismissal => return record_eviction(&shared.stats, from),
+        Ok(()) = &mut eviction => return record_eviction(&shared.stats, from),
     };
-    if let Some((stream, pass)) = tunnel {
+    if let Some((stream, permit)) = tunnel {
         let inbound = InboundTunnel {
             stream,
             from,
-            permit: pass,
-            eviction: dismissal,
+            permit,
+            eviction,
         };
         // An error means that the driver has ended.
         let _ = shared.tunnels.send(TunnelEvent::Accepted(inbound)).await;
@@ -417,9 +423,9 @@ async fn serve(
 }
 
 /// Returns true if the stream is a tunnel. Its first byte stays unread.
-async fn is_tunnel(stream: &TcpStream, first_bytes: Instant) -> bool {
+async fn is_tunnel(stream: &TcpStream, first_bytes_deadline: Instant) -> bool {
     let mut first = [0];
-    let peeked = timeout_at(first_bytes, stream.peek(&mut first)).await;
+    let peeked = timeout_at(first_bytes_deadline, stream.peek(&mut first)).await;
     matches!(peeked, Ok(Ok(1))) && Framing::is_tunnel(first[0])
 }
 
@@ -427,14 +433,14 @@ async fn is_tunnel(stream: &TcpStream, first_bytes: Instant) -> bool {
 async fn serve_request(
     mut stream: TcpStream,
     from: SocketAddr,
-    mut pass: StreamPermit,
+    mut permit: StreamPermit,
     begun: Instant,
     shared: &Shared,
 ) {
     let deadline = begun + shared.timeout;
-    let first_bytes = begun + first_bytes_timeout(shared.timeout);
+    let first_bytes_deadline = begun + first_bytes_timeout(shared.timeout);
     let framing = shared.framing.borrow().clone();
-    let reading = read_message(&mut stream, framing.request(), &mut pass, first_bytes);
+    let reading = read_message(&mut stream, framing.request(), &mut permit, first_bytes_deadline);
     let request = match timeout_at(deadline, reading).await {
         Ok(Ok(message)) => Ok(message),
         Ok(Err(ReadError::Unreadable(error))) => Err(error),
@@ -454,7 +460,7 @@ async fn serve_request(
         link: shared.link,
         from,
         request,
-        auth: pass.auth_handle(),
+        auth: permit.auth_handle(),
         reply,
     };
     let answering = async {
@@ -475,19 +481,19 @@ fn first_bytes_timeout(timeout: Duration) -> Duration {
 }
 
 /// Counts and logs an inbound stream that has not delivered a readable message.
-pub(super) fn record_refused_stream(ledger: &NetworkStats, from: SocketAddr, reason: impl Display) {
-    increment(&ledger.counters.streams_refused);
-    ledger.record_rejection(format_args!("failed to receive: {reason}"), from);
+pub(super) fn record_refused_stream(stats: &NetworkStats, from: SocketAddr, reason: impl Display) {
+    increment(&stats.counters.streams_refused);
+    stats.record_rejection(format_args!("failed to receive: {reason}"), from);
 }
 
 /// Waits a moment for the peer to close. Closing the stream with unread bytes would reset the connection, and the reset
 /// could overtake this node's answer.
 async fn linger(stream: &mut TcpStream) {
     let drain = async {
-        let mut scrap = [0; 1024];
+        let mut discarded = [0; 1024];
         let mut left = STREAM_LINGER_BYTES;
         while left > 0 {
-            match stream.read(&mut scrap).await {
+            match stream.read(&mut discarded).await {
                 Ok(0) | Err(_) => return,
                 Ok(got) => left = left.saturating_sub(got),
             }
@@ -511,19 +517,19 @@ fn unreadable(reason: &str) -> ReadError {
     ReadError::Unreadable(Unreadable::Dropped(reason.to_owned()))
 }
 
-/// Reads one message. At least the shortest possible header must arrive before `first_bytes_timeout`.
+/// Reads one message. At least the shortest possible header must arrive before `first_bytes_deadline`.
 async fn read_message(
     stream: &mut (impl AsyncRead + Unpin),
     mut assembly: Assembly<'_>,
-    pass: &mut StreamPermit,
-    first_bytes: Instant,
+    permit: &mut StreamPermit,
+    first_bytes_deadline: Instant,
 ) -> Result<Received, ReadError> {
     let mut arrived = 0;
     loop {
         assembly.bytes.reserve(READ_CHUNK_BYTES);
         let reading = stream.read_buf(&mut assembly.bytes);
         let read = if arrived < STREAM_HEADER_LEN {
-            timeout_at(first_bytes, reading)
+            timeout_at(first_bytes_deadline, reading)
                 .await
                 .map_err(|_| ReadError::FirstBytesTimeout)?
         } else {
@@ -538,7 +544,7 @@ async fn read_message(
             });
         }
         arrived += got;
-        if !pass.reserve_bytes(got) {
+        if !permit.reserve_bytes(got) {
             return Err(unreadable("the memory limit for all streams has been reached"));
         }
         if let Some(message) = assembly.advance().map_err(ReadError::Unreadable)? {
@@ -585,8 +591,8 @@ mod tests {
     async fn failure_cause(to: SocketAddr, limit: Duration) -> Cause {
         let shared = shared();
         let deadline = Instant::now() + limit;
-        let mut pass = shared.limiter.outbound_permit();
-        let result = dial_and_exchange(to, b"hello", true, deadline, &mut pass, &shared).await;
+        let mut permit = shared.limiter.outbound_permit();
+        let result = dial_and_exchange(to, b"hello", true, deadline, &mut permit, &shared).await;
         let failure = result.map(|_| ()).expect_err("nobody answers as a member does");
         failure.cause
     }

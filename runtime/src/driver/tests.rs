@@ -270,7 +270,7 @@ async fn only_datagrams_with_a_known_key_are_accepted() {
 
 /// A gateway keeps relaying for some minutes after a host behind NAT has switched to another gateway.
 #[tokio::test]
-async fn datagrams_relayed_by_a_former_gateway_are_dropped_silently() {
+async fn datagrams_from_a_former_relay_are_dropped_silently() {
     let receiver = start(setup(Some(KEY))).await;
     let gateway = Peer::new(Some(KEY), "").await;
     let mut passed = Vec::new();
@@ -359,9 +359,9 @@ async fn failed_joins_give_the_same_errors_as_serf() {
 
 /// With a snapshot, outgoing messages are held until the clocks in them have been stored.
 #[tokio::test]
-async fn an_agent_with_a_snapshot_replies_and_persists_what_it_receives() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("snapshot");
+async fn an_agent_with_a_snapshot_persists_received_members_and_events() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("snapshot");
     let settings = crate::snapshot::SnapshotConfig {
         path: path.clone(),
         node: "n".to_owned(),
@@ -654,7 +654,7 @@ async fn a_flood_of_garbage_stops_neither_commands_nor_timers() {
 }
 
 #[tokio::test]
-async fn stopping_closes_the_sockets_and_ends_all_requests() {
+async fn stopping_the_driver_releases_its_sockets_and_waiting_callers() {
     let agent = start(setup(None)).await;
     // A peer that accepts a connection and never replies.
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -684,7 +684,7 @@ async fn stopping_closes_the_sockets_and_ends_all_requests() {
 }
 
 #[tokio::test]
-async fn the_driver_stops_after_a_lost_name_conflict_or_without_handles() {
+async fn the_driver_stops_after_losing_a_name_conflict_or_its_last_handle() {
     let (mut driver, _handle, ..) = new_driver(setup(None)).await;
     driver.execute_effect(Effect::LostName);
     assert_eq!(timeout(TIMEOUT, driver.run()).await, Ok(StopReason::LostName));
@@ -697,7 +697,7 @@ async fn the_driver_stops_after_a_lost_name_conflict_or_without_handles() {
 }
 
 #[tokio::test]
-async fn a_slow_subscriber_loses_events_and_delays_no_other() {
+async fn a_slow_subscriber_loses_events_without_delaying_other_subscribers() {
     let mut agent = start(setup(None)).await;
     // Wait until the node's own join event is published, so that the new subscriber does not get it.
     assert_eq!(agent.handle.read(Node::known).await, Ok(1));
@@ -798,7 +798,7 @@ fn message_too_long() -> io::Error {
 }
 
 #[tokio::test]
-async fn receive_errors_neither_end_nor_spin_the_loop() {
+async fn repeated_receive_errors_cause_a_backoff_but_do_not_stop_the_driver() {
     let (mut driver, handle, name, addr) = new_driver(setup(None)).await;
     let other = || io::Error::from(io::ErrorKind::InvalidInput);
     for n in 1..CONSECUTIVE_ERRORS_MAX {
@@ -895,7 +895,7 @@ async fn pending_datagrams_are_read_before_a_stream_event_is_handled() {
 /// A process image that is restored twice must not reuse a nonce, so nonces must not come from a generator in
 /// the process's memory.
 #[tokio::test]
-async fn nonces_come_from_the_os_and_nothing_is_sent_without_one() {
+async fn every_datagram_needs_a_fresh_nonce_from_the_operating_system() {
     static DRAWN: std::sync::Mutex<Vec<[u8; 12]>> = std::sync::Mutex::new(Vec::new());
     let (mut driver, handle, _, _) = new_driver(setup(Some(KEY))).await;
     let draw = driver.generate_nonce;

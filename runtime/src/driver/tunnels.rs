@@ -75,11 +75,11 @@ struct Task {
 }
 
 impl Tunnels {
-    pub fn new(home: LinkScope, ledger: Arc<NetworkStats>) -> Tunnels {
+    pub fn new(link_scope: LinkScope, stats: Arc<NetworkStats>) -> Tunnels {
         let (sender, events) = mpsc::channel(EVENT_QUEUE_LEN);
         Tunnels {
-            link_scope: home,
-            stats: ledger,
+            link_scope,
+            stats,
             open: HashMap::new(),
             tasks: JoinSet::new(),
             events,
@@ -118,39 +118,39 @@ impl Tunnels {
         let InboundTunnel {
             stream,
             from,
-            permit: pass,
-            eviction: dismissal,
+            permit,
+            eviction,
         } = inbound;
-        let ledger = self.stats.clone();
-        self.spawn(id, Some(pass), |mut task| async move {
+        let stats = self.stats.clone();
+        self.spawn(id, Some(permit), |mut task| async move {
             tokio::select! {
                 _ = task.pump(stream) => {}
-                Ok(()) = dismissal => record_eviction(&ledger, from),
+                Ok(()) = eviction => record_eviction(&stats, from),
             }
             task.report(TunnelEvent::Closed(id)).await;
         });
     }
 
-    fn spawn<F>(&mut self, id: TunnelId, pass: Option<StreamPermit>, run: impl FnOnce(Task) -> F)
+    fn spawn<F>(&mut self, id: TunnelId, permit: Option<StreamPermit>, run: impl FnOnce(Task) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
     {
         while self.tasks.try_join_next().is_some() {}
         let (sender, unsent) = mpsc::channel(SEND_QUEUE_LEN);
         let events = self.sender();
-        let ledger = self.stats.clone();
+        let stats = self.stats.clone();
         let task = self.tasks.spawn(run(Task {
             id,
             unsent,
             events,
-            stats: ledger,
+            stats,
         }));
         self.open.insert(
             id,
             Tunnel {
                 unsent: sender,
                 task,
-                permit: pass,
+                permit,
             },
         );
     }
@@ -158,8 +158,8 @@ impl Tunnels {
     /// Counts received bytes against the memory limit for all streams, unless the tunnel is exempt. Returns
     /// false if the limit is exceeded.
     pub fn reserve_bytes(&mut self, id: TunnelId, bytes: usize) -> bool {
-        let pass = self.open.get_mut(&id).and_then(|tunnel| tunnel.permit.as_mut());
-        pass.is_none_or(|pass| pass.reserve_bytes(bytes))
+        let permit = self.open.get_mut(&id).and_then(|tunnel| tunnel.permit.as_mut());
+        permit.is_none_or(|permit| permit.reserve_bytes(bytes))
     }
 
     /// Exempts a tunnel from the limits for streams.

@@ -1,4 +1,7 @@
 //! Tests that a restart keeps the keys in use, and that the key store warns if it would not.
+//!
+//! The *stored keyring* is the copy in the snapshot directory, encrypted under the *configured key*. A
+//! *manual* change (`-here`) applies to this agent only.
 
 use std::fs;
 use std::path::Path;
@@ -69,8 +72,9 @@ async fn an_edited_keyring_file_is_reported_unless_only_secondary_keys_were_reor
     }
 }
 
+/// The write is retried later. The same steps are refused as manual changes.
 #[tokio::test]
-async fn an_unwritable_keyring_file_blocks_manual_changes_but_not_exclusive_rotations() {
+async fn an_unwritable_keyring_file_does_not_block_a_rotation_that_excludes_a_host() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("missing/keyring");
     let store = with_file(&path, ring(&[1]));
@@ -284,7 +288,7 @@ async fn a_failed_write_to_the_snapshot_is_retried_soon() {
 
 /// The configured key may be a typing error, and then the stored keyring has the only copy of the right one.
 #[tokio::test]
-async fn a_keyring_stored_under_another_key_is_deleted_only_after_a_member_was_reached() {
+async fn an_undecryptable_stored_keyring_is_deleted_only_after_a_member_is_reached() {
     let directory = tempfile::tempdir().unwrap();
     store_key(directory.path(), 2).await;
     let (store, keys) = restart(directory.path(), 3);
@@ -336,8 +340,9 @@ async fn a_manual_key_change_that_cannot_be_stored_is_refused() {
     assert_eq!((status.at_restart, status.stored), (KeysAtRestart::Kept, None));
 }
 
+/// It also rereads the configured key.
 #[tokio::test]
-async fn a_key_change_is_stored_and_rereads_the_configured_key_without_the_background_task() {
+async fn a_key_change_is_stored_without_the_background_task() {
     let directory = tempfile::tempdir().unwrap();
     let store = with_snapshot(directory.path());
     store.set_configured_key_reader(|| Some(key(3)));
@@ -360,7 +365,7 @@ async fn shutdown_retries_a_failed_write_of_the_stored_keyring() {
 }
 
 #[tokio::test]
-async fn all_earlier_primary_keys_open_the_keyring_after_a_restart_and_another_change() {
+async fn every_earlier_primary_key_decrypts_the_stored_keyring() {
     let directory = tempfile::tempdir().unwrap();
     store_key(directory.path(), 2).await;
     store_key(directory.path(), 3).await;
@@ -401,8 +406,9 @@ async fn a_keyring_that_came_from_a_pipe_is_not_read_again() {
     assert_eq!(store.reload().await.at_restart, KeysAtRestart::Kept);
 }
 
+/// The signs are an unused stored keyring, and an empty key variable.
 #[tokio::test]
-async fn an_agent_without_a_key_warns_of_an_unused_stored_keyring_and_an_empty_key_variable() {
+async fn an_agent_without_a_key_warns_if_it_was_probably_meant_to_have_one() {
     let directory = tempfile::tempdir().unwrap();
     let open = || KeyStore::open(&mut None, None, Some(directory.path())).unwrap();
     assert_eq!(open().status().await.danger, None);

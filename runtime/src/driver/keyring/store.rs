@@ -721,7 +721,7 @@ mod tests {
     }
 
     #[test]
-    fn saving_the_keyring_file_writes_the_keys_or_names_the_failed_path() {
+    fn a_failed_save_of_the_keyring_file_names_the_path() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("keyring.json");
         save_file(&path, &ring(&[1]), &ring(&[1, 2])).unwrap();
@@ -829,9 +829,9 @@ mod tests {
         store.0.status().at_restart
     }
 
-    /// Reports show the last result while they are too frequent for an inspection each.
+    /// Status requests above the rate limit for file checks get this cached status.
     #[tokio::test]
-    async fn a_reload_and_each_successful_write_update_the_reported_status_of_the_keyring_file() {
+    async fn the_cached_keyring_file_status_follows_reloads_and_writes() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("keyring.json");
         let store = KeyStore::open(&mut Some(ring(&[1])), Some(path.clone()), None).unwrap();
@@ -864,7 +864,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_failing_write_is_logged_once_and_so_is_its_recovery() {
+    async fn a_write_failure_and_its_recovery_are_each_logged_once() {
         let dir = tempfile::tempdir().unwrap();
         let snapshot = dir.path().join("snapshot");
         std::fs::create_dir(&snapshot).unwrap();

@@ -84,7 +84,7 @@ async fn start_gateway() -> Agent {
 }
 
 #[tokio::test]
-async fn a_gateway_relays_tunnelled_datagrams_only_to_members() {
+async fn a_relay_forwards_tunnelled_datagrams_only_to_members() {
     let gateway = start_gateway().await;
     let mut guest = TunnelClient::new(gateway.addr, KEY).await;
     let mut visit = Visit {
@@ -121,7 +121,7 @@ async fn a_gateway_relays_tunnelled_datagrams_only_to_members() {
 }
 
 #[tokio::test]
-async fn a_gateway_closes_tunnels_that_do_not_register_as_guests() {
+async fn a_relay_closes_tunnels_whose_peer_allocates_no_port() {
     let gateway = start_gateway().await;
     let begun = Instant::now();
     let mut silent = TunnelClient::new(gateway.addr, KEY).await;
