@@ -215,8 +215,9 @@ mod tests {
         });
     }
 
+    /// The test also checks that the start of a run forces a flush.
     #[test]
-    fn starting_a_handler_run_forces_a_flush_and_only_persisted_runs_need_a_delete_record() {
+    fn removing_a_handler_run_writes_a_tombstone_only_if_it_was_persisted() {
         with_edit(|mut edit| {
             let written = edit.add(run(Stage::Waiting, 0)).unwrap();
             assert!(!*edit.flush_now);

@@ -1,5 +1,8 @@
 //! A batch of state changes (records) that have not been written yet. A later record replaces an earlier one
 //! about the same member or Lamport time.
+//!
+//! The clocks (`Marks`) are the incarnation and the Lamport clocks. A *floor* is the lowest Lamport time at
+//! which an event or query is still accepted.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::mem;

@@ -3,6 +3,9 @@
 //! The store is used if it is intact and the log has no later batch. Otherwise the log is used, and the store is
 //! rebuilt. If both are damaged, their readable entries are merged. A copy to which the system refuses access may be
 //! intact, so the start fails if it may be the only one.
+//!
+//! The two copies are the *store* (a sled database) and the *log* (an append-only file). A *batch* is one
+//! atomic write to both, and an *image* is the content of one copy, read into memory.
 
 use super::error::StorageError;
 use super::image::{Image, UNKNOWN_IDENTITY};

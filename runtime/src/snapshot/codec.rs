@@ -18,6 +18,9 @@
 //!
 //! A member is: incarnation u32, status u8, status time u64, since u64 (ns since the Unix epoch), port u16,
 //! versions (6 bytes), address with a u8 length prefix, tags with a u16 length prefix.
+//!
+//! An event's *place* is its index among the events with the same Lamport time. A *run* is a queued or
+//! started execution of an event handler.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
@@ -468,8 +471,9 @@ mod tests {
         }
     }
 
+    /// A timestamp in the future is clamped to the current time.
     #[test]
-    fn a_member_round_trips_and_unknown_trailing_fields_are_ignored() {
+    fn a_member_round_trips_even_with_unknown_trailing_fields() {
         let member = member();
         let mut value = encode_member(&member);
         let now = Time::from_nanos(100);
@@ -566,8 +570,9 @@ mod tests {
         assert_eq!(encode_run(RunId(3), &run)[0].1, released);
     }
 
+    /// The shorter checkpoints of older releases count as complete.
     #[test]
-    fn checkpoints_round_trip_and_implausible_clocks_are_rejected() {
+    fn only_complete_checkpoints_with_plausible_clocks_round_trip() {
         let checkpoint = Checkpoint {
             marks: Marks {
                 incarnation: 1,
@@ -643,7 +648,7 @@ mod tests {
 
     /// If the tag changed, an upgraded host would conclude that it has moved to another cluster.
     #[test]
-    fn key_tags_match_those_of_released_versions() {
+    fn the_encoding_of_key_fingerprints_matches_released_versions() {
         let key: Key = "b0Zr4yQmW1Xh7uKpTgD2sVn9LcJeA6Rf".parse().unwrap();
         assert_eq!((key_tag(None).get(), key_tag(Some(&key)).get()), (1, 0x05c7_95b8));
     }

@@ -12,6 +12,9 @@
 //!
 //! Older releases write each new store next to the old one, as `gen-000002` and so on, and record the name of
 //! the current store in the file `current`.
+//!
+//! The *store* (a sled database) and the *log* (an append-only file) are the snapshot's two copies of the
+//! state.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write};

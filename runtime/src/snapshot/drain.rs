@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_drain_persists_for_its_own_node_until_it_is_cleared() {
+    fn a_stored_drain_applies_only_to_the_same_node_until_cleared() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path();
         assert_eq!(kept_drain(path, "a"), None);

@@ -1,5 +1,8 @@
-//! [`Image`]: all entries of a snapshot as read from one of its two copies, and their decoding into the
-//! node's state.
+//! [`Image`]: all entries of a snapshot as read from one of its two copies (a sled database and a log), and
+//! their decoding into the node's state.
+//!
+//! The *checkpoint* holds the node's clocks, and checksums over all entries. A *floor* is the lowest Lamport
+//! time at which an event or query is still accepted.
 
 use std::collections::BTreeMap;
 

@@ -385,8 +385,9 @@ mod tests {
         (entries.keys().map(|(_, key)| key[0]).collect(), is_truncated)
     }
 
+    /// A damaged byte loses one frame, and a truncation all frames from there on.
     #[test]
-    fn a_damaged_byte_loses_one_frame_and_truncation_all_later_frames() {
+    fn log_damage_loses_only_the_affected_frames() {
         let (bytes, ends) = log();
         assert_eq!(keys(&bytes), (vec![1, 2, 3], false));
         for place in 0..bytes.len() {
@@ -456,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_ends_between_two_frames_of_a_flush_is_truncated() {
+    fn a_log_that_ends_in_the_middle_of_a_flush_counts_as_truncated() {
         let (mut bytes, ends) = log();
         flush(&mut bytes, 4, &[[4], [5]], &[0; TARGET_FRAME_BYTES]);
         let (_, first_len) = read_frame(&bytes[ends[2]..]).unwrap();

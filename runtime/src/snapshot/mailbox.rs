@@ -1,5 +1,8 @@
 //! Passes the node's state changes (records) from the driver to the writer thread. Neither blocks the other:
 //! the lock is held only while the driver adds a record, or the thread takes all records.
+//!
+//! A *commit* closes a group of records that must be written atomically. A *run* is a queued or started
+//! execution of an event handler.
 
 use std::mem;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -192,7 +195,7 @@ mod tests {
 
     /// [`Mailbox::change`] wakes the thread when the write becomes urgent.
     #[test]
-    fn an_uncommitted_write_becomes_urgent_only_when_it_overflows() {
+    fn uncommitted_records_wake_the_writer_only_when_their_queue_overflows() {
         let mut pending = PendingWrite {
             has_uncommitted: true,
             flush_now: true,

@@ -1,5 +1,8 @@
 //! The driver's interface to the snapshot. It queues the node's state changes (records) for the writer
 //! thread, and reports which of them are on disk.
+//!
+//! A *commit* closes a group of records that must be written atomically. After a failure, the node resends
+//! its *full state*, from which the store is rebuilt; each such request begins a new *epoch*.
 
 use std::num::NonZeroU64;
 use std::path::PathBuf;
@@ -472,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rebuilt_store_keeps_the_left_flag() {
+    fn a_rebuilt_store_remembers_a_graceful_leave() {
         let mut bench = bench();
         bench.recorder.commit(Commit {
             left: true,
@@ -485,8 +488,9 @@ mod tests {
         assert!(bench.pending().unwrap().batch.left);
     }
 
+    /// The exception is `event_floor`, the lowest Lamport time at which an event is still accepted.
     #[test]
-    fn stored_clocks_never_decrease_except_for_the_minimum_accepted_event_time() {
+    fn stored_clocks_never_decrease() {
         let mut bench = bench();
         let all = |at: u32| Marks {
             incarnation: at,
@@ -528,7 +532,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_write_after_a_failure_counts_as_retry_time() {
+    fn retry_duration_is_zero_unless_a_write_has_failed() {
         for has_failed in [false, true] {
             let bench = bench();
             bench.progress.send_modify(|progress| {

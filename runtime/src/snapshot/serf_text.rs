@@ -528,7 +528,7 @@ mod tests {
     }
 
     #[test]
-    fn the_numbers_of_imported_members_and_warnings_are_bounded() {
+    fn an_import_limits_the_number_of_members_and_warnings() {
         let mut text = String::new();
         for i in 0..MAX_MEMBERS + MAX_LINE_WARNINGS + 5 {
             text.push_str(&format!("alive: n{i} 1.2.3.4:5\n"));

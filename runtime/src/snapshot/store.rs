@@ -465,7 +465,7 @@ mod tests {
 
     #[cfg(unix)]
     #[test]
-    fn a_store_may_shrink_only_by_whole_segments() {
+    fn a_shrunken_database_file_counts_as_truncated_unless_it_ends_at_a_segment() {
         let directory = tempfile::tempdir().unwrap();
         let mut store = Store::create(&directory.path().join("store"), &Image::default()).unwrap();
         let file = File::options()

@@ -439,8 +439,9 @@ mod tests {
         );
     }
 
+    /// The failure is logged and counted only once.
     #[test]
-    fn a_failing_disk_is_retried_with_backoff_and_logged_once() {
+    fn a_failing_disk_is_retried_with_exponential_backoff() {
         let mut bench = Bench::new();
         let mut failed = Instant::now();
         bench.worker.fail(&full());
@@ -483,7 +484,7 @@ mod tests {
 
     /// The recorder reports a disk that stays busy as unresponsive.
     #[test]
-    fn a_finished_write_clears_the_busy_marker() {
+    fn a_finished_write_marks_the_disk_as_idle() {
         let mut bench = Bench::new();
         bench.worker.mark_busy();
         assert!(bench.progress().busy_since.is_some());
@@ -525,7 +526,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_write_failure_only_the_retry_requests_the_full_state() {
+    fn after_a_write_failure_the_full_state_is_requested_once_by_the_retry() {
         let mut bench = Bench::new();
         bench.worker.fail(&full());
         bench.worker.clock_offset += 1;
