@@ -3,6 +3,9 @@
 //!
 //! A node that restarts after a leave does not know how many events it has missed. It learns that from a peer
 //! that is *up to date*. A peer is *behind* instead if it has restarted too, and has not caught up yet.
+//!
+//! A *job* is the run of a `once` handler, which only one member of the cluster executes for each event. A
+//! *held* event is one that was received, and waits for its delivery.
 
 use std::time::Duration;
 
@@ -19,8 +22,9 @@ pub(super) struct Absence {
     pub missed_before: u64,
     /// True if the last run ended with a leave.
     last_run_left: bool,
-    /// The highest event clock at which this node or a peer has restarted, or has seen a member join. `None`
-    /// once a push/pull with an up-to-date peer has ended the catch-up.
+    /// The event clock that a peer needs to count as up to date: the highest one at which this node or a peer
+    /// has restarted, or has seen a member join. `None` once a push/pull with an up-to-date peer has ended
+    /// the catch-up.
     stale_before: Option<u64>,
     /// The time after the first push/pull at which this node stops reporting that it is behind. If all
     /// members have restarted, no peer is up to date.
@@ -46,7 +50,7 @@ impl Absence {
     pub fn reported_behind(&self, now: Time) -> Option<u64> {
         let has_timed_out = self
             .first_push_pull_at
-            .is_some_and(|met| now >= met + self.catch_up_timeout);
+            .is_some_and(|first_push_pull| now >= first_push_pull + self.catch_up_timeout);
         if has_timed_out { None } else { self.stale_before }
     }
 
@@ -130,8 +134,9 @@ mod tests {
 
     const PEER_BEHIND: PushPull = (0, 5, Some(5), None);
 
+    /// These are the events below the clock of the first peer that is up to date.
     #[test]
-    fn after_a_leave_events_below_the_clock_of_the_first_up_to_date_peer_count_as_missed() {
+    fn events_sent_between_a_leave_and_the_rejoin_count_as_missed() {
         for (meetings, missed_before, case) in [
             (
                 &[(0, 8, None, None), (0, 9, None, None)][..],
@@ -176,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restarted_node_is_behind_until_a_push_pull_with_an_up_to_date_peer() {
+    fn a_restarted_node_is_catching_up_until_it_syncs_with_a_current_peer() {
         let state = |absence: Absence, second| {
             (
                 absence.reported_behind(at(second)),
@@ -201,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_join_raises_the_lamport_time_reported_by_a_node_that_is_still_catching_up() {
+    fn a_member_join_raises_the_lamport_time_to_catch_up_to() {
         let mut absence = after_push_pulls(true, &[PEER_BEHIND]);
         absence.handle_member_joined(7);
         absence.handle_member_joined(6);
@@ -215,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_with_an_older_clock_does_not_lower_the_lamport_time_bound_of_missed_events() {
+    fn events_stay_marked_as_missed_after_syncing_with_a_lagging_peer() {
         let mut absence = after_push_pulls(true, &[(0, 8, None, None), PEER_BEHIND]);
         absence.mark_peer_events_missed();
         assert_eq!(absence.missed_before, 8);

@@ -1,5 +1,9 @@
-//! The floors that decide which user events this node accepts, and which restored events it sends to peers.
-//! [`super::last_cluster`] adjusts them at each push/pull.
+//! Decides which user events this node accepts, and which events from its snapshot it sends to peers.
+//! [`super::last_cluster`] adjusts this state at each push/pull.
+//!
+//! A *floor* is the Lamport time below which events are ignored. A *withheld* event was restored from the
+//! snapshot, and is not sent to peers, because they may be another cluster. A *run* is one lifetime of the
+//! process.
 
 use std::collections::BTreeSet;
 

@@ -109,7 +109,7 @@ impl EarlyEvents {
         if has_joined
             || self
                 .first_peer_at
-                .is_some_and(|met| met + WAIT_AFTER_FIRST_PEER <= now)
+                .is_some_and(|first_peer_at| first_peer_at + WAIT_AFTER_FIRST_PEER <= now)
         {
             self.queue_until = None;
         }
@@ -128,7 +128,7 @@ impl EarlyEvents {
         if waits && cx.now < deadline && self.len() <= EARLY_EVENTS_MAX {
             let joined = self
                 .first_peer_at
-                .map_or(deadline, |met| met + WAIT_AFTER_FIRST_PEER);
+                .map_or(deadline, |first_peer_at| first_peer_at + WAIT_AFTER_FIRST_PEER);
             cx.timers.set_earliest(deadline.min(joined), Timer::EarlyEvents);
             return None;
         }

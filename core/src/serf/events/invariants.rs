@@ -1,6 +1,9 @@
 //! Checks the invariants of the event thresholds (docs/internals/user-events.md#event-thresholds) in builds
 //! with debug assertions, and so in every test and simulation. Each component checks its own state; this
 //! module checks the invariants between components, and those over time.
+//!
+//! A *floor* is the Lamport time below which events are ignored. A *withheld* event was restored from the
+//! snapshot, and is not sent to peers.
 
 use super::UserEvents;
 
@@ -75,19 +78,19 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "floor has fallen")]
-    fn the_invariant_check_catches_a_decrease_of_the_minimum_accepted_lamport_time() {
+    fn lowering_the_minimum_accepted_lamport_time_fails_the_invariant_check() {
         run_with_bug(|events| events.admission = Admission::default());
     }
 
     #[test]
     #[should_panic(expected = "withheld after the start")]
-    fn the_invariant_check_catches_an_event_excluded_from_push_pulls_after_startup() {
+    fn hiding_an_event_from_peers_after_startup_fails_the_invariant_check() {
         run_with_bug(|events| events.admission.withheld.extend([(5, 0)]));
     }
 
     #[test]
     #[should_panic(expected = "missed_before is ahead")]
-    fn the_invariant_check_catches_a_missed_event_bound_ahead_of_the_event_clock() {
+    fn marking_future_events_as_missed_fails_the_invariant_check() {
         run_with_bug(|events| events.absence.missed_before = 100);
     }
 }

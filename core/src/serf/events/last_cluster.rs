@@ -4,6 +4,9 @@
 //! A restarted node has missed events in the cluster of its last run, and may have some that others have
 //! missed. With any other cluster, it exchanges no events from before its join. A cluster has no ID, so the
 //! node compares the encryption key, the member names and the event history.
+//!
+//! A *floor* is the Lamport time below which events are ignored. Events restored from the snapshot are
+//! *withheld*, not sent to peers, until a peer proves to be in the cluster of the last run.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -234,12 +237,12 @@ impl LastCluster {
                 // times.
                 HistoryMatch::Different => is_proved,
             };
-        } else if let Some(callers) = &mut self.first_inbound_members {
-            if peer.is_inbound && callers.is_empty() {
-                callers.extend(listed.clone().map(Arc::from));
+        } else if let Some(inbound_members) = &mut self.first_inbound_members {
+            if peer.is_inbound && inbound_members.is_empty() {
+                inbound_members.extend(listed.clone().map(Arc::from));
                 self.wants_push_pull = true;
             }
-            if peer.is_inbound || listed.clone().any(|name| callers.contains(name)) {
+            if peer.is_inbound || listed.clone().any(|name| inbound_members.contains(name)) {
                 is_proved = cache.compare_history(admission, &peer.state.events) == HistoryMatch::Same;
             } else if peer.is_full_state {
                 self.first_inbound_members = None;

@@ -15,6 +15,7 @@
 //! | withheld event | one restored from the snapshot that is not sent to peers, who may be another cluster |
 //! | early event | one that this node queues until its first join |
 //! | catch-up | fetching the missed events by push/pull after a restart |
+//! | run | one lifetime of the process; the last run is the one before the restart |
 
 mod absence;
 mod admission;
@@ -56,14 +57,18 @@ use reassigned::ReassignedEvents;
 use remembered::EventCache;
 use sent::SentEvents;
 
+/// The state of all user events, both received and sent.
 #[derive(Debug)]
 pub(super) struct UserEvents {
     cache: EventCache,
+    /// The floors, and the withheld events.
     admission: Admission,
     last_cluster: LastCluster,
     ordering: EventOrder,
     early: EarlyEvents,
+    /// Tracks the events that were sent while this node was not a live member.
     absence: Absence,
+    /// The events whose `once` handlers another member has run, because peers listed this node as gone.
     pub reassigned: ReassignedEvents,
     /// The event clock that the snapshot has restored.
     clock_at_start: u64,
@@ -143,6 +148,7 @@ impl UserEvents {
         self.ordering.late_count
     }
 
+    /// The name and the size of each table, for tests of memory bounds.
     pub fn lengths(&self) -> impl Iterator<Item = (&'static str, usize)> {
         let held = ("bytes of held events", self.ordering.held_bytes);
         self.cache.lengths().into_iter().chain([held])
@@ -199,7 +205,7 @@ impl UserEvents {
             .deliver(cx, &self.cache, self.admission.floor(), members);
     }
 
-    /// Gives up the gaps whose timeout has expired.
+    /// Stops waiting for the missing events whose timeout has expired.
     pub fn handle_timeout(&mut self, cx: &Context, members: usize) {
         self.ordering
             .handle_timeout(cx, &self.cache, self.admission.floor(), members);
@@ -224,7 +230,7 @@ impl UserEvents {
 
     /// Handles a gossiped user event. If it is new, queues it for delivery and rebroadcasts `message`.
     pub fn receive(&mut self, cx: &mut Context, event: UserEvent<'_>, message: &[u8]) {
-        let opens = event.ltime >= self.cache.clock.time();
+        let is_first_at_ltime = event.ltime >= self.cache.clock.time();
         let Some(seen) = self.accept(cx, &event, Source::Gossip) else {
             return;
         };
@@ -236,7 +242,7 @@ impl UserEvents {
         self.cache.set_previous(&seen, previous);
         let has_caught_up = self.absence.has_caught_up() && event.ltime >= self.floor();
         self.reassigned.classify_gossiped(cx.now, &seen, has_caught_up);
-        if opens && event.coalesce && cx.is_repair_enabled() {
+        if is_first_at_ltime && event.coalesce && cx.is_repair_enabled() {
             self.tie_candidate = Some((event.ltime, event.name.into(), cx.now));
         }
         self.ordering.push(cx.now, seen, event.coalesce, previous);

@@ -5,6 +5,9 @@
 //!
 //! Another sender's event with the same Lamport time hides a gap. So an event also refers to its predecessor,
 //! the previous event of its sender, and a missing predecessor is a gap like any other.
+//!
+//! A *floor* is the Lamport time below which events are ignored. The *ring* is the last 512 Lamport times,
+//! whose events are in each push/pull.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -58,8 +61,8 @@ pub(super) struct EventOrder {
     /// The number of events that were delivered after one with a higher Lamport time.
     pub late_count: u64,
     last_late_warning: Option<Time>,
-    /// True until a push/pull shows that the cluster has had events. Those from before that are not counted
-    /// as missed.
+    /// True until a push/pull shows that the cluster has had events. Events from before that push/pull are
+    /// not counted as missed.
     is_new_node: bool,
     /// Lamport times before this one have been checked for missed events, or are exempt.
     counted_before: u64,
@@ -85,14 +88,14 @@ impl EventOrder {
 
     /// Takes a peer's event clock from a push/pull. For a new node, the events before it do not count as
     /// missed.
-    pub fn handle_peer_clock(&mut self, known: &mut EventCache, clock: u64, is_first: bool) {
+    pub fn handle_peer_clock(&mut self, cache: &mut EventCache, clock: u64, is_first: bool) {
         // If gossip has already revealed a gap, this node was a member when those events were sent.
         self.is_new_node &= is_first || self.first_held_ltime().is_none();
         if self.is_new_node {
             self.counted_before = self.counted_before.max(clock);
-            known.burst_push_pull_clock = self.counted_before;
+            cache.burst_push_pull_clock = self.counted_before;
             self.is_new_node = clock <= 1;
-            self.skip_to(clock.saturating_sub(known.ring_len));
+            self.skip_to(clock.saturating_sub(cache.ring_len));
         }
     }
 
@@ -297,6 +300,7 @@ impl EventOrder {
         self.held.contains_key(&(event.ltime, event.place))
     }
 
+    /// The first Lamport time whose event is still awaited.
     pub fn expected(&self) -> u64 {
         self.expected
     }

@@ -1,5 +1,9 @@
 //! The user events in a push/pull: when this node needs one, which events it sends, and how it merges the
 //! peer's.
+//!
+//! A *floor* is the Lamport time below which events are ignored. The *ring* is the last 512 Lamport times,
+//! whose events are in each push/pull. A *held* event waits behind a missing one. A *withheld* event was
+//! restored from the snapshot, and is not sent to peers.
 
 use super::admission::{Admission, Source};
 use super::sent::{REPEATED_EVENTS_MAX, gossip_message};
@@ -115,7 +119,7 @@ impl UserEvents {
     /// Updates the thresholds that decide which of the peer's events this node accepts, and which it sends to
     /// peers.
     fn update_thresholds(&mut self, cx: &Context, members: &MemberList, peer: &PeerState<'_>) {
-        let known = &mut self.cache;
+        let cache = &mut self.cache;
         let admission = &mut self.admission;
         let order = &mut self.ordering;
         self.absence.peer_clock = peer.state.event_ltime;
@@ -123,9 +127,9 @@ impl UserEvents {
             self.absence
                 .handle_push_pull(cx.now, peer.behind, order.first_held_ltime());
         }
-        order.handle_peer_clock(known, peer.state.event_ltime, peer.is_first);
+        order.handle_peer_clock(cache, peer.state.event_ltime, peer.is_first);
         self.last_cluster
-            .handle_push_pull(cx, members, known, admission, order, peer);
+            .handle_push_pull(cx, members, cache, admission, order, peer);
     }
 
     /// Merges the recent events of a push/pull. `clock` is the peer's event clock.

@@ -4,6 +4,8 @@
 //!
 //! After a start, all events below one Lamport time were reassigned. After a network outage there is no such
 //! time, because both sides have used the same ones. The event's source then decides: a push/pull, or gossip.
+//!
+//! A *job* is the run of a `once` handler, which only one member of the cluster executes for each event.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,6 +16,7 @@ use crate::time::Time;
 use crate::wire::RING_EVENTS_MAX;
 use crate::wire::previous::event_hash;
 
+/// The user events whose `once` handlers another member has run instead of this node.
 #[derive(Debug, Default)]
 pub(in crate::serf) struct ReassignedEvents {
     /// Events before this Lamport time were sent before this run had joined, and so count as reassigned by
@@ -46,6 +49,7 @@ impl ReassignedEvents {
         }
     }
 
+    /// Returns true if the jobs of this event were reassigned.
     pub fn contains(&self, ltime: u64, name: &str, payload: &[u8]) -> bool {
         let exception = self.exceptions.get(&(ltime, event_hash(ltime, name, payload)));
         exception.copied().unwrap_or(ltime < self.join_ltime)
@@ -145,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn jobs_from_a_push_pull_count_as_reassigned_only_if_node_and_peer_both_saw_the_outage() {
+    fn synced_events_count_as_handled_elsewhere_only_if_both_sides_saw_an_outage() {
         let isolated = |changes: &[(u64, bool)]| {
             let mut node = node(0..100);
             for &(second, is_isolated) in changes {
@@ -178,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn jobs_from_before_the_join_count_as_reassigned_only_if_received_during_the_catch_up() {
+    fn pre_join_events_count_as_handled_elsewhere_only_during_the_initial_sync() {
         for row @ (second, has_caught_up, expected) in [
             (1, false, [true, true]),
             (1, true, [true, false]),

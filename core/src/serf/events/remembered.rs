@@ -4,6 +4,9 @@
 //! burst, an event can be thousands of Lamport times old when it reaches the last member. So events before
 //! the ring keep their name and payload for a minute or two, for members that have missed them. They are then
 //! *compacted*: only a hash remains, until they leave the *window* of `event_buffer` Lamport times.
+//!
+//! A *floor* is the Lamport time below which events are ignored. A *withheld* event was restored from the
+//! snapshot, and is not sent to peers, because they may be another cluster.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -68,6 +71,7 @@ pub(super) enum HistoryMatch {
     Unknown,
 }
 
+/// The event clock and the recent user events.
 #[derive(Debug)]
 pub(super) struct EventCache {
     pub clock: LamportClock,
@@ -153,6 +157,7 @@ impl EventCache {
             || self.non_utf8_ltimes.contains(&ltime)
     }
 
+    /// Returns true if the referenced event is cached, and not compacted.
     pub fn contains(&self, Previous { ltime, hash }: Previous) -> bool {
         let mut known = self.recent.range((ltime, 0)..=(ltime, u32::MAX));
         known.any(|(_, recent)| recent.hash as u16 == hash)

@@ -1,4 +1,6 @@
 //! Sends this node's user events: checks their size, assigns their Lamport times, and queues them for gossip.
+//!
+//! An *early* event is one that was submitted before the first join, and is queued until then.
 
 use std::time::Duration;
 
@@ -77,7 +79,7 @@ impl UserEvents {
         // Flush the queued events first, so that this one does not overtake them.
         self.early.give_up();
         self.send_early_events(cx);
-        let ties = self.tie_candidate.take().is_some_and(|(opened, by, at)| {
+        let reuses_ltime = self.tie_candidate.take().is_some_and(|(opened, by, at)| {
             let is_open = opened + 1 == self.cache.clock.time()
                 && !self
                     .admission
@@ -89,7 +91,7 @@ impl UserEvents {
             coalesce && *by == *name && is_open && cx.now.since(at) < TIE_WINDOW && !repeats
         });
         let clock = &mut self.cache.clock;
-        let ltime = if ties {
+        let ltime = if reuses_ltime {
             clock.reuse_latest_stamp()
         } else {
             clock.stamp()

@@ -1,5 +1,7 @@
-//! Scenario tests of the catch-up: which events a node takes and shares after a start or an outage, and
-//! whose jobs count as reassigned.
+//! Scenario tests of the catch-up: which events a node accepts and shares after a start or an outage.
+//!
+//! The *catch-up* fetches missed events by push/pull. An event's jobs are *reassigned* if it was handled
+//! elsewhere: peers have run its `once` handlers on another member.
 
 use super::*;
 use crate::serf::testing::{START, TestNode, addr_of, encode, secs};
@@ -157,7 +159,7 @@ fn is_reassigned(node: &TestNode, ltime: u64) -> bool {
 }
 
 #[test]
-fn events_of_another_cluster_are_skipped_for_good_only_when_a_join_has_succeeded() {
+fn another_clusters_old_events_are_skipped_permanently_only_after_a_successful_join() {
     let joined = Remote {
         ignore_old: true,
         ..OTHER_CLUSTER
@@ -217,7 +219,7 @@ fn only_a_join_with_replay_makes_a_new_node_take_earlier_events() {
 }
 
 #[test]
-fn a_join_skips_no_events_of_a_cluster_that_lists_this_node_as_failed() {
+fn a_node_listed_as_failed_receives_earlier_events_when_it_joins() {
     let mut node = start(&Memory::default(), |config| config.replay = true);
     Remote {
         clock: 1,
@@ -236,7 +238,7 @@ fn a_join_skips_no_events_of_a_cluster_that_lists_this_node_as_failed() {
 }
 
 #[test]
-fn the_next_run_shares_restored_events_only_if_this_run_stayed_in_their_cluster() {
+fn moving_to_another_cluster_makes_the_next_run_ignore_the_stored_events() {
     let partial = Remote {
         is_partial: true,
         ..OTHER_CLUSTER
@@ -257,7 +259,7 @@ fn the_next_run_shares_restored_events_only_if_this_run_stayed_in_their_cluster(
 }
 
 #[test]
-fn a_peer_counts_as_the_former_cluster_if_most_live_members_or_most_events_match() {
+fn the_former_cluster_is_recognised_by_a_majority_of_members_or_events() {
     let mostly_new = &["a", "x", "y"];
     for (live, unknown, events, is_proved) in [
         (&["me", "a"][..], &[][..], &[][..], true),
@@ -281,7 +283,7 @@ fn a_peer_counts_as_the_former_cluster_if_most_live_members_or_most_events_match
 }
 
 #[test]
-fn with_a_new_key_a_node_catches_up_only_if_the_peer_lists_most_former_members() {
+fn after_a_key_change_missed_events_are_accepted_only_if_most_members_match() {
     for (live, expected) in [(&["a"][..], &[][..]), (&["a", "b"], &["event 5 new"])] {
         let mut node = restarted();
         node.serf.set_last_run(LastRun {
@@ -314,7 +316,7 @@ fn a_node_that_has_left_shares_its_events_when_it_joins_its_former_members() {
 }
 
 #[test]
-fn a_node_whose_snapshot_has_no_peers_or_no_events_skips_earlier_events_like_a_new_node() {
+fn a_node_with_an_empty_snapshot_skips_events_from_before_its_join() {
     let mut memory = Memory::default();
     memory.marks.event = 1;
     memory.members = vec![crate::serf::tests::member_record("me", MemberStatus::Alive)];
@@ -337,8 +339,9 @@ fn a_node_whose_snapshot_has_no_peers_or_no_events_skips_earlier_events_like_a_n
     assert!(is_reassigned(&node, 8));
 }
 
+/// The snapshot lists no members, so only an inbound push/pull could have revealed the former cluster.
 #[test]
-fn without_stored_members_inbound_peers_count_as_foreign_after_dialling_a_foreign_cluster() {
+fn dialling_an_unknown_cluster_ends_the_search_for_the_former_cluster() {
     let mut memory = last_run();
     memory.members.clear();
     for is_partial in [false, true] {
@@ -381,7 +384,7 @@ fn an_event_restored_from_the_snapshot_is_not_redelivered_after_compaction() {
 }
 
 #[test]
-fn the_clock_starts_after_the_stored_events_and_follows_a_peer() {
+fn the_event_clock_advances_past_stored_events_and_peer_clocks() {
     let mut memory = last_run();
     memory.marks.event = 2;
     let mut node = start(&memory, |_| {});
@@ -413,8 +416,9 @@ fn a_node_reports_the_age_of_the_oldest_event_that_it_knows_of() {
     }
 }
 
+/// It does so until its first push/pull with a peer that is up to date. A new node never does.
 #[test]
-fn only_a_restarted_node_reports_being_behind_and_only_until_it_meets_an_up_to_date_peer() {
+fn a_restarted_node_tells_peers_that_it_is_catching_up() {
     let as_serf = start(&last_run(), |config| {
         config.profile.repair_interval = Duration::ZERO
     });
@@ -440,8 +444,9 @@ fn only_a_restarted_node_reports_being_behind_and_only_until_it_meets_an_up_to_d
     }
 }
 
+/// The push/pull need not bring any new event.
 #[test]
-fn a_push_pull_without_new_events_ends_the_catch_up() {
+fn a_push_pull_with_a_current_peer_releases_the_buffered_events() {
     let mut node = restarted().ignoring(&["gossip"]);
     gossip_event(&mut node, 5, "new");
     Remote {
@@ -456,8 +461,9 @@ fn a_push_pull_without_new_events_ends_the_catch_up() {
     assert!(!node.serf.needs_full_state());
 }
 
+/// After a leave, the peer must also have finished its own catch-up.
 #[test]
-fn queued_events_wait_for_the_catch_up_and_after_a_leave_for_an_up_to_date_peer() {
+fn a_restarted_node_sends_its_queued_events_only_after_catching_up() {
     for (clock, behind, has_left, is_sent) in [
         (5, 0, true, true),
         (4, 0, false, false),
@@ -486,8 +492,9 @@ fn queued_events_wait_for_the_catch_up_and_after_a_leave_for_an_up_to_date_peer(
     }
 }
 
+/// Events that gossip brings after the catch-up do not, however old their Lamport time.
 #[test]
-fn after_a_failure_earlier_jobs_are_reassigned_but_not_those_gossiped_after_the_catch_up() {
+fn events_sent_while_a_node_was_failed_count_as_handled_elsewhere() {
     // The peer's failures and `behind`, and whether a fetched and a gossiped event are reassigned.
     for (failed, behind, expected) in [
         (&["me"][..], 0, [true, false]),
@@ -517,8 +524,9 @@ fn after_a_failure_earlier_jobs_are_reassigned_but_not_those_gossiped_after_the_
     }
 }
 
+/// A push/pull with the node itself does not count as that join.
 #[test]
-fn a_new_node_treats_jobs_from_before_it_first_joined_another_member_as_reassigned() {
+fn events_from_before_the_first_join_count_as_handled_elsewhere() {
     let mut node = start(&Memory::default(), |config| config.replay = true);
     Remote {
         live: &["me"],
@@ -533,8 +541,9 @@ fn a_new_node_treats_jobs_from_before_it_first_joined_another_member_as_reassign
     assert_eq!([8, 9].map(|ltime| is_reassigned(&node, ltime)), [true, false]);
 }
 
+/// A peer that lists half of the members as failed is not trusted.
 #[test]
-fn after_an_outage_jobs_are_reassigned_only_if_a_healthy_peer_has_dropped_this_node() {
+fn events_from_an_outage_count_as_handled_elsewhere_only_if_peers_dropped_this_node() {
     let dropped = Remote {
         live: &["a", "b", "c"],
         clock: 6,

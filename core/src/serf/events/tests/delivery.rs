@@ -37,8 +37,9 @@ fn last_gossiped(node: &mut TestNode) -> UserEvent<'_> {
     }
 }
 
+/// None of them counts as late.
 #[test]
-fn push_pull_events_with_equal_lamport_time_are_delivered_in_name_order_and_are_not_late() {
+fn push_pull_events_with_equal_lamport_time_are_delivered_in_name_order() {
     let mut node = member();
     fetch(&mut node, &[(2, "c"), (1, "b"), (1, "a")]);
     node.expect(&["event 1 a", "event 1 b", "event 2 c"]);
@@ -60,7 +61,7 @@ fn only_the_last_32_events_of_a_gap_filled_by_push_pull_are_gossiped() {
 }
 
 #[test]
-fn an_event_that_fills_a_gap_by_push_pull_is_gossiped_only_if_it_fits_half_a_datagram() {
+fn a_recovered_event_is_gossiped_only_if_it_fits_half_a_datagram() {
     for (len, expected) in [(700, 1), (701, 0)] {
         let mut node = member().ignoring(&["event"]);
         gossip_event(&mut node, 2, "held");
@@ -83,7 +84,7 @@ fn a_second_gap_gets_its_whole_timeout_after_the_first_has_closed() {
 }
 
 #[test]
-fn a_replay_waits_for_no_event_from_before_the_peers_ring() {
+fn a_replay_does_not_wait_for_events_the_peer_no_longer_has() {
     let mut node = start(&Memory::default(), |config| config.replay = true);
     let events: Vec<_> = (4488..5000).map(|ltime| (ltime, "new")).collect();
     fetch(&mut node, &events);
@@ -144,7 +145,7 @@ fn a_node_that_has_left_ignores_events_from_push_pulls_and_gossip() {
 }
 
 #[test]
-fn the_snapshot_has_only_the_events_of_the_ring() {
+fn the_snapshot_keeps_only_events_of_the_last_512_lamport_times() {
     let mut node = TestNode::in_cluster(&["a"])
         .behaving_as_serf()
         .ignoring(&["event", "gossip"]);
@@ -180,8 +181,9 @@ fn compaction_preserves_the_event_digest_and_duplicate_detection() {
     compacted.expect(&["event 1 d", "gossip: event 1 d"]);
 }
 
+/// Evicting one from before the last 512 Lamport times does not.
 #[test]
-fn a_full_cache_raises_the_minimum_lamport_time_only_past_events_evicted_from_the_ring() {
+fn evicting_a_recent_event_raises_the_minimum_accepted_lamport_time() {
     // With a name of one byte and the overhead, eight events fill the cache exactly.
     let payload = vec![0; EVENT_RING_BYTES_MAX / 8 - 65];
     for (ltimes, floor) in [
@@ -200,8 +202,9 @@ fn a_full_cache_raises_the_minimum_lamport_time_only_past_events_evicted_from_th
     }
 }
 
+/// Local events are delivered after the events that were received earlier.
 #[test]
-fn an_own_event_follows_the_received_ones_and_names_its_predecessor_in_push_pulls() {
+fn a_push_pull_links_each_local_event_to_the_previous_one() {
     let mut node = member().ignoring(&["gossip"]);
     gossip_event(&mut node, 1, "new");
     for name in ["first", "second"] {
@@ -213,7 +216,7 @@ fn an_own_event_follows_the_received_ones_and_names_its_predecessor_in_push_pull
 }
 
 #[test]
-fn a_coalescable_event_reuses_a_peers_lamport_time_unless_a_member_has_joined_since() {
+fn a_member_join_stops_coalescable_events_from_sharing_a_lamport_time() {
     for (joiners, ltime) in [(&[][..], 1), (&["x"], 2)] {
         let mut node = member();
         node.receive(user_event(1, "deploy", b"peer", true));
@@ -226,8 +229,9 @@ fn a_coalescable_event_reuses_a_peers_lamport_time_unless_a_member_has_joined_si
     }
 }
 
+/// They also lose their coalescing flag.
 #[test]
-fn events_repeated_after_an_outage_are_paced_and_not_coalescable() {
+fn events_resent_after_an_outage_go_out_one_per_gossip_interval() {
     let mut node = member();
     let outage = node.now;
     for name in ["first", "second"] {
@@ -273,8 +277,9 @@ fn the_size_of_an_event_is_limited_before_and_after_encoding() {
     }
 }
 
+/// A leave ends the wait at once. With the profile option `as_serf`, there is no wait.
 #[test]
-fn a_queued_event_is_sent_after_a_minute_or_at_a_leave_and_never_queued_in_serf_mode() {
+fn an_event_waits_at_most_a_minute_for_the_first_join() {
     let queueing = |mut node: TestNode| {
         node.serf.queue_early_events(true);
         node.serf.user_event("own", b"", false).unwrap();
@@ -296,7 +301,7 @@ fn a_queued_event_is_sent_after_a_minute_or_at_a_leave_and_never_queued_in_serf_
 }
 
 #[test]
-fn a_long_queued_event_loses_its_coalesce_flag_despite_a_burst_with_another_name() {
+fn a_delayed_event_stays_coalescable_only_in_a_same_name_burst() {
     let mut serf = fresh_node();
     serf.queue_early_events(true);
     for name in ["other", "deploy", "deploy"] {

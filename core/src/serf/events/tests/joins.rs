@@ -178,7 +178,7 @@ fn shares_restored_events(serf: &Serf) -> bool {
 }
 
 #[test]
-fn restored_events_are_shared_only_with_a_peer_recognised_as_part_of_the_former_cluster() {
+fn events_from_the_snapshot_are_shared_only_with_the_former_cluster() {
     let mostly_new = PushPull {
         live: &["b", "x", "y"],
         ..OLD_CLUSTER
@@ -336,7 +336,7 @@ fn a_new_or_permanently_left_node_skips_earlier_events_unless_it_replays() {
 }
 
 #[test]
-fn new_events_are_buffered_during_a_join_only_if_the_node_may_rejoin_its_former_cluster() {
+fn only_a_node_with_a_former_cluster_buffers_events_during_a_join() {
     for (before, delivered) in [(WAS_MEMBER, &[][..]), (HAD_LEFT, &[5]), (HAD_NO_PEERS, &[5])] {
         let mut serf = PreviousRun {
             replays: true,
@@ -349,8 +349,9 @@ fn new_events_are_buffered_during_a_join_only_if_the_node_may_rejoin_its_former_
     }
 }
 
+/// This applies to a node whose snapshot lists no members.
 #[test]
-fn a_node_without_stored_members_shares_events_with_inbound_peers_of_equal_history() {
+fn an_inbound_peer_with_the_same_events_counts_as_the_former_cluster() {
     let proof = PushPull {
         history: SAME_HISTORY,
         ..INBOUND_FROM_OTHER_CLUSTER
@@ -458,8 +459,9 @@ fn a_join_skips_no_events_if_the_node_is_already_a_member() {
     }
 }
 
+/// For a new node, it ends with the first join.
 #[test]
-fn events_count_as_catch_up_events_only_in_the_first_join_and_just_after_a_rejoin() {
+fn the_initial_event_sync_includes_push_pulls_shortly_after_a_rejoin() {
     let home = PushPull {
         ignore_old: false,
         ..OLD_CLUSTER

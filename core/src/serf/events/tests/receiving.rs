@@ -1,4 +1,7 @@
 //! Tests of received events: ordering, duplicate detection, repair, and memory limits.
+//!
+//! An event's *predecessor* is the previous event of the same sender. The *ring* is the last 512 Lamport
+//! times, whose events are in each push/pull. A *floor* is the Lamport time below which events are ignored.
 
 use super::sending::gossiped_events;
 use super::*;
@@ -28,8 +31,9 @@ fn gossip_event_with_predecessor(serf: &mut Serf) {
     serf.user_message(NOW, &message[1..]);
 }
 
+/// The wait ends when that event arrives, times out, or is skipped as too old.
 #[test]
-fn an_event_is_buffered_until_its_predecessor_arrives_times_out_or_is_skipped() {
+fn an_event_waits_for_the_previous_event_of_its_sender() {
     type Release = fn(&mut Serf);
     let table: [(Release, &[u64]); 5] = [
         (|serf| serf.handle_tick(at_millis(12_999)), &[]),
@@ -67,7 +71,7 @@ fn an_event_is_buffered_until_its_predecessor_arrives_times_out_or_is_skipped() 
 }
 
 #[test]
-fn a_predecessor_older_than_the_ring_is_not_awaited() {
+fn a_previous_event_over_512_lamport_times_old_is_not_awaited() {
     for (last, delivered) in [(512, 1), (513, 513)] {
         let mut serf = fresh_node();
         gossip(&mut serf, event(1));
@@ -80,7 +84,7 @@ fn a_predecessor_older_than_the_ring_is_not_awaited() {
 }
 
 #[test]
-fn the_wait_for_a_predecessor_has_its_own_timeout() {
+fn the_wait_for_a_senders_previous_event_has_a_separate_timeout() {
     let mut serf = joined_node();
     gossip(&mut serf, event(1));
     gossip(&mut serf, event(3));
@@ -95,8 +99,9 @@ fn the_wait_for_a_predecessor_has_its_own_timeout() {
     assert_eq!(serf.missed_events(), 1);
 }
 
+/// Both the gap in the Lamport times and the reference in the sender's next event reveal the loss.
 #[test]
-fn a_missing_predecessor_that_also_leaves_a_gap_is_counted_once() {
+fn a_lost_event_is_counted_once_even_if_detected_twice() {
     let mut serf = joined_node();
     gossip_event_with_predecessor(&mut serf);
     assert_eq!(delivered_ltimes(&mut serf), [0; 0]);
@@ -105,7 +110,7 @@ fn a_missing_predecessor_that_also_leaves_a_gap_is_counted_once() {
 }
 
 #[test]
-fn an_event_received_by_push_pull_keeps_its_predecessor_reference_when_forwarded() {
+fn a_forwarded_event_keeps_the_link_to_its_senders_previous_event() {
     let [mut first, mut second, mut third] = [(); 3].map(|()| fresh_node());
     gossip(&mut first, event(1));
     gossip_event_with_predecessor(&mut first);
@@ -118,7 +123,7 @@ fn an_event_received_by_push_pull_keeps_its_predecessor_reference_when_forwarded
 }
 
 #[test]
-fn a_full_reorder_buffer_ends_the_wait_for_a_predecessor() {
+fn a_full_reorder_buffer_is_flushed_despite_a_missing_event() {
     let mut serf = fresh_node();
     gossip(&mut serf, event(1));
     gossip_event_with_predecessor(&mut serf);
@@ -156,7 +161,7 @@ fn an_undelivered_event_evicted_from_the_cache_is_not_written_to_the_snapshot() 
 }
 
 #[test]
-fn a_full_reorder_buffer_ends_the_wait_for_an_up_to_date_peer() {
+fn a_full_reorder_buffer_is_flushed_while_a_restarted_node_catches_up() {
     let mut serf = catching_up_node();
     serf.cx.config.left = true;
     serf.events.absence = Absence::new(&serf.cx.config, 5);
@@ -207,8 +212,9 @@ fn the_events_of_one_lamport_time_are_limited_in_number_and_size() {
     }
 }
 
+/// An event that was missed is still accepted.
 #[test]
-fn compaction_under_steady_traffic_still_tells_duplicates_from_missed_events() {
+fn duplicates_are_still_detected_after_compaction_under_steady_traffic() {
     let mut serf = fresh_node();
     for ltime in (1..600).filter(|ltime| *ltime != 5) {
         gossip(&mut serf, event(ltime));
@@ -224,7 +230,7 @@ fn compaction_under_steady_traffic_still_tells_duplicates_from_missed_events() {
 }
 
 #[test]
-fn dropping_hashes_over_the_limit_does_not_redeliver_their_events() {
+fn an_event_is_not_redelivered_after_its_hash_is_evicted() {
     let mut serf = node_with_window(&Memory::default(), 1 << 20);
     serf.cx.config.records = false;
     let (events, cx) = (&mut serf.events, &mut serf.cx);
@@ -312,7 +318,7 @@ fn an_event_that_closes_a_gap_is_gossiped_only_if_it_is_small() {
 }
 
 #[test]
-fn only_a_node_whose_window_is_longer_than_the_ring_asks_for_older_events() {
+fn older_events_are_requested_only_if_the_event_buffer_exceeds_512() {
     for (window, asks) in [(8192, true), (512, false)] {
         let mut memory = Memory::default();
         memory.marks.event = 5;
@@ -348,8 +354,9 @@ fn event_digests_ignore_differences_below_the_minimum_accepted_lamport_time() {
     }
 }
 
+/// Push/pulls can carry all events of the burst until they are compacted.
 #[test]
-fn late_events_of_a_burst_are_delivered_once_and_shared_until_compaction() {
+fn late_events_of_a_long_burst_are_delivered_exactly_once() {
     let late: Vec<u64> = (1..8).map(|thousand| thousand * 1000).collect();
     let mut serf = node_with_window(&Memory::default(), 8192);
     for ltime in (1..=8000).filter(|ltime| !late.contains(ltime)) {
@@ -380,7 +387,7 @@ fn late_events_of_a_burst_are_delivered_once_and_shared_until_compaction() {
 }
 
 #[test]
-fn compacted_events_are_dropped_when_they_leave_the_window() {
+fn event_hashes_are_dropped_when_they_leave_the_deduplication_window() {
     let mut serf = node_with_window(&Memory::default(), 600);
     for ltime in 1..=1000 {
         gossip(&mut serf, event(ltime));
@@ -401,8 +408,9 @@ fn non_utf8_event(ltime: u64) -> Vec<u8> {
     message
 }
 
+/// It is rebroadcast once, but not delivered.
 #[test]
-fn a_non_utf8_event_is_rebroadcast_once_and_leaves_no_gap() {
+fn an_event_with_a_non_utf8_name_does_not_block_later_events() {
     let [mut serf, mut peer] = [(); 2].map(|()| node_with_window(&Memory::default(), 8192));
     for node in [&mut serf, &mut peer] {
         gossip(node, event(1));
@@ -425,7 +433,7 @@ fn a_non_utf8_event_is_rebroadcast_once_and_leaves_no_gap() {
 }
 
 #[test]
-fn non_utf8_events_are_tracked_only_within_the_window() {
+fn non_utf8_events_are_tracked_only_within_the_deduplication_window() {
     let mut serf = node_with_window(&Memory::default(), WINDOW);
     for ltime in [1, 2 * WINDOW, 2, u64::MAX] {
         serf.user_message(NOW, &non_utf8_event(ltime));
@@ -438,8 +446,9 @@ fn non_utf8_events_are_tracked_only_within_the_window() {
     assert_eq!(serf.events.cache.clock.time(), 2 * WINDOW + 1);
 }
 
+/// It keeps the flag if the next event has the same name, and has arrived within that second.
 #[test]
-fn an_event_buffered_for_over_a_second_stays_coalescable_only_in_a_burst_of_the_same_name() {
+fn an_event_buffered_for_over_a_second_loses_its_coalesce_flag() {
     // Event 2, "deploy", is held. Each row has the name and arrival time of event 3, the time at which the
     // gap closes, and whether event 2 keeps its coalescing flag.
     for (name, arrives, gap_closes, is_coalescable) in [

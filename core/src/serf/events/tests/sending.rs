@@ -25,8 +25,9 @@ const TYING_CASE: TieCase = TieCase {
     coalesce: true,
 };
 
+/// An identical event gets a new time, or it would be dropped as a duplicate.
 #[test]
-fn only_a_distinct_coalescable_event_of_the_same_name_reuses_a_lamport_time() {
+fn only_coalescable_events_of_the_same_name_share_a_lamport_time() {
     let other = |serf: &mut Serf| assert!(gossip(serf, user_event(1, "other", b"peer", false)));
     let table = [
         (TYING_CASE, 1),
@@ -131,7 +132,7 @@ pub(super) fn gossiped_events(serf: &mut Serf) -> Vec<(u64, Option<u64>)> {
 }
 
 #[test]
-fn an_event_refers_to_its_predecessor_while_that_is_in_the_ring() {
+fn an_event_links_to_the_previous_one_only_within_512_lamport_times() {
     for (ltime, is_as_serf, previous) in [(512, false, Some(1)), (513, false, None), (2, true, None)] {
         let mut serf = fresh_node();
         if is_as_serf {
@@ -176,7 +177,7 @@ fn a_leaving_node_regossips_its_events_without_pacing() {
 }
 
 #[test]
-fn events_that_waited_long_for_the_join_stay_coalescable_only_as_a_burst() {
+fn events_delayed_by_the_join_lose_their_coalesce_flag_except_in_bursts() {
     /// The time of the command in milliseconds, the name, and the coalescing flag.
     type Command = (u64, &'static str, bool);
     let many: Vec<Command> = (0..40).map(|number| (number * 100, "a", true)).collect();
