@@ -79,8 +79,8 @@ pub(super) struct Dialer {
     is_seed: bool,
     /// True if this node has started with members of its last run to rejoin.
     pub is_rejoining: bool,
-    /// Until this time, peers are dialled in quick succession, because user events are held for one that is
-    /// up to date.
+    /// Until this time, peers are dialled in quick succession, because the delivery of user events waits for
+    /// a peer that has all recent ones.
     pub fast_dial_until: Option<Time>,
 }
 
@@ -169,8 +169,8 @@ impl Dialer {
         errors: Vec<(SocketAddr, Failure)>,
     ) -> bool {
         let purpose = self.joins.remove(&id);
-        // A user may join a wrong cluster by mistake. The errors of such a join say nothing about this node's
-        // own cluster.
+        // A user may join the wrong cluster by accident. The errors of such a join say nothing about this
+        // node's own cluster.
         if !matches!(purpose, Some(JoinPurpose::Command(_))) {
             self.refusals
                 .record_join_result(cx.now, members, contacted, &errors);
@@ -220,7 +220,8 @@ impl Dialer {
     /// members.
     pub fn handle_looked_up(&mut self, cx: &mut Context, members: &MemberList, mut looked_up: Vec<LookedUp>) {
         let me = cx.facts.socket();
-        // A seed in this node's site, or this node itself, may be configured by its site-local address.
+        // A seed on this node's local network (its site), or this node itself, may be configured by its
+        // site-local address instead of the advertised one.
         let near = members.by_local_address(cx);
         let found = looked_up.iter_mut().filter_map(|seed| seed.found.as_mut().ok());
         for target in found.flatten() {
@@ -271,11 +272,11 @@ impl Dialer {
             return;
         }
         let name = Arc::from(name);
-        let heard = cx.now;
+        let last_seen = cx.now;
         self.targets.dial_pinger(KnownNode {
             name,
             addr,
-            last_seen: heard,
+            last_seen,
         });
         self.start_due_dials(cx, members);
     }
@@ -350,7 +351,7 @@ impl Dialer {
             let reached = self.targets.reached_peers();
             self.targets.dials_fast = reached < MAX_FAST_DIALS && self.fast_dial_until > Some(cx.now);
             let has_enough = reached >= MIN_PEERS_TO_SYNC && !self.targets.dials_fast;
-            let step = self.targets.poll(cx.now, |who, dialled| match who {
+            let step = self.targets.poll(cx.now, |target_id, dialled| match target_id {
                 // The first peer that answers may have been offline as well. So a few members of the last run
                 // are asked for the missed events, even if they are already listed.
                 TargetId::Peer(name) => {
@@ -514,11 +515,11 @@ impl Dialer {
             Dial::Seed {
                 name,
                 addr,
-                expected_name: met,
+                expected_name,
             } => {
                 debug!(target: "agent", "Seed {name} is not a member; connecting to it");
                 let addr = *addr;
-                let name = met.clone();
+                let name = expected_name.clone();
                 vec![Contact { addr, name }]
             }
             Dial::Discovered(addrs) => {

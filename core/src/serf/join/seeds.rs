@@ -204,67 +204,67 @@ mod tests {
     fn retry_join_repeats_at_its_interval_until_success_or_the_attempt_limit() {
         let mut now = Time::ZERO;
         for (max, works_at) in [(None, Some(50)), (Some(2), None), (Some(2), Some(3))] {
-            let mut watch = SeedSchedule::new(INTERVAL, 1);
-            watch.set_seeds(now, seeds_with_retry_join(max));
+            let mut schedule = SeedSchedule::new(INTERVAL, 1);
+            schedule.set_seeds(now, seeds_with_retry_join(max));
             let mut tries = 0;
             let given_up = loop {
-                assert_eq!(watch.poll(now), SeedStep::RetryJoin);
-                assert_eq!(watch.names(), [Arc::from("b")]);
-                assert_eq!(watch.poll(now), SeedStep::Wait(None), "while it is under way");
+                assert_eq!(schedule.poll(now), SeedStep::RetryJoin);
+                assert_eq!(schedule.names(), [Arc::from("b")]);
+                assert_eq!(schedule.poll(now), SeedStep::Wait(None), "while it is under way");
                 tries += 1;
                 if works_at == Some(tries) {
-                    watch.schedule_next_lookup(now, false);
+                    schedule.schedule_next_lookup(now, false);
                     break false;
                 }
-                match watch.retry_failed(now) {
+                match schedule.retry_failed(now) {
                     None => break true,
                     Some(every) => {
                         assert_eq!(every, secs(7));
-                        assert_eq!(watch.poll(now), SeedStep::Wait(Some(now + every)));
+                        assert_eq!(schedule.poll(now), SeedStep::Wait(Some(now + every)));
                         now += every;
                     }
                 }
             };
             assert_eq!(given_up, works_at.is_none());
             assert_eq!(tries, works_at.unwrap_or(3));
-            let after = watch.poll(now + 2 * INTERVAL);
+            let after = schedule.poll(now + 2 * INTERVAL);
             let expected = if given_up {
                 SeedStep::Wait(None)
             } else {
                 SeedStep::LookUp
             };
             assert_eq!(after, expected);
-            assert_eq!(watch.names().len(), if given_up { 0 } else { 2 });
+            assert_eq!(schedule.names().len(), if given_up { 0 } else { 2 });
         }
     }
 
     #[test]
     fn seeds_that_resolve_to_the_node_itself_do_not_count_as_a_failed_attempt() {
-        let mut watch = SeedSchedule::new(INTERVAL, 1);
+        let mut schedule = SeedSchedule::new(INTERVAL, 1);
         let mut now = Time::ZERO;
-        watch.set_seeds(now, seeds_with_retry_join(Some(0)));
-        assert_eq!(watch.poll(now), SeedStep::RetryJoin);
+        schedule.set_seeds(now, seeds_with_retry_join(Some(0)));
+        assert_eq!(schedule.poll(now), SeedStep::RetryJoin);
         for look in 0..10 {
-            assert_eq!(watch.handle_resolved_to_self(now), look == 0, "it is news once");
+            assert_eq!(schedule.handle_resolved_to_self(now), look == 0, "it is news once");
             now += secs(7);
-            assert_eq!(watch.poll(now), SeedStep::RetryJoinQuietly);
+            assert_eq!(schedule.poll(now), SeedStep::RetryJoinQuietly);
         }
-        assert_eq!(watch.retry_failed(now), None, "a failure counts as ever");
+        assert_eq!(schedule.retry_failed(now), None, "a failure counts as ever");
     }
 
     #[test]
     fn seeds_are_resolved_periodically_with_jitter() {
         let looks = |seed| {
-            let mut watch = SeedSchedule::new(INTERVAL, seed);
+            let mut schedule = SeedSchedule::new(INTERVAL, seed);
             let joined = vec!["a".to_owned()];
-            watch.set_seeds(Time::ZERO, Seeds { joined, retry: None });
+            schedule.set_seeds(Time::ZERO, Seeds { joined, retry: None });
             let mut looks = vec![Time::ZERO];
             while looks.len() < 100 {
-                let SeedStep::Wait(Some(next)) = watch.poll(looks[looks.len() - 1]) else {
+                let SeedStep::Wait(Some(next)) = schedule.poll(looks[looks.len() - 1]) else {
                     panic!("a look too early")
                 };
-                assert_eq!(watch.poll(next), SeedStep::LookUp);
-                watch.schedule_next_lookup(next, false);
+                assert_eq!(schedule.poll(next), SeedStep::LookUp);
+                schedule.schedule_next_lookup(next, false);
                 looks.push(next);
             }
             looks
@@ -287,12 +287,12 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_attempt_for_replaced_seeds_does_not_stop_the_agent() {
-        let mut watch = SeedSchedule::new(Duration::from_secs(30), 1);
-        watch.set_seeds(Time::ZERO, seeds_with_retry_join(Some(0)));
-        assert_eq!(watch.poll(Time::ZERO), SeedStep::RetryJoin);
-        watch.set_seeds(Time::ZERO, Seeds::default());
-        assert!(watch.retry_failed(Time::ZERO).is_some());
-        assert_eq!(watch.poll(Time::ZERO), SeedStep::Wait(None));
+    fn a_failed_join_to_since_removed_seeds_does_not_stop_the_agent() {
+        let mut schedule = SeedSchedule::new(Duration::from_secs(30), 1);
+        schedule.set_seeds(Time::ZERO, seeds_with_retry_join(Some(0)));
+        assert_eq!(schedule.poll(Time::ZERO), SeedStep::RetryJoin);
+        schedule.set_seeds(Time::ZERO, Seeds::default());
+        assert!(schedule.retry_failed(Time::ZERO).is_some());
+        assert_eq!(schedule.poll(Time::ZERO), SeedStep::Wait(None));
     }
 }

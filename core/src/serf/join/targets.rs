@@ -1,9 +1,9 @@
-//! The dialer's schedule: which nodes to join, in which order, and with which backoff. There is no I/O here.
+//! The dialer's schedule: which nodes to join, in which order, and with which backoff. To *dial* a node is to
+//! start a push/pull with it. There is no I/O here.
 //!
-//! Members of the last run (*peers*) and failed members wait in one queue, the most recently seen first. A
-//! *turn* is a dial from that queue, and only a few run at a time. The delay between two turns is short while
-//! this node is alone, and long while it has other members. Seeds and discovered addresses are few, and
-//! bypass the queue.
+//! Members of the last run (*peers*) and failed members wait in one queue, the most recently seen first. Only
+//! a few dials from that queue run at a time. The delay between two of them is short while this node is
+//! alone, and long while it has other members. Seeds and discovered addresses are few, and bypass the queue.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -82,11 +82,11 @@ pub struct KnownNode {
 }
 
 impl KnownNode {
-    pub fn new(facts: &Facts, heard: Time) -> KnownNode {
+    pub fn new(facts: &Facts, last_seen: Time) -> KnownNode {
         KnownNode {
             name: Arc::clone(&facts.name),
             addr: facts.socket(),
-            last_seen: heard,
+            last_seen,
         }
     }
 
@@ -257,10 +257,10 @@ impl Targets {
         for KnownNode {
             name,
             addr,
-            last_seen: heard,
+            last_seen,
         } in peers
         {
-            self.insert(TargetId::Peer(name), addr, heard, due);
+            self.insert(TargetId::Peer(name), addr, last_seen, due);
         }
         self.untried_peers = self.targets.len();
     }
@@ -270,8 +270,8 @@ impl Targets {
         self.targets.len() + self.immediate_dials.len() + self.discovery_batch.addrs.len()
     }
 
-    pub fn contains(&self, who: &TargetId) -> bool {
-        self.targets.contains_key(who)
+    pub fn contains(&self, target_id: &TargetId) -> bool {
+        self.targets.contains_key(target_id)
     }
 
     /// The number of peers of the last run that have answered.
@@ -295,12 +295,12 @@ impl Targets {
         self.pinger.failures = 0;
         let soon = now + self.jittered(PEER_BACKOFF.first);
         self.dial_queue.clear();
-        for (who, target) in &mut self.targets {
+        for (target_id, target) in &mut self.targets {
             if let TargetState::Queued(due) = target.state {
                 target.failures = 0;
                 target.state = TargetState::Queued(due.min(soon));
                 self.dial_queue
-                    .insert((due.min(soon), Reverse(target.last_seen), who.clone()));
+                    .insert((due.min(soon), Reverse(target.last_seen), target_id.clone()));
             }
         }
         true
@@ -317,19 +317,19 @@ impl Targets {
         let waiting = self
             .targets
             .keys()
-            .filter(|who| matches!(who, TargetId::Failed(_)))
+            .filter(|target_id| matches!(target_id, TargetId::Failed(_)))
             .count();
         let tries = (share as usize + usize::from(one_more)).min(MAX_RECONNECTS.saturating_sub(waiting));
         let drawn: Vec<KnownNode> = failed.sample(&mut self.rng, tries).cloned().collect();
         for KnownNode {
             name,
             addr,
-            last_seen: heard,
+            last_seen,
         } in drawn
         {
-            let who = TargetId::Failed(name);
-            if !self.targets.contains_key(&who) {
-                self.insert(who, addr, heard, now);
+            let target_id = TargetId::Failed(name);
+            if !self.targets.contains_key(&target_id) {
+                self.insert(target_id, addr, last_seen, now);
             }
         }
     }
@@ -344,8 +344,8 @@ impl Targets {
         member: Option<Arc<str>>,
         by_address: bool,
     ) {
-        let who = TargetId::Seed(addr);
-        let target = self.targets.entry(who).or_insert_with(|| Target::new(now, now));
+        let target_id = TargetId::Seed(addr);
+        let target = self.targets.entry(target_id).or_insert_with(|| Target::new(now, now));
         if let Some(member) = member {
             // Reset the backoff, in case the seed drops out of the member list later.
             target.failures = 0;
@@ -354,11 +354,11 @@ impl Targets {
         } else if matches!(target.state, TargetState::BackingOff(until) if until <= now) {
             target.state = TargetState::Dialling;
             let name = Arc::clone(name);
-            let met = target.expected_name.clone();
+            let expected_name = target.expected_name.clone();
             self.immediate_dials.push_back(Dial::Seed {
                 name,
                 addr,
-                expected_name: met,
+                expected_name,
             });
         }
     }
@@ -375,7 +375,7 @@ impl Targets {
     /// Drops all seed addresses but these. A name can resolve to other addresses over time.
     pub fn retain_seeds(&mut self, addrs: &[SocketAddr]) {
         self.targets
-            .retain(|who, _| !matches!(who, TargetId::Seed(addr) if !addrs.contains(addr)));
+            .retain(|target_id, _| !matches!(target_id, TargetId::Seed(addr) if !addrs.contains(addr)));
     }
 
     /// Adds an address that discovery has found to the next batch, unless it is backing off. `is_member` is
@@ -393,12 +393,12 @@ impl Targets {
         {
             return;
         }
-        let gathered = &mut self.discovery_batch;
-        if gathered.addrs.is_empty() {
-            gathered.first_added_at = now;
+        let batch = &mut self.discovery_batch;
+        if batch.addrs.is_empty() {
+            batch.first_added_at = now;
         }
-        if gathered.addrs.insert(addr) {
-            gathered.last_added_at = now;
+        if batch.addrs.insert(addr) {
+            batch.last_added_at = now;
         }
     }
 
@@ -421,12 +421,12 @@ impl Targets {
         }
         while let Some(due) = self.next_queued_dial()
             && due <= now
-            && let Some((_, _, who)) = self.dial_queue.pop_first()
+            && let Some((_, _, target_id)) = self.dial_queue.pop_first()
         {
-            let dialled = self.targets.get(&who).is_some_and(|target| target.was_dialled);
-            if is_done(&who, dialled) {
-                self.forget(&who);
-            } else if let Some(dial) = self.begin_queued_dial(now, who) {
+            let dialled = self.targets.get(&target_id).is_some_and(|target| target.was_dialled);
+            if is_done(&target_id, dialled) {
+                self.forget(&target_id);
+            } else if let Some(dial) = self.begin_queued_dial(now, target_id) {
                 return DialStep::Dial(dial);
             }
         }
@@ -438,27 +438,27 @@ impl Targets {
     pub fn handle_dial_result(&mut self, now: Time, dial: &Dial, failed: &[SocketAddr]) {
         match dial {
             Dial::Peer { peer, .. } => {
-                let who = TargetId::Peer(Arc::clone(&peer.name));
+                let target_id = TargetId::Peer(Arc::clone(&peer.name));
                 self.active_dials -= 1;
                 if failed.is_empty() {
                     // Drop the peer even if another node has answered, because the peer is then no longer
                     // there.
                     self.reached_peers += 1;
-                    self.forget(&who);
+                    self.forget(&target_id);
                     return;
                 }
                 // Add the time for one pass through the queue, so that all other targets are dialled before
                 // the retry.
                 let round = DIAL_SPACING_ALONE.mul_f64(0.5)
                     * u32::try_from(self.dial_queue.len()).unwrap_or(u32::MAX);
-                let Some(target) = self.targets.get_mut(&who) else {
+                let Some(target) = self.targets.get_mut(&target_id) else {
                     return;
                 };
                 self.untried_peers -= usize::from(!std::mem::replace(&mut target.was_dialled, true));
                 target.failures += 1;
                 let pause = PEER_BACKOFF.pause(target.failures.saturating_sub(1));
                 let due = now + round + self.jittered(pause);
-                self.enqueue(who, due);
+                self.enqueue(target_id, due);
             }
             Dial::Failed(member) => {
                 self.active_dials -= 1;
@@ -508,24 +508,24 @@ impl Targets {
         }
     }
 
-    fn insert(&mut self, who: TargetId, addr: SocketAddr, heard: Time, due: Time) {
+    fn insert(&mut self, target_id: TargetId, addr: SocketAddr, last_seen: Time, due: Time) {
         let target = Target {
             addr: Some(addr),
-            ..Target::new(heard, due)
+            ..Target::new(last_seen, due)
         };
-        self.targets.insert(who.clone(), target);
-        self.enqueue(who, due);
+        self.targets.insert(target_id.clone(), target);
+        self.enqueue(target_id, due);
     }
 
-    fn enqueue(&mut self, who: TargetId, due: Time) {
-        if let Some(target) = self.targets.get_mut(&who) {
+    fn enqueue(&mut self, target_id: TargetId, due: Time) {
+        if let Some(target) = self.targets.get_mut(&target_id) {
             target.state = TargetState::Queued(due);
-            self.dial_queue.insert((due, Reverse(target.last_seen), who));
+            self.dial_queue.insert((due, Reverse(target.last_seen), target_id));
         }
     }
 
-    fn forget(&mut self, who: &TargetId) {
-        if let (TargetId::Peer(_), Some(target)) = (who, self.targets.remove(who)) {
+    fn forget(&mut self, target_id: &TargetId) {
+        if let (TargetId::Peer(_), Some(target)) = (target_id, self.targets.remove(target_id)) {
             self.untried_peers -= usize::from(!target.was_dialled);
         }
     }
@@ -540,8 +540,8 @@ impl Targets {
         Some(self.next_dial_at.max(*due))
     }
 
-    fn begin_queued_dial(&mut self, now: Time, who: TargetId) -> Option<Dial> {
-        let target = self.targets.get_mut(&who)?;
+    fn begin_queued_dial(&mut self, now: Time, target_id: TargetId) -> Option<Dial> {
+        let target = self.targets.get_mut(&target_id)?;
         target.state = TargetState::Dialling;
         let known = |name| {
             Some(KnownNode {
@@ -550,7 +550,7 @@ impl Targets {
                 last_seen: target.last_seen,
             })
         };
-        let dial = match who {
+        let dial = match target_id {
             TargetId::Peer(name) => Dial::Peer {
                 peer: known(name)?,
                 is_retry: target.was_dialled,
@@ -569,9 +569,9 @@ impl Targets {
     }
 
     /// Counts a failure, and ignores the target until its backoff has expired.
-    fn back_off(&mut self, now: Time, who: &TargetId, backoff: Backoff) {
+    fn back_off(&mut self, now: Time, target_id: &TargetId, backoff: Backoff) {
         let jitter = self.jitter();
-        if let Some(target) = self.targets.get_mut(who) {
+        if let Some(target) = self.targets.get_mut(target_id) {
             target.failures += 1;
             target.state = TargetState::BackingOff(
                 now + backoff.pause(target.failures.saturating_sub(1)).mul_f64(jitter),
@@ -580,17 +580,17 @@ impl Targets {
     }
 
     fn end_discovered(&mut self, now: Time, addr: SocketAddr) {
-        let who = TargetId::Discovered(addr);
-        if !self.targets.contains_key(&who) {
-            let discovered = |who: &&TargetId| matches!(who, TargetId::Discovered(_));
+        let target_id = TargetId::Discovered(addr);
+        if !self.targets.contains_key(&target_id) {
+            let discovered = |target_id: &&TargetId| matches!(target_id, TargetId::Discovered(_));
             if self.targets.keys().filter(discovered).count() >= MAX_DISCOVERED {
                 return;
             }
-            self.targets.insert(who.clone(), Target::new(now, now));
+            self.targets.insert(target_id.clone(), Target::new(now, now));
         }
         // Back off even after a success. If the node has become a member, gossip keeps track of it. Otherwise
         // each further dial would cost a push/pull.
-        self.back_off(now, &who, DISCOVERED_BACKOFF);
+        self.back_off(now, &target_id, DISCOVERED_BACKOFF);
     }
 
     /// Makes a pause up to a quarter longer or shorter.
@@ -604,10 +604,10 @@ impl Targets {
 }
 
 impl Target {
-    fn new(heard: Time, due: Time) -> Target {
+    fn new(last_seen: Time, due: Time) -> Target {
         Target {
             addr: None,
-            last_seen: heard,
+            last_seen,
             was_dialled: false,
             failures: 0,
             expected_name: None,

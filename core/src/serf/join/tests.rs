@@ -114,8 +114,9 @@ fn refusal(node: &TestNode) -> Option<String> {
 
 const OTHER_KEY: Cause = Cause::Encryption(Mismatch::OtherKey);
 
+/// The command is answered in either case.
 #[test]
-fn a_users_join_is_answered_and_announced_if_it_reaches_a_node() {
+fn a_join_command_broadcasts_a_join_intent_only_on_success() {
     let mut node = lone_node();
     node.serf.join(CommandId(1), targets(&["a", "b"]), true);
     node.serf.join(CommandId(2), targets(&["c"]), false);
@@ -128,8 +129,9 @@ fn a_users_join_is_answered_and_announced_if_it_reaches_a_node() {
     assert_eq!(node.length("joins under way"), 0);
 }
 
+/// Nor does it broadcast a join intent when an earlier join succeeds.
 #[test]
-fn a_leaving_node_starts_no_join_and_broadcasts_no_join_intent() {
+fn a_leaving_node_starts_no_join() {
     let mut node = restarted(&["a", "b", "c", "d"], |_| {});
     set_seeds(&mut node, &["web"]);
     node.serf.join(CommandId(1), targets(&["x"]), true);
@@ -151,8 +153,9 @@ fn a_leaving_node_starts_no_join_and_broadcasts_no_join_intent() {
     assert_eq!(node.length("dial targets"), 0);
 }
 
+/// After a leave it dials none, unless `rejoin_after_leave` is set.
 #[test]
-fn a_restarted_node_dials_only_live_members_and_not_after_a_final_leave() {
+fn a_restarted_node_dials_only_members_that_were_alive() {
     let at_own_address = MemberRecord {
         facts: facts_at("c", "me"),
         ..record("c", MemberStatus::Alive)
@@ -184,7 +187,7 @@ fn a_restarted_node_dials_only_live_members_and_not_after_a_final_leave() {
 }
 
 #[test]
-fn a_restarted_node_syncs_with_three_peers_and_then_dials_only_missing_ones() {
+fn a_restarted_node_dials_only_missing_peers_after_three_push_pulls() {
     let mut node = restarted(&["a", "b", "c", "d", "e"], |_| {});
     expect_next(&mut node, &["dial a@a"]);
     succeed(&mut node, &["a", "b", "c", "d"]);
@@ -202,7 +205,7 @@ fn a_restarted_node_syncs_with_three_peers_and_then_dials_only_missing_ones() {
 }
 
 #[test]
-fn a_listed_peer_is_redialled_only_until_the_first_push_pull() {
+fn a_peer_known_to_be_alive_is_redialled_only_until_the_first_push_pull() {
     let mut node = restarted(&["a"], |_| {});
     node.alive("a");
     for _ in 0..2 {
@@ -213,8 +216,9 @@ fn a_listed_peer_is_redialled_only_until_the_first_push_pull() {
     expect_next(&mut node, &[]);
 }
 
+/// The missing member may have taken over that address.
 #[test]
-fn the_old_address_of_a_moved_peer_is_dialled_if_a_missing_member_may_have_it() {
+fn a_moved_peers_old_address_is_dialled_while_another_member_is_missing() {
     // Where "d" is now, where "e" is if it is listed, and the dials after the first three.
     for (d_at, e_at, expected) in [
         ("x", None, &["dial d@d", "dial e@e"][..]),
@@ -250,7 +254,7 @@ fn a_moved_peers_old_address_is_not_dialled_if_another_live_member_uses_it() {
 }
 
 #[test]
-fn the_stored_address_of_a_peer_that_has_left_from_it_is_not_dialled() {
+fn a_restarted_node_does_not_dial_a_peer_that_has_since_left() {
     let mut node = restarted(&["a", "b", "c", "d", "e"], |_| {});
     node.alive("d");
     node.left("d");
@@ -275,7 +279,7 @@ fn a_peer_that_reappears_elsewhere_after_a_failed_dial_is_not_dialled_again() {
 }
 
 #[test]
-fn a_peers_address_is_dialled_under_the_name_of_the_live_member_there() {
+fn dialling_a_reused_address_expects_the_name_of_its_current_member() {
     let mut node = restarted(&["a", "b"], |_| {});
     node.serf.member_joined(node.now, &facts_at("x", "a"), true);
     node.serf.member_joined(node.now, &facts_at("y", "b"), true);
@@ -284,8 +288,9 @@ fn a_peers_address_is_dialled_under_the_name_of_the_live_member_there() {
     node.expect(&["dial x@a", "dial b@b"]);
 }
 
+/// It stops at three if a peer is up to date.
 #[test]
-fn after_a_leave_up_to_eight_peers_are_dialled_quickly_while_all_are_behind() {
+fn a_rejoining_node_quickly_tries_eight_peers_to_fetch_missed_events() {
     let names = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"];
     for (behind, dials, longest) in [(5, 8, millis(350)), (0, 3, secs(2))] {
         let mut node = restarted(&names, |config| {
@@ -318,7 +323,7 @@ fn after_a_leave_up_to_eight_peers_are_dialled_quickly_while_all_are_behind() {
 }
 
 #[test]
-fn losing_the_last_member_ends_the_backoff_of_the_missing_peers() {
+fn losing_the_last_live_member_resets_the_dial_backoff() {
     let mut node = restarted(&["a"], |_| {});
     for _ in 0..6 {
         expect_next(&mut node, &["dial a@a"]);
@@ -367,7 +372,7 @@ fn many_seeds_do_not_keep_a_failed_member_from_being_dialled() {
 }
 
 #[test]
-fn a_queued_dial_is_dropped_if_its_failed_member_returns() {
+fn a_queued_reconnect_is_dropped_when_the_member_returns() {
     let mut node = cluster(&["a", "b"]);
     node.dead("a");
     node.dead("b");
@@ -439,8 +444,9 @@ fn a_lone_node_joins_a_node_that_pings_it_with_backoff() {
     node.expect(&["dial a@a"]);
 }
 
+/// A join intent follows.
 #[test]
-fn discovered_agents_are_joined_together_and_the_join_is_announced() {
+fn discovered_agents_are_joined_in_one_batch() {
     for (replay, dial) in [(false, "dial a b, skipping old events"), (true, "dial a b")] {
         let mut node = TestNode::start(&Memory::default(), |config| config.replay = replay).ignoring(NOISE);
         node.wait(secs(1));
@@ -497,8 +503,9 @@ fn retry_join_repeats_until_a_seed_answers_or_the_limit_is_reached() {
     assert!((secs(5)..=secs(15)).contains(&expect_next(&mut node, &["look up web"])));
 }
 
+/// Seeds that resolve only to this node are no failure.
 #[test]
-fn retry_join_does_not_fail_if_it_finds_only_this_node_or_the_node_has_other_members() {
+fn retry_join_gives_up_only_if_the_node_is_alone_and_a_seed_fails() {
     let mut node = lone_node();
     start_retry_join(&mut node, Some(0));
     node.wait(secs(1));
@@ -664,7 +671,7 @@ fn retry_join_without_seeds_starts_nothing() {
 }
 
 #[test]
-fn a_seed_given_by_address_is_rejoined_by_the_name_of_its_member() {
+fn rejoining_a_seed_by_ip_address_expects_the_same_node_name() {
     for (seed, dial) in [
         ("web", "dial a"),
         ("10.0.0.97", "dial a@a"),
@@ -683,7 +690,7 @@ fn a_seed_given_by_address_is_rejoined_by_the_name_of_its_member() {
 }
 
 #[test]
-fn a_seed_address_is_kept_until_a_successful_look_up_lacks_it() {
+fn a_failed_dns_lookup_keeps_the_previous_seed_addresses() {
     let mut node = cluster(&["a", "b"]);
     let are_seeds = |node: &TestNode| ["a", "b"].map(|name| node.serf.is_encrypted_seed(addr_of(name)));
     set_seeds(&mut node, &["web"]);
@@ -700,7 +707,7 @@ fn a_seed_address_is_kept_until_a_successful_look_up_lacks_it() {
 }
 
 #[test]
-fn a_seed_may_be_named_by_the_site_local_address_of_a_member() {
+fn a_seed_at_a_members_lan_address_is_recognised_as_that_member() {
     let mut node = cluster(&["a", "b"]);
     for (name, local) in [("me", "w"), ("a", "x"), ("b", "y")] {
         let inside = format!("{}/dc", addr_of(local));
@@ -752,7 +759,7 @@ fn an_encryption_mismatch_expires_after_twelve_minutes_without_a_dial() {
 }
 
 #[test]
-fn a_full_table_of_encryption_mismatches_updates_only_known_addresses() {
+fn a_full_table_of_encryption_mismatches_accepts_no_new_address() {
     let mut node = lone_node();
     let mut discover = |names: &[String], mismatch| {
         let addrs: Vec<_> = names.iter().map(|name| addr_of(name)).collect();
@@ -772,7 +779,7 @@ fn a_full_table_of_encryption_mismatches_updates_only_known_addresses() {
 }
 
 #[test]
-fn queued_events_wait_for_the_first_join_unless_this_node_founds_the_cluster() {
+fn only_the_first_node_of_a_cluster_sends_events_before_joining() {
     type Step = fn(&mut TestNode);
     let table: [(&str, Step, bool); 6] = [
         (
@@ -833,7 +840,7 @@ fn queued_events_wait_for_the_first_join_unless_this_node_founds_the_cluster() {
 }
 
 #[test]
-fn a_seed_that_remembers_members_does_not_found_a_new_cluster() {
+fn a_restarted_seed_queues_events_until_it_rejoins_its_former_members() {
     let mut node = restarted(&["a"], |_| {});
     node.serf.queue_early_events(true);
     node.serf.user_event("deploy", b"", false).unwrap();

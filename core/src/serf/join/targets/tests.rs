@@ -1,3 +1,5 @@
+//! Tests of the dial schedule in simulated time. *Peers* are the members of the last run.
+
 use super::*;
 
 const DIAL_DURATION: Duration = Duration::from_millis(100);
@@ -188,7 +190,7 @@ fn a_thousand_peers_are_dialled_fairly_with_limited_parallelism() {
 }
 
 #[test]
-fn after_three_peers_have_answered_only_unlisted_peers_are_dialled() {
+fn after_three_successful_dials_only_missing_peers_are_dialled() {
     let mut world = World::new(peers(40), 7);
     world.reachable = (1..4).chain([30]).map(|i| format!("p{i}")).collect();
     // The first successful push/pull lists nearly all other peers.
@@ -262,7 +264,7 @@ fn a_peer_address_that_has_answered_is_not_dialled_again() {
 
 /// Discovery reports all agents once a minute.
 #[test]
-fn discovered_members_are_not_redialled_and_other_addresses_back_off() {
+fn a_discovered_address_is_redialled_with_backoff_unless_it_is_a_member() {
     let mut targets = targets(Vec::new(), 7);
     let none = |_: &TargetId, _| false;
     let (fails, answers, member) = (addr(1), addr(2), addr(3));
@@ -328,8 +330,9 @@ fn discovered_addresses_are_joined_in_batches_without_duplicates() {
     assert_eq!(addrs.len(), MAX_DISCOVERED_PER_JOIN);
 }
 
+/// An unreachable seed is dialled after each look-up.
 #[test]
-fn a_silent_seed_is_dialled_at_each_lookup_and_an_answering_one_backs_off() {
+fn dial_backoff_applies_only_to_seeds_that_answer() {
     let name: Arc<str> = "seed".into();
     for (failed, pauses) in [(&[addr(1)][..], [1; 6]), (&[], [2, 4, 8, 16, 16, 16])] {
         let mut targets = targets(Vec::new(), 7);
@@ -359,7 +362,7 @@ fn a_silent_seed_is_dialled_at_each_lookup_and_an_answering_one_backs_off() {
 }
 
 #[test]
-fn only_a_seed_given_by_address_must_keep_its_member_name() {
+fn only_a_seed_given_by_ip_address_is_pinned_to_a_node_name() {
     let name: Arc<str> = "seed".into();
     for (by_address, expected) in [(true, Some(Arc::from("n"))), (false, None)] {
         let mut targets = targets(Vec::new(), 7);
