@@ -2,6 +2,9 @@
 //!
 //! The driver owns the keyring. This layer asks it to apply each operation ([`Effect::Keyring`]), and sends
 //! the result to the member that sent the query.
+//!
+//! A *held-back* key is a new key that the node keeps secret from members while a rotation locks out a stolen
+//! host.
 
 use tracing::{error, info, warn};
 use zeroize::Zeroizing;

@@ -8,6 +8,9 @@
 //! The caller stores the keys, and decides which of them to trust. It may also have *statements*: numbered
 //! messages for all hosts, such as revocations. This module schedules their delivery, and treats their bytes
 //! as opaque.
+//!
+//! A *held-back* key is a new key that the node keeps secret from members while a rotation locks out a stolen
+//! host.
 
 mod answer;
 mod schedule;

@@ -30,8 +30,8 @@ pub(super) struct Keys {
 }
 
 impl Serf {
-    pub(crate) fn set_key_restriction(&mut self, holding: KeyRestriction) {
-        self.cx.key_restriction = holding;
+    pub(crate) fn set_key_restriction(&mut self, restriction: KeyRestriction) {
+        self.cx.key_restriction = restriction;
     }
 
     pub(crate) fn set_encrypted(&mut self, is_encrypted: bool) {

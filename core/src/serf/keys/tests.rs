@@ -1,4 +1,7 @@
 //! Scenario tests of the queries that change and list keyrings.
+//!
+//! A *held-back* key is a new key that the node keeps secret from members while a rotation locks out a stolen
+//! host.
 
 use zeroize::Zeroizing;
 
@@ -76,7 +79,7 @@ fn retried(node: &mut TestNode) -> Vec<String> {
 }
 
 #[test]
-fn a_key_query_is_applied_once_and_a_retry_gets_the_same_result() {
+fn a_retried_key_query_gets_the_cached_result() {
     for (result, expected) in [
         (
             Ok(KeyList::default()),
@@ -100,7 +103,7 @@ fn a_key_query_is_applied_once_and_a_retry_gets_the_same_result() {
 }
 
 #[test]
-fn key_queries_that_are_malformed_or_exceed_the_open_query_limit_are_not_applied() {
+fn malformed_or_excess_key_queries_are_not_applied() {
     let mut node = cluster(&["a"]).ignoring(&["gossip"]);
     node.receive(SerfMessage::Query(query_from_a(5, INSTALL)));
     node.expect(&[]);
@@ -116,8 +119,9 @@ fn key_queries_that_are_malformed_or_exceed_the_open_query_limit_are_not_applied
     assert_eq!(node.length("open key queries"), MAX_OPEN_QUERIES);
 }
 
+/// While a key is held back, the list names no primary key.
 #[test]
-fn a_key_list_is_truncated_to_fit_and_omits_the_primary_while_a_key_is_undisclosed() {
+fn a_key_list_is_truncated_to_the_response_size_limit() {
     let truncated = "primary=k00 'truncated key list response, showing first";
     for (keys, len, flags, is_held, expected) in [
         (
@@ -178,8 +182,9 @@ fn a_key_list_is_truncated_to_fit_and_omits_the_primary_while_a_key_is_undisclos
     }
 }
 
+/// That status ends the retries of the query's sender.
 #[test]
-fn a_key_list_that_cannot_be_sent_ends_the_retries_of_its_sender() {
+fn an_oversized_key_list_is_replaced_by_a_finished_status() {
     let mut node = cluster(&["a"]);
     receive(&mut node, &key_query(LIST, FLAG_STATUS));
     node.take();
@@ -210,8 +215,9 @@ fn a_key_operation_ends_when_all_live_members_have_answered() {
     assert_eq!(node.take().last().unwrap(), "1 of 3 answered, 1 failed");
 }
 
+/// The early retry keeps the ID of the query.
 #[test]
-fn a_key_operation_in_a_small_cluster_gets_an_early_retry_with_its_own_id() {
+fn a_key_query_is_retried_sooner_in_a_small_cluster() {
     for (members, expected) in [(32, [200, 800, 1000]), (33, [800, 1000, 1300])] {
         let names: Vec<String> = (2..members).map(|number| format!("n{number}")).collect();
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
@@ -250,8 +256,9 @@ fn a_keyring_change_stops_the_retries_of_all_other_key_changes() {
     assert_eq!(retried(&mut node), ["load"]);
 }
 
+/// That is the case while it holds a key back, or accepts plaintext.
 #[test]
-fn a_node_that_has_an_undisclosed_key_or_accepts_plaintext_starts_no_key_change() {
+fn a_node_starts_no_key_change_that_could_leak_a_key() {
     for (holding, op, error) in [
         (KeyRestriction::SecondaryHeldBack, KeyOp::Install, Some(HELD_BACK)),
         (KeyRestriction::PrimaryHeldBack, KeyOp::Remove, Some(HELD_BACK)),
@@ -279,7 +286,7 @@ fn a_node_that_has_an_undisclosed_key_or_accepts_plaintext_starts_no_key_change(
 }
 
 #[test]
-fn a_node_with_an_undisclosed_key_forwards_no_key_message() {
+fn key_messages_are_not_forwarded_while_a_new_key_is_kept_secret() {
     let mut node = cluster(&["a", "b"]).ignoring(&["keys", "query"]);
     receive(&mut node, &key_query(LIST, 0));
     node.receive(SerfMessage::Query(query_from_a(6, "load")));

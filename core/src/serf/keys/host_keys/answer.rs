@@ -41,8 +41,9 @@ impl HostKeyAnswer {
 mod tests {
     use super::*;
 
+    /// The member report of an older version decodes as an answer too.
     #[test]
-    fn answers_round_trip_and_an_older_report_decodes_as_an_answer() {
+    fn host_key_answers_round_trip() {
         let key: HostId = format!("x25519:{}=", "A".repeat(43)).parse().unwrap();
         for (is_busy, asker) in [(false, None), (true, Some(None)), (false, Some(Some(key)))] {
             let answer = HostKeyAnswer {

@@ -4,6 +4,9 @@
 //! quickly with answers from idle members. So a single new host queries a stable cluster at the highest rate.
 //! In a mass start, hosts answer that they are busy, and then piggyback their requests on probes, which needs
 //! no extra packets.
+//!
+//! A *mass start* is many hosts starting at once. *Statements* are numbered messages of this host for all
+//! others, such as revocations.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -50,6 +53,7 @@ const PROBE_WAIT_MAX: Duration = Duration::from_secs(600);
 /// After this many requests without an ack, packet loss is an unlikely cause, so a new Lamport time is tried.
 const TRIES_BEFORE_NEW_LTIME: u32 = 3;
 
+/// The pending requests by member, and their rate limit.
 #[derive(Debug)]
 pub(super) struct Schedule {
     tasks: BTreeMap<Arc<str>, Task>,
@@ -57,8 +61,9 @@ pub(super) struct Schedule {
     queue: BTreeSet<(Time, Arc<str>)>,
     /// The number of queued tasks whose first request has not been sent.
     untried_count: usize,
+    /// The number of tokens in the bucket.
     credit: u32,
-    /// The time up to which credit has been counted.
+    /// The time of the last refill of the token bucket.
     credited_until: Time,
     last_sent: Time,
     /// A leaky bucket of busy answers: each one moves this time further into the future.
@@ -101,6 +106,7 @@ impl Schedule {
         self.tasks.contains_key(name)
     }
 
+    /// Returns true if this node has a backlog of requests, or sees a mass start. Its answers report that.
     pub fn is_busy(&self, now: Time) -> bool {
         self.untried_count > BUSY_THRESHOLD || self.is_mass_start(now)
     }
@@ -266,6 +272,7 @@ impl Schedule {
         }
     }
 
+    /// Drops the task of a member that has all statements, unless its key still has to be checked.
     pub fn end_delivery(&mut self, name: &str) {
         if self.tasks.get(name).is_some_and(|task| task.awaits_delivery) {
             self.remove(name);

@@ -1,4 +1,7 @@
 //! Scenario tests of the exchange of host keys, driven through the whole Serf layer.
+//!
+//! *Statements* are numbered messages of a host for all others. The test names call them revocations, which
+//! are one kind.
 
 use std::time::Duration;
 
@@ -115,7 +118,7 @@ fn probe(node: &mut TestNode, name: &str) {
 }
 
 #[test]
-fn a_host_key_is_accepted_only_from_the_queried_member_with_the_matching_request_id() {
+fn a_host_key_is_accepted_only_in_response_to_a_matching_request() {
     let mut node = cluster(&["a", "b"]);
     node.dead("b");
     node.wait(secs(1));
@@ -153,7 +156,7 @@ fn a_learned_key_stays_unsaved_until_the_caller_has_stored_it() {
 }
 
 #[test]
-fn a_members_delivery_progress_is_discarded_if_the_callers_message_count_decreases() {
+fn delivery_progress_is_discarded_if_the_serial_number_goes_back() {
     let mut node = cluster(&["a"]);
     store(&mut node, 2, &[]);
     answer_next(&mut node, idle());
@@ -163,7 +166,7 @@ fn a_members_delivery_progress_is_discarded_if_the_callers_message_count_decreas
 }
 
 #[test]
-fn a_pruned_member_is_forgotten_and_checked_again_if_it_returns() {
+fn a_pruned_member_is_asked_for_its_host_key_again_on_return() {
     let mut node = cluster(&["a", "b"]).ignoring(&["gossip"]);
     store(&mut node, 0, &[]);
     let (answered, _) = answer_next(&mut node, idle());
@@ -178,8 +181,9 @@ fn a_pruned_member_is_forgotten_and_checked_again_if_it_returns() {
     assert_eq!(exchange(&node).pending(), 1);
 }
 
+/// From the fourth request on, they have a new Lamport time.
 #[test]
-fn a_silent_member_is_asked_with_backoff_and_then_with_a_new_lamport_time() {
+fn unanswered_host_key_requests_are_retried_with_backoff() {
     let mut node = cluster(&["a"]);
     store(&mut node, 0, &[]);
     next_request(&mut node);
@@ -197,7 +201,7 @@ fn a_silent_member_is_asked_with_backoff_and_then_with_a_new_lamport_time() {
 }
 
 #[test]
-fn an_answered_retry_with_a_new_lamport_time_leaves_the_next_request_at_time_zero() {
+fn an_answered_host_key_retry_does_not_advance_the_query_clock() {
     let mut node = cluster(&["a"]);
     store(&mut node, 1, &[("a", known(0))]);
     for _ in 0..3 {
@@ -230,7 +234,7 @@ fn a_stored_key_is_dropped_only_after_four_acks_without_an_answer() {
 }
 
 #[test]
-fn a_failed_member_is_not_asked_until_it_returns() {
+fn a_failed_member_gets_no_host_key_request_until_it_returns() {
     let mut node = cluster(&["a"]);
     store(&mut node, 0, &[("a", known(0))]);
     node.dead("a");
@@ -252,7 +256,7 @@ fn a_failed_member_is_not_asked_until_it_returns() {
 }
 
 #[test]
-fn a_member_whose_key_is_not_stored_is_asked_at_each_join() {
+fn a_host_key_that_is_not_stored_is_requested_at_each_join() {
     let mut node = cluster(&[]);
     store(&mut node, 0, &[]);
     for (letter, expected) in [('B', &["Learned"][..]), ('B', &[]), ('C', &["Learned"])] {
@@ -264,8 +268,9 @@ fn a_member_whose_key_is_not_stored_is_asked_at_each_join() {
     }
 }
 
+/// If one of them has stored an outdated key for this node, all members are checked.
 #[test]
-fn a_restarted_node_queries_only_three_members_unless_one_stores_its_outdated_host_key() {
+fn a_restarted_node_verifies_its_host_key_with_only_three_members() {
     let names = ["a", "b", "c", "d", "e"];
     let current = HostKeyAnswer {
         requester_key: Some(Some(key('A'))),
@@ -314,7 +319,7 @@ fn a_members_stored_host_key_is_not_verified_again_after_a_successful_check() {
 }
 
 #[test]
-fn delivery_of_numbered_messages_is_retried_with_backoff_until_the_member_has_all() {
+fn revocations_are_resent_with_backoff_until_the_member_has_them_all() {
     let mut node = cluster(&["a"]);
     store(&mut node, 3, &[("a", known(1))]);
     for pause in [0, 3] {
@@ -340,7 +345,7 @@ fn delivery_of_numbered_messages_is_retried_with_backoff_until_the_member_has_al
 }
 
 #[test]
-fn delivering_messages_to_a_member_does_not_cancel_a_pending_host_key_check() {
+fn delivering_revocations_does_not_cancel_a_pending_host_key_check() {
     let mut node = cluster(&["a"]);
     store(&mut node, 1, &[("a", known(0))]);
     answer_next(&mut node, idle());
@@ -358,15 +363,16 @@ fn delivering_messages_to_a_member_does_not_cancel_a_pending_host_key_check() {
 }
 
 #[test]
-fn a_members_new_host_key_restarts_the_delivery_of_numbered_messages_to_it() {
+fn a_member_with_a_new_host_key_is_sent_all_revocations_again() {
     let mut node = cluster(&["a"]);
     store(&mut node, 2, &[("a", Peer::new(Some(key('C')), 2))]);
     answer_next(&mut node, idle());
     node.expect(&["Learned", "statements due: a has 0"]);
 }
 
+/// A request from that member triggers a poll at once.
 #[test]
-fn a_member_on_an_older_version_is_queried_again_every_six_hours_or_on_its_own_request() {
+fn a_member_on_an_older_version_is_polled_every_six_hours() {
     let report = format!("version=0.1.0 host={}", key('B'));
     let mut node = cluster(&["a"]);
     store(&mut node, 1, &[("a", known(0))]);
@@ -381,7 +387,7 @@ fn a_member_on_an_older_version_is_queried_again_every_six_hours_or_on_its_own_r
 }
 
 #[test]
-fn a_request_from_an_unresponsive_member_resets_its_backoff_only_after_five_attempts() {
+fn a_request_from_an_unresponsive_member_resets_only_a_long_backoff() {
     // The number of requests, whether the last one is answered, and the seconds until the next one.
     for (requests, is_answered, pause) in [(4, false, 24), (5, false, 0), (5, true, 48)] {
         let mut node = cluster(&["a"]).ignoring(&["statements"]);
@@ -399,8 +405,9 @@ fn a_request_from_an_unresponsive_member_resets_its_backoff_only_after_five_atte
     }
 }
 
+/// The answer also has the key that this node has stored for the requester.
 #[test]
-fn only_other_members_are_sent_this_nodes_host_key_and_the_key_stored_for_them() {
+fn host_key_requests_are_answered_only_for_other_members() {
     let own = HostKeyAnswer {
         key: Some(key('A')),
         ..idle()
@@ -424,8 +431,9 @@ fn only_other_members_are_sent_this_nodes_host_key_and_the_key_stored_for_them()
     }
 }
 
+/// The member asks for that, or has just started an older version, which does not announce a new key.
 #[test]
-fn a_host_key_is_requested_again_if_its_member_asks_for_that_or_starts_an_older_version() {
+fn a_host_key_is_fetched_again_when_it_may_have_changed() {
     for (flags, payload, expected) in [
         (FLAG_HOST_KEYS, &b"hostkey"[..], &[REQUEST_TO_A][..]),
         (FLAG_HOST_KEYS, b"hostkeyx", &["statement of a: x"]),
@@ -441,7 +449,7 @@ fn a_host_key_is_requested_again_if_its_member_asks_for_that_or_starts_an_older_
 }
 
 #[test]
-fn a_ping_query_is_a_host_key_request_only_with_the_host_keys_and_no_broadcast_flags() {
+fn a_host_key_request_needs_both_the_host_keys_and_no_broadcast_flags() {
     for flags in [FLAG_HOST_KEYS, FLAG_NO_BROADCAST] {
         let mut node = cluster(&["a"]).ignoring(&["gossip"]);
         store(&mut node, 0, &[("a", Peer::new(None, 0))]);
@@ -456,7 +464,7 @@ fn a_ping_query_is_a_host_key_request_only_with_the_host_keys_and_no_broadcast_f
 }
 
 #[test]
-fn numbered_messages_are_sent_only_to_a_live_member() {
+fn revocations_are_sent_only_to_live_members() {
     let mut node = cluster(&["a", "b"]);
     store(&mut node, 0, &[]);
     node.dead("b");
@@ -475,7 +483,7 @@ fn numbered_messages_are_sent_only_to_a_live_member() {
 }
 
 #[test]
-fn no_numbered_message_is_sent_or_accepted_while_the_keyring_has_an_undisclosed_key() {
+fn no_revocations_are_exchanged_while_a_new_key_is_kept_secret() {
     let mut node = cluster(&["a"]);
     node.serf.hold_key_back(true);
     store(&mut node, 1, &[("a", known(0))]);
@@ -511,7 +519,7 @@ fn the_host_key_exchange_pauses_while_plaintext_is_accepted() {
 }
 
 #[test]
-fn the_first_request_and_the_answer_share_a_datagram_with_a_probe() {
+fn host_key_requests_and_answers_are_piggybacked_on_probes() {
     let mut node = cluster(&["a", "b"]);
     store(&mut node, 0, &[("b", Peer::new(None, 0))]);
     node.wait(millis(1));
@@ -549,8 +557,9 @@ fn unanswered_requests_are_limited_to_two_a_second_after_a_burst() {
     assert_eq!(times.iter().filter(|time| **time >= 10_000).count(), 20);
 }
 
+/// The report of an older version does not.
 #[test]
-fn acks_and_non_busy_answers_lift_the_request_rate_limit_but_old_version_answers_do_not() {
+fn acks_and_answers_from_idle_members_refill_the_request_rate_limit() {
     for (flags, payload, is_fast) in [
         (0, idle().encode(), true),
         (FLAG_ACK, Vec::new(), true),
@@ -568,7 +577,7 @@ fn acks_and_non_busy_answers_lift_the_request_rate_limit_but_old_version_answers
 }
 
 #[test]
-fn a_node_is_busy_while_more_than_sixteen_members_await_their_first_request() {
+fn a_node_reports_busy_with_over_sixteen_unsent_host_key_requests() {
     let mut node = large_cluster(16).joined(&["a"]);
     store(&mut node, 0, &[]);
     assert!(ask_for_key(&mut node).is_busy);
@@ -577,7 +586,7 @@ fn a_node_is_busy_while_more_than_sixteen_members_await_their_first_request() {
 }
 
 #[test]
-fn busy_answers_from_other_members_do_not_delay_the_retry_of_a_host_key_request() {
+fn busy_answers_do_not_delay_retries_to_other_members() {
     let busy = HostKeyAnswer {
         is_busy: true,
         ..idle()
@@ -593,7 +602,7 @@ fn busy_answers_from_other_members_do_not_delay_the_retry_of_a_host_key_request(
 }
 
 #[test]
-fn after_four_busy_answers_first_requests_wait_for_a_probe() {
+fn after_four_busy_answers_new_requests_wait_to_piggyback_on_probes() {
     let busy = HostKeyAnswer {
         is_busy: true,
         ..idle()
@@ -641,7 +650,7 @@ fn after_four_busy_answers_first_requests_wait_for_a_probe() {
 }
 
 #[test]
-fn a_second_mass_start_does_not_defer_a_first_request_again() {
+fn a_host_key_request_is_deferred_at_most_once() {
     let mut node = large_cluster(4).ignoring(&["Learned"]);
     let answer_busy = |node: &mut TestNode| {
         let busy = HostKeyAnswer {
