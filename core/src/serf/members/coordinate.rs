@@ -20,10 +20,13 @@ const ERROR_MAX: f64 = 1.5;
 const ERROR_GAIN: f64 = 0.25;
 /// Vivaldi's `c_c`, which limits how far one sample moves the coordinate.
 const COORDINATE_GAIN: f64 = 0.25;
+/// The number of recent samples over which the adjustment term is averaged.
 const ADJUSTMENT_WINDOW: usize = 20;
 const HEIGHT_MIN: f64 = 1e-5;
 const LATENCY_FILTER_LEN: usize = 3;
+/// The distance from the origin, in seconds, at which gravity moves a node by one second per update.
 const GRAVITY_RHO: f64 = 150.0;
+/// Smaller values count as zero, which avoids divisions by zero.
 const ZERO_THRESHOLD: f64 = 1e-6;
 /// Longer round-trip times are rejected as implausible.
 const RTT_MAX: Duration = Duration::from_secs(10);
@@ -326,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_update_matches_the_formulas_for_height_adjustment_and_gravity() {
+    fn height_adjustment_and_gravity_match_the_vivaldi_formulas() {
         let mut own = node(1);
         own.own.vec[0] = 3.0;
         own.own.height = 0.5;

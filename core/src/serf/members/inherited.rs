@@ -33,10 +33,11 @@ const FAILURE_BYTES_MAX: usize = 2 << 20;
 /// The encoded size of a failure beside its name and tags.
 const FAILURE_OVERHEAD: usize = 64;
 
-/// A failure that expires within this time is not inherited. Hosts date a failure slightly differently, and would
-/// otherwise keep handing it back to those that have just reaped it.
+/// A failure that expires within this time is not inherited. Hosts record slightly different times for a
+/// failure, and would otherwise keep sending it back to those that have just reaped it.
 const EXPIRY_MARGIN: Duration = Duration::from_secs(120);
 
+/// The tag that marks the snapshot record of an inherited failure.
 const INHERITED_TAG: &str = "fyrd-inherited";
 
 #[derive(Debug, Default)]
@@ -45,6 +46,7 @@ pub(super) struct InheritedFailures {
     failures: BTreeMap<Arc<str>, FailureEntry>,
     /// The unknown members that the push/pull being merged lists as suspect.
     unknown_suspects: Vec<Arc<Facts>>,
+    /// Counts changes, as a part of the member list's version.
     pub change_count: u64,
 }
 
@@ -229,19 +231,19 @@ impl MemberList {
         let inherited = inherited.map(|known| (&known.facts, known.ltime, known.failed_at, known.resolution));
         let all = listed.chain(inherited);
         let mut all: Vec<_> = all
-            .map(|(facts, ltime, since, fate)| WireFailure {
+            .map(|(facts, ltime, since, resolution)| WireFailure {
                 name: &facts.name,
                 addr: facts.addr.as_bytes(),
                 port: facts.port,
-                meta: if fate == Resolution::Unresolved {
+                meta: if resolution == Resolution::Unresolved {
                     &facts.meta
                 } else {
                     &[]
                 },
                 age: now.since(since).as_secs() + 1,
                 ltime,
-                is_cleared: fate != Resolution::Unresolved,
-                is_pruned: fate == Resolution::Pruned,
+                is_cleared: resolution != Resolution::Unresolved,
+                is_pruned: resolution == Resolution::Pruned,
             })
             .collect();
         all.sort_by_key(|failure| failure.age);
@@ -326,7 +328,7 @@ impl MemberList {
         &mut self,
         cx: &mut Context,
         facts: Arc<Facts>,
-        (ltime, fate): (u64, Resolution),
+        (ltime, resolution): (u64, Resolution),
         since: Time,
     ) {
         let name = Arc::clone(&facts.name);
@@ -336,7 +338,7 @@ impl MemberList {
             facts,
             ltime: leave.map_or(ltime, |leave| leave.ltime),
             failed_at: since,
-            resolution: leave.map_or(fate, |_| fate.max(Resolution::ForcedToLeave)),
+            resolution: leave.map_or(resolution, |_| resolution.max(Resolution::ForcedToLeave)),
         };
         let known = self.inherited.failures.get(&name);
         let has_room = self.inherited.len() < MAX_MEMBERS;

@@ -251,7 +251,7 @@ impl MemberList {
                 };
                 let message = user_message(&SerfMessage::Leave(intent));
                 // Also send it directly: peers do not rebroadcast a known intent, and it may not reach
-                // another site.
+                // members in another site (data centre).
                 cx.send(entry.facts.socket(), message.clone());
                 queue_intent(cx, node, IntentKind::Urgent, message, None);
             }

@@ -8,11 +8,11 @@
 //! | intent | a gossiped announcement that a member joins or leaves, ordered by Lamport time |
 //! | gone | failed or left |
 //! | reap, prune | to remove a gone member from the list: after a timeout, or by `force-leave -prune` |
-//! | absent | alive in this node's last run, according to the snapshot |
-//! | missing | absent, and not yet reported by the SWIM layer in this run |
+//! | run | one lifetime of the process; the last run is the one before the restart |
+//! | missing | alive in the last run, and not yet reported by the SWIM layer in this run |
 //! | lost | reaped after at least half of the cluster failed, and still dialled |
 //! | inherited failure | one that a peer has reported, of a member that this node does not list |
-//! | unannounced | gone, then reported alive by peers; the join event waits until the member answers |
+//! | unconfirmed return | gone, then reported alive by peers; the join event waits until the member answers |
 
 pub mod coordinate;
 mod inherited;
@@ -185,7 +185,9 @@ pub(super) struct MemberList {
     /// The members that were alive in the last run. Cleared one reconnect interval after the first push/pull,
     /// when those that have not reappeared are listed as failed or left.
     absent: BTreeMap<Arc<str>, MemberRecord>,
+    /// The members that were reaped after a mass failure, and are still dialled.
     lost: LostMembers,
+    /// The failures that peers have reported, of members that this node does not list.
     inherited: InheritedFailures,
     /// The time, in seconds, at which another member last appeared while this node was alone.
     first_peer_at_secs: u32,

@@ -35,8 +35,8 @@ impl MemberList {
         expired.sort_unstable();
         let mut failures: Vec<Time> = self.failed().map(|(_, since)| since).collect();
         failures.sort_unstable();
-        let here = self.live_count();
-        let mut changed = self.lost.drop_recovered(here);
+        let live_count = self.live_count();
+        let mut changed = self.lost.drop_recovered(live_count);
         for (since, id) in expired {
             let failed = self
                 .table
@@ -47,7 +47,7 @@ impl MemberList {
             if let Some(member) = failed {
                 changed.extend(
                     self.lost
-                        .keep_if_mass_failure(cx, &member, since, &failures, here),
+                        .keep_if_mass_failure(cx, &member, since, &failures, live_count),
                 );
             }
         }

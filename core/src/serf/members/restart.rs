@@ -1,8 +1,8 @@
 //! Restores the members of the last run from the snapshot.
 //!
-//! Failed and left members are listed at once. Members that were alive are *absent*: they are listed only
-//! when the SWIM layer reports them. If that does not happen soon after the first push/pull, they are listed
-//! as failed or left.
+//! Failed and left members are listed at once. Members that were alive are listed only when the SWIM layer
+//! reports them, and are *missing* until then. Those still missing one reconnect interval after the first
+//! push/pull are listed as failed or left.
 
 use std::sync::Arc;
 
@@ -120,7 +120,7 @@ impl MemberList {
             .collect()
     }
 
-    /// Whether an absent member has left or failed, with the Lamport time of its last intent.
+    /// Whether a missing member has left or failed, with the Lamport time of its last intent.
     fn presumed_status(&self, record: &MemberRecord) -> (MemberStatus, u64) {
         let intent = self.buffered_intents.get(&*record.facts.name);
         let (leaves, ltime) = match intent.filter(|intent| intent.supersedes(record.status_ltime)) {

@@ -1,4 +1,6 @@
 //! Applies the reports of the SWIM layer: a member has joined, answered, changed, failed or left.
+//!
+//! This node is *isolated* while a network partition seems to separate it from most members.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -117,7 +119,7 @@ impl MemberList {
             (Left, _) | (Failed, State::Dead | State::Suspect | State::Alive) => return,
             (Leaving, _) | (_, State::Left) => (Left, Some(MemberEventKind::Leave)),
             (Alive, _) if left_before => (Left, Some(MemberEventKind::Leave)),
-            // The member's return was never announced, so a second failure event is not needed.
+            // No join event was emitted for the member's return, so a second failure event is not needed.
             (Alive, _) if is_known_as(Failed) => {
                 debug!(target: "serf", "{} failed again before it answered", facts.name);
                 (Failed, None)

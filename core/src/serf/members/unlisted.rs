@@ -2,7 +2,7 @@
 //!
 //! | category | the member | is tracked until |
 //! | --- | --- | --- |
-//! | absent ([`restart`](super::restart)) | was alive in the last run | soon after the first push/pull |
+//! | missing ([`restart`](super::restart)) | was alive in the last run | soon after the first push/pull |
 //! | [`lost_members`](super::lost) | was reaped in a mass failure, and is still dialled | the cluster recovers |
 //! | [`inherited`](super::inherited) | has failed according to a peer | the failure would be reaped |
 //!
@@ -50,8 +50,9 @@ impl MemberList {
         self.record_unlisted(cx, self.inherited.unresolved_names().chain(known));
     }
 
-    /// Rewrites or deletes the snapshot records of these unlisted members. An absent or lost entry takes
-    /// precedence over an inherited failure, because the next run has to dial such a member.
+    /// Rewrites or deletes the snapshot records of these unlisted members. The record from the last run, or
+    /// that of a lost member, takes precedence over an inherited failure, because the next run has to dial
+    /// such a member.
     pub(super) fn record_unlisted(&self, cx: &mut Context, names: impl IntoIterator<Item = impl AsRef<str>>) {
         for name in names {
             let name = name.as_ref();

@@ -92,7 +92,7 @@ fn the_failures_in_a_push_pull_are_limited_to_two_mebibytes() {
 }
 
 #[test]
-fn a_failure_learned_from_a_peer_survives_a_restart_and_expires_at_the_reconnect_timeout() {
+fn a_failure_learned_from_a_peer_is_stored_until_the_reconnect_timeout() {
     let mut node = cluster(&["a"]);
     let tags = facts_with_tags("x", &[("v", "2")]);
     let with_tags = WireFailure {
@@ -194,7 +194,7 @@ fn a_member_join_clears_its_failure_learned_from_a_peer() {
 }
 
 #[test]
-fn an_unknown_suspect_counts_as_failed_only_if_the_peer_reports_failures() {
+fn an_unknown_suspect_counts_as_failed_only_if_the_peer_supports_failure_reports() {
     let mut node = cluster(&["a"]);
     node.serf.unknown_suspect((*facts_of("x")).clone());
     node.push_pull(PushPullState::default());
@@ -236,7 +236,7 @@ fn a_prune_tombstone_erases_a_member_that_has_not_rejoined_since() {
 }
 
 #[test]
-fn a_node_that_has_left_does_not_erase_itself_for_a_tombstone() {
+fn a_node_that_has_left_ignores_its_own_prune_tombstone() {
     let mut node = cluster(&["a"]);
     node.serf.begin_leave(node.now, Token(1));
     node.left("me");
@@ -278,8 +278,9 @@ fn left_members_are_not_dialled_after_they_are_reaped() {
     assert_eq!(dialled(&node), ["b", "c"]);
 }
 
+/// The return of a member, or a `force-leave`, ends the dials to it sooner.
 #[test]
-fn a_reaped_member_is_kept_for_redial_until_it_returns_is_removed_or_the_cluster_recovers() {
+fn reaped_members_are_redialled_until_the_cluster_recovers() {
     let mut node = cluster(&["a", "b", "c"]);
     for name in ["a", "b", "c"] {
         node.join_intent(name, 5);
@@ -315,7 +316,7 @@ fn a_reaped_member_is_kept_for_redial_until_it_returns_is_removed_or_the_cluster
 }
 
 #[test]
-fn at_most_sixteen_reaped_members_are_kept_for_redial_and_the_oldest_are_evicted() {
+fn only_the_sixteen_most_recently_reaped_members_are_redialled() {
     let names: Vec<String> = (10..28).map(|number| format!("n{number}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     let mut node = cluster(&names);
@@ -331,8 +332,9 @@ fn at_most_sixteen_reaped_members_are_kept_for_redial_and_the_oldest_are_evicted
     assert_eq!(node.stored().members.len(), 16);
 }
 
+/// The tag `fyrd-lost` hides at most sixteen.
 #[test]
-fn lost_and_inherited_snapshot_tags_apply_only_to_a_limited_number_of_failed_members() {
+fn marker_tags_in_the_snapshot_hide_only_failed_members_from_the_list() {
     let tagged = |name: &str, status, tag| MemberRecord {
         facts: facts_with_tags(name, &[(tag, "99")]),
         ..record(name, status, 1)
@@ -346,7 +348,7 @@ fn lost_and_inherited_snapshot_tags_apply_only_to_a_limited_number_of_failed_mem
 }
 
 #[test]
-fn a_missed_prune_of_a_failed_member_emits_a_leave_event_before_the_reap() {
+fn a_prune_learned_by_push_pull_emits_a_leave_before_the_reap() {
     let mut node = restored(&[record("a", Failed, 5)]);
     node.take();
     node.push_pull_with_failures(&[prune_tombstone("a", 6)]);

@@ -61,7 +61,7 @@ fn a_node_refutes_intents_about_itself_that_it_has_not_sent() {
 }
 
 #[test]
-fn an_old_leave_is_refuted_again_once_the_join_is_no_longer_gossiped() {
+fn a_stale_leave_intent_is_refuted_again_after_the_refutations_gossip_ends() {
     for (is_serf, after_gossip) in [(false, &["gossip: join me 8"][..]), (true, &[])] {
         let mut node = cluster(&["a"]);
         if is_serf {
@@ -171,8 +171,9 @@ fn an_intent_for_an_unknown_member_is_buffered_for_five_minutes() {
     node.expect(&["member-join z", "store: z alive 0"]);
 }
 
+/// A newer join intent overrides that report.
 #[test]
-fn a_completed_leave_applies_to_a_later_failure_unless_the_member_has_rejoined() {
+fn a_dead_member_counts_as_left_if_a_peer_reported_its_leave() {
     // The Lamport times of join intents before and after the push/pull, which reports a leave at time 5.
     for (before, after, status) in [(0, 0, Left), (5, 0, Left), (6, 0, Failed), (0, 6, Failed)] {
         let mut node = cluster(&[]);
@@ -275,7 +276,7 @@ fn a_newer_intent_replaces_a_queued_one_but_not_a_prune() {
 }
 
 #[test]
-fn only_a_routine_join_is_gossiped_without_priority() {
+fn leave_intents_and_refutations_are_gossiped_with_priority() {
     let mut node = cluster(&["a"]);
     let has_priority = |node: &mut TestNode| {
         assert!(node.serf.has_due(Pace::ALL) && !node.serf.has_urgent(Pace::ALL));

@@ -11,7 +11,7 @@ fn presumed_gone(node: &TestNode) -> String {
 }
 
 #[test]
-fn a_restart_lists_failed_and_left_members_at_once_and_awaits_the_others() {
+fn after_a_restart_only_failed_and_left_members_are_listed_at_once() {
     let from_the_future = MemberRecord {
         since: START + secs(100),
         ..record("d", Left, 4)
@@ -45,8 +45,9 @@ fn a_restart_lists_failed_and_left_members_at_once_and_awaits_the_others() {
     assert_eq!(unmet.collect::<Vec<_>>(), [(3, 1), (3, 2)]);
 }
 
+/// The interval starts at the first push/pull.
 #[test]
-fn missing_members_are_listed_one_reconnect_interval_after_the_first_push_pull() {
+fn members_missing_after_a_restart_are_declared_gone_after_a_reconnect_interval() {
     let mut node = restored(&["a", "b", "c", "d", "e"].map(|name| record(name, Alive, 5)));
     node.wait(secs(100));
     node.alive("a");
@@ -75,7 +76,7 @@ fn missing_members_are_listed_one_reconnect_interval_after_the_first_push_pull()
 }
 
 #[test]
-fn an_intent_for_a_missing_member_changes_its_presumed_status() {
+fn an_intent_decides_whether_a_missing_member_counts_as_failed_or_left() {
     let mut node = restored(&[record("a", Alive, 5), record("b", Leaving, 5)]);
     assert!(changes_version(&mut node, |node| node.leave_intent("a", 6)));
     node.join_intent("b", 6);
@@ -97,7 +98,7 @@ fn a_member_keeps_its_join_time_if_a_push_pull_repeats_its_stored_intent() {
 }
 
 #[test]
-fn an_empty_snapshot_is_refilled_with_listed_and_unlisted_members() {
+fn an_empty_snapshot_is_refilled_with_all_tracked_members() {
     let lost = MemberRecord {
         facts: facts_with_tags("d", &[("fyrd-lost", "9")]),
         ..record("d", Failed, 4)
@@ -126,7 +127,7 @@ fn an_empty_snapshot_is_refilled_with_listed_and_unlisted_members() {
 }
 
 #[test]
-fn a_gateway_in_the_snapshot_is_remembered_whether_it_was_alive_or_failed() {
+fn a_nat_relay_is_restored_from_the_snapshot_whether_alive_or_failed() {
     for status in [Alive, Failed] {
         let gateway = MemberRecord {
             facts: facts_with_tags("a", &[(GATEWAY, "1")]),

@@ -111,7 +111,7 @@ fn a_stale_report_about_a_left_member_changes_nothing() {
 }
 
 #[test]
-fn a_member_may_be_restarting_for_two_minutes_after_its_own_leave() {
+fn a_member_counts_as_restarting_for_two_minutes_after_a_graceful_leave() {
     let mut node = cluster(&["a", "b", "c", "d", "e"]);
     node.left("a");
     node.wait(secs(60));
@@ -136,8 +136,9 @@ fn a_member_may_be_restarting_for_two_minutes_after_its_own_leave() {
     );
 }
 
+/// Other updates of a member do emit one.
 #[test]
-fn a_member_update_emits_an_event_unless_it_changes_the_address_of_a_node_without_peers() {
+fn an_address_change_of_a_lone_node_emits_no_update_event() {
     let mut node = cluster(&[]);
     node.serf.member_updated(node.now, &facts_at("me", "g"));
     node.expect(&[]);
@@ -158,7 +159,7 @@ fn a_member_update_emits_an_event_unless_it_changes_the_address_of_a_node_withou
 }
 
 #[test]
-fn failures_during_an_isolation_are_unconfirmed_until_it_ends() {
+fn failures_count_as_unconfirmed_while_this_node_is_isolated() {
     let mut node = cluster(&["a", "b", "c", "d", "e"]);
     node.dead("a");
     node.take();
