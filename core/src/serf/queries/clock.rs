@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_query_clock_is_broadcast_before_it_is_half_the_query_buffer_ahead_of_gossip() {
+    fn the_query_clock_is_broadcast_before_it_drifts_by_half_the_query_buffer() {
         for (gossiped, clock, due) in [
             (0, 1, None),
             (0, 128, None),

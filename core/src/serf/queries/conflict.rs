@@ -110,8 +110,9 @@ fn keeps_name(ours: SocketAddr, rival: SocketAddr, matching: u32, responses: u32
 mod tests {
     use super::*;
 
+    /// In a tie, the lower address wins.
     #[test]
-    fn the_majority_decides_a_name_conflict_and_the_lower_address_wins_a_tie() {
+    fn the_majority_decides_a_name_conflict() {
         let (low, high) = ("10.0.0.1:7946".parse().unwrap(), "10.0.0.2:7946".parse().unwrap());
         for (matching, responses, low_stays, high_stays) in [
             (0, 0, true, true),

@@ -9,6 +9,7 @@
 //! | retry | a copy of a query that the asker sends directly to a member that has not responded |
 //! | status | a response that says that the handler is still running, or why there is no answer |
 //! | request | a query to a single member, sent as a ping with a payload |
+//! | floor | the Lamport time below which queries are ignored |
 
 mod clock;
 mod conflict;

@@ -97,7 +97,7 @@ impl Queries {
         members: &MemberList,
         keys: &mut Keys,
         params: &QueryParams,
-        asker: QueryOwner,
+        owner: QueryOwner,
         to: Option<&Facts>,
     ) -> Result<QueryKey, String> {
         if self.own.running.len() >= MAX_OWN_QUERIES {
@@ -118,7 +118,7 @@ impl Queries {
             .timeout
             .filter(|timeout| !timeout.is_zero())
             .unwrap_or(default);
-        let expect = expected_response(cx, params, &asker);
+        let expect = expected_response(cx, params, &owner);
         let filters = encode_filters(params);
         let facts = cx.facts.clone();
         let query = Query {
@@ -146,7 +146,7 @@ impl Queries {
             let addressed = matching_members(members, self, params, &query.filters);
             let timeouts = (timeout.min(QUERY_TIMEOUT_MAX), default);
             let (mut retries, mut first) = Retries::new(cx, &message[1..], expect, addressed, timeouts);
-            if matches!(asker, QueryOwner::Keys { .. } | QueryOwner::Rotation)
+            if matches!(owner, QueryOwner::Keys { .. } | QueryOwner::Rotation)
                 && members.live_count() <= EARLY_RETRY_MEMBERS_MAX
             {
                 first = retries.add_early_round(first);
@@ -158,9 +158,9 @@ impl Queries {
             acks: BTreeSet::new(),
             responses: BTreeSet::new(),
             statuses: (expect == Some(ExpectedResponse::Handler)).then(BTreeMap::new),
-            changes_keys: matches!(asker, QueryOwner::Keys { .. })
+            changes_keys: matches!(owner, QueryOwner::Keys { .. })
                 && !params.name.ends_with(KeyOp::List.query_name()),
-            owner: asker,
+            owner,
             wants_acks: params.request_ack,
             ends_early: to.is_some() || expect == Some(ExpectedResponse::Report),
             retries,
@@ -273,7 +273,7 @@ impl Queries {
         match self.own.running.remove(&key).map(|query| query.owner) {
             Some(QueryOwner::Vote(vote)) => vote.end(cx),
             Some(QueryOwner::Keys { command, report }) => cx.answer_command(command, Answer::Keys(report)),
-            Some(asker) => asker.emit_update(cx, key, QueryUpdateKind::Done),
+            Some(owner) => owner.emit_update(cx, key, QueryUpdateKind::Done),
             None => {}
         }
     }
@@ -352,8 +352,8 @@ impl OwnQuery {
 }
 
 /// The kind of response that ends the retries to a member. `None` if the query is not retried.
-fn expected_response(cx: &Context, params: &QueryParams, asker: &QueryOwner) -> Option<ExpectedResponse> {
-    match asker {
+fn expected_response(cx: &Context, params: &QueryParams, owner: &QueryOwner) -> Option<ExpectedResponse> {
+    match owner {
         // Members list this name at the other node's address, so they would not relay responses to this node.
         QueryOwner::Vote(_) => None,
         QueryOwner::Keys { .. } | QueryOwner::Rotation => Some(ExpectedResponse::Answer),

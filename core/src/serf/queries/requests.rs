@@ -27,20 +27,20 @@ impl Serf {
         self.query_member(now, member, params, QueryOwner::User)
     }
 
-    /// Sends a query directly to one member. `asker` decides how it is retried, and who receives the
+    /// Sends a query directly to one member. `owner` decides how it is retried, and who receives the
     /// response.
     pub(crate) fn query_member(
         &mut self,
         now: Time,
         member: &str,
         mut params: QueryParams,
-        asker: QueryOwner,
+        owner: QueryOwner,
     ) -> Result<QueryKey, String> {
         let here = self.members.find(member).filter(|(_, entry)| !entry.is_gone());
         let (_, entry) = here.ok_or_else(|| format!("'{member}' is not a live member"))?;
         let to = Arc::clone(&entry.facts);
         params.filter_nodes = vec![member.to_owned()];
-        self.start_query(now, &params, asker, Some(&to))
+        self.start_query(now, &params, owner, Some(&to))
     }
 
     /// Handles a query of a peer, which was decoded from `bytes`.

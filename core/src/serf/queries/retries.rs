@@ -30,8 +30,8 @@ const MAX_RELAYS_PER_ROUND: usize = 3;
 const RETRIES_PER_BATCH: usize = 128;
 const BATCH_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The default query timeout divided by this is the delay of the first round. The query's own timeout divided
-/// by this is the longest pause between two rounds.
+/// The first round starts after this fraction of the default query timeout: one eighth. The pause between two
+/// rounds is at most the same fraction of the query's own timeout.
 const ROUNDS_PER_TIMEOUT: u32 = 8;
 
 /// The delay of the first regular round divided by this is the delay of the optional early round.

@@ -51,8 +51,9 @@ fn payload_for(len: usize) -> Vec<u8> {
     vec![0; len - (node.sent.last().unwrap().len() - 500)]
 }
 
+/// It is delivered, stored and rebroadcast once, and can be answered only once.
 #[test]
-fn a_query_is_delivered_stored_and_rebroadcast_once_and_answered_once() {
+fn a_query_received_twice_is_handled_once() {
     let mut node = TestNode::in_cluster(&["a"]);
     for _ in 0..2 {
         receive(&mut node, load(FLAG_ACK));
@@ -83,8 +84,9 @@ fn a_query_is_delivered_stored_and_rebroadcast_once_and_answered_once() {
     assert_eq!(node.serf.take_measures().queries, 1);
 }
 
+/// It is rebroadcast in either case.
 #[test]
-fn a_query_is_rebroadcast_but_not_delivered_unless_all_filters_match() {
+fn a_query_is_delivered_only_if_all_filters_match() {
     let encoded = |filter: Filter<'_>| {
         let mut bytes = Vec::new();
         filter.encode(&mut bytes);
@@ -110,8 +112,9 @@ fn a_query_is_rebroadcast_but_not_delivered_unless_all_filters_match() {
     }
 }
 
+/// They are also deleted from the snapshot.
 #[test]
-fn queries_outside_the_window_are_ignored_and_leave_the_snapshot() {
+fn queries_older_than_the_query_buffer_are_ignored() {
     let mut node = TestNode::start(&Memory::default(), |config| config.profile.serf.query_buffer = 4)
         .ignoring(&["query", "gossip"]);
     for (ltime, expected) in [
@@ -139,7 +142,7 @@ fn queries_outside_the_window_are_ignored_and_leave_the_snapshot() {
 }
 
 #[test]
-fn the_queries_of_one_lamport_time_and_the_open_queries_are_limited() {
+fn a_flood_of_queries_is_tracked_in_bounded_tables() {
     let mut node = cluster(&["a"]);
     for id in 0..=MAX_OPEN_QUERIES as u32 {
         receive(&mut node, Query { id, ..load(0) });
@@ -196,7 +199,7 @@ fn internal_queries_are_answered_without_an_event() {
 }
 
 #[test]
-fn a_direct_ping_is_neither_deduplicated_nor_counted_by_the_clock() {
+fn a_direct_ping_query_bypasses_deduplication_and_the_query_clock() {
     // The query's name and further flags, Serf mode, the acks for two copies, and the clock.
     for (name, flags, is_serf, acks, clock) in [
         (PING_QUERY, FLAG_NO_BROADCAST | FLAG_STATUS, false, 2, 1),
@@ -231,7 +234,7 @@ fn a_direct_ping_is_neither_deduplicated_nor_counted_by_the_clock() {
 }
 
 #[test]
-fn a_query_clock_far_ahead_of_the_last_gossiped_time_is_broadcast_without_repeats() {
+fn a_large_jump_of_the_query_clock_is_broadcast_once() {
     let direct = |ltime| Query {
         flags: FLAG_NO_BROADCAST,
         ..query_from_a(ltime, PING_QUERY)
@@ -257,8 +260,9 @@ fn a_query_clock_far_ahead_of_the_last_gossiped_time_is_broadcast_without_repeat
     node.expect(&[]);
 }
 
+/// The retry gets the handler's status, or the cached answer.
 #[test]
-fn a_retry_gets_the_status_or_the_cached_answer_without_running_the_handler_again() {
+fn a_retried_query_does_not_run_the_handler_again() {
     let mut node = handling(load(FYRD_FLAGS));
     receive_retry(&mut node, load(FYRD_FLAGS), "", 0);
     node.expect(&["udp a: ack+running 'still running'"]);
@@ -283,7 +287,7 @@ fn a_retry_gets_the_status_or_the_cached_answer_without_running_the_handler_agai
 }
 
 #[test]
-fn a_retry_runs_a_missed_query_unless_the_last_run_may_have_run_it() {
+fn a_retry_runs_a_missed_query_unless_the_query_predates_a_restart() {
     for (name, age_ms, expected) in [
         ("load", 500, &["udp a: ack+running", "query 5 load"][..]),
         ("load", 501, &["udp a: finished"]),
@@ -428,7 +432,7 @@ fn a_relayed_copy_may_be_exactly_as_long_as_the_size_limit() {
 }
 
 #[test]
-fn a_response_to_an_address_other_than_the_senders_is_limited_to_the_size_of_the_query() {
+fn a_response_to_an_unverified_address_is_no_larger_than_the_query() {
     let padding = [0; 400];
     let from_elsewhere = Query {
         addr: &[10, 0, 0, b'x'],
@@ -456,7 +460,7 @@ fn a_response_to_an_address_other_than_the_senders_is_limited_to_the_size_of_the
 }
 
 #[test]
-fn a_name_conflict_query_gets_a_full_response_at_the_conflicting_nodes_address() {
+fn a_name_conflict_query_is_answered_even_at_an_unverified_address() {
     let mut node = cluster(&["a"]).ignoring(&["gossip"]);
     let conflict = Query {
         addr: &[10, 0, 0, b'x'],

@@ -35,7 +35,7 @@ fn a_silent_member_gets_retries_with_backoff_until_the_timeout() {
 }
 
 #[test]
-fn a_member_whose_handler_is_running_gets_only_short_retries_at_the_slowest_rate() {
+fn a_member_with_a_running_handler_is_only_polled_with_infrequent_pings() {
     let mut node = TestNode::in_cluster(&["a"]).ignoring(&["store", "status"]);
     let key = start(&mut node, &query_to(&["a"], secs(4)));
     node.take();
@@ -53,7 +53,7 @@ fn a_member_whose_handler_is_running_gets_only_short_retries_at_the_slowest_rate
 }
 
 #[test]
-fn retries_end_with_a_final_response_and_skip_a_failed_member() {
+fn no_retry_goes_to_a_member_that_has_responded_or_failed() {
     for flags in [0, FLAG_ACK, FLAG_ACK | FLAG_FINISHED] {
         let mut node = cluster(&["a", "b"]);
         let key = start(&mut node, &query_to(&["a", "b"], secs(4)));
@@ -64,8 +64,9 @@ fn retries_end_with_a_final_response_and_skip_a_failed_member() {
     }
 }
 
+/// Each round uses other relays.
 #[test]
-fn each_unanswered_retry_adds_a_relay_and_the_relays_change() {
+fn each_unanswered_retry_adds_a_relay_up_to_three() {
     let mut node = cluster(&["a", "b", "c", "d", "e", "f", "g"]);
     let key = start(&mut node, &query_to(&["a"], secs(10)));
     node.take();
@@ -84,7 +85,7 @@ fn each_unanswered_retry_adds_a_relay_and_the_relays_change() {
 }
 
 #[test]
-fn an_unresponsive_member_is_chosen_to_relay_a_retry_only_if_there_is_no_other_relay() {
+fn an_unresponsive_member_relays_retries_only_as_a_last_resort() {
     for (members, expected) in [
         (&["a", "b", "c"][..], &["c"][..]),
         (&["a", "b"], &["b"]),
@@ -100,8 +101,9 @@ fn an_unresponsive_member_is_chosen_to_relay_a_retry_only_if_there_is_no_other_r
     }
 }
 
+/// That includes members that have joined after the query began.
 #[test]
-fn relays_are_spread_over_the_members_and_include_late_joiners() {
+fn retries_spread_their_relays_over_all_members() {
     let mut node = cluster(&["a", "b"]);
     let key = start(&mut node, &query_to(&["a", "b"], secs(10)));
     node.wait(millis(400));
@@ -137,8 +139,9 @@ fn the_retries_of_all_queries_share_one_rate_limit() {
     assert_eq!([400, 420, 600, 620].map(count), [128, 2, 128, 128]);
 }
 
+/// After two unanswered retries, it also gets a new Lamport time.
 #[test]
-fn an_internal_query_is_retried_under_new_ids_and_then_a_new_lamport_time() {
+fn each_retry_of_an_internal_query_has_a_new_id() {
     let mut node = cluster(&["a"]);
     let key = node.serf.ask(node.now, "a", b"other".into()).unwrap();
     node.take();
@@ -165,7 +168,7 @@ fn an_internal_query_is_retried_under_new_ids_and_then_a_new_lamport_time() {
 }
 
 #[test]
-fn a_report_query_is_retried_only_twice_for_a_member_that_acks_without_responding() {
+fn a_member_that_only_acks_a_report_request_gets_two_retries() {
     let mut node = cluster(&["a"]).ignoring(&["gossip", "ack"]);
     let params = QueryParams {
         name: PING_QUERY.to_owned(),

@@ -5,8 +5,9 @@ use crate::serf::{MAX_OWN_QUERIES, Tags};
 use crate::swim::queue::Token;
 use crate::wire::WireMember;
 
+/// The query is gossiped, and also handled on this node.
 #[test]
-fn a_query_is_gossiped_handled_locally_and_reports_each_response_once() {
+fn each_ack_and_response_to_a_query_is_reported_once() {
     let mut node = cluster(&["a", "b"]);
     let params = QueryParams {
         request_ack: true,
@@ -34,7 +35,7 @@ fn a_query_is_gossiped_handled_locally_and_reports_each_response_once() {
 }
 
 #[test]
-fn a_members_query_status_is_reported_only_if_it_is_new_and_no_final_status_preceded_it() {
+fn duplicate_and_outdated_query_statuses_are_not_reported() {
     let mut node = cluster(&["a"]);
     let key = start(&mut node, &query_to(&["a"], secs(10)));
     node.take();
@@ -62,7 +63,7 @@ fn a_members_query_status_is_reported_only_if_it_is_new_and_no_final_status_prec
 }
 
 #[test]
-fn the_responses_of_unknown_nodes_are_limited_and_never_displace_a_member() {
+fn only_responses_from_non_members_are_limited_in_number() {
     for (first, second) in [(FLAG_ACK, 0), (0, FLAG_ACK)] {
         let mut node = cluster(&["a"]);
         let params = QueryParams {
@@ -112,8 +113,9 @@ fn the_flags_of_a_query_depend_on_the_expected_response() {
     }
 }
 
+/// The limits are on its size, on the cost of its filters, and on the number of running queries.
 #[test]
-fn a_query_over_the_size_filter_cost_or_open_query_limit_is_rejected_without_effect() {
+fn a_query_that_exceeds_a_limit_is_rejected_without_effect() {
     let mut node = cluster(&["a"]);
     let with_payload = |len| QueryParams {
         payload: vec![0; len],
@@ -144,8 +146,9 @@ fn a_query_over_the_size_filter_cost_or_open_query_limit_is_rejected_without_eff
     assert_eq!(node.serf.stats().query_time, MAX_OWN_QUERIES as u64 + 1);
 }
 
+/// The member must be alive.
 #[test]
-fn a_request_goes_only_to_a_live_member_and_ends_with_its_answer() {
+fn a_query_to_one_member_ends_when_that_member_answers() {
     let mut node = cluster(&["a", "b"]);
     node.dead("b");
     node.take();
@@ -198,7 +201,7 @@ fn report_conflict(node: &mut TestNode, name: &str) {
 }
 
 #[test]
-fn a_name_conflict_vote_starts_only_for_this_nodes_name_and_is_not_started_twice() {
+fn a_conflict_over_this_nodes_name_starts_exactly_one_vote() {
     let mut node = cluster(&["a"]);
     report_conflict(&mut node, "a");
     node.expect(&[]);
