@@ -82,15 +82,15 @@ impl Broadcasts {
         };
         let mut queues = self.queues_mut();
         queues.rotate_left(first);
-        let mut is_short = false;
+        let mut has_overflowed = false;
         for queue in queues {
-            is_short |= queue.fill(packet, limit, pace);
+            has_overflowed |= queue.fill(packet, limit, pace);
         }
         for length in packet.lengths().iter().skip(others) {
             // The first byte is the type byte of the user message, which is not a part of the Serf message.
             measures.sent.add(f64::from(length.saturating_sub(1)));
         }
-        is_short
+        has_overflowed
     }
 
     /// Measures the length of the queues, and drops broadcasts from queues that are too long.
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn broadcast_queues_are_served_round_robin_only_while_many_intents_and_queries_are_queued() {
+    fn broadcast_queues_are_served_round_robin_only_under_a_backlog() {
         for (queries, expected) in [(12, "iiiiiiiiiiiiiiii"), (13, "iiiiiiiqqqqeeeei")] {
             let mut broadcasts = queues(12, queries, 1);
             let mut measures = SerfMeasures::default();
@@ -177,8 +177,9 @@ mod tests {
         }
     }
 
+    /// With a minimum depth, the limit is the larger of that depth and twice the cluster size.
     #[test]
-    fn long_queues_are_cut_to_the_maximum_depth_or_to_twice_the_cluster_size() {
+    fn broadcast_queues_are_truncated_to_the_depth_limit() {
         for (min_depth, members, expected) in [(0, 9, 5), (3, 1, 3), (3, 4, 8)] {
             let mut profile = Profile::builtin("lan").unwrap();
             profile.serf.max_queue_depth = 5;

@@ -1,5 +1,8 @@
 //! The state that all components of the Serf layer share: the current time, this node's identity, the timers,
 //! and the output queues.
+//!
+//! *Repair* is Fyrd's recovery of lost gossip: it fetches missed events and retries queries, which Serf does
+//! not.
 
 use std::fmt::Arguments;
 use std::net::SocketAddr;

@@ -1,5 +1,9 @@
 //! Implements the SWIM layer's [`Delegate`] callbacks: membership changes, received messages, gossip, and
 //! Serf's part of a push/pull (docs/internals/protocol.md#b5-member-table).
+//!
+//! A *job* is the run of a `once` handler, which only one member of the cluster executes for each event. It
+//! is *reassigned* if peers have chosen another member for it, because they listed this node as failed or
+//! left.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -425,7 +429,7 @@ impl Serf {
 
     /// Merges Serf's part of a peer's push/pull. `is_inbound` is true if the peer has started the push/pull,
     /// and `ignore_old` if it answers a join that skips earlier user events.
-    fn merge_push_pull(&mut self, now: Time, state: &[u8], ignore_old: bool, is_caller: bool) {
+    fn merge_push_pull(&mut self, now: Time, state: &[u8], ignore_old: bool, is_inbound: bool) {
         self.cx.now = now;
         let remote = match SerfMessage::decode(state) {
             Ok(SerfMessage::PushPull(remote)) => remote,
@@ -487,7 +491,7 @@ impl Serf {
             events_age: (age > 0).then(|| Duration::from_millis(age)),
             behind: (behind > 0).then_some(behind),
             ignore_old,
-            is_inbound: is_caller,
+            is_inbound,
             is_first,
             lists_me_as_failed: has_failed_there,
         };

@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lamport_clock_advances_past_received_times_and_never_goes_back() {
+    fn a_lamport_clock_advances_monotonically_past_received_times() {
         let mut clock = LamportClock::from_time(0);
         assert_eq!(clock.time(), 1);
         for (seen, time) in [(0, 1), (1, 2), (77, 78), (5, 78), (78, 79)] {

@@ -13,6 +13,8 @@
 //! | store | the snapshot on disk, which receives [`Record`]s and supplies the next run's [`Memory`] |
 //! | intent | a gossiped announcement that a member joins or leaves |
 //! | gone | failed or left |
+//! | floor | the Lamport time below which events or queries are ignored |
+//! | early event | a user event of this node that is queued until its first join |
 //! | user message | memberlist's message type that carries a Serf message |
 
 mod broadcasts;
@@ -77,7 +79,7 @@ use crate::swim::queue::Token;
 use crate::time::Time;
 use crate::wire::WireCoordinate;
 
-/// A request of the Serf layer to the SWIM layer. The node passes it on.
+/// A request from the Serf layer to the SWIM layer, which the node forwards.
 #[derive(Debug)]
 #[doc(hidden)]
 pub enum Ask {
@@ -377,12 +379,12 @@ impl Serf {
         &mut self,
         now: Time,
         params: &QueryParams,
-        asker: QueryOwner,
+        owner: QueryOwner,
         to: Option<&Facts>,
     ) -> Result<QueryKey, String> {
         self.cx.now = now;
         self.queries
-            .start(&mut self.cx, &self.members, &mut self.keys, params, asker, to)
+            .start(&mut self.cx, &self.members, &mut self.keys, params, owner, to)
     }
 
     /// Asks every member to change or list its keyring. The command is answered once all members have
@@ -567,7 +569,7 @@ impl Serf {
         self.dialer.is_seed()
     }
 
-    /// Statistics for operators. The SWIM layer fills in the health score, the isolation and the accusations.
+    /// Statistics for operators. The SWIM layer fills in `health_score`, `isolated` and `accused`.
     pub fn stats(&self) -> Stats {
         let broadcasts = &self.cx.broadcasts;
         Stats {

@@ -50,7 +50,7 @@ mod tests {
     }
 
     #[test]
-    fn tags_round_trip_and_protocol_2_encodes_only_the_role() {
+    fn tags_round_trip_except_that_protocol_2_keeps_only_the_role() {
         let both = tags(&[("role", "web"), ("dc", "x1")]);
         assert_eq!(read(&write(&both, 5).expect("fits")), both);
         assert_eq!(write(&both, 2).expect("fits"), b"web");

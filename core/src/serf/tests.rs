@@ -219,7 +219,7 @@ fn a_restarted_node_handles_no_event_or_query_twice() {
 }
 
 #[test]
-fn the_snapshot_keeps_512_events_and_the_next_run_ignores_older_ones() {
+fn a_restarted_node_ignores_events_older_than_the_512_in_its_snapshot() {
     let mut serf = node_with_window(&Memory::default(), 8192);
     let mut keeper = memory::Keeper::default();
     for ltime in (1..=2000).filter(|ltime| *ltime != 1000) {
@@ -399,7 +399,7 @@ fn members_that_do_not_reappear_after_a_restart_are_listed_as_failed_or_left() {
 }
 
 #[test]
-fn a_restarted_node_buffers_new_events_until_a_push_pull_brings_the_missed_ones() {
+fn a_restarted_node_delivers_missed_events_before_new_ones() {
     let mut serf = catching_up_node();
     for ltime in [7, 6, 7] {
         gossip(&mut serf, event(ltime));
@@ -427,7 +427,7 @@ fn a_rejoin_after_a_failure_marks_earlier_events_as_missed() {
 }
 
 #[test]
-fn a_first_peer_that_lists_the_node_as_failed_marks_earlier_events_as_missed() {
+fn events_count_as_missed_if_the_first_peer_lists_this_node_as_failed() {
     let state = |event_ltime| {
         let mut state = encoded(SerfMessage::PushPull(PushPullState {
             event_ltime,
@@ -449,7 +449,7 @@ fn a_first_peer_that_lists_the_node_as_failed_marks_earlier_events_as_missed() {
 }
 
 #[test]
-fn jobs_count_as_reassigned_only_if_a_healthy_peer_had_dropped_this_node() {
+fn events_count_as_handled_elsewhere_only_if_a_healthy_peer_dropped_this_node() {
     use crate::wire::{EventFlags, RingEvent, UserEvents, WireFailure, add_failures};
     for (listed, failed, behind, expected, case) in [
         ("me", &["me"][..], 0, true, "it lists this node as failed"),
@@ -493,7 +493,7 @@ fn jobs_count_as_reassigned_only_if_a_healthy_peer_had_dropped_this_node() {
 }
 
 #[test]
-fn a_rejoin_sets_the_own_join_time_to_when_the_first_peer_appeared() {
+fn a_rejoined_node_dates_its_join_from_its_first_peer_contact() {
     let after = |seconds| Time::ZERO + Duration::from_secs(seconds);
     for (second, since) in [(20, 20), (3, 3)] {
         let mut serf = new_node();
@@ -538,7 +538,7 @@ fn a_member_keeps_its_stored_join_time_unless_it_has_rejoined() {
 }
 
 #[test]
-fn a_peer_behind_the_snapshot_does_not_end_the_catch_up() {
+fn a_restarted_node_keeps_buffering_events_after_syncing_with_a_stale_peer() {
     // The node stored an event of its own and crashed before sending it, so a peer used its Lamport time again.
     let own = SeenEvent {
         ltime: 4,
@@ -568,7 +568,7 @@ fn events_after_a_gap_stay_buffered_until_a_push_pull_fills_the_gap() {
 }
 
 #[test]
-fn each_gap_times_out_from_the_arrival_of_the_event_behind_it() {
+fn the_timeout_for_a_missing_event_starts_when_a_later_one_arrives() {
     let after = |seconds| NOW + Duration::from_secs(seconds);
     let mut serf = node_with_window(&Memory::default(), 8192);
     for (second, arrives, delivered) in [
@@ -590,8 +590,9 @@ fn each_gap_times_out_from_the_arrival_of_the_event_behind_it() {
     assert_eq!(serf.late_events(), 1);
 }
 
+/// Nor is it written to the snapshot before its delivery.
 #[test]
-fn an_event_buffered_after_a_gap_is_not_stored_and_does_not_delay_local_events() {
+fn a_buffered_out_of_order_event_does_not_delay_local_events() {
     let mut serf = node_with_window(&Memory::default(), 8192);
     assert!(gossip(&mut serf, event(2)));
     serf.record_everything();
@@ -834,7 +835,7 @@ fn a_request_to_one_member_is_sent_directly_and_not_gossiped() {
 }
 
 #[test]
-fn a_failure_learned_from_a_peer_stays_stored_when_the_members_redial_entry_is_dropped() {
+fn a_peer_reported_failure_stays_in_the_snapshot_after_redialling_stops() {
     let mut lost = member_record("n2", MemberStatus::Failed);
     let meta = tags::write(&Tags::from([("fyrd-lost".to_owned(), "1".to_owned())]), 5).unwrap();
     Arc::make_mut(&mut lost.facts).meta = meta.into();

@@ -6,8 +6,9 @@ use crate::serf::testing::{TestNode, encode, facts_of, millis, query_from_a, sec
 use crate::swim::queue::Token;
 use crate::wire::{JoinIntent, KeyRequest, UserEvent};
 
+/// They cause no output, and advance no clock.
 #[test]
-fn an_invalid_message_or_state_is_counted_and_changes_nothing() {
+fn invalid_gossip_and_push_pulls_are_counted_as_refused() {
     let state = |ltime, event_ltime, query_ltime| {
         encode(&SerfMessage::PushPull(PushPullState {
             ltime,
@@ -44,7 +45,7 @@ fn an_invalid_message_or_state_is_counted_and_changes_nothing() {
 }
 
 #[test]
-fn acks_carry_and_update_coordinates_unless_they_are_disabled() {
+fn acks_carry_network_coordinates_unless_coordinates_are_disabled() {
     let payload = TestNode::new().serf.ack_payload();
     for is_disabled in [false, true] {
         let mut node = TestNode::start(&Memory::default(), |config| {
@@ -104,8 +105,9 @@ fn the_prune_delay_is_measured_from_the_force_leave_command() {
     assert_eq!(node.wait_for_output(secs(10)), secs(6));
 }
 
+/// So its first push/pull skips no events.
 #[test]
-fn a_node_in_a_prebuilt_cluster_counts_as_joined_and_skips_no_events() {
+fn a_node_with_a_prebuilt_member_list_counts_as_joined() {
     let mut members = crate::serf::Members::new(1);
     for name in ["me", "a"] {
         members.insert(crate::serf::MemberEntry::new_alive(&facts_of(name)));

@@ -60,6 +60,7 @@ impl KeyRestriction {
         }
     }
 
+    /// Returns true if the query is a key message that this restriction blocks.
     pub fn blocks_query(self, name: &str, payload: &[u8]) -> bool {
         match (name.strip_prefix(INTERNAL_PREFIX), Request::decode(payload)) {
             (Some("ping"), Some(Request::Challenge | Request::Key(_) | Request::Step(_)))
@@ -269,8 +270,8 @@ pub(crate) fn encode_response(response: KeyResponse<'_>) -> Zeroizing<Vec<u8>> {
     bytes
 }
 
-/// Evidence that this node has missed a change of the primary key: a member has rejected that key, in a reply
-/// that a secondary key of this node decrypts.
+/// Evidence that this node has missed a change of the primary key: a member has rejected this node's primary
+/// key, and encrypted its reply with one of this node's secondary keys.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MissedPrimaryKeyChange {
@@ -360,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn an_undisclosed_key_is_not_listed_and_blocks_keyring_changes() {
+    fn key_queries_neither_list_nor_change_a_key_that_is_kept_secret() {
         let mut ring = ring(&[K1]);
         ring.hold(K2.parse().unwrap()).unwrap();
         let told = apply(Some(&mut ring), KeyOp::List, &KeyBytes::default()).unwrap();
@@ -371,8 +372,9 @@ mod tests {
         }
     }
 
+    /// They are blocked while a key is held back.
     #[test]
-    fn key_messages_are_blocked_at_any_relay_depth_while_a_key_is_undisclosed() {
+    fn key_messages_are_blocked_even_inside_nested_relay_messages() {
         let encoded = |message: SerfMessage<'_>| {
             let mut out = Vec::new();
             message.encode(&mut out);
@@ -431,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn a_report_counts_answers_errors_and_keys() {
+    fn a_key_report_counts_answers_errors_and_keys() {
         let mut report = KeyReport {
             nodes: 3,
             ..KeyReport::default()
@@ -486,7 +488,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_report_keeps_all_errors_and_messages_but_omits_successes_without_a_message() {
+    fn a_key_report_lists_only_members_with_an_error_or_a_message() {
         let mut report = KeyReport {
             nodes: 4,
             ..KeyReport::default()
@@ -505,7 +507,7 @@ mod tests {
     }
 
     #[test]
-    fn the_keyring_restriction_depends_on_whether_the_undisclosed_key_is_the_primary() {
+    fn the_key_restriction_tracks_whether_the_secret_key_is_the_primary() {
         let mut ring = ring(&[K1]);
         assert_eq!(
             KeyRestriction::for_keyring(Some(&ring)),

@@ -3,6 +3,8 @@
 //! The node sends each change to its store, the snapshot, as a [`Record`]. From the records the store builds
 //! the [`Memory`] with which the node restarts. Times are those of the node's clock, so they stay valid after
 //! a restart only if the driver counts time from the Unix epoch.
+//!
+//! A *floor* is the Lamport time below which events or queries are ignored.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -181,7 +183,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn high_water_marks_cover_other_marks_only_if_no_counter_is_lower() {
+    fn high_water_marks_are_compared_field_by_field() {
         let marks = Marks {
             incarnation: 5,
             member: 5,

@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_reason_decodes_as_silent() {
+    fn an_unknown_no_answer_reason_decodes_as_silent() {
         for payload in [&b"signal 9"[..], b"exit status", b"exit status 1x", b"\xff"] {
             assert_eq!(NoAnswer::decode(payload), Silent);
         }
