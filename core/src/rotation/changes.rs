@@ -3,6 +3,9 @@
 //! A change takes effect, and is answered, only after the caller has saved the new keyring. So a crash never
 //! loses a change that this node has confirmed, unless the caller has reported it as
 //! [unsaved](super::Input::Unsaved).
+//!
+//! An *exclusive* rotation sends its new key only to selected hosts, to lock out a stolen one. Until it ends,
+//! that key is *held back*: key lists omit it. A *withdrawal* undoes an unfinished exclusive rotation.
 
 use std::collections::VecDeque;
 
@@ -34,10 +37,13 @@ pub(super) enum Request {
 /// What a step of an exclusive rotation or of a withdrawal does with the rotation's key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum KeyEdit {
+    /// Install it, and omit it from key lists.
     InstallHeldBack,
     Use,
     RemoveOthers,
+    /// Encrypt with another key again: the first step of a withdrawal.
     StopUsing,
+    /// Remove it: the second step of a withdrawal.
     Withdraw,
 }
 
@@ -110,9 +116,9 @@ impl<R> ChangeQueue<R> {
 
     /// Completes the change that was being saved, and activates its keyring if the save succeeded.
     ///
-    /// Returns true if the change succeeded, and is the operator's or has a held-back key before or after it.
-    /// All queued requests of peers, except those of the same rotation, are then refused, because they
-    /// arrived encrypted with keys that may be stolen.
+    /// Returns true if the change implies that the old keys may be stolen: the operator has made it, or a key
+    /// is held back before or after it. The queued requests of peers arrived encrypted with those keys, so
+    /// they are refused, except those of the same rotation.
     pub fn finish_save(&mut self, cx: &mut Context<'_>, saved: Result<(), String>) -> bool {
         let Some((request, receipt, ring)) = self.saving.take() else {
             return false;
@@ -318,8 +324,9 @@ mod tests {
         );
     }
 
+    /// A change by the operator or a step of an exclusive rotation implies that the old key may be stolen.
     #[test]
-    fn an_operator_key_change_or_a_step_of_an_exclusive_rotation_rejects_queued_peer_requests() {
+    fn queued_peer_requests_are_rejected_once_the_old_key_is_distrusted() {
         let step = |edit, number| Request::Step(edit, key(number));
         for (before, first, waiting) in [
             (
@@ -346,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn key_recovery_fails_if_the_keyring_has_changed_meanwhile() {
+    fn a_recovered_key_is_rejected_if_the_keyring_changed_during_recovery() {
         for (before, keys) in [
             (ring(&[OLD]), vec![NEW]),
             (ring(&[OTHER]), vec![OTHER]),
@@ -365,8 +372,9 @@ mod tests {
         assert_eq!(result, (vec![true, true], vec![NEW]));
     }
 
+    /// The step is out of order, or the operator has locked the keyring by installing a key manually.
     #[test]
-    fn a_step_out_of_order_or_on_a_locked_keyring_changes_no_key() {
+    fn an_invalid_rotation_step_leaves_the_keyring_unchanged() {
         let mut locked = ring(&[OLD]);
         locked.hold_by_hand(key(OTHER)).unwrap();
         let mut using_another = ring_with_held_back_primary(OTHER);
@@ -383,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn an_operator_can_withdraw_only_the_unlisted_key_of_an_unfinished_rotation() {
+    fn an_operator_can_withdraw_only_the_new_key_of_an_unfinished_rotation() {
         for (withdrawn, succeeds, keys) in [
             (NEW, true, vec![OLD]),
             (OLD, false, vec![NEW, OLD]),
@@ -397,7 +405,7 @@ mod tests {
 
     /// The agent advises a rotation when this counter is high.
     #[test]
-    fn replacing_the_only_key_by_itself_keeps_its_count_of_encrypted_packets() {
+    fn replacing_a_key_with_the_same_key_keeps_the_encrypted_packet_count() {
         let mut keys = ring(&[OLD]);
         keys.seal_datagram(&[0; 12], b"", &mut Vec::new());
         apply_operator_change(&mut keys, &Change::Replace(key(OLD))).unwrap();
@@ -405,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn the_log_says_whether_a_removal_has_removed_a_key() {
+    fn removing_an_absent_key_is_logged_as_nothing_to_remove() {
         let remove = Request::Query {
             op: KeyOp::Remove,
             key: KeyBytes(key(NEW).to_wire()),

@@ -1,5 +1,10 @@
 //! The follower: validates, executes and answers the key requests that this node receives. These are Serf's
 //! key queries, the steps of exclusive rotations, and changes by the local operator.
+//!
+//! An *exclusive* rotation sends its new key only to selected hosts, to lock out a stolen one. Until it ends,
+//! that key is *held back*: key lists omit it. An *order* is a request that is encrypted with that key, which
+//! authenticates it. A *lease* permits one rotation at a time to change the keyring. A [`Job`] is an
+//! operation that the caller performs, such as decrypting with the host key.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -68,11 +73,13 @@ struct Confirmation {
 /// A request that is suspended until the caller has finished a [`Job`].
 #[derive(Debug)]
 enum PendingJob {
+    /// A new key is being decrypted with this host's key pair.
     Open {
         to: Source<QueryKey>,
         leader: String,
         challenge: Challenge,
     },
+    /// A note, such as a revocation, is being stored.
     Store(Confirmation),
 }
 
@@ -111,6 +118,7 @@ impl Follower {
         self.finish_change(cx, result);
     }
 
+    /// Activates the pending keyring although it has not reached the disk.
     pub fn handle_unsaved(&mut self, cx: &mut Context<'_>) {
         self.is_unsaved = true;
         self.finish_change(cx, Ok(()));
@@ -176,13 +184,13 @@ impl Follower {
             return;
         }
         // A leader repeats the installation to learn whether the disk has recovered.
-        let rewrites = claim.is_none() || self.is_unsaved && op == KeyOp::Install;
+        let always_save = claim.is_none() || self.is_unsaved && op == KeyOp::Install;
         self.queue_change(
             cx,
             Request::Query {
                 op,
                 key,
-                always_save: rewrites,
+                always_save,
             },
             Receipt::Query(source, claim),
         );
@@ -337,7 +345,8 @@ impl Follower {
             None
         };
         // Without a held-back key, the order was encrypted with the node's only key, which every member
-        // knows. Such an order must change nothing: it only learns that the rotation is complete here.
+        // knows. Such an order must change nothing: its sender only learns that the rotation is complete
+        // here.
         let (owner, edit) = match (Step::parse(step), control) {
             (Some(_), _) | (_, Some(Control::Renew | Control::Release)) if !has_held_back_key(cx) => {
                 self.send_confirmation(cx, confirmation, Ok(()));

@@ -2,8 +2,11 @@
 //!
 //! A rotation removes keys only after every member has granted it a lease, so of two concurrent rotations at
 //! most one removes a key. A leader's lease on its own node never expires. Two leaders that are members of
-//! each other's rotation therefore exclude each other regardless of clocks; the timeout only frees the
-//! members of a leader that has died.
+//! each other's rotation therefore exclude each other regardless of clocks; the timeout only releases the
+//! leases of a leader that has died.
+//!
+//! An *exclusive* rotation sends its new key only to selected hosts, to lock out a stolen one. An *ordinary*
+//! rotation replaces the key on all members.
 
 use std::time::Duration;
 
@@ -42,6 +45,7 @@ impl Owner {
 #[derive(Debug, Default)]
 pub(super) struct Lease(Option<Grant>);
 
+/// A lease that this node has granted.
 #[derive(Debug)]
 struct Grant {
     owner: Owner,
@@ -67,7 +71,8 @@ impl Lease {
                     is_own |= grant.is_local_leader;
                     true
                 }
-                // Exclusion has priority, because even the host to exclude can start an ordinary rotation.
+                // An exclusive rotation has priority, because even the stolen host can start an ordinary
+                // rotation.
                 (Owner::Ordinary { is_firm, .. }, Owner::Exclusive(_)) => !is_firm || is_successor,
                 (Owner::Exclusive(_), Owner::Ordinary { .. }) => false,
                 _ => is_successor,
@@ -135,8 +140,10 @@ mod tests {
         Owner::Ordinary { rotation, is_firm }
     }
 
+    /// That is, with an exclusive rotation, and only before key removal. A remote leader can always replace
+    /// its own lease.
     #[test]
-    fn only_the_same_leader_or_an_exclusive_rotation_can_preempt_a_lease() {
+    fn another_leader_can_preempt_a_lease_only_to_lock_out_a_host() {
         let exclusive = || Owner::Exclusive(key(NEW));
         // The local node is "a", so a second claim that arrives from a peer under that name is forged.
         for (first, is_firm, second, owner, is_granted) in [
@@ -194,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_cannot_make_the_leaders_own_lease_expire_by_repeating_its_claim() {
+    fn a_replayed_claim_does_not_make_the_leaders_local_lease_expire() {
         let mut lease = Lease::default();
         let mut host = Cluster::new().a;
         for is_own in [true, false] {
@@ -214,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_local_rotation_releases_no_lease_of_another_leader() {
+    fn ending_a_local_rotation_keeps_another_leaders_lease() {
         for (leader, holder) in [("a", None), ("b", Some("b"))] {
             let mut lease = Lease::default();
             Cluster::new().a.with_manager(|_, cx| {

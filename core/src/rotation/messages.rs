@@ -1,4 +1,8 @@
 //! The messages between the leader of a rotation and its followers (docs/internals/protocol.md#a-key-for-chosen-hosts).
+//!
+//! An *exclusive* rotation sends its new key only to selected hosts, to lock out a stolen one. Until it ends,
+//! that key is *held back*: key lists omit it. An *order* is a request that is encrypted with that key, which
+//! authenticates it.
 
 use std::fmt;
 use std::time::Duration;
@@ -268,7 +272,7 @@ mod tests {
 
     /// Released versions authenticate these bytes.
     #[test]
-    fn a_binding_context_encodes_each_field_with_a_length_prefix() {
+    fn each_field_of_the_associated_data_has_a_length_prefix() {
         let binding = Binding::new(b"blue", "use", ("a", "bc"), &[7, 8]);
         let expected = b"fyrd rotation\0\
             \0\0\0\0\0\0\0\x05order\0\0\0\0\0\0\0\x04blue\0\0\0\0\0\0\0\x03use\

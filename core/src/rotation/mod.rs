@@ -283,7 +283,7 @@ mod tests {
 
     /// Jobs can finish in any order, so only its id matches a result to its job.
     #[test]
-    fn job_ids_are_unique() {
+    fn generated_ids_are_unique() {
         let mut shared = Shared::default();
         let numbers: std::collections::BTreeSet<_> = (0..3).map(|_| shared.next_id()).collect();
         assert_eq!(numbers.len(), 3);

@@ -1,3 +1,8 @@
+//! Tests of how a node handles key requests. An *exclusive* rotation sends its new key only to selected
+//! hosts, to lock out a stolen one. Until it ends, that key is *held back*: key lists omit it. An *order* is
+//! a request that is encrypted with that key, which authenticates it. A *withdrawal* undoes an unfinished
+//! exclusive rotation.
+
 use super::*;
 use crate::node::{self, Effect, Node, NodeConfig, StoreNews};
 use crate::rotation::testing::*;
@@ -66,7 +71,7 @@ fn the_last_key_removal_releases_the_lease_only_on_success() {
 }
 
 #[test]
-fn the_last_exclusive_step_releases_the_lease_only_on_success() {
+fn a_host_that_fails_the_last_rotation_step_keeps_the_lease() {
     let mut cluster = Cluster::new();
     cluster.start(exclusive_plan(NEW), 10);
     assert_eq!(lease_holder(&mut cluster.b).as_deref(), Some("a"));
@@ -77,7 +82,7 @@ fn the_last_exclusive_step_releases_the_lease_only_on_success() {
 }
 
 #[test]
-fn the_key_list_query_of_a_rotation_takes_the_lease_and_blocks_other_rotations() {
+fn the_first_query_of_a_rotation_locks_out_other_rotations() {
     let mut host = Host::new("a", 0);
     host.set_ring(ring(&[NEW, OLD]));
     receive_key_query(&mut host, KeyOp::List, OLD, Some((1, Term::Open)));
@@ -86,8 +91,9 @@ fn the_key_list_query_of_a_rotation_takes_the_lease_and_blocks_other_rotations()
     assert_eq!(lease_holder(&mut host).as_deref(), Some("leader 1"));
 }
 
+/// A key query outside a rotation always rewrites the keyring.
 #[test]
-fn an_unchanged_keyring_is_saved_only_for_serf_key_queries_and_retries_of_an_unsaved_install() {
+fn a_rotation_rewrites_an_unchanged_keyring_only_to_retry_a_failed_save() {
     let step = Some((1, Term::Open));
     for (is_unsaved, op, claim, saves) in [
         (false, KeyOp::Install, None, true),
@@ -109,8 +115,9 @@ fn an_unchanged_keyring_is_saved_only_for_serf_key_queries_and_retries_of_an_uns
     }
 }
 
+/// An exclusive rotation continues, because the query may come from the host that it locks out.
 #[test]
-fn a_concurrent_key_query_stops_an_ordinary_but_not_an_exclusive_rotation() {
+fn a_concurrent_key_install_stops_only_a_cluster_wide_rotation() {
     for (plan, is_stopped) in [(ordinary_plan(), true), (exclusive_plan(NEW), false)] {
         let mut cluster = Cluster::new();
         cluster.a.disk = Disk::Hangs;
@@ -127,7 +134,7 @@ fn a_concurrent_key_query_stops_an_ordinary_but_not_an_exclusive_rotation() {
 }
 
 #[test]
-fn a_change_by_the_operator_stops_an_exclusive_rotation() {
+fn a_manual_key_change_on_the_leader_stops_its_rotation() {
     let mut cluster = Cluster::new();
     cluster.start(exclusive_plan(NEW), 10);
     let change = Change::Replace(key(OTHER));
@@ -185,8 +192,9 @@ fn a_challenge_is_reused_for_half_of_its_lifetime() {
     assert_ne!(send_request(&mut host, ext::Request::Challenge), first);
 }
 
+/// A challenge becomes stale when it expires, or when the operator changes the keyring.
 #[test]
-fn a_new_key_is_refused_after_challenge_expiry_or_an_operator_change() {
+fn a_new_key_encrypted_for_a_stale_challenge_is_refused() {
     for (delay, is_replaced, keys) in [
         (Duration::ZERO, false, &[OLD, NEW][..]),
         (CHALLENGE_LIFETIME, false, &[OLD]),
@@ -219,7 +227,7 @@ fn a_new_key_is_refused_after_challenge_expiry_or_an_operator_change() {
 }
 
 #[test]
-fn a_flood_of_encrypted_keys_starts_a_bounded_number_of_jobs() {
+fn a_flood_of_encrypted_keys_starts_a_bounded_number_of_decryptions() {
     let mut host = Host::new("a", 0);
     send_request(&mut host, ext::Request::Challenge);
     for _ in 0..2 * WAITING_STEPS_MAX {
@@ -241,7 +249,7 @@ fn send_order(host: &mut Host, number: u8, step: &str, text: &str) -> Option<Rep
 
 /// A note can revoke host keys, so the cluster key, which a stolen host knows, must not authenticate it.
 #[test]
-fn a_rotation_note_is_stored_only_if_the_unlisted_key_of_that_rotation_authenticates_it() {
+fn a_revocation_is_stored_only_if_authenticated_with_the_new_key() {
     for (before, number, is_stored) in [
         (ring_with_held_back(NEW), NEW, true),
         (ring_with_held_back(NEW), OLD, false),
@@ -264,8 +272,9 @@ fn a_rotation_note_is_stored_only_if_the_unlisted_key_of_that_rotation_authentic
     }
 }
 
+/// It still confirms a repeat of the last step.
 #[test]
-fn a_follower_that_finished_a_rotation_acks_the_last_step_again_and_refuses_to_cancel_it() {
+fn a_follower_refuses_to_undo_a_completed_rotation() {
     let mut host = Host::new("a", 0);
     host.set_ring(ring(&[NEW]));
     assert_eq!(
@@ -280,9 +289,9 @@ fn change_by_hand(host: &mut Host, change: Change) {
     host.manager.push(Input::Change { id: 1, change });
 }
 
-/// The query may come from a thief, and gossip would encrypt it with the new key.
+/// The query may come from a stolen host, and gossip would encrypt it with the new key.
 #[test]
-fn a_queued_key_query_is_no_longer_gossiped_once_the_operator_has_replaced_the_key() {
+fn replacing_the_key_manually_drops_key_queries_from_the_gossip_queue() {
     for is_replaced in [false, true] {
         let mut cluster = Cluster::new();
         receive_key_query(&mut cluster.a, KeyOp::Install, OTHER, None);
@@ -295,7 +304,7 @@ fn a_queued_key_query_is_no_longer_gossiped_once_the_operator_has_replaced_the_k
 }
 
 #[test]
-fn key_queries_are_not_gossiped_until_a_manually_installed_key_is_withdrawn() {
+fn key_queries_are_not_gossiped_during_a_manual_key_rotation() {
     let mut cluster = Cluster::new();
     let withdrawal = Change::Withdraw(key(NEW).fingerprint().to_string());
     for (change, is_gossiped) in [(Change::Install(key(NEW)), false), (withdrawal, true)] {
@@ -308,9 +317,9 @@ fn key_queries_are_not_gossiped_until_a_manually_installed_key_is_withdrawn() {
 }
 
 #[test]
-fn no_key_changes_and_no_rotation_starts_while_the_node_accepts_plaintext() {
+fn a_node_that_accepts_plaintext_refuses_key_changes_and_rotations() {
     let mut cluster = Cluster::new();
-    // This change has begun before, and must not end the state.
+    // This change begins before the node accepts plaintext. Its completion must not lift that restriction.
     cluster.a.disk = Disk::Hangs;
     change_by_hand(&mut cluster.a, Change::Replace(key(NEW)));
     cluster.run(10);
@@ -330,8 +339,9 @@ fn no_key_changes_and_no_rotation_starts_while_the_node_accepts_plaintext() {
     );
 }
 
+/// The same holds for clearing the warning about a missed change of the primary key.
 #[test]
-fn only_a_persisted_key_change_stops_a_rotation_and_clears_the_missed_rotation_warning() {
+fn a_manual_key_change_stops_a_rotation_only_if_it_is_saved() {
     for (disk, is_saved) in [(Disk::Fails, false), (Disk::Works, true)] {
         let mut cluster = Cluster::new();
         cluster.start(ordinary_plan(), 10);
@@ -361,7 +371,7 @@ fn a_rotation_without_a_lease_stops_when_another_leader_changes_the_keyring() {
 }
 
 #[test]
-fn withdrawing_a_key_stops_when_the_rotation_to_that_key_renews_its_lease() {
+fn undoing_a_rotation_stops_if_that_rotation_is_still_running() {
     let mut cluster = Cluster::new();
     start_exclusive_on_b(&mut cluster);
     cluster.run(300);
@@ -379,7 +389,7 @@ fn withdrawing_a_key_stops_when_the_rotation_to_that_key_renews_its_lease() {
 }
 
 #[test]
-fn a_cancelled_exclusive_rotation_releases_its_leases_at_once() {
+fn cancelling_a_rotation_for_selected_hosts_releases_all_leases() {
     let mut cluster = Cluster::new();
     cluster.start(exclusive_plan(NEW), 10);
     cluster.command(Command::Cancel, 100);
@@ -387,8 +397,9 @@ fn a_cancelled_exclusive_rotation_releases_its_leases_at_once() {
     assert_eq!(cluster.hosts().map(lease_holder), [None, None, None]);
 }
 
+/// During an exclusive rotation, the response omits the new key and names no primary key.
 #[test]
-fn a_key_list_query_is_answered_during_a_rotation_but_omits_the_primary_in_an_exclusive_one() {
+fn a_key_list_query_is_answered_during_a_rotation() {
     let old = key(OLD).to_text();
     for (plan, primary) in [(ordinary_plan(), old.as_str()), (exclusive_plan(NEW), "")] {
         let mut cluster = Cluster::new();
@@ -413,7 +424,7 @@ fn a_key_list_query_is_answered_during_a_rotation_but_omits_the_primary_in_an_ex
 
 /// Gossip repeats a plain query, so after a crash it could undo a later change. Rotations use no gossip.
 #[test]
-fn only_a_key_query_outside_a_rotation_is_answered_after_the_snapshot_has_recorded_it() {
+fn the_response_to_a_gossiped_key_query_waits_for_the_snapshot_commit() {
     for claim in [None, Some((1, Term::Open))] {
         let mut host = Host::new("a", 0);
         let config = NodeConfig {
@@ -442,14 +453,14 @@ fn only_a_key_query_outside_a_rotation_is_answered_after_the_snapshot_has_record
 }
 
 #[test]
-fn a_locked_keyring_refuses_even_the_first_request_of_an_exclusive_rotation() {
+fn a_host_with_a_locked_keyring_refuses_to_issue_a_challenge() {
     let mut host = Host::new("a", 0);
     host.ring.as_mut().unwrap().hold_by_hand(key(OTHER)).unwrap();
     let refusal = [REFUSAL_PREFIX, KEYRING_LOCKED.as_bytes()].concat();
     assert_eq!(send_request(&mut host, ext::Request::Challenge), Some(refusal));
 }
 
-/// Offers a sealed key for the current challenge. Returns the job that opens it.
+/// Sends an encrypted key for the current challenge. Returns the job that decrypts it.
 fn offer_sealed_key(host: &mut Host) -> JobId {
     send_request(host, ext::Request::Challenge);
     send_request(host, ext::Request::Key(b"sealed"));
@@ -459,8 +470,9 @@ fn offer_sealed_key(host: &mut Host) -> JobId {
     }
 }
 
+/// A key query in the meantime does not invalidate the challenge.
 #[test]
-fn an_encrypted_key_is_refused_after_a_new_challenge_but_not_after_a_serf_key_query() {
+fn a_key_is_refused_if_the_challenge_changes_during_decryption() {
     for has_new_challenge in [true, false] {
         let mut host = Host::new("a", 0);
         let id = offer_sealed_key(&mut host);
@@ -477,8 +489,9 @@ fn an_encrypted_key_is_refused_after_a_new_challenge_but_not_after_a_serf_key_qu
     }
 }
 
+/// The leader tells the two apart by their length.
 #[test]
-fn a_refusal_never_has_the_length_of_a_challenge_so_it_cannot_be_mistaken_for_one() {
+fn a_refusal_never_has_the_length_of_a_challenge() {
     let mut host = Host::new("a", 0);
     for len in 0..2 * size_of::<Challenge>() {
         let id = offer_sealed_key(&mut host);

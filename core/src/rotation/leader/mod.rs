@@ -4,6 +4,11 @@
 //! that list. The leader *opens* the next task when all members have confirmed the current one. In each
 //! *pass* it goes over the members, and sends a request to those that have not confirmed all open tasks. A
 //! member that restarts, fails or lets its lease expire starts again at the first task.
+//!
+//! An *ordinary* rotation replaces the key on all members. An *exclusive* rotation sends its new key only to
+//! selected hosts, to lock out a stolen one. Until it ends, that key is *held back*: key lists omit it. A
+//! *stepwise* rotation is an exclusive one whose caller requests each step. A *withdrawal* undoes an
+//! unfinished exclusive rotation. A [`Doubt`] is the reason why a member has not confirmed a task.
 
 mod requests;
 mod roster;
@@ -79,7 +84,9 @@ enum Task {
     /// Store the text at this index of `Leader::notes`.
     StoreNote(usize),
     RemoveOthers,
+    /// Stop encrypting with the key that is being withdrawn.
     StopUsing,
+    /// Remove the key that is being withdrawn.
     Withdraw,
 }
 
@@ -100,7 +107,7 @@ impl Task {
     }
 }
 
-/// What the leader's requests currently aim at.
+/// The current purpose of the leader's requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mode {
     /// Members work through the open tasks.
@@ -128,7 +135,9 @@ pub(super) struct Leader {
     /// The new key, or the key to withdraw. In an ordinary rotation it is `None` until [`Command::Switch`].
     key: Option<Key>,
     old_keys: Vec<Key>,
+    /// A key that all members have, to which a rollback reverts.
     fallback: Option<Key>,
+    /// The strings of [`Command::Store`], such as revocations of host keys.
     notes: Vec<String>,
     /// The keys that the members listed in [`Task::Survey`].
     surveyed: KeyReport,
@@ -142,6 +151,7 @@ pub(super) struct Leader {
     /// True while the rotation waits for the operator's next command.
     is_paused: bool,
     mode: Mode,
+    /// Which keys the members may be encrypting with.
     primary: Primary,
     peers: BTreeMap<Arc<str>, Peer>,
     /// The member to which each request in flight was sent.
@@ -259,12 +269,13 @@ impl Leader {
         self.next_pass
     }
 
+    /// Returns true once the outcome is decided, and only a rollback or the lease releases remain.
     pub fn is_ending(&self) -> bool {
         self.result.is_some()
     }
 
-    pub fn is_in_flight(&self, ticket: RequestId) -> bool {
-        self.in_flight.contains_key(&ticket)
+    pub fn is_in_flight(&self, request_id: RequestId) -> bool {
+        self.in_flight.contains_key(&request_id)
     }
 
     /// Continues or cancels the rotation. A command that is not valid in the current state is ignored.
@@ -526,17 +537,17 @@ impl Leader {
     /// waiting for.
     fn send_requests(&mut self, cx: &mut Context<'_>, follower: &mut Follower) -> bool {
         let room = REQUESTS_PER_PASS.min(REQUESTS_IN_FLIGHT_MAX.saturating_sub(self.in_flight.len()));
-        let gate = self.confirmed_counts();
+        let confirmed = self.confirmed_counts();
         let due = self.peers.iter().filter_map(|(name, peer)| {
-            let ask = self.next_request(cx.now, peer, *name == self.local_name, gate)?;
-            Some((Arc::clone(name), ask))
+            let kind = self.next_request(cx.now, peer, *name == self.local_name, confirmed)?;
+            Some((Arc::clone(name), kind))
         });
         let mut due: Vec<(Arc<str>, RequestKind)> = due.collect();
         // Requests to unresponsive members stay in flight for seconds, so they are sent last.
         due.sort_by_key(|(name, _)| (*name != self.local_name, self.peers[name].is_unreachable()));
         let is_backlog = due.len() > room;
-        for (name, ask) in due.into_iter().take(room) {
-            self.send_request(cx, follower, &name, ask);
+        for (name, kind) in due.into_iter().take(room) {
+            self.send_request(cx, follower, &name, kind);
         }
         if is_backlog {
             self.schedule_next_pass();

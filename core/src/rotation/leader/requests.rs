@@ -2,6 +2,11 @@
 //!
 //! Each request is a query to one member, which the Serf layer retries over other paths until it times out.
 //! Requests to the leader's own node go directly to the local follower, with the same content.
+//!
+//! An *exclusive* rotation sends its new key only to selected hosts, to lock out a stolen one. Until it ends,
+//! that key is *held back*: key lists omit it. An *order* is a request that is encrypted with that key, which
+//! authenticates it. A *withdrawal* undoes an unfinished exclusive rotation. The *survey* is the first task
+//! of other rotations, in which members list their keys.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -69,15 +74,15 @@ impl Leader {
         cx: &mut Context<'_>,
         follower: &mut Follower,
         name: &Arc<str>,
-        ask: RequestKind,
+        kind: RequestKind,
     ) {
-        let is_last = matches!(ask, RequestKind::Task(task) if self.tasks.last() == Some(&task));
+        let is_last = matches!(kind, RequestKind::Task(task) if self.tasks.last() == Some(&task));
         let Some(peer) = self.peers.get_mut(name) else {
             return;
         };
-        peer.was_sent_cleanup = matches!(ask, RequestKind::UseFallbackKey | RequestKind::ReleaseLease);
+        peer.was_sent_cleanup = matches!(kind, RequestKind::UseFallbackKey | RequestKind::ReleaseLease);
         peer.may_have_lease |= !self.kind.is_exclusive();
-        let is_needless = match ask {
+        let is_needless = match kind {
             RequestKind::Task(Task::StoreNote(_)) => !peer.supports_leases,
             RequestKind::Task(Task::StopUsing | Task::Withdraw) => !peer.has_held_back_key,
             _ => false,
@@ -87,7 +92,7 @@ impl Leader {
             self.schedule_next_pass();
             return;
         }
-        match ask {
+        match kind {
             RequestKind::Task(Task::Use) => {
                 peer.may_use_new_key = true;
                 if self.primary != Primary::New {
@@ -100,18 +105,18 @@ impl Leader {
         // A host that was reset, for example after a refutation, proves by a lease renewal that it still has
         // the key. Resending the key could fail: members that already encrypt with it would not relay it.
         let can_prove_key = self.kind == Kind::Exclusive && peer.has_installed_key && peer.supports_leases;
-        let needs_key = ask == RequestKind::Task(Task::Install) && !can_prove_key
-            || peer.needs_key_resent && ask != RequestKind::ReleaseLease;
+        let needs_key = kind == RequestKind::Task(Task::Install) && !can_prove_key
+            || peer.needs_key_resent && kind != RequestKind::ReleaseLease;
         let rotation = self.id.0.get();
-        let (step, text) = match ask {
+        let (step, text) = match kind {
             _ if self.kind.is_exclusive() && needs_key => {
-                self.start_key_transfer(cx, follower, name, ask);
+                self.start_key_transfer(cx, follower, name, kind);
                 return;
             }
             RequestKind::Task(Task::StopUsing) => (CONTROL_STEP, Control::StopUsing(rotation).to_string()),
             RequestKind::Task(Task::Withdraw) => (CONTROL_STEP, Control::Withdraw(rotation).to_string()),
             _ if !self.kind.is_exclusive() => {
-                self.send_key_query(cx, follower, name, ask, is_last);
+                self.send_key_query(cx, follower, name, kind, is_last);
                 return;
             }
             RequestKind::Task(Task::Use) => (Step::Use.as_str(), STATUS_REQUEST.to_owned()),
@@ -124,35 +129,35 @@ impl Leader {
         };
         match self.build_order(cx, name, step, &text) {
             Ok((payload, expects)) if *name == self.local_name => {
-                let number = self.register_local_request(cx, ask, expects);
+                let number = self.register_local_request(cx, kind, expects);
                 follower.handle_request(cx, Source::Local(number), name, &payload);
             }
-            Ok((payload, expects)) => self.send_query(cx, name, ask, expects, PING_QUERY.to_owned(), payload),
+            Ok((payload, expects)) => self.send_query(cx, name, kind, expects, PING_QUERY.to_owned(), payload),
             Err(reason) => self.record_failure(cx, name, Doubt::Refused(reason)),
         }
     }
 
     pub fn handle_query_update(&mut self, cx: &mut Context<'_>, query: QueryKey, update: QueryUpdateKind) {
-        let ticket = RequestId::Query(query);
+        let request_id = RequestId::Query(query);
         match update {
             QueryUpdateKind::Response { from, payload } => {
-                if self.in_flight.get(&ticket).is_some_and(|name| **name == *from) {
-                    self.handle_answer(cx, ticket, &KeyBytes(payload.into()).0);
+                if self.in_flight.get(&request_id).is_some_and(|name| **name == *from) {
+                    self.handle_answer(cx, request_id, &KeyBytes(payload.into()).0);
                 }
             }
             QueryUpdateKind::Ack { .. } => {
                 let peer = self
                     .in_flight
-                    .get(&ticket)
+                    .get(&request_id)
                     .and_then(|name| self.peers.get_mut(name));
-                if let Some(asked) = peer.and_then(|peer| peer.pending_request.as_mut()) {
-                    asked.is_acknowledged = true;
+                if let Some(request) = peer.and_then(|peer| peer.pending_request.as_mut()) {
+                    request.is_acknowledged = true;
                 }
             }
             QueryUpdateKind::Done => {
-                if let Some((name, asked)) = self.take_pending_request(ticket) {
+                if let Some((name, request)) = self.take_pending_request(request_id) {
                     let is_unable =
-                        asked.is_acknowledged && matches!(asked.expects, ExpectedResponse::Challenge);
+                        request.is_acknowledged && matches!(request.expects, ExpectedResponse::Challenge);
                     self.record_failure(cx, &name, if is_unable { Doubt::Unable } else { Doubt::Silent });
                 }
             }
@@ -169,7 +174,7 @@ impl Leader {
         let Some((
             name,
             PendingRequest {
-                kind: ask,
+                kind,
                 expects: ExpectedResponse::SealedKey(challenge),
                 ..
             },
@@ -181,21 +186,21 @@ impl Leader {
             Ok(sealed) => {
                 let expects = ExpectedResponse::KeyConfirmation(challenge);
                 let payload = ext::Request::Key(&sealed.0).encode();
-                self.send_query(cx, &name, ask, expects, PING_QUERY.to_owned(), payload);
+                self.send_query(cx, &name, kind, expects, PING_QUERY.to_owned(), payload);
             }
             Err(reason) => self.record_failure(cx, &name, Doubt::Refused(reason)),
         }
     }
 
-    pub fn handle_answer(&mut self, cx: &mut Context<'_>, ticket: RequestId, answer: &[u8]) {
-        let Some((name, asked)) = self.take_pending_request(ticket) else {
+    pub fn handle_answer(&mut self, cx: &mut Context<'_>, request_id: RequestId, answer: &[u8]) {
+        let Some((name, request)) = self.take_pending_request(request_id) else {
             return;
         };
-        let reply = match &asked.expects {
-            ExpectedResponse::KeyResponse => self.evaluate_key_response(&name, asked.kind, answer),
+        let reply = match &request.expects {
+            ExpectedResponse::KeyResponse => self.evaluate_key_response(&name, request.kind, answer),
             ExpectedResponse::Challenge => match Challenge::try_from(answer) {
                 Ok(challenge) => {
-                    self.start_key_encryption(cx, &name, asked.kind, challenge);
+                    self.start_key_encryption(cx, &name, request.kind, challenge);
                     return;
                 }
                 Err(_) => parse_refusal(answer),
@@ -213,7 +218,7 @@ impl Leader {
                     peer.needs_key_resent = false;
                     peer.may_have_lease = peer.supports_leases;
                     // The key was resent for a later task, which the member has yet to confirm.
-                    if asked.kind != RequestKind::Task(Task::Install) {
+                    if request.kind != RequestKind::Task(Task::Install) {
                         return;
                     }
                 }
@@ -238,7 +243,7 @@ impl Leader {
             }
             ExpectedResponse::SealedKey(_) => return,
         };
-        self.handle_reply(cx, &name, &asked, reply);
+        self.handle_reply(cx, &name, &request, reply);
     }
 
     /// Aggregates the key lists that the members returned in the survey.
@@ -258,20 +263,20 @@ impl Leader {
 
     /// Cancels all requests in flight, so that the Serf layer does not retry one that is obsolete.
     pub(super) fn abandon_requests(&mut self, cx: &mut Context<'_>) {
-        let asked: Vec<Arc<str>> = self.in_flight.values().cloned().collect();
-        for name in &asked {
+        let members: Vec<Arc<str>> = self.in_flight.values().cloned().collect();
+        for name in &members {
             self.abandon_request(cx, name);
         }
     }
 
     pub(super) fn abandon_request(&mut self, cx: &mut Context<'_>, name: &str) {
-        if let Some(asked) = self
+        if let Some(request) = self
             .peers
             .get_mut(name)
             .and_then(|peer| peer.pending_request.take())
         {
-            self.in_flight.remove(&asked.id);
-            if let RequestId::Query(query) = asked.id {
+            self.in_flight.remove(&request.id);
+            if let RequestId::Query(query) = request.id {
                 cx.node.end_query(query);
             }
         }
@@ -282,10 +287,10 @@ impl Leader {
         cx: &mut Context<'_>,
         follower: &mut Follower,
         name: &Arc<str>,
-        ask: RequestKind,
+        kind: RequestKind,
         is_last: bool,
     ) {
-        let (op, key) = match ask {
+        let (op, key) = match kind {
             RequestKind::Task(Task::Install) => (KeyOp::Install, self.key.as_ref()),
             RequestKind::Task(Task::Use) => (KeyOp::Use, self.key.as_ref()),
             RequestKind::Task(Task::Remove(place)) => (KeyOp::Remove, self.old_keys.get(place)),
@@ -297,7 +302,7 @@ impl Leader {
         let claim = Claim {
             rotation: self.id.0.get(),
             leader: self.local_name.to_string(),
-            term: match ask {
+            term: match kind {
                 RequestKind::ReleaseLease => Term::Last,
                 _ if is_last && op == KeyOp::Remove => Term::Last,
                 _ if is_firm => Term::Firm,
@@ -305,14 +310,14 @@ impl Leader {
             },
         };
         if *name == self.local_name {
-            let number = self.register_local_request(cx, ask, ExpectedResponse::KeyResponse);
+            let number = self.register_local_request(cx, kind, ExpectedResponse::KeyResponse);
             follower.handle_query(cx, Source::Local(number), op, key, Some(claim));
             return;
         }
         let mut payload = Vec::with_capacity(512);
         RotationRequest::new(&key.0, &claim).encode(&mut payload);
         let query = format!("{INTERNAL_PREFIX}{}", op.query_name());
-        self.send_query(cx, name, ask, ExpectedResponse::KeyResponse, query, payload);
+        self.send_query(cx, name, kind, ExpectedResponse::KeyResponse, query, payload);
     }
 
     /// Starts sending the new key to a host by requesting its challenge. The local node gets the key
@@ -322,14 +327,14 @@ impl Leader {
         cx: &mut Context<'_>,
         follower: &mut Follower,
         name: &Arc<str>,
-        ask: RequestKind,
+        kind: RequestKind,
     ) {
         if *name != self.local_name {
             let payload = ext::Request::Challenge.encode();
             self.send_query(
                 cx,
                 name,
-                ask,
+                kind,
                 ExpectedResponse::Challenge,
                 PING_QUERY.to_owned(),
                 payload,
@@ -339,7 +344,7 @@ impl Leader {
         match (messages::generate_challenge(cx), self.key.clone()) {
             (Ok(challenge), Some(key)) => {
                 let number =
-                    self.register_local_request(cx, ask, ExpectedResponse::KeyConfirmation(challenge));
+                    self.register_local_request(cx, kind, ExpectedResponse::KeyConfirmation(challenge));
                 follower.install(cx, Source::Local(number), name, &challenge, key);
             }
             (drawn, _) => self.record_failure(cx, name, Doubt::Refused(drawn.err().unwrap_or_default())),
@@ -350,7 +355,7 @@ impl Leader {
         &mut self,
         cx: &mut Context<'_>,
         name: &Arc<str>,
-        ask: RequestKind,
+        kind: RequestKind,
         challenge: Challenge,
     ) {
         let Some(key) = self.key.clone() else {
@@ -369,7 +374,7 @@ impl Leader {
         self.register_request(
             cx,
             name,
-            ask,
+            kind,
             RequestId::Job(job),
             ExpectedResponse::SealedKey(challenge),
         );
@@ -411,7 +416,7 @@ impl Leader {
         &mut self,
         cx: &mut Context<'_>,
         member: &Arc<str>,
-        ask: RequestKind,
+        kind: RequestKind,
         expects: ExpectedResponse,
         name: String,
         payload: Vec<u8>,
@@ -420,7 +425,7 @@ impl Leader {
             name,
             payload,
             request_ack: matches!(expects, ExpectedResponse::Challenge),
-            timeout: Some(if ask == RequestKind::ReleaseLease {
+            timeout: Some(if kind == RequestKind::ReleaseLease {
                 RELEASE_TIMEOUT
             } else {
                 REQUEST_TIMEOUT
@@ -428,7 +433,7 @@ impl Leader {
             ..QueryParams::default()
         };
         match cx.node.send_rotation_query(cx.now, member, params) {
-            Ok(query) => self.register_request(cx, member, ask, RequestId::Query(query), expects),
+            Ok(query) => self.register_request(cx, member, kind, RequestId::Query(query), expects),
             Err(reason) => self.record_failure(cx, member, Doubt::Refused(reason)),
         }
     }
@@ -436,12 +441,12 @@ impl Leader {
     fn register_local_request(
         &mut self,
         cx: &mut Context<'_>,
-        ask: RequestKind,
+        kind: RequestKind,
         expects: ExpectedResponse,
     ) -> u64 {
         let number = cx.shared.next_id();
         let own = Arc::clone(&self.local_name);
-        self.register_request(cx, &own, ask, RequestId::Local(number), expects);
+        self.register_request(cx, &own, kind, RequestId::Local(number), expects);
         number
     }
 
@@ -449,18 +454,18 @@ impl Leader {
         &mut self,
         cx: &Context<'_>,
         name: &Arc<str>,
-        ask: RequestKind,
-        ticket: RequestId,
+        kind: RequestKind,
+        request_id: RequestId,
         expects: ExpectedResponse,
     ) {
         if let Some(peer) = self.peers.get_mut(name) {
-            self.in_flight.insert(ticket, Arc::clone(name));
+            self.in_flight.insert(request_id, Arc::clone(name));
             if peer.confirmed_tasks == 0 {
                 peer.incarnation = cx.node.incarnation_of(name);
             }
             peer.pending_request = Some(PendingRequest {
-                kind: ask,
-                id: ticket,
+                kind,
+                id: request_id,
                 sent_at: cx.now,
                 expects,
                 is_acknowledged: false,
@@ -468,16 +473,16 @@ impl Leader {
         }
     }
 
-    fn take_pending_request(&mut self, ticket: RequestId) -> Option<(Arc<str>, PendingRequest)> {
-        let name = self.in_flight.remove(&ticket)?;
-        let asked = self.peers.get_mut(&name)?.pending_request.take()?;
+    fn take_pending_request(&mut self, request_id: RequestId) -> Option<(Arc<str>, PendingRequest)> {
+        let name = self.in_flight.remove(&request_id)?;
+        let request = self.peers.get_mut(&name)?.pending_request.take()?;
         self.schedule_next_pass();
-        Some((name, asked))
+        Some((name, request))
     }
 
     /// Converts the response to a key query into a [`Reply`]. A key list that contradicts the member's
     /// earlier confirmations is a failure.
-    fn evaluate_key_response(&mut self, name: &str, ask: RequestKind, answer: &[u8]) -> Reply {
+    fn evaluate_key_response(&mut self, name: &str, kind: RequestKind, answer: &[u8]) -> Reply {
         let Ok(SerfMessage::KeyResponse(response)) = SerfMessage::decode(answer) else {
             return Reply::Failed("Invalid key query response type".to_owned());
         };
@@ -489,7 +494,7 @@ impl Leader {
             _ => None,
         };
         if !matches!(
-            ask,
+            kind,
             RequestKind::Task(Task::Survey | Task::Verify) | RequestKind::RenewLease
         ) {
             return Reply::Done(status);
@@ -499,9 +504,9 @@ impl Leader {
         let objection = match self.kind {
             Kind::Withdrawal => self.find_withdrawal_conflict(&response, holds_back && status.is_none()),
             _ if holds_back && status.is_some() => Some(HELD_BACK_KEY_ERROR),
-            _ => self.find_list_conflict(name, ask, &response),
+            _ => self.find_list_conflict(name, kind, &response),
         };
-        if ask == RequestKind::Task(Task::Survey)
+        if kind == RequestKind::Task(Task::Survey)
             && let Some(peer) = self.peers.get_mut(name)
         {
             peer.survey_response = KeyBytes(answer.to_vec().into());
@@ -514,7 +519,7 @@ impl Leader {
     fn find_list_conflict(
         &mut self,
         name: &str,
-        ask: RequestKind,
+        kind: RequestKind,
         list: &KeyResponse<'_>,
     ) -> Option<&'static str> {
         let new = self.key.as_ref()?.to_text();
@@ -528,7 +533,7 @@ impl Leader {
         // Serf and older releases grant no leases, so only an unknown key reveals a competing rotation.
         let is_foreign =
             |key: &&str| *key != new.as_str() && !self.surveyed.keys.contains_key(&KeyText::new(key));
-        if ask == RequestKind::Task(Task::Verify) && list.keys.iter().any(is_foreign) {
+        if kind == RequestKind::Task(Task::Verify) && list.keys.iter().any(is_foreign) {
             self.rival = Some(String::new());
         }
         None
@@ -546,7 +551,7 @@ impl Leader {
         is_older_holder.then_some("holds a key back, and runs an older version that cannot withdraw it")
     }
 
-    fn handle_reply(&mut self, cx: &mut Context<'_>, name: &Arc<str>, asked: &PendingRequest, reply: Reply) {
+    fn handle_reply(&mut self, cx: &mut Context<'_>, name: &Arc<str>, request: &PendingRequest, reply: Reply) {
         let status = match reply {
             Reply::Done(status) => status,
             Reply::Failed(reason) => {
@@ -556,7 +561,7 @@ impl Leader {
             Reply::Busy { leader, idle } => {
                 // The competing leader is alive if it has renewed its lease since this rotation started.
                 // Otherwise it may have died, and its lease will expire.
-                if asked.sent_at.since(self.started_at) >= idle {
+                if request.sent_at.since(self.started_at) >= idle {
                     self.rival = Some(leader.clone());
                 }
                 self.record_failure(cx, name, Doubt::Busy(leader));
@@ -568,14 +573,14 @@ impl Leader {
             return;
         };
         peer.doubt = is_unsaved.then_some(Doubt::Unsaved);
-        if matches!(asked.expects, ExpectedResponse::KeyResponse) {
+        if matches!(request.expects, ExpectedResponse::KeyResponse) {
             peer.supports_leases = status.is_some();
         }
         let run = status.map(|status| status.run_id);
         let has_restarted = peer.run_id.zip(run).is_some_and(|(before, now)| before != now);
         peer.run_id = run.or(peer.run_id);
-        peer.lease_renewed_at = asked.sent_at;
-        match asked.kind {
+        peer.lease_renewed_at = request.sent_at;
+        match request.kind {
             RequestKind::Task(task) => {
                 peer.confirmed_tasks += 1;
                 peer.has_installed_key |= task == Task::Install;

@@ -1,4 +1,8 @@
 //! Tracks which members take part in a rotation, and which of their confirmations are still valid.
+//!
+//! A *task* is a step that every member must confirm, such as installing the key. An *exclusive* rotation
+//! sends its new key only to selected hosts. An *order* is a request that is encrypted with that key, which
+//! authenticates it. A [`Doubt`] is the reason why a member has not confirmed a task.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -54,6 +58,7 @@ pub(super) struct Peer {
     pub has_installed_key: bool,
     /// True if the member could not authenticate an order, so the new key must be sent to it again.
     pub needs_key_resent: bool,
+    /// True from the request to switch to the new key until the member confirms a rollback.
     pub may_use_new_key: bool,
     pub has_held_back_key: bool,
     /// The member's encoded key response to [`Task::Survey`].
@@ -153,8 +158,8 @@ impl Leader {
     /// Discards a member's confirmations, so that it starts again at the first task.
     pub(super) fn reset_member(&mut self, cx: &mut Context<'_>, name: &str) {
         // An exclusive rotation resets no host once one may have removed its old keys. Its hosts have keyring
-        // files, so a restart loses nothing. They must remove their old keys at once too, and must not be
-        // told to use this key again if a later rotation has taken over.
+        // files, so a restart loses nothing. A reset would delay the removal of their old keys, and could
+        // make them use this key again after a later rotation has taken over.
         let is_committed = self.kind.is_exclusive() && self.primary == Primary::New;
         if self.kind == Kind::Stepwise
             || is_committed

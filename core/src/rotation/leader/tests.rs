@@ -92,7 +92,7 @@ fn replace_leaders_key(cluster: &mut Cluster) {
 }
 
 #[test]
-fn the_leader_sends_requests_to_two_hundred_members_within_five_minimum_batch_intervals() {
+fn the_leader_sends_requests_to_200_members_within_50_ms() {
     let mut host = Host::new("a", 0);
     (1..200).for_each(|place| host.receive_alive(&format!("n{place}"), place, 1));
     host.manager.push(Input::Start {
@@ -109,7 +109,7 @@ fn the_leader_sends_requests_to_two_hundred_members_within_five_minimum_batch_in
 
 /// The operator of the second rotation has not seen why the first one has stopped.
 #[test]
-fn a_waiting_rotation_is_refused_if_the_first_one_is_superseded() {
+fn a_queued_rotation_is_refused_if_a_key_change_aborts_the_running_one() {
     let mut cluster = Cluster::new();
     cluster.start(ordinary_plan(), 10);
     start_second_rotation(&mut cluster);
@@ -119,7 +119,7 @@ fn a_waiting_rotation_is_refused_if_the_first_one_is_superseded() {
 }
 
 #[test]
-fn a_third_rotation_is_refused_and_does_not_displace_the_waiting_one() {
+fn a_third_rotation_is_refused_while_a_second_is_queued() {
     let mut cluster = Cluster::new();
     cluster.start(ordinary_plan(), 10);
     start_second_rotation(&mut cluster);
@@ -141,7 +141,7 @@ fn a_third_rotation_is_refused_and_does_not_displace_the_waiting_one() {
 
 /// A member that has restarted from a snapshot of Serf refuses queries with an earlier time.
 #[test]
-fn only_a_rotation_that_reaches_all_members_advances_the_query_clock() {
+fn only_a_cluster_wide_rotation_advances_the_query_clock() {
     for (plan, advances) in [(ordinary_plan(), true), (exclusive_plan(NEW), false)] {
         let mut cluster = Cluster::new();
         let before = cluster.a.node.marks().query;

@@ -1,4 +1,8 @@
 //! Tests of exclusive and stepwise rotations, and of withdrawing their held-back key.
+//!
+//! An *exclusive* rotation sends its new key only to selected hosts, to lock out a stolen one. Until it ends,
+//! that key is *held back*: key lists omit it. A *stepwise* rotation is an exclusive one whose caller
+//! requests each step. A *withdrawal* undoes an unfinished exclusive rotation.
 
 use super::*;
 
@@ -15,7 +19,7 @@ fn switched_cluster() -> Cluster {
 }
 
 #[test]
-fn an_exclusive_rotation_succeeds_despite_a_full_disk() {
+fn a_rotation_for_selected_hosts_succeeds_despite_a_full_disk() {
     let mut cluster = Cluster::new();
     // A host reports a full disk only in replies to orders. Its new incarnation makes the leader repeat the
     // installation, as an order.
@@ -40,7 +44,7 @@ fn the_leader_distinguishes_unsupported_hosts_from_unreachable_ones() {
 }
 
 #[test]
-fn an_exclusive_rotation_retries_a_refused_step_with_a_delay() {
+fn a_rotation_for_selected_hosts_retries_a_refused_step_after_a_delay() {
     let mut cluster = Cluster::new();
     cluster.c.disk = Disk::Hangs;
     cluster.start(exclusive_plan(NEW), 10);
@@ -62,7 +66,7 @@ fn mark_b_as_older_release(cluster: &mut Cluster) {
 }
 
 #[test]
-fn after_a_member_refutes_the_new_key_is_resent_only_if_it_runs_an_older_release() {
+fn after_an_incarnation_change_only_an_older_release_is_resent_the_key() {
     for (is_older, again) in [(false, &["order"; 2][..]), (true, &["challenge", "key", "order"])] {
         let mut cluster = switched_cluster();
         if is_older {
@@ -75,7 +79,7 @@ fn after_a_member_refutes_the_new_key_is_resent_only_if_it_runs_an_older_release
 }
 
 #[test]
-fn an_exclusive_rotation_sends_no_lease_renewals_to_an_older_release() {
+fn a_rotation_for_selected_hosts_renews_no_lease_on_an_older_release() {
     let mut cluster = switched_cluster();
     mark_b_as_older_release(&mut cluster);
     cluster.run(20_000);
@@ -97,7 +101,7 @@ fn no_host_repeats_earlier_steps_once_key_removal_has_begun() {
 }
 
 #[test]
-fn the_new_key_is_resent_to_a_host_that_lost_it_unless_the_rotation_is_cancelled() {
+fn a_lost_key_is_resent_unless_the_rotation_is_cancelled() {
     for is_cancelled in [false, true] {
         let mut cluster = switched_cluster();
         cluster.b.set_ring(ring(&[OLD]));
@@ -153,7 +157,7 @@ fn a_stepwise_rotation_is_done_when_the_leader_has_removed_its_old_keys() {
 }
 
 #[test]
-fn a_step_ignores_a_failed_host_that_it_does_not_select() {
+fn a_rotation_step_does_not_wait_for_an_unselected_failed_host() {
     let mut cluster = stepwise_cluster();
     run_step(&mut cluster, Step::Install, &["a", "b", "c"], 300);
     cluster.a.receive_dead("b", "c");
@@ -182,8 +186,9 @@ fn withdraw(cluster: &mut Cluster) {
     cluster.start(plan, 10);
 }
 
+/// One member runs Serf, and the other holds back the key of another rotation.
 #[test]
-fn withdrawing_a_key_skips_serf_members_and_hosts_with_the_key_of_another_rotation() {
+fn undoing_a_rotation_skips_members_without_its_key() {
     let mut cluster = Cluster::new();
     cluster.b.edit_response = |response| response.message = "";
     cluster.c.set_ring(ring_with_held_back(OTHER));
@@ -197,7 +202,7 @@ fn withdrawing_a_key_skips_serf_members_and_hosts_with_the_key_of_another_rotati
 }
 
 #[test]
-fn withdrawing_a_key_fails_if_a_member_on_an_older_release_has_an_unlisted_key() {
+fn undoing_a_rotation_fails_if_an_older_release_may_have_the_key() {
     let mut cluster = Cluster::new();
     cluster.b.edit_response = |response| (response.message, response.primary_key) = ("", "");
     withdraw(&mut cluster);
@@ -206,7 +211,7 @@ fn withdrawing_a_key_fails_if_a_member_on_an_older_release_has_an_unlisted_key()
 }
 
 #[test]
-fn withdrawing_a_key_proceeds_despite_a_failed_member_only_if_forced() {
+fn undoing_a_rotation_ignores_a_failed_member_only_if_forced() {
     for is_forced in [false, true] {
         let mut cluster = Cluster::new();
         cluster.a.set_ring(ring_with_held_back(NEW));
@@ -224,7 +229,7 @@ fn withdrawing_a_key_proceeds_despite_a_failed_member_only_if_forced() {
 }
 
 #[test]
-fn a_note_for_members_to_store_stops_the_rotation_if_it_exceeds_the_size_limit() {
+fn a_store_command_with_an_oversized_string_stops_the_rotation() {
     let mut cluster = switched_cluster();
     cluster.command(Command::Store(vec!["x".repeat(NOTE_MAX)]), 300);
     assert_eq!(*cluster.last_progress(), Progress::Switched);
@@ -234,7 +239,7 @@ fn a_note_for_members_to_store_stops_the_rotation_if_it_exceeds_the_size_limit()
 }
 
 #[test]
-fn a_host_that_lost_the_new_key_gets_it_again_and_makes_it_primary() {
+fn a_host_that_lost_the_new_key_still_switches_to_it() {
     let mut cluster = Cluster::new();
     cluster.c.disk = Disk::Hangs;
     cluster.start(exclusive_plan(NEW), 10);
@@ -246,7 +251,7 @@ fn a_host_that_lost_the_new_key_gets_it_again_and_makes_it_primary() {
 }
 
 #[test]
-fn a_leader_stops_and_names_the_hosts_that_another_rotation_has_taken_over() {
+fn a_leader_reports_the_hosts_that_a_competing_rotation_took_over() {
     let mut cluster = switched_cluster();
     // "a" seems to have restarted, which ends its leases.
     cluster.b.receive_alive("a", 0, 2);
@@ -266,8 +271,9 @@ fn a_leader_stops_and_names_the_hosts_that_another_rotation_has_taken_over() {
     assert_eq!(stop.doubts.get("b"), Some(&Doubt::Busy("c".to_owned())));
 }
 
+/// The timeout for steps, here 10 s, does not apply to that wait.
 #[test]
-fn a_stepwise_rotation_waits_a_minute_for_its_first_step_whatever_its_timeout() {
+fn a_stepwise_rotation_is_cancelled_after_a_minute_without_a_command() {
     let mut cluster = stepwise_cluster();
     cluster.run(59_000);
     assert_eq!(cluster.a.progress, []);
@@ -275,8 +281,9 @@ fn a_stepwise_rotation_waits_a_minute_for_its_first_step_whatever_its_timeout() 
     assert_eq!(cluster.expect_stopped().cause, Cause::Cancelled);
 }
 
+/// The final report counts the hosts of all steps.
 #[test]
-fn each_step_reports_only_its_selected_hosts_and_the_final_report_counts_hosts_of_all_steps() {
+fn a_rotation_step_reports_only_the_hosts_selected_for_it() {
     let mut cluster = stepwise_cluster();
     run_step(&mut cluster, Step::Install, &["a", "b", "c"], 300);
     cluster.b.is_unreachable = true;
@@ -310,8 +317,9 @@ fn a_rotation_step_that_has_timed_out_is_not_executed_later() {
     assert_eq!(cluster.b.requests, [""; 0]);
 }
 
+/// The host has completed the rotation, or its operator has installed the key manually.
 #[test]
-fn withdrawing_a_key_stops_if_a_host_installed_it_manually_or_completed_its_rotation() {
+fn undoing_a_rotation_stops_if_a_host_must_keep_the_key() {
     let mut locked = ring(&[OLD]);
     locked.hold_by_hand(key(NEW)).unwrap();
     for (keys, reason) in [
@@ -328,7 +336,7 @@ fn withdrawing_a_key_stops_if_a_host_installed_it_manually_or_completed_its_rota
 }
 
 #[test]
-fn withdrawing_a_key_does_not_wait_for_a_member_that_has_just_left() {
+fn undoing_a_rotation_does_not_wait_for_a_member_that_just_left() {
     let mut cluster = Cluster::new();
     cluster.a.receive_dead("b", "b");
     withdraw(&mut cluster);
@@ -339,7 +347,7 @@ fn withdrawing_a_key_does_not_wait_for_a_member_that_has_just_left() {
 }
 
 #[test]
-fn a_forced_key_withdrawal_also_removes_the_key_from_a_leader_that_is_leaving() {
+fn forcibly_undoing_a_rotation_removes_the_key_from_a_leaving_leader() {
     let mut cluster = Cluster::new();
     cluster.a.set_ring(ring_with_held_back(NEW));
     let leave = crate::node::Input::Command {
@@ -356,7 +364,7 @@ fn a_forced_key_withdrawal_also_removes_the_key_from_a_leader_that_is_leaving() 
 }
 
 #[test]
-fn a_key_change_while_the_leases_are_released_does_not_turn_a_success_into_a_failure() {
+fn a_key_change_during_lease_release_does_not_fail_a_finished_rotation() {
     let mut cluster = Cluster::new();
     cluster.a.disk = Disk::Hangs;
     withdraw(&mut cluster);

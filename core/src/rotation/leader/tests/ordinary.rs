@@ -42,8 +42,9 @@ fn a_successful_rotation_sends_each_request_once_per_member() {
     assert_eq!(cluster.b.requests, requests);
 }
 
+/// It is also the last to remove the old key.
 #[test]
-fn the_leader_is_first_to_install_and_last_to_switch_and_remove() {
+fn the_leader_installs_the_new_key_first_and_switches_to_it_last() {
     let mut cluster = switched_cluster(&[OLD], 10);
     cluster.command(Command::Finish, 1000);
     let (leader, member) = (&cluster.a.saves, &cluster.b.saves);
@@ -85,7 +86,7 @@ fn a_leader_repeats_all_steps_after_its_leases_have_expired() {
 }
 
 #[test]
-fn a_leader_that_fails_its_local_survey_sends_no_requests() {
+fn a_leader_whose_own_keyring_blocks_the_rotation_sends_no_requests() {
     let mut cluster = Cluster::new();
     cluster.run(10_000);
     cluster.a.set_ring(ring_with_held_back(OTHER));
@@ -134,8 +135,9 @@ fn a_stopped_rotation_tries_to_release_the_lease_of_an_unresponsive_member() {
     assert_eq!(cluster.b.requests, ["last list"]);
 }
 
+/// The member is reported only once.
 #[test]
-fn a_failed_member_is_reported_once_and_blocks_key_removal() {
+fn a_failed_member_blocks_the_removal_of_the_old_key() {
     let mut cluster = switched_cluster(&[OLD], 5);
     cluster.a.receive_dead("b", "c");
     cluster.a.progress.clear();
@@ -204,8 +206,9 @@ fn a_timeout_reverts_the_primary_key_if_there_is_a_fallback() {
     }
 }
 
+/// The rollback is not retried.
 #[test]
-fn a_failed_rollback_is_not_retried_and_reports_mixed_primary_keys() {
+fn a_failed_rollback_is_reported_as_mixed_primary_keys() {
     let mut cluster = cluster_with_key_installed(switch_command(&[OLD]), 5);
     cluster.run(10);
     (cluster.c.disk, cluster.c.saves) = (Disk::Fails, Vec::new());
@@ -336,7 +339,7 @@ fn a_full_disk_stops_a_rotation_only_while_no_member_uses_the_new_key() {
 }
 
 #[test]
-fn a_rotation_waits_for_a_departed_member_only_in_its_first_minute() {
+fn only_a_leave_in_the_first_minute_delays_a_rotation() {
     for (pause, waits) in [(0, true), (31_000, false)] {
         let mut cluster = surveyed_cluster(5);
         cluster.run(pause);
@@ -353,7 +356,7 @@ fn a_rotation_waits_for_a_departed_member_only_in_its_first_minute() {
 }
 
 #[test]
-fn a_departing_member_does_not_shorten_the_pause_timeout() {
+fn a_member_leave_does_not_time_out_a_paused_rotation() {
     let mut cluster = surveyed_cluster(2);
     cluster.a.receive_dead("b", "b");
     cluster.run(10_000);
@@ -386,8 +389,9 @@ fn last_request_is(host: &Host, request: &str) -> bool {
     host.requests.last().is_some_and(|last| last == request)
 }
 
+/// Each stage is still reported exactly once.
 #[test]
-fn each_rotation_stage_is_reported_once_and_out_of_order_commands_are_ignored() {
+fn out_of_order_rotation_commands_are_ignored() {
     let mut cluster = surveyed_cluster(10);
     cluster.a.progress.clear();
     cluster.command(Command::Finish, 300);
@@ -411,7 +415,7 @@ fn each_rotation_stage_is_reported_once_and_out_of_order_commands_are_ignored() 
 }
 
 #[test]
-fn a_key_survey_reports_response_messages_but_not_status_messages() {
+fn the_key_list_report_keeps_warnings_but_omits_internal_status_lines() {
     let mut cluster = Cluster::new();
     cluster.b.edit_response = |response| response.message = "truncated key list";
     cluster.start(ordinary_plan(), 10);
@@ -425,7 +429,7 @@ fn a_key_survey_reports_response_messages_but_not_status_messages() {
 }
 
 #[test]
-fn a_failure_without_a_message_counts_as_a_refusal() {
+fn a_failed_key_response_without_a_message_counts_as_a_refusal() {
     let mut cluster = Cluster::new();
     cluster.b.edit_response = |response| {
         response.result = false;
@@ -439,7 +443,7 @@ fn a_failure_without_a_message_counts_as_a_refusal() {
 }
 
 #[test]
-fn neither_an_ack_nor_the_response_of_another_member_counts_as_an_answer() {
+fn only_a_response_from_the_queried_member_confirms_a_rotation_step() {
     let mut cluster = Cluster::new();
     cluster.b.is_unreachable = true;
     cluster.start(ordinary_plan(), 10);
@@ -481,7 +485,7 @@ fn a_failed_member_that_blocks_a_rotation_stage_is_reported_after_a_delay() {
 }
 
 #[test]
-fn a_cancelled_rotation_names_failed_members_but_none_that_has_merely_not_answered_yet() {
+fn a_cancelled_rotation_reports_failed_members_but_not_slow_ones() {
     let mut cluster = Cluster::new();
     cluster.b.is_unreachable = true;
     cluster.a.receive_dead("c", "b");
@@ -522,7 +526,7 @@ fn the_timeout_restarts_at_each_step_of_a_rotation() {
 }
 
 #[test]
-fn a_member_that_keeps_vanishing_at_the_switch_does_not_extend_the_timeout() {
+fn a_flapping_member_does_not_extend_the_rotation_timeout() {
     let mut cluster = cluster_with_key_installed(switch_command(&[OLD]), 20);
     cluster.b.is_unreachable = true;
     cluster.run(15_000);
@@ -558,8 +562,9 @@ fn after_a_rollback_only_the_unreachable_member_installs_the_new_key_again() {
     }
 }
 
+/// The leases are released after the rollback.
 #[test]
-fn a_timeout_rolls_back_only_members_told_to_switch_and_then_releases_the_leases() {
+fn a_timeout_rolls_back_only_members_that_were_told_to_switch_keys() {
     let mut cluster = Cluster::new();
     cluster.a.set_ring(ring(&[OTHER, OLD]));
     cluster.start(ordinary_plan(), 1);
@@ -572,7 +577,7 @@ fn a_timeout_rolls_back_only_members_told_to_switch_and_then_releases_the_leases
 }
 
 #[test]
-fn no_member_removes_the_old_key_until_a_restarted_member_confirms_the_new_key_again() {
+fn key_removal_waits_until_a_restarted_member_reconfirms_the_new_key() {
     let mut cluster = switched_cluster(&[OLD], 10);
     cluster.b.is_unreachable = true;
     cluster.c.is_unreachable = true;
@@ -611,7 +616,7 @@ fn a_member_that_has_confirmed_the_last_step_is_not_reported_as_missing() {
 }
 
 #[test]
-fn an_exclusive_rotation_cannot_take_over_once_all_members_use_the_new_key() {
+fn a_rotation_cannot_be_preempted_once_all_members_use_the_new_key() {
     let mut cluster = switched_cluster(&[OLD], 10);
     cluster.b.manager.push(Input::Start {
         id: rotation_id(2),
@@ -647,7 +652,7 @@ fn a_member_whose_response_reveals_a_restart_repeats_all_rotation_steps() {
 }
 
 #[test]
-fn a_response_to_a_request_from_before_a_members_failure_confirms_no_later_step() {
+fn a_stale_response_from_before_a_member_failed_confirms_no_step() {
     let mut cluster = surveyed_cluster(10);
     cluster.b.disk = Disk::Hangs;
     cluster.command(switch_command(&[OLD]), 100);
@@ -661,15 +666,16 @@ fn a_response_to_a_request_from_before_a_members_failure_confirms_no_later_step(
 }
 
 #[test]
-fn a_foreign_key_that_appears_after_the_verification_does_not_stop_the_rotation() {
+fn an_unknown_key_installed_after_the_switch_does_not_stop_the_rotation() {
     let mut cluster = switched_cluster(&[OLD], 10);
     cluster.b.set_ring(ring(&[NEW, OLD, OTHER]));
     cluster.run(6000);
     assert_eq!(*cluster.last_progress(), Progress::Switched);
 }
 
+/// Its pending request is cancelled too.
 #[test]
-fn a_skipped_member_that_fails_is_dropped_together_with_its_open_request() {
+fn a_member_on_the_skip_list_leaves_the_rotation_when_it_fails() {
     let mut cluster = Cluster::new();
     cluster.b.is_unreachable = true;
     let skip = ["b".to_owned()].into();
