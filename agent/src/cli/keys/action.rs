@@ -1,4 +1,7 @@
 //! Parses the command line of `keys` into one action, and decides which flags that action takes.
+//!
+//! There are two syntaxes: Serf's flags, as in `keys -install=KEY`, and subcommands, as in `keys install
+//! KEY`.
 
 use std::ffi::OsString;
 
@@ -24,14 +27,14 @@ pub(super) enum Action {
         json: bool,
     },
     Rotate(rotate::Options),
-    /// `rotate -without`.
+    /// `rotate -without`: a rotation that locks out stolen hosts.
     LockOut(exclude::Options),
     /// `hosts`, `trust`, `renew` or `token`.
     Hosts {
         request: HostsRequest,
         json: bool,
     },
-    /// A subcommand with `-here`.
+    /// A subcommand with `-here`, which affects only the local agent's keyring.
     Here(OwnKeysRequest),
 }
 

@@ -4,8 +4,8 @@
 //! choose hosts -> operator confirms -> install -> all have it? -> use -> all use it? -> remove other keys
 //! ```
 //!
-//! Offline hosts get the key through a recovery token, which the command prints before any host removes a
-//! key.
+//! The key is encrypted for each recipient's public *host key*. An offline host gets it as a *recovery
+//! token*, which the command prints before any host removes a key.
 //!
 //! Each step begins only after all chosen hosts have confirmed the previous one. Until the last step they
 //! keep the old keys, so no host is locked out if the command stops. Each run generates a new key, so the
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn stepwise_rotation_retries_unconfirmed_hosts_until_the_timeout() {
+    fn cli_driven_rotation_retries_unconfirmed_hosts_until_the_timeout() {
         let all = [
             "begin a",
             "install b c",
@@ -418,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn recovery_tokens_are_printed_after_the_primary_key_changes_and_before_old_keys_are_removed() {
+    fn recovery_tokens_are_printed_between_the_key_switch_and_the_key_removal() {
         let mut agent = leader([
             response(RotateEvent::Began, RotationStage::Install),
             response(RotateEvent::Began, RotationStage::Use),
@@ -440,8 +440,9 @@ mod tests {
         );
     }
 
+    /// It does not go on to remove the old keys.
     #[test]
-    fn stopped_rotation_removes_no_key_and_explains_the_cause() {
+    fn rotation_that_stops_at_the_key_switch_reports_the_cause() {
         let stopped = |cause, superseded| RotateResponse {
             cause,
             superseded,
@@ -478,7 +479,7 @@ mod tests {
     }
 
     #[test]
-    fn with_an_older_agent_the_cipher_flag_fails_and_only_the_print_flag_shows_the_new_key() {
+    fn rotation_on_an_older_agent_supports_the_print_flag_but_not_the_cipher_flag() {
         let mut agent = MockAgent::new();
         agent.keys.primary_keys = Some(vec![("stale".to_owned().into(), 1), ("new".to_owned().into(), 3)]);
         let outcome = agent.run_command(run_plan, "rotate -without=thief -cipher=aes256gcm");

@@ -1,5 +1,8 @@
-//! Checks whether the removal or use of a key would lock a member out. A member that has no other key, or lacks the key
-//! in use, could never talk to the rest of the cluster again.
+//! Checks whether `keys use` or `keys remove` would lock a member out. A member that shares no key with the
+//! others, or lacks their primary key, can no longer communicate with them.
+//!
+//! A [`Survey`] is the result of listing all members' keys. `silent` are the live members that do not answer
+//! a ping.
 
 use std::collections::BTreeSet;
 
@@ -199,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn warning_that_no_member_had_the_removed_key_requires_a_complete_key_list() {
+    fn removed_key_is_reported_as_unknown_only_if_the_key_list_is_complete() {
         let key = K1.parse().unwrap();
         assert!(nothing_removed_warning(&key, &survey(&[(K2, 3)], 3, &[])).is_some());
         assert!(nothing_removed_warning(&key, &survey(&[(K1, 1), (K2, 3)], 3, &[])).is_none());

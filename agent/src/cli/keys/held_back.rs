@@ -23,8 +23,8 @@ pub(super) struct HeldBackKey {
 /// keys that they name.
 pub(super) fn extract_from_messages(messages: &mut BTreeMap<String, String>) -> Vec<HeldBackKey> {
     let mut held: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    messages.retain(|member, remark| {
-        let words = remark.strip_prefix(HOLDS_BACK).map(|words| words.split(' '));
+    messages.retain(|member, message| {
+        let words = message.strip_prefix(HOLDS_BACK).map(|words| words.split(' '));
         for fingerprint in words
             .clone()
             .into_iter()
@@ -70,8 +70,9 @@ pub(super) fn print_held_back_keys(terminal: &mut Terminal<'_>, held: &[HeldBack
 mod tests {
     use super::*;
 
+    /// Other messages stay in the map.
     #[test]
-    fn reports_of_unlisted_rotation_keys_are_extracted_and_other_member_messages_are_kept() {
+    fn fingerprints_of_unfinished_rotations_are_extracted_from_member_messages() {
         let remarks = [
             ("a", "holds back 0000000a 0000000b"),
             ("b", "holds back 0000000b (installed by hand)"),

@@ -1,4 +1,7 @@
 //! `keys hosts`, `trust`, `renew` and `token`: manage host keys and recovery tokens.
+//!
+//! A *host key* is a host's public key. With it, `keys rotate -without` can send a new cluster key to all
+//! hosts but a stolen one. A *recovery token* is the cluster key, encrypted for one host.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -83,11 +86,13 @@ pub(super) async fn run(
     if is_json || terminal.is_screen() {
         let members = client.members().await.map_err(rpc::failed(failed))?;
         let inspected = progress::query_rotation_state(client, RotateAction::Inspect).await;
-        let unable = inspected.map_err(rpc::failed(failed))?.cannot_save;
+        let cannot_save = inspected.map_err(rpc::failed(failed))?.cannot_save;
         let problem = "cannot save its keyring: the directory is read-only, or the disk is full";
-        answer
-            .problems
-            .extend(unable.iter().map(|name| format!("{}: {problem}", word(name))));
+        answer.problems.extend(
+            cannot_save
+                .iter()
+                .map(|name| format!("{}: {problem}", word(name))),
+        );
         let readiness = RotationReadiness::new(&answer, &members);
         if is_json {
             terminal.json(&go::json(&readiness).map_err(|error| Failure::error(error.to_string()))?);
@@ -196,7 +201,7 @@ impl<'a> RotationReadiness<'a> {
             .iter()
             .map(|member| (&*member.name, &*member.status))
             .collect();
-        let filled = |text: &'a String| Some(text.as_str()).filter(|text| !text.is_empty());
+        let non_empty = |text: &'a String| Some(text.as_str()).filter(|text| !text.is_empty());
         let json = |host: &'a HostReport| JsonHost {
             name: &host.name,
             status: statuses.get(&*host.name).copied().unwrap_or(if host.has_left {
@@ -206,21 +211,22 @@ impl<'a> RotationReadiness<'a> {
             }),
             state: host_key_state(host),
             own: host.is_own,
-            fingerprint: filled(&host.fingerprint),
-            known_since: filled(&host.day),
-            last_seen: filled(&host.last_seen),
-            confirmed_by: filled(&host.confirmed_by),
-            confirmed_on: filled(&host.confirmed_on),
-            remark: filled(&host.remark),
+            fingerprint: non_empty(&host.fingerprint),
+            known_since: non_empty(&host.day),
+            last_seen: non_empty(&host.last_seen),
+            confirmed_by: non_empty(&host.confirmed_by),
+            confirmed_on: non_empty(&host.confirmed_on),
+            remark: non_empty(&host.remark),
         };
         let hosts: Vec<JsonHost<'a>> = answer.hosts.iter().map(json).collect();
         let live = || hosts.iter().filter(|host| host.status == "alive" && !host.own);
-        let usual = Exclusion {
+        let default_exclusion = Exclusion {
             since: default_since(),
             ..Exclusion::default()
         };
         let is_young = |host: &&JsonHost<'_>| {
-            host.state == "trusted" && !usual.admits(host.name, host.known_since.unwrap_or_default())
+            host.state == "trusted"
+                && !default_exclusion.admits(host.name, host.known_since.unwrap_or_default())
         };
         let young: Vec<String> = live().filter(is_young).map(|host| host.name.to_owned()).collect();
         let without_key = live().filter(|host| host.state == "no-key");
@@ -267,7 +273,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_subcommand_checks_its_arguments() {
+    fn host_key_subcommands_reject_missing_or_extra_arguments() {
         let read = |words: &[&str]| parse_request(&words.iter().map(OsString::from).collect::<Vec<_>>());
         let request = |words| read(words).unwrap().unwrap();
         assert_eq!(request(&["hosts"]), HostsRequest::default());

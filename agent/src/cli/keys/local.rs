@@ -1,5 +1,8 @@
 //! `keys install|use|remove|list -here`: changes the keys of the local agent only. This lets an operator give
 //! the cluster a new key that an attacker with the old key never sees.
+//!
+//! A *recovery token* is the cluster key, encrypted for one host's public *host key*. `install -here` accepts
+//! one in place of a key.
 
 use std::ffi::OsString;
 use std::io::Read;
@@ -61,6 +64,7 @@ pub(super) async fn run(
 }
 
 /// Builds the request from the arguments. For `install`, `read_input` supplies the key or a recovery token.
+/// In the RPC protocol, "open" installs a token's key, and "withdraw" removes the key that is named.
 fn build_request(
     words: &[OsString],
     read_input: impl FnOnce() -> Result<Zeroizing<String>, Problem>,
@@ -131,9 +135,9 @@ fn read_key(input: impl Read) -> Result<Zeroizing<String>, Problem> {
 
 fn print_keyring(terminal: &mut Terminal<'_>, keys: &[OwnKeyReport]) {
     let row = |(index, key): (usize, &OwnKeyReport)| {
-        let use_of_it = if index == 0 { "encrypts" } else { "decrypts" };
+        let role = if index == 0 { "encrypts" } else { "decrypts" };
         let held = if key.held_back { "held back" } else { "" };
-        format!("{} | {} | {use_of_it} | {held}", key.fingerprint, key.cipher)
+        format!("{} | {} | {role} | {held}", key.fingerprint, key.cipher)
     };
     let rows: Vec<String> = keys.iter().enumerate().map(row).collect();
     terminal.line(table::columns(&rows));
@@ -184,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn recovery_token_is_passed_on_unchanged_up_to_the_size_limit() {
+    fn maximum_size_input_with_a_recovery_token_is_passed_on_unchanged() {
         let mut mail = "Hello,\n> BEGIN FYRD KEY\n> abc\n> END FYRD KEY\n".to_owned();
         mail.push_str(&" ".repeat(MAX_INPUT_BYTES as usize - mail.len()));
         let request = build_request(&["install".into()], || read_key(mail.as_bytes())).unwrap();
@@ -193,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_refused_if_reading_fails_after_it() {
+    fn read_error_after_a_valid_key_rejects_the_input() {
         struct Broken;
         impl Read for Broken {
             fn read(&mut self, _: &mut [u8]) -> std::io::Result<usize> {

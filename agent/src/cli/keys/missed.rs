@@ -1,5 +1,7 @@
 //! Members that miss a key change keep their old keys, and are locked out when they return. This module waits
 //! for those that are restarting, and warns about the others.
+//!
+//! A *silent* member is listed as alive, but does not answer a ping.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -31,16 +33,16 @@ pub(super) async fn wait_for_restarting_members(
     timeout: Duration,
 ) -> Result<(), ClientError> {
     let end = Instant::now() + timeout.min(RETURN_WAIT);
-    let mut told = String::new();
+    let mut last_shown = String::new();
     while Instant::now() < end
         && let Some(names) = read_stat(client, stats::RESTARTING).await?
     {
-        if names != told {
+        if names != last_shown {
             terminal.help(&format!(
                 "Waiting for members that may be restarting: {}\n",
                 word(&names)
             ));
-            told = names;
+            last_shown = names;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -217,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn lockout_warning_lists_silent_failed_and_left_members() {
+    fn lockout_warning_lists_unresponsive_failed_and_left_members() {
         let member = |name: &str, status: &str| Member {
             name: name.to_owned(),
             status: status.to_owned(),

@@ -1,5 +1,8 @@
 //! `keys rotate -offline=DURATION`: rotates without waiting for failed members. Each of them gets a recovery
 //! token with the new key, and a grant: permission to fetch that token automatically within the duration.
+//!
+//! A token is encrypted for its recipient's public *host key*, so only hosts whose host key is trusted get
+//! one.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -111,7 +114,7 @@ impl OfflineMembers {
         let mut rows = Vec::new();
         for name in &offline.failed {
             let host = hosts.iter().find(|host| host.name == *name);
-            let fate = match host {
+            let delivery = match host {
                 Some(host) if host_key_state(host) == "trusted" => {
                     offline.token_recipients.push(name.clone());
                     offline.can_any_fetch_token |= !grants.behind.contains(name);
@@ -125,7 +128,7 @@ impl OfflineMembers {
                 Some(host) => format!("needs the new key by hand: {}", host.remark),
                 None => "needs the new key by hand: its host key is not known here".to_owned(),
             };
-            rows.push(vec!["offline:".to_owned(), name.clone(), fate]);
+            rows.push(vec!["offline:".to_owned(), name.clone(), delivery]);
         }
         if !rows.is_empty() {
             terminal.line(table::cells(&rows));

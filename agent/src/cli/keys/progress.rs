@@ -1,5 +1,8 @@
 //! Prints the progress of a rotation that the agent runs. The rotation is tied to the RPC connection, so it
 //! stops when the command exits.
+//!
+//! A *held-back* key is the key of an unfinished rotation, which members have installed but list only by
+//! fingerprint. In responses, `doubts` maps each member that has not confirmed a step to the reason.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

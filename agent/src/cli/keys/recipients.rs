@@ -1,4 +1,8 @@
 //! Chooses the hosts that get the new key of `keys rotate -without`, and shows the choice to the operator.
+//!
+//! This rotation locks out a stolen host, so the new key is encrypted for each recipient's public *host key*.
+//! An offline host gets it as a *recovery token*. A *gateway* is a member that relays traffic for *guests*,
+//! which are hosts behind NAT.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -280,29 +284,31 @@ impl RecipientPlan {
             "this host".to_owned(),
         ]];
         append_category_rows(&mut rows, "gets the key:", chosen, "known for at least as long");
-        let away = newest_first(&self.token_recipients).into_iter();
-        let away = away.map(|host| {
+        let offline = newest_first(&self.token_recipients).into_iter();
+        let offline = offline.map(|host| {
             (
                 host.name.clone(),
                 format!("gets a recovery token; {}", known(host)),
             )
         });
-        append_category_rows(&mut rows, "away:", away, "get a recovery token");
+        append_category_rows(&mut rows, "away:", offline, "get a recovery token");
         let has_gateway = |member: &Member| {
             member.tags.contains_key(GATEWAY)
                 && member.status == "alive"
                 && !self.excluded.contains_key(&member.name)
         };
-        let fate = if members.iter().any(has_gateway) {
+        let consequence = if members.iter().any(has_gateway) {
             "moves to another gateway"
         } else {
             "is cut off until the cluster has another gateway"
         };
-        let guests = self
-            .guests_losing_gateway
-            .iter()
-            .map(|(name, gateway)| (name.clone(), format!("is a guest of {gateway}, and {fate}")));
-        append_category_rows(&mut rows, "loses its relay:", guests, fate);
+        let guests = self.guests_losing_gateway.iter().map(|(name, gateway)| {
+            (
+                name.clone(),
+                format!("is a guest of {gateway}, and {consequence}"),
+            )
+        });
+        append_category_rows(&mut rows, "loses its relay:", guests, consequence);
         let live: BTreeSet<&str> = members
             .iter()
             .filter(|member| member.status == "alive")
@@ -447,8 +453,9 @@ mod tests {
         names.iter().map(String::as_str).collect()
     }
 
+    /// Also checks how all other hosts are classified, and which selections are rejected.
     #[test]
-    fn only_hosts_known_before_the_key_theft_or_explicitly_trusted_get_the_new_key() {
+    fn host_first_seen_after_the_theft_gets_the_key_only_if_explicitly_trusted() {
         let live = ["me", "old", "old2", "old3", "lost", "young", "unset", "serf"];
         let mut members = live.map(|name| member(name, "alive")).to_vec();
         members.extend([member("away", "failed"), member("young2", "left")]);
@@ -492,7 +499,7 @@ mod tests {
     }
 
     #[test]
-    fn host_with_a_changed_key_is_excluded_with_advice_to_run_keys_trust() {
+    fn exclusion_for_a_changed_host_key_suggests_the_trust_subcommand() {
         let members = ["me", "a", "lost"].map(|name| member(name, "alive"));
         let mut hosts = ["me", "a", "lost"].map(|name| host(name, BEFORE_THEFT));
         "changed".clone_into(&mut hosts[1].state);
@@ -526,15 +533,16 @@ mod tests {
         );
     }
 
+    /// If another relay is alive, the host gets the key during the rotation instead.
     #[test]
-    fn guest_of_an_excluded_gateway_gets_a_token_unless_another_gateway_is_alive() {
+    fn nat_host_gets_a_recovery_token_if_its_only_relay_is_excluded() {
         let hosts = ["me", "lost", "guest", "second"].map(|name| host(name, BEFORE_THEFT));
         let mut members = vec![
             member("me", "alive"),
             tagged_member("lost", GATEWAY, 1),
             tagged_member("guest", GUEST, 1),
         ];
-        for (chosen, fate) in [(&[][..], "is cut off"), (&["guest", "second"], "moves")] {
+        for (chosen, consequence) in [(&[][..], "is cut off"), (&["guest", "second"], "moves")] {
             let (found, rows) = build_plan(&members, &hosts, &["lost"], &[]).unwrap();
             assert_eq!(
                 (
@@ -543,7 +551,7 @@ mod tests {
                 ),
                 (chosen, chosen.is_empty())
             );
-            let row = format!("loses its relay: guest is a guest of lost, and {fate}");
+            let row = format!("loses its relay: guest is a guest of lost, and {consequence}");
             assert!(rows.iter().any(|found| found.starts_with(&row)), "{rows:?}");
             members.push(tagged_member("second", GATEWAY, 2));
         }
@@ -563,7 +571,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_can_be_excluded_if_it_is_no_longer_a_member_or_has_no_known_key() {
+    fn without_flag_accepts_reaped_hosts_and_members_with_no_host_key() {
         let members = [member("me", "alive"), member("keyless", "failed")];
         let hosts = [host("me", ""), host("reaped", BEFORE_THEFT)];
         let (found, _) = build_plan(&members, &hosts, &["keyless", "reaped"], &[]).unwrap();
@@ -572,7 +580,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_for_former_members_are_limited_to_the_most_recently_seen() {
+    fn only_the_most_recently_seen_former_members_get_recovery_tokens() {
         let mut hosts = vec![
             host("me", BEFORE_THEFT),
             host("lost", BEFORE_THEFT),
@@ -585,8 +593,9 @@ mod tests {
         assert_eq!(found.former_members, ["ancient"]);
     }
 
+    /// The local host gets no recovery token, because it has the new key already.
     #[test]
-    fn local_host_that_loses_its_only_gateway_gets_a_warning_but_no_token() {
+    fn plan_warns_if_the_local_host_loses_its_only_relay() {
         let failed = Member {
             status: "failed".to_owned(),
             ..tagged_member("second", GATEWAY, 2)
@@ -606,7 +615,7 @@ mod tests {
     }
 
     #[test]
-    fn member_at_the_address_of_an_excluded_gateway_gets_the_key_if_it_is_not_a_guest() {
+    fn directly_reachable_member_sharing_an_excluded_relays_ip_still_gets_the_key() {
         let members = [
             member("me", "alive"),
             tagged_member("lost", GATEWAY, 1),
@@ -618,7 +627,7 @@ mod tests {
     }
 
     #[test]
-    fn former_member_named_in_the_trust_flag_gets_a_recovery_token_even_if_it_has_left() {
+    fn trust_flag_gives_a_recovery_token_to_a_host_that_has_left() {
         let hosts = ["me", "lost", "retired"].map(|name| host(name, BEFORE_THEFT));
         let (found, _) = build_plan(&[member("me", "alive")], &hosts, &["lost"], &["retired"]).unwrap();
         assert_eq!(as_strs(&found.token_recipients), ["retired"]);

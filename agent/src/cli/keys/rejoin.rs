@@ -68,8 +68,9 @@ fn is_minority(survey: &Survey) -> bool {
 mod tests {
     use super::*;
 
+    /// A host that gets only its own answer is always in a minority.
     #[test]
-    fn host_is_in_a_minority_if_it_is_alone_or_fewer_than_half_of_the_members_answer() {
+    fn host_is_in_a_minority_if_fewer_than_half_the_members_answer() {
         for row @ (answered, alive, absent, expected) in [
             (1, 1, 0, true),
             (1, 1, 1, true),

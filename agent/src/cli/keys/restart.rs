@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn warnings_group_live_members_by_why_they_would_lose_the_key_at_a_restart() {
+    fn warnings_about_key_loss_at_restart_group_live_members_by_cause() {
         let report = |(name, status, keys): (&str, &str, &str)| {
             let member = Member {
                 name: name.to_owned(),

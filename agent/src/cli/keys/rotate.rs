@@ -1,4 +1,8 @@
-//! `keys rotate`: chooses the keys of a rotation, lets the agent lead it, and shows its progress.
+//! `keys rotate`: chooses the keys of a rotation, has the agent run it, and shows its progress.
+//!
+//! The command sends three requests: `Start` lists the members' keys, `Switch` installs the new key and makes
+//! it primary, and `Finish` removes the old keys. In responses, `doubts` maps each member that has not
+//! confirmed a step to the reason.
 
 mod choice;
 mod fallback;
@@ -115,8 +119,8 @@ async fn rotate_through_agent(
     Ok(())
 }
 
-/// Fails if an earlier rotation is unfinished and its new key is certain: members have two keys, and agree on
-/// which they installed last. The error shows the command that finishes that rotation.
+/// Fails if the members have two keys and agree on which they installed last, which indicates an unfinished
+/// rotation. The error shows the command that finishes that rotation.
 async fn fail_if_rotation_unfinished(client: &mut Client, survey: &Survey) -> Result<(), RotationError> {
     let inspect = RotateRequest {
         action: RotateAction::Inspect,

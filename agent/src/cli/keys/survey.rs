@@ -2,7 +2,8 @@
 //! it.
 //!
 //! RPC reports the number of members that hold a key, but not their names, and nothing about members that did
-//! not answer. So a survey also lists the members. Those that are neither alive nor left are unconfirmed.
+//! not answer. So a [`Survey`] also includes the member list. Those that are neither alive nor left are
+//! unconfirmed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -50,8 +51,7 @@ pub(super) struct ListedKey {
     pub key: Option<Key>,
     /// The number of members that hold the key.
     pub holders: i64,
-    /// The number of members that encrypt with the key. It is 0 if the agent is Serf's, because such an agent does not
-    /// report it.
+    /// The number of members that encrypt with the key. It is 0 with a Serf agent, which does not report it.
     pub primary_users: i64,
 }
 
@@ -347,7 +347,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn silent_failed_and_leaving_members_are_listed_as_unconfirmed() {
+    fn unresponsive_failed_and_leaving_members_are_listed_as_unconfirmed() {
         assert!(survey(&[(K1, 3)], 3, &[]).is_unanimous());
         assert!(survey(&[(K1, 3)], 3, &[("gone", "left")]).is_unanimous());
         let table = [
@@ -401,7 +401,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn key_listing_is_not_unanimous_after_a_member_error_or_a_missing_response() {
+    fn member_error_or_missing_response_leaves_the_key_listing_unconfirmed() {
         for (answered, error) in [(3, "1/3 nodes reported failure"), (2, "")] {
             let survey = Survey {
                 error: error.to_owned(),
@@ -411,8 +411,9 @@ pub(super) mod tests {
         }
     }
 
+    /// Without errors, the message means that the member's key list was truncated.
     #[test]
-    fn member_message_is_a_refusal_if_the_response_counts_errors_and_a_truncated_list_otherwise() {
+    fn member_message_counts_as_a_refusal_only_if_the_response_reports_errors() {
         for (num_err, is_refused) in [(0, false), (1, true)] {
             let response = KeyResponse {
                 messages: [("n1".to_owned(), "a message".to_owned())].into(),

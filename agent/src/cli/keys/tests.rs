@@ -1,5 +1,8 @@
 //! Runs whole `keys` command lines against a mock agent, and checks the requested key changes and the
 //! warnings.
+//!
+//! A *held-back* key is the key of an unfinished rotation, which members have installed but list only by
+//! fingerprint. A *recovery token* is the cluster key, encrypted for one host's public *host key*.
 
 mod changes;
 mod listings;
@@ -56,7 +59,7 @@ fn rotation_leader(keys: &[&str]) -> MockAgent {
 }
 
 #[test]
-fn keys_use_and_keys_remove_require_the_force_flag_while_a_member_is_failed() {
+fn key_switch_or_removal_requires_force_while_a_member_is_failed() {
     for (form, change) in [
         ("-remove=", "remove-key"),
         ("remove ", "remove-key"),
@@ -73,8 +76,9 @@ fn keys_use_and_keys_remove_require_the_force_flag_while_a_member_is_failed() {
     }
 }
 
+/// `keys use` with the same fingerprint fails, and changes nothing.
 #[test]
-fn keys_remove_cancels_the_unfinished_rotation_to_a_key_but_keys_use_does_not() {
+fn removing_the_key_of_an_unfinished_rotation_cancels_that_rotation() {
     for (form, changes) in [
         ("remove ", &["Withdraw"][..]),
         ("-remove=", &["Withdraw"]),
@@ -91,8 +95,9 @@ fn keys_remove_cancels_the_unfinished_rotation_to_a_key_but_keys_use_does_not() 
     }
 }
 
+/// Only `keys use` may skip the lockout checks on such a host.
 #[test]
-fn keys_remove_on_an_isolated_host_does_not_switch_to_the_key_of_a_missed_rotation() {
+fn key_removal_is_refused_on_an_isolated_host_that_missed_a_rotation() {
     let mut agent = MockAgent::new();
     agent.set_stat(stats::MISSED_KEY, &fingerprint(K2));
     agent.keys.num_resp = 1;
@@ -109,7 +114,7 @@ fn keys_use_waits_for_a_restarting_member_only_until_the_timeout() {
 }
 
 #[test]
-fn failed_key_command_warns_of_lockout_only_if_some_members_changed_their_primary_key() {
+fn failed_command_warns_of_lockout_only_after_a_partial_primary_key_change() {
     for (flag, answers, refusals, warns) in [
         ("use", 1, 0, true),
         ("install", 1, 0, false),
@@ -147,8 +152,9 @@ fn unfinished_rotation_resumes_only_when_the_new_key_is_named() {
     assert_eq!(agent.changes, ["Start", "Switch", "Finish"]);
 }
 
+/// A host cannot fetch it if it has missed an earlier key change, or with `-offline=0s`.
 #[test]
-fn rotate_with_offline_flag_promises_automatic_rejoin_only_to_hosts_that_can_request_a_token() {
+fn rotation_promises_automatic_rejoin_only_if_an_offline_host_can_fetch_the_key() {
     for (duration, is_behind, promises) in [("1h", false, true), ("1h", true, false), ("0s", false, false)] {
         let mut agent = rotation_leader(&[K1]);
         agent.set_stat(stats::HOST_KEY, "key-of-a");
@@ -163,8 +169,9 @@ fn rotate_with_offline_flag_promises_automatic_rejoin_only_to_hosts_that_can_req
     }
 }
 
+/// The command fails on an older agent, which ignores the request.
 #[test]
-fn keys_renew_prints_the_new_host_key_or_fails_on_an_older_agent() {
+fn keys_renew_prints_the_fingerprint_of_the_new_host_key() {
     for (state, is_renewed) in [("trusted", true), ("", false)] {
         let mut agent = MockAgent::new();
         agent.hosts.hosts = vec![
@@ -180,8 +187,9 @@ fn keys_renew_prints_the_new_host_key_or_fails_on_an_older_agent() {
     }
 }
 
+/// "Ready" refers to `keys rotate -without`, the rotation after a theft.
 #[test]
-fn keys_hosts_reports_ready_only_if_a_rotation_excluding_hosts_would_reach_all_live_hosts() {
+fn host_listing_reports_ready_only_if_all_live_hosts_could_get_a_new_key() {
     for (other, is_disk_full, young, is_ready) in [
         (host_report("b", "trusted", LONG_AGO), false, &[][..], true),
         (host_report("offline", "changed", RECENTLY), false, &[], true),
@@ -206,7 +214,7 @@ fn keys_hosts_reports_ready_only_if_a_rotation_excluding_hosts_would_reach_all_l
 }
 
 #[test]
-fn rotate_changes_no_key_if_the_offline_flag_is_unsupported_or_the_key_list_is_truncated() {
+fn unsupported_offline_flag_or_truncated_key_list_prevents_the_rotation() {
     let mut older = MockAgent::new();
     assert!(!older.run(&format!("rotate -offline=1h {K2}")).is_ok);
     assert!(older.changes.is_empty());
@@ -218,8 +226,9 @@ fn rotate_changes_no_key_if_the_offline_flag_is_unsupported_or_the_key_list_is_t
     assert_eq!(agent.changes, ["Start"]);
 }
 
+/// It suggests `-offline` only if the agent has host keys, and `force-leave` only after a timeout.
 #[test]
-fn stopped_rotation_suggests_offline_flag_only_with_host_keys_and_force_leave_only_on_timeout() {
+fn stopped_rotation_suggests_only_the_remedies_that_apply() {
     for (cause, has_host_keys) in [
         (StopCause::Timeout, true),
         (StopCause::Timeout, false),

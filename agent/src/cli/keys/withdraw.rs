@@ -1,5 +1,8 @@
 //! Cancels an unfinished rotation, when `keys remove` is given the fingerprint of that rotation's held-back
 //! key.
+//!
+//! A *held-back* key is the key of an unfinished rotation, which members have installed but list only by
+//! fingerprint.
 
 use super::held_back::is_fingerprint;
 use super::progress;

@@ -110,7 +110,8 @@ pub(super) fn choose_keys(survey: &Survey, options: &Options) -> Result<Rotation
         let found: Result<Vec<Key>, _> = options.old.iter().map(|word| survey.resolve_key(word)).collect();
         let found = found?;
         let not_held = found.iter().find(|key| survey.holders(key) == 0);
-        // If members hold none but these keys, an earlier run has already completed the rotation.
+        // An `-old` key that no member has is probably a typo, unless `-old` covers all other installed keys.
+        // Then an earlier run has removed it.
         if let Some(key) = not_held
             && others.iter().any(|other| !found.contains(other))
         {
@@ -173,7 +174,7 @@ pub mod tests {
     }
 
     #[test]
-    fn options_and_installed_keys_determine_the_new_old_and_fallback_keys() {
+    fn rotation_keys_are_chosen_from_the_flags_and_the_installed_keys() {
         let one = [(K1, 3)];
         let two = [(K1, 3), (K2, 3)];
         let three = [(K1, 3), (K2, 3), (K3, 3)];

@@ -5,9 +5,13 @@
 //! all answer -> install new -> all have it? -> use new -> all still have it? -> remove old
 //! ```
 //!
-//! The next step begins only after all known members have confirmed the current one. Until then, the step is repeated,
-//! at most for the timeout. While the old key is installed, all members can read each other's messages. Every step
-//! can be repeated without harm, so a second run of the command continues where the first one stopped.
+//! The next step begins only after all known members have confirmed the current one. Until then, the step is
+//! repeated, at most for the timeout. While the old key is installed, all members can decrypt each other's
+//! messages. Every step can be repeated without harm, so a second run of the command continues where the
+//! first one stopped.
+//!
+//! A *held-back* key is the key of an unfinished rotation, which members have installed but list only by
+//! fingerprint.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -568,37 +572,37 @@ mod tests {
             result.map_err(|stop| stop.report(&mut terminal, &again, false))
         };
         let (result, ()) = tokio::join!(rotating, model.serve(theirs));
-        let mut said = String::from_utf8(out).unwrap();
+        let mut output = String::from_utf8(out).unwrap();
         if let Err(Failure::Error(problem)) = &result {
-            said.push_str(&problem.to_string());
+            output.push_str(&problem.to_string());
         }
-        (result.is_ok(), said)
+        (result.is_ok(), output)
     }
 
     /// Rotates with a fault, and asserts that all running members can still communicate. Returns true if the
     /// rotation stopped and a second run had to complete it.
     async fn rotate_with_fault(fault: Fault, at: usize) -> bool {
         let mut model = MockCluster::new(fault, at);
-        let (done, said) = run_rotation(&mut model, 700).await;
+        let (done, output) = run_rotation(&mut model, 700).await;
         let up: Vec<&Node> = model.nodes.iter().filter(|node| node.is_up).collect();
         for (a, b) in up.iter().flat_map(|a| up.iter().map(move |b| (a, b))) {
             let (one, other) = (&a.name, &b.name);
             assert!(
                 model.can_communicate(a, b),
-                "{fault:?} at {at}: {one} and {other}\n{said}"
+                "{fault:?} at {at}: {one} and {other}\n{output}"
             );
         }
         if done {
-            assert!(fault != Fault::Crash, "{fault:?} at {at}: {said}");
+            assert!(fault != Fault::Crash, "{fault:?} at {at}: {output}");
             let rotated = up.iter().all(|node| node.keyring == parse_keys(&[K2]));
-            assert!(rotated, "{fault:?} at {at}: {said}");
+            assert!(rotated, "{fault:?} at {at}: {output}");
             return false;
         }
-        assert!(said.contains("in doubt:"), "{fault:?} at {at}: {said}");
+        assert!(output.contains("in doubt:"), "{fault:?} at {at}: {output}");
         model.fault = (Fault::None, 0);
         model.nodes.iter_mut().for_each(|node| node.is_up = true);
-        let (done, said) = run_rotation(&mut model, 5000).await;
-        assert!(done, "{fault:?} at {at}, once more: {said}");
+        let (done, output) = run_rotation(&mut model, 5000).await;
+        assert!(done, "{fault:?} at {at}, once more: {output}");
         true
     }
 
@@ -611,8 +615,8 @@ mod tests {
     #[test]
     fn retry_interval_grows_while_a_member_stays_failed() {
         let mut model = MockCluster::new(Fault::Crash, 1);
-        let (done, said) = block_on(run_rotation(&mut model, 4000));
-        assert!(!done && said.contains("waiting for n3 (failed)"), "{said}");
+        let (done, output) = block_on(run_rotation(&mut model, 4000));
+        assert!(!done && output.contains("waiting for n3 (failed)"), "{output}");
         // At the start, and after 0.5, 1.5 and 3.5 s.
         assert!(
             (3..=4).contains(&model.operation_count),
@@ -627,48 +631,48 @@ mod tests {
         // The removal of the old key is the seventh operation.
         let mut model = MockCluster::new(Fault::LostAnswer, 7);
         model.operation_duration = Duration::from_millis(400);
-        let (done, said) = block_on(run_rotation(&mut model, 2800));
-        assert!(done && said.contains("waiting for"), "{said}");
+        let (done, output) = block_on(run_rotation(&mut model, 2800));
+        assert!(done && output.contains("waiting for"), "{output}");
     }
 
     #[test]
-    fn suggested_resume_command_repeats_the_flags_that_name_the_old_keys() {
+    fn suggested_resume_command_repeats_the_old_key_flag() {
         let mut model = MockCluster::new(Fault::Crash, 2);
         let add = |node: &mut Node| node.keyring.extend(parse_keys(&[K3]));
         model.nodes.iter_mut().for_each(add);
         model.old_flags = &[K1];
-        let (done, said) = block_on(run_rotation(&mut model, 700));
+        let (done, output) = block_on(run_rotation(&mut model, 700));
         let old = parse_keys(model.old_flags)[0].fingerprint();
         assert!(
-            !done && said.contains(&format!(" -old={old}' to resume")),
-            "{said}"
+            !done && output.contains(&format!(" -old={old}' to resume")),
+            "{output}"
         );
     }
 
     #[test]
     fn error_from_the_local_agent_is_shown() {
-        let (done, said) = block_on(run_rotation(&mut MockCluster::new(Fault::AgentError, 1), 700));
-        assert!(!done && said.contains("query exceeds limit"), "{said}");
+        let (done, output) = block_on(run_rotation(&mut MockCluster::new(Fault::AgentError, 1), 700));
+        assert!(!done && output.contains("query exceeds limit"), "{output}");
     }
 
     /// Otherwise both rotations would report success, although each leaves the other's new key installed.
     #[test]
     fn concurrent_rotation_is_an_error() {
-        let (done, said) = block_on(run_rotation(
+        let (done, output) = block_on(run_rotation(
             &mut MockCluster::new(Fault::ConcurrentRotation, 2),
             700,
         ));
-        assert!(!done && said.contains("another rotation"), "{said}");
+        assert!(!done && output.contains("another rotation"), "{output}");
     }
 
     #[test]
     fn superseded_rotation_does_not_reinstall_its_key() {
         let mut model = MockCluster::new(Fault::KeysReplaced, 2);
-        let (done, said) = block_on(run_rotation(&mut model, 2000));
-        assert_eq!(model.nodes[0].keyring, parse_keys(&[K3]), "{said}");
+        let (done, output) = block_on(run_rotation(&mut model, 2000));
+        assert_eq!(model.nodes[0].keyring, parse_keys(&[K3]), "{output}");
         assert!(
-            !done && said.contains(ABANDONED_ADVICE) && !said.contains("resume"),
-            "{said}"
+            !done && output.contains(ABANDONED_ADVICE) && !output.contains("resume"),
+            "{output}"
         );
     }
 
@@ -697,20 +701,21 @@ mod tests {
             stopped.contains(&true) && stopped.contains(&false),
             "faults stop some rotations: {stopped:?}"
         );
-        let (done, said) = block_on(run_rotation(&mut MockCluster::new(Fault::None, 0), 5000));
-        assert!(done && !said.contains("waiting"), "{said}");
+        let (done, output) = block_on(run_rotation(&mut MockCluster::new(Fault::None, 0), 5000));
+        assert!(done && !output.contains("waiting"), "{output}");
     }
 
+    /// The output does not claim a rollback.
     #[test]
-    fn member_error_stops_the_rotation_without_waiting_or_reporting_a_rollback() {
+    fn error_from_a_member_stops_the_rotation_without_retries() {
         // Operations 1, 2 and 6 are the first key listing, the installation, and the listing before the
         // removal.
         for at in [1, 2, 6] {
-            let (done, said) = block_on(run_rotation(&mut MockCluster::new(Fault::MemberError, at), 2000));
-            assert!(!done && said.contains("I/O error"), "{at}: {said}");
+            let (done, output) = block_on(run_rotation(&mut MockCluster::new(Fault::MemberError, at), 2000));
+            assert!(!done && output.contains("I/O error"), "{at}: {output}");
             assert!(
-                !said.contains("waiting") && !said.contains("Rolled back"),
-                "{at}: {said}"
+                !output.contains("waiting") && !output.contains("Rolled back"),
+                "{at}: {output}"
             );
         }
     }
@@ -724,8 +729,8 @@ mod tests {
         ] {
             for fault in [Fault::Crash, Fault::MemberLosesKeys, Fault::AllLoseKeys] {
                 let mut model = MockCluster::new(fault, at);
-                let (done, said) = block_on(run_rotation(&mut model, 0));
-                assert!(!done && !said.contains(next), "{fault:?} at {at}: {said}");
+                let (done, output) = block_on(run_rotation(&mut model, 0));
+                assert!(!done && !output.contains(next), "{fault:?} at {at}: {output}");
                 assert!(
                     model
                         .nodes
@@ -788,7 +793,7 @@ mod tests {
     }
 
     #[test]
-    fn rotation_that_is_superseded_during_its_rollback_does_not_reinstall_its_key() {
+    fn rotation_superseded_during_rollback_does_not_reinstall_its_key() {
         let mut model = MockCluster::new(Fault::KeysReplaced, 4);
         let (done, output) = block_on(run_rotation(&mut model, 60_000));
         assert!(!done && output.contains(ABANDONED_ADVICE), "{output}");

@@ -1,4 +1,8 @@
 //! The complete output and requests of `install`, `use` and `remove`.
+//!
+//! A *held-back* key is the key of an unfinished rotation, which members have installed but list only by
+//! fingerprint. A *recovery token* is the cluster key, encrypted for one host's public *host key*. A *grant*
+//! allows an offline host to fetch its token automatically when it returns.
 
 use super::*;
 use crate::rpc::types::OwnKeyReport;
@@ -22,7 +26,7 @@ fn cluster_with_silent_member() -> MockAgent {
 }
 
 #[test]
-fn install_warns_that_members_that_have_left_or_failed_miss_the_key() {
+fn key_install_reports_left_and_failed_members_that_miss_the_key() {
     let mut agent = cluster_with_warnings();
     agent.members.push(member("e", "failed"));
     agent.set_stat(stats::DOUBTS, "no seed has answered");
@@ -37,8 +41,9 @@ fn install_warns_that_members_that_have_left_or_failed_miss_the_key() {
     );
 }
 
+/// These are the members that miss the change, and those that would lose it at a restart.
 #[test]
-fn keys_use_and_keys_remove_warn_of_members_that_miss_the_change_or_lose_it_at_a_restart() {
+fn key_change_warns_about_members_that_could_be_locked_out() {
     let mut agent = cluster_with_warnings();
     agent
         .run(&format!("use {}", fingerprint(K2)))
@@ -63,16 +68,18 @@ fn keys_use_and_keys_remove_warn_of_members_that_miss_the_change_or_lose_it_at_a
     );
 }
 
+/// Only a new primary key cancels the grants with which offline hosts may fetch the current one.
 #[test]
-fn keys_use_of_the_current_primary_key_does_not_warn_of_cancelled_grants() {
+fn reselecting_the_current_primary_key_prints_no_warning_about_offline_hosts() {
     let mut agent = cluster_with_warnings();
     agent.keys.primary_keys = listing(&[K2]).keys;
     let outcome = agent.run(&format!("use {K2}"));
     assert!(outcome.is_ok && !outcome.stderr.contains("grants"), "{outcome:?}");
 }
 
+/// They print the same warnings, and accept fingerprints.
 #[test]
-fn serf_compatible_flags_warn_and_resolve_fingerprints_like_the_subcommands() {
+fn serf_compatible_flags_behave_like_the_subcommands() {
     let mut agent = cluster_with_warnings();
     agent.keys.keys = None;
     agent.run(&format!("-install={K2}")).transcript.assert_is(
@@ -105,8 +112,9 @@ fn serf_compatible_flags_warn_and_resolve_fingerprints_like_the_subcommands() {
         );
 }
 
+/// `keys use` still works in this state, because it is the remedy.
 #[test]
-fn keys_remove_is_refused_while_some_members_encrypt_with_the_key_but_keys_use_is_allowed() {
+fn key_cannot_be_removed_while_some_members_encrypt_with_it() {
     let mut agent = MockAgent::new();
     agent.keys.primary_keys = Some(vec![(K1.to_owned().into(), 1), (K2.to_owned().into(), 1)]);
     for form in ["remove ", "-remove="] {
@@ -133,7 +141,7 @@ fn keys_use_is_refused_if_a_member_lacks_the_key() {
 }
 
 #[test]
-fn refused_removal_lists_silent_members_on_stderr_unless_on_a_terminal() {
+fn refused_key_removal_names_unresponsive_members_on_stderr_if_output_is_piped() {
     let mut agent = cluster_with_silent_member();
     agent.run(&format!("remove {K2}")).transcript.assert_is(
         "==> Removing key on all members...
@@ -162,7 +170,7 @@ fn refused_removal_lists_silent_members_on_stderr_unless_on_a_terminal() {
 }
 
 #[test]
-fn partial_key_change_names_the_unresponsive_member_and_how_to_restore_its_access() {
+fn partial_key_change_explains_how_to_restore_the_unresponsive_member() {
     let mut agent = cluster_with_silent_member();
     agent.run(&format!("-use={K2}")).transcript.assert_is(
         "==> Changing primary key on all members...
@@ -208,8 +216,9 @@ fn keys_use_waits_for_a_restarting_member_unless_the_force_flag_is_set() {
     assert_eq!(agent.run(&format!("use -force {K2}")).stderr, "");
 }
 
+/// It then switches to the cluster's key, and rejoins.
 #[test]
-fn host_that_missed_a_rotation_switches_and_rejoins_only_if_it_is_in_a_minority() {
+fn host_that_missed_a_rotation_skips_lockout_checks_only_in_a_minority() {
     let mut agent = MockAgent::new();
     agent.set_stat(stats::MISSED_KEY, &fingerprint(K2));
     agent.set_stat(stats::MISSED_KEY_AT, "address-of-b");
@@ -267,7 +276,7 @@ fn host_that_missed_a_rotation_switches_and_rejoins_only_if_it_is_in_a_minority(
 }
 
 #[test]
-fn removing_the_key_of_an_unfinished_rotation_reports_success_or_the_unconfirmed_members() {
+fn cancelling_an_unfinished_rotation_reports_whether_all_members_confirmed() {
     let mut agent = MockAgent::new();
     agent.set_stat(
         stats::HELD_BACK,
@@ -299,8 +308,9 @@ fn removing_the_key_of_an_unfinished_rotation_reports_success_or_the_unconfirmed
     assert_eq!(agent.changes, ["remove-key"]);
 }
 
+/// The output also says if the step was already done, and includes the agent's warnings.
 #[test]
-fn here_flag_shows_the_local_keyring_and_whether_the_step_was_already_done() {
+fn key_change_with_the_here_flag_prints_the_local_keyring() {
     let own_key = |key, held_back| OwnKeyReport {
         cipher: "aes".to_owned(),
         fingerprint: fingerprint(key),
@@ -332,7 +342,7 @@ fn here_flag_shows_the_local_keyring_and_whether_the_step_was_already_done() {
 }
 
 #[test]
-fn ping_ends_with_its_own_query_and_ignores_the_end_of_an_earlier_one() {
+fn search_for_unresponsive_members_ignores_records_of_an_earlier_ping() {
     let mut agent = MockAgent::new();
     agent.set_stat(stats::MISSED_KEY, &fingerprint(K2));
     agent.keys.num_resp = 1;

@@ -1,4 +1,7 @@
 //! The complete output of `list`, `hosts` and `token`.
+//!
+//! A *held-back* key is the key of an unfinished rotation, which members have installed but list only by
+//! fingerprint. A *recovery token* is the cluster key, encrypted for one host's public *host key*.
 
 use serde_json::{Value, json};
 
@@ -17,8 +20,9 @@ fn cluster() -> MockAgent {
     agent
 }
 
+/// It also shows the keys of unfinished rotations, members' messages, and the members that were not asked.
 #[test]
-fn keys_list_shows_fingerprints_keys_of_unfinished_rotations_and_members_not_queried() {
+fn keys_list_shows_installed_keys_by_fingerprint() {
     cluster().run("list").transcript.assert_is(
         "==> Asking all members for installed keys...
          request: list
@@ -32,8 +36,9 @@ fn keys_list_shows_fingerprints_keys_of_unfinished_rotations_and_members_not_que
     );
 }
 
+/// `list` shows the key itself only with `-print`, and marks the primary key only on a terminal.
 #[test]
-fn list_prints_keys_only_on_request_and_marks_the_primary_key_only_on_a_terminal() {
+fn key_list_columns_depend_on_the_print_flag_and_the_terminal() {
     for (command, is_screen, users, row) in [
         ("list -print", false, 2, "K1 AES-256-GCM [2/2] <K1>"),
         ("list -print", true, 2, "K1 AES-256-GCM [2/2] <K1> primary"),
@@ -55,7 +60,7 @@ fn list_prints_keys_only_on_request_and_marks_the_primary_key_only_on_a_terminal
 }
 
 #[test]
-fn incomplete_list_fails_and_shows_keys_only_on_a_terminal() {
+fn failed_key_listing_shows_partial_results_only_on_a_terminal() {
     let partial = "==> Keys of the members that answered:\nK1 AES-256-GCM [2/2]\n";
     for (is_screen, keys, shown) in [(true, &[K1][..], partial), (true, &[], ""), (false, &[K1], "")] {
         let mut agent = MockAgent::new();
@@ -73,8 +78,9 @@ fn incomplete_list_fails_and_shows_keys_only_on_a_terminal() {
     }
 }
 
+/// If a member does not answer, the command fails but still prints JSON, with an `error` field.
 #[test]
-fn json_list_has_all_fields_and_fails_if_a_member_is_silent() {
+fn json_key_list_has_the_expected_fields() {
     let mut agent = cluster();
     let outcome = agent.run("list -format=json");
     assert!(outcome.is_ok && outcome.stderr.is_empty(), "{outcome:?}");
@@ -101,7 +107,7 @@ fn json_list_has_all_fields_and_fails_if_a_member_is_silent() {
 }
 
 #[test]
-fn keys_hosts_explains_on_a_terminal_why_a_rotation_would_miss_live_hosts() {
+fn host_listing_on_a_terminal_explains_why_a_rotation_would_miss_hosts() {
     let confirmed = |host, by: &str| HostReport {
         confirmed_by: by.to_owned(),
         confirmed_on: "Monday".to_owned(),
@@ -138,7 +144,7 @@ fn keys_hosts_explains_on_a_terminal_why_a_rotation_would_miss_live_hosts() {
 }
 
 #[test]
-fn keys_hosts_as_json_derives_the_status_and_key_state_that_an_older_agent_omits() {
+fn json_host_listing_derives_the_fields_that_an_older_agent_omits() {
     let mut agent = MockAgent::new();
     agent.hosts.hosts = ["a", "b", "c"].map(|name| host_report(name, "", LONG_AGO)).into();
     agent.hosts.hosts[0].is_usable = true;
@@ -162,8 +168,9 @@ fn keys_hosts_as_json_derives_the_status_and_key_state_that_an_older_agent_omits
     assert_eq!(json["without_key"], json!(["b"]));
 }
 
+/// The command fails on an older agent, which ignores the request.
 #[test]
-fn keys_token_prints_only_the_recovery_tokens_or_fails_on_an_older_agent() {
+fn token_subcommand_prints_only_the_requested_recovery_tokens() {
     let mut agent = MockAgent::new();
     agent.hosts.hosts = vec![host_report("a", "trusted", LONG_AGO)];
     agent

@@ -1,4 +1,7 @@
 //! The complete output and requests of `rotate`, with an agent that runs the rotation.
+//!
+//! A *recovery token* is the cluster key, encrypted for one host's public *host key*. A *grant* allows an
+//! offline host to fetch its token automatically when it returns.
 
 use super::*;
 use crate::rpc::types::{RotationPrimary, RotationStage};
@@ -55,8 +58,9 @@ fn rotation_prints_each_stage_and_each_warning_once() {
     );
 }
 
+/// With `-print`, the output ends with that key.
 #[test]
-fn rotation_to_the_only_key_removes_nothing_and_prints_the_key_on_request() {
+fn rotation_to_the_only_installed_key_removes_no_key() {
     let mut agent = rotation_leader(&[K2]);
     agent.rotation_responses[2].members = 1;
     agent.run(&format!("rotate -print {K2}")).transcript.assert_is(
@@ -71,7 +75,7 @@ fn rotation_to_the_only_key_removes_nothing_and_prints_the_key_on_request() {
 }
 
 #[test]
-fn rotate_with_the_offline_flag_prints_recovery_tokens_before_the_old_key_is_removed() {
+fn offline_flag_prints_recovery_tokens_before_the_old_key_is_removed() {
     let mut agent = rotation_leader(&[K1]);
     agent.set_stat(stats::HOST_KEY, "key-of-a");
     agent
@@ -144,7 +148,7 @@ fn rotate_with_the_offline_flag_lists_at_most_fifty_former_members() {
 }
 
 #[test]
-fn rotation_sends_no_request_without_encryption_or_with_unusable_options() {
+fn rotation_does_not_start_if_encryption_or_required_host_keys_are_missing() {
     let mut agent = rotation_leader(&[K1]);
     agent
         .run("rotate -offline=1h")
@@ -233,8 +237,9 @@ fn stopped_rotation_reports_which_keys_the_members_have_and_use() {
     }
 }
 
+/// The causes are a key that a member cannot save, another key change or rotation, and a stopped agent.
 #[test]
-fn stopped_rotation_explains_unsaved_keys_other_rotations_and_a_stopped_agent() {
+fn stopped_rotation_gives_advice_specific_to_the_cause() {
     let unsaved = RotateResponse {
         cannot_save: ["c".to_owned()].into(),
         stage: RotationStage::Install,
@@ -283,8 +288,9 @@ fn stopped_rotation_explains_unsaved_keys_other_rotations_and_a_stopped_agent() 
     }
 }
 
+/// It repeats `-offline`, and has `-old` only for the keys that are still installed.
 #[test]
-fn resume_command_keeps_the_offline_flag_and_omits_removed_keys() {
+fn suggested_resume_command_has_the_flags_for_the_remaining_work() {
     let mut agent = rotation_leader(&[K1, K2, K3]);
     agent.set_stat(stats::HOST_KEY, "key-of-a");
     agent.rotation_responses[2] = RotateResponse {
@@ -302,7 +308,7 @@ fn resume_command_keeps_the_offline_flag_and_omits_removed_keys() {
 }
 
 #[test]
-fn offline_flag_is_not_suggested_for_a_member_that_is_unresponsive_but_not_failed() {
+fn offline_flag_is_not_suggested_unless_a_member_has_failed() {
     let mut agent = rotation_leader(&[K1]);
     agent.set_stat(stats::HOST_KEY, "key-of-a");
     agent.rotation_responses[0] = RotateResponse {
@@ -314,7 +320,7 @@ fn offline_flag_is_not_suggested_for_a_member_that_is_unresponsive_but_not_faile
 }
 
 #[test]
-fn cli_runs_the_rotation_steps_itself_if_the_agent_does_not_support_rotations() {
+fn cli_drives_the_rotation_if_the_agent_lacks_rotation_support() {
     let mut agent = MockAgent::new();
     agent.keys = listing(&[K2]);
     agent.run(&format!("rotate {K2}")).transcript.assert_is(
@@ -333,8 +339,9 @@ fn cli_runs_the_rotation_steps_itself_if_the_agent_does_not_support_rotations() 
     );
 }
 
+/// It prints its plan first. It also refuses to run on a host that would not get the key.
 #[test]
-fn rotation_that_excludes_hosts_shows_its_plan_and_refuses_to_lock_out_most_live_members() {
+fn rotation_with_excluded_hosts_refuses_to_lock_out_most_live_members() {
     let mut agent = rotation_leader(&[K1]);
     agent.set_stat(stats::HOST_KEY, "key-of-a");
     agent.rotation_state.granted.insert("away".to_owned());
