@@ -1,4 +1,7 @@
 //! Decodes a JSON configuration file into options, with the same rules and error messages as Serf.
+//!
+//! Each error has Serf's wording, and most have a *cause*: a line of advice with the file name and line
+//! number. A *definition* is one event handler, health check or template.
 
 use fyrd_core::serf::Tags;
 use fyrd_keys::text::Text;
@@ -381,17 +384,18 @@ mod tests {
             ("{“bind”: \"a\"}", &["line 1: “ is a curly quote; type \" instead"]),
         ];
         for (text, expected) in table {
-            let mistake = decode_source(JsonSource { path: "c.json", text }).unwrap_err();
+            let error = decode_source(JsonSource { path: "c.json", text }).unwrap_err();
             let expected: Vec<String> = expected
                 .iter()
                 .map(|cause| format!("'c.json', {cause}"))
                 .collect();
-            assert_eq!(mistake.causes(), expected, "{text}");
+            assert_eq!(error.causes(), expected, "{text}");
         }
     }
 
+    /// Numbers may be quoted, and a handler's `once` may be a boolean.
     #[test]
-    fn checks_and_templates_accept_quoted_numbers_and_the_handler_option_once_accepts_a_boolean() {
+    fn check_template_and_handler_objects_accept_loosely_typed_values() {
         let text = r#"{"checks": [{"name": "a", "command": "x", "fall": "3", "rise": 2.0}],
             "templates": [{"src": "a", "dst": "b", "min": "2"}],
             "event_handlers": [{"command": "x", "once": true}]}"#;
@@ -410,19 +414,21 @@ mod tests {
             .filter(|entry| matches!(entry.kind, Kind::Definitions(_)))
         {
             let wrong = format!(r#"{{"{}": {{}}}}"#, entry.key);
-            let mistake = decode_source(JsonSource {
+            let error = decode_source(JsonSource {
                 path: "",
                 text: &wrong,
             })
             .unwrap_err();
-            let (_, example) = mistake.causes()[0].split_once("takes a list, such as ").unwrap();
+            let (_, example) = error.causes()[0].split_once("takes a list, such as ").unwrap();
             let right = format!(r#"{{"{}": {example}}}"#, entry.key);
             assert!(decode(&right).is_ok(), "{right}");
         }
     }
 
+    /// Keys are case-insensitive, null counts as missing, fractions are truncated, and trailing text is
+    /// ignored.
     #[test]
-    fn keys_are_case_insensitive_and_null_is_treated_as_missing() {
+    fn config_decoding_is_as_lenient_as_in_serf() {
         let options = decode(
             r#"{"NODE_NAME":"a","Protocol":4.5,"tags":{"x":null},"bind":null,"validate_node_names":true,
                 "MsgpackUseNewTimeFormat":1,"mdns":{"INTERFACE":"eth0"},"retry_interval":""} trailing"#,
@@ -440,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn later_sources_override_values_and_extend_lists() {
+    fn later_config_sources_override_scalars_but_append_to_lists() {
         let mut first = decode(
             r#"{"bind":"a","protocol":4,"enable_syslog":true,"tags":{"a":"1","b":"1"},"start_join":["x"],
                 "retry_interval":"10s","enable_compression":true,"rpc_auth":"one"}"#,

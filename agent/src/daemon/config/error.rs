@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn message_has_the_line_of_the_value_at_a_json_path() {
+    fn error_message_gives_the_line_number_of_the_offending_key() {
         let text =
             "{\n\"a\": {\"b\": \"c: \\\"a\\\": 1\"},\n\"b\": [1,\n{\"a\": 2}],\n\"A\":\n3, \"d\": \"a\"}";
         let table: [(&[&str], &str); 7] = [

@@ -94,13 +94,13 @@ impl Sources {
         } else {
             read_config_file(path)
                 .and_then(|content| self.decode(path, &content))
-                .map_err(|mistake| vec![mistake])
+                .map_err(|error| vec![error])
         }
     }
 
     fn read_directory(&mut self, path: &str) -> Result<Options, Vec<Problem>> {
         let mut options = Options::default();
-        let mut mistakes = Vec::new();
+        let mut errors = Vec::new();
         let listed = files_in(path).map_err(|e| vec![read_error(path, &e)])?;
         if !listed.iter().any(|file| matches!(file, ConfigDirEntry::File(_))) {
             let line = format!("No .json files found in '{path}'");
@@ -115,8 +115,8 @@ impl Sources {
                 ConfigDirEntry::File(file) => {
                     let content = match read_config_file(&file) {
                         Ok(content) => content,
-                        Err(mistake) => {
-                            mistakes.push(mistake);
+                        Err(error) => {
+                            errors.push(error);
                             continue;
                         }
                     };
@@ -127,17 +127,17 @@ impl Sources {
                     }
                     filled = true;
                     match self.decode(&file, &content) {
-                        Ok(said) => {
-                            options.merge(said);
+                        Ok(source_options) => {
+                            options.merge(source_options);
                             self.note_if_hidden(&file);
                         }
-                        Err(mistake) => mistakes.push(mistake),
+                        Err(error) => errors.push(error),
                     }
                 }
             }
         }
-        if !mistakes.is_empty() {
-            return Err(mistakes);
+        if !errors.is_empty() {
+            return Err(errors);
         }
         self.directories.insert(path.to_owned(), filled);
         Ok(options)
@@ -220,8 +220,8 @@ fn key_settings(options: &Options) -> [bool; 2] {
 /// directories, the environment, and the flags. Later sources override earlier sources. If several files have
 /// errors, the first file's error is returned, as in Serf.
 pub fn read_options(paths: &[String], flags: &Options) -> Result<(Options, Sources), Problem> {
-    let (options, sources, mistakes) = read_all(paths, env_var, flags);
-    mistakes.into_iter().next().map_or(Ok((options, sources)), Err)
+    let (options, sources, errors) = read_all(paths, env_var, flags);
+    errors.into_iter().next().map_or(Ok((options, sources)), Err)
 }
 
 /// Like [`read_options`], but skips the sources that have errors, and returns all errors.
@@ -232,35 +232,35 @@ pub fn read_all(
 ) -> (Options, Sources, Vec<Problem>) {
     let mut options = Options::default();
     let mut sources = Sources::default();
-    let mut mistakes = Vec::new();
+    let mut errors = Vec::new();
     let environment = Options::from_environment(variable);
     let others = environment.iter().chain([flags]);
-    let named = others.filter_map(|said| fs::canonicalize(&said.tags_file).ok());
+    let named = others.filter_map(|source_options| fs::canonicalize(&source_options.tags_file).ok());
     sources.tags_files = named
         .chain(paths.iter().flat_map(|path| tags_files_named_in(path)))
         .collect();
-    let defaults = Options::defaults().map_err(|mistake| vec![mistake]);
+    let defaults = Options::defaults().map_err(|error| vec![error]);
     for read in std::iter::once(defaults).chain(paths.iter().map(|path| sources.read(path))) {
         match read {
-            Ok(said) => options.merge(said),
-            Err(more) => mistakes.extend(more),
+            Ok(source_options) => options.merge(source_options),
+            Err(more) => errors.extend(more),
         }
     }
-    let environment = environment.map_err(|e| mistakes.push(e)).unwrap_or_default();
+    let environment = environment.map_err(|e| errors.push(e)).unwrap_or_default();
     sources
         .notices
         .extend(options.key_mismatch_warning(&environment, flags));
     sources.has_env_options = environment != Options::default();
     options.key_conflict = sources.key_conflict(&environment, flags);
     options.merge_env_and_flags(environment, flags);
-    mistakes.extend(paths::clear_misplaced_keys(&mut options));
+    errors.extend(paths::clear_misplaced_keys(&mut options));
     sources.notices.extend(seeds::warnings(&options));
     sources.notices.extend(paths::warnings(&options));
     sources.ineffective_key_settings.extend(misnamed_key_variables());
     if options.has_key() {
         sources.ineffective_key_settings.clear();
     }
-    (options, sources, mistakes)
+    (options, sources, errors)
 }
 
 /// The existing files that `tags_file` refers to in a configuration file or directory. A file that refers to
@@ -273,8 +273,10 @@ fn tags_files_named_in(path: &str) -> impl Iterator<Item = PathBuf> {
         };
         // A pipe cannot be read twice.
         let file = fs::canonicalize(&path).ok().filter(|file| file.is_file())?;
-        let said = decode::decode(read_config_file(&path).ok()?.as_str().as_bytes()).ok()?;
-        fs::canonicalize(said.tags_file).ok().filter(|tags| *tags != file)
+        let source_options = decode::decode(read_config_file(&path).ok()?.as_str().as_bytes()).ok()?;
+        fs::canonicalize(source_options.tags_file)
+            .ok()
+            .filter(|tags| *tags != file)
     })
 }
 

@@ -1,7 +1,7 @@
 //! A fingerprint of the configuration. With it, operators see whether all hosts have the same configuration.
 //!
-//! The fingerprint ignores options that differ between hosts, which are names, addresses and tags, and it ignores
-//! secrets. Options with their default value are ignored too, so that different versions of Fyrd agree.
+//! The fingerprint ignores secrets, and the options that differ between hosts: names, addresses and tags.
+//! Options with their default value are ignored too, so that different versions of Fyrd agree.
 
 use crate::daemon::config::options::{Entry, Kind, Options, TABLE};
 
@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_with_the_same_configuration_have_the_same_fingerprint() {
+    fn config_fingerprint_ignores_host_specific_options() {
         let plain = fingerprint_with(|_| {});
         assert_eq!(plain, 0, "the defaults are the same in every version");
         let host = |name: &str| {

@@ -3,6 +3,10 @@
 //!
 //! Each source (the defaults, the environment, a file, the flags) yields [`Options`], and [`Options::merge`] combines
 //! them by Serf's rules. Empty, zero and `false` mean "not set", so a later source cannot reset an option.
+//!
+//! A *gateway* is a member that relays traffic for *guests*, which are hosts behind NAT. A *site* is the set
+//! of hosts with the same value of the tag that `site_tag` names, such as a datacenter. A *definition* is one
+//! event handler, health check or template.
 
 use std::hash::BuildHasher;
 use std::mem::{swap, take};
@@ -491,7 +495,7 @@ impl Options {
     /// environment, because other programs can see the environment of the agent's process.
     pub fn merge_env_and_flags(&mut self, mut environment: Options, flags: &Options) {
         let named = [&*self, &environment, flags];
-        if named.iter().any(|said| !said.encrypt_key_file.is_empty()) {
+        if named.iter().any(|source| !source.encrypt_key_file.is_empty()) {
             environment.encrypt_key = Secret::default();
         }
         self.merge(environment);
@@ -510,7 +514,7 @@ impl Options {
         let other = &environment.encrypt_key;
         let has_file = [self, environment, flags]
             .iter()
-            .any(|said| !said.encrypt_key_file.is_empty());
+            .any(|source| !source.encrypt_key_file.is_empty());
         if has_file || own.is_empty() || other.is_empty() || !flags.encrypt_key.is_empty() {
             return None;
         }
@@ -535,13 +539,13 @@ impl Options {
         }
     }
 
-    /// The keys of the options that differ in `new` but need a restart to change. Neither `self` nor `new`
-    /// may contain secrets.
+    /// The keys of the options that differ in `new` but need a restart to change. Remove the secrets from
+    /// `self` and `new` first; [`Options::secret_hashes`] detects changes in those.
     pub fn changes_needing_restart(&self, new: &Options) -> Vec<&'static str> {
         self.differing_keys(new, |entry| !entry.reloads)
     }
 
-    /// The keys of options that differ in `new` and change with a reload.
+    /// The keys of the reloadable options that differ in `new`.
     pub fn changed_by_reload(&self, new: &Options) -> Vec<&'static str> {
         self.differing_keys(new, |entry| entry.reloads)
     }
@@ -584,20 +588,20 @@ impl Options {
 
     /// Checks each option, and returns all errors.
     pub fn validation_errors(&mut self) -> Vec<Problem> {
-        let mut mistakes = Vec::new();
+        let mut errors = Vec::new();
         for entry in TABLE {
             if let Kind::Bytes(place) = entry.kind {
                 let key = entry.key;
                 let limit = *place(self);
                 if limit < 0 {
                     let text = format!("{key} is {limit}, must be a number of bytes, or 0 for the default");
-                    mistakes.push(text.into());
+                    errors.push(text.into());
                     continue;
                 }
             }
-            mistakes.extend((entry.check)(self).err());
+            errors.extend((entry.check)(self).err());
         }
-        mistakes
+        errors
     }
 
     /// The step of enabling encryption in a running cluster, as the two `encrypt_verify_*` options select it.
@@ -986,26 +990,31 @@ mod tests {
         options
     }
 
+    /// Covers parsing, merging, reloading and the removal of secrets.
     #[test]
-    fn options_are_read_merged_and_reloaded_as_the_table_says() {
+    fn every_option_behaves_as_declared_in_the_option_table() {
         let mut reloaded = Vec::new();
         for entry in TABLE {
-            let said = options_with_only(entry);
+            let source = options_with_only(entry);
             let has_value = !matches!(entry.kind, Kind::Source | Kind::Ignored);
-            assert_eq!(said != Options::default(), has_value, "{entry:?}");
+            assert_eq!(source != Options::default(), has_value, "{entry:?}");
             let mut merged = Options::default();
-            merged.merge(said.clone());
-            assert_eq!(merged, said, "{entry:?}");
+            merged.merge(source.clone());
+            assert_eq!(merged, source, "{entry:?}");
             merged.merge(Options::default());
-            assert_eq!(merged, said, "{entry:?}");
+            assert_eq!(merged, source, "{entry:?}");
             let mut running = Options::default();
-            running.reload(said.clone());
-            assert_eq!(running == said, entry.reloads || !has_value, "{entry:?}");
+            running.reload(source.clone());
+            assert_eq!(running == source, entry.reloads || !has_value, "{entry:?}");
             if entry.reloads {
                 reloaded.push(entry.key);
             }
             let is_secret = matches!(entry.kind, Kind::Secret(_));
-            assert_eq!(said.clone().without_secrets() == said, !is_secret, "{entry:?}");
+            assert_eq!(
+                source.clone().without_secrets() == source,
+                !is_secret,
+                "{entry:?}"
+            );
         }
         let expected = [
             "encrypt_verify_incoming",
@@ -1044,8 +1053,9 @@ mod tests {
         assert_eq!(Options::from_environment(|_| None), Ok(Options::default()));
     }
 
+    /// The error for an invalid value names the variable.
     #[test]
-    fn variables_can_contain_lists_and_errors_name_the_variable() {
+    fn environment_variables_can_hold_several_values() {
         let read = |name: &str, text: &str| {
             Options::from_environment(|asked| (asked == name).then(|| text.to_owned()))
         };

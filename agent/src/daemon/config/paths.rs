@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_single_backslash_in_a_path_gets_a_warning() {
+    fn unescaped_backslash_in_a_json_path_option_gets_a_warning() {
         for (json, place) in [
             (r#"{"log_file": "C:\temp"}"#, Some(r#"log_file, "C:\temp","#)),
             (

@@ -26,7 +26,8 @@ pub fn writable_path_warning(root: &Path) -> Option<String> {
         );
         Some((text, writers))
     };
-    // The directory of a file may be a user's own, or hold the files of other programs, so it must stay as it is.
+    // Advise moving the file instead of restricting its directory, which may belong to a user or hold the
+    // files of other programs.
     let file = std::path::absolute(root).ok().filter(|root| root.is_file());
     if let Some((text, _)) = file.as_deref().and_then(Path::parent).and_then(danger) {
         let file = root.display();

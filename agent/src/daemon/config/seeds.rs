@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn comma_separated_seed_list_gets_a_warning_that_suggests_one_flag_per_address() {
+    fn warning_for_comma_separated_seeds_suggests_one_flag_per_address() {
         assert_eq!(
             seed_warnings(&["a,b"], &["10.0.0.1:7946, c,"]),
             [
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn cloud_auto_join_gets_a_warning_without_its_credentials() {
+    fn warning_about_cloud_auto_join_omits_the_credentials() {
         let remarks = seed_warnings(
             &[],
             &["region=eu provider=aws tag_key=a,b secret_access_key=hunter2"],

@@ -150,9 +150,9 @@ mod tests {
             assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         }
         // A failure leaves no file behind.
-        let folder = path_of(&directory, "folder");
-        fs::create_dir(&folder).unwrap();
-        assert!(write_tags(&folder, &Tags::new()).is_err());
+        let dir = path_of(&directory, "folder");
+        fs::create_dir(&dir).unwrap();
+        assert!(write_tags(&dir, &Tags::new()).is_err());
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 2);
         let nowhere = path_of(&directory, "none/tags.json");
         assert_eq!(
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_tags_file_gets_a_hint_and_a_valid_one_does_not() {
+    fn only_an_invalid_tags_file_gets_repair_advice() {
         let directory = tempfile::tempdir().unwrap();
         let path = path_of(&directory, "tags.json");
         assert_eq!(tags_file_advice(&path), None);
@@ -205,10 +205,10 @@ mod tests {
                 format!("Failed to decode tags file: {expected}")
             );
         }
-        let folder = directory.path().to_string_lossy().into_owned();
+        let dir = directory.path().to_string_lossy().into_owned();
         assert_eq!(
-            read_tags(&folder).unwrap_err().to_string(),
-            format!("Failed to read tags file: read {folder}: is a directory")
+            read_tags(&dir).unwrap_err().to_string(),
+            format!("Failed to read tags file: read {dir}: is a directory")
         );
     }
 }

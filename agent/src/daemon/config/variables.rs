@@ -13,8 +13,8 @@ pub fn lossy_env_value(value: &OsStr) -> String {
     value.to_string_lossy().into_owned()
 }
 
-/// A message for each environment variable that looks like an attempt to set an encryption key. The messages
-/// apply only if the agent has no key, because then none of these variables has a valid name.
+/// A message for each environment variable that looks like an attempt to set an encryption key. Valid names
+/// match too, so use the messages only if the agent has no key.
 pub(super) fn misnamed_key_variables() -> impl Iterator<Item = String> {
     let names = std::env::vars_os().map(|(name, _)| lossy_env_value(&name));
     let meant = names.filter(|name| name.starts_with("FYRD_ENCRYPT") || name.starts_with("FYRD_KEY"));
