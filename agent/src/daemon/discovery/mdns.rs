@@ -92,7 +92,7 @@ impl Discovery {
     pub fn open(settings: &Settings, node: &str, addr: SocketAddr) -> Result<Discovery, Problem> {
         let host = gethostname::gethostname().to_string_lossy().into_owned();
         let service = Service::new(&settings.cluster, node, &host, addr.ip(), addr.port())?;
-        let links = MulticastInterfaces::find(settings.interface.as_deref())?;
+        let interfaces = MulticastInterfaces::find(settings.interface.as_deref())?;
         let mut discovery = Discovery {
             settings: settings.clone(),
             service: Rc::new(service),
@@ -107,11 +107,11 @@ impl Discovery {
             ),
             (settings.ipv6, MulticastInterfaces::open_v6),
         ] {
-            match wanted.then(|| open(&links)) {
+            match wanted.then(|| open(&interfaces)) {
                 None => {}
-                Some(Ok((group, asker, targets))) => {
+                Some(Ok((group, query_socket, targets))) => {
                     discovery.multicast_sockets.push(group);
-                    discovery.query_sockets.push((asker, targets));
+                    discovery.query_sockets.push((query_socket, targets));
                 }
                 Some(Err(error)) => reasons.push(go::os_error(&error)),
             }
@@ -175,8 +175,8 @@ impl Discovery {
 
     async fn serve(self, agent: &Agent) {
         let mut listeners = JoinSet::new();
-        let (replies, mut heard) = mpsc::channel(REPLY_QUEUE_CAPACITY);
-        let mut askers = Vec::new();
+        let (replies, mut reply_receiver) = mpsc::channel(REPLY_QUEUE_CAPACITY);
+        let mut query_sockets = Vec::new();
         for (socket, targets) in self.query_sockets {
             let socket = Rc::new(socket);
             listeners.spawn_local(listen(
@@ -184,7 +184,7 @@ impl Discovery {
                 Rc::clone(&self.service),
                 replies.clone(),
             ));
-            askers.push((socket, targets));
+            query_sockets.push((socket, targets));
         }
         for socket in self.multicast_sockets {
             listeners.spawn_local(listen(Rc::new(socket), Rc::clone(&self.service), replies.clone()));
@@ -192,7 +192,7 @@ impl Discovery {
         let mut pause = INITIAL_BACKOFF;
         loop {
             let begin = Instant::now();
-            let asked = poll(&self.service, &askers, &mut heard, agent).await;
+            let asked = poll(&self.service, &query_sockets, &mut reply_receiver, agent).await;
             // After a failure, retry sooner than usual, because the host's network may still be starting.
             pause = if asked {
                 POLL_INTERVAL
@@ -208,8 +208,8 @@ impl Discovery {
 /// could not be sent.
 async fn poll(
     service: &Service,
-    askers: &[(Rc<UdpSocket>, Vec<SocketAddr>)],
-    heard: &mut mpsc::Receiver<Reply>,
+    query_sockets: &[(Rc<UdpSocket>, Vec<SocketAddr>)],
+    reply_receiver: &mut mpsc::Receiver<Reply>,
     agent: &Agent,
 ) -> bool {
     // The ID does not matter, because answers are recognised by their content.
@@ -217,18 +217,18 @@ async fn poll(
     let Some(query) = service.query(id) else {
         return false;
     };
-    let asked = send_all(askers, &query).await;
+    let asked = send_all(query_sockets, &query).await;
     let end = Instant::now() + REPLY_TIMEOUT;
     let mut round = DiscoveryRound::default();
     loop {
         tokio::select! {
-            Some(reply) = heard.recv() => {
+            Some(reply) = reply_receiver.recv() => {
                 let (found, questions) = round.add_reply(reply);
                 let found = found.into_iter().map(|addr| agent.0.seeker.home.strip_scope(addr)).collect();
                 // An error means that the node has stopped.
                 let _ = agent.0.driver.send_input(Input::Discovered(found)).await;
                 for question in questions {
-                    let _ = send_all(askers, &question).await;
+                    let _ = send_all(query_sockets, &question).await;
                 }
             }
             () = sleep_until(end) => return asked,
@@ -238,10 +238,10 @@ async fn poll(
 
 /// Sends a query to all destinations. Returns false if every send failed. A partial failure is only logged at
 /// debug level, because one address family often has no route.
-async fn send_all(askers: &[(Rc<UdpSocket>, Vec<SocketAddr>)], packet: &[u8]) -> bool {
+async fn send_all(query_sockets: &[(Rc<UdpSocket>, Vec<SocketAddr>)], packet: &[u8]) -> bool {
     let mut sent = 0;
     let mut reasons = Vec::new();
-    for (socket, targets) in askers {
+    for (socket, targets) in query_sockets {
         for target in targets {
             match socket.send_to(packet, target).await {
                 Ok(_) => sent += 1,
@@ -307,7 +307,7 @@ type FamilySockets = (UdpSocket, UdpSocket, Vec<SocketAddr>);
 impl MulticastInterfaces {
     fn find(interface: Option<&str>) -> Result<MulticastInterfaces, Problem> {
         let all = if_addrs::get_if_addrs().map_err(|e| go::os_error(&e))?;
-        let mut links = MulticastInterfaces {
+        let mut interfaces = MulticastInterfaces {
             v4_addr: None,
             has_v4: interface.is_none(),
             v6_indexes: Vec::new(),
@@ -318,20 +318,20 @@ impl MulticastInterfaces {
         {
             match (one.ip(), one.index) {
                 (IpAddr::V4(ip), _) if interface.is_some() => {
-                    links.v4_addr.get_or_insert(ip);
-                    links.has_v4 = true;
+                    interfaces.v4_addr.get_or_insert(ip);
+                    interfaces.has_v4 = true;
                 }
                 (IpAddr::V6(ip), Some(index))
                     if (ip.is_unicast_link_local() || interface.is_some())
-                        && !links.v6_indexes.contains(&index)
-                        && links.v6_indexes.len() < MAX_IPV6_INTERFACES =>
+                        && !interfaces.v6_indexes.contains(&index)
+                        && interfaces.v6_indexes.len() < MAX_IPV6_INTERFACES =>
                 {
-                    links.v6_indexes.push(index);
+                    interfaces.v6_indexes.push(index);
                 }
                 _ => {}
             }
         }
-        Ok(links)
+        Ok(interfaces)
     }
 
     fn open_v4(&self) -> io::Result<FamilySockets> {
@@ -347,20 +347,21 @@ impl MulticastInterfaces {
             MULTICAST_GROUP_V4
         };
         group.bind(&SocketAddr::from((bind, MDNS_PORT)).into())?;
-        // By default, Linux passes a group's packets to all its sockets, regardless of their link.
+        // By default, Linux also delivers packets from interfaces on which only another socket has joined the
+        // group.
         #[cfg(target_os = "linux")]
         group.set_multicast_all_v4(self.v4_addr.is_none())?;
         group.join_multicast_v4(
             &MULTICAST_GROUP_V4,
             &self.v4_addr.unwrap_or(Ipv4Addr::UNSPECIFIED),
         )?;
-        let asker = Socket::new(Domain::IPV4, Type::DGRAM, Some(Protocol::UDP))?;
+        let query_socket = Socket::new(Domain::IPV4, Type::DGRAM, Some(Protocol::UDP))?;
         if let Some(ip) = &self.v4_addr {
-            asker.set_multicast_if_v4(ip)?;
+            query_socket.set_multicast_if_v4(ip)?;
         }
-        asker.bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)).into())?;
+        query_socket.bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)).into())?;
         let targets = vec![SocketAddr::from((MULTICAST_GROUP_V4, MDNS_PORT))];
-        Ok((into_tokio(group)?, into_tokio(asker)?, targets))
+        Ok((into_tokio(group)?, into_tokio(query_socket)?, targets))
     }
 
     fn open_v6(&self) -> io::Result<FamilySockets> {
@@ -380,10 +381,10 @@ impl MulticastInterfaces {
         if targets.is_empty() {
             return Err(last);
         }
-        let asker = Socket::new(Domain::IPV6, Type::DGRAM, Some(Protocol::UDP))?;
-        asker.set_only_v6(true)?;
-        asker.bind(&SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)).into())?;
-        Ok((into_tokio(group)?, into_tokio(asker)?, targets))
+        let query_socket = Socket::new(Domain::IPV6, Type::DGRAM, Some(Protocol::UDP))?;
+        query_socket.set_only_v6(true)?;
+        query_socket.bind(&SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)).into())?;
+        Ok((into_tokio(group)?, into_tokio(query_socket)?, targets))
     }
 }
 

@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn mdns_answers_can_be_read_back() {
+    fn mdns_answer_resolves_to_the_announced_address() {
         let me = service("me", "10.0.0.1");
         for (ip, expected) in [("10.0.0.2", "10.0.0.2:7946"), ("fd00::2", "[fd00::2]:7946")] {
             let other = service("other.with dots\\and \u{fc}", ip);
@@ -461,7 +461,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_with_equal_names_are_distinguished_by_their_answers() {
+    fn nodes_with_the_same_hostname_resolve_to_their_own_addresses() {
         let me = service("me", "10.0.0.1");
         let answer = |of: &Service, from: &str, question: &[u8]| {
             let packet = of.answer(question).unwrap();
@@ -527,8 +527,9 @@ mod tests {
         assert!(parse(&packet[..11]).is_none());
     }
 
+    /// Long node names and host names are truncated instead, and still resolve.
     #[test]
-    fn long_cluster_names_are_rejected_and_long_node_names_are_truncated() {
+    fn cluster_name_must_fit_into_a_dns_label() {
         let ip = "10.0.0.1".parse().unwrap();
         assert!(Service::new(&"c".repeat(57), "n", "h", ip, 1).is_ok());
         assert_eq!(
@@ -553,7 +554,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn bad_mdns_packets_are_ignored(
+        fn corrupt_mdns_packets_cause_no_panic(
             flips in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..8),
             noise in prop::collection::vec(any::<u8>(), 0..200),
             cut in any::<prop::sample::Index>(),
