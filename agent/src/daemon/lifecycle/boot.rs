@@ -3,6 +3,8 @@
 //! systemd cannot start the agent after them, because a web server may itself be ordered after the agent. So
 //! the units use a marker directory: `fyrd.service` creates it if a web server is still starting, and
 //! `fyrd-leave.service`, which is ordered after all of them, removes it.
+//!
+//! A host is *out of service* while its tag `unready` tells load balancers to send it no traffic.
 
 use std::path::PathBuf;
 use std::time::Duration;

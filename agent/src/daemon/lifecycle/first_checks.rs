@@ -1,4 +1,7 @@
 //! Runs the health checks at the start, so that their results are in the tags before other members see the node.
+//!
+//! The tag `unready` lists the failing checks. The tag `drain`, with which an operator takes the host out of
+//! service, is restored here too.
 
 use std::time::Duration;
 

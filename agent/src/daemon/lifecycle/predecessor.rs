@@ -10,8 +10,8 @@ use crate::listen;
 use crate::rpc::dial::UNIX_PREFIX;
 use fyrd_runtime::{address, snapshot};
 
-/// Waits until a previous agent has released this agent's addresses and snapshot. Gives up if their holder is
-/// evidently not exiting, and the start then fails with its usual error.
+/// Waits until a previous agent has released this agent's addresses and snapshot. Gives up after a timeout,
+/// which is short if that agent still serves RPC. Startup then fails with its usual error.
 pub(super) async fn wait_for_exit(setup: &Setup) {
     let options = &setup.options;
     let started = Instant::now();

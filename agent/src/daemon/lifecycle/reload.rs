@@ -1,8 +1,9 @@
-//! The reload at SIGHUP (docs/internals/serf-reference.md#signals). It reads the files again and applies the options that can
-//! change at run time. For other changed options, it logs that they need a restart.
+//! Reloads the configuration on SIGHUP (docs/internals/serf-reference.md#signals). It reads the files again
+//! and applies the options that can change at run time. For other changed options, it logs that they need a
+//! restart.
 //!
-//! A reload only changes tags that have changed in the configuration or the tags file. So tags that were set by
-//! command stay; Serf discards them. After an error in a file, nothing changes.
+//! A reload only changes tags that have changed in the configuration or the tags file. Unlike in Serf, tags
+//! that were set with `fyrd tags` therefore stay. After an error in a file, nothing changes.
 
 use std::cell::{Ref, RefCell};
 use std::hash::RandomState;
@@ -143,8 +144,8 @@ impl Reloader {
             }
         };
         let (mut options, sources) = read.inspect_err(log_causes)?;
-        for remark in &sources.notices {
-            console.warning(remark);
+        for notice in &sources.notices {
+            console.warning(notice);
         }
         sources.check_not_emptied_since(&self.sources.borrow())?;
         let mut found = Findings::new(CheckMode::Reload);
@@ -165,8 +166,8 @@ impl Reloader {
             console.warning(warning);
         }
         let step = encryption::encryption_step_after_reload(&agent.0.driver, &mut options).await?;
-        let marks = options.secret_hashes(&self.hasher).into_iter();
-        let secrets = marks.filter_map(|mark| (!self.secret_hashes.contains(&mark)).then_some(mark.0));
+        let hashes = options.secret_hashes(&self.hasher).into_iter();
+        let secrets = hashes.filter_map(|hash| (!self.secret_hashes.contains(&hash)).then_some(hash.0));
         let mut options = options.without_secrets();
         let stats = agent
             .0
@@ -284,7 +285,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reload_removes_seeds_at_once_but_defers_new_ones() {
+    fn reload_applies_removed_seeds_but_defers_added_seeds() {
         let seeds = |names: &str| -> Vec<String> { names.split_whitespace().map(str::to_owned).collect() };
         for (configured, applied, is_deferred) in [
             ("a b", "a b", false),

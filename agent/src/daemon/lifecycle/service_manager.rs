@@ -1,5 +1,8 @@
 //! Notifies a service manager (systemd, `Type=notify`) when the agent is ready, reloading or stopping, and feeds its
 //! watchdog. Without the variable `NOTIFY_SOCKET`, nothing is sent.
+//!
+//! The status text says if the host is *out of service*: drained by an operator, still booting, or failing a
+//! health check.
 
 use std::time::Duration;
 
@@ -39,9 +42,9 @@ pub(super) enum Notification<'a> {
 
 /// Sends a notification. Errors are ignored, because the agent also works without a service manager.
 #[cfg(unix)]
-pub(super) fn notify(news: Notification<'_>) {
+pub(super) fn notify(notification: Notification<'_>) {
     use sd_notify::NotifyState;
-    let _ = match news {
+    let _ = match notification {
         Notification::Ready(status) => sd_notify::notify(&[NotifyState::Ready, NotifyState::Status(status)]),
         Notification::Status(status) => sd_notify::notify(&[NotifyState::Status(status)]),
         Notification::Reloading => match NotifyState::monotonic_usec_now() {
@@ -60,8 +63,8 @@ pub static ON_READY: std::sync::OnceLock<Box<dyn Fn() + Send + Sync>> = std::syn
 /// Calls [`ON_READY`] if the agent is ready. Other notifications are dropped, because this system has no such service
 /// manager.
 #[cfg(not(unix))]
-pub(super) fn notify(news: Notification<'_>) {
-    if let (Notification::Ready(_), Some(on_ready)) = (news, ON_READY.get()) {
+pub(super) fn notify(notification: Notification<'_>) {
+    if let (Notification::Ready(_), Some(on_ready)) = (notification, ON_READY.get()) {
         on_ready();
     }
 }
@@ -94,13 +97,13 @@ pub(super) fn spawn_status_updates(agent: Agent) {
             let Ok((outlook, tags)) = read.await else {
                 return;
             };
-            let doubts = outlook.doubts(User::Owner);
+            let list_warnings = outlook.doubts(User::Owner);
             let trouble = problem_status(
                 &agent.0.checks.failing(),
                 &tags,
-                &doubts,
+                &list_warnings,
                 agent.0.silent_sites.status_message(),
-                &outdated_templates(&agent, &doubts),
+                &outdated_templates(&agent, &list_warnings),
             );
             if let Some(trouble) = &trouble {
                 notify(Notification::Status(trouble));
@@ -198,7 +201,7 @@ mod tests {
     fn the_status_names_why_the_host_is_out_of_service() {
         let drained = |reason: &str| Tags::from([(DRAIN.to_owned(), reason.to_owned())]);
         let texts = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>();
-        for (failing, tags, doubts, expected) in [
+        for (failing, tags, list_warnings, expected) in [
             (&[][..], drained("no"), &[][..], None),
             (
                 &[],
@@ -229,7 +232,7 @@ mod tests {
             ),
         ] {
             assert_eq!(
-                problem_status(&texts(failing), &tags, &texts(doubts), None, &[]).as_deref(),
+                problem_status(&texts(failing), &tags, &texts(list_warnings), None, &[]).as_deref(),
                 expected
             );
         }
@@ -246,10 +249,10 @@ mod tests {
                 "This host is out of service: checks are failing (web); the agent",
             ),
         ] {
-            let said =
+            let status =
                 problem_status(&texts(failing), &Tags::new(), &[], None, &unwritten).unwrap_or_default();
             let rest = r"cannot apply a template: a.conf: check: exit status 1\nSTOPPING=1";
-            assert_eq!(said, format!("{expected} {rest}"), "in one line");
+            assert_eq!(status, format!("{expected} {rest}"), "in one line");
         }
     }
 }

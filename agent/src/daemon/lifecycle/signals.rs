@@ -218,8 +218,9 @@ mod system {
 mod tests {
     use super::*;
 
+    /// Closing the channel does not count as a signal.
     #[tokio::test(flavor = "current_thread")]
-    async fn service_manager_signals_arrive_in_order_and_closing_the_channel_sends_none() {
+    async fn signals_from_the_service_manager_arrive_in_order() {
         let (manager, receiver) = mpsc::unbounded_channel();
         let mut signals = Signals::new(SignalSource::ServiceManager(receiver)).unwrap();
         for signal in [Signal::Hangup, Signal::Terminate] {
@@ -233,7 +234,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "current_thread")]
-    async fn hangup_during_the_start_requests_a_reload_and_does_not_stop_the_agent() {
+    async fn sighup_during_startup_requests_a_reload_instead_of_stopping() {
         let (manager, receiver) = mpsc::unbounded_channel();
         let mut signals = Signals::new(SignalSource::ServiceManager(receiver)).unwrap();
         for signal in [Signal::Hangup, Signal::Hangup, Signal::Interrupt, Signal::Hangup] {

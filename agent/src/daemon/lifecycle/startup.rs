@@ -1,4 +1,8 @@
 //! Starts the agent: settings, sockets, node, RPC, and the first join.
+//!
+//! The *node* is the protocol state, and the *driver* is the task that runs its network loop. A *gateway* is
+//! a member that relays traffic for *guests*, which are hosts behind NAT. An error's *causes* are lines of
+//! advice that are printed apart from its text, which matches Serf's.
 
 use std::cell::Cell;
 use std::io::{self, Write};
@@ -119,8 +123,8 @@ fn configure_and_run(
 ) -> Result<u8, Problem> {
     let (mut options, sources) = files::read_options(paths, &flags)?;
     console.set_format(LogFormat::parse(&options.log_format)?);
-    for remark in &sources.notices {
-        console.warning(remark);
+    for notice in &sources.notices {
+        console.warning(notice);
     }
     if matches!(signals, SignalSource::ServiceManager(_)) {
         sources.check_for_service()?;
@@ -371,9 +375,9 @@ fn log_rpc_exposure(agent: &Agent, rpc_addr: &str) {
 
 /// Logs summaries of suppressed lines for as long as the agent runs.
 async fn summarise_log(console: Console) {
-    let held_back = console.suppression_notify();
+    let suppressed = console.suppression_notify();
     loop {
-        held_back.notified().await;
+        suppressed.notified().await;
         while console.log_suppression_summaries() {
             tokio::time::sleep(LOG_SUMMARY_POLL_INTERVAL).await;
         }
