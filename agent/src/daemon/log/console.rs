@@ -1,8 +1,11 @@
-//! The agent's standard output: headlines, details, and log lines in Serf's format, `    2026/11/20 17:47:07 [INFO]
-//! serf: text`.
+//! The agent's standard output: headlines, details, and log lines in Serf's format.
 //!
-//! Log lines come from `tracing`, where the target is the component. They are held back until the start has succeeded,
-//! and discarded if it fails. Every line is flushed, because programs may wait for it at the other end of a pipe.
+//! A *headline* is a status line, `==> text`, and a *detail* is an indented line below it. A *sink* is
+//! another log output, such as a file or syslog. A *monitor* is an RPC client that streams the log.
+//!
+//! Log lines come from `tracing`, where the target is the component. They are buffered until startup has
+//! succeeded, and discarded if it fails. Every line is flushed, because programs may wait for it at the other
+//! end of a pipe.
 
 use std::collections::{HashMap, VecDeque};
 use std::fmt::{self, Write as _};
@@ -110,7 +113,7 @@ impl Console {
     /// The standard output of the process. A line that cannot be written is dropped and counted, and the agent goes on.
     pub fn stdout() -> Console {
         let mut form = LogFormat::Text;
-        let carrier = raw_stdout().and_then(|out| {
+        let thread = raw_stdout().and_then(|out| {
             form = form::detect_format(&out);
             let mut out = Printer::new(out);
             let weigh = |(_, line): &(LogFormat, String)| line.len();
@@ -122,8 +125,8 @@ impl Console {
                 }
             })
         });
-        let console = Console::with_output(match carrier {
-            Ok(carrier) => Output::Threaded(carrier),
+        let console = Console::with_output(match thread {
+            Ok(thread) => Output::Threaded(thread),
             Err(_) => Output::Direct(Printer::new(Box::new(io::stdout()))),
         });
         {
@@ -152,9 +155,9 @@ impl Console {
     /// Reopens the log file, if there is one.
     pub fn reopen_file(&self) {
         let state = self.lock();
-        if let Some((reopen, place)) = &state.reopen {
+        if let Some((reopen, index)) = &state.reopen {
             reopen.request();
-            if let Some(file) = state.sinks.get(*place) {
+            if let Some(file) = state.sinks.get(*index) {
                 // Wakes the file's thread. Otherwise, the old file would keep its disk space until the next line, which
                 // at a high level may take weeks.
                 file.enqueue(LogLine::empty(), dropped_records_warning);
@@ -170,8 +173,8 @@ impl Console {
             let out = std::mem::replace(&mut state.out, nowhere);
             (out, std::mem::take(&mut state.sinks))
         };
-        if let Output::Threaded(mut carrier) = out {
-            carrier.finish(FINAL_FLUSH_TIMEOUT);
+        if let Output::Threaded(mut thread) = out {
+            thread.finish(FINAL_FLUSH_TIMEOUT);
         }
         for mut sink in sinks {
             sink.finish(FINAL_FLUSH_TIMEOUT);
@@ -271,14 +274,14 @@ impl Console {
     /// Logs a summary of the suppressed lines for each rate limit window that has ended. Returns true if
     /// other windows still have suppressed lines.
     pub fn log_suppression_summaries(&self) -> bool {
-        let (told, more) = {
+        let (summaries, more) = {
             let mut state = self.lock();
             (
                 state.limiter.take_summaries(Instant::now()),
                 state.limiter.has_suppressed_lines(),
             )
         };
-        for (level, text) in told {
+        for (level, text) in summaries {
             self.log(LogLine::new(level, "agent", &text));
         }
         more
@@ -323,11 +326,11 @@ impl Console {
         }
         state.send_to_sinks(&line);
         match &mut state.startup_buffer {
-            Some(gated) => {
-                if gated.len() >= MAX_STARTUP_LINES {
-                    gated.pop_front();
+            Some(buffered) => {
+                if buffered.len() >= MAX_STARTUP_LINES {
+                    buffered.pop_front();
                 }
-                gated.push_back(line);
+                buffered.push_back(line);
             }
             None => state.print_line(&line),
         }
@@ -393,7 +396,7 @@ impl ConsoleState {
             Output::Direct(out) => {
                 let _ = out.print(&line, |lost| form.format_line(&lost) + "\n");
             }
-            Output::Threaded(carrier) => carrier.enqueue((form, line), |lost| {
+            Output::Threaded(thread) => thread.enqueue((form, line), |lost| {
                 let text = format!("Log lines dropped because the output was not being read: {lost}");
                 let notice = form.format_line(&LogLine::new(Level::Warn, "agent", &text));
                 (form, notice + "\n")
@@ -445,9 +448,12 @@ impl<S: Subscriber> Layer<S> for LogLayer {
         if is_exempt_from_rate_limit(metadata) {
             event.record(&mut MessageVisitor(&mut text));
         } else {
-            let tell = |text: &mut String| event.record(&mut MessageVisitor(text));
+            let append_text = |text: &mut String| event.record(&mut MessageVisitor(text));
             let mut state = self.console.lock();
-            if !state.limiter.allow(metadata, Instant::now(), &mut text, tell) {
+            if !state
+                .limiter
+                .allow(metadata, Instant::now(), &mut text, append_text)
+            {
                 state.suppression_notify.notify_one();
                 return;
             }
@@ -491,7 +497,7 @@ impl RateLimiter {
         text: &mut String,
         append_text: impl Fn(&mut String),
     ) -> bool {
-        let interval = self
+        let window = self
             .0
             .entry(metadata.callsite())
             .or_insert_with(|| CallsiteWindow {
@@ -502,20 +508,18 @@ impl RateLimiter {
                 sample: String::new(),
             });
         // A window with suppressed lines stays open until `take_summaries` has reported them.
-        if interval.suppressed_count == 0
-            && now.saturating_duration_since(interval.start) >= RATE_LIMIT_WINDOW
-        {
-            interval.start = now;
-            interval.logged_count = 0;
+        if window.suppressed_count == 0 && now.saturating_duration_since(window.start) >= RATE_LIMIT_WINDOW {
+            window.start = now;
+            window.logged_count = 0;
         }
-        let passes = interval.logged_count < max_lines_per_window(metadata);
+        let passes = window.logged_count < max_lines_per_window(metadata);
         if passes {
-            interval.logged_count += 1;
+            window.logged_count += 1;
             append_text(text);
         } else {
-            interval.suppressed_count += 1;
-            if interval.suppressed_count == 1 {
-                append_text(&mut interval.sample);
+            window.suppressed_count += 1;
+            if window.suppressed_count == 1 {
+                append_text(&mut window.sample);
             }
         }
         passes
@@ -523,27 +527,27 @@ impl RateLimiter {
 
     /// True if there are suppressed lines that no summary has reported yet.
     fn has_suppressed_lines(&self) -> bool {
-        self.0.values().any(|interval| interval.suppressed_count > 0)
+        self.0.values().any(|window| window.suppressed_count > 0)
     }
 
     /// Returns a summary for each call site whose window has ended with suppressed lines, and resets that
     /// window.
     fn take_summaries(&mut self, now: Instant) -> Vec<(Level, String)> {
-        let mut told = Vec::new();
-        for interval in self.0.values_mut() {
-            let is_over = now.saturating_duration_since(interval.start) >= RATE_LIMIT_WINDOW;
-            if is_over && interval.suppressed_count > 0 {
-                let count = interval.suppressed_count;
-                let sample = std::mem::take(&mut interval.sample);
+        let mut summaries = Vec::new();
+        for window in self.0.values_mut() {
+            let is_over = now.saturating_duration_since(window.start) >= RATE_LIMIT_WINDOW;
+            if is_over && window.suppressed_count > 0 {
+                let count = window.suppressed_count;
+                let sample = std::mem::take(&mut window.sample);
                 let sample: String = sample.chars().take(SAMPLE_CHARS).collect();
                 let text = format!("Suppressed similar log lines ({count}): {sample}");
-                told.push((interval.level, text));
-                interval.start = now;
-                interval.logged_count = 0;
-                interval.suppressed_count = 0;
+                summaries.push((window.level, text));
+                window.start = now;
+                window.logged_count = 0;
+                window.suppressed_count = 0;
             }
         }
-        told
+        summaries
     }
 }
 
@@ -612,8 +616,8 @@ mod tests {
     }
 
     /// Collects the `tracing` targets that the source files in a directory use outside of tests.
-    fn collect_log_targets(folder: &Path, found: &mut BTreeSet<String>) {
-        for entry in std::fs::read_dir(folder).unwrap() {
+    fn collect_log_targets(dir: &Path, found: &mut BTreeSet<String>) {
+        for entry in std::fs::read_dir(dir).unwrap() {
             let path = entry.unwrap().path();
             if path.is_dir() {
                 collect_log_targets(&path, found);
@@ -629,15 +633,16 @@ mod tests {
     #[test]
     fn every_log_target_in_the_sources_is_a_known_component() {
         let mut found = BTreeSet::new();
-        for folder in ["src", "agent/src", "runtime/src", "core/src", "keys/src"] {
+        for dir in ["src", "agent/src", "runtime/src", "core/src", "keys/src"] {
             let top = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-            collect_log_targets(&top.join(folder), &mut found);
+            collect_log_targets(&top.join(dir), &mut found);
         }
         assert_eq!(found, COMPONENTS.map(str::to_owned).into());
     }
 
+    /// They are then printed in Serf's format.
     #[test]
-    fn log_lines_have_serf_format_and_are_buffered_during_startup() {
+    fn log_lines_are_buffered_until_startup_succeeds() {
         let (_, lines) = with_console(|console| {
             info!(target: "serf", "EventMemberJoin: {} {}", "n1", "127.0.0.1");
             console.headline("Serf agent running!");
@@ -655,7 +660,7 @@ mod tests {
     }
 
     #[test]
-    fn the_level_filters_what_is_printed_but_not_the_backlog() {
+    fn backlog_keeps_lines_below_the_log_level() {
         let (console, lines) = with_console(|console| {
             console.flush_startup_buffer();
             debug!(target: "serf", "hidden");
@@ -742,13 +747,13 @@ mod tests {
             console.log_suppression_summaries();
             flood(10_000);
             let later = Instant::now() + RATE_LIMIT_WINDOW;
-            let told = console.lock().limiter.take_summaries(later);
+            let summaries = console.lock().limiter.take_summaries(later);
             let sum = format!(
                 "Suppressed similar log lines ({}): Got ping for unexpected node '{}'",
                 10_001 - MAX_WARNINGS_PER_WINDOW,
                 MAX_WARNINGS_PER_WINDOW
             );
-            assert_eq!(told, [(Level::Warn, sum)]);
+            assert_eq!(summaries, [(Level::Warn, sum)]);
             flood(10_001);
         });
         let with = |text: &str| lines.iter().filter(|line| line.contains(text)).count();
@@ -759,8 +764,8 @@ mod tests {
 
     #[test]
     fn console_warnings_and_errors_also_reach_the_log_file() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("log");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("log");
         let console = Console::new(Box::new(io::sink()));
         console.add_file(path.to_str().unwrap(), LogFormat::Text).unwrap();
         console.headline("Reloading configuration...");
@@ -786,11 +791,11 @@ mod tests {
 
     #[test]
     fn log_file_is_reopened_without_waiting_for_the_next_line() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("log");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("log");
         let console = Console::new(Box::new(io::sink()));
         console.add_file(path.to_str().unwrap(), LogFormat::Text).unwrap();
-        std::fs::rename(&path, folder.path().join("log.1")).unwrap();
+        std::fs::rename(&path, dir.path().join("log.1")).unwrap();
         console.reopen_file();
         console.finish();
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "");
@@ -803,16 +808,16 @@ mod tests {
                 debug!(target: "agent", "payload {number}");
             }
         });
-        let told = console
+        let summaries = console
             .lock()
             .limiter
             .take_summaries(Instant::now() + RATE_LIMIT_WINDOW);
-        let levels: Vec<Level> = told.iter().map(|(level, _)| *level).collect();
-        assert_eq!(levels, [Level::Debug], "{told:?}");
+        let levels: Vec<Level> = summaries.iter().map(|(level, _)| *level).collect();
+        assert_eq!(levels, [Level::Debug], "{summaries:?}");
     }
 
     #[test]
-    fn level_names_are_case_insensitive_and_unknown_ones_are_rejected() {
+    fn known_log_level_names_are_parsed_case_insensitively() {
         assert_eq!(Level::parse("err"), Ok(Level::Err));
         assert_eq!(Level::parse("Trace"), Ok(Level::Trace));
         assert_eq!(

@@ -35,9 +35,9 @@ pub fn open(path: &str, form: LogFormat) -> Result<(Sink, ReopenHandle), Problem
     let mut out = Printer::new(append_to(Path::new(path)).map_err(|error| failed(&error))?);
     let reopen = ReopenHandle::default();
     let path = PathBuf::from(path);
-    let asked = reopen.clone();
+    let reopen_flag = reopen.clone();
     let sink = line::spawn_sink(move |line: LogLine| {
-        if asked.0.swap(false, Ordering::Relaxed) {
+        if reopen_flag.0.swap(false, Ordering::Relaxed) {
             match append_to(&path) {
                 Ok(file) => out.replace(file),
                 Err(error) => warn!(

@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn json_setting_keeps_the_level_prefix_for_the_journal() {
+    fn json_log_format_keeps_the_priority_prefix_under_journald() {
         assert_eq!(
             LogFormat::Journal.with_setting(LogFormat::Text),
             LogFormat::Journal
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn log_format_defaults_to_text_and_rejects_unknown_names() {
+    fn log_format_accepts_only_text_and_json() {
         assert_eq!(LogFormat::parse(""), Ok(LogFormat::Text));
         assert_eq!(LogFormat::parse("json"), Ok(LogFormat::Json));
         assert!(

@@ -67,34 +67,34 @@ mod tests {
     const CAPACITY: usize = 64 * 1024;
 
     #[test]
-    fn a_stalled_output_loses_lines_and_does_not_block_the_caller() {
+    fn stalled_output_drops_lines_instead_of_blocking_the_caller() {
         let (go, wait) = mpsc::channel::<()>();
-        let carried = Arc::new(Mutex::new(Vec::new()));
-        let output = Arc::clone(&carried);
-        let carry = move |line| {
+        let written = Arc::new(Mutex::new(Vec::new()));
+        let output = Arc::clone(&written);
+        let write = move |line| {
             let _ = wait.recv();
             output.lock().unwrap().push(line);
         };
-        let mut carrier = OutputThread::start("test", CAPACITY, String::len, carry).unwrap();
+        let mut thread = OutputThread::start("test", CAPACITY, String::len, write).unwrap();
         let notice = |lost| format!("{lost} were lost");
         let line = "x".repeat(1024);
         // The capacity, the lines that the thread may have taken meanwhile, and a hundred more.
         let given = 2 * CAPACITY / line.len() + 100;
         for _ in 0..given {
-            carrier.enqueue(line.clone(), notice);
+            thread.enqueue(line.clone(), notice);
         }
-        assert!(carried.lock().unwrap().is_empty());
+        assert!(written.lock().unwrap().is_empty());
         drop(go);
         let deadline = Instant::now() + Duration::from_secs(60);
-        while carrier.items.as_ref().unwrap().waiting() > 0 {
+        while thread.items.as_ref().unwrap().waiting() > 0 {
             assert!(Instant::now() < deadline);
             std::thread::yield_now();
         }
-        carrier.enqueue("the end".to_owned(), notice);
-        carrier.finish(Duration::from_secs(60));
-        let carried = carried.lock().unwrap();
-        assert_eq!(carried.last().unwrap(), "the end");
-        let (shown, others): (Vec<_>, Vec<_>) = carried.iter().partition(|it| **it == line);
+        thread.enqueue("the end".to_owned(), notice);
+        thread.finish(Duration::from_secs(60));
+        let written = written.lock().unwrap();
+        assert_eq!(written.last().unwrap(), "the end");
+        let (shown, others): (Vec<_>, Vec<_>) = written.iter().partition(|it| **it == line);
         // The last notice comes before the end. Earlier ones follow if the thread has made room in between.
         let notices = &others[..others.len() - 1];
         assert!(!notices.is_empty());
@@ -107,13 +107,13 @@ mod tests {
     #[test]
     fn finish_times_out_if_the_output_is_stalled() {
         let (go, wait) = mpsc::channel::<()>();
-        let carry = move |_| {
+        let write = move |_| {
             let _ = wait.recv();
         };
-        let mut carrier = OutputThread::start("test", CAPACITY, String::len, carry).unwrap();
-        carrier.enqueue("a line".to_owned(), |_| String::new());
+        let mut thread = OutputThread::start("test", CAPACITY, String::len, write).unwrap();
+        thread.enqueue("a line".to_owned(), |_| String::new());
         let before = Instant::now();
-        carrier.finish(Duration::from_millis(20));
+        thread.finish(Duration::from_millis(20));
         assert!(before.elapsed() < Duration::from_secs(10));
         drop(go);
     }

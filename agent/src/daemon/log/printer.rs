@@ -94,8 +94,9 @@ mod tests {
         }
     }
 
+    /// The report begins on a new line, although the last line was cut off.
     #[test]
-    fn after_a_full_disk_lines_are_intact_and_the_loss_is_reported() {
+    fn lines_lost_to_a_full_disk_are_reported_once_writing_resumes() {
         let disk = Disk {
             text: Vec::new(),
             room: 10,

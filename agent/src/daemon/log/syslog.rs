@@ -110,20 +110,20 @@ mod unix {
 
     impl Socket {
         /// Connects to the first path that works. All paths are tried with datagrams first, then as streams.
-        pub fn connect<P: AsRef<Path>>(places: &[P]) -> Option<Socket> {
-            let datagram = |place: &P| {
+        pub fn connect<P: AsRef<Path>>(paths: &[P]) -> Option<Socket> {
+            let datagram = |path: &P| {
                 let socket = UnixDatagram::unbound().ok()?;
-                socket.connect(place).ok()?;
+                socket.connect(path).ok()?;
                 socket.set_write_timeout(Some(TIMEOUT)).ok()?;
                 Some(Socket::Datagram(socket))
             };
-            let stream = |place: &P| {
-                let socket = UnixStream::connect(place).ok()?;
+            let stream = |path: &P| {
+                let socket = UnixStream::connect(path).ok()?;
                 socket.set_write_timeout(Some(TIMEOUT)).ok()?;
                 Some(Socket::Stream(socket))
             };
-            let found = places.iter().find_map(datagram);
-            found.or_else(|| places.iter().find_map(stream))
+            let found = paths.iter().find_map(datagram);
+            found.or_else(|| paths.iter().find_map(stream))
         }
 
         pub fn send(&mut self, record: &[u8]) -> io::Result<()> {
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn facility_names_are_case_insensitive_and_unknown_ones_are_rejected() {
+    fn known_syslog_facilities_are_parsed_case_insensitively() {
         #[rustfmt::skip]
         let table = [
             ("KERN", Ok(0)), ("daemon", Ok(3)), ("FTP", Ok(11)), ("LOCAL0", Ok(16)), ("Local7", Ok(23)),
@@ -213,17 +213,17 @@ mod tests {
         use std::os::unix::net::{UnixDatagram, UnixListener};
 
         let directory = tempfile::tempdir().unwrap();
-        let places = ["none", "stream", "datagram"].map(|name| directory.path().join(name));
-        assert!(unix::Socket::connect(&places).is_none());
-        let listener = UnixListener::bind(&places[1]).unwrap();
-        let mut socket = unix::Socket::connect(&places).unwrap();
+        let paths = ["none", "stream", "datagram"].map(|name| directory.path().join(name));
+        assert!(unix::Socket::connect(&paths).is_none());
+        let listener = UnixListener::bind(&paths[1]).unwrap();
+        let mut socket = unix::Socket::connect(&paths).unwrap();
         socket.send(b"by stream\n").unwrap();
         drop(socket);
         let mut text = String::new();
         listener.accept().unwrap().0.read_to_string(&mut text).unwrap();
         assert_eq!(text, "by stream\n");
-        let receiver = UnixDatagram::bind(&places[2]).unwrap();
-        unix::Socket::connect(&places)
+        let receiver = UnixDatagram::bind(&paths[2]).unwrap();
+        unix::Socket::connect(&paths)
             .unwrap()
             .send(b"by datagram")
             .unwrap();
