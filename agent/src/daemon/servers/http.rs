@@ -55,10 +55,7 @@ impl HttpConfig {
 
     /// Opens the HTTP port.
     pub async fn listen(self) -> Result<HttpListener, Problem> {
-        let HttpConfig {
-            addr,
-            access_control: gate,
-        } = self;
+        let HttpConfig { addr, access_control } = self;
         let listener = match addr.strip_prefix(UNIX_PREFIX) {
             Some(path) => Listener::unix(path)?,
             None => {
@@ -69,7 +66,7 @@ impl HttpConfig {
         info!(target: "agent", "Serving HTTP on {addr}");
         Ok(HttpListener {
             listener,
-            access_control: gate,
+            access_control,
         })
     }
 }

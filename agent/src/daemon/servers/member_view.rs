@@ -1,4 +1,7 @@
 //! Provides the members and the events of the node to servers and templates.
+//!
+//! With the members, the driver reports why the list may be incomplete, for example before the first join or
+//! during a network partition. Which of these reasons count depends on the consumer, a [`User`].
 
 use std::sync::Arc;
 

@@ -1,4 +1,7 @@
 //! The RPC command `hosts`: lists and changes host keys, and makes recovery tokens.
+//!
+//! A *host key* is a host's public key. A *recovery token* is the cluster key, encrypted for one host. A
+//! *grant* allows an offline host to fetch its token automatically when it returns.
 
 use crate::rpc::types::{HostReport, HostsRequest, HostsResponse};
 use fyrd_runtime::host_keys::{Exclusion, Hosts, ListedHost, recovery_token};

@@ -94,8 +94,8 @@ impl Backend for Agent {
 
     async fn handlers(&self) -> Vec<HandlerReport> {
         let (handlers, ignored) = self.0.handlers.definitions().await;
-        let handlers = handlers.into_iter().map(|(handler, mistake)| HandlerReport {
-            mistake: mistake.unwrap_or_default(),
+        let handlers = handlers.into_iter().map(|(handler, error)| HandlerReport {
+            mistake: error.unwrap_or_default(),
             last_failure: (self.0.handlers.last_failure(&handler))
                 .map(|(at, reason)| format!("{}: {reason}", stats::format_timestamp(at)))
                 .unwrap_or_default(),

@@ -1,5 +1,9 @@
 //! Executes the RPC requests for key rotation. A rotation belongs to the connection that started it, and ends
 //! when that connection closes.
+//!
+//! `slot` holds that connection's rotation. An *exclusive* rotation locks out stolen hosts: it encrypts the
+//! new key for each recipient's public *host key*. *Doubts* are the members that have not confirmed a step,
+//! with the reasons.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

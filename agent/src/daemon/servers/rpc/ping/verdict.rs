@@ -1,4 +1,6 @@
 //! Names the likely cause and the fix for each failed part of a diagnostic ping.
+//!
+//! A *gateway* is a member that relays traffic for *guests*, which are hosts behind NAT.
 
 use crate::rpc::types::PingProblem;
 use fyrd_core::endpoint::{PingReport, Route, TcpResult};
