@@ -24,25 +24,25 @@ use fyrd_runtime::snapshot::Restored;
 
 /// Runs the steps of startup that precede opening sockets, and probes the ports and directories that the
 /// remaining steps need. This blocks.
-pub(crate) fn dry_run(mut options: Options, reloadable: ReloadableSettings, found: &mut Findings) {
-    if found.is_for_running_agent() {
+pub(crate) fn dry_run(mut options: Options, reloadable: ReloadableSettings, findings: &mut Findings) {
+    if findings.is_for_running_agent() {
         skip_pipes(&mut options);
     }
     // The log lines of a start would be misleading in the log of a running agent.
     with_default(NoSubscriber::new(), || {
-        if let Some(setup) = Setup::resolve(options.clone(), reloadable, found) {
-            let created = create_node(setup, found);
-            found.ok_or_record(PreventsStartup, created);
+        if let Some(setup) = Setup::resolve(options.clone(), reloadable, findings) {
+            let created = create_node(setup, findings);
+            findings.ok_or_record(PreventsStartup, created);
         }
     });
     if options.enable_syslog {
-        found.ok_or_record(PreventsStartup, syslog::parse_facility(&options.syslog_facility));
+        findings.ok_or_record(PreventsStartup, syslog::parse_facility(&options.syslog_facility));
     }
     if let Some(settings) = super::mdns_settings(&options) {
-        found.ok_or_record(PreventsStartup, settings.check());
+        findings.ok_or_record(PreventsStartup, settings.check());
     }
-    probe_ports(&options, found);
-    probe_directories(&options, found);
+    probe_ports(&options, findings);
+    probe_directories(&options, findings);
 }
 
 /// A dummy that replaces a key that the agent read at startup and cannot read again. It never encrypts
@@ -67,7 +67,7 @@ fn skip_pipes(options: &mut Options) {
 }
 
 /// Chooses the address and creates the node, as startup does.
-fn create_node(mut setup: Setup, found: &mut Findings) -> Result<(), Problem> {
+fn create_node(mut setup: Setup, findings: &mut Findings) -> Result<(), Problem> {
     if !setup.reloadable.checks.is_empty() {
         readiness::check_room_for_unready(&setup.node().tags)?;
     }
@@ -80,11 +80,11 @@ fn create_node(mut setup: Setup, found: &mut Findings) -> Result<(), Problem> {
     let has_any = matches!(&setup.driver.addresses, Addresses::Local(list) if !list.is_empty());
     let has_chosen = !setup.node().addr.ip().to_canonical().is_unspecified();
     match &setup.interface {
-        Some(name) if setup.bind.ip().is_unspecified() => found.warn([format!(
+        Some(name) if setup.bind.ip().is_unspecified() => findings.warn([format!(
             "Warning: the interface '{name}' is missing or has no address; the agent will wait for one"
         )]),
         _ if has_chosen || has_any && setup.driver.is_encrypted() => {}
-        _ => found.warn([NO_ADDRESS_WARNING]),
+        _ => findings.warn([NO_ADDRESS_WARNING]),
     }
     setup.driver.check()
 }
@@ -93,7 +93,7 @@ const NO_ADDRESS_WARNING: &str = "Warning: this host has no private IP address; 
     public one if gossip is encrypted (or set -bind or -advertise)";
 
 /// Checks that each configured port is usable, by binding it briefly.
-fn probe_ports(options: &Options, found: &mut Findings) {
+fn probe_ports(options: &Options, findings: &mut Findings) {
     let interface = &options.interface;
     let bind = address::parse_bind(&options.bind).and_then(|bind| address::with_scope(bind, interface));
     let bind =
@@ -101,7 +101,7 @@ fn probe_ports(options: &Options, found: &mut Findings) {
     let mut ports = Vec::from_iter(bind.map(|addr| ("bind", addr)));
     for (key, text) in [("rpc_addr", &options.rpc_addr), ("http_addr", &options.http_addr)] {
         if !text.is_empty() && !text.starts_with(UNIX_PREFIX) {
-            let addr = found.ok_or_record(
+            let addr = findings.ok_or_record(
                 PreventsStartup,
                 address::parse(text, None).map_err(|e| e.about(key)),
             );
@@ -109,12 +109,12 @@ fn probe_ports(options: &Options, found: &mut Findings) {
         }
     }
     ports.extend(address::parse(&options.dns_addr, None).map(|addr| ("dns_addr", addr)));
-    for (place, &(key, addr)) in ports.iter().enumerate() {
-        if let Some((other, _)) = ports[..place]
+    for (index, &(key, addr)) in ports.iter().enumerate() {
+        if let Some((other, _)) = ports[..index]
             .iter()
             .find(|(_, other)| addresses_conflict(addr, *other))
         {
-            found
+            findings
                 .warn_next_start_will_fail(format!("{key} and {other} both use port {}", addr.port()).into());
         }
         let udp = ["bind", "dns_addr"].contains(&key).then(|| UdpSocket::bind(addr));
@@ -122,21 +122,22 @@ fn probe_ports(options: &Options, found: &mut Findings) {
             continue;
         };
         match error.kind() {
-            ErrorKind::AddrInUse if found.is_for_running_agent() => {}
-            ErrorKind::AddrInUse => found.warn([format!(
+            ErrorKind::AddrInUse if findings.is_for_running_agent() => {}
+            ErrorKind::AddrInUse => findings.warn([format!(
                 "{key}: {addr} is already in use; ignore this if it is used by this agent, or by the one it will \
                  replace"
             )]),
             ErrorKind::AddrNotAvailable => {
                 let ip = addr.ip();
-                found.add(PreventsStartup, format!("{key}: {ip} is not an address of this host"));
+                findings.add(PreventsStartup, format!("{key}: {ip} is not an address of this host"));
             }
-            _ => found.add(PreventsStartup, format!("{key}: {addr}: {}", go::os_error(&error))),
+            _ => findings.add(PreventsStartup, format!("{key}: {addr}: {}", go::os_error(&error))),
         }
     }
 }
 
-/// True if a process cannot listen on both addresses. Only on Linux does a wildcard exclude a specific address.
+/// True if a process cannot listen on both addresses. A wildcard conflicts with a specific address only on
+/// Linux.
 fn addresses_conflict(a: SocketAddr, b: SocketAddr) -> bool {
     let covers = |a: SocketAddr, b: SocketAddr| a.ip().is_unspecified() && (a.is_ipv6() || b.is_ipv4());
     let overlap = a.ip() == b.ip() || cfg!(target_os = "linux") && (covers(a, b) || covers(b, a));
@@ -144,16 +145,16 @@ fn addresses_conflict(a: SocketAddr, b: SocketAddr) -> bool {
 }
 
 /// Checks the directories in which the agent creates files at startup.
-fn probe_directories(options: &Options, found: &mut Findings) {
+fn probe_directories(options: &Options, findings: &mut Findings) {
     let socket = admin_socket::socket_path(options);
     let [rpc, http] = [&options.rpc_addr, &options.http_addr].map(|text| text.strip_prefix(UNIX_PREFIX));
     if let Some(path) = http
         && (http == rpc || http == socket.as_deref())
     {
-        found.warn_next_start_will_fail(format!("http_addr and RPC both use the socket {path}").into());
+        findings.warn_next_start_will_fail(format!("http_addr and RPC both use the socket {path}").into());
     }
     // Before the first start, the packaged service has no directory for its socket yet.
-    let socket = if found.is_for_running_agent() {
+    let socket = if findings.is_for_running_agent() {
         socket.as_deref()
     } else {
         None
@@ -167,7 +168,7 @@ fn probe_directories(options: &Options, found: &mut Findings) {
         ("rpc_socket", socket),
         ("http_addr", http),
     ] {
-        found.ok_or_record(PreventsStartup, can_write(key, path.unwrap_or_default()));
+        findings.ok_or_record(PreventsStartup, can_write(key, path.unwrap_or_default()));
     }
 }
 
@@ -178,17 +179,17 @@ pub(crate) fn can_write(key: &str, path: &str) -> Result<(), Problem> {
         return Ok(());
     }
     let path = Path::new(path);
-    let folder = match path.parent() {
-        Some(folder) if !folder.as_os_str().is_empty() => folder,
+    let dir = match path.parent() {
+        Some(dir) if !dir.as_os_str().is_empty() => dir,
         _ => Path::new("."),
     };
-    if !folder.is_dir() {
-        return Err(format!("{key}: the directory '{}' does not exist", folder.display()).into());
+    if !dir.is_dir() {
+        return Err(format!("{key}: the directory '{}' does not exist", dir.display()).into());
     }
-    if !is_writable(folder) && !is_writable(path) {
+    if !is_writable(dir) && !is_writable(path) {
         return Err(format!(
             "{key}: this user cannot write to '{}', the directory for {} (see {})",
-            folder.display(),
+            dir.display(),
             path.display(),
             crate::sandbox::MANUAL
         )

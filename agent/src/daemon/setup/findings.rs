@@ -6,12 +6,14 @@ use fyrd_runtime::problem::Problem;
 /// The reason why a configuration is checked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum CheckMode {
+    /// An agent is starting.
     #[default]
     Start,
     /// A running agent reloads its configuration, as on SIGHUP.
     Reload,
     /// `validate`, run by systemd before it sends SIGHUP.
     BeforeReload,
+    /// Any other run of `fyrd validate`.
     Validate,
 }
 
@@ -47,16 +49,16 @@ pub struct Findings {
 }
 
 impl Findings {
-    pub(crate) fn new(occasion: CheckMode) -> Findings {
+    pub(crate) fn new(mode: CheckMode) -> Findings {
         Findings {
-            mode: occasion,
+            mode,
             ..Findings::default()
         }
     }
 
-    pub(crate) fn add(&mut self, fault: Severity, problem: impl Into<Problem>) {
+    pub(crate) fn add(&mut self, severity: Severity, problem: impl Into<Problem>) {
         let problem = problem.into();
-        match (fault, self.mode, self.error_prefix) {
+        match (severity, self.mode, self.error_prefix) {
             _ if self.errors.contains(&problem) => {}
             (Severity::Degrades, ..) if self.mode != CheckMode::Validate => self.warn([problem.to_string()]),
             (Severity::PreventsStartup, CheckMode::Reload, _) => self.warn_next_start_will_fail(problem),
@@ -68,10 +70,10 @@ impl Findings {
     /// Returns the `Ok` value, or records the error and returns `None`.
     pub(crate) fn ok_or_record<T>(
         &mut self,
-        fault: Severity,
+        severity: Severity,
         result: Result<T, impl Into<Problem>>,
     ) -> Option<T> {
-        result.map_err(|problem| self.add(fault, problem)).ok()
+        result.map_err(|problem| self.add(severity, problem)).ok()
     }
 
     /// Adds warnings. Like Serf, an agent prints none after its first error.

@@ -4,6 +4,8 @@
 //!
 //! `ReloadableSettings::resolve` comes first, then `Setup::resolve`. Between them, a starting agent opens its
 //! logs. Both collect their errors and warnings in [`Findings`].
+//!
+//! A *site* is the set of hosts with the same value of the tag that `site_tag` names, such as a datacenter.
 
 pub(super) mod dry_run;
 pub mod findings;
@@ -169,8 +171,8 @@ impl Setup {
         let tags = found.ok_or_record(PreventsStartup, starting_tags(&options));
         let stored = stored_keyring(&options, found);
         found.error_prefix = Some("Failed to start the Serf agent: Error creating Serf");
-        for mistake in options.validation_errors() {
-            found.add(Invalid, mistake);
+        for error in options.validation_errors() {
+            found.add(Invalid, error);
         }
         let key = key.and_then(|key| check_key_size(key, found));
         let replay_window = Some(options.replay_window).filter(|window| !window.is_zero());
@@ -182,7 +184,7 @@ impl Setup {
         found.error_prefix = None;
         let site = found.ok_or_record(Invalid, site_settings(&options));
         let port = bind.map_or(DEFAULT_PORT, |bind| bind.port());
-        let inside = found.ok_or_record(PreventsStartup, site_advertise_addr(&options, port));
+        let site_addr = found.ok_or_record(PreventsStartup, site_advertise_addr(&options, port));
         let http = found.ok_or_record(PreventsStartup, HttpConfig::from_options(&options));
         let dns = found.ok_or_record(PreventsStartup, DnsConfig::from_options(&options));
         found.to_result().ok()?;
@@ -201,7 +203,7 @@ impl Setup {
                 rate: limit_to_usize(options.gateway_rate) as u64,
             }),
             site: site?,
-            site_advertise: inside?,
+            site_advertise: site_addr?,
             reloadable,
             discover: mdns_settings(&options),
             http: http?,
@@ -416,14 +418,14 @@ fn may_wait_for_address(options: &Options) -> bool {
 fn timing_profile(options: &Options) -> Result<Profile, Problem> {
     let mut profile = profile::read_profile(&options.profile)?;
     let serf = &mut profile.serf;
-    for (place, said) in [
+    for (place, configured) in [
         (&mut serf.reconnect_interval, options.reconnect_interval),
         (&mut serf.reconnect_timeout, options.reconnect_timeout),
         (&mut serf.tombstone_timeout, options.tombstone_timeout),
         (&mut serf.broadcast_timeout, options.broadcast_timeout),
     ] {
-        if !said.is_zero() {
-            *place = said;
+        if !configured.is_zero() {
+            *place = configured;
         }
     }
     Ok(profile)
@@ -517,7 +519,7 @@ mod tests {
     }
 
     #[test]
-    fn documented_defaults_match_the_core_and_the_lan_profile() {
+    fn defaults_in_the_help_match_the_effective_defaults() {
         let options = Options::defaults().unwrap();
         assert_eq!(options.protocol, i64::from(*limits::SERF_PROTOCOLS.end()));
         let (low, high) = limits::SERF_PROTOCOLS.into_inner();

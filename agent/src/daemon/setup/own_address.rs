@@ -15,7 +15,7 @@ const ADDRESS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Sets the address that the node advertises first, and returns the address to bind to.
 pub(crate) fn choose(setup: &mut Setup, snapshot_has_members: bool) -> Result<SocketAddr, Problem> {
-    let patience = if snapshot_has_members || super::always_waits_for_address(&setup.options) {
+    let policy = if snapshot_has_members || super::always_waits_for_address(&setup.options) {
         MissingAddressPolicy::Wait
     } else if setup.options.start_join.is_empty() {
         MissingAddressPolicy::Fail
@@ -24,14 +24,14 @@ pub(crate) fn choose(setup: &mut Setup, snapshot_has_members: bool) -> Result<So
     };
     let interface = setup.interface.as_deref();
     if let Some(name) = interface
-        && patience != MissingAddressPolicy::Wait
+        && policy != MissingAddressPolicy::Wait
         && setup.bind.ip().is_unspecified()
     {
         (setup.bind, _) = super::bind_addr_on_interface(setup.bind, name)?;
     }
     setup
         .driver
-        .set_dynamic_address((setup.bind, interface), setup.advertise, patience)
+        .set_dynamic_address((setup.bind, interface), setup.advertise, policy)
 }
 
 /// Waits for an IP address, for an agent that has started before its host has one.
@@ -41,17 +41,17 @@ pub(crate) struct AddressWaiter {
 }
 
 impl AddressWaiter {
-    /// Returns `Fail` if the host has an address. Otherwise moves the seeds of `-join` to `-retry-join`, so
+    /// Returns `None` if the host has an address. Otherwise moves the seeds of `-join` to `-retry-join`, so
     /// that a failed first attempt does not make the agent exit.
     pub fn detect(setup: &mut Setup) -> Option<AddressWaiter> {
-        let offline = AddressWaiter {
+        let waiter = AddressWaiter {
             scope: setup.driver.scope.clone()?,
             bind: setup.bind,
         };
-        if !offline.has_no_address() {
+        if !waiter.has_no_address() {
             return None;
         }
-        match &offline.scope {
+        match &waiter.scope {
             Scope::Interface(name) => {
                 warn!(target: "agent", "The interface '{name}' has no address yet; waiting for one")
             }
@@ -60,7 +60,7 @@ impl AddressWaiter {
             }
         }
         setup.options.retry_join.append(&mut setup.options.start_join);
-        Some(offline)
+        Some(waiter)
     }
 
     fn has_no_address(&self) -> bool {

@@ -42,12 +42,12 @@ pub fn validate(paths: &[String], environment: &[(String, String)], flags: &Opti
         let given = environment.iter().find(|(name, _)| name == wanted);
         given.map(|(_, value)| value.clone())
     };
-    let (mut options, sources, mistakes) = files::read_all(paths, variable, flags);
-    let unread = mistakes.len();
+    let (mut options, sources, errors) = files::read_all(paths, variable, flags);
+    let unread = errors.len();
     let mut found = Findings {
         file_warnings: sources.notices,
         has_unreadable_file: unread > 0,
-        errors: mistakes,
+        errors,
         ..Findings::new(variable(MAIN_PID_VARIABLE).map_or(CheckMode::Validate, |_| CheckMode::BeforeReload))
     };
     found.warn(
@@ -72,8 +72,8 @@ pub fn validate(paths: &[String], environment: &[(String, String)], flags: &Opti
         runtime.block_on(found.check_seeds(&options));
         runtime.shutdown_background();
     }
-    for mistake in &mut found.errors[unread..] {
-        *mistake = std::mem::take(mistake).with_causes(sources.hidden_file_notices.clone());
+    for error in &mut found.errors[unread..] {
+        *error = std::mem::take(error).with_causes(sources.hidden_file_notices.clone());
     }
     found
 }
@@ -216,9 +216,9 @@ impl Findings {
             ("statsite_addr", &options.statsite_addr),
         ] {
             if !text.is_empty()
-                && let Err(mistake) = address::split(text, None)
+                && let Err(error) = address::split(text, None)
             {
-                self.warnings.push(format!("{key}: {mistake}"));
+                self.warnings.push(format!("{key}: {error}"));
             }
         }
     }
@@ -249,8 +249,8 @@ impl Findings {
                 continue;
             }
             let host = seed.split_once('/').map_or(seed.as_str(), |(_, host)| host);
-            if let Err(mistake) = address::split(host, Some(DEFAULT_PORT)) {
-                self.warnings.push(format!("{option} '{seed}': {mistake}"));
+            if let Err(error) = address::split(host, Some(DEFAULT_PORT)) {
+                self.warnings.push(format!("{option} '{seed}': {error}"));
                 continue;
             }
             // Names are not looked up for a reload: silent name servers would delay it, and the reload does not need
