@@ -1,5 +1,5 @@
 //! Queries members for their status reports: version, health, uptime, and the fingerprint of the
-//! configuration. The whole cluster is only queried when a client requests the reports.
+//! configuration. Members are queried only when a client requests the reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -64,14 +64,14 @@ type Reports = BTreeMap<Arc<str>, MemberReport>;
 /// same order.
 pub(crate) async fn collect_reports(agent: &Agent, members: &[Arc<Member>]) -> Vec<MemberReport> {
     let mut reports = Reports::new();
-    let note = |name: &Arc<str>, payload: Option<&[u8]>| {
+    let on_reply = |name: &Arc<str>, payload: Option<&[u8]>| {
         let report = reports.entry(Arc::clone(name)).or_default();
         report.answered = true;
         if let Some(payload) = payload {
             parse_report(payload, report);
         }
     };
-    query_live_members(agent, members, note).await;
+    query_live_members(agent, members, on_reply).await;
     let names: Vec<Arc<str>> = members.iter().map(|member| Arc::clone(&member.name)).collect();
     let since = move |node: &fyrd_core::node::Node| -> Vec<Option<Time>> {
         names.iter().map(|name| node.since(name)).collect()
@@ -117,7 +117,7 @@ pub(crate) async fn query_live_members(
 async fn query_members(
     agent: &Agent,
     asked: &BTreeSet<Arc<str>>,
-    mut note: impl FnMut(&Arc<str>, Option<&[u8]>),
+    mut on_reply: impl FnMut(&Arc<str>, Option<&[u8]>),
 ) {
     if asked.is_empty() {
         return;
@@ -141,8 +141,8 @@ async fn query_members(
             return;
         }
     };
-    let mut open = asked.clone();
-    while !open.is_empty() {
+    let mut pending = asked.clone();
+    while !pending.is_empty() {
         let (from, payload) = match answers.recv().await {
             Some(QueryReply::Ack { from }) => (from, None),
             Some(QueryReply::Response { from, payload }) => (from, Some(payload)),
@@ -152,9 +152,9 @@ async fn query_members(
         let Some(name) = asked.get(from.as_str()) else {
             continue;
         };
-        note(name, payload.as_deref());
+        on_reply(name, payload.as_deref());
         if payload.is_some() {
-            open.remove(name);
+            pending.remove(name);
         }
     }
 }
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn older_member_is_assumed_to_persist_its_keyring_only_if_it_reports_a_host_key() {
+    fn host_key_in_an_older_members_report_implies_a_persisted_keyring() {
         let host = " host=x25519:AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
         for (more, expected) in [("", ""), (host, "kept")] {
             let mut report = MemberReport::default();
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn node_filter_fits_twenty_names_but_not_forty() {
+    fn query_node_filter_fits_twenty_names_but_not_forty() {
         let names = |count: usize| {
             (0..count)
                 .map(|i| format!("web-{i:04}.example.com").into())

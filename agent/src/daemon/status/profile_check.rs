@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn profile_mismatch_warning_requires_a_valid_report_of_different_probe_timing() {
+    fn only_a_member_reporting_different_probe_timing_causes_a_warning() {
         let lan = ProbeTiming::of(&Profile::builtin("lan").unwrap());
         let said = |report: &str| mismatch_warning("n2", ProbeTiming::in_report(report.as_bytes())?, lan);
         for report in [

@@ -1,4 +1,7 @@
 //! The statistics for `info`. All values are strings. Clients rely on every key (docs/internals/serf-reference.md#commands).
+//!
+//! A *gateway* is a member that relays traffic for *guests*, which are hosts behind NAT. A *site* is the set
+//! of hosts with the same value of the tag that `site_tag` names, such as a datacenter.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -265,11 +268,14 @@ fn refused_group(counters: &DriverCounters, stats: &Stats) -> Group {
         ("streams_refused", counters.streams_refused),
         ("streams_yielded", counters.streams_yielded),
     ];
-    let there = statistics.into_iter().filter(|(_, count)| *count > 0);
-    there.map(|(name, count)| (name.into(), to_text(count))).collect()
+    let nonzero = statistics.into_iter().filter(|(_, count)| *count > 0);
+    nonzero
+        .map(|(name, count)| (name.into(), to_text(count)))
+        .collect()
 }
 
-/// The fingerprints of the encryption keys that the agent does not share with other members, or "none".
+/// The fingerprints of the held-back keys, or "none". These belong to an unfinished rotation, and the agent
+/// does not reveal them to other members.
 async fn withheld_key_fingerprints(driver: &Handle) -> String {
     let keys = driver.local_keys(None).await;
     let held = keys
@@ -341,9 +347,9 @@ fn health_check_entry(report: &checks::Report) -> (Text, Text) {
     let mut text = format!("{state} since {since}, last run {:.3}s", report.seconds);
     let first = report.first_line.as_str();
     let last = report.last_line.as_str();
-    for said in [report.failure.as_deref().unwrap_or_default(), first] {
-        if !said.is_empty() {
-            text += &format!(": {said}");
+    for detail in [report.failure.as_deref().unwrap_or_default(), first] {
+        if !detail.is_empty() {
+            text += &format!(": {detail}");
         }
     }
     if last != first {
@@ -473,7 +479,7 @@ mod tests {
     }
 
     #[test]
-    fn a_degraded_snapshot_shows_its_time_and_reason() {
+    fn stats_show_since_when_and_why_the_snapshot_is_degraded() {
         let status = Status {
             path: "/var/lib/fyrd".into(),
             state: State::Degraded {
