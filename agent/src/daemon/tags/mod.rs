@@ -98,7 +98,8 @@ impl OwnTags {
     /// cannot be saved. A change of only the `drain` tag is made anyway, because a full disk is a common
     /// reason to drain a host.
     pub async fn change(&self, checks: &Checks, set: Tags, delete: &[String]) -> Result<(), Problem> {
-        // Deleting an address tag changes nothing, and programs do it when they delete all tags that they see.
+        // Of the reserved tags, only `unready` is an error to delete. Deleting another one changes nothing,
+        // and programs do it when they delete all tags that they see.
         let mut names = set.keys().chain(delete.iter().filter(|name| *name == UNREADY));
         if let Some(reason) = names.find_map(|name| reserved::refusal(name)) {
             return Err(reason.into());
@@ -223,8 +224,8 @@ impl OwnTags {
         }
     }
 
-    /// Updates the `unready` tag, which lists the failing health checks. Returns false if the caller must try
-    /// again later, which only happens soon after the join, to a host that already has that tag.
+    /// Updates the `unready` tag, which lists the failing health checks. Returns false if the caller must
+    /// retry later: within [`SERF_COALESCE_WINDOW`] after the join, an existing `unready` tag is not changed.
     pub async fn update_unready_tag(&self, checks: &Checks) -> Result<bool, Problem> {
         let _alone = self.layers.lock().await;
         let me = self.name.clone();

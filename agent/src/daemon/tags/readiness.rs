@@ -1,4 +1,7 @@
 //! The tags that take this node out of service: `unready` for failing checks, and `drain`.
+//!
+//! Load balancers send no traffic to such a node. An operator sets `drain`, for example before maintenance;
+//! its value is the reason.
 
 use std::path::Path;
 use std::time::Duration;
@@ -123,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn drain_tag_drops_its_reason_if_the_tags_are_full() {
+    fn drain_reason_is_omitted_if_it_would_exceed_the_tag_size_limit() {
         for (length, has_checks, kept) in [(480, false, 1), (400, false, 90), (400, true, 1)] {
             let mut full = tags_with_lengths(&[("a", length)]);
             add_drain(&mut full, "x".repeat(90), has_checks);
