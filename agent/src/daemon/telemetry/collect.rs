@@ -35,7 +35,7 @@ const FAILURES_MAX: usize = 4096;
 /// Fetches statistics and counts events until the node stops. SIGUSR1 prints the metrics.
 pub async fn run(metrics: Metrics, driver: Handle, mut events: Subscription) {
     let mut next = Instant::now();
-    let mut asked = DumpSignal::new();
+    let mut dump_signal = DumpSignal::new();
     let mut failures = Failures::default();
     loop {
         tokio::select! {
@@ -50,15 +50,15 @@ pub async fn run(metrics: Metrics, driver: Handle, mut events: Subscription) {
                 metrics.flush();
                 next = Instant::now() + time_until_next_fetch(metrics.has_exporters(), Local::now());
             }
-            () = asked.next() => print_to_stderr(metrics.dump()),
+            () = dump_signal.next() => print_to_stderr(metrics.dump()),
         }
     }
 }
 
 /// The time until statistics are fetched again. If they are not exported, one fetch for each in-memory
 /// interval is enough, and the process wakes up less often.
-fn time_until_next_fetch(are_sent: bool, now: DateTime<Local>) -> Duration {
-    if are_sent {
+fn time_until_next_fetch(is_exported: bool, now: DateTime<Local>) -> Duration {
+    if is_exported {
         return EXPORT_INTERVAL;
     }
     let into = Duration::from_millis(
@@ -276,8 +276,9 @@ mod tests {
     use super::*;
     use fyrd_core::serf::{MemberStatus, RawAddr, Tags};
 
+    /// Without an exporter, they are fetched shortly before each in-memory interval ends.
     #[test]
-    fn statistics_are_collected_once_per_aggregation_interval_or_at_the_export_interval() {
+    fn statistics_are_fetched_more_often_if_metrics_are_exported() {
         let at = |millis: i64| {
             DateTime::from_timestamp_millis(millis)
                 .unwrap()
@@ -292,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn events_are_counted_and_flapping_members_noticed() {
+    fn member_events_user_events_and_flaps_increment_their_counters() {
         let metrics = Metrics::new("", "");
         let member = Arc::new(Member {
             name: "n1".into(),

@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn dump_has_serf_format_and_omits_the_current_interval() {
+    fn metrics_dump_shows_completed_intervals_in_serf_format() {
         let mut intervals = Intervals::new(Instant::now());
         let mut sizes = Tally::of(1.0);
         sizes.add(3.0);

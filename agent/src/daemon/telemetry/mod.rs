@@ -1,8 +1,8 @@
 //! Metrics: counters, samples and gauges with Serf's names (docs/internals/serf-reference.md#telemetry). They stay in memory for
 //! a minute, and can be sent to statsd or statsite.
 //!
-//! All parts of the agent report to [`Metrics`], except the core and the driver. [`run`] fetches their statistics as
-//! often as needed.
+//! Most parts of the agent report to [`Metrics`] directly. The protocol core and the driver (its network
+//! loop) keep their own statistics, which [`run`] fetches periodically.
 
 mod collect;
 mod intervals;
@@ -54,19 +54,19 @@ impl Metrics {
     /// Creates empty metrics, and starts the tasks that send them. The addresses are not checked, because a server may
     /// be started later. An empty address means no server.
     pub fn new(statsd: &str, statsite: &str) -> Metrics {
-        let mut outlets = Vec::new();
+        let mut exporters = Vec::new();
         if !statsite.is_empty() {
-            outlets.push(Exporter::statsite(statsite));
+            exporters.push(Exporter::statsite(statsite));
         }
         if !statsd.is_empty() {
-            outlets.push(Exporter::statsd(statsd));
+            exporters.push(Exporter::statsd(statsd));
         }
-        let host = (!outlets.is_empty()).then(|| gethostname::gethostname().to_string_lossy().into_owned());
+        let host = (!exporters.is_empty()).then(|| gethostname::gethostname().to_string_lossy().into_owned());
         Metrics(Rc::new(RefCell::new(Inner {
             intervals: Intervals::new(Instant::now()),
             totals: Totals::default(),
             rpc_command_count: 0,
-            exporters: outlets,
+            exporters,
             host,
         })))
     }
@@ -119,8 +119,8 @@ impl Metrics {
         let name = full_name(host, name);
         let now: DateTime<Local> = Local::now();
         if inner.intervals.record(now, kind, &name, tally) {
-            for outlet in &mut inner.exporters {
-                outlet.record(kind, &name, tally);
+            for exporter in &mut inner.exporters {
+                exporter.record(kind, &name, tally);
             }
         }
     }
@@ -132,8 +132,8 @@ impl Metrics {
 
     /// Sends the collected metrics to the servers.
     fn flush(&self) {
-        for outlet in &mut self.0.borrow_mut().exporters {
-            outlet.flush();
+        for exporter in &mut self.0.borrow_mut().exporters {
+            exporter.flush();
         }
     }
 }
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn gauge_names_omit_the_host_without_a_metrics_server() {
+    fn gauge_names_omit_the_hostname_if_metrics_are_not_exported() {
         let metrics = Metrics::new("", "");
         metrics.gauge("runtime.x", 1.0);
         metrics.count("c", &Tally::default());

@@ -258,18 +258,18 @@ mod tests {
     #[test]
     fn statsd_packets_do_not_exceed_the_datagram_size_limit() {
         let (packets, mut waiting) = queue::bounded(MAX_QUEUED_PACKETS);
-        let mut outlet = Exporter {
+        let mut exporter = Exporter {
             lines: String::new(),
             packets,
         };
         for number in 0..200 {
-            outlet.record(
+            exporter.record(
                 MetricKind::Counter,
                 &format!("serf-agent.serf.events.{number}"),
                 &Tally::ones(1),
             );
         }
-        outlet.flush();
+        exporter.flush();
         let mut lines = 0;
         while let Ok(packet) = waiting.try_recv() {
             assert!(packet.len() <= PACKET_MAX && packet.ends_with('\n'));
