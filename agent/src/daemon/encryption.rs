@@ -1,5 +1,8 @@
 //! Warnings and reload rules for the three steps of enabling encryption in a running cluster
 //! (docs/keys.md#encrypt-an-existing-cluster).
+//!
+//! At step 1 (`Decrypts`) the agent has a key but sends plaintext. At step 2 (`Encrypts`) it encrypts but
+//! still accepts plaintext. At step 3 (`Done`) it rejects plaintext.
 
 use tracing::warn;
 
@@ -35,8 +38,8 @@ pub(super) async fn require_full_encryption(driver: &Handle) -> Result<(), Probl
         .map_or(Ok(()), |warning| Err(warning.into()))
 }
 
-/// The encryption step to use after a reload. A key that was removed from the options stays in use until the
-/// restart, and then the default options must not advance the step: that would isolate a host on which
+/// The encryption step to use after a reload. If the options no longer have a key, the loaded one stays in
+/// use until the restart, and the step must not advance to the default. That would isolate a host on which
 /// encryption is being turned off.
 pub(super) async fn encryption_step_after_reload(
     driver: &Handle,

@@ -1,5 +1,9 @@
-//! Processes the node's events. Member events and some user events are coalesced. All events are logged, and passed to
-//! the handlers and to the subscribers of streams.
+//! Processes the node's events. Member events and some user events are coalesced. All events are logged, and
+//! passed to the handlers and to the subscribers of streams.
+//!
+//! A *run* is one execution of a handler script. A user event's runs are *reserved* before coalescing, so
+//! that they can survive a restart. A *job* is a run of a `once` handler, which only one host of the cluster
+//! executes.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -141,7 +145,8 @@ impl EventLoop {
                 }
                 self.service_log.log_changes(&self.agent.0.name, *kind, members);
                 self.member_coalescer.handle(self.now(), *kind, members);
-                // Coalescing drops the failure of a member that returns quickly.
+                // Tell the handlers directly, because coalescing drops the failure of a member that returns
+                // quickly.
                 if matches!(kind, MemberEventKind::Failed | MemberEventKind::Leave) {
                     self.agent.0.handlers.handle_members_gone(members).await;
                 }

@@ -1,7 +1,10 @@
 //! The daemon that `fyrd agent` runs.
 //!
-//! [`config`] reads the options, `setup` checks them, and [`run`] runs the agent until it exits. RPC clients reach
-//! the agent through [`Agent`].
+//! [`config`] reads the options, `setup` checks them, and [`run`] runs the agent until it exits. RPC clients
+//! reach the agent through [`Agent`].
+//!
+//! The *node* is the protocol state, and the *driver* is the task that runs its network loop. A *site* is the
+//! set of hosts with the same value of the tag that `site_tag` names, such as a datacenter.
 
 pub mod config;
 mod discovery;
@@ -82,6 +85,7 @@ struct AgentState {
     guest_port_count: usize,
     /// The cluster's label; empty if it has none.
     label: String,
+    /// Resolves seed addresses and joins them.
     seeker: Seeker,
     /// True once the agent has left the cluster.
     has_left: Cell<bool>,
@@ -89,6 +93,7 @@ struct AgentState {
     snapshot: Option<Watch>,
     /// The tag that names the site of a host, if there is one.
     site_tag: Option<String>,
+    /// Tracks the sites in which all hosts have failed.
     silent_sites: status::silent_sites::SilentSites,
     /// The fingerprint of the current options.
     config_fingerprint: Cell<u32>,
