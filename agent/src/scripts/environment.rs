@@ -97,7 +97,8 @@ pub fn persistent_tmpdir() -> Option<(String, String)> {
     Some(("TMPDIR".to_owned(), directory))
 }
 
-/// True if the children of a process with this /proc/PID/status can become another user.
+/// True if the children of a process with this /proc/PID/status can become another user: it is root, may run
+/// setuid programs such as sudo, or passes on CAP_SETUID.
 #[cfg(unix)]
 fn can_switch_users(status: &str) -> bool {
     const CAP_SETUID: u64 = 1 << 7;

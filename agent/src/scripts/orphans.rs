@@ -1,7 +1,7 @@
 //! Reaps child processes that the agent did not start as scripts.
 //!
-//! If the agent is the first process of a container, or a subreaper, it inherits the processes that scripts leave
-//! behind. Other children are older than the agent, which replaced their parent (`helper & exec fyrd agent`).
+//! If the agent is the first process of a container, or a subreaper, it inherits the processes that scripts
+//! leave behind. It also inherits the children of a shell that it has replaced (`helper & exec fyrd agent`).
 //!
 //! Scripts are reaped by the code that starts them, because it needs their exit status.
 

@@ -164,7 +164,7 @@ fn find_in_path(name: &str) -> Option<PathBuf> {
         found.is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o111 != 0)
     };
     std::env::split_paths(&path)
-        .map(|folder| folder.join(name))
+        .map(|dir| dir.join(name))
         .find(is_executable)
 }
 
@@ -196,8 +196,8 @@ mod tests {
     #[test]
     fn scripts_that_the_system_cannot_run_are_reported() {
         use std::os::unix::fs::PermissionsExt;
-        let folder = tempfile::tempdir().unwrap();
-        let script = folder.path().join("a.sh");
+        let dir = tempfile::tempdir().unwrap();
+        let script = dir.path().join("a.sh");
         let script = script.to_str().unwrap();
         for (text, expected) in [
             (&b"#!/bin/sh\necho\r\n"[..], None),
@@ -230,15 +230,15 @@ mod tests {
 
     #[test]
     fn only_a_literal_absolute_path_counts_as_missing_on_windows() {
-        let folder = tempfile::tempdir().unwrap();
-        std::fs::write(folder.path().join("a.cmd"), "").unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("a.cmd"), "").unwrap();
         for (name, is_missing) in [
             ("a.cmd x", false),
             ("a", false),
             ("%X%.cmd", false),
             ("b.cmd x", true),
         ] {
-            let line = format!("{}/{name}", folder.path().display());
+            let line = format!("{}/{name}", dir.path().display());
             assert_eq!(missing_windows_program(&line).is_some(), is_missing, "{line}");
         }
         assert_eq!(missing_windows_program("b.cmd"), None);
@@ -246,11 +246,11 @@ mod tests {
 
     #[test]
     fn missing_programs_are_reported() {
-        let folder = tempfile::tempdir().unwrap();
-        let script = folder.path().join("a.sh");
+        let dir = tempfile::tempdir().unwrap();
+        let script = dir.path().join("a.sh");
         std::fs::write(&script, "").unwrap();
         let script = script.to_str().unwrap();
-        let here = folder.path().to_str().unwrap();
+        let here = dir.path().to_str().unwrap();
         for (line, expected) in [
             ("sh -c x", None),
             ("  cat >>heard", None),

@@ -115,7 +115,7 @@ impl Outcome {
         let start = join_lines(&self.output_head);
         let end = join_lines(&self.output);
         let is_whole = start.is_empty() && end.len() <= 2 * EXCERPT_CHARS;
-        let said: String = if is_whole {
+        let excerpt: String = if is_whole {
             end.into_iter().collect()
         } else {
             let start = if start.is_empty() { &end } else { &start };
@@ -124,8 +124,8 @@ impl Outcome {
             let end = end.iter().skip(surplus);
             start.chain(&[' ', '…', ' ']).chain(end).collect()
         };
-        if said.is_empty() {
-            return said;
+        if excerpt.is_empty() {
+            return excerpt;
         }
         // Status 126 means that the program itself is not executable, so a hint about the sandbox would
         // mislead.
@@ -133,7 +133,7 @@ impl Outcome {
             Err(Failure::ExitStatus(126) | Failure::NotRunnable { .. }) => String::new(),
             _ => crate::sandbox::hint(&decode_output(&[&self.output_head[..], &self.output].concat())),
         };
-        format!(", output: {}{hint}", said.trim_end())
+        format!(", output: {}{hint}", excerpt.trim_end())
     }
 }
 
@@ -218,7 +218,7 @@ pub(crate) async fn run_as_handler(
     stop: impl Future<Output = ()>,
     started: impl FnOnce(Option<snapshot::Process>),
 ) -> Outcome {
-    let tell = |process: &RunningScript| {
+    let on_start = |process: &RunningScript| {
         started(
             process
                 .child
@@ -228,7 +228,7 @@ pub(crate) async fn run_as_handler(
     };
     with_slow_warning(
         script,
-        execute(script, stop, BackgroundPolicy::OutliveAgent, tell),
+        execute(script, stop, BackgroundPolicy::OutliveAgent, on_start),
     )
     .await
 }
@@ -672,7 +672,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "current_thread")]
-    async fn a_failure_shows_the_output_and_the_meaning_of_the_status() {
+    async fn failure_message_includes_the_exit_status_and_an_output_excerpt() {
         let (x, y) = ("x".repeat(EXCERPT_CHARS), "y".repeat(EXCERPT_CHARS));
         let long = format!("echo {x}; echo {y}; exit 1");
         let cut = format!("exit status 1, output: {x} … {y}");
@@ -706,8 +706,9 @@ mod tests {
         }
     }
 
+    /// Only the end of the output is kept.
     #[tokio::test(flavor = "current_thread")]
-    async fn large_input_and_output_do_not_deadlock_and_the_output_tail_is_kept() {
+    async fn large_input_and_output_do_not_deadlock() {
         // Far more than a pipe holds, in both directions: neither side may wait for the other.
         let input = vec![b'x'; 4 << 20];
         let outcome = run_command("seq 200000; cat >/dev/null; echo end", &input, None).await;
@@ -800,37 +801,38 @@ mod tests {
 
     #[tokio::test(flavor = "current_thread")]
     async fn script_with_closed_output_still_gets_the_sigterm_grace_period() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let command = format!(
             "cd {}; exec >/dev/null 2>&1; trap 'sleep 0.05; echo >cleaned; exit' TERM; echo >ready; while :; do sleep 0.01; \
              done",
-            folder.path().display()
+            dir.path().display()
         );
         let script = plain_script(&command, OutputLimit::Last(MAX_OUTPUT_BYTES));
         let is_ready = async {
-            while !folder.path().join("ready").exists() {
+            while !dir.path().join("ready").exists() {
                 sleep(Duration::from_millis(5)).await;
             }
         };
         assert_eq!(run(&script, is_ready).await.result, Err(Failure::Stopped));
-        assert!(folder.path().join("cleaned").exists());
+        assert!(dir.path().join("cleaned").exists());
     }
 
+    /// The run does not wait for that process, although it keeps the output open.
     #[tokio::test(flavor = "current_thread")]
-    async fn script_finishes_when_its_process_exits_and_background_processes_survive() {
+    async fn background_process_keeps_running_after_its_script_finishes() {
         // The daemon keeps the output open, and writes to it more than a pipe holds.
         let daemon = "{ while ! test -e \"$D/go\"; do sleep 0.01; done; seq 100000; echo >\"$D/lived\"; exec \
                       sleep 60; } &";
-        let folder = tempfile::tempdir().unwrap();
-        let command = format!("D={}; {daemon} echo $!; echo 'at once'", folder.path().display());
+        let dir = tempfile::tempdir().unwrap();
+        let command = format!("D={}; {daemon} echo $!; echo 'at once'", dir.path().display());
         let outcome = run_command(&command, b"", Some(Duration::from_secs(30))).await;
         assert_eq!(outcome.result, Ok(()), "the time limit would have ended it");
         let text = String::from_utf8(outcome.output).unwrap();
         let (pid, rest) = text.split_once('\n').unwrap();
         assert_eq!(rest, "at once\n");
-        std::fs::write(folder.path().join("go"), "").unwrap();
+        std::fs::write(dir.path().join("go"), "").unwrap();
         let deadline = Instant::now() + Duration::from_secs(20);
-        while !folder.path().join("lived").exists() {
+        while !dir.path().join("lived").exists() {
             assert!(
                 is_running(pid) && Instant::now() < deadline,
                 "writing has ended it"
@@ -883,7 +885,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "current_thread")]
-    async fn output_that_must_not_be_truncated_is_discarded_if_it_exceeds_the_limit() {
+    async fn oversized_output_is_discarded_if_truncation_is_not_allowed() {
         for (bytes, kept) in [(1_000, 1_000), (1_001, 0)] {
             let command = format!("head -c {bytes} /dev/zero");
             let script = plain_script(&command, OutputLimit::Whole(1_000));

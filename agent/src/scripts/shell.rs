@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn command_run_without_a_shell_is_rejected_if_empty_or_missing_a_closing_quote() {
+    fn empty_command_or_unclosed_quote_is_rejected_without_a_shell() {
         for line in ["", "  ", "\"\" x"] {
             assert_eq!(
                 Shell::None.check(line),

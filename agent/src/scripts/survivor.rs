@@ -3,8 +3,8 @@
 //!
 //! A pipe without a reader kills its writers with SIGPIPE, and a file would grow without bound. So when the
 //! agent detaches from a script, it passes the script's output to `cat >/dev/null`, which exits with the last
-//! writer. A killed agent cannot do that. On Linux the script's own descriptor then keeps the pipe open,
-//! until the next agent starts the reader.
+//! writer. A killed agent cannot do that. So on Linux the script's end of the pipe is also open for reading,
+//! which prevents SIGPIPE until the next agent starts `cat`.
 
 use std::convert::Infallible;
 use std::io::PipeWriter;
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn script_counts_as_killed_only_if_the_boot_id_has_changed() {
+    fn script_from_a_previous_boot_counts_as_killed() {
         let own = identify_process(std::process::id(), None).unwrap();
         assert!(!was_killed_with_host(&own));
         let birth = format!("another {}", own.birth);

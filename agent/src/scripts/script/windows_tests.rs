@@ -72,7 +72,7 @@ async fn outcome_has_the_output_and_exit_status_of_the_script() {
 }
 
 #[test]
-fn input_is_written_in_advance_only_if_it_fits_into_a_pipe() {
+fn stdin_pipe_is_prefilled_only_if_the_input_fits() {
     let fits = "x".repeat(4000);
     let pipe = filled_pipe(fits.as_bytes()).unwrap();
     assert_eq!(std::io::read_to_string(pipe).unwrap(), fits);
