@@ -24,15 +24,15 @@
 //! | echo | the ack of a ping that names the tested address as its source |
 //! | hold-down | a time in which an address that was tried is not taken again on the same evidence |
 //!
-//! | file | job |
+//! | file | what it decides |
 //! | --- | --- |
-//! | `candidates` | which local addresses may be announced |
-//! | `available_first_choice` | which of them this node returns to |
-//! | `watch`, `survey` | whether members reach the announced address |
-//! | `check`, `holds` | whether they would reach another one |
-//! | `retest` | whether this node can leave its fallback, or a guest its gateway |
-//! | `signs` | the inputs: packets, member lists and changes of the host's addresses |
-//! | `choice`, `transition` | when the state changes, and how |
+//! | `candidates.rs` | which local addresses may be announced |
+//! | `first_choice.rs` | which of them this node returns to |
+//! | `watch.rs`, `survey.rs` | whether members reach the announced address |
+//! | `check.rs`, `hold_down.rs` | whether they would reach another one |
+//! | `retest.rs` | whether this node can leave its fallback, or a guest its gateway |
+//! | `inputs.rs` | the inputs: packets, member lists and changes of the host's addresses |
+//! | `choice.rs`, `transition.rs` | when the state changes, and how |
 
 mod candidates;
 pub(in crate::swim) mod check;

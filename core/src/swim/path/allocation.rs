@@ -1,8 +1,9 @@
-//! The port that one gateway has allocated to this guest (a host behind NAT), and the periodic requests that
-//! keep it allocated, called refreshes.
+//! The port that one gateway (a relay) has allocated to this guest (a host behind NAT), and the periodic
+//! requests that keep it allocated, called refreshes.
 //!
 //! The gateway names the port in its answer to a refresh. The guest then checks the port by sending a refresh
-//! to the port itself. When the gateway relays that packet back, the port is known to be open.
+//! to the port itself. When the gateway relays that packet back, the port is known to be open. On the wire, a
+//! refresh is a `Visit` and its answer is a `Welcome`.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;

@@ -11,6 +11,8 @@
 //! the spare answers, several times in a row. If neither answers, the node's own network is down.
 //!
 //! Until the node has an address, it neither joins nor gossips.
+//!
+//! On the wire, a refresh is a `Visit`, its answer is a `Welcome`, and a relayed TCP stream is a `Parcel`.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
@@ -382,8 +384,8 @@ impl Via {
     /// Sets the timer for the next refresh, or for the next search for a spare.
     fn set_timer(&self, cx: &mut Context<'_>) {
         cx.timers.stop(Timer::Refresh);
-        let look = self.announced.map(|_| self.next_spare_search);
-        let spare = self.next_spare_refresh().or(look);
+        let spare_search = self.announced.map(|_| self.next_spare_search);
+        let spare = self.next_spare_refresh().or(spare_search);
         if let Some(next) = self.next_refresh(cx).into_iter().chain(spare).min() {
             cx.timers.set(next.max(cx.now), Timer::Refresh);
         }

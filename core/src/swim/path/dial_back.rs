@@ -1,5 +1,6 @@
-//! The gateway's side of the connectivity check. On request, the gateway connects to the address that a host
-//! wants to announce (a dial-back), and reports whether it reached that host there.
+//! The gateway's side of the connectivity check. On request, the gateway (a relay for hosts behind NAT)
+//! connects to the address that a host wants to announce (a dial-back), and reports whether it reached that
+//! host there.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -69,7 +70,7 @@ impl DialBacks {
         };
         let open = self.pending.values();
         if open
-            .filter(|asker| asker.is_third_party == is_third_party)
+            .filter(|request| request.is_third_party == is_third_party)
             .count()
             >= limit
         {
@@ -88,7 +89,7 @@ impl DialBacks {
     /// Handles the reply of the dialled host, or `None` if there is none. Reports success if it has the right
     /// id.
     pub fn answered(&mut self, cx: &mut Context<'_>, stream: StreamId, answer: Option<&StreamMessage<'_>>) {
-        let id = self.pending.get(&stream).map(|asker| asker.id);
+        let id = self.pending.get(&stream).map(|request| request.id);
         if id.is_some() && decode_dial_back(answer).map(|answer| answer.id) == id {
             self.end(cx, stream, true);
         }
@@ -158,8 +159,9 @@ mod tests {
         dial_backs.holds(StreamId(stream))
     }
 
+    /// They also go only to the gossip port. Neither restriction applies to the requester's own address.
     #[test]
-    fn dial_backs_to_third_parties_are_limited_in_number_and_to_the_gossip_port() {
+    fn concurrent_dial_backs_to_third_parties_are_limited() {
         let (_, mut lab) = start(1);
         let (cx, mut dial_backs) = (&mut lab.at(Time::ZERO), DialBacks::default());
         assert!(

@@ -1,5 +1,9 @@
 //! Dispatches messages, streams, exchange results and timers. The path layer handles those that concern
 //! addresses and gateways, and passes the others on to the failure detector.
+//!
+//! A gateway is a relay for hosts behind NAT, its guests. A dial-back is its TCP connection to a host, which
+//! tests whether that host is reachable. A near address is a member's second address, which only hosts of its
+//! site or network can use.
 
 use std::net::SocketAddr;
 

@@ -1,6 +1,6 @@
 //! Finds out which members this node reaches at a near address: a second address that only nearby hosts can
-//! use. That is a member's address inside its site, or a guest's address in its own network behind NAT
-//! (docs/internals/protocol.md#a26-addresses-for-near-hosts).
+//! use. That is a member's address inside its site (such as a data centre), or the private address of a guest
+//! (a host behind NAT) (docs/internals/protocol.md#a26-addresses-for-near-hosts).
 //!
 //! Many networks use the same private addresses, so a near address is trusted only once the member has acked
 //! a ping to its name there. Programs on this host then use it.
@@ -126,14 +126,14 @@ impl Nearby {
         self.successors.retain(|at, _| !is_selected(at));
         let mut known = BTreeMap::new();
         let sought = cx.delegate.sought();
-        let living = members.iter().filter(|record| !record.state.is_gone());
+        let live = members.iter().filter(|record| !record.state.is_gone());
         // Live members come last and win, because one may have the address of a failed member.
         let all = sought.iter().map(|facts| (facts, false));
-        for (facts, is_living) in all.chain(living.map(|record| (&record.facts, true))) {
+        for (facts, is_live) in all.chain(live.map(|record| (&record.facts, true))) {
             let at = facts.socket();
             if is_selected(&at) && (has_own_tag(&facts.meta) || known.contains_key(&at)) {
-                let earlier = known.insert(at, (facts, is_living));
-                if is_living && earlier.is_some() {
+                let earlier = known.insert(at, (facts, is_live));
+                if is_live && earlier.is_some() {
                     self.successors.insert(at, Arc::clone(&facts.name));
                 }
             }
@@ -146,9 +146,9 @@ impl Nearby {
             self.remove(cx, announced);
         }
         let mut known: Vec<_> = known.into_values().collect();
-        known.sort_by_key(|(_, is_living)| *is_living);
-        for (facts, is_living) in known {
-            self.update_route(cx, members, facts, is_living);
+        known.sort_by_key(|(_, is_live)| *is_live);
+        for (facts, is_live) in known {
+            self.update_route(cx, members, facts, is_live);
         }
     }
 
@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn a_site_local_address_is_usable_from_its_first_ack_until_five_pings_go_unanswered() {
+    fn a_site_local_address_becomes_unusable_after_five_unanswered_pings() {
         let (mut swim, mut lab) = start(1);
         let own = meta(&[("dc", "east")]);
         swim.set_meta(&mut lab.at(Time::ZERO), own, Token(1));

@@ -3,13 +3,13 @@
 //!
 //! | file | what it decides |
 //! | --- | --- |
-//! | `address` | which address this node announces, and whether members reach it there |
-//! | `dial_back` | whether this gateway can connect to a host that asks for a connectivity check |
-//! | `client`, `allocation` | which gateways this guest uses, and which port it has at each |
-//! | `tunnel` | whether a guest's datagrams go by UDP or over TCP |
-//! | `server` | which ports this gateway allocates, and what it relays |
-//! | `local` | whether a member of the same site or network answers at its announced or its near address |
-//! | `inputs` | which inputs are for this layer, and which go on to the failure detector |
+//! | `address.rs` | which address this node announces, and whether members reach it there |
+//! | `dial_back.rs` | whether this gateway can connect to a host that asks for a connectivity check |
+//! | `client.rs`, `allocation.rs` | which gateways this guest uses, and which port it has at each |
+//! | `tunnel.rs` | whether a guest's datagrams go by UDP or over TCP |
+//! | `server.rs` | which ports this gateway allocates, and what it relays |
+//! | `local.rs` | whether a member of the same site or network answers at its announced or its near address |
+//! | `inputs.rs` | which inputs are for this layer, and which go on to the failure detector |
 //!
 //! Relaying follows the ideas of TURN (RFC 8656), but not its wire format. The files share these terms:
 //!

@@ -1,5 +1,5 @@
-//! The connectivity check of a single address, which shows whether a host needs a gateway. It is kept because
-//! it is a released interface; the node itself uses the `address` module.
+//! The connectivity check of a single address, which shows whether a host needs a gateway (a relay for hosts
+//! behind NAT). It is kept because it is a released interface; the node itself uses the `address` module.
 
 use std::net::SocketAddr;
 

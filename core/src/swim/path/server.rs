@@ -10,6 +10,8 @@
 //!   cannot divert its traffic.
 //! * If another process claims a guest's name, the gateway first asks the known process for a refresh. As
 //!   long as that one answers, it keeps the port.
+//!
+//! On the wire, a refresh is a `Visit`, its answer is a `Welcome`, and a relayed TCP stream is a `Parcel`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -152,8 +154,8 @@ impl Gateway {
 
     /// With `is_shutting_down` true, tells the guests to fail over, because this gateway is shutting down. Guests
     /// that know no other gateway stay. With `is_shutting_down` false, returns to normal service.
-    pub fn send_away(&mut self, cx: &mut Context<'_>, is_ending: bool) {
-        if std::mem::replace(&mut self.is_shutting_down, is_ending) || !is_ending {
+    pub fn send_away(&mut self, cx: &mut Context<'_>, is_shutting_down: bool) {
+        if std::mem::replace(&mut self.is_shutting_down, is_shutting_down) || !is_shutting_down {
             return;
         }
         for _ in 0..SHUTDOWN_NOTICE_COPIES {

@@ -1,5 +1,5 @@
-//! Decides when a guest (a host behind NAT) tunnels its datagrams to a gateway over TCP, because a network on
-//! the path blocks UDP.
+//! Decides when a guest (a host behind NAT) tunnels its datagrams to its gateway (a relay) over TCP, because
+//! a network on the path blocks UDP.
 //!
 //! The guest renews its port at the gateway with numbered requests, called refreshes. When these stay
 //! unanswered, it asks the driver for a TCP connection, and for a new one as long as they do. While a
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_requests_new_connections_until_a_refresh_is_answered() {
+    fn a_guest_requests_new_tunnel_connections_until_the_gateway_answers() {
         let mut tunnel = tunnel_with_udp_blocked();
         tunnel.note_refresh();
         assert_eq!(tunnel.wanted_connection(), Some(2), "the first one did not open");

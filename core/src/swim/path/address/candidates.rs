@@ -1,7 +1,8 @@
 //! The host's own addresses, and which of them this node may announce.
 //!
 //! The first choice is the address that first worked; any other is a fallback. An address is "routed" if it
-//! is the source address of the host's route to the cluster.
+//! is the source address of the host's route to the cluster. A guest is a host behind NAT that announces a
+//! port of a relay, its gateway. A [`Home`] is an IP address with a port.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -232,9 +233,9 @@ impl Candidates {
         self.list.as_deref().unwrap_or_default()
     }
 
-    /// Returns true for a private address, and for the chosen one. Any other public address must be the first
-    /// choice, or the routed address of an encrypted node with a seed, and the node must not be tied to
-    /// private ones.
+    /// Returns true if this node may announce `local`: a private address, or the chosen one. Unless
+    /// `requires_private_address` is set, it may also announce a public address that is the first choice or,
+    /// with encryption and a seed, the routed address.
     fn may_announce(&self, local: &LocalAddress) -> bool {
         let may_go_public = self.is_encrypted && self.has_seed && !self.requires_private_address;
         let has_worked = Some(local.ip) == self.first_choice.settled() && !self.requires_private_address;
@@ -262,8 +263,8 @@ impl Candidates {
             .or_else(|| self.with_gossip_port(self.preferred()?))
     }
 
-    /// The address with which the node would start now: the first private one, else the route to a public
-    /// seed.
+    /// The address with which the node would start now: the first private one, else the source address of the
+    /// route to a public seed.
     fn preferred(&self) -> Option<&LocalAddress> {
         let private = self.all().iter().find(|local| is_private(local.ip));
         // The route to a private seed leads through a public address until the VPN is up.

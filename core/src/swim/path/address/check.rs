@@ -1,4 +1,5 @@
-//! The connectivity check: tests local addresses without announcing them.
+//! The connectivity check: tests local addresses without announcing them. It has two methods, of which the
+//! first needs a gateway (a member that relays for hosts behind NAT).
 //!
 //! * Dial-back: gateways connect to each address over TCP. The dialled host must know a random id, because
 //!   another host may have the same address in the gateway's network. A gateway that does not answer proves
@@ -92,7 +93,7 @@ impl Check {
     /// Asks the gateways in `survey` to dial back each of these addresses, which are ordered by preference.
     pub fn begin(cx: &mut Context<'_>, survey: Survey, homes: Vec<(Home, Quorum)>) -> Check {
         let gateways = &survey.gateways[..survey.gateways.len().min(GATEWAYS_MAX)];
-        let ask = |((addr, port), standard): (Home, Quorum)| {
+        let ask = |((addr, port), quorum): (Home, Quorum)| {
             let id = cx.rng.random();
             let plain = dial_back::encode_dial_back(DialBack {
                 addr: addr.as_bytes(),
@@ -111,7 +112,7 @@ impl Check {
             }
             TestedAddress {
                 home: (addr, port),
-                quorum: standard,
+                quorum,
                 id,
                 seq_no: cx.questions.open(Purpose::Echo),
                 pending_count: gateways.len(),
@@ -149,11 +150,11 @@ impl Check {
             ECHO_PINGS => cx.now + cx.config.profile.probe_timeout.max(ECHO_PING_INTERVAL),
             _ => cx.now + ECHO_PING_INTERVAL,
         });
-        for subject in self.addresses.iter().filter(|subject| !subject.is_echoed) {
-            let (addr, port) = subject.home;
+        for tested in self.addresses.iter().filter(|tested| !tested.is_echoed) {
+            let (addr, port) = tested.home;
             // The ping names no target node, because a member that is alone would then join this address.
             let ping = Ping {
-                seq_no: subject.seq_no,
+                seq_no: tested.seq_no,
                 node: "",
                 source_addr: addr.as_bytes(),
                 source_port: port,
@@ -168,7 +169,7 @@ impl Check {
             {
                 // Fyrd acks to an unknown address only if the ping came from there. In a retest, the gossip
                 // socket sends from the fallback address, so only the ping from the tested address is sent.
-                let is_retest = subject.quorum == Quorum::AllAsked;
+                let is_retest = tested.quorum == Quorum::AllAsked;
                 if is_retest || candidates.is_off_route(addr.ip()) {
                     cx.test_path(Egress::Source(addr.ip()), to, plain.clone());
                 }
@@ -184,17 +185,17 @@ impl Check {
     }
 
     pub fn note_echo(&mut self, seq_no: u32, from: SocketAddr) {
-        let lacks_echo = |subject: &&mut TestedAddress| subject.seq_no == seq_no && !subject.is_echoed;
-        if let Some(subject) = self.addresses.iter_mut().find(lacks_echo) {
-            subject.echoes.insert(from);
-            subject.is_echoed =
-                subject.quorum != Quorum::AllAsked || subject.echoes.len() >= self.survey.witnesses.len();
+        let lacks_echo = |tested: &&mut TestedAddress| tested.seq_no == seq_no && !tested.is_echoed;
+        if let Some(tested) = self.addresses.iter_mut().find(lacks_echo) {
+            tested.echoes.insert(from);
+            tested.is_echoed =
+                tested.quorum != Quorum::AllAsked || tested.echoes.len() >= self.survey.witnesses.len();
         }
     }
 
     /// The random dial-back id of each tested address.
     pub fn ids(&self) -> impl Iterator<Item = u64> {
-        self.addresses.iter().map(|subject| subject.id)
+        self.addresses.iter().map(|tested| tested.id)
     }
 
     /// Returns the reply to an incoming dial-back, if this check has requested it.
@@ -211,23 +212,23 @@ impl Check {
         id: u64,
         answer: Option<&StreamMessage<'_>>,
     ) {
-        let Some(subject) = self.addresses.iter_mut().find(|subject| subject.id == id) else {
+        let Some(tested) = self.addresses.iter_mut().find(|tested| tested.id == id) else {
             return;
         };
-        subject.pending_count = subject.pending_count.saturating_sub(1);
+        tested.pending_count = tested.pending_count.saturating_sub(1);
         if let Some(answer) = dial_back::decode_dial_back(answer).filter(|answer| answer.id == id) {
             *(if answer.reached {
-                &mut subject.reached_count
+                &mut tested.reached_count
             } else {
-                &mut subject.unreached_count
+                &mut tested.unreached_count
             }) += 1;
             if !self.answered.contains(&gateway) {
                 self.answered.push(gateway);
             }
         }
         let wants_echo =
-            subject.quorum == Quorum::OneAndEcho && subject.reached_count > 0 && subject.pending_count > 0;
-        let is_unanswered = subject.pending_count + subject.reached_count + subject.unreached_count == 0;
+            tested.quorum == Quorum::OneAndEcho && tested.reached_count > 0 && tested.pending_count > 0;
+        let is_unanswered = tested.pending_count + tested.reached_count + tested.unreached_count == 0;
         if wants_echo || is_unanswered && self.addresses.len() > 1 {
             self.begin_echo(now);
         }
@@ -235,14 +236,14 @@ impl Check {
 
     /// Returns true if no outstanding answer can change which address is best.
     pub fn is_over(&self) -> bool {
-        for subject in &self.addresses {
-            let evidence = subject.evidence(self.gateways_asked);
+        for tested in &self.addresses {
+            let evidence = tested.evidence(self.gateways_asked);
             let is_enough =
-                matches!(subject.quorum, Quorum::One | Quorum::OneAndEcho) && subject.unreached_count == 0;
-            let is_conclusive = is_enough && (subject.quorum == Quorum::One || subject.is_echoed);
+                matches!(tested.quorum, Quorum::One | Quorum::OneAndEcho) && tested.unreached_count == 0;
+            let is_conclusive = is_enough && (tested.quorum == Quorum::One || tested.is_echoed);
             match evidence {
-                Evidence::Reached if subject.pending_count == 0 || is_conclusive => return true,
-                _ if subject.pending_count > 0 => return false,
+                Evidence::Reached if tested.pending_count == 0 || is_conclusive => return true,
+                _ if tested.pending_count > 0 => return false,
                 Evidence::Echoed if self.gateways_asked == 0 => return true,
                 Evidence::None if self.next_ping.is_some() => return false,
                 _ => {}
@@ -253,7 +254,7 @@ impl Check {
 
     /// Each address with its evidence, in the order of preference.
     pub fn results(&self) -> impl Iterator<Item = (Home, Evidence)> {
-        let result = |subject: &TestedAddress| (subject.home, subject.evidence(self.gateways_asked));
+        let result = |tested: &TestedAddress| (tested.home, tested.evidence(self.gateways_asked));
         self.addresses.iter().map(result)
     }
 
@@ -265,7 +266,7 @@ impl Check {
 
     /// Returns true if any gateway has reported that it could not reach an address.
     pub fn has_failed_dial_back(&self) -> bool {
-        self.addresses.iter().any(|subject| subject.unreached_count > 0)
+        self.addresses.iter().any(|tested| tested.unreached_count > 0)
     }
 
     /// The gateways by preference. Those that have answered come first: the one that this node used last,
@@ -285,8 +286,8 @@ impl Check {
 
     /// Stops waiting for echoes.
     pub fn close(&self, cx: &mut Context<'_>) {
-        for subject in &self.addresses {
-            cx.questions.close(subject.seq_no);
+        for tested in &self.addresses {
+            cx.questions.close(tested.seq_no);
         }
     }
 }

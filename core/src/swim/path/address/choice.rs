@@ -1,5 +1,10 @@
 //! The decisions of the address state machine: when this node tests its addresses, switches to another one,
-//! or considers itself unreachable. The parent module defines the terms.
+//! or considers itself unreachable.
+//!
+//! A guest is a host behind NAT that announces a port of a relay, its gateway; its spare is a port at a
+//! second gateway. A witness is a member whose packets prove that the announced address works. A miss is a
+//! peer's member list that suggests the opposite. The first choice is the address that first worked, and any
+//! other is a fallback. The parent module has the other terms.
 
 use std::net::SocketAddr;
 
@@ -116,8 +121,8 @@ impl Address {
         cx.timers.set_earliest(at.max(cx.now), Timer::Address);
     }
 
-    /// Returns true if the announced address has vanished, and a new lease or the first choice can replace
-    /// it.
+    /// Returns true if the announced address has vanished, and a new DHCP lease or the first choice can
+    /// replace it.
     pub(super) fn is_renumbered(&self) -> bool {
         self.active_gateway_allocations().is_none() && self.candidates.has_replacement()
     }
@@ -197,7 +202,7 @@ impl Address {
                 self.wake_at(cx, next);
             }
         }
-        // A fallback that few members reach is in doubt most of the time, which must not block the retest.
+        // A fallback that few members reach is unconfirmed most of the time, which must not block the retest.
         if !is_doubtful || self.state == State::Direct {
             self.plan_retest(cx, detector);
         }
@@ -239,7 +244,7 @@ impl Address {
         self.wake_at(cx, next.unwrap_or(cx.now + FAILOVER_GRACE));
     }
 
-    /// Evaluates a peer's member list while the address is in doubt. If the list shows that the address
+    /// Evaluates a peer's member list while the address is unconfirmed. If the list shows that the address
     /// fails, this changes the gateway, withdraws the node, or plans a test. With `is_merged`, the peer has
     /// this node's list too.
     pub(super) fn evaluate_survey(
@@ -272,8 +277,8 @@ impl Address {
         if is_witness {
             self.watch.note_peer(cx.now, survey.peer);
         }
-        // Hosts that all announce the same container bridge withdraw one by one, and then send empty lists.
-        // The last host has to take an empty list as a miss.
+        // Hosts that all announce the same container bridge address become unreachable one by one, and then
+        // send empty lists. The last host sees only such lists, so it must count one as a miss.
         let is_last = !survey.has_others
             && self.candidates.forbidden_public_ip().is_some()
             && self.watch.confirmed_at().is_none();
@@ -371,8 +376,8 @@ impl Address {
         self.check = Some((goal, check));
     }
 
-    /// Sends the due pings of the running check, and acts on its result once it is over. A repair also waits
-    /// for the grace period, unless the address has certainly failed.
+    /// Sends the due pings of the running check, and acts on its result once it is over. Before it replaces
+    /// an address, it also waits for the grace period, unless the address has certainly failed.
     fn continue_address_test(&mut self, cx: &mut Context<'_>, detector: &mut Detector) {
         // A suspend restarts the monitoring, but not the time for which the address has been gone.
         let vanished = self.candidates.vanished_at();
@@ -412,8 +417,8 @@ impl Address {
             check.close(cx);
             match goal {
                 CheckGoal::First {
-                    retry_until: doubt_until,
-                } => self.end_first_address_test(cx, detector, check, doubt_until),
+                    retry_until,
+                } => self.end_first_address_test(cx, detector, check, retry_until),
                 CheckGoal::Repair => self.repair(cx, detector, &check),
                 CheckGoal::Return => self.end_retest(cx, detector, &check),
             }

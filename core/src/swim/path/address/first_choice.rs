@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_new_lease_on_the_same_interface_replaces_the_preferred_address() {
+    fn only_a_new_dhcp_lease_on_the_same_interface_replaces_the_preferred_address() {
         #[rustfmt::skip]
         let table = [
             ("100 e=10.0.0.2", "10.0.0.2 10.0.0.2"),
@@ -214,8 +214,9 @@ mod tests {
         }
     }
 
+    /// An address that works but is not the source address of that route may be only a fallback.
     #[test]
-    fn at_boot_an_address_off_the_route_to_the_seeds_is_only_a_fallback() {
+    fn at_boot_the_preferred_address_depends_on_the_route_to_the_seeds() {
         #[rustfmt::skip]
         let table = [
             ("0 e=fd00::1!", "- fd00::1"),

@@ -1,6 +1,7 @@
 //! Hold-down timers, which keep this node from flapping between addresses. A connectivity check can pass for
 //! an address that members cannot reach. So an address that was tried is not taken on the same evidence again
 //! for a growing time. Different evidence shows that the network has changed, and overrides the hold-down.
+//! The evidence is the result of the check: a gateway has connected, only acks have arrived, or neither.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -45,13 +46,13 @@ impl HoldDowns {
     fn insert(&mut self, now: Time, addr: SocketAddr, evidence: Evidence, growth: u32) {
         self.0.retain(|_, hold| now < hold.until + MAX_HOLD_DOWN);
         let last = self.0.get(&addr).filter(|hold| hold.evidence == evidence);
-        let lasts = last.map_or(INITIAL_HOLD_DOWN, |hold| {
+        let duration = last.map_or(INITIAL_HOLD_DOWN, |hold| {
             (hold.duration * growth).min(MAX_HOLD_DOWN)
         });
         let hold = HoldDown {
             evidence,
-            duration: lasts,
-            until: now + lasts,
+            duration,
+            until: now + duration,
         };
         self.0.insert(addr, hold);
     }
@@ -76,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn renewing_does_not_extend_a_running_hold_down_or_lengthen_the_next() {
+    fn renewing_a_hold_down_never_makes_it_longer() {
         let (mut holds, addr) = (HoldDowns::default(), SocketAddr::from(([10, 0, 0, 1], 7946)));
         let at = |secs| Time::ZERO + Duration::from_secs(secs);
         holds.start(at(0), addr, Evidence::Reached);
@@ -99,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unverified_address_is_not_retried_until_its_hold_down_record_expires() {
+    fn an_unverified_address_is_retried_only_an_hour_after_its_hold_down() {
         let mut holds = HoldDowns::default();
         let addr = SocketAddr::from(([10, 0, 0, 1], 7946));
         let other = SocketAddr::from(([10, 0, 0, 2], 7946));
@@ -111,8 +112,9 @@ mod tests {
         }
     }
 
+    /// A different result lifts the hold-down.
     #[test]
-    fn a_hold_down_quadruples_on_the_same_check_result_and_is_lifted_by_a_different_one() {
+    fn a_hold_down_quadruples_each_time_the_check_result_is_the_same() {
         let (mut holds, addr) = (HoldDowns::default(), SocketAddr::from(([10, 0, 0, 1], 7946)));
         let at = |secs| Time::ZERO + Duration::from_secs(secs);
         let mut taken = Vec::new();

@@ -1,6 +1,9 @@
 //! The inputs of the address state machine: packets, member lists, and changes of the host's addresses. Each
-//! handler records what its input shows, and leaves decisions to [`Address::step`]. The parent module defines
-//! the terms.
+//! handler records what its input shows, and leaves decisions to [`Address::step`].
+//!
+//! A guest is a host behind NAT that announces a port of a relay, its gateway. A witness is a member whose
+//! packets prove that the announced address works. A dial-back is a gateway's TCP connection to a tested
+//! address, and an echo is an ack that arrives there. The parent module has the other terms.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -311,8 +314,7 @@ impl Address {
     }
 
     /// Handles the member list of a peer that this node has dialled: starts the first test, or evaluates an
-    /// address that is in doubt. With `is_merged`, it was a full push/pull, so the peer has this node's list
-    /// too.
+    /// unconfirmed address. With `is_merged`, it was a full push/pull, so the peer has this node's list too.
     pub fn note_list(
         &mut self,
         cx: &mut Context<'_>,

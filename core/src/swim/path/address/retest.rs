@@ -1,6 +1,6 @@
-//! Periodic retests of a better address. A node on a fallback address tests its first choice, and a guest (a
-//! host that is relayed by a gateway) tests its own addresses. The node switches after two passed tests in a
-//! row.
+//! Periodic retests of a better address. A node on a fallback address tests its first choice (the address
+//! that first worked), and a guest (a host that is relayed by a gateway) tests its own addresses. The node
+//! switches after two passed tests in a row.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! The status of this node's own address, as it is reported to operators.
+//! The status of this node's own address, as it is reported to operators. A gateway is a member that relays
+//! packets for hosts behind NAT.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};

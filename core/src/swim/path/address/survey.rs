@@ -1,5 +1,5 @@
 //! Summarises a peer's member list: how it lists this node, and which gateways and members could test this
-//! node's address.
+//! node's address. A gateway is a member that relays packets for hosts behind NAT, its guests.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

@@ -1,5 +1,8 @@
 //! The transitions of the address state machine, and their effects on the announced address. Every transition
 //! passes through [`Address::enter`].
+//!
+//! A gateway is a member that relays for hosts behind NAT, at a port that it allocates to each. A fallback is
+//! a local address that replaces the usual one while that fails.
 
 use std::time::Duration;
 

@@ -5,7 +5,8 @@
 //! node pings a witness, and then reads member lists over TCP, without announcing anything.
 //!
 //! Silence alone may be a network partition, so only a list counts against the address. Such a list is a
-//! miss: it does not have this node as alive, or it arrives while this node's gateway does not answer.
+//! miss: it does not have this node as alive, or it arrives while this node's gateway does not answer. A
+//! gateway is a member that relays packets for hosts behind NAT, its guests.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;

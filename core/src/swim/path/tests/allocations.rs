@@ -1,4 +1,7 @@
 //! How a guest handles each answer of one gateway: challenges, late answers, refusals and blocked ports.
+//!
+//! A guest is a host behind NAT, and a gateway relays for it at an allocated port. A refresh (`Visit`)
+//! requests or renews that port. A port check is a packet or connection from the guest to its own port.
 
 use std::time::Duration;
 
@@ -52,7 +55,7 @@ impl Guest {
         guest
     }
 
-    /// Sends a refresh, and returns what has left besides the refresh itself.
+    /// Sends a refresh, and returns what else was sent with it.
     fn refresh(&mut self) -> String {
         let identity = Identity { id: 1, port: None };
         self.node.with(|_, cx| self.allocation.refresh(cx, identity));
@@ -94,7 +97,7 @@ impl Guest {
 }
 
 #[test]
-fn a_guest_answers_two_consecutive_cookie_challenges_at_once_and_delays_the_third() {
+fn a_guest_answers_only_two_consecutive_cookie_challenges_immediately() {
     let mut guest = Guest::new();
     for (answer, retries_at_once, is_unanswered) in [
         (CHALLENGE, true, false),
@@ -112,8 +115,9 @@ fn a_guest_answers_two_consecutive_cookie_challenges_at_once_and_delays_the_thir
     assert_eq!((guest.last.pass, guest.last.port), (9, 100));
 }
 
+/// A timely answer resets the interval once the port is open.
 #[test]
-fn late_gateway_answers_lengthen_the_retry_interval_until_a_timely_one_confirms_the_port() {
+fn late_gateway_answers_lengthen_the_retry_interval() {
     let mut guest = Guest::new();
     for (age, is_unanswered, backoff) in [
         (8, true, 1),
@@ -138,7 +142,7 @@ fn late_gateway_answers_lengthen_the_retry_interval_until_a_timely_one_confirms_
 }
 
 #[test]
-fn an_allocated_port_counts_as_open_only_after_a_recent_port_check_has_come_back_through_it() {
+fn a_port_counts_as_open_only_after_it_relays_a_recent_check() {
     let mut guest = Guest::new();
     guest.refresh();
     guest.return_port_check(0);
@@ -204,7 +208,7 @@ fn a_port_whose_udp_checks_fail_six_times_is_reported_to_the_gateway() {
 }
 
 #[test]
-fn a_port_that_is_closed_for_tcp_is_reported_and_checked_again_until_it_opens() {
+fn a_guest_reports_a_blocked_tcp_port_until_a_recheck_succeeds() {
     let mut guest = Guest::with_open_port();
     for (result, extras, is_reported) in [
         (Some(("10.0.0.2:101", Some("refused"))), "", false),
@@ -221,8 +225,9 @@ fn a_port_that_is_closed_for_tcp_is_reported_and_checked_again_until_it_opens() 
     }
 }
 
+/// Also, a relayed port check of another guest does not make this guest's port count as open.
 #[test]
-fn a_failed_tcp_check_reaches_the_gateway_and_another_guests_check_opens_no_port() {
+fn a_guest_reports_a_failed_tcp_port_check_in_its_next_refresh() {
     let mut node = TestNode::new(&[]);
     node.with(|swim, cx| swim.visit(cx, Some(addr(2))));
     let last_refresh = |node: &mut TestNode| {
@@ -252,7 +257,7 @@ fn a_failed_tcp_check_reaches_the_gateway_and_another_guests_check_opens_no_port
 }
 
 #[test]
-fn only_a_periodic_refresh_through_the_tunnel_is_also_sent_over_udp() {
+fn a_tunnelled_guest_sends_udp_copies_only_of_periodic_refreshes() {
     let mut guest = Guest::with_open_port();
     guest.allocation.note_tunnel(true);
     assert_eq!(guest.refresh(), "ping");
@@ -266,7 +271,8 @@ fn only_a_periodic_refresh_through_the_tunnel_is_also_sent_over_udp() {
     guest.return_port_check(0);
     assert_eq!(guest.refresh(), "UDP copy");
 
-    // The copy has the other highest bit in its number, and comes from a new address.
+    // The UDP copy has the highest bit of its number flipped. The gateway sees it from a new address, and so
+    // answers with a challenge.
     assert!(guest.answer(
         Welcome {
             pass: 5,
@@ -279,8 +285,9 @@ fn only_a_periodic_refresh_through_the_tunnel_is_also_sent_over_udp() {
     assert!(!guest.allocation.tunnel().is_open());
 }
 
+/// The pings may resume after a reply to a refresh, or when the tunnel fails.
 #[test]
-fn after_an_ack_a_guest_stops_pinging_its_gateway_until_a_refresh_reply_or_a_tunnel_failure() {
+fn a_guest_stops_pinging_a_gateway_that_has_acked() {
     let mut guest = Guest::with_open_port();
     guest.refresh();
     guest.allocation.note_ack();

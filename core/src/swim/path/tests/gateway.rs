@@ -1,4 +1,7 @@
 //! The node as a gateway: which ports it allocates, and what it relays.
+//!
+//! A gateway is a relay for hosts behind NAT, its guests. A refresh (`Visit`) requests or renews a port. A
+//! dial-back is the gateway's TCP connection to a host, which tests whether that host is reachable.
 
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
@@ -120,8 +123,9 @@ fn notifications(node: &mut TestNode) -> Vec<(SocketAddr, u64)> {
     node.take_datagrams().into_iter().map(read).collect()
 }
 
+/// The driver must also have bound the port.
 #[test]
-fn a_port_is_granted_after_the_cookie_has_returned_and_the_port_is_bound() {
+fn a_gateway_grants_a_port_only_after_the_cookie_challenge() {
     let mut node = gateway_node(100..=100, &[]);
     let mut client = Client::new("a", 1);
     assert_eq!(client.refresh(&mut node), Answer::Challenge);
@@ -134,7 +138,7 @@ fn a_port_is_granted_after_the_cookie_has_returned_and_the_port_is_bound() {
 }
 
 #[test]
-fn a_port_that_cannot_be_bound_is_replaced_and_never_reserved_again() {
+fn a_port_that_cannot_be_bound_is_never_allocated_again() {
     let mut node = gateway_node(100..=101, &[]);
     let mut client = Client::new("a", 1);
     client.wanted_port = 100;
@@ -158,8 +162,9 @@ fn a_guest_with_the_gateways_own_name_is_refused() {
     assert!(ports(&node).is_empty());
 }
 
+/// A port of this gateway that the guest already announces takes precedence.
 #[test]
-fn a_guest_gets_the_port_that_it_announces_or_requests_unless_another_has_it() {
+fn a_guest_gets_its_requested_port_if_that_is_free() {
     let table: [(&[Record], u16, u16); 6] = [
         (&[], 100, 100),
         (&[], 101, 101),
@@ -180,8 +185,9 @@ fn a_guest_gets_the_port_that_it_announces_or_requests_unless_another_has_it() {
     assert_eq!(client.allocate(&mut node), Some(100));
 }
 
+/// If the guest has left the cluster, three minutes are enough.
 #[test]
-fn a_port_is_reused_after_its_guest_is_silent_for_a_day_or_for_three_minutes_after_a_leave() {
+fn the_port_of_a_silent_guest_is_reused_after_a_day() {
     // Who declares the guest dead, how long it refreshes after that, and how long it is then silent.
     for (declared_by, active_ms, silent_ms, is_reused) in [
         ("other", 0, DAY, false),
@@ -202,8 +208,9 @@ fn a_port_is_reused_after_its_guest_is_silent_for_a_day_or_for_three_minutes_aft
     }
 }
 
+/// A guest that has a port at another gateway is refused.
 #[test]
-fn a_spare_port_is_taken_over_only_by_a_guest_without_another_gateway() {
+fn a_full_gateway_reassigns_a_failover_port_to_a_guest_without_any() {
     let table: [(&[Record], bool); 5] = [
         (&[guest("a", 2, 100)], true),
         (&[guest("a", 2, 100), guest("b", 2, 101)], false),
@@ -284,7 +291,7 @@ fn ports_are_counted_as_active_spare_or_departed() {
 }
 
 #[test]
-fn a_guest_changes_its_forwarding_address_only_with_a_fresh_cookie_from_the_new_address() {
+fn changing_a_guests_forwarding_address_requires_a_fresh_cookie() {
     let (mut node, mut client) = gateway_with_guest();
     let old_address = client.from;
     client.from = socket("198.51.100.1:1");
@@ -306,7 +313,7 @@ fn a_guest_changes_its_forwarding_address_only_with_a_fresh_cookie_from_the_new_
 }
 
 #[test]
-fn a_second_process_with_a_guests_name_gets_the_port_only_if_the_owner_is_silent() {
+fn a_guest_keeps_its_port_against_a_duplicate_name_while_it_answers() {
     for owner_answers in [false, true] {
         let (mut node, mut owner) = gateway_with_guest();
         let mut rival = Client::new("a", 2);
@@ -370,7 +377,7 @@ fn relayed_bytes_per_second_are_limited_separately_in_each_direction() {
 }
 
 #[test]
-fn each_shutdown_sends_three_notices_to_a_guest() {
+fn a_gateway_sends_each_guest_three_notices_when_it_shuts_down() {
     let (mut node, client) = gateway_with_guest();
     for (is_ending, copies) in [(false, 0), (true, 3), (true, 0), (false, 0), (true, 3)] {
         node.with(|swim, cx| swim.send_guests_away(cx, is_ending));
@@ -411,8 +418,9 @@ fn send_parcel(node: &mut TestNode, id: u64, message: &[u8]) -> Option<Vec<u8>> 
     })
 }
 
+/// Only the guest's first reply is forwarded to the sender.
 #[test]
-fn a_guest_is_notified_until_it_collects_a_relayed_stream_and_only_one_reply_is_forwarded() {
+fn a_gateway_notifies_a_guest_until_it_fetches_the_relayed_stream() {
     let (mut node, client) = gateway_with_guest();
     hold_stream(&mut node, 100, 5, &stream_ping());
     node.wait_ms(500);
@@ -434,8 +442,9 @@ fn a_guest_is_notified_until_it_collects_a_relayed_stream_and_only_one_reply_is_
     assert!(!node.swim.gateway().holds(StreamId(5)));
 }
 
+/// It needs no reply, so the sender's stream is not kept open.
 #[test]
-fn a_relayed_user_message_is_delivered_once_and_keeps_no_stream_open() {
+fn a_relayed_user_message_is_delivered_only_once() {
     let (mut node, _) = gateway_with_guest();
     hold_stream(&mut node, 100, 5, &StreamMessage::User(b"event"));
     let id = notifications(&mut node)[0].1;
@@ -444,8 +453,9 @@ fn a_relayed_user_message_is_delivered_once_and_keeps_no_stream_open() {
     assert_eq!(send_parcel(&mut node, id, b""), None);
 }
 
+/// `drop_streams` drops it sooner.
 #[test]
-fn a_relayed_stream_is_dropped_after_the_tcp_timeout_or_on_request() {
+fn a_relayed_stream_is_dropped_after_the_tcp_timeout() {
     let (mut node, _) = gateway_with_guest();
     let is_held = |node: &TestNode| [5, 6, 7].map(|stream| node.swim.gateway().holds(StreamId(stream)));
     hold_stream(&mut node, 100, 5, &stream_ping());
@@ -485,8 +495,9 @@ fn dial_back_request() -> Vec<u8> {
     }))
 }
 
+/// A node that is not a gateway ignores the request.
 #[test]
-fn only_a_gateway_dials_back_and_it_reports_a_failure_after_the_full_timeout() {
+fn a_failed_dial_back_is_reported_only_after_the_full_timeout() {
     let mut node = TestNode::new(&[]);
     node.receive_stream(addr(9), &dial_back_request());
     assert!(node.take_dials().is_empty());
@@ -517,7 +528,7 @@ fn only_a_gateway_dials_back_and_it_reports_a_failure_after_the_full_timeout() {
 }
 
 #[test]
-fn a_gateway_dials_back_64_requesters_at_a_time() {
+fn a_gateway_runs_at_most_64_dial_backs_at_a_time() {
     let mut node = gateway_node(100..=100, &[]);
     with_stream_message(&dial_back_request(), |request| {
         for stream in 0..70 {

@@ -1,4 +1,8 @@
 //! The node as a guest: its first port, refreshes, failover, tunnels and relayed streams.
+//!
+//! A guest is a host behind NAT that announces a port of a relay, its gateway. A refresh requests or renews
+//! that port, and the spare is a second gateway for failover. A timeline has lines of the form `SECONDS:
+//! EVENTS`, in which brackets show a change of the node's status.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -40,8 +44,9 @@ fn offer(net: &mut Network, hosts: &[u8]) {
     with_via(net, |via, cx| via.offer_gateways(cx, &gateways));
 }
 
+/// From then on it refreshes its allocations periodically.
 #[test]
-fn a_guest_checks_its_port_before_it_announces_it_and_then_refreshes_it() {
+fn a_guest_checks_its_allocated_port_before_announcing_it() {
     let mut net = new_guest(&[gateway(2), gateway(3)]);
     net.use_gateway(2);
     net.add_peers_as_members();
@@ -98,7 +103,7 @@ fn a_host_that_acks_pings_but_is_no_gateway_gets_no_tunnel() {
 }
 
 #[test]
-fn the_preferred_gateway_gives_the_first_port_if_it_is_ready_within_a_second() {
+fn a_guest_waits_up_to_a_second_for_its_preferred_gateway() {
     let peers = [gateway(2), gateway(3)];
     let mut net = new_guest(&peers);
     offer(&mut net, &[2, 3]);
@@ -163,7 +168,7 @@ fn a_guest_without_a_port_tries_all_offered_gateways_in_turn() {
 }
 
 #[test]
-fn a_new_gateway_list_makes_a_guest_drop_only_the_gateways_that_are_missing_from_it() {
+fn a_guest_drops_only_the_gateways_missing_from_a_new_list() {
     let mut net = new_guest(&[2, 3, 4, 5].map(gateway));
     net.for_all_peers(|peer| peer.is_up = false);
     offer(&mut net, &[2, 3]);
@@ -175,7 +180,7 @@ fn a_new_gateway_list_makes_a_guest_drop_only_the_gateways_that_are_missing_from
 }
 
 #[test]
-fn a_guest_fails_over_after_three_refreshes_that_only_the_spare_answers() {
+fn a_guest_fails_over_after_three_refreshes_that_only_the_spare_gateway_answers() {
     let mut net = guest_of_g2(&[gateway(2), gateway(3), gateway(4)]);
     net.node.set_state("g4", State::Dead);
     net.node.set_state("g3", State::Alive);
@@ -265,7 +270,7 @@ fn an_unusable_spare_is_replaced_by_another_gateway_after_15_seconds() {
 }
 
 #[test]
-fn the_spare_is_a_live_gateway_on_another_host() {
+fn a_guest_picks_a_live_gateway_on_another_host_as_its_spare() {
     let same_host = member_at(
         "same host",
         socket("10.0.0.2:7947"),
@@ -313,8 +318,9 @@ fn a_guest_without_any_working_gateway_starts_a_push_pull_with_a_member() {
     assert_eq!(net.last_push_pull, Some(addr(5)));
 }
 
+/// It also refreshes the active allocation at once, and keeps a spare that a later list still has.
 #[test]
-fn a_new_gateway_list_gives_a_guest_a_spare_gateway_and_resets_its_refresh_backoff() {
+fn a_guest_picks_a_spare_gateway_from_a_new_gateway_list() {
     let mut net = guest_of_g2(&[gateway(2)]);
     offer(&mut net, &[2, 3]);
     net.expect(0, &["0: refresh 10.0.0.3, refresh g2"]);
@@ -336,7 +342,7 @@ fn a_configured_gateway_that_resolves_late_becomes_the_spare() {
 }
 
 #[test]
-fn a_guest_prefers_its_configured_gateway_as_the_spare_unless_that_has_failed() {
+fn the_configured_gateway_is_preferred_as_the_spare_unless_it_is_dead() {
     for (state, expected) in [(State::Alive, 2), (State::Dead, 4)] {
         let mut net = guest_of_g2(&[gateway(2), gateway(3)]);
         assert!(with_via(&mut net, |via, cx| via.force_failover(cx, "is isolated")));
@@ -398,7 +404,7 @@ fn a_guest_retries_soon_after_its_tunnel_has_closed() {
 }
 
 #[test]
-fn only_the_active_gateway_may_relay_the_packets_of_members() {
+fn a_guest_accepts_member_traffic_only_through_its_active_gateway() {
     let mut net = new_guest(&[gateway(2), gateway(3)]);
     net.peer("g3").service = Service::PortBlocked;
     offer(&mut net, &[2, 3]);
@@ -434,8 +440,9 @@ fn a_guest_refreshes_when_one_of_its_gateways_asks() {
     }
 }
 
+/// The reply to the fetched message goes back through the gateway.
 #[test]
-fn a_guest_retrieves_a_relayed_stream_once_despite_repeat_notices_and_replies_via_the_gateway() {
+fn repeated_notices_of_a_relayed_stream_start_only_one_fetch() {
     let mut net = guest_of_g2(&[gateway(2), gateway(3)]);
     let node = &mut net.node;
     notify(node, 3, 6);
@@ -470,8 +477,9 @@ fn a_guest_retrieves_a_relayed_stream_once_despite_repeat_notices_and_replies_vi
     assert_eq!(node.swim.send_back(&mut node.lab.shared, StreamId(7), &ack), None);
 }
 
+/// It also refreshes the allocations at both gateways at once.
 #[test]
-fn a_change_of_the_network_refreshes_both_gateways_and_restarts_the_failover_count() {
+fn a_network_change_restarts_the_countdown_to_gateway_failover() {
     let mut net = guest_of_g2(&[gateway(2), gateway(3)]);
     with_via(&mut net, |via, cx| via.refresh_now(cx));
     net.expect(0, &["0: refresh g2, refresh g3"]);
@@ -533,7 +541,7 @@ fn the_configured_gateway_is_retried_as_a_spare_while_it_is_only_suspected() {
 }
 
 #[test]
-fn a_spare_that_was_unusable_is_avoided_even_if_it_is_the_configured_gateway() {
+fn a_configured_gateway_that_was_unusable_is_avoided_as_the_spare() {
     let mut net = new_guest(&[2, 3, 4].map(gateway));
     offer(&mut net, &[2]);
     net.skip(0);
@@ -576,7 +584,7 @@ fn a_guest_without_a_port_keeps_asking_two_silent_gateways() {
 }
 
 #[test]
-fn a_guest_with_a_port_waits_before_it_replaces_a_spare_gateway_that_refuses_it() {
+fn a_guest_with_a_port_replaces_a_refusing_spare_only_after_a_delay() {
     let mut net = new_guest(&[2, 3, 4].map(gateway));
     net.peer("g3").service = Service::Refuses;
     net.add_peers_as_members();

@@ -1,4 +1,7 @@
 //! Which of a nearby member's two addresses the node uses, and when it pings them.
+//!
+//! A neighbour is a member of the same site. Besides the address that it announces to the cluster, it has a
+//! site-local ("near") one. A route records which of the two answers. A guest is a host behind NAT.
 
 use std::net::SocketAddr;
 
@@ -84,8 +87,9 @@ fn open_pings(node: &TestNode) -> usize {
     (0..200).filter(|&seq_no| questions.get(seq_no).is_some()).count()
 }
 
+/// It goes to the site-local address only if that alone answers.
 #[test]
-fn the_first_message_to_a_neighbour_waits_for_a_ping_and_prefers_the_announced_address() {
+fn the_first_message_to_a_neighbour_waits_for_pings_to_both_addresses() {
     let announced = addr(2);
     let near = inside(2);
     let table: [(&[SocketAddr], SocketAddr); 4] = [
@@ -141,8 +145,9 @@ fn sending_to_a_neighbour_pings_its_addresses_once_a_second_until_one_answers() 
     }
 }
 
+/// An announced address counts as broken if a probe fails there while the site-local address answers.
 #[test]
-fn all_neighbours_switch_to_site_local_addresses_if_a_probed_one_answers_only_there() {
+fn one_broken_announced_address_switches_all_neighbours_to_site_local_addresses() {
     let all = [addr(2), inside(2), addr(3), inside(3), inside(4)];
     // Which addresses of n2 answer after its probe has failed, and the routes to n2 and n3 afterwards.
     let table: [(&[SocketAddr], _); 3] = [
@@ -173,7 +178,7 @@ fn a_probe_without_an_ack_pings_both_addresses_of_its_target() {
 }
 
 #[test]
-fn an_address_is_pinged_in_every_interval_only_while_its_reachability_is_unknown() {
+fn a_site_local_address_is_pinged_rarely_once_its_reachability_is_known() {
     // With 100 routes, the chance of a ping is 1 for an unclear address, and 1/20 for a clear one.
     let hosts = 10..110;
     for (answering, frequent) in [(vec![], 5), (Vec::from_iter(hosts.clone().map(inside)), 1)] {
@@ -192,7 +197,7 @@ fn an_address_is_pinged_in_every_interval_only_while_its_reachability_is_unknown
 }
 
 #[test]
-fn the_route_to_a_failed_member_is_removed_unless_the_node_tries_to_rejoin_that_member() {
+fn the_route_to_a_failed_member_is_kept_only_for_reconnect_attempts() {
     for is_sought in [false, true] {
         let mut node = node_after_first_round(&[2, 3], &[inside(2), inside(3)]);
         let changes = node.swim.nearby().changes();
@@ -231,7 +236,7 @@ fn a_member_that_returns_is_tested_at_its_announced_address_again() {
 }
 
 #[test]
-fn a_route_survives_a_tag_change_but_not_a_new_site_local_address() {
+fn a_tag_change_resets_a_route_only_if_the_site_local_address_changes() {
     let mut node = node_after_first_round(&[2], &[addr(2), inside(2)]);
     let announce = |node: &mut TestNode, incarnation, near: SocketAddr| {
         let near = format!("{near}/dc");
@@ -264,7 +269,7 @@ fn a_member_keeps_its_site_local_address_when_its_announced_address_changes() {
 }
 
 #[test]
-fn the_route_to_a_failed_member_is_unused_while_a_live_member_has_the_same_address() {
+fn a_failed_members_route_is_unused_while_another_member_has_its_address() {
     for rebuilds in [false, true] {
         let mut node = node_after_first_round(&[2, 3], &[inside(2)]);
         node.set_state("n2", State::Dead);
@@ -293,8 +298,9 @@ fn site_local_routes_are_rebuilt_when_the_site_tag_of_this_node_changes() {
     }
 }
 
+/// The address of a guest in the same network is still tested, and reported to other programs.
 #[test]
-fn the_local_address_of_a_guest_on_the_same_network_is_reported_but_not_used_for_gossip() {
+fn gossip_never_uses_the_local_address_of_a_guest() {
     let own = member_at("me", addr(1), &[(GUEST, "192.168.0.1:7946/0000abcd")]);
     let mut node = TestNode::start_as(&own, &[guest("laptop", 2, 7946)]);
     assert_eq!(route(&mut node, 2), Some(addr(2)));
@@ -308,7 +314,7 @@ fn the_local_address_of_a_guest_on_the_same_network_is_reported_but_not_used_for
 }
 
 #[test]
-fn a_node_accepts_its_own_ack_only_for_the_pings_to_itself() {
+fn an_ack_from_the_node_itself_confirms_only_its_own_address() {
     let own = site_member("me", addr(1), inside(1));
     let mut node = TestNode::start_as(&own, &[neighbour(2)]);
     route(&mut node, 1);
@@ -329,7 +335,7 @@ fn members_learned_from_a_join_get_their_site_local_routes_at_once() {
 }
 
 #[test]
-fn a_round_of_pings_is_evaluated_once_and_not_before_its_timeout() {
+fn a_round_of_pings_is_evaluated_only_at_its_timeout() {
     let mut node = node_after_first_round(&[2], &[addr(2), inside(2)]);
     node.with(|swim, cx| swim.nearby_mut().note_probe_timeout(cx, addr(2)));
     answer_pings(&mut node, &[inside(2)]);

@@ -1,5 +1,5 @@
-//! Scripted members and gateways around one node. They answer without delay, and a timeline records what the
-//! node sends and reports.
+//! Scripted members and gateways (relays for hosts behind NAT) around one node. They answer without delay,
+//! and a timeline records what the node sends and reports.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

@@ -1,4 +1,8 @@
 //! How a node chooses its first address. In the timelines, brackets show a change of the node's status.
+//!
+//! A guest is a host behind NAT that announces a port of a relay, its gateway. A preview reads a seed's
+//! member list before the join. The connectivity check tests an address by a dial-back (a gateway's TCP
+//! connection to it) or by an echo (an ack that a pinged member sends there).
 
 use std::time::Duration;
 
@@ -45,8 +49,9 @@ fn a_host_with_one_address_joins_without_a_connectivity_check() {
     net.expect(10, &["0: [direct untested], joined, [direct]"]);
 }
 
+/// It only reads one member list before it joins.
 #[test]
-fn a_host_whose_address_is_the_route_source_joins_after_reading_one_member_list() {
+fn a_multihomed_host_skips_the_connectivity_check_if_the_route_uses_its_address() {
     let mut net = Network::new(&[member(2)]);
     net.set_addresses("eth0=10.0.0.1* eth1=10.1.0.1");
     net.join();
@@ -59,8 +64,9 @@ fn a_host_whose_address_is_the_route_source_joins_after_reading_one_member_list(
     );
 }
 
+/// This holds although the route to the seed has another source address.
 #[test]
-fn a_host_keeps_its_preferred_address_off_the_route_if_an_echo_arrives_there() {
+fn a_host_keeps_its_preferred_address_if_an_ack_arrives_there() {
     let mut net = Network::new(&[member(2)]);
     net.set_addresses("eth0=10.0.0.1 eth1=10.1.0.1* eth2=10.2.0.1");
     net.join();
@@ -73,8 +79,9 @@ fn a_host_keeps_its_preferred_address_off_the_route_if_an_echo_arrives_there() {
     );
 }
 
+/// Here that is the source address of the route. Gossip is ignored until the check has ended.
 #[test]
-fn a_host_takes_the_source_of_the_route_if_only_that_gets_an_echo() {
+fn a_host_switches_to_the_only_address_at_which_acks_arrive() {
     let mut net = Network::new(&[member(2)]);
     net.set_addresses("docker0=10.0.0.1 eth0=10.1.0.1* eth2=10.2.0.1");
     net.block("10.0.0.1");
@@ -97,7 +104,7 @@ fn a_host_takes_the_source_of_the_route_if_only_that_gets_an_echo() {
 }
 
 #[test]
-fn a_host_that_gets_no_echo_switches_to_the_route_source_address_at_the_first_suspicion() {
+fn a_suspected_host_that_gets_no_acks_switches_to_the_routes_source_address() {
     let mut net = Network::new(&[member(2)]);
     net.set_addresses("docker0=10.0.0.1 eth0=10.1.0.1*");
     net.block("10.0.0.1");
@@ -142,7 +149,7 @@ fn a_local_address_change_restarts_the_initial_connectivity_check() {
 }
 
 #[test]
-fn a_host_without_an_address_fails_its_join_and_takes_the_first_address_that_appears() {
+fn joins_fail_until_the_host_has_a_usable_address() {
     let mut net = without_address(&[member(2)]);
     net.set_addresses("eth0=8.8.8.8*");
     net.allow_gateways();
@@ -211,7 +218,7 @@ fn joining_itself_as_a_seed_needs_no_connectivity_check() {
 }
 
 #[test]
-fn the_route_target_is_the_first_remote_seed_until_a_member_has_answered() {
+fn route_lookups_target_the_first_remote_seed_until_a_member_answers() {
     let mut net = Network::new(&[member(2)]);
     net.set_addresses("eth0=10.0.0.1* eth1=10.1.0.1");
     net.node.join(1, &[socket("10.1.0.1:7946"), addr(8), addr(2)]);
@@ -297,7 +304,7 @@ fn a_host_joins_directly_if_no_gateway_answers_or_allocates_a_port() {
 }
 
 #[test]
-fn among_several_addresses_one_that_a_gateway_reaches_beats_one_that_only_gets_an_echo() {
+fn a_multihomed_host_prefers_the_address_that_a_gateway_can_dial() {
     let mut net = Network::new(&[member(2), gateway(3)]);
     net.allow_gateways();
     net.set_addresses("eth0=10.0.0.1* eth1=10.1.0.1");
@@ -321,8 +328,9 @@ fn join_with_divided_gateways(net: &mut Network) {
     net.join();
 }
 
+/// A new host, or one that is listed at another address, needs all gateways that answer.
 #[test]
-fn a_new_host_needs_all_gateways_to_reach_it_and_a_former_member_only_one() {
+fn a_former_member_joins_directly_if_only_one_gateway_reaches_it() {
     let peers = [member(2), gateway(3), gateway(4)];
     let mut new = Network::new(&peers);
     join_with_divided_gateways(&mut new);
@@ -369,8 +377,9 @@ fn a_new_host_needs_all_gateways_to_reach_it_and_a_former_member_only_one() {
     );
 }
 
+/// Peers still list it at its address. A check that no gateway answers is not retried.
 #[test]
-fn a_node_still_listed_as_alive_retries_a_failed_connectivity_check_for_ten_seconds() {
+fn a_restarted_member_retries_a_failed_connectivity_check_for_ten_seconds() {
     let mut net = restarted(&[member(2), gateway(3)]);
     net.listed_as = Some(State::Alive);
     net.node.swim.doubt_address(true);
@@ -412,7 +421,7 @@ fn an_incoming_push_pull_ends_the_initial_connectivity_check() {
 }
 
 #[test]
-fn a_seed_checks_the_reachability_of_its_addresses_with_the_first_node_that_joins_it() {
+fn a_seed_checks_its_addresses_when_the_first_node_joins() {
     let mut net = Network::new(&[member(2), gateway(3)]);
     net.allow_gateways();
     net.set_addresses("docker0=10.0.0.1 eth0=10.1.0.1*");
@@ -439,8 +448,9 @@ fn a_seed_checks_the_reachability_of_its_addresses_with_the_first_node_that_join
     net.expect(1, &["0: answers push/pull"]);
 }
 
+/// A reply would replace that entry with an address that is not tested yet.
 #[test]
-fn a_restarted_seed_ignores_push_pulls_while_peers_list_another_of_its_addresses() {
+fn a_restarted_seed_ignores_push_pulls_that_list_it_at_another_local_address() {
     let seed_listed_at = |address| {
         let mut net = restarted(&[member(2)]);
         net.set_addresses("docker0=10.0.0.1 eth0=10.1.0.1*");
@@ -470,7 +480,7 @@ fn a_restarted_seed_ignores_push_pulls_while_peers_list_another_of_its_addresses
 }
 
 #[test]
-fn a_gateway_with_several_addresses_does_not_trust_the_echo_of_its_own_guest() {
+fn a_multihomed_gateway_does_not_check_its_addresses_with_its_own_guest() {
     let mut net = Network::new(&[guest("laptop", 1, 7950), member(2)]);
     let limits = GatewayLimits {
         ports: 7950..=7950,
@@ -508,7 +518,7 @@ fn a_lone_node_adopts_local_address_changes_without_connectivity_checks() {
 }
 
 #[test]
-fn a_configured_guest_neither_gossips_nor_answers_members_until_it_has_a_port() {
+fn a_configured_guest_stays_silent_towards_members_until_it_has_a_port() {
     let mut net = Network::new(&[gateway(2)]);
     net.peer("g2").is_up = false;
     net.use_gateway(2);
@@ -594,8 +604,9 @@ fn a_node_that_knows_members_keeps_gossiping_during_its_initial_connectivity_che
     assert_eq!(net.node.swim.members().len(), 3);
 }
 
+/// The join starts during the initial connectivity check.
 #[test]
-fn a_join_started_during_the_initial_check_outlasts_the_port_allocation_timeout() {
+fn a_waiting_join_succeeds_after_the_port_allocation_times_out() {
     let mut net = Network::new(&[member(2), gateway(3)]);
     net.allow_gateways();
     net.firewall("10.0.0.1");
@@ -631,7 +642,7 @@ fn a_node_that_has_contacted_no_member_since_startup_requests_no_member_lists() 
 }
 
 #[test]
-fn a_node_announces_the_currently_preferred_address_until_its_initial_connectivity_check() {
+fn before_its_first_connectivity_check_a_node_follows_the_hosts_preferred_address() {
     let mut net = Network::new(&[member(2)]);
     net.set_addresses("eth0=10.0.0.1 eth1=10.1.0.1");
     net.set_addresses("eth1=10.1.0.1* eth0=10.0.0.1");
@@ -660,7 +671,7 @@ fn with_container_bridge(peers: &[Record], blocked: &[&str]) -> Network {
 }
 
 #[test]
-fn one_suspicion_does_not_change_the_address_of_a_host_that_has_received_a_packet() {
+fn a_host_that_was_pinged_keeps_its_address_at_the_first_suspicion() {
     let mut net = with_container_bridge(&[member(2)], &["10.0.0.1", "10.1.0.1"]);
     net.join();
     net.skip(2);
@@ -680,8 +691,9 @@ fn an_inbound_ping_during_the_initial_check_does_not_override_a_failed_dial_back
     net.expect_within(2, "announces g3");
 }
 
+/// The acks of the connectivity check arrive at another address.
 #[test]
-fn a_ping_does_not_keep_a_seed_at_its_container_bridge_if_another_address_gets_an_echo() {
+fn a_seed_abandons_its_docker_bridge_address_despite_an_inbound_ping() {
     let mut net = with_container_bridge(&[member(2)], &["10.0.0.1"]);
     net.receive_push_pull(2);
     net.skip(1);
@@ -689,8 +701,9 @@ fn a_ping_does_not_keep_a_seed_at_its_container_bridge_if_another_address_gets_a
     net.expect_within(1, "announces 10.1.0.1");
 }
 
+/// No ack of the connectivity check arrives, so it takes the source address of the route.
 #[test]
-fn a_ping_does_not_keep_a_gateway_at_its_container_bridge_if_no_echo_arrives() {
+fn a_gateway_abandons_its_docker_bridge_address_despite_an_inbound_ping() {
     let mut net = with_container_bridge(&[member(2)], &["10.0.0.1", "10.1.0.1"]);
     net.node.swim.address_mut().note_gateway_role();
     net.receive_push_pull(2);
@@ -700,7 +713,7 @@ fn a_ping_does_not_keep_a_gateway_at_its_container_bridge_if_no_echo_arrives() {
 }
 
 #[test]
-fn a_node_that_is_no_gateway_accepts_the_echo_of_another_agent_on_its_host() {
+fn a_non_gateway_checks_its_addresses_with_another_agent_on_its_host() {
     let neighbour = member_at("neighbour", socket("10.1.0.1:7947"), &[]);
     let mut net = with_container_bridge(&[neighbour], &["10.0.0.1"]);
     net.join();
@@ -709,7 +722,7 @@ fn a_node_that_is_no_gateway_accepts_the_echo_of_another_agent_on_its_host() {
 }
 
 #[test]
-fn an_inbound_ping_makes_the_initial_check_unnecessary_only_on_a_host_with_one_address() {
+fn an_inbound_ping_confirms_the_address_only_on_a_single_homed_host() {
     for (addresses, needs_test) in [("eth0=10.0.0.1*", false), ("eth0=10.0.0.1* eth1=10.1.0.1", true)] {
         let mut net = Network::new(&[member(2)]);
         net.set_addresses("eth0=10.0.0.1*");
@@ -720,7 +733,7 @@ fn an_inbound_ping_makes_the_initial_check_unnecessary_only_on_a_host_with_one_a
 }
 
 #[test]
-fn a_running_seed_answers_a_peer_that_lists_another_of_its_addresses() {
+fn a_running_seed_answers_push_pulls_that_list_it_at_another_local_address() {
     let mut net = Network::new(&[member(2)]);
     net.set_addresses("eth0=10.0.0.1*");
     net.set_addresses("eth0=10.0.0.1* eth1=10.1.0.1");
@@ -730,8 +743,9 @@ fn a_running_seed_answers_a_peer_that_lists_another_of_its_addresses() {
     net.expect_within(0, "answers push/pull");
 }
 
+/// This holds although the seed has joined itself before.
 #[test]
-fn a_seed_that_has_joined_itself_follows_the_route_to_the_first_node_that_joins_it() {
+fn route_lookups_of_a_seed_target_the_first_node_that_joins_it() {
     let own_socket = member_at("me", socket("10.1.0.1:7946"), &[]);
     let mut net = Network::new(&[own_socket, member(2)]);
     net.peer("me").own_list = Some(vec![me()]);
@@ -747,7 +761,7 @@ fn a_seed_that_has_joined_itself_follows_the_route_to_the_first_node_that_joins_
 }
 
 #[test]
-fn a_push_pull_before_the_first_gateway_appears_does_not_replace_the_connectivity_check() {
+fn enabling_gateways_starts_a_connectivity_check_despite_an_earlier_push_pull() {
     let mut net = Network::new(&[member(2), gateway(3)]);
     net.firewall("10.0.0.1");
     net.receive_push_pull(2);
@@ -758,7 +772,7 @@ fn a_push_pull_before_the_first_gateway_appears_does_not_replace_the_connectivit
 }
 
 #[test]
-fn learning_its_local_addresses_does_not_let_a_node_send_before_its_connectivity_check() {
+fn a_report_of_local_addresses_does_not_release_gossip_before_the_connectivity_check() {
     let mut net = Network::new(&[member(2)]);
     net.node.swim.doubt_address(true);
     net.set_addresses("eth0=10.0.0.1* eth1=10.1.0.1");
@@ -774,8 +788,9 @@ fn a_configured_guest_without_an_address_waits_for_a_port() {
     net.expect(2, &["0: [NoPort untested silent]"]);
 }
 
+/// The address changes while the guest waits for a port.
 #[test]
-fn a_guests_first_tag_has_the_local_address_that_it_got_while_it_waited_for_a_port() {
+fn a_guests_first_tag_has_its_latest_local_address() {
     let mut net = Network::new(&[gateway(2)]);
     net.peer("g2").is_up = false;
     net.use_gateway(2);

@@ -1,4 +1,7 @@
 //! Which of the host's addresses a node may announce, test and bind to.
+//!
+//! The preferred address, or first choice, is the one that first worked. A guest is a host behind NAT. In the
+//! tables, `e=10.0.0.1` is an address on the interface `e`, and `*` marks the source address of the route.
 
 use std::time::Duration;
 
@@ -38,8 +41,9 @@ fn show(homes: impl IntoIterator<Item = Home>) -> String {
     Vec::from_iter(homes.into_iter().map(|(addr, _)| addr.to_string())).join(" ")
 }
 
+/// Even then it may not once a private address has worked or vanished.
 #[test]
-fn a_public_address_is_a_candidate_only_with_encryption_and_if_no_private_one_was_relied_on() {
+fn only_an_encrypted_node_with_a_seed_may_switch_to_a_public_address() {
     #[rustfmt::skip]
     let table = [
         ("0.0.0.0", "seed 9.9.9.9, e=8.8.8.8*", "8.8.8.8"),
@@ -58,8 +62,9 @@ fn a_public_address_is_a_candidate_only_with_encryption_and_if_no_private_one_wa
     }
 }
 
+/// The source address of the route comes third.
 #[test]
-fn candidates_are_checked_in_the_order_preferred_address_current_address_route_source() {
+fn the_preferred_address_is_checked_before_the_current_one() {
     let steps = "a=10.0.0.1*, proof, d=10.4.0.1 c=10.3.0.1* b=10.2.0.1 a=10.0.0.1, choose 10.2.0.1";
     let candidates = after("10.0.0.1", steps);
     assert_eq!(show(candidates.addresses_to_test()), "10.0.0.1 10.2.0.1 10.3.0.1");
@@ -72,7 +77,7 @@ fn candidates_are_checked_in_the_order_preferred_address_current_address_route_s
 }
 
 #[test]
-fn before_a_connectivity_check_a_public_route_source_is_chosen_only_for_a_public_seed() {
+fn an_untested_public_address_is_chosen_only_if_the_seed_is_public() {
     for (own, steps, expected, forbidden) in [
         ("0.0.0.0", "seed 9.9.9.9, e=8.8.8.8*", "8.8.8.8", None),
         ("0.0.0.0", "seed 10.0.0.2, e=8.8.8.8*", "", None),
@@ -88,7 +93,7 @@ fn before_a_connectivity_check_a_public_route_source_is_chosen_only_for_a_public
 }
 
 #[test]
-fn a_node_on_a_fallback_prefers_the_route_source_while_its_preferred_address_is_missing() {
+fn the_source_address_of_the_route_stands_in_for_a_missing_preferred_address() {
     for (steps, better, is_replaced) in [
         ("b=10.2.0.1* c=10.3.0.1, choose 10.3.0.1", "10.2.0.1", false),
         ("b=10.2.0.1 c=10.3.0.1*, choose 10.3.0.1", "", false),
@@ -103,8 +108,9 @@ fn a_node_on_a_fallback_prefers_the_route_source_while_its_preferred_address_is_
     }
 }
 
+/// Another address is better if the tagged one has vanished, or if it is the preferred one.
 #[test]
-fn a_guest_retags_its_local_address_only_if_it_vanished_or_the_preferred_one_is_available() {
+fn a_guest_updates_its_local_address_tag_only_for_a_better_address() {
     for (steps, expected) in [
         ("a=10.0.0.1 b=10.2.0.1*", ""),
         ("b=10.2.0.1 c=10.3.0.1*", "10.3.0.1"),
@@ -117,7 +123,7 @@ fn a_guest_retags_its_local_address_only_if_it_vanished_or_the_preferred_one_is_
 }
 
 #[test]
-fn an_address_is_unproven_off_route_only_if_another_has_the_route_and_it_is_unconfirmed() {
+fn an_unconfirmed_address_is_doubted_if_the_route_has_another_source_address() {
     for (steps, is_guess) in [
         ("a=10.0.0.1 b=10.2.0.1*", true),
         ("a=10.0.0.1 b=10.2.0.1*, proof", false),
@@ -138,8 +144,9 @@ fn rebind(candidates: &mut Candidates, second: u64, addresses: &str, bound: &str
     chosen.map(|ip| ip.to_string()).unwrap_or_default()
 }
 
+/// They move back as soon as the address returns.
 #[test]
-fn bound_sockets_leave_a_vanished_address_after_5s_and_rebind_as_soon_as_it_returns() {
+fn sockets_rebind_five_seconds_after_their_address_has_vanished() {
     let mut candidates = after("10.0.0.1", "x=10.9.0.1, choose 10.9.0.1, proof");
     let all = "e=10.0.0.1 e=10.0.0.8 e=10.0.0.9*";
     assert_eq!(rebind(&mut candidates, 300, all, "10.0.0.1"), "10.0.0.1");
@@ -178,7 +185,7 @@ fn sockets_rebind_to_a_public_address_unless_a_private_one_was_confirmed_reachab
 }
 
 #[test]
-fn a_public_address_stays_a_candidate_after_a_rebind_from_a_private_one_on_its_interface() {
+fn rebinding_to_a_public_address_on_the_same_interface_keeps_it_a_candidate() {
     let mut candidates = after("10.0.0.1", "seed 9.9.9.9, e=10.0.0.1");
     rebind(&mut candidates, 300, "e=10.0.0.1 e=8.8.8.8*", "10.0.0.1");
     candidates.update(at(300), local_addresses("e=8.8.8.8*"), true);
@@ -186,7 +193,7 @@ fn a_public_address_stays_a_candidate_after_a_rebind_from_a_private_one_on_its_i
 }
 
 #[test]
-fn a_confirmed_address_without_a_route_becomes_the_preferred_one_only_if_there_is_no_seed() {
+fn no_address_becomes_preferred_while_there_is_no_route_to_the_seed() {
     let steps = "a=10.0.0.1 b=10.2.0.1, proof, choose 10.2.0.1";
     assert_eq!(after("10.0.0.1", steps).fallback_from(), Some(ip("10.0.0.1")));
     assert_eq!(

@@ -1,4 +1,7 @@
 //! The connectivity check: whom it asks, when it is over, and which evidence it finds.
+//!
+//! A gateway is a relay for hosts behind NAT, its guests. A dial-back is a gateway's TCP connection to the
+//! tested address. An echo is an ack that a pinged member, a witness, sends there.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -62,7 +65,7 @@ fn apply(node: &TestNode, check: &mut Check, events: &str) {
 }
 
 #[test]
-fn the_quorum_decides_when_a_connectivity_check_ends_and_whether_the_address_is_reachable() {
+fn the_outcome_of_a_connectivity_check_depends_on_its_quorum() {
     use Evidence::{Echoed, Reached};
     use Quorum::{AllAnswering, AllAsked, One, OneAndEcho};
     // The quorum, the number of gateways and the events; then the final evidence, and whether echoes are
@@ -100,7 +103,7 @@ fn the_quorum_decides_when_a_connectivity_check_ends_and_whether_the_address_is_
 }
 
 #[test]
-fn with_several_addresses_an_echo_ends_the_check_only_without_gateways() {
+fn an_ack_ends_a_check_of_several_addresses_only_without_gateways() {
     for (gateways, events, is_over, wants_echo) in [
         (0, "e", true, true),
         (1, "ne", false, false),
@@ -118,8 +121,9 @@ fn with_several_addresses_an_echo_ends_the_check_only_without_gateways() {
     }
 }
 
+/// It requests them from at most three gateways.
 #[test]
-fn a_check_asks_three_gateways_and_answers_only_their_dial_backs() {
+fn a_connectivity_check_answers_only_the_dial_backs_that_it_requested() {
     let mut node = TestNode::new(&[]);
     let check = begin(&mut node, 4, Quorum::One, 1);
     assert_eq!(
@@ -138,8 +142,9 @@ fn a_check_asks_three_gateways_and_answers_only_their_dial_backs() {
     assert!(node.lab.shared.questions.get(1).is_none());
 }
 
+/// A ping leaves from the tested address in a retest, or if the route has another source address.
 #[test]
-fn a_check_sends_three_echo_requests_and_binds_them_to_an_address_that_is_off_the_route() {
+fn a_connectivity_check_without_gateways_sends_three_rounds_of_pings() {
     let from_tested_address = (Egress::Source(addr(1).ip()), addr(2));
     for (quorum, addresses, from_gossip_socket, from_address) in [
         (Quorum::AllAnswering, "a=10.0.0.1* b=10.0.0.3", true, false),
@@ -182,8 +187,9 @@ fn a_check_sends_three_echo_requests_and_binds_them_to_an_address_that_is_off_th
     }
 }
 
+/// Among them, the gateway that this node used last comes first.
 #[test]
-fn gateways_that_answered_the_check_rank_first_and_among_them_the_last_one_used() {
+fn gateways_that_answered_the_connectivity_check_rank_first() {
     let ordinary_member = member_at("me", addr(12), &[]);
     for (own_entry, expected) in [
         (guest("me", 12, 100), [12, 11, 10]),
@@ -207,8 +213,9 @@ fn gateways_that_answered_the_check_rank_first_and_among_them_the_last_one_used(
     }
 }
 
+/// Without such an entry, the first gateway is a random live one.
 #[test]
-fn a_node_picks_a_random_live_gateway_first_unless_it_is_listed_as_the_guest_of_one() {
+fn a_node_prefers_the_gateway_at_which_peers_list_it() {
     let mut node = TestNode::new(&[]);
     let mut list = vec![gateway(10), gateway(11), in_state(State::Suspect, gateway(12))];
     let mut first_gateways = |list: &[Record]| {
@@ -222,8 +229,9 @@ fn a_node_picks_a_random_live_gateway_first_unless_it_is_listed_as_the_guest_of_
     assert_eq!(first_gateways(&list), [addr(11)]);
 }
 
+/// Nor does it pick a member that announces this node's own address.
 #[test]
-fn the_second_echo_peer_is_on_another_host_and_is_not_a_guest() {
+fn a_connectivity_check_picks_no_guest_as_its_second_ping_target() {
     let mut node = TestNode::new(&[]);
     let mut list = vec![
         member(2),
@@ -236,7 +244,7 @@ fn the_second_echo_peer_is_on_another_host_and_is_not_a_guest() {
 }
 
 #[test]
-fn a_member_list_that_omits_this_node_counts_as_a_failure_only_if_it_names_other_members() {
+fn a_peer_that_omits_this_node_from_a_nonempty_list_counts_it_as_failed() {
     for (own_state, has_others, is_missed, is_failed) in [
         (Some(State::Alive), true, false, false),
         (Some(State::Suspect), true, true, false),
@@ -255,8 +263,9 @@ fn a_member_list_that_omits_this_node_counts_as_a_failure_only_if_it_names_other
     }
 }
 
+/// At least one must have failed, and none may have succeeded.
 #[test]
-fn the_legacy_check_selects_a_gateway_only_if_a_dial_back_failed_and_none_succeeded() {
+fn the_single_address_check_picks_a_gateway_only_if_dial_backs_fail() {
     for (answers, is_needed) in [
         ([Some(false), None], true),
         ([Some(false), Some(true)], false),

@@ -1,4 +1,7 @@
 //! Whom a node pings and asks for member lists when packets stop, and how often.
+//!
+//! A witness is a member whose packets prove that the node's address works, and a miss is a member list that
+//! suggests the opposite. A gateway is a relay for hosts behind NAT, its guests.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -42,8 +45,9 @@ fn possible_peers(
     peers.into_iter().collect()
 }
 
+/// Otherwise only witnesses are asked, unless there are none.
 #[test]
-fn member_lists_are_requested_from_eligible_peers_and_every_fourth_time_from_gateways_too() {
+fn a_guest_includes_its_gateway_only_in_every_fourth_member_list_request() {
     let twin = member_at("twin", addr(1), &[]);
     let members = [member(2), gateway(3), guest("laptop", 4, 100), twin];
     let beyond = Witnesses::BeyondGateway(addr(3).ip());
@@ -54,8 +58,9 @@ fn member_lists_are_requested_from_eligible_peers_and_every_fourth_time_from_gat
     assert_eq!(possible_peers(&members[1..], &[], beyond, 0), [addr(3)]);
 }
 
+/// The requests then alternate between failed and live members.
 #[test]
-fn failed_members_are_asked_for_their_member_list_in_turn_once_live_ones_do_not_answer() {
+fn failed_members_are_asked_for_member_lists_if_live_ones_stay_silent() {
     let sought = [member(5), guest("laptop", 4, 100)];
     for (unanswered, host) in [(0, 2), (2, 2), (3, 2), (4, 5), (5, 2), (6, 5)] {
         assert_eq!(
@@ -67,8 +72,9 @@ fn failed_members_are_asked_for_their_member_list_in_turn_once_live_ones_do_not_
     assert_eq!(possible_peers(&[dead], &sought, Witnesses::All, 0), [addr(5)]);
 }
 
+/// From the second request on, they include the last peer that has answered.
 #[test]
-fn an_isolated_node_requests_member_lists_from_up_to_five_distinct_peers_including_the_last() {
+fn an_isolated_node_requests_member_lists_from_several_peers_at_once() {
     let mut node = TestNode::new(&Vec::from_iter((2..5).map(member)));
     let mut watch = Watch::default();
     watch.note_peer(node.now, addr(9));
@@ -83,8 +89,9 @@ fn an_isolated_node_requests_member_lists_from_up_to_five_distinct_peers_includi
     assert_eq!(counts.iter().max(), Some(&4));
 }
 
+/// It does so at most twice a second.
 #[test]
-fn a_peer_is_pinged_after_two_intervals_without_inbound_packets_and_at_most_twice_a_second() {
+fn a_node_pings_a_peer_after_two_intervals_without_inbound_packets() {
     let mut node = TestNode::new(&[member(2), gateway(3), guest("laptop", 4, 100)]);
     let mut watch = Watch::default();
     let witnesses = Witnesses::BeyondGateway(addr(3).ip());
@@ -111,8 +118,9 @@ fn a_peer_is_pinged_after_two_intervals_without_inbound_packets_and_at_most_twic
     assert!(!node.with(|swim, cx| watch.ping_witness(cx, swim.members(), witnesses)));
 }
 
+/// Signs in quick succession count as one, and a packet from a witness resets the count.
 #[test]
-fn misses_in_quick_succession_count_as_one_and_confirmed_reachability_resets_the_count() {
+fn an_address_fails_after_four_separate_signs_of_unreachability() {
     let mut node = TestNode::new(&[]);
     let mut watch = Watch::default();
     for (millis, misses) in [(0, 1), (2499, 1), (1, 2), (2500, 3), (2500, 4)] {
@@ -126,8 +134,9 @@ fn misses_in_quick_succession_count_as_one_and_confirmed_reachability_resets_the
     assert_eq!(watch.misses(), 0);
 }
 
+/// The dead messages must be for different incarnations, neither older than the monitor's restart.
 #[test]
-fn a_node_counts_as_flapping_for_two_minutes_after_it_is_declared_dead_in_two_incarnations() {
+fn a_node_declared_dead_twice_counts_as_flapping_for_two_minutes() {
     for (incarnations, seconds, is_flapping) in [
         ([5, 6], 119, true),
         ([5, 6], 120, false),
@@ -150,7 +159,7 @@ fn a_node_counts_as_flapping_for_two_minutes_after_it_is_declared_dead_in_two_in
 }
 
 #[test]
-fn any_received_packet_confirms_the_address_but_restarting_the_monitor_does_not() {
+fn a_restarted_monitor_confirms_the_address_only_when_a_packet_arrives() {
     let mut node = TestNode::new(&[]);
     let mut watch = Watch::default();
     node.with(|_, cx| watch.restart(cx, 1));
