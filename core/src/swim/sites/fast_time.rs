@@ -1,5 +1,5 @@
-//! The short suspicion timeout of a neighbour, which is a member of this node's site. Members of other sites
-//! get the cluster's longer timeout.
+//! The short suspicion timeout of a neighbour, which is a member of this node's site, such as its data
+//! centre. Members of other sites get the cluster's longer timeout.
 
 use std::time::Duration;
 
@@ -51,7 +51,8 @@ impl FastTime {
         self.failed_probe = Some(seq_no);
     }
 
-    /// Cancels the short timeout, because the neighbour is alive, although the site's network may be broken.
+    /// Cancels the short timeout after a sign of life. The neighbour is up, so the fault may be in the site's
+    /// network.
     pub fn note_life(&mut self) {
         self.is_cancelled = true;
     }

@@ -1,4 +1,5 @@
 //! Tracks the link to each site from this node's probes: its round-trip time, and whether it works directly.
+//! A site is a group of hosts with the same site tag, such as a data centre.
 //!
 //! All hosts of a site share one link to this node's site. So if a few probes are answered only indirectly,
 //! through another member (the relay), messages to all hosts of that site go through the relay from then on.

@@ -195,8 +195,8 @@ impl Sites {
         };
         self.site_hosts = home.cloned().unwrap_or_default();
         for id in changed.into_iter().filter(|id| !self.site_hosts.ids.contains(id)) {
-            if let Some(path) = self.latencies.remove(&id) {
-                self.round_trips.remove(&(path.shortest, id));
+            if let Some(latency) = self.latencies.remove(&id) {
+                self.round_trips.remove(&(latency.shortest, id));
             }
         }
         self.find_misplaced_hosts(members);
@@ -227,15 +227,15 @@ impl Sites {
         if !self.is_in_own_site(id) {
             return;
         }
-        let path = self.latencies.entry(id).or_default();
-        self.round_trips.remove(&(path.shortest, id));
-        path.shortest = match path.samples {
+        let latency = self.latencies.entry(id).or_default();
+        self.round_trips.remove(&(latency.shortest, id));
+        latency.shortest = match latency.samples {
             0 => measured,
-            _ => measured.min(path.shortest + path.shortest / MIN_ROUND_TRIP_DRIFT_DIVISOR),
+            _ => measured.min(latency.shortest + latency.shortest / MIN_ROUND_TRIP_DRIFT_DIVISOR),
         };
-        path.samples = path.samples.saturating_add(1);
-        if path.samples >= MIN_ROUND_TRIP_SAMPLES {
-            self.round_trips.insert((path.shortest, id));
+        latency.samples = latency.samples.saturating_add(1);
+        if latency.samples >= MIN_ROUND_TRIP_SAMPLES {
+            self.round_trips.insert((latency.shortest, id));
         }
         self.find_misplaced_hosts(members);
     }

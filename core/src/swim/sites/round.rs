@@ -14,18 +14,18 @@ pub(super) struct RandomOrder {
 
 impl RandomOrder {
     /// Returns the next index below `len`, which must not be 0. A new round begins when `len` changes.
-    pub fn next(&mut self, rng: &mut Xoshiro256PlusPlus, places: usize) -> usize {
-        if self.remaining == 0 || self.len != places {
-            let mut strides = rng.random_range(1..=places)..;
+    pub fn next(&mut self, rng: &mut Xoshiro256PlusPlus, len: usize) -> usize {
+        if self.remaining == 0 || self.len != len {
+            let mut strides = rng.random_range(1..=len)..;
             *self = RandomOrder {
-                len: places,
-                index: rng.random_range(0..places),
-                stride: strides.find(|&stride| gcd(stride, places) == 1).unwrap_or(1),
-                remaining: places,
+                len,
+                index: rng.random_range(0..len),
+                stride: strides.find(|&stride| gcd(stride, len) == 1).unwrap_or(1),
+                remaining: len,
             };
         }
         self.remaining -= 1;
-        self.index = (self.index + self.stride) % places;
+        self.index = (self.index + self.stride) % len;
         self.index
     }
 }
@@ -41,12 +41,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_round_yields_each_index_once() {
+    fn a_random_order_yields_each_index_once_per_round() {
         let (mut rng, mut round) = (Xoshiro256PlusPlus::seed_from_u64(1), RandomOrder::default());
-        for places in (1..100).flat_map(|places| [places; 3]) {
-            let mut visited: Vec<usize> = (0..places).map(|_| round.next(&mut rng, places)).collect();
+        for len in (1..100).flat_map(|len| [len; 3]) {
+            let mut visited: Vec<usize> = (0..len).map(|_| round.next(&mut rng, len)).collect();
             visited.sort_unstable();
-            assert!(visited.into_iter().eq(0..places), "{places}");
+            assert!(visited.into_iter().eq(0..len), "{len}");
         }
     }
 }
