@@ -1,4 +1,5 @@
-//! The full member list in a push/pull, as Serf sends and expects it.
+//! The full member list in a push/pull, as Serf sends and expects it. The alternative is range digests, with
+//! which two Fyrd nodes transfer only the parts of the list that differ.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

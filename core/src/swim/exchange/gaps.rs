@@ -96,7 +96,7 @@ mod tests {
     use crate::swim::testing::start;
 
     #[test]
-    fn a_new_gap_resets_the_backoff_of_the_previous_gap() {
+    fn a_newly_missing_event_resets_the_push_pull_backoff() {
         for (attempts, gap, expected) in [(5, 2, (Some(2), 0)), (5, 1, (Some(1), 5)), (1, 2, (Some(1), 1))] {
             let (_, mut lab) = start(1);
             let mut gaps = Gaps {

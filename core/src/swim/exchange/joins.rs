@@ -1,5 +1,8 @@
-//! Joins: this node starts a push/pull with each of several addresses. The nodes there need not be known
-//! members.
+//! Joins: this node starts a push/pull with each of several addresses. The nodes there, the targets, need not
+//! be known members.
+//!
+//! A preview is a push/pull that only reads a target's member list. A host behind NAT may first have to wait
+//! for a port at a gateway, which relays for it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;

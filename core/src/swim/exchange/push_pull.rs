@@ -1,5 +1,6 @@
 //! Answers push/pulls, and merges a peer's state into this node's
-//! (docs/internals/protocol.md#a13-merging-a-pushpull).
+//! (docs/internals/protocol.md#a13-merging-a-pushpull). The state is the member list and the user state of
+//! the delegate, which is the Serf layer.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -184,9 +185,9 @@ fn merge(
     Ok(())
 }
 
-/// Returns true if this node is only catching up: the list has many new members, and they need not be
-/// broadcast. That is so if the peer lists all live members of this node, except a few that have restarted as
-/// well and rejoin by themselves. Otherwise this node may be the only link between two clusters.
+/// Returns true if the peer's list has many new members that the cluster already knows, so that they need no
+/// broadcast. The peer must list all live members of this node, except a few that have also restarted and
+/// rejoin by themselves. Otherwise this node may be the only link between two clusters.
 fn is_only_behind(cx: &Context<'_>, members: &Members, remote: &PushPull<'_>) -> bool {
     let is_new = |node: &&PushNodeState<'_>| members.find(node.name).is_none();
     let alive = || {
@@ -344,8 +345,9 @@ mod tests {
         assert!(swim.detector.reply_cache.last.is_none(), "it is not kept");
     }
 
+    /// It still merges dead entries.
     #[test]
-    fn an_overloaded_node_merges_dead_entries_but_skips_suspect_entries() {
+    fn an_overloaded_node_skips_suspect_entries_of_a_push_pull() {
         for (late_timers, state, suspects) in [
             (0, State::Suspect, 1),
             (2, State::Suspect, 0),

@@ -178,8 +178,8 @@ pub fn answer(
     Some(encode(contents, remote.join, ranges))
 }
 
-/// Defers the ranges of members that exceed [`RANGE_BYTES_MAX`]. It begins at a random range, so that ranges which never
-/// agree cannot keep out the others. Events have their own limit.
+/// Defers the remaining member ranges once those to be sent reach [`RANGE_BYTES_MAX`]. It begins at a random
+/// range, so that ranges which never agree cannot starve the others. Events have their own limit.
 fn defer_excess(cx: &mut Context<'_>, layout: Layout, summaries: &[Summary], verdicts: &mut [u8]) {
     let first = cx.rng.random_range(layout.event_ranges()..layout.len());
     let mut bytes = 0;
@@ -228,9 +228,9 @@ impl Request {
         }
     }
 
-    /// Sends the peer what it lacks, and asks for the deferred ranges. Call this after the peer's list was merged.
-    /// `reply` is `None` if the peer has answered with its full list, because another version has replaced it
-    /// since its ack. It then gets a full push/pull.
+    /// Sends the peer what it lacks, and asks for the deferred ranges. Call this after the peer's list was
+    /// merged. `reply` is `None` if the peer has answered with its full list, because it has restarted or
+    /// stopped accepting digests since its ack. It then gets a full push/pull.
     pub fn follow_up(&self, cx: &mut Context<'_>, members: &Members, reply: Option<&Reply<'_>>) {
         let Some(announced) = self.announced else { return };
         let Some(reply) = reply else {

@@ -1,4 +1,5 @@
-//! When, and with whom, a node starts a push/pull outside a join.
+//! When, and with whom, a node starts a push/pull outside a join. A gap is a missing user event behind which
+//! later events are held back.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -28,8 +29,9 @@ fn push_pulls_within(node: &mut TestNode, millis: u64) -> Vec<(u64, SocketAddr)>
     push_pulls
 }
 
+/// The first one goes to the peer whose gossip has revealed the gap.
 #[test]
-fn a_persistent_event_gap_starts_a_push_pull_with_the_sender_and_then_retries_with_backoff() {
+fn a_missing_event_triggers_push_pulls_with_exponential_backoff() {
     for sender in 2..6 {
         let mut node = TestNode::new(&[2, 3, 4, 5].map(member));
         reveal_gap(&mut node, sender, 7);
@@ -46,7 +48,7 @@ fn a_persistent_event_gap_starts_a_push_pull_with_the_sender_and_then_retries_wi
 }
 
 #[test]
-fn a_gap_that_gossip_closes_causes_no_push_pull() {
+fn a_missing_event_that_arrives_by_gossip_causes_no_push_pull() {
     let mut node = TestNode::new(&[member(2)]);
     reveal_gap(&mut node, 2, 7);
     node.lab.gap = None;
@@ -56,7 +58,7 @@ fn a_gap_that_gossip_closes_causes_no_push_pull() {
 }
 
 #[test]
-fn a_push_pull_for_a_new_event_gap_waits_one_repair_interval_after_the_previous_one() {
+fn push_pulls_for_different_missing_events_are_a_repair_interval_apart() {
     let mut node = TestNode::new(&[member(2)]);
     reveal_gap(&mut node, 2, 7);
     let first = push_pulls_within(&mut node, 400)[0].0;
@@ -69,7 +71,7 @@ fn a_push_pull_for_a_new_event_gap_waits_one_repair_interval_after_the_previous_
 }
 
 #[test]
-fn a_gap_right_after_a_repeated_push_pull_keeps_the_rate_limit() {
+fn resetting_the_backoff_for_a_newly_missing_event_keeps_the_rate_limit() {
     let mut node = TestNode::new(&[member(2)]);
     reveal_gap(&mut node, 2, 7);
     let second = push_pulls_within(&mut node, 1400)[1].0;
@@ -78,7 +80,7 @@ fn a_gap_right_after_a_repeated_push_pull_keeps_the_rate_limit() {
 }
 
 #[test]
-fn a_timer_that_outlives_its_gap_starts_no_push_pull() {
+fn push_pull_retries_stop_once_the_missing_event_arrives() {
     let mut node = TestNode::new(&[member(2)]);
     reveal_gap(&mut node, 2, 7);
     assert_eq!(push_pulls_within(&mut node, 1400).len(), 2);
@@ -88,7 +90,7 @@ fn a_timer_that_outlives_its_gap_starts_no_push_pull() {
 }
 
 #[test]
-fn a_node_that_behaves_as_serf_ignores_gaps() {
+fn a_node_in_serf_mode_does_not_fetch_missing_events() {
     let mut node = TestNode::new(&[member(2)]);
     node.lab.shared.config.profile.repair_interval = Duration::ZERO;
     reveal_gap(&mut node, 2, 7);
@@ -106,7 +108,7 @@ fn start_push_pull(node: &mut TestNode, peer: Peer<'_>) -> Option<(String, Socke
 }
 
 #[test]
-fn a_push_pull_with_an_address_waits_until_the_node_has_had_members() {
+fn a_node_that_never_had_members_starts_no_push_pull_by_address() {
     let mut node = TestNode::new(&[]);
     assert_eq!(start_push_pull(&mut node, Peer::At(addr(2))), None);
     node.seek(&member(2));

@@ -1,4 +1,5 @@
-//! The steps of a join: previews, the check of a target's name, and the result.
+//! The steps of a join: previews, the check of a target's name, and the result. A preview is a read-only
+//! push/pull, which announces nothing.
 
 use std::time::Duration;
 
@@ -72,8 +73,9 @@ const NO_NAME: &str = "0 joined: the node at that address closed the connection 
                        (a shutdown, congestion, or another name or -label)";
 const WRONG_NAME: &str = "0 joined: the node at that address is not named n2";
 
+/// It reports one combined result when all have ended.
 #[test]
-fn a_join_dials_eight_targets_at_a_time_and_reports_one_combined_result() {
+fn a_join_dials_at_most_eight_targets_at_a_time() {
     let mut node = TestNode::new(&[]);
     node.join(1, &Vec::from_iter((2..11).map(addr)));
     let dials = node.take_dials();
@@ -134,7 +136,7 @@ fn read_only_push_pulls_resume_one_at_a_time_after_joins_are_enabled_again() {
 }
 
 #[test]
-fn refusing_joins_fails_their_waiting_targets_with_the_reason() {
+fn a_refused_join_reports_the_reason_for_each_waiting_target() {
     let mut node = TestNode::new(&[]);
     begin_join(&mut node, 1, &[2, 3], JoinMode::Closed);
     node.with(|swim, cx| swim.detector.refuse_joins(cx, "no address"));
@@ -142,7 +144,7 @@ fn refusing_joins_fails_their_waiting_targets_with_the_reason() {
 }
 
 #[test]
-fn a_named_target_that_acks_gets_digests_only_if_both_sides_want_them() {
+fn a_join_by_name_uses_range_digests_only_if_both_sides_agree() {
     for (last_host, payload, expected) in [
         (12, ACCEPTS_RANGES, "ranges 10.0.0.2"),
         (12, b"", "join 10.0.0.2"),
@@ -156,7 +158,7 @@ fn a_named_target_that_acks_gets_digests_only_if_both_sides_want_them() {
 }
 
 #[test]
-fn an_unnamed_target_that_ignores_the_ping_gets_the_full_list() {
+fn a_join_sends_the_full_list_to_a_target_that_ignores_the_ping() {
     for (cause, expected) in [
         (None, "join 10.0.0.20"),
         (Some(Cause::Closed), "0 joined: Closed"),
@@ -172,8 +174,9 @@ fn an_unnamed_target_that_ignores_the_ping_gets_the_full_list() {
     }
 }
 
+/// The node has not acked a ping to the expected name. It may be a missing member, or a renamed seed.
 #[test]
-fn a_target_that_fails_a_named_ping_is_asked_its_name_only_if_a_seed_or_a_peer_is_missing() {
+fn a_join_identifies_an_unexpected_node_only_if_it_may_be_a_member() {
     type Setup = fn(&mut TestNode);
     let alone: Setup = |_| {};
     let seeking: Setup = |node| node.seek(&member(3));
@@ -229,8 +232,9 @@ fn identifying_node() -> (TestNode, Dial) {
     (node, request)
 }
 
+/// The exception is an encrypted seed without live peers. The name of any other known member is accepted.
 #[test]
-fn a_target_with_an_unexpected_name_is_joined_only_if_known_or_a_seed_without_live_peers() {
+fn a_join_target_with_an_unknown_name_is_rejected() {
     let at_target = |name| member_at(name, addr(2), &[]);
     let joins = "join 10.0.0.2";
     let table: [(bool, &[Record], &str); 10] = [
@@ -272,8 +276,9 @@ fn a_target_with_an_unexpected_name_is_joined_only_if_known_or_a_seed_without_li
     }
 }
 
+/// A stalled connection is reported as such.
 #[test]
-fn a_stalled_request_for_a_targets_name_is_reported_as_a_stall_and_a_reset_as_a_name_error() {
+fn a_reset_while_identifying_a_join_target_suggests_a_wrong_name() {
     for (cause, expected) in [(Cause::Stalled, "0 joined: Stalled"), (Cause::Reset, NO_NAME)] {
         let (mut node, request) = identifying_node();
         node.fail(&request, cause);
@@ -301,7 +306,7 @@ fn a_join_counts_as_a_rejoin_unless_the_seed_lists_this_node_as_alive_or_suspect
 }
 
 #[test]
-fn a_seed_that_lacks_twelve_members_of_another_seed_gets_a_second_push_pull() {
+fn a_seed_that_lacks_many_members_gets_a_second_push_pull() {
     // The first seed lists n10 to n21. The second one lacks them, except that it may list n10 in some state.
     for (state_of_n10, has_n10_failed_here, behaves_as_serf, is_repeated) in [
         (None, false, false, true),

@@ -22,7 +22,7 @@ fn is_gossiped(node: &TestNode, name: &str) -> bool {
 }
 
 #[test]
-fn a_reply_is_reused_only_in_a_large_cluster_and_for_a_moment() {
+fn only_large_clusters_briefly_cache_push_pull_replies() {
     // The members before one more joins, the pause, and whether the second reply has the new member.
     for (members, millis, is_fresh) in [(198, 0, true), (199, 0, false), (199, 19, false), (199, 20, true)] {
         let mut node = TestNode::new(&Vec::from_iter((2..=members).map(member)));
@@ -39,7 +39,7 @@ fn a_reply_is_reused_only_in_a_large_cluster_and_for_a_moment() {
 }
 
 #[test]
-fn a_reply_without_older_events_is_not_reused_for_a_peer_that_wants_them() {
+fn a_request_for_older_events_bypasses_a_cached_reply_without_them() {
     let mut node = TestNode::new(&Vec::from_iter((2..=200).map(member)));
     reply(&mut node);
     node.lab.wants_older_events = true;
@@ -132,8 +132,9 @@ fn many_new_members_are_gossiped_unless_the_node_is_only_catching_up() {
     }
 }
 
+/// It is also pinged, unlike a member that the peer lists as suspect.
 #[test]
-fn members_a_peer_lists_as_suspect_or_dead_are_suspected_and_only_the_dead_are_pinged() {
+fn a_member_that_a_peer_lists_as_dead_is_only_suspected() {
     let mut node = TestNode::new(&[2, 3, 4].map(member));
     let list = [
         in_state(State::Suspect, member(2)),

@@ -1,4 +1,5 @@
-//! Push/pulls with range digests between two nodes, and what each message carries.
+//! Push/pulls with range digests between two nodes, and what each message carries. The state is split into
+//! ranges, and only those whose digests differ are transferred.
 
 use std::time::Duration;
 
@@ -121,7 +122,7 @@ fn digests_are_used_from_twelve_members_or_32_kib_of_events() {
 }
 
 #[test]
-fn nodes_that_agree_exchange_only_the_range_of_the_requester() {
+fn nodes_with_equal_digests_exchange_only_the_range_with_the_requesters_entry() {
     let (mut node, mut peer) = two_nodes();
     node.lab.user_state = state_with_events(&[5, 6]);
     peer.lab.user_state = state_with_events(&[5, 6]);
@@ -137,7 +138,7 @@ fn nodes_that_agree_exchange_only_the_range_of_the_requester() {
 }
 
 #[test]
-fn nodes_that_differ_exchange_only_the_differences_and_then_agree() {
+fn nodes_converge_by_exchanging_only_the_ranges_that_differ() {
     let (mut node, mut peer) = two_nodes();
     peer.add_member(&member(50));
     node.add_member(&member(60));
@@ -254,8 +255,9 @@ fn a_peers_member_list_rebuilt_from_matching_digests_excludes_dead_members() {
     });
 }
 
+/// The request has no members, and the reply has no events.
 #[test]
-fn a_read_only_push_pull_with_digests_sends_no_members_and_receives_no_events() {
+fn a_read_only_push_pull_with_digests_merges_no_state_on_either_side() {
     let (mut node, mut peer) = two_nodes();
     node.add_member(&member(60));
     peer.lab.user_state = state_with_events(&[5]);
@@ -331,8 +333,9 @@ fn a_list_of_more_than_4_mib_is_sent_in_parts() {
     ));
 }
 
+/// So they are never deferred to a later request.
 #[test]
-fn ranges_that_agree_are_never_deferred_and_do_not_count_towards_the_limit() {
+fn matching_ranges_do_not_count_towards_the_reply_size_limit() {
     let padding = "x".repeat(490);
     let large = |number| member_at(&format!("large{number}"), addr(9), &[("padding", &padding)]);
     let records = Vec::from_iter((0..12_000).map(large));
