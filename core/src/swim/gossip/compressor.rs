@@ -179,8 +179,9 @@ mod tests {
         assert!(last.1.len() <= MAX_RATIO * first + 1);
     }
 
+    /// The packet itself is split.
     #[test]
-    fn an_overfull_packet_is_split_and_lowers_the_estimate_at_once() {
+    fn an_overfull_packet_lowers_the_estimated_compression_ratio_at_once() {
         let mut compressor = Compressor::new(true);
         for number in 0..100 {
             round(&mut compressor, || update(number));

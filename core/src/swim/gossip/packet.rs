@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn only_several_messages_are_wrapped_in_a_compound() {
+    fn a_single_message_is_not_wrapped_in_a_compound() {
         let mut packet = PacketBuilder::new(1400, 0);
         assert!(packet.is_empty());
         packet.push(b"ab");

@@ -3,6 +3,8 @@
 //!
 //! The message that was sent least often goes first. Among equals, the longest message that still fits goes
 //! first, then the newest.
+//!
+//! A wave is eager gossip: it is sent as soon as a message is queued, between the regular gossip rounds.
 
 use std::collections::{BTreeMap, VecDeque, btree_map};
 use std::hash::BuildHasher;
@@ -111,7 +113,7 @@ impl Pace {
         self.sends(u32::MAX) > 0
     }
 
-    /// The transmit count from which this selection excludes a message whose retransmit limit is `limit`.
+    /// The transmit count at which a message is no longer selected. `limit` is its retransmit limit.
     fn sends(self, limit: u32) -> u32 {
         match self.part {
             Part::All | Part::Rest(_) => u32::MAX,

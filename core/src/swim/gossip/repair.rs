@@ -99,7 +99,7 @@ impl Repair {
     /// because the peers that it knows may be just as new.
     pub fn compare(&mut self, cx: &Context<'_>, members: &mut Members, theirs: &[u8]) -> bool {
         let Some((digest, delegate_digest)) = theirs.split_first_chunk::<MEMBERS_DIGEST_BYTES>() else {
-            // Serf sends no digest. Its members get their repairs from regular push/pulls.
+            // Serf sends no digest, so only regular push/pulls repair its state.
             self.agreed = None;
             return false;
         };

@@ -1,4 +1,5 @@
-//! Schedules and sends gossip: a round at each gossip interval, and [`waves`] of new messages in between.
+//! Schedules and sends gossip: a round at each gossip interval, and [`waves`] (immediate bursts) of new
+//! messages in between. The delegate is the Serf layer, which has its own queues.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,5 +1,8 @@
 //! Sends gossip to its targets: random members, this node's neighbours on the ring of all members, and other
 //! sites.
+//!
+//! The ring orders the live members by the hashes of their names. A site is a group of hosts with the same
+//! site tag. A wave is gossip that is sent at once, between the regular rounds.
 
 use std::sync::Arc;
 

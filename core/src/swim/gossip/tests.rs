@@ -139,8 +139,9 @@ fn holds(packet: &[u8], message: &[u8]) -> bool {
     packet.windows(message.len()).any(|part| part == message)
 }
 
+/// They resume on their original schedule.
 #[test]
-fn a_lone_node_suspends_its_timers_and_resumes_them_in_phase() {
+fn a_lone_node_suspends_its_timers_until_a_member_joins() {
     let (mut swim, mut lab) = start(1);
     let first = lab.shared.timers.next().unwrap();
     let profile = lab.shared.config.profile.clone();
@@ -162,8 +163,9 @@ fn a_lone_node_suspends_its_timers_and_resumes_them_in_phase() {
     assert!(resting.iter().any(step), "{soon:?} {resting:?}");
 }
 
+/// They resume on their original schedule.
 #[test]
-fn gossip_rounds_pause_while_the_queue_is_empty_and_resume_in_phase() {
+fn gossip_rounds_pause_while_the_queue_is_empty() {
     let (mut swim, mut lab) = start(1);
     for i in 0..9 {
         swim.detector
@@ -297,8 +299,9 @@ fn duplicates_of_an_update_reduce_its_retransmissions_in_large_clusters() {
     }
 }
 
+/// Before that, the node is alone and keeps its own alive message queued.
 #[test]
-fn gossip_waits_for_a_peer_and_a_backlog_shortens_the_interval() {
+fn a_backlog_shortens_the_gossip_interval() {
     let (mut swim, mut lab) = start(1);
     for i in 1..50 {
         swim.detector

@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn an_update_is_sent_mostly_in_immediate_bursts_and_then_in_periodic_gossip_rounds() {
+    fn most_transmissions_of_an_update_precede_the_next_gossip_round() {
         let (mut swim, mut lab) = at_rest(20);
         swim.detector
             .liveness
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn rounds_and_piggybacking_take_over_only_while_waves_are_throttled() {
+    fn rounds_and_piggybacking_send_new_updates_only_while_eager_gossip_is_throttled() {
         let (mut swim, mut lab) = at_rest(20);
         swim.detector
             .liveness
@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn a_compressed_packet_is_charged_by_its_uncompressed_size() {
+    fn the_rate_limit_counts_a_compressed_packet_by_its_uncompressed_size() {
         let taken_and_sent = |compress| {
             let (mut swim, mut lab) = at_rest(200);
             swim.detector.liveness.view.sender.compressor = Compressor::new(compress);
@@ -429,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_waves_of_an_update_are_one_round_trip_apart() {
+    fn eager_gossip_repeats_an_update_after_one_round_trip() {
         let (mut swim, mut lab) = at_rest(20);
         lab.shared.slowness.round_trips.note(ms(80));
         swim.detector
@@ -461,7 +461,7 @@ mod tests {
     }
 
     #[test]
-    fn late_timers_lengthen_the_pauses_between_waves_and_rounds() {
+    fn late_timers_slow_down_both_eager_and_periodic_gossip() {
         let (mut swim, mut lab) = at_rest(20);
         for _ in 0..50 {
             swim.detector.note_late_timer(&mut lab.at(T), ms(150));
@@ -501,7 +501,7 @@ mod tests {
     }
 
     #[test]
-    fn waves_wait_while_the_cluster_is_forming() {
+    fn eager_gossip_waits_while_the_cluster_is_forming() {
         let (mut swim, mut lab) = at_rest(20);
         for i in 30..33 {
             swim.detector
@@ -519,8 +519,9 @@ mod tests {
         assert_eq!(early, [(ms(0), 3), (ms(20), 3)]);
     }
 
+    /// With `eager_share` at zero there are none.
     #[test]
-    fn waves_are_limited_by_the_number_of_peers_and_can_be_disabled() {
+    fn eager_transmissions_of_an_update_never_outnumber_the_peers() {
         let (mut swim, mut lab) = at_rest(2);
         swim.detector
             .liveness
@@ -535,7 +536,7 @@ mod tests {
     }
 
     #[test]
-    fn without_live_peers_a_wave_is_postponed_by_a_gossip_interval() {
+    fn without_live_peers_eager_gossip_is_postponed_by_a_gossip_interval() {
         let (mut swim, mut lab) = at_rest(3);
         for name in ["n1", "n2", "n3"] {
             swim.detector.liveness.handle_dead(&mut lab.at(T), name, 1, "me");
@@ -597,8 +598,9 @@ mod tests {
         }
     }
 
+    /// At first the pauses between waves double, so that updates share packets.
     #[test]
-    fn a_trickle_of_updates_shares_packets_and_a_flood_is_rate_limited() {
+    fn eager_gossip_of_continuous_updates_stays_within_the_rate_limit() {
         let (mut swim, mut lab) = at_rest(20);
         let mut early = Vec::new();
         for at in (0..20_000).map(|i| T + ms(i)) {
@@ -626,7 +628,7 @@ mod tests {
     }
 
     #[test]
-    fn an_overloaded_node_delays_routine_updates_but_no_refutation() {
+    fn an_overloaded_node_delays_routine_updates_but_not_refutations() {
         for is_refutation in [false, true] {
             let (mut swim, mut lab) = at_rest(99);
             for _ in 0..20 {

@@ -78,7 +78,7 @@ mod tests {
     use crate::swim::testing::record;
 
     #[test]
-    fn incrementally_updated_link_hosts_match_a_full_search() {
+    fn incremental_selection_of_inter_site_forwarders_matches_a_full_search() {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);
         let mut members = Members::new(1);
         let ids: Vec<NodeId> = (0..12).map(|number| members.insert(record(number), 0)).collect();

@@ -47,7 +47,7 @@ fn rewrite_replaces_the_older_message_even_with_a_stale_handle() {
 }
 
 #[test]
-fn a_message_detached_from_its_subject_is_not_replaced_by_newer_messages_about_it() {
+fn a_detached_message_is_not_replaced_by_newer_ones_about_its_subject() {
     let mut queue = GossipQueue::default();
     queue.detach(Subject::Node("x"));
     queue.push(node("x"), b"old".to_vec(), None);
@@ -61,7 +61,7 @@ fn a_message_detached_from_its_subject_is_not_replaced_by_newer_messages_about_i
 }
 
 #[test]
-fn a_message_is_sent_up_to_the_retransmit_limit_and_then_reported() {
+fn a_message_is_reported_as_finished_at_the_retransmit_limit() {
     let mut queue = GossipQueue::default();
     queue.push(None, b"a".to_vec(), Some(Token(1)));
     for _ in 0..4 {
@@ -81,7 +81,7 @@ fn a_message_is_sent_once_even_when_the_limit_is_zero() {
 }
 
 #[test]
-fn a_newer_message_replaces_an_already_transmitted_one_with_its_subject() {
+fn a_newer_message_replaces_a_queued_one_with_the_same_subject() {
     let mut queue = GossipQueue::default();
     queue.push(node("x"), b"old".to_vec(), Some(Token(1)));
     sent(&mut queue, 100, 4);
@@ -172,7 +172,7 @@ fn messages_are_ordered_by_transmit_count_then_length_then_age() {
 }
 
 #[test]
-fn an_oversized_message_is_dropped_and_not_reported_as_backlog() {
+fn an_oversized_message_is_dropped_without_counting_as_backlog() {
     let mut queue = GossipQueue::default();
     let has_backlog = |queue: &mut GossipQueue| {
         let mut packet = PacketBuilder::new(100, 0);
