@@ -1,5 +1,8 @@
 //! Applies alive messages: adds and updates members, resolves conflicts between addresses, and refutes false
 //! claims about this node.
+//!
+//! A claim is the content of a valid alive message, and a member's facts are its name, address, metadata and
+//! protocol versions. A dispute is the check of a claim that puts a known member at another address.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,5 +1,9 @@
 //! Applies suspect and dead messages: starts and confirms suspicions, declares members failed, and refutes
-//! accusations against this node.
+//! accusations (such messages) against this node.
+//!
+//! A refusal is a TCP connection that a suspect's host has refused, which suggests that its process has
+//! exited. A site is a group of hosts with the same site tag, and has a shorter suspicion timeout. A node is
+//! withdrawn while no member reaches it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

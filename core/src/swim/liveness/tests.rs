@@ -81,8 +81,9 @@ fn incarnations_too_high_to_refute_are_rejected() {
     }
 }
 
+/// The deadlines of other suspicions do not move.
 #[test]
-fn late_confirmations_end_a_suspicion_at_once_without_moving_other_deadlines() {
+fn confirmations_after_the_minimum_timeout_end_a_suspicion_at_once() {
     let (mut swim, mut lab) = start(1);
     for (host, name) in (2..).zip(["b", "c", "d", "e"]) {
         swim.detector
@@ -247,8 +248,9 @@ fn alive_suspect_and_dead_messages_override_by_incarnation() {
     assert_eq!(lab.gone, ["b", "b"]);
 }
 
+/// After a failure it does.
 #[test]
-fn a_members_new_address_is_accepted_at_once_after_a_leave_but_verified_after_a_failure() {
+fn a_members_new_address_needs_no_verification_after_a_leave() {
     for (from, moves) in [("x", false), ("b", true)] {
         let (mut swim, mut lab) = start(1);
         swim.detector
@@ -365,7 +367,7 @@ fn a_node_refutes_suspect_and_dead_messages_until_it_leaves() {
 }
 
 #[test]
-fn a_suspicion_that_starts_after_a_suspend_is_not_extended_by_it() {
+fn a_system_suspend_does_not_extend_a_later_suspicion() {
     // Otherwise a node that was suspended for an hour would keep a dead member for another hour.
     let (mut swim, mut lab) = start(1);
     swim.detector

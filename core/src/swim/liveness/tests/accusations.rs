@@ -1,4 +1,5 @@
-//! The effects of suspect and dead messages.
+//! The effects of suspect and dead messages, called accusations. A withdrawn node has paused its failure
+//! detection, because no member reaches it.
 
 use super::*;
 use crate::swim::sites::SiteSettings;
@@ -21,8 +22,9 @@ fn a_member_is_suspected_even_if_this_node_has_a_higher_incarnation() {
     assert_eq!(state(&swim, "b"), Some((State::Suspect, 1)));
 }
 
+/// It does not after a leave, while it is withdrawn, or with `evidence_pause` at zero.
 #[test]
-fn a_refutation_is_not_resent_after_a_leave_with_failure_detection_paused_or_in_serf_mode() {
+fn an_outdated_suspect_message_makes_a_node_resend_its_refutation() {
     type Change = fn(&mut Swim, &mut Lab);
     let table: [(Change, _); 4] = [
         (|_, _| {}, 1),
@@ -52,8 +54,9 @@ fn a_refutation_is_not_resent_after_a_leave_with_failure_detection_paused_or_in_
     }
 }
 
+/// The peer reports a refused connection. With `evidence_pause` at zero, it gets no answer.
 #[test]
-fn a_dead_message_is_resent_to_a_late_accuser_except_in_serf_mode() {
+fn a_peer_that_suspects_a_dead_member_is_sent_the_dead_message() {
     for (pause, told) in [(2, &[addr(3)][..]), (0, &[])] {
         let (mut swim, mut lab) = among(&["b", "c"]);
         lab.shared.config.profile.evidence_pause = Duration::from_secs(pause);
@@ -98,8 +101,9 @@ fn with_suspected_neighbour() -> (Swim, Lab) {
     (swim, lab)
 }
 
+/// This holds even if other sites have already supplied all expected confirmations.
 #[test]
-fn suspect_messages_from_the_own_site_are_gossiped_once_even_when_fully_confirmed() {
+fn a_new_confirmation_from_the_same_site_is_gossiped_once() {
     let (mut swim, mut lab) = with_suspected_neighbour();
     let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T));
     let id = liveness.view.members.find("b").expect("a member");
@@ -125,8 +129,9 @@ fn suspect_messages_from_the_own_site_are_gossiped_once_even_when_fully_confirme
     }
 }
 
+/// The lack of inbound traffic then does not delay the failure of a suspect that is one of the two.
 #[test]
-fn lack_of_inbound_traffic_delays_no_failure_if_suspect_and_another_host_refuse_connections() {
+fn connections_refused_by_two_hosts_show_that_this_node_is_not_isolated() {
     for (refusing, verdict) in [
         (&["b", "c"][..], State::Dead),
         (&["b"], State::Suspect),
@@ -152,7 +157,7 @@ fn lack_of_inbound_traffic_delays_no_failure_if_suspect_and_another_host_refuse_
 }
 
 #[test]
-fn peers_that_nack_a_probe_with_a_refused_connection_are_recorded_in_the_suspicion() {
+fn a_nack_counts_as_evidence_against_a_suspect_that_refuses_connections() {
     let (mut swim, mut lab) = among(&["b", "c"]);
     let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T));
     liveness.suspect(cx, "b", 1, "me");
@@ -165,7 +170,7 @@ fn peers_that_nack_a_probe_with_a_refused_connection_are_recorded_in_the_suspici
 }
 
 #[test]
-fn a_node_with_failure_detection_paused_does_not_count_dead_messages_about_itself() {
+fn an_unreachable_node_does_not_count_dead_messages_about_itself() {
     for (is_withdrawn, counted) in [(false, 3), (true, 0)] {
         let (mut swim, mut lab) = among(&["b"]);
         let liveness = &mut swim.detector.liveness;
@@ -189,7 +194,7 @@ fn a_leave_after_a_failure_changes_the_state_to_left() {
 }
 
 #[test]
-fn a_late_ack_of_a_neighbour_restores_the_full_suspicion_timeout() {
+fn a_late_ack_from_the_same_site_restores_the_full_suspicion_timeout() {
     for (seq_no, is_restored) in [(7, true), (8, false)] {
         let (mut swim, mut lab) = with_suspected_neighbour();
         let liveness = &mut swim.detector.liveness;
@@ -219,7 +224,7 @@ fn a_dead_message_is_not_resent_for_a_leave_or_an_older_incarnation() {
 }
 
 #[test]
-fn a_suspect_is_pinged_again_only_until_it_refutes_the_failed_probe() {
+fn repeated_pings_to_a_suspect_stop_once_it_refutes() {
     for (has_refuted, is_accused_again, pings) in [(false, false, 1), (true, false, 0), (true, true, 0)] {
         let (mut swim, mut lab) = among(&["b", "c"]);
         let liveness = &mut swim.detector.liveness;

@@ -39,7 +39,7 @@ fn a_full_member_list_rejects_new_members() {
 }
 
 #[test]
-fn wrong_tags_of_this_node_are_refuted_unless_the_claim_is_outdated() {
+fn a_node_refutes_a_current_alive_message_that_misstates_its_tags() {
     let wrong = tags(&[("role", "db")]);
     for (incarnation, meta, after) in [(2, &wrong[..], 3), (2, &[], 2), (1, &wrong, 2)] {
         let (mut swim, mut lab) = start(1);
@@ -56,8 +56,9 @@ fn wrong_tags_of_this_node_are_refuted_unless_the_claim_is_outdated() {
     }
 }
 
+/// It can then refute that record. A dead member is sent nothing.
 #[test]
-fn a_live_member_that_reuses_an_incarnation_with_other_tags_is_sent_its_record() {
+fn a_member_reusing_an_incarnation_with_other_tags_is_sent_its_old_record() {
     let meta = &tags(&[("role", "db")]);
     for (has_failed, told) in [(false, &[addr(2)][..]), (true, &[])] {
         let (mut swim, mut lab) = among(&["b"]);
@@ -186,7 +187,7 @@ fn a_dead_members_name_can_be_reused_only_after_the_reclaim_time() {
 }
 
 #[test]
-fn an_address_check_for_a_removed_member_leaves_its_reused_id_alone() {
+fn a_stale_address_check_does_not_affect_a_member_that_reuses_the_id() {
     let (mut swim, mut lab) = among(&["b"]);
     let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T));
     let id = liveness.view.members.find("b").expect("a member");
@@ -212,7 +213,7 @@ fn a_member_that_advertises_the_wildcard_address_is_reported() {
 }
 
 #[test]
-fn an_alive_message_with_the_reached_flag_does_not_confirm_a_suspected_members_return() {
+fn the_reached_flag_is_ignored_for_a_suspected_member() {
     let (mut swim, mut lab) = among(&["b"]);
     lab.requires_ack = true;
     let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T));

@@ -1,4 +1,5 @@
-//! Tests of a node that is isolated or withdrawn.
+//! Tests of a node that is isolated or withdrawn. A node withdraws from failure detection while no member
+//! reaches its address.
 
 use super::*;
 
@@ -31,7 +32,7 @@ fn take(step: Step, liveness: &mut Liveness, cx: &mut Context<'_>) {
 }
 
 #[test]
-fn a_failure_detection_pause_that_overlaps_a_partition_is_reported_as_one_isolation() {
+fn an_unreachable_address_during_a_partition_is_reported_as_one_isolation() {
     use Step::{Heal, Partition, Rejoin, Withdraw};
     for steps in [
         [Withdraw, Partition, Heal, Rejoin],
@@ -59,7 +60,7 @@ fn failed_members_are_pinged_only_once_after_a_partition() {
 }
 
 #[test]
-fn a_node_that_receives_no_traffic_pings_the_last_sender_unless_that_member_is_dead() {
+fn a_node_without_inbound_traffic_pings_the_last_sender_unless_it_is_dead() {
     for (last, pinged) in [(3, &[addr(3)][..]), (4, &[addr(4)]), (5, &[])] {
         let (mut swim, mut lab) = among(&["b", "c", "d", "e"]);
         let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T));
