@@ -110,8 +110,9 @@ fn is_expired(at: Time, now: Time) -> bool {
 mod tests {
     use super::*;
 
+    /// One accuser is enough if it is the only peer.
     #[test]
-    fn three_accusations_of_this_node_count_unless_all_come_from_one_of_several_peers() {
+    fn three_suspicions_from_more_than_one_peer_indicate_a_local_fault() {
         // The number of other members, the time and sender of each accusation, and the expected count after
         // 100 s.
         type Said = &'static [(u64, &'static str)];

@@ -307,7 +307,7 @@ mod tests {
     use Step::{Gone, Heard, Silent};
 
     #[test]
-    fn isolation_is_reported_once_if_several_members_are_silent_and_none_is_heard() {
+    fn isolation_is_reported_once_when_several_members_stop_answering() {
         check(
             1,
             &[Silent(2, 1, false), Silent(2, 2, false), Silent(2, 3, false)],
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_hears_fewer_members_than_are_silent_is_isolated() {
+    fn a_node_is_isolated_if_unresponsive_members_outnumber_responsive_ones() {
         let two_of_ten = [
             Silent(2, 1, false),
             Heard(9, 1, false),
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn isolation_ends_once_as_many_members_are_heard_as_are_silent() {
+    fn isolation_ends_once_unresponsive_members_no_longer_outnumber_responsive_ones() {
         let alone = || vec![Silent(2, 1, false), Silent(3, 2, false), Silent(4, 3, true)];
         let heals = [Heard(9, 5, true), Heard(3, 5, false), Silent(2, 6, false)];
         check(9, &alone().into_iter().chain(heals).collect::<Vec<_>>());
@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lists_of_silent_and_heard_members_are_bounded() {
+    fn isolation_detection_remembers_a_bounded_number_of_members() {
         let (mut swim, mut lab) = start(1);
         for host in 2..200 {
             let name = format!("n{host}");

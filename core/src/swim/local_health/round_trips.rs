@@ -51,8 +51,9 @@ impl RoundTrips {
 mod tests {
     use super::*;
 
+    /// The average is smoothed. The peak rises at once, and decays slowly.
     #[test]
-    fn the_average_round_trip_is_smoothed_and_the_peak_decays_slowly() {
+    fn round_trip_estimates_follow_new_samples_gradually() {
         let ms = Duration::from_millis;
         let mut round_trips = RoundTrips::default();
         assert_eq!((round_trips.smoothed(), round_trips.longest()), (ms(0), None));

@@ -45,8 +45,8 @@ const OVERLOAD_MEMBERS: usize = 100;
 /// The time between the gossip rounds of an overloaded node, and between the pings of one of its probes.
 pub const OVERLOAD_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A restart is expected to take this multiple of the peak timer delay: an ack waits for the CPU once, but a
-/// starting agent about this often.
+/// A restart is expected to take this multiple of the peak timer delay, because a starting agent waits for
+/// the CPU about this many times.
 const RESTART_LAG_MULT: u32 = 100;
 /// The upper bound of the expected restart time, which bounds the time to detect a failure.
 const MAX_RESTART_TIME: Duration = Duration::from_secs(30);
