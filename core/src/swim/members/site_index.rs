@@ -1,5 +1,5 @@
-//! An index of the live members by site. It is updated incrementally, so an update costs the same in a
-//! cluster of any size.
+//! An index of the live members by site, which is the value of a tag such as the data centre. It is updated
+//! incrementally, so an update costs the same in a cluster of any size.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -86,8 +86,9 @@ impl SiteIndex {
     }
 }
 
-/// The name of the site of the host with these facts; empty if it has none. The guest of a gateway has none: its
-/// packets take a longer way, and when the gateway restarts, the guest is silent for some seconds.
+/// The name of the site of the host with these facts; empty if it has none. A guest (a host behind NAT) has
+/// none: its packets take a detour through a gateway, and when the gateway restarts, the guest is silent for
+/// some seconds.
 pub fn site_of(tag: &str, facts: &Facts) -> Arc<str> {
     let tags = decode_tags(&facts.meta);
     let is_guest = tags.iter().any(|(name, _)| name == GUEST);

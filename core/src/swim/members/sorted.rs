@@ -102,8 +102,9 @@ mod tests {
 
     use super::*;
 
+    /// Changes to the set do not affect its clones.
     #[test]
-    fn a_sorted_set_matches_a_btree_set_and_leaves_its_clones_unchanged() {
+    fn a_sorted_set_behaves_like_a_btree_set() {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);
         let (mut set, mut model) = (SortedSet::default(), BTreeSet::new());
         for inserts in [0.9, 0.5, 0.0, 0.9] {
