@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn a_known_address_evicts_no_other_from_a_full_table() {
+    fn a_packet_from_a_tracked_address_evicts_nothing_from_a_full_table() {
         let mut limits = AmplificationLimiter::default();
         let host = |number: u32| SocketAddr::from((number.to_be_bytes(), 1));
         for number in 0..MAX_ADDRESSES as u32 {

@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ping_sender_is_recorded_only_if_the_ping_names_this_node_and_a_different_sender() {
+    fn only_named_pings_from_other_nodes_are_reported_to_the_delegate() {
         let (_, mut lab) = start(1);
         for (node, source_node) in [("me", "b"), ("", "c"), ("me", ""), ("me", "me")] {
             let ping = Ping {

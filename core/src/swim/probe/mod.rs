@@ -39,8 +39,8 @@ use crate::wire::message::{Ack, Suspect};
 /// The members of those sites probe each other more often.
 const TURNS_PER_REMOTE_PROBE: u32 = 4;
 
-/// This many probes in a row without a UDP answer suggest a firewall. A pair of hosts has no indirect pings, so at 1 % loss it
-/// misses two in a row about once an hour on `lan`.
+/// This many probes in a row without a UDP answer suggest a firewall. Two would be too few: a cluster of two
+/// hosts has no indirect pings, so at 1 % loss it misses two in a row about once an hour on `lan`.
 const LASTING_UDP_MISSES: u32 = 3;
 
 /// The members among which a probe chooses its target.

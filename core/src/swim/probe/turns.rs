@@ -188,8 +188,9 @@ mod tests {
         assert_eq!(swim.detector.liveness.view.sender.queue.len(), waiting + 1);
     }
 
+    /// With n other members, 2n rounds also cover every pair of prober and target.
     #[test]
-    fn each_probe_round_targets_every_member_once_and_2n_rounds_cover_all_pairs() {
+    fn each_probe_round_targets_every_member_exactly_once() {
         for count in [2, 3, 4, 20, 50] {
             let (mut members, ids) = ring(count);
             let others = count as u32 - 1;
@@ -235,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn probe_rounds_skip_failed_and_left_members_but_no_live_one() {
+    fn probe_rounds_target_only_live_members() {
         let (mut members, ids) = ring(5);
         for gone in &ids[1..4] {
             members.get_mut(*gone).unwrap().state = State::Dead;

@@ -237,8 +237,9 @@ fn the_buddy_system_piggybacks_the_suspicion_on_a_ping_to_a_suspect() {
     }
 }
 
+/// No probe is skipped while there is a suspect.
 #[test]
-fn probes_of_another_site_are_skipped_only_with_faster_site_timing_and_no_suspect() {
+fn faster_probing_within_sites_reduces_probes_of_other_sites() {
     const TURNS: usize = 70;
     let probed_hosts = |mut bench: Bench| {
         for _ in 0..TURNS {
@@ -304,8 +305,9 @@ fn a_target_counts_as_unresponsive_from_the_probe_timeout_until_a_tcp_ack() {
     assert!(bench.prober.silent_target(bench.now, seq_no).is_none());
 }
 
+/// It does not if this host failed to send the UDP ping, or with `evidence_pause` at zero.
 #[test]
-fn a_refused_connection_shortens_the_probe_unless_local_or_disabled() {
+fn a_connection_refused_by_the_target_shortens_the_probe() {
     let turn_off: Step = |bench| bench.lab.shared.config.profile.evidence_pause = Duration::ZERO;
     let table: [(_, Step, _); 3] = [
         ("sent", |_| {}, true),
@@ -324,8 +326,9 @@ fn a_refused_connection_shortens_the_probe_unless_local_or_disabled() {
     }
 }
 
+/// They may differ if the ack has another digest, or if this node may have missed events.
 #[test]
-fn an_ack_of_a_fyrd_member_starts_a_push_pull_if_its_digest_differs_or_events_are_missing() {
+fn an_ack_from_fyrd_starts_a_push_pull_if_states_may_differ() {
     let serf = Ack::default();
     let fyrd = Ack { turn: 1, ..serf };
     let differing = Ack {
@@ -346,8 +349,9 @@ fn an_ack_of_a_fyrd_member_starts_a_push_pull_if_its_digest_differs_or_events_ar
     }
 }
 
+/// Nor do they in a probe within the site.
 #[test]
-fn missing_nacks_do_not_raise_the_health_score_after_a_refusal_or_within_a_site() {
+fn missing_nacks_do_not_raise_the_health_score_after_a_refused_connection() {
     for (scope, cause, is_raised) in [
         (Scope::All, Cause::Reset, true),
         (Scope::All, Cause::Refused, false),
