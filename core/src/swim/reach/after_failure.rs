@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_confirmed_recovery_is_gossiped_and_applies_only_to_its_incarnation() {
+    fn a_gossiped_recovery_confirmation_applies_only_to_its_own_incarnation() {
         let (mut swim, mut lab, _) = returned();
         for (incarnation, answered) in [(1, 0), (2, 1), (2, 1)] {
             let told = Alive {
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn few_members_ping_a_recovered_member_at_first_and_all_do_eventually() {
+    fn the_number_of_members_that_ping_a_returning_member_grows_gradually() {
         const MEMBERS: u8 = 100;
         let first_asks: Vec<u64> = (1..=200)
             .map(|seed| {

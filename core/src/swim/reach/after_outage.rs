@@ -1,10 +1,10 @@
 //! Recovers the user events that were lost while this node's network link was down
 //! (docs/internals/user-events.md#after-an-outage).
 //!
-//! Gossip about an event ends within a second, and nothing shows the loss until its sender sends again. The
-//! repair by digests needs two probes without an event in between, which a busy cluster rarely has. A short
-//! outage leaves no trace but an unanswered probe. After one, this node therefore pings the next member from
-//! which it receives a packet.
+//! Gossip about an event ends within a second, and the loss goes unnoticed until the event's origin sends
+//! another. Anti-entropy by digests needs two probes without an event in between, which a busy cluster rarely
+//! has. The only sign of a short outage is an unanswered probe. So after one, this node pings the next member
+//! from which it receives a packet, and compares the digest in the ack with its own.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -170,8 +170,9 @@ mod tests {
         }
     }
 
+    /// They are rate-limited, and are not sent while this node is withdrawn.
     #[test]
-    fn the_outage_check_is_rate_limited_and_repeats_until_a_live_member_answers() {
+    fn pings_after_an_outage_repeat_until_a_live_member_answers() {
         let (mut swim, mut lab) = start(1);
         let liveness = &mut swim.detector.liveness;
         liveness.handle_alive(&mut lab.at(at(0)), &alive("live", 2, 1));

@@ -278,7 +278,7 @@ mod tests {
 
     /// A push/pull has listed the members as alive before the first packet arrives.
     #[test]
-    fn members_reported_alive_but_unconfirmed_are_pinged_too() {
+    fn members_whose_recovery_is_unconfirmed_are_pinged_after_a_partition() {
         let (mut swim, mut lab) = start(1);
         lab.requires_ack = true;
         for (host, name) in [(2, "n2"), (3, "n3")] {

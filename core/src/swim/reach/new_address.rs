@@ -336,8 +336,9 @@ mod tests {
         (last, record.incarnation)
     }
 
+    /// The incarnation must also be higher.
     #[test]
-    fn a_new_address_is_accepted_only_with_a_higher_incarnation_and_a_silent_old_address() {
+    fn a_new_address_is_accepted_only_if_the_old_one_is_silent() {
         for (answers, claimed, listed_after, conflicts) in [
             (false, 6, (3, 6), 0),
             (false, 5, (2, 5), 0),
@@ -383,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stale_alive_message_with_the_old_address_starts_no_address_conflict_check() {
+    fn a_stale_alive_message_with_the_old_address_is_ignored() {
         let (mut swim, mut lab) = start(1);
         swim.detector
             .liveness
@@ -413,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn stale_alive_messages_start_no_address_conflict_check_however_many_members_have_moved() {
+    fn stale_alive_messages_are_ignored_however_many_members_have_moved() {
         let (mut swim, mut lab) = start(1);
         let names: Vec<String> = (0..2 * MAX_LOOKS).map(|number| format!("n{number}")).collect();
         for name in &names {
@@ -433,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn an_alive_message_with_our_name_and_another_address_is_refuted_unless_that_address_answers() {
+    fn a_node_refutes_another_address_for_its_name_unless_that_address_answers() {
         for (answers, incarnation, conflicts) in [(false, 10, 0), (true, 1, 1)] {
             let (mut swim, mut lab) = start(1);
             swim.detector
@@ -448,7 +449,7 @@ mod tests {
 
     /// The node's last run has advertised another address of the same host.
     #[test]
-    fn a_node_that_reaches_itself_at_the_claimed_address_broadcasts_a_leave_for_it() {
+    fn a_node_broadcasts_a_leave_for_an_old_address_that_still_reaches_it() {
         for is_stream in [false, true] {
             let (mut swim, mut lab) = start(1);
             swim.detector
@@ -477,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn conflicts_over_the_own_name_are_reported_without_rate_limit() {
+    fn conflicts_over_this_nodes_name_are_reported_without_a_rate_limit() {
         // A conflict over another name is reported only the first, second and fourth time.
         for (name, said) in [("me", 5), ("b", 3)] {
             let (mut swim, mut lab) = start(1);
@@ -516,8 +517,9 @@ mod tests {
         }
     }
 
+    /// There is at most one for each member, and `MAX_LOOKS` in all.
     #[test]
-    fn repeated_conflicting_alive_messages_start_one_check_and_pending_checks_are_bounded() {
+    fn pending_address_conflict_checks_are_bounded() {
         let (mut swim, mut lab) = start(1);
         swim.detector
             .liveness
@@ -544,7 +546,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_few_members_correct_an_accuser_that_has_the_old_address() {
+    fn only_a_few_members_correct_a_peer_that_probes_an_old_address() {
         // The cluster size, whether the accusation has an old incarnation, and the corrections expected in 20
         // runs.
         for (members, old, correctors) in [(3, true, 20..21), (3, false, 0..1), (200, true, 0..5)] {
