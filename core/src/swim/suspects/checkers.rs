@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_members_are_assumed_to_verify_suspicions_only_after_enough_acks_from_fyrd_nodes() {
+    fn all_members_are_assumed_to_run_fyrd_only_after_enough_acks() {
         let mut known = Checkers::default();
         assert!(known.are_all_of(0) && !known.are_all_of(1));
         let checker = Ack {
@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn the_fraction_of_members_that_verify_suspicions_is_estimated_from_the_last_64_acks() {
+    fn the_fraction_of_fyrd_members_is_estimated_from_the_last_64_acks() {
         // The acks from Serf and from Fyrd; then the estimate for 60 members, and whether all count as
         // checkers.
         for (serf_acks, checkers, among, all) in [

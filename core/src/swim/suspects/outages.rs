@@ -1,5 +1,5 @@
-//! Estimates when each failed member went down, which is earlier than its detection. The member that takes
-//! over its jobs does so from that time on.
+//! Estimates when each failed member went down, which is earlier than its detection. A member that takes over
+//! work from the failed one catches up from that time.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -118,8 +118,9 @@ mod tests {
         }
     }
 
+    /// Old outages expire, and the others are read by their sequence number.
     #[test]
-    fn outages_are_read_by_number_expire_and_start_earlier_when_they_overlap() {
+    fn an_outage_that_overlaps_another_is_backdated_further() {
         let mut outages = Outages::default();
         for second in [100, 800, 900, 901] {
             note(&mut outages, second, State::Suspect, State::Dead, 0);

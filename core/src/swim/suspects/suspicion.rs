@@ -228,8 +228,9 @@ impl Evidence {
 mod tests {
     use super::*;
 
+    /// Those beyond the expected number are ignored.
     #[test]
-    fn only_distinct_accusers_shorten_the_timeout_up_to_the_expected_confirmations() {
+    fn only_confirmations_from_distinct_members_shorten_the_suspicion_timeout() {
         let (min, max) = (Duration::from_secs(4), Duration::from_secs(24));
         let mut suspicion = Suspicion::new(Time::ZERO, 2, min, max, "a");
         assert_eq!(suspicion.deadline(), Time::ZERO + max);
@@ -270,8 +271,9 @@ mod tests {
         }
     }
 
+    /// Each extension is at most the maximum timeout, and covers only the time since the suspicion began.
     #[test]
-    fn local_isolation_extends_a_suspicion_by_their_overlap_up_to_the_maximum_timeout() {
+    fn a_suspicion_is_extended_by_the_time_without_inbound_traffic() {
         let (min, max) = (Duration::from_secs(4), Duration::from_secs(24));
         let at = |secs| Time::ZERO + Duration::from_secs(secs);
         let mut suspicion = Suspicion::new(at(5), 2, min, max, "a");
@@ -283,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_suspect_counts_as_refusing_connections_once_this_node_or_another_member_was_refused() {
+    fn a_suspect_counts_as_refusing_connections_once_any_member_was_refused() {
         let mut evidence = Evidence::default();
         evidence.note_refusal(Time::ZERO);
         assert!(evidence.is_refused());

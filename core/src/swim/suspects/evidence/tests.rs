@@ -117,8 +117,9 @@ fn declared(case: Case, pause: Duration) -> Option<u64> {
     None
 }
 
+/// That takes two refusals, two other members that confirm them, a working network, and no sign of life.
 #[test]
-fn early_failure_needs_two_refused_connections_two_confirming_members_and_no_sign_of_life() {
+fn a_suspect_fails_early_only_after_confirmed_connection_refusals() {
     let pause = Duration::from_secs(2);
     let cases = [
         GOOD,
@@ -186,7 +187,7 @@ fn early_failure_needs_two_refused_connections_two_confirming_members_and_no_sig
 }
 
 #[test]
-fn a_missed_refutation_is_resent_only_if_the_accuser_sent_the_message_itself() {
+fn a_refutation_is_resent_only_to_the_originator_of_a_suspect_message() {
     for (source, incarnation, told) in [("10.0.0.2", 1, 1), ("10.0.0.3", 1, 0), ("10.0.0.2", 2, 0)] {
         let (mut swim, mut lab) = start(1);
         swim.detector
@@ -207,7 +208,7 @@ fn a_missed_refutation_is_resent_only_if_the_accuser_sent_the_message_itself() {
 }
 
 #[test]
-fn the_mean_number_of_members_that_check_a_suspect_does_not_depend_on_the_cluster_size() {
+fn about_five_members_check_a_suspect_in_a_cluster_of_any_size() {
     for members in [5_u8, 40, 200] {
         let mut checks = 0;
         for seed in 0..200 {
@@ -227,7 +228,7 @@ fn the_mean_number_of_members_that_check_a_suspect_does_not_depend_on_the_cluste
 }
 
 #[test]
-fn a_nack_to_an_indirect_ping_confirms_the_suspicion_and_an_ack_clears_all_evidence() {
+fn nacks_count_as_evidence_against_a_suspect_until_an_ack_arrives() {
     let (mut swim, mut lab) = start(1);
     for (host, name) in (2..).zip(["b", "c", "d", "e", "f"]) {
         swim.detector

@@ -85,8 +85,9 @@ impl Bench {
     }
 }
 
+/// At most `MAX_WITNESSES` members do.
 #[test]
-fn each_member_that_reports_a_refused_connection_gets_one_direct_reply_up_to_the_limit() {
+fn each_member_that_reports_a_refused_connection_gets_one_direct_reply() {
     let mut bench = Bench::new();
     bench.evidence().note_refusal(T);
     for (from, answers) in [("c", 1), ("c", 1), ("d", 2), ("e", 3), ("f", MAX_WITNESSES)] {
@@ -114,7 +115,7 @@ fn failures_from_a_push_pull_are_checked_only_while_there_are_few_suspects() {
 }
 
 #[test]
-fn a_suspect_is_not_checked_if_early_failure_detection_or_tcp_pings_are_unavailable() {
+fn a_suspect_gets_no_tcp_ping_if_disabled_or_unsupported() {
     let table: [Change; 3] = [
         |bench| bench.lab.shared.config.profile.evidence_pause = Duration::ZERO,
         |bench| bench.lab.shared.config.profile.disable_tcp_pings = true,
@@ -136,7 +137,7 @@ fn a_suspect_is_not_checked_if_early_failure_detection_or_tcp_pings_are_unavaila
 }
 
 #[test]
-fn a_node_redraws_whether_to_check_a_suspect_only_while_refusal_confirmations_are_missing() {
+fn a_node_reconsiders_checking_a_suspect_only_while_confirmations_are_missing() {
     let table: [(_, Change, _); 6] = [
         ("needed", |_| {}, 1),
         ("not due", |bench| bench.evidence().due = Some(T + PAUSE), 0),
@@ -175,8 +176,9 @@ fn a_refused_connection_schedules_the_next_check_unless_one_is_scheduled() {
     }
 }
 
+/// No check of the suspect may be pending, either.
 #[test]
-fn a_second_refused_connection_fails_a_suspect_only_after_the_pause_and_with_no_pending_check() {
+fn a_suspect_fails_only_if_two_refused_connections_are_far_enough_apart() {
     for (after, is_checking, fails) in [
         (PAUSE, false, true),
         (PAUSE * 3 / 4, false, false),
@@ -194,7 +196,7 @@ fn a_second_refused_connection_fails_a_suspect_only_after_the_pause_and_with_no_
 }
 
 #[test]
-fn a_nack_during_a_refused_probe_can_be_the_last_confirmation_needed_to_fail_a_suspect() {
+fn a_nack_can_complete_the_evidence_against_a_suspect() {
     for has_nack in [false, true] {
         let mut bench = Bench::after_one_refusal();
         bench.evidence().note_refusal(T + PAUSE);
@@ -214,8 +216,9 @@ fn a_nack_from_a_member_that_was_not_asked_is_ignored() {
     assert!(!bench.has_failed());
 }
 
+/// The suspect is not one of them.
 #[test]
-fn control_pings_to_healthy_peers_skip_this_node_the_suspect_and_failed_members() {
+fn pings_that_test_the_network_go_only_to_other_live_members() {
     let mut bench = Bench::new();
     let cx = &mut bench.lab.at(T);
     for name in ["d", "e", "f"] {
