@@ -1,4 +1,7 @@
 //! Dispatches each received message, and the result of each TCP exchange, to the detector's components.
+//!
+//! The delegate is the Serf layer. With range digests, a push/pull transfers only the parts of the state that
+//! differ. A move notice tells a member that this node's address has changed.
 
 use std::net::SocketAddr;
 

@@ -1,5 +1,7 @@
 //! Handles a change of this node's own address, a *move*: notifies the members, and corrects those that still
 //! list an old address.
+//!
+//! A *rival* is another node with this node's name. A node is *withdrawn* while no member reaches it.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
