@@ -225,7 +225,7 @@ mod tests {
     /// Values that Serf does not have: when a late ack triggers a TCP ping, and when refused connections
     /// count as evidence.
     #[test]
-    fn builtin_profiles_set_the_late_ack_bounds_and_the_evidence_pause() {
+    fn builtin_profiles_set_the_timings_of_early_failure_detection() {
         for (name, min, max) in [("lan", 100, 250), ("wan", 200, 1_000), ("local", 50, 100)] {
             let p = Profile::builtin(name).unwrap();
             assert_eq!((p.late_ack_min, p.late_ack_max), (ms(min), ms(max)), "{name}");
