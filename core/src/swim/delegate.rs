@@ -1,5 +1,9 @@
-//! The interface between the SWIM layer and the layer above it, which is called the delegate, as in memberlist. The
-//! SWIM layer sends packets, reports changes and asks for data through [`Delegate`], and knows nothing else of Serf.
+//! The interface between the SWIM layer and the layer above it, which is called the delegate, as in
+//! memberlist. The SWIM layer sends packets, reports changes and asks for data through [`Delegate`], and
+//! knows nothing else of Serf.
+//!
+//! A member's facts are its name, address, metadata and protocol versions. A gone member is dead or has left.
+//! An exchange is a request and its reply on a TCP stream.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -180,7 +184,7 @@ pub trait Delegate {
     /// Called when a push/pull lists a suspect that this node does not know and will not add. The user state
     /// of that push/pull is merged next.
     fn unknown_suspect(&mut self, _facts: Facts) {}
-    /// Called when this node has joined a peer that listed it as gone, or did not know it.
+    /// Called when this node has joined a peer that listed it as dead or left, or did not know it.
     fn came_back(&mut self);
 }
 

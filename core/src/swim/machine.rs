@@ -1,4 +1,7 @@
 //! The SWIM layer as one state machine: the path layer, and the failure detector above it.
+//!
+//! The path layer decides at which addresses this node and its peers are reached. A gateway is a relay for
+//! hosts behind NAT, its guests. A site is a group of hosts with the same site tag, such as a data centre.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -339,7 +342,7 @@ impl Swim {
     }
 
     /// Announces that this node leaves. `token` is reported by [`Swim::take_finished`] when the broadcast has
-    /// ended. The node still answers probes until its process ends.
+    /// ended. The node still answers probes until its process exits.
     pub fn leave(&mut self, cx: &mut Context<'_>, token: Token) {
         self.detector.liveness.view.announce_leave(cx, token);
     }
@@ -369,8 +372,7 @@ impl Swim {
         self.members().has_others()
     }
 
-    /// Returns true if another node with this node's name has answered, and `None` while this node waits for
-    /// an answer.
+    /// Whether another node with this node's name has answered; `None` while that check is still running.
     pub fn has_rival(&self) -> Option<bool> {
         self.detector.liveness.disputes.has_rival(self.members().me())
     }
@@ -384,7 +386,7 @@ impl Swim {
         self.detector.joins.mismatch
     }
 
-    /// Returns true if this node seems to be cut off from most of the cluster, or if no member reaches its
+    /// Returns true if this node seems to be isolated from most of the cluster, or if no member reaches its
     /// address.
     pub fn is_isolated(&self) -> bool {
         self.detector.liveness.isolation.is_isolated() || self.path.address.is_unreachable()

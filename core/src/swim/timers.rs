@@ -1,4 +1,5 @@
-//! The timers of the SWIM layer.
+//! The timers of the SWIM layer. A gateway is a relay for hosts behind NAT, its guests. A site is a group of
+//! hosts with the same site tag.
 
 use std::net::SocketAddr;
 
@@ -55,7 +56,7 @@ pub enum Timer {
     RelayedStream(u64),
     /// Probe the next member of this node's own site.
     Neighbour,
-    /// Resend the broadcasts to other sites that those have not confirmed by sending them back.
+    /// Resend the broadcasts that an adjacent site has not echoed in time.
     Crossing,
     /// The pings to the announced and the site-local address of this member have timed out.
     Nearby(SocketAddr),

@@ -1,4 +1,7 @@
 //! The list of members, and the messages that this node sends about them.
+//!
+//! A member's facts are its name, address, metadata and protocol versions. While this node is withdrawn,
+//! because no member reaches it, it neither refutes nor broadcasts its own alive message.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
