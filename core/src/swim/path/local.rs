@@ -1,6 +1,6 @@
 //! Finds out which members this node reaches at a near address: a second address that only nearby hosts can
 //! use. That is a member's address inside its site (such as a data centre), or the private address of a guest
-//! (a host behind NAT) (docs/internals/protocol.md#a26-addresses-for-near-hosts).
+//! (a host behind NAT). See docs/internals/protocol.md#a26-addresses-for-near-hosts.
 //!
 //! Many networks use the same private addresses, so a near address is trusted only once the member has acked
 //! a ping to its name there. Programs on this host then use it.
