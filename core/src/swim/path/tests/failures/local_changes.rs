@@ -1,0 +1,330 @@
+//! What a node does when the host's addresses change: a new DHCP lease, a lost interface or a new route.
+//!
+//! The route target is the peer whose route supplies the source address that the node prefers.
+
+use super::{ONE_ADDRESS, TWO_ADDRESSES, on_fallback, running, running_with_gateway};
+use crate::swim::members::State;
+use crate::swim::path::tests::network::Network;
+use crate::swim::pending::Purpose;
+use crate::swim::test_node::*;
+use crate::wire::ext::{GuestMessage, Visit};
+
+#[test]
+fn a_local_address_change_rechecks_the_preferred_address_at_once() {
+    let mut net = on_fallback();
+    net.skip(30);
+    net.unblock();
+    net.set_addresses("eth0=10.0.0.1* eth1=10.1.0.1 eth2=10.2.0.1");
+    net.expect(
+        6,
+        &[
+            "0: network changed, echo 10.0.0.1",
+            "4: echo 10.0.0.1, announces 10.0.0.1, [direct], push/pull Moved",
+            "5.5: push/pull Moved",
+        ],
+    );
+}
+
+#[test]
+fn a_new_dhcp_lease_replaces_the_address_without_a_grace_period() {
+    let mut net = running(ONE_ADDRESS, &[member(2)]);
+    net.set_addresses("eth0=10.0.0.7*");
+    net.expect(
+        10,
+        &[
+            "0: network changed, [direct fallback], read list, echo 10.0.0.7",
+            "3.33: read list, echo 10.0.0.7, announces 10.0.0.7, [direct]",
+            "3.33 4.83: push/pull Moved",
+        ],
+    );
+}
+
+#[test]
+fn an_unconfirmed_dhcp_lease_is_announced_once_it_is_the_source_address_of_the_route() {
+    let mut net = running(ONE_ADDRESS, &[member(2)]);
+    net.peer("n2").blocked.push(ip("10.0.0.7"));
+    net.set_addresses("eth0=10.0.0.7");
+    net.expect(
+        2,
+        &[
+            "0: network changed, [direct fallback], read list, echo 10.0.0.7",
+            "0.4 0.8: echo 10.0.0.7",
+        ],
+    );
+    net.set_addresses("eth0=10.0.0.7*");
+    net.expect(
+        5,
+        &[
+            "0: network changed",
+            "1.33: read list, echo 10.0.0.7",
+            "1.73: echo 10.0.0.7",
+            "2: [Vanished]",
+            "2.13: echo 10.0.0.7",
+            "2.63: announces 10.0.0.7, [direct], push/pull Moved",
+            "4.13: push/pull Moved",
+        ],
+    );
+}
+
+#[test]
+fn a_new_route_counts_as_a_network_change_only_soon_after_a_new_address() {
+    let mut net = running(ONE_ADDRESS, &[member(2)]);
+    net.set_addresses("eth0=10.0.0.1 eth1=10.1.0.1");
+    net.skip(1);
+    net.set_addresses("eth0=10.0.0.1 eth1=10.1.0.1");
+    net.expect(8, &[]);
+    net.set_addresses(TWO_ADDRESSES);
+    net.expect(0, &["0: network changed"]);
+    net.set_addresses(TWO_ADDRESSES);
+    net.expect(1, &[]);
+    net.set_addresses("eth0=10.0.0.1 eth1=10.1.0.1");
+    net.set_addresses(TWO_ADDRESSES);
+    net.expect(1, &[]);
+}
+
+#[test]
+fn another_interface_takes_over_ten_seconds_after_the_address_has_vanished() {
+    let mut net = running(TWO_ADDRESSES, &[member(2)]);
+    net.set_addresses("eth1=10.1.0.1*");
+    net.listed_as = Some(State::Suspect);
+    net.expect(
+        13,
+        &[
+            "0: network changed",
+            "4: [Vanished], read list, echo 10.1.0.1",
+            "7.33: read list",
+            "10: announces 10.1.0.1, [direct fallback], push/pull Moved",
+            "11.5: push/pull Moved",
+        ],
+    );
+    net.set_addresses("eth0=10.0.0.1");
+    net.expect(
+        5,
+        &[
+            "0: network changed, read list, echo 10.0.0.1",
+            "3.33: read list, echo 10.0.0.1, announces 10.0.0.1, [direct]",
+            "3.33 4.83: push/pull Moved",
+        ],
+    );
+}
+
+#[test]
+fn a_node_whose_only_address_vanishes_reports_itself_unreachable_until_it_is_back() {
+    let mut net = running(ONE_ADDRESS, &[member(2)]);
+    net.set_addresses("");
+    net.expect(
+        30,
+        &[
+            "0: network changed",
+            "4: [Vanished], read list",
+            "7.33 10.67 20.67: read list",
+        ],
+    );
+    net.receive_push_pull(2);
+    net.expect(0, &["0: answers push/pull"]);
+    net.set_addresses(ONE_ADDRESS);
+    net.expect(5, &["0: network changed, [direct], push/pull Reachable"]);
+}
+
+#[test]
+fn a_dropped_vpn_does_not_move_gossip_to_a_public_address() {
+    let mut net = running("vpn0=10.0.0.1* eth0=8.8.8.8", &[member(2)]);
+    net.set_addresses("eth0=8.8.8.8*");
+    net.expect(
+        12,
+        &[
+            "0: network changed",
+            "4: [OnlyPublic(8.8.8.8)], read list",
+            "7.33 10.67: read list",
+        ],
+    );
+}
+
+#[test]
+fn a_node_whose_only_peers_are_guests_changes_its_address_without_a_connectivity_check() {
+    let mut net = running(TWO_ADDRESSES, &[member(2)]);
+    net.node.set_state("n2", State::Dead);
+    net.node.add_member(&guest("laptop", 7, 100));
+    net.peer("n2").is_up = false;
+    net.set_addresses("eth1=10.1.0.1*");
+    net.expect(
+        12,
+        &[
+            "0: network changed",
+            "4: [Vanished], read list",
+            "7.33: read list",
+            "10: announces 10.1.0.1, [direct fallback untested], push/pull Moved",
+            "11.5: push/pull Moved",
+        ],
+    );
+    net.set_addresses(TWO_ADDRESSES);
+    net.expect(
+        1,
+        &["0: network changed, announces 10.0.0.1, [direct untested], push/pull Moved"],
+    );
+}
+
+#[test]
+fn a_node_without_live_members_is_not_reported_as_unreachable() {
+    let mut net = running(ONE_ADDRESS, &[member(2)]);
+    net.node.set_state("n2", State::Dead);
+    net.peer("n2").is_up = false;
+    net.set_addresses("");
+    net.expect(12, &["0: network changed", "4 7.33 10.67: read list"]);
+}
+
+#[test]
+fn a_node_whose_peers_are_down_picks_its_address_by_the_route_to_a_host_that_contacts_it() {
+    let refresh = GuestMessage::Visit(Visit {
+        node: "laptop",
+        ..Visit::default()
+    });
+    let mut net = running(TWO_ADDRESSES, &[member(2)]);
+    net.peer("n2").is_up = false;
+    net.set_addresses("eth1=10.1.0.1*");
+    net.node.receive_guest_message(addr(9), &refresh);
+    net.expect(
+        12,
+        &[
+            "0: network changed",
+            "4: [Vanished], read list",
+            "7.33 10.67: read list",
+        ],
+    );
+    net.node.receive_guest_message(socket("10.1.0.1:50000"), &refresh);
+    net.expect(0, &[]);
+    assert_eq!(net.node.swim.address().route_target(), Some(addr(2)));
+    net.node.receive_guest_message(addr(9), &refresh);
+    net.expect(
+        2,
+        &["1.3: announces 10.1.0.1, [direct fallback], push/pull Moved"],
+    );
+}
+
+#[test]
+fn one_suspicion_soon_after_a_local_address_change_makes_a_node_switch_its_address() {
+    for listed_as in [State::Suspect, State::Alive] {
+        let mut net = running(ONE_ADDRESS, &[member(2)]);
+        net.set_addresses(TWO_ADDRESSES);
+        net.block("10.0.0.1");
+        net.listed_as = Some(listed_as);
+        net.skip(10);
+        let has_moved = net.node.swim.own_record().unwrap().facts.socket() != addr(1);
+        assert_eq!(has_moved, listed_as == State::Suspect);
+    }
+}
+
+#[test]
+fn a_local_address_change_or_an_inbound_packet_resets_the_backoff_of_member_list_requests() {
+    let mut net = running(ONE_ADDRESS, &[member(2)]);
+    net.peer("n2").is_up = false;
+    net.skip(15);
+    net.set_addresses(TWO_ADDRESSES);
+    net.expect(11, &["0: network changed, read list", "3.33 6.67 10: read list"]);
+    net.peer("n2").is_up = true;
+    net.skip(1);
+    net.peer("n2").is_up = false;
+    net.expect(8, &["4 7.33: read list"]);
+}
+
+#[test]
+fn a_local_address_change_allows_an_immediate_retry_of_failed_addresses() {
+    let mut net = on_fallback();
+    net.unblock();
+    net.skip(10);
+    net.block("10.0.0.1");
+    net.skip(16);
+    net.set_addresses("eth1=10.1.0.1 eth0=10.0.0.1* eth2=8.8.8.8");
+    net.expect(
+        2,
+        &[
+            "0: network changed, read list, echo 10.0.0.1, echo 10.1.0.1",
+            "0.4 0.8: echo 10.0.0.1",
+            "1.3: announces 10.1.0.1, [direct fallback], push/pull Moved",
+        ],
+    );
+}
+
+#[test]
+fn a_relay_port_is_preferred_to_a_new_address_behind_a_stateful_firewall() {
+    let mut net = running_with_gateway(TWO_ADDRESSES);
+    net.firewall("10.1.0.1");
+    net.set_addresses("eth1=10.1.0.1*");
+    net.expect(
+        11,
+        &[
+            "0: network changed",
+            "4: [Vanished], read list, dial-back 10.1.0.1, echo 10.1.0.1",
+            "7.33: read list",
+            "10: announces g3, [relayed], push/pull Moved",
+        ],
+    );
+}
+
+#[test]
+fn a_message_from_an_unknown_guest_does_not_change_the_route_target_of_a_blocked_or_connected_node() {
+    let refresh = GuestMessage::Visit(Visit {
+        node: "laptop",
+        ..Visit::default()
+    });
+    let mut has_member = running(ONE_ADDRESS, &[member(2)]);
+    has_member.set_addresses("");
+    has_member.skip(11);
+    let mut blocked = running(ONE_ADDRESS, &[member(2)]);
+    blocked.block("10.0.0.1");
+    blocked.skip(16);
+    blocked.peer("n2").is_up = false;
+    blocked.skip(15);
+    for mut net in [has_member, blocked] {
+        net.node.receive_guest_message(addr(9), &refresh);
+        assert_eq!(net.node.swim.address().route_target(), Some(addr(2)));
+    }
+}
+
+#[test]
+fn a_node_without_live_members_finishes_a_running_check_before_it_picks_an_address() {
+    let mut net = running("eth0=10.0.0.1* eth1=10.1.0.1 eth2=10.2.0.1", &[member(2)]);
+    net.node.set_state("n2", State::Dead);
+    net.block("10.1.0.1");
+    net.set_addresses("eth1=10.1.0.1* eth2=10.2.0.1");
+    net.skip(9);
+    // The test starts again, and is still running when the address has been missing for 10 s.
+    net.set_addresses("eth1=10.1.0.1* eth2=10.2.0.1 eth3=10.3.0.1");
+    net.expect_no(1, "announces");
+    net.expect_within(1, "announces 10.2.0.1");
+}
+
+#[test]
+fn a_node_announces_an_unconfirmed_dhcp_lease_rather_than_report_itself_unreachable() {
+    let mut net = running(ONE_ADDRESS, &[member(2)]);
+    net.node.set_state("n2", State::Suspect);
+    net.peer("n2").blocked.push(ip("10.0.0.7"));
+    net.set_addresses("eth0=10.0.0.7*");
+    net.expect_within(2, "announces 10.0.0.7");
+}
+
+#[test]
+fn a_node_becomes_a_guest_at_the_first_suspicion_after_its_addresses_have_changed() {
+    let mut net = running_with_gateway(ONE_ADDRESS);
+    net.set_addresses(TWO_ADDRESSES);
+    net.block("10.0.0.1");
+    net.block("10.1.0.1");
+    net.expect_no(9, "announces");
+    net.expect_within(2, "announces g3");
+}
+
+#[test]
+fn a_local_address_change_cancels_the_pending_echo_requests_of_a_connectivity_check() {
+    let mut net = running(TWO_ADDRESSES, &[member(2)]);
+    net.block("10.0.0.1");
+    net.skip(14);
+    let open_echoes = |net: &Network| {
+        let questions = &net.node.lab.shared.questions;
+        (0..200)
+            .filter(|&seq_no| matches!(questions.get(seq_no), Some(Purpose::Echo)))
+            .count()
+    };
+    assert_eq!(open_echoes(&net), 2);
+    net.set_addresses(ONE_ADDRESS);
+    assert_eq!(open_echoes(&net), 0);
+}
