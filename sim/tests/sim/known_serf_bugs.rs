@@ -70,7 +70,7 @@ const TABLE: &[(&str, &[&str])] = &[
         "mb#370: a forged leave takes another node's address",
         &[
             "sim/tests/sim/known_serf_bugs.rs: a_forged_leave_moves_no_name_to_another_address",
-            "core/src/swim/liveness/tests.rs: a_members_new_address_is_accepted_at_once_after_a_leave_but_verified_after_a_failure",
+            "core/src/swim/liveness/tests.rs: a_members_new_address_needs_no_verification_after_a_leave",
         ],
     ),
     (
