@@ -147,7 +147,8 @@ in_layer '
 fail() { echo "in the container: $*" >&2; exit 1; }
 eventually() { for _ in $(seq 900); do if "$@" >/dev/null 2>&1; then return; fi; sleep 0.1; done; fail "never: $*"; }
 words() { tr -d "[],\"" <<<"$1"; }
-# The bare system of the container has no user with the ID that the file takes.
+# The bare system of the container has no Serf, and no user with the ID that the file takes.
+rm -f /usr/bin/serf
 if taken=$(getent passwd 999); then userdel "${taken%%:*}"; fi
 while read -r order rest; do
     case $order in
