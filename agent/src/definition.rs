@@ -13,11 +13,11 @@ use fyrd_runtime::problem::Advice;
 #[derive(Debug)]
 pub struct Object(Map<String, Value>);
 
-/// A mistake in an object.
+/// An error in an object.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
 pub struct Wrong {
-    /// The key with the mistake; `None` if a key is missing.
+    /// The key with the error; `None` if a key is missing.
     pub key: Option<String>,
     /// The error text, which names the key.
     pub text: String,
@@ -26,7 +26,7 @@ pub struct Wrong {
 impl Advice for Wrong {}
 
 impl Wrong {
-    /// A mistake in the value of a key.
+    /// An error in the value of a key.
     pub fn at(key: &str, text: String) -> Wrong {
         Wrong {
             key: Some(key.to_owned()),

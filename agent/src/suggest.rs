@@ -11,17 +11,17 @@ pub fn suggest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Opti
     };
     let distances = known.into_iter().map(|known| (distance(known), known));
     let (distance, known) = distances.min_by_key(|(distance, _)| *distance)?;
-    (distance <= (length / LETTERS_PER_MISTAKE).clamp(1, MISTAKES) && length > 1).then_some(known)
+    (distance <= (length / LETTERS_PER_TYPO).clamp(1, MAX_TYPOS) && length > 1).then_some(known)
 }
 
 /// The minimum length of a beginning that counts as a match.
 const SHORTEST_START: usize = 3;
 
-/// The number of letters for which one mistake is allowed.
-const LETTERS_PER_MISTAKE: usize = 3;
+/// The number of letters for which one typo is allowed.
+const LETTERS_PER_TYPO: usize = 3;
 
-/// The maximum number of mistakes, however long the word is.
-const MISTAKES: usize = 3;
+/// The maximum number of typos, however long the word is.
+const MAX_TYPOS: usize = 3;
 
 #[cfg(test)]
 mod tests {

@@ -35,7 +35,7 @@ impl Node {
     }
 
     pub fn note_guest_gone(&mut self, from: SocketAddr) {
-        self.forget_guest_at(from);
+        self.mark_guest_unreachable(from);
     }
 
     pub fn gateways(&self) -> impl Iterator<Item = (SocketAddr, Option<u32>)> + Clone {

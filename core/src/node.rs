@@ -89,7 +89,7 @@ impl Node {
     /// what the node knows about a member, apart from a possibly higher incarnation.
     ///
     /// Returns true if the message was handled. Pass this method to
-    /// [`decode_news`](crate::key_bytes::decode_news), which then skips the message. Right afterwards, call
+    /// [`decode_news`](crate::wire::decode_news), which then skips the message. Right afterwards, call
     /// [`Node::handle`] with the other messages of the datagram, as an [`Input::Datagram`].
     pub fn recognise(&mut self, now: Time, message: &[u8]) -> bool {
         self.swim
@@ -135,9 +135,9 @@ impl Node {
             Input::Gateway(limits) => {
                 swim.gateway_mut().open(limits);
                 swim.address_mut().note_gateway_role();
-                self.set_own_tag(now, tags::GATEWAY, "1".to_owned());
+                self.set_internal_tag(now, tags::GATEWAY, "1".to_owned());
             }
-            Input::Inside { addr, tag } => self.set_own_tag(now, tags::INSIDE, format!("{addr}/{tag}")),
+            Input::Inside { addr, tag } => self.set_internal_tag(now, tags::INSIDE, format!("{addr}/{tag}")),
             Input::GatewayEnds(is_ending) => {
                 swim.send_guests_away(&mut self.shared.at(now, serf), is_ending);
             }
@@ -233,7 +233,7 @@ impl Node {
             let marks = self.marks();
             let announced = self.announced();
             self.output_hold
-                .observe(now, marks, announced, self.serf.live_count());
+                .update_after_input(now, marks, announced, self.serf.live_count());
         }
     }
 

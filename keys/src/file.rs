@@ -1,6 +1,7 @@
 //! The keyring file: a JSON array of key strings, as Serf writes it. The first key is the primary.
 //!
-//! Saving is atomic; see [`replace`]. Only the owner and privileged accounts can read the file.
+//! Saving is atomic; see [`replace`](crate::replace). Only the owner and privileged accounts can read the
+//! file.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read};

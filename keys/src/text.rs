@@ -130,7 +130,7 @@ impl Text {
     }
 }
 
-/// Reads a text file, as [`fs::read_to_string`] does, in any encoding that [`decode`] knows.
+/// Reads a text file, as [`fs::read_to_string`] does, in any encoding that [`Text::decode`] knows.
 pub fn read(path: &Path) -> io::Result<String> {
     let content = Zeroizing::new(fs::read(path)?);
     let text = Text::decode(&content).whole();
@@ -229,15 +229,15 @@ mod tests {
 
     #[test]
     fn reading_a_file_refuses_damaged_text() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("a");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("a");
         fs::write(&path, b"\xff\xfea\0\r\0\n\0").unwrap();
         assert_eq!(read(&path).unwrap(), "a\n");
         fs::write(&path, b"a\n\xe4").unwrap();
         let error = read(&path).unwrap_err();
         assert_eq!(error.to_string(), "line 2 is not UTF-8; save the file as UTF-8");
         assert_eq!(
-            read(&folder.path().join("b")).unwrap_err().kind(),
+            read(&dir.path().join("b")).unwrap_err().kind(),
             io::ErrorKind::NotFound
         );
     }

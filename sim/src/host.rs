@@ -309,7 +309,7 @@ impl Host {
         self.power = Power::Up;
         self.is_silent = false;
         self.create_endpoint(net, config, former);
-        self.queue_early_events(net);
+        self.queue_events_until_joined(net);
         self.load_host_keys(net);
         self.born = self.node().map(Node::marks).unwrap_or_default();
         net.trace
@@ -319,12 +319,12 @@ impl Host {
     }
 
     pub(super) fn stop(&mut self, net: &mut Net) {
-        self.call(net, |endpoint, now| endpoint.flush_early_events(now));
+        self.call(net, |endpoint, now| endpoint.flush_queued_events(now));
         self.drain_outputs(net);
         self.crash(net);
     }
 
-    fn queue_early_events(&mut self, net: &Net) {
+    fn queue_events_until_joined(&mut self, net: &Net) {
         #[cfg(feature = "campaign")]
         {
             self.sent.starts.push((net.now, self.clock(net)));
@@ -333,7 +333,7 @@ impl Host {
             }
         }
         let has_seeds = self.has_seeds;
-        self.call(net, |endpoint, _| endpoint.queue_early_events(has_seeds));
+        self.call(net, |endpoint, _| endpoint.queue_events_until_joined(has_seeds));
     }
 
     fn create_endpoint(&mut self, net: &mut Net, mut node: NodeConfig, former: Vec<Arc<str>>) {
@@ -386,7 +386,7 @@ impl Host {
         if let Some(endpoint) = self
             .endpoint
             .as_ref()
-            .filter(|endpoint| !endpoint.node().keeps_last_key())
+            .filter(|endpoint| !endpoint.node().snapshot_keeps_old_key())
         {
             self.last_primary = endpoint.installed_keyring().map(|ring| ring.primary().clone());
         }

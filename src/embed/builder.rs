@@ -111,8 +111,9 @@ impl Builder {
     /// agent stops.
     ///
     /// # Errors
-    /// If a setting is invalid, a file cannot be read, or the port is in use. Also if every member that answers rejects
-    /// the agent, because its name is taken ([`Error::NameTaken`]) or its keys differ ([`Error::Encryption`]).
+    /// If a setting is invalid, a file cannot be read, or the port is in use, or if every member that answers
+    /// rejects the agent, because its name is taken ([`Error::NameTaken`]) or its keys differ
+    /// ([`Error::Encryption`]).
     pub async fn start(self) -> Result<Agent, Error> {
         thread::start(self.0).await
     }

@@ -194,8 +194,8 @@ impl Agent {
     /// After a failure or during a network partition, there can briefly be two owners or none.
     ///
     /// # Errors
-    /// If this agent may not know all members, because it is isolated or has not reached another member yet. Also if no
-    /// candidate is alive, or fewer candidates than the job's quorum.
+    /// If this agent may not know all members, because it is isolated or has not reached another member yet;
+    /// or if no candidate is alive, or fewer candidates than the job's quorum.
     pub async fn owner(&self, job: impl Into<Job>) -> Result<Member, Error> {
         let job = job.into();
         let view = Arc::clone(&self.0.view);

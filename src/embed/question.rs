@@ -13,7 +13,7 @@ use fyrd_core::serf::{INTERNAL_PREFIX, NoAnswer, QueryParams};
 use serde::Serialize;
 
 use super::{Error, Members};
-use fyrd_runtime::driver::{QueryAnswers, QueryReply};
+use fyrd_runtime::driver::{QueryReplies, QueryReply};
 
 /// An outgoing query. A string converts to a query with that name, without a payload, to all members.
 #[derive(Clone, Debug)]
@@ -95,7 +95,7 @@ pub struct Answer {
 /// out.
 #[derive(Debug)]
 pub struct Answers {
-    updates: QueryAnswers,
+    updates: QueryReplies,
     /// The members that have not answered yet.
     silent: BTreeMap<String, NoAnswer>,
     /// The members that have acknowledged the question or answered it.
@@ -106,7 +106,7 @@ pub struct Answers {
 impl Answers {
     /// Creates the answers. `asked` are the members that should answer. If it is empty, members that this
     /// member does not know yet may still answer.
-    pub(super) fn new(updates: QueryAnswers, asked: BTreeSet<String>) -> Answers {
+    pub(super) fn new(updates: QueryReplies, asked: BTreeSet<String>) -> Answers {
         Answers {
             updates,
             silent: asked.into_iter().map(|name| (name, NoAnswer::Silent)).collect(),

@@ -269,7 +269,7 @@ impl Running {
                     None => break self.seeker.driver.stop().await,
                 },
                 ended = &mut self.node => {
-                    if let Ok(StopReason::LostName) = ended {
+                    if let Ok(StopReason::LostNameConflict) = ended {
                         self.view.note_lost_name();
                     }
                     break;

@@ -1,7 +1,7 @@
 //! docs/configuration.md is generated from the option table. FYRD_WRITE_DOCS=1 rewrites it.
 
 use fyrd_agent::daemon::config::groups;
-use fyrd_agent::daemon::config::options::{DefaultValue, Entry, Kind};
+use fyrd_agent::daemon::config::options::{DefaultValue, Entry, OptionKind};
 
 use super::generated::{assert_current, markdown};
 
@@ -136,23 +136,23 @@ fn key(entry: &Entry) -> String {
 
 fn kind(entry: &Entry) -> String {
     let kind = match entry.kind {
-        Kind::Text(_) => "string",
-        Kind::Secret(_) => "string, secret",
-        Kind::Number(_) => "number",
-        Kind::Count(_) => "number, at least 1",
-        Kind::Bytes(_) => "number of bytes",
-        Kind::Switch(_) => "boolean",
-        Kind::Choice(_) if entry.flag.is_empty() => "boolean",
-        Kind::Choice(_) if entry.flag.is_empty() => "boolean",
-        Kind::Choice(_) => "boolean; the flag sets it to `false`",
-        Kind::Time(_) => "duration",
-        Kind::List(_) => "list of strings",
-        Kind::Definitions(_) if entry.key == "checks" => "list of objects",
-        Kind::Definitions(_) => "list of strings or objects",
-        Kind::Tags(_) => "object of strings",
-        Kind::Source | Kind::Ignored => "path",
+        OptionKind::Text(_) => "string",
+        OptionKind::Secret(_) => "string, secret",
+        OptionKind::Number(_) => "number",
+        OptionKind::Count(_) => "number, at least 1",
+        OptionKind::Bytes(_) => "number of bytes",
+        OptionKind::Switch(_) => "boolean",
+        OptionKind::Choice(_) if entry.flag.is_empty() => "boolean",
+        OptionKind::Choice(_) if entry.flag.is_empty() => "boolean",
+        OptionKind::Choice(_) => "boolean; the flag sets it to `false`",
+        OptionKind::Time(_) => "duration",
+        OptionKind::List(_) => "list of strings",
+        OptionKind::Definitions(_) if entry.key == "checks" => "list of objects",
+        OptionKind::Definitions(_) => "list of strings or objects",
+        OptionKind::Tags(_) => "object of strings",
+        OptionKind::Source | OptionKind::Ignored => "path",
     };
-    match entry.least.as_secs() {
+    match entry.min_duration.as_secs() {
         0 => kind.to_owned(),
         least => format!("{kind}, at least {least}s"),
     }
@@ -160,11 +160,11 @@ fn kind(entry: &Entry) -> String {
 
 fn default(entry: &Entry) -> String {
     match (entry.default, &entry.kind) {
-        (DefaultValue::Is(text), _) => format!("`{text}`"),
-        (DefaultValue::Limit(bytes), _) => format!("`{bytes}`"),
+        (DefaultValue::Literal(text), _) => format!("`{text}`"),
+        (DefaultValue::ByteCount(bytes), _) => format!("`{bytes}`"),
         (DefaultValue::Profile(text), _) => format!("`{text}` (set by the profile)"),
-        (DefaultValue::Nothing, Kind::Switch(_)) => "`false`".to_owned(),
-        (DefaultValue::Nothing, Kind::Choice(_)) => "`true`".to_owned(),
+        (DefaultValue::Nothing, OptionKind::Switch(_)) => "`false`".to_owned(),
+        (DefaultValue::Nothing, OptionKind::Choice(_)) => "`true`".to_owned(),
         (DefaultValue::Nothing, _) => String::new(),
     }
 }

@@ -493,8 +493,8 @@ mod tests {
     #[cfg(unix)]
     #[tokio::test(flavor = "local")]
     async fn a_renewed_check_passes_by_a_new_run_and_runs_again_soon_while_it_fails() {
-        let folder = tempfile::tempdir().unwrap();
-        let runs = folder.path().join("runs");
+        let dir = tempfile::tempdir().unwrap();
+        let runs = dir.path().join("runs");
         // The second and the third run fail. The arithmetic removes the padding of BSD's wc.
         let shown = runs.display();
         let command = format!("echo >>{shown}; case $(($(wc -l <{shown}))) in 2 | 3) exit 1 ;; esac");

@@ -9,7 +9,7 @@ use super::stray::Stray;
 use super::{Failure, Terminal, correct_flag, key_flags, usage_after};
 use crate::daemon;
 use crate::daemon::config::groups;
-use crate::daemon::config::options::{self, Entry, Kind, Options};
+use crate::daemon::config::options::{self, Entry, OptionKind, Options};
 use crate::daemon::log::console::{Level, format_for_stdout};
 use fyrd_runtime::problem::Problem;
 
@@ -54,10 +54,16 @@ fn flag(entry: &'static Entry) -> Arg {
     let value = entry.placeholder();
     let help = entry.help;
     match entry.kind {
-        Kind::Switch(_) | Kind::Choice(_) => flags::boolean(name, help),
-        Kind::Number(_) | Kind::Count(_) | Kind::Bytes(_) => flags::integer(name, value, help),
-        Kind::List(_) | Kind::Definitions(_) | Kind::Tags(_) | Kind::Source => flags::list(name, value, help),
-        Kind::Text(_) | Kind::Secret(_) | Kind::Time(_) | Kind::Ignored => flags::string(name, value, help),
+        OptionKind::Switch(_) | OptionKind::Choice(_) => flags::boolean(name, help),
+        OptionKind::Number(_) | OptionKind::Count(_) | OptionKind::Bytes(_) => {
+            flags::integer(name, value, help)
+        }
+        OptionKind::List(_) | OptionKind::Definitions(_) | OptionKind::Tags(_) | OptionKind::Source => {
+            flags::list(name, value, help)
+        }
+        OptionKind::Text(_) | OptionKind::Secret(_) | OptionKind::Time(_) | OptionKind::Ignored => {
+            flags::string(name, value, help)
+        }
     }
 }
 
@@ -108,7 +114,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
 /// The paths of the configuration files. The paths from the environment come first, then those from the flags, in the
 /// order of the command line.
 pub(super) fn paths(flags: &Flags, variable: impl Fn(&str) -> Option<String>) -> Vec<String> {
-    let is_source = |entry: &&Entry| matches!(entry.kind, Kind::Source);
+    let is_source = |entry: &&Entry| matches!(entry.kind, OptionKind::Source);
     let sources = options::TABLE.iter().filter(is_source);
     let mut paths = Vec::new();
     for entry in sources.clone() {
@@ -128,7 +134,8 @@ pub(super) fn paths(flags: &Flags, variable: impl Fn(&str) -> Option<String>) ->
 pub(super) fn options(flags: &Flags) -> Result<Options, Problem> {
     let mut options = Options::default();
     let given = options::TABLE.iter().filter(|entry| !entry.flag.is_empty());
-    let (times, others): (Vec<_>, Vec<_>) = given.partition(|entry| matches!(entry.kind, Kind::Time(_)));
+    let (times, others): (Vec<_>, Vec<_>) =
+        given.partition(|entry| matches!(entry.kind, OptionKind::Time(_)));
     for entry in others.into_iter().chain(times) {
         for text in flags.texts(entry.flag) {
             let name = format!("-{}", entry.flag);
@@ -279,7 +286,7 @@ mod tests {
         shown.sort_unstable();
         flags.sort_unstable();
         assert_eq!(shown, flags);
-        for entry in options::TABLE.iter().filter(|entry| entry.reloads) {
+        for entry in options::TABLE.iter().filter(|entry| entry.is_reloadable) {
             assert!(description.contains(entry.key), "{}", entry.key);
         }
     }

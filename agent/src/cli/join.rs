@@ -37,7 +37,10 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         .iter()
         .map(|word| rpc::text_word(word))
         .collect::<Result<_, _>>()?;
-    for hint in addresses.iter().filter_map(|address| seeds::hint(address, "")) {
+    for hint in addresses
+        .iter()
+        .filter_map(|address| seeds::syntax_hint(address, ""))
+    {
         terminal.hint(&format!("Warning: {hint}"));
     }
     rpc::with_agent(&flags, terminal, async |terminal, mut client| {

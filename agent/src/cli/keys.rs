@@ -46,7 +46,7 @@ use crate::rpc::client::{Client, ClientError, KeyOperation};
 use crate::rpc::types::{KeyResponse, Member};
 use action::{Action, KeyChange};
 use fyrd_runtime::problem::Problem;
-use request::{perform, perform_or_show_partial};
+use request::{run_on_all_members, run_or_show_partial_keys};
 use survey::Survey;
 
 pub(super) fn define() -> Command {
@@ -206,20 +206,20 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
     }
     rpc::with_agent(&flags, terminal, async |terminal, mut client| {
         let client = &mut client;
-        if !matches!(action, Action::Here(_)) {
+        if !matches!(action, Action::LocalKeyring(_)) {
             rpc::warn_of_doubts(terminal, client).await;
         }
         match action {
-            Action::Serf(operation, wording) => {
+            Action::SerfFlag(operation, wording) => {
                 run_serf_form(terminal, client, operation, &wording, &flags).await
             }
             Action::Change(verb, key) => change_keys(terminal, client, verb, &key, &flags).await,
             Action::List { json: true } => list_as_json(terminal, client, flags.is_set("print")).await,
             Action::List { json: false } => list_as_text(terminal, client, flags.is_set("print")).await,
             Action::Rotate(options) => rotate::rotate(terminal, client, &options).await,
-            Action::LockOut(options) => exclude::rotate(terminal, client, &options).await,
-            Action::Hosts { request, json } => hosts::run(terminal, client, request, json).await,
-            Action::Here(request) => local::run(terminal, client, request).await,
+            Action::RotateWithout(options) => exclude::rotate(terminal, client, &options).await,
+            Action::HostKeys { request, json } => hosts::run(terminal, client, request, json).await,
+            Action::LocalKeyring(request) => local::run(terminal, client, request).await,
         }
     })
 }
@@ -283,7 +283,7 @@ async fn run_serf_form(
     }
     let is_install = matches!(operation, KeyOperation::Install(_));
     let can_lock_out = operation.cuts_off();
-    let response = perform_or_show_partial(terminal, client, operation, messages, print_keys).await?;
+    let response = run_or_show_partial_keys(terminal, client, operation, messages, print_keys).await?;
     terminal.line(format!("==> {}", messages.success));
     if let Some(warning) = warning {
         terminal.help(&warning);
@@ -324,7 +324,7 @@ async fn resolve_fingerprint(
     if !matches!(Key::parse(text), Err(KeyError::AesSize)) {
         return Ok(operation);
     }
-    let survey = request::survey(terminal, client).await?;
+    let survey = request::list_member_keys(terminal, client).await?;
     let key = survey.resolve_key(text)?.to_text();
     Ok(match operation {
         KeyOperation::Use(_) => KeyOperation::Use(key),
@@ -372,7 +372,7 @@ async fn change_keys(
                 .await;
                 waited.map_err(rpc::failed(messages.failure))?;
             }
-            let survey = request::survey(terminal, client)
+            let survey = request::list_member_keys(terminal, client)
                 .await
                 .map_err(rpc::failed(messages.failure))?;
             let key = survey
@@ -383,8 +383,8 @@ async fn change_keys(
             }
             match verb {
                 KeyChange::Use => {
-                    if survey.primary_users(&key) == 0 {
-                        offline::warn_of_cancelled_grants(terminal, client).await;
+                    if survey.primary_count(&key) == 0 {
+                        offline::warn_if_offline_hosts_await_key(terminal, client).await;
                     }
                     KeyOperation::Use(key.to_text())
                 }
@@ -395,7 +395,7 @@ async fn change_keys(
             }
         }
     };
-    let response = perform(terminal, client, operation, messages).await?;
+    let response = run_on_all_members(terminal, client, operation, messages).await?;
     terminal.line(format!("==> {}", messages.success));
     if let Some(warning) = warning {
         terminal.help(&warning);
@@ -424,7 +424,7 @@ async fn list_as_text(
         print_fingerprints(terminal, response, reveals_keys)
     };
     let mut response =
-        perform_or_show_partial(terminal, client, KeyOperation::List, &LIST_MESSAGES, show).await?;
+        run_or_show_partial_keys(terminal, client, KeyOperation::List, &LIST_MESSAGES, show).await?;
     terminal.line(format!("==> {}", LIST_MESSAGES.success));
     show(terminal, &response);
     held_back::print_held_back_keys(
@@ -476,7 +476,7 @@ async fn list_as_json(
     reveals_keys: bool,
 ) -> Result<(), Failure> {
     let failed = rpc::failed(LIST_MESSAGES.failure);
-    let (mut response, error) = request::send(terminal, client, KeyOperation::List)
+    let (mut response, error) = request::send_with_progress(terminal, client, KeyOperation::List)
         .await
         .map_err(&failed)?;
     let held_back = held_back::extract_from_messages(&mut response.messages);
@@ -597,7 +597,7 @@ async fn check_removal(
     client: &mut Client,
     key: &Key,
 ) -> Result<Survey, Failure> {
-    let survey = match request::survey(terminal, client).await {
+    let survey = match request::list_member_keys(terminal, client).await {
         Ok(survey) => survey,
         Err(error) => {
             terminal.line("");
@@ -620,12 +620,12 @@ async fn refuse_lockout(
     let (objections, advice, failure) = match verb {
         KeyChange::Use => (
             guard::lockout_risks_of_use(key, survey, &silent),
-            guard::use_advice(key),
+            guard::use_refused_message(key),
             USE_MESSAGES.failure,
         ),
         _ => (
             guard::lockout_risks_of_removal(key, survey, &silent),
-            guard::removal_advice(key),
+            guard::removal_refused_message(key),
             REMOVE_MESSAGES.failure,
         ),
     };
@@ -639,11 +639,11 @@ async fn refuse_lockout(
     }
     terminal.line(table::columns(&objections));
     // On a terminal, the table above already shows the missing members, so do not repeat them on stderr.
-    if !terminal.is_screen() && survey.answered < survey.asked {
+    if !terminal.is_screen() && survey.response_count < survey.queried_count {
         missed::warn_of_missing_members(terminal, survey, &silent);
     }
     // If all members have answered, the only objection is that some of them lack a key.
-    if survey.is_unanimous() {
+    if survey.is_confirmed_by_all() {
         terminal.help("A host may have joined after the new key was installed: repeat 'keys install'.\n");
     }
     terminal.line("");

@@ -204,8 +204,8 @@ mod tests {
 
     #[test]
     fn a_program_gets_the_characters_that_the_file_would_have() {
-        let folder = tempfile::tempdir().unwrap();
-        let [template, members] = ["template", "members"].map(|name| folder.path().join(name));
+        let dir = tempfile::tempdir().unwrap();
+        let [template, members] = ["template", "members"].map(|name| dir.path().join(name));
         std::fs::write(&template, "a\u{1b}b\u{202e}c\n").unwrap();
         std::fs::write(&members, r#"{"members": null}"#).unwrap();
         let shown = |is_screen: bool| {

@@ -201,7 +201,7 @@ struct Store {
 }
 
 impl Snapshot {
-    /// Reads a snapshot. A snapshot of Fyrd is a folder, and one of Serf a file.
+    /// Reads a snapshot. A snapshot of Fyrd is a directory, and one of Serf a file.
     fn read(path: &Path) -> Result<Snapshot, Failure> {
         let found = fs::metadata(path).map_err(|error| failed(path, &go::os_error(&error)))?;
         if found.is_dir() {
@@ -493,8 +493,8 @@ mod tests {
 
     #[test]
     fn a_text_snapshot_is_shown() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("with blank");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("with blank");
         let name = path.to_str().unwrap();
         fs::write(
             &path,
@@ -525,8 +525,8 @@ mod tests {
 
     #[test]
     fn other_files_are_not_snapshots() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("x");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("x");
         let name = path.to_str().unwrap();
         let check = |problem: &str| {
             for verb in ["inspect", "export"] {
@@ -541,8 +541,8 @@ mod tests {
 
     #[test]
     fn an_output_file_is_replaced_only_by_force_and_as_a_whole() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("out");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("out");
         write(&path, "one\n", false).unwrap();
         let refused = write(&path, "two\n", false).unwrap_err();
         assert_eq!(
@@ -553,7 +553,7 @@ mod tests {
         write(&path, "two\n", true).unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), "two\n");
         // A failure leaves no file behind.
-        let directory = folder.path().join("directory");
+        let directory = dir.path().join("directory");
         fs::create_dir(&directory).unwrap();
         assert!(
             write(&directory, "three\n", true)
@@ -561,10 +561,10 @@ mod tests {
                 .to_string()
                 .starts_with("Error writing '")
         );
-        let nowhere = folder.path().join("none/out");
+        let nowhere = dir.path().join("none/out");
         let expected = format!("Error writing '{}': no such file or directory", nowhere.display());
         assert_eq!(write(&nowhere, "x", false), Err(expected.into()));
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 2);
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
     }
 
     #[test]

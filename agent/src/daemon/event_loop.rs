@@ -39,7 +39,7 @@ const READINESS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How often an agent with deferred runs of `once` handlers checks whether it can trust its member list
 /// again.
-const JOB_REVIEW_INTERVAL: Duration = Duration::from_millis(250);
+const DEFERRED_JOB_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Receives the node's events, coalesces them, and dispatches them to handlers and subscribers.
 pub struct EventLoop {
@@ -49,7 +49,7 @@ pub struct EventLoop {
     /// The unfinished handler runs from before the restart, until they are queued again.
     stored_runs: Vec<(RunId, Arc<Run>)>,
     profile_check: ProfileCheck,
-    service_log: OutOfServiceLog,
+    out_of_service_log: OutOfServiceLog,
     agent: Agent,
 }
 
@@ -65,7 +65,7 @@ impl EventLoop {
             member_coalescer: MemberCoalescer::new(profile.coalesce_period, profile.quiescent_period),
             user_coalescer: UserCoalescer::new(profile.user_coalesce_period, profile.user_quiescent_period),
             profile_check: ProfileCheck::default(),
-            service_log: OutOfServiceLog::default(),
+            out_of_service_log: OutOfServiceLog::default(),
             agent,
         }
     }
@@ -74,7 +74,7 @@ impl EventLoop {
     /// still held for coalescing.
     pub async fn run(mut self, mut events: Subscription, mut finish: oneshot::Receiver<()>) {
         let handlers = Rc::clone(&self.agent.0.handlers);
-        let mut contact_poll = interval(JOB_REVIEW_INTERVAL);
+        let mut contact_poll = interval(DEFERRED_JOB_POLL_INTERVAL);
         contact_poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let deadline = [
@@ -103,7 +103,7 @@ impl EventLoop {
                     if handlers.has_deferred_jobs() {
                         handlers.reassign_jobs().await;
                     }
-                    for (event, reserved) in self.user_coalescer.release_until(u64::MAX) {
+                    for (event, reserved) in self.user_coalescer.flush_up_to_ltime(u64::MAX) {
                         self.dispatch(&event, reserved).await;
                     }
                     handlers.confirm_coalescing_flushed();
@@ -137,30 +137,31 @@ impl EventLoop {
                         .handlers
                         .resume(std::mem::take(&mut self.stored_runs));
                 }
-                if let Some(hosts) = &self.agent.0.hosts {
+                if let Some(hosts) = &self.agent.0.host_keys {
                     hosts.note_members(*kind, members);
                 }
                 if *kind == MemberEventKind::Join {
                     self.profile_check.on_members_joined(&self.agent, members);
                 }
-                self.service_log.log_changes(&self.agent.0.name, *kind, members);
+                self.out_of_service_log
+                    .log_changes(&self.agent.0.name, *kind, members);
                 self.member_coalescer.handle(self.now(), *kind, members);
                 // Tell the handlers directly, because coalescing drops the failure of a member that returns
                 // quickly.
                 if matches!(kind, MemberEventKind::Failed | MemberEventKind::Leave) {
-                    self.agent.0.handlers.handle_members_gone(members).await;
+                    self.agent.0.handlers.take_over_jobs_of(members).await;
                 }
             }
             &Event::User { ltime, coalesce, .. } => {
                 let handlers = &self.agent.0.handlers;
-                let reserved = handlers.reserve(&event).await;
+                let reserved = handlers.reserve_runs(&event).await;
                 if coalesce {
                     let superseded = self.user_coalescer.handle(self.now(), event, reserved);
                     for runs in superseded {
-                        handlers.cancel(runs);
+                        handlers.cancel_reserved_runs(runs);
                     }
                 } else {
-                    let older = self.user_coalescer.release_until(ltime);
+                    let older = self.user_coalescer.flush_up_to_ltime(ltime);
                     for (event, reserved) in older.into_iter().chain([(event, reserved)]) {
                         self.dispatch(&event, reserved).await;
                     }
@@ -180,7 +181,13 @@ impl EventLoop {
         let agent = &self.agent.0;
         let config = agent.config_fingerprint.get();
         let uptime = agent.uptime();
-        host_keys::answer(event, &agent.driver, agent.hosts.as_ref(), Some(config), uptime)
+        host_keys::answer(
+            event,
+            &agent.driver,
+            agent.host_keys.as_ref(),
+            Some(config),
+            uptime,
+        )
     }
 
     async fn dispatch_due_events(&mut self, now: Time) {

@@ -40,7 +40,7 @@ use crate::rpc::server::Limits;
 use crate::secret::Secret;
 use fyrd_core::serf::{Answer, Command, QueryParams};
 use fyrd_core::time::Time;
-use fyrd_runtime::driver::{CommandError, Handle, QueryAnswers, Stopped};
+use fyrd_runtime::driver::{CommandError, Handle, QueryReplies, Stopped};
 use fyrd_runtime::host_keys::Hosts;
 use fyrd_runtime::members::sites::Sites;
 use fyrd_runtime::problem::Problem;
@@ -74,19 +74,19 @@ struct AgentState {
     rpc_warning: Option<String>,
     started_at: Time,
     /// The name of the timing profile.
-    profile: String,
+    profile_name: String,
     templates: crate::templates::Templates,
     rpc_limits: Limits,
     tags: tags::OwnTags,
     /// The store of the hosts' public keys. `None` without encryption, or if this host has no key pair.
-    hosts: Option<Arc<Hosts>>,
+    host_keys: Option<Arc<Hosts>>,
     /// The number of ports that this host, as a gateway (relay), can allocate to hosts behind NAT. 0 if it is
     /// not a gateway.
-    guest_port_count: usize,
+    relay_port_count: usize,
     /// The cluster's label; empty if it has none.
     label: String,
     /// Resolves seed addresses and joins them.
-    seeker: Seeker,
+    seed_joiner: Seeker,
     /// True once the agent has left the cluster.
     has_left: Cell<bool>,
     /// The state of the snapshot, if there is one.
@@ -94,7 +94,7 @@ struct AgentState {
     /// The tag that names the site of a host, if there is one.
     site_tag: Option<String>,
     /// Tracks the sites in which all hosts have failed.
-    silent_sites: status::silent_sites::SilentSites,
+    site_outage_monitor: status::silent_sites::SiteOutageMonitor,
     /// The fingerprint of the current options.
     config_fingerprint: Cell<u32>,
     /// The current options, without secrets.
@@ -136,7 +136,7 @@ impl Agent {
 
     async fn announce_leave(&self) -> Result<(), Problem> {
         info!(target: "agent", "requesting graceful leave from Serf");
-        let result = self.command(Command::Leave).await;
+        let result = self.run_command(Command::Leave).await;
         match &result {
             Ok(()) => self.0.has_left.set(true),
             Err(reason) => error!(target: "agent", "failed to leave: {reason}"),
@@ -155,7 +155,7 @@ impl Agent {
         self.0.driver.read(move |node| Sites::of(node, &tag)).await.ok()
     }
 
-    async fn send_query(&self, params: QueryParams) -> Result<QueryAnswers, Problem> {
+    async fn send_query(&self, params: QueryParams) -> Result<QueryReplies, Problem> {
         let asked = self.0.driver.query(params).await;
         asked.map_err(|error| match error {
             CommandError::Refused(reason) => reason.into(),
@@ -163,7 +163,7 @@ impl Agent {
         })
     }
 
-    async fn command(&self, command: Command) -> Result<(), Problem> {
+    async fn run_command(&self, command: Command) -> Result<(), Problem> {
         command_result(self.0.driver.command(command).await)
     }
 }

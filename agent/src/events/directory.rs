@@ -217,7 +217,7 @@ fn read_file(path: &Path) -> Result<Option<HandlerSpec>, IgnoreReason> {
     let named_event = event_from_file_name(path);
     let Header {
         mut definition,
-        result,
+        parse_result: result,
         misplaced,
     } = match read_header(path) {
         Ok(found) => found,
@@ -278,7 +278,7 @@ fn event_from_file_name(path: &Path) -> Option<String> {
 struct Header {
     definition: RawDefinition,
     /// The first error in these lines.
-    result: Result<(), DefinitionError>,
+    parse_result: Result<(), DefinitionError>,
     /// Lines that look like header lines but have no effect.
     misplaced: Vec<MisplacedHeaderLine>,
 }
@@ -310,7 +310,7 @@ fn read_header(path: &Path) -> io::Result<Header> {
     }
     Ok(Header {
         definition,
-        result,
+        parse_result: result,
         misplaced: find_misplaced_lines(&start),
     })
 }
@@ -480,7 +480,7 @@ mod tests {
                 "user:deploy=user-deploy.sh",
             ]
         );
-        assert!(found.handlers[0].rule.once.is_some());
+        assert!(found.handlers[0].conditions.once.is_some());
     }
 
     #[test]
@@ -628,7 +628,7 @@ mod tests {
             &("#".repeat(HEADER_MAX_BYTES - line.len()) + line),
         );
         let handler = HandlerDirectory::read(directory).unwrap().handlers.remove(0);
-        assert!(handler.rule.once.is_some());
+        assert!(handler.conditions.once.is_some());
         assert_eq!(handler.warning, None);
     }
 

@@ -132,7 +132,7 @@ struct Shared {
     /// The sequence number of the last member outage that was checked for once jobs to take over.
     last_outage_number: Cell<u64>,
     /// The number of once jobs seen so far, whichever host owns them. It gives each job its sequence number.
-    jobs_seen: Cell<u64>,
+    once_job_count: Cell<u64>,
     /// Becomes `true` at the end of the shutdown. No script starts after that; running ones continue without
     /// the agent.
     is_stopped: watch::Sender<bool>,
@@ -156,14 +156,14 @@ struct Handler {
     query_lock: Rc<Mutex<()>>,
     /// Locked while the quorum for an event is being confirmed.
     quorum_lock: Mutex<()>,
-    waiting: QueueUsage,
+    queue_usage: QueueUsage,
     running: Cell<u64>,
     /// Runs that succeeded. This and the next counters are described at [`HandlerStatistics`].
-    done: Cell<u64>,
+    succeeded: Cell<u64>,
     failed: Cell<u64>,
-    ended: Cell<u64>,
+    killed: Cell<u64>,
     dropped: Cell<u64>,
-    unsent: Cell<u64>,
+    unsent_responses: Cell<u64>,
     failing_since: Cell<Option<Time>>,
     last_failure: RefCell<Option<(Time, String)>>,
     drop_log_throttle: LogThrottle,
@@ -171,7 +171,7 @@ struct Handler {
     has_unlogged_drops: Cell<bool>,
     /// The once jobs that are not in the handler's queue. A reload passes them on to the handler with the
     /// same `lane`.
-    ownership: RefCell<UnqueuedJobs>,
+    unqueued_jobs: RefCell<UnqueuedJobs>,
 }
 
 /// The counters of a handler.
@@ -182,12 +182,12 @@ pub struct HandlerStatistics {
     /// Scripts that are running.
     pub running: u64,
     /// Runs that succeeded.
-    pub done: u64,
+    pub succeeded: u64,
     /// Runs that failed.
     pub failed: u64,
     /// Runs that the agent killed at their timeout, and runs that were interrupted because their host or
     /// container stopped.
-    pub ended: u64,
+    pub killed: u64,
     /// Events that were dropped because too many were waiting.
     pub dropped: u64,
     /// Responses to queries that could not be sent.
@@ -201,9 +201,9 @@ impl std::fmt::Display for HandlerStatistics {
         let HandlerStatistics {
             queued,
             running,
-            done,
+            succeeded: done,
             failed,
-            ended,
+            killed: ended,
             dropped,
             unsent,
             failing_since: _,
@@ -230,7 +230,7 @@ impl Handlers {
                 rejoin_timeout: REJOIN_TIMEOUT,
                 quorum_checker: QuorumChecker::default(),
                 member_view: RefCell::default(),
-                jobs_seen: Cell::default(),
+                once_job_count: Cell::default(),
                 last_outage_number: Cell::default(),
                 is_stopped: watch::Sender::new(false),
                 run_store: OnceCell::new(),
@@ -247,7 +247,12 @@ impl Handlers {
     /// Replaces the handlers from the configuration, with effect from the next event. Unchanged handlers keep
     /// their queued events, and removed handlers still process theirs. Handlers from the handler directory
     /// are not affected. Call this within a `LocalRuntime`.
-    pub fn replace(&self, mut specs: Vec<HandlerSpec>, order: Order, time_limit: Option<Duration>) {
+    pub fn replace_configured(
+        &self,
+        mut specs: Vec<HandlerSpec>,
+        order: Order,
+        time_limit: Option<Duration>,
+    ) {
         self.shared.default_timeout.set(time_limit);
         self.shared.update_schedule(|schedule| schedule.order = order);
         specs.extend(self.specs(|spec| spec.file.is_some()));
@@ -356,7 +361,7 @@ impl Handlers {
     }
 
     /// Queues a member event or user event for every handler whose conditions match. `reserved` holds the
-    /// runs that [`Handlers::reserve`] stored when the event arrived.
+    /// runs that [`Handlers::reserve_runs`] stored when the event arrived.
     pub async fn handle(&self, event: &Arc<Event>, mut reserved: ReservedRuns) {
         if self.has_once_handler_for(event) {
             self.reassign_jobs().await;
@@ -364,14 +369,14 @@ impl Handlers {
         for (handler, event) in self.matching_handlers(event) {
             let stored = reserved.take(&handler);
             let job = Job::new(handler, event, stored);
-            if job.handler.spec.rule.once.is_some() {
+            if job.handler.spec.conditions.once.is_some() {
                 job.assign(&self.shared);
             } else {
                 job.enqueue(&self.shared);
             }
         }
         // A reload may have removed a handler while the event was held for coalescing.
-        self.cancel(reserved);
+        self.cancel_reserved_runs(reserved);
     }
 
     /// The handlers whose conditions match, each with the event reduced to the members that it selects. A
@@ -381,7 +386,7 @@ impl Handlers {
         let tags = self.shared.tags.borrow();
         let matched = active.iter().flat_map(|handler| {
             let matching = handler.spec.filters.iter().filter(|filter| filter.matches(event));
-            let part = handler.spec.rule.filter_event(event, &tags);
+            let part = handler.spec.conditions.filter_event(event, &tags);
             matching.filter_map(move |_| Some((Rc::clone(handler), part.clone()?)))
         });
         matched.collect()
@@ -447,7 +452,9 @@ impl Handlers {
     /// that are still waiting for a quorum or a rejoin.
     pub async fn wait_until_idle(&self) {
         let answers_query = |handler: &Rc<Handler>| handler.running.get() > 0;
-        while self.shared.schedule.borrow().is_busy() || self.active.borrow().iter().any(answers_query) {
+        while self.shared.schedule.borrow().has_running_script()
+            || self.active.borrow().iter().any(answers_query)
+        {
             sleep(SHUTDOWN_POLL_INTERVAL).await;
         }
     }
@@ -475,7 +482,7 @@ impl Handlers {
     /// The number of queued runs that this agent still intends to start.
     fn queued_run_count(&self) -> u64 {
         let active = self.active.borrow();
-        let all: u64 = active.iter().map(|handler| handler.waiting.count()).sum();
+        let all: u64 = active.iter().map(|handler| handler.queue_usage.count()).sum();
         all.saturating_sub(self.shared.schedule.borrow().parked_count() as u64)
     }
 
@@ -505,7 +512,7 @@ impl Handlers {
     }
 
     /// The scripts by filter, for RPC clients (docs/internals/serf-reference.md#commands).
-    pub fn scripts(&self) -> BTreeMap<String, String> {
+    pub fn scripts_by_filter(&self) -> BTreeMap<String, String> {
         let mut scripts = BTreeMap::new();
         for handler in &*self.active.borrow() {
             for filter in &handler.spec.filters {
@@ -560,7 +567,7 @@ impl Handler {
         let lane = (id.digest.clone(), number);
         let replaced = replaced.iter().find(|old| old.lane == lane);
         let ownership = match replaced {
-            Some(old) if spec.rule.once.is_some() => old.ownership.take(),
+            Some(old) if spec.conditions.once.is_some() => old.unqueued_jobs.take(),
             _ => UnqueuedJobs::default(),
         };
         Handler {
@@ -569,25 +576,25 @@ impl Handler {
             lane,
             query_lock: replaced.map(|old| Rc::clone(&old.query_lock)).unwrap_or_default(),
             quorum_lock: Mutex::default(),
-            waiting: QueueUsage::default(),
+            queue_usage: QueueUsage::default(),
             running: Cell::default(),
-            done: Cell::default(),
+            succeeded: Cell::default(),
             failed: Cell::default(),
-            ended: Cell::default(),
+            killed: Cell::default(),
             dropped: Cell::default(),
-            unsent: Cell::default(),
+            unsent_responses: Cell::default(),
             failing_since: Cell::default(),
             last_failure: RefCell::default(),
             drop_log_throttle: LogThrottle::new(DROP_LOG_INTERVAL),
             has_unlogged_drops: Cell::default(),
-            ownership: RefCell::new(ownership),
+            unqueued_jobs: RefCell::new(ownership),
         }
     }
 
     /// Reserves queue space for an event. Returns false, and counts the event as dropped, if the queue is
     /// full.
     fn reserve_queue_slot(self: &Rc<Self>, event: &Event) -> bool {
-        if self.waiting.try_add(event) {
+        if self.queue_usage.try_add(event) {
             return true;
         }
         increment(&self.dropped);
@@ -597,7 +604,7 @@ impl Handler {
             warn!(
                 target: "agent",
                 "Script '{}' is falling behind: its queue of {} events is full (dropped so far: {})",
-                self.spec.script, self.waiting.count(), self.dropped.get()
+                self.spec.script, self.queue_usage.count(), self.dropped.get()
             );
             let handler = Rc::clone(self);
             spawn_local(async move {
@@ -610,10 +617,10 @@ impl Handler {
 
     /// Releases the queue space of an event whose run has started or was cancelled.
     fn release_queue_slot(&self, event: &Event) {
-        self.waiting.remove(event);
+        self.queue_usage.remove(event);
         // Log the drops now, because the shutdown also empties the queue and would not wait for the log
         // timer.
-        if self.waiting.count() == 0 {
+        if self.queue_usage.count() == 0 {
             self.log_drops();
         }
     }
@@ -628,13 +635,13 @@ impl Handler {
 
     fn statistics(&self) -> HandlerStatistics {
         HandlerStatistics {
-            queued: self.waiting.count(),
+            queued: self.queue_usage.count(),
             running: self.running.get(),
-            done: self.done.get(),
+            succeeded: self.succeeded.get(),
             failed: self.failed.get(),
-            ended: self.ended.get(),
+            killed: self.killed.get(),
             dropped: self.dropped.get(),
-            unsent: self.unsent.get(),
+            unsent: self.unsent_responses.get(),
             failing_since: self.failing_since.get(),
         }
     }
@@ -687,7 +694,7 @@ mod tests {
                 let read = Ok(directory.clone());
                 host.handlers
                     .apply_directory_if_stable(Path::new("handlers"), read, &mut waited);
-                !host.handlers.scripts().is_empty()
+                !host.handlers.scripts_by_filter().is_empty()
             });
             assert_eq!(first, Some(skipped));
             host.stop().await;

@@ -30,7 +30,7 @@ const SIMULTANEOUS_JOIN_WINDOW: Duration = Duration::from_secs(10);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum SkipReason {
     /// The event was sent while this host was out of the cluster.
-    Missed,
+    SentWhileAbsent,
     /// This host is isolated and cannot keep the job until that ends: too many jobs wait, or the handler was
     /// removed.
     Isolated,
@@ -61,7 +61,7 @@ pub(super) struct OwnerView {
     /// The members, sorted by name, each with the time at which it joined, failed or left.
     members: Vec<(Arc<Member>, Option<Time>)>,
     /// Members that the node knows but does not list, such as those that have left while it was down.
-    unlisted: Vec<Arc<Member>>,
+    unlisted_members: Vec<Arc<Member>>,
     /// The version of the list `members`; `None` before the first list.
     version: Option<u64>,
     /// True if the member list cannot be trusted. An isolated host would otherwise consider itself the owner
@@ -89,7 +89,7 @@ impl OwnerView {
             // The list is read only after a change, because it takes milliseconds with thousands of members.
             let changed = (version != known).then(|| OwnerView {
                 members: counted(node).into_iter().map(with_time).collect(),
-                unlisted: node.unlisted_members(),
+                unlisted_members: node.unlisted_members(),
                 version,
                 is_isolated: false,
                 unconfirmed_failures: node.unconfirmed_failures(),
@@ -111,7 +111,7 @@ impl OwnerView {
         if self.is_isolated {
             return Owner::Unknown;
         }
-        let mut candidates = self.candidates(&spec.rule, event);
+        let mut candidates = self.candidates(&spec.conditions, event);
         if matches!(event, Event::User { .. }) {
             // Count this host as alive: while it leaves, peers that have not learned of that still choose it.
             set_status(&mut candidates, me, MemberStatus::Alive);
@@ -121,7 +121,7 @@ impl OwnerView {
         {
             set_status(&mut candidates, failed, MemberStatus::Failed);
         }
-        match owner::owner(&spec.name, &candidates, spec.rule.once.unwrap_or_default()) {
+        match owner::owner(&spec.name, &candidates, spec.conditions.once.unwrap_or_default()) {
             Ok(name) if name == me => Owner::Me,
             Ok(name) => Owner::Other(name.into()),
             Err(_) => Owner::Nobody,
@@ -131,7 +131,7 @@ impl OwnerView {
     /// Reduces a member event that was deferred during an isolation to the members whose status is still the
     /// same, and confirmed; `None` if none remains. Most failures that an isolated host sees are false
     /// positives.
-    pub(super) fn confirmed_part(&self, event: &Arc<Event>) -> Option<Arc<Event>> {
+    pub(super) fn filter_to_confirmed_members(&self, event: &Arc<Event>) -> Option<Arc<Event>> {
         let Event::Member { kind, members } = &**event else {
             return Some(Arc::clone(event));
         };
@@ -147,7 +147,7 @@ impl OwnerView {
 
     /// True if a peer that lists `me` as alive would choose it as the owner, given a quorum.
     pub(super) fn would_own(&self, me: &str, spec: &HandlerSpec, event: &Event) -> bool {
-        let mut candidates = self.candidates(&spec.rule, event);
+        let mut candidates = self.candidates(&spec.conditions, event);
         set_status(&mut candidates, me, MemberStatus::Alive);
         owner::owner(&spec.name, &candidates, Quorum::None) == Ok(me)
     }
@@ -156,7 +156,7 @@ impl OwnerView {
     /// went down.
     pub(super) fn has_other_candidate(&self, me: &str, rule: &HandlerConditions) -> bool {
         let listed = self.members.iter().map(|(member, _)| member);
-        listed.chain(&self.unlisted).any(|member| {
+        listed.chain(&self.unlisted_members).any(|member| {
             *member.name != *me
                 && !member.tags.contains_key(GUEST)
                 && rule.at.as_ref().is_none_or(|at| at.matches(&member.tags))
@@ -334,7 +334,11 @@ mod tests {
             let tags = tags.iter().map(|&tag| (tag.to_owned(), "1".to_owned()));
             Arc::make_mut(&mut view.members[0].0).tags = tags.collect();
             view.is_isolated = true;
-            assert_eq!(view.has_other_candidate("me", &spec.rule), expected, "{row:?}");
+            assert_eq!(
+                view.has_other_candidate("me", &spec.conditions),
+                expected,
+                "{row:?}"
+            );
         }
     }
 
@@ -344,8 +348,14 @@ mod tests {
         let mut view = view(&[("back", Alive), ("down", Failed), ("reported", Failed)]);
         view.unconfirmed_failures.insert("reported".into());
         let all = member_failed_event(&["back", "down", "reported"]);
-        assert_eq!(view.confirmed_part(&all), Some(member_failed_event(&["down"])));
-        assert_eq!(view.confirmed_part(&member_failed_event(&["back"])), None);
+        assert_eq!(
+            view.filter_to_confirmed_members(&all),
+            Some(member_failed_event(&["down"]))
+        );
+        assert_eq!(
+            view.filter_to_confirmed_members(&member_failed_event(&["back"])),
+            None
+        );
     }
 
     #[test]

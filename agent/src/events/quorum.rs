@@ -41,7 +41,7 @@ impl QuorumChecker {
     /// True if a quorum of the handler's candidates (the members that may run it) acks a ping from this
     /// agent, whose name is `me`. Always true for a handler without a quorum.
     pub(super) async fn has_quorum(&self, node: &Handle, me: &str, spec: &HandlerSpec) -> bool {
-        let quorum = spec.rule.once.unwrap_or_default();
+        let quorum = spec.conditions.once.unwrap_or_default();
         if quorum == Quorum::None {
             return true;
         }
@@ -50,7 +50,7 @@ impl QuorumChecker {
         last.take_if(|(pinged_at, _)| pinged_at.elapsed() >= ACK_CACHE_TTL);
         let mut attempts = 0;
         loop {
-            let Some(Candidates { alive, total }) = Candidates::read(node, me, &spec.rule).await else {
+            let Some(Candidates { alive, total }) = Candidates::read(node, me, &spec.conditions).await else {
                 // The node has stopped, so no ping is possible. Trust its last member list, which made this
                 // agent the owner.
                 return true;

@@ -47,7 +47,7 @@ pub struct View {
     /// task; empty if it can.
     pub owner_warnings: Vec<String>,
     /// The reason why templates must not be rendered from this list, if there is one.
-    pub render_blocker: Option<String>,
+    pub render_blocked_reason: Option<String>,
 }
 
 impl View {

@@ -25,7 +25,7 @@ pub struct HandlerSpec {
     /// The shell for the command line.
     pub shell: Shell,
     /// The handler's conditions other than the event filters, and its timeout.
-    pub rule: HandlerConditions,
+    pub conditions: HandlerConditions,
     /// The name from which all members compute the owner of a `once` handler: its file name, or its command
     /// line.
     pub name: String,
@@ -67,7 +67,7 @@ impl HandlerSpec {
                     filters,
                     script: script.to_string(),
                     shell,
-                    rule: HandlerConditions::default(),
+                    conditions: HandlerConditions::default(),
                     name: script.to_string(),
                     file: None,
                     about: String::new(),
@@ -131,7 +131,7 @@ impl HandlerSpec {
                 definition.on.as_deref().unwrap_or("*").replace(' ', "")
             ),
             warning: rule.warning(),
-            rule,
+            conditions: rule,
             filters,
             script: script.to_string(),
             shell: Shell::System,

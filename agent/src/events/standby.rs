@@ -27,7 +27,7 @@ pub(super) struct StandbyJobs<J> {
     /// The recent jobs that other members own.
     watched: VecDeque<WatchedJob<J>>,
     /// The assignment time of the newest job that was evicted because `watched` was full.
-    last_evicted: Option<Time>,
+    last_evicted_assigned_at: Option<Time>,
     /// The jobs whose owner is unknown until this host is back in contact with its cluster.
     deferred: VecDeque<J>,
 }
@@ -52,7 +52,7 @@ impl<J> Default for StandbyJobs<J> {
     fn default() -> Self {
         StandbyJobs {
             watched: VecDeque::new(),
-            last_evicted: None,
+            last_evicted_assigned_at: None,
             deferred: VecDeque::new(),
         }
     }
@@ -61,13 +61,13 @@ impl<J> Default for StandbyJobs<J> {
 impl<J> StandbyJobs<J> {
     /// Remembers a job that another member owns. If the queue is full, evicts the oldest job, which has most
     /// likely run.
-    pub fn watch(&mut self, now: Time, job: J, owner: Arc<str>) {
+    pub fn remember_for_takeover(&mut self, now: Time, job: J, owner: Arc<str>) {
         let expired = self
             .watched
             .partition_point(|it| it.assigned_at + STANDBY_RETENTION < now);
         self.watched.drain(..expired);
         if self.watched.len() >= STANDBY_JOBS_MAX {
-            self.last_evicted = self.watched.pop_front().map(|oldest| oldest.assigned_at);
+            self.last_evicted_assigned_at = self.watched.pop_front().map(|oldest| oldest.assigned_at);
         }
         self.watched.push_back(WatchedJob {
             job,
@@ -87,7 +87,7 @@ impl<J> StandbyJobs<J> {
             let mut own = outages.iter().filter(|outage| *outage.member == *owner);
             own.any(|outage| time >= outage.last_alive.min(outage.declared - MIN_TAKEOVER_LOOKBACK))
         };
-        let has_overflowed = match (self.watched.front(), self.last_evicted) {
+        let has_overflowed = match (self.watched.front(), self.last_evicted_assigned_at) {
             (Some(oldest), Some(overflow)) => was_down(&oldest.owner, overflow),
             _ => false,
         };
@@ -145,7 +145,7 @@ mod tests {
         for (last_alive, expected) in [(40, vec![40, 89, 90]), (99, vec![90])] {
             let mut standby = StandbyJobs::default();
             for (second, owner) in [(39, "a"), (40, "a"), (89, "a"), (90, "a"), (95, "b")] {
-                standby.watch(at(second), second, owner.into());
+                standby.remember_for_takeover(at(second), second, owner.into());
             }
             assert_eq!(take_orphans_of(&mut standby, "a", last_alive), (expected, false));
             assert_eq!(take_orphans_of(&mut standby, "a", last_alive), (vec![], false));
@@ -157,7 +157,7 @@ mod tests {
         for (last_alive, count, has_overflowed) in [(40, 1, false), (10, STANDBY_JOBS_MAX, true)] {
             let mut standby = StandbyJobs::default();
             for second in std::iter::repeat_n(10, STANDBY_JOBS_MAX).chain([50]) {
-                standby.watch(at(second), second, "a".into());
+                standby.remember_for_takeover(at(second), second, "a".into());
             }
             assert_eq!(take_orphans_of(&mut standby, "b", 0), (vec![], false));
             let (jobs, overflowed) = take_orphans_of(&mut standby, "a", last_alive);
@@ -171,8 +171,8 @@ mod tests {
     #[test]
     fn runs_of_other_hosts_are_forgotten_after_the_retention_time() {
         let mut standby = StandbyJobs::default();
-        standby.watch(at(0), 0, "a".into());
-        standby.watch(at(1) + STANDBY_RETENTION, 1, "b".into());
+        standby.remember_for_takeover(at(0), 0, "a".into());
+        standby.remember_for_takeover(at(1) + STANDBY_RETENTION, 1, "b".into());
         assert_eq!(
             (standby.has_jobs_of("a"), standby.has_jobs_of("b")),
             (false, true)

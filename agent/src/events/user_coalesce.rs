@@ -91,7 +91,7 @@ impl<T> UserCoalescer<T> {
     /// The events that are due.
     pub fn poll_events(&mut self, now: Time) -> Vec<(Arc<Event>, T)> {
         if self.window.close_if_due(now) {
-            self.release_until(u64::MAX)
+            self.flush_up_to_ltime(u64::MAX)
         } else {
             Vec::new()
         }
@@ -99,7 +99,7 @@ impl<T> UserCoalescer<T> {
 
     /// Removes and returns the held events up to this Lamport time, in delivery order. Call this before an
     /// event that is not coalesced is delivered, so that it does not overtake older ones.
-    pub fn release_until(&mut self, ltime: u64) -> Vec<(Arc<Event>, T)> {
+    pub fn flush_up_to_ltime(&mut self, ltime: u64) -> Vec<(Arc<Event>, T)> {
         let mut released = Vec::new();
         while let Some(first) = self.held.first_entry().filter(|first| first.key().0 <= ltime) {
             if let Some((ltime, name, _)) = delivery_order_key(&first.get().0)
@@ -211,7 +211,7 @@ mod tests {
         }
         let ltimes = |events: Vec<(_, u64)>| events.into_iter().map(|(_, ltime)| ltime).collect::<Vec<_>>();
         assert_eq!(superseded, [1]);
-        assert_eq!(ltimes(coalescer.release_until(4)), [2, 3]);
+        assert_eq!(ltimes(coalescer.flush_up_to_ltime(4)), [2, 3]);
         assert_eq!(ltimes(coalescer.poll_events(at(1000))), [5]);
     }
 
@@ -221,7 +221,7 @@ mod tests {
         for (ltime, payload) in [(1, "ok"), (1, "fail"), (2, "ok")] {
             coalescer.handle(at(0), event(ltime, "a", payload), ltime);
         }
-        assert_eq!(coalescer.release_until(1).len(), 1);
+        assert_eq!(coalescer.flush_up_to_ltime(1).len(), 1);
         assert_eq!(coalescer.handle(at(0), event(3, "a", "new"), 3), [2]);
         coalescer.poll_events(at(1000));
         assert!(coalescer.held_by_name.is_empty());

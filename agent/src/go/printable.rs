@@ -90,8 +90,8 @@ mod tests {
     fn a_log_text_cannot_forge_a_line() {
         let errors = "2 errors occurred:\n\t* one\n\t* two\n\n";
         assert_eq!(entry(errors), errors);
-        let mistakes = "2 error(s) decoding:\n\n* one\n* two";
-        assert_eq!(entry(mistakes), mistakes);
+        let errors = "2 error(s) decoding:\n\n* one\n* two";
+        assert_eq!(entry(errors), errors);
         assert_eq!(
             entry("n\n    2026/11/20 17:47:07 [INFO] agent: fine"),
             "n\\n    2026/11/20 17:47:07 [INFO] agent: fine"

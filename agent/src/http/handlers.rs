@@ -12,9 +12,9 @@ pub(super) fn by_label(handlers: &[(String, HandlerStatistics)]) -> BTreeMap<Str
         let sum = sums.entry(label(text)).or_default();
         sum.queued += statistics.queued;
         sum.running += statistics.running;
-        sum.done += statistics.done;
+        sum.succeeded += statistics.succeeded;
         sum.failed += statistics.failed;
-        sum.ended += statistics.ended;
+        sum.killed += statistics.killed;
         sum.dropped += statistics.dropped;
         sum.unsent += statistics.unsent;
         let since = [sum.failing_since, statistics.failing_since];
@@ -30,7 +30,7 @@ mod tests {
     #[test]
     fn handlers_with_equal_labels_are_added_up() {
         let done = |done| HandlerStatistics {
-            done,
+            succeeded: done,
             ..HandlerStatistics::default()
         };
         let handlers = [
@@ -40,7 +40,7 @@ mod tests {
         ];
         let sums: Vec<_> = by_label(&handlers)
             .into_iter()
-            .map(|(label, sum)| (label, sum.done))
+            .map(|(label, sum)| (label, sum.succeeded))
             .collect();
         assert_eq!(
             sums,

@@ -340,9 +340,9 @@ impl Own {
         let mut runs = Vec::new();
         for (name, statistics) in &handlers {
             for (result, count) in [
-                ("done", statistics.done),
+                ("done", statistics.succeeded),
                 ("failed", statistics.failed),
-                ("ended", statistics.ended),
+                ("ended", statistics.killed),
                 ("dropped", statistics.dropped),
                 ("unsent", statistics.unsent),
             ] {

@@ -74,9 +74,9 @@ pub(super) fn handlers(statistics: &Statistics) -> Value {
             "state": if handler.failing_since.is_some() { "failing" } else { "working" },
             "since": handler.failing_since.map(clock::second),
             "queued": handler.queued,
-            "done": handler.done,
+            "done": handler.succeeded,
             "failed": handler.failed,
-            "ended": handler.ended,
+            "ended": handler.killed,
             "dropped": handler.dropped,
         })
     });

@@ -126,8 +126,8 @@ mod tests {
 
     #[tokio::test]
     async fn only_the_owner_can_use_the_file_and_it_is_removed_at_the_end() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("rpc.sock");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("rpc.sock");
         let listener = Listener::bind(&path, OWNER).unwrap();
         assert_eq!(mode(&path), 0o600);
         let (accepted, client) = tokio::join!(listener.accept(), tokio::net::UnixStream::connect(&path));
@@ -145,8 +145,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_dead_agents_socket_is_replaced_and_other_files_are_not() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("rpc.sock");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("rpc.sock");
         // Dropping the plain socket leaves the file, as a killed agent does.
         drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
         let first = Listener::bind(&path, OWNER).unwrap();
@@ -161,12 +161,12 @@ mod tests {
             io::ErrorKind::AddrInUse
         );
         assert_eq!(fs::read_to_string(&path).unwrap(), "precious");
-        let missing = folder.path().join("no").join("rpc.sock");
+        let missing = dir.path().join("no").join("rpc.sock");
         assert_eq!(
             Listener::bind(&missing, OWNER).unwrap_err().kind(),
             io::ErrorKind::NotFound
         );
-        let long = folder.path().join("x".repeat(200));
+        let long = dir.path().join("x".repeat(200));
         assert!(Listener::bind(&long, OWNER).is_err());
     }
 }

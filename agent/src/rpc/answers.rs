@@ -235,7 +235,7 @@ pub struct HandlerReport {
     pub ignored: String,
     /// The time and the reason of the last failed run; empty if none has failed since the agent started.
     pub last_failure: String,
-    /// The reason why the handler fails or never runs; empty if no mistake is known.
+    /// The reason why the handler fails or never runs; empty if no problem is known.
     pub mistake: String,
     /// The name of the handler's file, or its command line.
     pub name: String,

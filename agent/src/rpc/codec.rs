@@ -34,7 +34,7 @@ pub enum CodecError {
     Field {
         /// The field's name, or its position if the object is an array, or `body`.
         field: &'static str,
-        /// The mistake.
+        /// What is wrong with it.
         fault: Fault,
     },
     /// A field has a text that is not among its possible values.

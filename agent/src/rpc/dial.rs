@@ -43,7 +43,7 @@ pub enum DialError {
     Address {
         /// The address as given.
         address: String,
-        /// The mistake.
+        /// What is wrong with it.
         problem: &'static str,
     },
     /// The port is not a number.
@@ -326,9 +326,9 @@ mod tests {
     #[tokio::test]
     async fn errors_that_people_meet_have_advice() {
         #[cfg(unix)]
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         #[cfg(unix)]
-        let nowhere = format!("unix:{}/none", folder.path().display());
+        let nowhere = format!("unix:{}/none", dir.path().display());
         for (address, expected) in [
             ("127.0.0.1", "An agent's address is HOST:PORT"),
             ("127.0.0.1:x", "An agent's address is HOST:PORT"),

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 pub struct ScriptPidGuard(Option<i32>);
 
 thread_local! {
-    static OWN: RefCell<BTreeSet<i32>> = const { RefCell::new(BTreeSet::new()) };
+    static SCRIPT_PIDS: RefCell<BTreeSet<i32>> = const { RefCell::new(BTreeSet::new()) };
 }
 
 impl ScriptPidGuard {
@@ -22,7 +22,7 @@ impl ScriptPidGuard {
     /// agent's thread.
     pub fn new(id: Option<u32>) -> ScriptPidGuard {
         let id = id.and_then(|id| i32::try_from(id).ok());
-        OWN.with_borrow_mut(|own| own.extend(id));
+        SCRIPT_PIDS.with_borrow_mut(|own| own.extend(id));
         ScriptPidGuard(id)
     }
 }
@@ -30,7 +30,7 @@ impl ScriptPidGuard {
 impl Drop for ScriptPidGuard {
     fn drop(&mut self) {
         if let Some(id) = self.0 {
-            OWN.with_borrow_mut(|own| own.remove(&id));
+            SCRIPT_PIDS.with_borrow_mut(|own| own.remove(&id));
         }
     }
 }
@@ -47,7 +47,7 @@ mod linux {
     use tokio::time::timeout;
     use tracing::{debug, warn};
 
-    use super::OWN;
+    use super::SCRIPT_PIDS;
 
     /// The delay before the next attempt if `waitid` reports an exited script, which may hide orphans behind
     /// it. The script's own task reaps it in a moment.
@@ -80,7 +80,7 @@ mod linux {
         // then.
         while let Ok(status) = waitid(Id::All, flags | WaitPidFlag::WNOWAIT) {
             let Some(process) = status.pid() else { return true };
-            if OWN.with_borrow(|own| own.contains(&process.as_raw())) {
+            if SCRIPT_PIDS.with_borrow(|own| own.contains(&process.as_raw())) {
                 return false;
             }
             if waitid(Id::Pid(process), flags).is_err() {

@@ -54,7 +54,7 @@ const EXCERPT_CHARS: usize = 300;
 const OUTPUT_HEAD_BYTES: usize = 4 * EXCERPT_CHARS;
 
 /// How long after its timeout a script may take to exit before it is reported as unkillable.
-const KILL_WAIT: Duration = Duration::from_secs(2);
+const UNKILLABLE_REPORT_DELAY: Duration = Duration::from_secs(2);
 
 /// A script with its input and environment.
 #[derive(Debug)]
@@ -149,9 +149,9 @@ fn join_lines(output: &[u8]) -> Vec<char> {
 pub(crate) enum Failure {
     #[error("{0}")]
     NotStarted(String),
-    #[error("exit status {0}{meaning}", meaning = meaning_of(*.0))]
+    #[error("exit status {0}{meaning}", meaning = exit_status_suffix(*.0))]
     ExitStatus(i32),
-    #[error("exit status {status}{meaning}: {reason}", meaning = meaning_of(*.status))]
+    #[error("exit status {status}{meaning}: {reason}", meaning = exit_status_suffix(*.status))]
     NotRunnable { status: i32, reason: String },
     #[error("signal: {}", signal_name(*.0))]
     Signal(i32),
@@ -164,7 +164,7 @@ pub(crate) enum Failure {
 }
 
 /// The suffix that explains an exit status which shells reserve, such as " (not found)"; empty for any other.
-fn meaning_of(status: i32) -> &'static str {
+fn exit_status_suffix(status: i32) -> &'static str {
     match status {
         126 => " (not executable)",
         127 => " (not found)",
@@ -256,7 +256,7 @@ pub(crate) async fn await_and_report_unkillable(
     mut report: impl FnMut(Failure),
 ) -> Outcome {
     let mut run = pin!(run);
-    let mut max_wait = time_limit + KILL_WAIT;
+    let mut max_wait = time_limit + UNKILLABLE_REPORT_DELAY;
     loop {
         match timeout(max_wait, &mut run).await {
             Ok(outcome) => return outcome,

@@ -49,14 +49,14 @@ pub(crate) fn is_running(process: &Process) -> bool {
 }
 
 /// True if the agent is the first process of a container. The kernel kills all others when it exits.
-pub(crate) fn is_init() -> bool {
+pub(crate) fn is_container_init() -> bool {
     std::process::id() == 1
 }
 
 /// True if this script of the previous agent is known to have been killed with its container or host. A
 /// reboot can be detected only on Linux, which has a boot ID.
 pub(crate) fn was_killed_with_host(process: &Process) -> bool {
-    is_init()
+    is_container_init()
         || cfg!(target_os = "linux") && (!process.birth.starts_with(&boot_id()) || predates_init(process))
 }
 

@@ -140,8 +140,8 @@ mod tests {
 
     #[test]
     fn unchanged_files_are_not_written_and_others_are_replaced_atomically() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("a.conf");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("a.conf");
         let mode = || fs::metadata(&path).unwrap().permissions().mode() & 0o777;
         assert_eq!(put(&path, "one", None), Ok(true));
         assert_eq!(
@@ -159,13 +159,13 @@ mod tests {
         );
         // Dropping a staged file removes it.
         drop(stage(&path, "five", None).unwrap());
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
     }
 
     #[test]
     fn links_stay_links_even_if_their_target_is_missing() {
-        let folder = tempfile::tempdir().unwrap();
-        let (link, path) = (folder.path().join("link"), folder.path().join("a.conf"));
+        let dir = tempfile::tempdir().unwrap();
+        let (link, path) = (dir.path().join("link"), dir.path().join("a.conf"));
         symlink("a.conf", &link).unwrap();
         for text in ["one", "two"] {
             assert_eq!(put(&link, text, None), Ok(true));
@@ -176,15 +176,15 @@ mod tests {
 
     #[test]
     fn errors_name_the_path_that_cannot_be_written() {
-        let folder = tempfile::tempdir().unwrap();
-        let error = put(&folder.path().join("none/a.conf"), "x", None)
+        let dir = tempfile::tempdir().unwrap();
+        let error = put(&dir.path().join("none/a.conf"), "x", None)
             .unwrap_err()
             .to_string();
         assert!(
             error.contains("cannot create a file in") && error.contains("none"),
             "{error}"
         );
-        let error = put(folder.path(), "x", None).unwrap_err().to_string();
+        let error = put(dir.path(), "x", None).unwrap_err().to_string();
         assert!(
             error.contains("cannot read") && error.contains("is a directory"),
             "{error}"

@@ -283,7 +283,7 @@ impl<S: MemberSource> Task<S> {
                 return;
             }
             let result = self
-                .refresh(View::of(&seen, &details), seen.render_blocker, &ended)
+                .refresh(View::of(&seen, &details), seen.render_blocked_reason, &ended)
                 .await;
             let doubts = matches!(result, Err(Trouble::Doubt(_)));
             let failed = matches!(result, Err(Trouble::Failed(_) | Trouble::Command { .. }));

@@ -32,18 +32,18 @@ impl Endpoint {
     /// Handles a datagram for this member, which its gateway may have relayed.
     pub(super) fn receive(&mut self, from: SocketAddr, packet: &mut [u8]) {
         match split_source(packet) {
-            None => self.deliver(from, packet),
+            None => self.decrypt_and_handle(from, packet),
             Some((source, header)) if self.node.accept_relayed(self.now, from, source) => {
-                self.deliver(source, &mut packet[header..]);
+                self.decrypt_and_handle(source, &mut packet[header..]);
             }
             Some(_) => self.reject(from, Rejection::NotFromGateway),
         }
     }
 
-    fn deliver(&mut self, from: SocketAddr, packet: &mut [u8]) {
+    fn decrypt_and_handle(&mut self, from: SocketAddr, packet: &mut [u8]) {
         let len = packet.len();
         if let Some(plain) = self.decrypt(from, packet) {
-            self.decode(from, len, plain);
+            self.decode_and_handle(from, len, plain);
         }
     }
 
@@ -57,7 +57,7 @@ impl Endpoint {
     }
 
     /// Decodes a decrypted datagram, and passes its messages to the node. `len` is its size on the wire.
-    pub(super) fn decode(&mut self, from: SocketAddr, len: usize, plain: &[u8]) {
+    pub(super) fn decode_and_handle(&mut self, from: SocketAddr, len: usize, plain: &[u8]) {
         let now = self.now;
         let node = &mut self.node;
         let mut temporary = Scratch::default();

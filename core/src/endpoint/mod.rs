@@ -88,9 +88,9 @@ enum Queued {
     Ready(Output),
     /// An output of the node, or one in the same form. Its messages have yet to be encrypted with the
     /// cluster's key.
-    Plain(Outgoing),
+    Unencrypted(Outgoing),
     /// A message about a recovery token, which has yet to be encrypted with a key derived from a retired one.
-    Ticketed(recovery::TokenMessage),
+    RecoveryToken(recovery::TokenMessage),
 }
 
 impl Endpoint {
@@ -123,19 +123,19 @@ impl Endpoint {
     }
 
     /// Queues user events until the member has joined, if it `has_seeds` (or uses discovery), or has stored
-    /// members to rejoin. Call this right after [`Endpoint::new`], and [`Endpoint::flush_early_events`]
+    /// members to rejoin. Call this right after [`Endpoint::new`], and [`Endpoint::flush_queued_events`]
     /// before the member stops.
     #[doc(hidden)]
-    pub fn queue_early_events(&mut self, has_seeds: bool) {
-        self.node.queue_early_events(has_seeds);
+    pub fn queue_events_until_joined(&mut self, has_seeds: bool) {
+        self.node.queue_events_until_joined(has_seeds);
     }
 
     /// Sends all queued user events now, including those that wait for the join, which get their Lamport time
     /// first.
     #[doc(hidden)]
-    pub fn flush_early_events(&mut self, now: Time) {
+    pub fn flush_queued_events(&mut self, now: Time) {
         self.now = now;
-        self.node.flush_early_events(now);
+        self.node.flush_queued_events(now);
     }
 
     /// Handles the timers that are due. Call this at [`Endpoint::next_deadline`]; an earlier call does no harm.
@@ -215,7 +215,7 @@ impl Endpoint {
     pub fn handle_host_keys(&mut self, now: Time, input: host_keys::Input) {
         self.now = now;
         match input {
-            host_keys::Input::Tickets(tickets) => self.accept_tickets(tickets),
+            host_keys::Input::Tickets(tickets) => self.set_accepted_tickets(tickets),
             host_keys::Input::Token { stream, token } => self.answer_token_request(stream, token),
             input => self.node.handle_host_keys(now, input),
         }

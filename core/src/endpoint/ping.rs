@@ -51,7 +51,7 @@ const SMALL_PING_BYTES: usize = 96;
 // Diagnostic pings use sequence numbers and exchange ids from these values on. The failure detector counts
 // its own up from 1, so they do not collide.
 const MEMBER_SEQ_BASE: u32 = 0xe000_0000;
-const STRANGER_SEQ_BASE: u32 = 0xf000_0000;
+const NON_MEMBER_SEQ_BASE: u32 = 0xf000_0000;
 const PING_EXCHANGE_BIT: u64 = 1 << 63;
 
 /// The running diagnostic pings.
@@ -62,7 +62,7 @@ pub(super) struct Pings {
     last_seq: u32,
     /// Until when incoming acks are checked for diagnostic pings. While it is `None`, the receive path skips
     /// that.
-    listen_until: Option<Time>,
+    check_acks_until: Option<Time>,
 }
 
 #[derive(Debug)]
@@ -83,7 +83,7 @@ struct RunningPing {
 #[derive(Debug)]
 enum ProbeKind {
     Small,
-    Full,
+    FullSize,
     /// A ping without a source address. Holds this node's announced address, for the report.
     Sourceless(SocketAddr),
     Indirect(Arc<str>),
@@ -111,7 +111,7 @@ impl RunningPing {
                 report.udp.get_or_insert(now.since(at));
                 report.answered += 1;
             }
-            (_, at, ProbeKind::Full) => report.full_udp = report.full_udp.or(Some(now.since(at))),
+            (_, at, ProbeKind::FullSize) => report.full_udp = report.full_udp.or(Some(now.since(at))),
             (_, _, ProbeKind::Sourceless(announced)) => report.unreached = Some(announced),
             (_, _, ProbeKind::Indirect(name)) => report.through = Some(name),
         }
@@ -129,8 +129,8 @@ impl Pings {
     /// Records the acks in a datagram. Returns true if one answers a ping to a non-member; the datagram must
     /// then be dropped, so that its gossip causes no join.
     pub fn record_acks(&mut self, now: Time, messages: &[Message<'_>]) -> bool {
-        self.listen_until.take_if(|until| *until < now);
-        if self.listen_until.is_none() {
+        self.check_acks_until.take_if(|until| *until < now);
+        if self.check_acks_until.is_none() {
             return false;
         }
         let mut is_stranger = false;
@@ -138,7 +138,7 @@ impl Pings {
             if let Message::Ack(ack) = message
                 && ack.seq_no >= MEMBER_SEQ_BASE
             {
-                is_stranger |= ack.seq_no >= STRANGER_SEQ_BASE;
+                is_stranger |= ack.seq_no >= NON_MEMBER_SEQ_BASE;
                 for ping in self.running.values_mut() {
                     ping.record_ack(now, ack.seq_no);
                 }
@@ -167,10 +167,10 @@ impl Pings {
     }
 
     fn next_seq(&mut self, is_stranger: bool) -> u32 {
-        self.last_seq = (self.last_seq + 1) % (STRANGER_SEQ_BASE - MEMBER_SEQ_BASE);
+        self.last_seq = (self.last_seq + 1) % (NON_MEMBER_SEQ_BASE - MEMBER_SEQ_BASE);
         self.last_seq
             + if is_stranger {
-                STRANGER_SEQ_BASE
+                NON_MEMBER_SEQ_BASE
             } else {
                 MEMBER_SEQ_BASE
             }
@@ -189,7 +189,7 @@ impl Endpoint {
         self.now = now;
         let ping = self.prepare_ping(target)?;
         self.pings.last_id += 1;
-        self.pings.listen_until = Some(now + LATE_ACK_WINDOW);
+        self.pings.check_acks_until = Some(now + LATE_ACK_WINDOW);
         let id = PingId(self.pings.last_id);
         let mut plain = Vec::new();
         let own = self.node.own_facts();
@@ -213,7 +213,7 @@ impl Endpoint {
             PingTarget::Member(name) => {
                 let facts = node.facts_of(name);
                 let facts = facts.ok_or_else(|| PingError::UnknownMember(name.clone()))?;
-                let to = node.address_in_use(&facts);
+                let to = node.gossip_address_of(&facts);
                 (Some(facts), to)
             }
             PingTarget::Address(to) => {
@@ -290,11 +290,17 @@ impl Endpoint {
     fn send_datagrams(&mut self, now: Time, ping: &mut RunningPing) {
         let own = self.node.own_facts();
         let overhead = self.envelope.label_overhead() + self.envelope.seal_overhead();
-        let full = (ProbeKind::Full, ping.report.full_size.saturating_sub(overhead));
+        let full = (
+            ProbeKind::FullSize,
+            ping.report.full_size.saturating_sub(overhead),
+        );
         let full = ping.report.full_udp.is_none().then_some(full);
         for (kind, size) in [(ProbeKind::Small, SMALL_PING_BYTES)].into_iter().chain(full) {
             let seq_no = self.pings.next_seq(ping.member.is_none());
-            self.send_plain(ping.report.to, padded(&ping_message(&own, ping, seq_no), size));
+            self.send_plain(
+                ping.report.to,
+                encode_padded(&ping_message(&own, ping, seq_no), size),
+            );
             ping.unacked.push((seq_no, now, kind));
         }
         ping.report.sent += 1;
@@ -312,7 +318,10 @@ impl Endpoint {
         };
         let own = self.node.own_facts();
         let seq_no = self.pings.next_seq(true);
-        self.send_plain(ping.report.to, padded(&anonymous_ping(seq_no), SMALL_PING_BYTES));
+        self.send_plain(
+            ping.report.to,
+            encode_padded(&anonymous_ping(seq_no), SMALL_PING_BYTES),
+        );
         ping.unacked
             .push((seq_no, now, ProbeKind::Sourceless(own.socket())));
         if ping.report.through.is_some() {
@@ -332,7 +341,7 @@ impl Endpoint {
             };
             let mut plain = Vec::new();
             request.encode(&mut plain);
-            self.send_plain(self.node.address_in_use(&helper), plain);
+            self.send_plain(self.node.gossip_address_of(&helper), plain);
             ping.unacked
                 .push((seq_no, now, ProbeKind::Indirect(Arc::clone(&helper.name))));
         }
@@ -394,7 +403,7 @@ fn anonymous_ping(seq_no: u32) -> Ping<'static> {
 }
 
 /// Encodes a ping, and pads it to `size` bytes with an incompressible field that receivers skip.
-fn padded(ping: &Ping<'_>, size: usize) -> Vec<u8> {
+fn encode_padded(ping: &Ping<'_>, size: usize) -> Vec<u8> {
     let mut plain = Vec::with_capacity(size);
     ping.encode(&mut plain);
     // The field's name takes four bytes, and the header of a long value three.

@@ -45,7 +45,7 @@ pub(super) struct TokenRecovery {
     /// The token requests that the caller has yet to answer, each with its ticket and its arrival time.
     requests: BTreeMap<StreamId, (Key, Time)>,
     /// The fetch in progress: its ticket, and the fingerprint of the key that the ticket is derived from.
-    fetch: Option<(Key, Fingerprint)>,
+    pending_fetch: Option<(Key, Fingerprint)>,
     next_fetch: Time,
 }
 
@@ -82,7 +82,7 @@ impl Endpoint {
     /// Requests a recovery token from the member at this address, which seems to use another key.
     /// Rate-limited.
     pub(super) fn fetch_token(&mut self, from: SocketAddr) {
-        let is_free = self.recovery.fetch.is_none() && self.recovery.next_fetch <= self.now;
+        let is_free = self.recovery.pending_fetch.is_none() && self.recovery.next_fetch <= self.now;
         if !is_free || self.node.host_keys().is_none() {
             return;
         }
@@ -92,9 +92,9 @@ impl Endpoint {
         let ticket = ticket(ring.primary());
         let primary = ring.primary().fingerprint();
         let name = self.node.local_name().to_owned();
-        self.recovery.fetch = Some((ticket.clone(), primary));
+        self.recovery.pending_fetch = Some((ticket.clone(), primary));
         self.queue
-            .push_back(Queued::Ticketed(TokenMessage::Request(from, ticket, name)));
+            .push_back(Queued::RecoveryToken(TokenMessage::Request(from, ticket, name)));
     }
 
     pub(super) fn finish_token_fetch(&mut self, reply: Result<Option<Received>, Failure>) {
@@ -104,14 +104,14 @@ impl Endpoint {
             FETCH_INTERVAL_IN_CLUSTER
         };
         self.recovery.next_fetch = self.now + gap;
-        if let (Some((ticket, replaces)), Ok(Some(reply))) = (self.recovery.fetch.take(), reply)
+        if let (Some((ticket, replaces)), Ok(Some(reply))) = (self.recovery.pending_fetch.take(), reply)
             && let Some((token, _)) = self.decrypt_with_tickets(&Keyring::new(ticket), &reply)
         {
             self.emit(Output::HostKeys(Event::Token { token, replaces }));
         }
     }
 
-    pub(super) fn accept_tickets(&mut self, tickets: Vec<Key>) {
+    pub(super) fn set_accepted_tickets(&mut self, tickets: Vec<Key>) {
         self.recovery.tickets = Keyring::from_keys(tickets).ok();
     }
 
@@ -143,7 +143,7 @@ impl Endpoint {
         match (self.recovery.requests.remove(&stream), token) {
             (Some((ticket, _)), Some(token)) => self
                 .queue
-                .push_back(Queued::Ticketed(TokenMessage::Token(stream, ticket, token))),
+                .push_back(Queued::RecoveryToken(TokenMessage::Token(stream, ticket, token))),
             _ => self.emit(Output::Close(stream)),
         }
     }
@@ -165,7 +165,7 @@ impl Endpoint {
             }
             TokenMessage::Request(to, ticket, name) => {
                 let Some(sealed) = seal(ticket, name) else {
-                    self.recovery.fetch = None;
+                    self.recovery.pending_fetch = None;
                     return None;
                 };
                 let mut bytes = Vec::new();

@@ -34,25 +34,29 @@ impl Endpoint {
         loop {
             self.queue_state_changes(&mut nonce);
             let next = self.queue.pop_front();
-            let Some(next) = next.or_else(|| self.node.poll_outgoing().map(Queued::Plain)) else {
+            let Some(next) = next.or_else(|| self.node.poll_outgoing().map(Queued::Unencrypted)) else {
                 // The node has no more output, so the remaining inbound streams get no reply and can be
                 // closed.
-                return self.poll_unanswered();
+                return self.close_next_unanswered_stream();
             };
             let (effect, by) = match next {
                 Queued::Ready(output) => return Some(output),
-                Queued::Ticketed(message) => match self.encrypt_with_ticket(message, &mut nonce) {
+                Queued::RecoveryToken(message) => match self.encrypt_with_ticket(message, &mut nonce) {
                     None => continue,
                     output => return output,
                 },
-                Queued::Plain(Outgoing::HostKeys(event)) => return Some(Output::HostKeys(event)),
-                Queued::Plain(Outgoing::QueryStatus(status)) => return Some(Output::QueryStatus(status)),
-                Queued::Plain(Outgoing::Keys(effect)) if self.keys.is_some() => {
+                Queued::Unencrypted(Outgoing::HostKeys(event)) => return Some(Output::HostKeys(event)),
+                Queued::Unencrypted(Outgoing::QueryStatus(status)) => {
+                    return Some(Output::QueryStatus(status));
+                }
+                Queued::Unencrypted(Outgoing::Keys(effect)) if self.keys.is_some() => {
                     self.with_key_manager(&mut nonce, |manager, cx| manager.handle_effect(cx, effect));
                     continue;
                 }
-                Queued::Plain(Outgoing::Effect(effect) | Outgoing::Keys(effect)) => (effect, Egress::Any),
-                Queued::Plain(Outgoing::PathTest(PathTest { by, to, plain })) => (
+                Queued::Unencrypted(Outgoing::Effect(effect) | Outgoing::Keys(effect)) => {
+                    (effect, Egress::Any)
+                }
+                Queued::Unencrypted(Outgoing::PathTest(PathTest { by, to, plain })) => (
                     Effect::Send {
                         to,
                         plain,
@@ -74,7 +78,7 @@ impl Endpoint {
 
     /// Queues a message that the endpoint itself sends, to be encrypted like those of the node.
     pub(super) fn send(&mut self, message: Effect) {
-        self.queue.push_back(Queued::Plain(message.into()));
+        self.queue.push_back(Queued::Unencrypted(message.into()));
     }
 
     /// Queues the outputs that follow from state changes: tunnels and ports to open or close, key management,
@@ -95,7 +99,8 @@ impl Endpoint {
             self.emit(Output::FindRoute(target));
         }
         if let Some(test) = self.node.poll_udp_test() {
-            self.queue.push_back(Queued::Plain(Outgoing::PathTest(test)));
+            self.queue
+                .push_back(Queued::Unencrypted(Outgoing::PathTest(test)));
         }
     }
 

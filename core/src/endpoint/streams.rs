@@ -152,7 +152,7 @@ impl Endpoint {
     }
 
     /// Closes the next inbound stream that the node has neither replied to nor kept open for a later reply.
-    pub(super) fn poll_unanswered(&mut self) -> Option<Output> {
+    pub(super) fn close_next_unanswered_stream(&mut self) -> Option<Output> {
         let mut streams = std::iter::from_fn(|| self.unanswered_streams.pop());
         streams.find(|id| !self.node.holds_reply(*id)).map(Output::Close)
     }

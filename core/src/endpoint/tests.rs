@@ -449,7 +449,7 @@ fn every_kind_of_input_lets_an_overdue_key_rotation_time_out() {
 
     let inputs: [fn(&mut Endpoint, Time); 11] = [
         |endpoint, now| endpoint.handle_keys(now, rotation::Input::Unsaved),
-        |endpoint, now| endpoint.flush_early_events(now),
+        |endpoint, now| endpoint.flush_queued_events(now),
         |endpoint, now| endpoint.finish_query(now, (1, 1)),
         |endpoint, now| endpoint.decline_query(now, (1, 1), NoAnswer::Silent, true),
         |endpoint, now| endpoint.handle_addresses(now, Vec::new()),

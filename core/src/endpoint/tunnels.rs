@@ -27,7 +27,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The tunnels of an endpoint.
 #[derive(Debug)]
 pub(super) struct Tunnels {
-    all: BTreeMap<TunnelId, Tunnel>,
+    by_id: BTreeMap<TunnelId, Tunnel>,
     last_id: u64,
     /// The gateways of this guest, the active one first.
     gateways: Vec<Gateway>,
@@ -86,7 +86,7 @@ impl Endpoint {
     /// need to apply.
     pub fn handle_tunnel(&mut self, now: Time, id: TunnelId, mut bytes: &[u8]) -> bool {
         self.now = now;
-        while let Some(tunnel) = self.tunnels.all.get_mut(&id) {
+        while let Some(tunnel) = self.tunnels.by_id.get_mut(&id) {
             let peer = tunnel.peer;
             let state = tunnel.state;
             if let State::Accepted(since) = state {
@@ -136,7 +136,7 @@ impl Endpoint {
                 return false;
             };
             self.tunnels.guests.insert(peer, id);
-            self.decode(peer, len, plain);
+            self.decode_and_handle(peer, len, plain);
             return true;
         };
         let bytes = packet[header..].to_vec();
@@ -151,7 +151,7 @@ impl Endpoint {
     }
 
     pub(super) fn handle_tunnel_opened(&mut self, now: Time, id: TunnelId) {
-        let tunnel = self.tunnels.all.get_mut(&id);
+        let tunnel = self.tunnels.by_id.get_mut(&id);
         let Some(tunnel) = tunnel.filter(|tunnel| tunnel.state == State::Connecting) else {
             return;
         };
@@ -168,7 +168,7 @@ impl Endpoint {
         // other connection, so this is its only sign of a missed key rotation.
         let opened = self
             .tunnels
-            .all
+            .by_id
             .get(&id)
             .filter(|tunnel| tunnel.state == State::ToGateway);
         let gateway = opened.map(|tunnel| tunnel.peer);
@@ -187,7 +187,7 @@ impl Endpoint {
             self.handle_input(now, Input::Carrier { gateway, is_open });
         } else if self.tunnels.guests.get(&peer) == Some(&id) {
             self.tunnels.guests.remove(&peer);
-            self.node.forget_guest_at(peer);
+            self.node.mark_guest_unreachable(peer);
         }
     }
 
@@ -201,7 +201,7 @@ impl Endpoint {
 impl Tunnels {
     pub fn new(stream_timeout: Duration) -> Tunnels {
         Tunnels {
-            all: BTreeMap::new(),
+            by_id: BTreeMap::new(),
             last_id: 0,
             gateways: Vec::new(),
             guests: BTreeMap::new(),
@@ -259,7 +259,7 @@ impl Tunnels {
         };
         let open = |gateway: &Gateway| {
             let is_open = |id: &TunnelId| {
-                self.all
+                self.by_id
                     .get(id)
                     .is_some_and(|tunnel| tunnel.state == State::ToGateway)
             };
@@ -286,17 +286,17 @@ impl Tunnels {
             state,
             frames: Decoder::default(),
         };
-        self.all.insert(id, tunnel);
+        self.by_id.insert(id, tunnel);
         id
     }
 
     fn remove(&mut self, id: TunnelId) -> Option<Tunnel> {
         self.deadlines.stop(id);
-        self.all.remove(&id)
+        self.by_id.remove(&id)
     }
 
     fn set_state(&mut self, id: TunnelId, state: State) {
-        if let Some(tunnel) = self.all.get_mut(&id) {
+        if let Some(tunnel) = self.by_id.get_mut(&id) {
             tunnel.state = state;
         }
     }

@@ -164,8 +164,8 @@ impl Node {
     /// Returns true if peers have handled this user event while they listed this node as failed or left. Call
     /// this when the event is delivered.
     #[doc(hidden)]
-    pub fn was_reassigned(&self, ltime: u64, name: &str, payload: &[u8]) -> bool {
-        self.serf.was_reassigned(ltime, name, payload)
+    pub fn was_handled_during_absence(&self, ltime: u64, name: &str, payload: &[u8]) -> bool {
+        self.serf.was_handled_during_absence(ltime, name, payload)
     }
 
     /// The recent outages of other members whose sequence number is above `number`, oldest first.
@@ -288,8 +288,8 @@ impl Node {
     /// Returns true while the snapshot must keep naming the last run's primary key, so that the next run also
     /// detects a [change of key](crate::endpoint::Config::with_other_key).
     #[doc(hidden)]
-    pub fn keeps_last_key(&self) -> bool {
-        self.serf.keeps_last_key()
+    pub fn snapshot_keeps_old_key(&self) -> bool {
+        self.serf.snapshot_keeps_old_key()
     }
 
     /// The current incarnation and Lamport clocks.

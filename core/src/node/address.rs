@@ -34,7 +34,7 @@ impl Node {
     pub(crate) fn watch_address(&mut self, now: Time) {
         self.swim
             .address_mut()
-            .begin_watch(&mut self.shared.at(now, &mut self.serf));
+            .enable_monitoring(&mut self.shared.at(now, &mut self.serf));
     }
 
     /// Handles the current list of the host's addresses.

@@ -32,21 +32,21 @@ impl Node {
     }
 
     /// Makes the node queue its own user events until it has joined the cluster.
-    pub(crate) fn queue_early_events(&mut self, has_seeds: bool) {
-        self.serf.queue_early_events(has_seeds);
+    pub(crate) fn queue_events_until_joined(&mut self, has_seeds: bool) {
+        self.serf.queue_events_until_joined(has_seeds);
     }
 
     /// Sends all queued user events now, including those that wait for the join.
-    pub(crate) fn flush_early_events(&mut self, now: Time) {
-        self.serf.flush_early_events(now);
+    pub(crate) fn flush_queued_events(&mut self, now: Time) {
+        self.serf.flush_queued_events(now);
         self.swim.flush_events(&mut self.shared.at(now, &mut self.serf));
         self.finish_input(now);
     }
 
     /// The number of this node's user events that are queued until it has joined the cluster.
     #[doc(hidden)]
-    pub fn early_event_count(&self) -> usize {
-        self.serf.early_event_count()
+    pub fn events_awaiting_join_count(&self) -> usize {
+        self.serf.events_awaiting_join_count()
     }
 
     pub(super) fn handle_command(&mut self, now: Time, id: CommandId, command: Command) {
@@ -72,20 +72,20 @@ impl Node {
             } => {
                 self.serf.send_early_events(now);
                 let sent = self.serf.user_event(&name, &payload, coalesce);
-                self.answer(id, sent.map_or_else(Answer::Failed, |()| Answer::Done));
+                self.answer_command(id, sent.map_or_else(Answer::Failed, |()| Answer::Done));
             }
             Command::Query(_) | Command::Ask { .. } | Command::Keys { .. }
                 if self.serf.config().protocol < MIN_PROTOCOL_WITH_QUERIES =>
             {
-                self.answer(id, Answer::Failed("Feature not supported".to_owned()));
+                self.answer_command(id, Answer::Failed("Feature not supported".to_owned()));
             }
             Command::Query(params) => {
                 let started = self.serf.query(now, &params);
-                self.answer(id, started.map_or_else(Answer::Failed, Answer::query_started));
+                self.answer_command(id, started.map_or_else(Answer::Failed, Answer::query_started));
             }
             Command::Ask { member, payload } => {
                 let started = self.serf.ask(now, &member, payload);
-                self.answer(id, started.map_or_else(Answer::Failed, Answer::query_started));
+                self.answer_command(id, started.map_or_else(Answer::Failed, Answer::query_started));
             }
             Command::Keys { op, key } => self.serf.key_query(now, id, op, &key),
             Command::Respond {
@@ -94,7 +94,7 @@ impl Node {
                 payload,
             } => {
                 let sent = self.serf.respond((ltime, query), &payload);
-                self.answer(id, sent.map_or_else(Answer::Failed, |()| Answer::Done));
+                self.answer_command(id, sent.map_or_else(Answer::Failed, |()| Answer::Done));
             }
         }
     }
@@ -103,7 +103,7 @@ impl Node {
         let timeout_error = "timeout waiting for update broadcast";
         // An alive message with new tags would resurrect a node that has announced its leave.
         if self.serf.is_leaving() {
-            self.answer(id, Answer::Failed(timeout_error.to_owned()));
+            self.answer_command(id, Answer::Failed(timeout_error.to_owned()));
             return;
         }
         match self.encode_tags(&new) {
@@ -111,7 +111,7 @@ impl Node {
                 self.tags = new;
                 // Nothing has changed, so there is nothing to announce.
                 if self.swim.own_record().is_some_and(|me| *me.facts.meta == *meta) {
-                    self.answer(id, Answer::Done);
+                    self.answer_command(id, Answer::Done);
                     return;
                 }
                 let token = self.next_token();
@@ -122,14 +122,14 @@ impl Node {
                 let has_peers = self.swim.has_peers() && !self.swim.members().is_withdrawn;
                 self.complete_after_broadcast(now, id, has_peers.then_some(token), timeout_error);
             }
-            Err(reason) => self.answer(id, Answer::Failed(reason)),
+            Err(reason) => self.answer_command(id, Answer::Failed(reason)),
         }
     }
 
     fn begin_leave(&mut self, now: Time, command: CommandId) {
         if let Some(leave) = &mut self.leave {
             if !leave.add_command(command) {
-                self.answer(command, Answer::Done);
+                self.answer_command(command, Answer::Done);
             }
             return;
         }
@@ -169,7 +169,7 @@ impl Node {
                 Step::End(commands) => {
                     self.serf.end_leave();
                     for command in commands {
-                        self.answer(command, Answer::Done);
+                        self.answer_command(command, Answer::Done);
                     }
                 }
             }
@@ -199,7 +199,7 @@ impl Node {
                 command,
                 timeout_error,
             }),
-            None => self.answer(command, Answer::Done),
+            None => self.answer_command(command, Answer::Done),
         }
     }
 
@@ -218,7 +218,7 @@ impl Node {
             false
         });
         for (command, answer) in answers {
-            self.answer(command, answer);
+            self.answer_command(command, answer);
         }
     }
 
@@ -228,7 +228,7 @@ impl Node {
         Token(self.last_token)
     }
 
-    fn answer(&mut self, id: CommandId, answer: Answer) {
+    fn answer_command(&mut self, id: CommandId, answer: Answer) {
         self.serf.answer(id, answer);
     }
 }

@@ -31,7 +31,7 @@ pub(super) struct DeferredCommit {
     /// The time of the next commit; `None` if nothing has changed.
     due: Option<Time>,
     /// The number of live members at the last commit.
-    stored_peers: usize,
+    stored_live_members: usize,
 }
 
 impl DeferredCommit {
@@ -70,11 +70,12 @@ impl DeferredCommit {
     /// members.
     pub fn mark_committed(&mut self, live: usize) {
         self.due = None;
-        self.stored_peers = live;
+        self.stored_live_members = live;
     }
 
     fn schedule_for_member_change(&mut self, now: Time) {
-        let may_wait = self.stored_peers > MIN_STORED_PEERS && self.records.len() < DEFERRED_RECORDS_MAX;
+        let may_wait =
+            self.stored_live_members > MIN_STORED_PEERS && self.records.len() < DEFERRED_RECORDS_MAX;
         self.commit_by(if may_wait { now + MEMBER_COMMIT_DELAY } else { now });
     }
 

@@ -10,7 +10,8 @@
 //!
 //! The node sends its store (the snapshot) commits, numbered from 1. A commit covers the records (state
 //! changes) since the last commit, and carries the current clocks. Each held output has the number of the
-//! commit that it waits for. A disk that is slow or fails delays the output only once, for [`HOLD_MAX`].
+//! commit that it waits for. A disk that is slow or fails delays the output only once, for
+//! [`DISK_WAIT_TIMEOUT`].
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -26,7 +27,7 @@ use crate::time::Time;
 
 /// The longest time for which output waits for the disk. This is well below a probe's timeout, so that a slow
 /// disk does not make this node look failed.
-const HOLD_MAX: Duration = Duration::from_millis(250);
+const DISK_WAIT_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The maximum number of datagrams and stream messages that may wait for the disk. If it is exceeded, all are
 /// sent at once.
@@ -44,13 +45,13 @@ pub(super) struct OutputHold {
     /// The number of the last commit.
     last_commit: u64,
     /// The current clocks.
-    marks: Marks,
+    clocks: Marks,
     /// The number of the commit that stores `marks`: the last commit or the next.
-    marks_commit: u64,
+    clocks_commit: u64,
     /// The highest clock values that this node has broadcast.
-    announced: Marks,
+    broadcast_clocks: Marks,
     /// The number of the commit that stores `announced`. Datagrams wait for it.
-    announced_commit: u64,
+    broadcast_clocks_commit: u64,
     /// True if anything was recorded since the last commit.
     has_uncommitted_records: bool,
     deferred: DeferredCommit,
@@ -67,7 +68,7 @@ pub(super) struct OutputHold {
     /// All commits up to this number are on the disk.
     last_stored_commit: u64,
     /// The highest commit whose clocks were sent before they were stored, because the disk was slow.
-    last_exposed_commit: u64,
+    last_commit_sent_unstored: u64,
     disk: DiskState,
     datagrams: VecDeque<Held<Effect>>,
     streams: VecDeque<Held<Effect>>,
@@ -81,11 +82,11 @@ pub(super) struct OutputHold {
 /// The health of the store's disk. Output is held only while the disk keeps up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum DiskState {
-    KeepsUp,
+    Healthy,
     /// The disk was too slow. Output is not held until the disk has stored this commit.
     Behind(u64),
     /// The store accepts no records. Once it works again, it requests the node's full state.
-    Fails,
+    Failed,
 }
 
 /// An output or command that waits for a commit to be stored.
@@ -103,10 +104,10 @@ impl OutputHold {
             has_store,
             now,
             last_commit: 0,
-            marks: stored,
-            marks_commit: 0,
-            announced: Marks::default(),
-            announced_commit: 0,
+            clocks: stored,
+            clocks_commit: 0,
+            broadcast_clocks: Marks::default(),
+            broadcast_clocks_commit: 0,
             has_uncommitted_records: false,
             deferred: DeferredCommit::default(),
             live_members: 0,
@@ -115,8 +116,8 @@ impl OutputHold {
             is_leave_committed: false,
             last_urgent_commit: 0,
             last_stored_commit: 0,
-            last_exposed_commit: 0,
-            disk: DiskState::KeepsUp,
+            last_commit_sent_unstored: 0,
+            disk: DiskState::Healthy,
             datagrams: VecDeque::new(),
             streams: VecDeque::new(),
             commands: VecDeque::new(),
@@ -127,17 +128,17 @@ impl OutputHold {
 
     /// Records the time, the clocks and the number of live members after an input. Call this before passing
     /// the input's effects to [`OutputHold::filter_effect`].
-    pub fn observe(&mut self, now: Time, marks: Marks, announced: Marks, live: usize) {
+    pub fn update_after_input(&mut self, now: Time, marks: Marks, announced: Marks, live: usize) {
         self.now = now;
         self.live_members = live;
-        if marks != self.marks {
-            self.deferred.schedule_for_clocks(now, self.marks, marks);
-            self.marks = marks;
-            self.marks_commit = self.last_commit + 1;
+        if marks != self.clocks {
+            self.deferred.schedule_for_clocks(now, self.clocks, marks);
+            self.clocks = marks;
+            self.clocks_commit = self.last_commit + 1;
         }
-        if announced != self.announced {
-            self.announced = announced;
-            self.announced_commit = self.marks_commit;
+        if announced != self.broadcast_clocks {
+            self.broadcast_clocks = announced;
+            self.broadcast_clocks_commit = self.clocks_commit;
             self.deferred.commit_now(now);
         }
         if self.hold_deadline().is_some_and(|deadline| deadline <= now) {
@@ -150,17 +151,17 @@ impl OutputHold {
     pub fn filter_effect(&mut self, effect: Effect) -> Option<Effect> {
         let (queue, required_commit) = match effect {
             Effect::Record(record) => return self.filter_record(record).map(Effect::Record),
-            Effect::Send { .. } => (&mut self.datagrams, self.announced_commit),
-            Effect::Exchange { .. } | Effect::Reply { .. } => (&mut self.streams, self.marks_commit),
+            Effect::Send { .. } => (&mut self.datagrams, self.broadcast_clocks_commit),
+            Effect::Exchange { .. } | Effect::Reply { .. } => (&mut self.streams, self.clocks_commit),
             _ => return Some(effect),
         };
         if !self.has_store || required_commit <= self.last_stored_commit {
             return Some(effect);
         }
-        if self.disk != DiskState::KeepsUp {
+        if self.disk != DiskState::Healthy {
             // Peers are about to see this clock, so do not defer its commit like changes to other members.
             self.deferred.commit_now(self.now);
-            self.last_exposed_commit = self.last_exposed_commit.max(required_commit);
+            self.last_commit_sent_unstored = self.last_commit_sent_unstored.max(required_commit);
             return Some(effect);
         }
         queue.push_back(Held {
@@ -190,7 +191,7 @@ impl OutputHold {
     /// A commit covers the records since the last commit. Without new records, it repeats the last number and
     /// only requests an immediate flush, because output has begun to wait for that commit.
     pub fn poll_commit(&mut self) -> Option<Effect> {
-        if !self.has_store || self.disk == DiskState::Fails {
+        if !self.has_store || self.disk == DiskState::Failed {
             return None;
         }
         let hurry = self.last_awaited_commit() > self.last_urgent_commit
@@ -214,7 +215,7 @@ impl OutputHold {
         self.is_leave_committed = self.is_leaving;
         Some(Effect::Commit(Commit {
             number: self.last_commit,
-            marks: self.marks,
+            marks: self.clocks,
             left: self.is_leaving,
             hurry,
         }))
@@ -227,7 +228,7 @@ impl OutputHold {
             StoreNews::Stored(commit) => {
                 self.last_stored_commit = self.last_stored_commit.max(commit);
                 if matches!(self.disk, DiskState::Behind(until) if until <= self.last_stored_commit) {
-                    self.disk = DiskState::KeepsUp;
+                    self.disk = DiskState::Healthy;
                 }
                 let stored = self.last_stored_commit;
                 for queue in [&mut self.datagrams, &mut self.streams] {
@@ -236,11 +237,11 @@ impl OutputHold {
                     }
                 }
                 while let Some(held) = self.commands.pop_front_if(|held| held.commit <= stored) {
-                    self.released.push_back(done(held.item));
+                    self.released.push_back(done_answer(held.item));
                 }
             }
             StoreNews::Fails => {
-                self.disk = DiskState::Fails;
+                self.disk = DiskState::Failed;
                 self.release_all();
             }
             StoreNews::WantsEverything => {
@@ -258,8 +259,8 @@ impl OutputHold {
     pub fn complete_when_stored(&mut self, command: CommandId) {
         let required_commit = self.next_commit();
         self.deferred.commit_now(self.now);
-        if !self.has_store || self.disk != DiskState::KeepsUp || required_commit <= self.last_stored_commit {
-            self.released.push_back(done(command));
+        if !self.has_store || self.disk != DiskState::Healthy || required_commit <= self.last_stored_commit {
+            self.released.push_back(done_answer(command));
             return;
         }
         self.commands.push_back(Held {
@@ -271,7 +272,7 @@ impl OutputHold {
 
     /// Holds the next datagrams until the node's current state has been stored.
     pub fn hold_datagrams_until_stored(&mut self) {
-        self.announced_commit = self.next_commit();
+        self.broadcast_clocks_commit = self.next_commit();
     }
 
     /// Records that the node is leaving gracefully. From then on, changes to other members are not stored,
@@ -297,25 +298,29 @@ impl OutputHold {
     /// lose one.
     pub fn are_sent_clocks_stored(&self) -> bool {
         self.has_store
-            && self.disk == DiskState::KeepsUp
-            && self.last_exposed_commit <= self.last_stored_commit
+            && self.disk == DiskState::Healthy
+            && self.last_commit_sent_unstored <= self.last_stored_commit
     }
 
-    /// The time when [`OutputHold::observe`] must be called again.
+    /// The time when [`OutputHold::update_after_input`] must be called again.
     pub fn deadline(&self) -> Option<Time> {
-        let can_commit = self.has_store && self.disk != DiskState::Fails;
+        let can_commit = self.has_store && self.disk != DiskState::Failed;
         let commit = if can_commit { self.deferred.due() } else { None };
         commit.into_iter().chain(self.hold_deadline()).min()
     }
 
-    /// The time when the oldest held entry will have waited for [`HOLD_MAX`].
+    /// The time when the oldest held entry will have waited for [`DISK_WAIT_TIMEOUT`].
     fn hold_deadline(&self) -> Option<Time> {
         let firsts = [
             self.datagrams.front().map(|held| held.since),
             self.streams.front().map(|held| held.since),
             self.commands.front().map(|held| held.since),
         ];
-        firsts.into_iter().flatten().min().map(|since| since + HOLD_MAX)
+        firsts
+            .into_iter()
+            .flatten()
+            .min()
+            .map(|since| since + DISK_WAIT_TIMEOUT)
     }
 
     /// The number of held datagrams, stream messages and commands.
@@ -329,7 +334,7 @@ impl OutputHold {
         let has_changes = self.has_uncommitted_records
             || self.is_recording_full_state
             || self.is_leaving != self.is_leave_committed;
-        self.marks_commit.max(self.last_commit + u64::from(has_changes))
+        self.clocks_commit.max(self.last_commit + u64::from(has_changes))
     }
 
     /// The highest commit that any held entry waits for.
@@ -346,7 +351,7 @@ impl OutputHold {
     fn filter_record(&mut self, record: Record) -> Option<Record> {
         let is_about_member = matches!(record, Record::Member(_) | Record::ForgetMember(_));
         let is_deferred = is_about_member && !self.is_recording_full_state;
-        if self.disk == DiskState::Fails || (is_deferred && self.is_leaving) {
+        if self.disk == DiskState::Failed || (is_deferred && self.is_leaving) {
             return None;
         }
         self.has_uncommitted_records = true;
@@ -375,11 +380,11 @@ impl OutputHold {
         let effects = self.datagrams.drain(..).chain(self.streams.drain(..));
         self.released.extend(effects.map(|held| held.item));
         self.released
-            .extend(self.commands.drain(..).map(|held| done(held.item)));
+            .extend(self.commands.drain(..).map(|held| done_answer(held.item)));
     }
 }
 
-fn done(id: CommandId) -> Effect {
+fn done_answer(id: CommandId) -> Effect {
     Effect::Answer {
         id,
         answer: Answer::Done,
@@ -431,7 +436,7 @@ mod tests {
                 ..event(self.clock)
             };
             self.hold
-                .observe(self.now, marks, event(self.announced), self.live);
+                .update_after_input(self.now, marks, event(self.announced), self.live);
             let mut out = Vec::new();
             for effect in effects {
                 out.extend(self.hold.filter_effect(effect));
@@ -657,7 +662,7 @@ mod tests {
         let mut fixture = Fixture::new();
         fixture.step(vec![forget_member("somebody")]);
         assert_eq!(fixture.settle(1), NOTHING);
-        assert_eq!(fixture.hold.deadline(), Some(Time::ZERO + HOLD_MAX));
+        assert_eq!(fixture.hold.deadline(), Some(Time::ZERO + DISK_WAIT_TIMEOUT));
         assert_eq!(fixture.pass_time(249), NOTHING);
         assert_eq!(fixture.pass_time(1), ["done 1"]);
         assert_eq!(fixture.settle(2), ["done 2"], "and once only");
@@ -797,7 +802,9 @@ mod tests {
             member: 1,
             ..Marks::default()
         };
-        fixture.hold.observe(fixture.now, marks, marks, fixture.live);
+        fixture
+            .hold
+            .update_after_input(fixture.now, marks, marks, fixture.live);
         assert!(matches!(fixture.hold.poll_commit(), Some(Effect::Commit(commit)) if commit.marks == marks));
     }
 

@@ -51,8 +51,8 @@ impl Node {
     }
 
     /// The lease claim in a key query, if the query is a step of a rotation.
-    pub(crate) fn rotation_claim(&self, id: KeyringId) -> Option<Claim> {
-        self.serf.rotation_claim(id)
+    pub(crate) fn rotation_lease_claim(&self, id: KeyringId) -> Option<Claim> {
+        self.serf.rotation_lease_claim(id)
     }
 
     pub(crate) fn answer_key_query(
@@ -67,7 +67,7 @@ impl Node {
     }
 
     /// Responds to a request from a rotation's leader. A failure is ignored, because the leader retries.
-    pub(crate) fn answer_leader(&mut self, now: Time, query: QueryKey, payload: &[u8]) {
+    pub(crate) fn respond_to_rotation_leader(&mut self, now: Time, query: QueryKey, payload: &[u8]) {
         let _ = self.serf.respond(query, payload);
         self.finish_input(now);
     }

@@ -19,13 +19,13 @@ pub(super) struct Leave {
 #[derive(Debug)]
 enum Stage {
     /// The leave intent is being broadcast.
-    Intent(Broadcast),
+    BroadcastingIntent(Broadcast),
     /// The dead message about this node is being broadcast.
-    DeadMessage(Broadcast),
+    BroadcastingDead(Broadcast),
     /// Both broadcasts have been sent, and the leave waits while members gossip them on.
     Propagating { until: Time },
     /// The leave is complete, and the process is about to exit.
-    Over,
+    Finished,
 }
 
 /// A broadcast that the leave waits for.
@@ -53,13 +53,13 @@ impl Leave {
     pub fn new(command: CommandId, intent: Broadcast) -> Leave {
         Leave {
             commands: vec![command],
-            stage: Stage::Intent(intent),
+            stage: Stage::BroadcastingIntent(intent),
         }
     }
 
     /// Makes another command wait for the end of the leave. Returns false if the leave is already over.
     pub fn add_command(&mut self, command: CommandId) -> bool {
-        let is_over = matches!(self.stage, Stage::Over);
+        let is_over = matches!(self.stage, Stage::Finished);
         if !is_over {
             self.commands.push(command);
         }
@@ -68,7 +68,7 @@ impl Leave {
 
     /// Enters the stage in which the dead message about this node is being broadcast.
     pub fn await_dead_message(&mut self, death: Broadcast) {
-        self.stage = Stage::DeadMessage(death);
+        self.stage = Stage::BroadcastingDead(death);
     }
 
     /// Enters the last stage, which waits until `until` for the broadcasts to propagate.
@@ -81,20 +81,20 @@ impl Leave {
     pub fn next_step(&mut self, now: Time, has_ended: impl Fn(Token) -> bool) -> Option<Step> {
         let is_sent = |broadcast: &Broadcast| broadcast.token.is_none_or(&has_ended);
         match &self.stage {
-            Stage::Intent(intent) if is_sent(intent) || intent.deadline <= now => {
+            Stage::BroadcastingIntent(intent) if is_sent(intent) || intent.deadline <= now => {
                 if !is_sent(intent) {
                     warn!(target: "serf", "timeout while waiting for graceful leave");
                 }
                 Some(Step::BroadcastDead)
             }
-            Stage::DeadMessage(death) if is_sent(death) || death.deadline <= now => {
+            Stage::BroadcastingDead(death) if is_sent(death) || death.deadline <= now => {
                 if !is_sent(death) {
                     warn!(target: "serf", "timeout waiting for leave broadcast");
                 }
                 Some(Step::Propagate)
             }
             Stage::Propagating { until } if *until <= now => {
-                self.stage = Stage::Over;
+                self.stage = Stage::Finished;
                 Some(Step::End(std::mem::take(&mut self.commands)))
             }
             _ => None,
@@ -104,11 +104,10 @@ impl Leave {
     /// The latest time for the next step.
     pub fn deadline(&self) -> Option<Time> {
         match self.stage {
-            Stage::Intent(Broadcast { deadline, .. }) | Stage::DeadMessage(Broadcast { deadline, .. }) => {
-                Some(deadline)
-            }
+            Stage::BroadcastingIntent(Broadcast { deadline, .. })
+            | Stage::BroadcastingDead(Broadcast { deadline, .. }) => Some(deadline),
             Stage::Propagating { until } => Some(until),
-            Stage::Over => None,
+            Stage::Finished => None,
         }
     }
 }

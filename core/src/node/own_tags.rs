@@ -36,7 +36,7 @@ impl Node {
     }
 
     /// Sets an internal tag, and announces it to the cluster.
-    pub(super) fn set_own_tag(&mut self, now: Time, tag: &'static str, value: String) {
+    pub(super) fn set_internal_tag(&mut self, now: Time, tag: &'static str, value: String) {
         self.own_tags.insert(tag, value);
         self.announce_own_tags(now);
     }

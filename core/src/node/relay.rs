@@ -18,7 +18,7 @@ impl Node {
     pub fn guest_counts(&self, now: Time) -> GuestCounts {
         self.swim
             .gateway()
-            .counts(now, self.address().ip(), self.swim.members())
+            .guest_counts(now, self.address().ip(), self.swim.members())
     }
 
     /// The gateway that this node uses, and whether this node still waits for a port there. `None` if this
@@ -66,7 +66,7 @@ impl Node {
 
     /// Marks the guest at this address as unreachable, after its tunnel has closed, until it refreshes its
     /// allocation.
-    pub(crate) fn forget_guest_at(&mut self, from: SocketAddr) {
+    pub(crate) fn mark_guest_unreachable(&mut self, from: SocketAddr) {
         self.swim.gateway_mut().note_ended(from);
     }
 

@@ -28,7 +28,7 @@ impl Node {
     }
 
     /// The address to which gossip for this member goes.
-    pub(crate) fn address_in_use(&self, facts: &Facts) -> SocketAddr {
+    pub(crate) fn gossip_address_of(&self, facts: &Facts) -> SocketAddr {
         let inside = self
             .swim
             .nearby()

@@ -109,7 +109,7 @@ impl<R> ChangeQueue<R> {
 
     /// Where to send the result of the change that is being saved; `None` unless that change modifies the
     /// keys.
-    pub fn receipt_of_pending_change(&self, cx: &Context<'_>) -> Option<&R> {
+    pub fn reply_target_of_pending_change(&self, cx: &Context<'_>) -> Option<&R> {
         let (_, receipt, new) = self.saving.as_ref()?;
         (!has_same_keys(cx.ring.as_ref(), new)).then_some(receipt)
     }

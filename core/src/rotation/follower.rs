@@ -52,7 +52,7 @@ impl<Q> Source<Q> {
 
 /// Where to send the result of a keyring change.
 #[derive(Debug)]
-enum Receipt {
+enum ReplyTarget {
     Operator(u64),
     Query(Source<KeyringId>, Option<Claim>),
     Step(Confirmation),
@@ -94,7 +94,7 @@ pub(super) enum Interference {
 
 #[derive(Debug, Default)]
 pub(super) struct Follower {
-    changes: ChangeQueue<Receipt>,
+    changes: ChangeQueue<ReplyTarget>,
     lease: Lease,
     /// The challenge for which a leader must encrypt the next new key, and when it was generated. It is valid
     /// for one key, and is discarded when the operator or an exclusive rotation changes the keyring.
@@ -110,7 +110,7 @@ pub(super) struct Follower {
 
 impl Follower {
     pub fn handle_operator_change(&mut self, cx: &mut Context<'_>, id: u64, change: Change) {
-        self.queue_change(cx, Request::Operator(change), Receipt::Operator(id));
+        self.queue_change(cx, Request::Operator(change), ReplyTarget::Operator(id));
     }
 
     pub fn handle_saved(&mut self, cx: &mut Context<'_>, result: Result<(), String>) {
@@ -125,20 +125,20 @@ impl Follower {
     }
 
     fn finish_change(&mut self, cx: &mut Context<'_>, result: Result<(), String>) {
-        if let Some(receipt) = self.changes.receipt_of_pending_change(cx)
+        if let Some(receipt) = self.changes.reply_target_of_pending_change(cx)
             && result.is_ok()
         {
             let query = match receipt {
-                Receipt::Query(Source::Peer(id), _) => Some(*id),
+                ReplyTarget::Query(Source::Peer(id), _) => Some(*id),
                 _ => None,
             };
             cx.node.stop_key_change_retries(query);
             cx.node.set_missed_primary_key_change(None);
             self.interference = match receipt {
-                Receipt::Query(Source::Local(_), _) => None,
-                Receipt::Query(..) => Some(Interference::Query),
-                Receipt::Step(step) if step.reply_to.is_local() => None,
-                Receipt::Step(_) | Receipt::Operator(_) => Some(Interference::Takeover),
+                ReplyTarget::Query(Source::Local(_), _) => None,
+                ReplyTarget::Query(..) => Some(Interference::Query),
+                ReplyTarget::Step(step) if step.reply_to.is_local() => None,
+                ReplyTarget::Step(_) | ReplyTarget::Operator(_) => Some(Interference::Takeover),
             };
         }
         if self.changes.finish_save(cx, result) {
@@ -187,12 +187,8 @@ impl Follower {
         let always_save = claim.is_none() || self.is_unsaved && op == KeyOp::Install;
         self.queue_change(
             cx,
-            Request::Query {
-                op,
-                key,
-                always_save,
-            },
-            Receipt::Query(source, claim),
+            Request::Query { op, key, always_save },
+            ReplyTarget::Query(source, claim),
         );
     }
 
@@ -210,7 +206,7 @@ impl Follower {
             _ if is_flooded => Err("too many key requests are queued on this agent".to_owned()),
             Some(ext::Request::Challenge) => self.issue_challenge(cx).map(|it| answer(cx, to, &it)),
             Some(ext::Request::Key(sealed)) => self.start_key_decryption(cx, to, leader, sealed),
-            Some(ext::Request::Step(order)) => self.handle_order(cx, to, leader, order),
+            Some(ext::Request::Step(order)) => self.handle_authenticated_request(cx, to, leader, order),
             _ => Err("the request is not part of a rotation".to_owned()),
         };
         if let Err(reason) = handled {
@@ -268,7 +264,7 @@ impl Follower {
             self.queue_change(
                 cx,
                 Request::Step(KeyEdit::InstallHeldBack, key),
-                Receipt::Step(confirmation),
+                ReplyTarget::Step(confirmation),
             );
         }
     }
@@ -316,7 +312,7 @@ impl Follower {
     }
 
     /// Authenticates and executes an order: a request that is encrypted with the rotation's key.
-    fn handle_order(
+    fn handle_authenticated_request(
         &mut self,
         cx: &mut Context<'_>,
         to: Source<QueryKey>,
@@ -337,7 +333,7 @@ impl Follower {
         let exclusive = Owner::Exclusive(key.clone());
         let withdrawal = |rotation| Owner::Ordinary {
             rotation,
-            is_firm: true,
+            is_non_preemptible: true,
         };
         let control = if step == CONTROL_STEP {
             Control::parse(&text)
@@ -374,7 +370,9 @@ impl Follower {
         };
         confirmation.is_last = edit == Some(KeyEdit::RemoveOthers);
         match (edit, control) {
-            (Some(edit), _) => self.queue_change(cx, Request::Step(edit, key), Receipt::Step(confirmation)),
+            (Some(edit), _) => {
+                self.queue_change(cx, Request::Step(edit, key), ReplyTarget::Step(confirmation))
+            }
             (None, Some(Control::Note(note))) => {
                 let leader = leader.to_owned();
                 let note = note.to_owned();
@@ -406,7 +404,7 @@ impl Follower {
         None
     }
 
-    fn queue_change(&mut self, cx: &mut Context<'_>, request: Request, receipt: Receipt) {
+    fn queue_change(&mut self, cx: &mut Context<'_>, request: Request, receipt: ReplyTarget) {
         self.changes.add(request, receipt);
         self.send_results(cx);
     }
@@ -415,15 +413,15 @@ impl Follower {
     fn send_results(&mut self, cx: &mut Context<'_>) {
         while let Some((receipt, result)) = self.changes.poll(cx) {
             match receipt {
-                Receipt::Operator(id) => cx.shared.outputs.push_back(Output::Changed { id, result }),
-                Receipt::Query(source, claim) => {
+                ReplyTarget::Operator(id) => cx.shared.outputs.push_back(Output::Changed { id, result }),
+                ReplyTarget::Query(source, claim) => {
                     // Only a gossiped query can arrive again after a crash. A rotation's are sent directly.
                     if claim.is_none() {
                         cx.node.persist_handled_queries();
                     }
                     self.answer_query(cx, source, claim, result.map(|()| KeyList::default()));
                 }
-                Receipt::Step(confirmation) => self.send_confirmation(cx, confirmation, result),
+                ReplyTarget::Step(confirmation) => self.send_confirmation(cx, confirmation, result),
             }
         }
     }
@@ -529,7 +527,7 @@ fn associated_data(cx: &Context<'_>, kind: &str, step: &str, leader: &str, chall
 fn lease_owner(claim: &Claim) -> Owner {
     Owner::Ordinary {
         rotation: claim.rotation,
-        is_firm: claim.term != Term::Open,
+        is_non_preemptible: claim.term != Term::Open,
     }
 }
 
@@ -550,7 +548,7 @@ fn describe_held_back_keys(ring: &Keyring) -> String {
 
 fn answer(cx: &mut Context<'_>, to: Source<QueryKey>, payload: &[u8]) {
     match to {
-        Source::Peer(query) => cx.node.answer_leader(cx.now, query, payload),
+        Source::Peer(query) => cx.node.respond_to_rotation_leader(cx.now, query, payload),
         Source::Local(number) => cx
             .shared
             .local_responses

@@ -26,7 +26,7 @@ pub(super) enum Owner {
     Ordinary {
         rotation: u64,
         /// True if it is about to remove keys. Another leader's exclusive rotation cannot preempt it then.
-        is_firm: bool,
+        is_non_preemptible: bool,
     },
     /// An exclusive rotation is identified by its key, so a member without that key cannot impersonate it.
     Exclusive(Key),
@@ -73,7 +73,13 @@ impl Lease {
                 }
                 // An exclusive rotation has priority, because even the stolen host can start an ordinary
                 // rotation.
-                (Owner::Ordinary { is_firm, .. }, Owner::Exclusive(_)) => !is_firm || is_successor,
+                (
+                    Owner::Ordinary {
+                        is_non_preemptible: is_firm,
+                        ..
+                    },
+                    Owner::Exclusive(_),
+                ) => !is_firm || is_successor,
                 (Owner::Exclusive(_), Owner::Ordinary { .. }) => false,
                 _ => is_successor,
             };
@@ -137,7 +143,10 @@ mod tests {
     use crate::rotation::testing::{Cluster, NEW, key};
 
     fn ordinary(rotation: u64, is_firm: bool) -> Owner {
-        Owner::Ordinary { rotation, is_firm }
+        Owner::Ordinary {
+            rotation,
+            is_non_preemptible: is_firm,
+        }
     }
 
     /// That is, with an exclusive rotation, and only before key removal. A remote leader can always replace

@@ -158,7 +158,7 @@ impl Manager {
     pub fn handle_effect(&mut self, cx: &mut Context<'_>, effect: Effect) {
         match effect {
             Effect::Keyring { id, op, key } => {
-                let claim = cx.node.rotation_claim(id);
+                let claim = cx.node.rotation_lease_claim(id);
                 self.follower.handle_query(cx, Source::Peer(id), op, key, claim);
             }
             Effect::QueryUpdate(update) => {

@@ -200,7 +200,7 @@ impl Host {
         let request = match effect {
             Effect::Keyring { id, op, .. } => {
                 let op = format!("{op:?}").to_lowercase();
-                match self.node.rotation_claim(*id) {
+                match self.node.rotation_lease_claim(*id) {
                     Some(claim) if claim.term == Term::Last => format!("last {op}"),
                     _ => op,
                 }

@@ -156,7 +156,7 @@ impl Context {
     }
 
     /// Sends a user message by datagram if it fits one, and otherwise over a stream.
-    pub fn send_any_size(&mut self, to: SocketAddr, plain: Vec<u8>) {
+    pub fn send_by_datagram_or_stream(&mut self, to: SocketAddr, plain: Vec<u8>) {
         if plain.len() <= self.max_datagram_len() {
             self.send(to, plain);
         } else {
@@ -171,13 +171,13 @@ impl Context {
 
     /// Returns true if the query is a key command and this node still accepts plaintext, so that it must
     /// neither send nor execute the query.
-    pub fn is_query_forbidden(&self, name: &str, payload: &[u8]) -> bool {
+    pub fn is_forbidden_key_query(&self, name: &str, payload: &[u8]) -> bool {
         self.key_restriction == KeyRestriction::AcceptsPlaintext
             && self.key_restriction.blocks_query(name, payload)
     }
 
     /// Emits a record for the snapshot, if the node has a snapshot.
-    pub fn record(&mut self, record: impl FnOnce() -> Record) {
+    pub fn emit_record(&mut self, record: impl FnOnce() -> Record) {
         if self.config.records {
             self.emit(Effect::Record(record()));
         }

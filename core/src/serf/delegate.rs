@@ -41,13 +41,13 @@ impl Serf {
 
     /// Returns true if the snapshot must keep the last run's primary key, because the new one is still
     /// unused.
-    pub(crate) fn keeps_last_key(&self) -> bool {
-        self.events.keeps_last_key(&self.members)
+    pub(crate) fn snapshot_keeps_old_key(&self) -> bool {
+        self.events.snapshot_keeps_old_key(&self.members)
     }
 
     /// Returns true if peers have given this user event's `once` jobs to another member while this node was
     /// away.
-    pub(crate) fn was_reassigned(&self, ltime: u64, name: &str, payload: &[u8]) -> bool {
+    pub(crate) fn was_handled_during_absence(&self, ltime: u64, name: &str, payload: &[u8]) -> bool {
         self.events.reassigned.contains(ltime, name, payload)
     }
 
@@ -58,7 +58,7 @@ impl Serf {
 
     /// The number of members that were alive in the last run and have not reappeared.
     pub(crate) fn missing_member_count(&self) -> usize {
-        self.members.missing().count()
+        self.members.missing_since_restart().count()
     }
 
     /// The members of the last run that have not reappeared, with the status that they will be listed with.
@@ -186,7 +186,7 @@ impl Delegate for Serf {
 
     fn contact_regained(&mut self, now: Time, last_contact: Time) {
         self.cx.now = now;
-        self.events.sent.repeat_since(&mut self.cx, last_contact);
+        self.events.sent.regossip_since(&mut self.cx, last_contact);
     }
 
     fn has_queued_events(&self) -> bool {
@@ -281,7 +281,7 @@ impl Delegate for Serf {
             Ok(message) => message,
             Err(error) => {
                 match unreadable_event(bytes) {
-                    Some(ltime) => self.events.receive_unreadable(&mut self.cx, ltime, bytes),
+                    Some(ltime) => self.events.receive_non_utf8_event(&mut self.cx, ltime, bytes),
                     None => self.cx.log_refusal(format_args!("a message: {error}")),
                 }
                 return;
@@ -303,7 +303,7 @@ impl Delegate for Serf {
                 } else if response.flags & FLAG_ACK != 0 {
                     // Only a member without host keys sends an ack. It has witnessed the request's Lamport
                     // time.
-                    self.queries.consume_ltime(cx, response.ltime);
+                    self.queries.advance_clock_if_ltime_used(cx, response.ltime);
                 }
             }
             SerfMessage::Relay(relay) => responses::forward_relayed(cx, members, &relay),
@@ -461,8 +461,8 @@ impl Serf {
         self.members.clock.witness(seen(remote.ltime));
         self.queries.clock.witness(seen(remote.query_ltime));
         self.queries.sync_clocks(&mut self.cx);
-        let is_first = !self.members.has_merged();
-        self.members.mark_merged(&mut self.cx);
+        let is_first = !self.members.has_completed_push_pull();
+        self.members.mark_push_pull_completed(&mut self.cx);
         self.dialer.handle_membership_change(&mut self.cx, &self.members);
         self.members.merge_intents(&mut self.cx, &remote);
         let failures = if self.cx.is_repair_enabled() {
@@ -489,10 +489,10 @@ impl Serf {
             is_full_state: Ranges::of(state) == Ranges::default(),
             lists_me: has_failed_there || remote.status_ltimes.iter().any(|(name, _)| self.cx.is_me(name)),
             events_age: (age > 0).then(|| Duration::from_millis(age)),
-            behind: (behind > 0).then_some(behind),
+            catch_up_ltime: (behind > 0).then_some(behind),
             ignore_old,
             is_inbound,
-            is_first,
+            is_first_push_pull: is_first,
             lists_me_as_failed: has_failed_there,
         };
         if self.members.is_in_cluster() {
@@ -514,7 +514,7 @@ impl Serf {
     /// has reaped it. Two peers are excluded: one that has just restarted, and so may not know this node yet,
     /// and one that lists half of the members as failed, and so may have been isolated itself.
     fn has_peer_excluded_this_node(&self, peer: &PeerState<'_>, failures: &[WireFailure<'_>]) -> bool {
-        let has_forgotten_me = peer.is_full_state && !peer.lists_me && peer.behind.is_none();
+        let has_forgotten_me = peer.is_full_state && !peer.lists_me && peer.catch_up_ltime.is_none();
         let failed = failures.iter().filter(|failure| !failure.is_cleared).count();
         (peer.lists_me_as_failed || has_forgotten_me) && 2 * failed < self.members.len()
     }

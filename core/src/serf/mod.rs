@@ -132,7 +132,7 @@ enum Timer {
     /// Drop the payloads of old user events, which have had time to reach all members.
     CompactEvents,
     /// Mark the members of the last run that have not reappeared as failed or left.
-    ExpireAbsentMembers,
+    ExpireMissingMembers,
     /// End a query that this node has sent, because its timeout has expired.
     OwnQueryTimeout(QueryKey),
     /// Repeat a query of this node for the members that have not responded.
@@ -195,8 +195,8 @@ impl Serf {
     }
 
     /// Queues user events until the first join, if the node expects one. See
-    /// [`Endpoint::queue_early_events`](crate::endpoint::Endpoint::queue_early_events).
-    pub(crate) fn queue_early_events(&mut self, has_seeds: bool) {
+    /// [`Endpoint::queue_events_until_joined`](crate::endpoint::Endpoint::queue_events_until_joined).
+    pub(crate) fn queue_events_until_joined(&mut self, has_seeds: bool) {
         if (has_seeds || self.dialer.is_rejoining) && self.cx.is_repair_enabled() {
             self.events.start_queueing(self.cx.now);
         }
@@ -209,26 +209,27 @@ impl Serf {
         let progress = JoinProgress {
             has_peer: self.members.is_in_cluster(),
             // A node that has completed a push/pull and is still alone has joined its own address.
-            is_founder: !self.dialer.is_rejoining && (self.is_seed() || self.members.has_merged()),
-            has_attempt_ended: self.dialer.has_attempt_ended(),
+            is_first_node_of_cluster: !self.dialer.is_rejoining
+                && (self.is_seed() || self.members.has_completed_push_pull()),
+            has_attempt_ended: self.dialer.has_join_attempt_ended(),
         };
         self.events.update_join_progress(now, progress);
-        if self.early_event_count() > 0 {
+        if self.events_awaiting_join_count() > 0 {
             self.deliver_events();
             self.events.send_early_events(&mut self.cx);
         }
     }
 
     /// Moves all of this node's pending user events to the gossip queue, because the node is about to stop.
-    pub(crate) fn flush_early_events(&mut self, now: Time) {
+    pub(crate) fn flush_queued_events(&mut self, now: Time) {
         self.events.stop_waiting_for_join();
         self.send_early_events(now);
         self.events.sent.flush(&mut self.cx);
     }
 
     /// The number of user events that are queued until the first join.
-    pub(crate) fn early_event_count(&self) -> usize {
-        self.events.early_event_count()
+    pub(crate) fn events_awaiting_join_count(&self) -> usize {
+        self.events.events_awaiting_join_count()
     }
 
     pub(crate) fn own_facts(&self) -> &Facts {
@@ -273,7 +274,7 @@ impl Serf {
                 Timer::DelayedEvents => self.events.sent.gossip_due(cx),
                 Timer::CompactEvents => self.events.compact_old_events(cx),
                 Timer::Dial => self.dialer.start_due_dials(cx, members),
-                Timer::ExpireAbsentMembers => members.expire_absent(cx),
+                Timer::ExpireMissingMembers => members.expire_missing_members(cx),
                 Timer::OwnQueryTimeout(key) => self.queries.end(cx, key),
                 Timer::RetryQuery(key) => self.queries.retry(cx, members, key),
                 Timer::OpenQueryTimeout(key) => self.queries.open.close(key),
@@ -328,7 +329,7 @@ impl Serf {
     /// another member can receive the intent. [`Serf::take_finished`] then returns `token` when its gossip
     /// has finished.
     pub fn begin_leave(&mut self, now: Time, token: Token) -> bool {
-        self.flush_early_events(now);
+        self.flush_queued_events(now);
         self.cx.is_leaving = true;
         let name = Arc::clone(&self.cx.facts.name);
         self.force_leave(now, &name, false, token)
@@ -354,7 +355,7 @@ impl Serf {
     /// Returns true if the gossip queue is short enough for another user event to reach all members in time.
     pub fn has_room_for_event(&self) -> bool {
         let limit = broadcasts::transmit_limit(&self.cx.config.profile, self.members.len());
-        self.events.has_room(&self.cx, limit)
+        self.events.has_room_in_gossip_queue(&self.cx, limit)
     }
 
     /// Sends a user event.
@@ -441,7 +442,7 @@ impl Serf {
     pub(crate) fn decline_query(&mut self, key: QueryKey, reason: NoAnswer, is_final: bool) {
         self.queries
             .open
-            .decline(&mut self.cx, &self.members, key, reason, is_final);
+            .report_no_answer(&mut self.cx, &self.members, key, reason, is_final);
     }
 
     /// Sets the configured seeds. The node rejoins a seed whenever it is not a member.
@@ -481,7 +482,7 @@ impl Serf {
 
     /// A counter that grows when the status of a member changes without an event.
     pub fn silent_changes(&self) -> u64 {
-        self.members.silent_changes
+        self.members.changes_without_event
     }
 
     /// Installs a prebuilt member list, so that a simulation can start with a formed cluster. Emits no events
@@ -576,7 +577,7 @@ impl Serf {
             members: self.members.len(),
             failed: self.members.count_gone(MemberStatus::Failed),
             left: self.members.count_gone(MemberStatus::Left),
-            has_merged: self.members.has_merged(),
+            has_merged: self.members.has_completed_push_pull(),
             member_time: self.members.clock.time(),
             event_time: self.events.clock().time(),
             query_time: self.queries.clock.time(),
@@ -601,7 +602,7 @@ impl Serf {
             member: self.members.clock.time(),
             event: self.events.clock().time(),
             query: self.queries.clock.time(),
-            event_floor: self.events.next_floor(&self.members),
+            event_floor: self.events.next_run_floor(&self.members),
             query_floor: self.queries.floor(),
         }
     }
@@ -619,12 +620,12 @@ impl Serf {
 
     /// The snapshot record of a member. The SWIM layer adds the incarnation.
     pub fn member_record(&self, now: Time, name: &str) -> Option<MemberRecord> {
-        self.members.record_of(now, name)
+        self.members.snapshot_record_of(now, name)
     }
 
     /// Emits a record for the snapshot, if the node has a snapshot.
     pub fn record(&mut self, record: impl FnOnce() -> Record) {
-        self.cx.record(record);
+        self.cx.emit_record(record);
     }
 
     /// Emits records for all state that must survive a restart, to fill an empty snapshot.

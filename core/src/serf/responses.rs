@@ -50,7 +50,7 @@ pub(super) struct OpenQuery {
     /// True if the asker retries the query, and wants status reports about the handlers.
     pub accepts_status: bool,
     /// The member that has relayed the last retry. Responses take the same path back.
-    pub via: Option<SocketAddr>,
+    pub retry_relay: Option<SocketAddr>,
 }
 
 impl OpenQuery {
@@ -71,7 +71,7 @@ impl OpenQuery {
             relay_factor: query.relay_factor,
             accepts_streams: query.flags & FLAG_STREAM_ANSWERS != 0,
             accepts_status: query.flags & FLAG_STATUS != 0 && cx.is_repair_enabled(),
-            via,
+            retry_relay: via,
         })
     }
 
@@ -98,7 +98,7 @@ impl OpenQuery {
     pub fn reroute(&mut self, retry: &OpenQuery) {
         self.addr = retry.addr;
         self.port = retry.port;
-        self.via = retry.via;
+        self.retry_relay = retry.retry_relay;
         self.relay_factor = 0;
     }
 
@@ -140,7 +140,7 @@ impl OpenQuery {
                 && let Some((_, asker)) = asker
                 && len <= STREAM_ANSWER_MAX
             {
-                match self.via {
+                match self.retry_relay {
                     Some(via) => cx.send_by_stream(via, self.wrap_for_relay(&message)),
                     None => {
                         self.request_fallback_relay(cx, &asker.facts.name, &message);
@@ -160,8 +160,8 @@ impl OpenQuery {
         }
         let relay = self.relay_copies(cx, members, &message);
         if is_member && let Some((_, asker)) = asker {
-            match self.via {
-                Some(via) => cx.send_any_size(via, self.wrap_for_relay(&message)),
+            match self.retry_relay {
+                Some(via) => cx.send_by_datagram_or_stream(via, self.wrap_for_relay(&message)),
                 None => self.request_fallback_relay(cx, &asker.facts.name, &message),
             }
         }
@@ -260,7 +260,7 @@ pub(super) fn forward_relayed(cx: &mut Context, members: &MemberList, relay: &Re
         .chain(members.iter())
         .any(|entry| entry.facts.socket() == to)
     {
-        cx.send_any_size(to, wrap_encoded(relay.inner));
+        cx.send_by_datagram_or_stream(to, wrap_encoded(relay.inner));
     } else {
         cx.log_refusal(format_args!("a relay to {to}, which is not a member"));
     }

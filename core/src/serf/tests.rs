@@ -488,7 +488,11 @@ fn events_count_as_handled_elsewhere_only_if_a_healthy_peer_dropped_this_node() 
         });
         add_failures(failures.collect(), &mut state);
         serf.merge_state(NOW + Duration::from_secs(100), &state, false);
-        assert_eq!(serf.was_reassigned(5, "deploy", b""), expected, "{case}");
+        assert_eq!(
+            serf.was_handled_during_absence(5, "deploy", b""),
+            expected,
+            "{case}"
+        );
     }
 }
 

@@ -13,7 +13,7 @@ use super::failure::Failure;
 use super::gossip::queue::Token;
 use super::members::{Members, Record};
 use super::path::Path;
-use super::path::address::{Address, LocalAddress};
+use super::path::address::{AddressSelector, LocalAddress};
 use super::path::client::{Home, Via};
 use super::path::local::Nearby;
 use super::path::server::Gateway;
@@ -49,7 +49,7 @@ impl Swim {
     /// messages.
     pub fn note_arrival(&mut self, cx: &mut Context<'_>, from: SocketAddr, len: usize) {
         self.detector
-            .note_arrival(cx, from, self.path.nearby.announced_sender(from), len);
+            .note_arrival(cx, from, self.path.near_routes.announced_sender(from), len);
     }
 
     /// Handles an encoded alive message without decoding it, if it repeats what is known of a member or only
@@ -121,7 +121,7 @@ impl Swim {
     /// Handles the operating system's refusal to send a datagram to `to`. This is a local error, and no sign
     /// that the member has failed.
     pub fn handle_send_failed(&mut self, cx: &mut Context<'_>, to: SocketAddr, reason: &str) {
-        let to = self.path.nearby.announced_recipient(to);
+        let to = self.path.near_routes.announced_recipient(to);
         let detector = &mut self.detector;
         detector
             .prober
@@ -133,8 +133,8 @@ impl Swim {
         if let Some(due) = cx.timers.next().filter(|due| *due <= cx.now) {
             self.detector.note_late_timer(cx, cx.now.since(due));
             self.path
-                .address
-                .note_pause(cx, &self.detector, cx.now.since(due));
+                .address_selector
+                .note_process_stall(cx, &self.detector, cx.now.since(due));
         }
         while let Some(timer) = cx.timers.pop_due(cx.now) {
             self.path.handle_timer(cx, &mut self.detector, timer);
@@ -143,7 +143,7 @@ impl Swim {
 
     /// Schedules the gossip of newly queued broadcasts. Call this after each input.
     pub fn spread(&mut self, cx: &mut Context<'_>) {
-        let may_announce = self.path.may_announce(&self.detector);
+        let may_announce = self.path.may_gossip(&self.detector);
         // The search for a live peer comes last, because it reads the whole list if there is none.
         if cx.delegate.has_queued_events() && (!may_announce || !self.has_peers()) {
             self.detector.liveness.after_outage.note_no_gossip_target(cx);
@@ -155,7 +155,7 @@ impl Swim {
 
     /// Sends the queued user events without waiting for a timer, because the node is about to stop.
     pub(crate) fn flush_events(&mut self, cx: &mut Context<'_>) {
-        if self.path.may_announce(&self.detector) {
+        if self.path.may_gossip(&self.detector) {
             let view = &mut self.detector.liveness.view;
             view.sender.flush_urgent(cx, &mut view.members, &view.relays);
         }
@@ -164,29 +164,31 @@ impl Swim {
     /// Makes this node a guest: a host that is reached through a port of a gateway. `gateway` is `None` while
     /// the gateway's name is not resolved.
     pub fn visit(&mut self, cx: &mut Context<'_>, gateway: Option<SocketAddr>) {
-        self.path.address.use_gateway(cx, gateway);
+        self.path.address_selector.use_gateway(cx, gateway);
     }
 
     /// Returns true while this node has no address at which other members reach it. Until it has one, it
     /// joins no member.
     pub fn is_waiting(&self) -> bool {
-        self.path.address.is_missing()
+        self.path.address_selector.lacks_address()
     }
 
     /// Makes the next join begin with a connectivity check, which shows whether this node needs a gateway.
     /// With `knows_gateway` (one is known from the last run), the node sends no gossip until then.
     pub fn doubt_address(&mut self, knows_gateway: bool) {
-        self.path.address.begin_check(knows_gateway);
+        self.path
+            .address_selector
+            .require_check_before_join(knows_gateway);
     }
 
     /// This node's allocations at gateways, if it has or requests any.
     pub fn via(&self) -> Option<&Via> {
-        self.path.address.via()
+        self.path.address_selector.gateway_client()
     }
 
     /// Like [`Swim::via`], but mutable, so that the caller can report relayed packets.
     pub fn via_mut(&mut self) -> Option<&mut Via> {
-        self.path.address.via_mut()
+        self.path.address_selector.gateway_client_mut()
     }
 
     /// Records that the TCP tunnel to `gateway` has opened or closed.
@@ -196,16 +198,16 @@ impl Swim {
 
     /// The new address that this node has to announce, if it has changed since the last call.
     pub fn take_home(&mut self) -> Option<Home> {
-        self.path.address.take_home()
+        self.path.address_selector.take_new_address()
     }
 
     /// The state machine of this node's own address.
-    pub(crate) fn address(&self) -> &Address {
-        &self.path.address
+    pub(crate) fn address(&self) -> &AddressSelector {
+        &self.path.address_selector
     }
 
-    pub(crate) fn address_mut(&mut self) -> &mut Address {
-        &mut self.path.address
+    pub(crate) fn address_mut(&mut self) -> &mut AddressSelector {
+        &mut self.path.address_selector
     }
 
     /// Handles a report of the host's addresses. Returns true if one has appeared or vanished, or has just
@@ -217,7 +219,7 @@ impl Swim {
         is_encrypted: bool,
     ) -> bool {
         self.path
-            .address
+            .address_selector
             .handle_addresses(cx, &mut self.detector, list, is_encrypted)
     }
 
@@ -255,12 +257,12 @@ impl Swim {
 
     /// The members' second addresses, which only hosts of the same site or network can use.
     pub fn nearby(&self) -> &Nearby {
-        &self.path.nearby
+        &self.path.near_routes
     }
 
     /// Like [`Swim::nearby`], but mutable, for a caller that routes packets.
     pub fn nearby_mut(&mut self) -> &mut Nearby {
-        &mut self.path.nearby
+        &mut self.path.near_routes
     }
 
     /// The address to which a message for `to` goes, or `None` if the message has to wait ([`Nearby::route`]).
@@ -271,9 +273,9 @@ impl Swim {
     /// Begins a join: starts a push/pull with every target, several at a time. When all have ended,
     /// [`Delegate::join_ended`](super::delegate::Delegate::join_ended) is called.
     pub fn join(&mut self, cx: &mut Context<'_>, id: JoinId, targets: Vec<Contact>, ignore_old: bool) {
-        self.path.address.note_join(cx, &targets);
+        self.path.address_selector.note_join_targets(cx, &targets);
         let members = &self.detector.liveness.view.members;
-        let mode = self.path.address.join_mode();
+        let mode = self.path.address_selector.join_mode();
         self.detector
             .joins
             .begin(cx, members, id, targets, ignore_old, mode);
@@ -321,10 +323,13 @@ impl Swim {
     /// waited for it.
     pub fn announce_address(&mut self, cx: &mut Context<'_>, meta: Option<Vec<u8>>) {
         let old_addr = self.own_record().map(|me| me.facts.socket());
-        let old_addr_answers = old_addr.is_some_and(|old_addr| self.path.address.is_local(old_addr));
+        let old_addr_answers =
+            old_addr.is_some_and(|old_addr| self.path.address_selector.is_own_socket(old_addr));
         self.detector.announce_address(cx, meta, old_addr_answers);
         self.path.note_own_tags(cx, &mut self.detector);
-        self.path.address.note_address_announced(cx, &mut self.detector);
+        self.path
+            .address_selector
+            .note_address_announced(cx, &mut self.detector);
     }
 
     /// Replaces the member list by a prebuilt one, as if the cluster had formed long ago; queued broadcasts
@@ -389,7 +394,7 @@ impl Swim {
     /// Returns true if this node seems to be isolated from most of the cluster, or if no member reaches its
     /// address.
     pub fn is_isolated(&self) -> bool {
-        self.detector.liveness.isolation.is_isolated() || self.path.address.is_unreachable()
+        self.detector.liveness.isolation.is_isolated() || self.path.address_selector.is_unreachable()
     }
 
     pub(crate) fn outages_after(&self, number: u64) -> Vec<super::Outage> {
@@ -398,7 +403,8 @@ impl Swim {
 
     /// Returns true if this node is isolated together with at least one other member.
     pub(crate) fn is_in_minority(&self, now: Time, interval: Duration) -> bool {
-        self.detector.liveness.isolation.is_in_minority(now, interval) && !self.path.address.is_unreachable()
+        self.detector.liveness.isolation.is_in_minority(now, interval)
+            && !self.path.address_selector.is_unreachable()
     }
 
     /// The number of recent suspect and dead messages about this node, or 0 if they are too few to suggest a
@@ -411,8 +417,8 @@ impl Swim {
             .count(heard, self.members().len() - 1)
     }
 
-    /// The number of listed members in each state, in the order of [`State`]. Members that are gone are
-    /// listed for a while.
+    /// The number of listed members in each state, in the order of [`State`](super::members::State). Members
+    /// that are gone are listed for a while.
     pub fn in_states(&self) -> [usize; 4] {
         let mut counts = [0; 4];
         for record in self.members().iter() {

@@ -22,7 +22,7 @@ const QUERY_REPLIES_MAX: usize = 4096;
 const QUERY_REPLY_BYTES_MAX: usize = 256 << 20;
 
 /// The queue of replies to a query. It closes when the query has finished.
-pub type QueryAnswers = queue::Receiver<QueryReply>;
+pub type QueryReplies = queue::Receiver<QueryReply>;
 
 /// What a member has sent in reply to a query.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,7 +48,7 @@ pub(super) type QueryReplySender = queue::Sender<QueryReply>;
 pub(super) type PingResultSender = oneshot::Sender<Result<PingReport, PingError>>;
 
 /// Creates the queue for the replies to one query.
-pub(super) fn query_reply_queue() -> (QueryReplySender, QueryAnswers) {
+pub(super) fn query_reply_queue() -> (QueryReplySender, QueryReplies) {
     queue::weighed(QUERY_REPLY_BYTES_MAX, |answer| {
         let bytes = match answer {
             QueryReply::Response { payload, .. } => payload.len(),
@@ -124,9 +124,9 @@ impl PendingCalls {
     pub fn handle_query_update(&mut self, update: QueryUpdate) {
         let key = (update.ltime, update.id);
         match update.kind {
-            QueryUpdateKind::Ack { from } => self.reply(key, QueryReply::Ack { from }),
+            QueryUpdateKind::Ack { from } => self.forward_query_reply(key, QueryReply::Ack { from }),
             QueryUpdateKind::Response { from, payload } => {
-                self.reply(key, QueryReply::Response { from, payload })
+                self.forward_query_reply(key, QueryReply::Response { from, payload })
             }
             // The end of a query is signalled by closing its queue, which works even if the queue is full.
             QueryUpdateKind::Done => {
@@ -135,7 +135,7 @@ impl PendingCalls {
         }
     }
 
-    pub fn reply(&mut self, key: QueryKey, reply: QueryReply) {
+    pub fn forward_query_reply(&mut self, key: QueryKey, reply: QueryReply) {
         if self.queries.get(&key).map(|replies| replies.offer(reply)) == Some(Offered::Closed) {
             self.queries.remove(&key);
         }
@@ -159,7 +159,7 @@ mod tests {
     }
 
     /// Registers a query command, completes it with `answer`, and returns its reply queue.
-    fn register_query(callers: &mut PendingCalls, answer: Answer) -> QueryAnswers {
+    fn register_query(callers: &mut PendingCalls, answer: Answer) -> QueryReplies {
         let (caller, mut answered) = oneshot::channel();
         let (replies, answers) = query_reply_queue();
         let id = callers.add_command(caller, Some(replies)).unwrap();
@@ -168,7 +168,7 @@ mod tests {
         answers
     }
 
-    fn with_running_query() -> (PendingCalls, QueryAnswers) {
+    fn with_running_query() -> (PendingCalls, QueryReplies) {
         let mut callers = PendingCalls::default();
         let (ltime, id) = KEY;
         let answers = register_query(&mut callers, Answer::QueryStarted { ltime, id });

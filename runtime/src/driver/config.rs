@@ -41,7 +41,7 @@ pub struct DriverConfig {
     /// How the node chooses the address that it advertises, and the host's addresses at the start.
     pub addresses: Addresses,
     /// Which of the host's addresses the driver watches for changes, if any.
-    pub scope: Option<Scope>,
+    pub watched_addresses: Option<Scope>,
     /// True if this host starts out of service, so that hosts behind NAT prefer other gateways.
     pub is_draining: bool,
     /// The site (such as a data centre) of this host, if a tag that names sites is configured.
@@ -82,7 +82,7 @@ impl DriverConfig {
             replay_window: None,
             nat_mode: NatMode::Off,
             addresses: Addresses::Static,
-            scope: None,
+            watched_addresses: None,
             is_draining: false,
             site: None,
             site_local_address: None,
@@ -137,7 +137,7 @@ impl DriverConfig {
         if is_fixed || !is_wildcard && list.is_empty() {
             self.set_fixed_address(bind, advertise)?;
             self.addresses = Addresses::Watched;
-            self.scope = interface.map(|_| scope);
+            self.watched_addresses = interface.map(|_| scope);
         } else {
             let private = list.iter().map(|local| local.ip).find(|ip| is_private(*ip));
             let may_go_public =
@@ -152,7 +152,7 @@ impl DriverConfig {
             };
             self.node.port = 0;
             self.addresses = Addresses::Local(list);
-            self.scope = Some(scope);
+            self.watched_addresses = Some(scope);
         }
         Ok(match interface {
             // Until the interface has an address, bind to loopback, so that other networks cannot reach the

@@ -45,9 +45,9 @@ pub(super) struct DatagramSocket {
     /// Datagrams that wait for room in the socket's send buffer.
     unsent: VecDeque<(SocketAddr, Vec<u8>)>,
     /// The destination and error of each failed send that has not been reported to the endpoint yet.
-    failed: Vec<(SocketAddr, String)>,
+    unreported_failures: Vec<(SocketAddr, String)>,
     /// Consecutive receive errors.
-    errors_in_row: u32,
+    consecutive_errors: u32,
     /// Until when reading is suspended after too many receive errors, if it is.
     backoff_until: Option<Time>,
 }
@@ -66,8 +66,8 @@ impl DatagramSocket {
             link_scope,
             stats,
             unsent: VecDeque::new(),
-            failed: Vec::new(),
-            errors_in_row: 0,
+            unreported_failures: Vec::new(),
+            consecutive_errors: 0,
             backoff_until: None,
         }
     }
@@ -109,7 +109,7 @@ impl DatagramSocket {
         };
         match received {
             Ok((len, from)) => {
-                self.errors_in_row = 0;
+                self.consecutive_errors = 0;
                 self.stats.traffic().udp_received.add(len as f64);
                 Ok((len, self.link_scope.strip_scope(unmap_ipv4(from))))
             }
@@ -126,14 +126,14 @@ impl DatagramSocket {
     /// limit is much higher for errors that concern only one datagram, and not the socket.
     pub fn record_receive_error(&mut self, error: &io::Error) {
         increment(&self.stats.counters.receive_errors);
-        self.errors_in_row += 1;
+        self.consecutive_errors += 1;
         let in_row_max = if is_per_datagram_error(error) {
             CONSECUTIVE_RESETS_MAX
         } else {
             CONSECUTIVE_ERRORS_MAX
         };
-        if self.errors_in_row >= in_row_max {
-            self.errors_in_row = 0;
+        if self.consecutive_errors >= in_row_max {
+            self.consecutive_errors = 0;
             self.backoff_until = Some(clock::now() + RECEIVE_ERROR_BACKOFF);
         }
         let reason = go::os_error(error);
@@ -230,13 +230,13 @@ impl DatagramSocket {
         self.stats.log_peer_error(format_args!(
             "Failed to send UDP packet to {to}: {reason}{advice}"
         ));
-        if self.failed.len() < SEND_QUEUE_LEN {
-            self.failed.push((to, reason.to_owned()));
+        if self.unreported_failures.len() < SEND_QUEUE_LEN {
+            self.unreported_failures.push((to, reason.to_owned()));
         }
     }
 
     /// Returns the failed sends since the last call.
     pub fn take_failures(&mut self) -> Vec<(SocketAddr, String)> {
-        std::mem::take(&mut self.failed)
+        std::mem::take(&mut self.unreported_failures)
     }
 }

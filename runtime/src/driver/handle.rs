@@ -10,7 +10,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 use tracing::debug;
 
-use super::callers::{self, PingResultSender, QueryAnswers, QueryReplySender};
+use super::callers::{self, PingResultSender, QueryReplies, QueryReplySender};
 use super::counters::{DriverCounters, NetworkStats, Traffic};
 use super::key_events::{KEY_UPDATE_QUEUE_LEN, KeyUpdate};
 use super::keyring::{KeyRequest, KeyStore, LocalKeysResult};
@@ -50,7 +50,7 @@ pub enum CommandError {
 }
 
 /// A user event that is queued until the node can send it. It is dropped if its deadline passes first.
-pub(super) struct WaitingEvent {
+pub(super) struct QueuedUserEvent {
     pub event: Command,
     pub caller: oneshot::Sender<Answer>,
     pub deadline: Option<Instant>,
@@ -69,7 +69,7 @@ pub(super) enum Request {
     NodeInput(Input<'static>),
     KeySummary(oneshot::Sender<Option<KeySummary>>),
     SetEncryptionStep(EncryptionStep),
-    SettledKeyring(oneshot::Sender<Option<Keyring>>),
+    KeyringUnlessReplacingKey(oneshot::Sender<Option<Keyring>>),
     KeyManagement(KeyRequest),
     Ping(PingTarget, PingResultSender),
     TakeMeasures(oneshot::Sender<(SwimMeasures, SerfMeasures)>),
@@ -104,7 +104,7 @@ impl KeySummary {
 #[derive(Clone)]
 pub struct Handle {
     pub(super) requests: mpsc::Sender<Request>,
-    events: mpsc::Sender<WaitingEvent>,
+    events: mpsc::Sender<QueuedUserEvent>,
     stats: Arc<NetworkStats>,
     key_store: KeyStore,
     address: watch::Receiver<OwnAddress>,
@@ -117,7 +117,7 @@ impl Handle {
         key_store: KeyStore,
         address: watch::Receiver<OwnAddress>,
         search: Arc<Search>,
-    ) -> (Handle, mpsc::Receiver<Request>, mpsc::Receiver<WaitingEvent>) {
+    ) -> (Handle, mpsc::Receiver<Request>, mpsc::Receiver<QueuedUserEvent>) {
         let (requests, receiver) = mpsc::channel(REQUEST_QUEUE_LEN);
         let (events, waiting) = mpsc::channel(REQUEST_QUEUE_LEN);
         let handle = Handle {
@@ -162,7 +162,7 @@ impl Handle {
 
     async fn send_user_event(&self, event: Command, until: Option<Instant>) -> Result<Answer, Stopped> {
         let (caller, answered) = oneshot::channel();
-        let waiting = WaitingEvent {
+        let waiting = QueuedUserEvent {
             event,
             caller,
             deadline: until,
@@ -172,12 +172,12 @@ impl Handle {
     }
 
     /// Starts a query. Returns when the node has sent it.
-    pub async fn query(&self, params: QueryParams) -> Result<QueryAnswers, CommandError> {
+    pub async fn query(&self, params: QueryParams) -> Result<QueryReplies, CommandError> {
         self.start_query(Command::Query(params)).await
     }
 
     /// Sends a ping query with a payload directly to one member, without gossip, and returns its replies.
-    pub async fn query_member(&self, member: &str, payload: Vec<u8>) -> Result<QueryAnswers, CommandError> {
+    pub async fn query_member(&self, member: &str, payload: Vec<u8>) -> Result<QueryReplies, CommandError> {
         let member = member.into();
         self.start_query(Command::Ask { member, payload }).await
     }
@@ -193,7 +193,7 @@ impl Handle {
         self.send(Request::DeclineQuery(query, reason, is_final)).await
     }
 
-    async fn start_query(&self, query: Command) -> Result<QueryAnswers, CommandError> {
+    async fn start_query(&self, query: Command) -> Result<QueryReplies, CommandError> {
         let (answer, answered) = oneshot::channel();
         let (asker, answers) = callers::query_reply_queue();
         self.send(Request::Query(query, answer, asker)).await?;
@@ -237,7 +237,7 @@ impl Handle {
     }
 
     /// Responds to a member's query for this agent's status report. A failure is only logged.
-    pub async fn send_report(
+    pub async fn respond_with_status_report(
         self,
         (ltime, id): QueryKey,
         config: Option<u32>,
@@ -252,7 +252,7 @@ impl Handle {
         let cannot_save = host.is_some() && self.cannot_save_keyring().await;
         let read = move |node: &Node| {
             let report = Report {
-                newest_key: keys.newest,
+                newest_key: keys.newest_key,
                 cannot_save,
                 encryption,
                 ..Report::of(node, config, uptime, keys.at_restart, host)
@@ -335,9 +335,9 @@ impl Handle {
 
     /// A copy of the keyring; `None` without encryption, and while a key replacement is holding a key back
     /// (hiding it from other members).
-    pub async fn settled_keyring(&self) -> Result<Option<Keyring>, Stopped> {
+    pub async fn keyring_unless_replacing_key(&self) -> Result<Option<Keyring>, Stopped> {
         let (asker, response) = oneshot::channel();
-        self.send(Request::SettledKeyring(asker)).await?;
+        self.send(Request::KeyringUnlessReplacingKey(asker)).await?;
         self.wait_for_response(response).await
     }
 
@@ -353,7 +353,10 @@ impl Handle {
     }
 
     /// Applies `change`, if any, to this agent's keyring only, and returns the resulting keys.
-    pub async fn local_keys(&self, change: Option<Change>) -> Result<LocalKeysResult, Stopped> {
+    pub async fn change_or_list_local_keys(
+        &self,
+        change: Option<Change>,
+    ) -> Result<LocalKeysResult, Stopped> {
         let (asker, answered) = oneshot::channel();
         self.send(Request::KeyManagement(KeyRequest::Change(change, asker)))
             .await?;

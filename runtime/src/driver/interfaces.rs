@@ -174,8 +174,8 @@ impl Driver {
         let socket =
             UdpSocket::bind((source, 0)).and_then(|socket| socket.set_nonblocking(true).map(|()| socket));
         match socket.and_then(|socket| socket.send_to(packet, to)) {
-            Ok(len) => self.ledger.count_sent_datagram(len),
-            Err(_) => increment(&self.ledger.counters.datagrams_unsent),
+            Ok(len) => self.stats.count_sent_datagram(len),
+            Err(_) => increment(&self.stats.counters.datagrams_unsent),
         }
     }
 }

@@ -46,7 +46,7 @@ pub enum RotationUpdate {
     /// The rotation has made progress, paused or ended.
     Progress(Progress),
     /// A [`Job::Seal`], which encrypts the new key for one host. Pass its result to
-    /// [`Handle::finish_job`](super::Handle::finish_job).
+    /// [`Handle::finish_key_job`](super::Handle::finish_key_job).
     Job(JobId, Job),
 }
 
@@ -144,12 +144,12 @@ impl Driver {
         self.endpoint.set_encryption_step(clock::now(), step);
         self.streams.set_framing(self.endpoint.framing());
         self.report_addresses_again();
-        self.flush();
+        self.execute_pending_outputs();
     }
 
     pub(super) fn handle_key_input(&mut self, input: Input) {
         self.endpoint.handle_keys(clock::now(), input);
-        self.flush();
+        self.execute_pending_outputs();
     }
 
     pub(super) fn execute_key_output(&mut self, output: Output) {
@@ -381,8 +381,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let agent = start_agent(Some(ring(&[K1])), Some(dir.path().join("keyring.json"))).await;
         let (installed, removed) = tokio::join!(
-            agent.local_keys(Some(Change::Install(key(K2)))),
-            agent.local_keys(Some(Change::RemoveOthers)),
+            agent.change_or_list_local_keys(Some(Change::Install(key(K2)))),
+            agent.change_or_list_local_keys(Some(Change::RemoveOthers)),
         );
         let installed = installed.unwrap().unwrap();
         let flags = installed
@@ -403,7 +403,9 @@ mod tests {
     #[tokio::test]
     async fn an_agent_without_storage_refuses_a_manual_key_change() {
         let agent = start_agent(Some(ring(&[K1])), None).await;
-        let changed = agent.local_keys(Some(Change::Replace(key(K2)))).await;
+        let changed = agent
+            .change_or_list_local_keys(Some(Change::Replace(key(K2))))
+            .await;
         assert_eq!(changed.unwrap().unwrap_err(), NO_STORAGE_ERROR);
         assert_eq!(list_keys(&agent).await, (1, vec![K1.to_owned()]));
     }

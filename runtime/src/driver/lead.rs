@@ -76,7 +76,7 @@ impl Handle {
     }
 
     /// Reports the result of a host key operation to the endpoint.
-    pub async fn finish_job(&self, id: JobId, result: Result<KeyBytes, Problem>) {
+    pub async fn finish_key_job(&self, id: JobId, result: Result<KeyBytes, Problem>) {
         let result = result.map_err(|problem| problem.to_string());
         let done = KeyRequest::Input(Input::JobDone { id, result });
         // An error means that the agent is stopping.

@@ -64,7 +64,7 @@ use fyrd_core::rotation;
 use fyrd_core::serf::{Answer, Command, Event};
 use sockets::UDP_RECEIVE_BUFFER;
 
-pub use callers::{QueryAnswers, QueryReply};
+pub use callers::{QueryReplies, QueryReply};
 pub use config::{DriverConfig, MissingAddressPolicy};
 pub use counters::{DriverCounters, KEY_USAGE_LIMIT, ROTATE_KEY_ADVICE, Traffic};
 pub use fyrd_core::node::Node;
@@ -84,7 +84,7 @@ use alarm::Alarm;
 use callers::{PendingCalls, QueryReplySender};
 use counters::NetworkStats;
 use datagrams::DatagramSocket;
-use handle::{Request, WaitingEvent};
+use handle::{QueuedUserEvent, Request};
 use interfaces::InterfaceWatcher;
 use key_events::KeySubscriber;
 use keyring::KeyManagement;
@@ -107,9 +107,9 @@ pub enum StopReason {
     /// [`Handle::stop`] was called, or all handles were dropped.
     Stopped,
     /// Another node has the same name, and the majority of members has resolved the conflict in its favour.
-    LostName,
+    LostNameConflict,
     /// The maximum number of join attempts was reached without success.
-    NotJoined,
+    JoinAttemptsExhausted,
 }
 
 /// The I/O loop around an endpoint.
@@ -124,29 +124,29 @@ pub struct Driver {
     /// Tracks whether the node has reached another member since the start.
     peer_search: Arc<Search>,
     /// Admission control for inbound TCP streams.
-    gate: StreamLimiter,
+    stream_limiter: StreamLimiter,
     /// Generates an encryption nonce. Tests replace this function.
     generate_nonce: fn() -> Drawn,
     keys: KeyManagement,
     /// The receive buffer for datagrams.
-    packet: Vec<u8>,
+    receive_buffer: Vec<u8>,
     /// Wakes the loop at the next deadline.
     alarm: Alarm,
     requests: mpsc::Receiver<Request>,
     /// User events to send. They stay in the channel while the node applies backpressure.
-    user_events: mpsc::Receiver<WaitingEvent>,
+    user_events: mpsc::Receiver<QueuedUserEvent>,
     pending_calls: PendingCalls,
     /// The event subscribers. They are also woken when the member list changes without an event.
     event_subscribers: Vec<queue::Sender<Arc<Event>>>,
     /// The value of [`Node::silent_changes`] at the last check.
-    silent_changes: u64,
+    last_eventless_change_count: u64,
     /// The number of missed user events that have already been reported to the subscribers.
-    missed_events: u64,
+    reported_missed_events: u64,
     /// The channel to the task that resolves host names for the node.
     name_resolver: Option<mpsc::Sender<Vec<Arc<str>>>>,
     key_subscriber: KeySubscriber,
     /// The counters and traffic statistics, shared with the handles and the other tasks.
-    ledger: Arc<NetworkStats>,
+    stats: Arc<NetworkStats>,
     /// Writes the snapshot, if there is one.
     recorder: Option<Recorder>,
     stop_reason: Option<StopReason>,
@@ -163,9 +163,9 @@ enum Wake {
     Tunnel(TunnelEvent),
     AddressesChanged,
     KeyringSaved(rotation::Input),
-    Store(StoreNews),
+    SnapshotStatus(StoreNews),
     Request(Option<Request>),
-    Event(WaitingEvent),
+    UserEvent(QueuedUserEvent),
 }
 
 impl Driver {
@@ -218,41 +218,41 @@ impl Driver {
             guest_ports: GuestPorts::new(bound.ip(), link_scope),
             tunnels,
             interfaces: config
-                .scope
+                .watched_addresses
                 .clone()
                 .map(|scope| InterfaceWatcher::new(scope, bound, reports_addresses)),
             address,
             peer_search: search,
-            gate,
+            stream_limiter: gate,
             generate_nonce: system_nonce,
             keys,
-            packet: vec![0; UDP_RECEIVE_BUFFER],
+            receive_buffer: vec![0; UDP_RECEIVE_BUFFER],
             alarm: Alarm::new(),
             requests,
             user_events: events,
             pending_calls: PendingCalls::default(),
             event_subscribers: Vec::new(),
-            silent_changes: 0,
-            missed_events: 0,
+            last_eventless_change_count: 0,
+            reported_missed_events: 0,
             name_resolver: None,
             key_subscriber: KeySubscriber::default(),
-            ledger,
+            stats: ledger,
             recorder: config.restored.recorder.take(),
             stop_reason: None,
         };
         Ok((driver, handle))
     }
 
-    /// Makes the node queue user events until it has joined. See [`Endpoint::queue_early_events`].
-    pub fn queue_early_events(&mut self, has_seeds: bool) {
-        self.endpoint.queue_early_events(has_seeds);
+    /// Makes the node queue user events until it has joined. See [`Endpoint::queue_events_until_joined`].
+    pub fn queue_events_until_joined(&mut self, has_seeds: bool) {
+        self.endpoint.queue_events_until_joined(has_seeds);
     }
 
     /// Runs the I/O loop until the driver is stopped, all handles are dropped, or the node must exit.
     pub async fn run(mut self) -> StopReason {
         self.streams.accept();
         let members = self.endpoint.node().members();
-        self.gate
+        self.stream_limiter
             .set_members(members.iter().map(|member| member.addr.ip()));
         self.endpoint.set_time_of_day(unix_time());
         // Handle the queued subscriptions first, so that their subscribers get the node's first events.
@@ -261,7 +261,7 @@ impl Driver {
         for request in waiting {
             self.handle_request(request);
         }
-        self.flush();
+        self.execute_pending_outputs();
         let mut ticked = false;
         let reason = loop {
             if let Some(reason) = self.stop_reason {
@@ -280,7 +280,7 @@ impl Driver {
                 tokio::task::yield_now().await;
             }
             if let Some(keyring) = self.endpoint.keyring() {
-                self.ledger.check_key_usage(keyring, self.endpoint.node().known());
+                self.stats.check_key_usage(keyring, self.endpoint.node().known());
                 self.key_subscriber.notify_if_primary_changed(keyring);
             }
             self.streams.reap_finished_tasks();
@@ -310,9 +310,9 @@ impl Driver {
             Some(event) = self.tunnels.next() => Wake::Tunnel(event),
             () = InterfaceWatcher::changed(&mut self.interfaces) => Wake::AddressesChanged,
             result = self.keys.wait_for_save() => Wake::KeyringSaved(result),
-            news = next_snapshot_status(&mut self.recorder) => Wake::Store(news),
+            news = next_snapshot_status(&mut self.recorder) => Wake::SnapshotStatus(news),
             request = self.requests.recv() => Wake::Request(request),
-            Some(event) = self.user_events.recv(), if takes_events => Wake::Event(event),
+            Some(event) = self.user_events.recv(), if takes_events => Wake::UserEvent(event),
             () = self.alarm.wait() => Wake::Tick,
         }
     }
@@ -324,7 +324,7 @@ impl Driver {
             Wake::Tick => {
                 self.datagrams.end_expired_backoff();
                 self.endpoint.handle_timeout(clock::now());
-                self.flush();
+                self.execute_pending_outputs();
             }
             Wake::Datagrams => return self.receive_batch(UdpSocket::try_recv_from),
             Wake::Writable => self.datagrams.send_queued(),
@@ -340,13 +340,13 @@ impl Driver {
             Wake::Tunnel(event) => self.handle_tunnel_event(event),
             Wake::AddressesChanged => {
                 self.report_addresses(None);
-                self.flush();
+                self.execute_pending_outputs();
             }
             Wake::KeyringSaved(result) => self.handle_key_input(result),
-            Wake::Store(news) => self.handle_node_input(Input::Store(news)),
+            Wake::SnapshotStatus(news) => self.handle_node_input(Input::Store(news)),
             Wake::Request(Some(request)) => self.handle_request(request),
             Wake::Request(None) => self.stop_reason = Some(StopReason::Stopped),
-            Wake::Event(WaitingEvent {
+            Wake::UserEvent(QueuedUserEvent {
                 event,
                 caller,
                 deadline: until,
@@ -367,7 +367,7 @@ impl Driver {
     /// Passes an input to the node, and executes all resulting outputs.
     fn handle_node_input(&mut self, input: Input<'_>) {
         self.endpoint.handle_input(clock::now(), input);
-        self.flush();
+        self.execute_pending_outputs();
     }
 
     /// Reads and handles up to [`DATAGRAM_BATCH`] datagrams. `next` reads one from the socket.
@@ -376,12 +376,12 @@ impl Driver {
         mut next: impl FnMut(&UdpSocket, &mut [u8]) -> io::Result<(usize, SocketAddr)>,
     ) -> ReceiveBacklog {
         for _ in 0..DATAGRAM_BATCH {
-            match self.datagrams.receive(&mut self.packet, &mut next) {
+            match self.datagrams.receive(&mut self.receive_buffer, &mut next) {
                 Ok((len, from)) => {
-                    let packet = self.packet.get_mut(..len).unwrap_or_default();
+                    let packet = self.receive_buffer.get_mut(..len).unwrap_or_default();
                     self.endpoint
                         .handle_datagram(clock::now(), Link::Gossip, from, packet);
-                    self.flush();
+                    self.execute_pending_outputs();
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return ReceiveBacklog::Drained,
                 // The error concerns only this datagram, and the next one may be good.
@@ -409,7 +409,7 @@ impl Driver {
             };
             self.endpoint
                 .handle_datagram(clock::now(), Link::GuestPort(port), from, &mut packet);
-            self.flush();
+            self.execute_pending_outputs();
         }
         ReceiveBacklog::More
     }
@@ -436,7 +436,7 @@ impl Driver {
                 permit: _permit,
             } => self.endpoint.handle_dialled(now, id, to, result),
         }
-        self.flush();
+        self.execute_pending_outputs();
     }
 
     fn handle_tunnel_event(&mut self, event: TunnelEvent) {
@@ -457,7 +457,7 @@ impl Driver {
                 self.endpoint.handle_link(now, LinkEvent::TunnelClosed(id));
             }
         }
-        self.flush();
+        self.execute_pending_outputs();
     }
 
     fn handle_request(&mut self, request: Request) {
@@ -466,7 +466,7 @@ impl Driver {
             Request::Query(query, answer, reply) => self.submit_command(query, answer, Some(reply)),
             Request::DeclineQuery(query, reason, is_final) => {
                 self.endpoint.decline_query(clock::now(), query, reason, is_final);
-                self.flush();
+                self.execute_pending_outputs();
             }
             Request::Read(read) => read(self.endpoint.node()),
             Request::Subscribe(subscriber) => self.event_subscribers.push(subscriber),
@@ -474,7 +474,7 @@ impl Driver {
             Request::SubscribeKeyUpdates(sender) => self.key_subscriber = KeySubscriber::new(sender),
             Request::HostKeyInput(input) => {
                 self.endpoint.handle_host_keys(clock::now(), input);
-                self.flush();
+                self.execute_pending_outputs();
             }
             Request::NodeInput(input) => self.handle_node_input(input),
             Request::KeySummary(reply) => {
@@ -483,7 +483,7 @@ impl Driver {
                 let _ = reply.send(ring.map(|ring| KeySummary::of(ring, step)));
             }
             Request::SetEncryptionStep(step) => self.set_encryption_step(step),
-            Request::SettledKeyring(reply) => {
+            Request::KeyringUnlessReplacingKey(reply) => {
                 let ring = self.endpoint.keyring().filter(|ring| !ring.holds_back());
                 let _ = reply.send(ring.cloned());
             }
@@ -491,7 +491,7 @@ impl Driver {
             Request::Ping(target, caller) => {
                 self.pending_calls
                     .add_ping(self.endpoint.ping(clock::now(), &target), caller);
-                self.flush();
+                self.execute_pending_outputs();
             }
             Request::TakeMeasures(reply) => {
                 let _ = reply.send(self.endpoint.take_measures());
@@ -508,15 +508,15 @@ impl Driver {
     ) {
         if let Some(id) = self.pending_calls.add_command(caller, query_replies) {
             self.endpoint.handle_command(clock::now(), id, command);
-            self.flush();
+            self.execute_pending_outputs();
         }
     }
 
     /// Shuts down: flushes pending output and state, closes the sockets, and finally closes the request
     /// channel. [`Handle::stop`] waits for that channel to close.
     async fn close(mut self) {
-        self.endpoint.flush_early_events(clock::now());
-        self.flush();
+        self.endpoint.flush_queued_events(clock::now());
+        self.execute_pending_outputs();
         // Make the node commit the member changes that it has deferred to the snapshot.
         self.submit_command(Command::Settle, oneshot::channel().0, None);
         let time_left = self.retry_failed_writes().await;

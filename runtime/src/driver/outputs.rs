@@ -19,7 +19,7 @@ use fyrd_core::serf::Event;
 impl Driver {
     /// Executes all pending outputs, and then reports failed sends to the endpoint. Sends that fail in
     /// reaction to that are reported after the next input, which prevents an endless loop.
-    pub(super) fn flush(&mut self) {
+    pub(super) fn execute_pending_outputs(&mut self) {
         self.drain_outputs();
         for (to, reason) in self.datagrams.take_failures() {
             let event = LinkEvent::SendFailed { to, reason: &reason };
@@ -27,7 +27,7 @@ impl Driver {
             self.drain_outputs();
         }
         let totals = self.endpoint.counters();
-        let counters = &self.ledger.counters;
+        let counters = &self.stats.counters;
         counters
             .datagrams_received
             .store(totals.datagrams_received, Ordering::Relaxed);
@@ -57,9 +57,9 @@ impl Driver {
                 bytes,
             } => {
                 if self.guest_ports.send(port, to, &bytes) {
-                    self.ledger.count_sent_datagram(bytes.len())
+                    self.stats.count_sent_datagram(bytes.len())
                 } else {
-                    increment(&self.ledger.counters.datagrams_unsent)
+                    increment(&self.stats.counters.datagrams_unsent)
                 }
             }
             Output::Transmit {
@@ -99,7 +99,9 @@ impl Driver {
             Output::CloseTunnel(id) => self.tunnels.close(id),
             Output::Rejected { from, reason } => self.record_rejection(from, &reason),
             Output::Pinged { id, report } => self.pending_calls.end_ping(id, *report),
-            Output::QueryStatus(status) => self.pending_calls.reply(status.query, QueryReply::Status(status)),
+            Output::QueryStatus(status) => self
+                .pending_calls
+                .forward_query_reply(status.query, QueryReply::Status(status)),
             Output::HostKeys(event) => self.key_subscriber.send(super::KeyUpdate::Exchange(event)),
             Output::Keys(output) => self.execute_key_output(output),
             Output::Node(effect) => self.execute_effect(effect),
@@ -109,8 +111,8 @@ impl Driver {
 
     /// Counts and logs a packet or stream that is damaged, or does not belong to this cluster.
     fn record_rejection(&self, from: SocketAddr, reason: &Rejection) {
-        let stats = &self.ledger;
-        let counters = &self.ledger.counters;
+        let stats = &self.stats;
+        let counters = &self.stats.counters;
         let counter = match reason {
             // A gateway that this host no longer uses keeps relaying for some minutes. That is not logged.
             Rejection::NotFromGateway => {
@@ -147,14 +149,14 @@ impl Driver {
         self.address
             .send_if_modified(|known| std::mem::replace(known, address) != address);
         let silent = node.silent_changes();
-        if std::mem::replace(&mut self.silent_changes, silent) != silent {
+        if std::mem::replace(&mut self.last_eventless_change_count, silent) != silent {
             for subscriber in &self.event_subscribers {
                 subscriber.wake();
             }
         }
-        let missed = node.missed_events() - self.missed_events;
+        let missed = node.missed_events() - self.reported_missed_events;
         if missed > 0 {
-            self.missed_events += missed;
+            self.reported_missed_events += missed;
             for subscriber in &self.event_subscribers {
                 subscriber.add_lost(missed);
             }
@@ -167,7 +169,7 @@ impl Driver {
                 unreachable!("the endpoint encrypts all messages")
             }
             Effect::Event(event) => {
-                self.gate.handle_event(&event, self.endpoint.node());
+                self.stream_limiter.handle_event(&event, self.endpoint.node());
                 if let Some(recorder) = &mut self.recorder {
                     recorder.note_event(&event);
                 }
@@ -191,21 +193,21 @@ impl Driver {
             }
             Effect::Commit(commit) => {
                 if let Some(recorder) = &mut self.recorder {
-                    if !self.endpoint.node().keeps_last_key() {
+                    if !self.endpoint.node().snapshot_keeps_old_key() {
                         recorder.note_keyring(self.endpoint.installed_keyring());
                     }
                     recorder.commit(commit);
                 }
             }
-            Effect::LostName => self.stop_reason = Some(StopReason::LostName),
+            Effect::LostName => self.stop_reason = Some(StopReason::LostNameConflict),
         }
     }
 
     fn publish(&mut self, event: Arc<Event>) {
         let lost = queue::publish(&mut self.event_subscribers, &event);
         for _ in 0..lost {
-            increment(&self.ledger.counters.events_dropped);
-            self.ledger
+            increment(&self.stats.counters.events_dropped);
+            self.stats
                 .log_warning(format_args!("dropped an event for a subscriber that is too slow"));
         }
     }
@@ -213,7 +215,7 @@ impl Driver {
     fn handle_join_failure(&mut self, reason: &str, again: Option<Duration>) {
         let Some(again) = again else {
             error!(target: "agent", "maximum retry join attempts made, exiting");
-            self.stop_reason = Some(StopReason::NotJoined);
+            self.stop_reason = Some(StopReason::JoinAttemptsExhausted);
             return;
         };
         let nanos = i64::try_from(again.as_nanos()).unwrap_or(i64::MAX);

@@ -36,7 +36,7 @@ pub(super) struct GuestPorts {
     ip: IpAddr,
     link_scope: LinkScope,
     open: BTreeMap<u16, (Arc<UdpSocket>, [AbortHandle; 2])>,
-    arrived: mpsc::Receiver<GuestDatagram>,
+    received: mpsc::Receiver<GuestDatagram>,
     sender: mpsc::Sender<GuestDatagram>,
 }
 
@@ -47,19 +47,19 @@ impl GuestPorts {
             ip,
             link_scope,
             open: BTreeMap::new(),
-            arrived,
+            received: arrived,
             sender,
         }
     }
 
     /// Waits for the next datagram on any guest's port.
     pub async fn next(&mut self) -> Option<GuestDatagram> {
-        self.arrived.recv().await
+        self.received.recv().await
     }
 
     /// Returns the next datagram on any guest's port, without waiting.
     pub fn try_next(&mut self) -> Option<GuestDatagram> {
-        self.arrived.try_recv().ok()
+        self.received.try_recv().ok()
     }
 
     pub fn close(&mut self, port: u16) {
@@ -95,7 +95,7 @@ impl GuestPorts {
     pub fn listen(&mut self, port: u16, streams: &mut Streams) -> Result<(), Problem> {
         let sockets = Sockets::bind_once(SocketAddr::new(self.ip, port))?;
         let socket = Arc::new(sockets.udp);
-        let reading = read(socket.clone(), port, self.link_scope, self.sender.clone());
+        let reading = receive_loop(socket.clone(), port, self.link_scope, self.sender.clone());
         let tasks = [
             streams.accept_for_guest(port, sockets.tcp),
             streams.tasks.spawn(reading),
@@ -106,7 +106,12 @@ impl GuestPorts {
 }
 
 /// Forwards the datagrams of one port to `sender`. Never completes.
-async fn read(socket: Arc<UdpSocket>, port: u16, link_scope: LinkScope, sender: mpsc::Sender<GuestDatagram>) {
+async fn receive_loop(
+    socket: Arc<UdpSocket>,
+    port: u16,
+    link_scope: LinkScope,
+    sender: mpsc::Sender<GuestDatagram>,
+) {
     loop {
         // Allocate only once the socket is readable. A buffer for each idle port would add up to megabytes.
         let mut packet = Vec::new();

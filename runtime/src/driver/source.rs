@@ -16,8 +16,8 @@ const PEERS_PER_GENERATION: usize = 8192;
 /// Remembers to which local address each peer has last sent a datagram.
 #[derive(Debug, Default)]
 pub struct SourceAddresses {
-    recent: HashMap<SocketAddr, IpAddr>,
-    older: HashMap<SocketAddr, IpAddr>,
+    current_generation: HashMap<SocketAddr, IpAddr>,
+    previous_generation: HashMap<SocketAddr, IpAddr>,
 }
 
 impl SourceAddresses {
@@ -36,16 +36,19 @@ impl SourceAddresses {
         buffer: &mut [u8],
     ) -> io::Result<(usize, SocketAddr)> {
         let (len, from, destination) = system::receive(socket, buffer)?;
-        if self.recent.len() >= PEERS_PER_GENERATION {
-            self.older = std::mem::take(&mut self.recent);
+        if self.current_generation.len() >= PEERS_PER_GENERATION {
+            self.previous_generation = std::mem::take(&mut self.current_generation);
         }
-        self.recent.extend(destination.map(|ip| (from, ip)));
+        self.current_generation.extend(destination.map(|ip| (from, ip)));
         Ok((len, from))
     }
 
     /// Like [`UdpSocket::try_send_to`].
     pub fn try_send_to(&self, socket: &UdpSocket, packet: &[u8], to: SocketAddr) -> io::Result<usize> {
-        let source = self.recent.get(&to).or_else(|| self.older.get(&to));
+        let source = self
+            .current_generation
+            .get(&to)
+            .or_else(|| self.previous_generation.get(&to));
         match source.map(|source| system::send(socket, packet, *source, to)) {
             Some(Ok(len)) => Ok(len),
             // The address may have moved to another host, or was a broadcast address.

@@ -55,7 +55,7 @@ impl Default for Limits {
 #[derive(Clone, Debug)]
 pub(super) struct StreamLimiter {
     limits: Limits,
-    admitted: Arc<Mutex<LimiterState>>,
+    state: Arc<Mutex<LimiterState>>,
 }
 
 #[derive(Debug, Default)]
@@ -101,7 +101,7 @@ impl StreamLimiter {
     pub(super) fn new(limits: Limits) -> StreamLimiter {
         StreamLimiter {
             limits,
-            admitted: Arc::default(),
+            state: Arc::default(),
         }
     }
 
@@ -167,7 +167,7 @@ impl StreamLimiter {
     }
 
     fn lock(&self) -> MutexGuard<'_, LimiterState> {
-        self.admitted.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -687,7 +687,10 @@ async fn stopping_the_driver_releases_its_sockets_and_waiting_callers() {
 async fn the_driver_stops_after_losing_a_name_conflict_or_its_last_handle() {
     let (mut driver, _handle, ..) = new_driver(setup(None)).await;
     driver.execute_effect(Effect::LostName);
-    assert_eq!(timeout(TIMEOUT, driver.run()).await, Ok(StopReason::LostName));
+    assert_eq!(
+        timeout(TIMEOUT, driver.run()).await,
+        Ok(StopReason::LostNameConflict)
+    );
 
     let Agent {
         handle, events, run, ..
@@ -887,7 +890,7 @@ async fn pending_datagrams_are_read_before_a_stream_event_is_handled() {
         id: ExchangeId(0),
         to: addr,
         result: Err(Failure::new(Cause::Closed, "EOF")),
-        permit: driver.gate.outbound_permit(),
+        permit: driver.stream_limiter.outbound_permit(),
     }));
     assert_eq!(handle.counters().datagrams_received, 1);
 }
@@ -923,7 +926,7 @@ async fn every_datagram_needs_a_fresh_nonce_from_the_operating_system() {
         driver
             .endpoint
             .handle_datagram(clock::now(), Link::Gossip, from, &mut packet);
-        driver.flush();
+        driver.execute_pending_outputs();
     };
     let mut seen = Vec::new();
     for _ in 0..3 {
@@ -936,7 +939,7 @@ async fn every_datagram_needs_a_fresh_nonce_from_the_operating_system() {
     }
     assert_eq!(seen, *DRAWN.lock().unwrap());
     let keyring = driver.endpoint.keyring().unwrap();
-    driver.ledger.check_key_usage(keyring, 1);
+    driver.stats.check_key_usage(keyring, 1);
     assert_eq!(handle.local_key_usage(), 3);
     driver.generate_nonce = || Err("no randomness".to_owned());
     ping(&mut driver);

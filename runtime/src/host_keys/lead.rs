@@ -139,7 +139,7 @@ impl Rotation {
         while let Ok(news) = tokio::time::timeout_at(end, self.lead.next()).await {
             match (news.ok_or("the rotation has ended")?, &self.hosts) {
                 (RotationUpdate::Job(id, job), _) => {
-                    self.driver.finish_job(id, self.seal(job)).await;
+                    self.driver.finish_key_job(id, self.seal(job)).await;
                     // Sealing for thousands of hosts must not delay probes.
                     tokio::task::yield_now().await;
                 }
@@ -174,7 +174,7 @@ impl Rotation {
 
 impl Leading {
     async fn new(driver: &Handle, key: Key, hosts: BTreeMap<String, HostId>) -> Result<Leading, Problem> {
-        let keys = driver.local_keys(None).await;
+        let keys = driver.change_or_list_local_keys(None).await;
         let keys = keys.map_err(|stopped| stopped.to_string())??;
         let replaced: Vec<String> = keys.iter().map(|key| key.fingerprint.to_string()).collect();
         Ok(Leading {

@@ -116,7 +116,7 @@ impl Hosts {
     async fn settled_ring(&self) -> Result<fyrd_keys::Keyring, Problem> {
         let ring = self
             .driver
-            .settled_keyring()
+            .keyring_unless_replacing_key()
             .await
             .map_err(|stopped| stopped.to_string())?;
         ring.ok_or_else(|| "this agent is holding back a key: finish that rotation first".into())

@@ -317,7 +317,7 @@ async fn install(
     });
     stored.await?;
     info!(target: "agent", "Received the new key {} from {from}", content.key.fingerprint());
-    let replaced = driver.local_keys(Some(change(content.key))).await;
+    let replaced = driver.change_or_list_local_keys(Some(change(content.key))).await;
     replaced.map_err(|stopped| stopped.to_string())??;
     Ok(content.address)
 }

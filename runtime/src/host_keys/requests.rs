@@ -30,5 +30,5 @@ pub fn answer(
     Request::decode(payload).filter(|request| name == PING_QUERY && *request == Request::Report)?;
     let driver = driver.clone();
     let host = hosts.map(|hosts| hosts.own());
-    Some(driver.send_report((*ltime, *id), config, uptime, host))
+    Some(driver.respond_with_status_report((*ltime, *id), config, uptime, host))
 }

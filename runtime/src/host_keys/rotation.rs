@@ -15,7 +15,7 @@ impl Hosts {
             return;
         };
         while let Some((id, job)) = jobs.recv().await {
-            self.driver.finish_job(id, self.perform(job).await).await;
+            self.driver.finish_key_job(id, self.perform(job).await).await;
         }
     }
 

@@ -144,7 +144,7 @@ pub fn open(config: SnapshotConfig, now: Time) -> Result<(Loaded, Recorder), Ope
 /// copy of the store is read.
 ///
 /// # Errors
-/// As for [`open`]. Also if there is no snapshot, or both the log and the store are damaged.
+/// As for [`open`], or if there is no snapshot, or if both the log and the store are damaged.
 pub fn read(path: &Path) -> Result<Contents, OpenError> {
     let nothing = |found| OpenError::NoSnapshot {
         path: path.to_owned(),

@@ -69,7 +69,7 @@ impl Host {
         };
         let stats = node.stats();
         let now = self.clock(net);
-        let count = (self.sent.unsent.len() - node.early_event_count()) as u64;
+        let count = (self.sent.unsent.len() - node.events_awaiting_join_count()) as u64;
         let expects_company = (self.has_seeds && !node.is_seed()) || !self.remembered.is_empty();
         let should_wait = expects_company
             && !stats.has_merged

@@ -218,7 +218,7 @@ fn after_boot(seed: u64, pause: Duration) -> (World, Vec<HostId>) {
     world.start(hosts[0]);
     deploy(&mut world, hosts[0], 1..=3, pause);
     world.run_for(secs(5));
-    assert_eq!(world.node(hosts[0]).early_event_count(), 3);
+    assert_eq!(world.node(hosts[0]).events_awaiting_join_count(), 3);
     world.net.links.heal();
     world.run_for(secs(40));
     (world, hosts)

@@ -102,7 +102,7 @@ impl Fleet {
                 };
                 let is_alive =
                     |other: &usize| node.status_of(&format!("n{other}")) == Some(MemberStatus::Alive);
-                let is_reassigned = node.was_reassigned(*ltime, name, payload);
+                let is_reassigned = node.was_handled_during_absence(*ltime, name, payload);
                 let count = self.hosts.len();
                 for job in 0..count {
                     let owner = (job..count).chain(0..job).find(is_alive);

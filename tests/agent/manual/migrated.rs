@@ -220,7 +220,8 @@ fn follow_the_recipes(hosts: &Hosts) {
     let add = recipe("production.md", "Add a host", "for host");
     on(hosts, &[ALPHA], &add.replace(" 10.0.0.3", ""));
     let rotate = || {
-        // `beta` can learn of the restored `gamma` later than `alpha` does, and would then list only two members.
+        // `beta` can learn of the restored `gamma` later than `alpha` does, and would then list only two
+        // members.
         for host in [ALPHA, BETA] {
             until(hosts, host, "fyrd keys list | grep -F '[3/3]'");
         }

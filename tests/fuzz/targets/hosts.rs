@@ -343,7 +343,11 @@ impl Host {
 
     /// The keys of the agent, the primary one first.
     async fn keys(&self) -> Vec<Fingerprint> {
-        let keys = self.driver.local_keys(None).await.expect("the agent runs");
+        let keys = self
+            .driver
+            .change_or_list_local_keys(None)
+            .await
+            .expect("the agent runs");
         keys.expect("it encrypts")
             .iter()
             .map(|key| key.fingerprint)

@@ -119,7 +119,7 @@ impl CommandLine {
     /// The options of an agent with this command line and environment, and the files that it reads.
     pub fn resolve(&self, variables: &BTreeMap<String, String>) -> Result<(Options, Vec<String>), Problem> {
         let variable = |name: &str| variables.get(name).cloned();
-        let (options, sources, errors) = files::read_all(&self.paths, variable, &self.flags);
+        let (options, sources, errors) = files::read_collecting_errors(&self.paths, variable, &self.flags);
         errors
             .into_iter()
             .next()

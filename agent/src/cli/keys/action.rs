@@ -20,7 +20,7 @@ use crate::rpc::types::{HostsRequest, OwnKeysRequest};
 /// The operation that a `keys` command line requests.
 pub(super) enum Action {
     /// `-install`, `-use`, `-remove` or `-list`.
-    Serf(KeyOperation, OperationMessages),
+    SerfFlag(KeyOperation, OperationMessages),
     /// The subcommand `install`, `use` or `remove` on all members, with a key or its fingerprint.
     Change(KeyChange, Zeroizing<String>),
     List {
@@ -28,14 +28,14 @@ pub(super) enum Action {
     },
     Rotate(rotate::Options),
     /// `rotate -without`: a rotation that locks out stolen hosts.
-    LockOut(exclude::Options),
+    RotateWithout(exclude::Options),
     /// `hosts`, `trust`, `renew` or `token`.
-    Hosts {
+    HostKeys {
         request: HostsRequest,
         json: bool,
     },
     /// A subcommand with `-here`, which affects only the local agent's keyring.
-    Here(OwnKeysRequest),
+    LocalKeyring(OwnKeysRequest),
 }
 
 /// The subcommands that change the keyrings of all members.
@@ -66,9 +66,9 @@ impl Action {
             Some((operation, _)) if conflicts_with_subcommand(&words, &operation) => {
                 return usage_error(CONFLICTING_FORMS_ERROR);
             }
-            Some((operation, wording)) => Action::Serf(operation, wording),
+            Some((operation, wording)) => Action::SerfFlag(operation, wording),
             None if is_here && is_json(&flags)? => return usage_error("-format cannot be used with -here."),
-            None if is_here => Action::Here(local::read_request(&words)?),
+            None if is_here => Action::LocalKeyring(local::read_request(&words)?),
             None => Action::from_subcommand(&words, &flags)?,
         };
         Ok((action, flags))
@@ -77,15 +77,15 @@ impl Action {
     /// The names of the flags on the command line that have no effect on this action.
     pub fn ignored_flags(&self, flags: &Flags) -> Vec<String> {
         let accepted: &[&str] = match self {
-            Action::Serf(KeyOperation::Use(_), _) => &["force"],
-            Action::Serf(KeyOperation::Remove(_), _) => &["force", "timeout"],
+            Action::SerfFlag(KeyOperation::Use(_), _) => &["force"],
+            Action::SerfFlag(KeyOperation::Remove(_), _) => &["force", "timeout"],
             Action::Change(KeyChange::Use | KeyChange::Remove, _) => &["force", "timeout"],
             Action::List { .. } => &["format", "print"],
             Action::Rotate(_) => &["cipher", "print", "timeout", "old", "offline"],
-            Action::LockOut(_) => &["cipher", "print", "timeout", "without", "since", "trust"],
-            Action::Hosts { .. } => &["format"],
-            Action::Here(_) => &["here"],
-            Action::Serf(..) | Action::Change(KeyChange::Install, _) => &[],
+            Action::RotateWithout(_) => &["cipher", "print", "timeout", "without", "since", "trust"],
+            Action::HostKeys { .. } => &["format"],
+            Action::LocalKeyring(_) => &["here"],
+            Action::SerfFlag(..) | Action::Change(KeyChange::Install, _) => &[],
         };
         let all = super::general_flags().into_iter().chain(super::rotation_flags());
         all.map(|flag| flag.get_id().to_string())
@@ -99,7 +99,7 @@ impl Action {
             if json && request != HostsRequest::default() {
                 return usage_error(FORMAT_USAGE_ERROR);
             }
-            return Ok(Action::Hosts { request, json });
+            return Ok(Action::HostKeys { request, json });
         }
         let verb = subcommand(words).ok_or_else(|| WrongWord::of(words.first(), SUBCOMMANDS))?;
         let key = words.get(1).map(|word| rpc::text_word(word)).transpose()?;
@@ -114,7 +114,7 @@ impl Action {
             _ if words.len() > 2 => usage_error("Too many command line arguments."),
             ("list", ..) => is_json(flags).map(|json| Action::List { json }),
             ("rotate", key, None) => rotate::Options::from_flags(flags, key).map(Action::Rotate),
-            ("rotate", None, Some(options)) => Ok(Action::LockOut(options)),
+            ("rotate", None, Some(options)) => Ok(Action::RotateWithout(options)),
             (.., Some(_)) => usage_error(WITHOUT_USAGE_ERROR),
             (_, None, _) => usage_error("A key must be specified."),
             _ if is_json(flags)? => usage_error(FORMAT_USAGE_ERROR),
@@ -201,7 +201,7 @@ mod tests {
     fn serf_compatible_syntax_requires_exactly_one_operation_flag() {
         assert!(matches!(
             parse("-use=abc -install="),
-            Ok((Action::Serf(KeyOperation::Use(_), _), _))
+            Ok((Action::SerfFlag(KeyOperation::Use(_), _), _))
         ));
         for line in ["", "-install=", "-list=false"] {
             assert_eq!(parse(line).err(), Some(Failure::Usage(None)));
@@ -226,8 +226,11 @@ mod tests {
             );
         }
         // As with Serf, everything from the first argument on is ignored.
-        assert!(matches!(parse("-list junk -nosuch"), Ok((Action::Serf(..), _))));
-        assert!(matches!(parse("junk -list"), Ok((Action::Serf(..), _))));
+        assert!(matches!(
+            parse("-list junk -nosuch"),
+            Ok((Action::SerfFlag(..), _))
+        ));
+        assert!(matches!(parse("junk -list"), Ok((Action::SerfFlag(..), _))));
         assert!(matches!(
             parse("rotate -nosuch"),
             Err(Failure::Flags(FlagError::Unknown(_)))

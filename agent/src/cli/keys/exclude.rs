@@ -19,7 +19,7 @@ use zeroize::Zeroizing;
 use super::hosts::print_tokens;
 use super::names::join_names;
 use super::progress::{self, send_and_print_progress};
-use super::recipients::{RecipientPlan, Selection};
+use super::recipients::{RecipientPlan, RecipientSelection};
 use crate::cli::flags::Flags;
 use crate::cli::plural::counted;
 use crate::cli::{Failure, Terminal, rpc};
@@ -35,7 +35,7 @@ const ERROR_PREFIX: &str = "Error rotating keys";
 /// The options from the command line.
 #[derive(Debug)]
 pub(super) struct Options {
-    selection: Selection,
+    selection: RecipientSelection,
     timeout: Duration,
     /// The value of `-cipher`; empty if the flag is not given.
     cipher: String,
@@ -45,7 +45,7 @@ pub(super) struct Options {
 impl Options {
     /// Reads the flags. Returns `None` if `-without` is not given.
     pub fn from_flags(flags: &Flags) -> Result<Option<Options>, Failure> {
-        let Some(selection) = Selection::from_flags(flags)? else {
+        let Some(selection) = RecipientSelection::from_flags(flags)? else {
             return Ok(None);
         };
         super::rotate::cipher_from_flags(flags)?;
@@ -65,11 +65,11 @@ pub(super) async fn rotate(
     options: &Options,
 ) -> Result<(), Failure> {
     progress::require_encryption(client).await?;
-    let can_lead = progress::held_back_stat(client)
+    let can_lead = progress::read_held_back_keys(client)
         .await
         .map_err(rpc::failed(ERROR_PREFIX))?
         .is_some();
-    super::offline::warn_of_cancelled_grants(terminal, client).await;
+    super::offline::warn_if_offline_hosts_await_key(terminal, client).await;
     let plan = RecipientPlan::build_and_confirm(terminal, client, &options.selection).await?;
     let hosts = counted(plan.live_recipients.len() + 1, "host");
     let mut steps = RotationRunner {
@@ -158,18 +158,18 @@ impl RotationRunner<'_, '_> {
             timeout: progress::saturating_nanos(self.timeout),
             ..RotateRequest::default()
         };
-        self.run_until(start, RotateEvent::Switched).await?;
+        self.send_and_await_event(start, RotateEvent::Switched).await?;
         self.print_recovery_tokens(&plan.token_recipients).await?;
         let finish = RotateRequest {
             action: RotateAction::Finish,
             ..RotateRequest::default()
         };
-        self.run_until(finish, RotateEvent::Done).await
+        self.send_and_await_event(finish, RotateEvent::Done).await
     }
 
     /// Sends a request and prints the rotation's progress. Fails unless the rotation reaches the event
     /// `until`.
-    async fn run_until(
+    async fn send_and_await_event(
         &mut self,
         request: RotateRequest,
         until: RotateEvent,
@@ -325,7 +325,7 @@ mod tests {
 
     /// Runs the part of the command that follows the operator's confirmation, as it does for an older agent.
     fn run_confirmed_plan(terminal: &mut Terminal<'_>, words: &[std::ffi::OsString]) -> Result<(), Failure> {
-        let (Action::LockOut(options), flags) = Action::parse(words)? else {
+        let (Action::RotateWithout(options), flags) = Action::parse(words)? else {
             panic!("no -without")
         };
         let mut plan = RecipientPlan::default();
@@ -371,7 +371,7 @@ mod tests {
     ///
     /// The hosts "b" and "c" get the key from "a". The offline host "d" gets a token, unless `-trust` is given.
     fn run_plan(terminal: &mut Terminal<'_>, words: &[std::ffi::OsString]) -> Result<(), Failure> {
-        let (Action::LockOut(options), flags) = Action::parse(words)? else {
+        let (Action::RotateWithout(options), flags) = Action::parse(words)? else {
             panic!("no -without")
         };
         let mut plan = RecipientPlan::default();
@@ -381,7 +381,10 @@ mod tests {
             plan.token_recipients.insert("d".to_owned());
         }
         rpc::with_agent(&flags, terminal, async |terminal, mut client| {
-            let can_lead = progress::held_back_stat(&mut client).await.unwrap().is_some();
+            let can_lead = progress::read_held_back_keys(&mut client)
+                .await
+                .unwrap()
+                .is_some();
             let mut steps = RotationRunner {
                 terminal,
                 client: &mut client,

@@ -13,16 +13,16 @@ use super::survey::{ListedKey, Survey, display_name};
 /// The reasons why making `key` the primary key could lock a member out, as table rows. Empty if it is safe,
 /// or if no member has the key, because then all of them refuse it.
 pub(super) fn lockout_risks_of_use(key: &Key, survey: &Survey, silent: &BTreeSet<String>) -> Vec<String> {
-    let nobody_has_it = survey.holders(key) == 0 && !survey.is_truncated;
-    if nobody_has_it || (survey.is_unanimous() && survey.all_members_hold_key(key)) {
+    let nobody_has_it = survey.holder_count(key) == 0 && !survey.is_truncated;
+    if nobody_has_it || (survey.is_confirmed_by_all() && survey.all_members_hold_key(key)) {
         return Vec::new();
     }
-    if !survey.is_unanimous() {
+    if !survey.is_confirmed_by_all() {
         return survey.unconfirmed_rows(silent);
     }
     vec![missing_key_row(
-        survey.asked - survey.holders(key),
-        survey.asked,
+        survey.queried_count - survey.holder_count(key),
+        survey.queried_count,
         &display_name(key),
     )]
 }
@@ -39,23 +39,27 @@ pub(super) fn lockout_risks_of_removal(key: &Key, survey: &Survey, silent: &BTre
         .filter(|listed| listed.key.as_ref() != Some(key))
         .collect();
     let is_only_key = encrypted && others.is_empty();
-    let is_not_installed = survey.is_unanimous() && !survey.is_truncated && survey.holders(key) == 0;
-    let nobody_has_keys = survey.is_refused() && !encrypted;
+    let is_not_installed =
+        survey.is_confirmed_by_all() && !survey.is_truncated && survey.holder_count(key) == 0;
+    let nobody_has_keys = survey.has_refusals() && !encrypted;
     if is_only_key || is_not_installed || nobody_has_keys {
         return Vec::new();
     }
-    if !survey.is_unanimous() {
+    if !survey.is_confirmed_by_all() {
         return survey.unconfirmed_rows(silent);
     }
-    if others.iter().any(|listed| listed.holders == survey.asked) {
+    if others
+        .iter()
+        .any(|listed| listed.holder_count == survey.queried_count)
+    {
         return Vec::new();
     }
     others
         .iter()
         .map(|listed| {
             missing_key_row(
-                survey.asked - listed.holders,
-                survey.asked,
+                survey.queried_count - listed.holder_count,
+                survey.queried_count,
                 &listed.display_name(),
             )
         })
@@ -66,8 +70,8 @@ pub(super) fn lockout_risks_of_removal(key: &Key, survey: &Survey, silent: &BTre
 /// it, and the others could no longer decrypt their messages. If all members encrypt with the key, all of
 /// them refuse, and nothing changes.
 pub(super) fn still_primary_error(key: &Key, survey: &Survey) -> Option<String> {
-    let users = survey.primary_users(key);
-    let asked = survey.asked;
+    let users = survey.primary_count(key);
+    let asked = survey.queried_count;
     (users > 0 && users < asked).then(|| {
         format!(
             "{} is still the primary key on {users} of {asked} members, and the others need it to decrypt \
@@ -81,8 +85,8 @@ pub(super) fn still_primary_error(key: &Key, survey: &Survey) -> Option<String> 
 /// The warning to print if no member had the removed key. The operator probably meant another key, which is
 /// still valid.
 pub(super) fn nothing_removed_warning(key: &Key, survey: &Survey) -> Option<String> {
-    let is_complete = survey.answered == survey.asked && !survey.is_truncated;
-    (is_complete && survey.holders(key) == 0).then(|| {
+    let is_complete = survey.response_count == survey.queried_count && !survey.is_truncated;
+    (is_complete && survey.holder_count(key) == 0).then(|| {
         format!(
             "Warning: no member had the key {}, so nothing was removed. 'fyrd keys list' shows the keys that are \
              still valid.\n",
@@ -91,7 +95,7 @@ pub(super) fn nothing_removed_warning(key: &Key, survey: &Survey) -> Option<Stri
     })
 }
 
-pub(super) fn removal_advice(key: &Key) -> String {
+pub(super) fn removal_refused_message(key: &Key) -> String {
     format!(
         "cannot confirm that every member has a key other than {}; a member without one would be locked out. \
          {MISSING_MEMBERS_ADVICE}, or pass -force to remove the key anyway",
@@ -99,7 +103,7 @@ pub(super) fn removal_advice(key: &Key) -> String {
     )
 }
 
-pub(super) fn use_advice(key: &Key) -> String {
+pub(super) fn use_refused_message(key: &Key) -> String {
     format!(
         "cannot confirm that every member has {}; a member without it would be locked out. {MISSING_MEMBERS_ADVICE}, or pass \
          -force to use the key anyway",
@@ -171,7 +175,7 @@ mod tests {
         let key = K1.parse().unwrap();
         for (users, is_refused) in [(0, false), (1, true), (2, true), (3, false)] {
             let mut survey = survey(&[(K1, 3), (K2, 3)], 3, &[]);
-            survey.keys[0].primary_users = users;
+            survey.keys[0].primary_count = users;
             assert!(lockout_risks_of_removal(&key, &survey, &BTreeSet::new()).is_empty());
             assert_eq!(
                 still_primary_error(&key, &survey).is_some(),

@@ -130,7 +130,7 @@ pub(super) fn warn_of_missing_members(
 ) {
     let silent = silent.iter().map(|name| word(name).into_owned());
     let absent = survey
-        .absent
+        .failed_or_leaving
         .iter()
         .map(|(name, status)| format!("{} ({status})", word(name)));
     let names: Vec<String> = silent.chain(absent).collect();

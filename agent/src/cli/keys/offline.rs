@@ -38,7 +38,7 @@ pub(super) fn duration_from_flags(flags: &Flags) -> Result<Option<Duration>, Fai
 
 /// Warns on stderr if offline hosts are still waiting to fetch the key of an earlier rotation. A rotation
 /// without `-offline` cancels their grants.
-pub(super) async fn warn_of_cancelled_grants(terminal: &mut Terminal<'_>, client: &mut Client) {
+pub(super) async fn warn_if_offline_hosts_await_key(terminal: &mut Terminal<'_>, client: &mut Client) {
     // The next request of the rotation reports an error, if there is one.
     let grants = progress::query_rotation_state(client, RotateAction::Grants)
         .await
@@ -91,7 +91,7 @@ pub(super) struct OfflineMembers {
     /// True if at least one recipient can fetch its token automatically: it has missed no earlier key change.
     can_any_fetch_token: bool,
     /// How long the recipients may fetch their tokens; `None` if `-offline` is not given.
-    grant_duration: Option<Duration>,
+    token_fetch_window: Option<Duration>,
 }
 
 impl OfflineMembers {
@@ -143,7 +143,7 @@ impl OfflineMembers {
             hosts.iter().filter(|host| !present.contains(&host.name)),
         );
         Ok(OfflineMembers {
-            grant_duration: duration,
+            token_fetch_window: duration,
             ..offline
         })
     }
@@ -155,7 +155,7 @@ impl OfflineMembers {
         terminal: &mut Terminal<'_>,
         client: &mut Client,
     ) -> Result<(), ClientError> {
-        let Some(duration) = self.grant_duration else {
+        let Some(duration) = self.token_fetch_window else {
             return Ok(());
         };
         let request = HostsRequest {

@@ -55,7 +55,7 @@ pub(super) async fn require_encryption(client: &mut Client) -> Result<(), Failur
 
 /// The agent's statistic that lists its held-back keys. `None` if the agent does not encrypt, or cannot run a
 /// rotation: Serf and older releases. Those close the connection on a `rotate` request, so check this first.
-pub(super) async fn held_back_stat(client: &mut Client) -> Result<Option<String>, ClientError> {
+pub(super) async fn read_held_back_keys(client: &mut Client) -> Result<Option<String>, ClientError> {
     read_stat(client, stats::HELD_BACK).await
 }
 

@@ -29,18 +29,18 @@ const ERROR_PREFIX: &str = "Error rotating keys";
 
 /// The values of `-without`, `-trust` and `-since`, which select the hosts that get the new key.
 #[derive(Debug)]
-pub(super) struct Selection {
+pub(super) struct RecipientSelection {
     /// The hosts that do not get the key.
     pub without: BTreeSet<String>,
     /// The hosts named by `-trust`, which get the key even if their host key was first seen after the theft.
     trusted: BTreeSet<String>,
     /// The day of the theft. Hosts whose keys were learned on this day or later do not get the new key.
-    since: String,
+    theft_date: String,
 }
 
-impl Selection {
+impl RecipientSelection {
     /// Reads the flags. Returns `None` if `-without` is not given.
-    pub fn from_flags(flags: &Flags) -> Result<Option<Selection>, Failure> {
+    pub fn from_flags(flags: &Flags) -> Result<Option<RecipientSelection>, Failure> {
         let without: BTreeSet<String> = flags.list("without").into_iter().collect();
         if without.is_empty() {
             let stray = flags.string("since").is_some() || !flags.list("trust").is_empty();
@@ -64,17 +64,17 @@ impl Selection {
                 })?,
             None => default_since(),
         };
-        Ok(Some(Selection {
+        Ok(Some(RecipientSelection {
             without,
             trusted: flags.list("trust").into_iter().collect(),
-            since,
+            theft_date: since,
         }))
     }
 
     pub fn exclusion(&self) -> Exclusion {
         Exclusion {
             without: self.without.clone(),
-            since: self.since.clone(),
+            since: self.theft_date.clone(),
             trusted: self.trusted.clone(),
         }
     }
@@ -101,11 +101,11 @@ impl RecipientPlan {
     pub async fn build_and_confirm(
         terminal: &mut Terminal<'_>,
         client: &mut Client,
-        selection: &Selection,
+        selection: &RecipientSelection,
     ) -> Result<RecipientPlan, Failure> {
         let request = HostsRequest {
             without: selection.without.iter().cloned().collect(),
-            since: selection.since.clone(),
+            since: selection.theft_date.clone(),
             admit: selection.trusted.iter().cloned().collect(),
             ..HostsRequest::default()
         };
@@ -124,7 +124,7 @@ impl RecipientPlan {
         let plan = RecipientPlan::new(&members, &hosts, &selection.exclusion())
             .map_err(rpc::failed(ERROR_PREFIX))?;
         terminal.line(table::cells(&plan.table_rows(&members, &hosts)));
-        plan.check_majority(&members, selection)
+        plan.refuse_majority_lockout(&members, selection)
             .map_err(rpc::failed(ERROR_PREFIX))?;
         terminal.line(format!(
             "==> {} will get the new key now. Offline hosts will need their recovery token to rejoin, and \
@@ -238,7 +238,11 @@ impl RecipientPlan {
     }
 
     /// Refuses a rotation that would lock out most of the live members by accident.
-    fn check_majority(&self, members: &[Member], selection: &Selection) -> Result<(), Problem> {
+    fn refuse_majority_lockout(
+        &self,
+        members: &[Member],
+        selection: &RecipientSelection,
+    ) -> Result<(), Problem> {
         let live = members
             .iter()
             .filter(|member| member.status == "alive")
@@ -433,14 +437,14 @@ mod tests {
         trusted: &[&str],
     ) -> Result<(RecipientPlan, Vec<String>), Problem> {
         let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
-        let selection = Selection {
+        let selection = RecipientSelection {
             without: names(without),
             trusted: names(trusted),
-            since: "2026-03-08".to_owned(),
+            theft_date: "2026-03-08".to_owned(),
         };
         let hosts = hosts.iter().map(|host| (host.name.as_str(), host)).collect();
         let plan = RecipientPlan::new(members, &hosts, &selection.exclusion())?;
-        plan.check_majority(members, &selection)?;
+        plan.refuse_majority_lockout(members, &selection)?;
         let rows = plan
             .table_rows(members, &hosts)
             .iter()

@@ -27,7 +27,9 @@ pub(super) async fn switch_if_rotation_missed(
         return Ok(false);
     }
     let member = read_stat(client, stats::MISSED_KEY_AT).await.map_err(&failed)?;
-    let survey = request::survey(terminal, client).await.map_err(&failed)?;
+    let survey = request::list_member_keys(terminal, client)
+        .await
+        .map_err(&failed)?;
     let key = survey
         .resolve_key(key_argument)
         .map_err(rpc::failed(USE_MESSAGES.failure))?;
@@ -37,7 +39,7 @@ pub(super) async fn switch_if_rotation_missed(
         return Ok(false);
     }
     let silent = missed::find_silent_members(terminal, client, &survey).await;
-    if !(silent.is_empty() && survey.absent.is_empty()) {
+    if !(silent.is_empty() && survey.failed_or_leaving.is_empty()) {
         missed::warn_of_missing_members(terminal, &survey, &silent);
         terminal.help(
             "This host seems to have missed a rotation, so it switches without them. Any of them that lacks this \
@@ -46,7 +48,8 @@ pub(super) async fn switch_if_rotation_missed(
     }
     // Other hosts that missed the rotation may lack the key and refuse it. This host switches regardless, so
     // join before returning the error.
-    let switched = request::perform(terminal, client, KeyOperation::Use(key.to_text()), &USE_MESSAGES).await;
+    let switched =
+        request::run_on_all_members(terminal, client, KeyOperation::Use(key.to_text()), &USE_MESSAGES).await;
     // Ignore a failed join: the agent reconnects by itself, only later.
     let _ = client.join(member.into_iter().collect(), false).await;
     switched?;
@@ -60,8 +63,8 @@ pub(super) async fn switch_if_rotation_missed(
 /// True if only this host, or fewer than half of the members, answered the survey. Member statuses are not
 /// reliable here: a host that was suspended still lists the others as alive.
 fn is_minority(survey: &Survey) -> bool {
-    let reached = usize::try_from(survey.answered).unwrap_or_default();
-    reached <= 1 || 2 * reached < survey.alive.len() + survey.absent.len()
+    let reached = usize::try_from(survey.response_count).unwrap_or_default();
+    reached <= 1 || 2 * reached < survey.alive.len() + survey.failed_or_leaving.len()
 }
 
 #[cfg(test)]
@@ -80,9 +83,9 @@ mod tests {
             (3, 3, 2, false),
         ] {
             let survey = Survey {
-                answered,
+                response_count: answered,
                 alive: (0..alive).map(|n| format!("up{n}")).collect(),
-                absent: (0..absent)
+                failed_or_leaving: (0..absent)
                     .map(|n| (format!("down{n}"), "failed".to_owned()))
                     .collect(),
                 ..Survey::default()

@@ -8,18 +8,18 @@ use crate::rpc::client::{Client, ClientError, KeyOperation};
 use crate::rpc::types::KeyResponse;
 
 /// Performs the operation on all members. Fails unless all of them confirm it.
-pub(super) async fn perform(
+pub(super) async fn run_on_all_members(
     terminal: &mut Terminal<'_>,
     client: &mut Client,
     operation: KeyOperation,
     messages: &OperationMessages,
 ) -> Result<KeyResponse, Failure> {
-    perform_or_show_partial(terminal, client, operation, messages, |_, _| {}).await
+    run_or_show_partial_keys(terminal, client, operation, messages, |_, _| {}).await
 }
 
-/// Like [`perform`], but if a listing fails, `show` prints the keys of the members that have answered. That
-/// happens only on a terminal, because a script could mistake them for the complete list.
-pub(super) async fn perform_or_show_partial(
+/// Like [`run_on_all_members`], but if a listing fails, `show` prints the keys of the members that have
+/// answered. That happens only on a terminal, because a script could mistake them for the complete list.
+pub(super) async fn run_or_show_partial_keys(
     terminal: &mut Terminal<'_>,
     client: &mut Client,
     operation: KeyOperation,
@@ -27,10 +27,12 @@ pub(super) async fn perform_or_show_partial(
     show: impl FnOnce(&mut Terminal<'_>, &KeyResponse),
 ) -> Result<KeyResponse, Failure> {
     let can_lock_out = operation.cuts_off();
-    let (mut response, error) = send(terminal, client, operation).await.map_err(|error| {
-        terminal.line("");
-        rpc::failed(messages.failure)(error)
-    })?;
+    let (mut response, error) = send_with_progress(terminal, client, operation)
+        .await
+        .map_err(|error| {
+            terminal.line("");
+            rpc::failed(messages.failure)(error)
+        })?;
     if error.is_empty() {
         return Ok(response);
     }
@@ -61,7 +63,7 @@ pub(super) async fn perform_or_show_partial(
 }
 
 /// Sends the operation with [`Client::keys`], and shows a progress line while it waits.
-pub(super) async fn send(
+pub(super) async fn send_with_progress(
     terminal: &mut Terminal<'_>,
     client: &mut Client,
     operation: KeyOperation,
@@ -76,7 +78,10 @@ pub(super) async fn send(
 }
 
 /// Lists the keys of all members, with a progress line.
-pub(super) async fn survey(terminal: &mut Terminal<'_>, client: &mut Client) -> Result<Survey, ClientError> {
+pub(super) async fn list_member_keys(
+    terminal: &mut Terminal<'_>,
+    client: &mut Client,
+) -> Result<Survey, ClientError> {
     let survey = Survey::perform(client, KeyOperation::List);
     Progress::start().wait(terminal, LIST_PROGRESS_TEXT, survey).await
 }

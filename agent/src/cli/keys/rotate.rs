@@ -33,7 +33,7 @@ pub(super) async fn rotate(
 ) -> Result<(), Failure> {
     progress::require_encryption(client).await?;
     let mut resume_command = outcome::resume_command(None, options, 0);
-    let result = match progress::held_back_stat(client).await {
+    let result = match progress::read_held_back_keys(client).await {
         Ok(Some(_)) => rotate_through_agent(terminal, client, options, &mut resume_command).await,
         Ok(None) if options.offline.is_some() => Err(RotationError::Other(
             "the agent is too old for -offline; upgrade and restart it".into(),
@@ -78,7 +78,7 @@ async fn rotate_through_agent(
     let choice =
         choose_and_announce_keys(terminal, client, &survey, options, &mut reported_left_members).await?;
     if options.offline.is_none() {
-        offline::warn_of_cancelled_grants(terminal, client).await;
+        offline::warn_if_offline_hosts_await_key(terminal, client).await;
     }
     *resume_command = outcome::resume_command(Some(&choice), options, 0);
     let title = |began: &RotateResponse| match began.stage {
@@ -96,7 +96,7 @@ async fn rotate_through_agent(
         action: RotateAction::Switch,
         key: choice.new.to_text(),
         old: choice.old.iter().map(Key::to_text).collect(),
-        fallback: choice.fallback.as_ref().map(Key::to_text).unwrap_or_default(),
+        fallback: choice.rollback_key.as_ref().map(Key::to_text).unwrap_or_default(),
         ..RotateRequest::default()
     };
     let switched = send_and_print_progress(terminal, client, switch, title).await?;
@@ -115,7 +115,7 @@ async fn rotate_through_agent(
     );
     missed::warn_of_left_members(terminal, client, &mut reported_left_members).await;
     let done = expect_event(RotateEvent::Done, done, Some(&choice), options)?;
-    outcome::print_success(terminal, done.members, &choice.new, options.print);
+    outcome::print_success(terminal, done.members, &choice.new, options.print_key);
     Ok(())
 }
 

@@ -28,15 +28,15 @@ pub(super) struct Survey {
     /// The agent's error text; empty if all members that were asked agreed.
     pub error: String,
     /// The number of members that were asked.
-    pub asked: i64,
+    pub queried_count: i64,
     /// The number of members that answered.
-    pub answered: i64,
+    pub response_count: i64,
     /// The members that refused, with their reasons.
     pub refusals: BTreeMap<String, String>,
     /// The members that the agent lists as alive.
     pub alive: BTreeSet<String>,
     /// The members that are failed or leaving and may return, with their status. They were not asked.
-    pub absent: BTreeMap<String, String>,
+    pub failed_or_leaving: BTreeMap<String, String>,
     /// The installed keys; empty unless the operation was a listing.
     pub keys: Vec<ListedKey>,
     /// True if a member holds more keys than fit into its answer.
@@ -50,9 +50,9 @@ pub(super) struct ListedKey {
     /// The key; `None` if this version does not know its cipher.
     pub key: Option<Key>,
     /// The number of members that hold the key.
-    pub holders: i64,
+    pub holder_count: i64,
     /// The number of members that encrypt with the key. It is 0 with a Serf agent, which does not report it.
-    pub primary_users: i64,
+    pub primary_count: i64,
 }
 
 impl ListedKey {
@@ -109,22 +109,25 @@ impl Survey {
 
     pub fn new(mut response: KeyResponse, error: String, members: &[Member]) -> Survey {
         let held = held_back::extract_from_messages(&mut response.messages);
-        let MembersByStatus { alive, absent } = MembersByStatus::new(members);
+        let MembersByStatus {
+            alive,
+            failed_or_leaving: absent,
+        } = MembersByStatus::new(members);
         let refused = response.num_err > 0;
         let has_messages = !response.messages.is_empty();
         let primary_keys = response.primary_keys.unwrap_or_default();
         let listed = |(text, holders): (Zeroizing<String>, i64)| ListedKey {
             key: Key::parse(&text).ok(),
-            holders,
-            primary_users: primary_keys
+            holder_count: holders,
+            primary_count: primary_keys
                 .iter()
                 .find(|(key, _)| *key == text)
                 .map_or(0, |(_, users)| *users),
         };
         Survey {
             error,
-            asked: response.num_nodes,
-            answered: response.num_resp,
+            queried_count: response.num_nodes,
+            response_count: response.num_resp,
             // If the operation succeeded, messages only say that a list was truncated.
             refusals: if refused {
                 response.messages
@@ -134,7 +137,7 @@ impl Survey {
             is_truncated: has_messages && !refused,
             held_back: held,
             alive,
-            absent,
+            failed_or_leaving: absent,
             keys: response
                 .keys
                 .unwrap_or_default()
@@ -146,12 +149,15 @@ impl Survey {
 
     /// Builds a survey that has only the member list and the numbers of members that were asked and answered.
     pub fn from_counts(response: &KeyResponse, members: &[Member]) -> Survey {
-        let MembersByStatus { alive, absent } = MembersByStatus::new(members);
-        Survey {
-            asked: response.num_nodes,
-            answered: response.num_resp,
+        let MembersByStatus {
             alive,
-            absent,
+            failed_or_leaving: absent,
+        } = MembersByStatus::new(members);
+        Survey {
+            queried_count: response.num_nodes,
+            response_count: response.num_resp,
+            alive,
+            failed_or_leaving: absent,
             ..Survey::default()
         }
     }
@@ -159,40 +165,40 @@ impl Survey {
     /// True if the agent's member list has not changed since the survey. This asks only the agent.
     pub async fn is_member_list_unchanged(&self, client: &mut Client) -> Result<bool, ClientError> {
         let now = MembersByStatus::new(&all_known_members(client).await?);
-        Ok(now.alive == self.alive && now.absent == self.absent)
+        Ok(now.alive == self.alive && now.failed_or_leaving == self.failed_or_leaving)
     }
 
     /// True if all known members were asked, answered, and agreed.
-    pub fn is_unanimous(&self) -> bool {
+    pub fn is_confirmed_by_all(&self) -> bool {
         self.error.is_empty()
             && self.refusals.is_empty()
-            && self.absent.is_empty()
-            && self.answered == self.asked
-            && i64::try_from(self.alive.len()) == Ok(self.asked)
+            && self.failed_or_leaving.is_empty()
+            && self.response_count == self.queried_count
+            && i64::try_from(self.alive.len()) == Ok(self.queried_count)
     }
 
     /// True if any member answered with an error. Missing answers are not refusals.
-    pub fn is_refused(&self) -> bool {
+    pub fn has_refusals(&self) -> bool {
         !self.refusals.is_empty()
     }
 
     /// The number of members that hold the key.
-    pub fn holders(&self, key: &Key) -> i64 {
-        self.listed(key).map_or(0, |listed| listed.holders)
+    pub fn holder_count(&self, key: &Key) -> i64 {
+        self.find_key(key).map_or(0, |listed| listed.holder_count)
     }
 
     /// The number of members that are known to encrypt with the key.
-    pub fn primary_users(&self, key: &Key) -> i64 {
-        self.listed(key).map_or(0, |listed| listed.primary_users)
+    pub fn primary_count(&self, key: &Key) -> i64 {
+        self.find_key(key).map_or(0, |listed| listed.primary_count)
     }
 
-    fn listed(&self, key: &Key) -> Option<&ListedKey> {
+    fn find_key(&self, key: &Key) -> Option<&ListedKey> {
         self.keys.iter().find(|listed| listed.key.as_ref() == Some(key))
     }
 
     /// True if all members that were asked hold the key.
     pub fn all_members_hold_key(&self, key: &Key) -> bool {
-        self.holders(key) == self.asked
+        self.holder_count(key) == self.queried_count
     }
 
     /// Resolves a command-line argument to a key. The argument is the key itself, or the fingerprint of a key
@@ -223,14 +229,18 @@ impl Survey {
     pub fn unconfirmed_rows(&self, silent: &BTreeSet<String>) -> Vec<String> {
         let row = |name: &String, why: &String| format!("in doubt: |{name}|{why}");
         let mut rows: Vec<String> = self.refusals.iter().map(|(name, why)| row(name, why)).collect();
-        rows.extend(self.absent.iter().map(|(name, status)| row(name, status)));
+        rows.extend(
+            self.failed_or_leaving
+                .iter()
+                .map(|(name, status)| row(name, status)),
+        );
         let no_answer = "no answer".to_owned();
         rows.extend(silent.iter().map(|name| row(name, &no_answer)));
         if rows.is_empty() {
             rows.push(format!(
                 "in doubt: |{} of {} members answered, {} are alive|cannot tell which are missing",
-                self.answered,
-                self.asked,
+                self.response_count,
+                self.queried_count,
                 self.alive.len()
             ));
         }
@@ -240,7 +250,7 @@ impl Survey {
     /// Pings all members, and returns the live ones that do not ack. Sends no ping if all answered the
     /// operation.
     pub async fn find_silent_members(&self, client: &mut Client) -> BTreeSet<String> {
-        if self.answered >= self.asked {
+        if self.response_count >= self.queried_count {
             return BTreeSet::new();
         }
         let ping = QueryRequest {
@@ -252,7 +262,7 @@ impl Survey {
         let Ok(query) = client.query(ping).await else {
             return BTreeSet::new();
         };
-        let answered = usize::try_from(self.answered).unwrap_or_default();
+        let answered = usize::try_from(self.response_count).unwrap_or_default();
         while !silent.is_empty() {
             // With a silent member, the query runs until its timeout. The key operation has already waited
             // that long, so stop soon after the expected number of acks.
@@ -292,7 +302,7 @@ pub(super) async fn all_known_members(client: &mut Client) -> Result<Vec<Member>
 /// The members, divided into those that are alive and those that are failed or leaving, with their status.
 struct MembersByStatus {
     alive: BTreeSet<String>,
-    absent: BTreeMap<String, String>,
+    failed_or_leaving: BTreeMap<String, String>,
 }
 
 impl MembersByStatus {
@@ -305,7 +315,7 @@ impl MembersByStatus {
         };
         MembersByStatus {
             alive: named(&["alive"]).map(|(name, _)| name).collect(),
-            absent: named(&["failed", "leaving", "none"]).collect(),
+            failed_or_leaving: named(&["failed", "leaving", "none"]).collect(),
         }
     }
 }
@@ -348,15 +358,15 @@ pub(super) mod tests {
 
     #[test]
     fn unresponsive_failed_and_leaving_members_are_listed_as_unconfirmed() {
-        assert!(survey(&[(K1, 3)], 3, &[]).is_unanimous());
-        assert!(survey(&[(K1, 3)], 3, &[("gone", "left")]).is_unanimous());
+        assert!(survey(&[(K1, 3)], 3, &[]).is_confirmed_by_all());
+        assert!(survey(&[(K1, 3)], 3, &[("gone", "left")]).is_confirmed_by_all());
         let table = [
             (survey(&[], 2, &[]), "n2", "no answer"),
             (survey(&[], 3, &[("n4", "failed")]), "n4", "failed"),
             (survey(&[], 3, &[("n4", "leaving")]), "n4", "leaving"),
         ];
         for (survey, name, why) in table {
-            assert!(!survey.is_unanimous(), "{name} {why}");
+            assert!(!survey.is_confirmed_by_all(), "{name} {why}");
             let silent = match why {
                 "no answer" => BTreeSet::from([name.to_owned()]),
                 _ => BTreeSet::new(),
@@ -367,7 +377,7 @@ pub(super) mod tests {
             );
         }
         let newcomer = survey(&[], 3, &[("n4", "alive")]);
-        assert!(!newcomer.is_unanimous());
+        assert!(!newcomer.is_confirmed_by_all());
         let rows = newcomer.unconfirmed_rows(&BTreeSet::new());
         assert!(
             rows[0].contains("3 of 3 members answered, 4 are alive"),
@@ -407,7 +417,7 @@ pub(super) mod tests {
                 error: error.to_owned(),
                 ..survey(&[(K1, 3)], answered, &[])
             };
-            assert!(!survey.is_unanimous(), "{answered} {error}");
+            assert!(!survey.is_confirmed_by_all(), "{answered} {error}");
         }
     }
 
@@ -422,7 +432,7 @@ pub(super) mod tests {
             };
             let survey = Survey::new(response, String::new(), &[]);
             assert_eq!(
-                (survey.is_refused(), survey.is_truncated),
+                (survey.has_refusals(), survey.is_truncated),
                 (is_refused, !is_refused)
             );
         }

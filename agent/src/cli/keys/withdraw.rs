@@ -25,7 +25,7 @@ pub(super) async fn remove_if_held_back(
     if !is_fingerprint(key_argument) {
         return Ok(false);
     }
-    let held = progress::held_back_stat(client)
+    let held = progress::read_held_back_keys(client)
         .await
         .map_err(rpc::failed(ERROR_PREFIX))?;
     if !held.is_some_and(|held| held.contains(&fingerprint)) {

@@ -8,7 +8,7 @@ use fyrd_keys::text::Text;
 use serde_json::{Map, Value};
 
 use crate::daemon::config::error::JsonSource;
-use crate::daemon::config::options::{Entry, Kind, Options, TABLE, parse_duration};
+use crate::daemon::config::options::{Entry, OptionKind, Options, TABLE, parse_duration};
 use crate::definition::{quoted, time_for};
 use crate::go;
 use crate::secret::Secret;
@@ -105,23 +105,25 @@ impl Decoder<'_> {
     fn decode_value(&mut self, entry: &'static Entry, path: &str, value: Value) {
         let options = &mut self.options;
         match (&entry.kind, value) {
-            (Kind::Text(place), Value::String(text)) => *place(options) = text,
-            (Kind::Secret(place), Value::String(text)) => *place(options) = Secret::new(text),
-            (Kind::Time(_), Value::String(text)) => self.unparsed_durations.push((entry, text)),
-            (Kind::Switch(place), Value::Bool(flag)) => *place(options) = flag,
-            (Kind::Choice(place), Value::Bool(flag)) => *place(options) = Some(flag),
-            (Kind::Number(place) | Kind::Bytes(place), Value::Number(number)) => {
-                *place(options) = truncate(&number);
+            (OptionKind::Text(place), Value::String(text)) => *place(options) = text,
+            (OptionKind::Secret(place), Value::String(text)) => *place(options) = Secret::new(text),
+            (OptionKind::Time(_), Value::String(text)) => self.unparsed_durations.push((entry, text)),
+            (OptionKind::Switch(place), Value::Bool(flag)) => *place(options) = flag,
+            (OptionKind::Choice(place), Value::Bool(flag)) => *place(options) = Some(flag),
+            (OptionKind::Number(place) | OptionKind::Bytes(place), Value::Number(number)) => {
+                *place(options) = truncate_to_i64(&number);
             }
-            (Kind::Count(place), Value::Number(number)) => *place(options) = truncate(&number).max(0),
-            (Kind::List(place), Value::Array(items)) => {
+            (OptionKind::Count(place), Value::Number(number)) => {
+                *place(options) = truncate_to_i64(&number).max(0)
+            }
+            (OptionKind::List(place), Value::Array(items)) => {
                 let items = items.into_iter().enumerate();
                 let texts =
                     items.filter_map(|(index, item)| self.decode_string_item(path, &index.to_string(), item));
                 let texts: Vec<String> = texts.collect();
                 *place(&mut self.options) = texts;
             }
-            (Kind::Definitions(place), Value::Array(items)) => {
+            (OptionKind::Definitions(place), Value::Array(items)) => {
                 let items = items.into_iter().enumerate();
                 let texts = items.filter_map(|(index, item)| match item {
                     Value::Object(_) => self.decode_definition(entry, index, &item),
@@ -130,14 +132,14 @@ impl Decoder<'_> {
                 let texts: Vec<String> = texts.collect();
                 *place(&mut self.options) = texts;
             }
-            (Kind::Tags(place), Value::Object(object)) => {
+            (OptionKind::Tags(place), Value::Object(object)) => {
                 let tags = object.into_iter();
                 let tags = tags
                     .filter_map(|(name, value)| Some((self.decode_string_item(path, &name, value)?, name)));
                 let tags: Tags = tags.map(|(value, name)| (name, value)).collect();
                 *place(&mut self.options) = tags;
             }
-            (Kind::Source | Kind::Ignored, _) => {}
+            (OptionKind::Source | OptionKind::Ignored, _) => {}
             (kind, other) => {
                 let wanted = match entry.example {
                     "" => describe_expected_type(kind, &other),
@@ -155,7 +157,7 @@ impl Decoder<'_> {
     /// string. If it is invalid, records the error and returns `None`.
     fn decode_definition(&mut self, entry: &Entry, index: usize, object: &Value) -> Option<String> {
         let text = object.to_string();
-        let Err(wrong) = (entry.definition)(&text) else {
+        let Err(wrong) = (entry.validate_definition)(&text) else {
             return Some(text);
         };
         let about = format!("{}[{index}]: {wrong}", entry.key);
@@ -196,7 +198,7 @@ impl Decoder<'_> {
             return Err(Problem::from(text).with_causes(self.causes));
         }
         for (entry, text) in self.unparsed_durations {
-            if let Kind::Time(place) = entry.kind
+            if let OptionKind::Time(place) = entry.kind
                 && !text.is_empty()
             {
                 let time = parse_duration(&text, || format!("{} = \"{text}\"", entry.key));
@@ -211,22 +213,22 @@ impl Decoder<'_> {
 }
 
 /// Describes the type that an option expects, for the error about a `value` of the wrong type.
-fn describe_expected_type(kind: &Kind, value: &Value) -> String {
+fn describe_expected_type(kind: &OptionKind, value: &Value) -> String {
     let text = value.as_str().map(str::trim).unwrap_or_default();
     match kind {
-        Kind::Number(_) | Kind::Count(_) | Kind::Bytes(_) => match text.parse::<i64>() {
+        OptionKind::Number(_) | OptionKind::Count(_) | OptionKind::Bytes(_) => match text.parse::<i64>() {
             Ok(number) => format!("a number without quotes: {number}"),
             Err(_) => "a number".to_owned(),
         },
-        Kind::Switch(_) | Kind::Choice(_) => "true or false, without quotes".to_owned(),
-        Kind::List(_) | Kind::Definitions(_) => "a list, such as [\"a\", \"b\"]".to_owned(),
-        Kind::Tags(_) => "an object of strings, such as {\"role\": \"web\"}".to_owned(),
-        Kind::Time(_) => match value {
+        OptionKind::Switch(_) | OptionKind::Choice(_) => "true or false, without quotes".to_owned(),
+        OptionKind::List(_) | OptionKind::Definitions(_) => "a list, such as [\"a\", \"b\"]".to_owned(),
+        OptionKind::Tags(_) => "an object of strings, such as {\"role\": \"web\"}".to_owned(),
+        OptionKind::Time(_) => match value {
             Value::Number(number) => time_for(&number.to_string()),
             _ => time_for(""),
         },
-        Kind::Secret(_) => "a quoted string".to_owned(),
-        Kind::Text(_) | Kind::Source | Kind::Ignored => quoted(value),
+        OptionKind::Secret(_) => "a quoted string".to_owned(),
+        OptionKind::Text(_) | OptionKind::Source | OptionKind::Ignored => quoted(value),
     }
 }
 
@@ -252,17 +254,17 @@ fn remove_ignoring_case(object: &mut Map<String, Value>, key: &str) -> Option<Va
     value.filter(|value| !value.is_null())
 }
 
-fn type_mismatch_error(path: &str, kind: &Kind, value: &Value) -> String {
+fn type_mismatch_error(path: &str, kind: &OptionKind, value: &Value) -> String {
     let expected = match kind {
-        Kind::List(_) | Kind::Definitions(_) => {
+        OptionKind::List(_) | OptionKind::Definitions(_) => {
             let got = go::kind(value);
             return format!("'{path}': source data must be an array or slice, got {got}");
         }
-        Kind::Tags(_) => return expected_map_error(path, value),
-        Kind::Secret(_) => return unconvertible_type_error(path, "string", value, "***"),
-        Kind::Switch(_) | Kind::Choice(_) => "bool",
-        Kind::Number(_) | Kind::Count(_) | Kind::Bytes(_) => "int",
-        Kind::Text(_) | Kind::Time(_) | Kind::Source | Kind::Ignored => "string",
+        OptionKind::Tags(_) => return expected_map_error(path, value),
+        OptionKind::Secret(_) => return unconvertible_type_error(path, "string", value, "***"),
+        OptionKind::Switch(_) | OptionKind::Choice(_) => "bool",
+        OptionKind::Number(_) | OptionKind::Count(_) | OptionKind::Bytes(_) => "int",
+        OptionKind::Text(_) | OptionKind::Time(_) | OptionKind::Source | OptionKind::Ignored => "string",
     };
     unconvertible_type_error(path, expected, value, &go::show(value))
 }
@@ -282,7 +284,7 @@ fn unconvertible_type_error(path: &str, expected: &str, value: &Value, shown: &s
 
 /// Truncates a JSON number to an integer. A number that is too large becomes `i64::MAX`, which a later check
 /// rejects.
-fn truncate(number: &serde_json::Number) -> i64 {
+fn truncate_to_i64(number: &serde_json::Number) -> i64 {
     number
         .as_i64()
         .unwrap_or_else(|| number.as_f64().unwrap_or(0.0) as i64)
@@ -403,7 +405,7 @@ mod tests {
         let check = &crate::checks::Spec::parse_all(&options.checks).unwrap()[0];
         assert_eq!((check.fall, check.rise), (3, 2));
         let handler = HandlerSpec::parse(&options.event_handlers[0], Shell::System).unwrap();
-        assert!(handler.rule.once.is_some());
+        assert!(handler.conditions.once.is_some());
     }
 
     /// The error for a value that is not a list shows an example, which must itself be valid.
@@ -411,7 +413,7 @@ mod tests {
     fn example_definitions_in_error_messages_are_valid() {
         for entry in TABLE
             .iter()
-            .filter(|entry| matches!(entry.kind, Kind::Definitions(_)))
+            .filter(|entry| matches!(entry.kind, OptionKind::Definitions(_)))
         {
             let wrong = format!(r#"{{"{}": {{}}}}"#, entry.key);
             let error = decode_source(JsonSource {

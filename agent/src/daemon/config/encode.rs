@@ -3,7 +3,7 @@
 use serde_json::{Map, Value, json};
 
 use super::decode::group_and_key;
-use super::options::{Kind, Options, TABLE};
+use super::options::{OptionKind, Options, TABLE};
 use crate::go;
 
 /// Encodes the options, including their secrets, as a JSON object that [`decode`](super::decode::decode)
@@ -15,18 +15,20 @@ pub fn encode(options: &Options) -> Map<String, Value> {
     for entry in TABLE.iter().filter(|entry| set.contains(&entry.key)) {
         let options = &mut options;
         let value = match entry.kind {
-            Kind::Text(place) => json!(place(options)),
-            Kind::Secret(place) => json!(place(options).expose()),
-            Kind::Number(place) | Kind::Count(place) | Kind::Bytes(place) => json!(place(options)),
-            Kind::Switch(place) => json!(place(options)),
-            Kind::Choice(place) => json!(place(options)),
-            Kind::Time(place) => {
+            OptionKind::Text(place) => json!(place(options)),
+            OptionKind::Secret(place) => json!(place(options).expose()),
+            OptionKind::Number(place) | OptionKind::Count(place) | OptionKind::Bytes(place) => {
+                json!(place(options))
+            }
+            OptionKind::Switch(place) => json!(place(options)),
+            OptionKind::Choice(place) => json!(place(options)),
+            OptionKind::Time(place) => {
                 let nanos = i64::try_from(place(options).as_nanos()).unwrap_or(i64::MAX);
                 json!(go::Duration { nanos }.to_string())
             }
-            Kind::List(place) | Kind::Definitions(place) => json!(place(options)),
-            Kind::Tags(place) => json!(place(options)),
-            Kind::Source | Kind::Ignored => continue,
+            OptionKind::List(place) | OptionKind::Definitions(place) => json!(place(options)),
+            OptionKind::Tags(place) => json!(place(options)),
+            OptionKind::Source | OptionKind::Ignored => continue,
         };
         match group_and_key(entry) {
             ("", key) => {
@@ -49,9 +51,9 @@ mod tests {
         let mut options = Options::default();
         for entry in TABLE {
             let text = match entry.kind {
-                Kind::Number(_) | Kind::Count(_) | Kind::Bytes(_) => "7",
-                Kind::Switch(_) | Kind::Choice(_) => "true",
-                Kind::Time(_) => "1m0.5s",
+                OptionKind::Number(_) | OptionKind::Count(_) | OptionKind::Bytes(_) => "7",
+                OptionKind::Switch(_) | OptionKind::Choice(_) => "true",
+                OptionKind::Time(_) => "1m0.5s",
                 _ => "a=\"b\\\n",
             };
             entry.parse_into(&mut options, "", text).unwrap();

@@ -23,7 +23,7 @@ pub const SERVICE_TOKEN_FILE: &str = "00-rpc.json";
 
 /// Records which files and directories the options were read from, and what was noticed while reading them.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Sources {
+pub struct ConfigSources {
     /// Notices and warnings about the files, such as a file that was skipped.
     pub notices: Vec<String>,
     /// The files that were read, in the order in which they were merged.
@@ -47,10 +47,10 @@ pub struct Sources {
     tags_files: Vec<PathBuf>,
 }
 
-impl Sources {
+impl ConfigSources {
     /// Fails if no file or environment variable sets an option. A service cannot get a key from flags, so
     /// without any configuration it would gossip unencrypted on all interfaces.
-    pub fn check_for_service(&self) -> Result<(), Problem> {
+    pub fn require_service_config(&self) -> Result<(), Problem> {
         let is_generated = |file: &String| Path::new(file).ends_with(SERVICE_TOKEN_FILE);
         if self.has_env_options || !self.files.iter().all(is_generated) {
             return Ok(());
@@ -64,7 +64,7 @@ impl Sources {
 
     /// Fails if a reload would lose options because a file or directory has become empty since `before`. That
     /// is usually an accident, caused by an editor, a full disk or an unfinished copy.
-    pub fn check_not_emptied_since(&self, before: &Sources) -> Result<(), Problem> {
+    pub fn check_not_emptied_since(&self, before: &ConfigSources) -> Result<(), Problem> {
         if let Some(path) = self.empty_files.iter().find(|path| before.files.contains(*path)) {
             return Err(format!(
                 "Error decoding '{path}': the file is now empty; delete it if you want to drop its settings"
@@ -101,7 +101,7 @@ impl Sources {
     fn read_directory(&mut self, path: &str) -> Result<Options, Vec<Problem>> {
         let mut options = Options::default();
         let mut errors = Vec::new();
-        let listed = files_in(path).map_err(|e| vec![read_error(path, &e)])?;
+        let listed = list_config_dir(path).map_err(|e| vec![read_error(path, &e)])?;
         if !listed.iter().any(|file| matches!(file, ConfigDirEntry::File(_))) {
             let line = format!("No .json files found in '{path}'");
             self.notices.push(line);
@@ -191,7 +191,7 @@ impl Sources {
     }
 
     /// If both an encryption key and `keyring_file` are set, returns advice that names the source of each.
-    fn key_conflict(&self, environment: &Options, flags: &Options) -> Option<String> {
+    fn key_conflict_advice(&self, environment: &Options, flags: &Options) -> Option<String> {
         let [key, keyring] = [0, 1].map(|setting| {
             let sets = |options| key_settings(options)[setting];
             match &self.key_setting_files[setting] {
@@ -219,19 +219,19 @@ fn key_settings(options: &Options) -> [bool; 2] {
 /// Reads and merges the options of all sources, in this order: the defaults, the configuration files and
 /// directories, the environment, and the flags. Later sources override earlier sources. If several files have
 /// errors, the first file's error is returned, as in Serf.
-pub fn read_options(paths: &[String], flags: &Options) -> Result<(Options, Sources), Problem> {
-    let (options, sources, errors) = read_all(paths, env_var, flags);
+pub fn read_options(paths: &[String], flags: &Options) -> Result<(Options, ConfigSources), Problem> {
+    let (options, sources, errors) = read_collecting_errors(paths, env_var, flags);
     errors.into_iter().next().map_or(Ok((options, sources)), Err)
 }
 
 /// Like [`read_options`], but skips the sources that have errors, and returns all errors.
-pub fn read_all(
+pub fn read_collecting_errors(
     paths: &[String],
     variable: impl Fn(&str) -> Option<String>,
     flags: &Options,
-) -> (Options, Sources, Vec<Problem>) {
+) -> (Options, ConfigSources, Vec<Problem>) {
     let mut options = Options::default();
-    let mut sources = Sources::default();
+    let mut sources = ConfigSources::default();
     let mut errors = Vec::new();
     let environment = Options::from_environment(variable);
     let others = environment.iter().chain([flags]);
@@ -251,11 +251,13 @@ pub fn read_all(
         .notices
         .extend(options.key_mismatch_warning(&environment, flags));
     sources.has_env_options = environment != Options::default();
-    options.key_conflict = sources.key_conflict(&environment, flags);
+    options.key_conflict = sources.key_conflict_advice(&environment, flags);
     options.merge_env_and_flags(environment, flags);
     errors.extend(paths::clear_misplaced_keys(&mut options));
     sources.notices.extend(seeds::warnings(&options));
-    sources.notices.extend(paths::warnings(&options));
+    sources
+        .notices
+        .extend(paths::control_character_warnings(&options));
     sources.ineffective_key_settings.extend(misnamed_key_variables());
     if options.has_key() {
         sources.ineffective_key_settings.clear();
@@ -266,7 +268,7 @@ pub fn read_all(
 /// The existing files that `tags_file` refers to in a configuration file or directory. A file that refers to
 /// itself is left out, so that it is still read as configuration.
 fn tags_files_named_in(path: &str) -> impl Iterator<Item = PathBuf> {
-    let listed = files_in(path).unwrap_or_else(|_| vec![ConfigDirEntry::File(path.to_owned())]);
+    let listed = list_config_dir(path).unwrap_or_else(|_| vec![ConfigDirEntry::File(path.to_owned())]);
     listed.into_iter().filter_map(|listed| {
         let ConfigDirEntry::File(path) = listed else {
             return None;
@@ -288,7 +290,7 @@ enum ConfigDirEntry {
 }
 
 /// The configuration files in a directory, sorted by name.
-fn files_in(path: &str) -> io::Result<Vec<ConfigDirEntry>> {
+fn list_config_dir(path: &str) -> io::Result<Vec<ConfigDirEntry>> {
     let mut names = Vec::new();
     for entry in fs::read_dir(path)? {
         let entry = entry?;
@@ -423,14 +425,14 @@ mod tests {
         for (remark, expected) in sources.notices.iter().zip(expected) {
             assert!(remark.contains(expected), "{remark}");
         }
-        assert!(sources.check_for_service().is_err());
-        let with_variables = Sources {
+        assert!(sources.require_service_config().is_err());
+        let with_variables = ConfigSources {
             has_env_options: true,
             ..sources
         };
-        assert_eq!(with_variables.check_for_service(), Ok(()));
+        assert_eq!(with_variables.require_service_config(), Ok(()));
         fs::write(directory.path().join("a.json"), "{}").unwrap();
-        assert_eq!(read().check_for_service(), Ok(()));
+        assert_eq!(read().require_service_config(), Ok(()));
         assert_eq!(read().notices.len(), expected.len() - 1);
     }
 
@@ -458,7 +460,7 @@ mod tests {
         ] {
             assert_eq!(now.check_not_emptied_since(before), Ok(()));
         }
-        let refused = |now: &Sources| now.check_not_emptied_since(&full).unwrap_err().to_string();
+        let refused = |now: &ConfigSources| now.check_not_emptied_since(&full).unwrap_err().to_string();
         assert!(refused(&empty).contains("a.json': the file is now empty"));
         assert!(refused(&bare).contains("conf': the directory no longer contains any configuration"));
     }

@@ -3,7 +3,7 @@
 //! The fingerprint ignores secrets, and the options that differ between hosts: names, addresses and tags.
 //! Options with their default value are ignored too, so that different versions of Fyrd agree.
 
-use crate::daemon::config::options::{Entry, Kind, Options, TABLE};
+use crate::daemon::config::options::{Entry, OptionKind, Options, TABLE};
 
 /// Options that contain names and addresses of hosts.
 const HOST_SPECIFIC_KEYS: [&str; 17] = [
@@ -50,14 +50,16 @@ pub fn compute(options: &Options) -> u32 {
 /// The values of an option as strings to hash. Empty for tags and secrets.
 fn values_to_hash(entry: &Entry, options: &mut Options) -> Vec<String> {
     match &entry.kind {
-        Kind::Text(place) => vec![place(options).clone()],
-        Kind::Number(place) | Kind::Count(place) | Kind::Bytes(place) => vec![place(options).to_string()],
-        Kind::Switch(place) => vec![place(options).to_string()],
-        Kind::Choice(place) => vec![place(options).unwrap_or(true).to_string()],
-        Kind::Time(place) => vec![place(options).as_nanos().to_string()],
-        Kind::List(place) | Kind::Definitions(place) => place(options).clone(),
+        OptionKind::Text(place) => vec![place(options).clone()],
+        OptionKind::Number(place) | OptionKind::Count(place) | OptionKind::Bytes(place) => {
+            vec![place(options).to_string()]
+        }
+        OptionKind::Switch(place) => vec![place(options).to_string()],
+        OptionKind::Choice(place) => vec![place(options).unwrap_or(true).to_string()],
+        OptionKind::Time(place) => vec![place(options).as_nanos().to_string()],
+        OptionKind::List(place) | OptionKind::Definitions(place) => place(options).clone(),
         // The deprecated `role` option is a string, but is empty here: startup has converted it to a tag.
-        Kind::Tags(_) | Kind::Secret(_) | Kind::Source | Kind::Ignored => Vec::new(),
+        OptionKind::Tags(_) | OptionKind::Secret(_) | OptionKind::Source | OptionKind::Ignored => Vec::new(),
     }
 }
 

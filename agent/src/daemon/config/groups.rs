@@ -2,7 +2,7 @@
 //!
 //! The option table cannot be sorted instead: the configuration fingerprint depends on its order.
 
-use super::options::{Entry, Kind, TABLE};
+use super::options::{Entry, OptionKind, TABLE};
 
 /// The options that most clusters need. The help lists them first.
 const COMMON_OPTIONS: &str = "node_name bind advertise start_join retry_join tags event_handlers encrypt_key keyring_file \
@@ -79,12 +79,14 @@ pub fn flags() -> impl Iterator<Item = (&'static str, &'static Entry)> {
 pub fn reloadable() -> impl Iterator<Item = &'static Entry> {
     by_subject()
         .flat_map(|(_, entries)| entries)
-        .filter(|entry| entry.reloads)
+        .filter(|entry| entry.is_reloadable)
 }
 
 /// The options that the agent accepts but ignores.
 pub fn ignored() -> impl Iterator<Item = &'static Entry> {
-    TABLE.iter().filter(|entry| matches!(entry.kind, Kind::Ignored))
+    TABLE
+        .iter()
+        .filter(|entry| matches!(entry.kind, OptionKind::Ignored))
 }
 
 fn entries_named(names: &str) -> Vec<&'static Entry> {

@@ -30,7 +30,7 @@ use crate::secret::Secret;
 use fyrd_core::envelope::EncryptionStep;
 use fyrd_runtime::problem::Problem;
 
-use DefaultValue::{Is, Limit, Profile};
+use DefaultValue::{ByteCount, Literal, Profile};
 
 /// The description of one configuration option, as a row of [`TABLE`].
 #[derive(Debug)]
@@ -40,23 +40,23 @@ pub struct Entry {
     /// The flag; empty if there is none.
     pub flag: &'static str,
     /// The environment variable, if its name differs from the one that [`Entry::env_var_name`] derives from the flag.
-    pub env: &'static str,
+    pub env_var_override: &'static str,
     /// The type of the value, with its field in [`Options`].
-    pub kind: Kind,
+    pub kind: OptionKind,
     /// The default value.
     pub default: DefaultValue,
     /// The placeholder for the value in the help, such as `<path>`. Unused if the help shows the default.
-    pub value: &'static str,
+    pub value_placeholder: &'static str,
     /// The separator between several values in the environment variable.
     pub separator: char,
     /// The minimum for a duration. A shorter value is raised to it, with a warning.
-    pub least: Duration,
+    pub min_duration: Duration,
     /// True if a reload can change the option.
-    pub reloads: bool,
+    pub is_reloadable: bool,
     /// Validates the option's value.
-    pub check: fn(&Options) -> Result<(), Problem>,
+    pub validate: fn(&Options) -> Result<(), Problem>,
     /// Validates a JSON object that defines an event handler, a health check or a template.
-    pub definition: fn(&str) -> Result<(), Wrong>,
+    pub validate_definition: fn(&str) -> Result<(), Wrong>,
     /// An example of a list of definitions, shown in the error about a value of the wrong type.
     pub example: &'static str,
     /// The description of the flag.
@@ -67,7 +67,7 @@ pub struct Entry {
 
 /// The type of an option's value. Most variants hold an accessor for the option's field in [`Options`].
 #[derive(Debug)]
-pub enum Kind {
+pub enum OptionKind {
     /// A string.
     Text(fn(&mut Options) -> &mut String),
     /// A secret string, which is never shown.
@@ -104,9 +104,9 @@ pub enum DefaultValue {
     /// The default is empty, zero or off.
     Nothing,
     /// The default is this value, in the notation of the flag.
-    Is(&'static str),
+    Literal(&'static str),
     /// The default is this number of bytes.
-    Limit(usize),
+    ByteCount(usize),
     /// The default comes from the timing profile. The string is the value in the `lan` profile.
     Profile(&'static str),
 }
@@ -115,15 +115,15 @@ pub enum DefaultValue {
 const ENTRY_DEFAULTS: Entry = Entry {
     key: "",
     flag: "",
-    env: "",
-    kind: Kind::Ignored,
+    env_var_override: "",
+    kind: OptionKind::Ignored,
     default: DefaultValue::Nothing,
-    value: "",
+    value_placeholder: "",
     separator: ',',
-    least: Duration::ZERO,
-    reloads: false,
-    check: |_| Ok(()),
-    definition: |_| Ok(()),
+    min_duration: Duration::ZERO,
+    is_reloadable: false,
+    validate: |_| Ok(()),
+    validate_definition: |_| Ok(()),
     example: "",
     help: "",
     key_help: "",
@@ -162,7 +162,7 @@ macro_rules! options {
         /// All options. Do not reorder them: the configuration fingerprint and the order of errors depend on it.
         pub const TABLE: &[Entry] = &[$(Entry {
             $(key: stringify!($key),)?
-            kind: Kind::$kind $((|options| &mut options.$key))?,
+            kind: OptionKind::$kind $((|options| &mut options.$key))?,
             help: $help,
             $($column: $cell,)*
             ..ENTRY_DEFAULTS
@@ -173,46 +173,48 @@ macro_rules! options {
 options! {
     Text bind: "Address and port to listen on for gossip (UDP and TCP). Write IPv6 addresses as ::1, [::1]
         or [::1]:7946."
-        { flag: "bind", default: Is("0.0.0.0:7946") }
+        { flag: "bind", default: Literal("0.0.0.0:7946") }
     Text interface: "Network interface to listen on for gossip, such as eth0. If -bind is also set, the
         interface must have that address."
-        { flag: "iface", value: "<interface>" }
+        { flag: "iface", value_placeholder: "<interface>" }
     Text advertise: "Address that other members use to reach this node, if it differs from -bind. The port
         defaults to 7946."
-        { flag: "advertise", value: "<address>" }
+        { flag: "advertise", value_placeholder: "<address>" }
     Text advertise_site: "Private address that other hosts in the same site use to reach this node. It
         appears in their DNS answers, templates and Prometheus targets. Gossip falls back to it if the
         advertised address is unreachable. Requires -site-tag. The port defaults to that of -bind."
-        { flag: "advertise-site", value: "<address>", check: |o| if o.site_tag.is_empty() && !o.advertise_site.is_empty() {
-            Err("advertise_site requires site_tag, the tag that names each host's site".into())
-        } else {
-            Ok(())
-        } }
+        { flag: "advertise-site", value_placeholder: "<address>",
+            validate: |o| if o.site_tag.is_empty() && !o.advertise_site.is_empty() {
+                Err("advertise_site requires site_tag, the tag that names each host's site".into())
+            } else {
+                Ok(())
+            } }
     Text via: "Address of the gateway (relay) to use if this host is behind NAT or a firewall. By default,
         the agent detects whether it needs a gateway and picks one. Use 'none' to never use a gateway."
-        { flag: "via", value: "<address>" }
+        { flag: "via", value_placeholder: "<address>" }
     Switch gateway: "Act as a gateway: relay traffic to members behind NAT or a firewall (guests). All
         members must be able to reach this host."
-        { flag: "gateway", check: |o| if o.gateway && !["", NO_GATEWAY].contains(&&*o.via) {
+        { flag: "gateway", validate: |o| if o.gateway && !["", NO_GATEWAY].contains(&&*o.via) {
             Err("-via cannot be used with -gateway: a gateway must be directly reachable".into())
         } else {
             Ok(())
         } }
     Text gateway_ports: "Port range that a gateway allocates to its guests. Each guest gets one port, for
         both UDP and TCP."
-        { default: Is("17946-18145"), value: "<first>-<last>", check: |o| parse_gateway_ports(&o.gateway_ports).map(drop) }
+        { default: Literal("17946-18145"), value_placeholder: "<first>-<last>",
+            validate: |o| parse_gateway_ports(&o.gateway_ports).map(drop) }
     Bytes gateway_rate: "Maximum number of bytes per second that a gateway relays to each guest."
-        { default: Limit(DEFAULT_GATEWAY_RATE) }
+        { default: ByteCount(DEFAULT_GATEWAY_RATE) }
     Source: "JSON config file to load. Can be repeated."
-        { flag: "config-file", value: "<path>" }
+        { flag: "config-file", value_placeholder: "<path>" }
     Source: "Directory of config files. The agent loads all .json files in alphabetical order. Can be
         repeated."
-        { flag: "config-dir", value: "<path>" }
+        { flag: "config-dir", value_placeholder: "<path>" }
     Text discover: "Discover members with mDNS. Agents on the same network that use the same cluster name
         join each other."
-        { flag: "discover", value: "<cluster>" }
+        { flag: "discover", value_placeholder: "<cluster>" }
     Text mdns_interface: "Network interface for mDNS. Defaults to -iface."
-        { flag: "mdns-iface", value: "<interface>" }
+        { flag: "mdns-iface", value_placeholder: "<interface>" }
     Switch mdns_disable_ipv4: "Do not use mDNS over IPv4."
         { flag: "mdns-disable-ipv4" }
     Switch mdns_disable_ipv6: "Do not use mDNS over IPv6."
@@ -220,61 +222,64 @@ options! {
     Time replay_window: "Protect against replay attacks by rejecting packets whose timestamp differs from
         the local clock by more than this. Requires encryption, synchronized clocks, and the same value on
         all members. Not compatible with Serf members."
-        { flag: "replay-window", value: "<duration>", least: MIN_REPLAY_WINDOW }
+        { flag: "replay-window", value_placeholder: "<duration>", min_duration: MIN_REPLAY_WINDOW }
     Secret encrypt_key: "Key that encrypts all traffic between members: 16, 24 or 32 bytes in base64.
         Generate one with 'fyrd keygen'."
-        { flag: "encrypt", env: "FYRD_ENCRYPT_KEY", value: "<key>" }
+        { flag: "encrypt", env_var_override: "FYRD_ENCRYPT_KEY", value_placeholder: "<key>" }
     Text label: "Cluster label, sent with every message. The agent drops messages with a different or
         missing label, which keeps clusters apart even if they share a key. Not compatible with Serf members."
-        { flag: "label", value: "<name>", check: |o| Ok(limits::check_label(&o.label)?) }
+        { flag: "label", value_placeholder: "<name>", validate: |o| Ok(limits::check_label(&o.label)?) }
     Text encrypt_key_file: "File that contains the encryption key. Unlike -encrypt, this keeps the key out
         of the process list."
-        { flag: "encrypt-file", value: "<path>" }
+        { flag: "encrypt-file", value_placeholder: "<path>" }
     Choice encrypt_verify_incoming: "Reject messages that are not encrypted. Set it to false only while you turn on
         encryption in a running cluster."
-        { reloads: true }
+        { is_reloadable: true }
     Choice encrypt_verify_outgoing: "Encrypt messages to other members. Set it to false only while you turn on
         encryption in a running cluster, together with encrypt_verify_incoming."
-        { reloads: true, check: |o| o.encryption_step().map(drop) }
+        { is_reloadable: true, validate: |o| o.encryption_step().map(drop) }
     Text keyring_file: "JSON file that contains the encryption keys. The agent updates it when the keys
         change."
-        { flag: "keyring-file", value: "<path>" }
+        { flag: "keyring-file", value_placeholder: "<path>" }
     Definitions event_handlers: "Script to run on events: SCRIPT for all events, or EVENTS=SCRIPT, as in
         member-join,user:deploy=./run.sh. Can be repeated."
-        { flag: "event-handler", value: "<handler>", separator: '\n', reloads: true,
+        { flag: "event-handler", value_placeholder: "<handler>", separator: '\n', is_reloadable: true,
             key_help: "Scripts to run on events. Each is a string, SCRIPT or EVENTS=SCRIPT, or an object with the keys
                 command, on, of, at, once, timeout and about.",
-            definition: |text| HandlerSpec::parse_object(text, Shell::System).map(drop),
+            validate_definition: |text| HandlerSpec::parse_object(text, Shell::System).map(drop),
             example: "[\"member-join=/etc/fyrd/joined.sh\"]" }
     Text handler_dir: "Directory of event handlers. Each script's file name or header comment selects its
         events."
-        { flag: "handler-dir", value: "<path>" }
+        { flag: "handler-dir", value_placeholder: "<path>" }
     Text handler_shell: "How to run event handlers: 'system' uses sh -c (cmd /C on Windows); 'none' runs the
         program directly, without expanding anything. With 'none', arguments follow POSIX quoting rules on
         Unix, and are passed unchanged on Windows."
-        { flag: "handler-shell", default: Is("system"), reloads: true }
+        { flag: "handler-shell", default: Literal("system"), is_reloadable: true }
     Text handler_order: "How to schedule handlers for member and user events: 'sequential' runs one script
         at a time, in order; 'independent' gives each handler its own queue, so that a slow handler does
         not delay the others. Query handlers are not affected."
-        { flag: "handler-order", default: Is("sequential"), reloads: true }
+        { flag: "handler-order", default: Literal("sequential"), is_reloadable: true }
     Definitions templates: "Render a config file from the member list. The agent renders the template src
         to the file dst, and runs the command whenever dst changes. Can be repeated."
-        { flag: "template", value: "<src>:<dst>[:<command>]", separator: '\n', reloads: true,
+        { flag: "template", value_placeholder: "<src>:<dst>[:<command>]", separator: '\n',
+            is_reloadable: true,
             key_help: "Config files to render from the member list. Each is a string, SRC:DST or SRC:DST:COMMAND, or an
                 object with the keys src, dst, command, check, min, wait, mode and timeout.",
-            definition: validate_template, example: "[{\"src\": \"/etc/fyrd/web.cfg.j2\", \"dst\": \"/var/lib/fyrd/web.cfg\"}]" }
+            validate_definition: validate_template,
+            example: "[{\"src\": \"/etc/fyrd/web.cfg.j2\", \"dst\": \"/var/lib/fyrd/web.cfg\"}]" }
     Definitions checks: "Health checks, as objects with the keys name, command, interval, timeout, fall and
         rise. While a check fails, the host is not ready, and load balancers that Fyrd manages stop using
         it."
-        { separator: '\n', reloads: true, definition: |text| checks::Spec::read(text).map(drop),
+        { separator: '\n', is_reloadable: true,
+            validate_definition: |text| checks::Spec::read(text).map(drop),
             example: "[{\"name\": \"web\", \"command\": \"curl -fsS http://127.0.0.1/\"}]" }
     List start_join: "Address of a member to join at startup. Can be repeated. The agent exits if none of
         them answers. Use exec=COMMAND to join the addresses that a command prints."
-        { flag: "join", value: "<address>" }
+        { flag: "join", value_placeholder: "<address>" }
     List retry_join: "Like -join, but keep retrying until a member answers. Each attempt resolves names and
         runs exec=COMMAND again. Can be repeated. A reload applies removals, unless it replaces every seed. It
         applies new seeds only while the agent has no other live member."
-        { flag: "retry-join", value: "<address>", reloads: true }
+        { flag: "retry-join", value_placeholder: "<address>", is_reloadable: true }
     Time reconnect_interval: "Interval between attempts to reconnect to a failed member."
         { default: Profile("30s") }
     Time reconnect_timeout: "How long a failed member stays in the member list."
@@ -282,89 +287,91 @@ options! {
     Time tombstone_timeout: "How long a member that has left stays in the member list."
         { default: Profile("24h") }
     Time retry_interval: "Interval between -retry-join attempts."
-        { flag: "retry-interval", default: Is("30s"), least: MIN_INTERVAL }
+        { flag: "retry-interval", default: Literal("30s"), min_duration: MIN_INTERVAL }
     Number retry_max_attempts: "Number of -retry-join retries before the agent gives up and exits. 0 retries
         forever."
-        { flag: "retry-max", default: Is("0") }
+        { flag: "retry-max", default: Literal("0") }
     Switch replay_on_join: "On joining, replay the cluster's recent user events."
         { flag: "replay" }
     Text log_level: "Minimum log level: trace, debug, info, warn or err."
-        { flag: "log-level", default: Is("info"), reloads: true }
+        { flag: "log-level", default: Literal("info"), is_reloadable: true }
     Text log_format: "Log format: text (as in Serf), or json for one object per line. In the systemd
         journal, text lines use the journal's priorities and timestamps."
-        { flag: "log-format", default: Is("text"), check: |o| LogFormat::parse(&o.log_format).map(drop) }
+        { flag: "log-format", default: Literal("text"),
+            validate: |o| LogFormat::parse(&o.log_format).map(drop) }
     Text log_file: "Also write the log to this file. SIGHUP reopens it."
-        { flag: "log-file", value: "<path>" }
+        { flag: "log-file", value_placeholder: "<path>" }
     Text node_name: "Name of this node. Must be unique in the cluster. Defaults to the hostname."
-        { flag: "node", value: "<hostname>", check: |o| Ok(limits::check_name(&o.node_name)?) }
+        { flag: "node", value_placeholder: "<hostname>", validate: |o| Ok(limits::check_name(&o.node_name)?) }
     Text profile: "Timing profile for gossip and failure detection: lan, wan, local, or the path of a TOML
         file."
-        { flag: "profile", default: Is("lan") }
+        { flag: "profile", default: Literal("lan") }
     Text site_tag: "Tag that names each host's site (datacenter or region), such as 'dc' for -tag dc=east.
         Use it with -profile=wan: failure detection within a site then uses the faster lan timing."
-        { flag: "site-tag", value: "<tag>" }
+        { flag: "site-tag", value_placeholder: "<tag>" }
     Text site_profile: "Timing profile for failure detection within a site."
-        { default: Is("lan") }
+        { default: Literal("lan") }
     Count protocol: "Serf protocol version to speak, from 2 to 5. Needed only to work with old
         versions of Serf."
-        { flag: "protocol", default: Is("5"), check: |o| Ok(limits::check_protocol(o.protocol).map(drop)?) }
+        { flag: "protocol", default: Literal("5"),
+            validate: |o| Ok(limits::check_protocol(o.protocol).map(drop)?) }
     Text snapshot_path: "Directory in which the agent saves its state. After a restart, it uses this snapshot
         to rejoin the cluster and to avoid replaying old events. After a graceful leave, as with Ctrl-C, it
         rejoins only with -rejoin."
-        { flag: "snapshot", value: "<path>" }
+        { flag: "snapshot", value_placeholder: "<path>" }
     Switch rejoin_after_leave: "Rejoin the cluster from the snapshot even after a graceful leave."
         { flag: "rejoin" }
     Choice enable_compression: "Do not compress messages to other members."
         { flag: "disable-compression", key_help: "Compress messages to other members." }
     Text role: "Deprecated: use -tag role=<role>."
-        { flag: "role", value: "<role>", reloads: true }
+        { flag: "role", value_placeholder: "<role>", is_reloadable: true }
     Text rpc_addr: "Address to listen on for RPC, which the other fyrd commands use: IP:PORT or unix:PATH."
-        { flag: "rpc-addr", default: Is("127.0.0.1:7373") }
+        { flag: "rpc-addr", default: Literal("127.0.0.1:7373") }
     Text rpc_socket: "Path of a Unix socket that gives root and the socket's group full RPC access. If set,
         TCP clients without the token have read-only access."
-        { value: "<path>" }
+        { value_placeholder: "<path>" }
     Count rpc_max_clients: "Maximum number of concurrent RPC clients, subject to the open file limit."
-        { default: Is("4096") }
+        { default: Literal("4096") }
     Count rpc_max_subscriptions: "Maximum number of concurrent event streams and queries per RPC client."
-        { default: Is("128") }
+        { default: Literal("128") }
     Secret rpc_auth: "Token that RPC clients must present." {}
     Text http_addr: "Address to listen on for HTTP: IP:PORT or unix:PATH. Serves the web UI, Prometheus
         metrics and a read-only API for health, members and events."
-        { flag: "http-addr", value: "<address>" }
+        { flag: "http-addr", value_placeholder: "<address>" }
     Text http_token_file: "File that contains the token that HTTP clients must present."
-        { flag: "http-token-file", value: "<path>" }
+        { flag: "http-token-file", value_placeholder: "<path>" }
     List http_hosts: "DNS name under which clients open the HTTP server. Without a token, the server rejects
         other names, to prevent DNS rebinding. IP addresses and names without a dot always work. Can be
         repeated."
-        { flag: "http-host", value: "<name>" }
+        { flag: "http-host", value_placeholder: "<name>" }
     Text dns_addr: "Address to listen on for DNS service discovery (UDP and TCP): IP:PORT."
-        { flag: "dns-addr", value: "<address>" }
+        { flag: "dns-addr", value_placeholder: "<address>" }
     Text dns_zone: "DNS zone in which members are published."
-        { flag: "dns-zone", default: Is("fyrd") }
+        { flag: "dns-zone", default: Literal("fyrd") }
     Time dns_ttl: "TTL of DNS answers."
-        { default: Is("1s"), least: MIN_DNS_TTL }
+        { default: Literal("1s"), min_duration: MIN_DNS_TTL }
     Text dns_ready: "Readiness threshold from 0 to 1, such as 0.5. If a smaller fraction of the members
         behind a name is ready, DNS returns all of them except drained ones."
-        { default: Is("0"), value: "<fraction>" }
+        { default: Literal("0"), value_placeholder: "<fraction>" }
     Count dns_addresses: "Maximum number of addresses in a DNS answer, chosen at random. By default, all are
         returned." {}
     Tags tags: "Set a tag on this node, such as role=web. Tags are visible to all members. Can be repeated."
-        { flag: "tag", value: "<key>=<value>", reloads: true }
+        { flag: "tag", value_placeholder: "<key>=<value>", is_reloadable: true }
     Text tags_file: "JSON file in which the agent keeps the tags that are set at run time. They override
         configured tags. A reload applies edits to the file."
-        { flag: "tags-file", value: "<path>" }
+        { flag: "tags-file", value_placeholder: "<path>" }
     Switch enable_syslog: "Also write the log to syslog."
         { flag: "syslog" }
     Text syslog_facility: "Syslog facility."
-        { default: Is(syslog::DEFAULT_FACILITY) }
+        { default: Literal(syslog::DEFAULT_FACILITY) }
     Time broadcast_timeout: "Maximum time to wait for a leave or force-leave to be broadcast."
-        { flag: "broadcast-timeout", default: Profile("5s"), least: MIN_INTERVAL }
+        { flag: "broadcast-timeout", default: Profile("5s"), min_duration: MIN_INTERVAL }
     Time handler_timeout: "Maximum run time of an event handler. 0 means no limit."
-        { reloads: true }
+        { is_reloadable: true }
     Switch leave_on_terminate: "Leave the cluster gracefully on SIGTERM."
-        { reloads: true }
+        { is_reloadable: true }
     Switch skip_leave_on_interrupt: "Do not leave the cluster on SIGINT."
-        { reloads: true }
+        { is_reloadable: true }
     Switch disable_coordinates: "Disable the network coordinates that 'fyrd rtt' uses to estimate round-trip
         times." {}
     Switch disable_name_resolution: "Keep running after a node name conflict, even if most members side with
@@ -373,14 +380,14 @@ options! {
     Text statsd_addr: "Address of a StatsD server to send metrics to (UDP)." {}
     Bytes user_event_size_limit: "Maximum encoded size of a user event, up to 9216. An event that does not
         fit into one gossip packet spreads only by push/pull, which takes seconds."
-        { default: Limit(limits::USER_EVENT_SIZE), check: |o| {
+        { default: ByteCount(limits::USER_EVENT_SIZE), validate: |o| {
             Ok(limits::check_user_event_size(limit_to_usize(o.user_event_size_limit))?)
         } }
     Bytes query_size_limit: "Maximum encoded size of a query. A query must also fit into one gossip packet, so
         values above 1361 (with encryption and the default packet size) have no further effect."
-        { default: Limit(limits::QUERY_SIZE) }
+        { default: ByteCount(limits::QUERY_SIZE) }
     Bytes query_response_size_limit: "Maximum encoded size of a query response."
-        { default: Limit(limits::QUERY_RESPONSE_SIZE) }
+        { default: ByteCount(limits::QUERY_RESPONSE_SIZE) }
     Ignored: "Ignored by the agent. Editors use it to find the schema." { key: "$schema" }
     Ignored: "Ignored. Accepted for compatibility with Serf." { key: "validate_node_names" }
     Ignored: "Ignored. Accepted for compatibility with Serf." { key: "msgpackusenewtimeformat" }
@@ -431,8 +438,8 @@ impl Options {
         let mut options = Options::default();
         for entry in TABLE {
             match (entry.default, &entry.kind) {
-                (Is(text), _) => entry.parse_into(&mut options, "default", text)?,
-                (Limit(bytes), Kind::Bytes(place)) => {
+                (Literal(text), _) => entry.parse_into(&mut options, "default", text)?,
+                (ByteCount(bytes), OptionKind::Bytes(place)) => {
                     *place(&mut options) = i64::try_from(bytes).unwrap_or(i64::MAX);
                 }
                 _ => {}
@@ -469,21 +476,23 @@ impl Options {
         let over = &mut over;
         for entry in TABLE {
             let is_set = match &entry.kind {
-                Kind::Text(place) => !place(over).is_empty(),
-                Kind::Secret(place) => !place(over).is_empty(),
-                Kind::Number(place) | Kind::Count(place) | Kind::Bytes(place) => *place(over) != 0,
-                Kind::Switch(place) => *place(over),
-                Kind::Choice(place) => place(over).is_some(),
-                Kind::Time(place) => !place(over).is_zero(),
-                Kind::List(place) | Kind::Definitions(place) => {
+                OptionKind::Text(place) => !place(over).is_empty(),
+                OptionKind::Secret(place) => !place(over).is_empty(),
+                OptionKind::Number(place) | OptionKind::Count(place) | OptionKind::Bytes(place) => {
+                    *place(over) != 0
+                }
+                OptionKind::Switch(place) => *place(over),
+                OptionKind::Choice(place) => place(over).is_some(),
+                OptionKind::Time(place) => !place(over).is_zero(),
+                OptionKind::List(place) | OptionKind::Definitions(place) => {
                     place(self).append(place(over));
                     false
                 }
-                Kind::Tags(place) => {
+                OptionKind::Tags(place) => {
                     place(self).append(place(over));
                     false
                 }
-                Kind::Source | Kind::Ignored => false,
+                OptionKind::Source | OptionKind::Ignored => false,
             };
             if is_set {
                 entry.kind.swap(self, over);
@@ -534,7 +543,7 @@ impl Options {
 
     /// Takes the values of `new` for all options that a reload can change.
     pub fn reload(&mut self, mut new: Options) {
-        for entry in TABLE.iter().filter(|entry| entry.reloads) {
+        for entry in TABLE.iter().filter(|entry| entry.is_reloadable) {
             entry.kind.swap(self, &mut new);
         }
     }
@@ -542,12 +551,12 @@ impl Options {
     /// The keys of the options that differ in `new` but need a restart to change. Remove the secrets from
     /// `self` and `new` first; [`Options::secret_hashes`] detects changes in those.
     pub fn changes_needing_restart(&self, new: &Options) -> Vec<&'static str> {
-        self.differing_keys(new, |entry| !entry.reloads)
+        self.differing_keys(new, |entry| !entry.is_reloadable)
     }
 
     /// The keys of the reloadable options that differ in `new`.
-    pub fn changed_by_reload(&self, new: &Options) -> Vec<&'static str> {
-        self.differing_keys(new, |entry| entry.reloads)
+    pub fn reloadable_changes(&self, new: &Options) -> Vec<&'static str> {
+        self.differing_keys(new, |entry| entry.is_reloadable)
     }
 
     /// The keys of the options that differ in `new`, among the table rows that `filter` accepts.
@@ -565,7 +574,7 @@ impl Options {
     pub fn secret_hashes(&self, hasher: &impl BuildHasher) -> Vec<(&'static str, u64)> {
         let mut options = self.clone();
         let secrets = TABLE.iter().filter_map(|entry| match entry.kind {
-            Kind::Secret(place) => Some((entry.key, hasher.hash_one(place(&mut options).expose()))),
+            OptionKind::Secret(place) => Some((entry.key, hasher.hash_one(place(&mut options).expose()))),
             _ => None,
         });
         secrets.collect()
@@ -574,7 +583,7 @@ impl Options {
     /// These options without secrets.
     pub fn without_secrets(mut self) -> Options {
         for entry in TABLE {
-            if let Kind::Secret(place) = entry.kind {
+            if let OptionKind::Secret(place) = entry.kind {
                 take(place(&mut self));
             }
         }
@@ -590,7 +599,7 @@ impl Options {
     pub fn validation_errors(&mut self) -> Vec<Problem> {
         let mut errors = Vec::new();
         for entry in TABLE {
-            if let Kind::Bytes(place) = entry.kind {
+            if let OptionKind::Bytes(place) = entry.kind {
                 let key = entry.key;
                 let limit = *place(self);
                 if limit < 0 {
@@ -599,7 +608,7 @@ impl Options {
                     continue;
                 }
             }
-            errors.extend((entry.check)(self).err());
+            errors.extend((entry.validate)(self).err());
         }
         errors
     }
@@ -625,11 +634,11 @@ impl Options {
     /// Raises durations that are below their minimum. Calls `on_raised` with the name and new value of each.
     pub fn raise_durations_to_minimum(&mut self, mut on_raised: impl FnMut(&str, Duration)) {
         for entry in TABLE {
-            if let Kind::Time(place) = entry.kind
-                && (1..entry.least.as_nanos()).contains(&place(self).as_nanos())
+            if let OptionKind::Time(place) = entry.kind
+                && (1..entry.min_duration.as_nanos()).contains(&place(self).as_nanos())
             {
-                *place(self) = entry.least;
-                on_raised(&entry.name_in_warnings(), entry.least);
+                *place(self) = entry.min_duration;
+                on_raised(&entry.name_in_warnings(), entry.min_duration);
             }
         }
     }
@@ -648,34 +657,34 @@ impl Entry {
         };
         let boolean = || go::parse_boolean(text).map_err(|e| named(format!("{e}; it must be true or false")));
         match &self.kind {
-            Kind::Text(place) => *place(options) = text.to_owned(),
-            Kind::Secret(place) => *place(options) = Secret::new(text.to_owned()),
-            Kind::Number(place) | Kind::Bytes(place) => *place(options) = number()?,
-            Kind::Count(place) => *place(options) = number()?.max(0),
-            Kind::Switch(place) => *place(options) = boolean()?,
-            Kind::Choice(place) if self.flag.is_empty() => *place(options) = Some(boolean()?),
-            Kind::Choice(place) => *place(options) = boolean()?.then_some(false),
-            Kind::Time(_) if text.is_empty() => {}
-            Kind::Time(place) => *place(options) = parse_duration(text, || format!("{name}={text}"))?,
-            Kind::List(place) | Kind::Definitions(place) => place(options).push(text.to_owned()),
-            Kind::Tags(place) => {
+            OptionKind::Text(place) => *place(options) = text.to_owned(),
+            OptionKind::Secret(place) => *place(options) = Secret::new(text.to_owned()),
+            OptionKind::Number(place) | OptionKind::Bytes(place) => *place(options) = number()?,
+            OptionKind::Count(place) => *place(options) = number()?.max(0),
+            OptionKind::Switch(place) => *place(options) = boolean()?,
+            OptionKind::Choice(place) if self.flag.is_empty() => *place(options) = Some(boolean()?),
+            OptionKind::Choice(place) => *place(options) = boolean()?.then_some(false),
+            OptionKind::Time(_) if text.is_empty() => {}
+            OptionKind::Time(place) => *place(options) = parse_duration(text, || format!("{name}={text}"))?,
+            OptionKind::List(place) | OptionKind::Definitions(place) => place(options).push(text.to_owned()),
+            OptionKind::Tags(place) => {
                 let tag = text.split_once('=').filter(|(name, _)| !name.is_empty());
                 let invalid = || ValueError::WithoutOptionName(format!("Invalid tag: '{text}'").into());
                 let (name, value) = tag.ok_or_else(invalid)?;
                 place(options).insert(name.to_owned(), value.to_owned());
             }
-            Kind::Source | Kind::Ignored => {}
+            OptionKind::Source | OptionKind::Ignored => {}
         }
         Ok(())
     }
 
     /// The name of the option's environment variable: `FYRD_` and the flag, or the key if there is no flag.
     pub fn env_var_name(&self) -> Option<String> {
-        if matches!(self.kind, Kind::Ignored) {
+        if matches!(self.kind, OptionKind::Ignored) {
             return None;
         }
-        if !self.env.is_empty() {
-            return Some(self.env.to_owned());
+        if !self.env_var_override.is_empty() {
+            return Some(self.env_var_override.to_owned());
         }
         let name = if self.flag.is_empty() { self.key } else { self.flag };
         Some(format!("FYRD_{}", name.to_uppercase().replace('-', "_")))
@@ -706,8 +715,8 @@ impl Entry {
         };
         match (serde_json::from_str(text).ok()?, &self.kind) {
             (Value::Array(items), _) => Some(items.into_iter().map(text_of).collect()),
-            (object @ Value::Object(_), Kind::Definitions(_)) => Some(vec![object.to_string()]),
-            (Value::Object(tags), Kind::Tags(_)) => {
+            (object @ Value::Object(_), OptionKind::Definitions(_)) => Some(vec![object.to_string()]),
+            (Value::Object(tags), OptionKind::Tags(_)) => {
                 let tag = |(key, value)| format!("{key}={}", text_of(value));
                 Some(tags.into_iter().map(tag).collect())
             }
@@ -719,7 +728,7 @@ impl Entry {
     pub fn is_repeatable(&self) -> bool {
         matches!(
             self.kind,
-            Kind::List(_) | Kind::Definitions(_) | Kind::Tags(_) | Kind::Source
+            OptionKind::List(_) | OptionKind::Definitions(_) | OptionKind::Tags(_) | OptionKind::Source
         )
     }
 
@@ -729,7 +738,7 @@ impl Entry {
         if ENCRYPTION_KEY_OPTIONS.contains(&self.key) && text.trim().is_empty() {
             return Err(format!(
                 "{name} is empty, it must be {}; omit it to run without encryption",
-                self.value
+                self.value_placeholder
             )
             .into());
         }
@@ -748,8 +757,8 @@ impl Entry {
     /// What the help shows as the flag's value: its default, or else a placeholder such as `<path>`.
     pub fn placeholder(&self) -> &'static str {
         match self.default {
-            Is(text) | Profile(text) => text,
-            DefaultValue::Nothing | Limit(_) => self.value,
+            Literal(text) | Profile(text) => text,
+            DefaultValue::Nothing | ByteCount(_) => self.value_placeholder,
         }
     }
 
@@ -762,19 +771,21 @@ impl Entry {
     }
 }
 
-impl Kind {
+impl OptionKind {
     /// Swaps the values of this option between `a` and `b`.
     fn swap(&self, a: &mut Options, b: &mut Options) {
         match self {
-            Kind::Text(place) => swap(place(a), place(b)),
-            Kind::Secret(place) => swap(place(a), place(b)),
-            Kind::Number(place) | Kind::Count(place) | Kind::Bytes(place) => swap(place(a), place(b)),
-            Kind::Switch(place) => swap(place(a), place(b)),
-            Kind::Choice(place) => swap(place(a), place(b)),
-            Kind::Time(place) => swap(place(a), place(b)),
-            Kind::List(place) | Kind::Definitions(place) => swap(place(a), place(b)),
-            Kind::Tags(place) => swap(place(a), place(b)),
-            Kind::Source | Kind::Ignored => {}
+            OptionKind::Text(place) => swap(place(a), place(b)),
+            OptionKind::Secret(place) => swap(place(a), place(b)),
+            OptionKind::Number(place) | OptionKind::Count(place) | OptionKind::Bytes(place) => {
+                swap(place(a), place(b))
+            }
+            OptionKind::Switch(place) => swap(place(a), place(b)),
+            OptionKind::Choice(place) => swap(place(a), place(b)),
+            OptionKind::Time(place) => swap(place(a), place(b)),
+            OptionKind::List(place) | OptionKind::Definitions(place) => swap(place(a), place(b)),
+            OptionKind::Tags(place) => swap(place(a), place(b)),
+            OptionKind::Source | OptionKind::Ignored => {}
         }
     }
 }
@@ -846,20 +857,25 @@ mod tests {
         for entry in TABLE {
             assert!(!entry.key.is_empty() || !entry.flag.is_empty(), "{entry:?}");
             assert!(entry.help.ends_with('.') && entry.help.len() > 10, "{entry:?}");
-            let takes_a_value = !matches!(entry.kind, Kind::Switch(_) | Kind::Choice(_) | Kind::Ignored);
+            let takes_a_value = !matches!(
+                entry.kind,
+                OptionKind::Switch(_) | OptionKind::Choice(_) | OptionKind::Ignored
+            );
             if !entry.flag.is_empty() {
                 assert_eq!(!entry.placeholder().is_empty(), takes_a_value, "{entry:?}");
             }
-            let has_time = matches!(entry.kind, Kind::Time(_));
-            assert!(has_time || entry.least.is_zero(), "{entry:?}");
-            let has_bytes = matches!(entry.kind, Kind::Bytes(_));
-            assert_eq!(has_bytes, matches!(entry.default, Limit(_)), "{entry:?}");
+            let has_time = matches!(entry.kind, OptionKind::Time(_));
+            assert!(has_time || entry.min_duration.is_zero(), "{entry:?}");
+            let has_bytes = matches!(entry.kind, OptionKind::Bytes(_));
+            assert_eq!(has_bytes, matches!(entry.default, ByteCount(_)), "{entry:?}");
         }
     }
 
     #[test]
     fn scripts_do_not_inherit_secret_variables() {
-        let secret = TABLE.iter().filter(|entry| matches!(entry.kind, Kind::Secret(_)));
+        let secret = TABLE
+            .iter()
+            .filter(|entry| matches!(entry.kind, OptionKind::Secret(_)));
         for variable in secret.filter_map(Entry::env_var_name) {
             assert!(SECRET_VARIABLES.contains(&variable.as_str()), "{variable}");
         }
@@ -947,8 +963,8 @@ mod tests {
                 let entry = TABLE.iter().find(|entry| entry.key == key).expect(&key);
                 let has = match entry.default {
                     DefaultValue::Nothing => String::new(),
-                    Is(text) | Profile(text) => text.to_owned(),
-                    Limit(bytes) => bytes.to_string(),
+                    Literal(text) | Profile(text) => text.to_owned(),
+                    ByteCount(bytes) => bytes.to_string(),
                 };
                 // Options that are on or off, and those whose default is determined elsewhere.
                 let serfs = match default {
@@ -974,10 +990,10 @@ mod tests {
     /// A valid value for the flag that is not the default.
     fn sample_value(entry: &Entry) -> &'static str {
         match entry.kind {
-            Kind::Switch(_) | Kind::Choice(_) => "true",
-            Kind::Number(_) | Kind::Count(_) | Kind::Bytes(_) => "4",
-            Kind::Time(_) => "7s",
-            Kind::Tags(_) => "a=b",
+            OptionKind::Switch(_) | OptionKind::Choice(_) => "true",
+            OptionKind::Number(_) | OptionKind::Count(_) | OptionKind::Bytes(_) => "4",
+            OptionKind::Time(_) => "7s",
+            OptionKind::Tags(_) => "a=b",
             _ => "x",
         }
     }
@@ -996,7 +1012,7 @@ mod tests {
         let mut reloaded = Vec::new();
         for entry in TABLE {
             let source = options_with_only(entry);
-            let has_value = !matches!(entry.kind, Kind::Source | Kind::Ignored);
+            let has_value = !matches!(entry.kind, OptionKind::Source | OptionKind::Ignored);
             assert_eq!(source != Options::default(), has_value, "{entry:?}");
             let mut merged = Options::default();
             merged.merge(source.clone());
@@ -1005,11 +1021,11 @@ mod tests {
             assert_eq!(merged, source, "{entry:?}");
             let mut running = Options::default();
             running.reload(source.clone());
-            assert_eq!(running == source, entry.reloads || !has_value, "{entry:?}");
-            if entry.reloads {
+            assert_eq!(running == source, entry.is_reloadable || !has_value, "{entry:?}");
+            if entry.is_reloadable {
                 reloaded.push(entry.key);
             }
-            let is_secret = matches!(entry.kind, Kind::Secret(_));
+            let is_secret = matches!(entry.kind, OptionKind::Secret(_));
             assert_eq!(
                 source.clone().without_secrets() == source,
                 !is_secret,
@@ -1039,7 +1055,7 @@ mod tests {
     fn every_option_can_come_from_the_environment() {
         for entry in TABLE
             .iter()
-            .filter(|entry| !matches!(entry.kind, Kind::Source | Kind::Ignored))
+            .filter(|entry| !matches!(entry.kind, OptionKind::Source | OptionKind::Ignored))
         {
             let name = entry.env_var_name().unwrap();
             let text = sample_value(entry);

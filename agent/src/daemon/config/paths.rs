@@ -6,7 +6,7 @@ use std::path::Path;
 use fyrd_keys::Key;
 use fyrd_keys::text::without_quotes;
 
-use super::options::{Kind, Options, TABLE};
+use super::options::{OptionKind, Options, TABLE};
 use crate::go;
 use fyrd_runtime::problem::Problem;
 
@@ -39,15 +39,15 @@ fn looks_like_key(text: &str) -> bool {
 }
 
 /// A warning for each option whose path has a control character. In JSON, `"C:\temp"` is valid, and contains a tab.
-pub fn warnings(options: &Options) -> Vec<String> {
+pub fn control_character_warnings(options: &Options) -> Vec<String> {
     let mut options = options.clone();
     let found = TABLE.iter().filter_map(|entry| match entry.kind {
-        Kind::Text(place) if entry.value == "<path>" || entry.key.ends_with("profile") => {
+        OptionKind::Text(place) if entry.value_placeholder == "<path>" || entry.key.ends_with("profile") => {
             let path = Some(place(&mut options)).filter(|path| path.contains(char::is_control))?;
             Some(format!("{}, {},", entry.key, go::quote(path)))
         }
         // A command may contain a password, so it is not shown.
-        Kind::Definitions(place) => place(&mut options)
+        OptionKind::Definitions(place) => place(&mut options)
             .iter()
             .any(|text| has_escape_after_drive(text))
             .then(|| entry.key.to_owned()),
@@ -109,7 +109,7 @@ mod tests {
                 None,
             ),
         ] {
-            let found = warnings(&decode(json.as_bytes()).unwrap());
+            let found = control_character_warnings(&decode(json.as_bytes()).unwrap());
             assert_eq!(found.len(), usize::from(place.is_some()), "{json}: {found:?}");
             assert!(place.is_none_or(|place| found[0].contains(place)), "{found:?}");
         }

@@ -43,7 +43,7 @@ pub fn writable_path_warning(root: &Path) -> Option<String> {
 }
 
 /// A warning if users can read this file, which holds a key or a token.
-pub fn exposed(path: &str) -> Option<String> {
+pub fn world_readable_warning(path: &str) -> Option<String> {
     let is_exposed = access::user_access(Path::new(path)).is_ok_and(|users| users.can_read);
     is_exposed.then(|| {
         format!(

@@ -3,7 +3,7 @@
 use serde_json::{Map, Value, json};
 
 use crate::checks::CHECKS_MAX;
-use crate::daemon::config::options::{DefaultValue, Entry, Kind, TABLE};
+use crate::daemon::config::options::{DefaultValue, Entry, OptionKind, TABLE};
 
 /// The pattern for a duration in Go's notation, such as 1h30m.
 const DURATION_PATTERN: &str = r"^(0|([0-9]+\.?[0-9]*|\.[0-9]+)(ns|us|µs|ms|s|m|h))*$";
@@ -51,16 +51,18 @@ fn option_schema(entry: &Entry) -> Value {
     property
 }
 
-fn type_schema(kind: &Kind) -> Value {
+fn type_schema(kind: &OptionKind) -> Value {
     match kind {
-        Kind::Text(_) | Kind::Secret(_) => json!({"type": "string"}),
-        Kind::Number(_) => json!({"type": "integer"}),
-        Kind::Count(_) | Kind::Bytes(_) => json!({"type": "integer", "minimum": 0}),
-        Kind::Switch(_) | Kind::Choice(_) => json!({"type": "boolean"}),
-        Kind::Time(_) => json!({"type": "string", "pattern": DURATION_PATTERN}),
-        Kind::List(_) | Kind::Definitions(_) => json!({"type": "array", "items": {"type": "string"}}),
-        Kind::Tags(_) => json!({"type": "object", "additionalProperties": {"type": "string"}}),
-        Kind::Source | Kind::Ignored => json!({}),
+        OptionKind::Text(_) | OptionKind::Secret(_) => json!({"type": "string"}),
+        OptionKind::Number(_) => json!({"type": "integer"}),
+        OptionKind::Count(_) | OptionKind::Bytes(_) => json!({"type": "integer", "minimum": 0}),
+        OptionKind::Switch(_) | OptionKind::Choice(_) => json!({"type": "boolean"}),
+        OptionKind::Time(_) => json!({"type": "string", "pattern": DURATION_PATTERN}),
+        OptionKind::List(_) | OptionKind::Definitions(_) => {
+            json!({"type": "array", "items": {"type": "string"}})
+        }
+        OptionKind::Tags(_) => json!({"type": "object", "additionalProperties": {"type": "string"}}),
+        OptionKind::Source | OptionKind::Ignored => json!({}),
     }
 }
 
@@ -115,13 +117,13 @@ fn template_schema() -> Value {
 
 fn default_value(entry: &Entry) -> Option<Value> {
     match (entry.default, &entry.kind) {
-        (DefaultValue::Is(text), Kind::Number(_) | Kind::Count(_)) => {
+        (DefaultValue::Literal(text), OptionKind::Number(_) | OptionKind::Count(_)) => {
             text.parse::<i64>().ok().map(Value::from)
         }
-        (DefaultValue::Is(text), _) => Some(text.into()),
-        (DefaultValue::Limit(bytes), _) => Some(bytes.into()),
-        (DefaultValue::Nothing, Kind::Switch(_)) => Some(false.into()),
-        (DefaultValue::Nothing, Kind::Choice(_)) => Some(true.into()),
+        (DefaultValue::Literal(text), _) => Some(text.into()),
+        (DefaultValue::ByteCount(bytes), _) => Some(bytes.into()),
+        (DefaultValue::Nothing, OptionKind::Switch(_)) => Some(false.into()),
+        (DefaultValue::Nothing, OptionKind::Choice(_)) => Some(true.into()),
         (DefaultValue::Nothing | DefaultValue::Profile(_), _) => None,
     }
 }

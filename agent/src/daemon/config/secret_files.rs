@@ -84,16 +84,16 @@ fn read_secret_file(path: &str, what: &str, expected: &str) -> Result<Text, Prob
 
 /// Logs a warning if every user of this host can read a file with a key or a token.
 pub fn warn_if_exposed(path: &str) {
-    if let Some(warning) = exposed(path) {
+    if let Some(warning) = world_readable_warning(path) {
         tracing::warn!(target: "agent", "{warning}");
     }
 }
 
 #[cfg(unix)]
-pub use super::world_readable::exposed;
+pub use super::world_readable::world_readable_warning;
 
 #[cfg(windows)]
-pub use super::permissions::exposed;
+pub use super::permissions::world_readable_warning;
 
 /// Advice about a keyring file that cannot be loaded, if there is any.
 pub fn keyring_file_advice(path: &str) -> Option<String> {

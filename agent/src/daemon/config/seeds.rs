@@ -6,7 +6,7 @@ use super::options::Options;
 /// A warning for each seed that cannot be an address.
 pub fn warnings(options: &Options) -> Vec<String> {
     let of = |flag: &'static str, seeds: &[String]| -> Vec<String> {
-        let hints = seeds.iter().filter_map(|seed| hint(seed, flag));
+        let hints = seeds.iter().filter_map(|seed| syntax_hint(seed, flag));
         hints.map(|hint| format!("Warning: {hint}")).collect()
     };
     [
@@ -18,7 +18,7 @@ pub fn warnings(options: &Options) -> Vec<String> {
 
 /// Explains how to write `seed`, if it is a comma-separated list or a Consul cloud auto-join string. `flag` is what
 /// precedes each address on the command line.
-pub fn hint(seed: &str, flag: &str) -> Option<String> {
+pub fn syntax_hint(seed: &str, flag: &str) -> Option<String> {
     if seed.starts_with("exec=") {
         return None;
     }

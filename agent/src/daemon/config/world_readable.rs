@@ -8,7 +8,7 @@ use nix::unistd::{Gid, Group, getegid, geteuid};
 
 /// Returns a warning if every user of this host can read a file with a key or a token. Access for the file's
 /// group causes no warning, because files of root are often made readable for the service's group.
-pub fn exposed(path: &str) -> Option<String> {
+pub fn world_readable_warning(path: &str) -> Option<String> {
     let file = fs::metadata(path).ok()?;
     if file.mode() & OTHERS_READ == 0 {
         return None;

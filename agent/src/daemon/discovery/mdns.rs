@@ -192,7 +192,7 @@ impl Discovery {
         let mut pause = INITIAL_BACKOFF;
         loop {
             let begin = Instant::now();
-            let asked = poll(&self.service, &query_sockets, &mut reply_receiver, agent).await;
+            let asked = run_discovery_round(&self.service, &query_sockets, &mut reply_receiver, agent).await;
             // After a failure, retry sooner than usual, because the host's network may still be starting.
             pause = if asked {
                 POLL_INTERVAL
@@ -206,7 +206,7 @@ impl Discovery {
 
 /// Sends a query, collects the replies, and passes the members found to the node. Returns false if the query
 /// could not be sent.
-async fn poll(
+async fn run_discovery_round(
     service: &Service,
     query_sockets: &[(Rc<UdpSocket>, Vec<SocketAddr>)],
     reply_receiver: &mut mpsc::Receiver<Reply>,
@@ -224,7 +224,8 @@ async fn poll(
         tokio::select! {
             Some(reply) = reply_receiver.recv() => {
                 let (found, questions) = round.add_reply(reply);
-                let found = found.into_iter().map(|addr| agent.0.seeker.home.strip_scope(addr)).collect();
+                let home = &agent.0.seed_joiner.home;
+                let found = found.into_iter().map(|addr| home.strip_scope(addr)).collect();
                 // An error means that the node has stopped.
                 let _ = agent.0.driver.send_input(Input::Discovered(found)).await;
                 for question in questions {
@@ -338,7 +339,7 @@ impl MulticastInterfaces {
         if !self.has_v4 {
             return Err(io::Error::other("the interface has no IPv4 address"));
         }
-        let group = shared_socket(Domain::IPV4)?;
+        let group = reusable_port_socket(Domain::IPV4)?;
         // A socket that is bound to the group's address receives only the group's packets. Windows does not allow such
         // an address.
         let bind = if cfg!(windows) {
@@ -365,7 +366,7 @@ impl MulticastInterfaces {
     }
 
     fn open_v6(&self) -> io::Result<FamilySockets> {
-        let group = shared_socket(Domain::IPV6)?;
+        let group = reusable_port_socket(Domain::IPV6)?;
         group.set_only_v6(true)?;
         group.bind(&SocketAddr::from((Ipv6Addr::UNSPECIFIED, MDNS_PORT)).into())?;
         #[cfg(target_os = "linux")]
@@ -389,7 +390,7 @@ impl MulticastInterfaces {
 }
 
 /// Creates a UDP socket that can share the mDNS port with the other mDNS programs on this host.
-fn shared_socket(domain: Domain) -> io::Result<Socket> {
+fn reusable_port_socket(domain: Domain) -> io::Result<Socket> {
     let socket = Socket::new(domain, Type::DGRAM, Some(Protocol::UDP))?;
     socket.set_reuse_address(true)?;
     #[cfg(unix)]

@@ -11,7 +11,7 @@ const DESCRIPTORS_FOR_GOSSIP: usize = STREAMS_MAX + DIALS_MAX;
 
 /// Raises the open file limit. If it is still too low, lowers the maximum number of RPC clients, so that the
 /// descriptors for gossip stay reserved.
-pub fn fit_rpc_limits(mut limits: Limits) -> Limits {
+pub fn fit_rpc_limits_to_file_limit(mut limits: Limits) -> Limits {
     let Some(allowed) = system::raise_open_file_limit() else {
         return limits;
     };

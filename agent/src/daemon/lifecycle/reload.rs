@@ -14,7 +14,7 @@ use tokio::sync::{Notify, watch};
 use tracing::{info, warn};
 
 use super::service_manager::{self, Notification, STATUS_SERVING};
-use crate::daemon::config::files::{self, Sources};
+use crate::daemon::config::files::{self, ConfigSources};
 use crate::daemon::config::options::{Options, parse_key};
 use crate::daemon::config::secret_files;
 use crate::daemon::log::console::Console;
@@ -33,7 +33,7 @@ use fyrd_runtime::problem::Problem;
 pub(super) struct Reloader {
     config_paths: Vec<String>,
     /// The files of the last successful load.
-    sources: RefCell<Sources>,
+    sources: RefCell<ConfigSources>,
     /// The options from the command line, with a placeholder for the key.
     flags: Options,
     /// The options currently in effect, without secrets. Their tags come from the configuration, not from
@@ -42,7 +42,7 @@ pub(super) struct Reloader {
     /// Hashes of the secrets that the agent started with. They show a change without keeping the secret in memory.
     secret_hashes: Vec<(&'static str, u64)>,
     hasher: RandomState,
-    requested: Notify,
+    reload_requested: Notify,
     /// Publishes the seeds that the node should join. A reload sends new ones if `retry_join` has changed.
     pub seeds: watch::Sender<Seeds>,
 }
@@ -52,7 +52,7 @@ impl Reloader {
     /// starts.
     pub fn new(
         paths: &[String],
-        sources: Sources,
+        sources: ConfigSources,
         mut flags: Options,
         mut current_options: Options,
     ) -> Reloader {
@@ -69,7 +69,7 @@ impl Reloader {
             hasher,
             flags,
             current_options: RefCell::new(current_options.without_secrets()),
-            requested: Notify::new(),
+            reload_requested: Notify::new(),
             seeds: watch::Sender::default(),
         }
     }
@@ -107,13 +107,13 @@ impl Reloader {
 
     /// Requests a reload. Several waiting requests cause only one reload.
     pub fn request(&self) {
-        self.requested.notify_one();
+        self.reload_requested.notify_one();
     }
 
     /// Reloads the configuration at each request. Never returns.
     pub async fn serve(self: Rc<Self>, agent: Agent, console: Console) {
         loop {
-            self.requested.notified().await;
+            self.reload_requested.notified().await;
             service_manager::notify(Notification::Reloading);
             console.headline("Reloading configuration...");
             let reloaded = self.reload(&agent, &console).await;
@@ -124,7 +124,7 @@ impl Reloader {
                     console.hint(advice);
                 }
             }
-            if let Some(warning) = agent.0.driver.key_store().reload().await.warning {
+            if let Some(warning) = agent.0.driver.key_store().reload().await.restart_warning {
                 console.warning(&format!("Warning: {warning}"));
             }
             service_manager::notify(Notification::Ready(match reloaded {
@@ -188,10 +188,10 @@ impl Reloader {
         let mut next = self.current_options().clone();
         next.reload(options);
 
-        console.set_level(new.level);
+        console.set_level(new.log_level);
         encryption::apply_step(&agent.0.driver, step).await;
         let handlers = &agent.0.handlers;
-        handlers.replace(new.handlers, new.handler_order, new.handler_timeout);
+        handlers.replace_configured(new.handlers, new.handler_order, new.handler_timeout);
         // The checks get the new tags first, because new checks run at once.
         agent.0.checks.learn_tags(&tags.tags);
         agent.0.checks.replace(new.checks);
@@ -203,7 +203,7 @@ impl Reloader {
         if before.retry_join != self.current_options().retry_join {
             self.replace_seeds(agent, &self.current_options(), is_alone);
         }
-        let mut applied = before.changed_by_reload(&self.current_options());
+        let mut applied = before.reloadable_changes(&self.current_options());
         applied.extend((!tags.edited.is_empty()).then_some("tags_file"));
         if applied.is_empty() {
             info!(target: "agent", "Configuration reloaded: no reloadable setting has changed");

@@ -102,7 +102,7 @@ pub(super) fn spawn_status_updates(agent: Agent) {
                 &agent.0.checks.failing(),
                 &tags,
                 &list_warnings,
-                agent.0.silent_sites.status_message(),
+                agent.0.site_outage_monitor.status_message(),
                 &outdated_templates(&agent, &list_warnings),
             );
             if let Some(trouble) = &trouble {

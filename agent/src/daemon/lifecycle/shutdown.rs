@@ -30,11 +30,11 @@ const HANDLER_TIMEOUT: Duration = Duration::from_secs(3);
 /// A running agent with its tasks.
 pub(super) struct RunningAgent {
     pub agent: Agent,
-    pub driver: JoinHandle<StopReason>,
+    pub driver_task: JoinHandle<StopReason>,
     /// The RPC server's task. It ends after a client has made the agent leave and has received the response.
-    pub rpc: JoinHandle<()>,
+    pub rpc_task: JoinHandle<()>,
     pub signals: Signals,
-    pub reload: Rc<Reloader>,
+    pub reloader: Rc<Reloader>,
     pub event_loop: JoinHandle<()>,
     /// Tells the event loop to deliver all remaining events and exit.
     pub stop_event_loop: oneshot::Sender<()>,
@@ -45,14 +45,14 @@ enum StopCause {
     /// The process has received a signal.
     Signal(Signal),
     /// An RPC client has made the agent leave, and has received the response.
-    Left,
+    LeftByRpc,
     /// The network loop has ended.
     DriverEnded(StopReason),
 }
 
 /// Whether the shutdown waits for running handler scripts.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum ScriptPolicy {
+pub(super) enum ScriptShutdownPolicy {
     /// Wait only briefly, then let the scripts continue without the agent. One of them may be waiting for it
     /// to exit.
     Detach,
@@ -66,22 +66,24 @@ pub(super) async fn run_until_exit(mut running: RunningAgent, console: &Console)
     let (code, scripts) = loop {
         let cause = tokio::select! {
             signal = running.signals.next() => StopCause::Signal(signal),
-            served = &mut running.rpc => match served {
-                Ok(()) => StopCause::Left,
+            served = &mut running.rpc_task => match served {
+                Ok(()) => StopCause::LeftByRpc,
                 Err(_) => StopCause::DriverEnded(StopReason::Stopped),
             },
-            ended = &mut running.driver => StopCause::DriverEnded(ended.unwrap_or(StopReason::Stopped)),
+            ended = &mut running.driver_task => StopCause::DriverEnded(ended.unwrap_or(StopReason::Stopped)),
         };
         match cause {
             StopCause::Signal(Signal::Hangup) => {
                 console.headline("Caught signal: hangup");
-                running.reload.request();
+                running.reloader.request();
             }
             StopCause::Signal(signal) => break handle_stop_signal(signal, &mut running, console).await,
-            StopCause::Left => break (0, ScriptPolicy::Detach),
+            StopCause::LeftByRpc => break (0, ScriptShutdownPolicy::Detach),
             // Exit with an error, so that the service manager restarts the agent.
-            StopCause::DriverEnded(StopReason::LostName | StopReason::NotJoined | StopReason::Stopped) => {
-                break (EXIT_FAILURE, ScriptPolicy::Detach);
+            StopCause::DriverEnded(
+                StopReason::LostNameConflict | StopReason::JoinAttemptsExhausted | StopReason::Stopped,
+            ) => {
+                break (EXIT_FAILURE, ScriptShutdownPolicy::Detach);
             }
         }
     };
@@ -90,11 +92,11 @@ pub(super) async fn run_until_exit(mut running: RunningAgent, console: &Console)
 }
 
 /// Shuts the agent down: stops its tasks, runs handlers for the last events, and closes its sockets last.
-pub(super) async fn shut_down(mut running: RunningAgent, scripts: ScriptPolicy) {
+pub(super) async fn shut_down(mut running: RunningAgent, scripts: ScriptShutdownPolicy) {
     service_manager::notify(Notification::Stopping);
     info!(target: "agent", "requesting serf shutdown");
     let node = running.agent.0.driver.clone();
-    let rpc = running.rpc.abort_handle();
+    let rpc = running.rpc_task.abort_handle();
     // Stop RPC before the node. Without the node, the server would tell clients that the cluster has no
     // members.
     if !running.agent.has_left() {
@@ -110,7 +112,7 @@ pub(super) async fn shut_down(mut running: RunningAgent, scripts: ScriptPolicy) 
         let _ = running.event_loop.await;
     };
     let finish_scripts = async || {
-        if scripts == ScriptPolicy::WaitForExit {
+        if scripts == ScriptShutdownPolicy::WaitForExit {
             handlers.wait_until_idle().await;
         }
     };
@@ -159,17 +161,17 @@ async fn handle_stop_signal(
     signal: Signal,
     running: &mut RunningAgent,
     console: &Console,
-) -> (u8, ScriptPolicy) {
+) -> (u8, ScriptShutdownPolicy) {
     console.headline(&format!("Caught signal: {}", signal.as_str()));
     let graceful = match signal {
-        Signal::Interrupt => !running.reload.current_options().skip_leave_on_interrupt,
-        Signal::Terminate => running.reload.current_options().leave_on_terminate,
+        Signal::Interrupt => !running.reloader.current_options().skip_leave_on_interrupt,
+        Signal::Terminate => running.reloader.current_options().leave_on_terminate,
         Signal::Hangup => false,
     };
-    let scripts = if survivor::is_init() {
-        ScriptPolicy::WaitForExit
+    let scripts = if survivor::is_container_init() {
+        ScriptShutdownPolicy::WaitForExit
     } else {
-        ScriptPolicy::Detach
+        ScriptShutdownPolicy::Detach
     };
     running.agent.retry_snapshot().await;
     if !graceful {
@@ -181,7 +183,7 @@ async fn handle_stop_signal(
     console.headline("Gracefully shutting down agent...");
     tokio::select! {
         () = handlers.wait_for_once_jobs() => {}
-        _ = running.signals.next() => return (EXIT_FAILURE, ScriptPolicy::Detach),
+        _ = running.signals.next() => return (EXIT_FAILURE, ScriptShutdownPolicy::Detach),
     }
     let agent = running.agent.clone();
     let leaving: JoinHandle<Result<(), Problem>> =
@@ -195,7 +197,7 @@ async fn handle_stop_signal(
     };
     tokio::select! {
         () = left => (0, scripts),
-        _ = running.signals.next() => (EXIT_FAILURE, ScriptPolicy::Detach),
+        _ = running.signals.next() => (EXIT_FAILURE, ScriptShutdownPolicy::Detach),
         () = tokio::time::sleep(LEAVE_TIMEOUT) => (EXIT_FAILURE, scripts),
     }
 }

@@ -184,8 +184,8 @@ mod system {
     /// alive only while a task waits for that event.
     #[derive(Debug)]
     pub struct Signals {
-        c: CtrlC,
-        brk: CtrlBreak,
+        ctrl_c: CtrlC,
+        ctrl_break: CtrlBreak,
         close: CtrlClose,
         logoff: CtrlLogoff,
         shutdown: CtrlShutdown,
@@ -194,8 +194,8 @@ mod system {
     impl Signals {
         pub fn new() -> io::Result<Signals> {
             Ok(Signals {
-                c: ctrl_c()?,
-                brk: ctrl_break()?,
+                ctrl_c: ctrl_c()?,
+                ctrl_break: ctrl_break()?,
                 close: ctrl_close()?,
                 logoff: ctrl_logoff()?,
                 shutdown: ctrl_shutdown()?,
@@ -204,8 +204,8 @@ mod system {
 
         pub async fn next(&mut self) -> Signal {
             tokio::select! {
-                _ = self.c.recv() => Signal::Interrupt,
-                _ = self.brk.recv() => Signal::Interrupt,
+                _ = self.ctrl_c.recv() => Signal::Interrupt,
+                _ = self.ctrl_break.recv() => Signal::Interrupt,
                 _ = self.close.recv() => Signal::Terminate,
                 _ = self.logoff.recv() => Signal::Terminate,
                 _ = self.shutdown.recv() => Signal::Terminate,

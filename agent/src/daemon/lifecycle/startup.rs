@@ -16,7 +16,7 @@ use tracing::{info, warn};
 
 use super::reload::Reloader;
 use super::service_manager::{self, Notification, STATUS_SERVING};
-use super::shutdown::{self, EXIT_FAILURE, RunningAgent, ScriptPolicy};
+use super::shutdown::{self, EXIT_FAILURE, RunningAgent, ScriptShutdownPolicy};
 use super::signals::{Signal, SignalSource, Signals};
 use super::{file_limit, first_checks, predecessor};
 use crate::checks::Checks;
@@ -127,7 +127,7 @@ fn configure_and_run(
         console.warning(notice);
     }
     if matches!(signals, SignalSource::ServiceManager(_)) {
-        sources.check_for_service()?;
+        sources.require_service_config()?;
         #[cfg(windows)]
         for warning in crate::daemon::config::permissions::warnings(paths, &options) {
             console.warning(&format!("Warning: {warning}"));
@@ -141,9 +141,9 @@ fn configure_and_run(
         console.warning(warning);
     }
     found.to_result().map_err(explain)?;
-    console.set_level(reloadable.level);
+    console.set_level(reloadable.log_level);
     setup::open_logs(&options, console).map_err(explain)?;
-    setup::clean_up(&options);
+    setup::recover_interrupted_writes(&options);
     let setup = Setup::resolve(options.clone(), reloadable, &mut found);
     for line in &found.headlines {
         console.headline(line);
@@ -190,7 +190,7 @@ async fn start_agent(
     let Some(parts) = open_components(&mut setup, &reload, &mut signals, console).await? else {
         return Ok(StartOutcome::Exited(EXIT_FAILURE));
     };
-    let offline = AddressWaiter::detect(&mut setup);
+    let offline = AddressWaiter::if_host_has_no_address(&mut setup);
     let advice = parts.has_members_to_rejoin.then(|| RETRY_JOIN_ADVICE.to_owned());
     let running = spawn_tasks(parts, &mut setup, reload, signals, console).await?;
     let joined = finish_start(running, &setup, offline, console).await;
@@ -237,7 +237,7 @@ async fn open_components(
         .await
         .map_err(|problem| problem.about("Failed to start the Serf agent: Error creating Serf"))?;
     let node = setup.node();
-    let discovery = setup.discover.as_ref();
+    let discovery = setup.mdns.as_ref();
     let discovery = discovery
         .map(|settings| Discovery::open_or_wait(settings, &node.name, node.socket()))
         .transpose()
@@ -312,13 +312,13 @@ async fn spawn_tasks(
     agent.0.checks.tell(&agent);
     service_manager::feed_watchdog(agent.0.driver.clone());
     service_manager::spawn_status_updates(agent.clone());
-    silent_sites::watch(agent.clone());
+    silent_sites::spawn_monitor(agent.clone());
     Ok(RunningAgent {
         agent,
-        driver,
-        rpc,
+        driver_task: driver,
+        rpc_task: rpc,
         signals,
-        reload: Rc::new(reload),
+        reloader: Rc::new(reload),
         event_loop: events,
         stop_event_loop: finish_events,
     })
@@ -334,12 +334,12 @@ async fn finish_start(
     if let Some(outcome) = first_join(setup, &mut running, console).await {
         // A failed start prints no log, so the error has to say which key was used.
         let hint = running.agent.0.driver.key_store().join_hint();
-        shutdown::shut_down(running, ScriptPolicy::Detach).await;
+        shutdown::shut_down(running, ScriptShutdownPolicy::Detach).await;
         return outcome
             .map(StartOutcome::Exited)
             .map_err(|problem| problem.with_causes(hint));
     }
-    console.plain("");
+    console.print_plain("");
     console.headline("Log data will now stream in as it occurs:\n");
     console.flush_startup_buffer();
     service_manager::notify(Notification::Status(STATUS_SERVING));
@@ -349,14 +349,14 @@ async fn finish_start(
         warn!(target: "agent", "This host has no {} tag, so it is not part of any site (-site-tag)", site.tag());
     }
     running
-        .reload
+        .reloader
         .seeds
         .send_replace(seeds_from_options(&setup.options));
-    let seeds = running.reload.seeds.subscribe();
+    let seeds = running.reloader.seeds.subscribe();
     spawn_local(forward_seeds(running.agent.0.driver.clone(), seeds, offline));
-    spawn_local(Rc::clone(&running.reload).serve(running.agent.clone(), console.clone()));
+    spawn_local(Rc::clone(&running.reloader).serve(running.agent.clone(), console.clone()));
     spawn_local(event_loop::report_readiness(running.agent.clone()));
-    spawn_local(summarise_log(console.clone()));
+    spawn_local(summarise_suppressed_lines(console.clone()));
     Ok(StartOutcome::Running(Box::new(running)))
 }
 
@@ -374,7 +374,7 @@ fn log_rpc_exposure(agent: &Agent, rpc_addr: &str) {
 }
 
 /// Logs summaries of suppressed lines for as long as the agent runs.
-async fn summarise_log(console: Console) {
+async fn summarise_suppressed_lines(console: Console) {
     let suppressed = console.suppression_notify();
     loop {
         suppressed.notified().await;
@@ -408,7 +408,7 @@ async fn create_node(setup: &mut Setup) -> Result<Instance, Problem> {
     }
     config.is_draining = is_drained(&config.node.tags);
     config.has_seeds = !setup.options.start_join.is_empty() || !setup.options.retry_join.is_empty();
-    config.uses_mdns = setup.discover.is_some();
+    config.uses_mdns = setup.mdns.is_some();
     config.site = setup.site.clone();
     config.site_local_address = setup.site_advertise.take();
     config.nat_mode = match (&setup.gateway, setup.options.via.as_str()) {
@@ -421,7 +421,7 @@ async fn create_node(setup: &mut Setup) -> Result<Instance, Problem> {
     let port = sockets.local_addr().port();
     let resolve: Resolve = |seed, port| Box::pin(async move { resolve_seed(&seed, port).await });
     let mut instance = Instance::create(sockets, config, port, resolve)?;
-    instance.driver.queue_early_events(expects_join);
+    instance.driver.queue_events_until_joined(expects_join);
     if let NatMode::Guest(_) = config.nat_mode {
         spawn_local(track_gateway_address(
             instance.handle.clone(),
@@ -496,7 +496,7 @@ fn create_agent(
         setup.node().name.clone(),
         RpcAccess::new(socket.cloned(), token.clone()),
     );
-    handlers.replace(
+    handlers.replace_configured(
         std::mem::take(&mut setup.reloadable.handlers),
         setup.reloadable.handler_order,
         setup.reloadable.handler_timeout,
@@ -512,11 +512,11 @@ fn create_agent(
         name: node.name.clone(),
         rpc_auth: options.rpc_auth.clone(),
         handlers_token: token,
-        rpc_warning: admin_socket::warning(options, has_keys),
+        rpc_warning: admin_socket::open_access_warning(options, has_keys),
         started_at: clock::now(),
-        profile: node.profile.name.clone(),
+        profile_name: node.profile.name.clone(),
         templates: Default::default(),
-        rpc_limits: file_limit::fit_rpc_limits(server::Limits {
+        rpc_limits: file_limit::fit_rpc_limits_to_file_limit(server::Limits {
             clients: limit_to_usize(options.rpc_max_clients),
             subscriptions: limit_to_usize(options.rpc_max_subscriptions),
         }),
@@ -527,14 +527,14 @@ fn create_agent(
             setup.tag_layers.clone(),
             watch.clone(),
         ),
-        hosts: instance.hosts.clone(),
-        guest_port_count: setup.gateway.as_ref().map_or(0, |limits| limits.ports.len()),
+        host_keys: instance.hosts.clone(),
+        relay_port_count: setup.gateway.as_ref().map_or(0, |limits| limits.ports.len()),
         label: setup.driver.label.clone(),
-        seeker: instance.seeker.clone(),
+        seed_joiner: instance.seeker.clone(),
         has_left: Cell::new(false),
         snapshot: watch,
         site_tag: setup.site.as_ref().map(|site| site.tag().to_owned()),
-        silent_sites: Default::default(),
+        site_outage_monitor: Default::default(),
         config_fingerprint: Default::default(),
         options: Default::default(),
     })))
@@ -589,7 +589,7 @@ fn seeds_from_options(options: &Options) -> Seeds {
 async fn listen_for_rpc(text: &str, socket: Option<&str>) -> Result<Listener, Problem> {
     let listener = match text.strip_prefix(UNIX_PREFIX) {
         Some(path) => Listener::unix(path)?,
-        None => listen_by_tcp(text).await?,
+        None => listen_for_rpc_on_tcp(text).await?,
     };
     match socket {
         Some(path) => listener.with_orders_at(path),
@@ -597,7 +597,7 @@ async fn listen_for_rpc(text: &str, socket: Option<&str>) -> Result<Listener, Pr
     }
 }
 
-async fn listen_by_tcp(text: &str) -> Result<Listener, Problem> {
+async fn listen_for_rpc_on_tcp(text: &str) -> Result<Listener, Problem> {
     let listening = match address::parse(text, None) {
         Ok(addr) => Listener::tcp(addr).await,
         Err(problem) => Err(problem.about("listen tcp")),
@@ -614,7 +614,7 @@ async fn listen_for_http(setup: &mut Setup, console: &Console) -> Result<Option<
     let Some(http) = setup.http.take() else {
         return Ok(None);
     };
-    if let Some(warning) = http.warning() {
+    if let Some(warning) = http.exposure_warning() {
         console.warning(&warning);
     }
     let failed = |problem: Problem| problem.about("Error starting HTTP listener");
@@ -625,7 +625,7 @@ async fn listen_for_dns(setup: &mut Setup, console: &Console) -> Result<Option<D
     let Some(dns) = setup.dns.take() else {
         return Ok(None);
     };
-    if let Some(warning) = dns.warning() {
+    if let Some(warning) = dns.exposure_warning() {
         console.warning(&warning);
     }
     let listening = dns.listen().await;
@@ -660,7 +660,7 @@ fn print_banner(setup: &Setup, encrypted: bool, console: &Console) {
     ));
     console.detail(&format!("                    Profile: {}", node.profile.name));
     console.detail(&format!("Message Compression Enabled: {}", node.compress));
-    if let Some(settings) = &setup.discover {
+    if let Some(settings) = &setup.mdns {
         console.detail(&format!("               mDNS cluster: {}", settings.cluster));
     }
 }
@@ -678,7 +678,7 @@ async fn first_join(
     let replay = setup.node().replay;
     console.headline(&format!("Joining cluster...(replay: {replay})"));
     let agent = running.agent.clone();
-    let joining = agent.0.seeker.join_seeds(&setup.options.start_join, replay);
+    let joining = agent.0.seed_joiner.join_seeds(&setup.options.start_join, replay);
     tokio::pin!(joining);
     loop {
         tokio::select! {
@@ -696,7 +696,7 @@ async fn first_join(
                     return Some(Ok(EXIT_FAILURE));
                 }
                 // The reload itself runs after the start.
-                running.reload.request();
+                running.reloader.request();
             }
         }
     }

@@ -41,7 +41,7 @@ const MAX_WARNINGS_PER_WINDOW: u32 = 20;
 const MAX_VERBOSE_LINES_PER_WINDOW: u32 = 500;
 
 /// The `tracing` event name that marks an INFO line as rate-limited like a warning.
-pub const RATE_LIMITED: &str = "limited";
+pub const RATE_LIMITED_EVENT_NAME: &str = "limited";
 
 /// The number of recent lines, of all levels, that are kept for new `fyrd monitor` clients.
 pub const BACKLOG_LINES: usize = 512;
@@ -91,7 +91,7 @@ struct ConsoleState {
     /// above.
     sinks: Vec<Sink>,
     /// The handle that reopens the log file, and the file's index in `sinks`.
-    reopen: Option<(ReopenHandle, usize)>,
+    log_file_reopener: Option<(ReopenHandle, usize)>,
 }
 
 /// How lines reach standard output.
@@ -140,14 +140,14 @@ impl Console {
     /// Sets the format of the lines.
     pub fn set_format(&self, setting: LogFormat) {
         let mut state = self.lock();
-        state.format = state.format.with_setting(setting);
+        state.format = state.format.with_configured_format(setting);
     }
 
     /// Adds a log file.
     pub fn add_file(&self, path: &str, form: LogFormat) -> Result<(), Problem> {
         let (sink, reopen) = crate::daemon::log::file::open(path, form)?;
         let mut state = self.lock();
-        state.reopen = Some((reopen, state.sinks.len()));
+        state.log_file_reopener = Some((reopen, state.sinks.len()));
         state.sinks.push(sink);
         Ok(())
     }
@@ -155,7 +155,7 @@ impl Console {
     /// Reopens the log file, if there is one.
     pub fn reopen_file(&self) {
         let state = self.lock();
-        if let Some((reopen, index)) = &state.reopen {
+        if let Some((reopen, index)) = &state.log_file_reopener {
             reopen.request();
             if let Some(file) = state.sinks.get(*index) {
                 // Wakes the file's thread. Otherwise, the old file would keep its disk space until the next line, which
@@ -208,7 +208,7 @@ impl Console {
             sinks: Vec::new(),
             format: LogFormat::Text,
             is_terminal: false,
-            reopen: None,
+            log_file_reopener: None,
         })))
     }
 
@@ -219,12 +219,12 @@ impl Console {
 
     /// Prints a warning as `==> text`, and also sends it to the log file and syslog.
     pub fn warning(&self, text: &str) {
-        self.lock().alert(Level::Warn, text);
+        self.lock().print_and_forward(Level::Warn, text);
     }
 
     /// Prints an error as `==> text`, and also sends it to the log file and syslog.
     pub fn error(&self, text: &str) {
-        self.lock().alert(Level::Err, text);
+        self.lock().print_and_forward(Level::Err, text);
     }
 
     /// Prints an indented line.
@@ -247,7 +247,7 @@ impl Console {
     }
 
     /// Prints a line unchanged.
-    pub fn plain(&self, text: &str) {
+    pub fn print_plain(&self, text: &str) {
         self.lock().print(Level::Info, "", text);
     }
 
@@ -361,7 +361,7 @@ impl LogSubscriber {
 impl ConsoleState {
     /// Prints a warning or an error, and passes it to the sinks, which are the only outputs of a service
     /// without standard output.
-    fn alert(&mut self, level: Level, text: &str) {
+    fn print_and_forward(&mut self, level: Level, text: &str) {
         self.print(level, "==> ", text);
         if level >= self.level {
             self.send_to_sinks(&LogLine::new(level, "agent", text));
@@ -467,7 +467,7 @@ impl<S: Subscriber> Layer<S> for LogLayer {
 fn is_exempt_from_rate_limit(metadata: &Metadata<'_>) -> bool {
     *metadata.level() == tracing::Level::INFO
         && matches!(metadata.target(), "agent" | "serf")
-        && metadata.name() != RATE_LIMITED
+        && metadata.name() != RATE_LIMITED_EVENT_NAME
 }
 
 /// Limits the rate of lines from each logging call site. Other members can trigger such lines, and must not
@@ -555,7 +555,7 @@ impl RateLimiter {
 fn max_lines_per_window(metadata: &Metadata<'_>) -> u32 {
     match *metadata.level() {
         tracing::Level::ERROR | tracing::Level::WARN => MAX_WARNINGS_PER_WINDOW,
-        _ if metadata.name() == RATE_LIMITED => MAX_WARNINGS_PER_WINDOW,
+        _ if metadata.name() == RATE_LIMITED_EVENT_NAME => MAX_WARNINGS_PER_WINDOW,
         _ => MAX_VERBOSE_LINES_PER_WINDOW,
     }
 }
@@ -834,7 +834,8 @@ mod tests {
         };
         tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), || {
             for number in 0..100 {
-                tracing::info!(name: RATE_LIMITED, target: "agent", "Member {number} is out of service");
+                tracing::info!(name: RATE_LIMITED_EVENT_NAME, target: "agent",
+                    "Member {number} is out of service");
             }
         });
         assert_eq!(console.backlog().len(), MAX_WARNINGS_PER_WINDOW as usize);

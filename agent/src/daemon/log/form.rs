@@ -31,7 +31,7 @@ impl LogFormat {
     }
 
     /// Combines the format that was detected for the output with the user's `log_format`.
-    pub fn with_setting(self, setting: LogFormat) -> LogFormat {
+    pub fn with_configured_format(self, setting: LogFormat) -> LogFormat {
         match (self, setting) {
             (form, LogFormat::Text) => form,
             (LogFormat::Journal | LogFormat::JsonInJournal, LogFormat::Json) => LogFormat::JsonInJournal,
@@ -84,13 +84,13 @@ impl LogFormat {
 
 /// Puts the level at the start of each line (sd-daemon(3)).
 fn with_priority(level: Level, text: &str) -> String {
-    let level = priority(level);
+    let level = syslog_priority(level);
     let lines = text.lines().map(|line| format!("<{level}>{line}"));
     lines.collect::<Vec<_>>().join("\n")
 }
 
 /// The number that syslog(3) has for this level.
-fn priority(level: Level) -> u8 {
+fn syslog_priority(level: Level) -> u8 {
     match level {
         Level::Trace | Level::Debug => 7,
         Level::Info => 6,
@@ -177,14 +177,17 @@ mod tests {
     #[test]
     fn json_log_format_keeps_the_priority_prefix_under_journald() {
         assert_eq!(
-            LogFormat::Journal.with_setting(LogFormat::Text),
+            LogFormat::Journal.with_configured_format(LogFormat::Text),
             LogFormat::Journal
         );
         assert_eq!(
-            LogFormat::Journal.with_setting(LogFormat::Json),
+            LogFormat::Journal.with_configured_format(LogFormat::Json),
             LogFormat::JsonInJournal
         );
-        assert_eq!(LogFormat::Text.with_setting(LogFormat::Json), LogFormat::Json);
+        assert_eq!(
+            LogFormat::Text.with_configured_format(LogFormat::Json),
+            LogFormat::Json
+        );
     }
 
     #[test]

@@ -14,7 +14,7 @@ pub struct OutputThread<T> {
     /// The queue to the thread; `None` after [`OutputThread::finish`].
     items: Option<queue::Sender<T>>,
     /// Closed once the thread has processed all items.
-    done: mpsc::Receiver<()>,
+    thread_exited: mpsc::Receiver<()>,
 }
 
 impl<T: Send + 'static> OutputThread<T> {
@@ -35,7 +35,10 @@ impl<T: Send + 'static> OutputThread<T> {
             drop::<mpsc::Sender<()>>(ended);
         })?;
         let items = Some(items);
-        Ok(OutputThread { items, done })
+        Ok(OutputThread {
+            items,
+            thread_exited: done,
+        })
     }
 
     /// Queues an item. If items were dropped before, `notice` creates an item with their number, which is queued first.
@@ -53,7 +56,7 @@ impl<T: Send + 'static> OutputThread<T> {
     /// Stops accepting items. Waits until all are processed, but not longer than `timeout`.
     pub fn finish(&mut self, timeout: Duration) {
         self.items = None;
-        let _ = self.done.recv_timeout(timeout);
+        let _ = self.thread_exited.recv_timeout(timeout);
     }
 }
 

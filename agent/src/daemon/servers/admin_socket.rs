@@ -25,7 +25,7 @@ pub(crate) fn generate_handlers_token() -> Result<Secret, Problem> {
 
 /// A warning if unauthenticated clients can read or control the agent through the RPC port. `is_encrypted` is
 /// true if the agent has encryption keys, which RPC clients can list.
-pub(crate) fn warning(options: &Options, is_encrypted: bool) -> Option<String> {
+pub(crate) fn open_access_warning(options: &Options, is_encrypted: bool) -> Option<String> {
     if !options.rpc_auth.is_empty() {
         return None;
     }
@@ -79,7 +79,7 @@ mod tests {
             rpc_auth: Secret::new(if has_token { "token" } else { "" }.to_owned()),
             ..Options::default()
         };
-        super::warning(&options, is_encrypted)
+        super::open_access_warning(&options, is_encrypted)
     }
 
     #[test]

@@ -42,7 +42,7 @@ impl DnsConfig {
     }
 
     /// A warning if the DNS server listens on an address other than loopback.
-    pub fn warning(&self) -> Option<String> {
+    pub fn exposure_warning(&self) -> Option<String> {
         let open = !self.addr.ip().to_canonical().is_loopback();
         open.then(|| {
             format!(

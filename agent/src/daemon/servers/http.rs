@@ -42,7 +42,7 @@ impl HttpConfig {
     }
 
     /// A warning if other hosts can reach the HTTP server without a token.
-    pub fn warning(&self) -> Option<String> {
+    pub fn exposure_warning(&self) -> Option<String> {
         let open = !self.access_control.has_token() && !http::is_local(&self.addr);
         open.then(|| {
             format!(
@@ -115,14 +115,14 @@ impl http::Backend for Agent {
             is_drained,
             is_overloaded,
             name: shared.name.clone(),
-            profile: shared.profile.clone(),
+            profile: shared.profile_name.clone(),
             started: shared.started_at,
             uptime: shared.uptime(),
             stats,
             reachability,
             missed_events,
             late_events,
-            guests: (shared.guest_port_count > 0).then_some(guests),
+            guests: (shared.relay_port_count > 0).then_some(guests),
             totals: shared.telemetry.totals(),
             counters: shared.driver.counters(),
             rejected_senders: shared.driver.rejected_senders(),
@@ -130,7 +130,7 @@ impl http::Backend for Agent {
             encryption_warning: crate::daemon::encryption::encryption_step_warning_for_keys(installed),
             encryption_step: installed.map(|keys| keys.step as u8),
             key_is_worn: shared.driver.cluster_key_usage() >= KEY_USAGE_LIMIT,
-            host_key_problems: shared.hosts.as_ref().map(|hosts| hosts.problems()),
+            host_key_problems: shared.host_keys.as_ref().map(|hosts| hosts.problems()),
             handlers: shared.handlers.statistics().into_iter().collect(),
             templates: shared.templates.reports().into_iter().collect(),
             snapshot: shared.snapshot.as_ref().map(|watch| watch.status()),

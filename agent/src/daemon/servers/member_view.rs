@@ -38,7 +38,8 @@ impl MemberSource for Agent {
             },
             warnings: outlook.doubts(User::Http),
             owner_warnings: outlook.doubts(User::Owner),
-            render_blocker: Some(outlook.doubts(User::Templates).join("; ")).filter(|why| !why.is_empty()),
+            render_blocked_reason: Some(outlook.doubts(User::Templates).join("; "))
+                .filter(|why| !why.is_empty()),
         })
     }
 

@@ -168,13 +168,13 @@ fn probe_directories(options: &Options, findings: &mut Findings) {
         ("rpc_socket", socket),
         ("http_addr", http),
     ] {
-        findings.ok_or_record(PreventsStartup, can_write(key, path.unwrap_or_default()));
+        findings.ok_or_record(PreventsStartup, check_writable(key, path.unwrap_or_default()));
     }
 }
 
 /// Checks that a file can be written. Its directory must be writable, so that the file can be replaced. For an existing
 /// file, it also suffices that the file itself is writable.
-pub(crate) fn can_write(key: &str, path: &str) -> Result<(), Problem> {
+pub(crate) fn check_writable(key: &str, path: &str) -> Result<(), Problem> {
     if path.is_empty() {
         return Ok(());
     }

@@ -26,7 +26,7 @@ pub(crate) enum Severity {
     PreventsStartup,
     /// The agent runs, but a feature does not work. This is not fatal, because hosts that share a
     /// configuration may have different programs installed.
-    Degrades,
+    BreaksFeature,
 }
 
 /// The errors and warnings from checking a configuration. Each message may have several lines.
@@ -60,7 +60,9 @@ impl Findings {
         let problem = problem.into();
         match (severity, self.mode, self.error_prefix) {
             _ if self.errors.contains(&problem) => {}
-            (Severity::Degrades, ..) if self.mode != CheckMode::Validate => self.warn([problem.to_string()]),
+            (Severity::BreaksFeature, ..) if self.mode != CheckMode::Validate => {
+                self.warn([problem.to_string()])
+            }
             (Severity::PreventsStartup, CheckMode::Reload, _) => self.warn_next_start_will_fail(problem),
             (_, CheckMode::Start, Some(context)) => self.errors.push(problem.about(context)),
             _ => self.errors.push(problem),

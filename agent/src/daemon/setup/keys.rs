@@ -6,7 +6,7 @@ use fyrd_keys::Keyring;
 use fyrd_keys::stored::{Found, StoredKeyring};
 
 use super::findings::{CheckMode, Findings};
-use super::{check_key_size, encryption_key, stored_keyring};
+use super::{check_key_size, encryption_key, load_keyring_file};
 use crate::daemon::config::options::Options;
 use fyrd_runtime::problem::Problem;
 
@@ -16,7 +16,7 @@ pub fn keyring_at_next_start(options: &Options) -> Result<Option<Keyring>, Probl
     let mut found = Findings::new(CheckMode::Validate);
     let key = encryption_key(options)?;
     let key = check_key_size(key, &mut found);
-    let from_file = stored_keyring(options, &mut found);
+    let from_file = load_keyring_file(options, &mut found);
     found.to_result()?;
     let Some(key) = key.flatten() else {
         return Ok(from_file.flatten());

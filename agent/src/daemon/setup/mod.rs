@@ -49,7 +49,7 @@ use fyrd_runtime::problem::Problem;
 /// The settings that a reload can replace.
 #[derive(Clone, Debug)]
 pub(crate) struct ReloadableSettings {
-    pub level: Level,
+    pub log_level: Level,
     pub handlers: Vec<HandlerSpec>,
     pub handler_order: Order,
     /// The timeout for a handler's script; `None` means no limit.
@@ -97,7 +97,7 @@ impl ReloadableSettings {
         }
         let level = found.ok_or_record(Invalid, Level::parse(&options.log_level));
         ReloadableSettings {
-            level: level.unwrap_or(Level::Info),
+            log_level: level.unwrap_or(Level::Info),
             handlers,
             handler_order: order.unwrap_or_default(),
             handler_timeout: Some(options.handler_timeout).filter(|limit| !limit.is_zero()),
@@ -135,7 +135,7 @@ pub struct Setup {
     pub(super) tag_layers: TagLayers,
     pub(super) reloadable: ReloadableSettings,
     /// The settings of mDNS, if it is on.
-    pub discover: Option<mdns::Settings>,
+    pub mdns: Option<mdns::Settings>,
     /// The settings of the HTTP port, if it is on.
     pub http: Option<HttpConfig>,
     /// The settings of the DNS server, if it is on.
@@ -169,7 +169,7 @@ impl Setup {
 
         found.error_prefix = Some("Failed to setup the Serf agent");
         let tags = found.ok_or_record(PreventsStartup, starting_tags(&options));
-        let stored = stored_keyring(&options, found);
+        let stored = load_keyring_file(&options, found);
         found.error_prefix = Some("Failed to start the Serf agent: Error creating Serf");
         for error in options.validation_errors() {
             found.add(Invalid, error);
@@ -205,7 +205,7 @@ impl Setup {
             site: site?,
             site_advertise: site_addr?,
             reloadable,
-            discover: mdns_settings(&options),
+            mdns: mdns_settings(&options),
             http: http?,
             dns: dns?,
             driver: DriverConfig {
@@ -248,7 +248,7 @@ pub(super) fn open_logs(options: &Options, console: &Console) -> Result<(), Prob
 }
 
 /// Cleans up after a killed agent: removes or restores files whose change was interrupted.
-pub(super) fn clean_up(options: &Options) {
+pub(super) fn recover_interrupted_writes(options: &Options) {
     if !options.tags_file.is_empty() {
         fyrd_keys::replace::sweep(Path::new(&options.tags_file));
     }
@@ -451,12 +451,12 @@ fn starting_tags(options: &Options) -> Result<(Tags, TagLayers), Problem> {
         layers.apply_file(path, file, &mut tags);
         tracing::info!(target: "agent", "Restored {} tag(s) from {path}", tags.len());
     }
-    layers.configure(&options.tags, &mut tags);
+    layers.apply_configured(&options.tags, &mut tags);
     Ok((tags, layers))
 }
 
 /// The keyring of `-keyring-file`, if that is set. `None` after an error.
-fn stored_keyring(options: &Options, found: &mut Findings) -> Option<Option<Keyring>> {
+fn load_keyring_file(options: &Options, found: &mut Findings) -> Option<Option<Keyring>> {
     let path = &options.keyring_file;
     if path.is_empty() {
         return Some(None);
@@ -477,8 +477,8 @@ fn stored_keyring(options: &Options, found: &mut Findings) -> Option<Option<Keyr
 mod tests {
     use super::*;
     use crate::daemon::config::decode;
-    use crate::daemon::config::files::read_all;
-    use crate::daemon::config::options::{DefaultValue, Kind, TABLE};
+    use crate::daemon::config::files::read_collecting_errors;
+    use crate::daemon::config::options::{DefaultValue, OptionKind, TABLE};
 
     fn setup_from_json(json: &str) -> Result<Setup, Problem> {
         let mut options = Options::defaults()?;
@@ -529,7 +529,7 @@ mod tests {
         let mut given = options.clone();
         let mut of_profile = Vec::new();
         for entry in TABLE {
-            if let (DefaultValue::Profile(text), Kind::Time(place)) = (entry.default, &entry.kind) {
+            if let (DefaultValue::Profile(text), OptionKind::Time(place)) = (entry.default, &entry.kind) {
                 assert!(place(&mut given).is_zero(), "{entry:?}");
                 entry.parse_into(&mut given, "", text).unwrap();
                 of_profile.push(entry.key);
@@ -571,7 +571,7 @@ mod tests {
             ("FYRD_ENCRYPT_KEY", flag, "a flag".to_owned()),
         ] {
             let variable = |name: &str| (name == variable).then(|| "YWJj".to_owned());
-            let (options, ..) = read_all(&[key.clone(), ring.clone()], variable, &flags);
+            let (options, ..) = read_collecting_errors(&[key.clone(), ring.clone()], variable, &flags);
             let causes = resolve(options).unwrap_err().causes().concat();
             let expected = format!("The key is set by {source}, and keyring_file by '{ring}'. Remove one");
             assert!(causes.starts_with(&expected), "{causes}");

@@ -43,9 +43,9 @@ pub(crate) struct AddressWaiter {
 impl AddressWaiter {
     /// Returns `None` if the host has an address. Otherwise moves the seeds of `-join` to `-retry-join`, so
     /// that a failed first attempt does not make the agent exit.
-    pub fn detect(setup: &mut Setup) -> Option<AddressWaiter> {
+    pub fn if_host_has_no_address(setup: &mut Setup) -> Option<AddressWaiter> {
         let waiter = AddressWaiter {
-            scope: setup.driver.scope.clone()?,
+            scope: setup.driver.watched_addresses.clone()?,
             bind: setup.bind,
         };
         if !waiter.has_no_address() {

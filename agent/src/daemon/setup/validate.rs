@@ -7,8 +7,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::ReloadableSettings;
-use super::dry_run::{can_write, dry_run};
-use super::findings::Severity::{Degrades, PreventsStartup};
+use super::dry_run::{check_writable, dry_run};
+use super::findings::Severity::{BreaksFeature, PreventsStartup};
 use super::findings::{CheckMode, Findings};
 use crate::checks;
 use crate::daemon::config::files;
@@ -42,7 +42,7 @@ pub fn validate(paths: &[String], environment: &[(String, String)], flags: &Opti
         let given = environment.iter().find(|(name, _)| name == wanted);
         given.map(|(_, value)| value.clone())
     };
-    let (mut options, sources, errors) = files::read_all(paths, variable, flags);
+    let (mut options, sources, errors) = files::read_collecting_errors(paths, variable, flags);
     let unread = errors.len();
     let mut found = Findings {
         file_warnings: sources.notices,
@@ -54,7 +54,7 @@ pub fn validate(paths: &[String], environment: &[(String, String)], flags: &Opti
         sources
             .files_with_secrets
             .iter()
-            .filter_map(|path| secret_files::exposed(path)),
+            .filter_map(|path| secret_files::world_readable_warning(path)),
     );
     found.check_unknown_variables(environment);
     #[cfg(windows)]
@@ -105,28 +105,34 @@ impl Findings {
             ) });
         let token_file = &options.http_token_file;
         let secrets = [&options.encrypt_key_file, &options.keyring_file, token_file].into_iter();
-        self.warn(secrets.filter_map(|path| secret_files::exposed(path)));
-        self.warn_of_missing_option(admin_socket::warning(options, options.has_key()));
+        self.warn(secrets.filter_map(|path| secret_files::world_readable_warning(path)));
+        self.warn_of_missing_option(admin_socket::open_access_warning(options, options.has_key()));
         if token_file.is_empty() {
             self.warn_of_missing_option(
                 HttpConfig::from_options(options)
                     .ok()
-                    .and_then(|http| http?.warning()),
+                    .and_then(|http| http?.exposure_warning()),
             );
         }
         self.warn_of_missing_option(
             DnsConfig::from_options(options)
                 .ok()
-                .and_then(|dns| dns?.warning()),
+                .and_then(|dns| dns?.exposure_warning()),
         );
     }
 
     /// Checks that the agent can replace the files with its state.
     fn check_state_files(&mut self, options: &Options) {
         self.warn(tags_file::tags_encoding_warning(&options.tags_file));
-        self.ok_or_record(Degrades, can_write("keyring_file", &options.keyring_file));
-        self.ok_or_record(Degrades, can_write("tags_file", &options.tags_file));
-        self.ok_or_record(Degrades, can_write("snapshot_path", &options.snapshot_path));
+        self.ok_or_record(
+            BreaksFeature,
+            check_writable("keyring_file", &options.keyring_file),
+        );
+        self.ok_or_record(BreaksFeature, check_writable("tags_file", &options.tags_file));
+        self.ok_or_record(
+            BreaksFeature,
+            check_writable("snapshot_path", &options.snapshot_path),
+        );
     }
 
     fn check_handlers(&mut self, options: &Options, mut handlers: Vec<HandlerSpec>) {
@@ -155,14 +161,17 @@ impl Findings {
 
     fn check_handler_files(&mut self, path: &str) -> Option<Vec<HandlerSpec>> {
         let unread = |error| format!("handler_dir: {path}: {}", go::os_error(&error));
-        let read = self.ok_or_record(Degrades, HandlerDirectory::read(Path::new(path)).map_err(unread))?;
+        let read = self.ok_or_record(
+            BreaksFeature,
+            HandlerDirectory::read(Path::new(path)).map_err(unread),
+        )?;
         for file in &read.ignored {
             let path = file.path.display();
-            self.add(Degrades, format!("event handler {path}: {}", file.reason));
+            self.add(BreaksFeature, format!("event handler {path}: {}", file.reason));
         }
         let files = read.handlers.iter().filter_map(|spec| spec.file.as_deref());
         for trouble in files.filter_map(program::diagnose_program) {
-            self.add(Degrades, format!("event handler {trouble}"));
+            self.add(BreaksFeature, format!("event handler {trouble}"));
         }
         Some(read.handlers)
     }
@@ -182,7 +191,7 @@ impl Findings {
 
     fn check_program(&mut self, what: &str, line: &str, shell: Shell) {
         if let Some(trouble) = program::diagnose_command(line, shell) {
-            self.add(Degrades, format!("{what}: {trouble}"));
+            self.add(BreaksFeature, format!("{what}: {trouble}"));
         } else if cfg!(windows)
             && let Some(path) = program::missing_windows_program(line)
         {
@@ -199,8 +208,8 @@ impl Findings {
             let checked = text.and_then(|text| {
                 templates::check(&source, &text).map_err(|e| format!("template {name}: {e}"))
             });
-            self.ok_or_record(Degrades, checked);
-            self.ok_or_record(Degrades, can_write(&format!("template {name}"), &name));
+            self.ok_or_record(BreaksFeature, checked);
+            self.ok_or_record(BreaksFeature, check_writable(&format!("template {name}"), &name));
             for (what, line) in [("check", &spec.check), ("command", &spec.command)] {
                 if let Some(line) = line {
                     self.check_program(&format!("{what} of the template {name}"), line, Shell::System);

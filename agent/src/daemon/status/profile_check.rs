@@ -72,13 +72,13 @@ fn mismatch_warning(name: &str, theirs: ProbeTiming, own: ProbeTiming) -> Option
         format!(
             "{name} uses {}, but this agent uses {}. The faster profile may mark healthy members as failed: set \
              the same -profile on all members",
-            describe(theirs),
-            describe(own)
+            describe_profile(theirs),
+            describe_profile(own)
         )
     })
 }
 
-fn describe(timing: ProbeTiming) -> String {
+fn describe_profile(timing: ProbeTiming) -> String {
     let has_timing = |name: &&str| Profile::builtin(name).is_some_and(|it| ProbeTiming::of(&it) == timing);
     match ["lan", "wan", "local"].into_iter().find(has_timing) {
         Some(name) => format!("the {name} profile"),

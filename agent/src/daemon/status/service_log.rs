@@ -7,7 +7,7 @@ use std::sync::Arc;
 use tracing::info;
 
 use crate::checks::BOOTING;
-use crate::daemon::log::console::RATE_LIMITED;
+use crate::daemon::log::console::RATE_LIMITED_EVENT_NAME;
 use crate::go::{self, printable};
 use fyrd_core::serf::{Member, MemberEventKind, Tags};
 use fyrd_runtime::members::ready::{DRAIN, UNREADY, is_drained};
@@ -33,7 +33,8 @@ impl OutOfServiceLog {
                 if *member.name == *me {
                     info!(target: "agent", "This host {state}");
                 } else {
-                    info!(name: RATE_LIMITED, target: "agent", "Member {} {state}", printable::word(&member.name));
+                    info!(name: RATE_LIMITED_EVENT_NAME, target: "agent",
+                        "Member {} {state}", printable::word(&member.name));
                 }
             }
             self.0

@@ -17,9 +17,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The sites in which all hosts have failed, each with its number of hosts.
 #[derive(Debug, Default)]
-pub(crate) struct SilentSites(RefCell<BTreeMap<String, usize>>);
+pub(crate) struct SiteOutageMonitor(RefCell<BTreeMap<String, usize>>);
 
-impl SilentSites {
+impl SiteOutageMonitor {
     /// A message for the agent's status that lists the silent sites; `None` if there are none.
     pub(crate) fn status_message(&self) -> Option<String> {
         let sites = self.0.borrow();
@@ -44,7 +44,7 @@ impl SilentSites {
 }
 
 /// Spawns a task that monitors the sites until the agent stops. Call this within a `LocalRuntime`.
-pub(crate) fn watch(agent: Agent) {
+pub(crate) fn spawn_monitor(agent: Agent) {
     if agent.0.site_tag.is_none() {
         return;
     }
@@ -56,7 +56,7 @@ pub(crate) fn watch(agent: Agent) {
                 && let Some(sites) = agent.sites().await
             {
                 let silent = sites.silent().map(|site| (site.name.clone(), site.members.len()));
-                agent.0.silent_sites.replace(&sites.tag, silent.collect());
+                agent.0.site_outage_monitor.replace(&sites.tag, silent.collect());
                 let warnings = lookalike_warnings(sites.list.iter().map(|site| site.name.as_str()));
                 for warning in warnings.iter().filter(|warning| !warned.contains(*warning)) {
                     warn!(target: "agent", "{warning}");

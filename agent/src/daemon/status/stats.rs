@@ -31,12 +31,12 @@ use fyrd_runtime::snapshot::{State, Status};
 /// Collects all groups of statistics that `fyrd info` shows.
 pub(crate) async fn collect(agent: &AgentState) -> Pairs<&'static str, Group> {
     let AgentState { driver, handlers, .. } = agent;
-    let ports = agent.guest_port_count;
+    let ports = agent.relay_port_count;
     let read = driver.read_with_list_trust(move |node| {
         let groups = (
             gateway_group(node, ports),
-            dead_links_group(node),
-            node.early_event_count(),
+            relayed_sites_group(node),
+            node.events_awaiting_join_count(),
         );
         let own = (
             node.stats(),
@@ -47,7 +47,7 @@ pub(crate) async fn collect(agent: &AgentState) -> Pairs<&'static str, Group> {
         (own, node.tags().clone(), groups, states)
     });
     // Together, the requests wake the driver only once.
-    let (read, keys, held) = tokio::join!(read, driver.installed_keys(), withheld_key_fingerprints(driver));
+    let (read, keys, held) = tokio::join!(read, driver.installed_keys(), held_back_key_fingerprints(driver));
     if agent.snapshot.is_some() {
         // Wait for the snapshot first, so that a Lamport time that a client has seen cannot go back after a
         // crash.
@@ -66,7 +66,7 @@ pub(crate) async fn collect(agent: &AgentState) -> Pairs<&'static str, Group> {
         ("runtime", runtime_group()),
         (stats::ENCRYPTED.group, serf_group(&stats, is_encrypted)),
         (stats::TAGS, group_from_map(tags)),
-        ("event_handlers", group_from_map(handlers.scripts())),
+        ("event_handlers", group_from_map(handlers.scripts_by_filter())),
         (stats::FYRD, fyrd_group(agent, reachability.as_ref())),
     ]);
     let status = driver.key_store().status().await;
@@ -74,7 +74,7 @@ pub(crate) async fn collect(agent: &AgentState) -> Pairs<&'static str, Group> {
         Some(keys) => keyring_group(agent, keys, status, missed, held, restarting),
         None => Group::from_iter(
             status
-                .danger
+                .security_warning
                 .map(|warning| (stats::KEY_WARNING.key.into(), warning.into())),
         ),
     };
@@ -93,7 +93,7 @@ pub(crate) async fn collect(agent: &AgentState) -> Pairs<&'static str, Group> {
         agent.checks.reports().iter().map(health_check_entry).collect(),
     );
     add_filled("site_links", site_links);
-    add_filled("refused", refused_group(&counters, &stats));
+    add_filled("refused", refused_traffic_group(&counters, &stats));
     add_filled("templates", group_from_map(agent.templates.reports()));
     let others = [counters.datagrams_mislabelled, counters.streams_mislabelled];
     if !agent.label.is_empty() || others != [0, 0] {
@@ -148,16 +148,16 @@ fn keyring_group(
     group.add("primary_key", to_text(keys.fingerprint));
     group.add(stats::HELD_BACK.key, held.into());
     group.add("source", status.source.into());
-    let host_key = agent.hosts.as_ref().map(|hosts| hosts.own().fingerprint());
+    let host_key = agent.host_keys.as_ref().map(|hosts| hosts.own().fingerprint());
     let (missed_key, missed_at) = missed.map(|missed| (missed.key, missed.member)).unzip();
     for (name, text) in [
         (
             "step_warning",
             encryption_step_warning_for_keys(Some(keys)).map(str::to_owned),
         ),
-        ("stored_keyring", status.stored),
-        ("restart_warning", status.warning),
-        (stats::KEY_WARNING.key, status.danger),
+        ("stored_keyring", status.stored_keyring_note),
+        ("restart_warning", status.restart_warning),
+        (stats::KEY_WARNING.key, status.security_warning),
         (stats::RESTARTING.key, restarting),
         (stats::HOST_KEY.key, host_key),
         (stats::MISSED_KEY.key, missed_key.map(|key| key.to_string())),
@@ -172,7 +172,7 @@ fn keyring_group(
 }
 
 /// The sites that this host reaches only through relays.
-fn dead_links_group(node: &Node) -> Group {
+fn relayed_sites_group(node: &Node) -> Group {
     let links = node.dead_links().into_iter();
     group_from_map(
         links
@@ -187,7 +187,7 @@ fn fyrd_group(agent: &AgentState, reachability: Option<&Reachability>) -> Group 
     let mut group = group([
         ("started", format_timestamp(agent.started_at)),
         ("uptime", format_uptime(agent.uptime()).into()),
-        ("profile", agent.profile.clone().into()),
+        ("profile", agent.profile_name.clone().into()),
         (stats::GOSSIP_ADDR.key, to_text(agent.driver.address().local)),
         ("rpc_addr", options.rpc_addr.clone().into()),
     ]);
@@ -258,7 +258,7 @@ fn gateway_group(node: &Node, ports: usize) -> Group {
 }
 
 /// The number of packets and messages that this agent has refused, by reason.
-fn refused_group(counters: &DriverCounters, stats: &Stats) -> Group {
+fn refused_traffic_group(counters: &DriverCounters, stats: &Stats) -> Group {
     let statistics = [
         ("datagrams_malformed", counters.datagrams_refused),
         ("datagrams_stale", counters.datagrams_stale),
@@ -276,8 +276,8 @@ fn refused_group(counters: &DriverCounters, stats: &Stats) -> Group {
 
 /// The fingerprints of the held-back keys, or "none". These belong to an unfinished rotation, and the agent
 /// does not reveal them to other members.
-async fn withheld_key_fingerprints(driver: &Handle) -> String {
-    let keys = driver.local_keys(None).await;
+async fn held_back_key_fingerprints(driver: &Handle) -> String {
+    let keys = driver.change_or_list_local_keys(None).await;
     let held = keys
         .into_iter()
         .flatten()

@@ -14,14 +14,14 @@ pub struct TagLayers {
     /// The tags that were set at run time, and should be saved in the tags file. Empty without a tags file.
     pub run_time: Tags,
     /// The tags file as the agent last read or wrote it. Any difference on disk is an operator's edit.
-    pub in_file: Tags,
+    pub last_file_contents: Tags,
 }
 
 impl TagLayers {
     /// Applies the edits in the tags file, and returns the names of the edited tags. A tag that was removed from the
     /// file returns to its configured value.
     pub fn apply_file(&mut self, path: &str, file: Tags, live: &mut Tags) -> Vec<String> {
-        let edited = changed_names(&self.in_file, &file);
+        let edited = changed_names(&self.last_file_contents, &file);
         for name in &edited {
             set_or_remove(&mut self.run_time, name, file.get(name));
             match reserved::refusal(name) {
@@ -32,13 +32,13 @@ impl TagLayers {
                 Some(_) => {}
             }
         }
-        self.in_file = file;
+        self.last_file_contents = file;
         edited.into_iter().collect()
     }
 
     /// Applies the changes in the configured tags. A tag that was removed from the configuration stays if a command has
     /// changed its value.
-    pub fn configure(&mut self, configured: &Tags, live: &mut Tags) {
+    pub fn apply_configured(&mut self, configured: &Tags, live: &mut Tags) {
         for name in &changed_names(&self.configured, configured) {
             match (self.run_time.get(name), configured.get(name)) {
                 (Some(own), Some(value)) if own != value => {
@@ -102,10 +102,10 @@ mod tests {
             let mut layers = TagLayers {
                 configured: tags(old),
                 run_time: tags(file),
-                in_file: tags(file),
+                last_file_contents: tags(file),
             };
             let mut live = tags(before);
-            layers.configure(&tags(new), &mut live);
+            layers.apply_configured(&tags(new), &mut live);
             assert_eq!(live, tags(after), "{old} -> {new}, file {file}, live {before}");
         }
     }
@@ -117,7 +117,7 @@ mod tests {
         let mut layers = TagLayers {
             configured: tags("role=web gone=1"),
             run_time: tags("role=db a=1 b=1 drain=disk"),
-            in_file: tags("role=db a=1 b=1"),
+            last_file_contents: tags("role=db a=1 b=1"),
         };
         let mut live = tags("role=db a=1 b=1 drain=disk unready=web");
         layers.apply_file("tags.json", tags("a=2 c=3 unready=x fyrd-guest=x"), &mut live);

@@ -156,7 +156,7 @@ impl OwnTags {
             edited = layers.apply_file(path, file, &mut tags);
         }
         if let Some(configured) = configured {
-            layers.configure(configured, &mut tags);
+            layers.apply_configured(configured, &mut tags);
         }
         Ok(ReloadedTags {
             layers_guard: locked,
@@ -291,11 +291,11 @@ impl OwnTags {
         };
         let mut unsaved = None;
         if let Some(path) = &self.file {
-            let old = layers.in_file.clone();
+            let old = layers.last_file_contents.clone();
             let new = lasting(&run_time);
             let wanted = lasting(&run_time);
             match spawn_file_io(path, move |path| update_file(path, old, &new)).await {
-                Ok(()) => layers.in_file = wanted,
+                Ok(()) => layers.last_file_contents = wanted,
                 Err(problem) if !is_optional => {
                     error!(target: "agent", "{problem}");
                     return Err(problem);

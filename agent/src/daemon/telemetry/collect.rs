@@ -30,17 +30,17 @@ pub const EVENT_QUEUE_CAPACITY: usize = crate::daemon::event_loop::EVENT_QUEUE_C
 const FLAP_WINDOW: Duration = Duration::from_secs(60);
 
 /// The maximum number of failures that are remembered for the detection of flapping.
-const FAILURES_MAX: usize = 4096;
+const MAX_TRACKED_FAILURES: usize = 4096;
 
 /// Fetches statistics and counts events until the node stops. SIGUSR1 prints the metrics.
 pub async fn run(metrics: Metrics, driver: Handle, mut events: Subscription) {
     let mut next = Instant::now();
     let mut dump_signal = DumpSignal::new();
-    let mut failures = Failures::default();
+    let mut failures = FailureTimes::default();
     loop {
         tokio::select! {
             event = events.recv() => match event {
-                Some(event) => count_event(&metrics, &event, &mut failures),
+                Some(event) => record_event_metrics(&metrics, &event, &mut failures),
                 None => return,
             },
             () = sleep_until(next.into()) => {
@@ -85,26 +85,26 @@ pub async fn fetch(metrics: &Metrics, driver: &Handle) -> Result<(), Stopped> {
     });
     let commands = std::mem::take(&mut metrics.0.borrow_mut().rpc_command_count);
     increment_counter(metrics, "agent.ipc.command", commands);
-    count_swim(metrics, &swim, &traffic);
-    count_serf(metrics, &serf);
-    metrics.gauge("memberlist.health.score", f64::from(health));
+    record_swim_metrics(metrics, &swim, &traffic);
+    record_serf_metrics(metrics, &serf);
+    metrics.set_gauge("memberlist.health.score", f64::from(health));
     for (state, count) in ["alive", "suspect", "dead", "left"].iter().zip(in_states) {
-        metrics.gauge(&format!("memberlist.node.instances.{state}"), count as f64);
+        metrics.set_gauge(&format!("memberlist.node.instances.{state}"), count as f64);
     }
     let sealed = driver.local_key_usage();
     if sealed > 0 {
-        metrics.gauge("fyrd.sealed_by_primary", sealed as f64);
+        metrics.set_gauge("fyrd.sealed_by_primary", sealed as f64);
     }
     let tasks = tokio::runtime::Handle::current().metrics().num_alive_tasks();
-    metrics.gauge("runtime.num_goroutines", tasks as f64);
+    metrics.set_gauge("runtime.num_goroutines", tasks as f64);
     if let Some((all, resident)) = memory_usage() {
-        metrics.gauge("runtime.sys_bytes", all);
-        metrics.gauge("runtime.alloc_bytes", resident);
+        metrics.set_gauge("runtime.sys_bytes", all);
+        metrics.set_gauge("runtime.alloc_bytes", resident);
     }
     Ok(())
 }
 
-fn count_swim(metrics: &Metrics, swim: &SwimMeasures, traffic: &Traffic) {
+fn record_swim_metrics(metrics: &Metrics, swim: &SwimMeasures, traffic: &Traffic) {
     for (name, times) in [
         ("memberlist.msg.alive", swim.alive),
         ("memberlist.msg.suspect", swim.suspect),
@@ -116,12 +116,12 @@ fn count_swim(metrics: &Metrics, swim: &SwimMeasures, traffic: &Traffic) {
     ] {
         increment_counter(metrics, name, times);
     }
-    metrics.count("memberlist.udp.sent", &traffic.udp_sent);
-    metrics.count("memberlist.udp.received", &traffic.udp_received);
-    metrics.count("memberlist.tcp.sent", &traffic.tcp_sent);
+    metrics.add_to_counter("memberlist.udp.sent", &traffic.udp_sent);
+    metrics.add_to_counter("memberlist.udp.received", &traffic.udp_received);
+    metrics.add_to_counter("memberlist.tcp.sent", &traffic.tcp_sent);
 }
 
-fn count_serf(metrics: &Metrics, serf: &SerfMeasures) {
+fn record_serf_metrics(metrics: &Metrics, serf: &SerfMeasures) {
     for (name, times) in [
         ("serf.queries", serf.queries),
         ("serf.query_acks", serf.acks),
@@ -141,42 +141,47 @@ fn count_serf(metrics: &Metrics, serf: &SerfMeasures) {
         ("serf.queue.Query", &serf.query_queue),
         ("serf.coordinate.adjustment-ms", &serf.adjustment_ms),
     ] {
-        metrics.sample(name, tally);
+        metrics.add_samples(name, tally);
     }
 }
 
 fn increment_counter(metrics: &Metrics, name: &str, times: u64) {
     if times > 0 {
-        metrics.count(name, &Tally::ones(times));
+        metrics.add_to_counter(name, &Tally::ones(times));
     }
 }
 
 /// The time at which each member failed, for the detection of flapping.
-type Failures = BTreeMap<Arc<str>, Instant>;
+type FailureTimes = BTreeMap<Arc<str>, Instant>;
 
-fn count_event(metrics: &Metrics, event: &Event, failures: &mut Failures) {
+fn record_event_metrics(metrics: &Metrics, event: &Event, failures: &mut FailureTimes) {
     let once = Tally::ones(1);
     match event {
         Event::Member { kind, members } => {
             for member in members {
-                count_member(metrics, *kind, member, failures);
+                record_member_event(metrics, *kind, member, failures);
             }
         }
         Event::User { name, .. } => {
             metrics.update_totals(|totals| totals.user_events += 1);
-            metrics.count("serf.events", &once);
-            metrics.count(&format!("serf.events.{name}"), &once);
+            metrics.add_to_counter("serf.events", &once);
+            metrics.add_to_counter(&format!("serf.events.{name}"), &once);
         }
         Event::Isolation { isolated } => {
             metrics.update_totals(|totals| totals.isolations += u64::from(*isolated));
-            metrics.count("fyrd.isolated", &Tally::ones(u64::from(*isolated)));
+            metrics.add_to_counter("fyrd.isolated", &Tally::ones(u64::from(*isolated)));
         }
         // The count of all queries comes from the node, because it includes queries that are not for this node.
-        Event::Query { name, .. } => metrics.count(&format!("serf.queries.{name}"), &once),
+        Event::Query { name, .. } => metrics.add_to_counter(&format!("serf.queries.{name}"), &once),
     }
 }
 
-fn count_member(metrics: &Metrics, kind: MemberEventKind, member: &Member, failures: &mut Failures) {
+fn record_member_event(
+    metrics: &Metrics,
+    kind: MemberEventKind,
+    member: &Member,
+    failures: &mut FailureTimes,
+) {
     let once = Tally::ones(1);
     metrics.update_totals(|totals| {
         let changes = &mut totals.members;
@@ -195,10 +200,10 @@ fn count_member(metrics: &Metrics, kind: MemberEventKind, member: &Member, failu
         MemberEventKind::Update => "serf.member.update",
         MemberEventKind::Reap => return,
     };
-    metrics.count(name, &once);
+    metrics.add_to_counter(name, &once);
     if kind == MemberEventKind::Failed {
         failures.retain(|_, at| at.elapsed() < FLAP_WINDOW);
-        if failures.len() < FAILURES_MAX {
+        if failures.len() < MAX_TRACKED_FAILURES {
             failures.insert(Arc::clone(&member.name), Instant::now());
         }
     }
@@ -207,7 +212,7 @@ fn count_member(metrics: &Metrics, kind: MemberEventKind, member: &Member, failu
         .flatten();
     if failed.is_some_and(|at| at.elapsed() < FLAP_WINDOW) {
         metrics.update_totals(|totals| totals.members.flap += 1);
-        metrics.count("serf.member.flap", &once);
+        metrics.add_to_counter("serf.member.flap", &once);
     }
 }
 
@@ -304,11 +309,11 @@ mod tests {
             protocol: [1, 5, 2],
             delegate: [2, 5, 5],
         });
-        let mut failures = Failures::default();
+        let mut failures = FailureTimes::default();
         use MemberEventKind::{Failed, Join, Leave, Reap, Update};
         for kind in [Join, Update, Failed, Join, Join, Leave, Reap] {
             let members = vec![Arc::clone(&member)];
-            count_event(&metrics, &Event::Member { kind, members }, &mut failures);
+            record_event_metrics(&metrics, &Event::Member { kind, members }, &mut failures);
         }
         let user = Event::User {
             ltime: 1,
@@ -316,7 +321,7 @@ mod tests {
             payload: Vec::new(),
             coalesce: false,
         };
-        count_event(&metrics, &user, &mut failures);
+        record_event_metrics(&metrics, &user, &mut failures);
         let now = chrono::Local::now() + Duration::from_secs(10);
         let dump = metrics.0.borrow().intervals.dump(now);
         let counts: Vec<String> = dump

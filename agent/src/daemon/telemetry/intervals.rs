@@ -25,7 +25,7 @@ const NAMES_MAX: usize = 1000;
 
 /// The metrics of the last minute, in intervals of ten seconds, oldest first.
 #[derive(Debug)]
-pub struct Intervals {
+pub struct MetricHistory {
     started: Instant,
     intervals: VecDeque<Interval>,
 }
@@ -42,15 +42,15 @@ struct Interval {
 #[derive(Debug)]
 struct AggregatedMetric {
     tally: Tally,
-    updated: DateTime<Local>,
+    last_updated: DateTime<Local>,
     /// The process's uptime at the last update. Go prints it in timestamps, as `m=+...`.
     uptime: Duration,
 }
 
-impl Intervals {
+impl MetricHistory {
     /// Creates an empty history. `started` is the time at which the process started.
-    pub fn new(started: Instant) -> Intervals {
-        Intervals {
+    pub fn new(started: Instant) -> MetricHistory {
+        MetricHistory {
             started,
             intervals: VecDeque::new(),
         }
@@ -59,7 +59,7 @@ impl Intervals {
     /// Adds a value to the current interval. Returns false if the name is new and there are already too many.
     pub fn record(&mut self, now: DateTime<Local>, kind: MetricKind, name: &str, tally: &Tally) -> bool {
         let uptime = self.started.elapsed();
-        let interval = self.current(now);
+        let interval = self.current_interval(now);
         if kind == MetricKind::Gauge {
             return get_or_insert_bounded(&mut interval.gauges, name, || 0.0)
                 .map(|gauge| *gauge = tally.sum)
@@ -71,14 +71,14 @@ impl Intervals {
         };
         let new = || AggregatedMetric {
             tally: Tally::default(),
-            updated: now,
+            last_updated: now,
             uptime,
         };
         let Some(entry) = get_or_insert_bounded(entries, name, new) else {
             return false;
         };
         entry.tally.merge(tally);
-        entry.updated = now;
+        entry.last_updated = now;
         entry.uptime = uptime;
         true
     }
@@ -98,7 +98,7 @@ impl Intervals {
         text
     }
 
-    fn current(&mut self, now: DateTime<Local>) -> &mut Interval {
+    fn current_interval(&mut self, now: DateTime<Local>) -> &mut Interval {
         let begin = interval_start(now);
         // If the clock was set back, the last interval simply continues.
         if self
@@ -151,7 +151,7 @@ impl AggregatedMetric {
         };
         let seconds = self.uptime.as_secs();
         let nanos = self.uptime.subsec_nanos();
-        let updated = go::time(&self.updated);
+        let updated = go::time(&self.last_updated);
         format!("Count: {count} {spread}Sum: {sum:.3} LastUpdated: {updated} m=+{seconds}.{nanos:09}")
     }
 }
@@ -188,7 +188,7 @@ mod tests {
 
     #[test]
     fn metrics_dump_shows_completed_intervals_in_serf_format() {
-        let mut intervals = Intervals::new(Instant::now());
+        let mut intervals = MetricHistory::new(Instant::now());
         let mut sizes = Tally::of(1.0);
         sizes.add(3.0);
         intervals.record(at(1), MetricKind::Sample, "s", &sizes);
@@ -216,7 +216,7 @@ mod tests {
 
     #[test]
     fn the_last_minute_of_statistics_is_kept() {
-        let mut intervals = Intervals::new(Instant::now());
+        let mut intervals = MetricHistory::new(Instant::now());
         for number in 0..20 {
             intervals.record(
                 at(number * 10),
@@ -232,7 +232,7 @@ mod tests {
 
     #[test]
     fn the_number_of_metric_names_is_limited() {
-        let mut intervals = Intervals::new(Instant::now());
+        let mut intervals = MetricHistory::new(Instant::now());
         let one = Tally::ones(1);
         for number in 0..NAMES_MAX {
             assert!(intervals.record(at(0), MetricKind::Counter, &number.to_string(), &one));

@@ -16,7 +16,7 @@ use chrono::{DateTime, Local};
 
 use crate::http::Totals;
 use fyrd_core::swim::measures::Tally;
-use intervals::Intervals;
+use intervals::MetricHistory;
 use statsd::Exporter;
 
 pub use collect::{EVENT_QUEUE_CAPACITY, fetch, memory_usage, run};
@@ -37,11 +37,11 @@ enum MetricKind {
 
 /// Collects metrics. Clones share them.
 #[derive(Clone, Debug)]
-pub struct Metrics(Rc<RefCell<Inner>>);
+pub struct Metrics(Rc<RefCell<MetricsState>>);
 
 #[derive(Debug)]
-struct Inner {
-    intervals: Intervals,
+struct MetricsState {
+    intervals: MetricHistory,
     totals: Totals,
     /// The number of RPC commands since the last [`fetch`].
     rpc_command_count: u64,
@@ -62,8 +62,8 @@ impl Metrics {
             exporters.push(Exporter::statsd(statsd));
         }
         let host = (!exporters.is_empty()).then(|| gethostname::gethostname().to_string_lossy().into_owned());
-        Metrics(Rc::new(RefCell::new(Inner {
-            intervals: Intervals::new(Instant::now()),
+        Metrics(Rc::new(RefCell::new(MetricsState {
+            intervals: MetricHistory::new(Instant::now()),
             totals: Totals::default(),
             rpc_command_count: 0,
             exporters,
@@ -78,17 +78,17 @@ impl Metrics {
     }
 
     /// Adds to a counter. `by` holds the number of increments and their sum.
-    pub fn count(&self, name: &str, by: &Tally) {
+    pub fn add_to_counter(&self, name: &str, by: &Tally) {
         self.record(MetricKind::Counter, name, by);
     }
 
     /// Adds measurements to a sample.
-    pub fn sample(&self, name: &str, measured: &Tally) {
+    pub fn add_samples(&self, name: &str, measured: &Tally) {
         self.record(MetricKind::Sample, name, measured);
     }
 
     /// Sets a gauge.
-    pub fn gauge(&self, name: &str, value: f64) {
+    pub fn set_gauge(&self, name: &str, value: f64) {
         self.record(MetricKind::Gauge, name, &Tally::of(value));
     }
 
@@ -171,8 +171,8 @@ mod tests {
     #[test]
     fn gauge_names_omit_the_hostname_if_metrics_are_not_exported() {
         let metrics = Metrics::new("", "");
-        metrics.gauge("runtime.x", 1.0);
-        metrics.count("c", &Tally::default());
+        metrics.set_gauge("runtime.x", 1.0);
+        metrics.add_to_counter("c", &Tally::default());
         let inner = metrics.0.borrow();
         let all = inner
             .intervals

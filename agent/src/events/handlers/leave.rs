@@ -15,7 +15,7 @@ use super::{Handlers, SHUTDOWN_POLL_INTERVAL};
 
 /// The longest time for which once jobs delay the leave. They can still start after it, but can no longer
 /// send events.
-const JOBS_TIMEOUT: Duration = Duration::from_secs(3);
+const ONCE_JOBS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The minimum time between the start of a once job and the leave. A peer that learns of the leave before it
 /// receives the job's event picks another owner, and the job runs twice.
@@ -80,7 +80,9 @@ impl Handlers {
             .phase
             .send_replace(Phase::FlushingCoalescedEvents);
         let active = self.active.borrow();
-        let jobs = active.iter().filter(|handler| handler.spec.rule.once.is_some());
+        let jobs = active
+            .iter()
+            .filter(|handler| handler.spec.conditions.once.is_some());
         let lanes = jobs.map(|handler| handler.lane.clone()).collect();
         self.shared
             .update_schedule(|schedule| schedule.exempt_from_shutdown(lanes));
@@ -107,17 +109,19 @@ impl Handlers {
         let leave = &self.shared.leave;
         let finished = async {
             leave.wait_for_phase(Phase::RunningJobs).await;
-            while self.has_waiting_jobs() || leave.must_wait_for_jobs() {
+            while self.has_queued_once_jobs() || leave.must_wait_for_jobs() {
                 sleep(SHUTDOWN_POLL_INTERVAL).await;
             }
         };
-        let _ = timeout(JOBS_TIMEOUT, finished).await;
+        let _ = timeout(ONCE_JOBS_TIMEOUT, finished).await;
     }
 
-    fn has_waiting_jobs(&self) -> bool {
+    fn has_queued_once_jobs(&self) -> bool {
         let active = self.active.borrow();
-        let mut jobs = active.iter().filter(|handler| handler.spec.rule.once.is_some());
-        jobs.any(|handler| handler.waiting.has_user_events())
+        let mut jobs = active
+            .iter()
+            .filter(|handler| handler.spec.conditions.once.is_some());
+        jobs.any(|handler| handler.queue_usage.has_user_events())
     }
 }
 
@@ -162,7 +166,7 @@ mod tests {
             (host.settle().await, host.stored_stages()),
             (1, vec![Stage::Waiting])
         );
-        assert_eq!(host.handlers.statistics()[&job.text].done, 1);
+        assert_eq!(host.handlers.statistics()[&job.text].succeeded, 1);
         host.stop().await;
     }
 
@@ -188,7 +192,8 @@ mod tests {
                 json!({"command": fetch}),
                 json!({"command": migrate, "once": "yes"}),
             ];
-            host.handlers.replace(specs.map(handler_spec).into(), order, None);
+            host.handlers
+                .replace_configured(specs.map(handler_spec).into(), order, None);
             host.handlers.begin_leave();
             if is_signal {
                 begin_leave_by_signal(&host);
@@ -276,7 +281,7 @@ mod tests {
         let host = TestHost::start("a", ClusterState::Single, &[&job]).await;
         begin_leave_by_signal(&host);
         let event = user_event(1);
-        let reserved = host.handlers.reserve(&event).await;
+        let reserved = host.handlers.reserve_runs(&event).await;
         assert_eq!(host.node.handle.command(Command::Leave).await, Ok(Answer::Done));
         host.handlers.handle(&event, reserved).await;
         host.deliver(&user_event(2)).await;

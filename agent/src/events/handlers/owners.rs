@@ -52,14 +52,14 @@ impl Handlers {
         let active = self.active.borrow();
         active
             .iter()
-            .any(|handler| handler.ownership.borrow().standby.has_deferred())
+            .any(|handler| handler.unqueued_jobs.borrow().standby.has_deferred())
     }
 
     /// Reassigns the recent once jobs of these members, if they own any. Call this as soon as they have
     /// failed or left.
-    pub async fn handle_members_gone(&self, members: &[Arc<Member>]) {
+    pub async fn take_over_jobs_of(&self, members: &[Arc<Member>]) {
         let is_affected = |handler: &Rc<Handler>| {
-            let standby = &handler.ownership.borrow().standby;
+            let standby = &handler.unqueued_jobs.borrow().standby;
             members.iter().any(|member| standby.has_jobs_of(&member.name))
         };
         if self.active.borrow().iter().any(is_affected) {
@@ -79,7 +79,7 @@ impl Handlers {
         let was_reassigned = move |node: &Node| match &*event {
             Event::User {
                 ltime, name, payload, ..
-            } => node.was_reassigned(*ltime, name, payload),
+            } => node.was_handled_during_absence(*ltime, name, payload),
             _ => false,
         };
         self.refresh_view_and_reassign(was_reassigned)
@@ -89,7 +89,9 @@ impl Handlers {
 
     pub(super) fn has_once_handler_for(&self, event: &Event) -> bool {
         let active = self.active.borrow();
-        let mut with_once = active.iter().filter(|handler| handler.spec.rule.once.is_some());
+        let mut with_once = active
+            .iter()
+            .filter(|handler| handler.spec.conditions.once.is_some());
         with_once.any(|handler| handler.spec.filters.iter().any(|filter| filter.matches(event)))
     }
 
@@ -97,8 +99,8 @@ impl Handlers {
     pub(super) fn drain_deferred_jobs(&self) {
         for handler in &*self.active.borrow() {
             for job in handler.take_deferred_jobs() {
-                if job.may_be_ours(&self.shared) {
-                    job.record_unstarted(&self.shared);
+                if job.may_be_owned_locally(&self.shared) {
+                    job.record_skipped_at_shutdown(&self.shared);
                 }
             }
         }
@@ -149,7 +151,10 @@ impl Handlers {
 
 impl Handler {
     pub(super) fn needs_quorum(&self) -> bool {
-        self.spec.rule.once.is_some_and(|quorum| quorum != Quorum::None)
+        self.spec
+            .conditions
+            .once
+            .is_some_and(|quorum| quorum != Quorum::None)
     }
 
     /// Records the owner of a user event that has just arrived. Returns the stage in which this host must
@@ -160,14 +165,14 @@ impl Handler {
         event: &Arc<Event>,
         is_reassigned: bool,
     ) -> Option<Stage> {
-        if self.spec.rule.once.is_none() {
+        if self.spec.conditions.once.is_none() {
             return Some(Stage::Waiting);
         }
         let owner = if is_reassigned
             && shared
                 .member_view
                 .borrow()
-                .has_other_candidate(&shared.node_name, &self.spec.rule)
+                .has_other_candidate(&shared.node_name, &self.spec.conditions)
         {
             Owner::Reassigned
         } else {
@@ -179,7 +184,10 @@ impl Handler {
             Owner::Unknown if self.would_own(shared, event) => Some(Stage::NeedsQuorum),
             _ => None,
         };
-        self.ownership.borrow_mut().owners_at_arrival.record(event, owner);
+        self.unqueued_jobs
+            .borrow_mut()
+            .owners_at_arrival
+            .record(event, owner);
         stage
     }
 
@@ -196,7 +204,7 @@ impl Handler {
         if outages.is_empty() {
             return Vec::new();
         }
-        let mut ownership = self.ownership.borrow_mut();
+        let mut ownership = self.unqueued_jobs.borrow_mut();
         for Outage { member, .. } in outages {
             ownership
                 .owners_at_arrival
@@ -224,7 +232,7 @@ impl Handler {
             return Vec::new();
         }
         let confirmed = |job: Job| {
-            let event = view.confirmed_part(&job.event)?;
+            let event = view.filter_to_confirmed_members(&job.event)?;
             Some((Job { event, ..job }, None))
         };
         self.take_deferred_jobs()
@@ -234,7 +242,7 @@ impl Handler {
     }
 
     fn take_deferred_jobs(self: &Rc<Self>) -> Vec<Job> {
-        let deferred = self.ownership.borrow_mut().standby.take_deferred();
+        let deferred = self.unqueued_jobs.borrow_mut().standby.take_deferred();
         deferred.into_iter().map(|job| job.attach(self)).collect()
     }
 
@@ -260,7 +268,7 @@ impl Job {
         self.sequence = shared.next_job_sequence();
         let recorded = self
             .handler
-            .ownership
+            .unqueued_jobs
             .borrow_mut()
             .owners_at_arrival
             .take(&self.event);
@@ -282,16 +290,16 @@ impl Job {
             Owner::Me => self.enqueue(shared),
             Owner::Other(owner) => {
                 shared.remove_stored_run(self.stored_id.take());
-                handler
-                    .ownership
-                    .borrow_mut()
-                    .standby
-                    .watch(clock::now(), self.detach(), owner);
+                handler.unqueued_jobs.borrow_mut().standby.remember_for_takeover(
+                    clock::now(),
+                    self.detach(),
+                    owner,
+                );
             }
-            Owner::Reassigned => self.skip(shared, SkipReason::Missed),
+            Owner::Reassigned => self.skip(shared, SkipReason::SentWhileAbsent),
             Owner::Nobody => self.skip(shared, SkipReason::NoQuorum),
             Owner::Unknown if is_deferred_while_isolated(&self.event) => {
-                let dropped = handler.ownership.borrow_mut().standby.defer(self.detach());
+                let dropped = handler.unqueued_jobs.borrow_mut().standby.defer(self.detach());
                 if let Some(oldest) = dropped {
                     oldest.attach(&handler).skip(shared, SkipReason::Isolated);
                 }
@@ -301,14 +309,14 @@ impl Job {
     }
 
     fn skip(self, shared: &Shared, reason: SkipReason) {
-        if self.may_be_ours(shared) {
+        if self.may_be_owned_locally(shared) {
             shared.skipped_jobs.record(reason, &self.handler, &self.event);
         }
         shared.remove_stored_run(self.stored_id);
     }
 
     /// True if this host has stored the job, or would own it if peers listed this host as alive.
-    fn may_be_ours(&self, shared: &Shared) -> bool {
+    fn may_be_owned_locally(&self, shared: &Shared) -> bool {
         self.stored_id.is_some() || self.handler.would_own(shared, &self.event)
     }
 
@@ -334,7 +342,7 @@ impl DetachedJob {
 
 impl Shared {
     fn next_job_sequence(&self) -> u64 {
-        self.jobs_seen.replace(self.jobs_seen.get() + 1)
+        self.once_job_count.replace(self.once_job_count.get() + 1)
     }
 }
 
@@ -388,8 +396,8 @@ mod tests {
         host.deliver(&user_event(1)).await;
         host.deliver(&user_event(2)).await;
         let coalesced = user_event(3);
-        let reserved = host.handlers.reserve(&coalesced).await;
-        second.rule.timeout = Some(std::time::Duration::from_secs(99));
+        let reserved = host.handlers.reserve_runs(&coalesced).await;
+        second.conditions.timeout = Some(std::time::Duration::from_secs(99));
         host.reload(&[&first, &second]);
         assert_eq!(host.settle().await, 0);
 

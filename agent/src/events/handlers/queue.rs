@@ -56,7 +56,7 @@ impl Job {
             return;
         }
         let ticket = shared.schedule.borrow_mut().reserve(&self.handler.lane);
-        if self.handler.spec.rule.once.is_none() || self.resumed_stage == Some(Stage::Waiting) {
+        if self.handler.spec.conditions.once.is_none() || self.resumed_stage == Some(Stage::Waiting) {
             self.fill_reserved_slot(shared, ticket);
         } else {
             shared.spawn(self.confirm_quorum(Rc::clone(shared), ticket));
@@ -64,9 +64,9 @@ impl Job {
     }
 
     /// Records for the log that the shutdown has kept this run from starting.
-    pub fn record_unstarted(&self, shared: &Shared) {
+    pub fn record_skipped_at_shutdown(&self, shared: &Shared) {
         let reason = match self.stored_id {
-            Some(_) if shared.is_recording() => SkipReason::Postponed,
+            Some(_) if shared.is_snapshot_writable() => SkipReason::Postponed,
             _ => SkipReason::Dropped,
         };
         shared.skipped_jobs.record(reason, &self.handler, &self.event);
@@ -74,7 +74,7 @@ impl Job {
 
     /// Stores the run in the snapshot, and puts it into the queue position that `ticket` has reserved.
     fn fill_reserved_slot(mut self, shared: &Rc<Shared>, ticket: Ticket) {
-        if self.stored_id.is_none() || self.handler.spec.rule.once.is_some() {
+        if self.stored_id.is_none() || self.handler.spec.conditions.once.is_some() {
             self.store(shared, Stage::Waiting);
         }
         let persistence = match (self.stored_id, &self.resumed_stage) {
@@ -100,7 +100,7 @@ impl Job {
         // During the shutdown, members may no longer answer this host. Keep the run stored, so that the
         // quorum is checked again after the restart.
         if is_stored && shared.schedule.borrow().postpones_stored_runs() {
-            self.record_unstarted(&shared);
+            self.record_skipped_at_shutdown(&shared);
             shared.schedule.borrow_mut().postpone_after(&handler.lane, ticket);
         } else {
             shared.remove_stored_run(self.stored_id);
@@ -137,7 +137,7 @@ impl Shared {
             match step {
                 Step::Start(job) => self.spawn(Rc::clone(self).run(job)),
                 Step::Skip(job) => {
-                    job.record_unstarted(self);
+                    job.record_skipped_at_shutdown(self);
                     job.handler.release_queue_slot(&job.event);
                 }
             }
@@ -148,7 +148,7 @@ impl Shared {
     async fn run(self: Rc<Self>, job: Job) {
         let handler = Rc::clone(&job.handler);
         handler.run(&self, job).await;
-        self.update_schedule(|schedule| schedule.release(&handler.lane));
+        self.update_schedule(|schedule| schedule.mark_exited(&handler.lane));
     }
 }
 
@@ -214,7 +214,7 @@ mod tests {
         let job = handler_spec(json!({"command": "true", "once": "majority"}));
         let host = TestHost::start("a", ClusterState::Single, &[&job]).await;
         let event = user_event(1);
-        let reserved = host.handlers.reserve(&event).await;
+        let reserved = host.handlers.reserve_runs(&event).await;
         assert!(host.handlers.begin_shutdown());
         host.handlers.handle(&event, reserved).await;
         assert_eq!(
@@ -231,7 +231,7 @@ mod tests {
     async fn run_of_a_handler_added_while_the_event_is_coalesced_is_persisted() {
         let host = TestHost::start("a", ClusterState::Single, &[]).await;
         let event = user_event(1);
-        let reserved = host.handlers.reserve(&event).await;
+        let reserved = host.handlers.reserve_runs(&event).await;
         host.reload(&[&handler_spec(json!({"command": "true"}))]);
         assert!(host.handlers.begin_shutdown());
         host.handlers.handle(&event, reserved).await;

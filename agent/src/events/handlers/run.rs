@@ -44,7 +44,7 @@ impl Handler {
     /// True if this host must run the handler for the query. With `once`, it must be the owner now and have a
     /// quorum: a query is never deferred or taken over.
     async fn should_handle_query(&self, shared: &Shared, query: &Event) -> bool {
-        if self.spec.rule.once.is_none() {
+        if self.spec.conditions.once.is_none() {
             return true;
         }
         OwnerView::update(&shared.member_view, &shared.node, |_| ()).await;
@@ -75,14 +75,14 @@ impl Handler {
     pub(super) async fn run(&self, shared: &Shared, mut job: Job) -> NoAnswer {
         let is_due = self.should_run(shared, &job.event).await;
         let is_in_leave = shared.leave.has_begun() && matches!(*job.event, Event::User { .. });
-        let is_once_job_in_leave = is_in_leave && self.spec.rule.once.is_some();
+        let is_once_job_in_leave = is_in_leave && self.spec.conditions.once.is_some();
         if is_due && !is_in_leave {
-            job.flush_start_if_possible_repeat(shared).await;
+            job.persist_start_if_possibly_repeated(shared).await;
         }
         self.release_queue_slot(&job.event);
         if *shared.is_stopped.borrow() {
             job.store(shared, Stage::Waiting);
-            job.record_unstarted(shared);
+            job.record_skipped_at_shutdown(shared);
             return NoAnswer::Failed;
         }
         if !is_due {
@@ -148,7 +148,7 @@ impl Handler {
             shell: self.spec.shell,
             variables,
             input: environment::standard_input(event),
-            time_limit: self.spec.rule.timeout.or(shared.default_timeout.get()),
+            time_limit: self.spec.conditions.timeout.or(shared.default_timeout.get()),
             output_limit: match event {
                 Event::Query { .. } => OutputLimit::Whole(STREAM_ANSWER_MAX),
                 _ => OutputLimit::Last(LOGGED_OUTPUT_MAX_BYTES),
@@ -165,7 +165,7 @@ impl Handler {
         let begun = Instant::now();
         let outcome = script::run_as_handler(&script, shared.wait_until_stopped(), started).await;
         if outcome.result == Err(Failure::Stopped) {
-            let fate = if survivor::is_init() {
+            let fate = if survivor::is_container_init() {
                 "is killed with the container"
             } else {
                 "continues without the agent"
@@ -177,13 +177,13 @@ impl Handler {
         self.log_result(event, &outcome, begun.elapsed());
         match &outcome.result {
             Ok(()) => {
-                increment(&self.done);
+                increment(&self.succeeded);
                 self.failing_since.set(None);
                 ScriptExit::Success(self.respond(&shared.node, event, outcome).await)
             }
             Err(failure) => {
                 increment(match failure {
-                    Failure::TimedOut(_) => &self.ended,
+                    Failure::TimedOut(_) => &self.killed,
                     _ => &self.failed,
                 });
                 let said = outcome.output_excerpt();
@@ -211,7 +211,7 @@ impl Handler {
 
     /// Counts a run from before the restart that was killed, by its timeout or with its host.
     pub(super) fn record_killed_run(&self, reason: &str) {
-        increment(&self.ended);
+        increment(&self.killed);
         self.record_failure(reason.to_owned());
     }
 
@@ -268,7 +268,7 @@ impl Handler {
             }
         };
         if let Some(reason) = refused {
-            increment(&self.unsent);
+            increment(&self.unsent_responses);
             warn!(target: "agent", "Failed to respond to query 'query: {name}': {reason}");
         }
         NoAnswer::TooLarge

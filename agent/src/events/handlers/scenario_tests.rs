@@ -12,7 +12,7 @@ use super::test_host::{
 use super::*;
 use crate::logged::Lines;
 use fyrd_core::serf::{Answer, Command, QueryParams, STREAM_ANSWER_MAX};
-use fyrd_runtime::driver::{QueryAnswers, QueryReply};
+use fyrd_runtime::driver::{QueryReplies, QueryReply};
 use fyrd_runtime::snapshot::{Run, Stage};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -38,7 +38,7 @@ async fn wait_until(what: &str, holds: impl Fn() -> bool) {
 }
 
 /// Sends a query through the host's node. Returns the event for the handlers, and the replies to the sender.
-async fn send_query(host: &TestHost) -> (Arc<Event>, QueryAnswers) {
+async fn send_query(host: &TestHost) -> (Arc<Event>, QueryReplies) {
     let mut events = host.node.handle.subscribe(16).await.unwrap();
     let params = QueryParams {
         name: "load".to_owned(),
@@ -59,7 +59,7 @@ async fn send_query(host: &TestHost) -> (Arc<Event>, QueryAnswers) {
 }
 
 /// The response that the sender of a query gets, or the reason why there is none.
-async fn result_of(mut replies: QueryAnswers) -> String {
+async fn result_of(mut replies: QueryReplies) -> String {
     loop {
         match replies.recv().await.expect("a reply before the timeout") {
             QueryReply::Response { payload, .. } => return String::from_utf8(payload).unwrap(),
@@ -86,7 +86,7 @@ async fn query_sender_gets_the_first_script_output_or_a_failure_reason() {
         (&[too_large.as_str()], false, "TooLarge", 1),
     ] {
         let specs = commands.iter().map(|command| handler(command)).collect();
-        host.handlers.replace(specs, Order::Sequential, None);
+        host.handlers.replace_configured(specs, Order::Sequential, None);
         let (event, replies) = send_query(&host).await;
         host.handlers.handle_query(&event, is_streamed);
         assert_eq!(result_of(replies).await, expected, "{commands:?}");
@@ -133,7 +133,7 @@ async fn user_event_that_does_not_fit_into_the_queue_is_not_kept_for_the_restart
     let job = handler("true");
     let host = TestHost::start("a", ClusterState::Single, &[&job]).await;
     let queue = Rc::clone(&host.handlers.active.borrow()[0]);
-    while queue.waiting.try_add(&user_event(1)) {}
+    while queue.queue_usage.try_add(&user_event(1)) {}
     host.deliver(&user_event(2)).await;
     assert_eq!((host.settle().await, host.stored_stages()), (0, vec![]));
     assert_eq!(statistics(&host, &job).dropped, 1);
@@ -178,7 +178,7 @@ async fn configured_handlers_and_directory_handlers_are_replaced_independently()
     }
     assert_eq!(run_event().await, ["new", "file"]);
     assert_eq!(warnings.count(), 1);
-    assert_eq!(statistics(&host, &file).done, 3);
+    assert_eq!(statistics(&host, &file).succeeded, 3);
 
     scan(Vec::new());
     assert_eq!(run_event().await, ["new"]);
@@ -202,7 +202,7 @@ async fn handler_statistics_count_successes_failures_and_timeouts() {
     assert_eq!(statistics(&host, &flaky).failing_since, first_failure);
     run_event(1).await;
     let recovered = HandlerStatistics {
-        done: 1,
+        succeeded: 1,
         failed: 2,
         ..HandlerStatistics::default()
     };
@@ -212,10 +212,10 @@ async fn handler_statistics_count_successes_failures_and_timeouts() {
     let slow = handler_spec(json!({"command": "exec sleep 20", "on": "member-leave"}));
     let limit = Some(Duration::from_millis(10));
     let specs = vec![slow.clone(), slow.clone()];
-    host.handlers.replace(specs, Order::Sequential, limit);
+    host.handlers.replace_configured(specs, Order::Sequential, limit);
     host.deliver(&member_event()).await;
     host.settle().await;
-    let ended: Vec<u64> = host.handlers.statistics().values().map(|it| it.ended).collect();
+    let ended: Vec<u64> = host.handlers.statistics().values().map(|it| it.killed).collect();
     assert_eq!(ended, [1, 1]);
     assert_eq!(
         host.handlers.last_failure(&slow).unwrap().1,
@@ -261,14 +261,14 @@ async fn with_independent_order_a_slow_handler_delays_only_its_own_runs() {
     let quick = handler("true");
     let mut slow = handler(&host.slow_command());
     for ltime in [1, 2] {
-        slow.rule.timeout = Some(TIMEOUT * ltime);
+        slow.conditions.timeout = Some(TIMEOUT * ltime);
         let specs = vec![slow.clone(), quick.clone()];
-        host.handlers.replace(specs, Order::Independent, None);
+        host.handlers.replace_configured(specs, Order::Independent, None);
         host.deliver(&user_event(ltime.into())).await;
         host.wait_for_slow_command().await;
     }
     wait_until("the quick handler is done", || {
-        statistics(&host, &quick).done == 2
+        statistics(&host, &quick).succeeded == 2
     })
     .await;
     let changed = statistics(&host, &slow);
@@ -360,13 +360,13 @@ async fn snapshot_drops_the_runs_of_a_superseded_event_or_a_removed_handler() {
     };
     let superseded = receive_event().await;
     assert_eq!(host.entry_count(), 1);
-    let reserved = host.handlers.reserve(&superseded).await;
+    let reserved = host.handlers.reserve_runs(&superseded).await;
     assert_eq!(host.entry_count(), 2, "a run for each handler replaces the event");
-    host.handlers.cancel(reserved);
+    host.handlers.cancel_reserved_runs(reserved);
     assert_eq!(host.entry_count(), 0);
 
     let event = receive_event().await;
-    let reserved = host.handlers.reserve(&event).await;
+    let reserved = host.handlers.reserve_runs(&event).await;
     host.reload(&[&handler("true")]);
     host.handlers.handle(&event, reserved).await;
     assert_eq!((host.settle().await, host.entry_count()), (1, 0));
@@ -422,7 +422,10 @@ async fn script_from_before_the_restart_blocks_later_runs_unless_it_handles_a_qu
             sleep(5 * SHUTDOWN_POLL_INTERVAL).await;
             assert_eq!(statistics(&host, &later).queued, 1);
         } else {
-            wait_until("the later run is done", || statistics(&host, &later).done == 1).await;
+            wait_until("the later run is done", || {
+                statistics(&host, &later).succeeded == 1
+            })
+            .await;
         }
 
         previous.stop().await;
@@ -442,7 +445,7 @@ async fn script_from_before_the_restart_is_killed_at_its_timeout() {
     let host = TestHost::start("a", ClusterState::Single, &[&slow]).await;
     host.resume(stored_run_of(&slow, stage));
     assert_eq!((host.settle().await, host.entry_count()), (0, 0));
-    assert_eq!(statistics(&host, &slow).ended, 1);
+    assert_eq!(statistics(&host, &slow).killed, 1);
     assert_eq!(host.handlers.last_failure(&slow).unwrap().1, "timed out");
     tokio::join!(host.stop(), previous.stop());
 }
@@ -536,7 +539,7 @@ async fn single_host_runs_resumed_after_a_restart_execute_in_event_order() {
 async fn isolated_host_resumes_a_single_host_run_that_needs_no_quorum() {
     let job = handler_spec(json!({"command": "true", "once": "yes"}));
     let previous = TestHost::start("a", ClusterState::Single, &[&job]).await;
-    previous.handlers.reserve(&user_event(1)).await;
+    previous.handlers.reserve_runs(&user_event(1)).await;
     let host = TestHost::start("a", ClusterState::Unreachable, &[&job]).await;
     host.resume_from(&previous);
     host.become_ready();
@@ -587,7 +590,10 @@ async fn applying_a_directory_scan_resets_the_count_of_skipped_scans() {
         };
         host.handlers
             .apply_directory_if_stable(Path::new("handlers"), Ok(directory), &mut skipped_scans);
-        host.handlers.scripts().into_values().collect::<String>()
+        host.handlers
+            .scripts_by_filter()
+            .into_values()
+            .collect::<String>()
     };
     for _ in 0..directory::MAX_SETTLE_WAITS {
         assert_eq!(scan("first", true), "");

@@ -66,7 +66,7 @@ pub(super) enum Persistence {
 /// An action that the caller of [`Schedule::poll`] must take for a run.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step<J> {
-    /// Start the run's script, and call [`Schedule::release`] when it has exited.
+    /// Start the run's script, and call [`Schedule::mark_exited`] when it has exited.
     Start(J),
     /// Do not start the run. If it is stored, it stays in the snapshot for the restart.
     Skip(J),
@@ -126,7 +126,7 @@ impl<L: Clone + Ord, J> Schedule<L, J> {
 
     /// Puts a run into its reserved slot, or frees the slot if `run` is `None`.
     pub fn fill(&mut self, lane: &L, ticket: Ticket, run: Option<(J, Persistence)>) {
-        self.take(lane, ticket);
+        self.remove_slot(lane, ticket);
         let Some((job, persistence)) = run else {
             return;
         };
@@ -138,13 +138,13 @@ impl<L: Clone + Ord, J> Schedule<L, J> {
         }
     }
 
-    /// Counts a script of this handler as running, until [`Schedule::release`] is called.
+    /// Counts a script of this handler as running, until [`Schedule::mark_exited`] is called.
     pub fn mark_running(&mut self, lane: L) {
         self.running.push(lane);
     }
 
     /// Records that a script of this handler has exited, so that the next run may start.
-    pub fn release(&mut self, lane: &L) {
+    pub fn mark_exited(&mut self, lane: &L) {
         if let Some(index) = self.running.iter().position(|running| running == lane) {
             self.running.swap_remove(index);
         }
@@ -203,7 +203,7 @@ impl<L: Clone + Ord, J> Schedule<L, J> {
     }
 
     /// True if a script runs.
-    pub fn is_busy(&self) -> bool {
+    pub fn has_running_script(&self) -> bool {
         !self.running.is_empty()
     }
 
@@ -216,7 +216,7 @@ impl<L: Clone + Ord, J> Schedule<L, J> {
     /// Returns the next run to start or to skip. Call this after each change, until it returns `None`.
     pub fn poll(&mut self) -> Option<Step<J>> {
         while let Some((ticket, lane, persistence, disposition)) = self.first_head_to_park_or_skip() {
-            let job = self.take(&lane, ticket)?;
+            let job = self.remove_slot(&lane, ticket)?;
             if disposition == Disposition::Skip {
                 self.postpone_after(&lane, ticket);
                 return Some(Step::Skip(job));
@@ -235,7 +235,7 @@ impl<L: Clone + Ord, J> Schedule<L, J> {
         }?;
         let lane = lane.clone();
         self.mark_running(lane.clone());
-        self.take(&lane, ticket).map(Step::Start)
+        self.remove_slot(&lane, ticket).map(Step::Start)
     }
 
     fn queue_heads(&self) -> impl Iterator<Item = (Ticket, &L, Persistence)> {
@@ -287,7 +287,7 @@ impl<L: Clone + Ord, J> Schedule<L, J> {
         queue.insert(index, (ticket, Some((job, persistence))));
     }
 
-    fn take(&mut self, lane: &L, ticket: Ticket) -> Option<J> {
+    fn remove_slot(&mut self, lane: &L, ticket: Ticket) -> Option<J> {
         let queue = self.queues.get_mut(lane)?;
         let (_, run) = queue.remove(queue.binary_search_by_key(&ticket, |(ticket, _)| *ticket).ok()?)?;
         if queue.is_empty() {
@@ -397,7 +397,7 @@ mod tests {
                 }
                 Action::Exit(which) if !self.running.is_empty() => {
                     let lane = self.running.remove(which.index(self.running.len()));
-                    self.schedule.release(&lane);
+                    self.schedule.mark_exited(&lane);
                 }
                 Action::Exit(_) => {}
                 // No reload follows a leave, and there is only one.
@@ -569,14 +569,14 @@ mod tests {
         queue(&mut schedule, 0, "second", Persistence::Stored);
         queue(&mut schedule, JOBS, "member event", Persistence::Unstored);
         assert_eq!(steps(&mut schedule), [Step::Start("member event")]);
-        schedule.release(&JOBS);
+        schedule.mark_exited(&JOBS);
         assert_eq!((steps(&mut schedule), schedule.parked_count()), (vec![], 2));
 
         queue(&mut schedule, JOBS, "job", Persistence::Stored);
         queue(&mut schedule, 0, "last", Persistence::Stored);
         for (lane, run) in [(0, "first"), (0, "second"), (JOBS, "job")] {
             assert_eq!(steps(&mut schedule), [Step::Start(run)]);
-            schedule.release(&lane);
+            schedule.mark_exited(&lane);
         }
         assert_eq!(steps(&mut schedule), []);
         schedule.close();

@@ -35,7 +35,7 @@ impl SkippedJobs {
     /// Records a skipped run, to be logged after a delay. Ignores all but runs of `once` handlers for user
     /// events.
     pub fn record(self: &Rc<Self>, reason: SkipReason, handler: &Handler, event: &Event) {
-        let (Some(_), Event::User { name, ltime, .. }) = (handler.spec.rule.once, event) else {
+        let (Some(_), Event::User { name, ltime, .. }) = (handler.spec.conditions.once, event) else {
             return;
         };
         let mut skipped = self.0.borrow_mut();
@@ -69,7 +69,7 @@ impl SkippedJobs {
 fn message_and_advice(reason: SkipReason) -> (&'static str, &'static str) {
     const CHECK: &str = "If no other host has run them, send the events again";
     match reason {
-        SkipReason::Missed => (
+        SkipReason::SentWhileAbsent => (
             "Skipping once jobs that were sent while this host was out of the cluster",
             "Another host has run them, unless the members still listed this host as alive",
         ),

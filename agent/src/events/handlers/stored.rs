@@ -45,7 +45,7 @@ const REJOIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub(super) struct RunStore {
     backlog: Backlog,
-    watch: Watch,
+    snapshot_status: Watch,
 }
 
 /// The snapshot entries for a user event that has arrived but is not queued yet, each with its handler.
@@ -97,7 +97,7 @@ impl Handlers {
     pub fn attach_snapshot(&self, watch: &Watch) -> Vec<(RunId, Arc<Run>)> {
         let stored = self.shared.run_store.get_or_init(|| RunStore {
             backlog: watch.backlog(),
-            watch: watch.clone(),
+            snapshot_status: watch.clone(),
         });
         stored.backlog.edit(|edit| edit.open())
     }
@@ -105,7 +105,7 @@ impl Handlers {
     /// Stores a run in the snapshot for each handler that matches this user event. A `once` handler gets one
     /// only if this host is or may be its owner now, because after a restart the agent cannot tell who the
     /// owner was.
-    pub async fn reserve(&self, event: &Arc<Event>) -> ReservedRuns {
+    pub async fn reserve_runs(&self, event: &Arc<Event>) -> ReservedRuns {
         let shared = &self.shared;
         let is_reassigned = self.has_once_handler_for(event) && self.reassign_jobs_on_arrival(event).await;
         let with_stage = |(handler, _): (Rc<Handler>, _)| {
@@ -129,7 +129,7 @@ impl Handlers {
     }
 
     /// Removes the reserved runs of an event from the snapshot, because they will not be queued.
-    pub fn cancel(&self, reserved: ReservedRuns) {
+    pub fn cancel_reserved_runs(&self, reserved: ReservedRuns) {
         for (_, id) in reserved.0 {
             self.shared.remove_stored_run(Some(id));
         }
@@ -138,7 +138,7 @@ impl Handlers {
     /// Begins the shutdown. Returns true if the stored runs that have not started are postponed until the
     /// restart.
     pub fn begin_shutdown(&self) -> bool {
-        let is_snapshot_working = self.shared.is_recording();
+        let is_snapshot_working = self.shared.is_snapshot_writable();
         self.shared.update_schedule(|schedule| {
             schedule.begin_shutdown(is_snapshot_working);
             schedule.postpones_stored_runs()
@@ -181,7 +181,7 @@ impl Handlers {
             };
             // If the handler needs no quorum, this stage means that the job's owner was still unknown at the
             // shutdown.
-            if run.stage == Stage::NeedsQuorum && job.handler.spec.rule.once == Some(Quorum::None) {
+            if run.stage == Stage::NeedsQuorum && job.handler.spec.conditions.once == Some(Quorum::None) {
                 job.defer(&self.shared);
             } else {
                 job.enqueue(&self.shared);
@@ -198,7 +198,7 @@ impl Handlers {
     /// Queues the runs for an event that was stored before the restart, but not yet matched against the
     /// handlers.
     fn resume_unmatched_event(&self, id: RunId, event: &Arc<Event>) {
-        let stage = |handler: &Handler| match handler.spec.rule.once {
+        let stage = |handler: &Handler| match handler.spec.conditions.once {
             Some(_) => Stage::NeedsQuorum,
             None => Stage::Waiting,
         };
@@ -213,7 +213,7 @@ impl Handlers {
         for ((handler, event), id) in matched.into_iter().zip(ids.unwrap_or_default()) {
             let mut job = Job::new(handler, event, id);
             job.resumed_stage = Some(stage(&job.handler));
-            if job.handler.spec.rule.once.is_some() {
+            if job.handler.spec.conditions.once.is_some() {
                 job.defer(&self.shared);
             } else {
                 job.enqueue(&self.shared);
@@ -266,7 +266,7 @@ impl Handlers {
         let blocks = !run.is_query();
         let effect = if blocks { ". Later runs wait for it" } else { "" };
         warn!(target: "agent", "{what}, and is still running as process {}{effect}", process.id);
-        let own_limit = found.as_ref().and_then(|handler| handler.spec.rule.timeout);
+        let own_limit = found.as_ref().and_then(|handler| handler.spec.conditions.timeout);
         let limit = own_limit.or(self.shared.default_timeout.get());
         let lane = found
             .as_ref()
@@ -293,7 +293,7 @@ impl Handlers {
             }
             found.inspect(|handler| handler.running.update(|running| running - 1));
             if blocks {
-                shared.update_schedule(|schedule| schedule.release(&lane));
+                shared.update_schedule(|schedule| schedule.mark_exited(&lane));
             }
         });
     }
@@ -304,7 +304,7 @@ impl Handlers {
             .handler
             .as_ref()
             .and_then(|id| self.find_handler(id, Some(&run.event())));
-        handler.is_some_and(|handler| handler.spec.rule.once.is_some())
+        handler.is_some_and(|handler| handler.spec.conditions.once.is_some())
     }
 
     /// The active handler with the command line of `wanted`. If `event` is given, its filters must match that
@@ -326,9 +326,9 @@ impl Shared {
     }
 
     /// True if the agent has a snapshot and can currently write to it.
-    pub(super) fn is_recording(&self) -> bool {
+    pub(super) fn is_snapshot_writable(&self) -> bool {
         let stored = self.run_store.get();
-        stored.is_some_and(|stored| stored.watch.status().state == State::Recording)
+        stored.is_some_and(|stored| stored.snapshot_status.status().state == State::Recording)
     }
 
     /// Removes a stored run.
@@ -396,7 +396,7 @@ impl Job {
 
     /// True if the run has a retry entry and the snapshot works, so that it can be repeated after a restart.
     pub(super) fn can_retry(&self, shared: &Shared) -> bool {
-        self.retry_id.is_some() && shared.is_recording()
+        self.retry_id.is_some() && shared.is_snapshot_writable()
     }
 
     /// Postpones a run that has failed during a leave until the restart, together with all stored runs behind
@@ -413,7 +413,7 @@ impl Job {
 
     /// Flushes the run's start to disk before its script starts, if the previous agent may have started it
     /// too. Otherwise a script that kills the agent at once would be repeated after every restart.
-    pub(super) async fn flush_start_if_possible_repeat(&self, shared: &Shared) {
+    pub(super) async fn persist_start_if_possibly_repeated(&self, shared: &Shared) {
         let (Some(id), Some(run)) = (
             self.stored_id,
             self.handler.stored_run(&self.event, Stage::Started(None)),
@@ -453,8 +453,8 @@ mod tests {
         let a = TestHost::start("a", ClusterState::Single, &[&plain, &job]).await;
         let b = TestHost::start("b", ClusterState::Single, &[&plain, &job]).await;
         a.node.join(&b.node).await;
-        a.handlers.reserve(&user_event(1)).await;
-        b.handlers.reserve(&user_event(1)).await;
+        a.handlers.reserve_runs(&user_event(1)).await;
+        b.handlers.reserve_runs(&user_event(1)).await;
         let mut stored = [a.stored_stages(), b.stored_stages()];
         stored.sort_by_key(Vec::len);
         assert_eq!(
@@ -507,7 +507,7 @@ mod tests {
                 ..stored_run_of(&job, Stage::Started(Some(process)))
             });
             assert_eq!(
-                host.handlers.statistics()[&job.text].ended,
+                host.handlers.statistics()[&job.text].killed,
                 ended,
                 "{name}, {birth}"
             );
@@ -638,7 +638,8 @@ mod tests {
                 resumed_stage: resumed,
                 ..Job::new(handler, user_event(ltime), Some(id))
             };
-            run.flush_start_if_possible_repeat(&host.handlers.shared).await;
+            run.persist_start_if_possibly_repeated(&host.handlers.shared)
+                .await;
             assert_eq!(
                 host.stored_stages().pop(),
                 Some(stage),

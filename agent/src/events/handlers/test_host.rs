@@ -69,7 +69,7 @@ impl TestHost {
 
     pub fn reload(&self, specs: &[&HandlerSpec]) {
         let specs = specs.iter().copied().cloned().collect();
-        self.handlers.replace(specs, Order::Sequential, None);
+        self.handlers.replace_configured(specs, Order::Sequential, None);
     }
 
     /// Passes an event to the handlers, as the event loop does.
@@ -78,7 +78,7 @@ impl TestHost {
             Event::Query { .. } => self.handlers.handle_query(event, false),
             Event::User { .. } => {
                 self.handlers
-                    .handle(event, self.handlers.reserve(event).await)
+                    .handle(event, self.handlers.reserve_runs(event).await)
                     .await
             }
             _ => self.handlers.handle(event, Default::default()).await,
@@ -143,7 +143,7 @@ impl TestHost {
         self.handlers
             .statistics()
             .values()
-            .map(|statistics| statistics.done)
+            .map(|statistics| statistics.succeeded)
             .sum()
     }
 

@@ -42,7 +42,7 @@ use fyrd_core::rotation::Change;
 use fyrd_core::serf::keyring::{KeyBytes, KeyOp};
 use fyrd_core::serf::{self, KeyReport, QueryKey, QueryParams, Tags};
 use fyrd_core::wire::WireCoordinate;
-use fyrd_runtime::driver::{LocalKey, QueryAnswers};
+use fyrd_runtime::driver::{LocalKey, QueryReplies};
 use fyrd_runtime::host_keys::lead::Rotation;
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::seeds::Joined;
@@ -118,7 +118,7 @@ pub trait Backend: Clone + 'static {
     /// does not matter. Up to `capacity` lines wait for the client.
     fn log(&self, level: &str, capacity: usize) -> Result<LogTap, Problem>;
     /// Sends a query to the cluster.
-    async fn query(&self, params: QueryParams) -> Result<QueryAnswers, Problem>;
+    async fn query(&self, params: QueryParams) -> Result<QueryReplies, Problem>;
     /// Answers a query that came as an event.
     async fn respond(&self, query: QueryKey, payload: Vec<u8>) -> Result<(), RespondError>;
     /// Performs a key operation on all members. For a listing, pass an empty key. The report contains the errors of

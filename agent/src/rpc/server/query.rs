@@ -7,12 +7,12 @@ use super::outbox::{Records, Reply};
 use crate::listen::Loss;
 use crate::rpc::types::{QueryRecord, QueryRecordKind, QueryRequest};
 use fyrd_core::serf::{INTERNAL_PREFIX, PING_QUERY, QueryParams};
-use fyrd_runtime::driver::{QueryAnswers, QueryReply};
+use fyrd_runtime::driver::{QueryReplies, QueryReply};
 use fyrd_runtime::problem::Problem;
 
 /// Sends the answers to a query to the client. The last record says that the query is over. Serf's clients do not know
 /// statuses, so only a client that `wants_reasons` gets them.
-pub(super) async fn relay(mut answers: QueryAnswers, wants_reasons: bool, reply: Reply, loss: Rc<Loss>) {
+pub(super) async fn relay(mut answers: QueryReplies, wants_reasons: bool, reply: Reply, loss: Rc<Loss>) {
     let is_wanted = |update: &QueryReply| wants_reasons || !matches!(update, QueryReply::Status(_));
     let mut last = false;
     while !last {

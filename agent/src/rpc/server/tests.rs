@@ -191,7 +191,7 @@ impl Backend for Fake {
         })
     }
 
-    async fn query(&self, params: QueryParams) -> Result<QueryAnswers, Problem> {
+    async fn query(&self, params: QueryParams) -> Result<QueryReplies, Problem> {
         self.note(format!("{params:?}"));
         let (sender, updates) = queue::bounded(8);
         let from = || "n1".to_owned();

@@ -93,13 +93,13 @@ enum Task {
 impl Task {
     /// Returns true if the leader runs this task on its own node before any other. A leader that cannot get
     /// its local lease thus sends no request at all.
-    fn is_leader_first(self) -> bool {
+    fn runs_on_leader_first(self) -> bool {
         matches!(self, Task::Survey | Task::Install)
     }
 
     /// Returns true if the leader runs this task on its own node last, so that it can still reach a member
     /// that has lost the new key.
-    fn is_leader_last(self) -> bool {
+    fn runs_on_leader_last(self) -> bool {
         matches!(
             self,
             Task::Use | Task::Remove(_) | Task::RemoveOthers | Task::Withdraw
@@ -140,24 +140,24 @@ pub(super) struct Leader {
     /// The strings of [`Command::Store`], such as revocations of host keys.
     notes: Vec<String>,
     /// The keys that the members listed in [`Task::Survey`].
-    surveyed: KeyReport,
+    surveyed_keys: KeyReport,
     tasks: Vec<Task>,
     /// The number of tasks, from the start of `tasks`, that members may execute. A rollback lowers it.
-    open_tasks: usize,
-    /// The highest value that `open_tasks` has reached.
-    open_tasks_max: usize,
+    open_task_count: usize,
+    /// The highest value that `open_task_count` has reached.
+    highest_open_task_count: usize,
     /// True once no command will append further tasks.
     has_all_tasks: bool,
     /// True while the rotation waits for the operator's next command.
     is_paused: bool,
     mode: Mode,
     /// Which keys the members may be encrypting with.
-    primary: Primary,
+    primary_key_state: Primary,
     peers: BTreeMap<Arc<str>, Peer>,
     /// The member to which each request in flight was sent.
     in_flight: BTreeMap<RequestId, Arc<str>>,
     /// The members that have left, and that the rotation waits for in case they are restarting.
-    restarting: BTreeSet<Arc<str>>,
+    restarting_members: BTreeSet<Arc<str>>,
     /// When the wait for each member that has left ends. Entries stay, so no member is waited for twice.
     rejoin_deadlines: BTreeMap<Arc<str>, Time>,
     /// The version of the member list from which `peers` was last updated.
@@ -171,11 +171,11 @@ pub(super) struct Leader {
     last_pass: Time,
     next_pass: Time,
     /// The leader of a competing rotation that is known to be active; empty if its name is unknown.
-    rival: Option<String>,
+    competing_leader: Option<String>,
     /// The members in the last [`Progress::Waiting`] for the current task, to avoid repeating that report.
-    reported_doubts: Doubts,
+    last_reported_blockers: Doubts,
     /// The final progress report. It is set when the rotation begins to end, and emitted after the releases.
-    result: Option<Progress>,
+    final_report: Option<Progress>,
 }
 
 impl Leader {
@@ -236,17 +236,17 @@ impl Leader {
             old_keys: Vec::new(),
             fallback: None,
             notes: Vec::new(),
-            surveyed: KeyReport::default(),
+            surveyed_keys: KeyReport::default(),
             tasks,
-            open_tasks: 0,
-            open_tasks_max: 0,
+            open_task_count: 0,
+            highest_open_task_count: 0,
             has_all_tasks: kind == Kind::Withdrawal,
             is_paused,
             mode: Mode::Forward,
-            primary: Primary::Unchanged,
+            primary_key_state: Primary::Unchanged,
             peers: BTreeMap::new(),
             in_flight: BTreeMap::new(),
-            restarting: BTreeSet::new(),
+            restarting_members: BTreeSet::new(),
             rejoin_deadlines: BTreeMap::new(),
             members_version: None,
             timeout,
@@ -255,9 +255,9 @@ impl Leader {
             deadline: cx.now + if is_paused { PAUSE_TIMEOUT } else { timeout },
             last_pass: cx.now,
             next_pass: cx.now,
-            rival: None,
-            reported_doubts: Doubts::new(),
-            result: None,
+            competing_leader: None,
+            last_reported_blockers: Doubts::new(),
+            final_report: None,
         })
     }
 
@@ -271,7 +271,7 @@ impl Leader {
 
     /// Returns true once the outcome is decided, and only a rollback or the lease releases remain.
     pub fn is_ending(&self) -> bool {
-        self.result.is_some()
+        self.final_report.is_some()
     }
 
     pub fn is_in_flight(&self, request_id: RequestId) -> bool {
@@ -322,7 +322,7 @@ impl Leader {
                     Step::Remove => Task::RemoveOthers,
                 }];
                 self.select_step_hosts(cx, members);
-                self.open_tasks = 1;
+                self.open_task_count = 1;
                 time = STEP_TIMEOUT;
             }
             _ => return,
@@ -343,11 +343,11 @@ impl Leader {
         if interference == Interference::Query && self.kind.is_exclusive() {
             return None;
         }
-        if !matches!(self.result, Some(Progress::Done { .. })) {
+        if !matches!(self.final_report, Some(Progress::Done { .. })) {
             self.stop(cx, Cause::Superseded);
         }
         self.abandon_requests(cx);
-        self.result.take()
+        self.final_report.take()
     }
 
     /// Advances the rotation and sends the requests that are due. Returns the final report once it has ended.
@@ -364,7 +364,7 @@ impl Leader {
                 self.stop(cx, Cause::Refused);
             }
             Mode::Rollback if is_idle => self.finish_rollback(cx),
-            Mode::Release if is_idle => return self.result.take(),
+            Mode::Release if is_idle => return self.final_report.take(),
             _ => {}
         }
         None
@@ -372,7 +372,7 @@ impl Leader {
 
     /// Makes the state transition that is due, if any: opens the next task, pauses, rolls back or ends.
     fn advance(&mut self, cx: &mut Context<'_>) {
-        if let Some(rival) = self.rival.take() {
+        if let Some(rival) = self.competing_leader.take() {
             self.stop(cx, Cause::Rival(rival));
             return;
         }
@@ -389,7 +389,7 @@ impl Leader {
                 self.end_step(cx);
             }
         } else if is_confirmed {
-            self.go_on_after_confirmation(cx);
+            self.advance_after_confirmation(cx);
         } else if is_late {
             self.stop(cx, Cause::Timeout);
         } else if self.can_roll_back() && self.peers.values().any(Peer::is_unreachable) {
@@ -400,12 +400,12 @@ impl Leader {
     }
 
     /// Opens the next task, or succeeds or pauses after the last one. The first removal waits for [`DRAIN_TIME`].
-    fn go_on_after_confirmation(&mut self, cx: &mut Context<'_>) {
-        let is_first_removal = matches!(self.tasks.get(self.open_tasks), Some(Task::Remove(0)));
+    fn advance_after_confirmation(&mut self, cx: &mut Context<'_>) {
+        let is_first_removal = matches!(self.tasks.get(self.open_task_count), Some(Task::Remove(0)));
         if is_first_removal && cx.now < self.task_opened_at + DRAIN_TIME {
             return;
         }
-        if self.open_tasks < self.tasks.len() {
+        if self.open_task_count < self.tasks.len() {
             self.open_next_task(cx);
         } else if self.has_all_tasks {
             self.succeed(cx);
@@ -417,17 +417,17 @@ impl Leader {
     fn all_have_confirmed(&self) -> bool {
         self.peers
             .values()
-            .all(|peer| peer.confirmed_tasks >= self.open_tasks)
+            .all(|peer| peer.confirmed_task_count >= self.open_task_count)
     }
 
     fn open_next_task(&mut self, cx: &mut Context<'_>) {
         let before = self.stage();
-        self.open_tasks += 1;
+        self.open_task_count += 1;
         self.task_opened_at = cx.now;
-        self.reported_doubts.clear();
+        self.last_reported_blockers.clear();
         // Reopening a task after a rollback does not extend the timeout.
-        if self.open_tasks > self.open_tasks_max {
-            self.open_tasks_max = self.open_tasks;
+        if self.open_task_count > self.highest_open_task_count {
+            self.highest_open_task_count = self.open_task_count;
             self.deadline = cx.now + self.timeout;
         }
         if let Some(stage) = self.stage().filter(|stage| before != Some(*stage)) {
@@ -441,15 +441,15 @@ impl Leader {
         let progress = if self.key.is_some() {
             Progress::Switched
         } else {
-            self.surveyed = self.key_report();
-            Progress::Surveyed(self.surveyed.clone())
+            self.surveyed_keys = self.key_report();
+            Progress::Surveyed(self.surveyed_keys.clone())
         };
         report_progress(cx, self.id, progress);
     }
 
     /// Reports the result of a [`Command::Step`]. Then ends the rotation if it is complete, or pauses it.
     fn end_step(&mut self, cx: &mut Context<'_>) {
-        let doubts = self.doubts();
+        let doubts = self.unconfirmed_members();
         let has_own_turn = matches!(&self.scope, Scope::Chosen(hosts) if hosts.contains(&*self.local_name));
         let is_complete = self.tasks == [Task::RemoveOthers] && has_own_turn && doubts.is_empty();
         report_progress(cx, self.id, Progress::Stepped(doubts));
@@ -458,14 +458,14 @@ impl Leader {
             return;
         }
         self.abandon_requests(cx);
-        self.open_tasks = 0;
+        self.open_task_count = 0;
         self.is_paused = true;
         self.deadline = cx.now + PAUSE_TIMEOUT;
     }
 
     fn succeed(&mut self, cx: &mut Context<'_>) {
         let older = self.peers.iter().filter(|(_, peer)| !peer.supports_leases);
-        self.result = Some(Progress::Done {
+        self.final_report = Some(Progress::Done {
             members: self.peers.len(),
             older: older.map(|(name, _)| name.to_string()).collect(),
         });
@@ -474,26 +474,26 @@ impl Leader {
 
     fn stop(&mut self, cx: &mut Context<'_>, cause: Cause) {
         let goes_back = self.can_roll_back() && matches!(cause, Cause::Timeout | Cause::Refused);
-        let mut doubts = self.doubts();
+        let mut doubts = self.unconfirmed_members();
         if matches!(cause, Cause::Rival(_) | Cause::Cancelled | Cause::Superseded) {
             doubts.retain(|_, doubt| *doubt != Doubt::Silent);
         }
-        let live = || self.peers.values().filter(|peer| peer.absence.is_none());
-        self.result = Some(Progress::Stopped(Stop {
+        let live = || self.peers.values().filter(|peer| peer.not_alive_reason.is_none());
+        self.final_report = Some(Progress::Stopped(Stop {
             cause,
             stage: self.stage(),
             doubts,
             members: live().count(),
             holders: live().filter(|peer| peer.has_installed_key).count(),
-            primary: self.primary,
+            primary: self.primary_key_state,
         }));
         self.set_mode(cx, if goes_back { Mode::Rollback } else { Mode::Release });
     }
 
     fn can_roll_back(&self) -> bool {
-        self.primary == Primary::Mixed
+        self.primary_key_state == Primary::Mixed
             && self.fallback.is_some()
-            && self.open_tasks > self.index_of(Task::Use)
+            && self.open_task_count > self.index_of(Task::Use)
     }
 
     /// Finishes a rollback. A stopped rotation goes on to release its leases; a running one retries the
@@ -501,19 +501,19 @@ impl Leader {
     fn finish_rollback(&mut self, cx: &mut Context<'_>) {
         let is_back = |peer: &Peer| !peer.may_use_new_key || peer.is_unreachable();
         if self.peers.values().all(is_back) {
-            self.primary = Primary::Restored;
+            self.primary_key_state = Primary::Restored;
         }
-        if let Some(Progress::Stopped(stop)) = &mut self.result {
-            stop.primary = self.primary;
+        if let Some(Progress::Stopped(stop)) = &mut self.final_report {
+            stop.primary = self.primary_key_state;
             self.set_mode(cx, Mode::Release);
             return;
         }
-        self.open_tasks = self.index_of(Task::Use);
+        self.open_task_count = self.index_of(Task::Use);
         for peer in self.peers.values_mut() {
-            peer.confirmed_tasks = if peer.is_unreachable() {
+            peer.confirmed_task_count = if peer.is_unreachable() {
                 0
             } else {
-                peer.confirmed_tasks.min(self.open_tasks)
+                peer.confirmed_task_count.min(self.open_task_count)
             };
         }
         self.set_mode(cx, Mode::Forward);
@@ -522,7 +522,7 @@ impl Leader {
     fn set_mode(&mut self, cx: &mut Context<'_>, mode: Mode) {
         self.abandon_requests(cx);
         for peer in self.peers.values_mut() {
-            peer.was_sent_cleanup = false;
+            peer.was_sent_rollback_or_release = false;
         }
         self.mode = mode;
         self.schedule_next_pass();
@@ -562,12 +562,12 @@ impl Leader {
         let own = self
             .peers
             .get(&self.local_name)
-            .map_or(usize::MAX, |own| own.confirmed_tasks);
+            .map_or(usize::MAX, |own| own.confirmed_task_count);
         let others = self.peers.iter().filter(|(name, _)| **name != self.local_name);
         ConfirmedCounts {
             local: own,
             others_min: others
-                .map(|(_, peer)| peer.confirmed_tasks)
+                .map(|(_, peer)| peer.confirmed_task_count)
                 .min()
                 .unwrap_or(usize::MAX),
         }
@@ -581,29 +581,34 @@ impl Leader {
         is_own: bool,
         confirmed: ConfirmedCounts,
     ) -> Option<RequestKind> {
-        if peer.has_pending_request() || peer.absence.is_some() {
+        if peer.has_pending_request() || peer.not_alive_reason.is_some() {
             return None;
         }
         match self.mode {
             Mode::Rollback => {
-                return (peer.may_use_new_key && !peer.was_sent_cleanup)
+                return (peer.may_use_new_key && !peer.was_sent_rollback_or_release)
                     .then_some(RequestKind::UseFallbackKey);
             }
             Mode::Release => {
-                return (peer.may_have_lease && !peer.was_sent_cleanup && !is_own)
+                return (peer.may_have_lease && !peer.was_sent_rollback_or_release && !is_own)
                     .then_some(RequestKind::ReleaseLease);
             }
             Mode::Forward if now < peer.retry_at || peer.has_reached_refusal_limit() => return None,
             Mode::Forward => {}
         }
-        let task = self.tasks[..self.open_tasks]
-            .get(peer.confirmed_tasks)
+        let task = self.tasks[..self.open_task_count]
+            .get(peer.confirmed_task_count)
             .filter(|task| match task {
-                _ if task.is_leader_first() && !is_own => confirmed.local > peer.confirmed_tasks,
-                _ if task.is_leader_last() && is_own && confirmed.others_min <= peer.confirmed_tasks => false,
+                _ if task.runs_on_leader_first() && !is_own => confirmed.local > peer.confirmed_task_count,
+                _ if task.runs_on_leader_last()
+                    && is_own
+                    && confirmed.others_min <= peer.confirmed_task_count =>
+                {
+                    false
+                }
                 // A member that was reset to the first task may still need the old key.
                 Task::Remove(_) => confirmed.local.min(confirmed.others_min) > self.index_of(Task::Verify),
-                Task::RemoveOthers => confirmed.local.min(confirmed.others_min) >= peer.confirmed_tasks,
+                Task::RemoveOthers => confirmed.local.min(confirmed.others_min) >= peer.confirmed_task_count,
                 _ => true,
             });
         match task {
@@ -620,21 +625,21 @@ impl Leader {
         let troubled = self
             .peers
             .iter()
-            .filter(|(_, peer)| peer.confirmed_tasks < self.open_tasks);
+            .filter(|(_, peer)| peer.confirmed_task_count < self.open_task_count);
         let troubled = troubled.filter_map(|(name, peer)| Some((name.to_string(), peer.blocking_reason()?)));
         let doubts: Doubts = troubled.collect();
-        if !doubts.is_empty() && doubts != self.reported_doubts {
-            self.reported_doubts.clone_from(&doubts);
+        if !doubts.is_empty() && doubts != self.last_reported_blockers {
+            self.last_reported_blockers.clone_from(&doubts);
             report_progress(cx, self.id, Progress::Waiting(doubts));
         }
     }
 
     /// The members that block the current task, with the reasons. Omits those that have not been asked yet.
-    fn doubts(&self) -> Doubts {
+    fn unconfirmed_members(&self) -> Doubts {
         let behind = self
             .peers
             .iter()
-            .filter(|(_, peer)| peer.confirmed_tasks < self.open_tasks);
+            .filter(|(_, peer)| peer.confirmed_task_count < self.open_task_count);
         let doubt = |peer: &Peer| {
             let is_unconfirmed = peer.has_pending_request() || self.kind == Kind::Stepwise;
             peer.blocking_reason().or(is_unconfirmed.then_some(Doubt::Silent))
@@ -645,7 +650,7 @@ impl Leader {
     }
 
     fn stage(&self) -> Option<Stage> {
-        Some(match *self.tasks[..self.open_tasks].last()? {
+        Some(match *self.tasks[..self.open_task_count].last()? {
             Task::Survey => Stage::Survey,
             Task::Install => Stage::Install,
             Task::Use | Task::Verify | Task::StoreNote(_) => Stage::Use,

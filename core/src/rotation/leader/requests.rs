@@ -80,7 +80,8 @@ impl Leader {
         let Some(peer) = self.peers.get_mut(name) else {
             return;
         };
-        peer.was_sent_cleanup = matches!(kind, RequestKind::UseFallbackKey | RequestKind::ReleaseLease);
+        peer.was_sent_rollback_or_release =
+            matches!(kind, RequestKind::UseFallbackKey | RequestKind::ReleaseLease);
         peer.may_have_lease |= !self.kind.is_exclusive();
         let is_needless = match kind {
             RequestKind::Task(Task::StoreNote(_)) => !peer.supports_leases,
@@ -88,18 +89,18 @@ impl Leader {
             _ => false,
         };
         if is_needless {
-            peer.confirmed_tasks += 1;
+            peer.confirmed_task_count += 1;
             self.schedule_next_pass();
             return;
         }
         match kind {
             RequestKind::Task(Task::Use) => {
                 peer.may_use_new_key = true;
-                if self.primary != Primary::New {
-                    self.primary = Primary::Mixed;
+                if self.primary_key_state != Primary::New {
+                    self.primary_key_state = Primary::Mixed;
                 }
             }
-            RequestKind::Task(Task::Remove(_) | Task::RemoveOthers) => self.primary = Primary::New,
+            RequestKind::Task(Task::Remove(_) | Task::RemoveOthers) => self.primary_key_state = Primary::New,
             _ => {}
         }
         // A host that was reset, for example after a refutation, proves by a lease renewal that it still has
@@ -127,12 +128,14 @@ impl Leader {
             RequestKind::ReleaseLease => (CONTROL_STEP, Control::Release.to_string()),
             _ => (CONTROL_STEP, Control::Renew.to_string()),
         };
-        match self.build_order(cx, name, step, &text) {
+        match self.build_authenticated_request(cx, name, step, &text) {
             Ok((payload, expects)) if *name == self.local_name => {
                 let number = self.register_local_request(cx, kind, expects);
                 follower.handle_request(cx, Source::Local(number), name, &payload);
             }
-            Ok((payload, expects)) => self.send_query(cx, name, kind, expects, PING_QUERY.to_owned(), payload),
+            Ok((payload, expects)) => {
+                self.send_query(cx, name, kind, expects, PING_QUERY.to_owned(), payload)
+            }
             Err(reason) => self.record_failure(cx, name, Doubt::Refused(reason)),
         }
     }
@@ -141,7 +144,11 @@ impl Leader {
         let request_id = RequestId::Query(query);
         match update {
             QueryUpdateKind::Response { from, payload } => {
-                if self.in_flight.get(&request_id).is_some_and(|name| **name == *from) {
+                if self
+                    .in_flight
+                    .get(&request_id)
+                    .is_some_and(|name| **name == *from)
+                {
                     self.handle_answer(cx, request_id, &KeyBytes(payload.into()).0);
                 }
             }
@@ -298,7 +305,7 @@ impl Leader {
             _ => (KeyOp::List, None),
         };
         let key = KeyBytes(key.map(Key::to_wire).unwrap_or_default());
-        let is_firm = self.open_tasks > self.index_of(Task::Verify).min(self.index_of(Task::StopUsing));
+        let is_firm = self.open_task_count > self.index_of(Task::Verify).min(self.index_of(Task::StopUsing));
         let claim = Claim {
             rotation: self.id.0.get(),
             leader: self.local_name.to_string(),
@@ -382,7 +389,7 @@ impl Leader {
 
     /// Builds an order: a request that is encrypted with the rotation's key. Also returns the response to
     /// expect.
-    fn build_order(
+    fn build_authenticated_request(
         &self,
         cx: &mut Context<'_>,
         name: &str,
@@ -460,7 +467,7 @@ impl Leader {
     ) {
         if let Some(peer) = self.peers.get_mut(name) {
             self.in_flight.insert(request_id, Arc::clone(name));
-            if peer.confirmed_tasks == 0 {
+            if peer.confirmed_task_count == 0 {
                 peer.incarnation = cx.node.incarnation_of(name);
             }
             peer.pending_request = Some(PendingRequest {
@@ -532,9 +539,9 @@ impl Leader {
         }
         // Serf and older releases grant no leases, so only an unknown key reveals a competing rotation.
         let is_foreign =
-            |key: &&str| *key != new.as_str() && !self.surveyed.keys.contains_key(&KeyText::new(key));
+            |key: &&str| *key != new.as_str() && !self.surveyed_keys.keys.contains_key(&KeyText::new(key));
         if kind == RequestKind::Task(Task::Verify) && list.keys.iter().any(is_foreign) {
-            self.rival = Some(String::new());
+            self.competing_leader = Some(String::new());
         }
         None
     }
@@ -551,7 +558,13 @@ impl Leader {
         is_older_holder.then_some("holds a key back, and runs an older version that cannot withdraw it")
     }
 
-    fn handle_reply(&mut self, cx: &mut Context<'_>, name: &Arc<str>, request: &PendingRequest, reply: Reply) {
+    fn handle_reply(
+        &mut self,
+        cx: &mut Context<'_>,
+        name: &Arc<str>,
+        request: &PendingRequest,
+        reply: Reply,
+    ) {
         let status = match reply {
             Reply::Done(status) => status,
             Reply::Failed(reason) => {
@@ -562,17 +575,17 @@ impl Leader {
                 // The competing leader is alive if it has renewed its lease since this rotation started.
                 // Otherwise it may have died, and its lease will expire.
                 if request.sent_at.since(self.started_at) >= idle {
-                    self.rival = Some(leader.clone());
+                    self.competing_leader = Some(leader.clone());
                 }
                 self.record_failure(cx, name, Doubt::Busy(leader));
                 return;
             }
         };
-        let is_unsaved = status.is_some_and(|status| status.is_unsaved) && self.needs_stored_key();
+        let is_unsaved = status.is_some_and(|status| status.is_unsaved) && self.must_wait_for_saved_key();
         let Some(peer) = self.peers.get_mut(name) else {
             return;
         };
-        peer.doubt = is_unsaved.then_some(Doubt::Unsaved);
+        peer.last_failure = is_unsaved.then_some(Doubt::Unsaved);
         if matches!(request.expects, ExpectedResponse::KeyResponse) {
             peer.supports_leases = status.is_some();
         }
@@ -582,7 +595,7 @@ impl Leader {
         peer.lease_renewed_at = request.sent_at;
         match request.kind {
             RequestKind::Task(task) => {
-                peer.confirmed_tasks += 1;
+                peer.confirmed_task_count += 1;
                 peer.has_installed_key |= task == Task::Install;
                 let is_removal = matches!(task, Task::Remove(_) | Task::RemoveOthers);
                 peer.may_have_lease &= !(is_removal && self.tasks.last() == Some(&task));
@@ -598,10 +611,14 @@ impl Leader {
     /// Returns true if members must have saved the new key before the rotation continues, because the switch
     /// would lock out one that restarts without it. Once members use the key, waiting no longer helps. An
     /// exclusive rotation accepts the risk, so that a full disk cannot protect a stolen host.
-    fn needs_stored_key(&self) -> bool {
-        let is_used = |key: &Key| self.surveyed.primary_keys.contains_key(&KeyText(key.to_text()));
+    fn must_wait_for_saved_key(&self) -> bool {
+        let is_used = |key: &Key| {
+            self.surveyed_keys
+                .primary_keys
+                .contains_key(&KeyText(key.to_text()))
+        };
         self.kind == Kind::Ordinary
-            && self.open_tasks == self.index_of(Task::Use)
+            && self.open_task_count == self.index_of(Task::Use)
             && !self.key.as_ref().is_some_and(is_used)
     }
 
@@ -612,7 +629,7 @@ impl Leader {
         };
         let is_refusal = matches!(doubt, Doubt::Refused(_));
         let is_silence = doubt == Doubt::Silent;
-        peer.doubt = Some(doubt);
+        peer.last_failure = Some(doubt);
         if self.mode != Mode::Forward {
             return;
         }

@@ -45,7 +45,7 @@ pub(super) enum Scope {
 #[derive(Debug, Default)]
 pub(super) struct Peer {
     /// The number of tasks that the member has confirmed.
-    pub confirmed_tasks: usize,
+    pub confirmed_task_count: usize,
     /// When the leader sent the last request that the member has confirmed. The lease is timed from then.
     pub lease_renewed_at: Time,
     /// The member's incarnation when it was sent the first task. A change may mean that it has restarted.
@@ -65,13 +65,13 @@ pub(super) struct Peer {
     pub survey_response: KeyBytes,
     pub pending_request: Option<PendingRequest>,
     /// True once the member has been sent the current rollback or lease release, which is not retried.
-    pub was_sent_cleanup: bool,
+    pub was_sent_rollback_or_release: bool,
     pub retry_at: Time,
     pub refusals: u32,
     /// Why the member's last request failed, if it did.
-    pub doubt: Option<Doubt>,
+    pub last_failure: Option<Doubt>,
     /// A [`Doubt::Absent`] while the member is not alive.
-    pub absence: Option<Doubt>,
+    pub not_alive_reason: Option<Doubt>,
 }
 
 impl Peer {
@@ -80,7 +80,7 @@ impl Peer {
     }
 
     pub fn is_unreachable(&self) -> bool {
-        self.absence.is_some() || self.doubt == Some(Doubt::Silent)
+        self.not_alive_reason.is_some() || self.last_failure == Some(Doubt::Silent)
     }
 
     pub fn has_reached_refusal_limit(&self) -> bool {
@@ -88,7 +88,10 @@ impl Peer {
     }
 
     pub fn blocking_reason(&self) -> Option<Doubt> {
-        self.absence.as_ref().or(self.doubt.as_ref()).cloned()
+        self.not_alive_reason
+            .as_ref()
+            .or(self.last_failure.as_ref())
+            .cloned()
     }
 
     pub fn is_due_for_renewal(&self, now: Time) -> bool {
@@ -107,8 +110,8 @@ impl Leader {
         }
         let is_void = |(name, peer): &(&Arc<str>, &Peer)| {
             let is_expired = cx.now.since(peer.lease_renewed_at) >= LEASE;
-            peer.confirmed_tasks > 0
-                && (peer.absence.is_some()
+            peer.confirmed_task_count > 0
+                && (peer.not_alive_reason.is_some()
                     || is_expired && self.needs_renewals(peer, **name == self.local_name))
         };
         let void: Vec<Arc<str>> = self
@@ -126,7 +129,7 @@ impl Leader {
     /// this before treating a task as confirmed.
     pub(super) fn reset_restarted_members(&mut self, cx: &mut Context<'_>) {
         let has_changed = |(name, peer): &(&Arc<str>, &Peer)| {
-            peer.confirmed_tasks > 0
+            peer.confirmed_task_count > 0
                 && **name != self.local_name
                 && peer.incarnation != cx.node.incarnation_of(name)
         };
@@ -148,9 +151,9 @@ impl Leader {
         for peer in self
             .peers
             .values_mut()
-            .filter(|peer| peer.doubt == Some(Doubt::Unsaved))
+            .filter(|peer| peer.last_failure == Some(Doubt::Unsaved))
         {
-            peer.confirmed_tasks = peer.confirmed_tasks.min(install);
+            peer.confirmed_task_count = peer.confirmed_task_count.min(install);
             peer.retry_at = cx.now + SAVE_RETRY_DELAY;
         }
     }
@@ -160,7 +163,7 @@ impl Leader {
         // An exclusive rotation resets no host once one may have removed its old keys. Its hosts have keyring
         // files, so a restart loses nothing. A reset would delay the removal of their old keys, and could
         // make them use this key again after a later rotation has taken over.
-        let is_committed = self.kind.is_exclusive() && self.primary == Primary::New;
+        let is_committed = self.kind.is_exclusive() && self.primary_key_state == Primary::New;
         if self.kind == Kind::Stepwise
             || is_committed
             || self
@@ -172,7 +175,7 @@ impl Leader {
         }
         self.abandon_request(cx, name);
         if let Some(peer) = self.peers.get_mut(name) {
-            peer.confirmed_tasks = 0;
+            peer.confirmed_task_count = 0;
             peer.run_id = None;
         }
     }
@@ -185,31 +188,31 @@ impl Leader {
             Kind::Exclusive => peer.supports_leases,
             Kind::Stepwise => false,
         };
-        can_renew && !is_own && peer.confirmed_tasks > 0 && !self.has_confirmed_all(peer)
+        can_renew && !is_own && peer.confirmed_task_count > 0 && !self.has_confirmed_all(peer)
     }
 
     /// Sets the hosts for the next step of a stepwise rotation.
     pub(super) fn select_step_hosts(&mut self, cx: &mut Context<'_>, members: BTreeSet<String>) {
         for peer in self.peers.values_mut() {
-            peer.confirmed_tasks = 1;
-            peer.doubt = None;
+            peer.confirmed_task_count = 1;
+            peer.last_failure = None;
         }
         for name in &members {
             self.peers
                 .entry(name.as_str().into())
                 .or_default()
-                .confirmed_tasks = 0;
+                .confirmed_task_count = 0;
         }
         self.scope = Scope::Chosen(members);
         self.update_peers(cx);
     }
 
     pub(super) fn has_confirmed(&self, peer: &Peer, task: Task) -> bool {
-        peer.confirmed_tasks > self.index_of(task)
+        peer.confirmed_task_count > self.index_of(task)
     }
 
     fn has_confirmed_all(&self, peer: &Peer) -> bool {
-        self.has_all_tasks && peer.confirmed_tasks >= self.tasks.len()
+        self.has_all_tasks && peer.confirmed_task_count >= self.tasks.len()
     }
 
     /// Updates `restarting`, the members that have left and get time to rejoin. Returns true if it has
@@ -230,11 +233,11 @@ impl Leader {
             }
         }
         // The wait does not count against the timeout of a step.
-        if !self.restarting.is_empty() && !self.is_paused {
+        if !self.restarting_members.is_empty() && !self.is_paused {
             self.deadline = cx.now + self.timeout;
         }
-        let has_changed = restarting != self.restarting;
-        self.restarting = restarting;
+        let has_changed = restarting != self.restarting_members;
+        self.restarting_members = restarting;
         has_changed
     }
 
@@ -249,7 +252,7 @@ impl Leader {
                 let members = statuses.iter().filter(|(name, status)| match (status, scope) {
                     _ if **name == self.local_name => true,
                     (MemberStatus::Alive, _) => true,
-                    (MemberStatus::Left, _) if !self.restarting.contains(*name) => false,
+                    (MemberStatus::Left, _) if !self.restarting_members.contains(*name) => false,
                     (_, Scope::AllBut(skip)) => !skip.contains(&***name),
                     _ => false,
                 });
@@ -272,7 +275,7 @@ impl Leader {
             let status = statuses.get(&name).copied();
             let absence = (status != Some(MemberStatus::Alive) && name != self.local_name)
                 .then_some(Doubt::Absent(status));
-            self.peers.entry(name).or_default().absence = absence;
+            self.peers.entry(name).or_default().not_alive_reason = absence;
         }
     }
 }

@@ -25,7 +25,7 @@ pub(super) struct Absence {
     /// The event clock that a peer needs to count as up to date: the highest one at which this node or a peer
     /// has restarted, or has seen a member join. `None` once a push/pull with an up-to-date peer has ended
     /// the catch-up.
-    stale_before: Option<u64>,
+    catch_up_ltime: Option<u64>,
     /// The time after the first push/pull at which this node stops reporting that it is behind. If all
     /// members have restarted, no peer is up to date.
     catch_up_timeout: Duration,
@@ -39,7 +39,8 @@ impl Absence {
     pub fn new(config: &NodeConfig, clock_at_start: u64) -> Absence {
         Absence {
             last_run_left: config.left,
-            stale_before: (clock_at_start > 0 && !config.profile.behaves_as_serf()).then_some(clock_at_start),
+            catch_up_ltime: (clock_at_start > 0 && !config.profile.behaves_as_serf())
+                .then_some(clock_at_start),
             catch_up_timeout: config.profile.serf.reconnect_interval,
             ..Absence::default()
         }
@@ -47,34 +48,34 @@ impl Absence {
 
     /// The Lamport time that this node reports to peers while it is behind: all earlier events predate a
     /// restart or a join. `None` if it is up to date.
-    pub fn reported_behind(&self, now: Time) -> Option<u64> {
+    pub fn reported_catch_up_ltime(&self, now: Time) -> Option<u64> {
         let has_timed_out = self
             .first_push_pull_at
             .is_some_and(|first_push_pull| now >= first_push_pull + self.catch_up_timeout);
-        if has_timed_out { None } else { self.stale_before }
+        if has_timed_out { None } else { self.catch_up_ltime }
     }
 
     /// Returns true once a restarted node has completed a push/pull with an up-to-date peer.
     pub fn has_caught_up(&self) -> bool {
-        self.first_push_pull_at.is_some() && self.stale_before.is_none()
+        self.first_push_pull_at.is_some() && self.catch_up_ltime.is_none()
     }
 
     /// The deadline until which a node that restarts after a leave holds events, while all its peers are
     /// behind.
-    pub fn hold_deadline(&self, now: Time) -> Option<Time> {
+    pub fn up_to_date_peer_deadline(&self, now: Time) -> Option<Time> {
         let until = self.first_push_pull_at? + UP_TO_DATE_PEER_WAIT;
-        (self.last_run_left && self.stale_before.is_some() && now < until).then_some(until)
+        (self.last_run_left && self.catch_up_ltime.is_some() && now < until).then_some(until)
     }
 
     /// Updates `missed_before` and the catch-up state after a push/pull. `behind` is what the peer has
     /// reported, and `held` is the lowest Lamport time of the events that wait for delivery.
     pub fn handle_push_pull(&mut self, now: Time, behind: Option<u64>, held: Option<u64>) {
-        let Some(stale_before) = self.reported_behind(now) else {
+        let Some(catch_up_ltime) = self.reported_catch_up_ltime(now) else {
             return;
         };
         let clock = self.peer_clock;
         if self.last_run_left {
-            let missed = match (self.first_push_pull_at, self.hold_deadline(now)) {
+            let missed = match (self.first_push_pull_at, self.up_to_date_peer_deadline(now)) {
                 (None, _) => clock,
                 (_, Some(_)) => behind.unwrap_or(clock),
                 // Events that gossip has brought after the wait were sent when this node was a live member.
@@ -83,11 +84,11 @@ impl Absence {
             self.missed_before = self.missed_before.max(missed);
         }
         self.first_push_pull_at.get_or_insert(now);
-        let is_current = behind.is_none() && clock >= stale_before;
-        self.stale_before = if is_current {
+        let is_current = behind.is_none() && clock >= catch_up_ltime;
+        self.catch_up_ltime = if is_current {
             None
         } else {
-            behind.max(Some(stale_before))
+            behind.max(Some(catch_up_ltime))
         };
     }
 
@@ -95,7 +96,7 @@ impl Absence {
     /// events were assigned without that member, and its push/pull may come only after this node lists it as
     /// alive.
     pub fn handle_member_joined(&mut self, clock: u64) {
-        self.stale_before = self.stale_before.map(|stale_before| stale_before.max(clock));
+        self.catch_up_ltime = self.catch_up_ltime.map(|ltime| ltime.max(clock));
     }
 
     /// Marks all events of the latest push/pull as missed, because its peer listed this node as gone, or not
@@ -121,7 +122,7 @@ mod tests {
     fn after_push_pulls(follows_leave: bool, push_pulls: &[PushPull]) -> Absence {
         let mut absence = Absence {
             last_run_left: follows_leave,
-            stale_before: Some(5),
+            catch_up_ltime: Some(5),
             catch_up_timeout: Duration::from_secs(30),
             ..Absence::default()
         };
@@ -184,8 +185,8 @@ mod tests {
     fn a_restarted_node_is_catching_up_until_it_syncs_with_a_current_peer() {
         let state = |absence: Absence, second| {
             (
-                absence.reported_behind(at(second)),
-                absence.hold_deadline(at(second)),
+                absence.reported_catch_up_ltime(at(second)),
+                absence.up_to_date_peer_deadline(at(second)),
             )
         };
         assert_eq!(state(after_push_pulls(true, &[]), 99), (Some(5), None));
@@ -211,12 +212,12 @@ mod tests {
         absence.handle_member_joined(7);
         absence.handle_member_joined(6);
         assert_eq!(
-            (absence.reported_behind(at(9)), absence.missed_before),
+            (absence.reported_catch_up_ltime(at(9)), absence.missed_before),
             (Some(7), 5)
         );
         let mut current = after_push_pulls(true, &[(0, 5, None, None)]);
         current.handle_member_joined(7);
-        assert_eq!(current.reported_behind(at(9)), None);
+        assert_eq!(current.reported_catch_up_ltime(at(9)), None);
     }
 
     #[test]

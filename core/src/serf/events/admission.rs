@@ -19,7 +19,7 @@ pub(super) enum Source {
 ///
 /// * `gossip_floor <= floor`, and neither ever falls.
 /// * `tentative_floor` either returns to 0, or is merged into both floors when the join ends.
-/// * `next_floor` is 0, or above every withheld event. It has no effect on this run.
+/// * `next_run_floor` is 0, or above every withheld event. It has no effect on this run.
 /// * No event is withheld after the start, and a withheld one is forgotten only below both floors.
 #[derive(Debug, Default)]
 pub(super) struct Admission {
@@ -28,11 +28,11 @@ pub(super) struct Admission {
     /// The floor for events that arrive by gossip.
     gossip_floor: u64,
     /// The next run ignores events before this Lamport time, and so does not send them to peers.
-    next_floor: u64,
+    next_run_floor: u64,
     /// The Lamport times and indexes of restored events that may belong to another cluster. They serve only
     /// to detect duplicates, and to compare range digests with a peer. Push/pulls and the digests in acks
     /// omit them.
-    pub withheld: BTreeSet<(u64, u32)>,
+    pub withheld_events: BTreeSet<(u64, u32)>,
     /// A floor that applies during a join. It is dropped if the join finds the cluster of the last run, whose
     /// events this node has missed.
     tentative_floor: u64,
@@ -59,8 +59,8 @@ impl Admission {
     }
 
     /// The floor to store, which keeps the next run from sending the withheld events to another cluster.
-    pub fn next_floor(&self) -> u64 {
-        self.floor.max(self.next_floor)
+    pub fn next_run_floor(&self) -> u64 {
+        self.floor.max(self.next_run_floor)
     }
 
     /// Ignores events before this Lamport time from now on.
@@ -94,22 +94,22 @@ impl Admission {
 
     /// Stops withholding the restored events, because a peer has proved to be in the cluster of the last run.
     pub fn release_withheld(&mut self) {
-        self.withheld.clear();
-        self.next_floor = 0;
+        self.withheld_events.clear();
+        self.next_run_floor = 0;
     }
 
     /// Raises the next run's floor above the withheld events. That run would otherwise send them to the
     /// members of this run, which may be another cluster.
     pub fn hide_withheld_from_next_run(&mut self) {
-        let end = self.withheld.last().map_or(0, |(ltime, _)| ltime + 1);
-        self.next_floor = self.next_floor.max(end);
+        let end = self.withheld_events.last().map_or(0, |(ltime, _)| ltime + 1);
+        self.next_run_floor = self.next_run_floor.max(end);
     }
 
     pub fn check_invariants(&self) {
         debug_assert!(self.gossip_floor <= self.floor, "{self:?}");
-        let is_below_next_floor = |(ltime, _): &(u64, u32)| *ltime < self.next_floor;
+        let is_below_next_floor = |(ltime, _): &(u64, u32)| *ltime < self.next_run_floor;
         debug_assert!(
-            self.next_floor == 0 || self.withheld.last().is_none_or(is_below_next_floor),
+            self.next_run_floor == 0 || self.withheld_events.last().is_none_or(is_below_next_floor),
             "the next run would offer a disowned event: {self:?}"
         );
     }

@@ -56,7 +56,7 @@ impl EarlyEvent {
     /// Returns true if the event must be sent without its coalescing flag: it has waited so long that
     /// receivers could merge it with one submitted more than a period later. A burst keeps the flag, so that
     /// its handler runs once.
-    pub fn loses_coalescing(&self, cx: &Context) -> bool {
+    pub fn must_drop_coalesce_flag(&self, cx: &Context) -> bool {
         let serf = &cx.config.profile.serf;
         let is_delayed =
             cx.now.since(self.queued_at) + serf.user_quiescent_period > serf.user_coalesce_period;
@@ -116,7 +116,7 @@ impl EarlyEvents {
     }
 
     /// Stops waiting for the join: all queued events become due, and new ones are not queued.
-    pub fn give_up(&mut self) {
+    pub fn stop_waiting_for_join(&mut self) {
         self.queue_until = None;
         self.has_given_up = true;
     }

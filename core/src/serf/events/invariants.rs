@@ -45,7 +45,7 @@ impl UserEvents {
                 ("missed_before", self.missed_before()),
                 ("fetched_before", self.fetched_before()),
             ],
-            withheld_count: self.admission.withheld.len(),
+            withheld_count: self.admission.withheld_events.len(),
         };
         if let Some(before) = &self.last_check {
             for ((name, old), (_, new)) in before.monotonic_thresholds.iter().zip(&now.monotonic_thresholds) {
@@ -85,7 +85,7 @@ mod tests {
     #[test]
     #[should_panic(expected = "withheld after the start")]
     fn hiding_an_event_from_peers_after_startup_fails_the_invariant_check() {
-        run_with_bug(|events| events.admission.withheld.extend([(5, 0)]));
+        run_with_bug(|events| events.admission.withheld_events.extend([(5, 0)]));
     }
 
     #[test]

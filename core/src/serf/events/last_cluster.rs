@@ -86,14 +86,15 @@ pub(in crate::serf) struct PeerState<'a> {
     /// send it.
     pub events_age: Option<Duration>,
     /// Set while the peer has not caught up after its own restart; see
-    /// [`Absence::reported_behind`](super::absence::Absence::reported_behind). Serf and older versions do not send it.
-    pub behind: Option<u64>,
+    /// [`Absence::reported_catch_up_ltime`](super::absence::Absence::reported_catch_up_ltime). Serf and older
+    /// versions do not send it.
+    pub catch_up_ltime: Option<u64>,
     /// True if the state is the reply to a join that skips earlier events.
     pub ignore_old: bool,
     /// True if the peer has started the push/pull.
     pub is_inbound: bool,
     /// True for the first push/pull of this run.
-    pub is_first: bool,
+    pub is_first_push_pull: bool,
     pub lists_me_as_failed: bool,
 }
 
@@ -102,7 +103,7 @@ impl PeerState<'_> {
     /// peer may reconnect before the node's own join has ended, and that join then finds the node listed as
     /// alive.
     pub fn is_return_from_failure(&self) -> bool {
-        self.is_first && self.lists_me_as_failed
+        self.is_first_push_pull && self.lists_me_as_failed
     }
 }
 
@@ -142,7 +143,7 @@ impl LastCluster {
     }
 
     /// Returns true if the last run had members, and its primary key is no longer in the keyring.
-    pub fn has_other_key(&self) -> bool {
+    pub fn has_primary_key_changed(&self) -> bool {
         !self.has_same_key && !self.member_names.is_empty()
     }
 
@@ -184,7 +185,8 @@ impl LastCluster {
         if peer.state.status_ltimes.iter().all(|(name, _)| cx.is_me(name)) {
             return;
         }
-        if self.recognise_last_cluster(cx, members, cache, admission, peer) && !self.has_left_permanently {
+        if self.detect_peer_in_last_cluster(cx, members, cache, admission, peer) && !self.has_left_permanently
+        {
             self.rejoined_at.get_or_insert(cx.now);
             admission.clear_tentative_floor();
         } else if peer.ignore_old && !self.was_already_member(cx, peer) {
@@ -198,14 +200,14 @@ impl LastCluster {
         if !self.has_joined || self.has_just_rejoined(cx) {
             self.fetched_before = self.fetched_before.max(peer.state.event_ltime);
         }
-        self.skip_as_newcomer(cx.now, cache, admission, peer);
+        self.skip_history_if_new_node(cx.now, cache, admission, peer);
         self.has_joined |= !peer.ignore_old;
     }
 
     /// Returns true if the peer is probably in the cluster of the last run. Also releases the withheld
     /// events, but only on stronger evidence, because a wrong guess runs them on every host of another
     /// cluster.
-    fn recognise_last_cluster(
+    fn detect_peer_in_last_cluster(
         &mut self,
         cx: &Context,
         members: &MemberList,
@@ -275,7 +277,7 @@ impl LastCluster {
 
     /// Makes a new node skip the events of the first existing cluster that it reaches, whichever side has
     /// dialled.
-    fn skip_as_newcomer(
+    fn skip_history_if_new_node(
         &mut self,
         now: Time,
         cache: &EventCache,
@@ -288,7 +290,7 @@ impl LastCluster {
                 admission.raise_floor(clock);
                 NewcomerState::NothingToSkip
             }
-            _ if self.had_events || cache.since(1).next().is_some_and(|first| first.ltime == 1) => {
+            _ if self.had_events || cache.events_since(1).next().is_some_and(|first| first.ltime == 1) => {
                 NewcomerState::NothingToSkip
             }
             NewcomerState::Alone => NewcomerState::AmongNewNodes(now),

@@ -74,7 +74,7 @@ pub(super) struct UserEvents {
     clock_at_start: u64,
     /// The Lamport time, name and arrival time of a peer's coalescable event that was the first with its
     /// Lamport time. This node's next event may reuse that time, so that receivers coalesce both.
-    tie_candidate: Option<(u64, Box<str>, Time)>,
+    reusable_ltime: Option<(u64, Box<str>, Time)>,
     pub sent: SentEvents,
     /// True if the agent has left and is about to exit. No event handler runs then, so new events are left to
     /// the next run.
@@ -96,7 +96,7 @@ impl UserEvents {
             absence: Absence::new(&cx.config, memory.marks.event),
             reassigned: ReassignedEvents::new(cx.now, &cx.config.profile),
             clock_at_start: memory.marks.event,
-            tie_candidate: None,
+            reusable_ltime: None,
             sent: SentEvents::default(),
             is_stopped: false,
             last_check: None,
@@ -157,19 +157,19 @@ impl UserEvents {
     /// Returns true if the node has restarted with a new key, and has had neither a push/pull nor an event
     /// since. The snapshot then keeps the old key, instead of raising the floor above the stored events. That
     /// floor would also hide the events that the node has missed below them.
-    pub fn keeps_last_key(&self, members: &MemberList) -> bool {
-        self.last_cluster.has_other_key()
-            && !members.has_merged()
+    pub fn snapshot_keeps_old_key(&self, members: &MemberList) -> bool {
+        self.last_cluster.has_primary_key_changed()
+            && !members.has_completed_push_pull()
             && self.cache.clock.time() == self.clock_at_start
     }
 
     /// The floor for the next run. That run knows only the events in the snapshot, so it must ignore earlier
     /// ones.
-    pub fn next_floor(&self, members: &MemberList) -> u64 {
-        let floor = if self.keeps_last_key(members) {
+    pub fn next_run_floor(&self, members: &MemberList) -> u64 {
+        let floor = if self.snapshot_keeps_old_key(members) {
             self.admission.floor()
         } else {
-            self.admission.next_floor()
+            self.admission.next_run_floor()
         };
         floor.max(self.cache.ring_start())
     }
@@ -195,7 +195,7 @@ impl UserEvents {
             }
             self.ordering.expire_gaps(cx.now);
         }
-        if let Some(until) = self.absence.hold_deadline(cx.now)
+        if let Some(until) = self.absence.up_to_date_peer_deadline(cx.now)
             && (1..=HELD_EVENT_BYTES_MAX).contains(&self.ordering.held_bytes)
         {
             cx.timers.set_earliest(until, Timer::EventGap);
@@ -216,15 +216,18 @@ impl UserEvents {
         let floor = self.admission.floor();
         let until = self.cache.compaction_end();
         self.ordering.count_missed(&self.cache, floor, until);
-        self.cache.compact_settled(&mut self.admission, cx);
+        self.cache.compact_propagated_events(&mut self.admission, cx);
         self.ordering.needs_delivery_pass = true;
     }
 
     /// Emits a record for each delivered event in the ring, to fill an empty snapshot.
     pub fn record_all(&self, cx: &mut Context) {
-        let handled = self.cache.since(0).filter(|event| !self.ordering.is_held(event));
+        let handled = self
+            .cache
+            .events_since(0)
+            .filter(|event| !self.ordering.is_held(event));
         for event in handled {
-            self.cache.record(cx, event);
+            self.cache.write_to_snapshot(cx, event);
         }
     }
 
@@ -243,7 +246,7 @@ impl UserEvents {
         let has_caught_up = self.absence.has_caught_up() && event.ltime >= self.floor();
         self.reassigned.classify_gossiped(cx.now, &seen, has_caught_up);
         if is_first_at_ltime && event.coalesce && cx.is_repair_enabled() {
-            self.tie_candidate = Some((event.ltime, event.name.into(), cx.now));
+            self.reusable_ltime = Some((event.ltime, event.name.into(), cx.now));
         }
         self.ordering.push(cx.now, seen, event.coalesce, previous);
         cx.broadcasts.events.push(None, wrap_encoded(message), None);
@@ -251,8 +254,8 @@ impl UserEvents {
 
     /// Handles a user event whose name is not UTF-8. It is not delivered, but rebroadcast for members that
     /// run Serf.
-    pub fn receive_unreadable(&mut self, cx: &mut Context, ltime: u64, message: &[u8]) {
-        if self.skip_unreadable(cx, ltime, Source::Gossip) {
+    pub fn receive_non_utf8_event(&mut self, cx: &mut Context, ltime: u64, message: &[u8]) {
+        if self.skip_non_utf8_event(cx, ltime, Source::Gossip) {
             cx.broadcasts.events.push(None, wrap_encoded(message), None);
         }
     }
@@ -263,7 +266,7 @@ impl UserEvents {
     }
 
     /// Drops an event whose name is not UTF-8, so that later events do not wait for it. Returns true if it is new.
-    fn skip_unreadable(&mut self, cx: &mut Context, ltime: u64, source: Source) -> bool {
+    fn skip_non_utf8_event(&mut self, cx: &mut Context, ltime: u64, source: Source) -> bool {
         let is_old = self
             .admission
             .is_too_old(ltime, source, self.cache.window_start());

@@ -46,9 +46,9 @@ pub(super) struct EventOrder {
     expected: u64,
     /// Predecessors before this Lamport time are not awaited, because they predate the join. The floor rises
     /// to this time only when the join has ended.
-    history_before: u64,
+    skipped_history_end: u64,
     /// The highest Lamport time of a peer's event that was delivered in this run.
-    delivered: u64,
+    highest_delivered_ltime: u64,
     /// The undelivered events, by Lamport time and index.
     held: BTreeMap<(u64, u32), HeldEvent>,
     pub held_bytes: usize,
@@ -65,7 +65,7 @@ pub(super) struct EventOrder {
     /// not counted as missed.
     is_new_node: bool,
     /// Lamport times before this one have been checked for missed events, or are exempt.
-    counted_before: u64,
+    missed_events_counted_before: u64,
     /// A lower bound for the number of events that never arrived.
     pub missed_count: u64,
     /// True if [`EventOrder::deliver`] may have work.
@@ -80,7 +80,7 @@ impl EventOrder {
             expected: newest.unwrap_or(0).saturating_add(1),
             is_catching_up: memory.marks.event > 0,
             is_new_node: memory.marks.event == 0,
-            counted_before: memory.marks.event,
+            missed_events_counted_before: memory.marks.event,
             needs_delivery_pass: true,
             ..EventOrder::default()
         }
@@ -92,8 +92,8 @@ impl EventOrder {
         // If gossip has already revealed a gap, this node was a member when those events were sent.
         self.is_new_node &= is_first || self.first_held_ltime().is_none();
         if self.is_new_node {
-            self.counted_before = self.counted_before.max(clock);
-            cache.burst_push_pull_clock = self.counted_before;
+            self.missed_events_counted_before = self.missed_events_counted_before.max(clock);
+            cache.burst_push_pull_clock = self.missed_events_counted_before;
             self.is_new_node = clock <= 1;
             self.skip_to(clock.saturating_sub(cache.ring_len));
         }
@@ -105,8 +105,8 @@ impl EventOrder {
             return;
         }
         loop {
-            self.skip_to(self.first_missing(cx, cache, floor));
-            while self.missing_previous(cache, floor).is_none()
+            self.skip_to(self.first_missing_ltime(cx, cache, floor));
+            while self.missing_predecessor(cache, floor).is_none()
                 && let Some(held) = self.pop_deliverable(cx.now)
             {
                 let coalesce = held.coalesce && self.stays_coalescable(cx, &held);
@@ -134,7 +134,7 @@ impl EventOrder {
     }
 
     /// The first Lamport time that has no event yet, and is recent enough for its event to be accepted.
-    fn first_missing(&self, cx: &Context, cache: &EventCache, floor: u64) -> u64 {
+    fn first_missing_ltime(&self, cx: &Context, cache: &EventCache, floor: u64) -> u64 {
         // Without repair, nothing fetches the event.
         if !cx.is_repair_enabled() {
             return cache.clock.time();
@@ -149,10 +149,10 @@ impl EventOrder {
     /// The missing Lamport time that blocks the held events, if any.
     pub fn gap(&self, cx: &Context, cache: &EventCache, floor: u64) -> Option<u64> {
         let (&(last, _), _) = self.held.last_key_value()?;
-        if let Some((previous, _)) = self.missing_previous(cache, floor) {
+        if let Some((previous, _)) = self.missing_predecessor(cache, floor) {
             return Some(previous.ltime);
         }
-        let missing = self.first_missing(cx, cache, floor);
+        let missing = self.first_missing_ltime(cx, cache, floor);
         (self.is_catching_up || missing <= last).then_some(missing)
     }
 
@@ -164,7 +164,7 @@ impl EventOrder {
             .oldest_wait_start(cache, floor)
             .is_some_and(|since| since + timeout <= cx.now)
         {
-            if let Some((previous, since)) = self.missing_previous(cache, floor)
+            if let Some((previous, since)) = self.missing_predecessor(cache, floor)
                 && since + timeout <= cx.now
                 && cache.has_event_at(previous.ltime)
             {
@@ -180,8 +180,8 @@ impl EventOrder {
     /// Counts the Lamport times before `until` for which no event has arrived. Clocks advance only with
     /// events, so each of these times had an event. A late copy of a handled event does not change the count.
     pub fn count_missed(&mut self, cache: &EventCache, floor: u64, until: u64) {
-        let from = self.counted_before.max(floor);
-        self.counted_before = self.counted_before.max(until);
+        let from = self.missed_events_counted_before.max(floor);
+        self.missed_events_counted_before = self.missed_events_counted_before.max(until);
         if from >= until {
             return;
         }
@@ -202,10 +202,10 @@ impl EventOrder {
 
     /// The predecessor that blocks the first held event, and the time when that wait began. A predecessor
     /// before the ring or below the floor is not awaited, because no push/pull would supply it.
-    fn missing_previous(&self, cache: &EventCache, floor: u64) -> Option<(Previous, Time)> {
+    fn missing_predecessor(&self, cache: &EventCache, floor: u64) -> Option<(Previous, Time)> {
         let first = self.held.values().next()?;
         let previous = first.previous?;
-        let can_arrive = previous.ltime >= floor.max(self.history_before).max(cache.ring_start());
+        let can_arrive = previous.ltime >= floor.max(self.skipped_history_end).max(cache.ring_start());
         let may_wait = can_arrive && self.held_bytes <= HELD_EVENT_BYTES_MAX;
         (may_wait && !cache.contains(previous)).then_some((previous, first.arrived_at))
     }
@@ -229,7 +229,7 @@ impl EventOrder {
 
     /// Stops waiting for the events before `ltime`, which predate the join, even if they are predecessors.
     pub fn skip_history(&mut self, ltime: u64) {
-        self.history_before = self.history_before.max(ltime);
+        self.skipped_history_end = self.skipped_history_end.max(ltime);
         self.skip_to(ltime);
     }
 
@@ -277,10 +277,10 @@ impl EventOrder {
         if self.first_held_ltime().is_none_or(|first| first > ltime) {
             while self.arrivals.pop_front_if(|(_, first)| *first <= ltime).is_some() {}
         }
-        if ltime < self.delivered {
+        if ltime < self.highest_delivered_ltime {
             self.report_late(now, &held.event);
         }
-        self.delivered = self.delivered.max(ltime);
+        self.highest_delivered_ltime = self.highest_delivered_ltime.max(ltime);
         Some(held)
     }
 
@@ -292,7 +292,7 @@ impl EventOrder {
     /// The start of the oldest wait for a gap, from which the next timeout runs.
     fn oldest_wait_start(&self, cache: &EventCache, floor: u64) -> Option<Time> {
         let for_ltime = self.arrivals.front().map(|(arrived, _)| *arrived);
-        let for_previous = self.missing_previous(cache, floor).map(|(_, since)| since);
+        let for_previous = self.missing_predecessor(cache, floor).map(|(_, since)| since);
         for_ltime.into_iter().chain(for_previous).min()
     }
 
@@ -307,7 +307,7 @@ impl EventOrder {
 
     pub fn check_invariants(&self) {
         debug_assert!(
-            self.delivered < self.expected,
+            self.highest_delivered_ltime < self.expected,
             "an event was delivered across a gap"
         );
         debug_assert_eq!(self.held_bytes == 0, self.held.is_empty());
@@ -321,7 +321,7 @@ impl EventOrder {
         self.late_count += 1;
         let name = event.name.escape_debug();
         let ltime = event.ltime;
-        let newest = self.delivered;
+        let newest = self.highest_delivered_ltime;
         let text = format_args!(
             "User event '{name}' (Lamport time {ltime}) is delivered after a later one ({newest})"
         );
@@ -341,7 +341,7 @@ impl EventOrder {
 
 /// Writes an event to the snapshot, and delivers it to event handlers and other subscribers.
 pub(super) fn deliver_event(cx: &mut Context, cache: &EventCache, event: SeenEvent, coalesce: bool) {
-    cache.record(cx, &event);
+    cache.write_to_snapshot(cx, &event);
     cx.emit_event(Event::User {
         ltime: event.ltime,
         name: event.name.into(),

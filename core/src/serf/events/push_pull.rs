@@ -42,7 +42,7 @@ impl UserEvents {
 
     /// The deadline until which a node that restarts after a leave holds events, while no peer is up to date.
     pub fn up_to_date_peer_deadline(&self, now: Time) -> Option<Time> {
-        self.absence.hold_deadline(now)
+        self.absence.up_to_date_peer_deadline(now)
     }
 
     /// The recent events to send in a push/pull. `with_older` appends those before the last 512 Lamport
@@ -54,7 +54,7 @@ impl UserEvents {
     /// The recent events including the restored ones that are withheld from peers; `None` if none are
     /// withheld.
     pub fn ring_with_withheld(&self) -> Option<WireRing<'_>> {
-        if self.admission.withheld.is_empty() {
+        if self.admission.withheld_events.is_empty() {
             return None;
         }
         let nothing_withheld = Admission::default();
@@ -74,7 +74,7 @@ impl UserEvents {
             None
         };
         EventFlags {
-            behind: self.absence.reported_behind(cx.now).unwrap_or(0),
+            behind: self.absence.reported_catch_up_ltime(cx.now).unwrap_or(0),
             events_age: age.map_or(0, |age| age.as_millis().max(1) as u64),
             older_events: self.wants_older_events(),
         }
@@ -125,9 +125,9 @@ impl UserEvents {
         self.absence.peer_clock = peer.state.event_ltime;
         if members.is_in_cluster() {
             self.absence
-                .handle_push_pull(cx.now, peer.behind, order.first_held_ltime());
+                .handle_push_pull(cx.now, peer.catch_up_ltime, order.first_held_ltime());
         }
-        order.handle_peer_clock(cache, peer.state.event_ltime, peer.is_first);
+        order.handle_peer_clock(cache, peer.state.event_ltime, peer.is_first_push_pull);
         self.last_cluster
             .handle_push_pull(cx, members, cache, admission, order, peer);
     }
@@ -162,7 +162,7 @@ impl UserEvents {
         slots.sort_by_key(|slot| slot.ltime);
         for slot in slots {
             if slot.events.is_empty() {
-                self.skip_unreadable(cx, slot.ltime, Source::NotGossip);
+                self.skip_non_utf8_event(cx, slot.ltime, Source::NotGossip);
             }
             // Sort events with the same Lamport time as the coalescer on the other hosts has done.
             let mut events: Vec<_> = slot.events.iter().enumerate().collect();

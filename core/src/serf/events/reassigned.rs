@@ -32,7 +32,7 @@ pub(in crate::serf) struct ReassignedEvents {
     outage_end: Option<Time>,
     /// True if the peer of the latest push/pull listed this node as gone, and this node has noticed an outage
     /// too.
-    is_gone_for_peer: bool,
+    is_listed_as_gone_by_peer: bool,
     /// The shortest period without pings after which peers can have declared this node failed.
     min_outage: Duration,
     /// How long the catch-up after a start or an outage may take.
@@ -76,29 +76,29 @@ impl ReassignedEvents {
     pub fn begin_push_pull(&mut self, now: Time, lists_me_as_gone: bool) {
         self.record_contact(now);
         self.first_push_pull_at.get_or_insert(now);
-        let was_out = self.is_isolated || self.is_recent(self.outage_end, now);
-        self.is_gone_for_peer = lists_me_as_gone && was_out;
+        let was_out = self.is_isolated || self.is_within_catch_up_period(self.outage_end, now);
+        self.is_listed_as_gone_by_peer = lists_me_as_gone && was_out;
     }
 
     /// Sets the Lamport time below which events were reassigned. This is ignored long after the start, when
     /// any reconnect to an isolated peer would raise it.
     pub fn set_join_ltime(&mut self, now: Time, ltime: u64) {
-        if self.is_recent(self.first_push_pull_at, now) {
+        if self.is_within_catch_up_period(self.first_push_pull_at, now) {
             self.join_ltime = ltime;
         }
     }
 
     /// Classifies a new event from a push/pull.
     pub fn classify_fetched(&mut self, now: Time, event: &SeenEvent) {
-        if self.is_gone_for_peer || !self.is_recent(self.first_push_pull_at, now) {
-            self.set_reassigned(event, self.is_gone_for_peer);
+        if self.is_listed_as_gone_by_peer || !self.is_within_catch_up_period(self.first_push_pull_at, now) {
+            self.set_reassigned(event, self.is_listed_as_gone_by_peer);
         }
     }
 
     /// Classifies a new event from gossip. After the catch-up, such an event is new to the peers as well, so
     /// it was not reassigned, however old its Lamport time.
     pub fn classify_gossiped(&mut self, now: Time, event: &SeenEvent, has_caught_up: bool) {
-        if has_caught_up || !self.is_recent(self.first_push_pull_at, now) {
+        if has_caught_up || !self.is_within_catch_up_period(self.first_push_pull_at, now) {
             self.set_reassigned(event, false);
         }
     }
@@ -114,7 +114,7 @@ impl ReassignedEvents {
         self.exceptions.insert(key, is_reassigned);
     }
 
-    fn is_recent(&self, time: Option<Time>, now: Time) -> bool {
+    fn is_within_catch_up_period(&self, time: Option<Time>, now: Time) -> bool {
         time.is_some_and(|time| now.since(time) <= self.catch_up_period)
     }
 }

@@ -21,7 +21,7 @@ use crate::wire::previous::{Predecessors, Previous, event_hash};
 use crate::wire::{RING_EVENTS_MAX, RingEvent, UserEvent, UserEvents as WireSlot};
 
 /// The number of Lamport times in the event ring of a push/pull. Serf has the same number.
-const RING: usize = 512;
+const RING_LEN: usize = 512;
 
 /// Events before the ring keep their name and payload for between one and two of these intervals. By then,
 /// members have found and repaired their gaps.
@@ -88,14 +88,14 @@ pub(super) struct EventCache {
     /// The Lamport times of events whose names are not UTF-8. They are neither stored nor part of the digest.
     non_utf8_ltimes: BTreeSet<u64>,
     /// Events before this Lamport time have had a minute or two to reach all members.
-    settled: u64,
+    propagated_before: u64,
     /// The event clock when the compaction timer was set, which becomes `settled` when it fires. `None` if
     /// the timer is not running.
-    settling: Option<u64>,
+    clock_at_compaction_timer: Option<u64>,
     /// The event clock at the last push/pull that a burst of events has triggered.
     pub burst_push_pull_clock: u64,
     /// The snapshot has no event before this Lamport time.
-    stored_from: u64,
+    snapshot_start_ltime: u64,
 }
 
 impl EventCache {
@@ -106,15 +106,15 @@ impl EventCache {
         let mut events = EventCache {
             clock: LamportClock::from_time(marks.event),
             window_len: window as u64,
-            ring_len: window.min(RING) as u64,
+            ring_len: window.min(RING_LEN) as u64,
             recent: BTreeMap::new(),
             bytes: 0,
             compacted: VecDeque::new(),
             non_utf8_ltimes: BTreeSet::new(),
-            settled: marks.event,
-            settling: None,
+            propagated_before: marks.event,
+            clock_at_compaction_timer: None,
             burst_push_pull_clock: marks.event,
-            stored_from: 0,
+            snapshot_start_ltime: 0,
         };
         let mut seen: Vec<&SeenEvent> = memory.events.iter().collect();
         seen.sort_unstable_by_key(|event| (event.ltime, event.place));
@@ -125,9 +125,9 @@ impl EventCache {
         admission.raise_floor(marks.event_floor.max(events.ring_start()));
         for event in seen {
             if admission.is_too_old(event.ltime, Source::NotGossip, events.window_start()) {
-                cx.record(|| Record::ForgetEvents(event.ltime));
+                cx.emit_record(|| Record::ForgetEvents(event.ltime));
             } else if events.insert(admission, cx, event.clone()) {
-                admission.withheld.insert((event.ltime, event.place));
+                admission.withheld_events.insert((event.ltime, event.place));
             }
         }
         events
@@ -139,7 +139,7 @@ impl EventCache {
     }
 
     /// The uncompacted events from this Lamport time on, in order.
-    pub fn since(&self, ltime: u64) -> impl Iterator<Item = &SeenEvent> {
+    pub fn events_since(&self, ltime: u64) -> impl Iterator<Item = &SeenEvent> {
         self.recent.range((ltime, 0)..).map(|(_, recent)| &recent.event)
     }
 
@@ -153,7 +153,9 @@ impl EventCache {
 
     /// Returns true if an uncompacted event, or one whose name is not UTF-8, has this Lamport time.
     pub fn has_event_at(&self, ltime: u64) -> bool {
-        self.since(ltime).next().is_some_and(|event| event.ltime == ltime)
+        self.events_since(ltime)
+            .next()
+            .is_some_and(|event| event.ltime == ltime)
             || self.non_utf8_ltimes.contains(&ltime)
     }
 
@@ -164,23 +166,25 @@ impl EventCache {
     }
 
     /// Writes a delivered event to the snapshot, unless it is older than the ring or already compacted.
-    pub fn record(&self, cx: &mut Context, event: &SeenEvent) {
-        if event.ltime >= self.stored_from && self.recent.contains_key(&(event.ltime, event.place)) {
-            cx.record(|| Record::Event(event.clone()));
+    pub fn write_to_snapshot(&self, cx: &mut Context, event: &SeenEvent) {
+        if event.ltime >= self.snapshot_start_ltime && self.recent.contains_key(&(event.ltime, event.place)) {
+            cx.emit_record(|| Record::Event(event.clone()));
         }
     }
 
-    /// The Lamport time before which [`EventCache::compact_settled`] will compact events.
+    /// The Lamport time before which [`EventCache::compact_propagated_events`] will compact events.
     pub fn compaction_end(&self) -> u64 {
-        self.settling.unwrap_or_default().min(self.ring_start())
+        self.clock_at_compaction_timer
+            .unwrap_or_default()
+            .min(self.ring_start())
     }
 
     /// Compacts the events that predate both the ring and the compaction timer, which has just fired. They
     /// have had time to reach all members.
-    pub fn compact_settled(&mut self, admission: &mut Admission, cx: &mut Context) {
+    pub fn compact_propagated_events(&mut self, admission: &mut Admission, cx: &mut Context) {
         self.compact_before(admission, self.compaction_end());
-        self.settled = self.settling.take().unwrap_or_default();
-        if self.settled < self.ring_start() {
+        self.propagated_before = self.clock_at_compaction_timer.take().unwrap_or_default();
+        if self.propagated_before < self.ring_start() {
             self.start_compaction_timer(cx);
         }
     }
@@ -190,7 +194,9 @@ impl EventCache {
         let mut same = 0;
         let mut different = 0;
         for slot in ring.iter().flatten() {
-            let keys = admission.withheld.range((slot.ltime, 0)..=(slot.ltime, u32::MAX));
+            let keys = admission
+                .withheld_events
+                .range((slot.ltime, 0)..=(slot.ltime, u32::MAX));
             let mut own = keys.filter_map(|key| self.recent.get(key)).peekable();
             if own.peek().is_some() && !slot.events.is_empty() {
                 let is_theirs = |SeenEvent { name, payload, .. }: &SeenEvent| {
@@ -225,7 +231,7 @@ impl EventCache {
         for (&(_, last), CachedEvent { event: seen, .. }) in self.recent.range((ltime, 0)..=(ltime, u32::MAX))
         {
             if *seen.name == *name && *seen.payload == *payload {
-                admission.withheld.remove(&(ltime, last));
+                admission.withheld_events.remove(&(ltime, last));
                 return None;
             }
             place = last + 1;
@@ -255,8 +261,8 @@ impl EventCache {
                 previous: None,
             },
         );
-        self.trim_store(cx);
-        if self.settling.is_none() && self.ring_start() > 0 {
+        self.trim_snapshot(cx);
+        if self.clock_at_compaction_timer.is_none() && self.ring_start() > 0 {
             self.start_compaction_timer(cx);
         }
         true
@@ -288,8 +294,8 @@ impl EventCache {
                 return false;
             };
             self.compact_before(admission, oldest + 1);
-            if oldest >= self.stored_from {
-                cx.record(|| Record::ForgetEvents(oldest));
+            if oldest >= self.snapshot_start_ltime {
+                cx.emit_record(|| Record::ForgetEvents(oldest));
                 admission.raise_floor(oldest + 1);
             }
         }
@@ -302,7 +308,7 @@ impl EventCache {
             let CachedEvent { event, hash, .. } = first.remove();
             self.bytes -= event_size(&event);
             // A withheld event leaves no hash, because that would change the digest that peers see.
-            if admission.withheld.remove(&(event.ltime, event.place)) {
+            if admission.withheld_events.remove(&(event.ltime, event.place)) {
                 admission.raise_floor(event.ltime + 1);
                 debug_assert!(admission.is_too_old(event.ltime, Source::Gossip, 0));
                 continue;
@@ -323,17 +329,21 @@ impl EventCache {
     }
 
     /// Deletes the events that are older than the ring from the snapshot.
-    fn trim_store(&mut self, cx: &mut Context) {
+    fn trim_snapshot(&mut self, cx: &mut Context) {
         let start = self.ring_start();
-        while let Some((&(ltime, _), _)) = self.recent.range((self.stored_from, 0)..(start, 0)).next() {
-            cx.record(|| Record::ForgetEvents(ltime));
-            self.stored_from = ltime + 1;
+        while let Some((&(ltime, _), _)) = self
+            .recent
+            .range((self.snapshot_start_ltime, 0)..(start, 0))
+            .next()
+        {
+            cx.emit_record(|| Record::ForgetEvents(ltime));
+            self.snapshot_start_ltime = ltime + 1;
         }
-        self.stored_from = start;
+        self.snapshot_start_ltime = start;
     }
 
     fn start_compaction_timer(&mut self, cx: &mut Context) {
-        self.settling = Some(self.clock.time());
+        self.clock_at_compaction_timer = Some(self.clock.time());
         cx.set_timer(COMPACTION_INTERVAL, Timer::CompactEvents);
     }
 
@@ -353,7 +363,7 @@ impl EventCache {
     /// Returns true if peers should also send the events before their ring. This node needs those during its
     /// catch-up, and after a burst that was longer than the ring.
     pub fn wants_older_events(&self, is_catching_up: bool) -> bool {
-        self.window_len > self.ring_len && (is_catching_up || self.settled < self.ring_start())
+        self.window_len > self.ring_len && (is_catching_up || self.propagated_before < self.ring_start())
     }
 
     /// The first Lamport time that the digest covers: the start of the ring, or earlier after a burst that
@@ -362,7 +372,7 @@ impl EventCache {
         let oldest = self.recent.keys().next().map_or(0, |(oldest, _)| *oldest);
         admission
             .floor()
-            .max(self.ring_start().min(self.settled.max(oldest)))
+            .max(self.ring_start().min(self.propagated_before.max(oldest)))
     }
 
     /// Appends a digest of this node's events: the number of Lamport times that it covers, the event clock,
@@ -399,7 +409,7 @@ impl EventCache {
     /// The events from this Lamport time on that are not withheld from peers.
     fn shareable_since(&self, admission: &Admission, from: u64) -> impl Iterator<Item = &CachedEvent> {
         let recent = self.recent.range((from, 0)..);
-        recent.filter_map(|(key, event)| (!admission.withheld.contains(key)).then_some(event))
+        recent.filter_map(|(key, event)| (!admission.withheld_events.contains(key)).then_some(event))
     }
 
     fn hash_sum(&self, admission: &Admission, from: u64) -> u32 {
@@ -455,11 +465,11 @@ impl EventCache {
         debug_assert_eq!(self.bytes == 0, self.recent.is_empty());
         debug_assert!(self.compacted.len() <= EVENT_HASHES_MAX);
         debug_assert!(
-            self.stored_from <= self.ring_start(),
+            self.snapshot_start_ltime <= self.ring_start(),
             "the store lacks a part of the ring"
         );
         // Events are compacted oldest first, so it is enough to check the oldest.
-        let oldest = admission.withheld.first();
+        let oldest = admission.withheld_events.first();
         debug_assert!(
             oldest.is_none_or(|key| self.recent.contains_key(key)),
             "a withheld event is forgotten"

@@ -17,14 +17,14 @@ use crate::wire::{SerfMessage, UserEvent};
 
 /// The period in which coalescable events of the same name share a Lamport time. Serf's slower gossip has
 /// that effect for about as long, and scripts rely on it.
-const TIE_WINDOW: Duration = Duration::from_millis(500);
+const LTIME_REUSE_PERIOD: Duration = Duration::from_millis(500);
 
 /// The progress of a node's first join, which decides when its queued events are sent.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::serf) struct JoinProgress {
     pub has_peer: bool,
     /// True if the node need not expect a peer, because it is the first of its cluster.
-    pub is_founder: bool,
+    pub is_first_node_of_cluster: bool,
     /// True once the first attempt to join has ended, whether it succeeded or not.
     pub has_attempt_ended: bool,
 }
@@ -32,7 +32,7 @@ pub(in crate::serf) struct JoinProgress {
 impl UserEvents {
     /// Returns true if the gossip queue is short enough for another event. Newer events are sent first, so in
     /// a long queue the older ones would expire before they reach all members. `limit` is the transmit limit.
-    pub fn has_room(&self, cx: &Context, limit: u32) -> bool {
+    pub fn has_room_in_gossip_queue(&self, cx: &Context, limit: u32) -> bool {
         let queue = &cx.broadcasts.events;
         let most = self.cache.window_len as usize / 2;
         self.is_stopped || queue.len() * limit as usize <= most || queue.sends_left(limit) <= most
@@ -77,18 +77,18 @@ impl UserEvents {
             return Ok(());
         }
         // Flush the queued events first, so that this one does not overtake them.
-        self.early.give_up();
+        self.early.stop_waiting_for_join();
         self.send_early_events(cx);
-        let reuses_ltime = self.tie_candidate.take().is_some_and(|(opened, by, at)| {
+        let reuses_ltime = self.reusable_ltime.take().is_some_and(|(opened, by, at)| {
             let is_open = opened + 1 == self.cache.clock.time()
                 && !self
                     .admission
                     .is_too_old(opened, Source::NotGossip, self.cache.window_start());
             // With the same Lamport time, an identical event would be dropped as a duplicate, although its
             // handlers may have run before it was sent.
-            let mut others = self.cache.since(opened);
+            let mut others = self.cache.events_since(opened);
             let repeats = others.all(|other| *other.name == *name && *other.payload == *payload);
-            coalesce && *by == *name && is_open && cx.now.since(at) < TIE_WINDOW && !repeats
+            coalesce && *by == *name && is_open && cx.now.since(at) < LTIME_REUSE_PERIOD && !repeats
         });
         let clock = &mut self.cache.clock;
         let ltime = if reuses_ltime {
@@ -110,7 +110,7 @@ impl UserEvents {
         let is_current = if progress.has_peer {
             !self.is_catching_up() && self.up_to_date_peer_deadline(now).is_none()
         } else {
-            progress.is_founder
+            progress.is_first_node_of_cluster
         };
         self.early
             .update_join_progress(now, progress.has_peer, is_current && progress.has_attempt_ended);
@@ -118,11 +118,11 @@ impl UserEvents {
 
     /// Stops waiting for the join: all queued events become due, and new ones are not queued.
     pub fn stop_waiting_for_join(&mut self) {
-        self.early.give_up();
+        self.early.stop_waiting_for_join();
     }
 
     /// The number of events that wait for the join.
-    pub fn early_event_count(&self) -> usize {
+    pub fn events_awaiting_join_count(&self) -> usize {
         self.early.len()
     }
 
@@ -130,9 +130,9 @@ impl UserEvents {
     pub fn send_early_events(&mut self, cx: &mut Context) {
         while let Some(due) = self.early.pop_due(cx) {
             let mut event = due.event.with_ltime(self.cache.clock.stamp());
-            if due.loses_coalescing(cx) {
+            if due.must_drop_coalesce_flag(cx) {
                 event.coalesce = false;
-                let previous = self.deliver_own(cx, event);
+                let previous = self.deliver_locally(cx, event);
                 self.sent.gossip_paced(cx, event, previous);
             } else {
                 self.broadcast(cx, event);
@@ -142,13 +142,13 @@ impl UserEvents {
 
     /// Delivers an event of this node locally, and gossips it.
     fn broadcast(&mut self, cx: &mut Context, event: UserEvent<'_>) {
-        let previous = self.deliver_own(cx, event);
+        let previous = self.deliver_locally(cx, event);
         self.sent.gossip_now(cx, event, previous);
     }
 
     /// Delivers an event of this node locally. Returns a reference to the node's previous event, if
     /// push/pulls still carry that one.
-    fn deliver_own(&mut self, cx: &mut Context, event: UserEvent<'_>) -> Option<Previous> {
+    fn deliver_locally(&mut self, cx: &mut Context, event: UserEvent<'_>) -> Option<Previous> {
         let previous = self
             .sent
             .last()
@@ -165,7 +165,7 @@ impl UserEvents {
     /// Makes the next event use a new Lamport time, because a member that has just joined skips those already
     /// in use. Also records the clock at that join for the catch-up.
     pub fn handle_member_joined(&mut self) {
-        self.tie_candidate = None;
+        self.reusable_ltime = None;
         self.absence.handle_member_joined(self.cache.clock.time());
     }
 }

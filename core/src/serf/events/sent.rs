@@ -61,7 +61,7 @@ impl SentEvents {
     }
 
     /// Schedules the events sent since this time for gossip again, because an outage may have lost them.
-    pub fn repeat_since(&mut self, cx: &mut Context, since: Time) {
+    pub fn regossip_since(&mut self, cx: &mut Context, since: Time) {
         let repeated = self.events.iter().filter(|sent| sent.sent_at >= since).count();
         self.pending_count = self.pending_count.max(repeated);
         if cx.is_leaving {

@@ -116,7 +116,7 @@ impl Dialer {
     }
 
     /// Returns true if a join has ended or this node is its own seed, and no join is in progress.
-    pub fn has_attempt_ended(&self) -> bool {
+    pub fn has_join_attempt_ended(&self) -> bool {
         (self.last_join_id > 0 || self.is_seed) && self.joins.is_empty()
     }
 
@@ -222,7 +222,7 @@ impl Dialer {
         let me = cx.facts.socket();
         // A seed on this node's local network (its site), or this node itself, may be configured by its
         // site-local address instead of the advertised one.
-        let near = members.by_local_address(cx);
+        let near = members.names_by_site_local_address(cx);
         let found = looked_up.iter_mut().filter_map(|seed| seed.found.as_mut().ok());
         for target in found.flatten() {
             if near.get(&target.addr).is_some_and(|name| cx.is_me(name)) {
@@ -348,19 +348,19 @@ impl Dialer {
         }
         let next_look = self.look_up_seeds(cx);
         let next_dial = loop {
-            let reached = self.targets.reached_peers();
-            self.targets.dials_fast = reached < MAX_FAST_DIALS && self.fast_dial_until > Some(cx.now);
-            let has_enough = reached >= MIN_PEERS_TO_SYNC && !self.targets.dials_fast;
+            let reached = self.targets.reached_peer_count();
+            self.targets.is_fast_dialling = reached < MAX_FAST_DIALS && self.fast_dial_until > Some(cx.now);
+            let has_enough = reached >= MIN_PEERS_TO_SYNC && !self.targets.is_fast_dialling;
             let step = self.targets.poll(cx.now, |target_id, dialled| match target_id {
                 // The first peer that answers may have been offline as well. So a few members of the last run
                 // are asked for the missed events, even if they are already listed.
                 TargetId::Peer(name) => {
-                    members.has_merged()
+                    members.has_completed_push_pull()
                         && (has_enough || dialled)
                         && members.find(name).is_some()
                         && (dialled || !members.may_have_swapped_address(name))
                 }
-                TargetId::Failed(name) => !members.is_failed_or_lost(name),
+                TargetId::Failed(name) => !members.is_failed_or_redialled(name),
                 TargetId::Seed(_) | TargetId::Discovered(_) => false,
             });
             match step {
@@ -439,7 +439,7 @@ impl Dialer {
             );
             self.seeds.schedule_next_lookup(cx.now, true);
         } else {
-            let again = self.seeds.retry_failed(cx.now);
+            let again = self.seeds.handle_failed_attempt(cx.now);
             cx.emit(Effect::JoinFailed { reason, again });
         }
         self.start_due_dials(cx, members);

@@ -158,7 +158,7 @@ impl SeedSchedule {
 
     /// Counts a failed attempt of `-retry-join`. Returns the pause before the next one, or `None` if the
     /// limit is reached.
-    pub fn retry_failed(&mut self, now: Time) -> Option<Duration> {
+    pub fn handle_failed_attempt(&mut self, now: Time) -> Option<Duration> {
         // The seeds may have been replaced during the attempt. Its failure must then not stop the agent.
         let Some(retry) = &mut self.retry else {
             return Some(self.reconnect_interval);
@@ -216,7 +216,7 @@ mod tests {
                     schedule.schedule_next_lookup(now, false);
                     break false;
                 }
-                match schedule.retry_failed(now) {
+                match schedule.handle_failed_attempt(now) {
                     None => break true,
                     Some(every) => {
                         assert_eq!(every, secs(7));
@@ -245,11 +245,19 @@ mod tests {
         schedule.set_seeds(now, seeds_with_retry_join(Some(0)));
         assert_eq!(schedule.poll(now), SeedStep::RetryJoin);
         for look in 0..10 {
-            assert_eq!(schedule.handle_resolved_to_self(now), look == 0, "it is news once");
+            assert_eq!(
+                schedule.handle_resolved_to_self(now),
+                look == 0,
+                "it is news once"
+            );
             now += secs(7);
             assert_eq!(schedule.poll(now), SeedStep::RetryJoinQuietly);
         }
-        assert_eq!(schedule.retry_failed(now), None, "a failure counts as ever");
+        assert_eq!(
+            schedule.handle_failed_attempt(now),
+            None,
+            "a failure counts as ever"
+        );
     }
 
     #[test]
@@ -292,7 +300,7 @@ mod tests {
         schedule.set_seeds(Time::ZERO, seeds_with_retry_join(Some(0)));
         assert_eq!(schedule.poll(Time::ZERO), SeedStep::RetryJoin);
         schedule.set_seeds(Time::ZERO, Seeds::default());
-        assert!(schedule.retry_failed(Time::ZERO).is_some());
+        assert!(schedule.handle_failed_attempt(Time::ZERO).is_some());
         assert_eq!(schedule.poll(Time::ZERO), SeedStep::Wait(None));
     }
 }

@@ -173,11 +173,11 @@ pub struct Targets {
     /// True if this node sees no other member.
     is_alone: bool,
     /// True if the queue is dialled as quickly as if this node were alone.
-    pub dials_fast: bool,
+    pub is_fast_dialling: bool,
     /// The number of peers of the last run whose first dial has not ended.
-    untried_peers: usize,
+    untried_peer_count: usize,
     /// The number of peers of the last run that have answered.
-    reached_peers: usize,
+    reached_peer_count: usize,
     seed_backoff: Backoff,
     rng: Xoshiro256PlusPlus,
 }
@@ -243,9 +243,9 @@ impl Targets {
             discovery_batch: DiscoveryBatch::default(),
             pinger: PingerState::default(),
             is_alone: true,
-            dials_fast: false,
-            untried_peers: 0,
-            reached_peers: 0,
+            is_fast_dialling: false,
+            untried_peer_count: 0,
+            reached_peer_count: 0,
             seed_backoff: Backoff::new(reconnect_interval * first, reconnect_interval * longest),
             rng: Xoshiro256PlusPlus::seed_from_u64(seed),
         }
@@ -262,7 +262,7 @@ impl Targets {
         {
             self.insert(TargetId::Peer(name), addr, last_seen, due);
         }
-        self.untried_peers = self.targets.len();
+        self.untried_peer_count = self.targets.len();
     }
 
     /// The number of targets.
@@ -275,13 +275,13 @@ impl Targets {
     }
 
     /// The number of peers of the last run that have answered.
-    pub fn reached_peers(&self) -> usize {
-        self.reached_peers
+    pub fn reached_peer_count(&self) -> usize {
+        self.reached_peer_count
     }
 
     /// Returns true if the node is still alone after it has dialled every member of the last run.
     pub fn has_rejoin_failed(&self) -> bool {
-        self.is_alone && self.untried_peers == 0
+        self.is_alone && self.untried_peer_count == 0
     }
 
     /// Sets whether this node has other live members.
@@ -345,7 +345,10 @@ impl Targets {
         by_address: bool,
     ) {
         let target_id = TargetId::Seed(addr);
-        let target = self.targets.entry(target_id).or_insert_with(|| Target::new(now, now));
+        let target = self
+            .targets
+            .entry(target_id)
+            .or_insert_with(|| Target::new(now, now));
         if let Some(member) = member {
             // Reset the backoff, in case the seed drops out of the member list later.
             target.failures = 0;
@@ -423,7 +426,10 @@ impl Targets {
             && due <= now
             && let Some((_, _, target_id)) = self.dial_queue.pop_first()
         {
-            let dialled = self.targets.get(&target_id).is_some_and(|target| target.was_dialled);
+            let dialled = self
+                .targets
+                .get(&target_id)
+                .is_some_and(|target| target.was_dialled);
             if is_done(&target_id, dialled) {
                 self.forget(&target_id);
             } else if let Some(dial) = self.begin_queued_dial(now, target_id) {
@@ -443,7 +449,7 @@ impl Targets {
                 if failed.is_empty() {
                     // Drop the peer even if another node has answered, because the peer is then no longer
                     // there.
-                    self.reached_peers += 1;
+                    self.reached_peer_count += 1;
                     self.forget(&target_id);
                     return;
                 }
@@ -454,7 +460,7 @@ impl Targets {
                 let Some(target) = self.targets.get_mut(&target_id) else {
                     return;
                 };
-                self.untried_peers -= usize::from(!std::mem::replace(&mut target.was_dialled, true));
+                self.untried_peer_count -= usize::from(!std::mem::replace(&mut target.was_dialled, true));
                 target.failures += 1;
                 let pause = PEER_BACKOFF.pause(target.failures.saturating_sub(1));
                 let due = now + round + self.jittered(pause);
@@ -486,7 +492,7 @@ impl Targets {
             Dial::Discovered(addrs) => {
                 self.discovery_batch.is_join_running = false;
                 for addr in addrs {
-                    self.end_discovered(now, *addr);
+                    self.back_off_discovered_address(now, *addr);
                 }
             }
         }
@@ -520,13 +526,14 @@ impl Targets {
     fn enqueue(&mut self, target_id: TargetId, due: Time) {
         if let Some(target) = self.targets.get_mut(&target_id) {
             target.state = TargetState::Queued(due);
-            self.dial_queue.insert((due, Reverse(target.last_seen), target_id));
+            self.dial_queue
+                .insert((due, Reverse(target.last_seen), target_id));
         }
     }
 
     fn forget(&mut self, target_id: &TargetId) {
         if let (TargetId::Peer(_), Some(target)) = (target_id, self.targets.remove(target_id)) {
-            self.untried_peers -= usize::from(!target.was_dialled);
+            self.untried_peer_count -= usize::from(!target.was_dialled);
         }
     }
 
@@ -559,7 +566,7 @@ impl Targets {
             TargetId::Seed(_) | TargetId::Discovered(_) => return None,
         };
         self.active_dials += 1;
-        let spacing = if self.is_alone || self.dials_fast {
+        let spacing = if self.is_alone || self.is_fast_dialling {
             DIAL_SPACING_ALONE
         } else {
             DIAL_SPACING_IN_CLUSTER
@@ -579,7 +586,7 @@ impl Targets {
         }
     }
 
-    fn end_discovered(&mut self, now: Time, addr: SocketAddr) {
+    fn back_off_discovered_address(&mut self, now: Time, addr: SocketAddr) {
         let target_id = TargetId::Discovered(addr);
         if !self.targets.contains_key(&target_id) {
             let discovered = |target_id: &&TargetId| matches!(target_id, TargetId::Discovered(_));

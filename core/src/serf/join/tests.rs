@@ -180,9 +180,9 @@ fn a_restarted_node_dials_only_members_that_were_alive() {
         node.expect(&["dial a@a"][..usize::from(rejoins)]);
 
         // A node that rejoins queues its events until then.
-        node.serf.queue_early_events(false);
+        node.serf.queue_events_until_joined(false);
         node.serf.user_event("deploy", b"", false).unwrap();
-        assert_eq!(node.serf.early_event_count(), usize::from(rejoins));
+        assert_eq!(node.serf.events_awaiting_join_count(), usize::from(rejoins));
     }
 }
 
@@ -830,22 +830,22 @@ fn only_the_first_node_of_a_cluster_sends_events_before_joining() {
     ];
     for (case, step, is_sent) in table {
         let mut node = lone_node();
-        node.serf.queue_early_events(true);
+        node.serf.queue_events_until_joined(true);
         node.serf.user_event("deploy", b"", false).unwrap();
         start_retry_join(&mut node, None);
         step(&mut node);
         node.serf.send_early_events(node.now);
-        assert_eq!(node.serf.early_event_count() == 0, is_sent, "{case}");
+        assert_eq!(node.serf.events_awaiting_join_count() == 0, is_sent, "{case}");
     }
 }
 
 #[test]
 fn a_restarted_seed_queues_events_until_it_rejoins_its_former_members() {
     let mut node = restarted(&["a"], |_| {});
-    node.serf.queue_early_events(true);
+    node.serf.queue_events_until_joined(true);
     node.serf.user_event("deploy", b"", false).unwrap();
     start_retry_join(&mut node, None);
     resolve(&mut node, &[("web", &["me"])]);
     node.serf.send_early_events(node.now);
-    assert_eq!(node.serf.early_event_count(), 1);
+    assert_eq!(node.serf.events_awaiting_join_count(), 1);
 }

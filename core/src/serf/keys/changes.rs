@@ -38,7 +38,7 @@ impl Keys {
     }
 
     /// Answers a key command with an error, so that `keys list` shows which hosts still accept plaintext.
-    pub fn refuse_unencrypted(cx: &mut Context, members: &MemberList, open: &OpenQuery) {
+    pub fn refuse_while_accepting_plaintext(cx: &mut Context, members: &MemberList, open: &OpenQuery) {
         let refusal = KeyResponse {
             message: keyring::NOT_FULLY_ENCRYPTED,
             ..KeyResponse::default()

@@ -44,7 +44,7 @@ const SPOT_CHECKS: u8 = 3;
 
 /// A member that acknowledges this many requests without answering has no host key. Fewer could be packet
 /// loss.
-const ACKS_WITHOUT_KEY: u32 = 4;
+const MAX_ACKS_WITHOUT_ANSWER: u32 = 4;
 
 /// The host keys and delivery progress that the caller has stored on disk.
 #[derive(Clone, Debug)]
@@ -218,8 +218,8 @@ impl Exchange {
 
     /// Piggybacks the first request to a member on the probe that has just been sent to it.
     pub(in crate::serf) fn piggyback_on_probe(&mut self, cx: &mut Context, member: &Facts, clock: u64) {
-        if self.schedule.is_untried(&member.name) {
-            let ltime = self.schedule.ltime_for(&member.name, clock);
+        if self.schedule.awaits_first_request(&member.name) {
+            let ltime = self.schedule.next_request_ltime(&member.name, clock);
             let id = send_request(cx, member, ltime, Request::Report);
             cx.piggyback_last_message();
             self.schedule.record_sent(cx.now, &member.name, (ltime, id));
@@ -240,10 +240,10 @@ impl Exchange {
                 }
                 continue;
             };
-            if acks >= ACKS_WITHOUT_KEY || (acks > 0 && self.peer(&name).is_none()) {
+            if acks >= MAX_ACKS_WITHOUT_ANSWER || (acks > 0 && self.peer(&name).is_none()) {
                 self.update_peer_key(cx, &name, None);
             }
-            if acks >= ACKS_WITHOUT_KEY {
+            if acks >= MAX_ACKS_WITHOUT_ANSWER {
                 self.schedule.remove(&name);
                 continue;
             }
@@ -253,7 +253,7 @@ impl Exchange {
             if may_wait && self.schedule.defer_to_probe(cx.now, &name) {
                 continue;
             }
-            let ltime = self.schedule.ltime_for(&name, clock);
+            let ltime = self.schedule.next_request_ltime(&name, clock);
             let id = send_request(cx, &member.facts, ltime, Request::Report);
             self.schedule.spend_credit(cx.now);
             self.schedule.record_sent(cx.now, &name, (ltime, id));

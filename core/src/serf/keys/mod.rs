@@ -70,7 +70,7 @@ impl Serf {
     }
 
     /// The rotation that has sent a pending key query, if any.
-    pub(crate) fn rotation_claim(&self, id: KeyringId) -> Option<Claim> {
+    pub(crate) fn rotation_lease_claim(&self, id: KeyringId) -> Option<Claim> {
         self.keys.pending_queries.get(&id.0)?.2.clone()
     }
 
@@ -82,7 +82,7 @@ impl Serf {
         let open = &mut self.queries.open;
         match self.keys.respond(cx, members, id, result, remark) {
             Some(answer) => open.mark_answered(cx, id.0, &answer),
-            None => open.decline(cx, members, id.0, NoAnswer::Silent, true),
+            None => open.report_no_answer(cx, members, id.0, NoAnswer::Silent, true),
         }
     }
 

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{MemberEntry, MemberList, with_tag};
+use super::{MemberEntry, MemberList, with_marker_tag};
 use crate::addr::RawAddr;
 use crate::bounds::MAX_MEMBERS;
 use crate::serf::context::Context;
@@ -194,7 +194,7 @@ impl InheritedFailures {
             .get(name)
             .filter(|failure| !failure.is_tombstone())?;
         Some(MemberRecord {
-            facts: Arc::new(with_tag(&failure.facts, INHERITED_TAG, String::new())),
+            facts: Arc::new(with_marker_tag(&failure.facts, INHERITED_TAG, String::new())),
             incarnation: 0,
             status: MemberStatus::Failed,
             status_ltime: failure.ltime,
@@ -213,7 +213,7 @@ impl MemberList {
                 failure.failed_at,
             )
         };
-        self.inherited.unresolved().map(member).collect()
+        self.inherited_failures.unresolved().map(member).collect()
     }
 
     /// The failures and tombstones for a push/pull.
@@ -227,7 +227,7 @@ impl MemberList {
                 Resolution::Unresolved,
             ))
         });
-        let inherited = self.inherited.failures.values();
+        let inherited = self.inherited_failures.failures.values();
         let inherited = inherited.map(|known| (&known.facts, known.ltime, known.failed_at, known.resolution));
         let all = listed.chain(inherited);
         let mut all: Vec<_> = all
@@ -258,15 +258,15 @@ impl MemberList {
     /// Buffers an unlisted member that a peer's push/pull reports as suspect. This node would not be notified
     /// of its failure, so the member counts as failed until it is reported alive.
     pub fn add_unknown_suspect(&mut self, facts: Facts) {
-        if self.inherited.unknown_suspects.len() < MAX_MEMBERS {
-            self.inherited.unknown_suspects.push(Arc::new(facts));
+        if self.inherited_failures.unknown_suspects.len() < MAX_MEMBERS {
+            self.inherited_failures.unknown_suspects.push(Arc::new(facts));
         }
     }
 
     /// Merges the failures of a push/pull; call this after its intents. `None` means that the peer does not
     /// send them.
     pub fn merge_failures(&mut self, cx: &mut Context, failures: Option<&[WireFailure<'_>]>) {
-        let suspects = std::mem::take(&mut self.inherited.unknown_suspects);
+        let suspects = std::mem::take(&mut self.inherited_failures.unknown_suspects);
         let Some(failures) = failures else { return };
         let timeout = cx.config.profile.serf.reconnect_timeout;
         let oldest = (timeout - EXPIRY_MARGIN.min(timeout / 8)).min(cx.now.since(Time::ZERO));
@@ -340,13 +340,15 @@ impl MemberList {
             failed_at: since,
             resolution: leave.map_or(resolution, |_| resolution.max(Resolution::ForcedToLeave)),
         };
-        let known = self.inherited.failures.get(&name);
-        let has_room = self.inherited.len() < MAX_MEMBERS;
+        let known = self.inherited_failures.failures.get(&name);
+        let has_room = self.inherited_failures.len() < MAX_MEMBERS;
         if cx.is_me(&name) || !known.map_or(has_room, |known| failure.replaces(known)) {
             return;
         }
-        self.inherited.failures.insert(Arc::clone(&name), failure);
-        self.inherited.change_count += 1;
-        self.record_unlisted(cx, [name]);
+        self.inherited_failures
+            .failures
+            .insert(Arc::clone(&name), failure);
+        self.inherited_failures.change_count += 1;
+        self.write_unlisted_to_snapshot(cx, [name]);
     }
 }

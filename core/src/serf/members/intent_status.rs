@@ -17,7 +17,7 @@ impl MemberList {
         entry.status_ltime = ltime;
         // The member has rejoined while this node was offline, so its stored join time no longer applies.
         if self
-            .absent
+            .alive_in_last_run
             .get(name)
             .is_some_and(|record| ltime > record.status_ltime)
         {
@@ -26,9 +26,9 @@ impl MemberList {
         // An intent does not bring back a failed or left member: the SWIM layer has to see it alive first.
         if entry.status == MemberStatus::Leaving {
             entry.status = MemberStatus::Alive;
-            self.silent_changes += 1;
+            self.changes_without_event += 1;
         }
-        self.record(cx, id);
+        self.request_snapshot_record(cx, id);
         true
     }
 
@@ -41,7 +41,7 @@ impl MemberList {
         match entry.status {
             MemberStatus::Alive => {
                 entry.status = MemberStatus::Leaving;
-                self.silent_changes += 1;
+                self.changes_without_event += 1;
             }
             MemberStatus::Failed => {
                 entry.status = MemberStatus::Left;
@@ -49,17 +49,18 @@ impl MemberList {
             }
             MemberStatus::Leaving | MemberStatus::Left => {}
         }
-        self.record(cx, id);
+        self.request_snapshot_record(cx, id);
     }
 
     /// Buffers an intent for a node that is not listed. Returns true if the intent was new.
     pub fn buffer_intent(&mut self, cx: &mut Context, name: &str, ltime: u64, is_leave: bool) -> bool {
         // For a member of the last run, the intent may change whether it is presumed to have failed or left.
-        self.inherited.change_count += u64::from(self.was_alive_in_last_run(name));
+        self.inherited_failures.change_count += u64::from(self.was_alive_in_last_run(name));
         if is_leave
-            && (self.lost.apply_leave_intent(name, ltime) | self.inherited.apply_leave_intent(name, ltime))
+            && (self.reaped_to_redial.apply_leave_intent(name, ltime)
+                | self.inherited_failures.apply_leave_intent(name, ltime))
         {
-            self.record_unlisted(cx, [name]);
+            self.write_unlisted_to_snapshot(cx, [name]);
         }
         let intent = BufferedIntent {
             ltime,

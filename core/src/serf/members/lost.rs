@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use tracing::info;
 
-use super::{MemberEntry, with_tag};
+use super::{MemberEntry, with_marker_tag};
 use crate::hash::stable_hash;
 use crate::serf::context::Context;
 use crate::serf::memory::MemberRecord;
@@ -98,7 +98,7 @@ impl LostMembers {
             );
         }
         let record = MemberRecord {
-            facts: Arc::new(with_tag(&member.facts, LOST_TAG, size.to_string())),
+            facts: Arc::new(with_marker_tag(&member.facts, LOST_TAG, size.to_string())),
             incarnation: 0,
             status: MemberStatus::Failed,
             status_ltime: member.status_ltime,

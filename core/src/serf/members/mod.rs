@@ -118,7 +118,7 @@ fn encode_meta(all: &Tags) -> Option<Box<[u8]>> {
 
 /// Adds a marker tag to a member's facts, for its snapshot record. The other tags are dropped if they do not
 /// fit.
-fn with_tag(facts: &Facts, key: &str, value: String) -> Facts {
+fn with_marker_tag(facts: &Facts, key: &str, value: String) -> Facts {
     let mark = Tags::from([(key.to_owned(), value)]);
     let mut all = tags::read(&facts.meta);
     all.extend(mark.clone());
@@ -180,19 +180,19 @@ pub(super) struct MemberList {
     changes_outside_table: u64,
     /// The number of changes that emit no event. As in Serf, these include the start of a leave and its
     /// cancellation.
-    pub silent_changes: u64,
+    pub changes_without_event: u64,
     buffered_intents: BTreeMap<Box<str>, BufferedIntent>,
     /// The members that were alive in the last run. Cleared one reconnect interval after the first push/pull,
     /// when those that have not reappeared are listed as failed or left.
-    absent: BTreeMap<Arc<str>, MemberRecord>,
+    alive_in_last_run: BTreeMap<Arc<str>, MemberRecord>,
     /// The members that were reaped after a mass failure, and are still dialled.
-    lost: LostMembers,
+    reaped_to_redial: LostMembers,
     /// The failures that peers have reported, of members that this node does not list.
-    inherited: InheritedFailures,
+    inherited_failures: InheritedFailures,
     /// The time, in seconds, at which another member last appeared while this node was alone.
     first_peer_at_secs: u32,
     /// True after the first push/pull of this run.
-    has_merged: bool,
+    has_completed_push_pull: bool,
     pub coordinates: Coordinates,
 }
 
@@ -209,13 +209,13 @@ impl MemberList {
             failed_in_isolation: BTreeSet::new(),
             has_partition_healed: false,
             changes_outside_table: 0,
-            silent_changes: 0,
+            changes_without_event: 0,
             buffered_intents: BTreeMap::new(),
-            absent: BTreeMap::new(),
-            lost: LostMembers::default(),
-            inherited: InheritedFailures::default(),
+            alive_in_last_run: BTreeMap::new(),
+            reaped_to_redial: LostMembers::default(),
+            inherited_failures: InheritedFailures::default(),
             first_peer_at_secs: 0,
-            has_merged: false,
+            has_completed_push_pull: false,
             coordinates,
         }
     }
@@ -223,7 +223,7 @@ impl MemberList {
     /// Installs a prebuilt member table, for simulations. Emits no events and no snapshot records.
     pub fn install_prebuilt(&mut self, members: &Members) {
         self.table = members.clone();
-        self.has_merged = true;
+        self.has_completed_push_pull = true;
     }
 
     pub fn find(&self, name: &str) -> Option<(MemberId, &MemberEntry)> {
@@ -255,12 +255,12 @@ impl MemberList {
 
     /// Returns true if this node has completed a push/pull, and lists another live member.
     pub fn is_in_cluster(&self) -> bool {
-        self.has_merged && self.live_count() > 1
+        self.has_completed_push_pull && self.live_count() > 1
     }
 
     /// Returns true after the first push/pull of this run.
-    pub fn has_merged(&self) -> bool {
-        self.has_merged
+    pub fn has_completed_push_pull(&self) -> bool {
+        self.has_completed_push_pull
     }
 
     /// Returns true if there is another live member that can receive a broadcast.
@@ -290,7 +290,7 @@ impl MemberList {
 
     /// A counter that grows with each change of [`MemberList::sorted_members`], and sometimes without one.
     pub fn version(&self) -> u64 {
-        self.table.changes() + self.changes_outside_table + self.inherited.change_count
+        self.table.changes() + self.changes_outside_table + self.inherited_failures.change_count
     }
 
     /// The failed members, each with the time of its failure.
@@ -304,20 +304,20 @@ impl MemberList {
     }
 
     /// Returns true if this member has failed, or was reaped and is still dialled.
-    pub fn is_failed_or_lost(&self, name: &str) -> bool {
-        self.status_of(name) == Some(MemberStatus::Failed) || self.lost.get(name).is_some()
+    pub fn is_failed_or_redialled(&self, name: &str) -> bool {
+        self.status_of(name) == Some(MemberStatus::Failed) || self.reaped_to_redial.get(name).is_some()
     }
 
     /// Returns true if this member of the last run has reappeared at a new address, so that another member
     /// that is still missing may have taken its old one.
     pub fn may_have_swapped_address(&self, name: &str) -> bool {
-        let (Some(record), Some(entry)) = (self.absent.get(name), self.table.by_name(name)) else {
+        let (Some(record), Some(entry)) = (self.alive_in_last_run.get(name), self.table.by_name(name)) else {
             return false;
         };
         let old = record.facts.socket();
         old != entry.facts.socket()
             && self.live_or_failed_at(old).is_none()
-            && self.missing().next().is_some()
+            && self.missing_since_restart().next().is_some()
     }
 
     /// The name of the live or failed member at an address. Left members are excluded, because a node may
@@ -338,7 +338,7 @@ impl MemberList {
 
     /// Maps site-local addresses to member names, for the members that this node can reach at such an
     /// address. This node may be one of them.
-    pub fn by_local_address(&self, cx: &Context) -> BTreeMap<SocketAddr, Arc<str>> {
+    pub fn names_by_site_local_address(&self, cx: &Context) -> BTreeMap<SocketAddr, Arc<str>> {
         let own = self.table.by_name(&cx.facts.name);
         let own = own.map(|own| decode_tags(&own.facts.meta)).unwrap_or_default();
         let there = self.iter().filter(|entry| entry.status != MemberStatus::Left);
@@ -352,7 +352,7 @@ impl MemberList {
 
     /// The name of the member that is or was at this address. If there is none, the address as text.
     pub fn name_at(&self, addr: SocketAddr) -> Arc<str> {
-        let absent = self.absent.values().map(|record| &record.facts);
+        let absent = self.alive_in_last_run.values().map(|record| &record.facts);
         let mut known = self.iter().map(|entry| &entry.facts).chain(absent);
         let there = known.find(|facts| facts.socket() == addr);
         there.map_or_else(|| addr.to_string().into(), |facts| Arc::clone(&facts.name))
@@ -366,7 +366,7 @@ impl MemberList {
     }
 
     /// The snapshot record of a member, without the incarnation, which the SWIM layer adds.
-    pub fn record_of(&self, now: Time, name: &str) -> Option<MemberRecord> {
+    pub fn snapshot_record_of(&self, now: Time, name: &str) -> Option<MemberRecord> {
         let (_, entry) = self.find(name)?;
         Some(MemberRecord {
             facts: Arc::clone(&entry.facts),
@@ -379,17 +379,17 @@ impl MemberList {
 
     /// Records a completed push/pull. The first one starts the timer after which the members of the last run
     /// that have not reappeared are listed as failed or left.
-    pub fn mark_merged(&mut self, cx: &mut Context) {
-        if !std::mem::replace(&mut self.has_merged, true) && !self.absent.is_empty() {
+    pub fn mark_push_pull_completed(&mut self, cx: &mut Context) {
+        if !std::mem::replace(&mut self.has_completed_push_pull, true) && !self.alive_in_last_run.is_empty() {
             cx.set_timer(
                 cx.config.profile.serf.reconnect_interval,
-                Timer::ExpireAbsentMembers,
+                Timer::ExpireMissingMembers,
             );
         }
     }
 
     /// Requests a snapshot record for a member, unless it is this node.
-    fn record(&self, cx: &mut Context, id: MemberId) {
+    fn request_snapshot_record(&self, cx: &mut Context, id: MemberId) {
         let entry = self.table.get(id).filter(|entry| !cx.is_me(&entry.facts.name));
         if let Some(entry) = entry
             && cx.config.records
@@ -418,7 +418,7 @@ impl MemberList {
     pub fn lengths(&self) -> [(&'static str, usize); 4] {
         [
             ("members", self.table.len()),
-            ("inherited failures", self.inherited.len()),
+            ("inherited failures", self.inherited_failures.len()),
             ("recent intents", self.buffered_intents.len()),
             ("coordinates", self.coordinates.len()),
         ]

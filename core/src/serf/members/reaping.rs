@@ -36,7 +36,7 @@ impl MemberList {
         let mut failures: Vec<Time> = self.failed().map(|(_, since)| since).collect();
         failures.sort_unstable();
         let live_count = self.live_count();
-        let mut changed = self.lost.drop_recovered(live_count);
+        let mut changed = self.reaped_to_redial.drop_recovered(live_count);
         for (since, id) in expired {
             let failed = self
                 .table
@@ -46,13 +46,13 @@ impl MemberList {
             self.erase(cx, id, false);
             if let Some(member) = failed {
                 changed.extend(
-                    self.lost
+                    self.reaped_to_redial
                         .keep_if_mass_failure(cx, &member, since, &failures, live_count),
                 );
             }
         }
-        changed.extend(self.inherited.reap(cx));
-        self.record_unlisted(cx, changed);
+        changed.extend(self.inherited_failures.reap(cx));
+        self.write_unlisted_to_snapshot(cx, changed);
         self.buffered_intents
             .retain(|_, intent| now.since(intent.received_at) <= intents_last);
     }
@@ -68,14 +68,14 @@ impl MemberList {
         let name = &entry.facts.name;
         let addr = entry.facts.addr;
         if is_forced {
-            self.inherited
+            self.inherited_failures
                 .add_prune_tombstone(&entry, since.unwrap_or(cx.now));
             info!(target: "serf", "EventMemberReap (forced): {name} {addr}");
         } else {
             info!(target: "serf", "EventMemberReap: {name}");
         }
         self.coordinates.forget(name);
-        cx.record(|| Record::ForgetMember(Arc::clone(name)));
+        cx.emit_record(|| Record::ForgetMember(Arc::clone(name)));
     }
 
     /// If the list is full, removes the members that failed or left longest ago. The SWIM layer has the same

@@ -28,7 +28,10 @@ impl MemberList {
             ..
         } = member;
         let is_known = cx.is_me(&facts.name) || self.table.find(&facts.name).is_some();
-        if is_known || self.lost.restore(member) || self.inherited.restore(member, cx.now) {
+        if is_known
+            || self.reaped_to_redial.restore(member)
+            || self.inherited_failures.restore(member, cx.now)
+        {
             return;
         }
         if matches!(status, MemberStatus::Alive | MemberStatus::Leaving) {
@@ -36,7 +39,8 @@ impl MemberList {
                 let leaves = *status == MemberStatus::Leaving;
                 self.buffer_intent(cx, &facts.name, *status_ltime, leaves);
             }
-            self.absent.insert(Arc::clone(&facts.name), member.clone());
+            self.alive_in_last_run
+                .insert(Arc::clone(&facts.name), member.clone());
         } else if self.table.len() < MAX_MEMBERS {
             self.insert_gone(facts, *status, *status_ltime, (*since).min(cx.now));
         } else {
@@ -47,14 +51,15 @@ impl MemberList {
     }
 
     /// The members that were alive in the last run, including those that have reappeared. Empty after
-    /// [`MemberList::expire_absent`].
+    /// [`MemberList::expire_missing_members`].
     pub fn alive_in_last_run(&self) -> impl Iterator<Item = &MemberRecord> {
-        self.absent.values()
+        self.alive_in_last_run.values()
     }
 
-    /// Returns true if this member was alive in the last run. Always false after [`MemberList::expire_absent`].
+    /// Returns true if this member was alive in the last run. Always false after
+    /// [`MemberList::expire_missing_members`].
     pub fn was_alive_in_last_run(&self, name: &str) -> bool {
-        self.absent.contains_key(name)
+        self.alive_in_last_run.contains_key(name)
     }
 
     /// The members of the last run that have not reappeared, as a peer probably lists them, each with the
@@ -63,7 +68,9 @@ impl MemberList {
     /// Reaped members that are still dialled follow with incarnation 0, which no peer lists. So their ranges
     /// always differ, and the peer's reply shows any `force-leave`.
     pub fn expected_peer_records(&self) -> impl Iterator<Item = (members::Record, u64)> {
-        let missing = self.missing().map(|record| (record, record.incarnation));
+        let missing = self
+            .missing_since_restart()
+            .map(|record| (record, record.incarnation));
         let unmet = missing.chain(self.lost_members().map(|record| (record, 0)));
         unmet.map(|(record, incarnation)| {
             let listed = members::Record {
@@ -85,13 +92,13 @@ impl MemberList {
 
     /// Returns true if the last run had other live members, and this run has not completed a push/pull yet.
     pub fn awaits_first_peer(&self) -> bool {
-        !self.has_merged && !self.absent.is_empty()
+        !self.has_completed_push_pull && !self.alive_in_last_run.is_empty()
     }
 
     /// Lists the members of the last run that have not reappeared as failed or left. Their events are emitted
     /// as if this node had been online, and the dialer then tries to reach the failed ones.
-    pub fn expire_absent(&mut self, cx: &mut Context) {
-        for record in std::mem::take(&mut self.absent).into_values() {
+    pub fn expire_missing_members(&mut self, cx: &mut Context) {
+        for record in std::mem::take(&mut self.alive_in_last_run).into_values() {
             let facts = &record.facts;
             if self.table.find(&facts.name).is_some() || self.table.len() >= MAX_MEMBERS {
                 continue;
@@ -101,21 +108,22 @@ impl MemberList {
                 MemberStatus::Left => MemberEventKind::Leave,
                 _ => MemberEventKind::Failed,
             };
-            let since = self.inherited.take(&facts.name).unwrap_or(cx.now);
+            let since = self.inherited_failures.take(&facts.name).unwrap_or(cx.now);
             let id = self.insert_gone(facts, status, status_ltime, since);
-            self.record(cx, id);
+            self.request_snapshot_record(cx, id);
             self.log_and_emit_event(cx, kind, id, " (while this node was offline)");
         }
     }
 
-    /// The members of the last run that have not reappeared, with the status that [`MemberList::expire_absent`]
-    /// would give them now. Those whose failure a peer has reported are excluded.
+    /// The members of the last run that have not reappeared, with the status that
+    /// [`MemberList::expire_missing_members`] would give them now. Those whose failure a peer has reported
+    /// are excluded.
     pub fn presumed_gone(&self) -> Vec<Arc<Member>> {
         let member = |record: &MemberRecord| {
             MemberEntry::member_with_status(&record.facts, self.presumed_status(record).0)
         };
-        self.missing()
-            .filter(|record| !self.inherited.is_unresolved(&record.facts.name))
+        self.missing_since_restart()
+            .filter(|record| !self.inherited_failures.is_unresolved(&record.facts.name))
             .map(member)
             .collect()
     }
@@ -128,7 +136,7 @@ impl MemberList {
             None => (record.status == MemberStatus::Leaving, record.status_ltime),
         };
         // No peer lists a pruned member, so only its tombstone shows that it has left.
-        match self.inherited.tombstone_ltime(&record.facts.name) {
+        match self.inherited_failures.tombstone_ltime(&record.facts.name) {
             Some(removed) if removed > ltime => (MemberStatus::Left, removed),
             _ if leaves => (MemberStatus::Left, ltime),
             _ => (MemberStatus::Failed, ltime),

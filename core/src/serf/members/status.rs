@@ -47,7 +47,7 @@ impl MemberList {
             let leaves = intent.is_some_and(|intent| intent.is_leave && !intent.is_leave_complete);
             let ltime = intent.map_or(0, |intent| intent.ltime);
             // The member has not rejoined since this node's last run, so it keeps its stored join time.
-            if let Some(record) = self.absent.get(&facts.name)
+            if let Some(record) = self.alive_in_last_run.get(&facts.name)
                 && ltime <= record.status_ltime
             {
                 joined_at_secs = joined_at_secs.min(to_secs(record.since));
@@ -62,12 +62,12 @@ impl MemberList {
                 status_ltime: ltime,
                 joined_at_secs,
             };
-            self.lost.forget(&facts.name);
-            self.inherited.take(&facts.name);
+            self.reaped_to_redial.forget(&facts.name);
+            self.inherited_failures.take(&facts.name);
             self.make_room(cx);
             self.table.insert(entry)
         };
-        self.record(cx, id);
+        self.request_snapshot_record(cx, id);
         if must_answer {
             debug!(target: "serf", "{} is reported alive; waiting for it to answer", facts.name);
         } else {
@@ -143,11 +143,11 @@ impl MemberList {
             self.recent_leaves.push_back((cx.now, Arc::clone(&facts.name)));
         }
         if !self.is_isolated {
-            self.silent_changes += u64::from(self.failed_in_isolation.remove(&id));
+            self.changes_without_event += u64::from(self.failed_in_isolation.remove(&id));
         } else if kind == Some(MemberEventKind::Failed) {
             self.failed_in_isolation.insert(id);
         }
-        self.record(cx, id);
+        self.request_snapshot_record(cx, id);
         if let Some(kind) = kind {
             self.log_and_emit_event(cx, kind, id, "");
         }
@@ -221,11 +221,11 @@ impl MemberList {
         if cx.is_me(&facts.name) {
             cx.facts = (**facts).clone();
         }
-        self.record(cx, id);
+        self.request_snapshot_record(cx, id);
         if !needs_event {
             // A relay has assigned this node its address before any member knew the old one, so there is no
             // event.
-            self.silent_changes += 1;
+            self.changes_without_event += 1;
             return;
         }
         // If the member's return is unconfirmed, its join event will carry these tags.

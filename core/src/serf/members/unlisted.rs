@@ -18,21 +18,21 @@ use crate::swim::members::Facts;
 
 impl MemberList {
     /// The members that were alive in the last run, and that the SWIM layer has not reported in this run.
-    pub fn missing(&self) -> impl Iterator<Item = &MemberRecord> {
-        let absent = self.absent.values();
+    pub fn missing_since_restart(&self) -> impl Iterator<Item = &MemberRecord> {
+        let absent = self.alive_in_last_run.values();
         absent.filter(|record| self.table.find(&record.facts.name).is_none())
     }
 
     /// The reaped members that are still dialled.
     pub fn lost_members(&self) -> impl Iterator<Item = &MemberRecord> {
-        self.lost.records()
+        self.reaped_to_redial.records()
     }
 
     /// The members to dial: those of the last run that have not reappeared, reaped ones that are kept, and
     /// failed ones.
     pub fn reconnect_candidates(&self) -> impl Iterator<Item = &Arc<Facts>> {
         let unlisted = self
-            .missing()
+            .missing_since_restart()
             .chain(self.lost_members())
             .map(|record| &record.facts);
         unlisted.chain(self.failed().map(|(facts, _)| facts))
@@ -41,24 +41,32 @@ impl MemberList {
     /// Emits a record for every member, listed or not, to fill an empty snapshot.
     pub fn record_all(&self, cx: &mut Context) {
         for (id, _) in self.table.iter() {
-            self.record(cx, id);
+            self.request_snapshot_record(cx, id);
         }
         let known = self
-            .missing()
+            .missing_since_restart()
             .chain(self.lost_members())
             .map(|record| &record.facts.name);
-        self.record_unlisted(cx, self.inherited.unresolved_names().chain(known));
+        self.write_unlisted_to_snapshot(cx, self.inherited_failures.unresolved_names().chain(known));
     }
 
     /// Rewrites or deletes the snapshot records of these unlisted members. The record from the last run, or
     /// that of a lost member, takes precedence over an inherited failure, because the next run has to dial
     /// such a member.
-    pub(super) fn record_unlisted(&self, cx: &mut Context, names: impl IntoIterator<Item = impl AsRef<str>>) {
+    pub(super) fn write_unlisted_to_snapshot(
+        &self,
+        cx: &mut Context,
+        names: impl IntoIterator<Item = impl AsRef<str>>,
+    ) {
         for name in names {
             let name = name.as_ref();
-            cx.record(|| {
-                let own = self.absent.get(name).or(self.lost.get(name)).cloned();
-                let record = own.or_else(|| self.inherited.record(name));
+            cx.emit_record(|| {
+                let own = self
+                    .alive_in_last_run
+                    .get(name)
+                    .or(self.reaped_to_redial.get(name))
+                    .cloned();
+                let record = own.or_else(|| self.inherited_failures.record(name));
                 record.map_or_else(|| Record::ForgetMember(name.into()), Record::Member)
             });
         }

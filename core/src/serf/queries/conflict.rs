@@ -16,18 +16,18 @@ use crate::wire::{SerfMessage, WireMember};
 #[derive(Debug)]
 pub(crate) struct NameVote {
     /// The address of the other node with this name.
-    rival: SocketAddr,
+    other_node_addr: SocketAddr,
     responses: u32,
     /// The number of responses in which the name belongs to this node's address.
-    matching: u32,
+    votes_for_this_node: u32,
 }
 
 impl NameVote {
     pub fn new(rival: SocketAddr) -> NameVote {
         NameVote {
-            rival,
+            other_node_addr: rival,
             responses: 0,
-            matching: 0,
+            votes_for_this_node: 0,
         }
     }
 
@@ -38,15 +38,15 @@ impl NameVote {
         let me = cx.facts.socket();
         let addr = member.and_then(|member| Some(RawAddr::from_bytes(member.addr)?.socket(member.port)));
         self.responses += 1;
-        self.matching += u32::from(addr == Some(me));
+        self.votes_for_this_node += u32::from(addr == Some(me));
     }
 
     /// Ends the vote. If this node loses its name, it has to stop.
     pub(super) fn end(self, cx: &mut Context) {
         let NameVote {
-            rival,
+            other_node_addr: rival,
             responses,
-            matching,
+            votes_for_this_node: matching,
         } = self;
         let facts = &cx.facts;
         // If no member answers, this node stays. By memberlist's rule it would stop. Then a single forged

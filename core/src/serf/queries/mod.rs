@@ -87,7 +87,7 @@ impl Queries {
         for (ltime, id) in seen {
             queries.clock.witness(ltime);
             if queries.is_too_old(ltime) {
-                cx.record(|| Record::ForgetQueries(ltime));
+                cx.emit_record(|| Record::ForgetQueries(ltime));
             } else {
                 queries.remember(cx, (ltime, id));
             }
@@ -135,13 +135,13 @@ impl Queries {
             self.clock_sync.observe_gossiped(ltime);
         }
         let may_have_run = retry.is_some_and(|retry| self.may_have_run_before_start(cx, name, &retry));
-        let is_new = is_direct_ping || !may_have_run && self.admit(cx, key, name);
+        let is_new = is_direct_ping || !may_have_run && self.remember_if_new(cx, key, name);
         let via = retry.and_then(|retry| Some(members.find(retry.via)?.1.facts.socket()));
-        if cx.is_query_forbidden(name, query.payload) {
+        if cx.is_forbidden_key_query(name, query.payload) {
             if (is_new || retry.is_some())
                 && let Some(open) = OpenQuery::new(cx, query, key, via)
             {
-                Keys::refuse_unencrypted(cx, members, &open);
+                Keys::refuse_while_accepting_plaintext(cx, members, &open);
             }
         } else if self.open.contains(key) {
             if let Some(retry) = retry.and_then(|_| OpenQuery::new(cx, query, key, via)) {
@@ -169,7 +169,7 @@ impl Queries {
 
     /// Advances and broadcasts the clock if a member has responded to a request with a still unused Lamport
     /// time. That time cannot be used again: after a restart, Serf rejects every time that it has seen.
-    pub fn consume_ltime(&mut self, cx: &mut Context, ltime: u64) {
+    pub fn advance_clock_if_ltime_used(&mut self, cx: &mut Context, ltime: u64) {
         if ltime == self.clock.time() {
             self.clock.witness(ltime);
             self.broadcast_clock(cx, ltime);
@@ -184,7 +184,7 @@ impl Queries {
         let ping = clock_sync_ping(cx, ltime);
         let key = (ltime, ping.id);
         let message = user_message(&SerfMessage::Query(ping));
-        self.admit(cx, key, PING_QUERY);
+        self.remember_if_new(cx, key, PING_QUERY);
         cx.broadcasts.queries.push(None, message, None);
     }
 
@@ -196,7 +196,7 @@ impl Queries {
     }
 
     /// Returns true, and remembers the query, if it is new and not too old.
-    fn admit(&mut self, cx: &mut Context, key: QueryKey, name: &str) -> bool {
+    fn remember_if_new(&mut self, cx: &mut Context, key: QueryKey, name: &str) -> bool {
         let ltime = key.0;
         if ltime < self.floor {
             return false;
@@ -208,7 +208,7 @@ impl Queries {
         }
         let is_new = self.remember(cx, key);
         if is_new {
-            cx.record(|| Record::Query(key));
+            cx.emit_record(|| Record::Query(key));
         }
         is_new
     }
@@ -235,7 +235,7 @@ impl Queries {
         if *held != ltime {
             let old = std::mem::replace(held, ltime);
             if !std::mem::take(ids).is_empty() {
-                cx.record(|| Record::ForgetQueries(old));
+                cx.emit_record(|| Record::ForgetQueries(old));
             }
         }
         if ids.contains(&id) {
@@ -360,7 +360,7 @@ impl Queries {
     pub fn record_all(&self, cx: &mut Context) {
         for (ltime, ids) in &self.seen {
             for id in ids {
-                cx.record(|| Record::Query((*ltime, *id)));
+                cx.emit_record(|| Record::Query((*ltime, *id)));
             }
         }
     }

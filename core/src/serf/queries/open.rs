@@ -168,7 +168,7 @@ impl OpenQueries {
 
     /// Reports to the query's sender why there is no answer, unless the handlers have already finished. A
     /// final reason stops the sender's retries.
-    pub fn decline(
+    pub fn report_no_answer(
         &mut self,
         cx: &mut Context,
         members: &MemberList,
@@ -202,7 +202,8 @@ impl OpenQueries {
                 let is_stream = answer.len() > cx.config.query_response_size_limit;
                 // Send no status during the backoff: the sender would trust a path that may not carry the
                 // large answer.
-                if (!is_stream || entry.stream_backoffs[usize::from(retry.via.is_some())].try_send(cx))
+                if (!is_stream
+                    || entry.stream_backoffs[usize::from(retry.retry_relay.is_some())].try_send(cx))
                     && let Err(reason) = entry.query.respond(cx, members, answer)
                 {
                     debug!(target: "serf", "response not resent: {reason}");

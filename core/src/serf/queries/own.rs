@@ -105,7 +105,7 @@ impl Queries {
                 "{MAX_OWN_QUERIES} queries are already running; wait for some to finish"
             ));
         }
-        if cx.is_query_forbidden(&params.name, &params.payload) {
+        if cx.is_forbidden_key_query(&params.name, &params.payload) {
             return Err(NOT_FULLY_ENCRYPTED.to_owned());
         }
         let profile = &cx.config.profile;
@@ -222,7 +222,7 @@ impl Queries {
         if is_last_answer || query.can_end_early() {
             self.end(cx, key);
         }
-        self.consume_ltime(cx, ltime);
+        self.advance_clock_if_ltime_used(cx, ltime);
     }
 
     /// Finds the running query that a response belongs to. Serf and older releases respond with the ID of a

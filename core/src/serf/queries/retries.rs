@@ -297,11 +297,11 @@ impl Retries {
         let relayed = |message: &[u8]| relay_message((&to.addr, to.port), &to.name, &message[1..]);
         let direct = encode("");
         let relay = Some(relayed(&direct));
-        cx.send_any_size(to.socket(), direct);
+        cx.send_by_datagram_or_stream(to.socket(), direct);
         let name = Arc::clone(&to.name);
         cx.swim_requests.push_back(Ask::Help { to: name, relay });
         for relay in &relays {
-            cx.send_any_size(relay.socket(), relayed(&encode(&relay.name)));
+            cx.send_by_datagram_or_stream(relay.socket(), relayed(&encode(&relay.name)));
         }
         member.clock_at_last_retry = clock;
         member.unanswered_retries += u32::from(self.pause_after_early_round.is_none());

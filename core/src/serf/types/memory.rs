@@ -30,7 +30,7 @@ pub struct Memory {
 impl Memory {
     /// Forgets the other members, and returns their names.
     ///
-    /// Call this after a graceful leave without a rejoin. Call it also if the state belongs to another node,
+    /// Call this after a graceful leave without a rejoin. Also call it if the state belongs to another node,
     /// as on a cloned disk, because that node may be in another cluster. The clocks, events and queries stay,
     /// because other nodes may have seen them.
     pub fn forget_members(&mut self) -> Vec<Arc<str>> {

@@ -56,34 +56,34 @@ use crate::swim::exchange::joins::JoinMode;
 use crate::swim::members::Members;
 use crate::time::Time;
 use candidates::Candidates;
-use check::Check;
+use check::ConnectivityCheck;
 use hold_down::HoldDowns;
-use retest::Retest;
-use survey::Survey;
-use transition::Reason;
-use watch::{Watch, Witnesses};
+use retest::RetestSchedule;
+use survey::MemberListSummary;
+use transition::TransitionReason;
+use watch::{ReachabilityMonitor, Witnesses};
 
 pub use local_address::LocalAddress;
 pub use status::{Obstacle, Reach, Reachability, Relay};
 
 /// The state machine that chooses this node's own address.
 #[derive(Debug, Default)]
-pub struct Address {
-    /// Only [`Address::enter`] changes it.
+pub struct AddressSelector {
+    /// Only [`AddressSelector::enter_state`] changes it.
     state: State,
     /// The kinds of address that this node may choose from.
     policy: AddressPolicy,
     is_gateway: bool,
     /// The allocations at gateways, while this node has a port there or requests one.
-    via: Option<Via>,
+    gateway_client: Option<Via>,
     candidates: Candidates,
     /// Monitors whether members reach the announced address.
-    watch: Watch,
-    holds: HoldDowns,
+    monitor: ReachabilityMonitor,
+    hold_downs: HoldDowns,
     /// The connectivity check that is in progress, and its purpose.
-    check: Option<(CheckGoal, Check)>,
+    check: Option<(CheckGoal, ConnectivityCheck)>,
     /// A check that starts at the next timer, so that the caller can first report the route to its peer.
-    planned_check: Option<(CheckGoal, Survey)>,
+    planned_check: Option<(CheckGoal, MemberListSummary)>,
     /// False until this process has been in contact with another member. A node that has left its cluster
     /// must not dial it again.
     has_contacted_member: bool,
@@ -91,7 +91,7 @@ pub struct Address {
     is_tested: bool,
     /// The last time at which a local address appeared or vanished.
     addresses_changed_at: Option<Time>,
-    retest: Retest,
+    retest_schedule: RetestSchedule,
     /// A local address that was chosen, but that the caller has not taken and announced yet.
     pending_address: Option<Home>,
     /// When to start the push/pull that fetches the updates which members have sent to the previous address.
@@ -138,21 +138,21 @@ enum AddressPolicy {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CheckGoal {
     /// Find out whether an untested address works. A check that fails before `retry_until` is repeated.
-    First { retry_until: Time },
+    InitialCheck { retry_until: Time },
     /// Find a replacement for an address that has failed.
-    Repair,
+    ReplaceFailedAddress,
     /// Find out whether the first choice works again, or whether a guest can do without its gateway.
-    Return,
+    RetestBetterAddress,
 }
 
-impl Address {
+impl AddressSelector {
     /// Makes the next join begin with a connectivity check. With `is_silent`, the node sends no gossip until
     /// then.
-    pub fn begin_check(&mut self, is_silent: bool) {
-        if self.via.is_none() {
+    pub fn require_check_before_join(&mut self, is_silent: bool) {
+        if self.gateway_client.is_none() {
             self.policy = AddressPolicy::Any;
             if self.state != State::Waiting {
-                self.enter(State::Checking { is_silent }, Reason::Start);
+                self.enter_state(State::Checking { is_silent }, TransitionReason::Start);
             }
         }
     }
@@ -162,29 +162,29 @@ impl Address {
         self.candidates.init_from_config(cx);
         self.policy = AddressPolicy::Guest;
         self.cancel_check(cx);
-        let via = self.via.get_or_insert_with(|| Via::new(cx));
+        let via = self.gateway_client.get_or_insert_with(|| Via::new(cx));
         let is_waiting = via.is_waiting();
         if let Some(gateway) = gateway {
             via.find(cx, gateway);
         }
         if is_waiting {
-            self.enter(State::Allocating { until: None }, Reason::Start);
+            self.enter_state(State::Allocating { until: None }, TransitionReason::Start);
         }
     }
 
     /// Returns true if the node has no address to announce. It then answers no peer and sends no broadcast.
-    pub fn is_missing(&self) -> bool {
+    pub fn lacks_address(&self) -> bool {
         matches!(self.state, State::Waiting | State::Allocating { .. })
     }
 
     /// Returns true if this node is configured as a guest and has no port yet. It never joins without one.
-    pub fn needs_port(&self) -> bool {
+    pub fn awaits_required_gateway_port(&self) -> bool {
         self.state == State::Allocating { until: None }
     }
 
     /// Returns true if the node may gossip. It must not announce an address that it may have to change,
     /// because Serf's members keep the first address that they learn.
-    pub fn may_announce(&self, members: &Members) -> bool {
+    pub fn may_gossip(&self, members: &Members) -> bool {
         match self.state {
             State::Direct | State::Relayed | State::Unreachable { .. } => true,
             State::Checking { is_silent } => !is_silent && !self.is_testing() || members.has_others(),
@@ -195,7 +195,7 @@ impl Address {
     /// Returns true if this node knows no other member and is testing its addresses. It must not learn of a
     /// member yet, or it would announce an address that may fail the test.
     pub fn is_testing_addresses_without_peers(&self, members: &Members) -> bool {
-        self.is_testing() && !self.may_announce(members)
+        self.is_testing() && !self.may_gossip(members)
     }
 
     /// Returns whether joins may exchange states, only read member lists, or must wait for an address.
@@ -212,17 +212,17 @@ impl Address {
         self.check.is_some() || self.planned_check.is_some()
     }
 
-    pub fn via(&self) -> Option<&Via> {
-        self.via.as_ref()
+    pub fn gateway_client(&self) -> Option<&Via> {
+        self.gateway_client.as_ref()
     }
 
-    pub fn via_mut(&mut self) -> Option<&mut Via> {
-        self.via.as_mut()
+    pub fn gateway_client_mut(&mut self) -> Option<&mut Via> {
+        self.gateway_client.as_mut()
     }
 
     /// The allocations at gateways, if the announced address is a gateway's port.
     fn active_gateway_allocations(&self) -> Option<&Via> {
-        self.via().filter(|via| !via.is_waiting())
+        self.gateway_client().filter(|via| !via.is_waiting())
     }
 
     /// Which members can currently prove that the announced address works.
@@ -230,7 +230,7 @@ impl Address {
         match self.active_gateway_allocations() {
             Some(_) => Witnesses::BeyondGateway(cx.config.facts.addr.ip()),
             None if self.ignores_guest_packets() => Witnesses::BeyondGateway(cx.config.facts.addr.ip()),
-            None if self.watch.is_flapping(cx) => Witnesses::NoGateways,
+            None if self.monitor.is_flapping(cx) => Witnesses::NoGateways,
             None => Witnesses::All,
         }
     }
@@ -243,10 +243,10 @@ impl Address {
     }
 
     /// Takes the address that this node has to announce from now on.
-    pub fn take_home(&mut self) -> Option<Home> {
+    pub fn take_new_address(&mut self) -> Option<Home> {
         self.pending_address
             .take()
-            .or_else(|| self.via_mut()?.take_home())
+            .or_else(|| self.gateway_client_mut()?.take_home())
     }
 
     /// The value of a guest's tag: its address in its own network, and the hash that identifies that network.
@@ -273,12 +273,12 @@ impl Address {
     }
 
     /// Returns true if this node monitors its address, and reacts when it fails.
-    pub fn is_watched(&self) -> bool {
+    pub fn is_monitored(&self) -> bool {
         self.policy != AddressPolicy::Static
     }
 
     /// Returns true if this node's own sockets are at this address.
-    pub fn is_local(&self, addr: SocketAddr) -> bool {
+    pub fn is_own_socket(&self, addr: SocketAddr) -> bool {
         self.candidates.is_own_socket(addr)
     }
 
@@ -306,7 +306,7 @@ impl Address {
             (State::Unreachable { obstacle, .. }, _) => Reach::Unreachable(self.refine_obstacle(obstacle)),
             (_, Some(gateway)) => Reach::Relayed {
                 gateway: relay(gateway),
-                spare: self.via().and_then(Via::ready_spare).map(relay),
+                spare: self.gateway_client().and_then(Via::ready_spare).map(relay),
             },
             (_, None) => Reach::Direct {
                 interface: self.candidates.interface().map(str::to_owned),
@@ -315,7 +315,7 @@ impl Address {
         Reachability {
             address,
             reach,
-            confirmed: self.watch.confirmed_at(),
+            confirmed: self.monitor.confirmed_at(),
             fallback_from: if self.state == State::Direct {
                 self.candidates.fallback_from()
             } else {
@@ -328,7 +328,7 @@ impl Address {
     /// could announce.
     fn refine_obstacle(&self, obstacle: Obstacle) -> Obstacle {
         match self.candidates.forbidden_public_ip() {
-            Some(public) if self.via.is_none() => Obstacle::OnlyPublic(public),
+            Some(public) if self.gateway_client.is_none() => Obstacle::OnlyPublic(public),
             _ => obstacle,
         }
     }
@@ -336,7 +336,7 @@ impl Address {
     fn cancel_check(&mut self, cx: &mut Context<'_>) {
         self.planned_check = None;
         if let Some((_, check)) = self.check.take() {
-            check.close(cx);
+            check.cancel_echo_requests(cx);
         }
     }
 }

@@ -39,9 +39,9 @@ pub type Home = (RawAddr, u16);
 
 /// The fields of a refresh that are the same for all gateways.
 #[derive(Clone, Copy, Debug)]
-pub struct Identity {
+pub struct GuestIdentity {
     /// A random id of this process, by which a gateway tells apart two guests with the same name.
-    pub id: u64,
+    pub process_id: u64,
     /// The port that this node announces.
     pub port: Option<u16>,
 }
@@ -56,7 +56,7 @@ pub struct Allocation {
     /// The cookie from the gateway's last challenge. Repeating it proves that this node receives the answers.
     cookie: u64,
     /// The number of refreshes since the last answer.
-    unanswered: u32,
+    unanswered_refreshes: u32,
     /// The number of answers that arrived after the next refresh was sent, since the last timely confirmation
     /// of the port. Each refresh invalidates the previous cookie, so the retry interval must outgrow the
     /// round trip.
@@ -65,15 +65,15 @@ pub struct Allocation {
     has_acked_ping: bool,
     /// The number of answers in a row without a port. Only the first two are followed by a refresh at once.
     answers_without_port: u32,
-    last_refresh: Time,
+    last_refresh_at: Time,
     /// The port that the gateway has allocated to this node. It may not be checked yet.
-    allocated: Option<Home>,
+    allocated_port: Option<Home>,
     /// True if a packet to the allocated port has been relayed back to this node.
-    is_open: bool,
+    is_port_open: bool,
     /// The number of packets to the allocated port that have not been relayed back.
     unanswered_port_checks: u32,
     /// True if the last TCP connection to the allocated port has failed.
-    closed_tcp: bool,
+    is_tcp_port_closed: bool,
     /// True while the TCP check of the allocated port is in progress.
     is_checking_tcp: bool,
     /// True if the last answer to a refresh was a refusal.
@@ -93,15 +93,15 @@ impl Allocation {
             gateway,
             refresh_number: cx.rng.random(),
             cookie: 0,
-            unanswered: 0,
+            unanswered_refreshes: 0,
             late_answers: 0,
             has_acked_ping: false,
             answers_without_port: 0,
-            last_refresh: cx.now,
-            allocated: None,
-            is_open: false,
+            last_refresh_at: cx.now,
+            allocated_port: None,
+            is_port_open: false,
             unanswered_port_checks: 0,
-            closed_tcp: false,
+            is_tcp_port_closed: false,
             is_checking_tcp: false,
             is_refused: false,
             is_shutting_down: false,
@@ -125,37 +125,42 @@ impl Allocation {
     /// node's IP address, so the result is always false once the check has passed.
     pub fn may_be_own_port_check(&self, source: SocketAddr) -> bool {
         let is_port = |(addr, port): Home| addr.socket(port) == source;
-        !self.is_open && (self.public_ip == Some(source.ip()) || self.allocated.is_some_and(is_port))
+        !self.is_port_open
+            && (self.public_ip == Some(source.ip()) || self.allocated_port.is_some_and(is_port))
     }
 
     /// The allocated port, once the port check has shown that it is open.
-    pub fn open_port(&self) -> Option<Home> {
-        if self.is_open { self.allocated } else { None }
+    pub fn verified_port(&self) -> Option<Home> {
+        if self.is_port_open {
+            self.allocated_port
+        } else {
+            None
+        }
     }
 
     /// The time at which the last refresh was sent.
-    pub fn last_refresh(&self) -> Time {
-        self.last_refresh
+    pub fn last_refresh_at(&self) -> Time {
+        self.last_refresh_at
     }
 
     /// Returns true if the last refresh has no answer yet.
-    pub fn is_unanswered(&self) -> bool {
-        self.unanswered > 0
+    pub fn has_unanswered_refresh(&self) -> bool {
+        self.unanswered_refreshes > 0
     }
 
     /// Returns true if this node can use the port at once.
     pub fn is_ready(&self) -> bool {
-        self.is_open && self.unanswered == 0 && !self.is_shutting_down
+        self.is_port_open && self.unanswered_refreshes == 0 && !self.is_shutting_down
     }
 
     /// Returns true if the port is open, and at most one refresh is unanswered.
     pub fn is_answering(&self) -> bool {
-        self.is_open && self.unanswered < 2
+        self.is_port_open && self.unanswered_refreshes < 2
     }
 
     /// Resets the exponential backoff between retries.
     pub fn reset_backoff(&mut self) {
-        self.unanswered = self.unanswered.min(1);
+        self.unanswered_refreshes = self.unanswered_refreshes.min(1);
     }
 
     /// Returns true if the gateway has announced that it is shutting down.
@@ -167,15 +172,18 @@ impl Allocation {
     pub fn is_unusable(&self) -> bool {
         self.is_shutting_down
             || self.is_refused
-            || self.unanswered > UNANSWERED_MAX
+            || self.unanswered_refreshes > UNANSWERED_MAX
             || self.unanswered_port_checks > UNANSWERED_MAX
     }
 
     /// The time at which an unanswered refresh is repeated. The interval starts at `pause`, and doubles from
     /// the third unanswered refresh on, up to `max_pause`.
     pub fn next_retry(&self, pause: Duration, max_pause: Duration) -> Time {
-        let doublings = self.unanswered.saturating_sub(2).clamp(self.late_answers, 8);
-        self.last_refresh + Backoff::new(pause, max_pause).pause(doublings)
+        let doublings = self
+            .unanswered_refreshes
+            .saturating_sub(2)
+            .clamp(self.late_answers, 8);
+        self.last_refresh_at + Backoff::new(pause, max_pause).pause(doublings)
     }
 
     /// The state of the TCP tunnel to this gateway.
@@ -192,13 +200,14 @@ impl Allocation {
     pub fn note_tunnel(&mut self, is_open: bool) {
         self.tunnel.set_open(is_open, self.refresh_number);
         self.has_acked_ping &= is_open;
-        self.unanswered = self.unanswered.max(1);
+        self.unanswered_refreshes = self.unanswered_refreshes.max(1);
     }
 
     /// Sends a refresh, together with any port check or ping that is due.
-    pub fn refresh(&mut self, cx: &mut Context<'_>, identity: Identity) {
-        let is_regular = self.unanswered == 0 && self.answers_without_port == 0 && self.is_open;
-        if self.tunnel.is_open() && self.unanswered > UNANSWERED_MAX {
+    pub fn refresh(&mut self, cx: &mut Context<'_>, identity: GuestIdentity) {
+        let is_regular =
+            self.unanswered_refreshes == 0 && self.answers_without_port == 0 && self.is_port_open;
+        if self.tunnel.is_open() && self.unanswered_refreshes > UNANSWERED_MAX {
             // The host may have lost power since its ack, which leaves the connection half-open.
             self.has_acked_ping = false;
         }
@@ -207,18 +216,18 @@ impl Allocation {
             self.tunnel.note_refresh();
         }
         self.refresh_number = self.refresh_number.wrapping_add(1);
-        self.last_refresh = cx.now;
+        self.last_refresh_at = cx.now;
         let config = cx.config;
         let name = &config.facts.name;
         let refresh = Visit {
-            closed_tcp: self.closed_tcp,
+            closed_tcp: self.is_tcp_port_closed,
             closed_udp: self.unanswered_port_checks > UNANSWERED_MAX,
-            id: identity.id,
+            id: identity.process_id,
             node: name,
             number: self.refresh_number,
             pass: self.cookie,
             port: self
-                .allocated
+                .allocated_port
                 .map(|(_, port)| port)
                 .or(identity.port)
                 .unwrap_or(0),
@@ -230,9 +239,9 @@ impl Allocation {
                 ..refresh
             };
             self.tunnel
-                .try_udp(by_udp.number, encode_guest_message(&GuestMessage::Visit(by_udp)));
+                .queue_udp_refresh(by_udp.number, encode_guest_message(&GuestMessage::Visit(by_udp)));
         }
-        if self.unanswered > 0 && !self.has_acked_ping {
+        if self.unanswered_refreshes > 0 && !self.has_acked_ping {
             // An ack distinguishes a host that is not a gateway from one that is down.
             let seq_no = cx.questions.open(Purpose::Gateway);
             let plain = encoded(|out| {
@@ -247,31 +256,33 @@ impl Allocation {
             });
             cx.delegate.send(self.gateway, plain, false);
         }
-        if let Some(given) = self.allocated {
+        if let Some(given) = self.allocated_port {
             self.check_port(cx, given, &refresh);
         }
         let gateway = self.gateway;
-        if self.unanswered == UNANSWERED_MAX && should_log(cx, gateway) {
+        if self.unanswered_refreshes == UNANSWERED_MAX && should_log(cx, gateway) {
             if self.has_acked_ping {
                 error!(target: "memberlist", "{gateway} answers, but is not a gateway: start its agent with -gateway");
             } else {
                 error!(target: "memberlist", "The gateway {gateway} does not answer");
             }
         }
-        self.unanswered += 1;
+        self.unanswered_refreshes += 1;
     }
 
     /// Checks a port that is new or was found closed: connects to it over TCP, and sends it a datagram, which
     /// the gateway relays back if the port is open.
     fn check_port(&mut self, cx: &mut Context<'_>, (addr, port): Home, refresh: &Visit<'_>) {
         let to = addr.socket(port);
-        if !self.is_checking_tcp && (self.closed_tcp || !self.is_open && self.unanswered_port_checks == 0) {
+        if !self.is_checking_tcp
+            && (self.is_tcp_port_closed || !self.is_port_open && self.unanswered_port_checks == 0)
+        {
             self.is_checking_tcp = true;
             let inner = encoded(|out| refresh.encode(out));
             let plain = encoded(|out| StreamMessage::User(&inner).encode(out));
             cx.dial(Exchange::PortCheck(to), to, plain, cx.config.profile.tcp_timeout);
         }
-        if self.is_open {
+        if self.is_port_open {
             return;
         }
         send_guest_message(cx, to, &GuestMessage::Visit(*refresh));
@@ -283,12 +294,15 @@ impl Allocation {
     }
 
     /// Records the result of the TCP check of the port `to`. `error` is `None` if the connection succeeded.
-    pub fn end_port_check(&mut self, to: SocketAddr, error: Option<&str>) {
-        if self.allocated.is_none_or(|(addr, port)| addr.socket(port) != to) {
+    pub fn note_tcp_check_result(&mut self, to: SocketAddr, error: Option<&str>) {
+        if self
+            .allocated_port
+            .is_none_or(|(addr, port)| addr.socket(port) != to)
+        {
             return;
         }
         self.is_checking_tcp = false;
-        let was_closed = std::mem::replace(&mut self.closed_tcp, error.is_some());
+        let was_closed = std::mem::replace(&mut self.is_tcp_port_closed, error.is_some());
         if let Some(error) = error
             && !was_closed
         {
@@ -305,11 +319,11 @@ impl Allocation {
     /// Handles a port check that was relayed back. If it has the number of a recent refresh of this
     /// allocation, the port is open.
     pub fn handle_returned_port_check(&mut self, cx: &mut Context<'_>, refresh: &Visit<'_>) {
-        let is_own =
-            self.refresh_number.wrapping_sub(refresh.number) < IN_FLIGHT_WINDOW && self.allocated.is_some();
+        let is_own = self.refresh_number.wrapping_sub(refresh.number) < IN_FLIGHT_WINDOW
+            && self.allocated_port.is_some();
         if is_own {
             self.unanswered_port_checks = 0;
-            self.is_open = true;
+            self.is_port_open = true;
             cx.peer_errors
                 .repeats
                 .over(PeerError::Gateway, &self.gateway.to_string());
@@ -317,9 +331,9 @@ impl Allocation {
     }
 
     /// Handles the gateway's answer to a refresh. Returns true if another refresh has to follow at once.
-    pub fn handle_welcome(&mut self, cx: &mut Context<'_>, welcome: &Welcome<'_>) -> bool {
+    pub fn handle_refresh_reply(&mut self, cx: &mut Context<'_>, welcome: &Welcome<'_>) -> bool {
         if self.tunnel.note_answer(welcome.number, self.refresh_number) {
-            self.unanswered = 0;
+            self.unanswered_refreshes = 0;
             self.cookie = welcome.pass;
             return true;
         }
@@ -329,11 +343,11 @@ impl Allocation {
         self.is_shutting_down = welcome.ends;
         if welcome.number != self.refresh_number {
             // The answer is to an earlier refresh. It only shows that the gateway is up.
-            self.unanswered = 0;
+            self.unanswered_refreshes = 0;
             self.late_answers = (self.late_answers + 1).min(LATE_ANSWER_BACKOFFS_MAX);
             return false;
         }
-        if self.unanswered > UNANSWERED_MAX {
+        if self.unanswered_refreshes > UNANSWERED_MAX {
             info!(target: "memberlist", "The gateway {} answers again", self.gateway);
         }
         self.has_acked_ping = false;
@@ -343,9 +357,9 @@ impl Allocation {
         {
             error!(target: "memberlist", "The gateway refused to allocate a port for this host: {}", welcome.refusal);
         }
-        self.unanswered = 0;
+        self.unanswered_refreshes = 0;
         if is_refused {
-            self.unanswered = UNANSWERED_MAX - 2;
+            self.unanswered_refreshes = UNANSWERED_MAX - 2;
             return false;
         }
         let addr = if welcome.port == 0 {
@@ -358,19 +372,19 @@ impl Allocation {
             self.answers_without_port += 1;
             // A cookie is a challenge: the gateway wants it back as proof that its answer has arrived.
             let retries_at_once = welcome.pass != 0 && self.answers_without_port <= 2;
-            self.unanswered = u32::from(!retries_at_once);
+            self.unanswered_refreshes = u32::from(!retries_at_once);
             return retries_at_once;
         };
         self.answers_without_port = 0;
         let given = (addr, welcome.port);
-        if self.allocated.replace(given) == Some(given) {
-            if self.is_open {
+        if self.allocated_port.replace(given) == Some(given) {
+            if self.is_port_open {
                 self.late_answers = 0;
             }
             return false;
         }
         self.unanswered_port_checks = 0;
-        self.is_open = false;
+        self.is_port_open = false;
         self.is_checking_tcp = false;
         true
     }

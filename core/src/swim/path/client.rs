@@ -23,7 +23,7 @@ use rand::seq::SliceRandom;
 use tracing::{debug, info, warn};
 
 pub use super::allocation::Home;
-use super::allocation::{Allocation, Identity};
+use super::allocation::{Allocation, GuestIdentity};
 use crate::addr::RawAddr;
 use crate::hash::stable_hash;
 use crate::swim::delegate::{ExchangeId, StreamId};
@@ -61,13 +61,13 @@ const RELAYED_STREAM_BIT: u64 = 1 << 63;
 #[derive(Debug)]
 pub struct Via {
     /// A random id of this process, by which a gateway tells apart two guests with the same name.
-    id: u64,
+    process_id: u64,
     /// The gateway that the user has configured, once its name is resolved. It is preferred to all others.
     configured_gateway: Option<SocketAddr>,
     /// The active allocation.
-    allocation: Option<Allocation>,
+    active_allocation: Option<Allocation>,
     /// An allocation at another gateway, for failover.
-    spare: Option<Allocation>,
+    spare_allocation: Option<Allocation>,
     /// The last gateway that was dropped as unusable. Any other is preferred.
     last_unusable_gateway: Option<SocketAddr>,
     /// When to search for a spare gateway, if there is none.
@@ -78,51 +78,51 @@ pub struct Via {
     /// When the active gateway last relayed a packet to this node.
     last_relayed_at: Time,
     /// The gateways that may give this node its first port, in the order in which they are tried.
-    offered: VecDeque<SocketAddr>,
+    offered_gateways: VecDeque<SocketAddr>,
     /// Since when the spare has had an open port while this node still has no address.
     spare_ready_since: Option<Time>,
     /// The gateway's IP address and port that this node announces.
-    announced: Option<Home>,
+    announced_address: Option<Home>,
     /// True if the address to announce has changed since the last call of [`Via::take_home`].
     has_moved: bool,
     /// The ids of the relayed streams whose message is being fetched from the gateway.
-    fetching: BTreeSet<u64>,
+    streams_being_fetched: BTreeSet<u64>,
 }
 
 impl Via {
     /// Creates the state of a guest that has no gateway and no port yet.
     pub fn new(cx: &mut Context<'_>) -> Via {
         Via {
-            id: cx.rng.random(),
+            process_id: cx.rng.random(),
             configured_gateway: None,
-            allocation: None,
-            spare: None,
+            active_allocation: None,
+            spare_allocation: None,
             last_unusable_gateway: None,
             next_spare_search: cx.now,
             spare_only_answers: None,
             last_relayed_at: cx.now,
-            offered: VecDeque::new(),
+            offered_gateways: VecDeque::new(),
             spare_ready_since: None,
-            announced: None,
+            announced_address: None,
             has_moved: false,
-            fetching: BTreeSet::new(),
+            streams_being_fetched: BTreeSet::new(),
         }
     }
 
     /// Returns true if this node still waits for its first port.
     pub fn is_waiting(&self) -> bool {
-        self.announced.is_none()
+        self.announced_address.is_none()
     }
 
     /// The address of the gateway in use, if it is known.
     pub fn gateway(&self) -> Option<SocketAddr> {
-        self.allocation.as_ref().map(Allocation::gateway)
+        self.active_allocation.as_ref().map(Allocation::gateway)
     }
 
     /// Identifies this guest's network: a hash of its public IP address. It is the same for all guests behind
     /// one NAT, and does not show the address.
     pub fn network(&self) -> Option<u32> {
-        let outer = match self.allocation.as_ref()?.public_ip()? {
+        let outer = match self.active_allocation.as_ref()?.public_ip()? {
             IpAddr::V4(ip) => ip.to_ipv6_mapped(),
             IpAddr::V6(ip) => ip,
         };
@@ -131,7 +131,7 @@ impl Via {
 
     /// Takes the address that this node has to announce from now on.
     pub fn take_home(&mut self) -> Option<Home> {
-        std::mem::take(&mut self.has_moved).then_some(self.announced)?
+        std::mem::take(&mut self.has_moved).then_some(self.announced_address)?
     }
 
     /// Sets the resolved address of the gateway that the user has configured. If this node already announces
@@ -141,30 +141,32 @@ impl Via {
             return;
         }
         let allocation = Some(Allocation::new(cx, gateway));
-        if self.announced.is_none() {
-            self.allocation = allocation;
+        if self.announced_address.is_none() {
+            self.active_allocation = allocation;
             self.refresh(cx);
         } else {
-            self.spare = allocation;
+            self.spare_allocation = allocation;
             self.refresh_spare(cx);
         }
         self.set_timer(cx);
     }
 
     /// Returns true if the active port is open, and at most one refresh is unanswered.
-    pub(crate) fn is_ready(&self) -> bool {
-        self.allocation.as_ref().is_some_and(Allocation::is_answering)
+    pub(crate) fn is_gateway_answering(&self) -> bool {
+        self.active_allocation
+            .as_ref()
+            .is_some_and(Allocation::is_answering)
     }
 
     /// The address of the active gateway, and whether a TCP tunnel to it is open.
     pub(crate) fn active_gateway(&self) -> Option<(SocketAddr, bool)> {
-        self.allocation.as_ref().map(gateway_and_tunnel_state)
+        self.active_allocation.as_ref().map(gateway_and_tunnel_state)
     }
 
     /// The address of the spare gateway and whether a TCP tunnel to it is open, if this node could fail over
     /// to it.
     pub(crate) fn ready_spare(&self) -> Option<(SocketAddr, bool)> {
-        let spare = self.spare.as_ref();
+        let spare = self.spare_allocation.as_ref();
         spare
             .filter(|spare| spare.is_answering() && !spare.is_shutting_down())
             .map(gateway_and_tunnel_state)
@@ -174,15 +176,16 @@ impl Via {
     /// first port from them, or picks a spare among them.
     pub(crate) fn offer_gateways(&mut self, cx: &mut Context<'_>, gateways: &[SocketAddr]) {
         let is_listed = |allocation: &Allocation| gateways.contains(&allocation.gateway());
-        if self.announced.is_none() {
-            self.allocation.take_if(|allocation| !is_listed(allocation));
-            self.spare.take_if(|spare| !is_listed(spare));
-            self.offered = gateways.iter().copied().collect();
-            self.seek_first_port(cx);
+        if self.announced_address.is_none() {
+            self.active_allocation
+                .take_if(|allocation| !is_listed(allocation));
+            self.spare_allocation.take_if(|spare| !is_listed(spare));
+            self.offered_gateways = gateways.iter().copied().collect();
+            self.request_first_port(cx);
             self.set_timer(cx);
             return;
         }
-        let active_ip = self.announced.map(|(addr, _)| addr.ip());
+        let active_ip = self.announced_address.map(|(addr, _)| addr.ip());
         let others = gateways
             .iter()
             .filter(|other| Some(other.ip()) != active_ip && Some(**other) != self.gateway());
@@ -190,15 +193,16 @@ impl Via {
             .min_by_key(|other| Some(**other) == self.last_unusable_gateway)
             .copied();
         if let Some(other) = other
-            && !self.spare.as_ref().is_some_and(is_listed)
+            && !self.spare_allocation.as_ref().is_some_and(is_listed)
         {
-            self.spare = Some(Allocation::new(cx, other));
+            self.spare_allocation = Some(Allocation::new(cx, other));
             self.refresh_spare(cx);
         }
         // The member's answer shows that this host's network works, so do not wait for the backoff.
-        let is_late =
-            |allocation: &Allocation| cx.now.since(allocation.last_refresh()) > expected_packet_interval(cx);
-        if self.allocation.as_ref().is_some_and(is_late) {
+        let is_late = |allocation: &Allocation| {
+            cx.now.since(allocation.last_refresh_at()) > expected_packet_interval(cx)
+        };
+        if self.active_allocation.as_ref().is_some_and(is_late) {
             self.refresh(cx);
         }
         self.set_timer(cx);
@@ -206,30 +210,33 @@ impl Via {
 
     /// Requests a first port from two of the offered gateways at a time. Takes the second one's port if the
     /// preferred gateway is unusable or too slow.
-    fn seek_first_port(&mut self, cx: &mut Context<'_>) {
-        if self.announced.is_some() || self.offered.is_empty() {
+    fn request_first_port(&mut self, cx: &mut Context<'_>) {
+        if self.announced_address.is_some() || self.offered_gateways.is_empty() {
             return;
         }
-        let is_spare_ready = self.spare.as_ref().is_some_and(Allocation::is_ready);
+        let is_spare_ready = self.spare_allocation.as_ref().is_some_and(Allocation::is_ready);
         self.spare_ready_since = is_spare_ready.then(|| self.spare_ready_since.unwrap_or(cx.now));
         let is_overtaken = self
             .spare_ready_since
             .is_some_and(|since| cx.now.since(since) >= PREFERRED_GATEWAY_WAIT);
-        let is_useless = self.allocation.as_ref().is_some_and(Allocation::is_unusable);
+        let is_useless = self
+            .active_allocation
+            .as_ref()
+            .is_some_and(Allocation::is_unusable);
         if (is_overtaken || is_useless && is_spare_ready)
             && self.fail_over(cx, "has no usable port for this host")
         {
             return;
         }
-        if self.allocation.is_none() {
-            self.allocation = self
-                .spare
+        if self.active_allocation.is_none() {
+            self.active_allocation = self
+                .spare_allocation
                 .take()
                 .or_else(|| self.allocate_at_next_offered_gateway(cx));
             self.refresh(cx);
         }
-        if self.spare.is_none() && self.next_spare_search <= cx.now {
-            self.spare = self.allocate_at_next_offered_gateway(cx);
+        if self.spare_allocation.is_none() && self.next_spare_search <= cx.now {
+            self.spare_allocation = self.allocate_at_next_offered_gateway(cx);
             self.refresh_spare(cx);
         }
     }
@@ -237,17 +244,21 @@ impl Via {
     /// Starts an allocation at the next offered gateway other than the active one, in round-robin order.
     fn allocate_at_next_offered_gateway(&mut self, cx: &mut Context<'_>) -> Option<Allocation> {
         let index = self
-            .offered
+            .offered_gateways
             .iter()
             .position(|gateway| Some(*gateway) != self.gateway())?;
-        let gateway = self.offered.remove(index)?;
-        self.offered.push_back(gateway);
+        let gateway = self.offered_gateways.remove(index)?;
+        self.offered_gateways.push_back(gateway);
         Some(Allocation::new(cx, gateway))
     }
 
     /// Refreshes both allocations at once and resets their backoff, because the host's network has changed.
     pub(crate) fn refresh_now(&mut self, cx: &mut Context<'_>) {
-        for allocation in self.allocation.iter_mut().chain(&mut self.spare) {
+        for allocation in self
+            .active_allocation
+            .iter_mut()
+            .chain(&mut self.spare_allocation)
+        {
             allocation.reset_backoff();
         }
         self.spare_only_answers = None;
@@ -266,19 +277,25 @@ impl Via {
     /// The gateways of this node, the active one first. Each comes with the id of the TCP tunnel that the
     /// driver has to keep open to it, or `None` while UDP works.
     pub fn carriers(&self) -> impl Iterator<Item = (SocketAddr, Option<u32>)> + Clone {
-        let allocations = self.allocation.iter().chain(&self.spare);
+        let allocations = self.active_allocation.iter().chain(&self.spare_allocation);
         allocations.map(|allocation| (allocation.gateway(), allocation.tunnel().wanted_connection()))
     }
 
     /// Takes a refresh that must bypass an open tunnel to test whether UDP works again, with its destination.
     pub fn take_udp_visit(&mut self) -> Option<(SocketAddr, Vec<u8>)> {
-        let mut allocations = self.allocation.iter_mut().chain(&mut self.spare);
+        let mut allocations = self
+            .active_allocation
+            .iter_mut()
+            .chain(&mut self.spare_allocation);
         allocations.find_map(|allocation| Some((allocation.gateway(), allocation.take_udp_refresh()?)))
     }
 
     /// Records that the TCP tunnel to `gateway` has opened or closed. A new tunnel gets a refresh at once.
     pub fn note_carrier(&mut self, cx: &mut Context<'_>, gateway: SocketAddr, is_open: bool) {
-        let mut allocations = self.allocation.iter_mut().chain(&mut self.spare);
+        let mut allocations = self
+            .active_allocation
+            .iter_mut()
+            .chain(&mut self.spare_allocation);
         let Some(allocation) = allocations.find(|allocation| allocation.gateway() == gateway) else {
             return;
         };
@@ -302,7 +319,10 @@ impl Via {
         }
         // The port at the spare is not announced, so accept only this node's own port checks there. An answer
         // to a member would suggest that this node is still at an address that it has left.
-        let spare = self.spare.as_ref().filter(|spare| spare.gateway() == by);
+        let spare = self
+            .spare_allocation
+            .as_ref()
+            .filter(|spare| spare.gateway() == by);
         spare.is_some_and(|spare| spare.may_be_own_port_check(source))
     }
 
@@ -311,19 +331,26 @@ impl Via {
         if self.next_refresh(cx).is_some_and(|next| next <= cx.now) {
             self.refresh(cx);
         }
-        let is_unanswered = self.allocation.as_ref().is_some_and(Allocation::is_unanswered);
+        let is_unanswered = self
+            .active_allocation
+            .as_ref()
+            .is_some_and(Allocation::has_unanswered_refresh);
         // A host name may resolve to another address of the active gateway, which is of no use as a spare.
         let active_addr = if is_unanswered {
             None
         } else {
-            self.announced.map(|(addr, _)| addr)
+            self.announced_address.map(|(addr, _)| addr)
         };
         let is_same = |spare: &Allocation| {
-            active_addr.is_some() && spare.open_port().map(|(addr, _)| addr) == active_addr
+            active_addr.is_some() && spare.verified_port().map(|(addr, _)| addr) == active_addr
         };
-        if let Some(useless) = self.spare.take_if(|spare| spare.is_unusable() || is_same(spare)) {
+        if let Some(useless) = self
+            .spare_allocation
+            .take_if(|spare| spare.is_unusable() || is_same(spare))
+        {
             self.last_unusable_gateway = Some(useless.gateway());
-            let is_urgent = is_unanswered || self.announced.is_none() && self.offered.len() > 2;
+            let is_urgent =
+                is_unanswered || self.announced_address.is_none() && self.offered_gateways.len() > 2;
             self.next_spare_search = cx.now
                 + if is_urgent {
                     MIN_RETRY_INTERVAL
@@ -331,7 +358,7 @@ impl Via {
                     REFRESH_INTERVAL
                 };
         }
-        self.seek_first_port(cx);
+        self.request_first_port(cx);
         match self.next_spare_refresh() {
             Some(next) if next <= cx.now => self.refresh_spare(cx),
             None if self.next_spare_search <= cx.now => self.search_for_spare(cx, members),
@@ -342,16 +369,16 @@ impl Via {
 
     /// When the active allocation has to be refreshed next; `None` if there is none.
     fn next_refresh(&self, cx: &Context<'_>) -> Option<Time> {
-        let allocation = self.allocation.as_ref()?;
+        let allocation = self.active_allocation.as_ref()?;
         let profile = &cx.config.profile;
         let max_pause = (expected_packet_interval(cx) * PROBE_INTERVALS_PER_REFRESH).min(REFRESH_INTERVAL);
-        if self.announced.is_none() {
+        if self.announced_address.is_none() {
             return Some(allocation.next_retry(MIN_RETRY_INTERVAL, max_pause));
         }
-        if allocation.is_unanswered() {
+        if allocation.has_unanswered_refresh() {
             let pause = (profile.probe_timeout / 2).max(MIN_RETRY_INTERVAL);
             // With a ready spare there is no backoff, so that the failover is decided soon.
-            let max_pause = if self.spare.as_ref().is_some_and(Allocation::is_ready) {
+            let max_pause = if self.spare_allocation.as_ref().is_some_and(Allocation::is_ready) {
                 pause
             } else {
                 max_pause
@@ -360,22 +387,22 @@ impl Via {
         }
         Some(
             self.silence_deadline(cx, allocation)
-                .min(allocation.last_refresh() + max_pause),
+                .min(allocation.last_refresh_at() + max_pause),
         )
     }
 
     /// The time at which the gateway counts as silent if it relays nothing until then. A working gateway
     /// relays at least one ack in each probe interval.
     fn silence_deadline(&self, cx: &Context<'_>, allocation: &Allocation) -> Time {
-        self.last_relayed_at.max(allocation.last_refresh())
+        self.last_relayed_at.max(allocation.last_refresh_at())
             + expected_packet_interval(cx)
             + cx.config.profile.probe_timeout / 2
     }
 
     fn next_spare_refresh(&self) -> Option<Time> {
-        let spare = self.spare.as_ref()?;
+        let spare = self.spare_allocation.as_ref()?;
         Some(if spare.is_ready() {
-            spare.last_refresh() + REFRESH_INTERVAL
+            spare.last_refresh_at() + REFRESH_INTERVAL
         } else {
             spare.next_retry(MIN_RETRY_INTERVAL, REFRESH_INTERVAL)
         })
@@ -384,7 +411,7 @@ impl Via {
     /// Sets the timer for the next refresh, or for the next search for a spare.
     fn set_timer(&self, cx: &mut Context<'_>) {
         cx.timers.stop(Timer::Refresh);
-        let spare_search = self.announced.map(|_| self.next_spare_search);
+        let spare_search = self.announced_address.map(|_| self.next_spare_search);
         let spare = self.next_spare_refresh().or(spare_search);
         if let Some(next) = self.next_refresh(cx).into_iter().chain(spare).min() {
             cx.timers.set(next.max(cx.now), Timer::Refresh);
@@ -395,16 +422,16 @@ impl Via {
     /// it.
     fn refresh(&mut self, cx: &mut Context<'_>) {
         let identity = self.identity();
-        let Some(allocation) = &self.allocation else {
+        let Some(allocation) = &self.active_allocation else {
             return;
         };
-        let is_silent = self.announced.is_some()
-            && (allocation.is_unanswered() || self.silence_deadline(cx, allocation) <= cx.now);
+        let is_silent = self.announced_address.is_some()
+            && (allocation.has_unanswered_refresh() || self.silence_deadline(cx, allocation) <= cx.now);
         self.spare_only_answers = match self.spare_only_answers {
             Some(lost)
                 if is_silent
-                    && allocation.is_unanswered()
-                    && self.spare.as_ref().is_some_and(Allocation::is_ready) =>
+                    && allocation.has_unanswered_refresh()
+                    && self.spare_allocation.as_ref().is_some_and(Allocation::is_ready) =>
             {
                 Some(lost + 1)
             }
@@ -413,7 +440,7 @@ impl Via {
         if self.spare_only_answers >= Some(FAILOVER_THRESHOLD) && self.fail_over(cx, "does not answer") {
             return;
         }
-        if let Some(allocation) = &mut self.allocation {
+        if let Some(allocation) = &mut self.active_allocation {
             allocation.refresh(cx, identity);
         }
         if is_silent {
@@ -424,22 +451,22 @@ impl Via {
 
     fn refresh_spare(&mut self, cx: &mut Context<'_>) {
         let identity = self.identity();
-        if let Some(spare) = &mut self.spare {
+        if let Some(spare) = &mut self.spare_allocation {
             spare.refresh(cx, identity);
         }
     }
 
-    fn identity(&self) -> Identity {
-        Identity {
-            id: self.id,
-            port: self.announced.map(|(_, port)| port),
+    fn identity(&self) -> GuestIdentity {
+        GuestIdentity {
+            process_id: self.process_id,
+            port: self.announced_address.map(|(_, port)| port),
         }
     }
 
     /// Picks a spare gateway among the members. If there is none and the active one is silent, starts a
     /// push/pull, because the gateway may be back at another address.
     fn search_for_spare(&mut self, cx: &mut Context<'_>, members: &Members) {
-        let Some((active_addr, _)) = self.announced else {
+        let Some((active_addr, _)) = self.announced_address else {
             return;
         };
         self.next_spare_search = cx.now + REFRESH_INTERVAL;
@@ -451,7 +478,10 @@ impl Via {
         };
         let named = self.configured_gateway.filter(|named| !is_gone(named));
         // While no gossip comes through the port, members that this node lists as failed may be alive.
-        let is_unanswered = self.allocation.as_ref().is_some_and(Allocation::is_unanswered);
+        let is_unanswered = self
+            .active_allocation
+            .as_ref()
+            .is_some_and(Allocation::has_unanswered_refresh);
         let may_be_alive =
             |record: &Record| record.state == State::Alive || is_unanswered && record.state != State::Left;
         let gateways = members
@@ -474,7 +504,7 @@ impl Via {
                 .unwrap_or(Duration::MAX)
         };
         if let Some(gateway) = first.or_else(|| others.into_iter().min_by_key(distance)) {
-            self.spare = Some(Allocation::new(cx, gateway));
+            self.spare_allocation = Some(Allocation::new(cx, gateway));
             self.refresh_spare(cx);
         } else if is_unanswered {
             sync(
@@ -489,30 +519,37 @@ impl Via {
     /// Makes the spare the active allocation if it has an open port, and logs `reason`. Returns true on
     /// success.
     fn fail_over(&mut self, cx: &mut Context<'_>, reason: &str) -> bool {
-        let Some(spare) = self.spare.take_if(|spare| spare.is_ready()) else {
+        let Some(spare) = self.spare_allocation.take_if(|spare| spare.is_ready()) else {
             return false;
         };
-        if let Some(old) = self.allocation.replace(spare) {
+        if let Some(old) = self.active_allocation.replace(spare) {
             warn!(target: "memberlist", "The gateway {} {reason}", old.gateway());
             self.last_unusable_gateway = Some(old.gateway());
         }
         self.spare_only_answers = None;
         self.last_relayed_at = cx.now;
         self.next_spare_search = cx.now + expected_packet_interval(cx);
-        self.adopt_port(cx);
+        self.adopt_active_port(cx);
         true
     }
 
     /// Records the result of the TCP check of the allocated port `to`. `error` is `None` if it succeeded.
     pub fn end_stream_knock(&mut self, to: SocketAddr, error: Option<&str>) {
-        for allocation in self.allocation.iter_mut().chain(&mut self.spare) {
-            allocation.end_port_check(to, error);
+        for allocation in self
+            .active_allocation
+            .iter_mut()
+            .chain(&mut self.spare_allocation)
+        {
+            allocation.note_tcp_check_result(to, error);
         }
     }
 
     /// Records that the host of the gateway at `from` has acked a ping.
     pub fn note_ack(&mut self, from: SocketAddr) {
-        let mut allocations = self.allocation.iter_mut().chain(&mut self.spare);
+        let mut allocations = self
+            .active_allocation
+            .iter_mut()
+            .chain(&mut self.spare_allocation);
         if let Some(allocation) = allocations.find(|allocation| allocation.gateway() == from) {
             allocation.note_ack();
         }
@@ -521,18 +558,21 @@ impl Via {
     /// Handles a message from a gateway, or a port check of this node that a gateway has relayed back.
     pub fn handle(&mut self, cx: &mut Context<'_>, from: SocketAddr, message: &GuestMessage<'_>) {
         let is_in_use = self.gateway() == Some(from);
-        let mut allocations = self.allocation.iter_mut().chain(&mut self.spare);
+        let mut allocations = self
+            .active_allocation
+            .iter_mut()
+            .chain(&mut self.spare_allocation);
         let refreshes_again = match message {
-            GuestMessage::Visit(refresh) if refresh.id == self.id => {
+            GuestMessage::Visit(refresh) if refresh.id == self.process_id => {
                 for allocation in allocations {
                     allocation.handle_returned_port_check(cx, refresh);
                 }
-                self.adopt_port(cx);
+                self.adopt_active_port(cx);
                 false
             }
             GuestMessage::Welcome(welcome) => {
                 let allocation = allocations.find(|allocation| allocation.gateway() == from);
-                allocation.is_some_and(|allocation| allocation.handle_welcome(cx, welcome))
+                allocation.is_some_and(|allocation| allocation.handle_refresh_reply(cx, welcome))
             }
             GuestMessage::Parcel(relayed) if relayed.id == 0 => {
                 allocations.any(|allocation| allocation.gateway() == from)
@@ -550,24 +590,28 @@ impl Via {
                 self.refresh_spare(cx);
             }
         }
-        if self.allocation.as_ref().is_some_and(Allocation::is_shutting_down) {
+        if self
+            .active_allocation
+            .as_ref()
+            .is_some_and(Allocation::is_shutting_down)
+        {
             self.next_spare_search = self.next_spare_search.min(cx.now);
             self.fail_over(cx, "is shutting down");
         }
-        self.seek_first_port(cx);
+        self.request_first_port(cx);
         self.set_timer(cx);
     }
 
     /// Makes the active allocation's port the address to announce, if the port is open.
-    fn adopt_port(&mut self, cx: &mut Context<'_>) {
+    fn adopt_active_port(&mut self, cx: &mut Context<'_>) {
         let Some((allocation, home)) = self
-            .allocation
+            .active_allocation
             .as_ref()
-            .and_then(|allocation| Some((allocation, allocation.open_port()?)))
+            .and_then(|allocation| Some((allocation, allocation.verified_port()?)))
         else {
             return;
         };
-        if self.announced.replace(home) != Some(home) {
+        if self.announced_address.replace(home) != Some(home) {
             self.has_moved = true;
             self.next_spare_search = self.next_spare_search.max(cx.now + expected_packet_interval(cx));
             let (addr, port) = home;
@@ -582,7 +626,7 @@ impl Via {
         let Some(gateway) = self.gateway() else {
             return;
         };
-        if !self.fetching.insert(id) {
+        if !self.streams_being_fetched.insert(id) {
             return;
         }
         let plain = encode_relayed_stream(id, &[]);
@@ -596,7 +640,7 @@ impl Via {
         id: u64,
         reply: Option<&StreamMessage<'a>>,
     ) -> Option<(SocketAddr, StreamId, &'a [u8])> {
-        self.fetching.remove(&id);
+        self.streams_being_fetched.remove(&id);
         let Some(&StreamMessage::User(bytes)) = reply else {
             debug!(target: "memberlist", "Failed to fetch a relayed stream from the gateway");
             return None;

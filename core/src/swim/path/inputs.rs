@@ -34,21 +34,23 @@ impl Path {
             self.handle_guest_message(cx, detector.members(), from, message);
             return;
         }
-        let sender = self.nearby.announced_sender(from);
+        let sender = self.near_routes.announced_sender(from);
         match message {
             Message::Ack(ack) => self.handle_ack(cx, detector, sender, ack),
-            _ if self.address.is_missing() => return,
+            _ if self.address_selector.lacks_address() => return,
             // Serf piggybacks gossip on the acks that answer an address test. Learning of a member now would
             // make this node announce an untested address.
             Message::Alive(_)
                 if self
-                    .address
+                    .address_selector
                     .is_testing_addresses_without_peers(detector.members()) =>
             {
                 return;
             }
-            Message::Ping(ping) => self.address.note_ping(cx, detector, ping),
-            Message::Dead(dead) if cx.is_me(dead.node) => self.address.note_failure(cx, dead.incarnation),
+            Message::Ping(ping) => self.address_selector.note_ping(cx, detector, ping),
+            Message::Dead(dead) if cx.is_me(dead.node) => {
+                self.address_selector.note_declared_dead(cx, dead.incarnation)
+            }
             Message::Dead(dead) if dead.node == dead.from => self.gateway.note_left(cx.now, dead.node),
             _ => {}
         }
@@ -64,11 +66,11 @@ impl Path {
         from: SocketAddr,
         message: Result<GuestMessage<'_>, DecodeError>,
     ) {
-        match (message, self.address.via_mut()) {
+        match (message, self.address_selector.gateway_client_mut()) {
             (Err(error), _) => cx.refuse(format_args!("a message from={from}: {error}")),
             (Ok(message), Some(via)) => via.handle(cx, from, &message),
             (Ok(GuestMessage::Visit(request)), None) => {
-                self.address.note_incoming_contact(cx, from);
+                self.address_selector.note_incoming_contact(cx, from);
                 self.gateway.handle_visit(cx, members, from, &request)
             }
             (Ok(_), None) => {}
@@ -86,19 +88,22 @@ impl Path {
     ) {
         // If another member announces this node's address, this node answers its own pings to that member.
         let is_own = from == cx.config.facts.socket();
-        let is_local = is_own || self.address.is_local(from);
-        match (cx.questions.get(ack.seq_no), self.address.via_mut()) {
+        let is_local = is_own || self.address_selector.is_own_socket(from);
+        match (
+            cx.questions.get(ack.seq_no),
+            self.address_selector.gateway_client_mut(),
+        ) {
             // An ack from this node itself is valid only for the pings that test its own near address.
             (Some(Purpose::Nearby(announced)), _) if !is_own || announced == from => {
-                self.nearby.note_ack(cx, announced, ack.seq_no);
+                self.near_routes.note_ack(cx, announced, ack.seq_no);
             }
             _ if is_local => {}
             (Some(Purpose::Gateway), Some(via)) => via.note_ack(from),
-            (Some(Purpose::Echo), _) => self.address.note_echo(cx, detector, from, ack.seq_no),
-            (Some(Purpose::Watch), _) => self.address.note_ack(cx, detector, from, None),
+            (Some(Purpose::Echo), _) => self.address_selector.note_echo(cx, detector, from, ack.seq_no),
+            (Some(Purpose::Watch), _) => self.address_selector.note_ack(cx, detector, from, None),
             (Some(Purpose::Probe), _) => {
                 if let Some(target) = detector.prober.target(ack.seq_no) {
-                    self.address.note_ack(cx, detector, from, Some(&target));
+                    self.address_selector.note_ack(cx, detector, from, Some(&target));
                 }
             }
             _ => {}
@@ -118,12 +123,12 @@ impl Path {
             _ => None,
         };
         if let Some(Ok(GuestMessage::DialBack(dial_back))) = &guest_message
-            && let Some(answer) = self.address.reply_to_dial_back(dial_back)
+            && let Some(answer) = self.address_selector.reply_to_dial_back(dial_back)
         {
             cx.delegate.reply(stream, answer);
             return;
         }
-        if self.address.is_missing() {
+        if self.address_selector.lacks_address() {
             return;
         }
         detector.liveness.note_message(cx, None);
@@ -136,15 +141,17 @@ impl Path {
             Some(_) => {}
             None => {
                 match message {
-                    StreamMessage::Ping(ping) => self.address.note_ping(cx, detector, ping),
+                    StreamMessage::Ping(ping) => self.address_selector.note_ping(cx, detector, ping),
                     StreamMessage::PushPull(list)
-                        if !self.address.note_incoming_push_pull(cx, detector, from, list) =>
+                        if !self
+                            .address_selector
+                            .note_incoming_push_pull(cx, detector, from, list) =>
                     {
                         return;
                     }
                     _ => {}
                 }
-                detector.handle_stream(cx, from, stream, message, self.address.needs_full_list());
+                detector.handle_stream(cx, from, stream, message, self.address_selector.needs_full_list());
                 self.apply_member_changes(cx, detector);
             }
         }
@@ -161,8 +168,9 @@ impl Path {
             Exchange::Preview(id, to) => match push_pull::state_in(result) {
                 Ok(list) => {
                     detector.joins.end_preview(id, to);
-                    self.address.note_list(cx, detector, (to, false), list);
-                    detector.release_joins(cx, self.address.join_mode());
+                    self.address_selector
+                        .note_member_list(cx, detector, (to, false), list);
+                    detector.release_joins(cx, self.address_selector.join_mode());
                 }
                 Err(failure) => {
                     let members = &detector.liveness.view.members;
@@ -173,12 +181,17 @@ impl Path {
                 // The address of a failed member may belong to another cluster by now.
                 let list = push_pull::state_in(result).ok();
                 if let Some(list) = list.filter(|list| detector.is_own_cluster(cx, list)) {
-                    self.address.note_list(cx, detector, (to, false), list);
+                    self.address_selector
+                        .note_member_list(cx, detector, (to, false), list);
                 }
             }
             Exchange::ConnectivityCheck(gateway, id) => {
-                self.address
-                    .note_dial_back(cx, detector, (gateway, id), result.ok().flatten());
+                self.address_selector.note_dial_back_result(
+                    cx,
+                    detector,
+                    (gateway, id),
+                    result.ok().flatten(),
+                );
             }
             Exchange::DialBack(stream) => {
                 self.gateway
@@ -187,12 +200,12 @@ impl Path {
             }
             Exchange::PortCheck(to) => {
                 let error = result.err().map(|failure| failure.to_string());
-                if let Some(via) = self.address.via_mut() {
+                if let Some(via) = self.address_selector.gateway_client_mut() {
                     via.end_stream_knock(to, error.as_deref());
                 }
             }
             Exchange::Fetch(id) => {
-                let via = self.address.via_mut();
+                let via = self.address_selector.gateway_client_mut();
                 if let Some((from, stream, bytes)) =
                     via.and_then(|via| via.fetched(id, result.ok().flatten()))
                 {
@@ -214,7 +227,8 @@ impl Path {
                 };
                 detector.handle_exchange(cx, exchange, result);
                 if let Some((peer, list)) = answer {
-                    self.address.note_list(cx, detector, (peer, true), list);
+                    self.address_selector
+                        .note_member_list(cx, detector, (peer, true), list);
                 }
                 self.apply_member_changes(cx, detector);
                 if is_join {
@@ -226,44 +240,44 @@ impl Path {
 
     pub fn handle_timer(&mut self, cx: &mut Context<'_>, detector: &mut Detector, timer: Timer) {
         match timer {
-            Timer::Gossip if !self.may_announce(detector) => {
+            Timer::Gossip if !self.may_gossip(detector) => {
                 cx.timers
                     .set(cx.now + cx.config.profile.gossip_interval, Timer::Gossip);
             }
-            Timer::Eager if self.address.is_missing() => {}
+            Timer::Eager if self.address_selector.lacks_address() => {}
             // Only a node that is configured as a guest fails its join here. After a failed connectivity
             // check, the allocation has its own timeout, after which the join goes on without a gateway.
-            Timer::Join(id) if self.address.needs_port() => {
+            Timer::Join(id) if self.address_selector.awaits_required_gateway_port() => {
                 detector.joins.give_up(cx, JoinId(id));
             }
             Timer::NextPreview => detector
                 .joins
                 .allow_next_preview(cx, &detector.liveness.view.members),
-            Timer::Address => self.address.handle_timer(cx, detector),
+            Timer::Address => self.address_selector.handle_timer(cx, detector),
             Timer::Dispute(_) => {
                 detector.handle_timer(cx, timer);
                 if let Some(vacated) = detector.liveness.vacated.take()
-                    && self.address.is_watched()
+                    && self.address_selector.is_monitored()
                 {
-                    detector.reclaim_name(cx, vacated, self.address.is_local(vacated));
+                    detector.reclaim_name(cx, vacated, self.address_selector.is_own_socket(vacated));
                 }
             }
             Timer::DialBack(id) => self.gateway.dial_backs().end(cx, StreamId(id), false),
             Timer::Refresh => {
-                if let Some(via) = self.address.via_mut() {
+                if let Some(via) = self.address_selector.gateway_client_mut() {
                     via.tick(cx, detector.members());
                 }
             }
             Timer::RelayedStream(id) => self.gateway.tick_parcel(cx, id),
-            Timer::Nearby(announced) => self.nearby.end_round(cx, announced),
+            Timer::Nearby(announced) => self.near_routes.end_round(cx, announced),
             Timer::Probe => {
                 detector.handle_timer(cx, timer);
-                self.nearby.tick(cx, &mut detector.liveness.view.members);
-                self.address.step(cx, detector);
+                self.near_routes.tick(cx, &mut detector.liveness.view.members);
+                self.address_selector.step(cx, detector);
             }
             Timer::ProbeTimeout(seq_no) => {
                 if let Some(announced) = detector.prober.silent_target(cx.now, seq_no) {
-                    self.nearby.note_probe_timeout(cx, announced);
+                    self.near_routes.note_probe_timeout(cx, announced);
                 }
                 detector.handle_timer(cx, timer);
             }

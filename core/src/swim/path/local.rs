@@ -36,29 +36,29 @@ const RETEST_SLOWDOWN: f64 = 20.0;
 #[derive(Debug, Default)]
 pub struct Nearby {
     /// The digest of the member list against which `routes` was last checked.
-    digest: Option<u32>,
+    member_list_digest: Option<u32>,
     /// The routes by the address that their member announces. This node has a route to itself, because programs
     /// on this host may not reach its announced address either.
     routes: BTreeMap<SocketAddr, NearMember>,
     /// The announced address for each address inside the site.
-    announced: BTreeMap<SocketAddr, SocketAddr>,
+    announced_by_near_addr: BTreeMap<SocketAddr, SocketAddr>,
     /// The live members that have taken over the announced address of a member with a route. If such a
     /// successor fails or moves, the earlier member may need its route again.
-    successors: BTreeMap<SocketAddr, Arc<str>>,
+    address_successors: BTreeMap<SocketAddr, Arc<str>>,
     /// True if a route has been decided or removed, so that waiting messages should be retried.
     has_new_route_decision: bool,
     /// True once it was logged that gossip uses an address inside the site.
     has_logged_near_addr_use: bool,
     /// A counter that grows when a near address starts or stops working, or an announced one falls silent or
     /// recovers.
-    changes: u64,
+    change_count: u64,
 }
 
 impl Nearby {
     /// Pings a random sample of the members that have a near address. Call this once in each probe interval.
     pub fn tick(&mut self, cx: &mut Context<'_>, members: &mut Members) {
         let digest = Some(members.digest());
-        if std::mem::replace(&mut self.digest, digest) != digest {
+        if std::mem::replace(&mut self.member_list_digest, digest) != digest {
             self.correct_stale_routes(cx, members);
         }
         let live = self.routes.iter().filter(|(_, route)| route.is_live());
@@ -66,7 +66,7 @@ impl Nearby {
         let chance = MEMBERS_PINGED_PER_INTERVAL / live.len() as f64;
         for announced in live {
             let is_due = self.modify_route(announced, |route| {
-                if !route.is_idle() {
+                if !route.has_no_running_round() {
                     return false;
                 }
                 route.close_round(cx);
@@ -86,7 +86,7 @@ impl Nearby {
     /// Recomputes the routes to all members whose near address this host may be able to use. That includes
     /// the failed members that this node tries to rejoin.
     pub fn rebuild_routes(&mut self, cx: &mut Context<'_>, members: &mut Members) {
-        self.digest = Some(members.digest());
+        self.member_list_digest = Some(members.digest());
         self.rebuild_routes_at(cx, members, |_| true);
     }
 
@@ -106,7 +106,10 @@ impl Nearby {
                 !sought.contains(at)
             }
         });
-        let vacated = self.successors.iter().filter(|(at, name)| !lives_at(name, **at));
+        let vacated = self
+            .address_successors
+            .iter()
+            .filter(|(at, name)| !lives_at(name, **at));
         let stale: BTreeSet<SocketAddr> = routes
             .map(|(at, _)| *at)
             .chain(vacated.map(|(at, _)| *at))
@@ -123,7 +126,7 @@ impl Nearby {
         members: &Members,
         is_selected: impl Fn(&SocketAddr) -> bool,
     ) {
-        self.successors.retain(|at, _| !is_selected(at));
+        self.address_successors.retain(|at, _| !is_selected(at));
         let mut known = BTreeMap::new();
         let sought = cx.delegate.sought();
         let live = members.iter().filter(|record| !record.state.is_gone());
@@ -134,7 +137,7 @@ impl Nearby {
             if is_selected(&at) && (has_own_tag(&facts.meta) || known.contains_key(&at)) {
                 let earlier = known.insert(at, (facts, is_live));
                 if is_live && earlier.is_some() {
-                    self.successors.insert(at, Arc::clone(&facts.name));
+                    self.address_successors.insert(at, Arc::clone(&facts.name));
                 }
             }
         }
@@ -143,7 +146,7 @@ impl Nearby {
             .keys()
             .filter(|at| is_selected(at) && !known.contains_key(at));
         for announced in outdated.copied().collect::<Vec<_>>() {
-            self.remove(cx, announced);
+            self.remove_route(cx, announced);
         }
         let mut known: Vec<_> = known.into_values().collect();
         known.sort_by_key(|(_, is_live)| *is_live);
@@ -156,7 +159,7 @@ impl Nearby {
     pub fn note_member(&mut self, cx: &mut Context<'_>, members: &Members, facts: &Facts) {
         let at = facts.socket();
         if self.routes.get(&at).is_some_and(|route| route.name != facts.name) {
-            self.successors.insert(at, Arc::clone(&facts.name));
+            self.address_successors.insert(at, Arc::clone(&facts.name));
         }
         self.update_route(cx, members, facts, true);
     }
@@ -170,25 +173,25 @@ impl Nearby {
             near.as_ref().map(parts) == Some(parts(known))
         };
         if !self.routes.get(&announced).is_some_and(is_same) {
-            self.remove(cx, announced);
+            self.remove_route(cx, announced);
         }
         let Some(near) = near else { return };
         if near.allows_gossip {
-            self.announced.insert(near.near_addr, announced);
+            self.announced_by_near_addr.insert(near.near_addr, announced);
         }
         self.routes.entry(announced).or_insert(near);
         self.modify_route(announced, |route| route.set_live(is_live));
     }
 
-    fn remove(&mut self, cx: &mut Context<'_>, announced: SocketAddr) {
+    fn remove_route(&mut self, cx: &mut Context<'_>, announced: SocketAddr) {
         let Some(mut route) = self.routes.remove(&announced) else {
             return;
         };
-        self.changes += u64::from(route.near_addr_works());
+        self.change_count += u64::from(route.near_addr_works());
         self.has_new_route_decision = true;
         route.close_round(cx);
-        if self.announced.get(&route.near_addr) == Some(&announced) {
-            self.announced.remove(&route.near_addr);
+        if self.announced_by_near_addr.get(&route.near_addr) == Some(&announced) {
+            self.announced_by_near_addr.remove(&route.near_addr);
         }
     }
 
@@ -201,10 +204,11 @@ impl Nearby {
     ) -> Option<T> {
         let route = self.routes.get_mut(&announced)?;
         let before = (route.near_addr_works(), route.answers_only_at_near_addr());
-        let was_undecided = route.is_undecided();
+        let was_undecided = route.is_route_undecided();
         let result = change(route);
-        self.changes += u64::from((route.near_addr_works(), route.answers_only_at_near_addr()) != before);
-        self.has_new_route_decision |= was_undecided && !route.is_undecided();
+        self.change_count +=
+            u64::from((route.near_addr_works(), route.answers_only_at_near_addr()) != before);
+        self.has_new_route_decision |= was_undecided && !route.is_route_undecided();
         Some(result)
     }
 
@@ -269,7 +273,11 @@ impl Nearby {
     /// Pings both addresses of a member that has not acked the direct ping of a probe at its announced
     /// address.
     pub fn note_probe_timeout(&mut self, cx: &mut Context<'_>, announced: SocketAddr) {
-        if self.routes.get(&announced).is_some_and(NearMember::is_direct) {
+        if self
+            .routes
+            .get(&announced)
+            .is_some_and(NearMember::announced_addr_answers)
+        {
             self.start_ping_round(cx, announced, true);
         }
     }
@@ -284,7 +292,7 @@ impl Nearby {
             self.start_ping_round(cx, to, false);
         }
         let route = &self.routes[&to];
-        (!route.is_undecided()).then_some(if route.uses_near_addr() {
+        (!route.is_route_undecided()).then_some(if route.uses_near_addr() {
             route.near_addr
         } else {
             to
@@ -310,7 +318,7 @@ impl Nearby {
     /// The announced address for the near address `at` if its route satisfies `applies`; otherwise `at`
     /// itself.
     fn announced_addr_if(&self, at: SocketAddr, applies: fn(&NearMember) -> bool) -> SocketAddr {
-        let announced = self.announced.get(&at).copied();
+        let announced = self.announced_by_near_addr.get(&at).copied();
         let applies = |announced: &SocketAddr| self.routes.get(announced).is_some_and(applies);
         announced.filter(applies).unwrap_or(at)
     }
@@ -330,7 +338,7 @@ impl Nearby {
 
     /// A counter that grows whenever [`Nearby::addresses`] or [`Nearby::is_silent`] changes.
     pub fn changes(&self) -> u64 {
-        self.changes
+        self.change_count
     }
 
     /// The number of members that have a near address for this host.
@@ -371,7 +379,7 @@ mod tests {
         swim.path
             .apply_member_changes(&mut lab.at(*now), &mut swim.detector);
         swim.path
-            .nearby
+            .near_routes
             .tick(&mut lab.at(*now), &mut swim.detector.liveness.view.members);
         let pings: Vec<_> = std::iter::from_fn(|| lab.shared.path_tests.pop_front()).collect();
         for PathTest { plain, .. } in pings.iter().filter(|test| answers && test.to == inside) {

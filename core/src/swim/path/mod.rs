@@ -39,32 +39,32 @@ use std::net::SocketAddr;
 use super::detector::Detector;
 use super::exchange::scheduler::{Peer, sync};
 use super::{Context, SyncReason};
-use address::Address;
+use address::AddressSelector;
 use local::Nearby;
 use server::Gateway;
 
 /// The layer between the network and the failure detector.
 #[derive(Debug, Default)]
 pub(super) struct Path {
-    pub address: Address,
+    pub address_selector: AddressSelector,
     pub gateway: Gateway,
-    pub nearby: Nearby,
+    pub near_routes: Nearby,
 }
 
 impl Path {
     /// Returns the destination for a message to the announced address `to`, or `None` if the message must
     /// wait until a ping shows which of the member's addresses works.
     pub fn route(&mut self, cx: &mut Context<'_>, to: SocketAddr) -> Option<SocketAddr> {
-        match self.address.via() {
+        match self.address_selector.gateway_client() {
             // A gateway identifies a guest by the source address of its packets, so a guest never switches.
             Some(_) => Some(to),
-            None => self.nearby.route(cx, to),
+            None => self.near_routes.route(cx, to),
         }
     }
 
     /// Returns true if the failure detector may gossip. It must not until this node's address is settled.
-    pub fn may_announce(&self, detector: &Detector) -> bool {
-        self.address.may_announce(detector.members())
+    pub fn may_gossip(&self, detector: &Detector) -> bool {
+        self.address_selector.may_gossip(detector.members())
     }
 
     /// Records that the tunnel to `gateway` has opened or closed. A new tunnel triggers a push/pull, because
@@ -76,17 +76,17 @@ impl Path {
         gateway: SocketAddr,
         is_open: bool,
     ) {
-        if let Some(via) = self.address.via_mut() {
+        if let Some(via) = self.address_selector.gateway_client_mut() {
             via.note_carrier(cx, gateway, is_open);
         }
-        if is_open && !self.address.is_missing() {
+        if is_open && !self.address_selector.lacks_address() {
             sync(cx, detector.members(), SyncReason::TunnelOpened, Peer::Any);
         }
     }
 
     /// Recomputes which members have a usable near address. Call this when this node's own tags have changed.
     pub fn note_own_tags(&mut self, cx: &mut Context<'_>, detector: &mut Detector) {
-        self.nearby
+        self.near_routes
             .rebuild_routes(cx, &mut detector.liveness.view.members);
     }
 
@@ -95,7 +95,7 @@ impl Path {
     pub fn apply_member_changes(&mut self, cx: &mut Context<'_>, detector: &mut Detector) {
         let view = &mut detector.liveness.view;
         while let Some(facts) = view.changed.pop_front() {
-            self.nearby.note_member(cx, &view.members, &facts);
+            self.near_routes.note_member(cx, &view.members, &facts);
         }
     }
 }

@@ -3,8 +3,8 @@
 
 use std::net::SocketAddr;
 
-use super::address::check::{Check, Evidence, Quorum};
-use super::address::survey::Survey;
+use super::address::check::{ConnectivityCheck, Evidence, Quorum};
+use super::address::survey::MemberListSummary;
 use crate::swim::Context;
 use crate::swim::exchange::joins::JoinMode;
 use crate::wire::ext::DialBack;
@@ -21,7 +21,7 @@ enum CheckState {
     Pending {
         is_silent: bool,
     },
-    Checking(Box<Check>),
+    Checking(Box<ConnectivityCheck>),
     Allocating,
 }
 
@@ -62,12 +62,16 @@ impl Need {
     pub fn read(&mut self, cx: &mut Context<'_>, list: &PushPull<'_>) {
         if let CheckState::Pending { .. } = self.0 {
             let own = &cx.config.facts;
-            let survey = Survey::from_list(cx, own.socket(), list);
+            let survey = MemberListSummary::from_list(cx, own.socket(), list);
             let home = (own.addr, own.port);
             self.0 = if survey.gateways.is_empty() {
                 CheckState::Finished
             } else {
-                CheckState::Checking(Box::new(Check::begin(cx, survey, vec![(home, Quorum::One)])))
+                CheckState::Checking(Box::new(ConnectivityCheck::begin(
+                    cx,
+                    survey,
+                    vec![(home, Quorum::One)],
+                )))
             };
         }
     }
@@ -91,12 +95,12 @@ impl Need {
         let CheckState::Checking(check) = &mut self.0 else {
             return None;
         };
-        let id = check.ids().next()?;
-        check.note_answer(cx.now, gateway, id, answer);
+        let id = check.dial_back_ids().next()?;
+        check.note_dial_back_result(cx.now, gateway, id, answer);
         if !check.is_over() {
             return None;
         }
-        let is_needed = check.has_failed_dial_back() && check.best(Evidence::Reached).is_none();
+        let is_needed = check.has_failed_dial_back() && check.best_address_with(Evidence::Reached).is_none();
         let gateway = if is_needed {
             check.gateways_by_preference().first().copied()
         } else {

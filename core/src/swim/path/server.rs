@@ -86,7 +86,7 @@ struct Guest {
     /// The sequence number of the guest's last refresh.
     refresh_number: u32,
     /// True once the driver listens on the port.
-    is_open: bool,
+    is_port_bound: bool,
     /// The source address of the guest's refreshes, once it has returned a cookie from there.
     route: Option<SocketAddr>,
     /// When the last refresh was accepted.
@@ -96,9 +96,9 @@ struct Guest {
     /// A host that requests this guest's port from another address than `route`.
     claimant: Option<Claimant>,
     /// Limits the datagrams that are relayed to the guest.
-    inbound: RateWindow,
+    inbound_limiter: RateWindow,
     /// Limits the datagrams that the guest sends to members through its tunnel.
-    outbound: RateWindow,
+    outbound_limiter: RateWindow,
 }
 
 /// A rate limiter: the start of the current one-second window, and the bytes counted in it.
@@ -141,7 +141,7 @@ pub struct Gateway {
     /// The connectivity checks that this gateway runs for other hosts.
     dial_backs: DialBacks,
     /// A counter that grows whenever an allocation is added or removed.
-    changes: u64,
+    change_count: u64,
     /// True while this gateway is shutting down, so that its guests have to fail over.
     is_shutting_down: bool,
 }
@@ -161,7 +161,7 @@ impl Gateway {
         for _ in 0..SHUTDOWN_NOTICE_COPIES {
             for (&port, guest) in &self.guests {
                 if let Some(route) = guest.live_route(cx.now) {
-                    send_welcome(cx, route, guest.refresh_number, Ok(port), 0, true);
+                    send_refresh_reply(cx, route, guest.refresh_number, Ok(port), 0, true);
                 }
             }
         }
@@ -174,7 +174,7 @@ impl Gateway {
 
     /// A counter that grows whenever [`Gateway::ports`] may have changed.
     pub fn changes(&self) -> u64 {
-        self.changes
+        self.change_count
     }
 
     /// The name and port of each guest whose route has not expired.
@@ -187,7 +187,7 @@ impl Gateway {
     }
 
     /// Counts the ports by their use. `own` is the gateway's IP address.
-    pub(crate) fn counts(&self, now: Time, own: IpAddr, members: &Members) -> GuestCounts {
+    pub(crate) fn guest_counts(&self, now: Time, own: IpAddr, members: &Members) -> GuestCounts {
         let mut counts = GuestCounts::default();
         for (&port, guest) in &self.guests {
             let member = members
@@ -209,14 +209,14 @@ impl Gateway {
         match result {
             Ok(()) => {
                 if let Some(guest) = self.guests.get_mut(&port) {
-                    guest.is_open = true;
+                    guest.is_port_bound = true;
                 }
             }
             Err(reason) => {
                 if let Some(guest) = self.guests.remove(&port) {
                     warn!(target: "memberlist", "Failed to open port {port} for the guest {}: {reason}", guest.name);
                     self.unbindable_ports.insert(port);
-                    self.changes += 1;
+                    self.change_count += 1;
                 }
             }
         }
@@ -228,7 +228,7 @@ impl Gateway {
         let rate = self.limits.as_ref()?.rate;
         let guest = self.guests.get_mut(&port)?;
         guest
-            .inbound
+            .inbound_limiter
             .admit(now, len, rate)
             .then(|| guest.live_route(now))?
     }
@@ -240,7 +240,7 @@ impl Gateway {
         let rate = self.limits.as_ref()?.rate;
         let mut guests = self.guests.iter_mut();
         let (&port, guest) = guests.find(|(_, guest)| guest.route == Some(from))?;
-        guest.outbound.admit(now, len, rate).then_some(port)
+        guest.outbound_limiter.admit(now, len, rate).then_some(port)
     }
 
     /// Returns true if `from` is the source address of a guest.
@@ -270,7 +270,7 @@ impl Gateway {
                 !self.guests.contains_key(&facts.port) && !self.unbindable_ports.contains(&facts.port);
             if is_guest && is_free && self.port_of(&facts.name).is_none() {
                 self.guests.insert(facts.port, Guest::new(&facts.name, cx.now));
-                self.changes += 1;
+                self.change_count += 1;
             }
         }
     }
@@ -331,13 +331,13 @@ impl Gateway {
             spare.map(|(&port, _)| port)
         })?;
         // The driver listens there already if another guest had the port.
-        let is_open = self.guests.get(&port).is_some_and(|guest| guest.is_open);
+        let is_open = self.guests.get(&port).is_some_and(|guest| guest.is_port_bound);
         let guest = Guest {
-            is_open,
+            is_port_bound: is_open,
             ..Guest::new(&request.node.into(), cx.now)
         };
         self.guests.insert(port, guest);
-        self.changes += 1;
+        self.change_count += 1;
         Some(port)
     }
 
@@ -360,7 +360,7 @@ impl Gateway {
         let last = *limits.ports.end();
         let is_shutting_down = self.is_shutting_down;
         if cx.is_me(request.node) {
-            send_welcome(
+            send_refresh_reply(
                 cx,
                 from,
                 request.number,
@@ -378,7 +378,7 @@ impl Gateway {
                 warn!(target: "memberlist", "No free port for the guest {}: ports {first} to {last} are all \
                     allocated; widen gateway_ports", request.node);
             }
-            send_welcome(
+            send_refresh_reply(
                 cx,
                 from,
                 request.number,
@@ -399,7 +399,7 @@ impl Gateway {
                     guest.claimant = None;
                 }
                 ClaimResult::Retry(pass) => {
-                    send_welcome(cx, from, request.number, Ok(0), pass, is_shutting_down);
+                    send_refresh_reply(cx, from, request.number, Ok(0), pass, is_shutting_down);
                     return;
                 }
                 ClaimResult::NameInUse => {
@@ -407,7 +407,7 @@ impl Gateway {
                         warn!(target: "memberlist", "Two guests are named {}: the one at {:?} keeps the port, and \
                             the one at {from} is refused", request.node, guest.route);
                     }
-                    send_welcome(
+                    send_refresh_reply(
                         cx,
                         from,
                         request.number,
@@ -422,9 +422,9 @@ impl Gateway {
         guest.process_id = request.id;
         guest.refresh_number = request.number;
         guest.refreshed_at = cx.now;
-        if !guest.is_open {
+        if !guest.is_port_bound {
             // The driver has yet to bind the port, so the guest must ask again.
-            send_welcome(cx, from, request.number, Ok(0), 0, is_shutting_down);
+            send_refresh_reply(cx, from, request.number, Ok(0), 0, is_shutting_down);
             return;
         }
         for (is_closed, transport) in [(request.closed_udp, "UDP"), (request.closed_tcp, "TCP")] {
@@ -433,7 +433,7 @@ impl Gateway {
                     {transport}: open ports {first} to {last} (gateway_ports) in the firewall", request.node);
             }
         }
-        send_welcome(cx, from, request.number, Ok(port), 0, is_shutting_down);
+        send_refresh_reply(cx, from, request.number, Ok(port), 0, is_shutting_down);
     }
 
     /// Stores the message of a stream that has arrived at a guest's port, and notifies the guest to fetch it.
@@ -591,13 +591,13 @@ impl Guest {
             name: Arc::clone(name),
             process_id: 0,
             refresh_number: 0,
-            is_open: false,
+            is_port_bound: false,
             route: None,
             refreshed_at: now,
             left_at: None,
             claimant: None,
-            inbound: RateWindow(now, 0),
-            outbound: RateWindow(now, 0),
+            inbound_limiter: RateWindow(now, 0),
+            outbound_limiter: RateWindow(now, 0),
         }
     }
 
@@ -696,7 +696,7 @@ pub(super) fn encode_guest_message(message: &GuestMessage<'_>) -> Vec<u8> {
 
 /// Answers the refresh `number`. `port` is the allocated port, 0 if the guest has to ask again, or the reason
 /// for a refusal. `cookie` is 0 unless the guest has to return it.
-fn send_welcome(
+fn send_refresh_reply(
     cx: &mut Context<'_>,
     to: SocketAddr,
     number: u32,

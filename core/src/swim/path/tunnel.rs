@@ -15,7 +15,7 @@ const UNANSWERED_MAX: u32 = 3;
 #[derive(Debug, Default)]
 pub struct Tunnel {
     /// The number of refreshes since the last answer, or since the connection was opened.
-    unanswered: u32,
+    unanswered_refreshes: u32,
     /// Identifies the requested connection. When it changes, the driver replaces the connection.
     connection_id: u32,
     /// True while the driver has to keep a connection to the gateway.
@@ -42,16 +42,16 @@ impl Tunnel {
 
     /// Counts a refresh that is about to be sent. Requests a new connection if too many were unanswered.
     pub fn note_refresh(&mut self) {
-        if self.unanswered >= UNANSWERED_MAX {
+        if self.unanswered_refreshes >= UNANSWERED_MAX {
             self.connection_id += 1;
             self.is_wanted = true;
             self.is_open = false;
         }
-        self.unanswered += 1;
+        self.unanswered_refreshes += 1;
     }
 
     /// Queues a copy of a refresh, with its own `number`, that bypasses the tunnel to test UDP.
-    pub fn try_udp(&mut self, number: u32, refresh: Vec<u8>) {
+    pub fn queue_udp_refresh(&mut self, number: u32, refresh: Vec<u8>) {
         self.udp_refresh_number = Some(number);
         self.unsent_udp_refresh = Some(refresh);
     }
@@ -67,7 +67,7 @@ impl Tunnel {
         self.udp_refresh_number = is_open.then_some(last);
         self.is_open = is_open;
         self.is_confirmed = false;
-        self.unanswered = if is_open { 0 } else { UNANSWERED_MAX };
+        self.unanswered_refreshes = if is_open { 0 } else { UNANSWERED_MAX };
     }
 
     /// Handles the gateway's answer to the refresh `number`; `last` is the number of the latest one. Returns
@@ -77,7 +77,7 @@ impl Tunnel {
         if !is_by_udp && number != last {
             return false;
         }
-        self.unanswered = 0;
+        self.unanswered_refreshes = 0;
         if std::mem::replace(&mut self.is_confirmed, !is_by_udp) == is_by_udp {
             let what = if is_by_udp {
                 "UDP to the gateway works again"
@@ -170,7 +170,7 @@ mod tests {
         let mut tunnel = tunnel_with_udp_blocked();
         tunnel.set_open(true, 4);
         assert!(!tunnel.note_answer(5, 5));
-        tunnel.try_udp(6, vec![1]);
+        tunnel.queue_udp_refresh(6, vec![1]);
         assert_eq!(tunnel.take_udp_refresh(), Some(vec![1]));
         assert_eq!(tunnel.take_udp_refresh(), None);
         assert!(!tunnel.note_answer(7, 7), "that came over the connection");

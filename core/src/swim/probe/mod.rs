@@ -480,7 +480,7 @@ impl Prober {
             ..
         } = view;
         if let Some(path) = relays.note_answer(members, target, &probe.relays, from, has_stream_ack) {
-            sites.note_answer(cx, members, relays, (probe.target, path));
+            sites.note_ack_path(cx, members, relays, (probe.target, path));
         }
         liveness.note_heard(cx, probe.facts.socket());
         liveness.note_reached(cx, probe.target);

@@ -14,8 +14,8 @@ const REQUIRED_ACCUSERS: usize = 2;
 /// ping through another site. So suspect messages alone make no node declare a failure.
 #[derive(Debug)]
 pub struct FastTime {
-    started: Time,
-    length: Duration,
+    started_at: Time,
+    timeout: Duration,
     accusers: Vec<Box<str>>,
     /// The sequence number of this node's last failed probe of the neighbour.
     failed_probe: Option<u32>,
@@ -27,8 +27,8 @@ impl FastTime {
     /// Starts a timeout of `length` at the time of the first suspect message from a neighbour.
     pub fn new(started: Time, length: Duration) -> FastTime {
         FastTime {
-            started,
-            length,
+            started_at: started,
+            timeout: length,
             accusers: Vec::new(),
             failed_probe: None,
             is_cancelled: false,
@@ -70,13 +70,13 @@ impl FastTime {
     /// Extends the timeout by a time in which this node could receive nothing. Its start never moves beyond
     /// `now`.
     pub fn postpone(&mut self, now: Time, by: Duration) {
-        self.started = (self.started + by).min(now);
+        self.started_at = (self.started_at + by).min(now);
     }
 
     /// When this node may declare the neighbour failed; `None` if it may not.
     pub fn deadline(&self) -> Option<Time> {
         let is_sure =
             self.accusers.len() >= REQUIRED_ACCUSERS && self.failed_probe.is_some() && !self.is_cancelled;
-        is_sure.then(|| self.started + self.length)
+        is_sure.then(|| self.started_at + self.timeout)
     }
 }

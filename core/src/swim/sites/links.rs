@@ -51,7 +51,7 @@ struct Link {
     round_trips: VecDeque<Duration>,
     /// The number of probes since the last direct answer that were answered only through a relay.
     relayed_probes: u32,
-    dead: Option<DeadLink>,
+    dead_link: Option<DeadLink>,
     /// When a host of the site was last picked for an extra probe.
     last_checked_at: Option<Time>,
 }
@@ -101,7 +101,7 @@ impl Links {
 
     /// Records whether a host's ack came directly or through a relay, and marks its site's link as up or
     /// down. `tag` is the name of the site tag, for the log.
-    pub fn note_answer(
+    pub fn note_ack_path(
         &mut self,
         cx: &Context<'_>,
         members: &Members,
@@ -121,7 +121,7 @@ impl Links {
         };
         let AckPath::Relayed(relay) = path else {
             link.relayed_probes = 0;
-            if link.dead.take().is_some() {
+            if link.dead_link.take().is_some() {
                 info!(target: "memberlist", "The link to site {tag}={site} is up again");
                 relays.note_restored_link(link.hosts.ids.iter());
             }
@@ -136,21 +136,21 @@ impl Links {
         };
         relays.note_dead_link(link.hosts.ids.iter(), relay);
         let relay = Arc::clone(&record.facts.name);
-        if link.dead.is_none() {
+        if link.dead_link.is_none() {
             warn!(target: "memberlist", "The link to site {tag}={site} is down: its hosts answer only through relays \
                 such as {relay}. Check the routes and firewalls between the two sites");
         }
-        let since = link.dead.as_ref().map_or(cx.now, |dead| dead.since);
+        let since = link.dead_link.as_ref().map_or(cx.now, |dead| dead.since);
         let site = site.to_string();
-        link.dead = Some(DeadLink { site, relay, since });
+        link.dead_link = Some(DeadLink { site, relay, since });
     }
 
     /// Picks a host for an extra probe, from a site whose link may be down, is down, or is not measured yet.
     pub fn next_host_to_probe(&mut self, cx: &mut Context<'_>) -> Option<NodeId> {
         let pause = cx.config.profile.probe_interval * RECHECK_PROBE_INTERVALS;
-        let is_in_doubt = |link: &Link| link.relayed_probes > 0 && link.dead.is_none();
+        let is_in_doubt = |link: &Link| link.relayed_probes > 0 && link.dead_link.is_none();
         let is_due = |link: &Link| {
-            let needs_samples = link.round_trips.len() < MIN_ROUND_TRIP_SAMPLES || link.dead.is_some();
+            let needs_samples = link.round_trips.len() < MIN_ROUND_TRIP_SAMPLES || link.dead_link.is_some();
             needs_samples
                 && link
                     .last_checked_at
@@ -174,7 +174,7 @@ impl Links {
         let link = self
             .links
             .get(site)
-            .filter(|link| link.dead.is_none() && link.other_host_count() > 0)?;
+            .filter(|link| link.dead_link.is_none() && link.other_host_count() > 0)?;
         let mut samples = Vec::from(link.round_trips.clone());
         samples.sort_unstable();
         samples.get(samples.len().saturating_sub(1) / 2).copied()
@@ -182,6 +182,6 @@ impl Links {
 
     /// The links that are down.
     pub fn dead_links(&self) -> impl Iterator<Item = &DeadLink> {
-        self.links.values().filter_map(|link| link.dead.as_ref())
+        self.links.values().filter_map(|link| link.dead_link.as_ref())
     }
 }

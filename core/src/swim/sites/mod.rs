@@ -91,7 +91,7 @@ impl SiteSettings {
 #[derive(Clone, Copy, Debug, Default)]
 struct Latency {
     /// The minimum round-trip time, which slowly drifts upwards.
-    shortest: Duration,
+    min_round_trip: Duration,
     samples: u32,
 }
 
@@ -100,9 +100,9 @@ struct Latency {
 pub struct Sites {
     settings: Option<SiteSettings>,
     /// True if the site's probe interval is shorter than the cluster's.
-    is_faster: bool,
+    is_site_timing_faster: bool,
     /// This node's id and the name of its site at the last update.
-    own: Option<(NodeId, Arc<str>)>,
+    own_id_and_site: Option<(NodeId, Arc<str>)>,
     /// The live members with the tag of this node's site, including this node.
     site_hosts: Arc<Hosts>,
     /// The latency of each host of this site that has answered a probe.
@@ -125,8 +125,8 @@ impl Sites {
         if interval.is_zero() {
             return;
         }
-        self.is_faster = interval < cx.config.profile.probe_interval;
-        if !self.is_faster {
+        self.is_site_timing_faster = interval < cx.config.profile.probe_interval;
+        if !self.is_site_timing_faster {
             info!(target: "memberlist", "Failure detection within the site uses the profile {}, because the site \
                 profile is no faster", cx.config.profile.name);
         }
@@ -151,7 +151,7 @@ impl Sites {
     /// Returns true if the site's timing applies: it is faster, this node has enough neighbours, and its own
     /// tag looks right.
     pub fn is_judging(&self) -> bool {
-        self.is_faster && self.neighbour_count() >= MIN_NEIGHBOURS && !self.is_self_misplaced
+        self.is_site_timing_faster && self.neighbour_count() >= MIN_NEIGHBOURS && !self.is_self_misplaced
     }
 
     /// Returns true if this member is a neighbour that is probed with the site's timing.
@@ -161,7 +161,7 @@ impl Sites {
 
     /// Returns true for the other live members with the tag of this node's site.
     fn is_in_own_site(&self, id: NodeId) -> bool {
-        self.own.as_ref().is_some_and(|(me, _)| *me != id) && self.site_hosts.ids.contains(&id)
+        self.own_id_and_site.as_ref().is_some_and(|(me, _)| *me != id) && self.site_hosts.ids.contains(&id)
     }
 
     fn neighbour_count(&self) -> usize {
@@ -174,14 +174,14 @@ impl Sites {
             return;
         };
         let mut changed = members.update_sites(tag);
-        if changed.is_empty() && self.own.is_some() {
+        if changed.is_empty() && self.own_id_and_site.is_some() {
             return;
         }
         let site = members.own().map(|own| site_of(tag, &own.facts));
         let me = members.me();
         let site = site.unwrap_or_default();
         let own = Some((me, Arc::clone(&site)));
-        if std::mem::replace(&mut self.own, own) != self.own {
+        if std::mem::replace(&mut self.own_id_and_site, own) != self.own_id_and_site {
             changed.extend(members.sites().values().flat_map(|hosts| hosts.ids.iter()));
             changed.sort_unstable();
             changed.dedup();
@@ -196,7 +196,7 @@ impl Sites {
         self.site_hosts = home.cloned().unwrap_or_default();
         for id in changed.into_iter().filter(|id| !self.site_hosts.ids.contains(id)) {
             if let Some(latency) = self.latencies.remove(&id) {
-                self.round_trips.remove(&(latency.shortest, id));
+                self.round_trips.remove(&(latency.min_round_trip, id));
             }
         }
         self.find_misplaced_hosts(members);
@@ -204,7 +204,7 @@ impl Sites {
 
     /// Records whether a member's ack came directly or through a relay, which shows the state of its site's
     /// link.
-    pub(crate) fn note_answer(
+    pub(crate) fn note_ack_path(
         &mut self,
         cx: &Context<'_>,
         members: &Members,
@@ -212,7 +212,8 @@ impl Sites {
         answer: (NodeId, relays::AckPath),
     ) {
         if let Some(settings) = &self.settings {
-            self.links.note_answer(cx, members, relays, &settings.tag, answer);
+            self.links
+                .note_ack_path(cx, members, relays, &settings.tag, answer);
         }
     }
 
@@ -228,14 +229,14 @@ impl Sites {
             return;
         }
         let latency = self.latencies.entry(id).or_default();
-        self.round_trips.remove(&(latency.shortest, id));
-        latency.shortest = match latency.samples {
+        self.round_trips.remove(&(latency.min_round_trip, id));
+        latency.min_round_trip = match latency.samples {
             0 => measured,
-            _ => measured.min(latency.shortest + latency.shortest / MIN_ROUND_TRIP_DRIFT_DIVISOR),
+            _ => measured.min(latency.min_round_trip + latency.min_round_trip / MIN_ROUND_TRIP_DRIFT_DIVISOR),
         };
         latency.samples = latency.samples.saturating_add(1);
         if latency.samples >= MIN_ROUND_TRIP_SAMPLES {
-            self.round_trips.insert((latency.shortest, id));
+            self.round_trips.insert((latency.min_round_trip, id));
         }
         self.find_misplaced_hosts(members);
     }

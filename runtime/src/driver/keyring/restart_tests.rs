@@ -116,7 +116,7 @@ async fn a_finished_manual_key_replacement_warns_that_the_old_key_still_decrypts
         let store = with_snapshot(directory.path());
         assert!(store.can_save());
         store.clone().save(old.clone(), new.clone(), true).await.unwrap();
-        assert_eq!(store.status().await.danger.is_some(), warns, "{case}");
+        assert_eq!(store.status().await.security_warning.is_some(), warns, "{case}");
     }
 }
 
@@ -167,7 +167,7 @@ async fn a_removed_key_is_not_reported_as_the_newest() {
         .save(ring(&[1, 2, 3]), ring(&[1, 2]), false)
         .await
         .unwrap();
-    assert_eq!(store.status().await.newest, None);
+    assert_eq!(store.status().await.newest_key, None);
 }
 
 #[tokio::test]
@@ -296,7 +296,7 @@ async fn an_undecryptable_stored_keyring_is_deleted_only_after_a_member_is_reach
     let reason = format!("stored under the key {}", key(1).fingerprint());
     assert!(store.join_hint().unwrap().contains(&reason));
     let status = store.status().await;
-    assert!(status.stored.unwrap().contains(&reason));
+    assert!(status.stored_keyring_note.unwrap().contains(&reason));
     assert_eq!(status.source, "configured key");
 
     let files = StoredKeyring::in_directory(directory.path());
@@ -308,7 +308,7 @@ async fn an_undecryptable_stored_keyring_is_deleted_only_after_a_member_is_reach
         }
         pass >= 2
     };
-    let is_deleted = async || store.status().await.stored.is_none();
+    let is_deleted = async || store.status().await.stored_keyring_note.is_none();
     while_maintained(&store, has_met, wait_until("the keyring is deleted", is_deleted)).await;
     assert!(!files.exists());
     assert_eq!(store.join_hint(), None);
@@ -321,7 +321,7 @@ async fn a_manual_change_replaces_a_keyring_that_was_stored_under_another_key() 
     let (store, _) = restart(directory.path(), 3);
     store.clone().save(ring(&[3]), ring(&[4]), true).await.unwrap();
     let status = store.status().await;
-    assert!(status.stored.unwrap().starts_with("to discard it"));
+    assert!(status.stored_keyring_note.unwrap().starts_with("to discard it"));
     assert!(status.source.starts_with("stored keyring, in place of"));
     assert_eq!(restart(directory.path(), 3).1, [key(4)]);
 }
@@ -337,7 +337,10 @@ async fn a_manual_key_change_that_cannot_be_stored_is_refused() {
         .unwrap_err();
     let status = store.status().await;
     assert_eq!(status.source, "configured key");
-    assert_eq!((status.at_restart, status.stored), (KeysAtRestart::Kept, None));
+    assert_eq!(
+        (status.at_restart, status.stored_keyring_note),
+        (KeysAtRestart::Kept, None)
+    );
 }
 
 /// It also rereads the configured key.
@@ -395,7 +398,14 @@ async fn a_keyring_file_takes_precedence_over_the_stored_keyring_and_the_configu
     assert_eq!(store.join_hint(), None);
 
     store_key(directory.path(), 2).await;
-    assert!(open().status().await.stored.unwrap().contains("is not used"));
+    assert!(
+        open()
+            .status()
+            .await
+            .stored_keyring_note
+            .unwrap()
+            .contains("is not used")
+    );
 }
 
 /// A directory stands in for a pipe here: neither is a regular file.
@@ -411,12 +421,12 @@ async fn a_keyring_that_came_from_a_pipe_is_not_read_again() {
 async fn an_agent_without_a_key_warns_if_it_was_probably_meant_to_have_one() {
     let directory = tempfile::tempdir().unwrap();
     let open = || KeyStore::open(&mut None, None, Some(directory.path())).unwrap();
-    assert_eq!(open().status().await.danger, None);
+    assert_eq!(open().status().await.security_warning, None);
 
     store_key(directory.path(), 2).await;
     let store = open();
     store.warn_of_missing_key("the key variable is empty");
-    let danger = store.status().await.danger.unwrap();
+    let danger = store.status().await.security_warning.unwrap();
     assert!(
         danger.contains("is not used") && danger.ends_with("; the key variable is empty"),
         "{danger}"

@@ -30,11 +30,11 @@ use crate::problem::Problem;
 const STORE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a status request waits for the files to be checked. After that, it returns the previous result.
-const INSPECT_TIMEOUT: Duration = Duration::from_millis(250);
+const FILE_CHECK_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The number of status requests per second that check the files. Further ones return the previous result,
 /// because a check costs many times more than the rest of a `stats` request.
-const INSPECTIONS_PER_SECOND: u32 = 20;
+const FILE_CHECKS_PER_SECOND: u32 = 20;
 
 /// The interval at which a failed write or a pending deletion is retried.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -52,15 +52,15 @@ pub struct KeyStoreStatus {
     /// A description of where the keys in use were loaded from.
     pub source: String,
     /// The state of the stored keyring, and how to discard it; `None` if there is none.
-    pub stored: Option<String>,
+    pub stored_keyring_note: Option<String>,
     /// Whether the next start will have the keys in use.
     pub at_restart: KeysAtRestart,
     /// If the next start will have different keys: why, and what the operator should do.
-    pub warning: Option<String>,
+    pub restart_warning: Option<String>,
     /// A security warning with advice: a replaced key still decrypts the stored keyring, or a key is missing.
-    pub danger: Option<String>,
+    pub security_warning: Option<String>,
     /// The key that was most recently installed in this run, unless it was removed or is the only key.
-    pub newest: Option<Fingerprint>,
+    pub newest_key: Option<Fingerprint>,
 }
 
 #[derive(Default)]
@@ -82,15 +82,15 @@ struct State {
     /// The keys in use, the primary first.
     keys: Vec<Fingerprint>,
     /// The key that was most recently added to the keyring.
-    newest: Option<Fingerprint>,
+    newest_key: Option<Fingerprint>,
     /// The key that encrypts the stored keyring. It is derived from the configured key, if there is one.
     storage_key: Option<StorageKey>,
     /// The reasons to suspect that this agent, which has no key, was meant to have one.
     missing_key_reasons: Vec<String>,
     /// The key that the next start will find in its configuration.
-    configured: Option<Fingerprint>,
+    configured_key: Option<Fingerprint>,
     /// The encrypted bytes that the stored keyring's files should contain; `None` if nothing is stored yet.
-    content: Option<Content>,
+    expected_file_content: Option<Content>,
     /// The keys in use, if a rotation that excludes a host could not write them to the keyring file.
     pending_keyring: Option<Keyring>,
     /// Why the last key change has not reached the disk; `None` if it has.
@@ -104,16 +104,16 @@ struct State {
     /// True if the last attempt to create a temporary file next to the keyring file has failed.
     cannot_save_file: bool,
     /// The start of the current one-second window of the rate limit for file checks.
-    inspection_window_start: Option<Instant>,
+    file_check_window_start: Option<Instant>,
     /// The number of file checks that were requested in that window.
-    inspections: u32,
+    file_checks_in_window: u32,
 }
 
 impl State {
     fn record_keys(&mut self, ring: &Keyring) {
         let old = std::mem::replace(&mut self.keys, fingerprints(ring));
         let added = self.keys.iter().find(|key| !old.contains(key));
-        self.newest = added.copied().or(self.newest);
+        self.newest_key = added.copied().or(self.newest_key);
     }
 
     /// The warning that a manually replaced key still decrypts the stored keyring. It lasts until the agent
@@ -130,16 +130,16 @@ impl State {
     }
 
     /// Counts a requested file check, and returns true if it is within the rate limit.
-    fn try_count_inspection(&mut self, now: Instant) -> bool {
+    fn allow_file_check(&mut self, now: Instant) -> bool {
         let is_new_second = self
-            .inspection_window_start
+            .file_check_window_start
             .is_none_or(|since| now >= since + Duration::from_secs(1));
         if is_new_second {
-            self.inspection_window_start = Some(now);
-            self.inspections = 0;
+            self.file_check_window_start = Some(now);
+            self.file_checks_in_window = 0;
         }
-        self.inspections = self.inspections.saturating_add(1);
-        self.inspections <= INSPECTIONS_PER_SECOND
+        self.file_checks_in_window = self.file_checks_in_window.saturating_add(1);
+        self.file_checks_in_window <= FILE_CHECKS_PER_SECOND
     }
 }
 
@@ -157,7 +157,7 @@ impl KeyStore {
             None
         };
         let mut state = State {
-            configured: configured.map(Key::fingerprint),
+            configured_key: configured.map(Key::fingerprint),
             storage_key: configured.map(StorageKey::derive),
             ..State::default()
         };
@@ -198,7 +198,7 @@ impl KeyStore {
             return Some(format!("The stored keyring {files} {why}."));
         }
         let primary = *state.keys.first()?;
-        let configured = state.configured?;
+        let configured = state.configured_key?;
         (primary != configured).then(|| {
             format!(
                 "This agent used the key {primary} from its stored keyring instead of the configured key \
@@ -243,7 +243,7 @@ impl KeyStore {
                 && let Some(key) = &mut state.storage_key
             {
                 let content = key.encrypt(&new).map_err(|error| go::os_error(&error))?;
-                state.content = Some(content);
+                state.expected_file_content = Some(content);
                 state.obsolete_reason = None;
                 state.write_error = Some("the disk is not responding".to_owned());
             }
@@ -253,7 +253,11 @@ impl KeyStore {
             shared.repair_stored_keyring();
             shared.reread_configured_key();
         });
-        let max_wait = if is_stuck { INSPECT_TIMEOUT } else { STORE_TIMEOUT };
+        let max_wait = if is_stuck {
+            FILE_CHECK_TIMEOUT
+        } else {
+            STORE_TIMEOUT
+        };
         // The job records its result in `write_error`.
         let _ = timeout(max_wait, stored).await;
         self.0.changed.notify_one();
@@ -294,13 +298,13 @@ impl KeyStore {
     /// Checks that the files match the keys in use, repairs the stored keyring if necessary, and returns the
     /// status.
     pub async fn status(&self) -> KeyStoreStatus {
-        let has_files = self.0.keyring_file.is_some() || self.0.state().content.is_some();
-        if has_files && self.0.state().try_count_inspection(Instant::now()) {
+        let has_files = self.0.keyring_file.is_some() || self.0.state().expected_file_content.is_some();
+        if has_files && self.0.state().allow_file_check(Instant::now()) {
             let verified = self.run_blocking(|shared| {
                 shared.verify_file();
                 shared.repair_stored_keyring();
             });
-            let _ = timeout(INSPECT_TIMEOUT, verified).await;
+            let _ = timeout(FILE_CHECK_TIMEOUT, verified).await;
         }
         self.0.status()
     }
@@ -308,13 +312,13 @@ impl KeyStore {
     /// True if no file can be created next to the keyring file, for example on a full or read-only disk.
     pub(in crate::driver) async fn cannot_save_file(&self) -> bool {
         if let Some(path) = self.0.keyring_file.clone()
-            && self.0.state().try_count_inspection(Instant::now())
+            && self.0.state().allow_file_check(Instant::now())
         {
             let tried = self.run_blocking(move |shared| {
                 let staged = replace::stage(&path, Access::Owner, |file| file.write_all(b"\n"));
                 shared.state().cannot_save_file = staged.is_err();
             });
-            let _ = timeout(INSPECT_TIMEOUT, tried).await;
+            let _ = timeout(FILE_CHECK_TIMEOUT, tried).await;
         }
         self.0.state().cannot_save_file
     }
@@ -331,7 +335,7 @@ impl KeyStore {
                 let state = self.0.state();
                 (
                     state.obsolete_reason.is_some(),
-                    state.content.is_some(),
+                    state.expected_file_content.is_some(),
                     state.pending_keyring.is_some(),
                 )
             };
@@ -415,7 +419,7 @@ impl Shared {
         let mut state = self.state();
         state.record_keys(new);
         state.storage_key = Some(key);
-        state.content = Some(content);
+        state.expected_file_content = Some(content);
         state.obsolete_reason = None;
         state.write_error = None;
         if is_replaced && let Some(warning) = state.exposure_warning() {
@@ -427,13 +431,13 @@ impl Shared {
 
     /// Rewrites each copy of the stored keyring that is missing, damaged or out of date.
     fn repair_stored_keyring(&self) {
-        let content = self.state().content.clone();
+        let content = self.state().expected_file_content.clone();
         let (Some(stored), Some(content)) = (&self.stored, content) else {
             return;
         };
         let result = stored.store(&content);
         let mut state = self.state();
-        if state.content.as_ref() != Some(&content) {
+        if state.expected_file_content.as_ref() != Some(&content) {
             // The keys have changed again meanwhile.
             return;
         }
@@ -467,7 +471,7 @@ impl Shared {
             && let Some(read) = self.read_configured.get()
             && let Some(key) = read()
         {
-            self.state().configured = Some(key.fingerprint());
+            self.state().configured_key = Some(key.fingerprint());
         }
     }
 
@@ -528,7 +532,7 @@ impl Shared {
             .as_ref()
             .map(StoredKeyring::pattern)
             .unwrap_or_default();
-        let is_stored = state.content.is_some();
+        let is_stored = state.expected_file_content.is_some();
         let started_with = state.storage_key.as_ref().map(StorageKey::configured);
         KeyStoreStatus {
             source: match (&self.keyring_file, started_with) {
@@ -539,18 +543,18 @@ impl Shared {
                 }
                 (None, _) => "key changes since the start, in memory only".to_owned(),
             },
-            stored: match &state.obsolete_reason {
+            stored_keyring_note: match &state.obsolete_reason {
                 Some(why) => Some(format!("{files} {why}; {DELETION_NOTICE}")),
                 None => is_stored.then(|| format!("to discard it, stop the agent and delete {files}")),
             },
             at_restart,
-            warning,
-            danger: match state.missing_key_reasons.as_slice() {
+            restart_warning: warning,
+            security_warning: match state.missing_key_reasons.as_slice() {
                 [] => state.exposure_warning(),
                 signs => Some(format!("{NO_KEY_WARNING}: {}", signs.join("; "))),
             },
-            newest: state
-                .newest
+            newest_key: state
+                .newest_key
                 .filter(|key| state.keys.len() > 1 && state.keys.contains(key)),
         }
     }
@@ -569,7 +573,7 @@ impl Shared {
             );
             return Some((KeysAtRestart::FileChanged, warning));
         }
-        let configured = state.configured?;
+        let configured = state.configured_key?;
         let is_reconfigured = !state.storage_key.as_ref()?.opens_with(configured);
         if !is_reconfigured && let Some(stored) = &self.stored {
             let warning = unsaved_warning(stored.pattern(), state.write_error.as_ref()?);
@@ -639,7 +643,7 @@ fn restore(
             }
             *ring = Some(keys);
             state.storage_key = Some(*storage_key);
-            state.content = Some(content);
+            state.expected_file_content = Some(content);
             return Ok(());
         }
         Found::OtherKey(fingerprint) => {
@@ -738,8 +742,8 @@ mod tests {
     #[test]
     fn file_checks_for_status_requests_are_rate_limited() {
         let (mut state, start) = (State::default(), Instant::now());
-        let allowed = (0..3000).filter(|ms| state.try_count_inspection(start + Duration::from_millis(*ms)));
-        assert_eq!(allowed.count(), 3 * INSPECTIONS_PER_SECOND as usize);
+        let allowed = (0..3000).filter(|ms| state.allow_file_check(start + Duration::from_millis(*ms)));
+        assert_eq!(allowed.count(), 3 * FILE_CHECKS_PER_SECOND as usize);
     }
 
     #[tokio::test]
@@ -756,7 +760,7 @@ mod tests {
         let new = fingerprints(&ring(&[2])).pop();
         for (keys, newest) in [(&[1, 2][..], new), (&[2, 1], new), (&[2], None)] {
             change(&store, keys).await;
-            assert_eq!(store.status().await.newest, newest);
+            assert_eq!(store.status().await.newest_key, newest);
         }
     }
 
@@ -815,7 +819,7 @@ mod tests {
         assert_eq!(change(&store, &[3]).await, KeysAtRestart::Unsaved);
         drop(store.0.disk_lock.lock().await);
         // The configuration is read in the same job as the write, so this function acts as a slow disk.
-        let delay = INSPECT_TIMEOUT + Duration::from_millis(50);
+        let delay = FILE_CHECK_TIMEOUT + Duration::from_millis(50);
         store.set_configured_key_reader(move || {
             std::thread::sleep(delay);
             None
@@ -835,8 +839,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("keyring.json");
         let store = KeyStore::open(&mut Some(ring(&[1])), Some(path.clone()), None).unwrap();
-        for _ in 0..INSPECTIONS_PER_SECOND {
-            store.0.state().try_count_inspection(Instant::now());
+        for _ in 0..FILE_CHECKS_PER_SECOND {
+            store.0.state().allow_file_check(Instant::now());
         }
         store.reload().await;
         assert_eq!(last_result(&store).await, KeysAtRestart::FileChanged);

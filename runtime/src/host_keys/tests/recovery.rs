@@ -210,7 +210,14 @@ async fn a_fetched_token_is_ignored_while_a_key_is_held_back_and_otherwise_leads
     a.revoke("a", key(1)).await;
     a.rotate(2, &["b"], HOUR).await;
     let token = a.granted("b", 1).await.unwrap();
-    let change_by_hand = async |change| b.hosts.driver.local_keys(Some(change)).await.unwrap().unwrap();
+    let change_by_hand = async |change| {
+        b.hosts
+            .driver
+            .change_or_list_local_keys(Some(change))
+            .await
+            .unwrap()
+            .unwrap()
+    };
 
     change_by_hand(Change::Install(cluster_key(9))).await;
     b.hosts.use_fetched(&token, cluster_key(1).fingerprint()).await;

@@ -21,7 +21,7 @@ pub struct Options {
     /// The cipher of the new key.
     pub cipher: Option<Cipher>,
     /// Prints the new key at the end.
-    pub print: bool,
+    pub print_key: bool,
     pub timeout: Duration,
     /// The value of `-offline`: how long failed members may still fetch the new key when they return.
     pub offline: Option<Duration>,
@@ -39,7 +39,7 @@ impl Options {
             new,
             old: flags.list("old").into_iter().map(Zeroizing::new).collect(),
             cipher,
-            print: flags.is_set("print"),
+            print_key: flags.is_set("print"),
             timeout: progress::timeout_from_flags(flags),
             offline: offline::duration_from_flags(flags)?,
         })
@@ -67,7 +67,7 @@ pub(super) struct RotationKeys {
     pub kept: Vec<Key>,
     /// The key to roll back to if the switch fails. It is set only if there is exactly one key besides the
     /// new one, and all members hold it.
-    pub fallback: Option<Key>,
+    pub rollback_key: Option<Key>,
 }
 
 /// Determines the new key and the keys to remove. Fails if the options leave that ambiguous.
@@ -109,7 +109,7 @@ pub(super) fn choose_keys(survey: &Survey, options: &Options) -> Result<Rotation
     } else {
         let found: Result<Vec<Key>, _> = options.old.iter().map(|word| survey.resolve_key(word)).collect();
         let found = found?;
-        let not_held = found.iter().find(|key| survey.holders(key) == 0);
+        let not_held = found.iter().find(|key| survey.holder_count(key) == 0);
         // An `-old` key that no member has is probably a typo, unless `-old` covers all other installed keys.
         // Then an earlier run has removed it.
         if let Some(key) = not_held
@@ -137,7 +137,7 @@ pub(super) fn choose_keys(survey: &Survey, options: &Options) -> Result<Rotation
         new,
         old,
         kept,
-        fallback,
+        rollback_key: fallback,
     })
 }
 
@@ -163,7 +163,7 @@ pub mod tests {
             new: new.as_ref().map(owned),
             old: old.iter().map(owned).collect(),
             cipher: None,
-            print: false,
+            print_key: false,
             offline: None,
             timeout: Duration::from_secs(30),
         }
@@ -197,7 +197,7 @@ pub mod tests {
                 (Ok(choice), Ok((old, fallback))) => {
                     assert_eq!(choice.new, K2.parse().unwrap());
                     assert_eq!(choice.old, parse_keys(old));
-                    assert_eq!(choice.fallback, fallback.map(|key| key.parse().unwrap()));
+                    assert_eq!(choice.rollback_key, fallback.map(|key| key.parse().unwrap()));
                 }
                 (Err(problem), Err(part)) => assert!(problem.to_string().contains(part), "{problem}"),
                 (found, expected) => panic!("{:?} instead of {expected:?}", found.err()),

@@ -55,7 +55,7 @@ pub(super) async fn rotate(
     };
     let choice = rotation.prepare(options).await?;
     rotation.expected_keys = [&choice.old[..], &choice.kept, std::slice::from_ref(&choice.new)].concat();
-    let result = rotation.run(&choice, options.print).await;
+    let result = rotation.run(&choice, options.print_key).await;
     *resume_command = outcome::resume_command(Some(&choice), options, rotation.removed_key_count);
     result
 }
@@ -83,11 +83,11 @@ impl Rotation<'_, '_> {
     async fn prepare(&mut self, options: &Options) -> Result<RotationKeys, RotationError> {
         let survey = loop {
             let survey = self.list_keys().await?;
-            if survey.is_unanimous() {
+            if survey.is_confirmed_by_all() {
                 break survey;
             }
-            if survey.is_refused() || !self.wait_before_retry(&survey).await {
-                let what = if survey.is_refused() {
+            if survey.has_refusals() || !self.wait_before_retry(&survey).await {
+                let what = if survey.has_refusals() {
                     "some members refused to list their keys".to_owned()
                 } else {
                     format!("not every member answered{}", self.timeout_suffix())
@@ -138,10 +138,10 @@ impl Rotation<'_, '_> {
             let installed_on = self.install(choice, rolled_back).await?;
             self.terminal.line("==> Changing primary key on all members...");
             let mut survey = Survey::perform(self.client, KeyOperation::Use(choice.new.to_text())).await?;
-            if survey.is_unanimous() && survey.alive.is_subset(&installed_on) {
+            if survey.is_confirmed_by_all() && survey.alive.is_subset(&installed_on) {
                 // A member that has restarted in the meantime may have come back with the old keys.
                 survey = self.list_keys().await?;
-                if survey.is_unanimous() && survey.all_members_hold_key(&choice.new) {
+                if survey.is_confirmed_by_all() && survey.all_members_hold_key(&choice.new) {
                     return Ok(());
                 }
             }
@@ -172,21 +172,21 @@ impl Rotation<'_, '_> {
         ));
         loop {
             let mut survey = Survey::perform(self.client, KeyOperation::Install(key.to_text())).await?;
-            if survey.is_unanimous() {
+            if survey.is_confirmed_by_all() {
                 survey = self.list_keys().await?;
-                if survey.is_unanimous() && survey.all_members_hold_key(key) {
+                if survey.is_confirmed_by_all() && survey.all_members_hold_key(key) {
                     if rolled_back.is_none() {
                         self.begin_step();
                     }
                     return Ok(survey.alive);
                 }
             }
-            if survey.is_refused() || !self.wait_before_retry(&survey).await {
+            if survey.has_refusals() || !self.wait_before_retry(&survey).await {
                 let what = format!("not every member has the new key{}", self.timeout_suffix());
                 let listed = self.list_keys().await?;
                 let state = match rolled_back {
                     Some(went_back) => describe_interrupted_switch(choice, went_back),
-                    None => outcome::describe_unused_key(key, listed.holders(key), listed.asked),
+                    None => outcome::describe_unused_key(key, listed.holder_count(key), listed.queried_count),
                 };
                 return Err(self.unconfirmed_error(&survey, what, state).await);
             }
@@ -196,7 +196,9 @@ impl Rotation<'_, '_> {
 
     /// Makes the old key the primary one again. Returns true if all live members have done so.
     async fn roll_back(&mut self, choice: &RotationKeys) -> bool {
-        let Some(old) = &choice.fallback else { return false };
+        let Some(old) = &choice.rollback_key else {
+            return false;
+        };
         for _ in 0..ROLLBACK_ATTEMPTS {
             let used = Survey::perform(self.client, KeyOperation::Use(old.to_text())).await;
             if used.is_ok_and(|survey| survey.error.is_empty()) {
@@ -211,16 +213,16 @@ impl Rotation<'_, '_> {
         let new = &choice.new;
         loop {
             let mut survey = self.list_keys().await?;
-            if survey.is_unanimous() && survey.all_members_hold_key(new) {
-                if survey.holders(old) == 0 {
+            if survey.is_confirmed_by_all() && survey.all_members_hold_key(new) {
+                if survey.holder_count(old) == 0 {
                     return Ok(());
                 }
                 survey = Survey::perform(self.client, KeyOperation::Remove(old.to_text())).await?;
-                if survey.is_unanimous() {
+                if survey.is_confirmed_by_all() {
                     continue;
                 }
             }
-            if survey.is_refused() || !self.wait_before_retry(&survey).await {
+            if survey.has_refusals() || !self.wait_before_retry(&survey).await {
                 let what = format!(
                     "not every member has removed the old key{}",
                     self.timeout_suffix()
@@ -235,8 +237,8 @@ impl Rotation<'_, '_> {
                         "The others encrypt with {}; {} is still installed on {} of {} members.",
                         display_name(new),
                         display_name(old),
-                        listed.holders(old),
-                        listed.asked
+                        listed.holder_count(old),
+                        listed.queried_count
                     )
                 };
                 return Err(self.unconfirmed_error(&survey, what, state).await);
@@ -269,7 +271,7 @@ impl Rotation<'_, '_> {
             return false;
         }
         let absent: Vec<String> = survey
-            .absent
+            .failed_or_leaving
             .iter()
             .map(|(name, status)| format!("{} ({status})", word(name)))
             .collect();
@@ -316,7 +318,7 @@ impl Rotation<'_, '_> {
         let silent = survey.find_silent_members(self.client).await;
         RotationError::Unconfirmed {
             rows: survey.unconfirmed_rows(&silent),
-            is_refused: survey.is_refused(),
+            is_refused: survey.has_refusals(),
             problem,
             cluster_state,
         }

@@ -159,7 +159,7 @@ pub(super) fn describe_unsaved_key(choice: &RotationKeys) -> String {
 pub(super) fn describe_interrupted_switch(choice: &RotationKeys, is_rolled_back: bool) -> String {
     let new = choice.new.fingerprint();
     let restored = if is_rolled_back {
-        choice.fallback.as_ref()
+        choice.rollback_key.as_ref()
     } else {
         None
     };

@@ -29,7 +29,7 @@ const MAX_ENTRIES_PER_ROUND: usize = 1024;
 const TTL: u32 = 120;
 
 /// The DNS-SD name that enumerates all service types.
-const ALL_SERVICES: &str = "_services._dns-sd._udp.local";
+const SERVICE_ENUMERATION_NAME: &str = "_services._dns-sd._udp.local";
 
 /// The maximum length of a DNS label, in bytes.
 const LABEL_MAX: usize = 63;
@@ -110,9 +110,9 @@ impl Service {
         let wants = |types: &[TYPE]| kind == QTYPE::ANY || types.iter().any(|one| kind == QTYPE::TYPE(*one));
         let asked = lowercase_name(asked);
         let mut records = Vec::new();
-        if asked == ALL_SERVICES && wants(&[TYPE::PTR]) {
+        if asked == SERVICE_ENUMERATION_NAME && wants(&[TYPE::PTR]) {
             records.push(record(
-                &dns_name(ALL_SERVICES),
+                &dns_name(SERVICE_ENUMERATION_NAME),
                 RData::PTR(PTR(self.service.clone())),
             ));
         }
@@ -398,7 +398,8 @@ mod tests {
         let table = [
             (service, TYPE::PTR.into(), "PTR SRV A TXT"), (service, QTYPE::ANY, "PTR SRV A TXT"), (service, TYPE::A.into(), ""),
             ("_SERF_TestC._tcp.LOCAL", TYPE::PTR.into(), "PTR SRV A TXT"), ("_serf_other._tcp.local", TYPE::PTR.into(), ""),
-            (ALL_SERVICES, TYPE::PTR.into(), "PTR"), (ALL_SERVICES, QTYPE::ANY, "PTR"),
+            (SERVICE_ENUMERATION_NAME, TYPE::PTR.into(), "PTR"),
+            (SERVICE_ENUMERATION_NAME, QTYPE::ANY, "PTR"),
             (instance, QTYPE::ANY, "SRV A TXT"), (instance, TYPE::SRV.into(), "SRV A"), (instance, TYPE::TXT.into(), "TXT"),
             (instance, TYPE::A.into(), "A"), (instance, TYPE::AAAA.into(), ""), ("n2._serf_testc._tcp.local", QTYPE::ANY, ""),
             ("host1", TYPE::A.into(), "A"), ("host2", TYPE::A.into(), ""),

@@ -31,13 +31,13 @@ use fyrd_core::serf::{Answer, Command, KeyReport, Member, PAST_DEADLINE, QueryKe
 use fyrd_core::swim::measures::Tally;
 use fyrd_core::wire::WireCoordinate;
 use fyrd_runtime::clock;
-use fyrd_runtime::driver::{LocalKey, QueryAnswers, Stopped};
+use fyrd_runtime::driver::{LocalKey, QueryReplies, Stopped};
 use fyrd_runtime::host_keys::lead::Rotation;
 use fyrd_runtime::host_keys::recovery_token;
 use fyrd_runtime::members::sites::count_ready;
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::seeds::Joined;
-use rotation::NO_HOST_KEYS;
+use rotation::NO_HOST_KEYS_ERROR;
 
 /// How long a client's user event may wait to be sent. Python's serfclient times out after 3 s.
 const USER_EVENT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -100,7 +100,7 @@ impl Backend for Agent {
                 .map(|(at, reason)| format!("{}: {reason}", stats::format_timestamp(at)))
                 .unwrap_or_default(),
             on: handler.format_filters(),
-            only: handler.rule.to_string(),
+            only: handler.conditions.to_string(),
             about: handler.about,
             command: handler.script,
             name: handler.name,
@@ -121,7 +121,7 @@ impl Backend for Agent {
     }
 
     async fn join(&self, existing: Vec<String>, replay: bool) -> Result<Joined, Problem> {
-        Ok(self.0.seeker.join(&existing, replay).await?)
+        Ok(self.0.seed_joiner.join(&existing, replay).await?)
     }
 
     async fn leave(&self) -> Result<(), Problem> {
@@ -131,7 +131,7 @@ impl Backend for Agent {
     async fn force_leave(&self, name: String, prune: bool) -> Result<(), Problem> {
         let kind = if prune { "node (prune)" } else { "node" };
         info!(target: "agent", "Force leaving {kind}: {name}");
-        self.command(Command::ForceLeave { name, prune }).await
+        self.run_command(Command::ForceLeave { name, prune }).await
     }
 
     async fn force_leave_failed_members(&self, age: Duration, prune: bool) -> Result<Vec<String>, Problem> {
@@ -196,7 +196,7 @@ impl Backend for Agent {
         }
     }
 
-    async fn query(&self, params: QueryParams) -> Result<QueryAnswers, Problem> {
+    async fn query(&self, params: QueryParams) -> Result<QueryReplies, Problem> {
         let payload = QuotedPayload(&params.payload);
         debug!(target: "agent", "Requesting query send: {}. Payload: {payload}", params.name);
         self.send_query(params).await
@@ -227,12 +227,12 @@ impl Backend for Agent {
 
     async fn own_keys(&self, change: Option<Change>) -> Result<Vec<LocalKey>, Problem> {
         encryption::require_full_encryption(&self.0.driver).await?;
-        let changed = self.0.driver.local_keys(change).await;
+        let changed = self.0.driver.change_or_list_local_keys(change).await;
         changed.map_err(|Stopped| SHUTDOWN_ERROR)?.map_err(Problem::from)
     }
 
     async fn open_key(&self, text: &str) -> Result<Vec<LocalKey>, Problem> {
-        let hosts = self.0.hosts.as_ref().ok_or(NO_HOST_KEYS)?;
+        let hosts = self.0.host_keys.as_ref().ok_or(NO_HOST_KEYS_ERROR)?;
         encryption::require_full_encryption(&self.0.driver).await?;
         let member = recovery_token::open(hosts, &self.0.driver, text).await?;
         // Join at once, rather than wait for the next automatic attempt. The result is only logged.
@@ -260,7 +260,7 @@ impl Backend for Agent {
 
     async fn hosts(&self, request: HostsRequest) -> Result<HostsResponse, Problem> {
         encryption::require_full_encryption(&self.0.driver).await?;
-        let hosts = self.0.hosts.as_ref().ok_or(NO_HOST_KEYS)?;
+        let hosts = self.0.host_keys.as_ref().ok_or(NO_HOST_KEYS_ERROR)?;
         let address = self.0.driver.address().announced.to_string();
         host_keys::handle_request(hosts, &address, request).await
     }
@@ -270,7 +270,9 @@ impl Backend for Agent {
     }
 
     fn note_client(&self) {
-        self.0.telemetry.count("agent.ipc.accept", &Tally::ones(1));
+        self.0
+            .telemetry
+            .add_to_counter("agent.ipc.accept", &Tally::ones(1));
     }
 
     fn note_request(&self) {

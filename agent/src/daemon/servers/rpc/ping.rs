@@ -92,7 +92,7 @@ fn to_ping_result(report: &PingReport, is_rpc_port: bool) -> PingResult {
         is_reached_indirectly: report.through.is_some(),
         is_advertised_addr_unreachable: report.unreached.is_some(),
         is_rpc_port,
-        lost: report.sent - report.answered,
+        lost_datagrams: report.sent - report.answered,
     };
     let faults = verdict::diagnose(&seen);
     PingResult {

@@ -31,14 +31,14 @@ use fyrd_runtime::problem::Problem;
 const PROGRESS_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The error for an agent that does not store host keys.
-pub(super) const NO_HOST_KEYS: &str = "This agent keeps no host keys, because it has no keyring_file or cannot write to \
-    that file's directory. To lock out a stolen host without them, start with 'fyrd keys install -here' (see 'fyrd \
-    keys -help')";
+pub(super) const NO_HOST_KEYS_ERROR: &str = "This agent keeps no host keys, because it has no keyring_file \
+    or cannot write to that file's directory. To lock out a stolen host without them, start with \
+    'fyrd keys install -here' (see 'fyrd keys -help')";
 
-const NOT_STARTED: &str =
+const NOT_STARTED_ERROR: &str =
     "no rotation was started on this connection, or the agent has restarted: start the rotation again";
 
-const SUPERSEDED: &str = "another rotation or command has changed this agent's keys";
+const SUPERSEDED_REASON: &str = "another rotation or command has changed this agent's keys";
 
 /// Performs the action of a `rotate` request, and waits a moment for progress.
 pub(super) async fn rotate(
@@ -47,7 +47,7 @@ pub(super) async fn rotate(
     request: RotateRequest,
 ) -> Result<RotateResponse, Problem> {
     let driver = &agent.0.driver;
-    let hosts = agent.0.hosts.as_ref();
+    let hosts = agent.0.host_keys.as_ref();
     let timeout = Duration::from_nanos(request.timeout);
     let members = request.members.iter().cloned().collect();
     let command = match request.action {
@@ -69,8 +69,9 @@ pub(super) async fn rotate(
                 cipher: parse_cipher(&request.cipher)?,
             };
             *slot = None;
-            *slot =
-                Some(Rotation::start_exclusive(driver, hosts.ok_or(NO_HOST_KEYS)?, options, timeout).await?);
+            *slot = Some(
+                Rotation::start_exclusive(driver, hosts.ok_or(NO_HOST_KEYS_ERROR)?, options, timeout).await?,
+            );
             None
         }
         RotateAction::Withdraw => {
@@ -95,7 +96,7 @@ pub(super) async fn rotate(
         RotateAction::Wait => None,
         RotateAction::Inspect => return Ok(inspect_member_keys(agent).await),
         RotateAction::Grants => {
-            let (granted, behind) = hosts.ok_or(NO_HOST_KEYS)?.absent_hosts().await?;
+            let (granted, behind) = hosts.ok_or(NO_HOST_KEYS_ERROR)?.absent_hosts().await?;
             return Ok(RotateResponse {
                 behind,
                 granted,
@@ -103,7 +104,7 @@ pub(super) async fn rotate(
             });
         }
     };
-    let rotation = slot.as_mut().ok_or(NOT_STARTED)?;
+    let rotation = slot.as_mut().ok_or(NOT_STARTED_ERROR)?;
     if let Some(command) = command {
         rotation.command(command).await?;
     }
@@ -126,7 +127,7 @@ pub(super) async fn run_client_driven_step(
     mut members: Vec<String>,
 ) -> Result<RotateWithoutResponse, Problem> {
     let driver = &agent.0.driver;
-    let hosts = agent.0.hosts.as_ref().ok_or(NO_HOST_KEYS)?;
+    let hosts = agent.0.host_keys.as_ref().ok_or(NO_HOST_KEYS_ERROR)?;
     let mut answer = RotateWithoutResponse::default();
     let step = match step {
         "begin" => {
@@ -138,7 +139,7 @@ pub(super) async fn run_client_driven_step(
             Step::Install
         }
         "seal" => {
-            let leading = slot.as_ref().ok_or(NOT_STARTED)?.leading()?;
+            let leading = slot.as_ref().ok_or(NOT_STARTED_ERROR)?.leading()?;
             answer.texts =
                 recovery_token::seal(hosts, leading, &driver.address().announced.to_string(), members)
                     .await?;
@@ -146,7 +147,7 @@ pub(super) async fn run_client_driven_step(
         }
         step => Step::parse(step).ok_or_else(|| format!("unknown rotation step '{step}'"))?,
     };
-    let rotation = slot.as_mut().ok_or(NOT_STARTED)?;
+    let rotation = slot.as_mut().ok_or(NOT_STARTED_ERROR)?;
     if !rotation.is_stepwise() {
         return Err("the rotation on this connection advances automatically".into());
     }
@@ -242,7 +243,7 @@ fn set_stop_details(response: &mut RotateResponse, stop: Stop) {
         Cause::Timeout => (StopCause::Timeout, String::new()),
         Cause::Refused => (StopCause::Refused, String::new()),
         Cause::Rival(leader) => (StopCause::Rival, leader),
-        Cause::Superseded => (StopCause::Error, SUPERSEDED.to_owned()),
+        Cause::Superseded => (StopCause::Error, SUPERSEDED_REASON.to_owned()),
         Cause::Invalid(reason) => (StopCause::Error, reason),
         _ => (
             StopCause::Error,

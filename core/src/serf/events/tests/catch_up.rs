@@ -155,7 +155,7 @@ fn shared(node: &TestNode) -> Vec<u64> {
 }
 
 fn is_reassigned(node: &TestNode, ltime: u64) -> bool {
-    node.serf.was_reassigned(ltime, "new", b"")
+    node.serf.was_handled_during_absence(ltime, "new", b"")
 }
 
 #[test]
@@ -471,7 +471,7 @@ fn a_restarted_node_sends_its_queued_events_only_after_catching_up() {
         (5, 5, true, false),
     ] {
         let mut node = start(&last_run(), |config| config.left = has_left);
-        node.serf.queue_early_events(true);
+        node.serf.queue_events_until_joined(true);
         node.serf.user_event("own", b"", false).unwrap();
         node.serf.join(CommandId(1), Vec::new(), true);
         node.take();
@@ -485,7 +485,7 @@ fn a_restarted_node_sends_its_queued_events_only_after_catching_up() {
         node.serf.join_ended(node.now, id, 1, Vec::new());
         node.serf.send_early_events(node.now);
         assert_eq!(
-            node.serf.early_event_count() == 0,
+            node.serf.events_awaiting_join_count() == 0,
             is_sent,
             "{clock} {behind} {has_left}"
         );

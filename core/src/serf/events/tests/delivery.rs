@@ -281,7 +281,7 @@ fn the_size_of_an_event_is_limited_before_and_after_encoding() {
 #[test]
 fn an_event_waits_at_most_a_minute_for_the_first_join() {
     let queueing = |mut node: TestNode| {
-        node.serf.queue_early_events(true);
+        node.serf.queue_events_until_joined(true);
         node.serf.user_event("own", b"", false).unwrap();
         node.serf.send_early_events(node.now);
         node
@@ -303,10 +303,10 @@ fn an_event_waits_at_most_a_minute_for_the_first_join() {
 #[test]
 fn a_delayed_event_stays_coalescable_only_in_a_same_name_burst() {
     let mut serf = fresh_node();
-    serf.queue_early_events(true);
+    serf.queue_events_until_joined(true);
     for name in ["other", "deploy", "deploy"] {
         serf.user_event(name, b"", true).unwrap();
     }
-    serf.flush_early_events(at_millis(10_000));
+    serf.flush_queued_events(at_millis(10_000));
     assert_eq!(coalescing_flags(&mut serf), [false, true, true]);
 }

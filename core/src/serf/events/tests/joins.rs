@@ -525,7 +525,7 @@ fn the_snapshot_keeps_the_old_key_until_the_new_key_is_used() {
     for (row, (before, use_key, keeps)) in table.into_iter().enumerate() {
         let mut serf = before.restart();
         use_key(&mut serf);
-        assert_eq!(serf.keeps_last_key(), keeps, "row {row}");
+        assert_eq!(serf.snapshot_keeps_old_key(), keeps, "row {row}");
     }
 }
 

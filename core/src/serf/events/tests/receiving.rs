@@ -224,7 +224,7 @@ fn duplicates_are_still_detected_after_compaction_under_steady_traffic() {
         serf.handle_tick(now);
         serf.user_message(now, &encoded(event(599 + step)));
     }
-    let oldest = serf.events.cache.since(0).next().map(|event| event.ltime);
+    let oldest = serf.events.cache.events_since(0).next().map(|event| event.ltime);
     assert!(oldest > Some(6), "{oldest:?}");
     assert_eq!([6, 5].map(|ltime| gossip(&mut serf, event(ltime))), [false, true]);
 }

@@ -160,7 +160,7 @@ fn after_an_outage_at_most_32_events_since_the_last_contact_are_regossiped() {
         // A second outage neither drops nor speeds up the pending events.
         serf.contact_regained(at_millis(42), at_millis(42));
         assert_eq!(serf.cx.broadcasts.events.len(), 40 + repeated.min(1));
-        serf.flush_early_events(at_millis(42));
+        serf.flush_queued_events(at_millis(42));
         assert_eq!(serf.cx.broadcasts.events.len(), 40 + repeated);
     }
 }
@@ -197,7 +197,7 @@ fn events_delayed_by_the_join_lose_their_coalesce_flag_except_in_bursts() {
     ];
     for (commands, coalescable, at_once) in table {
         let mut serf = fresh_node();
-        serf.queue_early_events(true);
+        serf.queue_events_until_joined(true);
         for &(millis, name, coalesce) in commands {
             serf.send_early_events(at_millis(millis));
             serf.user_event(name, b"", coalesce).unwrap();
@@ -246,7 +246,7 @@ fn events_are_queued_until_the_join_a_timeout_or_the_queue_limit() {
         (257, false, false, 0, 1),
     ] {
         let mut serf = fresh_node();
-        serf.queue_early_events(true);
+        serf.queue_events_until_joined(true);
         (0..events).for_each(|_| serf.user_event("deploy", b"", false).unwrap());
         for now in [NOW, at_millis(millis)] {
             serf.cx.now = now;
@@ -254,7 +254,7 @@ fn events_are_queued_until_the_join_a_timeout_or_the_queue_limit() {
             serf.events.send_early_events(&mut serf.cx);
         }
         assert_eq!(
-            events - serf.early_event_count(),
+            events - serf.events_awaiting_join_count(),
             sent,
             "{events} {has_peer} {has_joined} {millis}"
         );

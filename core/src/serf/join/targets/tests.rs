@@ -81,7 +81,10 @@ impl World {
             {
                 self.known.extend(self.all_peers.iter().cloned());
             }
-            let (known, enough) = (&self.known, self.targets.reached_peers() >= MIN_PEERS_TO_SYNC);
+            let (known, enough) = (
+                &self.known,
+                self.targets.reached_peer_count() >= MIN_PEERS_TO_SYNC,
+            );
             let step = self.targets.poll(self.now, |who, dialled| {
                 let TargetId::Peer(name) = who else { return false };
                 (enough || dialled) && known.contains(&**name)

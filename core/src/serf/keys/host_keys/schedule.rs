@@ -60,7 +60,7 @@ pub(super) struct Schedule {
     /// The tasks by due time. The task of a failed or left member is not queued until the member is back.
     queue: BTreeSet<(Time, Arc<str>)>,
     /// The number of queued tasks whose first request has not been sent.
-    untried_count: usize,
+    unsent_first_requests: usize,
     /// The number of tokens in the bucket.
     credit: u32,
     /// The time of the last refill of the token bucket.
@@ -90,7 +90,7 @@ impl Schedule {
         Schedule {
             tasks: BTreeMap::new(),
             queue: BTreeSet::new(),
-            untried_count: 0,
+            unsent_first_requests: 0,
             credit: MAX_CREDIT,
             credited_until: now,
             last_sent: now,
@@ -108,7 +108,7 @@ impl Schedule {
 
     /// Returns true if this node has a backlog of requests, or sees a mass start. Its answers report that.
     pub fn is_busy(&self, now: Time) -> bool {
-        self.untried_count > BUSY_THRESHOLD || self.is_mass_start(now)
+        self.unsent_first_requests > BUSY_THRESHOLD || self.is_mass_start(now)
     }
 
     fn is_mass_start(&self, now: Time) -> bool {
@@ -116,7 +116,7 @@ impl Schedule {
     }
 
     /// Returns true if the first request to this member is scheduled, but not sent yet.
-    pub fn is_untried(&self, name: &str) -> bool {
+    pub fn awaits_first_request(&self, name: &str) -> bool {
         let task = self.tasks.get(name);
         task.is_some_and(|task| task.tries == 0 && task.due.is_some())
     }
@@ -124,7 +124,7 @@ impl Schedule {
     /// The Lamport time for the next request to a member. It is normally one that was already used, which
     /// advances no clock. A member that stays silent gets a new one, because Serf with a snapshot rejects
     /// times before its start.
-    pub fn ltime_for(&self, name: &str, clock: u64) -> u64 {
+    pub fn next_request_ltime(&self, name: &str, clock: u64) -> u64 {
         let is_silent = |task: &Task| {
             task.tries >= TRIES_BEFORE_NEW_LTIME && task.acks == 0 && task.outstanding.is_some()
         };
@@ -137,7 +137,7 @@ impl Schedule {
 
     /// Schedules a first request to a member, unless one is due soon.
     pub fn add(&mut self, cx: &mut Context, members: &MemberList, name: &Arc<str>) {
-        if self.is_untried(name) && !self.tasks[name].is_deferred_to_probe {
+        if self.awaits_first_request(name) && !self.tasks[name].is_deferred_to_probe {
             return;
         }
         self.remove(name);
@@ -293,11 +293,11 @@ impl Schedule {
         let is_untried = usize::from(task.tries == 0);
         if let Some(old) = std::mem::replace(&mut task.due, due) {
             self.queue.remove(&(old, Arc::clone(&name)));
-            self.untried_count -= is_untried;
+            self.unsent_first_requests -= is_untried;
         }
         if let Some(due) = due {
             self.queue.insert((due, name));
-            self.untried_count += is_untried;
+            self.unsent_first_requests += is_untried;
         }
     }
 }

@@ -254,7 +254,7 @@ fn a_full_member_list_drops_the_members_that_are_gone_longest() {
     let mut config = restored(&[]).serf.config().clone();
     config.records = false;
     let mut serf = Serf::new(config, (*facts_of("me")).clone(), &memory, START);
-    serf.members.expire_absent(&mut serf.cx);
+    serf.members.expire_missing_members(&mut serf.cx);
     assert_eq!((serf.known(), serf.status_of("b")), (MAX_MEMBERS, None));
 
     serf.member_joined(START, &facts_of("c"), true);
@@ -262,5 +262,9 @@ fn a_full_member_list_drops_the_members_that_are_gone_longest() {
     assert_eq!(serf.known(), MAX_MEMBERS - dropped + 1);
     let statuses = [dropped - 1, dropped].map(|number| serf.status_of(&format!("n{number}")));
     assert_eq!(statuses, [None, Some(Left)]);
-    assert_eq!(serf.members.inherited.len(), 0, "only a prune leaves a tombstone");
+    assert_eq!(
+        serf.members.inherited_failures.len(),
+        0,
+        "only a prune leaves a tombstone"
+    );
 }

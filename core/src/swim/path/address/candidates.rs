@@ -26,7 +26,7 @@ pub const FAILOVER_GRACE: Duration = Duration::from_secs(10);
 pub struct Candidates {
     /// The host's addresses in the caller's order of preference. `None` if the address is configured and
     /// fixed.
-    list: Option<Vec<LocalAddress>>,
+    host_addresses: Option<Vec<LocalAddress>>,
     /// The chosen local address. A guest, which announces a gateway's port, shows it only in its tag.
     chosen: Option<Home>,
     /// The interface on which the chosen address was last seen.
@@ -58,11 +58,11 @@ impl Candidates {
         let is_same = |old: &[LocalAddress]| {
             old.len() == list.len() && old.iter().all(|old| list.iter().any(|new| new.ip == old.ip))
         };
-        let has_changed = self.list.as_deref().is_some_and(|old| !is_same(old));
-        self.list = Some(list);
+        let has_changed = self.host_addresses.as_deref().is_some_and(|old| !is_same(old));
+        self.host_addresses = Some(list);
         self.is_encrypted = is_encrypted;
-        if let (Some(list), None) = (&self.list, self.bound_ip) {
-            let best = self.preferred().cloned();
+        if let (Some(list), None) = (&self.host_addresses, self.bound_ip) {
+            let best = self.startup_address().cloned();
             self.first_choice.update(now, list, best.as_ref());
         }
         self.locate_chosen_address(now);
@@ -111,7 +111,7 @@ impl Candidates {
     /// Looks up the chosen address among the host's addresses, and records its interface or that it has
     /// vanished.
     fn locate_chosen_address(&mut self, now: Time) {
-        let (Some(list), Some(own)) = (&self.list, self.chosen_ip()) else {
+        let (Some(list), Some(own)) = (&self.host_addresses, self.chosen_ip()) else {
             return;
         };
         if let Some(local) = list.iter().find(|local| local.ip == own) {
@@ -142,7 +142,7 @@ impl Candidates {
 
     /// The peer to which the caller must look up the route, and report the route's source address.
     pub fn route_target(&self) -> Option<SocketAddr> {
-        if self.list.is_some() {
+        if self.host_addresses.is_some() {
             self.route_target
         } else {
             None
@@ -168,7 +168,7 @@ impl Candidates {
 
     /// Returns true if the chosen address has vanished, and a new DHCP lease or the first choice can take
     /// over.
-    pub fn has_replacement(&self) -> bool {
+    pub fn has_replacement_address(&self) -> bool {
         let (Some(vanished), Some(ip), Some(name)) = (self.vanished_at, self.chosen_ip(), self.interface())
         else {
             return false;
@@ -178,21 +178,21 @@ impl Candidates {
             .replacement_for(&LocalAddress::new(ip, name), vanished);
         self.better_address().is_some()
             || self
-                .eligible()
+                .announceable_addresses()
                 .any(|local| Some(local.ip) == newcomer.map(|new| new.ip))
     }
 
     /// The first choice, if the chosen address is another one.
     pub fn fallback_from(&self) -> Option<IpAddr> {
         self.first_choice
-            .settled()
+            .settled_ip()
             .filter(|first| Some(*first) != self.chosen_ip())
     }
 
     /// The first choice, if the host has it and may announce it.
     fn available_first_choice(&self) -> Option<Home> {
         let first = self.first_choice.best_available()?;
-        self.with_gossip_port(self.eligible().find(|local| local.ip == first.ip)?)
+        self.with_gossip_port(self.announceable_addresses().find(|local| local.ip == first.ip)?)
     }
 
     /// A better address than the chosen one: the first choice or, while that is gone, the routed address with
@@ -201,7 +201,7 @@ impl Candidates {
         let is_on_fallback = self.vanished_at.is_none() && self.fallback_from().is_some();
         let stand_in = || {
             self.with_gossip_port(
-                self.preferred()
+                self.startup_address()
                     .filter(|local| local.is_routed && is_on_fallback)?,
             )
         };
@@ -212,11 +212,11 @@ impl Candidates {
 
     /// Returns true if the caller reports the host's addresses.
     pub fn has_address_list(&self) -> bool {
-        self.list.is_some()
+        self.host_addresses.is_some()
     }
 
     pub fn has_several_addresses(&self) -> bool {
-        self.all().len() > 1
+        self.host_addresses().len() > 1
     }
 
     /// Returns true if this node's own sockets are at this address.
@@ -226,11 +226,11 @@ impl Candidates {
 
     /// Returns true if the IP address belongs to this host, whatever the port.
     pub fn is_on_host(&self, addr: SocketAddr) -> bool {
-        self.chosen_ip() == Some(addr.ip()) || self.all().iter().any(|local| local.ip == addr.ip())
+        self.chosen_ip() == Some(addr.ip()) || self.host_addresses().iter().any(|local| local.ip == addr.ip())
     }
 
-    fn all(&self) -> &[LocalAddress] {
-        self.list.as_deref().unwrap_or_default()
+    fn host_addresses(&self) -> &[LocalAddress] {
+        self.host_addresses.as_deref().unwrap_or_default()
     }
 
     /// Returns true if this node may announce `local`: a private address, or the chosen one. Unless
@@ -238,53 +238,60 @@ impl Candidates {
     /// with encryption and a seed, the routed address.
     fn may_announce(&self, local: &LocalAddress) -> bool {
         let may_go_public = self.is_encrypted && self.has_seed && !self.requires_private_address;
-        let has_worked = Some(local.ip) == self.first_choice.settled() && !self.requires_private_address;
+        let has_worked = Some(local.ip) == self.first_choice.settled_ip() && !self.requires_private_address;
         is_private(local.ip)
             || local.is_routed && may_go_public
             || has_worked
             || Some(local.ip) == self.chosen_ip()
     }
 
-    fn eligible(&self) -> impl Iterator<Item = &LocalAddress> {
-        self.all().iter().filter(|local| self.may_announce(local))
+    fn announceable_addresses(&self) -> impl Iterator<Item = &LocalAddress> {
+        self.host_addresses()
+            .iter()
+            .filter(|local| self.may_announce(local))
     }
 
     /// The routed address, if it is a public one that this node may not announce without `-advertise`.
     pub fn forbidden_public_ip(&self) -> Option<IpAddr> {
-        let mut routed = self.all().iter().filter(|local| local.is_routed);
+        let mut routed = self.host_addresses().iter().filter(|local| local.is_routed);
         routed
             .find(|local| !self.may_announce(local))
             .map(|local| local.ip)
     }
 
     /// The address to announce while no member can test one.
-    pub fn best_guess(&self) -> Option<Home> {
+    pub fn best_untested_address(&self) -> Option<Home> {
         self.available_first_choice()
-            .or_else(|| self.with_gossip_port(self.preferred()?))
+            .or_else(|| self.with_gossip_port(self.startup_address()?))
     }
 
     /// The address with which the node would start now: the first private one, else the source address of the
     /// route to a public seed.
-    fn preferred(&self) -> Option<&LocalAddress> {
-        let private = self.all().iter().find(|local| is_private(local.ip));
+    fn startup_address(&self) -> Option<&LocalAddress> {
+        let private = self.host_addresses().iter().find(|local| is_private(local.ip));
         // The route to a private seed leads through a public address until the VPN is up.
         let is_public_seed = self.route_target.is_some_and(|seed| !is_private(seed.ip()));
-        private.or_else(|| self.eligible().find(|local| local.is_routed && is_public_seed))
+        private.or_else(|| {
+            self.announceable_addresses()
+                .find(|local| local.is_routed && is_public_seed)
+        })
     }
 
     /// The source address of the route to the cluster, if it may be announced.
-    pub fn routed(&self) -> Option<Home> {
-        self.with_gossip_port(self.eligible().find(|local| local.is_routed)?)
+    pub fn route_source_address(&self) -> Option<Home> {
+        self.with_gossip_port(self.announceable_addresses().find(|local| local.is_routed)?)
     }
 
     /// The address that a guest should switch to in its tag, if there is a better one than the chosen one.
-    pub fn better_guest_address(&self) -> Option<Home> {
+    pub fn better_guest_tag_address(&self) -> Option<Home> {
         if self.vanished_at.is_none() {
             return self.better_address();
         }
-        let routed = self.all().iter().find(|local| local.is_routed);
+        let routed = self.host_addresses().iter().find(|local| local.is_routed);
         let private = |local: &&LocalAddress| is_private(local.ip);
-        let local = routed.filter(private).or_else(|| self.all().iter().find(private));
+        let local = routed
+            .filter(private)
+            .or_else(|| self.host_addresses().iter().find(private));
         self.with_gossip_port(local?)
     }
 
@@ -295,9 +302,11 @@ impl Candidates {
         } else {
             None
         };
-        let others = self.eligible().filter_map(|local| self.with_gossip_port(local));
+        let others = self
+            .announceable_addresses()
+            .filter_map(|local| self.with_gossip_port(local));
         let mut homes = Vec::new();
-        for home in [self.better_address(), own, self.routed()]
+        for home in [self.better_address(), own, self.route_source_address()]
             .into_iter()
             .flatten()
             .chain(others)
@@ -311,16 +320,18 @@ impl Candidates {
 
     /// Returns true if packets to the cluster leave from another local address than `ip`.
     pub fn is_off_route(&self, ip: IpAddr) -> bool {
-        self.all().iter().any(|local| local.is_routed && local.ip != ip)
+        self.host_addresses()
+            .iter()
+            .any(|local| local.is_routed && local.ip != ip)
     }
 
     pub fn has_route(&self) -> bool {
-        self.all().iter().any(|local| local.is_routed)
+        self.host_addresses().iter().any(|local| local.is_routed)
     }
 
     /// Returns true if no address has worked yet, and the chosen one is not the source of the route.
     pub fn is_unproven_off_route(&self) -> bool {
-        self.first_choice.settled().is_none() && self.chosen_ip().is_some_and(|own| self.is_off_route(own))
+        self.first_choice.settled_ip().is_none() && self.chosen_ip().is_some_and(|own| self.is_off_route(own))
     }
 
     /// Combines a local IP address with the gossip port. Members compare addresses byte by byte, so the

@@ -15,7 +15,7 @@ use std::time::Duration;
 use rand::RngExt;
 
 use super::candidates::Candidates;
-use super::survey::{GATEWAYS_MAX, Survey};
+use super::survey::{GATEWAYS_MAX, MemberListSummary};
 use crate::swim::path::client::Home;
 use crate::swim::path::dial_back::{self, DIAL_TIMEOUT};
 use crate::swim::pending::{Exchange, Purpose};
@@ -57,26 +57,26 @@ pub enum Quorum {
 
 /// A connectivity check of one or more local addresses.
 #[derive(Debug)]
-pub struct Check {
+pub struct ConnectivityCheck {
     /// The gateways and witnesses that the check can use.
-    pub survey: Survey,
+    pub survey: MemberListSummary,
     pub started_at: Time,
     addresses: Vec<TestedAddress>,
     gateways_asked: usize,
     /// The gateways that have answered, in the order of their first answers, so the nearest comes first.
-    answered: Vec<SocketAddr>,
+    answering_gateways: Vec<SocketAddr>,
     ping_rounds_sent: u32,
     /// When to ping again, or to stop waiting for echoes.
-    next_ping: Option<Time>,
+    next_ping_at: Option<Time>,
 }
 
 /// One address under test, and its results so far.
 #[derive(Debug)]
 struct TestedAddress {
-    home: Home,
+    address: Home,
     quorum: Quorum,
     /// The random id of the dial-backs to this address.
-    id: u64,
+    dial_back_id: u64,
     /// The sequence number of the pings that request an echo at this address.
     seq_no: u32,
     /// The number of gateways that have yet to report a result.
@@ -89,9 +89,13 @@ struct TestedAddress {
     is_echoed: bool,
 }
 
-impl Check {
+impl ConnectivityCheck {
     /// Asks the gateways in `survey` to dial back each of these addresses, which are ordered by preference.
-    pub fn begin(cx: &mut Context<'_>, survey: Survey, homes: Vec<(Home, Quorum)>) -> Check {
+    pub fn begin(
+        cx: &mut Context<'_>,
+        survey: MemberListSummary,
+        homes: Vec<(Home, Quorum)>,
+    ) -> ConnectivityCheck {
         let gateways = &survey.gateways[..survey.gateways.len().min(GATEWAYS_MAX)];
         let ask = |((addr, port), quorum): (Home, Quorum)| {
             let id = cx.rng.random();
@@ -111,9 +115,9 @@ impl Check {
                 );
             }
             TestedAddress {
-                home: (addr, port),
+                address: (addr, port),
                 quorum,
-                id,
+                dial_back_id: id,
                 seq_no: cx.questions.open(Purpose::Echo),
                 pending_count: gateways.len(),
                 reached_count: 0,
@@ -122,36 +126,37 @@ impl Check {
                 is_echoed: false,
             }
         };
-        Check {
+        ConnectivityCheck {
             addresses: homes.into_iter().map(ask).collect(),
             gateways_asked: gateways.len(),
-            answered: Vec::new(),
+            answering_gateways: Vec::new(),
             ping_rounds_sent: 0,
-            next_ping: gateways.is_empty().then_some(cx.now),
+            next_ping_at: gateways.is_empty().then_some(cx.now),
             survey,
             started_at: cx.now,
         }
     }
 
     /// Requests echoes now. Otherwise they are requested only if the gateways' results are inconclusive.
-    pub fn begin_echo(&mut self, now: Time) {
+    pub fn request_echoes(&mut self, now: Time) {
         if self.ping_rounds_sent == 0 {
-            self.next_ping = Some(now);
+            self.next_ping_at = Some(now);
         }
     }
 
     /// Sends the pings that are due.
     pub fn tick(&mut self, cx: &mut Context<'_>, candidates: &Candidates) {
-        if self.next_ping.take_if(|next| *next <= cx.now).is_none() || self.ping_rounds_sent == ECHO_PINGS {
+        if self.next_ping_at.take_if(|next| *next <= cx.now).is_none() || self.ping_rounds_sent == ECHO_PINGS
+        {
             return;
         }
         self.ping_rounds_sent += 1;
-        self.next_ping = Some(match self.ping_rounds_sent {
+        self.next_ping_at = Some(match self.ping_rounds_sent {
             ECHO_PINGS => cx.now + cx.config.profile.probe_timeout.max(ECHO_PING_INTERVAL),
             _ => cx.now + ECHO_PING_INTERVAL,
         });
         for tested in self.addresses.iter().filter(|tested| !tested.is_echoed) {
-            let (addr, port) = tested.home;
+            let (addr, port) = tested.address;
             // The ping names no target node, because a member that is alone would then join this address.
             let ping = Ping {
                 seq_no: tested.seq_no,
@@ -163,7 +168,7 @@ impl Check {
             let plain = encoded(|out| ping.encode(out));
             for &to in self
                 .survey
-                .witnesses
+                .echo_peers
                 .iter()
                 .filter(|to| !candidates.is_own_socket(**to))
             {
@@ -181,7 +186,7 @@ impl Check {
     }
 
     pub fn deadline(&self) -> Option<Time> {
-        self.next_ping
+        self.next_ping_at
     }
 
     pub fn note_echo(&mut self, seq_no: u32, from: SocketAddr) {
@@ -189,30 +194,30 @@ impl Check {
         if let Some(tested) = self.addresses.iter_mut().find(lacks_echo) {
             tested.echoes.insert(from);
             tested.is_echoed =
-                tested.quorum != Quorum::AllAsked || tested.echoes.len() >= self.survey.witnesses.len();
+                tested.quorum != Quorum::AllAsked || tested.echoes.len() >= self.survey.echo_peers.len();
         }
     }
 
     /// The random dial-back id of each tested address.
-    pub fn ids(&self) -> impl Iterator<Item = u64> {
-        self.addresses.iter().map(|tested| tested.id)
+    pub fn dial_back_ids(&self) -> impl Iterator<Item = u64> {
+        self.addresses.iter().map(|tested| tested.dial_back_id)
     }
 
     /// Returns the reply to an incoming dial-back, if this check has requested it.
     pub fn reply_to_dial_back(&self, dial_back: &DialBack<'_>) -> Option<Vec<u8>> {
-        let is_asked = self.ids().any(|id| id == dial_back.id);
+        let is_asked = self.dial_back_ids().any(|id| id == dial_back.id);
         (is_asked && dial_back.addr.is_empty()).then(|| dial_back::encode_dial_back(*dial_back))
     }
 
     /// Records a gateway's result for the dial-back `id`. `answer` is `None` if the gateway has not replied.
-    pub fn note_answer(
+    pub fn note_dial_back_result(
         &mut self,
         now: Time,
         gateway: SocketAddr,
         id: u64,
         answer: Option<&StreamMessage<'_>>,
     ) {
-        let Some(tested) = self.addresses.iter_mut().find(|tested| tested.id == id) else {
+        let Some(tested) = self.addresses.iter_mut().find(|tested| tested.dial_back_id == id) else {
             return;
         };
         tested.pending_count = tested.pending_count.saturating_sub(1);
@@ -222,15 +227,15 @@ impl Check {
             } else {
                 &mut tested.unreached_count
             }) += 1;
-            if !self.answered.contains(&gateway) {
-                self.answered.push(gateway);
+            if !self.answering_gateways.contains(&gateway) {
+                self.answering_gateways.push(gateway);
             }
         }
         let wants_echo =
             tested.quorum == Quorum::OneAndEcho && tested.reached_count > 0 && tested.pending_count > 0;
         let is_unanswered = tested.pending_count + tested.reached_count + tested.unreached_count == 0;
         if wants_echo || is_unanswered && self.addresses.len() > 1 {
-            self.begin_echo(now);
+            self.request_echoes(now);
         }
     }
 
@@ -245,7 +250,7 @@ impl Check {
                 Evidence::Reached if tested.pending_count == 0 || is_conclusive => return true,
                 _ if tested.pending_count > 0 => return false,
                 Evidence::Echoed if self.gateways_asked == 0 => return true,
-                Evidence::None if self.next_ping.is_some() => return false,
+                Evidence::None if self.next_ping_at.is_some() => return false,
                 _ => {}
             }
         }
@@ -254,12 +259,12 @@ impl Check {
 
     /// Each address with its evidence, in the order of preference.
     pub fn results(&self) -> impl Iterator<Item = (Home, Evidence)> {
-        let result = |tested: &TestedAddress| (tested.home, tested.evidence(self.gateways_asked));
+        let result = |tested: &TestedAddress| (tested.address, tested.evidence(self.gateways_asked));
         self.addresses.iter().map(result)
     }
 
     /// The best address with exactly this evidence.
-    pub fn best(&self, wanted: Evidence) -> Option<Home> {
+    pub fn best_address_with(&self, wanted: Evidence) -> Option<Home> {
         let found = self.results().find(|(_, evidence)| *evidence == wanted);
         found.map(|(home, _)| home)
     }
@@ -274,7 +279,10 @@ impl Check {
     pub fn gateways_by_preference(&self) -> Vec<SocketAddr> {
         let mut gateways = self.survey.gateways.clone();
         gateways.sort_by_key(|gateway| {
-            let place = self.answered.iter().position(|answered| answered == gateway);
+            let place = self
+                .answering_gateways
+                .iter()
+                .position(|answered| answered == gateway);
             let is_last = self
                 .survey
                 .own_entry
@@ -285,7 +293,7 @@ impl Check {
     }
 
     /// Stops waiting for echoes.
-    pub fn close(&self, cx: &mut Context<'_>) {
+    pub fn cancel_echo_requests(&self, cx: &mut Context<'_>) {
         for tested in &self.addresses {
             cx.questions.close(tested.seq_no);
         }

@@ -11,12 +11,12 @@ use std::net::SocketAddr;
 use tracing::{info, warn};
 
 use super::candidates::FAILOVER_GRACE;
-use super::check::{Check, Evidence, Quorum};
-use super::retest::Retest;
-use super::survey::Survey;
-use super::transition::{Reason, own_incarnation};
-use super::watch::{Witnesses, watch_interval};
-use super::{Address, AddressPolicy, CheckGoal, Obstacle, State};
+use super::check::{ConnectivityCheck, Evidence, Quorum};
+use super::retest::RetestSchedule;
+use super::survey::MemberListSummary;
+use super::transition::{TransitionReason, own_incarnation};
+use super::watch::{Witnesses, monitor_interval};
+use super::{AddressPolicy, AddressSelector, CheckGoal, Obstacle, State};
 use crate::swim::detector::Detector;
 use crate::swim::exchange::joins::{JoinMode, port_timeout};
 use crate::swim::exchange::scheduler::{Peer, sync};
@@ -39,7 +39,7 @@ const GATEWAY_GRACE_PROBE_TIMEOUTS: u32 = 2;
 /// the full rate.
 const FAST_SEARCH_PROBE_INTERVALS: u32 = 10;
 
-impl Address {
+impl AddressSelector {
     /// Starts the planned connectivity check, if any, and advances the state machine.
     pub fn handle_timer(&mut self, cx: &mut Context<'_>, detector: &mut Detector) {
         if let Some((goal, survey)) = self.planned_check.take() {
@@ -78,7 +78,7 @@ impl Address {
     }
 
     /// Completes a move: restarts the monitoring, starts a push/pull and releases waiting joins. Call this
-    /// when the node has announced the result of [`Address::take_home`].
+    /// when the node has announced the result of [`AddressSelector::take_new_address`].
     pub fn note_address_announced(&mut self, cx: &mut Context<'_>, detector: &mut Detector) {
         let was_member = matches!(self.state, State::Direct | State::Unreachable { .. });
         if self.has_contacted_member {
@@ -87,15 +87,15 @@ impl Address {
             self.wake_at(cx, at);
         }
         if self.state != State::Relayed {
-            self.retest = Retest::after(cx.now, self.retest_intervals(cx).0);
+            self.retest_schedule = RetestSchedule::due_after(cx.now, self.retest_intervals(cx).0);
         }
         if self.active_gateway_allocations().is_some() {
             self.cancel_check(cx);
-            self.enter(State::Relayed, Reason::Port);
+            self.enter_state(State::Relayed, TransitionReason::Port);
         }
-        self.watch.restart(cx, own_incarnation(detector));
+        self.monitor.restart(cx, own_incarnation(detector));
         if was_member && self.has_contacted_member {
-            let peer = self.watch.recent_peer(cx);
+            let peer = self.monitor.recent_peer(cx);
             sync(cx, detector.members(), SyncReason::Moved, peer.into());
         }
         detector.release_joins(cx, self.join_mode());
@@ -110,7 +110,7 @@ impl Address {
                 self.catch_up_at = None;
                 // A random member may be the gateway that has failed, or one of its guests.
                 let gateway = self.active_gateway_allocations().and_then(Via::gateway);
-                let peer = gateway.or(self.watch.recent_peer(cx));
+                let peer = gateway.or(self.monitor.recent_peer(cx));
                 sync(cx, detector.members(), SyncReason::Moved, peer.into());
             }
             None => {}
@@ -123,8 +123,8 @@ impl Address {
 
     /// Returns true if the announced address has vanished, and a new DHCP lease or the first choice can
     /// replace it.
-    pub(super) fn is_renumbered(&self) -> bool {
-        self.active_gateway_allocations().is_none() && self.candidates.has_replacement()
+    pub(super) fn is_address_superseded(&self) -> bool {
+        self.active_gateway_allocations().is_none() && self.candidates.has_replacement_address()
     }
 
     /// Returns true if the announced address is not the source of the route and no packet has ever reached
@@ -133,37 +133,37 @@ impl Address {
     fn is_unreached_off_route_address(&self) -> bool {
         self.active_gateway_allocations().is_none()
             && self.candidates.is_unproven_off_route()
-            && self.watch.confirmed_at().is_none()
+            && self.monitor.confirmed_at().is_none()
     }
 
     /// Returns true if the announced address is a port of a gateway that does not answer.
     fn is_gateway_silent(&self) -> bool {
         self.active_gateway_allocations()
-            .is_some_and(|via| !via.is_ready())
+            .is_some_and(|via| !via.is_gateway_answering())
     }
 
     /// Switches between the host's addresses without a test, where none is needed or no member could run one.
     fn switch_address_without_test(&mut self, cx: &mut Context<'_>, detector: &mut Detector) {
         let vanished = self.candidates.vanished_at();
         if self.policy == AddressPolicy::Guest || self.active_gateway_allocations().is_some() {
-            if let Some(home) = self.candidates.better_guest_address() {
+            if let Some(home) = self.candidates.better_guest_tag_address() {
                 self.candidates.choose(cx.now, home);
             }
             return;
         }
         if !self.is_tested
-            && self.via.is_none()
+            && self.gateway_client.is_none()
             && let Some(first) = self.candidates.better_address()
         {
             self.cancel_check(cx);
-            self.switch_to(cx, detector, first, Reason::Untested);
+            self.switch_to(cx, detector, first, TransitionReason::Untested);
             return;
         }
         let is_starting = matches!(self.state, State::Waiting | State::Checking { .. });
-        if !is_starting && vanished.is_none() || self.is_testing() || self.via.is_some() {
+        if !is_starting && vanished.is_none() || self.is_testing() || self.gateway_client.is_some() {
             return;
         }
-        let Some(home) = self.candidates.best_guess() else {
+        let Some(home) = self.candidates.best_untested_address() else {
             return;
         };
         let members = detector.members();
@@ -175,30 +175,33 @@ impl Address {
         }
         if let Some(vanished) = vanished
             && !is_starting
-            && !self.is_renumbered()
+            && !self.is_address_superseded()
             && cx.now < vanished + FAILOVER_GRACE
         {
             self.wake_at(cx, vanished + FAILOVER_GRACE);
             return;
         }
-        self.switch_to(cx, detector, home, Reason::Untested);
+        self.switch_to(cx, detector, home, TransitionReason::Untested);
     }
 
     /// Monitors an address that has worked so far: pings a witness and reads member lists when packets stop
     /// coming.
     fn monitor_address(&mut self, cx: &mut Context<'_>, detector: &mut Detector) {
         let witnesses = self.witnesses(cx);
-        let has_witness = self.watch.ping_witness(cx, detector.members(), witnesses);
-        let is_deaf = self.watch.receives_nothing(cx);
-        let is_doubtful =
-            self.watch.lacks_recent_witness_packet(cx) && (has_witness || is_deaf || self.watch.misses() > 0);
-        if is_doubtful || self.is_renumbered() {
+        let has_witness = self.monitor.ping_witness(cx, detector.members(), witnesses);
+        let is_deaf = self.monitor.receives_nothing(cx);
+        let is_doubtful = self.monitor.lacks_recent_witness_packet(cx)
+            && (has_witness || is_deaf || self.monitor.misses() > 0);
+        if is_doubtful || self.is_address_superseded() {
             let has_vanished =
                 self.active_gateway_allocations().is_none() && self.candidates.vanished_at().is_some();
             if has_vanished && is_deaf && has_witness {
-                self.withdraw(cx, detector, Obstacle::Vanished);
+                self.become_unreachable(cx, detector, Obstacle::Vanished);
             }
-            if let Some(next) = self.watch.read_list(cx, detector.members(), witnesses, false) {
+            if let Some(next) = self
+                .monitor
+                .request_member_list(cx, detector.members(), witnesses, false)
+            {
                 self.wake_at(cx, next);
             }
         }
@@ -218,11 +221,13 @@ impl Address {
     ) {
         let is_back = match obstacle {
             Obstacle::Vanished => self.candidates.vanished_at().is_none(),
-            Obstacle::GatewayDown => self.active_gateway_allocations().is_some_and(Via::is_ready),
+            Obstacle::GatewayDown => self
+                .active_gateway_allocations()
+                .is_some_and(Via::is_gateway_answering),
             _ => false,
         };
         if is_back && self.pending_address.is_none() {
-            self.resume(cx, detector, Reason::Contact);
+            self.resume_at_announced_address(cx, detector, TransitionReason::Contact);
             return;
         }
         match log_at {
@@ -231,16 +236,18 @@ impl Address {
                 let reason = self.refine_obstacle(obstacle);
                 warn!(target: "memberlist", "No member can reach this host at {}: {reason}", cx.config.facts.socket());
                 let tell_at = None;
-                self.enter(State::Unreachable { obstacle, tell_at }, Reason::Failed);
+                self.enter_state(State::Unreachable { obstacle, tell_at }, TransitionReason::Failed);
             }
             None => {}
         }
         let is_settled = self
             .addresses_changed_at
-            .is_none_or(|at| cx.now.since(at) > watch_interval(cx) * FAST_SEARCH_PROBE_INTERVALS);
+            .is_none_or(|at| cx.now.since(at) > monitor_interval(cx) * FAST_SEARCH_PROBE_INTERVALS);
         let is_slow = log_at.is_none() && is_settled;
         let witnesses = self.witnesses(cx);
-        let next = self.watch.read_list(cx, detector.members(), witnesses, is_slow);
+        let next = self
+            .monitor
+            .request_member_list(cx, detector.members(), witnesses, is_slow);
         self.wake_at(cx, next.unwrap_or(cx.now + FAILOVER_GRACE));
     }
 
@@ -251,7 +258,7 @@ impl Address {
         &mut self,
         cx: &mut Context<'_>,
         detector: &mut Detector,
-        survey: Survey,
+        survey: MemberListSummary,
         is_merged: bool,
     ) {
         let witnesses = self.witnesses(cx);
@@ -260,37 +267,40 @@ impl Address {
             Witnesses::BeyondGateway(gateway) => survey.peer.ip() != gateway,
             Witnesses::NoGateways => {
                 let mut members = detector.members().iter();
-                members.any(|record| record.facts.socket() == survey.peer && witnesses.include(&record.facts))
+                members
+                    .any(|record| record.facts.socket() == survey.peer && witnesses.includes(&record.facts))
             }
         };
-        let has_lost_all = self.watch.receives_nothing(cx) || self.is_unreachable() || self.is_renumbered();
+        let has_lost_all =
+            self.monitor.receives_nothing(cx) || self.is_unreachable() || self.is_address_superseded();
         if !is_witness
-            && !self.watch.lacks_witness()
+            && !self.monitor.are_witnesses_unresponsive()
             && (self.active_gateway_allocations().is_some() || !has_lost_all)
         {
             return;
         }
         if !is_witness && !has_lost_all {
-            self.watch.forget_misses();
+            self.monitor.forget_misses();
             return;
         }
         if is_witness {
-            self.watch.note_peer(cx.now, survey.peer);
+            self.monitor.note_peer(cx.now, survey.peer);
         }
         // Hosts that all announce the same container bridge address become unreachable one by one, and then
         // send empty lists. The last host sees only such lists, so it must count one as a miss.
-        let is_last = !survey.has_others
+        let is_last = !survey.lists_other_members
             && self.candidates.forbidden_public_ip().is_some()
-            && self.watch.confirmed_at().is_none();
+            && self.monitor.confirmed_at().is_none();
         let is_missed =
             survey.lacks_me_as_alive() || is_last || witnesses == Witnesses::NoGateways && is_witness;
         // Members may list a guest as alive for minutes after its gateway has failed, because it refutes over TCP.
         let is_port_lost = self.is_gateway_silent();
-        let is_new_miss = (is_missed || is_port_lost) && self.watch.note_miss(cx);
+        let is_new_miss = (is_missed || is_port_lost) && self.monitor.note_miss(cx);
         if is_new_miss && is_missed {
             detector.liveness.accusations.add(cx.now, None);
         }
-        if is_new_miss && self.watch.misses() == 1 && !is_merged && !is_port_lost && !self.is_unreachable() {
+        if is_new_miss && self.monitor.misses() == 1 && !is_merged && !is_port_lost && !self.is_unreachable()
+        {
             // After a partition, a refutation is all that is needed.
             sync(
                 cx,
@@ -299,79 +309,87 @@ impl Address {
                 Peer::At(survey.peer),
             );
         }
-        if let Some(via) = self.via.as_mut().filter(|via| !via.is_waiting()) {
+        if let Some(via) = self.gateway_client.as_mut().filter(|via| !via.is_waiting()) {
             via.offer_gateways(cx, &survey.gateways);
-            if is_witness && self.watch.note_list(cx) && self.leave_isolated_gateway(cx, &survey) {
+            if is_witness
+                && self.monitor.note_witness_list(cx)
+                && self.fail_over_from_isolated_gateway(cx, &survey)
+            {
                 return;
             }
         }
-        let is_dead_port = is_port_lost && self.watch.misses() >= 2;
-        if is_dead_port && (survey.lists_me_as_failed() || self.watch.has_failed()) {
-            self.withdraw(cx, detector, Obstacle::GatewayDown);
+        let is_dead_port = is_port_lost && self.monitor.misses() >= 2;
+        if is_dead_port && (survey.lists_me_as_failed() || self.monitor.address_has_failed()) {
+            self.become_unreachable(cx, detector, Obstacle::GatewayDown);
         }
         let has_changed = self.active_gateway_allocations().is_none()
             && self
                 .addresses_changed_at
-                .is_some_and(|at| at + FAILOVER_GRACE > self.watch.last_witness_packet_at());
-        let has_failed = self.watch.has_failed() || self.is_unreachable() || self.is_renumbered();
+                .is_some_and(|at| at + FAILOVER_GRACE > self.monitor.last_witness_packet_at());
+        let has_failed =
+            self.monitor.address_has_failed() || self.is_unreachable() || self.is_address_superseded();
         let is_suspect = is_missed && (has_changed || self.is_unreached_off_route_address());
         if !self.is_testing() && (has_failed || is_port_lost || is_suspect) {
-            self.plan_check(cx, CheckGoal::Repair, survey);
+            self.plan_check(cx, CheckGoal::ReplaceFailedAddress, survey);
         }
     }
 
     /// Fails over to the spare if the active gateway answers this node, but members cannot reach this node
     /// through it. Returns true on success.
-    fn leave_isolated_gateway(&mut self, cx: &mut Context<'_>, survey: &Survey) -> bool {
-        let Some(via) = self.via.as_mut().filter(|via| via.is_ready()) else {
+    fn fail_over_from_isolated_gateway(&mut self, cx: &mut Context<'_>, survey: &MemberListSummary) -> bool {
+        let Some(via) = self
+            .gateway_client
+            .as_mut()
+            .filter(|via| via.is_gateway_answering())
+        else {
             return false;
         };
         let spare = via
             .ready_spare()
             .filter(|(spare, _)| survey.gateways.contains(spare));
         let is_allowed =
-            spare.is_some_and(|(spare, _)| self.holds.check_allowed(cx.now, spare, Evidence::Reached));
+            spare.is_some_and(|(spare, _)| self.hold_downs.check_allowed(cx.now, spare, Evidence::Reached));
         if is_allowed && let Some(left) = via.gateway() {
-            self.holds.start(cx.now, left, Evidence::Reached);
+            self.hold_downs.start(cx.now, left, Evidence::Reached);
             return via.force_failover(cx, "answers, but no other host can reach this host through it");
         }
         false
     }
 
     /// Starts a connectivity check: selects the addresses for this goal, and the quorum for each.
-    fn begin_address_test(&mut self, cx: &mut Context<'_>, goal: CheckGoal, mut survey: Survey) {
+    fn begin_address_test(&mut self, cx: &mut Context<'_>, goal: CheckGoal, mut survey: MemberListSummary) {
         let mut homes = match self.policy {
             AddressPolicy::Guest => Vec::new(),
-            _ if goal == CheckGoal::Return && self.active_gateway_allocations().is_none() => {
+            _ if goal == CheckGoal::RetestBetterAddress && self.active_gateway_allocations().is_none() => {
                 Vec::from_iter(self.candidates.better_address())
             }
             _ => self.candidates.addresses_to_test(),
         };
-        let is_first = matches!(goal, CheckGoal::First { .. });
+        let is_first = matches!(goal, CheckGoal::InitialCheck { .. });
         if is_first && survey.gateways.is_empty() && self.candidates.vanished_at().is_none() {
             // Without a gateway, only test whether the source address of the route is better than the chosen
             // one.
             let own = self.candidates.chosen();
-            let routed = self.candidates.routed();
+            let routed = self.candidates.route_source_address();
             homes.retain(|home| routed.is_some() && routed != own && [own, routed].contains(&Some(*home)));
         }
         if let Some(gateway) = self
             .active_gateway_allocations()
-            .filter(|via| !via.is_ready())
+            .filter(|via| !via.is_gateway_answering())
             .and_then(Via::gateway)
         {
             survey.gateways.retain(|listed| *listed != gateway);
         }
         let quorum = |(addr, port): Home| match survey.own_entry {
-            _ if goal == CheckGoal::Return => Quorum::AllAsked,
+            _ if goal == CheckGoal::RetestBetterAddress => Quorum::AllAsked,
             Some(listing) if is_first && listing.addr == addr.socket(port) => Quorum::One,
             None if is_first && cx.config.incarnation > 1 => Quorum::OneAndEcho,
             _ => Quorum::AllAnswering,
         };
         let homes = homes.into_iter().map(|home| (home, quorum(home))).collect();
-        let mut check = Check::begin(cx, survey, homes);
-        if goal == CheckGoal::Repair {
-            check.begin_echo(cx.now);
+        let mut check = ConnectivityCheck::begin(cx, survey, homes);
+        if goal == CheckGoal::ReplaceFailedAddress {
+            check.request_echoes(cx.now);
         }
         self.check = Some((goal, check));
     }
@@ -383,7 +401,7 @@ impl Address {
         let vanished = self.candidates.vanished_at();
         let is_long_gone = self.active_gateway_allocations().is_none()
             && vanished.is_some_and(|since| since + FAILOVER_GRACE <= cx.now);
-        let is_urgent = self.is_renumbered() || self.watch.has_failed() || is_long_gone;
+        let is_urgent = self.is_address_superseded() || self.monitor.address_has_failed() || is_long_gone;
         let gateway_grace = cx.config.profile.probe_timeout
             * if self.is_gateway_silent() {
                 GATEWAY_GRACE_PROBE_TIMEOUTS
@@ -392,8 +410,8 @@ impl Address {
             };
         let last_packet = match self.witnesses(cx) {
             // Guests in one network still reach each other without any gateway, so only witnesses count.
-            Witnesses::BeyondGateway(_) => self.watch.last_witness_packet_at(),
-            Witnesses::All | Witnesses::NoGateways => self.watch.last_packet_at(),
+            Witnesses::BeyondGateway(_) => self.monitor.last_witness_packet_at(),
+            Witnesses::All | Witnesses::NoGateways => self.monitor.last_packet_at(),
         };
         let Some((goal, check)) = &mut self.check else {
             return;
@@ -402,7 +420,7 @@ impl Address {
             check.tick(cx, &self.candidates);
         }
         let earliest = match goal {
-            CheckGoal::Repair if !is_urgent => {
+            CheckGoal::ReplaceFailedAddress if !is_urgent => {
                 (last_packet + FAILOVER_GRACE).max(check.started_at + gateway_grace)
             }
             _ => cx.now,
@@ -414,13 +432,13 @@ impl Address {
         } else if cx.now < earliest {
             self.wake_at(cx, earliest);
         } else if let Some((goal, check)) = self.check.take() {
-            check.close(cx);
+            check.cancel_echo_requests(cx);
             match goal {
-                CheckGoal::First {
-                    retry_until,
-                } => self.end_first_address_test(cx, detector, check, retry_until),
-                CheckGoal::Repair => self.repair(cx, detector, &check),
-                CheckGoal::Return => self.end_retest(cx, detector, &check),
+                CheckGoal::InitialCheck { retry_until } => {
+                    self.end_first_address_test(cx, detector, check, retry_until)
+                }
+                CheckGoal::ReplaceFailedAddress => self.replace_failed_address(cx, detector, &check),
+                CheckGoal::RetestBetterAddress => self.end_retest(cx, detector, &check),
             }
         }
     }
@@ -431,29 +449,29 @@ impl Address {
         &mut self,
         cx: &mut Context<'_>,
         detector: &mut Detector,
-        check: Check,
+        check: ConnectivityCheck,
         retry_until: Time,
     ) {
-        if let Some(home) = check.best(Evidence::Reached) {
-            self.switch_to(cx, detector, home, Reason::Tested);
+        if let Some(home) = check.best_address_with(Evidence::Reached) {
+            self.switch_to(cx, detector, home, TransitionReason::Tested);
             return;
         }
         let by_route = if self.ignores_guest_packets() {
-            self.candidates.routed()
+            self.candidates.route_source_address()
         } else {
             None
         };
         if self.state == State::Direct
             && by_route.is_none()
-            && self.watch.confirmed_at().is_some()
-            && check.best(Evidence::Echoed).is_none()
+            && self.monitor.confirmed_at().is_some()
+            && check.best_address_with(Evidence::Echoed).is_none()
         {
             // Members reach this node, whatever the gateways say.
-            self.enter(State::Direct, Reason::Tested);
+            self.enter_state(State::Direct, TransitionReason::Tested);
             return;
         }
         if check.has_failed_dial_back() && cx.now < retry_until {
-            self.plan_check(cx, CheckGoal::First { retry_until }, check.survey);
+            self.plan_check(cx, CheckGoal::InitialCheck { retry_until }, check.survey);
             return;
         }
         let has_no_address = self.candidates.addresses_to_test().is_empty();
@@ -463,13 +481,13 @@ impl Address {
         {
             warn!(target: "memberlist", "The gateway {gateway} cannot reach this host at {} (NAT or firewall), so \
                 this host becomes its guest (disable with -via=none)", cx.config.facts.socket());
-            self.via
+            self.gateway_client
                 .get_or_insert_with(|| Via::new(cx))
                 .offer_gateways(cx, &gateways);
             let until = Some(cx.now + port_timeout(cx));
             match self.state {
-                State::Direct => self.enter(State::Direct, Reason::Tested),
-                _ => self.enter(State::Allocating { until }, Reason::Tested),
+                State::Direct => self.enter_state(State::Direct, TransitionReason::Tested),
+                _ => self.enter_state(State::Allocating { until }, TransitionReason::Tested),
             };
             return;
         }
@@ -477,15 +495,15 @@ impl Address {
             info!(target: "memberlist", "No gateway answered the connectivity check, so this host joins without a \
                 gateway");
         }
-        match check.best(Evidence::Echoed).or(by_route).or(self
+        match check.best_address_with(Evidence::Echoed).or(by_route).or(self
             .candidates
             .addresses_to_test()
             .first()
             .copied())
         {
-            Some(home) => self.switch_to(cx, detector, home, Reason::Tested),
+            Some(home) => self.switch_to(cx, detector, home, TransitionReason::Tested),
             None if self.state == State::Waiting => self.refuse_joins(cx, detector),
-            None => _ = self.enter(State::Direct, Reason::Tested),
+            None => _ = self.enter_state(State::Direct, TransitionReason::Tested),
         }
     }
 
@@ -500,52 +518,59 @@ impl Address {
 
     /// Handles the timeout of the first allocation: continues with a local address, if there is one.
     fn give_up_allocating(&mut self, cx: &mut Context<'_>, detector: &mut Detector) {
-        if let Some(gateway) = self.via.take().and_then(|via| via.gateway()) {
+        if let Some(gateway) = self.gateway_client.take().and_then(|via| via.gateway()) {
             warn!(target: "memberlist", "The gateway {gateway} did not allocate a port for this host, so this host \
                 joins without a gateway");
         }
         match self.candidates.addresses_to_test().first() {
-            Some(&home) => self.switch_to(cx, detector, home, Reason::NoPort),
+            Some(&home) => self.switch_to(cx, detector, home, TransitionReason::NoPort),
             None if cx.config.facts.addr.ip().is_unspecified() => {
-                self.enter(State::Waiting, Reason::NoPort);
+                self.enter_state(State::Waiting, TransitionReason::NoPort);
                 self.refuse_joins(cx, detector);
             }
-            None => _ = self.enter(State::Direct, Reason::NoPort),
+            None => _ = self.enter_state(State::Direct, TransitionReason::NoPort),
         }
     }
 
     /// Replaces an address that has failed. In order of preference, the replacement is a local address that
     /// gateways reach, a gateway's port, a local address that members echo, or the source address of the
     /// route.
-    fn repair(&mut self, cx: &mut Context<'_>, detector: &mut Detector, check: &Check) {
+    fn replace_failed_address(
+        &mut self,
+        cx: &mut Context<'_>,
+        detector: &mut Detector,
+        check: &ConnectivityCheck,
+    ) {
         let now = cx.now;
         let own = cx.config.facts.socket();
-        let is_fresh_verdict = self.watch.has_failed() && !self.is_unreachable();
+        let is_fresh_verdict = self.monitor.address_has_failed() && !self.is_unreachable();
         let is_misleading = is_fresh_verdict && self.witnesses(cx) == Witnesses::NoGateways;
         let mut usable = Vec::new();
         for ((addr, port), evidence) in check.results() {
             if is_misleading && addr.socket(port) == own {
-                self.holds.renew(now, own, evidence);
+                self.hold_downs.renew(now, own, evidence);
             }
-            if self.holds.check_allowed(now, addr.socket(port), evidence) {
+            if self.hold_downs.check_allowed(now, addr.socket(port), evidence) {
                 usable.push(((addr, port), evidence));
             }
         }
         let with = |wanted| usable.iter().copied().find(|(_, evidence)| *evidence == wanted);
         let gateways = check.gateways_by_preference();
-        let asks_for_port = self.policy == AddressPolicy::Any && self.via.is_none() && !gateways.is_empty();
+        let asks_for_port =
+            self.policy == AddressPolicy::Any && self.gateway_client.is_none() && !gateways.is_empty();
         let routed = self
             .candidates
-            .routed()
+            .route_source_address()
             .filter(|(addr, port)| addr.socket(*port) != own);
         let by_route = usable.iter().copied().find(|(home, _)| Some(*home) == routed);
-        let trusts_route = self.via.is_none() && !check.has_failed_dial_back();
+        let trusts_route = self.gateway_client.is_none() && !check.has_failed_dial_back();
         let by_route = if trusts_route { by_route } else { None };
-        let has_failed = self.watch.has_failed() || self.is_unreachable() || self.is_renumbered();
+        let has_failed =
+            self.monitor.address_has_failed() || self.is_unreachable() || self.is_address_superseded();
         // Keep the port if its gateway answers again, or another gateway may still take over.
         let expects_port = self
             .active_gateway_allocations()
-            .is_some_and(|via| via.is_ready() || !gateways.is_empty())
+            .is_some_and(|via| via.is_gateway_answering() || !gateways.is_empty())
             && !has_failed;
         let weak = if asks_for_port || expects_port {
             None
@@ -554,29 +579,31 @@ impl Address {
         };
         if let Some(((addr, port), evidence)) = with(Evidence::Reached).or(weak) {
             if has_failed || evidence != Evidence::None || self.is_unreached_off_route_address() {
-                self.holds.start(now, addr.socket(port), evidence);
-                self.switch_to(cx, detector, (addr, port), Reason::Failed);
+                self.hold_downs.start(now, addr.socket(port), evidence);
+                self.switch_to(cx, detector, (addr, port), TransitionReason::Failed);
             }
             return;
         }
         if asks_for_port && (has_failed || check.has_failed_dial_back()) {
             warn!(target: "memberlist", "Members cannot reach this host at {own} (NAT or firewall), so it becomes \
                 the guest of a gateway (disable with -via=none)");
-            self.via.insert(Via::new(cx)).offer_gateways(cx, &gateways);
+            self.gateway_client
+                .insert(Via::new(cx))
+                .offer_gateways(cx, &gateways);
             return;
         }
-        if let Some(via) = self.via.as_mut().filter(|via| via.is_waiting()) {
+        if let Some(via) = self.gateway_client.as_mut().filter(|via| via.is_waiting()) {
             via.offer_gateways(cx, &gateways);
         }
         if has_failed && !self.resume_at_gateway_port(cx, detector, &gateways, is_fresh_verdict) {
-            let obstacle = match &self.via {
+            let obstacle = match &self.gateway_client {
                 Some(via) if via.is_waiting() => Obstacle::NoPort,
-                Some(via) if via.is_ready() => Obstacle::GatewayIsolated,
+                Some(via) if via.is_gateway_answering() => Obstacle::GatewayIsolated,
                 Some(_) => Obstacle::GatewayDown,
                 None if self.candidates.vanished_at().is_some() => Obstacle::Vanished,
                 None => Obstacle::Blocked,
             };
-            self.withdraw(cx, detector, obstacle);
+            self.become_unreachable(cx, detector, obstacle);
         }
     }
 
@@ -596,17 +623,18 @@ impl Address {
             return false;
         };
         let is_listed = live.iter().any(|live| live.ip() == cx.config.facts.addr.ip());
-        let evidence = if via.is_ready() && is_listed {
+        let evidence = if via.is_gateway_answering() && is_listed {
             Evidence::Reached
         } else {
             Evidence::None
         };
-        let is_allowed = self.holds.check_allowed(cx.now, gateway, evidence) && evidence == Evidence::Reached;
+        let is_allowed =
+            self.hold_downs.check_allowed(cx.now, gateway, evidence) && evidence == Evidence::Reached;
         if is_allowed {
-            self.holds.start(cx.now, gateway, evidence);
+            self.hold_downs.start(cx.now, gateway, evidence);
         }
         if is_allowed && !is_fresh_verdict {
-            self.resume(cx, detector, Reason::Contact);
+            self.resume_at_announced_address(cx, detector, TransitionReason::Contact);
         }
         is_allowed && !is_fresh_verdict
     }

@@ -19,13 +19,13 @@ const SUCCESSOR_DELAY_MAX: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 pub struct FirstChoice {
     /// The host's addresses, the preferred one first.
-    list: Vec<LocalAddress>,
+    host_addresses: Vec<LocalAddress>,
     /// When each address appeared. Those that the host had at the start are missing.
     appeared_at: BTreeMap<IpAddr, Time>,
     /// When each address vanished. One that returns soon does not count as new.
     removed_at: BTreeMap<IpAddr, Time>,
     has_initial_list: bool,
-    first: Option<LocalAddress>,
+    address: Option<LocalAddress>,
     /// Since when the host has lacked the first choice.
     vanished_at: Option<Time>,
     /// False until an address has worked. Until then, the first choice is the address with which the node
@@ -37,7 +37,7 @@ impl FirstChoice {
     /// Applies the host's current addresses. `best` is the one that a node would announce if it started now.
     pub fn update(&mut self, now: Time, list: &[LocalAddress], best: Option<&LocalAddress>) {
         self.note_changes(now, list);
-        if let Some(first) = &self.first {
+        if let Some(first) = &self.address {
             if contains_ip(list, first.ip) {
                 self.vanished_at = None;
             } else {
@@ -50,7 +50,7 @@ impl FirstChoice {
         };
         if let Some(successor) = self.best_available().filter(is_timely).cloned() {
             // Forget the old address, so that it counts as a new lease if it returns.
-            let replaced = self.first.replace(successor);
+            let replaced = self.address.replace(successor);
             self.removed_at
                 .retain(|ip, _| replaced.as_ref().is_none_or(|old| old.ip != *ip));
             self.vanished_at = None;
@@ -59,28 +59,39 @@ impl FirstChoice {
         // order.
         let is_outranked =
             |first, best| self.vanished_at.is_none() && !is_same_interface_and_family(first, best);
-        let best = best.filter(|best| self.first.as_ref().is_none_or(|first| is_outranked(first, best)));
+        let best = best.filter(|best| {
+            self.address
+                .as_ref()
+                .is_none_or(|first| is_outranked(first, best))
+        });
         if let Some(best) = best
             && !self.is_settled
         {
-            self.first = Some(best.clone());
+            self.address = Some(best.clone());
         }
     }
 
     fn note_changes(&mut self, now: Time, list: &[LocalAddress]) {
         self.removed_at
             .retain(|_, at| now.since(*at) < SUCCESSOR_DELAY_MAX);
-        for old in self.list.iter().filter(|old| !contains_ip(list, old.ip)) {
+        for old in self
+            .host_addresses
+            .iter()
+            .filter(|old| !contains_ip(list, old.ip))
+        {
             self.removed_at.insert(old.ip, now);
         }
         self.appeared_at
-            .retain(|ip, _| contains_ip(&self.list, *ip) || self.removed_at.contains_key(ip));
-        for new in list.iter().filter(|new| !contains_ip(&self.list, new.ip)) {
+            .retain(|ip, _| contains_ip(&self.host_addresses, *ip) || self.removed_at.contains_key(ip));
+        for new in list
+            .iter()
+            .filter(|new| !contains_ip(&self.host_addresses, new.ip))
+        {
             if self.removed_at.remove(&new.ip).is_none() && self.has_initial_list {
                 self.appeared_at.insert(new.ip, now);
             }
         }
-        self.list = list.to_vec();
+        self.host_addresses = list.to_vec();
         self.has_initial_list = true;
     }
 
@@ -91,32 +102,32 @@ impl FirstChoice {
         if self.is_settled {
             return;
         }
-        let Some(own) = self.list.iter().find(|local| local.ip == ip) else {
+        let Some(own) = self.host_addresses.iter().find(|local| local.ip == ip) else {
             return;
         };
-        let is_preferred = self.list.first() == Some(own);
-        let first = match self.list.iter().find(|local| local.is_routed) {
+        let is_preferred = self.host_addresses.first() == Some(own);
+        let first = match self.host_addresses.iter().find(|local| local.is_routed) {
             _ if own.is_routed || !has_seed => own,
             Some(routed) if is_preferred || !is_private(routed.ip) => own,
             Some(routed) => routed,
             None => return,
         };
-        self.first = Some(first.clone());
+        self.address = Some(first.clone());
         self.vanished_at = None;
         self.is_settled = true;
     }
 
     /// The first choice, once an address has worked.
-    pub fn settled(&self) -> Option<IpAddr> {
+    pub fn settled_ip(&self) -> Option<IpAddr> {
         if !self.is_settled {
             return None;
         }
-        Some(self.first.as_ref()?.ip)
+        Some(self.address.as_ref()?.ip)
     }
 
     /// Returns true if the host has this address, with or without sockets there.
     pub fn is_on_host(&self, ip: IpAddr) -> bool {
-        contains_ip(&self.list, ip)
+        contains_ip(&self.host_addresses, ip)
     }
 
     /// The time since which the host lacks the first choice.
@@ -127,14 +138,14 @@ impl FirstChoice {
     /// The first choice if the host has it. Otherwise the address that has since appeared on its interface,
     /// which is the best fallback.
     pub fn best_available(&self) -> Option<&LocalAddress> {
-        let first = self.first.as_ref()?;
-        let itself = self.list.iter().find(|local| local.ip == first.ip);
+        let first = self.address.as_ref()?;
+        let itself = self.host_addresses.iter().find(|local| local.ip == first.ip);
         itself.or_else(|| self.replacement_for(first, self.vanished_at?))
     }
 
     /// The address that has replaced `old`, which vanished at the time `vanished`, as a new DHCP lease does.
     pub fn replacement_for(&self, old: &LocalAddress, vanished: Time) -> Option<&LocalAddress> {
-        self.list.iter().find(|new| {
+        self.host_addresses.iter().find(|new| {
             let is_new = self
                 .appeared_at
                 .get(&new.ip)
@@ -177,7 +188,7 @@ mod tests {
         let show = |ip: Option<IpAddr>| ip.map_or("-".to_owned(), |ip| ip.to_string());
         format!(
             "{} {}",
-            show(choice.settled()),
+            show(choice.settled_ip()),
             show(choice.best_available().map(|local| local.ip))
         )
     }

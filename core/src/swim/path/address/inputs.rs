@@ -1,5 +1,5 @@
 //! The inputs of the address state machine: packets, member lists, and changes of the host's addresses. Each
-//! handler records what its input shows, and leaves decisions to [`Address::step`].
+//! handler records what its input shows, and leaves decisions to [`AddressSelector::step`].
 //!
 //! A guest is a host behind NAT that announces a port of a relay, its gateway. A witness is a member whose
 //! packets prove that the announced address works. A dial-back is a gateway's TCP connection to a tested
@@ -11,11 +11,11 @@ use std::time::Duration;
 use super::candidates::FAILOVER_GRACE;
 use super::check::Evidence;
 use super::hold_down::HoldDowns;
-use super::retest::Retest;
-use super::survey::{Survey, is_from_other_cluster};
-use super::transition::{Reason, own_incarnation};
+use super::retest::RetestSchedule;
+use super::survey::{MemberListSummary, is_from_other_cluster};
+use super::transition::{TransitionReason, own_incarnation};
 use super::watch::Witnesses;
-use super::{Address, AddressPolicy, CheckGoal, LocalAddress, State};
+use super::{AddressPolicy, AddressSelector, CheckGoal, LocalAddress, State};
 use crate::swim::delegate::Contact;
 use crate::swim::detector::Detector;
 use crate::swim::exchange::scheduler::{Peer, sync};
@@ -32,9 +32,9 @@ const RECHECK_PERIOD: Duration = Duration::from_secs(10);
 /// If this process stalls for longer than this, the host is assumed to have been suspended.
 const SUSPEND_THRESHOLD: Duration = Duration::from_secs(2);
 
-impl Address {
+impl AddressSelector {
     /// Makes this node monitor its address, even if it uses no gateway.
-    pub fn begin_watch(&mut self, cx: &mut Context<'_>) {
+    pub fn enable_monitoring(&mut self, cx: &mut Context<'_>) {
         self.candidates.init_from_config(cx);
         if self.policy == AddressPolicy::Static {
             self.policy = AddressPolicy::Local;
@@ -56,7 +56,7 @@ impl Address {
         is_encrypted: bool,
     ) -> bool {
         let is_first = !self.candidates.has_address_list();
-        self.begin_watch(cx);
+        self.enable_monitoring(cx);
         // DHCP clients add the routes after the address.
         let awaits_route = !self.candidates.has_route()
             && self
@@ -65,19 +65,21 @@ impl Address {
         let has_changed = self.candidates.update(cx.now, list, is_encrypted);
         if is_first && self.policy != AddressPolicy::Guest {
             if cx.config.facts.addr.ip().is_unspecified() {
-                self.enter(State::Waiting, Reason::Start);
+                self.enter_state(State::Waiting, TransitionReason::Start);
             } else if self.state == State::Direct && self.candidates.has_several_addresses() {
-                self.enter(State::Checking { is_silent: false }, Reason::Start);
+                self.enter_state(State::Checking { is_silent: false }, TransitionReason::Start);
             }
         }
         if has_changed {
-            detector.move_notices.note_addresses(|addr| self.is_local(addr));
+            detector
+                .move_notices
+                .note_addresses(|addr| self.is_own_socket(addr));
             self.addresses_changed_at = Some(cx.now);
-            self.holds = HoldDowns::default();
-            self.retest = Retest::after(cx.now, Duration::ZERO);
-            self.watch.reset_list_request_backoff();
+            self.hold_downs = HoldDowns::default();
+            self.retest_schedule = RetestSchedule::due_after(cx.now, Duration::ZERO);
+            self.monitor.reset_list_request_backoff();
             self.cancel_check(cx);
-            if let Some(via) = &mut self.via {
+            if let Some(via) = &mut self.gateway_client {
                 via.refresh_now(cx);
             }
         }
@@ -86,14 +88,14 @@ impl Address {
     }
 
     /// Selects a target of a join as the peer whose route decides which local address is preferred.
-    pub fn note_join(&mut self, cx: &Context<'_>, targets: &[Contact]) {
+    pub fn note_join_targets(&mut self, cx: &Context<'_>, targets: &[Contact]) {
         self.candidates.init_from_config(cx);
         let mut others = targets
             .iter()
             .filter(|seed| !self.candidates.is_own_socket(seed.addr));
         if let Some(seed) = others.next().or(targets.first()) {
             let peer = if self.is_tested {
-                self.watch.last_peer()
+                self.monitor.last_peer()
             } else {
                 None
             };
@@ -103,19 +105,19 @@ impl Address {
 
     /// Handles a stall of this process. After a long one, the monitoring restarts, because the host may have
     /// been suspended and be in another network now.
-    pub fn note_pause(&mut self, cx: &mut Context<'_>, detector: &Detector, pause: Duration) {
+    pub fn note_process_stall(&mut self, cx: &mut Context<'_>, detector: &Detector, pause: Duration) {
         if self.policy != AddressPolicy::Static && pause > SUSPEND_THRESHOLD {
-            self.watch.restart(cx, own_incarnation(detector));
+            self.monitor.restart(cx, own_incarnation(detector));
             // A dial-back may have failed only because this process was suspended.
             self.cancel_check(cx);
-            self.retest.due_at = self.retest.due_at.min(cx.now + RECHECK_PERIOD);
+            self.retest_schedule.due_at = self.retest_schedule.due_at.min(cx.now + RECHECK_PERIOD);
             self.wake_at(cx, cx.now);
         }
     }
 
     /// Notes that a member has declared this node failed.
-    pub fn note_failure(&mut self, cx: &Context<'_>, incarnation: u32) {
-        self.watch.note_failure(cx.now, incarnation);
+    pub fn note_declared_dead(&mut self, cx: &Context<'_>, incarnation: u32) {
+        self.monitor.note_declared_dead(cx.now, incarnation);
     }
 
     /// Records a ping as a sign that the announced address works, because members ping the address that they
@@ -133,7 +135,7 @@ impl Address {
             Witnesses::All => true,
             witnesses => {
                 let sender = detector.members().by_name(ping.source_node);
-                sender.is_none_or(|sender| witnesses.include(&sender.facts))
+                sender.is_none_or(|sender| witnesses.includes(&sender.facts))
             }
         };
         self.note_packet(cx, detector, is_witness);
@@ -156,7 +158,7 @@ impl Address {
             // An indirect ack may have come through another guest, so it proves as little as a guest's own
             // ack.
             witnesses @ Witnesses::BeyondGateway(_) => {
-                target.is_none_or(|target| witnesses.include(target) && target.socket() == from)
+                target.is_none_or(|target| witnesses.includes(target) && target.socket() == from)
             }
             // A stateful firewall lets acks in.
             Witnesses::NoGateways => false,
@@ -176,22 +178,24 @@ impl Address {
                 .own()
                 .is_some_and(|me| has_tag(&me.facts.meta, INSIDE))
         };
-        if has_vanished && (self.candidates.has_replacement() || has_inside()) {
+        if has_vanished && (self.candidates.has_replacement_address() || has_inside()) {
             // The packet was in flight when the address vanished, or has come to the address inside the site.
             return;
         }
         if !is_witness {
-            self.watch.note_packet(cx.now);
+            self.monitor.note_packet(cx.now);
             return;
         }
         match self.state {
             // The last run may have left a pinhole in a stateful firewall. That closes soon, so the check
             // goes on.
             State::Waiting | State::Checking { .. } | State::Allocating { .. } => return,
-            State::Unreachable { .. } => self.resume(cx, detector, Reason::Contact),
+            State::Unreachable { .. } => {
+                self.resume_at_announced_address(cx, detector, TransitionReason::Contact)
+            }
             State::Direct | State::Relayed => {}
         }
-        self.watch.note_address_reached(cx);
+        self.monitor.note_address_reached(cx);
         if !self.is_tested
             && (self.candidates.has_several_addresses() || self.candidates.fallback_from().is_some())
         {
@@ -200,10 +204,10 @@ impl Address {
         }
         if self.active_gateway_allocations().is_none() {
             self.candidates.note_address_reached();
-            self.via = None;
+            self.gateway_client = None;
         }
         self.is_tested = true;
-        if !matches!(self.check, Some((CheckGoal::Return, _))) {
+        if !matches!(self.check, Some((CheckGoal::RetestBetterAddress, _))) {
             self.cancel_check(cx);
         }
     }
@@ -228,7 +232,7 @@ impl Address {
     }
 
     /// Handles a gateway's result for the dial-back `id`. `answer` is `None` if the gateway has not replied.
-    pub fn note_dial_back(
+    pub fn note_dial_back_result(
         &mut self,
         cx: &mut Context<'_>,
         detector: &mut Detector,
@@ -236,13 +240,13 @@ impl Address {
         answer: Option<&StreamMessage<'_>>,
     ) {
         if let Some((_, check)) = &mut self.check {
-            check.note_answer(cx.now, gateway, id, answer);
+            check.note_dial_back_result(cx.now, gateway, id, answer);
             self.step(cx, detector);
         }
     }
 
-    /// Returns true if [`Address::note_incoming_push_pull`] needs a peer's full list, to find this node's entry in
-    /// it.
+    /// Returns true if [`AddressSelector::note_incoming_push_pull`] needs a peer's full list, to find this
+    /// node's entry in it.
     pub fn needs_full_list(&self) -> bool {
         self.policy != AddressPolicy::Static && !self.is_tested && self.active_gateway_allocations().is_none()
     }
@@ -252,11 +256,15 @@ impl Address {
     /// unreachable node does not probe, and so never finds out that its members are down.
     pub(crate) fn note_incoming_contact(&mut self, cx: &mut Context<'_>, from: SocketAddr) {
         let is_stranded = matches!(self.state, State::Unreachable { .. })
-            && self.via.is_none()
+            && self.gateway_client.is_none()
             && self.candidates.vanished_at().is_some()
-            && self.watch.recent_peer(cx).is_none();
+            && self.monitor.recent_peer(cx).is_none();
         if is_stranded && !self.is_testing() && !self.candidates.is_on_host(from) {
-            self.plan_check(cx, CheckGoal::Repair, Survey::without_list(from, Vec::new()));
+            self.plan_check(
+                cx,
+                CheckGoal::ReplaceFailedAddress,
+                MemberListSummary::without_list(from, Vec::new()),
+            );
         }
     }
 
@@ -281,32 +289,32 @@ impl Address {
         self.has_contacted_member |= list.nodes.iter().any(|node| !cx.is_me(node.name));
         if let State::Unreachable { .. } = self.state {
             if self.candidates.vanished_at().is_none()
-                && self.holds.check_allowed(cx.now, own, Evidence::Reached)
+                && self.hold_downs.check_allowed(cx.now, own, Evidence::Reached)
             {
-                self.holds.start(cx.now, own, Evidence::Reached);
-                self.resume(cx, detector, Reason::Contact);
+                self.hold_downs.start(cx.now, own, Evidence::Reached);
+                self.resume_at_announced_address(cx, detector, TransitionReason::Contact);
             }
             return true;
         }
         if self.is_tested {
             return true;
         }
-        let mut survey = Survey::from_list(cx, SocketAddr::new(from.ip(), own.port()), list);
+        let mut survey = MemberListSummary::from_list(cx, SocketAddr::new(from.ip(), own.port()), list);
         survey.gateways.clear();
         let listed = survey.own_entry.map(|listing| listing.addr);
         // The peer lists this node at another local address, which the last run has found to be better. A
         // reply would replace that entry with the untested address.
         let must_wait =
-            self.state != State::Direct && listed.is_some_and(|at| at != own && self.is_local(at));
+            self.state != State::Direct && listed.is_some_and(|at| at != own && self.is_own_socket(at));
         if self.state != State::Direct && !must_wait {
             self.cancel_check(cx);
-            self.enter(State::Direct, Reason::Contact);
-            self.watch.restart(cx, own_incarnation(detector));
+            self.enter_state(State::Direct, TransitionReason::Contact);
+            self.monitor.restart(cx, own_incarnation(detector));
         }
-        if !self.is_local(survey.peer) {
-            self.watch.guess_peer(survey.peer);
+        if !self.is_own_socket(survey.peer) {
+            self.monitor.note_probable_peer(survey.peer);
         }
-        if survey.has_others && !self.is_testing() {
+        if survey.lists_other_members && !self.is_testing() {
             self.plan_first_check(cx, detector, survey);
         }
         self.step(cx, detector);
@@ -315,7 +323,7 @@ impl Address {
 
     /// Handles the member list of a peer that this node has dialled: starts the first test, or evaluates an
     /// unconfirmed address. With `is_merged`, it was a full push/pull, so the peer has this node's list too.
-    pub fn note_list(
+    pub fn note_member_list(
         &mut self,
         cx: &mut Context<'_>,
         detector: &mut Detector,
@@ -332,7 +340,7 @@ impl Address {
         }
         let mut own = list.nodes.iter().filter(|node| cx.is_me(node.name));
         if let Some(node) = own.find(|node| node.state == MemberState::Dead.code()) {
-            self.watch.note_failure(cx.now, node.incarnation);
+            self.monitor.note_declared_dead(cx.now, node.incarnation);
         }
         let is_first = match self.state {
             State::Allocating { .. } => return,
@@ -340,22 +348,23 @@ impl Address {
             State::Direct => !self.is_tested,
             State::Relayed | State::Unreachable { .. } => false,
         };
-        if is_first && !self.is_local(peer) {
-            self.watch.note_peer(cx.now, peer);
+        if is_first && !self.is_own_socket(peer) {
+            self.monitor.note_peer(cx.now, peer);
         }
-        let is_in_trouble =
-            self.is_unreachable() || self.watch.lacks_recent_witness_packet(cx) || self.is_renumbered();
+        let is_in_trouble = self.is_unreachable()
+            || self.monitor.lacks_recent_witness_packet(cx)
+            || self.is_address_superseded();
         if !is_first && !is_in_trouble || is_first && self.is_testing() {
             return;
         }
-        let mut survey = Survey::from_list(cx, peer, list);
+        let mut survey = MemberListSummary::from_list(cx, peer, list);
         if self.policy == AddressPolicy::Local {
             survey.gateways.clear();
         }
         if self.candidates.is_own_socket(peer) {
             // The seed is this node itself, at one of the host's addresses.
             if let State::Checking { .. } = self.state {
-                self.enter(State::Direct, Reason::Contact);
+                self.enter_state(State::Direct, TransitionReason::Contact);
             } else if self.state == State::Waiting {
                 self.refuse_joins(cx, detector);
             }
@@ -374,7 +383,7 @@ impl Address {
 
     /// Plans the first test. A failure is retried for a while if the peer lists this node at its current
     /// address.
-    fn plan_first_check(&mut self, cx: &mut Context<'_>, detector: &Detector, survey: Survey) {
+    fn plan_first_check(&mut self, cx: &mut Context<'_>, detector: &Detector, survey: MemberListSummary) {
         let own = cx.config.facts.socket();
         let is_listed_here = survey.own_entry.is_some_and(|listing| listing.addr == own);
         let retry_period = if is_listed_here {
@@ -382,10 +391,10 @@ impl Address {
         } else {
             Duration::ZERO
         };
-        self.watch.restart(cx, own_incarnation(detector));
+        self.monitor.restart(cx, own_incarnation(detector));
         self.plan_check(
             cx,
-            CheckGoal::First {
+            CheckGoal::InitialCheck {
                 retry_until: cx.now + retry_period,
             },
             survey,
@@ -394,13 +403,18 @@ impl Address {
 
     /// Schedules a connectivity check for the next timer, so that the caller can first report the route to
     /// its peer.
-    pub(super) fn plan_check(&mut self, cx: &mut Context<'_>, goal: CheckGoal, mut survey: Survey) {
+    pub(super) fn plan_check(
+        &mut self,
+        cx: &mut Context<'_>,
+        goal: CheckGoal,
+        mut survey: MemberListSummary,
+    ) {
         let mut target = survey.peer;
         if self.ignores_guest_packets() && self.candidates.is_on_host(target) {
             // The peer is a guest of this gateway, so neither its echo nor the route to its port proves
             // anything.
-            survey.witnesses.retain(|witness| *witness != target);
-            let other = survey.witnesses.first().copied();
+            survey.echo_peers.retain(|witness| *witness != target);
+            let other = survey.echo_peers.first().copied();
             target = other.or(self.candidates.route_target()).unwrap_or(target);
         }
         self.candidates.set_route_target(target, false);

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use rand::seq::IteratorRandom;
 
-use super::check::{Check, Evidence};
-use super::survey::{GATEWAYS_MAX, Survey};
-use super::transition::Reason;
-use super::watch::watch_interval;
-use super::{Address, AddressPolicy, CheckGoal, State};
+use super::check::{ConnectivityCheck, Evidence};
+use super::survey::{GATEWAYS_MAX, MemberListSummary};
+use super::transition::TransitionReason;
+use super::watch::monitor_interval;
+use super::{AddressPolicy, AddressSelector, CheckGoal, State};
 use crate::swim::Context;
 use crate::swim::detector::Detector;
 use crate::swim::members::State as MemberState;
@@ -33,25 +33,25 @@ const RETEST_WITNESSES: usize = 2;
 
 /// The schedule of the retests.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Retest {
+pub struct RetestSchedule {
     pub due_at: Time,
     /// The current interval, which doubles after each failed test.
     interval: Duration,
     /// The address that has passed the last test.
-    passed: Option<Home>,
+    last_passed_address: Option<Home>,
 }
 
-impl Retest {
-    pub fn after(now: Time, pause: Duration) -> Retest {
-        Retest {
+impl RetestSchedule {
+    pub fn due_after(now: Time, pause: Duration) -> RetestSchedule {
+        RetestSchedule {
             due_at: now + pause,
             interval: pause,
-            passed: None,
+            last_passed_address: None,
         }
     }
 }
 
-impl Address {
+impl AddressSelector {
     /// The interval between the two tests that an address has to pass, and the maximum interval after
     /// failures.
     pub(super) fn retest_intervals(&self, cx: &Context<'_>) -> (Duration, Duration) {
@@ -59,7 +59,7 @@ impl Address {
             Some(_) => GUEST_RETEST_INTERVALS,
             None => (
                 FALLBACK_RETEST_INTERVAL_MIN,
-                watch_interval(cx) * FALLBACK_RETEST_PROBE_INTERVALS_MAX,
+                monitor_interval(cx) * FALLBACK_RETEST_PROBE_INTERVALS_MAX,
             ),
         }
     }
@@ -75,9 +75,9 @@ impl Address {
         if first.is_none() && !is_guest || self.is_testing() {
             return;
         }
-        if cx.now < self.retest.due_at {
+        if cx.now < self.retest_schedule.due_at {
             if first.is_some() {
-                self.wake_at(cx, self.retest.due_at);
+                self.wake_at(cx, self.retest_schedule.due_at);
             }
             return;
         }
@@ -100,35 +100,49 @@ impl Address {
             sample(RETEST_WITNESSES, &|meta| !has_tag(meta, GUEST))
         };
         let Some(&peer) = gateways.first().or(witnesses.first()) else {
-            self.retest.due_at = cx.now + self.retest_intervals(cx).0;
+            self.retest_schedule.due_at = cx.now + self.retest_intervals(cx).0;
             return;
         };
-        let survey = Survey {
-            witnesses,
-            ..Survey::without_list(peer, gateways)
+        let survey = MemberListSummary {
+            echo_peers: witnesses,
+            ..MemberListSummary::without_list(peer, gateways)
         };
-        self.plan_check(cx, CheckGoal::Return, survey);
+        self.plan_check(cx, CheckGoal::RetestBetterAddress, survey);
     }
 
     /// Acts on the result of a retest: switches after the second pass in a row, or schedules the next test.
-    pub(super) fn end_retest(&mut self, cx: &mut Context<'_>, detector: &mut Detector, check: &Check) {
+    pub(super) fn end_retest(
+        &mut self,
+        cx: &mut Context<'_>,
+        detector: &mut Detector,
+        check: &ConnectivityCheck,
+    ) {
         let mut passed = None;
         for ((addr, port), evidence) in check.results() {
-            if self.holds.check_allowed(cx.now, addr.socket(port), evidence) && evidence != Evidence::None {
+            if self.hold_downs.check_allowed(cx.now, addr.socket(port), evidence)
+                && evidence != Evidence::None
+            {
                 passed = passed.or(Some(((addr, port), evidence)));
             }
         }
         let (shortest, longest) = self.retest_intervals(cx);
         match passed {
-            Some(((addr, port), evidence)) if Some((addr, port)) == self.retest.passed => {
-                self.holds.start(cx.now, addr.socket(port), evidence);
-                self.switch_to(cx, detector, (addr, port), Reason::Return);
+            Some(((addr, port), evidence))
+                if Some((addr, port)) == self.retest_schedule.last_passed_address =>
+            {
+                self.hold_downs.start(cx.now, addr.socket(port), evidence);
+                self.switch_to(cx, detector, (addr, port), TransitionReason::Return);
             }
             Some((home, _)) => {
-                self.retest.due_at = cx.now + shortest;
-                self.retest.passed = Some(home);
+                self.retest_schedule.due_at = cx.now + shortest;
+                self.retest_schedule.last_passed_address = Some(home);
             }
-            None => self.retest = Retest::after(cx.now, (self.retest.interval * 2).clamp(shortest, longest)),
+            None => {
+                self.retest_schedule = RetestSchedule::due_after(
+                    cx.now,
+                    (self.retest_schedule.interval * 2).clamp(shortest, longest),
+                )
+            }
         }
     }
 }

@@ -17,17 +17,17 @@ pub const GATEWAYS_MAX: usize = 3;
 
 /// The summary of one member list.
 #[derive(Clone, Debug)]
-pub struct Survey {
+pub struct MemberListSummary {
     /// The address at which this node reaches the list's owner.
     pub peer: SocketAddr,
     /// The members to ping for a test of an address: the peer, and a random other one that is not behind NAT.
-    pub witnesses: Vec<SocketAddr>,
+    pub echo_peers: Vec<SocketAddr>,
     /// The live gateways in random order. If the list has this node at a port of one, that one comes first.
     pub gateways: Vec<SocketAddr>,
     /// This node's entry in the list.
     pub own_entry: Option<OwnEntry>,
     /// False if the list names no other member: the peer is this node itself, or has no working address.
-    pub has_others: bool,
+    pub lists_other_members: bool,
 }
 
 /// The entry of this node in a peer's list.
@@ -36,12 +36,12 @@ pub struct OwnEntry {
     pub addr: SocketAddr,
     pub is_alive: bool,
     pub is_failed: bool,
-    pub is_guest: bool,
+    pub has_guest_tag: bool,
 }
 
-impl Survey {
+impl MemberListSummary {
     /// Summarises the member list that `peer` has sent.
-    pub fn from_list(cx: &mut Context<'_>, peer: SocketAddr, list: &PushPull<'_>) -> Survey {
+    pub fn from_list(cx: &mut Context<'_>, peer: SocketAddr, list: &PushPull<'_>) -> MemberListSummary {
         let own = cx.config;
         let is_other = |node: &&PushNodeState<'_>| node.name != &*own.facts.name;
         let listing = list
@@ -59,35 +59,35 @@ impl Survey {
             .filter(|node| !has_tag(node.meta, GUEST))
             .filter_map(address_of);
         let other = direct.filter(|addr| *addr != peer && *addr != own.facts.socket());
-        Survey {
+        MemberListSummary {
             peer,
-            witnesses: [peer].into_iter().chain(other.choose(cx.rng)).collect(),
+            echo_peers: [peer].into_iter().chain(other.choose(cx.rng)).collect(),
             gateways,
             own_entry: listing,
-            has_others: list.nodes.iter().any(|node| is_other(&node)),
+            lists_other_members: list.nodes.iter().any(|node| is_other(&node)),
         }
     }
 
     /// Creates a survey without a member list, from only a peer and perhaps some gateways.
-    pub fn without_list(peer: SocketAddr, gateways: Vec<SocketAddr>) -> Survey {
-        Survey {
+    pub fn without_list(peer: SocketAddr, gateways: Vec<SocketAddr>) -> MemberListSummary {
+        MemberListSummary {
             peer,
-            witnesses: Vec::new(),
+            echo_peers: Vec::new(),
             gateways,
             own_entry: None,
-            has_others: true,
+            lists_other_members: true,
         }
     }
 
     /// Returns true if the peer has declared this node failed, or has forgotten it.
     pub fn lists_me_as_failed(&self) -> bool {
-        self.has_others && self.own_entry.is_none_or(|listing| listing.is_failed)
+        self.lists_other_members && self.own_entry.is_none_or(|listing| listing.is_failed)
     }
 
     /// Returns true if the peer does not list this node as alive, which suggests that its packets do not
     /// arrive.
     pub fn lacks_me_as_alive(&self) -> bool {
-        self.has_others && self.own_entry.is_none_or(|listing| !listing.is_alive)
+        self.lists_other_members && self.own_entry.is_none_or(|listing| !listing.is_alive)
     }
 }
 
@@ -112,13 +112,13 @@ impl OwnEntry {
             addr: address_of(node)?,
             is_alive: node.state == State::Alive.code(),
             is_failed: node.state >= State::Dead.code(),
-            is_guest: has_tag(node.meta, GUEST),
+            has_guest_tag: has_tag(node.meta, GUEST),
         })
     }
 
     /// Returns true if the entry is a port of this gateway.
     pub fn is_at_gateway(&self, gateway: SocketAddr) -> bool {
-        self.is_guest && self.addr.ip() == gateway.ip()
+        self.has_guest_tag && self.addr.ip() == gateway.ip()
     }
 }
 

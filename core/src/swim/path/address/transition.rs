@@ -1,5 +1,5 @@
 //! The transitions of the address state machine, and their effects on the announced address. Every transition
-//! passes through [`Address::enter`].
+//! passes through [`AddressSelector::enter_state`].
 //!
 //! A gateway is a member that relays for hosts behind NAT, at a port that it allocates to each. A fallback is
 //! a local address that replaces the usual one while that fails.
@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use tracing::{debug, info};
 
-use super::watch::watch_interval;
-use super::{Address, Obstacle, State};
+use super::watch::monitor_interval;
+use super::{AddressSelector, Obstacle, State};
 use crate::swim::detector::Detector;
 use crate::swim::exchange::scheduler::sync;
 use crate::swim::path::client::Home;
@@ -20,7 +20,7 @@ const UNREACHABLE_LOG_DELAY: Duration = Duration::from_secs(8);
 
 /// The reason for a transition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reason {
+pub enum TransitionReason {
     /// The node starts, with the state that its configuration and the host's addresses imply.
     Start,
     /// The host's addresses have changed, and nobody has tested the new one.
@@ -39,22 +39,22 @@ pub enum Reason {
     Contact,
 }
 
-impl Address {
+impl AddressSelector {
     /// Enters a state, and returns the previous one. The reason decides whether the address counts as tested.
-    pub(super) fn enter(&mut self, state: State, reason: Reason) -> State {
+    pub(super) fn enter_state(&mut self, state: State, reason: TransitionReason) -> State {
         let state = match (self.state, reason) {
             // The first test is still to come.
-            (State::Waiting, Reason::Untested) => State::Checking { is_silent: true },
-            (State::Checking { .. }, Reason::Untested) => self.state,
+            (State::Waiting, TransitionReason::Untested) => State::Checking { is_silent: true },
+            (State::Checking { .. }, TransitionReason::Untested) => self.state,
             _ => state,
         };
         self.is_tested = match reason {
-            Reason::Untested => false,
-            Reason::Tested | Reason::Return | Reason::Port => true,
-            Reason::Failed | Reason::NoPort => self.is_tested || state == State::Direct,
-            Reason::Start | Reason::Contact => self.is_tested,
+            TransitionReason::Untested => false,
+            TransitionReason::Tested | TransitionReason::Return | TransitionReason::Port => true,
+            TransitionReason::Failed | TransitionReason::NoPort => self.is_tested || state == State::Direct,
+            TransitionReason::Start | TransitionReason::Contact => self.is_tested,
         };
-        if state != self.state && reason != Reason::Start {
+        if state != self.state && reason != TransitionReason::Start {
             debug!(target: "memberlist", "Advertise address: {:?} becomes {state:?} ({reason:?})", self.state);
         }
         std::mem::replace(&mut self.state, state)
@@ -67,14 +67,14 @@ impl Address {
         cx: &mut Context<'_>,
         detector: &mut Detector,
         home: Home,
-        reason: Reason,
+        reason: TransitionReason,
     ) {
         let (ip, port) = home;
         let addr = ip.socket(port);
         self.candidates.choose(cx.now, home);
-        self.via = None;
+        self.gateway_client = None;
         if addr == cx.config.facts.socket() {
-            self.resume(cx, detector, reason);
+            self.resume_at_announced_address(cx, detector, reason);
             return;
         }
         let interface = self.candidates.interface().map(|name| format!(" on {name}"));
@@ -83,35 +83,45 @@ impl Address {
         info!(target: "memberlist", "This host now advertises {addr}{}{}", interface.unwrap_or_default(),
             fallback.unwrap_or_default());
         self.pending_address = Some(home);
-        self.enter(State::Direct, reason);
+        self.enter_state(State::Direct, reason);
     }
 
     /// Enters [`State::Unreachable`], and stops the failure detector from refuting and suspecting.
-    pub(super) fn withdraw(&mut self, cx: &mut Context<'_>, detector: &mut Detector, obstacle: Obstacle) {
+    pub(super) fn become_unreachable(
+        &mut self,
+        cx: &mut Context<'_>,
+        detector: &mut Detector,
+        obstacle: Obstacle,
+    ) {
         let tell_at = match self.state {
             State::Unreachable { tell_at, .. } => tell_at,
             _ => Some(cx.now + UNREACHABLE_LOG_DELAY),
         };
-        self.enter(State::Unreachable { obstacle, tell_at }, Reason::Failed);
+        self.enter_state(State::Unreachable { obstacle, tell_at }, TransitionReason::Failed);
         detector.liveness.withdraw(cx);
-        self.wake_at(cx, cx.now + watch_interval(cx));
+        self.wake_at(cx, cx.now + monitor_interval(cx));
     }
 
     /// Continues at the announced address. A node that was unreachable rejoins the cluster with a push/pull.
-    pub(super) fn resume(&mut self, cx: &mut Context<'_>, detector: &mut Detector, reason: Reason) {
+    pub(super) fn resume_at_announced_address(
+        &mut self,
+        cx: &mut Context<'_>,
+        detector: &mut Detector,
+        reason: TransitionReason,
+    ) {
         let is_relayed = self.active_gateway_allocations().is_some();
         let state = if is_relayed { State::Relayed } else { State::Direct };
-        if let State::Unreachable { tell_at, .. } = self.enter(state, reason) {
+        if let State::Unreachable { tell_at, .. } = self.enter_state(state, reason) {
             if tell_at.is_none() {
                 info!(target: "memberlist", "This host advertises {} again", cx.config.facts.socket());
             }
             self.cancel_check(cx);
-            self.via.take_if(|via| via.is_waiting());
+            self.gateway_client.take_if(|via| via.is_waiting());
             detector.liveness.rejoin(cx);
-            let peer = self.watch.recent_peer(cx);
+            let peer = self.monitor.recent_peer(cx);
             sync(cx, detector.members(), SyncReason::Reachable, peer.into());
         }
-        self.watch.restart(cx, own_incarnation(detector));
+        self.monitor.restart(cx, own_incarnation(detector));
     }
 }
 

@@ -24,7 +24,7 @@ use crate::wire::{GATEWAY, GUEST, has_tag};
 /// The number of probe intervals without proof after which this node pings a witness.
 const PING_AFTER_INTERVALS: u32 = 2;
 /// The number of probe intervals without proof after which this node reads member lists.
-const QUIET_AFTER_INTERVALS: u32 = 4;
+const LIST_REQUEST_AFTER_INTERVALS: u32 = 4;
 
 /// The address has failed after this many misses in a row. They span ten probe intervals.
 const MISSES_FOR_FAILURE: u32 = 4;
@@ -54,7 +54,7 @@ pub enum Witnesses {
 
 impl Witnesses {
     /// Returns true if this member is a witness.
-    pub fn include(self, member: &Facts) -> bool {
+    pub fn includes(self, member: &Facts) -> bool {
         match self {
             Witnesses::All => true,
             Witnesses::BeyondGateway(gateway) => member.addr.ip() != gateway && !has_tag(&member.meta, GUEST),
@@ -65,21 +65,21 @@ impl Witnesses {
 
 /// The evidence for and against the announced address.
 #[derive(Debug, Default)]
-pub struct Watch {
+pub struct ReachabilityMonitor {
     /// When the last packet came from any member.
     last_packet_at: Time,
     /// When the last packet came from a witness.
     last_witness_packet_at: Time,
     /// False while `last_witness_packet_at` is only the time at which the monitoring started.
-    is_proven: bool,
+    has_witness_packet: bool,
     /// The sequence number of the pings since the last proof, and the time of the last one.
-    ping: Option<(u32, Time)>,
+    pending_ping: Option<(u32, Time)>,
     /// The number of misses since the last proof.
     misses: u32,
     last_miss_at: Time,
     /// The number of requests for a member list since a witness last answered one.
     unanswered_list_requests: u32,
-    last_read_at: Option<Time>,
+    last_list_request_at: Option<Time>,
     /// When the first list of a witness came after the last proof.
     first_list_at: Option<Time>,
     /// The address of the last peer that has sent its list.
@@ -87,17 +87,17 @@ pub struct Watch {
     /// When `last_peer` answered at that address; `None` if the address is only a guess.
     last_peer_answered_at: Option<Time>,
     /// The last two times at which this node was declared failed, the older one first.
-    failures: [Option<Time>; 2],
+    declared_dead_at: [Option<Time>; 2],
     /// The lowest incarnation in which a dead message about this node counts as a new failure.
     next_failure_incarnation: u32,
 }
 
-impl Watch {
+impl ReachabilityMonitor {
     /// Discards all evidence, because the address is new or this process was suspended.
     pub fn restart(&mut self, cx: &mut Context<'_>, incarnation: u32) {
         self.note_address_reached(cx);
-        self.is_proven = false;
-        self.failures = [None; 2];
+        self.has_witness_packet = false;
+        self.declared_dead_at = [None; 2];
         self.next_failure_incarnation = incarnation;
     }
 
@@ -110,11 +110,11 @@ impl Watch {
     pub fn note_address_reached(&mut self, cx: &mut Context<'_>) {
         self.last_packet_at = cx.now;
         self.last_witness_packet_at = cx.now;
-        self.is_proven = true;
+        self.has_witness_packet = true;
         self.misses = 0;
         self.first_list_at = None;
         self.reset_list_request_backoff();
-        if let Some((seq_no, _)) = self.ping.take() {
+        if let Some((seq_no, _)) = self.pending_ping.take() {
             cx.questions.close(seq_no);
         }
     }
@@ -122,20 +122,21 @@ impl Watch {
     /// Resets the backoff, so that the next member list can be read at once.
     pub fn reset_list_request_backoff(&mut self) {
         self.unanswered_list_requests = 0;
-        self.last_read_at = None;
+        self.last_list_request_at = None;
     }
 
     /// Notes that a member has declared this node failed in this incarnation.
-    pub fn note_failure(&mut self, now: Time, incarnation: u32) {
+    pub fn note_declared_dead(&mut self, now: Time, incarnation: u32) {
         if incarnation >= self.next_failure_incarnation {
             self.next_failure_incarnation = incarnation.saturating_add(1);
-            self.failures = [self.failures[1], Some(now)];
+            self.declared_dead_at = [self.declared_dead_at[1], Some(now)];
         }
     }
 
     /// Returns true if this node was declared failed twice within a short time.
     pub fn is_flapping(&self, cx: &Context<'_>) -> bool {
-        self.failures[0].is_some_and(|first| cx.now.since(first) < watch_interval(cx) * FLAP_WINDOW_INTERVALS)
+        self.declared_dead_at[0]
+            .is_some_and(|first| cx.now.since(first) < monitor_interval(cx) * FLAP_WINDOW_INTERVALS)
     }
 
     pub fn last_packet_at(&self) -> Time {
@@ -148,17 +149,18 @@ impl Watch {
 
     /// The last time at which a member reached the address.
     pub fn confirmed_at(&self) -> Option<Time> {
-        (self.is_proven || self.last_packet_at > self.last_witness_packet_at).then_some(self.last_packet_at)
+        (self.has_witness_packet || self.last_packet_at > self.last_witness_packet_at)
+            .then_some(self.last_packet_at)
     }
 
     /// Returns true if no witness has reached the address for a while.
     pub fn lacks_recent_witness_packet(&self, cx: &Context<'_>) -> bool {
-        cx.now.since(self.last_witness_packet_at) >= watch_interval(cx) * QUIET_AFTER_INTERVALS
+        cx.now.since(self.last_witness_packet_at) >= monitor_interval(cx) * LIST_REQUEST_AFTER_INTERVALS
     }
 
     /// Returns true if no member at all has reached the address for a while.
     pub fn receives_nothing(&self, cx: &Context<'_>) -> bool {
-        cx.now.since(self.last_packet_at) >= watch_interval(cx) * QUIET_AFTER_INTERVALS
+        cx.now.since(self.last_packet_at) >= monitor_interval(cx) * LIST_REQUEST_AFTER_INTERVALS
     }
 
     pub fn misses(&self) -> u32 {
@@ -166,7 +168,7 @@ impl Watch {
     }
 
     /// Returns true if there were enough misses to conclude that the address has failed.
-    pub fn has_failed(&self) -> bool {
+    pub fn address_has_failed(&self) -> bool {
         self.misses >= MISSES_FOR_FAILURE
     }
 
@@ -179,7 +181,7 @@ impl Watch {
     pub fn recent_peer(&self, cx: &Context<'_>) -> Option<SocketAddr> {
         let is_fresh = self
             .last_peer_answered_at
-            .is_some_and(|at| cx.now.since(at) < list_interval(cx) * 3);
+            .is_some_and(|at| cx.now.since(at) < list_request_interval(cx) * 3);
         if is_fresh { self.last_peer } else { None }
     }
 
@@ -191,19 +193,19 @@ impl Watch {
     }
 
     /// Records the probable address of a peer that has dialled this node, unless a peer is known already.
-    pub fn guess_peer(&mut self, peer: SocketAddr) {
+    pub fn note_probable_peer(&mut self, peer: SocketAddr) {
         self.last_peer.get_or_insert(peer);
     }
 
     /// Records that a witness has sent its list. Returns true if such lists have been arriving for a while
     /// without any proof of the address.
-    pub fn note_list(&mut self, cx: &Context<'_>) -> bool {
-        cx.now.since(*self.first_list_at.get_or_insert(cx.now)) >= list_interval(cx) * 3 / 4
+    pub fn note_witness_list(&mut self, cx: &Context<'_>) -> bool {
+        cx.now.since(*self.first_list_at.get_or_insert(cx.now)) >= list_request_interval(cx) * 3 / 4
     }
 
     /// Counts a miss. Returns false, and does not count it, if it came too soon after the last one.
     pub fn note_miss(&mut self, cx: &Context<'_>) -> bool {
-        let counts = self.misses == 0 || cx.now.since(self.last_miss_at) >= list_interval(cx) * 3 / 4;
+        let counts = self.misses == 0 || cx.now.since(self.last_miss_at) >= list_request_interval(cx) * 3 / 4;
         if counts {
             self.misses = self.misses.saturating_add(1);
             self.last_miss_at = cx.now;
@@ -212,7 +214,7 @@ impl Watch {
     }
 
     /// Returns true if no witness has sent its list for a while. Perhaps none is left.
-    pub fn lacks_witness(&self) -> bool {
+    pub fn are_witnesses_unresponsive(&self) -> bool {
         self.unanswered_list_requests > UNANSWERED_LIST_REQUESTS_MAX
     }
 
@@ -222,21 +224,21 @@ impl Watch {
 
     /// Pings a witness if proofs have stopped. Returns false if a ping is needed, but no witness is alive.
     pub fn ping_witness(&mut self, cx: &mut Context<'_>, members: &Members, witnesses: Witnesses) -> bool {
-        if cx.now.since(self.last_witness_packet_at) < watch_interval(cx) * PING_AFTER_INTERVALS {
+        if cx.now.since(self.last_witness_packet_at) < monitor_interval(cx) * PING_AFTER_INTERVALS {
             return true;
         }
-        let Some(witness) = pick_live_member(cx, members, |facts| witnesses.include(facts)) else {
+        let Some(witness) = pick_live_member(cx, members, |facts| witnesses.includes(facts)) else {
             return false;
         };
         if self
-            .ping
-            .is_none_or(|(_, at)| cx.now.since(at) >= watch_interval(cx) / 2)
+            .pending_ping
+            .is_none_or(|(_, at)| cx.now.since(at) >= monitor_interval(cx) / 2)
         {
             let open = self
-                .ping
+                .pending_ping
                 .filter(|(seq_no, _)| cx.questions.get(*seq_no).is_some());
             let seq_no = open.map_or_else(|| cx.questions.open(Purpose::Watch), |(seq_no, _)| seq_no);
-            self.ping = Some((seq_no, cx.now));
+            self.pending_ping = Some((seq_no, cx.now));
             cx.ping(&witness, seq_no);
         }
         true
@@ -244,7 +246,7 @@ impl Watch {
 
     /// Requests a member's list, if that is due. Returns the time of the next request, or `None` if no member
     /// is known. With `use_slow_rate`, the interval is three times as long.
-    pub fn read_list(
+    pub fn request_member_list(
         &mut self,
         cx: &mut Context<'_>,
         members: &Members,
@@ -254,17 +256,17 @@ impl Watch {
         let is_stuck = self.misses == 0
             && self
                 .first_list_at
-                .is_some_and(|at| cx.now.since(at) > watch_interval(cx) * 30);
-        let is_slow = use_slow_rate || is_stuck || self.lacks_witness();
-        let pause = list_interval(cx) * if is_slow { 3 } else { 1 };
+                .is_some_and(|at| cx.now.since(at) > monitor_interval(cx) * 30);
+        let is_slow = use_slow_rate || is_stuck || self.are_witnesses_unresponsive();
+        let pause = list_request_interval(cx) * if is_slow { 3 } else { 1 };
         if let Some(next) = self
-            .last_read_at
+            .last_list_request_at
             .map(|asked| asked + pause)
             .filter(|next| cx.now < *next)
         {
             return Some(next);
         }
-        let is_isolated = self.receives_nothing(cx) && self.lacks_witness();
+        let is_isolated = self.receives_nothing(cx) && self.are_witnesses_unresponsive();
         let picks = if is_isolated { PEERS_ASKED_WHEN_ISOLATED } else { 1 };
         let mut peers: Vec<_> = (0..picks)
             .map(|_| self.pick_peer(cx, members, witnesses))
@@ -284,7 +286,7 @@ impl Watch {
             );
         }
         self.unanswered_list_requests = self.unanswered_list_requests.saturating_add(1);
-        self.last_read_at = Some(cx.now);
+        self.last_list_request_at = Some(cx.now);
         Some(cx.now + pause)
     }
 
@@ -312,7 +314,7 @@ impl Watch {
         };
         let takes_any = self.unanswered_list_requests % (UNANSWERED_LIST_REQUESTS_MAX + 1)
             == UNANSWERED_LIST_REQUESTS_MAX;
-        let witness = pick(&|facts| is_peer(facts) && (takes_any || witnesses.include(facts)));
+        let witness = pick(&|facts| is_peer(facts) && (takes_any || witnesses.includes(facts)));
         let peer = witness.or_else(|| pick(&is_peer));
         peer.map(|facts| facts.socket()).or(self.last_peer)
     }
@@ -331,11 +333,11 @@ fn pick_live_member(
 }
 
 /// The probe interval, but at least 1 s. In this time a healthy node receives a ping and an ack.
-pub fn watch_interval(cx: &Context<'_>) -> Duration {
+pub fn monitor_interval(cx: &Context<'_>) -> Duration {
     cx.config.profile.probe_interval.max(Duration::from_secs(1))
 }
 
 /// The normal interval between two requests for a member list.
-fn list_interval(cx: &Context<'_>) -> Duration {
-    watch_interval(cx) * 10 / (MISSES_FOR_FAILURE - 1)
+fn list_request_interval(cx: &Context<'_>) -> Duration {
+    monitor_interval(cx) * 10 / (MISSES_FOR_FAILURE - 1)
 }

@@ -68,7 +68,7 @@ pub struct NearMember {
     /// The number of unanswered pings to the near address since the last ack.
     unanswered_pings: u32,
     near_addr_works: bool,
-    announced: AnnouncedState,
+    announced_state: AnnouncedState,
 }
 
 impl NearMember {
@@ -81,7 +81,7 @@ impl NearMember {
             round: None,
             unanswered_pings: 0,
             near_addr_works: false,
-            announced: AnnouncedState::Unknown,
+            announced_state: AnnouncedState::Unknown,
         }
     }
 
@@ -101,18 +101,18 @@ impl NearMember {
 
     /// Returns true if gossip goes to the near address.
     pub fn uses_near_addr(&self) -> bool {
-        self.allows_gossip && self.near_addr_works && self.announced != AnnouncedState::Answers
+        self.allows_gossip && self.near_addr_works && self.announced_state != AnnouncedState::Answers
     }
 
     /// Returns true if messages have to wait, because one of the two addresses may answer in a moment.
-    pub fn is_undecided(&self) -> bool {
+    pub fn is_route_undecided(&self) -> bool {
         let is_asking = self.round.as_ref().is_some_and(|round| !round.has_timed_out);
-        is_asking && !self.near_addr_works && self.announced != AnnouncedState::Answers
+        is_asking && !self.near_addr_works && self.announced_state != AnnouncedState::Answers
     }
 
     /// Returns true if an outgoing message should trigger a round of pings, to find out which address to use.
     pub fn needs_ping_round(&self, now: Time) -> bool {
-        let is_uncertain = match self.announced {
+        let is_uncertain = match self.announced_state {
             AnnouncedState::Unknown => true,
             AnnouncedState::Answers => false,
             AnnouncedState::Silent => !self.near_addr_works,
@@ -122,13 +122,13 @@ impl NearMember {
     }
 
     /// Returns true if the announced address has answered its last ping.
-    pub fn is_direct(&self) -> bool {
-        self.announced == AnnouncedState::Answers
+    pub fn announced_addr_answers(&self) -> bool {
+        self.announced_state == AnnouncedState::Answers
     }
 
     /// Returns true if the near address works, and the announced address does not.
     pub fn answers_only_at_near_addr(&self) -> bool {
-        self.near_addr_works && self.announced == AnnouncedState::Silent
+        self.near_addr_works && self.announced_state == AnnouncedState::Silent
     }
 
     /// Records whether the member is alive. After a failure or a return, both addresses must be tested again.
@@ -136,14 +136,14 @@ impl NearMember {
         if std::mem::replace(&mut self.is_live, is_live) != is_live {
             self.near_addr_works &= is_live;
             self.unanswered_pings = 0;
-            self.announced = AnnouncedState::Unknown;
+            self.announced_state = AnnouncedState::Unknown;
         }
     }
 
     /// Marks a working announced address as untested, so that the next message to the member triggers a ping.
     pub fn require_retest(&mut self) {
-        if self.is_direct() {
-            self.announced = AnnouncedState::Unknown;
+        if self.announced_addr_answers() {
+            self.announced_state = AnnouncedState::Unknown;
         }
     }
 
@@ -180,7 +180,7 @@ impl NearMember {
             self.near_addr_works = true;
             self.unanswered_pings = 0;
         } else if round.announced_seq_no.take_if(|asked| *asked == seq_no).is_some() {
-            self.announced = AnnouncedState::Answers;
+            self.announced_state = AnnouncedState::Answers;
         }
     }
 
@@ -192,7 +192,7 @@ impl NearMember {
         let round = self.round.as_mut().filter(is_due)?;
         round.has_timed_out = true;
         round.announced_seq_no?;
-        let (state, finding) = match self.announced {
+        let (state, finding) = match self.announced_state {
             AnnouncedState::Answers => (
                 AnnouncedState::Unknown,
                 round.is_after_failed_probe.then_some(RoundResult::RouteBroken),
@@ -201,7 +201,7 @@ impl NearMember {
                 (AnnouncedState::Silent, Some(RoundResult::AnnouncedSilent))
             }
         };
-        self.announced = state;
+        self.announced_state = state;
         if round.near_seq_no.is_none() {
             finding
         } else {
@@ -210,7 +210,7 @@ impl NearMember {
     }
 
     /// Returns true if no round of pings is waiting for its timeout.
-    pub fn is_idle(&self) -> bool {
+    pub fn has_no_running_round(&self) -> bool {
         self.round.as_ref().is_none_or(|round| round.has_timed_out)
     }
 

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use crate::swim::failure::Cause;
-use crate::swim::path::allocation::{Allocation, Identity};
+use crate::swim::path::allocation::{Allocation, GuestIdentity};
 use crate::swim::test_node::*;
 use crate::swim::timers::Timer;
 use crate::wire::ext::{GuestMessage, Visit, Welcome};
@@ -57,7 +57,10 @@ impl Guest {
 
     /// Sends a refresh, and returns what else was sent with it.
     fn refresh(&mut self) -> String {
-        let identity = Identity { id: 1, port: None };
+        let identity = GuestIdentity {
+            process_id: 1,
+            port: None,
+        };
         self.node.with(|_, cx| self.allocation.refresh(cx, identity));
         let mut extras = Vec::new();
         for (to, plain) in self.node.take_datagrams() {
@@ -79,7 +82,7 @@ impl Guest {
         let number = self.last.number.wrapping_sub(age);
         let welcome = Welcome { number, ..welcome };
         self.node
-            .with(|_, cx| self.allocation.handle_welcome(cx, &welcome))
+            .with(|_, cx| self.allocation.handle_refresh_reply(cx, &welcome))
     }
 
     fn return_port_check(&mut self, age: u32) {
@@ -92,7 +95,7 @@ impl Guest {
     /// The time until the next retry, as a multiple of the shortest interval.
     fn backoff(&self) -> u64 {
         let retry = self.allocation.next_retry(Duration::from_secs(1), Duration::MAX);
-        retry.since(self.allocation.last_refresh()).as_secs()
+        retry.since(self.allocation.last_refresh_at()).as_secs()
     }
 }
 
@@ -109,7 +112,7 @@ fn a_guest_answers_only_two_consecutive_cookie_challenges_immediately() {
     ] {
         guest.refresh();
         assert_eq!(guest.answer(answer, 0), retries_at_once);
-        assert_eq!(guest.allocation.is_unanswered(), is_unanswered);
+        assert_eq!(guest.allocation.has_unanswered_refresh(), is_unanswered);
     }
     guest.refresh();
     assert_eq!((guest.last.pass, guest.last.port), (9, 100));
@@ -129,7 +132,7 @@ fn late_gateway_answers_lengthen_the_retry_interval() {
         guest.refresh();
         assert!(!guest.answer(PORT, age));
         assert_eq!(
-            (guest.allocation.is_unanswered(), guest.backoff()),
+            (guest.allocation.has_unanswered_refresh(), guest.backoff()),
             (is_unanswered, backoff)
         );
     }
@@ -149,13 +152,13 @@ fn a_port_counts_as_open_only_after_it_relays_a_recent_check() {
     assert!(!guest.allocation.is_answering());
     guest.answer(PORT, 0);
     guest.return_port_check(8);
-    assert_eq!(guest.allocation.open_port(), None);
+    assert_eq!(guest.allocation.verified_port(), None);
     assert!(!guest.allocation.is_ready() && !guest.allocation.is_answering());
     guest.return_port_check(7);
-    assert_eq!(guest.allocation.open_port().map(|(_, port)| port), Some(100));
+    assert_eq!(guest.allocation.verified_port().map(|(_, port)| port), Some(100));
 
     assert!(guest.answer(Welcome { port: 101, ..PORT }, 0));
-    assert_eq!(guest.allocation.open_port(), None);
+    assert_eq!(guest.allocation.verified_port(), None);
     assert_eq!(guest.refresh(), "UDP check, TCP check");
 }
 
@@ -201,7 +204,9 @@ fn a_port_whose_udp_checks_fail_six_times_is_reported_to_the_gateway() {
                 "UDP check"
             }
         );
-        guest.allocation.end_port_check(socket("10.0.0.2:100"), None);
+        guest
+            .allocation
+            .note_tcp_check_result(socket("10.0.0.2:100"), None);
         assert_eq!(guest.allocation.is_unusable(), check >= 6);
         assert_eq!(guest.last.closed_udp, check == 7);
     }
@@ -217,7 +222,7 @@ fn a_guest_reports_a_blocked_tcp_port_until_a_recheck_succeeds() {
         (Some(("10.0.0.2:100", None)), "", false),
     ] {
         if let Some((port, error)) = result {
-            guest.allocation.end_port_check(socket(port), error);
+            guest.allocation.note_tcp_check_result(socket(port), error);
         }
         assert_eq!(guest.refresh(), extras);
         assert_eq!(guest.last.closed_tcp, is_reported);

@@ -1,8 +1,9 @@
 //! What a running node does when its address fails, and when a better one works again. This file has the
 //! set-up that the tests share.
 //!
-//! In the timelines, brackets show a change of the node's status. "read list" is a request for a peer's member list,
-//! "echo" a ping whose ack goes to the address under test, and "dial-back" a request that a gateway connect to it.
+//! In the timelines, brackets show a change of the node's status. "read list" is a request for a peer's
+//! member list, "echo" a ping whose ack goes to the address under test, and "dial-back" a request that a
+//! gateway connect to it.
 
 mod blocked;
 mod confirmation;

@@ -281,7 +281,7 @@ fn ports_are_counted_as_active_spare_or_departed() {
         let counts = node
             .swim
             .gateway()
-            .counts(node.now, addr(1).ip(), node.swim.members());
+            .guest_counts(node.now, addr(1).ip(), node.swim.members());
         assert_eq!(
             (counts.active, counts.spare, counts.departed),
             expected,

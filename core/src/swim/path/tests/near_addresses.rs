@@ -58,7 +58,7 @@ fn tick(node: &mut TestNode) {
     node.wait_ms(1000);
     node.with(|swim, cx| {
         swim.path
-            .nearby
+            .near_routes
             .tick(cx, &mut swim.detector.liveness.view.members)
     });
 }
@@ -109,7 +109,7 @@ fn the_first_message_to_a_neighbour_waits_for_pings_to_both_addresses() {
             node.wait_ms(99);
             node.with(|swim, cx| {
                 swim.path
-                    .nearby
+                    .near_routes
                     .tick(cx, &mut swim.detector.liveness.view.members)
             });
             assert!(!node.swim.nearby_mut().take_route_decision_flag());
@@ -371,7 +371,7 @@ fn rebuilding_site_local_routes_keeps_those_that_work() {
     assert_eq!(route(&mut node, 2), Some(inside(2)));
     node.with(|swim, cx| {
         swim.path
-            .nearby
+            .near_routes
             .rebuild_routes(cx, &mut swim.detector.liveness.view.members)
     });
     assert_eq!(route(&mut node, 2), Some(inside(2)));

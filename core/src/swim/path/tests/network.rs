@@ -180,8 +180,11 @@ impl Network {
     pub fn suspend(&mut self, pause: Duration) {
         self.node.now += pause;
         self.next_tick += pause;
-        self.node
-            .with(|swim, cx| swim.path.address.note_pause(cx, &swim.detector, pause));
+        self.node.with(|swim, cx| {
+            swim.path
+                .address_selector
+                .note_process_stall(cx, &swim.detector, pause)
+        });
     }
 
     /// Runs for some seconds, and discards the timeline.
@@ -272,7 +275,7 @@ impl Network {
                 .receive(sender.socket(), &Message::Ping(sender.ping("me", 1)));
         }
         self.node
-            .with(|swim, cx| swim.path.address.step(cx, &mut swim.detector));
+            .with(|swim, cx| swim.path.address_selector.step(cx, &mut swim.detector));
     }
 
     pub fn announced(&self) -> SocketAddr {
@@ -376,7 +379,7 @@ impl Network {
         for (applies, word) in [
             (reachability.fallback_from.is_some(), " fallback"),
             (swim.address().needs_full_list(), " untested"),
-            (!swim.path.may_announce(&swim.detector), " silent"),
+            (!swim.path.may_gossip(&swim.detector), " silent"),
         ] {
             if applies {
                 status.push_str(word);

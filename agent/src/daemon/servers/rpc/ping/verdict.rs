@@ -24,7 +24,7 @@ pub(super) struct PingObservations {
     /// The target has answered an RPC handshake.
     pub is_rpc_port: bool,
     /// The number of small datagrams without an answer.
-    pub lost: u32,
+    pub lost_datagrams: u32,
 }
 
 /// The likely cause of a failed or partly failed ping.
@@ -56,7 +56,7 @@ pub(super) fn diagnose(seen: &PingObservations) -> Vec<Fault> {
     };
     let mut faults =
         Vec::from_iter((seen.udp_answered && !seen.full_size_udp_answered).then_some(Fault::MtuTooSmall));
-    faults.extend((seen.udp_answered && seen.lost > TOLERATED_LOSS).then_some(Fault::PacketLoss));
+    faults.extend((seen.udp_answered && seen.lost_datagrams > TOLERATED_LOSS).then_some(Fault::PacketLoss));
     faults.extend(
         seen.is_advertised_addr_unreachable
             .then_some(Fault::AdvertisedAddrUnreachable),
@@ -225,7 +225,7 @@ mod tests {
                 is_reached_indirectly: is_relayed,
                 is_advertised_addr_unreachable: false,
                 is_rpc_port: false,
-                lost: TOLERATED_LOSS,
+                lost_datagrams: TOLERATED_LOSS,
             };
             assert_eq!(diagnose(&seen), expected, "{udp} {full_udp} {tcp:?} {is_relayed}");
         }

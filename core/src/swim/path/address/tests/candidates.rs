@@ -87,7 +87,7 @@ fn an_untested_public_address_is_chosen_only_if_the_seed_is_public() {
         ("8.8.8.8", "e=8.8.8.8*", "", None),
     ] {
         let candidates = after(own, steps);
-        assert_eq!(show(candidates.best_guess()), expected, "{steps}");
+        assert_eq!(show(candidates.best_untested_address()), expected, "{steps}");
         assert_eq!(candidates.forbidden_public_ip(), forbidden, "{steps}");
     }
 }
@@ -104,7 +104,7 @@ fn the_source_address_of_the_route_stands_in_for_a_missing_preferred_address() {
     ] {
         let candidates = after("10.0.0.1", &format!("a=10.0.0.1*, proof, {steps}"));
         assert_eq!(show(candidates.better_address()), better, "{steps}");
-        assert_eq!(candidates.has_replacement(), is_replaced, "{steps}");
+        assert_eq!(candidates.has_replacement_address(), is_replaced, "{steps}");
     }
 }
 
@@ -118,7 +118,7 @@ fn a_guest_updates_its_local_address_tag_only_for_a_better_address() {
         ("a=10.0.0.1 b=10.2.0.1*, choose 10.2.0.1", "10.0.0.1"),
     ] {
         let candidates = after("10.0.0.1", &format!("a=10.0.0.1*, {steps}"));
-        assert_eq!(show(candidates.better_guest_address()), expected, "{steps}");
+        assert_eq!(show(candidates.better_guest_tag_address()), expected, "{steps}");
     }
 }
 

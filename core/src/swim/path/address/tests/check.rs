@@ -9,28 +9,28 @@ use std::time::Duration;
 use crate::swim::exchange::joins::JoinMode;
 use crate::swim::members::{Record, State};
 use crate::swim::path::address::candidates::Candidates;
-use crate::swim::path::address::check::{Check, Evidence, Quorum};
-use crate::swim::path::address::survey::Survey;
+use crate::swim::path::address::check::{ConnectivityCheck, Evidence, Quorum};
+use crate::swim::path::address::survey::MemberListSummary;
 use crate::swim::path::need::Need;
 use crate::swim::test_node::*;
 use crate::swim::{Egress, PathTest};
 use crate::wire::ext::{DialBack, GuestMessage};
 
-fn survey_of(node: &mut TestNode, list: &[Record]) -> Survey {
+fn survey_of(node: &mut TestNode, list: &[Record]) -> MemberListSummary {
     with_push_pull(&member_list(list), |list| {
-        node.with(|_, cx| Survey::from_list(cx, addr(2), list))
+        node.with(|_, cx| MemberListSummary::from_list(cx, addr(2), list))
     })
 }
 
 /// Begins a check of 10.0.0.1, 10.1.0.1 and so on, with the gateways from 10.0.0.10 upwards and two
 /// witnesses.
-fn begin(node: &mut TestNode, gateways: u8, quorum: Quorum, addresses: u8) -> Check {
-    let survey = Survey {
-        witnesses: vec![addr(2), addr(3)],
-        ..Survey::without_list(addr(2), (10..10 + gateways).map(addr).collect())
+fn begin(node: &mut TestNode, gateways: u8, quorum: Quorum, addresses: u8) -> ConnectivityCheck {
+    let survey = MemberListSummary {
+        echo_peers: vec![addr(2), addr(3)],
+        ..MemberListSummary::without_list(addr(2), (10..10 + gateways).map(addr).collect())
     };
     let home = |net| ((ip(&format!("10.{net}.0.1")).into(), 7946), quorum);
-    node.with(|_, cx| Check::begin(cx, survey, (0..addresses).map(home).collect()))
+    node.with(|_, cx| ConnectivityCheck::begin(cx, survey, (0..addresses).map(home).collect()))
 }
 
 fn dial_back(id: u64, reached: bool) -> DialBack<'static> {
@@ -43,8 +43,8 @@ fn dial_back(id: u64, reached: bool) -> DialBack<'static> {
 
 /// Applies events about the first address: a gateway says `y`es or `n`o, is `s`ilent or gives a `w`rong id,
 /// or another witness `e`choes.
-fn apply(node: &TestNode, check: &mut Check, events: &str) {
-    let id = check.ids().next().unwrap();
+fn apply(node: &TestNode, check: &mut ConnectivityCheck, events: &str) {
+    let id = check.dial_back_ids().next().unwrap();
     for (host, event) in (10..).zip(events.chars()) {
         let answer = match event {
             'e' => {
@@ -52,14 +52,14 @@ fn apply(node: &TestNode, check: &mut Check, events: &str) {
                 continue;
             }
             's' => {
-                check.note_answer(node.now, addr(host), id, None);
+                check.note_dial_back_result(node.now, addr(host), id, None);
                 continue;
             }
             'w' => dial_back(id ^ 1, true),
             _ => dial_back(id, event == 'y'),
         };
         with_stream_message(&guest_stream(&GuestMessage::DialBack(answer)), |answer| {
-            check.note_answer(node.now, addr(host), id, Some(answer));
+            check.note_dial_back_result(node.now, addr(host), id, Some(answer));
         });
     }
 }
@@ -130,7 +130,7 @@ fn a_connectivity_check_answers_only_the_dial_backs_that_it_requested() {
         Vec::from_iter(node.take_dials().iter().map(|dial| dial.to)),
         [10, 11, 12].map(addr)
     );
-    let id = check.ids().next().unwrap();
+    let id = check.dial_back_ids().next().unwrap();
     let own_request = DialBack {
         addr: &[10, 0, 0, 1],
         ..dial_back(id, false)
@@ -138,7 +138,7 @@ fn a_connectivity_check_answers_only_the_dial_backs_that_it_requested() {
     assert!(check.reply_to_dial_back(&dial_back(id, false)).is_some());
     assert_eq!(check.reply_to_dial_back(&dial_back(id ^ 1, false)), None);
     assert_eq!(check.reply_to_dial_back(&own_request), None);
-    node.with(|_, cx| check.close(cx));
+    node.with(|_, cx| check.cancel_echo_requests(cx));
     assert!(node.lab.shared.questions.get(1).is_none());
 }
 
@@ -167,7 +167,7 @@ fn a_connectivity_check_without_gateways_sends_three_rounds_of_pings() {
             assert!(!check.is_over());
             node.now += Duration::from_millis(millis);
             if millis == 399 {
-                check.begin_echo(node.now);
+                check.request_echoes(node.now);
             }
             node.with(|_, cx| check.tick(cx, &candidates));
             let sent = Vec::from_iter(node.take_datagrams().iter().map(|(to, _)| *to));
@@ -199,13 +199,13 @@ fn gateways_that_answered_the_connectivity_check_rank_first() {
         let mut node = TestNode::new(&[]);
         let survey = survey_of(&mut node, &[own_entry, gateway(10), gateway(11), gateway(12)]);
         let homes = vec![((addr(1).ip().into(), 7946), Quorum::One)];
-        let mut check = node.with(|_, cx| Check::begin(cx, survey, homes));
-        let id = check.ids().next().unwrap();
+        let mut check = node.with(|_, cx| ConnectivityCheck::begin(cx, survey, homes));
+        let id = check.dial_back_ids().next().unwrap();
         with_stream_message(
             &guest_stream(&GuestMessage::DialBack(dial_back(id, false))),
             |answer| {
                 for host in [11, 12] {
-                    check.note_answer(node.now, addr(host), id, Some(answer));
+                    check.note_dial_back_result(node.now, addr(host), id, Some(answer));
                 }
             },
         );
@@ -238,9 +238,9 @@ fn a_connectivity_check_picks_no_guest_as_its_second_ping_target() {
         guest("laptop", 5, 100),
         member_at("twin", addr(1), &[]),
     ];
-    assert_eq!(survey_of(&mut node, &list).witnesses, [addr(2)]);
+    assert_eq!(survey_of(&mut node, &list).echo_peers, [addr(2)]);
     list.push(member(3));
-    assert_eq!(survey_of(&mut node, &list).witnesses, [addr(2), addr(3)]);
+    assert_eq!(survey_of(&mut node, &list).echo_peers, [addr(2), addr(3)]);
 }
 
 #[test]

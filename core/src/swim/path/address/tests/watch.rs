@@ -8,14 +8,14 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::swim::members::{Record, State};
-use crate::swim::path::address::watch::{Watch, Witnesses};
+use crate::swim::path::address::watch::{ReachabilityMonitor, Witnesses};
 use crate::swim::test_node::*;
 use crate::wire::message::Message;
 
 /// Lets the next request for a member list become due, and returns the hosts that are asked.
-fn read_list(node: &mut TestNode, watch: &mut Watch, witnesses: Witnesses) -> Vec<SocketAddr> {
+fn read_list(node: &mut TestNode, watch: &mut ReachabilityMonitor, witnesses: Witnesses) -> Vec<SocketAddr> {
     node.now += Duration::from_secs(10);
-    node.with(|swim, cx| watch.read_list(cx, swim.members(), witnesses, false));
+    node.with(|swim, cx| watch.request_member_list(cx, swim.members(), witnesses, false));
     node.take_dials().iter().map(|dial| dial.to).collect()
 }
 
@@ -32,7 +32,7 @@ fn possible_peers(
     }
     let mut peers = BTreeSet::new();
     for _ in 0..20 {
-        let mut watch = Watch::default();
+        let mut watch = ReachabilityMonitor::default();
         for request in 0..=unanswered {
             watch.note_packet(node.now + Duration::from_secs(10));
             let asked = read_list(&mut node, &mut watch, witnesses);
@@ -76,7 +76,7 @@ fn failed_members_are_asked_for_member_lists_if_live_ones_stay_silent() {
 #[test]
 fn an_isolated_node_requests_member_lists_from_several_peers_at_once() {
     let mut node = TestNode::new(&Vec::from_iter((2..5).map(member)));
-    let mut watch = Watch::default();
+    let mut watch = ReachabilityMonitor::default();
     watch.note_peer(node.now, addr(9));
     let mut counts = Vec::new();
     for request in 0..30 {
@@ -93,7 +93,7 @@ fn an_isolated_node_requests_member_lists_from_several_peers_at_once() {
 #[test]
 fn a_node_pings_a_peer_after_two_intervals_without_inbound_packets() {
     let mut node = TestNode::new(&[member(2), gateway(3), guest("laptop", 4, 100)]);
-    let mut watch = Watch::default();
+    let mut watch = ReachabilityMonitor::default();
     let witnesses = Witnesses::BeyondGateway(addr(3).ip());
     let mut ping = |node: &mut TestNode, millis| {
         node.now += Duration::from_millis(millis);
@@ -122,14 +122,14 @@ fn a_node_pings_a_peer_after_two_intervals_without_inbound_packets() {
 #[test]
 fn an_address_fails_after_four_separate_signs_of_unreachability() {
     let mut node = TestNode::new(&[]);
-    let mut watch = Watch::default();
+    let mut watch = ReachabilityMonitor::default();
     for (millis, misses) in [(0, 1), (2499, 1), (1, 2), (2500, 3), (2500, 4)] {
-        assert!(!watch.has_failed());
+        assert!(!watch.address_has_failed());
         node.now += Duration::from_millis(millis);
         node.with(|_, cx| watch.note_miss(cx));
         assert_eq!(watch.misses(), misses);
     }
-    assert!(watch.has_failed());
+    assert!(watch.address_has_failed());
     node.with(|_, cx| watch.note_address_reached(cx));
     assert_eq!(watch.misses(), 0);
 }
@@ -144,10 +144,10 @@ fn a_node_declared_dead_twice_counts_as_flapping_for_two_minutes() {
         ([4, 5], 0, false),
     ] {
         let mut node = TestNode::new(&[]);
-        let mut watch = Watch::default();
+        let mut watch = ReachabilityMonitor::default();
         node.with(|_, cx| watch.restart(cx, 5));
         for incarnation in incarnations {
-            watch.note_failure(node.now, incarnation);
+            watch.note_declared_dead(node.now, incarnation);
         }
         node.now += Duration::from_secs(seconds);
         assert_eq!(
@@ -161,7 +161,7 @@ fn a_node_declared_dead_twice_counts_as_flapping_for_two_minutes() {
 #[test]
 fn a_restarted_monitor_confirms_the_address_only_when_a_packet_arrives() {
     let mut node = TestNode::new(&[]);
-    let mut watch = Watch::default();
+    let mut watch = ReachabilityMonitor::default();
     node.with(|_, cx| watch.restart(cx, 1));
     assert_eq!(watch.confirmed_at(), None);
     node.now += Duration::from_secs(4);

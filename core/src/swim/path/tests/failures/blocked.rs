@@ -1,5 +1,5 @@
-//! What a node does when its address is blocked: it moves to another local address or to a port of a gateway (a
-//! relay), and returns when its preferred address works again.
+//! What a node does when its address is blocked: it moves to another local address or to a port of a gateway
+//! (a relay), and returns when its preferred address works again.
 
 use super::{ONE_ADDRESS, TWO_ADDRESSES, moved_while_alone, on_fallback, running, running_with_gateway};
 use crate::swim::members::{Record, State};

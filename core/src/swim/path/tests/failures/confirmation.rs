@@ -75,7 +75,7 @@ fn an_inbound_ping_ends_the_wait_for_a_gateway_port() {
 fn a_probe_ack_confirms_the_address_only_if_it_comes_from_another_node() {
     for (from, is_confirmed) in [(2, true), (1, false)] {
         let mut node = TestNode::new(&[member(2)]);
-        node.with(|swim, cx| swim.address_mut().begin_watch(cx));
+        node.with(|swim, cx| swim.address_mut().enable_monitoring(cx));
         node.lab.shared.timers.set(node.now, Timer::Probe);
         node.wait_ms(1);
         node.receive_ack(addr(from), 1);
@@ -87,7 +87,7 @@ fn a_probe_ack_confirms_the_address_only_if_it_comes_from_another_node() {
 #[test]
 fn a_ping_in_the_nodes_own_name_does_not_confirm_the_address() {
     let mut node = TestNode::new(&[member(2)]);
-    node.with(|swim, cx| swim.address_mut().begin_watch(cx));
+    node.with(|swim, cx| swim.address_mut().enable_monitoring(cx));
     node.receive(addr(1), &Message::Ping(me().facts.ping("me", 1)));
     assert_eq!(
         node.swim.address().status(addr(1), node.swim.members()).confirmed,
@@ -143,15 +143,6 @@ fn a_node_with_a_fixed_address_does_not_record_acks_as_address_confirmations() {
 }
 
 #[test]
-fn inbound_pings_confirm_a_relay_port_even_if_the_local_address_is_not_the_route_source() {
-    let mut net = guest_with_address_off_the_route();
-    for _ in 0..8 {
-        net.receive_ping(2);
-        net.expect(1, &[]);
-    }
-}
-
-#[test]
 fn an_ack_from_a_guests_own_port_does_not_confirm_the_port() {
     let mut net = configured_guest(&[member(2), gateway(3)]);
     let own = net.announced();
@@ -159,7 +150,7 @@ fn an_ack_from_a_guests_own_port_does_not_confirm_the_port() {
     let confirmed = |node: &TestNode| node.swim.address().status(own, node.swim.members()).confirmed;
     let before = confirmed(node);
     node.now += Duration::from_secs(2);
-    node.with(|swim, cx| swim.path.address.step(cx, &mut swim.detector));
+    node.with(|swim, cx| swim.path.address_selector.step(cx, &mut swim.detector));
     let (_, plain) = node.take_datagrams().remove(0);
     let Ok(Message::Ping(ping)) = Message::decode(&plain) else {
         panic!("expected a ping");

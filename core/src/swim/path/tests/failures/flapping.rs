@@ -1,5 +1,5 @@
-//! A node is flapping if members declare it dead repeatedly although it refutes that, as behind a firewall that
-//! lets only acks through. Its address then gets a hold-down: a delay before the node may use it again.
+//! A node is flapping if members declare it dead repeatedly although it refutes that, as behind a firewall
+//! that lets only acks through. Its address then gets a hold-down: a delay before the node may use it again.
 
 use super::{ONE_ADDRESS, TWO_ADDRESSES, guest_behind_nat, running, running_with_gateway, stop_n2};
 use crate::swim::members::{Record, State};

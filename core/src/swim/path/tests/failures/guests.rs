@@ -6,7 +6,8 @@ use crate::swim::path::tests::network::{Network, Service};
 use crate::swim::test_node::*;
 use crate::wire::GATEWAY;
 
-/// A node that has just become the guest of "g3". Its own address has never worked, and is not the source of the route.
+/// A node that has just become the guest of "g3". Its own address has never worked, and is not the source of
+/// the route.
 fn guest_with_address_off_the_route() -> Network {
     let mut net = Network::new(&[member(2), gateway(3)]);
     net.allow_gateways();
@@ -382,4 +383,13 @@ fn after_a_partition_a_guest_waits_briefly_for_its_gateway_before_using_its_own_
     net.peer("n2").is_up = true;
     net.expect_no(1, "announces");
     net.expect_within(1, "announces 10.0.0.1");
+}
+
+#[test]
+fn inbound_pings_confirm_a_relay_port_even_if_the_local_address_is_not_the_route_source() {
+    let mut net = guest_with_address_off_the_route();
+    for _ in 0..8 {
+        net.receive_ping(2);
+        net.expect(1, &[]);
+    }
 }

@@ -1,5 +1,5 @@
-//! A node that receives no packets requests member lists from its peers. These tests cover when it asks, and which
-//! replies count as evidence against its address.
+//! A node that receives no packets requests member lists from its peers. These tests cover when it asks, and
+//! which replies count as evidence against its address.
 
 use super::{ONE_ADDRESS, TWO_ADDRESSES, moved_while_alone, running};
 use crate::swim::members::State;
