@@ -41,8 +41,8 @@ impl Node {
         }
     }
 
-    /// The next datagram that tests whether UDP reaches the gateway again. It is kept apart from the other
-    /// route tests, because a caller of [`Node::poll_effect`] would send it through the TCP tunnel.
+    /// While UDP is blocked, a guest reaches its gateway through a TCP tunnel. Returns the next datagram that
+    /// tests whether UDP works again. It bypasses [`Node::poll_effect`], whose caller would use the tunnel.
     pub(crate) fn poll_udp_test(&mut self) -> Option<PathTest> {
         let (to, plain) = self.swim.via_mut()?.take_udp_visit()?;
         let by = Egress::Udp;

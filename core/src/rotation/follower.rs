@@ -104,7 +104,8 @@ pub(super) struct Follower {
     run_id: Option<u64>,
     /// True if the last keyring change is in effect but has not reached the disk.
     is_unsaved: bool,
-    /// Interference caused by the last input. The manager passes it to the leader on this node.
+    /// Set if the last input changed the keyring or the lease on behalf of another node. The caller passes it
+    /// to the rotation that this node leads.
     pub interference: Option<Interference>,
 }
 

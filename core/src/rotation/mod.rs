@@ -118,7 +118,7 @@ struct QueuedRotation {
 
 /// How long a second rotation waits for the running one to be cancelled. The caller needs this long to notice
 /// that a rotation's client has disconnected, and an operator may start the next rotation sooner.
-const CANCEL_GRACE_PERIOD: Duration = Duration::from_millis(500);
+const QUEUED_ROTATION_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Manager {
     pub fn push(&mut self, input: Input) {
@@ -244,7 +244,7 @@ impl Manager {
         match &self.leader {
             Some(_) if self.queued_rotation.is_some() => refuse_concurrent_rotation(cx, id),
             Some(leader) => {
-                let until = (!leader.is_ending()).then(|| cx.now + CANCEL_GRACE_PERIOD);
+                let until = (!leader.is_ending()).then(|| cx.now + QUEUED_ROTATION_TIMEOUT);
                 self.queued_rotation = Some(QueuedRotation {
                     id,
                     plan,

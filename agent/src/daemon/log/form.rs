@@ -43,7 +43,7 @@ impl LogFormat {
     pub fn format_line(self, line: &LogLine) -> String {
         match self {
             LogFormat::Text => format!("    {}", line.text),
-            LogFormat::Journal => with_priority(line.level, line.message()),
+            LogFormat::Journal => prefix_syslog_priority(line.level, line.message()),
             LogFormat::Json | LogFormat::JsonInJournal => {
                 let (component, message) = line
                     .message()
@@ -60,7 +60,7 @@ impl LogFormat {
         match self {
             LogFormat::Text => Some(format!("{prefix}{text}")),
             _ if text.trim().is_empty() => None,
-            LogFormat::Journal => Some(with_priority(level, &format!("{prefix}{text}"))),
+            LogFormat::Journal => Some(prefix_syslog_priority(level, &format!("{prefix}{text}"))),
             LogFormat::Json | LogFormat::JsonInJournal => {
                 Some(self.format_json(Local::now(), level, "agent", text.trim()))
             }
@@ -76,14 +76,14 @@ impl LogFormat {
         })
         .to_string();
         match self {
-            LogFormat::JsonInJournal => with_priority(level, &object),
+            LogFormat::JsonInJournal => prefix_syslog_priority(level, &object),
             _ => object,
         }
     }
 }
 
 /// Puts the level at the start of each line (sd-daemon(3)).
-fn with_priority(level: Level, text: &str) -> String {
+fn prefix_syslog_priority(level: Level, text: &str) -> String {
     let level = syslog_priority(level);
     let lines = text.lines().map(|line| format!("<{level}>{line}"));
     lines.collect::<Vec<_>>().join("\n")

@@ -60,7 +60,7 @@ fn lease_holder(host: &mut Host) -> Option<String> {
 }
 
 #[test]
-fn the_last_key_removal_releases_the_lease_only_on_success() {
+fn the_final_step_of_a_rotation_releases_the_lease_only_if_the_keyring_is_saved() {
     for (saved, expected) in [(Ok(()), None), (Err("I/O error".to_owned()), Some("leader 1"))] {
         let mut host = Host::new("a", 0);
         host.set_ring(ring(&[NEW, OLD]));

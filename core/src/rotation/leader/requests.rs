@@ -30,7 +30,7 @@ use crate::wire::{KeyResponse, SerfMessage, ext};
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The timeout of a lease release. It can be short, because a lease that is not released expires anyway.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
+const LEASE_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The delay before a failed request is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -433,7 +433,7 @@ impl Leader {
             payload,
             request_ack: matches!(expects, ExpectedResponse::Challenge),
             timeout: Some(if kind == RequestKind::ReleaseLease {
-                RELEASE_TIMEOUT
+                LEASE_RELEASE_TIMEOUT
             } else {
                 REQUEST_TIMEOUT
             }),

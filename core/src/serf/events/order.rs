@@ -65,7 +65,7 @@ pub(super) struct EventOrder {
     /// not counted as missed.
     is_new_node: bool,
     /// Lamport times before this one have been checked for missed events, or are exempt.
-    missed_events_counted_before: u64,
+    gap_check_start_ltime: u64,
     /// A lower bound for the number of events that never arrived.
     pub missed_count: u64,
     /// True if [`EventOrder::deliver`] may have work.
@@ -80,7 +80,7 @@ impl EventOrder {
             expected: newest.unwrap_or(0).saturating_add(1),
             is_catching_up: memory.marks.event > 0,
             is_new_node: memory.marks.event == 0,
-            missed_events_counted_before: memory.marks.event,
+            gap_check_start_ltime: memory.marks.event,
             needs_delivery_pass: true,
             ..EventOrder::default()
         }
@@ -92,8 +92,8 @@ impl EventOrder {
         // If gossip has already revealed a gap, this node was a member when those events were sent.
         self.is_new_node &= is_first || self.first_held_ltime().is_none();
         if self.is_new_node {
-            self.missed_events_counted_before = self.missed_events_counted_before.max(clock);
-            cache.burst_push_pull_clock = self.missed_events_counted_before;
+            self.gap_check_start_ltime = self.gap_check_start_ltime.max(clock);
+            cache.burst_push_pull_clock = self.gap_check_start_ltime;
             self.is_new_node = clock <= 1;
             self.skip_to(clock.saturating_sub(cache.ring_len));
         }
@@ -180,8 +180,8 @@ impl EventOrder {
     /// Counts the Lamport times before `until` for which no event has arrived. Clocks advance only with
     /// events, so each of these times had an event. A late copy of a handled event does not change the count.
     pub fn count_missed(&mut self, cache: &EventCache, floor: u64, until: u64) {
-        let from = self.missed_events_counted_before.max(floor);
-        self.missed_events_counted_before = self.missed_events_counted_before.max(until);
+        let from = self.gap_check_start_ltime.max(floor);
+        self.gap_check_start_ltime = self.gap_check_start_ltime.max(until);
         if from >= until {
             return;
         }

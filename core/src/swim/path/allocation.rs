@@ -25,7 +25,8 @@ use crate::wire::message::StreamMessage;
 /// gateway counts as unusable.
 const UNANSWERED_MAX: u32 = 5;
 
-/// The bit that is flipped in the number of a refresh that is sent by UDP while a tunnel is open.
+/// While a TCP tunnel to the gateway is open, refreshes are also sent by UDP. This bit is flipped in the
+/// copy's sequence number, to tell the two apart.
 const UDP_COPY_BIT: u32 = 1 << 31;
 
 /// Answers and returning port checks are accepted for this many of the latest refreshes.

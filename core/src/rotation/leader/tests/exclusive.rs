@@ -229,7 +229,7 @@ fn undoing_a_rotation_ignores_a_failed_member_only_if_forced() {
 }
 
 #[test]
-fn a_store_command_with_an_oversized_string_stops_the_rotation() {
+fn a_note_for_the_hosts_above_the_size_limit_stops_the_rotation() {
     let mut cluster = switched_cluster();
     cluster.command(Command::Store(vec!["x".repeat(NOTE_MAX)]), 300);
     assert_eq!(*cluster.last_progress(), Progress::Switched);

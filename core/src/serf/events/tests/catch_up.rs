@@ -159,7 +159,7 @@ fn is_reassigned(node: &TestNode, ltime: u64) -> bool {
 }
 
 #[test]
-fn another_clusters_old_events_are_skipped_permanently_only_after_a_successful_join() {
+fn a_join_without_replay_drops_older_events_only_if_it_succeeds() {
     let joined = Remote {
         ignore_old: true,
         ..OTHER_CLUSTER

@@ -387,7 +387,7 @@ fn a_member_on_an_older_version_is_polled_every_six_hours() {
 }
 
 #[test]
-fn a_request_from_an_unresponsive_member_resets_only_a_long_backoff() {
+fn a_member_that_ignored_five_key_requests_is_asked_again_as_soon_as_it_sends_one() {
     // The number of requests, whether the last one is answered, and the seconds until the next one.
     for (requests, is_answered, pause) in [(4, false, 24), (5, false, 0), (5, true, 48)] {
         let mut node = cluster(&["a"]).ignoring(&["statements"]);

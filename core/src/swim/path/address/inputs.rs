@@ -374,8 +374,8 @@ impl AddressSelector {
             }
             self.plan_first_check(cx, detector, survey);
         } else if is_merged || self.is_unreachable() || !is_from_other_cluster(cx, detector.members(), list) {
-            // The list of another cluster says nothing against the address, but its sender can help an
-            // unreachable node to test one.
+            // Another cluster's member list is no evidence that this node's address has failed. An
+            // unreachable node still uses it, because the sender can help to test an address.
             self.evaluate_survey(cx, detector, survey, is_merged);
         }
         self.step(cx, detector);

@@ -313,7 +313,7 @@ fn changing_a_guests_forwarding_address_requires_a_fresh_cookie() {
 }
 
 #[test]
-fn a_guest_keeps_its_port_against_a_duplicate_name_while_it_answers() {
+fn a_second_guest_with_the_same_name_gets_the_port_only_if_the_first_stops_answering() {
     for owner_answers in [false, true] {
         let (mut node, mut owner) = gateway_with_guest();
         let mut rival = Client::new("a", 2);

@@ -303,7 +303,7 @@ fn one_suspicion_after_a_local_address_change_does_not_make_a_guest_check_its_ow
 }
 
 #[test]
-fn one_suspicion_triggers_no_address_check_on_a_guest_whose_address_is_not_the_route_source() {
+fn a_guest_that_is_suspected_once_skips_the_address_check_even_if_it_sends_from_another_ip() {
     let mut net = guest_with_address_off_the_route();
     net.listed_as = Some(State::Suspect);
     net.expect_no(12, "echo");
