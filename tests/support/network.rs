@@ -214,12 +214,24 @@ impl Routed {
         self.router
             .ip(&format!("addr replace 10.78.{outer}.1/32 dev lo"))
             .expect("an address of the router");
+        // Connection tracking starts before the rules take effect. A packet that passes in between would leave
+        // its flow open and untranslated for good, so the host's traffic is dropped until then.
+        let pause = format!(
+            "table ip pause{link} {{
+                chain through {{ type filter hook forward priority 0;
+                    ip saddr {inner} drop; ip daddr {inner} drop; }}
+            }}"
+        );
+        self.router
+            .feed(&["nft", "-f", "-"], &pause)
+            .expect("rules of the router");
         let rules = format!(
             "table ip home{link} {{
                 chain out {{ type nat hook postrouting priority 100; ip saddr {inner} snat to 10.78.{outer}.1; }}
                 chain through {{ type filter hook forward priority 0;
                     ct state established,related accept; ip daddr {inner} drop; }}
-            }}"
+            }}
+            delete table ip pause{link}"
         );
         self.router
             .feed(&["nft", "-f", "-"], &rules)
