@@ -432,3 +432,23 @@ fn a_host_that_has_missed_all_events_does_not_download_them_in_its_previews() {
     let preview = replies.iter().find(is_list).unwrap();
     assert!(preview.bytes.len() < 2000, "{} bytes", preview.bytes.len());
 }
+
+#[test]
+fn a_new_host_does_not_download_the_events_in_its_preview() {
+    let mut world = world(1);
+    let mut hosts = form(&mut world, 3, secs(1));
+    send_large_events(&mut world, hosts[0], 128);
+    let new = world.add("new");
+    hosts.push(new);
+    world.crash(new);
+    world.host_mut(new).may_need_gateway = true;
+
+    world.tap();
+    start(&mut world, new);
+    assert!(world.run_until(secs(10), |world| world.all_alive(&hosts)));
+
+    let replies = world.tapped();
+    let is_list = |packet: &&Tapped| !packet.is_datagram && packet.from != new && packet.plain.len() > 100;
+    let preview = replies.iter().find(is_list).unwrap();
+    assert!(preview.bytes.len() < 2000, "{} bytes", preview.bytes.len());
+}

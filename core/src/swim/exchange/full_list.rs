@@ -19,11 +19,15 @@ pub fn start(cx: &mut Context<'_>, members: &Members, peer: &Arc<Facts>) {
 /// Encodes the state of this node: all listed nodes, itself included, and the state of the delegate. Older events are
 /// added only for a peer that wants them.
 pub fn encode_state(cx: &Context<'_>, members: &Members, join: bool, with_older_events: bool) -> Vec<u8> {
-    let user_state = cx.delegate.local_state(with_older_events);
+    encode_list(members, join, &cx.delegate.local_state(with_older_events))
+}
+
+/// Encodes all listed nodes, followed by this state of the delegate.
+pub fn encode_list(members: &Members, join: bool, user_state: &[u8]) -> Vec<u8> {
     let message = PushPull {
         join,
         nodes: listed(members).map(wire_node).collect(),
-        user_state: &user_state,
+        user_state,
         refused: RefusedNodes::default(),
     };
     encoded(|out| message.encode(out))

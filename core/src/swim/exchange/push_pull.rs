@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use tracing::{error, warn};
 
-use super::full_list::encode_state;
-use super::ranges::{self, MIN_MEMBERS_FOR_RANGES};
+use super::full_list::{encode_list, encode_state};
+use super::ranges::{self, LARGE_EVENT_RING_BYTES, MIN_MEMBERS_FOR_RANGES};
 use crate::addr::RawAddr;
 use crate::names::IdSet;
 use crate::swim::failure::{Cause, Failure};
@@ -49,6 +49,8 @@ struct CachedReply {
 #[derive(Debug, Default)]
 pub struct ReplyCache {
     last: Option<CachedReply>,
+    /// The last reply without user events. Previews and joins alternate, and must not evict each other.
+    last_preview: Option<CachedReply>,
 }
 
 impl ReplyCache {
@@ -58,6 +60,13 @@ impl ReplyCache {
     /// event, because the gossip about the event may have ended already.
     pub fn answer(&mut self, cx: &Context<'_>, members: &Members, request: &PushPull<'_>) -> Vec<u8> {
         self.expire(cx, members);
+        let omits_events = should_omit_events(cx, request);
+        let cached = if omits_events {
+            &mut self.last_preview
+        } else {
+            &mut self.last
+        };
+
         let mut digest = Vec::new();
         cx.delegate.write_digest(&mut digest);
         let join = request.join;
@@ -65,16 +74,21 @@ impl ReplyCache {
         let is_reusable = |last: &&CachedReply| {
             last.join == join && last.older_events == older_events && last.digest == digest
         };
-        if let Some(last) = self.last.as_ref().filter(is_reusable) {
+        if let Some(last) = cached.as_ref().filter(is_reusable) {
             return last.plain.clone();
         }
-        let state = encode_state(cx, members, join, older_events);
+
+        let state = if omits_events {
+            encode_list(members, join, &[])
+        } else {
+            encode_state(cx, members, join, older_events)
+        };
         let plain = if cx.config.compress {
             deflate(&state)
         } else {
             state
         };
-        self.last = Some(CachedReply {
+        *cached = Some(CachedReply {
             created: cx.now,
             join,
             older_events,
@@ -90,9 +104,17 @@ impl ReplyCache {
         let number = u32::try_from(members.len()).unwrap_or(u32::MAX);
         let ttl = CACHE_TTL_PER_MEMBER.saturating_mul(number) + cx.slowness.slack();
         let are_few = members.len() < MIN_MEMBERS_FOR_CACHE;
-        self.last
-            .take_if(|last| are_few || cx.now.since(last.created) >= ttl);
+        for cached in [&mut self.last, &mut self.last_preview] {
+            cached.take_if(|last| are_few || cx.now.since(last.created) >= ttl);
+        }
     }
+}
+
+/// Returns true if the request is a preview, whose sender reads only the member list, and the user events are
+/// large enough to slow it down.
+fn should_omit_events(cx: &Context<'_>, request: &PushPull<'_>) -> bool {
+    let is_preview = request.nodes.is_empty() && request.user_state.is_empty();
+    is_preview && ranges::are_enabled(cx) && cx.delegate.event_bytes() > LARGE_EVENT_RING_BYTES
 }
 
 /// Returns true if the answer to a push/pull lists this node as alive or suspect. If not, the peer listed this node
@@ -343,6 +365,38 @@ mod tests {
         assert!(swim.detector.reply_cache.last.is_some());
         swim.detector.tick_probe(&mut lab.at(ms(40)));
         assert!(swim.detector.reply_cache.last.is_none(), "it is not kept");
+    }
+
+    #[test]
+    fn only_a_preview_of_a_large_event_ring_is_answered_without_events() {
+        let (swim, mut lab) = start(1);
+        lab.user_state = b"events".to_vec();
+        lab.shared.config.compress = false;
+        let peer = record(1);
+        let preview = PushPull::default();
+        let with_node = PushPull {
+            nodes: vec![wire_node(&peer)],
+            ..PushPull::default()
+        };
+        let with_state = PushPull {
+            user_state: b"state",
+            ..PushPull::default()
+        };
+        let has_events = |cx: &Context<'_>, request: &PushPull<'_>| {
+            let reply = ReplyCache::default().answer(cx, swim.members(), request);
+            reply.ends_with(b"events")
+        };
+
+        lab.event_bytes = LARGE_EVENT_RING_BYTES;
+        assert!(has_events(&lab.at(Time::ZERO), &preview));
+
+        lab.event_bytes += 1;
+        assert!(!has_events(&lab.at(Time::ZERO), &preview));
+        assert!(has_events(&lab.at(Time::ZERO), &with_node));
+        assert!(has_events(&lab.at(Time::ZERO), &with_state));
+
+        lab.shared.config.profile.repair_interval = Duration::ZERO;
+        assert!(has_events(&lab.at(Time::ZERO), &preview), "as Serf");
     }
 
     /// It still merges dead entries.

@@ -24,8 +24,9 @@ use crate::wire::ranges::{ACCEPTS_RANGES, DEFERRED, DIGEST_LEN, Ranges, SAME, SE
 /// A list with fewer members is sent in full, because that costs less than the additional streams.
 pub(super) const MIN_MEMBERS_FOR_RANGES: usize = 12;
 
-/// With more bytes of user events than this, range digests pay off in a cluster of any size.
-const MIN_EVENT_BYTES_FOR_RANGES: usize = 32 << 10;
+/// With more bytes of user events than this, range digests pay off in a cluster of any size, and so does a
+/// separate reply for previews.
+pub(super) const LARGE_EVENT_RING_BYTES: usize = 32 << 10;
 
 /// Once the member ranges in a message reach this size, further ones are deferred to the next request.
 const RANGE_BYTES_MAX: usize = 4 << 20;
@@ -68,7 +69,7 @@ pub fn are_enabled(cx: &Context<'_>) -> bool {
 pub fn are_worthwhile(cx: &Context<'_>, members: &Members) -> bool {
     are_enabled(cx)
         && (members.len() >= MIN_MEMBERS_FOR_RANGES
-            || cx.delegate.event_bytes() > MIN_EVENT_BYTES_FOR_RANGES
+            || cx.delegate.event_bytes() > LARGE_EVENT_RING_BYTES
             || members.len() + cx.delegate.unmet().len() >= MIN_MEMBERS_FOR_RANGES)
 }
 

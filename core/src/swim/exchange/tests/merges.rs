@@ -50,6 +50,31 @@ fn a_request_for_older_events_bypasses_a_cached_reply_without_them() {
 }
 
 #[test]
+fn replies_with_and_without_events_are_cached_separately() {
+    let mut node = TestNode::new(&Vec::from_iter((2..=200).map(member)));
+    node.lab.user_state = b"events".to_vec();
+    node.lab.event_bytes = 1 << 20;
+    let request = PushPull {
+        join: true,
+        user_state: b"state",
+        ..PushPull::default()
+    };
+    let join = crate::swim::encoded(|out| request.encode(out));
+
+    let without_events = reply(&mut node);
+    let with_events = node.receive_stream(addr(250), &join).unwrap();
+    with_push_pull(&without_events, |list| assert_eq!(list.user_state, b""));
+    with_push_pull(&with_events, |list| assert_eq!(list.user_state, b"events"));
+
+    node.add_member(&member(240));
+    assert_eq!(reply(&mut node), without_events);
+    assert_eq!(node.receive_stream(addr(250), &join), Some(with_events));
+
+    node.wait_ms(30);
+    assert!(names_in(&reply(&mut node)).contains(&"n240".into()));
+}
+
+#[test]
 fn a_reply_is_compressed_only_if_compression_is_on() {
     let mut node = TestNode::new(&[member(2)]);
     let plain = reply(&mut node);
