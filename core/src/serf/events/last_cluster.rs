@@ -147,6 +147,11 @@ impl LastCluster {
         !self.has_same_key && !self.member_names.is_empty()
     }
 
+    /// Returns true while this node looks for the members of its last run, and has not left them for good.
+    pub fn expects_to_rejoin(&self) -> bool {
+        !self.member_names.is_empty() && !self.has_left_permanently
+    }
+
     /// Records the time of the cluster's first event, once the event clock shows that there was one.
     pub fn track_first_event(&mut self, now: Time, clock: u64) {
         if clock > 1 {

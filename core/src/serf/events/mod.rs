@@ -10,6 +10,7 @@
 //! | ring | the last 512 Lamport times, whose events are in each push/pull and in the snapshot |
 //! | floor | the Lamport time below which events are ignored |
 //! | predecessor | the previous event of the same sender, which each event refers to |
+//! | chain | the substitute for the predecessors of restored events, which the snapshot lacks |
 //! | gap | a missing Lamport time or predecessor |
 //! | held event | one that was received, and waits behind a gap for its delivery |
 //! | withheld event | one restored from the snapshot that is not sent to peers, who may be another cluster |

@@ -58,7 +58,7 @@ pub(in crate::serf) type WireRing<'a> = (Vec<Option<WireSlot<'a>>>, Predecessors
 struct CachedEvent {
     event: SeenEvent,
     hash: u32,
-    /// The sender's previous event. The snapshot does not store it.
+    /// The sender's previous event. The snapshot does not store it, so restored events are chained instead.
     previous: Option<Previous>,
 }
 
@@ -89,13 +89,15 @@ pub(super) struct EventCache {
     non_utf8_ltimes: BTreeSet<u64>,
     /// Events before this Lamport time have had a minute or two to reach all members.
     propagated_before: u64,
-    /// The event clock when the compaction timer was set, which becomes `settled` when it fires. `None` if
-    /// the timer is not running.
+    /// The event clock when the compaction timer was set, which becomes `propagated_before` when it fires.
+    /// `None` if the timer is not running.
     clock_at_compaction_timer: Option<u64>,
     /// The event clock at the last push/pull that a burst of events has triggered.
     pub burst_push_pull_clock: u64,
     /// The snapshot has no event before this Lamport time.
     snapshot_start_ltime: u64,
+    /// The last link in the chain of restored events.
+    pub restored_chain_end: Option<Previous>,
 }
 
 impl EventCache {
@@ -115,6 +117,7 @@ impl EventCache {
             clock_at_compaction_timer: None,
             burst_push_pull_clock: marks.event,
             snapshot_start_ltime: 0,
+            restored_chain_end: None,
         };
         let mut seen: Vec<&SeenEvent> = memory.events.iter().collect();
         seen.sort_unstable_by_key(|event| (event.ltime, event.place));
@@ -130,7 +133,23 @@ impl EventCache {
                 admission.withheld_events.insert((event.ltime, event.place));
             }
         }
+
+        if cx.is_repair_enabled() {
+            events.chain_restored_events();
+        }
         events
+    }
+
+    /// Makes the first event of each Lamport time the predecessor of the first one of the next time. The
+    /// snapshot does not say which events this node has sent, but each of them was the first of its time here,
+    /// unless it has tied with a peer's.
+    fn chain_restored_events(&mut self) {
+        for CachedEvent { event, previous, .. } in self.recent.values_mut() {
+            if self.restored_chain_end.is_none_or(|end| end.ltime < event.ltime) {
+                *previous = self.restored_chain_end;
+                self.restored_chain_end = Some(Previous::naming(event.ltime, &event.name, &event.payload));
+            }
+        }
     }
 
     /// The first Lamport time for which duplicates are detected.
@@ -228,10 +247,12 @@ impl EventCache {
             ltime, name, payload, ..
         } = *event;
         let mut place = 0;
-        for (&(_, last), CachedEvent { event: seen, .. }) in self.recent.range((ltime, 0)..=(ltime, u32::MAX))
-        {
-            if *seen.name == *name && *seen.payload == *payload {
-                admission.withheld_events.remove(&(ltime, last));
+        for (&(_, last), cached) in self.recent.range_mut((ltime, 0)..=(ltime, u32::MAX)) {
+            if *cached.event.name == *name && *cached.event.payload == *payload {
+                if admission.withheld_events.remove(&(ltime, last)) {
+                    // The rest of its chain may stay withheld, and peers would wait for it in vain.
+                    cached.previous = None;
+                }
                 return None;
             }
             place = last + 1;

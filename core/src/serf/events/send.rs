@@ -152,6 +152,7 @@ impl UserEvents {
         let previous = self
             .sent
             .last()
+            .or_else(|| self.predecessor_from_last_run())
             .filter(|last| last.ltime >= self.cache.ring_start());
         // The event bypasses the reorder buffer: the caller is told that it was sent, so it must be stored
         // now.
@@ -160,6 +161,15 @@ impl UserEvents {
             deliver_event(cx, &self.cache, seen, event.coalesce);
         }
         previous
+    }
+
+    /// The predecessor of this run's first event, which leads peers to the events of the last run. `None` if
+    /// this node is unlikely to supply those, because peers would then hold all events for the gap timeout.
+    fn predecessor_from_last_run(&self) -> Option<Previous> {
+        let end = self.cache.restored_chain_end?;
+        let is_disowned = end.ltime < self.admission.next_run_floor();
+        let will_share = self.admission.withheld_events.is_empty() || self.last_cluster.expects_to_rejoin();
+        (will_share && !is_disowned).then_some(end)
     }
 
     /// Makes the next event use a new Lamport time, because a member that has just joined skips those already

@@ -1,9 +1,11 @@
 //! Tests which events from before a join a node accepts, and which restored events it sends to peers.
 
+use super::sending::gossiped_events;
 use super::*;
 use crate::serf::MemberStatus;
 use crate::serf::tests::member_record;
 use crate::wire::EventFlags;
+use crate::wire::previous::Predecessors;
 use crate::wire::ranges::Ranges;
 
 /// Describes a node's last run. If it has events, they have the Lamport times 1 to 3.
@@ -541,4 +543,85 @@ fn a_replaying_node_requests_older_events_only_until_its_first_push_pull() {
     assert!(asks(&serf));
     INBOUND_FROM_OTHER_CLUSTER.deliver_to(&mut serf);
     assert!(!asks(&serf));
+}
+
+#[test]
+fn the_first_event_of_a_run_links_to_restored_events_only_if_peers_will_get_them() {
+    let rejoins = PreviousRun {
+        rejoins: true,
+        ..HAD_LEFT
+    };
+    let replays_old_cluster = PushPull {
+        ignore_old: false,
+        ..OLD_CLUSTER
+    };
+    for (before, peer, predecessor) in [
+        (WAS_MEMBER, None, Some(3)),
+        (WAS_MEMBER, Some(OLD_CLUSTER), Some(3)),
+        (WAS_MEMBER, Some(INBOUND_FROM_OTHER_CLUSTER), None),
+        (rejoins, None, Some(3)),
+        (HAD_LEFT, None, None),
+        (
+            PreviousRun {
+                replays: true,
+                ..HAD_LEFT
+            },
+            Some(replays_old_cluster),
+            Some(3),
+        ),
+        (HAD_OTHER_KEY, None, None),
+        (HAD_NO_PEERS, None, None),
+    ] {
+        let mut serf = before.restart();
+        if let Some(peer) = peer {
+            peer.deliver_to(&mut serf);
+        }
+        let first = serf.events.clock().time();
+
+        serf.user_event("first", b"", false).unwrap();
+        serf.user_event("second", b"", false).unwrap();
+
+        let expected = [(first + 1, Some(first)), (first, predecessor)];
+        assert_eq!(gossiped_events(&mut serf), expected, "{before:?}, {peer:?}");
+    }
+}
+
+#[test]
+fn the_first_restored_events_of_each_lamport_time_are_chained_unless_repair_is_off() {
+    let mut memory = Memory::default();
+    for (ltime, place, name) in [(1, 0, "a"), (1, 1, "b"), (2, 0, "c"), (2, 1, "d"), (4, 0, "e")] {
+        memory.events.push(SeenEvent {
+            ltime,
+            place,
+            name: name.into(),
+            payload: b""[..].into(),
+        });
+    }
+    let restored_chain = |last_run: Serf| {
+        let serf = Serf::new(last_run.cx.config, (*facts("me")).clone(), &memory, NOW);
+        serf.events.ring_with_withheld().unwrap().1
+    };
+
+    let mut chain = Predecessors::default();
+    chain.insert(2, 0, Previous::naming(1, "a", b""));
+    chain.insert(4, 0, Previous::naming(2, "c", b""));
+    assert_eq!(restored_chain(fresh_node()), chain);
+
+    let mut as_serf = fresh_node();
+    behave_as_serf(&mut as_serf);
+    assert_eq!(restored_chain(as_serf), Predecessors::default());
+}
+
+#[test]
+fn a_restored_event_that_is_shared_alone_names_no_withheld_predecessor() {
+    for (peer, predecessor) in [(NEW_PEER, None), (OLD_CLUSTER, Some(2))] {
+        let mut serf = WAS_MEMBER.restart();
+        peer.deliver_to(&mut serf);
+
+        gossip(&mut serf, user_event(3, "deploy", b"v2", false));
+
+        assert!(shares_restored_events(&serf));
+        let (_, predecessors) = serf.events.wire_ring(false);
+        assert_eq!(predecessors.get(3, 0).map(|link| link.ltime), predecessor);
+    }
 }
