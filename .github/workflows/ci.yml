@@ -14,7 +14,9 @@ jobs:
     runs-on: ubuntu-latest
     container:
       image: debian:bookworm
-      options: --privileged
+      # The init reaps handlers that outlive their agent. The power-cut tests keep disk images of 24 MiB in /dev/shm, which
+      # has 64 MiB by default.
+      options: --privileged --init --shm-size=2g
     timeout-minutes: 120
     steps:
       - run: apt-get update && apt-get install -y --no-install-recommends ca-certificates curl gcc git libc6-dev
@@ -32,8 +34,8 @@ jobs:
     runs-on: ubuntu-latest
     container:
       image: debian:bookworm
-      options: --privileged
-    timeout-minutes: 30
+      options: --privileged --init
+    timeout-minutes: 120
     steps:
       - run: apt-get update && apt-get install -y --no-install-recommends ca-certificates curl gcc git libc6-dev
       - uses: actions/checkout@v5
@@ -95,6 +97,8 @@ jobs:
         with:
           targets: x86_64-pc-windows-gnu
       - uses: Swatinem/rust-cache@v2
+      # The checkout belongs to another user than the container's, and the build asks git for the commit.
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: dist/build zip
       - uses: actions/upload-artifact@v6
         with:

@@ -8,13 +8,14 @@ permissions:
   contents: read
 
 jobs:
-  # Installs the deb and the rpm, and upgrades from earlier releases. A job of its own, because both steps overwrite target/dist.
+  # Installs the deb, inspects the RPMs, and upgrades from earlier releases. A job of its own, because both steps overwrite
+  # target/dist.
   test:
     runs-on: ubuntu-latest
     container:
       image: debian:bookworm
-      options: --privileged
-    timeout-minutes: 120
+      options: --privileged --init
+    timeout-minutes: 180
     steps:
       - run: apt-get update && apt-get install -y --no-install-recommends ca-certificates curl gcc git libc6-dev
       - uses: actions/checkout@v5
