@@ -11,7 +11,7 @@ use regex::{Captures, Regex};
 const INSTALLED: [(&str, &str); 13] = [
     ("README.md", "README.md"),
     ("docs", "docs"),
-    ("profiles", "profiles"),
+    ("core/profiles", "profiles"),
     ("examples/processes.sh", "examples/processes.sh"),
     ("examples/migrate-serf", "examples/migrate-serf"),
     ("examples/autoscaler", "examples/autoscaler"),

@@ -74,6 +74,11 @@ fn links_in_documents_lead_somewhere() {
             links += 1;
             if let Some(why) = documents.missing(&path, target) {
                 dead.push(format!("{}: {target}: {why}", path.display()));
+            } else if passes_symlink(&path, target) {
+                dead.push(format!(
+                    "{}: {target}: GitHub follows no symlinks",
+                    path.display()
+                ));
             }
         }
         // Files in the text are named from the top of the repository.
@@ -156,6 +161,22 @@ fn what_leads_nowhere_is_noticed() {
         links_of("[a](b.md#c) and ![d](e.png), not [f] (g)"),
         ["b.md#c", "e.png"]
     );
+}
+
+#[test]
+fn links_through_symlinks_are_noticed() {
+    let passes = |target| passes_symlink(Path::new("docs/tuning.md"), target);
+    assert!(passes("../profiles/lan.toml"));
+    assert!(passes("../core/LICENSE#top"));
+    assert!(!passes("../core/profiles/lan.toml"));
+    assert!(!passes("#profiles"));
+}
+
+/// True if the target of a link in the document `from` is a symlink, or lies below one.
+fn passes_symlink(from: &Path, target: &str) -> bool {
+    let file = target.split('#').next().unwrap_or_default();
+    let path = resolve(&from.with_file_name(file)).unwrap_or_default();
+    path.ancestors().any(|part| top().join(part).is_symlink())
 }
 
 /// The headings of all documents that were asked for so far.
