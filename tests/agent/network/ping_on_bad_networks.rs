@@ -224,3 +224,50 @@ fn a_gateway_and_its_dns_server_reply_from_a_floating_address() {
     );
     assert_eq!(answer.trim(), FLOATING);
 }
+
+#[test]
+#[ignore = "namespaces"]
+fn members_with_different_address_families_are_told_to_select_one() {
+    let advice = |result: Value| result["problems"][0]["advice"].to_string();
+    let network = network(2);
+    network.ip(0, "addr add fd00::1/64 dev eth0 nodad");
+    let ipv4 = plan(&network, 1, Kind::Fyrd, "ipv4").arg("-profile=wan").start();
+    let dual = plan(&network, 0, Kind::Fyrd, "dual").host("0.0.0.0").join(&ipv4);
+    let dual = dual.args(["-profile=wan", "-advertise=[fd00::1]:{port}"]).start();
+    all_alive(&[&ipv4, &dual]);
+
+    let outbound = advice(expect(&dual, "ipv4", 2, &["advertise"]));
+    assert!(
+        outbound.contains("this host advertises IPv6, and the target IPv4"),
+        "{outbound}"
+    );
+    assert!(
+        outbound.contains("-advertise") && !outbound.contains("is behind NAT"),
+        "{outbound}"
+    );
+    let inbound = advice(expect(&ipv4, "dual", 3, &["no-route"]));
+    assert!(
+        inbound.contains("this host advertises IPv4, and the target IPv6"),
+        "{inbound}"
+    );
+
+    let stranger = advice(expect(&ipv4, "[fd00::2]:7946", 3, &["no-route"]));
+    assert!(!stranger.contains("families"), "{stranger}");
+
+    // A refusal shows that the target's address family is reachable.
+    drop(ipv4);
+    let stopped = advice(expect(&dual, "ipv4", 3, &["no-agent"]));
+    assert!(!stopped.contains("families"), "{stopped}");
+}
+
+#[test]
+#[ignore = "namespaces"]
+fn a_missing_route_within_one_address_family_is_not_blamed_on_families() {
+    let network = network(2);
+    let a = plan(&network, 0, Kind::Fyrd, "a").start();
+    let b = plan(&network, 1, Kind::Fyrd, "b").join(&a).start();
+    all_alive(&[&a, &b]);
+    network.forbid(0, 1, "unreachable");
+    let result = expect(&a, "b", 3, &["no-route"]).to_string();
+    assert!(!result.contains("families"), "{result}");
+}

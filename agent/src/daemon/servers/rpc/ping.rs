@@ -32,6 +32,8 @@ pub(super) async fn ping(driver: &Handle, request: PingRequest) -> Result<Vec<Pi
             address.map_err(|_| "Address must be an IP address with a port")?,
         )]
     };
+    let advertised = driver.read(Node::address).await.map_err(|_| SHUTDOWN_ERROR)?;
+
     let mut targets = targets.into_iter();
     let mut running = JoinSet::new();
     let mut results = Vec::new();
@@ -41,7 +43,9 @@ pub(super) async fn ping(driver: &Handle, request: PingRequest) -> Result<Vec<Pi
             running.spawn_local(async move { driver.ping(target).await });
         }
         match running.join_next().await {
-            Some(Ok(Ok(Ok(report)))) => results.push(to_ping_result(&report, is_rpc_port(&report).await)),
+            Some(Ok(Ok(Ok(report)))) => {
+                results.push(to_ping_result(&report, advertised, is_rpc_port(&report).await));
+            }
             // The member was reaped meanwhile.
             Some(Ok(Ok(Err(PingError::UnknownMember(_))))) if request.all => {}
             Some(Ok(Ok(Err(error)))) => return Err(error.to_string().into()),
@@ -74,7 +78,7 @@ async fn is_rpc_port(report: &PingReport) -> bool {
     matches!(handshake.await, Ok(Ok(_)))
 }
 
-fn to_ping_result(report: &PingReport, is_rpc_port: bool) -> PingResult {
+fn to_ping_result(report: &PingReport, advertised: SocketAddr, is_rpc_port: bool) -> PingResult {
     let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
     let (path, gateway) = match &report.route {
         Route::Inside => ("inside", None),
@@ -105,7 +109,10 @@ fn to_ping_result(report: &PingReport, is_rpc_port: bool) -> PingResult {
         labelled: report.has_label,
         name: report.name.as_deref().unwrap_or_default().to_owned(),
         path: path.to_owned(),
-        problems: faults.into_iter().map(|fault| fault.explain(report)).collect(),
+        problems: faults
+            .into_iter()
+            .map(|fault| fault.explain(report, advertised))
+            .collect(),
         sent: report.sent,
         tcp,
         through: report.through.as_deref().unwrap_or_default().to_owned(),

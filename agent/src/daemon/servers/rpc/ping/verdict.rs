@@ -2,6 +2,8 @@
 //!
 //! A *gateway* is a member that relays traffic for *guests*, which are hosts behind NAT.
 
+use std::net::SocketAddr;
+
 use crate::rpc::types::PingProblem;
 use fyrd_core::endpoint::{PingReport, Route, TcpResult};
 use fyrd_core::envelope::Mismatch;
@@ -99,10 +101,39 @@ impl Fault {
         }
     }
 
-    pub(super) fn explain(self, report: &PingReport) -> PingProblem {
+    /// Describes the fault and its fix. `advertised` is this host's advertise address.
+    pub(super) fn explain(self, report: &PingReport, advertised: SocketAddr) -> PingProblem {
+        let mut advice = match (self, family_advice(report, advertised)) {
+            (Fault::AdvertisedAddrUnreachable, Some(families)) => format!(
+                "The target receives this host's pings, but its answers to the advertise address {advertised} do not \
+                 arrive. {families} Otherwise, check the routes and firewalls for that address."
+            ),
+            (
+                Fault::UdpBlocked | Fault::LinkBlocked | Fault::NoRoute | Fault::LocalConnectFailure,
+                Some(families),
+            ) => {
+                format!("{} {families}", self.advice(report))
+            }
+            _ => self.advice(report),
+        };
+
+        if report.has_label && self == Fault::Encryption(Mismatch::OtherKey) {
+            advice += " If it runs Serf, the label is the cause: Serf does not support labels.";
+        }
+        if matches!(report.route, Route::Gateway(_))
+            && self.kind() != "key"
+            && self != Fault::AdvertisedAddrUnreachable
+        {
+            advice += " The target is a guest, so this address and port belong to its gateway.";
+        }
+        let kind = self.kind().to_owned();
+        PingProblem { advice, kind }
+    }
+
+    fn advice(self, report: &PingReport) -> String {
         let port = report.to.port();
         let size = report.full_size;
-        let mut advice = match self {
+        match self {
             Fault::UdpBlocked => format!(
                 "TCP works, but UDP gets no answer, so events are slow and queries get lost. Allow UDP to port \
                  {port} on the target, and to the gossip port on this host, in all firewalls and security groups."
@@ -175,19 +206,29 @@ impl Fault {
             Fault::Encryption(Mismatch::PeerIsSealed) => "The target encrypts gossip, and this host does not. Give \
                                                           this host the cluster's key (-encrypt or keyring_file)."
                 .to_owned(),
-        };
-        if report.has_label && self == Fault::Encryption(Mismatch::OtherKey) {
-            advice += " If it runs Serf, the label is the cause: Serf does not support labels.";
         }
-        if matches!(report.route, Route::Gateway(_))
-            && self.kind() != "key"
-            && self != Fault::AdvertisedAddrUnreachable
-        {
-            advice += " The target is a guest, so this address and port belong to its gateway.";
-        }
-        let kind = self.kind().to_owned();
-        PingProblem { advice, kind }
     }
+}
+
+/// The advice for a member that advertises another address family than this host. That alone is no fault, because
+/// dual-stack hosts reach both families.
+fn family_advice(report: &PingReport, advertised: SocketAddr) -> Option<String> {
+    let family = |addr: SocketAddr| {
+        if addr.ip().to_canonical().is_ipv4() {
+            "IPv4"
+        } else {
+            "IPv6"
+        }
+    };
+    let own = family(advertised);
+    let target = family(report.to);
+    let is_advertised_by_target = report.name.is_some() && report.route != Route::Inside;
+    (is_advertised_by_target && own != target).then(|| {
+        format!(
+            "The address families differ: this host advertises {own}, and the target {target}. If either agent has \
+             only one family, select that one on all members with -advertise."
+        )
+    })
 }
 
 #[cfg(test)]
