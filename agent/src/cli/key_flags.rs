@@ -71,8 +71,16 @@ pub(super) fn is_typographic(character: char) -> bool {
     !character.is_ascii() && !character.is_alphanumeric()
 }
 
+/// The agent's flag that this word is meant to be, whatever kind of dash it begins with.
+pub(super) fn intended_flag(word: &OsStr) -> Option<&'static str> {
+    let text = word.to_string_lossy();
+    let name = after_dashes(&text)?.split('=').next()?;
+    let mut flags = TABLE.iter().map(|entry| entry.flag);
+    flags.find(|flag| !flag.is_empty() && *flag == name)
+}
+
 fn named_by(word: &OsStr) -> Option<&'static str> {
-    key_flag(after_dashes(&word.to_string_lossy())?.split('=').next()?)
+    key_flag(intended_flag(word)?)
 }
 
 /// The rest of a word that is meant as a flag.

@@ -11,6 +11,8 @@ use super::powershell;
 pub(super) struct Stray<'a> {
     word: &'a OsStr,
     before: &'a [OsString],
+    /// This argument and all later ones.
+    ignored: &'a [OsString],
     /// The first key flag among the ignored arguments.
     pub key_flag: Option<&'static str>,
 }
@@ -22,6 +24,7 @@ impl<'a> Stray<'a> {
         Some(Stray {
             word: ignored.first()?,
             before,
+            ignored,
             key_flag: key_flags::find(ignored),
         })
     }
@@ -63,11 +66,40 @@ impl<'a> Stray<'a> {
     /// The warning of an agent that starts anyway.
     pub fn warning(&self) -> String {
         let including = self.key_flag.map(|flag| format!(", including -{flag}"));
-        format!(
-            "{self} is not a flag; ignoring it and all later arguments{}. If it is part of the previous flag, put \
-             that whole flag in quotes",
+        let mut sentences = vec![format!(
+            "{self} is not a flag; ignoring it and all later arguments{}",
             including.unwrap_or_default()
-        )
+        )];
+        sentences.push(self.dash_advice().unwrap_or_else(|| QUOTE_ADVICE.to_owned()));
+        sentences.extend(self.ignored_config());
+        sentences.join(". ")
+    }
+
+    /// Names the character that stands in place of the hyphen, if the argument is otherwise a flag.
+    pub fn dash_advice(&self) -> Option<String> {
+        let flag = key_flags::intended_flag(self.word)?;
+        let first = self.word.to_string_lossy().chars().next()?;
+        let code = u32::from(first);
+        key_flags::is_typographic(first).then(|| {
+            format!(
+                "The flag begins with {first:?} (U+{code:04X}); retype it as -{flag}, with an ASCII hyphen"
+            )
+        })
+    }
+
+    /// Says that a config file is among the ignored arguments, because it may hold the key.
+    fn ignored_config(&self) -> Option<String> {
+        self.ignored.iter().find_map(|word| {
+            let flag = key_flags::intended_flag(word)?;
+            let source = match flag {
+                "config-file" => "file",
+                "config-dir" => "directory",
+                _ => return None,
+            };
+            Some(format!(
+                "The {source} of -{flag} is ignored, and so is any encryption key in it"
+            ))
+        })
     }
 
     fn lacks_hyphen(&self) -> bool {
@@ -87,6 +119,8 @@ impl fmt::Display for Stray<'_> {
         }
     }
 }
+
+const QUOTE_ADVICE: &str = "If it is part of the previous flag, put that whole flag in quotes";
 
 /// The length of 16 bytes in base64, without padding.
 const SHORTEST_KEY: usize = 22;

@@ -72,6 +72,9 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         }
         let text = format!("{stray} is not a flag; an agent would ignore it and all later arguments");
         if running.is_none() {
+            if let Some(advice) = stray.dash_advice() {
+                terminal.help(&format!("{advice}\n"));
+            }
             if let Some(key_flag) = stray.key_flag {
                 terminal.help(&format!(
                     "-{key_flag} would be ignored, so an agent without another key refuses to start\n"

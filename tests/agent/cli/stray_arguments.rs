@@ -181,6 +181,32 @@ fn other_stray_arguments_get_a_warning_that_advises_quotes() {
 }
 
 #[test]
+fn the_warning_names_a_pasted_dash_and_an_ignored_config_file() {
+    const DASH: &str = "'–' (U+2013)";
+    const QUOTES: &str = "in quotes";
+    const FILE: &str = "The file of -config-file is ignored, and so is any encryption key in it";
+    const DIRECTORY: &str = "The directory of -config-dir is ignored";
+    for (line, expected) in [
+        ("–config-file=a.json", &[DASH, FILE][..]),
+        ("–rejoin|--config-dir|.", &[DASH, DIRECTORY]),
+        ("-config-file=a.json|–rejoin", &[DASH]),
+        ("-tag=v=a|b|-config-file=a.json", &[QUOTES, FILE]),
+        ("-tag=v=a|–b", &[QUOTES]),
+        ("-tag=v=a|–|b", &[QUOTES]),
+        ("--|-rejoin", &[QUOTES]),
+    ] {
+        let plan = Plan::new(Kind::Fyrd, "a").with_file("a.json", "{}");
+        let log = plan.args(line.split('|')).start().log();
+        for text in [DASH, QUOTES, FILE, DIRECTORY] {
+            assert_eq!(log.contains(text), expected.contains(&text), "{line}: {log}");
+        }
+    }
+
+    let checked = Kind::Fyrd.run(&["validate", "–config-file=a.json"]);
+    assert!(checked.stderr.contains(DASH), "{checked:?}");
+}
+
+#[test]
 fn a_stray_key_is_not_printed() {
     for key in [KEY_32, &KEY_32[..16], &KEY_16.to_lowercase()] {
         for command in ["agent", "validate"] {
