@@ -2,6 +2,8 @@
 
 use crate::support::{Agent, Kind, Plan, all_alive, all_see};
 
+const ALL_LEFT: &str = "All members in the snapshot had left";
+
 /// An agent whose options are in `agent.json`.
 fn start(name: &str) -> Agent {
     let plan = Plan::new(Kind::Fyrd, name).with_file("agent.json", "{}");
@@ -25,4 +27,52 @@ fn after_a_leave_an_agent_stays_alone_until_a_start_with_rejoin() {
     b.write("agent.json", r#"{"rejoin_after_leave": true}"#);
     b.restart();
     all_alive(&[&a, &b]);
+}
+
+#[test]
+fn the_last_host_to_leave_warns_that_it_has_nobody_to_rejoin() {
+    let [mut a, mut b, mut c] = ["a", "b", "c"].map(start);
+    a.cli(&["join", &b.address(), &c.address()]).success();
+    all_alive(&[&a, &b, &c]);
+    leave_to_rejoin(&mut a);
+    all_see(&[&b, &c], &[("a", "left"), ("b", "alive"), ("c", "alive")]);
+    leave_to_rejoin(&mut b);
+    all_see(&[&c], &[("a", "left"), ("b", "left"), ("c", "alive")]);
+    leave_to_rejoin(&mut c);
+
+    c.move_away();
+    c.restart();
+    c.says(ALL_LEFT);
+    b.restart();
+    c.cli(&["join", &b.address()]).success();
+    all_see(&[&b, &c], &[("a", "left"), ("b", "alive"), ("c", "alive")]);
+    assert_eq!([b.times_said(ALL_LEFT), c.times_said(ALL_LEFT)], [0, 1]);
+}
+
+#[test]
+fn an_agent_with_a_seed_or_a_failed_member_to_dial_does_not_warn() {
+    for (signal, status, has_seed) in [("INT", "left", true), ("KILL", "failed", false)] {
+        let (a, mut b) = (start("a"), start("b"));
+        b.cli(&["join", &a.address()]).success();
+        all_alive(&[&a, &b]);
+        a.signal(signal);
+        all_see(&[&b], &[("a", status), ("b", "alive")]);
+        b.signal("TERM");
+        b.ended();
+
+        if has_seed {
+            b.write("agent.json", &format!(r#"{{"retry_join": ["{}"]}}"#, a.address()));
+        }
+        b.restart();
+        b.says_times("EventMemberJoin: b", 2);
+        all_see(&[&b], &[("a", status), ("b", "alive")]);
+        assert_eq!(b.times_said(ALL_LEFT), 0, "{}", b.log());
+    }
+}
+
+/// Stops an agent as Ctrl-C does, and sets `-rejoin` for its next start.
+fn leave_to_rejoin(agent: &mut Agent) {
+    agent.signal("INT");
+    agent.ended();
+    agent.write("agent.json", r#"{"rejoin_after_leave": true}"#);
 }

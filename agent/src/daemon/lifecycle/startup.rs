@@ -47,7 +47,7 @@ use crate::scripts::environment::RpcAccess;
 use crate::scripts::orphans;
 use fyrd_core::endpoint::NatMode;
 use fyrd_core::node::Input;
-use fyrd_core::serf::{RetryJoin, Seeds};
+use fyrd_core::serf::{MemberStatus, RetryJoin, Seeds};
 use fyrd_runtime::address::{self, DEFAULT_PORT};
 use fyrd_runtime::clock;
 use fyrd_runtime::driver::{Handle, Sockets};
@@ -418,6 +418,9 @@ async fn create_node(setup: &mut Setup) -> Result<Instance, Problem> {
         (None, _) => NatMode::Guest(None),
     };
     let expects_join = config.has_seeds || config.uses_mdns;
+    if !expects_join {
+        warn_if_all_members_left(&config.restored);
+    }
     let port = sockets.local_addr().port();
     let resolve: Resolve = |seed, port| Box::pin(async move { resolve_seed(&seed, port).await });
     let mut instance = Instance::create(sockets, config, port, resolve)?;
@@ -429,6 +432,15 @@ async fn create_node(setup: &mut Setup) -> Result<Instance, Problem> {
         ));
     }
     Ok(instance)
+}
+
+/// Warns the last host to leave its cluster. Members that have left are not dialled, and know only its old address.
+fn warn_if_all_members_left(restored: &Restored) {
+    let members = &restored.memory.members;
+    if !members.is_empty() && members.iter().all(|member| member.status == MemberStatus::Left) {
+        warn!(target: "agent", "All members in the snapshot had left, so there is none to rejoin. If this host stays \
+            alone, run 'fyrd join ADDRESS', or start it with -retry-join");
+    }
 }
 
 /// Resolves the gateway's host name at intervals, and passes each new address to the node. Returns when it
