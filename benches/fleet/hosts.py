@@ -49,6 +49,7 @@ class Fleet:
         self.state = Path("var/lib") / self.name
         self.heard = self.state / "heard"
         self.key = new_key()
+        self.actions: list[str] = []
 
     def hosts(self, *words: object, check: bool = True) -> str:
         command = [HOSTS, words[0], self.directory, *words[1:]]
@@ -92,14 +93,19 @@ class Fleet:
         config = root / "etc" / name
         config.mkdir(exist_ok=True)
         (config / "agent.json").write_text(self.ours((DIST / "agent.json").read_text()))
-        seeds = [f"10.77.0.{seed}" for seed in range(1, min(self.count, 3) + 1)]
-        own = {"retry_join": seeds, "event_handlers": ["user=/usr/local/bin/heard"]}
+        own = {**self.join_settings(host), "event_handlers": ["user=/usr/local/bin/heard"]}
         (config / "cluster.json").write_text(json.dumps({**own, **self.program.settings}))
         (root / self.state).mkdir(exist_ok=True)
         (root / self.state / "keyring").write_text(json.dumps([self.key]))
         self.on(host, "chown", "-R", f"{name}:{name}", f"/{self.state}", f"/etc/{name}")
         self.on(host, "chmod", "-R", "go=", f"/{self.state}")
         self.on(host, "systemctl", "daemon-reload")
+
+    def seeds(self) -> dict[int, str]:
+        return {host: f"10.77.0.{host}" for host in range(1, min(self.count, 3) + 1)}
+
+    def join_settings(self, _host: int, /) -> dict[str, object]:
+        return {"retry_join": list(self.seeds().values())}
 
     def ours(self, text: str) -> str:
         return text.replace("fyrd", self.name)
@@ -150,11 +156,19 @@ class Fleet:
         file = self.root(host) / path
         return [line.split() for line in file.read_text().splitlines()] if file.exists() else []
 
+    def record(self, host: int, action: str) -> None:
+        """Notes an action for `save_logs`, in the time format of the agents' logs."""
+        self.actions.append(f"{time.time():.6f} h{host} {action}\n")
+
     def save_logs(self, directory: Path) -> None:
         directory.mkdir(parents=True, exist_ok=True)
         for host in range(1, self.count + 1):
             log = self.on(host, "journalctl", "--output=short-unix", "--unit", self.name, check=False)
             (directory / f"h{host}.log").write_text(log)
+            runs = self.read_lines(host, self.heard)
+            (directory / f"h{host}.handled").write_text("".join(" ".join(run) + "\n" for run in runs))
+        if self.actions:
+            (directory / "actions.log").write_text("".join(self.actions))
 
     def trouble(self, begin: float, trouble: Trouble) -> None:
         wait_until(begin + trouble.at)

@@ -94,6 +94,8 @@ def region_of(host: int) -> str:
 
 
 class Scenario(Fleet):
+    has_jobs = True
+
     def __init__(self, program: Program, count: int, seed: int):
         super().__init__(program, count)
         self.seed = seed
@@ -107,7 +109,7 @@ class Scenario(Fleet):
         super().up()
         self.write("usr/local/bin/heard", HANDLER.format(heard=f"/{self.heard}"), 0o755)
         settings = {"profile": "wan"}
-        if self.name == OURS:
+        if self.name == OURS and self.has_jobs:
             settings["handler_dir"] = "/usr/local/lib/jobs"
             for job in JOBS:
                 self.write(f"usr/local/lib/jobs/{job}", JOB.format(job=job, jobs=f"/{self.jobs}"), 0o755)
@@ -134,6 +136,18 @@ class Scenario(Fleet):
             agreed = self.agree(time.monotonic())
             for sender in senders:
                 sender.result()
+        findings = self.settle()
+        return {
+            "rotations": rotations.result(),
+            "due": len(self.events) * self.count,
+            **({"jobs": len(self.events) * len(JOBS)} if self.name == OURS else {}),
+            **{kind: len(cases) for kind, cases in findings.items()},
+            **self.delays(),
+            **({"unconverged": 1} if agreed is None else {"unconverged": 0, "agreed": agreed}),
+        }
+
+    def settle(self) -> dict[str, list[str]]:
+        """Waits for missing events and jobs, then lists and returns the findings."""
         deadline = time.monotonic() + SETTLE_S
         while True:
             time.sleep(10)
@@ -143,14 +157,7 @@ class Scenario(Fleet):
         for kind, cases in findings.items():
             for case in cases[:LISTED]:
                 self.say(f"{kind}: {case}")
-        return {
-            "rotations": rotations.result(),
-            "due": len(self.events) * self.count,
-            **({"jobs": len(self.events) * len(JOBS)} if self.name == OURS else {}),
-            **{kind: len(cases) for kind, cases in findings.items()},
-            **self.delays(),
-            **({"unconverged": 1} if agreed is None else {"unconverged": 0, "agreed": agreed}),
-        }
+        return findings
 
     def say(self, text: str) -> None:
         say(f"  {self.program.label}, seed {self.seed}: {text}")
@@ -220,7 +227,7 @@ class Scenario(Fleet):
         return findings
 
     def judge_jobs(self) -> dict[str, list[str]]:
-        if self.name != OURS:
+        if self.name != OURS or not self.has_jobs:
             return {}
         runners = collections.defaultdict(list)
         for host in range(1, self.count + 1):
