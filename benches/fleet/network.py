@@ -4,10 +4,11 @@ The benchmark itself runs in one namespace, and each cluster in another. Agents 
 10.80.0.0/16 on its loopback, so the counters of the loopback count only gossip, for every implementation. RPC uses a
 veth pair and is not counted. Namespaces and tunnels end with the process, so nothing has to be cleaned up.
 """
-import collections
 import contextlib
 import ctypes
 import fcntl
+import heapq
+import itertools
 import os
 import random
 import select
@@ -30,6 +31,8 @@ PACKET_MAX = 70_000
 SOURCE = "255.254"
 # The beginning of the name of each interface to another network.
 FAR = "far"
+# A link with limited bandwidth drops a packet that would be queued for longer than this.
+QUEUE_S = 1.0
 
 
 def checked(result: int, what: str) -> None:
@@ -143,11 +146,12 @@ class Network:
 
 class Link:
     """Carries IP packets between two networks, in a process of its own. Each packet is delayed by `delay_s`, and
-    `loss_percent` of 100 packets are lost. This works like netem, but needs no kernel module."""
+    `loss_percent` of 100 packets are lost. `rate_kbit` limits the bandwidth in each direction, unless it is 0.
+    This works like netem, but needs no kernel module."""
 
-    def __init__(self, one: Network, other: Network, delay_s: float = 0.0, loss_percent: float = 0.0):
+    def __init__(self, one: Network, other: Network, delay_s: float = 0.0, loss_percent: float = 0.0, rate_kbit: int = 0):
         self.ends = [one.tunnel(other), other.tunnel(one)]
-        words = [str(word) for word in (*self.ends, delay_s, loss_percent)]
+        words = [str(word) for word in (*self.ends, delay_s, loss_percent, rate_kbit)]
         command = [sys.executable, os.path.realpath(__file__), *words]
         self.process = subprocess.Popen(command, pass_fds=self.ends)
 
@@ -171,22 +175,27 @@ def packets(end: int) -> Iterator[bytes]:
             return
 
 
-def carry(one: int, other: int, delay_s: float, loss_percent: float) -> None:
+def carry(one: int, other: int, delay_s: float, loss_percent: float, rate_kbit: int) -> None:
     """The process of a link. It ends with the benchmark, even if that is killed."""
     checked(LIBC.prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0), "prctl")
     loss = random.Random(1)
     far_end = {one: other, other: one}
-    waiting: collections.deque[tuple[float, int, bytes]] = collections.deque()
+    byte_s = 8 / (1000 * rate_kbit) if rate_kbit else 0.0
+    busy_until = {one: 0.0, other: 0.0}
+    # A sequence number keeps the order of packets that are due at the same time.
+    sequence = itertools.count()
+    waiting: list[tuple[float, int, int, bytes]] = []
     while True:
         timeout = max(0.0, waiting[0][0] - time.monotonic()) if waiting else None
         ready, _, _ = select.select(list(far_end), [], [], timeout)
         now = time.monotonic()
         for end in ready:
             for packet in packets(end):
-                if loss.random() * 100 >= loss_percent:
-                    waiting.append((now + delay_s, far_end[end], packet))
+                if loss.random() * 100 >= loss_percent and busy_until[end] < now + QUEUE_S:
+                    busy_until[end] = max(busy_until[end], now) + len(packet) * byte_s
+                    heapq.heappush(waiting, (busy_until[end] + delay_s, next(sequence), far_end[end], packet))
         while waiting and waiting[0][0] <= time.monotonic():
-            _, end, packet = waiting.popleft()
+            _, _, end, packet = heapq.heappop(waiting)
             # If the queue at the far end is full, the packet is lost, as in a router with a full buffer.
             with contextlib.suppress(BlockingIOError):
                 os.write(end, packet)
@@ -199,4 +208,4 @@ def alone_with_its_network() -> None:
 
 
 if __name__ == "__main__":
-    carry(int(sys.argv[1]), int(sys.argv[2]), float(sys.argv[3]), float(sys.argv[4]))
+    carry(int(sys.argv[1]), int(sys.argv[2]), float(sys.argv[3]), float(sys.argv[4]), int(sys.argv[5]))
