@@ -11,12 +11,13 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Mutex;
 use tokio::time::timeout;
-use tracing::info;
+use tracing::{info, warn};
 
 use super::rule::HandlerConditions;
 use super::spec::HandlerSpec;
+use fyrd_core::node::Node;
 use fyrd_core::serf::{Member, MemberStatus, PING_QUERY, QueryParams, Tags};
-use fyrd_runtime::driver::{Handle, QueryReply};
+use fyrd_runtime::driver::{CommandError, Handle, QueryReplies, QueryReply};
 use fyrd_runtime::members::counted;
 use fyrd_runtime::members::owner::Quorum;
 
@@ -122,22 +123,18 @@ async fn collect_acks(
     names: &mut BTreeSet<String>,
     is_enough: impl Fn(usize) -> bool,
 ) {
-    let node_filter = Some(candidates)
-        .filter(|names| names.iter().map(String::len).sum::<usize>() <= NODE_FILTER_MAX_BYTES);
-    // Members, including those that run Serf, ack this query without passing it to their handlers.
-    let params = QueryParams {
-        name: PING_QUERY.to_owned(),
-        payload: Vec::new(),
-        filter_nodes: node_filter.into_iter().flatten().cloned().collect(),
-        filter_tags: Tags::new(),
-        request_ack: true,
-        relay_factor: 0,
-        timeout: Some(ACK_TIMEOUT),
-    };
-    let Ok(mut answers) = node.query(params).await else {
+    if matches!(node.read(Node::supports_queries).await, Ok(false)) {
         // An old protocol version has no queries. Members that are listed as alive then count as reachable.
         names.extend(candidates.iter().cloned());
         return;
+    }
+
+    let mut answers = match send_ping(node, candidates).await {
+        Ok(answers) => answers,
+        Err(error) => {
+            warn!(target: "agent", "Failed to ping members for a handler's quorum: {error}");
+            return;
+        }
     };
     while !is_enough(names.len())
         && let Some(answer) = answers.recv().await
@@ -148,6 +145,28 @@ async fn collect_acks(
             names.insert(from);
         }
     }
+}
+
+/// Pings the candidates, or all members if the candidates' names do not fit into a query.
+async fn send_ping(node: &Handle, candidates: &BTreeSet<String>) -> Result<QueryReplies, CommandError> {
+    // Members, including those that run Serf, ack this query without passing it to their handlers.
+    let ping = |filter_nodes| QueryParams {
+        name: PING_QUERY.to_owned(),
+        payload: Vec::new(),
+        filter_nodes,
+        filter_tags: Tags::new(),
+        request_ack: true,
+        relay_factor: 0,
+        timeout: Some(ACK_TIMEOUT),
+    };
+
+    // With a low `query_size_limit`, the node refuses even a short filter.
+    if candidates.iter().map(String::len).sum::<usize>() <= NODE_FILTER_MAX_BYTES
+        && let Ok(answers) = node.query(ping(candidates.iter().cloned().collect())).await
+    {
+        return Ok(answers);
+    }
+    node.query(ping(Vec::new())).await
 }
 
 #[cfg(test)]
@@ -218,6 +237,27 @@ mod tests {
         .await;
         assert_ne!(found, Ok(true));
         a.stop().await;
+    }
+
+    /// Whether a host with this `query_size_limit` finds a majority in a healthy pair.
+    async fn has_majority(query_size_limit: usize, peer: &str) -> bool {
+        let a = TestNode::start("a", &[], |config| config.node.query_size_limit = query_size_limit).await;
+        let b = TestNode::start(peer, &[], |_| ()).await;
+        a.join(&b).await;
+        let spec = HandlerSpec::parse(r#"{"command": "job", "once": "majority"}"#, Shell::System).unwrap();
+        let found = QuorumChecker::default().has_quorum(&a.handle, "a", &spec).await;
+        tokio::join!(a.stop(), b.stop());
+        found
+    }
+
+    #[tokio::test]
+    async fn ping_that_cannot_be_sent_confirms_no_quorum() {
+        assert!(!has_majority(100, "b").await);
+    }
+
+    #[tokio::test]
+    async fn ping_goes_to_all_members_if_its_filter_exceeds_the_query_size_limit() {
+        assert!(has_majority(200, &"b".repeat(100)).await);
     }
 
     #[tokio::test]

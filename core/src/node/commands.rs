@@ -20,6 +20,12 @@ pub(super) struct BroadcastWait {
 }
 
 impl Node {
+    /// False if the node speaks a protocol version that predates queries.
+    #[doc(hidden)]
+    pub fn supports_queries(&self) -> bool {
+        self.serf.config().protocol >= MIN_PROTOCOL_WITH_QUERIES
+    }
+
     /// Reports that all handlers of a query have finished. If none has responded, the query's sender is told
     /// so, and stops retrying. Without this call it retries until its timeout, which costs a few datagrams.
     pub fn finish_query(&mut self, now: Time, query: QueryKey) {
@@ -74,9 +80,7 @@ impl Node {
                 let sent = self.serf.user_event(&name, &payload, coalesce);
                 self.answer_command(id, sent.map_or_else(Answer::Failed, |()| Answer::Done));
             }
-            Command::Query(_) | Command::Ask { .. } | Command::Keys { .. }
-                if self.serf.config().protocol < MIN_PROTOCOL_WITH_QUERIES =>
-            {
+            Command::Query(_) | Command::Ask { .. } | Command::Keys { .. } if !self.supports_queries() => {
                 self.answer_command(id, Answer::Failed("Feature not supported".to_owned()));
             }
             Command::Query(params) => {
