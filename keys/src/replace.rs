@@ -1,9 +1,9 @@
 //! Replaces a file atomically. After a crash at any time, the file holds either the old bytes or the new ones.
 //!
 //! The new file is written beside the old one, synced, closed, and renamed over the old file; then the
-//! directory is synced. A file that is itself a mount point, such as a single file that is mounted into a
-//! container, cannot be renamed over. Such a file is written in place, while a copy of the new content exists
-//! beside it.
+//! directory is synced, or on Windows the renamed file. A file that is itself a mount point, such as a single
+//! file that is mounted into a container, cannot be renamed over. Such a file is written in place, while a
+//! copy of the new content exists beside it.
 //!
 //! The new file belongs to the owner and group of the old one. If there was no old file, it belongs to those of the
 //! directory. So a service keeps access to its files after root ran a command manually.
@@ -40,8 +40,8 @@ pub enum Access {
     Usual,
 }
 
-/// Why a file was not replaced. The file is unchanged, unless only the last step failed, the sync of its
-/// directory.
+/// Why a file was not replaced. The file is unchanged, unless only the last step failed, the sync after
+/// the rename.
 #[derive(Debug)]
 pub struct ReplaceError {
     /// The operation that failed.
@@ -137,8 +137,25 @@ fn rename(file: TempPath, target: &Path) -> Result<(), (ReplaceError, Option<Tem
         Some(Ok(())) | None => Ok(()),
     })
     .map_err(|error| (ReplaceError::new(REPLACE, target)(error), kept))?;
-    let dir = parent(target);
-    sync_directory(dir).map_err(|error| (ReplaceError::new("sync", dir)(error), None))
+
+    let synced = if cfg!(windows) {
+        flush_renamed(target).map_err(ReplaceError::new("sync", target))
+    } else {
+        let dir = parent(target);
+        sync_directory(dir).map_err(ReplaceError::new("sync", dir))
+    };
+    synced.map_err(|error| (error, None))
+}
+
+/// Makes a rename durable on Windows, which caches a file's metadata until the file is flushed.
+fn flush_renamed(path: &Path) -> io::Result<()> {
+    // `FlushFileBuffers` needs write access.
+    match OpenOptions::new().write(true).open(path) {
+        Ok(file) => file.sync_all(),
+        // Virus scanners open new files at once. The file is replaced already, so the change must not fail.
+        Err(error) if is_held(&error) => Ok(()),
+        Err(error) => Err(error),
+    }
 }
 
 /// Writes the new file next to the old one. If `path` is a symbolic link, the old file is its target, even if that does
@@ -474,6 +491,30 @@ fn restrict(new: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn flush_after_a_rename_keeps_the_content_and_reports_errors() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("ring");
+        assert_eq!(flush_renamed(&path).unwrap_err().kind(), ErrorKind::NotFound);
+
+        fs::write(&path, "key").unwrap();
+        flush_renamed(&path).unwrap();
+        assert_eq!(fs::read(&path).unwrap(), b"key");
+    }
+
+    #[test]
+    #[cfg(windows)]
+    fn flush_after_a_rename_ignores_a_sharing_violation() {
+        use std::os::windows::fs::OpenOptionsExt;
+
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("ring");
+        fs::write(&path, "key").unwrap();
+        let _scanner = OpenOptions::new().read(true).share_mode(0).open(&path).unwrap();
+        assert!(is_sharing_violation(&File::open(&path).unwrap_err()));
+        flush_renamed(&path).unwrap();
+    }
 
     #[test]
     fn a_file_that_is_held_is_tried_again_for_a_while() {
