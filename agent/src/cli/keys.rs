@@ -189,7 +189,7 @@ fn serf_flags() -> [Arg; 4] {
         flags::string(
             "use",
             "<key>",
-            "Like 'use', with Serf's output. Does not check first that all members have the key.",
+            "Like 'use', with Serf's output. Refuses only if a live member reports that it lacks the key.",
         ),
         flags::string("remove", "<key>", "Like 'remove', with Serf's output."),
         flags::boolean(
@@ -273,6 +273,13 @@ async fn run_serf_form(
             terminal.line("");
             Failure::Error(problem.about(messages.failure))
         })?;
+
+    if let KeyOperation::Use(text) = &operation
+        && !flags.is_set("force")
+        && let Ok(key) = Key::parse(text)
+    {
+        refuse_partial_switch(terminal, client, &key).await?;
+    }
     let mut warning = None;
     if let KeyOperation::Remove(text) = &operation
         && !flags.is_set("force")
@@ -281,6 +288,7 @@ async fn run_serf_form(
         let survey = check_removal(terminal, client, &key).await?;
         warning = guard::nothing_removed_warning(&key, &survey);
     }
+
     let is_install = matches!(operation, KeyOperation::Install(_));
     let can_lock_out = operation.cuts_off();
     let response = run_or_show_partial_keys(terminal, client, operation, messages, print_keys).await?;
@@ -591,6 +599,35 @@ async fn print_absent_members(terminal: &mut Terminal<'_>, client: &mut Client) 
     Ok(())
 }
 
+/// Fails if some members would reject `key` as their primary key while others might switch to it. Scripts
+/// written for Serf get the error line that the change itself would cause.
+async fn refuse_partial_switch(
+    terminal: &mut Terminal<'_>,
+    client: &mut Client,
+    key: &Key,
+) -> Result<(), Failure> {
+    // An agent that rejects the listing rejects the change too, with the error that scripts expect.
+    let Ok(survey) = request::list_member_keys(terminal, client).await else {
+        return Ok(());
+    };
+    let lacking = survey.lacking_count(key);
+    let asked = survey.queried_count;
+    if lacking == 0 || lacking == asked {
+        return Ok(());
+    }
+
+    terminal.help(&format!(
+        "Nothing was changed: {} is missing on {lacking} of {asked} members, which would be locked out. Repeat \
+         'keys -install', then this command, or pass -force to use the key anyway.\n",
+        survey::display_name(key)
+    ));
+    terminal.line("");
+    Err(Failure::error(format!(
+        "{}: {lacking}/{asked} nodes reported failure",
+        USE_MESSAGES.failure
+    )))
+}
+
 /// Lists the keys of all members, and fails if removing `key` could lock one of them out.
 async fn check_removal(
     terminal: &mut Terminal<'_>,
@@ -641,6 +678,8 @@ async fn refuse_lockout(
     // On a terminal, the table above already shows the missing members, so do not repeat them on stderr.
     if !terminal.is_screen() && survey.response_count < survey.queried_count {
         missed::warn_of_missing_members(terminal, survey, &silent);
+    } else if !silent.is_empty() {
+        terminal.help(progress::PING_ADVICE);
     }
     // If all members have answered, the only objection is that some of them lack a key.
     if survey.is_confirmed_by_all() {

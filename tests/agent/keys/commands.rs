@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use super::interrupted_rotations::fingerprint;
-use crate::support::{Agent, KEY_16, KEY_24, KEY_32, Kind, Plan, all_alive, all_see, side_by_side};
+use crate::support::{Agent, KEY_16, KEY_24, KEY_32, Kind, Plan, all_alive, all_see, side_by_side, until};
 
 fn plan(name: &str) -> Plan {
     Plan::new(Kind::Fyrd, name)
@@ -55,6 +55,72 @@ fn an_install_names_the_members_that_have_left_while_they_can_still_return() {
     all_alive(&[&a, &b]);
     assert_eq!(a.cli(&["keys", "install", KEY_16]).stderr, "");
     a.cli(&["keys", "use", KEY_16]).success();
+}
+
+#[test]
+fn serfs_flags_do_not_lock_out_a_host_that_was_down_during_the_install() {
+    let a = plan("a").start();
+    let [b, mut c] = ["b", "c"].map(|name| plan(name).join(&a).start());
+    all_alive(&[&a, &b, &c]);
+    c.kill();
+    all_see(&[&a, &b], &[("a", "alive"), ("b", "alive"), ("c", "failed")]);
+
+    let installed = a.cli(&["keys", "-install", KEY_16]);
+    assert!(installed.stderr.contains("c (failed)"), "{installed:?}");
+    assert!(installed.success().ends_with("Successfully installed key!\n"));
+    until("the install is no longer gossiped", || {
+        [&a, &b]
+            .iter()
+            .all(|agent| agent.info()["serf"]["query_queue"] == "0")
+    });
+    c.restart();
+    all_alive(&[&a, &b, &c]);
+
+    let refused = a.cli(&["keys", "-use", KEY_16]);
+    let error = "\n\nError changing primary key: 1/3 nodes reported failure\n";
+    assert!(
+        refused.code == Some(1) && refused.stdout.ends_with(error),
+        "{refused:?}"
+    );
+    for agent in [&a, &b, &c] {
+        assert_eq!(agent.info()["encryption"]["primary_key"], fingerprint(KEY_32));
+    }
+
+    a.cli(&["keys", "-install", KEY_16]).success();
+    a.cli(&["keys", "-use", KEY_16]).success();
+    assert_eq!(c.info()["encryption"]["primary_key"], fingerprint(KEY_16));
+}
+
+/// The commands of docs/keys.md#rotate-on-a-schedule.
+#[test]
+fn a_scheduled_rotation_recovers_from_an_interruption_at_any_step() {
+    let [old, new] = [KEY_32, KEY_16];
+    let keyrings: [[&[&str]; 2]; 6] = [
+        [&[old, new], &[old]],
+        [&[old], &[old, new]],
+        [&[old, new], &[new, old]],
+        [&[new, old], &[new, old]],
+        [&[new, old], &[new]],
+        [&[new], &[new, old]],
+    ];
+    side_by_side(&keyrings, |[of_a, of_b]| {
+        let plan = |name, keys: &[&str]| {
+            Plan::new(Kind::Fyrd, name)
+                .with_file("ring", &serde_json::json!(keys).to_string())
+                .args(["-keyring-file=ring", "-profile=local"])
+        };
+        let a = plan("a", of_a).start();
+        let b = plan("b", of_b).join(&a).start();
+        all_alive(&[&a, &b]);
+        assert_eq!(a.cli(&["keys", "rotate"]).code, Some(1));
+
+        a.cli(&["keys", "rotate", &a.info()["encryption"]["primary_key"]])
+            .success();
+        a.cli(&["keys", "rotate"]).success();
+        let ring = a.read("ring");
+        assert!(!ring.contains(old) && !ring.contains(new), "{ring}");
+        assert_eq!(b.read("ring"), ring);
+    });
 }
 
 #[test]
@@ -117,7 +183,9 @@ fn a_silent_member_is_named_on_stderr_and_piped_output_has_no_partial_list() {
             failed.code == Some(1) && failed.stdout.contains(stdout),
             "{failed:?}"
         );
-        assert_eq!(failed.stderr, "These members did not answer: c.\n");
+        let (names, advice) = failed.stderr.split_once('\n').expect("two lines");
+        assert_eq!(names, "These members did not answer: c.");
+        assert!(advice.contains("'fyrd ping NAME' first"), "{failed:?}");
     });
 }
 

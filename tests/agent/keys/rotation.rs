@@ -498,6 +498,10 @@ fn a_long_key_list_is_truncated_only_for_serf() {
         assert!(listed.contains(&remark), "{listed}");
     }
     assert_eq!(listed.matches("[2/2]").count(), 17, "{listed}");
+
+    // A key that a truncated list omits is not missing.
+    fyrd.cli_of(Kind::Fyrd, &["keys", "-use", &key(40)]).success();
+    serf.cli_of(Kind::Fyrd, &["keys", "-use", &key(39)]).success();
 }
 
 /// The stolen host has the old key and runs the real Serf, which answers every sender. It asks and orders after each step.

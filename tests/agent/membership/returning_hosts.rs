@@ -145,7 +145,8 @@ fn a_change_that_only_some_members_make_is_an_error() {
     let agents = cluster(&folder, &["h1", "h2", "h3"]);
     agents[0].cli(&["keys", "-install", NEW]).success();
     agents[2].signal("STOP");
-    let used = agents[0].cli(&["keys", "-use", NEW]);
+    // Without -force, the member could be declared failed while the command lists the keys.
+    let used = agents[0].cli(&["keys", "-force", "-use", NEW]);
     agents[2].signal("CONT");
     assert_eq!(used.code, Some(1), "{used:?}");
     assert!(

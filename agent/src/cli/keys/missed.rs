@@ -7,8 +7,9 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use super::super::Terminal;
+use super::is_absent;
 pub(super) use super::names::join_names;
-use super::progress::{has_host_keys, read_stat};
+use super::progress::{PING_ADVICE, has_host_keys, read_stat};
 use super::survey::{Survey, all_known_members};
 use crate::cli::progress::Progress;
 use crate::go::printable::word;
@@ -56,29 +57,37 @@ pub(super) async fn warn_of_left_members(
     client: &mut Client,
     reported: &mut BTreeSet<String>,
 ) {
-    let mut names = members_that_left(client).await;
+    // The names are only for a warning, so an error does not fail the command.
+    let members = all_known_members(client).await.unwrap_or_default();
+    let mut names = members_that_left(&members);
     names.retain(|name| reported.insert(name.clone()));
     if let Some(text) = left_members_warning(&names) {
         terminal.help(&format!("{text} {}\n", restore_advice(client).await));
     }
 }
 
-/// Warns on stderr that the members that have left did not get a newly installed key. Until that key is used,
+/// Warns on stderr that the members that are not alive did not get a newly installed key. Until that key is used,
 /// they can still rejoin with the old one.
 pub(super) async fn warn_of_missed_install(terminal: &mut Terminal<'_>, client: &mut Client) {
-    if let Some(text) = left_members_warning(&members_that_left(client).await) {
+    // The key is installed already, so an error of this request is ignored.
+    let members = all_known_members(client).await.unwrap_or_default();
+    let mut warnings = Vec::new();
+    warnings.extend(left_members_warning(&members_that_left(&members)));
+    warnings.extend(absent_members_warning(&members));
+
+    if !warnings.is_empty() {
         terminal.help(&format!(
-            "{text} Before 'keys use', start any host that must return, and repeat 'keys install'.\n"
+            "{} Before 'keys use', start any host that must return, and repeat 'keys install'.\n",
+            warnings.join(" ")
         ));
     }
 }
 
-async fn members_that_left(client: &mut Client) -> BTreeSet<String> {
-    // The names are only for a warning, so an error does not fail the command.
-    let members = all_known_members(client).await.unwrap_or_default().into_iter();
+fn members_that_left(members: &[Member]) -> BTreeSet<String> {
     members
+        .iter()
         .filter(|member| member.status == "left")
-        .map(|member| member.name)
+        .map(|member| member.name.clone())
         .collect()
 }
 
@@ -102,6 +111,9 @@ pub(super) async fn warn_of_lockout(
     let silent = find_silent_members(terminal, client, &Survey::from_counts(response, &members)).await;
     if let Some(text) = lockout_warning(&members, &silent) {
         terminal.help(&format!("{text} {}\n", restore_advice(client).await));
+    }
+    if !silent.is_empty() {
+        terminal.help(PING_ADVICE);
     }
 }
 
@@ -128,17 +140,20 @@ pub(super) fn warn_of_missing_members(
     survey: &Survey,
     silent: &BTreeSet<String>,
 ) {
-    let silent = silent.iter().map(|name| word(name).into_owned());
+    let live = silent.iter().map(|name| word(name).into_owned());
     let absent = survey
         .failed_or_leaving
         .iter()
         .map(|(name, status)| format!("{} ({status})", word(name)));
-    let names: Vec<String> = silent.chain(absent).collect();
+    let names: Vec<String> = live.chain(absent).collect();
     if !names.is_empty() {
         terminal.help(&format!(
             "These members did not answer: {}.\n",
             join_names(&names, ", ")
         ));
+    }
+    if !silent.is_empty() {
+        terminal.help(PING_ADVICE);
     }
 }
 
@@ -172,6 +187,22 @@ fn lockout_warning(members: &[Member], silent: &BTreeSet<String>) -> Option<Stri
     Some(format!(
         "These members did not answer: {}. They are locked out unless they already have the key.",
         join_names(&missed, ", ")
+    ))
+}
+
+/// The warning about failed or leaving members that missed an install; `None` if there are none.
+fn absent_members_warning(members: &[Member]) -> Option<String> {
+    let names: Vec<String> = members
+        .iter()
+        .filter(|member| is_absent(member))
+        .map(|member| format!("{} ({})", word(&member.name), member.status))
+        .collect();
+    if names.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "{} did not receive the new key.",
+        join_names(&names, " and ")
     ))
 }
 

@@ -15,6 +15,7 @@ use crate::go::printable::word;
 use crate::rpc::client::{Client, ClientError};
 use crate::rpc::stats::{self, Stat};
 use crate::rpc::types::{RotateAction, RotateEvent, RotateRequest, RotateResponse};
+use fyrd_core::rotation::Doubt;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -26,6 +27,9 @@ pub(super) const ABANDONED_ADVICE: &str = "This rotation is abandoned: do not us
 /// continues.
 pub(super) const CONCURRENT_ROTATION_ADVICE: &str = "If the two started at the same time, both may have stopped. Check 'fyrd keys \
     list', and if the keys have not changed as intended, repeat the command on one host only.";
+
+/// The line of advice about a silent member. Probes fall back to TCP, so a member without UDP looks healthy.
+pub(super) const PING_ADVICE: &str = "A member is listed as alive but does not answer. Run 'fyrd ping NAME' first: a firewall may be blocking UDP.\n";
 
 /// Reads `-timeout`: how long each stage of a rotation waits for missing members.
 pub(super) fn timeout_from_flags(flags: &Flags) -> Duration {
@@ -119,12 +123,21 @@ pub(super) async fn send_and_print_progress(
     }
 }
 
-/// Prints a row for each member that has not confirmed a step.
+/// Prints a row for each member that has not confirmed a step, and advice if any is silent.
 pub(super) fn print_unconfirmed(terminal: &mut Terminal<'_>, doubts: &BTreeMap<String, String>) {
     let rows = doubts.iter().map(|(name, why)| vec!["in doubt:", name, why]);
     if !doubts.is_empty() {
         terminal.line(table::cells(&rows.collect::<Vec<_>>()));
     }
+    if has_silent_member(doubts) {
+        terminal.help(PING_ADVICE);
+    }
+}
+
+/// True if an unconfirmed member is listed as alive but has not answered. RPC encodes a [`Doubt`] as a string.
+pub(super) fn has_silent_member(doubts: &BTreeMap<String, String>) -> bool {
+    let silent = Doubt::Silent.to_string();
+    doubts.values().any(|doubt| *doubt == silent)
 }
 
 /// The message that a concurrent rotation has stopped this one, with the name of its leader if that is known.

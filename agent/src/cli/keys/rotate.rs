@@ -237,6 +237,7 @@ fn expect_event(
     Err(RotationError::Unconfirmed {
         rows: rows.collect(),
         is_refused: response.cause == StopCause::Refused || is_unsaved,
+        has_silent_member: progress::has_silent_member(&response.doubts),
         problem: what,
         cluster_state: state,
     })

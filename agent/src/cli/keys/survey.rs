@@ -31,6 +31,8 @@ pub(super) struct Survey {
     pub queried_count: i64,
     /// The number of members that answered.
     pub response_count: i64,
+    /// The number of answers that are neither an error nor a truncated list.
+    pub complete_count: i64,
     /// The members that refused, with their reasons.
     pub refusals: BTreeMap<String, String>,
     /// The members that the agent lists as alive.
@@ -115,6 +117,7 @@ impl Survey {
         } = MembersByStatus::new(members);
         let refused = response.num_err > 0;
         let has_messages = !response.messages.is_empty();
+        let incomplete_count = i64::try_from(response.messages.len()).unwrap_or(response.num_resp);
         let primary_keys = response.primary_keys.unwrap_or_default();
         let listed = |(text, holders): (Zeroizing<String>, i64)| ListedKey {
             key: Key::parse(&text).ok(),
@@ -128,6 +131,7 @@ impl Survey {
             error,
             queried_count: response.num_nodes,
             response_count: response.num_resp,
+            complete_count: response.num_resp - incomplete_count,
             // If the operation succeeded, messages only say that a list was truncated.
             refusals: if refused {
                 response.messages
@@ -185,6 +189,12 @@ impl Survey {
     /// The number of members that hold the key.
     pub fn holder_count(&self, key: &Key) -> i64 {
         self.find_key(key).map_or(0, |listed| listed.holder_count)
+    }
+
+    /// The number of members that are known to lack the key. It is a lower bound, because a holder may be one
+    /// of the members whose list is truncated.
+    pub fn lacking_count(&self, key: &Key) -> i64 {
+        (self.complete_count - self.holder_count(key)).max(0)
     }
 
     /// The number of members that are known to encrypt with the key.

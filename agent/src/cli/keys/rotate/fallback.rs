@@ -319,6 +319,7 @@ impl Rotation<'_, '_> {
         RotationError::Unconfirmed {
             rows: survey.unconfirmed_rows(&silent),
             is_refused: survey.has_refusals(),
+            has_silent_member: !silent.is_empty(),
             problem,
             cluster_state,
         }

@@ -5,6 +5,7 @@ use std::fmt::Display;
 use fyrd_keys::Key;
 use zeroize::Zeroizing;
 
+use super::super::progress::PING_ADVICE;
 use super::super::survey::display_name;
 use super::{Options, RotationKeys};
 use crate::cli::{Failure, Terminal, table};
@@ -21,6 +22,8 @@ pub(super) enum RotationError {
         rows: Vec<String>,
         /// True if members answered with an error, false if they only failed to answer.
         is_refused: bool,
+        /// True if an unconfirmed member is listed as alive but has not answered.
+        has_silent_member: bool,
         problem: String,
         /// Describes which keys the members now have and use.
         cluster_state: String,
@@ -60,11 +63,13 @@ impl RotationError {
             RotationError::Unconfirmed {
                 rows,
                 is_refused: refused,
+                has_silent_member,
                 problem: what,
                 cluster_state: state,
             } => {
                 terminal.line(table::columns(&rows));
                 let program = terminal.program();
+                let ping = if has_silent_member { PING_ADVICE } else { "" };
                 let remedy = if refused {
                     "Fix the errors above".to_owned()
                 } else {
@@ -85,7 +90,7 @@ impl RotationError {
                 Failure::error(format!(
                     "\nError rotating keys: {what}\n\
                      {state}\n\
-                     {remedy}, then run '{program} {resume_command}' to resume.{hint}"
+                     {ping}{remedy}, then run '{program} {resume_command}' to resume.{hint}"
                 ))
             }
         }

@@ -36,7 +36,7 @@ fn key_install_reports_left_and_failed_members_that_miss_the_key() {
          ==> Installing key on all members...
          request: install <K2>
          ==> Successfully installed key!
-         stderr: c has left and will not receive the new key. Before 'keys use', *
+         stderr: c has left and will not receive the new key. e (failed) did not receive the new key. Before 'keys use', *
          not asked: e failed",
     );
 }
@@ -105,6 +105,7 @@ fn serf_compatible_flags_behave_like_the_subcommands() {
         .assert_is(
             "==> Changing primary key on all members...
          request: list
+         request: list
          request: use <K2>
          ==> Successfully changed primary key!
          <K1> [2/2]
@@ -141,6 +142,56 @@ fn keys_use_is_refused_if_a_member_lacks_the_key() {
 }
 
 #[test]
+fn use_flag_changes_nothing_if_a_member_lacks_the_key_unless_forced() {
+    let mut agent = MockAgent::new();
+    agent.keys.keys.as_mut().unwrap()[1].1 = 1;
+    agent.run(&format!("-use={K2}")).transcript.assert_is(
+        "==> Changing primary key on all members...
+         request: list
+         stderr: Nothing was changed: K2 * is missing on 1 of 2 members, * Repeat 'keys -install', *
+         error: Error changing primary key: 1/2 nodes reported failure",
+    );
+    assert!(!agent.run(&format!("-use={}", fingerprint(K2))).is_ok);
+    assert!(agent.changes.is_empty());
+
+    agent.run(&format!("-use={K2} -force"));
+    assert_eq!(agent.changes, ["use-key"]);
+}
+
+#[test]
+fn use_flag_is_refused_only_if_a_complete_key_list_lacks_the_key() {
+    // Three members are asked, and a fourth has failed.
+    for row @ (answers, truncated, holders, is_sent) in [
+        (3, false, 3, true),
+        (3, false, 2, false),
+        (2, false, 2, true),
+        (2, false, 1, false),
+        (3, true, 3, true),
+        (3, true, 2, true),
+        (3, true, 1, false),
+        // The member whose list is truncated or missing could switch alone.
+        (3, true, 0, false),
+        (2, false, 0, false),
+        // All members reject the change themselves.
+        (3, false, 0, true),
+    ] {
+        let mut agent = MockAgent::new();
+        agent
+            .members
+            .extend([member("c", "alive"), member("d", "failed")]);
+        agent.keys.num_nodes = 3;
+        agent.keys.num_resp = answers;
+        agent.keys.keys.as_mut().unwrap()[1].1 = holders;
+        if truncated {
+            agent.keys.messages = [("b".to_owned(), "truncated key list response".to_owned())].into();
+        }
+
+        agent.run(&format!("-use={K2}"));
+        assert_eq!(agent.changes == ["use-key"], is_sent, "{row:?}");
+    }
+}
+
+#[test]
 fn refused_key_removal_names_unresponsive_members_on_stderr_if_output_is_piped() {
     let mut agent = cluster_with_silent_member();
     agent.run(&format!("remove {K2}")).transcript.assert_is(
@@ -149,14 +200,14 @@ fn refused_key_removal_names_unresponsive_members_on_stderr_if_output_is_piped()
          request: ping
          in doubt: b no answer
          stderr: These members did not answer: b.
+         stderr: * 'fyrd ping NAME' first*
          error: Error removing key: cannot confirm that every member has a key other than K2 *",
     );
     agent.is_screen = true;
+    let shown = agent.run(&format!("remove {K2}")).stderr;
     assert!(
-        !agent
-            .run(&format!("remove {K2}"))
-            .stderr
-            .contains("did not answer")
+        !shown.contains("did not answer") && shown.contains("fyrd ping"),
+        "{shown}"
     );
 
     let mut agent = MockAgent::new();
@@ -174,9 +225,11 @@ fn partial_key_change_explains_how_to_restore_the_unresponsive_member() {
     let mut agent = cluster_with_silent_member();
     agent.run(&format!("-use={K2}")).transcript.assert_is(
         "==> Changing primary key on all members...
+         request: list
          request: use <K2>
          request: ping
          stderr: These members did not answer: b. They are locked out * configure the current key on that host *
+         stderr: * 'fyrd ping NAME' first*
          error: Error changing primary key: not all members have confirmed",
     );
 }
@@ -192,6 +245,7 @@ fn key_change_refused_by_a_member_shows_its_error_without_a_lockout_warning() {
     .into();
     agent.run(&format!("-use={K2}")).transcript.assert_is(
         "==> Changing primary key on all members...
+         request: list
          request: use <K2>
          K3 is held back on a
          stderr: A rotation with -without or -here is unfinished *
@@ -240,10 +294,12 @@ fn host_that_missed_a_rotation_skips_lockout_checks_only_in_a_minority() {
          request: list
          request: ping
          stderr: These members did not answer: b.
+         stderr: * 'fyrd ping NAME' first*
          stderr: This host seems to have missed a rotation, *
          request: use <K2>
          request: ping
          stderr: These members did not answer: b. They are locked out *
+         stderr: * 'fyrd ping NAME' first*
          request: join address-of-b
          error: Error changing primary key: not all members have confirmed",
         );

@@ -73,6 +73,7 @@ fn failed_key_listing_shows_partial_results_only_on_a_terminal() {
              request: list
              {shown}request: ping
              stderr: These members did not answer: b.
+             stderr: * 'fyrd ping NAME' first*
              error: Failed to gather member keys: not all members have confirmed"
         ));
     }
@@ -100,7 +101,12 @@ fn json_key_list_has_the_expected_fields() {
     agent.keys.num_resp = 1;
     let outcome = agent.run("list -format=json -print");
     assert!(!outcome.is_ok);
-    assert_eq!(outcome.stderr, "These members did not answer: b, c (failed).\n");
+    assert!(
+        outcome
+            .stderr
+            .starts_with("These members did not answer: b, c (failed).\n"),
+        "{outcome:?}"
+    );
     let json: Value = serde_json::from_str(&outcome.stdout).unwrap();
     assert_eq!(json["error"], "not all members have confirmed");
     assert_eq!(json["keys"][0]["key"], K1);
