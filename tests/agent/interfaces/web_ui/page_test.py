@@ -368,6 +368,7 @@ class LargeTest(BrowserTest):
         until(lambda: "this host may be isolated" in self.browser.text(), "the doubt is shown", self.browser.text)
         for text in ["A key rotation is unfinished", "The snapshot is not being written for 2 h", "no space left on device"]:
             self.assertIn(text, self.browser.text())
+        self.assertIn("fyrd keys rotate FINGERPRINT", self.browser.text())
 
     def test_a_proxy_does_not_speak_for_a_lost_agent(self):
         cluster = self.cluster(5)
