@@ -193,7 +193,7 @@ impl Swim {
 
     /// Records that the TCP tunnel to `gateway` has opened or closed.
     pub fn note_carrier(&mut self, cx: &mut Context<'_>, gateway: SocketAddr, is_open: bool) {
-        self.path.note_tunnel(cx, &mut self.detector, gateway, is_open);
+        self.path.note_tunnel(cx, gateway, is_open);
     }
 
     /// The new address that this node has to announce, if it has changed since the last call.

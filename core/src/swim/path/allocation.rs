@@ -35,6 +35,10 @@ const IN_FLIGHT_WINDOW: u32 = 8;
 /// The maximum number of times that late answers double the retry interval.
 const LATE_ANSWER_BACKOFFS_MAX: u32 = 3;
 
+/// The backoff from a gateway that keeps refusing this node, or whose port stays blocked. Its limit is low, so
+/// that the node joins soon after an operator has fixed the cause.
+const NO_PORT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(2));
+
 /// An IP address and port that this node can announce: one of its own host, or a port of a gateway.
 pub type Home = (RawAddr, u16);
 
@@ -79,6 +83,8 @@ pub struct Allocation {
     is_checking_tcp: bool,
     /// True if the last answer to a refresh was a refusal.
     is_refused: bool,
+    /// The number of refusals since the gateway last granted a port.
+    refusals: u32,
     /// True if the gateway has announced that it is shutting down.
     is_shutting_down: bool,
     /// This node's IP address as the gateway sees it, which is the public address of the NAT.
@@ -105,6 +111,7 @@ impl Allocation {
             is_tcp_port_closed: false,
             is_checking_tcp: false,
             is_refused: false,
+            refusals: 0,
             is_shutting_down: false,
             public_ip: None,
             tunnel: Tunnel::default(),
@@ -177,14 +184,23 @@ impl Allocation {
             || self.unanswered_port_checks > UNANSWERED_MAX
     }
 
-    /// The time at which an unanswered refresh is repeated. The interval starts at `pause`, and doubles from
-    /// the third unanswered refresh on, up to `max_pause`.
+    /// The time at which a failed refresh is repeated. The interval starts at `pause`, and doubles from the
+    /// third unanswered refresh on, up to `max_pause`. It also grows while the answers bring no usable port.
     pub fn next_retry(&self, pause: Duration, max_pause: Duration) -> Time {
         let doublings = self
             .unanswered_refreshes
             .saturating_sub(2)
             .clamp(self.late_answers, 8);
-        self.last_refresh_at + Backoff::new(pause, max_pause).pause(doublings)
+        let after_silence = Backoff::new(pause, max_pause).pause(doublings);
+
+        let failures = if self.is_refused {
+            self.refusals
+        } else {
+            self.unanswered_port_checks
+        };
+        let without_port = NO_PORT_BACKOFF.pause(failures.saturating_sub(UNANSWERED_MAX));
+
+        self.last_refresh_at + after_silence.max(without_port).min(max_pause)
     }
 
     /// The state of the TCP tunnel to this gateway.
@@ -360,6 +376,7 @@ impl Allocation {
         }
         self.unanswered_refreshes = 0;
         if is_refused {
+            self.refusals = self.refusals.saturating_add(1);
             self.unanswered_refreshes = UNANSWERED_MAX - 2;
             return false;
         }
@@ -377,6 +394,7 @@ impl Allocation {
             return retries_at_once;
         };
         self.answers_without_port = 0;
+        self.refusals = 0;
         let given = (addr, welcome.port);
         if self.allocated_port.replace(given) == Some(given) {
             if self.is_port_open {

@@ -28,14 +28,14 @@ use crate::addr::RawAddr;
 use crate::hash::stable_hash;
 use crate::swim::delegate::{ExchangeId, StreamId};
 use crate::swim::exchange::scheduler::{Peer, sync};
-use crate::swim::members::{Members, Record, State};
+use crate::swim::members::{Facts, Members, Record, State};
 use crate::swim::pending::{Exchange, Questions};
 use crate::swim::timers::Timer;
 use crate::swim::{Context, SyncReason, encoded};
 use crate::time::Time;
 use crate::wire::ext::{GuestMessage, Parcel};
 use crate::wire::message::StreamMessage;
-use crate::wire::{GATEWAY, has_tag};
+use crate::wire::{GATEWAY, GUEST, has_tag};
 
 /// The longest time between two refreshes. Many routers drop a NAT mapping after 30 s without a packet.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(15);
@@ -53,6 +53,10 @@ const FAILOVER_THRESHOLD: u32 = 3;
 
 /// How long a node without an address waits for its preferred gateway after another one has a port ready.
 const PREFERRED_GATEWAY_WAIT: Duration = Duration::from_secs(1);
+
+/// Up to this many guests of a silent gateway start push/pulls with each other, which can reunite them when it
+/// returns. More would flood it, because it has to relay each one.
+const SYNCING_GUESTS_MAX: usize = 8;
 
 /// The bit that marks the ids of streams relayed by the gateway. The driver numbers its own streams from 1.
 const RELAYED_STREAM_BIT: u64 = 1 << 63;
@@ -281,6 +285,12 @@ impl Via {
         allocations.map(|allocation| (allocation.gateway(), allocation.tunnel().wanted_connection()))
     }
 
+    /// Returns true if `gateway` has answered over the latest TCP tunnel to it.
+    pub(super) fn is_tunnel_confirmed(&self, gateway: SocketAddr) -> bool {
+        let mut allocations = self.active_allocation.iter().chain(&self.spare_allocation);
+        allocations.any(|allocation| allocation.gateway() == gateway && allocation.tunnel().is_confirmed())
+    }
+
     /// Takes a refresh that must bypass an open tunnel to test whether UDP works again, with its destination.
     pub fn take_udp_visit(&mut self) -> Option<(SocketAddr, Vec<u8>)> {
         let mut allocations = self
@@ -411,7 +421,9 @@ impl Via {
     /// Sets the timer for the next refresh, or for the next search for a spare.
     fn set_timer(&self, cx: &mut Context<'_>) {
         cx.timers.stop(Timer::Refresh);
-        let spare_search = self.announced_address.map(|_| self.next_spare_search);
+        // Without an address, a search that is overdue has found no gateway to try.
+        let is_searching = self.announced_address.is_some() || cx.now < self.next_spare_search;
+        let spare_search = is_searching.then_some(self.next_spare_search);
         let spare = self.next_spare_refresh().or(spare_search);
         if let Some(next) = self.next_refresh(cx).into_iter().chain(spare).min() {
             cx.timers.set(next.max(cx.now), Timer::Refresh);
@@ -507,12 +519,14 @@ impl Via {
             self.spare_allocation = Some(Allocation::new(cx, gateway));
             self.refresh_spare(cx);
         } else if is_unanswered {
-            sync(
-                cx,
-                members,
-                SyncReason::NoGateway,
-                Peer::Among(&|_, record| may_be_alive(record)),
-            );
+            // A guest of a crowded gateway is skipped rather than replaced by another member, so that many
+            // guests do not flood a few servers instead.
+            let is_peer = |id, record: &Record| id != members.me() && may_be_alive(record);
+            if let Some(peer) = members.pick(cx.rng, 1, is_peer).pop()
+                && !is_guest_of_crowded_gateway(members, &peer, active_addr.ip())
+            {
+                sync(cx, members, SyncReason::NoGateway, Peer::Member(&peer));
+            }
         }
     }
 
@@ -672,6 +686,12 @@ impl Via {
             encode_relayed_stream(stream.0 & !RELAYED_STREAM_BIT, reply),
         ))
     }
+}
+
+/// Returns true if `member` is one of more than [`SYNCING_GUESTS_MAX`] guests of the gateway at this address.
+fn is_guest_of_crowded_gateway(members: &Members, member: &Facts, gateway: IpAddr) -> bool {
+    let is_guest = |facts: &Facts| facts.addr.ip() == gateway && has_tag(&facts.meta, GUEST);
+    is_guest(member) && members.iter().filter(|record| is_guest(&record.facts)).count() > SYNCING_GUESTS_MAX
 }
 
 /// The gateway's address, and whether a TCP tunnel to it is open.

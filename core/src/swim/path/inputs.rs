@@ -8,14 +8,15 @@
 use std::net::SocketAddr;
 
 use super::Path;
-use crate::swim::Context;
 use crate::swim::delegate::{JoinId, StreamId};
 use crate::swim::detector::Detector;
 use crate::swim::exchange::push_pull;
+use crate::swim::exchange::scheduler::{Peer, sync};
 use crate::swim::failure::Failure;
 use crate::swim::members::Members;
 use crate::swim::pending::{Exchange, Purpose};
 use crate::swim::timers::Timer;
+use crate::swim::{Context, SyncReason};
 use crate::wire::ext::GuestMessage;
 use crate::wire::message::{Ack, Message, StreamMessage};
 use crate::wire::{DecodeError, STREAM_MESSAGE_MAX, decode_stream};
@@ -68,7 +69,16 @@ impl Path {
     ) {
         match (message, self.address_selector.gateway_client_mut()) {
             (Err(error), _) => cx.refuse(format_args!("a message from={from}: {error}")),
-            (Ok(message), Some(via)) => via.handle(cx, from, &message),
+            (Ok(message), Some(via)) => {
+                let had_tunnel = via.is_tunnel_confirmed(from);
+                via.handle(cx, from, &message);
+
+                // No gossip has arrived while the tunnel was down. The push/pull waits for the gateway's first
+                // answer, because the kernel of a stalled gateway accepts one connection after another.
+                if !had_tunnel && via.is_tunnel_confirmed(from) && !self.address_selector.lacks_address() {
+                    sync(cx, members, SyncReason::TunnelOpened, Peer::Any);
+                }
+            }
             (Ok(GuestMessage::Visit(request)), None) => {
                 self.address_selector.note_incoming_contact(cx, from);
                 self.gateway.handle_visit(cx, members, from, &request)

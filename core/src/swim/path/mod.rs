@@ -36,9 +36,8 @@ mod tunnel;
 
 use std::net::SocketAddr;
 
+use super::Context;
 use super::detector::Detector;
-use super::exchange::scheduler::{Peer, sync};
-use super::{Context, SyncReason};
 use address::AddressSelector;
 use local::Nearby;
 use server::Gateway;
@@ -67,20 +66,10 @@ impl Path {
         self.address_selector.may_gossip(detector.members())
     }
 
-    /// Records that the tunnel to `gateway` has opened or closed. A new tunnel triggers a push/pull, because
-    /// no gossip has arrived while it was down.
-    pub fn note_tunnel(
-        &mut self,
-        cx: &mut Context<'_>,
-        detector: &mut Detector,
-        gateway: SocketAddr,
-        is_open: bool,
-    ) {
+    /// Records that the tunnel to `gateway` has opened or closed.
+    pub fn note_tunnel(&mut self, cx: &mut Context<'_>, gateway: SocketAddr, is_open: bool) {
         if let Some(via) = self.address_selector.gateway_client_mut() {
             via.note_carrier(cx, gateway, is_open);
-        }
-        if is_open && !self.address_selector.lacks_address() {
-            sync(cx, detector.members(), SyncReason::TunnelOpened, Peer::Any);
         }
     }
 

@@ -30,6 +30,7 @@ use crate::swim::members::{Members, State};
 use crate::swim::timers::Timer;
 use crate::swim::{Context, PeerError, encoded};
 use crate::time::Time;
+use crate::timers::Backoff;
 use crate::wire::ext::{DialBack, GuestMessage, Parcel, Visit, Welcome};
 use crate::wire::message::{Message, StreamMessage};
 use crate::wire::{GUEST, has_tag};
@@ -48,6 +49,10 @@ const PORT_RETENTION: Duration = Duration::from_secs(24 * 3600);
 /// The limit for open relayed streams to one guest. Members seldom dial each other, but the long responses to
 /// a guest's query all arrive at once.
 const RELAYED_STREAMS_MAX: usize = 128;
+
+/// How often the notification of a relayed stream is repeated before its interval starts to double. Each one
+/// makes the guest connect again, which a gateway at its stream limit cannot afford.
+const PROMPT_NOTIFICATION_REPEATS: u32 = 3;
 
 /// How many copies of the shutdown notice each guest gets. All are sent at once, because the process may be
 /// about to exit.
@@ -124,6 +129,8 @@ struct RelayedStream {
     from: SocketAddr,
     /// The encoded message. It is empty once the guest has fetched it.
     message: Vec<u8>,
+    /// How often the notification to the guest has been repeated.
+    repeats: u32,
     expires_at: Time,
 }
 
@@ -468,6 +475,7 @@ impl Gateway {
             stream: has_answer.then_some(stream),
             from,
             message: encoded(|out| message.encode(out)),
+            repeats: 0,
             expires_at: cx.now + cx.config.profile.tcp_timeout,
         };
         // The guest uses the highest bit to mark relayed streams, and the id 0 asks it for a refresh.
@@ -488,7 +496,7 @@ impl Gateway {
     /// Handles the timer of the relayed stream `id`. Drops the stream if it has expired, or else repeats the
     /// notification, which may have been lost, until the guest has fetched the message.
     pub fn tick_parcel(&mut self, cx: &mut Context<'_>, id: u64) {
-        let Some(waiting) = self.relayed_streams.get(&id) else {
+        let Some(waiting) = self.relayed_streams.get_mut(&id) else {
             return;
         };
         if waiting.expires_at <= cx.now {
@@ -503,10 +511,12 @@ impl Gateway {
             && !waiting.message.is_empty()
         {
             notify_guest(cx, route, id);
-            cx.timers.set(
-                cx.now + cx.config.profile.probe_timeout / 2,
-                Timer::RelayedStream(id),
-            );
+            waiting.repeats += 1;
+
+            let time_left = waiting.expires_at.since(cx.now);
+            let doublings = (waiting.repeats + 1).saturating_sub(PROMPT_NOTIFICATION_REPEATS);
+            let pause = Backoff::new(cx.config.profile.probe_timeout / 2, time_left).pause(doublings);
+            cx.timers.set(cx.now + pause, Timer::RelayedStream(id));
         }
     }
 

@@ -40,6 +40,11 @@ impl Tunnel {
         self.is_open
     }
 
+    /// Returns true if the gateway has answered over the latest connection.
+    pub fn is_confirmed(&self) -> bool {
+        self.is_confirmed
+    }
+
     /// Counts a refresh that is about to be sent. Requests a new connection if too many were unanswered.
     pub fn note_refresh(&mut self) {
         if self.unanswered_refreshes >= UNANSWERED_MAX {

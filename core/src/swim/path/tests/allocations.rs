@@ -191,6 +191,29 @@ fn a_gateway_that_refuses_or_shuts_down_is_unusable() {
 }
 
 #[test]
+fn the_backoff_after_refusals_ends_with_any_other_answer() {
+    let refusal = Welcome {
+        refusal: "full",
+        ..NO_PORT_YET
+    };
+    let mut guest = Guest::new();
+    let mut pause_ms_after = |answer| {
+        guest.refresh();
+        guest.answer(answer, 0);
+        let retry = guest
+            .allocation
+            .next_retry(Duration::from_millis(250), Duration::MAX);
+        retry.since(guest.allocation.last_refresh_at()).as_millis()
+    };
+
+    let pauses = [refusal; 9].map(&mut pause_ms_after);
+    assert_eq!(pauses, [500, 500, 500, 500, 500, 500, 1000, 2000, 2000]);
+    // A guest whose name is in use gets a challenge before each refusal, so only a port resets the count.
+    let pauses = [CHALLENGE, refusal, PORT, refusal].map(&mut pause_ms_after);
+    assert_eq!(pauses, [250, 2000, 250, 500]);
+}
+
+#[test]
 fn a_port_whose_udp_checks_fail_six_times_is_reported_to_the_gateway() {
     let mut guest = Guest::new();
     guest.refresh();

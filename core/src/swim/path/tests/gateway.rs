@@ -442,6 +442,19 @@ fn a_gateway_notifies_a_guest_until_it_fetches_the_relayed_stream() {
     assert!(!node.swim.gateway().holds(StreamId(5)));
 }
 
+#[test]
+fn notifications_of_a_relayed_stream_back_off() {
+    let (mut node, _) = gateway_with_guest();
+    hold_stream(&mut node, 100, 5, &stream_ping());
+
+    let mut sent_at_ms = Vec::new();
+    for now_ms in (0..12_000).step_by(250) {
+        sent_at_ms.extend(notifications(&mut node).iter().map(|_| now_ms));
+        node.wait_ms(250);
+    }
+    assert_eq!(sent_at_ms, [0, 250, 500, 750, 1250, 2250, 4250, 8250]);
+}
+
 /// It needs no reply, so the sender's stream is not kept open.
 #[test]
 fn a_relayed_user_message_is_delivered_only_once() {

@@ -153,8 +153,7 @@ fn a_guest_without_a_port_tries_all_offered_gateways_in_turn() {
         &[
             "0: [NoPort untested silent], refresh g2, refresh g3",
             "0.5: refresh g2, ping g2",
-            "1: refresh g2, refresh g4, port check g4, announces g4",
-            "1: [relayed]",
+            "0.75: refresh g4, port check g4, announces g4, [relayed]",
         ],
     );
     refused_by_two(&[2, 3]).expect(
@@ -162,7 +161,8 @@ fn a_guest_without_a_port_tries_all_offered_gateways_in_turn() {
         &[
             "0: [NoPort untested silent], refresh g2, refresh g3",
             "0.5: refresh g2, ping g2",
-            "1: refresh g2, refresh g3",
+            "0.75: refresh g3",
+            "1: refresh g2",
         ],
     );
 }
@@ -591,4 +591,72 @@ fn a_guest_with_a_port_replaces_a_refusing_spare_only_after_a_delay() {
     offer(&mut net, &[2, 3, 4]);
     net.expect_no(14, "refresh g4");
     net.expect_within(12, "[relayed with spare g4]");
+}
+
+#[test]
+fn a_guest_without_a_usable_port_backs_off_to_two_seconds() {
+    for (service, retries) in [
+        (
+            Service::PortBlocked,
+            &["0.75 2.75: refresh g2, port check g2"][..],
+        ),
+        (Service::Refuses, &["2: refresh g2", "4: refresh g2, ping g2"]),
+    ] {
+        let mut net = new_guest(&[gateway(2)]);
+        net.peer("g2").service = service;
+        net.use_gateway(2);
+        net.skip(60);
+        net.expect(4, retries);
+
+        net.peer("g2").service = Service::Allocates;
+        net.expect_within(2, "announces g2");
+    }
+}
+
+#[test]
+fn a_guest_starts_no_push_pull_through_a_silent_gateway_with_many_guests() {
+    // Each row has the number of peers, their host, and their tags.
+    let as_guest = &[(crate::wire::GUEST, "1")][..];
+    for (count, host, tags, is_dialled) in [
+        (8, 2, as_guest, true),
+        (9, 2, as_guest, false),
+        (9, 3, as_guest, true),
+        (9, 2, &[], true),
+    ] {
+        let mut net = guest_of_g2(&[gateway(2)]);
+        for port in 1..=count {
+            let at = SocketAddr::new(addr(host).ip(), port);
+            net.node.add_member(&member_at(&format!("peer{port}"), at, tags));
+        }
+        net.node.set_state("g2", State::Left);
+        net.peer("g2").is_up = false;
+
+        net.skip(2);
+        assert_eq!(net.last_push_pull.is_some(), is_dialled, "{count} at {host}");
+    }
+}
+
+#[test]
+fn a_guest_of_a_crowded_gateway_still_starts_push_pulls_with_servers() {
+    let mut net = guest_of_g2(&[gateway(2)]);
+    for port in 1..=9 {
+        net.node.add_member(&guest(&format!("peer{port}"), 2, port));
+    }
+    net.peer("g2").sends_pings = false;
+
+    net.expect_within(120, "push/pull NoGateway");
+}
+
+#[test]
+fn a_tunnel_causes_a_push_pull_only_when_the_gateway_first_answers_over_it() {
+    let mut net = guest_of_g2(&[gateway(2)]);
+    net.blocks_udp = true;
+    net.peer("g2").service = Service::Off;
+    net.expect_no(3, "TunnelOpened");
+    let gateway_and_tunnel = with_via(&mut net, |via, _| via.active_gateway());
+    assert_eq!(gateway_and_tunnel, Some((addr(2), true)));
+
+    net.peer("g2").service = Service::Allocates;
+    net.expect_within(10, "TunnelOpened");
+    net.expect_no(30, "TunnelOpened");
 }
