@@ -308,6 +308,8 @@ impl Host {
         self.transport.life += 1;
         self.power = Power::Up;
         self.is_silent = false;
+        #[cfg(feature = "campaign")]
+        self.note_start(net, &config.memory);
         self.create_endpoint(net, config, former);
         self.queue_events_until_joined(net);
         self.load_host_keys(net);
@@ -326,11 +328,8 @@ impl Host {
 
     fn queue_events_until_joined(&mut self, net: &Net) {
         #[cfg(feature = "campaign")]
-        {
-            self.sent.starts.push((net.now, self.clock(net)));
-            if self.faults.has(fault::Fault::SendBeforeJoin(self.id)) {
-                return;
-            }
+        if self.faults.has(fault::Fault::SendBeforeJoin(self.id)) {
+            return;
         }
         let has_seeds = self.has_seeds;
         self.call(net, |endpoint, _| endpoint.queue_events_until_joined(has_seeds));

@@ -29,7 +29,7 @@ mod lzw_decode;
 mod lzw_encode;
 pub mod message;
 pub(crate) mod near;
-pub(crate) mod previous;
+pub mod previous;
 pub(crate) mod ranges;
 pub(crate) mod retry;
 pub(crate) mod rotation;

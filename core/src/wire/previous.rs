@@ -15,9 +15,9 @@ pub(crate) fn event_hash(ltime: u64, name: &str, payload: &[u8]) -> u32 {
 
 /// Names an event by its Lamport time and the low bits of its hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Previous {
-    pub ltime: u64,
-    pub hash: u16,
+pub struct Previous {
+    pub(crate) ltime: u64,
+    pub(crate) hash: u16,
 }
 
 table! {
@@ -29,6 +29,7 @@ table! {
 }
 
 impl Previous {
+    /// The reference to this event. One in 65,536 other events of its Lamport time has the same one.
     pub fn naming(ltime: u64, name: &str, payload: &[u8]) -> Previous {
         let hash = event_hash(ltime, name, payload) as u16;
         Previous { ltime, hash }

@@ -189,7 +189,7 @@ impl ExactlyOnce {
         };
         // Since then, the sender has missed what others have sent.
         let (_, &behind_since) = self.newest.range(ltime..).next()?;
-        let starts = world.host(id).sent.starts.iter().map(|(at, _)| *at);
+        let starts = world.host(id).sent.starts.iter().map(|start| start.at);
         let mut arrivals = starts.chain([joined]);
         // A founder knows the cluster's first events from older ones by their age, which a jump of a peer's clock falsifies.
         let has_jumped = world.hosts().any(|id| !world.host(id).clock_ahead.is_zero());

@@ -7,10 +7,12 @@ use std::time::Duration;
 use super::events::KEPT;
 use super::{Checker, GLANCE, Sight};
 use crate::HostId;
-use crate::host::sent::Key;
+use crate::host::sent::{Key, Start};
 use fyrd_core::node::Node;
+use fyrd_core::node::memory::SeenEvent;
 use fyrd_core::serf::Event;
 use fyrd_core::time::Time;
+use fyrd_core::wire::previous::Previous;
 
 /// An upper bound for the bytes of a gossip packet beside an event's name and payload.
 const PACKET_OVERHEAD: usize = 100;
@@ -151,20 +153,21 @@ impl InOrder {
     ) -> Option<&'static str> {
         let world = sight.world;
         let sender = world.host(late.origin.sender);
-        let between = late.origin.sent..=overtaker.origin.sent;
         let chain = || {
             let keys = sender.sent.events.iter().map(|event| &event.key);
             keys.filter(|key| late.ltime < key.0 && key.0 <= overtaker.ltime)
         };
+        let keys = sender.sent.events.iter().map(|event| &event.key);
+        let mut predecessors = keys.filter(|key| (late.ltime..overtaker.ltime).contains(&key.0));
         let room = sender.config.profile.udp_buffer_size - PACKET_OVERHEAD;
-        let has_restarted = sender.sent.starts.iter().any(|(at, _)| between.contains(at));
-        // A sender that has lost its snapshot uses earlier Lamport times again.
-        if has_restarted || between.is_empty() {
-            Some("late: the sender restarted in between")
+        if let Some(reason) = self.reason_from_sender_restart(sight, late, overtaker) {
+            Some(reason)
         } else if chain().any(|(_, name, payload)| name.len() + payload.len() > room) {
             Some("late: too large to name its predecessor")
         } else if chain().any(|key| self.origins[key].len() > 1) {
             Some("late: merged with another sender's event")
+        } else if predecessors.any(|key| self.has_hash_collision(key)) {
+            Some("late: another event has the predecessor's hash")
         } else if self.may_have_lost_name(sight, late, overtaker) {
             Some("late: through a snapshot and a member that skipped it")
         } else if world
@@ -177,8 +180,61 @@ impl InOrder {
         }
     }
 
-    /// Returns true if a host has restored a successor of `late` from its snapshot, which has no names, and a host has
-    /// had one without `late`.
+    /// The reason why a restart of the sender has broken the chain from `overtaker` back to `late`.
+    fn reason_from_sender_restart(
+        &self,
+        sight: &Sight<'_>,
+        late: &Delivery,
+        overtaker: &Delivery,
+    ) -> Option<&'static str> {
+        let sender = late.origin.sender;
+        let log = &sight.world.host(sender).sent;
+        let between = late.origin.sent..=overtaker.origin.sent;
+        if between.is_empty() {
+            return Some("late: the sender lost its clock and reused Lamport times");
+        }
+
+        let mut restarts = log.starts.iter().filter(|start| between.contains(&start.at));
+        restarts.find_map(|start| {
+            let next = log.events.iter().find(|event| event.at >= start.at)?;
+            let mut restored = start.restored.iter();
+            if !restored.any(|event| event.ltime == late.ltime && self.is_from(sender, event)) {
+                Some("late: the sender restarted without the event")
+            } else if !start.expects_to_rejoin || late.ltime < next.sender_floor {
+                Some("late: the restarted sender had not recognised its cluster")
+            } else if !self.is_chained(start, sender, late.ltime..=overtaker.ltime) {
+                Some("late: the sender restored another host's later event")
+            } else {
+                None
+            }
+        })
+    }
+
+    /// Returns true if the chain of restored events has exactly the sender's events at these Lamport times. A
+    /// receiver that already has another host's event does not follow the chain beyond it.
+    fn is_chained(&self, start: &Start, sender: HostId, ltimes: RangeInclusive<u64>) -> bool {
+        let mut restored = start
+            .restored
+            .iter()
+            .filter(|event| ltimes.contains(&event.ltime));
+        restored.all(|event| (event.place == 0) == self.is_from(sender, event))
+    }
+
+    /// Returns true if a reference to this event also fits a different one.
+    fn has_hash_collision(&self, key: &Key) -> bool {
+        let reference = |(ltime, name, payload): &Key| Previous::naming(*ltime, name, payload);
+        let mut others = self.origins.keys().filter(|other| *other != key);
+        others.any(|other| reference(other) == reference(key))
+    }
+
+    fn is_from(&self, sender: HostId, event: &SeenEvent) -> bool {
+        let key = (event.ltime, event.name.to_string(), event.payload.to_vec());
+        let mut origins = self.origins.get(&key).into_iter().flatten();
+        origins.any(|origin| origin.sender == sender)
+    }
+
+    /// Returns true if a host has restored a successor of `late` from its snapshot without a chain back to `late`,
+    /// and a host has had one without `late`.
     fn may_have_lost_name(&self, sight: &Sight<'_>, late: &Delivery, overtaker: &Delivery) -> bool {
         let had = |id: HostId, ltimes: RangeInclusive<u64>, before: Time| {
             self.hosts[&id].deliveries.iter().any(|delivery| {
@@ -190,7 +246,11 @@ impl InOrder {
         let successors = || late.ltime + 1..=overtaker.ltime;
         let has_restored = |id| {
             let mut starts = sight.world.host(id).sent.starts.iter();
-            starts.any(|(at, _)| *at <= overtaker.at && had(id, successors(), *at))
+            starts.any(|start| {
+                let leads_back = start.restored.iter().any(|event| event.ltime == late.ltime)
+                    && self.is_chained(start, late.origin.sender, late.ltime..=overtaker.ltime);
+                start.at <= overtaker.at && had(id, successors(), start.at) && !leads_back
+            })
         };
         let has_skipped =
             |id| had(id, successors(), overtaker.at) && !had(id, late.ltime..=late.ltime, overtaker.at);

@@ -7,6 +7,7 @@ use super::Host;
 use crate::HostId;
 use crate::net::Net;
 use fyrd_core::node::CommandId;
+use fyrd_core::node::memory::{Memory, SeenEvent};
 use fyrd_core::serf::{Answer, Command, Event, MemberStatus};
 use fyrd_core::time::Time;
 
@@ -27,6 +28,20 @@ pub(crate) struct Sent {
     pub is_handled: bool,
     /// True if the sender should have waited for its join.
     pub is_hasty: bool,
+    /// The event floor that the sender stores. Earlier events predate its join, or may be another cluster's.
+    pub sender_floor: u64,
+}
+
+/// One start of a host's node.
+#[derive(Debug)]
+pub(crate) struct Start {
+    pub at: Time,
+    /// The same time on the host's own clock.
+    pub local_time: Time,
+    /// The events in the host's snapshot.
+    pub restored: Vec<SeenEvent>,
+    /// True if the host looks for the members in its snapshot.
+    pub expects_to_rejoin: bool,
 }
 
 #[derive(Debug, Default)]
@@ -34,8 +49,7 @@ pub(crate) struct Log {
     pub events: Vec<Sent>,
     /// The number of events that were still waiting when the host crashed.
     pub lost: usize,
-    /// The host's starts, by the world's clock and by its own.
-    pub starts: Vec<(Time, Time)>,
+    pub starts: Vec<Start>,
     /// The commands whose events have no Lamport time yet, each with the time on the host's clock.
     unsent: VecDeque<(CommandId, Time, Command)>,
 }
@@ -57,6 +71,18 @@ impl Log {
 }
 
 impl Host {
+    /// Logs a start from this snapshot.
+    pub(super) fn note_start(&mut self, net: &Net, memory: &Memory) {
+        let mut members = memory.members.iter();
+        let start = Start {
+            at: net.now,
+            local_time: self.clock(net),
+            restored: memory.events.clone(),
+            expects_to_rejoin: members.any(|member| *member.facts.name != *self.name()),
+        };
+        self.sent.starts.push(start);
+    }
+
     /// Logs the events that the last input has sent. They have the last Lamport times that the node has used.
     pub(super) fn note_sent(&mut self, net: &Net) {
         let is_refused = |id: &CommandId| matches!(self.answers.get(id), Some((_, Answer::Failed(_))));
@@ -68,6 +94,7 @@ impl Host {
             return;
         };
         let stats = node.stats();
+        let sender_floor = node.marks().event_floor;
         let now = self.clock(net);
         let count = (self.sent.unsent.len() - node.events_awaiting_join_count()) as u64;
         let expects_company = (self.has_seeds && !node.is_seed()) || !self.remembered.is_empty();
@@ -79,7 +106,7 @@ impl Host {
                 .sent
                 .starts
                 .last()
-                .is_some_and(|(_, start)| now.since(*start) < JOIN_WAIT);
+                .is_some_and(|start| now.since(start.local_time) < JOIN_WAIT);
         for ltime in stats.event_time.saturating_sub(count)..stats.event_time {
             let Some((
                 _,
@@ -105,6 +132,7 @@ impl Host {
                 at: net.now,
                 is_handled,
                 is_hasty: should_wait && now.since(accepted) < JOIN_WAIT,
+                sender_floor,
             });
         }
     }

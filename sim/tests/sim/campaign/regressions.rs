@@ -7,8 +7,9 @@ use std::time::Duration;
 use fyrd_core::node::SiteSettings;
 use fyrd_core::serf::{Answer, Command, Event, JoinTarget, MemberStatus, QueryParams, Tags};
 use fyrd_core::swim::profile::Profile;
+use fyrd_core::wire::previous::Previous;
 use fyrd_core::wire::{LeaveIntent, Message, SerfMessage};
-use fyrd_sim::check::{Gossips, KeepsWord, Watch};
+use fyrd_sim::check::{Gossips, InOrder, KeepsWord, Watch};
 use fyrd_sim::fault::Fault;
 use fyrd_sim::link::Link;
 use fyrd_sim::{Disk, Fallback, HostId, World, WorldConfig};
@@ -536,5 +537,36 @@ fn a_host_returns_to_its_address_within_a_minute_after_several_outages() {
             );
             world.run_for(secs(1));
         }
+    }
+}
+
+/// A reference to a predecessor has 16 bits of its hash, so a receiver can mistake another event for it.
+#[test]
+fn an_event_is_overtaken_only_if_a_concurrent_one_has_its_hash() {
+    let deploy = |payload: &str| Command::UserEvent {
+        name: "deploy".to_owned(),
+        payload: payload.into(),
+        coalesce: false,
+    };
+    let reference = |payload: &str| Previous::naming(1, "deploy", payload.as_bytes());
+    let mut payloads = (0..u32::MAX).map(|number| number.to_string());
+    let colliding = payloads.find(|payload| reference(payload) == reference("v1"));
+    let collision = "late: another event has the predecessor's hash";
+
+    for (concurrent, excuses) in [(colliding.unwrap(), &[collision][..]), ("other".to_owned(), &[])] {
+        let (mut world, hosts) = cluster(WorldConfig::new(1), 2);
+        let mut watch = Watch::with(vec![Box::new(InOrder::default())]);
+        world.net.links.partition(&hosts[..1], &hosts[1..]);
+        world.command(hosts[0], deploy("v1"));
+        world.command(hosts[1], deploy(&concurrent));
+        watch.run_for(&mut world, secs(2));
+
+        world.net.links.heal();
+        world.command(hosts[0], deploy("v2"));
+        watch.run_for(&mut world, secs(60));
+
+        assert_eq!(world.host(hosts[1]).user_events().len(), 3);
+        assert_eq!(watch.findings(), []);
+        assert_eq!(Vec::from_iter(watch.exemptions().keys().copied()), excuses);
     }
 }
