@@ -123,25 +123,30 @@ const FLOORS: &[(&str, u64)] = &[
     ("what was stored", 25_000),
 ];
 
-/// The greatest number of cases that each exemption may excuse in the fixed seeds. These are about one and a half times
-/// the actual numbers, and at least 10.
+/// The greatest number of cases that each exemption may excuse in the fixed seeds. Any change of behaviour gives those
+/// seeds other runs, and one world can have dozens of cases. So a ceiling is about one and a half times the highest
+/// count in at least six sets of 200 worlds (`fresh_seeds` prints them), and at least 10.
 const CEILINGS: &[(&str, u64)] = &[
-    ("late: after the timeout", 10),
-    ("late: merged with another sender's event", 165),
-    ("late: no longer among the last 512", 40),
-    ("late: the sender restarted in between", 45),
-    ("late: through a Serf member", 10),
-    ("late: through a snapshot and a member that skipped it", 10),
+    ("late: after the timeout", 85),
+    ("late: another event has the predecessor's hash", 10),
+    ("late: merged with another sender's event", 605),
+    ("late: no longer among the last 512", 65),
+    ("late: the restarted sender had not recognised its cluster", 10),
+    ("late: the sender lost its clock and reused Lamport times", 40),
+    ("late: the sender restarted without the event", 10),
+    ("late: the sender restored another host's later event", 10),
+    ("late: through a Serf member", 30),
+    ("late: through a snapshot and a member that skipped it", 12),
     ("late: too large to name its predecessor", 10),
-    ("lost: the sender crashed before its join", 80),
-    ("merged: equal to a concurrent event", 560),
-    ("missed: a clock jump misled a founder", 55),
+    ("lost: the sender crashed before its join", 125),
+    ("merged: equal to a concurrent event", 1120),
+    ("missed: a clock jump misled a founder", 135),
     ("missed: no longer among the last 512", 10),
-    ("missed: no running host offers it", 960),
-    ("missed: the host arrived while the sender was out of touch", 130),
+    ("missed: no running host offers it", 1155),
+    ("missed: the host arrived while the sender was out of touch", 250),
     ("missed: the host's seed knew none of the cluster's events", 10),
     ("slow return: a member is listed at a lost address", 10),
-    ("suspected: while waiting for the first port", 2),
+    ("suspected: while waiting for the first port", 10),
 ];
 
 fn has(plan: &Plan, fits: impl Fn(&HostPlan) -> bool) -> bool {
