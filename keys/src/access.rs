@@ -20,62 +20,62 @@ pub struct UserAccess {
 /// Administrators could take ownership of the file anyway, and need to read what a service has written.
 pub fn owner_only(file: &Path) -> io::Result<()> {
     let user = utilities::current_process_sid()?;
-    apply(file, &format!("D:P(A;;FA;;;SY)(A;;FA;;;BA)(A;;FA;;;{user})"))
+    set_acl(file, &format!("D:P(A;;FA;;;SY)(A;;FA;;;BA)(A;;FA;;;{user})"))
 }
 
 /// Restricts a directory to SYSTEM and the administrators. Use it for the configuration of a service, which can hold
 /// keys and names the programs that the service runs.
 pub fn administrators_only(directory: &Path) -> io::Result<()> {
-    apply(directory, "D:P(A;OICI;FA;;;SY)(A;OICI;FA;;;BA)")
+    set_acl(directory, "D:P(A;OICI;FA;;;SY)(A;OICI;FA;;;BA)")
 }
 
 /// Whether a file or directory is owned by the administrators, SYSTEM, or the user of this process.
 pub fn is_trusted(path: &Path) -> io::Result<bool> {
     let user = utilities::current_process_sid()?.to_string();
-    let owner = describe(path)?.owner().map(ToString::to_string);
+    let owner = security_descriptor(path)?.owner().map(ToString::to_string);
     Ok(owner.is_some_and(|owner| [ADMINISTRATORS, SYSTEM, &user].contains(&owner.as_str())))
 }
 
 /// What ordinary users may do with a file or directory.
 pub fn user_access(path: &Path) -> io::Result<UserAccess> {
-    Ok(access_of_users(&*describe(path)?))
+    Ok(access_of_users(&*security_descriptor(path)?))
 }
 
 /// The SIDs of all accounts that own or can change a file or directory, except for those that control the host anyway.
 #[doc(hidden)]
 pub fn other_writers(path: &Path) -> io::Result<Vec<String>> {
-    Ok(writers(&*describe(path)?))
+    Ok(writers(&*security_descriptor(path)?))
 }
 
 /// Gives a new file the access list of the file that it replaces.
 pub(crate) fn copy_list(from: &Path, to: &Path) -> io::Result<()> {
-    let old = describe(from)?;
+    let old = security_descriptor(from)?;
     let what = if old.as_sddl()?.to_string_lossy().contains("D:P") {
         SecurityInformation::Dacl | SecurityInformation::ProtectedDacl
     } else {
         SecurityInformation::Dacl
     };
-    list_of(&old).map_or(Ok(()), |list| {
+    acl_of(&old).map_or(Ok(()), |list| {
         let to = to.as_os_str();
         let kind = SeObjectType::SE_FILE_OBJECT;
         wrappers::SetNamedSecurityInfo(to, kind, what, None, None, Some(list), None)
     })
 }
 
-fn describe(path: &Path) -> io::Result<LocalBox<SecurityDescriptor>> {
+fn security_descriptor(path: &Path) -> io::Result<LocalBox<SecurityDescriptor>> {
     let what = SecurityInformation::Owner | SecurityInformation::Dacl;
     wrappers::GetNamedSecurityInfo(path.as_os_str(), SeObjectType::SE_FILE_OBJECT, what)
 }
 
 /// The access list; `None` if everyone has all permissions, as on FAT. The library panics on such a null list.
-fn list_of(descriptor: &SecurityDescriptor) -> Option<&Acl> {
+fn acl_of(descriptor: &SecurityDescriptor) -> Option<&Acl> {
     let sddl = descriptor.as_sddl().ok()?;
     (!sddl.to_string_lossy().contains("NO_ACCESS_CONTROL")).then(|| descriptor.dacl())?
 }
 
 /// The SIDs that have one of these permissions. Deny entries are ignored, so the result errs towards a warning.
-fn holders(descriptor: &SecurityDescriptor, permissions: u32) -> Vec<String> {
-    let Some(list) = list_of(descriptor) else {
+fn sids_with_permission(descriptor: &SecurityDescriptor, permissions: u32) -> Vec<String> {
+    let Some(list) = acl_of(descriptor) else {
         return vec![EVERYONE.to_owned()];
     };
     (0..list.len())
@@ -90,13 +90,14 @@ fn holders(descriptor: &SecurityDescriptor, permissions: u32) -> Vec<String> {
 
 fn access_of_users(descriptor: &SecurityDescriptor) -> UserAccess {
     let is_users = |sid: &String| USER_GROUPS.contains(&sid.as_str()) || sid.ends_with(DOMAIN_USERS);
-    let [can_read, can_write] = [READ, WRITE].map(|wanted| holders(descriptor, wanted).iter().any(is_users));
+    let [can_read, can_write] =
+        [READ, WRITE].map(|wanted| sids_with_permission(descriptor, wanted).iter().any(is_users));
     UserAccess { can_read, can_write }
 }
 
-/// An owner can always change the list.
+/// The unprivileged SIDs with write access. They include the owner, who can always change the ACL.
 fn writers(descriptor: &SecurityDescriptor) -> Vec<String> {
-    let mut all = holders(descriptor, WRITE);
+    let mut all = sids_with_permission(descriptor, WRITE);
     all.extend(descriptor.owner().map(ToString::to_string));
     all.retain(|sid| ![SYSTEM, ADMINISTRATORS, TRUSTED_INSTALLER, OWNER_RIGHTS].contains(&sid.as_str()));
     all.sort();
@@ -105,7 +106,7 @@ fn writers(descriptor: &SecurityDescriptor) -> Vec<String> {
 }
 
 /// Replaces the access list of a file. The file inherits nothing from its directory any more.
-fn apply(path: &Path, list: &str) -> io::Result<()> {
+fn set_acl(path: &Path, list: &str) -> io::Result<()> {
     let descriptor: LocalBox<SecurityDescriptor> = list.parse()?;
     wrappers::SetNamedSecurityInfo(
         path.as_os_str(),
@@ -125,7 +126,8 @@ const TRUSTED_INSTALLER: &str = "S-1-5-80-956008885-3418522649-1831038044-185329
 const OWNER_RIGHTS: &str = "S-1-3-4";
 const EVERYONE: &str = "S-1-1-0";
 
-/// Everyone, Authenticated Users, Users, Interactive and Guests. The SID of Domain Users begins with that of its domain.
+/// Everyone, Authenticated Users, Users, Interactive and Guests. The SID of Domain Users begins with that of its
+/// domain.
 const USER_GROUPS: [&str; 5] = [EVERYONE, "S-1-5-11", "S-1-5-32-545", "S-1-5-4", "S-1-5-32-546"];
 const DOMAIN_USERS: &str = "-513";
 
@@ -138,20 +140,22 @@ const WRITE: u32 = 0x2 | 0x4 | 0x40 | 0x1_0000 | 0x4_0000 | 0x8_0000 | 0x1000_00
 mod tests {
     use super::*;
 
-    /// Only there the whole of another system is a drive.
+    /// Detects Wine, which maps the Unix root to drive Z.
     fn is_wine() -> bool {
         Path::new(r"Z:\proc\self").exists()
     }
 
     #[test]
-    fn writers_and_the_access_of_users_follow_from_owner_and_list() {
+    fn write_and_user_access_are_derived_from_the_owner_and_acl() {
         const USER: &str = "S-1-5-21-1-2-3-1001";
-        let (users, signed_in) = ("S-1-5-32-545", "S-1-5-11");
+        let users = "S-1-5-32-545";
+        let signed_in = "S-1-5-11";
         let program_files =
             format!("O:BAD:AI(A;ID;FA;;;{TRUSTED_INSTALLER})(A;ID;FA;;;BA)(A;ID;0x1200a9;;;BU)");
         let downloads = format!("O:{USER}D:(A;ID;FA;;;SY)(A;ID;FA;;;BA)(A;ID;FA;;;{USER})");
         let program_data = "O:BAD:AI(A;OICIIOID;GA;;;CO)(A;OICIID;0x1200a9;;;BU)(A;CIID;0x116;;;BU)";
         let domain_users = "S-1-5-21-1-2-3-513";
+
         for (sddl, can_read, can_write, others) in [
             ("O:SYD:P(A;OICI;FA;;;SY)(A;OICI;FA;;;BA)", false, false, None),
             (&program_files, true, false, None),
@@ -178,6 +182,7 @@ mod tests {
             );
             assert_eq!(writers(&descriptor), Vec::from_iter(others), "{sddl}");
         }
+
         // wine does not know a null list.
         if !is_wine() {
             let descriptor: LocalBox<SecurityDescriptor> = "O:BAD:NO_ACCESS_CONTROL".parse().unwrap();
@@ -186,15 +191,16 @@ mod tests {
     }
 
     #[test]
-    fn a_replaced_file_keeps_its_list_and_has_an_ordinary_path() {
+    fn a_replaced_file_keeps_its_acl_and_has_no_verbatim_path() {
         use crate::replace::{Access, stage};
 
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("output");
         std::fs::write(&file, "x").unwrap();
         let user = utilities::current_process_sid().unwrap();
+
         for (others, is_open) in [("", false), ("(A;;FA;;;WD)", true)] {
-            apply(&file, &format!("D:P(A;;FA;;;{user}){others}")).unwrap();
+            set_acl(&file, &format!("D:P(A;;FA;;;{user}){others}")).unwrap();
             let before = user_access(&file).unwrap();
             assert_eq!(before.can_write, is_open);
             // wine lets everyone read in any case.
@@ -207,18 +213,22 @@ mod tests {
     }
 
     #[test]
-    fn the_list_of_a_file_is_replaced() {
+    fn owner_only_replaces_the_acl() {
         let directory = tempfile::Builder::new().prefix("a b ").tempdir().unwrap();
         let file = directory.path().join("keyring file.json");
         std::fs::write(&file, "x").unwrap();
         let user = utilities::current_process_sid().unwrap().to_string();
+
         owner_only(&file).unwrap();
+
         // SDDL has aliases for some users, such as LA for the built-in Administrator, so this compares SIDs.
-        let found = describe(&file).unwrap();
-        let (readers, sddl) = (holders(&found, READ), found.as_sddl().unwrap());
+        let found = security_descriptor(&file).unwrap();
+        let readers = sids_with_permission(&found, READ);
+        let sddl = found.as_sddl().unwrap();
         let is_exact = readers == [SYSTEM, ADMINISTRATORS, &user] && sddl.to_string_lossy().contains("D:P");
-        // wine has modes for lists, and keeps no more than the owner's part.
+        // Wine maps ACLs to Unix modes, and keeps only the owner's entry.
         assert!(is_exact || (is_wine() && readers.contains(&user)), "{sddl:?}");
+
         std::fs::write(&file, "y").unwrap();
         assert!(is_trusted(&file).unwrap());
         let missing = owner_only(&directory.path().join("missing")).unwrap_err();

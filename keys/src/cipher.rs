@@ -58,8 +58,8 @@ impl Cipher {
             .find(|cipher| cipher.key_len() == len)
     }
 
-    /// Whether this cipher can open packets of this encryption version.
-    pub(crate) const fn opens(self, version: u8) -> bool {
+    /// Whether this cipher can decrypt packets of this encryption version.
+    pub(crate) const fn can_decrypt(self, version: u8) -> bool {
         version == self.version() || (version == 0 && self.version() == 1)
     }
 }
@@ -80,14 +80,14 @@ impl fmt::Display for Cipher {
 /// The schedules are boxed, so that moving a ring leaves no copies in memory. The libraries overwrite them
 /// when dropped.
 #[derive(Clone)]
-pub(crate) enum Prepared {
+pub(crate) enum ExpandedKey {
     Aes128(Box<Aes128Gcm>),
     Aes192(Box<Aes192Gcm>),
     Aes256(Box<Aes256Gcm>),
     ChaCha(Box<ChaCha20Poly1305>),
 }
 
-impl Prepared {
+impl ExpandedKey {
     /// Expands a key. Returns `None` if the key does not have the length that the cipher asks for.
     pub(crate) fn new(cipher: Cipher, key: &[u8]) -> Option<Self> {
         fn expand<A: KeyInit>(key: &[u8]) -> Option<Box<A>> {
@@ -162,9 +162,9 @@ mod tests {
     }
 
     #[test]
-    fn aes_opens_both_its_versions_and_chacha_its_one() {
+    fn aes_decrypts_versions_0_and_1_and_chacha_version_2() {
         for cipher in CIPHERS {
-            let opened: Vec<u8> = (0..=255).filter(|&version| cipher.opens(version)).collect();
+            let opened: Vec<u8> = (0..=255).filter(|&version| cipher.can_decrypt(version)).collect();
             let expected: &[u8] = if cipher == Cipher::ChaCha20Poly1305 {
                 &[2]
             } else {
@@ -178,9 +178,9 @@ mod tests {
     fn a_key_of_the_wrong_length_is_not_expanded() {
         for cipher in CIPHERS {
             for len in 0..=MAX_KEY_LEN + 1 {
-                let prepared = Prepared::new(cipher, &vec![1; len]);
+                let expanded = ExpandedKey::new(cipher, &vec![1; len]);
                 assert_eq!(
-                    prepared.is_some(),
+                    expanded.is_some(),
                     len == cipher.key_len(),
                     "{cipher}, {len} bytes"
                 );
@@ -188,7 +188,7 @@ mod tests {
         }
     }
 
-    /// The first vector of RFC 8439, section 2.8.2, because no other program speaks this cipher with us.
+    /// The test vector of RFC 8439, section 2.8.2. Serf lacks this cipher, so there are no captured packets.
     #[test]
     fn chacha_agrees_with_rfc_8439() {
         let key: Vec<u8> = (0x80..=0x9f).collect();
@@ -200,7 +200,8 @@ mod tests {
             b"Ladies and Gentlemen of the class of '99: If I could offer you only one tip for the \
             future, sunscreen would be it."
                 .to_vec();
-        let aead = Prepared::new(Cipher::ChaCha20Poly1305, &key).unwrap();
+
+        let aead = ExpandedKey::new(Cipher::ChaCha20Poly1305, &key).unwrap();
         let tag = aead.seal(&nonce, &aad, &mut body);
         assert_eq!(crate::testing::hex(&tag), "1ae10b594f09e26a7e902ecbd0600691");
         assert_eq!(

@@ -18,12 +18,12 @@ use crate::text::Text;
 /// The maximum size of a keyring file. It has room for several thousand keys, far more than a keyring accepts.
 pub const MAX_FILE_LEN: u64 = 256 * 1024;
 
-/// Begins the comment with the fingerprints of the keys that this host holds back. Serf refuses a file with a
-/// comment, so it cannot tell other members these keys.
-const HELD_BACK: &str = "# held back:";
+/// The prefix of the comment that lists the fingerprints of held-back keys. Serf refuses a file with a comment, so it
+/// cannot leak these keys to other members.
+const HELD_BACK_PREFIX: &str = "# held back:";
 
-/// Begins the comment with those of the held-back keys that were installed by hand.
-const BY_HAND: &str = "# installed by hand:";
+/// The prefix of the comment that lists the held-back keys that were installed manually.
+const MANUAL_PREFIX: &str = "# installed by hand:";
 
 /// Loads a keyring. A key that the file lists twice counts once.
 pub fn load(path: &Path) -> Result<Keyring, KeyringFileError> {
@@ -36,20 +36,21 @@ pub fn load(path: &Path) -> Result<Keyring, KeyringFileError> {
 /// Lines that begin with `#` are comments.
 pub fn parse(content: &[u8], path: &Path) -> Result<Keyring, KeyringFileError> {
     let text = Text::decode(content);
-    let keys = match bare_keys(&text, path)? {
+    let keys = match parse_key_lines(&text, path)? {
         Some(keys) => keys,
-        None => listed_keys(text.as_str(), path)?,
+        None => parse_json_keys(text.as_str(), path)?,
     };
     let mut ring = Keyring::from_keys(keys).map_err(|source| KeyringFileError::Ring {
         path: path.into(),
         source,
     })?;
+
     let listed = |comment: &str| -> Vec<&str> {
         let lines = text.as_str().lines();
         let lists = lines.filter_map(|line| line.trim().strip_prefix(comment));
         lists.flat_map(str::split_whitespace).collect()
     };
-    ring.hold_listed(&listed(HELD_BACK), &listed(BY_HAND));
+    ring.hold_listed(&listed(HELD_BACK_PREFIX), &listed(MANUAL_PREFIX));
     Ok(ring)
 }
 
@@ -70,8 +71,8 @@ pub fn describe_invalid(path: &Path) -> Option<String> {
     invalid.map(Key::describe_invalid)
 }
 
-/// The keys of a text with one key on each line, or `None` if the text has another form.
-fn bare_keys(text: &Text, path: &Path) -> Result<Option<Vec<Key>>, KeyringFileError> {
+/// Parses a file with one key per line. Returns `None` if it has another format.
+fn parse_key_lines(text: &Text, path: &Path) -> Result<Option<Vec<Key>>, KeyringFileError> {
     let entries: Vec<Result<Key, KeyError>> = text.entries().into_iter().map(Key::parse).collect();
     let is_list = text.as_str().contains(['[', ']']);
     if is_list || !entries.iter().any(Result::is_ok) {
@@ -85,7 +86,7 @@ fn bare_keys(text: &Text, path: &Path) -> Result<Option<Vec<Key>>, KeyringFileEr
 }
 
 /// The keys of a JSON list.
-fn listed_keys(text: &str, path: &Path) -> Result<Vec<Key>, KeyringFileError> {
+fn parse_json_keys(text: &str, path: &Path) -> Result<Vec<Key>, KeyringFileError> {
     let json = without_comments(text);
     let texts: Option<Vec<Option<Zeroizing<String>>>> =
         serde_json::from_str(&json).map_err(|error| KeyringFileError::json(path, &error))?;
@@ -93,6 +94,7 @@ fn listed_keys(text: &str, path: &Path) -> Result<Vec<Key>, KeyringFileError> {
     if texts.is_empty() {
         return Err(KeyringFileError::NoKeys { path: path.into() });
     }
+
     let mut keys = Vec::with_capacity(texts.len());
     for (index, text) in texts.iter().enumerate() {
         let text = text.as_ref().map_or("", |text| text.as_str());
@@ -101,8 +103,8 @@ fn listed_keys(text: &str, path: &Path) -> Result<Vec<Key>, KeyringFileError> {
     Ok(keys)
 }
 
-/// Empties the lines of comments but keeps their ends, so that errors name the right line. No string in JSON
-/// goes over the end of a line.
+/// Blanks out comment lines, so that errors keep their line numbers. This is safe because JSON strings cannot span
+/// lines.
 fn without_comments(text: &str) -> Zeroizing<String> {
     let mut rest = Zeroizing::new(String::with_capacity(text.len()));
     for line in text.split_inclusive('\n') {
@@ -134,20 +136,22 @@ pub fn tidy(path: &Path) -> Result<bool, KeyringFileError> {
     if files.is_empty() {
         return Ok(false);
     }
-    let is_spoilt = matches!(
+
+    let is_corrupt = matches!(
         load(path),
         Err(KeyringFileError::Json { .. } | KeyringFileError::NoKeys { .. })
     );
-    let whole = if is_spoilt {
+    let recovered = if is_corrupt {
         files.iter().find_map(|file| load(file).ok())
     } else {
         None
     };
-    if let Some(ring) = &whole {
+    if let Some(ring) = &recovered {
         save(path, ring)?;
     }
+
     sweep(path);
-    Ok(whole.is_some())
+    Ok(recovered.is_some())
 }
 
 /// An error loading or saving a keyring file. The errors never quote the content of the file.
@@ -266,7 +270,7 @@ impl From<ReplaceError> for KeyringFileError {
     }
 }
 
-/// The reason for a system's error. The common errors have Serf's words, which are the same on every system.
+/// The message for an I/O error. Common errors are worded as in Serf, on every system.
 fn reason(error: &io::Error) -> String {
     match error.kind() {
         ErrorKind::NotFound => "no such file or directory".to_owned(),
@@ -297,9 +301,9 @@ fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, KeyringFileError> {
 /// The JSON is written by hand into a buffer of the right size, so that no copy of the keys stays in memory.
 /// No key has a character to escape.
 pub fn to_json(ring: &Keyring) -> Zeroizing<String> {
-    const AROUND_KEY: usize = "  \"\",\n".len();
-    let held = comment(HELD_BACK, ring.held()) + &comment(BY_HAND, ring.held_by_hand());
-    let keys = 4 + ring.len() * (MAX_TEXT_LEN + AROUND_KEY);
+    const OVERHEAD_PER_KEY: usize = "  \"\",\n".len();
+    let held = comment(HELD_BACK_PREFIX, ring.held()) + &comment(MANUAL_PREFIX, ring.held_by_hand());
+    let keys = 4 + ring.len() * (MAX_TEXT_LEN + OVERHEAD_PER_KEY);
     let mut json = Zeroizing::new(String::with_capacity(held.len() + keys));
     json.push_str(&held);
     json.push_str("[\n");
@@ -331,7 +335,7 @@ mod tests {
     use crate::Cipher;
     use crate::testing::{K1, K2, key};
 
-    /// A directory of its own, and a file in it that holds `content`.
+    /// Creates a file with this content in a new temporary directory.
     fn file_with(content: &str) -> (tempfile::TempDir, PathBuf) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("keyring.json");
@@ -344,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn the_file_is_as_serf_writes_it() {
+    fn the_saved_file_matches_serfs_format() {
         let (_dir, path) = file_with("old");
         let ring = Keyring::from_keys(vec![K2.parse().unwrap(), K1.parse().unwrap()]).unwrap();
         save(&path, &ring).unwrap();
@@ -367,6 +371,7 @@ mod tests {
             4 + ring.len() * (MAX_TEXT_LEN + 6),
             "a buffer that grows leaves a copy of the keys in memory"
         );
+
         let (dir, path) = file_with("");
         save(&path, &ring).unwrap();
         assert!(load(&path).unwrap().keys().eq(ring.keys()));
@@ -374,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_key_that_was_installed_by_hand_locks_a_loaded_ring() {
+    fn only_a_manually_installed_key_locks_a_loaded_keyring() {
         let mut ring = Keyring::new(K1.parse().unwrap());
         let new: Key = K2.parse().unwrap();
         // As cddc54e writes it, for both kinds of keys.
@@ -385,6 +390,7 @@ mod tests {
         let loaded = parse(released.as_bytes(), Path::new("ring")).unwrap();
         assert!(loaded.is_held(&new) && !loaded.is_locked());
         assert_eq!(*to_json(&loaded), released);
+
         ring.hold_by_hand(new).unwrap();
         assert!(
             parse(to_json(&ring).as_bytes(), Path::new("ring"))
@@ -394,10 +400,11 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_is_held_back_stays_so_over_a_restart() {
+    fn a_held_back_key_stays_held_back_after_a_restart() {
         let (_dir, path) = file_with("");
         let mut ring = Keyring::new(K1.parse().unwrap());
         ring.hold(K2.parse().unwrap()).unwrap();
+
         for is_used in [false, true] {
             save(&path, &ring).unwrap();
             let loaded = load(&path).unwrap();
@@ -407,13 +414,14 @@ mod tests {
             );
             ring.use_held("").unwrap();
         }
+
         ring.remove_others().unwrap();
         save(&path, &ring).unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), format!("[\n  \"{K2}\"\n]"));
     }
 
     #[test]
-    fn a_key_that_stays_alone_in_the_file_is_an_ordinary_one() {
+    fn the_only_key_in_a_file_is_never_held_back() {
         let mut ring = Keyring::new(K1.parse().unwrap());
         ring.hold(K2.parse().unwrap()).unwrap();
         // An operator deletes the old key by hand, and leaves the comment.
@@ -425,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn loading_takes_what_serf_takes() {
+    fn loading_accepts_duplicates_and_json_escapes_like_serf() {
         let (_dir, path) = file_with(&format!(
             " [\"{K1}\",\n\"{K2}\", \"{K1}\", \"{}\"]\n",
             K2.replace('/', "\\/")
@@ -436,12 +444,13 @@ mod tests {
     }
 
     #[test]
-    fn a_ring_is_read_however_it_is_saved() {
+    fn a_keyring_loads_from_every_supported_encoding_and_layout() {
         let list = format!("[\r\n  \"{K1}\",\r\n  \"{K2}\"\r\n]\r\n");
         let utf_16 = format!("\u{feff}{list}")
             .encode_utf16()
             .flat_map(u16::to_le_bytes)
             .collect();
+
         for content in [
             utf_16,
             format!("\u{feff}{list}").into_bytes(),
@@ -453,12 +462,13 @@ mod tests {
             let keys: Vec<String> = ring.keys().map(|key| key.to_text().to_string()).collect();
             assert_eq!(keys, [K1, K2], "{content:?}");
         }
+
         let error = parse(b"# one\n[\n1]", Path::new("ring")).unwrap_err().to_string();
         assert!(error.contains("at line 3 column 1 of ring"), "{error}");
     }
 
     #[test]
-    fn errors_speak_like_serf_and_name_the_file() {
+    fn errors_match_serf_and_name_the_file() {
         let rows = [
             ("[]", "Keyring file contains no keys: PATH"),
             ("null", "Keyring file contains no keys: PATH"),
@@ -499,6 +509,7 @@ mod tests {
                 "Failed to restore keyring: key size must be 16, 24 or 32 bytes (key 1 in PATH)",
             ),
         ];
+
         for (content, expected) in rows {
             let (_dir, path) = file_with(content);
             let error = load(&path).unwrap_err().to_string();
@@ -511,7 +522,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_file_a_directory_and_a_huge_file_are_named() {
+    fn a_missing_file_a_directory_and_a_huge_file_give_specific_errors() {
         let dir = tempfile::tempdir().unwrap();
         let missing = dir.path().join("none.json");
         let error = load(&missing).unwrap_err().to_string();
@@ -519,8 +530,10 @@ mod tests {
             error,
             format!("stat {}: no such file or directory", missing.display())
         );
+
         let error = load(dir.path()).unwrap_err().to_string();
         assert!(error.contains(dir.path().to_str().unwrap()), "{error}");
+
         let (_dir, huge) = file_with(&" ".repeat(MAX_FILE_LEN as usize + 1));
         assert!(matches!(load(&huge), Err(KeyringFileError::TooLong { .. })));
         let (_dir, largest) = file_with(&format!("[]{}", " ".repeat(MAX_FILE_LEN as usize - 2)));
@@ -529,7 +542,7 @@ mod tests {
 
     #[test]
     fn no_error_quotes_a_key() {
-        let spoilt = [
+        let malformed = [
             format!("\"{K1}\" 1"),
             format!("[[\"{K1}\"]]"),
             format!("{{\"{K1}\": 1}}"),
@@ -539,7 +552,8 @@ mod tests {
             format!("[{K1}]"),
             format!("{K1}\n{K2}!\n"),
         ];
-        for content in spoilt {
+
+        for content in malformed {
             let (_dir, path) = file_with(&content);
             let error = load(&path).unwrap_err();
             for shown in [error.to_string(), format!("{error:?}")] {
@@ -549,15 +563,15 @@ mod tests {
     }
 
     #[test]
-    fn leftovers_of_a_crash_are_removed_or_replace_half_a_ring() {
+    fn temporary_files_of_a_crash_are_removed_or_restore_a_corrupt_keyring() {
         let ring = Keyring::new(K1.parse().unwrap());
         let newer = Keyring::new(K2.parse().unwrap());
-        for (there, tidied, expected) in [
+        for (content, tidied, expected) in [
             (to_json(&ring).to_string(), false, &ring),
             ("[\"AA".to_owned(), true, &newer),
             (String::new(), true, &newer),
         ] {
-            let (dir, path) = file_with(&there);
+            let (dir, path) = file_with(&content);
             let name = path.file_name().unwrap().to_str().unwrap();
             fs::write(dir.path().join(format!(".{name}-half00")), "[\"A").unwrap();
             fs::write(
@@ -565,7 +579,8 @@ mod tests {
                 to_json(&newer).as_str(),
             )
             .unwrap();
-            assert_eq!(tidy(&path).unwrap(), tidied, "{there:?}");
+
+            assert_eq!(tidy(&path).unwrap(), tidied, "{content:?}");
             assert!(load(&path).unwrap().keys().eq(expected.keys()));
             assert_eq!(entries(dir.path()), 1);
             assert!(!tidy(&path).unwrap());
@@ -579,6 +594,7 @@ mod tests {
             file.write_all(b"half a ri")?;
             Err(io::Error::other("disk full"))
         });
+
         let error = KeyringFileError::from(error.unwrap_err()).to_string();
         // The error has the canonical path, which may start differently.
         let directory = dir.path().file_name().unwrap().to_str().unwrap();
@@ -608,6 +624,7 @@ mod tests {
         let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o7777;
         let ring = Keyring::new(K1.parse().unwrap());
         let (dir, path) = file_with("old");
+
         for (before, after) in [
             (0o644, 0o600),
             (0o660, 0o600),
@@ -619,10 +636,11 @@ mod tests {
             save(&path, &ring).unwrap();
             assert_eq!(mode(&path), after, "was {before:o}");
         }
+
         let fresh = dir.path().join("fresh.json");
         save(&fresh, &ring).unwrap();
         assert_eq!(mode(&fresh), 0o600);
-        // Already while it is being written.
+        // The file is private even while it is being written.
         replace(&fresh, Access::Owner, |file| {
             assert_eq!(file.metadata()?.permissions().mode() & 0o7777, 0o600);
             Ok(())
@@ -632,7 +650,7 @@ mod tests {
 
     #[test]
     #[cfg(unix)]
-    fn a_symbolic_link_stays_one() {
+    fn saving_preserves_a_symbolic_link() {
         let (dir, path) = file_with("old");
         let link = dir.path().join("link.json");
         std::os::unix::fs::symlink(&path, &link).unwrap();

@@ -29,27 +29,27 @@ use crate::text::Text;
 type PublicKey = <X25519HkdfSha256 as Kem>::PublicKey;
 type PrivateKey = <X25519HkdfSha256 as Kem>::PrivateKey;
 
-/// The length of both halves of a key pair in bytes.
-const HALF_LEN: usize = 32;
+/// The length of a public or private key in bytes.
+const X25519_KEY_LEN: usize = 32;
 
-/// Stands before the base64 of a public half, so that the text is not taken for a key of the cluster.
-const PUBLIC: &str = "x25519:";
+/// The prefix of an encoded public key, which distinguishes it from a cluster key.
+const PUBLIC_PREFIX: &str = "x25519:";
 
-/// Stands before the base64 of a secret half.
-const SECRET: &str = "x25519-secret:";
+/// The prefix of an encoded private key.
+const SECRET_PREFIX: &str = "x25519-secret:";
 
-/// Stands before the base64 of a secret half that was renewed. Versions without renewal skip such a line.
-const PREVIOUS: &str = "x25519-previous:";
+/// The prefix of an encoded private key from before a renewal. Older versions skip such a line.
+const PREVIOUS_PREFIX: &str = "x25519-previous:";
 
-/// The number of renewed key pairs that a file keeps.
+/// The maximum number of previous key pairs in a file.
 const MAX_PREVIOUS: usize = 8;
 
-/// The length of the longest file with a key pair that is read. It has room for comments.
+/// The maximum size of a host key file. It has room for comments.
 const MAX_FILE_LEN: u64 = 4096;
 
 /// A host's public key. Every member may know it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct HostId([u8; HALF_LEN]);
+pub struct HostId([u8; X25519_KEY_LEN]);
 
 impl HostId {
     /// The fingerprint that operators compare and type: 32 hexadecimal digits, long enough to resist second-preimage
@@ -66,7 +66,7 @@ impl HostId {
 
 impl fmt::Display for HostId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{PUBLIC}{}", STANDARD.encode(self.0))
+        write!(f, "{PUBLIC_PREFIX}{}", STANDARD.encode(self.0))
     }
 }
 
@@ -81,23 +81,23 @@ impl FromStr for HostId {
 
     fn from_str(text: &str) -> Result<HostId, NoHostId> {
         let bytes = text
-            .strip_prefix(PUBLIC)
+            .strip_prefix(PUBLIC_PREFIX)
             .and_then(|text| STANDARD.decode(text).ok());
-        let half = bytes.and_then(|bytes| bytes.try_into().ok());
-        half.map(HostId).ok_or(NoHostId)
+        let key = bytes.and_then(|bytes| bytes.try_into().ok());
+        key.map(HostId).ok_or(NoHostId)
     }
 }
 
 /// The string is not a valid public host key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("invalid public host key: expected {PUBLIC} followed by {HALF_LEN} bytes in base64")]
+#[error("invalid public host key: expected {PUBLIC_PREFIX} followed by {X25519_KEY_LEN} bytes in base64")]
 pub struct NoHostId;
 
 /// The key pair of this host. The private key is zeroized on drop, and `Debug` does not show it.
 pub struct HostKey {
-    secret: Box<Zeroizing<[u8; HALF_LEN]>>,
+    secret: Box<Zeroizing<[u8; X25519_KEY_LEN]>>,
     id: HostId,
-    /// The key pairs that this one has renewed, the newest first.
+    /// The key pairs from before each renewal, the newest first.
     previous: Vec<HostKey>,
 }
 
@@ -105,7 +105,7 @@ impl HostKey {
     /// Loads this host's key pair from the file next to its keyring. If that file does not exist, generates a key pair
     /// and saves it there, readable only by the owner.
     pub fn open(keyring: &Path) -> Result<HostKey, HostFileError> {
-        let path = beside(keyring, ".host-key");
+        let path = sibling_path(keyring, ".host-key");
         sweep(&path);
         match fs::metadata(&path) {
             Ok(file) if file.len() > MAX_FILE_LEN => Err(HostFileError::NoPair { path }),
@@ -121,14 +121,14 @@ impl HostKey {
 
     /// Generates a new key pair and saves it next to the keyring. The old one is discarded.
     pub fn replace(keyring: &Path) -> Result<HostKey, HostFileError> {
-        HostKey::create(&beside(keyring, ".host-key"), [])
+        HostKey::create(&sibling_path(keyring, ".host-key"), [])
     }
 
     /// Generates a new key pair and saves it next to the keyring. This one is kept among its
     /// [previous](HostKey::previous) key pairs.
     pub fn renew(&self, keyring: &Path) -> Result<HostKey, HostFileError> {
         let previous = std::iter::once(self).chain(&self.previous).take(MAX_PREVIOUS);
-        HostKey::create(&beside(keyring, ".host-key"), previous)
+        HostKey::create(&sibling_path(keyring, ".host-key"), previous)
     }
 
     /// This host's earlier key pairs, the newest first. They prove the renewal to hosts that were offline.
@@ -155,10 +155,11 @@ impl HostKey {
             self.private(),
             PublicKey::from_bytes(&self.id.0).map_err(invalid)?,
         ));
-        let mut sealed = vec![0; HALF_LEN];
+
+        let mut sealed = vec![0; X25519_KEY_LEN];
         sealed.extend_from_slice(message);
-        let (head, body) = sealed.split_at_mut(HALF_LEN);
-        let (once, tag) =
+        let (head, body) = sealed.split_at_mut(X25519_KEY_LEN);
+        let (encapped_key, tag) =
             single_shot_seal_inout_detached_with_rng::<AesGcm256, HkdfSha256, X25519HkdfSha256>(
                 &mode,
                 &to,
@@ -168,7 +169,8 @@ impl HostKey {
                 &mut UnwrapErr(SysRng),
             )
             .map_err(invalid)?;
-        once.write_exact(head);
+
+        encapped_key.write_exact(head);
         sealed.extend_from_slice(&tag.to_bytes());
         Ok(sealed)
     }
@@ -176,13 +178,13 @@ impl HostKey {
     /// Opens a message that the host with the public key `from` has sealed for this host, with the same `context`.
     /// `None` if authentication fails.
     pub fn open_sealed(&self, from: &HostId, context: &[u8], sealed: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
-        let (once, rest) = sealed.split_at_checked(HALF_LEN)?;
+        let (encapped_key, rest) = sealed.split_at_checked(X25519_KEY_LEN)?;
         let (body, tag) = rest.split_at_checked(rest.len().checked_sub(TAG_LEN)?)?;
         let mut message = Zeroizing::new(body.to_vec());
         single_shot_open_inout_detached::<AesGcm256, HkdfSha256, X25519HkdfSha256>(
             &OpModeR::Auth(PublicKey::from_bytes(&from.0).ok()?),
             &self.private(),
-            &<X25519HkdfSha256 as Kem>::EncappedKey::from_bytes(once).ok()?,
+            &<X25519HkdfSha256 as Kem>::EncappedKey::from_bytes(encapped_key).ok()?,
             context,
             InOutBuf::from(message.as_mut_slice()),
             b"",
@@ -200,8 +202,9 @@ impl HostKey {
         path: &Path,
         previous: impl IntoIterator<Item = &'k HostKey>,
     ) -> Result<HostKey, HostFileError> {
-        let mut secret = Zeroizing::new([0; HALF_LEN]);
+        let mut secret = Zeroizing::new([0; X25519_KEY_LEN]);
         getrandom::fill(&mut *secret).map_err(|error| HostFileError::io("make", path)(error.into()))?;
+
         // The buffer has room for the whole text. Growing it would leave a copy of the secret in memory.
         let mut text = Zeroizing::new(String::with_capacity(MAX_FILE_LEN as usize));
         text.push_str("# The secret key of this host. Do not copy it to another host.\n");
@@ -210,10 +213,11 @@ impl HostKey {
             STANDARD.encode_string(secret, &mut text);
             text.push('\n');
         };
-        add(SECRET, &*secret);
+        add(SECRET_PREFIX, &*secret);
         for pair in previous {
-            add(PREVIOUS, &**pair.secret);
+            add(PREVIOUS_PREFIX, &**pair.secret);
         }
+
         let pair =
             HostKey::parse(text.as_bytes()).ok_or_else(|| HostFileError::NoPair { path: path.into() })?;
         replace_bytes(path, Access::Owner, text.as_bytes())?;
@@ -223,22 +227,28 @@ impl HostKey {
     fn parse(content: &[u8]) -> Option<HostKey> {
         let text = Text::decode(content);
         let entries = text.entries();
-        let mut pair = HostKey::decode(entries.iter().find_map(|entry| entry.strip_prefix(SECRET))?)?;
-        let previous = entries.iter().filter_map(|entry| entry.strip_prefix(PREVIOUS));
+        let mut pair = HostKey::decode(
+            entries
+                .iter()
+                .find_map(|entry| entry.strip_prefix(SECRET_PREFIX))?,
+        )?;
+        let previous = entries
+            .iter()
+            .filter_map(|entry| entry.strip_prefix(PREVIOUS_PREFIX));
         pair.previous = previous.filter_map(HostKey::decode).collect();
         Some(pair)
     }
 
     fn decode(base64: &str) -> Option<HostKey> {
-        let mut secret = Box::new(Zeroizing::new([0; HALF_LEN]));
+        let mut secret = Box::new(Zeroizing::new([0; X25519_KEY_LEN]));
         // `decode_slice` asks for room for an estimate, which is longer than the key.
-        let mut bytes = Zeroizing::new([0; HALF_LEN + 4]);
+        let mut bytes = Zeroizing::new([0; X25519_KEY_LEN + 4]);
         let len = STANDARD.decode_slice(base64, &mut *bytes).ok()?;
-        secret.copy_from_slice(bytes.get(..len).filter(|half| half.len() == HALF_LEN)?);
-        HostKey::of(secret)
+        secret.copy_from_slice(bytes.get(..len).filter(|key| key.len() == X25519_KEY_LEN)?);
+        HostKey::from_secret(secret)
     }
 
-    fn of(secret: Box<Zeroizing<[u8; HALF_LEN]>>) -> Option<HostKey> {
+    fn from_secret(secret: Box<Zeroizing<[u8; X25519_KEY_LEN]>>) -> Option<HostKey> {
         let private = PrivateKey::from_bytes(&**secret).ok()?;
         let public = X25519HkdfSha256::sk_to_pk(&private).to_bytes();
         Some(HostKey {
@@ -302,10 +312,10 @@ impl From<ReplaceError> for HostFileError {
     }
 }
 
-/// The path of a file that belongs to a keyring, and stands beside it.
-pub(crate) fn beside(keyring: &Path, ending: &str) -> PathBuf {
+/// The keyring's path with a suffix appended.
+pub(crate) fn sibling_path(keyring: &Path, suffix: &str) -> PathBuf {
     let mut path = keyring.as_os_str().to_owned();
-    path.push(ending);
+    path.push(suffix);
     path.into()
 }
 
@@ -320,6 +330,7 @@ mod tests {
         let first = HostKey::open(&keyring).unwrap();
         let again = HostKey::open(&keyring).unwrap();
         assert_eq!((first.id(), **first.secret), (again.id(), **again.secret));
+
         let path = dir.path().join("keyring.host-key");
         let text = fs::read_to_string(&path).unwrap();
         let secret = STANDARD.encode(**first.secret);
@@ -329,8 +340,10 @@ mod tests {
             use std::os::unix::fs::PermissionsExt;
             assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         }
+
         fs::write(&path, text.replace('\n', "\r\n")).unwrap();
         assert_eq!(HostKey::open(&keyring).unwrap().id(), first.id());
+
         // A damaged file is not replaced: other hosts know the key that was in it.
         for damaged in ["", "x25519-secret:AAAA\n", &(text + &"#".repeat(5000))] {
             fs::write(&path, damaged).unwrap();
@@ -338,6 +351,7 @@ mod tests {
             assert!(matches!(error, HostFileError::NoPair { .. }), "{error}");
             assert_eq!(fs::read_to_string(&path).unwrap(), damaged);
         }
+
         let nowhere = HostKey::open(&dir.path().join("none/keyring")).unwrap_err();
         assert!(matches!(nowhere, HostFileError::Io { .. }), "{nowhere}");
     }
@@ -350,22 +364,24 @@ mod tests {
         for _ in 0..=MAX_PREVIOUS {
             ids.insert(0, HostKey::open(&keyring).unwrap().renew(&keyring).unwrap().id());
         }
+
         let pair = HostKey::open(&keyring).unwrap();
         let stored: Vec<HostId> = std::iter::once(&pair)
             .chain(pair.previous())
             .map(HostKey::id)
             .collect();
         assert_eq!(stored, ids[..=MAX_PREVIOUS]);
+
         let new = HostKey::replace(&keyring).unwrap().id();
         let pair = HostKey::open(&keyring).unwrap();
         assert!(pair.id() == new && !ids.contains(&new) && pair.previous().is_empty());
     }
 
     #[test]
-    fn the_public_half_is_that_of_rfc_7748() {
+    fn the_public_key_matches_rfc_7748() {
         let secret =
             crate::testing::unhex("77076d0a7318a57d3c16c17251b26645df4c2f87ebc0992ab177fba51db92c2a");
-        let pair = HostKey::of(Box::new(Zeroizing::new(secret.try_into().unwrap()))).unwrap();
+        let pair = HostKey::from_secret(Box::new(Zeroizing::new(secret.try_into().unwrap()))).unwrap();
         assert_eq!(
             crate::testing::hex(&pair.id().0),
             "8520f0098930a754748b7ddcb43ef75a0dbf3a0d26381af4eba4a98eaa9b4e6a"
@@ -376,29 +392,34 @@ mod tests {
     fn a_sealed_message_opens_only_for_its_host_and_purpose() {
         let dir = tempfile::tempdir().unwrap();
         let host = |name: &str| HostKey::open(&dir.path().join(name)).unwrap();
-        let (leader, member, thief) = (host("a"), host("b"), host("c"));
+        let leader = host("a");
+        let member = host("b");
+        let thief = host("c");
         let sealed = leader.seal(&member.id(), b"one", b"the new key").unwrap();
         assert!(!sealed.windows(7).any(|part| part == b"new key"));
         let open = |by: &HostKey, from: &HostKey, context: &[u8], sealed: &[u8]| {
             let message = by.open_sealed(&from.id(), context, sealed);
             message.map(|message| message.to_vec())
         };
+
         assert_eq!(open(&member, &leader, b"one", &sealed).unwrap(), b"the new key");
         assert_eq!(open(&thief, &leader, b"one", &sealed), None);
         assert_eq!(open(&member, &thief, b"one", &sealed), None);
         assert_eq!(open(&member, &leader, b"two", &sealed), None);
+
         for len in 0..sealed.len() {
             assert_eq!(open(&member, &leader, b"one", &sealed[..len]), None);
             let mut damaged = sealed.clone();
             damaged[len] ^= 4;
             assert_eq!(open(&member, &leader, b"one", &damaged), None, "{len}");
         }
-        assert!(leader.seal(&HostId([0; HALF_LEN]), b"", b"").is_err());
+
+        assert!(leader.seal(&HostId([0; X25519_KEY_LEN]), b"", b"").is_err());
     }
 
     #[test]
-    fn the_text_of_a_public_half_is_no_key_of_a_cluster() {
-        let id = HostId([7; HALF_LEN]);
+    fn an_encoded_public_key_does_not_parse_as_a_cluster_key() {
+        let id = HostId([7; X25519_KEY_LEN]);
         let text = id.to_string();
         assert_eq!(text.parse(), Ok(id));
         assert!(crate::Key::parse(&text).is_err());
@@ -415,6 +436,7 @@ mod tests {
         let id = HostKey::open(&keyring).unwrap().id();
         let leftover = dir.path().join(".keyring.host-key-a0B3dE");
         fs::write(&leftover, "x25519-secret:").unwrap();
+
         assert_eq!(HostKey::open(&keyring).unwrap().id(), id);
         assert!(!leftover.exists());
     }
@@ -428,6 +450,7 @@ mod tests {
         let mut content = fs::read(&path).unwrap();
         content.resize(MAX_FILE_LEN as usize, b'#');
         fs::write(&path, content).unwrap();
+
         assert_eq!(HostKey::open(&keyring).unwrap().id(), id);
     }
 

@@ -11,7 +11,7 @@ use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 
-use crate::cipher::{Cipher, MAX_KEY_LEN, Prepared};
+use crate::cipher::{Cipher, ExpandedKey, MAX_KEY_LEN};
 
 /// A secret key and its cipher.
 ///
@@ -20,7 +20,7 @@ use crate::cipher::{Cipher, MAX_KEY_LEN, Prepared};
 #[derive(Clone)]
 pub struct Key {
     cipher: Cipher,
-    /// The key, filled up with zeros to the longest length.
+    /// The key, zero-padded to the maximum length.
     bytes: Box<Zeroizing<[u8; MAX_KEY_LEN]>>,
     fingerprint: Fingerprint,
 }
@@ -50,6 +50,7 @@ impl Key {
         let length = text.chars().count();
         let digits = text.trim_start_matches("0x");
         let is_key = |bytes: &[u8]| str::from_utf8(bytes).is_ok_and(|text| Key::parse(text.trim()).is_ok());
+
         match decode_base64(text, 0) {
             _ if text.contains('#') && !text.starts_with('#') => {
                 "a comment follows the key; move it to a line of its own".to_owned()
@@ -176,8 +177,8 @@ impl Key {
         self.fingerprint
     }
 
-    pub(crate) fn prepare(&self) -> Prepared {
-        Prepared::new(self.cipher, self.bytes()).expect("a key has the length that its cipher asks for")
+    pub(crate) fn prepare(&self) -> ExpandedKey {
+        ExpandedKey::new(self.cipher, self.bytes()).expect("a key has the length that its cipher asks for")
     }
 
     fn bytes(&self) -> &[u8] {
@@ -313,6 +314,7 @@ fn illegal_base64(text: &[u8]) -> Option<usize> {
         .copied()
         .enumerate()
         .filter(|(_, byte)| !is_line_break(*byte));
+
     let mut in_group = 0;
     while let Some((at, byte)) = bytes.next() {
         if byte.is_ascii_alphanumeric() || byte == b'+' || byte == b'/' {
@@ -346,7 +348,7 @@ mod tests {
     use crate::testing::{CIPHERS, K1, K2, key};
 
     #[test]
-    fn text_names_the_cipher() {
+    fn the_prefix_and_length_of_a_key_select_its_cipher() {
         let k1: Vec<u8> = (0..32).collect();
         assert_eq!(
             Key::parse(K1).unwrap(),
@@ -358,9 +360,9 @@ mod tests {
         assert_eq!(chacha, Key::from_bytes(Cipher::ChaCha20Poly1305, &k1).unwrap());
     }
 
-    /// Every row was seen with a real agent, except those with the prefix.
+    /// All errors were captured from a Serf agent, except for the rows with a cipher prefix.
     #[test]
-    fn errors_are_those_of_go() {
+    fn parse_errors_match_go() {
         let rows = [
             ("abc", "illegal base64 data at input byte 0"),
             ("!AAA", "illegal base64 data at input byte 0"),
@@ -392,16 +394,18 @@ mod tests {
                 "key size must be 32 bytes for ChaCha20-Poly1305",
             ),
         ];
+
         for (text, expected) in rows {
             assert_eq!(Key::parse(text).unwrap_err().to_string(), expected, "{text:?}");
         }
+
         let unknown = Key::parse("foo:AAAA").unwrap_err();
         assert_eq!(unknown, KeyError::UnknownPrefix);
         assert!(unknown.to_string().contains("chacha20poly1305:"));
     }
 
     #[test]
-    fn spare_bits_and_line_breaks_are_taken_as_go_takes_them() {
+    fn trailing_bits_and_line_breaks_are_accepted_as_in_go() {
         let zero = key(Cipher::Aes128Gcm, 0);
         for text in ["AAAAAAAAAAAAAAAAAAAAAB==", "AAAA\r\nAAAAAAAAAAAAAAAAAA=\n=\n"] {
             assert_eq!(Key::parse(text).unwrap(), zero, "{text:?}");
@@ -413,6 +417,7 @@ mod tests {
         let standard = "+/v7+/v7+/v7+/v7+/v7+/v7+/v7+/v7+/v7+/v7+/s=";
         let key = Key::parse(standard).unwrap();
         let url_safe = standard.replace('+', "-").replace('/', "_");
+
         for text in [standard, &url_safe] {
             for text in [text, text.trim_end_matches('='), &format!("{text}\r\n")] {
                 assert_eq!(Key::parse(text), Ok(key.clone()), "{text:?}");
@@ -423,13 +428,14 @@ mod tests {
                 );
             }
         }
+
         for text in ["", "AAAAA", "AAAA-", &url_safe[..42], &format!("{url_safe}A")] {
             assert!(Key::parse(text).is_err(), "{text:?}");
         }
     }
 
     #[test]
-    fn only_the_right_length_makes_a_key() {
+    fn a_key_of_the_wrong_length_is_rejected() {
         for cipher in CIPHERS {
             for len in 0..40 {
                 let made = Key::from_bytes(cipher, &vec![1; len]);
@@ -439,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn generated_keys_hold_what_was_filled_in() {
+    fn a_generated_key_has_the_supplied_random_bytes() {
         for cipher in CIPHERS {
             let made = Key::generate(cipher, |bytes| {
                 bytes.fill(9);
@@ -454,8 +460,9 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_two_ciphers_differ_though_their_bytes_agree() {
-        let (aes, chacha) = (key(Cipher::Aes256Gcm, 1), key(Cipher::ChaCha20Poly1305, 1));
+    fn equal_bytes_with_different_ciphers_are_different_keys() {
+        let aes = key(Cipher::Aes256Gcm, 1);
+        let chacha = key(Cipher::ChaCha20Poly1305, 1);
         assert_ne!(aes, chacha);
         assert_ne!(aes.fingerprint(), chacha.fingerprint());
         // Filling up with zeros must not make a short key equal to a long one.
@@ -480,7 +487,7 @@ mod tests {
     }
 
     #[test]
-    fn debug_and_errors_tell_nothing_of_the_key() {
+    fn debug_output_and_errors_do_not_leak_the_key() {
         let key = Key::parse(K1).unwrap();
         let shown = format!("{key:?}");
         assert_eq!(shown, format!("Key(AES-256-GCM {})", key.fingerprint()));
@@ -488,6 +495,7 @@ mod tests {
         for secret in [&K1[..8], "00010203", "0, 1, 2, 3"] {
             assert!(!shown.contains(secret), "{shown}");
         }
+
         // A key with a stray colon, one too long, one with a stray character.
         for text in [
             format!("{K1}:x"),
@@ -512,6 +520,7 @@ mod tests {
             let key = key(cipher, 3);
             assert_eq!(Key::from_wire(&key.to_wire()).unwrap(), key);
         }
+
         let base64 = b"chacha20poly1305AAAAAAAAAAAAAAAAAAAAAAAAAAA=";
         for wire in [
             &b""[..],
@@ -527,7 +536,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn text_reads_back(which in 0..4_usize, bytes: [u8; 32]) {
+        fn a_key_round_trips_through_its_string_form(which in 0..4_usize, bytes: [u8; 32]) {
             let cipher = CIPHERS[which];
             let key = Key::from_bytes(cipher, &bytes[..cipher.key_len()]).unwrap();
             let text = key.to_text();
@@ -536,7 +545,7 @@ mod tests {
         }
 
         #[test]
-        fn any_text_is_judged_as_the_decoder_judges_it(text in "[AB+/=\r\n!]{0,12}") {
+        fn base64_validation_agrees_with_the_decoder(text in "[AB+/=\r\n!]{0,12}") {
             let symbols = text.replace(['\r', '\n'], "");
             let verdict = illegal_base64(text.as_bytes());
             prop_assert_eq!(verdict.is_none(), BASE64.decode(symbols).is_ok());

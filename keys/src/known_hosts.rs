@@ -16,7 +16,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::host::{HostFileError, HostId, beside};
+use crate::host::{HostFileError, HostId, sibling_path};
 use crate::replace::{Access, replace_bytes};
 use crate::text::Text;
 
@@ -26,7 +26,7 @@ pub const MAX_HOSTS: usize = 1 << 14;
 /// The longest name of a host that can be in a list, in bytes. No host name in DNS is longer.
 const MAX_NAME_LEN: usize = 255;
 
-/// The length of the longest file that is read. It has room for a full list, and for records.
+/// The maximum file size. It has room for a full list, and for records.
 const MAX_FILE_LEN: u64 = 32 << 20;
 
 const HEADER: &str =
@@ -54,7 +54,7 @@ pub struct KnownHost {
 impl KnownHosts {
     /// The path of the known-hosts file that belongs to a keyring file.
     pub fn path(keyring: &Path) -> PathBuf {
-        beside(keyring, ".known-hosts")
+        sibling_path(keyring, ".known-hosts")
     }
 
     /// Loads the list. A missing file yields an empty list.
@@ -69,10 +69,11 @@ impl KnownHosts {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(KnownHosts::default()),
             Ok(_) | Err(_) => {}
         }
+
         let content = fs::read(path).map_err(HostFileError::io("read", path))?;
         let text = Text::decode(&content);
         match text.damage() {
-            // Without this error, the next save would make the damage final.
+            // Fail, because the next save would make the damage permanent.
             Some(damage) => Err(HostFileError::NoList {
                 path: path.into(),
                 reason: damage.to_string(),
@@ -86,12 +87,13 @@ impl KnownHosts {
         let mut hosts = Vec::new();
         let lines = (1..).zip(text.lines());
         for (number, line) in lines.filter(|(_, line)| !line.trim().is_empty() && *line != HEADER) {
-            match host(line) {
+            match parse_host_line(line) {
                 Some((name, host)) => hosts.push((Arc::<str>::from(name), host)),
                 None if line.trim_start().starts_with('#') => known.comments.push(line.to_owned()),
                 None => known.records.push((number, line.to_owned())),
             }
         }
+
         // Of two lines about a host, the first one counts. Insertions one by one would leave the map's nodes half empty.
         hosts.sort_by(|(a, _), (b, _)| a.cmp(b));
         hosts.dedup_by(|(a, _), (b, _)| a == b);
@@ -118,7 +120,7 @@ impl KnownHosts {
             .chain(records)
     }
 
-    /// A name for use in other tables. That of a listed host needs no allocation.
+    /// Returns the name as an `Arc`, without allocating if the host is listed.
     #[doc(hidden)]
     pub fn share_name(&self, name: &str) -> Arc<str> {
         let listed = self.hosts.get_key_value(name);
@@ -181,6 +183,7 @@ impl KnownHosts {
         if surplus == 0 {
             return;
         }
+
         let hosts = self.hosts.iter();
         let ranked = hosts.map(|(name, host)| (rank(name, host), Reverse(&host.day), name));
         let mut order: Vec<_> = ranked.collect();
@@ -201,7 +204,7 @@ fn can_be_listed(name: &str) -> bool {
 }
 
 /// Reads the line of a host.
-fn host(line: &str) -> Option<(&str, KnownHost)> {
+fn parse_host_line(line: &str) -> Option<(&str, KnownHost)> {
     let (day, rest) = line.trim().split_once(char::is_whitespace)?;
     let (id, name) = rest.trim_start().split_once(char::is_whitespace)?;
     let id = id.parse().ok()?;
@@ -221,10 +224,11 @@ mod tests {
     }
 
     #[test]
-    fn a_list_survives_edits_by_people() {
+    fn a_list_survives_manual_edits() {
         let dir = tempfile::tempdir().unwrap();
         let path = KnownHosts::path(&dir.path().join("keyring"));
         assert_eq!(KnownHosts::load(&path).unwrap(), KnownHosts::default());
+
         let mut known = KnownHosts::default();
         for (name, byte) in [("web-1", 1), ("Zürich 2", 2), ("#3", 3), ("\"4\"", 4)] {
             assert!(KnownHosts::can_list(name) && known.insert(name, id(byte), "2026-03-01"));
@@ -233,13 +237,16 @@ mod tests {
             assert!(!known.insert(name, id(1), "2026-03-01"), "{name:?}");
             assert!(!KnownHosts::can_list(name), "{name:?}");
         }
+
         known.comments_mut().push("# a comment".to_owned());
         // A record differs from the line of a host only in its first word.
         let records = ["revocation", "2026"].map(|word| format!("{word} {} stolen", id(5)));
         known.set_records(records.clone());
         assert!(known.records().eq([(7, &*records[0]), (8, &*records[1])]));
+
         known.save(&path).unwrap();
         assert_eq!(KnownHosts::load(&path).unwrap(), known);
+
         let text = fs::read_to_string(&path).unwrap();
         let edited = format!(
             "\u{feff}# mine\r\n\r\n{}junk\r\n",
@@ -248,6 +255,7 @@ mod tests {
         fs::write(&path, edited).unwrap();
         let read = KnownHosts::load(&path).unwrap();
         assert_eq!(read.get("web-1"), known.get("web-1"));
+
         read.save(&path).unwrap();
         let saved = fs::read_to_string(&path).unwrap();
         assert!(
@@ -257,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_of_two_lines_about_a_host_counts() {
+    fn the_first_of_two_lines_for_a_host_wins() {
         let lines =
             [(1, "b"), (2, "a"), (3, "b")].map(|(key, name)| format!("2026-03-01 {} {name}\n", id(key)));
         let known = KnownHosts::parse(&lines.concat());
@@ -265,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_list_is_not_written_over() {
+    fn a_damaged_list_fails_to_load() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("list");
         fs::write(&path, b"# Z\xfcrich\n").unwrap();
@@ -274,6 +282,7 @@ mod tests {
             error.ends_with("line 1 is not UTF-8; save the file as UTF-8"),
             "{error}"
         );
+
         #[cfg(unix)]
         assert!(KnownHosts::load(&path.join("below a file")).is_err());
         fs::File::create(&path)
@@ -293,7 +302,9 @@ mod tests {
             let day = if number < 2 { "2026-01-01" } else { "2026-02-01" };
             known.insert(&format!("h{number:05}"), id(1), day);
         }
+
         known.make_room(|name| name == "h00002");
+
         assert_eq!(known.iter().count(), MAX_HOSTS);
         assert!(
             known.get("h00000").is_some() && known.get("h00002").is_some() && known.get("h00003").is_none()
@@ -301,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_with_a_control_character_in_its_name_is_no_host() {
+    fn a_host_name_with_a_control_character_is_rejected() {
         let known = KnownHosts::parse(&format!("2026-03-01 {} a\x1b[0m", id(1)));
         assert_eq!((known.iter().count(), known.records().count()), (0, 1));
     }

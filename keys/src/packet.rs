@@ -21,7 +21,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::cipher::{NONCE_LEN, Prepared, TAG_LEN};
+use crate::cipher::{ExpandedKey, NONCE_LEN, TAG_LEN};
 use crate::key::{Fingerprint, Key};
 
 /// The number of bytes before the ciphertext of a block: the version and the nonce.
@@ -43,42 +43,43 @@ const ENCRYPTED: u8 = 10;
 /// shortest ciphertext.
 const PADDING_BLOCK: usize = 16;
 
-/// A key of a ring, prepared for sealing and opening.
+/// A key in a keyring, with its key schedule and usage counter.
 #[derive(Clone)]
 pub(crate) struct RingKey {
     pub(crate) key: Key,
-    prepared: Prepared,
-    /// The number of blocks that this key has sealed. Copies of a ring share the counter, because they draw
+    expanded: ExpandedKey,
+    /// The number of blocks that this key has encrypted. Clones of a keyring share the counter, because they draw
     /// nonces for the same key.
     sealed: Arc<AtomicU64>,
     /// Whether this host keeps the key secret from peers, see [`Keyring::hold`](crate::Keyring::hold).
     pub(crate) is_held: bool,
-    /// Whether an operator of this host has installed the key, see [`Keyring::hold_by_hand`](crate::Keyring::hold_by_hand).
-    pub(crate) is_by_hand: bool,
+    /// Whether an operator of this host has installed the key, see
+    /// [`Keyring::hold_by_hand`](crate::Keyring::hold_by_hand).
+    pub(crate) is_manual: bool,
 }
 
 impl RingKey {
     pub(crate) fn new(key: Key) -> Self {
         Self {
-            prepared: key.prepare(),
+            expanded: key.prepare(),
             key,
             sealed: Arc::default(),
             is_held: false,
-            is_by_hand: false,
+            is_manual: false,
         }
     }
 
-    pub(crate) fn locks(&self) -> bool {
-        self.is_held && self.is_by_hand
+    pub(crate) fn locks_keyring(&self) -> bool {
+        self.is_held && self.is_manual
     }
 
-    /// The number of blocks that this key has sealed.
+    /// The number of blocks that this key has encrypted.
     pub(crate) fn sealed(&self) -> u64 {
         self.sealed.load(Ordering::Relaxed)
     }
 
-    /// Seals the plaintext in `buf`, which begins [`HEADROOM`] bytes after `start`. Afterwards the block
-    /// stands at `start`.
+    /// Encrypts the plaintext in `buf`, which begins [`HEADROOM`] bytes after `start`. The resulting block begins at
+    /// `start`.
     pub(crate) fn seal_block(&self, nonce: &[u8; NONCE_LEN], aad: &[u8], buf: &mut Vec<u8>, start: usize) {
         let block = buf
             .get_mut(start..)
@@ -88,12 +89,12 @@ impl RingKey {
         };
         *version = self.key.cipher().version();
         *nonce_place = *nonce;
-        let tag = self.prepared.seal(nonce, aad, body);
+        let tag = self.expanded.seal(nonce, aad, body);
         self.sealed.fetch_add(1, Ordering::Relaxed);
         buf.extend_from_slice(&tag);
     }
 
-    /// Seals a message for a stream. Returns the header and the block.
+    /// Encrypts a message for a stream. Returns the header and the block.
     pub(crate) fn seal_stream(
         &self,
         nonce: &[u8; NONCE_LEN],
@@ -105,6 +106,7 @@ impl RingKey {
             Ok(len) if block_len <= MAX_STREAM_BLOCK => stream_header(len),
             _ => return Err(SealError::TooLong { len: block_len }),
         };
+
         let mut stream = Vec::with_capacity(STREAM_HEADER_LEN + block_len);
         stream.extend_from_slice(&header);
         stream.extend_from_slice(&[0; HEADROOM]);
@@ -188,9 +190,9 @@ pub enum OpenError {
     },
 }
 
-/// Opens the block of a stream with the first of the keys `tries` that fits.
+/// Decrypts the block of a stream with the first of `candidates` that authenticates it.
 pub(crate) fn open_stream<'k, 'b>(
-    tries: impl Iterator<Item = &'k RingKey>,
+    candidates: impl Iterator<Item = &'k RingKey>,
     header: &[u8; STREAM_HEADER_LEN],
     label: &[u8],
     block: &'b mut [u8],
@@ -202,12 +204,12 @@ pub(crate) fn open_stream<'k, 'b>(
             got: block.len(),
         });
     }
-    open_block(tries, &stream_aad(header, label), block)
+    open_block(candidates, &stream_aad(header, label), block)
 }
 
-/// Opens a block with the first of the keys `tries` that fits.
+/// Decrypts a block with the first of `candidates` that authenticates it.
 pub(crate) fn open_block<'k, 'b>(
-    tries: impl Iterator<Item = &'k RingKey>,
+    candidates: impl Iterator<Item = &'k RingKey>,
     aad: &[u8],
     block: &'b mut [u8],
 ) -> Result<(&'b [u8], Fingerprint), OpenError> {
@@ -222,13 +224,14 @@ pub(crate) fn open_block<'k, 'b>(
     if len < min {
         return Err(too_short(min));
     }
+
     let (head, rest) = block.split_first_chunk_mut::<HEADROOM>().ok_or(too_short(min))?;
     let (body, tag) = rest.split_last_chunk_mut::<TAG_LEN>().ok_or(too_short(min))?;
     let [_, nonce @ ..] = &*head;
 
-    let opened_by = tries
-        .filter(|entry| entry.key.cipher().opens(version))
-        .find(|entry| entry.prepared.open(nonce, aad, body, tag))
+    let opened_by = candidates
+        .filter(|entry| entry.key.cipher().can_decrypt(version))
+        .find(|entry| entry.expanded.open(nonce, aad, body, tag))
         .ok_or(OpenError::NoKey)?
         .key
         .fingerprint();

@@ -51,6 +51,7 @@ impl PeerKeys {
             }
             self.slots.resize(MAX_PEERS, None);
         }
+
         let Some(slot) = self.slots.get_mut(slot_of(&peer)) else {
             return;
         };
@@ -80,7 +81,8 @@ mod tests {
     }
 
     fn ring() -> (Keyring, Fingerprint, Fingerprint) {
-        let (primary, other) = (key(Cipher::Aes256Gcm, 1), key(Cipher::Aes256Gcm, 2));
+        let primary = key(Cipher::Aes256Gcm, 1);
+        let other = key(Cipher::Aes256Gcm, 2);
         let prints = (primary.fingerprint(), other.fingerprint());
         (
             Keyring::from_keys(vec![primary, other]).unwrap(),
@@ -119,12 +121,15 @@ mod tests {
             assert_eq!(peers.hint(&peer(n)), Some(other), "the newest is always there");
         }
         assert_eq!(peers.slots.len(), MAX_PEERS);
+
         let shared = (0..20_000)
             .filter(|n| slot_of(&peer(*n)) == slot_of(&peer(7)))
             .collect::<Vec<_>>();
         assert!(shared.len() > 1, "many peers share a slot");
-        let (older, newest) = (peer(shared[0]), peer(*shared.last().unwrap()));
+        let older = peer(shared[0]);
+        let newest = peer(*shared.last().unwrap());
         assert_eq!(peers.hint(&older), None);
+
         // A peer that lost its slot does not take the owner's hint away.
         peers.remember(&ring, older, primary);
         assert_eq!(peers.hint(&newest), Some(other));

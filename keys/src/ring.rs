@@ -14,8 +14,7 @@ pub const MAX_KEYS: usize = 256;
 
 /// The keys of a cluster. All keys decrypt; the first key, the primary, encrypts.
 ///
-/// A keyring is never empty. Each key is kept with its key schedule. [`packet`](crate::packet) describes the wire
-/// format.
+/// A keyring is never empty. Each key is kept with its key schedule. [`packet`] describes the wire format.
 #[derive(Clone)]
 pub struct Keyring {
     primary: RingKey,
@@ -89,8 +88,9 @@ impl Keyring {
             Some(_) => return Err(HoldError::Known(key.fingerprint())),
             None => {}
         }
+
         if self.len() >= MAX_KEYS {
-            let newest = self.others.iter().rposition(|entry| !entry.locks());
+            let newest = self.others.iter().rposition(|entry| !entry.locks_keyring());
             self.others.remove(newest.ok_or(HoldError::Full)?);
         }
         let mut held = RingKey::new(key);
@@ -102,12 +102,12 @@ impl Keyring {
     /// Like [`Keyring::hold`], and [locks](Keyring::is_locked) the keyring until this key is the only one or is
     /// withdrawn.
     pub fn hold_by_hand(&mut self, key: Key) -> Result<(), HoldError> {
-        if self.is_replaced_by_hand() && self.primary.key == key {
+        if self.was_replaced_manually() && self.primary.key == key {
             return Ok(());
         }
         self.hold(key.clone())?;
         for entry in self.entries_mut().filter(|entry| entry.key == key) {
-            entry.is_by_hand = true;
+            entry.is_manual = true;
         }
         Ok(())
     }
@@ -115,14 +115,15 @@ impl Keyring {
     /// Makes a held-back key the primary key. Keys that were installed manually take precedence. If several candidates
     /// remain, `fingerprint` selects one.
     pub fn use_held(&mut self, fingerprint: &str) -> Result<(), HoldError> {
-        let is_meant = |key: &Key| fingerprint.is_empty() || key.fingerprint().to_string() == fingerprint;
-        if self.is_replaced_by_hand() && is_meant(&self.primary.key) {
+        let is_selected = |key: &Key| fingerprint.is_empty() || key.fingerprint().to_string() == fingerprint;
+        if self.was_replaced_manually() && is_selected(&self.primary.key) {
             return Ok(());
         }
+
         let is_locked = self.is_locked();
         let held = self
             .entries()
-            .filter(|entry| entry.is_held && entry.is_by_hand == is_locked && is_meant(&entry.key));
+            .filter(|entry| entry.is_held && entry.is_manual == is_locked && is_selected(&entry.key));
         let held: Vec<Key> = held.map(|entry| entry.key.clone()).collect();
         match held.as_slice() {
             [key] => self.use_key(key).map_err(|_| HoldError::NoneHeld),
@@ -133,7 +134,7 @@ impl Keyring {
 
     /// Removes all keys except the primary key, which is then no longer held back.
     pub fn remove_others(&mut self) -> Result<(), HoldError> {
-        if self.holds_back() && !self.primary.is_held || self.is_locked() && !self.primary.locks() {
+        if self.holds_back() && !self.primary.is_held || self.is_locked() && !self.primary.locks_keyring() {
             return Err(HoldError::NotUsed);
         }
         self.others.clear();
@@ -163,12 +164,12 @@ impl Keyring {
     /// Whether a key that was installed manually is held back. While this is so, not even the authenticated steps of a
     /// rotation may change the keyring.
     pub fn is_locked(&self) -> bool {
-        self.holds_back() && self.entries().any(RingKey::locks)
+        self.holds_back() && self.entries().any(RingKey::locks_keyring)
     }
 
-    /// Whether the only key was installed by hand. The steps that led there can then be repeated.
-    fn is_replaced_by_hand(&self) -> bool {
-        self.others.is_empty() && self.primary.is_by_hand
+    /// Whether the only key was installed manually. Repeating a step of that replacement is then not an error.
+    fn was_replaced_manually(&self) -> bool {
+        self.others.is_empty() && self.primary.is_manual
     }
 
     /// The keys that are held back.
@@ -183,7 +184,7 @@ impl Keyring {
     pub fn held_by_hand(&self) -> impl Iterator<Item = &Key> {
         let held = self
             .entries()
-            .filter(|entry| entry.locks() && !self.others.is_empty());
+            .filter(|entry| entry.locks_keyring() && !self.others.is_empty());
         held.map(|entry| &entry.key)
     }
 
@@ -202,8 +203,7 @@ impl Keyring {
         self.keys().filter(|key| !self.is_held(key))
     }
 
-    /// Holds back those keys of the ring whose fingerprints are listed. A key that is alone in the ring is an
-    /// ordinary one.
+    /// Holds back the keys whose fingerprints are listed. A keyring's only key is never held back.
     pub(crate) fn hold_listed(&mut self, held: &[&str], by_hand: &[&str]) {
         if self.others.is_empty() {
             return;
@@ -211,7 +211,7 @@ impl Keyring {
         for entry in self.entries_mut() {
             let fingerprint = entry.key.fingerprint().to_string();
             entry.is_held = held.contains(&fingerprint.as_str());
-            entry.is_by_hand = entry.is_held && by_hand.contains(&fingerprint.as_str());
+            entry.is_manual = entry.is_held && by_hand.contains(&fingerprint.as_str());
         }
     }
 
@@ -279,7 +279,7 @@ impl Keyring {
         buf: &'b mut [u8],
         hint: Option<Fingerprint>,
     ) -> Result<(&'b [u8], Fingerprint), OpenError> {
-        packet::open_block(self.tries(hint), label, buf)
+        packet::open_block(self.decryption_order(hint), label, buf)
     }
 
     /// Encrypts a message for a stream. Returns the header and the block.
@@ -303,12 +303,12 @@ impl Keyring {
         block: &'b mut [u8],
         hint: Option<Fingerprint>,
     ) -> Result<(&'b [u8], Fingerprint), OpenError> {
-        packet::open_stream(self.tries(hint), header, label, block)
+        packet::open_stream(self.decryption_order(hint), header, label, block)
     }
 
     /// The keys in the order in which they are tried: first those with the fingerprint `hint`, then the rest
     /// of the ring.
-    fn tries(&self, hint: Option<Fingerprint>) -> impl Iterator<Item = &RingKey> {
+    fn decryption_order(&self, hint: Option<Fingerprint>) -> impl Iterator<Item = &RingKey> {
         let is_hinted = move |entry: &&RingKey| hint == Some(entry.key.fingerprint());
         let hinted = self
             .entries()
@@ -386,16 +386,16 @@ mod tests {
     use crate::Cipher;
     use crate::testing::{K1, K2, key};
 
-    fn numbered(n: u8) -> Key {
+    fn numbered_key(n: u8) -> Key {
         key(Cipher::Aes128Gcm, n)
     }
 
     fn ring(numbers: &[u8]) -> Keyring {
-        Keyring::from_keys(numbers.iter().copied().map(numbered).collect()).unwrap()
+        Keyring::from_keys(numbers.iter().copied().map(numbered_key).collect()).unwrap()
     }
 
     fn assert_order(ring: &Keyring, numbers: &[u8]) {
-        let expected: Vec<Key> = numbers.iter().copied().map(numbered).collect();
+        let expected: Vec<Key> = numbers.iter().copied().map(numbered_key).collect();
         assert_eq!(ring.keys().cloned().collect::<Vec<_>>(), expected);
         assert_eq!(ring.len(), expected.len());
         assert_eq!(ring.primary(), &expected[0]);
@@ -408,22 +408,22 @@ mod tests {
     }
 
     #[test]
-    fn install_appends_and_repeats_without_harm() {
+    fn install_appends_and_is_idempotent() {
         let mut ring = ring(&[1]);
-        assert_eq!(ring.install(numbered(2)), Ok(true));
-        assert_eq!(ring.install(numbered(2)), Ok(false));
-        assert_eq!(ring.install(numbered(1)), Ok(false));
+        assert_eq!(ring.install(numbered_key(2)), Ok(true));
+        assert_eq!(ring.install(numbered_key(2)), Ok(false));
+        assert_eq!(ring.install(numbered_key(1)), Ok(false));
         assert_order(&ring, &[1, 2]);
     }
 
     #[test]
     fn use_moves_a_key_to_the_front() {
         let mut ring = ring(&[1, 2, 3]);
-        ring.use_key(&numbered(3)).unwrap();
+        ring.use_key(&numbered_key(3)).unwrap();
         assert_order(&ring, &[3, 1, 2]);
-        ring.use_key(&numbered(3)).unwrap();
+        ring.use_key(&numbered_key(3)).unwrap();
         assert_order(&ring, &[3, 1, 2]);
-        let error = ring.use_key(&numbered(9)).unwrap_err();
+        let error = ring.use_key(&numbered_key(9)).unwrap_err();
         assert_eq!(error.to_string(), "Requested key is not in the keyring");
         assert_order(&ring, &[3, 1, 2]);
     }
@@ -431,9 +431,9 @@ mod tests {
     #[test]
     fn remove_spares_the_primary() {
         let mut ring = ring(&[1, 2, 3]);
-        assert_eq!(ring.remove(&numbered(2)), Ok(true));
-        assert_eq!(ring.remove(&numbered(2)), Ok(false));
-        let error = ring.remove(&numbered(1)).unwrap_err();
+        assert_eq!(ring.remove(&numbered_key(2)), Ok(true));
+        assert_eq!(ring.remove(&numbered_key(2)), Ok(false));
+        let error = ring.remove(&numbered_key(1)).unwrap_err();
         assert_eq!(error.to_string(), "Removing the primary key is not allowed");
         assert_order(&ring, &[1, 3]);
     }
@@ -442,23 +442,27 @@ mod tests {
     fn a_key_is_held_back_until_it_is_the_only_one() {
         let mut ring = ring(&[1]);
         assert_eq!(ring.use_held(""), Err(HoldError::NoneHeld));
-        let known = HoldError::Known(numbered(1).fingerprint());
-        assert_eq!(ring.hold(numbered(1)), Err(known));
+        let known = HoldError::Known(numbered_key(1).fingerprint());
+        assert_eq!(ring.hold(numbered_key(1)), Err(known));
+
         for _ in 0..2 {
-            assert_eq!(ring.hold(numbered(2)), Ok(()));
-            assert!(ring.holds_back() && ring.told().eq([&numbered(1)]));
+            assert_eq!(ring.hold(numbered_key(2)), Ok(()));
+            assert!(ring.holds_back() && ring.told().eq([&numbered_key(1)]));
         }
         assert_eq!(ring.remove_others(), Err(HoldError::NotUsed));
-        for word in ["", &numbered(2).fingerprint().to_string()] {
+
+        for word in ["", &numbered_key(2).fingerprint().to_string()] {
             assert_eq!(ring.use_held(word), Ok(()));
             assert_order(&ring, &[2, 1]);
-            assert!(ring.told().eq([&numbered(1)]));
+            assert!(ring.told().eq([&numbered_key(1)]));
         }
+
         for _ in 0..2 {
             assert_eq!(ring.remove_others(), Ok(()));
-            assert!(!ring.holds_back() && ring.told().eq([&numbered(2)]));
+            assert!(!ring.holds_back() && ring.told().eq([&numbered_key(2)]));
         }
-        assert_eq!(ring.install(numbered(3)), Ok(true));
+
+        assert_eq!(ring.install(numbered_key(3)), Ok(true));
         assert!(!ring.holds_back(), "the key is an ordinary one now");
     }
 
@@ -466,27 +470,30 @@ mod tests {
     fn one_of_several_held_keys_is_chosen_by_its_fingerprint() {
         let mut ring = ring(&[1]);
         for n in [2, 3] {
-            ring.hold(numbered(n)).unwrap();
+            ring.hold(numbered_key(n)).unwrap();
         }
+
         assert_eq!(ring.use_held(""), Err(HoldError::Several));
         assert_eq!(ring.use_held("12345678"), Err(HoldError::NoneHeld));
-        ring.use_held(&numbered(3).fingerprint().to_string()).unwrap();
+        ring.use_held(&numbered_key(3).fingerprint().to_string()).unwrap();
         assert_order(&ring, &[3, 1, 2]);
-        ring.withdraw(&numbered(2));
-        assert!(ring.told().eq([&numbered(1)]), "the chosen key stays secret");
+        ring.withdraw(&numbered_key(2));
+        assert!(ring.told().eq([&numbered_key(1)]), "the chosen key stays secret");
     }
 
     #[test]
-    fn a_key_by_hand_wins_on_a_ring_that_a_peer_has_filled() {
-        let mut ring = Keyring::new(numbered(0));
+    fn a_manual_key_can_be_installed_in_a_keyring_that_a_peer_has_filled() {
+        let mut ring = Keyring::new(numbered_key(0));
         for n in 1..=255 {
-            ring.hold(numbered(n)).unwrap();
+            ring.hold(numbered_key(n)).unwrap();
         }
-        ring.use_key(&numbered(255)).unwrap();
+        ring.use_key(&numbered_key(255)).unwrap();
+
         let own = key(Cipher::Aes256Gcm, 0);
         ring.hold_by_hand(own.clone()).unwrap();
-        assert!(ring.is_locked() && ring.len() == MAX_KEYS && ring.contains(&numbered(0)));
+        assert!(ring.is_locked() && ring.len() == MAX_KEYS && ring.contains(&numbered_key(0)));
         assert_eq!(ring.remove_others(), Err(HoldError::NotUsed));
+
         // The second pass repeats all steps after the last one.
         for _ in 0..2 {
             assert_eq!(ring.hold_by_hand(own.clone()), Ok(()));
@@ -494,9 +501,10 @@ mod tests {
             assert_eq!(ring.remove_others(), Ok(()));
             assert!(!ring.is_locked() && ring.told().eq([&own]));
         }
-        ring.hold_by_hand(numbered(1)).unwrap();
+
+        ring.hold_by_hand(numbered_key(1)).unwrap();
         assert!(
-            ring.is_held(&numbered(1)),
+            ring.is_held(&numbered_key(1)),
             "the next replacement is no repetition"
         );
     }
@@ -504,25 +512,25 @@ mod tests {
     #[test]
     fn only_a_key_that_is_held_back_can_be_withdrawn() {
         let mut ring = ring(&[1, 2]);
-        ring.hold_by_hand(numbered(3)).unwrap();
+        ring.hold_by_hand(numbered_key(3)).unwrap();
         ring.use_held("").unwrap();
-        ring.withdraw(&numbered(2));
+        ring.withdraw(&numbered_key(2));
         assert_order(&ring, &[3, 1, 2]);
-        ring.withdraw(&numbered(3));
+        ring.withdraw(&numbered_key(3));
         assert_order(&ring, &[1, 2]);
         assert!(!ring.holds_back() && !ring.is_locked());
     }
 
     #[test]
-    fn a_full_ring_takes_no_more() {
-        let mut ring = Keyring::new(numbered(0));
+    fn a_full_keyring_rejects_new_keys() {
+        let mut ring = Keyring::new(numbered_key(0));
         for n in 1..=255 {
-            assert_eq!(ring.install(numbered(n)), Ok(true));
+            assert_eq!(ring.install(numbered_key(n)), Ok(true));
         }
         assert_eq!(ring.len(), MAX_KEYS);
         assert_eq!(ring.install(key(Cipher::Aes256Gcm, 0)), Err(RingError::Full));
         assert_eq!(
-            ring.install(numbered(7)),
+            ring.install(numbered_key(7)),
             Ok(false),
             "one that is there is still no error"
         );
@@ -532,22 +540,23 @@ mod tests {
     fn the_hinted_key_is_tried_first_and_each_key_once() {
         let ring = ring(&[1, 2, 3]);
         let order = |hint: Option<u8>| -> Vec<Key> {
-            ring.tries(hint.map(|n| numbered(n).fingerprint()))
+            ring.decryption_order(hint.map(|n| numbered_key(n).fingerprint()))
                 .map(|entry| entry.key.clone())
                 .collect()
         };
-        assert_eq!(order(None), [1, 2, 3].map(numbered));
-        assert_eq!(order(Some(1)), [1, 2, 3].map(numbered));
-        assert_eq!(order(Some(3)), [3, 1, 2].map(numbered));
+
+        assert_eq!(order(None), [1, 2, 3].map(numbered_key));
+        assert_eq!(order(Some(1)), [1, 2, 3].map(numbered_key));
+        assert_eq!(order(Some(3)), [3, 1, 2].map(numbered_key));
         assert_eq!(
             order(Some(9)),
-            [1, 2, 3].map(numbered),
+            [1, 2, 3].map(numbered_key),
             "a hint to a removed key is no hint"
         );
     }
 
     #[test]
-    fn each_key_counts_what_it_seals_over_copies_and_changes_of_the_ring() {
+    fn usage_counters_are_per_key_and_shared_between_clones() {
         let mut ring = ring(&[1, 2]);
         let seal = |ring: &Keyring| ring.seal_datagram(&[7; 12], b"", &mut b"hello".to_vec());
         seal(&ring);
@@ -555,10 +564,11 @@ mod tests {
         seal(&copy);
         assert!(copy.seal_stream(&[7; 12], b"", b"hello").is_ok());
         assert_eq!((ring.sealed_by_primary(), copy.sealed_by_primary()), (3, 3));
-        ring.use_key(&numbered(2)).unwrap();
+
+        ring.use_key(&numbered_key(2)).unwrap();
         assert_eq!(ring.sealed_by_primary(), 0);
         seal(&ring);
-        ring.use_key(&numbered(1)).unwrap();
+        ring.use_key(&numbered_key(1)).unwrap();
         assert_eq!((ring.sealed_by_primary(), copy.sealed_by_primary()), (3, 3));
     }
 
@@ -573,30 +583,31 @@ mod tests {
 
     #[test]
     fn the_key_in_use_is_refused_as_its_own_replacement() {
-        let known = HoldError::Known(numbered(1).fingerprint());
-        assert_eq!(ring(&[1]).hold_by_hand(numbered(1)), Err(known));
+        let known = HoldError::Known(numbered_key(1).fingerprint());
+        assert_eq!(ring(&[1]).hold_by_hand(numbered_key(1)), Err(known));
     }
 
     #[test]
     fn a_finished_manual_replacement_does_not_affect_the_next_key_change() {
         let mut ring = ring(&[1]);
         for n in [2, 3] {
-            ring.hold_by_hand(numbered(n)).unwrap();
+            ring.hold_by_hand(numbered_key(n)).unwrap();
             ring.use_held("").unwrap();
             assert_order(&ring, &[n, n - 1]);
             ring.remove_others().unwrap();
         }
+
         assert_eq!(ring.use_held("12345678"), Err(HoldError::NoneHeld));
-        ring.hold(numbered(4)).unwrap();
+        ring.hold(numbered_key(4)).unwrap();
         assert!(!ring.is_locked(), "a rotation can go on");
     }
 
     #[test]
     fn stopping_a_key_that_is_unused_or_not_held_back_keeps_the_primary() {
         let mut ring = ring(&[1, 2]);
-        ring.hold(numbered(3)).unwrap();
+        ring.hold(numbered_key(3)).unwrap();
         for n in [1, 3] {
-            ring.stop_using(&numbered(n));
+            ring.stop_using(&numbered_key(n));
             assert_order(&ring, &[1, 2, 3]);
         }
     }
@@ -604,32 +615,34 @@ mod tests {
     #[test]
     fn the_only_key_is_not_held_back_even_if_the_others_were_removed_one_by_one() {
         let mut ring = ring(&[1]);
-        ring.hold_by_hand(numbered(2)).unwrap();
+        ring.hold_by_hand(numbered_key(2)).unwrap();
         ring.use_held("").unwrap();
-        ring.remove(&numbered(1)).unwrap();
+        ring.remove(&numbered_key(1)).unwrap();
+
         assert!(!ring.holds_back() && !ring.is_locked());
         assert_eq!(ring.held().chain(ring.held_by_hand()).count(), 0);
-        assert!(ring.told().eq([&numbered(2)]));
+        assert!(ring.told().eq([&numbered_key(2)]));
     }
 
     #[test]
-    fn a_key_that_a_withdrawal_leaves_alone_is_no_longer_held_back() {
+    fn the_last_key_after_a_withdrawal_is_no_longer_held_back() {
         let mut ring = ring(&[1]);
-        ring.hold(numbered(2)).unwrap();
-        ring.hold(numbered(3)).unwrap();
-        ring.use_key(&numbered(2)).unwrap();
-        ring.remove(&numbered(1)).unwrap();
-        ring.withdraw(&numbered(3));
-        ring.install(numbered(4)).unwrap();
-        assert!(ring.told().eq([&numbered(2), &numbered(4)]));
+        ring.hold(numbered_key(2)).unwrap();
+        ring.hold(numbered_key(3)).unwrap();
+        ring.use_key(&numbered_key(2)).unwrap();
+        ring.remove(&numbered_key(1)).unwrap();
+
+        ring.withdraw(&numbered_key(3));
+        ring.install(numbered_key(4)).unwrap();
+        assert!(ring.told().eq([&numbered_key(2), &numbered_key(4)]));
     }
 
     #[test]
     fn a_manual_mark_in_a_file_is_ignored_if_its_key_is_not_held_back() {
         let mut ring = ring(&[1, 2]);
-        ring.hold_listed(&[], &[&numbered(1).fingerprint().to_string()]);
-        ring.remove(&numbered(2)).unwrap();
-        let known = HoldError::Known(numbered(1).fingerprint());
-        assert_eq!(ring.hold_by_hand(numbered(1)), Err(known));
+        ring.hold_listed(&[], &[&numbered_key(1).fingerprint().to_string()]);
+        ring.remove(&numbered_key(2)).unwrap();
+        let known = HoldError::Known(numbered_key(1).fingerprint());
+        assert_eq!(ring.hold_by_hand(numbered_key(1)), Err(known));
     }
 }

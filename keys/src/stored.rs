@@ -42,7 +42,7 @@ pub struct StorageKey {
     /// The header of all files. It names the key from which `derived` is derived.
     header: Vec<u8>,
     derived: Keyring,
-    /// The oldest first.
+    /// The key slots, oldest first.
     slots: Vec<[u8; SLOT_LEN]>,
     /// True if a key that opens the keyring was replaced manually, so that a thief may have it.
     pub is_exposed: bool,
@@ -122,7 +122,8 @@ impl StorageKey {
 
     /// True if a start with this configured key opens the keyring.
     pub fn opens_with(&self, key: Fingerprint) -> bool {
-        self.header.ends_with(key.to_string().as_bytes()) || self.slots.iter().any(|slot| is_for(slot, key))
+        self.header.ends_with(key.to_string().as_bytes())
+            || self.slots.iter().any(|slot| is_slot_for(slot, key))
     }
 
     /// The content of the files for this keyring. Its primary key gets a slot.
@@ -146,11 +147,13 @@ impl StorageKey {
             let slot = [primary.fingerprint().to_string().as_bytes(), &sealed].concat();
             self.slots.extend(slot.first_chunk());
         }
+
         if self.slots.len() > SLOTS_MAX {
             // The next start probably has the same configured key as this one.
             self.slots
-                .remove(usize::from(is_for(&self.slots[0], self.configured)));
+                .remove(usize::from(is_slot_for(&self.slots[0], self.configured)));
         }
+
         let slots = [
             &self.header[..],
             &[self.is_exposed.into()],
@@ -169,8 +172,8 @@ impl StorageKey {
             key.slots = slots.as_chunks().0.to_vec();
         }
         if key.header != header {
-            let slot = key.slots.iter().find(|slot| is_for(slot, key.configured))?;
-            let derived = open(&slot_key(configured), header, &slot[NAME_LEN..])?;
+            let slot = key.slots.iter().find(|slot| is_slot_for(slot, key.configured))?;
+            let derived = open(&slot_key(configured), header, &slot[FINGERPRINT_LEN..])?;
             key.derived = Keyring::new(Key::from_wire(&derived).ok()?);
             key.header = header.to_vec();
         }
@@ -193,7 +196,7 @@ impl StoredKeyring {
 
     /// True if there is at least one copy.
     pub fn exists(&self) -> bool {
-        self.copies(KEYRING).iter().any(|copy| copy.exists())
+        self.copies(KEYRING_FILE).iter().any(|copy| copy.exists())
     }
 
     /// Reads the keyring, and removes temporary files that a crash has left. `configured` is `None` if no key is
@@ -203,8 +206,8 @@ impl StoredKeyring {
     /// If a key is configured, and a copy that may hold the newest keyring cannot be read.
     pub fn load(&self, configured: Option<&Key>) -> Result<Found, StoredError> {
         let is_needed = configured.is_some();
-        let content = self.first(KEYRING, is_needed)?;
-        let slots = self.first(SLOTS, is_needed)?;
+        let content = self.read_first_intact(KEYRING_FILE, is_needed)?;
+        let slots = self.read_first_intact(SLOTS_FILE, is_needed)?;
         let Some(((header, block), content)) = content.as_deref().and_then(split).zip(content.as_ref())
         else {
             return Ok(if self.exists() {
@@ -213,6 +216,7 @@ impl StoredKeyring {
                 Found::Nothing
             });
         };
+
         // An older version leaves the slots behind when it replaces the keyring.
         let slots = slots.as_deref().and_then(split).filter(|(of, _)| *of == header);
         let opened = configured.and_then(|configured| {
@@ -222,10 +226,14 @@ impl StoredKeyring {
         });
         let Some((configured, mut key, ring)) = opened else {
             return Ok(Found::OtherKey(
-                header[HEADER_LEN - NAME_LEN..].escape_ascii().to_string(),
+                header[HEADER_LEN - FINGERPRINT_LEN..].escape_ascii().to_string(),
             ));
         };
-        let is_only_copy = !self.copies(KEYRING).iter().all(|copy| holds(copy, content));
+
+        let is_only_copy = !self
+            .copies(KEYRING_FILE)
+            .iter()
+            .all(|copy| has_content(copy, content));
         if ring.primary() == configured {
             key = StorageKey::derive(configured);
         }
@@ -234,6 +242,7 @@ impl StoredKeyring {
         } else {
             key.encrypt(&ring)?
         };
+
         Ok(Found::Keys {
             ring,
             key: Box::new(key),
@@ -247,8 +256,8 @@ impl StoredKeyring {
     /// # Errors
     /// If a copy cannot be written. Each copy then has its old content or the new one.
     pub fn store(&self, content: &Content) -> io::Result<()> {
-        self.write(KEYRING, Some(&content.keyring))?;
-        self.write(SLOTS, content.slots.as_deref())
+        self.write(KEYRING_FILE, Some(&content.keyring))?;
+        self.write(SLOTS_FILE, content.slots.as_deref())
     }
 
     /// Deletes all files.
@@ -256,16 +265,17 @@ impl StoredKeyring {
     /// # Errors
     /// If a copy cannot be deleted.
     pub fn delete(&self) -> io::Result<()> {
-        self.write(KEYRING, None)?;
-        self.write(SLOTS, None)
+        self.write(KEYRING_FILE, None)?;
+        self.write(SLOTS_FILE, None)
     }
 
     /// The content of the first undamaged copy of a file.
-    fn first(&self, name: &str, is_needed: bool) -> Result<Option<Vec<u8>>, StoredError> {
+    fn read_first_intact(&self, name: &str, is_needed: bool) -> Result<Option<Vec<u8>>, StoredError> {
         let copies = self.copies(name);
         for copy in &copies {
             sweep(copy);
         }
+
         for path in copies.into_iter().filter(|copy| copy.exists()) {
             match read(&path) {
                 Err(error) if error.kind() == ErrorKind::PermissionDenied && is_needed => {
@@ -291,7 +301,7 @@ impl StoredKeyring {
     fn write(&self, name: &str, content: Option<&[u8]>) -> io::Result<()> {
         let copies = self.copies(name);
         if let Some(content) = content {
-            for copy in copies.iter().filter(|copy| !holds(copy, content)) {
+            for copy in copies.iter().filter(|copy| !has_content(copy, content)) {
                 replace_bytes(copy, Access::Owner, content).map_err(|error| error.source)?;
             }
         } else {
@@ -312,7 +322,7 @@ fn slot_key(key: &Key) -> Keyring {
     Keyring::new(key.derive(b"fyrd keyring slot"))
 }
 
-fn is_for(slot: &[u8; SLOT_LEN], key: Fingerprint) -> bool {
+fn is_slot_for(slot: &[u8; SLOT_LEN], key: Fingerprint) -> bool {
     slot.starts_with(key.to_string().as_bytes())
 }
 
@@ -337,7 +347,7 @@ fn with_checksum(mut content: Vec<u8>) -> Vec<u8> {
     content
 }
 
-fn holds(path: &Path, content: &[u8]) -> bool {
+fn has_content(path: &Path, content: &[u8]) -> bool {
     read(path).is_ok_and(|found| found == content)
 }
 
@@ -362,17 +372,17 @@ fn split(content: &[u8]) -> Option<(&[u8], &[u8])> {
 }
 
 /// The names begin with a dot, because released versions refuse a new snapshot directory with unknown files.
-const KEYRING: &str = ".keyring";
-const SLOTS: &str = ".keyring-slots";
+const KEYRING_FILE: &str = ".keyring";
+const SLOTS_FILE: &str = ".keyring-slots";
 
 /// The number of primary keys that open a keyring besides the key that it was first stored under.
 const SLOTS_MAX: usize = 16;
 
 const MAGIC: &[u8] = b"fyrdkeys";
 const VERSION: u8 = 1;
-const NAME_LEN: usize = 8;
-const HEADER_LEN: usize = MAGIC.len() + 1 + NAME_LEN;
-const SLOT_LEN: usize = NAME_LEN + 32 + OVERHEAD;
+const FINGERPRINT_LEN: usize = 8;
+const HEADER_LEN: usize = MAGIC.len() + 1 + FINGERPRINT_LEN;
+const SLOT_LEN: usize = FINGERPRINT_LEN + 32 + OVERHEAD;
 const CHECKSUM_LEN: usize = 32;
 
 #[cfg(test)]
@@ -394,11 +404,12 @@ mod tests {
     fn start_with(copies: [Option<&[u8]>; 2]) -> String {
         let directory = tempfile::tempdir().unwrap();
         let stored = StoredKeyring::in_directory(directory.path());
-        for (path, content) in stored.copies(KEYRING).iter().zip(copies) {
+        for (path, content) in stored.copies(KEYRING_FILE).iter().zip(copies) {
             if let Some(content) = content {
                 fs::write(path, content).unwrap();
             }
         }
+
         match stored.load(Some(&key(1))) {
             Ok(Found::Keys {
                 ring, is_only_copy, ..
@@ -413,10 +424,15 @@ mod tests {
     }
 
     #[test]
-    fn the_first_undamaged_copy_decides() {
-        let (old, new, foreign) = (content(1, 2), content(1, 3), content(9, 4));
-        let (old, new, foreign) = (Some(&old[..]), Some(&new[..]), Some(&foreign[..]));
+    fn the_first_undamaged_copy_is_used() {
+        let old = content(1, 2);
+        let new = content(1, 3);
+        let foreign = content(9, 4);
+        let old = Some(&old[..]);
+        let new = Some(&new[..]);
+        let foreign = Some(&foreign[..]);
         let other = format!("OtherKey(\"{}\")", key(9).fingerprint());
+
         for (copies, expected) in [
             ([None, None], "Nothing"),
             ([new, new], "key 3 twice"),
@@ -433,7 +449,11 @@ mod tests {
     }
 
     /// Starts with a configured key, and makes these keys the only one in turn. Returns the primary key at the start.
-    fn run(stored: &StoredKeyring, configured: u8, rotations: impl IntoIterator<Item = u8>) -> Option<u8> {
+    fn restart_and_rotate(
+        stored: &StoredKeyring,
+        configured: u8,
+        rotations: impl IntoIterator<Item = u8>,
+    ) -> Option<u8> {
         let (primary, mut storage) = match stored.load(Some(&key(configured))).unwrap() {
             Found::Keys {
                 ring, key, content, ..
@@ -443,6 +463,7 @@ mod tests {
             }
             _ => (None, StorageKey::derive(&key(configured))),
         };
+
         for new in rotations {
             let content = storage.encrypt(&Keyring::new(key(new))).unwrap();
             stored.store(&content).unwrap();
@@ -454,9 +475,10 @@ mod tests {
     fn retired_keys_open_the_keyring_until_the_primary_key_is_configured() {
         let directory = tempfile::tempdir().unwrap();
         let stored = StoredKeyring::in_directory(directory.path());
-        run(&stored, 0, [1, 2, 3]);
-        fs::write(&stored.copies(SLOTS)[0], "damaged").unwrap();
-        let starts = [1, 0, 2, 9, 3, 0, 1, 2].map(|configured| run(&stored, configured, []));
+        restart_and_rotate(&stored, 0, [1, 2, 3]);
+        fs::write(&stored.copies(SLOTS_FILE)[0], "damaged").unwrap();
+
+        let starts = [1, 0, 2, 9, 3, 0, 1, 2].map(|configured| restart_and_rotate(&stored, configured, []));
         assert_eq!(
             starts,
             [Some(3), Some(3), Some(3), None, Some(3), None, None, None]
@@ -465,12 +487,13 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_slots_make_room_but_not_that_of_the_configured_key() {
+    fn the_oldest_key_slots_are_evicted_except_for_the_configured_key() {
         let directory = tempfile::tempdir().unwrap();
         let stored = StoredKeyring::in_directory(directory.path());
-        run(&stored, 0, [1, 2]);
-        run(&stored, 1, 3..=20);
-        let opens = [0, 1, 5, 6].map(|configured| run(&stored, configured, []).is_some());
+        restart_and_rotate(&stored, 0, [1, 2]);
+        restart_and_rotate(&stored, 1, 3..=20);
+
+        let opens = [0, 1, 5, 6].map(|configured| restart_and_rotate(&stored, configured, []).is_some());
         assert_eq!(opens, [true, true, false, true]);
     }
 
@@ -478,14 +501,14 @@ mod tests {
     fn the_slots_of_a_keyring_that_an_older_version_has_replaced_are_ignored() {
         let directory = tempfile::tempdir().unwrap();
         let stored = StoredKeyring::in_directory(directory.path());
-        run(&stored, 0, [1]);
-        stored.write(KEYRING, Some(&content(5, 1))).unwrap();
-        assert_eq!(run(&stored, 5, [2]), Some(1));
-        assert_eq!(run(&stored, 1, []), Some(2));
+        restart_and_rotate(&stored, 0, [1]);
+        stored.write(KEYRING_FILE, Some(&content(5, 1))).unwrap();
+        assert_eq!(restart_and_rotate(&stored, 5, [2]), Some(1));
+        assert_eq!(restart_and_rotate(&stored, 1, []), Some(2));
     }
 
     #[test]
-    fn a_keyring_stays_exposed_or_not_until_it_is_deleted() {
+    fn the_exposed_flag_is_persisted_with_the_keyring() {
         let directory = tempfile::tempdir().unwrap();
         let stored = StoredKeyring::in_directory(directory.path());
         for is_exposed in [false, true] {
@@ -494,6 +517,7 @@ mod tests {
             stored
                 .store(&storage.encrypt(&Keyring::new(key(1))).unwrap())
                 .unwrap();
+
             let found = stored.load(Some(&key(0))).unwrap();
             assert!(matches!(found, Found::Keys { key, .. } if key.is_exposed == is_exposed));
             stored.delete().unwrap();
@@ -539,6 +563,7 @@ mod tests {
         let slots = "ZnlyZGtleXMBM2QxOGNhYTgAMjc1MjExMDUBtUVtOwU5jJ8xEtmds8Zf4mgDLp4Gh9kDShr7os1CDD4a2YE6BQAS\
                      9I6yEzzSfLD7mq9dOW0fHA94hUsPYmU1N2FjOGEBD5a0mppooQxNUArYGAQahdBwl2zXK7ezb6YTV9qy3ATj//lp\
                      HEFNQZ6HGEbGT1OF/U+ZxGJMMBvpcSvUK40d2em5qU2X55zgpDGCDDQymk7zrqdr688RYgFQVCw=";
+
         for (configured, primary) in [(1, Some(3)), (2, Some(3)), (3, Some(3)), (4, None)] {
             let directory = tempfile::tempdir().unwrap();
             for (name, text) in [(".keyring", ring), (".keyring-slots", slots)] {
@@ -548,7 +573,11 @@ mod tests {
                 }
             }
             let stored = StoredKeyring::in_directory(directory.path());
-            assert_eq!(run(&stored, configured, []), primary, "{configured}");
+            assert_eq!(
+                restart_and_rotate(&stored, configured, []),
+                primary,
+                "{configured}"
+            );
         }
     }
 
@@ -571,12 +600,13 @@ mod tests {
         later[MAGIC.len()] += 1;
         let checksum = Sha256::digest(&later);
         later.extend_from_slice(&checksum);
+
         assert_eq!(start_with([Some(&later), None]), "newer");
 
         // An agent with a keyring file does not need the copy, and starts.
         let directory = tempfile::tempdir().unwrap();
         let stored = StoredKeyring::in_directory(directory.path());
-        fs::write(&stored.copies(KEYRING)[0], later).unwrap();
+        fs::write(&stored.copies(KEYRING_FILE)[0], later).unwrap();
         assert!(stored.load(None).is_ok());
     }
 
@@ -588,6 +618,7 @@ mod tests {
                 assert!(!content.windows(form.len()).any(|window| window == form));
             }
         }
+
         let (header, block) = split(&content).unwrap();
         let gossip = Keyring::new(key(1));
         assert!(gossip.open_datagram(header, &mut block.to_vec(), None).is_err());
@@ -599,6 +630,7 @@ mod tests {
         for name in ["..keyring-1-a0B3dE", "..keyring-slots-2-a0B3dE"] {
             fs::write(directory.path().join(name), content(1, 2)).unwrap();
         }
+
         let found = StoredKeyring::in_directory(directory.path()).load(Some(&key(1)));
         assert!(matches!(found, Ok(Found::Nothing)), "{found:?}");
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
@@ -616,10 +648,12 @@ mod tests {
             .encrypt(&Keyring::new(key(2)))
             .unwrap();
         stored.store(&content).unwrap();
-        let [first, second] = stored.copies(KEYRING);
+        let [first, second] = stored.copies(KEYRING_FILE);
         let inode = fs::metadata(&first).unwrap().ino();
+
         fs::write(&second, "damaged").unwrap();
         stored.store(&content).unwrap();
+
         assert_eq!(fs::metadata(&first).unwrap().ino(), inode);
         assert_eq!(fs::read(&second).unwrap(), content.keyring);
     }
@@ -638,11 +672,11 @@ mod tests {
 
     #[cfg(unix)]
     #[test]
-    fn a_copy_that_is_no_regular_file_counts_as_damaged_and_blocks_no_start() {
+    fn a_directory_or_fifo_counts_as_a_damaged_copy_and_does_not_block() {
         for program in ["mkdir", "mkfifo"] {
             let directory = tempfile::tempdir().unwrap();
             let stored = StoredKeyring::in_directory(directory.path());
-            let [first, second] = stored.copies(KEYRING);
+            let [first, second] = stored.copies(KEYRING_FILE);
             assert!(
                 std::process::Command::new(program)
                     .arg(first)
@@ -651,6 +685,7 @@ mod tests {
                     .success()
             );
             fs::write(second, content(1, 2)).unwrap();
+
             let found = stored.load(Some(&key(1)));
             assert!(
                 matches!(

@@ -32,15 +32,17 @@ pub(crate) fn unhex(text: &str) -> Vec<u8> {
         .collect()
 }
 
-/// Runs `body` in a new process of the test with this name, in a directory that the script `setup` has prepared. The script
-/// may mount, so the test needs `#[ignore = "namespaces"]`.
-/// `body` has no capabilities, so file permissions apply even if the tests run as root.
+/// Runs `body` in a new process of the test with this name, in a directory that the script `setup` has prepared. The
+/// script may mount, so the test needs `#[ignore = "namespaces"]`. `body` has no capabilities, so file permissions
+/// apply even if the tests run as root.
 #[cfg(target_os = "linux")]
 pub(crate) fn in_container(test: &str, setup: &str, body: impl FnOnce()) {
     const INSIDE: &str = "FYRD_TEST_IN_CONTAINER";
     if std::env::var_os(INSIDE).is_some() {
-        return body();
+        body();
+        return;
     }
+
     let directory = tempfile::tempdir().unwrap();
     let script = format!("{setup}\nexec setpriv --bounding-set=-all \"$0\" --ignored --exact {test}");
     let output = std::process::Command::new("unshare")
@@ -50,6 +52,7 @@ pub(crate) fn in_container(test: &str, setup: &str, body: impl FnOnce()) {
         .current_dir(directory.path())
         .output()
         .unwrap();
+
     assert!(
         String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"),
         "{output:?}"

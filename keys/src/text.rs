@@ -38,12 +38,12 @@ impl Text {
     pub fn decode(content: &[u8]) -> Text {
         // The buffer has room for the longest result from the start. If it grew, the old buffer would stay in
         // memory with the text.
-        let room = content.len() + content.len() / 2 + BYTE_ORDER_MARK.len_utf8();
+        let capacity = content.len() + content.len() / 2 + BYTE_ORDER_MARK.len_utf8();
         let mut text = Text {
-            text: Zeroizing::new(String::with_capacity(room)),
+            text: Zeroizing::new(String::with_capacity(capacity)),
             damage: None,
         };
-        match utf_16(content) {
+        match utf_16_decoder(content) {
             Some(unit) => text.push_utf_16(content, unit),
             None => text.push_utf_8(content),
         }
@@ -81,8 +81,8 @@ impl Text {
 
     fn push_utf_8(&mut self, content: &[u8]) {
         for chunk in content.utf8_chunks() {
-            for letter in chunk.valid().chars() {
-                self.push(letter);
+            for character in chunk.valid().chars() {
+                self.push(character);
             }
             if !chunk.invalid().is_empty() {
                 self.push_damaged();
@@ -92,9 +92,9 @@ impl Text {
 
     fn push_utf_16(&mut self, content: &[u8], unit: fn([u8; 2]) -> u16) {
         let (pairs, rest) = content.as_chunks::<2>();
-        for letter in char::decode_utf16(pairs.iter().copied().map(unit)) {
-            match letter {
-                Ok(letter) => self.push(letter),
+        for character in char::decode_utf16(pairs.iter().copied().map(unit)) {
+            match character {
+                Ok(character) => self.push(character),
                 Err(_) => self.push_damaged(),
             }
         }
@@ -103,14 +103,14 @@ impl Text {
         }
     }
 
-    fn push(&mut self, letter: char) {
-        if letter == BYTE_ORDER_MARK && self.text.is_empty() {
+    fn push(&mut self, character: char) {
+        if character == BYTE_ORDER_MARK && self.text.is_empty() {
             return;
         }
-        if letter == '\n' && self.text.ends_with('\r') {
+        if character == '\n' && self.text.ends_with('\r') {
             self.text.pop();
         }
-        self.text.push(letter);
+        self.text.push(character);
     }
 
     /// Ends lines with LF if each line ends with CR, as some programs write them on a Mac.
@@ -155,9 +155,9 @@ pub fn without_quotes(text: &str) -> &str {
     QUOTES.iter().find_map(inner).map_or(text, str::trim)
 }
 
-/// Selects how to read the units of a text in UTF-16, or `None` for another encoding. Without a byte-order
-/// mark, the zero byte of the first letter tells the byte order.
-fn utf_16(content: &[u8]) -> Option<fn([u8; 2]) -> u16> {
+/// Detects UTF-16, and returns the function that decodes a code unit. Without a byte-order mark, the zero byte of the
+/// first character gives the byte order.
+fn utf_16_decoder(content: &[u8]) -> Option<fn([u8; 2]) -> u16> {
     match content {
         [0xff, 0xfe, ..] | [1..=u8::MAX, 0, ..] => Some(u16::from_le_bytes),
         [0xfe, 0xff, ..] | [0, 1..=u8::MAX, ..] => Some(u16::from_be_bytes),
@@ -170,13 +170,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_text_is_the_same_however_it_is_saved() {
+    fn all_encodings_and_line_endings_decode_to_the_same_text() {
         let text = "{\"node\": \"Zürich 🏔\"}\nend";
         let windows = text.replace('\n', "\r\n");
         let utf_16 = |text: &str, bytes: fn(u16) -> [u8; 2]| -> Vec<u8> {
             text.encode_utf16().flat_map(bytes).collect()
         };
         let marked = format!("\u{feff}{windows}");
+
         for content in [
             text.as_bytes().to_vec(),
             text.replace('\n', "\r").into_bytes(),
@@ -190,6 +191,7 @@ mod tests {
             let read = Text::decode(&content);
             assert_eq!((read.as_str(), read.damage()), (text, None), "{content:?}");
         }
+
         assert_eq!(Text::decode(b""), Text::default());
         assert_eq!(Text::decode(b"a\rb\r\r\n\r").as_str(), "a\rb\r\n\r");
     }
@@ -201,7 +203,8 @@ mod tests {
         assert_eq!(read.as_str(), "\ncity: Z\u{fffd}rich\nstreet: Stra\u{fffd}e");
         assert_eq!(read.damage(), Some(Damage { line: 2 }));
         assert_eq!(read.whole(), Err(Damage { line: 2 }));
-        // Half a letter, and half a pair.
+
+        // Half a code unit, and half a surrogate pair.
         for utf_16 in [&b"\xff\xfea\0b"[..], b"\xff\xfea\0\x00\xd8"] {
             assert_eq!(Text::decode(utf_16).damage(), Some(Damage { line: 1 }));
         }

@@ -11,10 +11,10 @@ use crate::problem::{Advice, Problem};
 use fyrd_core::addr::{is_private, is_windows_path};
 use fyrd_core::serf::RawAddr;
 
-/// The port for addresses that name none.
+/// The port for addresses without one.
 pub const DEFAULT_PORT: u16 = 7946;
 
-/// The error if the host has no address to announce. Its beginning is Serf's.
+/// The error if the host has no address to announce. It starts with the same words as Serf's.
 pub const NO_PRIVATE_ADDRESS: &str =
     "No private IP address found, and explicit IP not provided; set -bind or -advertise";
 
@@ -37,7 +37,8 @@ pub fn parse(text: &str, default_port: Option<u16>) -> Result<SocketAddr, Proble
     }
 }
 
-/// Parses the gossip address, like [`parse`]. Other programs take an interface or a subnet here.
+/// Parses the gossip address, like [`parse`]. An interface name or a subnet, which other programs accept here, gets
+/// an error that points to `-iface`.
 pub fn parse_bind(text: &str) -> Result<SocketAddr, Problem> {
     const USE_IFACE: &str = "to use the address of a network interface, pass its name to -iface";
     if text
@@ -46,6 +47,7 @@ pub fn parse_bind(text: &str) -> Result<SocketAddr, Problem> {
     {
         return Err(format!("address {text}: expected an address, not a subnet; {USE_IFACE}").into());
     }
+
     parse(text, Some(DEFAULT_PORT)).map_err(|problem| {
         let (host, _) = split(text, Some(DEFAULT_PORT)).unwrap_or_default();
         match interface_addresses(&host) {
@@ -71,21 +73,23 @@ pub fn split(text: &str, default_port: Option<u16>) -> Result<(String, u16), Pro
     if is_windows_path(text) {
         return Err(format!("address {text}: expected a host and port, not a path").into());
     }
+
     let is_v6 = |host: &str| {
         host.split('%')
             .next()
             .is_some_and(|ip| ip.parse::<Ipv6Addr>().is_ok())
     };
-    let missing = || default_port.ok_or_else(|| format!("address {text}: missing port in address"));
+    let port_or_error = || default_port.ok_or_else(|| format!("address {text}: missing port in address"));
     if is_v6(text) && default_port.is_some() {
-        return Ok((text.to_string(), missing()?));
+        return Ok((text.to_string(), port_or_error()?));
     }
+
     let (host, port) = if let Some(inner) = text.strip_prefix('[') {
         let (host, rest) = inner
             .split_once(']')
             .ok_or_else(|| format!("address {text}: missing ']' in address"))?;
         match rest.strip_prefix(':') {
-            _ if rest.is_empty() => return Ok((host.to_string(), missing()?)),
+            _ if rest.is_empty() => return Ok((host.to_string(), port_or_error()?)),
             Some(port) if !port.contains(':') => (host, port),
             Some(_) => return Err(format!("address {text}: too many colons in address").into()),
             None => {
@@ -96,7 +100,7 @@ pub fn split(text: &str, default_port: Option<u16>) -> Result<(String, u16), Pro
         }
     } else {
         match text.split_once(':') {
-            None => return Ok((text.to_string(), missing()?)),
+            None => return Ok((text.to_string(), port_or_error()?)),
             Some((_, port)) if port.contains(':') => {
                 return Err(format!("address {text}: too many colons in address").into());
             }
@@ -128,7 +132,7 @@ pub fn parse_all(text: &str, default_port: u16) -> Result<Vec<SocketAddr>, Probl
     }
 }
 
-/// Looks up a name. Returns at least one address, and those of IPv4 first.
+/// Resolves a host name. Returns at least one address, IPv4 first.
 fn look_up(host: &str, port: u16) -> Result<Vec<SocketAddr>, Problem> {
     let found = (host, port).to_socket_addrs();
     let mut found: Vec<SocketAddr> = found.map_err(|e| go::lookup_error(host, &e))?.collect();
@@ -161,11 +165,12 @@ pub fn with_scope(addr: SocketAddr, interface: &str) -> Result<SocketAddr, Probl
     if !v6.ip().is_unicast_link_local() || v6.scope_id() != 0 {
         return Ok(addr);
     }
+
     let all = if_addrs::get_if_addrs().unwrap_or_default();
-    let its = all
+    let matching = all
         .iter()
-        .filter(|one| one.ip() == addr.ip() && (interface.is_empty() || one.name == interface));
-    match its.filter_map(|one| one.index).collect::<Vec<u32>>()[..] {
+        .filter(|entry| entry.ip() == addr.ip() && (interface.is_empty() || entry.name == interface));
+    match matching.filter_map(|entry| entry.index).collect::<Vec<u32>>()[..] {
         [scope] => {
             v6.set_scope_id(scope);
             Ok(v6.into())
@@ -199,6 +204,7 @@ pub fn interface_addresses(name: &str) -> Result<Vec<IpAddr>, InterfaceError> {
     if !addresses.is_empty() {
         return Ok(addresses);
     }
+
     // The system's list omits interfaces without addresses.
     if std::path::Path::new("/sys/class/net").join(name).exists() && !name.contains('/') {
         return Err(InterfaceError::NoAddresses(name.to_owned()));
@@ -241,7 +247,7 @@ const SPECIAL_V4: [([u8; 4], u32); 15] = [
     ([255, 255, 255, 255], 32),
 ];
 
-/// Serf treats all of 2001::/16 as special, although it contains public addresses.
+/// Serf treats all of 2001::/16 as special. This list does not, because that block contains public addresses.
 const SPECIAL_V6: [([u16; 8], u32); 9] = [
     ([0, 0, 0, 0, 0, 0, 0, 0], 128),
     ([0, 0, 0, 0, 0, 0, 0, 1], 128),
@@ -257,9 +263,11 @@ const SPECIAL_V6: [([u16; 8], u32); 9] = [
 /// A link-local address of an interface, with its scope.
 pub fn link_of(interface: &str) -> Option<SocketAddr> {
     let all = if_addrs::get_if_addrs().unwrap_or_default();
-    let mut its = all.iter().filter(|one| one.name == interface);
-    its.find_map(|one| match one.ip() {
-        IpAddr::V6(ip) if ip.is_unicast_link_local() => Some(SocketAddrV6::new(ip, 0, 0, one.index?).into()),
+    let mut matching = all.iter().filter(|entry| entry.name == interface);
+    matching.find_map(|entry| match entry.ip() {
+        IpAddr::V6(ip) if ip.is_unicast_link_local() => {
+            Some(SocketAddrV6::new(ip, 0, 0, entry.index?).into())
+        }
         _ => None,
     })
 }
@@ -269,16 +277,17 @@ pub fn link_of(interface: &str) -> Option<SocketAddr> {
 pub fn bind_to_interface(
     bind: SocketAddr,
     name: &str,
-    on_it: &[IpAddr],
+    interface_ips: &[IpAddr],
 ) -> Result<(SocketAddr, bool), Problem> {
     if !bind.ip().is_unspecified() {
-        return if on_it.contains(&bind.ip()) {
+        return if interface_ips.contains(&bind.ip()) {
             Ok((bind, false))
         } else {
             Err(format!("Interface '{name}' has no '{}' address", bind.ip()).into())
         };
     }
-    let usable = on_it.iter().find(|ip| match ip {
+
+    let usable = interface_ips.iter().find(|ip| match ip {
         IpAddr::V4(ip) => !ip.is_link_local(),
         IpAddr::V6(ip) => !ip.is_unicast_link_local(),
     });
@@ -294,30 +303,32 @@ pub fn announced(bound: IpAddr) -> Result<RawAddr, Problem> {
     if !bound.to_canonical().is_unspecified() {
         return Ok(RawAddr::from(bound));
     }
+
     let interfaces = local::interfaces().map_err(|e| go::os_error(&e))?;
-    let routed = source_of_the_default_route();
+    let routed = default_route_source();
     let is_routed = |name: &str| {
         interfaces
             .iter()
-            .any(|one| one.name == name && Some(one.ip()) == routed)
+            .any(|entry| entry.name == name && Some(entry.ip()) == routed)
     };
     let addresses: Vec<(IpAddr, bool)> = interfaces
         .iter()
-        .map(|one| (one.ip(), is_routed(&one.name)))
+        .map(|entry| (entry.ip(), is_routed(&entry.name)))
         .collect();
+
     let private = pick_private(&addresses).ok_or(NO_PRIVATE_ADDRESS)?;
-    Ok(long_form(private))
+    Ok(to_16_byte_form(private))
 }
 
 /// The source address of packets on the default route. This sends no packet.
-fn source_of_the_default_route() -> Option<IpAddr> {
-    // The targets are addresses for documentation, which only the default route covers.
-    let source = |far: &str| local::source_towards(far.parse().ok()?);
+fn default_route_source() -> Option<IpAddr> {
+    // The targets are reserved for documentation, so only the default route covers them.
+    let source = |target: &str| local::source_towards(target.parse().ok()?);
     source("192.0.2.1:9").or_else(|| source("[2001:db8::1]:9"))
 }
 
 /// The 16-byte form of an address, also for IPv4.
-fn long_form(ip: IpAddr) -> RawAddr {
+fn to_16_byte_form(ip: IpAddr) -> RawAddr {
     RawAddr::V16(match ip {
         IpAddr::V4(ip) => ip.to_ipv6_mapped().octets(),
         IpAddr::V6(ip) => ip.octets(),
@@ -332,8 +343,8 @@ fn pick_private(addresses: &[(IpAddr, bool)]) -> Option<IpAddr> {
     best.map(|(ip, _)| *ip)
 }
 
-/// True if the name means the host itself on every host, such as `localhost`. If a member had this name, other hosts
-/// that look it up would reach themselves.
+/// True for a name that resolves to the local host everywhere, such as `localhost`. If a member had this name, other
+/// hosts that look it up would reach themselves.
 pub fn is_of_each_host(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
     let mut labels = name.split('.');
@@ -354,11 +365,13 @@ mod tests {
                        192.0.2.1 192.168.1.1 192.88.99.1 198.18.0.1 198.19.255.1 198.51.100.1 203.0.113.1 \
                        240.0.0.1 255.255.255.255 100::1 100::1:0:0:1 2001:10::1 2001:2::1 2001::1 \
                        2001:db8::1 2002::1 64:ff9b::1 fc00::1 fd00::2 fe80::1 fe90::1 ::1";
+
         for (addresses, expected) in [(public, true), (special, false)] {
             for address in addresses.split_whitespace() {
                 assert_eq!(is_public(address.parse().unwrap()), expected, "{address}");
             }
         }
+
         // Serf does not warn here, although the address is public.
         assert!(is_public("2001:4860::8888".parse().unwrap()));
     }
@@ -381,6 +394,7 @@ mod tests {
             ("fe80::1%0", Err("address fe80::1%0: no network interface '0'")),
             ("fe80::1%nosuch", Err("address fe80::1%nosuch: no network interface 'nosuch'")),
         ];
+
         for (text, expected) in table {
             let parsed = parse(text, Some(DEFAULT_PORT)).map(|addr| addr.to_string());
             assert_eq!(
@@ -389,6 +403,7 @@ mod tests {
                 "{text}"
             );
         }
+
         assert_eq!(
             parse("127.0.0.1", None).unwrap_err().to_string(),
             "address 127.0.0.1: missing port in address"
@@ -400,13 +415,14 @@ mod tests {
     }
 
     #[test]
-    fn the_announced_address_has_the_form_that_serf_gives_it() {
+    fn the_announced_address_is_encoded_as_in_serf() {
         assert_eq!(
             announced("10.0.0.1".parse().unwrap()),
             Ok(RawAddr::V4([10, 0, 0, 1]))
         );
         let mapped = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff, 10, 0, 0, 1];
-        assert_eq!(long_form("10.0.0.1".parse().unwrap()), RawAddr::V16(mapped));
+        assert_eq!(to_16_byte_form("10.0.0.1".parse().unwrap()), RawAddr::V16(mapped));
+
         // Whether or not this host has a private address, the result is never a wildcard or in the short
         // form.
         for wildcard in ["0.0.0.0", "::", "::ffff:0.0.0.0"] {
@@ -421,7 +437,7 @@ mod tests {
 
     #[test]
     fn private_addresses_on_the_default_route_come_first() {
-        // Addresses on the interface of the default route are marked.
+        // `*` marks the addresses on the interface of the default route.
         let ips = |list: &[&str]| {
             let marked = |text: &&str| (text.trim_end_matches('*').parse().unwrap(), text.ends_with('*'));
             list.iter().map(marked).collect::<Vec<(IpAddr, bool)>>()
@@ -436,6 +452,7 @@ mod tests {
             (vec!["172.16.0.1"], Some("172.16.0.1")), (vec!["172.32.0.1"], None),
             (vec!["169.254.0.1", "::1", "2001:4860::1"], None),
         ];
+
         for (list, expected) in table {
             assert_eq!(
                 pick_private(&ips(&list)),
@@ -447,7 +464,7 @@ mod tests {
 
     #[test]
     #[cfg(target_os = "linux")]
-    fn an_interface_or_a_subnet_as_the_bind_address_points_to_iface() {
+    fn binding_to_an_interface_name_or_subnet_suggests_the_iface_flag() {
         for text in ["lo", "lo:7946", "10.1.0.0/24", "fd00::/64"] {
             let error = parse_bind(text).unwrap_err().to_string();
             assert!(error.contains("-iface"), "{text}: {error}");
@@ -455,12 +472,13 @@ mod tests {
     }
 
     #[test]
-    fn interfaces() {
-        let on_it: Vec<IpAddr> = ["fe80::1", "10.0.0.1", "fd00::1"]
+    fn the_bind_address_is_chosen_from_or_checked_against_the_interface() {
+        let interface_ips: Vec<IpAddr> = ["fe80::1", "10.0.0.1", "fd00::1"]
             .iter()
             .map(|ip| ip.parse().unwrap())
             .collect();
-        let bind = |text: &str| bind_to_interface(text.parse().unwrap(), "eth7", &on_it);
+        let bind = |text: &str| bind_to_interface(text.parse().unwrap(), "eth7", &interface_ips);
+
         assert_eq!(bind("0.0.0.0:5"), Ok(("10.0.0.1:5".parse().unwrap(), true)));
         assert_eq!(bind("[::]:5"), bind("0.0.0.0:5"));
         assert_eq!(bind("10.0.0.1:5"), Ok(("10.0.0.1:5".parse().unwrap(), false)));
@@ -468,16 +486,19 @@ mod tests {
             bind("10.9.9.9:5"),
             Err("Interface 'eth7' has no '10.9.9.9' address".into())
         );
+
         let only_local: Vec<IpAddr> = vec!["fe80::1".parse().unwrap(), "169.254.1.1".parse().unwrap()];
         assert_eq!(
             bind_to_interface("0.0.0.0:5".parse().unwrap(), "eth7", &only_local),
             Err("Failed to find usable address for interface 'eth7'".into())
         );
+
         assert_eq!(
             interface_addresses("nosuch").unwrap_err().to_string(),
             "Invalid network interface: route ip+net: no such network interface"
         );
-        // Its name is lo, lo0 or "Loopback Pseudo-Interface 1", depending on the system.
+
+        // The loopback interface is named lo, lo0 or "Loopback Pseudo-Interface 1", depending on the system.
         let all = if_addrs::get_if_addrs().unwrap();
         let loopback = all.iter().find(|it| it.ip() == Ipv4Addr::LOCALHOST).unwrap();
         assert!(

@@ -1,4 +1,4 @@
-//! What the build script has found out about this build.
+//! Build information from the build script.
 
 /// The commit of this build. Only release builds have it.
 pub const COMMIT: Option<&str> = option_env!("COMMIT_OF_BUILD");

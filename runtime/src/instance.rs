@@ -1,4 +1,4 @@
-//! Puts a node together for the daemon and the library: its driver, its host keys, and their tasks.
+//! Assembles a node for the daemon and the library: its driver, its host keys, and their tasks.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ pub struct Instance {
     pub handle: Handle,
     /// The host keys; `None` without a keyring file or a key pair.
     pub hosts: Option<Arc<Hosts>>,
-    /// Joins members by name.
+    /// Resolves seeds, and joins the cluster through them.
     pub seeker: Seeker,
 }
 
@@ -29,13 +29,14 @@ impl Instance {
         seed_port: u16,
         resolve_seed: Resolve,
     ) -> Result<Instance, Problem> {
-        // The driver takes both out of the configuration.
+        // Read these first, because `Driver::new` moves the keyring and its path out of `config`.
         let keyring_file = if config.keyring.is_some() {
             config.keyring_file.clone()
         } else {
             None
         };
         let (driver, handle) = Driver::new(sockets, config)?;
+
         let identity = Identity {
             name: &config.node.name,
             label: &config.label,
@@ -57,11 +58,11 @@ impl Instance {
     /// Spawns the driver and the tasks that serve it. Returns the driver's task.
     pub async fn start(self) -> JoinHandle<StopReason> {
         if let Ok(names) = self.handle.subscribe_name_lookups().await {
-            tokio::spawn(self.seeker.look_up_for_node(names));
+            tokio::spawn(self.seeker.serve_name_lookups(names));
         }
         tokio::spawn(self.handle.maintain_keys());
         if let Some(hosts) = self.hosts {
-            tokio::spawn(Arc::clone(&hosts).learn());
+            tokio::spawn(Arc::clone(&hosts).run_key_exchange());
             tokio::spawn(hosts.serve_rotations());
         }
         tokio::spawn(self.driver.run())

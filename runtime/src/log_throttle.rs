@@ -6,28 +6,34 @@ use std::time::{Duration, Instant};
 /// Decides whether the next log line is allowed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogThrottle {
-    every: Duration,
-    next: Cell<Option<Instant>>,
+    interval: Duration,
+    next_allowed_at: Cell<Option<Instant>>,
 }
 
 impl LogThrottle {
-    /// Creates a pace that allows one line in each interval.
-    pub fn new(every: Duration) -> LogThrottle {
-        let next = Cell::new(None);
-        LogThrottle { every, next }
+    /// Creates a throttle that allows one line per interval.
+    pub fn new(interval: Duration) -> LogThrottle {
+        let next_allowed_at = Cell::new(None);
+        LogThrottle {
+            interval,
+            next_allowed_at,
+        }
     }
 
     /// Returns true if a line may be logged at `now`. The interval then starts again.
     pub fn allows(&self, now: Instant) -> bool {
-        let allows = self.next.get().is_none_or(|next| next <= now);
+        let allows = self
+            .next_allowed_at
+            .get()
+            .is_none_or(|next_allowed_at| next_allowed_at <= now);
         if allows {
-            self.next.set(Some(now + self.every));
+            self.next_allowed_at.set(Some(now + self.interval));
         }
         allows
     }
 
-    /// Makes the next line allowed at once.
+    /// Allows the next line immediately.
     pub fn reset(&self) {
-        self.next.set(None);
+        self.next_allowed_at.set(None);
     }
 }

@@ -12,7 +12,7 @@ use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 pub(crate) struct Lines {
     count: Arc<AtomicUsize>,
     _guard: DefaultGuard,
-    _other: Dispatch,
+    _second_subscriber: Dispatch,
 }
 
 impl Lines {
@@ -22,11 +22,14 @@ impl Lines {
         // thread that reaches the line would decide for all.
         let other = Dispatch::new(tracing_subscriber::registry());
         let count = Arc::new(AtomicUsize::new(0));
-        let counter = Counter(text, Arc::clone(&count));
+        let counter = CountingLayer {
+            text,
+            count: Arc::clone(&count),
+        };
         Lines {
             count,
             _guard: tracing::subscriber::set_default(tracing_subscriber::registry().with(counter)),
-            _other: other,
+            _second_subscriber: other,
         }
     }
 
@@ -36,13 +39,16 @@ impl Lines {
     }
 }
 
-struct Counter(&'static str, Arc<AtomicUsize>);
+struct CountingLayer {
+    text: &'static str,
+    count: Arc<AtomicUsize>,
+}
 
-impl<S: Subscriber> Layer<S> for Counter {
+impl<S: Subscriber> Layer<S> for CountingLayer {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         event.record(&mut |_: &Field, value: &dyn std::fmt::Debug| {
-            let counts = format!("{value:?}").contains(self.0);
-            self.1.fetch_add(usize::from(counts), Ordering::Relaxed);
+            let is_match = format!("{value:?}").contains(self.text);
+            self.count.fetch_add(usize::from(is_match), Ordering::Relaxed);
         });
     }
 }

@@ -1,12 +1,12 @@
-//! Errors for users. The text is often Serf's, because programs look for it. Advice for people is kept separately.
+//! Errors for users. The message often matches Serf's, because scripts search for it, so advice is kept separately.
 
 use std::fmt;
 
 use fyrd_keys::KeyError;
 use fyrd_keys::file::KeyringFileError;
 
-/// An error text for a user. No code can read the text, because no code may decide by the words of an error. Errors
-/// that code decides by are enums.
+/// An error message for a user. It has no accessor, so that no code branches on its wording. Errors that code must
+/// distinguish are enums.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Problem {
     text: String,

@@ -15,20 +15,20 @@ pub fn bounded<T>(capacity: usize) -> (Sender<T>, Receiver<T>) {
 /// Creates a queue for items with a total weight of up to `capacity`.
 pub fn weighed<T>(capacity: usize, weigh: fn(&T) -> usize) -> (Sender<T>, Receiver<T>) {
     let (sender, receiver) = mpsc::unbounded_channel();
-    let counts = Arc::new(Counts {
+    let shared = Arc::new(Shared {
         capacity,
         weigh,
         waiting: AtomicUsize::new(0),
         lost: AtomicU64::new(0),
         is_woken: AtomicBool::new(false),
-        reader: Mutex::default(),
+        waker: Mutex::default(),
     });
     let sender = Sender {
         items: sender,
-        counts: Arc::clone(&counts),
+        shared: Arc::clone(&shared),
     };
     let items = receiver;
-    (sender, Receiver { items, counts })
+    (sender, Receiver { items, shared })
 }
 
 /// Sends an item to all queues and removes closed queues. Returns the number of queues that dropped the item.
@@ -46,7 +46,7 @@ pub fn publish<T: Clone>(queues: &mut Vec<Sender<T>>, item: &T) -> usize {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Offered {
     /// The item is in the queue.
-    Taken,
+    Queued,
     /// The queue was full, and the item was dropped.
     Lost,
     /// The receiver is gone, and the item was dropped.
@@ -69,31 +69,31 @@ pub enum Next<T> {
 #[derive(Debug)]
 pub struct Sender<T> {
     items: mpsc::UnboundedSender<T>,
-    counts: Arc<Counts<T>>,
+    shared: Arc<Shared<T>>,
 }
 
 /// The receiving end.
 #[derive(Debug)]
 pub struct Receiver<T> {
     items: mpsc::UnboundedReceiver<T>,
-    counts: Arc<Counts<T>>,
+    shared: Arc<Shared<T>>,
 }
 
 #[derive(Debug)]
-struct Counts<T> {
+struct Shared<T> {
     capacity: usize,
     weigh: fn(&T) -> usize,
     waiting: AtomicUsize,
     lost: AtomicU64,
     /// True if the receiver must still return [`Next::Woken`].
     is_woken: AtomicBool,
-    /// Wakes the receiver for this.
-    reader: Mutex<Option<Waker>>,
+    /// The waker of a receiver that waits in [`Receiver::next`].
+    waker: Mutex<Option<Waker>>,
 }
 
-impl<T> Counts<T> {
-    fn reader(&self) -> MutexGuard<'_, Option<Waker>> {
-        self.reader.lock().unwrap_or_else(PoisonError::into_inner)
+impl<T> Shared<T> {
+    fn waker(&self) -> MutexGuard<'_, Option<Waker>> {
+        self.waker.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -103,47 +103,49 @@ impl<T> Sender<T> {
         if self.items.is_closed() {
             return Offered::Closed;
         }
-        let counts = &*self.counts;
-        let weight = (counts.weigh)(&item);
-        let fits = |waiting: usize| waiting.checked_add(weight).filter(|sum| *sum <= counts.capacity);
-        if counts.waiting.fetch_update(Relaxed, Relaxed, fits).is_err() {
-            counts.lost.fetch_add(1, Relaxed);
+
+        let shared = &*self.shared;
+        let weight = (shared.weigh)(&item);
+        let fits = |waiting: usize| waiting.checked_add(weight).filter(|sum| *sum <= shared.capacity);
+        if shared.waiting.fetch_update(Relaxed, Relaxed, fits).is_err() {
+            shared.lost.fetch_add(1, Relaxed);
             return Offered::Lost;
         }
+
         match self.items.send(item) {
-            Ok(()) => Offered::Taken,
+            Ok(()) => Offered::Queued,
             Err(_) => Offered::Closed,
         }
     }
 
     /// The total weight of the waiting items.
     pub fn waiting(&self) -> usize {
-        self.counts.waiting.load(Relaxed)
+        self.shared.waiting.load(Relaxed)
     }
 
     /// The number of dropped items since the last [`Sender::take_lost`].
     pub fn lost(&self) -> u64 {
-        self.counts.lost.load(Relaxed)
+        self.shared.lost.load(Relaxed)
     }
 
     /// Returns the number of dropped items and resets it.
     pub fn take_lost(&self) -> u64 {
-        self.counts.lost.swap(0, Relaxed)
+        self.shared.lost.swap(0, Relaxed)
     }
 
     /// Adds items that were dropped before they reached this queue.
     pub fn add_lost(&self, count: u64) {
         if count > 0 {
-            self.counts.lost.fetch_add(count, Relaxed);
+            self.shared.lost.fetch_add(count, Relaxed);
             self.wake();
         }
     }
 
-    /// Tells the receiver without an item that there is news. Only [`Receiver::next`] shows this.
+    /// Wakes the receiver without sending an item. Only [`Receiver::next`] reports this.
     pub fn wake(&self) {
-        self.counts.is_woken.store(true, SeqCst);
-        if let Some(reader) = self.counts.reader().take() {
-            reader.wake();
+        self.shared.is_woken.store(true, SeqCst);
+        if let Some(waker) = self.shared.waker().take() {
+            waker.wake();
         }
     }
 
@@ -162,27 +164,27 @@ impl<T> Receiver<T> {
     /// Waits for the next item. `None` once all senders are gone.
     pub async fn recv(&mut self) -> Option<T> {
         let item = self.items.recv().await;
-        self.taken(item)
+        self.release_capacity(item)
     }
 
     /// Like [`recv`](Receiver::recv), for callers that implement their own future.
     pub fn poll_recv(&mut self, cx: &mut Context<'_>) -> Poll<Option<T>> {
-        self.items.poll_recv(cx).map(|item| self.taken(item))
+        self.items.poll_recv(cx).map(|item| self.release_capacity(item))
     }
 
     /// Like [`recv`](Receiver::recv), but blocks the thread.
     pub fn blocking_recv(&mut self) -> Option<T> {
         let item = self.items.blocking_recv();
-        self.taken(item)
+        self.release_capacity(item)
     }
 
     /// Returns an item if one is waiting.
     pub fn try_recv(&mut self) -> Result<T, TryRecvError> {
         let item = self.items.try_recv()?;
-        self.taken(Some(item)).ok_or(TryRecvError::Empty)
+        self.release_capacity(Some(item)).ok_or(TryRecvError::Empty)
     }
 
-    /// Closes the queue for new items. The receiver still gets the items that wait.
+    /// Closes the queue for new items. The receiver still gets those already queued.
     pub fn close(&mut self) {
         self.items.close();
     }
@@ -196,23 +198,23 @@ impl<T> Receiver<T> {
 
     /// Like [`next`](Receiver::next), for callers that implement their own future.
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Next<T>> {
-        // The waker is stored before the check, so that a call of `wake` at this moment is not overlooked.
-        *self.counts.reader() = Some(cx.waker().clone());
-        if self.counts.is_woken.swap(false, SeqCst) {
+        // Register the waker before the check, so that a concurrent `wake` is not missed.
+        *self.shared.waker() = Some(cx.waker().clone());
+        if self.shared.is_woken.swap(false, SeqCst) {
             return Poll::Ready(Next::Woken);
         }
         let item = ready!(self.items.poll_recv(cx));
-        Poll::Ready(self.taken(item).map_or(Next::End, Next::Item))
+        Poll::Ready(self.release_capacity(item).map_or(Next::End, Next::Item))
     }
 
     /// Returns the number of lost items and resets it.
     pub fn take_lost(&self) -> u64 {
-        self.counts.lost.swap(0, Relaxed)
+        self.shared.lost.swap(0, Relaxed)
     }
 
-    fn taken(&self, item: Option<T>) -> Option<T> {
-        let weight = item.as_ref().map_or(0, self.counts.weigh);
-        self.counts.waiting.fetch_sub(weight, Relaxed);
+    fn release_capacity(&self, item: Option<T>) -> Option<T> {
+        let weight = item.as_ref().map_or(0, self.shared.weigh);
+        self.shared.waiting.fetch_sub(weight, Relaxed);
         item
     }
 }
@@ -222,15 +224,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn items_without_room_are_dropped_and_counted() {
+    fn a_full_queue_drops_and_counts_items() {
         let (sender, mut receiver) = bounded(2);
         let offered = [1, 2, 3, 4].map(|item| sender.offer(item));
         use Offered::*;
-        assert_eq!(offered, [Taken, Taken, Lost, Lost]);
+        assert_eq!(offered, [Queued, Queued, Lost, Lost]);
         assert_eq!((sender.waiting(), sender.lost()), (2, 2));
         assert_eq!((receiver.take_lost(), sender.take_lost()), (2, 0));
+
         assert_eq!(receiver.try_recv(), Ok(1));
-        assert_eq!(sender.offer(5), Taken);
+        assert_eq!(sender.offer(5), Queued);
+
         receiver.close();
         assert_eq!(sender.offer(6), Closed);
         assert_eq!([receiver.try_recv(), receiver.try_recv()], [Ok(2), Ok(5)]);
@@ -239,26 +243,31 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_reader_that_waits_is_told_of_items_that_were_lost_before() {
+    async fn reporting_lost_items_wakes_a_waiting_receiver() {
         let (sender, mut receiver) = bounded(2);
         sender.offer('a');
         assert_eq!(receiver.next().await, Next::Item('a'));
+
         let (next, ()) = tokio::join!(receiver.next(), async { sender.add_lost(3) });
         assert_eq!((next, receiver.take_lost()), (Next::Woken, 3));
+
         drop(sender);
         assert_eq!(receiver.next().await, Next::End);
     }
 
     #[test]
-    fn heavier_items_take_more_room() {
+    fn capacity_is_measured_by_item_weight() {
         let (sender, mut receiver) = weighed(10, String::len);
         let item = |len: usize| "x".repeat(len);
-        assert_eq!(sender.offer(item(6)), Offered::Taken);
+
+        assert_eq!(sender.offer(item(6)), Offered::Queued);
         assert_eq!(sender.offer(item(5)), Offered::Lost);
-        assert_eq!(sender.offer(item(4)), Offered::Taken);
+        assert_eq!(sender.offer(item(4)), Offered::Queued);
+
         assert_eq!(receiver.blocking_recv(), Some(item(6)));
-        assert_eq!(sender.offer(item(6)), Offered::Taken);
+        assert_eq!(sender.offer(item(6)), Offered::Queued);
         assert_eq!(sender.waiting(), 10);
+
         drop(sender);
         assert_eq!(receiver.blocking_recv(), Some(item(4)));
         assert_eq!(receiver.blocking_recv(), Some(item(6)));
@@ -270,8 +279,10 @@ mod tests {
         let (slow, slow_end) = bounded(1);
         let (quick, mut quick_end) = bounded(3);
         let mut queues = vec![slow, quick];
+
         assert_eq!([1, 2, 3].map(|item| publish(&mut queues, &item)), [0, 1, 1]);
         assert_eq!((slow_end.take_lost(), quick_end.take_lost()), (2, 0));
+
         drop(slow_end);
         assert_eq!((publish(&mut queues, &4), queues.len()), (1, 1));
         for item in 1..=3 {

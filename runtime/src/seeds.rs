@@ -1,4 +1,4 @@
-//! Finds members by the names that users give, and joins the cluster through them (docs/internals/protocol.md#a14-joining).
+//! Resolves seed names, and joins the cluster through them (docs/internals/protocol.md#a14-joining).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -20,12 +20,12 @@ use crate::driver::{Handle, LinkScope, Stopped};
 use crate::go;
 use crate::problem::{Advice, Problem};
 
-/// The time limit for looking up a name. The system's resolver asks its second server after 5 s and its third after 10
-/// s. For a short name, it asks all of them again with each search domain.
-const LOOK_UP_TIMEOUT: Duration = Duration::from_secs(30);
+/// The timeout for resolving a name. The system's resolver asks its second server after 5 s and its third after 10 s.
+/// For a short name, it asks all of them again with each search domain.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// After the first name is found, the time to wait for further names, so that all are joined together.
-const TOGETHER: Duration = Duration::from_millis(200);
+/// How long to wait for further lookups, so that their addresses are joined in one batch.
+const LOOKUP_BATCH_WINDOW: Duration = Duration::from_millis(200);
 
 /// The result of a join.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -39,7 +39,7 @@ pub struct Joined {
 /// The reason why no member was joined.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum JoinError {
-    /// The agent has ended, or is about to end.
+    /// The agent has stopped, or is stopping.
     #[error("Serf can't Join after Leave or Shutdown")]
     Stopped,
     /// The node has refused the join.
@@ -52,13 +52,13 @@ pub enum JoinError {
 
 impl Advice for JoinError {}
 
-/// Finds members by their names, and joins the cluster through them. Names are looked up at the same time, so that a
-/// slow lookup does not delay the other ones.
+/// Resolves seed names, and joins the cluster through them. Lookups run concurrently, so that a slow one does not
+/// delay the others.
 #[derive(Clone, Debug)]
 pub struct Seeker {
     /// The node that joins.
     pub driver: Handle,
-    /// The port for seeds that name none.
+    /// The port for seeds without one.
     pub port: u16,
     /// The network link to which link-local addresses of members belong.
     pub home: LinkScope,
@@ -66,7 +66,7 @@ pub struct Seeker {
     pub resolve_seed: Resolve,
 }
 
-/// A function that finds all addresses of a seed. The number is the port for addresses that name none.
+/// A function that resolves a seed to all its addresses. The second argument is the default port.
 pub type Resolve = fn(Arc<str>, u16) -> Targets;
 
 /// A future that returns the addresses of a seed.
@@ -77,9 +77,9 @@ impl Seeker {
     /// contacted. With `replay`, the node also gets events from before the join.
     ///
     /// # Errors
-    /// If no address answers. The error has a text for each address.
+    /// If no address answers. The error has a message for each address.
     pub async fn join(&self, names: &[String], replay: bool) -> Result<Joined, JoinError> {
-        self.join_by(names, replay, resolve_name).await
+        self.join_and_log(names, replay, resolve_name).await
     }
 
     /// Like [`Seeker::join`], but for seeds from the configuration.
@@ -87,12 +87,17 @@ impl Seeker {
     /// # Errors
     /// Like [`Seeker::join`].
     pub async fn join_seeds(&self, names: &[String], replay: bool) -> Result<Joined, JoinError> {
-        self.join_by(names, replay, self.resolve_seed).await
+        self.join_and_log(names, replay, self.resolve_seed).await
     }
 
-    async fn join_by(&self, names: &[String], replay: bool, resolve: Resolve) -> Result<Joined, JoinError> {
+    async fn join_and_log(
+        &self,
+        names: &[String],
+        replay: bool,
+        resolve: Resolve,
+    ) -> Result<Joined, JoinError> {
         info!(target: "agent", "joining: [{}] replay: {replay}", names.join(" "));
-        let result = self.join_found(names, replay, resolve).await;
+        let result = self.resolve_and_join(names, replay, resolve).await;
         match &result {
             Ok(Joined { contacted: 0, .. }) => {}
             Ok(Joined { contacted, failed }) => {
@@ -106,34 +111,41 @@ impl Seeker {
         result
     }
 
-    async fn join_found(
+    async fn resolve_and_join(
         &self,
         names: &[String],
         replay: bool,
         resolve: Resolve,
     ) -> Result<Joined, JoinError> {
-        let mut look_ups = JoinSet::new();
-        for (place, name) in names.iter().enumerate() {
+        let mut lookups = JoinSet::new();
+        for (index, name) in names.iter().enumerate() {
             let look_up = self.clone().look_up(name.as_str().into(), resolve);
-            look_ups.spawn(async move { (place, look_up.await) });
+            lookups.spawn(async move { (index, look_up.await) });
         }
+
         let mut found = Vec::new();
-        let _ = timeout(TOGETHER, async {
-            while let Some(next) = look_ups.join_next().await {
+        let _ = timeout(LOOKUP_BATCH_WINDOW, async {
+            while let Some(next) = lookups.join_next().await {
                 found.extend(next);
             }
         })
         .await;
+
         let mut joins = JoinSet::new();
-        joins.spawn(contact(self.driver.clone(), targets(&found), replay));
+        joins.spawn(join_addresses(
+            self.driver.clone(),
+            resolved_targets(&found),
+            replay,
+        ));
         let mut contacted = 0;
         let mut failures = Vec::new();
         let mut refusal = None;
+
         loop {
             tokio::select! {
-                Some(next) = look_ups.join_next() => {
+                Some(next) = lookups.join_next() => {
                     let next = Vec::from_iter(next);
-                    joins.spawn(contact(self.driver.clone(), targets(&next), replay));
+                    joins.spawn(join_addresses(self.driver.clone(), resolved_targets(&next), replay));
                     found.extend(next);
                 }
                 Some(joined) = joins.join_next() => match joined {
@@ -147,7 +159,8 @@ impl Seeker {
                 else => break,
             }
         }
-        found.sort_unstable_by_key(|(place, _)| *place);
+
+        found.sort_unstable_by_key(|(index, _)| *index);
         let looked_up: Vec<LookedUp> = found.into_iter().map(|(_, found)| found).collect();
         let failed = join_errors(&looked_up, &failures);
         match refusal {
@@ -158,40 +171,45 @@ impl Seeker {
         }
     }
 
-    /// Looks up the names of seeds whenever the node asks for them. Once some names are found, the node does not wait
-    /// for the remaining ones. It gets these when it asks again.
-    pub async fn look_up_for_node(self, mut asked: mpsc::Receiver<Vec<Arc<str>>>) {
-        let mut look_ups = JoinSet::new();
-        let mut open = BTreeSet::new();
-        let mut known = BTreeMap::new();
-        while let Some(names) = asked.recv().await {
+    /// Serves the node's requests to resolve seeds. Once some names are resolved, it replies without waiting for slow
+    /// lookups, whose results go into the next reply.
+    pub async fn serve_name_lookups(self, mut requests: mpsc::Receiver<Vec<Arc<str>>>) {
+        let mut lookups = JoinSet::new();
+        let mut pending = BTreeSet::new();
+        let mut resolved = BTreeMap::new();
+        while let Some(names) = requests.recv().await {
             for name in &names {
-                if !known.contains_key(name) && open.insert(Arc::clone(name)) {
-                    look_ups.spawn(self.clone().look_up(Arc::clone(name), self.resolve_seed));
+                if !resolved.contains_key(name) && pending.insert(Arc::clone(name)) {
+                    lookups.spawn(self.clone().look_up(Arc::clone(name), self.resolve_seed));
                 }
             }
-            let mut until = None;
-            while names.iter().any(|name| open.contains(name)) {
-                let next = match until {
-                    Some(until) => timeout_at(until, look_ups.join_next()).await,
-                    None => Ok(look_ups.join_next().await),
+
+            let mut deadline = None;
+            while names.iter().any(|name| pending.contains(name)) {
+                let next = match deadline {
+                    Some(deadline) => timeout_at(deadline, lookups.join_next()).await,
+                    None => Ok(lookups.join_next().await),
                 };
                 let Ok(Some(next)) = next else { break };
                 if let Ok(LookedUp { name, found }) = next {
                     if found.is_ok() {
-                        until.get_or_insert_with(|| Instant::now() + TOGETHER);
+                        deadline.get_or_insert_with(|| Instant::now() + LOOKUP_BATCH_WINDOW);
                     }
-                    open.remove(&name);
-                    known.insert(name, found);
+                    pending.remove(&name);
+                    resolved.insert(name, found);
                 }
             }
-            let late = |name: &str| Err(format!("lookup {name}: still in progress"));
+
+            let still_pending = |name: &str| Err(format!("lookup {name}: still in progress"));
             let looked_up = names.into_iter().map(|name| LookedUp {
-                found: known.get(&name).cloned().unwrap_or_else(|| late(&name)),
+                found: resolved
+                    .get(&name)
+                    .cloned()
+                    .unwrap_or_else(|| still_pending(&name)),
                 name,
             });
             let looked_up = looked_up.collect();
-            known.clear();
+            resolved.clear();
             if self.driver.send_input(Input::LookedUp(looked_up)).await.is_err() {
                 return;
             }
@@ -203,7 +221,7 @@ impl Seeker {
         for target in found.iter_mut().flatten() {
             target.addr = self.home.strip_scope(target.addr);
         }
-        // The core needs only the text, for its own answers.
+        // The core only needs the error message.
         let found = found.map_err(|problem| problem.to_string());
         LookedUp { name, found }
     }
@@ -214,14 +232,14 @@ pub fn resolve_name(name: Arc<str>, port: u16) -> Targets {
     Box::pin(async move { resolve(&name, port).await })
 }
 
-fn targets(found: &[(usize, LookedUp)]) -> Vec<JoinTarget> {
+fn resolved_targets(found: &[(usize, LookedUp)]) -> Vec<JoinTarget> {
     let found = found.iter().filter_map(|(_, seed)| seed.found.as_ref().ok());
     found.flatten().cloned().collect()
 }
 
 /// Joins the cluster through these addresses. Returns the number of addresses that answered, and the errors of the
 /// remaining ones.
-async fn contact(
+async fn join_addresses(
     driver: Handle,
     targets: Vec<JoinTarget>,
     replay: bool,
@@ -229,6 +247,7 @@ async fn contact(
     if targets.is_empty() {
         return Ok((0, Vec::new()));
     }
+
     let command = Command::Join {
         targets,
         ignore_old: !replay,
@@ -241,7 +260,7 @@ async fn contact(
     }
 }
 
-/// Splits a text `[NAME/]HOST[:PORT]` into its parts.
+/// Splits `[NAME/]HOST[:PORT]` into its parts.
 pub fn split(text: &str, default_port: u16) -> Result<(Option<String>, String, u16), Problem> {
     let (name, host) = match text.split_once('/') {
         Some(("", _)) => return Err("empty node name provided".into()),
@@ -255,7 +274,7 @@ pub fn split(text: &str, default_port: u16) -> Result<(Option<String>, String, u
     Ok((name, host, port))
 }
 
-/// Finds all addresses for a text of the form `[NAME/]HOST[:PORT]`.
+/// Resolves `[NAME/]HOST[:PORT]` to all its addresses.
 pub async fn resolve(text: &str, default_port: u16) -> Result<Vec<JoinTarget>, Problem> {
     let (name, host, port) = split(text, default_port)?;
     let targets = |addrs: &mut dyn Iterator<Item = SocketAddr>| -> Vec<JoinTarget> {
@@ -266,6 +285,7 @@ pub async fn resolve(text: &str, default_port: u16) -> Result<Vec<JoinTarget>, P
             })
             .collect()
     };
+
     if let Ok(ip) = host.parse::<IpAddr>() {
         return Ok(targets(&mut std::iter::once(SocketAddr::new(ip, port))));
     }
@@ -276,9 +296,10 @@ pub async fn resolve(text: &str, default_port: u16) -> Result<Vec<JoinTarget>, P
             None,
         )?)));
     }
-    let found = timeout(LOOK_UP_TIMEOUT, lookup_host((host.as_str(), port)))
+
+    let found = timeout(LOOKUP_TIMEOUT, lookup_host((host.as_str(), port)))
         .await
-        .map_err(|_| format!("lookup {host}: timed out after {LOOK_UP_TIMEOUT:?}"))?
+        .map_err(|_| format!("lookup {host}: timed out after {LOOKUP_TIMEOUT:?}"))?
         .map_err(|e| go::lookup_error(&host, &e))?;
     let mut addrs: Vec<SocketAddr> = Vec::new();
     for addr in found {
@@ -286,6 +307,7 @@ pub async fn resolve(text: &str, default_port: u16) -> Result<Vec<JoinTarget>, P
             addrs.push(addr);
         }
     }
+
     if addrs.is_empty() {
         Err(format!("lookup {host}: no such host").into())
     } else {
@@ -297,8 +319,8 @@ pub async fn resolve(text: &str, default_port: u16) -> Result<Vec<JoinTarget>, P
 mod tests {
     use super::*;
 
-    /// The addresses that a look-up finds, as text.
-    fn found(
+    /// Runs a lookup, and returns its addresses as strings.
+    fn run_lookup(
         look_up: impl Future<Output = Result<Vec<JoinTarget>, Problem>>,
     ) -> Result<Vec<String>, Problem> {
         let runtime = tokio::runtime::Builder::new_current_thread()
@@ -325,9 +347,10 @@ mod tests {
             ("127.0.0.1:x", Err("address tcp/x: unknown port")),
             ("a:b:c", Err("address a:b:c: too many colons in address")),
         ];
+
         for (text, expected) in table {
             let expected = expected.map(|one| vec![one.to_string()]).map_err(Problem::from);
-            assert_eq!(found(resolve(text, 7000)), expected, "{text}");
+            assert_eq!(run_lookup(resolve(text, 7000)), expected, "{text}");
         }
     }
 }

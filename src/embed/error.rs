@@ -46,7 +46,7 @@ pub enum Error {
     /// Some members did not confirm a key operation.
     #[error(
         "only {confirmed} of {members} members confirmed the request{}",
-        listed(reasons)
+        format_reasons(reasons)
     )]
     Unconfirmed {
         /// The number of members that have confirmed the request.
@@ -73,7 +73,7 @@ pub enum Error {
     Stopped,
 }
 
-fn listed(reasons: &BTreeMap<String, String>) -> String {
+fn format_reasons(reasons: &BTreeMap<String, String>) -> String {
     let reasons = reasons.iter().map(|(name, reason)| format!("; {name}: {reason}"));
     reasons.collect()
 }

@@ -83,23 +83,23 @@ pub struct Query {
     /// The name of the member that sent the query.
     pub from: String,
     #[serde(skip)]
-    asker: Asker,
+    asker: ReplyTarget,
 }
 
-/// The function that gets the answers to a question from a test.
-type Answered = Box<dyn Fn(&[u8]) + Send + Sync>;
+/// The callback that receives the answers to a query made with [`Query::new`].
+type AnswerCallback = Box<dyn Fn(&[u8]) + Send + Sync>;
 
-/// The receiver of the answer.
-enum Asker {
+/// Where the answer to a query goes.
+enum ReplyTarget {
     Member(QueryKey, Handle),
-    Test(Answered),
+    Test(AnswerCallback),
 }
 
-impl fmt::Debug for Asker {
+impl fmt::Debug for ReplyTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Asker::Member(..) => "a member",
-            Asker::Test(_) => "a test",
+            ReplyTarget::Member(..) => "a member",
+            ReplyTarget::Test(_) => "a test",
         })
     }
 }
@@ -115,7 +115,7 @@ impl Query {
             name: name.into(),
             payload: to_vec(payload),
             from: "test".to_owned(),
-            asker: Asker::Test(Box::new(answered)),
+            asker: ReplyTarget::Test(Box::new(answered)),
         }
     }
 
@@ -128,12 +128,13 @@ impl Query {
     pub async fn answer(&self, payload: impl AsRef<[u8]>) -> Result<(), Error> {
         let payload = to_vec(payload);
         let ((ltime, id), driver) = match &self.asker {
-            Asker::Member(key, driver) => (*key, driver),
-            Asker::Test(answered) => {
+            ReplyTarget::Member(key, driver) => (*key, driver),
+            ReplyTarget::Test(answered) => {
                 answered(&payload);
                 return Ok(());
             }
         };
+
         let answer = Command::Respond { ltime, id, payload };
         match driver.command(answer).await? {
             serf::Answer::Failed(reason) if reason == PAST_DEADLINE => {
@@ -191,11 +192,11 @@ impl Events {
                 Next::End => break None,
             }
         };
-        Poll::Ready(event.map(|event| self.shown(&event)))
+        Poll::Ready(event.map(|event| self.convert_event(&event)))
     }
 
-    /// Converts an event for the program. A change of members includes all changes that wait directly behind it.
-    fn shown(&mut self, event: &serf::Event) -> Event {
+    /// Converts an event to its public type. Consecutive member events in the queue are merged.
+    fn convert_event(&mut self, event: &serf::Event) -> Event {
         match event {
             serf::Event::Member { kind, members } => Event::Members(self.changes(*kind, members)),
             serf::Event::User { name, payload, .. } => Event::User(UserEvent {
@@ -212,13 +213,13 @@ impl Events {
                 name: name.clone(),
                 payload: payload.clone(),
                 from: source.clone(),
-                asker: Asker::Member((*ltime, *id), self.driver.clone()),
+                asker: ReplyTarget::Member((*ltime, *id), self.driver.clone()),
             }),
             serf::Event::Isolation { isolated } => Event::CutOff(*isolated),
         }
     }
 
-    /// Converts these changes, and adds the changes that wait directly behind them.
+    /// Converts these changes, and appends those of the member events that follow directly in the queue.
     fn changes(&mut self, kind: ChangeKind, members: &[Arc<serf::Member>]) -> Vec<Change> {
         let change = |kind| move |member: &Arc<serf::Member>| Change::new(kind, Arc::clone(member).into());
         let mut changes: Vec<Change> = members.iter().map(change(kind)).collect();

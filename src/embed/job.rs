@@ -35,12 +35,12 @@ impl Job {
     }
 
     pub(super) fn owner(&self, members: &Members, inherited: &[Member]) -> Result<Member, NoOwner> {
-        let can = |member: &&Member| {
+        let is_candidate = |member: &&Member| {
             let mut tags = self.tags.iter();
             tags.all(|(key, value)| member.tag(key) == Some(value))
         };
         let counted = members.iter().chain(inherited);
-        let candidates: Vec<Candidate<'_>> = counted.filter(can).map(Member::candidate).collect();
+        let candidates: Vec<Candidate<'_>> = counted.filter(is_candidate).map(Member::candidate).collect();
         let name = owner(&self.key, &candidates, self.quorum)?;
         members.get(name).cloned().ok_or(NoOwner::NoneAlive)
     }

@@ -13,7 +13,7 @@ use fyrd_runtime::driver::Node;
 use super::{Agent, Error};
 
 /// The interval at which a key change checks whether restarting members are back.
-const RETURN_POLL: Duration = Duration::from_millis(200);
+const RESTART_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Changes the keys of all live members.
 ///
@@ -85,7 +85,7 @@ impl<'a> Keys<'a> {
         self.wait_for_restarting_members().await?;
         // Members that encrypt with the key would refuse to remove it, and the remaining members could not read their
         // messages any more.
-        let report = self.ask(KeyOp::List, KeyBytes::default()).await?;
+        let report = self.key_query(KeyOp::List, KeyBytes::default()).await?;
         let writers = report.primary_keys.get(&KeyText(key.to_text()));
         let writers = writers.copied().unwrap_or_default();
         let members = report.nodes;
@@ -96,6 +96,7 @@ impl<'a> Keys<'a> {
                 key.fingerprint()
             )));
         }
+
         self.change(KeyOp::Remove, key).await
     }
 
@@ -104,7 +105,7 @@ impl<'a> Keys<'a> {
     /// # Errors
     /// Like [`install`](Keys::install).
     pub async fn list(&self) -> Result<Vec<ListedKey>, Error> {
-        let report = self.ask(KeyOp::List, KeyBytes::default()).await?;
+        let report = self.key_query(KeyOp::List, KeyBytes::default()).await?;
         let keys = report.keys.iter().filter_map(|(text, members)| {
             Some(ListedKey {
                 // A text that is not a valid key is left out.
@@ -116,7 +117,7 @@ impl<'a> Keys<'a> {
         Ok(keys.collect())
     }
 
-    /// Waits for the members that have just left, unless an earlier step has waited for them in vain.
+    /// Waits for recently left members to return, unless an earlier step has already timed out on them.
     async fn wait_for_restarting_members(&self) -> Result<(), Error> {
         let agent = self.0;
         let start = clock::now();
@@ -132,25 +133,29 @@ impl<'a> Keys<'a> {
             node.recently_left(clock::now())
                 .any(|name| node.since(name) >= after)
         };
+
         while clock::now() < start + RETURN_WAIT
-            && agent.explain(agent.0.driver.read(is_awaited).await).await?
+            && agent
+                .with_stop_reason(agent.0.driver.read(is_awaited).await)
+                .await?
         {
             // An error means that the agent has stopped, which the next read reports.
             let _ = agent
                 .0
                 .runtime
-                .spawn(async { tokio::time::sleep(RETURN_POLL).await })
+                .spawn(async { tokio::time::sleep(RESTART_POLL_INTERVAL).await })
                 .await;
         }
+
         *awaited_before() = start;
         Ok(())
     }
 
     async fn change(&self, op: KeyOp, key: &Key) -> Result<(), Error> {
-        self.ask(op, KeyBytes(key.to_wire())).await.map(drop)
+        self.key_query(op, KeyBytes(key.to_wire())).await.map(drop)
     }
 
-    async fn ask(&self, op: KeyOp, key: KeyBytes) -> Result<KeyReport, Error> {
+    async fn key_query(&self, op: KeyOp, key: KeyBytes) -> Result<KeyReport, Error> {
         match self.0.command(Command::Keys { op, key }).await? {
             Answer::Keys(report) if report.errors > 0 || report.responses < report.nodes => {
                 Err(Error::Unconfirmed {

@@ -32,7 +32,7 @@ impl Members {
 
     /// The members that are alive.
     pub fn alive(&self) -> Members {
-        self.only(|member| member.status() == MemberStatus::Alive)
+        self.filtered(|member| member.status() == MemberStatus::Alive)
     }
 
     /// The live members whose `role` tag has this value.
@@ -42,7 +42,7 @@ impl Members {
 
     /// The members that are alive and have this tag.
     pub fn tag(&self, key: &str, value: &str) -> Members {
-        self.only(|member| member.status() == MemberStatus::Alive && member.tag(key) == Some(value))
+        self.filtered(|member| member.status() == MemberStatus::Alive && member.tag(key) == Some(value))
     }
 
     /// The members that are alive, pass their checks and are not drained. If there are none, the result is
@@ -71,7 +71,7 @@ impl Members {
         self.get(owner(key, &candidates, Quorum::None).ok()?)
     }
 
-    fn only(&self, belongs: impl Fn(&Member) -> bool) -> Members {
+    fn filtered(&self, belongs: impl Fn(&Member) -> bool) -> Members {
         Members(self.iter().filter(|member| belongs(member)).cloned().collect())
     }
 }
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn filters_keep_living_members_only() {
+    fn filters_keep_only_live_members() {
         use MemberStatus::*;
         let cache = ("role", "cache");
         let members = Members::from_iter([
@@ -139,6 +139,7 @@ mod tests {
             member("c", Failed, &[cache]),
             member("d", Alive, &[("role", "web"), (DRAIN, "disk")]),
         ]);
+
         assert_eq!(names(&members), "a b c d e");
         assert_eq!(names(&members.alive()), "a b d");
         assert_eq!(names(&members.role("cache")), "a b");

@@ -54,7 +54,7 @@ struct Inner {
     view: Arc<View>,
     /// Sends requests to join to the agent's thread, which looks up the names. The thread ends when this sender is
     /// dropped.
-    joins: mpsc::UnboundedSender<Join>,
+    joins: mpsc::UnboundedSender<JoinRequest>,
     has_left: AtomicBool,
     /// The runtime of the agent's thread, for timers: the program may have none.
     runtime: tokio::runtime::Handle,
@@ -63,7 +63,7 @@ struct Inner {
 }
 
 /// A request to join the cluster through these members, with the sender for the result.
-type Join = (Vec<String>, oneshot::Sender<Result<usize, JoinError>>);
+type JoinRequest = (Vec<String>, oneshot::Sender<Result<usize, JoinError>>);
 
 impl Agent {
     /// Returns a builder for an agent with this name. The name must be unique in the cluster.
@@ -71,7 +71,12 @@ impl Agent {
         Builder::new(name.into())
     }
 
-    fn new(name: Arc<str>, driver: Handle, view: Arc<View>, joins: mpsc::UnboundedSender<Join>) -> Agent {
+    fn new(
+        name: Arc<str>,
+        driver: Handle,
+        view: Arc<View>,
+        joins: mpsc::UnboundedSender<JoinRequest>,
+    ) -> Agent {
         Agent(Arc::new(Inner {
             name,
             driver,
@@ -138,7 +143,7 @@ impl Agent {
     pub async fn query(&self, question: impl Into<Question>) -> Result<Answers, Error> {
         let (params, asked) = question.into().into_params(&self.members())?;
         let started = self.0.driver.query(params).await;
-        Ok(Answers::new(self.explain(started).await?, asked))
+        Ok(Answers::new(self.with_stop_reason(started).await?, asked))
     }
 
     /// This member's tags.
@@ -174,7 +179,7 @@ impl Agent {
         self.command(Command::SetTags(tags.collect())).await?;
         // Updates the list before returning, so that the program finds the new tags in it.
         let seen = self.0.view.refresh(&self.0.driver).await;
-        self.explain(seen).await
+        self.with_stop_reason(seen).await
     }
 
     /// The member that owns a job, so that only one host runs it. Hosts with the same member list choose the same
@@ -200,12 +205,13 @@ impl Agent {
         let job = job.into();
         let view = Arc::clone(&self.0.view);
         let read = self.0.driver.read_with_list_trust(move |node| {
-            view.show(node);
+            view.update_members(node);
             let inherited = fyrd_runtime::members::inherited(node).into_iter();
             (view.members(), inherited.map(Member::from).collect::<Vec<_>>())
         });
-        let (outlook, (members, inherited)) = self.explain(read.await).await?;
-        match outlook.objections(User::Library).next() {
+
+        let (trust, (members, inherited)) = self.with_stop_reason(read.await).await?;
+        match trust.objections(User::Library).next() {
             Some((state, _)) if state.is_unmet() => Err(Error::Alone),
             Some(_) => Err(Error::CutOff),
             None => Ok(job.owner(&members, &inherited)?),
@@ -227,7 +233,7 @@ impl Agent {
         let members = members.into_iter().map(|member| member.to_string()).collect();
         // An error means that the agent has ended. Then the receiver of the result reports it.
         let _ = self.0.joins.send((members, joined));
-        self.explain(result.await.unwrap_or(Err(JoinError::Stopped)))
+        self.with_stop_reason(result.await.unwrap_or(Err(JoinError::Stopped)))
             .await
     }
 
@@ -240,7 +246,8 @@ impl Agent {
         let name = name.into();
         let prune = false;
         self.command(Command::ForceLeave { name, prune }).await?;
-        self.explain(self.0.view.refresh(&self.0.driver).await).await
+        self.with_stop_reason(self.0.view.refresh(&self.0.driver).await)
+            .await
     }
 
     /// Leaves the cluster gracefully, and stops the agent. This takes a second or two, and releases the agent's port
@@ -271,19 +278,19 @@ impl Agent {
 
     async fn command(&self, command: Command) -> Result<serf::Answer, Error> {
         let answer = self.0.driver.command(command).await;
-        match self.explain(answer).await? {
+        match self.with_stop_reason(answer).await? {
             serf::Answer::Failed(reason) => Err(Error::Refused(reason)),
             answer => Ok(answer),
         }
     }
 
-    /// Replaces the error of an ended agent by the reason of its end, if that is known.
-    async fn explain<T, E: Into<Error>>(&self, result: Result<T, E>) -> Result<T, Error> {
+    /// Replaces [`Error::Stopped`] with the reason why the agent stopped, if that is known.
+    async fn with_stop_reason<T, E: Into<Error>>(&self, result: Result<T, E>) -> Result<T, Error> {
         let result = result.map_err(Into::into);
         if matches!(result, Err(Error::Stopped)) {
-            // Waits for the end of the agent's thread, because the thread notes the reason before it ends.
+            // Wait for the agent's thread to exit, because it records the reason just before.
             self.0.joins.closed().await;
-            if self.0.view.has_lost_name() {
+            if self.0.view.has_lost_name_conflict() {
                 return Err(Error::NameTaken(self.name().to_owned()));
             }
         }

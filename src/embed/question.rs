@@ -60,6 +60,7 @@ impl Question {
             let reason = format!("query names must not begin with '{INTERNAL_PREFIX}'");
             return Err(Error::Refused(reason));
         }
+
         let mut asked = members.alive().to_vec();
         let names = &self.0.filter_nodes;
         asked.retain(|member| names.is_empty() || names.iter().any(|name| name == member.name()));
@@ -69,6 +70,7 @@ impl Question {
             let pattern = re2::compile(pattern).map_err(refused)?;
             asked.retain(|member| pattern.is_match(member.tag(key).unwrap_or_default()));
         }
+
         self.0.request_ack = true;
         let names = asked.iter().map(|member| member.name().to_owned());
         Ok((self.0, names.collect()))

@@ -18,7 +18,7 @@ use tracing::warn;
 
 use super::settings::Settings;
 use super::view::View;
-use super::{Agent, Error, Join};
+use super::{Agent, Error, JoinRequest};
 use fyrd_runtime::address::{self, DEFAULT_PORT};
 use fyrd_runtime::clock;
 use fyrd_runtime::driver::{
@@ -37,20 +37,20 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The time that the remaining seeds get once a member has answered. It is short because a seed that is down would need
 /// more than [`JOIN_TIMEOUT`].
-const OTHERS_TIMEOUT: Duration = Duration::from_secs(1);
+const REMAINING_SEEDS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The interval at which the thread checks whether another member has answered to the agent's name. An answer takes a
-/// round trip, and a silent address half a second.
-const RIVAL_POLL: Duration = Duration::from_millis(20);
+/// The interval for polling the result of the name conflict check. That takes a round trip, or half a second if the
+/// other address does not respond.
+const NAME_CONFLICT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The pause between two attempts to join, until an attempt succeeds.
-const JOIN_AGAIN: Duration = Duration::from_secs(5);
+const JOIN_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The time that running lookups of names get when the agent ends.
-const THREAD_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long shutdown waits for running name lookups.
+const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The maximum number of events that wait for this thread. The thread passes them on at once.
-const EVENT_QUEUE: usize = 1 << 20;
+/// The capacity of this thread's event queue. The thread forwards events immediately.
+const EVENT_QUEUE_LEN: usize = 1 << 20;
 
 /// Starts a thread with an agent. Returns when the agent runs.
 pub(super) async fn start(settings: Settings) -> Result<Agent, Error> {
@@ -68,8 +68,9 @@ fn run(settings: Settings, mut started: oneshot::Sender<Result<Agent, Error>>) {
             return;
         }
     };
+
     runtime.block_on(async {
-        match Running::begin(settings).await {
+        match RunningAgent::begin(settings).await {
             Ok((mut running, agent)) => {
                 let joined = tokio::select! {
                     joined = running.join_seeds() => joined,
@@ -94,28 +95,29 @@ fn run(settings: Settings, mut started: oneshot::Sender<Result<Agent, Error>>) {
             }
         }
     });
-    runtime.shutdown_timeout(THREAD_TIMEOUT);
+    runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
 }
 
-/// A running agent from the view of its thread.
-struct Running {
+/// The state that the agent's thread owns.
+struct RunningAgent {
     seeker: Seeker,
     seeds: Vec<String>,
     view: Arc<View>,
-    joins: mpsc::UnboundedReceiver<Join>,
+    joins: mpsc::UnboundedReceiver<JoinRequest>,
     node: JoinHandle<StopReason>,
-    follower: JoinHandle<()>,
+    event_forwarder: JoinHandle<()>,
 }
 
-impl Running {
+impl RunningAgent {
     /// Opens files and sockets, and starts the node. The order decides which error is reported first.
-    async fn begin(mut settings: Settings) -> Result<(Running, Agent), Error> {
-        let bind = address::parse(&settings.bind, Some(DEFAULT_PORT)).map_err(setting("bind"))?;
-        let bind = address::with_scope(bind, "").map_err(setting("bind"))?;
+    async fn begin(mut settings: Settings) -> Result<(RunningAgent, Agent), Error> {
+        let bind = address::parse(&settings.bind, Some(DEFAULT_PORT)).map_err(setting_error("bind"))?;
+        let bind = address::with_scope(bind, "").map_err(setting_error("bind"))?;
         // Port 0 stands for the bound port.
         let advertise = settings.advertise.as_deref();
         let advertise = advertise.map(|address| address::parse_announced(address, 0));
-        let advertise = advertise.transpose().map_err(setting("advertise"))?;
+        let advertise = advertise.transpose().map_err(setting_error("advertise"))?;
+
         // A free port that the system has chosen for this agent says nothing about the port of other members.
         let seed_port = if bind.port() == 0 {
             DEFAULT_PORT
@@ -124,22 +126,25 @@ impl Running {
         };
         for seed in &settings.join {
             let split = seeds::split(seed, seed_port);
-            split.map_err(|problem| setting("join")(problem.about(format_args!("'{seed}'"))))?;
+            split.map_err(|problem| setting_error("join")(problem.about(format_args!("'{seed}'"))))?;
         }
+
         let profile = read_profile(&settings.profile)?;
-        let keyring = keyring(&mut settings)?;
+        let keyring = load_keyring(&mut settings)?;
         let seed = SysRng.try_next_u64().map_err(std::io::Error::other)?;
         settings
             .tags
             .retain(|name, _| !ADDRESS_TAGS.contains(&name.as_str()));
+
         let node = NodeConfig {
             tags: settings.tags,
             // Programs leave at each clean exit.
             rejoin_after_leave: true,
             ..NodeConfig::new(&settings.name, bind, profile, seed)
         };
+
         let restored = Restored::open(settings.snapshot.as_deref(), &node)?;
-        let seeks = !settings.join.is_empty() || restored.remembers_living();
+        let expects_peers = !settings.join.is_empty() || restored.remembers_living();
         let mut config = DriverConfig {
             link_scope: LinkScope::from_addresses(std::iter::once(bind).chain(advertise)),
             keyring,
@@ -149,43 +154,47 @@ impl Running {
             has_seeds: !settings.join.is_empty(),
             ..DriverConfig::new(node)
         };
+
         if settings.follow_network {
-            let patience = if seeks {
+            let policy = if expects_peers {
                 MissingAddressPolicy::Wait
             } else {
                 MissingAddressPolicy::Fail
             };
             config
-                .set_dynamic_address((bind, None), advertise, patience)
-                .map_err(setting("bind"))?;
+                .set_dynamic_address((bind, None), advertise, policy)
+                .map_err(setting_error("bind"))?;
             config.nat_mode = NatMode::Auto;
         } else {
             config
                 .set_fixed_address(bind, advertise)
-                .map_err(setting("bind"))?;
+                .map_err(setting_error("bind"))?;
         }
+
         let refused = |problem: Problem| Error::Refused(problem.to_string());
         let sockets = Sockets::open(bind).await?;
         let instance = Instance::create(sockets, &mut config, seed_port, resolve_name).map_err(refused)?;
+
         let handle = instance.handle.clone();
         let hosts = instance.hosts.clone();
         let view = Arc::new(View::new(Arc::clone(handle.peer_search())));
-        let events = handle.subscribe(EVENT_QUEUE).await?;
-        let follower = tokio::spawn(follow(Arc::clone(&view), handle.clone(), events, hosts));
+        let events = handle.subscribe(EVENT_QUEUE_LEN).await?;
+        let event_forwarder = tokio::spawn(forward_events(Arc::clone(&view), handle.clone(), events, hosts));
+
         let (sender, joins) = mpsc::unbounded_channel();
         let agent = Agent::new(settings.name.into(), handle, Arc::clone(&view), sender);
-        let running = Running {
+        let running = RunningAgent {
             seeker: instance.seeker.clone(),
             seeds: settings.join,
             view,
             joins,
             node: instance.start().await,
-            follower,
+            event_forwarder,
         };
         Ok((running, agent))
     }
 
-    /// Joins the cluster through the seeds. From then on, the node itself takes care of them.
+    /// Joins the cluster through the seeds, and then hands them to the node for later retries.
     ///
     /// # Errors
     /// If each member that has answered refuses this agent.
@@ -193,8 +202,8 @@ impl Running {
         let names = std::mem::take(&mut self.seeds);
         if !names.is_empty() {
             let others = async {
-                self.view.met().await;
-                sleep(OTHERS_TIMEOUT).await;
+                self.view.wait_for_peer().await;
+                sleep(REMAINING_SEEDS_TIMEOUT).await;
             };
             tokio::select! {
                 // The join runs in a task of its own. After a timeout it goes on, so that its errors appear in the log.
@@ -203,12 +212,14 @@ impl Running {
                 () = sleep(JOIN_TIMEOUT) => {}
             }
         }
+
         // An error means that the agent has ended. The agent reports the reason to the program.
         let _ = self.view.refresh(&self.seeker.driver).await;
         if names.is_empty() {
             return Ok(());
         }
         self.check_refusal().await?;
+
         // If this node knows no other live member, the only seed that has answered may be the node itself.
         let seeds = if self.view.members().alive().len() > 1 {
             Seeds {
@@ -220,11 +231,12 @@ impl Running {
                 joined: Vec::new(),
                 retry: Some(RetryJoin {
                     names,
-                    every: JOIN_AGAIN,
+                    every: JOIN_RETRY_INTERVAL,
                     max: None,
                 }),
             }
         };
+
         // An error means that the node has ended. Then the agent ends as well.
         let _ = self.seeker.driver.send_input(Input::Seeds(seeds)).await;
         Ok(())
@@ -234,17 +246,17 @@ impl Running {
     /// restart with a new address, the name may still stand for the program's old address. So the node first asks
     /// whether a member answers there.
     async fn check_refusal(&self) -> Result<(), Error> {
-        let look = |node: &Node| {
+        let read_refusal = |node: &Node| {
             let refusal = node.mismatch().map(|refusal| refusal.to_string());
             (node.has_rival(), node.local_name().to_owned(), refusal)
         };
         loop {
-            let Ok((has_rival, name, refusal)) = self.seeker.driver.read(look).await else {
+            let Ok((has_rival, name, refusal)) = self.seeker.driver.read(read_refusal).await else {
                 // The agent has ended, and reports the reason to the program itself.
                 return Ok(());
             };
             match (has_rival, refusal) {
-                (None, _) => sleep(RIVAL_POLL).await,
+                (None, _) => sleep(NAME_CONFLICT_POLL_INTERVAL).await,
                 (Some(true), _) => return Err(Error::NameTaken(name)),
                 (Some(false), Some(refusal)) => return Err(Error::Encryption(refusal)),
                 (Some(false), None) => return Ok(()),
@@ -258,7 +270,8 @@ impl Running {
             tokio::select! {
                 join = self.joins.recv() => match join {
                     Some((names, joined)) => {
-                        let (seeker, view) = (self.seeker.clone(), Arc::clone(&self.view));
+                        let seeker = self.seeker.clone();
+                        let view = Arc::clone(&self.view);
                         tokio::spawn(async move {
                             let driver = seeker.driver.clone();
                             let result = join_through(seeker, names).await;
@@ -266,18 +279,22 @@ impl Running {
                             joined.send(result)
                         });
                     }
-                    None => break self.seeker.driver.stop().await,
+                    None => {
+                        self.seeker.driver.stop().await;
+                        break;
+                    }
                 },
                 ended = &mut self.node => {
                     if let Ok(StopReason::LostNameConflict) = ended {
-                        self.view.note_lost_name();
+                        self.view.record_name_conflict();
                     }
                     break;
                 }
             }
         }
+
         // Waits until the program has all events up to the end.
-        let _ = self.follower.await;
+        let _ = self.event_forwarder.await;
         // Another thread may send a request at this moment. The loop drops such requests, because otherwise they would
         // stay in the closed channel without an answer.
         self.joins.close();
@@ -292,7 +309,7 @@ async fn join_through(seeker: Seeker, names: Vec<String>) -> Result<usize, JoinE
 
 /// Passes the node's events to the program until the node ends. The member list is updated before the events, so that a
 /// reader of an event finds the change in the list.
-async fn follow(
+async fn forward_events(
     view: Arc<View>,
     driver: Handle,
     mut events: Receiver<Arc<Event>>,
@@ -310,6 +327,7 @@ async fn follow(
             }
             Next::End => break,
         };
+
         let mut all = vec![event];
         while let Ok(event) = events.try_recv() {
             all.push(event);
@@ -318,6 +336,7 @@ async fn follow(
             // An error means that the node has ended. The list then stays as it is.
             let _ = view.refresh(&driver).await;
         }
+
         for event in &all {
             if let (Event::Member { kind, members }, Some(hosts)) = (&**event, &hosts) {
                 hosts.note_members(*kind, members);
@@ -331,17 +350,18 @@ async fn follow(
             }
         }
     }
+
     view.close();
 }
 
-fn setting(setting: &'static str) -> impl Fn(Problem) -> Error {
+fn setting_error(setting: &'static str) -> impl Fn(Problem) -> Error {
     move |problem| Error::Setting {
         setting,
         reason: problem.to_string(),
     }
 }
 
-fn keyring(settings: &mut Settings) -> Result<Option<Keyring>, Error> {
+fn load_keyring(settings: &mut Settings) -> Result<Option<Keyring>, Error> {
     match (settings.key.take(), &settings.keyring_file) {
         (Some(_), Some(_)) => Err(Error::Setting {
             setting: "key",

@@ -8,15 +8,15 @@ use tokio::sync::Notify;
 
 use super::{Member, Members};
 use fyrd_runtime::driver::{Handle, Node, Stopped};
-use fyrd_runtime::members::list_trust::Search;
+use fyrd_runtime::members::list_trust::PeerSearch;
 use fyrd_runtime::members::reached;
 use fyrd_runtime::queue::{self, Receiver, Sender};
 
 /// The maximum size of the events that wait for a slow reader, for each [`Events`](super::Events).
 const EMBEDDED_EVENTS_WAITING: usize = 4 * 1024 * 1024;
 
-/// The estimated size of an event without its texts.
-const AROUND: usize = 256;
+/// The estimated size of an event without its name and payload.
+const EVENT_OVERHEAD_BYTES: usize = 256;
 
 #[derive(Debug)]
 pub(super) struct View {
@@ -24,10 +24,10 @@ pub(super) struct View {
     /// The version of the list `members`, from [`Node::members_version`].
     version: AtomicU64,
     listeners: Mutex<Listeners>,
-    search: Arc<Search>,
+    search: Arc<PeerSearch>,
     /// Notified once another member has been seen.
-    met: Notify,
-    has_lost_name: AtomicBool,
+    peer_reached: Notify,
+    has_lost_name_conflict: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -40,8 +40,8 @@ struct Listeners {
 
 impl View {
     /// Creates a view without members.
-    pub fn new(search: Arc<Search>) -> View {
-        let (sender, first) = queue::weighed(EMBEDDED_EVENTS_WAITING, weigh);
+    pub fn new(search: Arc<PeerSearch>) -> View {
+        let (sender, first) = queue::weighed(EMBEDDED_EVENTS_WAITING, estimated_size);
         View {
             members: RwLock::default(),
             version: AtomicU64::new(0),
@@ -51,8 +51,8 @@ impl View {
                 has_ended: false,
             }),
             search,
-            met: Notify::new(),
-            has_lost_name: AtomicBool::new(false),
+            peer_reached: Notify::new(),
+            has_lost_name_conflict: AtomicBool::new(false),
         }
     }
 
@@ -64,8 +64,8 @@ impl View {
     }
 
     /// Waits until another member has been seen.
-    pub async fn met(&self) {
-        self.met.notified().await;
+    pub async fn wait_for_peer(&self) {
+        self.peer_reached.notified().await;
     }
 
     pub fn listen(&self) -> Receiver<Arc<Event>> {
@@ -76,7 +76,7 @@ impl View {
         // Closed listeners are removed here, because otherwise only the next event would remove them, and
         // there may be no event.
         listeners.open.retain(|listener| !listener.is_closed());
-        let (sender, receiver) = queue::weighed(EMBEDDED_EVENTS_WAITING, weigh);
+        let (sender, receiver) = queue::weighed(EMBEDDED_EVENTS_WAITING, estimated_size);
         if !listeners.has_ended {
             listeners.open.push(sender);
         }
@@ -87,20 +87,20 @@ impl View {
     /// older one.
     pub async fn refresh(self: &Arc<View>, driver: &Handle) -> Result<(), Stopped> {
         let view = Arc::clone(self);
-        driver.read(move |node| view.show(node)).await
+        driver.read(move |node| view.update_members(node)).await
     }
 
     /// Updates the member list if it has changed, because reading thousands of members takes milliseconds. Only the
     /// driver may call this function.
-    pub fn show(&self, node: &Node) {
+    pub fn update_members(&self, node: &Node) {
         let version = node.members_version();
         if self.version.swap(version, Relaxed) != version {
             let members = reached(node.members(), &node.nearby(), node.local_name());
             let members = members.into_iter().map(Member::from).collect();
             *self.members.write().unwrap_or_else(PoisonError::into_inner) = members;
         }
-        if self.search.has_met(node) {
-            self.met.notify_one();
+        if self.search.has_reached_peer(node) {
+            self.peer_reached.notify_one();
         }
     }
 
@@ -112,12 +112,12 @@ impl View {
     }
 
     /// Notes that the agent has stopped because another member has its name.
-    pub fn note_lost_name(&self) {
-        self.has_lost_name.store(true, Relaxed);
+    pub fn record_name_conflict(&self) {
+        self.has_lost_name_conflict.store(true, Relaxed);
     }
 
-    pub fn has_lost_name(&self) -> bool {
-        self.has_lost_name.load(Relaxed)
+    pub fn has_lost_name_conflict(&self) -> bool {
+        self.has_lost_name_conflict.load(Relaxed)
     }
 
     /// Passes an event to all listeners, unless it is an internal query.
@@ -140,13 +140,13 @@ impl View {
     }
 }
 
-fn weigh(event: &Arc<Event>) -> usize {
-    AROUND
+fn estimated_size(event: &Arc<Event>) -> usize {
+    EVENT_OVERHEAD_BYTES
         + match &**event {
             Event::User { name, payload, .. } | Event::Query { name, payload, .. } => {
                 name.len() + payload.len()
             }
-            Event::Member { members, .. } => members.len() * AROUND,
+            Event::Member { members, .. } => members.len() * EVENT_OVERHEAD_BYTES,
             Event::Isolation { .. } => 0,
         }
 }
@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn readers_that_are_gone_are_forgotten_without_an_event() {
+    fn dropped_subscribers_are_pruned_without_an_event() {
         let view = View::new(Arc::default());
         let _first = view.listen();
         for _ in 0..10 {

@@ -141,7 +141,7 @@ fn sealed(ring: &Keyring, label: &[u8], plain: &[u8]) -> Vec<u8> {
     packet
 }
 
-/// Seals as version 0, which this crate only opens. The padding is the caller's.
+/// Encrypts as version 0, which this crate otherwise only decrypts. The caller supplies the padding.
 fn sealed_v0(ring: &Keyring, padded: &[u8]) -> Vec<u8> {
     let mut packet = sealed(ring, b"", padded);
     packet[0] = 0;
@@ -149,7 +149,7 @@ fn sealed_v0(ring: &Keyring, padded: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn packets_of_real_agents_open() {
+fn captured_serf_packets_decrypt() {
     for vector in DATAGRAMS {
         let ring = Keyring::new(vector.key.parse().unwrap());
         let mut packet = unhex(vector.packet);
@@ -158,6 +158,7 @@ fn packets_of_real_agents_open() {
         assert!(hex(plain).starts_with(vector.plain), "{}", vector.name);
         assert_eq!(opened_by, ring.primary().fingerprint());
     }
+
     for vector in STREAMS {
         let ring = Keyring::new(vector.key.parse().unwrap());
         let mut stream = unhex(vector.packet);
@@ -171,7 +172,7 @@ fn packets_of_real_agents_open() {
 }
 
 #[test]
-fn sealing_gives_the_bytes_that_real_agents_send() {
+fn encryption_reproduces_captured_serf_packets() {
     for vector in DATAGRAMS.iter().filter(|vector| !vector.packet.starts_with("00")) {
         let ring = Keyring::new(vector.key.parse().unwrap());
         let mut packet = unhex(vector.packet);
@@ -181,6 +182,7 @@ fn sealing_gives_the_bytes_that_real_agents_send() {
         ring.seal_datagram(&nonce, vector.label, &mut again);
         assert_eq!(hex(&again), vector.packet, "{}", vector.name);
     }
+
     for vector in STREAMS
         .iter()
         .filter(|vector| !vector.packet[10..].starts_with("00"))
@@ -196,7 +198,7 @@ fn sealing_gives_the_bytes_that_real_agents_send() {
 }
 
 #[test]
-fn the_version_names_the_cipher() {
+fn the_version_byte_identifies_the_cipher() {
     for cipher in CIPHERS {
         let packet = sealed(&Keyring::new(key(cipher, 1)), b"", b"plain");
         assert_eq!(packet[0], cipher.version());
@@ -213,7 +215,9 @@ fn bytes_before_the_block_are_left_alone() {
     packet.extend(b"plain");
     packet.reserve_exact(TAG_LEN);
     let place = packet.as_ptr();
+
     ring.seal_datagram_in(&NONCE, b"ab", &mut packet, 4);
+
     assert_eq!(packet.as_ptr(), place, "nothing was allocated");
     assert_eq!(packet[..4], *b"\xf4\x02ab");
     assert_eq!(packet[4..], sealed(&ring, b"ab", b"plain"));
@@ -221,7 +225,7 @@ fn bytes_before_the_block_are_left_alone() {
 
 #[test]
 #[should_panic(expected = "13 bytes of headroom at 4")]
-fn a_buffer_without_headroom_is_a_mistake_of_the_caller() {
+fn encrypting_without_headroom_panics() {
     let ring = Keyring::new(key(Cipher::Aes256Gcm, 1));
     ring.seal_datagram_in(&NONCE, b"", &mut vec![0; 16], 4);
 }
@@ -235,6 +239,7 @@ fn a_flip_of_any_bit_is_refused_and_changes_nothing() {
             key(Cipher::ChaCha20Poly1305, 3),
         ]);
         let packet = sealed(&ring, b"lab", b"a message of no more than three blocks");
+
         for bit in 0..packet.len() * 8 {
             let mut flipped = packet.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
@@ -281,6 +286,7 @@ fn a_wrong_label_or_key_is_refused() {
                 Err(OpenError::NoKey)
             );
         }
+
         let stranger = Keyring::new(key(cipher, 2));
         let error = stranger
             .open_datagram(b"lab1", &mut packet.clone(), None)
@@ -300,7 +306,7 @@ fn a_wrong_label_or_key_is_refused() {
 }
 
 #[test]
-fn a_datagram_is_not_a_stream() {
+fn a_datagram_does_not_decrypt_as_a_stream() {
     let ring = Keyring::new(key(Cipher::Aes256Gcm, 1));
     let mut packet = sealed(&ring, b"", b"plain");
     let header = stream_header(packet.len() as u32);
@@ -311,12 +317,13 @@ fn a_datagram_is_not_a_stream() {
 }
 
 #[test]
-fn a_mixed_ring_opens_what_any_of_its_keys_sealed() {
+fn a_keyring_with_mixed_ciphers_decrypts_with_any_key() {
     let keys: Vec<Key> = CIPHERS
         .into_iter()
         .flat_map(|cipher| [key(cipher, 1), key(cipher, 2)])
         .collect();
     let ring = ring_of(&keys);
+
     for sealer in &keys {
         let packet = sealed(&Keyring::new(sealer.clone()), b"lab", b"plain");
         for hint in std::iter::once(None).chain(keys.iter().map(|key| Some(key.fingerprint()))) {
@@ -351,6 +358,7 @@ fn version_0_needs_an_aes_key_and_strict_padding() {
             &padded[..plain_len]
         );
     }
+
     let bad: [&[u8]; 6] = [
         &[0; 16],
         &[17; 32],
@@ -369,17 +377,19 @@ fn version_0_needs_an_aes_key_and_strict_padding() {
             "{padded:?}"
         );
     }
+
     let mut packet = sealed_v0(&Keyring::new(key(Cipher::ChaCha20Poly1305, 1)), &[16; 16]);
     assert_eq!(ring.open_datagram(b"", &mut packet, None), Err(OpenError::NoKey));
 }
 
 #[test]
-fn short_blocks_and_unknown_versions_are_named() {
+fn short_blocks_and_unknown_versions_give_specific_errors() {
     let ring = ring_of(&[K1.parse().unwrap(), K2.parse().unwrap()]);
     assert_eq!(
         ring.open_datagram(b"", &mut [], None),
         Err(OpenError::TooShort { len: 0, min: 29 })
     );
+
     for (version, min) in [(0, 45), (1, 29), (2, 29)] {
         for len in 1..60 {
             let mut block = vec![0x55; len];
@@ -392,6 +402,7 @@ fn short_blocks_and_unknown_versions_are_named() {
             assert_eq!(ring.open_datagram(b"", &mut block, None), Err(expected));
         }
     }
+
     for version in 3..=255 {
         let mut block = [version; 64];
         assert_eq!(
@@ -424,6 +435,7 @@ fn stream_headers_are_bounded() {
     for (header, expected) in rows {
         assert_eq!(stream_block_len(&header), expected);
     }
+
     let ring = Keyring::new(key(Cipher::Aes256Gcm, 1));
     assert_eq!(
         ring.open_stream(&stream_header(30), b"", &mut [1; 29], None),
@@ -442,6 +454,7 @@ fn the_longest_stream_is_sealed_and_opened_and_no_longer_one() {
     assert_eq!(stream.len(), STREAM_HEADER_LEN + (20 << 20), "as with Serf");
     let (header, block) = stream.split_first_chunk_mut().unwrap();
     assert!(ring.open_stream(header, b"", block, None).unwrap().0 == plain);
+
     plain.push(7);
     let len = MAX_STREAM_BLOCK + 1;
     assert_eq!(
@@ -452,7 +465,7 @@ fn the_longest_stream_is_sealed_and_opened_and_no_longer_one() {
 
 proptest! {
     #[test]
-    fn every_cipher_opens_what_it_seals(
+    fn every_cipher_round_trips(
         which in 0..4_usize,
         byte: u8,
         nonce: [u8; NONCE_LEN],
@@ -473,7 +486,7 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_make_opening_panic(
+    fn decrypting_arbitrary_bytes_does_not_panic(
         header: [u8; STREAM_HEADER_LEN],
         version in 0..4_u8,
         mut block in proptest::collection::vec(any::<u8>(), 0..100),

@@ -7,19 +7,20 @@ use if_addrs::Interface;
 use fyrd_core::addr::is_private;
 use fyrd_core::node::LocalAddress;
 
-/// The addresses that the gossip sockets can have.
+/// The local addresses that the gossip sockets may use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Scope {
     /// All addresses, because the sockets are bound to a wildcard.
     All,
-    /// One address of this interface. The sockets follow it.
+    /// One address of this interface. The sockets are rebound when it changes.
     Interface(String),
     /// This address alone.
     One(IpAddr),
 }
 
 impl Scope {
-    /// The addresses at which sockets that are bound to `bound` receive, or else the one that can replace it.
+    /// The addresses that the node can announce. For a wildcard, these are all of them. Otherwise it is `bound`, or
+    /// the best replacement if the host no longer has that address.
     pub fn list(&self, bound: IpAddr, peer: Option<SocketAddr>) -> std::io::Result<Vec<LocalAddress>> {
         let mut all = self.all(peer)?;
         if *self != Scope::All {
@@ -35,25 +36,27 @@ impl Scope {
             Scope::All => return candidates(peer),
             _ => interfaces()?,
         };
-        all.retain(|one| match self {
-            Scope::Interface(name) => one.name == *name && !one.is_link_local(),
-            _ => *self == Scope::One(one.ip()),
+        all.retain(|entry| match self {
+            Scope::Interface(name) => entry.name == *name && !entry.is_link_local(),
+            _ => *self == Scope::One(entry.ip()),
         });
+
         // The operator has chosen the interface, so only the family can be wrong.
         let is_routed =
             |ip: IpAddr| *self == Scope::One(ip) || peer.is_none_or(|peer| peer.is_ipv4() == ip.is_ipv4());
-        let local = |one: Interface| LocalAddress::new(one.ip(), &one.name).routed(is_routed(one.ip()));
+        let local =
+            |entry: Interface| LocalAddress::new(entry.ip(), &entry.name).routed(is_routed(entry.ip()));
         Ok(all.into_iter().map(local).collect())
     }
 }
 
 /// An address as the system reports it.
 #[derive(Clone, Debug)]
-struct Found {
+struct SystemAddress {
     ip: IpAddr,
     interface: String,
     /// True on `lo`, on a link that is down, and on a bridge without ports.
-    is_idle: bool,
+    is_inactive: bool,
     /// True for an IPv6 privacy address, which lasts a day.
     is_temporary: bool,
     /// True for an IPv6 address that is about to expire (RFC 6724, rule 3).
@@ -67,9 +70,9 @@ const IFA_F_DEPRECATED: u32 = 0x20;
 /// The host's addresses in the system's order, but deprecated and temporary ones last.
 pub(super) fn interfaces() -> std::io::Result<Vec<Interface>> {
     let mut all = if_addrs::get_if_addrs()?;
-    let table = ipv6_table();
-    all.sort_by_cached_key(|one| {
-        [IFA_F_DEPRECATED, IFA_F_TEMPORARY].map(|flag| has_flag(&table, one.ip(), flag))
+    let table = read_if_inet6();
+    all.sort_by_cached_key(|entry| {
+        [IFA_F_DEPRECATED, IFA_F_TEMPORARY].map(|flag| has_flag(&table, entry.ip(), flag))
     });
     Ok(all)
 }
@@ -77,19 +80,25 @@ pub(super) fn interfaces() -> std::io::Result<Vec<Interface>> {
 /// All addresses that other hosts could reach, the preferred one first. The source of the route to `peer` is marked.
 fn candidates(peer: Option<SocketAddr>) -> std::io::Result<Vec<LocalAddress>> {
     let interfaces = if_addrs::get_if_addrs()?;
-    let table = ipv6_table();
-    let is_loopback = |name: &str| interfaces.iter().any(|one| one.name == name && one.is_loopback());
+    let table = read_if_inet6();
+    let is_loopback = |name: &str| {
+        interfaces
+            .iter()
+            .any(|entry| entry.name == name && entry.is_loopback())
+    };
+
     let usable = interfaces
         .iter()
-        .filter(|one| !one.is_loopback() && !one.is_link_local());
-    let found = usable.map(|one| Found {
-        ip: one.ip(),
-        interface: one.name.clone(),
-        is_idle: !one.is_oper_up() || is_loopback(&one.name) || is_empty_bridge(&one.name),
-        is_temporary: has_flag(&table, one.ip(), IFA_F_TEMPORARY),
-        is_deprecated: has_flag(&table, one.ip(), IFA_F_DEPRECATED),
+        .filter(|entry| !entry.is_loopback() && !entry.is_link_local());
+    let found = usable.map(|entry| SystemAddress {
+        ip: entry.ip(),
+        interface: entry.name.clone(),
+        is_inactive: !entry.is_oper_up() || is_loopback(&entry.name) || is_empty_bridge(&entry.name),
+        is_temporary: has_flag(&table, entry.ip(), IFA_F_TEMPORARY),
+        is_deprecated: has_flag(&table, entry.ip(), IFA_F_DEPRECATED),
     });
-    let default = super::source_of_the_default_route();
+
+    let default = super::default_route_source();
     Ok(rank(found.collect(), default, peer.and_then(source_towards)))
 }
 
@@ -102,37 +111,49 @@ pub(crate) fn source_towards(peer: SocketAddr) -> Option<IpAddr> {
 
 /// Orders addresses as [`announced`](super::announced) does, and drops those that are only a last resort. `default` and
 /// `routed` are the sources of the default route, and of the route to the peer.
-fn rank(mut found: Vec<Found>, default: Option<IpAddr>, routed: Option<IpAddr>) -> Vec<LocalAddress> {
-    let locate = |ip| found.iter().find(|one| Some(one.ip) == ip).cloned();
+fn rank(mut found: Vec<SystemAddress>, default: Option<IpAddr>, routed: Option<IpAddr>) -> Vec<LocalAddress> {
+    let locate = |ip| found.iter().find(|entry| Some(entry.ip) == ip).cloned();
     let main = locate(default);
     let source = locate(routed);
-    // Hosts that speak BGP have the source of all their routes on `lo`.
-    let is_good = |one: &Found| !one.is_temporary && (!one.is_idle || Some(one.ip) == default);
+
+    // A host that runs BGP has the source address of all its routes on `lo`.
+    let is_good =
+        |entry: &SystemAddress| !entry.is_temporary && (!entry.is_inactive || Some(entry.ip) == default);
     let has_good = |private: bool| {
         found
             .iter()
-            .any(|one| is_good(one) && is_private(one.ip) == private)
+            .any(|entry| is_good(entry) && is_private(entry.ip) == private)
     };
     let has_good = [has_good(false), has_good(true)];
-    found.retain(|one| is_good(one) || !has_good[usize::from(is_private(one.ip))]);
-    let is_main = |one: &Found| main.as_ref().is_some_and(|main| main.interface == one.interface);
-    found.sort_by_key(|one| {
+    found.retain(|entry| is_good(entry) || !has_good[usize::from(is_private(entry.ip))]);
+
+    let is_main = |entry: &SystemAddress| {
+        main.as_ref()
+            .is_some_and(|main| main.interface == entry.interface)
+    };
+    found.sort_by_key(|entry| {
         (
-            !is_private(one.ip),
-            !is_main(one),
-            one.ip.is_ipv6(),
-            one.is_deprecated,
+            !is_private(entry.ip),
+            !is_main(entry),
+            entry.ip.is_ipv6(),
+            entry.is_deprecated,
         )
     });
-    // The stable address beside a temporary one has the same route.
-    let stands_in = |one: &&Found| {
+
+    // If the route's source is a temporary address, use the stable address of the same interface instead.
+    let is_stable_equivalent = |entry: &&SystemAddress| {
         source.as_ref().is_some_and(|source| {
-            let is_alike = one.ip.is_ipv6() && is_private(one.ip) == is_private(source.ip);
-            source.is_temporary && source.interface == one.interface && is_alike
+            let is_same_kind = entry.ip.is_ipv6() && is_private(entry.ip) == is_private(source.ip);
+            source.is_temporary && source.interface == entry.interface && is_same_kind
         })
     };
-    let routed = found.iter().find(stands_in).map(|one| one.ip).or(routed);
-    let local = |one: Found| LocalAddress::new(one.ip, one.interface).routed(Some(one.ip) == routed);
+    let routed = found
+        .iter()
+        .find(is_stable_equivalent)
+        .map(|entry| entry.ip)
+        .or(routed);
+    let local =
+        |entry: SystemAddress| LocalAddress::new(entry.ip, entry.interface).routed(Some(entry.ip) == routed);
     found.into_iter().map(local).collect()
 }
 
@@ -141,7 +162,7 @@ fn is_empty_bridge(name: &str) -> bool {
     ports.is_ok_and(|mut ports| ports.next().is_none())
 }
 
-fn ipv6_table() -> String {
+fn read_if_inet6() -> String {
     std::fs::read_to_string("/proc/net/if_inet6").unwrap_or_default()
 }
 
@@ -158,27 +179,26 @@ fn has_flag(table: &str, ip: IpAddr, flag: u32) -> bool {
 mod tests {
     use super::*;
 
-    /// Ranks addresses of the form `interface=IP`, in which `-` marks an idle one, `~` a temporary one and `!` a deprecated one.
-    /// In the result,
-    /// `*` marks the source of the route.
+    /// Ranks addresses of the form `interface=IP`. A trailing `-` marks an inactive one, `~` a temporary one and `!`
+    /// a deprecated one. In the result, `*` marks the source of the route.
     fn ranked(list: &str, default: &str, routed: &str) -> String {
         let found = list.split(' ').map(|text| {
             let (interface, ip) = text.trim_end_matches(['-', '~', '!']).split_once('=').unwrap();
-            Found {
+            SystemAddress {
                 ip: ip.parse().unwrap(),
                 interface: interface.to_owned(),
-                is_idle: text.ends_with('-'),
+                is_inactive: text.ends_with('-'),
                 is_temporary: text.ends_with('~'),
                 is_deprecated: text.ends_with('!'),
             }
         });
         let ranked = rank(found.collect(), default.parse().ok(), routed.parse().ok());
-        let show = |one: &LocalAddress| format!("{}{}", one.ip, if one.is_routed { "*" } else { "" });
+        let show = |entry: &LocalAddress| format!("{}{}", entry.ip, if entry.is_routed { "*" } else { "" });
         ranked.iter().map(show).collect::<Vec<_>>().join(" ")
     }
 
     #[test]
-    fn idle_temporary_and_deprecated_addresses_are_a_last_resort() {
+    fn inactive_temporary_and_deprecated_addresses_are_a_last_resort() {
         #[rustfmt::skip]
         let table = [
             ("d0=172.17.0.1 e0=10.0.0.1 w0=10.8.0.1", "10.0.0.1", "10.8.0.1", "10.0.0.1 172.17.0.1 10.8.0.1*"),
@@ -189,6 +209,7 @@ mod tests {
             ("e0=fd00::9~ e0=2606::1 e0=fd00::1", "", "fd00::9", "fd00::1* 2606::1"),
             ("e0=fd00::9! e0=fd01::1", "", "", "fd01::1 fd00::9"),
         ];
+
         for (list, default, routed, expected) in table {
             assert_eq!(ranked(list, default, routed), expected, "{list}");
         }

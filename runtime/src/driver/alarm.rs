@@ -133,6 +133,7 @@ mod tests {
                 timeout(ms(30_000), alarm.wait()).await.expect("it rings");
                 assert!(clock::now() >= due);
             }
+
             // A deadline in the past expires at once.
             let past = clock::now();
             tokio::time::sleep(ms(2)).await;
@@ -151,6 +152,7 @@ mod tests {
             alarm.set(Some(start + ms(60)));
             timeout(ms(30_000), alarm.wait()).await.expect("it rings");
             assert!(clock::now().since(start) >= ms(60));
+
             alarm.set(Some(clock::now() + ms(1)));
             alarm.set(None);
             assert!(timeout(ms(50), alarm.wait()).await.is_err(), "it is not set");

@@ -178,10 +178,12 @@ mod tests {
     #[test]
     fn a_caller_gets_only_the_replies_to_its_own_query() {
         let (mut callers, mut answers) = with_running_query();
+
         callers.handle_query_update(ack((1, 8)));
         callers.handle_query_update(ack(KEY));
         callers.handle_query_update(update(KEY, QueryUpdateKind::Done));
         callers.handle_query_update(ack(KEY));
+
         assert_eq!(answers.try_recv(), Ok(QueryReply::Ack { from: "a".into() }));
         assert_eq!(answers.try_recv(), Err(TryRecvError::Disconnected));
         assert!(callers.queries.is_empty());
@@ -194,6 +196,7 @@ mod tests {
             callers.handle_query_update(ack(KEY));
         }
         callers.handle_query_update(update(KEY, QueryUpdateKind::Done));
+
         let mut count = 0;
         while answers.try_recv().is_ok() {
             count += 1;
@@ -217,6 +220,7 @@ mod tests {
                 },
             ));
         }
+
         let lost = QUERY_REPLIES_MAX - (QUERY_REPLY_BYTES_MAX >> 20);
         assert_eq!(answers.take_lost(), lost as u64);
     }

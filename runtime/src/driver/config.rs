@@ -10,7 +10,7 @@ use super::LinkScope;
 use crate::address::{self, NO_PRIVATE_ADDRESS, local::Scope};
 use crate::clock;
 use crate::go;
-use crate::members::list_trust::Search;
+use crate::members::list_trust::PeerSearch;
 use crate::problem::Problem;
 use crate::snapshot::{Recorder, Restored};
 use fyrd_core::addr::{RawAddr, is_private};
@@ -133,6 +133,7 @@ impl DriverConfig {
             Err(error) if is_wildcard => return Err(go::os_error(&error).into()),
             Err(_) => Vec::new(),
         };
+
         // The bound address may be a floating IP that another host has at the moment, so it is not listed.
         if is_fixed || !is_wildcard && list.is_empty() {
             self.set_fixed_address(bind, advertise)?;
@@ -154,6 +155,7 @@ impl DriverConfig {
             self.addresses = Addresses::Local(list);
             self.watched_addresses = Some(scope);
         }
+
         Ok(match interface {
             // Until the interface has an address, bind to loopback, so that other networks cannot reach the
             // sockets.
@@ -169,15 +171,15 @@ impl DriverConfig {
 
     /// Creates the state that tracks whether the node has reached another member. Call this before
     /// `create_endpoint`, which takes the restored members.
-    pub(super) fn new_peer_search(&self) -> Search {
-        Search {
+    pub(super) fn new_peer_search(&self) -> PeerSearch {
+        PeerSearch {
             started: clock::now(),
             has_seeds: self.has_seeds.into(),
-            discovers: self.uses_mdns,
-            remembers: self.restored.remembers_living(),
+            uses_mdns: self.uses_mdns,
+            has_stored_peers: self.restored.remembers_living(),
             has_left: self.restored.left,
             skips_rejoin_after_leave: self.restored.skips_rejoin_after_leave,
-            met: false.into(),
+            reached_peer: false.into(),
         }
     }
 
@@ -189,6 +191,7 @@ impl DriverConfig {
             records: self.restored.recorder.is_some(),
             ..self.node.clone()
         };
+
         // If the last run had no key and this one still accepts plaintext, both belong to the same cluster.
         let was_plain = !self.is_encrypted() && !self.restored.had_other_key(None);
         let has_other_key = self.restored.had_other_key(self.keyring.as_ref());
@@ -198,7 +201,13 @@ impl DriverConfig {
             .with_other_key((has_other_key && !was_plain) || self.restored.is_foreign)
             .with_same_key(self.is_encrypted() && self.restored.key.is_some() && !has_other_key)
             .with_encryption_step(self.encryption_step)
-            .with_former_members(self.restored.recorder.iter().flat_map(Recorder::parked).collect())
+            .with_former_members(
+                self.restored
+                    .recorder
+                    .iter()
+                    .flat_map(Recorder::former_members)
+                    .collect(),
+            )
             .with_keyring(self.keyring.take())
             .with_key_management()
             .with_label(self.label.as_str())

@@ -103,6 +103,7 @@ impl DatagramSocket {
         if self.backoff_until.is_some() {
             return Err(io::ErrorKind::WouldBlock.into());
         }
+
         let received = match &mut self.sources {
             Some(sources) => sources.try_recv_from(&self.socket, buffer),
             None => read(&self.socket, buffer),
@@ -136,6 +137,7 @@ impl DatagramSocket {
             self.consecutive_errors = 0;
             self.backoff_until = Some(clock::now() + RECEIVE_ERROR_BACKOFF);
         }
+
         let reason = go::os_error(error);
         if is_per_datagram_error(error) {
             // Windows reports such an error for each datagram that was sent to a stopped agent.
@@ -167,6 +169,7 @@ impl DatagramSocket {
             self.enqueue(target, packet);
             return;
         }
+
         match self.try_send(packet, target) {
             Ok(len) => self.stats.count_sent_datagram(len),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.enqueue(target, packet),

@@ -15,7 +15,7 @@ use super::counters::{DriverCounters, NetworkStats, Traffic};
 use super::key_events::{KEY_UPDATE_QUEUE_LEN, KeyUpdate};
 use super::keyring::{KeyRequest, KeyStore, LocalKeysResult};
 use super::{Node, OwnAddress};
-use crate::members::list_trust::{ListTrust, Search};
+use crate::members::list_trust::{ListTrust, PeerSearch};
 use crate::members::probe_timing::ProbeTiming;
 use crate::members::report::Report;
 use crate::queue;
@@ -108,7 +108,7 @@ pub struct Handle {
     stats: Arc<NetworkStats>,
     key_store: KeyStore,
     address: watch::Receiver<OwnAddress>,
-    peer_search: Arc<Search>,
+    peer_search: Arc<PeerSearch>,
 }
 
 impl Handle {
@@ -116,7 +116,7 @@ impl Handle {
         stats: Arc<NetworkStats>,
         key_store: KeyStore,
         address: watch::Receiver<OwnAddress>,
-        search: Arc<Search>,
+        search: Arc<PeerSearch>,
     ) -> (Handle, mpsc::Receiver<Request>, mpsc::Receiver<QueuedUserEvent>) {
         let (requests, receiver) = mpsc::channel(REQUEST_QUEUE_LEN);
         let (events, waiting) = mpsc::channel(REQUEST_QUEUE_LEN);
@@ -227,7 +227,7 @@ impl Handle {
     }
 
     /// The state that tracks whether the node has reached another member since the start.
-    pub fn peer_search(&self) -> &Arc<Search> {
+    pub fn peer_search(&self) -> &Arc<PeerSearch> {
         &self.peer_search
     }
 
@@ -250,6 +250,7 @@ impl Handle {
         let is_enforced = matches!(encryption, Some((EncryptionStep::Done, _)));
         let host = if is_enforced { host } else { None };
         let cannot_save = host.is_some() && self.cannot_save_keyring().await;
+
         let read = move |node: &Node| {
             let report = Report {
                 newest_key: keys.newest_key,
@@ -262,6 +263,7 @@ impl Handle {
         let Ok((report, timing)) = self.read(read).await else {
             return;
         };
+
         let payload = format!("{report} {timing}").into_bytes();
         if let Err(reason) = self.command(Command::Respond { ltime, id, payload }).await {
             debug!(target: "agent", "Failed to send this agent's report to another member: {reason}");
@@ -348,8 +350,9 @@ impl Handle {
 
     /// Keeps the stored keyring up to date until the driver stops.
     pub async fn maintain_keys(self) {
-        let has_met = || async { (!self.requests.is_closed()).then(|| self.peer_search.met.load(Relaxed)) };
-        self.key_store.maintain(has_met).await;
+        let has_reached_peer =
+            || async { (!self.requests.is_closed()).then(|| self.peer_search.reached_peer.load(Relaxed)) };
+        self.key_store.maintain(has_reached_peer).await;
     }
 
     /// Applies `change`, if any, to this agent's keyring only, and returns the resulting keys.
@@ -445,10 +448,12 @@ mod tests {
             Arc::default(),
         );
         let (answer, answered) = oneshot::channel();
+
         // The driver stops after the request has reserved its slot in the channel, but before it is sent.
         let permit = handle.requests.reserve().await.unwrap();
         drop(requests);
         permit.send(Request::KeySummary(answer));
+
         let answer = timeout(Duration::from_secs(20), handle.wait_for_response(answered)).await;
         assert_eq!(answer.expect("no endless wait").err(), Some(Stopped));
     }

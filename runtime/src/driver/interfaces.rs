@@ -114,6 +114,7 @@ impl Driver {
         let Some(interfaces) = &mut self.interfaces else {
             return;
         };
+
         interfaces.route_target = peer.or(interfaces.route_target);
         let mut list = match interfaces.list() {
             Ok(list) => list,
@@ -122,6 +123,7 @@ impl Driver {
                 return;
             }
         };
+
         let mut moved = None;
         if let Scope::Interface(_) = interfaces.scope {
             let bound = interfaces.bound;
@@ -141,6 +143,7 @@ impl Driver {
                 .filter(|ip| *ip != bound.ip())
                 .map(|ip| SocketAddr::new(ip, bound.port()));
         }
+
         match moved.map(Sockets::bind_once) {
             Some(Ok(sockets)) => {
                 interfaces.bound = sockets.local_addr();
@@ -162,6 +165,7 @@ impl Driver {
             }
             None => interfaces.has_warned = false,
         }
+
         if interfaces.reports_to_endpoint && interfaces.last_reported.as_ref() != Some(&list) {
             interfaces.last_reported = Some(list.clone());
             self.endpoint.handle_addresses(clock::now(), list);
@@ -193,6 +197,7 @@ impl Changes {
         };
         use nix::sys::socket::{AddressFamily, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, socket};
         use std::os::fd::AsRawFd;
+
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
         let socket = socket(
             AddressFamily::Netlink,
@@ -201,6 +206,7 @@ impl Changes {
             SockProtocol::NetlinkRoute,
         )
         .ok()?;
+
         let groups =
             RTMGRP_LINK | RTMGRP_IPV4_IFADDR | RTMGRP_IPV6_IFADDR | RTMGRP_IPV4_ROUTE | RTMGRP_IPV6_ROUTE;
         bind(socket.as_raw_fd(), &NetlinkAddr::new(0, groups.cast_unsigned())).ok()?;

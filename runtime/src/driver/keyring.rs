@@ -1,8 +1,8 @@
 //! Performs the I/O for the endpoint's [key management](fyrd_core::rotation): saves keyrings, returns results
 //! to operators, and forwards jobs to the task that owns the host's key pair.
 //!
-//! A *job* is an operation that needs that key pair. A *manual* key change (`-here`) applies to this agent
-//! only. An *exclusive* rotation locks a host out, by encrypting the new key for each of the other hosts.
+//! A *manual* key change (`-here`) applies to this agent only. An *exclusive* rotation locks a host out, by
+//! encrypting the new key for each of the other hosts. See the [driver](super) for job and held-back key.
 
 #[cfg(test)]
 mod restart_tests;
@@ -106,6 +106,7 @@ impl KeyManagement {
         let Some(PendingSave { task, description }) = &mut self.saving else {
             return std::future::pending().await;
         };
+
         let result = task
             .await
             .unwrap_or_else(|error| Err(format!("saving the keyring: {error}").into()));
@@ -217,6 +218,7 @@ impl Driver {
             let _ = reply.send(keys.and(Err(NO_STORAGE_ERROR.to_owned())));
             return;
         }
+
         self.keys.last_change_id += 1;
         let id = self.keys.last_change_id;
         self.keys.pending_replies.insert(id, reply);
@@ -318,6 +320,7 @@ mod tests {
             (KeyOp::Use, CHACHA, &[CHACHA, K1, K2]),
             (KeyOp::Remove, K1, &[CHACHA, K2]),
         ];
+
         for (op, key, keys) in steps {
             let report = key_query(&agent, op, key_bytes(key)).await;
             assert_eq!((report.responses, report.errors), (1, 0), "{report:?}");
@@ -331,11 +334,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("keyring.json");
         let agent = start_agent(Some(ring(&[K1])), Some(path.clone())).await;
+
         let reports = tokio::join!(
             key_query(&agent, KeyOp::Install, key_bytes(K2)),
             key_query(&agent, KeyOp::Install, key_bytes(CHACHA)),
             key_query(&agent, KeyOp::Remove, key_bytes(K1)),
         );
+
         assert_eq!((reports.0.errors, reports.1.errors, reports.2.errors), (0, 0, 1));
         assert_eq!(file::load(&path).unwrap().len(), 3);
         assert_eq!(list_keys(&agent).await.0, 3);
@@ -346,6 +351,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("none/keyring.json");
         let agent = start_agent(Some(ring(&[K1])), Some(path.clone())).await;
+
         let report = key_query(&agent, KeyOp::Install, key_bytes(K2)).await;
         let message = report.messages.get("n1").unwrap();
         assert!(
@@ -353,6 +359,7 @@ mod tests {
             "{message}"
         );
         assert_eq!((report.errors, list_keys(&agent).await.0), (1, 1));
+
         // The change succeeds once the directory exists.
         std::fs::create_dir(dir.path().join("none")).unwrap();
         assert_eq!(key_query(&agent, KeyOp::Install, key_bytes(K2)).await.errors, 0);
@@ -380,10 +387,12 @@ mod tests {
     async fn simultaneous_manual_key_changes_each_get_their_own_result() {
         let dir = tempfile::tempdir().unwrap();
         let agent = start_agent(Some(ring(&[K1])), Some(dir.path().join("keyring.json"))).await;
+
         let (installed, removed) = tokio::join!(
             agent.change_or_list_local_keys(Some(Change::Install(key(K2)))),
             agent.change_or_list_local_keys(Some(Change::RemoveOthers)),
         );
+
         let installed = installed.unwrap().unwrap();
         let flags = installed
             .iter()
@@ -449,6 +458,7 @@ mod tests {
         let agent = start_agent(Some(ring(&[K1])), Some(dir.path().join("keyring.json"))).await;
         let mut lead = start_switch(&agent).await;
         assert_eq!(next_report(&mut lead).await, Progress::Switched);
+
         lead.command(rotation::Command::Cancel).await;
         assert!(matches!(next_report(&mut lead).await, Progress::Stopped(_)));
         let end = tokio::time::timeout(Duration::from_secs(20), lead.next()).await;
@@ -462,6 +472,7 @@ mod tests {
         let snapshot = dir.path().join("missing");
         driver.keys.store = KeyStore::open(&mut Some(ring(&[K1])), None, Some(&snapshot)).unwrap();
         tokio::spawn(driver.run());
+
         let mut lead = start_switch(&agent).await;
         let doubts = [("n1".to_owned(), Doubt::Unsaved)].into();
         assert_eq!(next_report(&mut lead).await, Progress::Waiting(doubts));
@@ -476,6 +487,7 @@ mod tests {
             key: key(K2),
             hosts: Default::default(),
         };
+
         let mut lead = start_rotation(&agent, plan).await;
         assert_eq!(next_report(&mut lead).await, Progress::Switched);
         lead.command(rotation::Command::Store(vec!["note".to_owned()]))

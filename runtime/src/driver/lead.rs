@@ -1,7 +1,7 @@
 //! The driver's API for key rotations: leading one, and executing the jobs of rotations that other agents
 //! lead.
 //!
-//! A *job* is an operation with this host's key pair, which a rotation needs if it excludes a host.
+//! See the [driver](super) for the definition of a job.
 
 use std::time::Duration;
 

@@ -7,6 +7,7 @@
 //! | gateway, guest | a relay, and a host behind NAT for which it listens on a dedicated port |
 //! | tunnel | a long-lived TCP connection that carries datagrams between a guest and its gateway |
 //! | held-back key | an installed key that the agent omits from key lists during a key replacement |
+//! | job | an operation with this host's key pair, which a key rotation needs if it excludes a host |
 //!
 //! One task owns the endpoint and the UDP socket, so protocol state needs no locks:
 //!
@@ -53,7 +54,7 @@ use tokio::net::UdpSocket;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::clock;
-use crate::members::list_trust::Search;
+use crate::members::list_trust::PeerSearch;
 use crate::problem::Problem;
 use crate::queue;
 use crate::snapshot::{Recorder, Watch};
@@ -122,7 +123,7 @@ pub struct Driver {
     interfaces: Option<InterfaceWatcher>,
     address: watch::Sender<OwnAddress>,
     /// Tracks whether the node has reached another member since the start.
-    peer_search: Arc<Search>,
+    peer_search: Arc<PeerSearch>,
     /// Admission control for inbound TCP streams.
     stream_limiter: StreamLimiter,
     /// Generates an encryption nonce. Tests replace this function.
@@ -183,33 +184,37 @@ impl Driver {
         // Fails early: without random numbers, the agent could not encrypt.
         system_nonce()?;
         let keys = KeyManagement::open(config)?;
-        let ledger = Arc::new(NetworkStats::new());
-        let gate = StreamLimiter::new(limits);
+        let stats = Arc::new(NetworkStats::new());
+        let stream_limiter = StreamLimiter::new(limits);
+
         let link_scope = config.link_scope;
         let bound = sockets.local_addr();
         config.node.bind_port = bound.port();
         if config.node.port == 0 {
             config.node.port = bound.port();
         }
+
         // A guest accepts datagrams only from the gateway address that it sends to.
         let is_gateway = matches!(config.nat_mode, NatMode::Gateway(_));
         let sources = is_gateway
             .then(|| source::SourceAddresses::enable_on(&sockets.udp))
             .flatten();
+
         let search = Arc::new(config.new_peer_search());
         let endpoint = config.create_endpoint()?;
         let (address, addresses) = watch::channel(OwnAddress::of(endpoint.node()));
-        let (handle, requests, events) = Handle::new(ledger.clone(), keys.store(), addresses, search.clone());
+        let (handle, requests, events) = Handle::new(stats.clone(), keys.store(), addresses, search.clone());
         let reports_addresses = matches!(config.addresses, Addresses::Local(_));
-        let tunnels = Tunnels::new(link_scope, ledger.clone());
+        let tunnels = Tunnels::new(link_scope, stats.clone());
+
         let driver = Driver {
-            datagrams: DatagramSocket::new(sockets.udp, bound.is_ipv6(), link_scope, ledger.clone())
+            datagrams: DatagramSocket::new(sockets.udp, bound.is_ipv6(), link_scope, stats.clone())
                 .with_source_addresses(sources),
             streams: Streams::new(
                 sockets.tcp,
                 link_scope,
-                gate.clone(),
-                ledger.clone(),
+                stream_limiter.clone(),
+                stats.clone(),
                 (endpoint.framing(), config.label.as_str()),
                 config.node.profile.tcp_timeout,
                 tunnels.sender(),
@@ -223,7 +228,7 @@ impl Driver {
                 .map(|scope| InterfaceWatcher::new(scope, bound, reports_addresses)),
             address,
             peer_search: search,
-            stream_limiter: gate,
+            stream_limiter,
             generate_nonce: system_nonce,
             keys,
             receive_buffer: vec![0; UDP_RECEIVE_BUFFER],
@@ -236,7 +241,7 @@ impl Driver {
             reported_missed_events: 0,
             name_resolver: None,
             key_subscriber: KeySubscriber::default(),
-            stats: ledger,
+            stats,
             recorder: config.restored.recorder.take(),
             stop_reason: None,
         };
@@ -255,6 +260,7 @@ impl Driver {
         self.stream_limiter
             .set_members(members.iter().map(|member| member.addr.ip()));
         self.endpoint.set_time_of_day(unix_time());
+
         // Handle the queued subscriptions first, so that their subscribers get the node's first events.
         let mut waiting: Vec<Request> = std::iter::from_fn(|| self.requests.try_recv().ok()).collect();
         waiting.sort_by_key(|request| !matches!(request, Request::Subscribe(_)));
@@ -262,11 +268,13 @@ impl Driver {
             self.handle_request(request);
         }
         self.execute_pending_outputs();
+
         let mut ticked = false;
         let reason = loop {
             if let Some(reason) = self.stop_reason {
                 break reason;
             }
+
             // A due timer has priority, so that a flood of input cannot delay it. It never runs twice in a
             // row, so that it cannot starve the input either.
             let wake = if !ticked && self.tick_is_due() {
@@ -279,12 +287,14 @@ impl Driver {
                 // More datagrams are waiting, but let the other tasks run first.
                 tokio::task::yield_now().await;
             }
+
             if let Some(keyring) = self.endpoint.keyring() {
                 self.stats.check_key_usage(keyring, self.endpoint.node().known());
                 self.key_subscriber.notify_if_primary_changed(keyring);
             }
             self.streams.reap_finished_tasks();
         };
+
         self.close().await;
         reason
     }

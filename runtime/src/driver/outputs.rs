@@ -26,6 +26,7 @@ impl Driver {
             self.endpoint.handle_link(clock::now(), event);
             self.drain_outputs();
         }
+
         let totals = self.endpoint.counters();
         let counters = &self.stats.counters;
         counters
@@ -34,7 +35,8 @@ impl Driver {
         counters
             .guest_bytes
             .store(totals.bytes_relayed, Ordering::Relaxed);
-        self.peer_search.has_met(self.endpoint.node());
+
+        self.peer_search.has_reached_peer(self.endpoint.node());
         self.wake_subscribers();
     }
 
@@ -137,6 +139,7 @@ impl Driver {
             Rejection::Datagram(Unopened::Stale(_)) => &counters.datagrams_stale,
             _ => &counters.datagrams_refused,
         };
+
         increment(counter);
         stats.record_rejection(reason, from);
     }
@@ -148,12 +151,14 @@ impl Driver {
         let address = OwnAddress::of(node);
         self.address
             .send_if_modified(|known| std::mem::replace(known, address) != address);
+
         let silent = node.silent_changes();
         if std::mem::replace(&mut self.last_eventless_change_count, silent) != silent {
             for subscriber in &self.event_subscribers {
                 subscriber.wake();
             }
         }
+
         let missed = node.missed_events() - self.reported_missed_events;
         if missed > 0 {
             self.reported_missed_events += missed;
@@ -218,6 +223,7 @@ impl Driver {
             self.stop_reason = Some(StopReason::JoinAttemptsExhausted);
             return;
         };
+
         let nanos = i64::try_from(again.as_nanos()).unwrap_or(i64::MAX);
         // The first line suffices, because the errors of all addresses are already in the log.
         let reason = reason.lines().next().unwrap_or_default().trim_end_matches(':');

@@ -1,5 +1,5 @@
-//! The ports on which a gateway (a relay) listens for its guests (hosts behind NAT). The endpoint decides
-//! which ports to open, and where their packets go.
+//! The ports on which a [gateway](super) listens for its guests. The endpoint decides which ports to open, and where
+//! their packets go.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -118,6 +118,7 @@ async fn receive_loop(
         if socket.readable().await.is_ok() {
             packet.reserve_exact(UDP_RECEIVE_BUFFER);
         }
+
         match socket.try_recv_buf_from(&mut packet) {
             Ok((_, from)) => {
                 packet.shrink_to_fit();

@@ -282,6 +282,7 @@ mod tests {
                  in use"
             )
         );
+
         drop(held);
         let udp = std::net::UdpSocket::bind(("127.0.0.1", port)).unwrap();
         let error = Sockets::bind(udp.local_addr().unwrap())
@@ -305,6 +306,7 @@ mod tests {
             addr("[fe80::1%3]:5"),
             addr("[fe80::1%4]:5"),
         ]);
+
         for (outside, inside) in [
             ("[fe80::2%3]:5", "[fe80::2]:5"),
             ("[fe80::2%4]:5", "[fe80::2%4]:5"),
@@ -315,6 +317,7 @@ mod tests {
             assert_eq!(scope.add_scope(addr(inside)), addr(outside));
             assert_eq!(scope.missing_scope_hint(addr(inside)), "");
         }
+
         let nowhere = LinkScope::default();
         assert_eq!(
             nowhere.strip_scope(addr("[2001:db8::2%3]:5")),
@@ -336,6 +339,7 @@ mod tests {
             ("[2001:db8::1]:5", true, Some("[2001:db8::1]:5")),
             ("[2001:db8::1]:5", false, None),
         ];
+
         for (to, v6, expected) in cases {
             assert_eq!(
                 to_socket_family(addr(to), v6),

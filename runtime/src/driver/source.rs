@@ -85,6 +85,7 @@ mod system {
             let fd = socket.as_raw_fd();
             let flags = MsgFlags::empty();
             let message = recvmsg::<SockaddrStorage>(fd, &mut parts, Some(&mut control), flags)?;
+
             let from = message.address.and_then(|from| {
                 let v4 = from.as_sockaddr_in().map(|from| SocketAddr::from(*from));
                 v4.or_else(|| from.as_sockaddr_in6().map(|from| SocketAddr::from(*from)))
@@ -100,6 +101,7 @@ mod system {
                     ControlMessageOwned::Ipv6PacketInfo(info) => Some(info.ipi6_addr.s6_addr.into()),
                     _ => None,
                 });
+
             Ok((
                 message.bytes,
                 from.ok_or(io::ErrorKind::InvalidData)?,
@@ -120,6 +122,7 @@ mod system {
                 Some(&to),
             )?)
         };
+
         match source {
             IpAddr::V4(ip) => send(ControlMessage::Ipv4PacketInfo(&in_pktinfo {
                 ipi_ifindex: 0,

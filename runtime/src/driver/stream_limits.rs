@@ -140,6 +140,7 @@ impl StreamLimiter {
         if admitted.count(|stream| stream.is_member == is_member) >= self.limits.streams {
             admitted.evict_one(|stream| stream.is_member == is_member)?;
         }
+
         admitted.last_id += 1;
         let number = admitted.last_id;
         let (evict, eviction) = oneshot::channel();
@@ -149,6 +150,7 @@ impl StreamLimiter {
             evict: Some(evict),
         };
         admitted.streams.insert(number, stream);
+
         let permit = StreamPermit {
             limiter: self.clone(),
             id: Some(number),
@@ -192,6 +194,7 @@ impl LimiterState {
         let number = evictable()
             .find(|(_, stream)| is_from_busiest_source(stream))
             .map(|(number, _)| *number)?;
+
         // Sending fails if the stream's task has just ended, which makes room as well.
         let evict = self.streams.remove(&number)?.evict?;
         let _ = evict.send(());
@@ -314,11 +317,13 @@ mod tests {
         let (_a, mut lone) = limiter.admit(addr("10.0.0.1:1")).unwrap();
         let (_b, mut first) = limiter.admit(addr("10.0.0.2:1")).unwrap();
         let (_c, mut second) = limiter.admit(addr("10.0.0.2:2")).unwrap();
+
         let (_d, mut third) = limiter.admit(addr("10.0.0.3:1")).unwrap();
         assert_eq!(
             [&mut lone, &mut first, &mut second, &mut third].map(is_evicted),
             [false, true, false, false]
         );
+
         // Dropping the permit of an evicted stream does not free the slot of a newer stream.
         drop(_b);
         let (_e, _) = limiter.admit(addr("10.0.0.4:1")).unwrap();
@@ -337,6 +342,7 @@ mod tests {
             .filter_map(|n| admit_authenticated(&limiter, &format!("10.0.0.{n}:1")))
             .collect();
         assert!(held.len() == 3 && limiter.admit(addr("10.0.0.5:1")).is_none());
+
         let (_permit, mut eviction) = limiter.admit(addr("10.0.0.9:1")).unwrap();
         drop(held);
         let strangers = (1..9).filter_map(|n| limiter.admit(addr(&format!("10.0.0.{n}:1"))));
@@ -349,7 +355,9 @@ mod tests {
         let profile = Profile::builtin("lan").unwrap();
         let node = Node::new(NodeConfig::new("n", addr("10.1.0.1:1"), profile, 1), Time::ZERO).unwrap();
         let limiter = small_limiter();
-        let (mut scans, mut before) = (0, 0);
+        let mut scans = 0;
+        let mut before = 0;
+
         for host in 0..1000_u16 {
             let [high, low] = host.to_be_bytes();
             let member = Member {
@@ -361,13 +369,16 @@ mod tests {
                 protocol: [1, 5, 2],
                 delegate: [2, 5, 5],
             };
-            let (kind, members) = (MemberEventKind::Reap, vec![Arc::new(member)]);
+            let kind = MemberEventKind::Reap;
+            let members = vec![Arc::new(member)];
             limiter.handle_event(&Event::Member { kind, members }, &node);
+
             // Each event adds an address, so the count fails to grow only when a full scan has pruned it.
             let count = limiter.lock().members.len();
             scans += usize::from(count <= before);
             before = count;
         }
+
         assert_eq!(scans, 1000 / (STREAMS_MAX + 2));
     }
 
@@ -376,9 +387,11 @@ mod tests {
         let limiter = small_limiter();
         let (mut first, _) = limiter.admit(addr("10.0.0.1:1")).unwrap();
         let (mut second, _) = limiter.admit(addr("10.0.0.2:1")).unwrap();
+
         assert!(first.reserve_bytes(60));
         assert!(!second.reserve_bytes(41));
         assert!(second.reserve_bytes(40));
+
         drop(first);
         assert!(second.reserve_bytes(60));
         drop(second);

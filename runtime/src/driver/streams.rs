@@ -6,8 +6,7 @@
 //! bounded time. A peer must send its first bytes within a second. An unauthenticated stream is closed if a
 //! new one needs its slot.
 //!
-//! A *guest* is a host behind NAT, for which this agent, as its *gateway*, listens on a dedicated port. A
-//! *tunnel* is a long-lived connection that carries a guest's datagrams.
+//! See the [driver](super) for guest, gateway and tunnel.
 
 use std::collections::HashMap;
 use std::fmt::Display;
@@ -248,6 +247,7 @@ async fn accept(listener: TcpListener, shared: Shared) {
                     ));
                     continue;
                 };
+
                 increment(&shared.stats.counters.streams_accepted);
                 shared.stats.traffic().tcp_accepted += 1;
                 streams.spawn(serve(stream, from, permit, eviction, shared.clone()));
@@ -278,6 +278,7 @@ async fn exchange(job: Exchange, shared: Shared) {
     let mut permit = shared.limiter.outbound_permit();
     let result = dial_and_exchange(to, &bytes, expect_reply, deadline, &mut permit, &shared).await;
     let result = result.map_err(|failure| with_port_hint(failure, to));
+
     // An error means that the driver has ended.
     let _ = shared
         .events
@@ -318,6 +319,7 @@ async fn dial_and_exchange(
             Failure::new(cause_of(&error, Cause::Unanswered), text)
         })?;
     shared.stats.traffic().tcp_connected += 1;
+
     let ends = (stream.local_addr().map_or(to, unmap_ipv4), to);
     let stalled = |what| Failure::new(Cause::Stalled, go::transfer_timeout(what, ends));
     let broken = |what, error: &io::Error| {
@@ -335,6 +337,7 @@ async fn dial_and_exchange(
         let _ = timeout_at(deadline, stream.shutdown()).await;
         return Ok(None);
     }
+
     let framing = shared.framing.borrow().clone();
     let reading = read_message(&mut stream, framing.reply(), permit, deadline);
     match timeout_at(deadline, reading).await {
@@ -408,8 +411,12 @@ async fn serve(
     };
     let tunnel = tokio::select! {
         tunnel = serving => tunnel,
-        Ok(()) = &mut eviction => return record_eviction(&shared.stats, from),
+        Ok(()) = &mut eviction => {
+            record_eviction(&shared.stats, from);
+            return;
+        }
     };
+
     if let Some((stream, permit)) = tunnel {
         let inbound = InboundTunnel {
             stream,
@@ -455,6 +462,7 @@ async fn serve_request(
             return;
         }
     };
+
     let (reply, answered) = oneshot::channel();
     let event = StreamEvent::RequestReceived {
         link: shared.link,
@@ -463,6 +471,7 @@ async fn serve_request(
         auth: permit.auth_handle(),
         reply,
     };
+
     let answering = async {
         shared.events.send(event).await.ok()?;
         let answer = answered.await.ok()?;
@@ -543,6 +552,7 @@ async fn read_message(
                 unreadable("unexpected EOF")
             });
         }
+
         arrived += got;
         if !permit.reserve_bytes(got) {
             return Err(unreadable("the memory limit for all streams has been reached"));
@@ -616,6 +626,7 @@ mod tests {
             let silent = listener.accept().await.unwrap();
             (silent, listener)
         });
+
         let reset = failure_cause(at, LONG).await;
         // Wine closes the connection normally instead.
         assert!(
@@ -640,6 +651,7 @@ mod tests {
         full.listen(0).unwrap();
         let at = full.local_addr().unwrap().as_socket().unwrap();
         let _queued = TcpStream::connect(at).await.unwrap();
+
         assert_eq!(failure_cause(at, SHORT).await, Cause::Unanswered);
     }
 
@@ -660,6 +672,7 @@ mod tests {
         ] {
             assert_eq!(cause_of(&kind.into(), Cause::Unanswered), expected, "{kind:?}");
         }
+
         #[cfg(target_os = "linux")]
         let codes = [111, 110, 113, 101, 104, 24];
         #[cfg(windows)]

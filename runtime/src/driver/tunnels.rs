@@ -1,6 +1,5 @@
-//! Tunnels: TCP connections that carry datagrams between a gateway (a relay) and a guest (a host behind NAT).
-//! Each has a task that only moves bytes; the endpoint decides when to open and close them, and does the
-//! framing.
+//! The TCP [tunnels](super) between a gateway and its guests. Each has a task that only moves bytes; the endpoint
+//! decides when to open and close them, and does the framing.
 
 use std::collections::HashMap;
 use std::io;
@@ -136,6 +135,7 @@ impl Tunnels {
         F: Future<Output = ()> + Send + 'static,
     {
         while self.tasks.try_join_next().is_some() {}
+
         let (sender, unsent) = mpsc::channel(SEND_QUEUE_LEN);
         let events = self.sender();
         let stats = self.stats.clone();
@@ -145,6 +145,7 @@ impl Tunnels {
             events,
             stats,
         }));
+
         self.open.insert(
             id,
             Tunnel {
@@ -206,6 +207,7 @@ impl Task {
     async fn pump(&mut self, mut stream: TcpStream) -> io::Result<()> {
         stream.set_nodelay(true)?;
         let (mut reader, mut writer) = stream.split();
+
         let reading = async {
             loop {
                 let mut bytes = Vec::with_capacity(READ_CHUNK_BYTES);
@@ -215,6 +217,7 @@ impl Task {
                 let _ = self.events.send(TunnelEvent::Received(self.id, bytes)).await;
             }
         };
+
         let writing = async {
             while let Some(bytes) = self.unsent.recv().await {
                 writer.write_all(&bytes).await?;
@@ -222,6 +225,7 @@ impl Task {
             }
             Ok(())
         };
+
         tokio::select! {
             ended = reading => ended,
             ended = writing => ended,

@@ -41,6 +41,7 @@ impl fmt::Display for Duration {
         if self.nanos < 0 {
             f.write_str("-")?;
         }
+
         match nanos {
             0 => f.write_str("0s"),
             1..MICROSECOND => write!(f, "{nanos}ns"),
@@ -70,7 +71,7 @@ fn write_decimal(f: &mut fmt::Formatter<'_>, nanos: u64, scale: u64, unit: &str)
     }
 }
 
-/// Quotes a text like Go's package `time`: all bytes that are not printable ASCII are escaped.
+/// Quotes a string like Go's package `time`: all bytes that are not printable ASCII are escaped.
 fn quote(text: &str) -> String {
     let mut quoted = String::from("\"");
     for byte in text.bytes() {
@@ -91,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_read_as_go_writes_them() {
+    fn parse_errors_match_go() {
         let cases = [
             ("", "time: invalid duration \"\""),
             ("x", "time: invalid duration \"x\""),
@@ -109,6 +110,7 @@ mod tests {
             ),
             ("3000000h", "time: invalid duration \"3000000h\""),
         ];
+
         for (text, expected) in cases {
             assert_eq!(text.parse::<Duration>(), Err(expected.into()));
         }
@@ -131,6 +133,7 @@ mod tests {
             (i64::MAX, "2562047h47m16.854775807s"),
             (i64::MIN, "-2562047h47m16.854775808s"),
         ];
+
         for (nanos, expected) in cases {
             assert_eq!(Duration { nanos }.to_string(), expected);
         }
@@ -138,7 +141,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn written_durations_are_read_back(nanos: i64) {
+        fn formatted_durations_round_trip(nanos: i64) {
             let duration = Duration { nanos };
             prop_assert_eq!(duration.to_string().parse(), Ok(duration));
         }

@@ -7,23 +7,23 @@ use std::path::Path;
 /// The system's error number of EPERM. Unix distinguishes it from EACCES, but `ErrorKind` does not.
 const EPERM: i32 = 1;
 
-/// The reason of an error in lower case and without its number, such as `connection refused`.
+/// The message of an error in lower case and without its code, such as `connection refused`.
 pub fn os_error(error: &io::Error) -> String {
-    let has_own_words = error.get_ref().is_some() || cfg!(unix) && error.raw_os_error() == Some(EPERM);
-    if !has_own_words && let Some(known) = os_error_kind(error.kind()) {
+    let has_specific_message = error.get_ref().is_some() || cfg!(unix) && error.raw_os_error() == Some(EPERM);
+    if !has_specific_message && let Some(known) = os_error_kind(error.kind()) {
         return known.to_owned();
     }
+
     // Rust shows the system's text as "Invalid argument (os error 22)".
     let text = error.to_string();
     let text = text.split(" (os error").next().unwrap_or_default();
-    let mut letters = text.chars();
-    letters
+    let mut chars = text.chars();
+    chars
         .next()
-        .map_or_else(String::new, |first| first.to_lowercase().chain(letters).collect())
+        .map_or_else(String::new, |first| first.to_lowercase().chain(chars).collect())
 }
 
-/// The texts for the most frequent errors. They are the same on every system; Windows itself would use the user's
-/// language.
+/// The messages for the most common errors. They are the same on every system; Windows would localise its own.
 pub fn os_error_kind(kind: ErrorKind) -> Option<&'static str> {
     Some(match kind {
         ErrorKind::AddrInUse => "address already in use",
@@ -45,27 +45,27 @@ pub fn os_error_kind(kind: ErrorKind) -> Option<&'static str> {
     })
 }
 
-/// The text for a connection that could not be opened.
+/// The error message for a failed connection attempt.
 pub fn dial_error(to: SocketAddr, error: &io::Error) -> String {
     format!("dial tcp {to}: connect: {}", os_error(error))
 }
 
-/// The text for a connection attempt that timed out.
+/// The error message for a connection attempt that timed out.
 pub fn dial_timeout(to: SocketAddr) -> String {
     format!("dial tcp {to}: i/o timeout")
 }
 
-/// The text for a failed read or write on a connection. `what` is `read` or `write`.
+/// The error message for a failed read or write on a connection. `what` is `read` or `write`.
 pub fn transfer_error(what: &str, ends: (SocketAddr, SocketAddr), error: &io::Error) -> String {
     format!("{what} tcp {}->{}: {what}: {}", ends.0, ends.1, os_error(error))
 }
 
-/// The text for a read or write that timed out on a connection. `what` is `read` or `write`.
+/// The error message for a read or write that timed out. `what` is `read` or `write`.
 pub fn transfer_timeout(what: &str, ends: (SocketAddr, SocketAddr)) -> String {
     format!("{what} tcp {}->{}: i/o timeout", ends.0, ends.1)
 }
 
-/// The text for a failed lookup of a name, as in Serf.
+/// The error message for a failed host name lookup, as in Serf.
 pub fn lookup_error(host: &str, error: &io::Error) -> String {
     let text = os_error(error);
     let reason = text
@@ -81,7 +81,7 @@ pub fn lookup_error(host: &str, error: &io::Error) -> String {
     }
 }
 
-/// The text for an error about a file, as in Serf: `open PATH: no such file or directory`.
+/// The error message for a file that cannot be opened, as in Serf: `open PATH: no such file or directory`.
 pub fn open_error(path: &str, error: &io::Error) -> String {
     // Windows has no separate error for directories.
     let is_directory =
@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reasons_read_as_go_words_them() {
+    fn error_kinds_have_the_same_messages_as_in_go() {
         let kinds = [
             (ErrorKind::ConnectionRefused, "connection refused"),
             (ErrorKind::TimedOut, "connection timed out"),
@@ -107,7 +107,8 @@ mod tests {
         for (kind, expected) in kinds {
             assert_eq!(os_error(&io::Error::from(kind)), expected);
         }
-        // An error with a text of its own keeps it.
+
+        // A custom message is preserved.
         assert_eq!(
             os_error(&io::Error::new(ErrorKind::TimedOut, "I/o timeout")),
             "i/o timeout"
@@ -117,7 +118,7 @@ mod tests {
 
     #[test]
     #[cfg(target_os = "linux")]
-    fn the_systems_reasons_read_as_go_words_them() {
+    fn errno_values_have_the_same_messages_as_in_go() {
         let codes = [
             (1, "operation not permitted"),
             (2, "no such file or directory"),
@@ -139,13 +140,14 @@ mod tests {
             (113, "no route to host"),
             (122, "disk quota exceeded"),
         ];
+
         for (code, expected) in codes {
             assert_eq!(os_error(&io::Error::from_raw_os_error(code)), expected);
         }
     }
 
     #[test]
-    fn connections_fail_in_the_words_of_go() {
+    fn connection_errors_have_the_same_messages_as_in_go() {
         let refused = io::Error::from(io::ErrorKind::ConnectionRefused);
         let to: SocketAddr = "[::1]:1".parse().unwrap();
         assert_eq!(
@@ -153,6 +155,7 @@ mod tests {
             "dial tcp [::1]:1: connect: connection refused"
         );
         assert_eq!(dial_timeout(to), "dial tcp [::1]:1: i/o timeout");
+
         let ends = ("127.0.0.1:5".parse().unwrap(), "127.0.0.1:6".parse().unwrap());
         let reset = io::Error::from(io::ErrorKind::ConnectionReset);
         assert_eq!(

@@ -1,4 +1,4 @@
-//! Errors and durations in the words of the Go runtime, which scripts written for Serf depend on.
+//! Formats errors and durations like the Go runtime, because scripts written for Serf depend on the wording.
 
 mod duration;
 mod error;

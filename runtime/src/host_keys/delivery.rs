@@ -1,5 +1,5 @@
-//! Sends this host's statements to other hosts, and stores theirs. Host keys cannot sign, so each batch and its receipt
-//! are sealed for one host with HPKE (RFC 9180), which authenticates the sender.
+//! Sends this host's [statements](super) about host keys to other hosts, and stores theirs. Host keys cannot sign, so
+//! each batch and its receipt are sealed for one host with HPKE (RFC 9180), which authenticates the sender.
 
 use std::sync::Arc;
 
@@ -7,20 +7,21 @@ use fyrd_keys::{HostId, HostKey};
 use tracing::{debug, info, warn};
 
 use super::Hosts;
-use super::list::List;
-use super::statement::{Claim, Entry, Statement, words};
-use super::trust::{Basis, Trust};
+use super::list::HostList;
+use super::statement::{Claim, Statement, StoredStatement, split_fields};
+use super::trust::{Trust, TrustPolicy};
 use crate::problem::Problem;
 use fyrd_core::serf::host_keys::Input;
 
-/// The most bytes of statements in one message. With the longest names it still fits into a datagram.
-const BATCH_LEN: usize = 500;
+/// The maximum size of the statements in one message. Even with the longest names, it then fits into a datagram.
+const MAX_BATCH_BYTES: usize = 500;
 
-/// Begins a receipt. The ID of the last statement follows.
-const RECEIPT: &str = "stored";
+/// The first word of a receipt. The ID of the last statement in the batch follows.
+const RECEIPT_KEYWORD: &str = "stored";
 
 impl Hosts {
-    /// The next step of the delivery to a host that has stored the statements up to `delivered`.
+    /// Builds the next message for a host that has acknowledged this host's statements up to the serial number
+    /// `delivered`. If nothing is left to send, marks the host as up to date instead.
     pub(super) fn deliver(
         &self,
         to: Arc<str>,
@@ -28,7 +29,7 @@ impl Hosts {
         delivered: u64,
         takes_statements: bool,
     ) -> Option<Input> {
-        let list = self.cached();
+        let list = self.cached_list();
         let own = self.key_pair();
         let batch = next_batch(&list, &to, delivered);
         let Some(first) = batch.first() else {
@@ -38,8 +39,9 @@ impl Hosts {
         if !takes_statements {
             return None;
         }
+
         let pair = if first.is_renewal() {
-            pair_of(&own, first.by)
+            find_key_pair(&own, first.by)
         } else {
             None
         };
@@ -47,30 +49,35 @@ impl Hosts {
         self.seal_message(pair.unwrap_or(&own), to, key, &lines.join("\n"))
     }
 
-    /// Handles statements or a receipt. Returns the reaction, if the message is authentic.
+    /// Handles a batch of statements or a receipt. If the message is accepted, returns the resulting input for the
+    /// node.
     pub(super) async fn receive(&self, from: Arc<str>, body: &[u8]) -> Option<Input> {
         let (sender, sealed) = body.split_at(body.iter().position(|byte| *byte == b' ')?);
         let sender: HostId = std::str::from_utf8(sender).ok()?.parse().ok()?;
         let own = self.key_pair();
-        let context = self.context(&from, &self.name);
-        // The receipt for a renewal is sealed for the renewed key.
+        let context = self.hpke_context(&from, &self.name);
+        // The receipt for a key renewal is sealed for the old key.
         let mut pairs = std::iter::once(&*own).chain(own.previous());
         let text = pairs.find_map(|pair| pair.open_sealed(&sender, &context, &sealed[1..]))?;
         let text = std::str::from_utf8(&text).ok()?;
-        if let Some(([RECEIPT, id], "")) = words(text) {
-            return self.take_receipt(from, sender, id).await;
+
+        if let Some(([RECEIPT_KEYWORD, id], "")) = split_fields(text) {
+            return self.handle_receipt(from, sender, id).await;
         }
-        // Statements of a later version are skipped, so that those behind them still arrive.
+
+        // Skip statements in a newer version's format, so that they do not block the following ones.
         let statements: Vec<Statement> = text.lines().filter_map(Statement::parse).collect();
-        let ([_, last], _) = words(text.lines().last()?)?;
+        let ([_, last], _) = split_fields(text.lines().last()?)?;
         let stored = self.change(|list, today| {
-            let is_trusted = Trust::of(list, Basis::All).senders(&from).contains(&sender);
+            let is_trusted = Trust::of(list, TrustPolicy::All)
+                .sender_keys(&from)
+                .contains(&sender);
             if is_trusted {
                 for statement in &statements {
                     store(list, &from, sender, statement, today);
                 }
             }
-            // A renewal that this host cannot use now is of no use later.
+            // Acknowledge a key renewal even from an untrusted key, because retrying it would never help.
             if is_trusted || statements.iter().all(|statement| statement.is_renewal_by(sender)) {
                 Ok(())
             } else {
@@ -81,10 +88,11 @@ impl Hosts {
             debug!(target: "agent", "Failed to store host key statements from {from}: {reason}");
             return None;
         }
-        self.seal_message(&own, from, sender, &format!("{RECEIPT} {last}"))
+
+        self.seal_message(&own, from, sender, &format!("{RECEIPT_KEYWORD} {last}"))
     }
 
-    async fn take_receipt(&self, from: Arc<str>, sender: HostId, id: &str) -> Option<Input> {
+    async fn handle_receipt(&self, from: Arc<str>, sender: HostId, id: &str) -> Option<Input> {
         let id = u64::from_str_radix(id, 16).ok()?;
         let name = Arc::clone(&from);
         let peer = self
@@ -92,7 +100,8 @@ impl Hosts {
             .read(move |node| node.host_keys()?.peer(&name))
             .await
             .ok()??;
-        let list = self.cached();
+
+        let list = self.cached_list();
         let entry = list
             .entries
             .iter()
@@ -104,13 +113,13 @@ impl Hosts {
 
     fn seal_message(&self, pair: &HostKey, to: Arc<str>, key: HostId, text: &str) -> Option<Input> {
         let sealed = pair
-            .seal(&key, &self.context(&self.name, &to), text.as_bytes())
+            .seal(&key, &self.hpke_context(&self.name, &to), text.as_bytes())
             .ok()?;
         let body = [format!("{} ", pair.id()).into_bytes(), sealed].concat();
         Some(Input::Send { to, body })
     }
 
-    fn context(&self, from: &str, to: &str) -> Vec<u8> {
+    fn hpke_context(&self, from: &str, to: &str) -> Vec<u8> {
         let mut bytes = b"fyrd statements\0".to_vec();
         for part in [self.label(), from, to] {
             bytes.extend_from_slice(&(part.len() as u64).to_be_bytes());
@@ -120,11 +129,12 @@ impl Hosts {
     }
 }
 
-/// Adds a statement of the host `from` to the list, unless the list does not need it.
-pub(super) fn store(list: &mut List, from: &str, by: HostId, statement: &Statement, today: &str) {
-    if !Trust::of(list, Basis::All).needs(by, statement) {
+/// Adds a statement from the host `from` to the list, if it is new and relevant.
+pub(super) fn store(list: &mut HostList, from: &str, by: HostId, statement: &Statement, today: &str) {
+    if !Trust::of(list, TrustPolicy::All).should_store(by, statement) {
         return;
     }
+
     match &statement.claim {
         Claim::Confirm { name, key, .. } => {
             info!(target: "agent", "{from} has confirmed the host key {} of {name}", key.fingerprint());
@@ -136,7 +146,8 @@ pub(super) fn store(list: &mut List, from: &str, by: HostId, statement: &Stateme
         }
         Claim::Void(_) => info!(target: "agent", "{from} has voided the confirmation of a host key"),
     }
-    list.entries.push(Entry {
+
+    list.entries.push(StoredStatement {
         day: today.to_owned(),
         by,
         serial: 0,
@@ -144,38 +155,41 @@ pub(super) fn store(list: &mut List, from: &str, by: HostId, statement: &Stateme
     });
 }
 
-/// The current or a previous key pair of this host.
-pub(super) fn pair_of(own: &HostKey, id: HostId) -> Option<&HostKey> {
+/// Finds the current or previous key pair of this host that has the public key `id`.
+pub(super) fn find_key_pair(own: &HostKey, id: HostId) -> Option<&HostKey> {
     std::iter::once(own)
         .chain(own.previous())
         .find(|pair| pair.id() == id)
 }
 
-/// The own statements that a host gets next. A renewal travels alone, because the renewed key seals it.
-pub(super) fn next_batch<'l>(list: &'l List, to: &str, delivered: u64) -> Vec<&'l Entry> {
-    let known_since = list.first.get(to).map_or("", |host| host.day.as_str());
+/// The next batch of this host's statements for the host `to`. A key renewal is sent alone, because it is sealed with
+/// the old key.
+pub(super) fn next_batch<'l>(list: &'l HostList, to: &str, delivered: u64) -> Vec<&'l StoredStatement> {
+    let known_since = list.first_keys.get(to).map_or("", |host| host.day.as_str());
     let is_undone = |id: u64| {
         list.entries
             .iter()
             .any(|later| later.statement.claim == Claim::Restore(id))
     };
-    let is_needed = |entry: &&Entry| match &entry.statement.claim {
-        // A host that came later has learned the new key as the first one.
+    let is_needed = |entry: &&StoredStatement| match &entry.statement.claim {
+        // A host that joined after the confirmation has only ever seen the new key.
         Claim::Confirm { name, .. } => entry.day.as_str() >= known_since && name != to,
         Claim::Revoke(_) => !is_undone(entry.statement.id),
         Claim::Restore(_) | Claim::Void(_) | Claim::Grant(_) => true,
     };
-    let mut pending: Vec<&Entry> = list
+
+    let mut pending: Vec<&StoredStatement> = list
         .entries
         .iter()
         .filter(|entry| entry.serial > delivered)
         .filter(is_needed)
         .collect();
     pending.sort_by_key(|entry| entry.serial);
+
     let mut len = 0;
-    let ends_batch = |entry: &&Entry| {
+    let ends_batch = |entry: &&StoredStatement| {
         len += entry.statement.to_string().len() + 1;
-        entry.is_renewal() || len > BATCH_LEN
+        entry.is_renewal() || len > MAX_BATCH_BYTES
     };
     if let Some(end) = pending.iter().position(ends_batch) {
         pending.truncate(end.max(1));

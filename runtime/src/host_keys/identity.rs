@@ -1,15 +1,15 @@
-//! The key pair of this host: when it is kept, replaced and renewed.
+//! Loads this host's key pair, replaces it on a cloned host, and records when it has changed.
 
 use std::path::Path;
 
 use fyrd_keys::{HostFileError, HostKey, KnownHosts};
 use tracing::warn;
 
-use super::list::{List, Owner};
+use super::list::{HostList, Owner};
 use super::statement::{Claim, Statement};
 use crate::problem::Problem;
 
-/// The node that opens a host key.
+/// Identifies the local node when its host key is loaded.
 #[derive(Clone, Copy, Debug)]
 pub struct Identity<'a> {
     /// The name of the node.
@@ -20,22 +20,23 @@ pub struct Identity<'a> {
     pub has_foreign_snapshot: bool,
 }
 
-/// Reads or makes the key pair. A key that another node has used is replaced: a renamed host cannot be told from a cloned
-/// disk, and a clone must not keep the secret of its original.
+/// Loads or generates the key pair. A key that another node has used is replaced: a renamed host is indistinguishable
+/// from a cloned disk, and a clone must not keep the original's private key.
 pub(super) fn open(
     keyring: &Path,
     node: Identity<'_>,
-    list: Option<&List>,
+    list: Option<&HostList>,
 ) -> Result<HostKey, HostFileError> {
     let pair = HostKey::open(keyring)?;
     let is_foreign = match list.and_then(|list| list.owner.as_ref()) {
-        Some(owner) => owner.key == pair.id() && owner.name != listed_name(node.name),
+        Some(owner) => owner.key == pair.id() && owner.name != storable_name(node.name),
         // Older versions do not record the owner.
         None => node.has_foreign_snapshot,
     };
     if !is_foreign {
         return Ok(pair);
     }
+
     let pair = HostKey::replace(keyring)?;
     warn!(
         target: "agent",
@@ -45,9 +46,14 @@ pub(super) fn open(
     Ok(pair)
 }
 
-/// Records the owner of the list. If its key has changed, all other hosts will be told.
-pub(super) fn note_owner(list: &mut List, name: &str, pair: &HostKey, today: &str) -> Result<(), Problem> {
-    let name = listed_name(name);
+/// Records this host as the owner of the list. If its key has changed, queues the statements to send to other hosts.
+pub(super) fn record_owner(
+    list: &mut HostList,
+    name: &str,
+    pair: &HostKey,
+    today: &str,
+) -> Result<(), Problem> {
+    let name = storable_name(name);
     let key = pair.id();
     let owner = Owner {
         name: name.clone(),
@@ -55,7 +61,7 @@ pub(super) fn note_owner(list: &mut List, name: &str, pair: &HostKey, today: &st
         serial: list.serial(),
     };
     let Some(old) = list.owner.replace(owner) else {
-        // Without the record, the numbers in the other lines are the only ones left.
+        // The owner record is missing, so recover the serial number from the other lines.
         let delivered = list.seen.values().map(|seen| seen.delivered);
         let serial = list
             .entries
@@ -68,12 +74,13 @@ pub(super) fn note_owner(list: &mut List, name: &str, pair: &HostKey, today: &st
         }
         return Ok(());
     };
+
     if old.key == key {
         return Ok(());
     }
     if pair.previous().iter().any(|previous| previous.id() == old.key) {
         let replaces = old.key;
-        list.add_own(
+        list.add_own_statement(
             Statement::new(Claim::Confirm { name, key, replaces })?,
             old.key,
             today,
@@ -82,6 +89,7 @@ pub(super) fn note_owner(list: &mut List, name: &str, pair: &HostKey, today: &st
         list.entries
             .retain(|entry| !(entry.is_own() && entry.is_renewal()));
     }
+
     // The other statements are sealed with the new key, so they have to follow the renewal.
     let mut serial = list.serial().saturating_add(1);
     for entry in list
@@ -98,8 +106,8 @@ pub(super) fn note_owner(list: &mut List, name: &str, pair: &HostKey, today: &st
     Ok(())
 }
 
-/// The name of this node in a form that fits into a line.
-fn listed_name(name: &str) -> String {
+/// The node's name, quoted if the file format cannot represent it.
+fn storable_name(name: &str) -> String {
     if KnownHosts::can_list(name) {
         name.to_owned()
     } else {

@@ -1,5 +1,5 @@
-//! Starts a rotation that this agent leads, and seals its key for the selected hosts (HPKE, RFC 9180). The endpoint
-//! takes the steps.
+//! Starts a key rotation that this agent leads, and seals the new key for the selected hosts (HPKE, RFC 9180). The
+//! endpoint runs the rotation's state machine.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
@@ -19,11 +19,11 @@ use fyrd_core::serf::keyring::KeyBytes;
 /// A rotation that this agent leads for one client. Dropping it cancels the rotation.
 #[derive(Debug)]
 pub struct Rotation {
-    lead: RotationHandle,
+    handle: RotationHandle,
     driver: Handle,
     hosts: Option<Arc<Hosts>>,
     /// The new key, once it is chosen.
-    leading: Option<Leading>,
+    leading: Option<NewKey>,
     /// The excluded hosts, until the others have been told to revoke their keys.
     exclusion: Option<Exclusion>,
     is_stepwise: bool,
@@ -31,12 +31,12 @@ pub struct Rotation {
 
 /// The new key of a rotation.
 #[derive(Debug)]
-pub struct Leading {
+pub struct NewKey {
     /// The new key.
     pub key: Key,
     /// The fingerprints of the keys that it replaces, separated by spaces.
     pub replaced: String,
-    /// The keys of the hosts that can get it, by the name of the host.
+    /// The public keys of the hosts that may receive it, by host name.
     pub hosts: BTreeMap<String, HostId>,
 }
 
@@ -51,7 +51,7 @@ pub struct ExclusiveOptions {
 }
 
 impl Rotation {
-    /// Starts a rotation whose key, if it has one, is not sealed for hosts.
+    /// Starts a rotation with this plan. For one that seals its key for each host, use [`Rotation::start_exclusive`].
     pub async fn start(
         driver: &Handle,
         hosts: Option<&Arc<Hosts>>,
@@ -61,9 +61,9 @@ impl Rotation {
         let id = SysRng.try_next_u64().map_err(|error| error.to_string())?;
         let id = RotationId(NonZeroU64::new(id).unwrap_or(NonZeroU64::MIN));
         let is_stepwise = matches!(plan, Plan::Stepwise { .. });
-        let lead = driver.start_rotation(id, plan, timeout).await;
+        let handle = driver.start_rotation(id, plan, timeout).await;
         Ok(Rotation {
-            lead: lead.map_err(|stopped| stopped.to_string())?,
+            handle: handle.map_err(|stopped| stopped.to_string())?,
             driver: driver.clone(),
             hosts: hosts.cloned(),
             leading: None,
@@ -72,23 +72,25 @@ impl Rotation {
         })
     }
 
-    /// Makes a new key, and starts the rotation that gives it to the chosen hosts.
+    /// Generates a new key, and starts a rotation that distributes it only to the chosen hosts.
     pub async fn start_exclusive(
         driver: &Handle,
         hosts: &Arc<Hosts>,
         options: ExclusiveOptions,
         timeout: Duration,
     ) -> Result<Rotation, Problem> {
-        // The leader has to store its revocations, because it goes on to send them to hosts that are offline.
+        // The leader must persist its revocations, because it keeps sending them to hosts that are offline.
         if driver.cannot_save_keyring().await {
             return Err("this agent's disk is full or read-only. Nothing was changed; run the command on another host".into());
         }
+
         let keys = driver.keys().await.map_err(|stopped| stopped.to_string())?;
         let cipher = options.cipher.or(keys.map(|keys| keys.cipher));
         let fill = |bytes: &mut [u8]| SysRng.try_fill_bytes(bytes);
         let key =
             Key::generate(cipher.unwrap_or(Cipher::Aes256Gcm), fill).map_err(|error| error.to_string())?;
-        let (plan, known, exclusion) = match options.chosen {
+
+        let (plan, recipients, exclusion) = match options.chosen {
             Some((chosen, exclusion)) => {
                 let plan = Plan::Exclusive {
                     key: key.clone(),
@@ -98,46 +100,47 @@ impl Rotation {
             }
             None => (Plan::Stepwise { key: key.clone() }, hosts.trusted().await?, None),
         };
-        let leading = Leading::new(driver, key, known).await?;
+
+        let leading = NewKey::new(driver, key, recipients).await?;
         let mut rotation = Rotation::start(driver, Some(hosts), plan, timeout).await?;
         rotation.leading = Some(leading);
         rotation.exclusion = exclusion;
         Ok(rotation)
     }
 
-    /// True if the client names each step.
+    /// True if the client drives the rotation one step at a time.
     pub fn is_stepwise(&self) -> bool {
         self.is_stepwise
     }
 
     /// The new key.
-    pub fn leading(&self) -> Result<&Leading, Problem> {
+    pub fn leading(&self) -> Result<&NewKey, Problem> {
         self.leading
             .as_ref()
             .ok_or_else(|| "the rotation has no key yet".into())
     }
 
-    /// Continues the rotation.
+    /// Passes a client's command to the rotation.
     pub async fn command(&mut self, command: Command) -> Result<(), Problem> {
         if let Command::Switch { new, .. } = &command
             && self.leading.is_none()
         {
             // An ordinary rotation needs the keys of hosts only for recovery tokens.
-            let known = match &self.hosts {
+            let recipients = match &self.hosts {
                 Some(hosts) => hosts.trusted().await.unwrap_or_default(),
                 None => BTreeMap::new(),
             };
-            self.leading = Some(Leading::new(&self.driver, new.clone(), known).await?);
+            self.leading = Some(NewKey::new(&self.driver, new.clone(), recipients).await?);
         }
-        self.lead.command(command).await;
+        self.handle.command(command).await;
         Ok(())
     }
 
-    /// Waits for the next progress, at most for `max_wait`.
+    /// Waits up to `max_wait` for the next progress report, and meanwhile seals the key for the hosts that need it.
     pub async fn progress(&mut self, max_wait: Duration) -> Result<Option<Progress>, Problem> {
-        let end = tokio::time::Instant::now() + max_wait;
-        while let Ok(news) = tokio::time::timeout_at(end, self.lead.next()).await {
-            match (news.ok_or("the rotation has ended")?, &self.hosts) {
+        let deadline = tokio::time::Instant::now() + max_wait;
+        while let Ok(update) = tokio::time::timeout_at(deadline, self.handle.next()).await {
+            match (update.ok_or("the rotation has ended")?, &self.hosts) {
                 (RotationUpdate::Job(id, job), _) => {
                     self.driver.finish_key_job(id, self.seal(job)).await;
                     // Sealing for thousands of hosts must not delay probes.
@@ -145,9 +148,9 @@ impl Rotation {
                 }
                 (RotationUpdate::Progress(Progress::Switched), Some(hosts)) if self.exclusion.is_some() => {
                     let exclusion = self.exclusion.take().unwrap_or_default();
-                    let notes = hosts.notes_for(&exclusion).await?;
+                    let statements = hosts.rotation_statements(&exclusion).await?;
                     hosts.revoke_new_hosts(&exclusion).await?;
-                    self.lead.command(Command::Store(notes)).await;
+                    self.handle.command(Command::Store(statements)).await;
                 }
                 (RotationUpdate::Progress(progress), _) => return Ok(Some(progress)),
             }
@@ -165,6 +168,7 @@ impl Rotation {
         else {
             return Err("this agent has no host key".into());
         };
+
         let to = self.leading()?.hosts.get(&member);
         let to = to.ok_or("its host key is unknown to this agent, or has changed")?;
         let sealed = hosts.key_pair().seal(to, &context, key.to_text().as_bytes());
@@ -172,12 +176,12 @@ impl Rotation {
     }
 }
 
-impl Leading {
-    async fn new(driver: &Handle, key: Key, hosts: BTreeMap<String, HostId>) -> Result<Leading, Problem> {
+impl NewKey {
+    async fn new(driver: &Handle, key: Key, hosts: BTreeMap<String, HostId>) -> Result<NewKey, Problem> {
         let keys = driver.change_or_list_local_keys(None).await;
         let keys = keys.map_err(|stopped| stopped.to_string())??;
         let replaced: Vec<String> = keys.iter().map(|key| key.fingerprint.to_string()).collect();
-        Ok(Leading {
+        Ok(NewKey {
             key,
             replaced: replaced.join(" "),
             hosts,

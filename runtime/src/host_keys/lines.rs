@@ -1,4 +1,4 @@
-//! Compares and writes a long text file line by line, without a copy of it in memory.
+//! Hashes and writes a large text file line by line, without holding a copy of it in memory.
 
 use std::fs::File;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -8,10 +8,10 @@ use std::path::Path;
 use fyrd_keys::HostFileError;
 use fyrd_keys::replace::{Access, replace, replace_bytes};
 
-/// The most bytes that are read for a digest. No list is that long.
-const FILE_MAX: u64 = 64 << 20;
+/// The maximum number of bytes that are hashed. No valid `known-hosts` file is that large.
+const MAX_HASHED_BYTES: u64 = 64 << 20;
 
-/// A hash of lines. Unlike the time and length of a file, it changes with each edit.
+/// A hash of a file's lines. Unlike the modification time and size, it changes with each edit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Digest(u64);
 
@@ -26,7 +26,7 @@ impl Digest {
 
     /// The digest of a file, as far as it can be read. `None` if it cannot be opened.
     pub fn of_file(path: &Path) -> Option<Digest> {
-        let lines = BufReader::new(File::open(path).ok()?.take(FILE_MAX)).split(b'\n');
+        let lines = BufReader::new(File::open(path).ok()?.take(MAX_HASHED_BYTES)).split(b'\n');
         Some(Digest::of(lines.map_while(Result::ok)))
     }
 }

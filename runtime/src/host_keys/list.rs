@@ -1,4 +1,5 @@
-//! The file `known-hosts`: the first key of each host, and this agent's records (docs/internals/protocol.md#the-known-hosts-file).
+//! The file `known-hosts`: the first key seen for each host, and this agent's records about hosts
+//! (docs/internals/protocol.md#the-known-hosts-file).
 //!
 //! Each record begins with a keyword instead of a date, so versions that do not know records preserve them like
 //! comments.
@@ -11,30 +12,31 @@ use chrono::NaiveDate;
 use fyrd_keys::{HostFileError, HostId, KnownHosts, MAX_HOSTS};
 
 use super::lines::{self, Digest};
-use super::statement::{Claim, Entry, Statement, words};
+use super::statement::{Claim, Statement, StoredStatement, split_fields};
 
 /// The number of former primary keys that a recovery token can replace.
 pub const MAX_RETIRED_KEYS: usize = 64;
 
-/// Begins the record of an absent host. It is a comment, because released versions report unknown records as errors.
-const ABSENT: &str = "# absent since key";
+/// The prefix of the record for an offline host. It is a comment, because released versions report unknown records as
+/// errors.
+const ABSENT_PREFIX: &str = "# absent since key";
 
-/// The content of the file. It names every host that has ever been a member, so clones share the tables of hosts, and
-/// these share the names.
+/// The parsed file. It lists every host that has ever been a member, so the tables and the names in them are
+/// reference-counted to keep cloning cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct List {
+pub(super) struct HostList {
     /// The first key of each host, and the day on which it was learned.
-    pub first: Arc<KnownHosts>,
+    pub first_keys: Arc<KnownHosts>,
     pub owner: Option<Owner>,
-    pub seen: Arc<BTreeMap<Arc<str>, Seen>>,
+    pub seen: Arc<BTreeMap<Arc<str>, LastContact>>,
     /// The statements, in the order of receipt.
-    pub entries: Vec<Entry>,
+    pub entries: Vec<StoredStatement>,
     /// The fingerprints of the cluster keys that this host has encrypted with, the latest last.
     pub primaries: Vec<String>,
-    /// The hosts that were absent when the primary key changed, each with the fingerprint of the key before. A host is
-    /// listed until it is alive again.
+    /// The hosts that were offline when the primary key changed, each with the fingerprint of the previous key. A
+    /// host is listed until it is alive again.
     pub absent: Arc<BTreeMap<Arc<str>, Arc<str>>>,
-    /// The lines that cannot be read, with their numbers.
+    /// The lines that cannot be parsed, with their line numbers.
     pub invalid: Vec<(usize, String)>,
     /// The digest of the file at the last load or save. It differs from `list_digest` after an edit by hand.
     file_digest: Option<Digest>,
@@ -47,57 +49,60 @@ pub(super) struct List {
 pub(super) struct Owner {
     pub name: String,
     pub key: HostId,
-    /// The number of its last statement. A change of its key counts as one.
+    /// The serial number of its last statement. A change of its host key also increments it.
     pub serial: u64,
 }
 
 /// The last contact with a host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Seen {
+pub(super) struct LastContact {
     /// The last day on which it was alive.
     pub day: NaiveDate,
     pub has_left: bool,
-    /// The number of the owner's last statement that it has stored.
+    /// The serial number of the last statement from this host that it has acknowledged.
     pub delivered: u64,
-    pub answer: Answer,
+    pub presented: PresentedKey,
 }
 
-/// The key in a host's last answer.
+/// The host key that a host presented when it was last asked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Answer {
+pub(super) enum PresentedKey {
     #[default]
     First,
     Other(HostId),
     NoKey,
 }
 
-impl List {
-    pub fn load(path: &Path) -> Result<List, HostFileError> {
-        // The digest comes first, so that an edit during the load causes another one.
+impl HostList {
+    pub fn load(path: &Path) -> Result<HostList, HostFileError> {
+        // Hash the file first, so that an edit during the load triggers a reload.
         let file = Digest::of_file(path);
         let mut first = KnownHosts::load(path)?;
-        let mut list = List::default();
+        let mut list = HostList::default();
+
         let mut seen = Vec::new();
         for (number, line) in first.records() {
-            match read_seen(line) {
+            match parse_last_contact(line) {
                 Some((name, last)) => seen.push((first.share_name(name), last)),
-                None if list.read(line).is_none() => list.invalid.push((number, line.to_owned())),
+                None if list.parse_record(line).is_none() => list.invalid.push((number, line.to_owned())),
                 None => {}
             }
         }
         list.seen = Arc::new(seen.into_iter().collect());
         first.set_records([]);
+
         let mut absent = Vec::new();
         let mut keys = BTreeSet::<Arc<str>>::new();
         for line in std::mem::take(first.comments_mut()) {
-            let Some(([key], name)) = line.strip_prefix(ABSENT).and_then(words) else {
+            let Some(([key], name)) = line.strip_prefix(ABSENT_PREFIX).and_then(split_fields) else {
                 first.comments_mut().push(line);
                 continue;
             };
             keys.insert(key.into());
             absent.extend(keys.get(key).map(|key| (first.share_name(name), Arc::clone(key))));
         }
-        list.first = Arc::new(first);
+
+        list.first_keys = Arc::new(first);
         list.absent = Arc::new(absent.into_iter().collect());
         list.drop_orphans();
         list.file_digest = file;
@@ -118,6 +123,7 @@ impl List {
         if digest == self.list_digest {
             return Ok(());
         }
+
         lines::write(path, || self.lines())?;
         self.file_digest = Some(digest);
         self.list_digest = digest;
@@ -130,43 +136,43 @@ impl List {
         Ok(())
     }
 
-    /// The last contact with a host. If there was none, it is today.
-    pub fn seen_mut(&mut self, name: &str, today: NaiveDate) -> &mut Seen {
-        let seen = Arc::make_mut(&mut self.seen).entry(self.first.share_name(name));
-        seen.or_insert_with(|| Seen {
+    /// The record of the last contact with a host. A missing one is created with today's date.
+    pub fn seen_mut(&mut self, name: &str, today: NaiveDate) -> &mut LastContact {
+        let seen = Arc::make_mut(&mut self.seen).entry(self.first_keys.share_name(name));
+        seen.or_insert_with(|| LastContact {
             day: today,
-            ..Seen::default()
+            ..LastContact::default()
         })
     }
 
-    /// The key in the last answer of a host; `None` if it has none, or is unknown.
-    pub fn presented(&self, name: &str) -> Option<HostId> {
-        match self.seen.get(name).map(|seen| seen.answer).unwrap_or_default() {
-            Answer::First => self.first.get(name).map(|host| host.id),
-            Answer::Other(key) => Some(key),
-            Answer::NoKey => None,
+    /// The key that a host last presented; `None` if it has none, or is unknown.
+    pub fn presented_key(&self, name: &str) -> Option<HostId> {
+        match self.seen.get(name).map(|seen| seen.presented).unwrap_or_default() {
+            PresentedKey::First => self.first_keys.get(name).map(|host| host.id),
+            PresentedKey::Other(key) => Some(key),
+            PresentedKey::NoKey => None,
         }
     }
 
-    /// True if the line of this host seems to be among the invalid ones. Its next key must not count as the first one.
-    pub fn is_mistyped(&self, name: &str) -> bool {
+    /// True if the named host appears only in an invalid line. Its next key must then not be trusted on first use.
+    pub fn has_invalid_line(&self, name: &str) -> bool {
         let ends_with_name = |line: &str| {
             line.trim_end()
                 .strip_suffix(name)
                 .is_some_and(|rest| rest.ends_with(char::is_whitespace))
         };
-        self.first.get(name).is_none() && self.invalid.iter().any(|(_, line)| ends_with_name(line))
+        self.first_keys.get(name).is_none() && self.invalid.iter().any(|(_, line)| ends_with_name(line))
     }
 
     pub fn serial(&self) -> u64 {
         self.owner.as_ref().map_or(0, |owner| owner.serial)
     }
 
-    /// Adds a statement of this host, which all other hosts will get.
-    pub fn add_own(&mut self, statement: Statement, by: HostId, today: &str) {
+    /// Adds a statement by this host, and queues it for delivery to all other hosts.
+    pub fn add_own_statement(&mut self, statement: Statement, by: HostId, today: &str) {
         if let Some(owner) = &mut self.owner {
             owner.serial = owner.serial.saturating_add(1);
-            self.entries.push(Entry {
+            self.entries.push(StoredStatement {
                 day: today.to_owned(),
                 by,
                 serial: owner.serial,
@@ -175,8 +181,9 @@ impl List {
         }
     }
 
-    /// Notes the key that this host encrypts with, and earlier ones that a recovery token has named.
-    pub fn note_primaries<'f>(&mut self, fingerprints: impl IntoIterator<Item = &'f str>) {
+    /// Appends fingerprints to the history of primary keys, without duplicates, and drops the oldest beyond the
+    /// limit.
+    pub fn record_primary_keys<'f>(&mut self, fingerprints: impl IntoIterator<Item = &'f str>) {
         for fingerprint in fingerprints {
             self.primaries.retain(|old| old != fingerprint);
             self.primaries.push(fingerprint.to_owned());
@@ -185,21 +192,23 @@ impl List {
         self.primaries.drain(..surplus);
     }
 
-    fn read(&mut self, line: &str) -> Option<()> {
+    fn parse_record(&mut self, line: &str) -> Option<()> {
         let day = |text: &str| text.parse::<NaiveDate>().ok().map(|day| day.to_string());
-        match words(line)? {
+        match split_fields(line)? {
             (["self"], rest) => {
-                let ([key, serial], name) = words(rest)?;
+                let ([key, serial], name) = split_fields(rest)?;
                 self.owner = Some(Owner {
                     name: name.to_owned(),
                     key: key.parse().ok()?,
                     serial: serial.parse().ok()?,
                 });
             }
-            (["primary"], fingerprint) if is_fingerprint(fingerprint) => self.note_primaries([fingerprint]),
+            (["primary"], fingerprint) if is_fingerprint(fingerprint) => {
+                self.record_primary_keys([fingerprint])
+            }
             (["statement"], rest) => {
-                let ([received, by, serial], statement) = words(rest)?;
-                self.entries.push(Entry {
+                let ([received, by, serial], statement) = split_fields(rest)?;
+                self.entries.push(StoredStatement {
                     day: day(received)?,
                     by: by.parse().ok()?,
                     serial: serial.parse().ok()?,
@@ -211,11 +220,11 @@ impl List {
         Some(())
     }
 
-    /// The lines before the records.
+    /// The first part of the file: the header, the comments, and the first key of each host.
     fn host_lines(&self) -> impl Iterator<Item = String> {
         let absent = self.absent.iter();
-        self.first
-            .lines(absent.map(|(name, key)| format!("{ABSENT} {key} {name}")))
+        self.first_keys
+            .lines(absent.map(|(name, key)| format!("{ABSENT_PREFIX} {key} {name}")))
     }
 
     fn lines(&self) -> impl Iterator<Item = String> {
@@ -223,8 +232,9 @@ impl List {
         let owner = self.owner.iter();
         let owner = owner.map(|Owner { name, key, serial }| format!("self {key} {serial} {name}"));
         let primaries = self.primaries.iter().map(|key| format!("primary {key}"));
+
         let entries = self.entries.iter().map(|entry| {
-            let Entry {
+            let StoredStatement {
                 day,
                 by,
                 serial,
@@ -232,26 +242,29 @@ impl List {
             } = entry;
             format!("statement {day} {by} {serial} {statement}")
         });
+
         let seen = self.seen.iter().map(|(name, seen)| {
             let status = if seen.has_left { "left" } else { "seen" };
-            let answer = match seen.answer {
-                Answer::First => "first".to_owned(),
-                Answer::Other(key) => key.to_string(),
-                Answer::NoKey => "none".to_owned(),
+            let answer = match seen.presented {
+                PresentedKey::First => "first".to_owned(),
+                PresentedKey::Other(key) => key.to_string(),
+                PresentedKey::NoKey => "none".to_owned(),
             };
             format!("{status} {} {} {answer} {name}", seen.day, seen.delivered)
         });
+
         let records = invalid.chain(owner).chain(primaries).chain(entries);
         self.host_lines().chain(records).chain(seen)
     }
 
-    /// A full list drops hosts that have left, then those that were members for the shortest time.
-    pub fn make_room(&mut self) {
-        if self.first.iter().count() <= MAX_HOSTS {
+    /// Evicts hosts beyond [`MAX_HOSTS`]: first those that have left, then those that were members for the shortest
+    /// time.
+    pub fn evict_excess_hosts(&mut self) {
+        if self.first_keys.iter().count() <= MAX_HOSTS {
             return;
         }
         let seen = &self.seen;
-        Arc::make_mut(&mut self.first).make_room_by(|name, host| {
+        Arc::make_mut(&mut self.first_keys).make_room_by(|name, host| {
             let seen = seen.get(name)?;
             let span = seen.day - host.day.parse::<NaiveDate>().ok()?;
             Some((!seen.has_left, span))
@@ -259,35 +272,36 @@ impl List {
         self.drop_orphans();
     }
 
-    /// Forgets the records about hosts whose lines were removed. Revocations stay, because they name keys.
+    /// Removes the records about hosts whose lines were deleted. Revocations stay, because they refer to keys.
     fn drop_orphans(&mut self) {
         let mut seen = std::mem::take(&mut self.seen);
         let mut entries = std::mem::take(&mut self.entries);
-        let is_listed = |name: &str| self.first.get(name).is_some() || self.is_mistyped(name);
-        Arc::make_mut(&mut seen).retain(|name, seen| is_listed(name) || seen.answer == Answer::NoKey);
+        let is_listed = |name: &str| self.first_keys.get(name).is_some() || self.has_invalid_line(name);
+        Arc::make_mut(&mut seen)
+            .retain(|name, seen| is_listed(name) || seen.presented == PresentedKey::NoKey);
         entries.retain(|entry| match &entry.statement.claim {
             Claim::Confirm { name, .. } => is_listed(name) || (entry.is_own() && entry.is_renewal()),
             _ => true,
         });
         self.seen = seen;
         self.entries = entries;
-        Arc::make_mut(&mut self.absent).retain(|name, _| self.first.get(name).is_some());
+        Arc::make_mut(&mut self.absent).retain(|name, _| self.first_keys.get(name).is_some());
     }
 }
 
 /// Reads the record of the last contact with a host.
-fn read_seen(line: &str) -> Option<(&str, Seen)> {
-    let ([status @ ("seen" | "left"), day, delivered, answer], name) = words(line)? else {
+fn parse_last_contact(line: &str) -> Option<(&str, LastContact)> {
+    let ([status @ ("seen" | "left"), day, delivered, answer], name) = split_fields(line)? else {
         return None;
     };
-    let seen = Seen {
+    let seen = LastContact {
         day: day.parse().ok()?,
         has_left: status == "left",
         delivered: delivered.parse().ok()?,
-        answer: match answer {
-            "first" => Answer::First,
-            "none" => Answer::NoKey,
-            key => Answer::Other(key.parse().ok()?),
+        presented: match answer {
+            "first" => PresentedKey::First,
+            "none" => PresentedKey::NoKey,
+            key => PresentedKey::Other(key.parse().ok()?),
         },
     };
     Some((name, seen))
@@ -307,15 +321,16 @@ pub(super) mod tests {
     }
 
     /// Adds a host with its first key.
-    pub fn add(list: &mut List, name: &str, key: HostId, day: &str) {
-        Arc::make_mut(&mut list.first).insert(name, key, day);
+    pub fn add(list: &mut HostList, name: &str, key: HostId, day: &str) {
+        Arc::make_mut(&mut list.first_keys).insert(name, key, day);
     }
 
     #[test]
     fn records_round_trip_and_a_mistyped_line_is_kept_and_reported() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("list");
-        let (a, b) = (key(1), key(2));
+        let a = key(1);
+        let b = key(2);
         let text = format!(
             "# absent since key 0123abcd web 1\n2026-03-01 {a} web 1\n2026-3-01 {b} db\n# mine\nself {b} 7 this host\nprimary 0123abcd\n\
              statement 2026-04-01 {b} 7 confirms 1f {b} {a} web 1\nstatement 2026-04-02 {a} 0 revokes 20 {b}\n\
@@ -323,26 +338,33 @@ pub(super) mod tests {
              left 2026-05-01 7 {b} web 1\nseen 2026-05-01 0 none serf\nseen 2026-05-01 0 first removed\n"
         );
         std::fs::write(&path, text).unwrap();
-        let mut list = List::load(&path).unwrap();
+
+        let mut list = HostList::load(&path).unwrap();
+
         assert_eq!(list.invalid, [(3, format!("2026-3-01 {b} db"))]);
         assert_eq!((list.entries.len(), list.seen.len(), list.serial()), (4, 2, 7));
-        assert_eq!((list.presented("web 1"), list.presented("serf")), (Some(b), None));
+        assert_eq!(
+            (list.presented_key("web 1"), list.presented_key("serf")),
+            (Some(b), None)
+        );
         assert_eq!(&*list.absent["web 1"], "0123abcd");
-        list.note_primaries(["4567cdef"]);
+
+        list.record_primary_keys(["4567cdef"]);
         list.save(&path).unwrap();
-        assert_eq!(List::load(&path).unwrap(), list);
+        assert_eq!(HostList::load(&path).unwrap(), list);
     }
 
     #[test]
-    fn a_list_is_current_until_it_or_its_file_changes() {
+    fn a_cached_list_is_stale_once_it_or_its_file_changes() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("list");
-        let mut list = List::load(&path).unwrap();
+        let mut list = HostList::load(&path).unwrap();
         add(&mut list, "web-1", key(1), "2026-03-01");
         list.save(&path).unwrap();
         assert!(list.is_current(&path));
+
         let mut unsaved = list.clone();
-        unsaved.note_primaries(["0123abcd"]);
+        unsaved.record_primary_keys(["0123abcd"]);
         assert!(!unsaved.is_current(&path));
 
         // This edit keeps the file's length, inode and time.
@@ -357,8 +379,8 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_full_list_keeps_an_offline_host_that_was_a_member_for_long() {
-        let mut list = List::default();
+    fn eviction_spares_an_offline_long_term_member() {
+        let mut list = HostList::default();
         for (name, first, last) in [
             ("laptop", "2026-01-01", ("2026-06-01", false)),
             ("left", "2026-01-01", ("2026-07-01", true)),
@@ -370,12 +392,14 @@ pub(super) mod tests {
             add(&mut list, &name, key(2), "2026-08-01");
             list.seen_mut(&name, "2026-08-01".parse().unwrap());
         }
-        list.make_room();
+
+        list.evict_excess_hosts();
+
         assert_eq!(
-            (list.first.iter().count(), list.seen.len()),
+            (list.first_keys.iter().count(), list.seen.len()),
             (MAX_HOSTS, MAX_HOSTS)
         );
-        assert!(list.first.get("laptop").is_some() && list.first.get("left").is_none());
+        assert!(list.first_keys.get("laptop").is_some() && list.first_keys.get("left").is_none());
     }
 
     #[test]
@@ -384,7 +408,7 @@ pub(super) mod tests {
         let path = directory.path().join("list");
         std::fs::write(&path, " \nprimary O123abcd\n").unwrap();
         assert_eq!(
-            List::load(&path).unwrap().invalid,
+            HostList::load(&path).unwrap().invalid,
             [(2, "primary O123abcd".to_owned())]
         );
     }
@@ -392,21 +416,22 @@ pub(super) mod tests {
 
 /// A file that cannot be opened may exist, and must not be overwritten.
 #[test]
-fn a_list_whose_file_cannot_be_opened_is_never_current() {
+fn a_cached_list_is_stale_if_its_file_cannot_be_opened() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("list");
-    assert!(!List::load(&path).unwrap().is_current(&path));
+    assert!(!HostList::load(&path).unwrap().is_current(&path));
 }
 
 #[test]
-fn only_the_latest_primary_keys_are_kept_and_each_of_them_once() {
+fn the_primary_key_history_is_bounded_and_deduplicated() {
     let fingerprints: Vec<String> = (0..=MAX_RETIRED_KEYS + 1)
         .map(|number| format!("{number:08x}"))
         .collect();
-    let mut list = List::default();
-    list.note_primaries([&*fingerprints[1], &*fingerprints[0], &*fingerprints[1]]);
+    let mut list = HostList::default();
+    list.record_primary_keys([&*fingerprints[1], &*fingerprints[0], &*fingerprints[1]]);
     assert_eq!(list.primaries, fingerprints[..2]);
-    list.note_primaries(fingerprints.iter().map(String::as_str));
+
+    list.record_primary_keys(fingerprints.iter().map(String::as_str));
     assert_eq!(list.primaries, fingerprints[1..]);
 }
 
@@ -415,5 +440,5 @@ fn a_host_whose_line_was_removed_no_longer_counts_as_absent() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("list");
     std::fs::write(&path, "# absent since key 0123abcd removed\n").unwrap();
-    assert!(List::load(&path).unwrap().absent.is_empty());
+    assert!(HostList::load(&path).unwrap().absent.is_empty());
 }

@@ -5,25 +5,25 @@ use std::collections::{BTreeMap, BTreeSet};
 use fyrd_keys::HostId;
 
 use super::Members;
-use super::list::{Answer, List};
-use super::statement::Entry;
-use super::trust::{Basis, Trust};
+use super::list::{HostList, PresentedKey};
+use super::statement::StoredStatement;
+use super::trust::{Trust, TrustPolicy};
 use fyrd_core::serf::MemberStatus;
 
-/// Whether a host can get a sealed key, or why not.
+/// The trust status of a host's key, which decides whether a cluster key may be sealed for it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum KeyState {
-    /// Its key counts.
+    /// The host's key is trusted.
     Trusted,
-    /// It has answered with another key than the one that counts.
+    /// The host has presented a key other than its trusted one.
     Changed,
-    /// Its key is revoked.
+    /// The host's key is revoked.
     Revoked,
-    /// It has the key of a host that the rotation excludes.
+    /// The host shares its key with a host that the rotation excludes.
     Stolen,
-    /// It has no host key.
+    /// The host has no host key.
     NoKey,
-    /// It has not answered yet.
+    /// The host has not presented a key yet.
     #[default]
     Unknown,
 }
@@ -42,18 +42,18 @@ impl KeyState {
     }
 }
 
-/// A host in the list for an operator.
+/// One row of `fyrd keys hosts`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ListedHost {
     /// The name of the host.
     pub name: String,
-    /// The key that counts.
+    /// The key on record for the host: its first one, or the last confirmed one.
     pub key: Option<HostId>,
     /// The day on which the host's first key was learned.
     pub day: String,
     /// The last day on which the host was alive; empty if that is not known.
     pub last_seen: String,
-    /// Whether it can get a sealed key.
+    /// The trust status of the host's key.
     pub state: KeyState,
     /// The host that has confirmed the key, and the day of receipt. `None` for a first key.
     pub confirmed: Option<(String, String)>,
@@ -70,60 +70,72 @@ pub struct ListedHost {
 pub struct Listing {
     /// The hosts, by name.
     pub hosts: Vec<ListedHost>,
-    /// What an operator has to fix before a rotation after a theft reaches all live hosts. Young keys and members
-    /// without a host key do not count.
+    /// What an operator must fix so that a rotation after a theft reaches all live hosts. Recently learned keys and
+    /// members without a host key are not reported.
     pub problems: Vec<String>,
     /// One line for each revoked key.
     pub revocations: Vec<String>,
 }
 
-/// What a listing is made from.
-pub(super) struct View<'v> {
-    list: &'v List,
+/// Builds a [`Listing`] from the `known-hosts` file and the member list.
+pub(super) struct ListingBuilder<'v> {
+    list: &'v HostList,
     members: &'v Members,
     trust: Trust<'v>,
     own_name: &'v str,
     own_key: HostId,
-    /// The hosts that have answered with each key.
-    holders: BTreeMap<HostId, Vec<&'v str>>,
+    /// The hosts that have presented each key.
+    hosts_by_key: BTreeMap<HostId, Vec<&'v str>>,
 }
 
-impl<'v> View<'v> {
-    pub fn new(list: &'v List, members: &'v Members, own: (&'v str, HostId), basis: Basis<'_>) -> View<'v> {
-        View::of(list.first.iter().map(|(name, _)| name), list, members, own, basis)
+impl<'v> ListingBuilder<'v> {
+    pub fn new(
+        list: &'v HostList,
+        members: &'v Members,
+        own: (&'v str, HostId),
+        basis: TrustPolicy<'_>,
+    ) -> ListingBuilder<'v> {
+        ListingBuilder::of(
+            list.first_keys.iter().map(|(name, _)| name),
+            list,
+            members,
+            own,
+            basis,
+        )
     }
 
-    /// The number of [problems](Listing::problems). Only live hosts have or cause any, so the others cost nothing here.
-    pub fn count_problems(list: &'v List, members: &'v Members, own: (&'v str, HostId)) -> usize {
+    /// The number of [problems](Listing::problems). Only live hosts have or cause any, so former members are skipped.
+    pub fn count_problems(list: &'v HostList, members: &'v Members, own: (&'v str, HostId)) -> usize {
         let names = || members.keys().map(|name| &**name);
-        let listed = names().filter(|name| list.first.get(name).is_some());
-        let view = View::of(listed, list, members, own, Basis::All);
+        let listed = names().filter(|name| list.first_keys.get(name).is_some());
+        let view = ListingBuilder::of(listed, list, members, own, TrustPolicy::All);
         names()
             .filter(|name| view.is_problem(&view.describe(name)))
             .count()
     }
 
-    /// A view that knows the keys of only these hosts.
+    /// Creates a builder that indexes only the keys of the hosts in `names`.
     fn of(
         names: impl Iterator<Item = &'v str>,
-        list: &'v List,
+        list: &'v HostList,
         members: &'v Members,
         (own_name, own_key): (&'v str, HostId),
-        basis: Basis<'_>,
-    ) -> View<'v> {
-        let mut holders: BTreeMap<HostId, Vec<&str>> = BTreeMap::from([(own_key, vec![own_name])]);
+        basis: TrustPolicy<'_>,
+    ) -> ListingBuilder<'v> {
+        let mut hosts_by_key: BTreeMap<HostId, Vec<&str>> = BTreeMap::from([(own_key, vec![own_name])]);
         for name in names.filter(|name| *name != own_name) {
-            if let Some(key) = list.presented(name) {
-                holders.entry(key).or_default().push(name);
+            if let Some(key) = list.presented_key(name) {
+                hosts_by_key.entry(key).or_default().push(name);
             }
         }
-        View {
+
+        ListingBuilder {
             list,
             members,
             trust: Trust::of(list, basis),
             own_name,
             own_key,
-            holders,
+            hosts_by_key,
         }
     }
 
@@ -133,9 +145,10 @@ impl<'v> View<'v> {
             .keys()
             .map(|name| &**name)
             .filter(|name| self.is_alive(name));
-        let known = self.list.first.iter().map(|(name, _)| name);
+        let known = self.list.first_keys.iter().map(|(name, _)| name);
         let names: BTreeSet<&str> = known.chain(live).chain([self.own_name]).collect();
         let hosts: Vec<ListedHost> = names.into_iter().map(|name| self.describe(name)).collect();
+
         let problems = hosts
             .iter()
             .filter(|host| self.is_problem(host))
@@ -145,10 +158,11 @@ impl<'v> View<'v> {
             let entry = entries.first()?;
             Some(format!(
                 "{fingerprint} of {}, {}",
-                self.holder(*key),
-                self.revoked(entry)
+                self.name_of_key_holder(*key),
+                self.describe_revocation(entry)
             ))
         });
+
         Listing {
             problems: problems.collect(),
             revocations: revocations.collect(),
@@ -156,16 +170,16 @@ impl<'v> View<'v> {
         }
     }
 
-    /// The key of a host, if it counts and no other host has it.
-    pub fn unshared(&self, name: &str) -> Option<HostId> {
-        let is_unshared = |key: &HostId| self.holders.get(key).is_some_and(|names| names.len() == 1);
-        self.trust.recipient(name).filter(is_unshared)
+    /// The key of a host, if it is trusted and no other host has presented it.
+    pub fn unshared_key(&self, name: &str) -> Option<HostId> {
+        let is_unshared = |key: &HostId| self.hosts_by_key.get(key).is_some_and(|names| names.len() == 1);
+        self.trust.recipient_key(name).filter(is_unshared)
     }
 
     fn is_problem(&self, host: &ListedHost) -> bool {
         match host.state {
             _ if !self.is_alive(&host.name) => false,
-            KeyState::Trusted => self.live_twin(&host.name, host.key).is_some(),
+            KeyState::Trusted => self.live_host_with_same_key(&host.name, host.key).is_some(),
             KeyState::NoKey => false,
             KeyState::Changed | KeyState::Revoked | KeyState::Stolen | KeyState::Unknown => true,
         }
@@ -178,14 +192,19 @@ impl<'v> View<'v> {
         } else {
             self.trust.key(name)
         };
-        let (state, remark) = self.judge(name, key, is_own);
-        let first = if is_own { None } else { self.list.first.get(name) };
+        let (state, remark) = self.key_state_and_remark(name, key, is_own);
+        let first = if is_own {
+            None
+        } else {
+            self.list.first_keys.get(name)
+        };
         let seen = self.list.seen.get(name);
         let confirmed = if is_own {
             None
         } else {
             self.trust.confirmation(name)
         };
+
         ListedHost {
             name: name.to_owned(),
             key,
@@ -199,17 +218,18 @@ impl<'v> View<'v> {
         }
     }
 
-    fn judge(&self, name: &str, key: Option<HostId>, is_own: bool) -> (KeyState, String) {
+    fn key_state_and_remark(&self, name: &str, key: Option<HostId>, is_own: bool) -> (KeyState, String) {
         if !is_own
             && self
                 .list
                 .seen
                 .get(name)
-                .is_some_and(|seen| seen.answer == Answer::NoKey)
+                .is_some_and(|seen| seen.presented == PresentedKey::NoKey)
         {
             let remark = "cannot take part: it runs Serf or an older Fyrd, or has no keyring_file";
             return (KeyState::NoKey, remark.to_owned());
         }
+
         let Some(key) = key else {
             if !fyrd_keys::KnownHosts::can_list(name) {
                 return (
@@ -217,15 +237,16 @@ impl<'v> View<'v> {
                     "cannot take part: its name does not fit into the list".to_owned(),
                 );
             }
-            if self.list.is_mistyped(name) {
+            if self.list.has_invalid_line(name) {
                 return (KeyState::Unknown, "its line in known-hosts is invalid".to_owned());
             }
             return (KeyState::Unknown, "no answer yet".to_owned());
         };
+
         let presented = if is_own {
             key
         } else {
-            self.list.presented(name).unwrap_or(key)
+            self.list.presented_key(name).unwrap_or(key)
         };
         let revocation = self
             .trust
@@ -233,7 +254,7 @@ impl<'v> View<'v> {
             .get(&presented)
             .and_then(|entries| entries.first());
         if let Some(entry) = revocation {
-            (KeyState::Revoked, self.revoked(entry))
+            (KeyState::Revoked, self.describe_revocation(entry))
         } else if presented != key {
             let remark = format!(
                 "has another key now, {}, which is not trusted",
@@ -243,9 +264,9 @@ impl<'v> View<'v> {
         } else if let Some(stolen) = self.trust.stolen.get(&key) {
             (KeyState::Stolen, format!("has the key of {stolen}"))
         } else if self.is_alive(name)
-            && let Some(twin) = self.live_twin(name, Some(key))
+            && let Some(other) = self.live_host_with_same_key(name, Some(key))
         {
-            (KeyState::Trusted, format!("has the key of {twin}"))
+            (KeyState::Trusted, format!("has the key of {other}"))
         } else if is_own {
             (KeyState::Trusted, "this host".to_owned())
         } else {
@@ -260,35 +281,39 @@ impl<'v> View<'v> {
         self.members.get(name) == Some(&MemberStatus::Alive)
     }
 
-    /// Another live host with the same key. One that is gone is usually the same host before a rename.
-    fn live_twin(&self, name: &str, key: Option<HostId>) -> Option<&str> {
-        let mut holders = self.holders.get(&key?)?.iter().copied();
-        holders.find(|other| *other != name && self.is_alive(other))
+    /// Another live host with the same key. An offline one is ignored, because it is usually the same host before a
+    /// rename.
+    fn live_host_with_same_key(&self, name: &str, key: Option<HostId>) -> Option<&str> {
+        let mut hosts_by_key = self.hosts_by_key.get(&key?)?.iter().copied();
+        hosts_by_key.find(|other| *other != name && self.is_alive(other))
     }
 
-    fn holder(&self, key: HostId) -> &str {
+    fn name_of_key_holder(&self, key: HostId) -> &str {
         let first = || {
             self.list
-                .first
+                .first_keys
                 .iter()
                 .find(|(_, host)| host.id == key)
                 .map(|(name, _)| name)
         };
-        let current = self.holders.get(&key).and_then(|names| names.first().copied());
+        let current = self
+            .hosts_by_key
+            .get(&key)
+            .and_then(|names| names.first().copied());
         current.or_else(first).unwrap_or("an unknown host")
     }
 
     /// The sender of a statement about the host `subject`.
-    fn sender(&self, entry: &Entry, subject: &str) -> String {
+    fn sender(&self, entry: &StoredStatement, subject: &str) -> String {
         match entry {
             _ if entry.is_own() => self.own_name,
             _ if entry.is_renewal() => subject,
-            _ => self.holder(entry.by),
+            _ => self.name_of_key_holder(entry.by),
         }
         .to_owned()
     }
 
-    fn revoked(&self, entry: &Entry) -> String {
+    fn describe_revocation(&self, entry: &StoredStatement) -> String {
         format!("revoked on {} by {}", entry.day, self.sender(entry, ""))
     }
 }
@@ -302,13 +327,13 @@ mod tests {
 
     const DAY: &str = "2026-03-01";
 
-    fn present(list: &mut List, name: &str, number: u32) {
-        list.seen_mut(name, DAY.parse().unwrap()).answer = Answer::Other(key(number));
+    fn present_key(list: &mut HostList, name: &str, number: u32) {
+        list.seen_mut(name, DAY.parse().unwrap()).presented = PresentedKey::Other(key(number));
     }
 
-    /// Stores a statement by this key. `serial` is 0 for that of another host.
-    fn store(list: &mut List, by: u32, serial: u64, statement: &str) {
-        list.entries.push(Entry {
+    /// Stores a statement whose author has the key `by`. `serial` is 0 unless the author is the local host.
+    fn store(list: &mut HostList, by: u32, serial: u64, statement: &str) {
+        list.entries.push(StoredStatement {
             day: DAY.to_owned(),
             by: key(by),
             serial,
@@ -323,13 +348,13 @@ mod tests {
             .collect()
     }
 
-    fn listing(list: &List, members: &Members, basis: Basis<'_>) -> Listing {
-        View::new(list, members, ("own", key(0)), basis).listing()
+    fn listing(list: &HostList, members: &Members, basis: TrustPolicy<'_>) -> Listing {
+        ListingBuilder::new(list, members, ("own", key(0)), basis).listing()
     }
 
     #[test]
-    fn each_host_is_listed_with_its_state_and_only_live_ones_are_problems() {
-        let mut list = List::default();
+    fn the_listing_shows_each_key_state_and_flags_only_live_hosts() {
+        let mut list = HostList::default();
         for (name, number) in [
             ("changed", 1),
             ("clone 1", 2),
@@ -341,9 +366,9 @@ mod tests {
         ] {
             add(&mut list, name, key(number), DAY);
         }
-        present(&mut list, "changed", 10);
-        present(&mut list, "offline and changed", 10);
-        list.seen_mut("serf", DAY.parse().unwrap()).answer = Answer::NoKey;
+        present_key(&mut list, "changed", 10);
+        present_key(&mut list, "offline and changed", 10);
+        list.seen_mut("serf", DAY.parse().unwrap()).presented = PresentedKey::NoKey;
         list.invalid.push((1, format!("x {} mistyped", key(6))));
         store(&mut list, 3, 0, &format!("revokes 1 {}", key(5)));
         let mut members = alive(&[
@@ -378,7 +403,9 @@ mod tests {
             ("revoked", KeyState::Revoked, "revoked on 2026-03-01 by healthy"),
             ("serf", KeyState::NoKey, no_key),
         ];
-        let listing = listing(&list, &members, Basis::All);
+
+        let listing = listing(&list, &members, TrustPolicy::All);
+
         let rows = listing
             .hosts
             .iter()
@@ -389,21 +416,26 @@ mod tests {
             .iter()
             .map(|problem| problem.split_once(':').unwrap().0);
         assert!(problems.eq(["changed", "clone 1", "clone 2", "mistyped", "new", "revoked"]));
-        assert_eq!(View::count_problems(&list, &members, ("own", key(0))), 6);
+        assert_eq!(
+            ListingBuilder::count_problems(&list, &members, ("own", key(0))),
+            6
+        );
         let revocation = format!("{} of revoked, revoked on {DAY} by healthy", key(5).fingerprint());
         assert_eq!(listing.revocations, [revocation]);
     }
 
     #[test]
     fn a_clone_of_an_excluded_host_is_listed_as_stolen() {
-        let mut list = List::default();
+        let mut list = HostList::default();
         add(&mut list, "clone", key(1), DAY);
         add(&mut list, "thief", key(1), DAY);
         let theft = Exclusion {
             without: ["thief".to_owned()].into(),
             ..Exclusion::default()
         };
-        let listing = listing(&list, &alive(&["clone"]), Basis::Excluding(&theft));
+
+        let listing = listing(&list, &alive(&["clone"]), TrustPolicy::Excluding(&theft));
+
         assert_eq!(listing.hosts[0].state, KeyState::Stolen);
         assert_eq!(listing.problems, ["clone: has the key of thief"]);
     }
@@ -412,7 +444,7 @@ mod tests {
     fn a_confirmed_key_is_listed_with_the_host_that_has_confirmed_it() {
         // This host has made its confirmation with a former key, and "b" has renewed its key twice.
         for (by, serial, replaces, sender) in [(9, 1, 10, "own"), (10, 0, 10, "b"), (2, 0, 10, "c")] {
-            let mut list = List::default();
+            let mut list = HostList::default();
             add(&mut list, "b", key(1), DAY);
             add(&mut list, "c", key(2), DAY);
             store(&mut list, 1, 0, &format!("confirms 1 {} {} b", key(10), key(1)));
@@ -422,8 +454,9 @@ mod tests {
                 serial,
                 &format!("confirms 2 {} {} b", key(11), key(replaces)),
             );
-            present(&mut list, "b", 11);
-            let host = listing(&list, &alive(&[]), Basis::All).hosts.remove(0);
+            present_key(&mut list, "b", 11);
+
+            let host = listing(&list, &alive(&[]), TrustPolicy::All).hosts.remove(0);
             assert_eq!((host.key, host.state), (Some(key(11)), KeyState::Trusted));
             assert_eq!(host.confirmed, Some((sender.to_owned(), DAY.to_owned())));
         }
@@ -431,12 +464,14 @@ mod tests {
 
     #[test]
     fn the_records_about_this_host_in_a_copied_list_are_ignored() {
-        let mut list = List::default();
+        let mut list = HostList::default();
         add(&mut list, "own", key(1), DAY);
         store(&mut list, 1, 0, &format!("confirms 1 {} {} own", key(2), key(1)));
-        present(&mut list, "own", 2);
+        present_key(&mut list, "own", 2);
         add(&mut list, "other", key(2), DAY);
-        let listing = listing(&list, &alive(&["own", "other"]), Basis::All);
+
+        let listing = listing(&list, &alive(&["own", "other"]), TrustPolicy::All);
+
         let own = &listing.hosts[1];
         assert_eq!((own.key, own.state), (Some(key(0)), KeyState::Trusted));
         assert_eq!((&*own.day, &own.confirmed), ("", &None));

@@ -1,16 +1,26 @@
 //! The key pair of this host and the public keys of the others, with which a rotation can exclude a stolen host
 //! (docs/key-recovery.md#host-keys).
 //!
-//! The core [exchanges](fyrd_core::serf::host_keys) the keys. This module stores them and decides which of them are
-//! trusted. The file is checked for changes before each use, so people can edit it.
+//! The core [exchanges](fyrd_core::serf::host_keys) the keys. This module stores them in the file `known-hosts`, and
+//! decides which of them are trusted. The file is checked for changes before each use, so operators can edit it.
+//!
+//! | term | meaning |
+//! | --- | --- |
+//! | first key | the first key that a host has presented; it is trusted on first use, as in SSH |
+//! | statement | an authenticated message about host keys that one host sends to all others |
+//! | confirmation, renewal | a statement that a host has a new key; in a renewal, its old key vouches for it |
+//! | revocation | a statement that a host key is stolen |
+//! | recovery token | the cluster key, sealed for one host that was offline during a rotation |
+//! | grant | a statement that authorises offline hosts to fetch their recovery tokens |
+//! | ticket | a key derived from an old cluster key, with which a host requests its token |
 //!
 //! | file | part |
 //! | --- | --- |
 //! | `identity` | this host's key pair |
 //! | `list`, `lines`, `sync` | the file `known-hosts`, and the task that keeps it up to date |
-//! | `statement`, `delivery` | confirmations and revocations, and their way to other hosts |
+//! | `statement`, `delivery` | statements, and their delivery to other hosts |
 //! | `trust`, `listing` | which keys are trusted, and what operators see |
-//! | `away`, `grants` | recovery tokens, and who may fetch one |
+//! | `recovery_token`, `grants` | recovery tokens, and who may fetch one |
 
 mod delivery;
 mod grants;
@@ -40,22 +50,22 @@ use crate::driver::Handle;
 use crate::problem::Problem;
 use fyrd_core::serf::MemberStatus;
 pub use identity::Identity;
-use list::List;
+use list::HostList;
 pub use list::is_fingerprint;
-use listing::View;
+use listing::ListingBuilder;
 pub use listing::{KeyState, ListedHost, Listing};
 pub use requests::answer;
 use statement::{Claim, Statement};
 pub use trust::Exclusion;
-use trust::{Basis, Trust};
+use trust::{Trust, TrustPolicy};
 
-/// The keys of hosts, as this agent knows them. It is shared by all tasks of an agent.
+/// This host's key pair and the known public keys of other hosts. All tasks of an agent share it.
 #[derive(Debug)]
 pub struct Hosts {
     name: String,
     /// The cluster's label.
     label: String,
-    /// The keyring file, beside which the other files are.
+    /// The path of the keyring file. The host key and `known-hosts` are stored next to it.
     keyring: PathBuf,
     driver: Handle,
     own: Mutex<Arc<HostKey>>,
@@ -70,21 +80,23 @@ pub struct Hosts {
 type Members = BTreeMap<Arc<str>, MemberStatus>;
 
 impl Hosts {
-    /// Reads the key pair of this host from the file beside the keyring, or makes it. If that fails, the log says why,
-    /// and this host takes no part.
+    /// Loads this host's key pair from the file next to the keyring, or generates it. On failure, logs the reason and
+    /// returns `None`; the agent then runs without a host key.
     pub fn open(keyring: &Path, node: Identity<'_>, driver: &Handle) -> Option<Arc<Hosts>> {
         let path = KnownHosts::path(keyring);
-        let mut list = List::load(&path).ok();
+        let mut list = HostList::load(&path).ok();
         let own = identity::open(keyring, node, list.as_ref());
         let own = own
-            .inspect_err(|error| info!(target: "agent", "{CANNOT_TAKE_PART}: {error}"))
+            .inspect_err(|error| info!(target: "agent", "{NO_HOST_KEY_MESSAGE}: {error}"))
             .ok()?;
-        // The owner is on the disk before the key is used. If that fails, the first update tries again and logs the error.
+
+        // Persist the key's owner before the key is used. If that fails, the first update retries and logs the error.
         if let Some(list) = &mut list
-            && identity::note_owner(list, node.name, &own, &today().to_string()).is_ok()
+            && identity::record_owner(list, node.name, &own, &today().to_string()).is_ok()
         {
             let _ = list.save(&path);
         }
+
         Some(Arc::new(Hosts {
             name: node.name.to_owned(),
             label: node.label.to_owned(),
@@ -112,8 +124,8 @@ impl Hosts {
         &self.label
     }
 
-    /// The keyring, unless a key is held back: no token may have such a key.
-    async fn settled_ring(&self) -> Result<fyrd_keys::Keyring, Problem> {
+    /// A copy of the keyring. Fails while a key is held back, because no recovery token may contain such a key.
+    async fn shareable_keyring(&self) -> Result<fyrd_keys::Keyring, Problem> {
         let ring = self
             .driver
             .keyring_unless_replacing_key()
@@ -122,48 +134,50 @@ impl Hosts {
         ring.ok_or_else(|| "this agent is holding back a key: finish that rotation first".into())
     }
 
-    /// The hosts that may get a sealed key if it is not known which host is stolen: their keys are their own, and rest on
-    /// no other host's confirmation.
+    /// The hosts for which a key may be sealed without knowing which host is stolen. Their keys are not shared, and
+    /// do not depend on another host's confirmation.
     pub async fn trusted(&self) -> Result<BTreeMap<String, HostId>, Problem> {
-        let (list, members) = self.read().await?;
-        let view = View::new(&list, &members, (&self.name, self.own()), Basis::FirstHand);
-        let names = list.first.iter().map(|(name, _)| name);
+        let (list, members) = self.refresh().await?;
+        let view = ListingBuilder::new(&list, &members, (&self.name, self.own()), TrustPolicy::FirstHand);
+        let names = list.first_keys.iter().map(|(name, _)| name);
         Ok(names
-            .filter_map(|name| Some((name.to_owned(), view.unshared(name)?)))
+            .filter_map(|name| Some((name.to_owned(), view.unshared_key(name)?)))
             .collect())
     }
 
     /// The hosts that may get the key of a rotation with this exclusion.
     pub async fn recipients(&self, exclusion: &Exclusion) -> Result<BTreeMap<String, HostId>, Problem> {
-        let (list, _) = self.read().await?;
-        let trust = Trust::of(&list, Basis::Excluding(exclusion));
+        let (list, _) = self.refresh().await?;
+        let trust = Trust::of(&list, TrustPolicy::Excluding(exclusion));
         if let Some(name) = trust.stolen.get(&self.own()) {
             return Err(
                 format!("this host has the host key of {name}: run the rotation on another host").into(),
             );
         }
+
         let admitted = list
-            .first
+            .first_keys
             .iter()
             .filter(|(name, host)| exclusion.admits(name, &host.day));
-        let keys = admitted.filter_map(|(name, _)| Some((name.to_owned(), trust.recipient(name)?)));
+        let keys = admitted.filter_map(|(name, _)| Some((name.to_owned(), trust.recipient_key(name)?)));
         Ok(keys.collect())
     }
 
     /// Opens a message that the host `from` has sealed for this one.
     ///
     /// # Errors
-    /// If the key of that host is unknown or revoked. `Ok(None)` if the message is not from that host, or not for this one.
+    /// If the key of that host is unknown or revoked. `Ok(None)` if the message is not from that host, or not for
+    /// this one.
     pub async fn open_from(
         &self,
         from: &str,
         context: &[u8],
         sealed: &[u8],
     ) -> Result<Option<Zeroizing<Vec<u8>>>, Problem> {
-        let (list, _) = self.read().await?;
-        let keys = Trust::of(&list, Basis::All).senders(from);
+        let (list, _) = self.refresh().await?;
+        let keys = Trust::of(&list, TrustPolicy::All).sender_keys(from);
         let own = self.key_pair();
-        match list.first.get(from) {
+        match list.first_keys.get(from) {
             None => Err(format!("the host key of {from} is unknown to this agent").into()),
             Some(_) if keys.is_empty() => {
                 Err(format!("the host key of {from} is revoked on this agent").into())
@@ -174,32 +188,39 @@ impl Hosts {
 
     /// All hosts that are alive or whose keys are known, as a rotation with this exclusion would see them.
     pub async fn list(&self, exclusion: Option<&Exclusion>) -> Result<Listing, Problem> {
-        let (list, members) = self.read().await?;
-        Ok(self.listing(&list, &members, exclusion.map_or(Basis::All, Basis::Excluding)))
+        let (list, members) = self.refresh().await?;
+        Ok(self.listing(
+            &list,
+            &members,
+            exclusion.map_or(TrustPolicy::All, TrustPolicy::Excluding),
+        ))
     }
 
-    /// Trusts the key with this fingerprint, here and on all other hosts: confirms it if it is a host's new key, and undoes
-    /// its revocation.
+    /// Trusts the key with this fingerprint, here and on all other hosts: confirms it if it is a host's new key, and
+    /// undoes its revocation.
     pub async fn trust(&self, fingerprint: &str) -> Result<(), Problem> {
         let wanted = fingerprint.to_ascii_lowercase();
         let own = self.own();
         self.change(|list, today| {
-            let trust = Trust::of(list, Basis::All);
+            let trust = Trust::of(list, TrustPolicy::All);
             let revoked = trust.revoked.iter().filter(|(key, _)| key.fingerprint() == wanted);
             let revocations = revoked.flat_map(|(_, entries)| entries);
             let mut claims: Vec<Claim> = revocations.map(|entry| Claim::Restore(entry.statement.id)).collect();
-            for (name, first) in list.first.iter().filter(|(name, _)| *name != self.name) {
-                let key = list.presented(name).filter(|key| key.fingerprint() == wanted);
+
+            for (name, first) in list.first_keys.iter().filter(|(name, _)| *name != self.name) {
+                let key = list.presented_key(name).filter(|key| key.fingerprint() == wanted);
                 let Some((key, current)) = key.zip(trust.key(name)) else { continue };
-                // Another host's confirmation is repeated, because the theft of that host would void it.
+                // Repeat another host's confirmation, because the theft of that host would void it.
                 if key != current || trust.confirmation(name).is_some() {
                     let replaces = if key == current { first.id } else { current };
-                    // The original of a clone would otherwise seem to renew its own key.
+                    // If the confirmed host is a clone of this one, do not make this look like a renewal of the local
+                    // key.
                     let replaces = if replaces == own { key } else { replaces };
                     let name = name.to_owned();
                     claims.push(Claim::Confirm { name, key, replaces });
                 }
             }
+
             if claims.is_empty() {
                 return Err(format!(
                     "no changed or revoked host key has the fingerprint '{fingerprint}'. If the host has just \
@@ -207,8 +228,9 @@ impl Hosts {
                 )
                 .into());
             }
+
             for claim in claims {
-                list.add_own(Statement::new(claim)?, own, today);
+                list.add_own_statement(Statement::new(claim)?, own, today);
             }
             Ok(())
         })
@@ -217,13 +239,13 @@ impl Hosts {
 
     /// Replaces this host's key pair. The old key confirms the new one to all other hosts.
     pub async fn renew(&self) -> Result<(), Problem> {
-        // The renewal can only be recorded in a list that names the old key.
+        // Save the list first: the renewal is detected by comparing with the old key in it.
         self.change(|_, _| Ok(())).await?;
         {
             let _file = self.file.lock().await;
             let old = self.key_pair();
             let keyring = self.keyring.clone();
-            let new = sync::blocking(move || old.renew(&keyring)).await?;
+            let new = sync::run_blocking(move || old.renew(&keyring)).await?;
             info!(target: "agent", "Renewed the host key: the new one is {}", new.id().fingerprint());
             *lock(&self.own) = Arc::new(new);
         }
@@ -234,58 +256,73 @@ impl Hosts {
     /// There may be many, so they are delivered in the background and do not delay the rotation.
     pub async fn revoke_new_hosts(&self, exclusion: &Exclusion) -> Result<(), Problem> {
         self.change(|list, today| {
-            let trust = Trust::of(list, Basis::Excluding(exclusion));
+            let trust = Trust::of(list, TrustPolicy::Excluding(exclusion));
             let keys = |is_admitted: bool| -> BTreeSet<HostId> {
                 let hosts = list
-                    .first
+                    .first_keys
                     .iter()
                     .filter(|(name, host)| exclusion.admits(name, &host.day) == is_admitted);
                 hosts.filter_map(|(name, _)| trust.key(name)).collect()
             };
+
             // A new host can present the public key of any other.
             let mut new = &keys(false) - &keys(true);
             new.retain(|key| {
                 *key != self.own() && !trust.revoked.contains_key(key) && !trust.stolen.contains_key(key)
             });
-            for key in new.into_iter().take(MAX_NEW_HOSTS) {
-                list.add_own(Statement::new(Claim::Revoke(key))?, self.own(), today);
+
+            for key in new.into_iter().take(MAX_REVOKED_NEW_HOSTS) {
+                list.add_own_statement(Statement::new(Claim::Revoke(key))?, self.own(), today);
             }
             Ok(())
         })
         .await
     }
 
-    /// The statements that a rotation brings to all its recipients: it revokes the keys of the stolen hosts, and voids the
-    /// confirmations of all hosts that it leaves out.
-    pub async fn notes_for(&self, exclusion: &Exclusion) -> Result<Vec<String>, Problem> {
-        let (list, _) = self.read().await?;
-        let trust = Trust::of(&list, Basis::Excluding(exclusion));
-        let usual = Trust::of(&list, Basis::All);
-        // A thief can confirm any number of keys. Most of them fall with the key that has confirmed them.
+    /// The statements that a rotation sends to all its recipients. They revoke the keys of the stolen hosts, and void
+    /// the confirmations made by all excluded hosts.
+    pub async fn rotation_statements(&self, exclusion: &Exclusion) -> Result<Vec<String>, Problem> {
+        let (list, _) = self.refresh().await?;
+        let trust = Trust::of(&list, TrustPolicy::Excluding(exclusion));
+        let without_exclusion = Trust::of(&list, TrustPolicy::All);
+
+        // An attacker can confirm any number of keys, so revoke only those in use. Most others become untrusted with
+        // the key that confirmed them.
         let is_in_use = |(key, name): &(&HostId, &&str)| {
-            [trust.key(name), usual.key(name), list.presented(name)].contains(&Some(**key))
+            [
+                trust.key(name),
+                without_exclusion.key(name),
+                list.presented_key(name),
+            ]
+            .contains(&Some(**key))
         };
         let revocations = trust
             .stolen
             .iter()
             .filter(is_in_use)
             .map(|(key, _)| Claim::Revoke(*key));
-        let void: BTreeSet<u64> = usual.rejected.iter().map(|entry| entry.statement.id).collect();
+
+        let already_void: BTreeSet<u64> = without_exclusion
+            .rejected
+            .iter()
+            .map(|entry| entry.statement.id)
+            .collect();
         let rejected = trust
             .rejected
             .iter()
             .filter(|entry| !trust.stolen.contains_key(&entry.by));
         let rejected = rejected
             .map(|entry| entry.statement.id)
-            .filter(|id| !void.contains(id));
-        let claims = revocations.chain(rejected.take(MAX_VOIDS).map(Claim::Void));
+            .filter(|id| !already_void.contains(id));
+
+        let claims = revocations.chain(rejected.take(MAX_VOIDED_CONFIRMATIONS).map(Claim::Void));
         claims
             .map(|claim| Ok(Statement::new(claim)?.to_string()))
             .collect()
     }
 
-    /// Stores a statement of a rotation's leader. The leader itself goes on to send it to hosts that are offline.
-    pub async fn store_note(&self, leader: &str, note: &str) -> Result<(), Problem> {
+    /// Stores a statement from a rotation's leader. On the leader itself, also queues it for hosts that are offline.
+    pub async fn store_rotation_statement(&self, leader: &str, note: &str) -> Result<(), Problem> {
         let statement = Statement::parse(note);
         let Some(statement) =
             statement.filter(|note| matches!(note.claim, Claim::Revoke(_) | Claim::Void(_)))
@@ -293,15 +330,16 @@ impl Hosts {
             return Ok(());
         };
         if leader != self.name {
-            return self.take_from_leader(leader, statement).await;
+            return self.store_from_leader(leader, statement).await;
         }
+
         self.change(|list, today| {
             if !list
                 .entries
                 .iter()
                 .any(|entry| entry.is_own() && entry.statement == statement)
             {
-                list.add_own(statement, self.own(), today);
+                list.add_own_statement(statement, self.own(), today);
             }
             Ok(())
         })
@@ -309,14 +347,15 @@ impl Hosts {
     }
 }
 
-/// The most confirmations that one rotation voids. Each costs a message to every host.
-const MAX_VOIDS: usize = 64;
+/// The maximum number of confirmations that one rotation voids. Each costs a message to every host.
+const MAX_VOIDED_CONFIRMATIONS: usize = 64;
 
-/// The most new hosts that one rotation revokes. Other hosts must keep room for this host's later revocations.
-const MAX_NEW_HOSTS: usize = trust::MAX_STATEMENTS_PER_HOST / 4;
+/// The maximum number of new hosts that one rotation revokes. Other hosts limit the statements per sender, and need
+/// room for later revocations.
+const MAX_REVOKED_NEW_HOSTS: usize = trust::MAX_STATEMENTS_PER_HOST / 4;
 
 /// The start of the log line of a host that has no host key.
-const CANNOT_TAKE_PART: &str =
+const NO_HOST_KEY_MESSAGE: &str =
     "This host has no host key, so a rotation that excludes a stolen host cannot reach it";
 
 /// The current day in UTC.

@@ -12,28 +12,28 @@ use tracing::info;
 use zeroize::Zeroizing;
 
 use super::Hosts;
-use super::delivery::{self, next_batch, pair_of};
-use super::lead::Leading;
-use super::list::{List, MAX_RETIRED_KEYS, is_fingerprint};
+use super::delivery::{self, find_key_pair, next_batch};
+use super::lead::NewKey;
+use super::list::{HostList, MAX_RETIRED_KEYS, is_fingerprint};
 use super::statement::{Claim, Statement};
-use super::trust::{Basis, Trust};
+use super::trust::{Trust, TrustPolicy};
 use crate::driver::{Handle, KeySummary};
 use crate::problem::Problem;
 use fyrd_core::rotation::Change;
 use fyrd_core::rotation::{Binding, Step};
 
-/// The number of revocations in a token, the latest first. The host gets earlier ones from their senders.
+/// The maximum number of revocations in a token. It has the latest ones; the host gets the rest from their senders.
 const MAX_REVOCATIONS: usize = 32;
 
-/// The length of a line of base64. Mail programs leave such lines as they are.
-const LINE_LEN: usize = 64;
+/// The line length of a token's base64. Mail clients do not wrap lines of this length.
+const BASE64_LINE_LEN: usize = 64;
 
-/// Finds the tokens in a mail. Lines may be folded and quoted, and the end may be missing.
-const MARKED: &str = r"(?s)BEGIN[\s>]+FYRD[\s>]+KEY(.*?)(?:END[\s>]+FYRD[\s>]+KEY|$)";
+/// Matches a token in an email. Lines may be wrapped and quoted, and the end marker may be missing.
+const TOKEN_PATTERN: &str = r"(?s)BEGIN[\s>]+FYRD[\s>]+KEY(.*?)(?:END[\s>]+FYRD[\s>]+KEY|$)";
 
-/// True for a token, and false for a key.
+/// True if `text` contains a recovery token, as opposed to a plain key.
 pub fn is_sealed(text: &str) -> bool {
-    Regex::new(MARKED).is_ok_and(|marked| marked.is_match(text))
+    Regex::new(TOKEN_PATTERN).is_ok_and(|pattern| pattern.is_match(text))
 }
 
 /// A token for one host.
@@ -47,33 +47,35 @@ struct RecoveryToken {
 impl RecoveryToken {
     fn to_text(&self) -> String {
         let rest = [self.from.as_bytes(), self.to.as_bytes(), &self.sealed].join(&0);
-        let sum = crc32fast::hash(&rest).to_be_bytes();
-        let base64 = STANDARD_NO_PAD.encode([&sum[..], &rest].concat());
+        let checksum = crc32fast::hash(&rest).to_be_bytes();
+        let base64 = STANDARD_NO_PAD.encode([&checksum[..], &rest].concat());
+
         let mut text = "-----BEGIN FYRD KEY-----\n".to_owned();
-        for (at, letter) in base64.chars().enumerate() {
-            if at > 0 && at % LINE_LEN == 0 {
+        for (at, symbol) in base64.chars().enumerate() {
+            if at > 0 && at % BASE64_LINE_LEN == 0 {
                 text.push('\n');
             }
-            text.push(letter);
+            text.push(symbol);
         }
         text + "\n-----END FYRD KEY-----"
     }
 
-    /// Reads all tokens in a mail. A damaged one is `None`.
+    /// Parses all tokens in an email. A damaged one is `None`.
     fn parse_all(mail: &str) -> Vec<Option<RecoveryToken>> {
-        let marked = Regex::new(MARKED).expect("a valid pattern");
-        let bodies = marked.captures_iter(mail).filter_map(|found| found.get(1));
+        let pattern = Regex::new(TOKEN_PATTERN).expect("a valid pattern");
+        let bodies = pattern.captures_iter(mail).filter_map(|found| found.get(1));
         bodies.map(|body| RecoveryToken::parse(body.as_str())).collect()
     }
 
     fn parse(body: &str) -> Option<RecoveryToken> {
-        let is_base64 = |letter: &char| letter.is_ascii_alphanumeric() || "+/".contains(*letter);
+        let is_base64 = |symbol: &char| symbol.is_ascii_alphanumeric() || "+/".contains(*symbol);
         let base64: String = body.chars().filter(is_base64).collect();
         let bytes = STANDARD_NO_PAD.decode(base64).ok()?;
-        let (sum, rest) = bytes.split_first_chunk()?;
-        if u32::from_be_bytes(*sum) != crc32fast::hash(rest) {
+        let (checksum, rest) = bytes.split_first_chunk()?;
+        if u32::from_be_bytes(*checksum) != crc32fast::hash(rest) {
             return None;
         }
+
         let mut parts = rest.splitn(3, |byte| *byte == 0).map(<[u8]>::to_vec);
         Some(RecoveryToken {
             from: String::from_utf8(parts.next()?).ok()?,
@@ -82,40 +84,44 @@ impl RecoveryToken {
         })
     }
 
-    fn context(&self, hosts: &Hosts) -> Vec<u8> {
+    fn hpke_context(&self, hosts: &Hosts) -> Vec<u8> {
         let names = (self.from.as_str(), self.to.as_str());
         Binding::new(hosts.label().as_bytes(), Step::Install.as_str(), names, b"").context("away")
     }
 }
 
-/// Seals the new key of the rotation that this agent leads. Returns a token for each of the members. `address` is that of
-/// this agent, through which the members join again.
+/// Seals the new key of the rotation that this agent leads. Returns a token for each of the members. `address` is
+/// that of this agent, through which the members join again.
 pub async fn seal(
     hosts: &Hosts,
-    leading: &Leading,
+    leading: &NewKey,
     address: &str,
     members: Vec<String>,
 ) -> Result<BTreeMap<String, String>, Problem> {
-    let (list, _) = hosts.read().await?;
-    let content = content(&list, &leading.key, address, &leading.replaced);
+    let (list, _) = hosts.refresh().await?;
+    let content = token_plaintext(&list, &leading.key, address, &leading.replaced);
     let token = |member: String| {
         let id = leading.hosts.get(&member);
         let id =
             id.ok_or_else(|| format!("the host key of {member} is unknown to this agent, or has changed"))?;
-        Ok((member.clone(), token(hosts, &list, (&member, id), &content)?))
+        Ok((
+            member.clone(),
+            seal_for_host(hosts, &list, (&member, id), &content)?,
+        ))
     };
     members.into_iter().map(token).collect()
 }
 
-/// Makes a token with the current key for each of these hosts.
+/// Creates a token with the current key for each of these hosts.
 pub async fn tokens(
     hosts: &Hosts,
     address: &str,
     names: Vec<String>,
 ) -> Result<BTreeMap<String, String>, Problem> {
-    let (list, members) = hosts.read().await?;
-    let ring = hosts.settled_ring().await?;
-    let trust = Trust::of(&list, Basis::All);
+    let (list, members) = hosts.refresh().await?;
+    let ring = hosts.shareable_keyring().await?;
+    let trust = Trust::of(&list, TrustPolicy::All);
+
     let token = |name: String| {
         let id = if name == hosts.name {
             None
@@ -123,7 +129,7 @@ pub async fn tokens(
             trust.token_key(&name)
         };
         let Some(id) = id else {
-            let listing = hosts.listing(&list, &members, Basis::All);
+            let listing = hosts.listing(&list, &members, TrustPolicy::All);
             let remark = listing
                 .hosts
                 .into_iter()
@@ -137,62 +143,72 @@ pub async fn tokens(
             current_token(hosts, &list, ring.primary(), address, (&name, &id))?,
         ))
     };
+
     names.into_iter().map(token).collect()
 }
 
-/// Makes a token with the key that the cluster uses.
+/// Creates a token for one host with the cluster's current key.
 pub(super) fn current_token(
     hosts: &Hosts,
-    list: &List,
+    list: &HostList,
     key: &Key,
     address: &str,
     to: (&str, &HostId),
 ) -> Result<String, Problem> {
-    token(hosts, list, to, &content(list, key, address, ""))
+    seal_for_host(hosts, list, to, &token_plaintext(list, key, address, ""))
 }
 
 /// The secret part of a token: the key, an address to join, the keys that it replaces, and the revocations.
-fn content(list: &List, key: &Key, address: &str, replaced: &str) -> Zeroizing<String> {
+fn token_plaintext(list: &HostList, key: &Key, address: &str, replaced: &str) -> Zeroizing<String> {
     let current = key.fingerprint().to_string();
-    let mut words: Vec<String> = list
+    let mut fingerprints: Vec<String> = list
         .primaries
         .iter()
         .filter(|old| **old != current)
         .cloned()
         .collect();
-    // A thief can fill the ring, but a host encrypts with one of its first keys.
+    // An attacker can fill the keyring, so keep only its first keys. A host's primary key is among them.
     let others = replaced
         .split(' ')
         .filter(|old| is_fingerprint(old) && !list.primaries.iter().any(|known| known == old));
-    words.splice(..0, others.take(MAX_RETIRED_KEYS).map(str::to_owned));
-    let trust = Trust::of(list, Basis::All);
+    fingerprints.splice(..0, others.take(MAX_RETIRED_KEYS).map(str::to_owned));
+
+    let trust = Trust::of(list, TrustPolicy::All);
     let mut revocations: Vec<_> = trust.revoked.values().flatten().collect();
     revocations.sort_by_key(|entry| (Reverse(&entry.day), Reverse(entry.serial)));
     let revocations = revocations.iter().take(MAX_REVOCATIONS);
     let lines: String = revocations
         .map(|entry| format!("\n{} {}", entry.by, entry.statement))
         .collect();
+
     // Older versions read the lines as further fingerprints, which match nothing.
-    Zeroizing::new([key.to_text().as_str(), address, &words.join(" "), &lines].join(" "))
+    Zeroizing::new([key.to_text().as_str(), address, &fingerprints.join(" "), &lines].join(" "))
 }
 
-/// Seals the content for one host. A host that may have missed a renewal gets it under the renewed key as well.
-fn token(hosts: &Hosts, list: &List, (to, id): (&str, &HostId), content: &str) -> Result<String, Problem> {
+/// Seals the content for one host. If it may have missed a renewal of this host's key, adds a copy that is sealed
+/// with the old key.
+fn seal_for_host(
+    hosts: &Hosts,
+    list: &HostList,
+    (to, id): (&str, &HostId),
+    content: &str,
+) -> Result<String, Problem> {
     let own = hosts.key_pair();
     let delivered = list.seen.get(to).map_or(0, |seen| seen.delivered);
     let missed = next_batch(list, to, delivered)
         .into_iter()
         .find(|entry| entry.is_renewal());
-    let pairs = std::iter::once(&*own).chain(missed.and_then(|entry| pair_of(&own, entry.by)));
+    let pairs = std::iter::once(&*own).chain(missed.and_then(|entry| find_key_pair(&own, entry.by)));
+
     let text = |pair: &HostKey| {
-        let mut letter = RecoveryToken {
+        let mut token = RecoveryToken {
             from: hosts.name.clone(),
             to: to.to_owned(),
             sealed: Vec::new(),
         };
-        let sealed = pair.seal(id, &letter.context(hosts), content.as_bytes());
-        letter.sealed = sealed.map_err(|error| format!("no token for {to}: {error}"))?;
-        Ok(letter.to_text())
+        let sealed = pair.seal(id, &token.hpke_context(hosts), content.as_bytes());
+        token.sealed = sealed.map_err(|error| format!("no token for {to}: {error}"))?;
+        Ok(token.to_text())
     };
     Ok(pairs
         .map(text)
@@ -200,45 +216,42 @@ fn token(hosts: &Hosts, list: &List, (to, id): (&str, &HostId), content: &str) -
         .join("\n"))
 }
 
-/// Takes the key from the token for this host, and encrypts with this key alone: the cluster has removed the old one, and
-/// the thief knows it. Returns the address of a member that has the key, too.
+/// Installs the key from this host's token as its only key: the cluster has removed the old one, and an attacker may
+/// know it. Returns the address of a member to join.
 pub async fn open(hosts: &Hosts, driver: &Handle, mail: &str) -> Result<String, Problem> {
-    open_as(hosts, driver, mail, Change::Replace).await
+    open_and_install(hosts, driver, mail, Change::Replace).await
 }
 
-/// The same for a token that no operator has seen. It must not undo what has happened to the keys since the request.
+/// Like [`open`], for a token that was fetched automatically. It must not undo key changes made since the request.
 pub(super) async fn open_fetched(
     hosts: &Hosts,
     token: &str,
     replaces: Fingerprint,
 ) -> Result<String, Problem> {
-    hosts.settled_ring().await?;
-    open_as(hosts, &hosts.driver, token, |key| Change::Recover(key, replaces)).await
+    hosts.shareable_keyring().await?;
+    open_and_install(hosts, &hosts.driver, token, |key| Change::Recover(key, replaces)).await
 }
 
-async fn open_as(
+async fn open_and_install(
     hosts: &Hosts,
     driver: &Handle,
     mail: &str,
     change: impl FnOnce(Key) -> Change,
 ) -> Result<String, Problem> {
-    let letters = RecoveryToken::parse_all(mail);
+    let tokens = RecoveryToken::parse_all(mail);
     let mut problem = None;
-    for letter in letters.iter().flatten().filter(|letter| letter.to == hosts.name) {
-        match read(hosts, driver, letter).await {
-            Ok(content) => return install(hosts, driver, &letter.from, content, change).await,
+    for token in tokens.iter().flatten().filter(|token| token.to == hosts.name) {
+        match open_and_verify(hosts, driver, token).await {
+            Ok(content) => return install(hosts, driver, &token.from, content, change).await,
             Err(error) => problem = problem.or(Some(error)),
         }
     }
+
     Err(problem.unwrap_or_else(|| {
-        if letters.contains(&None) {
+        if tokens.contains(&None) {
             return "the token is damaged: copy it again, from BEGIN to END".into();
         }
-        let others: Vec<&str> = letters
-            .iter()
-            .flatten()
-            .map(|letter| letter.to.as_str())
-            .collect();
+        let others: Vec<&str> = tokens.iter().flatten().map(|token| token.to.as_str()).collect();
         format!(
             "the token is for {}, and this host is {}",
             others.join(", "),
@@ -248,8 +261,8 @@ async fn open_as(
     }))
 }
 
-/// What a token brings.
-struct Content {
+/// The decrypted content of a token.
+struct TokenContent {
     key: Key,
     address: String,
     retired: Vec<String>,
@@ -257,18 +270,23 @@ struct Content {
 }
 
 /// Opens a token, and checks that it replaces the key of this host.
-async fn read(hosts: &Hosts, driver: &Handle, letter: &RecoveryToken) -> Result<Content, Problem> {
-    let from = &letter.from;
+async fn open_and_verify(
+    hosts: &Hosts,
+    driver: &Handle,
+    token: &RecoveryToken,
+) -> Result<TokenContent, Problem> {
+    let from = &token.from;
     let opened = hosts
-        .open_from(from, &letter.context(hosts), &letter.sealed)
+        .open_from(from, &token.hpke_context(hosts), &token.sealed)
         .await;
-    let opened = opened.map_err(|problem| format!("{problem}. {ANOTHER_TOKEN}"))?;
+    let opened = opened.map_err(|problem| format!("{problem}. {NEW_TOKEN_ADVICE}"))?;
     let text = opened.ok_or_else(|| {
         format!(
             "{from} did not encrypt this token for this host, or one of the two has a new host key. \
-            {ANOTHER_TOKEN}"
+            {NEW_TOKEN_ADVICE}"
         )
     })?;
+
     let mut lines = std::str::from_utf8(&text).unwrap_or_default().lines();
     let mut words = lines.next().unwrap_or_default().split(' ');
     let key = words.next().and_then(|text| Key::parse(text).ok());
@@ -278,7 +296,7 @@ async fn read(hosts: &Hosts, driver: &Handle, letter: &RecoveryToken) -> Result<
             Statement::parse(statement).filter(|statement| matches!(statement.claim, Claim::Revoke(_)));
         Some((by.parse().ok()?, statement?))
     };
-    let content = Content {
+    let content = TokenContent {
         key: key.ok_or("the token has no key")?,
         address: words.next().unwrap_or_default().to_owned(),
         retired: words
@@ -287,15 +305,16 @@ async fn read(hosts: &Hosts, driver: &Handle, letter: &RecoveryToken) -> Result<
             .collect(),
         revocations: lines.filter_map(revocation).take(MAX_REVOCATIONS).collect(),
     };
+
     let own = driver.keys().await.map_err(|stopped| stopped.to_string())?;
-    let fits = |own: KeySummary| {
+    let applies_to = |own: KeySummary| {
         own.fingerprint == content.key.fingerprint() || content.retired.contains(&own.fingerprint.to_string())
     };
-    if own.is_some_and(fits) {
+    if own.is_some_and(applies_to) {
         Ok(content)
     } else {
         Err(format!(
-            "the token is from a different rotation, and does not replace this host's key. {ANOTHER_TOKEN}"
+            "the token is from a different rotation, and does not replace this host's key. {NEW_TOKEN_ADVICE}"
         )
         .into())
     }
@@ -305,31 +324,32 @@ async fn install(
     hosts: &Hosts,
     driver: &Handle,
     from: &str,
-    content: Content,
+    content: TokenContent,
     change: impl FnOnce(Key) -> Change,
 ) -> Result<String, Problem> {
     let stored = hosts.change(|list, today| {
         for (by, revocation) in &content.revocations {
             delivery::store(list, from, *by, revocation, today);
         }
-        list.note_primaries(content.retired.iter().map(String::as_str));
+        list.record_primary_keys(content.retired.iter().map(String::as_str));
         Ok(())
     });
     stored.await?;
+
     info!(target: "agent", "Received the new key {} from {from}", content.key.fingerprint());
     let replaced = driver.change_or_list_local_keys(Some(change(content.key))).await;
     replaced.map_err(|stopped| stopped.to_string())??;
     Ok(content.address)
 }
 
-const ANOTHER_TOKEN: &str = "Get a new token with 'fyrd keys token NAME' on a long-standing member, or install the \
+const NEW_TOKEN_ADVICE: &str = "Get a new token with 'fyrd keys token NAME' on a long-standing member, or install the \
     key directly: 'fyrd keys list -print' on a member shows it";
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn letter(to: &str) -> RecoveryToken {
+    fn token_for(to: &str) -> RecoveryToken {
         RecoveryToken {
             from: "alpha".to_owned(),
             to: to.to_owned(),
@@ -338,10 +358,12 @@ mod tests {
     }
 
     #[test]
-    fn a_token_survives_mail() {
-        let (letter, other) = (letter("Zürich 2"), letter("b"));
-        let text = letter.to_text();
-        assert!(text.lines().all(|line| line.len() <= LINE_LEN) && is_sealed(&text));
+    fn a_token_survives_email_quoting_and_wrapping() {
+        let token = token_for("Zürich 2");
+        let other = token_for("b");
+        let text = token.to_text();
+        assert!(text.lines().all(|line| line.len() <= BASE64_LINE_LEN) && is_sealed(&text));
+
         for mail in [
             text.clone(),
             text.replace('\n', "\r\n"),
@@ -350,16 +372,18 @@ mod tests {
             text.replace("-----END FYRD KEY-----", ""),
             format!("  {}", text.replace('\n', "  \n\n  ")),
         ] {
-            assert_eq!(RecoveryToken::parse_all(&mail), [Some(letter.clone())], "{mail}");
+            assert_eq!(RecoveryToken::parse_all(&mail), [Some(token.clone())], "{mail}");
         }
+
         let both = format!("{text}\n\nb:\n{}\n", other.to_text());
-        assert_eq!(RecoveryToken::parse_all(&both), [Some(letter), Some(other)]);
+        assert_eq!(RecoveryToken::parse_all(&both), [Some(token), Some(other)]);
     }
 
     #[test]
-    fn a_damaged_token_is_noticed() {
-        let text = letter("b").to_text();
+    fn a_damaged_token_is_detected() {
+        let text = token_for("b").to_text();
         let body = text.find('\n').unwrap() + 1;
+
         for (at, old) in text
             .char_indices()
             .skip(body)
@@ -372,6 +396,7 @@ mod tests {
             assert_eq!(RecoveryToken::parse_all(&damaged), [None], "{damaged}");
             assert_eq!(RecoveryToken::parse_all(&text[..at]), [None]);
         }
+
         assert_eq!(
             RecoveryToken::parse_all("AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8="),
             []
@@ -381,7 +406,7 @@ mod tests {
 
     #[test]
     fn all_base64_lines_of_a_token_are_full_except_the_last() {
-        let text = letter("b").to_text();
+        let text = token_for("b").to_text();
         let lengths: Vec<usize> = text.lines().map(str::len).collect();
         assert_eq!(lengths, [24, 64, 64, 64, 64, 64, 38, 22]);
     }
@@ -391,8 +416,8 @@ mod tests {
         use super::super::list::tests::key;
 
         let new = Key::from_wire(&[1; 16]).unwrap();
-        let mut list = List::default();
-        list.note_primaries(["0000000a", &new.fingerprint().to_string()]);
+        let mut list = HostList::default();
+        list.record_primary_keys(["0000000a", &new.fingerprint().to_string()]);
         let revocation = |number: u32| Statement {
             id: number.into(),
             claim: Claim::Revoke(key(number)),
@@ -403,8 +428,9 @@ mod tests {
         }
         delivery::store(&mut list, "a", key(0), &revocation(99), "2026-03-02");
 
-        let content = content(&list, &new, "10.0.0.1:7946", "0000000a junk 0000000b");
+        let content = token_plaintext(&list, &new, "10.0.0.1:7946", "0000000a junk 0000000b");
         let lines: Vec<&str> = content.lines().collect();
+
         assert_eq!(
             lines[0],
             format!("{} 10.0.0.1:7946 0000000b 0000000a ", *new.to_text())

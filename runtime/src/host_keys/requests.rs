@@ -1,4 +1,4 @@
-//! Answers the requests of other agents for the report of this one.
+//! Answers other agents' queries for this agent's status report.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,8 +8,8 @@ use crate::driver::Handle;
 use fyrd_core::serf::{Event, PING_QUERY};
 use fyrd_core::wire::ext::Request;
 
-/// Returns the answer to the question of another agent for the report of this one. Returns `None` if
-/// the event is no such question. Handlers and subscribers must not see these questions.
+/// If the event is a query for this agent's status report, returns a future that responds to it. Handlers and
+/// subscribers must not see these queries.
 pub fn answer(
     event: &Event,
     driver: &Handle,
@@ -27,7 +27,10 @@ pub fn answer(
     else {
         return None;
     };
-    Request::decode(payload).filter(|request| name == PING_QUERY && *request == Request::Report)?;
+    if name != PING_QUERY || Request::decode(payload) != Some(Request::Report) {
+        return None;
+    }
+
     let driver = driver.clone();
     let host = hosts.map(|hosts| hosts.own());
     Some(driver.respond_with_status_report((*ltime, *id), config, uptime, host))

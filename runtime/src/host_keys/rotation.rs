@@ -1,5 +1,5 @@
-//! This host's part in a rotation that excludes a stolen host (docs/internals/protocol.md#a-key-for-chosen-hosts). The endpoint
-//! decides what to obey; this module has the keys of hosts.
+//! This host's part in a rotation that excludes a stolen host (docs/internals/protocol.md#a-key-for-chosen-hosts).
+//! The endpoint decides which requests to accept; this module performs the operations that need host keys.
 
 use std::sync::Arc;
 
@@ -9,17 +9,17 @@ use fyrd_core::rotation::Job;
 use fyrd_core::serf::keyring::KeyBytes;
 
 impl Hosts {
-    /// Does the jobs that the requests of leaders cause, until the driver stops.
+    /// Performs the host key operations that rotation leaders request, until the driver stops.
     pub async fn serve_rotations(self: Arc<Self>) {
         let Ok(mut jobs) = self.driver.subscribe_key_jobs().await else {
             return;
         };
         while let Some((id, job)) = jobs.recv().await {
-            self.driver.finish_key_job(id, self.perform(job).await).await;
+            self.driver.finish_key_job(id, self.run_key_job(job).await).await;
         }
     }
 
-    async fn perform(&self, job: Job) -> Result<KeyBytes, Problem> {
+    async fn run_key_job(&self, job: Job) -> Result<KeyBytes, Problem> {
         match job {
             Job::Open {
                 leader,
@@ -32,7 +32,7 @@ impl Hosts {
                 Ok(KeyBytes(text))
             }
             Job::Store { leader, note } => self
-                .store_note(&leader, &note)
+                .store_rotation_statement(&leader, &note)
                 .await
                 .map(|()| KeyBytes::default()),
             _ => Err("cannot take part".into()),

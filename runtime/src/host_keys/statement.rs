@@ -1,4 +1,5 @@
-//! What one host tells all others about host keys (docs/internals/protocol.md#statements-about-host-keys).
+//! The [statements](super) that hosts exchange about host keys, and their text format
+//! (docs/internals/protocol.md#statements-about-host-keys).
 
 use std::fmt;
 
@@ -8,7 +9,7 @@ use rand::rngs::SysRng;
 
 use crate::problem::Problem;
 
-/// A statement, in the form in which hosts send it.
+/// A statement about host keys, as it is sent to other hosts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Statement {
     /// A random number by which later statements refer to this one.
@@ -26,21 +27,21 @@ pub(super) enum Claim {
     },
     /// A key is stolen.
     Revoke(HostId),
-    /// The revocation with this ID no longer holds.
+    /// Undoes the revocation with this ID.
     Restore(u64),
-    /// The confirmation with this ID came from a host that a rotation has left out.
+    /// Invalidates the confirmation with this ID, because a rotation has excluded its author.
     Void(u64),
     Grant(Grant),
 }
 
-/// Hosts that were offline during a rotation may fetch their recovery tokens.
+/// Authorises hosts that were offline during a rotation to fetch their recovery tokens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Grant {
     /// The expiry, in seconds since 1970.
     pub until: u64,
-    /// Derived from the new key of the rotation.
+    /// Proves that the author knew the rotation's new key, from which it is derived.
     pub proof: Key,
-    /// Derived from the key that the hosts have.
+    /// The credential for fetching a token, derived from the old cluster key that the hosts still have.
     pub ticket: Key,
     /// The [abbreviated](Grant::abbreviate) keys of the hosts.
     pub hosts: Vec<u64>,
@@ -55,7 +56,7 @@ impl Grant {
 
 /// A statement as this host has stored it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Entry {
+pub(super) struct StoredStatement {
     /// The day of receipt, by the local clock.
     pub day: String,
     /// The host key of the sender.
@@ -73,10 +74,10 @@ impl Statement {
 
     pub fn parse(text: &str) -> Option<Statement> {
         let number = |text: &str| u64::from_str_radix(text, 16).ok();
-        let ([verb, id, subject], rest) = words(text)?;
+        let ([verb, id, subject], rest) = split_fields(text)?;
         let claim = match (verb, rest) {
             ("confirms", _) => {
-                let ([replaces], name) = words(rest).filter(|(_, name)| KnownHosts::can_list(name))?;
+                let ([replaces], name) = split_fields(rest).filter(|(_, name)| KnownHosts::can_list(name))?;
                 Claim::Confirm {
                     name: name.to_owned(),
                     key: subject.parse().ok()?,
@@ -84,7 +85,7 @@ impl Statement {
                 }
             }
             ("grants", _) => {
-                let ([proof, ticket], hosts) = words(rest)?;
+                let ([proof, ticket], hosts) = split_fields(rest)?;
                 Claim::Grant(Grant {
                     until: subject.parse().ok()?,
                     proof: proof.parse().ok()?,
@@ -103,7 +104,7 @@ impl Statement {
         })
     }
 
-    /// True if the host with the key `by` replaces that key.
+    /// True if this statement replaces `by`, the key of its own author.
     pub fn is_renewal_by(&self, by: HostId) -> bool {
         matches!(self.claim, Claim::Confirm { replaces, .. } if replaces == by)
     }
@@ -127,7 +128,7 @@ impl fmt::Display for Statement {
     }
 }
 
-impl Entry {
+impl StoredStatement {
     pub fn is_own(&self) -> bool {
         self.serial > 0
     }
@@ -138,7 +139,7 @@ impl Entry {
 }
 
 /// Splits off the first words of a line. The rest may be a name with spaces.
-pub(super) fn words<const N: usize>(line: &str) -> Option<([&str; N], &str)> {
+pub(super) fn split_fields<const N: usize>(line: &str) -> Option<([&str; N], &str)> {
     let mut words = [""; N];
     let mut rest = line.trim();
     for word in &mut words {

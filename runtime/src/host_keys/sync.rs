@@ -1,4 +1,4 @@
-//! Keeps the file `known-hosts` and the core's exchange of host keys in step.
+//! Synchronises the file `known-hosts` with the core's host key exchange.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,10 +9,10 @@ use fyrd_keys::{Fingerprint, HostFileError, HostId, KnownHosts};
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
-use super::list::{Answer, List};
-use super::listing::{Listing, View};
+use super::list::{HostList, PresentedKey};
+use super::listing::{Listing, ListingBuilder};
 use super::statement::Statement;
-use super::trust::{Basis, Trust};
+use super::trust::{Trust, TrustPolicy};
 use super::{Hosts, Members, delivery, grants, identity, lock, today};
 use crate::clock;
 use crate::driver::{KeyUpdate, Node};
@@ -20,32 +20,32 @@ use crate::problem::Problem;
 use fyrd_core::serf::host_keys::{Directory, Event, Input, Peer};
 use fyrd_core::serf::{Member, MemberEventKind, MemberStatus};
 
-/// The pause between two background updates of the file, for each host. An update takes a few µs for each, so this
-/// bounds their share of the CPU while a cluster forms or restarts. Commands update the file without a pause, and keys
-/// that a crash loses are requested again.
-const PAUSE_PER_HOST: Duration = Duration::from_millis(50);
-const SHORTEST_PAUSE: Duration = Duration::from_millis(100);
-const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+/// The interval between background updates of the file, per known host. An update takes a few µs per host, so this
+/// bounds the CPU use while a cluster forms or restarts. Commands update the file immediately, and keys that a crash
+/// loses are requested again.
+const UPDATE_INTERVAL_PER_HOST: Duration = Duration::from_millis(50);
+const MIN_UPDATE_INTERVAL: Duration = Duration::from_millis(100);
+const MAX_UPDATE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A new member that has not answered yet raises no alert for this time.
-const GRACE: Duration = Duration::from_secs(600);
+/// How long a new member may take to present its key before that raises an alert.
+const NEW_MEMBER_GRACE_PERIOD: Duration = Duration::from_secs(600);
 
-/// The time after which the file is read again without a reason, to notice edits, a new day, and a repaired disk.
-const REFRESH: Duration = Duration::from_secs(600);
+/// The interval at which the file is reread while idle, to detect edits, a date change, and a repaired disk.
+const IDLE_REFRESH_INTERVAL: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Default)]
 pub(super) struct State {
     /// The list after the last update.
-    list: Arc<List>,
-    /// What has happened since, and cannot be read from the node later.
-    unsaved: Observed,
-    /// What is wrong with the file.
-    troubles: Vec<String>,
+    list: Arc<HostList>,
+    /// The events that are not in the file yet, and cannot be read from the node later.
+    unsaved: UnsavedEvents,
+    /// The errors from the last attempt to read, parse and save the file.
+    file_errors: Vec<String>,
     problems: usize,
 }
 
 impl State {
-    pub fn new(list: List) -> State {
+    pub fn new(list: HostList) -> State {
         State {
             list: Arc::new(list),
             ..State::default()
@@ -54,7 +54,7 @@ impl State {
 }
 
 #[derive(Clone, Debug, Default)]
-struct Observed {
+struct UnsavedEvents {
     left: Vec<Arc<str>>,
     primaries: Vec<Fingerprint>,
     /// The statements of rotations, each with the name and key of its leader.
@@ -62,40 +62,43 @@ struct Observed {
 }
 
 impl Hosts {
-    /// Runs the exchange of host keys until the node ends.
-    pub async fn learn(self: Arc<Self>) {
-        let Ok(mut news) = self.driver.subscribe_key_updates().await else {
+    /// Runs the host key exchange and keeps the file up to date, until the driver stops.
+    pub async fn run_key_exchange(self: Arc<Self>) {
+        let Ok(mut updates) = self.driver.subscribe_key_updates().await else {
             return;
         };
+
         let listen = async {
-            while let Some(news) = news.recv().await {
-                if let Some(input) = self.react(news).await {
-                    // An error means that the node has ended, and so do the news.
+            while let Some(update) = updates.recv().await {
+                if let Some(input) = self.handle_key_update(update).await {
+                    // This fails only after the driver has stopped.
                     let _ = self.driver.send_host_key_input(input).await;
                 }
             }
         };
+
         let save = async {
             loop {
-                // The log has the error.
-                let members = self.read().await.map_or(0, |(_, members)| members.len());
-                let hosts = u32::try_from(members.max(self.cached().seen.len())).unwrap_or(u32::MAX);
+                // A file error has already been logged.
+                let members = self.refresh().await.map_or(0, |(_, members)| members.len());
+                let hosts = u32::try_from(members.max(self.cached_list().seen.len())).unwrap_or(u32::MAX);
                 sleep(
-                    PAUSE_PER_HOST
+                    UPDATE_INTERVAL_PER_HOST
                         .saturating_mul(hosts)
-                        .clamp(SHORTEST_PAUSE, LONGEST_PAUSE),
+                        .clamp(MIN_UPDATE_INTERVAL, MAX_UPDATE_INTERVAL),
                 )
                 .await;
-                let _ = timeout(REFRESH, self.changed.notified()).await;
+                let _ = timeout(IDLE_REFRESH_INTERVAL, self.changed.notified()).await;
             }
         };
+
         tokio::select! {
             () = listen => {}
             _ = save => {}
         }
     }
 
-    /// Call this for each event about members.
+    /// Records leaves, and schedules an update of the file. Call this for each member event.
     pub fn note_members(&self, kind: MemberEventKind, members: &[Arc<Member>]) {
         if kind == MemberEventKind::Leave {
             let names = members.iter().map(|member| Arc::clone(&member.name));
@@ -111,8 +114,8 @@ impl Hosts {
         lock(&self.state).problems
     }
 
-    async fn react(&self, news: KeyUpdate) -> Option<Input> {
-        match news {
+    async fn handle_key_update(&self, update: KeyUpdate) -> Option<Input> {
+        match update {
             KeyUpdate::Exchange(Event::Due {
                 name,
                 key,
@@ -126,49 +129,54 @@ impl Hosts {
                 let token = self.granted_token(&name, &ticket).await;
                 return Some(Input::Token { stream, token });
             }
-            KeyUpdate::Exchange(Event::Token { token, replaces }) => self.use_fetched(&token, replaces).await,
+            KeyUpdate::Exchange(Event::Token { token, replaces }) => {
+                self.install_fetched_token(&token, replaces).await
+            }
             KeyUpdate::Exchange(_) => {}
             KeyUpdate::Primary(fingerprint) => {
                 lock(&self.state).unsaved.primaries.push(fingerprint);
-                // Records who is absent at this moment. The log has the error.
-                let _ = self.read().await;
+                // Update now, to record which hosts are offline at the key change. A file error is logged there.
+                let _ = self.refresh().await;
             }
         }
+
         self.changed.notify_one();
         None
     }
 
-    pub(super) fn cached(&self) -> Arc<List> {
+    pub(super) fn cached_list(&self) -> Arc<HostList> {
         Arc::clone(&lock(&self.state).list)
     }
 
-    pub(super) fn listing(&self, list: &List, members: &Members, basis: Basis<'_>) -> Listing {
-        let mut listing = View::new(list, members, (&self.name, self.own()), basis).listing();
-        listing.problems.extend(lock(&self.state).troubles.clone());
+    pub(super) fn listing(&self, list: &HostList, members: &Members, basis: TrustPolicy<'_>) -> Listing {
+        let mut listing = ListingBuilder::new(list, members, (&self.name, self.own()), basis).listing();
+        listing.problems.extend(lock(&self.state).file_errors.clone());
         listing
     }
 
-    /// The current list. A full disk does not prevent this.
-    pub(super) async fn read(&self) -> Result<(Arc<List>, Members), Problem> {
+    /// Brings the list up to date, and returns it with the members. Succeeds even if the list cannot be saved.
+    pub(super) async fn refresh(&self) -> Result<(Arc<HostList>, Members), Problem> {
         let (list, members, _) = self.update(|_, _| Ok(())).await?;
         Ok((list, members))
     }
 
-    /// Adds a statement of a rotation's leader. A full disk does not prevent this, so that it protects no stolen host.
-    pub(super) async fn take_from_leader(&self, leader: &str, statement: Statement) -> Result<(), Problem> {
-        let (list, _) = self.read().await?;
+    /// Adds a statement from a rotation's leader. Succeeds even on a full disk, which must not keep a stolen host
+    /// trusted.
+    pub(super) async fn store_from_leader(&self, leader: &str, statement: Statement) -> Result<(), Problem> {
+        let (list, _) = self.refresh().await?;
         let by = list
-            .presented(leader)
-            .or(list.first.get(leader).map(|host| host.id));
+            .presented_key(leader)
+            .or(list.first_keys.get(leader).map(|host| host.id));
         let by = by.ok_or_else(|| format!("the host key of {leader} is unknown to this agent"))?;
-        if Trust::of(&list, Basis::All).needs(by, &statement) {
-            // The update then changes the tables in place, instead of copying them.
+
+        if Trust::of(&list, TrustPolicy::All).should_store(by, &statement) {
+            // Release this reference, so that the update changes the tables in place instead of copying them.
             drop(list);
             lock(&self.state)
                 .unsaved
                 .statements
                 .push((leader.to_owned(), by, statement));
-            self.read().await?;
+            self.refresh().await?;
         }
         Ok(())
     }
@@ -176,38 +184,40 @@ impl Hosts {
     /// Changes the current list. Succeeds only if the change is on the disk.
     pub(super) async fn change(
         &self,
-        change: impl FnOnce(&mut List, &str) -> Result<(), Problem>,
+        change: impl FnOnce(&mut HostList, &str) -> Result<(), Problem>,
     ) -> Result<(), Problem> {
         self.update(change).await?.2
     }
 
-    /// Reads the file if it has changed, adds what the node has learned, applies `change` and saves the list. Also returns
-    /// the result of saving.
+    /// Reads the file if it has changed, adds what the node has learned, applies `change` and saves the list. Also
+    /// returns the result of saving.
     async fn update(
         &self,
-        change: impl FnOnce(&mut List, &str) -> Result<(), Problem>,
-    ) -> Result<(Arc<List>, Members, Result<(), Problem>), Problem> {
+        change: impl FnOnce(&mut HostList, &str) -> Result<(), Problem>,
+    ) -> Result<(Arc<HostList>, Members, Result<(), Problem>), Problem> {
         let _file = self.file.lock().await;
         let path = KnownHosts::path(&self.keyring);
         let today = today();
+
         let source = path.clone();
-        let cached = self.cached();
-        let loaded = blocking(move || {
+        let cached = self.cached_list();
+        let loaded = run_blocking(move || {
             (!cached.is_current(&source))
-                .then(|| List::load(&source))
+                .then(|| HostList::load(&source))
                 .transpose()
         });
         let loaded = loaded
             .await
-            .inspect_err(|error| self.note_troubles(vec![error.to_string()]))?;
+            .inspect_err(|error| self.set_file_errors(vec![error.to_string()]))?;
+
         let observed = lock(&self.state).unsaved.clone();
         let (members, newcomers, learned) = self
             .driver
-            .read(look)
+            .read(read_node_state)
             .await
             .map_err(|stopped| stopped.to_string())?;
         let keys = self.driver.keys().await.map_err(|stopped| stopped.to_string())?;
-        let ring = self.settled_ring().await.ok();
+        let ring = self.shareable_keyring().await.ok();
 
         // The tables of hosts change in place. Only `change` works on a copy, because other tasks must not send
         // statements that are not stored.
@@ -216,37 +226,40 @@ impl Hosts {
             if let Some(loaded) = loaded {
                 state.list = Arc::new(loaded);
             }
+
             let list = Arc::make_mut(&mut state.list);
-            identity::note_owner(list, &self.name, &self.key_pair(), &today.to_string())?;
-            let changed = note_answers(list, &learned, today);
-            note_presence(list, &members, &observed.left, today);
+            identity::record_owner(list, &self.name, &self.key_pair(), &today.to_string())?;
+            let changed = record_presented_keys(list, &learned, today);
+            record_presence(list, &members, &observed.left, today);
             let current = keys.as_ref().map(|keys| &keys.fingerprint);
             for primary in observed.primaries.iter().chain(current) {
-                note_primary(list, &members, &primary.to_string());
+                record_primary_key(list, &members, &primary.to_string());
             }
             for (leader, by, statement) in &observed.statements {
                 delivery::store(list, leader, *by, statement, &today.to_string());
             }
+
             if let Some(ring) = &ring {
-                grants::drop_useless(list, ring);
+                grants::prune_expired(list, ring);
             }
-            list.make_room();
+            list.evict_excess_hosts();
             (changed, list.clone())
         };
         change(&mut list, &today.to_string())?;
 
         let target = path.clone();
-        let (list, saved) = match blocking(move || list.save(&target).map(|()| list)).await {
+        let (list, saved) = match run_blocking(move || list.save(&target).map(|()| list)).await {
             Ok(list) => (Arc::new(list), Ok(())),
-            Err(error) => (self.cached(), Err(error)),
+            Err(error) => (self.cached_list(), Err(error)),
         };
+
         let invalid = list.invalid.iter().map(|(number, _)| {
             format!(
                 "ignoring invalid line {number} of {}: correct or remove it",
                 path.display()
             )
         });
-        self.note_troubles(
+        self.set_file_errors(
             saved
                 .as_ref()
                 .err()
@@ -255,70 +268,78 @@ impl Hosts {
                 .chain(invalid)
                 .collect(),
         );
+
         if saved.is_ok() {
-            warn_of_changes(&list, &changed);
+            warn_of_changed_keys(&list, &changed);
             let unsaved = &mut lock(&self.state).unsaved;
             unsaved.left.drain(..observed.left.len());
             unsaved.primaries.drain(..observed.primaries.len());
             unsaved.statements.drain(..observed.statements.len());
         }
-        let mut settled = members.clone();
-        settled.retain(|name, _| !newcomers.contains(name) || list.first.get(name).is_some());
-        let problems = View::count_problems(&list, &settled, (&self.name, self.own()));
-        // The core keeps what it has learned until a directory has it, so that must not name unsaved keys.
+
+        let mut checked_members = members.clone();
+        checked_members.retain(|name, _| !newcomers.contains(name) || list.first_keys.get(name).is_some());
+        let problems = ListingBuilder::count_problems(&list, &checked_members, (&self.name, self.own()));
+
+        // The core discards a learned key once it is reported as stored, so report only what is on the disk.
         let stored = match saved {
             Ok(()) => Arc::clone(&list),
-            Err(_) => Arc::new(blocking(move || List::load(&path)).await?),
+            Err(_) => Arc::new(run_blocking(move || HostList::load(&path)).await?),
         };
-        let directory = self.directory(&stored, list.serial());
+        let directory = self.key_directory(&stored, list.serial());
         {
             let mut state = lock(&self.state);
             state.list = Arc::clone(&list);
-            state.problems = problems + state.troubles.len();
+            state.problems = problems + state.file_errors.len();
         }
+
         let tickets = ring.map(|ring| grants::tickets(&list, ring.primary()));
-        // An error shows in the next call.
+        // If the driver has stopped, the next call reports it.
         let _ = self
             .driver
             .send_host_key_input(Input::Tickets(tickets.unwrap_or_default()))
             .await;
-        let told = self.driver.send_host_key_input(Input::Stored(directory)).await;
-        told.map_err(|stopped| stopped.to_string())?;
+        let sent = self.driver.send_host_key_input(Input::Stored(directory)).await;
+        sent.map_err(|stopped| stopped.to_string())?;
         Ok((list, members, saved))
     }
 
-    /// Logs each trouble once.
-    fn note_troubles(&self, troubles: Vec<String>) {
+    /// Replaces the current file errors, and logs those that are new.
+    fn set_file_errors(&self, file_errors: Vec<String>) {
         let mut state = lock(&self.state);
-        for trouble in troubles
+        for error in file_errors
             .iter()
-            .filter(|trouble| !state.troubles.contains(trouble))
+            .filter(|error| !state.file_errors.contains(error))
             .take(10)
         {
-            warn!(target: "agent", "The list of host keys needs attention: {trouble}");
+            warn!(target: "agent", "The list of host keys needs attention: {error}");
         }
-        state.problems = state.problems.max(troubles.len());
-        state.troubles = troubles;
+        state.problems = state.problems.max(file_errors.len());
+        state.file_errors = file_errors;
     }
 
-    /// The list as the core needs it. Hosts whose keys are in doubt are left out, so that the core asks them again.
-    fn directory(&self, list: &List, serial: u64) -> Directory {
-        let trust = Trust::of(list, Basis::All);
-        let listed = list.first.iter().map(|(name, _)| name);
-        let unlisted = list.seen.keys().filter(|name| list.first.get(name).is_none());
+    /// Converts the list for the core. Hosts that presented an unconfirmed key are omitted, so that the core asks
+    /// them again.
+    fn key_directory(&self, list: &HostList, serial: u64) -> Directory {
+        let trust = Trust::of(list, TrustPolicy::All);
+        let listed = list.first_keys.iter().map(|(name, _)| name);
+        let unlisted = list
+            .seen
+            .keys()
+            .filter(|name| list.first_keys.get(name).is_none());
         let names = listed.chain(unlisted.map(|name| &**name));
         let peers = names.filter_map(|name| {
-            let key = list.presented(name);
+            let key = list.presented_key(name);
             let delivered = list.seen.get(name).map_or(0, |seen| seen.delivered);
             (key.is_none() || key == trust.key(name))
-                .then(|| (list.first.share_name(name), Peer::new(key, delivered)))
+                .then(|| (list.first_keys.share_name(name), Peer::new(key, delivered)))
         });
         Directory::new(self.own(), serial, Arc::new(peers.collect()))
     }
 }
 
-/// Runs work on files in a thread of its own.
-pub(super) async fn blocking<T: Send + 'static>(
+/// Runs file I/O on a blocking thread.
+pub(super) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, HostFileError> + Send + 'static,
 ) -> Result<T, Problem> {
     let result = tokio::task::spawn_blocking(work)
@@ -327,69 +348,77 @@ pub(super) async fn blocking<T: Send + 'static>(
     Ok(result.map_err(|error| error.to_string())?)
 }
 
-/// The members, those of them that have joined recently, and what the exchange has learned.
-fn look(node: &Node) -> (Members, BTreeSet<Arc<str>>, BTreeMap<Arc<str>, Peer>) {
+/// Returns the members, the names of those that joined recently, and the host keys that are not saved yet.
+fn read_node_state(node: &Node) -> (Members, BTreeSet<Arc<str>>, BTreeMap<Arc<str>, Peer>) {
     let members = node.members().into_iter();
     let members: Members = members
         .map(|member| (Arc::clone(&member.name), member.status))
         .collect();
     let now = clock::now();
-    let is_new = |name: &&Arc<str>| node.since(name).is_some_and(|since| now.since(since) < GRACE);
+    let is_new = |name: &&Arc<str>| {
+        node.since(name)
+            .is_some_and(|since| now.since(since) < NEW_MEMBER_GRACE_PERIOD)
+    };
     let newcomers = members.keys().filter(is_new).cloned().collect();
     let learned = node.host_keys().map(|exchange| exchange.unsaved().clone());
     (members, newcomers, learned.unwrap_or_default())
 }
 
-/// Adds the answers of hosts. Returns the hosts that have answered with another key than before.
-fn note_answers<'n>(
-    list: &mut List,
+/// Records the keys that hosts have presented. Returns the hosts whose key has changed.
+fn record_presented_keys<'n>(
+    list: &mut HostList,
     learned: &'n BTreeMap<Arc<str>, Peer>,
     today: NaiveDate,
 ) -> Vec<&'n str> {
     let mut changed = Vec::new();
     for (name, peer) in learned {
-        if !KnownHosts::can_list(name) || list.is_mistyped(name) {
+        if !KnownHosts::can_list(name) || list.has_invalid_line(name) {
             continue;
         }
-        match (peer.key, list.first.get(name)) {
+
+        match (peer.key, list.first_keys.get(name)) {
             (Some(key), None) => {
-                let _ = Arc::make_mut(&mut list.first).insert(name, key, &today.to_string());
+                let _ = Arc::make_mut(&mut list.first_keys).insert(name, key, &today.to_string());
             }
-            (Some(key), Some(_)) if list.presented(name) != Some(key) => changed.push(&**name),
+            (Some(key), Some(_)) if list.presented_key(name) != Some(key) => changed.push(&**name),
             _ => {}
         }
-        let first = list.first.get(name).map(|host| host.id);
+
+        let first = list.first_keys.get(name).map(|host| host.id);
         let seen = list.seen_mut(name, today);
-        seen.answer = match peer.key {
-            None => Answer::NoKey,
-            Some(key) if Some(key) == first => Answer::First,
-            Some(key) => Answer::Other(key),
+        seen.presented = match peer.key {
+            None => PresentedKey::NoKey,
+            Some(key) if Some(key) == first => PresentedKey::First,
+            Some(key) => PresentedKey::Other(key),
         };
         seen.delivered = peer.delivered;
     }
     changed
 }
 
-/// Notes the key that this host encrypts with. If it is a new one, the hosts that are not alive have missed it.
-fn note_primary(list: &mut List, members: &Members, primary: &str) {
+/// Records the primary key. If it has changed, marks the hosts that are not alive as having missed it.
+fn record_primary_key(list: &mut HostList, members: &Members, primary: &str) {
     let absent = Arc::make_mut(&mut list.absent);
     if let Some(old) = list.primaries.last().filter(|old| *old != primary) {
         let old: Arc<str> = old.as_str().into();
-        let names = list.first.iter().map(|(name, _)| list.first.share_name(name));
+        let names = list
+            .first_keys
+            .iter()
+            .map(|(name, _)| list.first_keys.share_name(name));
         let mut all: BTreeMap<_, _> = names.map(|name| (name, Arc::clone(&old))).collect();
-        // Hosts that were absent before keep their key.
+        // Hosts that were already offline keep their earlier fingerprint.
         all.append(absent);
         *absent = all;
     }
     absent.retain(|name, _| members.get(name) != Some(&MemberStatus::Alive));
-    list.note_primaries([primary]);
+    list.record_primary_keys([primary]);
 }
 
-/// Notes which hosts are alive, and which have left.
-fn note_presence(list: &mut List, members: &Members, left: &[Arc<str>], today: NaiveDate) {
+/// Records which hosts are alive, and which have left.
+fn record_presence(list: &mut HostList, members: &Members, left: &[Arc<str>], today: NaiveDate) {
     let left = left.iter().map(|name| (name, &MemberStatus::Left));
     for (name, status) in left.chain(members) {
-        if list.first.get(name).is_none() {
+        if list.first_keys.get(name).is_none() {
             continue;
         }
         let seen = list.seen_mut(name, today);
@@ -402,19 +431,23 @@ fn note_presence(list: &mut List, members: &Members, left: &[Arc<str>], today: N
             _ => {}
         }
     }
+
     // After a restart the member list fills slowly, so a member without a key is kept until the day is over.
     Arc::make_mut(&mut list.seen).retain(|name, seen| {
-        if seen.answer == Answer::NoKey && members.get(name) == Some(&MemberStatus::Alive) {
+        if seen.presented == PresentedKey::NoKey && members.get(name) == Some(&MemberStatus::Alive) {
             seen.day = today;
         }
-        seen.day == today || list.first.get(name).is_some()
+        seen.day == today || list.first_keys.get(name).is_some()
     });
 }
 
-fn warn_of_changes(list: &List, changed: &[&str]) {
-    let trust = Trust::of(list, Basis::All);
+fn warn_of_changed_keys(list: &HostList, changed: &[&str]) {
+    let trust = Trust::of(list, TrustPolicy::All);
     for name in changed {
-        if let Some(key) = list.presented(name).filter(|key| trust.key(name) != Some(*key)) {
+        if let Some(key) = list
+            .presented_key(name)
+            .filter(|key| trust.key(name) != Some(*key))
+        {
             warn!(
                 target: "agent",
                 "The host key of {name} has changed. If the host was reinstalled, run this on one host: fyrd keys \

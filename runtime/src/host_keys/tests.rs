@@ -1,5 +1,5 @@
-//! Hosts with real files and drivers. No task runs in the background, so each test decides when a list is updated and
-//! which messages arrive.
+//! Tests of host keys, with real files and drivers. No sync task runs by default, so each test decides when a list is
+//! updated and which messages arrive.
 
 mod file;
 mod recovery;
@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use fyrd_keys::{Key, Keyring};
 use tempfile::TempDir;
 
-use super::list::Answer;
+use super::list::PresentedKey;
 use super::list::tests::{add, key};
 use super::*;
 use crate::driver::{Driver, DriverConfig, Sockets};
@@ -21,9 +21,9 @@ use fyrd_core::serf::{Command, Event, PING_QUERY};
 use fyrd_core::swim::profile::Profile;
 use fyrd_core::wire::ext::Request;
 
-/// A day before the theft, the day of the theft, and a day that no clock has reached.
-const OLD: &str = "2026-01-02";
-const YOUNG: &str = "2026-01-09";
+/// A day before the theft, the day of the theft, and a day far in the future.
+const BEFORE_THEFT: &str = "2026-01-02";
+const THEFT_DAY: &str = "2026-01-09";
 const FUTURE: &str = "2999-01-01";
 
 struct Host {
@@ -45,6 +45,7 @@ impl Host {
             keyring_file: Some(keyring.clone()),
             ..DriverConfig::new(node)
         };
+
         let (driver, handle) = Driver::new(sockets, &mut config).unwrap();
         tokio::spawn(driver.run());
         Host {
@@ -54,7 +55,7 @@ impl Host {
         }
     }
 
-    /// Opens the files again, as a start under this name does.
+    /// Reopens the files, as a restart under this name would.
     fn reopen(&mut self, name: &str) {
         self.hosts = open(&self.hosts.keyring, name, &self.hosts.driver);
     }
@@ -63,55 +64,55 @@ impl Host {
         KnownHosts::path(&self.hosts.keyring)
     }
 
-    fn stored(&self) -> List {
-        List::load(&self.path()).unwrap()
+    fn stored_list(&self) -> HostList {
+        HostList::load(&self.path()).unwrap()
     }
 
     /// Changes the file, and lets the host read it.
-    async fn edit(&self, edit: impl FnOnce(&mut List)) {
-        let mut list = self.stored();
+    async fn edit(&self, edit: impl FnOnce(&mut HostList)) {
+        let mut list = self.stored_list();
         edit(&mut list);
         list.save(&self.path()).unwrap();
-        self.hosts.read().await.unwrap();
+        self.hosts.refresh().await.unwrap();
     }
 
     async fn add(&self, name: &str, key: HostId, day: &str) {
         self.edit(|list| add(list, name, key, day)).await;
     }
 
-    /// Records that a known host has answered with another key.
-    async fn present(&self, name: &str, key: HostId) {
-        self.edit(|list| list.seen_mut(name, today()).answer = Answer::Other(key))
+    /// Records that a known host has presented a different key.
+    async fn present_key(&self, name: &str, key: HostId) {
+        self.edit(|list| list.seen_mut(name, today()).presented = PresentedKey::Other(key))
             .await;
     }
 
-    /// Stores a revocation from a rotation that this leader leads.
+    /// Stores a revocation as if it came from a rotation led by `leader`.
     async fn revoke(&self, leader: &str, key: HostId) {
         let note = Statement::new(Claim::Revoke(key)).unwrap().to_string();
-        self.hosts.store_note(leader, &note).await.unwrap();
+        self.hosts.store_rotation_statement(leader, &note).await.unwrap();
     }
 
     /// The keys that the file revokes, once for each revocation.
     fn revoked(&self) -> Vec<HostId> {
-        let list = self.stored();
-        let revoked = Trust::of(&list, Basis::All).revoked.into_iter();
+        let list = self.stored_list();
+        let revoked = Trust::of(&list, TrustPolicy::All).revoked.into_iter();
         revoked
             .flat_map(|(key, entries)| vec![key; entries.len()])
             .collect()
     }
 
-    async fn listed(&self, name: &str) -> ListedHost {
+    async fn listing_of(&self, name: &str) -> ListedHost {
         let hosts = self.hosts.list(None).await.unwrap().hosts;
         hosts.into_iter().find(|host| host.name == name).expect(name)
     }
 }
 
 /// The hosts "a" and "b", which know each other's keys but have not joined.
-async fn pair() -> (Host, Host) {
+async fn start_pair() -> (Host, Host) {
     let a = Host::start("a").await;
     let b = Host::start("b").await;
-    a.add("b", b.hosts.own(), OLD).await;
-    b.add("a", a.hosts.own(), OLD).await;
+    a.add("b", b.hosts.own(), BEFORE_THEFT).await;
+    b.add("a", a.hosts.own(), BEFORE_THEFT).await;
     (a, b)
 }
 
@@ -129,7 +130,7 @@ fn cluster_key(number: u8) -> Key {
 }
 
 /// Polls until a condition holds.
-async fn until(what: &str, holds: impl AsyncFn() -> bool) {
+async fn wait_until(what: &str, holds: impl AsyncFn() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(30);
     while !holds().await {
         assert!(Instant::now() < deadline, "{what}");
@@ -138,7 +139,7 @@ async fn until(what: &str, holds: impl AsyncFn() -> bool) {
 }
 
 #[tokio::test]
-async fn only_a_request_for_the_report_is_hidden_from_handlers() {
+async fn only_status_report_queries_are_hidden_from_handlers() {
     let a = Host::start("a").await;
     for (name, request, is_answered) in [
         (PING_QUERY, Request::Report, true),
@@ -152,6 +153,7 @@ async fn only_a_request_for_the_report_is_hidden_from_handlers() {
             payload: request.encode(),
             source: "b".to_owned(),
         };
+
         let answer = answer(&query, &a.hosts.driver, None, None, Duration::ZERO);
         assert_eq!(answer.is_some(), is_answered, "{query:?}");
     }

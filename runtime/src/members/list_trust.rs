@@ -1,6 +1,7 @@
 //! Decides whether the member list can be trusted (docs/internals/membership.md#trust-in-the-member-list).
 //!
-//! An [`ListTrust`] has the states that the node is in. `State::stops` is the table of who does without the list in each.
+//! A [`ListTrust`] holds the states that the node is in. `State::blocked_users` is the table of the features that
+//! must not use the list in each state.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
@@ -11,14 +12,14 @@ use fyrd_core::node::Node;
 use fyrd_core::serf::{MemberStatus, Stats};
 use fyrd_core::time::Time;
 
-/// A user of the member list.
+/// A feature that depends on the member list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum User {
     /// `/readyz`.
     Ready,
     /// DNS. Without an answer, its clients keep the addresses that they know.
     Dns,
-    /// Templates. The files of the last run are better than empty ones.
+    /// Templates. While they are blocked, the files of the last run stay, which is better than empty ones.
     Templates,
     /// Member lists and Prometheus targets over HTTP.
     Http,
@@ -28,30 +29,30 @@ pub enum User {
     Library,
     /// Handlers with `once`.
     Once,
-    /// The handler runs that the last agent has left.
+    /// The handler runs that were still queued before the restart.
     Resumed,
 }
 
 /// A state in which the member list may be incomplete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
-    /// The node is isolated and hears no member, or all members refuse it.
-    CutOff,
-    /// The node is isolated, but in contact with some members. DNS and templates go on, and ignore the
+    /// The node is isolated from all members, or all members reject it.
+    Isolated,
+    /// The node is isolated, but in contact with some members. DNS and templates keep working, and ignore the
     /// [failures](Node::unconfirmed_failures) that it declares meanwhile.
     Minority,
     /// No member can reach the node's address.
     Unreachable,
     /// The node has missed a key change, and lost its cluster.
-    Behind,
+    MissedKeyChange,
     /// The node has left or is leaving.
     Left,
     /// No seed and no member of the last run has answered.
-    Seeking,
-    /// The node has met nobody, and there may be nobody: it uses mDNS, or has reached only itself after a restart.
+    Joining,
+    /// The node has reached no peer, and there may be none: it uses mDNS, or has reached only itself after a restart.
     Discovering,
-    /// The node is one of its own seeds, and has met nobody.
-    First,
+    /// The node is one of its own seeds, and has reached no peer.
+    Bootstrapping,
     /// The node rejoins without seeds after a graceful leave, and no member has answered.
     Rejoining,
     /// The node stays alone, because it has left gracefully and was started without `-rejoin`.
@@ -59,29 +60,30 @@ pub enum State {
 }
 
 impl State {
-    /// The users that do without the list in this state: always, and in the [`FIRST_MINUTE`].
+    /// The features that must not use the list in this state: those that are always blocked, and those that are
+    /// blocked only during the [`STARTUP_PERIOD`].
     #[rustfmt::skip]
-    fn stops(self) -> (&'static [User], &'static [User]) {
+    fn blocked_users(self) -> (&'static [User], &'static [User]) {
         use User::{Dns, Http, Library, Once, Owner, Ready, Resumed, Templates};
         match self {
-            State::CutOff      => (&[Ready, Dns, Templates, Http, Owner, Library, Once         ], &[]),
-            State::Minority    => (&[                       Http, Owner, Library, Once         ], &[]),
-            State::Unreachable => (&[Ready,      Templates, Http, Owner, Library, Once         ], &[]),
-            State::Behind      => (&[                       Http, Owner, Library, Once         ], &[]),
-            State::Left        => (&[Ready,      Templates                                     ], &[]),
-            State::Seeking     => (&[       Dns, Templates, Http, Owner, Library, Once, Resumed], &[Ready]),
-            State::Discovering => (&[       Dns, Templates,              Library,       Resumed], &[Ready, Http, Owner]),
-            State::First       => (&[       Dns, Templates,              Library               ], &[Ready, Http, Owner]),
-            State::Rejoining   => (&[                             Owner, Library, Once, Resumed], &[]),
-            State::NotRejoined => (&[], &[]),
+            State::Isolated        => (&[Ready, Dns, Templates, Http, Owner, Library, Once         ], &[]),
+            State::Minority        => (&[                       Http, Owner, Library, Once         ], &[]),
+            State::Unreachable     => (&[Ready,      Templates, Http, Owner, Library, Once         ], &[]),
+            State::MissedKeyChange => (&[                       Http, Owner, Library, Once         ], &[]),
+            State::Left            => (&[Ready,      Templates                                     ], &[]),
+            State::Joining         => (&[       Dns, Templates, Http, Owner, Library, Once, Resumed], &[Ready]),
+            State::Discovering     => (&[       Dns, Templates,              Library,       Resumed], &[Ready, Http, Owner]),
+            State::Bootstrapping   => (&[       Dns, Templates,              Library               ], &[Ready, Http, Owner]),
+            State::Rejoining       => (&[                             Owner, Library, Once, Resumed], &[]),
+            State::NotRejoined     => (&[], &[]),
         }
     }
 
-    /// True if the state ends when the node meets its first member.
+    /// True if the state ends when the node reaches its first peer.
     pub fn is_unmet(self) -> bool {
         !matches!(
             self,
-            State::CutOff | State::Minority | State::Unreachable | State::Behind | State::Left
+            State::Isolated | State::Minority | State::Unreachable | State::MissedKeyChange | State::Left
         )
     }
 }
@@ -90,29 +92,29 @@ impl State {
 #[derive(Debug, Default)]
 pub struct ListTrust {
     states: Vec<(State, Reason)>,
-    is_first_minute: bool,
+    is_starting_up: bool,
 }
 
 impl ListTrust {
-    /// The states in which this user does without the list.
+    /// The current states that keep this feature from using the list.
     pub fn objections(&self, user: User) -> impl Iterator<Item = &(State, Reason)> {
         self.states.iter().filter(move |(state, _)| {
-            let (always, at_first) = state.stops();
-            always.contains(&user) || self.is_first_minute && at_first.contains(&user)
+            let (always, during_startup) = state.blocked_users();
+            always.contains(&user) || self.is_starting_up && during_startup.contains(&user)
         })
     }
 
-    /// True if this user can rely on the list.
+    /// True if this feature can rely on the list.
     pub fn allows(&self, user: User) -> bool {
         self.objections(user).next().is_none()
     }
 
-    /// The reasons why this user cannot rely on the list.
+    /// The reasons why this feature cannot rely on the list.
     pub fn reasons(&self, user: User) -> Vec<Reason> {
         self.objections(user).map(|(_, reason)| reason.clone()).collect()
     }
 
-    /// The same as strings.
+    /// Like [`ListTrust::reasons`], but as strings.
     pub fn doubts(&self, user: User) -> Vec<String> {
         self.reasons(user).iter().map(Reason::to_string).collect()
     }
@@ -124,110 +126,127 @@ impl ListTrust {
     }
 }
 
-/// The search for a first member.
+/// Tracks whether the node has reached a peer since its start, and whether it expects any.
 #[derive(Debug, Default)]
-pub struct Search {
+pub struct PeerSearch {
     pub(crate) started: Time,
     pub(crate) has_seeds: AtomicBool,
-    pub(crate) discovers: bool,
+    pub(crate) uses_mdns: bool,
     /// True if there are members of the last run to rejoin.
-    pub(crate) remembers: bool,
+    pub(crate) has_stored_peers: bool,
     /// True if the last run ended with a leave.
     pub(crate) has_left: bool,
     /// True if the node does not rejoin the members that it has left.
     pub(crate) skips_rejoin_after_leave: bool,
-    pub(crate) met: AtomicBool,
+    pub(crate) reached_peer: AtomicBool,
 }
 
-impl Search {
-    /// Call this when a reload has removed all seeds.
+impl PeerSearch {
+    /// Records that a reload has removed all seeds.
     pub fn forget_seeds(&self) {
         self.has_seeds.store(false, Relaxed);
     }
 
-    /// True once another member has answered. The driver calls this after each input, so that a member counts even if
-    /// it is gone when a user asks.
-    pub fn has_met(&self, node: &Node) -> bool {
-        let has_met = self.met.load(Relaxed) || is_in_company(&node.stats());
-        self.met.store(has_met, Relaxed);
-        has_met
+    /// True once another member has answered. The result is latched, and the driver calls this after each input, so a
+    /// peer counts even if it has gone since.
+    pub fn has_reached_peer(&self, node: &Node) -> bool {
+        let has_reached_peer = self.reached_peer.load(Relaxed) || has_synced_with_live_peer(&node.stats());
+        self.reached_peer.store(has_reached_peer, Relaxed);
+        has_reached_peer
     }
 
     /// The states that the node is in now.
     pub fn list_trust(&self, node: &Node) -> ListTrust {
         let stats = node.stats();
-        let is_first_minute = self.is_first_minute();
+        let is_starting_up = self.is_starting_up();
         let refusal = node.refusal().cloned().map(Reason::Refused);
-        let mut states = Vec::from_iter(refusal.map(|reason| (State::CutOff, reason)));
+        let mut states = Vec::from_iter(refusal.map(|reason| (State::Isolated, reason)));
+
         let obstacle = node.reachability().obstacle().map(Reason::Unreachable);
         let is_in_minority = node.is_in_minority(clock::now());
         states.extend(is_in_minority.then_some((State::Minority, Reason::Other(MINORITY))));
         states.extend(if stats.isolated && !is_in_minority {
-            Some((State::CutOff, obstacle.unwrap_or(Reason::Other(ISOLATED))))
+            Some((State::Isolated, obstacle.unwrap_or(Reason::Other(ISOLATED))))
         } else {
             obstacle.map(|reason| (State::Unreachable, reason))
         });
-        if !self.has_met(node) {
-            let unmet = self.unmet(&stats, node.is_seed(), node.misses_all());
-            states.extend(unmet.map(|(state, text)| (state, Reason::Other(text))));
+
+        if !self.has_reached_peer(node) {
+            let waiting = self.state_without_peers(&stats, node.is_seed(), node.misses_all());
+            states.extend(waiting.map(|(state, text)| (state, Reason::Other(text))));
             if self.skips_rejoin_after_leave {
                 states.push((State::NotRejoined, Reason::Other(NOT_REJOINED)));
             }
         }
+
         if node.has_lost_cluster()
             && let Some(missed) = node.missed_primary_key_change()
         {
-            states.push((State::Behind, Reason::Behind(missed)));
+            states.push((State::MissedKeyChange, Reason::MissedKeyChange(missed)));
         }
         if node.status_of(node.local_name()) != Some(MemberStatus::Alive) {
             states.push((State::Left, Reason::Other("this agent has left or is leaving")));
         }
+
         ListTrust {
             states,
-            is_first_minute,
+            is_starting_up,
         }
     }
 
-    /// The state of a node that has met nobody; `None` if it expects nobody.
-    fn unmet(&self, stats: &Stats, is_seed: bool, misses_all: bool) -> Option<(State, &'static str)> {
+    /// The state of a node that has reached no peer yet; `None` if it expects none.
+    fn state_without_peers(
+        &self,
+        stats: &Stats,
+        is_seed: bool,
+        misses_all: bool,
+    ) -> Option<(State, &'static str)> {
         let has_seeds = self.has_seeds.load(Relaxed);
-        if !(has_seeds || self.discovers || self.remembers && !self.has_left) {
-            return (self.remembers && misses_all).then_some((State::Rejoining, NO_MEMBER));
+        if !(has_seeds || self.uses_mdns || self.has_stored_peers && !self.has_left) {
+            return (self.has_stored_peers && misses_all).then_some((State::Rejoining, NO_MEMBER_ANSWERED));
         }
+
         // If a seed is another address of this node, the node has joined itself.
         let is_first = is_seed || stats.has_merged && stats.members == 1;
         let misses_seeds = has_seeds && !is_first;
         let state = if misses_seeds || misses_all {
-            State::Seeking
-        } else if is_first && !self.remembers {
-            State::First
+            State::Joining
+        } else if is_first && !self.has_stored_peers {
+            State::Bootstrapping
         } else {
             State::Discovering
         };
-        let is_overdue = misses_seeds && !self.is_first_minute();
-        Some((state, if is_overdue { STILL_NO_SEED } else { NO_SEED }))
+        let is_overdue = misses_seeds && !self.is_starting_up();
+        Some((
+            state,
+            if is_overdue {
+                NO_SEED_ANSWERED_WITH_HINT
+            } else {
+                NO_SEED_ANSWERED
+            },
+        ))
     }
 
-    fn is_first_minute(&self) -> bool {
-        clock::now().since(self.started) < FIRST_MINUTE
+    fn is_starting_up(&self) -> bool {
+        clock::now().since(self.started) < STARTUP_PERIOD
     }
 }
 
-/// Gossip can name some members before a member has sent its whole list. Members that had failed or left in the last
-/// run are listed from the start, and do not count.
-fn is_in_company(stats: &Stats) -> bool {
+/// True if a push/pull has completed, and another member is live. Gossip alone may have delivered only part of the
+/// list. Members that had failed or left in the last run are listed from the start, and do not count.
+fn has_synced_with_live_peer(stats: &Stats) -> bool {
     stats.has_merged && stats.members.saturating_sub(stats.failed + stats.left) > 1
 }
 
 /// The time for which a new agent counts as unready if it finds no member to join. With a longer time, some clusters
 /// could not start: if only ready hosts are announced to the other hosts, the first agent finds no member.
-const FIRST_MINUTE: Duration = Duration::from_secs(60);
+const STARTUP_PERIOD: Duration = Duration::from_secs(60);
 
 const ISOLATED: &str = "no other member is in contact, this host may be isolated";
 const MINORITY: &str = "most other members are not in contact, this host may be isolated with a minority";
-const NO_MEMBER: &str = "no member of the last run has answered yet";
-const NO_SEED: &str = "no seed has answered yet";
-const STILL_NO_SEED: &str = "no seed has answered yet (on the first host of a cluster, list the host itself as a \
+const NO_MEMBER_ANSWERED: &str = "no member of the last run has answered yet";
+const NO_SEED_ANSWERED: &str = "no seed has answered yet";
+const NO_SEED_ANSWERED_WITH_HINT: &str = "no seed has answered yet (on the first host of a cluster, list the host itself as a \
     seed, or configure no seeds)";
 const NOT_REJOINED: &str = "this agent left its cluster and has not rejoined, so commands reach only this host; \
     run 'fyrd join ADDRESS', or restart the agent with -rejoin";
@@ -246,10 +265,10 @@ mod tests {
     }
 
     #[test]
-    fn a_search_ends_when_a_living_member_has_answered() {
-        assert!(is_in_company(&stats(true, 3, 1)));
+    fn a_peer_counts_as_reached_only_if_live_and_after_a_push_pull() {
+        assert!(has_synced_with_live_peer(&stats(true, 3, 1)));
         for stats in [stats(false, 1, 0), stats(false, 3, 0), stats(true, 3, 2)] {
-            assert!(!is_in_company(&stats), "{stats:?}");
+            assert!(!has_synced_with_live_peer(&stats), "{stats:?}");
         }
     }
 
@@ -258,16 +277,17 @@ mod tests {
         use User::{Dns, Http, Library, Once, Owner, Ready, Resumed, Templates};
         for (states, expected) in [
             (&[State::Minority][..], &[Ready, Dns, Templates, Resumed][..]),
-            (&[State::CutOff], &[Resumed]),
+            (&[State::Isolated], &[Resumed]),
             (&[State::Minority, State::Unreachable], &[Dns, Resumed]),
         ] {
-            for is_first_minute in [false, true] {
-                let outlook = ListTrust {
+            for is_starting_up in [false, true] {
+                let trust = ListTrust {
                     states: states.iter().map(|&state| (state, Reason::Other(""))).collect(),
-                    is_first_minute,
+                    is_starting_up,
                 };
+
                 let mut users = vec![Ready, Dns, Templates, Http, Owner, Library, Once, Resumed];
-                users.retain(|&user| outlook.allows(user));
+                users.retain(|&user| trust.allows(user));
                 assert_eq!(users, expected, "{states:?}");
             }
             assert!(!states.iter().any(|state| state.is_unmet()), "{states:?}");
@@ -275,8 +295,8 @@ mod tests {
     }
 
     #[test]
-    fn after_a_minute_a_lone_host_is_ready_and_has_an_owner_only_if_it_misses_nobody() {
-        for row @ (has_seeds, is_seed, has_merged, remembers, has_left, has_owner, has_dns) in [
+    fn after_startup_a_lone_host_is_ready_but_owns_jobs_only_if_it_expects_no_peers() {
+        for row @ (has_seeds, is_seed, has_merged, has_stored_peers, has_left, has_owner, has_dns) in [
             (true, false, false, false, false, false, false),
             (true, true, false, false, false, true, false),
             (true, false, true, false, false, true, false),
@@ -286,20 +306,22 @@ mod tests {
             (false, false, false, true, true, false, true),
             (false, false, false, false, true, true, true),
         ] {
-            let search = Search {
+            let search = PeerSearch {
                 has_seeds: has_seeds.into(),
-                remembers,
+                has_stored_peers,
                 has_left,
-                ..Search::default()
+                ..PeerSearch::default()
             };
-            let unmet = search.unmet(&stats(has_merged, 1, 0), is_seed, remembers);
-            let outlook = ListTrust {
-                states: Vec::from_iter(unmet.map(|(state, text)| (state, Reason::Other(text)))),
-                is_first_minute: false,
+
+            let waiting = search.state_without_peers(&stats(has_merged, 1, 0), is_seed, has_stored_peers);
+            let trust = ListTrust {
+                states: Vec::from_iter(waiting.map(|(state, text)| (state, Reason::Other(text)))),
+                is_starting_up: false,
             };
+
             let users = [User::Ready, User::Owner, User::Once, User::Dns, User::Templates];
             let expected = [true, has_owner, has_owner, has_dns, has_dns];
-            assert_eq!(users.map(|user| outlook.allows(user)), expected, "{row:?}");
+            assert_eq!(users.map(|user| trust.allows(user)), expected, "{row:?}");
         }
     }
 }

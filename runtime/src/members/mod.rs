@@ -1,5 +1,5 @@
-//! Facts that follow from the members' tags: which members are ready for work, which member owns a job, and
-//! at which port a member serves.
+//! Information derived from the member list and its tags: which members are ready for work, which member owns a job,
+//! and on which port a member serves.
 
 pub mod list_trust;
 pub mod owner;
@@ -18,17 +18,17 @@ use std::sync::Arc;
 use fyrd_core::node::Node;
 use fyrd_core::serf::{Member, MemberStatus, RawAddr, tags};
 
-/// The members under the addresses at which programs on this host reach them. `nearby` has the addresses for hosts near
-/// a member, where this host has got an answer.
+/// The members, each with the address at which programs on this host can reach it. `nearby` holds the local addresses
+/// at which members have answered this host.
 ///
-/// Other guests of a gateway are left out: their address is that of the gateway, where only agents reach them. The host
-/// `me` itself stays.
+/// Other hosts behind NAT are omitted: their address is that of their gateway, which relays only agent traffic. The
+/// local host, `me`, is always included.
 pub fn reached(
     members: Vec<Arc<Member>>,
     nearby: &BTreeMap<Arc<str>, SocketAddr>,
     me: &str,
 ) -> Vec<Arc<Member>> {
-    let reached = |member: Arc<Member>| match nearby.get(&member.name) {
+    let with_usable_address = |member: Arc<Member>| match nearby.get(&member.name) {
         Some(at) => Some(Arc::new(Member {
             addr: RawAddr::from(at.ip()),
             port: at.port(),
@@ -36,10 +36,10 @@ pub fn reached(
         })),
         None => Some(member).filter(|member| *member.name == *me || !member.tags.contains_key(tags::GUEST)),
     };
-    members.into_iter().filter_map(reached).collect()
+    members.into_iter().filter_map(with_usable_address).collect()
 }
 
-/// The failed members that the node counts but does not list.
+/// The failed members that count towards a quorum, but are not in the member list.
 pub fn inherited(node: &Node) -> Vec<Arc<Member>> {
     let mut members = node.unlisted_members();
     members.retain(|member| member.status == MemberStatus::Failed);
@@ -83,7 +83,9 @@ mod tests {
         ];
         let at = |host| (Arc::from(host), SocketAddr::from(([10, 0, 0, 5], 7947)));
         let nearby = BTreeMap::from([at("near"), at("my-neighbour"), at("unknown")]);
+
         let reached = reached(members, &nearby, "me");
+
         let seen = reached
             .iter()
             .map(|member| format!("{} {}", member.name, member.addr.socket(member.port)));

@@ -32,21 +32,21 @@ impl<'a> From<&'a Member> for Candidate<'a> {
     }
 }
 
-/// The share of the candidates that must be alive. Candidates that have left do not count.
+/// The fraction of the candidates that must be alive. Candidates that have left do not count.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Quorum {
     /// One candidate must be alive.
     #[default]
     None,
-    /// At least one half must be alive. Both sides of an even split have an owner.
+    /// At least half must be alive. If a network partition splits them evenly, both sides have an owner.
     Half,
-    /// More than one half must be alive. At most one side of a split has an owner.
+    /// More than half must be alive. At most one side of a network partition has an owner.
     Majority,
 }
 
 impl Quorum {
-    /// Parses `half` or `majority`. An empty text means [`Quorum::None`].
+    /// Parses `half` or `majority`. An empty string means [`Quorum::None`].
     #[doc(hidden)]
     pub fn parse(text: &str) -> Option<Quorum> {
         match text {
@@ -85,16 +85,21 @@ pub enum NoOwner {
 }
 
 impl NoOwner {
-    /// The reason with its cure. `inherited` are the failed candidates that the member list does not show.
+    /// The error message, with advice. `inherited` are the failed candidates that the member list does not show.
     #[doc(hidden)]
     pub fn explain<'a>(self, inherited: impl IntoIterator<Item = &'a str>) -> String {
-        const SHOWN: usize = 5;
+        const MAX_NAMES_SHOWN: usize = 5;
         if self == NoOwner::NoneAlive {
             return self.to_string();
         }
+
         let names: Vec<_> = inherited.into_iter().map(str::escape_debug).collect();
-        let shown: Vec<String> = names.iter().take(SHOWN).map(ToString::to_string).collect();
-        let unlisted = match (shown.join(", "), names.len().saturating_sub(SHOWN)) {
+        let shown: Vec<String> = names
+            .iter()
+            .take(MAX_NAMES_SHOWN)
+            .map(ToString::to_string)
+            .collect();
+        let unlisted = match (shown.join(", "), names.len().saturating_sub(MAX_NAMES_SHOWN)) {
             _ if names.is_empty() => String::new(),
             (shown, 0) => format!(" (failed before this host joined: {shown})"),
             (shown, more) => format!(" (failed before this host joined: {shown} and {more} more)"),
@@ -108,24 +113,25 @@ impl NoOwner {
 /// The name of the member that owns the job with this key. It is one of the candidates that are ready for
 /// work. If no candidate is ready, it is one of the live candidates.
 ///
-/// Guests of a gateway own no job. Templates and the library do not list guests, and would otherwise name
-/// another owner.
+/// Guests (hosts behind NAT) own no job. Templates and the library do not list them, and would otherwise choose a
+/// different owner.
 pub fn owner<'a>(key: &str, candidates: &[Candidate<'a>], quorum: Quorum) -> Result<&'a str, NoOwner> {
-    let with = |status| {
+    let with_status = |status| {
         candidates
             .iter()
             .filter(move |candidate| candidate.status == status && !candidate.tags.contains_key(GUEST))
     };
-    let alive: Vec<_> = with("alive").collect();
-    let total = alive.len() + with("failed").count();
+    let alive: Vec<_> = with_status("alive").collect();
+    let total = alive.len() + with_status("failed").count();
     if !quorum.is_met(alive.len(), total) {
         let alive = alive.len();
         return Err(NoOwner::NoQuorum { alive, total });
     }
-    let any_fit = alive.iter().any(|candidate| is_fit(candidate.tags));
+
+    let any_ready = alive.iter().any(|candidate| is_fit(candidate.tags));
     alive
         .into_iter()
-        .filter(|candidate| !any_fit || is_fit(candidate.tags))
+        .filter(|candidate| !any_ready || is_fit(candidate.tags))
         .map(|candidate| candidate.name)
         .max_by_key(|name| (score(name, key), *name))
         .ok_or(NoOwner::NoneAlive)
@@ -170,11 +176,13 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_owns_no_job_so_that_lists_without_guests_name_the_same_owner() {
+    fn hosts_behind_nat_do_not_affect_the_choice_of_owner() {
         let names: Vec<String> = (1..=10).map(|number| format!("web{number}")).collect();
-        let (none, guest) = (Tags::new(), tags(GUEST));
+        let none = Tags::new();
+        let guest = tags(GUEST);
         let mut all = all_alive(&names, &none);
         all[0].tags = &guest;
+
         for key in (0..100).map(|key| key.to_string()) {
             let without = owner(&key, &all[1..], Quorum::Majority);
             assert_eq!(owner(&key, &all, Quorum::Majority), without, "{key}");
@@ -185,8 +193,10 @@ mod tests {
     #[test]
     fn jobs_are_spread_and_only_those_of_a_lost_host_move() {
         let names: Vec<String> = (1..=10).map(|number| format!("web{number}")).collect();
-        let (none, keys) = (Tags::new(), 0..1000);
+        let none = Tags::new();
+        let keys = 0..1000;
         let all = all_alive(&names, &none);
+
         let mut jobs = BTreeMap::<&str, usize>::new();
         for key in keys {
             let key = key.to_string();
@@ -195,6 +205,7 @@ mod tests {
             let after = owner(&key, &all[1..], Quorum::None).unwrap();
             assert!(before == after || before == "web1", "{key}: {before} {after}");
         }
+
         assert!(
             jobs.len() == 10 && jobs.values().all(|count| (60..140).contains(count)),
             "{jobs:?}"
@@ -202,8 +213,10 @@ mod tests {
     }
 
     #[test]
-    fn unfit_hosts_own_a_job_only_if_there_is_no_other() {
-        let (fit, unready, drained) = (Tags::new(), tags(UNREADY), tags(DRAIN));
+    fn unready_or_drained_hosts_own_jobs_only_as_a_last_resort() {
+        let fit = Tags::new();
+        let unready = tags(UNREADY);
+        let drained = tags(DRAIN);
         let candidate = |name, status, tags| Candidate { name, status, tags };
         let candidates = [
             candidate("a", "alive", &unready),
@@ -212,6 +225,7 @@ mod tests {
             candidate("d", "left", &fit),
             candidate("e", "alive", &fit),
         ];
+
         for (count, owners) in [(5, vec!["e"]), (4, vec!["a", "b"])] {
             let of = |key: i32| owner(&key.to_string(), &candidates[..count], Quorum::None).unwrap();
             assert_eq!(
@@ -222,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quorum_compares_the_living_with_the_failed() {
+    fn a_quorum_counts_live_and_failed_members_but_not_left_ones() {
         let none = Tags::new();
         let cluster = |alive: usize, failed: usize, left: usize| -> Vec<Candidate<'_>> {
             let statuses = [("alive", alive), ("failed", failed), ("left", left)];
@@ -236,6 +250,7 @@ mod tests {
             })
             .collect()
         };
+
         for (members, half, majority) in [
             ((1, 0, 9), true, true),
             ((2, 1, 0), true, true),
@@ -252,6 +267,7 @@ mod tests {
             );
             assert!(owner("k", &cluster, Quorum::None).is_ok());
         }
+
         assert_eq!(
             owner("k", &cluster(0, 3, 0), Quorum::None),
             Err(NoOwner::NoneAlive)

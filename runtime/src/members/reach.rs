@@ -3,10 +3,10 @@
 use fyrd_core::node::{Reach, Reachability};
 use fyrd_core::time::Time;
 
-/// The beginning of the text if no member does.
+/// The start of the description if no member can reach this host.
 pub const UNREACHABLE: &str = "no member reaches this host";
 
-/// One line for operators.
+/// Describes in one line how members reach this host.
 pub fn describe(state: &Reachability, now: Time) -> String {
     match &state.reach {
         Reach::Direct {

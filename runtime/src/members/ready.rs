@@ -17,7 +17,7 @@ pub const DRAIN: &str = "drain";
 pub const MAINTENANCE: &str = "maintenance";
 
 /// Values of the tag [`DRAIN`] that do not drain a host, because users already have tags such as `drain=no`.
-const NO_REASONS: [&str; 4] = ["", "no", "false", "0"];
+const NOT_DRAINED_VALUES: [&str; 4] = ["", "no", "false", "0"];
 
 /// A reason why this host should get no work, or may not know all members.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,13 +27,13 @@ pub enum Reason {
     /// No member reaches this host. The text may contain an address of this host.
     Unreachable(Obstacle),
     /// This host has missed a key change.
-    Behind(MissedPrimaryKeyChange),
+    MissedKeyChange(MissedPrimaryKeyChange),
     /// Another reason. The text contains no names.
     Other(&'static str),
 }
 
 impl Reason {
-    /// The text of the reason for a client. It only contains names of members if `may_read` is true.
+    /// The message for a client. It contains names of members only if `may_read` is true.
     pub fn text(&self, may_read: bool) -> String {
         match self {
             Reason::Refused(_) if !may_read => "another member refuses this agent".to_owned(),
@@ -48,7 +48,7 @@ impl fmt::Display for Reason {
         match self {
             Reason::Refused(refusal) => refusal.fmt(f),
             Reason::Unreachable(obstacle) => write!(f, "{UNREACHABLE}: {obstacle}"),
-            Reason::Behind(missed) => missed.fmt(f),
+            Reason::MissedKeyChange(missed) => missed.fmt(f),
             Reason::Other(text) => f.write_str(text),
         }
     }
@@ -66,45 +66,47 @@ pub fn is_fit(tags: &Tags) -> bool {
 
 /// True if these tags take their host out of service.
 pub fn is_drained(tags: &Tags) -> bool {
-    tags.get(DRAIN).is_some_and(|reason| drains(reason))
+    tags.get(DRAIN).is_some_and(|reason| is_drain_value(reason))
 }
 
 /// The value of the tag [`DRAIN`] that takes a host out of service for this reason.
 pub fn drain_for(reason: &str) -> String {
     match reason.trim() {
         "" => MAINTENANCE.to_owned(),
-        _ if drains(reason) => reason.to_owned(),
+        _ if is_drain_value(reason) => reason.to_owned(),
         no => format!("{MAINTENANCE}: {no}"),
     }
 }
 
-fn drains(reason: &str) -> bool {
+fn is_drain_value(reason: &str) -> bool {
     let reason = reason.trim();
-    !NO_REASONS.iter().any(|no| reason.eq_ignore_ascii_case(no))
+    !NOT_DRAINED_VALUES
+        .iter()
+        .any(|no| reason.eq_ignore_ascii_case(no))
 }
 
-/// Keeps only the members that are fit for work, with two exceptions. If no member is fit, or a smaller share
-/// than `share` of the members that are not drained, then the members probably fail for the same cause, such
-/// as a database. In this case, all members that are not drained stay. If all members are drained, all of
-/// them stay.
+/// Keeps only the members that are ready for work, with two exceptions. If none is ready, or the ready fraction of
+/// the undrained members is below `threshold`, their checks probably fail for a common cause, such as a database.
+/// Then all undrained members stay. If all members are drained, all of them stay.
 ///
 /// So a failing check can neither take a whole service down nor send all work to the last hosts.
-pub fn keep_fittest<T>(members: &mut Vec<T>, share: f64, tags: impl Fn(&T) -> &Tags) {
+pub fn keep_fittest<T>(members: &mut Vec<T>, threshold: f64, tags: impl Fn(&T) -> &Tags) {
     let count = |belongs: fn(&Tags) -> bool| members.iter().filter(|member| belongs(tags(member))).count();
-    let fit = count(is_fit);
+    let ready = count(is_fit);
     let in_service = count(|tags| !is_drained(tags));
-    // The comparison is exact. Both the quotient and a share that is written as a fraction are the
-    // floating-point numbers nearest to the fraction.
-    if fit > 0 && fit as f64 / in_service as f64 >= share {
+    // The comparison needs no tolerance: if the quotient equals the threshold, both round to the same float.
+    if ready > 0 && ready as f64 / in_service as f64 >= threshold {
         members.retain(|member| is_fit(tags(member)));
     } else if in_service > 0 {
         members.retain(|member| !is_drained(tags(member)));
     }
 }
 
-/// Parses a share for [`keep_fittest`], a number from 0 to 1.
+/// Parses a threshold for [`keep_fittest`], a number from 0 to 1.
 pub fn parse_share(text: &str) -> Option<f64> {
-    text.parse().ok().filter(|share| (0.0..=1.0).contains(share))
+    text.parse()
+        .ok()
+        .filter(|threshold| (0.0..=1.0).contains(threshold))
 }
 
 #[cfg(test)]
@@ -117,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn a_drain_needs_a_reason() {
+    fn empty_or_negative_drain_tags_do_not_drain() {
         for (reason, drains, written) in [
             ("disk", true, "disk"),
             ("none", true, "none"),
@@ -134,9 +136,9 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_of_most_members_is_shared_and_takes_none_out() {
-        // The members that are fit, those that fail, and the drained ones; the share; the number that stays.
-        for (counts, share, kept) in [
+    fn failing_checks_are_ignored_below_the_ready_threshold() {
+        // The numbers of ready, failing and drained members; the threshold; the number that is kept.
+        for (counts, threshold, kept) in [
             ([1, 1, 0], 0.5, 1),
             ([0, 2, 0], 0.5, 2),
             ([1, 2, 0], 0.5, 3),
@@ -154,15 +156,16 @@ mod tests {
             let kinds = [tags(&[]), tags(&[(UNREADY, "db")]), tags(&[(DRAIN, "disk")])];
             let members = kinds.iter().zip(counts);
             let mut members: Vec<&Tags> = members.flat_map(|(tags, count)| vec![tags; count]).collect();
-            keep_fittest(&mut members, share, |tags| tags);
-            assert_eq!(members.len(), kept, "{counts:?}, {share}");
+
+            keep_fittest(&mut members, threshold, |tags| tags);
+            assert_eq!(members.len(), kept, "{counts:?}, {threshold}");
         }
     }
 
     #[test]
-    fn a_share_is_a_number_from_0_to_1() {
-        for (text, share) in [("0", Some(0.0)), ("0.5", Some(0.5)), ("1", Some(1.0))] {
-            assert_eq!(parse_share(text), share);
+    fn a_threshold_is_a_number_from_0_to_1() {
+        for (text, threshold) in [("0", Some(0.0)), ("0.5", Some(0.5)), ("1", Some(1.0))] {
+            assert_eq!(parse_share(text), threshold);
         }
         for text in ["", "50%", "1.01", "-0.1", "NaN", "inf", "half"] {
             assert_eq!(parse_share(text), None, "{text}");
@@ -170,11 +173,13 @@ mod tests {
     }
 
     #[test]
-    fn fit_members_are_preferred_then_undrained_ones_then_all() {
-        let (fit, unready, drained) = (&[][..], &[UNREADY][..], &[DRAIN][..]);
+    fn ready_members_are_preferred_then_undrained_ones_then_all() {
+        let ready = &[][..];
+        let unready = &[UNREADY][..];
+        let drained = &[DRAIN][..];
         let both = &[UNREADY, DRAIN][..];
         for (members, kept) in [
-            (vec![fit, unready, drained, fit], vec![fit, fit]),
+            (vec![ready, unready, drained, ready], vec![ready, ready]),
             (vec![unready, drained, both], vec![unready]),
             (vec![drained, both], vec![drained, both]),
             (vec![], vec![]),
@@ -183,6 +188,7 @@ mod tests {
                 keys.iter().map(|key| (key.to_string(), "x".to_owned())).collect()
             };
             let mut members: Vec<Tags> = members.iter().map(with).collect();
+
             keep_fittest(&mut members, 0.0, |tags| tags);
             assert_eq!(members, kept.iter().map(with).collect::<Vec<_>>());
         }

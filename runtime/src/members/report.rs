@@ -13,7 +13,7 @@ use fyrd_keys::{Fingerprint, HostId};
 
 use crate::build::COMMIT;
 
-/// The report of a member. It is sent as words of the form `KEY=VALUE`. Later versions may add words.
+/// A member's status report. It is sent as space-separated `KEY=VALUE` fields. Later versions may add fields.
 #[derive(Clone, Copy, Debug)]
 pub struct Report {
     /// The commit from which the member's binary was built, if that is known.
@@ -29,7 +29,7 @@ pub struct Report {
     pub coordinate: Option<WireCoordinate>,
     /// Whether the member keeps its keys over a restart.
     pub keys: KeysAtRestart,
-    /// The key that the member has installed last, while it has others as well.
+    /// The most recently installed key, unless it is the member's only key.
     pub newest_key: Option<Fingerprint>,
     /// True if the member has a host key, and cannot save its keyring file.
     pub cannot_save: bool,
@@ -66,13 +66,13 @@ impl Report {
 /// Whether a member's next start has the keys that it uses now, or why not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum KeysAtRestart {
-    /// It has them.
+    /// The keys survive a restart.
     Kept,
     /// The member has neither a snapshot nor a keyring file.
     NoStorage,
     /// The member has not been able to store its keyring yet.
     Unsaved,
-    /// Its configuration has another key than at its start.
+    /// The configured key has changed since the member started.
     Reconfigured,
     /// Its keyring file was changed or removed.
     FileChanged,
@@ -105,13 +105,13 @@ pub fn host_of(report: &[u8]) -> Option<HostId> {
 
 /// The value of a field in a report.
 pub fn field_of<'r>(report: &'r [u8], key: &str) -> Option<&'r str> {
-    let mut words = report.split(|byte| *byte == b' ');
-    let value = words.find_map(|word| word.strip_prefix(key.as_bytes())?.strip_prefix(b"="))?;
+    let mut fields = report.split(|byte| *byte == b' ');
+    let value = fields.find_map(|field| field.strip_prefix(key.as_bytes())?.strip_prefix(b"="))?;
     std::str::from_utf8(value).ok()
 }
 
 /// Formats a coordinate in microseconds: height, adjustment, and the Euclidean part.
-fn microseconds(coordinate: &WireCoordinate) -> String {
+fn format_coordinate(coordinate: &WireCoordinate) -> String {
     let parts = [coordinate.height, coordinate.adjustment]
         .into_iter()
         .chain(coordinate.vec);
@@ -135,8 +135,9 @@ impl fmt::Display for Report {
         if self.cannot_save {
             write!(f, " saves=no")?;
         }
+
         if let Some(coordinate) = &self.coordinate {
-            write!(f, " coordinate={}", microseconds(coordinate))?;
+            write!(f, " coordinate={}", format_coordinate(coordinate))?;
         }
         if let Some(commit) = self.commit {
             write!(f, " commit={commit:.12}")?;
@@ -147,7 +148,8 @@ impl fmt::Display for Report {
             Some((step, key)) => write!(f, " step={} key={key}", step as u8)?,
             None => {}
         }
-        // The last word, because older agents read only the first 256 bytes.
+
+        // This field comes last, because older agents read only the first 256 bytes.
         match &self.host {
             Some(host) => write!(f, " host={host}"),
             None => Ok(()),

@@ -7,7 +7,7 @@ use fyrd_core::serf::tags::{GATEWAY, GUEST, INSIDE};
 /// The tags that describe how a member is reached.
 pub const ADDRESS_TAGS: [&str; 3] = [GATEWAY, GUEST, INSIDE];
 
-/// The reason why users cannot set this tag, if they cannot.
+/// The error message for an attempt to set this tag; `None` if the tag is not reserved.
 pub fn refusal(name: &str) -> Option<String> {
     let instead = match name {
         UNREADY => {

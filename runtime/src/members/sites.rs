@@ -1,4 +1,4 @@
-//! The sites of a cluster, as operators see them.
+//! Groups the members by site (such as a data centre), for display to operators.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ pub struct Sites {
     /// The tag that names the site of a host.
     pub tag: String,
     /// The site of this host; empty if it has none.
-    own: String,
+    local_site: String,
     /// The sites by name. The first one has an empty name if some members have no tag.
     pub list: Vec<Site>,
     /// The members of this host's site whose tag seems to be wrong, because they are far away. It is this host itself
@@ -29,19 +29,19 @@ impl Sites {
     pub fn of(node: &Node, tag: &str) -> Sites {
         Sites {
             tag: tag.to_owned(),
-            own: node.tags().get(tag).cloned().unwrap_or_default(),
+            local_site: node.tags().get(tag).cloned().unwrap_or_default(),
             list: node.sites(tag),
             misplaced: node.misplaced(),
             dead_links: node.dead_links(),
         }
     }
 
-    /// True if this host stands at this site.
+    /// True if this host belongs to this site.
     pub fn is_own(&self, site: &Site) -> bool {
-        !site.name.is_empty() && site.name == self.own
+        !site.name.is_empty() && site.name == self.local_site
     }
 
-    /// The sites that are silent as a whole.
+    /// The sites in which no member responds.
     pub fn silent(&self) -> impl Iterator<Item = &Site> {
         self.list.iter().filter(|site| site.silent_since.is_some())
     }

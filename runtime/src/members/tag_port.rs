@@ -17,7 +17,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ports_are_numbers_and_templates_write_only_plain_ones() {
+    fn ports_parse_leniently_but_only_canonical_ones_are_plain() {
         for (text, port, plain) in [
             ("1", Some(1), true),
             ("65535", Some(65535), true),

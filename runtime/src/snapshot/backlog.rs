@@ -1,4 +1,4 @@
-//! Persists the *runs* of event handlers (queued or started executions) until they have finished.
+//! Persists the [runs](super) of event handlers until they have finished.
 //!
 //! The driver stores each user event in the same batch that marks it as seen, so a crash cannot lose an event
 //! that counts as delivered. The handler task then replaces that entry with one run per matching handler,
@@ -27,7 +27,7 @@ pub(super) struct Runs {
     first_unwritten_id: u64,
     /// The stored events that have not been matched against the handlers yet, oldest first. `None` until
     /// [`Edit::open`] is called, which a program without handlers never does.
-    arrivals: Option<VecDeque<(Arc<Event>, RunId)>>,
+    unmatched_events: Option<VecDeque<(Arc<Event>, RunId)>>,
     /// True if the size limit has been hit since the backlog was last empty. It prevents repeated warnings.
     is_full: bool,
 }
@@ -45,7 +45,7 @@ impl Edit<'_> {
     /// Enables storing user events, and returns the unfinished runs from before the restart, in order. Call
     /// this before the driver runs.
     pub fn open(&mut self) -> Vec<(RunId, Arc<Run>)> {
-        self.runs.arrivals.get_or_insert_default();
+        self.runs.unmatched_events.get_or_insert_default();
         self.runs.all.clone().into_iter().collect()
     }
 
@@ -62,6 +62,7 @@ impl Edit<'_> {
             }
             return None;
         }
+
         let id = RunId(self.runs.next_id);
         self.runs.next_id += 1;
         self.replace(id, run);
@@ -102,27 +103,27 @@ impl Edit<'_> {
         }
     }
 
-    /// Removes the entry that [`Edit::add_arrival`] stored for this event. Also removes all older entries,
+    /// Removes the entry that [`Edit::add_unmatched_event`] stored for this event. Also removes all older entries,
     /// whose events a full queue has dropped.
     pub fn remove_arrival(&mut self, event: &Arc<Event>) {
-        let mut arrivals = self.runs.arrivals.iter().flatten();
-        let Some(index) = arrivals.position(|(arrived, _)| Arc::ptr_eq(arrived, event)) else {
+        let mut unmatched_events = self.runs.unmatched_events.iter().flatten();
+        let Some(index) = unmatched_events.position(|(arrived, _)| Arc::ptr_eq(arrived, event)) else {
             return;
         };
         for _ in 0..=index {
-            if let Some((_, id)) = self.runs.arrivals.as_mut().and_then(VecDeque::pop_front) {
+            if let Some((_, id)) = self.runs.unmatched_events.as_mut().and_then(VecDeque::pop_front) {
                 self.remove(id);
             }
         }
     }
 
     /// Stores a user event that the handlers have not seen yet.
-    pub(super) fn add_arrival(&mut self, event: &Arc<Event>) {
-        if self.runs.arrivals.is_some()
+    pub(super) fn add_unmatched_event(&mut self, event: &Arc<Event>) {
+        if self.runs.unmatched_events.is_some()
             && let Some(id) = Run::waiting(event).and_then(|run| self.add(run))
-            && let Some(arrivals) = &mut self.runs.arrivals
+            && let Some(unmatched_events) = &mut self.runs.unmatched_events
         {
-            arrivals.push_back((Arc::clone(event), id));
+            unmatched_events.push_back((Arc::clone(event), id));
         }
     }
 }
@@ -173,7 +174,7 @@ impl Runs {
     }
 
     /// Marks all current runs as written. Call this when the writer thread takes a batch.
-    pub fn note_taken(&mut self) {
+    pub fn mark_all_written(&mut self) {
         self.first_unwritten_id = self.next_id;
     }
 }
@@ -207,9 +208,11 @@ mod tests {
             let large = || run(Stage::Waiting, STORED_RUNS_BYTES / 3);
             let [first, second] = [(); 2].map(|()| edit.add(large()).unwrap());
             assert_eq!(edit.add(large()), None);
+
             edit.replace(first, run(Stage::Started(None), 0));
             assert!(edit.add(large()).is_some());
             assert_eq!(edit.add(large()), None);
+
             edit.remove(second);
             assert!(edit.add(large()).is_some());
         });
@@ -223,7 +226,8 @@ mod tests {
             assert!(!*edit.flush_now);
             edit.replace(written, run(Stage::Started(None), 0));
             assert!(*edit.flush_now);
-            edit.runs.note_taken();
+
+            edit.runs.mark_all_written();
             let unwritten = edit.add(run(Stage::Waiting, 0)).unwrap();
             edit.remove(written);
             edit.remove(unwritten);
@@ -251,9 +255,9 @@ mod tests {
     fn events_are_stored_only_once_the_handlers_have_opened_the_backlog() {
         with_edit(|mut edit| {
             let event = Arc::new(run(Stage::Waiting, 0).event());
-            edit.add_arrival(&event);
+            edit.add_unmatched_event(&event);
             assert!(edit.open().is_empty());
-            edit.add_arrival(&event);
+            edit.add_unmatched_event(&event);
             assert_eq!(edit.batch.runs.len(), 1);
         });
     }

@@ -1,8 +1,7 @@
 //! A batch of state changes (records) that have not been written yet. A later record replaces an earlier one
 //! about the same member or Lamport time.
 //!
-//! The clocks (`Marks`) are the incarnation and the Lamport clocks. A *floor* is the lowest Lamport time at
-//! which an event or query is still accepted.
+//! See the [module documentation](super) for the terms.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::mem;
@@ -19,9 +18,9 @@ pub(super) struct Batch {
     /// Members by name. `None` removes a member.
     pub members: HashMap<Arc<str>, Option<MemberRecord>>,
     /// Events by Lamport time.
-    pub events: BTreeMap<u64, Slot<BTreeMap<u32, SeenEvent>>>,
+    pub events: BTreeMap<u64, SeenChanges<BTreeMap<u32, SeenEvent>>>,
     /// Queries by Lamport time.
-    pub queries: BTreeMap<u64, Slot<BTreeSet<u32>>>,
+    pub queries: BTreeMap<u64, SeenChanges<BTreeSet<u32>>>,
     /// Queued or started executions of event handlers. `None` removes one.
     pub runs: BTreeMap<RunId, Option<Arc<Run>>>,
     /// True if the node has left the cluster gracefully.
@@ -32,9 +31,9 @@ pub(super) struct Batch {
 
 /// The changes to the seen events or queries of one Lamport time.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Slot<T> {
+pub(super) struct SeenChanges<T> {
     /// True if the entries already stored for this Lamport time must be removed first.
-    pub forget: bool,
+    pub clears_stored: bool,
     pub seen: T,
 }
 
@@ -71,11 +70,23 @@ impl Batch {
             }
             Record::ForgetEvents(ltime) => {
                 let seen = BTreeMap::new();
-                self.events.insert(ltime, Slot { forget: true, seen });
+                self.events.insert(
+                    ltime,
+                    SeenChanges {
+                        clears_stored: true,
+                        seen,
+                    },
+                );
             }
             Record::ForgetQueries(ltime) => {
                 let seen = BTreeSet::new();
-                self.queries.insert(ltime, Slot { forget: true, seen });
+                self.queries.insert(
+                    ltime,
+                    SeenChanges {
+                        clears_stored: true,
+                        seen,
+                    },
+                );
             }
         }
     }

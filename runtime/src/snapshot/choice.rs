@@ -4,13 +4,12 @@
 //! rebuilt. If both are damaged, their readable entries are merged. A copy to which the system refuses access may be
 //! intact, so the start fails if it may be the only one.
 //!
-//! The two copies are the *store* (a sled database) and the *log* (an append-only file). A *batch* is one
-//! atomic write to both, and an *image* is the content of one copy, read into memory.
+//! See the [module documentation](super) for store, log, batch and image.
 
 use super::error::StorageError;
 use super::image::{Image, UNKNOWN_IDENTITY};
 use super::log::LogState;
-use super::store::is_refused;
+use super::store::is_environment_error;
 
 /// The result of reading the store.
 pub(super) enum StoreState {
@@ -52,6 +51,7 @@ pub(super) fn check_store(store: &Image, log: &LogState) -> Result<(), StorageEr
     let Some(log) = &log.image else {
         return Ok(());
     };
+
     // A log with another identity belongs to another snapshot, and says nothing about this store.
     let is_same_snapshot =
         store.owner.identity == UNKNOWN_IDENTITY || store.owner.identity == log.owner.identity;
@@ -69,7 +69,7 @@ pub(super) fn decide(store: StoreState, log: LogState, is_imported: bool) -> Dec
             image,
             is_log_damaged: log.exists && !log.is_intact() && log.refusal.is_none(),
         },
-        StoreState::Unusable { reason, salvaged } if is_refused(&reason) => {
+        StoreState::Unusable { reason, salvaged } if is_environment_error(&reason) => {
             match best_image(salvaged, log.image) {
                 Some(image) => Decision::RetryLater { image, reason },
                 None if log.exists => Decision::StoreRefused(reason),
@@ -84,6 +84,7 @@ pub(super) fn decide(store: StoreState, log: LogState, is_imported: bool) -> Dec
             if let Some(refusal) = log.refusal {
                 return Decision::LogRefused(refusal);
             }
+
             // A log without a store comes from a first start that was killed, or from an import.
             let is_log_empty = log.image.as_ref().is_some_and(|log| log.entries.is_empty());
             let is_first_start = !log.exists || is_log_empty || is_imported;
@@ -210,7 +211,7 @@ mod tests {
                 Store::WithoutIdentity(serial) => with_identity(intact("store", serial), UNKNOWN_IDENTITY),
                 Store::Damaged(serial) => damaged("store", serial),
                 Store::Missing => return unusable(StorageError::Empty, None),
-                Store::Unreadable => return unusable(StorageError::Hangs, None),
+                Store::Unreadable => return unusable(StorageError::ReadTimeout, None),
                 Store::Refused => return unusable(refusal(), None),
                 Store::RefusedButCopied(serial) => return unusable(refusal(), Some(intact("store", serial))),
             };
@@ -289,6 +290,7 @@ mod tests {
             Decision::StoreRefused(_) => return "store refused".to_owned(),
             Decision::LogRefused(_) => return "log refused".to_owned(),
         };
+
         let sources: Vec<_> = image
             .entries
             .keys()

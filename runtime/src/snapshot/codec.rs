@@ -19,8 +19,7 @@
 //! A member is: incarnation u32, status u8, status time u64, since u64 (ns since the Unix epoch), port u16,
 //! versions (6 bytes), address with a u8 length prefix, tags with a u16 length prefix.
 //!
-//! An event's *place* is its index among the events with the same Lamport time. A *run* is a queued or
-//! started execution of an event handler.
+//! An event's *place* is its index among the events with the same Lamport time.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
@@ -70,19 +69,23 @@ pub(super) fn changes(batch: &Batch) -> impl Iterator<Item = Change> {
         let value = member.as_ref().map(encode_member);
         (MEMBERS_TREE, name.as_bytes().to_vec(), value)
     });
+
     let events = batch.events.values().flat_map(|slot| slot.seen.values());
     let events = events
         .flat_map(encode_event)
         .map(|(key, part)| (SEEN_TREE, key, Some(part)));
+
     let queries = batch.queries.iter().flat_map(|(ltime, slot)| {
         let ids = slot.seen.iter();
         ids.map(|id| (SEEN_TREE, seen_key(QUERY_PREFIX, *ltime, *id), Some(Vec::new())))
     });
+
     let runs = batch
         .runs
         .iter()
         .filter_map(|(id, run)| Some(encode_run(*id, run.as_ref()?)));
     let runs = runs.flatten().map(|(key, part)| (RUNS_TREE, key, Some(part)));
+
     members.chain(events).chain(queries).chain(runs)
 }
 
@@ -91,7 +94,7 @@ pub(super) fn changes(batch: &Batch) -> impl Iterator<Item = Change> {
 pub(super) fn removed_prefixes(batch: &Batch) -> Vec<Vec<u8>> {
     let mut prefixes = Vec::new();
     for (ltime, slot) in &batch.events {
-        if slot.forget {
+        if slot.clears_stored {
             prefixes.push(seen_prefix(EVENT_PREFIX, *ltime));
         } else {
             prefixes.extend(
@@ -101,7 +104,8 @@ pub(super) fn removed_prefixes(batch: &Batch) -> Vec<Vec<u8>> {
             );
         }
     }
-    let queries = batch.queries.iter().filter(|(_, slot)| slot.forget);
+
+    let queries = batch.queries.iter().filter(|(_, slot)| slot.clears_stored);
     prefixes.extend(queries.map(|(ltime, _)| seen_prefix(QUERY_PREFIX, *ltime)));
     prefixes
 }
@@ -113,19 +117,19 @@ pub(super) struct Checkpoint {
     pub marks: Marks,
     /// The time of the write, in nanoseconds since the Unix epoch.
     pub written: u64,
-    pub members: Sum,
-    pub seen: Sum,
+    pub members: TreeChecksum,
+    pub seen: TreeChecksum,
     /// The sequence number of the last batch; 0 if an older release wrote the checkpoint.
     pub serial: u64,
     /// The checksum of the `runs` tree; all zero if an older release wrote the checkpoint.
-    pub runs: Sum,
+    pub runs: TreeChecksum,
     /// Identifies the node's primary key. See [`key_tag`].
     pub key: Option<NonZeroU64>,
 }
 
 /// A checksum of a tree. It does not depend on the order of the entries, so it can be updated incrementally.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Sum {
+pub(super) struct TreeChecksum {
     /// The number of entries.
     pub count: u64,
     /// The size of all keys and values.
@@ -142,7 +146,7 @@ impl Checkpoint {
     }
 
     /// The checksum of the tree with this identifier.
-    pub fn sum_mut(&mut self, tree: u8) -> &mut Sum {
+    pub fn checksum_mut(&mut self, tree: u8) -> &mut TreeChecksum {
         match tree {
             MEMBERS_TREE => &mut self.members,
             RUNS_TREE => &mut self.runs,
@@ -151,7 +155,7 @@ impl Checkpoint {
     }
 }
 
-impl Sum {
+impl TreeChecksum {
     pub fn add(&mut self, key: &[u8], value: &[u8]) {
         self.count = self.count.wrapping_add(1);
         self.bytes = self.bytes.wrapping_add((key.len() + value.len()) as u64);
@@ -243,10 +247,10 @@ pub(super) fn encode_member(member: &MemberRecord) -> Vec<u8> {
 
 /// Decodes a member, with its timestamp clamped to `now`. Returns `None` if the bytes are invalid.
 pub(super) fn decode_member(key: &[u8], value: &[u8], now: Time) -> Option<MemberRecord> {
-    let name = name(key).filter(|name| !name.is_empty())?;
+    let name = decode_name(key).filter(|name| !name.is_empty())?;
     let mut fields = Cursor(value);
     let incarnation = fields.u32().filter(|it| is_plausible_incarnation(*it))?;
-    let status = status(fields.u8()?)?;
+    let status = decode_status(fields.u8()?)?;
     let status_ltime = fields.u64().filter(|it| is_plausible_ltime(*it))?;
     let since = Time::from_nanos(fields.u64()?).min(now);
     let port = fields.u16()?;
@@ -255,6 +259,7 @@ pub(super) fn decode_member(key: &[u8], value: &[u8], now: Time) -> Option<Membe
     let addr = RawAddr::from_bytes(fields.bytes(addr.into())?)?;
     let meta = fields.u16().map(usize::from).filter(|len| *len <= META_MAX)?;
     let meta = fields.bytes(meta)?.into();
+
     let name = Arc::from(name);
     Some(MemberRecord {
         facts: Arc::new(Facts {
@@ -271,14 +276,14 @@ pub(super) fn decode_member(key: &[u8], value: &[u8], now: Time) -> Option<Membe
     })
 }
 
-fn name(bytes: &[u8]) -> Option<&str> {
+fn decode_name(bytes: &[u8]) -> Option<&str> {
     if bytes.len() > PEER_NAME_MAX {
         return None;
     }
     std::str::from_utf8(bytes).ok()
 }
 
-fn status(code: u8) -> Option<MemberStatus> {
+fn decode_status(code: u8) -> Option<MemberStatus> {
     use MemberStatus::*;
     [Alive, Leaving, Left, Failed]
         .into_iter()
@@ -370,6 +375,7 @@ pub(super) fn decode_runs<'a>(
             joined.entry(id).or_default().extend_from_slice(part);
         }
     }
+
     let run = |id: u64, whole: &[u8]| {
         if id >= RUN_ID_LIMIT {
             return None;
@@ -407,6 +413,7 @@ pub(super) fn encode_checkpoint(checkpoint: &Checkpoint) -> Vec<u8> {
     let numbers = clocks.into_iter().chain(rest).chain([checkpoint.serial]);
     let numbers = numbers.chain([runs.count, runs.bytes, runs.checksums]);
     let numbers = numbers.chain(checkpoint.key.map(u64::from));
+
     let mut out = marks.incarnation.to_be_bytes().to_vec();
     for number in numbers {
         out.extend(number.to_be_bytes());
@@ -427,9 +434,10 @@ pub(super) fn decode_checkpoint(value: &[u8]) -> Option<Checkpoint> {
         event_floor: clock()?,
         query_floor: clock()?,
     };
+
     let written = fields.u64()?;
     let sum = |fields: &mut Cursor<'_>| {
-        Some(Sum {
+        Some(TreeChecksum {
             count: fields.u64()?,
             bytes: fields.u64()?,
             checksums: fields.u64()?,
@@ -442,7 +450,7 @@ pub(super) fn decode_checkpoint(value: &[u8]) -> Option<Checkpoint> {
         seen: sum(&mut fields)?,
         serial: if fields.0.is_empty() { 0 } else { fields.u64()? },
         runs: if fields.0.is_empty() {
-            Sum::default()
+            TreeChecksum::default()
         } else {
             sum(&mut fields)?
         },
@@ -494,16 +502,17 @@ mod tests {
         for name in [&b""[..], &[b'n'; PEER_NAME_MAX + 1], b"\xff"] {
             assert_eq!(decode_member(name, &good, now), None, "{name:?}");
         }
-        let spoilt = |place: usize, bytes: &[u8]| {
+
+        let decode_patched = |offset: usize, bytes: &[u8]| {
             let mut value = good.clone();
-            value[place..place + bytes.len()].copy_from_slice(bytes);
+            value[offset..offset + bytes.len()].copy_from_slice(bytes);
             decode_member(b"n", &value, now)
         };
-        assert!(spoilt(0, &[0]).is_some());
-        assert_eq!(spoilt(0, &u32::MAX.to_be_bytes()), None, "incarnation");
-        assert_eq!(spoilt(4, &[5]), None, "status");
-        assert_eq!(spoilt(5, &u64::MAX.to_be_bytes()), None, "status time");
-        assert_eq!(spoilt(29, &[5]), None, "address length");
+        assert!(decode_patched(0, &[0]).is_some());
+        assert_eq!(decode_patched(0, &u32::MAX.to_be_bytes()), None, "incarnation");
+        assert_eq!(decode_patched(4, &[5]), None, "status");
+        assert_eq!(decode_patched(5, &u64::MAX.to_be_bytes()), None, "status time");
+        assert_eq!(decode_patched(29, &[5]), None, "address length");
     }
 
     #[test]
@@ -515,6 +524,7 @@ mod tests {
                 name: "deploy".into(),
                 payload: vec![4; len].into(),
             };
+
             let parts = encode_event(&event);
             let mut whole = Vec::new();
             for ((key, part), number) in parts.iter().zip(0..) {
@@ -525,6 +535,7 @@ mod tests {
             }
             assert_eq!(decode_event(5, 3, &whole), Some(event));
         }
+
         assert_eq!(decode_event(5, 3, &[]), None);
         assert_eq!(decode_event(5, 3, &[0, 9, b'x']), None);
         assert_eq!(decode_event_key(&seen_key(EVENT_PREFIX, 5, 3)), None);
@@ -542,6 +553,7 @@ mod tests {
             name: "deploy".into(),
             payload: crate::snapshot::Payload::Own(vec![7; 2 * MAX_PART_BYTES]),
         };
+
         let parts = encode_run(RunId(3), &run);
         let entries = || parts.iter().map(|(key, part)| (&key[..], &part[..]));
         assert_eq!(decode_runs(entries()), [(RunId(3), Some(run))].into());
@@ -565,6 +577,7 @@ mod tests {
             digest: vec![1],
             label: "h".into(),
         }));
+
         let released = b"\x85\xa7handler\x82\xa6digest\xc4\x01\x01\xa5label\xa1h\xa5stage\xa7Waiting\
             \xa5ltime\x05\xa4name\xa1e\xa7payload\xc4\x02v2";
         assert_eq!(encode_run(RunId(3), &run)[0].1, released);
@@ -583,24 +596,25 @@ mod tests {
                 query_floor: 6,
             },
             written: 7,
-            members: Sum {
+            members: TreeChecksum {
                 count: 8,
                 bytes: 9,
                 checksums: 10,
             },
-            seen: Sum {
+            seen: TreeChecksum {
                 count: 11,
                 bytes: 12,
                 checksums: 13,
             },
             serial: 14,
-            runs: Sum {
+            runs: TreeChecksum {
                 count: 15,
                 bytes: 16,
                 checksums: 17,
             },
             key: None,
         };
+
         let with_key = Checkpoint {
             key: NonZeroU64::new(18),
             ..checkpoint
@@ -608,12 +622,15 @@ mod tests {
         assert_eq!(decode_checkpoint(&encode_checkpoint(&with_key)), Some(with_key));
         let value = encode_checkpoint(&checkpoint);
         assert_eq!(decode_checkpoint(&value), Some(checkpoint));
-        let (without_serial, without_runs) = (value.len() - 32, value.len() - 24);
+
+        let without_serial = value.len() - 32;
+        let without_runs = value.len() - 24;
         for len in (0..value.len()).filter(|len| ![without_serial, without_runs].contains(len)) {
             assert_eq!(decode_checkpoint(&value[..len]), None, "{len} bytes");
         }
+
         let checkpoint = Checkpoint {
-            runs: Sum::default(),
+            runs: TreeChecksum::default(),
             ..checkpoint
         };
         assert_eq!(decode_checkpoint(&value[..without_runs]), Some(checkpoint));
@@ -622,22 +639,24 @@ mod tests {
             ..checkpoint
         };
         assert_eq!(decode_checkpoint(&value[..without_serial]), Some(uncounted));
-        for place in [0, 4, 12, 20, 28, 36] {
+
+        for offset in [0, 4, 12, 20, 28, 36] {
             let mut value = value.clone();
-            value[place] = 0xff;
-            assert_eq!(decode_checkpoint(&value), None, "at {place}");
+            value[offset] = 0xff;
+            assert_eq!(decode_checkpoint(&value), None, "at {offset}");
         }
     }
 
     #[test]
     fn a_tree_checksum_depends_on_the_entries_but_not_their_order() {
-        let mut sum = Sum::default();
+        let mut sum = TreeChecksum::default();
         sum.add(b"a", b"1");
         sum.add(b"b", b"2");
-        let mut other = Sum::default();
+        let mut other = TreeChecksum::default();
         other.add(b"b", b"2");
         other.add(b"c", b"3");
         other.add(b"a", b"1");
+
         assert_ne!(sum, other);
         other.remove(b"c", b"3");
         assert_eq!(sum, other);

@@ -13,8 +13,7 @@
 //! Older releases write each new store next to the old one, as `gen-000002` and so on, and record the name of
 //! the current store in the file `current`.
 //!
-//! The *store* (a sled database) and the *log* (an append-only file) are the snapshot's two copies of the
-//! state.
+//! See the [module documentation](super) for the store and the log.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write};
@@ -23,8 +22,10 @@ use std::time::{Duration, Instant};
 use std::{process, thread};
 
 use super::drain::DRAIN_FILE;
-use super::error::{OpenError, os_text};
-use super::files::{POLL_INTERVAL, length_if_same, make_private, names, private_file, rename, timestamp};
+use super::error::{OpenError, os_error_message};
+use super::files::{
+    POLL_INTERVAL, file_names, length_if_same, make_private, private_file_options, rename, timestamp,
+};
 use super::log;
 use fyrd_keys::replace::is_leftover;
 
@@ -56,10 +57,11 @@ pub(super) struct SnapshotDirectory {
 impl SnapshotDirectory {
     /// Locks the directory, which must exist, and records this process and its node as the owner.
     pub fn lock(path: &Path, node: &str) -> Result<SnapshotDirectory, OpenError> {
-        refuse_foreign(path)?;
+        reject_unrelated_directory(path)?;
         make_private(path);
+
         let lock = path.join(LOCK_FILE);
-        let opened = private_file().create(true).truncate(false).open(&lock);
+        let opened = private_file_options().create(true).truncate(false).open(&lock);
         // On a read-only disk, the snapshot can still be read.
         let opened = opened.or_else(|error| File::open(&lock).map_err(|_| error));
         let (lock, reason) = match opened {
@@ -69,29 +71,31 @@ impl SnapshotDirectory {
             }
             Err(error) => (None, Some(error)),
         };
+
         // This only helps the next process to name the owner, so an error does not matter.
-        let owner = private_file()
+        let owner = private_file_options()
             .create(true)
             .truncate(true)
             .open(path.join(OWNER_FILE));
         let _ = owner.and_then(|mut owner| write!(owner, "{}\n{node}\n", process::id()));
+
         let warning = reason.map(|reason| {
             format!(
                 "the snapshot {} could not be locked ({}), so another agent could open it at the same time",
                 path.display(),
-                os_text(&reason)
+                os_error_message(&reason)
             )
         });
         Ok(SnapshotDirectory {
             path: path.to_owned(),
-            store: store_in(path),
+            store: store_path(path),
             lock,
             warning,
         })
     }
 
     /// True if the path still leads to the directory that was locked.
-    pub fn is_in_place(&self) -> bool {
+    pub fn is_unchanged_on_disk(&self) -> bool {
         match &self.lock {
             Some(lock) => length_if_same(Some(lock), &self.path.join(LOCK_FILE)).is_some(),
             None => self.path.is_dir(),
@@ -102,7 +106,7 @@ impl SnapshotDirectory {
     /// next start tries again.
     pub fn remove_leftovers(&self) {
         let _ = fs::remove_file(self.path.join(log::LEGACY_FILE_NAME));
-        for name in names(&self.path) {
+        for name in file_names(&self.path) {
             let path = self.path.join(&name);
             if name.starts_with(STORE_PREFIX) && path != self.store {
                 let _ = fs::remove_dir_all(path);
@@ -117,7 +121,7 @@ impl SnapshotDirectory {
     pub fn set_aside(&self) -> io::Result<PathBuf> {
         let to = self.path.join(format!("{SET_ASIDE_PREFIX}{}", timestamp()));
         rename(&self.store, &to)?;
-        let mut aside = names(&self.path);
+        let mut aside = file_names(&self.path);
         aside.retain(|name| name.starts_with(SET_ASIDE_PREFIX));
         aside.sort();
         for old in aside.iter().rev().skip(MAX_STORES_SET_ASIDE) {
@@ -136,7 +140,7 @@ pub fn is_locked(path: &Path) -> bool {
 /// Keeps other processes from opening a snapshot while this process reads it. This writes nothing, so a
 /// snapshot without a lock file is not locked.
 pub(super) fn lock_to_read(path: &Path) -> Result<Option<File>, OpenError> {
-    refuse_foreign(path)?;
+    reject_unrelated_directory(path)?;
     let Ok(file) = File::open(path.join(LOCK_FILE)) else {
         return Ok(None);
     };
@@ -155,13 +159,13 @@ fn wait_for_lock(
         match lock() {
             Ok(()) => return Ok(None),
             Err(TryLockError::WouldBlock) if Instant::now() < deadline => thread::sleep(POLL_INTERVAL),
-            Err(TryLockError::WouldBlock) => return Err(in_use(path)),
+            Err(TryLockError::WouldBlock) => return Err(in_use_error(path)),
             Err(TryLockError::Error(error)) => return Ok(Some(error)),
         }
     }
 }
 
-fn in_use(path: &Path) -> OpenError {
+fn in_use_error(path: &Path) -> OpenError {
     let owner = fs::read_to_string(path.join(OWNER_FILE)).unwrap_or_default();
     let mut lines = owner.lines();
     let pid = lines.next().and_then(|pid| pid.parse().ok());
@@ -178,8 +182,8 @@ fn in_use(path: &Path) -> OpenError {
 }
 
 /// The path of the store in a snapshot, even if the store does not exist yet.
-pub(super) fn store_in(path: &Path) -> PathBuf {
-    let mut stores = names(path);
+pub(super) fn store_path(path: &Path) -> PathBuf {
+    let mut stores = file_names(path);
     stores.retain(|name| name.starts_with(STORE_PREFIX));
     stores.sort();
     let current = fs::read_to_string(path.join(CURRENT_FILE)).unwrap_or_default();
@@ -191,9 +195,9 @@ pub(super) fn store_in(path: &Path) -> PathBuf {
 /// Fails if the directory seems to belong to another program, before anything is written into it. Hidden
 /// files are allowed, and so is any file next to an existing log or store, because file systems
 /// (`lost+found`, `.nfs...`) and operators leave some.
-fn refuse_foreign(path: &Path) -> Result<(), OpenError> {
+fn reject_unrelated_directory(path: &Path) -> Result<(), OpenError> {
     fs::read_dir(path).map_err(OpenError::io("open", path))?;
-    let names = names(path);
+    let names = file_names(path);
     let is_ours = |name: &String| {
         [CURRENT_FILE, log::FILE_NAME, log::LEGACY_FILE_NAME].contains(&name.as_str())
             || name.starts_with(STORE_PREFIX)
@@ -203,6 +207,7 @@ fn refuse_foreign(path: &Path) -> Result<(), OpenError> {
             || name.starts_with(SET_ASIDE_PREFIX)
             || name.starts_with('.')
     };
+
     match names.iter().find(|name| !is_harmless(name)) {
         Some(found) if !names.iter().any(is_ours) => Err(OpenError::Foreign {
             path: path.to_owned(),
@@ -229,7 +234,11 @@ mod tests {
             for name in names {
                 fs::write(directory.path().join(name), "").unwrap();
             }
-            assert_eq!(refuse_foreign(directory.path()).is_err(), is_foreign, "{names:?}");
+            assert_eq!(
+                reject_unrelated_directory(directory.path()).is_err(),
+                is_foreign,
+                "{names:?}"
+            );
         }
     }
 }

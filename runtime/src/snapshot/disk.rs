@@ -3,7 +3,7 @@
 
 use super::batch::Batch;
 use super::directory::SnapshotDirectory;
-use super::error::{StorageError, guarded};
+use super::error::{StorageError, catch_sled_panic};
 use super::image::{Image, Owner};
 use super::log::{self, Log};
 use super::store::Store;
@@ -33,7 +33,7 @@ impl Disk {
         batch: &Batch,
         now: Time,
     ) -> Result<Disk, StorageError> {
-        guarded(|| {
+        catch_sled_panic(|| {
             let old = log::read(&directory.path)?.image;
             let serial = old.map_or(0, |old| old.checkpoint.serial) + 1;
             Disk::replace(directory, &Image::of(owner, batch, serial, now))
@@ -56,7 +56,7 @@ impl Disk {
         batch: &Batch,
         now: Time,
     ) -> Result<Disk, StorageError> {
-        guarded(|| {
+        catch_sled_panic(|| {
             store.drop_outdated_runs()?;
             let changes = store.changes(batch)?;
             store.apply(&changes, batch, now)?;
@@ -84,7 +84,7 @@ impl Disk {
         batch: &Batch,
         now: Time,
     ) -> Result<(), StorageError> {
-        guarded(|| {
+        catch_sled_panic(|| {
             // Check first, because writing to a truncated file would hide the truncation.
             self.check_files(directory)?;
             let changes = self.store.changes(batch)?;
@@ -102,12 +102,18 @@ impl Disk {
     /// Fails if a file was removed, replaced or truncated since this process wrote it.
     pub fn check_files(&self, directory: &SnapshotDirectory) -> Result<(), StorageError> {
         let files = [
-            (directory.is_in_place(), directory.path.to_owned()),
-            (self.store.is_in_place(), directory.store.to_owned()),
-            (self.log.is_in_place(), directory.path.join(log::FILE_NAME)),
+            (directory.is_unchanged_on_disk(), directory.path.to_owned()),
+            (self.store.is_unchanged_on_disk(), directory.store.to_owned()),
+            (
+                self.log.is_unchanged_on_disk(),
+                directory.path.join(log::FILE_NAME),
+            ),
         ];
-        match files.into_iter().find(|(is_in_place, _)| !is_in_place) {
-            Some((_, path)) => Err(StorageError::Gone(path)),
+        match files
+            .into_iter()
+            .find(|(is_unchanged_on_disk, _)| !is_unchanged_on_disk)
+        {
+            Some((_, path)) => Err(StorageError::FileLost(path)),
             None => Ok(()),
         }
     }
@@ -120,7 +126,7 @@ impl Disk {
 
     /// Rewrites both copies from the entries of the store.
     pub fn compact(mut self, directory: &SnapshotDirectory) -> Result<Disk, StorageError> {
-        guarded(|| {
+        catch_sled_panic(|| {
             let image = self.store.read_intact()?;
             drop(self);
             Disk::replace(directory, &image)

@@ -31,6 +31,7 @@ pub fn keep_drain(path: &Path, node: &str, reason: Option<&str>) -> io::Result<(
         return Ok(());
     }
     let file = path.join(DRAIN_FILE);
+
     let Some(reason) = reason else {
         // Without the sync, a power cut could bring the drain back.
         return fs::remove_file(&file).and_then(|()| sync_directory(path));
@@ -50,7 +51,7 @@ pub fn kept_drain(path: &Path, node: &str) -> Option<String> {
 
 /// Fails if another program has the drain file open exclusively. Starting without reading it would put a
 /// drained host back into service.
-pub(super) fn check_not_held(path: &Path) -> Result<(), OpenError> {
+pub(super) fn check_not_locked(path: &Path) -> Result<(), OpenError> {
     let file = path.join(DRAIN_FILE);
     match fs::read(&file) {
         Err(error) if is_sharing_violation(&error) => Err(OpenError::io("open", file)(error)),
@@ -68,13 +69,16 @@ mod tests {
         let path = directory.path();
         assert_eq!(kept_drain(path, "a"), None);
         keep_drain(path, "a", None).unwrap();
+
         for reason in ["disk\nreplaced", ""] {
             keep_drain(path, "a", Some(reason)).unwrap();
             assert_eq!(kept_drain(path, "a").as_deref(), Some(reason));
             assert_eq!(kept_drain(path, "b"), None);
         }
+
         keep_drain(path, "a", None).unwrap();
         assert_eq!(kept_drain(path, "a"), None);
+
         fs::write(path.join(DRAIN_FILE), "{").unwrap();
         assert_eq!(kept_drain(path, "a"), None);
         assert!(keep_drain(&path.join("gone"), "a", Some("x")).is_err());

@@ -13,7 +13,7 @@ use crate::go;
 #[non_exhaustive]
 pub enum OpenError {
     /// A system call failed.
-    #[error("{what} {}: {}", path.display(), os_text(source))]
+    #[error("{what} {}: {}", path.display(), os_error_message(source))]
     Io {
         /// The name of the call: `open`, `mkdir`, `rename`.
         what: &'static str,
@@ -23,7 +23,7 @@ pub enum OpenError {
         source: io::Error,
     },
     /// Another process has the snapshot open.
-    #[error("snapshot {} is in use by {}", path.display(), holder(*pid, node.as_deref()))]
+    #[error("snapshot {} is in use by {}", path.display(), describe_lock_holder(*pid, node.as_deref()))]
     InUse {
         /// The path of the snapshot.
         path: PathBuf,
@@ -112,7 +112,7 @@ impl OpenError {
     }
 }
 
-fn holder(pid: Option<u32>, node: Option<&str>) -> String {
+fn describe_lock_holder(pid: Option<u32>, node: Option<&str>) -> String {
     match (pid, node) {
         (Some(pid), Some(node)) => format!("process {pid} (node '{node}')"),
         (Some(pid), None) => format!("process {pid}"),
@@ -121,14 +121,14 @@ fn holder(pid: Option<u32>, node: Option<&str>) -> String {
 }
 
 /// The message for an operating system error. sled clones errors, and only the kind of a clone is reliable.
-pub(super) fn os_text(error: &io::Error) -> String {
+pub(super) fn os_error_message(error: &io::Error) -> String {
     go::os_error_kind(error.kind()).map_or_else(|| go::os_error(error), str::to_owned)
 }
 
 /// The reason why the store (the sled database) or the log cannot be read or written.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum StorageError {
-    #[error("{}", os_text(.0))]
+    #[error("{}", os_error_message(.0))]
     Io(#[from] io::Error),
     /// An error message from sled.
     #[error("{0}")]
@@ -142,12 +142,12 @@ pub(super) enum StorageError {
     Behind(u64),
     /// Reading timed out. sled waits forever if one of its threads has panicked on damaged data.
     #[error("it cannot be read to the end")]
-    Hangs,
+    ReadTimeout,
     /// A later version of the program wrote the store, with this schema.
     #[error("schema {0} is from a newer version")]
     Newer(u32),
     #[error("{} was removed, replaced or truncated", .0.display())]
-    Gone(PathBuf),
+    FileLost(PathBuf),
     #[error(
         "it is neither a Fyrd snapshot (a directory) nor a Serf snapshot (a text file); use another path, or move it \
          elsewhere"
@@ -171,7 +171,7 @@ impl From<sled::Error> for StorageError {
 
 /// Runs code that uses sled, and turns a panic into an error, because sled panics on some kinds of damage.
 /// Dropping a store can panic too, so drop it inside `run`.
-pub(super) fn guarded<T>(run: impl FnOnce() -> Result<T, StorageError>) -> Result<T, StorageError> {
+pub(super) fn catch_sled_panic<T>(run: impl FnOnce() -> Result<T, StorageError>) -> Result<T, StorageError> {
     panic::catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str);
         let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
@@ -184,7 +184,7 @@ pub(super) fn guarded<T>(run: impl FnOnce() -> Result<T, StorageError>) -> Resul
 
 /// Drops a value that holds a store, and ignores a panic.
 pub(super) fn close<T>(store: T) {
-    let _ = guarded(|| {
+    let _ = catch_sled_panic(|| {
         drop(store);
         Ok(())
     });

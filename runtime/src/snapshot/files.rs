@@ -13,7 +13,7 @@ use chrono::Utc;
 use fyrd_keys::replace::{parent, sync_directory};
 
 /// The names in a directory, without entries that cannot be read.
-pub(super) fn names(path: &Path) -> Vec<String> {
+pub(super) fn file_names(path: &Path) -> Vec<String> {
     let entries = fs::read_dir(path).into_iter().flatten().flatten();
     entries
         .map(|entry| entry.file_name().to_string_lossy().into_owned())
@@ -35,7 +35,7 @@ pub(super) fn make_private(path: &Path) {
         let _ = fs::set_permissions(path, permissions);
     }
     if metadata.is_dir() {
-        for name in names(path) {
+        for name in file_names(path) {
             make_private(&path.join(name));
         }
     }
@@ -61,7 +61,7 @@ pub(super) fn scratch_directory() -> io::Result<tempfile::TempDir> {
 }
 
 /// The options to open or create a file that only its owner can read and write.
-pub(super) fn private_file() -> fs::OpenOptions {
+pub(super) fn private_file_options() -> fs::OpenOptions {
     let mut options = File::options();
     options.read(true).write(true);
     #[cfg(unix)]
@@ -122,12 +122,12 @@ const FILE_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The size of all files below a directory, without those that cannot be read.
-pub(super) fn bytes_below(path: &Path) -> u64 {
+pub(super) fn directory_size(path: &Path) -> u64 {
     let bytes = |name: &String| match fs::metadata(path.join(name)) {
-        Ok(metadata) if metadata.is_dir() => bytes_below(&path.join(name)),
+        Ok(metadata) if metadata.is_dir() => directory_size(&path.join(name)),
         found => found.map_or(0, |metadata| metadata.len()),
     };
-    names(path).iter().map(bytes).sum()
+    file_names(path).iter().map(bytes).sum()
 }
 
 #[cfg(unix)]
@@ -143,6 +143,7 @@ mod tests {
         let outside = tempfile::NamedTempFile::new().unwrap();
         fs::set_permissions(&outside, fs::Permissions::from_mode(0o644)).unwrap();
         symlink(&outside, directory.path().join("link")).unwrap();
+
         make_private(directory.path());
         assert_eq!(
             fs::metadata(&outside).unwrap().permissions().mode() & 0o777,

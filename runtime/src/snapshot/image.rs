@@ -1,15 +1,14 @@
 //! [`Image`]: all entries of a snapshot as read from one of its two copies (a sled database and a log), and
 //! their decoding into the node's state.
 //!
-//! The *checkpoint* holds the node's clocks, and checksums over all entries. A *floor* is the lowest Lamport
-//! time at which an event or query is still accepted.
+//! See the [module documentation](super) for checkpoint and floor.
 
 use std::collections::BTreeMap;
 
 use sled::IVec;
 
 use super::batch::{Batch, max_marks};
-use super::codec::{self, Checkpoint, MEMBERS_TREE, RUNS_TREE, Sum};
+use super::codec::{self, Checkpoint, MEMBERS_TREE, RUNS_TREE, TreeChecksum};
 use super::runs::{Run, RunId};
 use fyrd_core::bounds::MAX_MEMBERS;
 use fyrd_core::node::memory::Memory;
@@ -51,7 +50,7 @@ impl Image {
             owner,
             left,
             checkpoint,
-            is_intact: has_checkpoint && with_sums(checkpoint, &entries) == checkpoint,
+            is_intact: has_checkpoint && with_checksums(checkpoint, &entries) == checkpoint,
             entries,
         }
     }
@@ -71,7 +70,7 @@ impl Image {
         Image::new(
             owner.clone(),
             batch.left,
-            with_sums(checkpoint, &entries),
+            with_checksums(checkpoint, &entries),
             entries,
         )
     }
@@ -97,6 +96,7 @@ impl Image {
         let mut memory = Memory::default();
         let mut events: BTreeMap<(u64, u32), (u16, Vec<u8>)> = BTreeMap::new();
         let mut invalid = 0;
+
         for ((tree, key), value) in self.entries.iter().filter(|((tree, _), _)| *tree != RUNS_TREE) {
             if *tree == MEMBERS_TREE {
                 match codec::decode_member(key, value, now) {
@@ -115,13 +115,15 @@ impl Image {
                 invalid += 1;
             }
         }
+
         for ((ltime, place), (_, joined)) in events {
             match codec::decode_event(ltime, place, &joined) {
                 Some(event) => memory.events.push(event),
                 None => invalid += 1,
             }
         }
-        self.set_marks(&mut memory);
+
+        self.restore_clocks(&mut memory);
         (memory, invalid)
     }
 
@@ -132,12 +134,13 @@ impl Image {
     }
 
     /// Sets the clocks of `memory`. Each clock must be above all Lamport times in the entries.
-    fn set_marks(&self, memory: &mut Memory) {
+    fn restore_clocks(&self, memory: &mut Memory) {
         // Ignore times above the protocol's maximum, which can only come from damage.
         let above = |clock: u64, times: &mut dyn Iterator<Item = u64>| {
             let newest = times.filter(|time| *time <= MAX_LTIME).max();
             clock.max(newest.map_or(0, |time| time + 1))
         };
+
         let mut marks = self.checkpoint.marks;
         marks.member = above(
             marks.member,
@@ -145,6 +148,7 @@ impl Image {
         );
         marks.event = above(marks.event, &mut memory.events.iter().map(|event| event.ltime));
         marks.query = above(marks.query, &mut memory.queries.iter().map(|(ltime, _)| *ltime));
+
         if !self.is_intact {
             // The list of seen events is incomplete, so ignore all events up to the clock. Handling one twice
             // would be worse than missing those since the last flush.
@@ -156,12 +160,12 @@ impl Image {
 }
 
 /// Returns `checkpoint` with its checksums recomputed from `entries`.
-fn with_sums(mut checkpoint: Checkpoint, entries: &Entries) -> Checkpoint {
-    checkpoint.members = Sum::default();
-    checkpoint.seen = Sum::default();
-    checkpoint.runs = Sum::default();
+fn with_checksums(mut checkpoint: Checkpoint, entries: &Entries) -> Checkpoint {
+    checkpoint.members = TreeChecksum::default();
+    checkpoint.seen = TreeChecksum::default();
+    checkpoint.runs = TreeChecksum::default();
     for ((tree, key), value) in entries {
-        checkpoint.sum_mut(*tree).add(key, value);
+        checkpoint.checksum_mut(*tree).add(key, value);
     }
     checkpoint
 }
@@ -188,7 +192,8 @@ mod tests {
             queries: vec![(7, 1), (MAX_LTIME + 1, 1), (u64::MAX, 1), (3, 2)],
             ..Memory::default()
         };
-        image.set_marks(&mut memory);
+
+        image.restore_clocks(&mut memory);
         let marks = memory.marks;
         assert_eq!((marks.member, marks.event, marks.query), (0, 5, 8));
     }
@@ -207,7 +212,9 @@ mod tests {
             };
             Image::of(&Owner::default(), &batch, serial, Time::ZERO)
         };
-        let (older, newer) = (image(1, 9, 3), image(2, 4, 8));
+        let older = image(1, 9, 3);
+        let newer = image(2, 4, 8);
+
         for merged in [older.clone().merge(newer.clone()), newer.merge(older)] {
             let Checkpoint { marks, key, .. } = merged.checkpoint;
             assert_eq!((marks.event, marks.query, key.map(u64::from)), (9, 8, Some(2)));
@@ -225,10 +232,10 @@ mod tests {
         }));
         let mut image = Image::of(&Owner::default(), &batch, 1, Time::ZERO);
         assert_eq!(image.memory(Time::ZERO).1, 0);
-        image
-            .entries
-            .values_mut()
-            .for_each(|event| *event = IVec::default());
+
+        for event in image.entries.values_mut() {
+            *event = IVec::default();
+        }
         for tree in [MEMBERS_TREE, codec::SEEN_TREE] {
             image.entries.insert((tree, "?".into()), "?".into());
         }
@@ -251,6 +258,7 @@ mod tests {
             payload: vec![0; 9_000].into(),
         }));
         let mut image = Image::of(&Owner::default(), &batch, 1, Time::ZERO);
+
         image.entries.pop_first();
         assert!(!image.entries.is_empty());
         assert_eq!(image.memory(Time::ZERO).0.events, []);

@@ -22,7 +22,7 @@ use fyrd_core::time::Time;
 use fyrd_keys::replace::{Access, replace};
 
 /// The result of preparing a snapshot's path.
-pub(super) struct Prepared {
+pub(super) struct PreparedPath {
     /// The locked directory, or the reason why there is none yet.
     pub directory: Result<SnapshotDirectory, StorageError>,
     /// The content of Serf's text snapshot, if one was at this path.
@@ -33,17 +33,19 @@ pub(super) struct Prepared {
 
 /// Creates the snapshot's directory, or imports the text snapshot at its path, and locks the directory. An
 /// unwritable disk is not an error, because the writer thread retries later.
-pub(super) fn prepare(config: &SnapshotConfig, now: Time) -> Result<Prepared, OpenError> {
+pub(super) fn prepare(config: &SnapshotConfig, now: Time) -> Result<PreparedPath, OpenError> {
     let path = &config.path;
-    let mut prepared = Prepared {
+    let mut prepared = PreparedPath {
         directory: Err(StorageError::NoSnapshot),
         text: None,
         backup: None,
     };
+
     if let Err(error) = finish_interrupted_import(path) {
         prepared.directory = Err(error.into());
         return Ok(prepared);
     }
+
     match fs::metadata(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => match files::make_directory(path) {
             Err(error) if is_unwritable(&error) => {
@@ -74,6 +76,7 @@ pub(super) fn prepare(config: &SnapshotConfig, now: Time) -> Result<Prepared, Op
         }
         Ok(_) => {}
     }
+
     prepared.directory = Ok(SnapshotDirectory::lock(path, &config.node)?);
     Ok(prepared)
 }
@@ -130,6 +133,7 @@ fn convert(config: &SnapshotConfig, imported: &Imported, now: Time) -> Result<Pa
         fs::remove_dir_all(&staging)?;
     }
     files::make_directory(&staging)?;
+
     let owner = Owner {
         node: config.node.clone(),
         identity: UNKNOWN_IDENTITY,
@@ -138,6 +142,7 @@ fn convert(config: &SnapshotConfig, imported: &Imported, now: Time) -> Result<Pa
     batch.left = imported.left;
     // The log is closed at once, because Windows cannot rename a directory that has an open file.
     Log::create(&staging, &Image::of(&owner, &batch, 1, now))?.close();
+
     let backup = backup_path(path, "serf-imported");
     files::rename(path, &backup)?;
     files::rename(&staging, path)?;

@@ -45,6 +45,7 @@ impl Restored {
         let Some(path) = path else {
             return Ok(Restored::default());
         };
+
         let config = SnapshotConfig {
             path: path.to_owned(),
             node: node.name.clone(),
@@ -54,6 +55,7 @@ impl Restored {
         for member in &mut loaded.memory.members {
             member.since = clock::from_unix(member.since);
         }
+
         if let Some(backup) = &loaded.imported {
             info!(target: "serf", "Imported the Serf snapshot; the original is kept as {}", backup.display());
         }
@@ -68,6 +70,7 @@ impl Restored {
         for warning in &loaded.warnings {
             warn!(target: "serf", "{warning}");
         }
+
         Ok(Restored {
             memory: loaded.memory,
             left: loaded.left,
@@ -96,6 +99,7 @@ impl Restored {
             };
             return serf_text::read(path, reading).is_ok_and(|text| has_live_members(&text.memory));
         }
+
         log::read(path)
             .ok()
             .and_then(|log| log.image)

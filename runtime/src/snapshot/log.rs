@@ -34,7 +34,7 @@ use super::codec::{self, Change, Checkpoint, Cursor, RUNS_TREE};
 use super::error::StorageError;
 use super::files;
 use super::image::{Entries, Image, Owner};
-use super::store::is_refused;
+use super::store::is_environment_error;
 use fyrd_keys::replace::{Access, replace};
 
 /// The log's file name. It must not change, because older releases use it too.
@@ -112,12 +112,13 @@ impl Log {
         let entries = entries.map(|((tree, key), value)| (*tree, &**key, Some(&**value)));
         let mut len = 0;
         replace(&path, Access::Owner, |file| {
-            len = write(file, &image.owner, &image.checkpoint, image.left, None, entries)?;
+            len = write_frames(file, &image.owner, &image.checkpoint, image.left, None, entries)?;
             Ok(())
         })
         .map_err(|error| error.source)?;
+
         Ok(Log {
-            file: Some(files::private_file().open(&path)?),
+            file: Some(files::private_file_options().open(&path)?),
             path,
             owner: image.owner.clone(),
             len,
@@ -135,10 +136,11 @@ impl Log {
         let changes = changes.iter();
         let changes = changes.map(|(tree, key, value)| (*tree, &**key, value.as_deref()));
         let Some(file) = &mut self.file else {
-            return Err(StorageError::Gone(self.path.clone()));
+            return Err(StorageError::FileLost(self.path.clone()));
         };
+
         file.seek(SeekFrom::Start(self.len))?;
-        let len = write(file, &self.owner, checkpoint, left, Some(self.serial), changes)?;
+        let len = write_frames(file, &self.owner, checkpoint, left, Some(self.serial), changes)?;
         file.sync_data()?;
         self.len += len;
         self.serial = checkpoint.serial;
@@ -151,7 +153,7 @@ impl Log {
     }
 
     /// True if the file is still the one that this process wrote, at its full length.
-    pub fn is_in_place(&self) -> bool {
+    pub fn is_unchanged_on_disk(&self) -> bool {
         files::length_if_same(self.file.as_ref(), &self.path).is_some_and(|len| len >= self.len)
     }
 
@@ -162,7 +164,7 @@ impl Log {
 }
 
 /// Writes frames with these changes, and returns their length. Without changes, this writes one frame for the clocks.
-fn write<'a>(
+fn write_frames<'a>(
     out: &mut impl Write,
     owner: &Owner,
     checkpoint: &Checkpoint,
@@ -174,6 +176,7 @@ fn write<'a>(
     let checkpoint_bytes = codec::encode_checkpoint(checkpoint);
     let mut rest = changes.peekable();
     let mut len = 0;
+
     for part in 0.. {
         let mut changes = Vec::new();
         let mut runs = Vec::new();
@@ -191,6 +194,7 @@ fn write<'a>(
             bytes.extend(key);
             bytes.extend(value.unwrap_or_default());
         }
+
         let frame = Frame {
             version: FORMAT_VERSION,
             node: &owner.node,
@@ -204,6 +208,7 @@ fn write<'a>(
             changes: Bytes::new(&changes),
             runs: (!runs.is_empty()).then(|| Bytes::new(&runs)),
         };
+
         let body = rmp_serde::to_vec_named(&frame).map_err(io::Error::other)?;
         let size = body.len() as u32;
         let sum = crc32fast::hash(&body);
@@ -245,11 +250,12 @@ pub(super) fn read(dir: &Path) -> Result<LogState, StorageError> {
             File::open(dir.join(name)).and_then(|file| file.take(MAX_LOG_BYTES).read_to_end(&mut bytes));
         match read.map_err(StorageError::Io) {
             Err(StorageError::Io(error)) if error.kind() == ErrorKind::NotFound => continue,
-            Err(error) if is_refused(&error) => found.refusal = Some(error),
+            Err(error) if is_environment_error(&error) => found.refusal = Some(error),
             // After any other read error, treat the file as damaged from there on, and use the bytes before
             // it.
             Ok(_) | Err(_) => {}
         }
+
         found.exists = true;
         let (image, is_truncated) = replay(&bytes)?;
         let rank = |image: &Option<Image>| image.as_ref().map(|it| (it.is_intact, it.checkpoint.serial));
@@ -271,12 +277,14 @@ pub(super) fn replay(bytes: &[u8]) -> Result<(Option<Image>, bool), StorageError
         .map_or(0, |last| last + 1);
     let is_truncated = end < bytes.len() || complete < frames.len();
     frames.truncate(complete);
+
     let Some(last) = frames.last() else {
         return Ok((None, is_truncated));
     };
     if last.version > FORMAT_VERSION {
         return Err(StorageError::Newer(last.version.into()));
     }
+
     let mut entries = Entries::new();
     for changes in frames
         .iter()
@@ -286,6 +294,7 @@ pub(super) fn replay(bytes: &[u8]) -> Result<(Option<Image>, bool), StorageError
         let mut changes = Cursor(changes);
         while apply_change(&mut changes, &mut entries).is_some() {}
     }
+
     let owner = Owner {
         node: last.node.to_owned(),
         identity: Cursor(last.identity).u128().unwrap_or_default(),
@@ -317,6 +326,7 @@ fn read_frames(file: &[u8]) -> (Vec<Frame<'_>>, usize) {
     let mut at = 0;
     let mut end = 0;
     let mut damaged = 0;
+
     while let Some(rest) = file.get(at..).filter(|rest| rest.len() >= HEADER_BYTES) {
         if let Some((frame, len)) = read_frame(rest) {
             at += len;
@@ -324,6 +334,7 @@ fn read_frames(file: &[u8]) -> (Vec<Frame<'_>>, usize) {
             frames.push(frame);
             continue;
         }
+
         damaged += usize::from(rest.starts_with(FRAME_MAGIC));
         let next = rest[1..]
             .windows(FRAME_MAGIC.len())
@@ -365,11 +376,11 @@ mod tests {
         };
         let changes = keys.iter().map(|key| (b'm', &key[..], Some(value)));
         let changes = changes.chain([(b's', &b"none"[..], None)]);
-        write(log, &owner, &checkpoint, true, Some(serial - 1), changes).unwrap();
+        write_frames(log, &owner, &checkpoint, true, Some(serial - 1), changes).unwrap();
     }
 
     /// Returns a log of three flushes that each set one key, and the offset at which each flush ends.
-    fn log() -> (Vec<u8>, [usize; 3]) {
+    fn three_flush_log() -> (Vec<u8>, [usize; 3]) {
         let mut bytes = Vec::new();
         let ends = [1, 2, 3].map(|serial: u8| {
             flush(&mut bytes, serial.into(), &[[serial]], b"value");
@@ -388,28 +399,30 @@ mod tests {
     /// A damaged byte loses one frame, and a truncation all frames from there on.
     #[test]
     fn log_damage_loses_only_the_affected_frames() {
-        let (bytes, ends) = log();
+        let (bytes, ends) = three_flush_log();
         assert_eq!(keys(&bytes), (vec![1, 2, 3], false));
-        for place in 0..bytes.len() {
-            let hit = ends.iter().position(|end| place < *end).unwrap() as u8 + 1;
+
+        for offset in 0..bytes.len() {
+            let hit = ends.iter().position(|end| offset < *end).unwrap() as u8 + 1;
             let mut damaged = bytes.clone();
-            damaged[place] ^= 1;
+            damaged[offset] ^= 1;
             let rest = (1..=3).filter(|key| *key != hit).collect();
-            assert_eq!(keys(&damaged), (rest, hit == 3), "at {place}");
-            let cut = ((1..hit).collect(), place > 0 && !ends.contains(&place));
-            assert_eq!(keys(&bytes[..place]), cut, "cut at {place}");
+            assert_eq!(keys(&damaged), (rest, hit == 3), "at {offset}");
+            let cut = ((1..hit).collect(), offset > 0 && !ends.contains(&offset));
+            assert_eq!(keys(&bytes[..offset]), cut, "cut at {offset}");
         }
     }
 
     #[test]
     fn a_flush_is_replayed_only_if_all_its_frames_are_present() {
-        let (mut bytes, ends) = log();
+        let (mut bytes, ends) = three_flush_log();
         flush(
             &mut bytes,
             4,
             &[[4], [5], [6], [7], [8], [9]],
             &[0; TARGET_FRAME_BYTES],
         );
+
         assert_eq!(keys(&bytes), ((1..10).collect(), false));
         for frames in 1..6 {
             let cut = &bytes[..ends[2] + frames * (bytes.len() - ends[2]) / 6];
@@ -425,7 +438,7 @@ mod tests {
 
     #[test]
     fn a_log_of_a_later_version_is_refused() {
-        let (bytes, _) = log();
+        let (bytes, _) = three_flush_log();
         let (mut frame, _) = read_frame(&bytes).unwrap();
         frame.version += 1;
         let body = rmp_serde::to_vec_named(&frame).unwrap();
@@ -435,6 +448,7 @@ mod tests {
             &body,
         ]
         .concat();
+
         assert!(matches!(replay(&later), Err(StorageError::Newer(2))));
     }
 
@@ -458,7 +472,7 @@ mod tests {
 
     #[test]
     fn a_log_that_ends_in_the_middle_of_a_flush_counts_as_truncated() {
-        let (mut bytes, ends) = log();
+        let (mut bytes, ends) = three_flush_log();
         flush(&mut bytes, 4, &[[4], [5]], &[0; TARGET_FRAME_BYTES]);
         let (_, first_len) = read_frame(&bytes[ends[2]..]).unwrap();
         assert_eq!(keys(&bytes[..ends[2] + first_len]), (vec![1, 2, 3], true));

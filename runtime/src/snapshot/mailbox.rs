@@ -1,8 +1,7 @@
 //! Passes the node's state changes (records) from the driver to the writer thread. Neither blocks the other:
 //! the lock is held only while the driver adds a record, or the thread takes all records.
 //!
-//! A *commit* closes a group of records that must be written atomically. A *run* is a queued or started
-//! execution of an event handler.
+//! See the [module documentation](super) for commit and run.
 
 use std::mem;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -143,12 +142,14 @@ impl Mailbox {
             let now = Instant::now();
             let is_ready = pending.is_ready();
             let is_urgent = pending.is_urgent();
+
             if mem::take(&mut pending.overflowed) {
                 return Task::RequestFullState;
             }
             if mem::take(&mut pending.retry_now) {
                 return Task::Retry;
             }
+
             if is_ready && (is_urgent || now >= flush_at) {
                 let rest = PendingWrite {
                     last_commit: pending.last_commit,
@@ -160,12 +161,14 @@ impl Mailbox {
                 let taken = mem::replace(&mut *pending, rest);
                 pending.batch.marks = taken.batch.marks;
                 pending.batch.left = taken.batch.left;
-                self.runs().note_taken();
+                self.runs().mark_all_written();
                 return Task::Write(Box::new(taken));
             }
+
             if pending.is_stopping {
                 return Task::Stop;
             }
+
             let deadline = if is_ready {
                 flush_at.min(deadline)
             } else {

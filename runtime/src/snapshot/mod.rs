@@ -11,6 +11,8 @@
 //! | store, log | the two copies of the state: a sled database, and an append-only file |
 //! | record | one change of the node's state, such as a member's status or a seen event |
 //! | commit, batch | records that must be saved atomically; the commits that are written together |
+//! | marks, clocks | the node's incarnation and Lamport clocks |
+//! | floor | the lowest Lamport time at which an event or query is still accepted |
 //! | checkpoint | the clocks, and checksums over all entries; each batch writes a new one |
 //! | image | all entries of one copy, read into memory |
 //! | run | one execution of an event handler that is queued or in progress |
@@ -121,8 +123,8 @@ pub struct Contents {
 /// Opens or creates a snapshot, and locks it for this process. Call it before any socket opens, because it
 /// blocks while it reads. `now` is the time since the Unix epoch.
 ///
-/// A damaged snapshot is not an error: the node starts with the entries that can be read. If the disk is full or cannot be
-/// written, that is not an error either, and recording begins once the disk works.
+/// A damaged snapshot is not an error: the node starts with the entries that can be read. If the disk is full or
+/// cannot be written, that is not an error either, and recording begins once the disk works.
 ///
 /// # Errors
 /// If the path is not usable, another process has the snapshot open, or a later version wrote it.
@@ -131,7 +133,7 @@ pub fn open(config: SnapshotConfig, now: Time) -> Result<(Loaded, Recorder), Ope
     let path = config.path.clone();
     let opening = std::thread::Builder::new().spawn(move || {
         #[cfg(target_os = "linux")]
-        owner::adopt(&config.path);
+        owner::act_as_owner_of(&config.path);
         start::open(config, now)
     });
     let opening = opening.map_err(OpenError::io("start a thread for", &path))?;
@@ -146,30 +148,32 @@ pub fn open(config: SnapshotConfig, now: Time) -> Result<(Loaded, Recorder), Ope
 /// # Errors
 /// As for [`open`], or if there is no snapshot, or if both the log and the store are damaged.
 pub fn read(path: &Path) -> Result<Contents, OpenError> {
-    let nothing = |found| OpenError::NoSnapshot {
+    let no_snapshot = |found| OpenError::NoSnapshot {
         path: path.to_owned(),
         found,
     };
     if !fs::metadata(path).map_err(OpenError::io("open", path))?.is_dir() {
-        return Err(nothing(Found::File));
+        return Err(no_snapshot(Found::File));
     }
     let mut files = fs::read_dir(path).map_err(OpenError::io("open", path))?;
     if files.next().is_none() {
-        return Err(nothing(Found::Empty));
+        return Err(no_snapshot(Found::Empty));
     }
+
     let _lock = directory::lock_to_read(path)?;
     let log = log::read(path).map_err(|error| OpenError::storage(path, error))?;
     let image = match log.image.filter(|image| image.is_intact) {
         Some(image) => Ok(image),
         // Snapshots of older versions have no log.
-        None => store::read_copy(&directory::store_in(path)),
+        None => store::read_copy(&directory::store_path(path)),
     };
+
     match image {
         Ok(image) => Ok(Contents {
-            bytes: files::bytes_below(path),
+            bytes: files::directory_size(path),
             ..contents(image, worker::now())
         }),
-        Err(StorageError::Empty) if !log.exists => Err(nothing(Found::NothingYet)),
+        Err(StorageError::Empty) if !log.exists => Err(no_snapshot(Found::NothingYet)),
         Err(error) => Err(OpenError::storage(path, error)),
     }
 }

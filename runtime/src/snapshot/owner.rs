@@ -13,10 +13,11 @@ use nix::unistd::{Gid, Uid, setfsgid, setfsuid};
 
 /// Gives this thread the permissions of the owner of `path`, or of its parent if `path` does not exist. This does
 /// nothing unless the process is root and the owner is another user.
-pub(super) fn adopt(path: &Path) {
+pub(super) fn act_as_owner_of(path: &Path) {
     if !Uid::effective().is_root() {
         return;
     }
+
     let parent = replace::parent(path);
     let Ok(metadata) = fs::metadata(path).or_else(|_| fs::metadata(parent)) else {
         return;
@@ -26,6 +27,7 @@ pub(super) fn adopt(path: &Path) {
     if uid == 0 {
         return;
     }
+
     chown_from_root(path, uid, gid);
     setfsgid(Gid::from_raw(gid));
     setfsuid(Uid::from_raw(uid));
@@ -74,6 +76,7 @@ mod tests {
         } else {
             [owner("store"); 4]
         };
+
         chown_from_root(directory.path(), SERVICE, SERVICE);
         assert_eq!(["store", "store/db", "linked", "foreign"].map(owner), expected);
     }

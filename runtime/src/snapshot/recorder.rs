@@ -1,8 +1,8 @@
 //! The driver's interface to the snapshot. It queues the node's state changes (records) for the writer
 //! thread, and reports which of them are on disk.
 //!
-//! A *commit* closes a group of records that must be written atomically. After a failure, the node resends
-//! its *full state*, from which the store is rebuilt; each such request begins a new *epoch*.
+//! After a failure, the node resends its *full state*, from which the store is rebuilt; each such request begins a
+//! new *epoch*. See the [module documentation](super) for the other terms.
 
 use std::num::NonZeroU64;
 use std::path::PathBuf;
@@ -122,6 +122,7 @@ impl Watch {
             None => State::Recording,
             Some(Failure { since, reason }) => State::Degraded { since, reason },
         };
+
         Status {
             path: self.path.clone(),
             state,
@@ -155,7 +156,7 @@ pub struct Recorder {
     /// The members from before a graceful leave, which the node has not loaded. They stay in the store, as
     /// does the `left` flag, until the node records another member, so that a later start can still rejoin
     /// them.
-    parked: Vec<MemberRecord>,
+    former_members: Vec<MemberRecord>,
     /// True if the node has begun to leave in this run.
     is_leaving: bool,
     /// The tag of the primary key, written with each commit. It starts with the value from the last run.
@@ -170,6 +171,7 @@ impl Recorder {
             pending.batch.marks = durable;
             pending.epoch = epoch;
         });
+
         Recorder {
             path,
             mailbox,
@@ -178,41 +180,44 @@ impl Recorder {
             overflowed: false,
             reported_commit: 0,
             reported_healthy: true,
-            parked: Vec::new(),
+            former_members: Vec::new(),
             is_leaving: false,
             key: None,
         }
     }
 
     /// Keeps these members from before a graceful leave in the store, although the node has not loaded them.
-    pub(super) fn park(&mut self, members: Vec<MemberRecord>) {
+    pub(super) fn keep_former_members(&mut self, members: Vec<MemberRecord>) {
         self.mailbox
             .change(|pending| pending.batch.left = !members.is_empty());
-        self.parked = members;
+        self.former_members = members;
     }
 
-    /// The names of the members that were passed to [`Recorder::park`] and are still stored.
-    pub(crate) fn parked(&self) -> impl Iterator<Item = Arc<str>> {
-        self.parked.iter().map(|member| Arc::clone(&member.facts.name))
+    /// The names of the members that were passed to [`Recorder::keep_former_members`] and are still stored.
+    pub(crate) fn former_members(&self) -> impl Iterator<Item = Arc<str>> {
+        self.former_members
+            .iter()
+            .map(|member| Arc::clone(&member.facts.name))
     }
 
     /// Stores a user event for the handlers. Call this before the commit that marks the event as seen.
     pub fn note_event(&mut self, event: &Arc<Event>) {
         if matches!(**event, Event::User { .. }) {
-            Backlog(Arc::clone(&self.mailbox)).edit(|edit| edit.add_arrival(event));
+            Backlog(Arc::clone(&self.mailbox)).edit(|edit| edit.add_unmatched_event(event));
         }
     }
 
     /// Adds a record. It replaces an earlier record about the same member, event or query.
     pub fn note(&mut self, record: Record) {
         if matches!(record, Record::Member(_)) {
-            for member in std::mem::take(&mut self.parked) {
+            for member in std::mem::take(&mut self.former_members) {
                 self.note(Record::ForgetMember(Arc::clone(&member.facts.name)));
             }
         }
         if self.drops_records() {
             return;
         }
+
         self.overflowed = self.mailbox.change(|pending| {
             pending.has_uncommitted = true;
             pending.batch.note(record);
@@ -236,7 +241,7 @@ impl Recorder {
         self.is_leaving |= commit.left;
         self.mailbox.change(|pending| {
             pending.batch.key = self.key;
-            pending.batch.left = self.is_leaving || !self.parked.is_empty();
+            pending.batch.left = self.is_leaving || !self.former_members.is_empty();
             pending.batch.marks = max_marks(pending.batch.marks, commit.marks);
             pending.batch.marks.event_floor = commit.marks.event_floor;
             if !drops_records {
@@ -250,7 +255,7 @@ impl Recorder {
     /// Waits for the next status report for the node. Cancel safe.
     pub async fn news(&mut self) -> StoreNews {
         loop {
-            if let Some(news) = self.take_news() {
+            if let Some(news) = self.poll_status() {
                 return news;
             }
             // An error means that the thread has ended.
@@ -264,20 +269,23 @@ impl Recorder {
         }
     }
 
-    fn take_news(&mut self) -> Option<StoreNews> {
+    fn poll_status(&mut self) -> Option<StoreNews> {
         let drops_records = self.drops_records();
         let (stored_commit, epoch) = {
             let progress = self.progress.borrow_and_update();
             (progress.stored_commit, progress.epoch)
         };
+
         if stored_commit > self.reported_commit {
             self.reported_commit = stored_commit;
             return Some(StoreNews::Stored(stored_commit));
         }
+
         if drops_records && self.reported_healthy {
             self.reported_healthy = false;
             return Some(StoreNews::Fails);
         }
+
         if epoch > self.epoch {
             self.epoch = epoch;
             self.overflowed = false;
@@ -285,7 +293,7 @@ impl Recorder {
             self.mailbox.change_with_runs(|pending, runs| {
                 pending.batch.take();
                 runs.record_all(&mut pending.batch);
-                for member in &self.parked {
+                for member in &self.former_members {
                     pending.batch.note(Record::Member(member.clone()));
                 }
                 // Hold the write back until the node has sent and committed its full state.
@@ -324,6 +332,7 @@ impl Recorder {
             Some(failure) => failure.reason,
             None => return,
         };
+
         warn!(
             target: "serf",
             "snapshot: {} could not be saved at shutdown: {reason}; the next start may have an older state, and run \
@@ -346,23 +355,23 @@ mod tests {
     use super::super::mailbox::{PendingWrite, Task};
     use super::*;
 
-    struct Bench {
+    struct Fixture {
         recorder: Recorder,
         mailbox: Arc<Mailbox>,
         progress: watch::Sender<Progress>,
     }
 
-    fn bench() -> Bench {
+    fn fixture() -> Fixture {
         let (progress, view) = watch::channel(Progress::new(Marks::default()));
         let mailbox = Arc::new(Mailbox::default());
-        Bench {
+        Fixture {
             recorder: Recorder::new(PathBuf::new(), Arc::clone(&mailbox), view),
             mailbox,
             progress,
         }
     }
 
-    impl Bench {
+    impl Fixture {
         /// The writer thread's next task. `is_due` says whether the flush interval has passed.
         fn next(&self, is_due: bool) -> Task {
             let now = Instant::now();
@@ -391,107 +400,126 @@ mod tests {
 
     #[test]
     fn commits_are_merged_until_the_writer_thread_takes_them() {
-        let mut bench = bench();
-        bench.recorder.note(Record::Query((1, 1)));
-        assert!(bench.pending().is_none(), "no commit has closed it");
-        bench.recorder.commit(commit(1));
-        bench.recorder.note(Record::ForgetQueries(1));
-        bench.recorder.note(Record::Query((1, 9)));
-        assert!(bench.pending().is_none(), "there are records behind the commit");
-        bench.recorder.commit(commit(2));
-        let pending = bench.pending().unwrap();
+        let mut fixture = fixture();
+        fixture.recorder.note(Record::Query((1, 1)));
+        assert!(fixture.pending().is_none(), "no commit has closed it");
+        fixture.recorder.commit(commit(1));
+
+        fixture.recorder.note(Record::ForgetQueries(1));
+        fixture.recorder.note(Record::Query((1, 9)));
+        assert!(fixture.pending().is_none(), "there are records behind the commit");
+
+        fixture.recorder.commit(commit(2));
+        let pending = fixture.pending().unwrap();
         let slot = &pending.batch.queries[&1];
-        assert!(pending.last_commit == 2 && slot.forget && slot.seen.iter().eq([&9]));
-        assert!(bench.pending().is_none());
-        bench.recorder.commit(commit(2));
-        assert!(bench.pending().is_none(), "the thread has that commit");
+        assert!(pending.last_commit == 2 && slot.clears_stored && slot.seen.iter().eq([&9]));
+        assert!(fixture.pending().is_none());
+
+        fixture.recorder.commit(commit(2));
+        assert!(fixture.pending().is_none(), "the thread has that commit");
     }
 
     #[test]
     fn only_an_urgent_commit_or_shutdown_flushes_before_the_interval() {
-        let mut bench = bench();
-        bench.recorder.commit(commit(1));
-        assert!(matches!(bench.next(false), Task::Idle));
-        bench.recorder.commit(Commit {
+        let mut fixture = fixture();
+        fixture.recorder.commit(commit(1));
+        assert!(matches!(fixture.next(false), Task::Idle));
+
+        fixture.recorder.commit(Commit {
             hurry: true,
             ..commit(1)
         });
-        assert!(matches!(bench.next(false), Task::Write(pending) if pending.last_commit == 1));
-        bench.recorder.commit(commit(2));
-        drop(bench.recorder);
+        assert!(matches!(fixture.next(false), Task::Write(pending) if pending.last_commit == 1));
+
+        fixture.recorder.commit(commit(2));
+        drop(fixture.recorder);
         let next =
             |mailbox: &Mailbox| mailbox.next_task(Instant::now() + Duration::from_secs(3600), Instant::now());
-        assert!(matches!(next(&bench.mailbox), Task::Write(pending) if pending.last_commit == 2));
-        assert!(matches!(next(&bench.mailbox), Task::Stop));
+        assert!(matches!(next(&fixture.mailbox), Task::Write(pending) if pending.last_commit == 2));
+        assert!(matches!(next(&fixture.mailbox), Task::Stop));
     }
 
     #[tokio::test]
     async fn a_record_queue_overflow_requests_the_full_state() {
-        let mut bench = bench();
+        let mut fixture = fixture();
         for name in 0..=MAX_PENDING_RECORDS {
-            bench.recorder.note(Record::ForgetMember(name.to_string().into()));
+            fixture
+                .recorder
+                .note(Record::ForgetMember(name.to_string().into()));
         }
-        bench.recorder.commit(commit(1));
-        assert_eq!(bench.recorder.news().await, StoreNews::Fails);
-        assert!(matches!(bench.next(true), Task::RequestFullState));
-        assert!(matches!(bench.next(true), Task::Idle));
-        bench.progress.send_modify(|progress| progress.epoch += 1);
-        assert_eq!(bench.recorder.news().await, StoreNews::WantsEverything);
-        assert_eq!(bench.recorder.take_news(), None);
-        bench.recorder.note(Record::Query((2, 1)));
-        bench.recorder.commit(commit(2));
-        let pending = bench.pending().unwrap();
+        fixture.recorder.commit(commit(1));
+
+        assert_eq!(fixture.recorder.news().await, StoreNews::Fails);
+        assert!(matches!(fixture.next(true), Task::RequestFullState));
+        assert!(matches!(fixture.next(true), Task::Idle));
+
+        fixture.progress.send_modify(|progress| progress.epoch += 1);
+        assert_eq!(fixture.recorder.news().await, StoreNews::WantsEverything);
+        assert_eq!(fixture.recorder.poll_status(), None);
+
+        fixture.recorder.note(Record::Query((2, 1)));
+        fixture.recorder.commit(commit(2));
+        let pending = fixture.pending().unwrap();
         assert!(pending.replaces_store && pending.batch.len() == 1);
     }
 
     #[tokio::test]
     async fn a_failure_or_exit_of_the_writer_thread_is_reported_once() {
-        let mut bench = bench();
-        let status = |bench: &Bench| bench.recorder.watch().status().state;
-        assert_eq!(status(&bench), State::Recording);
-        bench
+        let mut fixture = fixture();
+        let status = |fixture: &Fixture| fixture.recorder.watch().status().state;
+        assert_eq!(status(&fixture), State::Recording);
+
+        fixture
             .progress
             .send_modify(|progress| progress.fail("full".into()));
-        assert_eq!(bench.recorder.news().await, StoreNews::Fails);
-        assert_eq!(bench.recorder.take_news(), None);
-        bench.recorder.note(Record::Query((1, 1)));
-        bench.recorder.commit(commit(1));
-        assert!(matches!(status(&bench), State::Degraded { .. }) && bench.pending().is_none());
-        bench.progress.send_modify(|progress| progress.epoch += 1);
-        assert_eq!(bench.recorder.news().await, StoreNews::WantsEverything);
-        bench.recorder.commit(commit(2));
-        let whole = bench.pending().unwrap();
+        assert_eq!(fixture.recorder.news().await, StoreNews::Fails);
+        assert_eq!(fixture.recorder.poll_status(), None);
+        fixture.recorder.note(Record::Query((1, 1)));
+        fixture.recorder.commit(commit(1));
+        assert!(matches!(status(&fixture), State::Degraded { .. }) && fixture.pending().is_none());
+
+        fixture.progress.send_modify(|progress| progress.epoch += 1);
+        assert_eq!(fixture.recorder.news().await, StoreNews::WantsEverything);
+        fixture.recorder.commit(commit(2));
+        let whole = fixture.pending().unwrap();
         assert!(whole.replaces_store && whole.epoch == 2 && whole.batch.len() == 0);
-        bench.progress.send_modify(|progress| progress.failure = None);
-        assert_eq!(status(&bench), State::Recording);
+
+        fixture.progress.send_modify(|progress| progress.failure = None);
+        assert_eq!(status(&fixture), State::Recording);
+
         let long_ago = clock::now() - DISK_STALL_TIMEOUT * 2;
-        bench
+        fixture
             .progress
             .send_modify(|progress| progress.busy_since = Some(long_ago));
-        assert!(matches!(status(&bench), State::Degraded { .. }), "the disk hangs");
-        drop(bench.progress);
-        assert_eq!(bench.recorder.news().await, StoreNews::Fails);
-        bench.recorder.finish(Duration::from_secs(60)).await;
+        assert!(
+            matches!(status(&fixture), State::Degraded { .. }),
+            "the disk hangs"
+        );
+
+        drop(fixture.progress);
+        assert_eq!(fixture.recorder.news().await, StoreNews::Fails);
+        fixture.recorder.finish(Duration::from_secs(60)).await;
     }
 
     #[test]
     fn a_rebuilt_store_remembers_a_graceful_leave() {
-        let mut bench = bench();
-        bench.recorder.commit(Commit {
+        let mut fixture = fixture();
+        fixture.recorder.commit(Commit {
             left: true,
             ..commit(1)
         });
-        assert!(bench.pending().unwrap().batch.left);
-        bench.progress.send_modify(|progress| progress.epoch += 1);
-        assert_eq!(bench.recorder.take_news(), Some(StoreNews::WantsEverything));
-        bench.recorder.commit(commit(2));
-        assert!(bench.pending().unwrap().batch.left);
+        assert!(fixture.pending().unwrap().batch.left);
+
+        fixture.progress.send_modify(|progress| progress.epoch += 1);
+        assert_eq!(fixture.recorder.poll_status(), Some(StoreNews::WantsEverything));
+        fixture.recorder.commit(commit(2));
+        assert!(fixture.pending().unwrap().batch.left);
     }
 
     /// The exception is `event_floor`, the lowest Lamport time at which an event is still accepted.
     #[test]
     fn stored_clocks_never_decrease() {
-        let mut bench = bench();
+        let mut fixture = fixture();
         let all = |at: u32| Marks {
             incarnation: at,
             member: at.into(),
@@ -500,8 +528,9 @@ mod tests {
             event_floor: at.into(),
             query_floor: at.into(),
         };
+
         for (number, at) in [(1, 5), (2, 3)] {
-            bench.recorder.commit(Commit {
+            fixture.recorder.commit(Commit {
                 marks: all(at),
                 ..commit(number)
             });
@@ -509,7 +538,7 @@ mod tests {
                 event_floor: at.into(),
                 ..all(5)
             };
-            assert_eq!(bench.pending().unwrap().batch.marks, expected);
+            assert_eq!(fixture.pending().unwrap().batch.marks, expected);
         }
     }
 
@@ -517,16 +546,18 @@ mod tests {
     async fn a_retry_returns_once_the_write_attempt_succeeds_or_fails() {
         let fail: fn(&mut Progress) = |progress| progress.fail("full".to_owned());
         for result in [fail, |progress| progress.failure = None] {
-            let bench = bench();
-            let watch = bench.recorder.watch();
+            let fixture = fixture();
+            let watch = fixture.recorder.watch();
             let hour = Duration::from_secs(3600);
             assert!(timeout(Duration::ZERO, watch.retry(hour)).await.is_ok());
-            assert!(matches!(bench.next(true), Task::Idle));
-            bench.progress.send_modify(fail);
+            assert!(matches!(fixture.next(true), Task::Idle));
+
+            fixture.progress.send_modify(fail);
             let mut retry = std::pin::pin!(watch.retry(hour));
             assert!(timeout(Duration::ZERO, &mut retry).await.is_err());
-            assert!(matches!(bench.next(true), Task::Retry));
-            bench.progress.send_modify(result);
+            assert!(matches!(fixture.next(true), Task::Retry));
+
+            fixture.progress.send_modify(result);
             assert!(timeout(Duration::ZERO, retry).await.is_ok());
         }
     }
@@ -534,14 +565,17 @@ mod tests {
     #[test]
     fn retry_duration_is_zero_unless_a_write_has_failed() {
         for has_failed in [false, true] {
-            let bench = bench();
-            bench.progress.send_modify(|progress| {
+            let fixture = fixture();
+            fixture.progress.send_modify(|progress| {
                 if has_failed {
                     progress.fail("full".to_owned());
                 }
                 progress.busy_since = Some(Time::ZERO);
             });
-            assert_eq!(bench.recorder.watch().retrying_for() > Duration::ZERO, has_failed);
+            assert_eq!(
+                fixture.recorder.watch().retrying_for() > Duration::ZERO,
+                has_failed
+            );
         }
     }
 }

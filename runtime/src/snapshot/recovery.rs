@@ -8,7 +8,7 @@ use super::error::{OpenError, StorageError, close};
 use super::files::is_missing;
 use super::image::Image;
 use super::log::{self, LogState};
-use super::store::{self, Store, is_refused};
+use super::store::{self, Store, is_environment_error};
 
 /// The recovered state, and the store to which the node writes from now on.
 pub(super) struct Recovered {
@@ -42,6 +42,7 @@ fn read_copies(directory: &SnapshotDirectory) -> Result<Copies, StorageError> {
         // if it is not, the log is read again.
         image.entries.clear();
     }
+
     let is_log_complete = log.is_intact() && !log.is_truncated;
     let (reason, salvaged) = match Store::open(&directory.store) {
         Ok((store, image)) => match choice::check_store(&image, &log) {
@@ -60,11 +61,12 @@ fn read_copies(directory: &SnapshotDirectory) -> Result<Copies, StorageError> {
         Err(error @ StorageError::Newer(_)) => return Err(error),
         // On a full or read-only disk, sled can open only a temporary copy of the store. That is needed if
         // there is no complete log, as in snapshots of older versions.
-        Err(reason) if is_refused(&reason) && !is_log_complete => {
+        Err(reason) if is_environment_error(&reason) && !is_log_complete => {
             (reason, store::read_copy(&directory.store).ok())
         }
         Err(reason) => (reason, None),
     };
+
     Ok(Copies {
         store: StoreState::Unusable { reason, salvaged },
         log: log::read(&directory.path)?,

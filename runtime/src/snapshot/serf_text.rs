@@ -13,7 +13,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::error::os_text;
+use super::error::os_error_message;
 use fyrd_core::addr::RawAddr;
 use fyrd_core::bounds::MAX_MEMBERS;
 use fyrd_core::node::memory::{Marks, MemberRecord, Memory};
@@ -91,7 +91,7 @@ impl Warnings {
 #[derive(Debug, thiserror::Error)]
 pub enum Unreadable {
     /// A system call failed.
-    #[error("{}", os_text(source))]
+    #[error("{}", os_error_message(source))]
     Io {
         /// The name of the call: `open` or `read`.
         what: &'static str,
@@ -132,25 +132,28 @@ fn read_lines(mut text: impl BufRead, reading: Reading<'_>) -> io::Result<(Impor
     let mut has_content = false;
     // True if the line so far consists of zeros.
     let mut is_blank = false;
+
     loop {
         line.clear();
         let read = (&mut text)
             .take(MAX_TEXT_LINE_BYTES as u64)
             .read_until(b'\n', &mut line)?;
         let has_newline = line.pop_if(|last| *last == b'\n').is_some();
+
         let zeros = line.iter().take_while(|byte| **byte == 0).count();
         let rest = &line[zeros..];
         is_blank = rest.is_empty() && (is_blank || zeros > 0);
         has_content |= !rest.is_empty() || (has_newline && !is_blank);
+
         if has_newline {
             if !is_blank {
-                reader.line(rest, reading);
+                reader.parse_line(rest, reading);
             }
             is_blank = false;
         } else if read < MAX_TEXT_LINE_BYTES {
             return Ok((reader.finish(reading), has_content));
         } else if !rest.is_empty() && skip_line(&mut text)? {
-            reader.out.warnings.add("Unrecognized snapshot line", rest);
+            reader.imported.warnings.add("Unrecognized snapshot line", rest);
         }
     }
 }
@@ -180,19 +183,20 @@ struct Reader {
     clock: u64,
     event_clock: u64,
     query_clock: u64,
-    out: Imported,
+    imported: Imported,
 }
 
 impl Reader {
-    fn line(&mut self, line: &[u8], reading: Reading<'_>) {
-        let warnings = &mut self.out.warnings;
-        let mut time = |clock: &mut u64, digits: &[u8], what: &str| match ltime(digits) {
+    fn parse_line(&mut self, line: &[u8], reading: Reading<'_>) {
+        let warnings = &mut self.imported.warnings;
+        let mut time = |clock: &mut u64, digits: &[u8], what: &str| match parse_ltime(digits) {
             Some(seen) if seen <= MAX_LTIME => *clock = seen,
             Some(_) => warnings.add("Lamport time too far ahead", line),
             None => warnings.add(&format!("Failed to convert {what} time"), line),
         };
+
         if let Some(rest) = line.strip_prefix(b"alive: ") {
-            self.alive(line, rest);
+            self.parse_alive_line(line, rest);
         } else if let Some(name) = line.strip_prefix(b"not-alive: ") {
             // A name that is not UTF-8 cannot be in the list, because its `alive` line was skipped.
             if let Ok(name) = std::str::from_utf8(name) {
@@ -205,7 +209,7 @@ impl Reader {
         } else if let Some(digits) = line.strip_prefix(b"query-clock: ") {
             time(&mut self.query_clock, digits, "query clock");
         } else if line == b"leave" {
-            self.out.left = true;
+            self.imported.left = true;
             if !reading.rejoin_after_leave {
                 self.alive.clear();
                 self.clock = 0;
@@ -218,28 +222,30 @@ impl Reader {
             warnings.add("Unrecognized snapshot line", line);
             return;
         }
-        self.out.known_lines += 1;
+
+        self.imported.known_lines += 1;
     }
 
     /// Reads the `NAME ADDR` of a member. Names can contain spaces, and addresses cannot.
-    fn alive(&mut self, line: &[u8], rest: &[u8]) {
+    fn parse_alive_line(&mut self, line: &[u8], rest: &[u8]) {
         // Serf writes an `alive` line about itself at each start, so any earlier leave is over.
-        self.out.left = false;
+        self.imported.left = false;
         let pair = std::str::from_utf8(rest)
             .ok()
             .and_then(|rest| rest.rsplit_once(' '));
         let Some((name, Ok(addr))) = pair.map(|(name, addr)| (name, addr.parse::<SocketAddr>())) else {
-            self.out.warnings.add("Failed to parse address", line);
+            self.imported.warnings.add("Failed to parse address", line);
             return;
         };
         if name.is_empty() || name.len() > PEER_NAME_MAX || addr.port() == 0 {
-            self.out.warnings.add("Not a joinable member", line);
+            self.imported.warnings.add("Not a joinable member", line);
             return;
         }
         if self.alive.len() >= MAX_MEMBERS && !self.alive.contains_key(name) {
-            self.out.warnings.add("Too many members", line);
+            self.imported.warnings.add("Too many members", line);
             return;
         }
+
         self.alive_lines += 1;
         self.alive.insert(name.into(), (self.alive_lines, addr));
     }
@@ -249,12 +255,13 @@ impl Reader {
             self.alive.remove(me);
         }
         let mut alive: Vec<_> = self.alive.into_iter().collect();
-        alive.sort_unstable_by_key(|(_, (place, _))| std::cmp::Reverse(*place));
+        alive.sort_unstable_by_key(|(_, (index, _))| std::cmp::Reverse(*index));
+
         let no_tags = tags::write(&Tags::new(), NEWEST_PROTOCOL).unwrap_or_default();
         let no_tags: Box<[u8]> = no_tags.into();
         let members = alive.into_iter().enumerate();
-        self.out.memory.members = members
-            .map(|(place, (name, (_, addr)))| MemberRecord {
+        self.imported.memory.members = members
+            .map(|(index, (name, (_, addr)))| MemberRecord {
                 facts: Arc::new(Facts {
                     name: Arc::from(name),
                     addr: RawAddr::from(addr.ip()),
@@ -266,10 +273,11 @@ impl Reader {
                 incarnation: 0,
                 status: MemberStatus::Alive,
                 status_ltime: 0,
-                since: reading.now - Duration::from_nanos(place as u64),
+                since: reading.now - Duration::from_nanos(index as u64),
             })
             .collect();
-        self.out.memory.marks = Marks {
+
+        self.imported.memory.marks = Marks {
             incarnation: 0,
             member: self.clock + 1,
             event: self.event_clock + 1,
@@ -277,12 +285,12 @@ impl Reader {
             event_floor: self.event_clock + 1,
             query_floor: self.query_clock + 1,
         };
-        self.out
+        self.imported
     }
 }
 
 /// Parses a Lamport time. Serf writes only digits, without a sign.
-fn ltime(digits: &[u8]) -> Option<u64> {
+fn parse_ltime(digits: &[u8]) -> Option<u64> {
     let digits = std::str::from_utf8(digits).ok()?;
     if !digits.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
@@ -306,6 +314,7 @@ pub fn write(memory: &Memory, left: bool) -> Exported {
         |member: &&MemberRecord| matches!(member.status, MemberStatus::Alive | MemberStatus::Leaving);
     let mut members: Vec<&MemberRecord> = memory.members.iter().filter(present).collect();
     members.sort_by(|a, b| (a.since, &a.facts.name).cmp(&(b.since, &b.facts.name)));
+
     let mut text = String::new();
     let mut left_out = Vec::new();
     for member in members {
@@ -319,6 +328,7 @@ pub fn write(memory: &Memory, left: bool) -> Exported {
     if left {
         text.push_str("leave\n");
     }
+
     let marks = &memory.marks;
     let events = memory.events.iter().map(|event| event.ltime).max();
     let queries = memory.queries.iter().map(|(ltime, _)| *ltime).max();
@@ -347,7 +357,7 @@ mod tests {
     use fyrd_core::node::memory::SeenEvent;
 
     /// A snapshot written by a real Serf agent: two members, two events, a query, and a leave.
-    const BY_SERF: &str = "alive: b 127.0.0.9:17913\nalive: a b 127.0.0.9:17911\nclock: 1\nevent-clock: 1\n\
+    const SERF_SNAPSHOT: &str = "alive: b 127.0.0.9:17913\nalive: a b 127.0.0.9:17911\nclock: 1\nevent-clock: 1\n\
                            event-clock: 2\nquery-clock: 1\nleave\nclock: 2\n";
 
     const NOW: Time = Time::from_nanos(1_000_000);
@@ -385,16 +395,18 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("snapshot");
         let refusal = || match read(&path, Reading::default()) {
-            Err(Unreadable::Io { what, source }) => format!("{what}: {}", os_text(&source)),
+            Err(Unreadable::Io { what, source }) => format!("{what}: {}", os_error_message(&source)),
             Err(error) => error.to_string(),
             Ok(imported) => panic!("{imported:?}"),
         };
+
         assert_eq!(refusal(), "open: no such file or directory");
-        for text in ["", "# a comment\nalive: b 10.0.0.2:7946\n", BY_SERF] {
+        for text in ["", "# a comment\nalive: b 10.0.0.2:7946\n", SERF_SNAPSHOT] {
             std::fs::write(&path, text).unwrap();
             let imported = read(&path, Reading::default()).unwrap();
             assert_eq!(imported, parse(text.as_bytes(), Reading::default()), "{text:?}");
         }
+
         for text in ["#!/bin/sh\n", "\n", "clock: 5"] {
             std::fs::write(&path, text).unwrap();
             assert_eq!(
@@ -412,16 +424,21 @@ mod tests {
         let path = directory.path().join("snapshot");
         let long = "x".repeat(3 * MAX_TEXT_LINE_BYTES);
         let zeros = "\0".repeat(3 * MAX_TEXT_LINE_BYTES);
+
         for (text, known, warnings) in [
             (zeros.clone(), 0, 0),
             (format!("{zeros}\n"), 0, 0),
-            (format!("\0\0{BY_SERF}"), 8, 0),
-            (format!("{zeros}\n{BY_SERF}"), 8, 0),
-            (format!("{BY_SERF}{zeros}"), 8, 0),
-            (format!("{long}\n{BY_SERF}"), 8, 1),
-            (format!("{BY_SERF}{long}"), 8, 0),
-            (format!("{BY_SERF}{}\n", &long[..MAX_TEXT_LINE_BYTES]), 8, 1),
-            (format!("{BY_SERF}{}\n", &long[..MAX_TEXT_LINE_BYTES - 1]), 8, 1),
+            (format!("\0\0{SERF_SNAPSHOT}"), 8, 0),
+            (format!("{zeros}\n{SERF_SNAPSHOT}"), 8, 0),
+            (format!("{SERF_SNAPSHOT}{zeros}"), 8, 0),
+            (format!("{long}\n{SERF_SNAPSHOT}"), 8, 1),
+            (format!("{SERF_SNAPSHOT}{long}"), 8, 0),
+            (format!("{SERF_SNAPSHOT}{}\n", &long[..MAX_TEXT_LINE_BYTES]), 8, 1),
+            (
+                format!("{SERF_SNAPSHOT}{}\n", &long[..MAX_TEXT_LINE_BYTES - 1]),
+                8,
+                1,
+            ),
         ] {
             std::fs::write(&path, &text).unwrap();
             let imported = read(&path, Reading::default()).unwrap();
@@ -432,18 +449,20 @@ mod tests {
 
     #[test]
     fn a_leave_discards_earlier_members_unless_rejoin_is_enabled() {
-        let left = parsed(BY_SERF, false);
+        let left = parsed(SERF_SNAPSHOT, false);
         assert!(left.left && left.memory.members.is_empty());
         assert_eq!(clocks(&left), [3, 1, 1, 1, 1]);
-        let back = parsed(BY_SERF, true);
+
+        let back = parsed(SERF_SNAPSHOT, true);
         assert!(back.left);
         assert_eq!(members(&back), ["a b@127.0.0.9:17911", "b@127.0.0.9:17913"]);
         assert_eq!(clocks(&back), [3, 3, 2, 3, 2]);
         for imported in [left, back] {
             assert_eq!((imported.known_lines, imported.warnings.texts.len()), (8, 0));
         }
+
         // Lines after the leave are applied, and an `alive` line clears the `left` flag.
-        let again = format!("{BY_SERF}alive: me 10.0.0.9:1\nalive: c 10.0.0.1:1\nevent-clock: 9\n");
+        let again = format!("{SERF_SNAPSHOT}alive: me 10.0.0.9:1\nalive: c 10.0.0.1:1\nevent-clock: 9\n");
         let again = parsed(&again, false);
         assert!(!again.left);
         assert_eq!(members(&again), ["c@10.0.0.1:1"]);
@@ -455,6 +474,7 @@ mod tests {
         let text = "alive: a 10.0.0.1:1\nalive: b [fd00::1]:2\nalive: c 10.0.0.3:3\nalive: me 10.0.0.4:4\n\
                     not-alive: b\nalive: a 10.0.0.9:9\nnot-alive: nobody\nalive: d x 10.0.0.5:5\n\
                     alive: b [fd00::2]:2\n";
+
         let imported = parsed(text, false);
         let expected = ["b@[fd00::2]:2", "d x@10.0.0.5:5", "a@10.0.0.9:9", "c@10.0.0.3:3"];
         assert_eq!(members(&imported), expected);
@@ -509,6 +529,7 @@ mod tests {
             (b"query-clock: 18446744073709551616", "Failed to convert query clock time: query-clock: 18446744073709551616"),
             (beyond.as_bytes(), &format!("Lamport time too far ahead: {beyond}")),
         ];
+
         for (line, warning) in table {
             let text = [b"alive: ok 1.2.3.4:5\nclock: 3\n", line, b"\n"].concat();
             let imported = parse(&text, Reading::default());
@@ -516,12 +537,14 @@ mod tests {
             assert_eq!(members(&imported), ["ok@1.2.3.4:5"], "{line:?}");
             assert_eq!(clocks(&imported), [4, 1, 1, 1, 1], "{line:?}");
         }
+
         let imported = parsed(&format!("alive: {name} 1.2.3.4:5\n"), false);
         assert!(imported.memory.members.is_empty() && imported.warnings.texts.len() == 1);
         for quiet in ["# junk\n", "coordinate: junk\n", "not-alive: x\n"] {
             assert_eq!(parsed(quiet, false).warnings, Warnings::default(), "{quiet}");
         }
         assert_eq!(parsed("# junk\nx\n", false).known_lines, 0);
+
         // The highest Lamport time that is accepted.
         let highest = parsed(&format!("event-clock: {MAX_LTIME}\n"), false);
         assert_eq!(clocks(&highest)[1], MAX_LTIME + 1);
@@ -535,6 +558,7 @@ mod tests {
         }
         // A known member can still change its address.
         text.push_str("alive: n0 9.9.9.9:9\n");
+
         let imported = parsed(&text, false);
         assert_eq!(imported.memory.members.len(), MAX_MEMBERS);
         assert_eq!(members(&imported)[0], "n0@9.9.9.9:9");
@@ -581,10 +605,12 @@ mod tests {
         };
         let here = "alive: old 10.0.0.1:7946\nalive: two words 10.0.0.1:7946\nalive: new 10.0.0.1:7946\n";
         let clocks = "clock: 11\nevent-clock: 7\nquery-clock: 0\n";
+
         let exported = write(&memory, false);
         assert_eq!(exported.text, format!("{here}{clocks}"));
         assert_eq!(exported.left_out, ["two\nlines".into()]);
         assert_eq!(write(&memory, true).text, format!("{here}leave\n{clocks}"));
+
         let seen = |ltime| SeenEvent {
             ltime,
             place: 0,
@@ -606,6 +632,7 @@ mod tests {
             write(&reserved, false).text,
             "clock: 0\nevent-clock: 6\nquery-clock: 3\n"
         );
+
         let none = write(&Memory::default(), false);
         assert_eq!(none.text, "clock: 0\nevent-clock: 0\nquery-clock: 0\n");
     }
@@ -633,9 +660,11 @@ mod tests {
                 members: members.map(|(i, name)| record(name, MemberStatus::Alive, i as u64)).collect(),
                 ..Memory::default()
             };
+
             let exported = write(&memory, left);
             let reading = Reading { rejoin_after_leave: true, ..Reading::default() };
             let imported = parse(exported.text.as_bytes(), reading);
+
             prop_assert_eq!(&imported.warnings, &Warnings::default());
             prop_assert_eq!(imported.memory.marks, memory.marks);
             prop_assert_eq!(imported.left, left);

@@ -99,6 +99,7 @@ pub(super) fn start_pool() {
         let db = config.segment_size(4096).open().ok()?;
         db.insert("key", "value").and_then(|_| db.flush()).ok()
     };
+
     STARTED.call_once(|| {
         let (sender, receiver) = mpsc::channel();
         let _ = thread::Builder::new().spawn(move || sender.send(flush_throwaway()));
@@ -137,6 +138,7 @@ mod tests {
             started,
         });
         watchdog.wake.send(()).unwrap();
+
         while !is_written() {
             assert!(started.elapsed() < Duration::from_secs(60), "no second flush");
             thread::sleep(Duration::from_millis(100));

@@ -41,6 +41,7 @@ pub(super) fn open(config: SnapshotConfig, now: Time) -> Result<(Loaded, Recorde
             .warnings
             .push(format!("more snapshot lines were skipped: {more}"));
     }
+
     let recorder = match prepared.directory {
         Ok(directory) => open_directory(config, directory, now, &mut loaded)?,
         // Start from Serf's text snapshot, if there is one. The writer thread retries creating the directory.
@@ -66,7 +67,7 @@ fn open_directory(
 ) -> Result<Recorder, OpenError> {
     let path = &directory.path;
     loaded.warnings.extend(directory.warning.clone());
-    drain::check_not_held(path)?;
+    drain::check_not_locked(path)?;
     let Recovered { image, store } = recovery::recover(&directory, loaded)?;
     load_memory(&image, path, now, loaded);
     let stored_runs = image.runs();
@@ -75,7 +76,7 @@ fn open_directory(
 
     let mut changes = Batch::default();
     let owner = take_ownership(image.owner, &config.node, path, &mut changes, loaded)?;
-    let runs = own_runs(stored_runs, &mut changes, loaded);
+    let runs = resumable_runs(stored_runs, &mut changes, loaded);
     if matches!(&store, Ok(Some(store)) if store.has_outdated_runs()) {
         let path = path.display();
         loaded.warnings.push(format!(
@@ -99,17 +100,17 @@ fn open_directory(
         Err(error) => Err(error),
     };
 
-    let parked = if skips_rejoin {
+    let former_members = if skips_rejoin {
         mem::take(&mut loaded.memory.members)
     } else {
         Vec::new()
     };
-    loaded.not_rejoined = parked
+    loaded.not_rejoined = former_members
         .iter()
         .filter(|member| member.status != MemberStatus::Left)
         .count();
     let mut recorder = spawn_worker(config, loaded, Some(directory), owner, disk, runs)?;
-    recorder.park(parked);
+    recorder.keep_former_members(former_members);
     Ok(recorder)
 }
 
@@ -150,6 +151,7 @@ fn take_ownership(
             changes.note(Record::ForgetMember(name));
         }
     }
+
     let identity = if loaded.is_foreign || previous.identity == UNKNOWN_IDENTITY {
         new_identity()?
     } else {
@@ -163,7 +165,7 @@ fn take_ownership(
 
 /// Returns the stored handler runs that this node resumes, and adds the removal of damaged or foreign ones to
 /// `changes`.
-fn own_runs(stored: BTreeMap<RunId, Option<Run>>, changes: &mut Batch, loaded: &mut Loaded) -> Runs {
+fn resumable_runs(stored: BTreeMap<RunId, Option<Run>>, changes: &mut Batch, loaded: &mut Loaded) -> Runs {
     let mut own = BTreeMap::new();
     for (id, run) in stored {
         if let Some(run) = run
@@ -174,6 +176,7 @@ fn own_runs(stored: BTreeMap<RunId, Option<Run>>, changes: &mut Batch, loaded: &
             changes.runs.insert(id, None);
         }
     }
+
     if !changes.runs.is_empty() {
         let why = if loaded.is_foreign {
             "belong to another node"
@@ -201,11 +204,13 @@ fn spawn_worker(
     if let Err(error) = &disk {
         progress.fail(error.to_string());
     }
+
     let (sender, receiver) = watch::channel(progress);
     let path = config.path.clone();
     let mailbox = Arc::new(Mailbox::new(runs));
     let mut recorder = Recorder::new(path.clone(), Arc::clone(&mailbox), receiver);
     recorder.key = loaded.key;
+
     thread::Builder::new()
         .name("snapshot".to_owned())
         .spawn(move || Worker::new(config, owner, directory, disk, mailbox, sender).run())

@@ -4,8 +4,7 @@
 //! The checkpoint in `clocks` is part of the transaction, and a reader verifies the trees against its
 //! checksums.
 //!
-//! Some kinds of corruption make sled panic, even on drop, so all code that uses a store runs in
-//! [`guarded`](super::error::guarded).
+//! Some kinds of corruption make sled panic, even on drop, so all code that uses a store runs in [`catch_sled_panic`].
 
 use std::cell::Cell;
 use std::fs::{self, File};
@@ -21,7 +20,7 @@ use sled::{Transactional, Tree};
 use super::SCHEMA;
 use super::batch::Batch;
 use super::codec::{self, Change, Checkpoint, MEMBERS_TREE, RUNS_TREE, SEEN_TREE};
-use super::error::{StorageError, close, guarded};
+use super::error::{StorageError, catch_sled_panic, close};
 use super::files;
 use super::image::{Entries, Image, Owner};
 use super::sled_threads::{self, Watchdog};
@@ -79,6 +78,7 @@ impl Store {
         if files::is_missing(dir) {
             return Err(StorageError::Empty);
         }
+
         // A kill can leave an incomplete file of sled's own snapshots, which sled treats as damage. The file is not
         // needed, because `db` has the same content.
         for name in fs::read_dir(dir)?.flatten().map(|entry| entry.file_name()) {
@@ -86,6 +86,7 @@ impl Store {
                 fs::remove_file(dir.join(name))?;
             }
         }
+
         let (sender, receiver) = mpsc::channel();
         let dir = dir.to_owned();
         let read = move || {
@@ -95,14 +96,15 @@ impl Store {
         };
         let run = move || {
             // An error means that the caller has timed out.
-            let _ = sender.send(guarded(read));
+            let _ = sender.send(catch_sled_panic(read));
         };
+
         thread::Builder::new()
             .name("snapshot-read".to_owned())
             .spawn(run)?;
         receiver
             .recv_timeout(READ_TIMEOUT)
-            .unwrap_or(Err(StorageError::Hangs))
+            .unwrap_or(Err(StorageError::ReadTimeout))
     }
 
     /// Replaces the store in this directory with a new one. Returns once the new store is on the disk.
@@ -112,6 +114,7 @@ impl Store {
         }
         files::make_directory(dir)?;
         let mut store = Store::open_trees(dir)?;
+
         let mut entries = image.entries.iter().peekable();
         while entries.peek().is_some() {
             let [mut members, mut seen, mut runs] = <[sled::Batch; 3]>::default();
@@ -126,6 +129,7 @@ impl Store {
             store.seen.apply_batch(seen)?;
             store.runs.apply_batch(runs)?;
         }
+
         // Write the checkpoint and the schema last, so that an incomplete store is never accepted.
         store.checkpoint = image.checkpoint;
         store
@@ -147,6 +151,7 @@ impl Store {
         } else {
             None
         };
+
         Ok(Store {
             members: db.open_tree("members")?,
             seen: db.open_tree("seen")?,
@@ -179,6 +184,7 @@ impl Store {
             _ if self.members.is_empty() && self.seen.is_empty() => return Err(StorageError::Empty),
             _ => return Err(StorageError::Damaged),
         }
+
         let mut entries = Entries::new();
         for (kind, tree) in [
             (MEMBERS_TREE, &self.members),
@@ -188,6 +194,7 @@ impl Store {
             let read = tree.iter().map_while(Result::ok);
             entries.extend(read.map(|(key, value)| ((kind, key), value)));
         }
+
         let owner = Owner {
             node: String::from_utf8_lossy(&meta("node")?).into_owned(),
             identity: codec::Cursor(&meta("identity")?).u128().unwrap_or_default(),
@@ -200,6 +207,7 @@ impl Store {
         if checkpoint.runs.count == 0 {
             entries.retain(|(tree, _), _| *tree != RUNS_TREE);
         }
+
         let image = Image::new(owner, left, checkpoint, entries);
         self.checkpoint = image.checkpoint;
         Ok(image)
@@ -259,13 +267,14 @@ impl Store {
                     key: batch.key.or(self.checkpoint.key),
                     ..self.checkpoint
                 };
+
                 for (kind, key, value) in changes {
                     let tree = match *kind {
                         MEMBERS_TREE => members,
                         RUNS_TREE => runs,
                         _ => seen,
                     };
-                    let sum = checkpoint.sum_mut(*kind);
+                    let sum = checkpoint.checksum_mut(*kind);
                     let old = match value {
                         Some(value) => {
                             sum.add(key, value);
@@ -277,12 +286,14 @@ impl Store {
                         sum.remove(key, &old);
                     }
                 }
+
                 meta.insert(b"left", &[u8::from(batch.left)])?;
                 clocks.insert(CHECKPOINT_KEY, codec::encode_checkpoint(&checkpoint))?;
                 after.set(checkpoint);
                 Ok(())
             },
         );
+
         applied.map_err(|error: TransactionError<StorageError>| match error {
             TransactionError::Abort(error) => error,
             TransactionError::Storage(error) => error.into(),
@@ -302,14 +313,14 @@ impl Store {
         let is_resized = len != self.len;
         self.len = len;
         if is_resized || self.checkpoint.serial.is_multiple_of(BATCHES_PER_SIZE_CHECK) {
-            self.bytes = files::bytes_below(&self.dir);
+            self.bytes = files::directory_size(&self.dir);
         }
         Ok(())
     }
 
     /// True if the database file has not been removed, replaced or truncated. It may have shrunk by whole
     /// segments, because sled does that itself.
-    pub fn is_in_place(&self) -> bool {
+    pub fn is_unchanged_on_disk(&self) -> bool {
         let len = files::length_if_same(self.file.as_ref(), &self.dir.join(DATABASE_FILE));
         len.is_some_and(|len| len >= self.len || (len > 0 && len % SEGMENT_BYTES == 0))
     }
@@ -324,12 +335,13 @@ impl Store {
 /// that it opens. Fails if any entry is missing.
 pub(super) fn read_copy(dir: &Path) -> Result<Image, StorageError> {
     let copy = files::scratch_directory()?;
-    for name in files::names(dir) {
+    for name in files::file_names(dir) {
         let file = dir.join(&name);
         if file.is_file() {
             fs::copy(file, copy.path().join(name))?;
         }
     }
+
     let (store, image) = Store::open(copy.path())?;
     close(store);
     if image.is_intact {
@@ -376,9 +388,9 @@ fn is_lock_held(error: &io::Error) -> bool {
 
 /// True if the error is caused by the environment, such as permissions or a full disk, so the file may be
 /// undamaged.
-pub(super) fn is_refused(error: &StorageError) -> bool {
+pub(super) fn is_environment_error(error: &StorageError) -> bool {
     use ErrorKind::*;
-    const REFUSALS: [ErrorKind; 6] = [
+    const ENVIRONMENT_ERRORS: [ErrorKind; 6] = [
         PermissionDenied,
         StorageFull,
         QuotaExceeded,
@@ -389,7 +401,7 @@ pub(super) fn is_refused(error: &StorageError) -> bool {
     let StorageError::Io(cause) = error else {
         return false;
     };
-    REFUSALS.contains(&cause.kind()) || is_sharing_violation(cause) || is_lock_error(cause)
+    ENVIRONMENT_ERRORS.contains(&cause.kind()) || is_sharing_violation(cause) || is_lock_error(cause)
 }
 
 #[cfg(test)]
@@ -409,6 +421,7 @@ mod tests {
         // A socket cannot be synced.
         let (socket, _other) = UnixStream::pair().unwrap();
         let database = store.file.replace(File::from(OwnedFd::from(socket)));
+
         assert!(matches!(store.flush(), Err(StorageError::Io(_))));
         store.file = database;
         store.flush().unwrap();
@@ -432,12 +445,18 @@ mod tests {
     fn opening_a_locked_store_waits_for_the_lock() {
         let directory = tempfile::tempdir().unwrap();
         let holder = open_sled(directory.path()).unwrap();
-        assert!(is_refused(&sled::open(directory.path()).unwrap_err().into()));
-        assert!(!is_refused(&StorageError::Io(ErrorKind::UnexpectedEof.into())));
+        assert!(is_environment_error(
+            &sled::open(directory.path()).unwrap_err().into()
+        ));
+        assert!(!is_environment_error(&StorageError::Io(
+            ErrorKind::UnexpectedEof.into()
+        )));
+
         let (sender, receiver) = mpsc::channel();
         let dir = directory.path().to_owned();
         thread::spawn(move || sender.send(open_sled(&dir).is_ok()));
         assert!(receiver.recv_timeout(Duration::from_millis(300)).is_err());
+
         drop(holder);
         assert_eq!(receiver.recv(), Ok(true));
     }
@@ -456,6 +475,7 @@ mod tests {
         batch.runs.insert(RunId(0), Some(run.clone().into()));
         let image = Image::of(&Owner::default(), &batch, 1, Time::ZERO);
         let directory = tempfile::tempdir().unwrap();
+
         let mut store = Store::create(&directory.path().join("store"), &image).unwrap();
         assert_eq!(
             store.read_intact().unwrap().runs(),
@@ -473,14 +493,15 @@ mod tests {
             .open(store.dir.join(DATABASE_FILE))
             .unwrap();
         store.len = 2 * SEGMENT_BYTES + 1;
-        for (len, is_in_place) in [
+
+        for (len, is_unchanged_on_disk) in [
             (store.len, true),
             (SEGMENT_BYTES + 1, false),
             (SEGMENT_BYTES, true),
             (0, false),
         ] {
             file.set_len(len).unwrap();
-            assert_eq!(store.is_in_place(), is_in_place, "{len} bytes");
+            assert_eq!(store.is_unchanged_on_disk(), is_unchanged_on_disk, "{len} bytes");
         }
     }
 
@@ -519,7 +540,7 @@ mod tests {
     #[test]
     fn a_full_or_read_only_disk_is_not_treated_as_damage() {
         for kind in [ErrorKind::StorageFull, ErrorKind::ReadOnlyFilesystem] {
-            assert!(is_refused(&StorageError::Io(kind.into())), "{kind}");
+            assert!(is_environment_error(&StorageError::Io(kind.into())), "{kind}");
         }
     }
 }

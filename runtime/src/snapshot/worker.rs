@@ -16,7 +16,7 @@ use super::directory::SnapshotDirectory;
 use super::disk::Disk;
 use super::error::{StorageError, close};
 use super::image::Owner;
-use super::import::{self, Prepared};
+use super::import::{self, PreparedPath};
 use super::mailbox::{Mailbox, PendingWrite, Task};
 use crate::clock;
 use crate::log_throttle::LogThrottle;
@@ -148,6 +148,7 @@ impl Worker {
             directory,
             progress,
         };
+
         match disk {
             Ok(disk) => {
                 worker.disk = Some(disk);
@@ -195,7 +196,7 @@ impl Worker {
     }
 
     fn try_write(&mut self, pending: &PendingWrite) -> Result<(), StorageError> {
-        let gone = || StorageError::Gone(self.config.path.clone());
+        let gone = || StorageError::FileLost(self.config.path.clone());
         let directory = self.directory.as_ref().ok_or_else(gone)?;
         if pending.replaces_store {
             close(self.disk.take());
@@ -233,6 +234,7 @@ impl Worker {
         self.check_files_at = now + FILE_CHECK_INTERVAL;
         self.backoff = MIN_DISK_BACKOFF / 2;
         self.awaits_full_state = false;
+
         let failure = self.progress.borrow().failure.clone();
         self.publish(|progress| {
             progress.durable = pending.batch.marks;
@@ -241,6 +243,7 @@ impl Worker {
             progress.flushes += 1;
             progress.last_flush = Some(clock::now());
         });
+
         if let Some(failure) = failure {
             let lasted = clock::now().since(failure.since).as_secs();
             info!(target: "serf", "snapshot: recording again after {lasted}s");
@@ -274,11 +277,12 @@ impl Worker {
     fn fail(&mut self, error: &StorageError) {
         self.backoff = (self.backoff * 2).min(MAX_DISK_BACKOFF);
         // If only a file was removed, the disk may be fine, so the next attempt follows at once.
-        let is_gone = matches!(error, StorageError::Gone(_)) && self.disk.is_some();
+        let is_gone = matches!(error, StorageError::FileLost(_)) && self.disk.is_some();
         let wait = if is_gone { Duration::ZERO } else { self.backoff };
         self.retry_at = Instant::now() + wait;
         self.awaits_full_state = false;
         close(self.disk.take());
+
         let reason = error.to_string();
         let path = self.config.path.display();
         if self.failure_log_limit.allows(Instant::now()) {
@@ -323,15 +327,17 @@ impl Worker {
         if self
             .directory
             .as_ref()
-            .is_some_and(SnapshotDirectory::is_in_place)
+            .is_some_and(SnapshotDirectory::is_unchanged_on_disk)
         {
             return Ok(());
         }
+
         self.directory = None;
-        let Prepared {
+        let PreparedPath {
             directory, backup, ..
         } = import::prepare(&self.config, now())?;
         let directory = directory?;
+
         if let Some(backup) = backup {
             info!(target: "serf", "Imported the Serf snapshot; the original is kept as {}", backup.display());
         }
@@ -356,19 +362,19 @@ mod tests {
     use super::*;
     use crate::snapshot::batch::Batch;
 
-    fn full() -> StorageError {
+    fn disk_full_error() -> StorageError {
         StorageError::Sled("full".to_owned())
     }
 
     /// A worker with a new snapshot in a temporary directory.
-    struct Bench {
+    struct Fixture {
         worker: Worker,
         progress: watch::Receiver<Progress>,
         directory: tempfile::TempDir,
     }
 
-    impl Bench {
-        fn new() -> Bench {
+    impl Fixture {
+        fn new() -> Fixture {
             let directory = tempfile::tempdir().unwrap();
             let locked = SnapshotDirectory::lock(directory.path(), "a").unwrap();
             let owner = Owner::default();
@@ -379,7 +385,7 @@ mod tests {
                 node: "a".to_owned(),
                 forget_left_members: true,
             };
-            Bench {
+            Fixture {
                 worker: Worker::new(config, owner, Some(locked), disk, Arc::default(), sender),
                 progress,
                 directory,
@@ -405,7 +411,7 @@ mod tests {
     }
 
     /// A full-state write in which `number` is both the commit number and the event clock.
-    fn pending(number: u64, epoch: u64) -> PendingWrite {
+    fn full_state_write(number: u64, epoch: u64) -> PendingWrite {
         PendingWrite {
             batch: Batch {
                 marks: marks(number),
@@ -422,16 +428,17 @@ mod tests {
     /// records.
     #[test]
     fn a_write_queued_before_the_last_failure_is_dropped() {
-        let mut bench = Bench::new();
-        bench.worker.fail(&full());
-        bench.worker.write(&pending(1, 1));
-        let seen = bench.progress();
+        let mut fixture = Fixture::new();
+        fixture.worker.fail(&disk_full_error());
+        fixture.worker.write(&full_state_write(1, 1));
+        let seen = fixture.progress();
         assert!(seen.failure.is_some());
         assert_eq!((seen.stored_commit, seen.durable), (0, marks(0)));
-        bench.retry();
-        assert_eq!(bench.progress().epoch, 2);
-        bench.worker.write(&pending(2, 2));
-        let seen = bench.progress();
+
+        fixture.retry();
+        assert_eq!(fixture.progress().epoch, 2);
+        fixture.worker.write(&full_state_write(2, 2));
+        let seen = fixture.progress();
         assert!(seen.failure.is_none());
         assert_eq!(
             (seen.stored_commit, seen.durable, seen.failures),
@@ -442,117 +449,122 @@ mod tests {
     /// The failure is logged and counted only once.
     #[test]
     fn a_failing_disk_is_retried_with_exponential_backoff() {
-        let mut bench = Bench::new();
+        let mut fixture = Fixture::new();
         let mut failed = Instant::now();
-        bench.worker.fail(&full());
+        fixture.worker.fail(&disk_full_error());
         // Replace the store's directory with a file, so that every attempt to write a store fails.
-        let store = bench.directory.path().join("gen-000001");
+        let store = fixture.directory.path().join("gen-000001");
         fs::remove_dir_all(&store).unwrap();
         fs::write(store, "").unwrap();
-        let log_limit = bench.worker.failure_log_limit.clone();
+        let log_limit = fixture.worker.failure_log_limit.clone();
         let mut pause = MIN_DISK_BACKOFF;
+
         for epoch in 2..10 {
-            assert_eq!(bench.worker.backoff, pause);
-            assert!(bench.worker.retry_at >= failed + pause);
+            assert_eq!(fixture.worker.backoff, pause);
+            assert!(fixture.worker.retry_at >= failed + pause);
             // Postpone the retry, so that it is not due even on a slow machine.
-            bench.worker.retry_at += Duration::from_secs(3600);
-            bench.worker.retry();
-            assert_eq!(bench.progress().epoch, epoch - 1, "it was not due");
-            bench.retry();
-            assert_eq!(bench.progress().epoch, epoch);
+            fixture.worker.retry_at += Duration::from_secs(3600);
+            fixture.worker.retry();
+            assert_eq!(fixture.progress().epoch, epoch - 1, "it was not due");
+            fixture.retry();
+            assert_eq!(fixture.progress().epoch, epoch);
             failed = Instant::now();
-            bench.worker.write(&pending(epoch, epoch));
+            fixture.worker.write(&full_state_write(epoch, epoch));
             pause = (pause * 2).min(MAX_DISK_BACKOFF);
         }
+
         assert_eq!(pause, MAX_DISK_BACKOFF);
-        assert_eq!(bench.worker.failure_log_limit, log_limit);
-        assert_eq!(bench.progress().failures, 1);
+        assert_eq!(fixture.worker.failure_log_limit, log_limit);
+        assert_eq!(fixture.progress().failures, 1);
     }
 
     #[cfg(unix)]
     #[test]
     fn a_truncated_log_is_detected_while_the_writer_is_idle() {
-        let mut bench = Bench::new();
+        let mut fixture = Fixture::new();
         let log = fs::File::options()
             .write(true)
-            .open(bench.directory.path().join(crate::snapshot::log::FILE_NAME));
+            .open(fixture.directory.path().join(crate::snapshot::log::FILE_NAME));
         log.unwrap().set_len(10).unwrap();
-        bench.worker.check_files();
-        let failure = bench.progress().failure.map(|failure| failure.reason);
+
+        fixture.worker.check_files();
+        let failure = fixture.progress().failure.map(|failure| failure.reason);
         assert!(failure.is_some_and(|reason| reason.contains(crate::snapshot::log::FILE_NAME)));
     }
 
     /// The recorder reports a disk that stays busy as unresponsive.
     #[test]
     fn a_finished_write_marks_the_disk_as_idle() {
-        let mut bench = Bench::new();
-        bench.worker.mark_busy();
-        assert!(bench.progress().busy_since.is_some());
-        bench.worker.write(&pending(1, 1));
-        assert_eq!(bench.progress().busy_since, None);
+        let mut fixture = Fixture::new();
+        fixture.worker.mark_busy();
+        assert!(fixture.progress().busy_since.is_some());
+        fixture.worker.write(&full_state_write(1, 1));
+        assert_eq!(fixture.progress().busy_since, None);
     }
 
     #[test]
     fn a_wall_clock_step_triggers_a_single_request_for_the_full_state() {
-        let mut bench = Bench::new();
-        bench.worker.clock_offset += 1;
+        let mut fixture = Fixture::new();
+        fixture.worker.clock_offset += 1;
         for _ in 0..2 {
-            bench.worker.check_clock();
-            assert_eq!(bench.progress().epoch, 2);
+            fixture.worker.check_clock();
+            assert_eq!(fixture.progress().epoch, 2);
         }
     }
 
     /// Otherwise the thread would spin, or sync the disk for each commit.
     #[test]
     fn flushes_and_file_checks_respect_their_intervals() {
-        let mut bench = Bench::new();
+        let mut fixture = Fixture::new();
         let before = Instant::now();
-        bench.worker.write(&pending(1, 1));
-        assert!(bench.worker.flush_at >= before + MIN_FLUSH_INTERVAL);
-        assert!(bench.worker.check_files_at >= before + FILE_CHECK_INTERVAL);
-        bench.worker.check_files();
-        assert!(bench.worker.check_files_at >= before + FILE_CHECK_INTERVAL);
+        fixture.worker.write(&full_state_write(1, 1));
+        assert!(fixture.worker.flush_at >= before + MIN_FLUSH_INTERVAL);
+        assert!(fixture.worker.check_files_at >= before + FILE_CHECK_INTERVAL);
+        fixture.worker.check_files();
+        assert!(fixture.worker.check_files_at >= before + FILE_CHECK_INTERVAL);
     }
 
     #[test]
     fn only_the_first_retry_after_a_removed_file_is_immediate() {
-        let mut bench = Bench::new();
-        let gone = StorageError::Gone("log".into());
-        bench.worker.fail(&gone);
+        let mut fixture = Fixture::new();
+        let gone = StorageError::FileLost("log".into());
+        fixture.worker.fail(&gone);
         let now = Instant::now();
-        assert!(bench.worker.retry_at <= now);
-        bench.worker.fail(&gone);
-        assert!(bench.worker.retry_at >= now + MIN_DISK_BACKOFF);
+        assert!(fixture.worker.retry_at <= now);
+        fixture.worker.fail(&gone);
+        assert!(fixture.worker.retry_at >= now + MIN_DISK_BACKOFF);
     }
 
     #[test]
     fn after_a_write_failure_the_full_state_is_requested_once_by_the_retry() {
-        let mut bench = Bench::new();
-        bench.worker.fail(&full());
-        bench.worker.clock_offset += 1;
-        bench.worker.check_clock();
-        assert_eq!(bench.progress().epoch, 1);
+        let mut fixture = Fixture::new();
+        fixture.worker.fail(&disk_full_error());
+        fixture.worker.clock_offset += 1;
+        fixture.worker.check_clock();
+        assert_eq!(fixture.progress().epoch, 1);
         for _ in 0..2 {
-            bench.retry();
-            assert_eq!(bench.progress().epoch, 2);
+            fixture.retry();
+            assert_eq!(fixture.progress().epoch, 2);
         }
     }
 
     #[cfg(unix)]
     #[tokio::test]
     async fn an_idle_writer_thread_wakes_up_to_check_its_files() {
-        let mut bench = Bench::new();
-        fs::remove_file(bench.directory.path().join(crate::snapshot::log::FILE_NAME)).unwrap();
-        bench.worker.check_files_at = Instant::now();
-        bench.worker.retry_at += Duration::from_secs(3600);
-        let mailbox = Arc::clone(&bench.worker.mailbox);
-        let thread = std::thread::spawn(move || bench.worker.run());
-        let failure = bench.progress.wait_for(|progress| progress.failure.is_some());
+        let mut fixture = Fixture::new();
+        fs::remove_file(fixture.directory.path().join(crate::snapshot::log::FILE_NAME)).unwrap();
+        fixture.worker.check_files_at = Instant::now();
+        fixture.worker.retry_at += Duration::from_secs(3600);
+        let mailbox = Arc::clone(&fixture.worker.mailbox);
+
+        let thread = std::thread::spawn(move || fixture.worker.run());
+        let failure = fixture.progress.wait_for(|progress| progress.failure.is_some());
         let is_noticed = tokio::time::timeout(Duration::from_secs(60), failure)
             .await
             .is_ok();
         mailbox.stop();
         thread.join().unwrap();
+
         assert!(is_noticed);
     }
 }

@@ -1,4 +1,4 @@
-//! What a start makes of each state of the store and the log.
+//! Tests of opening a snapshot, for each combination of conditions of the store and the log.
 
 use super::*;
 
@@ -7,7 +7,7 @@ use super::*;
 enum Condition {
     Intact,
     Missing,
-    /// As the first run has left it.
+    /// The copy is unchanged since the first run.
     Outdated,
     /// The entry of "c" is invalid in the store, or truncated in the log.
     Damaged,
@@ -16,45 +16,47 @@ enum Condition {
 
 use Condition::{Damaged, Intact, Missing, Outdated, Unreadable};
 
-/// Adds a member in a run of its own.
+/// Opens the snapshot, records one member, and closes it again.
 fn record_member(path: &Path, name: &str) {
     let (_, mut recorder) = open(path);
     recorder.note(Record::Member(member(name, 3)));
-    close(&mut recorder, marks(10), false);
-    run(finish(recorder));
+    commit(&mut recorder, marks(10), false);
+    block_on(finish(recorder));
 }
 
 fn snapshot_with(store: Condition, log: Condition) -> (tempfile::TempDir, PathBuf) {
-    let (keep, path) = scratch();
-    let first_run = keep.path().join("first-run");
+    let (directory, path) = temp_snapshot_path();
+    let first_run = directory.path().join("first-run");
     record_member(&path, "b");
     copy(&path, &first_run);
     record_member(&path, "c");
+
     match store {
         Intact => {}
-        Missing => fs::remove_dir_all(path.join(STORE)).unwrap(),
+        Missing => fs::remove_dir_all(path.join(STORE_DIR)).unwrap(),
         Outdated => {
-            fs::remove_dir_all(path.join(STORE)).unwrap();
-            copy(&first_run.join(STORE), &path.join(STORE));
+            fs::remove_dir_all(path.join(STORE_DIR)).unwrap();
+            copy(&first_run.join(STORE_DIR), &path.join(STORE_DIR));
         }
         Damaged => {
-            let database = sled::open(path.join(STORE)).unwrap();
+            let database = sled::open(path.join(STORE_DIR)).unwrap();
             database.open_tree("members").unwrap().insert("c", "x").unwrap();
             database.flush().unwrap();
         }
-        Unreadable => fs::write(path.join(DATABASE), "x").unwrap(),
+        Unreadable => fs::write(path.join(DATABASE_FILE), "x").unwrap(),
     }
+
     match log {
         Intact => {}
-        Missing => fs::remove_file(path.join(LOG)).unwrap(),
-        Outdated => fs::rename(first_run.join(LOG), path.join(LOG)).unwrap(),
+        Missing => fs::remove_file(path.join(LOG_FILE)).unwrap(),
+        Outdated => fs::rename(first_run.join(LOG_FILE), path.join(LOG_FILE)).unwrap(),
         Damaged => {
-            let bytes = fs::read(path.join(LOG)).unwrap();
-            fs::write(path.join(LOG), &bytes[..bytes.len() - 1]).unwrap();
+            let bytes = fs::read(path.join(LOG_FILE)).unwrap();
+            fs::write(path.join(LOG_FILE), &bytes[..bytes.len() - 1]).unwrap();
         }
-        Unreadable => fs::write(path.join(LOG), "x").unwrap(),
+        Unreadable => fs::write(path.join(LOG_FILE), "x").unwrap(),
     }
-    (keep, path)
+    (directory, path)
 }
 
 #[test]
@@ -73,9 +75,11 @@ fn a_start_uses_the_best_copy_and_warns_once_of_damage() {
         (Damaged, Missing, 1, true, Some("its log is also damaged")),
         (Unreadable, Damaged, 1, true, Some("last write may be missing")),
     ] {
-        let (_keep, path) = snapshot_with(store, log);
+        let (_directory, path) = snapshot_with(store, log);
+
         let (loaded, recorder) = open(&path);
-        run(finish(recorder));
+        block_on(finish(recorder));
+
         let what = format!("{store:?} store, {log:?} log: {:?}", loaded.warnings);
         assert_eq!(loaded.memory.members.len(), members, "{what}");
         assert_eq!(loaded.set_aside.is_some(), is_set_aside, "{what}");
@@ -90,7 +94,7 @@ fn a_start_uses_the_best_copy_and_warns_once_of_damage() {
 /// ten seconds for it, so the cases run in parallel.
 #[cfg(target_os = "linux")]
 #[test]
-fn a_store_that_cannot_be_opened_stays_and_is_read_as_a_copy_if_the_log_is_incomplete() {
+fn a_locked_store_is_left_untouched_and_copied_if_the_log_is_incomplete() {
     std::thread::scope(|scope| {
         for (store, log, members) in [
             (Intact, Outdated, Some(1)),
@@ -100,7 +104,7 @@ fn a_store_that_cannot_be_opened_stays_and_is_read_as_a_copy_if_the_log_is_incom
             (Unreadable, Unreadable, None),
         ] {
             scope.spawn(move || {
-                let (_keep, path) = snapshot_with(store, log);
+                let (_directory, path) = snapshot_with(store, log);
                 assert_eq!(
                     members_with_locked_store(&path),
                     members,
@@ -114,31 +118,34 @@ fn a_store_that_cannot_be_opened_stays_and_is_read_as_a_copy_if_the_log_is_incom
 /// The number of members that a start finds while the store is locked; `None` if the start fails.
 #[cfg(target_os = "linux")]
 fn members_with_locked_store(path: &Path) -> Option<usize> {
-    let before = fs::read(path.join(DATABASE)).unwrap();
-    let lock = fs::File::open(path.join(DATABASE)).unwrap();
+    let before = fs::read(path.join(DATABASE_FILE)).unwrap();
+    let lock = fs::File::open(path.join(DATABASE_FILE)).unwrap();
     lock.lock().unwrap();
+
     let opened = snapshot::open(settings(path), NOW);
     assert!(
-        fs::read(path.join(DATABASE)).unwrap() == before,
+        fs::read(path.join(DATABASE_FILE)).unwrap() == before,
         "the store has changed"
     );
+
     let (loaded, recorder) = opened.ok()?;
     assert_ne!(recorder.watch().status().state, State::Recording);
-    run(recorder.finish(TIMEOUT));
+    block_on(recorder.finish(TIMEOUT));
     Some(loaded.memory.members.len())
 }
 
 #[test]
-fn a_start_keeps_a_leave_only_if_there_was_one_with_members_to_rejoin() {
+fn the_left_flag_survives_a_restart_only_with_members_to_rejoin() {
     for (has_left, has_member, is_kept) in [(true, true, true), (true, false, false), (false, true, false)] {
-        let (_keep, path) = scratch();
+        let (_directory, path) = temp_snapshot_path();
         let (_, mut recorder) = open(&path);
         if has_member {
             recorder.note(Record::Member(member("b", 3)));
         }
-        close(&mut recorder, marks(10), has_left);
-        run(finish(recorder));
-        run(finish(open(&path).1));
+        commit(&mut recorder, marks(10), has_left);
+        block_on(finish(recorder));
+
+        block_on(finish(open(&path).1));
         assert_eq!(
             snapshot::read(&path).unwrap().left,
             is_kept,
@@ -147,13 +154,14 @@ fn a_start_keeps_a_leave_only_if_there_was_one_with_members_to_rejoin() {
     }
 }
 
-/// Such a version imports into a store, which is complete once `current` names it.
+/// Older releases import into a store, which is complete once `current` names it.
 #[test]
-fn an_interrupted_import_of_a_version_without_a_log_is_completed() {
-    let (_keep, path) = snapshot_with(Intact, Missing);
-    fs::write(path.join("current"), STORE).unwrap();
+fn an_interrupted_import_by_an_older_release_is_completed() {
+    let (_directory, path) = snapshot_with(Intact, Missing);
+    fs::write(path.join("current"), STORE_DIR).unwrap();
     fs::rename(&path, path.with_extension("importing")).unwrap();
+
     let (loaded, recorder) = open(&path);
     assert_eq!(loaded.memory.members.len(), 2);
-    run(finish(recorder));
+    block_on(finish(recorder));
 }

@@ -1,7 +1,6 @@
 //! Tests that a restart keeps the keys in use, and that the key store warns if it would not.
 //!
-//! The *stored keyring* is the copy in the snapshot directory, encrypted under the *configured key*. A
-//! *manual* change (`-here`) applies to this agent only.
+//! See [`store`](super::store) for the stored keyring, and [`keyring`](super) for manual changes.
 
 use std::fs;
 use std::path::Path;
@@ -66,6 +65,7 @@ async fn an_edited_keyring_file_is_reported_unless_only_secondary_keys_were_reor
         if let Some(keys) = changed {
             file::save(&path, &ring(keys)).unwrap();
         }
+
         wait_for_status(&store, KeysAtRestart::FileChanged).await;
         file::save(&path, &ring(&[1, 3, 2])).unwrap();
         wait_for_status(&store, KeysAtRestart::Kept).await;
@@ -78,6 +78,7 @@ async fn an_unwritable_keyring_file_does_not_block_a_rotation_that_excludes_a_ho
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("missing/keyring");
     let store = with_file(&path, ring(&[1]));
+
     for step in manual_replacement_states(1, 2).windows(2) {
         let save = |is_manual| store.clone().save(step[0].clone(), step[1].clone(), is_manual);
         save(true).await.unwrap_err();
@@ -85,16 +86,16 @@ async fn an_unwritable_keyring_file_does_not_block_a_rotation_that_excludes_a_ho
         wait_for_status(&store, KeysAtRestart::Unsaved).await;
     }
 
-    // `maintain` calls `has_met` before each attempt. Create the directory before the second attempt.
+    // `maintain` calls `has_reached_peer` before each attempt. Create the directory before the second attempt.
     let attempts = std::cell::Cell::new(0);
-    let has_met = || {
+    let has_reached_peer = || {
         if attempts.replace(attempts.get() + 1) == 1 {
             fs::create_dir(path.parent().unwrap()).unwrap();
         }
         async { Some(true) }
     };
     tokio::select! {
-        () = store.maintain(has_met) => unreachable!(),
+        () = store.maintain(has_reached_peer) => unreachable!(),
         () = wait_until("the write is retried", async || !store.is_unsaved()) => {}
     }
     assert!(file::load(&path).unwrap().keys().eq([&key(2)]));
@@ -115,6 +116,7 @@ async fn a_finished_manual_key_replacement_warns_that_the_old_key_still_decrypts
         let directory = tempfile::tempdir().unwrap();
         let store = with_snapshot(directory.path());
         assert!(store.can_save());
+
         store.clone().save(old.clone(), new.clone(), true).await.unwrap();
         assert_eq!(store.status().await.security_warning.is_some(), warns, "{case}");
     }
@@ -125,6 +127,7 @@ async fn a_reload_warns_if_the_configured_key_cannot_decrypt_the_stored_keyring(
     let directory = tempfile::tempdir().unwrap();
     let store = with_snapshot(directory.path());
     store.clone().save(ring(&[1]), ring(&[2]), true).await.unwrap();
+
     store.set_configured_key_reader(|| Some(key(3)));
     store.reload().await;
     wait_for_status(&store, KeysAtRestart::Reconfigured).await;
@@ -136,6 +139,7 @@ async fn a_status_request_restores_a_deleted_stored_keyring() {
     let store = with_snapshot(directory.path());
     store.clone().save(ring(&[1]), ring(&[2]), true).await.unwrap();
     let files = StoredKeyring::in_directory(directory.path());
+
     files.delete().unwrap();
     store.status().await;
     wait_until("the keyring is stored again", async || files.exists()).await;
@@ -167,6 +171,7 @@ async fn a_removed_key_is_not_reported_as_the_newest() {
         .save(ring(&[1, 2, 3]), ring(&[1, 2]), false)
         .await
         .unwrap();
+
     assert_eq!(store.status().await.newest_key, None);
 }
 
@@ -177,6 +182,7 @@ async fn a_manual_key_change_supersedes_an_earlier_unsaved_keyring() {
     let store = with_snapshot(&snapshot);
     store.clone().save(ring(&[1]), ring(&[2]), false).await.unwrap();
     assert!(store.is_unsaved());
+
     fs::create_dir(&snapshot).unwrap();
     store.clone().save(ring(&[2]), ring(&[3]), true).await.unwrap();
     assert!(!store.is_unsaved());
@@ -200,13 +206,17 @@ async fn store_key(directory: &Path, new: u8) {
     store.save(ring(&[1]), ring(&[new]), true).await.unwrap();
 }
 
-/// Runs the background task of a store until `work` ends. `has_met` gets the number of each pass, from 1.
-async fn while_maintained(store: &KeyStore, has_met: impl Fn(u32) -> bool, work: impl Future<Output = ()>) {
+/// Runs the background task of a store until `work` ends. `has_reached_peer` gets the number of each pass, from 1.
+async fn while_maintained(
+    store: &KeyStore,
+    has_reached_peer: impl Fn(u32) -> bool,
+    work: impl Future<Output = ()>,
+) {
     let passes = std::cell::Cell::new(0);
     let next_pass = || {
         passes.set(passes.get() + 1);
         assert!(passes.get() < 100, "the task does not pause");
-        std::future::ready(Some(has_met(passes.get())))
+        std::future::ready(Some(has_reached_peer(passes.get())))
     };
     tokio::select! {
         biased;
@@ -225,6 +235,7 @@ async fn the_background_task_restores_a_deleted_keyring_after_a_restart() {
     let store = with_snapshot(directory.path());
     let files = StoredKeyring::in_directory(directory.path());
     files.delete().unwrap();
+
     let is_restored = async || directory.path().join(".keyring-2").exists();
     while_maintained(&store, |_| true, wait_until("both copies are back", is_restored)).await;
     assert_eq!(restart(directory.path(), 1).1, [key(2)]);
@@ -240,9 +251,10 @@ async fn the_background_task_sleeps_until_a_key_change_gives_it_work() {
         (with_snapshot(&directory.path().join("missing")), false),
         (with_file(&unwritable, ring(&[1])), false),
     ];
+
     for (store, is_manual) in stores {
         let last_pass = std::cell::Cell::new(0);
-        let has_met = |pass| {
+        let has_reached_peer = |pass| {
             last_pass.set(pass);
             true
         };
@@ -255,7 +267,8 @@ async fn the_background_task_sleeps_until_a_key_change_gives_it_work() {
                 .unwrap();
             wait_until("the task wakes up", async || last_pass.get() > 1).await;
         };
-        while_maintained(&store, has_met, change).await;
+
+        while_maintained(&store, has_reached_peer, change).await;
     }
 }
 
@@ -269,7 +282,7 @@ async fn a_failed_write_to_the_snapshot_is_retried_soon() {
 
     // The change itself causes the second pass, so the third is the first retry.
     let started = Instant::now();
-    let has_met = |pass| {
+    let has_reached_peer = |pass| {
         if pass == 3 {
             assert!(started.elapsed() < IDLE_PAUSE);
             fs::create_dir(&snapshot).unwrap();
@@ -278,10 +291,11 @@ async fn a_failed_write_to_the_snapshot_is_retried_soon() {
     };
     while_maintained(
         &store,
-        has_met,
+        has_reached_peer,
         wait_until("the write succeeds", async || !store.is_unsaved()),
     )
     .await;
+
     assert!(store.describe_location().starts_with("saved to "));
     assert_eq!(restart(&snapshot, 1).1, [key(2)]);
 }
@@ -293,6 +307,7 @@ async fn an_undecryptable_stored_keyring_is_deleted_only_after_a_member_is_reach
     store_key(directory.path(), 2).await;
     let (store, keys) = restart(directory.path(), 3);
     assert_eq!(keys, [key(3)]);
+
     let reason = format!("stored under the key {}", key(1).fingerprint());
     assert!(store.join_hint().unwrap().contains(&reason));
     let status = store.status().await;
@@ -301,7 +316,7 @@ async fn an_undecryptable_stored_keyring_is_deleted_only_after_a_member_is_reach
 
     let files = StoredKeyring::in_directory(directory.path());
     let started = Instant::now();
-    let has_met = |pass| {
+    let has_reached_peer = |pass| {
         if pass == 2 {
             assert!(files.exists());
             assert!(started.elapsed() < IDLE_PAUSE);
@@ -309,7 +324,13 @@ async fn an_undecryptable_stored_keyring_is_deleted_only_after_a_member_is_reach
         pass >= 2
     };
     let is_deleted = async || store.status().await.stored_keyring_note.is_none();
-    while_maintained(&store, has_met, wait_until("the keyring is deleted", is_deleted)).await;
+    while_maintained(
+        &store,
+        has_reached_peer,
+        wait_until("the keyring is deleted", is_deleted),
+    )
+    .await;
+
     assert!(!files.exists());
     assert_eq!(store.join_hint(), None);
 }
@@ -319,6 +340,7 @@ async fn a_manual_change_replaces_a_keyring_that_was_stored_under_another_key() 
     let directory = tempfile::tempdir().unwrap();
     store_key(directory.path(), 2).await;
     let (store, _) = restart(directory.path(), 3);
+
     store.clone().save(ring(&[3]), ring(&[4]), true).await.unwrap();
     let status = store.status().await;
     assert!(status.stored_keyring_note.unwrap().starts_with("to discard it"));
@@ -335,6 +357,7 @@ async fn a_manual_key_change_that_cannot_be_stored_is_refused() {
         .save(ring(&[1]), ring(&[2]), true)
         .await
         .unwrap_err();
+
     let status = store.status().await;
     assert_eq!(status.source, "configured key");
     assert_eq!(
@@ -349,6 +372,7 @@ async fn a_key_change_is_stored_without_the_background_task() {
     let directory = tempfile::tempdir().unwrap();
     let store = with_snapshot(directory.path());
     store.set_configured_key_reader(|| Some(key(3)));
+
     store.clone().save(ring(&[1]), ring(&[2]), false).await.unwrap();
     wait_until("the keyring is stored", async || !store.is_unsaved()).await;
     assert_eq!(restart(directory.path(), 1).1, [key(2)]);
@@ -362,6 +386,7 @@ async fn shutdown_retries_a_failed_write_of_the_stored_keyring() {
     let store = with_snapshot(&snapshot);
     store.clone().save(ring(&[1]), ring(&[2]), false).await.unwrap();
     fs::create_dir(&snapshot).unwrap();
+
     store.finish().await;
     wait_until("the keyring is stored", async || !store.is_unsaved()).await;
     assert_eq!(restart(&snapshot, 1).1, [key(2)]);
@@ -389,6 +414,7 @@ async fn a_keyring_file_takes_precedence_over_the_stored_keyring_and_the_configu
         assert!(keys.unwrap().keys().eq([&key(1)]));
         store
     };
+
     let store = open();
     store.set_configured_key_reader(|| Some(key(3)));
     assert_eq!(

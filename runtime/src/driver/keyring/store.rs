@@ -161,6 +161,7 @@ impl KeyStore {
             storage_key: configured.map(StorageKey::derive),
             ..State::default()
         };
+
         let configured = configured.cloned();
         let stored = snapshot.map(StoredKeyring::in_directory);
         if let Some(stored) = &stored {
@@ -170,6 +171,7 @@ impl KeyStore {
         if let Some(warning) = state.exposure_warning() {
             warn!(target: "agent", "{warning}");
         }
+
         Ok(KeyStore(Arc::new(Shared {
             keyring_file: file,
             stored,
@@ -197,6 +199,7 @@ impl KeyStore {
         if let Some(why) = &state.obsolete_reason {
             return Some(format!("The stored keyring {files} {why}."));
         }
+
         let primary = *state.keys.first()?;
         let configured = state.configured_key?;
         (primary != configured).then(|| {
@@ -221,6 +224,7 @@ impl KeyStore {
                     warn!(target: "agent", "{}", unsaved_warning(path.display(), reason));
                     shared.changed.notify_one();
                 }
+
                 let mut state = shared.state();
                 state.record_keys(&new);
                 state.pending_keyring = write_error.is_some().then_some(new);
@@ -230,11 +234,13 @@ impl KeyStore {
             });
             return saved.await?;
         }
+
         if is_manual {
             return self
                 .run_blocking(move |shared| shared.store_or_fail(&old, &new))
                 .await?;
         }
+
         // If the previous write is still blocked on the disk, wait only briefly for this one.
         let is_stuck = self.0.state().write_error.is_some() && self.0.disk_lock.try_lock().is_err();
         {
@@ -249,6 +255,7 @@ impl KeyStore {
             }
             state.record_keys(&new);
         }
+
         let stored = self.run_blocking(|shared| {
             shared.repair_stored_keyring();
             shared.reread_configured_key();
@@ -324,13 +331,13 @@ impl KeyStore {
     }
 
     /// Retries failed writes and repairs damaged copies until the node stops. Also deletes an unusable stored
-    /// keyring once the node has reached another member, which proves that its keys work. `has_met` returns
+    /// keyring once the node has reached another member, which proves that its keys work. `has_reached_peer` returns
     /// whether it has reached one, or `None` once the node has stopped.
     pub(in crate::driver) async fn maintain<F: Future<Output = Option<bool>>>(
         &self,
-        has_met: impl Fn() -> F,
+        has_reached_peer: impl Fn() -> F,
     ) {
-        while let Some(has_met) = has_met().await {
+        while let Some(has_reached_peer) = has_reached_peer().await {
             let (is_obsolete, is_stored, has_pending_keyring) = {
                 let state = self.0.state();
                 (
@@ -339,6 +346,7 @@ impl KeyStore {
                     state.pending_keyring.is_some(),
                 )
             };
+
             if has_pending_keyring {
                 let _ = self.run_blocking(Shared::retry_file_write).await;
             } else if is_stored {
@@ -346,9 +354,10 @@ impl KeyStore {
             } else if !is_obsolete {
                 self.0.changed.notified().await;
                 continue;
-            } else if has_met {
+            } else if has_reached_peer {
                 let _ = self.run_blocking(Shared::delete_obsolete).await;
             }
+
             let pause = if is_obsolete || self.0.state().write_error.is_some() {
                 RETRY_INTERVAL
             } else {
@@ -363,6 +372,7 @@ impl KeyStore {
         if !self.is_unsaved() {
             return;
         }
+
         let stored = self.run_blocking(|shared| {
             shared.retry_file_write();
             shared.repair_stored_keyring();
@@ -405,17 +415,20 @@ impl Shared {
         let (stored, mut key) = self.stored.as_ref().zip(key).ok_or("there is no snapshot")?;
         let failed = |error| format!("write {}: {}", stored.pattern(), go::os_error(&error));
         let before = key.encrypt(old).map_err(failed)?;
+
         let is_replaced = !new.holds_back()
             && old.is_held(new.primary())
             && new.primary().fingerprint() != key.configured();
         key.is_exposed |= is_replaced;
         let content = key.encrypt(new).map_err(failed)?;
+
         if let Err(error) = stored.store(&content) {
             // The first copy may already have the new content, so restore the old one. If that fails too, the
             // first write has most likely failed as well.
             let _ = stored.store(&before);
             return Err(failed(error).into());
         }
+
         let mut state = self.state();
         state.record_keys(new);
         state.storage_key = Some(key);
@@ -435,12 +448,14 @@ impl Shared {
         let (Some(stored), Some(content)) = (&self.stored, content) else {
             return;
         };
+
         let result = stored.store(&content);
         let mut state = self.state();
         if state.expected_file_content.as_ref() != Some(&content) {
             // The keys have changed again meanwhile.
             return;
         }
+
         state.write_error = result.err().map(|error| go::os_error(&error));
         let was_logged = state.is_error_logged;
         state.is_error_logged = state.write_error.is_some();
@@ -482,6 +497,7 @@ impl Shared {
         let Some(path) = self.keyring_file.as_deref().filter(|path| !is_pipe(path)) else {
             return;
         };
+
         let found = file::load(path).map(|ring| fingerprints(&ring));
         let mut state = self.state();
         state.file_mismatch = match found {
@@ -504,6 +520,7 @@ impl Shared {
         if self.state().obsolete_reason.is_none() {
             return;
         }
+
         let result = stored.delete();
         let files = stored.pattern();
         let mut state = self.state();
@@ -534,6 +551,7 @@ impl Shared {
             .unwrap_or_default();
         let is_stored = state.expected_file_content.is_some();
         let started_with = state.storage_key.as_ref().map(StorageKey::configured);
+
         KeyStoreStatus {
             source: match (&self.keyring_file, started_with) {
                 (Some(file), _) => format!("keyring file {}", file.display()),
@@ -573,12 +591,14 @@ impl Shared {
             );
             return Some((KeysAtRestart::FileChanged, warning));
         }
+
         let configured = state.configured_key?;
         let is_reconfigured = !state.storage_key.as_ref()?.opens_with(configured);
         if !is_reconfigured && let Some(stored) = &self.stored {
             let warning = unsaved_warning(stored.pattern(), state.write_error.as_ref()?);
             return Some((KeysAtRestart::Unsaved, warning));
         }
+
         let (at_restart, advice) = if is_reconfigured {
             (
                 KeysAtRestart::Reconfigured,
@@ -625,6 +645,7 @@ fn restore(
             return Ok(());
         }
     };
+
     let why = match stored.load(key).map_err(|error| error.to_string())? {
         Found::Nothing => return Ok(()),
         Found::Keys {
@@ -641,6 +662,7 @@ fn restore(
             if is_only_copy {
                 warn!(target: "agent", "One copy of the stored keyring is damaged or out of date; nothing is lost");
             }
+
             *ring = Some(keys);
             state.storage_key = Some(*storage_key);
             state.expected_file_content = Some(content);
@@ -651,6 +673,7 @@ fn restore(
         }
         _ => "is not used, because both copies are damaged".to_owned(),
     };
+
     warn!(target: "agent", "Using {instead}. The stored keyring {files} {why}; {DELETION_NOTICE}");
     state.obsolete_reason = Some(why);
     Ok(())
@@ -698,201 +721,4 @@ fn save_file(path: &Path, old: &Keyring, new: &Keyring) -> Result<(), Problem> {
 }
 
 #[cfg(test)]
-mod tests {
-    use fyrd_keys::Cipher;
-
-    use super::*;
-    use crate::logged::Lines;
-
-    fn ring(keys: &[u8]) -> Keyring {
-        let key = |byte: &u8| Key::from_bytes(Cipher::Aes256Gcm, &[*byte; 32]).unwrap();
-        Keyring::from_keys(keys.iter().map(key).collect()).unwrap()
-    }
-
-    /// Opens a store with this configured key. Returns the store, and the keys that the agent would use.
-    fn start(configured: u8, snapshot: Option<&Path>) -> (KeyStore, Vec<Fingerprint>) {
-        let mut keys = Some(ring(&[configured]));
-        let store = KeyStore::open(&mut keys, None, snapshot).unwrap();
-        (store, fingerprints(&keys.unwrap()))
-    }
-
-    /// Saves a keyring with these keys, and returns whether a restart would keep it.
-    async fn change(store: &KeyStore, keys: &[u8]) -> KeysAtRestart {
-        store.clone().save(ring(&[0]), ring(keys), false).await.unwrap();
-        // On a busy machine, the write may outlast the wait in `save`.
-        store.run_blocking(Shared::repair_stored_keyring).await.unwrap();
-        store.status().await.at_restart
-    }
-
-    #[test]
-    fn a_failed_save_of_the_keyring_file_names_the_path() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("keyring.json");
-        save_file(&path, &ring(&[1]), &ring(&[1, 2])).unwrap();
-        assert!(file::load(&path).unwrap().keys().eq(ring(&[1, 2]).keys()));
-        let nowhere = dir.path().join("none/keyring.json");
-        let error = save_file(&nowhere, &ring(&[1]), &ring(&[1, 2])).unwrap_err();
-        assert!(error.to_string().contains("none"), "{error}");
-        assert!(
-            !error.to_string().contains("holds the changed keyring"),
-            "{error}"
-        );
-    }
-
-    #[test]
-    fn file_checks_for_status_requests_are_rate_limited() {
-        let (mut state, start) = (State::default(), Instant::now());
-        let allowed = (0..3000).filter(|ms| state.allow_file_check(start + Duration::from_millis(*ms)));
-        assert_eq!(allowed.count(), 3 * FILE_CHECKS_PER_SECOND as usize);
-    }
-
-    #[tokio::test]
-    async fn without_a_snapshot_only_the_configured_key_survives_a_restart() {
-        let (store, _) = start(1, None);
-        assert_eq!(change(&store, &[1, 2]).await, KeysAtRestart::Kept);
-        assert_eq!(change(&store, &[2, 1]).await, KeysAtRestart::NoStorage);
-        assert_eq!(change(&store, &[1]).await, KeysAtRestart::Kept);
-    }
-
-    #[tokio::test]
-    async fn the_newest_key_is_reported_until_it_is_the_only_one() {
-        let (store, _) = start(1, None);
-        let new = fingerprints(&ring(&[2])).pop();
-        for (keys, newest) in [(&[1, 2][..], new), (&[2, 1], new), (&[2], None)] {
-            change(&store, keys).await;
-            assert_eq!(store.status().await.newest_key, newest);
-        }
-    }
-
-    #[tokio::test]
-    async fn a_hanging_disk_is_reported_but_does_not_block_a_key_change() {
-        let dir = tempfile::tempdir().unwrap();
-        let (store, _) = start(1, Some(dir.path()));
-        let hanging = store.0.disk_lock.lock().await;
-        assert!(time_to_save(&store).await >= STORE_TIMEOUT);
-        // Later changes wait only briefly. On a busy machine, one of them may be slow all the same.
-        let is_quick = async || time_to_save(&store).await < STORE_TIMEOUT;
-        assert!(is_quick().await || is_quick().await || is_quick().await);
-        assert_eq!(store.status().await.at_restart, KeysAtRestart::Unsaved);
-        drop(hanging);
-        store.run_blocking(Shared::repair_stored_keyring).await.unwrap();
-        assert_eq!(store.status().await.at_restart, KeysAtRestart::Kept);
-        assert_eq!(start(1, Some(dir.path())).1, fingerprints(&ring(&[2])));
-    }
-
-    #[tokio::test]
-    async fn a_key_change_overwrites_a_keyring_stored_under_another_key() {
-        let dir = tempfile::tempdir().unwrap();
-        change(&start(1, Some(dir.path())).0, &[2]).await;
-        let (store, keys) = start(3, Some(dir.path()));
-        assert_eq!(keys, fingerprints(&ring(&[3])));
-        assert_eq!(change(&store, &[4]).await, KeysAtRestart::Kept);
-        store.run_blocking(Shared::delete_obsolete).await.unwrap();
-        assert_eq!(start(3, Some(dir.path())).1, fingerprints(&ring(&[4])));
-        assert_eq!(start(1, Some(dir.path())).1, fingerprints(&ring(&[1])));
-    }
-
-    #[tokio::test]
-    async fn shutdown_retries_a_failed_write_of_the_keyring_file() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("keyring.json");
-        let store = KeyStore::open(&mut Some(ring(&[1])), Some(path.clone()), None).unwrap();
-        store.0.state().pending_keyring = Some(ring(&[2]));
-        store.0.state().write_error = Some("full".to_owned());
-        store.finish().await;
-        // On a busy machine, the write may outlast the wait.
-        let _written = store.0.disk_lock.lock().await;
-        assert!(file::load(&path).unwrap().keys().eq(ring(&[2]).keys()));
-    }
-
-    /// Saves a keyring with the key 2, as a rotation does. Returns how long that took.
-    async fn time_to_save(store: &KeyStore) -> Duration {
-        let started = Instant::now();
-        store.clone().save(ring(&[1]), ring(&[2]), false).await.unwrap();
-        started.elapsed()
-    }
-
-    #[tokio::test]
-    async fn a_key_change_waits_for_a_slow_disk_even_if_the_last_write_has_failed() {
-        let dir = tempfile::tempdir().unwrap();
-        let (store, _) = start(1, Some(&dir.path().join("missing")));
-        assert_eq!(change(&store, &[3]).await, KeysAtRestart::Unsaved);
-        drop(store.0.disk_lock.lock().await);
-        // The configuration is read in the same job as the write, so this function acts as a slow disk.
-        let delay = FILE_CHECK_TIMEOUT + Duration::from_millis(50);
-        store.set_configured_key_reader(move || {
-            std::thread::sleep(delay);
-            None
-        });
-        assert!(time_to_save(&store).await >= delay);
-    }
-
-    /// The status once all disk access has ended, without another inspection of the files.
-    async fn last_result(store: &KeyStore) -> KeysAtRestart {
-        let _idle = store.0.disk_lock.lock().await;
-        store.0.status().at_restart
-    }
-
-    /// Status requests above the rate limit for file checks get this cached status.
-    #[tokio::test]
-    async fn the_cached_keyring_file_status_follows_reloads_and_writes() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("keyring.json");
-        let store = KeyStore::open(&mut Some(ring(&[1])), Some(path.clone()), None).unwrap();
-        for _ in 0..FILE_CHECKS_PER_SECOND {
-            store.0.state().allow_file_check(Instant::now());
-        }
-        store.reload().await;
-        assert_eq!(last_result(&store).await, KeysAtRestart::FileChanged);
-        time_to_save(&store).await;
-        assert_eq!(last_result(&store).await, KeysAtRestart::Kept);
-        assert_eq!(store.describe_location(), format!("saved to {}", path.display()));
-
-        std::fs::remove_dir_all(dir.path()).unwrap();
-        let mut holding = ring(&[2]);
-        holding.hold(ring(&[3]).primary().clone()).unwrap();
-        store.clone().save(ring(&[2]), holding, false).await.unwrap();
-        assert_eq!(store.describe_location(), "kept in memory only");
-        store.0.verify_file();
-        std::fs::create_dir(dir.path()).unwrap();
-        store.0.retry_file_write();
-        assert_eq!(last_result(&store).await, KeysAtRestart::Kept);
-
-        file::save(&path, &ring(&[4])).unwrap();
-        store.0.retry_file_write();
-        let kept = file::load(&path).unwrap();
-        assert!(
-            kept.keys().eq(ring(&[4]).keys()),
-            "the operator's later edit stays"
-        );
-    }
-
-    #[tokio::test]
-    async fn a_write_failure_and_its_recovery_are_each_logged_once() {
-        let dir = tempfile::tempdir().unwrap();
-        let snapshot = dir.path().join("snapshot");
-        std::fs::create_dir(&snapshot).unwrap();
-        let (store, _) = start(1, Some(&snapshot));
-        store.clone().save(ring(&[1]), ring(&[2]), true).await.unwrap();
-        let lines_of_three_attempts = |text| {
-            let lines = Lines::with(text);
-            (0..3).for_each(|_| store.0.repair_stored_keyring());
-            lines.count()
-        };
-        std::fs::remove_dir_all(&snapshot).unwrap();
-        assert_eq!(lines_of_three_attempts("Failed to store the keyring"), 1);
-        std::fs::create_dir(&snapshot).unwrap();
-        assert_eq!(lines_of_three_attempts("The keyring is now stored"), 1);
-    }
-
-    #[test]
-    fn a_failing_deletion_is_logged_once() {
-        let dir = tempfile::tempdir().unwrap();
-        std::fs::create_dir(dir.path().join(".keyring-1")).unwrap();
-        let (store, _) = start(1, Some(dir.path()));
-        let lines = Lines::with("Failed to delete");
-        (0..3).for_each(|_| store.0.delete_obsolete());
-        assert_eq!(lines.count(), 1);
-        assert!(store.join_hint().unwrap().contains("both copies are damaged"));
-    }
-}
+mod tests;

@@ -1,4 +1,4 @@
-//! Tests of a gateway (a relay) with guests (hosts behind NAT) that connect to it through TCP tunnels.
+//! Tests of a [gateway](crate::driver) whose guests connect to it through TCP tunnels.
 
 use super::*;
 use fyrd_core::swim::gateway::GatewayLimits;
@@ -24,7 +24,9 @@ impl TunnelClient {
 
     /// Sends a user message to the gateway, or to another host.
     async fn send(&mut self, to: Option<SocketAddr>, message: &GuestMessage<'_>) {
-        let (mut inner, mut plain, mut packet) = (Vec::new(), Vec::new(), Vec::new());
+        let mut inner = Vec::new();
+        let mut plain = Vec::new();
+        let mut packet = Vec::new();
         message.encode(&mut inner);
         Message::User(&inner).encode(&mut plain);
         if let Some(to) = to {
@@ -97,25 +99,29 @@ async fn a_relay_forwards_tunnelled_datagrams_only_to_members() {
     while port == 0 {
         (_, port) = guest.request_port(visit).await;
     }
+
     let stranger = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-    let knock = GuestMessage::Visit(visit);
+    let request = GuestMessage::Visit(visit);
     let own_port = SocketAddr::new(gateway.addr.ip(), port);
     for to in [stranger.local_addr().unwrap(), own_port] {
-        guest.send(Some(to), &knock).await;
+        guest.send(Some(to), &request).await;
     }
+
     let (from, message) = guest.receive().await.expect("the visit to its own port");
     assert_eq!(from, Some(own_port));
-    assert_eq!(GuestMessage::decode(&message), Some(Ok(knock)));
+    assert_eq!(GuestMessage::decode(&message), Some(Ok(request)));
     let unheard = stranger.try_recv(&mut [0; 2000]).expect_err("no member is there");
     assert_eq!(unheard.kind(), io::ErrorKind::WouldBlock);
+
     // A guest's tunnel outlives the timeout that applies to other connections.
     tokio::time::sleep(Duration::from_millis(2500)).await;
     assert_eq!(guest.request_port(visit).await.1, port);
+
     // A second tunnel of the same guest replaces the first.
     let mut second = TunnelClient::new(gateway.addr, KEY).await;
     visit.pass = second.request_port(visit).await.0;
     assert_eq!(second.request_port(visit).await.1, port);
-    guest.send(None, &knock).await;
+    guest.send(None, &request).await;
     while guest.receive().await.is_some() {}
     gateway.handle.stop().await;
 }
@@ -127,9 +133,11 @@ async fn a_relay_closes_tunnels_whose_peer_allocates_no_port() {
     let mut silent = TunnelClient::new(gateway.addr, KEY).await;
     let mut stranger = TunnelClient::new(gateway.addr, OTHER_KEY).await;
     let mut member = TunnelClient::new(gateway.addr, KEY).await;
-    let parcel = GuestMessage::Parcel(Default::default());
-    stranger.send(None, &parcel).await;
-    member.send(None, &parcel).await;
+
+    let relayed = GuestMessage::Parcel(Default::default());
+    stranger.send(None, &relayed).await;
+    member.send(None, &relayed).await;
+
     assert_eq!(stranger.receive().await, None);
     assert!(begun.elapsed() < Duration::from_secs(1), "no key opens it");
     assert_eq!(silent.receive().await, None);

@@ -1,4 +1,4 @@
-//! Recovery tokens, and the grants with which offline hosts fetch them.
+//! Tests of recovery tokens, and of the grants that let offline hosts fetch them.
 
 use super::*;
 use fyrd_core::serf::host_keys::ticket;
@@ -14,10 +14,10 @@ impl Host {
             .command(Command::Keys { op, key })
             .await
             .unwrap();
-        self.hosts.read().await.unwrap();
+        self.hosts.refresh().await.unwrap();
     }
 
-    /// Rotates to this key from the one before, with a grant for the offline hosts.
+    /// Rotates from key `new - 1` to key `new`, and authorises the `offline` hosts to fetch recovery tokens.
     async fn rotate(&self, new: u8, offline: &[&str], duration: Duration) {
         self.change_key(KeyOp::Install, new).await;
         self.change_key(KeyOp::Use, new).await;
@@ -27,7 +27,7 @@ impl Host {
     }
 
     /// The token that a host with this cluster key can fetch.
-    async fn granted(&self, name: &str, number: u8) -> Option<String> {
+    async fn fetch_token(&self, name: &str, number: u8) -> Option<String> {
         self.hosts
             .granted_token(name, &ticket(&cluster_key(number)))
             .await
@@ -42,7 +42,7 @@ impl Host {
         recovery_token::open(&self.hosts, &self.hosts.driver, token).await
     }
 
-    fn has_only(&self, number: u8) -> bool {
+    fn has_only_key(&self, number: u8) -> bool {
         let ring = fyrd_keys::file::load(&self.hosts.keyring).unwrap();
         ring.keys().eq([&cluster_key(number)])
     }
@@ -50,92 +50,106 @@ impl Host {
 
 #[tokio::test]
 async fn a_token_can_be_installed_twice_but_never_brings_back_a_retired_key() {
-    let (a, b) = pair().await;
+    let (a, b) = start_pair().await;
     a.rotate(2, &[], HOUR).await;
     let outdated = a.token("b").await.unwrap();
     a.rotate(3, &[], HOUR).await;
     a.revoke("a", key(1)).await;
     let current = a.token("b").await.unwrap();
+
     for _ in 0..2 {
         b.install(&current).await.unwrap();
     }
     b.install(&outdated).await.unwrap_err();
-    assert!(b.has_only(3));
+
+    assert!(b.has_only_key(3));
     assert_eq!(b.revoked(), [key(1)]);
 }
 
 #[tokio::test]
-async fn a_grant_admits_only_its_host_with_the_key_that_it_had_until_it_is_revoked() {
-    let (a, b) = pair().await;
-    a.add("c", key(1), OLD).await;
+async fn fetching_a_token_needs_a_grant_the_old_key_and_an_unrevoked_host() {
+    let (a, b) = start_pair().await;
+    a.add("c", key(1), BEFORE_THEFT).await;
     a.rotate(2, &["b"], HOUR).await;
-    assert_eq!(a.granted("c", 1).await, None);
-    assert_eq!(a.granted("b", 9).await, None);
-    b.install(&a.granted("b", 1).await.unwrap()).await.unwrap();
-    assert!(b.has_only(2));
+
+    assert_eq!(a.fetch_token("c", 1).await, None);
+    assert_eq!(a.fetch_token("b", 9).await, None);
+    b.install(&a.fetch_token("b", 1).await.unwrap()).await.unwrap();
+    assert!(b.has_only_key(2));
 
     a.revoke("a", b.hosts.own()).await;
-    assert_eq!(a.granted("b", 1).await, None);
+    assert_eq!(a.fetch_token("b", 1).await, None);
     a.token("b").await.unwrap_err();
 }
 
 #[tokio::test]
-async fn a_rotation_carries_a_grant_over_if_it_is_valid_or_its_host_is_named_again() {
-    for (first, named, returns) in [
+async fn a_token_grant_survives_a_rotation_if_unexpired_or_renewed() {
+    for (first, named, can_recover) in [
         (HOUR, &[][..], true),
         (Duration::ZERO, &["b"], true),
         (Duration::ZERO, &[], false),
     ] {
         let a = Host::start("a").await;
-        a.add("b", key(1), OLD).await;
+        a.add("b", key(1), BEFORE_THEFT).await;
         a.rotate(2, &["b"], first).await;
-        assert_eq!(a.granted("b", 1).await.is_some(), first == HOUR);
+        assert_eq!(a.fetch_token("b", 1).await.is_some(), first == HOUR);
+
         a.rotate(3, named, HOUR).await;
-        assert_eq!(a.granted("b", 1).await.is_some(), returns, "{first:?} {named:?}");
-        let (granted, behind) = a.hosts.absent_hosts().await.unwrap();
-        assert_eq!((granted.contains("b"), behind.contains("b")), (returns, !returns));
+        assert_eq!(
+            a.fetch_token("b", 1).await.is_some(),
+            can_recover,
+            "{first:?} {named:?}"
+        );
+        let (granted, locked_out) = a.hosts.absent_hosts().await.unwrap();
+        assert_eq!(
+            (granted.contains("b"), locked_out.contains("b")),
+            (can_recover, !can_recover)
+        );
     }
 }
 
 #[tokio::test]
-async fn a_grant_that_arrives_before_its_key_is_kept() {
-    let (a, b) = pair().await;
+async fn a_token_grant_that_arrives_before_its_cluster_key_is_kept() {
+    let (a, b) = start_pair().await;
     for host in [&a, &b] {
-        host.add("c", key(1), OLD).await;
+        host.add("c", key(1), BEFORE_THEFT).await;
     }
     a.rotate(2, &["c"], HOUR).await;
-    let grant = &a.stored().entries[0];
-    b.edit(|list| delivery::store(list, "a", grant.by, &grant.statement, OLD))
+
+    let grant = &a.stored_list().entries[0];
+    b.edit(|list| delivery::store(list, "a", grant.by, &grant.statement, BEFORE_THEFT))
         .await;
-    assert_eq!(b.granted("c", 1).await, None);
+    assert_eq!(b.fetch_token("c", 1).await, None);
+
     b.install(&a.token("b").await.unwrap()).await.unwrap();
-    assert!(b.granted("c", 1).await.is_some());
+    assert!(b.fetch_token("c", 1).await.is_some());
 }
 
 #[tokio::test]
-async fn an_offline_host_is_behind_only_once_its_key_is_removed() {
+async fn an_offline_host_is_locked_out_only_once_its_key_is_removed() {
     let a = Host::start("a").await;
-    a.add("b", key(1), OLD).await;
+    a.add("b", key(1), BEFORE_THEFT).await;
+
     for (op, number) in [(KeyOp::Install, 2), (KeyOp::Use, 2), (KeyOp::Remove, 1)] {
         a.change_key(op, number).await;
-        let (_, behind) = a.hosts.absent_hosts().await.unwrap();
-        assert_eq!(behind.contains("b"), op == KeyOp::Remove, "{op:?}");
+        let (_, locked_out) = a.hosts.absent_hosts().await.unwrap();
+        assert_eq!(locked_out.contains("b"), op == KeyOp::Remove, "{op:?}");
     }
 }
 
 #[tokio::test]
-async fn an_expired_grant_is_stored_once_and_only_while_rotations_name_its_host() {
+async fn an_expired_grant_is_kept_only_while_rotations_list_its_host() {
     let a = Host::start("a").await;
-    a.add("b", key(1), OLD).await;
+    a.add("b", key(1), BEFORE_THEFT).await;
     for (new, named) in [(2, &["b"][..]), (3, &["b"]), (4, &[])] {
         a.rotate(new, named, Duration::ZERO).await;
-        assert_eq!(a.stored().entries.len(), named.len(), "key {new}");
+        assert_eq!(a.stored_list().entries.len(), named.len(), "key {new}");
     }
 }
 
 #[tokio::test]
 async fn a_token_whose_key_cannot_be_saved_is_an_error() {
-    let (a, b) = pair().await;
+    let (a, b) = start_pair().await;
     a.rotate(2, &[], HOUR).await;
     std::fs::create_dir(&b.hosts.keyring).unwrap();
     b.install(&a.token("b").await.unwrap()).await.unwrap_err();
@@ -146,10 +160,11 @@ fn fingerprint(number: u8) -> String {
 }
 
 #[tokio::test]
-async fn a_token_that_cannot_be_used_says_why() {
-    let (a, b) = pair().await;
+async fn an_unusable_token_gives_a_specific_error() {
+    let (a, b) = start_pair().await;
     let token = a.token("b").await.unwrap();
     let problem = async |host: &Host, token: &str| host.install(token).await.unwrap_err().to_string();
+
     assert_eq!(
         problem(&a, &token).await,
         "the token is for b, and this host is a"
@@ -159,6 +174,7 @@ async fn a_token_that_cannot_be_used_says_why() {
             .await
             .starts_with("the token is damaged")
     );
+
     b.revoke("b", a.hosts.own()).await;
     assert!(
         problem(&b, &token)
@@ -167,20 +183,21 @@ async fn a_token_that_cannot_be_used_says_why() {
     );
 }
 
-/// A list that was copied from another host names this one.
+/// The list can contain the local host if it was copied from another one.
 #[tokio::test]
 async fn a_host_makes_no_token_for_itself() {
     let a = Host::start("a").await;
-    a.add("a", a.hosts.own(), OLD).await;
+    a.add("a", a.hosts.own(), BEFORE_THEFT).await;
     a.token("a").await.unwrap_err();
 }
 
 #[tokio::test]
-async fn a_token_teaches_retired_keys_and_revocations_but_nothing_else() {
-    let (a, b) = pair().await;
+async fn a_token_imports_retired_keys_and_revocations_but_no_confirmations() {
+    let (a, b) = start_pair().await;
     a.rotate(2, &[], HOUR).await;
     a.rotate(3, &[], HOUR).await;
-    b.add("c", key(1), OLD).await;
+    b.add("c", key(1), BEFORE_THEFT).await;
+
     // The address is the first field that a sender can fill freely, so the other fields are forged after it.
     let sender = a.hosts.own();
     let forged = format!(
@@ -194,23 +211,25 @@ async fn a_token_teaches_retired_keys_and_revocations_but_nothing_else() {
     let tokens = recovery_token::tokens(&a.hosts, &forged, vec!["b".to_owned()])
         .await
         .unwrap();
+
     assert_eq!(b.install(&tokens["b"]).await.unwrap(), "10.0.0.1:7946");
-    assert_eq!(b.listed("c").await.key, Some(key(1)));
+
+    assert_eq!(b.listing_of("c").await.key, Some(key(1)));
     assert_eq!(b.revoked(), [key(3)]);
-    let list = b.stored();
+    let list = b.stored_list();
     assert_eq!(list.primaries, [1, 2, 3].map(fingerprint));
     assert_eq!(list.invalid, []);
 }
 
 #[tokio::test]
-async fn a_fetched_token_is_ignored_while_a_key_is_held_back_and_otherwise_leads_to_a_join() {
+async fn a_fetched_token_triggers_a_join_unless_a_key_is_held_back() {
     use fyrd_core::rotation::Change;
 
-    let (a, b) = pair().await;
+    let (a, b) = start_pair().await;
     a.revoke("a", key(1)).await;
     a.rotate(2, &["b"], HOUR).await;
-    let token = a.granted("b", 1).await.unwrap();
-    let change_by_hand = async |change| {
+    let token = a.fetch_token("b", 1).await.unwrap();
+    let change_manually = async |change| {
         b.hosts
             .driver
             .change_or_list_local_keys(Some(change))
@@ -219,25 +238,30 @@ async fn a_fetched_token_is_ignored_while_a_key_is_held_back_and_otherwise_leads
             .unwrap()
     };
 
-    change_by_hand(Change::Install(cluster_key(9))).await;
-    b.hosts.use_fetched(&token, cluster_key(1).fingerprint()).await;
+    change_manually(Change::Install(cluster_key(9))).await;
+    b.hosts
+        .install_fetched_token(&token, cluster_key(1).fingerprint())
+        .await;
     assert_eq!(b.revoked(), []);
 
-    change_by_hand(Change::Withdraw(fingerprint(9))).await;
-    b.hosts.use_fetched(&token, cluster_key(1).fingerprint()).await;
-    assert!(b.has_only(2));
+    change_manually(Change::Withdraw(fingerprint(9))).await;
+    b.hosts
+        .install_fetched_token(&token, cluster_key(1).fingerprint())
+        .await;
+    assert!(b.has_only_key(2));
     assert_eq!(b.revoked(), [key(1)]);
     let has_joined = async || b.hosts.driver.read(|node| node.members().len()).await.unwrap() == 2;
-    until("b joins a", has_joined).await;
+    wait_until("b joins a", has_joined).await;
 }
 
 #[tokio::test]
-async fn each_ticket_is_accepted_once_and_the_latest_ones_take_precedence() {
+async fn recovery_tickets_are_deduplicated_and_limited_to_the_newest() {
     let a = Host::start("a").await;
-    a.add("b", key(1), OLD).await;
+    a.add("b", key(1), BEFORE_THEFT).await;
     a.rotate(2, &["b"], HOUR).await;
-    let mut list = a.stored();
+    let mut list = a.stored_list();
     let entry = list.entries[0].clone();
+
     // There are two grants for each of these tickets, and one more ticket than a keyring has room for.
     let newer: Vec<Key> = (0..=u8::MAX).map(cluster_key).collect();
     for ticket in &newer {
@@ -247,6 +271,7 @@ async fn each_ticket_is_accepted_once_and_the_latest_ones_take_precedence() {
         }
         list.entries.extend([entry.clone(), entry]);
     }
+
     assert!(
         grants::tickets(&list, &cluster_key(2))
             .iter()

@@ -1,13 +1,13 @@
-//! Rotations that a host leads, with real messages between the hosts.
+//! Tests of key rotations, with real messages between the hosts.
 
 use super::super::lead::{ExclusiveOptions, Rotation};
-use super::statements::theft;
+use super::statements::theft_exclusion;
 use super::*;
 use fyrd_core::rotation::{self, Plan, Progress};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The next pause or the end of a rotation.
+/// Waits until the rotation pauses or ends, and returns that report.
 async fn next_pause(rotation: &mut Rotation) -> Progress {
     loop {
         match rotation.progress(TIMEOUT).await.unwrap().expect("a report") {
@@ -23,24 +23,25 @@ fn saved_keys(host: &Host) -> Vec<Key> {
 }
 
 #[tokio::test]
-async fn an_exclusive_rotation_replaces_the_key_and_revokes_the_stolen_host_and_the_new_ones() {
-    let (a, b) = pair().await;
+async fn a_rotation_after_a_theft_replaces_the_key_and_revokes_stolen_and_new_hosts() {
+    let (a, b) = start_pair().await;
     let offline = Host::start("offline").await;
-    offline.add("a", a.hosts.own(), OLD).await;
-    a.add("offline", offline.hosts.own(), OLD).await;
-    a.add("thief", key(1), OLD).await;
-    a.add("new", key(2), YOUNG).await;
+    offline.add("a", a.hosts.own(), BEFORE_THEFT).await;
+    a.add("offline", offline.hosts.own(), BEFORE_THEFT).await;
+    a.add("thief", key(1), BEFORE_THEFT).await;
+    a.add("new", key(2), THEFT_DAY).await;
     for host in [&a, &b] {
         tokio::spawn(Arc::clone(&host.hosts).serve_rotations());
     }
     a.join(&b).await;
 
     let options = ExclusiveOptions {
-        chosen: Some((["b".to_owned()].into(), theft("thief"))),
+        chosen: Some((["b".to_owned()].into(), theft_exclusion("thief"))),
         cipher: None,
     };
     let started = Rotation::start_exclusive(&a.hosts.driver, &a.hosts, options, TIMEOUT).await;
     let mut rotation = started.unwrap();
+
     assert_eq!(next_pause(&mut rotation).await, Progress::Switched);
     assert_eq!(a.revoked(), [key(1), key(2)]);
     assert_eq!(
@@ -70,11 +71,12 @@ async fn an_exclusive_rotation_replaces_the_key_and_revokes_the_stolen_host_and_
 }
 
 #[tokio::test]
-async fn a_host_that_cannot_save_its_keyring_leads_no_exclusive_rotation() {
+async fn a_host_that_cannot_save_its_keyring_refuses_to_lead_a_rotation_after_a_theft() {
     let a = Host::start("a").await;
     std::fs::remove_dir_all(a.hosts.keyring.parent().unwrap()).unwrap();
+
     // The check waits only briefly for a busy disk.
-    until("the rotation is refused", async || {
+    wait_until("the rotation is refused", async || {
         let options = ExclusiveOptions::default();
         let started = Rotation::start_exclusive(&a.hosts.driver, &a.hosts, options, TIMEOUT).await;
         started.is_err_and(|problem| problem.to_string().contains("full or read-only"))
@@ -83,17 +85,19 @@ async fn a_host_that_cannot_save_its_keyring_leads_no_exclusive_rotation() {
 }
 
 #[tokio::test]
-async fn an_ordinary_rotation_keeps_the_key_of_its_first_switch_for_recovery_tokens() {
+async fn a_repeated_switch_command_does_not_change_the_key_for_recovery_tokens() {
     let a = Host::start("a").await;
-    a.add("offline", key(1), OLD).await;
+    a.add("offline", key(1), BEFORE_THEFT).await;
     let plan = Plan::Ordinary {
         skip: BTreeSet::new(),
     };
     let mut rotation = Rotation::start(&a.hosts.driver, Some(&a.hosts), plan, TIMEOUT)
         .await
         .unwrap();
+
     assert!(matches!(next_pause(&mut rotation).await, Progress::Surveyed(_)));
     rotation.leading().unwrap_err();
+
     for new in [2, 3] {
         let switch = rotation::Command::Switch {
             new: cluster_key(new),
@@ -102,6 +106,7 @@ async fn an_ordinary_rotation_keeps_the_key_of_its_first_switch_for_recovery_tok
         };
         rotation.command(switch).await.unwrap();
     }
+
     assert_eq!(next_pause(&mut rotation).await, Progress::Switched);
     assert_eq!(saved_keys(&a), [cluster_key(2), cluster_key(1)]);
     let leading = rotation.leading().unwrap();

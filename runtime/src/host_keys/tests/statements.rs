@@ -1,11 +1,12 @@
-//! Which confirmations and revocations a host makes, and how they reach the others.
+//! Tests of how hosts create and deliver confirmations and revocations of host keys.
 
 use super::*;
 use fyrd_core::serf::host_keys::Input;
 
 /// Delivers all statements. Returns the size of each message, or `None` if one gets no receipt.
 async fn deliver(from: &Host, to: &Host) -> Option<Vec<usize>> {
-    let (from, to) = (&from.hosts, &to.hosts);
+    let from = &from.hosts;
+    let to = &to.hosts;
     let mut sizes = Vec::new();
     let mut delivered = 0;
     while let Input::Send { body, .. } = from
@@ -25,28 +26,31 @@ async fn deliver(from: &Host, to: &Host) -> Option<Vec<usize>> {
 }
 
 #[tokio::test]
-async fn many_revocations_arrive_in_few_messages_that_fit_into_datagrams() {
-    let (a, b) = pair().await;
+async fn revocations_are_batched_into_datagram_sized_messages() {
+    let (a, b) = start_pair().await;
     for number in 1..=15 {
         a.revoke("a", key(number)).await;
     }
-    // A renewal numbers the statements again.
+
+    // A key renewal renumbers the statements.
     a.hosts.renew().await.unwrap();
     let sizes = deliver(&a, &b).await.unwrap();
+
     assert!(
         sizes.len() <= 5 && sizes.iter().all(|size| *size < 800),
         "{sizes:?}"
     );
     assert_eq!(b.revoked().len(), 15);
+
     deliver(&a, &b).await.unwrap();
     assert_eq!(b.revoked().len(), 15, "a repetition adds nothing");
 }
 
 #[tokio::test]
-async fn a_revocation_from_an_unknown_host_gets_no_receipt_until_it_is_stored() {
+async fn a_revocation_is_acknowledged_only_once_its_sender_is_known() {
     let mut a = Host::start("a").await;
     let b = Host::start("b").await;
-    a.add("b", b.hosts.own(), OLD).await;
+    a.add("b", b.hosts.own(), BEFORE_THEFT).await;
     // The receiver never learns the old key, so the renewal must not block what follows it.
     a.hosts.renew().await.unwrap();
     a.revoke("a", key(1)).await;
@@ -54,32 +58,36 @@ async fn a_revocation_from_an_unknown_host_gets_no_receipt_until_it_is_stored() 
     assert_eq!(b.revoked(), []);
 
     a.reopen("a");
-    b.add("a", a.hosts.own(), OLD).await;
+    b.add("a", a.hosts.own(), BEFORE_THEFT).await;
     deliver(&a, &b).await.unwrap();
     assert_eq!(b.revoked(), [key(1)]);
 }
 
 #[tokio::test]
-async fn a_renewal_survives_a_restart_and_arrives_before_the_hosts_own_earlier_statements() {
-    let (mut a, b) = pair().await;
+async fn a_key_renewal_survives_a_restart_and_is_delivered_first() {
+    let (mut a, b) = start_pair().await;
     a.revoke("a", key(1)).await;
     a.revoke("b", key(2)).await;
     assert_eq!(a.revoked().len(), 2);
+
     a.hosts.renew().await.unwrap();
     a.reopen("a");
+
     assert_eq!(deliver(&a, &b).await.unwrap().len(), 2);
-    assert_eq!(b.listed("a").await.key, Some(a.hosts.own()));
+    assert_eq!(b.listing_of("a").await.key, Some(a.hosts.own()));
     assert_eq!(b.revoked(), [key(1)]);
 }
 
 #[tokio::test]
-async fn a_leader_sends_its_note_once_even_if_another_host_has_sent_the_same() {
-    let (a, b) = pair().await;
+async fn a_leader_queues_a_duplicate_revocation_exactly_once() {
+    let (a, b) = start_pair().await;
     let note = Statement::new(Claim::Revoke(key(1))).unwrap().to_string();
+
     for leader in ["b", "a", "a"] {
-        a.hosts.store_note(leader, &note).await.unwrap();
+        a.hosts.store_rotation_statement(leader, &note).await.unwrap();
     }
-    assert_eq!(a.stored().serial(), 1);
+
+    assert_eq!(a.stored_list().serial(), 1);
     deliver(&a, &b).await.unwrap();
     assert_eq!(b.revoked(), [key(1)]);
 }
@@ -88,15 +96,17 @@ async fn a_leader_sends_its_note_once_even_if_another_host_has_sent_the_same() {
 async fn a_confirmation_goes_only_to_other_hosts_that_may_know_the_old_key() {
     let a = Host::start("a").await;
     let table = [
-        ("reinstalled", OLD, false),
+        ("reinstalled", BEFORE_THEFT, false),
         ("old", &*today().to_string(), true),
         ("later", FUTURE, false),
     ];
     for (name, day, _) in table {
         a.add(name, key(1), day).await;
     }
-    a.present("reinstalled", key(2)).await;
+
+    a.present_key("reinstalled", key(2)).await;
     a.hosts.trust(&key(2).fingerprint()).await.unwrap();
+
     for (name, _, is_sent) in table {
         let next = a.hosts.deliver(name.into(), a.hosts.own(), 0, true);
         assert_eq!(matches!(next, Some(Input::Send { .. })), is_sent, "{name}");
@@ -104,25 +114,32 @@ async fn a_confirmation_goes_only_to_other_hosts_that_may_know_the_old_key() {
 }
 
 #[tokio::test]
-async fn a_repeated_confirmation_outlasts_the_theft_of_the_host_that_made_the_first() {
-    let (a, b) = pair().await;
+async fn a_reconfirmed_key_stays_trusted_if_the_first_confirmer_is_stolen() {
+    let (a, b) = start_pair().await;
     for host in [&a, &b] {
-        host.add("c", key(1), OLD).await;
-        host.present("c", key(2)).await;
+        host.add("c", key(1), BEFORE_THEFT).await;
+        host.present_key("c", key(2)).await;
     }
+
     b.hosts.trust(&key(2).fingerprint()).await.unwrap();
     deliver(&b, &a).await.unwrap();
-    assert!(a.hosts.recipients(&theft("b")).await.unwrap().is_empty());
+    assert!(
+        a.hosts
+            .recipients(&theft_exclusion("b"))
+            .await
+            .unwrap()
+            .is_empty()
+    );
 
     a.hosts.trust(&key(2).fingerprint()).await.unwrap();
-    let recipients = a.hosts.recipients(&theft("b")).await.unwrap();
+    let recipients = a.hosts.recipients(&theft_exclusion("b")).await.unwrap();
     assert_eq!(recipients, [("c".to_owned(), key(2))].into());
 }
 
 #[tokio::test]
 async fn a_revoked_host_gets_no_key_until_an_operator_trusts_it_on_any_host() {
-    let (a, b) = pair().await;
-    b.add("c", key(1), OLD).await;
+    let (a, b) = start_pair().await;
+    b.add("c", key(1), BEFORE_THEFT).await;
     a.revoke("a", key(1)).await;
     deliver(&a, &b).await.unwrap();
     assert!(b.hosts.trusted().await.unwrap().keys().eq(["a"]));
@@ -134,27 +151,28 @@ async fn a_revoked_host_gets_no_key_until_an_operator_trusts_it_on_any_host() {
 }
 
 #[tokio::test]
-async fn new_hosts_are_revoked_once_and_never_with_a_key_that_they_have_copied() {
+async fn revoking_new_hosts_is_idempotent_and_spares_keys_that_they_copied() {
     let a = Host::start("a").await;
     for (name, key, day) in [
-        ("thief", key(1), OLD),
-        ("old", key(2), OLD),
-        ("new", key(3), YOUNG),
-        ("poses as old", key(2), YOUNG),
-        ("poses as the leader", a.hosts.own(), YOUNG),
+        ("thief", key(1), BEFORE_THEFT),
+        ("old", key(2), BEFORE_THEFT),
+        ("new", key(3), THEFT_DAY),
+        ("poses as old", key(2), THEFT_DAY),
+        ("poses as the leader", a.hosts.own(), THEFT_DAY),
     ] {
         a.add(name, key, day).await;
     }
-    // The notes of the rotation revoke the thief.
+
+    // The stolen host is not revoked here, but by the rotation's own statements.
     for _ in 0..2 {
-        a.hosts.revoke_new_hosts(&theft("thief")).await.unwrap();
+        a.hosts.revoke_new_hosts(&theft_exclusion("thief")).await.unwrap();
         assert_eq!(a.revoked(), [key(3)]);
     }
 }
 
 #[tokio::test]
-async fn a_clone_keeps_what_its_original_has_learned_but_announces_none_of_its_renewals() {
-    let (mut a, b) = pair().await;
+async fn a_cloned_host_keeps_known_keys_but_drops_the_originals_renewals() {
+    let (mut a, b) = start_pair().await;
     b.hosts.renew().await.unwrap();
     deliver(&b, &a).await.unwrap();
     a.revoke("a", key(1)).await;
@@ -163,9 +181,9 @@ async fn a_clone_keeps_what_its_original_has_learned_but_announces_none_of_its_r
 
     a.reopen("clone");
     assert_ne!(a.hosts.own(), original);
-    assert_eq!(a.listed("b").await.key, Some(b.hosts.own()));
-    a.present("b", b.hosts.own()).await;
-    b.add("clone", a.hosts.own(), OLD).await;
+    assert_eq!(a.listing_of("b").await.key, Some(b.hosts.own()));
+    a.present_key("b", b.hosts.own()).await;
+    b.add("clone", a.hosts.own(), BEFORE_THEFT).await;
     assert_eq!(deliver(&a, &b).await.unwrap().len(), 1);
     assert_eq!(b.revoked(), [key(1)]);
 }
@@ -173,71 +191,81 @@ async fn a_clone_keeps_what_its_original_has_learned_but_announces_none_of_its_r
 #[tokio::test]
 async fn trusting_a_fingerprint_accepts_no_other_changed_or_revoked_key() {
     let a = Host::start("a").await;
-    a.add("changed", key(1), OLD).await;
-    a.present("changed", key(2)).await;
+    a.add("changed", key(1), BEFORE_THEFT).await;
+    a.present_key("changed", key(2)).await;
     a.revoke("a", key(3)).await;
+
     a.hosts.trust(&key(4).fingerprint()).await.unwrap_err();
-    assert_eq!(a.listed("changed").await.state, KeyState::Changed);
+    assert_eq!(a.listing_of("changed").await.state, KeyState::Changed);
     assert_eq!(a.revoked(), [key(3)]);
 }
 
 #[tokio::test]
-async fn a_rotation_gives_a_young_host_no_key_and_voids_its_confirmations() {
+async fn a_host_added_since_the_theft_gets_no_key_and_its_confirmations_are_voided() {
     let a = Host::start("a").await;
-    a.add("old", key(1), OLD).await;
-    a.add("young", key(2), YOUNG).await;
+    a.add("old", key(1), BEFORE_THEFT).await;
+    a.add("young", key(2), THEFT_DAY).await;
     let confirmation = Statement::parse(&format!("confirms 1 {} {} old", key(3), key(1))).unwrap();
-    a.edit(|list| delivery::store(list, "young", key(2), &confirmation, YOUNG))
+    a.edit(|list| delivery::store(list, "young", key(2), &confirmation, THEFT_DAY))
         .await;
+
     assert!(
         a.hosts
-            .recipients(&theft("thief"))
+            .recipients(&theft_exclusion("thief"))
             .await
             .unwrap()
             .keys()
             .eq(["old"])
     );
-    for note in a.hosts.notes_for(&theft("thief")).await.unwrap() {
-        a.hosts.store_note("a", &note).await.unwrap();
+
+    for note in a
+        .hosts
+        .rotation_statements(&theft_exclusion("thief"))
+        .await
+        .unwrap()
+    {
+        a.hosts.store_rotation_statement("a", &note).await.unwrap();
     }
-    assert_eq!(a.listed("old").await.key, Some(key(1)));
+    assert_eq!(a.listing_of("old").await.key, Some(key(1)));
 }
 
 #[tokio::test]
-async fn a_note_of_a_rotation_confirms_no_key() {
-    let (a, _b) = pair().await;
-    a.add("c", key(1), OLD).await;
+async fn a_rotation_leader_cannot_inject_a_key_confirmation() {
+    let (a, _b) = start_pair().await;
+    a.add("c", key(1), BEFORE_THEFT).await;
+
     a.hosts
-        .store_note("b", &format!("confirms 1 {} {} c", key(2), key(1)))
+        .store_rotation_statement("b", &format!("confirms 1 {} {} c", key(2), key(1)))
         .await
         .unwrap();
-    assert_eq!(a.listed("c").await.key, Some(key(1)));
+    assert_eq!(a.listing_of("c").await.key, Some(key(1)));
 }
 
 /// Released versions seal in this form (docs/internals/protocol.md#statements-about-host-keys).
 #[tokio::test]
-async fn statements_are_bound_to_the_label_and_both_names() {
-    let (a, b) = pair().await;
+async fn the_hpke_context_contains_the_label_and_both_host_names() {
+    let (a, b) = start_pair().await;
     let [empty, one] = [0, 1].map(u64::to_be_bytes);
     let context = [&b"fyrd statements\0"[..], &empty, &one, b"a", &one, b"b"].concat();
     let text = format!("revokes 1 {}", key(1));
     let sealed = a.hosts.key_pair().seal(&b.hosts.own(), &context, text.as_bytes());
     let body = [format!("{} ", a.hosts.own()).into_bytes(), sealed.unwrap()].concat();
+
     b.hosts.receive("a".into(), &body).await.unwrap();
     assert_eq!(b.revoked(), [key(1)]);
 }
 
-pub(super) fn theft(name: &str) -> Exclusion {
+pub(super) fn theft_exclusion(name: &str) -> Exclusion {
     Exclusion {
         without: [name.to_owned()].into(),
-        since: YOUNG.to_owned(),
+        since: THEFT_DAY.to_owned(),
         ..Exclusion::default()
     }
 }
 
-/// The key that this host's last confirmation says it replaces.
+/// The `replaces` field of the host's last confirmation.
 fn last_replaced_key(host: &Host) -> HostId {
-    match host.stored().entries.pop().unwrap().statement.claim {
+    match host.stored_list().entries.pop().unwrap().statement.claim {
         Claim::Confirm { replaces, .. } => replaces,
         other => panic!("{other:?}"),
     }
@@ -246,10 +274,10 @@ fn last_replaced_key(host: &Host) -> HostId {
 #[tokio::test]
 async fn a_confirmation_names_the_key_that_other_hosts_are_likely_to_have() {
     let a = Host::start("a").await;
-    a.add("c", key(1), OLD).await;
+    a.add("c", key(1), BEFORE_THEFT).await;
     // The last row repeats a confirmation.
     for (presented, replaced) in [(2, 1), (3, 2), (3, 1)] {
-        a.present("c", key(presented)).await;
+        a.present_key("c", key(presented)).await;
         a.hosts.trust(&key(presented).fingerprint()).await.unwrap();
         assert_eq!(last_replaced_key(&a), key(replaced), "{presented}");
     }
@@ -257,32 +285,34 @@ async fn a_confirmation_names_the_key_that_other_hosts_are_likely_to_have() {
 
 #[tokio::test]
 async fn a_host_confirms_the_new_key_of_its_clone_without_renewing_its_own() {
-    let (a, b) = pair().await;
+    let (a, b) = start_pair().await;
     for host in [&a, &b] {
-        host.add("clone", a.hosts.own(), OLD).await;
-        host.present("clone", key(1)).await;
+        host.add("clone", a.hosts.own(), BEFORE_THEFT).await;
+        host.present_key("clone", key(1)).await;
     }
+
     a.hosts.trust(&key(1).fingerprint()).await.unwrap();
-    assert!(!a.stored().entries[0].is_renewal());
+    assert!(!a.stored_list().entries[0].is_renewal());
+
     deliver(&a, &b).await.unwrap();
     let expected = [("a".to_owned(), a.hosts.own()), ("clone".to_owned(), key(1))];
     assert_eq!(b.hosts.trusted().await.unwrap(), expected.into());
 }
 
-/// A list that was copied from another host names this one.
+/// The list can contain the local host if it was copied from another one.
 #[tokio::test]
 async fn a_host_confirms_no_key_for_its_own_name() {
     let a = Host::start("a").await;
-    a.add("a", a.hosts.own(), OLD).await;
-    a.present("a", key(1)).await;
+    a.add("a", a.hosts.own(), BEFORE_THEFT).await;
+    a.present_key("a", key(1)).await;
     a.hosts.trust(&key(1).fingerprint()).await.unwrap_err();
 }
 
 #[tokio::test]
 async fn a_clone_of_the_stolen_host_cannot_lead_the_rotation() {
     let a = Host::start("a").await;
-    a.add("thief", a.hosts.own(), OLD).await;
-    let problem = a.hosts.recipients(&theft("thief")).await.unwrap_err();
+    a.add("thief", a.hosts.own(), BEFORE_THEFT).await;
+    let problem = a.hosts.recipients(&theft_exclusion("thief")).await.unwrap_err();
     assert!(
         problem.to_string().contains("has the host key of thief"),
         "{problem}"
@@ -302,10 +332,10 @@ async fn a_renewal_is_announced_even_if_the_list_was_deleted_just_before() {
 async fn a_renewal_by_an_untrusted_key_gets_a_receipt_but_is_not_stored() {
     let a = Host::start("a").await;
     let b = Host::start("b").await;
-    a.add("b", b.hosts.own(), OLD).await;
+    a.add("b", b.hosts.own(), BEFORE_THEFT).await;
     a.hosts.renew().await.unwrap();
-    b.add("a", key(1), OLD).await;
-    b.present("a", a.hosts.own()).await;
+    b.add("a", key(1), BEFORE_THEFT).await;
+    b.present_key("a", a.hosts.own()).await;
 
     let Some(Input::Send { body, .. }) = a.hosts.deliver("b".into(), b.hosts.own(), 0, true) else {
         panic!("nothing is sent");
@@ -314,25 +344,25 @@ async fn a_renewal_by_an_untrusted_key_gets_a_receipt_but_is_not_stored() {
         panic!("there is no receipt");
     };
     let delivered = a.hosts.receive("b".into(), &body).await;
-    assert!(matches!(delivered, Some(Input::Delivered { serial, .. }) if serial == a.stored().serial()));
-    assert_eq!(b.stored().entries, []);
+    assert!(matches!(delivered, Some(Input::Delivered { serial, .. }) if serial == a.stored_list().serial()));
+    assert_eq!(b.stored_list().entries, []);
 }
 
 #[tokio::test]
 async fn a_host_that_accepts_no_statements_gets_none_and_is_not_marked_as_up_to_date() {
-    let (a, b) = pair().await;
+    let (a, b) = start_pair().await;
     a.revoke("a", key(1)).await;
     assert!(a.hosts.deliver("b".into(), b.hosts.own(), 0, false).is_none());
 }
 
-/// Each note costs a message to every host.
+/// Each statement of a rotation costs a message to every host.
 #[tokio::test]
-async fn a_rotation_voids_no_confirmation_that_is_void_already_or_falls_with_the_stolen_key() {
+async fn a_rotation_does_not_void_confirmations_that_are_invalid_anyway() {
     let a = Host::start("a").await;
-    a.add("old", key(1), OLD).await;
-    a.add("thief", key(2), OLD).await;
-    a.add("young", key(3), YOUNG).await;
-    a.present("old", key(4)).await;
+    a.add("old", key(1), BEFORE_THEFT).await;
+    a.add("thief", key(2), BEFORE_THEFT).await;
+    a.add("young", key(3), THEFT_DAY).await;
+    a.present_key("old", key(4)).await;
     a.edit(|list| {
         // The sender of the last confirmation is unknown.
         for by in [2, 3, 9] {
@@ -342,12 +372,18 @@ async fn a_rotation_voids_no_confirmation_that_is_void_already_or_falls_with_the
                 "",
                 key(by),
                 &Statement::parse(&confirmation).unwrap(),
-                YOUNG,
+                THEFT_DAY,
             );
         }
     })
     .await;
-    let notes = a.hosts.notes_for(&theft("thief")).await.unwrap();
+
+    let notes = a
+        .hosts
+        .rotation_statements(&theft_exclusion("thief"))
+        .await
+        .unwrap();
+
     let claims: Vec<Claim> = notes
         .iter()
         .map(|note| Statement::parse(note).unwrap().claim)
@@ -356,10 +392,10 @@ async fn a_rotation_voids_no_confirmation_that_is_void_already_or_falls_with_the
 }
 
 #[test]
-fn a_statement_with_a_missing_field_or_an_unlistable_name_is_invalid() {
+fn a_statement_with_a_missing_field_or_a_control_character_is_invalid() {
     let confirmation = format!("confirms 1 {} {}", key(2), key(1));
     assert!(Statement::parse(&format!("{confirmation} web 1")).is_some());
     assert_eq!(Statement::parse(&format!("{confirmation} web\x1b1")), None);
     assert_eq!(Statement::parse(&confirmation), None);
-    assert_eq!(statement::words::<2>("one"), None);
+    assert_eq!(statement::split_fields::<2>("one"), None);
 }
