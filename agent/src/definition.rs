@@ -53,7 +53,7 @@ impl Object {
             return Ok(Object(object));
         };
         let about = match suggest(unknown, keys.iter().copied()) {
-            Some(meant) => format!("did you mean {meant}?"),
+            Some(suggestion) => format!("did you mean {suggestion}?"),
             None => format!("valid keys are {}", keys.join(", ")),
         };
         let text = format!("unknown key '{unknown}'; {about}");
@@ -64,7 +64,7 @@ impl Object {
         self.0.remove(key).filter(|value| !value.is_null())
     }
 
-    /// Takes the text of a key; `None` if the key is missing.
+    /// Takes a string value; `None` if the key is missing.
     pub fn text(&mut self, key: &str) -> Result<Option<String>, Wrong> {
         match self.take(key) {
             None => Ok(None),
@@ -73,7 +73,7 @@ impl Object {
         }
     }
 
-    /// Takes the text of a key that is required.
+    /// Takes a required string value.
     pub fn needed(&mut self, key: &str) -> Result<String, Wrong> {
         self.text(key)?.ok_or_else(|| Wrong::missing(key))
     }
@@ -81,8 +81,8 @@ impl Object {
     /// Takes `yes`, `no` or another word. YAML turns the first two into true and false, which are accepted too.
     pub fn word(&mut self, key: &str) -> Result<Option<String>, Wrong> {
         match self.0.get(key) {
-            Some(Value::Bool(is_so)) => {
-                let word = if *is_so { "yes" } else { "no" };
+            Some(Value::Bool(is_true)) => {
+                let word = if *is_true { "yes" } else { "no" };
                 self.0.remove(key);
                 Ok(Some(word.to_owned()))
             }
@@ -90,9 +90,9 @@ impl Object {
         }
     }
 
-    /// Takes a whole number of at least `least`. It may stand in quotes, because tools that fill in configurations
+    /// Takes a whole number of at least `min`. It may stand in quotes, because tools that fill in configurations
     /// often add them.
-    pub fn number(&mut self, key: &str, least: u32) -> Result<Option<u32>, Wrong> {
+    pub fn number(&mut self, key: &str, min: u32) -> Result<Option<u32>, Wrong> {
         let Some(value) = self.take(key) else {
             return Ok(None);
         };
@@ -104,24 +104,23 @@ impl Object {
                 .filter(|number| number.fract() == 0.0 && (0.0..=f64::from(u32::MAX)).contains(number))
                 .map(|number| number as u32),
         };
+
         let wrong = || {
-            let text = format!("{key} is {value}, must be a whole number of at least {least}");
+            let text = format!("{key} is {value}, must be a whole number of at least {min}");
             Wrong::at(key, text)
         };
-        number
-            .filter(|number| *number >= least)
-            .map(Some)
-            .ok_or_else(wrong)
+        number.filter(|number| *number >= min).map(Some).ok_or_else(wrong)
     }
 
-    /// Takes a duration of at least `least`.
-    pub fn time(&mut self, key: &str, least: Duration) -> Result<Option<Duration>, Wrong> {
+    /// Takes a duration of at least `min`.
+    pub fn time(&mut self, key: &str, min: Duration) -> Result<Option<Duration>, Wrong> {
         let text = match self.take(key) {
             None => return Ok(None),
             Some(Value::String(text)) => text,
             Some(Value::Number(number)) => number.to_string(),
             Some(_) => return Err(Wrong::at(key, format!("{key} takes {}", time_for("")))),
         };
+
         let nanos = duration::parse(&text)
             .ok()
             .and_then(|nanos| u64::try_from(nanos).ok());
@@ -129,8 +128,8 @@ impl Object {
             let text = format!("{key} is '{text}', but takes {}", time_for(&text));
             return Err(Wrong::at(key, text));
         };
-        if time < least {
-            let text = format!("{key} is '{text}', must be a duration of at least {least:?}, such as 5s");
+        if time < min {
+            let text = format!("{key} is '{text}', must be a duration of at least {min:?}, such as 5s");
             return Err(Wrong::at(key, text));
         }
         Ok(Some(time))

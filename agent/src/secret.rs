@@ -4,12 +4,12 @@ use std::fmt;
 
 use zeroize::Zeroizing;
 
-/// A text that is erased from memory when dropped, and hidden from Debug.
+/// A string that is erased from memory when dropped, and hidden from Debug.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Secret(Zeroizing<String>);
 
 impl Secret {
-    /// Takes over a secret text.
+    /// Wraps a secret string.
     pub fn new(text: String) -> Self {
         Secret(Zeroizing::new(text))
     }

@@ -6,7 +6,7 @@ pub fn suggest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Opti
     let word = word.to_lowercase();
     let length = word.chars().count();
     let distance = |known: &str| match known.to_lowercase() {
-        known if length >= SHORTEST_START && known.starts_with(&word) => 0,
+        known if length >= PREFIX_LEN_MIN && known.starts_with(&word) => 0,
         known => strsim::osa_distance(&word, &known),
     };
     let distances = known.into_iter().map(|known| (distance(known), known));
@@ -14,8 +14,8 @@ pub fn suggest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Opti
     (distance <= (length / LETTERS_PER_TYPO).clamp(1, MAX_TYPOS) && length > 1).then_some(known)
 }
 
-/// The minimum length of a beginning that counts as a match.
-const SHORTEST_START: usize = 3;
+/// The minimum length of a prefix that counts as a match.
+const PREFIX_LEN_MIN: usize = 3;
 
 /// The number of letters for which one typo is allowed.
 const LETTERS_PER_TYPO: usize = 3;

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tracing::{debug, info, warn};
 
 use super::spec::Spec;
-use crate::checks::state::{BOOTING, Standing, State};
+use crate::checks::state::{BOOTING, DebouncedState, State};
 use crate::scripts::environment;
 use crate::scripts::script::{self, Failure, Outcome, OutputLimit, Script};
 use crate::scripts::shell::Shell;
@@ -23,23 +23,22 @@ use fyrd_runtime::problem::Problem;
 
 /// The number of bytes to keep from the end of a check's output. They must hold the part of the last line that is
 /// shown.
-const OUTPUT: usize = 2 * 1024;
+const OUTPUT_TAIL_BYTES: usize = 2 * 1024;
 
 /// The number of characters to show of a line.
-const LINE: usize = 300;
+const LINE_CHARS_MAX: usize = 300;
 
 /// The minimum time between two changes of the tag `unready`, so that flapping checks do not flood the cluster.
-const PAUSE: Duration = Duration::from_secs(1);
+const PUBLISH_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// The delay before the agent retries a failed change of the tag.
-const RETRY: Duration = Duration::from_secs(5);
+const PUBLISH_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// The pause after the first failed run of a check that keeps its host out of service. Each further pause is twice as
-/// long, up to the check's interval.
-const FIRST_PAUSE: Duration = Duration::from_secs(1);
+/// The delay before the first retry of a failing check. It doubles with each retry, up to the check's interval.
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 
-/// The time that running checks get to end when the agent ends.
-const TIMEOUT: Duration = Duration::from_secs(3);
+/// How long the agent waits at shutdown for running checks to exit.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Publishes the host's failing checks in the cluster.
 #[expect(async_fn_in_trait, reason = "all is done on the agent's own thread")]
@@ -53,10 +52,10 @@ pub trait Host: Clone + 'static {
 #[derive(Debug)]
 pub struct Checks {
     shared: Rc<Shared>,
-    active: RefCell<Vec<Active>>,
+    active: RefCell<Vec<ActiveCheck>>,
     workers: RefCell<JoinSet<()>>,
     /// True once a task publishes changes.
-    is_told: Cell<bool>,
+    is_publishing: Cell<bool>,
 }
 
 /// The state that the commands of all checks share.
@@ -75,19 +74,19 @@ struct Shared {
 }
 
 #[derive(Debug)]
-struct Active {
+struct ActiveCheck {
     spec: Rc<Spec>,
-    record: Rc<RefCell<Record>>,
+    status: Rc<RefCell<CheckStatus>>,
     /// A message makes the check start over. Dropping the sender ends the check.
-    orders: watch::Sender<()>,
+    restart: watch::Sender<()>,
 }
 
 /// The state of a check, with details of the last run.
 #[derive(Clone, Debug)]
-struct Record {
-    standing: Standing,
+struct CheckStatus {
+    debounced: DebouncedState,
     since: Time,
-    took: Duration,
+    elapsed: Duration,
     first_line: String,
     last_line: String,
     failure: Option<String>,
@@ -114,7 +113,7 @@ pub struct Report {
 }
 
 impl Checks {
-    /// Creates an empty set of checks for a node with this name and these tags. `rpc_addr_variable` is the agent's Unix socket
+    /// Creates an empty set of checks for a node with this name and these tags. `rpc_socket` is the agent's Unix socket
     /// for commands, as `unix:PATH`, if it has one.
     pub fn new(name: String, rpc_socket: Option<String>, tags: Tags) -> Checks {
         Checks {
@@ -127,7 +126,7 @@ impl Checks {
             }),
             active: RefCell::default(),
             workers: RefCell::default(),
-            is_told: Cell::new(false),
+            is_publishing: Cell::new(false),
         }
     }
 
@@ -137,36 +136,38 @@ impl Checks {
         let mut old = self.active.take();
         let mut new = Vec::with_capacity(specs.len());
         for spec in specs {
-            let place = old.iter().position(|active| active.spec.name == spec.name);
-            new.push(match place.map(|place| old.swap_remove(place)) {
+            let index = old.iter().position(|active| active.spec.name == spec.name);
+            new.push(match index.map(|index| old.swap_remove(index)) {
                 Some(active) if *active.spec == spec => active,
                 Some(active) => {
-                    let mut record = active.record.borrow().clone();
-                    record.standing = record.standing.renewed();
-                    self.start(spec, record)
+                    let mut status = active.status.borrow().clone();
+                    status.debounced = status.debounced.renewed();
+                    self.start(spec, status)
                 }
-                None => self.start(spec, Record::new()),
+                None => self.start(spec, CheckStatus::new()),
             });
         }
+
         self.active.replace(new);
-        self.shared.note_change();
+        self.shared.notify_change();
     }
 
-    fn start(&self, spec: Spec, record: Record) -> Active {
-        let (orders, received) = watch::channel(());
-        let active = Active {
+    fn start(&self, spec: Spec, status: CheckStatus) -> ActiveCheck {
+        let (restart, restart_requests) = watch::channel(());
+        let active = ActiveCheck {
             spec: Rc::new(spec),
-            record: Rc::new(RefCell::new(record)),
-            orders,
+            status: Rc::new(RefCell::new(status)),
+            restart,
         };
         let task = Task {
             spec: Rc::clone(&active.spec),
-            record: Rc::clone(&active.record),
+            status: Rc::clone(&active.status),
             shared: Rc::clone(&self.shared),
         };
+
         let mut workers = self.workers.borrow_mut();
         while workers.try_join_next().is_some() {}
-        workers.spawn_local(task.run(received));
+        workers.spawn_local(task.run(restart_requests));
         active
     }
 
@@ -177,7 +178,7 @@ impl Checks {
         spawn_local(async move {
             booted.await;
             shared.is_booting.set(false);
-            shared.note_change();
+            shared.notify_change();
         });
     }
 
@@ -188,35 +189,38 @@ impl Checks {
 
     /// Waits until each check has a result. After `max_wait`, checks without a result count as failing.
     pub async fn first_results(&self, max_wait: Duration) {
-        self.wait(max_wait, false, Standing::has_result).await;
+        self.wait(max_wait, false, DebouncedState::has_result).await;
     }
 
-    /// Runs all checks at once, and waits until each has passed in a new run and the boot is over. After `max_wait`, checks without a new
-    /// result count as failing.
+    /// Runs all checks at once, and waits until each has passed in a new run and the boot is over. After `max_wait`,
+    /// checks without a new result count as failing.
     pub async fn renew(&self, max_wait: Duration) {
         for active in &*self.active.borrow() {
-            let mut record = active.record.borrow_mut();
-            record.standing = record.standing.renewed();
-            active.orders.send_replace(());
+            let mut status = active.status.borrow_mut();
+            status.debounced = status.debounced.renewed();
+            active.restart.send_replace(());
         }
-        let passes = |standing: Standing| standing.has_result() && standing.state() == State::Passing;
+
+        let passes =
+            |debounced: DebouncedState| debounced.has_result() && debounced.state() == State::Passing;
         self.wait(max_wait, true, passes).await;
     }
 
-    async fn wait(&self, max_wait: Duration, includes_boot: bool, is_over: impl Fn(Standing) -> bool) {
+    async fn wait(&self, max_wait: Duration, includes_boot: bool, is_done: impl Fn(DebouncedState) -> bool) {
         let mut changes = self.shared.changes.subscribe();
         let deadline = Instant::now() + max_wait;
-        let waits = |active: &Active| !is_over(active.record.borrow().standing);
-        while self.active.borrow().iter().any(waits) || (includes_boot && self.is_booting()) {
+        let is_pending = |active: &ActiveCheck| !is_done(active.status.borrow().debounced);
+        while self.active.borrow().iter().any(is_pending) || (includes_boot && self.is_booting()) {
             // This cannot fail, because the sender lives as long as the checks.
             if timeout_at(deadline, changes.changed()).await.is_err() {
                 break;
             }
         }
+
         for active in &*self.active.borrow() {
-            let mut record = active.record.borrow_mut();
-            if record.standing.give_up() {
-                record.since = clock::now();
+            let mut status = active.status.borrow_mut();
+            if status.debounced.fail_if_no_result() {
+                status.since = clock::now();
                 let name = &active.spec.name;
                 warn!(target: "agent", "Check {name} is marked as failing: no result after {max_wait:?}");
             }
@@ -227,38 +231,42 @@ impl Checks {
     pub fn tell(&self, host: &impl Host) {
         // The boot may have ended since the node got its first tags.
         let has_tag = self.shared.tags.borrow().contains_key(UNREADY);
-        if (self.is_empty() && !has_tag) || self.is_told.replace(true) {
+        if (self.is_empty() && !has_tag) || self.is_publishing.replace(true) {
             return;
         }
+
         let host = host.clone();
         let mut changes = self.shared.changes.subscribe();
         spawn_local(async move {
             loop {
                 changes.mark_unchanged();
-                let is_told = match host.announce().await {
-                    Ok(is_told) => is_told,
+                let is_published = match host.announce().await {
+                    Ok(is_published) => is_published,
                     Err(reason) => {
                         warn!(target: "agent", "Failed to publish the failing checks to the cluster: {reason}");
-                        sleep(RETRY).await;
+                        sleep(PUBLISH_RETRY_DELAY).await;
                         continue;
                     }
                 };
-                sleep(PAUSE).await;
-                if is_told && changes.changed().await.is_err() {
+                sleep(PUBLISH_INTERVAL_MIN).await;
+                if is_published && changes.changed().await.is_err() {
                     return;
                 }
             }
         });
     }
 
-    /// Ends all checks and their running commands. The states stay, so the agent does not announce at the last moment
-    /// that this host is fit.
+    /// Stops all checks and their running commands. The states are kept, so that an unhealthy host is not announced as
+    /// ready during shutdown.
     pub async fn finish(&self) {
         for active in &mut *self.active.borrow_mut() {
-            active.orders = watch::Sender::new(());
+            active.restart = watch::Sender::new(());
         }
         let mut workers = self.workers.take();
-        let _ = timeout(TIMEOUT, async { while workers.join_next().await.is_some() {} }).await;
+        let _ = timeout(SHUTDOWN_TIMEOUT, async {
+            while workers.join_next().await.is_some() {}
+        })
+        .await;
     }
 
     /// Sets the tags that commands find in their environment from now on.
@@ -266,7 +274,7 @@ impl Checks {
         self.shared.tags.replace(tags.clone());
     }
 
-    /// True if nothing can make the host unready: there are no checks, and it does not boot.
+    /// True if nothing can make the host unready: there are no checks, and it is not booting.
     pub fn is_empty(&self) -> bool {
         self.active.borrow().is_empty() && !self.is_booting()
     }
@@ -284,13 +292,13 @@ impl Checks {
 
     /// The state of each check, in the order of the configuration.
     pub fn reports(&self) -> Vec<Report> {
-        self.active.borrow().iter().map(Active::report).collect()
+        self.active.borrow().iter().map(ActiveCheck::report).collect()
     }
 }
 
 impl Shared {
     /// Reports a first result or a change of state.
-    fn note_change(&self) {
+    fn notify_change(&self) {
         self.changes.send_modify(|count| *count += 1);
     }
 
@@ -303,48 +311,51 @@ impl Shared {
     }
 }
 
-impl Active {
+impl ActiveCheck {
     fn state(&self) -> State {
-        self.record.borrow().standing.state()
+        self.status.borrow().debounced.state()
     }
 
     fn report(&self) -> Report {
-        let record = self.record.borrow();
+        let status = self.status.borrow();
         Report {
             name: self.spec.name.clone(),
-            state: record.standing.state(),
-            since: record.since,
-            seconds: record.took.as_secs_f64(),
-            first_line: record.first_line.clone(),
-            last_line: record.last_line.clone(),
-            failure: record.failure.clone(),
+            state: status.debounced.state(),
+            since: status.since,
+            seconds: status.elapsed.as_secs_f64(),
+            first_line: status.first_line.clone(),
+            last_line: status.last_line.clone(),
+            failure: status.failure.clone(),
         }
     }
 }
 
-impl Record {
-    fn new() -> Record {
-        Record {
-            standing: Standing::default(),
+impl CheckStatus {
+    fn new() -> CheckStatus {
+        CheckStatus {
+            debounced: DebouncedState::default(),
             since: clock::now(),
-            took: Duration::ZERO,
+            elapsed: Duration::ZERO,
             first_line: String::new(),
             last_line: String::new(),
             failure: None,
         }
     }
 
-    /// Notes the result of a run. Returns true if the state has changed.
-    fn take(&mut self, spec: &Spec, took: Duration, outcome: &Outcome) -> bool {
+    /// Records the result of a run. Returns true if the state has changed.
+    fn add_result(&mut self, spec: &Spec, elapsed: Duration, outcome: &Outcome) -> bool {
         let start = match outcome.output_head.as_slice() {
             [] => &outcome.output,
             start => start,
         };
-        self.first_line = line(start, false);
-        self.last_line = line(&outcome.output, true);
+        self.first_line = nonblank_line(start, false);
+        self.last_line = nonblank_line(&outcome.output, true);
         self.failure = outcome.result.as_ref().err().map(Failure::to_string);
-        self.took = took;
-        let changed = self.standing.take(outcome.result.is_ok(), spec.fall, spec.rise);
+
+        self.elapsed = elapsed;
+        let changed = self
+            .debounced
+            .add_result(outcome.result.is_ok(), spec.fall, spec.rise);
         if changed {
             self.since = clock::now();
         }
@@ -353,23 +364,23 @@ impl Record {
 }
 
 /// The first or the last line of an output that is not blank.
-fn line(output: &[u8], last: bool) -> String {
+fn nonblank_line(output: &[u8], last: bool) -> String {
     let text = script::decode_output(output);
     let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
     let line = if last { lines.next_back() } else { lines.next() };
-    line.unwrap_or_default().chars().take(LINE).collect()
+    line.unwrap_or_default().chars().take(LINE_CHARS_MAX).collect()
 }
 
 /// The task that runs one check.
 struct Task {
     spec: Rc<Spec>,
-    record: Rc<RefCell<Record>>,
+    status: Rc<RefCell<CheckStatus>>,
     shared: Rc<Shared>,
 }
 
 impl Task {
-    async fn run(self, mut orders: watch::Receiver<()>) {
-        let mut pause = FIRST_PAUSE;
+    async fn run(self, mut restart: watch::Receiver<()>) {
+        let mut backoff = INITIAL_BACKOFF;
         loop {
             let start = Instant::now();
             let script = Script {
@@ -378,65 +389,69 @@ impl Task {
                 variables: self.shared.variables(),
                 input: Vec::new(),
                 time_limit: Some(self.spec.timeout),
-                output_limit: OutputLimit::Last(OUTPUT),
+                output_limit: OutputLimit::Last(OUTPUT_TAIL_BYTES),
                 inherit_stderr: false,
             };
             let stopped = async {
-                let _ = orders.changed().await;
+                let _ = restart.changed().await;
             };
             let run = script::run_periodic(&script, stopped);
-            let mut is_noted = false;
+            let mut is_recorded = false;
             let outcome =
                 script::await_and_report_unkillable(run, self.spec.timeout, self.spec.interval, |failure| {
-                    self.note(start.elapsed(), &Outcome::failed(failure));
-                    is_noted = true;
+                    self.record_result(start.elapsed(), &Outcome::failed(failure));
+                    is_recorded = true;
                 });
             let outcome = outcome.await;
-            match orders.has_changed() {
+
+            match restart.has_changed() {
                 Err(_) => return,
-                Ok(is_old) if is_old || outcome.result == Err(Failure::Stopped) => {
-                    orders.mark_unchanged();
-                    pause = FIRST_PAUSE;
+                Ok(is_stale) if is_stale || outcome.result == Err(Failure::Stopped) => {
+                    restart.mark_unchanged();
+                    backoff = INITIAL_BACKOFF;
                     continue;
                 }
                 Ok(_) => {}
             }
-            if !is_noted {
-                self.note(start.elapsed(), &outcome);
+            if !is_recorded {
+                self.record_result(start.elapsed(), &outcome);
             }
+
             let mut next = start + self.spec.interval;
             // A failing check runs again soon, because a server that has just started must not wait for the next
             // regular run. Before a check fails, its runs keep their interval, so that one hiccup does not count as
             // several failures.
-            if self.record.borrow().standing.state() == State::Failing {
-                next = next.min(Instant::now() + pause);
-                pause = pause.saturating_mul(2).min(self.spec.interval);
+            if self.status.borrow().debounced.state() == State::Failing {
+                next = next.min(Instant::now() + backoff);
+                backoff = backoff.saturating_mul(2).min(self.spec.interval);
             } else {
-                pause = FIRST_PAUSE;
+                backoff = INITIAL_BACKOFF;
             }
+
             tokio::select! {
                 () = sleep_until(next) => {}
-                order = orders.changed() => match order {
-                    Ok(()) => pause = FIRST_PAUSE,
+                request = restart.changed() => match request {
+                    Ok(()) => backoff = INITIAL_BACKOFF,
                     Err(_) => return,
                 },
             }
         }
     }
 
-    fn note(&self, took: Duration, outcome: &Outcome) {
+    fn record_result(&self, elapsed: Duration, outcome: &Outcome) {
         let name = &self.spec.name;
-        let said = outcome.output_excerpt();
-        let is_first = !self.record.borrow().standing.has_result();
-        let changed = self.record.borrow_mut().take(&self.spec, took, outcome);
+        let excerpt = outcome.output_excerpt();
+        let is_first = !self.status.borrow().debounced.has_result();
+        let changed = self.status.borrow_mut().add_result(&self.spec, elapsed, outcome);
+
         match &outcome.result {
             Ok(()) if changed => info!(target: "agent", "Check {name} is passing"),
             Ok(()) => {}
-            Err(failure) if changed => warn!(target: "agent", "Check {name} is failing: {failure}{said}"),
-            Err(failure) => debug!(target: "agent", "Check {name}: {failure}{said}"),
+            Err(failure) if changed => warn!(target: "agent", "Check {name} is failing: {failure}{excerpt}"),
+            Err(failure) => debug!(target: "agent", "Check {name}: {failure}{excerpt}"),
         }
         if changed || is_first {
-            self.shared.note_change();
+            self.shared.notify_change();
         }
     }
 }
@@ -464,7 +479,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "local")]
-    async fn a_check_that_fails_still_fails_when_the_agent_ends() {
+    async fn a_failing_check_stays_failing_at_shutdown() {
         let checks = check("exit 1".to_owned()).await;
         checks.finish().await;
         assert_eq!(checks.failing(), ["web"]);
@@ -472,7 +487,7 @@ mod tests {
 
     #[cfg(unix)]
     #[tokio::test(flavor = "local")]
-    async fn a_check_recovers_after_more_failures_than_its_pause_can_double() {
+    async fn the_backoff_does_not_overflow_after_many_failures() {
         let directory = tempfile::tempdir().unwrap();
         let runs = directory.path().join("runs");
         let checks = Checks::new("a".to_owned(), None, Tags::new());
@@ -484,15 +499,18 @@ mod tests {
             fall: 1,
             rise: 1,
         }]);
-        let passes = |standing: Standing| standing.has_result() && standing.state() == State::Passing;
+
+        let passes =
+            |debounced: DebouncedState| debounced.has_result() && debounced.state() == State::Passing;
         checks.wait(TIMEOUT, true, passes).await;
+
         assert!(checks.failing().is_empty());
         assert!(std::fs::read(&runs).unwrap().len() > 70);
     }
 
     #[cfg(unix)]
     #[tokio::test(flavor = "local")]
-    async fn a_renewed_check_passes_by_a_new_run_and_runs_again_soon_while_it_fails() {
+    async fn renew_retries_with_backoff_until_a_new_run_passes() {
         let dir = tempfile::tempdir().unwrap();
         let runs = dir.path().join("runs");
         // The second and the third run fail. The arithmetic removes the padding of BSD's wc.
@@ -500,12 +518,15 @@ mod tests {
         let command = format!("echo >>{shown}; case $(($(wc -l <{shown}))) in 2 | 3) exit 1 ;; esac");
         let checks = check(command).await;
         assert!(checks.failing().is_empty());
+
         let start = Instant::now();
         checks.renew(TIMEOUT).await;
+
         assert!(checks.failing().is_empty());
         assert_eq!(std::fs::read(&runs).unwrap().len(), 4);
-        assert!(start.elapsed() >= 3 * FIRST_PAUSE);
-        // Its time is over before the next result.
+        assert!(start.elapsed() >= 3 * INITIAL_BACKOFF);
+
+        // The timeout expires before the next result.
         checks.renew(Duration::ZERO).await;
         assert_eq!(checks.failing(), ["web"]);
     }

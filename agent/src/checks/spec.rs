@@ -12,13 +12,13 @@ pub const CHECKS_MAX: usize = 32;
 const NAME_MAX: usize = 32;
 
 /// The minimum interval. With a shorter interval, the host would spend its time on checks.
-const SHORTEST: Duration = Duration::from_secs(1);
+const DURATION_MIN: Duration = Duration::from_secs(1);
 
 /// Words of the shell that can precede the name of a program.
-const BEFORE_PROGRAMS: [&str; 6] = ["!", "if", "then", "exec", "while", "until"];
+const SHELL_KEYWORDS: [&str; 6] = ["!", "if", "then", "exec", "while", "until"];
 
-const INTERVAL: Duration = Duration::from_secs(10);
-const TIMEOUT: Duration = Duration::from_secs(5);
+const DEFAULT_INTERVAL: Duration = Duration::from_secs(10);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A command, its interval, and the number of results that change the state.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub struct Spec {
     pub command: String,
     /// The time from the start of one run to the start of the next run.
     pub interval: Duration,
-    /// The time limit of a run.
+    /// The timeout of a run.
     pub timeout: Duration,
     /// The number of failures in a row after which the check fails.
     pub fall: u32,
@@ -51,6 +51,7 @@ impl Spec {
             }
             specs.push(spec);
         }
+
         if specs.len() > CHECKS_MAX {
             return Err(format!(
                 "Invalid checks: {} are defined, but the limit is {CHECKS_MAX}",
@@ -71,27 +72,35 @@ impl Spec {
         {
             return false;
         }
+
         let steps = self.command.split(['|', ';', '&', '(', ')', '`', '\n']);
         let steps: Vec<Vec<&str>> = steps
             .map(|step| {
                 step.split_whitespace()
-                    .skip_while(|word| BEFORE_PROGRAMS.contains(word))
+                    .skip_while(|word| SHELL_KEYWORDS.contains(word))
                     .collect()
             })
             .collect();
+
         // An option such as `-af` stands for the letters `a` and `f`.
-        let has = |step: &[&str], letters: &[char]| {
+        let has_option = |step: &[&str], letters: &[char]| {
             let mut groups = step.iter().filter_map(|word| word.strip_prefix('-'));
             groups.any(|group| !group.starts_with('-') && group.contains(letters))
         };
-        let chooses = |step: &[&str]| has(step, &['u', 'U', 'g', 'G', 'P', 'p', 'C', 't', 'x']);
-        steps.iter().enumerate().any(|(place, step)| match step.first() {
-            Some(&"pgrep") => (has(step, &['f']) || step.contains(&"--full")) && !chooses(step),
+        let filters_processes =
+            |step: &[&str]| has_option(step, &['u', 'U', 'g', 'G', 'P', 'p', 'C', 't', 'x']);
+
+        steps.iter().enumerate().any(|(index, step)| match step.first() {
+            Some(&"pgrep") => {
+                (has_option(step, &['f']) || step.contains(&"--full")) && !filters_processes(step)
+            }
             Some(&"ps") => {
                 let shows_lines =
-                    has(step, &['f', 'F']) || step.get(1).is_some_and(|word| !word.starts_with('-'));
-                let is_searched = steps.get(place + 1).and_then(|next| next.first());
-                shows_lines && !chooses(step) && is_searched.is_some_and(|next| next.ends_with("grep"))
+                    has_option(step, &['f', 'F']) || step.get(1).is_some_and(|word| !word.starts_with('-'));
+                let next_program = steps.get(index + 1).and_then(|next| next.first());
+                shows_lines
+                    && !filters_processes(step)
+                    && next_program.is_some_and(|next| next.ends_with("grep"))
             }
             _ => false,
         })
@@ -111,11 +120,14 @@ impl Spec {
                 text: text.to_owned(),
             });
         }
-        let mut given = Object::read(text, &KEYS)?;
-        let name = given.needed("name")?;
-        let command = given.needed("command")?;
-        let in_name = |letter: char| letter.is_ascii_lowercase() || letter.is_ascii_digit() || letter == '-';
-        if !(1..=NAME_MAX).contains(&name.len()) || !name.chars().all(in_name) {
+
+        let mut object = Object::read(text, &KEYS)?;
+        let name = object.needed("name")?;
+        let command = object.needed("command")?;
+
+        let is_name_char =
+            |letter: char| letter.is_ascii_lowercase() || letter.is_ascii_digit() || letter == '-';
+        if !(1..=NAME_MAX).contains(&name.len()) || !name.chars().all(is_name_char) {
             let text = format!("name is '{name}', must be 1 to {NAME_MAX} characters from a-z, 0-9 and -");
             return Err(Wrong::at("name", text));
         }
@@ -123,11 +135,12 @@ impl Spec {
             let text = "command is empty, must be a shell command";
             return Err(Wrong::at("command", text.to_owned()));
         }
+
         Ok(Spec {
-            interval: given.time("interval", SHORTEST)?.unwrap_or(INTERVAL),
-            timeout: given.time("timeout", SHORTEST)?.unwrap_or(TIMEOUT),
-            fall: given.number("fall", 1)?.unwrap_or(2),
-            rise: given.number("rise", 1)?.unwrap_or(1),
+            interval: object.time("interval", DURATION_MIN)?.unwrap_or(DEFAULT_INTERVAL),
+            timeout: object.time("timeout", DURATION_MIN)?.unwrap_or(DEFAULT_TIMEOUT),
+            fall: object.number("fall", 1)?.unwrap_or(2),
+            rise: object.number("rise", 1)?.unwrap_or(1),
             name,
             command,
         })
@@ -155,6 +168,7 @@ mod tests {
             fall,
             rise,
         };
+
         assert_eq!(
             parse(&[full, r#"{"name": "x", "command": "a b"}"#]),
             Ok(vec![spec("web-1", [5, 60], 3, 4), spec("x", [10, 5], 2, 1)])
@@ -162,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_that_find_themselves_are_noticed() {
+    fn detects_process_searches_that_match_their_own_command() {
         for (command, finds_itself) in [
             ("pgrep -f myapp", true),
             ("! pgrep -af 'java.*myapp' >/dev/null", true),
@@ -188,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_of_checks_name_a_valid_value() {
+    fn an_invalid_definition_is_rejected_with_the_valid_values() {
         let long = format!(r#"{{"name": "{}", "command": "a"}}"#, "x".repeat(33));
         let twice = r#"{"name": "a", "command": "a"}"#;
         for (texts, expected) in [
@@ -241,6 +255,7 @@ mod tests {
             let error = parse(texts).unwrap_err();
             assert!(error.contains(expected), "{texts:?}: {error}");
         }
+
         let many: Vec<String> = (0..=CHECKS_MAX)
             .map(|n| format!(r#"{{"name": "{n}", "command": "a"}}"#))
             .collect();

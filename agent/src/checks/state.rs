@@ -15,23 +15,23 @@ pub enum State {
     /// The check has no result yet.
     #[default]
     Pending,
-    /// The check found the host fit.
+    /// The host is healthy.
     Passing,
-    /// The check found the host unfit.
+    /// The host is unhealthy.
     Failing,
 }
 
-/// The state of a check, and the results that speak for another state.
+/// The state of a check, which changes only after enough consecutive results contradict it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Standing {
+pub struct DebouncedState {
     state: State,
     /// The number of results in a row that contradict the state.
-    against: u32,
+    opposing_streak: u32,
     /// True if the check has had a result since it was defined or renewed. The first result sets the state at once.
     has_result: bool,
 }
 
-impl Standing {
+impl DebouncedState {
     /// The current state.
     pub fn state(self) -> State {
         self.state
@@ -44,8 +44,8 @@ impl Standing {
 
     /// Adds a result. Returns true if the state has changed. `fall` failures in a row make a check fail, and `rise`
     /// successes make it pass.
-    pub fn take(&mut self, passed: bool, fall: u32, rise: u32) -> bool {
-        let (said, needed) = if passed {
+    pub fn add_result(&mut self, passed: bool, fall: u32, rise: u32) -> bool {
+        let (observed, needed) = if passed {
             (State::Passing, rise)
         } else {
             (State::Failing, fall)
@@ -55,34 +55,36 @@ impl Standing {
         } else {
             1
         };
-        if said == self.state {
-            self.against = 0;
+
+        if observed == self.state {
+            self.opposing_streak = 0;
             return false;
         }
-        self.against = self.against.saturating_add(1);
-        if self.against < needed {
+
+        self.opposing_streak = self.opposing_streak.saturating_add(1);
+        if self.opposing_streak < needed {
             return false;
         }
-        self.state = said;
-        self.against = 0;
+
+        self.state = observed;
+        self.opposing_streak = 0;
         true
     }
 
     /// Makes a check without a result fail. Returns true if the state has changed.
-    pub fn give_up(&mut self) -> bool {
-        let gives_up = !self.has_result && self.state != State::Failing;
-        if gives_up {
+    pub fn fail_if_no_result(&mut self) -> bool {
+        let must_fail = !self.has_result && self.state != State::Failing;
+        if must_fail {
             self.state = State::Failing;
         }
-        gives_up
+        must_fail
     }
 
-    /// The standing of a check that starts over, for example with a new definition. The check keeps its state until the
-    /// first result.
-    pub fn renewed(self) -> Standing {
-        Standing {
+    /// Restarts the check, for example with a new definition. It keeps its state until the first result.
+    pub fn renewed(self) -> DebouncedState {
+        DebouncedState {
             state: self.state,
-            ..Standing::default()
+            ..DebouncedState::default()
         }
     }
 }
@@ -101,22 +103,22 @@ pub fn tag(failing: &[&str], fits: impl FnOnce(&str) -> bool) -> Option<String> 
 mod tests {
     use super::*;
 
-    /// The states after each of these results: `+` is a success, `-` a failure, `!` the time limit of a
-    /// start, `~` a new definition.
+    /// The states after each of these results: `+` is a success, `-` a failure, `!` a timeout before the first result,
+    /// `~` a new definition.
     fn states(results: &str, fall: u32, rise: u32) -> String {
-        let mut standing = Standing::default();
+        let mut debounced = DebouncedState::default();
         let state = |result: char| {
-            let before = standing.state();
+            let before = debounced.state();
             let changed = match result {
-                '!' => standing.give_up(),
+                '!' => debounced.fail_if_no_result(),
                 '~' => {
-                    standing = standing.renewed();
+                    debounced = debounced.renewed();
                     false
                 }
-                result => standing.take(result == '+', fall, rise),
+                result => debounced.add_result(result == '+', fall, rise),
             };
-            assert_eq!(changed, before != standing.state(), "{results}");
-            match standing.state() {
+            assert_eq!(changed, before != debounced.state(), "{results}");
+            match debounced.state() {
                 State::Pending => '?',
                 State::Passing => 'p',
                 State::Failing => 'f',

@@ -5,8 +5,8 @@ use std::ffi::OsString;
 use clap::{Arg, Command};
 
 use super::flags::{self, Flags};
-use super::stray::Stray;
-use super::{Failure, Terminal, correct_flag, key_flags, usage_after};
+use super::stray::StrayArgument;
+use super::{Failure, Terminal, key_flags, suggest_flag, usage_after};
 use crate::daemon;
 use crate::daemon::config::groups;
 use crate::daemon::config::options::{self, Entry, OptionKind, Options};
@@ -70,11 +70,12 @@ fn flag(entry: &'static Entry) -> Arg {
 pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), Failure> {
     let refuse =
         |problem: Problem| Failure::error(format_for_stdout(Level::Err, &format!("==> Error: {problem}")));
-    key_flags::refuse_swallowed(&define(), words).map_err(refuse)?;
+    key_flags::reject_if_taken_as_value(&define(), words).map_err(refuse)?;
+
     let flags = match flags::parse(define(), words) {
         Ok(flags) => flags,
         Err(error) => {
-            let hint = if terminal.takes_hints() {
+            let hint = if terminal.shows_hints() {
                 error.hint(&define())
             } else {
                 None
@@ -83,7 +84,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
                 && let Some(line) = error.line()
             {
                 terminal.help(&format!("{}\n", format_for_stdout(Level::Err, &line)));
-                correct_flag(&error, &define(), terminal);
+                suggest_flag(&error, &define(), terminal);
             }
             let usage = usage_after(&error, &define(), terminal);
             terminal.line(format!("==> {usage}"));
@@ -93,18 +94,21 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
             return Err(Failure::Exit(1));
         }
     };
-    let stray = Stray::find(words, &flags);
+
+    let stray = StrayArgument::find(words, &flags);
     if let Some(stray) = &stray {
         if let Some(reason) = stray.refusal() {
             return Err(refuse(reason.into()));
         }
         terminal.help(&format!("Warning: {}\n", stray.warning()));
     }
+
     let paths = paths(&flags, daemon::config::variables::env_var);
     let mut options = options(&flags).map_err(refuse)?;
-    options.ignored_key_flag = stray.and_then(|stray| stray.refusal_without_key());
-    // An agent runs for long and no longer needs the flags.
+    options.ignored_key_flag = stray.and_then(|stray| stray.error_unless_encrypted());
+    // The agent is long-lived, so free the parsed flags.
     drop(flags);
+
     match daemon::run(&paths, options) {
         0 => Ok(()),
         code => Err(Failure::Exit(code)),
@@ -124,6 +128,7 @@ pub(super) fn paths(flags: &Flags, variable: impl Fn(&str) -> Option<String>) ->
             .unwrap_or_default();
         paths.extend(entry.split_env_value(&text));
     }
+
     let names: Vec<&str> = sources.map(|entry| entry.flag).collect();
     paths.extend(flags.lists_in_order(&names));
     paths
@@ -197,6 +202,7 @@ mod tests {
             "-replay", "-event-handler=eh", "-handler-shell=hs", "-handler-order=ho", "-snapshot=s", "-rejoin", "-syslog", "-broadcast-timeout=3s",
             "-disable-compression", "-tag=x=1", "-tag=y=a=b", "-tag", "x=2",
         ]);
+
         let text = str::to_string;
         let expected = Options {
             node_name: text("n"),
@@ -281,6 +287,7 @@ mod tests {
         let shown = flags.lines().filter_map(|line| line.strip_prefix("  -"));
         let mut shown: Vec<&str> = shown.filter_map(|line| line.split(['=', ' ']).next()).collect();
         assert_eq!(shown[..4], ["node", "bind", "advertise", "join"]);
+
         let flags = options::TABLE.iter().map(|entry| entry.flag);
         let mut flags: Vec<&str> = flags.filter(|flag| !flag.is_empty()).collect();
         shown.sort_unstable();

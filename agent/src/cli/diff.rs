@@ -9,7 +9,7 @@ use similar::algorithms::{Capture, Compact, Replace, myers};
 use similar::group_diff_ops;
 
 /// The number of unchanged lines around a change.
-const CONTEXT: usize = 3;
+const CONTEXT_LINES: usize = 3;
 
 /// The diff between two texts, each with its name. It is empty if the texts are equal.
 pub(super) fn unified((old_name, old): (&str, &str), (new_name, new): (&str, &str)) -> String {
@@ -18,17 +18,19 @@ pub(super) fn unified((old_name, old): (&str, &str), (new_name, new): (&str, &st
     let new = &new[..];
     let mut ops = Compact::new(Replace::new(Capture::new()), old, new);
     let Ok(()) = myers::diff(&mut ops, old, 0..old.len(), new, 0..new.len());
+
     let mut text = String::new();
-    for hunk in group_diff_ops(ops.into_inner().into_inner().into_ops(), CONTEXT) {
+    for hunk in group_diff_ops(ops.into_inner().into_inner().into_ops(), CONTEXT_LINES) {
         let (Some(first), Some(last)) = (hunk.first(), hunk.last()) else {
             continue;
         };
         if text.is_empty() {
             text = format!("--- {old_name}\n+++ {new_name}\n");
         }
-        let removed = span(first.old_range().start..last.old_range().end);
-        let added = span(first.new_range().start..last.new_range().end);
+        let removed = hunk_range(first.old_range().start..last.old_range().end);
+        let added = hunk_range(first.new_range().start..last.new_range().end);
         let _ = writeln!(text, "@@ -{removed} +{added} @@");
+
         for change in hunk.iter().flat_map(|op| op.iter_changes(old, new)) {
             let line = change.value();
             let _ = write!(text, "{}{line}", change.tag());
@@ -40,8 +42,8 @@ pub(super) fn unified((old_name, old): (&str, &str), (new_name, new): (&str, &st
     text
 }
 
-/// Lines in the header of a hunk. An empty range names the line before it.
-fn span(lines: Range<usize>) -> String {
+/// Formats a line range for the header of a hunk. An empty range names the line before it.
+fn hunk_range(lines: Range<usize>) -> String {
     match lines.len() {
         0 => format!("{},0", lines.start),
         1 => lines.end.to_string(),
@@ -60,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn the_format_is_that_of_diff_u() {
+    fn the_output_matches_gnu_diff_unified_format() {
         let old = "1\n2\n3\n4\n5\n6\n7\n8\n9\n10\n";
         let new = "one\n2\n3\n4\n5\n6\n7\n8\n9\n10";
         assert_eq!(

@@ -12,14 +12,14 @@ use super::plural::counted;
 use super::{Failure, Terminal, flags, rpc};
 use crate::go::printable::word;
 use crate::rpc::stats::{self, Stats};
-use announce::{Reach, announce};
+use announce::{Propagation, announce};
 use fyrd_runtime::members::ready::{DRAIN, MAINTENANCE, UNREADY, drain_for};
 
 /// The time that a server gets to pass its checks after a restart.
-const START: Duration = Duration::from_secs(60);
+const DEFAULT_CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The time in which balancers stop sending requests, and servers finish the requests that are running.
-const WAIT: Duration = Duration::from_secs(5);
+/// The time for load balancers to stop sending requests, and for servers to finish those in flight.
+const DEFAULT_WAIT: Duration = Duration::from_secs(5);
 
 pub(super) fn define() -> Command {
     Command::new("drain")
@@ -75,14 +75,16 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
     if is_off && flags.string("reason").is_some() {
         return Err(Failure::Usage(Some("-reason cannot be used with -off.")));
     }
-    let time = |name: &str, usual| match flags.duration(name).map(|time| u64::try_from(time.nanos)) {
-        None => Ok(usual),
+
+    let time = |name: &str, default| match flags.duration(name).map(|time| u64::try_from(time.nanos)) {
+        None => Ok(default),
         Some(Ok(nanos)) => Ok(Duration::from_nanos(nanos)),
         Some(Err(_)) => Err(Failure::error(format!("Error: -{name} must not be negative"))),
     };
-    let wait = time("wait", WAIT)?;
-    let timeout = time("timeout", START)?;
+    let wait = time("wait", DEFAULT_WAIT)?;
+    let timeout = time("timeout", DEFAULT_CHECK_TIMEOUT)?;
     let reason = drain_for(flags.string("reason").unwrap_or_default());
+
     rpc::with_agent(&flags, terminal, async |terminal, mut client| {
         let (changed, failure) = if !is_off {
             let tags = BTreeMap::from([(DRAIN.to_owned(), reason)]);
@@ -99,9 +101,10 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
             )
         };
         changed.map_err(rpc::failed(failure))?;
+
         let stats = rpc::stats(&mut client).await?;
-        let reach = announce(&flags, &mut client, &stats).await?;
-        if reach == Reach::Nobody {
+        let propagation = announce(&flags, &mut client, &stats).await?;
+        if propagation == Propagation::Nobody {
             warn_if_unsaved(terminal, &stats);
             let state = if is_off { "no longer drained" } else { "drained" };
             return Err(Failure::error(format!(
@@ -109,9 +112,10 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
                  then run the command again"
             )));
         }
+
         if is_off {
-            terminal.line(back(&stats));
-            warn_of_untold(terminal, reach);
+            terminal.line(undrained_message(&stats));
+            warn_if_unconfirmed(terminal, propagation);
             warn_if_unsaved(terminal, &stats);
             if stats::STARTS_DRAINED.get(&stats).is_some() {
                 terminal.help(
@@ -121,27 +125,29 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
             }
             return Ok(());
         }
-        terminal.line(match reach {
-            Reach::Cluster => "The cluster knows that this host is drained",
+
+        terminal.line(match propagation {
+            Propagation::Cluster => "The cluster knows that this host is drained",
             _ => "This host is drained",
         });
-        warn_of_untold(terminal, reach);
+        warn_if_unconfirmed(terminal, propagation);
         if !warn_if_unsaved(terminal, &stats)
-            && let Some(warning) = forgets(&stats)
+            && let Some(warning) = persistence_warning(&stats)
         {
             terminal.help(&format!("Warning: {warning}\n"));
         }
+
         tokio::time::sleep(wait).await;
         Ok(())
     })
 }
 
-fn warn_of_untold(terminal: &mut Terminal<'_>, reach: Reach) {
-    if let Reach::AllBut(untold) = reach {
+fn warn_if_unconfirmed(terminal: &mut Terminal<'_>, propagation: Propagation) {
+    if let Propagation::AllBut(unconfirmed) = propagation {
         terminal.help(&format!(
             "Warning: {} may not know of this change yet. If UDP is blocked, it can \
              take minutes to reach all load balancers. Check the network with 'fyrd ping -all'\n",
-            counted(untold, "member")
+            counted(unconfirmed, "member")
         ));
     }
 }
@@ -160,7 +166,7 @@ pub(super) fn warn_if_unsaved(terminal: &mut Terminal<'_>, stats: &Stats) -> boo
 }
 
 /// The message after the end of a drain.
-fn back(stats: &Stats) -> String {
+fn undrained_message(stats: &Stats) -> String {
     match stats.get(stats::TAGS).and_then(|tags| tags.get(UNREADY)) {
         None => "This host is in service".to_owned(),
         Some(failing) => format!("This host is not drained, but checks fail: {}", word(failing)),
@@ -168,7 +174,7 @@ fn back(stats: &Stats) -> String {
 }
 
 /// The reason why a restart of the agent ends the drain; `None` if the drain survives it.
-fn forgets(stats: &Stats) -> Option<&'static str> {
+fn persistence_warning(stats: &Stats) -> Option<&'static str> {
     if !stats.contains_key(stats::FYRD) {
         return Some("this is a Serf agent; unless it has a tags file, the drain ends when it restarts");
     }
@@ -186,9 +192,9 @@ fn forgets(stats: &Stats) -> Option<&'static str> {
 mod tests {
     use super::*;
 
-    fn stats(figures: &[(&str, &str, &str)]) -> Stats {
+    fn stats(entries: &[(&str, &str, &str)]) -> Stats {
         let mut stats = Stats::new();
-        for (group, key, value) in figures {
+        for (group, key, value) in entries {
             let group = stats.entry((*group).to_owned()).or_default();
             group.insert((*key).to_owned(), (*value).to_owned());
         }
@@ -196,9 +202,9 @@ mod tests {
     }
 
     #[test]
-    fn a_drain_that_ends_with_the_agent_is_told() {
+    fn warns_if_a_drain_would_not_survive_a_restart() {
         let fyrd = ("fyrd", "profile", "lan");
-        for (figures, expected) in [
+        for (entries, expected) in [
             (&[("agent", "name", "a")][..], Some("this is a Serf agent")),
             (&[fyrd], Some("neither a snapshot nor a tags file")),
             (&[fyrd, ("fyrd", "tags_file", "/a")], None),
@@ -208,20 +214,20 @@ mod tests {
                 Some("is not being written"),
             ),
         ] {
-            let warning = forgets(&stats(figures));
+            let warning = persistence_warning(&stats(entries));
             let fits = match expected {
                 Some(text) => warning.is_some_and(|warning| warning.contains(text)),
                 None => warning.is_none(),
             };
-            assert!(fits, "{figures:?}: {warning:?}");
+            assert!(fits, "{entries:?}: {warning:?}");
         }
     }
 
     #[test]
-    fn a_host_whose_checks_fail_is_not_called_in_service() {
-        assert_eq!(back(&stats(&[])), "This host is in service");
+    fn a_host_with_failing_checks_is_not_reported_as_in_service() {
+        assert_eq!(undrained_message(&stats(&[])), "This host is in service");
         assert_eq!(
-            back(&stats(&[("tags", "unready", "web,disk")])),
+            undrained_message(&stats(&[("tags", "unready", "web,disk")])),
             "This host is not drained, but checks fail: web,disk"
         );
     }

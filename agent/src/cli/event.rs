@@ -40,6 +40,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         }
     };
     let coalesce = flags.boolean("coalesce").unwrap_or(true);
+
     rpc::with_agent(&flags, terminal, async |terminal, mut client| {
         let event = EventRequest {
             coalesce,
@@ -53,8 +54,9 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         terminal.line(format!(
             "Event '{name}' dispatched! Coalescing enabled: {coalesce}"
         ));
+
         let stats = client.stats().await.unwrap_or_default();
-        rpc::show_doubts(terminal, &stats);
+        rpc::show_list_warnings(terminal, &stats);
         if stats::WAITING_FOR_JOIN.get(&stats).is_some() {
             terminal.help(
                 "Note: the event waits for the agent to join its cluster, for at most 60 s. If the agent crashes \

@@ -132,14 +132,14 @@ impl FlagError {
         }
     }
 
-    /// The error for people, which suggests the nearest flag of the command.
+    /// The error for an interactive user, which suggests the most similar flag.
     pub fn hint(&self, command: &Command) -> Option<String> {
         let FlagError::Unknown(name) = self else {
             return self.line();
         };
         let known = command.get_arguments().filter_map(Arg::get_long);
         Some(match suggest(name, known) {
-            Some(meant) => format!("unknown flag -{name}; did you mean -{meant}?"),
+            Some(suggestion) => format!("unknown flag -{name}; did you mean -{suggestion}?"),
             None => format!("unknown flag -{name}"),
         })
     }
@@ -151,7 +151,7 @@ impl FlagError {
 /// Flags after the first positional argument are positional arguments too, as in Serf. On a terminal, a warning names
 /// them.
 pub fn parse(command: Command, words: &[OsString]) -> Result<Flags, FlagError> {
-    let late = late_flags(&command, words);
+    let late = misplaced_flags(&command, words);
     let flags = parse_front(command, words)?;
     if std::io::stderr().is_terminal() {
         for word in late {
@@ -161,7 +161,7 @@ pub fn parse(command: Command, words: &[OsString]) -> Result<Flags, FlagError> {
     Ok(flags)
 }
 
-/// The flag of the command that this word names, with or without a value.
+/// The flag of the command that this argument names, with or without a value.
 pub(super) fn find<'a>(command: &'a Command, word: &OsStr) -> Option<&'a Arg> {
     let name = name(word)?;
     command
@@ -169,20 +169,20 @@ pub(super) fn find<'a>(command: &'a Command, word: &OsStr) -> Option<&'a Arg> {
         .find(|arg| arg.get_long() == Some(name.as_str()))
 }
 
-/// The name in a word that has the form of a flag.
+/// The flag's name, if the argument has the form of a flag.
 fn name(word: &OsStr) -> Option<String> {
     split_flag(&flag_text(word)?).map(|(name, _)| name.to_owned())
 }
 
-/// The words after the first ordinary word that look like flags of the command. Only boolean flags keep their value,
-/// because any other could be a key or a token.
-fn late_flags(command: &Command, words: &[OsString]) -> Vec<String> {
+/// The command's flags that appear after the first positional argument. Only boolean flags keep their value, because
+/// any other could be a key or a token.
+fn misplaced_flags(command: &Command, words: &[OsString]) -> Vec<String> {
     let mut rest = words.iter();
     while let Some(word) = rest.next() {
         match flag_text(word) {
             None => break,
             Some(text) if text.is_empty() => return Vec::new(),
-            // The next word is the value of this flag.
+            // The next argument is the value of this flag.
             Some(text) if !text.contains('=') => {
                 if find(command, word).is_some_and(|arg| !is_boolean(arg)) {
                     rest.next();
@@ -191,6 +191,7 @@ fn late_flags(command: &Command, words: &[OsString]) -> Vec<String> {
             Some(_) => {}
         }
     }
+
     let shown = |word: &OsString| {
         let arg = find(command, word)?;
         let word = word.to_string_lossy();
@@ -208,46 +209,51 @@ pub fn parse_front(command: Command, words: &[OsString]) -> Result<Flags, FlagEr
         .no_binary_name(true)
         .disable_help_flag(true)
         .args_override_self(true);
-    let mut normal: Vec<OsString> = Vec::new();
+
+    let mut normalized: Vec<OsString> = Vec::new();
     let mut rest = words.iter();
     while let Some(text) = rest.as_slice().first().and_then(|word| flag_text(word)) {
         let word = rest.next().map(|word| word.to_string_lossy()).unwrap_or_default();
         if text.is_empty() {
             break;
         }
+
         let word = redact(&word);
         if text.contains(char::REPLACEMENT_CHARACTER) {
-            return Err(bad(format!("flag is not valid UTF-8: {word}")));
+            return Err(invalid(format!("flag is not valid UTF-8: {word}")));
         }
-        let (name, attached) = split_flag(&text).ok_or_else(|| bad(format!("bad flag syntax: {word}")))?;
+        let (name, attached) =
+            split_flag(&text).ok_or_else(|| invalid(format!("bad flag syntax: {word}")))?;
         let Some(arg) = command.get_arguments().find(|arg| arg.get_long() == Some(name)) else {
             return Err(match name {
                 "h" | "help" => FlagError::Help,
                 _ => FlagError::Unknown(redact(name)),
             });
         };
+
         let value = match attached {
             Some(value) => value.to_owned(),
             None if is_boolean(arg) => "true".to_owned(),
             None => {
                 let next = rest
                     .next()
-                    .ok_or_else(|| bad(format!("flag needs an argument: -{name}")))?;
+                    .ok_or_else(|| invalid(format!("flag needs an argument: -{name}")))?;
                 utf8(next).ok_or_else(|| {
-                    bad(format!(
+                    invalid(format!(
                         "invalid value {} for flag -{name}: not valid UTF-8",
                         quote_value(name, next)
                     ))
                 })?
             }
         };
-        check(arg, name, &value)?;
-        normal.push(format!("--{name}={value}").into());
+        check_value(arg, name, &value)?;
+        normalized.push(format!("--{name}={value}").into());
     }
+
     let words = rest.cloned().collect();
     let matches = command
-        .try_get_matches_from(normal)
-        .map_err(|error| bad(error.to_string()))?;
+        .try_get_matches_from(normalized)
+        .map_err(|error| invalid(error.to_string()))?;
     Ok(Flags { matches, words })
 }
 
@@ -256,30 +262,31 @@ pub fn parse_between(
     define: fn() -> Command,
     words: &[OsString],
 ) -> Result<(Flags, Vec<OsString>), FlagError> {
-    let mut of_flags = Vec::new();
-    let mut others = Vec::new();
+    let mut flag_args = Vec::new();
+    let mut positionals = Vec::new();
     let mut rest = words;
     loop {
         let after = parse_front(define(), rest)?.words().len();
         let (read, left) = rest.split_at(rest.len() - after);
         let ends = read.last().is_some_and(|word| word == "--");
-        of_flags.extend(read.iter().filter(|word| *word != "--").cloned());
+        flag_args.extend(read.iter().filter(|word| *word != "--").cloned());
         match left.split_first() {
             None => break,
             Some(_) if ends => {
-                others.extend_from_slice(left);
+                positionals.extend_from_slice(left);
                 break;
             }
             Some((word, left)) => {
-                others.push(word.clone());
+                positionals.push(word.clone());
                 rest = left;
             }
         }
     }
-    Ok((parse_front(define(), &of_flags)?, others))
+
+    Ok((parse_front(define(), &flag_args)?, positionals))
 }
 
-/// The text after the dashes of a flag. An empty text means `--`, and `None` a word that is not a flag.
+/// The text after the dashes of a flag: empty for `--`, and `None` if the argument is not a flag.
 fn flag_text(word: &OsStr) -> Option<String> {
     let text = word.to_string_lossy();
     let after = text.strip_prefix('-')?;
@@ -329,7 +336,7 @@ fn redact(word: &str) -> String {
     }
 }
 
-fn bad(text: String) -> FlagError {
+fn invalid(text: String) -> FlagError {
     FlagError::Bad(text)
 }
 
@@ -338,12 +345,12 @@ pub(super) fn is_boolean(arg: &Arg) -> bool {
 }
 
 /// Checks a value by Go's rules and with Go's error text, before clap reports the same error in its own words.
-fn check(arg: &Arg, name: &str, value: &str) -> Result<(), FlagError> {
+fn check_value(arg: &Arg, name: &str, value: &str) -> Result<(), FlagError> {
     let kind = arg.get_value_parser().type_id();
     let reason = if kind == TypeId::of::<bool>() {
         return match go::parse_boolean(value) {
             Ok(_) => Ok(()),
-            Err(error) => Err(bad(format!(
+            Err(error) => Err(invalid(format!(
                 "invalid boolean value {} for -{name}: {error}",
                 go::quote(value)
             ))),
@@ -359,8 +366,9 @@ fn check(arg: &Arg, name: &str, value: &str) -> Result<(), FlagError> {
     } else {
         None
     };
+
     match reason {
-        Some(reason) => Err(bad(format!(
+        Some(reason) => Err(invalid(format!(
             "invalid value {} for flag -{name}: {reason}",
             go::quote(value)
         ))),
@@ -387,60 +395,61 @@ mod tests {
         ])
     }
 
-    fn try_words(words: &[&str]) -> Result<Flags, FlagError> {
+    fn try_parse(words: &[&str]) -> Result<Flags, FlagError> {
         let words: Vec<OsString> = words.iter().map(OsString::from).collect();
         parse(command(), &words)
     }
 
     #[test]
-    fn both_dashes_and_both_ways_of_a_value() {
+    fn a_flag_takes_one_or_two_dashes_and_an_attached_or_separate_value() {
         for words in [
             ["-name=x", "w"].as_slice(),
             &["--name=x", "w"],
             &["-name", "x", "w"],
             &["--name", "x", "w"],
         ] {
-            let flags = try_words(words).unwrap();
+            let flags = try_parse(words).unwrap();
             assert_eq!(flags.string("name"), Some("x"), "{words:?}");
             assert_eq!(flags.words(), ["w"]);
         }
-        assert_eq!(try_words(&["-name="]).unwrap().string("name"), Some(""));
-        assert_eq!(try_words(&["-name", ""]).unwrap().string("name"), Some(""));
+
+        assert_eq!(try_parse(&["-name="]).unwrap().string("name"), Some(""));
+        assert_eq!(try_parse(&["-name", ""]).unwrap().string("name"), Some(""));
         assert_eq!(
-            try_words(&["-name", "-detailed"]).unwrap().string("name"),
+            try_parse(&["-name", "-detailed"]).unwrap().string("name"),
             Some("-detailed")
         );
-        assert_eq!(try_words(&["-name=a=b"]).unwrap().string("name"), Some("a=b"));
+        assert_eq!(try_parse(&["-name=a=b"]).unwrap().string("name"), Some("a=b"));
     }
 
     #[test]
-    fn a_boolean_flag_takes_no_separate_word() {
-        let flags = try_words(&["-detailed", "false", "x"]).unwrap();
+    fn a_boolean_flag_does_not_consume_the_next_argument() {
+        let flags = try_parse(&["-detailed", "false", "x"]).unwrap();
         assert!(flags.is_set("detailed"));
         assert_eq!(flags.words(), ["false", "x"]);
-        assert!(!try_words(&["-detailed=F"]).unwrap().is_set("detailed"));
-        assert_eq!(try_words(&[]).unwrap().boolean("detailed"), None);
+        assert!(!try_parse(&["-detailed=F"]).unwrap().is_set("detailed"));
+        assert_eq!(try_parse(&[]).unwrap().boolean("detailed"), None);
     }
 
     #[test]
-    fn flags_end_at_a_word_or_two_dashes() {
+    fn flags_end_at_a_positional_argument_or_two_dashes() {
         assert_eq!(
-            try_words(&["a", "-detailed"]).unwrap().words(),
+            try_parse(&["a", "-detailed"]).unwrap().words(),
             ["a", "-detailed"]
         );
-        assert_eq!(try_words(&["--", "-detailed"]).unwrap().words(), ["-detailed"]);
+        assert_eq!(try_parse(&["--", "-detailed"]).unwrap().words(), ["-detailed"]);
         assert_eq!(
-            try_words(&["-", "-detailed"]).unwrap().words(),
+            try_parse(&["-", "-detailed"]).unwrap().words(),
             ["-", "-detailed"]
         );
-        assert_eq!(try_words(&["", "-detailed"]).unwrap().words(), ["", "-detailed"]);
+        assert_eq!(try_parse(&["", "-detailed"]).unwrap().words(), ["", "-detailed"]);
     }
 
     #[test]
-    fn flags_behind_words_are_found() {
+    fn detects_flags_after_positional_arguments() {
         let late = |words: &[&str]| {
             let words: Vec<OsString> = words.iter().map(OsString::from).collect();
-            late_flags(&command(), &words)
+            misplaced_flags(&command(), &words)
         };
         assert_eq!(
             late(&["deploy", "-detailed=false", "--name"]),
@@ -450,6 +459,7 @@ mod tests {
             late(&["-name", "x", "-detailed", "deploy", "-tag", "y"]),
             ["-tag"]
         );
+
         let nothing: [&[&str]; 4] = [
             &["-name", "-detailed", "deploy", "-5", "-unknown"],
             &["--", "deploy", "-detailed"],
@@ -462,20 +472,20 @@ mod tests {
     }
 
     #[test]
-    fn the_last_scalar_counts_and_lists_grow() {
-        let flags = try_words(&["-name=a", "-tag=x,y", "-name=b", "-tag", "z"]).unwrap();
+    fn a_repeated_scalar_is_overwritten_and_a_list_is_appended() {
+        let flags = try_parse(&["-name=a", "-tag=x,y", "-name=b", "-tag", "z"]).unwrap();
         assert_eq!(flags.string("name"), Some("b"));
         assert_eq!(flags.list("tag"), ["x,y", "z"]);
         assert!(
-            try_words(&["-detailed=false", "-detailed"])
+            try_parse(&["-detailed=false", "-detailed"])
                 .unwrap()
                 .is_set("detailed")
         );
     }
 
     #[test]
-    fn typed_values() {
-        let flags = try_words(&["-factor=0x10", "-timeout", "1.5s"]).unwrap();
+    fn parses_integer_and_duration_values() {
+        let flags = try_parse(&["-factor=0x10", "-timeout", "1.5s"]).unwrap();
         assert_eq!(flags.integer("factor"), Some(16));
         assert_eq!(
             flags.duration("timeout"),
@@ -484,7 +494,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_read_as_go_writes_them() {
+    fn error_messages_match_go() {
         let cases: &[(&[&str], &str)] = &[
             (&["-nosuch"], "flag provided but not defined: -nosuch"),
             (&["-nosuch=1"], "flag provided but not defined: -nosuch"),
@@ -517,10 +527,11 @@ mod tests {
             ),
         ];
         for (words, expected) in cases {
-            assert_eq!(try_words(words).unwrap_err().line().as_deref(), Some(*expected));
+            assert_eq!(try_parse(words).unwrap_err().line().as_deref(), Some(*expected));
         }
+
         for words in [["--h"], ["-h=x"], ["-help"]] {
-            assert_eq!(try_words(&words).unwrap_err(), FlagError::Help);
+            assert_eq!(try_parse(&words).unwrap_err(), FlagError::Help);
         }
     }
 

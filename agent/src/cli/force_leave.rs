@@ -11,7 +11,7 @@ use crate::go::printable;
 use crate::rpc::client::Client;
 use crate::rpc::types::MembersFilteredRequest;
 
-const SECOND_MAJORITY: &str = "Warning: quorums no longer count these members. If they are still running behind a network \
+const SPLIT_BRAIN_WARNING: &str = "Warning: quorums no longer count these members. If they are still running behind a network \
     partition, both sides can now have a majority until the partition ends.\n";
 
 pub(super) fn define() -> Command {
@@ -53,9 +53,10 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         )));
     };
     let name = rpc::text_word(name)?;
+
     rpc::with_agent(&flags, terminal, async |terminal, mut client| {
-        let hint = if terminal.takes_hints() {
-            why_in_vain(&mut client, &name).await
+        let hint = if terminal.shows_hints() {
+            no_effect_warning(&mut client, &name).await
         } else {
             None
         };
@@ -78,25 +79,27 @@ fn clear_failed(terminal: &mut Terminal<'_>, flags: &Flags, nanos: i64) -> Resul
     }
     let age = u64::try_from(nanos).map(Duration::from_nanos);
     let age = age.map_err(|_| Failure::error("Error: -failed-for must not be negative".to_owned()))?;
+
     rpc::with_agent(flags, terminal, async |terminal, mut client| {
         let names = client
             .force_leave_failed_members(age, flags.is_set("prune"))
             .await;
         let names = names.map_err(rpc::failed("Error force leaving"))?;
+
         for name in &names {
             terminal.line(printable::lines(name));
         }
         if names.is_empty() {
             terminal.hint("No member has been down for that long");
         } else {
-            terminal.help(SECOND_MAJORITY);
+            terminal.help(SPLIT_BRAIN_WARNING);
         }
         Ok(())
     })
 }
 
 /// The reason why the member will not be listed as left, if there is one. The agent itself accepts every name.
-async fn why_in_vain(client: &mut Client, name: &str) -> Option<String> {
+async fn no_effect_warning(client: &mut Client, name: &str) -> Option<String> {
     // If the agent does not answer, the command itself reports the error.
     let members = client
         .counted_members(MembersFilteredRequest::default())

@@ -65,6 +65,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
             return Err(Failure::Exit(BAD_USAGE));
         }
     };
+
     let unit = flags.string("unit");
     let directory = flags.words().first();
     migrate(terminal, unit, directory, flags.is_set("check")).map_err(|problem| {

@@ -58,10 +58,10 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
     match words.first().and_then(|word| word.to_str()) {
         Some("list") if words.len() == 1 => {
             rpc::with_agent(&flags, terminal, async |terminal, mut client| {
-                let handlers = reports(&mut client).await?;
+                let handlers = fetch_handlers(&mut client).await?;
                 Format::of(&flags)?.print(
                     terminal,
-                    &handlers.iter().map(Shown::of).collect::<Vec<_>>(),
+                    &handlers.iter().map(HandlerJson::of).collect::<Vec<_>>(),
                     || text(&handlers),
                 )
             })
@@ -72,7 +72,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
             let event = flags.string("event");
             let of = flags.string("of");
             rpc::with_agent(&flags, terminal, async |terminal, mut client| {
-                try_out(terminal, &mut client, &name, event, of, payload.clone()).await
+                test_handler(terminal, &mut client, &name, event, of, payload.clone()).await
             })
         }
         Some("run") => Err(Failure::Usage(Some(
@@ -83,7 +83,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
     }
 }
 
-async fn reports(client: &mut Client) -> Result<Vec<HandlerReport>, Failure> {
+async fn fetch_handlers(client: &mut Client) -> Result<Vec<HandlerReport>, Failure> {
     client
         .handlers()
         .await
@@ -92,7 +92,7 @@ async fn reports(client: &mut Client) -> Result<Vec<HandlerReport>, Failure> {
 
 /// A handler as JSON.
 #[derive(serde::Serialize)]
-struct Shown<'a> {
+struct HandlerJson<'a> {
     name: &'a str,
     on: &'a str,
     only: &'a str,
@@ -103,9 +103,9 @@ struct Shown<'a> {
     last_failure: &'a str,
 }
 
-impl Shown<'_> {
-    fn of(report: &HandlerReport) -> Shown<'_> {
-        Shown {
+impl HandlerJson<'_> {
+    fn of(report: &HandlerReport) -> HandlerJson<'_> {
+        HandlerJson {
             name: &report.name,
             on: &report.on,
             only: &report.only,
@@ -131,6 +131,7 @@ fn text(handlers: &[HandlerReport]) -> String {
             .map(|text| cell(text))
             .join("|")
     }));
+
     let mut text = table::columns(&rows);
     for handler in running.iter().filter(|handler| !handler.mistake.is_empty()) {
         text += &format!("\nmistake: {}", go::printable::lines(&handler.mistake));
@@ -149,7 +150,7 @@ fn text(handlers: &[HandlerReport]) -> String {
     text
 }
 
-async fn try_out(
+async fn test_handler(
     terminal: &mut Terminal<'_>,
     client: &mut Client,
     name: &str,
@@ -157,7 +158,7 @@ async fn try_out(
     of: Option<&str>,
     payload: Vec<u8>,
 ) -> Result<(), Failure> {
-    let handlers = reports(client).await?;
+    let handlers = fetch_handlers(client).await?;
     let Some(handler) = handlers.iter().find(|handler| handler.name == name) else {
         return Err(Failure::error(format!(
             "Error: there is no handler '{name}'; see 'handlers list'"
@@ -172,6 +173,7 @@ async fn try_out(
     if !handler.mistake.is_empty() {
         terminal.help(&format!("mistake: {}\n", handler.mistake));
     }
+
     let filter = EventFilter::parse(event.unwrap_or(handler.on.split(',').next().unwrap_or_default()));
     if !filter.is_valid() {
         return Err(Failure::error(format!(
@@ -179,13 +181,15 @@ async fn try_out(
             filter.event
         )));
     }
+
     let stats = rpc::stats(client).await?;
     #[cfg(unix)]
-    if let Some(note) = stats::UID.get(&stats).and_then(other_user) {
+    if let Some(note) = stats::UID.get(&stats).and_then(user_mismatch_note) {
         terminal.help(&note);
     }
     let own_name = stats::NAME.get(&stats).unwrap_or_default().to_owned();
     let tags = stats.get(stats::TAGS).cloned().unwrap_or_default();
+
     let event = match &*filter.event {
         "user" | "*" => Event::User {
             ltime: 0,
@@ -204,20 +208,21 @@ async fn try_out(
             isolated: filter.event == "isolated",
         },
         kind => Event::Member {
-            kind: KINDS
+            kind: MEMBER_EVENT_KINDS
                 .into_iter()
                 .find(|known| known.as_str() == kind)
                 .unwrap_or(MemberEventKind::Join),
             members: vec![member(client, of.unwrap_or(&own_name)).await?],
         },
     };
+
     let variables = environment::variables(&event, &own_name, &tags);
     execute(&handler.command, variables, &environment::standard_input(&event))
 }
 
 /// A note if this process and the agent run as different users. `uid` is the agent's.
 #[cfg(unix)]
-fn other_user(uid: &str) -> Option<String> {
+fn user_mismatch_note(uid: &str) -> Option<String> {
     use nix::unistd::{Uid, User, geteuid};
     let agent = Some(Uid::from_raw(uid.parse().ok()?)).filter(|uid| *uid != geteuid())?;
     let name = |uid| {
@@ -234,7 +239,7 @@ fn other_user(uid: &str) -> Option<String> {
     ))
 }
 
-const KINDS: [MemberEventKind; 5] = [
+const MEMBER_EVENT_KINDS: [MemberEventKind; 5] = [
     MemberEventKind::Join,
     MemberEventKind::Leave,
     MemberEventKind::Failed,
@@ -313,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn a_word_too_many_is_not_called_unknown() {
+    fn an_extra_argument_is_a_usage_error_not_an_unknown_subcommand() {
         let (mut out, mut err) = (Vec::new(), Vec::new());
         let mut terminal = Terminal::new("fyrd".into(), &mut out, &mut err);
         let result = run(&mut terminal, &["list".into(), "x".into()]);

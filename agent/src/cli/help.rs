@@ -52,6 +52,7 @@ impl Page {
             |text: Option<&clap::builder::StyledStr>| text.map(ToString::to_string).unwrap_or_default();
         let lines = |text: String| text.lines().map(|line| line.replace('\t', "    ")).collect();
         let description = text(command.get_long_about().or(command.get_about()));
+
         let mut flags: Vec<&Arg> = command.get_arguments().collect();
         flags.sort_by_key(|arg| arg.get_help_heading().is_some());
         let sections = flags.chunk_by(|a, b| a.get_help_heading() == b.get_help_heading());
@@ -60,6 +61,7 @@ impl Page {
             let flags = flags.iter().copied().map(Flag::of);
             (heading.unwrap_or("Options").to_owned(), flags.collect())
         };
+
         Page {
             name: command.get_name().to_owned(),
             summary: text(command.get_about()),
@@ -95,7 +97,8 @@ impl Block {
             Block::Paragraph(text) => format!("{}\n", wrap(text, 2)),
             Block::List(items) => {
                 let widest = items.iter().map(|(term, _)| term.len()).max().unwrap_or_default();
-                let item = |(term, text): &(String, String)| beside(&format!("    {term}"), text, widest + 7);
+                let item =
+                    |(term, text): &(String, String)| two_columns(&format!("    {term}"), text, widest + 7);
                 items.iter().map(item).collect()
             }
         }
@@ -134,6 +137,7 @@ pub(super) fn command_help(program: &str, command: &Command) -> String {
     for block in &page.description {
         help.push_str(&format!("\n{}", block.text()));
     }
+
     if !page.examples.is_empty() {
         help.push_str("\nExamples:\n");
     }
@@ -145,11 +149,12 @@ pub(super) fn command_help(program: &str, command: &Command) -> String {
         };
         help.push_str(&format!("{gap}  {line}\n"));
     }
+
     for (heading, flags) in &page.sections {
         help.push_str(&format!("\n{heading}:\n\n"));
         for flag in flags {
             let head = format!("  {}", flag.with_value());
-            help.push_str(&beside(&head, &flag.description, DESCRIPTION_COLUMN));
+            help.push_str(&two_columns(&head, &flag.description, DESCRIPTION_COLUMN));
         }
     }
     help.trim_end().to_owned()
@@ -183,7 +188,7 @@ pub(super) fn general_help(program: &str, commands: &[Command]) -> String {
 }
 
 /// Puts `text` in a column to the right of `head`, or below a head that is too long.
-fn beside(head: &str, text: &str, column: usize) -> String {
+fn two_columns(head: &str, text: &str, column: usize) -> String {
     let text = wrap(text, column);
     if head.len() + 1 < column {
         format!("{head:column$}{}\n", text.trim_start())
@@ -260,8 +265,10 @@ Rare:
     fn every_help_fits_the_screen_and_has_an_example_with_valid_flags() {
         let commands = crate::cli::commands();
         for command in &commands {
-            let (name, help) = (command.get_name(), command_help("fyrd", command));
+            let name = command.get_name();
+            let help = command_help("fyrd", command);
             assert_eq!(help.lines().find(|line| line.len() > LINE_WIDTH), None);
+
             let examples = Page::of(command).examples.join("\n").replace("\\\n", "");
             let calls = examples
                 .lines()
@@ -272,6 +279,7 @@ Rare:
                 .filter_map(|call| Some(call.split_once(&start)?.1))
                 .collect();
             assert!(!calls.is_empty(), "{name} has no example");
+
             for call in calls {
                 let mut words: Vec<_> = call.split_whitespace().map(Into::into).collect();
                 while !words.is_empty() {

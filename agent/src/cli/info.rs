@@ -37,9 +37,9 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
 
 fn text(stats: &Stats) -> String {
     let mut text = String::new();
-    for (group, figures) in stats {
+    for (group, entries) in stats {
         text.push_str(&format!("{}:\n", word(group)));
-        for (key, value) in figures {
+        for (key, value) in entries {
             text.push_str(&format!("\t{} = {}\n", word(key), word(value)));
         }
     }
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_is_one_line() {
+    fn control_characters_in_keys_and_values_are_escaped() {
         let tags = BTreeMap::from([("a\n".into(), "\u{1b}[2J\nserf:".into())]);
         let stats = Stats::from([("tags".into(), tags)]);
         assert_eq!(text(&stats), "tags:\n\ta\\n = \\x1b[2J\\nserf:");

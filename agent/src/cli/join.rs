@@ -43,10 +43,12 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
     {
         terminal.hint(&format!("Warning: {hint}"));
     }
+
     rpc::with_agent(&flags, terminal, async |terminal, mut client| {
         let join = client.join(addresses, flags.is_set("replay"));
         let joined = Progress::start().wait(terminal, "joining", join).await;
         let joined = joined.map_err(rpc::failed("Error joining the cluster"))?;
+
         terminal.line(format!(
             "Successfully joined cluster by contacting {} nodes.",
             joined.num

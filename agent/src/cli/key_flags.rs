@@ -1,4 +1,4 @@
-//! Finds key flags that the flag parser would miss, so that a slip on the command line cannot turn encryption off.
+//! Finds key flags that the flag parser would miss, so that a typo on the command line cannot turn encryption off.
 
 use std::ffi::{OsStr, OsString};
 
@@ -8,12 +8,12 @@ use super::flags;
 use crate::daemon::config::options::{ENCRYPTION_KEY_OPTIONS, TABLE};
 use fyrd_runtime::problem::Problem;
 
-/// Ends each refusal, because the other hosts may have started with the same slip.
-pub(super) const IF_PLAINTEXT: &str =
+/// Appended to each error, because the other hosts may have been started with the same typo.
+pub(super) const PLAINTEXT_ADVICE: &str =
     "If the cluster runs in plaintext, remove the key flag too, or this host will be isolated";
 
 /// Fails if a key flag would become the value of another flag. Call this before the parser, whose errors quote values.
-pub(super) fn refuse_swallowed(command: &Command, words: &[OsString]) -> Result<(), Problem> {
+pub(super) fn reject_if_taken_as_value(command: &Command, words: &[OsString]) -> Result<(), Problem> {
     let mut rest = words.iter();
     while let Some(word) = rest.next()
         && let Some(flag) = flags::find(command, word)
@@ -24,22 +24,23 @@ pub(super) fn refuse_swallowed(command: &Command, words: &[OsString]) -> Result<
             && !word.as_encoded_bytes().contains(&b'=')
             && let Some(next) = rest.next()
         {
-            if let Some(key_flag) = named_by(next) {
+            if let Some(key_flag) = intended_key_flag(next) {
                 return Err(format!(
                     "-{name} has no value, so it would take -{key_flag} as its value. Give -{name} a value, or remove \
-                     it; an unset shell variable can cause this. {IF_PLAINTEXT}"
+                     it; an unset shell variable can cause this. {PLAINTEXT_ADVICE}"
                 )
                 .into());
             }
             value = next;
         }
+
         // A handler's command may have quotes and flags of its own.
         if name != "event-handler"
-            && let Some(key_flag) = after_quote(value)
+            && let Some(key_flag) = key_flag_after_quote(value)
         {
             return Err(format!(
                 "the value of -{name} contains a quote followed by -{key_flag}, which would be ignored. On Windows, a \
-                 backslash before the closing quote escapes it; remove that backslash. {IF_PLAINTEXT}"
+                 backslash before the closing quote escapes it; remove that backslash. {PLAINTEXT_ADVICE}"
             )
             .into());
         }
@@ -51,7 +52,7 @@ pub(super) fn refuse_swallowed(command: &Command, words: &[OsString]) -> Result<
 pub(super) fn find(words: &[OsString]) -> Option<&'static str> {
     let mut is_tag = false;
     for word in words {
-        if let Some(key_flag) = named_by(word).or_else(|| after_quote(word)) {
+        if let Some(key_flag) = intended_key_flag(word).or_else(|| key_flag_after_quote(word)) {
             return Some(key_flag);
         }
         let text = word.to_string_lossy();
@@ -61,7 +62,7 @@ pub(super) fn find(words: &[OsString]) -> Option<&'static str> {
         {
             return Some(key_flag);
         }
-        is_tag = after_dashes(&text) == Some("tag");
+        is_tag = strip_dashes(&text) == Some("tag");
     }
     None
 }
@@ -71,20 +72,20 @@ pub(super) fn is_typographic(character: char) -> bool {
     !character.is_ascii() && !character.is_alphanumeric()
 }
 
-/// The agent's flag that this word is meant to be, whatever kind of dash it begins with.
+/// The agent's flag that this argument is meant to be, whatever kind of dash it begins with.
 pub(super) fn intended_flag(word: &OsStr) -> Option<&'static str> {
     let text = word.to_string_lossy();
-    let name = after_dashes(&text)?.split('=').next()?;
+    let name = strip_dashes(&text)?.split('=').next()?;
     let mut flags = TABLE.iter().map(|entry| entry.flag);
     flags.find(|flag| !flag.is_empty() && *flag == name)
 }
 
-fn named_by(word: &OsStr) -> Option<&'static str> {
+fn intended_key_flag(word: &OsStr) -> Option<&'static str> {
     key_flag(intended_flag(word)?)
 }
 
-/// The rest of a word that is meant as a flag.
-fn after_dashes(word: &str) -> Option<&str> {
+/// Strips the leading dashes, including typographic ones. `None` if there are none.
+fn strip_dashes(word: &str) -> Option<&str> {
     let is_dash = |character| character == '-' || is_typographic(character);
     // When a command's lines are joined, a leftover backslash makes the space part of the next flag.
     Some(
@@ -100,7 +101,7 @@ fn key_flag(name: &str) -> Option<&'static str> {
 }
 
 /// Windows passes `-handler-dir="C:\dir\" -encrypt=KEY` as one argument with a quote in it.
-fn after_quote(word: &OsStr) -> Option<&'static str> {
+fn key_flag_after_quote(word: &OsStr) -> Option<&'static str> {
     if !cfg!(windows) {
         return None;
     }
@@ -108,7 +109,7 @@ fn after_quote(word: &OsStr) -> Option<&'static str> {
     let (_, swallowed) = word.split_once('"')?;
     swallowed
         .split([' ', '\t', '"'])
-        .find_map(|part| named_by(part.as_ref()))
+        .find_map(|part| intended_key_flag(part.as_ref()))
 }
 
 #[cfg(test)]
@@ -119,11 +120,11 @@ mod tests {
     /// `|` separates the arguments.
     fn is_refused(line: &str) -> bool {
         let words: Vec<OsString> = line.split('|').map(OsString::from).collect();
-        refuse_swallowed(&agent::define(), &words).is_err()
+        reject_if_taken_as_value(&agent::define(), &words).is_err()
     }
 
     #[test]
-    fn only_a_separate_value_swallows_a_key_flag() {
+    fn a_key_flag_is_rejected_only_as_another_flags_separate_value() {
         assert!(is_refused("-node|a|-rejoin|--tag|--keyring-file|ring"));
         assert!(is_refused("-event-handler|-encrypt-file=key"));
         for line in [

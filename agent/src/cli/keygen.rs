@@ -30,14 +30,14 @@ pub(super) fn define() -> Command {
         ))
 }
 
-/// Serf's `keygen` ignores all words. So this command reads only Fyrd's own flag and ignores everything else.
+/// Serf's `keygen` ignores all arguments, so this command reads only Fyrd's own flag and ignores everything else.
 pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), Failure> {
-    let ours = |word: &&OsString| {
+    let is_cipher_flag = |word: &&OsString| {
         word.to_string_lossy()
             .trim_start_matches('-')
             .starts_with("cipher")
     };
-    let cipher = if words.first().filter(ours).is_some() {
+    let cipher = if words.first().filter(is_cipher_flag).is_some() {
         match flags::parse(define(), words)?.string("cipher") {
             Some(CHACHA) => Cipher::ChaCha20Poly1305,
             other => {
@@ -49,6 +49,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
     } else {
         Cipher::Aes256Gcm
     };
+
     let key = Key::generate(cipher, |bytes| SysRng.try_fill_bytes(bytes))
         .map_err(|error| Failure::error(format!("Error reading random data: {error}")))?;
     terminal.line(key.to_text().as_str());
@@ -90,6 +91,7 @@ mod tests {
                 Cipher::ChaCha20Poly1305
             );
         }
+
         let problem = "Error: Unknown cipher 'rot13'; leave it out, or use chacha20poly1305";
         assert_eq!(
             keygen(&["-cipher=rot13"]),

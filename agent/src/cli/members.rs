@@ -92,6 +92,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         status: flags.string("status").unwrap_or_default().to_owned(),
         tags: rpc::key_values(&tags)?,
     };
+
     let order = flags.string("sort").unwrap_or_default();
     if flags.is_set("long") {
         if flags.is_set("watch") || flags.is_set("detailed") {
@@ -103,10 +104,11 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         return rpc::with_agent(&flags, terminal, async |terminal, mut client| {
             let members = long::run(terminal, &mut client, &filter, &order, Format::of(&flags)?).await?;
             rpc::warn_of_doubts(terminal, &mut client).await;
-            hint_at_nobody(terminal, &filter, members == 0);
+            hint_if_no_match(terminal, &filter, members == 0);
             Ok(())
         });
     }
+
     let order = Order::parse(order)?;
     rpc::with_agent(&flags, terminal, async |terminal, mut client| {
         if flags.is_set("watch") {
@@ -115,20 +117,21 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
                 _ = tokio::signal::ctrl_c() => Ok(()),
             };
         }
+
         let members = fetch(&mut client, &filter, &order).await?;
         match Format::of(&flags)? {
             Format::Text => show(terminal, &members, flags.is_set("detailed")),
             json_form => json_form.print(terminal, &json(&members), String::new)?,
         }
         rpc::warn_of_doubts(terminal, &mut client).await;
-        hint_at_nobody(terminal, &filter, members.is_empty());
+        hint_if_no_match(terminal, &filter, members.is_empty());
         Ok(())
     })
 }
 
 /// If no member matches the filter, names the valid statuses.
-fn hint_at_nobody(terminal: &mut Terminal<'_>, filter: &MembersFilteredRequest, is_nobody: bool) {
-    if is_nobody && let Some(hint) = hint_at_status(&filter.status) {
+fn hint_if_no_match(terminal: &mut Terminal<'_>, filter: &MembersFilteredRequest, is_empty: bool) {
+    if is_empty && let Some(hint) = unknown_status_hint(&filter.status) {
         terminal.hint(&hint);
     }
 }
@@ -152,10 +155,11 @@ async fn watch(
     order: &Order,
     flags: &Flags,
 ) -> Result<(), Failure> {
-    const CHANGES: &str = "member-join,member-leave,member-failed,member-update,member-reap";
+    const MEMBER_EVENTS: &str = "member-join,member-leave,member-failed,member-update,member-reap";
     let format = Format::of(flags)?;
-    let started = client.stream(CHANGES.to_owned()).await;
+    let started = client.stream(MEMBER_EVENTS.to_owned()).await;
     started.map_err(rpc::failed("Error starting stream"))?;
+
     let mut shown = None;
     loop {
         let members = fetch(client, filter, order).await?;
@@ -164,7 +168,7 @@ async fn watch(
                 Format::Json => rpc::json_line(terminal, &json(&members))?,
                 Format::Text => {
                     if terminal.is_screen() {
-                        terminal.raw(CLEAR);
+                        terminal.raw(CLEAR_SCREEN);
                     } else if shown.is_some() {
                         terminal.line("");
                     }
@@ -173,6 +177,7 @@ async fn watch(
             }
             shown = Some(members);
         }
+
         if terminal.is_broken() {
             return Err(Failure::Exit(FAILED));
         }
@@ -182,7 +187,7 @@ async fn watch(
 }
 
 /// The terminal codes that clear the screen.
-const CLEAR: &str = "\u{1b}[2J\u{1b}[H";
+const CLEAR_SCREEN: &str = "\u{1b}[2J\u{1b}[H";
 
 /// The order of the list.
 #[derive(Debug, PartialEq, Eq)]
@@ -225,26 +230,27 @@ impl Order {
 const STATUSES: [&str; 4] = ["alive", "leaving", "left", "failed"];
 
 /// If no known status matches the pattern, returns an error text with the nearest status.
-pub(super) fn hint_at_status(pattern: &str) -> Option<String> {
-    let fits = Regex::new(&format!("^(?:{pattern})$")).ok()?;
+pub(super) fn unknown_status_hint(pattern: &str) -> Option<String> {
+    let regex = Regex::new(&format!("^(?:{pattern})$")).ok()?;
     if pattern.is_empty()
         || STATUSES
             .iter()
             .chain(&["none"])
-            .any(|status| fits.is_match(status))
+            .any(|status| regex.is_match(status))
     {
         return None;
     }
-    let meant = suggest(pattern, STATUSES).map(|status| format!("; did you mean {}?", go::quote(status)));
+    let suggestion =
+        suggest(pattern, STATUSES).map(|status| format!("; did you mean {}?", go::quote(status)));
     Some(format!(
         "no status matches {} (valid statuses: {}){}",
         go::quote(pattern),
         STATUSES.join(", "),
-        meant.unwrap_or_default()
+        suggestion.unwrap_or_default()
     ))
 }
 
-/// Prints a table. On a terminal it has colours, otherwise it is Serf's.
+/// Prints the member table: with colours on a terminal, otherwise in Serf's format.
 fn show(terminal: &mut Terminal<'_>, members: &[Member], detailed: bool) {
     if terminal.is_screen() {
         let screen = Screen {
@@ -359,7 +365,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn orders() {
+    fn sorts_by_name_address_status_or_tag() {
         let mut members = [
             member("b", &[("role", "a")]),
             member("a", &[("role", "b")]),
@@ -368,6 +374,7 @@ mod tests {
         members[0].addr = vec![10, 0, 0, 10];
         members[1].addr = vec![10, 0, 0, 9];
         members[2].status = "failed".to_owned();
+
         let sorted = |text: &str| {
             let order = Order::parse(text).unwrap();
             let mut members = members.to_vec();
@@ -377,6 +384,7 @@ mod tests {
                 .map(|member| member.name.as_str())
                 .collect::<String>()
         };
+
         assert_eq!(sorted(""), "abc");
         assert_eq!(sorted("address"), "abc");
         assert_eq!(sorted("status"), "abc");
@@ -389,13 +397,13 @@ mod tests {
     #[test]
     fn an_unknown_status_gets_a_hint() {
         for fits in ["", "alive", "a.*", "failed|left", "(", "none"] {
-            assert_eq!(hint_at_status(fits), None, "{fits}");
+            assert_eq!(unknown_status_hint(fits), None, "{fits}");
         }
         assert_eq!(
-            hint_at_status("alice").unwrap(),
+            unknown_status_hint("alice").unwrap(),
             "no status matches \"alice\" (valid statuses: alive, leaving, left, failed); did you mean \"alive\"?"
         );
-        assert!(hint_at_status("gone").unwrap().ends_with("left, failed)"));
+        assert!(unknown_status_hint("gone").unwrap().ends_with("left, failed)"));
     }
 
     pub(super) fn member(name: &str, tags: &[(&str, &str)]) -> Member {
@@ -416,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn table_of_members() {
+    fn the_text_table_aligns_its_columns() {
         let members = [
             member("n1", &[("role", "web"), ("dc", "east")]),
             member("node2", &[]),
@@ -433,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_of_all_lengths() {
+    fn formats_addresses_of_any_length() {
         let with = |addr: &[u8]| {
             address(&Member {
                 addr: addr.to_vec(),
@@ -452,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn json_of_members() {
+    fn json_output_matches_go() {
         assert_eq!(go::json(&json(&[])).unwrap(), "{\n  \"members\": null\n}");
         let text = go::json(&json(&[member("a<b", &[])])).unwrap();
         assert!(

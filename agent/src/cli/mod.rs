@@ -65,7 +65,7 @@ const NO_COMMAND: u8 = 127;
 struct Subcommand {
     /// Returns the command's name, texts and flags.
     define: fn() -> Command,
-    /// Runs the command with the words after its name.
+    /// Runs the command with the arguments after its name.
     run: fn(&mut Terminal<'_>, &[OsString]) -> Result<(), Failure>,
 }
 
@@ -206,7 +206,7 @@ pub struct WrongWord {
 }
 
 impl WrongWord {
-    /// The error for a command whose first word must be one of `known`. If the word is missing, only the usage is
+    /// The error for a command whose subcommand must be one of `known`. If the subcommand is missing, only the usage is
     /// printed.
     fn of(word: Option<&OsString>, known: &'static [&'static str]) -> Failure {
         match word {
@@ -218,10 +218,14 @@ impl WrongWord {
         }
     }
 
-    fn tell(&self, terminal: &mut Terminal<'_>) {
+    fn report(&self, terminal: &mut Terminal<'_>) {
         let word = go::quote(&self.word);
         match suggest(&self.word, self.known.iter().copied()) {
-            Some(meant) => correct(&format!("unknown subcommand {word}"), &go::quote(meant), terminal),
+            Some(suggestion) => print_suggestion(
+                &format!("unknown subcommand {word}"),
+                &go::quote(suggestion),
+                terminal,
+            ),
             None => terminal.hint(&format!(
                 "unknown subcommand {word}; must be one of {}",
                 self.known.join(", ")
@@ -275,19 +279,21 @@ fn dispatch(words: &[OsString], terminal: &mut Terminal<'_>) -> u8 {
             ..line
         };
     }
-    if terminal.takes_hints() {
-        line = line.meant_by_people(words);
+    if terminal.shows_hints() {
+        line = line.with_interactive_aliases(words);
     }
+
     let Some(subcommand) = line.name.and_then(find) else {
         terminal.help(&help::general_help(terminal.program(), &commands()));
         if line.help && line.name.is_none() {
             return 0;
         }
         if let Some(name) = line.name.or(words.first().map(OsString::as_os_str)) {
-            tell_unknown(&name.to_string_lossy(), terminal);
+            report_unknown_command(&name.to_string_lossy(), terminal);
         }
         return NO_COMMAND;
     };
+
     let define = subcommand.define;
     if line.help {
         terminal.help(&format!("{}\n", full_help(&define(), terminal)));
@@ -301,8 +307,10 @@ fn dispatch(words: &[OsString], terminal: &mut Terminal<'_>) -> u8 {
         ));
         return FAILED;
     }
+
     let repaired = cfg!(windows).then(|| powershell::rejoin(define, line.rest));
     let result = (subcommand.run)(terminal, repaired.as_deref().unwrap_or(line.rest));
+
     // As in Serf, errors go to stdout, where scripts read them. A user of `fyrd members -format=json | jq` only sees
     // stderr, so the error goes there as well.
     if let Err(Failure::Error(problem)) = &result
@@ -311,14 +319,14 @@ fn dispatch(words: &[OsString], terminal: &mut Terminal<'_>) -> u8 {
     {
         terminal.help(&format!("{problem}\n"));
     }
-    end(result, define, terminal)
+    report_result(result, define, terminal)
 }
 
 fn asks_for_json(words: &[OsString]) -> bool {
     let words: Vec<_> = words.iter().map(|word| word.to_string_lossy()).collect();
     let is_format = |word: &str| ["-format", "--format"].contains(&word);
-    let in_one = |word: &str| word.strip_suffix("=json").is_some_and(is_format);
-    words.iter().any(|word| in_one(word))
+    let is_attached = |word: &str| word.strip_suffix("=json").is_some_and(is_format);
+    words.iter().any(|word| is_attached(word))
         || words
             .windows(2)
             .any(|pair| is_format(&pair[0]) && pair[1] == "json")
@@ -330,46 +338,52 @@ fn find(name: &OsStr) -> Option<&'static Subcommand> {
 }
 
 /// Reports an unknown command.
-fn tell_unknown(name: &str, terminal: &mut Terminal<'_>) {
+fn report_unknown_command(name: &str, terminal: &mut Terminal<'_>) {
     let definitions = commands();
-    let meant = suggest(
+    let suggestion = suggest(
         name.trim_start_matches('-'),
         definitions.iter().map(Command::get_name),
     );
     let about = format!("unknown command {}", go::quote(name));
     // These three are commands of Consul.
-    match (name, meant) {
-        ("maint", _) => correct(&about, "\"drain\"", terminal),
-        ("keyring", _) => correct(&about, "\"keys\"", terminal),
-        ("reload", _) if cfg!(windows) => correct(&about, "\"sc.exe control fyrd paramchange\"", terminal),
-        ("reload", _) => correct(
+    match (name, suggestion) {
+        ("maint", _) => print_suggestion(&about, "\"drain\"", terminal),
+        ("keyring", _) => print_suggestion(&about, "\"keys\"", terminal),
+        ("reload", _) if cfg!(windows) => {
+            print_suggestion(&about, "\"sc.exe control fyrd paramchange\"", terminal)
+        }
+        ("reload", _) => print_suggestion(
             &about,
             "\"systemctl reload fyrd\", or sending SIGHUP to the agent",
             terminal,
         ),
-        (_, Some(meant)) => correct(&about, &go::quote(meant), terminal),
+        (_, Some(suggestion)) => print_suggestion(&about, &go::quote(suggestion), terminal),
         (_, None) => terminal.hint(&about),
     }
 }
 
 /// Suggests the nearest flag for an unknown one.
-fn correct_flag(error: &FlagError, definition: &Command, terminal: &mut Terminal<'_>) {
+fn suggest_flag(error: &FlagError, definition: &Command, terminal: &mut Terminal<'_>) {
     if let FlagError::Unknown(name) = error
-        && let Some(meant) = suggest(name, definition.get_arguments().filter_map(Arg::get_long))
+        && let Some(suggestion) = suggest(name, definition.get_arguments().filter_map(Arg::get_long))
     {
-        correct(&format!("unknown flag -{name}"), &format!("-{meant}"), terminal);
+        print_suggestion(
+            &format!("unknown flag -{name}"),
+            &format!("-{suggestion}"),
+            terminal,
+        );
     }
 }
 
-/// Suggests the nearest word. Programs get this line too, because people look for the error in their logs.
-fn correct(about: &str, meant: &str, terminal: &mut Terminal<'_>) {
+/// Prints a "did you mean" line. It is printed even without a terminal, because users look for the error in their logs.
+fn print_suggestion(about: &str, suggestion: &str, terminal: &mut Terminal<'_>) {
     let line = printable::lines(about);
-    terminal.help(&format!("{line}; did you mean {meant}?\n"));
+    terminal.help(&format!("{line}; did you mean {suggestion}?\n"));
 }
 
 /// Prints a failure and returns the exit code. The definition of the command is only built here, because an agent would
 /// keep it in memory.
-fn end(result: Result<(), Failure>, define: fn() -> Command, terminal: &mut Terminal<'_>) -> u8 {
+fn report_result(result: Result<(), Failure>, define: fn() -> Command, terminal: &mut Terminal<'_>) -> u8 {
     match result {
         Ok(()) => return 0,
         Err(Failure::Exit(code)) => return code,
@@ -381,7 +395,7 @@ fn end(result: Result<(), Failure>, define: fn() -> Command, terminal: &mut Term
         }
         Err(Failure::Word(wrong)) => {
             terminal.line(usage(&define(), terminal));
-            wrong.tell(terminal);
+            wrong.report(terminal);
         }
         Err(Failure::Usage(problem)) => {
             if let Some(problem) = problem {
@@ -395,14 +409,14 @@ fn end(result: Result<(), Failure>, define: fn() -> Command, terminal: &mut Term
                 terminal.hint(problem);
             }
         }
-        Err(Failure::Flags(error)) => refuse_flags(&error, &define(), terminal),
+        Err(Failure::Flags(error)) => report_flag_error(&error, &define(), terminal),
     }
     FAILED
 }
 
 /// Reports invalid flags. A terminal gets a hint instead of Go's error line.
-fn refuse_flags(error: &FlagError, definition: &Command, terminal: &mut Terminal<'_>) {
-    let hint = if terminal.takes_hints() {
+fn report_flag_error(error: &FlagError, definition: &Command, terminal: &mut Terminal<'_>) {
+    let hint = if terminal.shows_hints() {
         error.hint(definition)
     } else {
         None
@@ -411,8 +425,9 @@ fn refuse_flags(error: &FlagError, definition: &Command, terminal: &mut Terminal
         && let Some(line) = error.line()
     {
         terminal.help(&format!("{line}\n"));
-        correct_flag(error, definition, terminal);
+        suggest_flag(error, definition, terminal);
     }
+
     terminal.line(usage_after(error, definition, terminal));
     if let Some(hint) = hint {
         terminal.hint(&format!("\n{hint}"));
@@ -446,7 +461,7 @@ fn full_help(definition: &Command, terminal: &Terminal<'_>) -> String {
 
 /// As in Serf, the help of `version` is an empty line, except on a terminal.
 fn has_help(definition: &Command, terminal: &Terminal<'_>) -> bool {
-    definition.get_name() != version::NAME || terminal.takes_hints()
+    definition.get_name() != version::NAME || terminal.shows_hints()
 }
 
 /// The parts of a command line: before, at and after the command's name.
@@ -484,7 +499,7 @@ impl<'a> CommandLine<'a> {
     }
 
     /// Accepts `help COMMAND` and `-version` as well, which Serf does not have. Call this only on a terminal.
-    fn meant_by_people(mut self, words: &'a [OsString]) -> CommandLine<'a> {
+    fn with_interactive_aliases(mut self, words: &'a [OsString]) -> CommandLine<'a> {
         if self.name == Some(OsStr::new("help")) {
             self.help = true;
             self.name = self.rest.first().map(OsString::as_os_str);
@@ -500,24 +515,25 @@ impl<'a> CommandLine<'a> {
 mod tests {
     use super::*;
 
-    fn run_words(words: &[&str]) -> (u8, String, String) {
-        run_before(false, words)
+    fn run_args(words: &[&str]) -> (u8, String, String) {
+        run_with_hints(false, words)
     }
 
     /// The exit code, and the text on stderr of a terminal.
-    fn hints_at(words: &[&str]) -> (u8, String) {
-        let (code, _, err) = run_before(true, words);
+    fn run_on_terminal(words: &[&str]) -> (u8, String) {
+        let (code, _, err) = run_with_hints(true, words);
         (code, err)
     }
 
-    fn run_before(people: bool, words: &[&str]) -> (u8, String, String) {
+    fn run_with_hints(shows_hints: bool, words: &[&str]) -> (u8, String, String) {
         let arguments: Vec<OsString> = ["/usr/bin/serf"]
             .iter()
             .chain(words)
             .map(OsString::from)
             .collect();
         let (mut out, mut err) = (Vec::new(), Vec::new());
-        let mut terminal = Terminal::new(program_name(&arguments), &mut out, &mut err).with_hints(people);
+        let mut terminal =
+            Terminal::new(program_name(&arguments), &mut out, &mut err).with_hints(shows_hints);
         let code = run(&arguments, &mut terminal);
         (
             code,
@@ -527,7 +543,7 @@ mod tests {
     }
 
     #[test]
-    fn every_definition_is_sound() {
+    fn command_definitions_are_valid_and_sorted() {
         for subcommand in SUBCOMMANDS {
             (subcommand.define)().debug_assert();
         }
@@ -549,7 +565,7 @@ mod tests {
             &["--", "members"],
             &["-h", "bogus"],
         ] {
-            let (code, out, err) = run_words(words);
+            let (code, out, err) = run_args(words);
             assert_eq!((code, out.as_str()), (NO_COMMAND, ""), "{words:?}");
             assert!(
                 err.starts_with("Usage: serf [--version] [--help] <command> [<args>]\n"),
@@ -560,7 +576,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_words_get_a_suggestion() {
+    fn unknown_commands_and_flags_get_a_suggestion() {
         #[rustfmt::skip]
         let table: [(&[&str], u8, &str); 12] = [
             (&["mebers"], 127, "\nunknown command \"mebers\"; did you mean \"members\"?\n"),
@@ -576,41 +592,47 @@ mod tests {
             (&["keys", "x"], 1, "unknown subcommand \"x\"; must be one of install, use, remove, list, rotate, hosts, trust, renew, token\n"),
             (&["snapshot", "inspekt", "x"], 1, "unknown subcommand \"inspekt\"; did you mean \"inspect\"?\n"),
         ];
+
         for (words, code, end) in table {
-            let (got, err) = hints_at(words);
+            let (got, err) = run_on_terminal(words);
             assert!(got == code && err.ends_with(end), "{words:?}: {got} {err}");
             // Programs get the suggestion too, for their logs.
-            let (_, _, logged) = run_words(words);
+            let (_, _, logged) = run_args(words);
             if end.contains("did you mean") && words[0] != "help" {
                 assert!(logged.ends_with(end.trim_start()), "{words:?}: {logged}");
             }
         }
+
         for words in [["help", "members"], ["members", "-h"]] {
-            let (code, err) = hints_at(&words);
+            let (code, err) = run_on_terminal(&words);
             assert!(
                 code == 0 && err.starts_with("Usage: serf members [options]"),
                 "{words:?}: {err}"
             );
         }
-        let (code, err) = hints_at(&["help"]);
+
+        let (code, err) = run_on_terminal(&["help"]);
         assert!(code == 0 && err.starts_with("Usage: serf [--version]"), "{err}");
-        let (code, err) = hints_at(&["version", "-h"]);
+        let (code, err) = run_on_terminal(&["version", "-h"]);
         assert!(code == 0 && err.starts_with("Usage: serf version"), "{err}");
-        assert_eq!(run_before(true, &["-version"]), run_before(true, &["version"]));
+        assert_eq!(
+            run_with_hints(true, &["-version"]),
+            run_with_hints(true, &["version"])
+        );
     }
 
     #[test]
     fn a_usage_error_prints_the_usage_lines_but_not_the_help() {
         let expected = "At least one address to join must be specified.\n\nUsage: serf join [options] address ...\n\n\
                         Run 'serf join -help' for options and examples.\n";
-        assert_eq!(run_words(&["join"]), (FAILED, expected.to_owned(), String::new()));
+        assert_eq!(run_args(&["join"]), (FAILED, expected.to_owned(), String::new()));
         for words in [
             ["keys"].as_slice(),
             &["keys", "install"],
             &["keys", "x"],
             &["agent", "-nosuch"],
         ] {
-            let (code, out, _) = run_words(words);
+            let (code, out, _) = run_args(words);
             assert!(
                 code == FAILED && out.contains("Usage: serf ") && out.lines().count() < 12,
                 "{out}"
@@ -620,9 +642,9 @@ mod tests {
 
     #[test]
     fn join_and_validate_explain_a_comma_separated_list() {
-        let (_, err) = hints_at(&["join", "-rpc-addr=unix:no-such-socket", "a,b"]);
+        let (_, err) = run_on_terminal(&["join", "-rpc-addr=unix:no-such-socket", "a,b"]);
         assert!(err.contains("give each address separately: a b\n"), "{err}");
-        let (_, out, _) = run_words(&["validate", "-bind=127.0.0.1", "-join=127.0.0.1:1,127.0.0.1:2"]);
+        let (_, out, _) = run_args(&["validate", "-bind=127.0.0.1", "-join=127.0.0.1:1,127.0.0.1:2"]);
         assert!(
             out.contains("separately: -join=127.0.0.1:1 -join=127.0.0.1:2\n"),
             "{out}"
@@ -630,31 +652,31 @@ mod tests {
     }
 
     #[test]
-    fn help_is_found_before_two_dashes() {
-        assert_eq!(run_words(&["-h"]).0, 0);
+    fn a_help_flag_works_in_any_position() {
+        assert_eq!(run_args(&["-h"]).0, 0);
         for words in [
             ["members", "-h"].as_slice(),
             &["members", "x", "--help"],
             &["-help", "-x", "members"],
         ] {
-            let (code, out, err) = run_words(words);
+            let (code, out, err) = run_args(words);
             assert_eq!((code, out.as_str()), (0, ""), "{words:?}");
             assert!(err.starts_with("Usage: serf members [options]\n\n"), "{err}");
         }
-        assert_eq!(run_words(&["version", "-h"]), (0, String::new(), "\n".to_owned()));
+        assert_eq!(run_args(&["version", "-h"]), (0, String::new(), "\n".to_owned()));
     }
 
     #[test]
     fn flags_before_the_command_are_refused() {
-        let (code, out, err) = run_words(&["-x", "members"]);
+        let (code, out, err) = run_args(&["-x", "members"]);
         assert_eq!((code, out.as_str()), (FAILED, ""));
         assert!(err.starts_with("Invalid flags before the subcommand."), "{err}");
         assert!(err.contains("\n\nUsage: serf members [options]\n"), "{err}");
     }
 
     #[test]
-    fn version_wins_from_anywhere() {
-        let plain = run_words(&["version", "junk", "-x"]);
+    fn a_version_flag_in_any_position_overrides_the_command() {
+        let plain = run_args(&["version", "junk", "-x"]);
         assert_eq!(plain.0, 0);
         for words in [
             ["-v"].as_slice(),
@@ -662,19 +684,20 @@ mod tests {
             &["event", "x", "-v"],
             &["members", "--", "-v", "-h"],
         ] {
-            assert_eq!(run_words(words), plain, "{words:?}");
+            assert_eq!(run_args(words), plain, "{words:?}");
         }
     }
 
     #[test]
     fn flag_errors_go_to_stderr_and_usage_to_stdout() {
-        let (code, out, err) = run_words(&["members", "-nosuch"]);
+        let (code, out, err) = run_args(&["members", "-nosuch"]);
         assert_eq!(
             (code, err.as_str()),
             (FAILED, "flag provided but not defined: -nosuch\n")
         );
         assert!(out.starts_with("Usage: serf members [options]\n"), "{out}");
-        let (code, out, err) = run_words(&["members", "--h"]);
+
+        let (code, out, err) = run_args(&["members", "--h"]);
         assert_eq!((code, err.as_str()), (FAILED, ""));
         assert!(out.starts_with("Usage: serf members [options]\n"), "{out}");
     }

@@ -65,17 +65,20 @@ async fn watch(
         .monitor(level)
         .await
         .map_err(rpc::failed("Error starting monitor"))?;
+
     while let Ok((_, record)) = client.next_record().await {
         match record {
             Record::Log(line) if format == Format::Json => {
                 rpc::json_line(
                     terminal,
-                    &Line::Log {
+                    &JsonLine::Log {
                         line: line.trim_end(),
                     },
                 )?;
             }
-            Record::Event(event) if format == Format::Json => rpc::json_line(terminal, &Line::of(&event))?,
+            Record::Event(event) if format == Format::Json => {
+                rpc::json_line(terminal, &JsonLine::of(&event))?
+            }
             // The log lines of Serf's agent may contain control characters.
             Record::Log(line) => terminal.line(go::printable::entry(&line)),
             Record::Event(event) => terminal.line(describe(&event)),
@@ -85,6 +88,7 @@ async fn watch(
             return Err(Failure::Exit(FAILED));
         }
     }
+
     let end =
         "\nRemote side ended the monitor! This usually means that the\nremote side has exited or crashed.";
     match format {
@@ -97,7 +101,7 @@ async fn watch(
 /// A line of JSON.
 #[derive(Serialize)]
 #[serde(tag = "type", rename_all = "lowercase")]
-enum Line<'a> {
+enum JsonLine<'a> {
     Log {
         line: &'a str,
     },
@@ -138,20 +142,20 @@ impl<'a> Payload<'a> {
     }
 }
 
-impl<'a> Line<'a> {
-    fn of(event: &'a EventRecord) -> Line<'a> {
+impl<'a> JsonLine<'a> {
+    fn of(event: &'a EventRecord) -> JsonLine<'a> {
         match event {
-            EventRecord::Member(event) => Line::Member {
+            EventRecord::Member(event) => JsonLine::Member {
                 event: &event.event,
                 members: event.members.iter().map(json_member).collect(),
             },
-            EventRecord::User(event) => Line::User {
+            EventRecord::User(event) => JsonLine::User {
                 name: &event.name,
                 ltime: event.l_time,
                 coalesce: event.coalesce,
                 payload: Payload::of(&event.payload),
             },
-            EventRecord::Query(event) => Line::Query {
+            EventRecord::Query(event) => JsonLine::Query {
                 name: &event.name,
                 id: event.id,
                 ltime: event.l_time,
@@ -185,6 +189,7 @@ fn describe(event: &EventRecord) -> String {
             ("Payload", go::bytes("[]byte", &event.payload)),
         ],
     };
+
     let lines: Vec<String> = fields
         .iter()
         .map(|(key, value)| format!("\t{key}: {value}"))
@@ -229,6 +234,7 @@ fn member(member: &Member) -> String {
             format!("map[interface {{}}]interface {{}}{{{}}}", tags.join(", ")),
         ),
     ];
+
     let fields: Vec<String> = fields
         .iter()
         .map(|(key, value)| format!("{}:{value}", go::quote(key)))
@@ -252,12 +258,14 @@ mod tests {
                 payload: payload.to_vec(),
             })
         };
-        let json = |event: &EventRecord| serde_json::to_string(&Line::of(event)).unwrap();
+        let json = |event: &EventRecord| serde_json::to_string(&JsonLine::of(event)).unwrap();
+
         assert_eq!(
             json(&user(b"a\n\"")),
             r#"{"type":"user","name":"deploy","ltime":200,"coalesce":true,"payload":"a\n\""}"#
         );
         assert!(json(&user(b"\xff")).ends_with(r#","payload_base64":"/w=="}"#));
+
         let joined = EventRecord::Member(MemberEventRecord {
             event: "member-join".into(),
             members: vec![Member::default()],
@@ -294,10 +302,12 @@ mod tests {
             event: "member-join".into(),
             members: vec![member],
         };
+
         let text = describe(&EventRecord::Member(event));
         let start = "Event Info:\n\tEvent: \"member-join\"\n\tMembers: []interface {}{map[interface \
                      {}]interface {}{\
                      \"Addr\":[]uint8{0x7f, 0x0, 0x0, 0x1}, \"DelegateCur\":0, ";
+
         assert!(text.starts_with(start), "{text}");
         assert!(text.contains("\"Port\":0x1f0a"), "{text}");
     }

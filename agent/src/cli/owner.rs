@@ -5,7 +5,7 @@ use std::ffi::OsString;
 
 use clap::Command;
 
-use super::{FAILED, Failure, Terminal, end, flags, rpc};
+use super::{FAILED, Failure, Terminal, flags, report_result, rpc};
 use crate::go::printable;
 use crate::rpc::client::Client;
 use crate::rpc::stats;
@@ -13,7 +13,7 @@ use crate::rpc::types::MembersFilteredRequest;
 use fyrd_runtime::members::owner::{Candidate, Quorum, owner};
 
 /// The exit code if the owner is unknown.
-const UNKNOWN: u8 = 2;
+const OWNER_UNKNOWN: u8 = 2;
 
 pub(super) fn define() -> Command {
     Command::new("owner")
@@ -52,22 +52,22 @@ pub(super) fn define() -> Command {
 }
 
 pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), Failure> {
-    // Errors go to stderr with their own exit code. Scripts compare stdout with a name, and must not take an error for
-    // another host's turn.
-    match tell(terminal, words) {
+    // Errors go to stderr with their own exit code. Scripts compare stdout with a name, and must be able to tell an
+    // error from "another host is the owner".
+    match report_owner(terminal, words) {
         Err(Failure::Error(problem)) => {
             terminal.help(&format!("{problem}\n"));
-            Err(Failure::Exit(UNKNOWN))
+            Err(Failure::Exit(OWNER_UNKNOWN))
         }
         Err(wrong @ (Failure::Usage(_) | Failure::Flags(_))) => {
-            end(Err(wrong), define, terminal);
-            Err(Failure::Exit(UNKNOWN))
+            report_result(Err(wrong), define, terminal);
+            Err(Failure::Exit(OWNER_UNKNOWN))
         }
-        told => told,
+        result => result,
     }
 }
 
-fn tell(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), Failure> {
+fn report_owner(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), Failure> {
     let flags = flags::parse(define(), words)?;
     let [key] = flags.words() else {
         return Err(Failure::Usage(Some("Exactly one key must be specified.")));
@@ -78,8 +78,9 @@ fn tell(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), Failure> 
         .ok_or_else(|| Failure::Error(format!("Error: -quorum={quorum}: must be half or majority").into()))?;
     let tags = rpc::key_values(&flags.list("tag"))?;
     let asks_self = flags.is_set("self");
+
     rpc::with_agent(&flags, terminal, async |terminal, mut client| {
-        let (owner, me) = find(&mut client, &key, tags.clone(), quorum).await?;
+        let (owner, me) = find_owner(&mut client, &key, tags.clone(), quorum).await?;
         if !asks_self {
             terminal.line(printable::lines(&owner));
             Ok(())
@@ -92,7 +93,7 @@ fn tell(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), Failure> 
 }
 
 /// Returns the name of the owner, and the name of the agent's node.
-async fn find(
+async fn find_owner(
     client: &mut Client,
     key: &str,
     tags: BTreeMap<String, String>,
@@ -102,10 +103,13 @@ async fn find(
         .stats()
         .await
         .map_err(rpc::failed("Error retrieving stats"))?;
-    if let Some(doubt) = stats::DOUBTS.get(&stats) {
-        let doubt = printable::lines(doubt);
-        return Err(Failure::Error(format!("The owner is not known: {doubt}").into()));
+    if let Some(warning) = stats::DOUBTS.get(&stats) {
+        let warning = printable::lines(warning);
+        return Err(Failure::Error(
+            format!("The owner is not known: {warning}").into(),
+        ));
     }
+
     let filter = MembersFilteredRequest {
         tags,
         ..MembersFilteredRequest::default()
@@ -120,6 +124,7 @@ async fn find(
             tags: &member.tags,
         })
         .collect();
+
     let owner = owner(key, &candidates, quorum).map_err(|reason| {
         let failed = members
             .inherited
@@ -128,6 +133,7 @@ async fn find(
         let reason = reason.explain(failed.map(|member| member.name.as_str()));
         Failure::Error(format!("There is no owner: {reason}").into())
     })?;
+
     let own_name = stats::NAME.get(&stats).unwrap_or_default();
     Ok((owner.to_owned(), own_name.to_owned()))
 }
@@ -137,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mistake_in_the_options_does_not_pass_for_another_owner() {
+    fn a_usage_error_exits_with_the_owner_unknown_code() {
         for words in [
             &["-slef", "backup"][..],
             &["-self", "backup", "-tag=role=db"],
@@ -148,7 +154,7 @@ mod tests {
             let words: Vec<OsString> = words.iter().map(OsString::from).collect();
             assert_eq!(
                 run(&mut terminal, &words),
-                Err(Failure::Exit(UNKNOWN)),
+                Err(Failure::Exit(OWNER_UNKNOWN)),
                 "{words:?}"
             );
             assert!(

@@ -58,23 +58,27 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         ([], true) => None,
         _ => return Err(Failure::Usage(Some("Give one member name or address, or -all."))),
     };
+
     rpc::with_agent(&flags, terminal, async |terminal, mut client| {
         let members = client.members().await;
         let members = members.map_err(rpc::failed("Error retrieving members"))?;
         let is_skipped = |member: &&Member| target.is_none() && member.status == "failed";
         let skipped = members.iter().filter(is_skipped).count();
+
         let progress = Progress::start();
         let mut results = Vec::new();
         for request in requests(&members, target.as_deref())? {
             let answer = progress.wait(terminal, "Waiting for answers", client.ping(request));
             results.extend(answer.await.map_err(rpc::failed("Error pinging"))?);
         }
+
         let tested = results.len();
         let mut code = results.iter().map(exit_code).max();
         if target.is_some() && results.iter().any(is_answered) {
             // One address of a name is enough to reach the target.
             code = code.min(Some(DEGRADED));
         }
+
         results.retain(|result| target.is_some() || !result.problems.is_empty());
         let json = Json {
             tested,
@@ -95,12 +99,13 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
             }
             text
         })?;
+
         code.filter(|code| *code != 0)
             .map_or(Ok(()), |code| Err(Failure::Exit(code)))
     })
 }
 
-/// A member's name wins over a host name.
+/// The ping requests for a target, or for all members. A member's name takes precedence over a host name.
 fn requests(members: &[Member], target: Option<&str>) -> Result<Vec<PingRequest>, Failure> {
     let mut request = PingRequest::default();
     let Some(target) = target else {
@@ -111,6 +116,7 @@ fn requests(members: &[Member], target: Option<&str>) -> Result<Vec<PingRequest>
         target.clone_into(&mut request.node);
         return Ok(vec![request]);
     }
+
     let addresses = address::parse_all(target, address::DEFAULT_PORT).map_err(|reason| {
         let text = format!(
             "Error: '{}' is neither a member nor an address: {reason}",
@@ -138,7 +144,7 @@ fn exit_code(result: &PingResult) -> u8 {
 }
 
 /// Whether the key or the label is `ok`, a `mismatch`, `unknown` or `none`. Any answer proves both.
-fn check(result: &PingResult, kind: &str, is_set: bool) -> &'static str {
+fn setting_status(result: &PingResult, kind: &str, is_set: bool) -> &'static str {
     match (is_answered(result), is_set) {
         _ if result.problems.iter().any(|problem| problem.kind == kind) => "mismatch",
         (_, false) => "none",
@@ -165,10 +171,12 @@ fn describe(result: &PingResult) -> String {
     if !result.through.is_empty() {
         path += &format!("; UDP works only through member {}", result.through);
     }
+
     let mut udp = time(result.udp);
     if result.udp.is_some() && result.answered < result.sent {
         udp += &format!(", {} of {} answered", result.answered, result.sent);
     }
+
     let rows = [
         ("path".to_owned(), path),
         ("UDP".to_owned(), udp),
@@ -176,14 +184,15 @@ fn describe(result: &PingResult) -> String {
         ("TCP".to_owned(), time(result.tcp)),
         (
             "key".to_owned(),
-            check(result, "key", result.encrypted).to_owned(),
+            setting_status(result, "key", result.encrypted).to_owned(),
         ),
         (
             "label".to_owned(),
-            check(result, "label", result.labelled).to_owned(),
+            setting_status(result, "label", result.labelled).to_owned(),
         ),
     ];
     let rows = table::cells(&rows.map(|(name, value)| vec![name, value]));
+
     let mut lines = vec![match result.name.as_str() {
         "" => word(&result.address).into_owned(),
         name => format!("{} at {}", word(name), word(&result.address)),
@@ -232,26 +241,26 @@ struct JsonProblem<'a> {
 
 impl<'a> JsonResult<'a> {
     fn of(result: &'a PingResult) -> JsonResult<'a> {
-        let named = |name: &'a String| Some(name.as_str()).filter(|name| !name.is_empty());
+        let non_empty = |name: &'a String| Some(name.as_str()).filter(|name| !name.is_empty());
         let problems = result.problems.iter().map(|problem| JsonProblem {
             kind: &problem.kind,
             advice: &problem.advice,
         });
         JsonResult {
-            name: named(&result.name),
+            name: non_empty(&result.name),
             address: &result.address,
             path: &result.path,
-            gateway: named(&result.gateway),
+            gateway: non_empty(&result.gateway),
             tunnelled: result.tunnelled,
-            through: named(&result.through),
+            through: non_empty(&result.through),
             udp_ms: millis(result.udp),
             udp_sent: result.sent,
             udp_answered: result.answered,
             full_udp_ms: millis(result.full_udp),
             full_udp_bytes: result.full_size,
             tcp_ms: millis(result.tcp),
-            key: check(result, "key", result.encrypted),
-            label: check(result, "label", result.labelled),
+            key: setting_status(result, "key", result.encrypted),
+            label: setting_status(result, "label", result.labelled),
             problems: problems.collect(),
         }
     }

@@ -10,8 +10,8 @@ use clap::Command;
 use super::flags;
 use crate::go;
 
-/// Rejoins the split flags among the arguments after a command's name. A word that the command can use as a positional
-/// argument stays one, as in `render -node=a .\hosts.j2`.
+/// Rejoins the split flags among the arguments after a command's name. A valid positional argument stays separate, as
+/// in `render -node=a .\hosts.j2`.
 pub(super) fn rejoin(define: fn() -> Command, words: &[OsString]) -> Vec<OsString> {
     let command = define();
     let mut repaired = Vec::new();
@@ -28,7 +28,7 @@ pub(super) fn rejoin(define: fn() -> Command, words: &[OsString]) -> Vec<OsStrin
             Some(_) => {
                 if let Some(next) = rest.as_slice().first()
                     && looks_split(&word, next)
-                    && (is_cut_short(&word, next)
+                    && (is_truncated(&word, next)
                         || is_filter(&word) && rest.len() > 1
                         || !can_be_positional(define, positionals, rest.as_slice()))
                 {
@@ -37,6 +37,7 @@ pub(super) fn rejoin(define: fn() -> Command, words: &[OsString]) -> Vec<OsStrin
                 }
             }
         }
+
         repaired.push(word);
         repaired.extend(rest.by_ref().take(values).cloned());
     }
@@ -48,12 +49,12 @@ pub(super) fn looks_split(flag: &OsStr, next: &OsStr) -> bool {
     let flag = flag.to_string_lossy();
     flag.starts_with('-')
         && flag.contains('=')
-        && !flag.contains(SPLITS_AT)
-        && next.to_string_lossy().starts_with(SPLITS_AT)
+        && !flag.contains(SPLIT_CHARS)
+        && next.to_string_lossy().starts_with(SPLIT_CHARS)
 }
 
 /// True if the flag's value shows that it continues in `next`: an RPC address without a port, or half a duration.
-fn is_cut_short(flag: &OsStr, next: &OsStr) -> bool {
+fn is_truncated(flag: &OsStr, next: &OsStr) -> bool {
     match flag.to_string_lossy().split_once('=') {
         Some(("-rpc-addr", address)) => !address.contains(':'),
         Some((_, value)) => format!("{value}{}", next.display())
@@ -91,7 +92,7 @@ fn can_be_positional(define: fn() -> Command, before: usize, rest: &[OsString]) 
     }
 }
 
-const SPLITS_AT: [char; 2] = ['.', '['];
+const SPLIT_CHARS: [char; 2] = ['.', '['];
 
 #[cfg(test)]
 mod tests {
@@ -99,7 +100,7 @@ mod tests {
 
     /// Checks a command line in which `|` marks the splits to repair. All other words must stay apart.
     #[track_caller]
-    fn check(line: &str) {
+    fn assert_rejoins(line: &str) {
         let (name, line) = line.split_once(' ').unwrap();
         let define = crate::cli::find(name.as_ref()).unwrap().define;
         let words: Vec<OsString> = line.split([' ', '|']).map(OsString::from).collect();
@@ -108,60 +109,60 @@ mod tests {
     }
 
     #[test]
-    fn an_agent_gets_its_flags_as_typed() {
-        check("agent -bind=10|.0.0.3:7946 -rejoin -event-handler=h|.cmd -encrypt=a+/b==");
-        check(r"agent -snapshot=|.\dir -bind=|[::1]:7946 -tag v=1.2 -tag=a=b|[0].c");
-        check("validate -config-dir=|.");
+    fn split_agent_flags_are_rejoined() {
+        assert_rejoins("agent -bind=10|.0.0.3:7946 -rejoin -event-handler=h|.cmd -encrypt=a+/b==");
+        assert_rejoins(r"agent -snapshot=|.\dir -bind=|[::1]:7946 -tag v=1.2 -tag=a=b|[0].c");
+        assert_rejoins("validate -config-dir=|.");
     }
 
     #[test]
-    fn words_that_powershell_cannot_have_split_stay_apart() {
-        check("agent -node=a b");
-        check("agent -node a .b");
-        check("agent -node=a|.b .c");
-        check("agent -join=[::1]:1 [::2]:1");
-        check("agent -rejoin=true .b");
+    fn arguments_that_powershell_cannot_have_split_stay_separate() {
+        assert_rejoins("agent -node=a b");
+        assert_rejoins("agent -node a .b");
+        assert_rejoins("agent -node=a|.b .c");
+        assert_rejoins("agent -join=[::1]:1 [::2]:1");
+        assert_rejoins("agent -rejoin=true .b");
     }
 
     #[test]
-    fn values_and_words_after_two_dashes_are_not_flags() {
-        check("query -node -rpc-addr=a .b");
-        check("event -- -rpc-addr=a .b");
+    fn flag_values_and_arguments_after_two_dashes_are_not_rejoined() {
+        assert_rejoins("query -node -rpc-addr=a .b");
+        assert_rejoins("event -- -rpc-addr=a .b");
     }
 
     #[test]
-    fn other_commands_get_the_flags_that_they_cannot_work_without() {
-        check("members -name=web|.* -rpc-addr=127|.0.0.1:7373");
-        check("tags -set=version=1|.2");
-        check("event -rpc-addr=127|.0.0.1:7373 deploy");
-        check("join -rpc-addr=|[::1]:7373 [::1]:7946");
-        check("join -rpc-auth=a|.b host");
-        check("query -timeout=0|.5s load");
-        check("query -node=web|.example load now");
-        check("query -node=web|.example load");
-        check("query -tag=version=1|.2 load");
-        check("keys rotate -without=web|.example");
-        check(r"render -members=m|.json .\hosts.j2");
-        check(r"snapshot export -output=serf|.txt .\state");
-        check(r"snapshot export .\state -output=serf|.txt");
-        check("handlers run -of=web|.example joined");
-        check("handlers list -rpc-auth=a|.b");
-        check("handlers run deploy -of=web|.example v2");
-        check(r"service install -config-dir=|.\config");
+    fn split_flags_of_other_commands_are_rejoined() {
+        assert_rejoins("members -name=web|.* -rpc-addr=127|.0.0.1:7373");
+        assert_rejoins("tags -set=version=1|.2");
+        assert_rejoins("event -rpc-addr=127|.0.0.1:7373 deploy");
+        assert_rejoins("join -rpc-addr=|[::1]:7373 [::1]:7946");
+        assert_rejoins("join -rpc-auth=a|.b host");
+        assert_rejoins("query -timeout=0|.5s load");
+        assert_rejoins("query -node=web|.example load now");
+        assert_rejoins("query -node=web|.example load");
+        assert_rejoins("query -tag=version=1|.2 load");
+        assert_rejoins("keys rotate -without=web|.example");
+        assert_rejoins(r"render -members=m|.json .\hosts.j2");
+        assert_rejoins(r"snapshot export -output=serf|.txt .\state");
+        assert_rejoins(r"snapshot export .\state -output=serf|.txt");
+        assert_rejoins("handlers run -of=web|.example joined");
+        assert_rejoins("handlers list -rpc-auth=a|.b");
+        assert_rejoins("handlers run deploy -of=web|.example v2");
+        assert_rejoins(r"service install -config-dir=|.\config");
     }
 
     #[test]
     fn positional_arguments_that_start_with_a_dot_or_a_bracket_stay() {
-        check("event -rpc-addr=localhost:7373 .hidden [1]");
-        check("query -node=web .hidden");
-        check("query --node=web .hidden payload");
-        check("query -format=json .hidden payload");
-        check("join -rpc-addr=localhost:7373 [::1]:7946 [::2]:7946");
-        check("ping -rpc-auth=token [::1]:7946");
-        check("owner -tag=role=web .job");
-        check(r"render -node=a .\hosts.j2");
-        check(r"snapshot inspect -format=json .\state");
-        check(r"snapshot export -output=serf .\state -force");
-        check("handlers run deploy -event=user [1]");
+        assert_rejoins("event -rpc-addr=localhost:7373 .hidden [1]");
+        assert_rejoins("query -node=web .hidden");
+        assert_rejoins("query --node=web .hidden payload");
+        assert_rejoins("query -format=json .hidden payload");
+        assert_rejoins("join -rpc-addr=localhost:7373 [::1]:7946 [::2]:7946");
+        assert_rejoins("ping -rpc-auth=token [::1]:7946");
+        assert_rejoins("owner -tag=role=web .job");
+        assert_rejoins(r"render -node=a .\hosts.j2");
+        assert_rejoins(r"snapshot inspect -format=json .\state");
+        assert_rejoins(r"snapshot export -output=serf .\state -force");
+        assert_rejoins("handlers run deploy -event=user [1]");
     }
 }

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 use super::Terminal;
 
 /// The wait after which the progress line appears.
-const DELAY: Duration = Duration::from_millis(500);
+const SHOW_DELAY: Duration = Duration::from_millis(500);
 
-const REDRAW: Duration = Duration::from_millis(200);
+const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The maximum length of the text, so that the line fits on most terminals.
 const WIDTH: usize = 76;
@@ -26,23 +26,25 @@ impl Progress {
         }
     }
 
-    /// Waits for `part`. Meanwhile, the line shows `text` and the time since [`Progress::start`]. The line is erased
-    /// afterwards. Cancel safe if `part` is.
-    pub async fn wait<T>(&self, terminal: &mut Terminal<'_>, text: &str, part: impl Future<Output = T>) -> T {
-        if !terminal.takes_hints() {
-            return part.await;
+    /// Waits for `work`. Meanwhile, the line shows `text` and the time since [`Progress::start`]. The line is erased
+    /// afterwards. Cancel safe if `work` is.
+    pub async fn wait<T>(&self, terminal: &mut Terminal<'_>, text: &str, work: impl Future<Output = T>) -> T {
+        if !terminal.shows_hints() {
+            return work.await;
         }
-        tokio::pin!(part);
-        let first = self.start + DELAY;
-        let mut ticks = tokio::time::interval_at(first.max(Instant::now()).into(), REDRAW);
+
+        tokio::pin!(work);
+        let first = self.start + SHOW_DELAY;
+        let mut ticks = tokio::time::interval_at(first.max(Instant::now()).into(), REDRAW_INTERVAL);
         let mut line = Line {
             terminal,
             is_drawn: false,
         };
+
         loop {
             tokio::select! {
                 biased;
-                done = &mut part => return done,
+                done = &mut work => return done,
                 _ = ticks.tick() => {
                     let seconds = self.start.elapsed().as_secs_f64();
                     line.draw(&format!("{text}, {seconds:.1} s"));
@@ -81,13 +83,17 @@ mod tests {
 
     use super::*;
 
-    /// The output while a future is pending that completes after `asks` polls; each redraw polls it once.
-    async fn shown(people: bool, mut asks: u32) -> String {
+    /// The output while a future is pending that completes after `polls` polls; each redraw polls it once.
+    async fn progress_output(shows_hints: bool, mut polls: u32) -> String {
         let (mut out, mut err) = (Vec::new(), Vec::new());
-        let mut terminal = Terminal::new("fyrd".into(), &mut out, &mut err).with_hints(people);
+        let mut terminal = Terminal::new("fyrd".into(), &mut out, &mut err).with_hints(shows_hints);
         let work = poll_fn(|_| {
-            asks -= 1;
-            if asks == 0 { Poll::Ready(()) } else { Poll::Pending }
+            polls -= 1;
+            if polls == 0 {
+                Poll::Ready(())
+            } else {
+                Poll::Pending
+            }
         });
         Progress::start().wait(&mut terminal, "waiting", work).await;
         assert!(out.is_empty());
@@ -100,17 +106,17 @@ mod tests {
         let mut terminal = Terminal::new("fyrd".into(), &mut out, &mut err).with_hints(true);
         let progress = Progress::start();
         let wait = progress.wait(&mut terminal, "waiting", std::future::pending::<()>());
-        assert!(tokio::time::timeout(2 * DELAY, wait).await.is_err());
+        assert!(tokio::time::timeout(2 * SHOW_DELAY, wait).await.is_err());
         let seen = String::from_utf8(err).unwrap();
         assert!(seen.ends_with(&format!("\r{:WIDTH$}\r", "")), "{seen:?}");
     }
 
     #[tokio::test(flavor = "current_thread")]
     async fn progress_is_shown_only_on_a_terminal() {
-        let seen = shown(true, 3).await;
+        let seen = progress_output(true, 3).await;
         assert!(seen.starts_with("\rwaiting, "), "{seen:?}");
         assert!(seen.ends_with(&format!("\r{:WIDTH$}\r", "")), "{seen:?}");
-        assert_eq!(shown(true, 1).await, "", "it took no time");
-        assert_eq!(shown(false, 1).await, "");
+        assert_eq!(progress_output(true, 1).await, "", "it took no time");
+        assert_eq!(progress_output(false, 1).await, "");
     }
 }

@@ -24,7 +24,7 @@ use respondents::Respondents;
 
 /// Once `-require` cannot be met, the query ends after this time without a reply. If it ended at the first failure,
 /// the members that are a moment slower would be listed without their reasons.
-const LAST_REASONS: Duration = Duration::from_secs(1);
+const REASONS_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 pub(super) fn define() -> Command {
     Command::new("query")
@@ -81,11 +81,11 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
     let mut query = request(&flags)?;
     // An empty value, as from an unset variable, must not turn the check off.
     let required = flags.string("require").map(|text| Wait::parse("require", text));
-    let ends = (Wait::of(&flags)?, required.unwrap_or(Ok(Wait::Time))?);
-    query.reasons = ends != (Wait::Time, Wait::Time);
+    let end_conditions = (Wait::of(&flags)?, required.unwrap_or(Ok(Wait::Timeout))?);
+    query.reasons = end_conditions != (Wait::Timeout, Wait::Timeout);
     rpc::with_agent(&flags, terminal, async |terminal, client| {
         tokio::select! {
-            result = ask(terminal, client, query, ends, flags.string("format").unwrap_or("text")) => result,
+            result = run_query(terminal, client, query, end_conditions, flags.string("format").unwrap_or("text")) => result,
             _ = tokio::signal::ctrl_c() => Err(Failure::Exit(FAILED)),
         }
     })
@@ -115,7 +115,7 @@ fn request(flags: &Flags) -> Result<QueryRequest, Failure> {
     })
 }
 
-async fn ask(
+async fn run_query(
     terminal: &mut Terminal<'_>,
     mut client: Client,
     query: QueryRequest,
@@ -123,14 +123,17 @@ async fn ask(
     format: &str,
 ) -> Result<(), Failure> {
     let mut printer = Printer::new(format, query.request_ack)?;
-    let is_required = required != Wait::Time;
+    let is_required = required != Wait::Timeout;
     let mut respondents = match (wait, required) {
-        (Wait::Time, Wait::Time) => Respondents::default(),
+        (Wait::Timeout, Wait::Timeout) => Respondents::default(),
         // Here the members are only needed for stderr.
-        (Wait::Some(_), Wait::Time) => expected(&mut client, &query).await.unwrap_or_default(),
-        _ => expected(&mut client, &query).await?,
+        (Wait::Count(_), Wait::Timeout) => expected_respondents(&mut client, &query)
+            .await
+            .unwrap_or_default(),
+        _ => expected_respondents(&mut client, &query).await?,
     };
     let may_miss_members = required == Wait::All && rpc::warn_of_doubts(terminal, &mut client).await;
+
     let dispatched = format!("Query '{}' dispatched", word(&query.name));
     client
         .query(query)
@@ -139,29 +142,32 @@ async fn ask(
     if printer.json.is_none() {
         terminal.line(dispatched);
     }
+
     // If the agent dies, the query ends with the answers that have arrived.
     let progress = Progress::start();
     loop {
         let has_waited =
-            wait.is_over(&respondents.responded, &respondents.live) || is_required && wait == Wait::Time;
+            wait.is_over(&respondents.responded, &respondents.live) || is_required && wait == Wait::Timeout;
         if has_waited && respondents.meets(required) {
-            respondents.excuse_open();
+            respondents.mark_pending_as_not_awaited();
             break;
         }
+
         let max_wait = if !has_waited || respondents.can_meet(required) {
             Duration::MAX
         } else if respondents.is_complete() {
             break;
         } else {
-            LAST_REASONS
+            REASONS_GRACE_PERIOD
         };
+
         let so_far = format!("responses: {}", respondents.responded.len());
         let record = progress.wait(terminal, &so_far, timeout(max_wait, client.next_record()));
         let Ok(Ok((_, record))) = record.await else { break };
         match record {
             Record::Query(answer) if answer.r#type == QueryRecordKind::Done => break,
             Record::Query(answer) => {
-                respondents.note(&answer);
+                respondents.record(&answer);
                 printer.show(terminal, answer);
             }
             _ => {}
@@ -170,14 +176,16 @@ async fn ask(
             return Err(Failure::Exit(FAILED));
         }
     }
+
     if let Some(json) = &mut printer.json {
         json.missing = is_required.then(|| respondents.missing().clone());
     }
     printer.finish(terminal)?;
     if is_required {
-        terminal.help(&respondents.uncounted());
+        terminal.help(&respondents.left_members_line());
     }
     terminal.help(&respondents.summary());
+
     let incomplete = may_miss_members.then(|| "this agent may not know all members".to_owned());
     let Some(error) = respondents.shortfall(required).or(incomplete) else {
         return Ok(());
@@ -187,7 +195,7 @@ async fn ask(
     Err(Failure::Exit(FAILED))
 }
 
-async fn expected(client: &mut Client, query: &QueryRequest) -> Result<Respondents, Failure> {
+async fn expected_respondents(client: &mut Client, query: &QueryRequest) -> Result<Respondents, Failure> {
     const FAILURE: &str = "Error getting members";
     let members = client.counted_members(MembersFilteredRequest::default()).await;
     Respondents::new(&members.map_err(rpc::failed(FAILURE))?, query).map_err(rpc::failed(FAILURE))
@@ -247,7 +255,7 @@ impl Printer {
                 self.responses += 1;
                 payload.pop_if(|last| *last == b'\n');
                 if terminal.is_screen() && payload.contains(&b'\n') {
-                    // Puts an empty line between the answers, for people.
+                    // On a terminal, a multi-line response starts on its own line, and is indented.
                     payload = [b"\n", payload.as_slice()].concat();
                     payload = String::from_utf8_lossy(&payload)
                         .replace('\n', "\n    ")
@@ -297,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn text_cuts_one_newline() {
+    fn text_output_strips_one_trailing_newline() {
         let answers = [
             answer(QueryRecordKind::Ack, "n1", b""),
             answer(QueryRecordKind::Response, "n1", b"up\n\n"),
@@ -312,9 +320,11 @@ mod tests {
         let (mut out, mut err) = (Vec::new(), Vec::new());
         let mut terminal = Terminal::new("fyrd".into(), &mut out, &mut err).with_screen(true);
         let mut printer = Printer::new("text", false).unwrap();
+
         for payload in [&b"a\nb\n"[..], b"one\n"] {
             printer.show(&mut terminal, answer(QueryRecordKind::Response, "n1", payload));
         }
+
         assert_eq!(
             String::from_utf8_lossy(&out),
             "Response from 'n1': \n    a\n    b\nResponse from 'n1': one\n"

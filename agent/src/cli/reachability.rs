@@ -51,13 +51,13 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
     rpc::with_agent(&flags, terminal, async |terminal, client| {
         let verbose = flags.is_set("verbose");
         tokio::select! {
-            result = test(terminal, client, wait, format, verbose) => result,
+            result = test_reachability(terminal, client, wait, format, verbose) => result,
             _ = tokio::signal::ctrl_c() => Err(Failure::error("Test interrupted".to_owned())),
         }
     })
 }
 
-async fn test(
+async fn test_reachability(
     terminal: &mut Terminal<'_>,
     mut client: Client,
     wait: Wait,
@@ -74,6 +74,7 @@ async fn test(
         .filter(|member| member.status == "alive")
         .map(|member| member.name.clone())
         .collect();
+
     let is_text = format == Format::Text;
     if is_text {
         terminal.line(format!(
@@ -83,6 +84,7 @@ async fn test(
         ));
         terminal.line("Starting reachability test...");
     }
+
     let start = Instant::now();
     let mut last = start;
     let ping = QueryRequest {
@@ -94,7 +96,8 @@ async fn test(
         .query(ping)
         .await
         .map_err(rpc::failed("Error sending query"))?;
-    let mut tally = Tally::default();
+
+    let mut tally = AckTally::default();
     let progress = Progress::start();
     loop {
         let so_far = format!(
@@ -115,19 +118,22 @@ async fn test(
                 }
                 last = Instant::now();
                 if !tally.count(&answer.from) && is_text {
-                    tell_duplicate(terminal, &answer.from);
+                    report_duplicate(terminal, &answer.from);
                 }
             }
         }
+
         if wait.is_over(&tally.from, &alive) {
             break;
         }
     }
+
     let total = start.elapsed();
     let until_last = last.duration_since(start);
-    note_relays(terminal, &mut client, &tally.from).await;
+    report_relayed_acks(terminal, &mut client, &tally.from).await;
+
     if !is_text {
-        return tally.print(terminal, wait, members.len(), &alive, (total, until_last));
+        return tally.print_json(terminal, wait, members.len(), &alive, (total, until_last));
     }
     if verbose {
         terminal.line(format!(
@@ -136,12 +142,12 @@ async fn test(
             until_last.as_secs_f64()
         ));
     }
-    tally.judge(terminal, wait, &alive)
+    tally.print_verdict(terminal, wait, &alive)
 }
 
 /// Names on stderr the members whose answer has come through another member.
-async fn note_relays(terminal: &mut Terminal<'_>, client: &mut Client, answered: &BTreeSet<String>) {
-    // Serf and older agents do not know.
+async fn report_relayed_acks(terminal: &mut Terminal<'_>, client: &mut Client, answered: &BTreeSet<String>) {
+    // Serf and older Fyrd agents do not support this request.
     let relays = client.relayed_acks().await.unwrap_or_default();
     for (name, relay) in relays.iter().filter(|(name, _)| answered.contains(*name)) {
         let name = word(name);
@@ -152,7 +158,7 @@ async fn note_relays(terminal: &mut Terminal<'_>, client: &mut Client, answered:
     }
 }
 
-fn tell_duplicate(terminal: &mut Terminal<'_>, from: &str) {
+fn report_duplicate(terminal: &mut Terminal<'_>, from: &str) {
     terminal.line(format!("Duplicate response from '{}'", word(from)));
     terminal.line("Two members may have this name; node names must be unique.");
 }
@@ -174,12 +180,12 @@ struct Report<'a> {
 
 /// The members that have answered.
 #[derive(Default)]
-struct Tally {
+struct AckTally {
     from: BTreeSet<String>,
     duplicates: BTreeSet<String>,
 }
 
-impl Tally {
+impl AckTally {
     /// Counts an acknowledgement. Returns false if the member has already sent one.
     fn count(&mut self, from: &str) -> bool {
         let is_first = self.from.insert(from.to_owned());
@@ -190,16 +196,16 @@ impl Tally {
     }
 
     /// True if all live members have answered exactly once. With `-wait`, the requested number of answers is enough.
-    fn is_well(&self, wait: Wait, alive: &BTreeSet<String>) -> bool {
+    fn is_success(&self, wait: Wait, alive: &BTreeSet<String>) -> bool {
         let enough = match wait {
-            Wait::Some(number) => self.from.len() >= number.min(alive.len()),
+            Wait::Count(number) => self.from.len() >= number.min(alive.len()),
             Wait::All => alive.is_subset(&self.from),
-            Wait::Time => self.from == *alive,
+            Wait::Timeout => self.from == *alive,
         };
         enough && self.duplicates.is_empty()
     }
 
-    fn print(
+    fn print_json(
         &self,
         terminal: &mut Terminal<'_>,
         wait: Wait,
@@ -207,7 +213,7 @@ impl Tally {
         alive: &BTreeSet<String>,
         (query, last): (Duration, Duration),
     ) -> Result<(), Failure> {
-        let reachable = self.is_well(wait, alive);
+        let reachable = self.is_success(wait, alive);
         let report = Report {
             reachable,
             members,
@@ -227,18 +233,24 @@ impl Tally {
         }
     }
 
-    fn judge(self, terminal: &mut Terminal<'_>, wait: Wait, alive: &BTreeSet<String>) -> Result<(), Failure> {
-        if self.is_well(wait, alive) {
+    fn print_verdict(
+        self,
+        terminal: &mut Terminal<'_>,
+        wait: Wait,
+        alive: &BTreeSet<String>,
+    ) -> Result<(), Failure> {
+        if self.is_success(wait, alive) {
             let answered = self.from.len();
             let alive = alive.len();
             match wait {
-                Wait::Some(_) if answered < alive => {
+                Wait::Count(_) if answered < alive => {
                     terminal.line(format!("Successfully contacted {answered} of {alive} live nodes"));
                 }
                 _ => terminal.line("Successfully contacted all live nodes"),
             }
             return Ok(());
         }
+
         if !self.from.is_subset(alive) {
             let more = if self.from.len() > alive.len() {
                 "Received more acks than live nodes! "
@@ -254,6 +266,7 @@ impl Tally {
                  sync.",
             );
         }
+
         if !alive.is_subset(&self.from) {
             let less = if self.from.len() < alive.len() {
                 "Received less acks than live nodes! "
@@ -266,6 +279,7 @@ impl Tally {
             }
             terminal.line("These members are listed as alive, but are unreachable or could not answer.");
         }
+
         terminal.line(TROUBLESHOOTING);
         Err(Failure::Exit(FAILED))
     }
@@ -275,33 +289,37 @@ impl Tally {
 mod tests {
     use super::*;
 
-    fn judge(acks: &[&str], alive: &[&str]) -> (Result<(), Failure>, String) {
-        judge_after(Wait::Time, acks, alive)
+    fn verdict(acks: &[&str], alive: &[&str]) -> (Result<(), Failure>, String) {
+        verdict_with_wait(Wait::Timeout, acks, alive)
     }
 
     #[test]
     fn the_requested_number_of_answers_is_enough() {
-        let (result, text) = judge_after(Wait::Some(1), &["a"], &["a", "b"]);
+        let (result, text) = verdict_with_wait(Wait::Count(1), &["a"], &["a", "b"]);
         assert_eq!(
             (result, text.as_str()),
             (Ok(()), "Successfully contacted 1 of 2 live nodes\n")
         );
-        assert!(judge_after(Wait::Some(2), &["a"], &["a", "b"]).0.is_err());
-        assert!(judge_after(Wait::Some(9), &["a", "b"], &["a", "b"]).0.is_ok());
+        assert!(verdict_with_wait(Wait::Count(2), &["a"], &["a", "b"]).0.is_err());
+        assert!(
+            verdict_with_wait(Wait::Count(9), &["a", "b"], &["a", "b"])
+                .0
+                .is_ok()
+        );
         // A member that has just left may answer first.
-        assert!(judge_after(Wait::All, &["gone", "a"], &["a"]).0.is_ok());
+        assert!(verdict_with_wait(Wait::All, &["gone", "a"], &["a"]).0.is_ok());
     }
 
-    fn judge_after(wait: Wait, acks: &[&str], alive: &[&str]) -> (Result<(), Failure>, String) {
+    fn verdict_with_wait(wait: Wait, acks: &[&str], alive: &[&str]) -> (Result<(), Failure>, String) {
         let (mut out, mut err) = (Vec::new(), Vec::new());
         let mut terminal = Terminal::new("fyrd".into(), &mut out, &mut err);
-        let mut tally = Tally::default();
+        let mut tally = AckTally::default();
         for name in acks {
             if !tally.count(name) {
-                tell_duplicate(&mut terminal, name);
+                report_duplicate(&mut terminal, name);
             }
         }
-        let result = tally.judge(
+        let result = tally.print_verdict(
             &mut terminal,
             wait,
             &alive.iter().map(|name| (*name).to_owned()).collect(),
@@ -312,26 +330,30 @@ mod tests {
     #[test]
     fn each_live_member_must_answer_exactly_once() {
         let failed = Err(Failure::Exit(FAILED));
-        let all = judge(&["a", "b"], &["a", "b"]);
+        let all = verdict(&["a", "b"], &["a", "b"]);
         assert_eq!(all, (Ok(()), "Successfully contacted all live nodes\n".into()));
-        let (result, text) = judge(&["a"], &["a", "b"]);
+
+        let (result, text) = verdict(&["a"], &["a", "b"]);
         assert_eq!(result, failed);
         assert!(
             text.starts_with("Received less acks than live nodes! Missing acks from:\n\tb\n"),
             "{text}"
         );
-        let (result, text) = judge(&["a", "b"], &["a"]);
+
+        let (result, text) = verdict(&["a", "b"], &["a"]);
         assert_eq!(result, failed);
         assert!(
             text.starts_with("Received more acks than live nodes! Acks from non-live nodes:\n\tb\n"),
             "{text}"
         );
+
         // The numbers are equal, the members are not.
-        let (result, text) = judge(&["a", "gone"], &["a", "b"]);
+        let (result, text) = verdict(&["a", "gone"], &["a", "b"]);
         assert_eq!(result, failed);
         assert!(text.starts_with("Acks from non-live nodes:\n\tgone\n"), "{text}");
         assert!(text.contains("\nMissing acks from:\n\tb\n"), "{text}");
-        let (result, text) = judge(&["a", "a"], &["a", "b"]);
+
+        let (result, text) = verdict(&["a", "a"], &["a", "b"]);
         assert_eq!(result, failed);
         assert!(text.starts_with("Duplicate response from 'a'\n"), "{text}");
     }

@@ -71,20 +71,23 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
     if flags.string("members").is_some() && flags.string("snapshot").is_some() {
         return Err(Failure::Usage(Some("-members cannot be used with -snapshot")));
     }
+
     if let Some(file) = flags.string("members") {
-        let view = View::new(members_of(file)?, node);
+        let view = View::new(read_members(file)?, node);
         return show(terminal, &flags, Path::new(&template), &view);
     }
+
     if let Some(path) = flags.string("snapshot") {
         let (own, members) = snapshot::members(Path::new(path))?;
-        let view = View::new(members.iter().map(remembered).collect(), node.or(own));
+        let view = View::new(members.iter().map(entry_from_snapshot).collect(), node.or(own));
         return show(terminal, &flags, Path::new(&template), &view);
     }
+
     rpc::with_agent(&flags, terminal, async |terminal, mut client| {
         let members = client.members().await;
         let members = members.map_err(rpc::failed("Error retrieving members"))?;
         let own = rpc::own_name(&mut client).await?;
-        let members = members.into_iter().filter_map(known).collect();
+        let members = members.into_iter().filter_map(entry_from_rpc).collect();
         let view = View::new(members, node.or(own));
         show(terminal, &flags, Path::new(&template), &view)?;
         rpc::warn_of_doubts(terminal, &mut client).await;
@@ -99,16 +102,18 @@ fn show(terminal: &mut Terminal<'_>, flags: &Flags, template: &Path, view: &View
     for warning in &rendered.warnings {
         terminal.help(&format!("warning: {warning}\n"));
     }
+
     let text = rendered.text;
     let Some(target) = flags.string("dry-run") else {
         // `payload` adds the line break at the end.
         terminal.payload("", text.strip_suffix('\n').unwrap_or(&text).as_bytes());
         return Ok(());
     };
+
     let old = match text::read(Path::new(target)) {
         Ok(old) => old,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
-        Err(error) => return Err(unread(target, &error)),
+        Err(error) => return Err(read_error(target, &error)),
     };
     let diff = diff::unified((target, &old), (&name, &text));
     if !diff.is_empty() {
@@ -119,22 +124,22 @@ fn show(terminal: &mut Terminal<'_>, flags: &Flags, template: &Path, view: &View
 
 fn read(path: &str) -> Result<String, Failure> {
     if path != "-" {
-        return text::read(Path::new(path)).map_err(|error| unread(path, &error));
+        return text::read(Path::new(path)).map_err(|error| read_error(path, &error));
     }
     let mut bytes = Vec::new();
     let read = std::io::stdin().read_to_end(&mut bytes);
-    read.map_err(|error| unread("standard input", &error))?;
+    read.map_err(|error| read_error("standard input", &error))?;
     let text = text::Text::decode(&bytes).whole();
     text.map(|text| text.to_string())
-        .map_err(|damage| Failure::error(format!("Error reading standard input: {damage}")))
+        .map_err(|error| Failure::error(format!("Error reading standard input: {error}")))
 }
 
-fn unread(path: &str, error: &std::io::Error) -> Failure {
+fn read_error(path: &str, error: &std::io::Error) -> Failure {
     Failure::error(format!("Error reading {path}: {}", go::os_error(error)))
 }
 
 /// Converts a member that the agent reports. `None` if the member has no address.
-fn known(member: Member) -> Option<Entry> {
+fn entry_from_rpc(member: Member) -> Option<Entry> {
     let ip = members::ip(&member)?;
     Some(Entry {
         name: member.name,
@@ -147,7 +152,7 @@ fn known(member: Member) -> Option<Entry> {
 }
 
 /// Converts a member from a snapshot.
-fn remembered(member: &MemberRecord) -> Entry {
+fn entry_from_snapshot(member: &MemberRecord) -> Entry {
     let facts = &member.facts;
     let socket = facts.socket();
     Entry {
@@ -161,13 +166,13 @@ fn remembered(member: &MemberRecord) -> Entry {
 }
 
 #[derive(Deserialize)]
-struct Listing {
+struct MemberListing {
     /// The members; null if there are none.
-    members: Option<Vec<Listed>>,
+    members: Option<Vec<ListedMember>>,
 }
 
 #[derive(Deserialize)]
-struct Listed {
+struct ListedMember {
     name: String,
     addr: SocketAddr,
     status: String,
@@ -175,14 +180,14 @@ struct Listed {
     tags: BTreeMap<String, String>,
 }
 
-fn members_of(file: &str) -> Result<Vec<Entry>, Failure> {
+fn read_members(file: &str) -> Result<Vec<Entry>, Failure> {
     let text = read(file)?;
-    let listing: Listing = serde_json::from_str(&text).map_err(|error| {
+    let listing: MemberListing = serde_json::from_str(&text).map_err(|error| {
         Failure::error(format!(
             "Error reading {file}: {error}; expected the output of 'fyrd members -format=json'"
         ))
     })?;
-    let entry = |listed: Listed| Entry {
+    let entry = |listed: ListedMember| Entry {
         name: listed.name,
         ip: listed.addr.ip(),
         port: listed.addr.port(),
@@ -203,11 +208,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_gets_the_characters_that_the_file_would_have() {
+    fn control_characters_are_escaped_only_on_a_terminal() {
         let dir = tempfile::tempdir().unwrap();
         let [template, members] = ["template", "members"].map(|name| dir.path().join(name));
         std::fs::write(&template, "a\u{1b}b\u{202e}c\n").unwrap();
         std::fs::write(&members, r#"{"members": null}"#).unwrap();
+
         let shown = |is_screen: bool| {
             let (mut out, mut err) = (Vec::new(), Vec::new());
             let mut terminal = Terminal::new("fyrd".into(), &mut out, &mut err).with_screen(is_screen);
@@ -218,6 +224,7 @@ mod tests {
             run(&mut terminal, &words).unwrap();
             String::from_utf8(out).unwrap()
         };
+
         assert_eq!(shown(false), "a\u{1b}b\u{202e}c\n");
         assert_eq!(shown(true), "a\\x1bb\\u202ec\n");
     }

@@ -21,7 +21,7 @@ use fyrd_runtime::problem::Problem;
 
 const DEFAULT_ADDRESS: &str = "127.0.0.1:7373";
 
-/// The default time limit for requests that the agent can answer at once.
+/// The default timeout for requests that the agent can answer at once.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The heading of the flags below in the help.
@@ -61,11 +61,11 @@ pub(super) fn with_agent(
     run_connected(flags, Box::new(|client| Box::pin(action(terminal, client))))
 }
 
-type Running<'a> = Pin<Box<dyn Future<Output = Result<(), Failure>> + 'a>>;
+type CommandFuture<'a> = Pin<Box<dyn Future<Output = Result<(), Failure>> + 'a>>;
 
 fn run_connected<'a>(
     flags: &Flags,
-    action: Box<dyn FnOnce(Client) -> Running<'a> + 'a>,
+    action: Box<dyn FnOnce(Client) -> CommandFuture<'a> + 'a>,
 ) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -102,14 +102,16 @@ pub(super) async fn connect(flags: &Flags) -> Result<Client, ClientError> {
     };
     #[cfg(windows)]
     let is_default = address.is_none() && token.is_empty();
+
     let mut client = match address {
-        Some(address) => Client::connect(&reachable(&address), timeout).await?,
+        Some(address) => Client::connect(&dial_address(&address), timeout).await?,
         None => match dial(&format!("{UNIX_PREFIX}{socket}"), DIAL_AND_WRITE_LIMIT).await {
             Ok(stream) => Client::over(stream, timeout).await?,
             // The socket does not exist, or this user has no access to it.
             Err(_) => Client::connect(DEFAULT_ADDRESS, timeout).await?,
         },
     };
+
     if !token.is_empty() {
         client.auth(token).await?;
     }
@@ -138,7 +140,7 @@ fn setting(flags: &Flags, flag: &str, variables: [&str; 2]) -> Option<String> {
 
 /// The address at which a client reaches an agent that listens at `address`. If the agent listens at all addresses,
 /// that is the loopback address.
-fn reachable(address: &str) -> String {
+fn dial_address(address: &str) -> String {
     match address.parse::<SocketAddr>() {
         Ok(address) if address.ip().is_unspecified() => {
             let ip: IpAddr = match address.ip() {
@@ -164,12 +166,12 @@ pub(super) async fn own_name(client: &mut Client) -> Result<Option<String>, Fail
 /// Warns on stderr if the agent may not know all members. Otherwise, an incomplete list could pass for a small cluster.
 /// Returns true if the agent expects members that it lacks.
 pub(super) async fn warn_of_doubts(terminal: &mut Terminal<'_>, client: &mut Client) -> bool {
-    // Without statistics, there is nothing to warn of: the agent is Serf's, or about to end.
-    show_doubts(terminal, &client.stats().await.unwrap_or_default())
+    // Without statistics, there is nothing to warn about: the agent is Serf's, or is shutting down.
+    show_list_warnings(terminal, &client.stats().await.unwrap_or_default())
 }
 
 /// Like [`warn_of_doubts`], for a command that has the statistics.
-pub(super) fn show_doubts(terminal: &mut Terminal<'_>, stats: &Stats) -> bool {
+pub(super) fn show_list_warnings(terminal: &mut Terminal<'_>, stats: &Stats) -> bool {
     for stat in [stats::DOUBTS, stats::NOT_REJOINED] {
         if let Some(warning) = stat.get(stats) {
             terminal.help(&format!(
@@ -195,12 +197,12 @@ pub(super) fn json_line(terminal: &mut Terminal<'_>, value: &impl Serialize) -> 
 /// The number of answers after which a query ends (`-wait`, `-require`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Wait {
-    /// The query ends when its time is over.
-    Time,
+    /// The query ends at its timeout.
+    Timeout,
     /// The query ends when all live members that match it have answered.
     All,
     /// The query ends after this number of answers.
-    Some(usize),
+    Count(usize),
 }
 
 impl Wait {
@@ -210,7 +212,7 @@ impl Wait {
 
     pub(super) fn of(flags: &Flags) -> Result<Wait, Failure> {
         match flags.string("wait").unwrap_or_default() {
-            "" => Ok(Wait::Time),
+            "" => Ok(Wait::Timeout),
             text => Wait::parse("wait", text),
         }
     }
@@ -219,7 +221,7 @@ impl Wait {
         match text {
             "all" => Ok(Wait::All),
             text => match text.parse() {
-                Ok(number) if number > 0 => Ok(Wait::Some(number)),
+                Ok(number) if number > 0 => Ok(Wait::Count(number)),
                 _ => Err(Failure::error(format!(
                     "Error: -{flag}={text}: must be 'all' or a positive number"
                 ))),
@@ -230,21 +232,21 @@ impl Wait {
     /// True if the query needs no further answers. `awaited` are the live members that match the query.
     pub(super) fn is_over(self, answered: &BTreeSet<String>, awaited: &BTreeSet<String>) -> bool {
         match self {
-            Wait::Time => false,
+            Wait::Timeout => false,
             Wait::All => awaited.is_subset(answered),
-            Wait::Some(number) => answered.len() >= number,
+            Wait::Count(number) => answered.len() >= number,
         }
     }
 }
 
-/// Reads a word that must be UTF-8, such as a name.
+/// Converts an argument that must be UTF-8, such as a name.
 pub(super) fn text_word(word: &OsStr) -> Result<String, Failure> {
     word.to_str()
         .map(str::to_owned)
         .ok_or_else(|| Failure::error(format!("Error: Not valid UTF-8: {}", word.to_string_lossy())))
 }
 
-/// The bytes of a payload. They are exactly the bytes of the word if the system allows it.
+/// The bytes of a payload argument. On Unix they are exact, even if they are not UTF-8.
 pub(super) fn payload(word: Option<&OsString>) -> Vec<u8> {
     let Some(word) = word else { return Vec::new() };
     #[cfg(unix)]
@@ -253,7 +255,7 @@ pub(super) fn payload(word: Option<&OsString>) -> Vec<u8> {
     return word.to_string_lossy().into_owned().into_bytes();
 }
 
-/// Parses words of the form `KEY=VALUE`, which are split at the first `=`. If a key is repeated, its last value counts.
+/// Parses `KEY=VALUE` arguments, split at the first `=`. If a key is repeated, its last value wins.
 pub(super) fn key_values(words: &[String]) -> Result<BTreeMap<String, String>, Failure> {
     words
         .iter()
@@ -269,14 +271,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_agent_on_all_addresses_is_reached_on_this_host() {
+    fn a_wildcard_address_is_dialled_on_loopback() {
         for (listens, reached) in [
             ("0.0.0.0:7373", "127.0.0.1:7373"),
             ("[::]:7373", "[::1]:7373"),
             ("10.0.0.1:7373", "10.0.0.1:7373"),
             ("unix:/run/a", "unix:/run/a"),
         ] {
-            assert_eq!(reachable(listens), reached);
+            assert_eq!(dial_address(listens), reached);
         }
     }
 
@@ -286,12 +288,13 @@ mod tests {
             let command = clap::Command::new("try").arg(Wait::argument(""));
             Wait::of(&flags::parse(command, &[word.into()]).unwrap())
         };
-        assert_eq!(wait("-wait="), Ok(Wait::Time));
+        assert_eq!(wait("-wait="), Ok(Wait::Timeout));
         assert_eq!(wait("-wait=all"), Ok(Wait::All));
-        assert_eq!(wait("-wait=2"), Ok(Wait::Some(2)));
+        assert_eq!(wait("-wait=2"), Ok(Wait::Count(2)));
         for wrong in ["-wait=0", "-wait=-1", "-wait=some"] {
             assert!(matches!(wait(wrong), Err(Failure::Error(_))), "{wrong}");
         }
+
         let set = |names: &[&str]| {
             names
                 .iter()
@@ -300,8 +303,8 @@ mod tests {
         };
         assert!(Wait::All.is_over(&set(&["a", "b", "gone"]), &set(&["a", "b"])));
         assert!(!Wait::All.is_over(&set(&["a", "gone"]), &set(&["a", "b"])));
-        assert!(Wait::Some(1).is_over(&set(&["a"]), &set(&["a", "b"])));
-        assert!(!Wait::Time.is_over(&set(&["a"]), &set(&["a"])));
+        assert!(Wait::Count(1).is_over(&set(&["a"]), &set(&["a", "b"])));
+        assert!(!Wait::Timeout.is_over(&set(&["a"]), &set(&["a"])));
     }
 
     #[test]

@@ -75,7 +75,7 @@ fn coordinate(microseconds: &[i64]) -> Option<Coordinate> {
 }
 
 /// Prints the round trip times from one node to all other live members.
-async fn to_all(
+async fn print_all_estimates(
     terminal: &mut Terminal<'_>,
     client: &mut Client,
     words: &[OsString],
@@ -92,12 +92,14 @@ async fn to_all(
     };
     let own = coordinate_of(client, &from)
         .await?
-        .ok_or_else(|| unknown(&from))?;
+        .ok_or_else(|| no_coordinate_error(&from))?;
+
     let members = client.members().await;
     let members = members.map_err(rpc::failed("Error getting members"))?;
     let others = members
         .iter()
         .filter(|member| member.status == "alive" && member.name != from);
+
     let mut estimates = Vec::new();
     for member in others {
         let coordinate = coordinate_of(client, &member.name).await?;
@@ -108,6 +110,7 @@ async fn to_all(
             rtt_ms,
         });
     }
+
     if estimates.iter().any(|estimate| estimate.rtt_ms.is_none()) {
         let reported = reported_coordinates(client).await;
         for estimate in estimates.iter_mut().filter(|estimate| estimate.rtt_ms.is_none()) {
@@ -115,6 +118,7 @@ async fn to_all(
             estimate.rtt_ms = coordinate.and_then(|to| estimate_ms(&own, to));
         }
     }
+
     // Members with an unknown time come last.
     estimates.sort_by(|a, b| {
         let key = |estimate: &Estimate<'_>| estimate.rtt_ms.unwrap_or(f64::INFINITY);
@@ -136,7 +140,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
     let format = Format::of(&flags)?;
     rpc::with_agent(&flags, terminal, async |terminal, mut client| {
         if flags.is_set("all") {
-            return to_all(terminal, &mut client, flags.words(), format).await;
+            return print_all_estimates(terminal, &mut client, flags.words(), format).await;
         }
         let names = match flags.words() {
             [first] => [
@@ -146,11 +150,13 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
             [first, second] => [rpc::text_word(first)?, rpc::text_word(second)?],
             _ => return Err(Failure::Usage(Some("One or two node names must be specified"))),
         };
+
         let mut found = Vec::new();
         for name in &names {
             let coordinate = coordinate_of(&mut client, name).await?;
-            found.push(coordinate.ok_or_else(|| unknown(name))?);
+            found.push(coordinate.ok_or_else(|| no_coordinate_error(name))?);
         }
+
         let [first, second] = &names;
         let rtt = match found.as_slice() {
             [from, to] => estimate_ms(from, to),
@@ -161,6 +167,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
                 "Error getting coordinates: {first} and {second} differ in dimension"
             ))
         })?;
+
         let estimate = Estimate {
             from: first,
             to: second,
@@ -172,7 +179,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
     })
 }
 
-fn unknown(name: &str) -> Failure {
+fn no_coordinate_error(name: &str) -> Failure {
     Failure::error(format!(
         "Could not find a coordinate for node {}",
         go::quote(name)
@@ -196,7 +203,7 @@ fn estimate_ms(from: &Coordinate, to: &Coordinate) -> Option<f64> {
 mod tests {
     use super::*;
 
-    fn at(vec: &[f64], height: f64, adjustment: f64) -> Coordinate {
+    fn coordinate_at(vec: &[f64], height: f64, adjustment: f64) -> Coordinate {
         Coordinate {
             vec: vec.to_vec(),
             height,
@@ -206,13 +213,13 @@ mod tests {
     }
 
     #[test]
-    fn estimates() {
-        let a = at(&[0.003, 0.0], 0.001, 0.0005);
+    fn an_estimate_adds_distance_heights_and_adjustments() {
+        let a = coordinate_at(&[0.003, 0.0], 0.001, 0.0005);
         let cases = [
-            (at(&[0.0, 0.004], 0.001, 0.0), Some(7.5)),
-            (at(&[0.003, 0.0], 0.0, -0.0015), Some(1.0)),
-            (at(&[0.003, 0.0], 0.0, -0.0010), Some(0.5)),
-            (at(&[0.003], 0.0, 0.0), None),
+            (coordinate_at(&[0.0, 0.004], 0.001, 0.0), Some(7.5)),
+            (coordinate_at(&[0.003, 0.0], 0.0, -0.0015), Some(1.0)),
+            (coordinate_at(&[0.003, 0.0], 0.0, -0.0010), Some(0.5)),
+            (coordinate_at(&[0.003], 0.0, 0.0), None),
         ];
         for (b, expected) in cases {
             match (estimate_ms(&a, &b), expected) {
@@ -221,12 +228,16 @@ mod tests {
             }
         }
     }
+
     #[test]
-    fn a_reported_coordinate_is_as_good_as_a_measured_one() {
-        let there = coordinate(&[1000, 500, 3000, 0]);
+    fn a_reported_coordinate_is_converted_from_microseconds() {
+        let reported = coordinate(&[1000, 500, 3000, 0]);
         assert_eq!(
-            there,
-            Some(at(&[0.003, 0.0], 0.001, 0.0005)).map(|there| Coordinate { error: 0.0, ..there })
+            reported,
+            Some(coordinate_at(&[0.003, 0.0], 0.001, 0.0005)).map(|reported| Coordinate {
+                error: 0.0,
+                ..reported
+            })
         );
         assert_eq!(coordinate(&[]), None);
     }

@@ -61,18 +61,18 @@ pub(super) fn define() -> Command {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Verb {
+enum Action {
     Install,
     Uninstall,
     Run,
 }
 
 pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), Failure> {
-    let (verb, name, config) = read(words)?;
-    let line = match verb {
-        Verb::Install => system::install(&name, config.as_deref()),
-        Verb::Uninstall => system::uninstall(&name),
-        Verb::Run => system::run(&name, config.as_deref()),
+    let (action, name, config) = parse_args(words)?;
+    let line = match action {
+        Action::Install => system::install(&name, config.as_deref()),
+        Action::Uninstall => system::uninstall(&name),
+        Action::Run => system::run(&name, config.as_deref()),
     };
     match line.map_err(rpc::failed("Error"))? {
         line if line.is_empty() => {}
@@ -81,20 +81,22 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
     Ok(())
 }
 
-/// Reads the verb, the service's name and the path of the configuration. Flags may stand before or after the verb.
-fn read(words: &[OsString]) -> Result<(Verb, String, Option<String>), Failure> {
-    const VERBS: Failure = Failure::Usage(Some("A subcommand must be specified: install, uninstall or run."));
+/// Parses the subcommand, the service's name and the configuration path. Flags may precede or follow the subcommand.
+fn parse_args(words: &[OsString]) -> Result<(Action, String, Option<String>), Failure> {
+    const MISSING_SUBCOMMAND: Failure =
+        Failure::Usage(Some("A subcommand must be specified: install, uninstall or run."));
     let (flags, words) = flags::parse_between(define, words)?;
-    let (verb, rest) = words.split_first().ok_or(VERBS)?;
-    let verb = match verb.to_str() {
-        Some("install") => Verb::Install,
-        Some("uninstall") => Verb::Uninstall,
-        Some("run") => Verb::Run,
-        _ => return Err(VERBS),
+    let (action, rest) = words.split_first().ok_or(MISSING_SUBCOMMAND)?;
+    let action = match action.to_str() {
+        Some("install") => Action::Install,
+        Some("uninstall") => Action::Uninstall,
+        Some("run") => Action::Run,
+        _ => return Err(MISSING_SUBCOMMAND),
     };
     if !rest.is_empty() {
         return Err(Failure::Usage(Some("Too many command line arguments.")));
     }
+
     let given = |flag: &str| {
         flags
             .string(flag)
@@ -103,13 +105,13 @@ fn read(words: &[OsString]) -> Result<(Verb, String, Option<String>), Failure> {
     };
     let name = given("name").unwrap_or_else(|| NAME.to_owned());
     check_name(&name)?;
-    Ok((verb, name, given("config-dir")))
+    Ok((action, name, given("config-dir")))
 }
 
 /// Checks the name by the rules of the Windows service manager.
 fn check_name(name: &str) -> Result<(), Failure> {
     const NAME_MAX: usize = 256;
-    let wrong = if name.chars().count() > NAME_MAX {
+    let reason = if name.chars().count() > NAME_MAX {
         format!("it is longer than {NAME_MAX} characters")
     } else if let Some(c) = name
         .chars()
@@ -120,7 +122,7 @@ fn check_name(name: &str) -> Result<(), Failure> {
         return Ok(());
     };
     Err(Failure::error(format!(
-        "Error: Invalid service name {name:?}: {wrong}"
+        "Error: Invalid service name {name:?}: {reason}"
     )))
 }
 
@@ -128,50 +130,51 @@ fn check_name(name: &str) -> Result<(), Failure> {
 mod tests {
     use super::*;
 
-    fn read_words(words: &[&str]) -> Result<(Verb, String, Option<String>), Failure> {
-        read(&words.iter().map(OsString::from).collect::<Vec<_>>())
+    fn parse_strs(words: &[&str]) -> Result<(Action, String, Option<String>), Failure> {
+        parse_args(&words.iter().map(OsString::from).collect::<Vec<_>>())
     }
 
     #[test]
-    fn verbs_and_flags_in_either_order() {
-        let plain = (Verb::Run, NAME.to_owned(), None);
-        assert_eq!(read_words(&["run"]), Ok(plain));
-        let full = (Verb::Install, "two".to_owned(), Some(r"C:\a b\c".to_owned()));
+    fn flags_may_precede_or_follow_the_subcommand() {
+        let plain = (Action::Run, NAME.to_owned(), None);
+        assert_eq!(parse_strs(&["run"]), Ok(plain));
+        let full = (Action::Install, "two".to_owned(), Some(r"C:\a b\c".to_owned()));
         for words in [
             ["install", "-name=two", r"-config-dir=C:\a b\c"],
             ["-name=two", "install", r"-config-dir=C:\a b\c"],
             ["-name=two", r"-config-dir=C:\a b\c", "install"],
         ] {
-            assert_eq!(read_words(&words), Ok(full.clone()), "{words:?}");
+            assert_eq!(parse_strs(&words), Ok(full.clone()), "{words:?}");
         }
+
         for words in [&[][..], &["start"], &["-name=x"], &["run", "now"]] {
             assert!(
-                matches!(read_words(words), Err(Failure::Usage(Some(_)))),
+                matches!(parse_strs(words), Err(Failure::Usage(Some(_)))),
                 "{words:?}"
             );
         }
-        assert!(matches!(read_words(&["run", "-nosuch"]), Err(Failure::Flags(_))));
+        assert!(matches!(parse_strs(&["run", "-nosuch"]), Err(Failure::Flags(_))));
     }
 
     #[test]
     fn invalid_service_names_are_refused() {
         let long = "x".repeat(257);
         for name in ["a/b", r"a\b", "a\"b", "a\nb", &long] {
-            let error = read_words(&["run", &format!("-name={name}")]).unwrap_err();
+            let error = parse_strs(&["run", &format!("-name={name}")]).unwrap_err();
             assert!(
                 matches!(&error, Failure::Error(text) if text.to_string().contains("Invalid service name"))
             );
         }
-        assert!(read_words(&["run", "-name=Fyrd (two)"]).is_ok());
+        assert!(parse_strs(&["run", "-name=Fyrd (two)"]).is_ok());
     }
 
     #[cfg(not(windows))]
     #[test]
-    fn other_systems_refuse_and_name_windows() {
-        for verb in ["install", "uninstall", "run"] {
+    fn the_command_fails_as_windows_only_on_other_systems() {
+        for action in ["install", "uninstall", "run"] {
             let (mut out, mut err) = (Vec::new(), Vec::new());
             let mut terminal = Terminal::new("fyrd".into(), &mut out, &mut err);
-            let error = run(&mut terminal, &[verb.into()]).unwrap_err();
+            let error = run(&mut terminal, &[action.into()]).unwrap_err();
             assert!(
                 matches!(&error, Failure::Error(text) if text.to_string().contains("Windows")),
                 "{error:?}"

@@ -33,12 +33,14 @@ pub fn prepare(config: &Path) -> Result<Vec<String>, Problem> {
     } else {
         fs::create_dir_all(config).map_err(failed("create", config))?;
     }
+
     // Another existing directory may hold the files of other programs.
     if is_default || !exists {
         access::administrators_only(config).map_err(failed("restrict access to", config))?;
-        // Only now can no user add a file any more.
+        // Check the contents only now, when users can no longer add files.
         check_tree(config)?;
     }
+
     let mut notes = Vec::from_iter(writable_path_warning(config));
     notes.extend(
         env::current_exe()
@@ -59,7 +61,7 @@ fn failed<'a>(what: &'a str, path: &'a Path) -> impl Fn(io::Error) -> Problem + 
     move |error| format!("{what} {}: {error}", path.display()).into()
 }
 
-/// An owner can always change the permissions back.
+/// Fails if the path has an untrusted owner, who could always change the permissions back.
 fn check_owner(path: &Path) -> Result<(), Problem> {
     if access::is_trusted(path).map_err(failed("find the owner of", path))? {
         return Ok(());
@@ -87,7 +89,8 @@ fn check_tree(root: &Path) -> Result<(), Problem> {
     Ok(())
 }
 
-/// Programs of an existing installation know no token, so only a new one gets it.
+/// True if the directory has no config file. Only such a new installation gets an RPC token, because existing clients
+/// would not send it.
 fn is_unconfigured(directory: &Path) -> Result<bool, Problem> {
     let mut entries = fs::read_dir(directory)
         .map_err(failed("read", directory))?

@@ -21,8 +21,8 @@ use fyrd_sim::trial::{
     ChurnReport, Network, Progress, Report, SIMULATED_JOINS_MAX, SiteTraffic, Traffic, Trial, machine_memory,
 };
 
-/// The maximum number of nodes of `fyrd simulate`. After the first crash, each node has a ring of all other nodes. With
-/// this number of nodes, the rings take 9 GB.
+/// The maximum number of nodes of `fyrd simulate`. After the first crash, each node keeps a ring that orders all other
+/// nodes. At this size, the rings take 9 GB.
 const SIMULATED_NODES_MAX: usize = 30_000;
 
 /// The maximum number of sites. The simulator keeps a link for each pair of them.
@@ -31,8 +31,8 @@ const SIMULATED_SITES_MAX: i64 = 1000;
 /// The maximum of nodes times sites with `-site-tag`. Each node measures its link to each site, which then takes 3 GB.
 const SITE_LINKS_MAX: i64 = 10_000_000;
 
-const REDRAW: Duration = Duration::from_millis(200);
-const BAR: usize = 30;
+const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
+const BAR_WIDTH: usize = 30;
 /// The maximum number of events. More events would take too long and add no information.
 const EVENTS_MAX: i64 = 10_000;
 /// The maximum share of lost packets. A network that loses more is unusable.
@@ -132,12 +132,14 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         let word = go::quote(&word.to_string_lossy());
         return Err(Failure::error(format!("Unexpected argument: {word}")));
     }
+
     // Reads the format first, so that a wrong one is reported before the simulation runs.
     let format = Format::of(&flags)?;
     let trial = trial(&flags).map_err(Failure::Error)?;
     let sites = sites(&flags, &trial).map_err(Failure::Error)?;
     let load = churn::load(&flags, &trial, machine_memory()).map_err(Failure::Error)?;
-    let mut bar = terminal.takes_hints().then(Bar::default);
+
+    let mut bar = terminal.shows_hints().then(ProgressBar::default);
     let mut draw = |progress| {
         if let Some(bar) = &mut bar {
             bar.draw(terminal, progress);
@@ -155,8 +157,9 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         (None, None) => (trial.run(&mut draw), None, None),
     };
     if let Some(bar) = bar {
-        bar.wipe(terminal);
+        bar.erase(terminal);
     }
+
     let json = Json {
         report: &report,
         sites,
@@ -185,12 +188,12 @@ fn sites(flags: &flags::Flags, trial: &Trial) -> Result<Option<usize>, Problem> 
     let Some(count) = flags.integer("sites") else {
         return Ok(None);
     };
-    let mut most = SIMULATED_SITES_MAX.min(trial.nodes as i64);
+    let mut max = SIMULATED_SITES_MAX.min(trial.nodes as i64);
     if trial.site.is_some() {
-        most = most.min(SITE_LINKS_MAX / trial.nodes as i64);
+        max = max.min(SITE_LINKS_MAX / trial.nodes as i64);
     }
-    if !(2..=most).contains(&count) {
-        return Err(format!("Invalid -sites={count}: must be from 2 to {most}").into());
+    if !(2..=max).contains(&count) {
+        return Err(format!("Invalid -sites={count}: must be from 2 to {max}").into());
     }
     if trial.network != Network::Regions {
         return Err("Invalid -sites: only -network=regions has sites".into());
@@ -199,22 +202,24 @@ fn sites(flags: &flags::Flags, trial: &Trial) -> Result<Option<usize>, Problem> 
 }
 
 fn trial(flags: &flags::Flags) -> Result<Trial, Problem> {
-    let number = |name: &str, usual: i64, least: i64, most: i64| {
-        let value = flags.integer(name).unwrap_or(usual);
-        if (least..=most).contains(&value) {
+    let number = |name: &str, default: i64, min: i64, max: i64| {
+        let value = flags.integer(name).unwrap_or(default);
+        if (min..=max).contains(&value) {
             Ok(value.unsigned_abs())
         } else {
             Err(Problem::from(format!(
-                "Invalid -{name}={value}: must be from {least} to {most}"
+                "Invalid -{name}={value}: must be from {min} to {max}"
             )))
         }
     };
+
     let nodes_max = i64::try_from(SIMULATED_NODES_MAX).unwrap_or(i64::MAX);
     let nodes = number("nodes", 100, 2, nodes_max)?;
     let kill = number("kill", 0, 0, i64::MAX)?;
     if kill >= nodes {
         return Err(format!("Invalid -kill={kill}: at least one of the {nodes} nodes must survive").into());
     }
+
     let hidden = number("hidden", 0, 0, i64::MAX)?;
     let gateways = number("gateways", 0, 0, i64::MAX)?;
     if hidden > 0 && nodes > SIMULATED_JOINS_MAX as u64 {
@@ -236,15 +241,16 @@ fn trial(flags: &flags::Flags) -> Result<Trial, Problem> {
         )
         .into());
     }
+
     let profile = read_profile(flags.string("profile").unwrap_or("lan"))?;
-    let usual = if flags.integer("sites").is_some() {
+    let default = if flags.integer("sites").is_some() {
         "regions"
     } else if profile.name == "wan" {
         "wan"
     } else {
         "lan"
     };
-    let network = match flags.string("network").unwrap_or(usual) {
+    let network = match flags.string("network").unwrap_or(default) {
         "lan" => Network::Lan,
         "wan" => Network::Wan,
         "regions" => Network::Regions,
@@ -253,15 +259,18 @@ fn trial(flags: &flags::Flags) -> Result<Trial, Problem> {
             return Err(format!("Invalid -network={other}: must be lan, wan or regions").into());
         }
     };
+
     let label = flags.string("label").unwrap_or_default();
     let overhead = Envelope::new(None, label.as_bytes().to_vec(), false).label_overhead();
     let checked = limits::check_label(label).and_then(|()| profile.check_label(overhead));
     checked.map_err(|reason| format!("Invalid -label={}: {reason}", go::quote(label)))?;
+
     let site = flags.string("site-tag").filter(|tag| !tag.is_empty());
     if site.is_some() && network != Network::Regions {
         return Err("Invalid -site-tag: only -network=regions has sites".into());
     }
-    let inside = read_profile("lan")?;
+    let site_profile = read_profile("lan")?;
+
     let text = flags.string("loss").unwrap_or("0");
     let loss = text
         .parse::<f64>()
@@ -278,7 +287,7 @@ fn trial(flags: &flags::Flags) -> Result<Trial, Problem> {
                 go::quote(text)
             )
         })?,
-        site: site.map(|tag| SiteSettings::new(tag, inside.pace())),
+        site: site.map(|tag| SiteSettings::new(tag, site_profile.pace())),
         hidden: hidden as usize,
         gateways: gateways as usize,
         kill: kill as usize,
@@ -290,19 +299,19 @@ fn trial(flags: &flags::Flags) -> Result<Trial, Problem> {
 
 /// A progress bar.
 #[derive(Default)]
-struct Bar {
+struct ProgressBar {
     drawn: Option<(Instant, &'static str)>,
 }
 
-impl Bar {
+impl ProgressBar {
     fn draw(&mut self, terminal: &mut Terminal<'_>, progress: Progress) {
-        let same = |(at, phase): (Instant, &str)| at.elapsed() < REDRAW && phase == progress.phase;
+        let same = |(at, phase): (Instant, &str)| at.elapsed() < REDRAW_INTERVAL && phase == progress.phase;
         if self.drawn.is_some_and(same) {
             return;
         }
         self.drawn = Some((Instant::now(), progress.phase));
-        let full = (progress.done * BAR as f64) as usize;
-        let rest = "-".repeat(BAR.saturating_sub(full));
+        let full = (progress.done * BAR_WIDTH as f64) as usize;
+        let rest = "-".repeat(BAR_WIDTH.saturating_sub(full));
         let full = "#".repeat(full);
         terminal.draw(&format!(
             "\r[{full}{rest}] {:3.0} % {:<20}",
@@ -311,9 +320,9 @@ impl Bar {
         ));
     }
 
-    fn wipe(self, terminal: &mut Terminal<'_>) {
+    fn erase(self, terminal: &mut Terminal<'_>) {
         if self.drawn.is_some() {
-            terminal.draw(&format!("\r{:width$}\r", "", width = BAR + 30));
+            terminal.draw(&format!("\r{:width$}\r", "", width = BAR_WIDTH + 30));
         }
     }
 }
@@ -341,6 +350,7 @@ fn text(report: &Report) -> String {
         };
         lines.push(format!("{} of them behind NAT, {gateways}", hidden.nodes));
     }
+
     lines.push(match report.formed_s {
         _ if report.acquainted && report.nodes <= SIMULATED_JOINS_MAX => {
             "\nFormed: skipped; a cluster with churn starts with a complete member list".to_owned()
@@ -348,9 +358,13 @@ fn text(report: &Report) -> String {
         _ if report.acquainted => {
             "\nFormed: skipped; a cluster of this size starts with a complete member list".to_owned()
         }
-        Some(seconds) => format!("\nFormed: all member lists complete after {}", time(seconds)),
+        Some(seconds) => format!(
+            "\nFormed: all member lists complete after {}",
+            format_seconds(seconds)
+        ),
         None => "\nFormed: timed out".to_owned(),
     });
+
     let events = &report.events;
     if events.sent > 0 {
         lines.push(format!(
@@ -360,6 +374,7 @@ fn text(report: &Report) -> String {
         lines.push(percentiles("to each node", &events.delay_s));
         lines.push(percentiles("to the last node", &events.everywhere_s));
     }
+
     let detection = &report.detection;
     if detection.killed > 0 {
         lines.push(format!(
@@ -370,14 +385,16 @@ fn text(report: &Report) -> String {
         lines.push(percentiles("first detection", &detection.first_s));
         lines.push(percentiles("known to all nodes", &detection.everywhere_s));
     }
-    let wrong = report.false_positives;
-    lines.push(match wrong.events {
+
+    let false_positives = report.false_positives;
+    lines.push(match false_positives.events {
         0 => "\nFalse positives: 0".to_owned(),
         events => format!(
             "\nFalse positives: {events}, affecting {}",
-            counted(wrong.nodes, "live node")
+            counted(false_positives.nodes, "live node")
         ),
     });
+
     lines.push("\nTraffic sent per node per second".to_owned());
     lines.push(traffic("idle", report.rest));
     if hidden.nodes > 0 {
@@ -403,12 +420,13 @@ fn site_text(sites: SiteTraffic) -> String {
 }
 
 fn percentiles(what: &str, quantiles: &Quantiles) -> String {
-    let [p50, p90, p99, max] = [quantiles.p50, quantiles.p90, quantiles.p99, quantiles.max].map(time);
+    let [p50, p90, p99, max] =
+        [quantiles.p50, quantiles.p90, quantiles.p99, quantiles.max].map(format_seconds);
     format!("  {what:<22} median {p50}, p90 {p90}, p99 {p99}, max {max}")
 }
 
 /// Formats a time. Events spread in milliseconds, and crashes are detected in seconds.
-fn time(seconds: f64) -> String {
+fn format_seconds(seconds: f64) -> String {
     if seconds < 1.0 {
         format!("{:.1} ms", seconds * 1e3)
     } else {
@@ -446,7 +464,9 @@ mod tests {
             );
             json["sites"]["event_bytes"].as_f64().unwrap()
         };
-        let (with, without) = (event_bytes("-site-tag=dc"), event_bytes("-site-tag="));
+
+        let with = event_bytes("-site-tag=dc");
+        let without = event_bytes("-site-tag=");
         assert!(with * 3.0 < without, "{with} {without}");
     }
 
@@ -460,6 +480,7 @@ mod tests {
             "-duration=20s",
             "-kill=1",
         ];
+
         let (_, text) = simulate(&words);
         for line in [
             "Churn: 2 members replaced and 20 restarts in 20 s, 0 did not join in time",
@@ -469,6 +490,7 @@ mod tests {
         ] {
             assert!(text.lines().any(|found| found == line), "{line}: {text}");
         }
+
         let json = |words: &[&str]| -> serde_json::Value {
             serde_json::from_str(&simulate(&[words, &["-format=json"]].concat()).1).unwrap()
         };

@@ -60,12 +60,13 @@ pub(super) fn define() -> Command {
 pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), Failure> {
     let (flags, words) = flags::parse_between(define, words)?;
     let mut words = words.iter();
-    let verb = words.next();
-    let run = match verb.and_then(|word| word.to_str()) {
+    let subcommand = words.next();
+    let run = match subcommand.and_then(|word| word.to_str()) {
         Some("inspect") => inspect,
         Some("export") => export,
-        _ => return Err(WrongWord::of(verb, &["inspect", "export"])),
+        _ => return Err(WrongWord::of(subcommand, &["inspect", "export"])),
     };
+
     let path = words.next().filter(|path| !path.is_empty()).map(Path::new);
     let path = path.ok_or(Failure::Usage(Some("The path of a snapshot must be specified.")))?;
     if words.next().is_some() {
@@ -109,10 +110,12 @@ fn export(terminal: &mut Terminal<'_>, flags: &Flags, path: &Path) -> Result<(),
     if output.is_none() && flags.is_set("force") {
         return Err(Failure::Usage(Some("-force requires -output.")));
     }
+
     let snapshot = Snapshot::read(path)?;
     if snapshot.kind == Kind::Serf {
-        return Err(failed(path, "it is already in Serf's format"));
+        return Err(read_error(path, "it is already in Serf's format"));
     }
+
     let exported = serf_text::write(&snapshot.memory, snapshot.left);
     for name in &exported.left_out {
         let name = go::quote(name);
@@ -127,6 +130,7 @@ fn export(terminal: &mut Terminal<'_>, flags: &Flags, path: &Path) -> Result<(),
              member shows it\n",
         );
     }
+
     match output {
         None => terminal.payload("", exported.text.trim_end().as_bytes()),
         Some(output) => {
@@ -185,12 +189,12 @@ struct Snapshot {
     left: bool,
     memory: Memory,
     warnings: Vec<String>,
-    store: Option<Store>,
+    store: Option<StoreInfo>,
 }
 
-/// Facts about a store of Fyrd.
+/// Metadata of a Fyrd snapshot.
 #[derive(Debug, Serialize)]
-struct Store {
+struct StoreInfo {
     /// A random number from the node's first start.
     identity: String,
     schema: u32,
@@ -203,7 +207,7 @@ struct Store {
 impl Snapshot {
     /// Reads a snapshot. A snapshot of Fyrd is a directory, and one of Serf a file.
     fn read(path: &Path) -> Result<Snapshot, Failure> {
-        let found = fs::metadata(path).map_err(|error| failed(path, &go::os_error(&error)))?;
+        let found = fs::metadata(path).map_err(|error| read_error(path, &go::os_error(&error)))?;
         if found.is_dir() {
             Snapshot::read_store(path)
         } else {
@@ -213,7 +217,7 @@ impl Snapshot {
 
     fn read_store(path: &Path) -> Result<Snapshot, Failure> {
         let contents =
-            fyrd_runtime::snapshot::read(path).map_err(|error| failed(path, &error.to_string()))?;
+            fyrd_runtime::snapshot::read(path).map_err(|error| read_error(path, &error.to_string()))?;
         Ok(Snapshot {
             kind: Kind::Fyrd,
             node: Some(contents.node),
@@ -226,11 +230,11 @@ impl Snapshot {
                     counted_as(count, "entry", "entries")
                 )],
             },
-            store: Some(Store {
+            store: Some(StoreInfo {
                 identity: format!("{:032x}", contents.identity),
                 schema: contents.schema,
                 bytes: contents.bytes,
-                written: contents.written.map(|at| utc(at.into())),
+                written: contents.written.map(|at| format_utc(at.into())),
             }),
         })
     }
@@ -241,24 +245,25 @@ impl Snapshot {
             rejoin_after_leave: true,
             ..Reading::default()
         };
-        let imported = serf_text::read(path, reading).map_err(|error| failed(path, &error.to_string()))?;
+        let imported =
+            serf_text::read(path, reading).map_err(|error| read_error(path, &error.to_string()))?;
         Ok(Snapshot {
             kind: Kind::Serf,
             node: None,
             left: imported.left,
             memory: imported.memory,
-            warnings: all(imported.warnings),
+            warnings: warning_lines(imported.warnings),
             store: None,
         })
     }
 }
 
-fn all(warnings: Warnings) -> Vec<String> {
+fn warning_lines(warnings: Warnings) -> Vec<String> {
     let more = (warnings.more > 0).then(|| format!("skipped {}", counted(warnings.more, "more line")));
     warnings.texts.into_iter().chain(more).collect()
 }
 
-fn failed(path: &Path, problem: &str) -> Failure {
+fn read_error(path: &Path, problem: &str) -> Failure {
     Failure::error(format!("Error reading snapshot '{}': {problem}", path.display()))
 }
 
@@ -273,6 +278,7 @@ fn text(snapshot: &Snapshot) -> String {
         Kind::Fyrd => "fyrd",
         Kind::Serf => "serf",
     };
+
     let mut text = format!("snapshot:\n\tkind = {kind}\n\tleft = {}\n", snapshot.left);
     if let Some(node) = &snapshot.node {
         text.push_str(&format!("\tnode = {}\n", word(node)));
@@ -285,13 +291,15 @@ fn text(snapshot: &Snapshot) -> String {
         let written = store.written.as_ref().map(|at| format!("\twritten = {at}\n"));
         text.push_str(&written.unwrap_or_default());
     }
+
     text.push_str(&format!(
         "clocks:\n\tevent_floor = {}\n\tevent_time = {}\n\tincarnation = {}\n\tmember_time = {}\n\t\
          query_floor = {}\n\tquery_time = {}\n",
         marks.event_floor, marks.event, marks.incarnation, marks.member, marks.query_floor, marks.query
     ));
-    text.push_str(&seen("events", events.iter().map(|event| event.ltime)));
-    text.push_str(&seen("queries", queries.iter().map(|(ltime, _)| *ltime)));
+    text.push_str(&ltime_summary("events", events.iter().map(|event| event.ltime)));
+    text.push_str(&ltime_summary("queries", queries.iter().map(|(ltime, _)| *ltime)));
+
     text.push_str(&format!("members:\n\tcount = {}", members.len()));
     let mut rows: Vec<Vec<String>> = members.iter().map(row).collect();
     rows.sort();
@@ -301,7 +309,7 @@ fn text(snapshot: &Snapshot) -> String {
     text
 }
 
-fn seen(what: &str, ltimes: impl Iterator<Item = u64> + Clone) -> String {
+fn ltime_summary(what: &str, ltimes: impl Iterator<Item = u64> + Clone) -> String {
     let mut text = format!("{what}:\n\tcount = {}\n", ltimes.clone().count());
     if let (Some(first), Some(last)) = (ltimes.clone().min(), ltimes.max()) {
         text.push_str(&format!("\tfirst_time = {first}\n\tlast_time = {last}\n"));
@@ -315,7 +323,7 @@ fn row(member: &MemberRecord) -> Vec<String> {
         .iter()
         .map(|(key, value)| format!("{key}={value}"))
         .collect();
-    let since = when(member.since).map(|since| format!("since {since}"));
+    let since = format_wall_time(member.since).map(|since| format!("since {since}"));
     vec![
         facts.name.to_string(),
         facts.socket().to_string(),
@@ -325,22 +333,22 @@ fn row(member: &MemberRecord) -> Vec<String> {
     ]
 }
 
-/// Formats a time of day. `None` if the time of day is unknown.
-fn when(time: Time) -> Option<String> {
-    if time.since(Time::ZERO) <= A_DAY {
+/// Formats a wall-clock time. `None` if the node did not know the wall-clock time.
+fn format_wall_time(time: Time) -> Option<String> {
+    if time.since(Time::ZERO) <= WALL_TIME_MIN {
         return None;
     }
     let nanos = i64::try_from(time.as_nanos()).ok()?;
-    Some(utc(DateTime::from_timestamp_nanos(nanos)))
+    Some(format_utc(DateTime::from_timestamp_nanos(nanos)))
 }
 
-fn utc(time: DateTime<Utc>) -> String {
+fn format_utc(time: DateTime<Utc>) -> String {
     time.to_rfc3339_opts(SecondsFormat::Secs, true)
 }
 
-/// The earliest time that counts as a time of day. Earlier times come from a node without a clock, and count
-/// from the node's start.
-const A_DAY: Duration = Duration::from_secs(24 * 3600);
+/// The earliest time that counts as wall-clock time. Earlier times come from a node without a clock, and are relative
+/// to the node's start.
+const WALL_TIME_MIN: Duration = Duration::from_secs(24 * 3600);
 
 #[derive(Serialize)]
 struct Json<'a> {
@@ -348,8 +356,8 @@ struct Json<'a> {
     /// The name of the node; null for a text snapshot.
     node: Option<&'a str>,
     left: bool,
-    /// Facts about the store; null for a text snapshot.
-    store: Option<&'a Store>,
+    /// Metadata of the store; null for a text snapshot.
+    store: Option<&'a StoreInfo>,
     clocks: JsonClocks,
     members: Vec<JsonMember<'a>>,
     events: Vec<JsonEvent<'a>>,
@@ -399,6 +407,7 @@ fn json(snapshot: &Snapshot) -> Json<'_> {
     events.sort_by_key(|event| (event.ltime, event.place));
     let mut queries = memory.queries.clone();
     queries.sort();
+
     Json {
         kind: snapshot.kind,
         node: snapshot.node.as_deref(),
@@ -436,7 +445,7 @@ fn member_json(member: &MemberRecord) -> JsonMember<'_> {
         status: member.status.as_str(),
         status_time: member.status_ltime,
         incarnation: member.incarnation,
-        since: when(member.since),
+        since: format_wall_time(member.since),
         tags: tags::read(&facts.meta),
     }
 }
@@ -454,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_words_and_flags_give_the_usage() {
+    fn invalid_arguments_are_usage_errors() {
         let usage = |problem| Err(Failure::Usage(problem));
         #[rustfmt::skip]
         let table: [(&[&str], _); 9] = [
@@ -475,6 +484,7 @@ mod tests {
                 "{words:?}"
             );
         }
+
         let format = "Encoding error: Invalid output format \"xml\"".to_owned();
         assert_eq!(
             snapshot(&["inspect", "x", "-format=xml"]).0,
@@ -508,9 +518,11 @@ mod tests {
                         queries:\n\tcount = 0\nmembers:\n\tcount = 2\n\t\
                         a\\x1bx  [::1]:1        alive    \n\tb       10.0.0.2:7946  alive\n";
         let warning = "Warning: Unrecognized snapshot line: junk\n";
+
         let (result, out, err) = snapshot(&["inspect", name]);
         assert_eq!((result, err.as_str()), (Ok(()), warning));
         assert_eq!(out, expected);
+
         let (result, out, _) = snapshot(&["inspect", name, "-format=json"]);
         assert_eq!(result, Ok(()));
         let json: serde_json::Value = serde_json::from_str(&out).unwrap();
@@ -518,6 +530,7 @@ mod tests {
         assert_eq!(json["clocks"]["member_time"], 5);
         assert_eq!(json["members"][1]["addr"], "10.0.0.2:7946");
         assert_eq!(json["store"], serde_json::Value::Null);
+
         let (result, ..) = snapshot(&["export", name]);
         let problem = format!("Error reading snapshot '{name}': it is already in Serf's format");
         assert_eq!(result, Err(Failure::error(problem)));
@@ -529,11 +542,12 @@ mod tests {
         let path = dir.path().join("x");
         let name = path.to_str().unwrap();
         let check = |problem: &str| {
-            for verb in ["inspect", "export"] {
+            for subcommand in ["inspect", "export"] {
                 let expected = format!("Error reading snapshot '{name}': {problem}");
-                assert_eq!(snapshot(&[verb, name]).0, Err(Failure::error(expected)));
+                assert_eq!(snapshot(&[subcommand, name]).0, Err(Failure::error(expected)));
             }
         };
+
         check("no such file or directory");
         fs::write(&path, "#!/bin/sh\necho alive: a 10.0.0.1:1\n").unwrap();
         check("it is neither a Fyrd snapshot (a directory) nor a Serf snapshot (a text file)");
@@ -544,14 +558,17 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("out");
         write(&path, "one\n", false).unwrap();
+
         let refused = write(&path, "two\n", false).unwrap_err();
         assert_eq!(
             refused,
             format!("Error: '{}' exists; use -force to replace it", path.display()).into()
         );
         assert_eq!(fs::read_to_string(&path).unwrap(), "one\n");
+
         write(&path, "two\n", true).unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), "two\n");
+
         // A failure leaves no file behind.
         let directory = dir.path().join("directory");
         fs::create_dir(&directory).unwrap();
@@ -568,10 +585,10 @@ mod tests {
     }
 
     #[test]
-    fn times_are_shown_from_the_second_day_on() {
-        assert_eq!(when(Time::from_nanos(5)), None);
+    fn only_wall_clock_times_are_formatted() {
+        assert_eq!(format_wall_time(Time::from_nanos(5)), None);
         let time = Time::ZERO + Duration::from_secs(1_700_000_000);
-        assert_eq!(when(time).as_deref(), Some("2023-11-14T22:13:20Z"));
-        assert_eq!(when(Time::from_nanos(u64::MAX)), None);
+        assert_eq!(format_wall_time(time).as_deref(), Some("2023-11-14T22:13:20Z"));
+        assert_eq!(format_wall_time(Time::from_nanos(u64::MAX)), None);
     }
 }

@@ -4,11 +4,11 @@ use std::ffi::{OsStr, OsString};
 use std::fmt;
 
 use super::flags::Flags;
-use super::key_flags::{self, IF_PLAINTEXT};
+use super::key_flags::{self, PLAINTEXT_ADVICE};
 use super::powershell;
 
 /// The first ignored argument. It is displayed by its position if it could be a key.
-pub(super) struct Stray<'a> {
+pub(super) struct StrayArgument<'a> {
     word: &'a OsStr,
     before: &'a [OsString],
     /// This argument and all later ones.
@@ -17,11 +17,11 @@ pub(super) struct Stray<'a> {
     pub key_flag: Option<&'static str>,
 }
 
-impl<'a> Stray<'a> {
-    /// Finds it among the `words` from which `flags` were parsed.
-    pub fn find(words: &'a [OsString], flags: &Flags) -> Option<Stray<'a>> {
+impl<'a> StrayArgument<'a> {
+    /// Finds the first ignored argument among the `words` from which `flags` were parsed.
+    pub fn find(words: &'a [OsString], flags: &Flags) -> Option<StrayArgument<'a>> {
         let (before, ignored) = words.split_at(words.len() - flags.words().len());
-        Some(Stray {
+        Some(StrayArgument {
             word: ignored.first()?,
             before,
             ignored,
@@ -41,9 +41,9 @@ impl<'a> Stray<'a> {
     }
 
     /// The reason not to start unless another flag, a variable or a config file gives a key.
-    pub fn refusal_without_key(&self) -> Option<String> {
+    pub fn error_unless_encrypted(&self) -> Option<String> {
         let key_flag = self.key_flag?;
-        let slip = if self.before.last().is_some_and(|word| word == "--") {
+        let cause = if self.before.last().is_some_and(|word| word == "--") {
             "'--' ends the flags. Remove it".to_owned()
         } else if self.word.is_empty() {
             format!("argument {} is empty. Remove it", self.before.len() + 1)
@@ -57,9 +57,10 @@ impl<'a> Stray<'a> {
                  quote values with spaces"
             )
         };
+
         Some(format!(
-            "Refusing to start without encryption: -{key_flag} would be ignored, because {slip}. \
-             {IF_PLAINTEXT}"
+            "Refusing to start without encryption: -{key_flag} would be ignored, because {cause}. \
+             {PLAINTEXT_ADVICE}"
         ))
     }
 
@@ -108,11 +109,11 @@ impl<'a> Stray<'a> {
     }
 }
 
-impl fmt::Display for Stray<'_> {
+impl fmt::Display for StrayArgument<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let word = self.word.to_string_lossy();
         // Part of a key can be short, but base64 has many capital letters.
-        if word.len() >= SHORTEST_KEY || word.contains(char::is_uppercase) {
+        if word.len() >= KEY_CHARS_MIN || word.contains(char::is_uppercase) {
             write!(f, "argument {}", self.before.len() + 1)
         } else {
             write!(f, "'{word}'")
@@ -123,4 +124,4 @@ impl fmt::Display for Stray<'_> {
 const QUOTE_ADVICE: &str = "If it is part of the previous flag, put that whole flag in quotes";
 
 /// The length of 16 bytes in base64, without padding.
-const SHORTEST_KEY: usize = 22;
+const KEY_CHARS_MIN: usize = 22;

@@ -20,6 +20,7 @@ pub fn cells<S: AsRef<str>>(rows: &[Vec<S>]) -> String {
         .iter()
         .map(|row| row.iter().map(|cell| word(cell.as_ref().trim())).collect())
         .collect();
+
     let mut widths: Vec<usize> = Vec::new();
     for row in &rows {
         widths.resize(widths.len().max(row.len()), 0);
@@ -27,6 +28,7 @@ pub fn cells<S: AsRef<str>>(rows: &[Vec<S>]) -> String {
             *width = (*width).max(cell.chars().count());
         }
     }
+
     let lines: Vec<String> = rows.iter().map(|row| line(row, &widths)).collect();
     lines.join("\n").trim().to_owned()
 }
@@ -54,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cell_cannot_begin_a_row() {
+    fn newlines_and_control_characters_in_cells_are_escaped() {
         assert_eq!(columns(&["a\nb|\u{1b}c", "d|e"]), "a\\nb  \\x1bc\nd     e");
     }
 

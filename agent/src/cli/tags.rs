@@ -39,28 +39,31 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
     if set.is_empty() && delete.is_empty() {
         return Err(Failure::Usage(None));
     }
+
     rpc::with_agent(&flags, terminal, async |terminal, mut client| {
         let set = rpc::key_values(&set)?;
-        let is_about_drain = set.keys().chain(&delete).any(|name| name == DRAIN);
-        let gone: Vec<String> = delete
+        let changes_drain = set.keys().chain(&delete).any(|name| name == DRAIN);
+        let deleted: Vec<String> = delete
             .iter()
             .filter(|name| !set.contains_key(*name))
             .cloned()
             .collect();
+
         client
             .tags(set, delete)
             .await
             .map_err(rpc::failed("Error setting tags"))?;
         terminal.line("Successfully updated agent tags");
-        if (is_about_drain || !gone.is_empty())
+
+        if (changes_drain || !deleted.is_empty())
             && let Ok(stats) = client.stats().await
         {
-            if is_about_drain {
+            if changes_drain {
                 drain::warn_if_unsaved(terminal, &stats);
             }
             let configured = stats::CONFIGURED_TAGS.get(&stats);
             let configured = configured.into_iter().flat_map(|names| names.split(", "));
-            for name in configured.filter(|name| gone.iter().any(|gone| gone == name)) {
+            for name in configured.filter(|name| deleted.iter().any(|deleted| deleted == name)) {
                 terminal.help(&format!(
                     "Warning: the tag '{name}' is in the configuration, and returns when the agent restarts\n"
                 ));

@@ -11,7 +11,7 @@ pub struct Terminal<'a> {
     out: &'a mut dyn Write,
     err: &'a mut dyn Write,
     is_screen: bool,
-    takes_hints: bool,
+    shows_hints: bool,
     is_piped: bool,
     broken: bool,
 }
@@ -32,7 +32,7 @@ impl<'a> Terminal<'a> {
             out,
             err,
             is_screen: false,
-            takes_hints: false,
+            shows_hints: false,
             is_piped: false,
             broken: false,
         }
@@ -46,8 +46,8 @@ impl<'a> Terminal<'a> {
 
     /// Sets whether stderr is a terminal. Hints are written only to a terminal, because programs expect
     /// Serf's output.
-    pub fn with_hints(mut self, takes_hints: bool) -> Terminal<'a> {
-        self.takes_hints = takes_hints;
+    pub fn with_hints(mut self, shows_hints: bool) -> Terminal<'a> {
+        self.shows_hints = shows_hints;
         self
     }
 
@@ -75,19 +75,19 @@ impl<'a> Terminal<'a> {
 
     /// True if stdout is a terminal that shows colours (no-color.org).
     pub fn has_colours(&self) -> bool {
-        let says = |name: &str, text: &str| std::env::var_os(name).is_some_and(|value| value == text);
-        let is_refused = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-        self.is_screen && !is_refused && !says("TERM", "dumb")
+        let env_is = |name: &str, text: &str| std::env::var_os(name).is_some_and(|value| value == text);
+        let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
+        self.is_screen && !no_color && !env_is("TERM", "dumb")
     }
 
     /// True if stderr is a terminal, so that a person reads the hints.
-    pub fn takes_hints(&self) -> bool {
-        self.takes_hints
+    pub fn shows_hints(&self) -> bool {
+        self.shows_hints
     }
 
     /// Writes a hint to stderr if that is a terminal. Write hints last, so that they do not scroll away.
     pub fn hint(&mut self, text: &str) {
-        if self.takes_hints {
+        if self.shows_hints {
             self.help(&format!("{}\n", printable::lines(text)));
         }
     }
@@ -103,15 +103,15 @@ impl<'a> Terminal<'a> {
         self.raw(printable::lines(line.as_ref()).as_bytes());
     }
 
-    /// Writes a payload after `beginning`. A program gets the payload's exact bytes. On a terminal, control characters
+    /// Writes a payload after `prefix`. A program gets the payload's exact bytes. On a terminal, control characters
     /// are escaped.
-    pub fn payload(&mut self, beginning: &str, payload: &[u8]) {
+    pub fn payload(&mut self, prefix: &str, payload: &[u8]) {
         if self.is_screen {
             let payload = String::from_utf8_lossy(payload);
-            self.line(format!("{beginning}{payload}"));
+            self.line(format!("{prefix}{payload}"));
         } else {
-            let beginning = printable::lines(beginning);
-            self.raw([beginning.as_bytes(), payload].concat());
+            let prefix = printable::lines(prefix);
+            self.raw([prefix.as_bytes(), payload].concat());
         }
     }
 
@@ -131,11 +131,11 @@ impl<'a> Terminal<'a> {
             .write_all(line.as_ref())
             .and_then(|()| self.out.write_all(b"\n"))
             .and_then(|()| self.out.flush());
-        self.note(written);
+        self.record_write_result(written);
     }
 
-    /// Notes the result of writing. Errors are reported, except for a closed pipe, whose reader has seen enough.
-    fn note(&mut self, written: std::io::Result<()>) {
+    /// Records the result of a write. The first error is reported, unless the reader has closed the pipe.
+    fn record_write_result(&mut self, written: std::io::Result<()>) {
         let Err(error) = written else { return };
         if !self.broken && error.kind() != ErrorKind::BrokenPipe {
             self.help(&format!("Error writing the output: {}\n", go::os_error(&error)));
@@ -164,7 +164,7 @@ impl<'a> Terminal<'a> {
     /// Flushes the output. Returns true if all results were written.
     pub fn finish(&mut self) -> bool {
         let flushed = self.out.flush();
-        self.note(flushed);
+        self.record_write_result(flushed);
         !self.broken
     }
 }
@@ -190,9 +190,9 @@ pub fn has_pipe() -> bool {
 mod tests {
     use super::*;
 
-    struct Closed(ErrorKind);
+    struct FailingWriter(ErrorKind);
 
-    impl Write for Closed {
+    impl Write for FailingWriter {
         fn write(&mut self, _: &[u8]) -> std::io::Result<usize> {
             Err(self.0.into())
         }
@@ -218,7 +218,8 @@ mod tests {
 
     #[test]
     fn a_closed_pipe_is_noticed_without_a_panic() {
-        let (mut out, mut err) = (Closed(ErrorKind::BrokenPipe), Closed(ErrorKind::BrokenPipe));
+        let mut out = FailingWriter(ErrorKind::BrokenPipe);
+        let mut err = FailingWriter(ErrorKind::BrokenPipe);
         let mut terminal = Terminal::new("fyrd".into(), &mut out, &mut err);
         terminal.help("lost");
         assert!(terminal.finish());
@@ -229,16 +230,18 @@ mod tests {
 
     #[test]
     fn a_full_disk_is_reported_once_and_a_closed_pipe_is_not() {
-        let told = |kind: ErrorKind| {
-            let (mut out, mut err) = (Closed(kind), Vec::new());
+        let stderr = |kind: ErrorKind| {
+            let mut out = FailingWriter(kind);
+            let mut err = Vec::new();
             let mut terminal = Terminal::new("fyrd".into(), &mut out, &mut err);
             terminal.line("lost");
             terminal.line("lost");
             assert!(!terminal.finish());
             String::from_utf8(err).unwrap()
         };
-        assert_eq!(told(ErrorKind::BrokenPipe), "");
-        let full = told(ErrorKind::StorageFull);
+
+        assert_eq!(stderr(ErrorKind::BrokenPipe), "");
+        let full = stderr(ErrorKind::StorageFull);
         assert!(full.starts_with("Error writing the output: "), "{full}");
         assert_eq!(full.lines().count(), 1, "{full}");
     }
@@ -252,8 +255,8 @@ mod tests {
             terminal.json("\"\u{9b}2J\"");
             (String::from_utf8(out).unwrap(), String::from_utf8(err).unwrap())
         };
-        let told = "remote error: \\x1b[2J\n".to_owned();
-        assert_eq!(shown(true), ("\"\\u009b2J\"\n".to_owned(), told.clone()));
-        assert_eq!(shown(false), ("\"\u{9b}2J\"\n".to_owned(), told));
+        let stderr = "remote error: \\x1b[2J\n".to_owned();
+        assert_eq!(shown(true), ("\"\\u009b2J\"\n".to_owned(), stderr.clone()));
+        assert_eq!(shown(false), ("\"\u{9b}2J\"\n".to_owned(), stderr));
     }
 }

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use clap::Command;
 
-use super::stray::Stray;
+use super::stray::StrayArgument;
 use super::{Failure, Terminal, agent, flags, key_flags, rpc};
 use crate::daemon::config::schema::schema;
 use crate::daemon::log::console::{Level, format_for_stdout};
@@ -28,14 +28,14 @@ pub(super) fn define() -> Command {
         )
         .override_usage("validate [options]")
         .arg(flags::boolean(
-            SCHEMA,
+            SCHEMA_FLAG,
             "Print the JSON Schema for config files and exit.",
         ))
         .args(agent::arguments())
 }
 
 /// The name of a flag that `validate` has and `agent` does not.
-const SCHEMA: &str = "schema";
+const SCHEMA_FLAG: &str = "schema";
 
 pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), Failure> {
     let environment = validate::environment();
@@ -43,13 +43,13 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         let given = environment.iter().find(|(name, _)| name == wanted);
         given.map(|(_, value)| value.clone())
     };
-    let running = variable(validate::MAIN_PID_VARIABLE);
+    let main_pid = variable(validate::MAIN_PID_VARIABLE);
     let agent = if words.is_empty() {
-        running.as_deref()
+        main_pid.as_deref()
     } else {
         None
     };
-    let words = match agent.map(words_of) {
+    let words = match agent.map(agent_args_of) {
         None => words.to_vec(),
         Some(Some(words)) => words,
         Some(None) => {
@@ -58,20 +58,22 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
             return Ok(());
         }
     };
-    key_flags::refuse_swallowed(&define(), &words).map_err(rpc::failed("error"))?;
+
+    key_flags::reject_if_taken_as_value(&define(), &words).map_err(rpc::failed("error"))?;
     let flags = flags::parse(define(), &words)?;
-    if flags.is_set(SCHEMA) {
+    if flags.is_set(SCHEMA_FLAG) {
         let text = serde_json::to_string_pretty(&schema()).map_err(|e| Failure::error(e.to_string()))?;
         terminal.line(text);
         return Ok(());
     }
-    let stray = Stray::find(&words, &flags);
+
+    let stray = StrayArgument::find(&words, &flags);
     if let Some(stray) = &stray {
         if let Some(reason) = stray.refusal() {
             return Err(Failure::error(format!("error: {reason}")));
         }
         let text = format!("{stray} is not a flag; an agent would ignore it and all later arguments");
-        if running.is_none() {
+        if main_pid.is_none() {
             if let Some(advice) = stray.dash_advice() {
                 terminal.help(&format!("{advice}\n"));
             }
@@ -84,18 +86,20 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         }
         terminal.line(format_for_stdout(Level::Warn, &format!("warning: {text}")));
     }
+
     let paths = agent::paths(&flags, variable);
     let mut options = agent::options(&flags).map_err(rpc::failed("error"))?;
-    options.ignored_key_flag = stray.and_then(|stray| stray.refusal_without_key());
-    let found = validate::validate(&paths, &environment, &options);
+    options.ignored_key_flag = stray.and_then(|stray| stray.error_unless_encrypted());
+    let findings = validate::validate(&paths, &environment, &options);
+
     let warn = |terminal: &mut Terminal<'_>, warning: &str| {
         let warning = warning.trim_start_matches("Warning: ");
         terminal.line(format_for_stdout(Level::Warn, &format!("warning: {warning}")));
     };
-    for warning in &found.file_warnings {
+    for warning in &findings.file_warnings {
         warn(terminal, warning);
     }
-    for problem in &found.errors {
+    for problem in &findings.errors {
         let mut text = format!("error: {problem}");
         for cause in problem.causes() {
             text += &format!("\n{cause}");
@@ -105,24 +109,25 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         }
         terminal.line(format_for_stdout(Level::Err, &text));
     }
-    for warning in &found.warnings {
+    for warning in &findings.warnings {
         warn(terminal, warning);
     }
-    let is_valid = found.errors.is_empty();
+
+    let is_valid = findings.errors.is_empty();
     if is_valid {
         terminal.line("The configuration is valid");
     }
-    if paths.is_empty() && running.is_none() {
+    if paths.is_empty() && main_pid.is_none() {
         terminal.help(&format!(
             "No configuration file was read, only flags and environment variables. To check the configuration of \
-             the installed service, run: {CHECK_SERVICE}\n"
+             the installed service, run: {VALIDATE_SERVICE_COMMAND}\n"
         ));
     }
-    is_valid.then_some(()).ok_or(Failure::Exit(1))
+    if is_valid { Ok(()) } else { Err(Failure::Exit(1)) }
 }
 
 /// The command that checks the configuration of the packaged service.
-const CHECK_SERVICE: &str = if cfg!(windows) {
+const VALIDATE_SERVICE_COMMAND: &str = if cfg!(windows) {
     // The service resolves relative paths against this directory.
     r"cd C:\ProgramData\Fyrd; fyrd validate -config-dir=C:\ProgramData\Fyrd"
 } else if cfg!(target_os = "linux") {
@@ -131,8 +136,8 @@ const CHECK_SERVICE: &str = if cfg!(windows) {
     "fyrd validate -config-dir=/usr/local/etc/fyrd"
 };
 
-/// The words after `agent` on the command line of a process.
-fn words_of(process: &str) -> Option<Vec<OsString>> {
+/// The arguments after `agent` on the command line of the process with this ID.
+fn agent_args_of(process: &str) -> Option<Vec<OsString>> {
     let line = std::fs::read(format!("/proc/{process}/cmdline")).ok()?;
     let words = line.strip_suffix(b"\0")?.split(|byte| *byte == 0);
     let mut words = words.map(|word| OsString::from(String::from_utf8_lossy(word).into_owned()));

@@ -13,7 +13,7 @@ use fyrd_runtime::build::{COMMIT, TARGET};
 pub(super) const NAME: &str = "version";
 
 /// The version of Serf that Fyrd replaces.
-const SERF: &str = "0.9.4";
+const SERF_VERSION: &str = "0.9.4";
 
 /// The version of Serf's delegate protocol, and the lowest version that this program understands.
 const PROTOCOL: (u8, u8) = (5, 2);
@@ -41,7 +41,7 @@ struct Version {
     protocol_min: u8,
 }
 
-/// Prints the version. Unknown words are ignored, because scripts for Serf may contain some.
+/// Prints the version. Unknown arguments are ignored, because scripts for Serf may pass some.
 pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), Failure> {
     let (protocol, protocol_min) = PROTOCOL;
     let version = env!("CARGO_PKG_VERSION");
@@ -57,14 +57,15 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         };
         return Format::Json.print(terminal, &version, String::new);
     }
+
     let about = || {
         let commit = COMMIT.map_or("unknown commit".to_owned(), |commit| format!("commit {commit}"));
         format!("{commit}, {}", TARGET.unwrap_or("unknown platform"))
     };
     // If the program is called `serf`, tools expect a version of Serf.
     terminal.line(match (terminal.program() == "serf", terminal.is_screen()) {
-        (true, false) => format!("Serf v{SERF} (Fyrd {version})"),
-        (true, true) => format!("Serf v{SERF} (Fyrd {version}, {})", about()),
+        (true, false) => format!("Serf v{SERF_VERSION} (Fyrd {version})"),
+        (true, true) => format!("Serf v{SERF_VERSION} (Fyrd {version}, {})", about()),
         (false, false) => version.to_owned(),
         (false, true) => format!("fyrd {version} ({})", about()),
     });
@@ -80,17 +81,17 @@ mod tests {
 
     #[test]
     fn a_program_named_serf_prints_serfs_version() {
-        let said = |program: &str| say(false, program, &[]);
+        let output = |program: &str| version_output(false, program, &[]);
         let version = env!("CARGO_PKG_VERSION");
         let protocol = "Agent Protocol: 5 (Understands back to: 2)";
         assert_eq!(
-            said("serf"),
+            output("serf"),
             format!("Serf v0.9.4 (Fyrd {version})\n{protocol}\n")
         );
-        assert_eq!(said("fyrd"), format!("{version}\n{protocol}\n"));
+        assert_eq!(output("fyrd"), format!("{version}\n{protocol}\n"));
     }
 
-    fn say(is_screen: bool, program: &str, words: &[OsString]) -> String {
+    fn version_output(is_screen: bool, program: &str, words: &[OsString]) -> String {
         let (mut out, mut err) = (Vec::new(), Vec::new());
         let terminal = Terminal::new(program.to_owned(), &mut out, &mut err);
         run(&mut terminal.with_screen(is_screen), words).unwrap();
@@ -98,21 +99,24 @@ mod tests {
     }
 
     #[test]
-    fn terminals_and_json_get_commit_and_system() {
-        let (version, target) = (env!("CARGO_PKG_VERSION"), TARGET.unwrap());
-        let seen = say(true, "fyrd", &[]);
+    fn terminal_and_json_output_include_commit_and_platform() {
+        let version = env!("CARGO_PKG_VERSION");
+        let target = TARGET.unwrap();
+        let seen = version_output(true, "fyrd", &[]);
         assert!(seen.starts_with(&format!("fyrd {version} (")), "{seen}");
         assert_eq!(seen.lines().count(), 2, "{seen}");
         assert!(
             seen.lines().next().unwrap().ends_with(&format!(", {target})")),
             "{seen}"
         );
-        let seen = say(true, "serf", &["junk".into()]);
+
+        let seen = version_output(true, "serf", &["junk".into()]);
         assert!(
             seen.starts_with(&format!("Serf v0.9.4 (Fyrd {version}, ")),
             "{seen}"
         );
-        let json = say(false, "serf", &["-format=json".into()]);
+
+        let json = version_output(false, "serf", &["-format=json".into()]);
         let json: serde_json::Value = serde_json::from_str(&json).unwrap();
         assert_eq!(
             (&json["program"], &json["target"]),

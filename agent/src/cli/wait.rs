@@ -7,17 +7,17 @@ use clap::Command;
 use regex::Regex;
 
 use super::flags::Flags;
-use super::members::hint_at_status;
+use super::members::unknown_status_hint;
 use super::progress::Progress;
 use super::{FAILED, Failure, Terminal, flags, rpc};
 use crate::go::printable::word;
 use crate::rpc::client::Client;
 use crate::rpc::types::{Member, MembersFilteredRequest};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The first and the longest pause between two requests. A member event ends a pause early.
-const PAUSES: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(5)];
+/// The initial and the maximum polling interval. A member event triggers a poll at once.
+const POLL_INTERVAL_RANGE: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(5)];
 
 pub(super) fn define() -> Command {
     Command::new("wait")
@@ -56,24 +56,27 @@ pub(super) fn define() -> Command {
 
 pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), Failure> {
     let flags = flags::parse(define(), words)?;
-    let wanted = Wanted::of(&flags)?;
-    let limit = match flags.duration("timeout").map(|limit| u64::try_from(limit.nanos)) {
-        None => Some(TIMEOUT),
+    let condition = Condition::of(&flags)?;
+    let max_wait = match flags
+        .duration("timeout")
+        .map(|max_wait| u64::try_from(max_wait.nanos))
+    {
+        None => Some(DEFAULT_TIMEOUT),
         Some(Ok(0)) => None,
         Some(Ok(nanos)) => Some(Duration::from_nanos(nanos)),
         Some(Err(_)) => return Err(Failure::error("Error: -timeout must not be negative".to_owned())),
     };
     rpc::with_agent(&flags, terminal, async |terminal, client| {
         tokio::select! {
-            result = wait(terminal, client, &wanted, limit) => result,
+            result = wait(terminal, client, &condition, max_wait) => result,
             _ = tokio::signal::ctrl_c() => Err(Failure::error("Wait interrupted".to_owned())),
         }
     })
 }
 
-/// The condition of the command.
+/// The condition to wait for.
 #[derive(Debug)]
-struct Wanted {
+struct Condition {
     name: String,
     /// The pattern for the status, as the user wrote it.
     status: String,
@@ -81,20 +84,22 @@ struct Wanted {
     since: Option<SystemTime>,
 }
 
-impl Wanted {
-    fn of(flags: &Flags) -> Result<Wanted, Failure> {
+impl Condition {
+    fn of(flags: &Flags) -> Result<Condition, Failure> {
         let name = flags.string("name").unwrap_or_default().to_owned();
         if name.is_empty() {
             return Err(Failure::Usage(Some("-name must be specified.")));
         }
+
         let status = flags.string("status").filter(|status| !status.is_empty());
         let status = status.unwrap_or("alive").to_owned();
-        if let Some(problem) = hint_at_status(&status) {
+        if let Some(problem) = unknown_status_hint(&status) {
             return Err(Failure::error(format!("Error: -status={status}: {problem}")));
         }
         let pattern = Regex::new(&format!("^(?:{status})$")).map_err(|_| {
             Failure::error(format!("Error: -status={status}: not a valid regular expression"))
         })?;
+
         let since = match flags.string("since") {
             None => None,
             Some(text) => {
@@ -107,7 +112,8 @@ impl Wanted {
                 })?)
             }
         };
-        Ok(Wanted {
+
+        Ok(Condition {
             name,
             status,
             pattern,
@@ -116,20 +122,22 @@ impl Wanted {
     }
 
     /// Returns the member, and whether it meets the condition.
-    async fn look(&self, client: &mut Client) -> Result<(Option<Member>, bool), Failure> {
+    async fn evaluate(&self, client: &mut Client) -> Result<(Option<Member>, bool), Failure> {
         let failed = rpc::failed("Error retrieving members");
         let filter = MembersFilteredRequest {
             name: regex::escape(&self.name),
             ..MembersFilteredRequest::default()
         };
+
         let Some(since) = self.since else {
             let members = client.members_filtered(filter).await.map_err(failed)?;
             let member = members.into_iter().next();
-            let holds = member
+            let is_met = member
                 .as_ref()
                 .is_some_and(|member| self.pattern.is_match(&member.status));
-            return Ok((member, holds));
+            return Ok((member, is_met));
         };
+
         let (members, _) = client.members_long(filter).await.map_err(failed)?;
         let Some((member, report)) = members.into_iter().next() else {
             return Ok((None, false));
@@ -137,52 +145,57 @@ impl Wanted {
         // The elapsed time and the member's age are both in full seconds, rounded down.
         let elapsed = since.elapsed().unwrap_or_default().as_secs();
         let is_new = report.age <= elapsed || (!report.version.is_empty() && report.uptime <= elapsed);
-        let holds = self.pattern.is_match(&member.status) && is_new;
-        Ok((Some(member), holds))
+        let is_met = self.pattern.is_match(&member.status) && is_new;
+        Ok((Some(member), is_met))
     }
 }
 
 async fn wait(
     terminal: &mut Terminal<'_>,
     mut client: Client,
-    wanted: &Wanted,
-    limit: Option<Duration>,
+    condition: &Condition,
+    max_wait: Option<Duration>,
 ) -> Result<(), Failure> {
     let start = Instant::now();
     let progress = Progress::start();
-    let [mut pause, longest] = PAUSES;
+    let [mut interval, longest] = POLL_INTERVAL_RANGE;
     let changes = "member-join,member-leave,member-failed,member-update,member-reap".to_owned();
     let started = client.stream(changes).await;
     started.map_err(rpc::failed("Error starting stream"))?;
+
     loop {
-        let (member, holds) = wanted.look(&mut client).await?;
-        let name = word(&wanted.name);
-        let now = match &member {
+        let (member, is_met) = condition.evaluate(&mut client).await?;
+        let name = word(&condition.name);
+        let state = match &member {
             Some(member) => format!("{name} is {}", word(&member.status)),
             None => format!("there is no member {name}"),
         };
-        if holds {
-            terminal.line(now);
+        if is_met {
+            terminal.line(state);
             return Ok(());
         }
-        let left = limit.map(|limit| limit.saturating_sub(start.elapsed()));
+
+        let left = max_wait.map(|max_wait| max_wait.saturating_sub(start.elapsed()));
         if left.is_some_and(|left| left.is_zero()) {
-            let as_before = match (&member, wanted.since) {
-                (Some(member), Some(_)) if wanted.pattern.is_match(&member.status) => {
+            let as_before = match (&member, condition.since) {
+                (Some(member), Some(_)) if condition.pattern.is_match(&member.status) => {
                     ", unchanged since before -since"
                 }
                 _ => "",
             };
-            let status = &wanted.status;
-            terminal.line(format!("Timed out waiting for status {status}: {now}{as_before}"));
+            let status = &condition.status;
+            terminal.line(format!(
+                "Timed out waiting for status {status}: {state}{as_before}"
+            ));
             return Err(Failure::Exit(FAILED));
         }
-        let wait = tokio::time::timeout(left.unwrap_or(pause).min(pause), client.next_record());
-        match progress.wait(terminal, &now, wait).await {
+
+        let wait = tokio::time::timeout(left.unwrap_or(interval).min(interval), client.next_record());
+        match progress.wait(terminal, &state, wait).await {
             Ok(changed) => {
                 changed.map_err(rpc::failed("Error waiting for changes"))?;
             }
-            Err(_) => pause = (2 * pause).min(longest),
+            Err(_) => interval = (2 * interval).min(longest),
         }
     }
 }
@@ -191,18 +204,22 @@ async fn wait(
 mod tests {
     use super::*;
 
-    fn wanted(words: &[&str]) -> Result<Wanted, Failure> {
+    fn condition(words: &[&str]) -> Result<Condition, Failure> {
         let words: Vec<OsString> = words.iter().map(OsString::from).collect();
-        Wanted::of(&flags::parse(define(), &words).unwrap())
+        Condition::of(&flags::parse(define(), &words).unwrap())
     }
 
     #[test]
     fn impossible_conditions_are_refused() {
-        let plain = wanted(&["-name=a"]).unwrap();
+        let plain = condition(&["-name=a"]).unwrap();
         assert!(plain.pattern.is_match("alive") && !plain.pattern.is_match("left") && plain.since.is_none());
-        let either = wanted(&["-name=a", "-status=left|failed", "-since=1000"]).unwrap();
+        let either = condition(&["-name=a", "-status=left|failed", "-since=1000"]).unwrap();
         assert!(either.pattern.is_match("failed") && !either.pattern.is_match("alive"));
-        assert!(matches!(wanted(&["-status=alive"]), Err(Failure::Usage(Some(_)))));
+
+        assert!(matches!(
+            condition(&["-status=alive"]),
+            Err(Failure::Usage(Some(_)))
+        ));
         for wrong in [
             "-status=alvie",
             "-status=(",
@@ -211,7 +228,7 @@ mod tests {
             "-since=99999999999",
         ] {
             assert!(
-                matches!(wanted(&["-name=a", wrong]), Err(Failure::Error(_))),
+                matches!(condition(&["-name=a", wrong]), Err(Failure::Error(_))),
                 "{wrong}"
             );
         }

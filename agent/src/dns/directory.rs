@@ -12,89 +12,88 @@ use fyrd_core::serf::{Event, Member, MemberStatus};
 
 /// The age up to which a list of members serves for answers. Clients may cache an answer for a second and more, so this
 /// delay does not matter, and a flood of questions asks the agent only ten times a second.
-const DNS_FRESH: Duration = Duration::from_millis(100);
+const CACHE_MAX_AGE: Duration = Duration::from_millis(100);
 
 /// Keeps the list of live members.
 #[derive(Debug)]
-pub(super) struct Directory<S> {
+pub(super) struct MemberCache<S> {
     source: S,
-    kept: RefCell<Kept>,
+    cached: RefCell<CachedList>,
 }
 
 #[derive(Debug, Default)]
-struct Kept {
-    living: Rc<[Arc<Member>]>,
-    /// The version of `living`.
+struct CachedList {
+    live: Rc<[Arc<Member>]>,
+    /// The version of `live`.
     version: Option<u64>,
     trust: ListTrust,
-    asked: Option<Instant>,
+    refreshed_at: Option<Instant>,
 }
 
 /// The members from which the server answers a question.
 #[derive(Debug)]
-pub(super) struct Known {
+pub(super) struct KnownMembers {
     /// The live members; `None` if this host does not know them.
-    pub(super) living: Option<Rc<[Arc<Member>]>>,
-    /// True while this host is cut off. Members may have come or gone since it was cut off.
-    pub(super) may_be_old: bool,
+    pub(super) live: Option<Rc<[Arc<Member>]>>,
+    /// True while this host is isolated or in a minority partition, so that it may have missed changes.
+    pub(super) may_be_stale: bool,
 }
 
-impl<S: MemberSource> Directory<S> {
-    pub(super) fn new(source: S) -> Directory<S> {
-        Directory {
+impl<S: MemberSource> MemberCache<S> {
+    pub(super) fn new(source: S) -> MemberCache<S> {
+        MemberCache {
             source,
-            kept: RefCell::default(),
+            cached: RefCell::default(),
         }
     }
 
-    /// The members as of at most [`DNS_FRESH`] ago.
-    pub(super) async fn known(&self) -> Known {
+    /// The members as of at most [`CACHE_MAX_AGE`] ago.
+    pub(super) async fn known(&self) -> KnownMembers {
         self.known_at(Instant::now()).await
     }
 
-    async fn known_at(&self, now: Instant) -> Known {
-        let asked = self.kept.borrow().asked;
-        if asked.is_none_or(|asked| now.duration_since(asked) >= DNS_FRESH) {
-            self.ask(now).await;
+    async fn known_at(&self, now: Instant) -> KnownMembers {
+        let refreshed_at = self.cached.borrow().refreshed_at;
+        if refreshed_at.is_none_or(|refreshed_at| now.duration_since(refreshed_at) >= CACHE_MAX_AGE) {
+            self.refresh(now).await;
         }
-        let kept = self.kept.borrow();
-        Known {
-            living: (kept.trust != ListTrust::NotJoined).then(|| Rc::clone(&kept.living)),
-            may_be_old: matches!(kept.trust, ListTrust::Isolated | ListTrust::Minority),
+        let cached = self.cached.borrow();
+        KnownMembers {
+            live: (cached.trust != ListTrust::NotJoined).then(|| Rc::clone(&cached.live)),
+            may_be_stale: matches!(cached.trust, ListTrust::Isolated | ListTrust::Minority),
         }
     }
 
-    /// Reads the members when an isolation begins or ends, because perhaps no client asks at that time.
+    /// Refreshes the list when isolation begins or ends, because there may be no query at that moment.
     pub(super) async fn watch(self: Rc<Self>, mut events: Subscription) {
         while let Some(event) = events.recv().await {
             if matches!(*event, Event::Isolation { .. }) {
-                self.ask(Instant::now()).await;
+                self.refresh(Instant::now()).await;
             }
         }
     }
 
-    async fn ask(&self, now: Instant) {
-        let version = self.kept.borrow().version;
+    async fn refresh(&self, now: Instant) {
+        let version = self.cached.borrow().version;
         // While the agent shuts down, the last list stays in use until the sockets are closed.
         if let Some(view) = self.source.view(version).await {
-            self.kept.borrow_mut().take(view, now);
+            self.cached.borrow_mut().update(view, now);
         }
     }
 }
 
-impl Kept {
-    /// Takes in the agent's view. While this host is cut off, the list keeps the members of the moment at
-    /// which the cut began.
-    fn take(&mut self, mut view: View, now: Instant) {
-        let stays_cut_off = (self.trust, view.trust) == (ListTrust::Isolated, ListTrust::Isolated);
-        if self.version != Some(view.version) && !stays_cut_off {
-            let mut living = view.take_for_routing();
-            living.retain(|member| member.status == MemberStatus::Alive);
-            self.living = living.into();
+impl CachedList {
+    /// Applies the agent's view. While this host is isolated, the list stays as it was when the isolation began.
+    fn update(&mut self, mut view: View, now: Instant) {
+        let stays_isolated = (self.trust, view.trust) == (ListTrust::Isolated, ListTrust::Isolated);
+        if self.version != Some(view.version) && !stays_isolated {
+            let mut live = view.take_for_routing();
+            live.retain(|member| member.status == MemberStatus::Alive);
+            self.live = live.into();
             self.version = Some(view.version);
         }
         self.trust = view.trust;
-        self.asked = Some(now);
+        self.refreshed_at = Some(now);
     }
 }
 
@@ -106,20 +105,20 @@ mod tests {
     use crate::dns::names::tests::member;
     use crate::events::source::MemberDetails;
 
-    /// An agent that knows one member for each change.
+    /// An agent whose member count equals its version.
     #[derive(Clone, Debug, Default)]
-    struct Fake {
+    struct FakeAgent {
         version: Rc<Cell<u64>>,
         trust: Rc<Cell<ListTrust>>,
-        lists: Rc<Cell<u32>>,
+        lists_built: Rc<Cell<u32>>,
     }
 
-    impl MemberSource for Fake {
+    impl MemberSource for FakeAgent {
         async fn view(&self, known: Option<u64>) -> Option<View> {
             let version = self.version.get();
             let mut members = Vec::new();
             if known != Some(version) {
-                self.lists.set(self.lists.get() + 1);
+                self.lists_built.set(self.lists_built.get() + 1);
                 members.extend((0..version).map(|number| member(&format!("{number},10.0.0.1"))));
             }
             Some(View {
@@ -139,17 +138,18 @@ mod tests {
         }
     }
 
-    /// The number of known members after each of these multiples of [`DNS_FRESH`].
-    async fn count(directory: &Directory<Fake>, (start, times): (Instant, u32)) -> Option<(usize, bool)> {
-        let known = directory.known_at(start + times * DNS_FRESH).await;
-        Some((known.living?.len(), known.may_be_old))
+    /// The member count, and whether it may be stale, at `times` multiples of [`CACHE_MAX_AGE`] after `start`.
+    async fn count(cache: &MemberCache<FakeAgent>, (start, times): (Instant, u32)) -> Option<(usize, bool)> {
+        let known = cache.known_at(start + times * CACHE_MAX_AGE).await;
+        Some((known.live?.len(), known.may_be_stale))
     }
 
     #[tokio::test]
-    async fn members_are_unknown_then_current_then_those_of_before_the_cut() {
-        let agent = Fake::default();
-        let directory = Directory::new(agent.clone());
+    async fn the_list_is_unknown_before_the_join_and_frozen_during_isolation() {
+        let agent = FakeAgent::default();
+        let cache = MemberCache::new(agent.clone());
         let start = Instant::now();
+
         for (time, (version, trust, known)) in (0..).zip([
             (1, ListTrust::NotJoined, None),
             (1, ListTrust::Full, Some((1, false))),
@@ -161,26 +161,28 @@ mod tests {
         ]) {
             agent.version.set(version);
             agent.trust.set(trust);
-            assert_eq!(count(&directory, (start, time)).await, known, "step {time}");
+            assert_eq!(count(&cache, (start, time)).await, known, "step {time}");
         }
     }
 
     #[tokio::test]
-    async fn questions_cost_no_list_while_nothing_changes() {
-        let agent = Fake::default();
+    async fn queries_do_not_rebuild_an_unchanged_list() {
+        let agent = FakeAgent::default();
         agent.trust.set(ListTrust::Full);
         agent.version.set(2);
-        let directory = Directory::new(agent.clone());
+        let cache = MemberCache::new(agent.clone());
         let start = Instant::now();
+
         for time in 0..1000 {
-            assert_eq!(count(&directory, (start, time)).await, Some((2, false)));
+            assert_eq!(count(&cache, (start, time)).await, Some((2, false)));
         }
-        assert_eq!(agent.lists.get(), 1);
+        assert_eq!(agent.lists_built.get(), 1);
+
         // A question soon after the last read does not ask the agent.
         agent.version.set(3);
         for _ in 0..1000 {
-            assert_eq!(count(&directory, (start, 999)).await, Some((2, false)));
+            assert_eq!(count(&cache, (start, 999)).await, Some((2, false)));
         }
-        assert_eq!(count(&directory, (start, 1000)).await, Some((3, false)));
+        assert_eq!(count(&cache, (start, 1000)).await, Some((3, false)));
     }
 }

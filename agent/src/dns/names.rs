@@ -1,4 +1,4 @@
-//! The meaning of a DNS name.
+//! Resolves a DNS name to members, addresses or services.
 //!
 //! | name, without the zone | stands for |
 //! | --- | --- |
@@ -18,21 +18,21 @@ use fyrd_runtime::members::ready::keep_fittest;
 use fyrd_runtime::members::tag_port;
 
 /// The last label in the DNS names of members.
-pub(super) const NODE: &[u8] = b"node";
+pub(super) const NODE_LABEL: &[u8] = b"node";
 
 /// The last label in the DNS names of addresses.
-const ADDR: &[u8] = b"addr";
+const ADDR_LABEL: &[u8] = b"addr";
 
 /// The tag with the weight of a service.
-const WEIGHT: &[u8] = b"weight";
+const WEIGHT_TAG: &[u8] = b"weight";
 
-/// The meaning of a name.
+/// What a name resolves to.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Meaning<'a> {
+pub(super) enum Resolution<'a> {
     /// The name does not exist.
-    Nothing,
+    NxDomain,
     /// The name exists but has no records. Longer names that end with it may have some.
-    Empty,
+    NoData,
     /// The addresses of hosts.
     Hosts(Vec<IpAddr>),
     /// The addresses and ports of programs.
@@ -49,37 +49,41 @@ pub(super) struct Service {
     pub(super) weight: u16,
 }
 
-/// Finds the meaning of a name. `labels` are its labels before the zone. The result has the order of `living`. For
-/// `share` see [`keep_fittest`].
-pub(super) fn find(labels: &[&[u8]], living: &[Arc<Member>], share: f64) -> Meaning<'static> {
+/// Resolves a name. `labels` are its labels before the zone. The result has the order of `live`. For `ready_threshold`,
+/// see [`keep_fittest`].
+pub(super) fn find(labels: &[&[u8]], live: &[Arc<Member>], ready_threshold: f64) -> Resolution<'static> {
     match labels {
-        [] => Meaning::Empty,
-        [name @ .., last] if last.eq_ignore_ascii_case(NODE) => node(name, living),
-        [name @ .., last] if last.eq_ignore_ascii_case(ADDR) => address(name),
+        [] => Resolution::NoData,
+        [name @ .., last] if last.eq_ignore_ascii_case(NODE_LABEL) => resolve_node(name, live),
+        [name @ .., last] if last.eq_ignore_ascii_case(ADDR_LABEL) => resolve_address(name),
         [service, protocol, pairs @ ..] if is_protocol(protocol) => match service.split_first() {
-            Some((b'_', tag)) if !tag.is_empty() => services(tag, pairs, living, share),
-            _ => Meaning::Nothing,
+            Some((b'_', tag)) if !tag.is_empty() => services(tag, pairs, live, ready_threshold),
+            _ => Resolution::NxDomain,
         },
-        [protocol, pairs @ ..] if is_protocol(protocol) => exists(!with_tags(pairs, living).is_empty()),
+        [protocol, pairs @ ..] if is_protocol(protocol) => no_data_if(!with_tags(pairs, live).is_empty()),
         // The name begins with a key and lacks the value. It exists if a member has this key and the other tags.
         [key, pairs @ ..] if pairs.len().is_multiple_of(2) => {
             let has_key = |member: &&Arc<Member>| tag(member, key).is_some();
             let has_others = |member: &&Arc<Member>| has_tags(member, pairs);
-            exists(living.iter().filter(has_key).any(|member| has_others(&member)))
+            no_data_if(live.iter().filter(has_key).any(|member| has_others(&member)))
         }
         pairs => {
-            let mut members = with_tags(pairs, living);
+            let mut members = with_tags(pairs, live);
             if members.is_empty() {
-                return Meaning::Nothing;
+                return Resolution::NxDomain;
             }
-            keep_fittest(&mut members, share, |member| &member.tags);
+            keep_fittest(&mut members, ready_threshold, |member| &member.tags);
             hosts(&members)
         }
     }
 }
 
-fn exists(it_does: bool) -> Meaning<'static> {
-    if it_does { Meaning::Empty } else { Meaning::Nothing }
+fn no_data_if(name_exists: bool) -> Resolution<'static> {
+    if name_exists {
+        Resolution::NoData
+    } else {
+        Resolution::NxDomain
+    }
 }
 
 fn is_protocol(label: &[u8]) -> bool {
@@ -88,15 +92,16 @@ fn is_protocol(label: &[u8]) -> bool {
 
 /// The members with this name. If the names of several members differ only in case, the result has the
 /// addresses of all these members.
-fn node(labels: &[&[u8]], living: &[Arc<Member>]) -> Meaning<'static> {
+fn resolve_node(labels: &[&[u8]], live: &[Arc<Member>]) -> Resolution<'static> {
     // The number of labels that a member's name has before the given labels. `None` if the name does not end
     // with the given labels.
     let rest = |member: &Arc<Member>| {
         let mut own = member.name.as_bytes().rsplit(|byte| *byte == b'.');
-        let is_same = |label: &&[u8]| own.next().is_some_and(|own| same(own, label));
+        let is_same = |label: &&[u8]| own.next().is_some_and(|own| matches_label(own, label));
         labels.iter().rev().all(is_same).then(|| own.count())
     };
-    let found: Vec<(&Arc<Member>, usize)> = living
+
+    let found: Vec<(&Arc<Member>, usize)> = live
         .iter()
         .filter_map(|member| Some((member, rest(member)?)))
         .collect();
@@ -106,7 +111,7 @@ fn node(labels: &[&[u8]], living: &[Arc<Member>]) -> Meaning<'static> {
         .map(|(member, _)| *member)
         .collect();
     if named.is_empty() {
-        exists(labels.is_empty() || !found.is_empty())
+        no_data_if(labels.is_empty() || !found.is_empty())
     } else {
         hosts(&named)
     }
@@ -114,9 +119,9 @@ fn node(labels: &[&[u8]], living: &[Arc<Member>]) -> Meaning<'static> {
 
 /// The address that a label encodes. Every address has a name, so a client can keep using the name of a host that has
 /// left.
-fn address(labels: &[&[u8]]) -> Meaning<'static> {
+fn resolve_address(labels: &[&[u8]]) -> Resolution<'static> {
     let [label] = labels else {
-        return exists(labels.is_empty());
+        return no_data_if(labels.is_empty());
     };
     let digits = std::str::from_utf8(label)
         .ok()
@@ -126,11 +131,11 @@ fn address(labels: &[&[u8]]) -> Meaning<'static> {
         32 => Some(Ipv6Addr::from(u128::from_str_radix(digits, 16).ok()?).into()),
         _ => None,
     });
-    ip.map_or(Meaning::Nothing, |ip| Meaning::Hosts(vec![ip]))
+    ip.map_or(Resolution::NxDomain, |ip| Resolution::Hosts(vec![ip]))
 }
 
-/// The label that encodes an address. The label of [`label_of_addresses`] follows it.
-pub(super) fn label_of(ip: IpAddr) -> String {
+/// The label that encodes an address. The label of [`addr_suffix_label`] follows it.
+pub(super) fn ip_label(ip: IpAddr) -> String {
     match ip {
         IpAddr::V4(ip) => format!("{:08x}", u32::from(ip)),
         IpAddr::V6(ip) => format!("{:032x}", u128::from(ip)),
@@ -138,28 +143,30 @@ pub(super) fn label_of(ip: IpAddr) -> String {
 }
 
 /// The label that follows the label of an address.
-pub(super) fn label_of_addresses() -> &'static [u8] {
-    ADDR
+pub(super) fn addr_suffix_label() -> &'static [u8] {
+    ADDR_LABEL
 }
 
-fn hosts(members: &[&Arc<Member>]) -> Meaning<'static> {
+fn hosts(members: &[&Arc<Member>]) -> Resolution<'static> {
     let mut seen = BTreeSet::new();
     let all = members.iter().map(|member| member.addr.ip());
-    Meaning::Hosts(all.filter(|ip| seen.insert(*ip)).collect())
+    Resolution::Hosts(all.filter(|ip| seen.insert(*ip)).collect())
 }
 
-fn services(key: &[u8], pairs: &[&[u8]], living: &[Arc<Member>], share: f64) -> Meaning<'static> {
-    let mut members = with_tags(pairs, living);
+fn services(key: &[u8], pairs: &[&[u8]], live: &[Arc<Member>], ready_threshold: f64) -> Resolution<'static> {
+    let mut members = with_tags(pairs, live);
     members.retain(|member| tag(member, key).is_some());
     if members.is_empty() {
-        return Meaning::Nothing;
+        return Resolution::NxDomain;
     }
+
     let port = |member: &Arc<Member>| tag_port::parse(tag(member, key)?);
     members.retain(|member| port(member).is_some());
-    keep_fittest(&mut members, share, |member| &member.tags);
+    keep_fittest(&mut members, ready_threshold, |member| &member.tags);
+
     let mut seen = BTreeSet::new();
     let all = members.iter().filter_map(|member| {
-        let weight = tag(member, WEIGHT).and_then(|weight| weight.parse().ok());
+        let weight = tag(member, WEIGHT_TAG).and_then(|weight| weight.parse().ok());
         Some(Service {
             ip: member.addr.ip(),
             port: port(member)?,
@@ -170,46 +177,48 @@ fn services(key: &[u8], pairs: &[&[u8]], living: &[Arc<Member>], share: f64) -> 
         .filter(|service| seen.insert((service.ip, service.port)))
         .collect();
     if all.is_empty() {
-        Meaning::Empty
+        Resolution::NoData
     } else {
-        Meaning::Services(all)
+        Resolution::Services(all)
     }
 }
 
 /// The members that have all these tags. Without a whole pair of value and key, no member is returned.
-fn with_tags<'a>(pairs: &[&[u8]], living: &'a [Arc<Member>]) -> Vec<&'a Arc<Member>> {
+fn with_tags<'a>(pairs: &[&[u8]], live: &'a [Arc<Member>]) -> Vec<&'a Arc<Member>> {
     if pairs.is_empty() || !pairs.len().is_multiple_of(2) {
         return Vec::new();
     }
-    living.iter().filter(|member| has_tags(member, pairs)).collect()
+    live.iter().filter(|member| has_tags(member, pairs)).collect()
 }
 
 /// True if a member has all these tags, each given as a value and its key.
 fn has_tags(member: &Member, pairs: &[&[u8]]) -> bool {
     pairs.as_chunks::<2>().0.iter().all(|[value, key]| {
         let mut tags = member.tags.iter();
-        tags.any(|(own_key, own)| same(own_key.as_bytes(), key) && same(own.as_bytes(), value))
+        tags.any(|(own_key, own)| {
+            matches_label(own_key.as_bytes(), key) && matches_label(own.as_bytes(), value)
+        })
     })
 }
 
 fn tag<'a>(member: &'a Member, key: &[u8]) -> Option<&'a str> {
     let mut tags = member.tags.iter();
-    tags.find(|(own, _)| same(own.as_bytes(), key))
+    tags.find(|(own, _)| matches_label(own.as_bytes(), key))
         .map(|(_, value)| value.as_str())
 }
 
-fn same(text: &[u8], label: &[u8]) -> bool {
-    text.eq_ignore_ascii_case(label) || !text.is_ascii() && is_encoded(text, label)
+fn matches_label(text: &[u8], label: &[u8]) -> bool {
+    text.eq_ignore_ascii_case(label) || !text.is_ascii() && is_punycode_of(text, label)
 }
 
 /// True if `label` is the form in which browsers ask for `text`, such as `xn--bro-pc-3ya` for `büro-pc`.
-fn is_encoded(text: &[u8], label: &[u8]) -> bool {
+fn is_punycode_of(text: &[u8], label: &[u8]) -> bool {
     let label = label.to_ascii_lowercase();
     let code = label
         .strip_prefix(b"xn--")
         .and_then(|code| str::from_utf8(code).ok());
-    let meant = code.and_then(|code| punycode::decode(code).ok());
-    meant.is_some_and(|meant| meant == String::from_utf8_lossy(text).to_lowercase())
+    let decoded = code.and_then(|code| punycode::decode(code).ok());
+    decoded.is_some_and(|decoded| decoded == String::from_utf8_lossy(text).to_lowercase())
 }
 
 #[cfg(test)]
@@ -237,22 +246,23 @@ pub(super) mod tests {
         })
     }
 
-    /// The meaning of a name as a short text. A vertical bar separates labels.
-    fn meaning(name: &str, living: &[&str]) -> String {
-        let living: Vec<Arc<Member>> = living.iter().map(|text| member(text)).collect();
+    /// What a name resolves to, as a short string. A vertical bar separates labels.
+    fn resolution(name: &str, live: &[&str]) -> String {
+        let live: Vec<Arc<Member>> = live.iter().map(|text| member(text)).collect();
         let labels: Vec<&[u8]> = match name {
             "" => Vec::new(),
             name => name.split('|').map(str::as_bytes).collect(),
         };
-        let texts: Vec<String> = match find(&labels, &living, 0.0) {
-            Meaning::Nothing => return "nothing".to_owned(),
-            Meaning::Empty => return "empty".to_owned(),
-            Meaning::Hosts(ips) => ips.iter().map(ToString::to_string).collect(),
-            Meaning::Services(all) => all
+
+        let texts: Vec<String> = match find(&labels, &live, 0.0) {
+            Resolution::NxDomain => return "nothing".to_owned(),
+            Resolution::NoData => return "empty".to_owned(),
+            Resolution::Hosts(ips) => ips.iter().map(ToString::to_string).collect(),
+            Resolution::Services(all) => all
                 .iter()
                 .map(|service| format!("{}:{}/{}", service.ip, service.port, service.weight))
                 .collect(),
-            Meaning::Members(names) => names.iter().map(ToString::to_string).collect(),
+            Resolution::Members(names) => names.iter().map(ToString::to_string).collect(),
         };
         texts.join(" ")
     }
@@ -270,6 +280,7 @@ pub(super) mod tests {
             "büro-pc,10.0.0.8",
             "Büro-PC.example,10.0.0.9",
         ];
+
         for (name, expected) in [
             ("web-1|example|com|node", "10.0.0.1"),
             ("WEB-1|Example|com|NODE", "10.0.0.1"),
@@ -277,7 +288,7 @@ pub(super) mod tests {
             ("web|node", "10.0.0.2 10.0.0.7"),
             ("my host|node", "10.0.0.3"),
             ("höst|node", "2001:db8::4"),
-            // The forms in which browsers and curl ask.
+            // Punycode, as browsers and curl send it.
             ("xn--bro-pc-3ya|node", "10.0.0.8"),
             ("XN--BRO-PC-3YA|example|node", "10.0.0.9"),
             ("xn--kln-sna|node", "nothing"),
@@ -293,12 +304,12 @@ pub(super) mod tests {
             ("a|b|node", "nothing"),
             ("nobody|node", "nothing"),
         ] {
-            assert_eq!(meaning(name, &cluster), expected, "{name}");
+            assert_eq!(resolution(name, &cluster), expected, "{name}");
         }
     }
 
     #[test]
-    fn addresses_have_names() {
+    fn hex_labels_resolve_to_their_address() {
         for (name, expected) in [
             ("0a000005|addr", "10.0.0.5"),
             ("0A0000fF|ADDR", "10.0.0.255"),
@@ -308,11 +319,11 @@ pub(super) mod tests {
             ("0a0005|addr", "nothing"),
             ("x|0a000005|addr", "nothing"),
         ] {
-            assert_eq!(meaning(name, &[]), expected, "{name}");
+            assert_eq!(resolution(name, &[]), expected, "{name}");
         }
         for ip in ["10.0.0.5", "2001:db8::4", "::1"] {
             assert_eq!(
-                meaning(&format!("{}|addr", label_of(ip.parse().unwrap())), &[]),
+                resolution(&format!("{}|addr", ip_label(ip.parse().unwrap())), &[]),
                 ip
             );
         }
@@ -328,6 +339,7 @@ pub(super) mod tests {
             "e,10.0.0.1,role=web,dc=eu,http=8080",
             "f,10.0.0.6,role=mail,smtp=+025",
         ];
+
         for (name, expected) in [
             ("web|role", "10.0.0.1 10.0.0.2"),
             ("WEB|Role", "10.0.0.1 10.0.0.2"),
@@ -356,30 +368,33 @@ pub(super) mod tests {
             ("_http|_tcp|role", "nothing"),
             ("x|_http|_tcp|web|role", "nothing"),
         ] {
-            assert_eq!(meaning(name, &cluster), expected, "{name}");
+            assert_eq!(resolution(name, &cluster), expected, "{name}");
         }
     }
 
     #[test]
-    fn unfit_members_are_left_out_while_there_are_fit_ones() {
-        let fit = "a,10.0.0.1,role=web,http=1";
-        let (unready, drained) = (
-            format!("b,10.0.0.2,role=web,http=2,{UNREADY}=web"),
-            format!("c,10.0.0.3,role=web,http=3,{DRAIN}=disk"),
-        );
+    fn unready_members_are_omitted_while_ready_ones_exist() {
+        let ready = "a,10.0.0.1,role=web,http=1";
+        let unready = format!("b,10.0.0.2,role=web,http=2,{UNREADY}=web");
+        let drained = format!("c,10.0.0.3,role=web,http=3,{DRAIN}=disk");
         let without_port = "d,10.0.0.4,role=web";
+
         for (cluster, hosts, services) in [
-            (&[fit, &unready, &drained][..], "10.0.0.1", "10.0.0.1:1/1"),
+            (&[ready, &unready, &drained][..], "10.0.0.1", "10.0.0.1:1/1"),
             (&[&unready, &drained], "10.0.0.2", "10.0.0.2:2/1"),
             (&[&drained], "10.0.0.3", "10.0.0.3:3/1"),
-            // A fit host that does not offer the service is no reason to leave out the others.
+            // A ready host that does not offer the service does not displace the others.
             (&[&unready, without_port], "10.0.0.4", "10.0.0.2:2/1"),
         ] {
-            assert_eq!(meaning("web|role", cluster), hosts, "{cluster:?}");
-            assert_eq!(meaning("_http|_tcp|web|role", cluster), services, "{cluster:?}");
+            assert_eq!(resolution("web|role", cluster), hosts, "{cluster:?}");
+            assert_eq!(
+                resolution("_http|_tcp|web|role", cluster),
+                services,
+                "{cluster:?}"
+            );
         }
         assert_eq!(
-            meaning("c|node", &[fit, &drained]),
+            resolution("c|node", &[ready, &drained]),
             "10.0.0.3",
             "a host keeps its name"
         );

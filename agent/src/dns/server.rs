@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout};
 use tracing::{debug, error, warn};
 
 use super::answer::{Carrier, answer};
-use super::directory::Directory;
+use super::directory::MemberCache;
 use super::zone::Zone;
 use crate::events::source::MemberSource;
 use crate::go;
@@ -31,7 +31,7 @@ const DNS_CONNECTIONS_MAX: usize = 64;
 const DNS_IDLE: Duration = Duration::from_secs(30);
 
 /// The time within which a TCP client must accept its answer.
-const DNS_WRITE: Duration = Duration::from_secs(5);
+const DNS_WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The UDP and TCP sockets at which questions arrive. Both have the same port.
 #[derive(Debug)]
@@ -59,32 +59,35 @@ fn bind_udp(addr: SocketAddr) -> std::io::Result<UdpSocket> {
 /// Answers questions until the caller drops the future. Call it within a `LocalRuntime`.
 pub async fn serve<S: MemberSource>(sockets: Sockets, source: S, zone: Zone) {
     let events = source.events().await;
-    let names = Rc::new(Names {
-        directory: Rc::new(Directory::new(source)),
+    let resolver = Rc::new(Resolver {
+        directory: Rc::new(MemberCache::new(source)),
         zone,
     });
     if let Some(events) = events {
-        spawn_local(Rc::clone(&names.directory).watch(events));
+        spawn_local(Rc::clone(&resolver.directory).watch(events));
     }
-    tokio::join!(datagrams(&sockets.udp, &names), streams(&sockets.tcp, &names));
+    tokio::join!(
+        serve_udp(&sockets.udp, &resolver),
+        serve_tcp(&sockets.tcp, &resolver)
+    );
 }
 
 /// The state that all clients share.
 #[derive(Debug)]
-struct Names<S> {
-    directory: Rc<Directory<S>>,
+struct Resolver<S> {
+    directory: Rc<MemberCache<S>>,
     zone: Zone,
 }
 
-impl<S: MemberSource> Names<S> {
-    async fn answer(&self, packet: &[u8], carrier: Carrier) -> Option<Vec<u8>> {
+impl<S: MemberSource> Resolver<S> {
+    async fn answer(&self, packet: &[u8], transport: Carrier) -> Option<Vec<u8>> {
         let known = self.directory.known().await;
-        let ttl = if known.may_be_old { 0 } else { self.zone.ttl() };
-        answer(packet, &self.zone, known.living.as_deref(), ttl, carrier)
+        let ttl = if known.may_be_stale { 0 } else { self.zone.ttl() };
+        answer(packet, &self.zone, known.live.as_deref(), ttl, transport)
     }
 }
 
-async fn datagrams<S: MemberSource>(socket: &UdpSocket, names: &Names<S>) {
+async fn serve_udp<S: MemberSource>(socket: &UdpSocket, resolver: &Resolver<S>) {
     let mut buffer = vec![0; DNS_QUESTION_MAX];
     let mut sources = SourceAddresses::enable_on(socket);
     loop {
@@ -94,7 +97,7 @@ async fn datagrams<S: MemberSource>(socket: &UdpSocket, names: &Names<S>) {
         });
         match received {
             Ok((length, client)) => {
-                if let Some(answer) = names.answer(&buffer[..length], Carrier::Udp).await {
+                if let Some(answer) = resolver.answer(&buffer[..length], Carrier::Udp).await {
                     // The datagram may be lost. A client that gets no answer asks again.
                     let _ = match &sources {
                         Some(sources) => sources.try_send_to(socket, &answer, client),
@@ -114,11 +117,11 @@ async fn datagrams<S: MemberSource>(socket: &UdpSocket, names: &Names<S>) {
     }
 }
 
-async fn streams<S: MemberSource>(listener: &Listener, names: &Rc<Names<S>>) {
+async fn serve_tcp<S: MemberSource>(listener: &Listener, resolver: &Rc<Resolver<S>>) {
     let log = |line: &str| warn!(target: "agent.dns", "{line}");
     let slots = Slots::new(DNS_CONNECTIONS_MAX, "DNS client", "", log);
     let log = |error| error!(target: "agent.dns", "Failed to accept client: {error}");
-    let serve = |connection, slot| converse(connection, slot, Rc::clone(names));
+    let serve = |connection, slot| serve_client(connection, slot, Rc::clone(resolver));
     // If all slots are taken, a new connection is closed, so the resolver asks another server.
     listen::serve(listener, &slots, log, serve, |connection| async move {
         drop(connection)
@@ -127,22 +130,24 @@ async fn streams<S: MemberSource>(listener: &Listener, names: &Rc<Names<S>>) {
 }
 
 /// Serves one client. While the client sends no question, a new client may take its slot.
-async fn converse<S: MemberSource>(mut connection: Connection, slot: Slot, names: Rc<Names<S>>) {
+async fn serve_client<S: MemberSource>(mut connection: Connection, slot: Slot, resolver: Rc<Resolver<S>>) {
     let peer = std::mem::take(&mut connection.peer);
     loop {
         let question = tokio::select! {
-            question = timeout(DNS_IDLE, read(&mut connection)) => question.ok().flatten(),
-            () = slot.wanted() => None,
+            question = timeout(DNS_IDLE, read_query(&mut connection)) => question.ok().flatten(),
+            () = slot.evicted() => None,
         };
         let Some(question) = question else { return };
+
         slot.set_idle(false);
         slot.admit();
-        let Some(answer) = names.answer(&question, Carrier::Tcp).await else {
+        let Some(answer) = resolver.answer(&question, Carrier::Tcp).await else {
             return;
         };
+
         let length = u16::try_from(answer.len()).unwrap_or(u16::MAX).to_be_bytes();
         let message = [&length[..], &answer].concat();
-        let written = timeout(DNS_WRITE, connection.writer.write_all(&message)).await;
+        let written = timeout(DNS_WRITE_TIMEOUT, connection.writer.write_all(&message)).await;
         if !matches!(written, Ok(Ok(()))) {
             debug!(target: "agent.dns", "Client {peer} is not reading its response");
             return;
@@ -152,7 +157,7 @@ async fn converse<S: MemberSource>(mut connection: Connection, slot: Slot, names
 }
 
 /// The next question. `None` if the client closes the connection or its question is too long.
-async fn read(connection: &mut Connection) -> Option<Vec<u8>> {
+async fn read_query(connection: &mut Connection) -> Option<Vec<u8>> {
     let length = usize::from(connection.reader.read_u16().await.ok()?);
     if length > DNS_QUESTION_MAX {
         return None;

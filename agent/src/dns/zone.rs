@@ -16,7 +16,7 @@ use fyrd_runtime::problem::Problem;
 
 /// The maximum length of a zone as text. It leaves room for the longest target of an SRV record, and most of a name's
 /// 255 bytes for the names of members.
-const LENGTH_MAX: usize = 128;
+const ZONE_LEN_MAX: usize = 128;
 
 /// The maximum length of a label.
 const LABEL_MAX: usize = 63;
@@ -32,10 +32,10 @@ pub struct Zone {
     ttl: u32,
     /// If a smaller share of the members is ready, answers also name members that are not ready. See
     /// [`keep_fittest`](fyrd_runtime::members::ready::keep_fittest).
-    share: f64,
+    ready_threshold: f64,
     /// The address that the zone names as its name server.
     server: IpAddr,
-    /// The node whose current address replaces that one.
+    /// If set, the node's current address replaces `server`.
     node: Option<watch::Receiver<OwnAddress>>,
     /// The maximum number of host addresses in an answer; `None` means no limit.
     addresses: Option<usize>,
@@ -46,20 +46,21 @@ pub struct Zone {
 impl Zone {
     /// Creates a zone of this name. Clients may cache answers for `ttl`.
     pub fn new(text: &str, ttl: Duration) -> Result<Zone, Problem> {
-        let wrong = |why: &str| {
+        let invalid = |why: &str| {
             Err(format!("invalid DNS zone {text:?}: {why}, as in fyrd or cluster.example.com").into())
         };
         let bare = text.strip_suffix('.').unwrap_or(text);
-        if bare.len() > LENGTH_MAX {
-            return wrong("it must have at most 128 characters");
+        if bare.len() > ZONE_LEN_MAX {
+            return invalid("it must have at most 128 characters");
         }
         let is_plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
         if !bare
             .split('.')
             .all(|label| (1..=LABEL_MAX).contains(&label.len()) && label.chars().all(is_plain))
         {
-            return wrong("it must consist of dot-separated labels of 1 to 63 letters, digits and hyphens");
+            return invalid("it must consist of dot-separated labels of 1 to 63 letters, digits and hyphens");
         }
+
         let labels: Vec<Label<'static>> = bare.split('.').map(|label| new_label(label.as_bytes())).collect();
         Ok(Zone {
             name: Name::new_with_labels(&labels),
@@ -67,7 +68,7 @@ impl Zone {
             ttl: u32::try_from(ttl.as_secs())
                 .unwrap_or(u32::MAX)
                 .min(i32::MAX as u32),
-            share: 0.0,
+            ready_threshold: 0.0,
             server: Ipv4Addr::LOCALHOST.into(),
             addresses: None,
             node: None,
@@ -75,16 +76,19 @@ impl Zone {
         })
     }
 
-    /// The same zone with this share for [`keep_fittest`](fyrd_runtime::members::ready::keep_fittest).
+    /// The same zone with this threshold for [`keep_fittest`](fyrd_runtime::members::ready::keep_fittest).
     #[must_use]
-    pub fn with_share(self, share: f64) -> Zone {
-        Zone { share, ..self }
+    pub fn with_share(self, ready_threshold: f64) -> Zone {
+        Zone {
+            ready_threshold,
+            ..self
+        }
     }
 
     /// The same zone with a maximum number of host addresses in an answer; 0 means no limit.
     #[must_use]
-    pub fn with_addresses(self, most: usize) -> Zone {
-        let addresses = Some(most).filter(|most| *most > 0);
+    pub fn with_addresses(self, max: usize) -> Zone {
+        let addresses = Some(max).filter(|max| *max > 0);
         Zone { addresses, ..self }
     }
 
@@ -109,20 +113,20 @@ impl Zone {
     }
 
     /// The addresses of the members at the same site as this host. Empty if the host has no site.
-    pub(super) fn near(&self, living: &[Arc<Member>]) -> BTreeSet<IpAddr> {
+    pub(super) fn near(&self, live: &[Arc<Member>]) -> BTreeSet<IpAddr> {
         let Some((tag, me)) = &self.site else {
             return BTreeSet::new();
         };
         let site = |member: &Arc<Member>| member.tags.get(tag).cloned().filter(|site| !site.is_empty());
-        let Some(own) = living.iter().find(|member| *member.name == **me).and_then(site) else {
+        let Some(own) = live.iter().find(|member| *member.name == **me).and_then(site) else {
             return BTreeSet::new();
         };
-        let near = living.iter().filter(|member| member.tags.get(tag) == Some(&own));
+        let near = live.iter().filter(|member| member.tags.get(tag) == Some(&own));
         near.map(|member| member.addr.ip()).collect()
     }
 
-    pub(super) fn share(&self) -> f64 {
-        self.share
+    pub(super) fn ready_threshold(&self) -> f64 {
+        self.ready_threshold
     }
 
     pub(super) fn server(&self) -> IpAddr {
@@ -145,7 +149,7 @@ impl Zone {
     }
 
     /// The name that consists of these labels and the zone.
-    pub(super) fn below<'a>(&'a self, labels: &[Label<'a>]) -> Name<'a> {
+    pub(super) fn subdomain<'a>(&'a self, labels: &[Label<'a>]) -> Name<'a> {
         Name::new_with_labels(&[labels, self.name.get_labels()].concat())
     }
 
@@ -153,7 +157,7 @@ impl Zone {
     pub(super) fn member(&self, name: &str) -> Option<Name<'static>> {
         let own = name.split('.').map(|label| new_label(label.as_bytes()));
         let labels: Vec<Label<'static>> = own
-            .chain([new_label(names::NODE)])
+            .chain([new_label(names::NODE_LABEL)])
             .chain(self.name.get_labels().iter().cloned())
             .collect();
         let lengths = labels.iter().map(|label| label.as_ref().len());
@@ -180,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_zone_is_made_of_labels() {
+    fn a_zone_name_must_consist_of_valid_labels() {
         let zone = |text: &str| Zone::new(text, Duration::from_secs(1));
         for text in ["fyrd", "fyrd.", "cluster.example.com", "a_b.x-1"] {
             let name = zone(text).unwrap().name().to_string();

@@ -52,7 +52,7 @@ mod tests {
     }
 
     #[test]
-    fn indents_by_two_and_keeps_empty_ones_together() {
+    fn indents_by_two_spaces_and_keeps_empty_maps_on_one_line() {
         let map = BTreeMap::from([("b", BTreeMap::new()), ("a", BTreeMap::from([("x", 1)]))]);
         assert_eq!(
             json(&map).unwrap(),

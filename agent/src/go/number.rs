@@ -35,12 +35,14 @@ pub fn parse_integer(text: &str) -> Result<i64, NumberError> {
         _ => (10, Some(lower.as_str())),
     };
     let digits = digits.unwrap_or_default();
+
     let after_prefix = base != 10;
     let misplaced =
         digits.ends_with('_') || digits.contains("__") || (!after_prefix && digits.starts_with('_'));
     if misplaced || digits.starts_with(['-', '+']) {
         return Err(NumberError::Syntax);
     }
+
     let sign = if text.starts_with('-') { "-" } else { "" };
     let plain = format!("{sign}{}", digits.replace('_', ""));
     i64::from_str_radix(&plain, base).map_err(|error| match error.kind() {
@@ -54,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn integers_in_go_notation() {
+    fn parses_integers_in_go_notation() {
         let cases = [
             ("0", Ok(0)),
             ("-7", Ok(-7)),

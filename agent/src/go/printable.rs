@@ -28,44 +28,45 @@ pub fn lines(text: &str) -> Cow<'_, str> {
 /// Escapes control characters in JSON. They only occur inside strings, except for line breaks, which stay. So the value
 /// does not change.
 pub fn json(text: &str) -> String {
-    let mut shown = String::with_capacity(text.len());
+    let mut escaped = String::with_capacity(text.len());
     for character in text.chars() {
-        if acts(character) && character != '\n' {
-            shown.push_str(&format!("\\u{:04x}", u32::from(character)));
+        if controls_terminal(character) && character != '\n' {
+            escaped.push_str(&format!("\\u{:04x}", u32::from(character)));
         } else {
-            shown.push(character);
+            escaped.push(character);
         }
     }
-    shown
+    escaped
 }
 
 /// True for characters that control a terminal: control characters, and those that change the direction of
 /// text.
-fn acts(character: char) -> bool {
+fn controls_terminal(character: char) -> bool {
     character.is_control() || matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// Escapes control characters, except the ones for which `stays` returns true. `stays` gets the character and the next
+/// Escapes control characters, except the ones for which `keep` returns true. `keep` gets the character and the next
 /// one.
-fn escape(text: &str, stays: impl Fn(char, Option<char>) -> bool) -> Cow<'_, str> {
-    if !text.chars().any(acts) {
+fn escape(text: &str, keep: impl Fn(char, Option<char>) -> bool) -> Cow<'_, str> {
+    if !text.chars().any(controls_terminal) {
         return Cow::Borrowed(text);
     }
-    let mut shown = String::with_capacity(text.len() + 8);
+
+    let mut escaped = String::with_capacity(text.len() + 8);
     let mut rest = text.chars();
     while let Some(character) = rest.next() {
-        if !acts(character) || stays(character, rest.clone().next()) {
-            shown.push(character);
+        if !controls_terminal(character) || keep(character, rest.clone().next()) {
+            escaped.push(character);
             continue;
         }
         match character {
-            '\n' => shown.push_str("\\n"),
-            '\r' => shown.push_str("\\r"),
-            '\t' => shown.push_str("\\t"),
-            other => push_escape(&mut shown, u32::from(other)),
+            '\n' => escaped.push_str("\\n"),
+            '\r' => escaped.push_str("\\r"),
+            '\t' => escaped.push_str("\\t"),
+            other => push_escape(&mut escaped, u32::from(other)),
         }
     }
-    Cow::Owned(shown)
+    Cow::Owned(escaped)
 }
 
 #[cfg(test)]
@@ -81,8 +82,8 @@ mod tests {
             ("\u{7f}\u{9b}31m", "\\x7f\\u009b31m"),
             ("a\u{202e}b\u{2066}", "a\\u202eb\\u2066"),
         ];
-        for (text, shown) in table {
-            assert_eq!(word(text), shown);
+        for (text, escaped) in table {
+            assert_eq!(word(text), escaped);
         }
     }
 
@@ -102,9 +103,12 @@ mod tests {
     #[test]
     fn escaped_json_has_the_same_value() {
         let value = serde_json::json!({"a\u{9b}": "\u{1b}[2J\u{7f}\n\u{202e}"});
-        let shown = json(&serde_json::to_string_pretty(&value).unwrap());
-        assert_eq!(shown, "{\n  \"a\\u009b\": \"\\u001b[2J\\u007f\\n\\u202e\"\n}");
-        assert_eq!(serde_json::from_str::<serde_json::Value>(&shown).unwrap(), value);
+        let escaped = json(&serde_json::to_string_pretty(&value).unwrap());
+        assert_eq!(escaped, "{\n  \"a\\u009b\": \"\\u001b[2J\\u007f\\n\\u202e\"\n}");
+        assert_eq!(
+            serde_json::from_str::<serde_json::Value>(&escaped).unwrap(),
+            value
+        );
     }
 
     #[test]

@@ -30,8 +30,8 @@ pub fn bytes(type_name: &str, bytes: &[u8]) -> String {
         return "<nil>".to_owned();
     }
     let mut shown = format!("{type_name}{{");
-    for (place, byte) in bytes.iter().enumerate() {
-        let comma = if place == 0 { "" } else { ", " };
+    for (index, byte) in bytes.iter().enumerate() {
+        let comma = if index == 0 { "" } else { ", " };
         // Writing to a String cannot fail.
         let _ = write!(shown, "{comma}{byte:#x}");
     }

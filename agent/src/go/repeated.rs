@@ -8,7 +8,7 @@ use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visi
 /// The repeated keys in the first JSON value of a text. Each is quoted and has its path, such as `'tags.role'`.
 pub fn repeated_keys(text: &str) -> Vec<String> {
     let mut found = BTreeSet::new();
-    let value = Keys {
+    let value = RepeatedKeyFinder {
         path: "",
         found: &mut found,
     };
@@ -18,13 +18,13 @@ pub fn repeated_keys(text: &str) -> Vec<String> {
 }
 
 /// Visits one JSON value and collects its repeated keys.
-struct Keys<'a> {
+struct RepeatedKeyFinder<'a> {
     /// The path of the value.
     path: &'a str,
     found: &'a mut BTreeSet<String>,
 }
 
-impl<'de> DeserializeSeed<'de> for Keys<'_> {
+impl<'de> DeserializeSeed<'de> for RepeatedKeyFinder<'_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, value: D) -> Result<(), D::Error> {
@@ -32,7 +32,7 @@ impl<'de> DeserializeSeed<'de> for Keys<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for Keys<'_> {
+impl<'de> Visitor<'de> for RepeatedKeyFinder<'_> {
     type Value = ();
 
     fn expecting(&self, text: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -47,7 +47,7 @@ impl<'de> Visitor<'de> for Keys<'_> {
                 outer => format!("{outer}.{key}"),
             };
             let found = &mut *self.found;
-            map.next_value_seed(Keys { path: &path, found })?;
+            map.next_value_seed(RepeatedKeyFinder { path: &path, found })?;
             if !seen.insert(key) {
                 self.found.insert(path);
             }
@@ -59,7 +59,7 @@ impl<'de> Visitor<'de> for Keys<'_> {
         let path = self.path;
         let found = self.found;
         while list
-            .next_element_seed(Keys {
+            .next_element_seed(RepeatedKeyFinder {
                 path,
                 found: &mut *found,
             })?

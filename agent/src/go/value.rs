@@ -87,6 +87,7 @@ fn syntax_error(text: &str, error: &serde_json::Error, end: &str) -> String {
             format!("{end}: {reason}")
         };
     }
+
     let line_start = match error.line() {
         0 | 1 => 0,
         line => text
@@ -95,9 +96,10 @@ fn syntax_error(text: &str, error: &serde_json::Error, end: &str) -> String {
             .map_or(0, |(newline, _)| newline + 1),
     };
     // Columns count from 1. A newline itself is column 0 of the next line.
-    let place = (line_start + error.column()).saturating_sub(1).min(text.len());
-    let place = wrong_hex_digit(text.as_bytes(), place).unwrap_or(place);
-    let (before, after) = text.as_bytes().split_at(place);
+    let offset = (line_start + error.column()).saturating_sub(1).min(text.len());
+    let offset = wrong_hex_digit(text.as_bytes(), offset).unwrap_or(offset);
+    let (before, after) = text.as_bytes().split_at(offset);
+
     match (context(&reason, before, after), after.first()) {
         (Some(context), Some(byte)) => format!("invalid character {} {context}: {reason}", quote_byte(*byte)),
         _ => reason,
@@ -115,43 +117,44 @@ fn wrong_hex_digit(text: &[u8], last: usize) -> Option<usize> {
 
 /// Go's description of a syntax error, derived from the text of serde_json. The error is at the first byte of `after`.
 fn context(reason: &str, before: &[u8], after: &[u8]) -> Option<String> {
-    let says = |start: &str| reason.starts_with(start);
-    let words = if says("expected value") || says("trailing comma") && after.starts_with(b"]") {
-        "looking for beginning of value"
-    } else if says("key must be a string") || says("trailing comma") {
-        "looking for beginning of object key string"
-    } else if says("expected `:`") {
-        "after object key"
-    } else if says("expected `,` or `}`") {
-        "after object key:value pair"
-    } else if says("expected `,` or `]`") {
-        "after array element"
-    } else if says("trailing characters") {
-        "after top-level value"
-    } else if says("control character") {
-        "in string literal"
-    } else if says("invalid escape") && before.ends_with(b"\\") {
-        "in string escape code"
-    } else if says("invalid escape") {
-        "in \\u hexadecimal character escape"
-    } else if says("invalid number at") {
-        match before {
-            [.., b'.'] => "after decimal point in numeric literal",
-            [.., b'e' | b'E'] | [.., b'e' | b'E', b'+' | b'-'] => "in exponent of numeric literal",
-            _ => "in numeric literal",
-        }
-    } else if says("expected ident") {
-        return ["true", "false", "null"].iter().find_map(|word| {
-            let (_, expected) = word
-                .char_indices()
-                .skip(1)
-                .find(|(at, _)| before.ends_with(word.get(..*at).unwrap_or_default().as_bytes()))?;
-            Some(format!("in literal {word} (expecting '{expected}')"))
-        });
-    } else {
-        return None;
-    };
-    Some(words.to_string())
+    let starts_with = |start: &str| reason.starts_with(start);
+    let description =
+        if starts_with("expected value") || starts_with("trailing comma") && after.starts_with(b"]") {
+            "looking for beginning of value"
+        } else if starts_with("key must be a string") || starts_with("trailing comma") {
+            "looking for beginning of object key string"
+        } else if starts_with("expected `:`") {
+            "after object key"
+        } else if starts_with("expected `,` or `}`") {
+            "after object key:value pair"
+        } else if starts_with("expected `,` or `]`") {
+            "after array element"
+        } else if starts_with("trailing characters") {
+            "after top-level value"
+        } else if starts_with("control character") {
+            "in string literal"
+        } else if starts_with("invalid escape") && before.ends_with(b"\\") {
+            "in string escape code"
+        } else if starts_with("invalid escape") {
+            "in \\u hexadecimal character escape"
+        } else if starts_with("invalid number at") {
+            match before {
+                [.., b'.'] => "after decimal point in numeric literal",
+                [.., b'e' | b'E'] | [.., b'e' | b'E', b'+' | b'-'] => "in exponent of numeric literal",
+                _ => "in numeric literal",
+            }
+        } else if starts_with("expected ident") {
+            return ["true", "false", "null"].iter().find_map(|word| {
+                let (_, expected) = word
+                    .char_indices()
+                    .skip(1)
+                    .find(|(at, _)| before.ends_with(word.get(..*at).unwrap_or_default().as_bytes()))?;
+                Some(format!("in literal {word} (expecting '{expected}')"))
+            });
+        } else {
+            return None;
+        };
+    Some(description.to_string())
 }
 
 /// A byte in single quotes, in Go's notation.
@@ -168,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn syntax_errors_have_serfs_words_and_a_position() {
+    fn syntax_errors_have_serfs_message_and_a_position() {
         #[rustfmt::skip]
         let table = [
             ("", "EOF"), (" \n", "EOF"), ("{", "unexpected EOF: EOF while parsing an object at line 1 column 1"),
@@ -199,6 +202,7 @@ mod tests {
         for (text, expected) in table {
             assert_eq!(parse_first(text.as_bytes()), Err(expected.into()), "{text}");
         }
+
         assert!(parse_first(b"{}{\"foo\":1}").is_ok());
         assert!(parse_first(&[b'['; 100_000]).is_err());
         assert_eq!(parse_whole(b""), Err("unexpected end of JSON input".into()));

@@ -55,18 +55,20 @@ impl Auth {
         let Some(token) = &self.token else {
             return self.admit_host(host);
         };
-        let shown = authorization.map(|text| match text.split_at_checked("Bearer ".len()) {
+
+        let presented = authorization.map(|text| match text.split_at_checked("Bearer ".len()) {
             Some((scheme, rest)) if scheme.eq_ignore_ascii_case(b"Bearer ") => rest.trim_ascii(),
             // Prometheus 2.42 and older send the token without a scheme when they ask for targets.
             _ => text.trim_ascii(),
         });
-        match shown {
-            Some(shown) if bool::from(unquoted(shown).ct_eq(token.0.as_bytes())) => Ok(()),
+        match presented {
+            Some(presented) if bool::from(unquoted(presented).ct_eq(token.0.as_bytes())) => Ok(()),
             _ => Err(Refusal::Token),
         }
     }
 
-    /// Addresses and names without a dot lead only to this host or network.
+    /// Checks the Host header. IP addresses and names without a dot are always allowed, because they cannot be used for
+    /// DNS rebinding.
     fn admit_host(&self, host: Option<&str>) -> Result<(), Refusal> {
         let Some(host) = host else {
             return Err(Refusal::Host(String::new()));
@@ -114,7 +116,7 @@ mod tests {
 
     #[test]
     fn without_a_token_the_host_name_must_be_known() {
-        let gate = Auth::new(None, vec!["web-1.example.com".to_owned()]);
+        let auth = Auth::new(None, vec!["web-1.example.com".to_owned()]);
         for host in [
             "127.0.0.1:8080",
             "127.0.0.1",
@@ -125,8 +127,9 @@ mod tests {
             "web-1",
             "WEB-1.example.com:8080",
         ] {
-            assert_eq!(gate.admit(None, Some(host)), Ok(()), "{host}");
+            assert_eq!(auth.admit(None, Some(host)), Ok(()), "{host}");
         }
+
         for host in [
             "evil.example.com",
             "evil.example.com:80",
@@ -136,19 +139,20 @@ mod tests {
             "a.b",
         ] {
             let refused = Err(Refusal::Host(host.to_owned()));
-            assert_eq!(gate.admit(None, Some(host)), refused, "{host}");
+            assert_eq!(auth.admit(None, Some(host)), refused, "{host}");
         }
-        assert_eq!(gate.admit(None, None), Err(Refusal::Host(String::new())));
+        assert_eq!(auth.admit(None, None), Err(Refusal::Host(String::new())));
     }
 
     #[test]
     fn a_token_must_match_completely() {
-        let gate = Auth::new(Some(Zeroizing::new("secret".to_owned())), Vec::new());
-        let admit = |text: &str| gate.admit(Some(text.as_bytes()), Some("evil.example.com"));
+        let auth = Auth::new(Some(Zeroizing::new("secret".to_owned())), Vec::new());
+        let admit = |text: &str| auth.admit(Some(text.as_bytes()), Some("evil.example.com"));
         assert_eq!(admit("Bearer secret"), Ok(()));
         assert_eq!(admit("bearer  secret"), Ok(()));
         assert_eq!(admit("secret"), Ok(()), "as Prometheus sends it");
         assert_eq!(admit("Bearer \"secret\""), Ok(()), "as it may stand in the file");
+
         for text in [
             "",
             "Bearer",
@@ -159,12 +163,12 @@ mod tests {
         ] {
             assert_eq!(admit(text), Err(Refusal::Token), "{text}");
         }
-        assert_eq!(gate.admit(None, Some("127.0.0.1")), Err(Refusal::Token));
-        assert!(!format!("{gate:?}").contains("secret"));
+        assert_eq!(auth.admit(None, Some("127.0.0.1")), Err(Refusal::Token));
+        assert!(!format!("{auth:?}").contains("secret"));
     }
 
     #[test]
-    fn addresses_of_this_host() {
+    fn only_loopback_addresses_and_unix_sockets_are_local() {
         for address in [
             "127.0.0.1:80",
             "127.9.9.9:80",

@@ -1,4 +1,4 @@
-//! The body of an HTTP response: whole, or in pieces.
+//! The body of an HTTP response: complete, or streamed in chunks.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -12,8 +12,8 @@ use tokio::sync::mpsc;
 pub(super) enum Body {
     /// The whole body; `None` once it is sent.
     Whole(Option<Bytes>),
-    /// Pieces from a channel, until its sender is dropped.
-    Pieces(mpsc::Receiver<Bytes>),
+    /// Chunks from a channel, until its sender is dropped.
+    Chunks(mpsc::Receiver<Bytes>),
 }
 
 impl Body {
@@ -24,14 +24,14 @@ impl Body {
 
     /// True if the body goes on until the client closes the connection.
     pub(super) fn is_stream(&self) -> bool {
-        matches!(self, Body::Pieces(_))
+        matches!(self, Body::Chunks(_))
     }
 
-    /// A body that is sent in pieces, and the channel for them. The channel holds one piece, so the sender waits for a
-    /// slow client.
-    pub(super) fn pieces() -> (mpsc::Sender<Bytes>, Body) {
+    /// A streamed body, and the channel for its chunks. The channel holds one chunk, so the sender waits for a slow
+    /// client.
+    pub(super) fn chunks() -> (mpsc::Sender<Bytes>, Body) {
         let (sender, receiver) = mpsc::channel(1);
-        (sender, Body::Pieces(receiver))
+        (sender, Body::Chunks(receiver))
     }
 }
 
@@ -45,9 +45,9 @@ impl hyper::body::Body for Body {
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         match self.get_mut() {
             Body::Whole(content) => Poll::Ready(content.take().map(|all| Ok(Frame::data(all)))),
-            Body::Pieces(pieces) => pieces
+            Body::Chunks(chunks) => chunks
                 .poll_recv(context)
-                .map(|piece| piece.map(|piece| Ok(Frame::data(piece)))),
+                .map(|chunk| chunk.map(|chunk| Ok(Frame::data(chunk)))),
         }
     }
 
@@ -58,7 +58,7 @@ impl hyper::body::Body for Body {
     fn size_hint(&self) -> SizeHint {
         match self {
             Body::Whole(content) => SizeHint::with_exact(content.as_ref().map_or(0, |all| all.len() as u64)),
-            Body::Pieces(_) => SizeHint::default(),
+            Body::Chunks(_) => SizeHint::default(),
         }
     }
 }

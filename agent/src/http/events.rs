@@ -10,7 +10,7 @@ use tokio::task::spawn_local;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
 
 use super::body::Body;
-use super::feed::{Entry, Feed, HTTP_FEED_EVENTS, Position, SILENT};
+use super::feed::{Entry, Feed, HIDDEN_KIND, HTTP_FEED_EVENTS, Position};
 use super::params::Params;
 use crate::events::filter::EventFilter;
 use fyrd_runtime::problem::Problem;
@@ -19,7 +19,7 @@ use fyrd_runtime::problem::Problem;
 const HTTP_KEEPALIVE: Duration = Duration::from_secs(15);
 
 /// The time within which an HTTP client must accept the next bytes.
-pub const HTTP_WRITE: Duration = Duration::from_secs(10);
+pub const HTTP_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Reads the parameter `past`, the number of past events that a client wants first.
 pub(super) fn past(params: &Params<'_>) -> Result<usize, Problem> {
@@ -33,16 +33,16 @@ pub(super) fn past(params: &Params<'_>) -> Result<usize, Problem> {
 }
 
 /// The kind of the event that reports missed events. Every client gets it.
-const LOST: &str = "lost";
+const LOST_KIND: &str = "lost";
 
 /// The events that a client selects. An empty list selects all.
 #[derive(Debug, Default)]
-pub(super) struct Wanted(Vec<EventFilter>);
+pub(super) struct EventSelection(Vec<EventFilter>);
 
-impl Wanted {
+impl EventSelection {
     /// Reads event filters as event handlers have them: kinds with commas between them. `user:NAME` and
     /// `query:NAME` select one name. An unknown kind selects nothing.
-    pub(super) fn read<'a>(texts: impl Iterator<Item = &'a str>) -> Wanted {
+    pub(super) fn read<'a>(texts: impl Iterator<Item = &'a str>) -> EventSelection {
         let filters = |text| {
             let filters = EventFilter::parse_list(text);
             if filters.iter().all(is_known) {
@@ -52,21 +52,22 @@ impl Wanted {
                 vec![EventFilter::parse(text)]
             }
         };
-        Wanted(texts.flat_map(filters).collect())
+        EventSelection(texts.flat_map(filters).collect())
     }
 
-    fn fits(&self, entry: &Entry) -> bool {
-        let fits = |wanted: &EventFilter| {
+    fn matches(&self, entry: &Entry) -> bool {
+        let matches = |wanted: &EventFilter| {
             let has_name = wanted.name.is_empty() || entry.name.as_ref() == Some(&wanted.name);
             wanted.event == "*" || wanted.event == entry.kind && has_name
         };
         // The lost events may include events that the client wants.
-        entry.kind != SILENT && (self.0.is_empty() || entry.kind == LOST || self.0.iter().any(fits))
+        entry.kind != HIDDEN_KIND
+            && (self.0.is_empty() || entry.kind == LOST_KIND || self.0.iter().any(matches))
     }
 }
 
 fn is_known(filter: &EventFilter) -> bool {
-    filter.is_valid() || filter.event == LOST
+    filter.is_valid() || filter.event == LOST_KIND
 }
 
 /// The stream of events after `from`. Without `from`, the stream begins with the last `past` events. It holds
@@ -75,60 +76,63 @@ pub(super) fn stream(
     feed: &Rc<Feed>,
     from: Option<Position>,
     past: usize,
-    wanted: Wanted,
+    wanted: EventSelection,
     permit: OwnedSemaphorePermit,
 ) -> Body {
-    let (pieces, body) = Body::pieces();
+    let (chunks, body) = Body::chunks();
     let end = feed.end();
-    let missed_life = from.is_some_and(|from| from.life != end.life || from.number > end.number);
+    let has_restarted = from.is_some_and(|from| from.start_ms != end.start_ms || from.number > end.number);
     let start = match from {
-        Some(from) if !missed_life => from.number,
-        _ => feed.before_last(past, |entry| wanted.fits(entry)),
+        Some(from) if !has_restarted => from.number,
+        _ => feed.before_last(past, |entry| wanted.matches(entry)),
     };
+
     let client = Client {
         feed: Rc::clone(feed),
-        pieces,
+        chunks,
         wanted,
         keepalive: HTTP_KEEPALIVE,
         _permit: permit,
     };
     spawn_local(async move {
         // An error means that the client is gone.
-        let _ = client.run(start, missed_life).await;
+        let _ = client.run(start, has_restarted).await;
     });
     body
 }
 
 struct Client {
     feed: Rc<Feed>,
-    pieces: mpsc::Sender<Bytes>,
-    wanted: Wanted,
+    chunks: mpsc::Sender<Bytes>,
+    wanted: EventSelection,
     keepalive: Duration,
     _permit: OwnedSemaphorePermit,
 }
 
 /// The client has closed the connection or does not read.
-struct Gone;
+struct Disconnected;
 
 impl Client {
-    async fn run(&self, mut number: u64, missed_life: bool) -> Result<(), Gone> {
-        let mut news = self.feed.news();
-        // One interval serves the whole stream, so events that the client does not want do not delay the comments.
-        let mut comments = interval_at(Instant::now() + self.keepalive, self.keepalive);
-        comments.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    async fn run(&self, mut number: u64, has_restarted: bool) -> Result<(), Disconnected> {
+        let mut last_number = self.feed.subscribe();
+        // One interval serves the whole stream, so events that are filtered out do not delay the keep-alive comments.
+        let mut keepalives = interval_at(Instant::now() + self.keepalive, self.keepalive);
+        keepalives.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         self.send(": the events of this agent\nretry: 2000\n\n".to_owned())
             .await?;
-        if missed_life {
+        if has_restarted {
             // An agent does not know how many events it had before its restart.
             self.send(lost(self.feed.position(number), "null")).await?;
         }
+
         loop {
-            news.mark_unchanged();
+            last_number.mark_unchanged();
             match self.feed.after(number) {
                 Ok(entries) => {
                     for entry in entries {
                         number = entry.number;
-                        if self.wanted.fits(&entry) {
+                        if self.wanted.matches(&entry) {
                             let id = self.feed.position(number);
                             let Entry { kind, text, .. } = &*entry;
                             self.send(format!("id: {id}\nevent: {kind}\ndata: {text}\n\n"))
@@ -143,18 +147,19 @@ impl Client {
                     continue;
                 }
             }
+
             tokio::select! {
-                changed = news.changed() => changed.map_err(|_| Gone)?,
-                _ = comments.tick() => self.send(":\n\n".to_owned()).await?,
-                () = self.pieces.closed() => return Err(Gone),
+                changed = last_number.changed() => changed.map_err(|_| Disconnected)?,
+                _ = keepalives.tick() => self.send(":\n\n".to_owned()).await?,
+                () = self.chunks.closed() => return Err(Disconnected),
             }
         }
     }
 
-    async fn send(&self, text: String) -> Result<(), Gone> {
-        match timeout(HTTP_WRITE, self.pieces.send(text.into())).await {
+    async fn send(&self, text: String) -> Result<(), Disconnected> {
+        match timeout(HTTP_WRITE_TIMEOUT, self.chunks.send(text.into())).await {
             Ok(Ok(())) => Ok(()),
-            _ => Err(Gone),
+            _ => Err(Disconnected),
         }
     }
 }
@@ -170,8 +175,8 @@ mod tests {
     use std::sync::Arc;
     use tokio::sync::Semaphore;
 
-    fn deploy(feed: &Feed) {
-        feed.take(&Event::User {
+    fn push_user_event(feed: &Feed) {
+        feed.push_event(&Event::User {
             ltime: 1,
             name: "deploy".to_owned(),
             payload: Vec::new(),
@@ -181,21 +186,21 @@ mod tests {
 
     /// A client that wants events of this type, and its stream.
     fn client(feed: &Rc<Feed>, wanted: &str, keepalive: Duration) -> (Client, mpsc::Receiver<Bytes>) {
-        let (pieces, stream) = mpsc::channel(1);
+        let (chunks, stream) = mpsc::channel(1);
         let client = Client {
             feed: Rc::clone(feed),
-            pieces,
-            wanted: Wanted::read([wanted].into_iter()),
+            chunks,
+            wanted: EventSelection::read([wanted].into_iter()),
             keepalive,
             _permit: Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap(),
         };
         (client, stream)
     }
 
-    /// Reads until a piece begins with this text.
-    async fn find(stream: &mut mpsc::Receiver<Bytes>, start: &str) {
-        while let Some(piece) = stream.recv().await {
-            if piece.starts_with(start.as_bytes()) {
+    /// Reads until a chunk begins with this text.
+    async fn read_until(stream: &mut mpsc::Receiver<Bytes>, start: &str) {
+        while let Some(chunk) = stream.recv().await {
+            if chunk.starts_with(start.as_bytes()) {
                 return;
             }
         }
@@ -203,14 +208,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_client_that_missed_events_gets_the_kept_ones_at_once() {
+    async fn a_lagging_client_gets_a_lost_event_and_then_the_buffered_events() {
         let feed = Rc::new(Feed::new());
-        (0..=HTTP_FEED_EVENTS).for_each(|_| deploy(&feed));
+        for _ in 0..=HTTP_FEED_EVENTS {
+            push_user_event(&feed);
+        }
         let (client, mut stream) = client(&feed, "user", HTTP_KEEPALIVE);
         let [lost, kept] = [1, 2].map(|number| format!("id: {}\n", feed.position(number)));
+
         let reading = async {
-            find(&mut stream, &(lost + "event: lost")).await;
-            find(&mut stream, &(kept + "event: user")).await;
+            read_until(&mut stream, &(lost + "event: lost")).await;
+            read_until(&mut stream, &(kept + "event: user")).await;
         };
         tokio::select! {
             _ = client.run(0, false) => panic!("the client is there"),
@@ -219,19 +227,20 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stream_has_comments_although_other_events_come_all_the_time() {
+    async fn filtered_out_events_do_not_delay_keepalives() {
         let feed = Rc::new(Feed::new());
         let (client, mut stream) = client(&feed, "member-join", Duration::from_millis(200));
         let others = async {
             loop {
-                deploy(&feed);
+                push_user_event(&feed);
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
+
         tokio::select! {
             _ = client.run(0, false) => panic!("the client is there"),
             () = others => {}
-            read = timeout(Duration::from_secs(10), find(&mut stream, ":\n")) => read.expect("a comment"),
+            read = timeout(Duration::from_secs(10), read_until(&mut stream, ":\n")) => read.expect("a comment"),
         }
     }
 
@@ -243,23 +252,24 @@ mod tests {
             name: name.map(str::to_owned),
             text: String::new(),
         };
-        let fits = |wanted: &[&str], kind, name| {
-            let wanted = Wanted::read(wanted.iter().copied());
-            wanted.fits(&entry(kind, name))
+        let matches = |wanted: &[&str], kind, name| {
+            let wanted = EventSelection::read(wanted.iter().copied());
+            wanted.matches(&entry(kind, name))
         };
-        assert!(fits(&[], "member-join", None));
-        assert!(!fits(&[], SILENT, None));
-        assert!(fits(&["member-join"], "member-join", None));
-        assert!(!fits(&["member-join"], "member-leave", None));
-        assert!(fits(&["user"], "user", Some("deploy")));
-        assert!(fits(&["member-join", "user:deploy"], "user", Some("deploy")));
-        assert!(!fits(&["user:deploy"], "user", Some("other")));
-        assert!(!fits(&["query:deploy"], "user", Some("deploy")));
-        assert!(fits(&["user:deploy"], "lost", None));
-        assert!(fits(&["member-leave,member-join"], "member-join", None));
-        assert!(fits(&["user:a,b"], "user", Some("a,b")));
+
+        assert!(matches(&[], "member-join", None));
+        assert!(!matches(&[], HIDDEN_KIND, None));
+        assert!(matches(&["member-join"], "member-join", None));
+        assert!(!matches(&["member-join"], "member-leave", None));
+        assert!(matches(&["user"], "user", Some("deploy")));
+        assert!(matches(&["member-join", "user:deploy"], "user", Some("deploy")));
+        assert!(!matches(&["user:deploy"], "user", Some("other")));
+        assert!(!matches(&["query:deploy"], "user", Some("deploy")));
+        assert!(matches(&["user:deploy"], "lost", None));
+        assert!(matches(&["member-leave,member-join"], "member-join", None));
+        assert!(matches(&["user:a,b"], "user", Some("a,b")));
         for unknown in ["foo", "member-join,foo", "member"] {
-            assert!(!fits(&[unknown], "member-join", None), "{unknown}");
+            assert!(!matches(&[unknown], "member-join", None), "{unknown}");
         }
     }
 }

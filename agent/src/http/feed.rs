@@ -21,11 +21,11 @@ use crate::events::hub::Subscription;
 use fyrd_core::serf::{Event, INTERNAL_PREFIX};
 use fyrd_runtime::queue::Next;
 
-/// The number of events that the agent keeps for HTTP clients that come back.
+/// The number of events that the agent buffers for HTTP clients that reconnect.
 pub const HTTP_FEED_EVENTS: usize = 1024;
 
 /// The kind of an entry that only counts a change of the member list. No client gets it.
-pub(super) const SILENT: &str = "";
+pub(super) const HIDDEN_KIND: &str = "";
 
 /// The maximum size of the kept events.
 const HTTP_FEED_BYTES: usize = 1024 * 1024;
@@ -35,7 +35,7 @@ const HTTP_FEED_BYTES: usize = 1024 * 1024;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Position {
     /// The time of the agent's start, in milliseconds since 1970.
-    pub(super) life: u64,
+    pub(super) start_ms: u64,
     /// The number of events since the start.
     pub(super) number: u64,
 }
@@ -43,9 +43,9 @@ pub(super) struct Position {
 impl Position {
     /// Parses the output of `Display`.
     pub(super) fn parse(text: &str) -> Option<Position> {
-        let (life, number) = text.split_once('-')?;
+        let (start_ms, number) = text.split_once('-')?;
         Some(Position {
-            life: life.parse().ok()?,
+            start_ms: start_ms.parse().ok()?,
             number: number.parse().ok()?,
         })
     }
@@ -53,7 +53,7 @@ impl Position {
 
 impl fmt::Display for Position {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{}", self.life, self.number)
+        write!(f, "{}-{}", self.start_ms, self.number)
     }
 }
 
@@ -73,11 +73,11 @@ pub(super) struct Entry {
 /// The ring of the last events.
 #[derive(Debug)]
 pub(super) struct Feed {
-    life: u64,
+    start_ms: u64,
     ring: RefCell<Ring>,
     /// The number of the last event.
-    news: watch::Sender<u64>,
-    /// The time since which each unfit member is unfit.
+    last_number: watch::Sender<u64>,
+    /// When each unready or drained member became so.
     pub(super) unready_since: UnreadySince,
 }
 
@@ -96,14 +96,14 @@ impl Feed {
     pub(super) fn new() -> Feed {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         Feed {
-            life: u64::try_from(now.as_millis()).unwrap_or(u64::MAX),
+            start_ms: u64::try_from(now.as_millis()).unwrap_or(u64::MAX),
             ring: RefCell::default(),
-            news: watch::Sender::new(0),
+            last_number: watch::Sender::new(0),
             unready_since: UnreadySince::default(),
         }
     }
 
-    /// Adds the node's events until the node ends.
+    /// Adds the node's events until the node stops.
     pub(super) async fn run(self: Rc<Self>, mut events: Subscription) {
         loop {
             let next = events.next().await;
@@ -112,20 +112,21 @@ impl Feed {
                 self.push("lost", None, json!({"event": "lost", "events": lost}));
             }
             match next {
-                Next::Item(event) => self.take(&event),
+                Next::Item(event) => self.push_event(&event),
                 // The list of members has changed without an event.
-                Next::Woken => self.push_change(SILENT, json!({})),
+                Next::Woken => self.push_change(HIDDEN_KIND, json!({})),
                 Next::End => return,
             }
         }
     }
 
     /// Adds an event, unless it is an internal query.
-    pub(super) fn take(&self, event: &Event) {
+    pub(super) fn push_event(&self, event: &Event) {
         if let Event::Member { kind, members } = event {
             self.unready_since
-                .note(*kind, members, fyrd_runtime::clock::now());
+                .record(*kind, members, fyrd_runtime::clock::now());
         }
+
         let name = match event {
             Event::Query { name, .. } if name.starts_with(INTERNAL_PREFIX) => return,
             Event::User { name, .. } | Event::Query { name, .. } => name,
@@ -158,12 +159,12 @@ impl Feed {
     /// The position after the event with this number.
     pub(super) fn position(&self, number: u64) -> Position {
         Position {
-            life: self.life,
+            start_ms: self.start_ms,
             number,
         }
     }
 
-    /// The events after this number. If some of them are no longer kept, the error is their number.
+    /// The events after this number. If some are no longer buffered, the error says how many.
     pub(super) fn after(&self, number: u64) -> Result<Vec<Rc<Entry>>, u64> {
         let ring = self.ring.borrow();
         let oldest = ring.last - ring.entries.len() as u64;
@@ -185,13 +186,14 @@ impl Feed {
     }
 
     /// A receiver that gets the number of each new event.
-    pub(super) fn news(&self) -> watch::Receiver<u64> {
-        self.news.subscribe()
+    pub(super) fn subscribe(&self) -> watch::Receiver<u64> {
+        self.last_number.subscribe()
     }
 
     fn push(&self, kind: &'static str, name: Option<String>, mut object: Value) {
-        object["time"] = clock::millisecond(SystemTime::now()).into();
+        object["time"] = clock::format_millis(SystemTime::now()).into();
         let text = object.to_string();
+
         let number = {
             let mut ring = self.ring.borrow_mut();
             ring.last += 1;
@@ -203,16 +205,18 @@ impl Feed {
                 name,
                 text,
             }));
+
             // The ring always keeps the newest event, even if that event alone exceeds the limit.
             while ring.entries.len() > 1
                 && (ring.entries.len() > HTTP_FEED_EVENTS || ring.bytes > HTTP_FEED_BYTES)
             {
-                let gone = ring.entries.pop_front().map_or(0, |entry| entry.text.len());
-                ring.bytes -= gone;
+                let evicted_bytes = ring.entries.pop_front().map_or(0, |entry| entry.text.len());
+                ring.bytes -= evicted_bytes;
             }
             number
         };
-        self.news.send_replace(number);
+
+        self.last_number.send_replace(number);
     }
 }
 
@@ -259,7 +263,7 @@ fn with_payload(mut object: Value, payload: &[u8]) -> Value {
 mod tests {
     use super::*;
 
-    fn user(name: &str, payload: &[u8]) -> Event {
+    fn user_event(name: &str, payload: &[u8]) -> Event {
         Event::User {
             ltime: 7,
             name: name.to_owned(),
@@ -269,8 +273,11 @@ mod tests {
     }
 
     #[test]
-    fn positions_in_the_feed_can_be_read_back() {
-        let position = Position { life: 5, number: 17 };
+    fn a_position_round_trips_through_its_text_form() {
+        let position = Position {
+            start_ms: 5,
+            number: 17,
+        };
         assert_eq!(position.to_string(), "5-17");
         assert_eq!(Position::parse("5-17"), Some(position));
         for text in [
@@ -292,34 +299,37 @@ mod tests {
         let feed = Feed::new();
         assert_eq!(feed.end().number, 0);
         assert!(feed.after(0).unwrap().is_empty());
+
         for number in 1..=HTTP_FEED_EVENTS + 2 {
-            feed.take(&user(&number.to_string(), b""));
+            feed.push_event(&user_event(&number.to_string(), b""));
         }
+
         assert_eq!(feed.after(0).unwrap_err(), 2);
         let rest = feed.after(2).unwrap();
         assert_eq!(rest.len(), HTTP_FEED_EVENTS);
         assert_eq!((rest[0].number, rest[0].name.as_deref()), (3, Some("3")));
         assert!(feed.after(feed.end().number).unwrap().is_empty());
-        assert_eq!(*feed.news().borrow(), feed.end().number);
+        assert_eq!(*feed.subscribe().borrow(), feed.end().number);
     }
 
     #[test]
-    fn large_events_displace_others_but_not_themselves() {
+    fn an_oversized_event_evicts_all_others_but_is_kept() {
         let feed = Feed::new();
-        feed.take(&user("small", b""));
-        feed.take(&user("large", &vec![b'x'; HTTP_FEED_BYTES]));
+        feed.push_event(&user_event("small", b""));
+        feed.push_event(&user_event("large", &vec![b'x'; HTTP_FEED_BYTES]));
         assert_eq!(feed.after(0).unwrap_err(), 1);
         assert_eq!(feed.after(1).unwrap().len(), 1);
-        feed.take(&user("small", b""));
+
+        feed.push_event(&user_event("small", b""));
         assert_eq!(feed.after(2).unwrap().len(), 1);
         assert!(feed.ring.borrow().bytes < 200);
     }
 
     #[test]
-    fn the_last_events_are_counted_among_those_that_are_wanted() {
+    fn before_last_counts_only_matching_events() {
         let feed = Feed::new();
         for name in ["a", "b", "a", "b", "b"] {
-            feed.take(&user(name, b""));
+            feed.push_event(&user_event(name, b""));
         }
         let before = |count, name: &str| feed.before_last(count, |entry| entry.name.as_deref() == Some(name));
         assert_eq!([before(0, "a"), before(1, "a"), before(2, "a")], [5, 2, 0]);
@@ -329,24 +339,25 @@ mod tests {
     #[test]
     fn only_member_events_change_the_index_of_members() {
         let feed = Feed::new();
-        feed.take(&user("deploy", b""));
+        feed.push_event(&user_event("deploy", b""));
         assert_eq!(feed.members_end().number, 0);
+
         let kind = fyrd_core::serf::MemberEventKind::Join;
-        feed.take(&Event::Member {
+        feed.push_event(&Event::Member {
             kind,
             members: Vec::new(),
         });
-        feed.take(&user("deploy", b""));
+        feed.push_event(&user_event("deploy", b""));
         assert_eq!((feed.members_end().number, feed.end().number), (2, 3));
     }
 
     #[test]
     fn payloads_are_text_or_base64_and_internal_queries_are_hidden() {
         let feed = Feed::new();
-        feed.take(&user("deploy", "v\u{fc}\n".as_bytes()));
-        feed.take(&user("deploy", &[0xff]));
+        feed.push_event(&user_event("deploy", "v\u{fc}\n".as_bytes()));
+        feed.push_event(&user_event("deploy", &[0xff]));
         for name in ["_serf_ping", "load"] {
-            feed.take(&Event::Query {
+            feed.push_event(&Event::Query {
                 ltime: 1,
                 id: 2,
                 name: name.to_owned(),
@@ -354,6 +365,7 @@ mod tests {
                 source: "n1".to_owned(),
             });
         }
+
         let without_time = |entry: &Rc<Entry>| {
             let mut event: Value = serde_json::from_str(&entry.text).unwrap();
             let time = event.as_object_mut().unwrap().remove("time").unwrap();

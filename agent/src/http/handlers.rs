@@ -38,6 +38,7 @@ mod tests {
             ("user=notify b".to_owned(), done(2)),
             ("query=notify".to_owned(), done(4)),
         ];
+
         let sums: Vec<_> = by_label(&handlers)
             .into_iter()
             .map(|(label, sum)| (label, sum.succeeded))

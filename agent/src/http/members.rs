@@ -17,7 +17,7 @@ use fyrd_runtime::problem::Problem;
 
 /// A member as JSON, like in `members -format=json`.
 #[derive(Debug, Serialize)]
-pub(super) struct Json<'a> {
+pub(super) struct MemberJson<'a> {
     name: &'a str,
     addr: String,
     port: u16,
@@ -33,10 +33,10 @@ struct Protocol {
     version: u8,
 }
 
-/// The form of one member.
-pub(super) fn json(member: &Member) -> Json<'_> {
+/// Converts a member for JSON output.
+pub(super) fn json(member: &Member) -> MemberJson<'_> {
     let [min, max, version] = member.delegate;
-    Json {
+    MemberJson {
         name: &member.name,
         addr: member.addr.socket(member.port).to_string(),
         port: member.port,
@@ -48,9 +48,9 @@ pub(super) fn json(member: &Member) -> Json<'_> {
 
 /// A member with details as JSON.
 #[derive(Debug, Serialize)]
-pub(super) struct Detailed<'a> {
+pub(super) struct DetailedMemberJson<'a> {
     #[serde(flatten)]
-    member: Json<'a>,
+    member: MemberJson<'a>,
     ready: bool,
     since: Option<String>,
     /// The estimated round trip from this agent, in milliseconds.
@@ -68,14 +68,14 @@ struct Coordinate {
     error: f64,
 }
 
-/// Members with their details as JSON. `details` has an entry for each member, in the same order, and an
-/// entry for the agent itself. `unready_since` returns the time since which a live member is unfit for work.
+/// Members with their details as JSON. `details` has an entry for each member, in the same order, and a last entry for
+/// the agent itself. `unready_since` returns when a live member became unready or drained.
 pub(super) fn detailed<'a>(
     members: &'a [Arc<Member>],
     details: &[MemberDetails],
     unready_since: impl Fn(&str) -> Option<Time>,
     with_coordinates: bool,
-) -> Vec<Detailed<'a>> {
+) -> Vec<DetailedMemberJson<'a>> {
     let own = details.last().and_then(|details| details.coordinate);
     let detailed = members.iter().zip(details).map(|(member, details)| {
         let rtt = own.zip(details.coordinate).map(|(a, b)| distance(&a, &b));
@@ -85,10 +85,12 @@ pub(super) fn detailed<'a>(
             adjustment: coordinate.adjustment,
             error: coordinate.error,
         });
-        Detailed {
+        DetailedMemberJson {
             member: json(member),
             ready: is_ready(member),
-            since: unready_since(&member.name).or(details.since).map(clock::second),
+            since: unready_since(&member.name)
+                .or(details.since)
+                .map(clock::format_seconds),
             // Digits beyond the microsecond are noise.
             rtt: rtt.map(|seconds| (seconds * 1e6).round() / 1e3),
             coordinate: with_coordinates.then_some(coordinate),
@@ -133,6 +135,7 @@ impl Filter {
         let roles = params
             .all("role")
             .map(|role| Ok(("role".to_owned(), role.to_owned())));
+
         Ok(Filter {
             names: params.all("name").map(str::to_owned).collect(),
             statuses: params.all("status").map(status).collect::<Result<_, _>>()?,
@@ -154,12 +157,12 @@ impl Filter {
 
     /// The selected members, sorted by name.
     pub(super) fn apply(&self, mut all: Vec<Arc<Member>>) -> Vec<Arc<Member>> {
-        all.retain(|member| self.fits(member));
+        all.retain(|member| self.matches(member));
         all.sort_by(|a, b| a.name.cmp(&b.name));
         all
     }
 
-    fn fits(&self, member: &Member) -> bool {
+    fn matches(&self, member: &Member) -> bool {
         let name = self.names.is_empty() || self.names.iter().any(|name| **name == *member.name);
         let status = self.statuses.is_empty() || self.statuses.contains(&member.status);
         let mut tags = self.tags.iter();
@@ -167,15 +170,15 @@ impl Filter {
     }
 }
 
-/// Reads `ready=true`, or `ready=0.5` for the share of [`keep_fittest`]. `None` means that the client wants all
+/// Reads `ready=true`, or `ready=0.5` for the threshold of [`keep_fittest`]. `None` means that the client wants all
 /// members.
-pub(super) fn wanted_share(params: &Params<'_>) -> Result<Option<f64>, Problem> {
+pub(super) fn ready_threshold(params: &Params<'_>) -> Result<Option<f64>, Problem> {
     match params.one("ready")? {
         None | Some("false") => Ok(None),
         Some("true") => Ok(Some(0.0)),
-        // A client that sends 1 usually means true, but as a share, 1 means something else.
+        // A client that sends 1 usually means true, but as a threshold, 1 means something else.
         Some(text) => match parse_share(text) {
-            Some(share) if text.contains('.') => Ok(Some(share)),
+            Some(threshold) if text.contains('.') => Ok(Some(threshold)),
             _ => Err(format!(
                 "parameter \"ready\" is {text:?}, must be true, false or a threshold such as 0.5"
             )
@@ -184,10 +187,10 @@ pub(super) fn wanted_share(params: &Params<'_>) -> Result<Option<f64>, Problem> 
     }
 }
 
-/// Keeps the live members that are fittest for work.
-pub(super) fn keep_ready(members: &mut Vec<Arc<Member>>, share: f64) {
+/// Keeps the live members that should receive traffic; see [`keep_fittest`].
+pub(super) fn keep_ready(members: &mut Vec<Arc<Member>>, threshold: f64) {
     members.retain(|member| member.status == MemberStatus::Alive);
-    keep_fittest(members, share, |member| &member.tags);
+    keep_fittest(members, threshold, |member| &member.tags);
 }
 
 /// The index of a member among the live members of its role, sorted by name. `None` if the member is not
@@ -202,7 +205,7 @@ pub(super) fn position(all: &[Arc<Member>], name: &str) -> Option<usize> {
 
 /// A group of targets for Prometheus' http_sd.
 #[derive(Debug, Serialize)]
-pub(super) struct Targets {
+pub(super) struct TargetGroup {
     targets: Vec<String>,
     labels: BTreeMap<String, String>,
 }
@@ -211,19 +214,19 @@ pub(super) struct Targets {
 #[derive(Debug)]
 pub(super) enum ScrapePort {
     /// The same port for all members.
-    Same(u16),
+    Fixed(u16),
     /// The port in the tag with this key. Members without the tag are not targets.
-    OfTag(String),
+    FromTag(String),
 }
 
 impl ScrapePort {
     /// Reads `port=NUMBER` or `port_tag=KEY`.
     pub(super) fn read(params: &Params<'_>) -> Result<ScrapePort, Problem> {
         match (params.one("port")?, params.one("port_tag")?) {
-            (Some(text), None) => tag_port::parse(text).map(ScrapePort::Same).ok_or_else(|| {
+            (Some(text), None) => tag_port::parse(text).map(ScrapePort::Fixed).ok_or_else(|| {
                 format!("parameter \"port\" is {text:?}, must be a number from 1 to 65535").into()
             }),
-            (None, Some(tag)) => Ok(ScrapePort::OfTag(tag.to_owned())),
+            (None, Some(tag)) => Ok(ScrapePort::FromTag(tag.to_owned())),
             _ => Err(
                 "the port to scrape is missing: pass port=NUMBER, or port_tag=KEY to read it from a tag"
                     .into(),
@@ -233,21 +236,24 @@ impl ScrapePort {
 
     fn of(&self, member: &Member) -> Option<u16> {
         match self {
-            ScrapePort::Same(port) => Some(*port),
-            ScrapePort::OfTag(tag) => member.tags.get(tag).and_then(|text| tag_port::parse(text)),
+            ScrapePort::Fixed(port) => Some(*port),
+            ScrapePort::FromTag(tag) => member.tags.get(tag).and_then(|text| tag_port::parse(text)),
         }
     }
 }
 
 /// A warning that names members which are not targets, because their tag holds no port.
-pub(super) fn without_port(members: &[Arc<Member>], port: &ScrapePort) -> Option<String> {
-    let ScrapePort::OfTag(tag) = port else { return None };
-    let mut odd = members.iter().filter_map(|member| {
+pub(super) fn invalid_port_warning(members: &[Arc<Member>], port: &ScrapePort) -> Option<String> {
+    let ScrapePort::FromTag(tag) = port else {
+        return None;
+    };
+    let mut invalid = members.iter().filter_map(|member| {
         let value = member.tags.get(tag)?;
         tag_port::parse(value).is_none().then_some((member, value))
     });
-    let (member, value) = odd.next()?;
-    let others = match odd.count() {
+    let (member, value) = invalid.next()?;
+
+    let others = match invalid.count() {
         0 => String::new(),
         count => format!("; the same applies to {count} more"),
     };
@@ -259,7 +265,7 @@ pub(super) fn without_port(members: &[Arc<Member>], port: &ScrapePort) -> Option
 }
 
 /// The members as targets. Each member is a group of its own, because its labels differ.
-pub(super) fn targets(members: &[Arc<Member>], port: &ScrapePort) -> Vec<Targets> {
+pub(super) fn targets(members: &[Arc<Member>], port: &ScrapePort) -> Vec<TargetGroup> {
     let target = |member: &Arc<Member>| {
         let port = port.of(member)?;
         let mut labels = BTreeMap::from([
@@ -269,7 +275,7 @@ pub(super) fn targets(members: &[Arc<Member>], port: &ScrapePort) -> Vec<Targets
         for (key, value) in &member.tags {
             labels.insert(format!("__meta_fyrd_tag_{}", label(key)), value.clone());
         }
-        Some(Targets {
+        Some(TargetGroup {
             targets: vec![member.addr.socket(port).to_string()],
             labels,
         })
@@ -334,6 +340,7 @@ mod tests {
         ] {
             assert_eq!(names(query).as_deref(), Ok(expected), "{query}");
         }
+
         assert_eq!(
             names("status=alice").unwrap_err().to_string(),
             "parameter \"status\" is \"alice\", must be alive, leaving, left or failed"
@@ -345,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn ready_members_are_alive_and_fit() {
+    fn the_ready_filter_drops_failed_and_unready_members() {
         let mut members = cluster();
         members.push(member("w4", MemberStatus::Alive, &[("unready", "web")]));
         keep_ready(&mut members, 0.0);
@@ -353,17 +360,18 @@ mod tests {
         assert_eq!(names, ["w2", "w3", "db"]);
         keep_ready(&mut members, 1.0);
         assert_eq!(members.len(), 3);
-        let share = |query| wanted_share(&Params::parse(query, &["ready"]).unwrap());
+
+        let threshold = |query| ready_threshold(&Params::parse(query, &["ready"]).unwrap());
         for (query, expected) in [
             ("", None),
             ("ready=false", None),
             ("ready=true", Some(0.0)),
             ("ready=0.5", Some(0.5)),
         ] {
-            assert_eq!(share(query), Ok(expected), "{query}");
+            assert_eq!(threshold(query), Ok(expected), "{query}");
         }
         for query in ["ready=1", "ready=yes", "ready=1.5", "ready="] {
-            let error = share(query).unwrap_err().to_string();
+            let error = threshold(query).unwrap_err().to_string();
             assert!(
                 error.ends_with("must be true, false or a threshold such as 0.5"),
                 "{error}"
@@ -372,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn members_have_the_form_of_the_members_command() {
+    fn member_json_matches_the_members_command() {
         let text = serde_json::to_string(&json(&cluster()[0])).unwrap();
         assert_eq!(
             text,
@@ -381,20 +389,21 @@ mod tests {
     }
 
     #[test]
-    fn details_extend_the_form_of_the_members_command() {
+    fn detailed_json_adds_readiness_since_rtt_and_coordinate() {
         let mut members = cluster();
         members.truncate(2);
         let at = |seconds: u64| fyrd_runtime::clock::from_unix(Time::from_nanos(seconds * 1_000_000_000));
-        let away = |height| WireCoordinate { height, ..ORIGIN };
+        let at_height = |height| WireCoordinate { height, ..ORIGIN };
         let details = [
-            (Some(at(1)), Some(away(0.0125))),
+            (Some(at(1)), Some(at_height(0.0125))),
             (Some(at(2)), None),
-            (None, Some(away(0.001))),
+            (None, Some(at_height(0.001))),
         ]
         .map(|(since, coordinate)| MemberDetails { since, coordinate });
-        let shown = |unfit: fn(&str) -> Option<Time>, with_coordinates| {
-            serde_json::to_value(detailed(&members, &details, unfit, with_coordinates)).unwrap()
+        let shown = |unready: fn(&str) -> Option<Time>, with_coordinates| {
+            serde_json::to_value(detailed(&members, &details, unready, with_coordinates)).unwrap()
         };
+
         let plain = shown(|_| None, false);
         assert_eq!(plain[0]["name"], "w2");
         assert_eq!(
@@ -407,13 +416,14 @@ mod tests {
             (&13.5.into(), &serde_json::Value::Null)
         );
         assert!(plain[0].get("coordinate").is_none());
-        let unfit = shown(
+
+        let unready = shown(
             |name| (name == "w2").then(|| fyrd_runtime::clock::from_unix(Time::from_nanos(3_000_000_000))),
             true,
         );
-        assert_eq!(unfit[0]["since"], "1970-01-01T00:00:03Z");
-        assert_eq!(unfit[0]["coordinate"]["height"], 0.0125);
-        assert_eq!(unfit[1].get("coordinate"), Some(&serde_json::Value::Null));
+        assert_eq!(unready[0]["since"], "1970-01-01T00:00:03Z");
+        assert_eq!(unready[0]["coordinate"]["height"], 0.0125);
+        assert_eq!(unready[1].get("coordinate"), Some(&serde_json::Value::Null));
     }
 
     #[test]
@@ -438,25 +448,28 @@ mod tests {
             r#"[{"targets":["10.0.0.1:8081"],"labels":{"__meta_fyrd_name":"w2","__meta_fyrd_status":"alive","__meta_fyrd_tag_http":"8081","__meta_fyrd_tag_role":"web"}}]"#
         );
         assert_eq!(of("port_tag=none").unwrap(), "[]");
-        let odd = [
+
+        let invalid = [
             member("a", MemberStatus::Alive, &[("http", "80/tcp")]),
             member("b", MemberStatus::Alive, &[("http", "080")]),
             member("c", MemberStatus::Alive, &[("http", "0")]),
         ];
         assert_eq!(
-            without_port(&odd, &ScrapePort::OfTag("http".to_owned())).as_deref(),
+            invalid_port_warning(&invalid, &ScrapePort::FromTag("http".to_owned())).as_deref(),
             Some(
                 "Skipping a as a Prometheus target: its tag http is '80/tcp', which is not a valid port (1 to \
                  65535); the same applies to 1 more"
             )
         );
         assert_eq!(
-            without_port(&odd[1..2], &ScrapePort::OfTag("http".to_owned())),
+            invalid_port_warning(&invalid[1..2], &ScrapePort::FromTag("http".to_owned())),
             None
         );
+
         let same = of("port=09100").unwrap();
         assert_eq!(same.matches("10.0.0.1:9100").count(), 4);
         assert!(same.contains(r#""__meta_fyrd_tag_a_b":"c""#), "{same}");
+
         let error = |query| of(query).unwrap_err().to_string();
         assert!(error("port=0").contains("from 1 to 65535"));
         assert!(error("").contains("the port to scrape is missing"));

@@ -31,7 +31,7 @@ use fyrd_runtime::snapshot;
 pub(super) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// The maximum number of failed members that the metrics name.
-const NAMED_FAILURES: usize = 8;
+const NAMED_FAILURES_MAX: usize = 8;
 
 /// Formats the metrics as text.
 pub(super) fn text(statistics: Statistics, members: &[Arc<Member>]) -> Result<String, fmt::Error> {
@@ -45,24 +45,26 @@ pub(super) fn text(statistics: Statistics, members: &[Arc<Member>]) -> Result<St
         .filter(|member| member.status == MemberStatus::Failed);
     let failed: BTreeSet<&Arc<str>> = failed.map(|member| &member.name).collect();
     let position = members::position(members, &statistics.name);
-    let mut own = Registry::with_prefix("fyrd");
-    own.register_collector(Box::new(Own {
+
+    let mut agent = Registry::with_prefix("fyrd");
+    agent.register_collector(Box::new(AgentCollector {
         statuses,
-        failed: failed.into_iter().take(NAMED_FAILURES).cloned().collect(),
+        failed: failed.into_iter().take(NAMED_FAILURES_MAX).cloned().collect(),
         position,
         statistics: statistics.clone(),
     }));
     let mut process = Registry::with_prefix("process");
-    process.register_collector(Box::new(Process(statistics)));
+    process.register_collector(Box::new(ProcessCollector(statistics)));
+
     let mut text = String::new();
-    encode_registry(&mut text, &own)?;
+    encode_registry(&mut text, &agent)?;
     encode_registry(&mut text, &process)?;
     encode_eof(&mut text)?;
     Ok(text)
 }
 
 #[derive(Debug)]
-struct Own {
+struct AgentCollector {
     statuses: BTreeMap<&'static str, i64>,
     failed: Vec<Arc<str>>,
     position: Option<usize>,
@@ -70,14 +72,14 @@ struct Own {
 }
 
 #[derive(Debug)]
-struct Process(Statistics);
+struct ProcessCollector(Statistics);
 
-/// The text in the making.
-struct Page<'a>(DescriptorEncoder<'a>);
+/// Writes metrics in the OpenMetrics text format.
+struct MetricWriter<'a>(DescriptorEncoder<'a>);
 
 type Labels<'a> = &'a [(&'a str, &'a str)];
 
-impl Page<'_> {
+impl MetricWriter<'_> {
     fn gauge(&mut self, name: &str, help: &str, value: f64) -> fmt::Result {
         self.gauges(name, help, [(&[] as Labels<'_>, value)])
     }
@@ -95,7 +97,7 @@ impl Page<'_> {
         Ok(())
     }
 
-    fn gauge_in(&mut self, unit: Unit, name: &str, help: &str, value: f64) -> fmt::Result {
+    fn gauge_with_unit(&mut self, unit: Unit, name: &str, help: &str, value: f64) -> fmt::Result {
         let mut metric = self
             .0
             .encode_descriptor(name, help, Some(&unit), MetricType::Gauge)?;
@@ -142,41 +144,43 @@ impl Page<'_> {
     }
 }
 
-impl Collector for Own {
+impl Collector for AgentCollector {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let page = &mut Page(encoder);
-        self.about(page)?;
-        self.membership(page)?;
-        self.sites(page)?;
-        network(page, &self.statistics)?;
-        messages(page, &self.statistics.totals)?;
-        self.checks(page)?;
-        self.handlers(page)?;
-        self.templates(page)?;
-        self.host_keys(page)?;
-        self.snapshot(page)
+        let writer = &mut MetricWriter(encoder);
+        self.build_and_keys(writer)?;
+        self.membership(writer)?;
+        self.sites(writer)?;
+        network(writer, &self.statistics)?;
+        messages(writer, &self.statistics.totals)?;
+        self.checks(writer)?;
+        self.handlers(writer)?;
+        self.templates(writer)?;
+        self.host_keys(writer)?;
+        self.snapshot(writer)
     }
 }
 
-impl Own {
-    fn about(&self, page: &mut Page<'_>) -> fmt::Result {
+impl AgentCollector {
+    fn build_and_keys(&self, writer: &mut MetricWriter<'_>) -> fmt::Result {
         let Statistics { profile, keys, .. } = &self.statistics;
-        page.info(
+        writer.info(
             "build",
             "Agent version and timing profile",
             &[("version", env!("CARGO_PKG_VERSION")), ("profile", profile)],
         )?;
+
         if let Some(step) = self.statistics.encryption_step {
             let help = "Step of turning encryption on; below 3, the agent accepts plaintext";
-            page.gauge("encryption_step", help, f64::from(step))?;
+            writer.gauge("encryption_step", help, f64::from(step))?;
         }
+
         if let Some(keys) = keys {
-            page.gauge(
+            writer.gauge(
                 "keyring_keys",
                 "Number of keys in the keyring; all of them decrypt",
                 keys.count as f64,
             )?;
-            page.info(
+            writer.info(
                 "primary_key",
                 "The primary key, which encrypts; more than one fingerprint in a cluster means an unfinished rotation",
                 &[
@@ -188,57 +192,59 @@ impl Own {
         Ok(())
     }
 
-    fn membership(&self, page: &mut Page<'_>) -> fmt::Result {
+    fn membership(&self, writer: &mut MetricWriter<'_>) -> fmt::Result {
         let stats = &self.statistics.stats;
         let labels: Vec<_> = self
             .statuses
             .iter()
             .map(|(status, count)| ([("status", *status)], *count as f64))
             .collect();
-        page.gauges(
+        writer.gauges(
             "members",
             "Members by status, including this one",
             labels.iter().map(|(labels, count)| (&labels[..], *count)),
         )?;
         let failed: Vec<_> = self.failed.iter().map(|name| [("member", &**name)]).collect();
-        page.gauges(
+        writer.gauges(
             "member_failed",
             "The first few failed members by name",
             failed.iter().map(|labels| (&labels[..], 1.0)),
         )?;
-        page.gauge(
+
+        writer.gauge(
             "health_score",
             "Local health score (Lifeguard); 0 is healthy",
             f64::from(stats.health_score),
         )?;
-        page.gauge(
+        writer.gauge(
             "isolated",
             "Whether this agent has lost contact with the other members",
             f64::from(u8::from(stats.isolated)),
         )?;
-        page.gauge(
+        writer.gauge(
             "overloaded",
             "Whether this agent is short of CPU time, and so detects failures later",
             f64::from(u8::from(self.statistics.is_overloaded)),
         )?;
-        reachability(page, &self.statistics.reachability)?;
-        page.gauge(
+        reachability(writer, &self.statistics.reachability)?;
+        writer.gauge(
             "accused",
             "Reports in the last 3 minutes that this host does not answer; 0 below the warning threshold",
             stats.accused as f64,
         )?;
-        page.gauge(
+        writer.gauge(
             "ready",
             "Whether /readyz reports this host as ready",
             f64::from(u8::from(self.statistics.is_ready())),
         )?;
         if let Some(position) = self.position {
-            page.gauge(
+            writer.gauge(
                 "peer_position",
                 "Zero-based position among the live members of the same role, sorted by name",
                 position as f64,
             )?;
         }
+
         let MemberChanges {
             join,
             leave,
@@ -247,7 +253,7 @@ impl Own {
             reap,
             flap,
         } = self.statistics.totals.members;
-        page.counters(
+        writer.counters(
             "member_events",
             "Member events by type; a flap is a join soon after a failure",
             [
@@ -259,14 +265,14 @@ impl Own {
                 (&[("event", "flap")], flap),
             ],
         )?;
-        page.counter(
+        writer.counter(
             "isolations",
             "Number of times this agent has become isolated",
             self.statistics.totals.isolations,
         )
     }
 
-    fn sites(&self, page: &mut Page<'_>) -> fmt::Result {
+    fn sites(&self, writer: &mut MetricWriter<'_>) -> fmt::Result {
         let Some(sites) = &self.statistics.sites else {
             return Ok(());
         };
@@ -278,8 +284,9 @@ impl Own {
         let mut gauges = |name: &str, help: &str, value: fn(&Site) -> Option<f64>| {
             let values = labels.iter().zip(&sites.list);
             let values = values.filter_map(|(label, site)| Some((&label[..], value(site)?)));
-            page.gauges(name, help, values)
+            writer.gauges(name, help, values)
         };
+
         gauges(
             "site_members",
             "Members by site, excluding those that have left",
@@ -300,12 +307,13 @@ impl Own {
         )
     }
 
-    fn checks(&self, page: &mut Page<'_>) -> fmt::Result {
-        page.gauge(
+    fn checks(&self, writer: &mut MetricWriter<'_>) -> fmt::Result {
+        writer.gauge(
             "drained",
             "Whether an operator has taken this host out of service (fyrd drain)",
             f64::from(u8::from(self.statistics.is_drained)),
         )?;
+
         let checks = &self.statistics.checks;
         if checks.is_empty() {
             return Ok(());
@@ -317,12 +325,12 @@ impl Own {
         let passing = checks
             .iter()
             .map(|check| f64::from(u8::from(check.state == State::Passing)));
-        page.gauges(
+        writer.gauges(
             "check_passing",
             "Whether a health check is passing",
             labels.iter().map(|label| &label[..]).zip(passing),
         )?;
-        page.gauges(
+        writer.gauges(
             "check_duration_seconds",
             "Duration of the last run of a health check",
             labels
@@ -332,11 +340,12 @@ impl Own {
         )
     }
 
-    fn handlers(&self, page: &mut Page<'_>) -> fmt::Result {
+    fn handlers(&self, writer: &mut MetricWriter<'_>) -> fmt::Result {
         let handlers = handlers::by_label(&self.statistics.handlers);
         if handlers.is_empty() {
             return Ok(());
         }
+
         let mut runs = Vec::new();
         for (name, statistics) in &handlers {
             for (result, count) in [
@@ -349,28 +358,30 @@ impl Own {
                 runs.push(([("handler", name.as_str()), ("result", result)], count));
             }
         }
-        page.counters(
+        writer.counters(
             "handler_runs",
             "Handler runs by result: done, failed, ended (timed out), dropped (queue full), or unsent (response not \
              sent)",
             runs.iter().map(|(labels, count)| (&labels[..], *count)),
         )?;
+
         let waiting: Vec<_> = handlers
             .iter()
             .map(|(name, statistics)| ([("handler", name.as_str())], statistics.queued as f64))
             .collect();
-        page.gauges(
+        writer.gauges(
             "handler_queue_length",
             "Events queued for a handler",
             waiting.iter().map(|(labels, count)| (&labels[..], *count)),
         )
     }
 
-    fn templates(&self, page: &mut Page<'_>) -> fmt::Result {
+    fn templates(&self, writer: &mut MetricWriter<'_>) -> fmt::Result {
         let templates = &self.statistics.templates;
         if templates.is_empty() {
             return Ok(());
         }
+
         let mut renders = Vec::new();
         for (file, statistics) in templates {
             renders.push((
@@ -382,57 +393,59 @@ impl Own {
                 statistics.failures,
             ));
         }
-        page.counters(
+        writer.counters(
             "template_renders",
             "Template updates by result: written, or failed in rendering, check, write or command",
             renders.iter().map(|(labels, count)| (&labels[..], *count)),
         )?;
+
         let current: Vec<_> = templates
             .iter()
             .map(|(file, statistics)| ([("file", file.as_str())], f64::from(statistics.is_current())))
             .collect();
-        page.gauges(
+        writer.gauges(
             "template_current",
             "Whether a template's output file is up to date; 0 if it is held back or failing",
             current.iter().map(|(labels, is)| (&labels[..], *is)),
         )
     }
 
-    fn host_keys(&self, page: &mut Page<'_>) -> fmt::Result {
+    fn host_keys(&self, writer: &mut MetricWriter<'_>) -> fmt::Result {
         let Some(problems) = self.statistics.host_key_problems else {
             return Ok(());
         };
-        page.gauge(
+        writer.gauge(
             "host_key_problems",
             "Host key problems that would break a rotation that excludes a stolen host",
             problems as f64,
         )
     }
 
-    fn snapshot(&self, page: &mut Page<'_>) -> fmt::Result {
+    fn snapshot(&self, writer: &mut MetricWriter<'_>) -> fmt::Result {
         let Some(status) = &self.statistics.snapshot else {
             return Ok(());
         };
         let degraded = matches!(status.state, snapshot::State::Degraded { .. });
-        page.gauge(
+        writer.gauge(
             "snapshot_degraded",
             "Whether the snapshot is currently not being written",
             f64::from(u8::from(degraded)),
         )?;
-        page.counter("snapshot_flushes", "Successful snapshot flushes", status.flushes)?;
-        page.counter(
+        writer.counter("snapshot_flushes", "Successful snapshot flushes", status.flushes)?;
+        writer.counter(
             "snapshot_failures",
             "Number of times snapshot writes have been interrupted",
             status.failures,
         )?;
-        page.gauge_in(
+        writer.gauge_with_unit(
             Unit::Bytes,
             "snapshot_size",
             "Size of the snapshot on disk",
             status.bytes as f64,
         )?;
-        let at = status.last_flush.map_or(0.0, seconds_since_1970);
-        page.gauge_in(
+
+        let at = status.last_flush.map_or(0.0, unix_seconds);
+        writer.gauge_with_unit(
             Unit::Seconds,
             "snapshot_last_flush_timestamp",
             "Unix time of the last successful snapshot flush; 0 if there was none",
@@ -441,9 +454,9 @@ impl Own {
     }
 }
 
-fn reachability(page: &mut Page<'_>, state: &Reachability) -> fmt::Result {
+fn reachability(writer: &mut MetricWriter<'_>, state: &Reachability) -> fmt::Result {
     let paths = ["direct", "gateway", "none"].map(|path| [("path", path)]);
-    page.gauges(
+    writer.gauges(
         "reachability",
         "How members reach this host: 1 for the path in use",
         paths.iter().map(|labels| {
@@ -454,7 +467,7 @@ fn reachability(page: &mut Page<'_>, state: &Reachability) -> fmt::Result {
         }),
     )?;
     if let Reach::Relayed { spare, .. } = &state.reach {
-        page.gauge(
+        writer.gauge(
             "spare_gateway_ready",
             "Whether a spare gateway is ready for this guest to fail over to",
             f64::from(u8::from(spare.is_some())),
@@ -463,10 +476,10 @@ fn reachability(page: &mut Page<'_>, state: &Reachability) -> fmt::Result {
     Ok(())
 }
 
-fn network(page: &mut Page<'_>, statistics: &Statistics) -> fmt::Result {
+fn network(writer: &mut MetricWriter<'_>, statistics: &Statistics) -> fmt::Result {
     let counters = &statistics.counters;
     let traffic = &statistics.totals.traffic;
-    page.counters(
+    writer.counters(
         "packets",
         "UDP packets sent and received, including rejected ones",
         [
@@ -474,7 +487,7 @@ fn network(page: &mut Page<'_>, statistics: &Statistics) -> fmt::Result {
             (&[("direction", "out")], counters.datagrams_sent),
         ],
     )?;
-    page.counters(
+    writer.counters(
         "packet_bytes",
         "Bytes of UDP packets sent and received",
         [
@@ -482,7 +495,7 @@ fn network(page: &mut Page<'_>, statistics: &Statistics) -> fmt::Result {
             (&[("direction", "out")], bytes(&traffic.udp_sent)),
         ],
     )?;
-    page.counters(
+    writer.counters(
         "packets_rejected",
         "Rejected UDP packets: malformed, with the wrong label, or not decryptable with any key",
         [
@@ -490,29 +503,31 @@ fn network(page: &mut Page<'_>, statistics: &Statistics) -> fmt::Result {
             (&[("reason", "no_key")], counters.datagrams_undecryptable),
         ],
     )?;
+
     let senders: Vec<_> = statistics
         .rejected_senders
         .iter()
         .map(ToString::to_string)
         .collect();
     let senders: Vec<_> = senders.iter().map(|ip| [("address", ip.as_str())]).collect();
-    page.gauges(
+    writer.gauges(
         "rejected_sender",
         "Hosts whose packets or streams were rejected in the last ten minutes",
         senders.iter().map(|labels| (&labels[..], 1.0)),
     )?;
-    page.counter(
+    writer.counter(
         "packets_unsent",
         "UDP packets that this host failed to send",
         counters.datagrams_unsent,
     )?;
+
     if let Some(guests) = statistics.guests {
-        page.gauge(
+        writer.gauge(
             "guests",
             "Guests (hosts behind NAT) that this gateway relays for",
             guests.active as f64,
         )?;
-        page.gauges(
+        writer.gauges(
             "guest_ports",
             "Allocated ports on this gateway: advertised by a guest, kept as a spare, or reserved for a departed \
              guest",
@@ -522,13 +537,14 @@ fn network(page: &mut Page<'_>, statistics: &Statistics) -> fmt::Result {
                 (&[("use", "departed")][..], guests.departed as f64),
             ],
         )?;
-        page.counter(
+        writer.counter(
             "guest_bytes",
             "Bytes of UDP packets relayed to guests",
             counters.guest_bytes,
         )?;
     }
-    page.counters(
+
+    writer.counters(
         "streams",
         "TCP streams by direction and outcome",
         [
@@ -550,32 +566,33 @@ fn network(page: &mut Page<'_>, statistics: &Statistics) -> fmt::Result {
             ),
         ],
     )?;
-    page.counter(
+    writer.counter(
         "stream_bytes_sent",
         "Bytes of messages sent over TCP streams",
         bytes(&traffic.tcp_sent),
     )?;
-    page.counter(
+
+    writer.counter(
         "messages_rejected",
         "Messages from members that were refused as invalid or over a limit",
         statistics.stats.refused_messages,
     )?;
-    page.counter(
+    writer.counter(
         "events_missed",
         "User events that this agent missed (a lower bound)",
         statistics.missed_events,
     )?;
-    page.counter(
+    writer.counter(
         "events_late",
         "User events delivered after one with a higher Lamport time",
         statistics.late_events,
     )
 }
 
-fn messages(page: &mut Page<'_>, totals: &Totals) -> fmt::Result {
+fn messages(writer: &mut MetricWriter<'_>, totals: &Totals) -> fmt::Result {
     let swim = &totals.swim;
     let serf = &totals.serf;
-    page.counters(
+    writer.counters(
         "gossip_messages",
         "Messages that changed this agent's state",
         [
@@ -584,13 +601,14 @@ fn messages(page: &mut Page<'_>, totals: &Totals) -> fmt::Result {
             (&[("kind", "dead")], swim.dead),
         ],
     )?;
-    page.counter(
+    writer.counter(
         "degraded_probes",
         "Probes that were slowed down by this node's local health score",
         swim.degraded_probes,
     )?;
+
     let trips = &serf.round_trips;
-    page.histogram(
+    writer.histogram(
         "probe_rtt",
         "Round-trip times of direct pings",
         trips.seconds,
@@ -601,9 +619,10 @@ fn messages(page: &mut Page<'_>, totals: &Totals) -> fmt::Result {
             .chain([f64::INFINITY])
             .zip(trips.buckets),
     )?;
-    page.counter("user_events", "User events handled", totals.user_events)?;
-    page.counter("queries", "Queries received", serf.queries)?;
-    page.counters(
+
+    writer.counter("user_events", "User events handled", totals.user_events)?;
+    writer.counter("queries", "Queries received", serf.queries)?;
+    writer.counters(
         "query_responses",
         "Acks and responses received for this node's queries",
         [
@@ -615,25 +634,26 @@ fn messages(page: &mut Page<'_>, totals: &Totals) -> fmt::Result {
     )
 }
 
-impl Collector for Process {
+impl Collector for ProcessCollector {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let page = &mut Page(encoder);
-        page.gauge_in(
+        let writer = &mut MetricWriter(encoder);
+        writer.gauge_with_unit(
             Unit::Seconds,
             "start_time",
             "Start time of the process, in seconds since the Unix epoch",
-            seconds_since_1970(self.0.started),
+            unix_seconds(self.0.started),
         )?;
+
         let Some((all, resident)) = self.0.memory else {
             return Ok(());
         };
-        page.gauge_in(
+        writer.gauge_with_unit(
             Unit::Bytes,
             "resident_memory",
             "Resident memory size in bytes",
             resident,
         )?;
-        page.gauge_in(Unit::Bytes, "virtual_memory", "Virtual memory size in bytes", all)
+        writer.gauge_with_unit(Unit::Bytes, "virtual_memory", "Virtual memory size in bytes", all)
     }
 }
 
@@ -642,6 +662,6 @@ fn bytes(tally: &Tally) -> u64 {
     tally.sum as u64
 }
 
-fn seconds_since_1970(at: Time) -> f64 {
+fn unix_seconds(at: Time) -> f64 {
     clock::to_unix(at).since(Time::ZERO).as_secs_f64()
 }

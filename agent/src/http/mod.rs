@@ -26,7 +26,7 @@ pub use statistics::{MemberChanges, Statistics, Totals};
 
 use crate::events::source::MemberSource;
 
-/// The functions of the agent that the server needs. `None` means that the agent is about to end.
+/// The functions of the agent that the server needs. `None` means that the agent is shutting down.
 #[expect(
     async_fn_in_trait,
     reason = "all clients are served on the agent's own thread"

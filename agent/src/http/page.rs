@@ -35,7 +35,7 @@ pub(super) fn is_wanted(headers: &HeaderMap) -> bool {
     prefers(headers, ("text", "html"), ("text", "plain"))
 }
 
-/// The page. It contains no data; its script asks for them.
+/// The web UI. It contains no data; its script fetches them.
 pub(super) fn response() -> Response<Body> {
     let mut response = Response::new(Body::whole(PAGE));
     let headers = response.headers_mut();
@@ -56,13 +56,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_page_is_small_and_needs_nothing_from_elsewhere() {
+    fn the_web_ui_is_small_and_self_contained() {
         assert!(PAGE.len() <= 60_000, "{}", PAGE.len());
         for tag in ["script", "style"] {
             assert_eq!(PAGE.matches(&format!("<{tag}")).count(), 1, "{tag}");
             assert_eq!(PAGE.matches(&format!("<{tag}>")).count(), 1, "{tag}");
         }
-        // The name of the format for drawings is no address that is opened.
+        // The SVG namespace looks like a URL, but is never fetched.
         let text = PAGE.replace("http://www.w3.org/2000/svg", "");
         for outside in ["://", " src=", "url(", "@import", " style=", "innerHTML"] {
             assert!(!text.contains(outside), "{outside}");
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn the_policy_names_the_script_and_the_style_of_the_page() {
+    fn the_policy_has_the_hashes_of_the_script_and_the_style() {
         let nothing = STANDARD.encode(Sha256::digest(""));
         assert!(
             POLICY.matches("'sha256-").count() == 2 && !POLICY.contains(&nothing),
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn browsers_get_the_page_and_programs_do_not() {
+    fn only_clients_that_prefer_html_get_the_web_ui() {
         let wanted = |accept: &str| {
             let mut headers = HeaderMap::new();
             headers.insert(header::ACCEPT, accept.parse().unwrap());

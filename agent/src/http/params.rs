@@ -71,6 +71,7 @@ mod tests {
             "unknown parameter \"stauts\"; valid parameters: status, tag"
         );
         assert!(Params::parse("", &[]).is_ok());
+
         let flag = |query| Params::parse(query, &["ready"]).unwrap().flag("ready");
         assert_eq!(
             [flag(""), flag("ready=false"), flag("ready=true")],

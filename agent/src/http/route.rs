@@ -16,7 +16,7 @@ use tracing::warn;
 
 use super::auth::{Auth, Refusal};
 use super::body::Body;
-use super::events::{self, Wanted};
+use super::events::{self, EventSelection};
 use super::feed::{Feed, Position};
 use super::members::{self, Filter, ScrapePort};
 use super::params::Params;
@@ -28,14 +28,14 @@ use fyrd_runtime::log_throttle::LogThrottle;
 use fyrd_runtime::members::owner::{Candidate, Quorum, owner};
 
 /// The maximum time that a client may wait for a change of the list of members.
-const HTTP_WAIT: Duration = Duration::from_secs(300);
+const HTTP_WAIT_MAX: Duration = Duration::from_secs(300);
 
 /// The default time that a client waits for a change. It is shorter than the limit of proxies, which is 60 s
 /// in nginx, and 50 s in Debian's configuration of HAProxy.
-const WAIT: Duration = Duration::from_secs(45);
+const DEFAULT_WAIT: Duration = Duration::from_secs(45);
 
 /// The header that lists the reasons why the member list may be incomplete.
-const DOUBT: HeaderName = HeaderName::from_static("fyrd-doubt");
+const WARNINGS_HEADER: HeaderName = HeaderName::from_static("fyrd-doubt");
 
 /// The state that all requests share.
 pub(super) struct Shared<B> {
@@ -53,7 +53,7 @@ impl<B> Shared<B> {
     fn admit_waiting(&self) -> Result<OwnedSemaphorePermit, Failure> {
         Arc::clone(&self.waiting)
             .try_acquire_owned()
-            .map_err(|_| too_many())
+            .map_err(|_| too_many_waiting())
     }
 }
 
@@ -76,12 +76,12 @@ type Reply = Result<Response<Body>, Failure>;
 struct Failure(StatusCode, String);
 
 impl Failure {
-    fn bad(error: impl std::fmt::Display) -> Failure {
+    fn bad_request(error: impl std::fmt::Display) -> Failure {
         Failure(StatusCode::BAD_REQUEST, error.to_string())
     }
 
     /// The answer while the agent shuts down.
-    fn gone() -> Failure {
+    fn shutting_down() -> Failure {
         Failure(
             StatusCode::SERVICE_UNAVAILABLE,
             "the agent is shutting down".to_owned(),
@@ -99,7 +99,7 @@ pub(super) async fn answer<B: Backend>(
         Err(problem) => Err(problem),
     };
     let mut response = reply.unwrap_or_else(|Failure(status, text)| {
-        let mut response = plain(format!("{text}\n"));
+        let mut response = text_response(format!("{text}\n"));
         *response.status_mut() = status;
         if status == StatusCode::UNAUTHORIZED {
             let bearer = HeaderValue::from_static("Bearer");
@@ -111,12 +111,13 @@ pub(super) async fn answer<B: Backend>(
         }
         response
     });
+
     for (name, value) in [
         (header::CACHE_CONTROL, "no-store"),
         (header::CONTENT_SECURITY_POLICY, "default-src 'none'"),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
     ] {
-        // The page for browsers sets its own policy.
+        // The web UI sets its own policy.
         let header = response.headers_mut().entry(name);
         header.or_insert(HeaderValue::from_static(value));
     }
@@ -125,7 +126,7 @@ pub(super) async fn answer<B: Backend>(
 
 /// The paths without access control. They reveal nothing about the cluster. Load balancers and supervisors request them
 /// without a token, under any host name or none, and by default with the method OPTIONS (HAProxy).
-const OPEN: [&str; 3] = ["/", "/healthz", "/readyz"];
+const PUBLIC_PATHS: [&str; 3] = ["/", "/healthz", "/readyz"];
 
 /// The path without a trailing slash.
 fn path(uri: &Uri) -> &str {
@@ -135,32 +136,37 @@ fn path(uri: &Uri) -> &str {
     }
 }
 
-fn admit(request: &Request<Incoming>, gate: &Auth) -> Result<(), Failure> {
+fn admit(request: &Request<Incoming>, auth: &Auth) -> Result<(), Failure> {
     let method = request.method();
-    let is_open = OPEN.contains(&path(request.uri()));
+    let is_public = PUBLIC_PATHS.contains(&path(request.uri()));
     let reads = method == Method::GET || method == Method::HEAD;
-    if !(reads || is_open && method == Method::OPTIONS) {
+    if !(reads || is_public && method == Method::OPTIONS) {
         return Err(Failure(
             StatusCode::METHOD_NOT_ALLOWED,
             "this API is read-only: use GET or HEAD".to_owned(),
         ));
     }
-    if is_open { Ok(()) } else { identify(request, gate) }
+    if is_public {
+        Ok(())
+    } else {
+        authenticate(request, auth)
+    }
 }
 
 /// Checks that a client may read the cluster's data.
-fn identify(request: &Request<Incoming>, gate: &Auth) -> Result<(), Failure> {
+fn authenticate(request: &Request<Incoming>, auth: &Auth) -> Result<(), Failure> {
     let headers = request.headers();
     let authorization = headers.get(header::AUTHORIZATION).map(HeaderValue::as_bytes);
     let hosts: Vec<_> = headers.get_all(header::HOST).iter().collect();
     let host = match hosts[..] {
         [host] => host.to_str().ok(),
         [] => None,
-        _ => return Err(Failure::bad("more than one Host header")),
+        _ => return Err(Failure::bad_request("more than one Host header")),
     };
     // A host in the request's first line overrides the header (RFC 9112, 3.2.2).
     let host = request.uri().authority().map(Authority::as_str).or(host);
-    gate.admit(authorization, host).map_err(|refusal| match refusal {
+
+    auth.admit(authorization, host).map_err(|refusal| match refusal {
         Refusal::Token => Failure(
             StatusCode::UNAUTHORIZED,
             "a token is required: send Authorization: Bearer TOKEN".to_owned(),
@@ -174,76 +180,84 @@ fn identify(request: &Request<Incoming>, gate: &Auth) -> Result<(), Failure> {
 
 async fn route<B: Backend>(request: &Request<Incoming>, shared: &Shared<B>) -> Reply {
     let query = request.uri().query().unwrap_or_default();
-    let params = |known: &[&str]| Params::parse(query, known).map_err(Failure::bad);
+    let params = |known: &[&str]| Params::parse(query, known).map_err(Failure::bad_request);
     match path(request.uri()) {
         "/" if request.method() == Method::OPTIONS => ready(request, shared).await,
         "/" if page::is_wanted(request.headers()) => Ok(page::response()),
-        "/" => Ok(plain(INDEX)),
+        "/" => Ok(text_response(INDEX)),
         "/metrics" => {
             let statistics = statistics(shared).await?;
             let view = view(shared).await?;
-            let text = metrics::text(statistics, &view.members).map_err(|_| Failure::gone())?;
+            let text = metrics::text(statistics, &view.members).map_err(|_| Failure::shutting_down())?;
             let response = if text_format::is_preferred(request.headers()) {
-                typed(text_format::CONTENT_TYPE, text_format::of(&text))
+                response_with_type(text_format::CONTENT_TYPE, text_format::from_open_metrics(&text))
             } else {
-                typed(metrics::CONTENT_TYPE, text)
+                response_with_type(metrics::CONTENT_TYPE, text)
             };
-            Ok(with_doubts(response, &view))
+            Ok(with_warnings_header(response, &view))
         }
-        // Asks the node for little, because a list of all members takes time in a large cluster.
+        // Uses a cheap request, because listing all members is slow in a large cluster.
         "/healthz" => match shared.backend.details(Vec::new()).await {
-            Some(_) => Ok(plain("ok\n")),
-            None => Err(Failure::gone()),
+            Some(_) => Ok(text_response("ok\n")),
+            None => Err(Failure::shutting_down()),
         },
         "/readyz" => ready(request, shared).await,
         "/v1/self" => {
             let statistics = statistics(shared).await?;
             let view = view(shared).await?;
-            Ok(with_doubts(object(&about(&statistics, &view)), &view))
+            Ok(with_warnings_header(
+                json_response(&self_json(&statistics, &view)),
+                &view,
+            ))
         }
         "/v1/members" => {
             let [name, status, role, tag] = members::FILTERS;
             let known = [name, status, role, tag, "ready", "coordinates", "index", "wait"];
-            list(shared, &params(&known)?).await
+            list_members(shared, &params(&known)?).await
         }
         "/v1/owner" => owner_of(shared, &params(&["key", "role", "tag", "quorum"])?).await,
         "/v1/sd/prometheus" => {
             let [name, status, role, tag] = members::FILTERS;
             let params = params(&[name, status, role, tag, "port", "port_tag"])?;
-            let port = ScrapePort::read(&params).map_err(Failure::bad)?;
-            let filter = Filter::read(&params).map_err(Failure::bad)?.alive_by_default();
+            let port = ScrapePort::read(&params).map_err(Failure::bad_request)?;
+            let filter = Filter::read(&params)
+                .map_err(Failure::bad_request)?
+                .alive_by_default();
+
             let mut view = view(shared).await?;
             // Prometheus keeps its targets if the request fails, and drops targets that a successful answer
             // lacks.
-            refuse_doubts(&view.warnings)?;
+            require_complete_list(&view.warnings)?;
             let members = filter.apply(view.take_with_reachable_addrs());
-            if let Some(line) = members::without_port(&members, &port)
+            if let Some(line) = members::invalid_port_warning(&members, &port)
                 && shared.warnings.allows(Instant::now().into_std())
             {
                 warn!(target: "agent", "{line}");
             }
-            Ok(object(&members::targets(&members, &port)))
+            Ok(json_response(&members::targets(&members, &port)))
         }
         "/v1/events" => {
             let params = params(&["type", "past", "last-event-id"])?;
             let last = request.headers().get("last-event-id");
             let last = match last.and_then(|last| last.to_str().ok()) {
-                None => params.one("last-event-id").map_err(Failure::bad)?,
+                None => params.one("last-event-id").map_err(Failure::bad_request)?,
                 last => last,
             };
             let from = last.map(position).transpose()?;
-            let wanted = Wanted::read(params.all("type"));
-            let past = events::past(&params).map_err(Failure::bad)?;
+            let wanted = EventSelection::read(params.all("type"));
+            let past = events::past(&params).map_err(Failure::bad_request)?;
+
             let permit = shared.admit_waiting()?;
             let view = view(shared).await?;
             let mut response = Response::new(events::stream(&shared.feed, from, past, wanted, permit));
             set_type(&mut response, "text/event-stream");
+
             // Without this header, nginx would hold events back until its buffer is full.
             let header = HeaderName::from_static("x-accel-buffering");
             response
                 .headers_mut()
                 .insert(header, HeaderValue::from_static("no"));
-            Ok(with_doubts(response, &view))
+            Ok(with_warnings_header(response, &view))
         }
         path => Err(Failure(
             StatusCode::NOT_FOUND,
@@ -254,9 +268,9 @@ async fn route<B: Backend>(request: &Request<Incoming>, shared: &Shared<B>) -> R
 
 async fn ready<B: Backend>(request: &Request<Incoming>, shared: &Shared<B>) -> Reply {
     let statistics = statistics(shared).await?;
-    let reasons = statistics.reasons(identify(request, &shared.auth).is_ok());
+    let reasons = statistics.reasons(authenticate(request, &shared.auth).is_ok());
     if reasons.is_empty() {
-        return Ok(plain("ready\n"));
+        return Ok(text_response("ready\n"));
     }
     Err(Failure(
         StatusCode::SERVICE_UNAVAILABLE,
@@ -266,65 +280,78 @@ async fn ready<B: Backend>(request: &Request<Incoming>, shared: &Shared<B>) -> R
 
 /// Lists the members. A client that already has the list as of `index` gets its answer after the next change, or when
 /// `wait` is over.
-async fn list<B: Backend>(shared: &Shared<B>, params: &Params<'_>) -> Reply {
-    let filter = Filter::read(params).map_err(Failure::bad)?;
-    let share = members::wanted_share(params).map_err(Failure::bad)?;
-    let with_coordinates = params.flag("coordinates").map_err(Failure::bad)?;
+async fn list_members<B: Backend>(shared: &Shared<B>, params: &Params<'_>) -> Reply {
+    let filter = Filter::read(params).map_err(Failure::bad_request)?;
+    let threshold = members::ready_threshold(params).map_err(Failure::bad_request)?;
+    let with_coordinates = params.flag("coordinates").map_err(Failure::bad_request)?;
     let known = params
         .one("index")
-        .map_err(Failure::bad)?
+        .map_err(Failure::bad_request)?
         .map(position)
         .transpose()?;
-    let wait = match params.one("wait").map_err(Failure::bad)? {
-        None => WAIT,
+    let wait = match params.one("wait").map_err(Failure::bad_request)? {
+        None => DEFAULT_WAIT,
         Some(text) => {
             let nanos = duration::parse(text)
                 .ok()
                 .and_then(|nanos| u64::try_from(nanos).ok());
             let wait = nanos.map(Duration::from_nanos).ok_or_else(|| {
-                Failure::bad(format!(
+                Failure::bad_request(format!(
                     "parameter \"wait\" is {text:?}, must be a duration such as 30s"
                 ))
             })?;
-            wait.min(HTTP_WAIT)
+            wait.min(HTTP_WAIT_MAX)
         }
     };
+
     if let Some(known) = known {
         wait_for_change(shared, known, wait).await?;
     }
+
     // The index is read before the members, so a change in between is reported twice rather than missed.
     let index = shared.feed.members_end();
     let mut view = view(shared).await?;
     let mut members = filter.apply(std::mem::take(&mut view.members));
-    if let Some(share) = share {
-        members::keep_ready(&mut members, share);
+    if let Some(threshold) = threshold {
+        members::keep_ready(&mut members, threshold);
     }
+
     let names = members.iter().map(|member| Arc::clone(&member.name)).collect();
-    let details = shared.backend.details(names).await.ok_or_else(Failure::gone)?;
-    let unfit = |name: &str| shared.feed.unready_since.since(name);
-    let members = members::detailed(&members, &details, unfit, with_coordinates);
-    let response = object(&json!({"index": index.to_string(), "members": members}));
-    Ok(with_doubts(response, &view))
+    let details = shared
+        .backend
+        .details(names)
+        .await
+        .ok_or_else(Failure::shutting_down)?;
+    let unready = |name: &str| shared.feed.unready_since.since(name);
+    let members = members::detailed(&members, &details, unready, with_coordinates);
+    let response = json_response(&json!({"index": index.to_string(), "members": members}));
+    Ok(with_warnings_header(response, &view))
 }
 
 /// The member that owns a job, and whether that is this node.
 async fn owner_of<B: Backend>(shared: &Shared<B>, params: &Params<'_>) -> Reply {
-    let key = params.one("key").map_err(Failure::bad)?;
-    let key = key.ok_or_else(|| Failure::bad("parameter \"key\" is missing: it names the job"))?;
-    let quorum = params.one("quorum").map_err(Failure::bad)?.unwrap_or_default();
+    let key = params.one("key").map_err(Failure::bad_request)?;
+    let key = key.ok_or_else(|| Failure::bad_request("parameter \"key\" is missing: it names the job"))?;
+    let quorum = params
+        .one("quorum")
+        .map_err(Failure::bad_request)?
+        .unwrap_or_default();
     let quorum = Quorum::parse(quorum).ok_or_else(|| {
-        Failure::bad(format!(
+        Failure::bad_request(format!(
             "parameter \"quorum\" is {quorum:?}, must be half or majority"
         ))
     })?;
-    let filter = Filter::read(params).map_err(Failure::bad)?;
+    let filter = Filter::read(params).map_err(Failure::bad_request)?;
+
     let statistics = statistics(shared).await?;
     let mut view = view(shared).await?;
-    refuse_doubts(&view.owner_warnings)?;
+    require_complete_list(&view.owner_warnings)?;
+
     let members = filter.apply(std::mem::take(&mut view.members));
     let inherited = filter.apply(shared.backend.inherited_failures().await);
     let counted = members.iter().chain(&inherited);
     let candidates: Vec<_> = counted.map(|member| Candidate::from(&**member)).collect();
+
     let name = owner(key, &candidates, quorum).map_err(|reason| {
         let reason = reason.explain(inherited.iter().map(|member| &*member.name));
         Failure(
@@ -332,15 +359,17 @@ async fn owner_of<B: Backend>(shared: &Shared<B>, params: &Params<'_>) -> Reply 
             format!("there is no owner: {reason}"),
         )
     })?;
-    Ok(object(&json!({"owner": name, "self": *name == *statistics.name})))
+    Ok(json_response(
+        &json!({"owner": name, "self": *name == *statistics.name}),
+    ))
 }
 
 /// Fails if the member list may be incomplete. Clients that would act on a wrong list get this error instead.
-fn refuse_doubts(doubts: &[String]) -> Result<(), Failure> {
-    if doubts.is_empty() {
+fn require_complete_list(warnings: &[String]) -> Result<(), Failure> {
+    if warnings.is_empty() {
         return Ok(());
     }
-    let reasons = doubts.join("; ");
+    let reasons = warnings.join("; ");
     Err(Failure(
         StatusCode::SERVICE_UNAVAILABLE,
         format!("the member list may be incomplete: {reasons}"),
@@ -352,16 +381,17 @@ async fn wait_for_change<B: Backend>(
     known: Position,
     wait: Duration,
 ) -> Result<(), Failure> {
-    let mut news = shared.feed.news();
+    let mut last_number = shared.feed.subscribe();
     if shared.feed.members_end() != known {
         return Ok(());
     }
+
     let _permit = shared.admit_waiting()?;
     let deadline = Instant::now() + wait;
     while shared.feed.members_end() == known {
-        match timeout_at(deadline, news.changed()).await {
+        match timeout_at(deadline, last_number.changed()).await {
             Ok(Ok(())) => {}
-            Ok(Err(_)) => return Err(Failure::gone()),
+            Ok(Err(_)) => return Err(Failure::shutting_down()),
             Err(_) => break,
         }
     }
@@ -370,29 +400,27 @@ async fn wait_for_change<B: Backend>(
 
 fn position(text: &str) -> Result<Position, Failure> {
     Position::parse(text).ok_or_else(|| {
-        Failure::bad(format!(
+        Failure::bad_request(format!(
             "{text:?} is not a valid event position; use one that this agent returned"
         ))
     })
 }
 
-fn too_many() -> Failure {
+fn too_many_waiting() -> Failure {
     Failure(
         StatusCode::SERVICE_UNAVAILABLE,
         "too many clients are already waiting for events; try again later".to_owned(),
     )
 }
 
-fn about(
+fn self_json(
     statistics: &Statistics,
     View {
-        members,
-        warnings: doubts,
-        ..
+        members, warnings, ..
     }: &View,
 ) -> serde_json::Value {
     let me = members.iter().find(|member| *member.name == *statistics.name);
-    let mut about = json!({
+    let mut self_json = json!({
         "member": me.map(|member| members::json(member)),
         "version": env!("CARGO_PKG_VERSION"),
         "profile": statistics.profile,
@@ -404,7 +432,7 @@ fn about(
         "health_score": statistics.stats.health_score,
         "isolated": statistics.stats.isolated,
         "reachability": states::reachability(statistics),
-        "doubts": doubts,
+        "doubts": warnings,
         "accused": statistics.stats.accused,
         "templates": states::templates(statistics),
         "handlers": states::handlers(statistics),
@@ -412,44 +440,49 @@ fn about(
         "ready": statistics.is_ready(),
         "checks": states::checks(statistics),
     });
+
     if let Some(sites) = states::sites(statistics) {
-        about["sites"] = sites;
+        self_json["sites"] = sites;
     }
-    about
+    self_json
 }
 
 async fn statistics<B: Backend>(shared: &Shared<B>) -> Result<Statistics, Failure> {
-    shared.backend.statistics().await.ok_or_else(Failure::gone)
+    shared
+        .backend
+        .statistics()
+        .await
+        .ok_or_else(Failure::shutting_down)
 }
 
 async fn view<B: Backend>(shared: &Shared<B>) -> Result<View, Failure> {
-    shared.backend.view(None).await.ok_or_else(Failure::gone)
+    shared.backend.view(None).await.ok_or_else(Failure::shutting_down)
 }
 
 /// Adds the header with the reasons why the member list may be incomplete.
-fn with_doubts(mut response: Response<Body>, view: &View) -> Response<Body> {
+fn with_warnings_header(mut response: Response<Body>, view: &View) -> Response<Body> {
     if view.warnings.is_empty() {
         return response;
     }
     // A reason may contain a member's name, and names may contain any character.
     let reasons = view.warnings.join("; ").replace(char::is_control, " ");
     if let Ok(reasons) = HeaderValue::from_bytes(reasons.as_bytes()) {
-        response.headers_mut().insert(DOUBT, reasons);
+        response.headers_mut().insert(WARNINGS_HEADER, reasons);
     }
     response
 }
 
-fn plain(text: impl Into<String>) -> Response<Body> {
-    typed("text/plain; charset=utf-8", text.into())
+fn text_response(text: impl Into<String>) -> Response<Body> {
+    response_with_type("text/plain; charset=utf-8", text.into())
 }
 
-fn object(value: &impl serde::Serialize) -> Response<Body> {
+fn json_response(value: &impl serde::Serialize) -> Response<Body> {
     // This cannot fail, because all keys are text.
     let text = serde_json::to_string(value).unwrap_or_default();
-    typed("application/json", text + "\n")
+    response_with_type("application/json", text + "\n")
 }
 
-fn typed(kind: &'static str, text: String) -> Response<Body> {
+fn response_with_type(kind: &'static str, text: String) -> Response<Body> {
     let mut response = Response::new(Body::whole(text));
     set_type(&mut response, kind);
     response

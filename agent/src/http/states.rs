@@ -12,9 +12,9 @@ use fyrd_runtime::snapshot::State;
 /// Each check with its last result.
 pub(super) fn checks(statistics: &Statistics) -> Value {
     let checks = statistics.checks.iter().map(|check| {
-        let mut shown = json!(check);
-        shown["since"] = clock::second(check.since).into();
-        shown
+        let mut object = json!(check);
+        object["since"] = clock::format_seconds(check.since).into();
+        object
     });
     checks.collect()
 }
@@ -22,32 +22,34 @@ pub(super) fn checks(statistics: &Statistics) -> Value {
 /// How members reach this host, and on a gateway its guests.
 pub(super) fn reachability(statistics: &Statistics) -> Value {
     let state = &statistics.reachability;
-    let mut shown = json!({
+    let mut object = json!({
         "path": reach::path(state),
         "text": reach::describe(state, fyrd_runtime::clock::now()),
         "addr": state.address.to_string(),
-        "checked": state.confirmed.map(clock::second),
+        "checked": state.confirmed.map(clock::format_seconds),
     });
     let relay = |relay: &Relay| json!({ "name": relay.name.as_deref(), "addr": relay.address.to_string(), "tunnelled": relay.is_tunnelled });
+
     match &state.reach {
         Reach::Direct { interface, .. } => {
-            shown["interface"] = json!(interface);
+            object["interface"] = json!(interface);
             if let Some(first) = state.fallback_from {
-                shown["fallback_from"] = first.to_string().into();
+                object["fallback_from"] = first.to_string().into();
             }
         }
         Reach::Relayed { gateway, spare, .. } => {
-            shown["gateway"] = relay(gateway);
-            shown["spare"] = spare.as_ref().map(relay).into();
+            object["gateway"] = relay(gateway);
+            object["spare"] = spare.as_ref().map(relay).into();
         }
-        Reach::Unreachable(obstacle) => shown["reason"] = obstacle.to_string().into(),
+        Reach::Unreachable(obstacle) => object["reason"] = obstacle.to_string().into(),
         _ => {}
     }
+
     if let Some(guests) = statistics.guests {
-        shown["guests"] =
+        object["guests"] =
             json!({ "active": guests.active, "spare": guests.spare, "departed": guests.departed });
     }
-    shown
+    object
 }
 
 /// Each template with its output file, and the reason if the file is out of date.
@@ -56,7 +58,7 @@ pub(super) fn templates(statistics: &Statistics) -> Value {
         json!({
             "name": file,
             "state": template.state(),
-            "since": template.since.map(clock::second),
+            "since": template.since.map(clock::format_seconds),
             "reason": template.reason,
             "written": template.written,
             "failures": template.failures,
@@ -72,7 +74,7 @@ pub(super) fn handlers(statistics: &Statistics) -> Value {
         json!({
             "name": name,
             "state": if handler.failing_since.is_some() { "failing" } else { "working" },
-            "since": handler.failing_since.map(clock::second),
+            "since": handler.failing_since.map(clock::format_seconds),
             "queued": handler.queued,
             "done": handler.succeeded,
             "failed": handler.failed,
@@ -93,15 +95,15 @@ pub(super) fn sites(statistics: &Statistics) -> Option<Value> {
             "members": site.members.len(),
             "ready": count_ready(site),
             "rtt": site.round_trip.map(milliseconds),
-            "silent_since": site.silent_since.map(clock::second),
+            "silent_since": site.silent_since.map(clock::format_seconds),
         })
     });
     let list: Value = list.collect();
+
     let misplaced: Vec<&str> = sites.misplaced.iter().map(|name| &**name).collect();
-    let dead_links = sites
-        .dead_links
-        .iter()
-        .map(|link| json!({"site": link.site, "relay": &*link.relay, "since": clock::second(link.since)}));
+    let dead_links = sites.dead_links.iter().map(
+        |link| json!({"site": link.site, "relay": &*link.relay, "since": clock::format_seconds(link.since)}),
+    );
     let dead_links: Value = dead_links.collect();
     Some(json!({"tag": sites.tag, "list": list, "misplaced": misplaced, "dead_links": dead_links}))
 }
@@ -117,11 +119,11 @@ pub(super) fn snapshot(statistics: &Statistics) -> Value {
     };
     json!({
         "state": state,
-        "since": since.map(clock::second),
+        "since": since.map(clock::format_seconds),
         "reason": reason,
         "bytes": status.bytes,
         "failures": status.failures,
-        "last_flush": status.last_flush.map(clock::second),
+        "last_flush": status.last_flush.map(clock::format_seconds),
     })
 }
 

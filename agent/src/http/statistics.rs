@@ -27,7 +27,7 @@ pub struct Statistics {
     pub started: Time,
     /// The time since the start.
     pub uptime: Duration,
-    /// Facts that the node reports about itself.
+    /// The node's own statistics.
     pub stats: Stats,
     /// True while the node is short of CPU time, and so detects failures later.
     pub is_overloaded: bool,
@@ -37,7 +37,7 @@ pub struct Statistics {
     pub late_events: u64,
     /// How members reach this host.
     pub reachability: Reachability,
-    /// The ports for guests by their use; `None` if this host is no gateway.
+    /// The ports allocated to guests (hosts behind NAT), by their use; `None` if this host is not a gateway.
     pub guests: Option<GuestCounts>,
     /// Counts since the start.
     pub totals: Totals,
@@ -53,7 +53,8 @@ pub struct Statistics {
     pub encryption_step: Option<u8>,
     /// True if the members have encrypted so much with the primary key that operators should replace it.
     pub key_is_worn: bool,
-    /// The number of problems that would spoil a rotation after a theft; `None` if this host has no host key.
+    /// The number of problems that would break a rotation that excludes a stolen host; `None` if this host has no host
+    /// key.
     pub host_key_problems: Option<usize>,
     /// The statistics of each event handler, by its definition.
     pub handlers: Vec<(String, HandlerStatistics)>,
@@ -65,7 +66,7 @@ pub struct Statistics {
     pub memory: Option<(f64, f64)>,
     /// The sites, if a tag names them.
     pub sites: Option<Sites>,
-    /// The agent's own reasons against sending work to this host.
+    /// Why the agent itself is not ready, apart from checks and drains.
     pub unready: Vec<Reason>,
     /// The state of each check.
     pub checks: Vec<checks::Report>,
@@ -74,12 +75,12 @@ pub struct Statistics {
 }
 
 impl Statistics {
-    /// True if this host can take work.
+    /// True if this host can take traffic.
     pub fn is_ready(&self) -> bool {
         self.reasons(false).is_empty()
     }
 
-    /// All reasons against sending work to this host. They contain names of members only if `may_read` is true.
+    /// All reasons why this host is not ready. They contain names of members only if `may_read` is true.
     pub fn reasons(&self, may_read: bool) -> Vec<String> {
         let of_agent = self.unready.iter().map(|reason| reason.text(may_read));
         let failing = self
@@ -106,7 +107,7 @@ pub struct Totals {
     pub members: MemberChanges,
     /// User events that this node has received.
     pub user_events: u64,
-    /// The number of times that the agent stopped hearing other members.
+    /// The number of times that the agent has become isolated.
     pub isolations: u64,
 }
 
@@ -121,7 +122,7 @@ pub struct MemberChanges {
     pub failed: u64,
     /// Members that changed their tags or address.
     pub update: u64,
-    /// Members that the node has forgotten.
+    /// Members that were reaped from the member list.
     pub reap: u64,
     /// Members that came back soon after a failure.
     pub flap: u64,

@@ -7,7 +7,7 @@
 use hyper::HeaderMap;
 use hyper::header;
 
-/// The media type of [`of`].
+/// The media type of [`from_open_metrics`].
 pub(super) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// True if a client prefers this format to OpenMetrics.
@@ -47,7 +47,7 @@ fn weight(accepted: &[&str], kind: &str, subtype: &str) -> f32 {
 }
 
 /// Converts a text in the OpenMetrics format, which gives the help of a metric before its type.
-pub(super) fn of(open_metrics: &str) -> String {
+pub(super) fn from_open_metrics(open_metrics: &str) -> String {
     let mut text = String::with_capacity(open_metrics.len());
     let mut help = None;
     for line in open_metrics.lines() {
@@ -84,7 +84,7 @@ mod tests {
                     bytes\na_size_bytes 2.0\n\
                     # EOF\n";
         assert_eq!(
-            of(open),
+            from_open_metrics(open),
             "# HELP a_packets_total Datagrams, good and bad.\n# TYPE a_packets_total counter\n\
              a_packets_total{d=\"in\"} 1\n# HELP a_size_bytes Size.\n# TYPE a_size_bytes gauge\na_size_bytes \
              2.0\n"
@@ -98,6 +98,7 @@ mod tests {
             headers.insert(header::ACCEPT, accept.parse().unwrap());
             is_preferred(&headers)
         };
+
         for accept in [
             "text/plain",
             "text/plain;version=0.0.4;q=1,*/*;q=0.1",

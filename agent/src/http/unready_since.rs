@@ -9,27 +9,27 @@ use fyrd_core::serf::{Member, MemberEventKind};
 use fyrd_core::time::Time;
 use fyrd_runtime::members::ready::is_fit;
 
-/// The live members whose tags name a failing check or a drain, each with the time since which it is unfit.
+/// The live members whose tags name a failing check or a drain, each with the time at which that began.
 #[derive(Debug, Default)]
 pub(super) struct UnreadySince(RefCell<BTreeMap<Arc<str>, Option<Time>>>);
 
 impl UnreadySince {
-    /// Notes a change of members at the time `at`.
-    pub(super) fn note(&self, kind: MemberEventKind, members: &[Arc<Member>], at: Time) {
-        let mut unfit = self.0.borrow_mut();
+    /// Records a member event that happened at `at`.
+    pub(super) fn record(&self, kind: MemberEventKind, members: &[Arc<Member>], at: Time) {
+        let mut unready = self.0.borrow_mut();
         for member in members {
-            let is_here = matches!(kind, MemberEventKind::Join | MemberEventKind::Update);
-            if !is_here || is_fit(&member.tags) {
-                unfit.remove(&member.name);
+            let is_alive = matches!(kind, MemberEventKind::Join | MemberEventKind::Update);
+            if !is_alive || is_fit(&member.tags) {
+                unready.remove(&member.name);
                 continue;
             }
-            // A member that was unfit when it joined has no time of its own.
+            // For a member that joins unready, the start time is unknown.
             let since = (kind == MemberEventKind::Update).then_some(at);
-            unfit.entry(Arc::clone(&member.name)).or_insert(since);
+            unready.entry(Arc::clone(&member.name)).or_insert(since);
         }
     }
 
-    /// The time at which a member became unfit. `None` if the member is fit, or was unfit when it joined.
+    /// When a member became unready or drained. `None` if it is ready, or was already unready when it joined.
     pub(super) fn since(&self, name: &str) -> Option<Time> {
         self.0.borrow().get(name).copied().flatten()
     }
@@ -44,7 +44,7 @@ mod tests {
     use fyrd_runtime::members::ready::{DRAIN, UNREADY};
 
     #[test]
-    fn a_member_is_unfit_since_its_tag_came() {
+    fn a_member_is_unready_since_the_update_that_first_tagged_it() {
         let member = |tags: &[&str]| {
             [Arc::new(Member {
                 name: "n".into(),
@@ -57,7 +57,8 @@ mod tests {
             })]
         };
         let at = |seconds| Time::ZERO + Duration::from_secs(seconds);
-        let unfit = UnreadySince::default();
+        let unready = UnreadySince::default();
+
         for (kind, tags, seconds, since) in [
             (MemberEventKind::Join, &[][..], 1, None),
             (MemberEventKind::Update, &[UNREADY], 2, Some(2)),
@@ -68,8 +69,8 @@ mod tests {
             (MemberEventKind::Join, &[DRAIN], 7, None),
             (MemberEventKind::Update, &[DRAIN, "role"], 8, None),
         ] {
-            unfit.note(kind, &member(tags), at(seconds));
-            assert_eq!(unfit.since("n"), since.map(at), "{seconds}");
+            unready.record(kind, &member(tags), at(seconds));
+            assert_eq!(unready.since("n"), since.map(at), "{seconds}");
         }
     }
 }

@@ -14,8 +14,8 @@ pub struct Connection {
     pub peer: String,
     /// The client's address, without a port.
     pub source: String,
-    /// The way by which the client came.
-    pub entrance: Entrance,
+    /// The kind of socket through which the client has connected.
+    pub origin: Origin,
 }
 
 /// The receiving side of a connection.
@@ -23,16 +23,16 @@ pub type Reader = Box<dyn AsyncRead + Unpin>;
 /// The sending side of a connection.
 pub type Writer = Box<dyn AsyncWrite + Unpin>;
 
-/// The way by which a client has connected. It decides what the client may do.
+/// The kind of socket through which a client has connected. It determines the client's permissions.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Entrance {
+pub enum Origin {
     /// The agent's only socket. If the agent has a token, clients must send it. Then they may send all
     /// requests.
-    Only,
-    /// The Unix socket for orders. Only users who may send all requests can open it.
-    Orders,
-    /// A TCP port, from this host. The agent also has a socket for orders, with this path.
+    SoleSocket,
+    /// The admin socket: a Unix socket that only users who may send all requests can open.
+    AdminSocket,
+    /// A TCP port, from this host. The agent also has an admin socket, with this path.
     Local(Rc<str>),
-    /// A TCP port, from another host. The agent also has a socket for orders, with this path.
+    /// A TCP port, from another host. The agent also has an admin socket, with this path.
     Remote(Rc<str>),
 }

@@ -10,7 +10,7 @@ use tokio::net::TcpListener;
 
 use crate::go;
 use crate::listen::connection::Connection;
-use crate::listen::connection::Entrance;
+use crate::listen::connection::Origin;
 use fyrd_runtime::driver::{LISTEN_BACKLOG, forbids_ipv4_fallback};
 use fyrd_runtime::problem::Problem;
 
@@ -21,12 +21,12 @@ const RPC_KEEPALIVE: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub struct Listener {
     main: Kind,
-    orders: Option<Orders>,
+    admin: Option<AdminSocket>,
 }
 
-/// The socket for orders, and its path.
+/// The Unix socket for privileged commands, and its path.
 #[derive(Debug)]
-struct Orders {
+struct AdminSocket {
     #[cfg(unix)]
     socket: crate::listen::unix::Listener,
     #[cfg(not(unix))]
@@ -53,7 +53,7 @@ impl Listener {
     /// listener removes the file.
     #[cfg(unix)]
     pub fn unix(path: &str) -> Result<Listener, Problem> {
-        let socket = bind_unix(path, crate::listen::unix::OWNER)?;
+        let socket = bind_unix(path, crate::listen::unix::OWNER_MODE)?;
         Ok(Listener::from(Kind::Unix(socket)))
     }
 
@@ -61,8 +61,8 @@ impl Listener {
     /// all requests. TCP clients without a token may then only read.
     #[cfg(unix)]
     pub fn with_orders_at(mut self, path: &str) -> Result<Listener, Problem> {
-        self.orders = Some(Orders {
-            socket: bind_unix(path, crate::listen::unix::GROUP)?,
+        self.admin = Some(AdminSocket {
+            socket: bind_unix(path, crate::listen::unix::GROUP_MODE)?,
             path: path.into(),
         });
         Ok(self)
@@ -82,22 +82,22 @@ impl Listener {
 
     /// Waits for the next client.
     pub async fn accept(&self) -> io::Result<Connection> {
-        let Some(orders) = &self.orders else {
+        let Some(admin) = &self.admin else {
             return self.main.accept(None).await;
         };
         tokio::select! {
-            accepted = orders.accept() => accepted,
-            accepted = self.main.accept(Some(&orders.path)) => accepted,
+            accepted = admin.accept() => accepted,
+            accepted = self.main.accept(Some(&admin.path)) => accepted,
         }
     }
 }
 
-impl Orders {
+impl AdminSocket {
     #[cfg(unix)]
     async fn accept(&self) -> io::Result<Connection> {
         let connection = self.socket.accept().await?;
         Ok(Connection {
-            entrance: Entrance::Orders,
+            origin: Origin::AdminSocket,
             ..connection
         })
     }
@@ -109,8 +109,8 @@ impl Orders {
 }
 
 impl Kind {
-    /// Waits for the next client. `orders` is the path of the socket for orders, if there is one.
-    async fn accept(&self, orders: Option<&Rc<str>>) -> io::Result<Connection> {
+    /// Waits for the next client. `admin` is the path of the admin socket, if there is one.
+    async fn accept(&self, admin: Option<&Rc<str>>) -> io::Result<Connection> {
         match self {
             Kind::Tcp(listener) => {
                 let (stream, peer) = listener.accept().await?;
@@ -118,6 +118,7 @@ impl Kind {
                 // If the system refuses these options, the connection still works.
                 let _ = SockRef::from(&stream).set_tcp_keepalive(&keepalive);
                 let _ = stream.set_nodelay(true);
+
                 let (reader, writer) = stream.into_split();
                 // A socket for both families reports IPv4 addresses in their IPv6 form.
                 let ip = peer.ip().to_canonical();
@@ -126,10 +127,10 @@ impl Kind {
                     writer: Box::new(writer),
                     peer: SocketAddr::new(ip, peer.port()).to_string(),
                     source: ip.to_string(),
-                    entrance: match orders {
-                        None => Entrance::Only,
-                        Some(path) if ip.is_loopback() => Entrance::Local(Rc::clone(path)),
-                        Some(path) => Entrance::Remote(Rc::clone(path)),
+                    origin: match admin {
+                        None => Origin::SoleSocket,
+                        Some(path) if ip.is_loopback() => Origin::Local(Rc::clone(path)),
+                        Some(path) => Origin::Remote(Rc::clone(path)),
                     },
                 })
             }
@@ -147,7 +148,7 @@ impl From<TcpListener> for Listener {
 
 impl From<Kind> for Listener {
     fn from(main: Kind) -> Listener {
-        Listener { main, orders: None }
+        Listener { main, admin: None }
     }
 }
 

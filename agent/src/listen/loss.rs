@@ -11,31 +11,31 @@ use tracing::warn;
 use fyrd_runtime::log_throttle::LogThrottle;
 
 /// The minimum time between two log lines about the losses of one client.
-const RPC_LOSS_REPORT: Duration = Duration::from_secs(10);
+const RPC_LOSS_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Counts the losses of one kind.
 #[derive(Debug)]
-pub(crate) struct Loss {
+pub(crate) struct LossCounter {
     /// The log text in front of the count.
     text: String,
-    /// Writes the log line in the name of the component that has the losses.
+    /// Writes the log line under the target of the component that has the losses.
     log: fn(&str),
-    untold: Cell<u64>,
-    told: LogThrottle,
+    unlogged: Cell<u64>,
+    throttle: LogThrottle,
 }
 
-impl Loss {
+impl LossCounter {
     /// Counts losses of the RPC server.
-    pub(crate) fn new(text: String) -> Loss {
-        Loss::logged(text, |line| warn!(target: "agent.ipc", "{line}"))
+    pub(crate) fn new(text: String) -> LossCounter {
+        LossCounter::with_logger(text, |line| warn!(target: "agent.ipc", "{line}"))
     }
 
-    pub(crate) fn logged(text: String, log: fn(&str)) -> Loss {
-        Loss {
+    pub(crate) fn with_logger(text: String, log: fn(&str)) -> LossCounter {
+        LossCounter {
             text,
             log,
-            untold: Cell::new(0),
-            told: LogThrottle::new(RPC_LOSS_REPORT),
+            unlogged: Cell::new(0),
+            throttle: LogThrottle::new(RPC_LOSS_LOG_INTERVAL),
         }
     }
 
@@ -45,22 +45,22 @@ impl Loss {
     }
 
     fn add_at(&self, now: Instant, count: u64) {
-        self.untold.set(self.untold.get().saturating_add(count));
-        if self.untold.get() > 0 && self.told.allows(now) {
-            self.tell();
+        self.unlogged.set(self.unlogged.get().saturating_add(count));
+        if self.unlogged.get() > 0 && self.throttle.allows(now) {
+            self.flush();
         }
     }
 
-    fn tell(&self) {
-        let count = self.untold.take();
+    fn flush(&self) {
+        let count = self.unlogged.take();
         (self.log)(&format!("{} (count: {count})", self.text));
     }
 }
 
-impl Drop for Loss {
+impl Drop for LossCounter {
     fn drop(&mut self) {
-        if self.untold.get() > 0 {
-            self.tell();
+        if self.unlogged.get() > 0 {
+            self.flush();
         }
     }
 }
@@ -70,21 +70,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_loss_is_logged_at_once_and_further_ones_in_sums() {
-        let loss = Loss::new("x".to_owned());
+    fn the_first_loss_is_logged_at_once_and_later_ones_are_aggregated() {
+        let loss = LossCounter::new("x".to_owned());
         let start = Instant::now();
         loss.add_at(start, 0);
         loss.add_at(start, 1);
         assert_eq!(
-            loss.untold.get(),
+            loss.unlogged.get(),
             0,
             "told at once, for nothing was told when nothing was lost"
         );
+
         for _ in 0..1000 {
             loss.add_at(start, 2);
         }
-        assert_eq!(loss.untold.get(), 2000, "summed up");
-        loss.add_at(start + RPC_LOSS_REPORT, 0);
-        assert_eq!(loss.untold.get(), 0, "told after the interval");
+        assert_eq!(loss.unlogged.get(), 2000, "summed up");
+
+        loss.add_at(start + RPC_LOSS_LOG_INTERVAL, 0);
+        assert_eq!(loss.unlogged.get(), 0, "told after the interval");
     }
 }

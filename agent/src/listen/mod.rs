@@ -9,8 +9,8 @@ mod slots;
 mod unix;
 
 pub(crate) use clients::serve;
-pub use connection::{Connection, Entrance, Reader, Writer};
+pub use connection::{Connection, Origin, Reader, Writer};
 pub use listener::Listener;
 pub(crate) use listener::{bind, is_port_in_use, is_socket_in_use, socket};
-pub(crate) use loss::Loss;
+pub(crate) use loss::LossCounter;
 pub(crate) use slots::{Slot, Slots};

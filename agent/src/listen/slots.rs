@@ -11,24 +11,24 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-use super::loss::Loss;
+use super::loss::LossCounter;
 
 /// The idle time after which a client without a subscription can lose its slot, if all slots are taken. It is
 /// longer than the pause that programs make between two requests.
-const SLOT_YIELD_AFTER: Duration = Duration::from_secs(1);
+const SLOT_EVICT_AFTER: Duration = Duration::from_secs(1);
 
-/// The time that a client waits for a free slot before it is refused. A command takes the agent for dead after 10 s.
+/// How long a client waits for a free slot before it is refused. CLI commands time out after 10 s.
 const SLOT_WAIT: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(crate) struct Slots {
     max: usize,
     /// Clients that were refused because all slots were taken.
-    refused: Loss,
+    refused: LossCounter,
     /// Clients that lost their slot to another client.
-    yielded: Loss,
+    evictions: LossCounter,
     /// The idle time after which a client can lose its slot.
-    yield_after: Duration,
+    evict_after: Duration,
     /// The time that a new client waits for a slot.
     wait: Duration,
     taken: RefCell<Vec<Rc<SlotState>>>,
@@ -48,34 +48,37 @@ pub(crate) struct Slot {
 struct SlotState {
     /// The time since which the client is idle. `None` while it is served, or has a subscription.
     idle_since: Cell<Option<Instant>>,
-    gives_way: Cell<bool>,
-    /// True once the client has introduced itself.
-    is_known: Cell<bool>,
-    wanted: Notify,
+    is_evicted: Cell<bool>,
+    /// True once the client has sent a DNS query, or its RPC handshake and any required token.
+    is_admitted: Cell<bool>,
+    evicted: Notify,
 }
 
 impl Slots {
-    /// Creates `max` slots. In the log, `who` stands for a client, and `option` is the setting for the number of slots.
-    pub(crate) fn new(max: usize, who: &str, option: &str, log: fn(&str)) -> Rc<Slots> {
-        let refused =
-            format!("Refused {who}: the limit of {max} connections{option} is reached, and none is idle");
-        let yielded =
-            format!("Closed the longest-idle {who}: the limit of {max} connections{option} is reached");
-        let losses = [refused, yielded].map(|text| Loss::logged(text, log));
-        Slots::with_times(max, SLOT_YIELD_AFTER, SLOT_WAIT, losses)
+    /// Creates `max` slots. In the log, `client_kind` stands for a client, and `option` is the setting for the number
+    /// of slots.
+    pub(crate) fn new(max: usize, client_kind: &str, option: &str, log: fn(&str)) -> Rc<Slots> {
+        let refused = format!(
+            "Refused {client_kind}: the limit of {max} connections{option} is reached, and none is idle"
+        );
+        let evictions = format!(
+            "Closed the longest-idle {client_kind}: the limit of {max} connections{option} is reached"
+        );
+        let losses = [refused, evictions].map(|text| LossCounter::with_logger(text, log));
+        Slots::with_times(max, SLOT_EVICT_AFTER, SLOT_WAIT, losses)
     }
 
     fn with_times(
         max: usize,
-        yield_after: Duration,
+        evict_after: Duration,
         wait: Duration,
-        [refused, yielded]: [Loss; 2],
+        [refused, evictions]: [LossCounter; 2],
     ) -> Rc<Slots> {
         Rc::new(Slots {
             max,
             refused,
-            yielded,
-            yield_after,
+            evictions,
+            evict_after,
             wait,
             taken: RefCell::default(),
             freed: Notify::new(),
@@ -90,6 +93,7 @@ impl Slots {
                 self.full_since.set(None);
                 return Some(self.occupy());
             }
+
             let now = Instant::now();
             let full_since = self.full_since.get().unwrap_or(now);
             self.full_since.set(Some(full_since));
@@ -98,10 +102,11 @@ impl Slots {
                 self.refused.add(1);
                 return None;
             }
+
             let next = match self.longest_idle() {
                 Some((state, at)) if at <= now => {
-                    state.gives_way.set(true);
-                    state.wanted.notify_one();
+                    state.is_evicted.set(true);
+                    state.evicted.notify_one();
                     refused_at
                 }
                 Some((_, at)) => at.min(refused_at),
@@ -115,9 +120,9 @@ impl Slots {
     fn occupy(self: &Rc<Slots>) -> Slot {
         let state = Rc::new(SlotState {
             idle_since: Cell::new(None),
-            gives_way: Cell::new(false),
-            is_known: Cell::new(false),
-            wanted: Notify::new(),
+            is_evicted: Cell::new(false),
+            is_admitted: Cell::new(false),
+            evicted: Notify::new(),
         });
         self.taken.borrow_mut().push(Rc::clone(&state));
         Slot {
@@ -126,26 +131,26 @@ impl Slots {
         }
     }
 
-    /// The client that has been idle for longest, and the time from which it can lose its slot. Clients that have not
-    /// introduced themselves are the first to go, without delay.
+    /// The client that has been idle for longest, and the time from which it can be evicted. Clients that are not yet
+    /// admitted are evicted first, without delay.
     fn longest_idle(&self) -> Option<(Rc<SlotState>, Instant)> {
         let taken = self.taken.borrow();
-        let idle = taken.iter().filter(|state| !state.gives_way.get());
+        let idle = taken.iter().filter(|state| !state.is_evicted.get());
         let idle = idle.filter_map(|state| Some((state, state.idle_since.get()?)));
-        let (state, since) = idle.min_by_key(|(state, since)| (state.is_known.get(), *since))?;
-        let enough = if state.is_known.get() {
-            self.yield_after
+        let (state, since) = idle.min_by_key(|(state, since)| (state.is_admitted.get(), *since))?;
+        let grace = if state.is_admitted.get() {
+            self.evict_after
         } else {
             Duration::ZERO
         };
-        Some((Rc::clone(state), since + enough))
+        Some((Rc::clone(state), since + grace))
     }
 }
 
 impl Slot {
-    /// Marks the client as introduced. Returns true on the first call.
+    /// Marks the client as admitted, which protects it from immediate eviction. Returns true on the first call.
     pub(crate) fn admit(&self) -> bool {
-        !self.state.is_known.replace(true)
+        !self.state.is_admitted.replace(true)
     }
 
     /// Marks the client as idle or busy.
@@ -154,9 +159,9 @@ impl Slot {
     }
 
     /// Waits until this client must give up its slot.
-    pub(crate) async fn wanted(&self) {
-        self.state.wanted.notified().await;
-        self.slots.yielded.add(1);
+    pub(crate) async fn evicted(&self) {
+        self.state.evicted.notified().await;
+        self.slots.evictions.add(1);
     }
 }
 
@@ -172,66 +177,74 @@ impl Drop for Slot {
 mod tests {
     use super::*;
 
-    const YIELD_AFTER: Duration = Duration::from_millis(50);
+    const EVICT_AFTER: Duration = Duration::from_millis(50);
     const WAIT: Duration = Duration::from_millis(300);
 
-    fn with_times(max: usize, yield_after: Duration) -> Rc<Slots> {
-        let losses = [(); 2].map(|()| Loss::logged(String::new(), |_| {}));
-        Slots::with_times(max, yield_after, WAIT, losses)
+    fn with_times(max: usize, evict_after: Duration) -> Rc<Slots> {
+        let losses = [(); 2].map(|()| LossCounter::with_logger(String::new(), |_| {}));
+        Slots::with_times(max, evict_after, WAIT, losses)
     }
 
     #[tokio::test]
-    async fn the_longest_idle_client_loses_its_place_and_without_one_the_next_is_refused() {
-        let slots = with_times(3, YIELD_AFTER);
+    async fn a_new_client_evicts_the_longest_idle_one_or_is_refused() {
+        let slots = with_times(3, EVICT_AFTER);
         let mut taken = Vec::new();
         for _ in 0..3 {
             let slot = slots.take().await.unwrap();
             assert!(slot.admit() && !slot.admit());
             taken.push(slot);
-            taken.iter().for_each(|slot| slot.set_idle(true));
+            for slot in &taken {
+                slot.set_idle(true);
+            }
         }
+
         let start = Instant::now();
         taken[1].set_idle(true);
         // The first is served again, so the third has been idle for longest.
         taken[0].set_idle(false);
         let third = taken.pop().unwrap();
-        let giving = async {
-            third.wanted().await;
+
+        let eviction = async {
+            third.evicted().await;
             drop(third);
             start.elapsed()
         };
-        let (next, after) = tokio::join!(slots.take(), giving);
+        let (next, after) = tokio::join!(slots.take(), eviction);
         assert!(
-            next.is_some() && after + Duration::from_millis(5) >= YIELD_AFTER,
+            next.is_some() && after + Duration::from_millis(5) >= EVICT_AFTER,
             "{after:?}"
         );
+
         // No client is idle.
         taken[1].set_idle(false);
         let start = Instant::now();
         assert!(slots.take().await.is_none());
         assert!(start.elapsed() >= WAIT);
+
         let start = Instant::now();
         for _ in 0..100 {
             assert!(slots.take().await.is_none());
         }
         assert!(start.elapsed() < 50 * WAIT, "each has waited");
+
         drop(next);
         assert!(slots.take().await.is_some());
     }
 
     #[tokio::test]
-    async fn unknown_clients_lose_their_place_first_and_at_once() {
+    async fn unadmitted_clients_are_evicted_first_and_at_once() {
         let slots = with_times(2, 100 * WAIT);
-        let known = slots.take().await.unwrap();
-        known.admit();
-        known.set_idle(true);
-        let stranger = slots.take().await.unwrap();
-        stranger.set_idle(true);
-        let giving = async {
-            stranger.wanted().await;
-            drop(stranger);
+        let admitted = slots.take().await.unwrap();
+        admitted.admit();
+        admitted.set_idle(true);
+        let unadmitted = slots.take().await.unwrap();
+        unadmitted.set_idle(true);
+
+        let eviction = async {
+            unadmitted.evicted().await;
+            drop(unadmitted);
         };
-        let (next, ()) = tokio::join!(slots.take(), giving);
+        let (next, ()) = tokio::join!(slots.take(), eviction);
         assert!(next.is_some());
     }
 }

@@ -11,13 +11,13 @@ use socket2::{Domain, SockAddr, Socket, Type};
 use tokio::net::UnixListener;
 
 use crate::listen::connection::Connection;
-use crate::listen::connection::Entrance;
+use crate::listen::connection::Origin;
 use fyrd_runtime::driver::LISTEN_BACKLOG;
 
 /// The mode of a socket file that only its owner can use.
-pub(super) const OWNER: u32 = 0o600;
+pub(super) const OWNER_MODE: u32 = 0o600;
 /// The mode of a socket file that the owner's group can also use.
-pub(super) const GROUP: u32 = 0o660;
+pub(super) const GROUP_MODE: u32 = 0o660;
 
 /// A listening socket and its file.
 #[derive(Debug)]
@@ -31,10 +31,10 @@ impl Listener {
     /// Creates the socket with this mode. Until `listen`, the socket refuses all connections, so the umask does not
     /// matter.
     pub(super) fn bind(path: &Path, mode: u32) -> io::Result<Listener> {
-        remove_if_dead(path)?;
+        remove_if_stale(path)?;
         let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
         socket.bind(&SockAddr::unix(path)?)?;
-        let file = SocketFile::remember(path)?;
+        let file = SocketFile::track(path)?;
         fs::set_permissions(path, Permissions::from_mode(mode))?;
         socket.listen(LISTEN_BACKLOG)?;
         socket.set_nonblocking(true)?;
@@ -57,13 +57,13 @@ impl Listener {
                 |pid| format!("local process {pid}"),
             ),
             source: "local".to_owned(),
-            entrance: Entrance::Only,
+            origin: Origin::SoleSocket,
         })
     }
 }
 
 /// Removes the socket file of a dead agent. If the file belongs to a live agent, or is no socket, that is an error.
-fn remove_if_dead(path: &Path) -> io::Result<()> {
+fn remove_if_stale(path: &Path) -> io::Result<()> {
     let in_use = || io::Error::from(io::ErrorKind::AddrInUse);
     match fs::symlink_metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -89,29 +89,29 @@ pub(super) fn probe(path: &Path) -> io::Result<()> {
 #[derive(Debug)]
 struct SocketFile {
     path: PathBuf,
-    identity: (u64, u64),
+    file_id: (u64, u64),
 }
 
 impl SocketFile {
-    fn remember(path: &Path) -> io::Result<SocketFile> {
+    fn track(path: &Path) -> io::Result<SocketFile> {
         Ok(SocketFile {
             // An absolute path, because the working directory may change.
             path: std::path::absolute(path)?,
-            identity: identity(path)?,
+            file_id: file_id(path)?,
         })
     }
 }
 
 impl Drop for SocketFile {
     fn drop(&mut self) {
-        if identity(&self.path).is_ok_and(|found| found == self.identity) {
+        if file_id(&self.path).is_ok_and(|found| found == self.file_id) {
             // If this fails, the next agent replaces the file.
             let _ = fs::remove_file(&self.path);
         }
     }
 }
 
-fn identity(path: &Path) -> io::Result<(u64, u64)> {
+fn file_id(path: &Path) -> io::Result<(u64, u64)> {
     let found = fs::symlink_metadata(path)?;
     Ok((found.dev(), found.ino()))
 }
@@ -125,17 +125,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_the_owner_can_use_the_file_and_it_is_removed_at_the_end() {
+    async fn the_socket_file_is_owner_only_and_removed_on_drop() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("rpc.sock");
-        let listener = Listener::bind(&path, OWNER).unwrap();
+        let listener = Listener::bind(&path, OWNER_MODE).unwrap();
         assert_eq!(mode(&path), 0o600);
+
         let (accepted, client) = tokio::join!(listener.accept(), tokio::net::UnixStream::connect(&path));
         client.unwrap();
         let expected = format!("local process {}", std::process::id());
         assert_eq!(accepted.unwrap().peer, expected);
+
         assert_eq!(
-            Listener::bind(&path, OWNER).unwrap_err().kind(),
+            Listener::bind(&path, OWNER_MODE).unwrap_err().kind(),
             io::ErrorKind::AddrInUse,
             "a live one stays"
         );
@@ -149,24 +151,27 @@ mod tests {
         let path = dir.path().join("rpc.sock");
         // Dropping the plain socket leaves the file, as a killed agent does.
         drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
-        let first = Listener::bind(&path, OWNER).unwrap();
+        let first = Listener::bind(&path, OWNER_MODE).unwrap();
+
         fs::remove_file(&path).unwrap();
-        let second = Listener::bind(&path, OWNER).unwrap();
+        let second = Listener::bind(&path, OWNER_MODE).unwrap();
         drop(first);
         assert!(path.exists(), "the file is the second one's by now");
         drop(second);
+
         fs::write(&path, "precious").unwrap();
         assert_eq!(
-            Listener::bind(&path, OWNER).unwrap_err().kind(),
+            Listener::bind(&path, OWNER_MODE).unwrap_err().kind(),
             io::ErrorKind::AddrInUse
         );
         assert_eq!(fs::read_to_string(&path).unwrap(), "precious");
+
         let missing = dir.path().join("no").join("rpc.sock");
         assert_eq!(
-            Listener::bind(&missing, OWNER).unwrap_err().kind(),
+            Listener::bind(&missing, OWNER_MODE).unwrap_err().kind(),
             io::ErrorKind::NotFound
         );
         let long = dir.path().join("x".repeat(200));
-        assert!(Listener::bind(&long, OWNER).is_err());
+        assert!(Listener::bind(&long, OWNER_MODE).is_err());
     }
 }

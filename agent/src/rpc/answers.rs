@@ -1,4 +1,4 @@
-//! The bodies of answers.
+//! The bodies of RPC responses.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -72,7 +72,7 @@ pub struct MembersResponse {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct CountedMembers {
-    /// The members that failed before the agent met them.
+    /// The members that had already failed when the agent first learned of them.
     pub inherited: Vec<Member>,
     /// The members that the agent lists.
     pub members: Vec<Member>,
@@ -121,7 +121,7 @@ pub struct PingResult {
     pub encrypted: bool,
     /// The size of a full-size datagram in bytes.
     pub full_size: u64,
-    /// The time of a full-size datagram.
+    /// The round-trip time of a full-size datagram.
     pub full_udp: Option<u64>,
     /// The name of the target's gateway, if it is known.
     pub gateway: String,
@@ -141,7 +141,7 @@ pub struct PingResult {
     pub through: String,
     /// True if the agent's datagrams take the TCP tunnel to its gateway.
     pub tunnelled: bool,
-    /// The time of a small datagram.
+    /// The round-trip time of a small datagram.
     pub udp: Option<u64>,
 }
 
@@ -149,7 +149,7 @@ pub struct PingResult {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct PingProblem {
-    /// The cause and the cure, for people.
+    /// The cause and the fix, for humans.
     pub advice: String,
     /// The cause, for programs (docs/troubleshooting.md#test-the-network-with-fyrd-ping).
     pub kind: String,
@@ -161,7 +161,7 @@ pub struct PingProblem {
 pub struct MembersLongResponse {
     /// The members.
     pub members: Vec<Member>,
-    /// Further facts about each member, in the same order.
+    /// More details about each member, in the same order.
     pub reports: Vec<MemberReport>,
     /// The sites, if a tag names them and the request asks for all members.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -176,11 +176,11 @@ pub struct SiteReport {
     pub members: u64,
     /// The value of the tag. Empty for members without the tag.
     pub name: String,
-    /// True if the agent stands at this site.
+    /// True if this is the agent's own site.
     pub own: bool,
-    /// The number of members that are ready for work.
+    /// The number of members that are ready for traffic.
     pub ready: u64,
-    /// The usual round trip from the agent in microseconds, if it is known.
+    /// The typical round-trip time from the agent in microseconds, if it is known.
     pub round_trip: Option<u64>,
     /// The number of seconds since all members of the site have failed together, if they have.
     pub silent: Option<u64>,
@@ -207,11 +207,11 @@ pub struct MemberReport {
     pub keys: String,
     /// The fingerprint of the member's key while it turns encryption on; otherwise empty.
     pub primary_key: String,
-    /// The member's step of turning encryption on, from 1 to 3. 0 if it has no key, or does not tell.
+    /// The member's step of turning encryption on, from 1 to 3. 0 if it has no key, or does not report the step.
     pub step: u8,
     /// The number of seconds since the member's agent started.
     pub uptime: u64,
-    /// The version of the member's program; empty if it is unknown.
+    /// The member's Fyrd version; empty if it is unknown.
     pub version: String,
 }
 
@@ -231,7 +231,7 @@ pub struct HandlerReport {
     pub about: String,
     /// The command line, or the path of an ignored file.
     pub command: String,
-    /// The reason why the agent ignores the file, with the cure. Empty for a handler that runs.
+    /// Why the agent ignores the file, and how to fix that. Empty for a handler that runs.
     pub ignored: String,
     /// The time and the reason of the last failed run; empty if none has failed since the agent started.
     pub last_failure: String,
@@ -261,7 +261,7 @@ pub struct OwnKeyReport {
     pub cipher: String,
     /// The fingerprint.
     pub fingerprint: String,
-    /// True if the agent keeps the key from other members.
+    /// True if the agent withholds the key from other members.
     pub held_back: bool,
 }
 
@@ -271,7 +271,8 @@ pub struct OwnKeyReport {
 pub struct HostsResponse {
     /// The hosts, by name.
     pub hosts: Vec<HostReport>,
-    /// What would spoil a rotation after a theft, apart from young keys and members without a host key.
+    /// Problems that would break a rotation that excludes a stolen host, apart from recently learned keys and members
+    /// without a host key.
     pub problems: Vec<String>,
     /// One line for each revoked key.
     pub revocations: Vec<String>,
@@ -313,7 +314,7 @@ pub struct HostReport {
 pub struct RotateWithoutResponse {
     /// The hosts that have not confirmed the step, with the reasons.
     pub doubts: BTreeMap<String, String>,
-    /// After the step `seal`, a text with the new key for each host.
+    /// After the step `seal`, a recovery token with the new key for each host.
     pub texts: BTreeMap<String, String>,
 }
 
@@ -410,12 +411,12 @@ mod key_counts {
     }
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<SecretCounts>, D::Error> {
-        from.deserialize_option(Keys)
+        from.deserialize_option(KeyCountsVisitor)
     }
 
-    struct Keys;
+    struct KeyCountsVisitor;
 
-    impl<'de> Visitor<'de> for Keys {
+    impl<'de> Visitor<'de> for KeyCountsVisitor {
         type Value = Option<SecretCounts>;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -21,7 +21,7 @@ use crate::rpc::stats::Stats;
 use fyrd_runtime::members::ready::DRAIN;
 use fyrd_runtime::problem::{Advice, KEY};
 
-/// The time limit for connecting, and for sending a request.
+/// The timeout for connecting, and for sending a request.
 pub const DIAL_AND_WRITE_LIMIT: Duration = Duration::from_secs(10);
 
 /// The maximum time that an agent waits for the reports of members.
@@ -29,7 +29,7 @@ pub const SURVEY_TIME_MAX: Duration = Duration::from_secs(15);
 
 /// The maximum number of records that the client keeps while it waits for an answer. An agent buffers at most 512
 /// records for a slow subscriber, so more than this means a misbehaving agent.
-const MAX_KEPT_RECORDS: usize = 64 << 10;
+const MAX_BUFFERED_RECORDS: usize = 64 << 10;
 
 /// The reason why a call failed. The texts are those of Serf's command line.
 #[derive(Debug, thiserror::Error)]
@@ -57,10 +57,10 @@ pub enum ClientError {
     Malformed(#[from] CodecError),
     /// The agent answered a request that was not made.
     #[error("the agent responded to request {0}, which was never sent")]
-    Unasked(u64),
+    UnexpectedSeq(u64),
     /// Too many records arrived before an answer.
-    #[error("the agent sent more than {MAX_KEPT_RECORDS} records before its response")]
-    Flooded,
+    #[error("the agent sent more than {MAX_BUFFERED_RECORDS} records before its response")]
+    TooManyRecords,
 }
 
 impl ClientError {
@@ -85,7 +85,7 @@ impl Advice for ClientError {
 
 /// Advice about a refusal. The agent may be Serf's and only sends a text, so this function has to search that text.
 pub(crate) fn advice_on_refusal(text: &str) -> Option<&'static str> {
-    const KNOWN: [(&str, &str); 5] = [
+    const ADVICE_BY_ERROR: [(&str, &str); 5] = [
         (
             "Invalid authentication token",
             "The agent has a different token, or none. Pass the rpc_auth value from its configuration with -rpc-auth \
@@ -103,7 +103,7 @@ pub(crate) fn advice_on_refusal(text: &str) -> Option<&'static str> {
             "Valid levels are trace, debug, info, warn and err.",
         ),
     ];
-    let known = KNOWN.iter().find(|(part, _)| text.contains(part));
+    let known = ADVICE_BY_ERROR.iter().find(|(part, _)| text.contains(part));
     known.map(|(_, advice)| *advice)
 }
 
@@ -130,13 +130,13 @@ enum Subscription {
 
 /// A connection to an agent, after the handshake.
 pub struct Client {
-    /// The time limit for requests that the agent can answer at once; `None` means no limit.
+    /// The timeout for requests that the agent can answer at once; `None` means no limit.
     max_wait: Option<Duration>,
     reader: FrameReader<ReadHalf<Box<dyn Stream>>>,
     writer: WriteHalf<Box<dyn Stream>>,
     last_seq: u64,
     subscriptions: BTreeMap<u64, Subscription>,
-    kept: VecDeque<(u64, Record)>,
+    buffered: VecDeque<(u64, Record)>,
     /// The header of a record whose body has not arrived yet. Keeping it here makes calls cancel safe.
     header: Option<ResponseHeader>,
 }
@@ -150,7 +150,7 @@ impl fmt::Debug for Client {
 }
 
 impl Client {
-    /// Connects to `HOST:PORT` or `unix:PATH` and performs the handshake. `max_wait` is the time limit for requests
+    /// Connects to `HOST:PORT` or `unix:PATH` and performs the handshake. `max_wait` is the timeout for requests
     /// that the agent can answer at once. Joins, leaves and changes of keys and tags have no limit.
     pub async fn connect(address: &str, max_wait: Option<Duration>) -> Result<Client, ClientError> {
         let stream = dial(address, DIAL_AND_WRITE_LIMIT).await?;
@@ -166,23 +166,24 @@ impl Client {
             writer,
             last_seq: 0,
             subscriptions: BTreeMap::new(),
-            kept: VecDeque::new(),
+            buffered: VecDeque::new(),
             header: None,
         };
+
         client
-            .order(&Request::Handshake(HandshakeRequest { version: IPC_VERSION }))
+            .call(&Request::Handshake(HandshakeRequest { version: IPC_VERSION }))
             .await?;
         Ok(client)
     }
 
     /// Sends the agent's token.
     pub async fn auth(&mut self, token: Zeroizing<String>) -> Result<(), ClientError> {
-        self.order(&Request::Auth(AuthRequest { auth_key: token })).await
+        self.call(&Request::Auth(AuthRequest { auth_key: token })).await
     }
 
     /// Lists all members.
     pub async fn members(&mut self) -> Result<Vec<Member>, ClientError> {
-        self.ask::<MembersResponse>(&Request::Members)
+        self.fetch::<MembersResponse>(&Request::Members)
             .await
             .map(|answer| answer.members)
     }
@@ -192,31 +193,31 @@ impl Client {
         &mut self,
         filter: MembersFilteredRequest,
     ) -> Result<Vec<Member>, ClientError> {
-        self.ask::<MembersResponse>(&Request::MembersFiltered(filter))
+        self.fetch::<MembersResponse>(&Request::MembersFiltered(filter))
             .await
             .map(|answer| answer.members)
     }
 
-    /// Lists the members that match, including those that failed before the agent met them.
+    /// Lists the members that match, including those that had already failed when the agent first learned of them.
     pub async fn counted_members(
         &mut self,
         filter: MembersFilteredRequest,
     ) -> Result<CountedMembers, ClientError> {
         let inherited = true;
-        self.ask(&Request::MembersFiltered(MembersFilteredRequest {
+        self.fetch(&Request::MembersFiltered(MembersFilteredRequest {
             inherited,
             ..filter
         }))
         .await
     }
 
-    /// Lists the members that match, with further facts about each, and the sites if all members match.
+    /// Lists the members that match, with more details about each, and the sites if all members match.
     pub async fn members_long(
         &mut self,
         filter: MembersFilteredRequest,
     ) -> Result<(Vec<(Member, MemberReport)>, Vec<SiteReport>), ClientError> {
         let request = Request::MembersLong(filter);
-        let answer: MembersLongResponse = self.ask_extension(&request).await?;
+        let answer: MembersLongResponse = self.fetch_extension(&request).await?;
         let missing = std::iter::repeat_with(MemberReport::default);
         let reports = answer.reports.into_iter().chain(missing);
         Ok((answer.members.into_iter().zip(reports).collect(), answer.sites))
@@ -230,17 +231,17 @@ impl Client {
             existing,
             replay,
         });
-        self.ask(&request).await
+        self.fetch(&request).await
     }
 
     /// Makes the agent leave the cluster and exit. Returns when the agent has left.
     pub async fn leave(&mut self) -> Result<(), ClientError> {
-        self.order(&Request::Leave).await
+        self.call(&Request::Leave).await
     }
 
     /// Marks a failed member as left, or removes it.
     pub async fn force_leave(&mut self, node: String, prune: bool) -> Result<(), ClientError> {
-        self.order(&Request::ForceLeave(ForceLeaveRequest { node, prune }))
+        self.call(&Request::ForceLeave(ForceLeaveRequest { node, prune }))
             .await
     }
 
@@ -252,7 +253,7 @@ impl Client {
     ) -> Result<Vec<String>, ClientError> {
         let failed_for = u64::try_from(failed_for.as_nanos()).unwrap_or(u64::MAX);
         let request = Request::ForceLeaveFailed(ForceLeaveFailedRequest { failed_for, prune });
-        let answer: ForceLeaveFailedResponse = self.ask_extension(&request).await?;
+        let answer: ForceLeaveFailedResponse = self.fetch_extension(&request).await?;
         Ok(answer.names)
     }
 
@@ -267,7 +268,7 @@ impl Client {
             tags,
             ..TagsRequest::default()
         };
-        self.order(&Request::Tags(request)).await
+        self.call(&Request::Tags(request)).await
     }
 
     /// Ends the drain of the agent's host once its checks pass, or after this time. A Serf agent or an older
@@ -278,42 +279,42 @@ impl Client {
             end_drain: Some(u64::try_from(max_wait.as_nanos()).unwrap_or(u64::MAX)),
             ..TagsRequest::default()
         };
-        self.order(&Request::Tags(request)).await
+        self.call(&Request::Tags(request)).await
     }
 
     /// Reads the agent's statistics, in groups.
     pub async fn stats(&mut self) -> Result<Stats, ClientError> {
-        Ok(self.ask::<StatsResponse>(&Request::Stats).await?.0)
+        Ok(self.fetch::<StatsResponse>(&Request::Stats).await?.0)
     }
 
     /// Lists the agent's event handlers, and the files that cannot be handlers.
     pub async fn handlers(&mut self) -> Result<Vec<HandlerReport>, ClientError> {
-        let answer: HandlersResponse = self.ask_extension(&Request::Handlers).await?;
+        let answer: HandlersResponse = self.fetch_extension(&Request::Handlers).await?;
         Ok(answer.handlers)
     }
 
     /// Lists the members whose last acknowledgement of a query was relayed, each with its relay.
     pub async fn relayed_acks(&mut self) -> Result<BTreeMap<String, String>, ClientError> {
-        let answer: RelayedAcksResponse = self.ask_extension(&Request::RelayedAcks).await?;
+        let answer: RelayedAcksResponse = self.fetch_extension(&Request::RelayedAcks).await?;
         Ok(answer.relays)
     }
 
     /// Has the agent test its network path to other hosts.
     pub async fn ping(&mut self, request: PingRequest) -> Result<Vec<PingResult>, ClientError> {
-        let answer: PingResponse = self.ask_extension(&Request::Ping(request)).await?;
+        let answer: PingResponse = self.fetch_extension(&Request::Ping(request)).await?;
         Ok(answer.results)
     }
 
     /// Reads a node's network coordinate, if the agent knows it.
     pub async fn get_coordinate(&mut self, node: String) -> Result<Option<Coordinate>, ClientError> {
         let request = Request::GetCoordinate(CoordinateRequest { node });
-        let answer = self.ask::<CoordinateResponse>(&request).await?;
+        let answer = self.fetch::<CoordinateResponse>(&request).await?;
         Ok(answer.ok.then_some(answer.coord))
     }
 
     /// Sends a user event.
     pub async fn event(&mut self, event: EventRequest) -> Result<(), ClientError> {
-        self.order(&Request::Event(event)).await
+        self.call(&Request::Event(event)).await
     }
 
     /// Installs, uses, removes or lists keys. The answer comes together with the agent's error text, which is empty for
@@ -325,8 +326,9 @@ impl Client {
             KeyOperation::Remove(key) => Request::RemoveKey(KeyRequest { key }),
             KeyOperation::List => Request::ListKeys,
         };
+
         let seq = self.send(&request).await?;
-        let error = self.answer(seq).await?;
+        let error = self.read_response(seq).await?;
         match self.body::<KeyResponse>(&error).await? {
             Some(response) => Ok((response, error)),
             None => Err(ClientError::Refused(error)),
@@ -335,21 +337,21 @@ impl Client {
 
     /// Changes or lists the keys of this agent alone.
     pub async fn own_keys(&mut self, request: OwnKeysRequest) -> Result<Vec<OwnKeyReport>, ClientError> {
-        let answer: OwnKeysResponse = self.ask_extension(&Request::OwnKeys(request)).await?;
+        let answer: OwnKeysResponse = self.fetch_extension(&Request::OwnKeys(request)).await?;
         Ok(answer.keys)
     }
 
     /// Lists the host keys, after the changes that the request asks for.
     pub async fn hosts(&mut self, request: HostsRequest) -> Result<HostsResponse, ClientError> {
-        self.ask_extension(&Request::Hosts(request)).await
+        self.fetch_extension(&Request::Hosts(request)).await
     }
 
     /// Starts or continues a rotation that ends with this connection, and waits a moment for its progress.
     pub async fn rotate(&mut self, request: RotateRequest) -> Result<RotateResponse, ClientError> {
-        self.ask_extension(&Request::Rotate(request)).await
+        self.fetch_extension(&Request::Rotate(request)).await
     }
 
-    /// Takes a step of a rotation that leaves a host out, on these members.
+    /// Runs one step of a rotation that excludes a host, on these members.
     pub async fn rotate_without(
         &mut self,
         step: &str,
@@ -357,7 +359,7 @@ impl Client {
     ) -> Result<RotateWithoutResponse, ClientError> {
         let step = step.to_owned();
         let request = Request::RotateWithout(RotateWithoutRequest { members, step });
-        self.ask_extension(&request).await
+        self.fetch_extension(&request).await
     }
 
     /// Starts a query. Returns the number that its records carry.
@@ -386,22 +388,21 @@ impl Client {
 
     /// Ends a stream or monitor, and drops its remaining records.
     pub async fn stop(&mut self, subscription: u64) -> Result<(), ClientError> {
-        self.end(subscription);
-        self.kept.retain(|(seq, _)| *seq != subscription);
-        self.order(&Request::Stop(StopRequest { stop: subscription }))
+        self.mark_ended(subscription);
+        self.buffered.retain(|(seq, _)| *seq != subscription);
+        self.call(&Request::Stop(StopRequest { stop: subscription }))
             .await
     }
 
     /// Answers a query that came as an event.
     pub async fn respond(&mut self, id: u64, payload: Vec<u8>) -> Result<(), ClientError> {
-        self.order(&Request::Respond(RespondRequest { id, payload }))
-            .await
+        self.call(&Request::Respond(RespondRequest { id, payload })).await
     }
 
     /// Waits for the next record of any subscription. Returns it with the subscription's number. Cancel safe.
     pub async fn next_record(&mut self) -> Result<(u64, Record), ClientError> {
         loop {
-            if let Some(record) = self.kept.pop_front() {
+            if let Some(record) = self.buffered.pop_front() {
                 return Ok(record);
             }
             let header = self.receive_header().await?;
@@ -410,40 +411,43 @@ impl Client {
     }
 
     /// Sends a request whose answer has no body.
-    async fn order(&mut self, request: &Request) -> Result<(), ClientError> {
+    async fn call(&mut self, request: &Request) -> Result<(), ClientError> {
         let max_wait = self.timeout_for(request);
-        within(max_wait, self.order_patiently(request)).await
+        with_timeout(max_wait, self.call_without_timeout(request)).await
     }
 
-    async fn order_patiently(&mut self, request: &Request) -> Result<(), ClientError> {
+    async fn call_without_timeout(&mut self, request: &Request) -> Result<(), ClientError> {
         let seq = self.send(request).await?;
-        match self.answer(seq).await? {
+        match self.read_response(seq).await? {
             error if error.is_empty() => Ok(()),
             error => Err(ClientError::Refused(error)),
         }
     }
 
     /// Sends a request whose answer has a body. Most errors come with a body too.
-    async fn ask<B: DeserializeOwned>(&mut self, request: &Request) -> Result<B, ClientError> {
+    async fn fetch<B: DeserializeOwned>(&mut self, request: &Request) -> Result<B, ClientError> {
         let max_wait = self.timeout_for(request);
-        within(max_wait, self.ask_patiently(request)).await
+        with_timeout(max_wait, self.fetch_without_timeout(request)).await
     }
 
-    /// Like `ask`, for a command that Serf and older releases may not know.
-    async fn ask_extension<B: DeserializeOwned>(&mut self, request: &Request) -> Result<B, ClientError> {
-        self.ask(request).await.map_err(ClientError::or_unsupported)
+    /// Like `fetch`, for a command that Serf and older releases may not know.
+    async fn fetch_extension<B: DeserializeOwned>(&mut self, request: &Request) -> Result<B, ClientError> {
+        self.fetch(request).await.map_err(ClientError::or_unsupported)
     }
 
-    async fn ask_patiently<B: DeserializeOwned>(&mut self, request: &Request) -> Result<B, ClientError> {
+    async fn fetch_without_timeout<B: DeserializeOwned>(
+        &mut self,
+        request: &Request,
+    ) -> Result<B, ClientError> {
         let seq = self.send(request).await?;
-        let error = self.answer(seq).await?;
+        let error = self.read_response(seq).await?;
         match self.body(&error).await? {
             Some(body) if error.is_empty() => Ok(body),
             _ => Err(ClientError::Refused(error)),
         }
     }
 
-    /// The time limit for the answer to this request.
+    /// The timeout for the answer to this request.
     fn timeout_for(&self, request: &Request) -> Option<Duration> {
         match request {
             Request::Join(_)
@@ -460,7 +464,7 @@ impl Client {
     }
 
     async fn subscribe(&mut self, request: &Request, kind: Subscription) -> Result<u64, ClientError> {
-        self.order(request).await?;
+        self.call(request).await?;
         self.subscriptions.insert(self.last_seq, kind);
         Ok(self.last_seq)
     }
@@ -480,7 +484,7 @@ impl Client {
     }
 
     /// Reads until the answer to request `seq`, and returns its error text.
-    async fn answer(&mut self, seq: u64) -> Result<String, ClientError> {
+    async fn read_response(&mut self, seq: u64) -> Result<String, ClientError> {
         loop {
             let header = self.receive_header().await?;
             if header.seq == seq {
@@ -492,8 +496,8 @@ impl Client {
                 return Err(ClientError::Refused(header.error));
             }
             self.receive_record(header.seq).await?;
-            if self.kept.len() > MAX_KEPT_RECORDS {
-                return Err(ClientError::Flooded);
+            if self.buffered.len() > MAX_BUFFERED_RECORDS {
+                return Err(ClientError::TooManyRecords);
             }
         }
     }
@@ -501,12 +505,12 @@ impl Client {
     /// Reads the body of an answer. `None` if there is no body, because the agent sent an error before it read the
     /// command.
     async fn body<B: DeserializeOwned>(&mut self, error: &str) -> Result<Option<B>, ClientError> {
-        const BODILESS: [&str; 3] = [
+        const ERRORS_WITHOUT_BODY: [&str; 3] = [
             "Authentication required",
             "Handshake required",
             "Unsupported command",
         ];
-        if BODILESS.contains(&error) {
+        if ERRORS_WITHOUT_BODY.contains(&error) {
             return Ok(None);
         }
         match self.receive().await {
@@ -526,7 +530,10 @@ impl Client {
     /// Reads the record that follows a header of the subscription `seq`. The record is kept unless the subscription has
     /// ended.
     async fn receive_record(&mut self, seq: u64) -> Result<(), ClientError> {
-        let kind = *self.subscriptions.get(&seq).ok_or(ClientError::Unasked(seq))?;
+        let kind = *self
+            .subscriptions
+            .get(&seq)
+            .ok_or(ClientError::UnexpectedSeq(seq))?;
         let bytes = self.receive().await?;
         let record = match kind {
             Subscription::Ended => None,
@@ -535,6 +542,7 @@ impl Client {
             Subscription::Answers => Some(Record::Query(decode(bytes)?)),
         };
         self.header = None;
+
         let Some(mut record) = record else { return Ok(()) };
         if let Record::Query(answer) = &mut record
             && answer.from.is_empty()
@@ -542,13 +550,14 @@ impl Client {
             // Serf's agent may send empty answers just before the end of a query. Serf's own client also
             // stops at the first empty answer.
             answer.r#type = QueryRecordKind::Done;
-            self.end(seq);
+            self.mark_ended(seq);
         }
-        self.kept.push_back((seq, record));
+
+        self.buffered.push_back((seq, record));
         Ok(())
     }
 
-    fn end(&mut self, subscription: u64) {
+    fn mark_ended(&mut self, subscription: u64) {
         self.subscriptions.insert(subscription, Subscription::Ended);
     }
 
@@ -564,7 +573,7 @@ impl Client {
 }
 
 /// Waits for an answer for at most `max_wait`.
-async fn within<T>(
+async fn with_timeout<T>(
     max_wait: Option<Duration>,
     answer: impl Future<Output = Result<T, ClientError>>,
 ) -> Result<T, ClientError> {
@@ -609,186 +618,4 @@ impl fmt::Debug for KeyOperation {
 }
 
 #[cfg(test)]
-mod tests {
-    use tokio::io::{AsyncReadExt, DuplexStream};
-
-    use super::*;
-    use crate::rpc::codec::encode_into;
-
-    /// An agent that accepts a number of requests and then sends prepared bytes.
-    struct Agent(DuplexStream);
-
-    impl Agent {
-        async fn shake_hands() -> (Client, Agent) {
-            let (ours, theirs) = tokio::io::duplex(1 << 16);
-            let mut agent = Agent(theirs);
-            agent.answer(1, "").await;
-            (Client::over(Box::new(ours), None).await.unwrap(), agent)
-        }
-
-        async fn send(&mut self, body: &(impl serde::Serialize + Sync)) {
-            let mut bytes = Vec::new();
-            encode_into(body, &mut bytes).unwrap();
-            self.0.write_all(&bytes).await.unwrap();
-        }
-
-        async fn answer(&mut self, seq: u64, error: &str) {
-            self.send(&ResponseHeader {
-                error: error.to_owned(),
-                seq,
-            })
-            .await;
-        }
-    }
-
-    fn log(text: &str) -> LogRecord {
-        LogRecord { log: text.to_owned() }
-    }
-
-    #[tokio::test]
-    async fn a_call_gets_its_answer() {
-        let (mut client, mut agent) = Agent::shake_hands().await;
-        agent.answer(2, "").await;
-        let joined = JoinResponse {
-            num: 3,
-            failed: vec!["b".into()],
-        };
-        agent.send(&joined).await;
-        assert_eq!(client.join(vec!["a".into()], false).await.unwrap(), joined);
-        let mut sent = [0; 200];
-        let length = agent.0.read(&mut sent).await.unwrap();
-        let mut expected = Request::Handshake(HandshakeRequest { version: 1 })
-            .encode(1)
-            .unwrap()
-            .to_vec();
-        let join = JoinRequest {
-            detail: true,
-            existing: vec!["a".into()],
-            replay: false,
-        };
-        expected.extend_from_slice(&Request::Join(join).encode(2).unwrap());
-        assert_eq!(sent[..length], expected);
-    }
-
-    #[tokio::test]
-    async fn records_between_answers_are_kept() {
-        let (mut client, mut agent) = Agent::shake_hands().await;
-        agent.answer(2, "").await;
-        assert_eq!(client.monitor("INFO".into()).await.unwrap(), 2);
-        agent.answer(2, "").await;
-        agent.send(&log("one")).await;
-        agent.answer(3, "").await;
-        client.force_leave("x".into(), false).await.unwrap();
-        agent.answer(2, "").await;
-        agent.send(&log("two")).await;
-        assert_eq!(
-            client.next_record().await.unwrap(),
-            (2, Record::Log("one".into()))
-        );
-        assert_eq!(
-            client.next_record().await.unwrap(),
-            (2, Record::Log("two".into()))
-        );
-    }
-
-    #[tokio::test]
-    async fn a_dropped_wait_loses_nothing() {
-        let (mut client, mut agent) = Agent::shake_hands().await;
-        agent.answer(2, "").await;
-        client.monitor("INFO".into()).await.unwrap();
-        agent.answer(2, "").await;
-        tokio::select! {
-            biased;
-            record = client.next_record() => panic!("{record:?}"),
-            () = tokio::task::yield_now() => {}
-        }
-        agent.send(&log("one")).await;
-        assert_eq!(
-            client.next_record().await.unwrap(),
-            (2, Record::Log("one".into()))
-        );
-    }
-
-    #[tokio::test]
-    async fn records_of_a_stopped_stream_are_dropped() {
-        let (mut client, mut agent) = Agent::shake_hands().await;
-        agent.answer(2, "").await;
-        client.monitor("INFO".into()).await.unwrap();
-        agent.answer(2, "").await;
-        agent.send(&log("late")).await;
-        agent.answer(3, "").await;
-        client.stop(2).await.unwrap();
-        drop(agent);
-        assert!(matches!(client.next_record().await, Err(ClientError::Closed)));
-    }
-
-    #[tokio::test]
-    async fn an_empty_name_ends_a_query() {
-        let (mut client, mut agent) = Agent::shake_hands().await;
-        agent.answer(2, "").await;
-        client.query(QueryRequest::default()).await.unwrap();
-        let spurious = QueryRecord {
-            r#type: QueryRecordKind::Ack,
-            ..QueryRecord::default()
-        };
-        for _ in 0..2 {
-            agent.answer(2, "").await;
-            agent.send(&spurious).await;
-        }
-        assert_eq!(
-            client.next_record().await.unwrap(),
-            (2, Record::Query(QueryRecord::default()))
-        );
-        drop(agent);
-        assert!(matches!(client.next_record().await, Err(ClientError::Closed)));
-    }
-
-    #[tokio::test]
-    async fn errors_come_with_and_without_bodies() {
-        let (mut client, mut agent) = Agent::shake_hands().await;
-        agent.answer(2, "cannot join").await;
-        agent.send(&JoinResponse::default()).await;
-        assert_eq!(
-            client.join(vec![], false).await.unwrap_err().to_string(),
-            "cannot join"
-        );
-        agent.answer(3, "Authentication required").await;
-        assert_eq!(
-            client.members().await.unwrap_err().to_string(),
-            "Authentication required"
-        );
-        agent.answer(4, "1/2 nodes reported failure").await;
-        agent
-            .send(&KeyResponse {
-                num_err: 1,
-                ..KeyResponse::default()
-            })
-            .await;
-        let (response, error) = client.keys(KeyOperation::List).await.unwrap();
-        assert_eq!(
-            (response.num_err, error.as_str()),
-            (1, "1/2 nodes reported failure")
-        );
-        let last_words = async {
-            agent.answer(5, "last words").await;
-            drop(agent);
-        };
-        let (result, ()) = tokio::join!(client.stats(), last_words);
-        assert_eq!(result.unwrap_err().to_string(), "last words");
-    }
-
-    #[tokio::test]
-    async fn a_closed_connection_and_malformed_bytes_are_different_errors() {
-        let (mut client, mut agent) = Agent::shake_hands().await;
-        agent.answer(9, "").await;
-        assert!(matches!(client.leave().await, Err(ClientError::Unasked(9))));
-        let (mut client, mut agent) = Agent::shake_hands().await;
-        agent.0.write_all(&[0xc1]).await.unwrap();
-        assert!(matches!(client.leave().await, Err(ClientError::Malformed(_))));
-        let (mut client, agent) = Agent::shake_hands().await;
-        let waiting = client.leave();
-        let close = async { drop(agent) };
-        let (result, ()) = tokio::join!(waiting, close);
-        assert_eq!(result.unwrap_err().to_string(), "client closed");
-    }
-}
+mod tests;

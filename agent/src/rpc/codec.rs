@@ -77,19 +77,19 @@ pub fn encode_into<T: Serialize + ?Sized>(value: &T, out: &mut Vec<u8>) -> Resul
 /// Decodes one object. A scan must have found the object complete and within the limit.
 pub fn decode<T: DeserializeOwned>(object: &[u8]) -> Result<T, CodecError> {
     let reader = &mut Reader::new(object);
-    T::deserialize(Lenient {
+    T::deserialize(LenientDeserializer {
         reader,
         field: "body",
     })
 }
 
-/// A value with the name of its field, for errors.
-struct Lenient<'r, 'de> {
+/// Deserializes one value. It keeps the name of the value's field for error messages.
+struct LenientDeserializer<'r, 'de> {
     reader: &'r mut Reader<'de>,
     field: &'static str,
 }
 
-impl<'de> Lenient<'_, 'de> {
+impl<'de> LenientDeserializer<'_, 'de> {
     fn read<T>(self, read: impl FnOnce(&mut Reader<'de>) -> Result<T, Fault>) -> Result<T, CodecError> {
         let field = self.field;
         read(self.reader).map_err(|fault| CodecError::Field { field, fault })
@@ -104,7 +104,7 @@ macro_rules! numbers {
     };
 }
 
-impl<'de> Deserializer<'de> for Lenient<'_, 'de> {
+impl<'de> Deserializer<'de> for LenientDeserializer<'_, 'de> {
     type Error = CodecError;
 
     numbers! {
@@ -160,21 +160,29 @@ impl<'de> Deserializer<'de> for Lenient<'_, 'de> {
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, CodecError> {
-        let Lenient { reader, field } = self;
-        let left = reader
+        let LenientDeserializer { reader, field } = self;
+        let remaining = reader
             .open_array(usize::MAX)
             .map_err(|fault| CodecError::Field { field, fault })?;
-        let list = visitor.visit_seq(Items { reader, field, left })?;
+        let list = visitor.visit_seq(Items {
+            reader,
+            field,
+            remaining,
+        })?;
         reader.close();
         Ok(list)
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, CodecError> {
-        let Lenient { reader, field } = self;
-        let left = reader
+        let LenientDeserializer { reader, field } = self;
+        let remaining = reader
             .open_map(usize::MAX)
             .map_err(|fault| CodecError::Field { field, fault })?;
-        let map = visitor.visit_map(Items { reader, field, left })?;
+        let map = visitor.visit_map(Items {
+            reader,
+            field,
+            remaining,
+        })?;
         reader.close();
         Ok(map)
     }
@@ -185,8 +193,8 @@ impl<'de> Deserializer<'de> for Lenient<'_, 'de> {
         names: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, CodecError> {
-        let found = self.read(|reader| named(reader, names))?;
-        visitor.visit_map(Named {
+        let found = self.read(|reader| find_fields(reader, names))?;
+        visitor.visit_map(StructFields {
             fields: found.into_iter(),
             value: None,
         })
@@ -227,7 +235,7 @@ fn signed_32(reader: &mut Reader<'_>) -> Result<i32, Fault> {
 
 /// Finds the fields of a struct by name or by position. A position is written as digits, which are never the name of a
 /// field.
-fn named<'de>(
+fn find_fields<'de>(
     reader: &mut Reader<'de>,
     names: &'static [&'static str],
 ) -> Result<Vec<(&'static str, Reader<'de>)>, Fault> {
@@ -236,16 +244,17 @@ fn named<'de>(
         Shape::Map(len) => (len, true),
         Shape::Array(len) => (len, false),
     };
-    for place in 0..len {
+
+    for position in 0..len {
         let name = if by_name {
             // Keys that are not text are treated as unknown.
             let key = reader.clone().bytes().unwrap_or_default();
             reader.skip()?;
             names
                 .iter()
-                .find(|name| name.as_bytes() == key && !is_place(name))
+                .find(|name| name.as_bytes() == key && !is_position(name))
         } else {
-            names.iter().find(|name| name.parse() == Ok(place))
+            names.iter().find(|name| name.parse() == Ok(position))
         };
         if let Some(name) = name {
             found.retain(|(earlier, _)| earlier != name);
@@ -253,21 +262,22 @@ fn named<'de>(
         }
         reader.skip()?;
     }
+
     reader.close();
     Ok(found)
 }
 
-fn is_place(name: &str) -> bool {
+fn is_position(name: &str) -> bool {
     name.starts_with(|first: char| first.is_ascii_digit())
 }
 
 /// The fields of a struct.
-struct Named<'de> {
+struct StructFields<'de> {
     fields: std::vec::IntoIter<(&'static str, Reader<'de>)>,
     value: Option<(&'static str, Reader<'de>)>,
 }
 
-impl<'de> MapAccess<'de> for Named<'de> {
+impl<'de> MapAccess<'de> for StructFields<'de> {
     type Error = CodecError;
 
     fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, CodecError> {
@@ -280,7 +290,7 @@ impl<'de> MapAccess<'de> for Named<'de> {
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, CodecError> {
         let (field, mut reader) = self.value.take().unwrap_or(("body", Reader::new(&[])));
-        seed.deserialize(Lenient {
+        seed.deserialize(LenientDeserializer {
             reader: &mut reader,
             field,
         })
@@ -291,22 +301,22 @@ impl<'de> MapAccess<'de> for Named<'de> {
 struct Items<'r, 'de> {
     reader: &'r mut Reader<'de>,
     field: &'static str,
-    left: u32,
+    remaining: u32,
 }
 
 impl<'de> Items<'_, 'de> {
-    fn item(&mut self) -> Lenient<'_, 'de> {
-        Lenient {
+    fn item(&mut self) -> LenientDeserializer<'_, 'de> {
+        LenientDeserializer {
             reader: self.reader,
             field: self.field,
         }
     }
 
     fn next_item<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, CodecError> {
-        match self.left.checked_sub(1) {
+        match self.remaining.checked_sub(1) {
             None => Ok(None),
-            Some(left) => {
-                self.left = left;
+            Some(remaining) => {
+                self.remaining = remaining;
                 seed.deserialize(self.item()).map(Some)
             }
         }
@@ -370,19 +380,19 @@ mod tests {
 
     #[derive(Debug, Default, PartialEq, Deserialize)]
     #[serde(default, rename_all = "PascalCase")]
-    struct One<T> {
+    struct Sample<T> {
         #[serde(alias = "1")]
         a: T,
         #[serde(alias = "0")]
         b: String,
     }
 
-    /// An object with field `A`, and a text in field `B`.
+    /// Decodes an object, and returns its field `A`.
     fn read<T: Default + DeserializeOwned>(object: &[u8]) -> Result<T, CodecError> {
-        decode::<One<T>>(object).map(|one| one.a)
+        decode::<Sample<T>>(object).map(|sample| sample.a)
     }
 
-    fn a<T: Default + DeserializeOwned>(value: &[u8]) -> Result<T, CodecError> {
+    fn decode_field<T: Default + DeserializeOwned>(value: &[u8]) -> Result<T, CodecError> {
         read(&[&[0x81, 0xa1, b'A'], value].concat())
     }
 
@@ -391,7 +401,7 @@ mod tests {
     struct Payload(#[serde(with = "payload")] Vec<u8>);
 
     #[test]
-    fn nil_missing_and_unknown_fields() {
+    fn nil_and_missing_fields_are_zero_and_unknown_ones_are_skipped() {
         for object in [
             &[0xc0][..],
             &[0x80],
@@ -415,20 +425,20 @@ mod tests {
 
     #[test]
     fn strings_and_bytes_are_interchangeable() {
-        assert_eq!(a(&[0xa1, b'x']), Ok(Payload(b"x".to_vec())));
-        assert_eq!(a(&[0xc4, 1, b'x']), Ok("x".to_owned()));
+        assert_eq!(decode_field(&[0xa1, b'x']), Ok(Payload(b"x".to_vec())));
+        assert_eq!(decode_field(&[0xc4, 1, b'x']), Ok("x".to_owned()));
         assert_eq!(
             read(&[0x81, 0xc4, 1, b'A', 0xa1, b'x']),
             Ok("x".to_owned()),
             "key as bin"
         );
-        assert_eq!(a(&[0xa1, 0xff]), Ok("\u{fffd}".to_owned()));
-        assert_eq!(a(&[0xa1, 0xff]), Ok(Payload(vec![0xff])));
+        assert_eq!(decode_field(&[0xa1, 0xff]), Ok("\u{fffd}".to_owned()));
+        assert_eq!(decode_field(&[0xa1, 0xff]), Ok(Payload(vec![0xff])));
     }
 
     #[test]
     fn arrays_are_read_by_position() {
-        let expected = One {
+        let expected = Sample {
             a: 7u8,
             b: "x".to_owned(),
         };
@@ -441,50 +451,58 @@ mod tests {
     }
 
     #[test]
-    fn booleans_numbers_and_floats() {
-        assert_eq!(a(&[1]), Ok(true));
-        assert_eq!(a(&[0xc3]), Ok(true));
-        assert!(a::<bool>(&[2]).is_err());
-        assert_eq!(a(&[0xd0, 5]), Ok(5u8), "a signed form of a positive number");
-        assert_eq!(a(&[0xff]), Ok(-1i32));
+    fn numbers_convert_between_types_only_within_range() {
+        assert_eq!(decode_field(&[1]), Ok(true));
+        assert_eq!(decode_field(&[0xc3]), Ok(true));
+        assert!(decode_field::<bool>(&[2]).is_err());
+        assert_eq!(
+            decode_field(&[0xd0, 5]),
+            Ok(5u8),
+            "a signed form of a positive number"
+        );
+        assert_eq!(decode_field(&[0xff]), Ok(-1i32));
+
         let out_of_range = |range| CodecError::Field {
             field: "A",
             fault: Fault::Range(range),
         };
-        assert_eq!(a::<u64>(&[0xff]), Err(out_of_range("0..=18446744073709551615")));
-        assert_eq!(a::<u8>(&[0xcd, 1, 44]), Err(out_of_range("0..=255")));
         assert_eq!(
-            a::<i32>(&[0xce, 0x80, 0, 0, 0]),
+            decode_field::<u64>(&[0xff]),
+            Err(out_of_range("0..=18446744073709551615"))
+        );
+        assert_eq!(decode_field::<u8>(&[0xcd, 1, 44]), Err(out_of_range("0..=255")));
+        assert_eq!(
+            decode_field::<i32>(&[0xce, 0x80, 0, 0, 0]),
             Err(out_of_range("a signed 32-bit integer"))
         );
         assert!(
-            a::<u8>(&[0xca, 0x3f, 0x80, 0, 0]).is_err(),
+            decode_field::<u8>(&[0xca, 0x3f, 0x80, 0, 0]).is_err(),
             "a float for an integer"
         );
-        assert!(a::<u8>(&[0xc3]).is_err());
-        assert_eq!(a(&[0xca, 0x3f, 0x80, 0, 0]), Ok(1.0));
-        assert_eq!(a(&[3]), Ok(3.0));
+        assert!(decode_field::<u8>(&[0xc3]).is_err());
+        assert_eq!(decode_field(&[0xca, 0x3f, 0x80, 0, 0]), Ok(1.0));
+        assert_eq!(decode_field(&[3]), Ok(3.0));
     }
 
     #[test]
     fn errors_name_the_field_and_not_its_content() {
-        let error = a::<String>(&[0x05]).unwrap_err();
+        let error = decode_field::<String>(&[0x05]).unwrap_err();
         assert_eq!(
             error.to_string(),
             "A: expected a string or bytes, found msgpack code 0x05"
         );
-        let error = a::<Vec<u64>>(&[0x91, 0xa6, b's', b'e', b'c', b'r', b'e', b't']).unwrap_err();
+        let error = decode_field::<Vec<u64>>(&[0x91, 0xa6, b's', b'e', b'c', b'r', b'e', b't']).unwrap_err();
         assert_eq!(
             error.to_string(),
             "A: expected an integer, found msgpack code 0xa6"
         );
-        let error = decode::<One<u8>>(&[0xa6, b's', b'e', b'c', b'r', b'e', b't']).unwrap_err();
+        let error = decode::<Sample<u8>>(&[0xa6, b's', b'e', b'c', b'r', b'e', b't']).unwrap_err();
         assert_eq!(error.to_string(), "body: expected a map, found msgpack code 0xa6");
     }
 
     #[test]
     fn refuses_extensions_truncation_and_depth() {
-        assert!(a::<String>(&[0xd4, 1, 1]).is_err());
+        assert!(decode_field::<String>(&[0xd4, 1, 1]).is_err());
         assert!(read::<String>(&[0x92, 1]).is_err());
         assert!(read::<String>(&[]).is_err());
         assert!(read::<String>(&[0x91; 100_000]).is_err());
@@ -493,7 +511,7 @@ mod tests {
     proptest! {
         #[test]
         fn decoding_never_panics(bytes: Vec<u8>) {
-            let _ = decode::<One<BTreeMap<String, Vec<String>>>>(&bytes);
+            let _ = decode::<Sample<BTreeMap<String, Vec<String>>>>(&bytes);
         }
     }
 }

@@ -20,10 +20,10 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 /// The prefix of a Unix socket's path.
 pub const UNIX_PREFIX: &str = "unix:";
 
-/// The socket for orders of an agent from Fyrd's packages (`rpc_socket`).
+/// The admin socket (`rpc_socket`) of an agent from Fyrd's packages.
 pub const ORDERS_SOCKET: &str = "/run/fyrd/rpc.sock";
 
-/// The place of that socket in the set-up of this system (docs/systems.md). macOS and FreeBSD have no /run.
+/// The admin socket's path on this operating system (docs/systems.md). macOS and FreeBSD have no /run.
 pub const SYSTEM_ORDERS_SOCKET: &str = if cfg!(target_os = "macos") {
     "/usr/local/var/run/fyrd/rpc.sock"
 } else if cfg!(target_os = "freebsd") {
@@ -124,6 +124,7 @@ async fn dial_tcp(address: &str, limit: Duration) -> Result<TcpStream, DialError
         problem,
     })?;
     let port = parse_port(port)?;
+
     if host.is_empty() {
         let local = [
             SocketAddr::from((Ipv4Addr::LOCALHOST, port)),
@@ -131,6 +132,7 @@ async fn dial_tcp(address: &str, limit: Duration) -> Result<TcpStream, DialError
         ];
         return dial_any(&local, deadline, |_| format!("tcp :{port}")).await;
     }
+
     let targets = tokio::time::timeout_at(deadline, resolve(host, port))
         .await
         .map_err(|_| DialError::Timeout(format!("tcp: lookup {host}")))?
@@ -198,6 +200,7 @@ fn split_host_port(address: &str) -> Result<(&str, &str), &'static str> {
     if is_windows_path(address) {
         return Err("expected a host and port, not a path");
     }
+
     const MISSING_PORT: &str = "missing port in address";
     const TOO_MANY_COLONS: &str = "too many colons in address";
     let (before, port) = address.rsplit_once(':').ok_or(MISSING_PORT)?;
@@ -217,6 +220,7 @@ fn split_host_port(address: &str) -> Result<(&str, &str), &'static str> {
         None if before.contains(':') => return Err(TOO_MANY_COLONS),
         None => before,
     };
+
     let bracketed = address.starts_with('[');
     if port.contains('[') || (!bracketed && host.contains('[')) {
         return Err("unexpected '[' in address");
@@ -271,7 +275,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn errors_read_as_go_writes_them() {
+    async fn error_messages_match_go() {
         // The port was free a moment ago, so it refuses connections.
         let port = std::net::TcpListener::bind("127.0.0.1:0")
             .unwrap()
@@ -293,6 +297,7 @@ mod tests {
             ("127.1:1", "dial tcp: lookup 127.1: no such host"),
             (refused.as_str(), refused_text.as_str()),
         ];
+
         for (address, expected) in cases {
             // Windows retries for 2 s before it reports a refused connection.
             let error = dial_tcp(address, 30 * SECOND).await.unwrap_err();
@@ -310,21 +315,24 @@ mod tests {
             .unwrap();
         silent.listen(0).unwrap();
         let address = silent.local_addr().unwrap().as_socket().unwrap();
+
         // With a full queue, the system ignores further clients.
         let mut queue = Vec::new();
         while let Ok(client) = tokio::time::timeout(SECOND / 2, TcpStream::connect(address)).await {
             queue.push(client.unwrap());
         }
+
         let open = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let targets = [address, open.local_addr().unwrap()];
         let deadline = tokio::time::Instant::now() + 6 * SECOND;
+
         let stream = dial_any(&targets, deadline, ToString::to_string).await.unwrap();
         assert_eq!(stream.peer_addr().unwrap(), targets[1]);
         assert!(tokio::time::Instant::now() < deadline);
     }
 
     #[tokio::test]
-    async fn errors_that_people_meet_have_advice() {
+    async fn common_errors_have_advice() {
         #[cfg(unix)]
         let dir = tempfile::tempdir().unwrap();
         #[cfg(unix)]

@@ -88,6 +88,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
                 self.consumed += length;
                 return Ok(self.buffer.get(start..self.consumed));
             }
+
             self.buffer.drain(..self.consumed);
             self.consumed = 0;
             self.buffer.reserve(READ_BYTES);
@@ -130,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn finds_the_end_of_every_kind() {
+    fn finds_the_end_of_every_msgpack_type() {
         let cases: &[(&[u8], usize)] = &[
             (&[0x05, 0xff], 1),
             (&[0xe0], 1),
@@ -207,6 +208,7 @@ mod tests {
                 .await
         });
         let mut reader = FrameReader::new(ours, 100);
+
         assert_eq!(reader.next().await.unwrap(), Some(&[0x81, 0xa1, b'a', 0x01][..]));
         assert_eq!(reader.next().await.unwrap(), Some(&[0xc0][..]));
         assert_eq!(
@@ -218,14 +220,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn never_panics_and_never_claims_more_than_there_is(bytes: Vec<u8>) {
+        fn a_scan_never_panics_or_ends_beyond_the_input(bytes: Vec<u8>) {
             if let Ok(Some(length)) = end(&bytes) {
                 prop_assert!(length <= bytes.len());
             }
         }
 
         #[test]
-        fn pieces_give_the_same_as_the_whole(bytes: Vec<u8>, step in 1usize..7) {
+        fn an_incremental_scan_matches_a_single_scan(bytes: Vec<u8>, step in 1usize..7) {
             let whole = end(&bytes);
             let mut scan = scan(LIMIT);
             let mut pieces = Ok(None);

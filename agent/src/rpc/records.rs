@@ -108,7 +108,7 @@ pub enum QueryRecordKind {
     Response,
     /// A node has no answer yet. The payload is the reason. Only for clients that ask for reasons.
     Pending,
-    /// The same, but the node will not answer.
+    /// A node will not answer. The payload is the reason. Only for clients that ask for reasons.
     Finished,
     /// The deadline has passed. This is the last record.
     #[default]

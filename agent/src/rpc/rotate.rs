@@ -51,13 +51,13 @@ pub enum RotateAction {
     Start,
     /// Start a rotation whose key only the chosen hosts learn.
     Exclude,
-    /// Start to take a held-back key back.
+    /// Start to withdraw a held-back key.
     Withdraw,
     /// After `surveyed`: install the new key and make it the primary.
     Switch,
     /// After `switched`: remove the old keys.
     Finish,
-    /// Only report on the grants of absent hosts.
+    /// Only report the grants, which let offline hosts fetch a recovery token.
     Grants,
     /// Only ask the members about the state of their keyrings.
     Inspect,
@@ -70,7 +70,8 @@ pub enum RotateAction {
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct RotateResponse {
-    /// After `grants`: the hosts that have missed a key change without a grant, so that no later grant brings them back.
+    /// After `grants`: the hosts that have missed a key change without a grant, so that no later grant brings them
+    /// back.
     pub behind: BTreeSet<String>,
     /// After `inspect`: the members that have a host key and cannot save their keyring file. With `stopped`: those that
     /// cannot store the new key in their snapshot.

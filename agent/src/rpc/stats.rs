@@ -1,4 +1,4 @@
-//! The keys of `stats` that clients in this crate decide by. The agent writes them through the same constants. The
+//! The keys of `stats` that clients in this crate depend on. The agent writes them through the same constants. The
 //! strings are part of the protocol, because a client may talk to Serf or to another release.
 
 use std::collections::BTreeMap;

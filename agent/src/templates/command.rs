@@ -15,9 +15,9 @@ const RENDER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A command that several templates may share.
 #[derive(Debug, Default)]
-pub(super) struct Common {
+pub(super) struct SharedCommand {
     /// The number of templates that are about to write their file.
-    busy: watch::Sender<usize>,
+    pending_writes: watch::Sender<usize>,
     /// The last run. The lock is held during a run.
     last: Mutex<Run>,
 }
@@ -28,7 +28,7 @@ struct Run {
     /// The number of this run, counted from 1.
     number: u64,
     /// The number of files that were written before the run.
-    covers: u64,
+    writes_covered: u64,
     result: Result<(), Problem>,
 }
 
@@ -36,7 +36,7 @@ impl Default for Run {
     fn default() -> Run {
         Run {
             number: 0,
-            covers: 0,
+            writes_covered: 0,
             result: Ok(()),
         }
     }
@@ -44,49 +44,50 @@ impl Default for Run {
 
 /// Marks a template as about to write its file, until it is dropped.
 #[derive(Debug)]
-pub(super) struct Busy(Rc<Common>);
+pub(super) struct PendingWrite(Rc<SharedCommand>);
 
-impl Busy {
-    pub(super) fn new(common: &Rc<Common>) -> Busy {
-        common.busy.send_modify(|count| *count += 1);
-        Busy(Rc::clone(common))
+impl PendingWrite {
+    pub(super) fn new(shared_command: &Rc<SharedCommand>) -> PendingWrite {
+        shared_command.pending_writes.send_modify(|count| *count += 1);
+        PendingWrite(Rc::clone(shared_command))
     }
 }
 
-impl Drop for Busy {
+impl Drop for PendingWrite {
     fn drop(&mut self) {
-        self.0.busy.send_modify(|count| *count -= 1);
+        self.0.pending_writes.send_modify(|count| *count -= 1);
     }
 }
 
-impl Common {
+impl SharedCommand {
     /// Runs the command for a template, or takes the result of a run that another template started. Such a run must be
-    /// newer than `taken`, the last run that this template knows, and must have begun after `needed` files were
-    /// written. `written` counts the written files of all templates.
+    /// newer than `last_seen_run`, the last run that this template knows, and must have begun after `required_writes`
+    /// files were written. `written` counts the written files of all templates.
     pub(super) async fn run(
         &self,
         written: &watch::Sender<u64>,
-        needed: u64,
-        taken: &Cell<u64>,
+        required_writes: u64,
+        last_seen_run: &Cell<u64>,
         time_limit: Duration,
         execute: impl AsyncFnOnce() -> Result<(), Problem>,
     ) -> Result<(), Problem> {
-        let mut busy = self.busy.subscribe();
+        let mut pending_writes = self.pending_writes.subscribe();
         // Cannot fail, because `self` holds the sender.
-        let _ = timeout(RENDER_TIMEOUT, busy.wait_for(|count| *count == 0)).await;
+        let _ = timeout(RENDER_TIMEOUT, pending_writes.wait_for(|count| *count == 0)).await;
         let Ok(mut last) = timeout(2 * time_limit, self.last.lock()).await else {
             return Err("another template started it, and it is still running".into());
         };
-        if last.number <= taken.get() || last.covers < needed {
-            let covers = *written.borrow();
+
+        if last.number <= last_seen_run.get() || last.writes_covered < required_writes {
+            let writes_covered = *written.borrow();
             let result = execute().await;
             *last = Run {
                 number: last.number + 1,
-                covers,
+                writes_covered,
                 result,
             };
         }
-        taken.set(last.number);
+        last_seen_run.set(last.number);
         last.result.clone()
     }
 }
@@ -97,21 +98,33 @@ mod tests {
 
     #[tokio::test]
     async fn a_run_counts_for_all_files_that_were_written_before_it() {
-        let (common, written, runs) = (Common::default(), watch::Sender::new(2), Cell::new(0));
-        let (a, b) = (Cell::new(0), Cell::new(0));
-        let run = async |needed, taken: &Cell<u64>, succeeds: bool| {
+        let shared_command = SharedCommand::default();
+        let written = watch::Sender::new(2);
+        let runs = Cell::new(0);
+        let a = Cell::new(0);
+        let b = Cell::new(0);
+        let run = async |required_writes, last_seen_run: &Cell<u64>, succeeds: bool| {
             let execute = async || {
                 runs.set(runs.get() + 1);
                 if succeeds { Ok(()) } else { Err("no".into()) }
             };
-            let result = common.run(&written, needed, taken, Duration::from_secs(9), execute);
+            let result = shared_command.run(
+                &written,
+                required_writes,
+                last_seen_run,
+                Duration::from_secs(9),
+                execute,
+            );
             (result.await.is_ok(), runs.get())
         };
+
         assert_eq!(run(1, &a, true).await, (true, 1));
+
         // A template with another command writes its file meanwhile.
         written.send_modify(|count| *count += 1);
         assert_eq!(run(2, &b, true).await, (true, 1));
-        // The file of one of them changes. Both see the failure, and one of them tries again for both.
+
+        // One template's file changes. Both templates see the failure, and one retries for both.
         written.send_modify(|count| *count += 1);
         assert_eq!(run(4, &a, false).await, (false, 2));
         assert_eq!(run(4, &b, true).await, (false, 2));

@@ -13,7 +13,7 @@ use minijinja::{AutoEscape, Environment, Error, ErrorKind, UndefinedBehavior};
 use minijinja_contrib::pycompat;
 use regex::Regex;
 
-use super::member::{Member, Notes};
+use super::member::{Diagnostics, Member};
 use super::safe_name::safe_name;
 use super::view::{Entry, View};
 use crate::look_alike;
@@ -25,7 +25,7 @@ use fyrd_runtime::problem::Problem;
 
 /// The maximum number of steps in a rendering. They take some seconds. A template that lists 100,000 members
 /// needs fewer steps.
-const TEMPLATE_STEPS: u64 = 50_000_000;
+const TEMPLATE_STEPS_MAX: u64 = 50_000_000;
 
 /// The maximum size of a template's output.
 const TEMPLATE_OUTPUT_MAX: usize = 16 * 1024 * 1024;
@@ -49,11 +49,11 @@ pub fn check(file: &str, source: &str) -> Result<(), Problem> {
     let parsed = environment.template_from_named_str(file, source);
     parsed
         .map(drop)
-        .map_err(|error| unreadable(file, source, &error).into())
+        .map_err(|error| syntax_error(file, source, &error).into())
 }
 
 /// The filters and settings of all templates.
-fn environment(file: &str, notes: &Arc<Notes>) -> Result<Environment<'static>, Problem> {
+fn environment(file: &str, diagnostics: &Arc<Diagnostics>) -> Result<Environment<'static>, Problem> {
     let mut environment = Environment::new();
     environment.set_undefined_behavior(UndefinedBehavior::Strict);
     // A line that holds only a block leaves no empty line.
@@ -65,19 +65,20 @@ fn environment(file: &str, notes: &Arc<Notes>) -> Result<Environment<'static>, P
         .map_err(|error| describe(file, &error))?;
     environment.set_syntax(syntax);
     environment.set_auto_escape_callback(|_| AutoEscape::None);
-    environment.set_fuel(Some(TEMPLATE_STEPS));
+    environment.set_fuel(Some(TEMPLATE_STEPS_MAX));
     // The methods of Python's strings and dictionaries, which templates of Ansible and Salt call.
     environment.set_unknown_method_callback(pycompat::unknown_method_callback);
+
     environment.add_filter("safe_name", |name: &str| safe_name(name));
-    let notes = Arc::clone(notes);
+    let diagnostics = Arc::clone(diagnostics);
     environment.add_filter("tag_port", move |list: &Value, key: &str| {
-        keep(list, |member| {
+        filter_members(list, |member| {
             let Some(value) = member.tags.get(key) else {
                 return false;
             };
             let is_port = tag_port::is_plain(value);
             if !is_port {
-                notes.warn(format!(
+                diagnostics.warn(format!(
                     "skipping {}: its tag {key} is '{}', which is not a valid port (1 to 65535)",
                     member.name.escape_debug(),
                     value.escape_debug()
@@ -86,49 +87,54 @@ fn environment(file: &str, notes: &Arc<Notes>) -> Result<Environment<'static>, P
             is_port
         })
     });
+
     environment.add_filter("role", |list: &Value, role: &str| {
-        keep(list, |m| m.role() == role)
+        filter_members(list, |m| m.role() == role)
     });
-    environment.add_filter("ready", |list: &Value, share: Option<f64>| {
-        let share = share.unwrap_or_default();
-        if !(0.0..=1.0).contains(&share) {
-            let wrong = format!("ready({share}): the threshold must be from 0 to 1, such as 0.5");
+
+    environment.add_filter("ready", |list: &Value, threshold: Option<f64>| {
+        let threshold = threshold.unwrap_or_default();
+        if !(0.0..=1.0).contains(&threshold) {
+            let wrong = format!("ready({threshold}): the threshold must be from 0 to 1, such as 0.5");
             return Err(Error::new(ErrorKind::InvalidOperation, wrong));
         }
-        let living = keep(list, Entry::is_alive)?;
-        let mut members = living.try_iter()?.collect();
-        ready::keep_fittest(&mut members, share, |value: &Value| {
+        let live = filter_members(list, Entry::is_alive)?;
+        let mut members = live.try_iter()?.collect();
+        ready::keep_fittest(&mut members, threshold, |value: &Value| {
             value
                 .downcast_object_ref::<Member>()
                 .map_or(&NO_TAGS, |member| &member.entry.tags)
         });
         Ok::<_, Error>(Value::from(members))
     });
+
     environment.add_filter("status", |list: &Value, status: &str| {
-        keep(list, |member| member.status == status)
+        filter_members(list, |member| member.status == status)
     });
     environment.add_filter("tag", |list: &Value, key: &str, value: Option<&str>| {
-        keep(list, |member| {
+        filter_members(list, |member| {
             let has = member.tags.get(key);
             has.is_some_and(|has| value.is_none_or(|value| has == value))
         })
     });
+
     Ok(environment)
 }
 
 /// Renders a template. An error names file, line and cause, and the member that the template was showing. Rendering can
 /// take long, so do not call this on the agent's own thread.
 pub fn render(file: &str, source: &str, view: &View) -> Result<Rendered, Problem> {
-    let notes = Arc::<Notes>::default();
-    let mut environment = environment(file, &notes)?;
+    let diagnostics = Arc::<Diagnostics>::default();
+    let mut environment = environment(file, &diagnostics)?;
     let members: Vec<Arc<Member>> = view
         .members
         .iter()
-        .map(|entry| Member::new(entry, &notes))
+        .map(|entry| Member::new(entry, &diagnostics))
         .collect();
     let candidates = members.clone();
     environment.add_function("owner", move |key: &str| owner_among(&candidates, key));
-    let of = |wanted: fn(&Entry) -> bool| {
+
+    let select = |wanted: fn(&Entry) -> bool| {
         let wanted = members.iter().filter(|member| wanted(&member.entry));
         Value::from(
             wanted
@@ -147,19 +153,21 @@ pub fn render(file: &str, source: &str, view: &View) -> Result<Rendered, Problem
     });
     let (this, position) = me.unwrap_or_default();
     let context = minijinja::context! {
-        members => of(|_| true),
-        alive => of(Entry::is_alive),
+        members => select(|_| true),
+        alive => select(Entry::is_alive),
         self => this,
         position => position,
     };
+
     let failed = |error: Error| describe(file, &error);
     let template = environment
         .template_from_named_str(file, source)
-        .map_err(|error| unreadable(file, source, &error))?;
-    let mut output = Limited(Vec::new());
+        .map_err(|error| syntax_error(file, source, &error))?;
+    let mut output = LimitedBuffer(Vec::new());
     template
         .render_captured_to(context, &mut output)
-        .map_err(|error| failed(error) + &notes.last_read())?;
+        .map_err(|error| failed(error) + &diagnostics.last_read())?;
+
     let shown = |member: &&Arc<Member>| member.shown.load(Ordering::Relaxed);
     Ok(Rendered {
         named: members
@@ -168,34 +176,36 @@ pub fn render(file: &str, source: &str, view: &View) -> Result<Rendered, Problem
             .filter(shown)
             .count(),
         text: String::from_utf8(output.0).map_err(|error| format!("{file}: {error}"))?,
-        warnings: notes.take_warnings(),
+        warnings: diagnostics.take_warnings(),
     })
 }
 
 /// The text of a syntax error, with the character at fault if it is hard to see.
-fn unreadable(file: &str, source: &str, error: &Error) -> String {
+fn syntax_error(file: &str, source: &str, error: &Error) -> String {
     static TAG: LazyLock<Regex> = LazyLock::new(|| pattern(r"\{[{%].*?[%}]\}"));
     static TEXT: LazyLock<Regex> = LazyLock::new(|| pattern(r#""[^"]*"|'[^']*'"#));
     let line = error
         .line()
         .and_then(|line| source.lines().nth(line.checked_sub(1)?));
-    let letter = TAG.find_iter(line.unwrap_or_default()).find_map(|tag| {
+    let character = TAG.find_iter(line.unwrap_or_default()).find_map(|tag| {
         let code = TEXT.replace_all(tag.as_str(), "");
-        code.chars().find(|letter| look_alike::is_one(*letter))
+        code.chars().find(|character| look_alike::is_one(*character))
     });
-    let cause = letter.map_or(String::new(), |letter| format!(": {}", look_alike::about(letter)));
+    let cause = character.map_or(String::new(), |character| {
+        format!(": {}", look_alike::about(character))
+    });
     describe(file, error) + &cause
 }
 
 fn describe(file: &str, error: &Error) -> String {
-    let place = error
+    let location = error
         .line()
         .map_or_else(|| file.to_owned(), |line| format!("{file}:{line}"));
     let cause = std::error::Error::source(error).map_or(String::new(), |cause| format!(": {cause}"));
     let detail = error
         .detail()
         .map_or(String::new(), |detail| format!(": {detail}"));
-    format!("{place}: {}{detail}{cause}", error.kind())
+    format!("{location}: {}{detail}{cause}", error.kind())
 }
 
 /// The member that owns a job; `None` if no member is alive.
@@ -213,7 +223,7 @@ fn owner_among(members: &[Arc<Member>], key: &str) -> Option<Value> {
     Some(Value::from_dyn_object(Arc::clone(found)))
 }
 
-fn keep(list: &Value, wanted: impl Fn(&Entry) -> bool) -> Result<Value, Error> {
+fn filter_members(list: &Value, wanted: impl Fn(&Entry) -> bool) -> Result<Value, Error> {
     let mut kept = Vec::new();
     for value in list.try_iter()? {
         let member = value.downcast_object_ref::<Member>().ok_or_else(|| {
@@ -230,9 +240,9 @@ fn keep(list: &Value, wanted: impl Fn(&Entry) -> bool) -> Result<Value, Error> {
 }
 
 /// An output buffer that refuses bytes beyond the limit.
-struct Limited(Vec<u8>);
+struct LimitedBuffer(Vec<u8>);
 
-impl io::Write for Limited {
+impl io::Write for LimitedBuffer {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.0.len() + bytes.len() > TEMPLATE_OUTPUT_MAX {
             return Err(io::Error::other(format!(
@@ -279,12 +289,12 @@ mod tests {
     }
 
     fn text(source: &str) -> Result<(String, usize), String> {
-        let done = render("t.conf", source, &view()).map_err(|problem| problem.to_string())?;
-        Ok((done.text, done.named))
+        let rendered = render("t.conf", source, &view()).map_err(|problem| problem.to_string())?;
+        Ok((rendered.text, rendered.named))
     }
 
     #[test]
-    fn members_are_chosen_and_shown() {
+    fn filters_select_members_and_named_ones_are_counted() {
         let servers =
             "{% for m in alive | role('web') %}\nserver {{ m.host }}:{{ m.tags.http }};\n{% endfor %}\nend\n";
         assert_eq!(
@@ -294,6 +304,7 @@ mod tests {
                 2
             )
         );
+
         for (source, expected, named) in [
             ("{{ members | length }} {{ alive | length }}", "4 3", 0),
             (
@@ -333,6 +344,7 @@ mod tests {
         ] {
             assert_eq!(text(source), Ok((expected.to_owned(), named)), "{source}");
         }
+
         let json = text("{{ alive | role('lb') | tojson }}").unwrap();
         assert!(
             json.0.contains(r#""address": "10.0.0.9""#) && json.1 == 1,
@@ -343,31 +355,32 @@ mod tests {
     #[test]
     fn the_filter_ready_never_leaves_a_service_without_members() {
         let fails = ("unready", "web");
-        for (unfit, expected) in [
+        for (extra_tags, expected) in [
             (vec![], "w1 w2"),
             (vec![("w1", fails)], "w2"),
             (vec![("w1", fails), ("w2", ("drain", "x"))], "w1"),
             (vec![("w1", ("drain", "x")), ("w2", ("drain", "y"))], "w1 w2"),
         ] {
             let mut view = view();
-            for (name, (tag, value)) in &unfit {
+            for (name, (tag, value)) in &extra_tags {
                 let member = view.members.iter_mut().find(|member| member.name == *name);
                 member
                     .unwrap()
                     .tags
                     .insert((*tag).to_owned(), (*value).to_owned());
             }
+
             for list in ["alive", "members"] {
                 let source =
                     format!("{{{{ {list} | role('web') | ready | map(attribute='name') | join(' ') }}}}");
-                let done = render("t.conf", &source, &view).unwrap();
-                assert_eq!(done.text, expected, "{list}: {unfit:?}");
+                let rendered = render("t.conf", &source, &view).unwrap();
+                assert_eq!(rendered.text, expected, "{list}: {extra_tags:?}");
             }
         }
     }
 
     #[test]
-    fn the_filter_ready_takes_a_share() {
+    fn the_ready_filter_takes_a_threshold() {
         let mut view = view();
         view.members.push(entry(
             "w3",
@@ -381,22 +394,26 @@ mod tests {
             "alive",
             &[("role", "web"), ("drain", "x")],
         ));
-        let of = |share: &str| {
-            let source =
-                format!("{{{{ alive | role('web') | ready{share} | map(attribute='name') | join(' ') }}}}");
-            let done = render("t.conf", &source, &view);
-            done.map(|done| done.text).map_err(|problem| problem.to_string())
+        let render_with = |threshold: &str| {
+            let source = format!(
+                "{{{{ alive | role('web') | ready{threshold} | map(attribute='name') | join(' ') }}}}"
+            );
+            let rendered = render("t.conf", &source, &view);
+            rendered
+                .map(|rendered| rendered.text)
+                .map_err(|problem| problem.to_string())
         };
-        for (share, expected) in [
+
+        for (threshold, expected) in [
             ("", "w1 w2"),
             ("(0.5)", "w1 w2"),
             ("(0.7)", "w1 w2 w3"),
             ("(1)", "w1 w2 w3"),
         ] {
-            assert_eq!(of(share).as_deref(), Ok(expected), "{share}");
+            assert_eq!(render_with(threshold).as_deref(), Ok(expected), "{threshold}");
         }
         for wrong in ["(50)", "(-0.1)"] {
-            let error = of(wrong).unwrap_err();
+            let error = render_with(wrong).unwrap_err();
             assert!(error.contains("from 0 to 1, such as 0.5"), "{error}");
         }
     }
@@ -416,12 +433,14 @@ mod tests {
             view.members
                 .push(entry(name, "10.0.0.7", "alive", &[("http", port)]));
         }
+
         let source = "{% for m in alive | tag_port('http') %}{{ m.name }}:{{ m.tags.http }} {% endfor %}";
-        let done = render("t.conf", source, &view).unwrap();
-        assert_eq!((done.text.as_str(), done.named), ("w1:8081 w2:8082 ", 2));
-        assert_eq!(done.warnings.len(), 7);
+        let rendered = render("t.conf", source, &view).unwrap();
+
+        assert_eq!((rendered.text.as_str(), rendered.named), ("w1:8081 w2:8082 ", 2));
+        assert_eq!(rendered.warnings.len(), 7);
         assert_eq!(
-            done.warnings[0],
+            rendered.warnings[0],
             "skipping a: its tag http is '80/tcp', which is not a valid port (1 to 65535)"
         );
     }
@@ -447,16 +466,17 @@ mod tests {
             &[("rack", "1\r\ninclude /etc/passwd;")],
         );
         let view = View::new(vec![evil], None);
-        let done = render("t", "{{ alive[0].name }} {{ alive[0].tags.rack }}", &view).unwrap();
-        assert_eq!(done.text, "x server y 1  include /etc/passwd;");
+        let rendered = render("t", "{{ alive[0].name }} {{ alive[0].tags.rack }}", &view).unwrap();
+        assert_eq!(rendered.text, "x server y 1  include /etc/passwd;");
+
         let evil = entry("x", "10.0.0.7", "alive", &[("a\nserver y", "1")]);
         let source = "{% for key, value in alive[0].tags.items() %}{{ key }}={{ value }}{% endfor %}";
-        let done = render("t", source, &View::new(vec![evil], None)).unwrap();
-        assert_eq!(done.text, "a server y=1");
+        let rendered = render("t", source, &View::new(vec![evil], None)).unwrap();
+        assert_eq!(rendered.text, "a server y=1");
     }
 
     #[test]
-    fn methods_of_python_work() {
+    fn python_string_and_dict_methods_work() {
         for (source, expected) in [
             ("{{ self.name.startswith('l') }}", "True"),
             ("{{ 'a.b'.split('.') | last }}", "b"),
@@ -503,6 +523,7 @@ mod tests {
             error.contains("ran out of fuel") || error.contains("longer than"),
             "{error}"
         );
+
         let long = format!("{{% for a in range(20) %}}{}{{% endfor %}}", "x".repeat(1 << 20));
         let error = text(&long).unwrap_err();
         assert!(error.contains("the output is longer than"), "{error}");

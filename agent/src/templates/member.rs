@@ -7,15 +7,15 @@ use minijinja::value::{Enumerator, Object, ObjectRepr, Value};
 
 use super::view::Entry;
 
-/// Notes on one rendering of a template, for its warnings and its error.
+/// Collects the warnings and the error context of one rendering.
 #[derive(Debug, Default)]
-pub(super) struct Notes {
+pub(super) struct Diagnostics {
     warnings: Mutex<Vec<String>>,
     /// The tag that the template has read last. If the rendering fails, this tag is the most likely cause.
     last_read: Mutex<Option<String>>,
 }
 
-impl Notes {
+impl Diagnostics {
     /// Adds a warning, unless it is there already.
     pub(super) fn warn(&self, warning: String) {
         let mut warnings = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
@@ -34,7 +34,7 @@ impl Notes {
         last.as_ref().map_or(String::new(), |last| format!(" ({last})"))
     }
 
-    fn read(&self, member: &str, key: &str, value: Option<&String>) {
+    fn record_tag_read(&self, member: &str, key: &str, value: Option<&String>) {
         let member = member.escape_debug();
         let note = match value {
             Some(value) => format!("tag {key}='{}' of member {member}", value.escape_debug()),
@@ -50,17 +50,17 @@ pub(super) struct Member {
     pub(super) entry: Arc<Entry>,
     /// True once the template has read the member's name or address. The values that only select members do not count.
     pub(super) shown: AtomicBool,
-    notes: Arc<Notes>,
+    diagnostics: Arc<Diagnostics>,
 }
 
 const FIELDS: &[&str] = &["name", "address", "host", "port", "status", "role", "tags", "rtt"];
 
 impl Member {
-    pub(super) fn new(entry: &Entry, notes: &Arc<Notes>) -> Arc<Member> {
+    pub(super) fn new(entry: &Entry, diagnostics: &Arc<Diagnostics>) -> Arc<Member> {
         Arc::new(Member {
             entry: Arc::new(entry.clone()),
             shown: AtomicBool::new(false),
-            notes: Arc::clone(notes),
+            diagnostics: Arc::clone(diagnostics),
         })
     }
 }
@@ -86,7 +86,7 @@ impl Object for Member {
             "role" => Value::from(entry.role()),
             "tags" => Value::from_object(Tags {
                 entry: Arc::clone(entry),
-                notes: Arc::clone(&self.notes),
+                diagnostics: Arc::clone(&self.diagnostics),
             }),
             "rtt" => entry
                 .rtt
@@ -104,7 +104,7 @@ impl Object for Member {
 #[derive(Debug)]
 struct Tags {
     entry: Arc<Entry>,
-    notes: Arc<Notes>,
+    diagnostics: Arc<Diagnostics>,
 }
 
 impl Object for Tags {
@@ -115,7 +115,7 @@ impl Object for Tags {
     fn get_value(self: &Arc<Self>, key: &Value) -> Option<Value> {
         let key = key.as_str()?;
         let value = self.entry.tags.get(key);
-        self.notes.read(&self.entry.name, key, value);
+        self.diagnostics.record_tag_read(&self.entry.name, key, value);
         value.map(Value::from)
     }
 

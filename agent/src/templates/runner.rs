@@ -1,8 +1,7 @@
-//! Updates the output files of templates when members change. An update waits until the members are quiet,
-//! and happens only if it is safe.
+//! Updates the output files of templates when members change. Updates are debounced, and happen only if they are safe.
 //!
 //! A file stays as it is in three cases:
-//! - This node may not know all members, because it has met no member yet, hears none, or leaves.
+//! - The member list may be incomplete, because this node has not joined yet, is isolated, or is leaving.
 //! - The output would contain too few members.
 //! - The check fails.
 //!
@@ -21,7 +20,7 @@ use tokio::task::{spawn_blocking, spawn_local};
 use tokio::time::sleep;
 use tracing::{Level, error, info, warn};
 
-use super::command::{Busy, Common};
+use super::command::{PendingWrite, SharedCommand};
 use super::engine::{self, Rendered};
 use super::file::{self, Version};
 use super::spec::Spec;
@@ -42,43 +41,43 @@ use fyrd_runtime::queue::Next;
 
 /// The pause before the agent tries a failed template again. A change of members or another written file ends the
 /// pause.
-const RETRY: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// The interval at which the agent checks again whether it knows all members. Not every answer of a member causes an
 /// event.
-const DOUBT: Duration = Duration::from_secs(1);
+const INCOMPLETE_LIST_RECHECK: Duration = Duration::from_secs(1);
 
 /// The interval at which the agent checks whether another program has removed or replaced an output file.
-const LOOK: Duration = Duration::from_secs(10);
+const OUTPUT_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// While members keep changing, a file is updated after at most this many quiet times.
-const QUIET_ROUNDS_MAX: u32 = 10;
+/// While members keep changing, a file is updated after at most this many debounce intervals.
+const DEBOUNCE_ROUNDS_MAX: u32 = 10;
 
 /// The interval at which the log repeats the same problem.
-const REPEAT: Duration = Duration::from_secs(300);
+const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(300);
 
 /// The prefix of the variables that give a command the paths of its template (`SRC`) and output file (`DST`).
-const VARIABLE: &str = "FYRD_TEMPLATE_";
+const VARIABLE_PREFIX: &str = "FYRD_TEMPLATE_";
 
 /// All templates of an agent.
 #[derive(Debug)]
 pub struct Templates {
-    active: RefCell<Vec<Active>>,
+    active: RefCell<Vec<ActiveTemplate>>,
     /// Counts changes of the cluster.
     changes: watch::Sender<u64>,
     /// Counts written files. A failed check is tried again when another file is written, because it may depend on that
     /// file.
     written: watch::Sender<u64>,
     /// The commands of the templates. Several templates may share a command.
-    commands: RefCell<BTreeMap<String, Rc<Common>>>,
+    commands: RefCell<BTreeMap<String, Rc<SharedCommand>>>,
 }
 
 #[derive(Debug)]
-struct Active {
+struct ActiveTemplate {
     spec: Rc<Spec>,
     report: Rc<RefCell<Report>>,
     /// Requests an update without a change of members.
-    again: Rc<Notify>,
+    rerender: Rc<Notify>,
     /// Ends the task when it is dropped.
     _alive: watch::Sender<()>,
 }
@@ -87,7 +86,7 @@ struct Active {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
     /// The reason why the file does not match the cluster; `None` if it does.
-    trouble: Option<String>,
+    stale_reason: Option<String>,
     /// The same reason without the text of the command, which may contain secrets.
     pub reason: Option<String>,
     /// The time since which the file is out of date.
@@ -105,7 +104,7 @@ pub struct Report {
 impl Report {
     /// True if the file matches the cluster.
     pub fn is_current(&self) -> bool {
-        self.trouble.is_none()
+        self.stale_reason.is_none()
     }
 
     /// The name of the state.
@@ -123,8 +122,8 @@ impl std::fmt::Display for Report {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let state = self.state();
         write!(f, "{state} written={} failures={}", self.written, self.failures)?;
-        match self.trouble.as_ref().or(self.warnings.first()) {
-            Some(trouble) => write!(f, " ({trouble})"),
+        match self.stale_reason.as_ref().or(self.warnings.first()) {
+            Some(stale_reason) => write!(f, " ({stale_reason})"),
             None => Ok(()),
         }
     }
@@ -146,23 +145,25 @@ impl Templates {
     /// Needs a `LocalRuntime`.
     pub fn replace(&self, specs: Vec<Spec>, source: &impl MemberSource) {
         let mut old = self.active.take();
-        let listens = !old.is_empty();
+        let is_listening = !old.is_empty();
         let mut new = Vec::with_capacity(specs.len());
         for spec in specs {
             new.push(match old.iter().position(|active| *active.spec == spec) {
-                Some(place) => {
-                    let active = old.swap_remove(place);
-                    active.again.notify_one();
+                Some(index) => {
+                    let active = old.swap_remove(index);
+                    active.rerender.notify_one();
                     active
                 }
                 None => self.start(spec, source.clone()),
             });
         }
-        if !listens && !new.is_empty() {
-            spawn_local(listen(source.clone(), self.changes.clone()));
+
+        if !is_listening && !new.is_empty() {
+            spawn_local(count_changes(source.clone(), self.changes.clone()));
         }
         self.active.replace(new);
-        let is_used = |_: &String, common: &mut Rc<Common>| Rc::strong_count(common) > 1;
+        let is_used =
+            |_: &String, shared_command: &mut Rc<SharedCommand>| Rc::strong_count(shared_command) > 1;
         self.commands.borrow_mut().retain(is_used);
     }
 
@@ -173,30 +174,31 @@ impl Templates {
         reports.collect()
     }
 
-    fn start(&self, spec: Spec, source: impl MemberSource) -> Active {
+    fn start(&self, spec: Spec, source: impl MemberSource) -> ActiveTemplate {
         let (alive, ended) = watch::channel(());
-        let active = Active {
+        let active = ActiveTemplate {
             spec: Rc::new(spec),
             report: Rc::default(),
-            again: Rc::default(),
+            rerender: Rc::default(),
             _alive: alive,
         };
+
         let command = active.spec.command.clone().unwrap_or_default();
-        let common = Rc::clone(self.commands.borrow_mut().entry(command).or_default());
+        let shared_command = Rc::clone(self.commands.borrow_mut().entry(command).or_default());
         let task = Task {
             spec: Rc::clone(&active.spec),
             report: Rc::clone(&active.report),
-            again: Rc::clone(&active.again),
+            rerender: Rc::clone(&active.rerender),
             source,
             command_due: false,
             version: None,
             written: self.written.clone(),
-            others: self.written.subscribe(),
-            repeats: LogThrottle::new(REPEAT),
-            busy: Some(Busy::new(&common)),
-            common,
-            taken: Cell::default(),
-            needed: *self.written.borrow(),
+            other_writes: self.written.subscribe(),
+            log_throttle: LogThrottle::new(LOG_REPEAT_INTERVAL),
+            pending_write: Some(PendingWrite::new(&shared_command)),
+            shared_command,
+            last_seen_run: Cell::default(),
+            required_writes: *self.written.borrow(),
         };
         spawn_local(task.run(self.changes.subscribe(), ended));
         active
@@ -204,11 +206,11 @@ impl Templates {
 }
 
 /// Counts changes that may affect a file, until there are no templates or the node has ended.
-async fn listen(source: impl MemberSource, changes: watch::Sender<u64>) {
+async fn count_changes(source: impl MemberSource, changes: watch::Sender<u64>) {
     let Some(mut events) = source.events().await else {
         return;
     };
-    // Members that were there before cause no event.
+    // Count one change now, because existing members cause no event.
     changes.send_modify(|count| *count += 1);
     loop {
         let next = tokio::select! {
@@ -227,7 +229,7 @@ async fn listen(source: impl MemberSource, changes: watch::Sender<u64>) {
 struct Task<S> {
     spec: Rc<Spec>,
     report: Rc<RefCell<Report>>,
-    again: Rc<Notify>,
+    rerender: Rc<Notify>,
     source: S,
     /// True if the command has not succeeded since the file changed.
     command_due: bool,
@@ -235,23 +237,23 @@ struct Task<S> {
     version: Version,
     written: watch::Sender<u64>,
     /// Notifies this task when another task writes a file.
-    others: watch::Receiver<u64>,
-    repeats: LogThrottle,
+    other_writes: watch::Receiver<u64>,
+    log_throttle: LogThrottle,
     /// The command, which other templates may share.
-    common: Rc<Common>,
+    shared_command: Rc<SharedCommand>,
     /// Exists while this task is about to write its file. The shared command waits until then.
-    busy: Option<Busy>,
+    pending_write: Option<PendingWrite>,
     /// The last run of the command that this task knows.
-    taken: Cell<u64>,
+    last_seen_run: Cell<u64>,
     /// The number of files that were written when this task wrote its own file. The command must run after
     /// that.
-    needed: u64,
+    required_writes: u64,
 }
 
 /// The reason why a file does not match the cluster.
-enum Trouble {
+enum StaleReason {
     /// The agent may not know all members. The agent logs this state itself, and it occurs at each start and leave.
-    Doubt(String),
+    IncompleteList(String),
     /// An update would not be safe.
     Held(String),
     /// An error.
@@ -260,37 +262,44 @@ enum Trouble {
     Command {
         what: &'static str,
         command: String,
-        end: String,
+        error_text: String,
     },
 }
 
 impl<S: MemberSource> Task<S> {
     async fn run(mut self, mut changes: watch::Receiver<u64>, mut ended: watch::Receiver<()>) {
-        self.take_over().await;
+        self.recover_previous_state().await;
         loop {
             changes.mark_unchanged();
-            self.others.mark_unchanged();
-            let Some(mut seen) = self.source.view(None).await else {
+            self.other_writes.mark_unchanged();
+            let Some(mut member_view) = self.source.view(None).await else {
                 return;
             };
-            seen.members = seen.take_for_routing();
-            let names = seen.members.iter().map(|member| Arc::clone(&member.name));
+            member_view.members = member_view.take_for_routing();
+            let names = member_view.members.iter().map(|member| Arc::clone(&member.name));
             let Some(details) = self.source.details(names.collect()).await else {
                 return;
             };
-            // A reload may have replaced this template during the quiet time.
+
+            // A reload may have replaced this template during the debounce interval.
             if ended.has_changed().is_err() {
                 return;
             }
+
             let result = self
-                .refresh(View::of(&seen, &details), seen.render_blocked_reason, &ended)
+                .refresh(
+                    View::of(&member_view, &details),
+                    member_view.render_blocked_reason,
+                    &ended,
+                )
                 .await;
-            let doubts = matches!(result, Err(Trouble::Doubt(_)));
-            let failed = matches!(result, Err(Trouble::Failed(_) | Trouble::Command { .. }));
+            let is_list_incomplete = matches!(result, Err(StaleReason::IncompleteList(_)));
+            let failed = matches!(result, Err(StaleReason::Failed(_) | StaleReason::Command { .. }));
             let is_current = result.is_ok();
-            self.busy = None;
-            self.note(result);
-            let mut others = self.others.clone();
+            self.pending_write = None;
+            self.record_result(result);
+
+            let mut other_writes = self.other_writes.clone();
             let dst = self.spec.dst.clone();
             let version = self.version;
             // The template's command may move the file away on purpose.
@@ -298,36 +307,37 @@ impl<S: MemberSource> Task<S> {
             let retry = async {
                 if failed {
                     tokio::select! {
-                        () = sleep(RETRY) => {}
-                        _ = others.changed() => {}
+                        () = sleep(RETRY_DELAY) => {}
+                        _ = other_writes.changed() => {}
                     }
-                } else if doubts {
-                    sleep(DOUBT).await;
+                } else if is_list_incomplete {
+                    sleep(INCOMPLETE_LIST_RECHECK).await;
                 } else if is_current {
                     until_replaced(dst, version, can_be_missing).await;
                 } else {
                     std::future::pending().await
                 }
             };
+
             tokio::select! {
                 changed = changes.changed() => match changed {
                     Ok(()) => {
-                        self.busy = Some(Busy::new(&self.common));
-                        self.be_quiet(&mut changes).await;
+                        self.pending_write = Some(PendingWrite::new(&self.shared_command));
+                        self.debounce(&mut changes).await;
                     }
                     Err(_) => return,
                 },
-                () = self.again.notified() => {}
+                () = self.rerender.notified() => {}
                 () = retry => {}
                 _ = ended.changed() => return,
             }
         }
     }
 
-    /// Waits until the members have not changed for the quiet time.
-    async fn be_quiet(&self, changes: &mut watch::Receiver<u64>) {
+    /// Waits until the members have not changed for the template's `wait` time.
+    async fn debounce(&self, changes: &mut watch::Receiver<u64>) {
         let start = Instant::now();
-        while start.elapsed() < self.spec.wait * QUIET_ROUNDS_MAX {
+        while start.elapsed() < self.spec.wait * DEBOUNCE_ROUNDS_MAX {
             tokio::select! {
                 () = sleep(self.spec.wait) => return,
                 changed = changes.changed() => if changed.is_err() {
@@ -337,14 +347,14 @@ impl<S: MemberSource> Task<S> {
         }
     }
 
-    /// Reads whether an earlier agent or setting left the command undone, and removes its staged files.
-    async fn take_over(&mut self) {
+    /// Checks whether the command is still due from before a restart or reload, and removes leftover staged files.
+    async fn recover_previous_state(&mut self) {
         let dst = self.spec.dst.clone();
         let has_command = self.spec.command.is_some();
         let due = blocking(move || {
             file::sweep(&dst);
             if !has_command {
-                file::forget_due(&dst);
+                file::clear_due(&dst);
             }
             Ok(has_command && file::is_due(&dst))
         });
@@ -354,75 +364,81 @@ impl<S: MemberSource> Task<S> {
     async fn refresh(
         &mut self,
         view: View,
-        doubt: Option<String>,
+        blocked_reason: Option<String>,
         ended: &watch::Receiver<()>,
-    ) -> Result<(), Trouble> {
-        if let Some(doubt) = doubt {
-            return Err(Trouble::Doubt(doubt));
+    ) -> Result<(), StaleReason> {
+        if let Some(blocked_reason) = blocked_reason {
+            return Err(StaleReason::IncompleteList(blocked_reason));
         }
+
         let spec = Rc::clone(&self.spec);
-        let rendered = render(&spec, view).await.map_err(Trouble::Failed)?;
+        let rendered = render(&spec, view).await.map_err(StaleReason::Failed)?;
         self.warn(rendered.warnings);
         if rendered.named < spec.min {
-            return Err(Trouble::Held(format!(
+            return Err(StaleReason::Held(format!(
                 "the output would list too few live members ({}, but min is {}); a member counts if its name or \
                  address appears, so add {{{{ m.name }}}} in a comment, or set min to 0",
                 rendered.named, spec.min
             )));
         }
+
         let named = rendered.named;
         let path = spec.dst.clone();
         let mode = spec.mode;
         let staged = blocking(move || file::stage(&path, &rendered.text, mode)).await;
-        if let Some(staged) = staged.map_err(Trouble::Failed)? {
+        if let Some(staged) = staged.map_err(StaleReason::Failed)? {
             self.check(staged.path()).await?;
             // The check may have taken long, and a reload may have replaced this template. The file then belongs to the
             // new settings.
             if ended.has_changed().is_err() {
                 return Ok(());
             }
+
             let dst = spec.dst.clone();
             let has_command = spec.command.is_some();
             let committed = blocking(move || {
-                // The note is written before the change. After a crash in between, the command runs once more
-                // instead of never.
+                // The marker is written before the change. After a crash in between, the command runs once more instead
+                // of never.
                 if has_command {
-                    file::note_due(&dst);
+                    file::mark_due(&dst);
                 }
                 file::commit(staged)
             });
-            committed.await.map_err(Trouble::Failed)?;
+            committed.await.map_err(StaleReason::Failed)?;
+
             self.report.borrow_mut().written += 1;
             self.command_due = has_command;
-            self.tell_others();
+            self.notify_written();
             let members = if named == 1 { "member" } else { "members" };
             info!(target: "agent", "Template {}: written with {named} {members}", spec.name());
         }
+
         if self.command_due
             && let Some(command) = spec.command.as_deref()
         {
             self.run_command(command).await?;
             self.command_due = false;
             let dst = spec.dst.clone();
-            let forgotten = blocking(move || {
-                file::forget_due(&dst);
+            let cleared = blocking(move || {
+                file::clear_due(&dst);
                 Ok(())
             });
-            forgotten.await.map_err(Trouble::Failed)?;
+            cleared.await.map_err(StaleReason::Failed)?;
         }
+
         let dst = spec.dst.clone();
         let version = blocking(move || Ok(file::version(&dst)));
-        self.version = version.await.map_err(Trouble::Failed)?;
+        self.version = version.await.map_err(StaleReason::Failed)?;
         Ok(())
     }
 
     /// Tells the tasks of the other templates that this task has written its file.
-    fn tell_others(&mut self) {
-        let is_news = self.others.has_changed().unwrap_or(false);
+    fn notify_written(&mut self) {
+        let has_unseen_write = self.other_writes.has_changed().unwrap_or(false);
         self.written.send_modify(|count| *count += 1);
-        self.needed = *self.written.borrow();
-        if !is_news {
-            self.others.mark_unchanged();
+        self.required_writes = *self.written.borrow();
+        if !has_unseen_write {
+            self.other_writes.mark_unchanged();
         }
     }
 
@@ -437,7 +453,7 @@ impl<S: MemberSource> Task<S> {
         report.warnings = warnings;
     }
 
-    async fn check(&self, staged: &Path) -> Result<(), Trouble> {
+    async fn check(&self, staged: &Path) -> Result<(), StaleReason> {
         let Some(check) = &self.spec.check else {
             return Ok(());
         };
@@ -447,62 +463,77 @@ impl<S: MemberSource> Task<S> {
 
     /// Runs the command once for all templates that share it. A command that uses the paths of a template runs once for
     /// each template.
-    async fn run_command(&mut self, command: &str) -> Result<(), Trouble> {
-        self.busy = None;
+    async fn run_command(&mut self, command: &str) -> Result<(), StaleReason> {
+        self.pending_write = None;
         let line = command.to_owned();
-        if blocking(move || Ok(asks_for_file(&line))).await.unwrap_or(true) {
+        if blocking(move || Ok(uses_path_variables(&line)))
+            .await
+            .unwrap_or(true)
+        {
             return self.execute("command", command).await;
         }
+
         let run = async || match self.execute("command", command).await {
-            Err(Trouble::Command { end, .. }) => Err(Problem::from(end)),
+            Err(StaleReason::Command { error_text, .. }) => Err(Problem::from(error_text)),
             _ => Ok(()),
         };
-        let result = self
-            .common
-            .run(&self.written, self.needed, &self.taken, self.spec.timeout, run);
-        result.await.map_err(|end| Trouble::Command {
+        let result = self.shared_command.run(
+            &self.written,
+            self.required_writes,
+            &self.last_seen_run,
+            self.spec.timeout,
+            run,
+        );
+        result.await.map_err(|error_text| StaleReason::Command {
             what: "command",
             command: command.to_owned(),
-            end: end.to_string(),
+            error_text: error_text.to_string(),
         })
     }
 
-    async fn execute(&self, what: &'static str, command: &str) -> Result<(), Trouble> {
+    async fn execute(&self, what: &'static str, command: &str) -> Result<(), StaleReason> {
         let script = Script {
             command,
             shell: Shell::System,
             variables: vec![
-                (format!("{VARIABLE}SRC"), self.spec.src.display().to_string()),
-                (format!("{VARIABLE}DST"), self.spec.dst.display().to_string()),
+                (
+                    format!("{VARIABLE_PREFIX}SRC"),
+                    self.spec.src.display().to_string(),
+                ),
+                (
+                    format!("{VARIABLE_PREFIX}DST"),
+                    self.spec.dst.display().to_string(),
+                ),
             ],
             input: Vec::new(),
             time_limit: Some(self.spec.timeout),
             output_limit: OutputLimit::Last(LOGGED_OUTPUT_MAX_BYTES),
             inherit_stderr: false,
         };
-        let trouble = |end: String| Trouble::Command {
+        let stale_reason = |error_text: String| StaleReason::Command {
             what,
             command: command.to_owned(),
-            end,
+            error_text,
         };
+
         let run = script::run(&script, std::future::pending());
-        let outcome = script::await_and_report_unkillable(run, self.spec.timeout, RETRY, |failure| {
-            self.note(Err(trouble(failure.to_string())));
+        let outcome = script::await_and_report_unkillable(run, self.spec.timeout, RETRY_DELAY, |failure| {
+            self.record_result(Err(stale_reason(failure.to_string())));
         });
         let outcome = outcome.await;
-        let said = outcome.output_excerpt();
+        let excerpt = outcome.output_excerpt();
         outcome
             .result
-            .map_err(|failure| trouble(format!("{failure}{said}")))
+            .map_err(|failure| stale_reason(format!("{failure}{excerpt}")))
     }
 
-    fn note(&self, result: Result<(), Trouble>) {
+    fn record_result(&self, result: Result<(), StaleReason>) {
         let name = self.spec.name();
         let mut report = self.report.borrow_mut();
         let mut reason = None;
-        let (trouble, level) = match result {
+        let (stale_reason, level) = match result {
             Ok(()) => {
-                if report.trouble.take().is_some() {
+                if report.stale_reason.take().is_some() {
                     info!(target: "agent", "Template {name}: up to date again");
                 }
                 report.failed = false;
@@ -510,39 +541,45 @@ impl<S: MemberSource> Task<S> {
                 report.since = None;
                 return;
             }
-            Err(Trouble::Doubt(trouble)) => (trouble, Level::INFO),
-            Err(Trouble::Held(trouble)) => (trouble, Level::WARN),
-            Err(Trouble::Failed(problem)) => (problem.to_string(), Level::ERROR),
-            Err(Trouble::Command { what, command, end }) => {
-                reason = Some(format!("{what}: {end}"));
-                (format!("{what} '{command}': {end}"), Level::ERROR)
+            Err(StaleReason::IncompleteList(stale_reason)) => (stale_reason, Level::INFO),
+            Err(StaleReason::Held(stale_reason)) => (stale_reason, Level::WARN),
+            Err(StaleReason::Failed(problem)) => (problem.to_string(), Level::ERROR),
+            Err(StaleReason::Command {
+                what,
+                command,
+                error_text,
+            }) => {
+                reason = Some(format!("{what}: {error_text}"));
+                (format!("{what} '{command}': {error_text}"), Level::ERROR)
             }
         };
+
         let failed = level == Level::ERROR;
         report.failures += u64::from(failed);
-        let is_new = report.trouble.as_ref() != Some(&trouble);
-        if self.repeats.allows(Instant::now()) || is_new {
+        let is_new = report.stale_reason.as_ref() != Some(&stale_reason);
+        if self.log_throttle.allows(Instant::now()) || is_new {
             match level {
-                Level::ERROR => error!(target: "agent", "Template {name}: {trouble}"),
-                Level::WARN => warn!(target: "agent", "Template {name} is not updated: {trouble}"),
-                _ => info!(target: "agent", "Template {name} is not updated: {trouble}"),
+                Level::ERROR => error!(target: "agent", "Template {name}: {stale_reason}"),
+                Level::WARN => warn!(target: "agent", "Template {name} is not updated: {stale_reason}"),
+                _ => info!(target: "agent", "Template {name} is not updated: {stale_reason}"),
             }
         }
-        report.reason = reason.or_else(|| Some(trouble.clone()));
+
+        report.reason = reason.or_else(|| Some(stale_reason.clone()));
         report.since = report.since.or_else(|| Some(clock::now()));
-        report.trouble = Some(trouble);
+        report.stale_reason = Some(stale_reason);
         report.failed = failed;
     }
 }
 
 /// True if a command line or its program contains the name of a variable with the template's paths.
-fn asks_for_file(line: &str) -> bool {
+fn uses_path_variables(line: &str) -> bool {
     let of_program = || {
         let program = std::fs::read(program::program_path(line, Shell::System)?).ok()?;
-        let mut parts = program.windows(VARIABLE.len());
-        Some(parts.any(|part| part == VARIABLE.as_bytes()))
+        let mut parts = program.windows(VARIABLE_PREFIX.len());
+        Some(parts.any(|part| part == VARIABLE_PREFIX.as_bytes()))
     };
-    line.contains(VARIABLE) || of_program().unwrap_or(false)
+    line.contains(VARIABLE_PREFIX) || of_program().unwrap_or(false)
 }
 
 async fn render(spec: &Spec, view: View) -> Result<Rendered, Problem> {
@@ -564,7 +601,7 @@ async fn render(spec: &Spec, view: View) -> Result<Rendered, Problem> {
 /// Waits until another program has removed or replaced the file.
 async fn until_replaced(dst: PathBuf, version: Version, can_be_missing: bool) {
     loop {
-        sleep(LOOK).await;
+        sleep(OUTPUT_CHECK_INTERVAL).await;
         let dst = dst.clone();
         let found = blocking(move || Ok(file::version(&dst))).await;
         if found.map_or(true, |found| is_replaced(found, version, can_be_missing)) {
@@ -592,7 +629,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_was_removed_before_its_version_was_read_comes_back() {
+    fn a_file_removed_before_its_version_was_read_counts_as_replaced() {
         assert!(is_replaced(None, None, false));
     }
 

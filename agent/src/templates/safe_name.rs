@@ -12,13 +12,17 @@ use fyrd_runtime::address::is_of_each_host;
 /// two members never share a name. Names such as `localhost`, which each host has for itself, also get a
 /// hash.
 pub(super) fn safe_name(name: &str) -> String {
-    let fits = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
-    let begins_well = name.starts_with(|c: char| c.is_ascii_alphanumeric());
-    if begins_well && name.chars().all(fits) && !is_of_each_host(name) {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
+    let has_valid_start = name.starts_with(|c: char| c.is_ascii_alphanumeric());
+    if has_valid_start && name.chars().all(is_allowed) && !is_of_each_host(name) {
         return name.to_owned();
     }
-    let mut safe: String = name.chars().map(|c| if fits(c) { c } else { '-' }).collect();
-    if !begins_well {
+
+    let mut safe: String = name
+        .chars()
+        .map(|c| if is_allowed(c) { c } else { '-' })
+        .collect();
+    if !has_valid_start {
         safe.insert(0, 'x');
     }
     let hash = Sha256::digest(name.as_bytes());
@@ -37,7 +41,7 @@ mod tests {
         }
         assert_eq!(safe_name("b\u{fc}ro pc"), "b-ro-pc-d8776438");
         assert_ne!(safe_name("a b"), safe_name("a/b"));
-        // In /etc/hosts these would take the connections of a host to itself.
+        // In /etc/hosts, these names would hijack loopback connections.
         for name in [
             "localhost",
             "LocalHost",

@@ -25,15 +25,15 @@ pub struct Spec {
     pub wait: Duration,
     /// The mode of the output file. By default, the old file's mode stays, and a new file gets 0644.
     pub mode: Option<u32>,
-    /// The time limit for the check, and for the command.
+    /// The timeout for the check, and for the command.
     pub timeout: Duration,
 }
 
-/// The default quiet time. It combines the changes of several members.
-const WAIT: Duration = Duration::from_millis(500);
+/// The default debounce interval. It combines the changes of several members.
+const DEFAULT_WAIT: Duration = Duration::from_millis(500);
 
-/// The default time limit. It suffices to reload a server.
-const TIMEOUT: Duration = Duration::from_secs(30);
+/// The default timeout. It suffices to reload a server.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The keys of a definition.
 const KEYS: [&str; 8] = ["src", "dst", "command", "check", "min", "wait", "mode", "timeout"];
@@ -47,22 +47,24 @@ impl Spec {
     /// Like [`Spec::parse`], but the error names the key at fault.
     pub fn read(text: &str) -> Result<Spec, Wrong> {
         let mut spec = if text.trim_start().starts_with('{') {
-            Spec::of_object(Object::read(text, &KEYS)?)?
+            Spec::from_object(Object::read(text, &KEYS)?)?
         } else {
-            split(text).ok_or_else(|| {
+            parse_flag(text).ok_or_else(|| {
                 // The text after the paths is a command, which can contain a password.
                 let given = path(text).map_or("", |(src, _)| src);
                 let text = format!("expected SRC:DST or SRC:DST:COMMAND, not '{given}'");
                 Wrong { key: None, text }
             })?
         };
-        let is_full = |text: &String| !text.is_empty();
-        spec.command = spec.command.filter(is_full);
-        spec.check = spec.check.filter(is_full);
+
+        let is_non_empty = |text: &String| !text.is_empty();
+        spec.command = spec.command.filter(is_non_empty);
+        spec.check = spec.check.filter(is_non_empty);
         if spec.check.as_ref().is_some_and(|check| !check.contains("{}")) {
             let text = "check must contain {}, the placeholder for the new file";
             return Err(Wrong::at("check", text.to_owned()));
         }
+
         for (key, path) in [("src", &spec.src), ("dst", &spec.dst)] {
             if path.as_os_str().is_empty() {
                 return Err(Wrong::at(key, format!("{key} is empty, must be a path")));
@@ -75,7 +77,7 @@ impl Spec {
         Ok(spec)
     }
 
-    fn of_object(mut given: Object) -> Result<Spec, Wrong> {
+    fn from_object(mut given: Object) -> Result<Spec, Wrong> {
         let mode = |text: String| {
             let octal = u32::from_str_radix(&text, 8).ok().filter(|mode| *mode <= 0o777);
             let wrong = || format!("mode is '{text}', must be three octal digits such as 0644");
@@ -87,9 +89,9 @@ impl Spec {
             command: given.text("command")?,
             check: given.text("check")?,
             min: given.number("min", 0)?.map_or(1, |min| min as usize),
-            wait: given.time("wait", Duration::ZERO)?.unwrap_or(WAIT),
+            wait: given.time("wait", Duration::ZERO)?.unwrap_or(DEFAULT_WAIT),
             mode: given.text("mode")?.map(mode).transpose()?,
-            timeout: given.time("timeout", Duration::ZERO)?.unwrap_or(TIMEOUT),
+            timeout: given.time("timeout", Duration::ZERO)?.unwrap_or(DEFAULT_TIMEOUT),
         })
     }
 
@@ -99,7 +101,7 @@ impl Spec {
     }
 }
 
-fn split(text: &str) -> Option<Spec> {
+fn parse_flag(text: &str) -> Option<Spec> {
     let (src, rest) = path(text)?;
     let (dst, command) = path(rest?)?;
     Some(Spec {
@@ -108,9 +110,9 @@ fn split(text: &str) -> Option<Spec> {
         command: command.map(str::to_owned),
         check: None,
         min: 1,
-        wait: WAIT,
+        wait: DEFAULT_WAIT,
         mode: None,
-        timeout: TIMEOUT,
+        timeout: DEFAULT_TIMEOUT,
     })
 }
 
@@ -129,28 +131,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn flags_are_paths_and_a_command() {
-        let of = |text: &str| {
+    fn a_flag_is_split_into_source_destination_and_command() {
+        let parse = |text: &str| {
             let Spec {
                 src, dst, command, ..
             } = Spec::parse(text).unwrap();
             (src.display().to_string(), dst.display().to_string(), command)
         };
-        let (a, b) = ("a.j2".to_owned(), "/etc/b".to_owned());
-        assert_eq!(of("a.j2:/etc/b"), (a.clone(), b.clone(), None));
+        let a = "a.j2".to_owned();
+        let b = "/etc/b".to_owned();
+
+        assert_eq!(parse("a.j2:/etc/b"), (a.clone(), b.clone(), None));
         assert_eq!(
-            of("a.j2:/etc/b:x y:z"),
+            parse("a.j2:/etc/b:x y:z"),
             (a.clone(), b.clone(), Some("x y:z".to_owned()))
         );
-        assert_eq!(of("a.j2:/etc/b:"), (a, b, None));
+        assert_eq!(parse("a.j2:/etc/b:"), (a, b, None));
         assert_eq!(
-            of(r"C:\a.j2:D:\b:net stop x"),
+            parse(r"C:\a.j2:D:\b:net stop x"),
             (
                 r"C:\a.j2".to_owned(),
                 r"D:\b".to_owned(),
                 Some("net stop x".to_owned())
             )
         );
+
         for text in ["", "a", "a:", ":b", "::c"] {
             let error = Spec::parse(text).unwrap_err().to_string();
             assert!(error.contains("expected SRC:DST"), "{text}: {error}");
@@ -172,8 +177,13 @@ mod tests {
             timeout: Duration::from_secs(60),
         };
         assert_eq!(Spec::parse(full), Ok(expected));
+
         let short = Spec::parse(r#"{"src": "a", "dst": "b"}"#).unwrap();
-        assert_eq!((short.min, short.wait, short.timeout), (1, WAIT, TIMEOUT));
+        assert_eq!(
+            (short.min, short.wait, short.timeout),
+            (1, DEFAULT_WAIT, DEFAULT_TIMEOUT)
+        );
+
         for (text, expected) in [
             (r#"{"src": "a"}"#, "dst is missing"),
             (

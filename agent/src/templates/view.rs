@@ -54,6 +54,7 @@ impl View {
             let seconds = coordinate::distance(&own?, &other.coordinate?);
             Duration::try_from_secs_f64(seconds).ok()
         };
+
         let entry = |(member, details): (&Arc<Member>, &MemberDetails)| Entry {
             name: member.name.to_string(),
             ip: member.addr.ip(),
@@ -80,6 +81,7 @@ impl View {
                 member.tags = std::mem::take(&mut member.tags).into_iter().map(blank).collect();
             }
         }
+
         members.sort_by(|a, b| a.name.cmp(&b.name));
         let node = node.map(|mut name| {
             blank_controls(&mut name);

@@ -16,7 +16,7 @@ use crate::rpc::types::{QueryRecordKind, QueryRequest};
 
 /// How far a change has spread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Reach {
+pub(super) enum Propagation {
     /// All live members have it. In a large cluster, one that can gossip it is enough.
     Cluster,
     /// This number of live members have not confirmed it, and gossip may not reach them.
@@ -25,8 +25,12 @@ pub(super) enum Reach {
     Nobody,
 }
 
-/// Tells up to [`MEMBERS_TRIED`] live members over TCP. If there are more, one is enough if UDP to it works.
-pub(super) async fn announce(flags: &Flags, client: &mut Client, stats: &Stats) -> Result<Reach, Failure> {
+/// Tells up to [`PEERS_MAX`] live members over TCP. If there are more, one is enough if UDP to it works.
+pub(super) async fn announce(
+    flags: &Flags,
+    client: &mut Client,
+    stats: &Stats,
+) -> Result<Propagation, Failure> {
     let all = client
         .members()
         .await
@@ -41,27 +45,29 @@ pub(super) async fn announce(flags: &Flags, client: &mut Client, stats: &Stats) 
         .collect();
     let count = peers.len();
     if count == 0 {
-        return Ok(Reach::Cluster);
+        return Ok(Propagation::Cluster);
     }
-    let mut exchanges = Exchanges {
+
+    let mut push_pulls = PushPulls {
         flags,
-        untried: peers.into_iter().take(MEMBERS_TRIED).collect(),
+        untried: peers.into_iter().take(PEERS_MAX).collect(),
         running: JoinSet::new(),
     };
-    let Some(first) = exchanges.tell_one().await? else {
-        return Ok(Reach::Nobody);
+    let Some(first) = push_pulls.sync_with_one().await? else {
+        return Ok(Propagation::Nobody);
     };
-    if count > MEMBERS_TRIED && answers_over_udp(client, first).await {
-        return Ok(Reach::Cluster);
+
+    if count > PEERS_MAX && answers_over_udp(client, first).await {
+        return Ok(Propagation::Cluster);
     }
-    Ok(match count - 1 - exchanges.tell_the_rest().await {
-        0 => Reach::Cluster,
-        untold => Reach::AllBut(untold),
+    Ok(match count - 1 - push_pulls.sync_with_rest().await {
+        0 => Propagation::Cluster,
+        unconfirmed => Propagation::AllBut(unconfirmed),
     })
 }
 
 /// Push/pulls with the chosen members. Each has an RPC connection of its own, so that they run in parallel.
-struct Exchanges<'a> {
+struct PushPulls<'a> {
     flags: &'a Flags,
     /// Names and addresses.
     untried: Vec<(String, String)>,
@@ -69,12 +75,12 @@ struct Exchanges<'a> {
     running: JoinSet<Option<String>>,
 }
 
-impl Exchanges<'_> {
+impl PushPulls<'_> {
     /// Tries members until one has answered, and returns its name.
-    async fn tell_one(&mut self) -> Result<Option<String>, Failure> {
+    async fn sync_with_one(&mut self) -> Result<Option<String>, Failure> {
         while !(self.untried.is_empty() && self.running.is_empty()) {
             self.start_next().await?;
-            if let Ok(Some(Ok(Some(name)))) = timeout(NEXT_TRY, self.running.join_next()).await {
+            if let Ok(Some(Ok(Some(name)))) = timeout(NEXT_PEER_DELAY, self.running.join_next()).await {
                 return Ok(Some(name));
             }
         }
@@ -82,19 +88,20 @@ impl Exchanges<'_> {
     }
 
     /// Tries all remaining members at once, and returns how many have answered.
-    async fn tell_the_rest(mut self) -> usize {
+    async fn sync_with_rest(mut self) -> usize {
         while !self.untried.is_empty() {
             if self.start_next().await.is_err() {
-                // One member has the change, so the command succeeds, and reports the others as untold.
+                // One member has the change, so the command succeeds, and reports the others as unconfirmed.
                 break;
             }
         }
-        let deadline = Instant::now() + REST_TIMEOUT;
-        let mut told = 0;
+
+        let deadline = Instant::now() + REMAINING_PEERS_TIMEOUT;
+        let mut confirmed = 0;
         while let Ok(Some(result)) = timeout_at(deadline, self.running.join_next()).await {
-            told += usize::from(matches!(result, Ok(Some(_))));
+            confirmed += usize::from(matches!(result, Ok(Some(_))));
         }
-        told
+        confirmed
     }
 
     async fn start_next(&mut self) -> Result<(), Failure> {
@@ -130,13 +137,13 @@ async fn answers_over_udp(client: &mut Client, member: String) -> bool {
 }
 
 /// The maximum number of members that are tried. Each push/pull carries the whole member list.
-const MEMBERS_TRIED: usize = 16;
+const PEERS_MAX: usize = 16;
 
 /// The time after which another member is tried as well. A member may be down without being listed as failed yet.
-const NEXT_TRY: Duration = Duration::from_millis(500);
+const NEXT_PEER_DELAY: Duration = Duration::from_millis(500);
 
 /// Allows for several retries of the query, or for six gossip rounds of a Serf agent on `wan`.
 const ACK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Keeps a member that is down from delaying the command for a whole TCP timeout.
-const REST_TIMEOUT: Duration = Duration::from_secs(5);
+const REMAINING_PEERS_TIMEOUT: Duration = Duration::from_secs(5);

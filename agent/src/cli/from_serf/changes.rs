@@ -57,7 +57,8 @@ pub fn report(migration: &Migration<'_>) -> Result<String, Problem> {
         let kept = migration.kept.join(", ");
         return Err(format!("an event handler would run twice; remove it from /etc/fyrd ({kept})").into());
     }
-    let of_unit = source
+
+    let lost_directives = source
         .unit
         .iter()
         .flat_map(|unit| directives(unit, migration.service));
@@ -66,10 +67,10 @@ pub fn report(migration: &Migration<'_>) -> Result<String, Problem> {
         .iter()
         .filter_map(dependents)
         .chain(source.unread.iter().cloned())
-        .chain(of_unit)
-        .chain(settings(migration))
+        .chain(lost_directives)
+        .chain(changed_settings(migration))
         .chain(files(migration))
-        .chain(programs(migration));
+        .chain(program_warnings(migration));
     let lines: Vec<String> = lines.map(|line| format!("* {line}")).collect();
     let list = Some(lines.join("\n")).filter(|list| !list.is_empty());
     Ok(format!(
@@ -79,7 +80,7 @@ pub fn report(migration: &Migration<'_>) -> Result<String, Problem> {
 }
 
 /// The options as JSON, without their secrets.
-pub fn text_of(options: &Options) -> String {
+pub fn redacted_json(options: &Options) -> String {
     Value::from(encode(&options.clone().without_secrets())).to_string()
 }
 
@@ -108,11 +109,13 @@ fn directives(unit: &Unit, service: &Unit) -> Vec<String> {
             lost.entry(file).or_default().insert(name + "=");
         }
     }
+
     let line = |(file, names): (&str, BTreeSet<String>)| {
         let names = Vec::from_iter(names).join(" ");
         format!("{file} has {names}, which fyrd.service lacks: copy what you need with 'systemctl edit fyrd'")
     };
     let mut lines: Vec<String> = lost.into_iter().map(line).collect();
+
     if !["", "root", "0", "fyrd"].contains(&unit.text("User")) || !unit.text("Group").is_empty() {
         lines.push("User= and Group= no longer apply: the agent and its handlers run as fyrd".to_owned());
     }
@@ -125,7 +128,7 @@ fn directives(unit: &Unit, service: &Unit) -> Vec<String> {
 }
 
 /// The options that differ, apart from the paths that have moved.
-fn settings(migration: &Migration<'_>) -> Vec<String> {
+fn changed_settings(migration: &Migration<'_>) -> Vec<String> {
     let old = &migration.source.options;
     let after = migration.after;
     let mut lines = Vec::new();
@@ -138,6 +141,7 @@ fn settings(migration: &Migration<'_>) -> Vec<String> {
             keys.primary().fingerprint()
         ));
     }
+
     for key in old.differing_keys(after, |entry| !ENCRYPTION_KEY_OPTIONS.contains(&entry.key)) {
         lines.push(match key {
             "snapshot_path" if old.snapshot_path.is_empty() => {
@@ -154,6 +158,7 @@ fn settings(migration: &Migration<'_>) -> Vec<String> {
             _ => format!("{key} differs, because fyrd.service or a file that stays in /etc/fyrd sets it"),
         });
     }
+
     let outputs = [
         ("log_file", &old.log_file),
         ("rpc_addr", &old.rpc_addr),
@@ -161,7 +166,7 @@ fn settings(migration: &Migration<'_>) -> Vec<String> {
         ("http_addr", &old.http_addr),
     ];
     for (key, path) in outputs {
-        if path.trim_start_matches("unix:").starts_with('/') && !pattern(WRITABLE).is_match(path) {
+        if path.trim_start_matches("unix:").starts_with('/') && !pattern(WRITABLE_PATHS).is_match(path) {
             lines.push(format!(
                 "{key} is {path}: the agent can write only to /var/lib/fyrd and /run/fyrd"
             ));
@@ -182,6 +187,7 @@ fn files(migration: &Migration<'_>) -> Vec<String> {
     let role = (!old.role.is_empty()).then_some("role");
     let tags = old.tags.keys().map(String::as_str).chain(role);
     let tags: BTreeSet<String> = tags.map(|name| word(name).to_string()).collect();
+
     let lists = [
         (
             format!("settings that move to /etc/fyrd/{HOST_FILE}, which other hosts must not copy"),
@@ -207,23 +213,24 @@ fn files(migration: &Migration<'_>) -> Vec<String> {
 }
 
 /// What may keep handlers and other programs from working. This recognises only common commands and paths.
-fn programs(migration: &Migration<'_>) -> Vec<String> {
+fn program_warnings(migration: &Migration<'_>) -> Vec<String> {
     let source = migration.source;
     let mut lines = Vec::new();
     let has_handlers = !source.options.event_handlers.is_empty() || !source.options.handler_dir.is_empty();
     if has_handlers {
         lines.push("event handlers run as the fyrd user: they can write only to /var/lib/fyrd and /run/fyrd, and cannot use sudo".to_owned());
     }
+
     let paths = paths_in(migration.after);
     let executables = || paths.iter().filter(|path| is_executable(path));
-    let scripts = executables().filter(|path| head(path).starts_with("#!"));
+    let scripts = executables().filter(|path| read_head(path).starts_with("#!"));
     for file in source
         .files
         .iter()
         .map(Path::new)
         .chain(scripts.map(PathBuf::as_path))
     {
-        let numbers = privileged_lines(&head(file));
+        let numbers = privileged_lines(&read_head(file));
         lines.extend(
             numbers.map(|numbers| format!("{}: may need more permissions (line {numbers})", file.display())),
         );
@@ -231,6 +238,7 @@ fn programs(migration: &Migration<'_>) -> Vec<String> {
     if privileged_lines(&source.flags.event_handlers.join("\n")).is_some() {
         lines.push("an -event-handler flag may need more permissions".to_owned());
     }
+
     for path in &paths {
         let real = path.canonicalize().unwrap_or_else(|_| path.clone());
         let mut test = Command::new("test");
@@ -238,7 +246,7 @@ fn programs(migration: &Migration<'_>) -> Vec<String> {
             .arg(path)
             .uid(migration.user.uid.as_raw())
             .gid(migration.user.gid.as_raw());
-        if let Some((_, directive)) = HIDDEN
+        if let Some((_, directive)) = HIDDEN_DIRECTORIES
             .iter()
             .find(|(top, _)| path.starts_with(top) || real.starts_with(top))
         {
@@ -250,14 +258,16 @@ fn programs(migration: &Migration<'_>) -> Vec<String> {
             lines.push(format!("{}: not executable by the fyrd user", path.display()));
         }
     }
+
     if !lines.is_empty() {
         lines.push(
             "to keep the handlers' permissions, replace only the binary: see moving-from-serf.md".to_owned(),
         );
     }
+
     if has_handlers {
         lines.push("after downtime, handlers catch up on missed user events, even an old 'shutdown': see moving-from-serf.md#check-your-handlers".to_owned());
-        if misses_moves(source, executables()) {
+        if ignores_address_changes(source, executables()) {
             lines.push("handlers take member-join but not member-update, so they keep the old address of a host that moves".to_owned());
         }
     }
@@ -274,15 +284,17 @@ fn paths_in(options: &Options) -> BTreeSet<PathBuf> {
         .iter()
         .filter_map(|text| HandlerSpec::parse(text, shell).ok());
     let programs = handlers.filter_map(|spec| program::program_path(&spec.script, shell));
+
     let without_tags = Options {
         tags: Default::default(),
         ..options.clone()
     };
-    let mut paths: BTreeSet<PathBuf> = programs.chain(find(&text_of(&without_tags))).collect();
+    let mut paths: BTreeSet<PathBuf> = programs.chain(find(&redacted_json(&without_tags))).collect();
     paths.extend(files_below(Path::new(&options.handler_dir)));
+
     let first_lines = paths
         .iter()
-        .filter_map(|path| Some(head(path).strip_prefix("#!")?.lines().next()?.to_owned()));
+        .filter_map(|path| Some(read_head(path).strip_prefix("#!")?.lines().next()?.to_owned()));
     let interpreters: Vec<PathBuf> = first_lines.flat_map(|line| find(&line)).collect();
     paths.extend(interpreters);
     paths
@@ -290,12 +302,13 @@ fn paths_in(options: &Options) -> BTreeSet<PathBuf> {
 
 /// The numbers of the first lines with commands or paths for which the fyrd user has no permission.
 fn privileged_lines(text: &str) -> Option<String> {
-    let privileged = pattern(PRIVILEGED);
-    let writable = pattern(WRITABLE);
-    let needs_more = |line: &str| privileged.is_match(line) && !writable.is_match(line) && !is_comment(line);
+    let privileged = pattern(PRIVILEGED_COMMANDS);
+    let writable = pattern(WRITABLE_PATHS);
+    let needs_privileges =
+        |line: &str| privileged.is_match(line) && !writable.is_match(line) && !is_comment(line);
     let numbers = (1..)
         .zip(text.lines())
-        .filter(|(_, line)| needs_more(line))
+        .filter(|(_, line)| needs_privileges(line))
         .take(3);
     let numbers: Vec<String> = numbers.map(|(number, _)| format!("{number}")).collect();
     (!numbers.is_empty()).then(|| numbers.join(" "))
@@ -303,7 +316,7 @@ fn privileged_lines(text: &str) -> Option<String> {
 
 /// True if the handlers, or their scripts, name `member-join` but not `member-update`. A dispatcher often runs a file
 /// beside the configuration that is named after the event.
-fn misses_moves<'a>(source: &Source, programs: impl Iterator<Item = &'a PathBuf>) -> bool {
+fn ignores_address_changes<'a>(source: &Source, programs: impl Iterator<Item = &'a PathBuf>) -> bool {
     let misses = |text: &str| {
         let lines = text
             .lines()
@@ -311,6 +324,7 @@ fn misses_moves<'a>(source: &Source, programs: impl Iterator<Item = &'a PathBuf>
         let code = lines.collect::<String>().to_lowercase().replace('_', "-");
         code.contains("member-join") && !code.contains("member-update")
     };
+
     let handlers = source.options.event_handlers.join("\n");
     let beside = source
         .paths
@@ -325,8 +339,9 @@ fn misses_moves<'a>(source: &Source, programs: impl Iterator<Item = &'a PathBuf>
         .cloned()
         .chain(beside.filter(|path| is_executable(path) || is_source_code(path)));
     let scripts: String = scripts
-        .map(|path| format!("{}\n{}\n", path.display(), head(&path)))
+        .map(|path| format!("{}\n{}\n", path.display(), read_head(&path)))
         .collect();
+
     misses(&handlers)
         || misses(&scripts) && !pattern(r#"(?m)^member-update=|\["member-update"\]"#).is_match(&handlers)
 }
@@ -342,7 +357,7 @@ fn files_below(directory: &Path) -> Vec<PathBuf> {
 }
 
 /// The start of a text file. It is empty for anything else.
-fn head(path: &Path) -> String {
+fn read_head(path: &Path) -> String {
     let mut content = Vec::new();
     if path.is_file() {
         let _ = fs::File::open(path).and_then(|file| file.take(1 << 20).read_to_end(&mut content));
@@ -375,14 +390,14 @@ const HARMLESS_DIRECTIVES: &str = r"(?x)
     | ^(After|Wants|Requires)=(\s*(network|network-online|syslog|basic)\.target)+$
     | ^ExecStartPre=/usr/bin/install\ -d\ -g\ root\ -o\ root\ /etc/serf/$";
 
-const PRIVILEGED: &str = r#"(?x)
+const PRIVILEGED_COMMANDS: &str = r#"(?x)
     (^|[^\#\w-])(sudo|systemctl|service|iptables|nft|ip|docker|mount|useradd|apt-get|kill|pkill)\x20
     | (>\x20*"?|(mv|cp|install|ln|rm|tee)\x20.*)/(etc|var|usr|root|srv|opt|home)/"#;
 
-const WRITABLE: &str = "/(var/lib|run)/fyrd/";
+const WRITABLE_PATHS: &str = "/(var/lib|run)/fyrd/";
 
 /// The directories that the service's sandbox hides, with the directive that does it.
-const HIDDEN: [(&str, &str); 5] = [
+const HIDDEN_DIRECTORIES: [(&str, &str); 5] = [
     ("/home", "ProtectHome"),
     ("/root", "ProtectHome"),
     ("/run/user", "ProtectHome"),

@@ -36,16 +36,18 @@ pub struct ConfigFiles {
 /// Converts the configuration. `moved` has the new paths of the state. Each setting that moves to a file of its own is
 /// removed from the copies, so that the order of those files does not matter.
 pub fn convert(source: &Source, moved: &Options) -> Result<ConfigFiles, Problem> {
-    let mut of_host = encode(&source.options);
+    let mut host_settings = encode(&source.options);
     let defaults = encode(&Options::defaults()?);
-    of_host.retain(|key, value| is_of_host(key, value) && defaults.get(key) != Some(value));
-    let host_keys: Vec<String> = of_host.keys().cloned().collect();
-    let stays = |key: &String, _: &mut Value| {
+    host_settings.retain(|key, value| is_host_specific(key, value) && defaults.get(key) != Some(value));
+    let host_keys: Vec<String> = host_settings.keys().cloned().collect();
+
+    let is_kept = |key: &String, _: &mut Value| {
         let key = key.to_lowercase();
         let is_state =
             ENCRYPTION_KEY_OPTIONS.contains(&&*key) || ["tags_file", "snapshot_path"].contains(&&*key);
         !is_state && !host_keys.contains(&key)
     };
+
     let names = names(&source.files, moved.has_key());
     let mut contents = BTreeMap::new();
     let mut renamed = Vec::new();
@@ -54,27 +56,40 @@ pub fn convert(source: &Source, moved: &Options) -> Result<ConfigFiles, Problem>
         let parsed = go::parse_first(Text::decode(&content).as_str().as_bytes())?;
         let original = parsed.as_object().cloned().unwrap_or_default();
         let mut copy = original.clone();
-        copy.retain(stays);
+        copy.retain(is_kept);
         if name == HOST_FILE {
-            copy.append(&mut of_host);
+            copy.append(&mut host_settings);
         }
-        if name != usual_name(path) {
+        if name != default_copy_name(path) {
             renamed.push((path.clone(), name.clone()));
         }
-        contents.insert(name, if copy == original { content } else { text_of(copy) });
+        contents.insert(
+            name,
+            if copy == original {
+                content
+            } else {
+                format_json(copy)
+            },
+        );
     }
+
     let mut flags = encode(&source.flags);
-    flags.retain(stays);
+    flags.retain(is_kept);
     let mut paths = encode(moved);
     let keyring = paths.remove_entry("keyring_file");
-    for (name, object) in [(FLAGS_FILE, flags), (HOST_FILE, of_host), (PATHS_FILE, paths)] {
+    for (name, object) in [
+        (FLAGS_FILE, flags),
+        (HOST_FILE, host_settings),
+        (PATHS_FILE, paths),
+    ] {
         if !object.is_empty() {
-            contents.insert(name.to_owned(), text_of(object));
+            contents.insert(name.to_owned(), format_json(object));
         }
     }
+
     // An unencrypted host needs the file too: otherwise a restore or an upgrade of the rpm brings back the package's.
     let package_file = contents.entry(PACKAGE_FILE.to_owned());
-    package_file.or_insert_with(|| text_of(Map::from_iter(keyring)));
+    package_file.or_insert_with(|| format_json(Map::from_iter(keyring)));
     Ok(ConfigFiles {
         contents,
         renamed,
@@ -83,14 +98,14 @@ pub fn convert(source: &Source, moved: &Options) -> Result<ConfigFiles, Problem>
 }
 
 /// The name of a file's copy, unless it has to be renamed.
-pub fn usual_name(path: &str) -> String {
+pub fn default_copy_name(path: &str) -> String {
     let name = Path::new(path).file_name().unwrap_or_default().to_string_lossy();
     format!("{}.json", name.strip_suffix(".json").unwrap_or(&name))
 }
 
 /// Names for the copies that sort in the order of `files`, and before the flags.
 fn names(files: &[String], is_encrypted: bool) -> Vec<String> {
-    let free_name = |path: &String| match usual_name(path) {
+    let free_name = |path: &String| match default_copy_name(path) {
         name if is_encrypted && name == PACKAGE_FILE => "agent.serf.json".to_owned(),
         name => name,
     };
@@ -99,12 +114,13 @@ fn names(files: &[String], is_encrypted: bool) -> Vec<String> {
     if all.is_sorted_by(|a, b| a < b) {
         return names;
     }
-    let numbered = |(index, path): (usize, &String)| format!("serf-{:03}-{}", index + 1, usual_name(path));
+    let numbered =
+        |(index, path): (usize, &String)| format!("serf-{:03}-{}", index + 1, default_copy_name(path));
     files.iter().enumerate().map(numbered).collect()
 }
 
 /// True if this setting may be wrong on another host.
-fn is_of_host(key: &str, value: &Value) -> bool {
+fn is_host_specific(key: &str, value: &Value) -> bool {
     let address = value.as_str().and_then(|text| text.parse::<SocketAddr>().ok());
     match key {
         "node_name" | "bind" | "advertise" | "advertise_site" | "tags" | "role" => true,
@@ -116,7 +132,7 @@ fn is_of_host(key: &str, value: &Value) -> bool {
 }
 
 /// JSON in the layout of the package's files.
-fn text_of(object: Map<String, Value>) -> Zeroizing<Vec<u8>> {
+fn format_json(object: Map<String, Value>) -> Zeroizing<Vec<u8>> {
     let text = Zeroizing::new(format!("{:#}", json!(object)));
     let indent = |line: &str| line.len() - line.trim_start().len();
     let lines = text.lines().flat_map(|line| [&line[..indent(line)], line, "\n"]);
@@ -159,6 +175,6 @@ mod tests {
     fn the_package_file_of_an_encrypted_host_is_unchanged() {
         let keyring = Map::from_iter([("keyring_file".to_owned(), json!("/var/lib/fyrd/keyring"))]);
         let packaged = fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/../dist/agent.json")).unwrap();
-        assert_eq!(*text_of(keyring), packaged);
+        assert_eq!(*format_json(keyring), packaged);
     }
 }

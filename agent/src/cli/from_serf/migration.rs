@@ -17,7 +17,7 @@ use nix::unistd::{Uid, User};
 use super::changes::{self, Migration};
 use super::config_files::{self, ConfigFiles, FLAGS_FILE, PATHS_FILE};
 use super::source::{CommandLine, Source};
-use super::staging::{self, Staging, failed};
+use super::staging::{self, Staging, error_at};
 use super::unit::Unit;
 use crate::cli::Terminal;
 use crate::daemon::config::options::Options;
@@ -28,7 +28,7 @@ const ETC: &str = "/etc/fyrd";
 const STATE: &str = "/var/lib/fyrd";
 
 /// The file in [`ETC`] with shell variables: Serf's paths for a rollback, and the files that the next run replaces.
-const RECORD: &str = "from-serf.env";
+const MIGRATION_RECORD: &str = "from-serf.env";
 
 pub fn migrate(
     terminal: &mut Terminal<'_>,
@@ -70,6 +70,7 @@ pub fn migrate(
         after: &after,
     };
     terminal.line(changes::report(&migration)?);
+
     let (is_valid, findings) = validate(&service, &user, &etc, &staged, &after)?;
     let findings = findings.replace(&etc.path(""), &format!("{ETC}/"));
     let findings = findings.replace(&state.path(""), &format!("{STATE}/"));
@@ -77,6 +78,7 @@ pub fn migrate(
         terminal.line(findings);
         return Err("nothing was changed; fix these errors, and run this again".into());
     }
+
     if terminal.is_broken() || signals.read_signal().is_ok_and(|signal| signal.is_some()) {
         return Err("interrupted; nothing was changed".into());
     }
@@ -98,12 +100,12 @@ fn check_state(source: &Source, service: &Unit, is_check: bool) -> Result<(), Pr
         return Err("fyrd.service already runs".into());
     }
     // Serf's keys may have been retired since an earlier migration.
-    let of_serf = [&source.options.snapshot_path, &source.options.keyring_file];
-    let of_serf = of_serf
+    let serf_state = [&source.options.snapshot_path, &source.options.keyring_file];
+    let serf_state = serf_state
         .into_iter()
         .filter_map(|path| modified(Path::new(path)))
         .max();
-    if Path::new(ETC).join(PATHS_FILE).exists() && modified(&Path::new(STATE).join("snapshot")) > of_serf {
+    if Path::new(ETC).join(PATHS_FILE).exists() && modified(&Path::new(STATE).join("snapshot")) > serf_state {
         return Err(format!(
             "this host is already migrated, and {STATE} is newer than Serf's files; to replace it anyway, delete \
              {ETC}/{PATHS_FILE}"
@@ -124,7 +126,8 @@ fn modified(path: &Path) -> Option<SystemTime> {
     }
 }
 
-/// Blocks the signals that would leave staged keys behind, or stop a commit halfway. The result tells if one has arrived.
+/// Blocks the signals that would leave staged keys behind, or stop a commit halfway. The result tells if one has
+/// arrived.
 fn defer_signals() -> nix::Result<SignalFd> {
     let signals = SigSet::from_iter([Signal::SIGHUP, Signal::SIGINT, Signal::SIGTERM]);
     signals.thread_block()?;
@@ -165,7 +168,9 @@ fn stage_state(old: &Options, state: &mut Staging) -> Result<(Option<Keyring>, V
             copied.push(format!("Copied {original} to {STATE}/{name}"));
         }
     }
+
     state.obsolete = vec!["tags.json".to_owned(), "snapshot".to_owned()];
+
     // Reading the keys cleans up the snapshot, which the old agent may still be using.
     let snapshot_path = state.path("snapshot");
     let stored = StoredKeyring::in_directory(Path::new(&snapshot_path));
@@ -177,7 +182,7 @@ fn stage_state(old: &Options, state: &mut Staging) -> Result<(Option<Keyring>, V
         && old.keyring_file.is_empty()
     {
         state.write("keyring", to_json(keys).as_bytes())?;
-        stored.delete().map_err(failed(STATE))?;
+        stored.delete().map_err(error_at(STATE))?;
     }
     Ok((keys, copied))
 }
@@ -196,28 +201,31 @@ fn stage_config(source: &Source, files: &ConfigFiles, etc: &mut Staging) -> Resu
         let path = std::path::absolute(path).unwrap_or_default();
         record += &format!("{key}={}\n", shell_words::quote(&path.to_string_lossy()));
     }
+
     record.extend(
         files
             .contents
             .keys()
             .map(|name| format!("file={}\n", shell_words::quote(name))),
     );
-    etc.write(RECORD, record.as_bytes())?;
+    etc.write(MIGRATION_RECORD, record.as_bytes())?;
     for (name, content) in &files.contents {
         etc.write(name, content)?;
     }
+
     let earlier = earlier_files(source);
     let mut kept = Vec::new();
-    for entry in fs::read_dir(ETC).map_err(failed(ETC))?.flatten() {
+    for entry in fs::read_dir(ETC).map_err(error_at(ETC))?.flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
         // Serf lets every local user control the agent, and scripts may rely on that.
         if name == "00-rpc.json" || earlier.contains(&name) || name.contains(".json.before-") {
             etc.obsolete.push(name);
         } else if name.ends_with(".json") && !files.contents.contains_key(&name) {
-            std::os::unix::fs::symlink(entry.path(), etc.path(&name)).map_err(failed(ETC))?;
+            std::os::unix::fs::symlink(entry.path(), etc.path(&name)).map_err(error_at(ETC))?;
             kept.push(name);
         }
     }
+
     kept.sort();
     Ok(kept)
 }
@@ -225,7 +233,7 @@ fn stage_config(source: &Source, files: &ConfigFiles, etc: &mut Staging) -> Resu
 /// The files in [`ETC`] that an earlier migration has written.
 fn earlier_files(source: &Source) -> Vec<String> {
     let read = |name| fs::read_to_string(Path::new(ETC).join(name));
-    if let Ok(record) = read(RECORD) {
+    if let Ok(record) = read(MIGRATION_RECORD) {
         let words = shell_words::split(&record).unwrap_or_default();
         return words
             .iter()
@@ -233,7 +241,10 @@ fn earlier_files(source: &Source) -> Vec<String> {
             .collect();
     }
     // Up to version 0.1.6, there was no record, and every copy had the name of its original.
-    let copies = source.files.iter().map(|path| config_files::usual_name(path));
+    let copies = source
+        .files
+        .iter()
+        .map(|path| config_files::default_copy_name(path));
     let others = read(PATHS_FILE).is_ok().then_some([FLAGS_FILE, "encrypt.key"]);
     copies
         .chain(others.into_iter().flatten().map(str::to_owned))
@@ -256,6 +267,7 @@ fn resolve_after(
         "fyrd.service does not have -config-dir={ETC}; see 'systemctl cat fyrd'"
     ))? = etc.path("");
     let (after, _) = line.resolve(&service.variables())?;
+
     let mut probe = Options {
         snapshot_path: String::new(),
         ..after.clone()
@@ -263,6 +275,7 @@ fn resolve_after(
     if probe.keyring_file == format!("{STATE}/keyring") && keys.is_some() {
         probe.keyring_file.clone_from(&staged.keyring_file);
     }
+
     let problem = format!(
         "fyrd.service would not use Serf's keys; remove the key settings from it and from your files in {ETC}"
     );
@@ -282,9 +295,10 @@ fn validate(
     after: &Options,
 ) -> Result<(bool, String), Problem> {
     // systemd creates this directory only when the service starts.
-    if changes::text_of(after).contains("/run/fyrd/") && !Path::new("/run/fyrd").exists() {
+    if changes::redacted_json(after).contains("/run/fyrd/") && !Path::new("/run/fyrd").exists() {
         staging::run("install", &["-d", "-o", "fyrd", "-g", "fyrd", "/run/fyrd"])?;
     }
+
     let paths = [
         ("config-dir", &etc.path("")),
         ("keyring-file", &staged.keyring_file),
@@ -305,7 +319,8 @@ fn validate(
         .uid(user.uid.as_raw())
         .gid(user.gid.as_raw())
         .output()
-        .map_err(failed(service.program()))?;
+        .map_err(error_at(service.program()))?;
+
     let text = [output.stdout, output.stderr].concat();
     Ok((
         output.status.success(),

@@ -23,7 +23,7 @@ pub struct Source {
     pub files: Vec<String>,
     /// The options of all sources.
     pub options: Options,
-    /// What was not read, although the agent may have used it or was meant to.
+    /// Warnings about configuration that was not read, although the agent may depend on it.
     pub unread: Vec<String>,
 }
 
@@ -32,7 +32,7 @@ pub struct Source {
 pub struct CommandLine {
     pub paths: Vec<String>,
     pub flags: Options,
-    has_ignored_words: bool,
+    has_ignored_args: bool,
 }
 
 impl Source {
@@ -41,6 +41,7 @@ impl Source {
         let directory = directory.map(std::path::absolute).transpose();
         let directory = directory.map_err(|error| format!("DIR: {}", go::os_error(&error)))?;
         let unit = find_unit(name, directory.is_some())?;
+
         let mut line = CommandLine::default();
         let mut unread = Vec::new();
         if let Some(unit) = &unit {
@@ -55,9 +56,10 @@ impl Source {
             line = CommandLine::of(unit)?;
             std::env::set_current_dir(unit.working_directory()).map_err(|error| go::os_error(&error))?;
         }
-        if line.has_ignored_words {
+        if line.has_ignored_args {
             unread.push("an argument is not a flag, so the agent ignores it and all later ones".to_owned());
         }
+
         let is_known = |directory: &Path| line.paths.iter().any(|path| Path::new(path) == directory);
         let other = directory.filter(|directory| !is_known(directory));
         if let Some(directory) = &other {
@@ -67,6 +69,7 @@ impl Source {
             });
             line.paths = vec![directory.to_string_lossy().into_owned()];
         }
+
         let (options, files) = line.resolve(&BTreeMap::new())?;
         if files.is_empty() && line.flags == Options::default() {
             if let Some(directory) = &other {
@@ -87,6 +90,7 @@ impl Source {
             )
             .into());
         }
+
         Ok(Source {
             unit,
             flags: line.flags,
@@ -102,17 +106,19 @@ impl CommandLine {
     pub fn of(unit: &Unit) -> Result<CommandLine, Problem> {
         let about = format!("cannot convert the flags of {}", unit.name);
         let words = unit.agent_arguments()?;
-        key_flags::refuse_swallowed(&agent::define(), &words).map_err(|problem| problem.about(&about))?;
+        key_flags::reject_if_taken_as_value(&agent::define(), &words)
+            .map_err(|problem| problem.about(&about))?;
         let flags = flags::parse_front(agent::define(), &words).map_err(|error| match error {
             FlagError::Unknown(name) => format!("{about}: unknown flag -{name}"),
             // The parser quotes the argument, which may be a key.
             _ => format!("{about}: one is invalid; 'fyrd validate' with the same flags names it"),
         })?;
+
         let variables = unit.variables();
         Ok(CommandLine {
             paths: agent::paths(&flags, |name| variables.get(name).cloned()),
             flags: agent::options(&flags).map_err(|problem| problem.about(about))?,
-            has_ignored_words: !flags.words().is_empty(),
+            has_ignored_args: !flags.words().is_empty(),
         })
     }
 
@@ -144,6 +150,7 @@ fn find_unit(name: Option<&str>, has_directory: bool) -> Result<Option<Unit>, Pr
         }
         return Err(format!("{other} runs Serf; {ASK_FOR_UNIT}, such as -unit={other}").into());
     }
+
     match name {
         _ if unit.is_some() => Ok(unit),
         None if has_directory => Ok(None),

@@ -33,7 +33,7 @@ impl Staging {
             .permissions(Permissions::from_mode(0o700));
         Ok(Staging {
             destination: destination.to_owned(),
-            staged: builder.tempdir_in(destination).map_err(failed(destination))?,
+            staged: builder.tempdir_in(destination).map_err(error_at(destination))?,
             new: Vec::new(),
             obsolete: Vec::new(),
         })
@@ -46,7 +46,7 @@ impl Staging {
 
     pub fn write(&mut self, name: &str, content: &[u8]) -> Result<(), Problem> {
         self.new.push(name.to_owned());
-        fs::write(self.path(name), content).map_err(failed(self.destination.join(name)))
+        fs::write(self.path(name), content).map_err(error_at(self.destination.join(name)))
     }
 
     /// Copies a file or a directory, with its modification times.
@@ -80,7 +80,7 @@ impl Staging {
 
     fn sync(&self) -> Result<(), Problem> {
         let synced = File::open(&self.destination).and_then(|directory| Ok(nix::unistd::syncfs(directory)?));
-        synced.map_err(failed(&self.destination))
+        synced.map_err(error_at(&self.destination))
     }
 }
 
@@ -94,6 +94,7 @@ pub fn commit(stagings: &[Staging]) -> Result<Vec<String>, Problem> {
     let mut renames = Vec::new();
     let mut lines = Vec::new();
     let mut directories = Vec::new();
+
     for staging in stagings {
         let destination = &staging.destination;
         let displaced = staging.displaced();
@@ -101,6 +102,7 @@ pub fn commit(stagings: &[Staging]) -> Result<Vec<String>, Problem> {
         let to_backups = |name: &&str| (destination.join(name), backups.join(name));
         let into_place = |name: &String| (staging.path(name).into(), destination.join(name));
         renames.extend(displaced.iter().map(to_backups));
+
         // A file with the same content needs no backup, but must come back if a later rename fails.
         let is_same = |name: &&String| !displaced.contains(&name.as_str()) && destination.join(name).exists();
         let aside = |name: &String| {
@@ -111,23 +113,26 @@ pub fn commit(stagings: &[Staging]) -> Result<Vec<String>, Problem> {
         };
         renames.extend(staging.new.iter().filter(is_same).map(aside));
         renames.extend(staging.new.iter().map(into_place));
+
         if !displaced.is_empty() {
             lines.push(format!("Moved {} to {}", displaced.join(", "), backups.display()));
             directories.extend([backups, destination.join(BACKUPS)]);
         }
     }
-    let create = |path: &PathBuf| fs::create_dir_all(path).map_err(failed(path));
+
+    let create = |path: &PathBuf| fs::create_dir_all(path).map_err(error_at(path));
     if let Err(problem) = directories
         .iter()
         .try_for_each(create)
         .and_then(|()| rename_all(&renames))
     {
-        // This spares a directory that still holds a file.
+        // A directory that still holds a file is not removed.
         for path in &directories {
             let _ = fs::remove_dir(path);
         }
         return Err(problem);
     }
+
     stagings.iter().try_for_each(Staging::sync)?;
     Ok(lines)
 }
@@ -138,10 +143,10 @@ fn rename_all(renames: &[(PathBuf, PathBuf)]) -> Result<(), Problem> {
             let undone = renames[..done]
                 .iter()
                 .rev()
-                .map(|(from, to)| fs::rename(to, from).map_err(failed(from)));
+                .map(|(from, to)| fs::rename(to, from).map_err(error_at(from)));
             let stuck = undone.filter_map(|result| Some(format!("Not restored: {}", result.err()?)));
             let context = format!("cannot move {}", from.display());
-            return Err(failed(to)(error).about(context).with_causes(stuck));
+            return Err(error_at(to)(error).about(context).with_causes(stuck));
         }
     }
     Ok(())
@@ -151,7 +156,7 @@ pub fn run(program: &str, arguments: &[&str]) -> Result<(), Problem> {
     let output = Command::new(program)
         .args(arguments)
         .output()
-        .map_err(failed(program))?;
+        .map_err(error_at(program))?;
     if output.status.success() {
         Ok(())
     } else {
@@ -164,7 +169,7 @@ pub fn run(program: &str, arguments: &[&str]) -> Result<(), Problem> {
 }
 
 /// Turns an I/O error into one that names this path.
-pub fn failed(path: impl AsRef<Path>) -> impl FnOnce(io::Error) -> Problem {
+pub fn error_at(path: impl AsRef<Path>) -> impl FnOnce(io::Error) -> Problem {
     move |error| format!("{}: {}", path.as_ref().display(), go::os_error(&error)).into()
 }
 
@@ -214,7 +219,9 @@ mod tests {
     #[test]
     fn a_commit_backs_up_only_what_it_changes_or_removes() {
         let top = destinations();
+
         let lines = commit(&stage(top.path())).unwrap();
+
         assert_eq!(lines.len(), 2);
         let backups = Path::new(lines[0].strip_prefix("Moved changed, obsolete to ").unwrap());
         let destination = top.path().join("a");
@@ -241,7 +248,9 @@ mod tests {
                 let before = tree(top.path());
                 let stagings = stage(top.path());
                 fs::remove_file(stagings[index].path(name)).unwrap();
+
                 let problem = commit(&stagings).unwrap_err();
+
                 assert!(
                     problem.to_string().contains(&stagings[index].path(name)),
                     "{problem}"
@@ -258,6 +267,7 @@ mod tests {
         fs::create_dir_all(top.path().join("a").join(BACKUPS).join("earlier")).unwrap();
         fs::write(top.path().join("b").join(BACKUPS), "not a directory").unwrap();
         let before = tree(top.path());
+
         commit(&stage(top.path())).unwrap_err();
         assert_eq!(tree(top.path()), before);
     }
@@ -268,7 +278,9 @@ mod tests {
         let path = |name: &str| top.path().join(name);
         // The third rename overwrites the result of the second.
         let renames = [("b", "c"), ("a/same", "x"), ("a/changed", "x"), ("absent", "y")];
+
         let problem = rename_all(&renames.map(|(from, to)| (path(from), path(to)))).unwrap_err();
+
         let expected = format!(
             "Not restored: {}: no such file or directory",
             path("a/same").display()

@@ -92,6 +92,7 @@ impl Unit {
             )
             .into());
         }
+
         let is_literal = strings(&self.property("ExecStartEx")[0][2]).any(|flag| flag == "no-env-expand");
         let expand = |word: &&str| {
             if is_literal {
@@ -147,10 +148,12 @@ pub fn running_serf() -> BTreeSet<String> {
         r"(?m:^\s*ExecStart\s*=.*)\bserf[^/\s]*[\s\\]+agent\b|^[^\x00]*\bserf[^/\x00]*\x00agent\x00";
     let command = Regex::new(command).expect("a constant pattern");
     let runs_serf = |path: &PathBuf| read_text(path).is_some_and(|text| command.is_match(&text));
+
     let entries = |directory| Some(fs::read_dir(directory).ok()?.flatten().map(|entry| entry.path()));
     let files = UNIT_DIRECTORIES.into_iter().filter_map(entries).flatten();
     // An alias is a link to the unit's file.
     let files = files.filter_map(|file| file.canonicalize().ok().filter(|file| file.is_file()));
+
     // A wrapper script shows only in the process list.
     let processes = entries("/proc").into_iter().flatten();
     let groups = processes
@@ -159,6 +162,7 @@ pub fn running_serf() -> BTreeSet<String> {
             let groups = read_text(process.join("cgroup"))?;
             Some(groups.split_once(":/system.slice/")?.1.lines().next()?.into())
         });
+
     let names = files.filter(runs_serf).chain(groups);
     names
         .filter_map(|path| Some(path.file_name()?.to_str()?.to_owned()))

@@ -17,7 +17,7 @@ use fyrd_runtime::members::sites::lookalike_warnings;
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum LongOrder {
     /// An order that `members` also has without `-long`.
-    Usual(Order),
+    Basic(Order),
     Since,
     Version,
     Health,
@@ -33,7 +33,7 @@ impl LongOrder {
             "health" => LongOrder::Health,
             "uptime" => LongOrder::Uptime,
             "config" => LongOrder::Config,
-            other => LongOrder::Usual(Order::parse(other)?),
+            other => LongOrder::Basic(Order::parse(other)?),
         })
     }
 
@@ -50,7 +50,7 @@ impl LongOrder {
             _ => Default::default(),
         };
         match self {
-            LongOrder::Usual(order) => {
+            LongOrder::Basic(order) => {
                 members.sort_by_cached_key(|(member, _)| (order.key(member), member.name.clone()));
             }
             _ => members.sort_by_cached_key(|pair| (number(pair), text(pair), pair.0.name.clone())),
@@ -69,11 +69,12 @@ pub(super) async fn run(
     let answer = client.members_long(filter.clone()).await;
     let (mut members, sites) = answer.map_err(rpc::failed("Error retrieving members"))?;
     order.sort(&mut members);
+
     match format {
         Format::Text => terminal.line(text(&members, terminal.is_screen())),
         Format::Json => format.print(terminal, &json(&members, &sites, Utc::now()), String::new)?,
     }
-    // Programs take each line for a member.
+    // Only on a terminal, because scripts parse every line as a member.
     if matches!(format, Format::Text) && terminal.is_screen() && !sites.is_empty() {
         terminal.line(format!("\n{}", site_table(&sites)));
     }
@@ -94,15 +95,16 @@ fn site_table(sites: &[SiteReport]) -> String {
             None => String::new(),
         };
         let name = Some(&site.name).filter(|name| !name.is_empty());
-        let trip = site.round_trip.map(|trip| format!("{:.1} ms", trip as f64 / 1e3));
+        let rtt = site.round_trip.map(|rtt| format!("{:.1} ms", rtt as f64 / 1e3));
         vec![
             name.cloned().unwrap_or_else(|| "(none)".to_owned()),
             site.members.to_string(),
             site.ready.to_string(),
-            trip.unwrap_or_else(|| "-".to_owned()),
+            rtt.unwrap_or_else(|| "-".to_owned()),
             note,
         ]
     };
+
     let rows: Vec<Vec<String>> = std::iter::once(header).chain(sites.iter().map(row)).collect();
     let lines = table::cells(&rows);
     lines.lines().map(str::trim_end).collect::<Vec<_>>().join("\n")
@@ -114,23 +116,25 @@ fn sortable_version(version: &str) -> String {
 }
 
 fn text(members: &[(Member, MemberReport)], is_screen: bool) -> String {
-    const AFTER_VERSION: usize = 5;
+    const COMMIT_COLUMN: usize = 5;
     let header = [
         "NAME", "ADDRESS", "STATUS", "SINCE", "VERSION", "HEALTH", "UPTIME", "CONFIG", "TAGS",
     ];
     let header = header.map(str::to_owned).to_vec();
     let mut rows: Vec<Vec<String>> = std::iter::once(header).chain(members.iter().map(row)).collect();
-    // Scripts count the columns.
+
+    // Only on a terminal, because scripts select columns by position.
     if is_screen && members.iter().any(|(_, report)| !report.commit.is_empty()) {
         let commits = members.iter().map(|(_, report)| report.commit.as_str());
         for (row, commit) in rows.iter_mut().zip(std::iter::once("COMMIT").chain(commits)) {
             row.insert(
-                AFTER_VERSION,
+                COMMIT_COLUMN,
                 if commit.is_empty() { "-" } else { commit }.to_owned(),
             );
         }
     }
-    // It comes last, so that the other columns keep their numbers.
+
+    // This column comes last, so that the others keep their positions.
     if members.iter().any(|(_, report)| !report.primary_key.is_empty()) {
         let steps = members.iter().map(|(_, report)| encryption(report));
         let cells = std::iter::once("ENCRYPTION".to_owned()).chain(steps);
@@ -138,6 +142,7 @@ fn text(members: &[(Member, MemberReport)], is_screen: bool) -> String {
             row.push(cell);
         }
     }
+
     let lines = table::cells(&rows);
     lines.lines().map(str::trim_end).collect::<Vec<_>>().join("\n")
 }
@@ -151,25 +156,26 @@ fn encryption(report: &MemberReport) -> String {
 }
 
 fn row((member, report): &(Member, MemberReport)) -> Vec<String> {
-    let for_seconds = |seconds| format_uptime(Duration::from_secs(seconds));
-    let told = if report.version.is_empty() {
+    let format_seconds = |seconds| format_uptime(Duration::from_secs(seconds));
+    let reported = if report.version.is_empty() {
         let is_silent = member.status == "alive" && !report.answered;
         [(); 4].map(|()| if is_silent { "?" } else { "-" }.to_owned())
     } else {
         [
             report.version.clone(),
             report.health.to_string(),
-            for_seconds(report.uptime),
+            format_seconds(report.uptime),
             report.config.clone(),
         ]
     };
+
     let known = [
         member.name.clone(),
         address(member),
         member.status.clone(),
-        for_seconds(report.age),
+        format_seconds(report.age),
     ];
-    let cells = known.into_iter().chain(told).chain([tags(member).join(",")]);
+    let cells = known.into_iter().chain(reported).chain([tags(member).join(",")]);
     cells.collect()
 }
 
@@ -187,7 +193,7 @@ struct JsonSite<'a> {
     own: bool,
     members: u64,
     ready: u64,
-    /// The usual round trip in milliseconds.
+    /// The typical round-trip time in milliseconds.
     rtt: Option<f64>,
     silent_since: Option<String>,
 }
@@ -215,34 +221,36 @@ fn json<'a>(
     sites: &'a [SiteReport],
     now: DateTime<Utc>,
 ) -> JsonMembers<'a> {
-    let begin = |age: u64| {
+    let start_time = |age: u64| {
         let age = i64::try_from(age).ok().and_then(TimeDelta::try_seconds)?;
         let since = now.checked_sub_signed(age)?;
         Some(since.to_rfc3339_opts(SecondsFormat::Secs, true))
     };
+
     let sites = sites.iter().map(|site| JsonSite {
         name: &site.name,
         own: site.own,
         members: site.members,
         ready: site.ready,
-        rtt: site.round_trip.map(|trip| trip as f64 / 1e3),
-        silent_since: site.silent.and_then(begin),
+        rtt: site.round_trip.map(|rtt| rtt as f64 / 1e3),
+        silent_since: site.silent.and_then(start_time),
     });
     let members = members.iter().map(|(member, report)| {
-        let tells = !report.version.is_empty();
+        let has_report = !report.version.is_empty();
         JsonLong {
             member: json_member(member),
-            since: begin(report.age),
+            since: start_time(report.age),
             answered: report.answered,
-            version: tells.then_some(&report.version),
+            version: has_report.then_some(&report.version),
             commit: Some(report.commit.as_str()).filter(|commit| !commit.is_empty()),
-            health: tells.then_some(report.health),
-            uptime_seconds: tells.then_some(report.uptime),
-            config: tells.then_some(&report.config),
+            health: has_report.then_some(report.health),
+            uptime_seconds: has_report.then_some(report.uptime),
+            config: has_report.then_some(&report.config),
             encryption_step: Some(report.step).filter(|step| *step > 0),
             encryption_key: &report.primary_key,
         }
     });
+
     JsonMembers {
         members: members.collect(),
         sites: sites.collect(),
@@ -281,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn unreported_facts_are_dashes_and_missing_answers_question_marks() {
+    fn unreported_values_show_as_dashes_and_missing_answers_as_question_marks() {
         assert_eq!(
             text(&members(), false),
             "NAME  ADDRESS         STATUS  SINCE  VERSION  HEALTH  UPTIME  CONFIG    TAGS\n\
@@ -297,18 +305,22 @@ mod tests {
         for ((_, report), version) in members.iter_mut().zip(["0.1.10", "0.2.0", "0.1.9"]) {
             report.version = version.to_owned();
         }
+
         LongOrder::Version.sort(&mut members);
+
         let versions: Vec<_> = members.iter().map(|(_, report)| &report.version).collect();
         assert_eq!(versions, ["0.1.9", "0.1.10", "0.2.0"]);
     }
 
     #[test]
     fn a_terminal_shows_the_commits_if_any_member_has_one() {
-        let (members, now) = (members(), Utc::now());
+        let members = members();
+        let now = Utc::now();
         let shown = text(&members, true);
         let column = shown.lines().filter_map(|line| line.split_whitespace().nth(5));
         assert_eq!(column.collect::<Vec<_>>(), ["COMMIT", "0123456789ab", "-", "-"]);
         assert_eq!(text(&members[1..], true), text(&members[1..], false));
+
         let value = serde_json::to_value(json(&members, &[], now)).unwrap();
         assert_eq!(value["members"][0]["commit"], "0123456789ab");
         assert_eq!(value["members"][0]["version"], "1.2.3");
@@ -324,10 +336,11 @@ mod tests {
     }
 
     #[test]
-    fn json_has_the_keys_of_members_and_more() {
+    fn long_json_extends_the_plain_member_object() {
         let members = members();
         let now = DateTime::from_timestamp(1_000_003_700, 0).unwrap();
         let value = serde_json::to_value(json(&members, &[], now)).unwrap();
+
         let first = &value["members"][0];
         assert_eq!(first["tags"]["role"], "web");
         assert_eq!(first["since"], "2001-09-09T01:46:40Z");
@@ -354,6 +367,7 @@ mod tests {
             silent: (name == "west").then_some(61),
         };
         let sites = [site("", None), site("east", Some(400)), site("west", None)];
+
         assert_eq!(
             site_table(&sites),
             "SITE    MEMBERS  READY  ROUND TRIP\n\
@@ -361,6 +375,7 @@ mod tests {
              east    12       3      0.4 ms      this host's\n\
              west    12       3      -           silent for 1m1s"
         );
+
         let now = DateTime::from_timestamp(1_000_000_061, 0).unwrap();
         let value = serde_json::to_value(json(&[], &sites, now)).unwrap();
         assert_eq!(value["sites"][1]["rtt"], 0.4);
@@ -374,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn sorts_by_reported_facts() {
+    fn sorts_by_reported_values() {
         let sorted = |by: &str| {
             let mut members = members();
             LongOrder::parse(by).unwrap().sort(&mut members);

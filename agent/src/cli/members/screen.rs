@@ -5,7 +5,7 @@ use crate::go::printable::word;
 use crate::rpc::types::Member;
 
 /// The minimum width for wrapped tags. With less room, tags are not wrapped.
-const NARROWEST_TAGS: usize = 20;
+const TAGS_WIDTH_MIN: usize = 20;
 
 /// The layout of the table.
 #[derive(Clone, Copy, Debug)]
@@ -37,9 +37,10 @@ impl Screen {
             })
             .collect();
         let indent = widths.iter().map(|width| width + 2).sum::<usize>();
+
         let mut lines = vec![self.line(header.into_iter().map(str::to_owned), &widths, "", "TAGS")];
         for (member, row) in members.iter().zip(rows) {
-            let mut parts = self.broken(member, indent).into_iter();
+            let mut parts = self.wrap_tags(member, indent).into_iter();
             let first = parts.next().unwrap_or_default();
             lines.push(self.line(row.into_iter(), &widths, colour(&member.status), &first));
             lines.extend(parts.map(|part| format!("{:indent$}{part}", "")));
@@ -67,8 +68,8 @@ impl Screen {
         for (column, (cell, width)) in cells.zip(widths).enumerate() {
             let padded = format!("{cell:width$}");
             match (column, colour) {
-                (STATUS, colour) if self.colours && !colour.is_empty() => {
-                    line.push_str(&format!("{colour}{padded}{PLAIN}  "));
+                (STATUS_COLUMN, colour) if self.colours && !colour.is_empty() => {
+                    line.push_str(&format!("{colour}{padded}{RESET_COLOUR}  "));
                 }
                 _ => line.push_str(&format!("{padded}  ")),
             }
@@ -78,11 +79,11 @@ impl Screen {
     }
 
     /// A member's tags as lines that fit the width. A single long tag is not broken.
-    fn broken(self, member: &Member, indent: usize) -> Vec<String> {
+    fn wrap_tags(self, member: &Member, indent: usize) -> Vec<String> {
         let room = self
             .width
             .map_or(usize::MAX, |width| width.saturating_sub(indent));
-        let room = if room < NARROWEST_TAGS { usize::MAX } else { room };
+        let room = if room < TAGS_WIDTH_MIN { usize::MAX } else { room };
         let tags = tags(member);
         let mut lines: Vec<String> = Vec::new();
         for (number, tag) in tags.iter().enumerate() {
@@ -98,9 +99,9 @@ impl Screen {
 }
 
 /// The index of the column with the status.
-const STATUS: usize = 2;
+const STATUS_COLUMN: usize = 2;
 
-const PLAIN: &str = "\u{1b}[0m";
+const RESET_COLOUR: &str = "\u{1b}[0m";
 
 fn colour(status: &str) -> &'static str {
     match status {
@@ -124,7 +125,7 @@ mod tests {
     };
 
     #[test]
-    fn a_header_and_columns_that_fit() {
+    fn the_table_has_a_header_and_wraps_tags_to_the_width() {
         let members = [
             member("n1", &[("dc", "east"), ("role", "web"), ("version", "1.2.3")]),
             member("node\u{1b}[2J", &[]),
@@ -135,6 +136,7 @@ mod tests {
              n1           127.0.0.1:7946  alive   dc=east,role=web,version=1.2.3\n\
              node\\x1b[2J  127.0.0.1:7946  alive"
         );
+
         let narrow = Screen {
             width: Some(59),
             ..PLAIN_SCREEN
@@ -144,6 +146,7 @@ mod tests {
             "NAME  ADDRESS         STATUS  TAGS\n\
              n1    127.0.0.1:7946  alive   dc=east,role=web,\n                              version=1.2.3"
         );
+
         // Too narrow for columns: the terminal wraps the lines.
         let tiny = Screen {
             width: Some(30),
@@ -154,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn details_and_colours() {
+    fn the_table_can_show_protocol_versions_and_colours() {
         let screen = Screen {
             colours: true,
             detailed: true,

@@ -19,8 +19,8 @@ pub(super) struct Respondents {
     pub live: BTreeSet<String>,
     /// The members without a response, each with the reason.
     missing: BTreeMap<String, String>,
-    /// Those of them that may still respond.
-    open: BTreeSet<String>,
+    /// The members in `missing` that may still respond.
+    pending: BTreeSet<String>,
     /// The members that matched, but have left or are leaving.
     left: BTreeSet<String>,
 }
@@ -29,10 +29,11 @@ impl Respondents {
     /// Fails for a malformed tag filter.
     pub fn new(members: &CountedMembers, query: &QueryRequest) -> Result<Respondents, Problem> {
         let mut present: Vec<_> = members.all().collect();
-        let counts = |status: &str| status == "alive" || status == "failed";
+        let is_counted = |status: &str| status == "alive" || status == "failed";
         let mut respondents = Respondents::default();
+
         if !query.filter_nodes.is_empty() {
-            present.retain(|member| counts(&member.status) && query.filter_nodes.contains(&member.name));
+            present.retain(|member| is_counted(&member.status) && query.filter_nodes.contains(&member.name));
             let mut absent = query.filter_nodes.clone();
             absent.retain(|name| present.iter().all(|member| member.name != *name));
             respondents
@@ -44,8 +45,9 @@ impl Respondents {
                 re2::compile(pattern).map_err(|error| format!("Failed to compile regex: {error}"))?;
             present.retain(|member| pattern.is_match(member.tags.get(key).map_or("", String::as_str)));
         }
+
         for member in present {
-            if !counts(&member.status) {
+            if !is_counted(&member.status) {
                 respondents.left.insert(member.name.clone());
                 continue;
             }
@@ -57,17 +59,18 @@ impl Respondents {
             };
             respondents.missing.insert(member.name.clone(), reason);
         }
-        respondents.open = respondents.live.clone();
+
+        respondents.pending = respondents.live.clone();
         Ok(respondents)
     }
 
-    pub fn note(&mut self, record: &QueryRecord) {
+    pub fn record(&mut self, record: &QueryRecord) {
         let from = &record.from;
         if matches!(
             record.r#type,
             QueryRecordKind::Response | QueryRecordKind::Finished
         ) {
-            self.open.remove(from);
+            self.pending.remove(from);
         }
         match record.r#type {
             QueryRecordKind::Response => {
@@ -85,9 +88,9 @@ impl Respondents {
     /// The number of responses that `-require` asks for. A filter that matches no member must not pass.
     fn needed(&self, required: Wait) -> usize {
         match required {
-            Wait::Time => 0,
+            Wait::Timeout => 0,
             Wait::All => (self.responded.len() + self.missing.len()).max(1),
-            Wait::Some(number) => number,
+            Wait::Count(number) => number,
         }
     }
 
@@ -96,19 +99,20 @@ impl Respondents {
     }
 
     pub fn can_meet(&self, required: Wait) -> bool {
-        self.responded.len() + self.open.len() >= self.needed(required)
+        self.responded.len() + self.pending.len() >= self.needed(required)
     }
 
     /// True if no further response is expected.
     pub fn is_complete(&self) -> bool {
-        self.open.is_empty()
+        self.pending.is_empty()
     }
 
-    /// Call this if the query ends because it has enough responses. The other members had no time to be silent.
-    pub fn excuse_open(&mut self) {
+    /// Changes the reason of pending members from "silent" to "not awaited". Call this if the query ends early because
+    /// it has enough responses.
+    pub fn mark_pending_as_not_awaited(&mut self) {
         let silent = NoAnswer::Silent.to_string();
         for (name, reason) in &mut self.missing {
-            if *reason == silent && self.open.contains(name) {
+            if *reason == silent && self.pending.contains(name) {
                 *reason = "not awaited".to_owned();
             }
         }
@@ -126,18 +130,18 @@ impl Respondents {
         }
         let lines = groups
             .into_iter()
-            .map(|(reason, names)| format!("No response ({reason}): {}\n", list(&names)));
+            .map(|(reason, names)| format!("No response ({reason}): {}\n", format_names(&names)));
         lines.collect()
     }
 
     /// A line with the members that have left, if there are any. A host that was shut down cleanly is one of them.
-    pub fn uncounted(&self) -> String {
+    pub fn left_members_line(&self) -> String {
         let left = self.left.difference(&self.responded).map(String::as_str);
         let names: Vec<_> = left.filter(|name| !self.missing.contains_key(*name)).collect();
         if names.is_empty() {
             String::new()
         } else {
-            format!("Not counted (member left): {}\n", list(&names))
+            format!("Not counted (member left): {}\n", format_names(&names))
         }
     }
 
@@ -152,7 +156,7 @@ impl Respondents {
     }
 }
 
-fn list(names: &[&str]) -> String {
+fn format_names(names: &[&str]) -> String {
     let shown = names.iter().take(NAMES_SHOWN).map(|name| word(name).to_string());
     let rest = (names.len() > NAMES_SHOWN).then(|| format!("and {} more", names.len() - NAMES_SHOWN));
     shown.chain(rest).collect::<Vec<_>>().join(", ")
@@ -184,8 +188,8 @@ mod tests {
         Respondents::new(&members, &query).unwrap()
     }
 
-    fn note(respondents: &mut Respondents, kind: QueryRecordKind, from: &str, payload: &str) {
-        respondents.note(&QueryRecord {
+    fn record(respondents: &mut Respondents, kind: QueryRecordKind, from: &str, payload: &str) {
+        respondents.record(&QueryRecord {
             from: from.to_owned(),
             payload: payload.into(),
             r#type: kind,
@@ -193,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn all_counts_failed_members_that_match_but_not_those_that_have_left() {
+    fn require_all_counts_failed_members_but_not_left_ones() {
         let members = [
             ("w1", "alive"),
             ("w2", "failed"),
@@ -201,43 +205,48 @@ mod tests {
             ("d1", "failed"),
         ];
         let mut respondents = respondents(&members, &[], "w");
-        assert!(!respondents.can_meet(Wait::All) && respondents.can_meet(Wait::Some(1)));
-        note(&mut respondents, Response, "w1", "");
+        assert!(!respondents.can_meet(Wait::All) && respondents.can_meet(Wait::Count(1)));
+
+        record(&mut respondents, Response, "w1", "");
         assert_eq!(respondents.summary(), "No response (member failed): w2\n");
         assert_eq!(
             respondents.shortfall(Wait::All).unwrap(),
             "got 1 of 2 required responses"
         );
-        note(&mut respondents, Response, "w2", "");
+
+        record(&mut respondents, Response, "w2", "");
         assert_eq!(respondents.shortfall(Wait::All), None);
     }
 
     #[test]
-    fn a_misspelt_filter_or_node_does_not_pass() {
+    fn require_all_fails_for_a_misspelt_filter_or_node() {
         let nobody = respondents(&[("w1", "alive")], &[], "x");
         assert_eq!(
             nobody.shortfall(Wait::All).unwrap(),
             "no member matches the query"
         );
+
         let mut named = respondents(
             &[("w1", "alive"), ("w2", "alive"), ("d1", "alive")],
             &["w1", "d1", "w9"],
             "w",
         );
-        note(&mut named, Response, "w1", "");
+        record(&mut named, Response, "w1", "");
         assert_eq!(named.summary(), "No response (not a member): w9\n");
         assert!(!named.meets(Wait::All));
     }
 
     #[test]
-    fn only_a_final_reason_decides_the_result() {
+    fn a_member_can_still_respond_until_it_reports_finished() {
         let mut respondents = respondents(&[("a", "alive"), ("b", "alive"), ("c", "alive")], &[], "");
-        note(&mut respondents, Pending, "a", "exit status 1");
+        record(&mut respondents, Pending, "a", "exit status 1");
         assert!(respondents.can_meet(Wait::All));
-        note(&mut respondents, Finished, "b", "no handler");
-        assert!(!respondents.can_meet(Wait::All) && respondents.can_meet(Wait::Some(2)));
-        note(&mut respondents, Response, "a", "");
-        respondents.excuse_open();
+
+        record(&mut respondents, Finished, "b", "no handler");
+        assert!(!respondents.can_meet(Wait::All) && respondents.can_meet(Wait::Count(2)));
+
+        record(&mut respondents, Response, "a", "");
+        respondents.mark_pending_as_not_awaited();
         assert_eq!(
             respondents.summary(),
             "No response (no handler): b\nNo response (not awaited): c\n"

@@ -2,7 +2,7 @@
 
 use fyrd_runtime::problem::Problem;
 
-fn refuse() -> Result<String, Problem> {
+fn unsupported() -> Result<String, Problem> {
     Err(
         "This command is available on Windows only. Run 'fyrd agent' under this system's service manager \
          instead, for example in a systemd unit with ExecStart=/usr/bin/fyrd agent -config-dir=/etc/fyrd"
@@ -11,13 +11,13 @@ fn refuse() -> Result<String, Problem> {
 }
 
 pub fn install(_name: &str, _config: Option<&str>) -> Result<String, Problem> {
-    refuse()
+    unsupported()
 }
 
 pub fn uninstall(_name: &str) -> Result<String, Problem> {
-    refuse()
+    unsupported()
 }
 
 pub fn run(_name: &str, _config: Option<&str>) -> Result<String, Problem> {
-    refuse()
+    unsupported()
 }

@@ -39,20 +39,20 @@ const ERROR_FAILED_SERVICE_CONTROLLER_CONNECT: i32 = 1063;
 /// The time that the service manager gives an agent to stop. It exceeds the agent's own limit.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
-const STOP_POLL: Duration = Duration::from_millis(100);
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The time that the service manager gives an agent to start. The first results of checks take up to 10 s.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The pause before a failed agent starts again.
-const RESTART: Duration = Duration::from_secs(2);
+/// The delay before a failed agent is restarted.
+const RESTART_DELAY: Duration = Duration::from_secs(2);
 
-/// The pause after this many failures. All programs share the system's event log, and the agent's entries would fill
-/// it.
-const LATER_RESTART: (usize, Duration) = (10, Duration::from_secs(30));
+/// A number of failures, and the longer restart delay that applies after them. All programs share the system's event
+/// log, and a crash loop would fill it.
+const RESTART_BACKOFF: (usize, Duration) = (10, Duration::from_secs(30));
 
 /// After this time without a failure, the count of failures starts again from zero.
-const FORGET_FAILURES: Duration = Duration::from_secs(600);
+const FAILURE_COUNT_RESET: Duration = Duration::from_secs(600);
 
 /// Registers the service and its event source. Returns a message for the user.
 pub fn install(name: &str, config: Option<&str>) -> Result<String, Problem> {
@@ -60,6 +60,7 @@ pub fn install(name: &str, config: Option<&str>) -> Result<String, Problem> {
     let config = config_path(config)?;
     let manager = manager(ServiceManagerAccess::CONNECT | ServiceManagerAccess::CREATE_SERVICE)?;
     let notes = directory::prepare(&config)?;
+
     let info = ServiceInfo {
         name: name.into(),
         display_name: if name == super::NAME {
@@ -76,11 +77,13 @@ pub fn install(name: &str, config: Option<&str>) -> Result<String, Problem> {
         account_name: None,
         account_password: None,
     };
+
     // The service manager only restarts a service if this access includes the right to start it.
     let access = ServiceAccess::CHANGE_CONFIG | ServiceAccess::START | ServiceAccess::DELETE;
     let service = manager
         .create_service(&info, access)
         .map_err(|e| format!("Service '{name}' was not installed: {}", reason(&e)))?;
+
     // If the description or the event source cannot be set, the service still works.
     let described = service.set_description(DESCRIPTION).map_err(|e| reason(&e));
     let registered = event_log::register().map_err(|e| e.to_string());
@@ -121,12 +124,13 @@ fn restart_after_failures(service: &Service) -> windows_service::Result<()> {
         action_type: ServiceActionType::Restart,
         delay,
     };
-    let (failures, later) = LATER_RESTART;
+    let (failures, later) = RESTART_BACKOFF;
     // The last action counts for all further failures.
-    let mut actions = vec![restart(RESTART); failures];
+    let mut actions = vec![restart(RESTART_DELAY); failures];
     actions.push(restart(later));
+
     service.update_failure_actions(ServiceFailureActions {
-        reset_period: ServiceFailureResetPeriod::After(FORGET_FAILURES),
+        reset_period: ServiceFailureResetPeriod::After(FAILURE_COUNT_RESET),
         reboot_msg: None,
         command: None,
         actions: Some(actions),
@@ -142,6 +146,7 @@ pub fn uninstall(name: &str) -> Result<String, Problem> {
         Some(ERROR_SERVICE_DOES_NOT_EXIST) => format!("There is no service '{name}'"),
         _ => format!("Service '{name}' was not uninstalled: {}", reason(&e)),
     };
+
     let service = manager.open_service(name, access).map_err(failed)?;
     stop(&service).map_err(failed)?;
     service.delete().map_err(failed)?;
@@ -153,17 +158,18 @@ pub fn uninstall(name: &str) -> Result<String, Problem> {
     ))
 }
 
-/// Waits until the service has stopped, up to a time limit. After that limit, Windows itself ends the service.
+/// Stops the service, and waits for up to [`STOP_TIMEOUT`]. After that, Windows itself terminates the service.
 fn stop(service: &Service) -> windows_service::Result<()> {
-    let needless = [ERROR_SERVICE_CANNOT_ACCEPT_CTRL, ERROR_SERVICE_NOT_ACTIVE];
+    let ignored_errors = [ERROR_SERVICE_CANNOT_ACCEPT_CTRL, ERROR_SERVICE_NOT_ACTIVE];
     if let Err(e) = service.stop()
-        && !os_code(&e).is_some_and(|code| needless.contains(&code))
+        && !os_code(&e).is_some_and(|code| ignored_errors.contains(&code))
     {
         return Err(e);
     }
+
     let deadline = Instant::now() + STOP_TIMEOUT;
     while service.query_status()?.current_state != ServiceState::Stopped && Instant::now() < deadline {
-        std::thread::sleep(STOP_POLL);
+        std::thread::sleep(STOP_POLL_INTERVAL);
     }
     Ok(())
 }
@@ -197,14 +203,14 @@ fn config_path(given: Option<&str>) -> Result<PathBuf, Problem> {
 }
 
 /// The arguments for [`service_main`]. They are kept here because the service manager calls that function.
-static CALL: OnceLock<(String, PathBuf)> = OnceLock::new();
+static SERVICE_ARGS: OnceLock<(String, PathBuf)> = OnceLock::new();
 
 define_windows_service!(raw_service_main, service_main);
 
 /// Connects to the service manager that started this process. Runs the agent until the manager stops it.
 pub fn run(name: &str, config: Option<&str>) -> Result<String, Problem> {
     let config = config_path(config)?;
-    CALL.get_or_init(|| (name.to_owned(), config));
+    SERVICE_ARGS.get_or_init(|| (name.to_owned(), config));
     match service_dispatcher::start(name, raw_service_main) {
         Ok(()) => Ok(String::new()),
         Err(e) if os_code(&e) == Some(ERROR_FAILED_SERVICE_CONTROLLER_CONNECT) => Err(format!(
@@ -222,7 +228,7 @@ fn service_main(_arguments: Vec<OsString>) {
     std::panic::set_hook(Box::new(|panic| {
         let _ = event_log::report(Level::Err, &panic.to_string());
     }));
-    if let Some((name, config)) = CALL.get()
+    if let Some((name, config)) = SERVICE_ARGS.get()
         && let Err(problem) = serve(name, config)
     {
         let _ = event_log::report(Level::Err, &problem.to_string());
@@ -236,13 +242,14 @@ fn serve(name: &str, config: &Path) -> Result<(), Problem> {
     let (manager, signals) = mpsc::unbounded_channel();
     let stopping = Arc::new(AtomicBool::new(false));
     let handle: Arc<OnceLock<ServiceStatusHandle>> = Arc::default();
-    let of_control = Arc::clone(&handle);
+    let control_handle = Arc::clone(&handle);
     let was_stopped = Arc::clone(&stopping);
     let is_stopping = Arc::clone(&stopping);
+
     let control = move |control| match control {
         ServiceControl::Stop | ServiceControl::Shutdown => {
             stopping.store(true, Ordering::Release);
-            if let Some(handle) = of_control.get() {
+            if let Some(handle) = control_handle.get() {
                 // If this fails, the service manager only shows an older state.
                 let _ =
                     handle.set_service_status(status(ServiceState::StopPending, ServiceExitCode::NO_ERROR));
@@ -257,26 +264,28 @@ fn serve(name: &str, config: &Path) -> Result<(), Problem> {
         ServiceControl::Interrogate => ServiceControlHandlerResult::NoError,
         _ => ServiceControlHandlerResult::NotImplemented,
     };
+
     let failed = |e: windows_service::Error| Problem::from(format!("Service manager error: {}", reason(&e)));
     let registered = service_control_handler::register(name, control).map_err(failed)?;
     let handle = *handle.get_or_init(|| registered);
-    let tell = move |state, code| handle.set_service_status(status(state, code)).map_err(failed);
-    tell(ServiceState::StartPending, ServiceExitCode::NO_ERROR)?;
+    let set_status = move |state, code| handle.set_service_status(status(state, code)).map_err(failed);
+    set_status(ServiceState::StartPending, ServiceExitCode::NO_ERROR)?;
     ON_READY.get_or_init(|| {
         Box::new(move || {
             if !is_stopping.load(Ordering::Acquire) {
                 // If this fails, the service manager only shows an older state.
-                let _ = tell(ServiceState::Running, ServiceExitCode::NO_ERROR);
+                let _ = set_status(ServiceState::Running, ServiceExitCode::NO_ERROR);
             }
         })
     });
+
     let code = match run_agent(config, SignalSource::ServiceManager(signals)) {
         0 => ServiceExitCode::NO_ERROR,
         // An agent that is stopped without a leave returns an error code, but the service has not failed.
         _ if was_stopped.load(Ordering::Acquire) => ServiceExitCode::NO_ERROR,
         code => ServiceExitCode::ServiceSpecific(code.into()),
     };
-    tell(ServiceState::Stopped, code)
+    set_status(ServiceState::Stopped, code)
 }
 
 /// Runs the agent in the directory of its configuration, with the event log as its console. Returns its exit code.
@@ -290,16 +299,19 @@ fn run_agent(config: &Path, signals: SignalSource) -> u8 {
         // If this fails, relative paths refer to the directory in which the service has started.
         let _ = env::set_current_dir(directory);
     }
+
     let console = Console::new(Box::new(io::sink()));
     // Without the event log, the agent still runs, and it may have a log file.
     if let Ok(sink) = event_log::connect() {
         console.add_sink(sink);
     }
+
     let paths = [config.to_string_lossy().into_owned()];
     let problem = match run_with(console, signals, &paths, Options::default()) {
         Ok(code) => return code,
         Err(problem) => problem,
     };
+
     // The error itself is already in the log.
     let advice = problem.advice().map(str::to_owned);
     let more: Vec<String> = problem.causes().iter().cloned().chain(advice).collect();

@@ -12,14 +12,14 @@ use fyrd_runtime::problem::Problem;
 use fyrd_sim::trial::{Churn, ChurnReport, Trial};
 
 /// The default duration. By default, a rolling restart takes this time, too.
-const DURATION: Duration = Duration::from_secs(30 * 60);
+const DEFAULT_DURATION: Duration = Duration::from_secs(30 * 60);
 const DURATION_MIN: Duration = Duration::from_secs(1);
 const DURATION_MAX: Duration = Duration::from_secs(24 * 3600);
 /// With fewer nodes, too few would be left to send events and to serve as seeds.
 const NODES_MIN: usize = 10;
-/// At the highest rates, every node is replaced once in this number of seconds, and restarted once in that number.
-const REPLACED_AFTER_S: f64 = 60.0;
-const RESTARTED_AFTER_S: f64 = 10.0;
+/// The shortest times in which all nodes may be replaced or restarted. They limit the two rates.
+const REPLACE_PERIOD_MIN_S: f64 = 60.0;
+const RESTART_PERIOD_MIN_S: f64 = 10.0;
 
 pub(super) fn arguments() -> [Arg; 4] {
     [
@@ -60,6 +60,7 @@ pub(super) fn load(flags: &Flags, trial: &Trial, memory: Option<u64>) -> Result<
             None => Ok(None),
         };
     }
+
     let nodes = trial.nodes;
     if nodes < NODES_MIN {
         return Err(format!(
@@ -72,13 +73,15 @@ pub(super) fn load(flags: &Flags, trial: &Trial, memory: Option<u64>) -> Result<
             "Invalid -hidden or -gateways: NAT is not simulated with -churn or -rolling-restart".into(),
         );
     }
+
     let restarts_per_s = match flags.string("restart-rate") {
         Some(text) => restart_rate(text, nodes as f64)?,
-        None if restarts => nodes as f64 / DURATION.as_secs_f64(),
+        None if restarts => nodes as f64 / DEFAULT_DURATION.as_secs_f64(),
         None => 0.0,
     };
     let replaced = churn.map_or(Ok(0.0), |text| churn_rate(text, nodes as f64))?;
     let load = Churn::new(replaced, restarts_per_s, duration(flags)?);
+
     let needed = load.memory(nodes);
     match memory {
         Some(memory) if needed > memory as f64 => Err(format!(
@@ -92,29 +95,34 @@ pub(super) fn load(flags: &Flags, trial: &Trial, memory: Option<u64>) -> Result<
 }
 
 fn churn_rate(text: &str, nodes: f64) -> Result<f64, Problem> {
-    let most = nodes * 3600.0 / REPLACED_AFTER_S;
+    let max = nodes * 3600.0 / REPLACE_PERIOD_MIN_S;
     let rate = match text.strip_suffix('%') {
         Some(percent) => percent.parse().map(|percent: f64| percent * nodes / 100.0),
         None => text.parse(),
     };
-    rate.ok().filter(|rate| (0.0..=most).contains(rate)).ok_or_else(|| {
-        let text = go::quote(text);
-        format!("Invalid -churn={text}: must be from 0 to {most} members per hour, or a percentage such as 10%").into()
-    })
+    rate.ok()
+        .filter(|rate| (0.0..=max).contains(rate))
+        .ok_or_else(|| {
+            let text = go::quote(text);
+            format!(
+                "Invalid -churn={text}: must be from 0 to {max} members per hour, or a percentage such as 10%"
+            )
+            .into()
+        })
 }
 
 fn restart_rate(text: &str, nodes: f64) -> Result<f64, Problem> {
-    let most = nodes / RESTARTED_AFTER_S;
-    let rate = text.parse().ok().filter(|rate| *rate > 0.0 && *rate <= most);
+    let max = nodes / RESTART_PERIOD_MIN_S;
+    let rate = text.parse().ok().filter(|rate| *rate > 0.0 && *rate <= max);
     rate.ok_or_else(|| {
         let text = go::quote(text);
-        format!("Invalid -restart-rate={text}: must be above 0 and at most {most} restarts per second").into()
+        format!("Invalid -restart-rate={text}: must be above 0 and at most {max} restarts per second").into()
     })
 }
 
 fn duration(flags: &Flags) -> Result<Duration, Problem> {
     let Some(given) = flags.duration("duration") else {
-        return Ok(DURATION);
+        return Ok(DEFAULT_DURATION);
     };
     let duration = u64::try_from(given.nanos).map(Duration::from_nanos).ok();
     duration
@@ -129,6 +137,7 @@ pub(super) fn text(report: &ChurnReport) -> String {
     let queues: Vec<String> = queues
         .map(|(name, len)| format!("{} {len}", name.replace('_', " ")))
         .collect();
+
     let mut lines = vec![
         format!(
             "\n\nChurn: {} replaced and {} in {} s, {} did not join in time",
@@ -149,6 +158,7 @@ pub(super) fn text(report: &ChurnReport) -> String {
         traffic("quiet", quiet.traffic),
         traffic("with churn", churning.traffic),
     ];
+
     let cpu = quiet.cpu_us_per_s.zip(churning.cpu_us_per_s);
     if let (Some((quiet, churning)), Some(bytes)) = (cpu, report.memory_bytes_per_node) {
         lines.extend([
@@ -178,14 +188,14 @@ mod tests {
 
     #[test]
     fn rates_are_relative_to_the_size_unless_they_are_given_as_numbers() {
-        let goal = Churn::new(900.0, 5.0, DURATION);
+        let goal = Churn::new(900.0, 5.0, DEFAULT_DURATION);
         for (line, expected) in [
             ("-nodes=9000", None),
             ("-nodes=9000 -churn=10% -rolling-restart", Some(goal)),
             ("-churn=900 -rolling-restart -restart-rate=5", Some(goal)),
             (
                 "-churn=0.5 -duration=2h",
-                Some(Churn::new(0.5, 0.0, DURATION * 4)),
+                Some(Churn::new(0.5, 0.0, DEFAULT_DURATION * 4)),
             ),
         ] {
             assert_eq!(parse(line, None), Ok(expected), "{line}");

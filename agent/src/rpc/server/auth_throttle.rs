@@ -11,13 +11,13 @@ use std::time::{Duration, Instant};
 const RPC_WRONG_TOKENS: u32 = 5;
 
 /// The delay. It limits an address to one guess a second.
-pub const RPC_TOKEN_PAUSE: Duration = Duration::from_secs(1);
+pub const RPC_AUTH_DELAY: Duration = Duration::from_secs(1);
 
 /// The maximum number of addresses whose wrong tokens are counted.
-const RPC_GUESSERS_MAX: usize = 512;
+const RPC_THROTTLED_SOURCES_MAX: usize = 512;
 
 /// An address without a wrong token for this time is forgotten.
-const RPC_TOKEN_MEMORY: Duration = Duration::from_secs(60);
+const RPC_AUTH_FAILURE_TTL: Duration = Duration::from_secs(60);
 
 /// The recent wrong tokens, by source address. Clones share the counts.
 #[derive(Clone, Debug, Default)]
@@ -32,47 +32,49 @@ struct FailedAttempts {
 
 impl AuthThrottle {
     /// The delay before the next answer about a token to this source.
-    pub(super) fn pause(&self, source: &str) -> Duration {
-        self.pause_at(Instant::now(), source)
+    pub(super) fn delay(&self, source: &str) -> Duration {
+        self.delay_at(Instant::now(), source)
     }
 
-    fn pause_at(&self, now: Instant, source: &str) -> Duration {
-        let guesses = |wrong: &FailedAttempts| wrong.count >= RPC_WRONG_TOKENS && !wrong.is_old(now);
+    fn delay_at(&self, now: Instant, source: &str) -> Duration {
+        let is_throttled =
+            |failures: &FailedAttempts| failures.count >= RPC_WRONG_TOKENS && !failures.is_expired(now);
         match self.0.borrow().get(source) {
-            Some(wrong) if guesses(wrong) => RPC_TOKEN_PAUSE,
+            Some(failures) if is_throttled(failures) => RPC_AUTH_DELAY,
             _ => Duration::ZERO,
         }
     }
 
     /// Counts a wrong token. Returns the number of recent wrong tokens from this source.
-    pub(super) fn note_wrong(&self, source: &str) -> u32 {
-        self.note_wrong_at(Instant::now(), source)
+    pub(super) fn record_failure(&self, source: &str) -> u32 {
+        self.record_failure_at(Instant::now(), source)
     }
 
-    fn note_wrong_at(&self, now: Instant, source: &str) -> u32 {
-        let mut wrong = self.0.borrow_mut();
-        wrong.retain(|_, wrong| !wrong.is_old(now));
-        if wrong.len() >= RPC_GUESSERS_MAX && !wrong.contains_key(source) {
+    fn record_failure_at(&self, now: Instant, source: &str) -> u32 {
+        let mut failures = self.0.borrow_mut();
+        failures.retain(|_, failures| !failures.is_expired(now));
+        if failures.len() >= RPC_THROTTLED_SOURCES_MAX && !failures.contains_key(source) {
             // With so many sources at once, losing their counts does no harm.
-            wrong.clear();
+            failures.clear();
         }
-        let of_source = wrong
+
+        let attempts = failures
             .entry(source.to_owned())
             .or_insert(FailedAttempts { count: 0, last: now });
-        of_source.count = of_source.count.saturating_add(1);
-        of_source.last = now;
-        of_source.count
+        attempts.count = attempts.count.saturating_add(1);
+        attempts.last = now;
+        attempts.count
     }
 
     /// Forgets the wrong tokens of a source. Call this after a right token.
-    pub(super) fn forgive(&self, source: &str) {
+    pub(super) fn reset(&self, source: &str) {
         self.0.borrow_mut().remove(source);
     }
 }
 
 impl FailedAttempts {
-    fn is_old(&self, now: Instant) -> bool {
-        now.saturating_duration_since(self.last) >= RPC_TOKEN_MEMORY
+    fn is_expired(&self, now: Instant) -> bool {
+        now.saturating_duration_since(self.last) >= RPC_AUTH_FAILURE_TTL
     }
 }
 
@@ -82,20 +84,23 @@ mod tests {
 
     #[test]
     fn only_clients_that_guess_tokens_are_delayed() {
-        let guesses = AuthThrottle::default();
+        let throttle = AuthThrottle::default();
         let now = Instant::now();
+
         for count in 1..=RPC_WRONG_TOKENS {
-            assert_eq!(guesses.pause_at(now, "1"), Duration::ZERO);
-            assert_eq!(guesses.note_wrong_at(now, "1"), count);
+            assert_eq!(throttle.delay_at(now, "1"), Duration::ZERO);
+            assert_eq!(throttle.record_failure_at(now, "1"), count);
         }
-        assert_eq!(guesses.pause_at(now, "1"), RPC_TOKEN_PAUSE);
-        assert_eq!(guesses.pause_at(now, "2"), Duration::ZERO);
-        let later = now + RPC_TOKEN_MEMORY;
-        assert_eq!(guesses.pause_at(later, "1"), Duration::ZERO);
-        assert_eq!(guesses.note_wrong_at(later, "1"), 1);
-        for n in 0..2 * RPC_GUESSERS_MAX {
-            guesses.note_wrong_at(later, &n.to_string());
+        assert_eq!(throttle.delay_at(now, "1"), RPC_AUTH_DELAY);
+        assert_eq!(throttle.delay_at(now, "2"), Duration::ZERO);
+
+        let later = now + RPC_AUTH_FAILURE_TTL;
+        assert_eq!(throttle.delay_at(later, "1"), Duration::ZERO);
+        assert_eq!(throttle.record_failure_at(later, "1"), 1);
+
+        for n in 0..2 * RPC_THROTTLED_SOURCES_MAX {
+            throttle.record_failure_at(later, &n.to_string());
         }
-        assert!(guesses.0.borrow().len() <= RPC_GUESSERS_MAX);
+        assert!(throttle.0.borrow().len() <= RPC_THROTTLED_SOURCES_MAX);
     }
 }

@@ -11,9 +11,9 @@ use zeroize::Zeroizing;
 
 use super::Backend;
 use super::auth_throttle::AuthThrottle;
-use super::members::Listing;
+use super::members::MemberListCache;
 use super::outbox::{Outbox, Reply};
-use super::permissions::{Permissions, only_reads};
+use super::permissions::{Permissions, is_read_only};
 use super::session::{Next, Session, deny};
 use super::subscriptions::Subscriptions;
 use crate::listen::{Connection, Reader, Slot};
@@ -21,9 +21,9 @@ use crate::rpc::frame::{FrameReader, MAX_REQUEST_BYTES};
 use crate::rpc::types::{Request, RequestHeader, UNSUPPORTED_COMMAND};
 use fyrd_runtime::problem::Problem;
 
-/// The time for an RPC client's handshake, and for its token if one is needed. Without this limit, strangers could hold
-/// all slots. Afterwards the client may idle for as long as it likes.
-const RPC_INTRODUCTION: Duration = Duration::from_secs(60);
+/// The time in which an RPC client must be admitted: complete the handshake, and send its token if one is needed.
+/// Without this limit, unauthenticated clients could hold all slots. An admitted client may idle indefinitely.
+const RPC_ADMISSION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The maximum size of an object from an RPC client before its handshake and token. A token is much shorter.
 const RPC_FRAME_OF_STRANGER: usize = 4 * 1024;
@@ -40,8 +40,8 @@ pub(super) struct Client<B> {
     header: RequestHeader,
     session: Session<B>,
     /// The deadline for the handshake, and for the token if one is needed.
-    introduced_by: Instant,
-    /// The client's slot; `None` once another client has got it.
+    admit_by: Instant,
+    /// The client's slot; `None` once the client is evicted.
     slot: Option<Slot>,
     peer: String,
 }
@@ -49,9 +49,10 @@ pub(super) struct Client<B> {
 /// Refuses a client that gets no slot. The client reads the reason in the answer to its first request.
 pub(super) async fn refuse(connection: Connection, max: usize) {
     let Connection { reader, writer, .. } = connection;
-    let requests = FrameReader::new(reader, RPC_FRAME_OF_STRANGER);
-    let mut requests = requests;
+    let mut requests = FrameReader::new(reader, RPC_FRAME_OF_STRANGER);
+
     let outbox = Outbox::new(writer);
+
     let refusing = async {
         let first = requests.next().await.ok().flatten();
         let header = first.map(|frame| RequestHeader::decode_after(&RequestHeader::default(), frame));
@@ -74,14 +75,14 @@ impl<B: Backend> Client<B> {
         backend: B,
         slot: Slot,
         auth_throttle: AuthThrottle,
-        listing: Rc<Listing>,
+        member_cache: Rc<MemberListCache>,
     ) -> Client<B> {
         let Connection {
             reader,
             writer,
             peer,
             source,
-            entrance,
+            origin,
         } = connection;
         Client {
             requests: FrameReader::new(reader, RPC_FRAME_OF_STRANGER),
@@ -90,20 +91,20 @@ impl<B: Backend> Client<B> {
             session: Session::new(
                 backend,
                 Subscriptions::new(&peer),
-                (source, entrance),
+                (source, origin),
                 auth_throttle,
-                listing,
+                member_cache,
             ),
-            introduced_by: Instant::now() + RPC_INTRODUCTION,
+            admit_by: Instant::now() + RPC_ADMISSION_TIMEOUT,
             slot: Some(slot),
             peer,
         }
     }
 
     pub(super) async fn run(mut self, left: Rc<Notify>) {
-        match self.converse().await {
+        match self.serve_requests().await {
             Ok(true) => {
-                self.wait_for_its_end().await;
+                self.wait_for_client_close().await;
                 left.notify_one();
             }
             Ok(false) => {}
@@ -113,7 +114,7 @@ impl<B: Backend> Client<B> {
     }
 
     /// Serves requests until the connection ends. Returns true if the agent has left. An error is meant for the log.
-    async fn converse(&mut self) -> Result<bool, Problem> {
+    async fn serve_requests(&mut self) -> Result<bool, Problem> {
         loop {
             self.flush_before_reading().await?;
             let Some(header) = self.next_header().await? else {
@@ -121,19 +122,19 @@ impl<B: Backend> Client<B> {
             };
             self.header = header;
             self.session.backend.note_request();
-            self.session.subscriptions.tidy();
+            self.session.subscriptions.reap_finished();
             let handling = self.handle().await;
-            match handling.map_err(|problem| problem.about(FAILED))? {
-                Next::Continue => self.note_admission(),
+            match handling.map_err(|problem| problem.about(REQUEST_FAILED))? {
+                Next::Continue => self.admit_if_authorized(),
                 Next::Left => return Ok(true),
-                Next::Close(problem) => return Err(problem.about(FAILED)),
+                Next::Close(problem) => return Err(problem.about(REQUEST_FAILED)),
             }
         }
     }
 
-    /// Sends held answers before the next read, because the client may wait for them before it sends more.
+    /// Sends buffered answers before the next read, because the client may wait for them before it sends more.
     async fn flush_before_reading(&mut self) -> Result<(), Problem> {
-        if self.outbox.holds() && !self.requests.has_next() {
+        if self.outbox.has_buffered() && !self.requests.has_next() {
             self.outbox.flush().await?;
         }
         Ok(())
@@ -142,7 +143,9 @@ impl<B: Backend> Client<B> {
     async fn next_header(&mut self) -> Result<Option<RequestHeader>, Problem> {
         let fail = |problem: Problem| problem.about("failed to decode request header");
         match self.next_request().await {
-            Ok(Some(frame)) if !self.session.is_greeted() && is_gossip(&frame) => Err(fail(GOSSIP.into())),
+            Ok(Some(frame)) if !self.session.has_handshake() && is_gossip(&frame) => {
+                Err(fail(GOSSIP_ON_RPC_PORT.into()))
+            }
             Ok(Some(frame)) => {
                 let header = RequestHeader::decode_after(&self.header, &frame);
                 header.map(Some).map_err(|error| fail(error.into()))
@@ -157,13 +160,14 @@ impl<B: Backend> Client<B> {
     /// Reads the header of the next request. `None` if the client is gone or has lost its slot.
     async fn next_request(&mut self) -> io::Result<Option<Zeroizing<Vec<u8>>>> {
         loop {
-            let is_idle = self.session.subscriptions.tidy();
-            let limit = self.introduction_limit();
+            let is_idle = self.session.subscriptions.reap_finished();
+            let deadline = self.admission_deadline();
             let Some(slot) = &self.slot else {
                 return Ok(None);
             };
             slot.set_idle(is_idle);
-            let frame = async { own(self.requests.next().await) };
+
+            let frame = async { copy_frame(self.requests.next().await) };
             tokio::select! {
                 // A request that has arrived is served even if another client wants the slot.
                 biased;
@@ -171,42 +175,45 @@ impl<B: Backend> Client<B> {
                     slot.set_idle(false);
                     return frame;
                 }
-                () = sleep_until(limit.unwrap_or_else(Instant::now)), if limit.is_some() => return Err(not_in_time()),
-                // Without this subscription, the client may be idle.
-                () = self.session.subscriptions.one_ended() => continue,
-                () = slot.wanted() => {}
+                () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => return Err(admission_timeout_error()),
+                // The client may be idle now that a subscription has ended.
+                () = self.session.subscriptions.wait_for_any_end() => continue,
+                () = slot.evicted() => {}
             }
-            self.give_way().await;
+            self.evict().await;
         }
     }
 
     /// Closes the connection of an idle client, and tells it the reason under the request number 0. No request has this
     /// number, so Serf's own client ignores the message.
-    async fn give_way(&mut self) {
+    async fn evict(&mut self) {
         self.slot = None;
         let reason = "Idle connection closed: the limit of RPC clients (rpc_max_clients) is reached";
         // An error means that the client is gone.
         let _ = self.outbox.answer(0, reason, None::<&()>).await;
     }
 
-    fn introduction_limit(&self) -> Option<Instant> {
-        (!self.is_admitted()).then_some(self.introduced_by)
+    fn admission_deadline(&self) -> Option<Instant> {
+        (!self.is_admitted()).then_some(self.admit_by)
     }
 
-    /// Reads the next object. A client that has not introduced itself has a deadline, so that it cannot hold a slot for
-    /// ever.
+    /// Reads the next object. A client that is not yet admitted has a deadline, so that it cannot hold a slot forever.
     async fn next_frame(&mut self) -> io::Result<Option<Zeroizing<Vec<u8>>>> {
-        let limit = self.introduction_limit();
+        let deadline = self.admission_deadline();
         let next = self.requests.next();
-        match limit {
-            None => own(next.await),
-            Some(limit) => own(timeout_at(limit, next).await.map_err(|_| not_in_time())?),
+        match deadline {
+            None => copy_frame(next.await),
+            Some(deadline) => copy_frame(
+                timeout_at(deadline, next)
+                    .await
+                    .map_err(|_| admission_timeout_error())?,
+            ),
         }
     }
 
-    /// Marks the client as introduced once it has its rights. Such a client keeps its slot longer than strangers, and
+    /// Marks the client as admitted once it has any permissions. An admitted client is evicted later than others, and
     /// may send large requests.
-    fn note_admission(&mut self) {
+    fn admit_if_authorized(&mut self) {
         if self.is_admitted()
             && let Some(slot) = &self.slot
             && slot.admit()
@@ -216,7 +223,7 @@ impl<B: Backend> Client<B> {
     }
 
     fn is_admitted(&self) -> bool {
-        self.session.is_greeted() && self.session.permissions() != Permissions::None
+        self.session.has_handshake() && self.session.permissions() != Permissions::None
     }
 
     async fn handle(&mut self) -> Result<Next, Problem> {
@@ -226,27 +233,31 @@ impl<B: Backend> Client<B> {
             seq: self.header.seq,
         };
         let body = self.read_body(&command).await;
-        if !self.session.is_greeted() && command != "handshake" {
+
+        if !self.session.has_handshake() && command != "handshake" {
             reply.refuse("Handshake required").await?;
             return Ok(Next::Close("Handshake required".into()));
         }
         if self.session.permissions() == Permissions::None && command != "handshake" && command != "auth" {
             warn!(target: "agent.ipc", "Client sending commands before auth");
             reply.refuse("Authentication required").await?;
-            // If the body exceeded the limit for strangers, its error ends the connection.
+            // If the body exceeded the limit for unadmitted clients, its error ends the connection.
             return body.map(|_| Next::Continue);
         }
+
         let request = Request::decode(&command, &body?).map_err(|error| format!("decode failed: {error}"))?;
         let Some(request) = request else {
             reply.refuse(UNSUPPORTED_COMMAND).await?;
             return Ok(Next::Close(format!("command '{command}' not recognized").into()));
         };
+
         if let Permissions::Read(socket) = self.session.permissions()
-            && !only_reads(&request)
+            && !is_read_only(&request)
         {
             deny(&reply, &request, socket).await?;
             return Ok(Next::Continue);
         }
+
         self.session.perform(&reply, request).await
     }
 
@@ -265,7 +276,7 @@ impl<B: Backend> Client<B> {
 
     /// Waits a moment so that the client closes the connection first. Serf's own client treats an answer and the end of
     /// the connection as two events, and may see the end before the answer.
-    async fn wait_for_its_end(&mut self) {
+    async fn wait_for_client_close(&mut self) {
         let _ = timeout(RPC_LINGER, self.requests.discard()).await;
     }
 
@@ -284,22 +295,23 @@ impl<B: Backend> Client<B> {
 }
 
 /// The beginning of the log line about a request that ends its connection.
-const FAILED: &str = "Failed to evaluate request";
+const REQUEST_FAILED: &str = "Failed to evaluate request";
 
-const GOSSIP: &str =
+const GOSSIP_ON_RPC_PORT: &str =
     "an agent seems to be joining this RPC port; it must join the gossip port (-bind) instead";
 
 /// True for the first byte of a gossip stream: push/pull, compressed, encrypted or labelled
-/// (docs/internals/protocol.md#a2-message-types). Each is a complete MessagePack integer, so it arrives as an object of its own.
+/// (docs/internals/protocol.md#a2-message-types). Each is a complete MessagePack integer, so it arrives as an object of
+/// its own.
 fn is_gossip(frame: &[u8]) -> bool {
     matches!(frame, [6 | 9 | 10 | 244])
 }
 
 /// Copies an object out of the reader's buffer. The copy may hold a token or a key, so it is erased on drop.
-fn own(frame: io::Result<Option<&[u8]>>) -> io::Result<Option<Zeroizing<Vec<u8>>>> {
+fn copy_frame(frame: io::Result<Option<&[u8]>>) -> io::Result<Option<Zeroizing<Vec<u8>>>> {
     Ok(frame?.map(|frame| Zeroizing::new(frame.to_vec())))
 }
 
-fn not_in_time() -> io::Error {
+fn admission_timeout_error() -> io::Error {
     io::Error::other("timed out waiting for the handshake or authentication")
 }

@@ -27,7 +27,7 @@ pub(super) async fn change(
     op: KeyOp,
     text: &str,
 ) -> Result<(), Problem> {
-    let report = match wire_form(text) {
+    let report = match decode_key(text) {
         Ok(key) => backend.keys(op, key).await,
         Err(problem) => Err(problem),
     };
@@ -60,6 +60,7 @@ pub(super) async fn change_own(
         )
         .into()),
     };
+
     let changed = match change {
         Ok(_) if body.change == "open" => backend.open_key(&body.key).await,
         Ok(change) => backend.own_keys(change).await,
@@ -72,6 +73,7 @@ pub(super) async fn change_own(
             return reply.send(&problem.to_string(), Some(&no_keys)).await;
         }
     };
+
     let report = |key: LocalKey| OwnKeyReport {
         cipher: key.cipher.to_string(),
         fingerprint: key.fingerprint.to_string(),
@@ -81,7 +83,7 @@ pub(super) async fn change_own(
     reply.answer(&OwnKeysResponse { keys }).await
 }
 
-/// The fingerprint that an argument stands for: the argument itself, or that of the key which it is.
+/// Returns the fingerprint for an argument that is either a key or a fingerprint.
 fn fingerprint(text: &str) -> Result<String, Problem> {
     match Key::parse(text) {
         Ok(key) => Ok(key.fingerprint().to_string()),
@@ -118,7 +120,7 @@ pub(super) async fn rotate(
     }
 }
 
-/// Takes a step of a rotation that leaves a host out.
+/// Runs one step of a rotation that excludes a host.
 pub(super) async fn rotate_without(
     backend: &impl Backend,
     reply: &Reply,
@@ -134,16 +136,16 @@ pub(super) async fn rotate_without(
     }
 }
 
-async fn answer(reply: &Reply, report: Result<KeyReport, Problem>, listing: bool) -> Result<(), Problem> {
+async fn answer(reply: &Reply, report: Result<KeyReport, Problem>, is_listing: bool) -> Result<(), Problem> {
     let (error, report) = match report {
         Ok(report) => (key_verdict(&report).err().unwrap_or_default(), report),
         Err(problem) => (problem.to_string(), KeyReport::default()),
     };
-    reply.send(&error, Some(&key_response(report, listing))).await
+    reply.send(&error, Some(&key_response(report, is_listing))).await
 }
 
 /// Decodes a key from base64. As in Serf, each member refuses a key of a wrong length, not this function.
-fn wire_form(text: &str) -> Result<KeyBytes, Problem> {
+fn decode_key(text: &str) -> Result<KeyBytes, Problem> {
     match Key::parse(text) {
         Ok(key) => Ok(KeyBytes(key.to_wire())),
         Err(KeyError::AesSize) => {
@@ -158,15 +160,15 @@ fn wire_form(text: &str) -> Result<KeyBytes, Problem> {
     }
 }
 
-pub(crate) fn key_response(report: KeyReport, listing: bool) -> KeyResponse {
+pub(crate) fn key_response(report: KeyReport, is_listing: bool) -> KeyResponse {
     let number = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
     let counts = |keys: BTreeMap<KeyText, usize>| -> SecretCounts {
         let keys = keys.into_iter();
         keys.map(|(key, count)| (key.0, number(count))).collect()
     };
-    let has_primary = listing && !report.primary_keys.is_empty();
+    let has_primary = is_listing && !report.primary_keys.is_empty();
     KeyResponse {
-        keys: listing.then(|| counts(report.keys)),
+        keys: is_listing.then(|| counts(report.keys)),
         primary_keys: has_primary.then(|| counts(report.primary_keys)),
         messages: report.messages,
         num_err: number(report.errors),

@@ -14,9 +14,9 @@ use fyrd_runtime::problem::Problem;
 
 /// The encoded list of all members, which all clients share.
 #[derive(Default)]
-pub(super) struct Listing(RefCell<Option<(u64, Rc<[u8]>)>>);
+pub(super) struct MemberListCache(RefCell<Option<(u64, Rc<[u8]>)>>);
 
-impl Listing {
+impl MemberListCache {
     /// The version of the member list that is encoded here.
     pub(super) fn version(&self) -> Option<u64> {
         self.0.borrow().as_ref().map(|(version, _)| *version)
@@ -48,12 +48,12 @@ impl MemberFilter {
         }
         let optional = |pattern: &String| match pattern.as_str() {
             "" => Ok(None),
-            pattern => whole(pattern).map(Some),
+            pattern => compile_anchored(pattern).map(Some),
         };
         let tags = request
             .tags
             .iter()
-            .map(|(tag, pattern)| Ok((tag.clone(), whole(pattern)?)));
+            .map(|(tag, pattern)| Ok((tag.clone(), compile_anchored(pattern)?)));
         Ok(MemberFilter {
             name: optional(&request.name)?,
             status: optional(&request.status)?,
@@ -75,7 +75,7 @@ impl MemberFilter {
     }
 }
 
-fn whole(pattern: &str) -> Result<Regex, Problem> {
+fn compile_anchored(pattern: &str) -> Result<Regex, Problem> {
     re2::whole(pattern).map_err(|error| format!("Failed to compile regex: {error}").into())
 }
 
@@ -172,6 +172,7 @@ mod tests {
                 .map(|member| u8::from(filter.matches(member)))
                 .collect::<Vec<_>>()
         };
+
         assert_eq!(matching("", "", &[]), [1, 1]);
         assert_eq!(matching("n", "", &[]), [0, 0]);
         assert_eq!(matching("n.", "", &[]), [1, 0]);

@@ -53,7 +53,7 @@ pub use pairs::{Group, Pairs, Text};
 
 use auth_throttle::AuthThrottle;
 use client::Client;
-use members::Listing;
+use members::MemberListCache;
 
 /// The default for the maximum number of RPC clients (`rpc_max_clients`). Serf has no limit. A request has at most one
 /// mebibyte, so this also limits the memory.
@@ -81,7 +81,8 @@ pub trait Backend: Clone + 'static {
     async fn members(&self) -> Vec<Arc<serf::Member>>;
     /// All known members and the version of the list. `None` if the list still has the version `known`.
     async fn members_since(&self, known: Option<u64>) -> Option<(u64, Vec<Arc<serf::Member>>)>;
-    /// All listed members, and those that count although the agent has not met them in this run.
+    /// All listed members, and the inherited ones: those that count for quorums although the agent has not seen them
+    /// since it started.
     async fn counted_members(&self) -> (Vec<Arc<serf::Member>>, Vec<Arc<serf::Member>>);
     /// The reports of these members, in the same order.
     async fn survey(&self, members: &[Arc<serf::Member>]) -> Vec<MemberReport>;
@@ -128,7 +129,7 @@ pub trait Backend: Clone + 'static {
     async fn own_keys(&self, change: Option<Change>) -> Result<Vec<LocalKey>, Problem>;
     /// Lists the host keys, after the changes that the request asks for.
     async fn hosts(&self, request: HostsRequest) -> Result<HostsResponse, Problem>;
-    /// Takes the new key of a rotation from a text, and uses it alone. Returns the agent's keys.
+    /// Takes the new key of a rotation from a recovery token, and makes it the only key. Returns the agent's keys.
     async fn open_key(&self, text: &str) -> Result<Vec<LocalKey>, Problem>;
     /// Starts, continues or follows the rotation of a client, which `slot` holds.
     async fn rotate(
@@ -136,7 +137,7 @@ pub trait Backend: Clone + 'static {
         slot: &mut Option<Rotation>,
         request: RotateRequest,
     ) -> Result<RotateResponse, Problem>;
-    /// Takes a step of a rotation that leaves a host out, on these members.
+    /// Runs one step of a rotation that excludes a host, on these members.
     async fn rotate_without(
         &self,
         slot: &mut Option<Rotation>,
@@ -154,7 +155,7 @@ pub trait Backend: Clone + 'static {
 /// The reason why an answer to a query was not sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RespondError {
-    /// The time for answers is over.
+    /// The query's deadline has passed.
     Over,
     /// The agent refused the answer.
     Refused(Problem),
@@ -190,8 +191,8 @@ pub async fn serve<B: Backend>(listener: impl Into<Listener>, backend: B) {
 }
 
 async fn accept<B: Backend>(listener: Listener, backend: B, left: Rc<Notify>) {
-    let guesses = AuthThrottle::default();
-    let listing = Rc::new(Listing::default());
+    let auth_throttle = AuthThrottle::default();
+    let member_cache = Rc::new(MemberListCache::default());
     let max = backend.limits().clients;
     let slots = Slots::new(
         max,
@@ -199,14 +200,16 @@ async fn accept<B: Backend>(listener: Listener, backend: B, left: Rc<Notify>) {
         " (rpc_max_clients)",
         |line| warn!(target: "agent.ipc", "{line}"),
     );
+
     let serve = |connection: Connection, slot| {
         debug!(target: "agent.ipc", "Accepted client: {}", connection.peer);
         backend.note_client();
         let backend = backend.clone();
-        let guesses = guesses.clone();
-        let listing = Rc::clone(&listing);
-        Client::new(connection, backend, slot, guesses, listing).run(left.clone())
+        let auth_throttle = auth_throttle.clone();
+        let member_cache = Rc::clone(&member_cache);
+        Client::new(connection, backend, slot, auth_throttle, member_cache).run(left.clone())
     };
+
     let log = |error| error!(target: "agent.ipc", "Failed to accept client: {error}");
     let refuse = |connection| client::refuse(connection, max);
     listen::serve(&listener, &slots, log, serve, refuse).await;

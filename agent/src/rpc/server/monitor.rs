@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot;
 
-use super::outbox::{Records, Reply};
-use crate::listen::Loss;
+use super::outbox::{RecordBatch, Reply};
+use crate::listen::LossCounter;
 use crate::rpc::types::LogRecord;
 use fyrd_runtime::queue;
 
@@ -20,14 +20,14 @@ pub struct LogTap {
 }
 
 /// Sends the lines to the client until it stops the monitor.
-pub(super) async fn relay(tap: LogTap, stopped: oneshot::Receiver<()>, reply: Reply, loss: Rc<Loss>) {
+pub(super) async fn relay(tap: LogTap, stopped: oneshot::Receiver<()>, reply: Reply, loss: Rc<LossCounter>) {
     let mut lines = Lines { tap, stopped };
     lines.tap.backlog.reverse();
     while let Some(line) = lines.next().await {
         let record = |line: Arc<str>| LogRecord {
             log: line.to_string(),
         };
-        let Ok(records) = Records::gather(reply.seq, line, || lines.tap.waiting(), record) else {
+        let Ok(records) = RecordBatch::gather(reply.seq, line, || lines.tap.try_next(), record) else {
             return;
         };
         let lost = || lines.tap.live.take_lost();
@@ -39,7 +39,7 @@ pub(super) async fn relay(tap: LogTap, stopped: oneshot::Receiver<()>, reply: Re
 
 impl LogTap {
     /// Takes the next line if it is available already. `backlog` must be in reverse order.
-    fn waiting(&mut self) -> Option<Arc<str>> {
+    fn try_next(&mut self) -> Option<Arc<str>> {
         self.backlog.pop().or_else(|| self.live.try_recv().ok())
     }
 }
@@ -58,7 +58,7 @@ impl Lines {
             biased;
             _ = &mut self.stopped => None,
             line = async {
-                match tap.waiting() {
+                match tap.try_next() {
                     Some(line) => Some(line),
                     None => tap.live.recv().await,
                 }

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use serde::ser::{Serialize, Serializer};
 
-/// A text in an answer. Most texts are constants.
+/// A string in an answer. Most are constants.
 pub type Text = Cow<'static, str>;
 
 /// Statistics by their names.

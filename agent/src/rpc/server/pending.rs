@@ -8,8 +8,8 @@ use fyrd_core::serf::{MAX_OPEN_QUERIES, QueryKey};
 /// The queries that a connection has received, by their numbers on this connection: 1, 2, and so on. A query
 /// that matches two streams has two numbers.
 ///
-/// Queries whose time is over may stay here until newer queries replace them. The node knows whether a query
-/// can still be answered.
+/// Expired queries may stay here until newer queries replace them. The node knows whether a query can still be
+/// answered.
 #[derive(Debug, Default)]
 pub(super) struct PendingQueries(RefCell<Numbered>);
 
@@ -20,7 +20,7 @@ struct Numbered {
 }
 
 impl PendingQueries {
-    pub(super) fn number(&self, query: QueryKey) -> u64 {
+    pub(super) fn register(&self, query: QueryKey) -> u64 {
         let mut numbered = self.0.borrow_mut();
         numbered.last += 1;
         let number = numbered.last;
@@ -47,10 +47,10 @@ mod tests {
     #[test]
     fn numbers_count_up_and_the_oldest_are_forgotten() {
         let pending = PendingQueries::default();
-        assert_eq!((pending.number((7, 1)), pending.number((7, 1))), (1, 2));
+        assert_eq!((pending.register((7, 1)), pending.register((7, 1))), (1, 2));
         assert_eq!(pending.query(2), Some((7, 1)));
         for ltime in 0..MAX_OPEN_QUERIES as u64 {
-            pending.number((ltime, 9));
+            pending.register((ltime, 9));
         }
         assert_eq!((pending.query(2), pending.query(3)), (None, Some((0, 9))));
         pending.forget(3);

@@ -1,7 +1,7 @@
 //! The permissions of an RPC client. They depend on the socket that the client connected to, and on its token.
 
 use crate::events::filter::EventFilter;
-use crate::listen::Entrance;
+use crate::listen::Origin;
 use crate::rpc::types::Request;
 
 /// The requests that a client may make.
@@ -9,28 +9,28 @@ use crate::rpc::types::Request;
 pub(super) enum Permissions<'a> {
     /// The client may only send the handshake and a token.
     None,
-    /// The client may also read what every user of the host may know. The text is the path of the socket for orders.
+    /// The client may also read what every user of the host may know. The string is the path of the admin socket.
     Read(&'a str),
     All,
 }
 
 impl<'a> Permissions<'a> {
-    /// The rights of a client that has sent no token. `has_token` is true if the agent has a token.
-    pub fn of(entrance: &'a Entrance, has_token: bool) -> Permissions<'a> {
-        match entrance {
-            Entrance::Orders => Permissions::All,
-            Entrance::Only if !has_token => Permissions::All,
+    /// The permissions of a client that has sent no token. `has_token` is true if the agent has a token.
+    pub fn of(origin: &'a Origin, has_token: bool) -> Permissions<'a> {
+        match origin {
+            Origin::AdminSocket => Permissions::All,
+            Origin::SoleSocket if !has_token => Permissions::All,
             // The token keeps other hosts out. Users of this host may read with and without a token.
-            Entrance::Local(socket) => Permissions::Read(socket),
-            Entrance::Remote(socket) if !has_token => Permissions::Read(socket),
-            Entrance::Only | Entrance::Remote(_) => Permissions::None,
+            Origin::Local(socket) => Permissions::Read(socket),
+            Origin::Remote(socket) if !has_token => Permissions::Read(socket),
+            Origin::SoleSocket | Origin::Remote(_) => Permissions::None,
         }
     }
 }
 
 /// True if a request only reads what every user of the host may know: members, their events and coordinates, and
 /// the agent's statistics.
-pub(super) fn only_reads(request: &Request) -> bool {
+pub(super) fn is_read_only(request: &Request) -> bool {
     match request {
         Request::Handshake(_)
         | Request::Auth(_)
@@ -75,48 +75,42 @@ mod tests {
     use crate::rpc::types::{PingRequest, StreamRequest};
 
     #[test]
-    fn a_token_keeps_other_hosts_out_and_lets_this_one_read() {
+    fn permissions_without_a_token_depend_on_the_clients_origin() {
         let socket: Rc<str> = "/a".into();
-        for (entrance, without, with) in [
-            (Entrance::Only, Permissions::All, Permissions::None),
-            (Entrance::Orders, Permissions::All, Permissions::All),
+        for (origin, without, with) in [
+            (Origin::SoleSocket, Permissions::All, Permissions::None),
+            (Origin::AdminSocket, Permissions::All, Permissions::All),
             (
-                Entrance::Local(socket.clone()),
+                Origin::Local(socket.clone()),
                 Permissions::Read("/a"),
                 Permissions::Read("/a"),
             ),
-            (
-                Entrance::Remote(socket),
-                Permissions::Read("/a"),
-                Permissions::None,
-            ),
+            (Origin::Remote(socket), Permissions::Read("/a"), Permissions::None),
         ] {
             assert_eq!(
-                (
-                    Permissions::of(&entrance, false),
-                    Permissions::of(&entrance, true)
-                ),
+                (Permissions::of(&origin, false), Permissions::of(&origin, true)),
                 (without, with),
-                "{entrance:?}"
+                "{origin:?}"
             );
         }
     }
 
     #[test]
-    fn readers_may_ping_one_member_only() {
+    fn read_only_clients_may_ping_only_a_single_member() {
         for (all, address, is_allowed) in [
             (false, "", true),
             (true, "", false),
             (false, "127.0.0.1:22", false),
         ] {
-            let (address, node) = (address.to_owned(), "web1".to_owned());
+            let address = address.to_owned();
+            let node = "web1".to_owned();
             let request = Request::Ping(PingRequest { all, address, node });
-            assert_eq!(only_reads(&request), is_allowed, "{request:?}");
+            assert_eq!(is_read_only(&request), is_allowed, "{request:?}");
         }
     }
 
     #[test]
-    fn only_events_of_members_can_be_read() {
+    fn read_only_clients_may_stream_only_member_events() {
         for (filters, is_allowed) in [
             ("member-join,member-failed", true),
             ("member-join,user", false),
@@ -127,7 +121,7 @@ mod tests {
             let request = Request::Stream(StreamRequest {
                 r#type: filters.to_owned(),
             });
-            assert_eq!(only_reads(&request), is_allowed, "{filters}");
+            assert_eq!(is_read_only(&request), is_allowed, "{filters}");
         }
     }
 }

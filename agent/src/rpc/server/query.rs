@@ -1,10 +1,10 @@
-//! Converts queries of clients into the node's form, and answers into records.
+//! Converts RPC query requests to the node's parameters, and the replies to records.
 
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::outbox::{Records, Reply};
-use crate::listen::Loss;
+use super::outbox::{RecordBatch, Reply};
+use crate::listen::LossCounter;
 use crate::rpc::types::{QueryRecord, QueryRecordKind, QueryRequest};
 use fyrd_core::serf::{INTERNAL_PREFIX, PING_QUERY, QueryParams};
 use fyrd_runtime::driver::{QueryReplies, QueryReply};
@@ -12,7 +12,12 @@ use fyrd_runtime::problem::Problem;
 
 /// Sends the answers to a query to the client. The last record says that the query is over. Serf's clients do not know
 /// statuses, so only a client that `wants_reasons` gets them.
-pub(super) async fn relay(mut answers: QueryReplies, wants_reasons: bool, reply: Reply, loss: Rc<Loss>) {
+pub(super) async fn relay(
+    mut answers: QueryReplies,
+    wants_reasons: bool,
+    reply: Reply,
+    loss: Rc<LossCounter>,
+) {
     let is_wanted = |update: &QueryReply| wants_reasons || !matches!(update, QueryReply::Status(_));
     let mut last = false;
     while !last {
@@ -21,12 +26,13 @@ pub(super) async fn relay(mut answers: QueryReplies, wants_reasons: bool, reply:
             continue;
         }
         last = update.is_none();
+
         let next = || {
             std::iter::from_fn(|| answers.try_recv().ok())
                 .find(is_wanted)
                 .map(Some)
         };
-        let Ok(records) = Records::gather(reply.seq, update, next, record) else {
+        let Ok(records) = RecordBatch::gather(reply.seq, update, next, record) else {
             return;
         };
         let sent = reply.outbox.send(records, || answers.take_lost(), &loss).await;

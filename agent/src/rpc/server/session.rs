@@ -10,12 +10,12 @@ use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 use super::auth_throttle::AuthThrottle;
-use super::members::{Listing, MemberFilter, coordinate_response, members_response};
-use super::outbox::{RPC_WRITE, Reply, encode_body};
+use super::members::{MemberFilter, MemberListCache, coordinate_response, members_response};
+use super::outbox::{RPC_WRITE_TIMEOUT, Reply, encode_body};
 use super::permissions::Permissions;
 use super::subscriptions::Subscriptions;
 use super::{Backend, keys};
-use crate::listen::Entrance;
+use crate::listen::Origin;
 use crate::rpc::types::{
     AuthRequest, CountedMembers, ForceLeaveFailedResponse, HandlersResponse, HandshakeRequest, IPC_VERSION,
     JoinRequest, JoinResponse, MembersFilteredRequest, MembersLongResponse, MembersResponse, PingResponse,
@@ -42,17 +42,17 @@ pub(super) struct Session<B> {
     pub subscriptions: Subscriptions,
     /// The key rotation that this client has started. It ends with the connection.
     pub rotation: Option<Rotation>,
-    greeted: bool,
+    has_handshake: bool,
     authenticated: bool,
     /// The client's address.
     source: String,
-    entrance: Entrance,
+    origin: Origin,
     auth_throttle: AuthThrottle,
-    listing: Rc<Listing>,
+    member_cache: Rc<MemberListCache>,
 }
 
-/// Refuses a request that only clients of the socket for orders may make. `socket` is its path. For some commands,
-/// clients wait for a body even with an error.
+/// Refuses a request that only clients of the admin socket may make. `socket` is its path. For some commands, clients
+/// wait for a body even with an error.
 pub(super) async fn deny(reply: &Reply, request: &Request, socket: &str) -> Result<(), Problem> {
     let reason = format!(
         "Permission denied: run fyrd as root or as a member of the group that owns {socket}, or pass the agent's \
@@ -76,7 +76,7 @@ pub(super) async fn deny(reply: &Reply, request: &Request, socket: &str) -> Resu
 }
 
 /// The error text and the body of an answer. Clients read the body even after an error.
-fn with_error<T: Default>(result: Result<T, Problem>) -> (String, T) {
+fn split_error<T: Default>(result: Result<T, Problem>) -> (String, T) {
     match result {
         Ok(body) => (String::new(), body),
         Err(problem) => (problem.to_string(), T::default()),
@@ -87,26 +87,26 @@ impl<B: Backend> Session<B> {
     pub fn new(
         backend: B,
         subscriptions: Subscriptions,
-        (source, entrance): (String, Entrance),
+        (source, origin): (String, Origin),
         auth_throttle: AuthThrottle,
-        listing: Rc<Listing>,
+        member_cache: Rc<MemberListCache>,
     ) -> Session<B> {
         Session {
             backend,
             subscriptions,
             rotation: None,
-            greeted: false,
+            has_handshake: false,
             authenticated: false,
             source,
-            entrance,
+            origin,
             auth_throttle,
-            listing,
+            member_cache,
         }
     }
 
     /// True once the client has performed the handshake, which must be its first request.
-    pub fn is_greeted(&self) -> bool {
-        self.greeted
+    pub fn has_handshake(&self) -> bool {
+        self.has_handshake
     }
 
     /// The requests that the client may make.
@@ -114,7 +114,7 @@ impl<B: Backend> Session<B> {
         if self.authenticated {
             Permissions::All
         } else {
-            Permissions::of(&self.entrance, self.backend.rpc_auth().is_some())
+            Permissions::of(&self.origin, self.backend.rpc_auth().is_some())
         }
     }
 
@@ -124,6 +124,7 @@ impl<B: Backend> Session<B> {
         if !matches!(request, Request::Event(_)) {
             reply.outbox.flush().await?;
         }
+
         let backend = &self.backend;
         let subscriptions = &mut self.subscriptions;
         match request {
@@ -135,26 +136,26 @@ impl<B: Backend> Session<B> {
             Request::Join(body) => self.join(reply, body).await?,
             Request::Leave => return self.leave(reply).await,
             Request::ForceLeave(body) => {
-                let done = backend.force_leave(body.node, body.prune).await;
-                reply.acknowledge(done).await?;
+                let result = backend.force_leave(body.node, body.prune).await;
+                reply.acknowledge(result).await?;
             }
             Request::ForceLeaveFailed(body) => {
                 let age = Duration::from_nanos(body.failed_for);
-                let (error, names) = with_error(backend.force_leave_failed_members(age, body.prune).await);
+                let (error, names) = split_error(backend.force_leave_failed_members(age, body.prune).await);
                 reply
                     .send(&error, Some(&ForceLeaveFailedResponse { names }))
                     .await?;
             }
             Request::Tags(body) => {
-                let done = match body.end_drain {
+                let result = match body.end_drain {
                     Some(max_wait) => backend.end_drain(Duration::from_nanos(max_wait)).await,
                     None => backend.set_tags(body.tags, body.delete_tags).await,
                 };
-                reply.acknowledge(done).await?;
+                reply.acknowledge(result).await?;
             }
             Request::Stats => {
                 let stats = encode_body(&backend.stats().await)?;
-                reply.outbox.answer_with(reply.seq, &stats).await?;
+                reply.outbox.answer_encoded(reply.seq, &stats).await?;
             }
             Request::Handlers => {
                 let handlers = backend.handlers().await;
@@ -165,7 +166,7 @@ impl<B: Backend> Session<B> {
                 reply.answer(&RelayedAcksResponse { relays }).await?;
             }
             Request::Ping(body) => {
-                let (error, results) = with_error(backend.ping(body).await);
+                let (error, results) = split_error(backend.ping(body).await);
                 reply.send(&error, Some(&PingResponse { results })).await?;
             }
             Request::GetCoordinate(body) => {
@@ -175,7 +176,7 @@ impl<B: Backend> Session<B> {
             Request::Event(body) => {
                 let sending = backend.user_event(body.name, body.payload, body.coalesce);
                 let sent = reply.outbox.flush_if_slow(sending).await?;
-                reply.acknowledge_soon(sent).await?;
+                reply.acknowledge_buffered(sent).await?;
             }
             Request::Stream(body) => {
                 let filters = &body.r#type;
@@ -203,6 +204,7 @@ impl<B: Backend> Session<B> {
             }
             Request::ListKeys => keys::list(backend, reply).await?,
         }
+
         Ok(Next::Continue)
     }
 
@@ -210,55 +212,59 @@ impl<B: Backend> Session<B> {
         if body.version != IPC_VERSION {
             return reply.refuse("Unsupported IPC version").await;
         }
-        if self.greeted {
+        if self.has_handshake {
             return reply.refuse("Handshake already performed").await;
         }
-        self.greeted = true;
+        self.has_handshake = true;
         reply.acknowledge(Ok(())).await
     }
 
     /// Checks a token. If the agent has no token, the empty token is right, as in Serf.
     async fn auth(&mut self, reply: &Reply, body: &AuthRequest) -> Result<(), Problem> {
-        // This socket needs no token, and a handler that has outlived the last agent still sends that agent's.
-        if matches!(self.entrance, Entrance::Orders) {
+        // The admin socket needs no token. Accept any, because a handler that has outlived the previous agent still
+        // sends that agent's token.
+        if matches!(self.origin, Origin::AdminSocket) {
             return reply.acknowledge(Ok(())).await;
         }
-        let pause = self.auth_throttle.pause(&self.source);
-        if !pause.is_zero() {
-            sleep(pause).await;
+
+        let delay = self.auth_throttle.delay(&self.source);
+        if !delay.is_zero() {
+            sleep(delay).await;
         }
-        let shown = body.auth_key.as_bytes();
+
+        let presented = body.auth_key.as_bytes();
         let expected = self
             .backend
             .rpc_auth()
             .unwrap_or_default()
             .as_bytes()
-            .ct_eq(shown);
+            .ct_eq(presented);
         let handlers = self
             .backend
             .handlers_token()
-            .map(|token| token.as_bytes().ct_eq(shown));
+            .map(|token| token.as_bytes().ct_eq(presented));
         if !bool::from(handlers.map_or(expected, |handlers| expected | handlers)) {
             let source = &self.source;
-            let count = self.auth_throttle.note_wrong(&self.source);
+            let count = self.auth_throttle.record_failure(&self.source);
             warn!(target: "agent.ipc", "Wrong token from {source} (count: {count})");
             return reply.refuse("Invalid authentication token").await;
         }
-        self.auth_throttle.forgive(&self.source);
-        // An empty token is accepted, but gives no rights.
-        self.authenticated |= !shown.is_empty();
+
+        self.auth_throttle.reset(&self.source);
+        // An empty token is accepted, but grants no permissions.
+        self.authenticated |= !presented.is_empty();
         reply.acknowledge(Ok(())).await
     }
 
     /// Lists all members. The list is encoded again only after a change.
     async fn list_members(&self, reply: &Reply) -> Result<(), Problem> {
-        let known = self.listing.version();
+        let known = self.member_cache.version();
         if let Some((version, members)) = self.backend.members_since(known).await {
             let body = encode_body(&members_response(members.iter()))?;
-            self.listing.replace(version, body);
+            self.member_cache.replace(version, body);
         }
-        let body = self.listing.body();
-        reply.outbox.answer_with(reply.seq, &body).await
+        let body = self.member_cache.body();
+        reply.outbox.answer_encoded(reply.seq, &body).await
     }
 
     async fn members_filtered(&self, reply: &Reply, filter: &MembersFilteredRequest) -> Result<(), Problem> {
@@ -294,16 +300,19 @@ impl<B: Backend> Session<B> {
                 return reply.send(&problem.to_string(), Some(&none)).await;
             }
         };
+
         let mut members = self.backend.members().await;
         let known = members.len();
         members.retain(|member| filter.matches(member));
-        let is_whole = members.len() == known;
+        let all_match = members.len() == known;
+
         let reports = self.backend.survey(&members).await;
-        let sites = if is_whole {
+        let sites = if all_match {
             self.backend.sites().await
         } else {
             Vec::new()
         };
+
         let MembersResponse { members } = members_response(members.iter());
         let answer = MembersLongResponse {
             members,
@@ -315,21 +324,21 @@ impl<B: Backend> Session<B> {
 
     /// Joins a cluster. The answer has a body even with an error, because clients read it.
     async fn join(&self, reply: &Reply, request: JoinRequest) -> Result<(), Problem> {
-        let (error, joined) = with_error(self.backend.join(request.existing, request.replay).await);
+        let (error, joined) = split_error(self.backend.join(request.existing, request.replay).await);
         let num = i32::try_from(joined.contacted).unwrap_or(i32::MAX);
         let failed = if request.detail { joined.failed } else { Vec::new() };
         reply.send(&error, Some(&JoinResponse { num, failed })).await
     }
 
     async fn leave(&self, reply: &Reply) -> Result<Next, Problem> {
-        let done = self.backend.leave().await;
-        let left = done.is_ok();
-        let telling = reply.acknowledge(done);
+        let result = self.backend.leave().await;
+        let left = result.is_ok();
+        let acknowledging = reply.acknowledge(result);
         if left {
             // The agent exits even if the client is gone or does not read.
-            let _ = timeout(RPC_WRITE, telling).await;
+            let _ = timeout(RPC_WRITE_TIMEOUT, acknowledging).await;
             return Ok(Next::Left);
         }
-        telling.await.map(|()| Next::Continue)
+        acknowledging.await.map(|()| Next::Continue)
     }
 }

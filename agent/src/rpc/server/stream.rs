@@ -7,11 +7,11 @@ use tokio::sync::oneshot;
 
 use super::RPC_RECORDS_WAITING;
 use super::members::rpc_member;
-use super::outbox::{Records, Reply};
+use super::outbox::{RecordBatch, Reply};
 use super::pending::PendingQueries;
 use crate::events::filter::{self, EventFilter};
 use crate::events::hub::Subscription;
-use crate::listen::Loss;
+use crate::listen::LossCounter;
 use crate::rpc::types::{EventRecord, MemberEventRecord, QueryEventRecord, UserEventRecord};
 use fyrd_core::serf::Event;
 use fyrd_runtime::queue;
@@ -23,13 +23,14 @@ pub(super) async fn relay(
     mut stopped: oneshot::Receiver<()>,
     reply: Reply,
     pending: Rc<PendingQueries>,
-    loss: Rc<Loss>,
+    loss: Rc<LossCounter>,
 ) {
-    let (wanted, mut waiting) = queue::bounded(RPC_RECORDS_WAITING);
+    let (matching, mut waiting) = queue::bounded(RPC_RECORDS_WAITING);
     let sending = async {
         while let Some(event) = next(&mut waiting, &mut stopped).await {
             let record = |event: Arc<Event>| event_record(&event, &pending);
-            let Ok(records) = Records::gather(reply.seq, event, || waiting.try_recv().ok(), record) else {
+            let Ok(records) = RecordBatch::gather(reply.seq, event, || waiting.try_recv().ok(), record)
+            else {
                 break;
             };
             let lost = || waiting.take_lost();
@@ -37,24 +38,29 @@ pub(super) async fn relay(
                 break;
             }
         }
-        // Closing the queue also ends `sift`.
+        // Closing the queue also ends `filter_events`.
         waiting.close();
     };
-    tokio::join!(sift(events, &filters, wanted), sending);
+
+    tokio::join!(filter_events(events, &filters, matching), sending);
 }
 
 /// Takes events as they come, even if the client is slow, and queues the events that match.
-async fn sift(mut events: Subscription, filters: &[EventFilter], wanted: queue::Sender<Arc<Event>>) {
+async fn filter_events(
+    mut events: Subscription,
+    filters: &[EventFilter],
+    matching: queue::Sender<Arc<Event>>,
+) {
     loop {
         let event = tokio::select! {
             biased;
             event = events.recv() => event,
-            () = wanted.closed() => return,
+            () = matching.closed() => return,
         };
         let Some(event) = event else { return };
-        wanted.add_lost(events.take_lost());
+        matching.add_lost(events.take_lost());
         if filters.iter().any(|filter| filter.matches(&event)) {
-            wanted.offer(event);
+            matching.offer(event);
         }
     }
 }
@@ -102,7 +108,7 @@ fn event_record(event: &Event, pending: &PendingQueries) -> EventRecord {
             ..
         } => EventRecord::Query(QueryEventRecord {
             event: "query".to_owned(),
-            id: pending.number((*ltime, *id)),
+            id: pending.register((*ltime, *id)),
             l_time: *ltime,
             name: name.clone(),
             payload: payload.clone(),
@@ -142,6 +148,7 @@ mod tests {
             query("a"),
             query("b"),
         ];
+
         for (filters, expected) in [
             ("", [1, 1, 1, 1, 1, 1]),
             ("*", [1, 1, 1, 1, 1, 1]),
@@ -158,7 +165,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn events_that_do_not_match_take_no_room() {
+    async fn filtered_out_events_do_not_fill_the_queue() {
         let hub = crate::events::hub::Hub::default();
         let event = |name: &str| {
             Arc::new(Event::User {
@@ -168,9 +175,10 @@ mod tests {
                 coalesce: false,
             })
         };
-        let (wanted, mut waiting) = queue::bounded(2);
+        let (matching, mut waiting) = queue::bounded(2);
         let filters = EventFilter::parse_list("user:a");
-        let sifting = sift(hub.subscribe(4), &filters, wanted);
+        let filtering = filter_events(hub.subscribe(4), &filters, matching);
+
         let publishing = async {
             for _ in 0..100 {
                 hub.publish(&event("b"));
@@ -180,13 +188,14 @@ mod tests {
                 hub.publish(&event("a"));
                 tokio::task::yield_now().await;
             }
-            // The last one finds no room, which the other side notices a moment later.
+            // The last event overflows the queue. Give the filter task time to count the loss.
             for _ in 0..100 {
                 tokio::task::yield_now().await;
             }
             waiting.close();
         };
-        tokio::join!(sifting, publishing);
+        tokio::join!(filtering, publishing);
+
         let mut found = Vec::new();
         while let Some(event) = waiting.recv().await {
             found.push(event);

@@ -11,7 +11,7 @@ use super::outbox::Reply;
 use super::pending::PendingQueries;
 use super::{Backend, RPC_RECORDS_WAITING, RespondError, monitor, query, stream};
 use crate::events::filter::EventFilter;
-use crate::listen::Loss;
+use crate::listen::LossCounter;
 use crate::rpc::types::{QueryRequest, RespondRequest};
 use fyrd_runtime::problem::Problem;
 
@@ -22,19 +22,19 @@ pub(super) struct Subscriptions {
     tasks: JoinSet<()>,
     /// The event streams, by the number of the request that opened them. Dropping the sender stops a stream.
     streams: BTreeMap<u64, oneshot::Sender<()>>,
-    /// The log monitor, with the same parts as a stream.
+    /// The log monitor: the number of the request that opened it, and the sender that stops it when dropped.
     monitor: Option<(u64, oneshot::Sender<()>)>,
     /// The queries that the client has received and may answer.
     pending: Rc<PendingQueries>,
-    lost_events: Rc<Loss>,
-    lost_lines: Rc<Loss>,
-    lost_answers: Rc<Loss>,
+    lost_events: Rc<LossCounter>,
+    lost_lines: Rc<LossCounter>,
+    lost_answers: Rc<LossCounter>,
 }
 
 impl Subscriptions {
     /// Creates an empty set. `peer` is the client's name in the log.
     pub fn new(peer: &str) -> Subscriptions {
-        let loss = |what| Rc::new(Loss::new(format!("Dropping {what} to ipc.client: {peer}")));
+        let loss = |what| Rc::new(LossCounter::new(format!("Dropping {what} to ipc.client: {peer}")));
         Subscriptions {
             tasks: JoinSet::new(),
             streams: BTreeMap::new(),
@@ -60,11 +60,13 @@ impl Subscriptions {
         if !filters.iter().all(EventFilter::is_valid) {
             return reply.refuse("Invalid event filter").await;
         }
-        if let Err(reason) = self.check_room(backend) {
+        if let Err(reason) = self.check_limit(backend) {
             return reply.refuse(reason).await;
         }
+
         let events = backend.events(RPC_RECORDS_WAITING);
         reply.acknowledge(Ok(())).await?;
+
         let (stop, stopped) = oneshot::channel();
         let pending = self.pending.clone();
         let loss = self.lost_events.clone();
@@ -89,6 +91,7 @@ impl Subscriptions {
             Ok(tap) => tap,
             Err(reason) => return reply.refuse(reason).await,
         };
+
         reply.acknowledge(Ok(())).await?;
         let (stop, stopped) = oneshot::channel();
         let relay = monitor::relay(tap, stopped, reply.clone(), self.lost_lines.clone());
@@ -109,9 +112,10 @@ impl Subscriptions {
             Ok(params) => params,
             Err(reason) => return reply.refuse(reason).await,
         };
-        if let Err(reason) = self.check_room(backend) {
+        if let Err(reason) = self.check_limit(backend) {
             return reply.refuse(reason).await;
         }
+
         let answers = match backend.query(params).await {
             Ok(answers) => answers,
             Err(reason) => return reply.refuse(reason).await,
@@ -149,7 +153,7 @@ impl Subscriptions {
     }
 
     /// Fails if this client has reached its limit of streams and queries.
-    fn check_room(&self, backend: &impl Backend) -> Result<(), Problem> {
+    fn check_limit(&self, backend: &impl Backend) -> Result<(), Problem> {
         let max = backend.limits().subscriptions;
         // The log monitor does not count.
         if self.tasks.len() < max.saturating_add(usize::from(self.monitor.is_some())) {
@@ -162,13 +166,13 @@ impl Subscriptions {
     }
 
     /// Removes the subscriptions that have ended. Returns true if none is left.
-    pub fn tidy(&mut self) -> bool {
+    pub fn reap_finished(&mut self) -> bool {
         while self.tasks.try_join_next().is_some() {}
         self.tasks.is_empty()
     }
 
     /// Waits until a subscription ends. Never completes if there is none.
-    pub async fn one_ended(&mut self) {
+    pub async fn wait_for_any_end(&mut self) {
         if self.tasks.join_next().await.is_none() {
             std::future::pending::<()>().await;
         }
