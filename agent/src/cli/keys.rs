@@ -204,11 +204,13 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
     for flag in action.ignored_flags(&flags) {
         terminal.help(&format!("Warning: -{flag} has no effect on this command\n"));
     }
+
     rpc::with_agent(&flags, terminal, async |terminal, mut client| {
         let client = &mut client;
         if !matches!(action, Action::LocalKeyring(_)) {
             rpc::warn_of_doubts(terminal, client).await;
         }
+
         match action {
             Action::SerfFlag(operation, wording) => {
                 run_serf_form(terminal, client, operation, &wording, &flags).await
@@ -358,6 +360,7 @@ async fn change_keys(
     {
         return Ok(());
     }
+
     terminal.line(format!("==> {}", messages.start));
     let mut warning = None;
     let operation = match verb {
@@ -380,6 +383,7 @@ async fn change_keys(
                 .await;
                 waited.map_err(rpc::failed(messages.failure))?;
             }
+
             let survey = request::list_member_keys(terminal, client)
                 .await
                 .map_err(rpc::failed(messages.failure))?;
@@ -389,6 +393,7 @@ async fn change_keys(
             if !flags.is_set("force") {
                 refuse_lockout(terminal, client, verb, &key, &survey).await?;
             }
+
             match verb {
                 KeyChange::Use => {
                     if survey.primary_count(&key) == 0 {
@@ -403,8 +408,10 @@ async fn change_keys(
             }
         }
     };
+
     let response = run_on_all_members(terminal, client, operation, messages).await?;
     terminal.line(format!("==> {}", messages.success));
+
     if let Some(warning) = warning {
         terminal.help(&warning);
     }
@@ -433,8 +440,10 @@ async fn list_as_text(
     };
     let mut response =
         run_or_show_partial_keys(terminal, client, KeyOperation::List, &LIST_MESSAGES, show).await?;
+
     terminal.line(format!("==> {}", LIST_MESSAGES.success));
     show(terminal, &response);
+
     held_back::print_held_back_keys(
         terminal,
         &held_back::extract_from_messages(&mut response.messages),
@@ -489,6 +498,7 @@ async fn list_as_json(
         .map_err(&failed)?;
     let held_back = held_back::extract_from_messages(&mut response.messages);
     let members = client.members().await.map_err(&failed)?;
+
     let keys = response.keys.iter().flatten().map(|(text, count)| {
         let key = Key::parse(text).ok();
         let users = primary_key_users(&response, text);
@@ -516,11 +526,13 @@ async fn list_as_json(
             .collect(),
         error: &error,
     };
+
     // The buffer is large enough from the start. Growing it would leave a copy of the keys in memory.
     let mut json = Zeroizing::new(Vec::with_capacity(JSON_BUFFER_BYTES));
     let written = serde_json::to_writer_pretty(&mut *json, &all);
     written.map_err(|error| Failure::error(format!("Encoding error: {error}")))?;
     terminal.raw(json.as_slice());
+
     missed::warn_if_unanswered(terminal, client, &response).await;
     if error.is_empty() {
         Ok(())
@@ -563,6 +575,7 @@ fn print_fingerprints(terminal: &mut Terminal<'_>, response: &KeyResponse, revea
                 Some(users) if users == nodes => "|primary".to_owned(),
                 Some(users) => format!("|primary on {users} of {nodes}"),
             };
+
             if reveals_keys {
                 // Reserve before appending the key: a later reallocation would leave a copy of it in freed
                 // memory.
@@ -574,6 +587,7 @@ fn print_fingerprints(terminal: &mut Terminal<'_>, response: &KeyResponse, revea
             row
         })
         .collect();
+
     print_table(terminal, &rows);
 }
 
@@ -666,6 +680,7 @@ async fn refuse_lockout(
             REMOVE_MESSAGES.failure,
         ),
     };
+
     if objections.is_empty() {
         if verb == KeyChange::Remove
             && let Some(why) = guard::still_primary_error(key, survey)
@@ -674,6 +689,7 @@ async fn refuse_lockout(
         }
         return Ok(());
     }
+
     terminal.line(table::columns(&objections));
     // On a terminal, the table above already shows the missing members, so do not repeat them on stderr.
     if !terminal.is_screen() && survey.response_count < survey.queried_count {
@@ -685,6 +701,7 @@ async fn refuse_lockout(
     if survey.is_confirmed_by_all() {
         terminal.help("A host may have joined after the new key was installed: repeat 'keys install'.\n");
     }
+
     terminal.line("");
     Err(Failure::error(format!("{failure}: {advice}")))
 }

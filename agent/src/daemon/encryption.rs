@@ -51,6 +51,7 @@ pub(super) async fn encryption_step_after_reload(
     } else {
         keys.map(|keys| keys.step)
     };
+
     match kept_step {
         Some(EncryptionStep::Decrypts) => {
             options.encrypt_verify_outgoing = Some(false);

@@ -1,9 +1,9 @@
 //! Processes the node's events. Member events and some user events are coalesced. All events are logged, and
 //! passed to the handlers and to the subscribers of streams.
 //!
-//! A *run* is one execution of a handler script. A user event's runs are *reserved* before coalescing, so
-//! that they can survive a restart. A *job* is a run of a `once` handler, which only one host of the cluster
-//! executes.
+//! A user event's runs are *reserved* before coalescing, so that they can survive a restart.
+//!
+//! See [`crate::events`] for the terms *run* and *job*.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -76,6 +76,7 @@ impl EventLoop {
         let handlers = Rc::clone(&self.agent.0.handlers);
         let mut contact_poll = interval(DEFERRED_JOB_POLL_INTERVAL);
         contact_poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         loop {
             let deadline = [
                 self.member_coalescer.next_deadline(),
@@ -91,6 +92,7 @@ impl EventLoop {
                     None => std::future::pending().await,
                 }
             };
+
             tokio::select! {
                 event = events.recv() => match event {
                     None => break,
@@ -112,6 +114,7 @@ impl EventLoop {
             }
             self.dispatch_due_events(self.now()).await;
         }
+
         self.process_queued_events(&mut events).await;
         self.dispatch_due_events(Time::from_nanos(u64::MAX)).await;
     }
@@ -137,6 +140,7 @@ impl EventLoop {
                         .handlers
                         .resume(std::mem::take(&mut self.stored_runs));
                 }
+
                 if let Some(hosts) = &self.agent.0.host_keys {
                     hosts.note_members(*kind, members);
                 }
@@ -145,6 +149,7 @@ impl EventLoop {
                 }
                 self.out_of_service_log
                     .log_changes(&self.agent.0.name, *kind, members);
+
                 self.member_coalescer.handle(self.now(), *kind, members);
                 // Tell the handlers directly, because coalescing drops the failure of a member that returns
                 // quickly.

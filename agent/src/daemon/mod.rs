@@ -4,7 +4,8 @@
 //! reach the agent through [`Agent`].
 //!
 //! The *node* is the protocol state, and the *driver* is the task that runs its network loop. A *site* is the
-//! set of hosts with the same value of the tag that `site_tag` names, such as a datacenter.
+//! set of hosts with the same value of the tag that `site_tag` names, such as a datacenter. A *gateway* is a
+//! member that relays traffic for *guests*, which are hosts behind NAT.
 
 pub mod config;
 mod discovery;

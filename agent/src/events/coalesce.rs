@@ -60,6 +60,7 @@ impl PendingEvent {
     fn kinds_to_deliver(&self, last: Option<DeliveredEvent>) -> &'static [MemberEventKind] {
         let is_known = last.is_some_and(|last| matches!(last.kind, Join | Update));
         let repeats = last.is_some_and(|last| last.kind == self.kind);
+
         match self.kind {
             Update if self.has_joined && !is_known => &[Join, Update],
             Update => &[Update],
@@ -125,9 +126,11 @@ impl MemberCoalescer {
         if !self.window.close_if_due(now) {
             return Vec::new();
         }
+
         let mut groups: Vec<(MemberEventKind, Vec<Arc<Member>>)> = Vec::new();
         let mut pending: Vec<_> = std::mem::take(&mut self.pending).into_values().collect();
         pending.sort_unstable_by_key(|event| event.arrival_index);
+
         for event in pending {
             let name = &event.member.name;
             for &kind in event.kinds_to_deliver(self.delivered.get(name).copied()) {
@@ -144,6 +147,7 @@ impl MemberCoalescer {
                 }
             }
         }
+
         groups.sort_by_key(|(kind, _)| *kind == Update);
         groups
             .into_iter()
@@ -191,6 +195,7 @@ mod tests {
                 }
             }
         };
+
         for (ms, kind, name) in script {
             flush(&mut coalescer, *ms);
             coalescer.handle(at(*ms), *kind, &[member(name)]);
@@ -203,11 +208,13 @@ mod tests {
     fn update_does_not_replace_the_pending_join() {
         let both = [(1100, Join, names(&["a"])), (1100, Update, names(&["a"]))];
         assert_eq!(coalesce(&[(0, Join, "a"), (100, Update, "a")]), both);
+
         // The update of another member came first.
         assert_eq!(
             coalesce(&[(0, Update, "b"), (50, Join, "a"), (100, Update, "a")]),
             [(1100, Join, names(&["a"])), (1100, Update, names(&["b", "a"]))]
         );
+
         // The last delivered event was a failure, so the join must be delivered.
         assert_eq!(
             coalesce(&[(0, Failed, "a"), (5000, Join, "a"), (5100, Update, "a")]),
@@ -217,6 +224,7 @@ mod tests {
                 (6100, Update, names(&["a"]))
             ]
         );
+
         // The failure is coalesced away, so handlers still consider the member alive and need no join.
         let back = [(5000, Failed, "a"), (5100, Join, "a"), (5200, Update, "a")];
         for before in [Join, Update] {
@@ -225,11 +233,13 @@ mod tests {
                 [(1000, before, names(&["a"])), (6200, Update, names(&["a"]))]
             );
         }
+
         // A failure replaces both the join and the update.
         assert_eq!(
             coalesce(&[(0, Join, "a"), (100, Update, "a"), (200, Failed, "a")]),
             [(1200, Failed, names(&["a"]))]
         );
+
         // An update does not announce a failed member as joined.
         assert_eq!(
             coalesce(&[(0, Join, "a"), (100, Failed, "a"), (200, Update, "a")]),
@@ -254,6 +264,7 @@ mod tests {
             });
             kinds.collect::<Vec<_>>()
         };
+
         assert_eq!(told(&[Join], "web"), [Join]);
         assert_eq!(told(&[Leave, Join], "web"), []);
         assert_eq!(told(&[Leave, Join], "db"), [Update]);
@@ -270,6 +281,7 @@ mod tests {
             coalesce(&[(0, Join, "a"), (500, Join, "b"), (1000, Leave, "c")]),
             [(2000, Join, names(&["a", "b"])), (2000, Leave, names(&["c"]))]
         );
+
         let stream: Vec<_> = (0..8)
             .map(|i| {
                 (

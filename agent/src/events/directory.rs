@@ -75,6 +75,7 @@ impl HandlerDirectory {
                 _ => files.push(path),
             }
         }
+
         files.sort();
         if let Some(first) = files.get(FILES_MAX) {
             found.ignored.push(IgnoredFile {
@@ -86,11 +87,13 @@ impl HandlerDirectory {
             });
             files.truncate(FILES_MAX);
         }
+
         found.is_changing = directories.iter().chain(&files).any(|path| {
             let metadata = fs::metadata(path);
             metadata
                 .is_ok_and(|metadata| time_since_change(&metadata).is_some_and(|age| age < WRITE_SETTLE_TIME))
         });
+
         for path in files {
             match read_file(&path) {
                 Ok(handler) => found.handlers.extend(handler),
@@ -214,6 +217,7 @@ fn read_file(path: &Path) -> Result<Option<HandlerSpec>, IgnoreReason> {
         // The file was removed after the directory was read, or is not a regular file.
         _ => return Ok(None),
     };
+
     let named_event = event_from_file_name(path);
     let Header {
         mut definition,
@@ -226,6 +230,7 @@ fn read_file(path: &Path) -> Result<Option<HandlerSpec>, IgnoreReason> {
         }
         Err(_) => return Ok(None),
     };
+
     let shown = path.display().to_string();
     let names_event = |line: &MisplacedHeaderLine| line.key == "on";
     if !is_executable(path, &metadata) {
@@ -237,8 +242,10 @@ fn read_file(path: &Path) -> Result<Option<HandlerSpec>, IgnoreReason> {
             Ok(None)
         };
     }
+
     result.map_err(IgnoreReason::InvalidHeader)?;
     check_permissions(&metadata, shown.clone())?;
+
     definition.on = definition.on.or(named_event);
     if definition.on.is_none() {
         return match misplaced.into_iter().find(names_event) {
@@ -247,6 +254,7 @@ fn read_file(path: &Path) -> Result<Option<HandlerSpec>, IgnoreReason> {
             None => Err(IgnoreReason::NoEvent),
         };
     }
+
     let mut spec = HandlerSpec::from_file(path, definition).map_err(IgnoreReason::InvalidHeader)?;
     let misplaced = misplaced.into_iter().next().map(|line| line.to_string());
     spec.warning = spec
@@ -298,6 +306,7 @@ fn read_header(path: &Path) -> io::Result<Header> {
     fs::File::open(path)?
         .take(MISPLACED_HEADER_SEARCH_BYTES)
         .read_to_end(&mut start)?;
+
     let mut definition = RawDefinition::default();
     let mut result = Ok(());
     let header = start.get(..HEADER_MAX_BYTES).unwrap_or(&start);
@@ -308,6 +317,7 @@ fn read_header(path: &Path) -> io::Result<Header> {
             result = result.and(set);
         }
     }
+
     Ok(Header {
         definition,
         parse_result: result,
@@ -328,6 +338,7 @@ fn find_misplaced_lines(content: &[u8]) -> Vec<MisplacedHeaderLine> {
     // If all lines end with CR alone, the system sees a single line.
     let has_cr_line_endings = content.contains(&b'\r') && !content.contains(&b'\n');
     let text = Text::decode(content);
+
     let mut is_code = false;
     let mut end = 0;
     let mut found = Vec::new();
@@ -335,6 +346,7 @@ fn find_misplaced_lines(content: &[u8]) -> Vec<MisplacedHeaderLine> {
         let comment = comment_text(line);
         is_code |= comment.is_none();
         end += line.len() + 1;
+
         let Some((_, [mark, key])) = LINE.captures(line).map(|found| found.extract()) else {
             continue;
         };
@@ -342,6 +354,7 @@ fn find_misplaced_lines(content: &[u8]) -> Vec<MisplacedHeaderLine> {
         if mark == "_" && comment.is_none() {
             continue;
         }
+
         let cure = if has_cr_line_endings {
             "that line only works with Unix line endings, so save the file with LF"
         } else if has_bom {
@@ -370,6 +383,7 @@ fn comment_text(line: &str) -> Option<&str> {
     if line.is_empty() {
         return Some(line);
     }
+
     let marks = [
         "#",
         "//",
@@ -464,7 +478,9 @@ mod tests {
         write_file(directory, "README.md", 0o644, "member-join\n");
         write_file(directory, "LICENSE", 0o755, "");
         write_file(directory, "functions.sh", 0o644, "notify() { :; }\n");
+
         let found = HandlerDirectory::read(directory).unwrap();
+
         assert_eq!(found.ignored, []);
         let shown: Vec<String> = found
             .handlers
@@ -494,7 +510,9 @@ mod tests {
         write_file(directory, "e", 0o644, "set -eu\n# fyrd-on: user\n");
         write_file(directory, "member-join", 0o644, "");
         write_file(directory, "user", 0o775, "#!/bin/sh\n");
+
         let found = HandlerDirectory::read(directory).unwrap();
+
         assert_eq!(found.handlers, []);
         for (ignored, expected) in found.ignored.iter().zip([
             "no event triggers it: name it",
@@ -536,6 +554,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let directory = directory.path();
         let long = format!("#!/bin/sh\n#{}\n# fyrd-on: user\n", "x".repeat(HEADER_MAX_BYTES));
+
         for (number, (text, expected)) in [
             (
                 "#!/bin/sh\nset -eu\n\n# fyrd-on: user\n",
@@ -583,6 +602,7 @@ mod tests {
         {
             let name = format!("handler{number}");
             write_file(directory, &name, 0o755, text);
+
             let found = HandlerDirectory::read(directory).unwrap();
             let reason = &found.ignored[0].reason;
             assert!(
@@ -591,6 +611,7 @@ mod tests {
             );
             fs::remove_file(directory.join(name)).unwrap();
         }
+
         // Documentation is not reported, even if it looks like a handler.
         write_file(directory, "README.md", 0o644, "# fyrd-on: user\n");
         write_file(directory, "user-deploy.txt", 0o644, "");

@@ -102,6 +102,7 @@ mod tests {
             format_variables(&join, &[]),
             "SERF_EVENT=member-join SERF_SELF_NAME=n 1 SERF_SELF_ROLE="
         );
+
         let user = Event::User {
             ltime: 7,
             name: "deploy".into(),
@@ -113,6 +114,7 @@ mod tests {
             "SERF_EVENT=user SERF_SELF_NAME=n 1 SERF_SELF_ROLE=web SERF_TAG_MY_TAG_X=1 SERF_TAG_ROLE=web \
              SERF_USER_EVENT=deploy SERF_USER_LTIME=7"
         );
+
         let query = Event::Query {
             ltime: 8,
             id: 1,
@@ -140,6 +142,7 @@ mod tests {
                 member("h3", RawAddr::mapped("fd00::2".parse().unwrap()), &[("a", "")]),
             ],
         };
+
         assert_eq!(
             String::from_utf8(standard_input(&event)).unwrap(),
             "h1\t127.0.0.1\t\t\n\

@@ -102,6 +102,7 @@ mod tests {
             kind: fyrd_core::serf::MemberEventKind::Join,
             members: Vec::new(),
         };
+
         let table: [(&str, [bool; 5]); 8] = [
             ("*", [true; 5]),
             ("", [true; 5]),
@@ -118,6 +119,7 @@ mod tests {
             assert_eq!(events.each_ref().map(|e| filter.matches(e)), expected, "{text}");
         }
         assert!(!EventFilter::parse_list("member-leave")[0].matches(&join));
+
         // `*` excludes isolation events, which scripts written for Serf do not expect.
         let isolated = Event::Isolation { isolated: true };
         for (text, expected) in [("*", false), ("isolated", true), ("isolation-over", false)] {

@@ -10,10 +10,10 @@
 //! A slow script delays neither gossip nor streams. A limited number of events waits for each handler; further events
 //! are dropped, counted and logged.
 //!
-//! A *run* is one invocation of a handler for one event. A handler with `once` runs only on one host of the
-//! cluster, its *owner*, and its runs are called *once jobs*. Runs for user events are *stored* in the
-//! snapshot, so that the next agent process can resume them after a restart. A *lane* identifies a handler's
-//! queue, and stays the same across reloads.
+//! Runs for user events are stored in the snapshot, so that the next agent process can resume them after a
+//! restart. A *lane* identifies a handler's queue, and stays the same across reloads.
+//!
+//! See [`crate::events`] for the terms *run*, *stored run*, *once job* and *owner*.
 
 mod leave;
 mod owners;
@@ -303,10 +303,12 @@ impl Handlers {
             }],
             is_changing: false,
         });
+
         let known = self.ignored_files.replace(ignored.clone());
         for IgnoredFile { path, reason } in ignored.iter().filter(|ignored| !known.contains(ignored)) {
             warn!(target: "agent", "Ignoring handler {}: {reason}", path.display());
         }
+
         if handlers == self.specs(|spec| spec.file.is_some()) {
             return;
         }
@@ -333,6 +335,7 @@ impl Handlers {
             Some(old.remove(index))
         };
         let kept: Vec<Option<Rc<Handler>>> = specs.iter().map(keep).collect();
+
         let mut taken = kept
             .iter()
             .flatten()
@@ -345,6 +348,7 @@ impl Handlers {
             })
         });
         self.active.replace(handlers.collect());
+
         for removed in old {
             removed.drop_deferred_jobs(&self.shared);
         }
@@ -398,6 +402,7 @@ impl Handlers {
         let Event::Query { ltime, id, .. } = **query else {
             return;
         };
+
         let matched = self
             .matching_handlers(query)
             .into_iter()
@@ -408,6 +413,7 @@ impl Handlers {
         } else {
             NoAnswer::Failed
         };
+
         let shared = Rc::clone(&self.shared);
         let query = Arc::clone(query);
         self.shared.spawn(async move {
@@ -565,11 +571,13 @@ impl Handler {
             number += 1;
         }
         let lane = (id.digest.clone(), number);
+
         let replaced = replaced.iter().find(|old| old.lane == lane);
         let ownership = match replaced {
             Some(old) if spec.conditions.once.is_some() => old.unqueued_jobs.take(),
             _ => UnqueuedJobs::default(),
         };
+
         Handler {
             id,
             spec,
@@ -597,9 +605,11 @@ impl Handler {
         if self.queue_usage.try_add(event) {
             return true;
         }
+
         increment(&self.dropped);
         let logs = self.drop_log_throttle.allows(Instant::now());
         self.has_unlogged_drops.set(!logs);
+
         if logs {
             warn!(
                 target: "agent",

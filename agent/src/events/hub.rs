@@ -50,7 +50,8 @@ mod tests {
     #[tokio::test(flavor = "current_thread")]
     async fn a_slow_subscriber_loses_events_and_others_do_not() {
         let hub = Hub::default();
-        let (mut slow, mut quick) = (hub.subscribe(1), hub.subscribe(3));
+        let mut slow = hub.subscribe(1);
+        let mut quick = hub.subscribe(3);
         for ltime in 1..=3 {
             hub.publish(&event(ltime));
         }

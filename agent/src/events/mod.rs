@@ -5,7 +5,8 @@
 //! * A *handler* is a script with filters and conditions. A *run* is one invocation of it for one event.
 //! * A handler with `once` is a *single-host* handler: it runs on only one host of the cluster, its *owner*,
 //!   which every host computes from its own member list. The members that can be the owner are the
-//!   *candidates*. A *once job* is a run of such a handler, and a *plain run* is a run of any other.
+//!   *candidates*. A *once job*, or *job*, is a run of such a handler, and a *plain run* is a run of any
+//!   other.
 //! * A *stored run* is recorded in the snapshot, so that it survives a restart. The *previous agent* and the
 //!   *next agent* are the agent processes on this host before and after a restart.
 //! * A host is *isolated* while it is out of contact with its cluster, so that it cannot trust its member

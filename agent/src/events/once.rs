@@ -1,9 +1,9 @@
-//! Computes the owner of a `once` handler: the one host of the cluster that runs it. A run of such a
-//! single-host handler is a *job*, and the members that can own it are its *candidates*. A host is *isolated*
-//! while it is out of contact with its cluster.
+//! Computes the owner of a `once` handler: the one host of the cluster that runs it.
 //!
 //! Each host computes the owner by itself when an event arrives, from the handler's name and its own member
 //! list. [`super::standby`] holds the jobs that it may have to run later.
+//!
+//! See [`crate::events`] for the terms *job*, *candidate* and *isolated*.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -96,6 +96,7 @@ impl OwnerView {
             });
             (changed, also(node))
         };
+
         let (trust, (changed, result)) = node.read_with_list_trust(read).await.ok()?;
         let mut view = view.borrow_mut();
         if let Some(changed) = changed {
@@ -111,6 +112,7 @@ impl OwnerView {
         if self.is_isolated {
             return Owner::Unknown;
         }
+
         let mut candidates = self.candidates(&spec.conditions, event);
         if matches!(event, Event::User { .. }) {
             // Count this host as alive: while it leaves, peers that have not learned of that still choose it.
@@ -121,6 +123,7 @@ impl OwnerView {
         {
             set_status(&mut candidates, failed, MemberStatus::Failed);
         }
+
         match owner::owner(&spec.name, &candidates, spec.conditions.once.unwrap_or_default()) {
             Ok(name) if name == me => Owner::Me,
             Ok(name) => Owner::Other(name.into()),
@@ -180,6 +183,7 @@ impl OwnerView {
         let is_new = |changed_at: Option<Time>| {
             joined.is_some_and(|joined| changed_at.is_none_or(|at| at + SIMULTANEOUS_JOIN_WINDOW > joined))
         };
+
         let chosen = self
             .members
             .iter()
@@ -322,6 +326,7 @@ mod tests {
     fn member_with_matching_tags_is_a_candidate_owner_whatever_its_status() {
         use MemberStatus::{Alive, Failed, Left};
         let spec = HandlerSpec::parse(r#"{"command": "job", "at": "db=1"}"#, Shell::System).unwrap();
+
         for row @ (name, status, tags, expected) in [
             ("me", Alive, &["db"][..], false),
             ("b", Alive, &["web"], false),
@@ -334,6 +339,7 @@ mod tests {
             let tags = tags.iter().map(|&tag| (tag.to_owned(), "1".to_owned()));
             Arc::make_mut(&mut view.members[0].0).tags = tags.collect();
             view.is_isolated = true;
+
             assert_eq!(
                 view.has_other_candidate("me", &spec.conditions),
                 expected,
@@ -404,6 +410,7 @@ mod tests {
                 members: members.into_iter().zip(times).collect(),
                 ..OwnerView::default()
             };
+
             let candidates = view.candidates(&HandlerConditions::default(), &event);
             for (quorum, wanted) in [(Quorum::None, owners), (Quorum::Majority, with_majority)] {
                 let found: BTreeSet<&str> = (0..100)
@@ -442,6 +449,7 @@ mod tests {
             members: vec![member("new", Alive)],
         };
         let spec = HandlerSpec::parse(r#"{"command": "job", "once": "majority"}"#, Shell::System).unwrap();
+
         assert!(matches!(view.owner("new", &spec, &join, None), Owner::Other(_)));
     }
 

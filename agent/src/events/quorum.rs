@@ -46,6 +46,7 @@ impl QuorumChecker {
         if quorum == Quorum::None {
             return true;
         }
+
         // Other handlers of the same event wait here for the lock, and then use the same answers.
         let mut last = self.0.lock().await;
         last.take_if(|(pinged_at, _)| pinged_at.elapsed() >= ACK_CACHE_TTL);
@@ -56,6 +57,7 @@ impl QuorumChecker {
                 // agent the owner.
                 return true;
             };
+
             let answered = last.as_ref().map(|(_, names)| alive.intersection(names).count());
             if answered.is_some_and(|count| quorum.is_met(count, total)) {
                 return true;
@@ -73,6 +75,7 @@ impl QuorumChecker {
                     answered");
                 return false;
             }
+
             attempts += 1;
             let pinged_at = Instant::now();
             let mut names = BTreeSet::from([me.to_owned()]);
@@ -94,6 +97,7 @@ struct Candidates {
 impl Candidates {
     async fn read(node: &Handle, me: &str, rule: &HandlerConditions) -> Option<Candidates> {
         let members = node.read(counted).await.ok()?;
+
         // Count this host as alive even while it leaves, because it still runs its last jobs then.
         let status_of = |member: &Member| {
             if *member.name == *me {
@@ -108,6 +112,7 @@ impl Candidates {
                 status_of(member) == status && at.is_none_or(|at| at.matches(&member.tags))
             })
         };
+
         let alive: BTreeSet<String> = with(MemberStatus::Alive)
             .map(|member| member.name.to_string())
             .collect();

@@ -213,6 +213,7 @@ impl RawDefinition {
             value: value.to_owned(),
             wanted,
         };
+
         let once = match self.once.as_deref() {
             None | Some("no") => None,
             Some("yes") => Some(Quorum::None),
@@ -221,6 +222,7 @@ impl RawDefinition {
                 _ => return Err(value("once", part, "yes, half or majority")),
             },
         };
+
         let timeout = self.timeout.as_deref().map(|text| {
             let nanos = duration::parse(text)
                 .ok()
@@ -228,10 +230,12 @@ impl RawDefinition {
             let limit = nanos.filter(|nanos| *nanos > 0).map(Duration::from_nanos);
             limit.ok_or_else(|| value("timeout", text, "a duration such as 30s"))
         });
+
         let of = tag("of", &self.of)?;
         if of.is_some() && !filters.iter().all(EventFilter::is_member_filter) {
             return Err(DefinitionError::OfWithNonMemberEvent);
         }
+
         Ok(HandlerConditions {
             of,
             at: tag("at", &self.at)?,
@@ -273,6 +277,7 @@ impl HandlerConditions {
         let (Some(of), Event::Member { kind, members }) = (&self.of, &**event) else {
             return Some(Arc::clone(event));
         };
+
         let chosen: Vec<_> = members
             .iter()
             .filter(|member| of.matches(&member.tags))
@@ -330,6 +335,7 @@ mod tests {
             let error = parse_conditions(keys).unwrap_err().to_string();
             assert!(error.starts_with(expected), "{error}");
         }
+
         let rule = parse_conditions(&[
             ("on", "member-failed, member-leave"),
             ("of", "role=web"),
@@ -360,10 +366,13 @@ mod tests {
                 members,
             })
         };
-        let (web, db) = (member("a", "web"), member("b", "db"));
+
+        let web = member("a", "web");
+        let db = member("b", "db");
         let rule =
             parse_conditions(&[("on", "member-failed"), ("of", "role=web"), ("at", "role=lb")]).unwrap();
         let both = failed(vec![web.clone(), db.clone()]);
+
         assert_eq!(rule.filter_event(&both, &tags("lb")), Some(failed(vec![web])));
         assert_eq!(
             rule.filter_event(&both, &tags("web")),
@@ -377,6 +386,7 @@ mod tests {
     fn tag_value_matches_literally_or_as_a_regular_expression() {
         let at = |text: &str| parse_conditions(&[("at", text)]).unwrap().at.unwrap();
         let tags = |value: &str| Tags::from([("role".to_owned(), value.to_owned())]);
+
         for (text, value, is_in) in [
             ("role = web", "web", true),
             ("role=web|db", "db", true),
@@ -390,6 +400,7 @@ mod tests {
         ] {
             assert_eq!(at(text).matches(&tags(value)), is_in, "{text}, {value}");
         }
+
         for (text, expected) in [
             (
                 "\"role=web\"",

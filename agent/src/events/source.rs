@@ -120,6 +120,7 @@ mod tests {
             unconfirmed_failures: ["unconfirmed".into()].into(),
             ..View::default()
         };
+
         let statuses: Vec<_> = view
             .take_for_routing()
             .iter()

@@ -45,6 +45,7 @@ impl HandlerSpec {
             return HandlerSpec::parse_object(text, shell)
                 .map_err(|wrong| Problem::from(wrong).about("Invalid event script"));
         }
+
         // A definition that begins with a Windows path has no filters, so an equals sign belongs to the
         // script.
         let (filters, script) = if is_windows_path(text) {
@@ -53,6 +54,7 @@ impl HandlerSpec {
             text.split_once('=').unwrap_or(("", text))
         };
         let filters = EventFilter::parse_list(filters);
+
         match filters.iter().find(|filter| !filter.is_valid()) {
             Some(bad) => {
                 let text = format!("Invalid event script: Event '{}' invoking '{script}'", bad.event);
@@ -170,6 +172,7 @@ mod tests {
             (r"query:C:\q=C:\h.cmd a=b", &[("query", r"C:\q", r"C:\h.cmd a=b")]),
             (r"user=D:\h.cmd", &[("user", "", r"D:\h.cmd")]),
         ];
+
         for (text, expected) in table {
             let spec = HandlerSpec::parse(text, Shell::System).unwrap();
             let parsed: Vec<_> = spec
@@ -179,6 +182,7 @@ mod tests {
                 .collect();
             assert_eq!(parsed, expected, "{text}");
         }
+
         let bad = [
             ("foo=bar", "Invalid event script: Event 'foo' invoking 'bar'"),
             ("FOO=1 ./x", "Invalid event script: Event 'FOO' invoking '1 ./x'"),
@@ -191,6 +195,7 @@ mod tests {
             let problem = HandlerSpec::parse(text, Shell::System).unwrap_err();
             assert_eq!(problem.to_string(), expected);
         }
+
         assert!(HandlerSpec::parse("user=\"x", Shell::System).is_ok());
         assert_eq!(
             HandlerSpec::parse("user=\"x", Shell::None).unwrap_err(),

@@ -1,7 +1,8 @@
-//! Holds the runs (jobs) of one `once` handler that this host has not executed, but may have to later. Each
-//! job executes on a single host, its *owner*. A job is *watched* if another member owns it, because that
-//! member may be down without being listed as failed yet. It is *deferred* if this host is out of contact
-//! with its cluster and cannot tell who owns it.
+//! Holds the runs (jobs) of one `once` handler that this host has not executed, but may have to later. A job
+//! is *watched* if another member owns it, because that member may be down without being listed as failed
+//! yet. It is *deferred* if this host is out of contact with its cluster and cannot tell who owns it.
+//!
+//! See [`crate::events`] for the terms *job* and *owner*.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -25,11 +25,14 @@ impl TestNode {
     /// Starts a node that lists these members as failed.
     pub async fn start(name: &str, failed: &[&str], configure: impl FnOnce(&mut DriverConfig)) -> TestNode {
         let bind = || Sockets::bind(SocketAddr::from(([127, 0, 0, 1], 0)));
-        let (sockets, silent) = (bind().await.unwrap(), bind().await.unwrap());
+        let sockets = bind().await.unwrap();
+        let silent = bind().await.unwrap();
+
         let mut profile = Profile::builtin("lan").unwrap();
         profile.gossip_interval = Duration::from_millis(10);
         let mut config = DriverConfig::new(NodeConfig::new(name, sockets.local_addr(), profile, 7));
         configure(&mut config);
+
         let failed = failed.iter().map(|&name| MemberRecord {
             facts: Facts {
                 name: name.into(),
@@ -45,6 +48,7 @@ impl TestNode {
             since: clock::now(),
         });
         config.restored.memory.members.extend(failed);
+
         let (driver, handle) = Driver::new(sockets, &mut config).unwrap();
         TestNode {
             handle,

@@ -58,18 +58,21 @@ impl<T> UserCoalescer<T> {
         let Some((ltime, name, payload)) = delivery_order_key(&event) else {
             return vec![attached];
         };
+
         self.window.record_event(now);
         let newest = self.held_by_name.entry(name.to_owned()).or_default();
         let equal = newest.payloads.get(payload).copied();
         if ltime < equal.map_or(newest.min_ltime, |(ltime, _)| ltime) {
             return vec![attached];
         }
+
         let mut older = Vec::from_iter(equal);
         if ltime > newest.max_ltime && equal.is_none() {
             older.extend(newest.payloads.drain().map(|(_, key)| key));
             newest.min_ltime = ltime;
         }
         newest.max_ltime = newest.max_ltime.max(ltime);
+
         self.arrival_count += 1;
         newest
             .payloads
@@ -77,6 +80,7 @@ impl<T> UserCoalescer<T> {
         let older = older.iter().filter_map(|key| self.held.remove(key));
         let superseded = older.map(|(_, attached)| attached).collect();
         self.held.insert((ltime, self.arrival_count), (event, attached));
+
         if self.held.len() >= MAX_HELD_EVENTS {
             self.window.expire_now(now);
         }
@@ -166,6 +170,7 @@ mod tests {
                 }
             }
         };
+
         for (ms, ltime, name, payload) in script {
             flush(&mut coalescer, *ms);
             coalescer.handle(at(*ms), event(*ltime, name, payload), ());
@@ -195,6 +200,7 @@ mod tests {
             // A new window ignores the Lamport times of the last one.
             (&[(0, 5, "a", "1"), (1500, 4, "a", "2")], &[(1000, "a@5=1"), (2500, "a@4=2")]),
         ];
+
         for (script, expected) in table {
             let out = coalesce(script);
             let out: Vec<(u64, &str)> = out.iter().map(|(ms, text)| (*ms, text.as_str())).collect();

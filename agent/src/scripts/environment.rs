@@ -75,8 +75,10 @@ pub fn persistent_tmpdir() -> Option<(String, String)> {
     if std::env::var_os("TMPDIR").is_some() {
         return None;
     }
+
     let directory = format!("{parent}/{:016x}", (*NAME)?);
     std::fs::create_dir_all(&directory).ok()?;
+
     #[cfg(unix)]
     {
         let chmod = |path: &std::path::Path, mode| {

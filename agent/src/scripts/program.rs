@@ -126,6 +126,7 @@ fn shebang_problem(path: &Path) -> Option<String> {
     let mut start = Vec::new();
     let file = std::fs::File::open(path).ok()?;
     file.take(256).read_to_end(&mut start).ok()?;
+
     if start.starts_with(b"\xef\xbb\xbf") || start.starts_with(b"\xff\xfe") {
         return Some(
             "it begins with a byte-order mark instead of #!; save it as UTF-8 without one".to_owned(),
@@ -138,12 +139,14 @@ fn shebang_problem(path: &Path) -> Option<String> {
     if line.ends_with(b"\r") && is_text {
         return Some("it has Windows line endings (CRLF); save it with Unix line endings (LF)".to_owned());
     }
+
     let line = String::from_utf8_lossy(line.strip_prefix(b"#!")?);
     let mut words = line.split_whitespace();
     let interpreter = words.next()?;
     if !Path::new(interpreter).exists() {
         return Some(format!("its interpreter {interpreter} does not exist"));
     }
+
     // The program `env` searches the PATH. This code does not interpret the options and variables of `env`.
     if !interpreter.ends_with("/env") {
         return None;
@@ -199,6 +202,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let script = dir.path().join("a.sh");
         let script = script.to_str().unwrap();
+
         for (text, expected) in [
             (&b"#!/bin/sh\necho\r\n"[..], None),
             (b"\x7fELF\x01\r\n", None),
@@ -222,6 +226,7 @@ mod tests {
         ] {
             std::fs::write(script, text).unwrap();
             std::fs::set_permissions(script, std::fs::Permissions::from_mode(0o755)).unwrap();
+
             let found = diagnose_command(script, Shell::System);
             assert_eq!(found.is_some(), expected.is_some(), "{text:?}: {found:?}");
             assert!(found.unwrap_or_default().contains(expected.unwrap_or_default()));
@@ -251,6 +256,7 @@ mod tests {
         std::fs::write(&script, "").unwrap();
         let script = script.to_str().unwrap();
         let here = dir.path().to_str().unwrap();
+
         for (line, expected) in [
             ("sh -c x", None),
             ("  cat >>heard", None),
@@ -275,6 +281,7 @@ mod tests {
         ] {
             assert_eq!(diagnose_command(line, Shell::System), expected, "{line}");
         }
+
         assert_eq!(diagnose_command("cat a", Shell::None), None);
         assert!(
             diagnose_command("cd /", Shell::None).is_some_and(|text| text.starts_with("cd: "))

@@ -135,6 +135,7 @@ mod tests {
             ("a '' \"\"", "a", &["", ""]),
             ("a b|c>d;e&f", "a", &["b|c>d;e&f"]),
         ];
+
         for (line, program, arguments) in table {
             let expected = (
                 program.to_string(),

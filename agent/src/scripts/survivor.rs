@@ -78,10 +78,12 @@ pub(crate) async fn adopt(process: &Process, limit: Option<Duration>) -> bool {
         // If no reader can be started, the script blocks once the pipe is full, until its timeout kills it.
         let _ = spawn_discarding_reader(pipe.into());
     }
+
     let id = process.id;
     let started = process.started.map(Duration::from_millis);
     let age = started.map_or(Duration::ZERO, |started| unix_time().saturating_sub(started));
     let limit = limit.unwrap_or(Duration::MAX);
+
     if !can_safely_kill(process) {
         let limit = limit.min(UNKILLABLE_WAIT_MAX);
         if !exits_within(process, limit).await {

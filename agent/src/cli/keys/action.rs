@@ -56,10 +56,12 @@ impl Action {
         };
         let serf = serf_operation(&flags)?;
         let is_here = flags.is_set("here");
+
         // Ignoring -without would give the key to the very host that must not get it.
         let is_without = |word: &OsString| word.to_string_lossy().contains("-without");
         let locks_out = !flags.list("without").is_empty() || flags.words().iter().any(is_without);
         let is_rotation = serf.is_none() && !is_here && words.first().is_some_and(|verb| verb == "rotate");
+
         let action = match serf {
             _ if locks_out && !is_rotation => return usage_error(WITHOUT_USAGE_ERROR),
             Some(_) if is_here => return usage_error(HERE_USAGE_ERROR),
@@ -101,14 +103,17 @@ impl Action {
             }
             return Ok(Action::HostKeys { request, json });
         }
+
         let verb = subcommand(words).ok_or_else(|| WrongWord::of(words.first(), SUBCOMMANDS))?;
         let key = words.get(1).map(|word| rpc::text_word(word)).transpose()?;
         let key = key.filter(|key| !key.is_empty()).map(Zeroizing::new);
+
         if offline::duration_from_flags(flags)?.is_some()
             && (verb != "rotate" || !flags.list("without").is_empty())
         {
             return usage_error(OFFLINE_USAGE_ERROR);
         }
+
         match (verb, key, exclude::Options::from_flags(flags)?) {
             ("list", ..) if words.len() > 1 => usage_error("list takes no key."),
             _ if words.len() > 2 => usage_error("Too many command line arguments."),
@@ -134,6 +139,7 @@ fn serf_operation(flags: &Flags) -> Result<Option<(KeyOperation, OperationMessag
             .filter(|key| !key.is_empty())
             .map(|key| Zeroizing::new(key.to_owned()))
     };
+
     let mut chosen = Vec::new();
     chosen.extend(key("install").map(|key| (KeyOperation::Install(key), INSTALL_MESSAGES)));
     chosen.extend(key("use").map(|key| (KeyOperation::Use(key), USE_MESSAGES)));
@@ -143,6 +149,7 @@ fn serf_operation(flags: &Flags) -> Result<Option<(KeyOperation, OperationMessag
             .is_set("list")
             .then_some((KeyOperation::List, LIST_MESSAGES)),
     );
+
     if chosen.len() > 1 {
         return Err(Failure::error(
             "Only one of -install, -use, -remove, or -list allowed".to_owned(),
@@ -225,6 +232,7 @@ mod tests {
                 "{line}"
             );
         }
+
         // As with Serf, everything from the first argument on is ignored.
         assert!(matches!(
             parse("-list junk -nosuch"),

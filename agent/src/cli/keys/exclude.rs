@@ -69,8 +69,10 @@ pub(super) async fn rotate(
         .await
         .map_err(rpc::failed(ERROR_PREFIX))?
         .is_some();
+
     super::offline::warn_if_offline_hosts_await_key(terminal, client).await;
     let plan = RecipientPlan::build_and_confirm(terminal, client, &options.selection).await?;
+
     let hosts = counted(plan.live_recipients.len() + 1, "host");
     let mut steps = RotationRunner {
         terminal,
@@ -82,10 +84,12 @@ pub(super) async fn rotate(
     } else {
         steps.rotate_step_by_step(&plan, options).await?
     };
+
     for name in &options.selection.without {
         let pruned = steps.client.force_leave(name.clone(), true).await;
         pruned.map_err(rpc::failed("Error removing the host from the member list"))?;
     }
+
     let members = client.members().await.map_err(rpc::failed(ERROR_PREFIX))?;
     let is_listed = members
         .iter()
@@ -95,12 +99,14 @@ pub(super) async fn rotate(
         .map(|member| member.name)
         .filter(|name| !plan.contains(name));
     let joined_meanwhile: Vec<String> = joined_meanwhile.collect();
+
     terminal.line(format!(
         "==> Successfully rotated! The new key is now the only key on {hosts}."
     ));
     if options.print_key {
         terminal.line(Zeroizing::new(["    ", &done.key].concat()).as_str());
     }
+
     if !done.older.is_empty() {
         let older: Vec<String> = done.older.iter().map(|name| word(name).into_owned()).collect();
         terminal.help(&format!(
@@ -128,6 +134,7 @@ pub(super) async fn rotate(
              run 'fyrd keys trust FINGERPRINT' here.\n",
         );
     }
+
     let has_key = |name: &str| name == plan.local_name || plan.live_recipients.contains(name);
     super::restart::warn_if_not_persisted_on(terminal, client, has_key).await;
     Ok(())
@@ -158,8 +165,10 @@ impl RotationRunner<'_, '_> {
             timeout: progress::saturating_nanos(self.timeout),
             ..RotateRequest::default()
         };
+
         self.send_and_await_event(start, RotateEvent::Switched).await?;
         self.print_recovery_tokens(&plan.token_recipients).await?;
+
         let finish = RotateRequest {
             action: RotateAction::Finish,
             ..RotateRequest::default()
@@ -182,6 +191,7 @@ impl RotationRunner<'_, '_> {
             };
             Some(title.to_owned())
         };
+
         let response = send_and_print_progress(self.terminal, self.client, request, title).await;
         let response = response.map_err(|error| match error {
             ClientError::Closed | ClientError::Write(_) => Failure::error(format!(
@@ -193,6 +203,7 @@ impl RotationRunner<'_, '_> {
         if response.event == until {
             return Ok(response);
         }
+
         let step = match response.stage {
             RotationStage::Use => "use",
             RotationStage::Remove => "remove",
@@ -232,6 +243,7 @@ impl RotationRunner<'_, '_> {
                 "{ERROR_PREFIX}: {problem}. Nothing was changed."
             )));
         }
+
         let own = BTreeSet::from([plan.local_name.clone()]);
         for (step, hosts) in [
             ("begin", &own),
@@ -241,10 +253,12 @@ impl RotationRunner<'_, '_> {
         ] {
             self.run_step(step, hosts.clone()).await?;
         }
+
         self.print_recovery_tokens(&plan.token_recipients).await?;
         for hosts in [&plan.live_recipients, &own] {
             self.run_step("remove", hosts.clone()).await?;
         }
+
         let mut done = RotateResponse {
             older: own.into_iter().collect(),
             ..RotateResponse::default()
@@ -354,10 +368,12 @@ mod tests {
             "remove b c",
             "remove a",
         ];
+
         for (timeout, steps) in [("1m", &all[..]), ("0s", &all[..2])] {
             let mut agent = MockAgent::new();
             agent.unconfirmed_by_step =
                 [BTreeMap::new(), [("c".to_owned(), "no answer".to_owned())].into()].into();
+
             let outcome = agent.run_command(
                 run_confirmed_plan,
                 &format!("rotate -without=thief -timeout={timeout}"),
@@ -380,6 +396,7 @@ mod tests {
         if flags.list("trust").is_empty() {
             plan.token_recipients.insert("d".to_owned());
         }
+
         rpc::with_agent(&flags, terminal, async |terminal, mut client| {
             let can_lead = progress::read_held_back_keys(&mut client)
                 .await
@@ -390,6 +407,7 @@ mod tests {
                 client: &mut client,
                 timeout: options.timeout,
             };
+
             let done = if can_lead {
                 steps.rotate_through_agent(&plan, &options).await?
             } else {
@@ -429,6 +447,7 @@ mod tests {
             response(RotateEvent::Began, RotationStage::Remove),
             response(RotateEvent::Done, RotationStage::Remove),
         ]);
+
         let command = "rotate -without=thief -since=2026-03-01 -cipher=aes256gcm";
         agent.run_command(run_plan, command).transcript.assert_is(
             "request: Exclude members=b,c without=thief since=2026-03-01 cipher=aes256gcm
@@ -453,6 +472,7 @@ mod tests {
             doubts: [("c".to_owned(), "failed".to_owned())].into(),
             ..response(RotateEvent::Stopped, RotationStage::Use)
         };
+
         for (response, ending) in [
             (
                 Some(stopped(StopCause::Timeout, false)),

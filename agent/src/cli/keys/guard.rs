@@ -1,8 +1,7 @@
 //! Checks whether `keys use` or `keys remove` would lock a member out. A member that shares no key with the
 //! others, or lacks their primary key, can no longer communicate with them.
 //!
-//! A [`Survey`] is the result of listing all members' keys. `silent` are the live members that do not answer
-//! a ping.
+//! See [`crate::cli::keys`] for the terms *survey* and *silent*.
 
 use std::collections::BTreeSet;
 
@@ -38,6 +37,7 @@ pub(super) fn lockout_risks_of_removal(key: &Key, survey: &Survey, silent: &BTre
         .iter()
         .filter(|listed| listed.key.as_ref() != Some(key))
         .collect();
+
     let is_only_key = encrypted && others.is_empty();
     let is_not_installed =
         survey.is_confirmed_by_all() && !survey.is_truncated && survey.holder_count(key) == 0;
@@ -45,6 +45,7 @@ pub(super) fn lockout_risks_of_removal(key: &Key, survey: &Survey, silent: &BTre
     if is_only_key || is_not_installed || nobody_has_keys {
         return Vec::new();
     }
+
     if !survey.is_confirmed_by_all() {
         return survey.unconfirmed_rows(silent);
     }
@@ -54,6 +55,7 @@ pub(super) fn lockout_risks_of_removal(key: &Key, survey: &Survey, silent: &BTre
     {
         return Vec::new();
     }
+
     others
         .iter()
         .map(|listed| {
@@ -161,6 +163,7 @@ mod tests {
             (survey(&[(K2, 3), (K3, 2)], 3, &[]), None),
             (survey(&[(K2, 2), (K3, 2)], 3, &[]), None),
         ];
+
         for (number, (survey, expected)) in table.into_iter().enumerate() {
             let found = lockout_risks_of_removal(&K1.parse().unwrap(), &survey, &BTreeSet::new());
             match expected {

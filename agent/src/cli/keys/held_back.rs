@@ -1,5 +1,6 @@
-//! Reports held-back keys: keys of an unfinished rotation, which a member has installed but does not reveal
-//! to its peers.
+//! Reports the held-back keys of an unfinished rotation.
+//!
+//! See [`crate::cli::keys`] for the term *held-back key*.
 
 use std::collections::BTreeMap;
 
@@ -37,6 +38,7 @@ pub(super) fn extract_from_messages(messages: &mut BTreeMap<String, String>) -> 
         }
         words.is_none()
     });
+
     let keys = held
         .into_iter()
         .map(|(fingerprint, holders)| HeldBackKey { fingerprint, holders });

@@ -1,7 +1,8 @@
 //! `keys hosts`, `trust`, `renew` and `token`: manage host keys and recovery tokens.
 //!
-//! A *host key* is a host's public key. With it, `keys rotate -without` can send a new cluster key to all
-//! hosts but a stolen one. A *recovery token* is the cluster key, encrypted for one host.
+//! With host keys, `keys rotate -without` can send a new cluster key to all hosts but a stolen one.
+//!
+//! See [`crate::cli::keys`] for the terms *host key* and *recovery token*.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -25,6 +26,7 @@ const DEFAULT_DAYS_SINCE_THEFT: u64 = 7;
 pub(super) fn parse_request(words: &[OsString]) -> Result<Option<HostsRequest>, Failure> {
     let mut request = HostsRequest::default();
     let usage = |text| Err(Failure::Usage(Some(text)));
+
     match (words.first().and_then(|word| word.to_str()), words) {
         (Some("hosts"), [_]) => {}
         (Some("renew"), [_]) => request.renew = true,
@@ -59,7 +61,9 @@ pub(super) async fn run(
         HostsRequest { trust, .. } if !trust.is_empty() => "Error trusting the host key",
         _ => "Error reading host keys",
     };
+
     let mut answer = client.hosts(request.clone()).await.map_err(rpc::failed(failed))?;
+
     let own = answer
         .hosts
         .iter()
@@ -78,11 +82,13 @@ pub(super) async fn run(
         print_tokens(terminal, &answer.tokens);
         return Ok(());
     }
+
     if !is_json {
         terminal.line(table::cells(
             &answer.hosts.iter().map(table_row).collect::<Vec<_>>(),
         ));
     }
+
     if is_json || terminal.is_screen() {
         let members = client.members().await.map_err(rpc::failed(failed))?;
         let inspected = progress::query_rotation_state(client, RotateAction::Inspect).await;
@@ -93,6 +99,7 @@ pub(super) async fn run(
                 .iter()
                 .map(|name| format!("{}: {problem}", word(name))),
         );
+
         let readiness = RotationReadiness::new(&answer, &members);
         if is_json {
             terminal.json(&go::json(&readiness).map_err(|error| Failure::error(error.to_string()))?);
@@ -219,6 +226,7 @@ impl<'a> RotationReadiness<'a> {
             remark: non_empty(&host.remark),
         };
         let hosts: Vec<JsonHost<'a>> = answer.hosts.iter().map(json).collect();
+
         let live = || hosts.iter().filter(|host| host.status == "alive" && !host.own);
         let default_exclusion = Exclusion {
             since: default_since(),
@@ -230,6 +238,7 @@ impl<'a> RotationReadiness<'a> {
         };
         let young: Vec<String> = live().filter(is_young).map(|host| host.name.to_owned()).collect();
         let without_key = live().filter(|host| host.state == "no-key");
+
         RotationReadiness {
             ready: answer.problems.is_empty()
                 && young.is_empty()
@@ -247,6 +256,7 @@ impl<'a> RotationReadiness<'a> {
             terminal.line("\n==> A rotation after a theft would reach all live hosts today.");
             return;
         }
+
         terminal.line("\n==> A rotation after a theft would not reach all live hosts today:");
         for problem in self.problems {
             terminal.line(format!("    {problem}"));

@@ -1,8 +1,9 @@
 //! `keys install|use|remove|list -here`: changes the keys of the local agent only. This lets an operator give
 //! the cluster a new key that an attacker with the old key never sees.
 //!
-//! A *recovery token* is the cluster key, encrypted for one host's public *host key*. `install -here` accepts
-//! one in place of a key.
+//! `install -here` accepts a recovery token in place of a key.
+//!
+//! See [`crate::cli::keys`] for the term *recovery token*.
 
 use std::ffi::OsString;
 use std::io::Read;
@@ -48,13 +49,16 @@ pub(super) async fn run(
         _ => "",
     };
     let is_install_or_use = ["install", "use"].contains(&request.change.as_str());
+
     let keys = client
         .own_keys(request)
         .await
         .map_err(rpc::failed("Error changing keys"))?;
+
     print_keyring(terminal, &keys);
     let is_repeated = is_install_or_use && keys.iter().all(|key| !key.held_back);
     terminal.help(if is_repeated { ALREADY_DONE_MESSAGE } else { help });
+
     // The keys have changed already, so an error of this request does not fail the command.
     if let Ok(Some(warning)) = progress::read_stat(client, stats::KEY_WARNING).await {
         terminal.help(&format!("Warning: {warning}.\n"));
@@ -73,6 +77,7 @@ fn build_request(
     if !SUBCOMMANDS.contains(&verb) {
         return Err(WrongWord::of(words.first(), SUBCOMMANDS));
     }
+
     let word = words.get(1).map(|word| rpc::text_word(word)).transpose()?;
     let key = match (verb, word) {
         ("install", None) => read_input().map_err(rpc::failed("Error reading the key"))?,
@@ -91,6 +96,7 @@ fn build_request(
     if words.len() > 2 {
         return Err(Failure::Usage(Some("Too many command line arguments.")));
     }
+
     let change = match verb {
         "install" if recovery_token::is_sealed(&key) => "open",
         "remove" if words.len() > 1 => "withdraw",
@@ -114,6 +120,7 @@ fn read_key(input: impl Read) -> Result<Zeroizing<String>, Problem> {
             format!("standard input is longer than {MAX_INPUT_BYTES} bytes; expected one key").into(),
         );
     }
+
     let text = Text::decode(&bytes);
     if recovery_token::is_sealed(text.as_str()) {
         return Ok(Zeroizing::new(text.as_str().to_owned()));

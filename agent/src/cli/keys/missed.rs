@@ -1,7 +1,7 @@
 //! Members that miss a key change keep their old keys, and are locked out when they return. This module waits
 //! for those that are restarting, and warns about the others.
 //!
-//! A *silent* member is listed as alive, but does not answer a ping.
+//! See [`crate::cli::keys`] for the term *silent*.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -35,6 +35,7 @@ pub(super) async fn wait_for_restarting_members(
 ) -> Result<(), ClientError> {
     let end = Instant::now() + timeout.min(RETURN_WAIT);
     let mut last_shown = String::new();
+
     while Instant::now() < end
         && let Some(names) = read_stat(client, stats::RESTARTING).await?
     {
@@ -146,6 +147,7 @@ pub(super) fn warn_of_missing_members(
         .iter()
         .map(|(name, status)| format!("{} ({status})", word(name)));
     let names: Vec<String> = live.chain(absent).collect();
+
     if !names.is_empty() {
         terminal.help(&format!(
             "These members did not answer: {}.\n",
@@ -257,6 +259,7 @@ mod tests {
             ..Member::default()
         };
         assert_eq!(lockout_warning(&[member("n1", "alive")], &BTreeSet::new()), None);
+
         let members = [
             member("n1", "alive"),
             member("n2", "failed"),

@@ -69,6 +69,7 @@ fn warn_of_former_members<'h>(terminal: &mut Terminal<'_>, hosts: impl Iterator<
     if names.is_empty() {
         return;
     }
+
     terminal.help(&format!(
         "Hosts that have left or are no longer members do not return by themselves. After the rotation, this prints \
          their tokens:\n    fyrd keys token {}\n",
@@ -106,11 +107,13 @@ impl OfflineMembers {
         if duration.is_none() {
             return Ok(offline);
         }
+
         let members = client.counted_members(Default::default()).await?;
         let failed = members.all().filter(|member| member.status == "failed");
         offline.failed = failed.map(|member| member.name.clone()).collect();
         let hosts = client.hosts(HostsRequest::default()).await?.hosts;
         let grants = progress::query_rotation_state(client, RotateAction::Grants).await?;
+
         let mut rows = Vec::new();
         for name in &offline.failed {
             let host = hosts.iter().find(|host| host.name == *name);
@@ -133,6 +136,7 @@ impl OfflineMembers {
         if !rows.is_empty() {
             terminal.line(table::cells(&rows));
         }
+
         let present = members.all().filter(|member| member.status != "left");
         let present: BTreeSet<&String> = present
             .map(|member| &member.name)
@@ -158,12 +162,14 @@ impl OfflineMembers {
         let Some(duration) = self.token_fetch_window else {
             return Ok(());
         };
+
         let request = HostsRequest {
             tokens: self.token_recipients.clone(),
             grant: Some(duration.as_secs()),
             ..HostsRequest::default()
         };
         let tokens = client.hosts(request).await?.tokens;
+
         if self.can_any_fetch_token && duration.as_secs() > 0 {
             terminal.line(
                 "==> Offline hosts that return in time fetch the new key automatically. Hosts that return \

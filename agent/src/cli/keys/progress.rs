@@ -1,8 +1,9 @@
 //! Prints the progress of a rotation that the agent runs. The rotation is tied to the RPC connection, so it
 //! stops when the command exits.
 //!
-//! A *held-back* key is the key of an unfinished rotation, which members have installed but list only by
-//! fingerprint. In responses, `doubts` maps each member that has not confirmed a step to the reason.
+//! In responses, `doubts` maps each member that has not confirmed a step to the reason.
+//!
+//! See [`crate::cli::keys`] for the term *held-back key*.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -116,6 +117,7 @@ pub(super) async fn send_and_print_progress(
             }
             _ => return Ok(response),
         };
+
         if let Some(line) = line.filter(|line| *line != last_line) {
             terminal.line(&line);
             last_line = line;

@@ -1,8 +1,10 @@
 //! Chooses the hosts that get the new key of `keys rotate -without`, and shows the choice to the operator.
 //!
 //! This rotation locks out a stolen host, so the new key is encrypted for each recipient's public *host key*.
-//! An offline host gets it as a *recovery token*. A *gateway* is a member that relays traffic for *guests*,
-//! which are hosts behind NAT.
+//! An offline host gets it as a *recovery token*. Excluding a gateway (a relay) also affects its guests, the
+//! hosts behind NAT.
+//!
+//! See [`crate::cli::keys`] for the terms *host key* and *recovery token*.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,6 +54,7 @@ impl RecipientSelection {
                 Ok(None)
             };
         }
+
         let since = match flags.string("since") {
             Some(day) => day
                 .parse::<chrono::NaiveDate>()
@@ -64,6 +67,7 @@ impl RecipientSelection {
                 })?,
             None => default_since(),
         };
+
         Ok(Some(RecipientSelection {
             without,
             trusted: flags.list("trust").into_iter().collect(),
@@ -121,11 +125,13 @@ impl RecipientPlan {
             .cloned()
             .collect();
         let hosts: HostsByName<'_> = hosts.iter().map(|host| (host.name.as_str(), host)).collect();
+
         let plan = RecipientPlan::new(&members, &hosts, &selection.exclusion())
             .map_err(rpc::failed(ERROR_PREFIX))?;
         terminal.line(table::cells(&plan.table_rows(&members, &hosts)));
         plan.refuse_majority_lockout(&members, selection)
             .map_err(rpc::failed(ERROR_PREFIX))?;
+
         terminal.line(format!(
             "==> {} will get the new key now. Offline hosts will need their recovery token to rejoin, and \
              the host keys of those named by -without, and of those that are too new, will be revoked. Continue? (yes/no)",
@@ -155,6 +161,7 @@ impl RecipientPlan {
             }
             names.entry(name).or_insert(false);
         }
+
         for (&name, &is_alive) in &names {
             match (hosts.get(name), exclusion_reason(name, hosts, exclusion)) {
                 (Some(host), None) if host.is_own => name.clone_into(&mut plan.local_name),
@@ -178,6 +185,7 @@ impl RecipientPlan {
         if plan.local_name.is_empty() {
             return Err("run this command on a host that will get the new key".into());
         }
+
         plan.add_former_members(
             hosts
                 .values()
@@ -199,6 +207,7 @@ impl RecipientPlan {
     ) {
         let mut former: Vec<&HostReport> = former.filter(|host| host.state != "revoked").collect();
         former.sort_by_key(|host| Reverse((&host.last_seen, &host.day)));
+
         let mut tokens_left = MAX_FORMER_MEMBER_TOKENS;
         for host in former {
             // A host without `last_seen` gets no token. Older versions record neither the last contact nor
@@ -250,6 +259,7 @@ impl RecipientPlan {
         let is_lost =
             |name: &&String| self.excluded.contains_key(*name) && !selection.without.contains(*name);
         let lost: Vec<String> = live.filter(is_lost).cloned().collect();
+
         if lost.len() <= self.live_recipients.len() {
             return Ok(());
         }
@@ -279,6 +289,7 @@ impl RecipientPlan {
                 format!("known since {}, key {}", host.day, describe_confirmation(host))
             }
         };
+
         let chosen = newest_first(&self.live_recipients)
             .into_iter()
             .map(|host| (host.name.clone(), known(host)));
@@ -288,6 +299,7 @@ impl RecipientPlan {
             "this host".to_owned(),
         ]];
         append_category_rows(&mut rows, "gets the key:", chosen, "known for at least as long");
+
         let offline = newest_first(&self.token_recipients).into_iter();
         let offline = offline.map(|host| {
             (
@@ -296,6 +308,7 @@ impl RecipientPlan {
             )
         });
         append_category_rows(&mut rows, "away:", offline, "get a recovery token");
+
         let has_gateway = |member: &Member| {
             member.tags.contains_key(GATEWAY)
                 && member.status == "alive"
@@ -313,6 +326,7 @@ impl RecipientPlan {
             )
         });
         append_category_rows(&mut rows, "loses its relay:", guests, consequence);
+
         let live: BTreeSet<&str> = members
             .iter()
             .filter(|member| member.status == "alive")
@@ -326,6 +340,7 @@ impl RecipientPlan {
             left_out.into_iter(),
             "see 'fyrd keys hosts'",
         );
+
         let later = "no longer a member; 'fyrd keys token NAME' prints a token at any time";
         let former = self
             .former_members
@@ -442,9 +457,11 @@ mod tests {
             trusted: names(trusted),
             theft_date: "2026-03-08".to_owned(),
         };
+
         let hosts = hosts.iter().map(|host| (host.name.as_str(), host)).collect();
         let plan = RecipientPlan::new(members, &hosts, &selection.exclusion())?;
         plan.refuse_majority_lockout(members, &selection)?;
+
         let rows = plan
             .table_rows(members, &hosts)
             .iter()
@@ -469,7 +486,9 @@ mod tests {
         hosts.extend(["young", "young2", "young3"].map(|name| host(name, "2026-03-08")));
         hosts.extend([host("old", "2026-03-07"), host("unset", "1970-01-01")]);
         hosts.push(host("excluded", BEFORE_THEFT));
+
         let (found, rows) = build_plan(&members, &hosts, &["lost"], &["young"]).unwrap();
+
         assert_eq!(as_strs(&found.live_recipients), ["old", "old2", "old3", "young"]);
         assert_eq!(
             found.excluded.keys().collect::<Vec<_>>(),
@@ -485,6 +504,7 @@ mod tests {
                 "gets the key: old known since 2026-03-07"
             ]
         );
+
         for (without, trusted, why) in [
             (&["lots"][..], &[][..], "no host 'lots'"),
             (&["lost"], &["x"], "no host 'x'"),
@@ -507,10 +527,8 @@ mod tests {
         let members = ["me", "a", "lost"].map(|name| member(name, "alive"));
         let mut hosts = ["me", "a", "lost"].map(|name| host(name, BEFORE_THEFT));
         "changed".clone_into(&mut hosts[1].state);
-        let (reports, selection) = (
-            hosts.iter().map(|host| (&*host.name, host)).collect(),
-            Exclusion::default(),
-        );
+        let reports = hosts.iter().map(|host| (&*host.name, host)).collect();
+        let selection = Exclusion::default();
         let advice = exclusion_reason("a", &reports, &selection).unwrap();
         assert!(advice.contains("'fyrd keys trust FINGERPRINT'"), "{advice}");
         let problem = build_plan(&members, &hosts, &["lost"], &[])
@@ -546,6 +564,7 @@ mod tests {
             tagged_member("lost", GATEWAY, 1),
             tagged_member("guest", GUEST, 1),
         ];
+
         for (chosen, consequence) in [(&[][..], "is cut off"), (&["guest", "second"], "moves")] {
             let (found, rows) = build_plan(&members, &hosts, &["lost"], &[]).unwrap();
             assert_eq!(

@@ -26,6 +26,7 @@ pub(super) async fn switch_if_rotation_missed(
     if read_stat(client, stats::MISSED_KEY).await.map_err(&failed)? != Some(fingerprint) {
         return Ok(false);
     }
+
     let member = read_stat(client, stats::MISSED_KEY_AT).await.map_err(&failed)?;
     let survey = request::list_member_keys(terminal, client)
         .await
@@ -38,6 +39,7 @@ pub(super) async fn switch_if_rotation_missed(
     if !is_minority(&survey) {
         return Ok(false);
     }
+
     let silent = missed::find_silent_members(terminal, client, &survey).await;
     if !(silent.is_empty() && survey.failed_or_leaving.is_empty()) {
         missed::warn_of_missing_members(terminal, &survey, &silent);
@@ -46,6 +48,7 @@ pub(super) async fn switch_if_rotation_missed(
              key will be locked out.\n",
         );
     }
+
     // Other hosts that missed the rotation may lack the key and refuse it. This host switches regardless, so
     // join before returning the error.
     let switched =
@@ -53,6 +56,7 @@ pub(super) async fn switch_if_rotation_missed(
     // Ignore a failed join: the agent reconnects by itself, only later.
     let _ = client.join(member.into_iter().collect(), false).await;
     switched?;
+
     terminal.line(format!("==> {}", USE_MESSAGES.success));
     terminal.help(
         "This host still accepts the old key. Once it has rejoined, remove that with 'fyrd keys remove'.\n",

@@ -36,6 +36,7 @@ pub(super) async fn run_or_show_partial_keys(
     if error.is_empty() {
         return Ok(response);
     }
+
     if terminal.is_screen() && response.keys.as_ref().is_some_and(|keys| !keys.is_empty()) {
         terminal.line("==> Keys of the members that answered:");
         show(terminal, &response);
@@ -44,6 +45,7 @@ pub(super) async fn run_or_show_partial_keys(
         terminal,
         &held_back::extract_from_messages(&mut response.messages),
     );
+
     let failures: Vec<String> = response
         .messages
         .iter()
@@ -53,6 +55,7 @@ pub(super) async fn run_or_show_partial_keys(
         terminal.line(table::columns(&failures));
     }
     terminal.line("");
+
     // If some members have changed their keys and others did not answer, the latter may be locked out.
     if can_lock_out && response.num_resp > response.num_err && response.num_resp < response.num_nodes {
         missed::warn_of_lockout(terminal, client, &response).await;

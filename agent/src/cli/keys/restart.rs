@@ -24,6 +24,7 @@ pub(super) async fn warn_if_not_persisted_on(
 ) {
     // The keys have changed already, so errors of these requests do not fail the command.
     let members = client.members().await.unwrap_or_default();
+
     // Ask only live members. A host that was just locked out cannot answer, and would delay the result.
     let alive = MembersFilteredRequest {
         status: "alive".to_owned(),
@@ -37,6 +38,7 @@ pub(super) async fn warn_if_not_persisted_on(
             .collect(),
     };
     reports.retain(|(member, _)| has_key(&member.name));
+
     for warning in warnings_by_cause(&reports) {
         terminal.help(&format!("Warning: {warning}\n"));
     }
@@ -49,6 +51,7 @@ fn warnings_by_cause(reports: &[(Member, MemberReport)]) -> Vec<String> {
         let group = names.entry(KeysAtRestart::parse(&report.keys)).or_default();
         group.push(word(&member.name).into_owned());
     }
+
     let warning = |(cause, mut names): (Option<KeysAtRestart>, Vec<String>)| {
         names.sort();
         let names = join_names(&names, " and ");
@@ -84,6 +87,7 @@ fn warnings_by_cause(reports: &[(Member, MemberReport)]) -> Vec<String> {
             "{names} will lose this change at the next restart: {why}. {advice}"
         ))
     };
+
     names.into_iter().rev().filter_map(warning).collect()
 }
 
@@ -105,6 +109,7 @@ mod tests {
             };
             (member, report)
         };
+
         let reports = [
             ("a", "alive", "kept"),
             ("b", "failed", ""),
@@ -114,6 +119,7 @@ mod tests {
             ("f", "alive", "of-a-later-version"),
         ]
         .map(report);
+
         assert!(warnings_by_cause(&reports[..2]).is_empty());
         let all = warnings_by_cause(&reports);
         assert_eq!(all.len(), 2, "{all:?}");

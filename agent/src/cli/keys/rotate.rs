@@ -32,6 +32,7 @@ pub(super) async fn rotate(
     options: &Options,
 ) -> Result<(), Failure> {
     progress::require_encryption(client).await?;
+
     let mut resume_command = outcome::resume_command(None, options, 0);
     let result = match progress::read_held_back_keys(client).await {
         Ok(Some(_)) => rotate_through_agent(terminal, client, options, &mut resume_command).await,
@@ -46,6 +47,7 @@ pub(super) async fn rotate(
             matches!(stop, RotationError::Unconfirmed { .. }) && progress::has_host_keys(client).await;
         return Err(stop.report(terminal, &resume_command, supports_offline));
     }
+
     restart::warn_if_not_persisted(terminal, client).await;
     Ok(())
 }
@@ -62,6 +64,7 @@ async fn rotate_through_agent(
         return Err(RotationError::Other(offline::NO_HOST_KEYS_ERROR.into()));
     }
     let offline = OfflineMembers::find_and_print(terminal, client, options.offline).await?;
+
     let start = RotateRequest {
         action: RotateAction::Start,
         members: offline.failed.iter().cloned().collect(),
@@ -74,6 +77,7 @@ async fn rotate_through_agent(
     if options.new.is_none() && survey.keys.len() > 1 {
         fail_if_rotation_unfinished(client, &survey).await?;
     }
+
     let mut reported_left_members = BTreeSet::new();
     let choice =
         choose_and_announce_keys(terminal, client, &survey, options, &mut reported_left_members).await?;
@@ -81,6 +85,7 @@ async fn rotate_through_agent(
         offline::warn_if_offline_hosts_await_key(terminal, client).await;
     }
     *resume_command = outcome::resume_command(Some(&choice), options, 0);
+
     let title = |began: &RotateResponse| match began.stage {
         RotationStage::Install => Some(format!(
             "Installing key {} on all members",
@@ -101,8 +106,10 @@ async fn rotate_through_agent(
     };
     let switched = send_and_print_progress(terminal, client, switch, title).await?;
     expect_event(RotateEvent::Switched, switched, Some(&choice), options)?;
+
     // Issue the recovery tokens now: all members use the new key, and none has removed the old one.
     offline.issue_tokens(terminal, client).await?;
+
     let finish = RotateRequest {
         action: RotateAction::Finish,
         ..RotateRequest::default()
@@ -115,6 +122,7 @@ async fn rotate_through_agent(
     );
     missed::warn_of_left_members(terminal, client, &mut reported_left_members).await;
     let done = expect_event(RotateEvent::Done, done, Some(&choice), options)?;
+
     outcome::print_success(terminal, done.members, &choice.new, options.print_key);
     Ok(())
 }
@@ -154,8 +162,10 @@ async fn choose_and_announce_keys(
         let problem = "members have too many keys to list; remove some first";
         return Err(RotationError::Other(problem.into()));
     }
+
     let choice = choice::choose_keys(survey, options).map_err(RotationError::Other)?;
     missed::warn_of_left_members(terminal, client, reported_left_members).await;
+
     let old = match choice.old.iter().map(display_name).collect::<Vec<_>>() {
         names if names.is_empty() => "no other key".to_owned(),
         names => names.join(" and "),
@@ -185,6 +195,7 @@ fn expect_event(
     if response.event == event {
         return Ok(response);
     }
+
     let is_unsaved = !response.cannot_save.is_empty();
     let state = match (choice, response.primary) {
         _ if response.superseded => progress::ABANDONED_ADVICE.to_owned(),
@@ -201,6 +212,7 @@ fn expect_event(
             outcome::describe_interrupted_switch(choice, primary == RotationPrimary::Restored)
         }
     };
+
     let what = match response.stage {
         _ if is_unsaved => "not every member has stored the new key",
         RotationStage::Survey if response.cause == StopCause::Refused => "some members rejected the request",
@@ -230,6 +242,7 @@ fn expect_event(
             ));
         }
     };
+
     let rows = response
         .doubts
         .iter()

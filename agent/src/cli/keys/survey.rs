@@ -115,6 +115,7 @@ impl Survey {
             alive,
             failed_or_leaving: absent,
         } = MembersByStatus::new(members);
+
         let refused = response.num_err > 0;
         let has_messages = !response.messages.is_empty();
         let incomplete_count = i64::try_from(response.messages.len()).unwrap_or(response.num_resp);
@@ -127,6 +128,7 @@ impl Survey {
                 .find(|(key, _)| *key == text)
                 .map_or(0, |(_, users)| *users),
         };
+
         Survey {
             error,
             queried_count: response.num_nodes,
@@ -217,6 +219,7 @@ impl Survey {
         let has_fingerprint = |key: &&Key| key.fingerprint().to_string() == argument.to_ascii_lowercase();
         let known = || self.keys.iter().filter_map(|listed| listed.key.as_ref());
         let mut found = known().filter(has_fingerprint);
+
         match (found.next(), found.next()) {
             (Some(key), None) => Ok(key.clone()),
             (Some(_), Some(_)) => Err(KeyLookupError::Ambiguous(argument.to_owned())),
@@ -246,6 +249,7 @@ impl Survey {
         );
         let no_answer = "no answer".to_owned();
         rows.extend(silent.iter().map(|name| row(name, &no_answer)));
+
         if rows.is_empty() {
             rows.push(format!(
                 "in doubt: |{} of {} members answered, {} are alive|cannot tell which are missing",
@@ -263,6 +267,7 @@ impl Survey {
         if self.response_count >= self.queried_count {
             return BTreeSet::new();
         }
+
         let ping = QueryRequest {
             name: PING_QUERY.to_owned(),
             request_ack: true,
@@ -272,6 +277,7 @@ impl Survey {
         let Ok(query) = client.query(ping).await else {
             return BTreeSet::new();
         };
+
         let answered = usize::try_from(self.response_count).unwrap_or_default();
         while !silent.is_empty() {
             // With a silent member, the query runs until its timeout. The key operation has already waited
@@ -282,6 +288,7 @@ impl Survey {
             } else {
                 LATE_ACK_TIMEOUT
             };
+
             let Ok(Ok((seq, Record::Query(answer)))) = timeout(wait, client.next_record()).await else {
                 break;
             };
@@ -350,6 +357,7 @@ pub(super) mod tests {
                 ..Member::default()
             })
             .collect();
+
         let keys = keys
             .iter()
             .map(|(text, holders)| (Zeroizing::new((*text).to_owned()), *holders));
@@ -370,6 +378,7 @@ pub(super) mod tests {
     fn unresponsive_failed_and_leaving_members_are_listed_as_unconfirmed() {
         assert!(survey(&[(K1, 3)], 3, &[]).is_confirmed_by_all());
         assert!(survey(&[(K1, 3)], 3, &[("gone", "left")]).is_confirmed_by_all());
+
         let table = [
             (survey(&[], 2, &[]), "n2", "no answer"),
             (survey(&[], 3, &[("n4", "failed")]), "n4", "failed"),
@@ -386,6 +395,7 @@ pub(super) mod tests {
                 [format!("in doubt: |{name}|{why}")]
             );
         }
+
         let newcomer = survey(&[], 3, &[("n4", "alive")]);
         assert!(!newcomer.is_confirmed_by_all());
         let rows = newcomer.unconfirmed_rows(&BTreeSet::new());
@@ -403,6 +413,7 @@ pub(super) mod tests {
             assert_eq!(survey.resolve_key(text).as_ref(), Ok(&key));
             assert_eq!(survey.resolve_key(&key.fingerprint().to_string()), Ok(key));
         }
+
         let of_nobody: Key = K2.parse().unwrap();
         assert_eq!(survey.resolve_key(K2), Ok(of_nobody.clone()));
         let print = of_nobody.fingerprint().to_string();

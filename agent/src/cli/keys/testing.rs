@@ -94,6 +94,7 @@ impl MockAgent {
         let is_screen = self.is_screen;
         let transcript = Transcript::default();
         self.transcript = transcript.clone();
+
         let running = runtime.spawn_blocking(move || {
             let mut stdout = transcript.writer("");
             let mut stderr = transcript.writer("stderr: ");
@@ -115,6 +116,7 @@ impl MockAgent {
                 transcript,
             }
         });
+
         runtime.block_on(async {
             let serving = async {
                 self.serve(listener.accept().await.unwrap().0).await;
@@ -137,6 +139,7 @@ impl MockAgent {
                 _ => Vec::new(),
             };
             let request = Request::decode(&header.command, &body).unwrap().unwrap();
+
             self.transcript.record_request(&request);
             if matches!(request, Request::Rotate(_))
                 && self.stops_during_rotation
@@ -144,6 +147,7 @@ impl MockAgent {
             {
                 return;
             }
+
             let (error, mut body) = self.answer(&header.command, &request);
             let header = ResponseHeader {
                 error: error.to_owned(),

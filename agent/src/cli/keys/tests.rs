@@ -1,8 +1,7 @@
 //! Runs whole `keys` command lines against a mock agent, and checks the requested key changes and the
 //! warnings.
 //!
-//! A *held-back* key is the key of an unfinished rotation, which members have installed but list only by
-//! fingerprint. A *recovery token* is the cluster key, encrypted for one host's public *host key*.
+//! See [`crate::cli::keys`] for the terms *held-back key*, *host key* and *recovery token*.
 
 mod changes;
 mod listings;
@@ -243,7 +242,9 @@ fn stopped_rotation_suggests_only_the_remedies_that_apply() {
             doubts: [("c".to_owned(), "failed".to_owned())].into(),
             ..response_with_event(RotateEvent::Stopped)
         };
+
         let advice = agent.run(&format!("rotate {K2}")).stderr;
+
         assert_eq!(agent.changes, ["Start", "Switch"]);
         assert!(
             advice.contains(&format!("keys rotate {}' to resume", fingerprint(K2))),

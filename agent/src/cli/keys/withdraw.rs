@@ -1,8 +1,7 @@
 //! Cancels an unfinished rotation, when `keys remove` is given the fingerprint of that rotation's held-back
 //! key.
 //!
-//! A *held-back* key is the key of an unfinished rotation, which members have installed but list only by
-//! fingerprint.
+//! See [`crate::cli::keys`] for the term *held-back key*.
 
 use super::held_back::is_fingerprint;
 use super::progress;
@@ -25,12 +24,14 @@ pub(super) async fn remove_if_held_back(
     if !is_fingerprint(key_argument) {
         return Ok(false);
     }
+
     let held = progress::read_held_back_keys(client)
         .await
         .map_err(rpc::failed(ERROR_PREFIX))?;
     if !held.is_some_and(|held| held.contains(&fingerprint)) {
         return Ok(false);
     }
+
     terminal.line(format!(
         "==> Removing held-back key {fingerprint} from all members..."
     ));
@@ -43,10 +44,12 @@ pub(super) async fn remove_if_held_back(
     };
     let response = progress::send_and_print_progress(terminal, client, request, |_| None).await;
     let response = response.map_err(rpc::failed(ERROR_PREFIX))?;
+
     if response.event == RotateEvent::Done {
         terminal.line("==> Successfully removed key!");
         return Ok(true);
     }
+
     progress::print_unconfirmed(terminal, &response.doubts);
     let why = match response.cause {
         StopCause::Timeout => {

@@ -1,7 +1,8 @@
 //! Decodes a JSON configuration file into options, with the same rules and error messages as Serf.
 //!
-//! Each error has Serf's wording, and most have a *cause*: a line of advice with the file name and line
-//! number. A *definition* is one event handler, health check or template.
+//! Each error has Serf's wording, and most have a cause with the file name and line number.
+//!
+//! See [`crate::daemon::config`] for the terms *cause* and *definition*.
 
 use fyrd_core::serf::Tags;
 use fyrd_keys::text::Text;
@@ -76,6 +77,7 @@ impl Decoder<'_> {
                 self.decode_value(entry, &path, value);
             }
         }
+
         if group.is_empty() {
             match remove_ignoring_case(&mut object, MDNS_KEY) {
                 None => {}
@@ -83,6 +85,7 @@ impl Decoder<'_> {
                 Some(other) => self.errors.push(expected_map_error(MDNS_KEY, &other)),
             }
         }
+
         if !object.is_empty() {
             let mut unknown: Vec<String> = object.into_iter().map(|(key, _)| key).collect();
             unknown.sort();
@@ -197,6 +200,7 @@ impl Decoder<'_> {
             let text = format!("{} error(s) decoding:\n{}", list.len(), list.concat());
             return Err(Problem::from(text).with_causes(self.causes));
         }
+
         for (entry, text) in self.unparsed_durations {
             if let OptionKind::Time(place) = entry.kind
                 && !text.is_empty()
@@ -344,6 +348,7 @@ mod tests {
              "1 error(s) decoding:\n\n* 'encrypt_key' expected type 'string', got unconvertible type \
               '[]interface {}', value: '***'"),
         ];
+
         for (text, expected) in table {
             assert_eq!(decode(text).unwrap_err(), expected, "{text}");
         }
@@ -385,6 +390,7 @@ mod tests {
                 "line 3: unknown key 'nodename'; did you mean 'node_name'?"]),
             ("{“bind”: \"a\"}", &["line 1: “ is a curly quote; type \" instead"]),
         ];
+
         for (text, expected) in table {
             let error = decode_source(JsonSource { path: "c.json", text }).unwrap_err();
             let expected: Vec<String> = expected
@@ -459,7 +465,9 @@ mod tests {
                 "enable_compression":false,"rpc_auth":"two"}"#,
         )
         .unwrap();
+
         first.merge(second);
+
         assert_eq!(
             (first.bind.as_str(), first.protocol, first.enable_syslog),
             ("a", 4, true)

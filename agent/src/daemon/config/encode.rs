@@ -12,6 +12,7 @@ pub fn encode(options: &Options) -> Map<String, Value> {
     let set = options.differing_keys(&Options::default(), |_| true);
     let mut options = options.clone();
     let mut object = Map::new();
+
     for entry in TABLE.iter().filter(|entry| set.contains(&entry.key)) {
         let options = &mut options;
         let value = match entry.kind {
@@ -30,6 +31,7 @@ pub fn encode(options: &Options) -> Map<String, Value> {
             OptionKind::Tags(place) => json!(place(options)),
             OptionKind::Source | OptionKind::Ignored => continue,
         };
+
         match group_and_key(entry) {
             ("", key) => {
                 object.insert(key.to_owned(), value);

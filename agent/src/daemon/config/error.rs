@@ -62,6 +62,7 @@ impl JsonSource<'_> {
                 self.path
             ));
         }
+
         let line_start = match error.line() {
             0 | 1 => 0,
             line => self.text.match_indices('\n').nth(line - 2)?.0 + 1,
@@ -71,6 +72,7 @@ impl JsonSource<'_> {
             let about = self.explain_invalid_value(end)?;
             return Some(format!("'{}', line {}: {about}", self.path, error.line()));
         };
+
         let about = match letter {
             '#' | '/' => "JSON does not allow comments; delete this one".to_owned(),
             '`' => "` is Markdown syntax; delete this line".to_owned(),
@@ -89,6 +91,7 @@ impl JsonSource<'_> {
             let (at, letter) = letters.find(|(_, letter)| is_odd(*letter))?;
             (from + at < end).then_some((from + at, letter))
         };
+
         let mut outside = 0;
         let mut last: Option<regex::Match<'_>> = None;
         let strings = TOKENS
@@ -101,6 +104,7 @@ impl JsonSource<'_> {
             outside = string.end();
             last = Some(string);
         }
+
         find(outside, self.text.len()).or_else(|| {
             let string = last?;
             let end_of_string = CURLY_CLOSING_QUOTE.find(string.as_str())?;
@@ -135,12 +139,14 @@ impl JsonSource<'_> {
 
     /// The byte offset of the last key or list element at this JSON path. List elements are given by index.
     fn find_path_offset(&self, wanted: &[&str]) -> Option<usize> {
-        let (mut levels, mut found): (Vec<PathSegment<'_>>, _) = (Vec::new(), None);
+        let mut levels: Vec<PathSegment<'_>> = Vec::new();
+        let mut found = None;
         let mut string: Option<regex::Match<'_>> = None;
         let is_wanted = |levels: &[PathSegment<'_>]| {
             let mut pairs = levels.iter().zip(wanted);
             levels.len() == wanted.len() && pairs.all(|(level, wanted)| level.matches(wanted))
         };
+
         for token in TOKENS.find_iter(self.text) {
             let begins_element = levels
                 .last()
@@ -148,6 +154,7 @@ impl JsonSource<'_> {
             if begins_element && !matches!(token.as_str(), "]" | "," | ":") && is_wanted(&levels) {
                 found = Some(token.start());
             }
+
             match token.as_str() {
                 "{" => levels.push(PathSegment::Object("")),
                 "[" => levels.push(PathSegment::List(0)),
@@ -309,10 +316,12 @@ mod tests {
                 r#"line 1: backslashes must be doubled"#,
             ),
         ];
+
         for (text, expected) in table {
             let cause = source(text).explain_syntax_error().unwrap_or_default();
             assert!(cause.contains(expected), "{text}: {cause:?}");
         }
+
         for text in [
             "{}",
             "",

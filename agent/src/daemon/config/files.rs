@@ -71,6 +71,7 @@ impl ConfigSources {
             )
             .into());
         }
+
         let was_filled = |path: &str| before.directories.get(path) == Some(&true);
         match self
             .directories
@@ -106,6 +107,7 @@ impl ConfigSources {
             let line = format!("No .json files found in '{path}'");
             self.notices.push(line);
         }
+
         let mut filled = false;
         for file in listed {
             match file {
@@ -136,6 +138,7 @@ impl ConfigSources {
                 }
             }
         }
+
         if !errors.is_empty() {
             return Err(errors);
         }
@@ -159,6 +162,7 @@ impl ConfigSources {
         };
         let decoded = decode::decode_source(source);
         let options = decoded.map_err(|problem| problem.about(format!("Error decoding '{path}'")))?;
+
         if options.has_secrets() {
             warn_if_exposed(path);
             self.files_with_secrets.push(path.to_owned());
@@ -172,6 +176,7 @@ impl ConfigSources {
             self.ineffective_key_settings
                 .extend(empty.map(|key| format!("{key} in '{path}' is empty")));
         }
+
         let unread = source.trailing_text_warning();
         self.notices.extend(unread.map(|line| format!("Warning: {line}")));
         if let Some(damage) = content.damage() {
@@ -181,6 +186,7 @@ impl ConfigSources {
             let line = format!("Warning: {key} appears more than once in '{path}'; the last value is used");
             self.notices.push(line);
         }
+
         for (file, is_set) in self.key_setting_files.iter_mut().zip(key_settings(&options)) {
             if is_set {
                 *file = Some(path.to_owned());
@@ -233,12 +239,14 @@ pub fn read_collecting_errors(
     let mut options = Options::default();
     let mut sources = ConfigSources::default();
     let mut errors = Vec::new();
+
     let environment = Options::from_environment(variable);
     let others = environment.iter().chain([flags]);
     let named = others.filter_map(|source_options| fs::canonicalize(&source_options.tags_file).ok());
     sources.tags_files = named
         .chain(paths.iter().flat_map(|path| tags_files_named_in(path)))
         .collect();
+
     let defaults = Options::defaults().map_err(|error| vec![error]);
     for read in std::iter::once(defaults).chain(paths.iter().map(|path| sources.read(path))) {
         match read {
@@ -246,6 +254,7 @@ pub fn read_collecting_errors(
             Err(more) => errors.extend(more),
         }
     }
+
     let environment = environment.map_err(|e| errors.push(e)).unwrap_or_default();
     sources
         .notices
@@ -253,6 +262,7 @@ pub fn read_collecting_errors(
     sources.has_env_options = environment != Options::default();
     options.key_conflict = sources.key_conflict_advice(&environment, flags);
     options.merge_env_and_flags(environment, flags);
+
     errors.extend(paths::clear_misplaced_keys(&mut options));
     sources.notices.extend(seeds::warnings(&options));
     sources
@@ -303,6 +313,7 @@ fn list_config_dir(path: &str) -> io::Result<Vec<ConfigDirEntry>> {
         if !is_read && !is_meant {
             continue;
         }
+
         // An error is ignored here, because reading the file reports it.
         let kind = fs::metadata(entry.path()).map(|metadata| metadata.file_type());
         let skipped = if kind.as_ref().is_ok_and(fs::FileType::is_dir) {
@@ -319,6 +330,7 @@ fn list_config_dir(path: &str) -> io::Result<Vec<ConfigDirEntry>> {
         names.push((name, skipped));
     }
     names.sort();
+
     // Removes the `.` from the path of a directory such as `./`.
     let parts = |name: String| -> PathBuf {
         let path = Path::new(path).join(name);
@@ -379,14 +391,17 @@ mod tests {
         fs::write(sub.join("x.json.bak"), "not read").unwrap();
         let last = path_of(&directory, "last");
         fs::write(&last, r#"{"start_join":["c"],"node_name":"last"}"#).unwrap();
+
         let paths = [path_of(&directory, "conf"), last];
         let (options, sources) = read_options(&paths, &Options::default()).unwrap();
+
         assert_eq!(options.start_join, ["a", "b", "c"]);
         assert_eq!(
             (options.node_name.as_str(), options.bind.as_str()),
             ("last", "ten")
         );
         assert_eq!(options.advertise, "hidden");
+
         let remarks = sources
             .notices
             .iter()
@@ -415,6 +430,7 @@ mod tests {
                 .unwrap()
                 .1
         };
+
         let sources = read();
         let expected = [
             "No .json files found in",
@@ -425,12 +441,14 @@ mod tests {
         for (remark, expected) in sources.notices.iter().zip(expected) {
             assert!(remark.contains(expected), "{remark}");
         }
+
         assert!(sources.require_service_config().is_err());
         let with_variables = ConfigSources {
             has_env_options: true,
             ..sources
         };
         assert_eq!(with_variables.require_service_config(), Ok(()));
+
         fs::write(directory.path().join("a.json"), "{}").unwrap();
         assert_eq!(read().require_service_config(), Ok(()));
         assert_eq!(read().notices.len(), expected.len() - 1);
@@ -439,18 +457,21 @@ mod tests {
     #[test]
     fn a_reload_refuses_files_that_have_become_empty() {
         let directory = tempfile::tempdir().unwrap();
-        let (path, file) = (path_of(&directory, "conf"), path_of(&directory, "conf/a.json"));
+        let path = path_of(&directory, "conf");
+        let file = path_of(&directory, "conf/a.json");
         fs::create_dir(&path).unwrap();
         let read = || {
             read_options(std::slice::from_ref(&path), &Options::default())
                 .unwrap()
                 .1
         };
+
         let bare = read();
         fs::write(&file, "").unwrap();
         let empty = read();
         fs::write(&file, "{}").unwrap();
         let full = read();
+
         for (before, now) in [
             (&bare, &full),
             (&bare, &empty),
@@ -460,6 +481,7 @@ mod tests {
         ] {
             assert_eq!(now.check_not_emptied_since(before), Ok(()));
         }
+
         let refused = |now: &ConfigSources| now.check_not_emptied_since(&full).unwrap_err().to_string();
         assert!(refused(&empty).contains("a.json': the file is now empty"));
         assert!(refused(&bare).contains("conf': the directory no longer contains any configuration"));
@@ -475,6 +497,7 @@ mod tests {
                 .to_string(),
             format!("Error reading '{missing}': open {missing}: no such file or directory")
         );
+
         let broken = path_of(&directory, "broken.json");
         fs::write(&broken, "{").unwrap();
         assert_eq!(

@@ -53,6 +53,7 @@ pub fn control_character_warnings(options: &Options) -> Vec<String> {
             .then(|| entry.key.to_owned()),
         _ => None,
     });
+
     let warning = |place| {
         format!(
             r#"Warning: a path in {place} contains a control character; in JSON, write "C:\\temp" or "C:/temp""#

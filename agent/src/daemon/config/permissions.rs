@@ -26,6 +26,7 @@ pub fn writable_path_warning(root: &Path) -> Option<String> {
         );
         Some((text, writers))
     };
+
     // Advise moving the file instead of restricting its directory, which may belong to a user or hold the
     // files of other programs.
     let file = std::path::absolute(root).ok().filter(|root| root.is_file());
@@ -35,6 +36,7 @@ pub fn writable_path_warning(root: &Path) -> Option<String> {
             "{text} Move {file} to a directory that only administrators can change."
         ));
     }
+
     let children = std::fs::read_dir(root).into_iter().flatten().flatten();
     let mut all = std::iter::once(root.to_owned()).chain(children.map(|entry| entry.path()));
     all.find_map(|path| {

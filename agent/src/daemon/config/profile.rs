@@ -15,12 +15,14 @@ pub fn read_profile(name: &str) -> Result<Profile, Problem> {
     if let Some(profile) = Profile::builtin(name) {
         return Ok(profile);
     }
+
     let is_path = name.ends_with(".toml") || name.contains(['/', std::path::MAIN_SEPARATOR]);
     if !is_path {
         return Err(
             format!("Unknown profile: {name} (use lan, wan, local, or the path of a .toml file)").into(),
         );
     }
+
     let text = text::read(Path::new(name))
         .map_err(|e| format!("profile '{name}' could not be read: {}", go::os_error(&e)))?;
     let (profile, missing) = Profile::parse_with_missing(name, &text).map_err(|error| {
@@ -33,6 +35,7 @@ pub fn read_profile(name: &str) -> Result<Profile, Problem> {
             (None, None) => error.to_string(),
         }
     })?;
+
     if !missing.is_empty() {
         tracing::info!(
             target: "agent",
@@ -70,6 +73,7 @@ mod tests {
         fs::write(&own, "base = 'local'\ngossip_nodes = 5").unwrap();
         assert_eq!(read_profile(&own).unwrap().gossip_nodes, 5);
         assert_eq!(read_profile("wan").unwrap().gossip_nodes, 4);
+
         for (text, expected) in [
             (
                 "gosip_nodes = 5",
@@ -93,6 +97,7 @@ mod tests {
             let error = read_profile(&own).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
         }
+
         assert!(
             read_profile("LAN")
                 .unwrap_err()

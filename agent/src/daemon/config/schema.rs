@@ -25,6 +25,7 @@ pub fn schema() -> Value {
         MDNS_KEY.to_owned(),
         json!({"type": "object", "properties": group, "additionalProperties": false}),
     );
+
     json!({
         "$schema": "https://json-schema.org/draft/2020-12/schema",
         "title": "Fyrd agent configuration",

@@ -19,6 +19,7 @@ pub fn read_key_file(path: &str) -> Result<Secret, Problem> {
     const EXPECTED_CONTENT: &str = "one key from 'fyrd keygen'";
     let text = read_secret_file(path, "encryption key", EXPECTED_CONTENT)?;
     let entries = text.entries();
+
     let is_list = entries.first().is_some_and(|entry| entry.starts_with('['));
     let holds_several = entries.len() > 1 && entries.iter().all(|entry| Key::parse(entry).is_ok());
     if !is_list && !holds_several {
@@ -35,6 +36,7 @@ pub fn read_key_file(path: &str) -> Result<Secret, Problem> {
         };
         return parse_key(&key).map_err(invalid).map(|_| key);
     }
+
     let ring = fyrd_keys::file::parse(text.as_str().as_bytes(), Path::new(path))
         .map_err(|error| Problem::from(error).with_causes(describe_invalid_key_in(path)))?;
     match ring.len() {
@@ -100,11 +102,13 @@ pub fn keyring_file_advice(path: &str) -> Option<String> {
     if path.is_empty() {
         return None;
     }
+
     if fs::metadata(path).is_ok_and(|file| file.is_file() && file.len() == 0) {
         return Some(format!(
             "The keyring file {path} is empty. Copy it from a running member of the cluster."
         ));
     }
+
     let Err(error) = fs::File::open(path) else {
         return describe_invalid_key_in(path);
     };
@@ -148,6 +152,7 @@ mod tests {
                 .to_string()
                 .ends_with("no such file or directory")
         );
+
         for (content, key) in [
             (format!("{KEY}\n").into_bytes(), Some(KEY)),
             (b" \n".to_vec(), None),
@@ -184,6 +189,7 @@ mod tests {
             fs::write(&path, text).unwrap();
             read_key_file(&path).map(|key| key.expose().to_owned())
         };
+
         assert_eq!(read(&format!("[\"{}\"]", KEYS[0])).unwrap(), KEYS[0]);
         for several in [format!("[\"{}\",\n\"{}\"]", KEYS[0], KEYS[1]), KEYS.join("\n")] {
             let error = read(&several).unwrap_err().to_string();

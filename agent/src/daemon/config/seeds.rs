@@ -22,6 +22,7 @@ pub fn syntax_hint(seed: &str, flag: &str) -> Option<String> {
     if seed.starts_with("exec=") {
         return None;
     }
+
     // The other fields can hold credentials, so they are not repeated.
     if let Some(provider) = seed
         .split_whitespace()
@@ -32,6 +33,7 @@ pub fn syntax_hint(seed: &str, flag: &str) -> Option<String> {
              -retry-join='exec=COMMAND', where COMMAND prints the members' addresses"
         ));
     }
+
     // In NAME/HOST, the node name may contain commas.
     let host = seed.split_once('/').map_or(seed, |(_, host)| host);
     host.contains(',').then(|| {

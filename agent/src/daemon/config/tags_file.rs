@@ -37,6 +37,7 @@ pub fn tags_file_advice(path: &str) -> Option<String> {
             "'{path}' is empty; write {{}} to it for no tags, or delete it"
         ));
     }
+
     match serde_json::from_str(source.text) {
         Err(_) => source.explain_syntax_error(),
         Ok(Value::Null) => None,
@@ -76,6 +77,7 @@ fn decode_tags(text: &Text) -> Result<Tags, Problem> {
         Value::Object(object) => object,
         other => return Err(decoding(unmarshal_error(&other, "map[string]string"))),
     };
+
     let mut tags = Tags::new();
     for (name, value) in object {
         match value {
@@ -101,6 +103,7 @@ pub fn write_tags(path: &str, tags: &Tags) -> Result<(), Problem> {
             crate::sandbox::hint(&reason)
         ))
     };
+
     let is_damaged = |text: &str| text.contains(char::REPLACEMENT_CHARACTER);
     if tags
         .iter()
@@ -110,6 +113,7 @@ pub fn write_tags(path: &str, tags: &Tags) -> Result<(), Problem> {
     {
         return Err(format!("Failed to write tags file: {path}: {damage}").into());
     }
+
     let text = go::json(tags).map_err(|error| failed(&error.into()))?;
     replace_bytes(Path::new(path), Access::Kept, text.as_bytes()).map_err(|error| failed(&error.source))
 }
@@ -129,6 +133,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = path_of(&directory, "tags.json");
         assert_eq!(read_tags(&path), Ok(None));
+
         let tags = Tags::from([
             ("role".to_string(), "a<b>&".to_string()),
             ("dc".to_string(), String::new()),
@@ -139,9 +144,11 @@ mod tests {
             "{\n  \"dc\": \"\",\n  \"role\": \"a\\u003cb\\u003e\\u0026\"\n}"
         );
         assert_eq!(read_tags(&path), Ok(Some(tags)));
+
         fs::write(&path, "\u{feff}{\"role\": \"web\"}\r\n").unwrap();
         let edited = Tags::from([("role".to_string(), "web".to_string())]);
         assert_eq!(read_tags(&path), Ok(Some(edited)));
+
         write_tags(&path, &Tags::new()).unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), "{}");
         #[cfg(unix)]
@@ -149,11 +156,13 @@ mod tests {
             use std::os::unix::fs::PermissionsExt;
             assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         }
+
         // A failure leaves no file behind.
         let dir = path_of(&directory, "folder");
         fs::create_dir(&dir).unwrap();
         assert!(write_tags(&dir, &Tags::new()).is_err());
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 2);
+
         let nowhere = path_of(&directory, "none/tags.json");
         assert_eq!(
             write_tags(&nowhere, &Tags::new()).unwrap_err().to_string(),
@@ -166,6 +175,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = path_of(&directory, "tags.json");
         assert_eq!(tags_file_advice(&path), None);
+
         for (content, expected) in [
             ("\n", Some("' is empty; write {} to it")),
             (
@@ -198,6 +208,7 @@ mod tests {
             ("{\"a\":\"b\"}x",
              "invalid character 'x' after top-level value: trailing characters at line 1 column 10"),
         ];
+
         for (content, expected) in table {
             fs::write(&path, content).unwrap();
             assert_eq!(
@@ -205,6 +216,7 @@ mod tests {
                 format!("Failed to decode tags file: {expected}")
             );
         }
+
         let dir = directory.path().to_string_lossy().into_owned();
         assert_eq!(
             read_tags(&dir).unwrap_err().to_string(),

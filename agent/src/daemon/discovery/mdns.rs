@@ -99,6 +99,7 @@ impl Discovery {
             multicast_sockets: Vec::new(),
             query_sockets: Vec::new(),
         };
+
         let mut reasons = Vec::new();
         for (wanted, open) in [
             (
@@ -116,6 +117,7 @@ impl Discovery {
                 Some(Err(error)) => reasons.push(go::os_error(&error)),
             }
         }
+
         for reason in &reasons {
             debug!(target: "agent.mdns", "one address family is unavailable: {reason}");
         }
@@ -152,6 +154,7 @@ impl Discovery {
         let settings = self.settings.clone();
         let mut address = agent.0.driver.watch_address();
         let mut discovery = Some(self).filter(|discovery| !discovery.multicast_sockets.is_empty());
+
         loop {
             let serve = async {
                 match discovery.take() {
@@ -163,6 +166,7 @@ impl Discovery {
                 () = serve => return,
                 changed = address.changed() => if changed.is_err() { return },
             }
+
             // The new address may be on a link whose multicast group the old sockets have not joined.
             let opened = Discovery::open(&settings, &agent.0.name, address.borrow().local);
             discovery = opened
@@ -189,6 +193,7 @@ impl Discovery {
         for socket in self.multicast_sockets {
             listeners.spawn_local(listen(Rc::new(socket), Rc::clone(&self.service), replies.clone()));
         }
+
         let mut pause = INITIAL_BACKOFF;
         loop {
             let begin = Instant::now();
@@ -218,6 +223,7 @@ async fn run_discovery_round(
         return false;
     };
     let asked = send_all(query_sockets, &query).await;
+
     let end = Instant::now() + REPLY_TIMEOUT;
     let mut round = DiscoveryRound::default();
     loop {
@@ -264,6 +270,7 @@ async fn listen(socket: Rc<UdpSocket>, service: Rc<Service>, replies: mpsc::Send
     let mut packet = vec![0; MAX_PACKET_BYTES];
     let mut second = Instant::now();
     let mut answered = 0;
+
     while !replies.is_closed() {
         let (len, from) = match socket.recv_from(&mut packet).await {
             Ok(received) => received,
@@ -273,6 +280,7 @@ async fn listen(socket: Rc<UdpSocket>, service: Rc<Service>, replies: mpsc::Send
                 continue;
             }
         };
+
         let packet = packet.get(..len).unwrap_or_default();
         if let Some(answer) = service.answer(packet) {
             if second.elapsed() >= Duration::from_secs(1) {
@@ -313,6 +321,7 @@ impl MulticastInterfaces {
             has_v4: interface.is_none(),
             v6_indexes: Vec::new(),
         };
+
         for one in all
             .iter()
             .filter(|one| interface.is_none_or(|name| one.name == name))
@@ -339,6 +348,7 @@ impl MulticastInterfaces {
         if !self.has_v4 {
             return Err(io::Error::other("the interface has no IPv4 address"));
         }
+
         let group = reusable_port_socket(Domain::IPV4)?;
         // A socket that is bound to the group's address receives only the group's packets. Windows does not allow such
         // an address.
@@ -356,6 +366,7 @@ impl MulticastInterfaces {
             &MULTICAST_GROUP_V4,
             &self.v4_addr.unwrap_or(Ipv4Addr::UNSPECIFIED),
         )?;
+
         let query_socket = Socket::new(Domain::IPV4, Type::DGRAM, Some(Protocol::UDP))?;
         if let Some(ip) = &self.v4_addr {
             query_socket.set_multicast_if_v4(ip)?;
@@ -371,6 +382,7 @@ impl MulticastInterfaces {
         group.bind(&SocketAddr::from((Ipv6Addr::UNSPECIFIED, MDNS_PORT)).into())?;
         #[cfg(target_os = "linux")]
         group.set_multicast_all_v6(false)?;
+
         let mut targets = Vec::new();
         let mut last = io::Error::other("no interface has an IPv6 link-local address");
         for index in &self.v6_indexes {
@@ -382,6 +394,7 @@ impl MulticastInterfaces {
         if targets.is_empty() {
             return Err(last);
         }
+
         let query_socket = Socket::new(Domain::IPV6, Type::DGRAM, Some(Protocol::UDP))?;
         query_socket.set_only_v6(true)?;
         query_socket.bind(&SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)).into())?;

@@ -32,6 +32,7 @@ pub(crate) async fn resolve_seed(seed: &str, default_port: u16) -> Result<Vec<Jo
     let Some(command) = exec_command(seed) else {
         return resolve(seed, default_port).await;
     };
+
     let mut targets: Vec<JoinTarget> = Vec::new();
     let mut first_error = None;
     let printed = run_seed_command(command).await?;
@@ -44,6 +45,7 @@ pub(crate) async fn resolve_seed(seed: &str, default_port: u16) -> Result<Vec<Jo
             }
         }
     }
+
     match first_error {
         Some(error) if targets.is_empty() => Err(error),
         None if targets.is_empty() => Err("it printed no address".into()),
@@ -62,6 +64,7 @@ async fn run_seed_command(command: &str) -> Result<String, Problem> {
         output_limit: OutputLimit::Whole(MAX_SEED_OUTPUT_BYTES),
         inherit_stderr: true,
     };
+
     let outcome = script::run(&script, std::future::pending()).await;
     outcome.result.map_err(|failure| failure.to_string())?;
     if outcome.total_bytes > outcome.output.len() as u64 {

@@ -4,7 +4,7 @@
 //! the units use a marker directory: `fyrd.service` creates it if a web server is still starting, and
 //! `fyrd-leave.service`, which is ordered after all of them, removes it.
 //!
-//! A host is *out of service* while its tag `unready` tells load balancers to send it no traffic.
+//! Meanwhile, the tag `unready` tells load balancers to send the host no traffic.
 
 use std::path::PathBuf;
 use std::time::Duration;

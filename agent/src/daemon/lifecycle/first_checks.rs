@@ -32,6 +32,7 @@ pub(super) async fn start(
     {
         add_drain(tags, reason, !setup.reloadable.checks.is_empty());
     }
+
     let socket = Some(&setup.options.rpc_addr).filter(|address| address.starts_with(UNIX_PREFIX));
     let checks = Checks::new(name.clone(), socket.cloned(), tags.clone());
     let specs = std::mem::take(&mut setup.reloadable.checks);
@@ -39,6 +40,7 @@ pub(super) async fn start(
     if specs.is_empty() && !checks.is_booting() {
         return Ok(Some(checks));
     }
+
     check_room_for_unready(tags).map_err(|problem| problem.about("Failed to start the Serf agent"))?;
     checks.replace(specs);
     tokio::select! {
@@ -48,6 +50,7 @@ pub(super) async fn start(
             return Ok(None);
         }
     }
+
     *tags = with_failing_checks(tags, &checks);
     checks.learn_tags(tags);
     Ok(Some(checks))

@@ -61,6 +61,7 @@ impl Reloader {
             flags.encrypt_key = placeholder_key();
             current_options.encrypt_key = placeholder_key();
         }
+
         let hasher = RandomState::new();
         Reloader {
             config_paths: paths.to_vec(),
@@ -88,6 +89,7 @@ impl Reloader {
         if !self.flags.encrypt_key.is_empty() {
             return;
         }
+
         let paths = self.config_paths.clone();
         let flags = self.flags.clone();
         store.set_configured_key_reader(move || {
@@ -96,6 +98,7 @@ impl Reloader {
             if !paths.iter().all(is_on_disk) {
                 return None;
             }
+
             let (options, _) = files::read_options(&paths, &flags).ok()?;
             let text = match &options.encrypt_key_file {
                 path if is_on_disk(path) => secret_files::read_key_file(path).ok()?,
@@ -116,6 +119,7 @@ impl Reloader {
             self.reload_requested.notified().await;
             service_manager::notify(Notification::Reloading);
             console.headline("Reloading configuration...");
+
             let reloaded = self.reload(&agent, &console).await;
             if let Err(problem) = &reloaded {
                 console.error(&problem.to_string());
@@ -124,6 +128,7 @@ impl Reloader {
                     console.hint(advice);
                 }
             }
+
             if let Some(warning) = agent.0.driver.key_store().reload().await.restart_warning {
                 console.warning(&format!("Warning: {warning}"));
             }
@@ -148,12 +153,14 @@ impl Reloader {
             console.warning(notice);
         }
         sources.check_not_emptied_since(&self.sources.borrow())?;
+
         let mut found = Findings::new(CheckMode::Reload);
         let new = ReloadableSettings::resolve(&mut options, &mut found);
         for warning in &found.warnings {
             console.warning(warning);
         }
         found.to_result()?;
+
         let next_start_warnings = dry_run(options.clone(), new.clone()).await?;
         let tags = agent
             .0
@@ -165,10 +172,12 @@ impl Reloader {
         for warning in &next_start_warnings {
             console.warning(warning);
         }
+
         let step = encryption::encryption_step_after_reload(&agent.0.driver, &mut options).await?;
         let hashes = options.secret_hashes(&self.hasher).into_iter();
         let secrets = hashes.filter_map(|hash| (!self.secret_hashes.contains(&hash)).then_some(hash.0));
         let mut options = options.without_secrets();
+
         let stats = agent
             .0
             .driver
@@ -185,6 +194,7 @@ impl Reloader {
                 "Warning: '{key}' has changed in the configuration, but takes effect only after a restart"
             ));
         }
+
         let mut next = self.current_options().clone();
         next.reload(options);
 
@@ -192,17 +202,20 @@ impl Reloader {
         encryption::apply_step(&agent.0.driver, step).await;
         let handlers = &agent.0.handlers;
         handlers.replace_configured(new.handlers, new.handler_order, new.handler_timeout);
+
         // The checks get the new tags first, because new checks run at once.
         agent.0.checks.learn_tags(&tags.tags);
         agent.0.checks.replace(new.checks);
         agent.0.checks.tell(agent);
         agent.0.templates.replace(new.templates, agent);
+
         let before = self.current_options.replace(next);
         self.sources.replace(sources);
         agent.set_current_options(&self.current_options());
         if before.retry_join != self.current_options().retry_join {
             self.replace_seeds(agent, &self.current_options(), is_alone);
         }
+
         let mut applied = before.reloadable_changes(&self.current_options());
         applied.extend((!tags.edited.is_empty()).then_some("tags_file"));
         if applied.is_empty() {
@@ -210,6 +223,7 @@ impl Reloader {
         } else {
             info!(target: "agent", "Configuration reloaded, applied: {}", applied.join(", "));
         }
+
         if let Err(reason) = agent.0.tags.apply(&agent.0.checks, tags).await {
             console.error(&format!("Failed to update tags: {reason}"));
             self.current_options.borrow_mut().tags = before.tags;
@@ -238,6 +252,7 @@ impl Reloader {
         if names.is_empty() {
             agent.0.driver.peer_search().forget_seeds();
         }
+
         let seeds = if is_alone {
             Seeds {
                 joined: Vec::new(),

@@ -89,6 +89,7 @@ pub(super) fn spawn_status_updates(agent: Agent) {
     if std::env::var_os("NOTIFY_SOCKET").is_none() {
         return;
     }
+
     spawn_local(async move {
         let mut is_shown = false;
         loop {
@@ -97,6 +98,7 @@ pub(super) fn spawn_status_updates(agent: Agent) {
             let Ok((outlook, tags)) = read.await else {
                 return;
             };
+
             let list_warnings = outlook.doubts(User::Owner);
             let trouble = problem_status(
                 &agent.0.checks.failing(),
@@ -105,6 +107,7 @@ pub(super) fn spawn_status_updates(agent: Agent) {
                 agent.0.site_outage_monitor.status_message(),
                 &outdated_templates(&agent, &list_warnings),
             );
+
             if let Some(trouble) = &trouble {
                 notify(Notification::Status(trouble));
             } else if is_shown {
@@ -150,6 +153,7 @@ fn problem_status(
     if !failing.is_empty() {
         reasons.push(format!("checks are failing ({})", failing.join(", ")));
     }
+
     let mut notes = Vec::new();
     if !list_warnings.is_empty() {
         notes.push(format!(
@@ -166,6 +170,7 @@ fn problem_status(
         ));
     }
     let notes = (!notes.is_empty()).then(|| notes.join("; and "));
+
     match (reasons.join(" and "), notes) {
         (reasons, notes) if reasons.is_empty() => notes.map(|notes| format!("{STATUS_SERVING}, but {notes}")),
         (reasons, None) => Some(format!("This host is out of service: {reasons}")),
@@ -201,6 +206,7 @@ mod tests {
     fn the_status_names_why_the_host_is_out_of_service() {
         let drained = |reason: &str| Tags::from([(DRAIN.to_owned(), reason.to_owned())]);
         let texts = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>();
+
         for (failing, tags, list_warnings, expected) in [
             (&[][..], drained("no"), &[][..], None),
             (
@@ -236,11 +242,13 @@ mod tests {
                 expected
             );
         }
+
         let silence = Some("has lost contact with all hosts of site west (2 hosts)".to_owned());
         assert_eq!(
             problem_status(&[], &Tags::new(), &[], silence, &[]).as_deref(),
             Some("Serving, but has lost contact with all hosts of site west (2 hosts)")
         );
+
         let unwritten = texts(&["a.conf: check: exit status 1\nSTOPPING=1"]);
         for (failing, expected) in [
             (&[][..], "Serving, but"),

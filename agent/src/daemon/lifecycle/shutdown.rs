@@ -87,6 +87,7 @@ pub(super) async fn run_until_exit(mut running: RunningAgent, console: &Console)
             }
         }
     };
+
     shut_down(running, scripts).await;
     code
 }
@@ -95,6 +96,7 @@ pub(super) async fn run_until_exit(mut running: RunningAgent, console: &Console)
 pub(super) async fn shut_down(mut running: RunningAgent, scripts: ScriptShutdownPolicy) {
     service_manager::notify(Notification::Stopping);
     info!(target: "agent", "requesting serf shutdown");
+
     let node = running.agent.0.driver.clone();
     let rpc = running.rpc_task.abort_handle();
     // Stop RPC before the node. Without the node, the server would tell clients that the cluster has no
@@ -102,10 +104,12 @@ pub(super) async fn shut_down(mut running: RunningAgent, scripts: ScriptShutdown
     if !running.agent.has_left() {
         rpc.abort();
     }
+
     let handlers = &running.agent.0.handlers;
     let signals = &mut running.signals;
     let postpones_runs = handlers.begin_shutdown();
     running.agent.0.checks.finish().await;
+
     let deliver_last_events = async {
         // An error means that the event loop has already ended.
         let _ = running.stop_event_loop.send(());
@@ -116,6 +120,7 @@ pub(super) async fn shut_down(mut running: RunningAgent, scripts: ScriptShutdown
             handlers.wait_until_idle().await;
         }
     };
+
     let handle_last_events = async {
         if running.agent.has_left() {
             deliver_last_events.await;
@@ -139,11 +144,13 @@ pub(super) async fn shut_down(mut running: RunningAgent, scripts: ScriptShutdown
         }
         finish_scripts().await;
     };
+
     tokio::select! {
         biased;
         () = handle_last_events => {}
         _ = signals.next() => {}
     }
+
     handlers.close().await;
     rpc.abort();
     node.stop().await;
@@ -173,10 +180,12 @@ async fn handle_stop_signal(
     } else {
         ScriptShutdownPolicy::Detach
     };
+
     running.agent.retry_snapshot().await;
     if !graceful {
         return (EXIT_FAILURE, scripts);
     }
+
     let handlers = &running.agent.0.handlers;
     handlers.begin_leave();
     handlers.begin_shutdown();
@@ -185,6 +194,7 @@ async fn handle_stop_signal(
         () = handlers.wait_for_once_jobs() => {}
         _ = running.signals.next() => return (EXIT_FAILURE, ScriptShutdownPolicy::Detach),
     }
+
     let agent = running.agent.clone();
     let leaving: JoinHandle<Result<(), Problem>> =
         tokio::task::spawn_local(async move { agent.announce_leave().await });
@@ -195,6 +205,7 @@ async fn handle_stop_signal(
             std::future::pending::<()>().await;
         }
     };
+
     tokio::select! {
         () = left => (0, scripts),
         _ = running.signals.next() => (EXIT_FAILURE, ScriptShutdownPolicy::Detach),

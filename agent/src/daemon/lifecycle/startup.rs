@@ -1,8 +1,7 @@
 //! Starts the agent: settings, sockets, node, RPC, and the first join.
 //!
-//! The *node* is the protocol state, and the *driver* is the task that runs its network loop. A *gateway* is
-//! a member that relays traffic for *guests*, which are hosts behind NAT. An error's *causes* are lines of
-//! advice that are printed apart from its text, which matches Serf's.
+//! See [`crate::daemon`] for the terms *node*, *driver*, *gateway* and *guest*, and [`crate::daemon::config`]
+//! for the *causes* of an error.
 
 use std::cell::Cell;
 use std::io::{self, Write};
@@ -90,6 +89,7 @@ pub fn run_with(
 ) -> Result<u8, Problem> {
     console.install_as_global_logger();
     let outcome = configure_and_run(paths, flags, signals, &console);
+
     let mut stderr_text = String::new();
     if let Err(problem) = &outcome {
         console.error(&problem.to_string());
@@ -107,6 +107,7 @@ pub fn run_with(
                 .collect();
         }
     }
+
     console.finish();
     // The causes go to standard error, because programs compare standard output with Serf's. They are written last and
     // in one piece, because both outputs may be the same file. If this fails, there is no other place for them.
@@ -133,6 +134,7 @@ fn configure_and_run(
             console.warning(&format!("Warning: {warning}"));
         }
     }
+
     let hidden = sources.hidden_file_notices.clone();
     let explain = |problem: Problem| problem.with_causes(hidden.clone());
     let mut found = Findings::new(CheckMode::Start);
@@ -141,20 +143,24 @@ fn configure_and_run(
         console.warning(warning);
     }
     found.to_result().map_err(explain)?;
+
     console.set_level(reloadable.log_level);
     setup::open_logs(&options, console).map_err(explain)?;
     setup::recover_interrupted_writes(&options);
+
     let setup = Setup::resolve(options.clone(), reloadable, &mut found);
     for line in &found.headlines {
         console.headline(line);
     }
     let setup = setup.ok_or_else(|| explain(found.to_result().err().unwrap_or_default()))?;
     let reload = Reloader::new(paths, sources, flags, options);
+
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         // This runtime replaces a `LocalSet`, which costs two system calls each time that a task wakes up.
         .build_local(LocalOptions::default())
         .map_err(|e| format!("Failed to start the Serf agent: {}", go::os_error(&e)))?;
+
     let outcome = runtime.block_on(async {
         // The start needs much memory. Boxing its future frees that memory as soon as the start is complete.
         let started = Box::pin(start_agent(setup, reload, signals, console)).await?;
@@ -163,6 +169,7 @@ fn configure_and_run(
             StartOutcome::Exited(code) => Ok(code),
         }
     });
+
     // The timeout keeps a DNS lookup that gets no answer from delaying the exit. Abandoning threads cannot
     // damage files, because files are always replaced atomically.
     runtime.shutdown_timeout(THREAD_EXIT_TIMEOUT);
@@ -187,11 +194,13 @@ async fn start_agent(
         Signals::new(signals).map_err(|e| format!("Failed to start the Serf agent: {}", go::os_error(&e)))?;
     info!(target: "agent", "Serf agent starting");
     info!(target: "agent", "Fyrd version {}", env!("CARGO_PKG_VERSION"));
+
     let Some(parts) = open_components(&mut setup, &reload, &mut signals, console).await? else {
         return Ok(StartOutcome::Exited(EXIT_FAILURE));
     };
     let offline = AddressWaiter::if_host_has_no_address(&mut setup);
     let advice = parts.has_members_to_rejoin.then(|| RETRY_JOIN_ADVICE.to_owned());
+
     let running = spawn_tasks(parts, &mut setup, reload, signals, console).await?;
     let joined = finish_start(running, &setup, offline, console).await;
     // Add the advice as a cause, because only causes also reach the log of a host that boots unattended.
@@ -222,6 +231,7 @@ async fn open_components(
         () = predecessor::wait_for_exit(setup) => {}
         () = signals.wait_for_stop(|| reload.request()) => return Ok(None),
     }
+
     setup.driver.restored = Restored::open(setup.snapshot.as_deref(), setup.node()).map_err(|error| {
         format!(
             "Failed to start the Serf agent: Error creating Serf: Failed to setup snapshot: failed to open \
@@ -231,17 +241,20 @@ async fn open_components(
     let Some(checks) = first_checks::start(setup, signals, || reload.request()).await? else {
         return Ok(None);
     };
+
     let has_keys = setup.driver.keyring.is_some();
     let remembers_members = setup.driver.restored.remembers_living();
     let instance = create_node(setup)
         .await
         .map_err(|problem| problem.about("Failed to start the Serf agent: Error creating Serf"))?;
+
     let node = setup.node();
     let discovery = setup.mdns.as_ref();
     let discovery = discovery
         .map(|settings| Discovery::open_or_wait(settings, &node.name, node.socket()))
         .transpose()
         .map_err(|problem| problem.about("Error starting mDNS listener"))?;
+
     let rpc = listen_for_rpc(
         &setup.options.rpc_addr,
         admin_socket::socket_path(&setup.options).as_deref(),
@@ -250,6 +263,7 @@ async fn open_components(
     .map_err(|problem| problem.about("Error starting RPC listener"))?;
     let http = listen_for_http(setup, console).await?;
     let dns = listen_for_dns(setup, console).await?;
+
     let agent = create_agent(setup, &instance, has_keys, checks, console)?;
     Ok(Some(OpenedComponents {
         agent,
@@ -273,6 +287,7 @@ async fn spawn_tasks(
     let agent = parts.agent;
     let handle = agent.0.driver.clone();
     agent.set_current_options(&reload.current_options());
+
     let handler_dir = &setup.options.handler_dir;
     if !handler_dir.is_empty() {
         // The path must be absolute, because commands show it to users in other working directories.
@@ -282,11 +297,13 @@ async fn spawn_tasks(
         handlers.apply_directory(&handler_dir, HandlerDirectory::read(&handler_dir));
         spawn_local(Rc::clone(handlers).watch_directory(handler_dir));
     }
+
     let (events, finish_events) = spawn_subscribers(&agent, setup).await?;
     #[cfg(target_os = "linux")]
     spawn_local(orphans::reap());
     reload.watch_configured_key(handle.key_store());
     let driver = parts.instance.start().await;
+
     console.headline("Starting Serf agent RPC...");
     log_rpc_exposure(&agent, &setup.options.rpc_addr);
     let rpc = spawn_local(server::serve(parts.rpc, agent.clone()));
@@ -299,6 +316,7 @@ async fn spawn_tasks(
     if let Some(discovery) = parts.discovery {
         spawn_local(discovery.run(agent.clone()));
     }
+
     print_banner(setup, matches!(handle.keys().await, Ok(Some(_))), console);
     let joining = format!("Serving; joining {}", setup.options.start_join.join(", "));
     let status = if setup.options.start_join.is_empty() {
@@ -307,12 +325,14 @@ async fn spawn_tasks(
         &joining
     };
     service_manager::notify(Notification::Ready(status));
+
     let templates = std::mem::take(&mut setup.reloadable.templates);
     agent.0.templates.replace(templates, &agent);
     agent.0.checks.tell(&agent);
     service_manager::feed_watchdog(agent.0.driver.clone());
     service_manager::spawn_status_updates(agent.clone());
     silent_sites::spawn_monitor(agent.clone());
+
     Ok(RunningAgent {
         agent,
         driver_task: driver,
@@ -339,6 +359,7 @@ async fn finish_start(
             .map(StartOutcome::Exited)
             .map_err(|problem| problem.with_causes(hint));
     }
+
     console.print_plain("");
     console.headline("Log data will now stream in as it occurs:\n");
     console.flush_startup_buffer();
@@ -348,6 +369,7 @@ async fn finish_start(
     {
         warn!(target: "agent", "This host has no {} tag, so it is not part of any site (-site-tag)", site.tag());
     }
+
     running
         .reloader
         .seeds
@@ -392,6 +414,7 @@ async fn create_node(setup: &mut Setup) -> Result<Instance, Problem> {
     let sockets = Sockets::open(bind)
         .await
         .map_err(|e| Problem::from(e).about("Failed to create memberlist"))?;
+
     if config.keyring.is_some() {
         disable_core_dumps();
     }
@@ -406,6 +429,7 @@ async fn create_node(setup: &mut Setup) -> Result<Instance, Problem> {
         warn!(target: "agent", "Gossip is not encrypted: anyone who can reach this host can join, read and forge \
             messages (set -encrypt or -keyring-file)");
     }
+
     config.is_draining = is_drained(&config.node.tags);
     config.has_seeds = !setup.options.start_join.is_empty() || !setup.options.retry_join.is_empty();
     config.uses_mdns = setup.mdns.is_some();
@@ -417,14 +441,17 @@ async fn create_node(setup: &mut Setup) -> Result<Instance, Problem> {
         (None, NO_GATEWAY) => NatMode::Off,
         (None, _) => NatMode::Guest(None),
     };
+
     let expects_join = config.has_seeds || config.uses_mdns;
     if !expects_join {
         warn_if_all_members_left(&config.restored);
     }
+
     let port = sockets.local_addr().port();
     let resolve: Resolve = |seed, port| Box::pin(async move { resolve_seed(&seed, port).await });
     let mut instance = Instance::create(sockets, config, port, resolve)?;
     instance.driver.queue_events_until_joined(expects_join);
+
     if let NatMode::Guest(_) = config.nat_mode {
         spawn_local(track_gateway_address(
             instance.handle.clone(),
@@ -452,6 +479,7 @@ async fn track_gateway_address(driver: Handle, gateway: String) {
         let found = resolve_seed(&gateway, DEFAULT_PORT).await;
         let was_missing = is_missing;
         is_missing = found.is_err();
+
         match found.map(|targets| targets.first().map(|target| target.addr)) {
             Ok(addr) if addr == known => {}
             Ok(addr) => {
@@ -465,6 +493,7 @@ async fn track_gateway_address(driver: Handle, gateway: String) {
             }
             Err(_) => {}
         }
+
         let interval = if known.is_some() {
             GATEWAY_LOOKUP_INTERVAL
         } else {
@@ -500,6 +529,7 @@ fn create_agent(
     let options = &setup.options;
     let driver = &instance.handle;
     let watch = setup.driver.restored.watch.clone();
+
     let socket = Some(&options.rpc_addr).filter(|address| address.starts_with(UNIX_PREFIX));
     let token = admin_socket::socket_path(options).map(|_| admin_socket::generate_handlers_token());
     let token = token.transpose()?;
@@ -513,6 +543,7 @@ fn create_agent(
         setup.reloadable.handler_order,
         setup.reloadable.handler_timeout,
     );
+
     let node = setup.node();
     Ok(Agent(Rc::new(AgentState {
         driver: driver.clone(),
@@ -651,6 +682,7 @@ async fn listen_for_dns(setup: &mut Setup, console: &Console) -> Result<Option<D
 
 fn print_banner(setup: &Setup, encrypted: bool, console: &Console) {
     console.headline("Serf agent running!");
+
     let node = setup.node();
     console.detail(&format!("                  Node name: '{}'", node.name));
     console.detail(&format!("                  Bind addr: '{}'", setup.bind));
@@ -687,11 +719,13 @@ async fn first_join(
     if setup.options.start_join.is_empty() {
         return None;
     }
+
     let replay = setup.node().replay;
     console.headline(&format!("Joining cluster...(replay: {replay})"));
     let agent = running.agent.clone();
     let joining = agent.0.seed_joiner.join_seeds(&setup.options.start_join, replay);
     tokio::pin!(joining);
+
     loop {
         tokio::select! {
             joined = &mut joining => match joined {

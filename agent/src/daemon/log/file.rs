@@ -33,6 +33,7 @@ pub fn open(path: &str, form: LogFormat) -> Result<(Sink, ReopenHandle), Problem
         format!("Error opening log file: {reason}{}", sandbox::hint(&reason))
     };
     let mut out = Printer::new(append_to(Path::new(path)).map_err(|error| failed(&error))?);
+
     let reopen = ReopenHandle::default();
     let path = PathBuf::from(path);
     let reopen_flag = reopen.clone();
@@ -50,6 +51,7 @@ pub fn open(path: &str, form: LogFormat) -> Result<(Sink, ReopenHandle), Problem
         if line.text.is_empty() {
             return;
         }
+
         let written = |line: &LogLine| format!("{}\n", form.format_line(line).trim_start());
         if let Some(error) = out.print(&written(&line), |lost| written(&lost)) {
             let reason = go::os_error(&error);

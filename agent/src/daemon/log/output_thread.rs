@@ -28,12 +28,14 @@ impl<T: Send + 'static> OutputThread<T> {
     ) -> io::Result<OutputThread<T>> {
         let (items, mut waiting) = queue::weighed(capacity, weigh);
         let (ended, done) = mpsc::channel();
+
         std::thread::Builder::new().name(name.to_owned()).spawn(move || {
             while let Some(item) = waiting.blocking_recv() {
                 write(item);
             }
             drop::<mpsc::Sender<()>>(ended);
         })?;
+
         let items = Some(items);
         Ok(OutputThread {
             items,
@@ -81,12 +83,14 @@ mod tests {
         let mut thread = OutputThread::start("test", CAPACITY, String::len, write).unwrap();
         let notice = |lost| format!("{lost} were lost");
         let line = "x".repeat(1024);
+
         // The capacity, the lines that the thread may have taken meanwhile, and a hundred more.
         let given = 2 * CAPACITY / line.len() + 100;
         for _ in 0..given {
             thread.enqueue(line.clone(), notice);
         }
         assert!(written.lock().unwrap().is_empty());
+
         drop(go);
         let deadline = Instant::now() + Duration::from_secs(60);
         while thread.items.as_ref().unwrap().waiting() > 0 {
@@ -95,9 +99,11 @@ mod tests {
         }
         thread.enqueue("the end".to_owned(), notice);
         thread.finish(Duration::from_secs(60));
+
         let written = written.lock().unwrap();
         assert_eq!(written.last().unwrap(), "the end");
         let (shown, others): (Vec<_>, Vec<_>) = written.iter().partition(|it| **it == line);
+
         // The last notice comes before the end. Earlier ones follow if the thread has made room in between.
         let notices = &others[..others.len() - 1];
         assert!(!notices.is_empty());

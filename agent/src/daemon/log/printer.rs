@@ -107,9 +107,12 @@ mod tests {
                 .print("{\"a\":1}\n", |lost| LogFormat::Json.format_line(&lost) + "\n")
                 .is_some()
         };
+
         assert_eq!([(); 3].map(|()| print(&mut printer)), [false, true, false]);
+
         printer.out.room = 1000;
         assert!(!print(&mut printer));
+
         let text = String::from_utf8(printer.out.text).unwrap();
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!((lines[0], lines[1], lines[3]), ("{\"a\":1}", "{\"", "{\"a\":1}"));

@@ -200,6 +200,7 @@ mod tests {
                 "<188>T serf[PID]: serf: one <0>two\n",
             ),
         ];
+
         for (level, facility, text, expected) in table {
             let expected = expected.replace("PID", &pid.to_string());
             assert_eq!(format_record(&line(level, text), facility, "T"), expected);

@@ -29,6 +29,7 @@ pub(crate) fn open_access_warning(options: &Options, is_encrypted: bool) -> Opti
     if !options.rpc_auth.is_empty() {
         return None;
     }
+
     let rpc_addr = &options.rpc_addr;
     let addr = address::parse(rpc_addr, None).ok()?;
     match (addr.ip().is_loopback(), socket_path(options)) {
@@ -106,6 +107,7 @@ mod tests {
         };
         let local = "127.0.0.1:7373";
         let key = "Any user on this host can read the encryption key and control the cluster";
+
         assert_eq!(warning(local, None, false, true), key);
         assert_eq!(warning(local, None, false, false), "");
         assert_eq!(warning(local, None, true, true), "");
@@ -124,10 +126,8 @@ mod tests {
 
     #[test]
     fn generated_tokens_are_long_and_unique() {
-        let (one, other) = (
-            generate_handlers_token().unwrap(),
-            generate_handlers_token().unwrap(),
-        );
+        let one = generate_handlers_token().unwrap();
+        let other = generate_handlers_token().unwrap();
         assert!(one != other && one.expose().len() > 40);
     }
 

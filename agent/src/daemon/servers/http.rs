@@ -88,6 +88,7 @@ impl http::Backend for Agent {
     async fn statistics(&self) -> Option<Statistics> {
         let shared = &*self.0;
         telemetry::fetch(&shared.telemetry, &shared.driver).await.ok()?;
+
         let read = move |node: &Node| {
             (
                 (
@@ -104,11 +105,13 @@ impl http::Backend for Agent {
             outlook,
             ((stats, reachability, is_overloaded), is_drained, (missed_events, late_events), guests),
         ) = shared.driver.read_with_list_trust(read).await.ok()?;
+
         let mut unready = outlook.reasons(User::Ready);
         if shared.checks.is_booting() {
             unready.push(Reason::Other("this host's web servers have not started yet"));
         }
         let installed = shared.driver.installed_keys().await.ok()?;
+
         Some(Statistics {
             unready,
             checks: shared.checks.reports(),

@@ -21,6 +21,7 @@ impl MemberSource for Agent {
             (version, (known != Some(version)).then(list).unwrap_or_default())
         });
         let (outlook, (version, (members, nearby, unconfirmed))) = read.await.ok()?;
+
         Some(View {
             local_name: self.0.name.clone(),
             version,

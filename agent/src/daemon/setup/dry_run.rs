@@ -28,6 +28,7 @@ pub(crate) fn dry_run(mut options: Options, reloadable: ReloadableSettings, find
     if findings.is_for_running_agent() {
         skip_pipes(&mut options);
     }
+
     // The log lines of a start would be misleading in the log of a running agent.
     with_default(NoSubscriber::new(), || {
         if let Some(setup) = Setup::resolve(options.clone(), reloadable, findings) {
@@ -35,6 +36,7 @@ pub(crate) fn dry_run(mut options: Options, reloadable: ReloadableSettings, find
             findings.ok_or_record(PreventsStartup, created);
         }
     });
+
     if options.enable_syslog {
         findings.ok_or_record(PreventsStartup, syslog::parse_facility(&options.syslog_facility));
     }
@@ -71,12 +73,14 @@ fn create_node(mut setup: Setup, findings: &mut Findings) -> Result<(), Problem>
     if !setup.reloadable.checks.is_empty() {
         readiness::check_room_for_unready(&setup.node().tags)?;
     }
+
     // The snapshot may be large, and matters only on a host without an address.
     if own_address::choose(&mut setup, false).is_err() {
         let snapshot = setup.snapshot.as_deref();
         let remembers = snapshot.is_some_and(|path| Restored::would_remember_living(path, setup.node()));
         own_address::choose(&mut setup, remembers)?;
     }
+
     let has_any = matches!(&setup.driver.addresses, Addresses::Local(list) if !list.is_empty());
     let has_chosen = !setup.node().addr.ip().to_canonical().is_unspecified();
     match &setup.interface {
@@ -86,6 +90,7 @@ fn create_node(mut setup: Setup, findings: &mut Findings) -> Result<(), Problem>
         _ if has_chosen || has_any && setup.driver.is_encrypted() => {}
         _ => findings.warn([NO_ADDRESS_WARNING]),
     }
+
     setup.driver.check()
 }
 
@@ -109,6 +114,7 @@ fn probe_ports(options: &Options, findings: &mut Findings) {
         }
     }
     ports.extend(address::parse(&options.dns_addr, None).map(|addr| ("dns_addr", addr)));
+
     for (index, &(key, addr)) in ports.iter().enumerate() {
         if let Some((other, _)) = ports[..index]
             .iter()
@@ -117,6 +123,7 @@ fn probe_ports(options: &Options, findings: &mut Findings) {
             findings
                 .warn_next_start_will_fail(format!("{key} and {other} both use port {}", addr.port()).into());
         }
+
         let udp = ["bind", "dns_addr"].contains(&key).then(|| UdpSocket::bind(addr));
         let Err(error) = udp.transpose().and_then(|_| TcpListener::bind(addr)) else {
             continue;
@@ -153,6 +160,7 @@ fn probe_directories(options: &Options, findings: &mut Findings) {
     {
         findings.warn_next_start_will_fail(format!("http_addr and RPC both use the socket {path}").into());
     }
+
     // Before the first start, the packaged service has no directory for its socket yet.
     let socket = if findings.is_for_running_agent() {
         socket.as_deref()
@@ -161,6 +169,7 @@ fn probe_directories(options: &Options, findings: &mut Findings) {
     };
     // An agent also starts from a snapshot that it cannot write.
     let snapshot = Some(&*options.snapshot_path).filter(|path| !Path::new(path).exists());
+
     for (key, path) in [
         ("log_file", Some(&*options.log_file)),
         ("snapshot_path", snapshot),
@@ -178,11 +187,13 @@ pub(crate) fn check_writable(key: &str, path: &str) -> Result<(), Problem> {
     if path.is_empty() {
         return Ok(());
     }
+
     let path = Path::new(path);
     let dir = match path.parent() {
         Some(dir) if !dir.as_os_str().is_empty() => dir,
         _ => Path::new("."),
     };
+
     if !dir.is_dir() {
         return Err(format!("{key}: the directory '{}' does not exist", dir.display()).into());
     }

@@ -5,7 +5,7 @@
 //! `ReloadableSettings::resolve` comes first, then `Setup::resolve`. Between them, a starting agent opens its
 //! logs. Both collect their errors and warnings in [`Findings`].
 //!
-//! A *site* is the set of hosts with the same value of the tag that `site_tag` names, such as a datacenter.
+//! See [`crate::daemon`] for the term *site*.
 
 pub(super) mod dry_run;
 pub mod findings;
@@ -65,37 +65,49 @@ impl ReloadableSettings {
         if options.node_name.is_empty() {
             options.node_name = gethostname::gethostname().to_string_lossy().into_owned();
         }
+
         let shell = found.ok_or_record(Invalid, Shell::parse(&options.handler_shell));
         let parse = |text: &String| found.ok_or_record(Invalid, HandlerSpec::parse(text, shell?));
         let handlers = options.event_handlers.iter().filter_map(parse).collect();
+
         let order = found.ok_or_record(Invalid, Order::parse(&options.handler_order));
+
         let checks = found.ok_or_record(Invalid, checks::Spec::parse_all(&options.checks));
+
         for name in reserved::take(&mut options.tags).keys() {
             found.warn(reserved::refusal(name).map(|reason| format!("Warning: {reason}")));
         }
+
         if !options.interface.is_empty() && !may_wait_for_address(options) {
             found.ok_or_record(Invalid, address::interface_addresses(&options.interface));
         }
+
         found.ok_or_record(Invalid, check_mdns(options));
+
         if !options.role.is_empty() {
             found.warn(["Deprecation warning: 'Role' has been replaced with 'Tags'"]);
             let role = std::mem::take(&mut options.role);
             options.tags.insert("role".to_string(), role);
         }
+
         options.raise_durations_to_minimum(|name, least| {
             let seconds = least.as_secs();
             found.warn([format!("Warning: '{name}' is too low. Setting to {seconds}s")]);
         });
+
         if options.rejoin_after_leave && options.snapshot_path.is_empty() {
             found.warn_of_missing_option(Some("Warning: 'RejoinAfterLeave' enabled without snapshot file"));
         }
+
         let name = &options.node_name;
         if address::is_of_each_host(name) {
             found.warn([format!(
                 "Warning: the node name '{name}' is not unique to this host; set a unique name with -node (node_name)"
             )]);
         }
+
         let level = found.ok_or_record(Invalid, Level::parse(&options.log_level));
+
         ReloadableSettings {
             log_level: level.unwrap_or(Level::Info),
             handlers,
@@ -153,6 +165,7 @@ impl Setup {
         if lacks_key && let Some(refusal) = &options.ignored_key_flag {
             found.add(PreventsStartup, refusal.as_str());
         }
+
         let invalid = |problem: Problem| problem.about("Invalid bind address");
         let bind = found.ok_or_record(
             PreventsStartup,
@@ -160,27 +173,33 @@ impl Setup {
         );
         let advertise = found.ok_or_record(PreventsStartup, advertise_addr(&options));
         let key = found.ok_or_record(PreventsStartup, encryption_key(&options));
+
         let scoped = |bind| address::with_scope(bind, &options.interface).map_err(invalid);
         let bind = bind.and_then(|bind| found.ok_or_record(PreventsStartup, scoped(bind)));
         let is_wildcard = bind.is_some_and(|bind| bind.ip().is_unspecified());
         let bind = bind.and_then(|bind| bind_to_interface(bind, &options, found));
+
         let profile = found.ok_or_record(Invalid, timing_profile(&options));
         found.add_headline("Starting Serf agent...".to_owned());
 
         found.error_prefix = Some("Failed to setup the Serf agent");
         let tags = found.ok_or_record(PreventsStartup, starting_tags(&options));
         let stored = load_keyring_file(&options, found);
+
         found.error_prefix = Some("Failed to start the Serf agent: Error creating Serf");
         for error in options.validation_errors() {
             found.add(Invalid, error);
         }
         let key = key.and_then(|key| check_key_size(key, found));
+
         let replay_window = Some(options.replay_window).filter(|window| !window.is_zero());
         if replay_window.is_some() && lacks_key {
             let problem = "replay_window requires encryption: configure a key, or remove replay_window";
             found.add(PreventsStartup, problem);
         }
+
         let seed = found.ok_or_record(PreventsStartup, SysRng.try_next_u64().map_err(|e| e.to_string()));
+
         found.error_prefix = None;
         let site = found.ok_or_record(Invalid, site_settings(&options));
         let port = bind.map_or(DEFAULT_PORT, |bind| bind.port());
@@ -197,6 +216,7 @@ impl Setup {
         let link = address::link_of(&options.interface);
         let path = |text: &str| Some(PathBuf::from(text)).filter(|path| !path.as_os_str().is_empty());
         options.encrypt_key = Secret::default();
+
         Some(Setup {
             gateway: options.gateway.then_some(GatewayLimits {
                 ports: options::parse_gateway_ports(&options.gateway_ports).ok()?,
@@ -496,6 +516,7 @@ mod tests {
     fn defaults_match_serf() {
         let setup = setup_from_json("{}").unwrap();
         let node = setup.node();
+
         assert_eq!(setup.bind.to_string(), "0.0.0.0:7946");
         assert_eq!(
             (setup.options.rpc_addr.as_str(), node.protocol, node.compress),
@@ -525,6 +546,7 @@ mod tests {
         let (low, high) = limits::SERF_PROTOCOLS.into_inner();
         let protocol = TABLE.iter().find(|entry| entry.key == "protocol").unwrap();
         assert!(protocol.help.contains(&format!("{low} to {high}")));
+
         // An option with the profile's own value changes nothing.
         let mut given = options.clone();
         let mut of_profile = Vec::new();
@@ -535,6 +557,7 @@ mod tests {
                 of_profile.push(entry.key);
             }
         }
+
         assert_eq!(
             of_profile,
             [
@@ -561,6 +584,7 @@ mod tests {
         let ring = write("ring.json", r#"{"keyring_file": "k"}"#);
         let key = write("key.json", r#"{"encrypt_key": "YWJj"}"#);
         let flag = decode::decode(br#"{"encrypt_key": "YWJj"}"#).unwrap();
+
         for (variable, flags, source) in [
             ("", Options::default(), format!("'{key}'")),
             (
@@ -572,6 +596,7 @@ mod tests {
         ] {
             let variable = |name: &str| (name == variable).then(|| "YWJj".to_owned());
             let (options, ..) = read_collecting_errors(&[key.clone(), ring.clone()], variable, &flags);
+
             let causes = resolve(options).unwrap_err().causes().concat();
             let expected = format!("The key is set by {source}, and keyring_file by '{ring}'. Remove one");
             assert!(causes.starts_with(&expected), "{causes}");
@@ -587,6 +612,7 @@ mod tests {
                 "enable_compression":false,"encrypt_key":"AAAAAAAAAAAAAAAAAAAAAA==","advertise":"10.1.2.3"}"#,
         )
         .unwrap();
+
         let node = setup.node();
         let serf = &node.profile.serf;
         assert_eq!(serf.broadcast_timeout, Duration::from_secs(9));
@@ -650,9 +676,11 @@ mod tests {
             (r#"{"mdns":{"interface":"lo"}}"#,
              "mDNS interface specified without enabling mDNS discovery".to_string()),
         ];
+
         for (json, expected) in table {
             assert_eq!(setup_from_json(json).unwrap_err().to_string(), expected, "{json}");
         }
+
         let long = format!(r#"{{"node_name":"{}"}}"#, "n".repeat(129));
         assert!(
             setup_from_json(&long)

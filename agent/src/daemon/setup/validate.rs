@@ -42,6 +42,7 @@ pub fn validate(paths: &[String], environment: &[(String, String)], flags: &Opti
         let given = environment.iter().find(|(name, _)| name == wanted);
         given.map(|(_, value)| value.clone())
     };
+
     let (mut options, sources, errors) = files::read_collecting_errors(paths, variable, flags);
     let unread = errors.len();
     let mut found = Findings {
@@ -50,6 +51,7 @@ pub fn validate(paths: &[String], environment: &[(String, String)], flags: &Opti
         errors,
         ..Findings::new(variable(MAIN_PID_VARIABLE).map_or(CheckMode::Validate, |_| CheckMode::BeforeReload))
     };
+
     found.warn(
         sources
             .files_with_secrets
@@ -59,19 +61,23 @@ pub fn validate(paths: &[String], environment: &[(String, String)], flags: &Opti
     found.check_unknown_variables(environment);
     #[cfg(windows)]
     found.warn(crate::daemon::config::permissions::warnings(paths, &options));
+
     let reloadable = ReloadableSettings::resolve(&mut options, &mut found);
     dry_run(options.clone(), reloadable.clone(), &mut found);
+
     found.check_security(&options);
     found.check_state_files(&options);
     found.check_handlers(&options, reloadable.handlers);
     found.check_health_checks(&reloadable.checks);
     found.check_templates(&reloadable.templates);
     found.check_telemetry(&options);
+
     if let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() {
         runtime.block_on(found.check_changed_interface(&options));
         runtime.block_on(found.check_seeds(&options));
         runtime.shutdown_background();
     }
+
     for error in &mut found.errors[unread..] {
         *error = std::mem::take(error).with_causes(sources.hidden_file_notices.clone());
     }
@@ -103,9 +109,11 @@ impl Findings {
                 "gossip is not encrypted: anyone who can reach this host can join, read and forge messages; create a \
                  key with 'fyrd keygen' and set encrypt_key_file or keyring_file",
             ) });
+
         let token_file = &options.http_token_file;
         let secrets = [&options.encrypt_key_file, &options.keyring_file, token_file].into_iter();
         self.warn(secrets.filter_map(|path| secret_files::world_readable_warning(path)));
+
         self.warn_of_missing_option(admin_socket::open_access_warning(options, options.has_key()));
         if token_file.is_empty() {
             self.warn_of_missing_option(
@@ -145,10 +153,12 @@ impl Findings {
             };
             self.check_program(&format!("event handler '{name}'"), &spec.script, spec.shell);
         }
+
         if !options.handler_dir.is_empty() {
             handlers.extend(self.check_handler_files(&options.handler_dir).unwrap_or_default());
         }
         self.warn(handlers.iter().filter_map(|spec| spec.warning.as_ref()));
+
         let filters = || handlers.iter().flat_map(|spec| &spec.filters);
         let takes = |event: &str| filters().any(|filter| filter.event == event);
         if takes("member-join") && !takes("member-update") && !takes("*") {
@@ -252,16 +262,19 @@ impl Findings {
         let named = seeds
             .map(|seed| ("seed", seed))
             .chain(gateway.map(|via| ("via", via)));
+
         for (option, seed) in named {
             if let Some(line) = seeds::exec_command(seed) {
                 self.check_program(&format!("{option} '{seed}'"), line, Shell::System);
                 continue;
             }
+
             let host = seed.split_once('/').map_or(seed.as_str(), |(_, host)| host);
             if let Err(error) = address::split(host, Some(DEFAULT_PORT)) {
                 self.warnings.push(format!("{option} '{seed}': {error}"));
                 continue;
             }
+
             // Names are not looked up for a reload: silent name servers would delay it, and the reload does not need
             // the addresses.
             if self.is_for_running_agent() {

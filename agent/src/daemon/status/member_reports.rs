@@ -30,6 +30,7 @@ pub fn parse_report(payload: &[u8], report: &mut MemberReport) {
         .get(..MAX_REPORT_BYTES.min(payload.len()))
         .unwrap_or_default();
     let text = String::from_utf8_lossy(text);
+
     for (key, value) in text
         .split_ascii_whitespace()
         .filter_map(|word| word.split_once('='))
@@ -50,6 +51,7 @@ pub fn parse_report(payload: &[u8], report: &mut MemberReport) {
             _ => {}
         }
     }
+
     // Older releases do not report whether their keys survive a restart. But they have a host key only if
     // they have a keyring file, which keeps the keys.
     if report.keys.is_empty() && host_of(payload).is_some() {
@@ -72,6 +74,7 @@ pub(crate) async fn collect_reports(agent: &Agent, members: &[Arc<Member>]) -> V
         }
     };
     query_live_members(agent, members, on_reply).await;
+
     let names: Vec<Arc<str>> = members.iter().map(|member| Arc::clone(&member.name)).collect();
     let since = move |node: &fyrd_core::node::Node| -> Vec<Option<Time>> {
         names.iter().map(|name| node.since(name)).collect()
@@ -79,6 +82,7 @@ pub(crate) async fn collect_reports(agent: &Agent, members: &[Arc<Member>]) -> V
     let since = agent.0.driver.read(since).await.unwrap_or_default();
     let now = clock::now();
     let since = since.into_iter().chain(std::iter::repeat(None));
+
     let reports = members.iter().zip(since).map(|(member, since)| {
         let report = reports.remove(&member.name).unwrap_or_default();
         let age = since.map_or(0, |since| now.since(since).as_secs());
@@ -122,6 +126,7 @@ async fn query_members(
     if asked.is_empty() {
         return;
     }
+
     let filter_nodes = if fits_in_node_filter(asked) {
         asked.iter().map(|name| name.to_string()).collect()
     } else {
@@ -141,6 +146,7 @@ async fn query_members(
             return;
         }
     };
+
     let mut pending = asked.clone();
     while !pending.is_empty() {
         let (from, payload) = match answers.recv().await {
@@ -200,8 +206,11 @@ mod tests {
             )),
             host: "x25519:AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=".parse().ok(),
         };
-        let (mut report, text) = (MemberReport::default(), answer.to_string());
+
+        let mut report = MemberReport::default();
+        let text = answer.to_string();
         parse_report(text.as_bytes(), &mut report);
+
         assert!(
             text.contains(" commit=0123456789ab step=3 host=x25519:"),
             "{text}"

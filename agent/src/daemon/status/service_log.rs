@@ -24,6 +24,7 @@ impl OutOfServiceLog {
             if !matches!(kind, MemberEventKind::Join | MemberEventKind::Update) {
                 continue;
             }
+
             let reason = out_of_service_reason(&member.tags);
             if reason != before {
                 let state = match &reason {
@@ -37,6 +38,7 @@ impl OutOfServiceLog {
                         "Member {} {state}", printable::word(&member.name));
                 }
             }
+
             self.0
                 .extend(reason.map(|reason| (Arc::clone(&member.name), reason)));
         }

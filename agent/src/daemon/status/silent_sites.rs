@@ -48,6 +48,7 @@ pub(crate) fn spawn_monitor(agent: Agent) {
     if agent.0.site_tag.is_none() {
         return;
     }
+
     spawn_local(async move {
         let mut seen = None;
         let mut warned = Vec::new();
@@ -57,6 +58,7 @@ pub(crate) fn spawn_monitor(agent: Agent) {
             {
                 let silent = sites.silent().map(|site| (site.name.clone(), site.members.len()));
                 agent.0.site_outage_monitor.replace(&sites.tag, silent.collect());
+
                 let warnings = lookalike_warnings(sites.list.iter().map(|site| site.name.as_str()));
                 for warning in warnings.iter().filter(|warning| !warned.contains(*warning)) {
                     warn!(target: "agent", "{warning}");

@@ -1,7 +1,6 @@
 //! The statistics for `info`. All values are strings. Clients rely on every key (docs/internals/serf-reference.md#commands).
 //!
-//! A *gateway* is a member that relays traffic for *guests*, which are hosts behind NAT. A *site* is the set
-//! of hosts with the same value of the tag that `site_tag` names, such as a datacenter.
+//! See [`crate::daemon`] for the terms *gateway*, *guest* and *site*.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,6 +45,7 @@ pub(crate) async fn collect(agent: &AgentState) -> Pairs<&'static str, Group> {
         let states = (restarting_members(node), node.is_overloaded(clock::now()));
         (own, node.tags().clone(), groups, states)
     });
+
     // Together, the requests wake the driver only once.
     let (read, keys, held) = tokio::join!(read, driver.installed_keys(), held_back_key_fingerprints(driver));
     if agent.snapshot.is_some() {
@@ -53,11 +53,13 @@ pub(crate) async fn collect(agent: &AgentState) -> Pairs<&'static str, Group> {
         // crash.
         let _ = driver.wait_for_snapshot().await;
     }
+
     let (outlook, (own, tags, (gateway, site_links, early_events), states)) = read.unwrap_or_default();
     let (restarting, is_overloaded) = states;
     let (stats, reachability, missed) = own;
     let keys = keys.unwrap_or_default();
     let is_encrypted = keys.is_some() && encryption_step_warning_for_keys(keys).is_none();
+
     let mut groups = Pairs::from_iter([
         (
             stats::NAME.group,
@@ -69,6 +71,7 @@ pub(crate) async fn collect(agent: &AgentState) -> Pairs<&'static str, Group> {
         ("event_handlers", group_from_map(handlers.scripts_by_filter())),
         (stats::FYRD, fyrd_group(agent, reachability.as_ref())),
     ]);
+
     let status = driver.key_store().status().await;
     let encryption = match keys {
         Some(keys) => keyring_group(agent, keys, status, missed, held, restarting),
@@ -79,6 +82,7 @@ pub(crate) async fn collect(agent: &AgentState) -> Pairs<&'static str, Group> {
         ),
     };
     let counters = driver.counters();
+
     // Adds a group unless it is empty, because Serf does not have these groups.
     let mut add_filled = |name, group: Group| {
         if !group.is_empty() {
@@ -95,10 +99,12 @@ pub(crate) async fn collect(agent: &AgentState) -> Pairs<&'static str, Group> {
     add_filled("site_links", site_links);
     add_filled("refused", refused_traffic_group(&counters, &stats));
     add_filled("templates", group_from_map(agent.templates.reports()));
+
     let others = [counters.datagrams_mislabelled, counters.streams_mislabelled];
     if !agent.label.is_empty() || others != [0, 0] {
         groups.add("label", label_group(&agent.label, others));
     }
+
     let mut add_alone = |stat: Stat, value| groups.add(stat.group, group([(stat.key, value)]));
     if early_events > 0 {
         add_alone(stats::WAITING_FOR_JOIN, to_text(early_events));
@@ -110,6 +116,7 @@ pub(crate) async fn collect(agent: &AgentState) -> Pairs<&'static str, Group> {
     if let Some(warning) = outlook.explain(list_trust::State::NotRejoined) {
         add_alone(stats::NOT_REJOINED, warning.into());
     }
+
     if stats.isolated && reachability.as_ref().and_then(Reachability::obstacle).is_none() {
         let warning = "several members do not answer, and few or no others are in contact: this host may be \
             isolated, and its member list out of date";
@@ -128,6 +135,7 @@ pub(crate) async fn collect(agent: &AgentState) -> Pairs<&'static str, Group> {
         );
         groups.add("accused", group([("warning", warning.into())]));
     }
+
     if let Some(watch) = &agent.snapshot {
         groups.add(stats::SNAPSHOT_STATE.group, snapshot_group(&watch.status()));
     }
@@ -148,6 +156,7 @@ fn keyring_group(
     group.add("primary_key", to_text(keys.fingerprint));
     group.add(stats::HELD_BACK.key, held.into());
     group.add("source", status.source.into());
+
     let host_key = agent.host_keys.as_ref().map(|hosts| hosts.own().fingerprint());
     let (missed_key, missed_at) = missed.map(|missed| (missed.key, missed.member)).unzip();
     for (name, text) in [
@@ -191,6 +200,7 @@ fn fyrd_group(agent: &AgentState, reachability: Option<&Reachability>) -> Group 
         (stats::GOSSIP_ADDR.key, to_text(agent.driver.address().local)),
         ("rpc_addr", options.rpc_addr.clone().into()),
     ]);
+
     if let Some(state) = reachability {
         group.add("reached", reach::describe(state, clock::now()).into());
     }
@@ -202,6 +212,7 @@ fn fyrd_group(agent: &AgentState, reachability: Option<&Reachability>) -> Group 
     for (key, value) in optional.into_iter().filter(|(_, value)| !value.is_empty()) {
         group.add(key, to_text(value));
     }
+
     if let Some(path) = agent.tags.file() {
         group.add(stats::TAGS_FILE.key, path.to_owned().into());
     }
@@ -216,6 +227,7 @@ fn fyrd_group(agent: &AgentState, reachability: Option<&Reachability>) -> Group 
     if is_drained(configured) {
         group.add(stats::STARTS_DRAINED.key, "true".into());
     }
+
     #[cfg(unix)]
     group.add(stats::UID.key, to_text(nix::unistd::geteuid()));
     group
@@ -234,6 +246,7 @@ fn gateway_group(node: &Node, ports: usize) -> Group {
             ("ports_taken", to_text(node.allocated_ports().count())),
         ]);
     }
+
     let Some((gateway, is_waiting)) = node.via() else {
         return Group::default();
     };
@@ -241,6 +254,7 @@ fn gateway_group(node: &Node, ports: usize) -> Group {
     if let Some(addr) = gateway {
         group.add("addr", to_text(addr));
     }
+
     if is_waiting {
         let warning = "the gateway has not allocated a port for this host yet, so no other host can reach it; see the log for \
              the reason";
@@ -296,6 +310,7 @@ async fn held_back_key_fingerprints(driver: &Handle) -> String {
             )
         })
         .collect();
+
     if held.is_empty() {
         "none".to_owned()
     } else {
@@ -345,6 +360,7 @@ fn health_check_entry(report: &checks::Report) -> (Text, Text) {
     };
     let since = format_timestamp(report.since);
     let mut text = format!("{state} since {since}, last run {:.3}s", report.seconds);
+
     let first = report.first_line.as_str();
     let last = report.last_line.as_str();
     for detail in [report.failure.as_deref().unwrap_or_default(), first] {
@@ -374,6 +390,7 @@ fn snapshot_group(status: &Status) -> Group {
     if let Some(at) = status.last_flush {
         group.add("last_flush", format_timestamp(at));
     }
+
     let state = match &status.state {
         State::Recording => stats::RECORDING,
         State::Degraded { since, reason } => {
@@ -419,10 +436,12 @@ fn runtime_group() -> Group {
     } else {
         std::env::consts::OS
     };
+
     // Cached, because the standard library reads files to get this number.
     static CPUS: OnceLock<usize> = OnceLock::new();
     let cpus = CPUS.get_or_init(|| std::thread::available_parallelism().map_or(1, usize::from));
     let tasks = tokio::runtime::Handle::try_current().map_or(0, |handle| handle.metrics().num_alive_tasks());
+
     group([
         ("arch", arch.into()),
         ("cpu_count", to_text(cpus)),
@@ -496,6 +515,7 @@ mod tests {
             failures: 1,
             last_flush: None,
         };
+
         assert_eq!(
             to_json(snapshot_group(&status)),
             serde_json::json!({
@@ -505,6 +525,7 @@ mod tests {
                     device",
             })
         );
+
         let well = Status {
             state: State::Recording,
             ..status
@@ -550,10 +571,12 @@ mod tests {
                 .collect::<Vec<_>>()
                 .join(" ")
         };
+
         assert_eq!(
             keys(&to_json(runtime_group())),
             "arch cpu_count goroutines max_procs os version"
         );
+
         let stats = Stats {
             members: 3,
             health_score: 1,

@@ -98,6 +98,7 @@ mod tests {
             ("a=1", "a=2", "a=9", "a=9", "a=9"),
             ("a=1", "", "a=1", "a=1", "a=1"),
         ];
+
         for (old, new, file, before, after) in table {
             let mut layers = TagLayers {
                 configured: tags(old),

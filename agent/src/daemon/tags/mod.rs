@@ -104,6 +104,7 @@ impl OwnTags {
         if let Some(reason) = names.find_map(|name| reserved::refusal(name)) {
             return Err(reason.into());
         }
+
         // An invalid edit in the tags file must not prevent a drain, so a drain does not reload that file.
         let is_drain_alone = set.keys().chain(delete).all(|name| name == DRAIN);
         if !is_drain_alone && self.file.is_some() {
@@ -112,6 +113,7 @@ impl OwnTags {
         if set.contains_key(DRAIN) {
             self.on_drain_changed(&set);
         }
+
         let mut layers = self.layers.lock().await;
         let mut new = self.live_tags().await?;
         let before = layers.run_time.clone();
@@ -123,6 +125,7 @@ impl OwnTags {
             }
         }
         let new = with_check_results(&new, checks)?;
+
         self.persist(&mut layers, run_time, &new, is_drain_alone).await?;
         if let Err(problem) = self.publish(checks, &new).await {
             // After a timeout, the node may have the new tags. After another error, it has the old tags. The
@@ -132,6 +135,7 @@ impl OwnTags {
             }
             return Err(problem);
         }
+
         for name in delete
             .iter()
             .filter(|name| self.file.is_some() && !new.contains_key(*name))
@@ -149,6 +153,7 @@ impl OwnTags {
         let locked = self.layers.lock().await;
         let mut layers = locked.clone();
         let mut tags = self.live_tags().await?;
+
         let mut edited = Vec::new();
         if let Some(path) = &self.file
             && let Some(file) = spawn_file_io(path, read_tags_file).await?
@@ -158,6 +163,7 @@ impl OwnTags {
         if let Some(configured) = configured {
             layers.apply_configured(configured, &mut tags);
         }
+
         Ok(ReloadedTags {
             layers_guard: locked,
             layers,
@@ -170,6 +176,7 @@ impl OwnTags {
     pub async fn apply(&self, checks: &Checks, mut reloaded: ReloadedTags<'_>) -> Result<(), Problem> {
         let old = self.live_tags().await?;
         let path = self.file().unwrap_or_default();
+
         if reloaded.tags != old {
             if reloaded.tags.get(DRAIN) != old.get(DRAIN) {
                 self.on_drain_changed(&reloaded.tags);
@@ -190,6 +197,7 @@ impl OwnTags {
                     .await?;
             }
         }
+
         if !reloaded.edited.is_empty() {
             info!(target: "agent", "Applied the edits in {path}: {}", reloaded.edited.join(", "));
         }
@@ -208,11 +216,13 @@ impl OwnTags {
             self.persist(&mut layers, run_time, &self.live_tags().await?, true)
                 .await?;
         }
+
         tokio::select! {
             biased;
             _ = drains.changed() => return Err("it has been drained again".into()),
             () = checks.renew(timeout) => {}
         }
+
         self.change(checks, Tags::new(), &[DRAIN.to_owned()]).await?;
         match checks.failing() {
             failing if failing.is_empty() => Ok(()),
@@ -241,6 +251,7 @@ impl OwnTags {
         let Ok((old, Some(MemberStatus::Alive), joined)) = read.await else {
             return Ok(true);
         };
+
         let new = readiness::with_failing_checks(&old, checks);
         if new == old {
             return Ok(true);
@@ -249,6 +260,7 @@ impl OwnTags {
         if is_early && old.contains_key(UNREADY) {
             return Ok(false);
         }
+
         checks.learn_tags(&new);
         command_result(self.driver.command(Command::SetTags(new)).await)?;
         Ok(true)
@@ -289,6 +301,7 @@ impl OwnTags {
             tags.retain(|name, _| name != DRAIN || !self.is_drain_ending.get());
             tags
         };
+
         let mut unsaved = None;
         if let Some(path) = &self.file {
             let old = layers.last_file_contents.clone();
@@ -310,6 +323,7 @@ impl OwnTags {
             }
         }
         layers.run_time = run_time;
+
         if let Some(watch) = &self.snapshot {
             let problem = readiness::save_drain(&watch.status().path, &self.name, &lasting(live)).await;
             // With a tags file, a start ignores the drain in the snapshot.

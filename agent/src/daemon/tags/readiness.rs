@@ -92,6 +92,7 @@ pub(crate) async fn save_drain(path: &Path, node: &str, tags: &Tags) -> Option<S
     } else {
         None
     };
+
     let path = path.to_owned();
     let node = node.to_owned();
     let kept = tokio::task::spawn_blocking(move || snapshot::keep_drain(&path, &node, reason.as_deref()));
@@ -100,6 +101,7 @@ pub(crate) async fn save_drain(path: &Path, node: &str, tags: &Tags) -> Option<S
         Ok(_) => return None,
         Err(_) => "the disk is not responding".to_owned(),
     };
+
     tracing::warn!(
         target: "agent",
         "Failed to save the drain state in the snapshot, so a restart will undo the change: {problem}"

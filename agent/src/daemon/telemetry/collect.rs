@@ -37,6 +37,7 @@ pub async fn run(metrics: Metrics, driver: Handle, mut events: Subscription) {
     let mut next = Instant::now();
     let mut dump_signal = DumpSignal::new();
     let mut failures = FailureTimes::default();
+
     loop {
         tokio::select! {
             event = events.recv() => match event {
@@ -78,15 +79,18 @@ pub async fn fetch(metrics: &Metrics, driver: &Handle) -> Result<(), Stopped> {
     let (swim, serf, traffic) = driver.take_measures().await?;
     let read = driver.read(|node| (node.stats().health_score, node.in_states()));
     let (health, in_states) = read.await?;
+
     metrics.update_totals(|totals| {
         totals.swim.merge(&swim);
         totals.serf.merge(&serf);
         totals.traffic.merge(&traffic);
     });
+
     let commands = std::mem::take(&mut metrics.0.borrow_mut().rpc_command_count);
     increment_counter(metrics, "agent.ipc.command", commands);
     record_swim_metrics(metrics, &swim, &traffic);
     record_serf_metrics(metrics, &serf);
+
     metrics.set_gauge("memberlist.health.score", f64::from(health));
     for (state, count) in ["alive", "suspect", "dead", "left"].iter().zip(in_states) {
         metrics.set_gauge(&format!("memberlist.node.instances.{state}"), count as f64);
@@ -95,6 +99,7 @@ pub async fn fetch(metrics: &Metrics, driver: &Handle) -> Result<(), Stopped> {
     if sealed > 0 {
         metrics.set_gauge("fyrd.sealed_by_primary", sealed as f64);
     }
+
     let tasks = tokio::runtime::Handle::current().metrics().num_alive_tasks();
     metrics.set_gauge("runtime.num_goroutines", tasks as f64);
     if let Some((all, resident)) = memory_usage() {
@@ -133,6 +138,7 @@ fn record_serf_metrics(metrics: &Metrics, serf: &SerfMeasures) {
     ] {
         increment_counter(metrics, name, times);
     }
+
     for (name, tally) in [
         ("serf.msgs.sent", &serf.sent),
         ("serf.msgs.received", &serf.received),
@@ -193,6 +199,7 @@ fn record_member_event(
             MemberEventKind::Reap => &mut changes.reap,
         } += 1;
     });
+
     let name = match kind {
         MemberEventKind::Join => "serf.member.join",
         MemberEventKind::Leave => "serf.member.left",
@@ -201,12 +208,14 @@ fn record_member_event(
         MemberEventKind::Reap => return,
     };
     metrics.add_to_counter(name, &once);
+
     if kind == MemberEventKind::Failed {
         failures.retain(|_, at| at.elapsed() < FLAP_WINDOW);
         if failures.len() < MAX_TRACKED_FAILURES {
             failures.insert(Arc::clone(&member.name), Instant::now());
         }
     }
+
     let failed = (kind == MemberEventKind::Join)
         .then(|| failures.remove(&member.name))
         .flatten();
@@ -310,6 +319,7 @@ mod tests {
             delegate: [2, 5, 5],
         });
         let mut failures = FailureTimes::default();
+
         use MemberEventKind::{Failed, Join, Leave, Reap, Update};
         for kind in [Join, Update, Failed, Join, Join, Leave, Reap] {
             let members = vec![Arc::clone(&member)];
@@ -322,6 +332,7 @@ mod tests {
             coalesce: false,
         };
         record_event_metrics(&metrics, &user, &mut failures);
+
         let now = chrono::Local::now() + Duration::from_secs(10);
         let dump = metrics.0.borrow().intervals.dump(now);
         let counts: Vec<String> = dump

@@ -65,6 +65,7 @@ impl MetricHistory {
                 .map(|gauge| *gauge = tally.sum)
                 .is_some();
         }
+
         let entries = match kind {
             MetricKind::Sample => &mut interval.samples,
             MetricKind::Counter | MetricKind::Gauge => &mut interval.counters,
@@ -77,6 +78,7 @@ impl MetricHistory {
         let Some(entry) = get_or_insert_bounded(entries, name, new) else {
             return false;
         };
+
         entry.tally.merge(tally);
         entry.last_updated = now;
         entry.uptime = uptime;
@@ -196,7 +198,9 @@ mod tests {
         intervals.record(at(3), MetricKind::Gauge, "g", &Tally::of(2.5));
         intervals.record(at(4), MetricKind::Counter, "c", &Tally::ones(1));
         intervals.record(at(5), MetricKind::Counter, "c", &Tally::ones(2));
+
         assert_eq!(intervals.dump(at(9)), "");
+
         let dump = intervals.dump(at(10));
         let lines: Vec<&str> = dump.lines().collect();
         let time = r"\d{4}-\d\d-\d\d \d\d:\d\d:\d0 [+-]\d{4} (UTC|[+-]\d{4})";
@@ -208,6 +212,7 @@ mod tests {
                 r"^\[{time}\]\[S\] 's': Count: 2 Min: 1\.000 Mean: 2\.000 Max: 3\.000 Stddev: 1\.414 Sum: 4\.000 {updated}$"
             ),
         ];
+
         assert_eq!(lines.len(), forms.len(), "{dump}");
         for (line, form) in lines.iter().zip(forms) {
             assert!(regex::Regex::new(&form).unwrap().is_match(line), "{line}");

@@ -89,6 +89,7 @@ fn format_lines(kind: MetricKind, name: &str, tally: &Tally) -> Vec<String> {
         let _ = writeln!(line, "{name}:{value:.6}|{suffix}");
         line
     };
+
     match kind {
         MetricKind::Counter => vec![line(tally.sum, "c")],
         MetricKind::Gauge => vec![line(tally.sum, "g")],
@@ -144,6 +145,7 @@ impl Server {
         let what = self.protocol_name;
         let addr = &self.addr;
         let is_udp = matches!(self.connection, Some(Connection::Udp(_)));
+
         match sent {
             Ok(()) if self.is_reachable => {}
             // After a server has gone down, sending the first datagram still succeeds, and only a later
@@ -210,7 +212,9 @@ mod tests {
     fn metrics_are_formatted_as_statsd_lines() {
         let tally = |values: &[f64]| {
             let mut tally = Tally::default();
-            values.iter().for_each(|value| tally.add(*value));
+            for value in values {
+                tally.add(*value);
+            }
             tally
         };
         #[rustfmt::skip]
@@ -222,9 +226,11 @@ mod tests {
             (MetricKind::Sample, tally(&[3.0, 1.0, 7.0, 2.0]),
                 vec!["a_b_c:1.000000|ms\n", "a_b_c:7.000000|ms\n", "a_b_c:2.500000|ms\n", "a_b_c:2.500000|ms\n"]),
         ];
+
         for (kind, tally, expected) in table {
             assert_eq!(format_lines(kind, "a:b|c", &tally), expected);
         }
+
         let many = Tally::ones(1_000_000);
         assert_eq!(
             format_lines(MetricKind::Sample, "x", &many).len() as u64,
@@ -238,6 +244,7 @@ mod tests {
         let mut server = Server::new("statsd", "127.0.0.1:1");
         let refused = || Err(io::ErrorKind::ConnectionRefused.into());
         let mut now = Instant::now();
+
         for _ in 0..10 {
             let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
             server.connection = Some(Connection::Udp(socket));
@@ -247,6 +254,7 @@ mod tests {
             now += RETRY_INTERVAL;
         }
         assert_eq!(lines.count(), 1);
+
         server.connection = Some(Connection::Udp(UdpSocket::bind("127.0.0.1:0").await.unwrap()));
         for _ in 0..10 {
             server.record_send_result(Ok(()), now);
@@ -262,6 +270,7 @@ mod tests {
             lines: String::new(),
             packets,
         };
+
         for number in 0..200 {
             exporter.record(
                 MetricKind::Counter,
@@ -270,6 +279,7 @@ mod tests {
             );
         }
         exporter.flush();
+
         let mut lines = 0;
         while let Ok(packet) = waiting.try_recv() {
             assert!(packet.len() <= PACKET_MAX && packet.ends_with('\n'));

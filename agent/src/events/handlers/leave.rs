@@ -1,9 +1,9 @@
 //! Runs this host's pending once jobs before it leaves the cluster (docs/handlers.md#when-the-owner-leaves).
-//! A *once job* is a run of a handler with `once`, which executes on a single host of the cluster, its
-//! *owner*.
 //!
 //! Peers assign a job to the host that was its owner when the event arrived, and a host that leaves may never
 //! return. So its jobs cannot wait in the snapshot for a restart, as other queued runs do.
+//!
+//! See [`crate::events`] for the terms *once job* and *owner*.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
@@ -194,12 +194,14 @@ mod tests {
             ];
             host.handlers
                 .replace_configured(specs.map(handler_spec).into(), order, None);
+
             host.handlers.begin_leave();
             if is_signal {
                 begin_leave_by_signal(&host);
             }
             host.deliver(&user_event(1)).await;
             host.deliver(&user_event(2)).await;
+
             let expected = (succeeded, vec![Stage::Waiting; stored]);
             assert_eq!((host.settle().await, host.stored_stages()), expected, "{row:?}");
             host.stop().await;
@@ -258,6 +260,7 @@ mod tests {
             host.reload(&[&handler_spec(
                 json!({"command": host.slow_command(), "once": "yes"}),
             )]);
+
             if is_started_by_leave {
                 begin_leave_by_signal(&host);
             }
@@ -265,6 +268,7 @@ mod tests {
             host.wait_for_slow_command().await;
             begin_leave_by_signal(&host);
             host.handlers.shared.leave.last_job_start.take();
+
             assert_eq!(may_leave(&host).await, !is_started_by_leave);
             assert_eq!(
                 host.stored_stages().contains(&Stage::Waiting),

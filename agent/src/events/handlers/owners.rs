@@ -1,12 +1,14 @@
 //! Assigns each run of a `once` handler (a job) to the one host that must execute it, its owner
 //! (docs/handlers.md#handlers-with-once).
 //!
-//! A host remembers the jobs of other owners, to take them over if those fail. While it is *isolated* (out of
-//! contact with its cluster), it cannot tell who the owner is, and defers jobs. It discards a job that may be
-//! its own only after running it, or if its peers had reason to choose another owner.
+//! A host remembers the jobs of other owners, to take them over if those fail. While it is isolated, it
+//! cannot tell who the owner is, and defers jobs. It discards a job that may be its own only after running
+//! it, or if its peers had reason to choose another owner.
 //!
 //! Before the event loop assigns a new job, it reassigns the older ones, using the same member list. So a job
 //! that is taken over, or was deferred, runs before newer ones.
+//!
+//! See [`crate::events`] for the terms *job*, *owner* and *isolated*.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -131,6 +133,7 @@ impl Handlers {
             jobs.extend(handler.release_deferred_jobs(shared));
         }
         jobs.sort_by_key(|(job, _)| job.sequence);
+
         let mut own = BTreeMap::<_, usize>::new();
         for (job, failed) in jobs {
             let owner = job.handler.owner(shared, &job.event, failed.as_deref());
@@ -139,6 +142,7 @@ impl Handlers {
             }
             job.dispatch(shared, owner);
         }
+
         for ((label, failed), count) in own {
             if let Some(failed) = failed {
                 warn!(target: "agent", "Taking over once jobs of handler '{label}' from {failed}, which stopped responding and may have run some of them: {count}");
@@ -168,6 +172,7 @@ impl Handler {
         if self.spec.conditions.once.is_none() {
             return Some(Stage::Waiting);
         }
+
         let owner = if is_reassigned
             && shared
                 .member_view
@@ -184,6 +189,7 @@ impl Handler {
             Owner::Unknown if self.would_own(shared, event) => Some(Stage::NeedsQuorum),
             _ => None,
         };
+
         self.unqueued_jobs
             .borrow_mut()
             .owners_at_arrival
@@ -204,12 +210,14 @@ impl Handler {
         if outages.is_empty() {
             return Vec::new();
         }
+
         let mut ownership = self.unqueued_jobs.borrow_mut();
         for Outage { member, .. } in outages {
             ownership
                 .owners_at_arrival
                 .reassign_from(member, |event| self.owner(shared, event, Some(member)));
         }
+
         let orphans = ownership.standby.take_orphans(outages);
         if orphans.has_overflowed {
             warn!(
@@ -219,6 +227,7 @@ impl Handler {
                 self.id.label
             );
         }
+
         let jobs = orphans.jobs.into_iter();
         jobs.map(|orphan| (orphan.job.attach(self), Some(orphan.owner)))
             .collect()

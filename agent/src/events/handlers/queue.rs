@@ -1,9 +1,9 @@
 //! Queues handler runs for member and user events in the [`Schedule`], and starts or cancels them as it
 //! decides.
 //!
-//! A *run* is one invocation of a handler for one event; a *stored* run is recorded in the snapshot, and
-//! survives a restart. A *once job* is a run of a handler with `once`, which executes on a single host of the
-//! cluster, its *owner*, and may need a quorum of reachable members.
+//! A once job may need a quorum of reachable members.
+//!
+//! See [`crate::events`] for the terms *run*, *stored run*, *once job* and *owner*.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -91,12 +91,14 @@ impl Job {
     async fn confirm_quorum(self, shared: Rc<Shared>, ticket: Ticket) {
         let handler = Rc::clone(&self.handler);
         let _guard = handler.quorum_lock.lock().await;
+
         let is_stored = self.stored_id.is_some();
         let is_postponed = is_stored && shared.schedule.borrow().postpones_stored_runs_of(&handler.lane);
         if !is_postponed && self.has_quorum(&shared).await {
             self.fill_reserved_slot(&shared, ticket);
             return;
         }
+
         // During the shutdown, members may no longer answer this host. Keep the run stored, so that the
         // quorum is checked again after the restart.
         if is_stored && shared.schedule.borrow().postpones_stored_runs() {
@@ -105,6 +107,7 @@ impl Job {
         } else {
             shared.remove_stored_run(self.stored_id);
         }
+
         handler.release_queue_slot(&self.event);
         shared.update_schedule(|schedule| schedule.fill(&handler.lane, ticket, None));
     }

@@ -1,8 +1,7 @@
 //! Runs one handler for one event: checks that the run still applies to this host, executes the script,
 //! records its result, and responds to a query with its output.
 //!
-//! A *once job* is a run of a handler with `once`, which executes on a single host of the cluster, its
-//! *owner*.
+//! See [`crate::events`] for the terms *run*, *once job* and *owner*.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -80,6 +79,7 @@ impl Handler {
             job.persist_start_if_possibly_repeated(shared).await;
         }
         self.release_queue_slot(&job.event);
+
         if *shared.is_stopped.borrow() {
             job.store(shared, Stage::Waiting);
             job.record_skipped_at_shutdown(shared);
@@ -89,6 +89,7 @@ impl Handler {
             shared.remove_stored_run(job.stored_id);
             return NoAnswer::NoHandler;
         }
+
         if is_in_leave {
             job.keep_retry_entry();
         }
@@ -99,6 +100,7 @@ impl Handler {
             self.invoke(shared, &mut job).await
         };
         self.running.update(|running| running - 1);
+
         let (reason, is_finished) = match exit {
             ScriptExit::Detached => return NoAnswer::Failed,
             ScriptExit::Success(reason) => (reason, true),
@@ -162,6 +164,7 @@ impl Handler {
                 job.store(shared, Stage::Started(process));
             }
         };
+
         let begun = Instant::now();
         let outcome = script::run_as_handler(&script, shared.wait_until_stopped(), started).await;
         if outcome.result == Err(Failure::Stopped) {
@@ -173,6 +176,7 @@ impl Handler {
             info!(target: "agent", "Script '{command}' is still running, and {fate}");
             return ScriptExit::Detached;
         }
+
         self.log_output(event, &outcome);
         self.log_result(event, &outcome, begun.elapsed());
         match &outcome.result {
@@ -186,9 +190,11 @@ impl Handler {
                     Failure::TimedOut(_) => &self.killed,
                     _ => &self.failed,
                 });
+
                 let said = outcome.output_excerpt();
                 error!(target: "agent", "Error invoking script '{command}': {failure}{said}");
                 self.record_failure(format!("{failure}{said}"));
+
                 if matches!(failure, Failure::Signal(signal) if STOP_SIGNALS.contains(signal)) {
                     return ScriptExit::Killed;
                 }
@@ -253,6 +259,7 @@ impl Handler {
         let (Event::Query { ltime, id, name, .. }, 1..) = (event, outcome.total_bytes) else {
             return NoAnswer::NoOutput;
         };
+
         let refused = if outcome.total_bytes > STREAM_ANSWER_MAX as u64 {
             Some(format!(
                 "script '{}' generated {} bytes of output, but a response is limited to {STREAM_ANSWER_MAX}",
@@ -267,6 +274,7 @@ impl Handler {
                 _ => None,
             }
         };
+
         if let Some(reason) = refused {
             increment(&self.unsent_responses);
             warn!(target: "agent", "Failed to respond to query 'query: {name}': {reason}");
@@ -299,8 +307,10 @@ mod tests {
                 slow["timeout"] = timeout.into();
             }
             host.reload(&[&handler_spec(slow)]);
+
             host.deliver(&event).await;
             host.wait_for_slow_command().await;
+
             let stored = host.stored_stages();
             let has_process = matches!(stored[..], [Stage::Started(Some(_))]);
             assert_eq!(has_process, is_stored, "{event:?}, {timeout:?}: {stored:?}");

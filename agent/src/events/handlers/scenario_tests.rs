@@ -1,8 +1,6 @@
 //! Tests of [`Handlers`] as the event loop, a reload and the shutdown use them.
 //!
-//! A *run* is one invocation of a handler for one event. A *single-host* handler has `once`, and runs only on
-//! one host of the cluster, its *owner*; its runs are also called *jobs*. An *isolated* host is out of
-//! contact with its cluster.
+//! See [`crate::events`] for the terms *run*, *job*, *owner* and *isolated*.
 
 use serde_json::json;
 
@@ -76,6 +74,7 @@ async fn result_of(mut replies: QueryReplies) -> String {
 async fn query_sender_gets_the_first_script_output_or_a_failure_reason() {
     let too_large = format!("head -c {} /dev/zero", STREAM_ANSWER_MAX + 1);
     let host = start_host().await;
+
     for (commands, is_streamed, expected, unsent) in [
         (&[][..], false, "NoHandler", 0),
         (&[], true, "NoHandler so far", 0),
@@ -87,8 +86,10 @@ async fn query_sender_gets_the_first_script_output_or_a_failure_reason() {
     ] {
         let specs = commands.iter().map(|command| handler(command)).collect();
         host.handlers.replace_configured(specs, Order::Sequential, None);
+
         let (event, replies) = send_query(&host).await;
         host.handlers.handle_query(&event, is_streamed);
+
         assert_eq!(result_of(replies).await, expected, "{commands:?}");
         host.settle().await;
         let counted: u64 = host.handlers.statistics().values().map(|it| it.unsent).sum();
@@ -105,12 +106,15 @@ async fn query_is_dropped_if_the_handler_queue_is_full() {
     host.reload(&[&slow]);
     let (event, replies) = send_query(&host).await;
     let warnings = Lines::with("its queue");
+
     while statistics(&host, &slow).dropped < 2 {
         assert!(statistics(&host, &slow).queued <= 1024);
         host.handlers.handle_query(&query(), false);
     }
+
     host.handlers.handle_query(&event, false);
     assert_eq!(result_of(replies).await, "Failed");
+
     host.wait_for_slow_command().await;
     let expected = HandlerStatistics {
         queued: 1023,
@@ -163,6 +167,7 @@ async fn configured_handlers_and_directory_handlers_are_replaced_independently()
         host.settle().await;
         host.journal().split_off(earlier)
     };
+
     let file = from_file("file", "/bin/sh");
     host.reload(&[&configured("old")]);
     scan(vec![file.clone(), from_file("deleted", "/no/such/file")]);
@@ -195,11 +200,14 @@ async fn handler_statistics_count_successes_failures_and_timeouts() {
         host.deliver(&user_event(ltime)).await;
         host.settle().await;
     };
+
     run_event(10).await;
     let first_failure = statistics(&host, &flaky).failing_since;
     assert!(first_failure.is_some());
+
     run_event(20).await;
     assert_eq!(statistics(&host, &flaky).failing_since, first_failure);
+
     run_event(1).await;
     let recovered = HandlerStatistics {
         succeeded: 1,
@@ -237,6 +245,7 @@ async fn scripts_and_conditions_use_the_current_tags_of_this_host_only() {
         .await
         .unwrap()
         .remove(0);
+
     for (kind, name, role) in [
         (MemberEventKind::Join, "a", "cache"),
         (MemberEventKind::Update, "a", "web"),
@@ -250,6 +259,7 @@ async fn scripts_and_conditions_use_the_current_tags_of_this_host_only() {
         host.deliver(&user_event(1)).await;
         host.settle().await;
     }
+
     assert_eq!(host.journal(), ["web", "web", "web"]);
     host.stop().await;
 }
@@ -260,6 +270,7 @@ async fn with_independent_order_a_slow_handler_delays_only_its_own_runs() {
     let host = start_host().await;
     let quick = handler("true");
     let mut slow = handler(&host.slow_command());
+
     for ltime in [1, 2] {
         slow.conditions.timeout = Some(TIMEOUT * ltime);
         let specs = vec![slow.clone(), quick.clone()];
@@ -267,6 +278,7 @@ async fn with_independent_order_a_slow_handler_delays_only_its_own_runs() {
         host.deliver(&user_event(ltime.into())).await;
         host.wait_for_slow_command().await;
     }
+
     wait_until("the quick handler is done", || {
         statistics(&host, &quick).succeeded == 2
     })
@@ -358,10 +370,12 @@ async fn snapshot_drops_the_runs_of_a_superseded_event_or_a_removed_handler() {
             }
         }
     };
+
     let superseded = receive_event().await;
     assert_eq!(host.entry_count(), 1);
     let reserved = host.handlers.reserve_runs(&superseded).await;
     assert_eq!(host.entry_count(), 2, "a run for each handler replaces the event");
+
     host.handlers.cancel_reserved_runs(reserved);
     assert_eq!(host.entry_count(), 0);
 
@@ -407,6 +421,7 @@ async fn script_from_before_the_restart_blocks_later_runs_unless_it_handles_a_qu
         let slow = handler_spec(json!({"command": previous.slow_command(), "on": "user:deploy"}));
         let later = handler_spec(json!({"command": "true", "on": "member-leave"}));
         let host = TestHost::start("a", ClusterState::Single, &[&slow, &later]).await;
+
         host.resume(Run {
             ltime,
             name: name.to_owned(),
@@ -417,6 +432,7 @@ async fn script_from_before_the_restart_blocks_later_runs_unless_it_handles_a_qu
             .await
             .is_ok();
         assert!(!is_idle);
+
         host.deliver(&member_event()).await;
         if blocks {
             sleep(5 * SHUTDOWN_POLL_INTERVAL).await;
@@ -595,6 +611,7 @@ async fn applying_a_directory_scan_resets_the_count_of_skipped_scans() {
             .into_values()
             .collect::<String>()
     };
+
     for _ in 0..directory::MAX_SETTLE_WAITS {
         assert_eq!(scan("first", true), "");
     }
@@ -623,15 +640,18 @@ async fn run_is_requeued_if_the_agent_stops_just_before_its_script_starts() {
         let slow = handler(&host.slow_command());
         host.reload(&[&slow]);
         host.become_ready();
+
         host.resume(stored_run_of(&slow, Stage::Waiting));
         let deadline = Instant::now() + TIMEOUT;
         while host.stored_stages() == [Stage::Waiting] && Instant::now() < deadline {
             tokio::task::yield_now().await;
         }
+
         let is_flushing = host.stored_stages() == [Stage::Started(None)];
         host.handlers.close().await;
         let stored = host.stored_stages();
         host.stop().await;
+
         if is_flushing {
             assert_eq!(stored, [Stage::Waiting]);
             return;
@@ -645,6 +665,7 @@ async fn run_is_requeued_if_the_agent_stops_just_before_its_script_starts() {
 async fn exit_of_a_query_script_from_before_the_restart_starts_no_queued_run() {
     let previous = start_host().await;
     let stage = leave_script_running(&previous, &query()).await;
+
     let host = start_host().await;
     let slow = handler(&host.slow_command());
     host.reload(&[&slow]);
@@ -656,10 +677,12 @@ async fn exit_of_a_query_script_from_before_the_restart_starts_no_queued_run() {
     host.deliver(&member_event()).await;
     host.deliver(&member_event()).await;
     host.wait_for_slow_command().await;
+
     let exits = Lines::with("has now exited");
     previous.stop().await;
     wait_until("the query's script has exited", || exits.count() == 1).await;
     sleep(SHUTDOWN_POLL_INTERVAL).await;
+
     let counters = statistics(&host, &slow);
     assert_eq!((counters.running, counters.queued), (1, 1));
     host.handlers.close().await;

@@ -1,6 +1,5 @@
 //! Decides when the script for a member or user event may start. It does no I/O, and no other code takes this
-//! decision. A *run* is one invocation of a handler for one event. A handler with `once` runs on a single
-//! host of the cluster.
+//! decision.
 //!
 //! * A handler runs one script at a time, in the order of the events. With [`Order::Sequential`], all
 //!   handlers together do. A script that has outlived the previous agent process counts as running.
@@ -10,6 +9,8 @@
 //!   snapshot works. During a leave, the *once jobs* still start: the stored runs of handlers with `once`.
 //!   With [`Order::Sequential`], so do the runs ahead of them.
 //! * No stored run overtakes a postponed one.
+//!
+//! See [`crate::events`] for the terms *run* and *stored run*.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -223,6 +224,7 @@ impl<L: Clone + Ord, J> Schedule<L, J> {
             }
             self.parked.insert(ticket, (lane, job, persistence));
         }
+
         let first_of_each = self.queue_heads();
         let is_due = |(.., persistence): &(Ticket, &L, Persistence)| self.is_ready_for(*persistence);
         let (ticket, lane, _) = match self.order {
@@ -233,6 +235,7 @@ impl<L: Clone + Ord, J> Schedule<L, J> {
                 .filter(|first @ (_, lane, _)| !self.running.contains(*lane) && is_due(first))
                 .min_by_key(|(ticket, ..)| *ticket),
         }?;
+
         let lane = lane.clone();
         self.mark_running(lane.clone());
         self.remove_slot(&lane, ticket).map(Step::Start)
@@ -335,6 +338,7 @@ mod tests {
                 uptime: Duration::from_secs(secs),
             })
         };
+
         prop_oneof![
             20 => (0..3_u8, persistence, prop::bool::weighted(0.2))
                 .prop_map(|(a, b, c)| Action::Arrive(a, b, c)),
@@ -390,7 +394,8 @@ mod tests {
                     if !open.is_empty() {
                         let run = which.get_mut(&mut open);
                         run.is_decided = true;
-                        let (ticket, job) = (run.ticket, is_ours.then_some((run.ticket, run.persistence)));
+                        let ticket = run.ticket;
+                        let job = is_ours.then_some((run.ticket, run.persistence));
                         self.schedule.fill(&run.lane, ticket, job);
                         self.waiting.retain(|run| is_ours || run.ticket != ticket);
                     }
@@ -464,6 +469,7 @@ mod tests {
                     self.last_once_job = self.last_once_job.max(Some(run.ticket));
                 }
             }
+
             while let Some(step) = self.schedule.poll() {
                 let (Step::Start(ticket) | Step::Skip(ticket)) = step;
                 let index = self.waiting.iter().position(|run| run.ticket == ticket);
@@ -478,6 +484,7 @@ mod tests {
                 }
                 self.waiting.remove(index);
             }
+
             assert_eq!(self.waiting.iter().find(|run| self.may_start(run)), None);
         }
     }
@@ -495,11 +502,13 @@ mod tests {
                 model.schedule.mark_running(lane);
                 model.running.push(lane);
             }
+
             let resumed = resumed.into_iter().map(|lane| Action::Arrive(lane, Persistence::Resumed, false));
             for action in resumed.chain(actions).chain([Action::UpdateReadiness(READY)]) {
                 model.apply(action);
                 model.poll_and_check();
             }
+
             for _ in 0..100 {
                 for action in [Action::Decide(first, true), Action::Exit(first)] {
                     model.apply(action);
@@ -507,6 +516,7 @@ mod tests {
                 }
             }
             prop_assert!(model.waiting.iter().all(|run| model.is_postponed(run)));
+
             model.apply(Action::Close);
             model.poll_and_check();
             prop_assert_eq!(model.waiting, []);
@@ -601,6 +611,7 @@ mod tests {
             };
             queue(&mut schedule, 0, "plain", Persistence::Stored);
             queue(&mut schedule, JOBS, "job", job);
+
             schedule.exempt_from_shutdown([JOBS].into());
             schedule.begin_shutdown(true);
             assert_eq!(steps(&mut schedule), expected, "{order:?}, {job:?}");

@@ -1,6 +1,7 @@
-//! Logs the once jobs that this host skips although peers may expect it to run them. A *once job* is a run of
-//! a handler with `once`, which executes on a single host of the cluster, its *owner*. A host that catches up
+//! Logs the once jobs that this host skips although peers may expect it to run them. A host that catches up
 //! on missed events can skip hundreds, so they are summarised in one log line for each reason.
+//!
+//! See [`crate::events`] for the terms *once job* and *owner*.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -38,6 +39,7 @@ impl SkippedJobs {
         let (Some(_), Event::User { name, ltime, .. }) = (handler.spec.conditions.once, event) else {
             return;
         };
+
         let mut skipped = self.0.borrow_mut();
         if skipped.is_empty() {
             let this = Rc::clone(self);
@@ -46,6 +48,7 @@ impl SkippedJobs {
                 this.flush_to_log();
             });
         }
+
         let jobs = skipped.entry(reason).or_default();
         jobs.count += 1;
         if jobs.names.len() < MAX_JOBS_PER_LINE {

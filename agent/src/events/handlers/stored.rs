@@ -6,8 +6,7 @@
 //! For that wait, a run for a member event is stored too, but only while its script runs. So is a run for a
 //! query with a timeout, which the new agent enforces without delaying other runs.
 //!
-//! A *run* is one invocation of a handler for one event. A *once job* is a run of a handler with `once`,
-//! which executes on a single host of the cluster, its *owner*. A *plain run* is a run of any other handler.
+//! See [`crate::events`] for the terms *run*, *plain run*, *once job* and *owner*.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
@@ -117,6 +116,7 @@ impl Handlers {
             .into_iter()
             .filter_map(with_stage)
             .collect();
+
         let reserved = shared.edit_stored_runs(|edit| {
             edit.remove_arrival(event);
             let add = |(handler, stage): (Rc<Handler>, Stage)| {
@@ -161,6 +161,7 @@ impl Handlers {
             };
             self.recover_interrupted_run(id, &run, repeat);
         }
+
         let mut resumed = 0;
         let mut dropped = BTreeMap::<&str, usize>::new();
         for (id, run) in &waiting {
@@ -174,6 +175,7 @@ impl Handlers {
                 self.shared.remove_stored_run(Some(*id));
                 continue;
             };
+
             resumed += 1;
             let job = Job {
                 resumed_stage: Some(run.stage.clone()),
@@ -187,6 +189,7 @@ impl Handlers {
                 job.enqueue(&self.shared);
             }
         }
+
         for (label, runs) in dropped {
             warn!(target: "agent", "Dropping queued runs of handler '{label}', which is no longer configured: {runs}");
         }
@@ -203,6 +206,7 @@ impl Handlers {
             None => Stage::Waiting,
         };
         let matched = self.matching_handlers(event);
+
         let ids = self.shared.edit_stored_runs(|edit| {
             edit.remove(id);
             let runs = matched
@@ -210,6 +214,7 @@ impl Handlers {
                 .map(|(handler, ..)| handler.stored_run(event, stage(handler)));
             runs.map(|run| edit.add(run?)).collect::<Vec<_>>()
         });
+
         for ((handler, event), id) in matched.into_iter().zip(ids.unwrap_or_default()) {
             let mut job = Job::new(handler, event, id);
             job.resumed_stage = Some(stage(&job.handler));
@@ -234,6 +239,7 @@ impl Handlers {
             forget(&self.shared);
             return;
         };
+
         let event = (run.ltime != NO_LTIME).then(|| run.event());
         let found = self.find_handler(wanted, event.as_ref());
         let ltime = event.as_ref().map(|_| format!(" (Lamport time {})", run.ltime));
@@ -244,6 +250,7 @@ impl Handlers {
         if repeat == RepeatPolicy::Now {
             warn!(target: "agent", "{what}. It had started during the leave, and may have failed. Running it again");
         }
+
         let Some(process) = process.clone().filter(survivor::is_running) else {
             if repeat == RepeatPolicy::Now {
                 forget(&self.shared);
@@ -263,9 +270,11 @@ impl Handlers {
             forget(&self.shared);
             return;
         };
+
         let blocks = !run.is_query();
         let effect = if blocks { ". Later runs wait for it" } else { "" };
         warn!(target: "agent", "{what}, and is still running as process {}{effect}", process.id);
+
         let own_limit = found.as_ref().and_then(|handler| handler.spec.conditions.timeout);
         let limit = own_limit.or(self.shared.default_timeout.get());
         let lane = found
@@ -276,6 +285,7 @@ impl Handlers {
             shared.update_schedule(|schedule| schedule.mark_running(lane.clone()));
         }
         found.as_ref().inspect(|handler| increment(&handler.running));
+
         self.shared.spawn(async move {
             tokio::select! {
                 has_timed_out = survivor::adopt(&process, limit) => {
@@ -288,6 +298,7 @@ impl Handlers {
                 // This agent is stopping too. The run stays stored, so the next agent continues the wait.
                 () = shared.wait_until_stopped() => {}
             }
+
             if !survivor::is_running(&process) {
                 info!(target: "agent", "{what}, and has now exited; its result is unknown");
             }
@@ -420,11 +431,13 @@ impl Job {
         ) else {
             return;
         };
+
         if self.resumed_stage.is_none()
             && run.ltime >= shared.node.read(Node::fetched_before).await.unwrap_or(0)
         {
             return;
         }
+
         let flushed = shared.edit_stored_runs(|edit| {
             edit.replace(id, run);
             edit.flushed()
@@ -493,6 +506,7 @@ mod tests {
         // The scripts are gone: their process ID now belongs to this test, which started at another time.
         let own = survivor::identify_process(std::process::id(), None).unwrap();
         let this_boot = format!("{}1", own.birth);
+
         for (ltime, name, birth, ended) in [
             (1, "deploy", "last-boot 1", 1),
             (1, "deploy", &this_boot, 0),
@@ -501,6 +515,7 @@ mod tests {
             let host = TestHost::start("a", ClusterState::Single, &[&job]).await;
             let mut process = own.clone();
             process.birth = birth.to_owned();
+
             host.resume(Run {
                 ltime,
                 name: name.to_owned(),
@@ -525,12 +540,14 @@ mod tests {
             process.birth = birth.to_owned();
             stored_run_of(&job, Stage::Started(Some(process)))
         };
-        let (killed, exited) = (started("last-boot 1"), started(&format!("{}1", own.birth)));
+        let killed = started("last-boot 1");
+        let exited = started(&format!("{}1", own.birth));
         let queued = stored_run_of(&job, Stage::Waiting);
         let tied = Run {
             payload: Payload::Own(b"other".to_vec()),
             ..queued.clone()
         };
+
         for (entries, repeats, case) in [
             ([&queued, &killed], 1, "the host has rebooted"),
             ([&queued, &exited], 1, "only the agent has restarted"),
@@ -544,8 +561,10 @@ mod tests {
             let host = TestHost::start("a", ClusterState::Single, &[&job]).await;
             let lines = crate::logged::Lines::with("Running it again");
             let entries = entries.map(|run| (host.store_run(run.clone()), Arc::new(run.clone())));
+
             host.handlers.resume(entries.into());
             host.become_ready();
+
             assert_eq!((host.settle().await, host.stored_stages()), (1, vec![]), "{case}");
             assert_eq!(lines.count(), repeats, "{case}");
             host.stop().await;
@@ -559,6 +578,7 @@ mod tests {
         let plain = handler_spec(json!({"command": "true"}));
         let own = survivor::identify_process(std::process::id(), None).unwrap();
         let this_boot = format!("{}1", own.birth);
+
         for (earlier, birth, runs) in [
             (Stage::Waiting, "last-boot 1", 1),
             (Stage::Waiting, &this_boot, 0),
@@ -571,8 +591,10 @@ mod tests {
             let entries =
                 [earlier.clone(), Stage::Started(Some(process))].map(|stage| stored_run_of(&plain, stage));
             let entries = entries.map(|run| (host.store_run(run.clone()), Arc::new(run)));
+
             host.handlers.resume(entries.into());
             host.become_ready();
+
             assert_eq!(
                 (host.settle().await, host.stored_stages()),
                 (runs, vec![]),
@@ -626,7 +648,9 @@ mod tests {
         };
         assert_eq!(peer.node.handle.command(event).await, Ok(Answer::Done));
         host.node.join(&peer.node).await;
-        let (before_join, after_join) = (1, 100);
+
+        let before_join = 1;
+        let after_join = 100;
         for (ltime, resumed, stage) in [
             (after_join, None, Stage::Waiting),
             (before_join, None, Stage::Started(None)),
@@ -638,6 +662,7 @@ mod tests {
                 resumed_stage: resumed,
                 ..Job::new(handler, user_event(ltime), Some(id))
             };
+
             run.persist_start_if_possibly_repeated(&host.handlers.shared)
                 .await;
             assert_eq!(

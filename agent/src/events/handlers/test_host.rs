@@ -40,7 +40,8 @@ pub(super) struct TestHost {
 
 impl TestHost {
     pub async fn start(name: &str, cluster: ClusterState, specs: &[&HandlerSpec]) -> TestHost {
-        let (directory, mut snapshot) = (tempfile::tempdir().unwrap(), None);
+        let directory = tempfile::tempdir().unwrap();
+        let mut snapshot = None;
         let failed: &[&str] = match cluster {
             ClusterState::MostlyFailed => &["x", "y"],
             _ => &[],
@@ -51,12 +52,14 @@ impl TestHost {
             snapshot = config.restored.watch.clone();
         });
         let node = node.await;
+
         let mut handlers = Handlers::new(node.handle.clone(), name.to_owned(), RpcAccess::default());
         if cluster == ClusterState::Unreachable {
             Rc::get_mut(&mut handlers.shared).unwrap().rejoin_timeout = Duration::from_millis(10);
         }
         let snapshot = snapshot.unwrap();
         handlers.attach_snapshot(&snapshot);
+
         let host = TestHost {
             handlers,
             node,

@@ -53,6 +53,7 @@ impl Output {
                 }
             }
         };
+
         std::thread::Builder::new()
             .name("handler-output".to_string())
             .spawn(read)?;

@@ -32,6 +32,7 @@ async fn outcome_has_the_output_and_exit_status_of_the_script() {
         "\"{}\" \"one two\" x",
         batch.display().to_string().replace('\\', "/")
     );
+
     let table = [
         (Shell::System, "echo a& echo b 1>&2& echo c", "a\nb \nc\n", Ok(())),
         (Shell::System, "echo %SERF_EVENT%", "user\n", Ok(())),
@@ -57,11 +58,13 @@ async fn outcome_has_the_output_and_exit_status_of_the_script() {
             Err(Failure::ExitStatus(3)),
         ),
     ];
+
     for (shell, command, output, result) in table {
         let outcome = run_for(shell, command, Some(Duration::from_secs(60))).await;
         assert_eq!(String::from_utf8_lossy(&outcome.output), output, "{command}");
         assert_eq!(outcome.result, result, "{command}");
     }
+
     for command in ["nosuchprogram x", "\"", ""] {
         let outcome = run_for(Shell::None, command, None).await;
         assert!(

@@ -80,6 +80,7 @@ pub(super) fn choose_keys(survey: &Survey, options: &Options) -> Result<Rotation
     if known.len() != survey.keys.len() {
         return Err("members have a key of an unknown type; use a newer version of fyrd".into());
     }
+
     let new = match (&options.new, known.as_slice()) {
         (Some(word), _) => survey.resolve_key(word)?,
         (None, [only]) => generate(options.cipher, only.cipher())?,
@@ -94,6 +95,7 @@ pub(super) fn choose_keys(survey: &Survey, options: &Options) -> Result<Rotation
             .into());
         }
     };
+
     let others: Vec<Key> = known.into_iter().filter(|key| **key != new).cloned().collect();
     let old = if options.old.is_empty() {
         if others.len() > 1 {
@@ -128,6 +130,7 @@ pub(super) fn choose_keys(survey: &Survey, options: &Options) -> Result<Rotation
     if old.contains(&new) {
         return Err(format!("{} cannot be both the new key and an old one", display_name(&new)).into());
     }
+
     let fallback = match others.as_slice() {
         [only] if survey.all_members_hold_key(only) => Some(only.clone()),
         _ => None,
@@ -192,6 +195,7 @@ pub mod tests {
             (&[(K2, 3)], options(Some(K2), &[K1]), Ok((&[K1], None))),
             (&[("rot13:AAAA", 3)], options(Some(K2), &[]), Err("of an unknown type")),
         ];
+
         for (held, options, expected) in table {
             match (choose_keys(&survey(held, 3, &[]), &options), expected) {
                 (Ok(choice), Ok((old, fallback))) => {

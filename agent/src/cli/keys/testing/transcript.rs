@@ -89,6 +89,7 @@ impl Transcript {
             Request::RotateWithout(body) => format!("{} {}", body.step, body.members.join(" ")),
             _ => return,
         };
+
         self.record("request: ", &text);
     }
 }
@@ -110,6 +111,7 @@ impl Write for Writer {
 fn describe_rotation(request: &RotateRequest) -> String {
     let old: Vec<&str> = request.old.iter().map(|key| key.as_str()).collect();
     let mut text = format!("{:?}", request.action);
+
     for (name, value) in [
         ("key", request.key.to_string()),
         ("old", old.join(",")),

@@ -1,8 +1,6 @@
 //! The complete output and requests of `install`, `use` and `remove`.
 //!
-//! A *held-back* key is the key of an unfinished rotation, which members have installed but list only by
-//! fingerprint. A *recovery token* is the cluster key, encrypted for one host's public *host key*. A *grant*
-//! allows an offline host to fetch its token automatically when it returns.
+//! See [`crate::cli::keys`] for the terms *held-back key*, *host key*, *recovery token* and *grant*.
 
 use super::*;
 use crate::rpc::types::OwnKeyReport;
@@ -45,6 +43,7 @@ fn key_install_reports_left_and_failed_members_that_miss_the_key() {
 #[test]
 fn key_change_warns_about_members_that_could_be_locked_out() {
     let mut agent = cluster_with_warnings();
+
     agent
         .run(&format!("use {}", fingerprint(K2)))
         .transcript
@@ -57,6 +56,7 @@ fn key_change_warns_about_members_that_could_be_locked_out() {
          stderr: These members did not answer: c (left). They are locked out * 'fyrd keys token NAME' *
          stderr: Warning: b will lose this change at the next restart: *",
         );
+
     agent.run(&format!("remove {K3}")).transcript.assert_is(
         "==> Removing key on all members...
          request: list
@@ -82,12 +82,14 @@ fn reselecting_the_current_primary_key_prints_no_warning_about_offline_hosts() {
 fn serf_compatible_flags_behave_like_the_subcommands() {
     let mut agent = cluster_with_warnings();
     agent.keys.keys = None;
+
     agent.run(&format!("-install={K2}")).transcript.assert_is(
         "==> Installing key on all members...
          request: install <K2>
          ==> Successfully installed key!
          stderr: c has left and will not receive the new key. *",
     );
+
     agent.run(&format!("-remove={K3}")).transcript.assert_is(
         "==> Removing key on all members...
          request: list
@@ -97,6 +99,7 @@ fn serf_compatible_flags_behave_like_the_subcommands() {
          stderr: These members did not answer: c (left). *
          stderr: Warning: b will lose this change at the next restart: *",
     );
+
     // The mock lists the keys in every response, so the command prints them after the change.
     let mut agent = MockAgent::new();
     agent
@@ -343,12 +346,14 @@ fn cancelling_an_unfinished_rotation_reports_whether_all_members_confirmed() {
         stopped(StopCause::Timeout),
     ]
     .into();
+
     let command = format!("remove -force {}", fingerprint(K3).to_uppercase());
     agent.run(&command).transcript.assert_is(
         "==> Removing held-back key K3 from all members...
          request: Withdraw key=K3 force
          ==> Successfully removed key!",
     );
+
     agent
         .run(&format!("remove {}", fingerprint(K3)))
         .transcript
@@ -358,6 +363,7 @@ fn cancelling_an_unfinished_rotation_reports_whether_all_members_confirmed() {
          in doubt: c failed
          error: Error removing key: not every member answered. *",
         );
+
     agent.changes.clear();
     assert!(!agent.run("remove hand").is_ok);
     assert!(agent.run(&format!("remove {}", fingerprint(K2))).is_ok);
@@ -372,20 +378,24 @@ fn key_change_with_the_here_flag_prints_the_local_keyring() {
         fingerprint: fingerprint(key),
         held_back,
     };
+
     let mut agent = MockAgent::new();
     agent.set_stat(stats::DOUBTS, "no seed has answered");
     agent.own_keys = vec![own_key(K2, true), own_key(K1, false)];
+
     agent.run("use -here").transcript.assert_is(
         "request: use -here
          K2 aes encrypts held back
          K1 aes decrypts",
     );
+
     agent.own_keys = vec![own_key(K2, false)];
     agent.run("use -here").transcript.assert_is(
         "request: use -here
          K2 aes encrypts
          stderr: Nothing was changed: *",
     );
+
     agent.set_stat(stats::KEY_WARNING, "the keyring cannot be written");
     agent.hosts.revocations.push("c by b".to_owned());
     agent.run("remove -here").transcript.assert_is(

@@ -1,7 +1,6 @@
 //! The complete output of `list`, `hosts` and `token`.
 //!
-//! A *held-back* key is the key of an unfinished rotation, which members have installed but list only by
-//! fingerprint. A *recovery token* is the cluster key, encrypted for one host's public *host key*.
+//! See [`crate::cli::keys`] for the terms *held-back key*, *host key* and *recovery token*.
 
 use serde_json::{Value, json};
 
@@ -50,6 +49,7 @@ fn key_list_columns_depend_on_the_print_flag_and_the_terminal() {
         agent.is_screen = is_screen;
         agent.keys = listing(&[K1]);
         agent.keys.primary_keys = Some(vec![(K1.to_owned().into(), users)]);
+
         agent.run(command).transcript.assert_is(&format!(
             "==> Asking all members for installed keys...
              request: list
@@ -159,7 +159,9 @@ fn json_host_listing_derives_the_fields_that_an_older_agent_omits() {
         has_left: true,
         ..host_report("d", "revoked", LONG_AGO)
     });
+
     let json: Value = serde_json::from_str(&agent.run("hosts -format=json").stdout).unwrap();
+
     let hosts = json["hosts"].as_array().unwrap().iter();
     let found: Value = hosts
         .map(|host| json!([host["status"], host["state"], host["fingerprint"]]))

@@ -1,7 +1,6 @@
 //! The complete output and requests of `rotate`, with an agent that runs the rotation.
 //!
-//! A *recovery token* is the cluster key, encrypted for one host's public *host key*. A *grant* allows an
-//! offline host to fetch its token automatically when it returns.
+//! See [`crate::cli::keys`] for the terms *host key*, *recovery token* and *grant*.
 
 use super::*;
 use crate::rpc::types::{RotationPrimary, RotationStage};
@@ -39,6 +38,7 @@ fn rotation_prints_each_stage_and_each_warning_once() {
             ..response_with_event(RotateEvent::Done)
         },
     ]);
+
     agent.run(&format!("rotate {K2}")).transcript.assert_is(
         "request: Start
          stderr: d has left and will not receive the new key. *
@@ -101,6 +101,7 @@ fn offline_flag_prints_recovery_tokens_before_the_old_key_is_removed() {
         .insert("c".to_owned(), "token-for-c".to_owned());
     agent.rotation_state.behind.insert("d".to_owned());
     agent.rotation_state.granted.insert("granted".to_owned());
+
     agent
         .run(&format!("rotate -offline=1h {K2}"))
         .transcript
@@ -177,6 +178,7 @@ fn rotation_that_stops_while_listing_keys_reports_that_nothing_was_changed() {
     ] {
         let mut agent = rotation_leader(&[K1]);
         agent.rotation_responses[0] = stopped(cause);
+
         agent.run("rotate").transcript.assert_is(&format!(
             "request: Start
              in doubt: c failed
@@ -191,6 +193,7 @@ fn rotation_that_stops_while_listing_keys_reports_that_nothing_was_changed() {
 fn stopped_rotation_reports_which_keys_the_members_have_and_use() {
     use RotationPrimary::{Mixed, New, Restored, Unchanged};
     use RotationStage::{Install, Remove, Use};
+
     for (stage, primary, problem, state) in [
         (
             Install,
@@ -225,6 +228,7 @@ fn stopped_rotation_reports_which_keys_the_members_have_and_use() {
             members: 3,
             ..stopped(StopCause::Timeout)
         };
+
         agent.run(&format!("rotate {K2}")).transcript.assert_is(&format!(
             "request: Start
              ==> Rotating from K1 *
@@ -250,6 +254,7 @@ fn stopped_rotation_gives_advice_specific_to_the_cause() {
         reason: "the keyring has changed".to_owned(),
         ..stopped(StopCause::Error)
     };
+
     for (response, ending) in [
         (
             Some(unsaved),
@@ -279,6 +284,7 @@ fn stopped_rotation_gives_advice_specific_to_the_cause() {
         agent.stops_during_rotation = true;
         agent.rotation_responses.truncate(1);
         agent.rotation_responses.extend(response);
+
         agent.run(&format!("rotate {K2}")).transcript.assert_is(&format!(
             "request: Start
              ==> Rotating from K1 *
@@ -373,6 +379,7 @@ fn rotation_with_excluded_hosts_refuses_to_lock_out_most_live_members() {
         .hosts
         .hosts
         .push(host_report("revoked", "revoked", LONG_AGO));
+
     agent.run("rotate -without=thief").transcript.assert_is(
         "stderr: Warning: the new key cancels the pending grants of away. *
          request: hosts *
@@ -384,6 +391,7 @@ fn rotation_with_excluded_hosts_refuses_to_lock_out_most_live_members() {
          no token: former no longer a member; *
          error: Error rotating keys: only 0 other hosts would get the new key, and 1 live member not named *",
     );
+
     for (command, error) in [
         ("rotate -without=a", "This host will not: named by -without"),
         ("rotate -without=b -cipher=rot13", "Unknown cipher 'rot13'"),
@@ -391,6 +399,7 @@ fn rotation_with_excluded_hosts_refuses_to_lock_out_most_live_members() {
         let outcome = agent.run(command);
         assert!(outcome.stderr.contains(error), "{outcome:?}");
     }
+
     agent.hosts.hosts.remove(0);
     let outcome = agent.run("rotate -without=thief");
     assert!(

@@ -57,6 +57,7 @@ impl Service {
                 format!("the cluster name '{cluster}' is too long, the limit is {most} bytes").into(),
             );
         }
+
         let service = format!("{labels}._tcp.local");
         // The name may be truncated, because here it only has to be valid and unique.
         let node = &node[..node.floor_char_boundary(MAX_NODE_NAME_BYTES.min(node.len()))];
@@ -83,6 +84,7 @@ impl Service {
         if !is_query {
             return None;
         }
+
         let mut answers: Vec<ResourceRecord<'static>> = Vec::new();
         let mut unicast = false;
         for question in asked.questions.iter().take(QUESTIONS_MAX) {
@@ -100,6 +102,7 @@ impl Service {
         if answers.is_empty() {
             return None;
         }
+
         let mut reply = Packet::new_reply(if unicast { asked.id() } else { 0 });
         reply.set_flags(PacketFlag::AUTHORITATIVE_ANSWER);
         reply.answers = answers;
@@ -110,6 +113,7 @@ impl Service {
         let wants = |types: &[TYPE]| kind == QTYPE::ANY || types.iter().any(|one| kind == QTYPE::TYPE(*one));
         let asked = lowercase_name(asked);
         let mut records = Vec::new();
+
         if asked == SERVICE_ENUMERATION_NAME && wants(&[TYPE::PTR]) {
             records.push(record(
                 &dns_name(SERVICE_ENUMERATION_NAME),
@@ -120,6 +124,7 @@ impl Service {
         if all {
             records.push(record(&self.service, RData::PTR(PTR(self.instance.clone()))));
         }
+
         let is_instance = asked == lowercase_name(&self.instance);
         let is_host = asked == lowercase_name(&self.host);
         if all || (is_instance && wants(&[TYPE::SRV])) {
@@ -131,6 +136,7 @@ impl Service {
             };
             records.push(record(&self.instance, RData::SRV(srv)));
         }
+
         let (address_type, address) = match self.ip {
             IpAddr::V4(ip) => (TYPE::A, RData::A(ip.into())),
             IpAddr::V6(ip) => (TYPE::AAAA, RData::AAAA(ip.into())),
@@ -138,6 +144,7 @@ impl Service {
         if all || (is_instance && wants(&[TYPE::SRV, address_type])) || (is_host && wants(&[address_type])) {
             records.push(record(&self.host, address));
         }
+
         if all || (is_instance && wants(&[TYPE::TXT])) {
             let text = format!("Serf '{}' cluster", self.cluster);
             if let Ok(txt) = TXT::new().with_string(&text) {
@@ -153,12 +160,14 @@ impl Service {
         if !packet.has_flags(PacketFlag::RESPONSE) {
             return None;
         }
+
         let mut reply = Reply {
             from: from.ip(),
             instances: Vec::new(),
             services: Vec::new(),
             addresses: Vec::new(),
         };
+
         for record in packet.answers.iter().chain(&packet.additional_records) {
             let owner = lowercase_name(&record.name);
             match &record.rdata {
@@ -238,6 +247,7 @@ impl DiscoveryRound {
             get_or_insert_bounded(&mut self.instances, key.clone(), ResolutionState::NameKnown);
             named.insert(key, instance);
         }
+
         let from = reply.from;
         for (instance, port, host) in reply.services {
             let its = reply.addresses.iter().filter(|(of, _)| *of == host);
@@ -250,18 +260,21 @@ impl DiscoveryRound {
             };
             get_or_insert_bounded(&mut self.services, instance, target);
         }
+
         for (host, addr) in reply.addresses {
             let addrs = get_or_insert_bounded(&mut self.addresses, (from, host), Vec::new());
             if let Some(addrs) = addrs.filter(|addrs| addrs.len() < 4 && !addrs.contains(&addr)) {
                 addrs.push(addr);
             }
         }
+
         let mut found = Vec::new();
         let mut questions = Vec::new();
         for (instance, progress) in &mut self.instances {
             if *progress == ResolutionState::Resolved {
                 continue;
             }
+
             let target = self.services.get(instance).filter(|target| target.port != 0);
             let addr = target.and_then(|target| {
                 let others = || self.addresses.get(&(target.sender, target.host.clone()));
@@ -271,6 +284,7 @@ impl DiscoveryRound {
                 addr.set_port(target.port);
                 Some(addr)
             });
+
             if let Some(addr) = addr {
                 found.push(addr);
                 *progress = ResolutionState::Resolved;
@@ -393,7 +407,9 @@ mod tests {
             });
             types.collect::<Vec<_>>().join(" ")
         };
-        let (instance, service) = ("n1._serf_testc._tcp.local", "_serf_testc._tcp.local");
+
+        let instance = "n1._serf_testc._tcp.local";
+        let service = "_serf_testc._tcp.local";
         #[rustfmt::skip]
         let table = [
             (service, TYPE::PTR.into(), "PTR SRV A TXT"), (service, QTYPE::ANY, "PTR SRV A TXT"), (service, TYPE::A.into(), ""),
@@ -404,6 +420,7 @@ mod tests {
             (instance, TYPE::A.into(), "A"), (instance, TYPE::AAAA.into(), ""), ("n2._serf_testc._tcp.local", QTYPE::ANY, ""),
             ("host1", TYPE::A.into(), "A"), ("host2", TYPE::A.into(), ""),
         ];
+
         for (text, kind, expected) in table {
             assert_eq!(answered(text, kind), expected, "{text} {kind:?}");
         }
@@ -436,13 +453,16 @@ mod tests {
 
     #[test]
     fn mdns_records_may_arrive_in_several_packets() {
-        let (me, other) = (service("me", "10.0.0.1"), service("other", "10.0.0.2"));
+        let me = service("me", "10.0.0.1");
+        let other = service("other", "10.0.0.2");
         let mut pointer = Packet::new_reply(0);
         pointer.answers = vec![record(&other.service, RData::PTR(PTR(other.instance.clone())))];
         let pointer = pointer.build_bytes_vec().unwrap();
+
         let mut round = DiscoveryRound::default();
         let (found, questions) = round.add_reply(me.read_reply(sender_addr(), &pointer).unwrap());
         assert_eq!((found.len(), questions.len()), (0, 1));
+
         // A repeated answer causes no second question.
         assert!(
             round
@@ -450,6 +470,7 @@ mod tests {
                 .1
                 .is_empty()
         );
+
         let answer = other.answer(&questions[0]).unwrap();
         let (found, _) = round.add_reply(me.read_reply(sender_addr(), &answer).unwrap());
         assert_eq!(found, ["10.0.0.2:7946".parse().unwrap()]);
@@ -468,11 +489,14 @@ mod tests {
             let packet = of.answer(question).unwrap();
             me.read_reply(from.parse().unwrap(), &packet).unwrap()
         };
-        let (b, c) = (service("b", "10.0.0.2"), service("c", "10.0.0.3"));
+        let b = service("b", "10.0.0.2");
+        let c = service("c", "10.0.0.3");
+
         let mut round = DiscoveryRound::default();
         let query = me.query(1).unwrap();
         let (found, _) = round.add_reply(answer(&b, "10.0.0.2:5353", &query));
         assert_eq!(found, ["10.0.0.2:7946".parse().unwrap()]);
+
         // The answers come through a proxy, or from another address of the host.
         for from in ["10.0.0.2:5353", "10.9.0.3:5353"] {
             let mut round = DiscoveryRound::default();
@@ -480,6 +504,7 @@ mod tests {
             let (found, _) = round.add_reply(answer(&c, from, &query));
             assert_eq!(found, ["10.0.0.3:7946".parse().unwrap()], "{from}");
         }
+
         // The address and the service come in different answers.
         let mut round = DiscoveryRound::default();
         let packet = |of: &Service, record: ResourceRecord<'static>, from: &str| {
@@ -491,10 +516,12 @@ mod tests {
         };
         let srv = |of: &Service| of.matching_records(&of.instance, TYPE::SRV.into()).remove(0);
         let a = |of: &Service| of.matching_records(&of.host, TYPE::A.into()).remove(0);
+
         assert!(round.add_reply(packet(&b, a(&b), "10.0.0.2:5353")).0.is_empty());
         assert!(round.add_reply(packet(&c, srv(&c), "10.0.0.3:5353")).0.is_empty());
         let (found, _) = round.add_reply(packet(&c, a(&c), "10.0.0.3:5353"));
         assert_eq!(found, ["10.0.0.3:7946".parse().unwrap()]);
+
         // Of several addresses, the source of the answer is chosen.
         let mut packet = Packet::new_reply(0);
         let pointer = record(&c.service, RData::PTR(PTR(c.instance.clone())));
@@ -509,7 +536,8 @@ mod tests {
 
     #[test]
     fn link_local_addresses_get_the_scope_of_the_receiving_link() {
-        let (me, other) = (service("me", "10.0.0.1"), service("other", "fe80::2"));
+        let me = service("me", "10.0.0.1");
+        let other = service("other", "fe80::2");
         let answer = other.answer(&me.query(1).unwrap()).unwrap();
         let reply = me
             .read_reply("[fe80::2%3]:5353".parse().unwrap(), &answer)
@@ -542,6 +570,7 @@ mod tests {
                 "c".repeat(58)
             )
         );
+
         let long = Service::new("c", &"\u{fc}".repeat(128), &"h".repeat(300), ip, 1).unwrap();
         let answer = long.answer(&long.query(1).unwrap()).unwrap();
         assert_eq!(
@@ -567,6 +596,7 @@ mod tests {
                 packet[at] = value;
             }
             let cut = cut.index(packet.len() + 1);
+
             for packet in [&packet[..], &packet[..cut], &noise] {
                 me.answer(packet);
                 if let Some(reply) = me.read_reply(sender_addr(), packet) {

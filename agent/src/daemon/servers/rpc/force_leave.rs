@@ -30,8 +30,10 @@ pub(super) async fn force_leave_failed_members(
         let old = all.filter(|(_, since)| now.since(*since) >= age);
         old.map(|(member, _)| Arc::clone(&member.name)).collect()
     };
+
     let mut names = agent.0.driver.read(failed).await.map_err(|_| SHUTDOWN_ERROR)?;
     names.sort();
+
     for batch in names.chunks(MAX_CONCURRENT_LEAVES) {
         let mut running = JoinSet::new();
         for name in batch {

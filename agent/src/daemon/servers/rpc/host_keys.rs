@@ -24,11 +24,13 @@ pub(super) async fn handle_request(
             .grant(&request.tokens, std::time::Duration::from_secs(seconds))
             .await?;
     }
+
     let tokens = if request.tokens.is_empty() {
         Default::default()
     } else {
         recovery_token::tokens(hosts, address, request.tokens).await?
     };
+
     let exclusion = Exclusion {
         without: request.without.into_iter().collect(),
         since: request.since,
@@ -37,6 +39,7 @@ pub(super) async fn handle_request(
     let has_cutoff = !exclusion.since.is_empty();
     let listing = hosts.list(has_cutoff.then_some(&exclusion)).await?;
     let usable = hosts.trusted().await?;
+
     let report = |host: ListedHost| {
         let (confirmed_by, confirmed_on) = host.confirmed.unwrap_or_default();
         HostReport {

@@ -106,6 +106,7 @@ impl Backend for Agent {
             name: handler.name,
             ignored: String::new(),
         });
+
         let ignored = ignored.into_iter().map(|file| HandlerReport {
             name: file
                 .path

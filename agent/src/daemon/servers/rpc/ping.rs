@@ -53,6 +53,7 @@ pub(super) async fn ping(driver: &Handle, request: PingRequest) -> Result<Vec<Pi
             None => break,
         }
     }
+
     results.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(results)
 }
@@ -89,6 +90,7 @@ fn to_ping_result(report: &PingReport, advertised: SocketAddr, is_rpc_port: bool
         TcpResult::Answered(time) => Some(micros(time)),
         _ => None,
     };
+
     let seen = verdict::PingObservations {
         udp_answered: report.udp.is_some(),
         full_size_udp_answered: report.full_udp.is_some(),
@@ -99,6 +101,7 @@ fn to_ping_result(report: &PingReport, advertised: SocketAddr, is_rpc_port: bool
         lost_datagrams: report.sent - report.answered,
     };
     let faults = verdict::diagnose(&seen);
+
     PingResult {
         address: report.to.to_string(),
         answered: report.answered,

@@ -50,6 +50,7 @@ pub(super) async fn rotate(
     let hosts = agent.0.host_keys.as_ref();
     let timeout = Duration::from_nanos(request.timeout);
     let members = request.members.iter().cloned().collect();
+
     let command = match request.action {
         RotateAction::Start => {
             info!(target: "agent", "Initiating key rotation");
@@ -104,10 +105,12 @@ pub(super) async fn rotate(
             });
         }
     };
+
     let rotation = slot.as_mut().ok_or(NOT_STARTED_ERROR)?;
     if let Some(command) = command {
         rotation.command(command).await?;
     }
+
     let mut response = rotation
         .progress(PROGRESS_TIMEOUT)
         .await?
@@ -129,6 +132,7 @@ pub(super) async fn run_client_driven_step(
     let driver = &agent.0.driver;
     let hosts = agent.0.host_keys.as_ref().ok_or(NO_HOST_KEYS_ERROR)?;
     let mut answer = RotateWithoutResponse::default();
+
     let step = match step {
         "begin" => {
             *slot = None;
@@ -147,13 +151,16 @@ pub(super) async fn run_client_driven_step(
         }
         step => Step::parse(step).ok_or_else(|| format!("unknown rotation step '{step}'"))?,
     };
+
     let rotation = slot.as_mut().ok_or(NOT_STARTED_ERROR)?;
     if !rotation.is_stepwise() {
         return Err("the rotation on this connection advances automatically".into());
     }
+
     info!(target: "agent", "Rotating the key (hosts: {}): {}", members.len(), step.as_str());
     let members = members.into_iter().collect();
     rotation.command(Command::Step { step, members }).await?;
+
     loop {
         match rotation.progress(PROGRESS_TIMEOUT).await? {
             Some(Progress::Stepped(doubts)) => answer.doubts = reasons_by_member(doubts),
@@ -238,6 +245,7 @@ fn set_stop_details(response: &mut RotateResponse, stop: Stop) {
     if let Some(stage) = stop.stage {
         set_stage(response, stage);
     }
+
     response.superseded = stop.cause == Cause::Superseded;
     (response.cause, response.reason) = match stop.cause {
         Cause::Timeout => (StopCause::Timeout, String::new()),
@@ -256,6 +264,7 @@ fn set_stop_details(response: &mut RotateResponse, stop: Stop) {
         Primary::New => RotationPrimary::New,
         _ => RotationPrimary::Mixed,
     };
+
     response.members = stop.members as u64;
     response.holders = stop.holders as u64;
     let unsaved = stop.doubts.iter().filter(|(_, doubt)| **doubt == Doubt::Unsaved);

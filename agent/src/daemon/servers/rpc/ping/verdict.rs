@@ -1,6 +1,6 @@
 //! Names the likely cause and the fix for each failed part of a diagnostic ping.
 //!
-//! A *gateway* is a member that relays traffic for *guests*, which are hosts behind NAT.
+//! See [`crate::daemon`] for the terms *gateway* and *guest*.
 
 use std::net::SocketAddr;
 
@@ -56,6 +56,7 @@ pub(super) fn diagnose(seen: &PingObservations) -> Vec<Fault> {
         TcpResult::Failed(cause) => Some(cause),
         _ => return vec![Fault::Rejected],
     };
+
     let mut faults =
         Vec::from_iter((seen.udp_answered && !seen.full_size_udp_answered).then_some(Fault::MtuTooSmall));
     faults.extend((seen.udp_answered && seen.lost_datagrams > TOLERATED_LOSS).then_some(Fault::PacketLoss));
@@ -63,6 +64,7 @@ pub(super) fn diagnose(seen: &PingObservations) -> Vec<Fault> {
         seen.is_advertised_addr_unreachable
             .then_some(Fault::AdvertisedAddrUnreachable),
     );
+
     let passes_udp = seen.udp_answered || seen.is_advertised_addr_unreachable;
     faults.extend(cause.map_or((!passes_udp).then_some(Fault::UdpBlocked), |cause| {
         Some(match cause {
@@ -240,7 +242,9 @@ mod tests {
     #[test]
     fn ping_results_are_diagnosed_with_their_likely_cause() {
         use Fault::*;
-        let (ok, failed) = (TcpResult::Answered(Duration::ZERO), TcpResult::Failed);
+        let ok = TcpResult::Answered(Duration::ZERO);
+        let failed = TcpResult::Failed;
+
         for (udp, full_udp, tcp, is_relayed, expected) in [
             (true, true, ok, false, &[][..]),
             (true, false, ok, false, &[MtuTooSmall]),
