@@ -1,28 +1,30 @@
-//! The whole job in one test, with real agents on loopback. `tests/agent/` has the details of each step.
+//! Join, event, key rotation, crash and rejoin in one test, with real agents on loopback. `tests/agent/` covers each
+//! step in detail.
 #![cfg(target_os = "linux")]
 
 #[path = "support/mod.rs"]
 mod support;
 
-use support::{Agent, KEY_32, Kind, Plan, TIMEOUT, all_alive, eventually, until};
+use support::{Agent, AgentBuilder, KEY_32, Kind, TIMEOUT, eventually, until, wait_all_alive};
 
 #[test]
 fn a_host_that_is_killed_after_a_rotation_rejoins_and_handles_the_event_that_it_missed() {
-    let a = plan("a").start();
-    let b = plan("b").start();
-    let mut c = plan("c").start();
+    let a = builder("a").start();
+    let b = builder("b").start();
+    let mut c = builder("c").start();
     a.cli(&["join", &b.address(), &c.address()]).success();
-    all_alive(&[&a, &b, &c]);
+    wait_all_alive(&[&a, &b, &c]);
+
     deploy(&a, "v1");
-    all_run(&[&a, &b, &c], &["v1"]);
+    wait_for_deploys(&[&a, &b, &c], &["v1"]);
     until("the run is over", || {
         c.info()["handlers"]
             .values()
             .all(|counts| counts.contains("done=1"))
     });
 
-    a.cli_yes(&["keys", "rotate"]).success();
-    let with_old_key = plan("old").start();
+    a.cli_confirmed(&["keys", "rotate"]).success();
+    let with_old_key = builder("old").start();
     assert_eq!(with_old_key.cli(&["join", &a.address()]).code, Some(1));
 
     // A crash before the next flush may repeat v1. The queries of the rotation are stored after that run.
@@ -32,18 +34,18 @@ fn a_host_that_is_killed_after_a_rotation_rejoins_and_handles_the_event_that_it_
     });
     c.kill();
     deploy(&b, "v2");
-    all_run(&[&a, &b], &["v1", "v2"]);
+    wait_for_deploys(&[&a, &b], &["v1", "v2"]);
 
     // Its flags name no seed, and only the old key.
     c.restart();
-    all_alive(&[&a, &b, &c]);
-    all_run(&[&c], &["v1", "v2"]);
+    wait_all_alive(&[&a, &b, &c]);
+    wait_for_deploys(&[&c], &["v1", "v2"]);
     deploy(&c, "v3");
-    all_run(&[&a, &b, &c], &["v1", "v2", "v3"]);
+    wait_for_deploys(&[&a, &b, &c], &["v1", "v2", "v3"]);
 }
 
-fn plan(name: &str) -> Plan {
-    Plan::new(Kind::Fyrd, name).key(Some(KEY_32)).args([
+fn builder(name: &str) -> AgentBuilder {
+    AgentBuilder::new(Kind::Fyrd, name).key(Some(KEY_32)).args([
         "-profile=wan",
         "-snapshot=snapshot",
         "-event-handler=user:deploy=cat >>runs",
@@ -57,7 +59,7 @@ fn deploy(agent: &Agent, version: &str) {
 }
 
 #[track_caller]
-fn all_run(agents: &[&Agent], versions: &[&str]) {
+fn wait_for_deploys(agents: &[&Agent], versions: &[&str]) {
     for agent in agents {
         eventually(&format!("{} runs {versions:?}", agent.name()), TIMEOUT, || {
             let runs = agent.lines("runs");

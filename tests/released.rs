@@ -1,6 +1,6 @@
 //! Configurations, clients and snapshots of released versions work with this one.
 //!
-//! `tests/released/` has a folder for each release, named by its commit: `agent.json` and the files that it
+//! `tests/released/` has a directory for each release, named by its commit: `agent.json` and the files that it
 //! names, with `rpc.jsonl` and `http.txt` for the agent that runs with it; `flags.txt`, `configs/` and
 //! `profiles/`, which are only checked; and snapshots, each with the output of `snapshot inspect
 //! -format=json` of that release, and with `resumed.json` if it has a stored keyring and queued runs. A directory
@@ -20,9 +20,9 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
-use support::{Agent, Kind, Plan, TIMEOUT, http};
+use support::{Agent, AgentBuilder, Kind, TIMEOUT, http};
 
-/// The name of the agent that runs by `agent.json`.
+/// The node name of the agent configured by `agent.json`.
 const NAME: &str = "released";
 
 #[test]
@@ -31,17 +31,17 @@ fn everything_that_worked_with_a_release_still_works() {
     assert!(releases.len() >= 2, "{releases:?}");
     for release in releases {
         println!("{}", release.display());
-        flags(&release);
-        files(&release);
-        snapshots(&release);
+        check_flags(&release);
+        check_configs(&release);
+        check_snapshots(&release);
         if release.join("resumed.json").exists() {
-            keys_and_runs(&release);
+            check_keyring_and_queued_runs(&release);
         }
         if release.join("agent.json").exists() {
-            let mut agent = agent(&release);
-            http(&agent, &release);
-            rpc(&agent, &release);
-            assert_eq!(agent.ended(), Some(0), "rpc.jsonl ends with a leave");
+            let mut agent = start_agent(&release);
+            check_http(&agent, &release);
+            check_rpc(&agent, &release);
+            assert_eq!(agent.wait_for_exit(), Some(0), "rpc.jsonl ends with a leave");
         }
     }
 }
@@ -59,9 +59,9 @@ const _: () = {
     has_default::<fyrd::Quorum>();
 };
 
-/// The entries of a folder by name; empty if it does not exist.
-fn entries(folder: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(folder).into_iter().flatten();
+/// The entries of a directory by name; empty if it does not exist.
+fn entries(directory: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(directory).into_iter().flatten();
     let mut paths: Vec<PathBuf> = entries.map(|entry| entry.expect("an entry").path()).collect();
     paths.sort();
     paths
@@ -73,7 +73,7 @@ fn lines(path: &Path) -> Vec<String> {
     text.lines().map(str::to_owned).collect()
 }
 
-fn text(path: &Path) -> String {
+fn read_text(path: &Path) -> String {
     fs::read_to_string(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
@@ -88,8 +88,8 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// Reading ends at the first mistake, so the flags are right if the one behind them is the mistake.
-fn flags(release: &Path) {
+/// Parsing stops at the first error, so the flags are valid if the error names a bogus flag appended to them.
+fn check_flags(release: &Path) {
     for line in lines(&release.join("flags.txt")) {
         let words: Vec<&str> = line.split(' ').chain(["-no-such-flag"]).collect();
         let refused = Kind::Fyrd.run(&words);
@@ -101,55 +101,61 @@ fn flags(release: &Path) {
     }
 }
 
-/// Checks configurations and profiles, in the folder that contains the files they name.
-fn files(release: &Path) {
-    let folder = tempfile::tempdir().expect("a folder");
-    copy(release, folder.path());
-    let shell = format!("cd '{}' && exec \"$@\"", folder.path().display());
+/// Checks configurations and profiles, in the directory that contains the files they name.
+fn check_configs(release: &Path) {
+    let directory = tempfile::tempdir().expect("a folder");
+    copy(release, directory.path());
+    let shell = format!("cd '{}' && exec \"$@\"", directory.path().display());
     let launcher = ["sh", "-c", &shell, "sh"].map(str::to_owned);
-    let configs = entries(&folder.path().join("configs"))
+
+    let configs = entries(&directory.path().join("configs"))
         .into_iter()
         .map(|path| ("config-file", path));
-    let profiles = entries(&folder.path().join("profiles"))
+    let profiles = entries(&directory.path().join("profiles"))
         .into_iter()
         .map(|path| ("profile", path));
     for (flag, path) in configs.chain(profiles) {
         let flag = format!("-{flag}={}", path.display());
-        let words = ["validate", "-bind=127.0.0.1:0", "-rpc-addr=127.0.0.1:0", &flag];
-        let judged = Kind::Fyrd.run_with(&words, &launcher, &[]);
-        assert_eq!(judged.code, Some(0), "{flag}: {judged:?}");
+        let args = ["validate", "-bind=127.0.0.1:0", "-rpc-addr=127.0.0.1:0", &flag];
+        let validated = Kind::Fyrd.run_with(&args, &launcher, &[]);
+        assert_eq!(validated.code, Some(0), "{flag}: {validated:?}");
     }
 }
 
-/// Snapshots have all that the release found in them, and an agent goes on from them.
-fn snapshots(release: &Path) {
+/// Checks that `snapshot inspect` still reports all that the release did, and that an agent resumes from the snapshot.
+fn check_snapshots(release: &Path) {
     for name in ["snapshot", "serf.snapshot"] {
         let seen = release.join(format!("{name}.json"));
         if !seen.exists() {
             continue;
         }
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join(name);
+        let directory = tempfile::tempdir().expect("a folder");
+        let path = directory.path().join(name);
         copy(&release.join(name), &path);
         let path = path.to_str().expect("a path");
+
         let inspected = Kind::Fyrd
             .run(&["snapshot", "inspect", "-format=json", path])
             .success();
-        let (now, then): (Value, Value) = (
+        let (current, released): (Value, Value) = (
             serde_json::from_str(&inspected).expect("JSON"),
-            serde_json::from_str(&text(&seen)).expect("JSON"),
+            serde_json::from_str(&read_text(&seen)).expect("JSON"),
         );
-        assert!(holds(&now, &then), "{name}: {now:#} lacks some of {then:#}");
-        let node = then["node"].as_str().unwrap_or("web-1");
-        let agent = Plan::new(Kind::Fyrd, node)
+        assert!(
+            json_contains(&current, &released),
+            "{name}: {current:#} lacks some of {released:#}"
+        );
+
+        let node = released["node"].as_str().unwrap_or("web-1");
+        let agent = AgentBuilder::new(Kind::Fyrd, node)
             .args([format!("-snapshot={path}"), "-profile=local".to_owned()])
             .start();
-        let members = then["members"].as_array().expect("members");
+        let members = released["members"].as_array().expect("members");
         for member in members.iter().filter(|member| member["status"] == "alive") {
             // The agent contacts the other members first, and never itself.
             let name = member["name"].as_str().expect("a name");
             if name != node {
-                agent.says(&format!("re-join to previously known node: {name}: "));
+                agent.wait_for_log(&format!("re-join to previously known node: {name}: "));
             }
         }
         assert!(!agent.log().contains("[ERR]"), "{}", agent.log());
@@ -159,7 +165,7 @@ fn snapshots(release: &Path) {
 /// The content of `resumed.json`.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Resumed {
+struct ResumedState {
     node: String,
     /// The keys that open the stored keyring: the first configured one, and those with a slot.
     keys: Vec<String>,
@@ -171,17 +177,20 @@ struct Resumed {
     runs: Vec<String>,
 }
 
-/// With each key that opens the stored keyring, an agent has the current key and works off the queued runs.
-fn keys_and_runs(release: &Path) {
-    let resumed: Resumed = serde_json::from_str(&text(&release.join("resumed.json"))).expect("JSON");
+/// Checks that with each key that unlocks the stored keyring, an agent gets the primary key and runs the queued
+/// handlers.
+fn check_keyring_and_queued_runs(release: &Path) {
+    let resumed: ResumedState =
+        serde_json::from_str(&read_text(&release.join("resumed.json"))).expect("JSON");
     for key in &resumed.keys {
-        let folder = tempfile::tempdir().expect("a folder");
-        copy(&release.join("snapshot"), folder.path());
-        let agent = Plan::new(Kind::Fyrd, &resumed.node)
+        let directory = tempfile::tempdir().expect("a folder");
+        copy(&release.join("snapshot"), directory.path());
+        let agent = AgentBuilder::new(Kind::Fyrd, &resumed.node)
             .key(Some(key))
-            .arg(format!("-snapshot={}", folder.path().display()))
+            .arg(format!("-snapshot={}", directory.path().display()))
             .arg(format!("-event-handler={}", resumed.handler))
             .start();
+
         assert_eq!(
             agent.info()["encryption"]["primary_key"],
             resumed.primary_key,
@@ -194,52 +203,64 @@ fn keys_and_runs(release: &Path) {
     }
 }
 
-/// True if `now` contains everything in `then`.
-fn holds(now: &Value, then: &Value) -> bool {
-    match (now, then) {
-        (Value::Object(now), Value::Object(then)) => then
-            .iter()
-            .all(|(key, then)| now.get(key).is_some_and(|now| holds(now, then))),
-        (Value::Array(now), Value::Array(then)) => {
-            now.len() == then.len() && now.iter().zip(then).all(|(now, then)| holds(now, then))
+/// Whether `current` contains everything in `released`.
+fn json_contains(current: &Value, released: &Value) -> bool {
+    match (current, released) {
+        (Value::Object(current), Value::Object(released)) => released.iter().all(|(key, released)| {
+            current
+                .get(key)
+                .is_some_and(|current| json_contains(current, released))
+        }),
+        (Value::Array(current), Value::Array(released)) => {
+            current.len() == released.len()
+                && current
+                    .iter()
+                    .zip(released)
+                    .all(|(current, released)| json_contains(current, released))
         }
-        _ => now == then,
+        _ => current == released,
     }
 }
 
-/// The agent of `agent.json`, in a folder with the files that this names.
-fn agent(release: &Path) -> Agent {
+/// Starts an agent with `agent.json` and the files that it refers to.
+fn start_agent(release: &Path) -> Agent {
     let named = entries(release)
         .into_iter()
         .chain(entries(&release.join("profiles")));
     let named = named.filter(|path| path.is_file() && fs::read_to_string(path).is_ok());
-    let plan = Plan::new(Kind::Fyrd, NAME).arg("-config-file=agent.json");
+    let builder = AgentBuilder::new(Kind::Fyrd, NAME).arg("-config-file=agent.json");
     let file_name = |path: &Path| {
         path.file_name()
             .and_then(|name| name.to_str())
             .expect("a name")
             .to_owned()
     };
-    let plan = named.fold(plan, |plan, path| plan.with_file(&file_name(&path), &text(&path)));
-    let plan = entries(&release.join("handlers"))
+    let builder = named.fold(builder, |builder, path| {
+        builder.with_file(&file_name(&path), &read_text(&path))
+    });
+    let builder = entries(&release.join("handlers"))
         .iter()
-        .fold(plan, |plan, path| {
-            plan.with_file(&format!("handlers/{}", file_name(path)), &text(path))
+        .fold(builder, |builder, path| {
+            builder.with_file(&format!("handlers/{}", file_name(path)), &read_text(path))
         });
-    let agent = plan.start();
+    let agent = builder.start();
     support::until("the template is kept", || agent.read("names").starts_with(NAME));
     agent
 }
 
-/// Each line has a path and, behind a tab, what the answer holds.
-fn http(agent: &Agent, release: &Path) {
-    let token = format!("Authorization: Bearer {}", text(&release.join("token")).trim());
+/// Checks `http.txt`, whose lines each have a path, a tab, and a string that the response must contain.
+fn check_http(agent: &Agent, release: &Path) {
+    let token = format!(
+        "Authorization: Bearer {}",
+        read_text(&release.join("token")).trim()
+    );
     for line in lines(&release.join("http.txt")) {
         let (path, wanted) = line.split_once('\t').expect("a tab");
         let mut stream = http::connect(agent);
         http::send(&mut stream, "GET", path, &["Host: localhost", &token]);
-        // A stream of events has no end.
-        let (mut answer, mut buffer) = (Vec::new(), [0; 4096]);
+        // Event streams never end, so read only up to the match.
+        let mut answer = Vec::new();
+        let mut buffer = [0; 4096];
         while !String::from_utf8_lossy(&answer).contains(wanted) {
             let length = stream.read(&mut buffer).expect("an answer");
             assert!(length > 0, "{line}: {}", String::from_utf8_lossy(&answer));
@@ -260,7 +281,7 @@ struct Exchange {
     error: bool,
     /// The keys of the answer's body, if it has one.
     answer: Option<Vec<String>>,
-    /// Keys of the records that follow in their own time.
+    /// The keys of the records that are streamed after the response.
     #[serde(default)]
     records: Vec<String>,
 }
@@ -272,11 +293,11 @@ struct Header {
     seq: u64,
 }
 
-/// The keys of a body; what it holds may be bytes, which JSON does not have.
+/// The keys of a body. Values are ignored, because they may be bytes, which JSON cannot represent.
 type Body = BTreeMap<String, IgnoredAny>;
 
-/// Sends all requests over one connection, each with the number of its line.
-fn rpc(agent: &Agent, release: &Path) {
+/// Sends the requests of `rpc.jsonl` over one connection, using line numbers as sequence numbers.
+fn check_rpc(agent: &Agent, release: &Path) {
     let exchanges: Vec<Exchange> = lines(&release.join("rpc.jsonl"))
         .iter()
         .map(|line| serde_json::from_str(line).unwrap_or_else(|error| panic!("{line}: {error}")))
@@ -286,6 +307,7 @@ fn rpc(agent: &Agent, release: &Path) {
     let mut answers = rmp_serde::Deserializer::new(BufReader::new(stream.try_clone().expect("a reader")));
     let mut recorded: BTreeMap<u64, BTreeSet<String>> = BTreeMap::new();
     let mut record = |seq: u64, body: Body| recorded.entry(seq).or_default().extend(body.into_keys());
+
     for (seq, exchange) in (1..).zip(&exchanges) {
         let header = serde_json::json!({"Command": exchange.command, "Seq": seq});
         let mut request = rmp_serde::to_vec(&header).expect("a header");
@@ -293,6 +315,7 @@ fn rpc(agent: &Agent, release: &Path) {
             request.extend(rmp_serde::to_vec(body).expect("a body"));
         }
         stream.write_all(&request).expect("the agent reads");
+
         let answer = loop {
             let header = Header::deserialize(&mut answers).expect("a header");
             if header.seq == seq {
@@ -300,6 +323,7 @@ fn rpc(agent: &Agent, release: &Path) {
             }
             record(header.seq, Body::deserialize(&mut answers).expect("a record"));
         };
+
         assert_eq!(
             !answer.error.is_empty(),
             exchange.error,
@@ -315,6 +339,7 @@ fn rpc(agent: &Agent, release: &Path) {
             );
         }
     }
+
     for (seq, exchange) in (1..).zip(&exchanges) {
         let keys = recorded.remove(&seq).unwrap_or_default();
         assert!(

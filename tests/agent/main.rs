@@ -1,4 +1,4 @@
-//! Agents as processes, by subject: alone, in clusters, and beside the real Serf and other programs.
+//! Agents as processes, by subject: alone, in clusters, and beside Serf and other programs.
 //!
 //! They take too long for `cargo test`. `tests/run agent [FILTER...]` runs them.
 #![cfg(target_os = "linux")]

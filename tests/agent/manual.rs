@@ -1,10 +1,12 @@
 //! Runs the shell blocks of the manual on real hosts, and compares what they print with what the text shows.
 //!
-//! Each document gets three hosts of its own (`tests/hosts.sh`): `alpha`, `beta` and `gamma`, 10.0.0.1 to 10.0.0.3, with
-//! systemd and the built package. Every other package of this machine is installed there too, and its services are stopped.
-//! The hosts reach each other by `ssh` as root. Commands run as root in `/root`, where the Debian package lies as well.
+//! Each document gets three hosts of its own (`tests/hosts.sh`): `alpha`, `beta` and `gamma`, 10.0.0.1 to 10.0.0.3,
+//! with systemd and the built package. Every other package of this machine is installed there too, and its services are
+//! stopped. The hosts reach each other by `ssh` as root. Commands run as root in `/root`, where the Debian package lies
+//! as well.
 //!
-//! A directive is an HTML comment on lines of its own, which readers do not see and packages omit. HOSTS is 1, 2, 3 or all.
+//! A directive is an HTML comment on lines of its own, which readers do not see and packages omit. HOSTS is 1, 2, 3 or
+//! all.
 //!
 //! | comment | meaning |
 //! | --- | --- |
@@ -23,8 +25,8 @@
 //! | `<!-- cable HOSTS out -->`, `in` | pulls the network cable of hosts, or plugs it in again |
 //! | `<!-- not run: WHY -->` | skips the block |
 //!
-//! docs/keys.md runs under a pseudo-terminal, so that it shows what people see. With `MANUAL_ON_TERMINAL=1` all documents
-//! do. Their output is then not compared, but no command may warn about its own flags.
+//! docs/keys.md runs under a pseudo-terminal, so that it shows what people see. With `MANUAL_ON_TERMINAL=1` all
+//! documents do. Their output is then not compared, but no command may warn about its own flags.
 //!
 //! A document runs with `tests/run agent manual::NAME`, as root. To try its steps by hand, start hosts with
 //! `tests/hosts.sh up DIR 3 --names alpha,beta,gamma --network 10.0.0 --package "$(tests/deb)"`.
@@ -42,11 +44,10 @@ use crate::support;
 use crate::support::hosts::{Hosts, package};
 
 /// The names of the hosts.
-const NAMES: [&str; 3] = ["alpha", "beta", "gamma"];
+const HOST_NAMES: [&str; 3] = ["alpha", "beta", "gamma"];
 
-/// Lets the hosts reach each other by ssh, and answers the questions of `apt`. Their root has no password, and their network
-/// leads nowhere else.
-const SET_UP: &str = r#"
+/// Sets up ssh between the hosts, and makes `apt` non-interactive. Root has no password, but the network is isolated.
+const SETUP_SCRIPT: &str = r#"
 passwd -q -d root
 printf '#!/bin/sh\nexec dbclient -y -y "$@" 2>/dev/null\n' >/usr/local/bin/ssh
 chmod 755 /usr/local/bin/ssh
@@ -57,17 +58,18 @@ echo 'APT::Get::Assume-Yes "true";' >/etc/apt/apt.conf.d/yes
 "#;
 
 /// Commands print these lines until the agent has joined.
-const BEFORE_JOIN: [&str; 3] = [
+const PRE_JOIN_NOTICES: [&str; 3] = [
     "Warning: the member list may be incomplete: no member of the last run has answered yet",
     "Warning: the member list may be incomplete: no seed has answered yet",
     "Note: the event waits for the agent to join its cluster, for at most 60 s. If the agent crashes before that, \
      the event is lost.",
 ];
 
-/// What a document has for the test.
+/// A step parsed from a document's directives.
 #[derive(Clone, Debug)]
 enum Step {
-    /// Commands, on these hosts; whether they are tried again, whether they have to fail, and what they have to print.
+    /// Runs a script. `again` retries it until it passes, `fails` expects a failure, and `shown` is the expected
+    /// output.
     Run {
         hosts: Vec<usize>,
         script: String,
@@ -75,13 +77,13 @@ enum Step {
         fails: bool,
         shown: Option<String>,
     },
-    /// A file for these hosts.
+    /// Writes a file on these hosts.
     Write {
         hosts: Vec<usize>,
         path: String,
         text: String,
     },
-    /// Power for these hosts, or none.
+    /// Powers these hosts on or off.
     Power { hosts: Vec<usize>, on: bool },
     /// The network cable of these hosts, plugged in or pulled out.
     Cable { hosts: Vec<usize>, plugged: bool },
@@ -89,10 +91,10 @@ enum Step {
 
 /// Starts the hosts of a document.
 fn start() -> Hosts {
-    let hosts = Hosts::start(&NAMES);
-    let all: Vec<usize> = (0..NAMES.len()).collect();
-    support::side_by_side(&all, |&host| {
-        hosts.succeed(host, SET_UP);
+    let hosts = Hosts::start(&HOST_NAMES);
+    let all: Vec<usize> = (0..HOST_NAMES.len()).collect();
+    support::run_in_parallel(&all, |&host| {
+        hosts.succeed(host, SETUP_SCRIPT);
         let package = package();
         let name = package.file_name().expect("a package");
         fs::copy(package, hosts.root(host).join("root").join(name)).expect("a copy of the package");
@@ -100,7 +102,7 @@ fn start() -> Hosts {
     hosts
 }
 
-/// Runs a script on a host: whether it succeeded, and what it printed.
+/// Runs a script on a host. Returns whether it succeeded, and its output.
 fn run_on(hosts: &Hosts, host: usize, script: &str) -> (bool, String) {
     let output = hosts
         .command(host, "timeout")
@@ -118,7 +120,7 @@ enum Output {
     Pipe,
     Terminal,
     /// A terminal, although the document shows the output for a pipe.
-    OtherTerminal,
+    ForcedTerminal,
 }
 
 /// Wraps a script so that its output goes to a pseudo-terminal.
@@ -129,7 +131,7 @@ fn on_terminal(script: &str) -> String {
     )
 }
 
-fn take(hosts: &Hosts, step: &Step, output: Output) {
+fn run_step(hosts: &Hosts, step: &Step, output: Output) {
     match step {
         Step::Write {
             hosts: on,
@@ -142,36 +144,44 @@ fn take(hosts: &Hosts, step: &Step, output: Output) {
                     .unwrap_or_else(|error| panic!("{}: {error}", path.display()));
             }
         }
-        Step::Power { hosts: of, on } => of.iter().for_each(|&host| hosts.power(host, *on)),
-        Step::Cable { hosts: of, plugged } => of.iter().for_each(|&host| hosts.cable(host, *plugged)),
+        Step::Power { hosts: of, on } => of.iter().for_each(|&host| hosts.set_power(host, *on)),
+        Step::Cable { hosts: of, plugged } => of.iter().for_each(|&host| hosts.set_link(host, *plugged)),
         Step::Run {
             hosts: on,
             script,
             again,
             fails,
             shown,
-        } => support::side_by_side(on, |&host| {
+        } => support::run_in_parallel(on, |&host| {
             let start = Instant::now();
             let deadline = start + if *again { support::TIMEOUT } else { Duration::ZERO };
             loop {
                 let (succeeded, printed) = match output {
                     Output::Pipe => run_on(hosts, host, script),
                     // A step that waits for some output needs the form that the document shows.
-                    Output::OtherTerminal if *again => run_on(hosts, host, script),
+                    Output::ForcedTerminal if *again => run_on(hosts, host, script),
                     _ => run_on(hosts, host, &on_terminal(script)),
                 };
+
                 assert!(!printed.contains("not a flag"), "{script}\n{printed}");
-                let compared = shown
-                    .as_ref()
-                    .filter(|_| output != Output::OtherTerminal || *again);
-                let as_shown = compared.is_none_or(|shown| matches(shown, &printed));
+                let compared = if output != Output::ForcedTerminal || *again {
+                    shown.as_ref()
+                } else {
+                    None
+                };
+                let as_shown = compared.is_none_or(|shown| matches_documented(shown, &printed));
                 if succeeded != *fails && as_shown {
                     // Shown when the test fails.
-                    println!("{:.1?} on {}: {script}\n{printed}", start.elapsed(), NAMES[host]);
+                    println!(
+                        "{:.1?} on {}: {script}\n{printed}",
+                        start.elapsed(),
+                        HOST_NAMES[host]
+                    );
                     break;
                 }
+
                 if Instant::now() >= deadline {
-                    complain(hosts, host, script, &printed, shown.as_deref(), *fails);
+                    panic_with_log(hosts, host, script, &printed, shown.as_deref(), *fails);
                 }
                 std::thread::sleep(Duration::from_millis(100));
             }
@@ -179,7 +189,14 @@ fn take(hosts: &Hosts, step: &Step, output: Output) {
     }
 }
 
-fn complain(hosts: &Hosts, host: usize, script: &str, printed: &str, shown: Option<&str>, fails: bool) -> ! {
+fn panic_with_log(
+    hosts: &Hosts,
+    host: usize,
+    script: &str,
+    printed: &str,
+    shown: Option<&str>,
+    fails: bool,
+) -> ! {
     let (_, log) = run_on(
         hosts,
         host,
@@ -188,21 +205,22 @@ fn complain(hosts: &Hosts, host: usize, script: &str, printed: &str, shown: Opti
     let what = if fails { "fail" } else { "succeed" };
     panic!(
         "on {}:\n{script}\nprinted:\n{printed}\nand has to {what}, and to print:\n{}\nThe log of its agent:\n{log}",
-        NAMES[host],
+        HOST_NAMES[host],
         shown.unwrap_or("anything"),
     );
 }
 
-/// Whether this was printed, as far as the text shows it.
-fn matches(shown: &str, printed: &str) -> bool {
+/// Whether `printed` matches the documented output `shown`, in which `...` is a wildcard.
+fn matches_documented(shown: &str, printed: &str) -> bool {
     let words = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
     // On a busy machine, an agent that has just started may be asked before a member has answered it.
-    let is_early = |line: &&str| BEFORE_JOIN.contains(line) && !shown.contains(line);
+    let is_early = |line: &&str| PRE_JOIN_NOTICES.contains(line) && !shown.contains(line);
     let printed: Vec<String> = printed
         .lines()
         .filter(|line| !is_early(line))
         .map(words)
         .collect();
+
     let lines = shown.trim_end().lines().map(|line| match line.trim() {
         "..." => r"(?s:.*?)".to_owned(),
         line => regex::escape(&words(line)).replace(r"\.\.\.", ".*") + "\n",
@@ -222,19 +240,20 @@ fn steps(text: &str) -> Vec<Step> {
         let (verb, comment) = comment.trim().split_once(' ').unwrap_or((comment.trim(), ""));
         let (hosts, commands) = comment.split_once(char::is_whitespace).unwrap_or((comment, ""));
         let hosts = || match hosts {
-            "all" => (0..NAMES.len()).collect(),
+            "all" => (0..HOST_NAMES.len()).collect(),
             host => vec![host.parse::<usize>().expect("the number of a host") - 1],
         };
+
         let script = match verb {
-            "on" | "until" | "fails" => block(after),
+            "on" | "until" | "fails" => next_code_block(after),
             "do" | "wait" => commands.to_owned(),
             "start" => format!(
                 "cat >{commands}.sh <<'BLOCK'\n{}\nBLOCK\n\
                  systemd-run --quiet --collect --unit={commands} --working-directory=\"$PWD\" bash {commands}.sh",
-                block(after)
+                next_code_block(after)
             ),
             "cluster" => {
-                steps.extend(self::steps(start_of_a_cluster(&read("first-cluster.md"))));
+                steps.extend(self::steps(cluster_setup_section(&read("first-cluster.md"))));
                 continue;
             }
             "then" => {
@@ -251,14 +270,14 @@ fn steps(text: &str) -> Vec<Step> {
             "power" => {
                 steps.push(Step::Power {
                     hosts: hosts(),
-                    on: one_of(commands, "on", "off"),
+                    on: parse_switch(commands, "on", "off"),
                 });
                 continue;
             }
             "cable" => {
                 steps.push(Step::Cable {
                     hosts: hosts(),
-                    plugged: one_of(commands, "in", "out"),
+                    plugged: parse_switch(commands, "in", "out"),
                 });
                 continue;
             }
@@ -266,7 +285,7 @@ fn steps(text: &str) -> Vec<Step> {
                 steps.push(Step::Write {
                     hosts: hosts(),
                     path: commands.trim().to_owned(),
-                    text: block(after),
+                    text: next_code_block(after),
                 });
                 continue;
             }
@@ -274,11 +293,12 @@ fn steps(text: &str) -> Vec<Step> {
                 let Some(Step::Run { shown, .. }) = steps.last_mut() else {
                     panic!("nothing ran before what is shown");
                 };
-                *shown = Some(block(after));
+                *shown = Some(next_code_block(after));
                 continue;
             }
             _ => continue,
         };
+
         steps.push(Step::Run {
             hosts: hosts(),
             script,
@@ -290,8 +310,8 @@ fn steps(text: &str) -> Vec<Step> {
     steps
 }
 
-/// The block of code that follows.
-fn block(text: &str) -> String {
+/// The content of the code block at the start of `text`.
+fn next_code_block(text: &str) -> String {
     let text = text.trim_start();
     let text = text.strip_prefix("```").expect("a block after the comment");
     let (_, text) = text.split_once('\n').expect("a block");
@@ -299,15 +319,15 @@ fn block(text: &str) -> String {
     block.to_owned()
 }
 
-/// Whether the first word is said, and not the second.
-fn one_of(said: &str, yes: &str, no: &str) -> bool {
-    let said = said.trim();
-    assert!(said == yes || said == no, "{said} is neither {yes} nor {no}");
-    said == yes
+/// Returns true for `yes` and false for `no`, and panics otherwise.
+fn parse_switch(word: &str, yes: &str, no: &str) -> bool {
+    let word = word.trim();
+    assert!(word == yes || word == no, "{word} is neither {yes} nor {no}");
+    word == yes
 }
 
 /// The part of the first cluster's document that other documents build on.
-fn start_of_a_cluster(text: &str) -> &str {
+fn cluster_setup_section(text: &str) -> &str {
     let (_, text) = text.split_once("<!-- the cluster begins -->").expect("a mark");
     let (text, _) = text
         .split_once("<!-- the cluster has started -->")
@@ -339,15 +359,15 @@ fn run_with(document: &str, prepare: impl FnOnce(&Hosts)) {
     prepare(&hosts);
     let output = match document {
         "keys.md" => Output::Terminal,
-        _ if std::env::var_os("MANUAL_ON_TERMINAL").is_some() => Output::OtherTerminal,
+        _ if std::env::var_os("MANUAL_ON_TERMINAL").is_some() => Output::ForcedTerminal,
         _ => Output::Pipe,
     };
     for step in &steps {
-        take(&hosts, step, output);
+        run_step(&hosts, step, output);
     }
 }
 
-/// The first host has a clone whose program is built, and no installed one.
+/// The first host has a git clone with a built binary instead of an installed one.
 #[test]
 #[ignore = "root"]
 fn readme() {
@@ -439,15 +459,16 @@ fn tuning() {
 
 #[test]
 fn missing_output_is_noticed() {
-    assert!(matches("a  b\n...\nz", "a b\n1\n2\nz \n"));
-    assert!(matches("a ... z\n", "a b z\n"));
-    assert!(!matches("a\n...\nz", "a\n1\n"));
-    assert!(!matches("a", "a\nb\n"));
-    assert!(!matches("a.b", "axb\n"));
-    for notice in BEFORE_JOIN {
-        assert!(matches("a", &format!("a\n{notice}\n")));
-        assert!(!matches(&format!("a\n{notice}"), "a\n"));
+    assert!(matches_documented("a  b\n...\nz", "a b\n1\n2\nz \n"));
+    assert!(matches_documented("a ... z\n", "a b z\n"));
+    assert!(!matches_documented("a\n...\nz", "a\n1\n"));
+    assert!(!matches_documented("a", "a\nb\n"));
+    assert!(!matches_documented("a.b", "axb\n"));
+    for notice in PRE_JOIN_NOTICES {
+        assert!(matches_documented("a", &format!("a\n{notice}\n")));
+        assert!(!matches_documented(&format!("a\n{notice}"), "a\n"));
     }
+
     let steps =
         steps("<!-- on all -->\n```sh\nx\ny\n```\n<!-- shows -->\n```text\nz\n```\n<!-- do 2 rm a\nrm b -->");
     assert_eq!(

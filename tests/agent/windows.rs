@@ -1,4 +1,4 @@
-//! Fyrd on Windows, run under wine, alone and in one cluster with Fyrd and the real Serf on Linux.
+//! Fyrd on Windows, run under wine, alone and in one cluster with Fyrd and Serf on Linux.
 //!
 //! `tests/run windows` builds the binary and makes the wine prefix; without them these tests fail.
 
@@ -9,16 +9,17 @@ mod wine;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::support::network::{Network, Routed};
+use crate::support::network::{Network, RoutedNetwork};
 use crate::support::port::Port;
 use crate::support::{
-    self, Agent, Finished, KEY_16, KEY_32, Kind, Plan, TIMEOUT, all_alive, all_see, eventually,
+    self, Agent, AgentBuilder, CommandOutput, KEY_16, KEY_32, Kind, TIMEOUT, eventually, wait_all_alive,
+    wait_for_statuses,
 };
 use wine::Wine;
 
 /// Checks an exit code. If a program takes longer than a second to end, as an agent does on a busy machine,
 /// wine kills it without a code.
-fn ended_with(code: i32, found: Option<i32>) -> bool {
+fn exit_code_matches(code: i32, found: Option<i32>) -> bool {
     found.is_none_or(|found| found == code)
 }
 
@@ -27,7 +28,7 @@ fn windows_path(path: &Path) -> String {
     format!("Z:{}", path.to_string_lossy().replace('/', "\\"))
 }
 
-/// Writes a file as an editor of Windows does: with a mark in front and CR LF.
+/// Writes a file as Windows editors do: with a BOM and CRLF line endings.
 fn write_like_windows(path: &Path, text: &str) {
     let text = format!("\u{feff}{}", text.replace('\n', "\r\n"));
     std::fs::write(path, text).unwrap();
@@ -41,24 +42,25 @@ fn lines(path: &Path) -> Vec<String> {
     lines
 }
 
-/// A member of the mixed cluster, and the file in which its handlers note user events.
-struct Mixed {
-    _folder: tempfile::TempDir,
+/// A member of the mixed cluster, and the file in which its handlers record user events.
+struct MixedMember {
+    _directory: tempfile::TempDir,
     events: PathBuf,
     keyring: PathBuf,
     agent: Agent,
 }
 
-/// An agent with a keyring file, handlers for user events and for the query `who`; all paths have blanks.
-fn mixed(wine: &Wine, kind: Kind, name: &str, seed: Option<&Agent>) -> Mixed {
-    let folder = tempfile::Builder::new().prefix("a b ").tempdir().unwrap();
-    let keyring = folder.path().join("key ring.json");
-    let events = folder.path().join("events of this.txt");
-    let snapshot = folder.path().join("snap shot");
+/// Starts an agent with a keyring file, and handlers for user events and the query `who`. All paths contain spaces.
+fn start_member(wine: &Wine, kind: Kind, name: &str, seed: Option<&Agent>) -> MixedMember {
+    let dir = tempfile::Builder::new().prefix("a b ").tempdir().unwrap();
+    let keyring = dir.path().join("key ring.json");
+    let events = dir.path().join("events of this.txt");
+    let snapshot = dir.path().join("snap shot");
     let key_list = format!("[\n  \"{KEY_32}\"\n]\n");
-    let plan = if kind == Kind::Windows {
+
+    let builder = if kind == Kind::Windows {
         write_like_windows(&keyring, &key_list);
-        let script = folder.path().join("note it.cmd");
+        let script = dir.path().join("note it.cmd");
         // `set /p` reads the payload, which is one line.
         let note = "@echo off\nset /p payload=\necho %~1 %SERF_USER_EVENT% %payload% %SERF_TAG_OS%>>\"%~dp0events of this.txt\"\n";
         std::fs::write(&script, note.replace('\n', "\r\n")).unwrap();
@@ -74,28 +76,30 @@ fn mixed(wine: &Wine, kind: Kind, name: &str, seed: Option<&Agent>) -> Mixed {
             "read -r payload; echo \"{name} $SERF_USER_EVENT $payload $SERF_TAG_OS\" >>\"{}\"",
             events.display()
         );
-        Plan::new(kind, name).args([
+        AgentBuilder::new(kind, name).args([
             format!("-keyring-file={}", keyring.display()),
             format!("-event-handler=user={note}"),
             "-event-handler=query:who=echo \"I am $SERF_SELF_NAME\"".to_owned(),
         ])
     };
+
     let os = if kind == Kind::Windows { "windows" } else { "linux" };
-    let plan = plan.args(["-profile=wan".to_owned(), format!("-tag=os={os}")]);
-    let plan = match seed {
+    let builder = builder.args(["-profile=wan".to_owned(), format!("-tag=os={os}")]);
+    let builder = match seed {
         // It joins by command, so after its restart only the snapshot has the addresses to join.
-        _ if kind == Kind::Windows => plan,
-        Some(seed) => plan
+        _ if kind == Kind::Windows => builder,
+        Some(seed) => builder
             .arg(format!("-retry-join={}", seed.address()))
             .arg("-retry-interval=1s"),
-        None => plan,
+        None => builder,
     };
-    let agent = plan.start();
+
+    let agent = builder.start();
     if let (Kind::Windows, Some(seed)) = (kind, seed) {
         agent.cli(&["join", &seed.address()]).success();
     }
-    Mixed {
-        _folder: folder,
+    MixedMember {
+        _directory: dir,
         events,
         keyring,
         agent,
@@ -103,9 +107,9 @@ fn mixed(wine: &Wine, kind: Kind, name: &str, seed: Option<&Agent>) -> Mixed {
 }
 
 /// Checks the answers of all members to the query `who`, sent from this agent.
-fn who(at: &Agent, cluster: usize) {
+fn assert_all_answer(at: &Agent, cluster: usize) {
     let answers = eventually(&format!("all answer {}", at.name()), TIMEOUT, || {
-        // With the profile wan, the time that a query has by default is some seconds.
+        // With `wan`, the default query timeout is several seconds.
         let output = at.cli(&["query", "-format=json", "who"]);
         let json: serde_json::Value =
             serde_json::from_str(&output.stdout).map_err(|e| format!("{e}: {output:?}"))?;
@@ -116,6 +120,7 @@ fn who(at: &Agent, cluster: usize) {
             Err(format!("{output:?}"))
         }
     });
+
     for (name, answer) in answers {
         assert_eq!(
             answer.as_str(),
@@ -126,8 +131,8 @@ fn who(at: &Agent, cluster: usize) {
     }
 }
 
-/// A user event from each member is handled once by each.
-fn events_from_all(members: &[&Mixed], name: &str) {
+/// Sends a user event from each member, and waits until each member has handled each once.
+fn assert_events_reach_all(members: &[&MixedMember], name: &str) {
     for member in members {
         let payload = format!("from {}", member.agent.name());
         member
@@ -135,6 +140,7 @@ fn events_from_all(members: &[&Mixed], name: &str) {
             .cli(&["event", "-coalesce=false", name, &payload])
             .success();
     }
+
     for member in members {
         let os = if member.agent.kind() == Kind::Windows {
             "windows"
@@ -152,10 +158,11 @@ fn events_from_all(members: &[&Mixed], name: &str) {
                 .filter(|line| line.contains(&format!(" {name} ")))
                 .collect()
         };
+
         eventually(&format!("events at {}", member.agent.name()), TIMEOUT, || {
             let got = of_this(lines(&member.events));
-            // On a busy machine wine now and then cannot start a process, and says so by this number.
-            let not_started = member.agent.times_said("(os error 1359)");
+            // On a busy machine, wine sometimes fails to start a process, with this error number.
+            let not_started = member.agent.log_count("(os error 1359)");
             if got == want
                 || got.len() + not_started == want.len() && got.iter().all(|line| want.contains(line))
             {
@@ -167,21 +174,21 @@ fn events_from_all(members: &[&Mixed], name: &str) {
     }
 }
 
-/// Two hosts with Linux and one with Windows, all with Fyrd, and one more with Serf: encrypted, wan.
+/// An encrypted `wan` cluster of two Fyrd agents on Linux, one on Windows, and a Serf agent.
 #[test]
 #[ignore = "wine"]
-fn a_mixed_cluster_of_two_systems_and_two_programs() {
+fn windows_linux_and_serf_members_interoperate() {
     let mut wine = Wine::boot();
-    let mut l1 = mixed(&wine, Kind::Fyrd, "l1", None);
-    let mut w1 = mixed(&wine, Kind::Windows, "w1", Some(&l1.agent));
-    let s1 = mixed(&wine, Kind::Serf, "s1", Some(&w1.agent));
-    let l2 = mixed(&wine, Kind::Fyrd, "l2", Some(&w1.agent));
+    let mut l1 = start_member(&wine, Kind::Fyrd, "l1", None);
+    let mut w1 = start_member(&wine, Kind::Windows, "w1", Some(&l1.agent));
+    let s1 = start_member(&wine, Kind::Serf, "s1", Some(&w1.agent));
+    let l2 = start_member(&wine, Kind::Fyrd, "l2", Some(&w1.agent));
     let all = [&l1, &w1, &s1, &l2];
-    all_alive(&all.map(|member| &member.agent));
+    wait_all_alive(&all.map(|member| &member.agent));
 
-    events_from_all(&all, "first");
+    assert_events_reach_all(&all, "first");
     for member in all {
-        who(&member.agent, all.len());
+        assert_all_answer(&member.agent, all.len());
     }
 
     // The Windows command line rotates the cluster's key; every keyring file, the Windows one too, holds the
@@ -203,13 +210,13 @@ fn a_mixed_cluster_of_two_systems_and_two_programs() {
             member.agent.name()
         );
     }
-    events_from_all(&all, "second");
+    assert_events_reach_all(&all, "second");
 
     // The agent is killed and started again, with its keyring, and joins from its snapshot. `info` answers
     // once all handled events are stored.
     w1.agent.info();
     wine.crash(&mut w1.agent);
-    all_see(
+    wait_for_statuses(
         &[&l1.agent],
         &[
             ("l1", "alive"),
@@ -220,17 +227,18 @@ fn a_mixed_cluster_of_two_systems_and_two_programs() {
     );
     w1.agent.restart();
     let all = [&l1, &w1, &s1, &l2];
-    all_alive(&all.map(|member| &member.agent));
-    w1.agent.says("Attempting re-join to previously known node: ");
-    events_from_all(&all, "third");
+    wait_all_alive(&all.map(|member| &member.agent));
+    w1.agent
+        .wait_for_log("Attempting re-join to previously known node: ");
+    assert_events_reach_all(&all, "third");
 
     // Ctrl-C.
     w1.agent.signal("INT");
-    let code = w1.agent.ended();
-    assert!(ended_with(0, code), "{code:?}: {}", w1.agent.log());
+    let code = w1.agent.wait_for_exit();
+    assert!(exit_code_matches(0, code), "{code:?}: {}", w1.agent.log());
     assert!(w1.agent.log().contains("==> Caught signal: interrupt"));
     let others = [&l1.agent, &s1.agent, &l2.agent];
-    all_see(
+    wait_for_statuses(
         &others,
         &[("l1", "alive"), ("l2", "alive"), ("s1", "alive"), ("w1", "left")],
     );
@@ -240,32 +248,32 @@ fn a_mixed_cluster_of_two_systems_and_two_programs() {
 #[test]
 #[ignore = "wine"]
 fn a_windows_member_keeps_a_rotated_key_and_follows_a_new_address() {
-    let network = Routed::new(3).expect("network namespaces");
+    let network = RoutedNetwork::new(3).expect("network namespaces");
     let mut wine = Wine::boot_in(&network.launcher(2));
 
-    let plan = |kind, name| {
-        let plan = Plan::new(kind, name).key(Some(KEY_32));
-        plan.args(["-profile=wan", "-snapshot=state"])
+    let builder = |kind, name| {
+        let builder = AgentBuilder::new(kind, name).key(Some(KEY_32));
+        builder.args(["-profile=wan", "-snapshot=state"])
     };
     let linux = |name, host| {
-        let plan = plan(Kind::Fyrd, name).host(&network.address(host));
-        plan.launcher(&network.launcher(host))
+        let builder = builder(Kind::Fyrd, name).host(&network.address(host));
+        builder.launcher(&network.launcher(host))
     };
     let l1 = linux("l1", 0).start();
     let l2 = linux("l2", 1).join(&l1).start();
-    let mut w1 = plan(Kind::Windows, "w1")
+    let mut w1 = builder(Kind::Windows, "w1")
         .host("0.0.0.0")
         .launcher(&wine.launcher())
         .start();
     w1.cli(&["join", &l1.address()]).success();
-    all_alive(&[&l1, &l2, &w1]);
+    wait_all_alive(&[&l1, &l2, &w1]);
 
     for (step, key) in [("install", KEY_16), ("use", KEY_16), ("remove", KEY_32)] {
         w1.cli(&["keys", step, key]).success();
     }
     wine.crash(&mut w1);
     w1.restart();
-    all_alive(&[&l1, &l2, &w1]);
+    wait_all_alive(&[&l1, &l2, &w1]);
     let keys = l1.cli(&["keys", "list", "-print"]).success();
     assert!(
         keys.contains(KEY_16) && keys.contains("[3/3]") && !keys.contains(KEY_32),
@@ -288,13 +296,13 @@ fn a_windows_member_keeps_a_rotated_key_and_follows_a_new_address() {
     l2.cli(&["ping", "w1"]).success();
 }
 
-/// Files as Windows has them, a handler without a shell, tags kept in a file.
+/// Covers files with a BOM and CRLF, a handler without a shell, and a tags file.
 #[test]
 #[ignore = "wine"]
-fn files_and_handlers_of_windows() {
+fn windows_files_and_handlers_work() {
     let wine = Wine::boot();
-    let folder = tempfile::Builder::new().prefix("c d ").tempdir().unwrap();
-    let file = |name: &str| folder.path().join(name);
+    let dir = tempfile::Builder::new().prefix("c d ").tempdir().unwrap();
+    let file = |name: &str| dir.path().join(name);
     let of_windows = |name: &str| windows_path(&file(name));
     let conf = file("conf d");
     std::fs::create_dir(&conf).unwrap();
@@ -316,6 +324,7 @@ fn files_and_handlers_of_windows() {
     );
     write_like_windows(&file("tags of it.json"), "{\n  \"role\": \"web\"\n}\n");
     write_like_windows(&file("key file"), &format!("{KEY_32}\n"));
+
     let agent = wine
         .agent("w")
         .args([
@@ -326,11 +335,13 @@ fn files_and_handlers_of_windows() {
     assert_eq!(agent.info()["agent"]["name"], "w");
     assert_eq!(agent.info()["serf"]["encrypted"], "true");
     assert_eq!(agent.members().unwrap()[0].tags["role"], "web");
+
     let answer = agent.cli(&["query", "args"]).success();
     assert!(
         answer.contains("Response from 'w': [one two] [a] args\n"),
         "{answer:?}"
     );
+
     agent.cli(&["tags", "-set=dc=x y"]).success();
     let tags = std::fs::read_to_string(file("tags of it.json")).unwrap();
     assert!(tags.contains("\"x y\"") && tags.contains("\"web\""), "{tags}");
@@ -352,13 +363,15 @@ fn the_next_agent_waits_for_a_script_that_has_outlived_the_last_one() {
         ])
         .start();
     let runs = |agent: &Agent| agent.read("runs").replace("\r\n", " ");
+
     agent.cli(&["event", "-coalesce=false", "deploy"]).success();
     support::until("the script runs", || runs(&agent) == "begun ");
     agent.cli(&["event", "-coalesce=false", "deploy"]).success();
+
     agent.cli(&["leave"]).success();
-    agent.ended();
+    agent.wait_for_exit();
     agent.restart();
-    agent.says("is still running as process");
+    agent.wait_for_log("is still running as process");
     agent.write("go", "");
     support::until("both have run", || runs(&agent) == "begun done begun done ");
 }
@@ -371,6 +384,7 @@ fn a_binary_and_a_configuration_that_one_user_can_change_cause_warnings() {
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("agent.json"), r#"{"bind": "127.0.0.1:0"}"#).unwrap();
     let config = windows_path(directory.path());
+
     let findings = wine
         .run(&["validate", &format!("-config-dir={config}")])
         .success();
@@ -393,7 +407,7 @@ fn features_that_windows_lacks_are_refused() {
     assert!(unix.code == Some(1) && unix.stdout.contains(text), "{unix:?}");
     let agent = wine.run(&["agent", "-bind=127.0.0.1:0", "-rpc-addr=unix:/run/fyrd.sock"]);
     assert!(
-        ended_with(1, agent.code) && agent.stdout.contains(text),
+        exit_code_matches(1, agent.code) && agent.stdout.contains(text),
         "{agent:?}"
     );
     let drive = wine.run(&["members", r"-rpc-addr=C:\fyrd.sock"]);
@@ -406,7 +420,7 @@ fn features_that_windows_lacks_are_refused() {
 /// A service with its configuration.
 struct Service<'a> {
     wine: &'a Wine,
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
     name: String,
     gossip: String,
     rpc: String,
@@ -419,7 +433,7 @@ impl<'a> Service<'a> {
         let address = |port: &Port| format!("127.0.0.1:{}", port.number());
         Service {
             wine,
-            folder: tempfile::Builder::new().prefix("e f ").tempdir().unwrap(),
+            dir: tempfile::Builder::new().prefix("e f ").tempdir().unwrap(),
             name: format!("{name} service"),
             gossip: address(&reserved[0]),
             rpc: address(&reserved[1]),
@@ -428,12 +442,12 @@ impl<'a> Service<'a> {
     }
 
     fn write(&self, file: &str, config: &serde_json::Value) {
-        std::fs::write(self.folder.path().join(file), config.to_string()).unwrap();
+        std::fs::write(self.dir.path().join(file), config.to_string()).unwrap();
     }
 
     /// Runs the command `service`.
-    fn fyrd(&self, verb: &str) -> Finished {
-        let config = windows_path(self.folder.path());
+    fn fyrd(&self, verb: &str) -> CommandOutput {
+        let config = windows_path(self.dir.path());
         self.wine.run(&[
             "service",
             verb,
@@ -442,8 +456,8 @@ impl<'a> Service<'a> {
         ])
     }
 
-    /// Runs a program of Windows with this service.
-    fn manager(&self, program: &str, verb: &str) -> Result<String, String> {
+    /// Runs `sc` or `net` on this service.
+    fn run_service_tool(&self, program: &str, verb: &str) -> Result<String, String> {
         let run = Command::new("timeout")
             .arg("60")
             .args(self.wine.launcher())
@@ -454,10 +468,11 @@ impl<'a> Service<'a> {
         if run.status.success() { Ok(text) } else { Err(text) }
     }
 
-    /// Waits until the manager shows this state. Until then the service must not run.
-    fn becomes(&self, wanted: &str) {
+    /// Waits until the service manager reports this state. On the way to `STOPPED`, the service must never be
+    /// `RUNNING`.
+    fn wait_for_state(&self, wanted: &str) {
         eventually(&format!("the service is {wanted}"), TIMEOUT, || {
-            let state = self.manager("sc", "query")?;
+            let state = self.run_service_tool("sc", "query")?;
             assert!(wanted != "STOPPED" || !state.contains("RUNNING"), "{state}");
             if state.contains(wanted) {
                 Ok(())
@@ -478,7 +493,7 @@ impl<'a> Service<'a> {
     }
 }
 
-/// The service manager starts the agent and stops it, which is a leave if the configuration says so; twice.
+/// The service manager starts and stops the agent twice. With `leave_on_terminate`, a stop is a leave.
 #[test]
 #[ignore = "wine"]
 fn a_service_is_installed_started_stopped_and_removed() {
@@ -495,9 +510,11 @@ fn a_service_is_installed_started_stopped_and_removed() {
         }),
     );
     service.write("ring", &serde_json::json!([KEY_32]));
+
     let run = wine.run(&["service", "run"]);
     let text = "Only the service manager can run this command";
     assert!(run.code == Some(1) && run.stdout.contains(text), "{run:?}");
+
     let installed = service.fyrd("install").success();
     assert!(
         installed.contains(&format!("Start it with: net start \"{}\"\n", service.name)),
@@ -508,13 +525,15 @@ fn a_service_is_installed_started_stopped_and_removed() {
         again.code == Some(1) && again.stdout.contains("was not installed"),
         "{again:?}"
     );
+
     for times in 1..=2 {
-        service.manager("net", "start").unwrap();
-        service.becomes("RUNNING");
+        service.run_service_tool("net", "start").unwrap();
+        service.wait_for_state("RUNNING");
         assert_eq!(service.members(), ["svc"], "a service that runs answers");
-        service.manager("net", "stop").unwrap();
+
+        service.run_service_tool("net", "stop").unwrap();
         eventually("the service has stopped", TIMEOUT, || {
-            let state = service.manager("sc", "query")?;
+            let state = service.run_service_tool("sc", "query")?;
             if state.contains("STOPPED") {
                 Ok(())
             } else {
@@ -523,7 +542,7 @@ fn a_service_is_installed_started_stopped_and_removed() {
         });
         // The agent has left, and its handler has seen that.
         eventually("the handler of the leave", TIMEOUT, || {
-            let seen = lines(&service.folder.path().join("left.txt"));
+            let seen = lines(&service.dir.path().join("left.txt"));
             if seen == vec!["member-leave"; times] {
                 Ok(())
             } else {
@@ -531,6 +550,7 @@ fn a_service_is_installed_started_stopped_and_removed() {
             }
         });
     }
+
     service.fyrd("uninstall").success();
     // The manager keeps a deleted service until its process, which outlasts the state STOPPED, has exited.
     eventually("the service is gone", TIMEOUT, || {
@@ -540,27 +560,29 @@ fn a_service_is_installed_started_stopped_and_removed() {
     });
 }
 
-/// Without a key, the agent would talk to every network.
+/// With defaults alone, the agent would listen unencrypted on all networks.
 #[test]
 #[ignore = "wine"]
-fn a_service_without_a_right_configuration_never_runs() {
+fn a_service_without_a_valid_config_never_runs() {
     let wine = Wine::boot();
     let service = Service::new(&wine, "bare");
     service.fyrd("install").success();
-    let right = serde_json::json!({ "bind": service.gossip, "rpc_addr": service.rpc });
-    // Notepad makes such a name.
-    service.write("agent.json.txt", &right);
+    let valid = serde_json::json!({ "bind": service.gossip, "rpc_addr": service.rpc });
+    // Notepad appends `.txt` like this.
+    service.write("agent.json.txt", &valid);
+
     for config in [None, Some(serde_json::json!({ "bind": 5 }))] {
         if let Some(config) = config {
             service.write("agent.json", &config);
         }
-        // Windows says here that the start has failed. wine does not wait for it.
-        let _ = service.manager("net", "start");
-        service.becomes("STOPPED");
+        // On Windows this reports the failed start, but wine does not wait for the result.
+        let _ = service.run_service_tool("net", "start");
+        service.wait_for_state("STOPPED");
     }
-    service.write("agent.json", &right);
-    service.manager("net", "start").unwrap();
-    service.becomes("RUNNING");
+
+    service.write("agent.json", &valid);
+    service.run_service_tool("net", "start").unwrap();
+    service.wait_for_state("RUNNING");
     assert_eq!(service.members().len(), 1);
     service.fyrd("uninstall").success();
 }
@@ -574,12 +596,14 @@ fn only_a_new_installation_in_the_default_directory_gets_a_token() {
     let wine = Wine::boot_in(&network.launcher());
     let service = Service::new(&wine, "default");
     let directory = Path::new(wine::TEMPLATE).join("drive_c/ProgramData/Fyrd");
-    let (token, config) = (directory.join("00-rpc.json"), directory.join("agent.json"));
+    let token = directory.join("00-rpc.json");
+    let config = directory.join("agent.json");
     let fyrd = |verb| {
         wine.run(&["service", verb, &format!("-name={}", service.name)])
             .success()
     };
     let settings = serde_json::json!({ "bind": service.gossip }).to_string();
+
     let _ = std::fs::remove_dir_all(&directory);
     std::fs::create_dir_all(&directory).unwrap();
     std::fs::write(&config, &settings).unwrap();
@@ -589,17 +613,19 @@ fn only_a_new_installation_in_the_default_directory_gets_a_token() {
 
     std::fs::remove_file(&config).unwrap();
     assert!(fyrd("install").contains("Only administrators can control the agent"));
-    let _ = service.manager("net", "start");
-    service.becomes("STOPPED");
+    let _ = service.run_service_tool("net", "start");
+    service.wait_for_state("STOPPED");
+
     std::fs::write(&config, &settings).unwrap();
-    service.manager("net", "start").unwrap();
-    service.becomes("RUNNING");
+    service.run_service_tool("net", "start").unwrap();
+    service.wait_for_state("RUNNING");
     let stranger = wine.run(&["members", "-rpc-addr=127.0.0.1:7373"]);
     assert!(
         stranger.stdout.contains("Authentication required"),
         "{stranger:?}"
     );
     wine.run(&["members"]).success();
+
     // Windows PowerShell 5.1 writes these encodings.
     let marked = format!("\u{feff}{}", std::fs::read_to_string(&token).unwrap());
     let utf_16 = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
@@ -607,6 +633,7 @@ fn only_a_new_installation_in_the_default_directory_gets_a_token() {
         std::fs::write(&token, content).unwrap();
         wine.run(&["members"]).success();
     }
+
     fyrd("uninstall");
     std::fs::remove_dir_all(&directory).unwrap();
 }

@@ -1,4 +1,4 @@
-//! An agent of either kind as a child process with its own ports, folder and log.
+//! A Fyrd or Serf agent as a child process, with its own ports, working directory and log.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -9,23 +9,23 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 use super::port::Port;
-use super::{Finished, Kind, Member, TIMEOUT, eventually, parse_members, signal};
+use super::{CommandOutput, Kind, Member, TIMEOUT, eventually, parse_members, signal};
 
-/// Both kinds print this once start-up, joins included, has succeeded.
+/// Both Fyrd and Serf print this once startup, including joins, has succeeded.
 const READY: &str = "Log data will now stream in";
 
-/// The file in the agent's folder that gets its output.
+/// The file in the agent's directory that gets its output.
 const LOG: &str = "agent.log";
 
 /// The number of lines of each log that a failing test prints.
 const TAIL_LINES: usize = 60;
 
 /// Another program may take a port in the instant before the agent binds it.
-const START_TRIES: usize = 5;
+const START_ATTEMPTS: usize = 5;
 
-/// The way in which an agent is started.
+/// The binary, flags and files with which to start an [`Agent`].
 #[derive(Clone, Debug)]
-pub struct Plan {
+pub struct AgentBuilder {
     kind: Kind,
     name: String,
     host: String,
@@ -36,10 +36,10 @@ pub struct Plan {
     files: Vec<(String, String)>,
 }
 
-impl Plan {
+impl AgentBuilder {
     /// An agent of this kind and name on 127.0.0.1.
-    pub fn new(kind: Kind, name: &str) -> Plan {
-        Plan {
+    pub fn new(kind: Kind, name: &str) -> AgentBuilder {
+        AgentBuilder {
             kind,
             name: name.to_owned(),
             host: "127.0.0.1".to_owned(),
@@ -51,90 +51,90 @@ impl Plan {
         }
     }
 
-    /// Binds elsewhere; IPv6 in brackets.
-    pub fn host(mut self, host: &str) -> Plan {
+    /// Sets the bind address. Put an IPv6 address in brackets.
+    pub fn host(mut self, host: &str) -> AgentBuilder {
         self.host = host.to_owned();
         self
     }
 
-    /// Binds the gossip port of that agent, on another address than it.
-    pub fn port_of(mut self, other: &Agent) -> Plan {
+    /// Uses the same gossip port as `other`, which must be bound to a different address.
+    pub fn same_port_as(mut self, other: &Agent) -> AgentBuilder {
         self.port = Some(other.gossip_port());
         self
     }
 
     /// Adds a flag; `{port}` in it stands for the gossip port, `{rpc}` for the RPC port.
-    pub fn arg(mut self, arg: impl Into<String>) -> Plan {
+    pub fn arg(mut self, arg: impl Into<String>) -> AgentBuilder {
         self.args.push(arg.into());
         self
     }
 
     /// Adds flags.
-    pub fn args<S: Into<String>>(mut self, args: impl IntoIterator<Item = S>) -> Plan {
+    pub fn args<S: Into<String>>(mut self, args: impl IntoIterator<Item = S>) -> AgentBuilder {
         self.args.extend(args.into_iter().map(Into::into));
         self
     }
 
-    /// Puts a file into the agent's own folder, which is where it and its handlers run. A script can be run.
-    pub fn with_file(mut self, name: &str, text: &str) -> Plan {
+    /// Creates a file in the working directory of the agent and its handlers. Scripts are made executable.
+    pub fn with_file(mut self, name: &str, text: &str) -> AgentBuilder {
         self.files.push((name.to_owned(), text.to_owned()));
         self
     }
 
-    /// Encrypts with this key, or not at all.
-    pub fn key(self, key: Option<&str>) -> Plan {
+    /// Sets the encryption key. `None` leaves encryption off.
+    pub fn key(self, key: Option<&str>) -> AgentBuilder {
         self.args(key.map(|key| format!("-encrypt={key}")))
     }
 
     /// Joins through this agent while starting.
-    pub fn join(self, seed: &Agent) -> Plan {
+    pub fn join(self, seed: &Agent) -> AgentBuilder {
         let address = seed.address();
         self.arg(format!("-join={address}"))
     }
 
-    /// Starts agent and commands through a program that executes its arguments.
-    pub fn launcher(mut self, launcher: &[String]) -> Plan {
+    /// Runs the agent and its CLI commands under a wrapper, such as `nsenter` or `env`.
+    pub fn launcher(mut self, launcher: &[String]) -> AgentBuilder {
         self.launcher = launcher.to_vec();
         self
     }
 
-    /// Tells the commands of [`Agent::members`] and the like which RPC token to present.
-    pub fn token(mut self, token: &str) -> Plan {
+    /// Sets the RPC token that CLI commands such as [`Agent::members`] use.
+    pub fn token(mut self, token: &str) -> AgentBuilder {
         self.token = Some(token.to_owned());
         self
     }
 
-    /// Starts the agent and waits until it says that it runs.
+    /// Starts the agent and waits until startup is complete.
     #[track_caller]
     pub fn start(self) -> Agent {
         let described = format!("{self:?}");
         match self.try_start() {
             Ok(agent) => agent,
-            Err(ended) => panic!("the agent did not start: {described}\n{ended:?}"),
+            Err(exit) => panic!("the agent did not start: {described}\n{exit:?}"),
         }
     }
 
-    /// Starts the agent; if it ends instead of running, says how.
-    pub fn try_start(self) -> Result<Agent, Ended> {
-        for _ in 1..START_TRIES {
+    /// Starts the agent. Returns an error if it exits during startup.
+    pub fn try_start(self) -> Result<Agent, EarlyExit> {
+        for _ in 1..START_ATTEMPTS {
             match self.clone().try_start_once() {
-                Err(ended) if ended.output.contains("address already in use") => {}
+                Err(exit) if exit.output.contains("address already in use") => {}
                 result => return result,
             }
         }
         self.try_start_once()
     }
 
-    /// Like [`Plan::try_start`], but without another try if a port is in use.
-    pub fn try_start_once(self) -> Result<Agent, Ended> {
+    /// Like [`AgentBuilder::try_start`], but does not retry if a port is in use.
+    pub fn try_start_once(self) -> Result<Agent, EarlyExit> {
         let mut agent = Agent {
-            plan: self,
+            builder: self,
             gossip: Port::reserve(),
             rpc: Port::reserve(),
-            folder: tempfile::tempdir().expect("a temporary folder"),
+            directory: tempfile::tempdir().expect("a temporary folder"),
             child: None,
         };
-        for (name, text) in &agent.plan.files {
+        for (name, text) in &agent.builder.files {
             agent.write(name, text);
         }
         agent.launch()?;
@@ -142,51 +142,51 @@ impl Plan {
     }
 }
 
-/// The way in which an agent ended unexpectedly.
+/// The status and output of an agent that exited during startup.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ended {
-    /// The exit status; none when a signal ended it.
+pub struct EarlyExit {
+    /// The exit status, or `None` if a signal killed it.
     pub code: Option<i32>,
     /// Everything it printed.
     pub output: String,
 }
 
-/// A running agent; dropping it ends the process, and prints the end of its log if the test is failing.
+/// A running agent. Dropping it kills the process, and prints the end of its log if the test is failing.
 #[derive(Debug)]
 pub struct Agent {
-    plan: Plan,
+    builder: AgentBuilder,
     gossip: Port,
     rpc: Port,
-    folder: TempDir,
+    directory: TempDir,
     child: Option<Child>,
 }
 
 impl Agent {
     pub fn name(&self) -> &str {
-        &self.plan.name
+        &self.builder.name
     }
 
-    /// The program that it runs.
+    /// Which binary the agent runs.
     pub fn kind(&self) -> Kind {
-        self.plan.kind
+        self.builder.kind
     }
 
-    /// The port of gossip and streams.
+    /// The UDP and TCP gossip port.
     pub fn gossip_port(&self) -> u16 {
-        self.plan.port.unwrap_or(self.gossip.number())
+        self.builder.port.unwrap_or(self.gossip.number())
     }
 
-    /// The port of its RPC, always on 127.0.0.1.
+    /// The RPC port, always on 127.0.0.1.
     pub fn rpc_port(&self) -> u16 {
         self.rpc.number()
     }
 
     /// The gossip address for others: `host:port`.
     pub fn address(&self) -> String {
-        let host = if self.plan.host == "0.0.0.0" {
+        let host = if self.builder.host == "0.0.0.0" {
             "127.0.0.1"
         } else {
-            &self.plan.host
+            &self.builder.host
         };
         format!("{host}:{}", self.gossip_port())
     }
@@ -196,23 +196,23 @@ impl Agent {
         self.child.as_ref().map(Child::id).expect("the agent runs")
     }
 
-    /// A file in the agent's own folder.
+    /// A file in the agent's own directory.
     pub fn file(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.directory.path().join(name)
     }
 
-    /// The content of a file in its folder; empty if there is no file.
+    /// The content of a file in its directory; empty if there is no file.
     pub fn read(&self, name: &str) -> String {
         let bytes = std::fs::read(self.file(name)).unwrap_or_default();
         String::from_utf8_lossy(&bytes).into_owned()
     }
 
-    /// The lines of a file in its folder.
+    /// The lines of a file in its directory.
     pub fn lines(&self, name: &str) -> Vec<String> {
         self.read(name).lines().map(str::to_owned).collect()
     }
 
-    /// Makes or replaces a file in its folder, and folders on the way there. A script can be run.
+    /// Writes a file in the agent's directory, creating parent directories. Scripts are made executable.
     pub fn write(&self, name: &str, text: &str) {
         let path = self.file(name);
         std::fs::create_dir_all(path.parent().expect("a folder")).expect("its folder");
@@ -231,19 +231,19 @@ impl Agent {
     }
 
     /// The number of times that the output contains this text.
-    pub fn times_said(&self, text: &str) -> usize {
+    pub fn log_count(&self, text: &str) -> usize {
         self.log().matches(text).count()
     }
 
-    /// Waits until it has printed this.
+    /// Waits until the log contains `text`.
     #[track_caller]
-    pub fn says(&self, text: &str) {
-        self.says_times(text, 1);
+    pub fn wait_for_log(&self, text: &str) {
+        self.wait_for_log_count(text, 1);
     }
 
-    /// Waits until it has printed this so often.
+    /// Waits until the log contains `text` at least `times` times.
     #[track_caller]
-    pub fn says_times(&self, text: &str, times: usize) {
+    pub fn wait_for_log_count(&self, text: &str, times: usize) {
         let what = format!("{} says {text:?} {times} times", self.name());
         eventually(&what, TIMEOUT, || {
             let log = self.log();
@@ -260,27 +260,27 @@ impl Agent {
         signal(self.pid(), name);
     }
 
-    /// Ends the process without any warning to it.
+    /// Kills the process with SIGKILL.
     #[track_caller]
     pub fn kill(&mut self) {
         assert!(
-            self.plan.kind != Kind::Windows,
+            self.builder.kind != Kind::Windows,
             "wine can leak the sockets of a killed program: use Wine::crash"
         );
-        self.end_process();
+        self.kill_process();
     }
 
-    fn end_process(&mut self) {
+    fn kill_process(&mut self) {
         if let Some(mut child) = self.child.take() {
             let _ = child.kill();
             let _ = child.wait();
         }
     }
 
-    /// Waits for the process to end by itself and gives its exit status.
+    /// Waits for the process to exit, and returns its exit status.
     #[track_caller]
-    pub fn ended(&mut self) -> Option<i32> {
-        let name = self.plan.name.clone();
+    pub fn wait_for_exit(&mut self) -> Option<i32> {
+        let name = self.builder.name.clone();
         let child = self.child.as_mut().expect("the agent runs");
         let status = eventually(&format!("{name} ends"), TIMEOUT, || {
             child
@@ -292,42 +292,42 @@ impl Agent {
         status.code()
     }
 
-    /// Fails when the process has ended.
+    /// Panics if the process has exited.
     #[track_caller]
     pub fn assert_running(&mut self) {
-        let ended = self
+        let exit = self
             .child
             .as_mut()
             .expect("the agent runs")
             .try_wait()
             .expect("its state");
         assert!(
-            ended.is_none(),
-            "{} ended with {ended:?}\n{}",
-            self.plan.name,
+            exit.is_none(),
+            "{} ended with {exit:?}\n{}",
+            self.builder.name,
             self.log()
         );
     }
 
-    /// Starts the ended agent again with the same flags on the same ports.
+    /// Restarts a stopped agent with the same flags and ports.
     #[track_caller]
     pub fn restart(&mut self) {
-        if let Err(ended) = self.try_restart() {
-            panic!("{} did not start again: {ended:?}", self.plan.name);
+        if let Err(exit) = self.try_restart() {
+            panic!("{} did not start again: {exit:?}", self.builder.name);
         }
     }
 
-    /// Starts the ended agent again; if it ends instead of running, says how.
+    /// Restarts a stopped agent. Returns an error if it exits during startup.
     #[track_caller]
-    pub fn try_restart(&mut self) -> Result<(), Ended> {
-        assert!(self.child.is_none(), "{} still runs", self.plan.name);
-        if self.plan.kind == Kind::Windows {
+    pub fn try_restart(&mut self) -> Result<(), EarlyExit> {
+        assert!(self.child.is_none(), "{} still runs", self.builder.name);
+        if self.builder.kind == Kind::Windows {
             self.wait_for_wine();
         }
         self.launch()
     }
 
-    /// Starts these ended agents at the same moment, and waits until all run.
+    /// Restarts stopped agents simultaneously, and waits until all are running.
     #[track_caller]
     pub fn restart_together(mut agents: Vec<&mut Agent>) {
         let starts: Vec<usize> = agents.iter_mut().map(|agent| agent.spawn()).collect();
@@ -336,12 +336,13 @@ impl Agent {
         }
     }
 
-    /// Waits until the wine server, which owns the sockets of its programs, has closed those of the ended agent.
+    /// Waits until the wine server, which owns the sockets of its programs, has closed those of the stopped agent.
     #[track_caller]
     fn wait_for_wine(&self) {
         const LISTENING: [&str; 2] = ["0A", "07"];
-        let (_wine, host) = self.plan.launcher.split_last().expect("a launcher");
+        let (_wine, host) = self.builder.launcher.split_last().expect("a launcher");
         let ports = [self.gossip_port(), self.rpc_port()].map(|port| format!(":{port:04X}"));
+
         eventually("wine closes the agent's ports", TIMEOUT, || {
             let tables = ["tcp", "tcp6", "udp", "udp6"].map(|table| format!("/proc/net/{table}"));
             let read = Command::new("env").args(host).arg("cat").args(tables).output();
@@ -354,46 +355,47 @@ impl Agent {
         });
     }
 
-    /// Replaces the flags of its plan from its next start on.
+    /// Replaces the extra flags for the next start.
     pub fn set_args(&mut self, args: Vec<String>) {
-        self.plan.args = args;
+        self.builder.args = args;
     }
 
-    /// Has the ended agent gossip on another port from its next start on.
-    pub fn move_away(&mut self) {
-        assert!(self.child.is_none(), "{} still runs", self.plan.name);
+    /// Gives a stopped agent a new gossip port.
+    pub fn change_gossip_port(&mut self) {
+        assert!(self.child.is_none(), "{} still runs", self.builder.name);
         self.gossip = Port::reserve();
     }
 
-    /// Gives the ended agent another node name from its next start on.
+    /// Gives a stopped agent a new node name.
     pub fn rename(&mut self, name: &str) {
-        assert!(self.child.is_none(), "{} still runs", self.plan.name);
-        name.clone_into(&mut self.plan.name);
+        assert!(self.child.is_none(), "{} still runs", self.builder.name);
+        name.clone_into(&mut self.builder.name);
     }
 
-    /// Goes on, once ended, as a program of another kind, with the same flags, ports and folder.
-    pub fn become_kind(&mut self, kind: Kind) {
-        assert!(self.child.is_none(), "{} still runs", self.plan.name);
-        self.plan.kind = kind;
+    /// Switches a stopped agent to another binary, keeping its flags, ports and directory.
+    pub fn set_kind(&mut self, kind: Kind) {
+        assert!(self.child.is_none(), "{} still runs", self.builder.name);
+        self.builder.kind = kind;
     }
 
-    /// Waits until this Serf has its clocks in the snapshot at that path. It writes out only when it adds
-    /// something half a second after the last time, so queries give it a reason.
+    /// Waits until this Serf agent has flushed its clocks to the snapshot at `path`. Serf flushes only on an append at
+    /// least half a second after the last flush, so this sends queries to cause appends.
     #[track_caller]
-    pub fn settle_snapshot(&self, path: &Path) {
+    pub fn wait_for_serf_snapshot(&self, path: &Path) {
         eventually("the snapshot holds the clocks", TIMEOUT, || {
             self.cli(&["query", "-no-ack", "-timeout=600ms", "settle"])
                 .success();
             let text = std::fs::read_to_string(path).map_err(|error| error.to_string())?;
             let info = self.info();
+
             let missing = ["clock", "event-clock", "query-clock"].into_iter().find(|clock| {
-                let figure = match *clock {
+                let info_key = match *clock {
                     "clock" => "member_time",
                     "event-clock" => "event_time",
                     _ => "query_time",
                 };
-                let time: u64 = info["serf"][figure].parse().unwrap();
-                // Nothing is written of a clock that has not moved.
+                let time: u64 = info["serf"][info_key].parse().unwrap();
+                // Serf does not record a clock that has never advanced.
                 time > 1 && !text.contains(&format!("\n{clock}: {}\n", time - 1))
             });
             missing.map_or(Ok(()), |clock| {
@@ -402,48 +404,53 @@ impl Agent {
         });
     }
 
-    /// Runs a command of the agent's own kind against it.
-    pub fn cli(&self, args: &[&str]) -> Finished {
-        self.cli_of(self.plan.kind, args)
+    /// Runs a CLI command against the agent, using the agent's own binary.
+    pub fn cli(&self, args: &[&str]) -> CommandOutput {
+        self.cli_as(self.builder.kind, args)
     }
 
-    /// Runs a command of either kind against it: the first word is the command, then flags.
-    pub fn cli_of(&self, kind: Kind, args: &[&str]) -> Finished {
-        self.cli_under(kind, args, &[])
+    /// Runs a CLI command against the agent, using the binary `kind`. `args` starts with the subcommand.
+    pub fn cli_as(&self, kind: Kind, args: &[&str]) -> CommandOutput {
+        self.cli_wrapped(kind, args, &[])
     }
 
-    /// Runs a command that asks for a yes.
-    pub fn cli_yes(&self, args: &[&str]) -> Finished {
-        self.cli_under(self.plan.kind, args, &["sh", "-c", "echo yes | \"$0\" \"$@\""])
+    /// Runs a CLI command, and answers its confirmation prompt with "yes".
+    pub fn cli_confirmed(&self, args: &[&str]) -> CommandOutput {
+        self.cli_wrapped(self.builder.kind, args, &["sh", "-c", "echo yes | \"$0\" \"$@\""])
     }
 
-    fn cli_under(&self, kind: Kind, args: &[&str], shell: &[&str]) -> Finished {
+    fn cli_wrapped(&self, kind: Kind, args: &[&str], shell: &[&str]) -> CommandOutput {
         let address = format!("-rpc-addr=127.0.0.1:{}", self.rpc_port());
-        let token = self.plan.token.as_ref().map(|token| format!("-rpc-auth={token}"));
+        let token = self
+            .builder
+            .token
+            .as_ref()
+            .map(|token| format!("-rpc-auth={token}"));
         let (command, rest) = args.split_first().expect("a command");
         let mut line = vec![*command, address.as_str()];
         line.extend(token.as_deref());
         line.extend(rest);
+
         let shell = shell.iter().map(|&word| word.to_owned());
-        let launcher: Vec<String> = self.plan.launcher.iter().cloned().chain(shell).collect();
+        let launcher: Vec<String> = self.builder.launcher.iter().cloned().chain(shell).collect();
         kind.run_with(&line, &launcher, &[])
     }
 
     /// The agent's own view of the cluster, sorted by name.
     pub fn members(&self) -> Result<Vec<Member>, String> {
-        self.members_by(self.plan.kind)
+        self.members_by(self.builder.kind)
     }
 
-    /// The agent's view of the cluster, asked by the command line of either kind.
+    /// The agent's member list, as printed by the CLI of `kind`.
     pub fn members_by(&self, kind: Kind) -> Result<Vec<Member>, String> {
-        let listing = self.cli_of(kind, &["members", "-format=json"]);
+        let listing = self.cli_as(kind, &["members", "-format=json"]);
         if listing.code != Some(0) {
-            return Err(format!("`members` of {} failed: {listing:?}", self.plan.name));
+            return Err(format!("`members` of {} failed: {listing:?}", self.builder.name));
         }
         parse_members(&listing.stdout)
     }
 
-    /// Names and states as the agent sees them.
+    /// The status of each member by name, as the agent sees it.
     pub fn statuses(&self) -> Result<BTreeMap<String, String>, String> {
         Ok(self
             .members()?
@@ -461,18 +468,18 @@ impl Agent {
 
     fn command_line(&self) -> Vec<String> {
         let port = self.gossip_port();
-        // Even if this test is killed, the agents it started end with it.
+        // Agents must not outlive the test, even if it is killed.
         let mut line: Vec<String> = ["setpriv", "--pdeathsig", "KILL", "--"].map(str::to_owned).into();
-        line.extend(self.plan.launcher.iter().cloned());
+        line.extend(self.builder.launcher.iter().cloned());
         line.extend([
-            self.plan.kind.program().to_owned(),
+            self.builder.kind.program().to_owned(),
             "agent".to_owned(),
-            format!("-node={}", self.plan.name),
-            format!("-bind={}:{port}", self.plan.host),
+            format!("-node={}", self.builder.name),
+            format!("-bind={}:{port}", self.builder.host),
             format!("-rpc-addr=127.0.0.1:{}", self.rpc.number()),
         ]);
         line.extend(
-            self.plan
+            self.builder
                 .args
                 .iter()
                 .map(|arg| arg.replace("{port}", &port.to_string()))
@@ -481,7 +488,7 @@ impl Agent {
         line
     }
 
-    fn launch(&mut self) -> Result<(), Ended> {
+    fn launch(&mut self) -> Result<(), EarlyExit> {
         let start = self.spawn();
         self.await_start(start)
     }
@@ -494,10 +501,11 @@ impl Agent {
             .append(true)
             .open(self.file(LOG))
             .expect("the log file");
+
         let line = self.command_line();
         let child = Command::new(&line[0])
             .args(&line[1..])
-            .current_dir(self.folder.path())
+            .current_dir(self.directory.path())
             .stdin(Stdio::null())
             .stdout(log.try_clone().expect("the log file"))
             .stderr(log)
@@ -507,20 +515,20 @@ impl Agent {
         start
     }
 
-    fn await_start(&mut self, start: usize) -> Result<(), Ended> {
+    fn await_start(&mut self, start: usize) -> Result<(), EarlyExit> {
         eventually(
-            &format!("{} runs", self.plan.name),
+            &format!("{} runs", self.builder.name),
             Duration::from_secs(60),
             || {
-                let ended = self
+                let exit = self
                     .child
                     .as_mut()
                     .and_then(|child| child.try_wait().ok().flatten());
                 let output = self.log().get(start..).unwrap_or_default().to_owned();
-                match ended {
+                match exit {
                     Some(status) => {
                         self.child = None;
-                        Ok(Err(Ended {
+                        Ok(Err(EarlyExit {
                             code: status.code(),
                             output,
                         }))
@@ -535,14 +543,14 @@ impl Agent {
 
 impl Drop for Agent {
     fn drop(&mut self) {
-        self.end_process();
+        self.kill_process();
         if std::thread::panicking() {
             let log = self.log();
             let lines: Vec<&str> = log.lines().collect();
             let tail = &lines[lines.len().saturating_sub(TAIL_LINES)..];
             eprintln!(
                 "---- end of the log of {} ----\n{}\n",
-                self.plan.name,
+                self.builder.name,
                 tail.join("\n")
             );
         }

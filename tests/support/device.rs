@@ -28,6 +28,7 @@ impl Device {
         let device = Device { directory, boots: 0 };
         let image = fs::File::create(device.image()).expect("an image");
         image.set_len(24 << 20).expect("room for the image");
+
         run(Command::new("mkfs.ext4")
             .args(["-q", "-F", "-O", "has_journal"])
             .arg(device.image()));
@@ -46,14 +47,15 @@ impl Device {
         run(Command::new("sync").arg("--file-system").arg(self.path()));
     }
 
-    /// Discards all that is only in the page cache, and mounts the rest again. Kill the writers first.
+    /// Discards unsynced data, as a power cut does, and remounts. Kill the writers first.
     pub fn cut_power(&mut self) {
         let read = || fs::read(self.image()).expect("the image");
         let mut copy = read();
-        // A copy with blocks of different moments would be no power cut.
+        // The copy must be consistent: a power cut never mixes blocks from different moments.
         until("two copies in a row are equal", || {
             std::mem::replace(&mut copy, read()) == copy
         });
+
         run(&mut self.unmount());
         fs::remove_file(self.image()).expect("the image");
         self.boots += 1;

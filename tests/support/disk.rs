@@ -1,4 +1,4 @@
-//! A small disk of a test's own, that can be full or read-only when the test wants it.
+//! A small private file system that a test can fill up or make read-only.
 
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
@@ -6,24 +6,24 @@ use std::process::{Child, Command, Stdio};
 
 use tempfile::TempDir;
 
-use super::Finished;
+use super::CommandOutput;
 use super::tier::{is_root, unshare};
 
-/// A mount namespace with a disk in memory, kept by a process that does nothing else.
+/// A tmpfs in its own mount namespace, which an idle process keeps alive.
 #[derive(Debug)]
 pub struct Disk {
-    keeper: Child,
-    folder: TempDir,
+    namespace_holder: Child,
+    directory: TempDir,
 }
 
 impl Disk {
-    /// Makes one of so many bytes, or says why this machine does not allow it.
+    /// Creates a disk of the given size. Fails if this machine does not allow mount namespaces.
     pub fn new(bytes: u64) -> Result<Disk, String> {
-        let folder = tempfile::tempdir().map_err(|error| error.to_string())?;
+        let directory = tempfile::tempdir().map_err(|error| error.to_string())?;
         let launcher = unshare("--mount");
-        let at = folder.path().display();
-        let script = format!("mount -t tmpfs -o size={bytes} none {at} && echo ready && exec cat");
-        let keeper = Command::new(launcher[0])
+        let mount_point = directory.path().display();
+        let script = format!("mount -t tmpfs -o size={bytes} none {mount_point} && echo ready && exec cat");
+        let namespace_holder = Command::new(launcher[0])
             .args(&launcher[1..])
             .args(["sh", "-c", &script])
             .stdin(Stdio::piped())
@@ -31,51 +31,56 @@ impl Disk {
             .stderr(Stdio::piped())
             .spawn()
             .map_err(|error| format!("unshare: {error}"))?;
-        let mut disk = Disk { keeper, folder };
+        let mut disk = Disk {
+            namespace_holder,
+            directory,
+        };
+
         let mut line = String::new();
-        let stdout = disk.keeper.stdout.take().ok_or("no output")?;
+        let stdout = disk.namespace_holder.stdout.take().ok_or("no output")?;
         let read = BufReader::new(stdout).read_line(&mut line);
         if read.is_ok() && line == "ready\n" {
             return Ok(disk);
         }
-        let stderr = disk.keeper.stderr.take().ok_or("no output")?;
+
+        let stderr = disk.namespace_holder.stderr.take().ok_or("no output")?;
         Err(std::io::read_to_string(stderr).unwrap_or_else(|error| error.to_string()))
     }
 
-    /// The path for processes that run on the disk.
+    /// The mount point, as seen inside the namespace.
     pub fn path(&self) -> &Path {
-        self.folder.path()
+        self.directory.path()
     }
 
-    /// The path for this process.
-    pub fn seen_from_outside(&self) -> PathBuf {
+    /// The mount point, as seen from the test process.
+    pub fn external_path(&self) -> PathBuf {
         let inside = self.path().strip_prefix("/").unwrap_or(self.path());
         Path::new("/proc")
-            .join(self.keeper.id().to_string())
+            .join(self.namespace_holder.id().to_string())
             .join("root")
             .join(inside)
     }
 
-    /// The beginning of a command line that can see the disk.
+    /// The command prefix that enters the disk's namespace.
     pub fn launcher(&self) -> Vec<String> {
-        let pid = self.keeper.id().to_string();
-        let mut words = vec!["nsenter", "-t", &pid, "-m"];
+        let pid = self.namespace_holder.id().to_string();
+        let mut args = vec!["nsenter", "-t", &pid, "-m"];
         if !is_root() {
-            words.extend(["-U", "--preserve-credentials"]);
+            args.extend(["-U", "--preserve-credentials"]);
         }
-        words.push("--");
-        words.into_iter().map(str::to_owned).collect()
+        args.push("--");
+        args.into_iter().map(str::to_owned).collect()
     }
 
-    /// Runs a shell's line in the disk's folder.
-    pub fn shell(&self, line: &str) -> Finished {
+    /// Runs a shell command in the disk's root directory.
+    pub fn shell(&self, line: &str) -> CommandOutput {
         let launcher = self.launcher();
         let output = Command::new(&launcher[0])
             .args(&launcher[1..])
             .args(["sh", "-c", &format!("cd {} && {line}", self.path().display())])
             .output()
             .expect("nsenter starts");
-        Finished {
+        CommandOutput {
             code: output.status.code(),
             stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
             stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
@@ -85,7 +90,7 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        let _ = self.keeper.kill();
-        let _ = self.keeper.wait();
+        let _ = self.namespace_holder.kill();
+        let _ = self.namespace_holder.wait();
     }
 }

@@ -1,4 +1,4 @@
-//! Real Debian hosts with systemd and the built package, by `tests/hosts.sh`.
+//! Debian hosts with systemd and the Fyrd package, managed by `tests/hosts.sh`.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
@@ -7,18 +7,18 @@ use std::sync::OnceLock;
 use tempfile::TempDir;
 
 use super::tier::{Tier, is_root};
-use super::{KEY_32, side_by_side, until};
+use super::{KEY_32, run_in_parallel, until};
 
 /// The file where the agents of [`Hosts::cluster`] write events.
 pub const EVENTS: &str = "/var/lib/fyrd/events";
 
-/// Hosts on one network, 10.0.0.0/24. They are counted from 0, and the first one has the address 10.0.0.1.
+/// Hosts on the network 10.0.0.0/24. They are indexed from 0, and the first has the address 10.0.0.1.
 ///
-/// They end when this is dropped, and also when the test is killed.
+/// They shut down on drop, and also if the test is killed.
 #[derive(Debug)]
 pub struct Hosts {
-    /// Holds the hosts in a folder below it, because `tests/hosts.sh` makes its folder itself.
-    folder: TempDir,
+    /// The parent of the hosts' directory, which `tests/hosts.sh` creates itself.
+    directory: TempDir,
 }
 
 impl Hosts {
@@ -27,10 +27,12 @@ impl Hosts {
         Tier::Root.require();
         assert!(is_root(), "hosts need root");
         let hosts = Hosts {
-            folder: tempfile::tempdir().expect("a temporary folder"),
+            directory: tempfile::tempdir().expect("a temporary folder"),
         };
-        let (count, owner) = (names.len().to_string(), std::process::id().to_string());
+        let count = names.len().to_string();
+        let owner = std::process::id().to_string();
         let package = package().to_str().expect("a path");
+
         let mut up = hosts.script("up");
         up.args([count.as_str(), "--names", &names.join(","), "--network", "10.0.0"]);
         succeed(up.args(["--while", &owner, "--package", package]));
@@ -52,7 +54,10 @@ impl Hosts {
             echo '{settings}' >/etc/fyrd/test.json
             systemctl enable --now fyrd"
         );
-        side_by_side(&all, |&host| drop(hosts.succeed(host, &script)));
+
+        run_in_parallel(&all, |&host| {
+            hosts.succeed(host, &script);
+        });
         let alive = format!("test \"$(fyrd members -status=alive | wc -l)\" = {}", names.len());
         for host in all {
             until("all are members", || hosts.run(host, &alive).status.success());
@@ -67,12 +72,12 @@ impl Hosts {
 
     /// A command on a host, as root.
     pub fn command(&self, host: usize, program: &str) -> Command {
-        let mut command = self.at("on", host);
+        let mut command = self.host_script("on", host);
         command.arg(program).stdin(Stdio::null());
         command
     }
 
-    /// Runs lines of bash on a host, up to the first one that fails.
+    /// Runs a bash script on a host, stopping at the first failed command.
     pub fn run(&self, host: usize, script: &str) -> Output {
         let mut bash = self.command(host, "bash");
         bash.args(["-euo", "pipefail", "-c", script])
@@ -80,7 +85,7 @@ impl Hosts {
             .expect("bash")
     }
 
-    /// The same, for lines that have to succeed; returns what they print.
+    /// Like [`Hosts::run`], but asserts success and returns stdout.
     #[track_caller]
     pub fn succeed(&self, host: usize, script: &str) -> String {
         let output = self.run(host, script);
@@ -88,59 +93,59 @@ impl Hosts {
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
-    /// The folder with the files of a running host.
+    /// The root directory of a running host.
     pub fn root(&self, host: usize) -> PathBuf {
-        PathBuf::from(succeed(&mut self.at("root", host)).trim_end())
+        PathBuf::from(succeed(&mut self.host_script("root", host)).trim_end())
     }
 
     /// Plugs the network cable of a host in, or pulls it out.
-    pub fn cable(&self, host: usize, plugged: bool) {
+    pub fn set_link(&self, host: usize, plugged: bool) {
         let state = if plugged { "in" } else { "out" };
-        succeed(self.at("cable", host).arg(state));
+        succeed(self.host_script("cable", host).arg(state));
     }
 
     /// Cuts the power of a host, or boots it again with the files that it had.
-    pub fn power(&self, host: usize, on: bool) {
+    pub fn set_power(&self, host: usize, on: bool) {
         let state = if on { "on" } else { "off" };
-        succeed(self.at("power", host).arg(state));
+        succeed(self.host_script("power", host).arg(state));
     }
 
-    /// Shuts a host down in good order, and boots it again.
+    /// Shuts a host down cleanly, and boots it again.
     pub fn reboot(&self, host: usize) {
-        succeed(&mut self.at("reboot", host));
+        succeed(&mut self.host_script("reboot", host));
     }
 
-    fn at(&self, verb: &str, host: usize) -> Command {
+    fn host_script(&self, verb: &str, host: usize) -> Command {
         let mut command = self.script(verb);
         command.arg((host + 1).to_string());
         command
     }
 
     fn script(&self, verb: &str) -> Command {
-        let mut command = Command::new(in_sources("tests/hosts.sh"));
-        command.arg(verb).arg(self.folder.path().join("hosts"));
+        let mut command = Command::new(repo_path("tests/hosts.sh"));
+        command.arg(verb).arg(self.directory.path().join("hosts"));
         command
     }
 }
 
 impl Drop for Hosts {
     fn drop(&mut self) {
-        if self.folder.path().join("hosts").exists() {
+        if self.directory.path().join("hosts").exists() {
             let _ = self.script("down").status();
         }
     }
 }
 
-/// The Debian package, which is built once for all tests of a program.
+/// The Debian package, which is built once per test binary.
 pub fn package() -> &'static Path {
     static PACKAGE: OnceLock<PathBuf> = OnceLock::new();
     PACKAGE.get_or_init(|| {
-        let printed = succeed(&mut Command::new(in_sources("tests/deb")));
-        in_sources(printed.trim_end())
+        let printed = succeed(&mut Command::new(repo_path("tests/deb")));
+        repo_path(printed.trim_end())
     })
 }
 
-fn in_sources(name: &str) -> PathBuf {
+fn repo_path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(name)
 }
 

@@ -1,4 +1,4 @@
-//! Just enough of an HTTP client, over the socket file that an agent answers at.
+//! A minimal HTTP client for the agent's Unix socket.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -6,21 +6,21 @@ use std::time::Duration;
 
 use super::{Agent, TIMEOUT};
 
-/// The flag that makes an agent answer, at a file in its folder.
+/// The flag that makes an agent serve HTTP on a socket in its directory.
 pub const FLAG: &str = "-http-addr=unix:http.sock";
 
-/// An answer.
+/// An HTTP response.
 #[derive(Clone, Debug)]
-pub struct Answer {
+pub struct Response {
     /// The status code.
     pub status: u16,
-    /// The lines of the head.
+    /// The status line and headers, in lower case.
     pub head: String,
     /// The body.
     pub body: String,
 }
 
-impl Answer {
+impl Response {
     /// The body as JSON.
     #[track_caller]
     pub fn json(&self) -> serde_json::Value {
@@ -36,15 +36,15 @@ pub fn connect(agent: &Agent) -> UnixStream {
     stream
 }
 
-/// Asks for a path, as a client on this host does.
+/// Sends a GET request with `Host: localhost`.
 #[track_caller]
-pub fn get(agent: &Agent, path: &str) -> Answer {
-    ask(agent, "GET", path, &["Host: localhost"])
+pub fn get(agent: &Agent, path: &str) -> Response {
+    request(agent, "GET", path, &["Host: localhost"])
 }
 
-/// Asks with headers of one's own.
+/// Sends a request with the given headers, and reads the response.
 #[track_caller]
-pub fn ask(agent: &Agent, method: &str, path: &str, headers: &[&str]) -> Answer {
+pub fn request(agent: &Agent, method: &str, path: &str, headers: &[&str]) -> Response {
     let mut stream = connect(agent);
     send(&mut stream, method, path, headers);
     let mut all = String::new();
@@ -52,7 +52,7 @@ pub fn ask(agent: &Agent, method: &str, path: &str, headers: &[&str]) -> Answer 
     parse(&all)
 }
 
-/// Sends a request, after which the agent is to close the connection.
+/// Sends a request with `Connection: close`.
 pub fn send(stream: &mut UnixStream, method: &str, path: &str, headers: &[&str]) {
     let mut request = format!("{method} {path} HTTP/1.1\r\nConnection: close\r\n");
     for header in headers {
@@ -65,23 +65,23 @@ pub fn send(stream: &mut UnixStream, method: &str, path: &str, headers: &[&str])
 }
 
 #[track_caller]
-fn parse(all: &str) -> Answer {
+fn parse(all: &str) -> Response {
     let (head, body) = all.split_once("\r\n\r\n").unwrap_or((all, ""));
     let status = head.split(' ').nth(1).and_then(|code| code.parse().ok());
-    Answer {
+    Response {
         status: status.unwrap_or_else(|| panic!("no answer: {all:?}")),
         head: head.to_lowercase(),
         body: body.to_owned(),
     }
 }
 
-/// A stream of events that is being read.
+/// A reader of server-sent events.
 pub struct Events(BufReader<UnixStream>);
 
 /// An event of the stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Told {
-    /// The position of the event.
+pub struct ServerEvent {
+    /// The event's ID, which is its position in the stream.
     pub id: String,
     /// The kind of the event.
     pub event: String,
@@ -90,29 +90,29 @@ pub struct Told {
 }
 
 impl Events {
-    /// Listens with these headers beside the usual one.
+    /// Subscribes to `path`, sending `headers` in addition to `Host`.
     pub fn listen(agent: &Agent, path: &str, headers: &[&str]) -> Events {
         let mut stream = connect(agent);
         let mut all = vec!["Host: localhost"];
         all.extend(headers);
         send(&mut stream, "GET", path, &all);
         let mut events = Events(BufReader::new(stream));
-        // The first words come before any event, so whatever happens from now on is told.
+        // The `retry:` line precedes all events, so no later event is missed.
         while !events.line().starts_with("retry:") {}
         events
     }
 
     /// The next event.
-    pub fn next(&mut self) -> Told {
-        let mut told = Told::default();
+    pub fn next(&mut self) -> ServerEvent {
+        let mut event = ServerEvent::default();
         loop {
             let line = self.line();
             match line.split_once(": ") {
-                Some(("id", text)) => told.id = text.to_owned(),
-                Some(("event", text)) => told.event = text.to_owned(),
-                Some(("data", text)) => told.data = text.to_owned(),
-                _ if line.is_empty() && !told.event.is_empty() => return told,
-                // Sizes of chunks, and signs of life.
+                Some(("id", text)) => event.id = text.to_owned(),
+                Some(("event", text)) => event.event = text.to_owned(),
+                Some(("data", text)) => event.data = text.to_owned(),
+                _ if line.is_empty() && !event.event.is_empty() => return event,
+                // Chunk sizes and keep-alives.
                 _ => {}
             }
         }

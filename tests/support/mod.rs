@@ -1,8 +1,7 @@
-//! Shared code of the black-box tests: agents of both kinds as child processes, their command lines, and
-//! waiting for a state.
+//! Shared code of the black-box tests: runs Fyrd and Serf agents as child processes, calls their CLIs, and polls for a
+//! state.
 //!
-//! Nothing here knows a wire format: Fyrd and the real Serf are only used from outside, by flags, signals,
-//! sockets and their output.
+//! Nothing here knows a wire format. Agents are driven only through flags, signals, sockets and their output.
 
 // Every test binary compiles its own copy and uses a part of it.
 #![allow(dead_code, unused_imports)]
@@ -26,17 +25,17 @@ use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-pub use agent::{Agent, Plan};
+pub use agent::{Agent, AgentBuilder};
 use tier::Tier;
 
 /// Long enough for every state change on a machine that is busy with other tests as well.
 pub const TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Most probes are commands, which must not keep the machine busy.
-const LONGEST_PAUSE: Duration = Duration::from_millis(100);
+/// Most polls spawn a command, so they back off to this interval to save CPU time.
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A command that has not answered by then never will.
-const COMMAND_SECONDS: &str = "90";
+/// A command that takes longer than this counts as hung.
+const COMMAND_TIMEOUT_SECONDS: &str = "90";
 
 /// Keys of the three AES lengths, in base64; the last is the key of the encrypted test vectors.
 pub const KEY_16: &str = "kW9qBzL3yXv0T2mN8sRdGg==";
@@ -45,14 +44,14 @@ pub const KEY_24: &str = "b0Zr4yQmW1Xh7uKpTgD2sVn9LcJeA6Rf";
 /// See [`KEY_16`].
 pub const KEY_32: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 
-/// The program of an agent or a command line.
+/// Which binary runs an agent or a CLI command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// The real Serf, as the distribution packages it.
+    /// Serf, as the distribution packages it.
     Serf,
     /// The program under test.
     Fyrd,
-    /// The same, built for Windows; it needs a launcher that runs such programs.
+    /// Fyrd built for Windows. It needs wine as its launcher.
     Windows,
 }
 
@@ -69,16 +68,15 @@ impl Kind {
         }
     }
 
-    /// Runs one command to its end.
-    pub fn run(self, args: &[&str]) -> Finished {
+    /// Runs a command to completion.
+    pub fn run(self, args: &[&str]) -> CommandOutput {
         self.run_with(args, &[], &[])
     }
 
-    /// Runs one command to its end, under a launcher (a program that executes its arguments) and with
-    /// additions to its environment.
-    pub fn run_with(self, args: &[&str], launcher: &[String], env: &[(&str, &str)]) -> Finished {
+    /// Runs a command to completion, under a wrapper such as `nsenter` and with extra environment variables.
+    pub fn run_with(self, args: &[&str], launcher: &[String], env: &[(&str, &str)]) -> CommandOutput {
         let output = Command::new("timeout")
-            .arg(COMMAND_SECONDS)
+            .arg(COMMAND_TIMEOUT_SECONDS)
             .args(launcher)
             .arg(self.program())
             .args(args)
@@ -88,7 +86,7 @@ impl Kind {
             .stdin(Stdio::null())
             .output()
             .expect("coreutils' `timeout` starts");
-        Finished {
+        CommandOutput {
             code: output.status.code(),
             stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
             stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
@@ -96,7 +94,7 @@ impl Kind {
     }
 }
 
-/// A missing Serf is a failure, never a reason to skip: the promise to be its equal would go unchecked.
+/// Panics if Serf is missing, because skipping the test would leave compatibility unchecked.
 fn serf_program() -> &'static str {
     Tier::Tools.require();
     static CHECKED: OnceLock<bool> = OnceLock::new();
@@ -117,17 +115,17 @@ fn serf_program() -> &'static str {
 
 /// The result of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Finished {
-    /// The exit status; none when a signal ended it, 124 when it ran out of time.
+pub struct CommandOutput {
+    /// The exit status: `None` if a signal killed the command, 124 if it timed out.
     pub code: Option<i32>,
-    /// Everything it printed.
+    /// Its standard output.
     pub stdout: String,
-    /// Everything it printed beside that.
+    /// Its standard error.
     pub stderr: String,
 }
 
-impl Finished {
-    /// The output of a command that must have succeeded.
+impl CommandOutput {
+    /// Asserts that the command succeeded, and returns its stdout.
     #[track_caller]
     pub fn success(self) -> String {
         assert_eq!(self.code, Some(0), "the command failed: {self:?}");
@@ -163,7 +161,7 @@ pub fn parse_members(json: &str) -> Result<Vec<Member>, String> {
     Ok(members)
 }
 
-/// Asks again and again until `probe` is satisfied; fails with its last complaint after `within`.
+/// Polls `probe` until it returns `Ok`. Panics with its last error after `within`.
 #[track_caller]
 pub fn eventually<T>(what: &str, within: Duration, mut probe: impl FnMut() -> Result<T, String>) -> T {
     let start = Instant::now();
@@ -176,11 +174,11 @@ pub fn eventually<T>(what: &str, within: Duration, mut probe: impl FnMut() -> Re
             }
             Err(_) => std::thread::sleep(pause),
         }
-        pause = (2 * pause).min(LONGEST_PAUSE);
+        pause = (2 * pause).min(MAX_POLL_INTERVAL);
     }
 }
 
-/// Waits until this holds.
+/// Polls until `holds` returns true, for at most [`TIMEOUT`].
 #[track_caller]
 pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
     eventually(what, TIMEOUT, || {
@@ -192,17 +190,20 @@ pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
 /// within [`TIMEOUT`], a push/pull delivers an event that gossip has lost. The events are called `name` and a
 /// number.
 #[track_caller]
-pub fn spreads_within_a_second(from: &Agent, to: &Agent, name: &str) {
+pub fn assert_fast_gossip(from: &Agent, to: &Agent, name: &str) {
     let mut times = Vec::new();
     for number in 0..5 {
         let event = format!("{name}{number}");
         from.cli(&["event", "-coalesce=false", &event]).success();
         let sent = Instant::now();
-        to.says(&format!("Received event: user-event: {event}"));
+        to.wait_for_log(&format!("Received event: user-event: {event}"));
         times.push(sent.elapsed());
     }
+
     times.sort();
-    let (from, to, median) = (from.name(), to.name(), times[times.len() / 2]);
+    let from = from.name();
+    let to = to.name();
+    let median = times[times.len() / 2];
     assert!(
         median < Duration::from_secs(1),
         "events from {from} to {to} took {times:?}"
@@ -213,7 +214,7 @@ pub fn spreads_within_a_second(from: &Agent, to: &Agent, name: &str) {
 ///
 /// An event is not always the last one on its line: Serf writes the line break separately, so another one may
 /// come in between.
-pub fn heard(log: &str, prefix: &str) -> BTreeMap<String, usize> {
+pub fn count_logged_events(log: &str, prefix: &str) -> BTreeMap<String, usize> {
     let mut times = BTreeMap::new();
     for text in log.split("Received event: user-event: ").skip(1) {
         let event = text.split_whitespace().next().unwrap_or_default();
@@ -224,10 +225,9 @@ pub fn heard(log: &str, prefix: &str) -> BTreeMap<String, usize> {
     times
 }
 
-/// Waits until each of `agents`, asked by the command line of its own kind, lists exactly these names
-/// with these states.
+/// Waits until each of `agents` lists exactly the `(name, status)` pairs in `want`.
 #[track_caller]
-pub fn all_see(agents: &[&Agent], want: &[(&str, &str)]) {
+pub fn wait_for_statuses(agents: &[&Agent], want: &[(&str, &str)]) {
     let want: BTreeMap<String, String> = want.iter().map(|(n, s)| (n.to_string(), s.to_string())).collect();
     for agent in agents {
         eventually(&format!("{} sees {want:?}", agent.name()), TIMEOUT, || {
@@ -241,19 +241,19 @@ pub fn all_see(agents: &[&Agent], want: &[(&str, &str)]) {
     }
 }
 
-/// Waits until each of `agents` lists exactly these as alive.
+/// Waits until `agents` list each other as alive, and list no other member.
 #[track_caller]
-pub fn all_alive(agents: &[&Agent]) {
+pub fn wait_all_alive(agents: &[&Agent]) {
     let want: Vec<(&str, &str)> = agents.iter().map(|agent| (agent.name(), "alive")).collect();
-    all_see(agents, &want);
+    wait_for_statuses(agents, &want);
 }
 
-/// Runs the cases side by side, for each spends most of its time waiting, and fails naming all that failed.
+/// Runs each case in its own thread, since cases mostly wait. Panics with a list of those that failed.
 #[track_caller]
-pub fn side_by_side<C: Sync + std::fmt::Debug>(cases: &[C], test: impl Fn(&C) + Sync) {
+pub fn run_in_parallel<C: Sync + std::fmt::Debug>(cases: &[C], test: impl Fn(&C) + Sync) {
     let test = &test;
     let failed: Vec<String> = std::thread::scope(|scope| {
-        // A thread with the name of the test has its tier.
+        // The tier is looked up by thread name, so each thread takes the test's name.
         let name = std::thread::current().name().unwrap_or_default().to_owned();
         let start = |case| {
             let thread = std::thread::Builder::new().name(name.clone());
@@ -263,6 +263,7 @@ pub fn side_by_side<C: Sync + std::fmt::Debug>(cases: &[C], test: impl Fn(&C) + 
             )
         };
         let running: Vec<_> = cases.iter().map(start).collect();
+
         let ended = running.into_iter().map(|(case, thread)| (case, thread.join()));
         ended
             .filter(|(_, result)| result.is_err())

@@ -1,14 +1,14 @@
-//! Networks of a test's own: one private IPv4 address and no way out, or several hosts and a router.
+//! Isolated networks built from namespaces: a single host, or several hosts with a router or a switch.
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, Command, Stdio};
 
 use super::tier::{is_root, unshare};
-/// The only address of the network beside its loopback; private, as RFC 6890 means it.
+/// The network's only address besides loopback. It is private according to RFC 6890.
 pub const PRIVATE_ADDRESS: &str = "10.77.0.1";
 
 /// The kernel forwards nothing here, but an agent looking for its address follows the default route.
-const SET_UP: &str = "set -e
+const SETUP_SCRIPT: &str = "set -e
 ip link set lo up
 ip link add here type veth peer name there
 ip addr add 10.77.0.1/24 dev here
@@ -18,22 +18,22 @@ ip route add default via 10.77.0.254
 echo ready
 exec cat";
 
-/// A network namespace, kept by a process that does nothing else.
+/// A network namespace, which an idle process keeps alive.
 #[derive(Debug)]
 pub struct Network {
-    keeper: Child,
+    namespace_holder: Child,
 }
 
 impl Network {
-    /// Makes one, or says why this machine does not allow it.
+    /// Creates the namespace. Fails if this machine does not allow it.
     pub fn new() -> Result<Network, String> {
-        Network::set_up(SET_UP)
+        Network::set_up(SETUP_SCRIPT)
     }
 
-    /// Makes one by a script of its own.
+    /// Creates a namespace, and configures it with `script`.
     fn set_up(script: &str) -> Result<Network, String> {
         let launcher = unshare("--net");
-        let keeper = Command::new(launcher[0])
+        let namespace_holder = Command::new(launcher[0])
             .args(&launcher[1..])
             .args(["sh", "-c", script])
             .stdin(Stdio::piped())
@@ -41,24 +41,24 @@ impl Network {
             .stderr(Stdio::piped())
             .spawn()
             .map_err(|error| format!("unshare: {error}"))?;
-        let mut network = Network { keeper };
-        network.ready()?;
+        let mut network = Network { namespace_holder };
+        network.wait_until_ready()?;
         Ok(network)
     }
 
     /// Waits until it is set up.
-    fn ready(&mut self) -> Result<(), String> {
+    fn wait_until_ready(&mut self) -> Result<(), String> {
         let mut line = String::new();
-        let stdout = self.keeper.stdout.take().ok_or("no output")?;
+        let stdout = self.namespace_holder.stdout.take().ok_or("no output")?;
         let read = BufReader::new(stdout).read_line(&mut line);
         if read.is_ok() && line == "ready\n" {
             return Ok(());
         }
-        let stderr = self.keeper.stderr.take().ok_or("no output")?;
+        let stderr = self.namespace_holder.stderr.take().ok_or("no output")?;
         Err(std::io::read_to_string(stderr).unwrap_or_else(|error| error.to_string()))
     }
 
-    /// Loses this share of the packets between the addresses 127.0.1.x and all others, in percent. Needs nftables.
+    /// Drops this percentage of the packets between 127.0.1.x and all other addresses. Needs nftables.
     pub fn lose(&self, percent: u8) {
         let lost = format!("numgen random mod 100 < {percent} drop");
         let rules = format!(
@@ -67,58 +67,61 @@ impl Network {
                     ip daddr 127.0.1.0/24 {lost}; ip saddr 127.0.1.0/24 ip daddr 127.0.0.1 {lost}; }}
             }}"
         );
-        self.feed(&["nft", "-f", "-"], &rules)
+        self.run_with_stdin(&["nft", "-f", "-"], &rules)
             .expect("rules of the network");
     }
 
-    /// The beginning of a command line that runs in this network.
+    /// The command prefix that enters this namespace.
     pub fn launcher(&self) -> Vec<String> {
-        let pid = self.keeper.id().to_string();
-        let mut words = vec!["nsenter", "-t", &pid, "-n"];
+        let pid = self.namespace_holder.id().to_string();
+        let mut launcher = vec!["nsenter", "-t", &pid, "-n"];
         if !is_root() {
-            words.extend(["-U", "--preserve-credentials"]);
+            launcher.extend(["-U", "--preserve-credentials"]);
         }
-        words.push("--");
-        words.into_iter().map(str::to_owned).collect()
+        launcher.push("--");
+        launcher.into_iter().map(str::to_owned).collect()
     }
 }
 
-/// Some hosts, each in a network of its own, with a router between them that can refuse to carry packets.
+/// Hosts in separate subnets, connected by a router that can drop packets.
 #[derive(Debug)]
-pub struct Routed {
+pub struct RoutedNetwork {
     hosts: Vec<Network>,
     router: Network,
-    cuts: Vec<String>,
+    blackhole_rules: Vec<String>,
 }
 
-/// The router's commands before there are hosts, and later for each batch of changes.
-const ROUTER: &str = "set -e
+/// Sets up the router before any host is attached.
+const ROUTER_SCRIPT: &str = "set -e
 ip link set lo up
 echo 1 >/proc/sys/net/ipv4/ip_forward
 echo ready
 exec cat";
 
-/// A host waits for its link, which the router makes.
-const HOST: &str = "ip link set lo up; echo ready; exec cat";
+/// Sets up a host. The router adds its link later.
+const HOST_SCRIPT: &str = "ip link set lo up; echo ready; exec cat";
 
-impl Routed {
-    /// Makes so many hosts, or says why this machine does not allow it.
-    pub fn new(count: usize) -> Result<Routed, String> {
-        let router = Network::set_up(ROUTER)?;
-        let mut routed = Routed {
+impl RoutedNetwork {
+    /// Creates `count` hosts. Fails if this machine does not allow namespaces.
+    pub fn new(count: usize) -> Result<RoutedNetwork, String> {
+        let router = Network::set_up(ROUTER_SCRIPT)?;
+        let mut routed = RoutedNetwork {
             hosts: Vec::new(),
             router,
-            cuts: Vec::new(),
+            blackhole_rules: Vec::new(),
         };
+
         for index in 0..count {
-            let host = routed.router.inner()?;
-            let (pid, number) = (host.keeper.id(), index + 1);
+            let host = routed.router.nested()?;
+            let pid = host.namespace_holder.id();
+            let number = index + 1;
             let link = format!(
                 "link add to{number} type veth peer name eth0 netns {pid}
                 addr add 10.78.{number}.1/24 dev to{number}
                 link set to{number} up"
             );
             routed.router.ip(&link)?;
+
             let address = routed.address(index);
             host.ip(&format!(
                 "addr add {address}/24 dev eth0
@@ -135,12 +138,12 @@ impl Routed {
         format!("10.78.{}.2", host + 1)
     }
 
-    /// The beginning of a command line that runs on that host.
+    /// The command prefix that runs a program on `host`.
     pub fn launcher(&self, host: usize) -> Vec<String> {
         self.hosts[host].launcher()
     }
 
-    /// Runs commands of `ip` on a host, one a line.
+    /// Runs `ip` commands on a host, one per line.
     pub fn ip(&self, host: usize, batch: &str) {
         self.hosts[host].ip(batch).expect("commands of the host");
     }
@@ -148,17 +151,17 @@ impl Routed {
     /// Runs commands of `nft` on a host.
     pub fn nft(&self, host: usize, rules: &str) {
         self.hosts[host]
-            .feed(&["nft", "-f", "-"], rules)
+            .run_with_stdin(&["nft", "-f", "-"], rules)
             .expect("rules of the host");
     }
 
-    /// Makes the router send the packets for a further address to this host.
+    /// Routes an additional address to `host`.
     pub fn route_to(&self, host: usize, address: &str) {
         let route = format!("route replace {address}/32 dev to{}", host + 1);
         self.router.ip(&route).expect("a route of the router");
     }
 
-    /// Replaces the address of a host, as DHCP does, or only takes it away.
+    /// Replaces the address of a host, as DHCP does. `None` only removes it.
     pub fn renumber(&self, host: usize, address: Option<&str>) {
         self.ip(host, "addr flush dev eth0");
         if let Some(address) = address {
@@ -182,38 +185,40 @@ impl Routed {
         self.ip(host, &batch);
     }
 
-    /// Carries nothing more from any of the first hosts to any of the others; the other way round as before.
+    /// Drops all packets from the hosts `from` to the hosts `to`. The reverse direction is unaffected.
     pub fn cut(&mut self, from: &[usize], to: &[usize]) {
         let mut rules = String::new();
         for &from in from {
             for &to in to {
                 let rule = format!("from {} to {} blackhole", self.address(from), self.address(to));
                 rules += &format!("rule add {rule}\n");
-                self.cuts.push(rule);
+                self.blackhole_rules.push(rule);
             }
         }
         self.router.ip(&rules).expect("a rule of the router");
     }
 
-    /// Lets the system of one host send nothing to another: `unreachable`, `prohibit` or `blackhole`.
-    pub fn forbid(&self, host: usize, to: usize, kind: &str) {
+    /// Adds a route on `host` that blocks traffic to `to`. `kind` is `unreachable`, `prohibit` or `blackhole`.
+    pub fn block_route(&self, host: usize, to: usize, kind: &str) {
         let rule = format!("route add {kind} {}", self.address(to));
         self.hosts[host].ip(&rule).expect("a route of the host");
     }
 
-    /// Ends that.
-    pub fn allow(&self, host: usize, to: usize) {
+    /// Undoes [`Self::block_route`].
+    pub fn unblock_route(&self, host: usize, to: usize) {
         let rule = format!("route del {}", self.address(to));
         self.hosts[host].ip(&rule).expect("a route of the host");
     }
 
-    /// Puts a host behind address translation, as a router at home does it: other hosts see its packets under the
-    /// address `10.78.OUTER.1`, and only their answers get in. Needs nftables.
-    pub fn hide(&self, host: usize, outer: u8) {
-        let (inner, link) = (self.address(host), host + 1);
+    /// Puts a host behind NAT, as a home router does: its packets appear to come from `10.78.OUTER.1`, and only replies
+    /// get in. Needs nftables.
+    pub fn put_behind_nat(&self, host: usize, outer: u8) {
+        let inner = self.address(host);
+        let link = host + 1;
         self.router
             .ip(&format!("addr replace 10.78.{outer}.1/32 dev lo"))
             .expect("an address of the router");
+
         // Connection tracking starts before the rules take effect. A packet that passes in between would leave
         // its flow open and untranslated for good, so the host's traffic is dropped until then.
         let pause = format!(
@@ -223,8 +228,9 @@ impl Routed {
             }}"
         );
         self.router
-            .feed(&["nft", "-f", "-"], &pause)
+            .run_with_stdin(&["nft", "-f", "-"], &pause)
             .expect("rules of the router");
+
         let rules = format!(
             "table ip home{link} {{
                 chain out {{ type nat hook postrouting priority 100; ip saddr {inner} snat to 10.78.{outer}.1; }}
@@ -234,22 +240,23 @@ impl Routed {
             delete table ip pause{link}"
         );
         self.router
-            .feed(&["nft", "-f", "-"], &rules)
+            .run_with_stdin(&["nft", "-f", "-"], &rules)
             .expect("rules of the router");
     }
 
-    /// The address at which hosts outside its site reach a host, after [`Routed::make_site`].
-    pub fn outer_address(&self, host: usize) -> String {
+    /// The address at which hosts outside its site reach a host, after [`RoutedNetwork::make_site`].
+    pub fn public_address(&self, host: usize) -> String {
         format!("10.79.{}.2", host + 1)
     }
 
-    /// Gives these hosts an outer address each, as a cloud does. The router translates it only for the other
-    /// hosts, and drops the packets that the hosts of the site send there. Needs nftables.
+    /// Gives each of these hosts a public address by 1:1 NAT, as a cloud does. There is no hairpinning: packets from
+    /// inside the site to these addresses are dropped. Needs nftables.
     pub fn make_site(&self, hosts: &[usize]) {
         let inner: Vec<String> = hosts.iter().map(|&host| self.address(host)).collect();
         let site = inner.join(", ");
         for &host in hosts {
-            let (inner, outer) = (self.address(host), self.outer_address(host));
+            let inner = self.address(host);
+            let outer = self.public_address(host);
             let rules = format!(
                 "table ip site{host} {{
                     chain hairpin {{ type filter hook prerouting priority -300;
@@ -260,14 +267,15 @@ impl Routed {
                 }}"
             );
             self.router
-                .feed(&["nft", "-f", "-"], &rules)
+                .run_with_stdin(&["nft", "-f", "-"], &rules)
                 .expect("rules of the router");
         }
     }
 
-    /// Lets no UDP through to or from a host, or lets it through again. Needs nftables.
+    /// Blocks or unblocks all UDP to and from a host. Needs nftables.
     pub fn block_udp(&self, host: usize, is_blocked: bool) {
-        let (address, table) = (self.address(host), format!("ip udp{host}"));
+        let address = self.address(host);
+        let table = format!("ip udp{host}");
         let rules = if is_blocked {
             format!(
                 "table {table} {{
@@ -279,25 +287,26 @@ impl Routed {
             format!("delete table {table}")
         };
         self.router
-            .feed(&["nft", "-f", "-"], &rules)
+            .run_with_stdin(&["nft", "-f", "-"], &rules)
             .expect("rules of the router");
     }
 
-    /// Lets two hidden hosts reach each other, as in one home.
-    pub fn introduce(&self, one: usize, other: usize) {
-        for (host, guest) in [(one, other), (other, one)] {
-            let (link, from) = (host + 1, self.address(guest));
+    /// Lets two hosts behind NAT reach each other directly, as on one LAN.
+    pub fn share_lan(&self, one: usize, other: usize) {
+        for (host, peer) in [(one, other), (other, one)] {
+            let link = host + 1;
+            let from = self.address(peer);
             let rule = format!("insert rule home{link} through ip saddr {from} accept");
             self.router
-                .feed(&["nft", "-f", "-"], &rule)
+                .run_with_stdin(&["nft", "-f", "-"], &rule)
                 .expect("a rule of the router");
         }
     }
 
-    /// Carries everything again.
+    /// Removes all partitions made by [`Self::cut`].
     pub fn heal(&mut self) {
         let rules: Vec<String> = self
-            .cuts
+            .blackhole_rules
             .drain(..)
             .map(|rule| format!("rule del {rule}\n"))
             .collect();
@@ -305,33 +314,34 @@ impl Routed {
     }
 }
 
-/// Some hosts on one wire, so that they reach each other by multicast and by link-local addresses.
+/// Hosts on one Ethernet segment, so that multicast and link-local addresses work.
 #[derive(Debug)]
-pub struct Switched {
+pub struct SwitchedNetwork {
     hosts: Vec<Network>,
     switch: Network,
 }
 
-/// Carries what comes from one host to all others.
-const SWITCH: &str = "set -e
+/// Sets up a bridge that floods multicast to all hosts.
+const SWITCH_SCRIPT: &str = "set -e
 ip link add wire type bridge mcast_snooping 0
 ip link set wire up
 echo ready
 exec cat";
 
-impl Switched {
-    /// Makes so many hosts, or says why this machine does not allow it.
-    pub fn new(count: usize) -> Result<Switched, String> {
-        let switch = Network::set_up(SWITCH)?;
+impl SwitchedNetwork {
+    /// Creates `count` hosts. Fails if this machine does not allow namespaces.
+    pub fn new(count: usize) -> Result<SwitchedNetwork, String> {
+        let switch = Network::set_up(SWITCH_SCRIPT)?;
         let mut hosts = Vec::new();
         for number in 1..=count {
-            let host = switch.inner()?;
-            let pid = host.keeper.id();
+            let host = switch.nested()?;
+            let pid = host.namespace_holder.id();
             switch.ip(&format!(
                 "link add to{number} type veth peer name eth0 netns {pid}
                 link set to{number} addrgenmode none master wire up"
             ))?;
-            // The system's own link-local address could be used only a second later.
+
+            // An autoconfigured link-local address would take a second to become usable.
             host.ip(&format!(
                 "link set eth0 addrgenmode none up
                 addr add 10.79.0.{number}/24 dev eth0
@@ -340,7 +350,7 @@ impl Switched {
             ))?;
             hosts.push(host);
         }
-        Ok(Switched { hosts, switch })
+        Ok(SwitchedNetwork { hosts, switch })
     }
 
     /// The IPv4 address of a host, counted from 0.
@@ -353,12 +363,12 @@ impl Switched {
         format!("fe80::{}", host + 1)
     }
 
-    /// The beginning of a command line that runs on that host.
+    /// The command prefix that runs a program on `host`.
     pub fn launcher(&self, host: usize) -> Vec<String> {
         self.hosts[host].launcher()
     }
 
-    /// Takes a host off the wire, or puts it back.
+    /// Connects a host to the switch, or disconnects it.
     pub fn connect(&self, host: usize, connected: bool) {
         let master = if connected { "master wire" } else { "nomaster" };
         let link = format!("link set to{} {master}", host + 1);
@@ -367,42 +377,44 @@ impl Switched {
 }
 
 impl Network {
-    /// Another network, owned by the same user.
-    fn inner(&self) -> Result<Network, String> {
-        let words = self.launcher();
-        let keeper = Command::new(&words[0])
-            .args(&words[1..])
-            .args(["unshare", "-n", "sh", "-c", HOST])
+    /// Creates another network namespace in the same user namespace.
+    fn nested(&self) -> Result<Network, String> {
+        let launcher = self.launcher();
+        let namespace_holder = Command::new(&launcher[0])
+            .args(&launcher[1..])
+            .args(["unshare", "-n", "sh", "-c", HOST_SCRIPT])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
             .map_err(|error| format!("unshare: {error}"))?;
-        let mut network = Network { keeper };
-        network.ready()?;
+        let mut network = Network { namespace_holder };
+        network.wait_until_ready()?;
         Ok(network)
     }
 
-    /// Runs commands of `ip` in it, one a line.
+    /// Runs `ip` commands in the namespace, one per line.
     fn ip(&self, batch: &str) -> Result<(), String> {
-        self.feed(&["ip", "-batch", "-"], batch)
+        self.run_with_stdin(&["ip", "-batch", "-"], batch)
     }
 
-    /// Runs a program in it that reads this text.
-    fn feed(&self, program: &[&str], text: &str) -> Result<(), String> {
-        let words = self.launcher();
-        let mut child = Command::new(&words[0])
-            .args(&words[1..])
+    /// Runs a program in the namespace, with `text` on its stdin.
+    fn run_with_stdin(&self, program: &[&str], text: &str) -> Result<(), String> {
+        let launcher = self.launcher();
+        let mut child = Command::new(&launcher[0])
+            .args(&launcher[1..])
             .args(program)
             .stdin(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
             .map_err(|error| format!("{program:?}: {error}"))?;
+
         let mut stdin = child.stdin.take().ok_or("no input")?;
         stdin
             .write_all(text.as_bytes())
             .map_err(|error| error.to_string())?;
         drop(stdin);
+
         let output = child.wait_with_output().map_err(|error| error.to_string())?;
         if output.status.success() {
             return Ok(());
@@ -413,7 +425,7 @@ impl Network {
 
 impl Drop for Network {
     fn drop(&mut self) {
-        let _ = self.keeper.kill();
-        let _ = self.keeper.wait();
+        let _ = self.namespace_holder.kill();
+        let _ = self.namespace_holder.wait();
     }
 }

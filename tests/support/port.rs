@@ -7,14 +7,13 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{self as unix, UnixDatagram};
 use std::sync::atomic::{AtomicU16, Ordering};
 
-/// Below the range from which Linux picks the source ports of outgoing connections, so that no
-/// connection of any test can take a port between its being found and its being bound.
-const FIRST: u16 = 18_000;
-const COUNT: u16 = 8_000;
+/// Below Linux's ephemeral range, so that no outgoing connection takes a port between its reservation and its use.
+const FIRST_PORT: u16 = 18_000;
+const PORT_COUNT: u16 = 8_000;
 
-/// The ports named in the test vectors. Agents fed with those, even with one bit flipped, will talk to
-/// what they read there, and must not find the agent of another test.
-const IN_VECTORS: [u16; 6] = [7_946, 17_946, 27_946, 37_946, 47_946, 47_947];
+/// The ports that appear in the test vectors. An agent that receives a vector, possibly with one bit flipped, contacts
+/// them, and must not reach another test's agent.
+const TEST_VECTOR_PORTS: [u16; 6] = [7_946, 17_946, 27_946, 37_946, 47_946, 47_947];
 
 /// A port number that stays reserved as long as this lives.
 ///
@@ -28,22 +27,22 @@ pub struct Port {
 }
 
 impl Port {
-    /// Finds and reserves one.
+    /// Finds and reserves a free port.
     pub fn reserve() -> Port {
         static NEXT: AtomicU16 = AtomicU16::new(0);
-        // Different processes start at different places, which only saves them collisions.
+        // Each process starts at a different offset, only to reduce collisions.
         let offset = std::process::id().wrapping_mul(61) as u16;
-        for _ in 0..COUNT {
-            let step = NEXT.fetch_add(1, Ordering::Relaxed).wrapping_add(offset) % COUNT;
-            if let Some(port) = Port::try_reserve(FIRST + step) {
+        for _ in 0..PORT_COUNT {
+            let step = NEXT.fetch_add(1, Ordering::Relaxed).wrapping_add(offset) % PORT_COUNT;
+            if let Some(port) = Port::try_reserve(FIRST_PORT + step) {
                 return port;
             }
         }
-        panic!("no free port from {FIRST} to {}", FIRST + COUNT);
+        panic!("no free port from {FIRST_PORT} to {}", FIRST_PORT + PORT_COUNT);
     }
 
     /// Finds a port and reserves it until this process ends.
-    pub fn for_good() -> u16 {
+    pub fn reserve_until_exit() -> u16 {
         let port = Port::reserve();
         let number = port.number();
         std::mem::forget(port);
@@ -56,18 +55,22 @@ impl Port {
     }
 
     fn try_reserve(number: u16) -> Option<Port> {
-        if IN_VECTORS.iter().any(|named| (named ^ number).count_ones() <= 1) {
+        if TEST_VECTOR_PORTS
+            .iter()
+            .any(|named| (named ^ number).count_ones() <= 1)
+        {
             return None;
         }
         let name = unix::SocketAddr::from_abstract_name(format!("fyrd-test-port-{number}")).ok()?;
         let reservation = UnixDatagram::bind_addr(&name).ok()?;
+
         // The wildcard address collides with a user of the port on any address.
         let free = |address: IpAddr| {
             let socket = SocketAddr::new(address, number);
             let bound = TcpListener::bind(socket)
                 .map(drop)
                 .and(UdpSocket::bind(socket).map(drop));
-            // A machine without IPv6 has no users of its ports there either.
+            // Without IPv6, nothing can be using the IPv6 port.
             bound
                 .err()
                 .is_none_or(|error| error.kind() == ErrorKind::AddrNotAvailable)

@@ -1,20 +1,20 @@
-//! Facts about a process from the kernel.
+//! The resource usage of a process, read from `/proc`.
 
 /// The resources of a process. If they do not return to the old values, there is a leak.
 #[derive(Clone, Copy, Debug)]
-pub struct Holdings {
+pub struct ResourceUsage {
     /// Open descriptors.
     pub descriptors: usize,
     /// Threads.
     pub threads: usize,
-    /// Bytes of memory that are really there.
+    /// Resident memory in bytes.
     pub memory: u64,
 }
 
-impl Holdings {
+impl ResourceUsage {
     /// The current resources of a process.
-    pub fn of(pid: u32) -> Holdings {
-        Holdings {
+    pub fn of(pid: u32) -> ResourceUsage {
+        ResourceUsage {
             descriptors: descriptors(pid),
             threads: entries(pid, "task"),
             memory: memory(pid),
@@ -27,18 +27,18 @@ pub fn descriptors(pid: u32) -> usize {
     entries(pid, "fd")
 }
 
-/// Bytes of memory that are really there.
+/// Resident memory in bytes.
 pub fn memory(pid: u32) -> u64 {
     status_bytes(pid, "VmRSS:")
 }
 
-/// The most there ever were.
+/// Peak resident memory in bytes.
 pub fn memory_peak(pid: u32) -> u64 {
     status_bytes(pid, "VmHWM:")
 }
 
-fn entries(pid: u32, folder: &str) -> usize {
-    std::fs::read_dir(format!("/proc/{pid}/{folder}"))
+fn entries(pid: u32, directory: &str) -> usize {
+    std::fs::read_dir(format!("/proc/{pid}/{directory}"))
         .expect("a folder of the process")
         .count()
 }

@@ -1,5 +1,5 @@
-//! Bad connections to agents: each address leads to an agent, but with a delay, and some datagrams are lost.
-//! An agent that announces such an address can be reached only through it.
+//! A UDP and TCP proxy that adds delay and packet loss. An agent that advertises a proxy address is reached only
+//! through the proxy.
 
 use std::io;
 use std::net::SocketAddr;
@@ -15,8 +15,8 @@ use tokio::time::sleep;
 
 /// The quality of the connections.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Roughness {
-    /// The share of lost datagrams. Streams are delayed three times as long instead.
+pub struct LinkQuality {
+    /// The fraction of datagrams to drop. A stream's data is instead delayed three times as long.
     pub loss: f64,
     /// The delay of each packet.
     pub delay: Duration,
@@ -24,56 +24,57 @@ pub struct Roughness {
 
 #[derive(Debug)]
 struct State {
-    roughness: Roughness,
+    quality: LinkQuality,
     rng: StdRng,
     lost: u64,
     /// Each datagram, and each direction of a stream.
-    carried: Vec<Vec<u8>>,
+    captured: Vec<Vec<u8>>,
 }
 
-/// The ways, carried by a thread of their own until this is dropped.
+/// The proxy, which runs in its own thread until it is dropped.
 #[derive(Debug)]
-pub struct RoughWays {
+pub struct LossyProxy {
     state: Arc<Mutex<State>>,
-    ways: UnboundedSender<(SocketAddr, SocketAddr)>,
+    routes: UnboundedSender<(SocketAddr, SocketAddr)>,
 }
 
-impl RoughWays {
-    /// Without ways, and smooth.
-    pub fn new(seed: u64) -> RoughWays {
+impl LossyProxy {
+    /// Starts a proxy with no routes, loss or delay.
+    pub fn new(seed: u64) -> LossyProxy {
         let state = Arc::new(Mutex::new(State {
-            roughness: Roughness::default(),
+            quality: LinkQuality::default(),
             rng: StdRng::seed_from_u64(seed),
             lost: 0,
-            carried: Vec::new(),
+            captured: Vec::new(),
         }));
-        let (ways, mut wanted) = mpsc::unbounded_channel();
+
+        let (routes, mut new_routes) = mpsc::unbounded_channel();
         let shared = Arc::clone(&state);
         std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             runtime.expect("a runtime").block_on(async {
-                while let Some((public, agent)) = wanted.recv().await {
-                    tokio::spawn(datagrams(public, agent, Arc::clone(&shared)));
-                    tokio::spawn(streams(public, agent, Arc::clone(&shared)));
+                while let Some((public, agent)) = new_routes.recv().await {
+                    tokio::spawn(proxy_datagrams(public, agent, Arc::clone(&shared)));
+                    tokio::spawn(proxy_streams(public, agent, Arc::clone(&shared)));
                 }
             });
         });
-        RoughWays { state, ways }
+        LossyProxy { state, routes }
     }
 
-    /// Carries what comes for `public` to `agent`.
+    /// Forwards traffic for `public` to `agent`.
     pub fn add(&self, public: SocketAddr, agent: SocketAddr) {
-        self.ways.send((public, agent)).expect("the thread runs");
+        self.routes.send((public, agent)).expect("the thread runs");
     }
 
-    /// Makes all ways so rough from now on.
-    pub fn set(&self, roughness: Roughness) {
-        self.state.lock().expect("the state").roughness = roughness;
+    /// Sets the loss and delay of all routes.
+    pub fn set(&self, quality: LinkQuality) {
+        self.state.lock().expect("the state").quality = quality;
     }
 
     /// A recording since the start: each datagram, and the bytes of each direction of a stream.
     pub fn recorded(&self) -> Vec<Vec<u8>> {
-        self.state.lock().expect("the state").carried.clone()
+        self.state.lock().expect("the state").captured.clone()
     }
 
     /// The number of lost datagrams.
@@ -83,9 +84,9 @@ impl RoughWays {
 }
 
 /// The delay of the next packet; `None` if it is lost.
-fn fate(state: &Mutex<State>) -> Option<Duration> {
+fn next_delay(state: &Mutex<State>) -> Option<Duration> {
     let mut state = state.lock().expect("the state");
-    let Roughness { loss, delay } = state.roughness;
+    let LinkQuality { loss, delay } = state.quality;
     if state.rng.random_bool(loss) {
         state.lost += 1;
         return None;
@@ -93,24 +94,25 @@ fn fate(state: &Mutex<State>) -> Option<Duration> {
     Some(delay)
 }
 
-/// Records the beginning of a conversation. Returns its place.
+/// Starts a new entry in the capture, and returns its index.
 fn record(state: &Mutex<State>, bytes: &[u8]) -> usize {
-    let carried = &mut state.lock().expect("the state").carried;
-    carried.push(bytes.to_vec());
-    carried.len() - 1
+    let captured = &mut state.lock().expect("the state").captured;
+    captured.push(bytes.to_vec());
+    captured.len() - 1
 }
 
-async fn datagrams(public: SocketAddr, agent: SocketAddr, state: Arc<Mutex<State>>) {
+async fn proxy_datagrams(public: SocketAddr, agent: SocketAddr, state: Arc<Mutex<State>>) {
     let socket = Arc::new(UdpSocket::bind(public).await.expect("the public address"));
     let mut buffer = vec![0; 65_536];
     loop {
-        // An error tells of an agent that is down; the next datagram may find it up again.
+        // An error means that the agent is down. It may be up again for the next datagram.
         let Ok(length) = socket.recv(&mut buffer).await else {
             continue;
         };
         record(&state, &buffer[..length]);
-        let Some(delay) = fate(&state) else { continue };
-        let (socket, packet) = (Arc::clone(&socket), buffer[..length].to_vec());
+        let Some(delay) = next_delay(&state) else { continue };
+        let socket = Arc::clone(&socket);
+        let packet = buffer[..length].to_vec();
         tokio::spawn(async move {
             sleep(delay).await;
             let _ = socket.send_to(&packet, agent).await;
@@ -118,7 +120,7 @@ async fn datagrams(public: SocketAddr, agent: SocketAddr, state: Arc<Mutex<State
     }
 }
 
-async fn streams(public: SocketAddr, agent: SocketAddr, state: Arc<Mutex<State>>) {
+async fn proxy_streams(public: SocketAddr, agent: SocketAddr, state: Arc<Mutex<State>>) {
     let listener = TcpListener::bind(public).await.expect("the public address");
     loop {
         let Ok((outer, _)) = listener.accept().await else {
@@ -130,27 +132,27 @@ async fn streams(public: SocketAddr, agent: SocketAddr, state: Arc<Mutex<State>>
             let ((outer_read, outer_write), (inner_read, inner_write)) =
                 (outer.into_split(), inner.into_split());
             let _ = tokio::join!(
-                pass_on(outer_read, inner_write, &state),
-                pass_on(inner_read, outer_write, &state)
+                forward(outer_read, inner_write, &state),
+                forward(inner_read, outer_write, &state)
             );
             io::Result::Ok(())
         });
     }
 }
 
-/// Passes bytes on until there are no more, then says so.
-async fn pass_on(
+/// Forwards bytes until EOF, then shuts the writer down.
+async fn forward(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
     state: &Mutex<State>,
 ) -> io::Result<()> {
     let mut buffer = vec![0; 65_536];
-    let place = record(state, &[]);
+    let index = record(state, &[]);
     loop {
         let length = from.read(&mut buffer).await?;
-        state.lock().expect("the state").carried[place].extend_from_slice(&buffer[..length]);
-        let usual = state.lock().expect("the state").roughness.delay;
-        sleep(fate(state).unwrap_or(3 * usual)).await;
+        state.lock().expect("the state").captured[index].extend_from_slice(&buffer[..length]);
+        let usual = state.lock().expect("the state").quality.delay;
+        sleep(next_delay(state).unwrap_or(3 * usual)).await;
         if length == 0 {
             return to.shutdown().await;
         }

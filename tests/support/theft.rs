@@ -1,41 +1,42 @@
-//! Clusters that lose a host, and the rotation that leaves it out. The lost host is an agent of the test that simply goes on.
+//! Helpers for key rotations that exclude a stolen host. The stolen host is an ordinary agent that keeps running.
 
 use fyrd_keys::{HostKey, KnownHosts};
 
-use super::{Agent, Finished, KEY_32, Kind, Plan, all_see};
+use super::{Agent, AgentBuilder, CommandOutput, KEY_32, Kind, wait_for_statuses};
 
-/// A day so long ago that no host is taken for one of the thief.
+/// A first-seen date old enough that no host is suspected of having been added by the thief.
 const KNOWN_SINCE: &str = "2026-03-01";
 
 /// An agent with a keyring file, which has [`KEY_32`].
-pub fn with_keyring(name: &str) -> Plan {
-    Plan::new(Kind::Fyrd, name)
+pub fn with_keyring(name: &str) -> AgentBuilder {
+    AgentBuilder::new(Kind::Fyrd, name)
         .with_file("ring", &format!("[\"{KEY_32}\"]"))
         .arg("-keyring-file=ring")
 }
 
-/// Such agents, which have known the keys of each other's hosts for long.
-pub fn acquainted(names: &[&str]) -> Vec<Plan> {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let file = |name: &str| folder.path().join(name);
+/// Agents with keyring files that have known each other's host keys since [`KNOWN_SINCE`].
+pub fn with_known_hosts(names: &[&str]) -> Vec<AgentBuilder> {
+    let directory = tempfile::tempdir().expect("a temporary folder");
+    let file = |name: &str| directory.path().join(name);
     let mut known = KnownHosts::default();
     for name in names {
         let pair = HostKey::open(&file(name)).expect("a key pair");
         known.insert(name, pair.id(), KNOWN_SINCE);
     }
     known.save(&file("list")).expect("the list of hosts");
+
     let read = |name: &str| std::fs::read_to_string(file(name)).expect("a file");
-    let plan = |name: &&str| {
+    let builder = |name: &&str| {
         with_keyring(name)
             .with_file("ring.host-key", &read(&format!("{name}.host-key")))
             .with_file("ring.known-hosts", &read("list"))
     };
-    names.iter().map(plan).collect()
+    names.iter().map(builder).collect()
 }
 
-/// Rotates with these words, after a yes.
-pub fn rotate(agent: &Agent, words: &[&str]) -> Finished {
-    agent.cli_yes(&[&["keys", "rotate"], words].concat())
+/// Runs `keys rotate` with these arguments, and confirms the prompt.
+pub fn rotate(agent: &Agent, args: &[&str]) -> CommandOutput {
+    agent.cli_confirmed(&[&["keys", "rotate"], args].concat())
 }
 
 /// The keys in the agent's file.
@@ -47,17 +48,18 @@ pub fn keys(agent: &Agent) -> Vec<String> {
 
 /// Fails unless the others have one key in common that the lost host does not know.
 #[track_caller]
-pub fn assert_is_out(lost: &Agent, old: &str, others: &[&Agent]) {
+pub fn assert_excluded(lost: &Agent, old: &str, others: &[&Agent]) {
     let new = keys(others[0]);
     assert!(new.len() == 1 && new[0] != old, "{new:?}");
     for agent in others {
         assert_eq!(keys(agent), new, "{}", agent.name());
         assert!(!agent.log().contains(&new[0]));
     }
+
     assert_eq!(keys(lost), [old]);
     let here: Vec<(&str, &str)> = others.iter().map(|agent| (agent.name(), "alive")).collect();
-    all_see(others, &here);
-    // The lost host has asked in each way that a member has.
-    let told = lost.cli(&["keys", "list", "-print"]);
-    assert!(!format!("{}{}{}", told.stdout, told.stderr, lost.log()).contains(&new[0]));
+    wait_for_statuses(others, &here);
+    // Listing the cluster's keys does not reveal the new key to the stolen host either.
+    let output = lost.cli(&["keys", "list", "-print"]);
+    assert!(!format!("{}{}{}", output.stdout, output.stderr, lost.log()).contains(&new[0]));
 }

@@ -1,4 +1,5 @@
-//! What a test needs beyond Rust. It says so as in `#[ignore = "root"]`, and `tests/run` selects tests by that word.
+//! Test tiers: what a test needs besides Rust. A test declares its tier as in `#[ignore = "root"]`, and `tests/run`
+//! selects by it.
 
 use std::cell::OnceCell;
 use std::process::Command;
@@ -43,6 +44,7 @@ fn declaration(test: &str) -> Option<String> {
         let output = harness.args(flags).args(["--exact", test]).output();
         String::from_utf8_lossy(&output.expect("the test binary").stdout).into_owned()
     };
+
     let is_listed = |flags| harness(flags).starts_with(test);
     if !is_listed(&["--list", "--ignored"]) {
         return is_listed(&["--list"]).then(String::new);
@@ -53,22 +55,22 @@ fn declaration(test: &str) -> Option<String> {
     Some(reason.unwrap_or_default().1.to_owned())
 }
 
-/// A program that a minimal Debian lacks.
+/// A command for a program that a minimal Debian lacks. Requires the `tools` tier.
 #[track_caller]
 pub fn tool(program: &str) -> Command {
     Tier::Tools.require();
     Command::new(program)
 }
 
-/// The beginning of a command line that runs as root in a new namespace, such as that of `--mount`.
+/// The command prefix that runs a program as root in a new namespace, such as `--mount`.
 #[track_caller]
 pub fn unshare(namespace: &'static str) -> Vec<&'static str> {
     Tier::Namespaces.require();
-    let mut words = vec!["unshare", namespace];
+    let mut args = vec!["unshare", namespace];
     if !is_root() {
-        words.push("--map-root-user");
+        args.push("--map-root-user");
     }
-    words
+    args
 }
 
 pub fn is_root() -> bool {

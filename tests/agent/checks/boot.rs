@@ -1,14 +1,14 @@
-//! A host that boots is out of service until the units say that its web servers have started.
+//! A booting host stays out of service until the systemd units report that its web servers have started.
 
-use crate::support::{Kind, Plan, http, until};
+use crate::support::{AgentBuilder, Kind, http, until};
 
 #[test]
 fn other_members_never_see_a_booting_host_in_service() {
     let run = tempfile::tempdir().expect("a directory");
     let marker = run.path().join("booting");
     std::fs::create_dir(&marker).expect("the marker");
-    let balancer = Plan::new(Kind::Fyrd, "balancer").start();
-    let web = Plan::new(Kind::Fyrd, "web")
+    let balancer = AgentBuilder::new(Kind::Fyrd, "balancer").start();
+    let web = AgentBuilder::new(Kind::Fyrd, "web")
         .launcher(&[
             "env".to_owned(),
             format!("RUNTIME_DIRECTORY={}", run.path().display()),
@@ -21,6 +21,7 @@ fn other_members_never_see_a_booting_host_in_service() {
         let web = members.find(|member| member.name == "web");
         web.map(|mut web| web.tags.remove("unready"))
     };
+
     until("the balancer knows the host", || unready().is_some());
     assert_eq!(unready(), Some(Some("booting".to_owned())));
     let answer = http::get(&web, "/readyz");
@@ -28,8 +29,10 @@ fn other_members_never_see_a_booting_host_in_service() {
         answer.status == 503 && answer.body.contains("web servers"),
         "{answer:?}"
     );
+
     web.cli(&["tags", "-set", "role=web"]).success();
     assert_eq!(web.info()["tags"]["unready"], "booting");
+
     std::fs::remove_dir(&marker).expect("the marker");
     until("the host is in service", || unready() == Some(None));
     assert_eq!(http::get(&web, "/readyz").status, 200);

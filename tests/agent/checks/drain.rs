@@ -1,7 +1,7 @@
 //! `fyrd drain` succeeds only if another member has the change, and says how far that has spread.
 
-use crate::support::network::Routed;
-use crate::support::{Agent, KEY_32, Kind, Plan, all_alive, side_by_side, until};
+use crate::support::network::RoutedNetwork;
+use crate::support::{Agent, AgentBuilder, KEY_32, Kind, run_in_parallel, until, wait_all_alive};
 
 fn is_drained_for(member: &Agent) -> bool {
     member.cli(&["members", "-tag=drain=.+"]).success().contains("n0")
@@ -15,18 +15,18 @@ fn a_drain_reaches_a_member_without_udp_and_fails_if_it_reaches_none() {
         [Kind::Fyrd, Kind::Serf],
         [Kind::Serf, Kind::Fyrd],
     ] {
-        let network = Routed::new(2).expect("network namespaces");
-        let plan = |host: usize| {
-            Plan::new(kinds[host], &format!("n{host}"))
+        let network = RoutedNetwork::new(2).expect("network namespaces");
+        let builder = |host: usize| {
+            AgentBuilder::new(kinds[host], &format!("n{host}"))
                 .host(&network.address(host))
                 .launcher(&network.launcher(host))
                 .key(Some(KEY_32))
                 .arg("-profile=wan")
         };
-        let host = plan(0).start();
-        let member = plan(1).join(&host).start();
-        all_alive(&[&host, &member]);
-        let drain = |flag: &str| host.cli_of(Kind::Fyrd, &["drain", flag]);
+        let host = builder(0).start();
+        let member = builder(1).join(&host).start();
+        wait_all_alive(&[&host, &member]);
+        let drain = |flag: &str| host.cli_as(Kind::Fyrd, &["drain", flag]);
 
         network.block_udp(0, true);
         assert!(drain("-wait=0s").success().contains("The cluster knows"));
@@ -34,7 +34,7 @@ fn a_drain_reaches_a_member_without_udp_and_fails_if_it_reaches_none() {
         drain("-off").success();
         assert!(!is_drained_for(&member), "{kinds:?}");
 
-        network.forbid(0, 1, "prohibit");
+        network.block_route(0, 1, "prohibit");
         let failed = drain("-wait=0s");
         assert_eq!(failed.code, Some(1), "{failed:?}");
         let error = "Error: this host is drained, but no other member could be told";
@@ -45,10 +45,10 @@ fn a_drain_reaches_a_member_without_udp_and_fails_if_it_reaches_none() {
 
 /// Starts one agent on each host. The first is of this kind, and knows all others. Probes and periodic push/pulls are
 /// off on Fyrd agents, so that without UDP only the command spreads a drain.
-fn cluster(network: &Routed, size: usize, first: Kind) -> Vec<Agent> {
+fn cluster(network: &RoutedNetwork, size: usize, first: Kind) -> Vec<Agent> {
     let profile = "base = \"lan\"\nprobe_interval = \"0s\"\npush_pull_interval = \"0s\"\n";
-    let plan = |kind, host: usize| {
-        Plan::new(kind, &format!("n{host}"))
+    let builder = |kind, host: usize| {
+        AgentBuilder::new(kind, &format!("n{host}"))
             .host(&network.address(host))
             .launcher(&network.launcher(host))
             .with_file("quiet.toml", profile)
@@ -58,9 +58,9 @@ fn cluster(network: &Routed, size: usize, first: Kind) -> Vec<Agent> {
                 "-profile=wan"
             })
     };
-    let mut agents = vec![plan(first, 0).start()];
+    let mut agents = vec![builder(first, 0).start()];
     for host in 1..size {
-        agents.push(plan(Kind::Fyrd, host).join(&agents[0]).start());
+        agents.push(builder(Kind::Fyrd, host).join(&agents[0]).start());
     }
     until("the first host knows all others", || {
         agents[0].members().is_ok_and(|members| members.len() == size)
@@ -77,18 +77,18 @@ fn await_drained_for(members: &[Agent], count: usize) {
 
 #[test]
 #[ignore = "root"]
-fn in_a_small_cluster_a_drain_tells_each_member_and_counts_those_that_it_misses() {
-    side_by_side(&[Kind::Fyrd, Kind::Serf], |&kind| {
-        let network = Routed::new(4).expect("network namespaces");
+fn a_drain_in_a_small_cluster_notifies_each_member_and_counts_failures() {
+    run_in_parallel(&[Kind::Fyrd, Kind::Serf], |&kind| {
+        let network = RoutedNetwork::new(4).expect("network namespaces");
         let agents = cluster(&network, 4, kind);
         network.block_udp(3, true);
-        let drained = agents[0].cli_of(Kind::Fyrd, &["drain", "-wait=0s"]);
+        let drained = agents[0].cli_as(Kind::Fyrd, &["drain", "-wait=0s"]);
         assert!(!drained.stderr.contains("UDP"), "{drained:?}");
         assert!(drained.success().contains("The cluster knows"));
         await_drained_for(&agents[1..], 3);
 
-        network.forbid(0, 3, "prohibit");
-        let ended = agents[0].cli_of(Kind::Fyrd, &["drain", "-off"]);
+        network.block_route(0, 3, "prohibit");
+        let ended = agents[0].cli_as(Kind::Fyrd, &["drain", "-off"]);
         assert!(
             ended.stderr.contains("Warning: 1 member may not know"),
             "{ended:?}"
@@ -100,14 +100,16 @@ fn in_a_small_cluster_a_drain_tells_each_member_and_counts_those_that_it_misses(
 
 #[test]
 #[ignore = "root"]
-fn a_drain_relies_on_gossip_where_it_works_and_otherwise_tells_16_members() {
+fn a_drain_notifies_16_members_directly_if_gossip_fails() {
     const HOSTS: usize = 19;
-    let network = Routed::new(HOSTS).expect("network namespaces");
+    let network = RoutedNetwork::new(HOSTS).expect("network namespaces");
     let agents = cluster(&network, HOSTS, Kind::Fyrd);
     let ended = agents[0].cli(&["drain", "-off"]);
     assert!(ended.code == Some(0) && ended.stderr.is_empty(), "{ended:?}");
 
-    (0..HOSTS).for_each(|host| network.block_udp(host, true));
+    for host in 0..HOSTS {
+        network.block_udp(host, true);
+    }
     let drained = agents[0].cli(&["drain", "-wait=0s"]);
     assert!(
         drained.stderr.contains("Warning: 2 members may not know"),

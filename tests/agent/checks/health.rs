@@ -1,14 +1,14 @@
-//! Checks and drains: what the cluster hears of a host that is not fit for work.
+//! Health checks and drains: how the cluster learns that a host is not ready.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use crate::support::http::{FLAG, ask, get};
-use crate::support::{Agent, Finished, Kind, Plan, TIMEOUT, all_alive, eventually, until};
+use crate::support::http::{FLAG, get, request};
+use crate::support::{Agent, AgentBuilder, CommandOutput, Kind, TIMEOUT, eventually, until, wait_all_alive};
 
 const CONFIG: &str = "conf/checks.json";
 
-/// A check that passes while the agent's folder has this file.
+/// A check that passes while the agent's directory has this file.
 fn file_check(name: &str) -> String {
     format!(r#"{{"name": "{name}", "command": "cat {name}", "interval": "1s", "fall": 1}}"#)
 }
@@ -17,13 +17,13 @@ fn config(checks: &[String]) -> String {
     format!(r#"{{"checks": [{}]}}"#, checks.join(","))
 }
 
-fn plan(name: &str, checks: &[String]) -> Plan {
-    Plan::new(Kind::Fyrd, name)
+fn builder(name: &str, checks: &[String]) -> AgentBuilder {
+    AgentBuilder::new(Kind::Fyrd, name)
         .with_file(CONFIG, &config(checks))
         .arg("-config-dir=conf")
 }
 
-/// What an agent knows of the tag of a member.
+/// The value of a member's tag, as `seen_by` sees it.
 fn tag(seen_by: &Agent, member: &str, tag: &str) -> Result<Option<String>, String> {
     let members = seen_by.members()?;
     let member = members.into_iter().find(|found| found.name == member);
@@ -31,7 +31,7 @@ fn tag(seen_by: &Agent, member: &str, tag: &str) -> Result<Option<String>, Strin
 }
 
 #[track_caller]
-fn has_tag(seen_by: &Agent, member: &str, name: &str, value: Option<&str>) {
+fn wait_for_tag(seen_by: &Agent, member: &str, name: &str, value: Option<&str>) {
     eventually(
         &format!("{name} of {member} is {value:?}"),
         TIMEOUT,
@@ -44,31 +44,31 @@ fn has_tag(seen_by: &Agent, member: &str, name: &str, value: Option<&str>) {
 
 #[track_caller]
 fn reload(agent: &Agent, settings: &str) {
-    let said = "Configuration reloaded";
-    let before = agent.times_said(said);
+    let message = "Configuration reloaded";
+    let before = agent.log_count(message);
     agent.write(CONFIG, settings);
     agent.signal("HUP");
-    agent.says_times(said, before + 1);
+    agent.wait_for_log_count(message, before + 1);
 }
 
 #[test]
-fn the_cluster_follows_the_checks_of_a_host() {
-    let other = Plan::new(Kind::Fyrd, "other").arg(FLAG).start();
-    let host = plan("host", &[file_check("web"), file_check("disk")])
+fn check_results_propagate_to_the_cluster() {
+    let other = AgentBuilder::new(Kind::Fyrd, "other").arg(FLAG).start();
+    let host = builder("host", &[file_check("web"), file_check("disk")])
         .with_file("web", "first\n\nlast\n")
         .with_file("disk", "")
         .arg(FLAG)
         .join(&other)
         .start();
-    all_alive(&[&host, &other]);
+    wait_all_alive(&[&host, &other]);
     assert_eq!(tag(&other, "host", "unready"), Ok(None));
     assert_eq!(get(&host, "/readyz").body, "ready\n");
 
     std::fs::remove_file(host.file("web")).unwrap();
-    has_tag(&other, "host", "unready", Some("web"));
+    wait_for_tag(&other, "host", "unready", Some("web"));
     std::fs::remove_file(host.file("disk")).unwrap();
-    has_tag(&other, "host", "unready", Some("web,disk"));
-    let stranger = ask(&host, "GET", "/readyz", &["Host: evil.example"]);
+    wait_for_tag(&other, "host", "unready", Some("web,disk"));
+    let stranger = request(&host, "GET", "/readyz", &["Host: evil.example"]);
     assert_eq!(
         (stranger.status, stranger.body.as_str()),
         (503, "not ready: failing checks: web, disk\n")
@@ -82,7 +82,7 @@ fn the_cluster_follows_the_checks_of_a_host() {
     );
 
     host.write("web", "first\n\nlast\n");
-    has_tag(&other, "host", "unready", Some("disk"));
+    wait_for_tag(&other, "host", "unready", Some("disk"));
     let this = get(&host, "/v1/self").json();
     let (web, disk) = (&this["checks"][0], &this["checks"][1]);
     assert_eq!((&web["name"], &web["state"]), (&"web".into(), &"passing".into()));
@@ -107,26 +107,29 @@ fn the_cluster_follows_the_checks_of_a_host() {
 }
 
 #[test]
-fn an_unfit_host_never_looks_fit() {
+fn a_host_with_failing_checks_never_appears_ready() {
     let seen = "-event-handler=member-join,member-update=cat >>seen";
-    let other = Plan::new(Kind::Fyrd, "other").arg(seen).start();
+    let other = AgentBuilder::new(Kind::Fyrd, "other").arg(seen).start();
     let slow = r#"{"name": "slow", "command": "sleep 3600", "timeout": "1h"}"#.to_owned();
+
     let start = Instant::now();
-    let host = plan("host", &[file_check("web"), slow]).join(&other).start();
+    let host = builder("host", &[file_check("web"), slow]).join(&other).start();
     assert!(
         start.elapsed() >= Duration::from_secs(10),
         "it waits for the slow check"
     );
     assert!(start.elapsed() < Duration::from_secs(40), "but not for ever");
-    host.says("Check slow is marked as failing: no result after 10s");
-    has_tag(&other, "host", "unready", Some("web,slow"));
-    // A join that still waits for its handler takes on newer tags.
+    host.wait_for_log("Check slow is marked as failing: no result after 10s");
+    wait_for_tag(&other, "host", "unready", Some("web,slow"));
+
+    // A join event that is still queued for its handler would pick up the newer tags.
     eventually("the handler has seen the join", TIMEOUT, || {
         let seen = other.read("seen");
         seen.contains("host\t").then_some(()).ok_or(seen)
     });
+
     host.write("web", "");
-    has_tag(&other, "host", "unready", Some("slow"));
+    wait_for_tag(&other, "host", "unready", Some("slow"));
     eventually("the handler has seen both", TIMEOUT, || {
         let lines = other.lines("seen");
         let of_host: Vec<&String> = lines.iter().filter(|line| line.starts_with("host\t")).collect();
@@ -140,16 +143,17 @@ fn an_unfit_host_never_looks_fit() {
     });
 }
 
-/// Serf bundles events for up to three seconds, and hands only the last one of a member to its handlers.
+/// Serf coalesces events for up to three seconds, and passes only each member's last event to its handlers.
 #[test]
 #[ignore = "tools"]
-fn handlers_of_serf_hear_of_a_host_whose_checks_pass_right_after_its_join() {
-    let fyrd = Plan::new(Kind::Fyrd, "fyrd").start();
-    let serf = Plan::new(Kind::Serf, "serf").arg("-event-handler=member-join=cat >>joined");
+fn serf_handlers_see_the_join_of_a_host_that_becomes_ready_at_once() {
+    let fyrd = AgentBuilder::new(Kind::Fyrd, "fyrd").start();
+    let serf = AgentBuilder::new(Kind::Serf, "serf").arg("-event-handler=member-join=cat >>joined");
     let serf = serf.join(&fyrd).start();
-    let host = plan("host", &[file_check("web")]).join(&fyrd).start();
+    let host = builder("host", &[file_check("web")]).join(&fyrd).start();
+
     host.write("web", "");
-    has_tag(&serf, "host", "unready", None);
+    wait_for_tag(&serf, "host", "unready", None);
     eventually("the handler of Serf has seen the host", TIMEOUT, || {
         let joined = serf.read("joined");
         joined.contains("host\t").then_some(()).ok_or(joined)
@@ -165,7 +169,7 @@ fn commands_that_misbehave_are_bounded_and_logged() {
             r#"{{"name": "{name}", "command": "{command}", "interval": "1s", "timeout": "{timeout}", "fall": 1}}"#
         )
     };
-    let host = plan(
+    let host = builder(
         "host",
         &[
             check(
@@ -181,11 +185,13 @@ fn commands_that_misbehave_are_bounded_and_logged() {
         ],
     )
     .start();
-    host.says("Check hangs is failing: timed out after 1s");
-    host.says("Check forks is failing: exit status 3");
-    host.says("Check prints is failing: exit status 4, output: y | y | y");
-    host.says("Check missing is failing: exit status 127 (not found), output: ");
-    has_tag(&host, "host", "unready", Some("hangs,forks,prints,missing"));
+
+    host.wait_for_log("Check hangs is failing: timed out after 1s");
+    host.wait_for_log("Check forks is failing: exit status 3");
+    host.wait_for_log("Check prints is failing: exit status 4, output: y | y | y");
+    host.wait_for_log("Check missing is failing: exit status 127 (not found), output: ");
+    wait_for_tag(&host, "host", "unready", Some("hangs,forks,prints,missing"));
+
     eventually("each has run some times", TIMEOUT, || {
         match host.lines("started").len() {
             12.. => Ok(()),
@@ -193,7 +199,8 @@ fn commands_that_misbehave_are_bounded_and_logged() {
         }
     });
     assert!(host.log().len() < 20_000, "{}", host.log().len());
-    // A run that goes on has at most three.
+
+    // The checks in progress account for at most three processes.
     let alive = || {
         let started = host.lines("started");
         let runs =
@@ -204,6 +211,7 @@ fn commands_that_misbehave_are_bounded_and_logged() {
         ..=3 => Ok(()),
         count => Err(format!("{count} are left")),
     });
+
     host.signal("INT");
     eventually("nothing is left", TIMEOUT, || match alive() {
         0 => Ok(()),
@@ -212,13 +220,14 @@ fn commands_that_misbehave_are_bounded_and_logged() {
 }
 
 #[test]
-fn only_the_agent_writes_the_tag_and_it_goes_with_the_last_check() {
-    let mut host = plan("host", &[file_check("web")])
+fn the_unready_tag_is_read_only_and_removed_with_the_last_check() {
+    let mut host = builder("host", &[file_check("web")])
         .with_file("tags", r#"{"unready": "old", "role": "web"}"#)
         .arg("-tags-file=tags")
         .start();
-    has_tag(&host, "host", "unready", Some("web"));
-    host.says("The tag 'unready' in tags is kept in the file, but not advertised");
+    wait_for_tag(&host, "host", "unready", Some("web"));
+    host.wait_for_log("The tag 'unready' in tags is kept in the file, but not advertised");
+
     for change in ["-set=unready=", "-delete=unready"] {
         let refused = host.cli(&["tags", change]);
         assert!(
@@ -226,34 +235,36 @@ fn only_the_agent_writes_the_tag_and_it_goes_with_the_last_check() {
             "{refused:?}"
         );
     }
+
     host.cli(&["tags", "-set=dc=x"]).success();
     // The user's own tag of this name stays in the file.
     let kept = "{\n  \"dc\": \"x\",\n  \"role\": \"web\",\n  \"unready\": \"old\"\n}";
     assert_eq!(host.read("tags"), kept);
+
     host.kill();
     host.write("web", "");
     host.restart();
-    has_tag(&host, "host", "unready", None);
+    wait_for_tag(&host, "host", "unready", None);
     assert_eq!(tag(&host, "host", "dc"), Ok(Some("x".to_owned())));
 
     std::fs::remove_file(host.file("web")).unwrap();
-    has_tag(&host, "host", "unready", Some("web"));
+    wait_for_tag(&host, "host", "unready", Some("web"));
     reload(&host, "{}");
-    has_tag(&host, "host", "unready", None);
-    // And comes back with a new one, which the reload runs at once.
+    wait_for_tag(&host, "host", "unready", None);
+    // The tag returns with a new check, which the reload runs immediately.
     reload(&host, &config(&[file_check("other")]));
-    has_tag(&host, "host", "unready", Some("other"));
+    wait_for_tag(&host, "host", "unready", Some("other"));
     assert_eq!(host.read("tags"), kept);
 }
 
 #[test]
 fn a_new_check_sees_the_tags_of_the_same_reload() {
-    let host = plan("host", &[]).start();
+    let host = builder("host", &[]).start();
     let check = r#"{"name": "web", "command": "test \"$SERF_TAG_HTTP\" = 8080"}"#;
     let tags = r#"{"tags": {"http": "8080"}, "#;
     reload(&host, &config(&[check.to_owned()]).replacen('{', tags, 1));
-    host.says("Check web is passing");
-    assert_eq!(host.times_said("Check web is failing"), 0);
+    host.wait_for_log("Check web is passing");
+    assert_eq!(host.log_count("Check web is failing"), 0);
 }
 
 #[test]
@@ -261,15 +272,16 @@ fn tags_leave_room_for_the_failing_checks() {
     let checks: Vec<String> = (10..30)
         .map(|number| file_check(&format!("check-number-{number}")))
         .collect();
-    let host = plan("host", &checks).start();
+    let host = builder("host", &checks).start();
     let all = (10..30)
         .map(|number| format!("check-number-{number}"))
         .collect::<Vec<_>>()
         .join(",");
-    has_tag(&host, "host", "unready", Some(&all));
+    wait_for_tag(&host, "host", "unready", Some(&all));
+
     let set = |length: usize| host.cli(&["tags", &format!("-set=a={}", "x".repeat(length))]);
     set(300).success();
-    has_tag(&host, "host", "unready", Some("many"));
+    wait_for_tag(&host, "host", "unready", Some("many"));
     let refused = set(500);
     assert!(
         refused.code == Some(1)
@@ -279,17 +291,22 @@ fn tags_leave_room_for_the_failing_checks() {
         "{refused:?}"
     );
     set(1).success();
-    has_tag(&host, "host", "unready", Some(&all));
+    wait_for_tag(&host, "host", "unready", Some(&all));
 
     // A configuration that leaves no room is refused as a whole.
     let tag = "x".repeat(495);
     let full = config(&[file_check("web")]).replacen('{', &format!(r#"{{"tags": {{"b": "{tag}"}}, "#), 1);
     host.write(CONFIG, &full);
     host.signal("HUP");
-    host.says("Failed to update tags: Encoded length of tags exceeds limit");
-    has_tag(&host, "host", "unready", Some(&all));
-    let folder = format!("-config-dir={}", host.file("conf").display());
-    let found = Kind::Fyrd.run(&["validate", "-bind=127.0.0.1:0", "-rpc-addr=127.0.0.1:0", &folder]);
+    host.wait_for_log("Failed to update tags: Encoded length of tags exceeds limit");
+    wait_for_tag(&host, "host", "unready", Some(&all));
+    let directory = format!("-config-dir={}", host.file("conf").display());
+    let found = Kind::Fyrd.run(&[
+        "validate",
+        "-bind=127.0.0.1:0",
+        "-rpc-addr=127.0.0.1:0",
+        &directory,
+    ]);
     assert!(
         found.code == Some(1)
             && found
@@ -301,36 +318,41 @@ fn tags_leave_room_for_the_failing_checks() {
 
 #[test]
 fn checks_that_flap_end_in_the_right_tag() {
-    let other = Plan::new(Kind::Fyrd, "other").start();
+    let other = AgentBuilder::new(Kind::Fyrd, "other").start();
     let flap = |name: &str, odd: u8| {
         format!(
             r#"{{"name": "{name}", "command": "echo >>{name}; test -e calm || test $(( $(wc -l <{name}) % 2 )) = {odd}", "interval": "1s", "fall": 1}}"#
         )
     };
-    let host = plan("host", &[flap("a", 0), flap("b", 1)]).join(&other).start();
+    let host = builder("host", &[flap("a", 0), flap("b", 1)])
+        .join(&other)
+        .start();
+
     eventually("both have changed some times", TIMEOUT, || {
         match (
-            host.times_said("Check a is passing"),
-            host.times_said("Check b is passing"),
+            host.log_count("Check a is passing"),
+            host.log_count("Check b is passing"),
         ) {
             (2.., 2..) => Ok(()),
             times => Err(format!("{times:?}")),
         }
     });
+
     host.write("calm", "");
-    has_tag(&other, "host", "unready", None);
-    host.says_times("Check a is passing", 2);
-    assert_eq!(host.times_said("Failed to publish the failing checks"), 0);
+    wait_for_tag(&other, "host", "unready", None);
+    host.wait_for_log_count("Check a is passing", 2);
+    assert_eq!(host.log_count("Failed to publish the failing checks"), 0);
 }
 
 #[test]
-fn a_drain_is_told_at_once_and_survives_a_restart() {
-    let other = Plan::new(Kind::Fyrd, "other").start();
-    let mut kept = Plan::new(Kind::Fyrd, "kept")
+fn a_drain_propagates_immediately_and_survives_a_restart() {
+    let other = AgentBuilder::new(Kind::Fyrd, "other").start();
+    let mut kept = AgentBuilder::new(Kind::Fyrd, "kept")
         .args(["-snapshot=snapshot", FLAG])
         .join(&other)
         .start();
-    all_alive(&[&other, &kept]);
+    wait_all_alive(&[&other, &kept]);
+
     let start = Instant::now();
     let drained = kept.cli(&["drain", "-reason=new disk", "-wait=1s"]);
     assert!(start.elapsed() >= Duration::from_secs(1));
@@ -341,44 +363,47 @@ fn a_drain_is_told_at_once_and_survives_a_restart() {
         "{drained:?}"
     );
     assert_eq!(get(&kept, "/readyz").body, "not ready: this host is drained\n");
+
     kept.kill();
     kept.restart();
-    has_tag(&other, "kept", "drain", Some("new disk"));
+    wait_for_tag(&other, "kept", "drain", Some("new disk"));
+
     assert_eq!(
         kept.cli(&["drain", "-off"]).success(),
         "This host is in service\n"
     );
-    has_tag(&other, "kept", "drain", None);
+    wait_for_tag(&other, "kept", "drain", None);
     kept.kill();
     kept.restart();
-    has_tag(&kept, "kept", "drain", None);
+    wait_for_tag(&kept, "kept", "drain", None);
 
     let warning = other.cli(&["drain", "-wait=0s"]).stderr;
     assert!(
         warning.contains("neither a snapshot nor a tags file"),
         "{warning}"
     );
-    has_tag(&kept, "other", "drain", Some("maintenance"));
+    wait_for_tag(&kept, "other", "drain", Some("maintenance"));
 }
 
 #[test]
-fn a_check_that_fails_on_all_hosts_never_leaves_few_of_them() {
+fn the_ready_filter_lists_all_hosts_below_its_threshold() {
     let database = tempfile::tempdir().unwrap();
     let down = database.path().join("down");
     let check = format!(
         r#"{{"name": "database", "command": "test ! -e {}", "interval": "1s", "fall": 1}}"#,
         down.display()
     );
-    let first = plan("1", std::slice::from_ref(&check)).arg(FLAG).start();
+    let first = builder("1", std::slice::from_ref(&check)).arg(FLAG).start();
     let join = |name: u32| {
-        plan(&name.to_string(), std::slice::from_ref(&check))
+        builder(&name.to_string(), std::slice::from_ref(&check))
             .join(&first)
             .start()
     };
     let others: Vec<Agent> = (2..=8).map(join).collect();
-    all_alive(&[&[&first], others.iter().collect::<Vec<_>>().as_slice()].concat());
+    wait_all_alive(&[&[&first], others.iter().collect::<Vec<_>>().as_slice()].concat());
+
     // The number of hosts in the list, and of those that are ready.
-    let look = || {
+    let count_hosts = || {
         let list = get(&first, "/v1/members?ready=0.5").json();
         let list = list["members"].as_array().expect("a list").clone();
         (
@@ -387,43 +412,45 @@ fn a_check_that_fails_on_all_hosts_never_leaves_few_of_them() {
         )
     };
     let mut seen = BTreeSet::new();
-    let mut follow = |ready: usize| {
+    let mut wait_for_ready = |ready: usize| {
         until("all hosts have noticed", || {
-            let now = look();
+            let now = count_hosts();
             seen.insert(now);
             now == (8, ready)
         });
     };
-    follow(8);
+
+    wait_for_ready(8);
     std::fs::write(&down, "").unwrap();
-    follow(0);
+    wait_for_ready(0);
     std::fs::remove_file(&down).unwrap();
-    follow(8);
+    wait_for_ready(8);
+
     let expected = |&(listed, ready): &(usize, usize)| listed == if ready >= 4 { ready } else { 8 };
     assert!(seen.len() > 2 && seen.iter().all(expected), "{seen:?}");
 }
 
-/// Puts the host back into service, which takes until the checks pass.
-fn end_drain(agent: &Agent, timeout: &str) -> std::thread::JoinHandle<Finished> {
+/// Runs `drain -off` in a thread, because it blocks until the checks pass.
+fn end_drain(agent: &Agent, timeout: &str) -> std::thread::JoinHandle<CommandOutput> {
     let rpc = format!("-rpc-addr=127.0.0.1:{}", agent.rpc_port());
     let timeout = format!("-timeout={timeout}");
     std::thread::spawn(move || Kind::Fyrd.run(&["drain", "-off", &rpc, &timeout]))
 }
 
 #[test]
-fn a_drain_ends_when_the_checks_pass_anew() {
+fn ending_a_drain_waits_for_fresh_check_results() {
     let check = r#"{"name": "web", "command": "cat up", "interval": "1h"}"#.to_owned();
-    let other = Plan::new(Kind::Fyrd, "other").start();
-    let mut host = plan("host", &[check])
+    let other = AgentBuilder::new(Kind::Fyrd, "other").start();
+    let mut host = builder("host", &[check])
         .with_file("up", "")
         .arg("-snapshot=snapshot")
         .join(&other)
         .start();
     let drain = |host: &Agent| {
         host.cli(&["drain", "-wait=0s", "-reason=disk"]).success();
-        has_tag(&other, "host", "drain", Some("disk"));
+        wait_for_tag(&other, "host", "drain", Some("disk"));
     };
-    let server = |host: &Agent, is_up: bool| {
+    let set_server_up = |host: &Agent, is_up: bool| {
         if is_up {
             host.write("up", "")
         } else {
@@ -433,18 +460,18 @@ fn a_drain_ends_when_the_checks_pass_anew() {
 
     // The server starts slowly.
     drain(&host);
-    server(&host, false);
+    set_server_up(&host, false);
     let ending = end_drain(&host, "60s");
-    has_tag(&other, "host", "unready", Some("web"));
+    wait_for_tag(&other, "host", "unready", Some("web"));
     assert_eq!(tag(&other, "host", "drain"), Ok(Some("disk".to_owned())));
-    server(&host, true);
+    set_server_up(&host, true);
     assert_eq!(ending.join().unwrap().success(), "This host is in service\n");
-    has_tag(&other, "host", "drain", None);
-    has_tag(&other, "host", "unready", None);
+    wait_for_tag(&other, "host", "drain", None);
+    wait_for_tag(&other, "host", "unready", None);
 
-    // It does not start.
+    // The server never starts.
     drain(&host);
-    server(&host, false);
+    set_server_up(&host, false);
     let failed = end_drain(&host, "1s").join().unwrap();
     assert!(
         failed.code == Some(1)
@@ -453,8 +480,8 @@ fn a_drain_ends_when_the_checks_pass_anew() {
                 .contains("it is no longer drained, but checks are failing: web"),
         "{failed:?}"
     );
-    has_tag(&other, "host", "drain", None);
-    has_tag(&other, "host", "unready", Some("web"));
+    wait_for_tag(&other, "host", "drain", None);
+    wait_for_tag(&other, "host", "unready", Some("web"));
 
     // An operator drains the host meanwhile.
     drain(&host);
@@ -468,7 +495,7 @@ fn a_drain_ends_when_the_checks_pass_anew() {
         cancelled.stdout.contains("it has been drained again"),
         "{cancelled:?}"
     );
-    has_tag(&other, "host", "drain", Some("again"));
+    wait_for_tag(&other, "host", "drain", Some("again"));
 
     // The agent restarts meanwhile.
     let ending = end_drain(&host, "1h");
@@ -476,64 +503,68 @@ fn a_drain_ends_when_the_checks_pass_anew() {
         !host.file("snapshot/drain").exists()
     });
     host.signal("INT");
-    assert_eq!(host.ended(), Some(0));
+    assert_eq!(host.wait_for_exit(), Some(0));
     assert_eq!(ending.join().unwrap().code, Some(1));
-    server(&host, true);
+    set_server_up(&host, true);
     host.restart();
-    has_tag(&other, "host", "drain", None);
-    has_tag(&other, "host", "unready", None);
+    wait_for_tag(&other, "host", "drain", None);
+    wait_for_tag(&other, "host", "unready", None);
 }
 
 #[test]
-fn a_tag_drain_without_a_reason_is_no_drain() {
+fn a_drain_tag_of_no_does_not_drain_the_host() {
     let tags = r#"{"unready": "1", "drain": "no"}"#;
-    let host = Plan::new(Kind::Fyrd, "host")
+    let host = AgentBuilder::new(Kind::Fyrd, "host")
         .with_file("tags", tags)
         .args(["-tags-file=tags", FLAG])
         .start();
-    has_tag(&host, "host", "drain", Some("no"));
+    wait_for_tag(&host, "host", "drain", Some("no"));
     assert_eq!(get(&host, "/readyz").body, "ready\n");
     let ready = &get(&host, "/v1/members").json()["members"][0]["ready"];
     assert_eq!(ready, true);
+
     host.cli(&["drain", "-reason=no", "-wait=0s"]).success();
-    has_tag(&host, "host", "drain", Some("maintenance: no"));
+    wait_for_tag(&host, "host", "drain", Some("maintenance: no"));
     assert_eq!(get(&host, "/readyz").status, 503);
 }
 
 #[test]
 #[ignore = "tools"]
-fn a_drain_works_with_an_agent_of_serf() {
-    let serf = Plan::new(Kind::Serf, "serf").start();
-    let fyrd = Plan::new(Kind::Fyrd, "fyrd").join(&serf).start();
-    let drained = serf.cli_of(Kind::Fyrd, &["drain", "-wait=0s"]);
+fn drain_works_against_a_serf_agent() {
+    let serf = AgentBuilder::new(Kind::Serf, "serf").start();
+    let fyrd = AgentBuilder::new(Kind::Fyrd, "fyrd").join(&serf).start();
+    let drained = serf.cli_as(Kind::Fyrd, &["drain", "-wait=0s"]);
     assert!(drained.stderr.contains("this is a Serf agent"), "{drained:?}");
-    has_tag(&fyrd, "serf", "drain", Some("maintenance"));
-    let back = serf.cli_of(Kind::Fyrd, &["drain", "-off"]).success();
+    wait_for_tag(&fyrd, "serf", "drain", Some("maintenance"));
+    let back = serf.cli_as(Kind::Fyrd, &["drain", "-off"]).success();
     assert_eq!(back, "This host is in service\n");
-    has_tag(&fyrd, "serf", "drain", None);
+    wait_for_tag(&fyrd, "serf", "drain", None);
 }
 
 #[test]
 fn a_check_that_cannot_run_says_why() {
     let script = r#"{"name": "web", "command": "./web.sh", "interval": "1s"}"#;
-    let host = plan("host", &[script.to_owned()])
+    let host = builder("host", &[script.to_owned()])
         .with_file("web.sh", "#!/bin/sh\r\nexit 0\r\n")
         .start();
-    host.says("Check web is failing: exit status 127 (not found): ./web.sh: it has Windows line endings");
+    host.wait_for_log(
+        "Check web is failing: exit status 127 (not found): ./web.sh: it has Windows line endings",
+    );
 }
 
 #[test]
-fn the_end_of_a_drain_tells_that_the_configuration_drains_the_host_again() {
-    let host = Plan::new(Kind::Fyrd, "host")
+fn ending_a_drain_warns_if_the_config_sets_the_drain_tag() {
+    let host = AgentBuilder::new(Kind::Fyrd, "host")
         .with_file(CONFIG, r#"{"tags": {"drain": "new host"}}"#)
         .arg("-config-dir=conf")
         .start();
-    let told = host.cli(&["drain", "-off"]);
-    assert_eq!(told.stdout, "This host is in service\n");
+    let output = host.cli(&["drain", "-off"]);
+    assert_eq!(output.stdout, "This host is in service\n");
     assert!(
-        told.stderr
+        output
+            .stderr
             .starts_with("Warning: the configuration sets the tag 'drain'"),
-        "{told:?}"
+        "{output:?}"
     );
     reload(&host, "{}");
     assert_eq!(host.cli(&["drain", "-off"]).stderr, "");
@@ -541,36 +572,40 @@ fn the_end_of_a_drain_tells_that_the_configuration_drains_the_host_again() {
 
 #[test]
 fn a_guest_of_a_gateway_is_checked_and_drained_like_other_hosts() {
-    let gateway = Plan::new(Kind::Fyrd, "gateway").arg("-gateway").start();
-    let other = Plan::new(Kind::Fyrd, "other").join(&gateway).start();
-    let mut guest = plan("guest", &[file_check("web")])
+    let gateway = AgentBuilder::new(Kind::Fyrd, "gateway").arg("-gateway").start();
+    let other = AgentBuilder::new(Kind::Fyrd, "other").join(&gateway).start();
+    let mut guest = builder("guest", &[file_check("web")])
         .with_file("web", "")
         .args(["-snapshot=snapshot", &format!("-via={}", gateway.address())])
         .join(&gateway)
         .start();
-    all_alive(&[&gateway, &other, &guest]);
+    wait_all_alive(&[&gateway, &other, &guest]);
     let mark = tag(&other, "guest", "fyrd-guest").expect("a member");
     assert!(mark.is_some());
+
     std::fs::remove_file(guest.file("web")).unwrap();
-    has_tag(&other, "guest", "unready", Some("web"));
+    wait_for_tag(&other, "guest", "unready", Some("web"));
     guest.write("web", "");
-    has_tag(&other, "guest", "unready", None);
+    wait_for_tag(&other, "guest", "unready", None);
+
     guest.cli(&["drain", "-wait=0s", "-reason=disk"]).success();
-    has_tag(&other, "guest", "drain", Some("disk"));
+    wait_for_tag(&other, "guest", "drain", Some("disk"));
+
     guest.kill();
     guest.restart();
-    all_alive(&[&gateway, &other, &guest]);
-    has_tag(&other, "guest", "drain", Some("disk"));
+    wait_all_alive(&[&gateway, &other, &guest]);
+    wait_for_tag(&other, "guest", "drain", Some("disk"));
+
     guest.cli(&["drain", "-off"]).success();
-    has_tag(&other, "guest", "drain", None);
+    wait_for_tag(&other, "guest", "drain", None);
     assert_eq!(tag(&other, "guest", "fyrd-guest"), Ok(mark));
 }
 
 #[test]
 fn users_cannot_set_the_tags_that_describe_an_address() {
-    let plan = Plan::new(Kind::Fyrd, "a").args(["-tag=role=web", "-tag=fyrd-gateway=1"]);
-    let agent = plan.start();
-    agent.says("the tag 'fyrd-gateway' is reserved for the agent");
+    let builder = AgentBuilder::new(Kind::Fyrd, "a").args(["-tag=role=web", "-tag=fyrd-gateway=1"]);
+    let agent = builder.start();
+    agent.wait_for_log("the tag 'fyrd-gateway' is reserved for the agent");
     for tag in ["fyrd-guest=x", "fyrd-gateway=1", "fyrd-inside=10.0.0.1:7946/dc"] {
         let run = agent.cli(&["tags", "-set", tag]);
         assert!(

@@ -1,19 +1,18 @@
-//! Runs each command twice against the same real Serf agents, once as `serf` and once as `fyrd`, and
-//! compares standard output, standard error and exit code.
+//! Runs each command against the same Serf agents, once as `serf` and once as `fyrd`, and compares stdout, stderr and
+//! exit code.
 //!
-//! What may differ is taken out first: the order of rows and of tags in a row (random in Serf), the
-//! program's name and version, the prose of help texts, and the figures that change by themselves.
-//! Serf itself must be installed; these tests fail without it.
+//! Allowed differences are normalised first: the order of rows and tags (random in Serf), the program's name and
+//! version, help text, and volatile statistics. These tests fail if Serf is not installed.
+
+mod streaming;
 
 use std::ffi::{OsStr, OsString};
-use std::io::{BufRead, BufReader, Read};
 use std::process::{Child, Command, Output, Stdio};
-use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use regex::Regex;
 
-use crate::support::{self, Kind, TIMEOUT};
+use crate::support::{Kind, TIMEOUT};
 
 const FYRD: &str = env!("CARGO_BIN_EXE_fyrd");
 const KEY: &str = "HvY8ubRZMgafUOWvrOadwOckVa1wN3QWAo46FVKbVN8=";
@@ -46,7 +45,7 @@ impl Agent {
             .spawn()
             .expect("these tests need the program serf");
         let agent = Agent { child, gossip, rpc };
-        // With rpc_auth set, "Authentication required" is a sign of life as well.
+        // With rpc_auth set, "Authentication required" also shows that the agent is up.
         poll("the agent answers", || {
             !agent
                 .run(Kind::Serf.program(), &["members"])
@@ -67,6 +66,7 @@ impl Agent {
             first.run(Kind::Serf.program(), &["join", &second.gossip]).code,
             Some(0)
         );
+
         for agent in [&first, &second] {
             poll("the agents know each other", || {
                 agent
@@ -81,13 +81,13 @@ impl Agent {
     }
 
     /// Runs a command against this agent.
-    fn run<S: AsRef<OsStr>>(&self, program: &str, words: &[S]) -> Outcome {
-        run(program, words, &[("SERF_RPC_ADDR", &self.rpc)])
+    fn run<S: AsRef<OsStr>>(&self, program: &str, args: &[S]) -> Outcome {
+        run(program, args, &[("SERF_RPC_ADDR", &self.rpc)])
     }
 
-    /// Runs a command with both programs and insists that they agree.
-    fn compare<S: AsRef<OsStr> + std::fmt::Debug>(&self, words: &[S]) -> Outcome {
-        compare(words, &[("SERF_RPC_ADDR", &self.rpc)])
+    /// Runs a command with both binaries, and asserts that the results are equal.
+    fn compare<S: AsRef<OsStr> + std::fmt::Debug>(&self, args: &[S]) -> Outcome {
+        compare(args, &[("SERF_RPC_ADDR", &self.rpc)])
     }
 
     fn wait(&mut self) -> Option<i32> {
@@ -131,9 +131,9 @@ impl From<Output> for Outcome {
     }
 }
 
-fn run<S: AsRef<OsStr>>(program: &str, words: &[S], environment: &[(&str, &str)]) -> Outcome {
+fn run<S: AsRef<OsStr>>(program: &str, args: &[S], environment: &[(&str, &str)]) -> Outcome {
     Command::new(program)
-        .args(words)
+        .args(args)
         .env_remove("SERF_RPC_ADDR")
         .env_remove("SERF_RPC_AUTH")
         .envs(environment.iter().copied())
@@ -143,11 +143,11 @@ fn run<S: AsRef<OsStr>>(program: &str, words: &[S], environment: &[(&str, &str)]
         .into()
 }
 
-fn compare<S: AsRef<OsStr> + std::fmt::Debug>(words: &[S], environment: &[(&str, &str)]) -> Outcome {
-    let serf = run(Kind::Serf.program(), words, environment);
-    let mut fyrd = run(FYRD, words, environment);
-    // Fyrd adds these lines after a key change. The second run of a removal finds no key, and Serf's agents cannot report
-    // whether they keep their keys over a restart.
+fn compare<S: AsRef<OsStr> + std::fmt::Debug>(args: &[S], environment: &[(&str, &str)]) -> Outcome {
+    let serf = run(Kind::Serf.program(), args, environment);
+    let mut fyrd = run(FYRD, args, environment);
+    // Fyrd adds these lines after a key change. The second run of a removal finds no key, and Serf's agents cannot
+    // report whether they keep their keys over a restart.
     for warning in [
         "Warning: no member had the key",
         "Warning: cannot tell whether n1 and n2 will keep",
@@ -156,11 +156,11 @@ fn compare<S: AsRef<OsStr> + std::fmt::Debug>(words: &[S], environment: &[(&str,
             fyrd.stderr = fyrd.stderr.split_inclusive('\n').skip(1).collect();
         }
     }
-    assert_eq!(fyrd, serf, "fyrd (left) and serf (right) differ on {words:?}");
+    assert_eq!(fyrd, serf, "fyrd (left) and serf (right) differ on {args:?}");
     serf
 }
 
-/// Takes out what may differ.
+/// Removes the allowed differences from a command's output.
 fn normalise(bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(bytes);
     // The text from the usage line on is help, which differs.
@@ -170,6 +170,7 @@ fn normalise(bytes: &[u8]) -> String {
         .next()
         .unwrap_or_default()
         .replacen("Usage: fyrd ", "Usage: serf ", 1);
+
     let mut lines: Vec<String> = before
         .split_inclusive('\n')
         .map(|line| sort_tags(line.to_owned()))
@@ -185,10 +186,11 @@ fn normalise(bytes: &[u8]) -> String {
             .for_each(|line| *line = format!("{}\n", line.trim_end()));
         rows.sort();
     }
-    // An agent sends acks and answers as they come.
+    // Acks and responses arrive in any order.
     if before.starts_with("Query '") {
         lines.sort();
     }
+
     let mut text = lines.concat();
     for (pattern, replacement) in [
         (r"(?m)^0\.\d+\.\d+(-dev)?$", "VERSION"),
@@ -208,7 +210,7 @@ fn normalise(bytes: &[u8]) -> String {
     text + &usage
 }
 
-/// Sorts the words of a comma-separated list of `k=v`, where a line holds one.
+/// Sorts the comma-separated `k=v` list in a line, if there is one.
 fn sort_tags(line: String) -> String {
     let list = Regex::new(r"\S+=\S+(,\S+=\S+)+").unwrap();
     list.replace(&line, |found: &regex::Captures<'_>| {
@@ -220,7 +222,7 @@ fn sort_tags(line: String) -> String {
 }
 
 fn free_address() -> String {
-    format!("127.0.0.1:{}", crate::support::port::Port::for_good())
+    format!("127.0.0.1:{}", crate::support::port::Port::reserve_until_exit())
 }
 
 fn poll(what: &str, mut done: impl FnMut() -> bool) {
@@ -233,7 +235,7 @@ fn poll(what: &str, mut done: impl FnMut() -> bool) {
 
 #[test]
 #[ignore = "tools"]
-fn dispatcher() {
+fn subcommand_dispatch_matches_serf() {
     let cases: &[&[&str]] = &[
         &[],
         &[""],
@@ -270,9 +272,10 @@ fn dispatcher() {
         &["-x", "-v"],
         &["members", "--", "-v", "-h"],
     ];
-    for words in cases {
-        compare(words, &[]);
+    for args in cases {
+        compare(args, &[]);
     }
+
     for command in [
         "event",
         "force-leave",
@@ -296,7 +299,7 @@ fn dispatcher() {
 
 #[test]
 #[ignore = "tools"]
-fn flag_syntax() {
+fn flag_syntax_errors_match_serf() {
     let cases: &[&[&str]] = &[
         &["members", "--h"],
         &["members", "-h=x"],
@@ -334,15 +337,15 @@ fn flag_syntax() {
         &["keys", "-list=x"],
         &["monitor", "-log-level"],
     ];
-    for words in cases {
-        assert_eq!(compare(words, &[]).code, Some(1), "{words:?}");
+    for args in cases {
+        assert_eq!(compare(args, &[]).code, Some(1), "{args:?}");
     }
 }
 
 #[test]
 #[ignore = "tools"]
-fn no_connection() {
-    let nobody = free_address();
+fn connection_errors_match_serf() {
+    let unused_address = free_address();
     for command in [
         &["members"][..],
         &["members", "--", "-h"],
@@ -361,13 +364,14 @@ fn no_connection() {
         &["reachability"],
         &["keys", "-list"],
     ] {
-        let outcome = compare(command, &[("SERF_RPC_ADDR", &nobody)]);
+        let outcome = compare(command, &[("SERF_RPC_ADDR", &unused_address)]);
         assert_eq!(
             (outcome.code, outcome.stderr.as_str()),
             (Some(1), ""),
             "{command:?}"
         );
     }
+
     for address in [
         "",
         ":1",
@@ -399,7 +403,7 @@ fn no_connection() {
 
 #[test]
 #[ignore = "tools"]
-fn reading_commands() {
+fn read_only_commands_match_serf() {
     let (n1, n2) = Agent::start_pair(&[]);
     let members = n1.compare(&["members"]);
     assert_eq!(members.code, Some(0));
@@ -407,6 +411,7 @@ fn reading_commands() {
         members.stdout.contains("dc=e<a>st,role=web") && members.stdout.contains("n2"),
         "{members:?}"
     );
+
     let cases: &[&[&str]] = &[
         &["members", "junk"],
         &["members", "-detailed"],
@@ -442,9 +447,10 @@ fn reading_commands() {
         &["monitor", "-log-level=foo"],
         &["monitor", "-log-level="],
     ];
-    for words in cases {
-        n1.compare(words);
+    for args in cases {
+        n1.compare(args);
     }
+
     // The order of members in JSON is random in Serf. The form of one member was compared above.
     let json = n1.run(FYRD, &["members", "-format=json"]).stdout;
     assert!(
@@ -454,14 +460,14 @@ fn reading_commands() {
     drop(n2);
 }
 
-/// Coordinates change with every probe, so that the programs need not agree at the first try.
+/// Coordinates change with every probe, so the comparison may need several attempts.
 #[test]
 #[ignore = "tools"]
-fn rtt() {
+fn rtt_matches_serf() {
     let (n1, _n2) = Agent::start_pair(&[]);
-    for words in [&["rtt", "n2"][..], &["rtt", "n1", "n1"], &["rtt", "n1", "n2"]] {
+    for args in [&["rtt", "n2"][..], &["rtt", "n1", "n1"], &["rtt", "n1", "n2"]] {
         poll("both programs estimate the same", || {
-            let (serf, fyrd) = (n1.run(Kind::Serf.program(), words), n1.run(FYRD, words));
+            let (serf, fyrd) = (n1.run(Kind::Serf.program(), args), n1.run(FYRD, args));
             // There is no coordinate before the first probe.
             fyrd.stdout.starts_with("Estimated n") && serf == fyrd
         });
@@ -470,7 +476,7 @@ fn rtt() {
 
 #[test]
 #[ignore = "tools"]
-fn changing_commands() {
+fn mutating_commands_match_serf() {
     let (n1, n2) = Agent::start_pair(&[]);
     let cases: &[&[&str]] = &[
         &["event", "deploy"],
@@ -494,9 +500,10 @@ fn changing_commands() {
         &["tags", "-set==foo"],
         &["tags", "-set="],
     ];
-    for words in cases {
-        n1.compare(words);
+    for args in cases {
+        n1.compare(args);
     }
+
     for size in [485, 520, 10_000] {
         let outcome = n1.compare(&["event", "x", &"y".repeat(size)]);
         assert_eq!(outcome.code, Some(1), "an event of {size} bytes");
@@ -506,6 +513,7 @@ fn changing_commands() {
         outcome.stdout.contains("exceeds limit of 512 bytes"),
         "{outcome:?}"
     );
+
     let outcome = n1.run(FYRD, &["tags", "-set=made=here"]);
     assert_eq!(outcome.stdout, "Successfully updated agent tags\n");
     assert!(
@@ -517,11 +525,12 @@ fn changing_commands() {
 
 #[test]
 #[ignore = "tools"]
-fn leave_and_force_leave() {
+fn leave_and_force_leave_match_serf() {
     let mut outcomes = Vec::new();
     for program in [Kind::Serf.program(), FYRD] {
         let (n1, mut n2) = Agent::start_pair(&[]);
         outcomes.push((n2.run(program, &["leave"]), n2.wait()));
+
         let (mut n3, n4) = Agent::start_pair(&[]);
         drop(n4);
         poll("the failure is seen", || {
@@ -535,6 +544,7 @@ fn leave_and_force_leave() {
                 .stdout
                 .contains("n2")
         );
+
         outcomes.push((n3.run(program, &["force-leave", "-prune", "n2"]), None));
         poll("the member is gone", || {
             !n3.run(Kind::Serf.program(), &["members"]).stdout.contains("n2")
@@ -542,6 +552,7 @@ fn leave_and_force_leave() {
         outcomes.push((n3.run(program, &["leave", "junk"]), n3.wait()));
         drop(n1);
     }
+
     let (serf, fyrd) = outcomes.split_at(4);
     assert_eq!(fyrd, serf);
     assert_eq!(
@@ -552,14 +563,15 @@ fn leave_and_force_leave() {
 
 #[test]
 #[ignore = "tools"]
-fn authentication() {
+fn authentication_matches_serf() {
     let directory = tempfile::tempdir().unwrap();
     let config = directory.path().join("config.json");
     std::fs::write(&config, r#"{"rpc_auth": "letmein"}"#).unwrap();
     let locked = Agent::start("n1", &["-config-file", config.to_str().unwrap()]);
     let open = Agent::start("n2", &[]);
     let addressed = |agent: &Agent| ("SERF_RPC_ADDR", agent.rpc.clone());
-    for (words, token) in [
+
+    for (args, token) in [
         (&["members"][..], ""),
         (&["members"], "letmein"),
         (&["members"], "wrong"),
@@ -580,18 +592,18 @@ fn authentication() {
         (&["keys", "-use=x"], ""),
     ] {
         for agent in [&locked, &open] {
-            if std::ptr::eq(agent, &open) && words != ["members"] {
+            if std::ptr::eq(agent, &open) && args != ["members"] {
                 continue;
             }
             let (name, address) = addressed(agent);
-            compare(words, &[(name, &address), ("SERF_RPC_AUTH", token)]);
+            compare(args, &[(name, &address), ("SERF_RPC_AUTH", token)]);
         }
     }
 }
 
 #[test]
 #[ignore = "tools"]
-fn keys() {
+fn key_commands_match_serf() {
     let (n1, _n2) = Agent::start_pair(&["-encrypt", KEY]);
     let cases: &[&[&str]] = &[
         &["keys", "-list"],
@@ -605,9 +617,10 @@ fn keys() {
         &["keys", "-install=YWJj"],
         &["keys", "-use=abc"],
     ];
-    for words in cases {
-        n1.compare(words);
+    for args in cases {
+        n1.compare(args);
     }
+
     let listed = n1.run(FYRD, &["keys", "-list"]).stdout;
     assert_eq!(listed.lines().count(), 4, "{listed}");
     assert!(listed.contains("  [2/2]"), "{listed}");
@@ -617,7 +630,7 @@ fn keys() {
 
 #[test]
 #[ignore = "tools"]
-fn queries() {
+fn queries_match_serf() {
     let (n1, n2) = Agent::start_pair(&[
         "-event-handler",
         "query:echo=cat",
@@ -640,8 +653,9 @@ fn queries() {
         &["_serf_x"],
         &["-node=n1", ""],
     ];
-    for words in cases {
-        n1.compare(&[&["query", "-timeout=1s"], *words].concat());
+
+    for args in cases {
+        n1.compare(&[&["query", "-timeout=1s"], *args].concat());
     }
     n1.compare(&["query", "x", &"y".repeat(1100)]);
     drop(n2);
@@ -653,14 +667,15 @@ fn queries() {
 fn payloads_may_be_any_bytes() {
     use std::os::unix::ffi::OsStringExt;
     let agent = Agent::start("n1", &["-event-handler", "query:echo=cat"]);
-    let words: Vec<OsString> = ["query", "-timeout=1s", "-no-ack", "echo"]
+    let args: Vec<OsString> = ["query", "-timeout=1s", "-no-ack", "echo"]
         .iter()
         .map(OsString::from)
         .collect();
     let payload = OsString::from_vec(b"a\xff\x01b\n".to_vec());
+
     for program in [Kind::Serf.program(), FYRD] {
         let output = Command::new(program)
-            .args(&words)
+            .args(&args)
             .arg(&payload)
             .env("SERF_RPC_ADDR", &agent.rpc)
             .output()
@@ -673,7 +688,7 @@ fn payloads_may_be_any_bytes() {
 
 #[test]
 #[ignore = "tools"]
-fn reachability() {
+fn reachability_matches_serf() {
     let (n1, n2) = Agent::start_pair(&[]);
     // Acks come in any order, and so are only counted.
     for program in [Kind::Serf.program(), FYRD] {
@@ -691,6 +706,7 @@ fn reachability() {
         ];
         assert_eq!(lines, expected, "{program}");
     }
+
     drop(n2);
     for program in [Kind::Serf.program(), FYRD] {
         poll("the failure is seen", || {
@@ -709,227 +725,27 @@ fn reachability() {
 
 #[test]
 #[ignore = "tools"]
-fn keygen() {
+fn keygen_prints_a_key_that_serf_accepts() {
     for program in [Kind::Serf.program(), FYRD] {
-        for words in [&["keygen"][..], &["keygen", "-x", "junk"]] {
-            let outcome = run(program, words, &[]);
+        for args in [&["keygen"][..], &["keygen", "-x", "junk"]] {
+            let outcome = run(program, args, &[]);
             assert_eq!((outcome.code, outcome.stderr.as_str()), (Some(0), ""));
-            assert_eq!(outcome.stdout.len(), 45, "{program} {words:?}");
+            assert_eq!(outcome.stdout.len(), 45, "{program} {args:?}");
         }
     }
-    // The key is good enough for Serf.
+    // Serf accepts the key.
     let key = run(FYRD, &["keygen"], &[]).stdout;
     let agent = Agent::start("n1", &["-encrypt", key.trim()]);
     assert!(agent.run(FYRD, &["keys", "-list"]).stdout.contains(key.trim()));
 }
 
-/// A running command whose output can be awaited.
-struct Running {
-    child: Child,
-    lines: mpsc::Receiver<String>,
-    seen: Vec<String>,
-}
-
-impl Running {
-    fn start(program: &str, words: &[&str], agent: &Agent) -> Running {
-        let mut child = Command::new(program)
-            .args(words)
-            .env("SERF_RPC_ADDR", &agent.rpc)
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn()
-            .unwrap();
-        let (sender, lines) = mpsc::channel();
-        let output = BufReader::new(child.stdout.take().unwrap());
-        std::thread::spawn(move || {
-            output
-                .lines()
-                .map_while(Result::ok)
-                .try_for_each(|line| sender.send(line))
-        });
-        Running {
-            child,
-            lines,
-            seen: Vec::new(),
-        }
-    }
-
-    fn wait_for(&mut self, part: &str) {
-        while !self.seen.iter().any(|line| line.contains(part)) {
-            match self.lines.recv_timeout(TIMEOUT) {
-                Ok(line) => self.seen.push(line),
-                Err(_) => panic!("no {part:?} among {:?}", self.seen),
-            }
-        }
-    }
-
-    /// The event told of in the lines so far, with its fields sorted.
-    fn event(&self) -> Vec<String> {
-        let start = self.seen.iter().position(|line| line == "Event Info:").unwrap();
-        let fields = self.seen[start + 1..]
-            .iter()
-            .take_while(|line| line.starts_with('\t'));
-        let mut fields: Vec<String> = fields.cloned().collect();
-        fields.sort();
-        fields
-    }
-
-    fn finish(&mut self) -> (Option<i32>, String) {
-        let mut code = None;
-        poll("the monitor ends", || {
-            code = self.child.try_wait().unwrap();
-            code.is_some()
-        });
-        self.seen.extend(self.lines.iter());
-        let mut errors = String::new();
-        self.child
-            .stderr
-            .take()
-            .unwrap()
-            .read_to_string(&mut errors)
-            .unwrap();
-        (code.unwrap().code(), errors)
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
-#[cfg(unix)]
-fn interrupt(running: &[Running]) {
-    for running in running {
-        support::signal(running.child.id(), "INT");
-    }
-}
-
 #[cfg(unix)]
 #[test]
-#[ignore = "tools"]
-fn a_query_that_is_cut_short() {
-    for end_by_signal in [true, false] {
-        let agent = Agent::start("n1", &[]);
-        // Serf's agent can lose the acks of a query if another one starts at the same moment.
-        let mut both = [Kind::Serf.program(), FYRD].map(|program| {
-            let mut query = Running::start(program, &["query", "-timeout=60s", "x"], &agent);
-            query.wait_for("Ack from 'n1'");
-            query
-        });
-        if end_by_signal {
-            interrupt(&both);
-        } else {
-            drop(agent);
-        }
-        let [serf, fyrd] = both.each_mut().map(|query| (query.finish(), query.seen.clone()));
-        assert_eq!(fyrd, serf);
-        assert_eq!(serf.0.0, Some(if end_by_signal { 1 } else { 0 }));
-        assert_eq!(serf.1.len(), if end_by_signal { 2 } else { 4 }, "{serf:?}");
-    }
-}
-
-#[cfg(unix)]
-#[test]
-#[ignore = "tools"]
-fn monitor() {
-    for end_by_signal in [true, false] {
-        let agent = Agent::start("n1", &[]);
-        let mut both = [Kind::Serf.program(), FYRD]
-            .map(|program| Running::start(program, &["monitor", "-log-level=debug"], &agent));
-        for monitor in &mut both {
-            monitor.wait_for("agent: Serf agent starting");
-            monitor.wait_for("Accepted client");
-        }
-        // A stream may still be starting when the first lines of the log come. Held back for others to come
-        // with it, such an event could come after the one that is looked for.
-        poll("both monitors are subscribed", || {
-            agent.run(Kind::Serf.program(), &["event", "-coalesce=false", "ready"]);
-            both.iter_mut().all(|monitor| {
-                monitor.seen.extend(monitor.lines.try_iter());
-                monitor.seen.iter().any(|line| line == "\tName: \"ready\"")
-            })
-        });
-        for monitor in &mut both {
-            monitor.seen.clear();
-        }
-        agent.run(
-            Kind::Serf.program(),
-            &["event", "-coalesce=false", "deploy", "a\"\u{e4}"],
-        );
-        for monitor in &mut both {
-            monitor.wait_for("agent: Received event: user-event: deploy");
-            monitor.wait_for("\"deploy\"");
-        }
-        if end_by_signal {
-            interrupt(&both);
-        } else {
-            drop(agent);
-        }
-        let [serf, fyrd] = both.map(|monitor| monitor.finish_with_event());
-        assert_eq!(fyrd, serf);
-        assert_eq!(serf.0, Some(if end_by_signal { 0 } else { 1 }));
-    }
-}
-
-impl Running {
-    /// Exit code, the last event, the last lines that are no log, and the standard error.
-    fn finish_with_event(mut self) -> (Option<i32>, Vec<String>, Vec<String>, String) {
-        self.seen.extend(self.lines.try_iter());
-        let last = self.seen.iter().rposition(|line| line == "Event Info:").unwrap();
-        self.seen.drain(..last);
-        self.wait_for("Payload");
-        let event = self.event();
-        let (code, errors) = self.finish();
-        let is_end = |line: &String| line.is_empty() || line.contains("emote side");
-        (
-            code,
-            event,
-            self.seen.iter().filter(|line| is_end(line)).cloned().collect(),
-            errors,
-        )
-    }
-}
-
-/// The reader of a pipe may go away at any time, as `head` does.
-#[test]
-#[ignore = "tools"]
-fn a_closed_pipe_ends_the_program_quietly() {
-    let agent = Agent::start("n1", &[]);
-    for words in [
-        &["members"][..],
-        &["members", "-h"],
-        &["monitor"],
-        &["info", "-format=json"],
-        &["version"],
-        &["-h"],
-    ] {
-        let mut child = Command::new(FYRD)
-            .args(words)
-            .env("SERF_RPC_ADDR", &agent.rpc)
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn()
-            .unwrap();
-        drop(child.stdout.take());
-        poll("the program ends", || {
-            // Something for monitor to write.
-            agent.run(Kind::Serf.program(), &["event", "x"]);
-            child.try_wait().unwrap().is_some()
-        });
-        let mut errors = String::new();
-        child.stderr.take().unwrap().read_to_string(&mut errors).unwrap();
-        assert!(!errors.contains("panicked"), "{words:?}: {errors}");
-    }
-}
-
-#[cfg(unix)]
-#[test]
-fn a_link_named_serf_says_serf() {
+fn usage_says_serf_when_invoked_through_a_serf_symlink() {
     let directory = tempfile::tempdir().unwrap();
     let link = directory.path().join("serf");
     std::os::unix::fs::symlink(FYRD, &link).unwrap();
+
     let help = Command::new(&link)
         .arg("members")
         .arg("-h")

@@ -1,31 +1,30 @@
-//! Errors in flags and files: they have Serf's words where Serf has any, exit with status 1, and never
-//! contain a key.
+//! Errors in flags and files use Serf's wording where it has one, exit with status 1, and never contain a key.
 
 use std::path::Path;
 
-use crate::support::{self, Agent, Finished, Kind, Plan, all_alive};
+use crate::support::{self, Agent, AgentBuilder, CommandOutput, Kind, wait_all_alive};
 
-/// Arguments that are refused, what both kinds say, and what Fyrd says beside it about the right way.
+/// Invalid arguments, the error that both Serf and Fyrd print, and Fyrd's additional advice.
 struct BadArguments {
     args: &'static [&'static str],
-    /// Part of the complaint of the real Serf as well, which every run of this test checks.
-    words: &'static str,
-    /// The location and the correction, if Serf's words do not contain them.
+    /// A substring of the error. The test checks that Serf prints it too.
+    message: &'static str,
+    /// The location and the fix, if Serf's message lacks them.
     help: &'static [&'static str],
 }
 
 const fn bad(
     args: &'static [&'static str],
-    words: &'static str,
+    message: &'static str,
     help: &'static [&'static str],
 ) -> BadArguments {
-    BadArguments { args, words, help }
+    BadArguments { args, message, help }
 }
 
-const SIZES: &[&str] = &["16, 24 or 32"];
+const KEY_SIZES: &[&str] = &["16, 24 or 32"];
 const PROFILES: &[&str] = &["lan, wan"];
 
-/// Names of the files that [`write_files`] makes begin with `@`, which stands for their folder.
+/// `@` stands for the directory in which [`write_files`] creates its files.
 const BAD_ARGUMENTS: &[BadArguments] = &[
     bad(&["-nosuch"], "flag provided but not defined: -nosuch", &[]),
     bad(&["-node"], "flag needs an argument: -node", &[]),
@@ -110,7 +109,7 @@ const BAD_ARGUMENTS: &[BadArguments] = &[
     bad(
         &["-encrypt=c2VjcmV0"],
         "key size must be 16, 24 or 32 bytes",
-        SIZES,
+        KEY_SIZES,
     ),
     bad(
         &["-encrypt=!!notbase64"],
@@ -210,7 +209,7 @@ const BAD_ARGUMENTS: &[BadArguments] = &[
     bad(
         &["-config-file=@key.json"],
         "key size must be 16, 24 or 32 bytes",
-        SIZES,
+        KEY_SIZES,
     ),
     bad(
         &["-join=127.0.0.1:1"],
@@ -221,66 +220,69 @@ const BAD_ARGUMENTS: &[BadArguments] = &[
 
 #[test]
 #[ignore = "tools"]
-fn every_error_has_serfs_words_and_status_1() {
-    let folder = tempfile::tempdir().expect("a folder");
-    write_files(folder.path());
-    let mut wrong = Vec::new();
+fn every_error_has_serfs_message_and_status_1() {
+    let directory = tempfile::tempdir().expect("a folder");
+    write_files(directory.path());
+
+    let mut mismatches = Vec::new();
     for bad in BAD_ARGUMENTS {
-        let words = placed(bad.words, folder.path());
-        let by_serf = started(Kind::Serf, bad, folder.path());
+        let message = expand_paths(bad.message, directory.path());
+        let by_serf = run_agent(Kind::Serf, bad, directory.path());
         assert!(
-            all_text(&by_serf).contains(&words),
-            "this test errs about Serf: {by_serf:?} lacks {words:?}"
+            all_text(&by_serf).contains(&message),
+            "this test errs about Serf: {by_serf:?} lacks {message:?}"
         );
-        let by_fyrd = started(Kind::Fyrd, bad, folder.path());
+
+        let by_fyrd = run_agent(Kind::Fyrd, bad, directory.path());
         let help = |text: &str| bad.help.iter().all(|help| text.contains(help));
         let text = all_text(&by_fyrd);
         if by_fyrd.code != Some(1) || by_serf.code != Some(1) {
-            wrong.push(format!(
+            mismatches.push(format!(
                 "{:?}: status {:?}, of Serf {:?}",
                 bad.args, by_fyrd.code, by_serf.code
             ));
         }
-        if !text.contains(&words) || !help(&text) {
-            wrong.push(format!(
-                "{:?}: says {text:?}, not {words:?} with {:?}",
+        if !text.contains(&message) || !help(&text) {
+            mismatches.push(format!(
+                "{:?}: says {text:?}, not {message:?} with {:?}",
                 bad.args, bad.help
             ));
         }
         if by_fyrd.stderr.contains("panicked") {
-            wrong.push(format!("{:?}: {}", bad.args, by_fyrd.stderr));
+            mismatches.push(format!("{:?}: {}", bad.args, by_fyrd.stderr));
         }
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
+
+    assert!(mismatches.is_empty(), "{mismatches:#?}");
 }
 
 /// An error is one line that grep can find, except for several errors in a file, or if the usage follows. One
 /// line of advice may be on stderr.
 #[test]
 fn an_error_is_one_line() {
-    let folder = tempfile::tempdir().expect("a folder");
-    write_files(folder.path());
-    for bad in BAD_ARGUMENTS.iter().filter(|bad| bad.words.starts_with("==>")) {
-        let finished = started(Kind::Fyrd, bad, folder.path());
+    let directory = tempfile::tempdir().expect("a folder");
+    write_files(directory.path());
+    for bad in BAD_ARGUMENTS.iter().filter(|bad| bad.message.starts_with("==>")) {
+        let finished = run_agent(Kind::Fyrd, bad, directory.path());
         let lines: Vec<&str> = finished
             .stdout
             .lines()
             .filter(|line| !line.starts_with("==> Starting "))
             .collect();
         assert_eq!(lines.len(), 1, "{:?}: {finished:?}", bad.args);
-        // For an error in a file, its line is printed beside Serf's words.
-        let told = finished
+        // For an error in a file, Fyrd also prints the line number.
+        let output = finished
             .stderr
             .lines()
             .filter(|line| !line.contains(".json', line "));
-        assert!(told.count() <= 1, "{:?}: {finished:?}", bad.args);
+        assert!(output.count() <= 1, "{:?}: {finished:?}", bad.args);
     }
 }
 
 #[test]
 #[ignore = "tools"]
 fn a_port_in_use_is_named() {
-    let holder = Plan::new(Kind::Fyrd, "holder").start();
+    let holder = AgentBuilder::new(Kind::Fyrd, "holder").start();
     let (gossip, rpc) = (holder.gossip_port(), holder.rpc_port());
     let in_use = [
         (
@@ -294,6 +296,7 @@ fn a_port_in_use_is_named() {
             rpc,
         ),
     ];
+
     for (bind, rpc_addr, port) in in_use {
         for kind in [Kind::Fyrd, Kind::Serf] {
             let finished = kind.run(&["agent", &bind, &rpc_addr]);
@@ -304,46 +307,50 @@ fn a_port_in_use_is_named() {
     }
 }
 
-/// Logs are shown around, keys are not: neither while all is well nor in any error.
+/// Logs get shared, so neither normal output nor errors may contain a key.
 #[test]
 fn no_key_appears_in_any_output() {
-    let folder = tempfile::tempdir().expect("a folder");
-    write_files(folder.path());
-    let shown = |what: &str, text: &str, keys: &[&str]| {
+    let directory = tempfile::tempdir().expect("a folder");
+    write_files(directory.path());
+    let assert_no_keys = |what: &str, text: &str, keys: &[&str]| {
         for key in keys {
-            for form in forms(key) {
+            for form in key_encodings(key) {
                 assert!(!contains(text.as_bytes(), &form), "{what} shows a key: {text}");
             }
         }
     };
+
     let chacha = format!("chacha20poly1305:{}", support::KEY_32);
     for key in [support::KEY_16, support::KEY_24, support::KEY_32, &chacha] {
         for level in ["INFO", "TRACE"] {
-            let ring = folder.path().join("ring.keys");
+            let ring = directory.path().join("ring.keys");
             std::fs::write(&ring, format!("[\"{key}\"]")).expect("the keyring file");
-            let plan = |name: &str| Plan::new(Kind::Fyrd, name).arg(format!("-log-level={level}"));
-            let first = plan("first").key(Some(key)).start();
+            let builder = |name: &str| AgentBuilder::new(Kind::Fyrd, name).arg(format!("-log-level={level}"));
+            let first = builder("first").key(Some(key)).start();
             let from_file = format!("-keyring-file={}", ring.display());
-            let second = plan("second").arg(from_file).join(&first).start();
-            all_alive(&[&first, &second]);
-            // Strangers make the agents log what they cannot open.
+            let second = builder("second").arg(from_file).join(&first).start();
+            wait_all_alive(&[&first, &second]);
+
+            // Joins with a wrong key or none make the agents log decryption failures.
             let other = "3q2+7w3q2+7w3q2+7w3q2w==";
-            let stranger = plan("stranger")
+            let stranger = builder("stranger")
                 .key(Some(other))
                 .join(&first)
                 .try_start()
                 .expect_err("a refusal");
-            let plain = plan("plain").join(&first).try_start().expect_err("a refusal");
-            shown("the stranger", &stranger.output, &[key, other]);
-            shown("the plain stranger", &plain.output, &[key]);
-            shown("the agent with a flag", &outputs(&first), &[key, other]);
-            shown("the agent with a file", &outputs(&second), &[key, other]);
+            let plain = builder("plain").join(&first).try_start().expect_err("a refusal");
+
+            assert_no_keys("the stranger", &stranger.output, &[key, other]);
+            assert_no_keys("the plain stranger", &plain.output, &[key]);
+            assert_no_keys("the agent with a flag", &outputs(&first), &[key, other]);
+            assert_no_keys("the agent with a file", &outputs(&second), &[key, other]);
         }
     }
+
     for bad in BAD_ARGUMENTS {
-        let finished = started(Kind::Fyrd, bad, folder.path());
+        let finished = run_agent(Kind::Fyrd, bad, directory.path());
         let secrets = ["c2VjcmV0", "notbase64", support::KEY_16];
-        shown(&format!("{:?}", bad.args), &all_text(&finished), &secrets);
+        assert_no_keys(&format!("{:?}", bad.args), &all_text(&finished), &secrets);
     }
 }
 
@@ -354,38 +361,40 @@ fn outputs(agent: &Agent) -> String {
 }
 
 /// The ways a key could be printed: as given, as its bytes, and as those in hex and in Rust's notation.
-fn forms(key: &str) -> Vec<Vec<u8>> {
+fn key_encodings(key: &str) -> Vec<Vec<u8>> {
     use base64::Engine as _;
     let text = key.rsplit(':').next().unwrap_or(key).trim_end_matches('=');
     let Ok(bytes) = base64::engine::general_purpose::STANDARD.decode(key.rsplit(':').next().unwrap_or(key))
     else {
         return vec![text.as_bytes().to_vec()];
     };
+
     let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     let list = format!("{bytes:?}");
     let list = list.trim_matches(['[', ']']).to_owned();
     let debug = format!("{:?}", String::from_utf8_lossy(&bytes))
         .trim_matches('"')
         .to_owned();
-    let mut forms = vec![
+
+    let mut key_encodings = vec![
         text.as_bytes().to_vec(),
         hex.to_uppercase().into_bytes(),
         hex.into_bytes(),
     ];
-    forms.extend([
+    key_encodings.extend([
         list.into_bytes(),
         debug.into_bytes(),
         String::from_utf8_lossy(&bytes).into_owned().into_bytes(),
         bytes,
     ]);
-    forms
+    key_encodings
 }
 
 fn contains(text: &[u8], part: &[u8]) -> bool {
     text.windows(part.len()).any(|window| window == part)
 }
 
-fn write_files(folder: &Path) {
+fn write_files(directory: &Path) {
     let files = [
         ("text.keys", "not json"),
         ("zero.keys", ""),
@@ -405,16 +414,16 @@ fn write_files(folder: &Path) {
         ("key.json", r#"{"encrypt_key": "c2VjcmV0"}"#),
     ];
     for (name, content) in files {
-        std::fs::write(folder.join(name), content).expect("a file");
+        std::fs::write(directory.join(name), content).expect("a file");
     }
 }
 
-fn placed(text: &str, folder: &Path) -> String {
-    text.replace('@', &format!("{}/", folder.display()))
+fn expand_paths(text: &str, directory: &Path) -> String {
+    text.replace('@', &format!("{}/", directory.display()))
 }
 
-/// Runs `agent` with these arguments, on ports of the system's choosing unless they set those.
-fn started(kind: Kind, bad: &BadArguments, folder: &Path) -> Finished {
+/// Runs `agent` with these arguments, on ephemeral ports unless they specify others.
+fn run_agent(kind: Kind, bad: &BadArguments, directory: &Path) -> CommandOutput {
     let mut args = vec!["agent".to_owned()];
     for default in ["-bind=127.0.0.1:0", "-rpc-addr=127.0.0.1:0"] {
         let flag = default.split_inclusive('=').next().unwrap_or(default);
@@ -422,24 +431,24 @@ fn started(kind: Kind, bad: &BadArguments, folder: &Path) -> Finished {
             args.push(default.to_owned());
         }
     }
-    args.extend(bad.args.iter().map(|arg| placed(arg, folder)));
+    args.extend(bad.args.iter().map(|arg| expand_paths(arg, directory)));
     kind.run(&args.iter().map(String::as_str).collect::<Vec<_>>())
 }
 
-fn all_text(finished: &Finished) -> String {
+fn all_text(finished: &CommandOutput) -> String {
     format!("{}\n{}", finished.stdout, finished.stderr)
 }
 
 #[test]
-fn the_search_for_keys_finds_them() {
+fn the_leak_check_detects_every_key_encoding() {
     for key in [support::KEY_16, support::KEY_32] {
-        for form in forms(key) {
+        for form in key_encodings(key) {
             let text = [b"a log line with ".as_slice(), &form, b" in it"].concat();
-            assert!(forms(key).iter().any(|form| contains(&text, form)));
+            assert!(key_encodings(key).iter().any(|form| contains(&text, form)));
         }
     }
     assert!(
-        !forms(support::KEY_16)
+        !key_encodings(support::KEY_16)
             .iter()
             .any(|form| contains(b"an innocent line", form))
     );

@@ -1,28 +1,28 @@
-//! `owner`: one host of many does a job.
+//! `fyrd owner`, which picks one host of the cluster to run a job.
 
 use std::net::UdpSocket;
 
 use fyrd_core::wire::{Alive, Message};
 
 use crate::support::http::{FLAG, get};
-use crate::support::{Agent, KEY_32, Kind, Plan, all_alive, all_see, until};
+use crate::support::{Agent, AgentBuilder, KEY_32, Kind, until, wait_all_alive, wait_for_statuses};
 
-fn plan(name: &str) -> Plan {
-    Plan::new(Kind::Fyrd, name).args(["-profile=local", FLAG])
+fn builder(name: &str) -> AgentBuilder {
+    AgentBuilder::new(Kind::Fyrd, name).args(["-profile=local", FLAG])
 }
 
-fn owner(agent: &Agent, words: &[&str]) -> String {
-    let told = agent.cli(&[&["owner"], words, &["backup"]].concat()).success();
-    told.trim_end().to_owned()
+fn owner(agent: &Agent, args: &[&str]) -> String {
+    let output = agent.cli(&[&["owner"], args, &["backup"]].concat()).success();
+    output.trim_end().to_owned()
 }
 
 #[test]
 fn one_host_does_a_job_and_another_takes_over_when_it_fails() {
-    let a = plan("a").arg("-tag=role=web").start();
-    let b = plan("b").arg("-tag=role=web").join(&a).start();
-    let c = plan("c").join(&a).start();
+    let a = builder("a").arg("-tag=role=web").start();
+    let b = builder("b").arg("-tag=role=web").join(&a).start();
+    let c = builder("c").join(&a).start();
     let mut all = vec![a, b, c];
-    all_alive(&all.iter().collect::<Vec<_>>());
+    wait_all_alive(&all.iter().collect::<Vec<_>>());
 
     let first = owner(&all[0], &[]);
     for agent in &all {
@@ -31,26 +31,26 @@ fn one_host_does_a_job_and_another_takes_over_when_it_fails() {
         let found = agent.cli(&["owner", "-self", "backup"]);
         assert_eq!(found.code, Some(i32::from(!is_owner)), "{found:?}");
         assert_eq!((found.stdout.as_str(), found.stderr.as_str()), ("", ""));
-        let told = get(agent, "/v1/owner?key=backup").json();
-        assert_eq!(told["owner"], first.as_str());
-        assert_eq!(told["self"], is_owner);
+        let output = get(agent, "/v1/owner?key=backup").json();
+        assert_eq!(output["owner"], first.as_str());
+        assert_eq!(output["self"], is_owner);
     }
     let of_web = get(&all[2], "/v1/owner?key=backup&role=web").json();
     assert_eq!(of_web["owner"], owner(&all[0], &["-tag=role=web"]).as_str());
     assert!(["a", "b"].contains(&owner(&all[2], &["-tag=role=web"]).as_str()));
 
-    // A drained host gives its jobs away.
-    let place = all
+    // A drained host owns no jobs.
+    let index = all
         .iter()
         .position(|agent| agent.name() == first)
         .expect("an agent");
-    all[place].cli(&["tags", "-set", "drain=repair"]).success();
+    all[index].cli(&["tags", "-set", "drain=repair"]).success();
     until("another host is the owner", || {
-        owner(&all[(place + 1) % 3], &[]) != first
+        owner(&all[(index + 1) % 3], &[]) != first
     });
-    all[place].cli(&["tags", "-delete", "drain"]).success();
+    all[index].cli(&["tags", "-delete", "drain"]).success();
 
-    // One of three is no half. It takes no decision for the others.
+    // One host of three lacks the `half` quorum, so it names no owner.
     let mut rest = all.split_off(1);
     rest.iter_mut().for_each(Agent::kill);
     let alone = &all[0];
@@ -63,10 +63,12 @@ fn one_host_does_a_job_and_another_takes_over_when_it_fails() {
     });
 }
 
-/// Gossip tells of some members before a member to join has told of all.
+/// Gossip can announce a few members before a seed has supplied the full list.
 #[test]
-fn members_that_are_known_by_gossip_alone_do_not_make_an_owner() {
-    let agent = Plan::new(Kind::Fyrd, "a").arg("-retry-join=127.0.0.1:1").start();
+fn there_is_no_owner_until_a_seed_has_answered() {
+    let agent = AgentBuilder::new(Kind::Fyrd, "a")
+        .arg("-retry-join=127.0.0.1:1")
+        .start();
     let peer = UdpSocket::bind("127.0.0.3:0").expect("a socket");
     let mut gossip = Vec::new();
     Message::Alive(Alive {
@@ -79,8 +81,10 @@ fn members_that_are_known_by_gossip_alone_do_not_make_an_owner() {
         reached: false,
     })
     .encode(&mut gossip);
+
     peer.send_to(&gossip, agent.address()).expect("sent");
     until("b is a member", || agent.cli(&["members"]).stdout.contains("b "));
+
     let listed = agent.cli(&["members"]);
     assert!(
         listed.stderr.contains("the member list may be incomplete"),
@@ -91,18 +95,18 @@ fn members_that_are_known_by_gossip_alone_do_not_make_an_owner() {
 }
 
 #[test]
-fn a_mistake_does_not_look_like_the_turn_of_another_host() {
-    let agent = plan("a").start();
-    for mistake in ["-quorum=most", "-tag=role", "-tag=role=("] {
-        let found = agent.cli(&["owner", "-self", mistake, "backup"]);
+fn owner_self_exits_with_2_on_invalid_flags() {
+    let agent = builder("a").start();
+    for bad_flag in ["-quorum=most", "-tag=role", "-tag=role=("] {
+        let found = agent.cli(&["owner", "-self", bad_flag, "backup"]);
         assert_eq!((found.code, found.stdout.as_str()), (Some(2), ""), "{found:?}");
-        assert!(!found.stderr.is_empty(), "{mistake}");
+        assert!(!found.stderr.is_empty(), "{bad_flag}");
     }
 }
 
 #[test]
 fn without_an_agent_the_owner_is_unknown() {
-    let mut agent = plan("a").start();
+    let mut agent = builder("a").start();
     agent.kill();
     let found = agent.cli(&["owner", "-self", "backup"]);
     assert_eq!(found.code, Some(2), "{found:?}");
@@ -113,17 +117,19 @@ fn without_an_agent_the_owner_is_unknown() {
 }
 
 #[test]
-fn a_new_host_counts_members_that_failed_before_it_joined_until_they_are_forced_to_leave() {
-    let plan = |name| plan(name).key(Some(KEY_32));
-    let old = plan("old").start();
-    let mut spot = ["spot1", "spot2", "spot3"].map(|name| plan(name).arg("-tag=role=web").join(&old).start());
-    all_alive(&[&old, &spot[0], &spot[1], &spot[2]]);
+fn quorum_counts_members_that_failed_before_the_join_until_force_leave() {
+    let builder = |name| builder(name).key(Some(KEY_32));
+    let old = builder("old").start();
+    let mut spot =
+        ["spot1", "spot2", "spot3"].map(|name| builder(name).arg("-tag=role=web").join(&old).start());
+    wait_all_alive(&[&old, &spot[0], &spot[1], &spot[2]]);
     spot.iter_mut().for_each(Agent::kill);
     until("all have failed", || {
         old.cli(&["members", "-status=failed"]).stdout.lines().count() == 3
     });
-    let new = plan("new").join(&old).start();
-    all_see(&[&new], &[("new", "alive"), ("old", "alive")]);
+
+    let new = builder("new").join(&old).start();
+    wait_for_statuses(&[&new], &[("new", "alive"), ("old", "alive")]);
     assert!(!new.cli(&["members"]).success().contains("spot"));
 
     let reason = "only 2 of 5 candidates are alive (failed before this host joined: spot1, spot2, spot3)";
@@ -175,21 +181,23 @@ fn a_new_host_counts_members_that_failed_before_it_joined_until_they_are_forced_
 
 #[test]
 fn a_minority_that_returns_from_a_power_cut_counts_the_hosts_that_are_still_down() {
-    let plan = |name| plan(name).key(Some(KEY_32)).arg("-snapshot=state");
-    let mut agents = vec![plan("a").start()];
+    let builder = |name| builder(name).key(Some(KEY_32)).arg("-snapshot=state");
+    let mut agents = vec![builder("a").start()];
     for name in ["b", "c", "d", "e"] {
-        agents.push(plan(name).join(&agents[0]).start());
+        agents.push(builder(name).join(&agents[0]).start());
     }
-    all_alive(&agents.iter().collect::<Vec<_>>());
+    wait_all_alive(&agents.iter().collect::<Vec<_>>());
+
     for agent in &mut agents {
         agent.signal("TERM");
-        agent.ended();
+        agent.wait_for_exit();
     }
     agents[..2].iter_mut().for_each(Agent::restart);
     let a = &agents[0];
     until("a has met b", || {
         a.statuses().is_ok_and(|seen| seen.contains_key("b"))
     });
+
     let found = a.cli(&["owner", "-quorum=majority", "backup"]);
     assert!(found.stderr.contains("only 2 of 5"), "{found:?}");
 

@@ -1,47 +1,47 @@
-//! Commands for many hosts: `members -long`, and `wait` for scripts that update one host after the other.
+//! Commands for managing many hosts: `members -long`, and `wait` for rolling updates.
 
 use std::time::{Duration, Instant, SystemTime};
 
 use serde_json::Value;
 
-use crate::support::{Agent, Finished, Kind, Plan, all_alive, all_see, until};
+use crate::support::{Agent, AgentBuilder, CommandOutput, Kind, until, wait_all_alive, wait_for_statuses};
 
-fn plan(name: &str) -> Plan {
-    Plan::new(Kind::Fyrd, name).arg("-profile=local")
+fn builder(name: &str) -> AgentBuilder {
+    AgentBuilder::new(Kind::Fyrd, name).arg("-profile=local")
 }
 
-fn long(agent: &Agent) -> Vec<Value> {
+fn members_long(agent: &Agent) -> Vec<Value> {
     let text = agent.cli(&["members", "-long", "-format=json"]).success();
     let json: Value = serde_json::from_str(&text).expect("JSON");
     json["members"].as_array().expect("members").clone()
 }
 
-/// `wait`, which has to end within its time and a little more.
-fn wait(agent: &Agent, words: &[&str]) -> Finished {
+/// Runs `fyrd wait`, and asserts that it does not overrun its timeout by much.
+fn wait(agent: &Agent, args: &[&str]) -> CommandOutput {
     let start = Instant::now();
-    let finished = agent.cli(&[&["wait"], words].concat());
+    let finished = agent.cli(&[&["wait"], args].concat());
     assert!(
         start.elapsed() < Duration::from_secs(40),
-        "{words:?}: {finished:?}"
+        "{args:?}: {finished:?}"
     );
     finished
 }
 
 #[test]
 fn members_long_shows_the_reports_of_members() {
-    let a = plan("a").start();
-    let b = plan("b").arg("-tag=role=web").join(&a).start();
-    let c = plan("c").arg("-log-level=debug").join(&a).start();
-    let mut d = plan("d").join(&a).start();
-    all_alive(&[&a, &b, &c, &d]);
+    let a = builder("a").start();
+    let b = builder("b").arg("-tag=role=web").join(&a).start();
+    let c = builder("c").arg("-log-level=debug").join(&a).start();
+    let mut d = builder("d").join(&a).start();
+    wait_all_alive(&[&a, &b, &c, &d]);
     d.signal("INT");
-    assert_eq!(d.ended(), Some(0));
-    all_see(
+    assert_eq!(d.wait_for_exit(), Some(0));
+    wait_for_statuses(
         &[&a],
         &[("a", "alive"), ("b", "alive"), ("c", "alive"), ("d", "left")],
     );
 
-    let members = long(&a);
+    let members = members_long(&a);
     let names: Vec<&str> = members
         .iter()
         .filter_map(|member| member["name"].as_str())
@@ -55,7 +55,7 @@ fn members_long_shows_the_reports_of_members() {
         );
         assert_eq!(member["answered"], true);
     }
-    let config = |place: usize| members[place]["config"].as_str().expect("a fingerprint");
+    let config = |index: usize| members[index]["config"].as_str().expect("a fingerprint");
     assert_eq!(config(0), config(1), "names, ports, tags and seeds do not count");
     assert_ne!(config(0), config(2));
     assert!(
@@ -76,15 +76,16 @@ fn members_long_shows_the_reports_of_members() {
         lines.len() == 2 && lines[1][0] == "d" && lines[1][4..8] == ["-"; 4],
         "{text}"
     );
-    // No member's handlers or log hear of the question.
+    // The internal query reaches neither handlers nor logs.
     assert!(!c.log().contains("_serf_ping"), "{}", c.log());
 }
 
 #[test]
 fn missing_answers_and_missing_reports_are_distinguished() {
-    let a = plan("a").arg("-profile=lan").start();
-    let b = plan("b").arg("-profile=lan").join(&a).start();
-    all_alive(&[&a, &b]);
+    let a = builder("a").arg("-profile=lan").start();
+    let b = builder("b").arg("-profile=lan").join(&a).start();
+    wait_all_alive(&[&a, &b]);
+
     b.signal("STOP");
     let text = a.cli(&["members", "-long", "-name=b"]).success();
     b.signal("CONT");
@@ -93,10 +94,11 @@ fn missing_answers_and_missing_reports_are_distinguished() {
 }
 
 #[test]
-fn a_script_waits_for_a_member() {
-    let a = plan("a").start();
-    let mut b = plan("b").join(&a).start();
-    all_alive(&[&a, &b]);
+fn wait_blocks_until_a_member_has_the_status() {
+    let a = builder("a").start();
+    let mut b = builder("b").join(&a).start();
+    wait_all_alive(&[&a, &b]);
+
     let there = wait(&a, &["-name=b"]);
     assert_eq!((there.code, there.stdout.as_str()), (Some(0), "b is alive\n"));
     let never = wait(&a, &["-name=b", "-status=left", "-timeout=1s"]);
@@ -108,29 +110,32 @@ fn a_script_waits_for_a_member() {
         (Some(1), true),
         "{nobody:?}"
     );
+
     b.signal("INT");
     assert_eq!(
         wait(&a, &["-name=b", "-status=left|failed", "-timeout=30s"]).success(),
         "b is left\n"
     );
-    assert_eq!(b.ended(), Some(0));
+    assert_eq!(b.wait_for_exit(), Some(0));
 }
 
 #[test]
-fn a_status_from_before_a_restart_does_not_count() {
+fn wait_since_ignores_an_older_status() {
     let now = || SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();
-    let a = plan("a").start();
-    let mut b = plan("b").join(&a).start();
-    all_alive(&[&a, &b]);
-    let begun = now();
-    until("a second is over", || now() > begun + 1);
+    let a = builder("a").start();
+    let mut b = builder("b").join(&a).start();
+    wait_all_alive(&[&a, &b]);
+    let started_at = now();
+    until("a second is over", || now() > started_at + 1);
     let since = format!("-since={}", now());
+
     let early = wait(&a, &["-name=b", &since, "-timeout=1s"]);
     assert_eq!(
         (early.code, early.stdout.contains("unchanged since before -since")),
         (Some(1), true),
         "{early:?}"
     );
+
     b.kill();
     b.restart();
     assert_eq!(
@@ -139,23 +144,31 @@ fn a_status_from_before_a_restart_does_not_count() {
     );
 }
 
-/// The snapshot knows since when the others are here, but not what they did while the agent was down.
-fn restart_beside(kind: Kind) {
+/// The snapshot records when the other members joined, but not what they did while the agent was down.
+fn check_since_after_local_restart(kind: Kind) {
     let now = || SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();
-    let mut a = plan("a").arg("-snapshot=snapshot").start();
-    let b = plan("b").join(&a).start();
-    let steady = Plan::new(kind, "steady").arg("-profile=local").join(&b).start();
-    let mut other = Plan::new(kind, "other").arg("-profile=local").join(&b).start();
-    all_alive(&[&a, &b, &steady, &other]);
-    let come = now();
-    until("three seconds are over", || now() > come + 3);
+    let mut a = builder("a").arg("-snapshot=snapshot").start();
+    let b = builder("b").join(&a).start();
+    let steady = AgentBuilder::new(kind, "steady")
+        .arg("-profile=local")
+        .join(&b)
+        .start();
+    let mut other = AgentBuilder::new(kind, "other")
+        .arg("-profile=local")
+        .join(&b)
+        .start();
+    wait_all_alive(&[&a, &b, &steady, &other]);
+    let joined_at = now();
+    until("three seconds are over", || now() > joined_at + 3);
     let since = format!("-since={}", now());
+
     a.kill();
     other.kill();
     other.restart();
     a.restart();
-    all_alive(&[&a, &b, &steady, &other]);
-    // A member that runs Serf tells of its restart by gossip alone, which an agent that restarts can miss.
+    wait_all_alive(&[&a, &b, &steady, &other]);
+
+    // A Serf member announces its restart only by gossip, which a restarting agent can miss.
     if kind == Kind::Fyrd {
         assert_eq!(
             wait(&a, &["-name=other", &since, "-timeout=30s"]).success(),
@@ -172,26 +185,27 @@ fn restart_beside(kind: Kind) {
 }
 
 #[test]
-fn a_restart_of_the_asked_agent_does_not_make_the_others_new() {
-    restart_beside(Kind::Fyrd);
+fn a_local_restart_keeps_the_status_times_of_fyrd_members() {
+    check_since_after_local_restart(Kind::Fyrd);
 }
 
 #[test]
 #[ignore = "tools"]
-fn a_restart_of_the_asked_agent_does_not_make_serfs_members_new() {
-    restart_beside(Kind::Serf);
+fn a_local_restart_keeps_the_status_times_of_serf_members() {
+    check_since_after_local_restart(Kind::Serf);
 }
 
 #[test]
 #[ignore = "tools"]
 fn serf_members_send_no_report_and_log_no_query() {
-    let a = plan("a").start();
-    let serf = Plan::new(Kind::Serf, "s")
+    let a = builder("a").start();
+    let serf = AgentBuilder::new(Kind::Serf, "s")
         .args(["-profile=local", "-log-level=debug"])
         .join(&a)
         .start();
-    all_alive(&[&a, &serf]);
-    let members = long(&a);
+    wait_all_alive(&[&a, &serf]);
+
+    let members = members_long(&a);
     assert!(members[0]["version"].is_string(), "{}", members[0]);
     assert!(
         members[1]["version"].is_null() && members[1]["answered"] == true,
@@ -200,15 +214,15 @@ fn serf_members_send_no_report_and_log_no_query() {
     );
     assert!(!serf.log().contains("[WARN] serf: Unhandled"), "{}", serf.log());
 
-    // Serf's agent knows only `members`.
-    let refused = serf.cli_of(Kind::Fyrd, &["members", "-long"]);
+    // A Serf agent supports only plain `members`.
+    let refused = serf.cli_as(Kind::Fyrd, &["members", "-long"]);
     assert_eq!(refused.code, Some(1));
     assert!(
         refused.stdout.contains("it is Serf, or an older version of Fyrd"),
         "{refused:?}"
     );
     assert_eq!(
-        serf.cli_of(Kind::Fyrd, &["wait", "-name=a"]).success(),
+        serf.cli_as(Kind::Fyrd, &["wait", "-name=a"]).success(),
         "a is alive\n"
     );
 }

@@ -1,18 +1,18 @@
-//! The command line in an operator's first hour: wrong words, errors with advice, tables for people and JSON
-//! for programs, commands that wait and watch. The program `script` of util-linux provides the terminals.
+//! CLI usability: typos, errors with advice, table and JSON output, and commands that wait or watch. util-linux's
+//! `script` provides the terminals.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 
-use crate::support::{Agent, KEY_32, Kind, Plan, all_alive, until};
+use crate::support::{Agent, AgentBuilder, KEY_32, Kind, until, wait_all_alive};
 
-fn start(plan: Plan) -> Agent {
-    plan.arg("-profile=local").start()
+fn start(builder: AgentBuilder) -> Agent {
+    builder.arg("-profile=local").start()
 }
 
 /// The output of a command on a terminal.
-fn on_a_terminal(words: &str) -> String {
-    let line = format!("{} {words}", Kind::Fyrd.program());
+fn on_a_terminal(args: &str) -> String {
+    let line = format!("{} {args}", Kind::Fyrd.program());
     let shown = Command::new("script")
         .args(["-qec", &line, "/dev/null"])
         .env("TERM", "xterm")
@@ -32,8 +32,8 @@ fn in_a_pipe(words: &str) -> (String, String) {
 }
 
 #[test]
-fn the_wrong_word_is_named_last_and_errors_say_what_to_do() {
-    let nobody = "-rpc-addr=127.0.0.1:1";
+fn errors_end_with_a_suggestion_or_advice() {
+    let unused_rpc_flag = "-rpc-addr=127.0.0.1:1";
     let table = [
         (
             "mebers".to_owned(),
@@ -48,7 +48,7 @@ fn the_wrong_word_is_named_last_and_errors_say_what_to_do() {
             "unknown subcommand \"rotat\"; did you mean \"rotate\"?",
         ),
         (
-            format!("members {nobody}"),
+            format!("members {unused_rpc_flag}"),
             "No agent is listening there. Start one with 'fyrd agent', or set its address with -rpc-addr=HOST:PORT or SERF_RPC_ADDR.",
         ),
         (
@@ -56,33 +56,30 @@ fn the_wrong_word_is_named_last_and_errors_say_what_to_do() {
             "A key is 16, 24 or 32 bytes in base64; 'fyrd keygen' creates one.",
         ),
     ];
-    for (words, last) in table {
-        let shown = on_a_terminal(&words);
-        assert_eq!(
-            shown.lines().last().map(str::trim),
-            Some(last),
-            "{words}: {shown}"
-        );
-        let (out, err) = in_a_pipe(&words);
-        // Programs get the suggestion too, beside Serf's output.
-        let is_word = last.contains("did you mean");
+
+    for (args, last) in table {
+        let shown = on_a_terminal(&args);
+        assert_eq!(shown.lines().last().map(str::trim), Some(last), "{args}: {shown}");
+        let (out, err) = in_a_pipe(&args);
+        // Without a terminal, the suggestion goes to stderr, in addition to Serf's output.
+        let is_typo = last.contains("did you mean");
         assert!(
-            !out.contains(last) && err.contains(last) == is_word,
-            "{words}: {out}{err}"
+            !out.contains(last) && err.contains(last) == is_typo,
+            "{args}: {out}{err}"
         );
     }
 }
 
 #[test]
 fn a_missing_and_a_wrong_token_are_told_apart() {
-    let plan = Plan::new(Kind::Fyrd, "n1")
+    let builder = AgentBuilder::new(Kind::Fyrd, "n1")
         .with_file("c.json", r#"{"rpc_auth":"right"}"#)
         .arg("-config-file=c.json");
-    let agent = start(plan);
-    let at = format!("-rpc-addr=127.0.0.1:{}", agent.rpc_port());
-    let missing = on_a_terminal(&format!("members {at}"));
+    let agent = start(builder);
+    let rpc_flag = format!("-rpc-addr=127.0.0.1:{}", agent.rpc_port());
+    let missing = on_a_terminal(&format!("members {rpc_flag}"));
     assert!(missing.contains("This agent requires a token"), "{missing}");
-    let wrong = on_a_terminal(&format!("members {at} -rpc-auth=wrong"));
+    let wrong = on_a_terminal(&format!("members {rpc_flag} -rpc-auth=wrong"));
     assert!(
         wrong.contains("The agent has a different token, or none"),
         "{wrong}"
@@ -91,7 +88,7 @@ fn a_missing_and_a_wrong_token_are_told_apart() {
 
 #[test]
 fn ordinary_clients_are_not_logged() {
-    let agent = start(Plan::new(Kind::Fyrd, "n1"));
+    let agent = start(AgentBuilder::new(Kind::Fyrd, "n1"));
     agent.cli(&["members"]).success();
     let shown = agent.cli(&["info"]).success();
     drop(shown);
@@ -99,24 +96,25 @@ fn ordinary_clients_are_not_logged() {
 }
 
 /// A command's output as JSON.
-fn json_of(agent: &Agent, words: &[&str]) -> serde_json::Value {
-    let told = agent.cli(words);
-    serde_json::from_str(&told.stdout).unwrap_or_else(|error| panic!("{error}: {told:?}"))
+fn json_of(agent: &Agent, args: &[&str]) -> serde_json::Value {
+    let output = agent.cli(args);
+    serde_json::from_str(&output.stdout).unwrap_or_else(|error| panic!("{error}: {output:?}"))
 }
 
 #[test]
 fn commands_that_print_data_also_print_json() {
-    let plan = |name: &str| {
-        Plan::new(Kind::Fyrd, name)
+    let builder = |name: &str| {
+        AgentBuilder::new(Kind::Fyrd, name)
             .key(Some(KEY_32))
             .arg("-profile=local")
     };
-    let first = plan("n1").start();
-    let second = plan("n2").join(&first).start();
-    all_alive(&[&first, &second]);
+    let first = builder("n1").start();
+    let second = builder("n2").join(&first).start();
+    wait_all_alive(&[&first, &second]);
     until("n1 knows where n2 is", || {
         first.cli(&["rtt", "n2"]).code == Some(0)
     });
+
     let rtt = json_of(&first, &["rtt", "-format=json", "n2"]);
     assert!(
         rtt["from"] == "n2" && rtt["to"] == "n1" && rtt["rtt_ms"].is_f64(),
@@ -127,6 +125,7 @@ fn commands_that_print_data_also_print_json() {
     assert!(all[0]["from"] == "n1" && all[0]["to"] == "n2", "{all}");
     let text = first.cli(&["rtt", "-all", "n2"]).success();
     assert!(text.starts_with("n1  ") && text.ends_with(" ms\n"), "{text}");
+
     let keys = json_of(&first, &["keys", "list", "-format=json"]);
     assert_eq!(
         (&keys["members"], &keys["keys"][0]["members"]),
@@ -141,6 +140,7 @@ fn commands_that_print_data_also_print_json() {
     assert!(!keys.to_string().contains(KEY_32) && !info.to_string().contains(KEY_32));
     let printed = json_of(&first, &["keys", "list", "-format=json", "-print"]);
     assert_eq!(printed["keys"][0]["key"], KEY_32);
+
     let (version, _) = in_a_pipe("version -format=json");
     let version: serde_json::Value = serde_json::from_str(&version).expect("JSON");
     assert_eq!(version["program"], "fyrd");
@@ -148,29 +148,31 @@ fn commands_that_print_data_also_print_json() {
 
 #[test]
 fn queries_end_when_all_or_enough_have_answered() {
-    let plan = |name: &str| {
+    let builder = |name: &str| {
         let handler = "-event-handler=query:load=echo of $SERF_SELF_NAME";
-        Plan::new(Kind::Fyrd, name)
+        AgentBuilder::new(Kind::Fyrd, name)
             .args([handler, "-profile=local"])
             .arg(format!("-tag=name={name}"))
     };
-    let first = plan("n1").start();
-    let second = plan("n2").join(&first).start();
-    all_alive(&[&first, &second]);
-    // Without the wait, each of these would take longer than a command of a test may.
-    let query = |words: &[&str]| {
+    let first = builder("n1").start();
+    let second = builder("n2").join(&first).start();
+    wait_all_alive(&[&first, &second]);
+
+    // Without `-wait`, each of these would exceed the test's command timeout.
+    let query = |args: &[&str]| {
         json_of(
             &first,
-            &[&["query", "-timeout=10m", "-format=json"], words].concat(),
+            &[&["query", "-timeout=10m", "-format=json"], args].concat(),
         )
     };
     let answers = |answer: &serde_json::Value| answer["Responses"].as_object().map(|map| map.len());
     assert_eq!(answers(&query(&["-wait=all", "load"])), Some(2));
     assert_eq!(answers(&query(&["-wait=1", "load"])), Some(1));
-    // The query selects this many members. The pattern needs to match only a part of the tag.
+    // `all` means the members that the filter selects. The pattern needs to match only part of the tag.
     assert_eq!(answers(&query(&["-wait=all", "-tag=name=2", "load"])), Some(1));
     assert_eq!(answers(&query(&["-wait=all", "-node=n1", "load"])), Some(1));
     assert_eq!(answers(&query(&["-wait=all", "-tag=name=3", "load"])), Some(0));
+
     let reached = json_of(&first, &["reachability", "-wait=all", "-format=json"]);
     assert_eq!(
         (&reached["reachable"], &reached["live"]),
@@ -179,8 +181,9 @@ fn queries_end_when_all_or_enough_have_answered() {
     );
     let enough = first.cli(&["reachability", "-wait=1"]).success();
     assert!(enough.contains("Successfully contacted "), "{enough}");
-    let at = format!("-rpc-addr=127.0.0.1:{}", first.rpc_port());
-    let shown = on_a_terminal(&format!("query -timeout=2s {at} load"));
+
+    let rpc_flag = format!("-rpc-addr=127.0.0.1:{}", first.rpc_port());
+    let shown = on_a_terminal(&format!("query -timeout=2s {rpc_flag} load"));
     assert!(shown.contains("responses: 2, 1."), "{shown}");
     let wrong = first.cli(&["query", "-wait=some", "load"]);
     assert_eq!(
@@ -190,48 +193,51 @@ fn queries_end_when_all_or_enough_have_answered() {
 }
 
 #[test]
-fn members_on_a_terminal_have_a_header_and_a_pipe_has_serfs_lines() {
-    let agent = start(Plan::new(Kind::Fyrd, "n1").arg("-tag=role=web"));
-    let at = format!("-rpc-addr=127.0.0.1:{}", agent.rpc_port());
-    let shown = on_a_terminal(&format!("members {at}"));
+fn members_prints_a_table_on_a_terminal_and_serfs_format_in_a_pipe() {
+    let agent = start(AgentBuilder::new(Kind::Fyrd, "n1").arg("-tag=role=web"));
+    let rpc_flag = format!("-rpc-addr=127.0.0.1:{}", agent.rpc_port());
+    let shown = on_a_terminal(&format!("members {rpc_flag}"));
     assert!(shown.starts_with("NAME  ADDRESS "), "{shown}");
     assert!(shown.contains("\u{1b}[32malive \u{1b}[0m  role=web\n"), "{shown}");
     let plain = format!("n1  {}  alive  role=web\n", agent.address());
-    assert_eq!(in_a_pipe(&format!("members {at}")), (plain, String::new()));
-    let wrong = on_a_terminal(&format!("members {at} -status=alice"));
+    assert_eq!(in_a_pipe(&format!("members {rpc_flag}")), (plain, String::new()));
+    let wrong = on_a_terminal(&format!("members {rpc_flag} -status=alice"));
     assert!(wrong.trim_end().ends_with("did you mean \"alive\"?"), "{wrong}");
 }
 
 #[test]
 fn watchers_see_each_change() {
-    let agent = start(Plan::new(Kind::Fyrd, "n1").arg("-tag=a=1"));
-    let at = format!("-rpc-addr=127.0.0.1:{}", agent.rpc_port());
-    let lines = |words: &[&str]| {
+    let agent = start(AgentBuilder::new(Kind::Fyrd, "n1").arg("-tag=a=1"));
+    let rpc_flag = format!("-rpc-addr=127.0.0.1:{}", agent.rpc_port());
+    let lines = |args: &[&str]| {
         let mut child = Command::new(Kind::Fyrd.program())
-            .args(words)
-            .arg(&at)
+            .args(args)
+            .arg(&rpc_flag)
             .stdout(Stdio::piped())
             .spawn()
             .expect("the program");
         let lines = BufReader::new(child.stdout.take().expect("its output")).lines();
         (
-            Ended(child),
+            KillOnDrop(child),
             lines
                 .map(|line| serde_json::from_str::<serde_json::Value>(&line.expect("a line")).expect("JSON")),
         )
     };
+
     let (_watching, mut members) = lines(&["members", "-watch", "-format=json"]);
     let (_monitoring, mut events) = lines(&["monitor", "-format=json"]);
     assert_eq!(members.next().expect("members")["members"][0]["tags"]["a"], "1");
     events
         .find(|line| line["type"] == "log")
         .expect("a line of the log");
+
     agent.cli(&["tags", "-set=a=2"]).success();
     assert_eq!(members.next().expect("members")["members"][0]["tags"]["a"], "2");
     let update = events
         .find(|line| line["event"] == "member-update")
         .expect("an event");
     assert_eq!(update["members"][0]["name"], "n1");
+
     agent
         .cli(&["event", "-coalesce=false", "deploy", "x\ny"])
         .success();
@@ -242,10 +248,10 @@ fn watchers_see_each_change() {
     );
 }
 
-/// A child that is ended with the test.
-struct Ended(Child);
+/// A child process that is killed on drop.
+struct KillOnDrop(Child);
 
-impl Drop for Ended {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -254,7 +260,7 @@ impl Drop for Ended {
 
 #[test]
 fn a_forced_leave_without_effect_prints_a_hint() {
-    let agent = start(Plan::new(Kind::Fyrd, "a"));
+    let agent = start(AgentBuilder::new(Kind::Fyrd, "a"));
     let address = format!("-rpc-addr=127.0.0.1:{}", agent.rpc_port());
     for (name, hint) in [
         ("nosuch", "there is no member named 'nosuch'"),

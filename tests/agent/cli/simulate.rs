@@ -1,5 +1,4 @@
-//! `fyrd simulate` from outside: figures that make sense, the same for the same seed, and a profile of
-//! the user's own.
+//! `fyrd simulate` as a black box: plausible statistics, reproducible runs, and custom profiles.
 
 use std::process::{Command, Output};
 
@@ -30,29 +29,31 @@ fn number(report: &Value, path: &str) -> f64 {
 }
 
 #[test]
-fn a_cluster_forms_talks_and_notices_its_dead() {
+fn the_report_covers_formation_events_and_failure_detection() {
     let report = report(&["-nodes=20", "-loss=0.02", "-kill=3", "-events=10", "-seed=7"]);
+
     assert_eq!(number(&report, "/nodes"), 20.0);
     assert_eq!(report["profile"], "lan");
     assert_eq!(report["network"], "lan");
     let formed = number(&report, "/formed_s");
     assert!((0.0..30.0).contains(&formed), "{formed}");
+
     assert_eq!(number(&report, "/events/sent"), 10.0);
     assert_eq!(number(&report, "/events/incomplete"), 0.0);
     assert_eq!(number(&report, "/events/delay_s/count"), 190.0);
-    let (median, all) = (
-        number(&report, "/events/delay_s/p50"),
-        number(&report, "/events/delay_s/max"),
-    );
+    let median = number(&report, "/events/delay_s/p50");
+    let all = number(&report, "/events/delay_s/max");
     assert!(0.0 < median && median < 0.2 && median < all, "{median} {all}");
     assert_eq!(number(&report, "/events/everywhere_s/max"), all);
+
     assert_eq!(number(&report, "/detection/killed"), 3.0);
     assert_eq!(number(&report, "/detection/undetected"), 0.0);
-    // A probe, and a suspicion of at least 4 s x log10 of 20 nodes.
+    // One probe, plus a suspicion timeout of at least 4 s x log10(20 nodes).
     let first = number(&report, "/detection/first_s/p50");
     assert!((5.2..30.0).contains(&first), "{first}");
     assert!(number(&report, "/detection/everywhere_s/p50") > first);
     assert_eq!(number(&report, "/false_positives/events"), 0.0);
+
     // A probe a second, its acknowledgement, and the acknowledgement for another member's probe.
     let datagrams = number(&report, "/rest/datagrams_per_s");
     assert!((1.9..3.0).contains(&datagrams), "{datagrams}");
@@ -60,11 +61,12 @@ fn a_cluster_forms_talks_and_notices_its_dead() {
 }
 
 #[test]
-fn hidden_nodes_are_members_with_a_gateway_and_taken_for_dead_without() {
+fn nodes_behind_nat_are_declared_failed_only_without_a_gateway() {
     for network in ["lan", "wan"] {
         let network = format!("-network={network}");
         let options = ["-nodes=20", "-hidden=5", "-loss=0.02", "-events=10", &network];
         let report = report(&[&options[..], &["-gateways=2"]].concat());
+
         assert_eq!(number(&report, "/events/incomplete"), 0.0, "{report}");
         assert_eq!(number(&report, "/events/delay_s/count"), 190.0);
         assert_eq!(number(&report, "/false_positives/events"), 0.0, "{report}");
@@ -79,6 +81,7 @@ fn hidden_nodes_are_members_with_a_gateway_and_taken_for_dead_without() {
         let bytes = |what: &str| number(&report, &format!("{what}/datagram_bytes_per_s"));
         assert!(bytes("/hidden/gateway_rest") > bytes("/hidden/rest"), "{report}");
     }
+
     let output = simulate(&["-nodes=10", "-hidden=2"]);
     let text = String::from_utf8(output.stdout).expect("text");
     assert!(
@@ -101,7 +104,7 @@ fn large_simulated_clusters_start_with_known_members() {
 }
 
 #[test]
-fn the_same_seed_gives_the_same_json_and_another_another() {
+fn the_seed_determines_the_report() {
     let json = |seed: &str| {
         let output = simulate(&[
             "-nodes=8",
@@ -120,20 +123,22 @@ fn the_same_seed_gives_the_same_json_and_another_another() {
 
 #[test]
 fn a_profile_file_changes_the_result_and_a_bad_one_is_refused() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("own.toml");
+    let directory = tempfile::tempdir().expect("a folder");
+    let path = directory.path().join("own.toml");
     let option = format!("-profile={}", path.display());
-    // The time of a suspicion is to be seen, so nothing else may end it.
-    let with = |lines: &str| {
+    // This measures the suspicion timeout, so nothing else may end a suspicion early.
+    let report_with = |lines: &str| {
         let text = format!("base = \"lan\"\nevidence_pause = \"0s\"\n{lines}");
         std::fs::write(&path, text).expect("written");
         report(&["-nodes=10", "-kill=1", &option])
     };
-    let quick = with("suspicion_mult = 1\nsuspicion_max_timeout_mult = 1\n");
-    let usual = with("");
+
+    let quick = report_with("suspicion_mult = 1\nsuspicion_max_timeout_mult = 1\n");
+    let usual = report_with("");
     let detected = |report: &Value| number(report, "/detection/everywhere_s/max");
     assert!(detected(&quick) + 2.0 < detected(&usual), "{quick} {usual}");
     assert_eq!(quick["profile"], path.display().to_string().as_str());
+
     std::fs::write(&path, "base = \"lan\"\nsuspicion_mult = 0\n").expect("written");
     let refused = simulate(&[&option]);
     assert_eq!(refused.status.code(), Some(1));
@@ -163,6 +168,7 @@ fn the_text_output_has_all_headings() {
 #[test]
 fn churn_is_reported_only_when_it_is_asked_for() {
     assert_eq!(report(&["-nodes=10"]).get("churn"), None);
+
     let load = [
         "-nodes=10",
         "-churn=360",
@@ -180,6 +186,7 @@ fn churn_is_reported_only_when_it_is_asked_for() {
         assert_eq!(number(&report, path), expected, "{path}");
     }
     assert!(number(&report, "/churn/churning/delay_s/p99") > 0.0);
+
     let text = String::from_utf8(simulate(&load).stdout).expect("text");
     assert!(
         text.contains("\nChurn: 1 member replaced and 5 restarts in 10 s"),

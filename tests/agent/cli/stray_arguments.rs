@@ -4,27 +4,30 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::process::Command;
 
-use crate::support::{KEY_16, KEY_24, KEY_32, Kind, Plan};
+use crate::support::{AgentBuilder, KEY_16, KEY_24, KEY_32, Kind};
 
 #[test]
 fn a_split_flag_before_a_key_flag_is_refused() {
     let encrypt = format!("-encrypt={KEY_32}");
-    for (words, flag) in [
+    for (args, flag) in [
         (["-event-handler=h", ".cmd", "-rejoin", &encrypt], "-encrypt"),
         (["-advertise=", "[::1]:7946", "--encrypt", KEY_32], "-encrypt"),
         (["-snapshot=", "./a", "-encrypt-file=a", ".key"], "-encrypt-file"),
         (["-tag=v=1", ".2", "-keyring-file", "ring"], "-keyring-file"),
     ] {
         let reason = format!("so {flag} after it would be ignored");
-        let ended = Plan::new(Kind::Fyrd, "a").args(words).try_start().unwrap_err();
-        assert_eq!(ended.code, Some(1));
+        let exit = AgentBuilder::new(Kind::Fyrd, "a")
+            .args(args)
+            .try_start()
+            .unwrap_err();
+        assert_eq!(exit.code, Some(1));
         assert!(
-            ended.output.contains(&reason) && !ended.output.contains(KEY_32),
-            "{ended:?}"
+            exit.output.contains(&reason) && !exit.output.contains(KEY_32),
+            "{exit:?}"
         );
 
         // For a running service, other stray arguments are only warnings.
-        let line = [&["validate"], &words[..]].concat();
+        let line = [&["validate"], &args[..]].concat();
         let checked = Kind::Fyrd.run_with(&line, &[], &[("MAINPID", &std::process::id().to_string())]);
         assert!(
             checked.code == Some(1) && checked.stdout.contains(&reason),
@@ -36,14 +39,12 @@ fn a_split_flag_before_a_key_flag_is_refused() {
 /// Asserts that `agent` and `validate` refuse these arguments, which `|` separates, without showing `secret`.
 #[track_caller]
 fn assert_refused(line: &str, reason: &str, secret: &str) {
-    let ended = Plan::new(Kind::Fyrd, "a")
+    let exit = AgentBuilder::new(Kind::Fyrd, "a")
         .args(line.split('|'))
         .try_start()
         .unwrap_err();
-    assert!(
-        ended.code == Some(1) && ended.output.contains(reason),
-        "{ended:?}"
-    );
+    assert!(exit.code == Some(1) && exit.output.contains(reason), "{exit:?}");
+
     let words: Vec<&str> = ["validate", "-bind=127.0.0.1:0"]
         .into_iter()
         .chain(line.split('|'))
@@ -53,15 +54,16 @@ fn assert_refused(line: &str, reason: &str, secret: &str) {
         at_reload.code == Some(1) && at_reload.stdout.contains(reason),
         "{at_reload:?}"
     );
+
     let by_hand = Kind::Fyrd.run(&words);
     assert_eq!(by_hand.code, Some(1));
-    let shown = format!("{ended:?} {at_reload:?} {by_hand:?}");
+    let shown = format!("{exit:?} {at_reload:?} {by_hand:?}");
     assert!(!shown.contains(secret), "{shown}");
 }
 
 #[test]
 fn an_agent_whose_only_key_flag_is_ignored_does_not_start() {
-    for (before, slip) in [
+    for (before, reason) in [
         ("-rejoin|true|", "'true' is not a flag"),
         (
             "-retry-join|127.0.0.1:1|127.0.0.1:2|",
@@ -76,13 +78,13 @@ fn an_agent_whose_only_key_flag_is_ignored_does_not_start() {
         (" ", "would be ignored, because argument"),
         ("--|", "'--' ends the flags"),
     ] {
-        assert_refused(&format!("{before}-encrypt={KEY_32}"), slip, KEY_32);
+        assert_refused(&format!("{before}-encrypt={KEY_32}"), reason, KEY_32);
     }
     assert_refused("x|--keyring-file|ring", "-keyring-file would be ignored", KEY_32);
 }
 
 #[test]
-fn a_key_flag_with_a_pasted_dash_or_none_is_refused() {
+fn a_key_flag_with_a_unicode_dash_or_no_dash_is_refused() {
     for (before_key, reason) in [
         ("–encrypt=", "ASCII hyphen"),
         ("—encrypt|", "ASCII hyphen"),
@@ -100,32 +102,41 @@ fn a_key_flag_with_a_pasted_dash_or_none_is_refused() {
 }
 
 #[test]
-fn a_word_like_a_key_flag_is_accepted_as_a_tag_or_beside_another_key() {
+fn a_key_flag_lookalike_is_accepted_as_a_tag_or_if_another_key_is_set() {
     for (key, line) in [
         (None, "-tag|encrypt=yes"),
         (None, "x|-tag|encrypt=yes|encrypt|–encrypted=yes|=|-"),
         (Some(KEY_16), "–encrypt=KEY"),
         (Some(KEY_16), "encrypt=KEY"),
     ] {
-        let agent = Plan::new(Kind::Fyrd, "a").key(key).args(line.split('|')).start();
-        agent.says(&format!("Encrypted: {}", key.is_some()));
+        let agent = AgentBuilder::new(Kind::Fyrd, "a")
+            .key(key)
+            .args(line.split('|'))
+            .start();
+        agent.wait_for_log(&format!("Encrypted: {}", key.is_some()));
     }
 }
 
 #[test]
-fn an_ignored_key_flag_is_only_a_warning_beside_another_key() {
-    let plan = Plan::new(Kind::Fyrd, "a").with_file("a.json", &format!(r#"{{"encrypt_key": "{KEY_16}"}}"#));
+fn an_ignored_key_flag_only_warns_if_another_key_is_set() {
+    let builder =
+        AgentBuilder::new(Kind::Fyrd, "a").with_file("a.json", &format!(r#"{{"encrypt_key": "{KEY_16}"}}"#));
     let variable = ["env".to_owned(), format!("FYRD_ENCRYPT_KEY={KEY_16}")];
-    for plan in [plan.clone().arg("-config-file=a.json"), plan.launcher(&variable)] {
-        let agent = plan.arg("stray").key(Some(KEY_32)).start();
+    for builder in [
+        builder.clone().arg("-config-file=a.json"),
+        builder.launcher(&variable),
+    ] {
+        let agent = builder.arg("stray").key(Some(KEY_32)).start();
         assert!(agent.log().contains("Encrypted: true"));
     }
-    let without_key_flag = Plan::new(Kind::Fyrd, "a").args(["-rejoin", "true"]).start();
+    let without_key_flag = AgentBuilder::new(Kind::Fyrd, "a")
+        .args(["-rejoin", "true"])
+        .start();
     assert!(without_key_flag.log().contains("Encrypted: false"));
 }
 
 #[test]
-fn a_swallowed_key_flag_is_refused_even_beside_another_key() {
+fn a_key_flag_consumed_as_another_flags_value_is_always_refused() {
     for flag in ["-tag", "-node", "-retry-max", "-config-file"] {
         let line = format!("-encrypt={KEY_16}|{flag}|-encrypt={KEY_32}");
         assert_refused(&line, &format!("{flag} has no value"), KEY_32);
@@ -147,7 +158,7 @@ fn a_key_in_place_of_a_path_is_not_printed() {
         let path = "/nonexistent/fyrd/keyg";
         assert_refused(&format!("{flag}={path}"), path, KEY_32);
     }
-    let named_like_a_key = Plan::new(Kind::Fyrd, "a").with_file(KEY_24, KEY_32);
+    let named_like_a_key = AgentBuilder::new(Kind::Fyrd, "a").with_file(KEY_24, KEY_32);
     let agent = named_like_a_key.arg(format!("-encrypt-file={KEY_24}")).start();
     assert!(agent.log().contains("Encrypted: true"));
 }
@@ -155,7 +166,7 @@ fn a_key_in_place_of_a_path_is_not_printed() {
 #[test]
 fn other_stray_arguments_get_a_warning_that_advises_quotes() {
     let encrypt = format!("-encrypt={KEY_32}");
-    for (words, stray, including) in [
+    for (args, stray, including) in [
         ([&encrypt, "-tag=v=1", ".2", "-rejoin"], ".2", ""),
         (
             ["-rejoin", "-tag=v=a", "b", &encrypt],
@@ -169,9 +180,9 @@ fn other_stray_arguments_get_a_warning_that_advises_quotes() {
             ", including -encrypt",
         ),
     ] {
-        let log = Plan::new(Kind::Fyrd, "a")
+        let log = AgentBuilder::new(Kind::Fyrd, "a")
             .key(Some(KEY_16))
-            .args(words)
+            .args(args)
             .start()
             .log();
         let warning =
@@ -195,8 +206,8 @@ fn the_warning_names_a_pasted_dash_and_an_ignored_config_file() {
         ("-tag=v=a|–|b", &[QUOTES]),
         ("--|-rejoin", &[QUOTES]),
     ] {
-        let plan = Plan::new(Kind::Fyrd, "a").with_file("a.json", "{}");
-        let log = plan.args(line.split('|')).start().log();
+        let builder = AgentBuilder::new(Kind::Fyrd, "a").with_file("a.json", "{}");
+        let log = builder.args(line.split('|')).start().log();
         for text in [DASH, QUOTES, FILE, DIRECTORY] {
             assert_eq!(log.contains(text), expected.contains(&text), "{line}: {log}");
         }
@@ -232,7 +243,7 @@ fn a_mistyped_flag_is_reported_without_its_secret() {
         ("keys", "-remove:", "not defined: -remove..."),
         ("keys", "-old:", "not defined: -old..."),
         ("members", "-rpc-auth:", "not defined: -rpc-auth..."),
-        // A misspelt name stays whole.
+        // A misspelt flag name is printed in full.
         ("agent", "-encrypt_key=", "not defined: -encrypt_key"),
         ("agent", "-encrypt-fle=", "not defined: -encrypt-fle"),
         ("agent", "-Bind:1=", "not defined: -Bind:1"),
@@ -248,10 +259,10 @@ fn a_key_followed_by_invalid_utf8_is_not_printed() {
     // A no-break space in Latin-1.
     let value = [KEY_32.as_bytes(), b"\xa0"].concat();
     let attached = [b"-encrypt=", &value[..]].concat();
-    for words in [vec![&attached[..]], vec![b"-encrypt", &value[..]]] {
+    for args in [vec![&attached[..]], vec![b"-encrypt", &value[..]]] {
         let output = Command::new(Kind::Fyrd.program())
             .arg("validate")
-            .args(words.into_iter().map(OsStr::from_bytes))
+            .args(args.into_iter().map(OsStr::from_bytes))
             .output();
         let shown = format!("{:?}", output.unwrap());
         assert!(
@@ -261,7 +272,7 @@ fn a_key_followed_by_invalid_utf8_is_not_printed() {
     }
 }
 
-/// The log of a container can be a terminal.
+/// A container's log may be attached to a terminal.
 #[test]
 fn an_ignored_key_flag_is_shown_on_a_terminal_without_its_value() {
     let line = format!("{} validate stray -encrypt={KEY_32}", Kind::Fyrd.program());

@@ -1,5 +1,5 @@
-//! Bad input gives the same words and the same exit code as the real `serf agent`, except where the
-//! table says otherwise. They fail where no `serf` is installed.
+//! Bad input gives the same message and exit code as `serf agent`, except where the tables say otherwise. These tests
+//! fail if Serf is not installed.
 
 use std::fs;
 use std::net::TcpListener;
@@ -10,31 +10,31 @@ use std::time::{Duration, Instant};
 use crate::support::Kind;
 
 /// The expected output, compared with Serf's.
-enum Ours {
-    /// The same.
+enum Expected {
+    /// Identical to Serf's.
     Same,
-    /// The same, and then more on the last line.
-    More,
-    /// Only this, for this reason.
-    Other(
+    /// Serf's output, with more detail appended to the last line.
+    SamePrefix,
+    /// Fyrd's own output, and the reason why it differs.
+    Different(
         &'static str,
         #[allow(dead_code, reason = "for the reader")] &'static str,
     ),
 }
 
-use Ours::{More, Other, Same};
+use Expected::{Different, Same, SamePrefix};
 
-/// Configuration files and what is wrong with them.
+/// Invalid config files, with the expected output.
 #[rustfmt::skip]
-const FILES: &[(&str, Ours)] = &[
-    ("", Same), ("{", More), ("{\"a\":1", More), ("{/", More), ("{a", More), ("[1,]", More), ("{\"a\":1,}", More),
-    ("{\"a\" 1}", More), ("{\"a\":1 \"b\"}", More), ("[1 2]", More), ("[]", Same), ("\"x\"", Same), ("5", Same),
-    ("true", Same), ("nul", More), ("nulx", More), ("{\"a\":-}", More), ("{\"a\":1.}", More),
-    ("{\"a\":01}", Other(
+const BAD_FILES: &[(&str, Expected)] = &[
+    ("", Same), ("{", SamePrefix), ("{\"a\":1", SamePrefix), ("{/", SamePrefix), ("{a", SamePrefix), ("[1,]", SamePrefix), ("{\"a\":1,}", SamePrefix),
+    ("{\"a\" 1}", SamePrefix), ("{\"a\":1 \"b\"}", SamePrefix), ("[1 2]", SamePrefix), ("[]", Same), ("\"x\"", Same), ("5", Same),
+    ("true", Same), ("nul", SamePrefix), ("nulx", SamePrefix), ("{\"a\":-}", SamePrefix), ("{\"a\":1.}", SamePrefix),
+    ("{\"a\":01}", Different(
         "==> Error decoding 'c.json': invalid character '1' in numeric literal: invalid number at line 1 column 7\n",
         "Serf takes the 0 for the whole number, and wants a comma")),
-    ("{\"a\":1ex}", More), ("{\"a\":\"\\q\"}", More), ("{\"a\":\"\\u12x4\"}", More), ("{\"a\":\"\u{1}\"}", More),
-    ("{\"a\":\"x\ny\"}", More), ("{\"a\":\u{fc}}", More), ("{\"a\":'x'}", More),
+    ("{\"a\":1ex}", SamePrefix), ("{\"a\":\"\\q\"}", SamePrefix), ("{\"a\":\"\\u12x4\"}", SamePrefix), ("{\"a\":\"\u{1}\"}", SamePrefix),
+    ("{\"a\":\"x\ny\"}", SamePrefix), ("{\"a\":\u{fc}}", SamePrefix), ("{\"a\":'x'}", SamePrefix),
     (r#"{"foo":1,"Bar":2,"bind":true,"node_name":5}"#, Same),
     (r#"{"bind":[1,"a"]}"#, Same), (r#"{"bind":{"a":1}}"#, Same), (r#"{"bind":1e21}"#, Same),
     (r#"{"bind":1.5}"#, Same), (r#"{"bind":1234567890123}"#, Same), (r#"{"bind":0.00001}"#, Same),
@@ -52,35 +52,35 @@ const FILES: &[(&str, Ours)] = &[
     (r#"{"broadcast_timeout":".","retry_interval":"y"}"#, Same), (r#"{"broadcast_timeout":"."}"#, Same),
     (r#"{"retry_interval":5}"#, Same), (r#"{"leave_on_interrupt":true}"#, Same), (r#"{"nodename":"x"}"#, Same),
     (r#"{"bind":"127.0.0.9","BIND":"127.0.0.8"}"#, Same), (r#"{"log_level":"FOO"}"#, Same),
-    (r#"{"profile":"LAN"}"#, More), (r#"{"profile":"foo"}"#, More), (r#"{"user_event_size_limit":10000}"#, Same),
+    (r#"{"profile":"LAN"}"#, SamePrefix), (r#"{"profile":"foo"}"#, SamePrefix), (r#"{"user_event_size_limit":10000}"#, Same),
     (r#"{"encrypt_key":"abc"}"#, Same), (r#"{"encrypt_key":"YWJj"}"#, Same),
-    (r#"{"encrypt_key":["YWJj"]}"#, Other(
+    (r#"{"encrypt_key":["YWJj"]}"#, Different(
         "==> Error decoding 'c.json': 1 error(s) decoding:\n\n* 'encrypt_key' expected type 'string', got unconvertible type '[]interface {}', value: '***'\n",
         "keys are never shown")),
-    (r#"{"rpc_auth":5}"#, Other(
+    (r#"{"rpc_auth":5}"#, Different(
         "==> Error decoding 'c.json': 1 error(s) decoding:\n\n* 'rpc_auth' expected type 'string', got unconvertible type 'float64', value: '***'\n",
         "tokens are never shown")),
-    (r#"{"retry_interval":"-5s"}"#, Other(
+    (r#"{"retry_interval":"-5s"}"#, Different(
         "==> Error decoding 'c.json': retry_interval = \"-5s\" must not be negative\n", "Serf starts with 1s")),
-    (r#"{"query_size_limit":-1}"#, Other(
+    (r#"{"query_size_limit":-1}"#, Different(
         "==> Starting Serf agent...\n==> Failed to start the Serf agent: Error creating Serf: query_size_limit is -1, must be a number of bytes, or 0 for the default\n",
         "Serf starts, and then refuses every query")),
-    (r#"{"mdns":{"interface":"lo"}}"#, Other(
+    (r#"{"mdns":{"interface":"lo"}}"#, Different(
         "==> mDNS interface specified without enabling mDNS discovery\n", "the key is newer than Serf 0.9.4")),
     (r#"{"snapshot_path":"/nonexistent/x"}"#, Same),
 ];
 
-/// Flags and what is wrong with them. `@` begins the name of a file: `@NAME=CONTENT` makes it.
+/// Invalid flags, with the expected output. A value `@NAME=CONTENT` creates the file `NAME`.
 #[rustfmt::skip]
-const FLAGS: &[(&[&str], Ours)] = &[
+const BAD_FLAGS: &[(&[&str], Expected)] = &[
     (&["-bind=foo.invalid"], Same), (&["-bind=127.0.0.1:bar"], Same), (&["-bind=127.0.0.1:99999"], Same),
     (&["-bind=127.0.0.1:-1"], Same), (&["-bind=[::1"], Same), (&["-bind=1.2.3.4:5:6"], Same),
     (&["-bind=10.99.99.99:18950"], Same),
-    (&["-bind=[::1]x"], Other(
+    (&["-bind=[::1]x"], Different(
         "==> Invalid bind address: address [::1]x: after ']' only a port may follow, as in [::1]:7946\n",
         "Serf tries again for ever")),
     (&["-advertise=foo.invalid"], Same), (&["-advertise=1.2.3.4:x"], Same), (&["-advertise=1.2.3.4:1:2"], Same),
-    (&["-advertise=:99"], Other(
+    (&["-advertise=:99"], Different(
         "==> Invalid advertise address: address :99: peers need a specific host address, such as 10.1.2.3\n",
         "Serf fails later, without saying why")),
     (&["-iface=nosuch"], Same), (&["-bind=127.0.0.2:18950", "-iface=lo"], Same),
@@ -89,31 +89,31 @@ const FLAGS: &[(&[&str], Ours)] = &[
     (&["-tag=foo", "-retry-interval=5"], Same),
     (&["-retry-interval=5", "-config-file=/nonexistent.json"], Same), (&["-tag=foo", "-config-file=/nonexistent.json"], Same),
     (&["-event-handler=foo=bar"], Same), (&["-event-handler=member-join,user:x,foo:y=bar"], Same),
-    (&["-encrypt=abc"], Same), (&["-encrypt=YWJj"], Same), (&["-profile=foo"], More),
-    (&["-profile=/nonexistent.toml"], Other(
+    (&["-encrypt=abc"], Same), (&["-encrypt=YWJj"], Same), (&["-profile=foo"], SamePrefix),
+    (&["-profile=/nonexistent.toml"], Different(
         "==> profile '/nonexistent.toml' could not be read: no such file or directory\n", "Serf has no such files")),
     (&["-log-level=foo"], Same), (&["-protocol=6"], Same), (&["-protocol=1"], Same),
     (&["-log-level=foo", "-bind=127.0.0.1:bar"], Same), (&["-bind=127.0.0.1:bar", "-encrypt=abc"], Same),
     (&["-encrypt=abc", "-profile=foo"], Same), (&["-iface=nosuch", "-log-level=foo"], Same),
-    (&["-event-handler=foo=bar", "-iface=nosuch"], Same), (&["-profile=foo", "-tags-file=/"], More),
-    (&["-advertise=1.2.3.4:x", "-encrypt=abc"], Same), (&["-profile=foo", "-bind=127.0.0.2:1", "-iface=lo"], More),
-    (&["-role=x", "-log-level=foo"], Same), (&["-role=x", "-profile=foo"], More),
-    (&["-retry-interval=1ms", "-profile=foo"], More), (&["-retry-interval=1ms", "-log-level=foo"], Same),
+    (&["-event-handler=foo=bar", "-iface=nosuch"], Same), (&["-profile=foo", "-tags-file=/"], SamePrefix),
+    (&["-advertise=1.2.3.4:x", "-encrypt=abc"], Same), (&["-profile=foo", "-bind=127.0.0.2:1", "-iface=lo"], SamePrefix),
+    (&["-role=x", "-log-level=foo"], Same), (&["-role=x", "-profile=foo"], SamePrefix),
+    (&["-retry-interval=1ms", "-profile=foo"], SamePrefix), (&["-retry-interval=1ms", "-log-level=foo"], Same),
     (&["-role=x", "-rejoin", "-broadcast-timeout=1ms", "-iface=nosuch"], Same),
     (&["-retry-interval=1ms", "-broadcast-timeout=1ms", "-rejoin", "-protocol=6"], Same),
     (&["-config-file=/nonexistent.json"], Same), (&["-config-dir=/nonexistent"], Same),
     (&["-config-file=@.x.json={\"foo\":1}"], Same),
-    (&["-config-file=@a.json={}", "-config-dir=@b.json={", "-config-file=@d.json=["], More),
+    (&["-config-file=@a.json={}", "-config-dir=@b.json={", "-config-file=@d.json=["], SamePrefix),
     (&["-keyring-file=nofile"], Same),
-    (&["-keyring-file=@k=[]"], More), (&["-keyring-file=@k=null"], More), (&["-keyring-file=@k=[\"abc\"]"], More),
-    (&["-keyring-file=@k=[\"YWJj\"]"], More),
-    (&["-keyring-file=@k=x"], Other(
+    (&["-keyring-file=@k=[]"], SamePrefix), (&["-keyring-file=@k=null"], SamePrefix), (&["-keyring-file=@k=[\"abc\"]"], SamePrefix),
+    (&["-keyring-file=@k=[\"YWJj\"]"], SamePrefix),
+    (&["-keyring-file=@k=x"], Different(
         "==> Starting Serf agent...\n==> Failed to setup the Serf agent: Failed to decode keyring file: invalid JSON at line 1 column 1 of k\n",
         "what stands in a keyring file is never shown")),
     (&["-keyring-file=@k=[]", "-encrypt=YWJj"], Same),
-    (&["-tags-file=@t=[]"], Same), (&["-tags-file=@t={\"a\":1}"], Same), (&["-tags-file=@t=x"], More),
-    (&["-tags-file=@t="], Same), (&["-tags-file=@t={\"a\":\"b\"}x"], More), (&["-tags-file=/"], Same),
-    (&["-tags-file=@t=x", "-keyring-file=nofile"], More), (&["-keyring-file=nofile", "-protocol=6"], Same),
+    (&["-tags-file=@t=[]"], Same), (&["-tags-file=@t={\"a\":1}"], Same), (&["-tags-file=@t=x"], SamePrefix),
+    (&["-tags-file=@t="], Same), (&["-tags-file=@t={\"a\":\"b\"}x"], SamePrefix), (&["-tags-file=/"], Same),
+    (&["-tags-file=@t=x", "-keyring-file=nofile"], SamePrefix), (&["-keyring-file=nofile", "-protocol=6"], Same),
     (&["-rpc-addr=foo"], Same), (&["-rpc-addr=127.0.0.1:99999"], Same), (&["-rpc-addr=10.9.9.9:1"], Same),
     (&["-rpc-addr=foo.invalid:1"], Same), (&["-rpc-addr=127.0.0.1:foo"], Same), (&["-rpc-addr=::1"], Same),
     (&["-join=127.0.0.1:1"], Same), (&["-join=127.0.0.1:1", "-join=nosuch.invalid", "-replay"], Same),
@@ -122,9 +122,9 @@ const FLAGS: &[(&[&str], Ours)] = &[
 
 #[test]
 #[ignore = "tools"]
-fn bad_files_give_serfs_words() {
+fn config_file_errors_match_serf() {
     compare_all(
-        FILES
+        BAD_FILES
             .iter()
             .map(|(content, ours)| (vec![format!("-config-file=@c.json={content}")], ours)),
     );
@@ -132,9 +132,9 @@ fn bad_files_give_serfs_words() {
 
 #[test]
 #[ignore = "tools"]
-fn bad_flags_give_serfs_words() {
+fn flag_errors_match_serf() {
     compare_all(
-        FLAGS
+        BAD_FLAGS
             .iter()
             .map(|(flags, ours)| (flags.iter().map(|flag| flag.to_string()).collect(), ours)),
     );
@@ -142,13 +142,13 @@ fn bad_flags_give_serfs_words() {
 
 #[test]
 #[ignore = "tools"]
-fn too_large_tags_give_serfs_words() {
+fn the_oversized_tags_error_matches_serf() {
     compare_all([(vec![format!("-tag=a={}", "x".repeat(600))], &Same)].into_iter());
 }
 
 #[test]
 #[ignore = "tools"]
-fn a_port_in_use_gives_serfs_words() {
+fn the_port_in_use_error_matches_serf() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let bind = format!("-bind={}", taken.local_addr().unwrap());
     let rpc = format!("-rpc-addr={}", taken.local_addr().unwrap());
@@ -157,7 +157,7 @@ fn a_port_in_use_gives_serfs_words() {
 
 #[test]
 #[ignore = "tools"]
-fn bad_flag_values_go_to_the_error_channel() {
+fn flag_parse_errors_go_to_stderr() {
     for flag in ["-nosuch", "-protocol=x", "-retry-max=x", "-syslog=maybe", "-node"] {
         let directory = tempfile::tempdir().unwrap();
         let theirs = run(Kind::Serf.program(), &[flag.to_string()], directory.path());
@@ -172,8 +172,8 @@ fn bad_flag_values_go_to_the_error_channel() {
     }
 }
 
-/// Runs both with each input; shows all differences before it fails.
-fn compare_all<'a>(cases: impl Iterator<Item = (Vec<String>, &'a Ours)>) {
+/// Runs Fyrd and Serf on each input, and prints all differences before failing.
+fn compare_all<'a>(cases: impl Iterator<Item = (Vec<String>, &'a Expected)>) {
     let mut differences = 0;
     for (flags, expected) in cases {
         let directory = tempfile::tempdir().unwrap();
@@ -181,22 +181,23 @@ fn compare_all<'a>(cases: impl Iterator<Item = (Vec<String>, &'a Ours)>) {
             .iter()
             .map(|flag| make_file(flag, directory.path()))
             .collect();
-        let ours = normal(&run(
+
+        let ours = normalise(&run(
             env!("CARGO_BIN_EXE_fyrd"),
             &with_free_ports(&flags),
             directory.path(),
         ));
-        let fine = match expected {
-            Other(words, _) => ours == (words.to_string(), Some(1)),
+        let is_expected = match expected {
+            Different(message, _) => ours == (message.to_string(), Some(1)),
             Same => {
-                ours == normal(&run(
+                ours == normalise(&run(
                     Kind::Serf.program(),
                     &with_free_ports(&flags),
                     directory.path(),
                 ))
             }
-            More => {
-                let theirs = normal(&run(
+            SamePrefix => {
+                let theirs = normalise(&run(
                     Kind::Serf.program(),
                     &with_free_ports(&flags),
                     directory.path(),
@@ -204,9 +205,10 @@ fn compare_all<'a>(cases: impl Iterator<Item = (Vec<String>, &'a Ours)>) {
                 ours.0.starts_with(theirs.0.trim_end()) && ours.1 == theirs.1
             }
         };
-        if !fine {
+
+        if !is_expected {
             differences += 1;
-            let theirs = normal(&run(
+            let theirs = normalise(&run(
                 Kind::Serf.program(),
                 &with_free_ports(&flags),
                 directory.path(),
@@ -217,10 +219,11 @@ fn compare_all<'a>(cases: impl Iterator<Item = (Vec<String>, &'a Ours)>) {
             );
         }
     }
+
     assert_eq!(differences, 0, "inputs with differences");
 }
 
-/// `-flag=@NAME=CONTENT` becomes `-flag=NAME`, and the file is made.
+/// Creates the file of a `-flag=@NAME=CONTENT`, and returns `-flag=NAME`.
 fn make_file(flag: &str, directory: &Path) -> String {
     let Some((name, file)) = flag.split_once("=@") else {
         return flag.to_string();
@@ -237,8 +240,14 @@ fn make_file(flag: &str, directory: &Path) -> String {
 /// Adds free ports unless the flags name some.
 fn with_free_ports(flags: &[String]) -> Vec<String> {
     let mut all = vec![
-        format!("-bind=127.0.0.1:{}", crate::support::port::Port::for_good()),
-        format!("-rpc-addr=127.0.0.1:{}", crate::support::port::Port::for_good()),
+        format!(
+            "-bind=127.0.0.1:{}",
+            crate::support::port::Port::reserve_until_exit()
+        ),
+        format!(
+            "-rpc-addr=127.0.0.1:{}",
+            crate::support::port::Port::reserve_until_exit()
+        ),
     ];
     all.push("-node=n".to_string());
     all.extend_from_slice(flags);
@@ -255,6 +264,7 @@ fn run(program: &str, flags: &[String], directory: &Path) -> Output {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
+
     let deadline = Instant::now() + Duration::from_secs(10);
     while child.try_wait().unwrap().is_none() {
         if Instant::now() > deadline {
@@ -267,12 +277,15 @@ fn run(program: &str, flags: &[String], directory: &Path) -> Output {
 }
 
 /// The output without the parts that depend on ports and on the host's name server, and the exit code.
-fn normal(output: &Output) -> (String, Option<i32>) {
+fn normalise(output: &Output) -> (String, Option<i32>) {
     let address = regex::Regex::new(r"(Bind|RPC) addr: '[^']*'").unwrap();
     let server = regex::Regex::new(r" on [^ ]+:53: ").unwrap();
-    let said = text(&output.stdout);
-    let said = address.replace_all(&said, "$1 addr");
-    (server.replace_all(&said, ": ").into_owned(), output.status.code())
+    let printed = text(&output.stdout);
+    let printed = address.replace_all(&printed, "$1 addr");
+    (
+        server.replace_all(&printed, ": ").into_owned(),
+        output.status.code(),
+    )
 }
 
 fn text(bytes: &[u8]) -> String {

@@ -1,14 +1,14 @@
-//! Options from the environment, as containers give them, and seeds that a program prints.
+//! Options from environment variables, as used in containers, and seeds from `exec=` commands.
 
-use crate::support::{Agent, KEY_32, Kind, Plan, all_alive, until};
+use crate::support::{Agent, AgentBuilder, KEY_32, Kind, until, wait_all_alive};
 
-fn with_environment(name: &str, variables: &[&str]) -> Plan {
+fn with_environment(name: &str, variables: &[&str]) -> AgentBuilder {
     let launcher: Vec<String> = ["env"]
         .iter()
         .chain(variables)
         .map(|word| (*word).to_owned())
         .collect();
-    Plan::new(Kind::Fyrd, name).launcher(&launcher)
+    AgentBuilder::new(Kind::Fyrd, name).launcher(&launcher)
 }
 
 fn tags_of(agent: &Agent, name: &str) -> Vec<String> {
@@ -33,7 +33,7 @@ fn options_come_from_the_environment_and_flags_override_them() {
             &key,
             "FYRD_NODE=variable",
             "FYRD_PROFILE=local",
-            // A block of text in YAML ends like this.
+            // A YAML block scalar ends with a newline.
             "FYRD_TAG=role=web\ndc=eu\n",
             "FYRD_CONFIG_FILE=a.json",
             "FYRD_EVENT_HANDLER=member-join,member-leave=echo $SERF_EVENT >>heard",
@@ -46,6 +46,7 @@ fn options_come_from_the_environment_and_flags_override_them() {
         r#"{"tags": {"dc": "us", "rack": "7"}, "profile": "wan"}"#,
     )
     .start();
+
     assert_eq!(tags_of(&agent, "flag"), ["dc=eu", "rack=7", "role=web"]);
     let info = agent.info();
     assert_eq!(info["serf"]["encrypted"], "true");
@@ -66,42 +67,46 @@ fn errors_name_the_variable() {
         ("FYRD_ENCRYPT_KEY=", "FYRD_ENCRYPT_KEY is empty, it must be <key>"),
         ("FYRD_CONFIG_FILE=none.json", "Error reading 'none.json'"),
     ] {
-        let ended = with_environment("n", &[variable]).try_start().unwrap_err();
-        assert!(ended.output.contains(error), "{variable}: {ended:?}");
-        assert_eq!(ended.code, Some(1));
+        let exit = with_environment("n", &[variable]).try_start().unwrap_err();
+        assert!(exit.output.contains(error), "{variable}: {exit:?}");
+        assert_eq!(exit.code, Some(1));
     }
 }
 
 #[test]
-fn a_key_that_is_no_text_does_not_turn_encryption_off() {
+fn a_non_utf8_key_does_not_disable_encryption() {
     let script = r#"export FYRD_ENCRYPT_KEY="$(printf "\377\376key")"; exec "$@""#;
     let launcher = ["sh", "-c", script, "sh"].map(str::to_owned);
-    let ended = Plan::new(Kind::Fyrd, "n")
+    let exit = AgentBuilder::new(Kind::Fyrd, "n")
         .launcher(&launcher)
         .try_start()
         .unwrap_err();
-    assert!(ended.output.contains("Invalid encryption key"), "{ended:?}");
+    assert!(exit.output.contains("Invalid encryption key"), "{exit:?}");
 }
 
 #[test]
-fn a_program_names_the_seeds_at_each_try_but_never_for_a_client() {
-    let seed = Plan::new(Kind::Fyrd, "seed").arg("-profile=local").start();
+fn exec_seeds_run_on_each_retry_but_never_for_rpc_clients() {
+    let seed = AgentBuilder::new(Kind::Fyrd, "seed")
+        .arg("-profile=local")
+        .start();
     let agent = with_environment(
         "asks",
         &["FYRD_RETRY_JOIN=exec=cat seeds", "FYRD_RETRY_INTERVAL=1s"],
     )
     .arg("-profile=local")
     .start();
-    agent.says("exec=cat seeds: exit status 1");
+    agent.wait_for_log("exec=cat seeds: exit status 1");
     agent.write("seeds", &format!("{}\n", seed.address()));
-    all_alive(&[&seed, &agent]);
-    let eager = Plan::new(Kind::Fyrd, "eager")
+    wait_all_alive(&[&seed, &agent]);
+
+    let eager = AgentBuilder::new(Kind::Fyrd, "eager")
         .args([
             "-profile=local".to_owned(),
             format!("-join=exec=echo {}", seed.address()),
         ])
         .start();
-    all_alive(&[&seed, &agent, &eager]);
+    wait_all_alive(&[&seed, &agent, &eager]);
+
     let joined = agent.cli(&["join", "exec=touch ran"]);
     assert_eq!(joined.code, Some(1), "{joined:?}");
     assert!(!agent.file("ran").exists(), "{joined:?}");
@@ -110,22 +115,25 @@ fn a_program_names_the_seeds_at_each_try_but_never_for_a_client() {
 #[test]
 fn a_slow_seed_delays_no_other() {
     for (flag, synced) in [("join", 2), ("retry-join", 1)] {
-        let seed = Plan::new(Kind::Fyrd, "seed").arg("-profile=local").start();
-        // It names the seed once that has seen this agent.
+        let seed = AgentBuilder::new(Kind::Fyrd, "seed")
+            .arg("-profile=local")
+            .start();
+        // This command prints the seed only after the agent has joined through its other entry.
         let slow = format!(
             "-{flag}=exec=until grep -q 'EventMemberJoin: {flag} ' {}; do sleep 0.1; done; echo {}",
             seed.file("agent.log").display(),
             seed.address()
         );
-        let agent = Plan::new(Kind::Fyrd, flag)
+        let agent = AgentBuilder::new(Kind::Fyrd, flag)
             .args([
                 "-profile=local".to_owned(),
                 slow,
                 format!("-{flag}={}", seed.address()),
             ])
             .start();
-        agent.says(&format!("Synced with {synced} initial agents"));
+
+        agent.wait_for_log(&format!("Synced with {synced} initial agents"));
         assert!(!agent.log().contains("Failed to "), "{}", agent.log());
-        all_alive(&[&seed, &agent]);
+        wait_all_alive(&[&seed, &agent]);
     }
 }

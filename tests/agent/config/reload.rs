@@ -1,40 +1,39 @@
-//! SIGHUP: what takes effect at once, what does not, and what a mistake changes: nothing.
+//! Reloading on SIGHUP: which settings take effect, and that an invalid config changes nothing.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::support::network::Routed;
+use crate::support::network::RoutedNetwork;
 use crate::support::port::Port;
-use crate::support::{Agent, Finished, KEY_16, KEY_32, Kind, Plan, all_alive, until};
+use crate::support::{Agent, AgentBuilder, CommandOutput, KEY_16, KEY_32, Kind, until, wait_all_alive};
 
-const SETTINGS: &str = "conf/10.json";
+const CONFIG_FILE: &str = "conf/10.json";
 const RELOADED: &str = "Configuration reloaded";
 const START_FAILS: &str = "the next start will fail";
 const REFUSED: &str = "==> Failed to reload configs";
 
-/// An agent that reads its settings from the folder `conf`. It has seen its own join, so from then on its log
-/// is silent.
+/// Starts an agent that reads its config from `conf`. Waits for its own join event, after which the log is quiet.
 fn start(settings: &str) -> Agent {
-    let agent = plan(Kind::Fyrd, settings).arg("-config-dir=conf").start();
-    agent.says("Received event: member-join");
+    let agent = builder(Kind::Fyrd, settings).arg("-config-dir=conf").start();
+    agent.wait_for_log("Received event: member-join");
     agent
 }
 
-fn plan(kind: Kind, settings: &str) -> Plan {
-    Plan::new(kind, "n1")
+fn builder(kind: Kind, settings: &str) -> AgentBuilder {
+    AgentBuilder::new(kind, "n1")
         .args(["-profile=local", "-tag=flag=1"])
-        .with_file(SETTINGS, settings)
+        .with_file(CONFIG_FILE, settings)
 }
 
 fn configure(agent: &Agent, settings: &str) {
-    agent.write(SETTINGS, settings);
+    agent.write(CONFIG_FILE, settings);
 }
 
-/// Reloads, and waits until the agent says this once more.
+/// Sends SIGHUP, and waits for one more occurrence of `until` in the log.
 #[track_caller]
 fn reload(agent: &Agent, until: &str) {
-    let before = agent.times_said(until);
+    let before = agent.log_count(until);
     agent.signal("HUP");
-    agent.says_times(until, before + 1);
+    agent.wait_for_log_count(until, before + 1);
 }
 
 fn tags(agent: &Agent) -> String {
@@ -46,10 +45,10 @@ fn tags(agent: &Agent) -> String {
     tags.join(" ")
 }
 
-/// Ends the sending even when the test fails, for its thread is waited for.
-struct End<'a>(&'a AtomicBool);
+/// Stops the sender thread even if the test panics, because the scope joins that thread.
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for End<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -63,9 +62,10 @@ fn handlers_change_under_load_and_no_event_is_lost() {
         )
     };
     let agent = start(&settings(0));
+
     let done = AtomicBool::new(false);
     let sent = std::thread::scope(|scope| {
-        let end = End(&done);
+        let stop_sender = StopOnDrop(&done);
         let sending = scope.spawn(|| {
             let mut sent: Vec<String> = Vec::new();
             while !done.load(Ordering::Relaxed) {
@@ -76,6 +76,7 @@ fn handlers_change_under_load_and_no_event_is_lost() {
             }
             sent
         });
+
         for generation in 1..=5 {
             let before = agent.lines("changing").len();
             until("events flow", || agent.lines("changing").len() > before);
@@ -89,9 +90,10 @@ fn handlers_change_under_load_and_no_event_is_lost() {
                 agent.lines("changing").contains(&expected)
             });
         }
-        drop(end);
+        drop(stop_sender);
         sending.join().unwrap()
     });
+
     let without_fences = |lines: Vec<String>| -> Vec<String> {
         lines
             .into_iter()
@@ -105,24 +107,28 @@ fn handlers_change_under_load_and_no_event_is_lost() {
         sent,
         "a handler that stays sees each event once, in order"
     );
+
     until("all events are handled", || {
         without_fences(agent.lines("changing")).len() == sent.len()
     });
-    let mut by: Vec<(usize, usize)> = without_fences(agent.lines("changing"))
+    let mut handled: Vec<(usize, usize)> = without_fences(agent.lines("changing"))
         .iter()
         .map(|line| {
             let (number, generation) = line.split_once(' ').unwrap();
             (number.parse().unwrap(), generation.parse().unwrap())
         })
         .collect();
-    by.sort_unstable();
-    let numbers: Vec<String> = by.iter().map(|(number, _)| number.to_string()).collect();
+    handled.sort_unstable();
+    let numbers: Vec<String> = handled.iter().map(|(number, _)| number.to_string()).collect();
     assert_eq!(numbers, sent, "each event has one handler");
-    assert!(by.is_sorted_by_key(|(_, generation)| *generation), "{by:?}");
+    assert!(
+        handled.is_sorted_by_key(|(_, generation)| *generation),
+        "{handled:?}"
+    );
 }
 
 #[test]
-fn a_mistake_changes_nothing_and_is_named() {
+fn an_invalid_config_is_reported_and_changes_nothing() {
     let good = r#"{"tags":{"a":"1"},"event_handlers":["user=cat >> old"]}"#;
     let other = r#"{"tags":{"a":"2"},"log_level":"err","leave_on_terminate":true,"event_handlers":["user=cat >> new"]}"#;
     let large = format!(r#"{{"tags":{{"b":"{}"}}}}"#, "x".repeat(600));
@@ -136,10 +142,12 @@ fn a_mistake_changes_nothing_and_is_named() {
         (r#"{"protocol":9}"#, "==> Protocol version '9' too high. Must be in range: [2, 5]\n"),
     ];
     let agent = start(good);
+
     for (number, (bad, line)) in table.into_iter().enumerate() {
         configure(&agent, other);
         agent.write("conf/20.json", bad);
         reload(&agent, REFUSED);
+
         let expected =
             format!("==> Caught signal: hangup\n==> Reloading configuration...\n{line}{REFUSED}\n");
         let log = agent.log();
@@ -148,13 +156,15 @@ fn a_mistake_changes_nothing_and_is_named() {
         assert!(rest.ends_with(&expected), "{log}");
         assert_eq!(number >= 1, log.lines().any(|line| is_cause(&line)), "{log}");
         assert_eq!(tags(&agent), "a=1 flag=1");
+
         agent
             .cli(&["event", "-coalesce=false", "e", &number.to_string()])
             .success();
-        agent.says_times("finished event 'e'", number + 1);
+        agent.wait_for_log_count("finished event 'e'", number + 1);
         assert_eq!(agent.lines("old").len(), number + 1);
     }
     assert!(agent.lines("new").is_empty());
+
     // The settings of the other file take effect once the error is gone.
     std::fs::remove_file(agent.file("conf/20.json")).unwrap();
     agent.signal("HUP");
@@ -163,32 +173,34 @@ fn a_mistake_changes_nothing_and_is_named() {
     until("the new handler runs", || agent.lines("new").len() == 1);
 }
 
-/// Beside the real Serf: both read a hidden file, and Serf ends at what an editor leaves.
+/// Both Fyrd and Serf read hidden files, but Serf fails on the files that editors leave behind.
 #[test]
 #[ignore = "tools"]
 fn files_that_editors_leave_behind_are_skipped() {
     for kind in [Kind::Fyrd, Kind::Serf] {
-        let plan = plan(kind, r#"{"tags":{"a":"1","a":"2"}}"#)
+        let builder = builder(kind, r#"{"tags":{"a":"1","a":"2"}}"#)
             .with_file("conf/.20.json.json", r#"{"tags":{"hidden":"1"}}"#)
             .arg("-config-dir=conf");
-        let plan = match kind {
-            Kind::Fyrd => plan.with_file("conf/.#20.json", "root@host.1:2"),
-            _ => plan,
+        let builder = match kind {
+            Kind::Fyrd => builder.with_file("conf/.#20.json", "root@host.1:2"),
+            _ => builder,
         };
-        let agent = plan.start();
-        agent.says("Received event: member-join");
+        let agent = builder.start();
+        agent.wait_for_log("Received event: member-join");
         assert_eq!(tags(&agent), "a=2 flag=1 hidden=1");
+
         agent.write("conf/30.json", "");
         agent.signal("HUP");
         if kind == Kind::Serf {
-            agent.says("==> Error decoding 'conf/30.json': EOF\n==> Failed to reload configs");
+            agent.wait_for_log("==> Error decoding 'conf/30.json': EOF\n==> Failed to reload configs");
             continue;
         }
-        agent.says(RELOADED);
-        agent.says("==> Skipping 'conf/30.json': it is empty\n");
-        agent.says("==> Skipping 'conf/.#20.json': it is an editor lock file or macOS metadata");
-        agent
-            .says("==> Warning: 'tags.a' appears more than once in 'conf/10.json'; the last value is used\n");
+        agent.wait_for_log(RELOADED);
+        agent.wait_for_log("==> Skipping 'conf/30.json': it is empty\n");
+        agent.wait_for_log("==> Skipping 'conf/.#20.json': it is an editor lock file or macOS metadata");
+        agent.wait_for_log(
+            "==> Warning: 'tags.a' appears more than once in 'conf/10.json'; the last value is used\n",
+        );
     }
 }
 
@@ -202,14 +214,17 @@ fn a_directory_that_becomes_empty_changes_nothing() {
             .is_ok_and(|status| status.success())
     );
     reload(&agent, RELOADED);
-    agent.says("==> Skipping 'conf/20.json': it is not a regular file\n");
+    agent.wait_for_log("==> Skipping 'conf/20.json': it is not a regular file\n");
+
     configure(&agent, "");
     reload(&agent, REFUSED);
-    agent.says("==> Error decoding 'conf/10.json': the file is now empty;");
-    std::fs::remove_file(agent.file(SETTINGS)).unwrap();
+    agent.wait_for_log("==> Error decoding 'conf/10.json': the file is now empty;");
+
+    std::fs::remove_file(agent.file(CONFIG_FILE)).unwrap();
     reload(&agent, REFUSED);
-    agent.says("==> Error reading 'conf': the directory no longer contains any configuration;");
+    agent.wait_for_log("==> Error reading 'conf': the directory no longer contains any configuration;");
     assert_eq!(tags(&agent), "a=1 flag=1");
+
     configure(&agent, r#"{"tags":{"a":"2"}}"#);
     reload(&agent, RELOADED);
     until("the tags change", || tags(&agent) == "a=2 flag=1");
@@ -217,12 +232,15 @@ fn a_directory_that_becomes_empty_changes_nothing() {
 
 #[test]
 #[ignore = "tools"]
-fn reload_messages_are_serfs() {
+fn reload_messages_match_serf() {
     for kind in [Kind::Fyrd, Kind::Serf] {
-        // Flags beat files, so the level is left to the file.
-        let agent = plan(kind, "{}").args(["-config-dir=conf", "-log-level="]).start();
-        // Before that, Serf does not listen to signals, and ends.
-        agent.says("Received event: member-join");
+        // Flags override files, so an empty flag lets the file set the level.
+        let agent = builder(kind, "{}")
+            .args(["-config-dir=conf", "-log-level="])
+            .start();
+        // Until then, Serf has no signal handlers, and SIGHUP would kill it.
+        agent.wait_for_log("Received event: member-join");
+
         configure(
             &agent,
             r#"{"log_level":"bad","retry_interval":"1ms","role":"db"}"#,
@@ -232,8 +250,8 @@ fn reload_messages_are_serfs() {
             "==> Invalid log level: BAD. Valid log levels are: [TRACE DEBUG INFO WARN ERR]\n",
         );
         match kind {
-            // Here a mistake changes nothing.
-            Kind::Fyrd => agent.says(REFUSED),
+            // Unlike Serf, Fyrd applies no part of an invalid config.
+            Kind::Fyrd => agent.wait_for_log(REFUSED),
             _ => until("the rest takes effect", || tags(&agent) == "flag=1 role=db"),
         };
         configure(&agent, "{");
@@ -242,18 +260,20 @@ fn reload_messages_are_serfs() {
 }
 
 #[test]
-fn tags_set_by_command_stay() {
+fn tags_set_at_run_time_survive_a_reload() {
     let agent = start(r#"{"tags":{"a":"1","b":"1","c":"1"}}"#);
     agent
         .cli(&["tags", "-set=mine=x", "-set=b=mine", "-set=c=mine"])
         .success();
     reload(&agent, RELOADED);
     assert_eq!(tags(&agent), "a=1 b=mine c=mine flag=1 mine=x");
+
     configure(&agent, r#"{"tags":{"a":"2","c":"2","d":"2"}}"#);
     agent.signal("HUP");
     until("what changed in the file changes", || {
         tags(&agent) == "a=2 b=mine c=2 d=2 flag=1 mine=x"
     });
+
     configure(&agent, "{}");
     agent.signal("HUP");
     until("what is gone from the file goes", || {
@@ -262,8 +282,8 @@ fn tags_set_by_command_stay() {
 }
 
 #[test]
-fn a_tags_file_is_kept() {
-    let agent = Plan::new(Kind::Fyrd, "n1")
+fn a_reload_keeps_the_tags_file() {
+    let agent = AgentBuilder::new(Kind::Fyrd, "n1")
         .with_file("c.json", "{}")
         .args(["-config-file=c.json", "-tags-file=tags.json"])
         .start();
@@ -274,25 +294,28 @@ fn a_tags_file_is_kept() {
 }
 
 #[test]
-fn new_seeds_apply_only_while_the_agent_is_alone_and_never_end_it() {
+fn reloaded_seeds_apply_only_to_a_lone_agent_and_never_stop_it() {
     let seeds = |seed: &str| format!(r#"{{"retry_join":["{seed}"]}}"#);
-    let mut agent = plan(Kind::Fyrd, "{}")
+    let mut agent = builder(Kind::Fyrd, "{}")
         .args(["-config-dir=conf", "-retry-interval=1s", "-retry-max=1"])
         .start();
-    let [first, second] = ["first", "second"].map(|name| Plan::new(Kind::Fyrd, name).start());
+    let [first, second] = ["first", "second"].map(|name| AgentBuilder::new(Kind::Fyrd, name).start());
+
     configure(&agent, &seeds("127.0.0.1:1"));
     reload(&agent, "Configuration reloaded, applied: retry_join");
-    agent.says_times("error joining", 3);
+    agent.wait_for_log_count("error joining", 3);
     agent.assert_running();
+
     configure(&agent, &seeds(&first.address()));
     reload(&agent, "Configuration reloaded, applied: retry_join");
-    all_alive(&[&agent, &first]);
+    wait_all_alive(&[&agent, &first]);
 
     configure(&agent, &seeds(&second.address()));
     reload(&agent, "no reloadable setting has changed");
-    agent.says("'retry_join' has changed in the configuration, but takes effect only after a restart");
+    agent
+        .wait_for_log("'retry_join' has changed in the configuration, but takes effect only after a restart");
     first.cli(&["leave"]).success();
-    agent.says("EventMemberLeave: first");
+    agent.wait_for_log("EventMemberLeave: first");
     assert_eq!(second.members().unwrap().len(), 1);
     reload(&agent, "Configuration reloaded, applied: retry_join");
     until("the second seed is joined", || {
@@ -310,7 +333,7 @@ fn an_agent_whose_seeds_are_removed_stops_waiting_for_them() {
 }
 
 #[test]
-fn the_meaning_of_signals_is_reloaded() {
+fn leave_on_signal_settings_are_reloaded() {
     for (before, after, signal, code) in [
         ("{}", r#"{"leave_on_terminate":true}"#, "TERM", 0),
         (r#"{"leave_on_terminate":true}"#, "{}", "TERM", 1),
@@ -320,33 +343,33 @@ fn the_meaning_of_signals_is_reloaded() {
         configure(&agent, after);
         reload(&agent, RELOADED);
         agent.signal(signal);
-        assert_eq!(agent.ended(), Some(code), "{before} -> {after}, {signal}");
+        assert_eq!(agent.wait_for_exit(), Some(code), "{before} -> {after}, {signal}");
     }
 }
 
 /// Runs `validate` in the agent's directory: by hand, and as systemd does before a reload.
-fn validate(agent: &Agent) -> [Finished; 2] {
-    let here = ["env".to_owned(), format!("--chdir={}", agent.file("").display())];
+fn validate(agent: &Agent) -> [CommandOutput; 2] {
+    let chdir = ["env".to_owned(), format!("--chdir={}", agent.file("").display())];
     let rpc = format!("-rpc-addr=127.0.0.1:{}", agent.rpc_port());
     let by_hand = ["validate", "-bind=127.0.0.1:0", &rpc, "-config-dir=conf"];
     [
-        Kind::Fyrd.run_with(&by_hand, &here, &[]),
+        Kind::Fyrd.run_with(&by_hand, &chdir, &[]),
         validate_for_unit(agent, &[]),
     ]
 }
 
-fn validate_for_unit(agent: &Agent, launcher: &[String]) -> Finished {
-    let here = ["env".to_owned(), format!("--chdir={}", agent.file("").display())];
+fn validate_for_unit(agent: &Agent, launcher: &[String]) -> CommandOutput {
+    let chdir = ["env".to_owned(), format!("--chdir={}", agent.file("").display())];
     let process = agent.pid().to_string();
     Kind::Fyrd.run_with(
         &["validate"],
-        &[launcher, &here].concat(),
+        &[launcher, &chdir].concat(),
         &[("MAINPID", &process)],
     )
 }
 
-/// Reloads, and tells how the agent takes it.
-fn hang_up(agent: &Agent) -> &'static str {
+/// Sends SIGHUP, and returns whether the agent accepts the config, warns or refuses it.
+fn reload_outcome(agent: &Agent) -> &'static str {
     let before = agent.log().len();
     let says = |text| agent.log()[before..].contains(text);
     agent.signal("HUP");
@@ -399,13 +422,15 @@ fn a_start_a_reload_and_validate_agree_on_each_configuration() {
         (r#"{"interface":"nosuch"}"#, [1, 1], "refuses"),
         (r#"{"templates":["a:out","b:out"]}"#, [1, 1], "refuses"),
     ];
-    let plan = |settings: &str| {
-        let plan = Plan::new(Kind::Fyrd, "n1").with_file(SETTINGS, settings);
-        plan.arg("-config-dir=conf")
+
+    let builder = |settings: &str| {
+        let builder = AgentBuilder::new(Kind::Fyrd, "n1").with_file(CONFIG_FILE, settings);
+        builder.arg("-config-dir=conf")
     };
-    let agent = plan("{}").start();
+    let agent = builder("{}").start();
+
     for (settings, codes, effect) in table {
-        let started = plan(settings).try_start();
+        let started = builder(settings).try_start();
         assert_eq!(started.is_ok(), effect == "accepts", "{settings}: {started:?}");
         configure(&agent, settings);
         for (found, code) in validate(&agent).iter().zip(codes) {
@@ -417,8 +442,9 @@ fn a_start_a_reload_and_validate_agree_on_each_configuration() {
                 "{settings}: {found:?}"
             );
         }
-        assert_eq!(hang_up(&agent), effect, "{settings}");
+        assert_eq!(reload_outcome(&agent), effect, "{settings}");
     }
+
     configure(
         &agent,
         &format!(r#"{{"http_addr":"127.0.0.1:{}"}}"#, agent.rpc_port()),
@@ -426,8 +452,9 @@ fn a_start_a_reload_and_validate_agree_on_each_configuration() {
     for found in validate(&agent) {
         assert!(found.success().contains("http_addr and rpc_addr both use port"));
     }
-    assert_eq!(hang_up(&agent), "warns");
-    // A unit may start the agent by a shell, whose options say nothing.
+    assert_eq!(reload_outcome(&agent), "warns");
+
+    // If a unit starts the agent through a shell, the main process does not have the agent's flags.
     let checked = Kind::Fyrd.run_with(&["validate"], &[], &[("MAINPID", "1")]);
     assert!(checked.success().contains("nothing was checked"));
 }
@@ -435,9 +462,11 @@ fn a_start_a_reload_and_validate_agree_on_each_configuration() {
 #[test]
 #[ignore = "namespaces"]
 fn a_host_without_a_private_address_is_valid_if_its_agent_starts() {
-    let network = Routed::new(1).unwrap();
-    let (launcher, key) = (network.launcher(0), format!("-encrypt={KEY_32}"));
-    let (public, seed) = (Some("203.0.113.7"), "-retry-join=127.0.0.1:1");
+    let network = RoutedNetwork::new(1).unwrap();
+    let launcher = network.launcher(0);
+    let key = format!("-encrypt={KEY_32}");
+    let public = Some("203.0.113.7");
+    let seed = "-retry-join=127.0.0.1:1";
     for row @ (address, flags, starts, waits) in [
         (public, &[&key, seed][..], true, false),
         (public, &[seed], true, true),
@@ -448,24 +477,27 @@ fn a_host_without_a_private_address_is_valid_if_its_agent_starts() {
         (None, &["-iface=wg0", "-snapshot=snapshot"], false, false),
     ] {
         network.renumber(0, address);
-        let plan = Plan::new(Kind::Fyrd, "n1").host("0.0.0.0").launcher(&launcher);
-        let started = plan.args(flags.iter().copied()).try_start();
+        let builder = AgentBuilder::new(Kind::Fyrd, "n1")
+            .host("0.0.0.0")
+            .launcher(&launcher);
+        let started = builder.args(flags.iter().copied()).try_start();
         assert_eq!(started.is_ok(), starts, "{row:?}: {started:?}");
+
         let found = Kind::Fyrd.run_with(&[&["validate"], flags].concat(), &launcher, &[]);
         assert_eq!(found.code, Some(i32::from(!starts)), "{row:?}: {found:?}");
         assert_eq!(found.stdout.contains("will wait"), waits, "{row:?}: {found:?}");
         if let Ok(agent) = started {
             validate_for_unit(&agent, &launcher).success();
-            assert_eq!(hang_up(&agent), "accepts", "{row:?}");
+            assert_eq!(reload_outcome(&agent), "accepts", "{row:?}");
         }
     }
 }
 
 #[test]
-fn the_unit_refuses_only_a_change_to_a_missing_interface() {
+fn validate_under_systemd_refuses_only_a_change_to_a_missing_interface() {
     let settings = |name| format!(r#"{{"interface":"{name}","retry_join":["127.0.0.1:1"]}}"#);
     for first in ["lo", "nosuch0"] {
-        let agent = plan(Kind::Fyrd, &settings(first))
+        let agent = builder(Kind::Fyrd, &settings(first))
             .host("0.0.0.0")
             .arg("-config-dir=conf")
             .start();
@@ -480,8 +512,8 @@ fn the_unit_refuses_only_a_change_to_a_missing_interface() {
 }
 
 #[test]
-fn members_in_a_snapshot_that_is_in_use_are_a_reason_to_wait_for_an_interface() {
-    let agent = plan(Kind::Fyrd, "{}").arg("-snapshot=snapshot").start();
+fn validate_accepts_a_missing_interface_if_the_snapshot_has_members() {
+    let agent = builder(Kind::Fyrd, "{}").arg("-snapshot=snapshot").start();
     let snapshot = format!("-snapshot={}", agent.file("snapshot").display());
     let code = || {
         Kind::Fyrd
@@ -495,33 +527,35 @@ fn members_in_a_snapshot_that_is_in_use_are_a_reason_to_wait_for_an_interface() 
             ])
             .code
     };
+
     assert_eq!(code(), Some(1));
-    let _other = Plan::new(Kind::Fyrd, "n2").join(&agent).start();
+    let _other = AgentBuilder::new(Kind::Fyrd, "n2").join(&agent).start();
     until("the configuration is valid", || code() == Some(0));
 }
 
 #[test]
-fn a_key_that_cannot_be_read_again_is_no_fault() {
+fn a_key_that_cannot_be_reread_does_not_fail_a_reload() {
     let piped = format!("mkfifo key; echo {KEY_32} >key & exec \"$@\"");
     let piped = ["sh", "-c", &piped, "sh"].map(str::to_owned);
-    let plan = || plan(Kind::Fyrd, "{}").arg("-replay-window=30s");
+    let builder = || builder(Kind::Fyrd, "{}").arg("-replay-window=30s");
     let stdin = format!("echo {KEY_32} | \"$@\"");
-    let words = [
+    let args = [
         "validate",
         "-bind=127.0.0.1:0",
         "-rpc-addr=127.0.0.1:0",
         "-encrypt-file=/dev/stdin",
     ];
     Kind::Fyrd
-        .run_with(&words, &["sh", "-c", &stdin, "sh"].map(str::to_owned), &[])
+        .run_with(&args, &["sh", "-c", &stdin, "sh"].map(str::to_owned), &[])
         .success();
-    for plan in [
-        plan().key(Some(KEY_32)),
-        plan().launcher(&piped).arg("-encrypt-file=key"),
+
+    for builder in [
+        builder().key(Some(KEY_32)),
+        builder().launcher(&piped).arg("-encrypt-file=key"),
     ] {
-        let agent = plan.start();
+        let agent = builder.start();
         validate_for_unit(&agent, &[]).success();
-        assert_eq!(hang_up(&agent), "accepts");
+        assert_eq!(reload_outcome(&agent), "accepts");
     }
 }
 
@@ -531,13 +565,14 @@ fn a_tags_file_in_the_configuration_directory_is_not_configuration() {
         (r#"{"tags_file":"./conf/00.json"}"#, None),
         ("{}", Some("-tags-file=conf/tags.json")),
     ] {
-        let mut agent = plan(Kind::Fyrd, settings)
+        let mut agent = builder(Kind::Fyrd, settings)
             .arg("-config-dir=conf")
             .args(flag)
             .start();
+
         agent.cli(&["tags", "-set=canary=1"]).success();
         validate_for_unit(&agent, &[]).success();
-        assert_eq!(hang_up(&agent), "accepts");
+        assert_eq!(reload_outcome(&agent), "accepts");
         agent.kill();
         agent.restart();
         assert_eq!(tags(&agent), "canary=1 flag=1");
@@ -548,7 +583,7 @@ fn a_tags_file_in_the_configuration_directory_is_not_configuration() {
 fn a_new_key_is_reported_unless_the_command_line_overrides_it() {
     let settings = |key| format!(r#"{{"encrypt_key":"{key}"}}"#);
     for flag in [None, Some(KEY_32)] {
-        let agent = plan(Kind::Fyrd, &settings(KEY_32))
+        let agent = builder(Kind::Fyrd, &settings(KEY_32))
             .arg("-config-dir=conf")
             .key(flag)
             .start();
@@ -556,7 +591,7 @@ fn a_new_key_is_reported_unless_the_command_line_overrides_it() {
         configure(&agent, &settings(KEY_16));
         reload(&agent, RELOADED);
         assert_eq!(
-            agent.times_said("'encrypt_key' has changed"),
+            agent.log_count("'encrypt_key' has changed"),
             usize::from(flag.is_none())
         );
     }

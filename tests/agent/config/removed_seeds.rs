@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::{Agent, KEY_32, Kind, Plan, all_alive, side_by_side, until};
+use crate::support::{Agent, AgentBuilder, KEY_32, Kind, run_in_parallel, until, wait_all_alive};
 
 const APPLIED: &str = "Configuration reloaded, applied: retry_join";
 const DEFERRED: &str = "'retry_join' has changed in the configuration, but takes effect only after a restart";
@@ -10,8 +10,8 @@ const DEFERRED: &str = "'retry_join' has changed in the configuration, but takes
 /// With the reconnect interval of [`settings`], a missing seed is dialled several times within this time.
 const SEVERAL_DIALS: Duration = Duration::from_secs(3);
 
-fn plan(name: &str) -> Plan {
-    Plan::new(Kind::Fyrd, name)
+fn builder(name: &str) -> AgentBuilder {
+    AgentBuilder::new(Kind::Fyrd, name)
         .key(Some(KEY_32))
         .arg("-profile=local")
 }
@@ -22,24 +22,24 @@ fn settings(seeds: &[&Agent]) -> String {
 }
 
 fn start_with(seeds: &[&Agent]) -> Agent {
-    let agent = plan("agent")
+    let agent = builder("agent")
         .with_file("agent.json", &settings(seeds))
         .arg("-config-file=agent.json")
         .start();
-    all_alive(&[seeds, &[&agent]].concat());
+    wait_all_alive(&[seeds, &[&agent]].concat());
     agent
 }
 
 fn reload(agent: &Agent, seeds: &[&Agent]) {
     agent.write("agent.json", &settings(seeds));
     agent.signal("HUP");
-    agent.says("Configuration reloaded");
+    agent.wait_for_log("Configuration reloaded");
 }
 
-/// Has the seed leave, and starts it as a cluster of its own.
-fn separate(seed: &mut Agent, from: &[&Agent]) {
+/// Makes the seed leave, and restarts it as a cluster of its own.
+fn split_off_seed(seed: &mut Agent, from: &[&Agent]) {
     seed.cli(&["leave"]).success();
-    seed.ended();
+    seed.wait_for_exit();
     until("the seed has left", || {
         from.iter()
             .all(|member| member.statuses().expect("members")[seed.name()] == "left")
@@ -52,7 +52,7 @@ fn is_alone(agent: &Agent) -> bool {
 }
 
 #[track_caller]
-fn stay_alone(agents: &[&Agent]) {
+fn assert_stay_alone(agents: &[&Agent]) {
     let end = Instant::now() + SEVERAL_DIALS;
     until("a seed would have been dialled", || {
         for agent in agents {
@@ -65,20 +65,22 @@ fn stay_alone(agents: &[&Agent]) {
 #[test]
 fn a_removed_seed_is_not_dialled_again_and_no_join_starts() {
     let cases: [&[&str]; 3] = [&[], &["right"], &["right", "new"]];
-    side_by_side(&cases, |names| {
-        let [mut right, mut wrong, new] = ["right", "wrong", "new"].map(|name| plan(name).start());
+    run_in_parallel(&cases, |names| {
+        let [mut right, mut wrong, new] = ["right", "wrong", "new"].map(|name| builder(name).start());
         let agent = start_with(&[&right, &wrong]);
-        let joins = agent.times_said("Joining cluster");
+        let joins = agent.log_count("Joining cluster");
         let mut seeds = vec![&right, &new];
         seeds.retain(|seed| names.contains(&seed.name()));
+
         reload(&agent, &seeds);
-        separate(&mut wrong, &[&agent, &right]);
-        stay_alone(&[&wrong, &new]);
-        assert_eq!(agent.times_said(APPLIED), 1);
+        split_off_seed(&mut wrong, &[&agent, &right]);
+        assert_stay_alone(&[&wrong, &new]);
+
+        assert_eq!(agent.log_count(APPLIED), 1);
         assert_eq!(agent.log().contains(DEFERRED), names.contains(&"new"));
-        assert_eq!(agent.times_said("Joining cluster"), joins);
+        assert_eq!(agent.log_count("Joining cluster"), joins);
         if names.contains(&"right") {
-            separate(&mut right, &[&agent]);
+            split_off_seed(&mut right, &[&agent]);
             until("the remaining seed is joined again", || !is_alone(&right));
         }
     });
@@ -86,27 +88,28 @@ fn a_removed_seed_is_not_dialled_again_and_no_join_starts() {
 
 #[test]
 fn the_old_seeds_stay_if_all_are_replaced() {
-    let [mut old, new] = ["old", "new"].map(|name| plan(name).start());
+    let [mut old, new] = ["old", "new"].map(|name| builder(name).start());
     let agent = start_with(&[&old]);
     reload(&agent, &[&new]);
-    agent.says(DEFERRED);
-    separate(&mut old, &[&agent]);
-    all_alive(&[&agent, &old]);
+    agent.wait_for_log(DEFERRED);
+    split_off_seed(&mut old, &[&agent]);
+    wait_all_alive(&[&agent, &old]);
     assert!(is_alone(&new));
 }
 
 /// A lone host that replaces a failed member is joined only if it has the address of a seed.
 #[test]
-fn a_stranger_at_the_address_of_the_last_removed_seed_is_not_joined() {
-    let mut seed = plan("seed").start();
+fn another_node_at_the_address_of_a_removed_seed_is_not_joined() {
+    let mut seed = builder("seed").start();
     let agent = start_with(&[&seed]);
     // This proves that the agent has resolved the seed since its first join.
-    separate(&mut seed, &[&agent]);
-    all_alive(&[&agent, &seed]);
+    split_off_seed(&mut seed, &[&agent]);
+    wait_all_alive(&[&agent, &seed]);
+
     reload(&agent, &[]);
     seed.kill();
-    agent.says("EventMemberFailed: seed");
+    agent.wait_for_log("EventMemberFailed: seed");
     seed.rename("stranger");
     seed.restart();
-    stay_alone(&[&seed]);
+    assert_stay_alone(&[&seed]);
 }

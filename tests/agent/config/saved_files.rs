@@ -1,20 +1,20 @@
-//! Files as people, editors and Windows save them.
+//! Config files with the encodings and errors that users, editors and Windows produce.
 
 use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use crate::support::{Finished, KEY_16, KEY_32, Kind, Plan, until};
+use crate::support::{AgentBuilder, CommandOutput, KEY_16, KEY_32, Kind, until};
 
-fn validate(folder: &Path, words: &[&str]) -> Finished {
-    let shell = format!("cd '{}' && exec \"$@\"", folder.display());
+fn validate(directory: &Path, args: &[&str]) -> CommandOutput {
+    let shell = format!("cd '{}' && exec \"$@\"", directory.display());
     let launcher = ["sh", "-c", &shell, "sh"].map(str::to_owned);
     let flags = ["validate", "-bind=127.0.0.1:0", "-rpc-addr=127.0.0.1:0"];
-    Kind::Fyrd.run_with(&[&flags, words].concat(), &launcher, &[])
+    Kind::Fyrd.run_with(&[&flags, args].concat(), &launcher, &[])
 }
 
-/// The ways in which editors, shells and spreadsheets save a text.
-fn saved(text: &str) -> Vec<Vec<u8>> {
+/// `text` with a BOM and CRLF line endings, in UTF-8, UTF-16LE and UTF-16BE.
+fn windows_encodings(text: &str) -> Vec<Vec<u8>> {
     let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
     let utf_16 = |bytes: fn(u16) -> [u8; 2]| windows.encode_utf16().flat_map(bytes).collect();
     vec![
@@ -25,7 +25,7 @@ fn saved(text: &str) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn every_file_that_an_agent_reads_can_come_from_windows() {
+fn all_input_files_accept_windows_encodings() {
     let files = [
         (
             "a.json",
@@ -41,10 +41,11 @@ fn every_file_that_an_agent_reads_can_come_from_windows() {
             "{% for m in alive %}\n{{ m.name }}\n{% endfor %}\n".to_owned(),
         ),
     ];
-    for form in 0..3 {
-        let folder = tempfile::tempdir().unwrap();
+
+    for encoding in 0..3 {
+        let directory = tempfile::tempdir().unwrap();
         for (name, text) in &files {
-            fs::write(folder.path().join(name), &saved(text)[form]).unwrap();
+            fs::write(directory.path().join(name), &windows_encodings(text)[encoding]).unwrap();
         }
         for flags in [
             [
@@ -59,8 +60,8 @@ fn every_file_that_an_agent_reads_can_come_from_windows() {
             ],
             ["-http-addr=127.0.0.1:0", "-http-token-file=token", "-node=a"],
         ] {
-            let found = validate(folder.path(), &flags);
-            assert_eq!(found.code, Some(0), "{form} {flags:?}: {found:?}");
+            let found = validate(directory.path(), &flags);
+            assert_eq!(found.code, Some(0), "{encoding} {flags:?}: {found:?}");
             assert!(!found.stdout.contains("UTF-8"), "{found:?}");
         }
     }
@@ -69,13 +70,15 @@ fn every_file_that_an_agent_reads_can_come_from_windows() {
 #[test]
 fn text_after_the_configuration_causes_a_warning() {
     let text = "{\"tags\": {\"a\": \"1\"}}\n{\"tags\": {\"role\": \"web\"}}";
-    let folder = tempfile::tempdir().unwrap();
-    fs::write(folder.path().join("c.json"), text).unwrap();
-    let found = validate(folder.path(), &["-config-file=c.json"]);
+    let directory = tempfile::tempdir().unwrap();
+    fs::write(directory.path().join("c.json"), text).unwrap();
+
+    let found = validate(directory.path(), &["-config-file=c.json"]);
     let warning = "'c.json', line 2 column 1: ignoring text after the end of the JSON object";
     assert_eq!(found.code, Some(0), "{found:?}");
     assert!(found.stdout.contains(&format!("warning: {warning}")), "{found:?}");
-    let agent = Plan::new(Kind::Fyrd, "a")
+
+    let agent = AgentBuilder::new(Kind::Fyrd, "a")
         .with_file("c.json", text)
         .arg("-config-file=c.json")
         .start();
@@ -86,22 +89,25 @@ fn text_after_the_configuration_causes_a_warning() {
     );
 }
 
-/// systemd asks before each reload, and the answer stands in the journal.
+/// systemd runs `validate` before each reload, and its output goes to the journal.
 #[test]
 fn an_option_that_a_broken_file_may_contain_is_not_reported_missing() {
-    let folder = tempfile::tempdir().unwrap();
-    let agent = Plan::new(Kind::Fyrd, "a").start();
+    let directory = tempfile::tempdir().unwrap();
+    let agent = AgentBuilder::new(Kind::Fyrd, "a").start();
     fs::write(
-        folder.path().join("a.json"),
+        directory.path().join("a.json"),
         format!("{{\"encrypt_key\": \"{KEY_32}\"}}"),
     )
     .unwrap();
-    fs::write(folder.path().join("b.json"), "{").unwrap();
+    fs::write(directory.path().join("b.json"), "{").unwrap();
+
     let bind = format!("-bind={}", agent.address());
-    let dir = format!("-config-dir={}", folder.path().display());
-    let words = ["validate", &bind, "-rpc-addr=127.0.0.1:0", &dir];
-    let said = |variables: &[(&str, &str)]| Kind::Fyrd.run_with(&words, &[], variables).stdout;
-    let (by_hand, at_a_reload) = (said(&[]), said(&[("MAINPID", "1")]));
+    let dir = format!("-config-dir={}", directory.path().display());
+    let args = ["validate", &bind, "-rpc-addr=127.0.0.1:0", &dir];
+    let output = |variables: &[(&str, &str)]| Kind::Fyrd.run_with(&args, &[], variables).stdout;
+    let by_hand = output(&[]);
+    let at_a_reload = output(&[("MAINPID", "1")]);
+
     assert!(by_hand.contains("is already in use"), "{by_hand}");
     for text in [&by_hand, &at_a_reload] {
         assert!(
@@ -113,8 +119,8 @@ fn an_option_that_a_broken_file_may_contain_is_not_reported_missing() {
 }
 
 #[test]
-fn programs_get_the_causes_of_a_failed_start_too() {
-    let folder = tempfile::tempdir().unwrap();
+fn a_failed_start_prints_its_cause_even_without_a_terminal() {
+    let directory = tempfile::tempdir().unwrap();
     for (text, cause) in [
         (
             "{\"bnid\": \"x\"}",
@@ -134,9 +140,10 @@ fn programs_get_the_causes_of_a_failed_start_too() {
             "Create the keyring file /nonexistent/keyring on the first host of the cluster",
         ),
     ] {
-        let path = folder.path().join("c.json");
+        let path = directory.path().join("c.json");
         fs::write(&path, text).unwrap();
         let flag = format!("-config-file={}", path.display());
+
         let refused = Kind::Fyrd.run(&["agent", &flag]);
         assert_eq!(refused.code, Some(1), "{refused:?}");
         assert!(refused.stderr.contains(cause), "{text}: {refused:?}");
@@ -144,60 +151,65 @@ fn programs_get_the_causes_of_a_failed_start_too() {
             !refused.stdout.contains(cause),
             "it has Serf's words alone: {refused:?}"
         );
-        let found = validate(folder.path(), &[&flag]);
+
+        let found = validate(directory.path(), &[&flag]);
         assert!(found.stdout.contains(cause), "{text}: {found:?}");
     }
 }
 
-/// systemd passes the same socket to both.
+/// systemd connects stdout and stderr to the same socket.
 #[test]
 fn causes_follow_the_error_when_both_outputs_are_one_file() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("c.json");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("c.json");
     fs::write(&path, "{\"bnid\": \"x\"}").unwrap();
     let script = format!(
         "exec {} agent -config-file={} 2>&1",
         Kind::Fyrd.program(),
         path.display()
     );
+
     for _ in 0..30 {
-        let said = Command::new("sh").args(["-c", &script]).output().unwrap().stdout;
-        let said = String::from_utf8(said).unwrap();
-        let lines: Vec<&str> = said.lines().collect();
+        let output = Command::new("sh").args(["-c", &script]).output().unwrap().stdout;
+        let output = String::from_utf8(output).unwrap();
+        let lines: Vec<&str> = output.lines().collect();
         assert!(
             lines[0].starts_with("==> Error decoding")
                 && lines[lines.len() - 1].ends_with("did you mean 'bind'?"),
-            "{said}"
+            "{output}"
         );
     }
 }
 
-/// The file has the only whole copy of what it says.
+/// Decoding is lossy, so rewriting the file would destroy the only intact copy.
 #[test]
 fn tags_of_a_legacy_code_page_are_never_written_back() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("tags.json");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("tags.json");
     let cp1252 = b"{\"city\": \"Z\xfcrich\"}";
     fs::write(&path, cp1252).unwrap();
     let flag = format!("-tags-file={}", path.display());
-    let found = validate(folder.path(), &[&flag]);
+
+    let found = validate(directory.path(), &[&flag]);
     let warning = "line 1 is not UTF-8; save the file as UTF-8";
     assert!(found.stdout.contains(warning), "{found:?}");
-    let agent = Plan::new(Kind::Fyrd, "a").arg(flag).start();
-    agent.says(warning);
+
+    let agent = AgentBuilder::new(Kind::Fyrd, "a").arg(flag).start();
+    agent.wait_for_log(warning);
     let refused = agent.cli(&["tags", "-set=role=web"]);
     assert_eq!(refused.code, Some(1), "{refused:?}");
     assert!(refused.stdout.contains(warning), "{refused:?}");
     assert_eq!(fs::read(&path).unwrap(), cp1252);
+
     agent.cli(&["tags", "-set=city=Zürich"]).success();
     assert_eq!(fs::read_to_string(&path).unwrap(), "{\n  \"city\": \"Zürich\"\n}");
 }
 
 #[test]
-fn a_start_says_which_of_two_keys_counts() {
+fn conflicting_keys_cause_a_warning_at_startup() {
     let launcher = ["env".to_owned(), format!("FYRD_ENCRYPT_KEY={KEY_16}")];
     for (other, differs) in [(KEY_32, true), (KEY_16, false)] {
-        let agent = Plan::new(Kind::Fyrd, "a")
+        let agent = AgentBuilder::new(Kind::Fyrd, "a")
             .launcher(&launcher)
             .with_file("a.json", &format!("{{\"encrypt_key\": \"{other}\"}}"))
             .arg("-config-file=a.json")
@@ -211,10 +223,11 @@ fn a_start_says_which_of_two_keys_counts() {
 
 #[test]
 fn flags_for_keys_take_a_fingerprint_and_refuse_other_text() {
-    let agent = Plan::new(Kind::Fyrd, "a").key(Some(KEY_32)).start();
+    let agent = AgentBuilder::new(Kind::Fyrd, "a").key(Some(KEY_32)).start();
     let fingerprint = |key: &str| key.parse::<fyrd_keys::Key>().unwrap().fingerprint().to_string();
     let keys = |flag: &str, text: &str| agent.cli(&["keys", &format!("-{flag}={text}")]);
     keys("install", KEY_16).success();
+
     let refused = keys("remove", "0123abcd");
     assert_eq!(refused.code, Some(1), "{refused:?}");
     assert!(
@@ -225,6 +238,7 @@ fn flags_for_keys_take_a_fingerprint_and_refuse_other_text() {
     );
     let refused = keys("remove", "AAAA");
     assert_eq!(refused.code, Some(1), "{refused:?}");
+
     keys("use", &fingerprint(KEY_16)).success();
     keys("remove", &fingerprint(KEY_32)).success();
     until("one key is left", || {

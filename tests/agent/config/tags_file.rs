@@ -2,31 +2,31 @@
 
 use serde_json::{Value, json};
 
-use crate::support::{Agent, Kind, Plan, until};
+use crate::support::{Agent, AgentBuilder, Kind, until};
 
 const FILE: &str = "tags.json";
 
 fn start(configured: Value, file: &str) -> Agent {
-    Plan::new(Kind::Fyrd, "a")
+    AgentBuilder::new(Kind::Fyrd, "a")
         .with_file("c.json", &json!({"tags": configured}).to_string())
         .with_file(FILE, file)
         .args(["-config-file=c.json", "-tags-file=tags.json"])
         .start()
 }
 
-fn live(agent: &Agent) -> Value {
+fn live_tags(agent: &Agent) -> Value {
     json!(agent.info()["tags"])
 }
 
-fn stored(agent: &Agent) -> Value {
+fn stored_tags(agent: &Agent) -> Value {
     serde_json::from_str(&agent.read(FILE)).unwrap()
 }
 
 #[track_caller]
 fn reload(agent: &Agent, until: &str) {
-    let before = agent.times_said(until);
+    let before = agent.log_count(until);
     agent.signal("HUP");
-    agent.says_times(until, before + 1);
+    agent.wait_for_log_count(until, before + 1);
 }
 
 #[test]
@@ -39,8 +39,8 @@ fn tags_set_at_run_time_override_configured_ones_and_survive_a_restart() {
         deleted.stderr.contains("'dc' is in the configuration"),
         "{deleted:?}"
     );
-    agent.says("The deleted tag 'dc' is in the configuration");
-    assert_eq!(stored(&agent), json!({"role": "db", "version": "2"}));
+    agent.wait_for_log("The deleted tag 'dc' is in the configuration");
+    assert_eq!(stored_tags(&agent), json!({"role": "db", "version": "2"}));
 
     agent.write(
         "c.json",
@@ -51,13 +51,13 @@ fn tags_set_at_run_time_override_configured_ones_and_survive_a_restart() {
         "The tags file overrides the configured tag role=cache with 'db'",
     );
     until("the rack changes", || {
-        live(&agent) == json!({"role": "db", "rack": "2", "version": "2"})
+        live_tags(&agent) == json!({"role": "db", "rack": "2", "version": "2"})
     });
-    assert_eq!(stored(&agent), json!({"role": "db", "version": "2"}));
+    assert_eq!(stored_tags(&agent), json!({"role": "db", "version": "2"}));
     agent.kill();
     agent.restart();
     assert_eq!(
-        live(&agent),
+        live_tags(&agent),
         json!({"role": "db", "dc": "east", "rack": "2", "version": "2"})
     );
 }
@@ -68,20 +68,20 @@ fn edits_are_applied_by_a_reload_or_the_next_change() {
     let edit = r#"{"a": "2", "unready": "x"}"#;
     agent.write(FILE, edit);
     reload(&agent, "Applied the edits in tags.json");
-    assert_eq!(live(&agent), json!({"role": "web", "a": "2"}));
+    assert_eq!(live_tags(&agent), json!({"role": "web", "a": "2"}));
     assert_eq!(agent.read(FILE), edit, "a reload does not write the file");
 
     agent.write(FILE, r#"{"b": "1", "unready": "x"}"#);
     agent.cli(&["tags", "-set=c=1"]).success();
     let tags = json!({"role": "web", "b": "1", "c": "1"});
-    assert_eq!(live(&agent), tags);
-    assert_eq!(stored(&agent), json!({"b": "1", "c": "1", "unready": "x"}));
+    assert_eq!(live_tags(&agent), tags);
+    assert_eq!(stored_tags(&agent), json!({"b": "1", "c": "1", "unready": "x"}));
 
     std::fs::remove_file(agent.file(FILE)).unwrap();
     reload(&agent, "no reloadable setting has changed");
-    assert_eq!(live(&agent), tags);
+    assert_eq!(live_tags(&agent), tags);
     agent.cli(&["tags", "-delete=c"]).success();
-    assert_eq!(stored(&agent), json!({"b": "1", "unready": "x"}));
+    assert_eq!(stored_tags(&agent), json!({"b": "1", "unready": "x"}));
 }
 
 #[test]
@@ -99,17 +99,18 @@ fn an_invalid_edit_is_neither_applied_nor_lost_and_does_not_prevent_a_drain() {
             refused.code == Some(1) && refused.stdout.contains(error),
             "{refused:?}"
         );
-        assert_eq!((live(&agent), &*agent.read(FILE)), (json!({"a": "1"}), edit));
+        assert_eq!((live_tags(&agent), &*agent.read(FILE)), (json!({"a": "1"}), edit));
+
         let drained = agent.cli(&["tags", "-set=drain=now"]);
         assert_eq!(
             (drained.code, drained.stderr.is_empty()),
             (Some(0), saves_drain),
             "{drained:?}"
         );
-        assert_eq!(live(&agent), json!({"a": "1", "drain": "now"}));
+        assert_eq!(live_tags(&agent), json!({"a": "1", "drain": "now"}));
         agent.cli(&["drain", "-off"]).success();
     }
-    assert_eq!(stored(&agent).to_string(), large);
+    assert_eq!(stored_tags(&agent).to_string(), large);
 }
 
 #[test]
@@ -117,7 +118,7 @@ fn a_refused_change_does_not_stay_in_the_file() {
     let agent = start(json!({"role": "x".repeat(300)}), r#"{"a": "1"}"#);
     let refused = agent.cli(&["tags", "-delete=a", &format!("-set=b={}", "x".repeat(300))]);
     assert_eq!(refused.code, Some(1), "{refused:?}");
-    assert_eq!(stored(&agent), json!({"a": "1"}));
+    assert_eq!(stored_tags(&agent), json!({"a": "1"}));
     agent.cli(&["tags", "-set=c=1"]).success();
-    assert_eq!(stored(&agent), json!({"a": "1", "c": "1"}));
+    assert_eq!(stored_tags(&agent), json!({"a": "1", "c": "1"}));
 }

@@ -1,4 +1,4 @@
-//! `validate`: what an agent would refuse, and what it would not find, said before it is started.
+//! `fyrd validate` reports invalid settings and missing files before the agent is started.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -8,81 +8,83 @@ use std::process::{Command, Stdio};
 use serde_json::json;
 
 use crate::support::tier::tool;
-use crate::support::{Finished, KEY_32, Kind, Plan};
+use crate::support::{AgentBuilder, CommandOutput, KEY_32, Kind};
 
-fn validate(folder: &Path, words: &[&str]) -> Finished {
-    let shell = format!("cd '{}' && exec \"$@\"", folder.display());
+fn validate(directory: &Path, args: &[&str]) -> CommandOutput {
+    let shell = format!("cd '{}' && exec \"$@\"", directory.display());
     let launcher = ["sh".to_owned(), "-c".to_owned(), shell, "sh".to_owned()];
-    let words: Vec<&str> = ["validate"].iter().chain(words).copied().collect();
-    Kind::Fyrd.run_with(&words, &launcher, &[])
+    let args: Vec<&str> = ["validate"].iter().chain(args).copied().collect();
+    Kind::Fyrd.run_with(&args, &launcher, &[])
 }
 
-fn lines(finished: &Finished) -> BTreeSet<&str> {
+fn lines(finished: &CommandOutput) -> BTreeSet<&str> {
     finished.stdout.lines().filter(|line| !line.is_empty()).collect()
 }
 
-/// The files in a folder, with their modification times.
-fn traces(folder: &Path) -> Vec<(std::path::PathBuf, std::time::SystemTime)> {
-    let entries = fs::read_dir(folder).unwrap().map(Result::unwrap);
-    let mut traces: Vec<_> = entries
+/// The files in a directory, with their modification times.
+fn modification_times(directory: &Path) -> Vec<(std::path::PathBuf, std::time::SystemTime)> {
+    let entries = fs::read_dir(directory).unwrap().map(Result::unwrap);
+    let mut modification_times: Vec<_> = entries
         .map(|entry| (entry.path(), entry.metadata().unwrap().modified().unwrap()))
         .collect();
-    traces.sort();
-    traces
+    modification_times.sort();
+    modification_times
 }
 
 #[test]
 fn a_good_configuration_is_valid_and_nothing_is_written() {
-    let folder = tempfile::tempdir().unwrap();
-    let at = |name: &str, text: &str| fs::write(folder.path().join(name), text).unwrap();
-    at("ring", &format!("[\"{KEY_32}\"]"));
-    at("web.tmpl", "{% for m in alive %}{{ m.name }}{% endfor %}");
-    at("deploy.sh", "#!/bin/sh\n");
+    let directory = tempfile::tempdir().unwrap();
+    let write = |name: &str, text: &str| fs::write(directory.path().join(name), text).unwrap();
+    write("ring", &format!("[\"{KEY_32}\"]"));
+    write("web.tmpl", "{% for m in alive %}{{ m.name }}{% endfor %}");
+    write("deploy.sh", "#!/bin/sh\n");
     Command::new("chmod")
         .args(["+x", "deploy.sh"])
-        .current_dir(&folder)
+        .current_dir(&directory)
         .status()
         .unwrap();
     Command::new("chmod")
         .args(["600", "ring"])
-        .current_dir(&folder)
+        .current_dir(&directory)
         .status()
         .unwrap();
-    at(
+    write(
         "a.json",
         r#"{"keyring_file": "ring", "bind": "127.0.0.1:0", "rpc_addr": "127.0.0.1:0", "rpc_socket": "orders",
             "snapshot_path": "snapshot",
             "tags_file": "tags.json", "event_handlers": ["user:deploy=./deploy.sh", "if true; then :; fi"],
             "templates": ["web.tmpl:out:true"], "http_addr": "unix:http.sock"}"#,
     );
-    let before = traces(folder.path());
-    let found = validate(folder.path(), &["-config-file=a.json", "-join=127.0.0.1"]);
+    let before = modification_times(directory.path());
+
+    let found = validate(directory.path(), &["-config-file=a.json", "-join=127.0.0.1"]);
     assert_eq!(
         (found.code, found.stdout.as_str()),
         (Some(0), "The configuration is valid\n"),
         "{found:?}"
     );
-    assert_eq!(traces(folder.path()), before);
+    assert_eq!(modification_times(directory.path()), before);
 }
 
 #[test]
 fn all_errors_of_all_files_are_reported_at_once() {
-    let folder = tempfile::tempdir().unwrap();
-    let at = |name: &str, text: &str| fs::write(folder.path().join(name), text).unwrap();
-    at("bad.json", r#"{"bind": 7, "nosuch": 1}"#);
-    at("cut.json", r#"{"bind": "#);
-    at("statsd.json", r#"{"statsd_addr": "127.0.0.1:-1"}"#);
-    fs::create_dir(folder.path().join("d")).unwrap();
-    at("d/1.json", r#"{"tags": [1]}"#);
-    at(
+    let directory = tempfile::tempdir().unwrap();
+    let write = |name: &str, text: &str| fs::write(directory.path().join(name), text).unwrap();
+    write("bad.json", r#"{"bind": 7, "nosuch": 1}"#);
+    write("cut.json", r#"{"bind": "#);
+    write("statsd.json", r#"{"statsd_addr": "127.0.0.1:-1"}"#);
+    fs::create_dir(directory.path().join("d")).unwrap();
+    write("d/1.json", r#"{"tags": [1]}"#);
+    write(
         "d/2.json",
         r#"{"syslog_facility": "NEWSY", "enable_syslog": true}"#,
     );
-    at("d/3.json", "no");
-    at("broken.tmpl", "{% for %}");
-    at("plain.sh", "");
+    write("d/3.json", "no");
+    write("broken.tmpl", "{% for %}");
+    write("plain.sh", "");
+
     let found = validate(
-        folder.path(),
+        directory.path(),
         &[
             "-config-file=bad.json",
             "-config-file=cut.json",
@@ -113,6 +115,7 @@ fn all_errors_of_all_files_are_reported_at_once() {
             "-config-file=statsd.json",
         ],
     );
+
     assert_eq!(found.code, Some(1), "{found:?}");
     let text = &found.stdout;
     for wanted in [
@@ -157,9 +160,9 @@ fn all_errors_of_all_files_are_reported_at_once() {
 fn a_gossip_port_that_is_taken_for_tcp_only_is_noticed() {
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let addr = taken.local_addr().unwrap();
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let found = validate(
-        folder.path(),
+        directory.path(),
         &[&format!("-bind={addr}"), "-rpc-addr=127.0.0.1:0"],
     );
     let wanted = format!("warning: bind: {addr} is already in use");
@@ -170,8 +173,8 @@ fn a_gossip_port_that_is_taken_for_tcp_only_is_noticed() {
 }
 
 #[test]
-fn an_impossible_discovery_is_refused() {
-    let folder = tempfile::tempdir().unwrap();
+fn invalid_mdns_settings_are_refused() {
+    let directory = tempfile::tempdir().unwrap();
     let long = format!("-discover={}", "c".repeat(58));
     for (flags, wanted) in [
         (&[long.as_str()][..], "is too long, the limit is 57 bytes"),
@@ -181,20 +184,21 @@ fn an_impossible_discovery_is_refused() {
         ),
     ] {
         let ports = ["-bind=127.0.0.1:0", "-rpc-addr=127.0.0.1:0"];
-        let found = validate(folder.path(), &[&ports, flags].concat());
+        let found = validate(directory.path(), &[&ports, flags].concat());
         assert_eq!(found.code, Some(1), "{found:?}");
         assert!(found.stdout.contains(wanted), "{found:?}");
     }
 }
 
 #[test]
-fn doubtful_settings_are_warned_about() {
-    let agent = Plan::new(Kind::Fyrd, "runs").start();
-    let folder = tempfile::tempdir().unwrap();
+fn questionable_settings_cause_warnings() {
+    let agent = AgentBuilder::new(Kind::Fyrd, "runs").start();
+    let directory = tempfile::tempdir().unwrap();
     let bind = format!("-bind={}", agent.address());
     let rpc = format!("-rpc-addr=0.0.0.0:{}", agent.rpc_port());
+
     let found = validate(
-        folder.path(),
+        directory.path(),
         &[
             &bind,
             &rpc,
@@ -203,6 +207,7 @@ fn doubtful_settings_are_warned_about() {
             "-via=127.0.0.1:99999",
         ],
     );
+
     assert_eq!(found.code, Some(0), "{found:?}");
     let found = lines(&found);
     for wanted in [
@@ -220,16 +225,21 @@ fn doubtful_settings_are_warned_about() {
     }
 }
 
-/// Users forget such files, and folders do not show them.
+/// Users forget such files, and directory listings hide them.
 #[test]
-fn errors_name_the_hidden_files_that_count() {
-    let folder = tempfile::tempdir().unwrap();
-    fs::write(folder.path().join(".old.json"), r#"{"encrypt_key": "no"}"#).unwrap();
+fn errors_name_the_hidden_files_that_were_read() {
+    let directory = tempfile::tempdir().unwrap();
+    fs::write(directory.path().join(".old.json"), r#"{"encrypt_key": "no"}"#).unwrap();
     let flags = ["-config-dir=.", "-bind=127.0.0.1:0", "-rpc-addr=127.0.0.1:0"];
     let wanted = "illegal base64 data at input byte 0\nReading hidden file '.old.json'\n";
-    let found = validate(folder.path(), &flags);
+
+    let found = validate(directory.path(), &flags);
     assert!(found.stdout.contains(wanted), "{found:?}");
-    let launcher = ["env".to_owned(), format!("--chdir={}", folder.path().display())];
+
+    let launcher = [
+        "env".to_owned(),
+        format!("--chdir={}", directory.path().display()),
+    ];
     let started = Kind::Fyrd.run_with(&[&["agent"], &flags[..]].concat(), &launcher, &[]);
     assert_eq!(started.code, Some(1), "{started:?}");
     assert!(
@@ -239,9 +249,9 @@ fn errors_name_the_hidden_files_that_count() {
 }
 
 #[test]
-fn words_and_wrong_flags_are_mistakes() {
-    let folder = tempfile::tempdir().unwrap();
-    for (words, wanted) in [
+fn stray_arguments_and_invalid_flags_are_errors() {
+    let directory = tempfile::tempdir().unwrap();
+    for (args, wanted) in [
         (["-bind=127.0.0.1:0", "tag"], "error: 'tag' is not a flag"),
         (
             ["-bind=127.0.0.1:0", "-retry-interval=5"],
@@ -249,18 +259,18 @@ fn words_and_wrong_flags_are_mistakes() {
         ),
         (["-bind=127.0.0.1:0", "-encrypt="], "error: -encrypt is empty"),
     ] {
-        let found = validate(folder.path(), &words);
+        let found = validate(directory.path(), &args);
         assert!(found.stdout.starts_with(wanted), "{found:?}");
         assert_eq!(found.code, Some(1));
     }
 }
 
 #[test]
-fn what_only_the_node_refuses_is_reported() {
-    let folder = tempfile::tempdir().unwrap();
+fn oversized_tags_are_reported() {
+    let directory = tempfile::tempdir().unwrap();
     let tag = format!("-tag=role={}", "x".repeat(600));
     let found = validate(
-        folder.path(),
+        directory.path(),
         &["-bind=127.0.0.1:0", "-rpc-addr=127.0.0.1:0", &tag],
     );
     assert_eq!(found.code, Some(1), "{found:?}");
@@ -276,8 +286,8 @@ fn what_only_the_node_refuses_is_reported() {
 /// does: null, keys in other cases, and numbers with a fraction.
 #[test]
 #[ignore = "tools"]
-fn the_schema_and_the_agent_refuse_the_same() {
-    const CHECK: &str = "import json, jsonschema, sys
+fn the_schema_and_the_agent_reject_the_same_configs() {
+    const VALIDATOR_SCRIPT: &str = "import json, jsonschema, sys
 folder = sys.argv[1]
 schema = json.load(open(folder + '/schema'))
 jsonschema.Draft202012Validator.check_schema(schema)
@@ -314,23 +324,26 @@ print(json.dumps([valid(config) for config in json.load(open(folder + '/configs'
         (json!({"leave_on_terminate": "yes"}), false),
         (json!({"start_join": "a"}), false),
     ];
-    let folder = tempfile::tempdir().unwrap();
+
+    let directory = tempfile::tempdir().unwrap();
     let schema = Kind::Fyrd.run(&["validate", "-schema"]).success();
     let configs: Vec<_> = table.iter().map(|(config, _)| config).collect();
-    fs::write(folder.path().join("schema"), schema).unwrap();
+    fs::write(directory.path().join("schema"), schema).unwrap();
     fs::write(
-        folder.path().join("configs"),
+        directory.path().join("configs"),
         serde_json::to_vec(&configs).unwrap(),
     )
     .unwrap();
-    let judged = tool("python3")
-        .args(["-c", CHECK, folder.path().to_str().unwrap()])
+
+    let verdicts = tool("python3")
+        .args(["-c", VALIDATOR_SCRIPT, directory.path().to_str().unwrap()])
         .stderr(Stdio::inherit())
         .output()
         .expect("python3 runs");
-    let judged: Vec<bool> = serde_json::from_slice(&judged.stdout).expect("a judgement of each");
-    for ((config, is_valid), judged) in table.iter().zip(judged) {
-        assert_eq!(judged, *is_valid, "{config}");
+    let verdicts: Vec<bool> = serde_json::from_slice(&verdicts.stdout).expect("a judgement of each");
+
+    for ((config, is_valid), verdicts) in table.iter().zip(verdicts) {
+        assert_eq!(verdicts, *is_valid, "{config}");
         let decoded = fyrd_agent::daemon::config::decode::decode(config.to_string().as_bytes());
         assert_eq!(decoded.is_ok(), *is_valid, "{config}: {decoded:?}");
     }
@@ -338,16 +351,17 @@ print(json.dumps([valid(config) for config in json.load(open(folder + '/configs'
 
 #[test]
 fn validate_says_on_stderr_that_it_has_read_no_file() {
-    let folder = tempfile::tempdir().unwrap();
-    fs::write(folder.path().join("a.json"), "{}").unwrap();
-    let plain = validate(folder.path(), &["-bind=127.0.0.1:0", "-rpc-addr=127.0.0.1:0"]);
+    let directory = tempfile::tempdir().unwrap();
+    fs::write(directory.path().join("a.json"), "{}").unwrap();
+    let plain = validate(directory.path(), &["-bind=127.0.0.1:0", "-rpc-addr=127.0.0.1:0"]);
     assert!(
         plain.stderr.starts_with("No configuration file was read"),
         "{plain:?}"
     );
     assert!(plain.stderr.contains("fyrd validate -config-dir=/etc/fyrd"));
+
     let with_file = validate(
-        folder.path(),
+        directory.path(),
         &[
             "-bind=127.0.0.1:0",
             "-rpc-addr=127.0.0.1:0",
@@ -360,7 +374,7 @@ fn validate_says_on_stderr_that_it_has_read_no_file() {
 
 #[test]
 fn handlers_that_would_miss_a_new_address_are_warned_about() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     for (events, warns) in [
         (["member-join,member-leave", "user"], true),
         (["member-join", "member-update"], false),
@@ -369,7 +383,7 @@ fn handlers_that_would_miss_a_new_address_are_warned_about() {
     ] {
         let [first, second] = events.map(|events| format!("-event-handler={events}=true"));
         let flags = ["-bind=127.0.0.1:0", "-rpc-addr=127.0.0.1:0", &first, &second];
-        let found = validate(folder.path(), &flags).success();
+        let found = validate(directory.path(), &flags).success();
         assert_eq!(
             found.contains("none takes member-update"),
             warns,

@@ -1,33 +1,35 @@
-//! The owner of an agent's files if root runs it by hand in a service's folder.
+//! The owner of an agent's files if root runs it by hand in a service's directory.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, chown};
 use std::path::Path;
 
-use crate::support::{Kind, Plan, TIMEOUT, eventually};
+use crate::support::{AgentBuilder, Kind, TIMEOUT, eventually};
 
-const SERVICE: u32 = 12345;
+const SERVICE_UID: u32 = 12345;
 
-fn owners(path: &Path, found: &mut Vec<(u32, String)>) {
+fn collect_owners(path: &Path, found: &mut Vec<(u32, String)>) {
     found.push((
         fs::symlink_metadata(path).unwrap().uid(),
         path.display().to_string(),
     ));
     if path.is_dir() {
         for entry in fs::read_dir(path).unwrap() {
-            owners(&entry.unwrap().path(), found);
+            collect_owners(&entry.unwrap().path(), found);
         }
     }
 }
 
 #[test]
 fn snapshot_and_log_belong_to_the_service_even_if_root_runs_the_agent() {
-    let folder = tempfile::tempdir().unwrap();
-    // Without root, all belongs to the user of this test.
-    let _ = chown(folder.path(), Some(SERVICE), Some(SERVICE));
-    let owner = fs::metadata(folder.path()).unwrap().uid();
-    let (snapshot, log) = (folder.path().join("snapshot"), folder.path().join("log"));
-    let mut agent = Plan::new(Kind::Fyrd, "a")
+    let directory = tempfile::tempdir().unwrap();
+    // Without root this fails, and all files belong to the test's user.
+    let _ = chown(directory.path(), Some(SERVICE_UID), Some(SERVICE_UID));
+    let owner = fs::metadata(directory.path()).unwrap().uid();
+    let snapshot = directory.path().join("snapshot");
+    let log = directory.path().join("log");
+
+    let mut agent = AgentBuilder::new(Kind::Fyrd, "a")
         .arg(format!("-snapshot={}", snapshot.display()))
         .arg(format!("-log-file={}", log.display()))
         .start();
@@ -40,19 +42,22 @@ fn snapshot_and_log_belong_to_the_service_even_if_root_runs_the_agent() {
         }
     });
     agent.kill();
-    // Files that root has left there are handed over, but a hard link must not give the service a file from elsewhere.
-    let elsewhere = folder.path().join("elsewhere");
+
+    // The agent chowns files that root left there, but a hard link must not give the service a file from elsewhere.
+    let elsewhere = directory.path().join("elsewhere");
     fs::write(snapshot.join("left by root"), "").unwrap();
     fs::write(&elsewhere, "").unwrap();
     let author = fs::metadata(&elsewhere).unwrap().uid();
     fs::hard_link(&elsewhere, snapshot.join("link")).unwrap();
+
     agent.restart();
     agent.kill();
     assert_eq!(fs::metadata(&elsewhere).unwrap().uid(), author);
     fs::remove_file(snapshot.join("link")).unwrap();
+
     let mut found = Vec::new();
-    owners(&snapshot, &mut found);
-    owners(&log, &mut found);
+    collect_owners(&snapshot, &mut found);
+    collect_owners(&log, &mut found);
     found.retain(|(uid, _)| *uid != owner);
     assert_eq!(found, []);
 }

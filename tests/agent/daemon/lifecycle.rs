@@ -1,22 +1,22 @@
-//! The start and end of an agent, as service managers and scripts see it: signals, exit codes, output.
+//! Agent startup and shutdown, as service managers and scripts see them: signals, exit codes and output.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read};
 use std::process::{Child, ChildStdout, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::support::{Kind, Plan, TIMEOUT};
+use crate::support::{AgentBuilder, Kind, TIMEOUT};
 
 /// An agent that is killed when the test is over.
 struct Agent {
     child: Child,
     out: BufReader<ChildStdout>,
-    said: String,
+    output: String,
     rpc: String,
 }
 
 impl Agent {
-    /// Starts one and waits until it runs.
+    /// Starts an agent, and waits until startup is complete.
     fn start(flags: &[&str]) -> Agent {
         let mut agent = Agent::spawn(flags);
         agent.wait_for("Log data will now stream in as it occurs:");
@@ -36,18 +36,22 @@ impl Agent {
         Agent {
             child,
             out,
-            said: String::new(),
+            output: String::new(),
             rpc,
         }
     }
 
-    /// Reads lines until one holds the text.
+    /// Reads output until a line contains `text`.
     fn wait_for(&mut self, text: &str) {
         loop {
             let mut line = String::new();
             let len = self.out.read_line(&mut line).unwrap();
-            assert!(len > 0, "the agent ended before it said {text:?}:\n{}", self.said);
-            self.said.push_str(&line);
+            assert!(
+                len > 0,
+                "the agent ended before it said {text:?}:\n{}",
+                self.output
+            );
+            self.output.push_str(&line);
             if line.contains(text) {
                 return;
             }
@@ -58,24 +62,24 @@ impl Agent {
         crate::support::signal(self.child.id(), name);
     }
 
-    /// Runs a command against it.
-    fn command(&self, words: &[&str]) -> Output {
+    /// Runs a CLI command against the agent.
+    fn command(&self, args: &[&str]) -> Output {
         let mut command = Command::new(env!("CARGO_BIN_EXE_fyrd"));
         command
-            .arg(words[0])
+            .arg(args[0])
             .arg(format!("-rpc-addr={}", self.rpc))
-            .args(&words[1..])
+            .args(&args[1..])
             .output()
             .unwrap()
     }
 
-    /// Waits for its end: the exit code, and all that it said.
-    fn end(mut self) -> (Option<i32>, String) {
+    /// Waits for the agent to exit. Returns its exit code and all its output.
+    fn wait_for_exit(mut self) -> (Option<i32>, String) {
         let code = wait(&mut self.child);
         let mut rest = String::new();
         self.out.read_to_string(&mut rest).unwrap();
-        self.said.push_str(&rest);
-        (code, std::mem::take(&mut self.said))
+        self.output.push_str(&rest);
+        (code, std::mem::take(&mut self.output))
     }
 }
 
@@ -98,10 +102,10 @@ fn wait(child: &mut Child) -> Option<i32> {
 }
 
 fn free_port() -> u16 {
-    crate::support::port::Port::for_good()
+    crate::support::port::Port::reserve_until_exit()
 }
 
-/// A configuration file in a directory that lives as long as the first value.
+/// Writes a config file. Returns its temporary directory and the flag that loads it.
 fn config(json: &str) -> (tempfile::TempDir, String) {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("c.json");
@@ -110,7 +114,7 @@ fn config(json: &str) -> (tempfile::TempDir, String) {
 }
 
 #[test]
-fn interrupt_leaves_and_terminate_does_not() {
+fn sigint_leaves_and_sigterm_does_not_unless_configured() {
     #[rustfmt::skip]
     let table = [
         ("INT", "interrupt", "{}", 0, true),
@@ -121,23 +125,28 @@ fn interrupt_leaves_and_terminate_does_not() {
     for (signal, name, json, expected, leaves) in table {
         let (_directory, file) = config(json);
         let agent = Agent::start(&[&file]);
+
         agent.signal(signal);
-        let (code, said) = agent.end();
-        assert_eq!(code, Some(expected), "{signal} {json}: {said}");
-        assert!(said.contains(&format!("\n==> Caught signal: {name}\n")), "{said}");
-        assert_eq!(
-            said.contains("==> Gracefully shutting down agent..."),
-            leaves,
-            "{said}"
+        let (code, output) = agent.wait_for_exit();
+
+        assert_eq!(code, Some(expected), "{signal} {json}: {output}");
+        assert!(
+            output.contains(&format!("\n==> Caught signal: {name}\n")),
+            "{output}"
         );
         assert_eq!(
-            said.contains("[WARN] serf: Shutdown without a Leave"),
+            output.contains("==> Gracefully shutting down agent..."),
+            leaves,
+            "{output}"
+        );
+        assert_eq!(
+            output.contains("[WARN] serf: Shutdown without a Leave"),
             !leaves,
-            "{said}"
+            "{output}"
         );
         assert!(
-            said.trim_end().ends_with("[INFO] agent: shutdown complete"),
-            "{said}"
+            output.trim_end().ends_with("[INFO] agent: shutdown complete"),
+            "{output}"
         );
     }
 }
@@ -148,21 +157,21 @@ fn a_second_signal_cuts_a_leave_short() {
     agent.signal("INT");
     agent.wait_for("Gracefully shutting down agent...");
     agent.signal("INT");
-    assert_eq!(agent.end().0, Some(1));
+    assert_eq!(agent.wait_for_exit().0, Some(1));
 }
 
 #[test]
-fn other_signals_do_not_end_the_agent() {
+fn sighup_sigusr_and_sigpipe_do_not_stop_the_agent() {
     let mut agent = Agent::start(&[]);
     for signal in ["HUP", "USR1", "USR2", "PIPE"] {
         agent.signal(signal);
     }
     agent.wait_for("Configuration reloaded");
     agent.signal("TERM");
-    let (code, said) = agent.end();
+    let (code, output) = agent.wait_for_exit();
     assert_eq!(code, Some(1));
-    assert!(said.contains("==> Caught signal: hangup"), "{said}");
-    assert!(said.contains("==> Reloading configuration..."), "{said}");
+    assert!(output.contains("==> Caught signal: hangup"), "{output}");
+    assert!(output.contains("==> Reloading configuration..."), "{output}");
 }
 
 #[test]
@@ -174,18 +183,19 @@ fn a_leave_by_rpc_ends_the_agent_with_success() {
         "Graceful leave complete\n"
     );
     assert_eq!(leave.status.code(), Some(0));
-    let (code, said) = agent.end();
-    assert_eq!(code, Some(0), "{said}");
+    let (code, output) = agent.wait_for_exit();
+    assert_eq!(code, Some(0), "{output}");
     assert!(
-        said.contains("[INFO] agent: requesting graceful leave from Serf"),
-        "{said}"
+        output.contains("[INFO] agent: requesting graceful leave from Serf"),
+        "{output}"
     );
 }
 
 #[test]
-fn the_banner_is_serfs_and_logs_wait_for_it() {
+fn the_banner_matches_serf_and_precedes_the_log() {
     let key = "-encrypt=HvY8ubRZMgafUOWvrOadwOckVa1wN3QWAo46FVKbVN8=";
     let mut agent = Agent::start(&[key, "-advertise=127.0.0.1:99", "-disable-compression"]);
+
     let expected = format!(
         "==> Starting Serf agent...\n\
          ==> Starting Serf agent RPC...\n\
@@ -202,7 +212,7 @@ fn the_banner_is_serfs_and_logs_wait_for_it() {
          ==> Log data will now stream in as it occurs:\n",
         agent.rpc
     );
-    assert_eq!(agent.said, expected);
+    assert_eq!(agent.output, expected);
     agent.wait_for("[INFO] agent: Serf agent starting");
     agent.wait_for(concat!("[INFO] agent: Fyrd version ", env!("CARGO_PKG_VERSION")));
     agent.wait_for("[INFO] serf: EventMemberJoin: n1 127.0.0.1");
@@ -218,57 +228,60 @@ fn the_encryption_key_can_come_from_the_environment() {
         .spawn()
         .unwrap();
     assert_eq!(wait(&mut child), Some(1));
-    let mut said = String::new();
-    child.stdout.take().unwrap().read_to_string(&mut said).unwrap();
+    let mut output = String::new();
+    child.stdout.take().unwrap().read_to_string(&mut output).unwrap();
     assert_eq!(
-        said,
+        output,
         "==> Invalid encryption key: illegal base64 data at input byte 3\n"
     );
 }
 
 #[test]
-fn a_failed_first_join_ends_the_agent_without_its_log() {
+fn a_failed_initial_join_exits_without_printing_the_log() {
     let port = free_port();
     let agent = Agent::spawn(&[&format!("-join=127.0.0.1:{port}"), "-log-level=trace"]);
-    let (code, said) = agent.end();
+    let (code, output) = agent.wait_for_exit();
     assert_eq!(code, Some(1));
     let refused =
         format!("\t* Failed to join 127.0.0.1: dial tcp 127.0.0.1:{port}: connect: connection refused\n");
     assert!(
-        said.ends_with(&format!(
+        output.ends_with(&format!(
             "==> Joining cluster...(replay: false)\n==> 1 error occurred:\n{refused}\n\n"
         )),
-        "{said}"
+        "{output}"
     );
 }
 
 #[test]
-fn joins_are_retried_as_often_as_allowed() {
+fn joins_are_retried_up_to_retry_max() {
     let port = free_port();
     let agent = Agent::start(&[
         &format!("-retry-join=127.0.0.1:{port}"),
         "-retry-max=1",
         "-retry-interval=1s",
     ]);
-    let (code, said) = agent.end();
-    assert_eq!(code, Some(1), "{said}");
+    let (code, output) = agent.wait_for_exit();
+
+    assert_eq!(code, Some(1), "{output}");
     assert_eq!(
-        said.matches("[INFO] agent: Joining cluster...(replay: false)")
+        output
+            .matches("[INFO] agent: Joining cluster...(replay: false)")
             .count(),
         2,
-        "{said}"
+        "{output}"
     );
     assert_eq!(
-        said.matches("[WARN] agent: Join failed: 1 error occurred, retrying in 1s\n")
+        output
+            .matches("[WARN] agent: Join failed: 1 error occurred, retrying in 1s\n")
             .count(),
         1,
-        "{said}"
+        "{output}"
     );
-    // Each try says once what went wrong.
-    assert_eq!(said.matches("connection refused").count(), 2, "{said}");
+    // Each attempt logs its error once.
+    assert_eq!(output.matches("connection refused").count(), 2, "{output}");
     assert!(
-        said.contains("[ERR] agent: maximum retry join attempts made, exiting"),
-        "{said}"
+        output.contains("[ERR] agent: maximum retry join attempts made, exiting"),
+        "{output}"
     );
 }
 
@@ -292,6 +305,7 @@ fn changed_tags_are_kept_in_the_tags_file() {
     let flag = format!("-tags-file={}", path.display());
     let agent = Agent::start(&[&flag]);
     assert!(!path.exists());
+
     assert_eq!(
         agent.command(&["tags", "-set=b=2", "-set=a=1"]).status.code(),
         Some(0)
@@ -304,12 +318,14 @@ fn changed_tags_are_kept_in_the_tags_file() {
         agent.command(&["tags", "-set=a=3", "-delete=b"]).status.code(),
         Some(0)
     );
+
     // Too large a change is refused, and not kept.
     let large = agent.command(&["tags", &format!("-set=a={}", "x".repeat(600))]);
     assert_eq!(
         String::from_utf8_lossy(&large.stdout),
         "Error setting tags: Encoded length of tags exceeds limit of 512 bytes\n"
     );
+
     drop(agent);
     let mut agent = Agent::start(&[&flag]);
     agent.wait_for(&format!(
@@ -324,25 +340,27 @@ fn changed_tags_are_kept_in_the_tags_file() {
 fn a_closed_output_loses_lines_but_does_not_end_the_agent() {
     let mut agent = Agent::start(&["-log-level=trace"]);
     close_output(&mut agent);
-    // Each client that is accepted is worth a line, which has nowhere to go.
+
+    // Each accepted client causes a log line, which cannot be written.
     for _ in 0..3 {
         assert_eq!(agent.command(&["members"]).status.code(), Some(0));
     }
+
     let mut monitor = Command::new(env!("CARGO_BIN_EXE_fyrd"))
         .args(["monitor", &format!("-rpc-addr={}", agent.rpc)])
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
-    let mut told = BufReader::new(monitor.stdout.take().unwrap()).lines();
+    let mut monitor_lines = BufReader::new(monitor.stdout.take().unwrap()).lines();
     let lost = "[WARN] agent: Failed to write the log, so lines are being lost: broken pipe";
-    assert!(told.any(|line| line.unwrap().ends_with(lost)));
+    assert!(monitor_lines.any(|line| line.unwrap().ends_with(lost)));
     monitor.kill().unwrap();
     monitor.wait().unwrap();
 }
 
-/// Signals that Go's runtime ignores do not end the agent, and neither does the limit for the size of files.
+/// Signals that Go's runtime ignores do not stop the agent, and neither does SIGXFSZ.
 #[test]
-fn signals_without_a_meaning_are_ignored() {
+fn unused_signals_are_ignored() {
     let mut agent = Agent::start(&[]);
     let named = [
         "USR2", "PIPE", "ALRM", "VTALRM", "PROF", "IO", "PWR", "XCPU", "XFSZ",
@@ -361,11 +379,11 @@ fn signals_without_a_meaning_are_ignored() {
 #[test]
 fn a_low_file_limit_is_raised_and_limits_the_rpc_clients() {
     let launcher = ["sh", "-c", "ulimit -Sn 100; ulimit -Hn 200; exec \"$0\" \"$@\""].map(str::to_owned);
-    let agent = Plan::new(Kind::Fyrd, "n1").launcher(&launcher).start();
-    agent.says("(rpc_max_clients): the open file limit is 200");
+    let agent = AgentBuilder::new(Kind::Fyrd, "n1").launcher(&launcher).start();
+    agent.wait_for_log("(rpc_max_clients): the open file limit is 200");
 }
 
-/// Replaces the reading end by one that says nothing, which closes the real one.
+/// Closes the read end of the agent's stdout by replacing it with an empty pipe.
 fn close_output(agent: &mut Agent) {
     let mut silent = Command::new("true").stdout(Stdio::piped()).spawn().unwrap();
     agent.out = BufReader::new(silent.stdout.take().unwrap());

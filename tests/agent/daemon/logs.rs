@@ -1,32 +1,33 @@
-//! The log in its forms: text, JSON, journald's, a file of its own; and what it says.
+//! Log formats and destinations (text, JSON, journald, a file), and what is logged.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 
 use serde_json::Value;
 
-use crate::support::{Agent, KEY_32, Kind, Plan, until};
+use crate::support::{Agent, AgentBuilder, KEY_32, Kind, until};
 
-fn objects(text: &str) -> Vec<Value> {
+fn parse_json_lines(text: &str) -> Vec<Value> {
     let parse = |line: &str| serde_json::from_str(line).unwrap_or_else(|error| panic!("{error}: {line}"));
     text.lines().map(parse).collect()
 }
 
-fn says(objects: &[Value], component: &str, message: &str) -> bool {
+fn has_entry(objects: &[Value], component: &str, message: &str) -> bool {
     objects.iter().any(|object| {
         object["component"] == component && object["message"].as_str().unwrap().contains(message)
     })
 }
 
 #[test]
-fn a_log_in_json_has_an_object_a_line_and_nothing_else() {
-    let mut agent = Plan::new(Kind::Fyrd, "a").arg("-log-format=json").start();
+fn a_json_log_has_exactly_one_object_per_line() {
+    let mut agent = AgentBuilder::new(Kind::Fyrd, "a").arg("-log-format=json").start();
     agent.signal("HUP");
-    agent.says("Reloading configuration...");
+    agent.wait_for_log("Reloading configuration...");
     agent.cli(&["event", "deploy", "now"]).success();
     agent.signal("INT");
-    assert_eq!(agent.ended(), Some(0));
-    let objects = objects(&agent.log());
+    assert_eq!(agent.wait_for_exit(), Some(0));
+
+    let objects = parse_json_lines(&agent.log());
     for (component, message) in [
         ("serf", "EventMemberJoin: a 127.0.0.1"),
         ("agent", "Serf agent running!"),
@@ -36,7 +37,7 @@ fn a_log_in_json_has_an_object_a_line_and_nothing_else() {
             "Configuration reloaded: no reloadable setting has changed",
         ),
     ] {
-        assert!(says(&objects, component, message), "{message}: {objects:#?}");
+        assert!(has_entry(&objects, component, message), "{message}: {objects:#?}");
     }
     for object in objects {
         chrono::DateTime::parse_from_rfc3339(object["time"].as_str().unwrap()).unwrap();
@@ -45,21 +46,21 @@ fn a_log_in_json_has_an_object_a_line_and_nothing_else() {
             "{object}"
         );
     }
-    let ended = Plan::new(Kind::Fyrd, "b")
+
+    let exit = AgentBuilder::new(Kind::Fyrd, "b")
         .arg("-log-format=yaml")
         .try_start()
         .unwrap_err();
     assert!(
-        ended
-            .output
+        exit.output
             .contains("Invalid log format: 'yaml'. It must be text or json"),
-        "{ended:?}"
+        "{exit:?}"
     );
 }
 
 #[test]
-fn a_log_file_can_be_moved_away() {
-    let agent = Plan::new(Kind::Fyrd, "a").arg("-log-file=log").start();
+fn sighup_reopens_a_rotated_log_file() {
+    let agent = AgentBuilder::new(Kind::Fyrd, "a").arg("-log-file=log").start();
     until("the file has the log", || {
         agent
             .read("log")
@@ -70,6 +71,7 @@ fn a_log_file_can_be_moved_away() {
         0,
         "others may read it"
     );
+
     fs::rename(agent.file("log"), agent.file("log.1")).unwrap();
     agent.signal("HUP");
     until("the file is opened anew", || {
@@ -80,30 +82,32 @@ fn a_log_file_can_be_moved_away() {
         "{}",
         agent.read("log")
     );
-    let ended = Plan::new(Kind::Fyrd, "b")
+
+    let exit = AgentBuilder::new(Kind::Fyrd, "b")
         .arg("-log-file=none/log")
         .try_start()
         .unwrap_err();
     let expected = "Error opening log file: open none/log: no such file or directory";
-    assert!(ended.output.contains(expected), "{ended:?}");
+    assert!(exit.output.contains(expected), "{exit:?}");
 }
 
-/// An agent whose output is this file, with variables that say that journald reads it.
+/// Redirects the output to a file, and sets `JOURNAL_STREAM` so that the agent takes it for journald.
 #[test]
-fn journald_gets_levels_and_no_second_time() {
+fn journald_output_has_priorities_and_no_timestamps() {
     let script = "exec >journal; export JOURNAL_STREAM=$(stat -L -c %d:%i /proc/$$/fd/1); exec \"$@\"";
     let launcher = ["sh", "-c", script, "sh"].map(str::to_owned);
-    // The output is elsewhere, so the open RPC port shows that the agent runs.
-    let folder = tempfile::tempdir().unwrap();
+    // The output is redirected, so the test starts the process itself and polls the file.
+    let directory = tempfile::tempdir().unwrap();
     let port = crate::support::port::Port::reserve();
     let child = std::process::Command::new(&launcher[0])
         .args(&launcher[1..])
         .args([Kind::Fyrd.program(), "agent", "-node=a", "-bind=127.0.0.1:0"])
         .arg(format!("-rpc-addr=127.0.0.1:{}", port.number()))
-        .current_dir(&folder)
+        .current_dir(&directory)
         .spawn();
-    let _agent = Ends(child.unwrap());
-    let read = || fs::read_to_string(folder.path().join("journal")).unwrap_or_default();
+    let _agent = KillOnDrop(child.unwrap());
+
+    let read = || fs::read_to_string(directory.path().join("journal")).unwrap_or_default();
     until("the journal has the log", || {
         read().contains("\n<6>serf: EventMemberJoin: a 127.0.0.1\n")
     });
@@ -116,17 +120,18 @@ fn journald_gets_levels_and_no_second_time() {
 
 #[test]
 fn the_journal_has_advice_after_a_failed_start() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let script = "exec >journal 2>&1; export JOURNAL_STREAM=$(stat -L -c %d:%i /proc/$$/fd/1); exec \"$@\"";
     let fails_with = |flag: &str| {
         let status = std::process::Command::new("sh")
             .args(["-c", script, "sh", Kind::Fyrd.program(), "agent"])
             .args(["-bind=127.0.0.1:0", "-rpc-addr=127.0.0.1:0", flag])
-            .current_dir(&folder)
+            .current_dir(&directory)
             .status();
         assert_eq!(status.unwrap().code(), Some(1), "{flag}");
-        fs::read_to_string(folder.path().join("journal")).unwrap()
+        fs::read_to_string(directory.path().join("journal")).unwrap()
     };
+
     for (flag, advice) in [
         (
             "-keyring-file=none",
@@ -142,10 +147,10 @@ fn the_journal_has_advice_after_a_failed_start() {
     }
 }
 
-/// Ends a process, also when the test fails.
-struct Ends(std::process::Child);
+/// Kills a process on drop, even if the test fails.
+struct KillOnDrop(std::process::Child);
 
-impl Drop for Ends {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -159,11 +164,12 @@ fn warnings(agent: &Agent) -> Vec<String> {
 }
 
 #[test]
-fn a_start_warns_only_about_open_ports() {
-    let closed = Plan::new(Kind::Fyrd, "a").key(Some(KEY_32)).start();
+fn startup_warns_only_about_unprotected_ports() {
+    let closed = AgentBuilder::new(Kind::Fyrd, "a").key(Some(KEY_32)).start();
     assert_eq!(warnings(&closed), [""; 0]);
+
     let port = crate::support::port::Port::reserve();
-    let open = Plan::new(Kind::Fyrd, "b")
+    let open = AgentBuilder::new(Kind::Fyrd, "b")
         .arg(format!("-rpc-addr=0.0.0.0:{}", port.number()))
         .start();
     let warned = warnings(&open);
@@ -184,35 +190,37 @@ fn a_start_warns_only_about_open_ports() {
 
 #[test]
 fn a_reload_names_applied_and_postponed_changes() {
-    let agent = Plan::new(Kind::Fyrd, "a")
+    let agent = AgentBuilder::new(Kind::Fyrd, "a")
         .with_file("a.json", r#"{"tags": {"a": "1"}, "rpc_auth": "before"}"#)
         .arg("-config-file=a.json")
         .start();
+
     agent.write(
         "a.json",
         r#"{"tags": {"a": "2"}, "log_level": "debug", "rpc_auth": "hidden", "snapshot_path": "s"}"#,
     );
     agent.signal("HUP");
-    agent.says("Configuration reloaded, applied: log_level, tags");
+    agent.wait_for_log("Configuration reloaded, applied: log_level, tags");
     for key in ["rpc_auth", "snapshot_path"] {
-        agent.says(&format!("'{key}' has changed in the configuration"));
+        agent.wait_for_log(&format!("'{key}' has changed in the configuration"));
     }
     assert!(!agent.log().contains("hidden"), "{}", agent.log());
 }
 
 #[test]
 fn a_failing_handler_is_logged_with_its_output() {
-    let agent = Plan::new(Kind::Fyrd, "a")
+    let agent = AgentBuilder::new(Kind::Fyrd, "a")
         .with_file("plain.txt", "")
         .args([
             "-event-handler=user:a=echo first; echo 'disk full' >&2; exit 3",
             "-event-handler=user:b=./nosuch.sh",
         ])
         .start();
+
     agent.cli(&["event", "a"]).success();
-    agent.says("exit status 3, output: first | disk full");
+    agent.wait_for_log("exit status 3, output: first | disk full");
     agent.cli(&["event", "b"]).success();
-    agent.says("exit status 127 (not found), output: ");
+    agent.wait_for_log("exit status 127 (not found), output: ");
     let log = agent.log();
     let line = log.lines().find(|line| line.contains("exit status 127")).unwrap();
     assert!(line.contains("not found"), "{line}");

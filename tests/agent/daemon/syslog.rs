@@ -1,6 +1,6 @@
-//! The outputs of log lines: the system's log, and a standard output that may not be read.
+//! Logging to syslog, and to a stdout that nobody reads.
 //!
-//! The test acts as the log daemon, in a mount namespace of its own whose `/dev` is the test's folder.
+//! The test acts as the syslog daemon. The agent runs in a mount namespace whose `/dev` is the test's directory.
 
 use std::io::{BufRead, BufReader, Read};
 use std::os::unix::net::{UnixDatagram, UnixListener};
@@ -12,15 +12,15 @@ use crate::support::port::Port;
 use crate::support::tier::unshare;
 use crate::support::{self, Kind, TIMEOUT, eventually, until};
 
-/// Runs an agent of a kind with `folder` in the place of `/dev`.
-fn command(kind: Kind, folder: &Path, flags: &[&str]) -> Command {
+/// A command that runs an agent with `directory` mounted over `/dev`.
+fn command(kind: Kind, directory: &Path, flags: &[&str]) -> Command {
     let script = "mount --bind \"$0\" /dev && exec \"$@\"";
     let mut command = Command::new("setpriv");
     command
         .args(["--pdeathsig", "KILL", "--"])
         .args(unshare("--mount"))
         .args(["sh", "-c", script])
-        .arg(folder)
+        .arg(directory)
         .args([
             kind.program(),
             "agent",
@@ -33,28 +33,29 @@ fn command(kind: Kind, folder: &Path, flags: &[&str]) -> Command {
     command
 }
 
-struct Running(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Running {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-fn start(kind: Kind, folder: &Path, rpc: &Port, flags: &[&str]) -> Running {
+fn start(kind: Kind, directory: &Path, rpc: &Port, flags: &[&str]) -> KillOnDrop {
     let rpc = format!("-rpc-addr=127.0.0.1:{}", rpc.number());
-    let mut command = command(kind, folder, flags);
-    let out = std::fs::File::create(folder.join("out")).unwrap();
+    let mut command = command(kind, directory, flags);
+    let out = std::fs::File::create(directory.join("out")).unwrap();
     command.arg(rpc).stdout(out);
-    Running(command.spawn().unwrap())
+    KillOnDrop(command.spawn().unwrap())
 }
 
-/// Waits until the agent has started. Before that, Serf does not listen to signals yet, and dies of them
-/// without a word. It begins to right after its last words, so that it does once it has answered a command.
-fn await_start(kind: Kind, folder: &Path, rpc: &Port) {
+/// Waits until the agent handles signals. Serf installs its handlers just after printing the banner, so they are in
+/// place once it has answered a command. An earlier signal would kill it silently.
+fn await_start(kind: Kind, directory: &Path, rpc: &Port) {
     until("the agent says that it runs", || {
-        std::fs::read_to_string(folder.join("out")).is_ok_and(|out| out.contains("Log data will now stream"))
+        std::fs::read_to_string(directory.join("out"))
+            .is_ok_and(|out| out.contains("Log data will now stream"))
     });
     let info = kind.run(&["info", &format!("-rpc-addr=127.0.0.1:{}", rpc.number())]);
     assert_eq!(info.code, Some(0), "{info:?}");
@@ -76,25 +77,27 @@ fn receive(daemon: &UnixDatagram, text: &str) -> String {
 
 #[test]
 #[ignore = "namespaces"]
-fn records_are_those_of_serf() {
+fn syslog_records_match_serf() {
     let (_keep, settings) = config(r#"{"syslog_facility":"daemon"}"#);
     for kind in [Kind::Serf, Kind::Fyrd] {
-        let folder = tempfile::tempdir().unwrap();
-        let daemon = UnixDatagram::bind(folder.path().join("log")).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let daemon = UnixDatagram::bind(directory.path().join("log")).unwrap();
         let rpc = Port::reserve();
-        let agent = start(kind, folder.path(), &rpc, &[&settings]);
+        let agent = start(kind, directory.path(), &rpc, &[&settings]);
         let pid = agent.0.id();
+
         let record = receive(&daemon, "EventMemberJoin");
-        let form = format!(
+        let pattern = format!(
             r"^<29>[A-Z][a-z][a-z] [ 123]\d \d\d:\d\d:\d\d serf\[{pid}\]: serf: EventMemberJoin: n1 127\.0\.0\.1\n$"
         );
         assert!(
-            regex::Regex::new(&form).unwrap().is_match(&record),
+            regex::Regex::new(&pattern).unwrap().is_match(&record),
             "{kind:?}: {record:?}"
         );
-        await_start(kind, folder.path(), &rpc);
+
+        await_start(kind, directory.path(), &rpc);
         support::signal(pid, "TERM");
-        // The level's number, and the last words before the end.
+        // Check the priority of a warning, and that the last lines before the exit arrive.
         let record = receive(&daemon, "Shutdown without a Leave");
         assert!(record.starts_with("<28>"), "{kind:?}: {record:?}");
         receive(&daemon, "shutdown complete");
@@ -103,17 +106,18 @@ fn records_are_those_of_serf() {
 
 #[test]
 #[ignore = "namespaces"]
-fn the_level_filters() {
-    let folder = tempfile::tempdir().unwrap();
-    let daemon = UnixDatagram::bind(folder.path().join("log")).unwrap();
+fn the_log_level_filters_syslog_records() {
+    let directory = tempfile::tempdir().unwrap();
+    let daemon = UnixDatagram::bind(directory.path().join("log")).unwrap();
     let rpc = Port::reserve();
     let agent = start(
         Kind::Fyrd,
-        folder.path(),
+        directory.path(),
         &rpc,
         &["-log-level=warn", "-encrypt=AAECAwQFBgcICQoLDA0ODw=="],
     );
-    await_start(Kind::Fyrd, folder.path(), &rpc);
+    await_start(Kind::Fyrd, directory.path(), &rpc);
+
     support::signal(agent.0.id(), "TERM");
     let mut buffer = [0; 4096];
     daemon.set_read_timeout(Some(TIMEOUT)).unwrap();
@@ -128,22 +132,25 @@ fn the_level_filters() {
 
 #[test]
 #[ignore = "namespaces"]
-fn a_restarted_daemon_is_found_again_and_a_stream_will_do() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("log");
+fn syslog_supports_stream_sockets_and_reconnects() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("log");
     let daemon = UnixListener::bind(&path).unwrap();
     let rpc = Port::reserve();
-    let _agent = start(Kind::Fyrd, folder.path(), &rpc, &["-log-level=debug"]);
+    let _agent = start(Kind::Fyrd, directory.path(), &rpc, &["-log-level=debug"]);
+
     let (stream, _) = daemon.accept().unwrap();
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     let mut lines = BufReader::new(stream).lines();
     let first = lines.next().unwrap().unwrap();
     assert!(first.contains(": agent: Serf agent starting"), "{first}");
+
     drop((lines, daemon));
     std::fs::remove_file(&path).unwrap();
     let daemon = UnixDatagram::bind(&path).unwrap();
     daemon.set_nonblocking(true).unwrap();
-    // Each command is a line of the log; one of them finds the way to the new daemon.
+
+    // Each command logs a line, and one of these triggers the reconnect.
     let mut buffer = [0; 4096];
     eventually("a record comes to the new daemon", TIMEOUT, || {
         let info = Kind::Fyrd.run(&["info", &format!("-rpc-addr=127.0.0.1:{}", rpc.number())]);
@@ -161,14 +168,15 @@ fn a_restarted_daemon_is_found_again_and_a_stream_will_do() {
 
 #[test]
 #[ignore = "namespaces"]
-fn errors_are_serfs() {
-    let folder = tempfile::tempdir().unwrap();
+fn syslog_setup_errors_match_serf() {
+    let directory = tempfile::tempdir().unwrap();
     let (_keep, bad) = config(r#"{"syslog_facility":"LOCAL8"}"#);
     let (_keep2, bad_level) = config(r#"{"syslog_facility":"LOCAL8","log_level":"foo"}"#);
     let run = |kind: Kind, flags: &[&str]| -> (Option<i32>, String) {
-        let Output { status, stdout, .. } = command(kind, folder.path(), flags).output().unwrap();
+        let Output { status, stdout, .. } = command(kind, directory.path(), flags).output().unwrap();
         (status.code(), String::from_utf8(stdout).unwrap())
     };
+
     let table: [(&[&str], &str); 3] = [
         (&[], "==> Syslog setup failed: Unix syslog delivery error\n"),
         (
@@ -191,7 +199,7 @@ fn errors_are_serfs() {
     }
 }
 
-/// The agent writes to a pipe that is not read. It continues to work, and ends on request.
+/// The agent writes to a pipe that nobody reads. It keeps working, and exits on request.
 #[test]
 fn a_stalled_reader_does_not_stop_the_agent() {
     let rpc = Port::reserve();
@@ -203,12 +211,13 @@ fn a_stalled_reader_does_not_stop_the_agent() {
         .spawn()
         .unwrap();
     let mut out = BufReader::new(child.stdout.take().unwrap());
-    let mut agent = Running(child);
+    let mut agent = KillOnDrop(child);
     let mut line = String::new();
     while !line.contains("Log data will now stream in") {
         line.clear();
         assert!(out.read_line(&mut line).unwrap() > 0, "the agent ended");
     }
+
     // Each command makes a line of some 80 bytes, and a pipe holds 64 KiB.
     let deadline = Instant::now() + TIMEOUT;
     for number in 0..1500 {
@@ -219,23 +228,25 @@ fn a_stalled_reader_does_not_stop_the_agent() {
     // On a busy machine, the agent may need long for the connections before this one.
     let info = Kind::Fyrd.run(&["info", &addr, "-rpc-timeout=0"]);
     assert_eq!(info.code, Some(0), "{info:?}");
+
     support::signal(agent.0.id(), "TERM");
-    // The agent ends although its output is not read.
+    // The agent exits even though its output is blocked.
     let code = eventually("the agent ends", Duration::from_secs(20), || {
         agent.0.try_wait().unwrap().ok_or_else(|| "it runs".to_string())
     });
     assert_eq!(code.code(), Some(1));
+
     let mut rest = String::new();
     out.read_to_string(&mut rest).unwrap();
-    // The pipe was full, or this would have shown nothing.
+    // Some lines must be missing, or the pipe never filled up and the test proves nothing.
     let shown = rest.matches("Accepted client").count();
     assert!((100..1500).contains(&shown), "{shown}");
 }
 
 fn config(json: &str) -> (tempfile::TempDir, String) {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("c.json");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("c.json");
     std::fs::write(&path, json).unwrap();
     let flag = format!("-config-file={}", path.display());
-    (folder, flag)
+    (directory, flag)
 }

@@ -5,39 +5,41 @@ use std::time::Duration;
 
 use fyrd::{NoAnswer, Question};
 
-use crate::library::embedded::{on, wait};
+use crate::library::embedded::{block_on, builder_on};
 use crate::support::port::Port;
-use crate::support::{Agent, Finished, Kind, Plan, TIMEOUT, all_alive, all_see, eventually, until};
+use crate::support::{
+    Agent, AgentBuilder, CommandOutput, Kind, TIMEOUT, eventually, until, wait_all_alive, wait_for_statuses,
+};
 
 /// Longer than a test may take, so a query with it must end early.
-const NEVER: &str = "-timeout=30m";
+const LONG_TIMEOUT: &str = "-timeout=30m";
 
 /// A cluster in which each member has a handler for the query `q`, unless its script is empty.
 fn cluster(members: &[(&str, &str)]) -> Vec<Agent> {
     let mut agents: Vec<Agent> = Vec::new();
     for (name, script) in members {
         let handler = (!script.is_empty()).then(|| format!("-event-handler=query:q={script}"));
-        let mut plan = Plan::new(Kind::Fyrd, name).args(handler);
+        let mut builder = AgentBuilder::new(Kind::Fyrd, name).args(handler);
         if *name == "slow" {
-            plan = plan
+            builder = builder
                 .with_file("slow.json", r#"{"handler_timeout": "100ms"}"#)
                 .arg("-config-file=slow.json");
         }
         agents.push(match agents.first() {
-            Some(seed) => plan.join(seed).start(),
-            None => plan.start(),
+            Some(seed) => builder.join(seed).start(),
+            None => builder.start(),
         });
     }
-    all_alive(&agents.iter().collect::<Vec<_>>());
+    wait_all_alive(&agents.iter().collect::<Vec<_>>());
     agents
 }
 
-fn query(agent: &Agent, flags: &[&str]) -> Finished {
-    agent.cli_of(Kind::Fyrd, &[&["query", "-no-ack"], flags, &["q"]].concat())
+fn query(agent: &Agent, flags: &[&str]) -> CommandOutput {
+    agent.cli_as(Kind::Fyrd, &[&["query", "-no-ack"], flags, &["q"]].concat())
 }
 
 /// Repeats a query until its stderr is as expected: on a busy machine, a member may be late.
-fn query_until(agent: &Agent, flags: &[&str], stderr: &str) -> Finished {
+fn query_until(agent: &Agent, flags: &[&str], stderr: &str) -> CommandOutput {
     eventually("the query names the members", TIMEOUT, || {
         let finished = query(agent, flags);
         if finished.stderr == stderr {
@@ -59,11 +61,12 @@ fn each_member_without_a_response_is_listed_with_its_reason() {
         ("large", "head -c 2000000 /dev/zero"),
     ]);
     let asker = &agents[0];
+
     let reasons = "No response (exit status 3): bad\nNo response (handler timed out): slow\n\
                    No response (no handler): bare\nNo response (no output): mute\n\
                    No response (response too large): large\n";
     let failure = format!("{reasons}Error: got 1 of 6 required responses\n");
-    let json = query_until(asker, &[NEVER, "-require=all", "-format=json"], &failure);
+    let json = query_until(asker, &[LONG_TIMEOUT, "-require=all", "-format=json"], &failure);
     let parsed: serde_json::Value = serde_json::from_str(&json.stdout).unwrap();
     assert_eq!(
         (json.code, &parsed["Missing"]["bad"]),
@@ -76,7 +79,7 @@ fn each_member_without_a_response_is_listed_with_its_reason() {
     assert_eq!(waited.success(), stdout);
     assert_eq!(query(asker, &["-timeout=300ms"]).stderr, "");
     assert!(
-        !query(asker, &[NEVER, "-wait=1", "-format=json"])
+        !query(asker, &[LONG_TIMEOUT, "-wait=1", "-format=json"])
             .success()
             .contains("Missing")
     );
@@ -90,18 +93,18 @@ fn each_member_without_a_response_is_listed_with_its_reason() {
         (&["-require="], 1),
     ] {
         assert_eq!(
-            query(asker, &[&[NEVER], flags].concat()).code,
+            query(asker, &[&[LONG_TIMEOUT], flags].concat()).code,
             Some(code),
             "{flags:?}"
         );
     }
 
     let port = Port::reserve();
-    let library = wait(on(&port, "library").join([asker.address()]).start()).unwrap();
+    let library = block_on(builder_on(&port, "library").join([asker.address()]).start()).unwrap();
     eventually("the library has the same reasons", TIMEOUT, || {
         let question = Question::new("q").member("bad").member("bare").member("good");
-        let mut answers = wait(library.query(question.timeout(Duration::from_millis(500)))).unwrap();
-        while wait(answers.next()).is_some() {}
+        let mut answers = block_on(library.query(question.timeout(Duration::from_millis(500)))).unwrap();
+        while block_on(answers.next()).is_some() {}
         let reasons: Vec<_> = answers.reasons().collect();
         let expected = [("bad", NoAnswer::ExitStatus(3)), ("bare", NoAnswer::NoHandler)];
         (reasons == expected).then_some(()).ok_or(format!("{reasons:?}"))
@@ -109,29 +112,31 @@ fn each_member_without_a_response_is_listed_with_its_reason() {
 }
 
 #[test]
-fn all_fails_for_a_failed_member_without_waiting_for_a_slow_one() {
+fn require_all_fails_early_if_a_member_has_failed() {
     let mut agents = cluster(&[
         ("a", "echo fine"),
         ("b", "while [ -e hang ]; do sleep 0.1; done; echo fine"),
         ("c", ""),
     ]);
     agents[2].kill();
-    all_see(&[&agents[0]], &[("a", "alive"), ("b", "alive"), ("c", "failed")]);
-    assert_eq!(query(&agents[0], &[NEVER, "-require=2"]).code, Some(0));
+    wait_for_statuses(&[&agents[0]], &[("a", "alive"), ("b", "alive"), ("c", "failed")]);
+    assert_eq!(query(&agents[0], &[LONG_TIMEOUT, "-require=2"]).code, Some(0));
+
     agents[1].write("hang", "");
     let stderr = "No response (member failed): c\nNo response (still running): b\nError: got 1 of 3 required responses\n";
     assert_eq!(
-        query_until(&agents[0], &[NEVER, "-require=all"], stderr).code,
+        query_until(&agents[0], &[LONG_TIMEOUT, "-require=all"], stderr).code,
         Some(1)
     );
     std::fs::remove_file(agents[1].file("hang")).unwrap();
 }
 
 #[test]
-fn a_member_that_has_left_is_named_and_only_a_number_requires_it() {
+fn a_member_that_left_is_reported_but_not_counted_by_require_all() {
     let agents = cluster(&[("a", "echo fine"), ("b", "echo fine")]);
     agents[1].signal("INT");
-    all_see(&[&agents[0]], &[("a", "alive"), ("b", "left")]);
+    wait_for_statuses(&[&agents[0]], &[("a", "alive"), ("b", "left")]);
+
     for (flags, code, is_named) in [
         (&["-require=all"][..], 0, true),
         (&["-require=2"], 1, true),
@@ -139,7 +144,7 @@ fn a_member_that_has_left_is_named_and_only_a_number_requires_it() {
         (&["-require=all", "-node=b"], 1, false),
         (&["-require=all", "-tag=role=web"], 1, false),
     ] {
-        let finished = query(&agents[0], &[&[NEVER], flags].concat());
+        let finished = query(&agents[0], &[&[LONG_TIMEOUT], flags].concat());
         let names = finished.stderr.contains("Not counted (member left): b\n");
         assert_eq!(
             (finished.code, names),
@@ -160,13 +165,15 @@ fn a_member_with_an_rpc_stream_gives_its_reason_and_is_still_awaited() {
         .stdout(Stdio::null())
         .spawn()
         .unwrap();
+
     until("the query lasts until its timeout, and has the reason", || {
-        let begun = std::time::Instant::now();
+        let started_at = std::time::Instant::now();
         let finished = query(&agents[0], &["-timeout=1500ms", "-require=all"]);
         assert_eq!(finished.code, Some(1));
-        begun.elapsed() >= Duration::from_millis(1500)
+        started_at.elapsed() >= Duration::from_millis(1500)
             && finished.stderr.starts_with("No response (exit status 3): a\n")
     });
+
     monitor.kill().unwrap();
     monitor.wait().unwrap();
 }
@@ -175,15 +182,14 @@ fn a_member_with_an_rpc_stream_gives_its_reason_and_is_still_awaited() {
 #[ignore = "tools"]
 fn serf_is_listed_as_silent_and_its_client_gets_no_reasons() {
     let fyrd = cluster(&[("fyrd", "exit 3")]).remove(0);
-    let serf = Plan::new(Kind::Serf, "serf")
+    let serf = AgentBuilder::new(Kind::Serf, "serf")
         .arg("-event-handler=query:q=exit 3")
         .join(&fyrd)
         .start();
-    all_alive(&[&fyrd, &serf]);
-    let (flags, error) = (
-        ["-timeout=1s", "-require=1"],
-        "Error: got 0 of 1 required responses\n",
-    );
+    wait_all_alive(&[&fyrd, &serf]);
+
+    let flags = ["-timeout=1s", "-require=1"];
+    let error = "Error: got 0 of 1 required responses\n";
     query_until(
         &fyrd,
         &flags,
@@ -194,7 +200,8 @@ fn serf_is_listed_as_silent_and_its_client_gets_no_reasons() {
         &flags,
         &format!("No response (silent): fyrd, serf\n{error}"),
     );
+
     // Serf's client logs each record that it does not know.
-    let theirs = fyrd.cli_of(Kind::Serf, &["query", "-timeout=1s", "q"]);
+    let theirs = fyrd.cli_as(Kind::Serf, &["query", "-timeout=1s", "q"]);
     assert_eq!((theirs.code, &*theirs.stderr), (Some(0), ""));
 }

@@ -1,7 +1,7 @@
-//! Queries are complete in spite of packet loss, among real agents and beside Serf.
+//! Queries complete despite packet loss, among Fyrd agents and in a cluster with Serf.
 
 use crate::support::network::Network;
-use crate::support::{Agent, Kind, Plan, all_alive};
+use crate::support::{Agent, AgentBuilder, Kind, wait_all_alive};
 
 const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 
@@ -13,7 +13,7 @@ fn network() -> Network {
 fn lossy_cluster(network: &Network, kinds: &[Kind]) -> Vec<Agent> {
     let mut agents: Vec<Agent> = Vec::new();
     for (number, &kind) in (1..).zip(kinds) {
-        let plan = Plan::new(kind, &format!("n{number}"))
+        let builder = AgentBuilder::new(kind, &format!("n{number}"))
             .key(Some(KEY))
             .host(&format!("127.0.1.{number}"))
             .launcher(&network.launcher())
@@ -21,9 +21,9 @@ fn lossy_cluster(network: &Network, kinds: &[Kind]) -> Vec<Agent> {
                 "-profile=lan",
                 "-event-handler=query:load=echo $SERF_QUERY_LTIME >>runs; echo fine",
             ]);
-        agents.push(agents.iter().take(1).fold(plan, Plan::join).start());
+        agents.push(agents.iter().take(1).fold(builder, AgentBuilder::join).start());
     }
-    all_alive(&agents.iter().collect::<Vec<_>>());
+    wait_all_alive(&agents.iter().collect::<Vec<_>>());
     network.lose(10);
     agents
 }
@@ -39,6 +39,7 @@ fn counts(output: &str) -> (usize, usize) {
 fn all_of_100_queries_complete_among_18_agents_at_ten_percent_loss() {
     let network = network();
     let agents = lossy_cluster(&network, &[Kind::Fyrd; 18]);
+
     std::thread::scope(|scope| {
         for agent in &agents[..5] {
             scope.spawn(move || {
@@ -49,6 +50,7 @@ fn all_of_100_queries_complete_among_18_agents_at_ten_percent_loss() {
             });
         }
     });
+
     for agent in &agents {
         assert_eq!(agent.lines("runs").len(), 100, "{}", agent.name());
     }
@@ -62,6 +64,7 @@ fn internal_queries_are_repeated_for_serf_and_its_handlers_run_once() {
         &network,
         &[Kind::Fyrd, Kind::Serf, Kind::Serf, Kind::Serf, Kind::Fyrd],
     );
+
     for _ in 0..10 {
         let keys = agents[0].cli(&["keys", "-list"]).success();
         assert!(keys.contains("[5/5]"), "{keys}");
@@ -78,7 +81,7 @@ fn internal_queries_are_repeated_for_serf_and_its_handlers_run_once() {
 #[ignore = "namespaces"]
 fn an_agent_that_cannot_reach_its_advertised_address_gets_its_own_responses() {
     let network = network();
-    let agent = Plan::new(Kind::Fyrd, "alone")
+    let agent = AgentBuilder::new(Kind::Fyrd, "alone")
         .launcher(&network.launcher())
         .args([
             "-advertise=192.0.2.1:{port}",

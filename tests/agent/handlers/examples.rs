@@ -1,10 +1,10 @@
 //! The handlers of `examples/handlers`, on real hosts with the package.
 
 use crate::support::hosts::Hosts;
-use crate::support::{side_by_side, until};
+use crate::support::{run_in_parallel, until};
 
-/// Takes posts on the first host, and appends their bodies to a file.
-const HOOK: &str = r#"
+/// A webhook server for the first host, which appends each POST body to a file.
+const WEBHOOK_SERVER: &str = r#"
 import http.server
 class Hook(http.server.BaseHTTPRequestHandler):
     def do_POST(self):
@@ -15,30 +15,34 @@ class Hook(http.server.BaseHTTPRequestHandler):
 http.server.HTTPServer(("10.0.0.1", 9000), Hook).serve_forever()
 "#;
 
-/// The rule of the examples, for the service of this test.
-fn rule() -> String {
+/// The polkit rule from the examples' README, adapted to this test's service.
+fn polkit_rule() -> String {
     let page = include_str!("../../../examples/handlers/README.md");
     let (_, rule) = page.split_once("```js\n").expect("the rule");
     let (rule, _) = rule.split_once("\n```").expect("the end of the rule");
     rule.replace("nginx.service", "web.service")
 }
 
-const WEB: [usize; 3] = [1, 2, 3];
+const WEB_HOSTS: [usize; 3] = [1, 2, 3];
 
 fn start() -> Hosts {
     let hosts = Hosts::cluster(&["hook", "w1", "w2", "w3"]);
-    hosts.succeed(0, &format!("systemd-run --unit=hook python3 -c '{HOOK}'"));
+    hosts.succeed(
+        0,
+        &format!("systemd-run --unit=hook python3 -c '{WEBHOOK_SERVER}'"),
+    );
     let examples = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/handlers");
-    side_by_side(&[0, 1, 2, 3], |&host| {
-        let folder = hosts.root(host).join("etc/fyrd/handlers");
+    run_in_parallel(&[0, 1, 2, 3], |&host| {
+        let directory = hosts.root(host).join("etc/fyrd/handlers");
         let copied = std::process::Command::new("cp")
             .arg("-r")
             .arg(examples)
-            .arg(&folder)
+            .arg(&directory)
             .status();
         assert!(copied.is_ok_and(|status| status.success()), "cp");
+
         let role = if host == 0 { "hook" } else { "web" };
-        let rule = rule();
+        let rule = polkit_rule();
         hosts.succeed(
             host,
             &format!(
@@ -56,6 +60,7 @@ RULE
             ),
         );
     });
+
     for host in 0..4 {
         until("the cluster is whole again", || {
             hosts
@@ -83,10 +88,10 @@ fn the_example_handlers_work_on_real_hosts() {
 
     // Each host restarts its service, one after the other, and is in service again afterwards.
     let started = "systemctl show -p ExecMainStartTimestampMonotonic --value web";
-    let before = WEB.map(|host| hosts.succeed(host, started));
+    let before = WEB_HOSTS.map(|host| hosts.succeed(host, started));
     hosts.succeed(0, "fyrd event rolling-restart web.service");
     let after = || {
-        WEB.map(|host| {
+        WEB_HOSTS.map(|host| {
             hosts
                 .succeed(host, started)
                 .trim()
@@ -107,13 +112,13 @@ fn the_example_handlers_work_on_real_hosts() {
         hosts.succeed(0, "fyrd members -tag=drain='.+'").trim().is_empty()
     });
 
-    // The hook hears of a failure once.
-    hosts.power(3, false);
-    let told = || hosts.succeed(0, "grep member-failed /root/told || :");
-    until("the hook is told", || told().contains("w3"));
-    assert_eq!(told().lines().count(), 1, "{}", told());
+    // The webhook is called once for a failure.
+    hosts.set_power(3, false);
+    let failure_posts = || hosts.succeed(0, "grep member-failed /root/told || :");
+    until("the hook is told", || failure_posts().contains("w3"));
+    assert_eq!(failure_posts().lines().count(), 1, "{}", failure_posts());
 
-    // A service that does not start stops the rest.
+    // A service that fails to start halts the rolling restart.
     hosts.succeed(1, "printf '[Service]\\nExecStart=/usr/bin/false\\nType=oneshot\\n' >/etc/systemd/system/web.service; systemctl daemon-reload");
     let second = hosts.succeed(2, started);
     hosts.succeed(0, "fyrd event rolling-restart web.service");

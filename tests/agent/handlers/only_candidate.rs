@@ -2,14 +2,14 @@
 
 use serde_json::json;
 
-use super::leaving::send_at_once;
-use crate::support::network::Routed;
-use crate::support::{Agent, Kind, Plan, all_alive, side_by_side, until};
+use super::leaving::send_uncoalesced;
+use crate::support::network::RoutedNetwork;
+use crate::support::{Agent, AgentBuilder, Kind, run_in_parallel, until, wait_all_alive};
 
 /// An agent whose role is its name without the number. Only those with `db` can own the job.
-fn plan(name: &str, once: &str) -> Plan {
+fn builder(name: &str, once: &str) -> AgentBuilder {
     let job = json!({"command": "cat >>jobs", "on": "user", "once": once, "at": "role=db"});
-    Plan::new(Kind::Fyrd, name)
+    AgentBuilder::new(Kind::Fyrd, name)
         .with_file("agent.json", &json!({"event_handlers": [job]}).to_string())
         .args([
             "-config-file=agent.json",
@@ -22,7 +22,7 @@ fn plan(name: &str, once: &str) -> Plan {
 
 fn stop(agent: &mut Agent, signal: &str, peers: &[&Agent]) {
     agent.signal(signal);
-    agent.ended();
+    agent.wait_for_exit();
     for peer in peers {
         until_gone(agent, peer);
     }
@@ -36,16 +36,17 @@ fn until_gone(agent: &Agent, peer: &Agent) {
 }
 
 #[test]
-fn the_only_candidate_runs_the_jobs_of_its_absence_once() {
-    side_by_side(
+fn the_only_candidate_runs_the_jobs_it_missed_once() {
+    run_in_parallel(
         &[("yes", "INT"), ("majority", "INT"), ("yes", "TERM")],
         |&(once, signal)| {
-            let web = plan("web", once).start();
-            let mut db = plan("db", once).join(&web).start();
-            all_alive(&[&web, &db]);
+            let web = builder("web", once).start();
+            let mut db = builder("db", once).join(&web).start();
+            wait_all_alive(&[&web, &db]);
+
             for payload in ["first", "second"] {
                 stop(&mut db, signal, &[&web]);
-                send_at_once(&web, payload);
+                send_uncoalesced(&web, payload);
                 db.restart();
                 until("the job has run", || db.read("jobs").contains(payload));
             }
@@ -55,17 +56,19 @@ fn the_only_candidate_runs_the_jobs_of_its_absence_once() {
 }
 
 #[test]
-fn two_candidates_that_stop_in_turn_repeat_nothing() {
-    side_by_side(&["INT", "TERM"], |signal| {
-        let web = plan("web", "yes").start();
-        let [mut first, mut second] = ["db1", "db2"].map(|name| plan(name, "yes").join(&web).start());
-        all_alive(&[&web, &first, &second]);
+fn two_candidates_that_stop_in_turn_repeat_no_job() {
+    run_in_parallel(&["INT", "TERM"], |signal| {
+        let web = builder("web", "yes").start();
+        let [mut first, mut second] = ["db1", "db2"].map(|name| builder(name, "yes").join(&web).start());
+        wait_all_alive(&[&web, &first, &second]);
+
         stop(&mut first, "INT", &[&web, &second]);
-        send_at_once(&web, "missed");
+        send_uncoalesced(&web, "missed");
         until("the job has run", || second.lines("jobs") == ["missed"]);
         stop(&mut second, signal, &[&web]);
+
         first.restart();
-        first.says("Skipping once jobs that were sent while this host was out of the cluster: 1 (");
+        first.wait_for_log("Skipping once jobs that were sent while this host was out of the cluster: 1 (");
         assert_eq!(first.read("jobs"), "");
     });
 }
@@ -73,22 +76,24 @@ fn two_candidates_that_stop_in_turn_repeat_nothing() {
 #[test]
 #[ignore = "namespaces"]
 fn the_only_candidate_runs_the_jobs_of_a_link_outage() {
-    let mut network = Routed::new(2).expect("two networks");
+    let mut network = RoutedNetwork::new(2).expect("two networks");
     let on = |host, name| {
-        plan(name, "yes")
+        builder(name, "yes")
             .host(&network.address(host))
             .launcher(&network.launcher(host))
     };
     let db = on(0, "db").start();
     let [web, other] = ["web1", "web2"].map(|name| on(1, name).join(&db).start());
-    all_alive(&[&db, &web, &other]);
+    wait_all_alive(&[&db, &web, &other]);
+
     network.cut(&[0], &[1]);
     network.cut(&[1], &[0]);
-    send_at_once(&web, "missed");
-    db.says("this host may be isolated");
+    send_uncoalesced(&web, "missed");
+    db.wait_for_log("this host may be isolated");
     // By then, gossip no longer carries the event or the failure.
-    web.says("Received event: member-failed");
-    other.says("Received event: member-failed");
+    web.wait_for_log("Received event: member-failed");
+    other.wait_for_log("Received event: member-failed");
+
     network.heal();
     until("the job has run", || db.lines("jobs") == ["missed"]);
 }

@@ -1,14 +1,14 @@
 //! A `once` job survives a network outage of its owner (docs/handlers.md#when-the-owner-fails).
 
-use super::leaving::{is_owner, jobs, plan, send_at_once};
-use crate::support::network::Routed;
-use crate::support::{Agent, all_alive, until};
+use super::leaving::{builder, is_owner, jobs, send_uncoalesced};
+use crate::support::network::RoutedNetwork;
+use crate::support::{Agent, until, wait_all_alive};
 
 /// Three agents with this profile. The first one owns the job, has lost its link, and knows that it is isolated.
-fn with_isolated_owner(profile: &str) -> (Routed, Vec<Agent>) {
-    let mut network = Routed::new(3).expect("three networks");
+fn with_isolated_owner(profile: &str) -> (RoutedNetwork, Vec<Agent>) {
+    let mut network = RoutedNetwork::new(3).expect("three networks");
     let start = |(host, name)| {
-        plan(name, "yes", &["-profile=./outage.toml"])
+        builder(name, "yes", &["-profile=./outage.toml"])
             .with_file("outage.toml", profile)
             .host(&network.address(host))
             .launcher(&network.launcher(host))
@@ -18,15 +18,17 @@ fn with_isolated_owner(profile: &str) -> (Routed, Vec<Agent>) {
     agents[0]
         .cli(&["join", &agents[1].address(), &agents[2].address()])
         .success();
-    all_alive(&Vec::from_iter(&agents));
+    wait_all_alive(&Vec::from_iter(&agents));
+
     let owner = agents.iter().position(is_owner).expect("an owner");
     let others = [(owner + 1) % 3, (owner + 2) % 3];
     network.cut(&[owner], &others);
     network.cut(&others, &[owner]);
     agents.swap(0, owner);
-    send_at_once(&agents[1], "theirs");
-    agents[0].says("this host may be isolated");
-    send_at_once(&agents[0], "own");
+
+    send_uncoalesced(&agents[1], "theirs");
+    agents[0].wait_for_log("this host may be isolated");
+    send_uncoalesced(&agents[0], "own");
     (network, agents)
 }
 
@@ -53,10 +55,11 @@ fn an_owner_that_was_declared_failed_runs_only_the_jobs_that_were_not_taken_over
     until("gossip has ended", || {
         agents[1..]
             .iter()
-            .all(|agent| agent.times_said("Received event: member-failed") > 0)
+            .all(|agent| agent.log_count("Received event: member-failed") > 0)
     });
+
     network.heal();
-    agents[0].says("Skipping once jobs that were sent while this host was out of the cluster: 1 (");
+    agents[0].wait_for_log("Skipping once jobs that were sent while this host was out of the cluster: 1 (");
     until("the owner has run its own job", || {
         agents[0].lines("jobs") == ["own"]
     });

@@ -1,14 +1,18 @@
-//! Event handlers, as scripts see them: beside the real Serf in one cluster, and where Fyrd is to do
-//! better. Serf itself must be installed for the former.
+//! Event handlers from the script's point of view: compatibility with Serf, and where Fyrd does better. The comparisons
+//! need Serf installed.
+
+mod serf_recipes;
 
 use std::collections::BTreeMap;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use crate::support::tier::{Tier, tool};
-use crate::support::{Agent, Kind, Plan, TIMEOUT, all_alive, eventually, side_by_side, until};
+use crate::support::tier::tool;
+use crate::support::{
+    Agent, AgentBuilder, Kind, TIMEOUT, eventually, run_in_parallel, until, wait_all_alive,
+};
 
-/// Appends what a script is given to the file that its argument names.
+/// A handler that appends its environment and stdin to the file named by its argument.
 const RECORDER: &str = r#"#!/bin/sh
 { env -0 | grep -z ^SERF_ | LC_ALL=C sort -z | tr '\0' '\n'; echo --; cat; echo ==; } > "new.$1.$$"
 cat "new.$1.$$" >> "$1"
@@ -16,7 +20,7 @@ rm "new.$1.$$"
 "#;
 
 /// Every form of filter, and the name of the file for its records.
-const RECORDED: [(&str, &str); 13] = [
+const FILTERS: [(&str, &str); 13] = [
     ("member-join=", "join"),
     ("member-leave=", "leave"),
     ("member-failed=", "failed"),
@@ -32,13 +36,13 @@ const RECORDED: [(&str, &str); 13] = [
     ("", "bare"),
 ];
 
-/// An agent that is quick about it.
-fn plan(kind: Kind, name: &str) -> Plan {
-    Plan::new(kind, name).arg("-profile=local")
+/// An agent with the fast `local` profile.
+fn builder(kind: Kind, name: &str) -> AgentBuilder {
+    AgentBuilder::new(kind, name).arg("-profile=local")
 }
 
-/// True if there is no such process, or only its exit status is left.
-fn is_over(pid: &str) -> bool {
+/// Whether the process is gone or a zombie.
+fn has_exited(pid: &str) -> bool {
     std::fs::read(format!("/proc/{pid}/cmdline"))
         .unwrap_or_default()
         .is_empty()
@@ -77,7 +81,7 @@ impl Records {
     }
 }
 
-/// A member's line with its tags in order, which Serf gives in any.
+/// Sorts the tags in a member's line, because Serf prints them in random order.
 fn sorted_tags(line: &str) -> String {
     let (head, tags) = line.rsplit_once('\t').unwrap();
     let mut tags: Vec<&str> = tags.split(',').collect();
@@ -85,10 +89,9 @@ fn sorted_tags(line: &str) -> String {
     format!("{head}\t{}", tags.join(","))
 }
 
-/// An agent that records all its events. With the profile lan, messages are repeated often enough for hardly
-/// any to be lost.
-fn recording(kind: Kind, name: &str) -> Agent {
-    Plan::new(kind, name)
+/// Starts an agent that records all its events. The `lan` profile retransmits often enough that hardly any is lost.
+fn start_recorder(kind: Kind, name: &str) -> Agent {
+    AgentBuilder::new(kind, name)
         .with_file("record.sh", RECORDER)
         .args([
             "-tag=role=x y",
@@ -96,20 +99,21 @@ fn recording(kind: Kind, name: &str) -> Agent {
             "-tag=\u{fc}n\u{ef}=2",
             "-tag=e=",
         ])
-        .args(RECORDED.map(|(filters, file)| format!("-event-handler={filters}./record.sh {file}")))
+        .args(FILTERS.map(|(filters, file)| format!("-event-handler={filters}./record.sh {file}")))
         .start()
 }
 
 #[test]
 #[ignore = "tools"]
 fn scripts_get_the_same_input_as_with_serf() {
-    let fyrd = recording(Kind::Fyrd, "fyrd");
-    let serf = recording(Kind::Serf, "serf");
-    let mut leaver = Plan::new(Kind::Serf, "leaver")
+    let fyrd = start_recorder(Kind::Fyrd, "fyrd");
+    let serf = start_recorder(Kind::Serf, "serf");
+    let mut leaver = AgentBuilder::new(Kind::Serf, "leaver")
         .args(["-tag=role=a\tb", "-tag=k=c\nd,e"])
         .start();
-    // With more members, word that one left may come before word that it wants to, as with Serf.
+    // With more members, the leave could arrive before the leave intent, as it can with Serf.
     fyrd.cli(&["join", &serf.address(), &leaver.address()]).success();
+
     let both_have = |file: &str, text: &str, times: usize| {
         for agent in [&fyrd, &serf] {
             until(&format!("{file} of {} has {text:?}", agent.name()), || {
@@ -120,6 +124,7 @@ fn scripts_get_the_same_input_as_with_serf() {
     for name in ["\nfyrd\t", "\nserf\t", "\nleaver\t"] {
         both_have("star", name, 1);
     }
+
     leaver.cli(&["tags", "-set=k=new"]).success();
     for file in ["update", "star", "bare"] {
         both_have(file, "SERF_EVENT=member-update", 1);
@@ -128,25 +133,28 @@ fn scripts_get_the_same_input_as_with_serf() {
         agent.cli(&["tags", "-set=late=3", "-delete=e"]).success();
     }
     both_have("update", "late=3", 2);
+
     leaver.cli(&["leave"]).success();
-    assert_eq!(leaver.ended(), Some(0));
+    assert_eq!(leaver.wait_for_exit(), Some(0));
     both_have("leave", "leaver\t", 1);
-    let caller = Plan::new(Kind::Serf, "caller").start();
-    let mut victim = Plan::new(Kind::Serf, "vic\ttim").start();
+
+    let caller = AgentBuilder::new(Kind::Serf, "caller").start();
+    let mut victim = AgentBuilder::new(Kind::Serf, "vic\ttim").start();
     fyrd.cli(&["join", &caller.address(), &victim.address()])
         .success();
     both_have("star", "\nvic\\ttim\t", 1);
     both_have("star", "\ncaller\t", 1);
-    // Own tags are as they are when the script runs.
+
+    // A script sees the agent's tags as they are when it runs.
     #[rustfmt::skip]
     let payloads: [&[&str]; 6] = [
         &["deploy"], &["deploy", "x"], &["deploy", "x\n"], &["other", "a\tb\nc"], &["", "p"], &["d\u{e9}ploy", "\u{fc}"],
     ];
-    for words in payloads {
+    for args in payloads {
         caller
-            .cli(&[&["event", "-coalesce=false"], words].concat())
+            .cli(&[&["event", "-coalesce=false"], args].concat())
             .success();
-        caller.cli(&[&["query", "-timeout=1s"], words].concat()).success();
+        caller.cli(&[&["query", "-timeout=1s"], args].concat()).success();
     }
     caller.cli(&["query", "-timeout=1s", "load"]).success();
     both_have("query-load", "SERF_QUERY_NAME=load", 1);
@@ -154,10 +162,12 @@ fn scripts_get_the_same_input_as_with_serf() {
         caller.cli(&["event", "deploy", payload]).success();
     }
     both_have("user-deploy", "\n3\n", 1);
+
     victim.kill();
     both_have("failed", "vic\\ttim\t", 1);
     both_have("bare", "SERF_EVENT=member-failed", 1);
-    for (_, file) in RECORDED {
+
+    for (_, file) in FILTERS {
         // An event that gossip has lost comes with the next push/pull.
         let records = eventually(&format!("{file} is the same"), TIMEOUT, || {
             let (ours, theirs) = (Records::of(&fyrd, file), Records::of(&serf, file));
@@ -188,14 +198,16 @@ fn queries_are_answered_as_serf_answers_them() {
         "-event-handler=query:background=(timeout 60 sh -c 'until [ -e go ]; do sleep 0.05; done'; echo late) & echo early",
     ];
     let start = |kind, name| {
-        plan(kind, name)
+        builder(kind, name)
             .with_file("c.json", r#"{"query_response_size_limit":9000}"#)
             .args(flags)
             .start()
     };
-    let (fyrd, serf) = (start(Kind::Fyrd, "fyrd"), start(Kind::Serf, "serf"));
+    let fyrd = start(Kind::Fyrd, "fyrd");
+    let serf = start(Kind::Serf, "serf");
     fyrd.cli(&["join", &serf.address()]).success();
-    all_alive(&[&fyrd, &serf]);
+    wait_all_alive(&[&fyrd, &serf]);
+
     let names = [
         "plain",
         "mixed",
@@ -206,17 +218,18 @@ fn queries_are_answered_as_serf_answers_them() {
         "background",
         "unknown",
     ];
-    side_by_side(&names, |&name| {
+    run_in_parallel(&names, |&name| {
         let text = std::thread::scope(|scope| {
             if name == "background" {
                 scope.spawn(|| {
-                    fyrd.says("script output: early");
+                    fyrd.wait_for_log("script output: early");
                     [&fyrd, &serf].map(|agent| agent.write("go", ""))
                 });
             }
             fyrd.cli(&["query", "-format=json", "-timeout=4s", name, "payload"])
                 .success()
         });
+
         let answer: serde_json::Value = serde_json::from_str(&text).unwrap();
         let response = |from: &str| answer["Responses"][from].as_str().map(str::to_string);
         let (ours, theirs) = (response("fyrd"), response("serf"));
@@ -237,10 +250,11 @@ fn queries_are_answered_as_serf_answers_them() {
         );
         assert_eq!(answer["Acks"].as_array().map(Vec::len), Some(2), "{name}");
     });
-    fyrd.says("[DEBUG] agent: Event 'query' script output: c\n");
+
+    fyrd.wait_for_log("[DEBUG] agent: Event 'query' script output: c\n");
     for (agent, output) in [(&fyrd, "a\n"), (&serf, "a\nb\nc\n")] {
-        agent.says("[ERR] agent: Error invoking script 'echo x; exit 3': exit status 3");
-        agent.says(&format!("[DEBUG] agent: Event 'query' script output: {output}"));
+        agent.wait_for_log("[ERR] agent: Error invoking script 'echo x; exit 3': exit status 3");
+        agent.wait_for_log(&format!("[DEBUG] agent: Event 'query' script output: {output}"));
     }
 }
 
@@ -252,24 +266,27 @@ fn answers_that_cannot_be_sent_are_logged() {
         "-event-handler=query:two,query:two=echo x",
         "-event-handler=query:late=sleep 1.2; echo x",
     ];
-    side_by_side(&[Kind::Fyrd, Kind::Serf], |&kind| {
-        let agent = plan(kind, "n1").args(flags).start();
-        // Fyrd takes large answers by stream, so a Serf agent asks.
-        let asker = plan(Kind::Serf, "asker").start();
+    run_in_parallel(&[Kind::Fyrd, Kind::Serf], |&kind| {
+        let agent = builder(kind, "n1").args(flags).start();
+        // A Fyrd agent would accept the large response over TCP, so a Serf agent sends the query.
+        let asker = builder(Kind::Serf, "asker").start();
         asker.cli(&["join", &agent.address()]).success();
         let refused = |query: &str, reason: &str| {
-            agent.says(&format!(
+            agent.wait_for_log(&format!(
                 "[WARN] agent: Failed to respond to query 'query: {query}': failed to respond to key query: {reason}"
             ));
         };
-        // Time enough for a script on a busy machine; else the answer is late as well.
+
+        // The timeout allows for a busy machine; otherwise the response would also be late.
         asker.cli(&["query", "-timeout=3s", "big"]).success();
         refused("big", "response exceeds limit of 1024 bytes");
+
         let text = agent.cli(&["query", "-timeout=3s", "two"]).success();
         assert!(text.contains("Total Responses: 1"), "{text}");
         refused("two", "response ");
+
         agent.cli(&["query", "-timeout=300ms", "late"]).success();
-        agent.says("[WARN] agent: Script 'sleep 1.2; echo x' slow, execution exceeding 1s");
+        agent.wait_for_log("[WARN] agent: Script 'sleep 1.2; echo x' slow, execution exceeding 1s");
         refused("late", "response is past the deadline");
     });
 }
@@ -279,8 +296,8 @@ fn answers_that_cannot_be_sent_are_logged() {
 #[test]
 #[ignore = "tools"]
 fn events_run_their_handlers_one_after_the_other() {
-    side_by_side(&[Kind::Fyrd, Kind::Serf], |&kind| {
-        let agent = plan(kind, "n1")
+    run_in_parallel(&[Kind::Fyrd, Kind::Serf], |&kind| {
+        let agent = builder(kind, "n1")
             .args([
                 "-event-handler=user=sleep 0.1; echo first $SERF_USER_EVENT >>order",
                 "-event-handler=user:a=sleep 0.1; echo second >>order",
@@ -288,10 +305,12 @@ fn events_run_their_handlers_one_after_the_other() {
                 "-event-handler=user:a,user=echo twice >>order",
             ])
             .start();
+
         let sent = ["a", "b", "a", "b"];
         for name in sent {
             agent.cli(&["event", "-coalesce=false", name]).success();
         }
+
         let mut expected = Vec::new();
         for name in sent {
             expected.push(format!("first {name}"));
@@ -308,8 +327,8 @@ fn events_run_their_handlers_one_after_the_other() {
 #[test]
 #[ignore = "tools"]
 fn setting_the_same_tags_causes_no_event() {
-    side_by_side(&[Kind::Fyrd, Kind::Serf], |&kind| {
-        let agent = plan(kind, "n1")
+    run_in_parallel(&[Kind::Fyrd, Kind::Serf], |&kind| {
+        let agent = builder(kind, "n1")
             .args(["-tag=a=1", "-event-handler=member-update=cat >>updates"])
             .start();
         for change in ["-set=a=1", "-delete=nosuch", "-set=a=2"] {
@@ -318,24 +337,26 @@ fn setting_the_same_tags_causes_no_event() {
         until("the last change is told", || {
             agent.read("updates").contains("a=2")
         });
-        assert_eq!(agent.times_said("EventMemberUpdate: n1"), 1, "{kind:?}");
+        assert_eq!(agent.log_count("EventMemberUpdate: n1"), 1, "{kind:?}");
         assert_eq!(agent.lines("updates").len(), 1, "{kind:?}");
     });
 }
 
 #[test]
 fn independent_handlers_do_not_wait_for_each_other() {
-    let agent = plan(Kind::Fyrd, "n1")
+    let agent = builder(Kind::Fyrd, "n1")
         .args([
             "-handler-order=independent",
             "-event-handler=user=while ! test -e go; do sleep 0.05; done; echo slow >>order",
             "-event-handler=user=echo quick >>order",
         ])
         .start();
+
     for _ in 0..2 {
         agent.cli(&["event", "-coalesce=false", "e"]).success();
     }
     until("the quick one has run", || agent.lines("order").len() == 2);
+
     agent.write("go", "");
     until("the slow one has run", || agent.lines("order").len() == 4);
     assert_eq!(agent.lines("order"), ["quick", "quick", "slow", "slow"]);
@@ -343,18 +364,19 @@ fn independent_handlers_do_not_wait_for_each_other() {
 
 #[test]
 #[ignore = "tools"]
-fn the_answer_of_the_first_configured_handler_counts() {
-    side_by_side(&[Kind::Fyrd, Kind::Serf], |&kind| {
-        let agent = plan(kind, "n1")
+fn the_first_configured_handler_answers_a_query() {
+    run_in_parallel(&[Kind::Fyrd, Kind::Serf], |&kind| {
+        let agent = builder(kind, "n1")
             .args([
                 "-event-handler=query:who=sleep 0.3",
                 "-event-handler=query:who=sleep 0.3; echo configured first",
                 "-event-handler=query=echo quicker",
             ])
             .start();
+
         let text = agent.cli(&["query", "-timeout=4s", "who"]).success();
         assert!(text.contains("Response from 'n1': configured first"), "{text}");
-        agent.says(
+        agent.wait_for_log(
             "Failed to respond to query 'query: who': failed to respond to key query: response already sent",
         );
         let text = agent.cli(&["query", "-timeout=2s", "other"]).success();
@@ -363,8 +385,8 @@ fn the_answer_of_the_first_configured_handler_counts() {
 }
 
 #[test]
-fn a_large_answer_arrives_whole_and_one_beyond_the_limit_not_at_all() {
-    let agent = plan(Kind::Fyrd, "n1")
+fn a_large_response_arrives_intact_unless_it_exceeds_the_limit() {
+    let agent = builder(Kind::Fyrd, "n1")
         .args([
             "-event-handler=query:secret=head -c 13004 /dev/zero | tr '\\0' s",
             "-event-handler=query:large=head -c 900000 /dev/zero | tr '\\0' l",
@@ -372,7 +394,7 @@ fn a_large_answer_arrives_whole_and_one_beyond_the_limit_not_at_all() {
             "-event-handler=user=head -c 20000 /dev/zero | tr '\\0' u",
         ])
         .start();
-    let peer = plan(Kind::Fyrd, "n2").start();
+    let peer = builder(Kind::Fyrd, "n2").start();
     peer.cli(&["join", &agent.address()]).success();
     let answer = |asked: &Agent, name: &str| {
         let text = asked
@@ -381,7 +403,8 @@ fn a_large_answer_arrives_whole_and_one_beyond_the_limit_not_at_all() {
         let answer: serde_json::Value = serde_json::from_str(&text).unwrap();
         answer["Responses"]["n1"].as_str().map(str::to_owned)
     };
-    side_by_side(
+
+    run_in_parallel(
         &[("secret", "s", 13_004), ("large", "l", 900_000)],
         |&(name, letter, bytes)| {
             for asked in [&peer, &agent] {
@@ -391,13 +414,15 @@ fn a_large_answer_arrives_whole_and_one_beyond_the_limit_not_at_all() {
             }
         },
     );
+
     assert_eq!(answer(&peer, "most"), None);
-    agent.says(
+    agent.wait_for_log(
         "[WARN] agent: Failed to respond to query 'query: most': script 'head -c 2000000 /dev/zero | tr '\\0' \
          m' generated 2000000 bytes of output, but a response is limited to 1048576",
     );
+
     agent.cli(&["event", "e"]).success();
-    agent.says("generated 20000 bytes of output, truncated to 8192");
+    agent.wait_for_log("generated 20000 bytes of output, truncated to 8192");
     until("it is counted", || {
         let info = agent.cli(&["info"]).success();
         info.contains("done=1 failed=0 ended=0 dropped=0 unsent=1")
@@ -406,20 +431,22 @@ fn a_large_answer_arrives_whole_and_one_beyond_the_limit_not_at_all() {
 
 /// A daemon that keeps its output open delays neither the answer nor the next event.
 #[test]
-fn a_handler_ends_with_its_shell() {
+fn a_handler_is_done_when_its_shell_exits() {
     let daemon = "sleep 60 & echo $! >>pids";
-    let agent = plan(Kind::Fyrd, "n1")
+    let agent = builder(Kind::Fyrd, "n1")
         .arg(format!("-event-handler=query:start={daemon}; echo started"))
         .arg(format!("-event-handler=user={daemon}; echo >>events"))
         .start();
+
     let text = agent.cli(&["query", "-timeout=10s", "start"]).success();
     for _ in 0..2 {
         agent.cli(&["event", "-coalesce=false", "e"]).success();
     }
     until("both have run", || agent.lines("events").len() == 2);
+
     let pids = agent.lines("pids");
     assert!(
-        pids.len() == 3 && pids.iter().all(|pid| !is_over(pid)),
+        pids.len() == 3 && pids.iter().all(|pid| !has_exited(pid)),
         "{pids:?}"
     );
     let ended = Command::new("sh")
@@ -434,20 +461,22 @@ fn a_handler_ends_with_its_shell() {
 #[test]
 #[ignore = "tools"]
 fn processes_that_scripts_leave_behind_are_reaped() {
-    // PR_SET_CHILD_SUBREAPER stays over an exec.
+    // PR_SET_CHILD_SUBREAPER is preserved across exec.
     let subreaper = "import ctypes, os, sys; ctypes.CDLL(None).prctl(36, 1, 0, 0, 0); os.execvp(sys.argv[1], sys.argv[1:])";
     let launcher = ["python3", "-c", subreaper].map(str::to_owned);
     for kind in [Kind::Fyrd, Kind::Serf] {
-        let agent = plan(kind, "n1")
+        let agent = builder(kind, "n1")
             .launcher(&launcher)
             .args(["-log-level=debug", "-event-handler=user=sleep 0.1 & echo >>ran"])
             .start();
+
         for _ in 0..10 {
             agent.cli(&["event", "-coalesce=false", "e"]).success();
         }
         until("all have run", || agent.lines("ran").len() == 10);
+
         if kind == Kind::Fyrd {
-            agent.says_times("Reaped orphaned script process ", 10);
+            agent.wait_for_log_count("Reaped orphaned script process ", 10);
             assert_eq!(zombies_of(&agent), 0);
         } else {
             until("Serf keeps them", || zombies_of(&agent) == 10);
@@ -466,26 +495,30 @@ fn zombies_of(agent: &Agent) -> usize {
 
 #[test]
 fn a_slow_handler_delays_no_query_and_no_gossip() {
-    let agent = plan(Kind::Fyrd, "n1")
+    let agent = builder(Kind::Fyrd, "n1")
         .args([
             "-event-handler=user:slow,query:route=test $SERF_EVENT = query || { echo $$ >>slow; sleep 60; }; echo routed",
             "-event-handler=user:quick=echo >>quick",
             "-event-handler=query:ping=echo pong",
         ])
         .start();
+
     let start = Instant::now();
     for name in ["slow", "slow", "slow", "quick"] {
         agent.cli(&["event", "-coalesce=false", name]).success();
     }
     until("slow runs", || agent.lines("slow").len() == 1);
-    side_by_side(&[("ping", "pong"), ("route", "routed")], |&(name, answer)| {
+
+    run_in_parallel(&[("ping", "pong"), ("route", "routed")], |&(name, answer)| {
         let text = agent.cli(&["query", "-timeout=3s", name]).success();
         assert!(text.contains(answer), "{text}");
     });
-    let peer = plan(Kind::Fyrd, "n2").start();
+
+    let peer = builder(Kind::Fyrd, "n2").start();
     agent.cli(&["join", &peer.address()]).success();
-    agent.says("EventMemberJoin: n2");
+    agent.wait_for_log("EventMemberJoin: n2");
     agent.cli(&["force-leave", "nobody"]).success();
+
     let info = agent.cli(&["info"]).success();
     assert!(start.elapsed() < Duration::from_secs(50), "slow was over");
     assert!(
@@ -501,7 +534,8 @@ fn a_slow_handler_delays_no_query_and_no_gossip() {
         "{info}"
     );
     assert!(agent.lines("quick").is_empty(), "it overtook an event");
-    // The scripts of a killed agent go on. Here they are ended, so that they do not outlive the test.
+
+    // Scripts survive a killed agent, so kill them to keep them from outliving the test.
     let group = format!("-{}", agent.lines("slow")[0]);
     let ended = Command::new("sh")
         .args(["-c", &format!("kill -KILL {group}")])
@@ -511,7 +545,7 @@ fn a_slow_handler_delays_no_query_and_no_gossip() {
 
 #[test]
 fn events_come_in_order() {
-    let agent = plan(Kind::Fyrd, "n1")
+    let agent = builder(Kind::Fyrd, "n1")
         .arg("-event-handler=user:step=cat >> steps")
         .start();
     let expected: Vec<String> = (0..30).map(|number| number.to_string()).collect();
@@ -524,9 +558,10 @@ fn events_come_in_order() {
 
 #[test]
 fn the_log_has_the_result_of_each_user_event_but_no_payload() {
-    let agent = plan(Kind::Fyrd, "n1")
+    let agent = builder(Kind::Fyrd, "n1")
         .arg("-event-handler=user:deploy=grep -q good")
         .start();
+
     for (ltime, payload, result) in [
         (1, "good-s3cret", "s: success"),
         (2, "bad-s3cret", "s: exit status 1"),
@@ -544,13 +579,13 @@ fn the_log_has_the_result_of_each_user_event_but_no_payload() {
                 .any(|line| line.contains(&start) && line.ends_with(result))
         });
     }
-    assert_eq!(agent.times_said("s3cret"), 0);
+    assert_eq!(agent.log_count("s3cret"), 0);
 }
 
 #[test]
-fn a_time_limit_ends_a_script_with_all_it_started() {
-    // Long enough for a script to begin in, on a busy machine too.
-    let agent = plan(Kind::Fyrd, "n1")
+fn a_timeout_kills_a_script_and_its_children() {
+    // Long enough for a script to start, even on a busy machine.
+    let agent = builder(Kind::Fyrd, "n1")
         .with_file("c.json", r#"{"handler_timeout":"2s"}"#)
         .args([
             "-config-file=c.json",
@@ -558,16 +593,18 @@ fn a_time_limit_ends_a_script_with_all_it_started() {
             "-event-handler=query:q=echo partly; sleep 60",
         ])
         .start();
+
     for _ in 0..2 {
         agent.cli(&["event", "-coalesce=false", "e"]).success();
     }
     let text = agent.cli(&["query", "-timeout=5s", "q"]).success();
     assert!(text.contains("Total Responses: 0"), "{text}");
-    agent.says_times("wait': timed out after 2s", 2);
+
+    agent.wait_for_log_count("wait': timed out after 2s", 2);
     let pids = agent.lines("pids");
     assert_eq!(pids.len(), 4);
     for pid in pids {
-        until("the process ends", || is_over(&pid));
+        until("the process ends", || has_exited(&pid));
     }
     until("both are counted", || {
         let info = agent.cli(&["info"]).success();
@@ -577,166 +614,36 @@ fn a_time_limit_ends_a_script_with_all_it_started() {
 
 #[test]
 fn a_leave_waits_for_handlers_briefly_and_kills_none() {
-    let mut agent = plan(Kind::Fyrd, "n1")
+    let mut agent = builder(Kind::Fyrd, "n1")
         .args([
-            // Else its own leave would wait for the other.
+            // Otherwise the member-leave handler would wait for the slow one.
             "-handler-order=independent",
             "-event-handler=member-leave=sleep 0.5; cat >> left",
             "-event-handler=user=echo $$ >> pid; exec sleep 60",
         ])
         .start();
-    agent.says("Received event: member-join");
+    agent.wait_for_log("Received event: member-join");
     agent.cli(&["event", "-coalesce=false", "e"]).success();
     until("the script runs", || !agent.lines("pid").is_empty());
+
     let start = Instant::now();
     agent.signal("INT");
-    assert_eq!(agent.ended(), Some(0));
+    assert_eq!(agent.wait_for_exit(), Some(0));
     assert!(start.elapsed() < Duration::from_secs(30));
+
     assert!(agent.read("left").starts_with("n1\t127.0.0.1\t"));
-    agent.says("exec sleep 60' is still running, and continues without the agent");
+    agent.wait_for_log("exec sleep 60' is still running, and continues without the agent");
     let pid = &agent.lines("pid")[0];
-    assert!(!is_over(pid));
+    assert!(!has_exited(pid));
     crate::support::signal(pid.parse().unwrap(), "KILL");
 }
 
 #[test]
-fn the_handler_router_recipe_works() {
-    let agent = plan(Kind::Fyrd, "n1")
-        .with_file(
-            "router.sh",
-            "#!/bin/sh\nHANDLER_DIR=handlers\n\
-             case $SERF_EVENT in\n\
-             user) EVENT=user-$SERF_USER_EVENT ;;\n\
-             query) EVENT=query-$SERF_QUERY_NAME ;;\n\
-             *) EVENT=$SERF_EVENT ;;\n\
-             esac\n\
-             HANDLER=$HANDLER_DIR/$EVENT\n\
-             [ -f \"$HANDLER\" ] && [ -x \"$HANDLER\" ] && exec \"$HANDLER\" || exit 0\n",
-        )
-        .with_file("handlers/user-deploy", "#!/bin/sh\ncat >> deployed\n")
-        .with_file("handlers/query-load", "#!/bin/sh\necho load of $(cat)\n")
-        .arg("-event-handler=./router.sh")
-        .start();
-    agent.cli(&["event", "deploy", "v1"]).success();
-    until("deployed", || agent.read("deployed") == "v1\n");
-    let text = agent.cli(&["query", "-timeout=3s", "load", "cpu"]).success();
-    assert!(text.contains("Response from 'n1': load of cpu"), "{text}");
-    let text = agent.cli(&["query", "-timeout=3s", "unknown"]).success();
-    assert!(
-        text.contains("Total Acks: 1") && text.contains("Total Responses: 0"),
-        "{text}"
-    );
-    let log = agent.log();
-    assert!(!log.contains("Error invoking script"), "{log}");
-}
-
-const JOIN: &str = "#!/bin/sh\n[ \"$SERF_TAG_ROLE\" = lb ] || exit 0\n\
-     while read line; do\n\
-     ROLE=$(echo $line | awk '{print $3}'); [ \"$ROLE\" = web ] || continue\n\
-     echo $line | awk '{ printf \"    server %s %s check\\n\", $1, $2 }' >> haproxy.cfg\n\
-     done\necho >> reloads\n";
-const LEAVE: &str = "#!/bin/sh\n[ \"$SERF_TAG_ROLE\" = lb ] || exit 0\n\
-     while read line; do\n\
-     NAME=$(echo $line | awk '{print $1}'); sed -i \"/$NAME /d\" haproxy.cfg\n\
-     done\necho >> reloads\n";
-
-/// An agent of the demo of Serf's web load balancer.
-fn balanced(name: &str, role: &str) -> Agent {
-    plan(Kind::Fyrd, name)
-        .with_file("join.sh", JOIN)
-        .with_file("leave.sh", LEAVE)
-        .arg(format!("-tag=role={role}"))
-        .args([
-            "-event-handler=member-join=./join.sh",
-            "-event-handler=member-leave,member-failed=./leave.sh",
-            "-event-handler=query:load=uptime",
-        ])
-        .start()
-}
-
-/// The demo of Serf's web load balancer: scripts keep a list of servers up to date.
-#[test]
-#[ignore = "tools"]
-fn the_web_load_balancer_demo_works() {
-    // For `uptime`.
-    Tier::Tools.require();
-    let balancer = balanced("lb", "lb");
-    balancer.says("Received event: member-join");
-    until("its own join is over", || balancer.lines("reloads").len() == 1);
-    let mut webs = ["w1", "w2", "w3"].map(|name| balanced(name, "web"));
-    for web in &webs {
-        web.cli(&["join", &balancer.address()]).success();
-    }
-    let servers = || {
-        let mut servers = balancer.lines("haproxy.cfg");
-        servers.sort();
-        servers
-    };
-    let server = |name: &str| format!("    server {name} 127.0.0.1 check");
-    until("all serve", || servers() == ["w1", "w2", "w3"].map(server));
-    let text = balancer
-        .cli(&["query", "-no-ack", "-timeout=5s", "load"])
-        .success();
-    assert!(text.contains("Total Responses: 4"), "{text}");
-    webs[0].cli(&["leave"]).success();
-    assert_eq!(webs[0].ended(), Some(0));
-    until("one has left", || servers() == ["w2", "w3"].map(server));
-    webs[1].kill();
-    until("one has failed", || servers() == ["w3"].map(server));
-}
-
-/// The two scripts of that demo write one file. All servers are replaced at once, FYRD_SWAPS times.
-#[test]
-fn a_blue_green_swap_leaves_the_balancer_with_the_new_servers() {
-    const WEBS: usize = 6;
-    let swaps = std::env::var("FYRD_SWAPS").map_or(2, |swaps| swaps.parse().unwrap());
-    let balancer = balanced("lb", "lb");
-    let webs = |swap: usize| {
-        let names: Vec<String> = (0..WEBS).map(|web| format!("web-{swap}-{web}")).collect();
-        names
-            .iter()
-            .map(|name| balanced(name, "web"))
-            .collect::<Vec<Agent>>()
-    };
-    let join = |web: &Agent| drop(web.cli(&["join", &balancer.address()]).success());
-    let serve = |webs: &[Agent]| {
-        let mut expected: Vec<String> = webs
-            .iter()
-            .map(|web| format!("    server {} 127.0.0.1 check", web.name()))
-            .collect();
-        expected.sort();
-        eventually("exactly the living serve", TIMEOUT, || {
-            let mut servers = balancer.lines("haproxy.cfg");
-            servers.sort();
-            if servers == expected {
-                Ok(())
-            } else {
-                Err(servers.join("\n"))
-            }
-        });
-    };
-    let mut old = webs(0);
-    old.iter().for_each(join);
-    serve(&old);
-    for swap in 1..=swaps {
-        let mut new = webs(swap);
-        std::thread::scope(|scope| {
-            for (old, new) in old.iter().zip(&new) {
-                scope.spawn(|| old.cli(&["leave"]).success());
-                scope.spawn(|| join(new));
-            }
-        });
-        serve(&new);
-        std::mem::swap(&mut old, &mut new);
-    }
-}
-
-#[test]
 fn commands_in_handlers_find_an_agent_at_a_unix_socket() {
-    let folder = tempfile::tempdir().unwrap();
-    let address = format!("-rpc-addr=unix:{}", folder.path().join("rpc.sock").display());
+    let directory = tempfile::tempdir().unwrap();
+    let address = format!("-rpc-addr=unix:{}", directory.path().join("rpc.sock").display());
     let program = Kind::Fyrd.program();
-    let agent = Plan::new(Kind::Fyrd, "a")
+    let agent = AgentBuilder::new(Kind::Fyrd, "a")
         .arg(&address)
         .arg(format!("-event-handler=user:look={program} members >seen"))
         .start();
@@ -750,9 +657,10 @@ fn commands_in_handlers_find_an_agent_at_a_unix_socket() {
 #[test]
 fn a_join_is_handled_although_the_tags_change_at_once() {
     let seen = "-event-handler=member-join,member-update=sed \"s/^/$SERF_EVENT /\" >>seen";
-    let watcher = Plan::new(Kind::Fyrd, "watcher").arg(seen).start();
-    let host = Plan::new(Kind::Fyrd, "host").join(&watcher).start();
+    let watcher = AgentBuilder::new(Kind::Fyrd, "watcher").arg(seen).start();
+    let host = AgentBuilder::new(Kind::Fyrd, "host").join(&watcher).start();
     host.cli(&["tags", "-set", "role=web"]).success();
+
     eventually("both events of the host are handled", TIMEOUT, || {
         let lines = watcher.lines("seen");
         let of_host = lines.iter().filter(|line| line.contains(" host\t"));
@@ -769,14 +677,14 @@ fn a_join_is_handled_although_the_tags_change_at_once() {
 
 #[test]
 fn events_held_back_for_coalescing_are_handled_when_the_agent_is_terminated() {
-    let mut agent = Plan::new(Kind::Fyrd, "n1")
+    let mut agent = AgentBuilder::new(Kind::Fyrd, "n1")
         .arg("-event-handler=user=echo $SERF_USER_EVENT >>handled")
         .start();
     for event in ["one", "two"] {
         agent.cli(&["event", event]).success();
     }
     agent.signal("TERM");
-    assert_eq!(agent.ended(), Some(1));
+    assert_eq!(agent.wait_for_exit(), Some(1));
     until("both are handled", || {
         let mut handled = agent.lines("handled");
         handled.sort();

@@ -1,6 +1,6 @@
 //! Typical uses of event handlers: deploy by event, watch everything, answer an event with another one.
 //!
-//! Each scenario runs on a cluster of Fyrd, on a mixed one, and on one of the real Serf, so that the
+//! Each scenario runs on a cluster of Fyrd, on a mixed one, and on one of Serf, so that the
 //! expectations themselves are checked too.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,7 +10,7 @@ use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use crate::support::{Agent, Kind, Plan, TIMEOUT, all_alive, eventually, side_by_side};
+use crate::support::{Agent, AgentBuilder, Kind, TIMEOUT, eventually, run_in_parallel, wait_all_alive};
 use fyrd_core::wire::message::{PushNodeState, PushPull, StreamMessage};
 
 /// The kinds of the three agents of a cluster.
@@ -23,20 +23,20 @@ const CLUSTERS: [Cluster; 3] = [
 ];
 
 /// An agent with the timing for one machine.
-fn plan(kind: Kind, name: &str) -> Plan {
-    Plan::new(kind, name).arg("-profile=local")
+fn builder(kind: Kind, name: &str) -> AgentBuilder {
+    AgentBuilder::new(kind, name).arg("-profile=local")
 }
 
-fn write_script(folder: &Path, name: &str, text: &str) -> PathBuf {
-    let path = folder.join(name);
+fn write_script(directory: &Path, name: &str, text: &str) -> PathBuf {
+    let path = directory.join(name);
     fs::write(&path, format!("#!/bin/sh\n{text}")).expect("the script");
     fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).expect("the script's mode");
     path
 }
 
-/// Waits until a file in the agent's folder, where its handlers run, holds exactly this.
+/// Waits until a file in the agent's directory, where its handlers run, holds exactly this.
 #[track_caller]
-fn holds(agent: &Agent, file: &str, want: &str) {
+fn wait_for_file(agent: &Agent, file: &str, want: &str) {
     eventually(
         &format!("{file} of {} holds {want:?}", agent.name()),
         TIMEOUT,
@@ -49,14 +49,14 @@ fn holds(agent: &Agent, file: &str, want: &str) {
 
 #[test]
 #[ignore = "tools"]
-fn a_deploy_event_runs_everywhere_and_acts_where_the_role_is_right() {
-    side_by_side(&CLUSTERS, deploy);
+fn a_deploy_handler_runs_everywhere_and_can_filter_by_role() {
+    run_in_parallel(&CLUSTERS, check_deploy);
 }
 
-fn deploy(kinds: &Cluster) {
-    let folder = tempfile::tempdir().expect("a temporary folder");
+fn check_deploy(kinds: &Cluster) {
+    let directory = tempfile::tempdir().expect("a temporary folder");
     let script = write_script(
-        folder.path(),
+        directory.path(),
         "deploy",
         r#"payload=$(cat)
 echo "$SERF_EVENT $payload" >>ran
@@ -64,6 +64,7 @@ echo "$SERF_EVENT $payload" >>ran
 echo "$SERF_SELF_NAME $SERF_USER_EVENT $payload" >>deployed
 "#,
     );
+
     let start = |kind, name: &str, role: &str, seed: Option<&Agent>| {
         let config = serde_json::json!({
             "role": role,
@@ -71,20 +72,24 @@ echo "$SERF_SELF_NAME $SERF_USER_EVENT $payload" >>deployed
             "event_handlers": [format!("user:deploy={}", script.display()), "user:other=echo other >>ran"],
             "start_join": seed.map(Agent::address).into_iter().collect::<Vec<_>>(),
         });
-        let path = folder.path().join(format!("{name}.json"));
+        let path = directory.path().join(format!("{name}.json"));
         fs::write(&path, config.to_string()).expect("the config file");
-        Plan::new(kind, name)
+        AgentBuilder::new(kind, name)
             .arg(format!("-config-file={}", path.display()))
             .start()
     };
+
     let one = start(kinds[0], "one", "web", None);
     let two = start(kinds[1], "two", "web", Some(&one));
     let three = start(kinds[2], "three", "lb", Some(&one));
-    all_alive(&[&one, &two, &three]);
+    wait_all_alive(&[&one, &two, &three]);
 
     for (version, from) in [("v1", &three), ("v2", &two)] {
-        let said = from.cli(&["event", "deploy", version]).success();
-        assert_eq!(said.trim(), "Event 'deploy' dispatched! Coalescing enabled: true");
+        let output = from.cli(&["event", "deploy", version]).success();
+        assert_eq!(
+            output.trim(),
+            "Event 'deploy' dispatched! Coalescing enabled: true"
+        );
         // Both at once could be coalesced into the later one, and only that one be delivered.
         for agent in [&one, &two, &three] {
             let ran = if version == "v1" {
@@ -92,33 +97,34 @@ echo "$SERF_SELF_NAME $SERF_USER_EVENT $payload" >>deployed
             } else {
                 "user v1\nuser v2\n"
             };
-            holds(agent, "ran", ran);
+            wait_for_file(agent, "ran", ran);
         }
     }
-    holds(&one, "deployed", "one deploy v1\none deploy v2\n");
-    holds(&two, "deployed", "two deploy v1\ntwo deploy v2\n");
+
+    wait_for_file(&one, "deployed", "one deploy v1\none deploy v2\n");
+    wait_for_file(&two, "deployed", "two deploy v1\ntwo deploy v2\n");
     assert!(!three.file("deployed").exists(), "a balancer has deployed");
 }
 
 #[test]
 #[ignore = "tools"]
-fn a_handler_for_everything_sees_each_event_its_members_and_the_new_state() {
-    side_by_side(&CLUSTERS, watch);
+fn a_catch_all_handler_sees_each_event_and_the_updated_member_list() {
+    run_in_parallel(&CLUSTERS, check_catch_all_handler);
 }
 
 /// The output of one run of the handler.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Run {
+struct HandlerRun {
     event: String,
     stdin: Vec<String>,
-    /// Name to state, as `members` listed them meanwhile.
+    /// The status of each member, as `members` listed it during the run.
     members: BTreeMap<String, String>,
 }
 
-fn watch(kinds: &Cluster) {
-    let folder = tempfile::tempdir().expect("a temporary folder");
+fn check_catch_all_handler(kinds: &Cluster) {
+    let directory = tempfile::tempdir().expect("a temporary folder");
     let script = write_script(
-        folder.path(),
+        directory.path(),
         "watch",
         r#"{
     echo "event $SERF_EVENT"
@@ -128,11 +134,12 @@ fn watch(kinds: &Cluster) {
 } >>runs
 "#,
     );
+
     let handler = format!("{} {} {{rpc}}", script.display(), kinds[0].program());
-    let watcher = plan(kinds[0], "watcher")
+    let watcher = builder(kinds[0], "watcher")
         .arg(format!("-event-handler={handler}"))
         .start();
-    has_run(
+    wait_for_run(
         &watcher,
         "member-join",
         "watcher\t127.0.0.1\t\t",
@@ -140,23 +147,23 @@ fn watch(kinds: &Cluster) {
         "alive",
     );
 
-    let two = plan(kinds[1], "two")
+    let two = builder(kinds[1], "two")
         .args(["-tag=role=web", "-tag=http=8081"])
         .join(&watcher)
         .start();
-    let run = has_run(&watcher, "member-join", "two\t127.0.0.1\tweb\t", "two", "alive");
+    let run = wait_for_run(&watcher, "member-join", "two\t127.0.0.1\tweb\t", "two", "alive");
     let tags = run.stdin[0].rsplit('\t').next().unwrap_or_default();
     let mut tags: Vec<&str> = tags.split(',').collect();
     tags.sort_unstable();
     assert_eq!(tags, ["http=8081", "role=web"]);
 
-    let mut three = plan(kinds[2], "three").join(&watcher).start();
-    has_run(&watcher, "member-join", "three\t127.0.0.1\t\t", "three", "alive");
+    let mut three = builder(kinds[2], "three").join(&watcher).start();
+    wait_for_run(&watcher, "member-join", "three\t127.0.0.1\t\t", "three", "alive");
 
     two.cli(&["leave"]).success();
-    has_run(&watcher, "member-leave", "two\t127.0.0.1\tweb\t", "two", "left");
+    wait_for_run(&watcher, "member-leave", "two\t127.0.0.1\tweb\t", "two", "left");
     three.kill();
-    has_run(
+    wait_for_run(
         &watcher,
         "member-failed",
         "three\t127.0.0.1\t\t",
@@ -165,12 +172,12 @@ fn watch(kinds: &Cluster) {
     );
 
     watcher.cli(&["event", "note", "to all"]).success();
-    has_run(&watcher, "user", "to all", "watcher", "alive");
+    wait_for_run(&watcher, "user", "to all", "watcher", "alive");
 }
 
-/// Waits for a run with this event and a line on stdin that starts like this, which found that state.
+/// Waits for a run for `event` that had an input line starting with `stdin`, and saw `member` with `status`.
 #[track_caller]
-fn has_run(agent: &Agent, event: &str, stdin: &str, member: &str, status: &str) -> Run {
+fn wait_for_run(agent: &Agent, event: &str, stdin: &str, member: &str, status: &str) -> HandlerRun {
     let what = format!("a handler run for {event} with {stdin:?} that found {member} {status}");
     eventually(&what, TIMEOUT, || {
         let runs = parse_runs(&fs::read_to_string(agent.file("runs")).unwrap_or_default());
@@ -183,9 +190,9 @@ fn has_run(agent: &Agent, event: &str, stdin: &str, member: &str, status: &str) 
     })
 }
 
-fn parse_runs(text: &str) -> Vec<Run> {
+fn parse_runs(text: &str) -> Vec<HandlerRun> {
     let mut runs = Vec::new();
-    // A run that still goes on has no end line yet.
+    // A run in progress has no end line yet.
     let complete = text.rsplit_once("end\n").map_or("", |(complete, _)| complete);
     for block in complete.split("end\n") {
         let values = |prefix: &'static str| block.lines().filter_map(move |line| line.strip_prefix(prefix));
@@ -193,7 +200,7 @@ fn parse_runs(text: &str) -> Vec<Run> {
             let mut columns = row.split_whitespace();
             Some((columns.next()?.to_owned(), columns.nth(1)?.to_owned()))
         });
-        runs.push(Run {
+        runs.push(HandlerRun {
             event: values("event ").collect(),
             stdin: values("stdin ").map(str::to_owned).collect(),
             members: members.collect(),
@@ -204,34 +211,36 @@ fn parse_runs(text: &str) -> Vec<Run> {
 
 #[test]
 #[ignore = "tools"]
-fn an_event_is_answered_by_events_of_all_receivers() {
-    side_by_side(&CLUSTERS, memory);
+fn handlers_can_reply_to_an_event_with_events() {
+    run_in_parallel(&CLUSTERS, check_reply_events);
 }
 
-fn memory(kinds: &Cluster) {
-    let folder = tempfile::tempdir().expect("a temporary folder");
+fn check_reply_events(kinds: &Cluster) {
+    let directory = tempfile::tempdir().expect("a temporary folder");
     // Answers of several nodes in one second would be coalesced into the last of them.
     let script = write_script(
-        folder.path(),
+        directory.path(),
         "mem",
         r#"free=$(awk '$1 == "MemAvailable:" { print $2 }' /proc/meminfo)
 exec "$1" event -rpc-addr="127.0.0.1:$2" -coalesce=false memresponse "$SERF_SELF_NAME $free"
 "#,
     );
+
     let start = |kind: Kind, name: &str, seed: Option<&Agent>| {
         let mem = format!("{} {} {{rpc}}", script.display(), kind.program());
-        let mut plan = plan(kind, name)
+        let mut builder = builder(kind, name)
             .arg(format!("-event-handler=user:mem={mem}"))
             .arg("-event-handler=user:memresponse=cat >>answers");
         if let Some(seed) = seed {
-            plan = plan.join(seed);
+            builder = builder.join(seed);
         }
-        plan.start()
+        builder.start()
     };
+
     let one = start(kinds[0], "one", None);
     let two = start(kinds[1], "two", Some(&one));
     let three = start(kinds[2], "three", Some(&one));
-    all_alive(&[&one, &two, &three]);
+    wait_all_alive(&[&one, &two, &three]);
 
     one.cli(&["event", "mem"]).success();
     for agent in [&one, &two, &three] {
@@ -253,10 +262,10 @@ exec "$1" event -rpc-addr="127.0.0.1:$2" -coalesce=false memresponse "$SERF_SELF
     }
 }
 
-/// One exchange of states can bring more members than usually join in a day. No handler may miss one.
+/// A single push/pull can bring more members than usually join in a day. The handler must see all of them.
 #[test]
 fn joining_a_large_cluster_brings_every_member_to_the_handlers() {
-    let agent = Plan::new(Kind::Fyrd, "n1")
+    let agent = AgentBuilder::new(Kind::Fyrd, "n1")
         .args(["-profile=local", "-event-handler=member-join=cut -f1 >>joined"])
         .start();
     let names: BTreeSet<String> = (0..6000).map(|n| format!("member-{n}")).collect();
@@ -273,6 +282,7 @@ fn joining_a_large_cluster_brings_every_member_to_the_handlers() {
         nodes: names.iter().map(|name| node(name.as_str())).collect(),
         ..PushPull::default()
     };
+
     let mut bytes = Vec::new();
     StreamMessage::PushPull(state).encode(&mut bytes);
     let mut stream = TcpStream::connect(agent.address()).expect("a connection");

@@ -1,27 +1,28 @@
-//! Members by name, as the real `dig` sees them.
+//! The DNS interface, queried with `dig`.
 
 use std::net::UdpSocket;
 use std::time::{Duration, Instant};
 
 use crate::support::port::Port;
 use crate::support::tier::tool;
-use crate::support::{Agent, KEY_32, Kind, Plan, TIMEOUT, all_alive, eventually, signal, until};
+use crate::support::{Agent, AgentBuilder, KEY_32, Kind, TIMEOUT, eventually, signal, until, wait_all_alive};
 
-/// The zone of SRV targets stands after the address.
-const WEB: &str = "_http._tcp.web.role.fyrd";
+/// The SRV name of the web servers. Its targets have the form `ADDRESS.addr.ZONE`.
+const WEB_SRV_NAME: &str = "_http._tcp.web.role.fyrd";
 
-/// An agent that answers questions, and where it does.
-struct Server {
+/// An agent that serves DNS, and its DNS port.
+struct DnsServer {
     agent: Agent,
     port: Port,
 }
 
-impl Server {
-    fn start(name: &str, args: &[&str]) -> Server {
+impl DnsServer {
+    fn start(name: &str, args: &[&str]) -> DnsServer {
         let port = Port::reserve();
-        let plan = Plan::new(Kind::Fyrd, name).arg(format!("-dns-addr=127.0.0.1:{}", port.number()));
-        Server {
-            agent: plan.args(args.iter().copied()).start(),
+        let builder =
+            AgentBuilder::new(Kind::Fyrd, name).arg(format!("-dns-addr=127.0.0.1:{}", port.number()));
+        DnsServer {
+            agent: builder.args(args.iter().copied()).start(),
             port,
         }
     }
@@ -38,7 +39,7 @@ impl Server {
     }
 
     /// The lines of a short answer, sorted.
-    fn short(&self, args: &[&str]) -> Vec<String> {
+    fn dig_short(&self, args: &[&str]) -> Vec<String> {
         let text = self.dig(&[args, &["+short"]].concat());
         let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
         lines.sort();
@@ -56,25 +57,25 @@ impl Server {
 }
 
 /// A web server on an address of its own, 127.0.1.NUMBER.
-fn plan(number: usize, seed: &Agent) -> Plan {
-    Plan::new(Kind::Fyrd, &format!("web-{number:03}"))
+fn builder(number: usize, seed: &Agent) -> AgentBuilder {
+    AgentBuilder::new(Kind::Fyrd, &format!("web-{number:03}"))
         .host(&format!("127.0.1.{number}"))
         .args(["-tag=role=web", "-tag=http=8080"])
         .join(seed)
 }
 
-fn web(number: usize, seed: &Agent) -> Agent {
-    plan(number, seed).start()
+fn start_web_server(number: usize, seed: &Agent) -> Agent {
+    builder(number, seed).start()
 }
 
 #[test]
 #[ignore = "tools"]
 fn names_are_answered_with_1_30_and_200_members() {
-    let server = Server::start("Name.Server", &["-tag=role=db", "-tag=dc=eu west"]);
-    assert_eq!(server.short(&["name.server.node.fyrd"]), ["127.0.0.1"]);
-    assert_eq!(server.short(&["db.role.fyrd"]), ["127.0.0.1"]);
+    let server = DnsServer::start("Name.Server", &["-tag=role=db", "-tag=dc=eu west"]);
+    assert_eq!(server.dig_short(&["name.server.node.fyrd"]), ["127.0.0.1"]);
+    assert_eq!(server.dig_short(&["db.role.fyrd"]), ["127.0.0.1"]);
     assert_eq!(
-        server.short(&["+tcp", r"EU\032West.dc.db.role.fyrd"]),
+        server.dig_short(&["+tcp", r"EU\032West.dc.db.role.fyrd"]),
         ["127.0.0.1"]
     );
     assert_eq!(server.status("server.node.fyrd"), "NOERROR");
@@ -88,22 +89,23 @@ fn names_are_answered_with_1_30_and_200_members() {
 
     let mut others = Vec::new();
     for count in [30, 200] {
-        others.extend((others.len() + 1..count).map(|number| web(number, &server.agent)));
+        others.extend((others.len() + 1..count).map(|number| start_web_server(number, &server.agent)));
         // So many agents need a while on a busy machine.
         eventually("all are members", 4 * TIMEOUT, || {
-            let found = server.short(&["+tcp", "web.role.fyrd"]).len();
+            let found = server.dig_short(&["+tcp", "web.role.fyrd"]).len();
             if found == count - 1 {
                 Ok(())
             } else {
                 Err(found.to_string())
             }
         });
-        let services = server.short(&["+tcp", WEB, "SRV"]);
+
+        let services = server.dig_short(&["+tcp", WEB_SRV_NAME, "SRV"]);
         assert_eq!(services.len(), count - 1);
         assert_eq!(services[0], "0 1 8080 7f000101.addr.fyrd.");
-        assert_eq!(server.short(&["7f000101.addr.fyrd"]), ["127.0.1.1"]);
-        assert_eq!(server.short(&["WEB-001.node.fyrd"]), ["127.0.1.1"]);
-        let whole = server.dig(&["+tcp", WEB, "SRV"]);
+        assert_eq!(server.dig_short(&["7f000101.addr.fyrd"]), ["127.0.1.1"]);
+        assert_eq!(server.dig_short(&["WEB-001.node.fyrd"]), ["127.0.1.1"]);
+        let whole = server.dig(&["+tcp", WEB_SRV_NAME, "SRV"]);
         assert!(
             whole.contains(&format!(
                 "ANSWER: {0}, AUTHORITY: 0, ADDITIONAL: {count}",
@@ -113,18 +115,18 @@ fn names_are_answered_with_1_30_and_200_members() {
         );
 
         // Over UDP, dig asks again by TCP unless it is told to ignore the truncation.
-        assert_eq!(server.short(&[WEB, "SRV"]).len(), count - 1);
+        assert_eq!(server.dig_short(&[WEB_SRV_NAME, "SRV"]).len(), count - 1);
         for (size, least) in [("512", 5), ("1232", 16), ("8192", 120)] {
             let size = format!("+bufsize={size}");
-            let cut = || server.short(&["+ignore", &size, WEB, "SRV"]);
-            let kept = cut();
+            let truncated = || server.dig_short(&["+ignore", &size, WEB_SRV_NAME, "SRV"]);
+            let kept = truncated();
             assert!(
                 (least.min(count - 1)..count).contains(&kept.len()),
                 "{size}: {}",
                 kept.len()
             );
             assert_eq!(kept[..], services[..kept.len()], "the same ones, by name");
-            assert!((0..5).all(|_| cut() == kept));
+            assert!((0..5).all(|_| truncated() == kept));
         }
     }
 }
@@ -132,50 +134,61 @@ fn names_are_answered_with_1_30_and_200_members() {
 #[test]
 #[ignore = "tools"]
 fn names_follow_tags_joins_and_failures() {
-    let server = Server::start("server", &[]);
+    let server = DnsServer::start("server", &[]);
     let seed = &server.agent;
     let check =
         r#"{"checks": [{"name": "web", "command": "test ! -e broken", "interval": "1s", "fall": 1}]}"#;
-    let a = web(1, seed);
-    let mut b = plan(2, seed)
+    let a = start_web_server(1, seed);
+    let mut b = builder(2, seed)
         .with_file("check.json", check)
         .arg("-config-file=check.json")
         .start();
-    all_alive(&[seed, &a, &b]);
+    wait_all_alive(&[seed, &a, &b]);
     let both = ["127.0.1.1", "127.0.1.2"];
-    until("both are found", || server.short(&["web.role.fyrd"]) == both);
+    until("both are found", || server.dig_short(&["web.role.fyrd"]) == both);
+
     a.cli(&["tags", "-set=drain=disk"]).success();
     until("the drained one is left out", || {
-        server.short(&["web.role.fyrd"]) == both[1..]
+        server.dig_short(&["web.role.fyrd"]) == both[1..]
     });
+
     b.write("broken", "");
     until("the unready one is better than the drained one", || {
-        server.short(&["web.role.fyrd"]) == both[1..]
+        server.dig_short(&["web.role.fyrd"]) == both[1..]
     });
+
     a.cli(&["tags", "-delete=drain"]).success();
     until("only one is fit", || {
-        server.short(&["web.role.fyrd"]) == both[..1]
+        server.dig_short(&["web.role.fyrd"]) == both[..1]
     });
+
     b.signal("KILL");
-    b.ended();
+    b.wait_for_exit();
     until("the dead one has no name", || {
         server.status("web-002.node.fyrd") == "NXDOMAIN"
     });
-    assert_eq!(server.short(&[WEB, "SRV"]), ["0 1 8080 7f000101.addr.fyrd."]);
+    assert_eq!(
+        server.dig_short(&[WEB_SRV_NAME, "SRV"]),
+        ["0 1 8080 7f000101.addr.fyrd."]
+    );
 }
 
 #[test]
 #[ignore = "tools"]
-fn an_agent_that_has_met_nobody_fails_and_one_that_is_cut_off_remembers() {
-    let friend = Port::reserve();
-    let join = format!("-retry-join=127.0.1.1:{}", friend.number());
-    let server = Server::start("server", &[&join, "-retry-interval=1s"]);
+fn dns_fails_before_the_join_and_serves_stale_answers_when_isolated() {
+    let seed_port = Port::reserve();
+    let join = format!("-retry-join=127.0.1.1:{}", seed_port.number());
+    let server = DnsServer::start("server", &[&join, "-retry-interval=1s"]);
     assert_eq!(server.status("server.node.fyrd"), "SERVFAIL");
     assert_eq!(server.status("example.com"), "REFUSED");
-    let others: Vec<Agent> = (1..=4).map(|number| web(number, &server.agent)).collect();
+
+    let others: Vec<Agent> = (1..=4)
+        .map(|number| start_web_server(number, &server.agent))
+        .collect();
     until("it has met others", || {
-        server.short(&["web.role.fyrd"]).len() == 4
+        server.dig_short(&["web.role.fyrd"]).len() == 4
     });
+
     for other in &others {
         signal(other.pid(), "STOP");
     }
@@ -192,7 +205,12 @@ fn an_agent_that_has_met_nobody_fails_and_one_that_is_cut_off_remembers() {
             == 4
     };
     until("the others are failed", failed);
-    assert_eq!(server.short(&["web.role.fyrd"]).len(), 4, "the last known answer");
+    assert_eq!(
+        server.dig_short(&["web.role.fyrd"]).len(),
+        4,
+        "the last known answer"
+    );
+
     for other in &others {
         signal(other.pid(), "CONT");
     }
@@ -203,10 +221,10 @@ fn an_agent_that_has_met_nobody_fails_and_one_that_is_cut_off_remembers() {
 
 #[test]
 #[ignore = "tools"]
-fn new_hosts_reach_dns_and_templates_while_the_vanished_ones_are_still_suspected() {
+fn new_hosts_reach_dns_and_templates_while_old_ones_are_suspect() {
     let key = format!("-encrypt={KEY_32}");
     let plain = ["-profile=wan", "-snapshot=snapshot", &key];
-    let server = Server::start("balancer", &[&plain[..], &["-config-dir=."]].concat());
+    let server = DnsServer::start("balancer", &[&plain[..], &["-config-dir=."]].concat());
     let balancer = &server.agent;
     balancer.write(
         "servers.j2",
@@ -217,29 +235,32 @@ fn new_hosts_reach_dns_and_templates_while_the_vanished_ones_are_still_suspected
         r#"{"templates": [{"src": "servers.j2", "dst": "servers"}]}"#,
     );
     balancer.signal("HUP");
-    let start = |number| plan(number, balancer).args(plain).start();
+
+    let start = |number| builder(number, balancer).args(plain).start();
     let lists = |count: usize| {
         eventually(&format!("{count} servers are listed"), TIMEOUT / 3, || {
             let found = (
                 balancer.lines("servers").len(),
-                server.short(&["web.role.fyrd"]).len(),
+                server.dig_short(&["web.role.fyrd"]).len(),
             );
             (found == (count, count))
                 .then_some(())
                 .ok_or(format!("{found:?}"))
         });
     };
+
     let old = Vec::from_iter((1..=5).map(start));
     lists(5);
     old.iter().for_each(|agent| agent.signal("STOP"));
-    balancer.says("this host may be isolated");
+    balancer.wait_for_log("this host may be isolated");
+
     let new = [6, 7].map(start);
     let has = |number: usize| {
         let in_file = balancer.lines("servers").contains(&format!("web-{number:03}"));
         (
             in_file,
             server
-                .short(&["web.role.fyrd"])
+                .dig_short(&["web.role.fyrd"])
                 .contains(&format!("127.0.1.{number}")),
         )
     };
@@ -249,39 +270,41 @@ fn new_hosts_reach_dns_and_templates_while_the_vanished_ones_are_still_suspected
             .then_some(())
             .ok_or(format!("{found:?}"))
     });
+
     new[0].cli(&["leave"]).success();
     until("a leave counts", || has(6) == (false, false));
 }
 
 #[test]
 #[ignore = "tools"]
-fn a_reload_keeps_names_and_tells_what_needs_a_restart() {
+fn a_reload_updates_tags_but_a_new_zone_needs_a_restart() {
     let port = Port::reserve();
     let config =
         |zone: &str, role: &str| format!(r#"{{"dns_zone": "{zone}", "tags": {{"role": "{role}"}}}}"#);
-    let agent = Plan::new(Kind::Fyrd, "server")
+    let agent = AgentBuilder::new(Kind::Fyrd, "server")
         .with_file("a.json", &config("cluster.example", "web"))
         .args([
             "-config-file=a.json".to_owned(),
             format!("-dns-addr=127.0.0.1:{}", port.number()),
         ])
         .start();
-    let server = Server { agent, port };
-    assert_eq!(server.short(&["web.role.cluster.example"]), ["127.0.0.1"]);
+    let server = DnsServer { agent, port };
+    assert_eq!(server.dig_short(&["web.role.cluster.example"]), ["127.0.0.1"]);
+
     server.agent.write("a.json", &config("other", "db"));
     server.agent.signal("HUP");
-    server
-        .agent
-        .says("Warning: 'dns_zone' has changed in the configuration, but takes effect only after a restart");
+    server.agent.wait_for_log(
+        "Warning: 'dns_zone' has changed in the configuration, but takes effect only after a restart",
+    );
     until("the new tag counts", || {
-        server.short(&["db.role.cluster.example"]) == ["127.0.0.1"]
+        server.dig_short(&["db.role.cluster.example"]) == ["127.0.0.1"]
     });
     assert_eq!(server.status("db.role.other"), "REFUSED");
 }
 
 #[test]
-fn wrong_and_open_addresses_are_told() {
-    let server = Server::start("first", &[]);
+fn invalid_and_exposed_dns_addresses_are_reported() {
+    let server = DnsServer::start("first", &[]);
     let taken = format!("-dns-addr=127.0.0.1:{}", server.port.number());
     for (args, text) in [
         (
@@ -301,28 +324,34 @@ fn wrong_and_open_addresses_are_told() {
             "invalid DNS zone \"a b\": it must consist of dot-separated labels of",
         ),
     ] {
-        let said = Plan::new(Kind::Fyrd, "wrong")
+        let output = AgentBuilder::new(Kind::Fyrd, "wrong")
             .args(args.iter().copied())
             .try_start();
-        let said = said.map(drop).unwrap_err().output;
-        assert!(said.contains(text), "{said}");
+        let output = output.map(drop).unwrap_err().output;
+        assert!(output.contains(text), "{output}");
     }
-    let open = Plan::new(Kind::Fyrd, "open").arg("-dns-addr=[::]:0").start();
-    open.says(
+
+    let open = AgentBuilder::new(Kind::Fyrd, "open")
+        .arg("-dns-addr=[::]:0")
+        .start();
+    open.wait_for_log(
         "Warning: anyone who can reach [::]:0 can look up the names, tags and addresses of all members over DNS",
     );
-    assert_eq!(server.agent.times_said("can look up the names"), 0);
+    assert_eq!(server.agent.log_count("can look up the names"), 0);
 }
 
-/// A thousand questions a second, which all are answered, and no member is suspected meanwhile.
+/// All queries must be answered, and no member may be suspected meanwhile.
 #[test]
 #[ignore = "tools"]
-fn a_thousand_questions_a_second_do_not_delay_gossip() {
-    let server = Server::start("server", &[]);
-    let others: Vec<Agent> = (1..=4).map(|number| web(number, &server.agent)).collect();
+fn a_thousand_dns_queries_a_second_do_not_delay_gossip() {
+    let server = DnsServer::start("server", &[]);
+    let others: Vec<Agent> = (1..=4)
+        .map(|number| start_web_server(number, &server.agent))
+        .collect();
     until("all are found", || {
-        server.short(&["web.role.fyrd"]).len() == others.len()
+        server.dig_short(&["web.role.fyrd"]).len() == others.len()
     });
+
     let socket = UdpSocket::bind("127.0.0.1:0").expect("a socket");
     socket
         .connect(("127.0.0.1", server.port.number()))
@@ -331,6 +360,7 @@ fn a_thousand_questions_a_second_do_not_delay_gossip() {
         .set_read_timeout(Some(Duration::from_secs(5)))
         .expect("a timeout");
     let question = b"\0\x01\x01\0\0\x01\0\0\0\0\0\0\x05_http\x04_tcp\x03web\x04role\x04fyrd\0\0\x21\0\x01";
+
     let start = Instant::now();
     let mut slowest = Duration::ZERO;
     for number in 0..10_000_u32 {
@@ -347,8 +377,9 @@ fn a_thousand_questions_a_second_do_not_delay_gossip() {
         "10,000 answers in {:?}, the slowest in {slowest:?}",
         start.elapsed()
     );
+
     for agent in others.iter().chain([&server.agent]) {
-        assert_eq!(agent.times_said("Suspect "), 0, "{}", agent.log());
+        assert_eq!(agent.log_count("Suspect "), 0, "{}", agent.log());
     }
     eventually("the agent is as quick as before", TIMEOUT, || {
         let info = server.agent.cli(&["info"]).success();

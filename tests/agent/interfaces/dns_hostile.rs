@@ -6,16 +6,16 @@ use std::time::Duration;
 
 use crate::support::port::Port;
 use crate::support::process::{descriptors, memory};
-use crate::support::{Agent, Kind, Plan, TIMEOUT, eventually};
+use crate::support::{Agent, AgentBuilder, Kind, TIMEOUT, eventually};
 
-/// Asks for the address of the member `target`.
-const QUESTION: &[u8] = b"\x12\x34\x01\0\0\x01\0\0\0\0\0\0\x06target\x04node\x04fyrd\0\0\x01\0\x01";
+/// A DNS query for the address of the member `target`.
+const QUERY: &[u8] = b"\x12\x34\x01\0\0\x01\0\0\0\0\0\0\x06target\x04node\x04fyrd\0\0\x01\0\x01";
 
-/// Far more than the agent takes at once.
+/// Far more than the agent's connection limit.
 const CLIENTS: usize = 500;
 
-/// All of its clients together cost the agent less than this.
-const MEMORY_GROWTH: u64 = 16 << 20;
+/// The most memory that all clients together may cost the agent.
+const MAX_MEMORY_GROWTH: u64 = 16 << 20;
 
 struct Target {
     agent: Agent,
@@ -25,9 +25,10 @@ struct Target {
 impl Target {
     fn start() -> Target {
         let port = Port::reserve();
-        let plan = Plan::new(Kind::Fyrd, "target").arg(format!("-dns-addr=127.0.0.1:{}", port.number()));
+        let builder =
+            AgentBuilder::new(Kind::Fyrd, "target").arg(format!("-dns-addr=127.0.0.1:{}", port.number()));
         Target {
-            agent: plan.start(),
+            agent: builder.start(),
             port,
         }
     }
@@ -38,7 +39,7 @@ impl Target {
         stream
     }
 
-    fn is_answered_by_udp(&self) {
+    fn assert_answers_udp(&self) {
         let socket = UdpSocket::bind("127.0.0.1:0").expect("a socket");
         socket
             .connect(("127.0.0.1", self.port.number()))
@@ -49,7 +50,7 @@ impl Target {
         // Under a flood datagrams are lost.
         eventually("an answer by UDP", TIMEOUT, || {
             let mut answer = [0; 512];
-            socket.send(QUESTION).map_err(|error| error.to_string())?;
+            socket.send(QUERY).map_err(|error| error.to_string())?;
             let length = socket.recv(&mut answer).map_err(|error| error.to_string())?;
             assert_eq!(answer[length - 4..length], [127, 0, 0, 1]);
             Ok(())
@@ -57,10 +58,10 @@ impl Target {
     }
 }
 
-/// A question over TCP, and the end of its answer.
-fn ask(stream: &mut TcpStream) -> std::io::Result<[u8; 4]> {
-    stream.write_all(&[0, QUESTION.len() as u8])?;
-    stream.write_all(QUESTION)?;
+/// Sends the query over TCP, and returns the address at the end of the response.
+fn query_tcp(stream: &mut TcpStream) -> std::io::Result<[u8; 4]> {
+    stream.write_all(&[0, QUERY.len() as u8])?;
+    stream.write_all(QUERY)?;
     let mut length = [0; 2];
     stream.read_exact(&mut length)?;
     let mut answer = vec![0; u16::from_be_bytes(length).into()];
@@ -69,23 +70,30 @@ fn ask(stream: &mut TcpStream) -> std::io::Result<[u8; 4]> {
 }
 
 #[test]
-fn clients_that_say_nothing_or_half_of_it_keep_nobody_out() {
+fn idle_and_stalled_clients_do_not_block_others() {
     let mut target = Target::start();
-    let (before, open) = (memory(target.agent.pid()), descriptors(target.agent.pid()));
+    let before = memory(target.agent.pid());
+    let open = descriptors(target.agent.pid());
+
     let clients: Vec<TcpStream> = (0..CLIENTS)
         .map(|number| {
             let mut client = target.connect();
-            // A length without its question, or the half of one. The agent may have closed already.
+            // Send nothing, or a truncated query. The agent may have closed the connection already.
             let _ = client.write_all(&[0, 40, 1, 2, 3][..number % 6]);
             client
         })
         .collect();
+
     for _ in 0..20 {
-        assert_eq!(ask(&mut target.connect()).expect("an answer"), [127, 0, 0, 1]);
+        assert_eq!(
+            query_tcp(&mut target.connect()).expect("an answer"),
+            [127, 0, 0, 1]
+        );
     }
-    target.is_answered_by_udp();
+    target.assert_answers_udp();
     let grown = memory(target.agent.pid()).saturating_sub(before);
-    assert!(grown < MEMORY_GROWTH, "{grown} bytes");
+    assert!(grown < MAX_MEMORY_GROWTH, "{grown} bytes");
+
     drop(clients);
     eventually("all descriptors are given back", TIMEOUT, || {
         let now = descriptors(target.agent.pid());
@@ -99,11 +107,11 @@ fn clients_that_say_nothing_or_half_of_it_keep_nobody_out() {
 }
 
 #[test]
-fn a_connection_takes_many_questions_and_no_long_one() {
+fn a_connection_serves_many_queries_and_closes_on_an_oversized_one() {
     let mut target = Target::start();
     let mut client = target.connect();
     for _ in 0..100 {
-        assert_eq!(ask(&mut client).expect("an answer"), [127, 0, 0, 1]);
+        assert_eq!(query_tcp(&mut client).expect("an answer"), [127, 0, 0, 1]);
     }
     client.write_all(&[0xff, 0xff, 0]).expect("a length");
     assert_eq!(client.read(&mut [0]).ok(), Some(0), "the agent has closed");
@@ -111,21 +119,25 @@ fn a_connection_takes_many_questions_and_no_long_one() {
 }
 
 #[test]
-fn a_client_that_never_reads_is_let_go() {
+fn a_client_that_never_reads_is_disconnected() {
     let mut target = Target::start();
     let mut client = target.connect();
     client
         .set_write_timeout(Some(Duration::from_secs(1)))
         .expect("a timeout");
-    let question = [&[0, QUESTION.len() as u8], QUESTION].concat().repeat(1000);
-    // Buffers fill up, and then the agent waits no longer than its limit.
+    let question = [&[0, QUERY.len() as u8], QUERY].concat().repeat(1000);
+
+    // The buffers fill up, and then the agent's write times out.
     eventually("the agent closes", TIMEOUT, || {
         match client.write_all(&question) {
             Err(error) if error.kind() != std::io::ErrorKind::WouldBlock => Ok(()),
             _ => Err("it still takes questions".to_owned()),
         }
     });
-    assert_eq!(ask(&mut target.connect()).expect("an answer"), [127, 0, 0, 1]);
+    assert_eq!(
+        query_tcp(&mut target.connect()).expect("an answer"),
+        [127, 0, 0, 1]
+    );
     target.agent.assert_running();
 }
 
@@ -136,13 +148,15 @@ fn garbage_by_udp_does_no_harm() {
     socket
         .connect(("127.0.0.1", target.port.number()))
         .expect("an address");
+
     for number in 0..20_000_u32 {
-        let mut packet = QUESTION.to_vec();
-        let place = number as usize % packet.len();
-        packet[place] = (number / 7) as u8;
+        let mut packet = QUERY.to_vec();
+        let index = number as usize % packet.len();
+        packet[index] = (number / 7) as u8;
         packet.truncate(1 + (number as usize * 13) % 80);
         socket.send(&packet).expect("a packet");
     }
-    target.is_answered_by_udp();
+
+    target.assert_answers_udp();
     target.agent.assert_running();
 }

@@ -3,21 +3,21 @@
 use std::io::Read;
 use std::time::{Duration, Instant};
 
-use crate::support::http::{Events, FLAG, ask, connect, get, send};
-use crate::support::{Agent, KEY_32, Kind, Plan, TIMEOUT, all_alive, eventually};
+use crate::support::http::{Events, FLAG, connect, get, request, send};
+use crate::support::{Agent, AgentBuilder, KEY_32, Kind, TIMEOUT, eventually, wait_all_alive};
 
-fn web(name: &str) -> Plan {
-    Plan::new(Kind::Fyrd, name).args(["-tag=role=web", "-tag=http=8081"])
+fn web(name: &str) -> AgentBuilder {
+    AgentBuilder::new(Kind::Fyrd, name).args(["-tag=role=web", "-tag=http=8081"])
 }
 
 #[test]
-fn members_and_metrics_of_a_cluster() {
-    let shown = web("shown").key(Some(KEY_32)).arg(FLAG).start();
-    let other = Plan::new(Kind::Fyrd, "other")
+fn the_api_serves_members_self_targets_and_metrics() {
+    let agent = web("shown").key(Some(KEY_32)).arg(FLAG).start();
+    let other = AgentBuilder::new(Kind::Fyrd, "other")
         .key(Some(KEY_32))
-        .join(&shown)
+        .join(&agent)
         .start();
-    all_alive(&[&shown, &other]);
+    wait_all_alive(&[&agent, &other]);
     for path in [
         "/",
         "/healthz",
@@ -25,41 +25,42 @@ fn members_and_metrics_of_a_cluster() {
         "/v1/self/",
         "/metrics?format=prometheus",
     ] {
-        assert_eq!(get(&shown, path).status, 200, "{path}");
+        assert_eq!(get(&agent, path).status, 200, "{path}");
     }
 
-    // The form is that of the command, so that the same programs read both.
-    let listed = get(&shown, "/v1/members").json();
-    let command = shown.cli(&["members", "-format=json"]).success();
+    // The JSON matches that of the CLI, so that the same tools can read both.
+    let listed = get(&agent, "/v1/members").json();
+    let command = agent.cli(&["members", "-format=json"]).success();
     let command: serde_json::Value = serde_json::from_str(&command).unwrap();
     let members = command["members"].as_array().unwrap();
     assert_eq!(members.len(), 2);
-    for (place, member) in members.iter().enumerate() {
+    for (index, member) in members.iter().enumerate() {
         for (key, value) in member.as_object().unwrap() {
-            assert_eq!(&listed["members"][place][key], value, "{key}");
+            assert_eq!(&listed["members"][index][key], value, "{key}");
         }
     }
-    let of_role = get(&shown, "/v1/members?role=web&status=alive").json();
+
+    let of_role = get(&agent, "/v1/members?role=web&status=alive").json();
     assert_eq!(of_role["members"][0]["name"], "shown");
     assert_eq!(of_role["members"].as_array().map(Vec::len), Some(1));
 
-    let this = get(&shown, "/v1/self").json();
+    let this = get(&agent, "/v1/self").json();
     assert_eq!(
         (&this["member"]["name"], &this["members"]),
         (&"shown".into(), &2.into())
     );
     assert_eq!(this["position"], 0);
-    let keys = shown.cli(&["keys", "list"]).success();
+    let keys = agent.cli(&["keys", "list"]).success();
     let fingerprint = this["encryption"]["primary"].as_str().unwrap().to_owned();
     assert!(keys.contains(&fingerprint), "{keys}: {fingerprint}");
 
-    let targets = get(&shown, "/v1/sd/prometheus?port_tag=http").json();
+    let targets = get(&agent, "/v1/sd/prometheus?port_tag=http").json();
     assert_eq!(targets[0]["targets"][0], "127.0.0.1:8081");
     assert_eq!(targets[0]["labels"]["__meta_fyrd_tag_role"], "web");
     assert_eq!(targets.as_array().map(Vec::len), Some(1));
 
     eventually("both have been probed", TIMEOUT, || {
-        let text = get(&shown, "/metrics");
+        let text = get(&agent, "/metrics");
         assert!(text.head.contains("application/openmetrics-text"), "{text:?}");
         assert!(text.body.ends_with("# EOF\n"), "{text:?}");
         assert!(
@@ -86,12 +87,13 @@ fn members_and_metrics_of_a_cluster() {
 
 #[test]
 fn counters_grow_and_other_clients_do_not_reset_them() {
-    let agent = Plan::new(Kind::Fyrd, "counts")
+    let agent = AgentBuilder::new(Kind::Fyrd, "counts")
         .args([FLAG, "-event-handler=user=true"])
         .start();
     for _ in 0..3 {
         agent.cli(&["event", "-coalesce=false", "deploy"]).success();
     }
+
     let line = |name: &str| {
         let text = get(&agent, "/metrics").body;
         let found = text
@@ -113,26 +115,29 @@ fn counters_grow_and_other_clients_do_not_reset_them() {
 }
 
 #[test]
-fn a_waiting_client_is_answered_after_a_change_or_the_time_limit() {
-    let agent = Plan::new(Kind::Fyrd, "watched").arg(FLAG).start();
+fn a_long_poll_returns_on_a_change_or_at_its_timeout() {
+    let agent = AgentBuilder::new(Kind::Fyrd, "watched").arg(FLAG).start();
     let index = |answer: serde_json::Value| answer["index"].as_str().unwrap().to_owned();
     let first = index(get(&agent, "/v1/members").json());
+
     let started = Instant::now();
     let same = index(get(&agent, &format!("/v1/members?index={first}&wait=300ms")).json());
     assert_eq!(same, first);
     assert!(started.elapsed() >= Duration::from_millis(300));
+
     let mut waiting = connect(&agent);
     let path = format!("/v1/members?index={first}&wait=5m");
     send(&mut waiting, "GET", &path, &["Host: localhost"]);
-    let other = Plan::new(Kind::Fyrd, "other").join(&agent).start();
-    let mut told = String::new();
+    let other = AgentBuilder::new(Kind::Fyrd, "other").join(&agent).start();
+    let mut output = String::new();
     waiting
-        .read_to_string(&mut told)
+        .read_to_string(&mut output)
         .expect("an answer, long before the five minutes");
-    assert!(told.contains("\"other\""), "{told}");
-    // A position from another life of the agent, or from one that does not exist yet.
-    let (life, number) = first.split_once('-').unwrap();
-    let before = format!("{}-{number}", life.parse::<u64>().unwrap() - 1);
+    assert!(output.contains("\"other\""), "{output}");
+
+    // An index from another run of the agent returns immediately.
+    let (run_id, number) = first.split_once('-').unwrap();
+    let before = format!("{}-{number}", run_id.parse::<u64>().unwrap() - 1);
     assert_eq!(
         get(&agent, &format!("/v1/members?index={before}&wait=5m")).status,
         200
@@ -141,55 +146,60 @@ fn a_waiting_client_is_answered_after_a_change_or_the_time_limit() {
 }
 
 #[test]
-fn events_are_streamed_and_a_client_can_continue_where_it_stopped() {
-    let agent = Plan::new(Kind::Fyrd, "told").arg(FLAG).start();
+fn an_event_stream_resumes_from_the_last_event_id() {
+    let agent = AgentBuilder::new(Kind::Fyrd, "told").arg(FLAG).start();
     let mut events = Events::listen(&agent, "/v1/events?type=user:deploy&type=member-join", &[]);
-    let say = |name: &str, payload: &str| {
+    let send_event = |name: &str, payload: &str| {
         agent.cli(&["event", name, payload]).success();
     };
-    say("other", "");
-    say("deploy", "v1");
+
+    send_event("other", "");
+    send_event("deploy", "v1");
     let first = events.next();
     assert_eq!(first.event, "user");
     assert!(first.data.contains("\"payload\":\"v1\""), "{first:?}");
+
     drop(events);
-    say("deploy", "v2");
+    send_event("deploy", "v2");
     let mut events = Events::listen(
         &agent,
         "/v1/events?type=user",
         &[&format!("Last-Event-ID: {}", first.id)],
     );
     assert!(events.next().data.contains("\"payload\":\"v2\""));
-    let other = Plan::new(Kind::Fyrd, "joins").join(&agent).start();
+
+    let other = AgentBuilder::new(Kind::Fyrd, "joins").join(&agent).start();
     let mut all = Events::listen(&agent, &format!("/v1/events?last-event-id={}", first.id), &[]);
     assert!(all.next().data.contains("\"payload\":\"v2\""));
     let joined = all.next();
     assert_eq!(joined.event, "member-join");
     assert!(joined.data.contains("\"name\":\"joins\""), "{joined:?}");
-    // Numbers of another life mean nothing here, which is said.
-    let (life, _) = first.id.split_once('-').unwrap();
-    let before = format!("{}-7", life.parse::<u64>().unwrap() - 1);
+
+    // An ID from another run of the agent gets a `lost` event.
+    let (run_id, _) = first.id.split_once('-').unwrap();
+    let before = format!("{}-7", run_id.parse::<u64>().unwrap() - 1);
     let mut late = Events::listen(&agent, "/v1/events", &[&format!("Last-Event-ID: {before}")]);
     assert_eq!(late.next().event, "lost");
     drop(other);
 }
 
 #[test]
-fn members_have_details_beside_what_the_command_shows() {
-    let agent = Plan::new(Kind::Fyrd, "shown").arg(FLAG).start();
-    let other = Plan::new(Kind::Fyrd, "other").join(&agent).start();
+fn members_include_readiness_rtt_and_coordinates() {
+    let agent = AgentBuilder::new(Kind::Fyrd, "shown").arg(FLAG).start();
+    let other = AgentBuilder::new(Kind::Fyrd, "other").join(&agent).start();
     let of_other =
         |query: &str| get(&agent, &format!("/v1/members?name=other{query}")).json()["members"][0].clone();
-    let at = |member: &serde_json::Value| {
+    let since = |member: &serde_json::Value| {
         chrono::DateTime::parse_from_rfc3339(member["since"].as_str().unwrap()).unwrap()
     };
-    let came = eventually("the other is probed", TIMEOUT, || match of_other("") {
+
+    let joined = eventually("the other is probed", TIMEOUT, || match of_other("") {
         member if member["rtt"].is_f64() => Ok(member),
         member => Err(member.to_string()),
     });
-    assert_eq!(came["ready"], true);
-    assert!(came["rtt"].as_f64().unwrap() < 1000.0, "{came}");
-    assert!(came.get("coordinate").is_none(), "{came}");
+    assert_eq!(joined["ready"], true);
+    assert!(joined["rtt"].as_f64().unwrap() < 1000.0, "{joined}");
+    assert!(joined.get("coordinate").is_none(), "{joined}");
     let located = of_other("&coordinates=true");
     assert_eq!(
         located["coordinate"]["vec"].as_array().map(Vec::len),
@@ -203,7 +213,8 @@ fn members_have_details_beside_what_the_command_shows() {
         member => Err(member.to_string()),
     });
     assert_eq!(drained["status"], "alive");
-    assert!(at(&drained) >= at(&came), "{drained} {came}");
+    assert!(since(&drained) >= since(&joined), "{drained} {joined}");
+
     let wrong = get(&agent, "/v1/members?coordinates=yes");
     assert_eq!(
         (wrong.status, wrong.body.contains("must be true or false")),
@@ -212,14 +223,15 @@ fn members_have_details_beside_what_the_command_shows() {
 }
 
 #[test]
-fn past_events_come_first_if_they_are_wanted() {
-    let agent = Plan::new(Kind::Fyrd, "told").arg(FLAG).start();
+fn the_past_parameter_replays_recent_events_first() {
+    let agent = AgentBuilder::new(Kind::Fyrd, "told").arg(FLAG).start();
     for version in ["v1", "v2", "v3"] {
         agent
             .cli(&["event", "-coalesce=false", "deploy", version])
             .success();
         agent.cli(&["event", "-coalesce=false", "other"]).success();
     }
+
     let mut events = Events::listen(&agent, "/v1/events?past=2&type=user:deploy", &[]);
     let past = events.next();
     assert!(
@@ -229,6 +241,7 @@ fn past_events_come_first_if_they_are_wanted() {
     assert!(events.next().data.contains("\"payload\":\"v3\""));
     agent.cli(&["event", "deploy", "v4"]).success();
     assert!(events.next().data.contains("\"payload\":\"v4\""));
+
     // A client that continues where it stopped gets no event twice.
     let again = format!("/v1/events?past=9&type=user:deploy&last-event-id={}", past.id);
     assert!(
@@ -237,6 +250,7 @@ fn past_events_come_first_if_they_are_wanted() {
             .data
             .contains("\"payload\":\"v3\"")
     );
+
     for wrong in ["1025", "-1", "all"] {
         let answer = get(&agent, &format!("/v1/events?past={wrong}"));
         assert_eq!(answer.status, 400, "{answer:?}");
@@ -248,8 +262,8 @@ fn past_events_come_first_if_they_are_wanted() {
 }
 
 #[test]
-fn an_agent_tells_how_its_parts_fare() {
-    let agent = Plan::new(Kind::Fyrd, "parts")
+fn self_reports_the_state_of_each_component() {
+    let agent = AgentBuilder::new(Kind::Fyrd, "parts")
         .key(Some(KEY_32))
         .with_file("list.tmpl", "{% for m in alive %}{{ m.name }}\n{% endfor %}")
         .args([
@@ -259,21 +273,23 @@ fn an_agent_tells_how_its_parts_fare() {
             "-event-handler=user=false s3cret",
         ])
         .start();
-    let calm = get(&agent, "/v1/self").json();
-    assert_eq!(calm["snapshot"]["state"], "recording");
-    assert_eq!(calm["encryption"]["state"], "current");
-    assert_eq!(calm["handlers"][0]["state"], "working");
-    assert_eq!(calm["doubts"].as_array().map(Vec::len), Some(0));
+    let healthy = get(&agent, "/v1/self").json();
+    assert_eq!(healthy["snapshot"]["state"], "recording");
+    assert_eq!(healthy["encryption"]["state"], "current");
+    assert_eq!(healthy["handlers"][0]["state"], "working");
+    assert_eq!(healthy["doubts"].as_array().map(Vec::len), Some(0));
+
     agent.cli(&["event", "deploy"]).success();
     let failing = eventually("template and handler fail", TIMEOUT, || {
-        let told = get(&agent, "/v1/self").json();
-        let states = [&told["templates"][0]["state"], &told["handlers"][0]["state"]];
+        let output = get(&agent, "/v1/self").json();
+        let states = [&output["templates"][0]["state"], &output["handlers"][0]["state"]];
         if states == ["failed", "failing"] {
-            Ok(told)
+            Ok(output)
         } else {
-            Err(told.to_string())
+            Err(output.to_string())
         }
     });
+
     assert_eq!(failing["templates"][0]["reason"], "command: exit status 1");
     assert!(failing["templates"][0]["since"].is_string(), "{failing}");
     assert!(failing["handlers"][0]["since"].is_string(), "{failing}");
@@ -281,41 +297,41 @@ fn an_agent_tells_how_its_parts_fare() {
 }
 
 #[test]
-fn only_admitted_clients_can_read_and_none_can_write() {
-    let agent = Plan::new(Kind::Fyrd, "guarded")
+fn the_api_is_read_only_and_checks_token_and_host() {
+    let agent = AgentBuilder::new(Kind::Fyrd, "guarded")
         .with_file("token", "s3cret\n")
         .args([FLAG, "-http-token-file=token"])
         .start();
-    let with = |path: &str, header: &str| ask(&agent, "GET", path, &["Host: localhost", header]).status;
+    let with = |path: &str, header: &str| request(&agent, "GET", path, &["Host: localhost", header]).status;
     assert_eq!(with("/v1/members", "Authorization: Bearer s3cret"), 200);
-    // Prometheus 2.42 sends it so where it looks for targets.
+    // Prometheus 2.42 omits `Bearer` in service discovery requests.
     assert_eq!(with("/v1/members", "Authorization: s3cret"), 200);
     assert_eq!(with("/v1/members", "Authorization: Bearer s3cre"), 401);
     assert_eq!(with("/v1/members", "X: y"), 401);
     assert_eq!(with("/healthz", "X: y"), 200);
     assert!(!agent.log().contains("s3cret"));
 
-    let open = Plan::new(Kind::Fyrd, "open")
+    let open = AgentBuilder::new(Kind::Fyrd, "open")
         .args([FLAG, "-http-host=web.example.com"])
         .start();
-    let named = |host: &str| ask(&open, "GET", "/v1/members", &[&format!("Host: {host}")]).status;
+    let named = |host: &str| request(&open, "GET", "/v1/members", &[&format!("Host: {host}")]).status;
     assert_eq!(
         ["10.0.0.1:80", "web.example.com", "evil.example.com"].map(named),
         [200, 200, 403]
     );
+
     for method in ["POST", "PUT", "DELETE", "OPTIONS"] {
         assert_eq!(
-            ask(&open, method, "/v1/members", &["Host: localhost"]).status,
+            request(&open, method, "/v1/members", &["Host: localhost"]).status,
             405,
             "{method}"
         );
     }
-    let (whole, head) = (
-        get(&open, "/v1/self"),
-        ask(&open, "HEAD", "/v1/self", &["Host: localhost"]),
-    );
+    let whole = get(&open, "/v1/self");
+    let head = request(&open, "HEAD", "/v1/self", &["Host: localhost"]);
     assert_eq!((head.status, head.body.as_str()), (200, ""));
     assert!(!whole.body.is_empty());
+
     for (path, status, text) in [
         ("/v1/member", 404, "not found: \"/v1/member\""),
         ("/v1/members?stauts=alive", 400, "unknown parameter \"stauts\""),
@@ -334,15 +350,16 @@ fn only_admitted_clients_can_read_and_none_can_write() {
 
 #[test]
 fn readiness_names_its_reasons() {
-    // The agent has not found a member yet, so it goes on searching.
-    let alone = Plan::new(Kind::Fyrd, "alone")
+    // No seed has answered, so the agent is still trying to join.
+    let alone = AgentBuilder::new(Kind::Fyrd, "alone")
         .args([FLAG, "-retry-join=127.0.0.1:1"])
         .start();
     let answer = get(&alone, "/readyz");
     assert_eq!(answer.status, 503);
     assert!(answer.body.contains("no seed has answered yet"), "{answer:?}");
     assert_eq!(get(&alone, "/healthz").status, 200);
-    let other = Plan::new(Kind::Fyrd, "other").join(&alone).start();
+
+    let other = AgentBuilder::new(Kind::Fyrd, "other").join(&alone).start();
     eventually("the agent is ready", TIMEOUT, || match get(&alone, "/readyz") {
         answer if answer.status == 200 => Ok(()),
         answer => Err(answer.body),
@@ -352,13 +369,14 @@ fn readiness_names_its_reasons() {
 
 #[test]
 fn answers_say_why_the_member_list_may_be_incomplete() {
-    let alone = Plan::new(Kind::Fyrd, "alone")
+    let alone = AgentBuilder::new(Kind::Fyrd, "alone")
         .args([FLAG, "-retry-join=127.0.0.1:1"])
         .start();
     let doubt = "fyrd-doubt: no seed has answered yet";
     let targets = get(&alone, "/v1/sd/prometheus?port=80");
     assert_eq!(targets.status, 503, "{targets:?}");
     assert!(targets.body.contains("no seed has answered yet"), "{targets:?}");
+
     for path in ["/v1/members", "/v1/members?name=x", "/v1/self", "/metrics"] {
         let answer = get(&alone, path);
         assert_eq!(
@@ -367,14 +385,15 @@ fn answers_say_why_the_member_list_may_be_incomplete() {
             "{path}: {answer:?}"
         );
     }
+
     let mut events = connect(&alone);
     send(&mut events, "GET", "/v1/events", &["Host: localhost"]);
     let mut head = [0; 512];
     let read = events.read(&mut head).expect("the head");
     assert!(String::from_utf8_lossy(&head[..read]).contains(doubt));
 
-    let other = Plan::new(Kind::Fyrd, "other").join(&alone).start();
-    all_alive(&[&alone, &other]);
+    let other = AgentBuilder::new(Kind::Fyrd, "other").join(&alone).start();
+    wait_all_alive(&[&alone, &other]);
     assert_eq!(
         get(&alone, "/v1/sd/prometheus?port=80")
             .json()
@@ -387,11 +406,12 @@ fn answers_say_why_the_member_list_may_be_incomplete() {
 
 #[test]
 fn health_checks_need_no_token() {
-    let open = Plan::new(Kind::Fyrd, "open").arg(FLAG).start();
-    let guarded = Plan::new(Kind::Fyrd, "guarded")
+    let open = AgentBuilder::new(Kind::Fyrd, "open").arg(FLAG).start();
+    let guarded = AgentBuilder::new(Kind::Fyrd, "guarded")
         .with_file("token", "s3cret\n")
         .args([FLAG, "-http-token-file=token"])
         .start();
+
     for agent in [&open, &guarded] {
         for (method, path, answered) in [
             ("GET", "/readyz", "ready\n"),
@@ -403,7 +423,7 @@ fn health_checks_need_no_token() {
             ("HEAD", "/readyz", ""),
         ] {
             for headers in [&[][..], &["Host: evil.example.com"], &["Host: "]] {
-                let answer = ask(agent, method, path, headers);
+                let answer = request(agent, method, path, headers);
                 assert_eq!(
                     (answer.status, answer.body.as_str()),
                     (200, answered),
@@ -411,30 +431,32 @@ fn health_checks_need_no_token() {
                 );
             }
         }
-        assert_eq!(ask(agent, "POST", "/readyz", &[]).status, 405);
+        assert_eq!(request(agent, "POST", "/readyz", &[]).status, 405);
     }
-    // The other data about the cluster is unchanged.
+
+    // All other endpoints stay protected.
     assert_eq!(
-        ask(&open, "GET", "/v1/members/", &["Host: evil.example.com"]).status,
+        request(&open, "GET", "/v1/members/", &["Host: evil.example.com"]).status,
         403
     );
     assert_eq!(
-        ask(&guarded, "GET", "/v1/members/", &["Host: localhost"]).status,
+        request(&guarded, "GET", "/v1/members/", &["Host: localhost"]).status,
         401
     );
 }
 
 #[test]
 fn metrics_have_the_requested_format() {
-    let agent = Plan::new(Kind::Fyrd, "formats").arg(FLAG).start();
+    let agent = AgentBuilder::new(Kind::Fyrd, "formats").arg(FLAG).start();
     let asked = |accept: &str| {
-        ask(
+        request(
             &agent,
             "GET",
             "/metrics",
             &["Host: localhost", &format!("Accept: {accept}")],
         )
     };
+
     let text = asked("text/plain;version=0.0.4;q=1,*/*;q=0.1");
     assert!(
         text.head.contains("content-type: text/plain; version=0.0.4"),
@@ -449,6 +471,7 @@ fn metrics_have_the_requested_format() {
         "{text:?}"
     );
     assert!(!text.body.contains("# EOF"), "{text:?}");
+
     let open = asked("application/openmetrics-text;version=1.0.0,text/plain;version=0.0.4;q=0.5,*/*;q=0.1");
     assert!(open.head.contains("application/openmetrics-text"), "{open:?}");
     assert!(open.body.contains("# TYPE fyrd_packets counter\n"), "{open:?}");
@@ -456,7 +479,7 @@ fn metrics_have_the_requested_format() {
 
 #[test]
 fn metrics_name_handlers_without_their_arguments() {
-    let agent = Plan::new(Kind::Fyrd, "secrets")
+    let agent = AgentBuilder::new(Kind::Fyrd, "secrets")
         .args([
             FLAG,
             "-event-handler=user=TOKEN=s3cret true",
@@ -476,9 +499,9 @@ fn metrics_name_handlers_without_their_arguments() {
 }
 
 #[test]
-fn mistakes_of_the_options_are_named() {
-    let refused = |plan: Plan| plan.try_start().map(drop).unwrap_err().output;
-    let with = |args: &[&str]| refused(Plan::new(Kind::Fyrd, "wrong").args(args.iter().copied()));
+fn invalid_http_options_are_reported() {
+    let refused = |builder: AgentBuilder| builder.try_start().map(drop).unwrap_err().output;
+    let with = |args: &[&str]| refused(AgentBuilder::new(Kind::Fyrd, "wrong").args(args.iter().copied()));
     for (args, text) in [
         (&["-http-addr=nonsense"][..], "Error starting HTTP listener"),
         (
@@ -486,26 +509,27 @@ fn mistakes_of_the_options_are_named() {
             "Error reading HTTP token file 'none'",
         ),
     ] {
-        let said = with(args);
-        assert!(said.contains(text), "{said}");
+        let output = with(args);
+        assert!(output.contains(text), "{output}");
     }
-    let empty = Plan::new(Kind::Fyrd, "wrong").with_file("token", "\n");
-    let said = refused(empty.args([FLAG, "-http-token-file=token"]));
+
+    let empty = AgentBuilder::new(Kind::Fyrd, "wrong").with_file("token", "\n");
+    let output = refused(empty.args([FLAG, "-http-token-file=token"]));
     assert!(
-        said.contains("HTTP token file 'token' is empty; it must contain"),
-        "{said}"
+        output.contains("HTTP token file 'token' is empty; it must contain"),
+        "{output}"
     );
 }
 
 #[test]
 fn an_http_port_without_a_token_causes_a_warning() {
-    let agent = Plan::new(Kind::Fyrd, "public")
+    let agent = AgentBuilder::new(Kind::Fyrd, "public")
         .arg("-http-addr=0.0.0.0:0")
         .start();
-    agent.says("Warning: anyone who can reach 0.0.0.0:0 can read members, tags and events");
-    let quiet: Agent = Plan::new(Kind::Fyrd, "quiet")
+    agent.wait_for_log("Warning: anyone who can reach 0.0.0.0:0 can read members, tags and events");
+    let quiet: Agent = AgentBuilder::new(Kind::Fyrd, "quiet")
         .arg("-http-addr=127.0.0.1:0")
         .start();
-    quiet.says("Serving HTTP on 127.0.0.1:0");
-    assert_eq!(quiet.times_said("can read members"), 0);
+    quiet.wait_for_log("Serving HTTP on 127.0.0.1:0");
+    assert_eq!(quiet.log_count("can read members"), 0);
 }

@@ -1,4 +1,4 @@
-//! The programs that stand in front of an agent's HTTP port or ask it: HAProxy, nginx, curl.
+//! The HTTP interface with real proxies and clients: HAProxy, nginx and curl.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -12,21 +12,22 @@ use tempfile::TempDir;
 use crate::support::network::Network;
 use crate::support::port::Port;
 use crate::support::tier::Tier;
-use crate::support::{Agent, Kind, Plan, TIMEOUT, eventually};
+use crate::support::{Agent, AgentBuilder, Kind, TIMEOUT, eventually};
 
-/// A running program that has a folder of its own.
-struct Neighbour {
+/// A proxy process with its own directory.
+struct Proxy {
     process: Child,
-    folder: TempDir,
+    directory: TempDir,
 }
 
-impl Neighbour {
-    /// Starts a program with a configuration, in which `{folder}` stands for its folder.
-    fn start(command: &[&str], config: &str) -> Neighbour {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let place = folder.path().display().to_string();
-        let file = format!("{place}/config");
-        fs::write(&file, config.replace("{folder}", &place)).expect("its configuration");
+impl Proxy {
+    /// Starts a proxy. In `config`, `{folder}` stands for its directory.
+    fn start(command: &[&str], config: &str) -> Proxy {
+        let directory = tempfile::tempdir().expect("a temporary folder");
+        let path = directory.path().display().to_string();
+        let file = format!("{path}/config");
+        fs::write(&file, config.replace("{folder}", &path)).expect("its configuration");
+
         Tier::Tools.require();
         let process = Command::new("setpriv")
             .args(["--pdeathsig", "KILL", "--"])
@@ -35,25 +36,25 @@ impl Neighbour {
             .stdin(Stdio::null())
             .spawn()
             .expect("setpriv");
-        Neighbour { process, folder }
+        Proxy { process, directory }
     }
 }
 
-impl Drop for Neighbour {
+impl Drop for Proxy {
     fn drop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
 }
 
-fn agent(name: &str, args: &[&str]) -> (Agent, Port) {
+fn start_agent(name: &str, args: &[&str]) -> (Agent, Port) {
     let port = Port::reserve();
-    let plan = Plan::new(Kind::Fyrd, name).arg(format!("-http-addr=127.0.0.1:{}", port.number()));
-    (plan.args(args.iter().copied()).start(), port)
+    let builder = AgentBuilder::new(Kind::Fyrd, name).arg(format!("-http-addr=127.0.0.1:{}", port.number()));
+    (builder.args(args.iter().copied()).start(), port)
 }
 
-/// Asks through a proxy, as a client of the proxy does.
-fn ask(port: u16, path: &str) -> BufReader<TcpStream> {
+/// Sends a GET request to the proxy.
+fn get_through_proxy(port: u16, path: &str) -> BufReader<TcpStream> {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("the proxy listens");
     stream
         .set_read_timeout(Some(Duration::from_secs(70)))
@@ -66,7 +67,7 @@ fn ask(port: u16, path: &str) -> BufReader<TcpStream> {
 #[test]
 #[ignore = "tools"]
 fn haproxy_finds_an_agent_healthy_with_each_form_of_its_check() {
-    let (_agent, port) = agent("checked", &[]);
+    let (_agent, port) = start_agent("checked", &[]);
     let port = port.number();
     let checks = [
         "option httpchk",
@@ -81,10 +82,11 @@ fn haproxy_finds_an_agent_healthy_with_each_form_of_its_check() {
     for (number, check) in checks.iter().enumerate() {
         config += &format!("backend b{number}\n  {check}\n  server s 127.0.0.1:{port} check inter 200ms\n");
     }
-    let haproxy = Neighbour::start(&["haproxy", "-db", "-f"], &config);
+
+    let haproxy = Proxy::start(&["haproxy", "-db", "-f"], &config);
     eventually("all checks have passed", TIMEOUT, || {
         let mut socket =
-            UnixStream::connect(haproxy.folder.path().join("stats")).map_err(|e| e.to_string())?;
+            UnixStream::connect(haproxy.directory.path().join("stats")).map_err(|e| e.to_string())?;
         let mut text = String::new();
         socket
             .write_all(b"show stat\n")
@@ -102,24 +104,25 @@ fn haproxy_finds_an_agent_healthy_with_each_form_of_its_check() {
 
 #[test]
 #[ignore = "tools"]
-fn events_and_changes_pass_through_nginx_as_it_is_installed() {
-    let (agent, port) = agent("proxied", &[]);
+fn streams_and_long_polls_work_through_nginx_defaults() {
+    let (agent, port) = start_agent("proxied", &[]);
     let front = Port::reserve();
-    let (agents, proxys) = (port.number(), front.number());
+    let agent_port = port.number();
+    let proxy_port = front.number();
     let config = format!(
         "pid {{folder}}/pid; error_log {{folder}}/error.log; daemon off; master_process off; events {{}}\n\
          http {{ access_log off; client_body_temp_path {{folder}}/1; proxy_temp_path {{folder}}/2;\n\
          fastcgi_temp_path {{folder}}/3; uwsgi_temp_path {{folder}}/4; scgi_temp_path {{folder}}/5;\n\
-         server {{ listen 127.0.0.1:{proxys}; location / {{ proxy_pass http://127.0.0.1:{agents}; }} }} }}\n"
+         server {{ listen 127.0.0.1:{proxy_port}; location / {{ proxy_pass http://127.0.0.1:{agent_port}; }} }} }}\n"
     );
-    let _nginx = Neighbour::start(&["nginx", "-c"], &config);
+    let _nginx = Proxy::start(&["nginx", "-c"], &config);
     eventually("nginx listens", TIMEOUT, || {
-        TcpStream::connect(("127.0.0.1", proxys))
+        TcpStream::connect(("127.0.0.1", proxy_port))
             .map(drop)
             .map_err(|error| error.to_string())
     });
 
-    let mut events = ask(proxys, "/v1/events?type=user");
+    let mut events = get_through_proxy(proxy_port, "/v1/events?type=user");
     let mut line = String::new();
     let mut next = |start: &str| {
         while !line.starts_with(start) {
@@ -137,18 +140,18 @@ fn events_and_changes_pass_through_nginx_as_it_is_installed() {
     assert!(next("data:").contains("\"payload\":\"v2\""));
 
     let mut known = String::new();
-    ask(proxys, "/v1/members")
+    get_through_proxy(proxy_port, "/v1/members")
         .read_to_string(&mut known)
         .expect("an answer");
     let (_, rest) = known.split_once("\"index\":\"").expect("an index");
     let index = rest.split('"').next().expect("its end");
     let began = Instant::now();
     let mut answer = String::new();
-    ask(proxys, &format!("/v1/members?index={index}"))
+    get_through_proxy(proxy_port, &format!("/v1/members?index={index}"))
         .read_to_string(&mut answer)
         .expect("an answer");
     assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
-    // HAProxy as Debian installs it waits for 50 s.
+    // The default wait must be below the 50 s timeout of Debian's HAProxy config.
     let took = began.elapsed();
     assert!(
         (Duration::from_secs(30)..Duration::from_secs(50)).contains(&took),
@@ -158,18 +161,19 @@ fn events_and_changes_pass_through_nginx_as_it_is_installed() {
 
 #[test]
 #[ignore = "namespaces"]
-fn each_wildcard_takes_ipv4_and_ipv6_as_with_serf() {
+fn wildcard_addresses_accept_ipv4_and_ipv6_like_serf() {
     for wildcard in ["0.0.0.0", "[::]", ""] {
         for kind in [Kind::Serf, Kind::Fyrd] {
             let network = Network::new().expect("a network");
             let launcher = network.launcher();
-            let mut plan = Plan::new(kind, "wide")
+            let mut builder = AgentBuilder::new(kind, "wide")
                 .launcher(&launcher)
                 .arg(format!("-rpc-addr={wildcard}:{{rpc}}"));
             if kind == Kind::Fyrd {
-                plan = plan.arg(format!("-http-addr={wildcard}:80"));
+                builder = builder.arg(format!("-http-addr={wildcard}:80"));
             }
-            let agent = plan.start();
+            let agent = builder.start();
+
             for host in ["127.0.0.1", "[::1]"] {
                 let address = format!("-rpc-addr={host}:{}", agent.rpc_port());
                 let listed = agent.cli(&["members", &address]).success();

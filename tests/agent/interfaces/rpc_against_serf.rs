@@ -1,15 +1,16 @@
-//! The RPC side: the command lines of both kinds against the agents of both kinds say the same, down to the
-//! bytes of a reply.
+//! RPC compatibility: Fyrd's and Serf's CLIs get the same results from both agents, down to the bytes of a reply.
 
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::time::Duration;
 
-use crate::support::{self, Agent, Finished, Kind, Plan, TIMEOUT, all_alive, all_see, eventually};
+use crate::support::{
+    self, Agent, AgentBuilder, CommandOutput, Kind, TIMEOUT, eventually, wait_all_alive, wait_for_statuses,
+};
 use regex::Regex;
 
-const BOTH: [Kind; 2] = [Kind::Fyrd, Kind::Serf];
+const BOTH_KINDS: [Kind; 2] = [Kind::Fyrd, Kind::Serf];
 
 /// Commands whose complete result must be the same for both command lines.
 const COMMANDS: &[&[&str]] = &[
@@ -47,8 +48,8 @@ const COMMANDS: &[&[&str]] = &[
     &["tags", "-set", "foo"],
 ];
 
-/// Commands used wrongly: their usage texts are each program's own, their first line and status are not.
-const MISUSED: &[&[&str]] = &[
+/// Usage errors. The usage text may differ, but the first line and the exit status must match.
+const INVALID_COMMANDS: &[&[&str]] = &[
     &["rtt"],
     &["rtt", "a", "b", "c"],
     &["join"],
@@ -70,7 +71,7 @@ fn command_lines_and_agents_of_both_kinds_answer_alike() {
             // Gossip, such as a force-leave from further down this list, changes clocks and queues of the
             // agent.
             eventually(&format!("{command:?} at {}", agent.name()), TIMEOUT, || {
-                let [by_fyrd, by_serf] = BOTH.map(|kind| normal(agent.cli_of(kind, command)));
+                let [by_fyrd, by_serf] = BOTH_KINDS.map(|kind| normalise(agent.cli_as(kind, command)));
                 if by_fyrd == by_serf {
                     Ok(())
                 } else {
@@ -78,25 +79,26 @@ fn command_lines_and_agents_of_both_kinds_answer_alike() {
                 }
             });
         }
-        for command in MISUSED {
-            let [by_fyrd, by_serf] = BOTH.map(|kind| first_line(agent.cli_of(kind, command)));
+        for command in INVALID_COMMANDS {
+            let [by_fyrd, by_serf] = BOTH_KINDS.map(|kind| first_line(agent.cli_as(kind, command)));
             assert_eq!(by_fyrd, by_serf, "{command:?} at {}", agent.name());
         }
     }
+
     for command in COMMANDS.iter().filter(|command| command[0] != "info") {
-        let [at_fyrd, at_serf] = [&fyrd, &serf].map(|agent| normal(agent.cli_of(Kind::Serf, command)));
+        let [at_fyrd, at_serf] = [&fyrd, &serf].map(|agent| normalise(agent.cli_as(Kind::Serf, command)));
         assert_eq!(at_fyrd, at_serf, "{command:?} at the agents of both kinds");
     }
 }
 
 #[test]
 #[ignore = "tools"]
-fn tags_too_large_are_refused_with_the_same_words() {
+fn oversized_tags_are_refused_with_the_same_message() {
     let (fyrd, serf) = pair();
     let large = format!("large={}", "x".repeat(600));
     for agent in [&fyrd, &serf] {
-        for asking in BOTH {
-            let refused = agent.cli_of(asking, &["tags", "-set", &large]);
+        for client_kind in BOTH_KINDS {
+            let refused = agent.cli_as(client_kind, &["tags", "-set", &large]);
             assert_eq!(refused.code, Some(1));
             assert_eq!(
                 refused.stdout,
@@ -126,8 +128,10 @@ fn info_has_the_groups_keys_and_counts_of_serf() {
             .flat_map(|(group, map)| map.keys().map(move |key| format!("{group}.{key}")));
         flat.collect()
     };
+
     let missing: Vec<String> = keys(&serf).difference(&keys(&fyrd)).cloned().collect();
     assert_eq!(missing, Vec::<String>::new(), "info of Fyrd lacks what Serf has");
+
     for key in [
         "encrypted",
         "failed",
@@ -154,17 +158,17 @@ fn info_has_the_groups_keys_and_counts_of_serf() {
 #[ignore = "tools"]
 fn join_tags_force_leave_and_leave_work_from_the_other_command_line() {
     for (own, other) in [(Kind::Fyrd, Kind::Serf), (Kind::Serf, Kind::Fyrd)] {
-        let mut agent = Plan::new(own, "agent").start();
-        let peer = Plan::new(other, "peer").start();
-        let mut victim = Plan::new(own, "victim").join(&peer).start();
-        let say = |agent: &Agent, line: &[&str]| agent.cli_of(other, line).success();
+        let mut agent = AgentBuilder::new(own, "agent").start();
+        let peer = AgentBuilder::new(other, "peer").start();
+        let mut victim = AgentBuilder::new(own, "victim").join(&peer).start();
+        let run = |agent: &Agent, line: &[&str]| agent.cli_as(other, line).success();
 
-        let joined = say(&agent, &["join", &peer.address()]);
+        let joined = run(&agent, &["join", &peer.address()]);
         assert_eq!(joined, "Successfully joined cluster by contacting 1 nodes.\n");
-        all_alive(&[&agent, &peer, &victim]);
+        wait_all_alive(&[&agent, &peer, &victim]);
 
         assert_eq!(
-            say(&agent, &["tags", "-set", "a=b"]),
+            run(&agent, &["tags", "-set", "a=b"]),
             "Successfully updated agent tags\n"
         );
         eventually("the peer sees the tag", TIMEOUT, || {
@@ -180,19 +184,19 @@ fn join_tags_force_leave_and_leave_work_from_the_other_command_line() {
         });
 
         victim.kill();
-        all_see(
+        wait_for_statuses(
             &[&agent, &peer],
             &[("agent", "alive"), ("peer", "alive"), ("victim", "failed")],
         );
-        assert_eq!(say(&agent, &["force-leave", "victim"]), "");
-        all_see(
+        assert_eq!(run(&agent, &["force-leave", "victim"]), "");
+        wait_for_statuses(
             &[&agent, &peer],
             &[("agent", "alive"), ("peer", "alive"), ("victim", "left")],
         );
 
-        assert_eq!(say(&agent, &["leave"]), "Graceful leave complete\n");
-        assert_eq!(agent.ended(), Some(0));
-        all_see(
+        assert_eq!(run(&agent, &["leave"]), "Graceful leave complete\n");
+        assert_eq!(agent.wait_for_exit(), Some(0));
+        wait_for_statuses(
             &[&peer],
             &[("agent", "left"), ("peer", "alive"), ("victim", "left")],
         );
@@ -201,20 +205,20 @@ fn join_tags_force_leave_and_leave_work_from_the_other_command_line() {
 
 #[test]
 #[ignore = "tools"]
-fn an_rpc_token_is_asked_for_and_honoured() {
-    for kind in BOTH {
-        let folder = tempfile::tempdir().expect("a folder");
-        let config = folder.path().join("auth.json");
+fn the_rpc_token_is_enforced() {
+    for kind in BOTH_KINDS {
+        let directory = tempfile::tempdir().expect("a folder");
+        let config = directory.path().join("auth.json");
         std::fs::write(&config, r#"{"rpc_auth": "the token"}"#).expect("the config file");
-        let guarded = Plan::new(kind, "guarded").token("the token");
+        let guarded = AgentBuilder::new(kind, "guarded").token("the token");
         let guarded = guarded.arg(format!("-config-file={}", config.display())).start();
-        let open = Plan::new(kind, "open").start();
+        let open = AgentBuilder::new(kind, "open").start();
         let [guarded_rpc, open_rpc] =
             [&guarded, &open].map(|a| format!("-rpc-addr=127.0.0.1:{}", a.rpc_port()));
 
-        for asking in BOTH {
+        for client_kind in BOTH_KINDS {
             let fails = |line: &[&str], env: &[(&str, &str)], text: &str| {
-                let finished = asking.run_with(line, &[], env);
+                let finished = client_kind.run_with(line, &[], env);
                 assert_eq!(
                     (finished.code, finished.stdout.trim_end()),
                     (Some(1), text),
@@ -240,16 +244,16 @@ fn an_rpc_token_is_asked_for_and_honoured() {
             );
             fails(&["members", &open_rpc, "-rpc-auth=the token"], &[], denied);
 
-            assert_eq!(guarded.members_by(asking).expect("with the token").len(), 1);
+            assert_eq!(guarded.members_by(client_kind).expect("with the token").len(), 1);
             let address = guarded_rpc.trim_start_matches("-rpc-addr=");
             let env = [("SERF_RPC_ADDR", address), ("SERF_RPC_AUTH", "the token")];
             assert!(
-                asking
+                client_kind
                     .run_with(&["members"], &[], &env)
                     .success()
                     .starts_with("guarded")
             );
-            let finished = asking.run_with(&["members", &open_rpc, "-rpc-auth="], &[], &env);
+            let finished = client_kind.run_with(&["members", &open_rpc, "-rpc-auth="], &[], &env);
             assert!(
                 finished.success().starts_with("open"),
                 "flags win over the environment"
@@ -264,7 +268,7 @@ fn commands_without_an_agent_fail_alike() {
     for command in ["members", "info", "leave", "rtt"] {
         for address in ["127.0.0.1:1", "127.0.0.1", "127.0.0.1:99999"] {
             let flag = format!("-rpc-addr={address}");
-            let [by_fyrd, by_serf] = BOTH.map(|kind| normal(kind.run(&[command, &flag])));
+            let [by_fyrd, by_serf] = BOTH_KINDS.map(|kind| normalise(kind.run(&[command, &flag])));
             assert_eq!(by_fyrd, by_serf, "{command} {flag}");
         }
     }
@@ -285,72 +289,77 @@ fn replies_are_the_same_bytes() {
             agent.name()
         );
     }
-    let after = |command: &str, body: &str| [handshake.clone(), request(command, 2, body)].concat();
+
+    let after_handshake = |command: &str, body: &str| [handshake.clone(), request(command, 2, body)].concat();
     let one_member = "83a44e616d65a166a6537461747573a5616c697665a45461677380";
     let nobody = "83a44e616d65a27a7aa6537461747573a0a454616773c0";
     let conversations = [
         ("no handshake", request("members", 7, "")),
         ("another version", request("handshake", 9, "81a756657273696f6e02")),
-        ("a second handshake", after("handshake", "81a756657273696f6e01")),
-        ("an unknown command", after("bogus", "")),
+        (
+            "a second handshake",
+            after_handshake("handshake", "81a756657273696f6e01"),
+        ),
+        ("an unknown command", after_handshake("bogus", "")),
         (
             "a token nobody asked for",
-            after("auth", "81a7417574684b6579a3746f6b"),
+            after_handshake("auth", "81a7417574684b6579a3746f6b"),
         ),
-        ("one member", after("members-filtered", one_member)),
-        ("no member", after("members-filtered", nobody)),
+        ("one member", after_handshake("members-filtered", one_member)),
+        ("no member", after_handshake("members-filtered", nobody)),
         (
             "tags without change",
-            after("tags", "82aa44656c6574655461677391a163a454616773c0"),
+            after_handshake("tags", "82aa44656c6574655461677391a163a454616773c0"),
         ),
         (
             "a failed join",
-            after(
+            after_handshake(
                 "join",
                 "82a84578697374696e6791ab3132372e302e302e313a31a65265706c6179c2",
             ),
         ),
         (
             "an empty join",
-            after("join", "82a84578697374696e67c0a65265706c6179c2"),
+            after_handshake("join", "82a84578697374696e67c0a65265706c6179c2"),
         ),
         (
             "no coordinate",
-            after("get-coordinate", "81a44e6f6465a66e6f73756368"),
+            after_handshake("get-coordinate", "81a44e6f6465a66e6f73756368"),
         ),
         (
             "an unknown force-leave",
-            after("force-leave", "81a44e6f6465a27878"),
+            after_handshake("force-leave", "81a44e6f6465a27878"),
         ),
         (
             "unknown fields",
-            after("force-leave", "82a6556e6b6e6f6e9192c0c3a44e6f6465a27878"),
+            after_handshake("force-leave", "82a6556e6b6e6f6e9192c0c3a44e6f6465a27878"),
         ),
-        ("a stop of nothing", after("stop", "81a453746f7003")),
+        ("a stop of nothing", after_handshake("stop", "81a453746f7003")),
         (
             "a body of the wrong type",
-            after("join", "82a84578697374696e6705a65265706c6179c2"),
+            after_handshake("join", "82a84578697374696e6705a65265706c6179c2"),
         ),
         ("no msgpack at all", b"GET / HTTP/1.1\r\n\r\n".to_vec()),
     ];
-    let mut wrong = Vec::new();
+
+    let mut mismatches = Vec::new();
     for (what, bytes) in conversations {
         let [at_fyrd, at_serf] = [&fyrd, &serf].map(|agent| hex(&exchange(agent, &bytes)));
         if at_fyrd != at_serf {
-            wrong.push(format!("{what}: {at_fyrd}, of Serf {at_serf}"));
+            mismatches.push(format!("{what}: {at_fyrd}, of Serf {at_serf}"));
         }
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
+    assert!(mismatches.is_empty(), "{mismatches:#?}");
 }
 
 /// One agent of each kind in one cluster. Each has only one tag, because the order of several is random.
 fn pair() -> (Agent, Agent) {
-    let fyrd = Plan::new(Kind::Fyrd, "f").arg("-tag=role=the f").start();
-    let serf = Plan::new(Kind::Serf, "s")
+    let fyrd = AgentBuilder::new(Kind::Fyrd, "f").arg("-tag=role=the f").start();
+    let serf = AgentBuilder::new(Kind::Serf, "s")
         .arg("-tag=role=the s")
         .join(&fyrd)
         .start();
-    all_alive(&[&fyrd, &serf]);
+    wait_all_alive(&[&fyrd, &serf]);
     // Coordinates are there after the first probe in each direction.
     for agent in [&fyrd, &serf] {
         eventually("coordinates are known", TIMEOUT, || {
@@ -365,14 +374,15 @@ fn pair() -> (Agent, Agent) {
     (fyrd, serf)
 }
 
-/// Takes away what differs between two calls: the order of rows, measured figures, and the program's name.
-fn normal(mut finished: Finished) -> Finished {
+/// Normalises what may differ between two calls: row order, measurements, and the program's name.
+fn normalise(mut finished: CommandOutput) -> CommandOutput {
     let measured = Regex::new(r#"(\d+\.\d+ ms)|((goroutines|coordinate_resets|health_score)("?: "| = )\d+)"#);
     let measured = measured.expect("a pattern");
     for text in [&mut finished.stdout, &mut finished.stderr] {
         let same = text.replace("fyrd", "serf").replace("Fyrd", "Serf");
         *text = measured.replace_all(&same, "MEASURED").into_owned();
     }
+
     if !finished.stdout.trim_start().starts_with('{') {
         let mut lines: Vec<&str> = finished.stdout.lines().map(str::trim_end).collect();
         lines.sort_unstable();
@@ -391,7 +401,7 @@ fn normal(mut finished: Finished) -> Finished {
     finished
 }
 
-fn first_line(finished: Finished) -> (Option<i32>, String, String) {
+fn first_line(finished: CommandOutput) -> (Option<i32>, String, String) {
     let first = |text: &str| {
         text.lines()
             .next()
@@ -420,7 +430,7 @@ fn exchange(agent: &Agent, bytes: &[u8]) -> Vec<u8> {
         .set_read_timeout(Some(Duration::from_secs(30)))
         .expect("a deadline");
     stream.write_all(bytes).expect("the request is taken");
-    // An agent that has hung up already has said all it will say.
+    // This fails if the agent has already closed the connection, which is harmless.
     let _ = stream.shutdown(Shutdown::Write);
     let mut reply = Vec::new();
     match stream.read_to_end(&mut reply) {

@@ -1,17 +1,17 @@
-//! Bad clients of the RPC, which must harm neither the agent nor other clients.
+//! Misbehaving RPC clients must harm neither the agent nor other clients.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::time::{Duration, Instant};
 
-use crate::support::{self, Agent, Kind, Plan, TIMEOUT, eventually};
+use crate::support::{self, Agent, AgentBuilder, Kind, TIMEOUT, eventually};
 use fyrd_agent::rpc::frame::scan;
 
 const HANDSHAKE: &[u8] = b"\x82\xa7Command\xa9handshake\xa3Seq\x01\x81\xa7Version\x01";
-const GREETED: &[u8] = b"\x82\xa5Error\xa0\xa3Seq\x01";
+const HANDSHAKE_REPLY: &[u8] = b"\x82\xa5Error\xa0\xa3Seq\x01";
 
 /// Every command that has a body.
-const WITH_BODY: &[&str] = &[
+const COMMANDS_WITH_BODY: &[&str] = &[
     "auth",
     "event",
     "force-leave",
@@ -29,14 +29,14 @@ const WITH_BODY: &[&str] = &[
     "get-coordinate",
 ];
 
-/// Resident memory that malice may cost: far above what a test run scatters, far below what any of the
-/// lengths promised here would take.
+/// The allowed growth of resident memory: far above the noise of a test run, and far below the lengths that these
+/// requests claim.
 const GROWTH_MAX_KB: u64 = 48 << 10;
 
 #[test]
 fn malformed_requests_close_their_connection_and_no_other() {
-    let mut agent = Plan::new(Kind::Fyrd, "n1").arg("-profile=local").start();
-    let mut good = Client::greeted(&agent);
+    let mut agent = AgentBuilder::new(Kind::Fyrd, "n1").arg("-profile=local").start();
+    let mut good = Client::connect(&agent);
     let before = resident_kb(&agent);
     let deep = |byte: u8| vec![byte; 100_000];
     let bodies: &[&[u8]] = &[
@@ -56,13 +56,15 @@ fn malformed_requests_close_their_connection_and_no_other() {
         &[b"\x81\xa7Payload", &deep(0x91)[..]].concat(),
         &[b"\x82\xa4Name\xa1x\xa7Payload\xc6\x00\x20\x00\x00", &deep(0)[..]].concat(),
     ];
+
     // As a header, and as the body of every request.
     for body in bodies {
         assert_closed(&agent, body);
-        for command in WITH_BODY {
+        for command in COMMANDS_WITH_BODY {
             assert_closed(&agent, &[&request(command, 2), *body].concat());
         }
     }
+
     for (command, body) in [
         ("event", &b"\x81\xa4Name\x05"[..]),
         ("event", b"\x81\xa8Coalesce\x02"),
@@ -79,25 +81,29 @@ fn malformed_requests_close_their_connection_and_no_other() {
     ] {
         assert_closed(&agent, &[&request(command, 2), body].concat());
     }
+
     assert_eq!(
-        good.answer(&request("stop", 7), b"\x81\xa4Stop\x01"),
+        good.call(&request("stop", 7), b"\x81\xa4Stop\x01"),
         b"\x82\xa5Error\xa0\xa3Seq\x07"
     );
     agent.assert_running();
     assert_small_growth(&agent, before);
 }
 
-/// Requests that are well formed and yet nonsense are answered, and the connection goes on.
+/// A request that decodes but has absurd values gets a response, and the connection stays open.
 #[test]
-fn malformed_requests_are_answered() {
-    let mut agent = Plan::new(Kind::Fyrd, "n1").arg("-profile=local").start();
-    let mut client = Client::greeted(&agent);
+fn requests_with_absurd_values_get_a_response() {
+    let mut agent = AgentBuilder::new(Kind::Fyrd, "n1").arg("-profile=local").start();
+    let mut client = Client::connect(&agent);
     let many_filters = {
         let mut body = b"\x82\xa4Name\xa1q\xaaFilterTags\xde\x03\xe8".to_vec();
-        (0..1000).for_each(|n| body.extend([&[0xa4], format!("{n:04}").as_bytes(), b"\xa1."].concat()));
+        for n in 0..1000 {
+            body.extend([&[0xa4], format!("{n:04}").as_bytes(), b"\xa1."].concat());
+        }
         body
     };
     let many_kinds = [&b"\x81\xa4Type\xc5\xff\xff"[..], &[b','; 0xffff]].concat();
+
     for (command, body, wanted) in [
         (
             "query",
@@ -123,7 +129,7 @@ fn malformed_requests_are_answered() {
             "Unknown log level: \n\u{1b}\0X",
         ),
     ] {
-        let got = client.answer(&request(command, 9), body);
+        let got = client.call(&request(command, 9), body);
         let text = String::from_utf8_lossy(&got);
         assert!(text.contains(wanted), "{command}: {text:?}");
         assert_eq!(
@@ -132,7 +138,7 @@ fn malformed_requests_are_answered() {
             "{command}: {text:?}"
         );
         if command.ends_with("-key") {
-            client.frame();
+            client.read_object();
         }
     }
     agent.assert_running();
@@ -140,30 +146,33 @@ fn malformed_requests_are_answered() {
 
 #[test]
 fn a_thousand_idle_or_half_open_clients_do_not_affect_others() {
-    let mut agent = Plan::new(Kind::Fyrd, "n1").arg("-profile=local").start();
-    let mut good = Client::greeted(&agent);
+    let mut agent = AgentBuilder::new(Kind::Fyrd, "n1").arg("-profile=local").start();
+    let mut good = Client::connect(&agent);
     let before = resident_kb(&agent);
+
     let mut held = Vec::new();
     for number in 0..1000 {
         let mut stream = TcpStream::connect(("127.0.0.1", agent.rpc_port())).expect("a connection");
-        // Nothing, half a header, a greeting, half a body; some have hung up halfway.
-        let said: &[u8] = match number % 4 {
+        // Send nothing, half a header, a handshake, or half a body. Some clients then half-close.
+        let sent: &[u8] = match number % 4 {
             0 => b"",
             1 => b"\x82\xa7Comm",
             2 => HANDSHAKE,
             _ => b"\x82\xa7Command\xa9handshake\xa3Seq\x01\x81\xa7Vers",
         };
         // Meanwhile, the connections beyond the limit are closed.
-        let _ = stream.write_all(said);
+        let _ = stream.write_all(sent);
         if number % 10 == 9 {
             let _ = stream.shutdown(Shutdown::Write);
         }
         held.push(stream);
     }
+
     for seq in 2..100 {
         let expected = [&b"\x82\xa5Error\xa0\xa3Seq"[..], &[seq]].concat();
-        assert_eq!(good.answer(&request("stop", seq), b"\x81\xa4Stop\x01"), expected);
+        assert_eq!(good.call(&request("stop", seq), b"\x81\xa4Stop\x01"), expected);
     }
+
     drop(held);
     eventually("there is room for a new client", TIMEOUT, || {
         let members = agent.cli(&["members"]);
@@ -173,7 +182,9 @@ fn a_thousand_idle_or_half_open_clients_do_not_affect_others() {
             Err(format!("{members:?}"))
         }
     });
-    let lines = count(&agent, "Refused client:") + count(&agent, "Closed the longest-idle client");
+
+    let lines = count_log_lines(&agent, "Refused client:")
+        + count_log_lines(&agent, "Closed the longest-idle client");
     assert!(lines <= 20, "{lines} lines about clients without a place");
     agent.assert_running();
     assert_small_growth(&agent, before);
@@ -184,29 +195,31 @@ fn a_thousand_idle_or_half_open_clients_do_not_affect_others() {
 #[test]
 fn a_client_that_never_reads_loses_records_and_delays_no_other() {
     const EVENTS: u32 = 20_000;
-    let mut agent = Plan::new(Kind::Fyrd, "n1").arg("-profile=local").start();
-    let mut deaf = Client::greeted(&agent);
+    let mut agent = AgentBuilder::new(Kind::Fyrd, "n1").arg("-profile=local").start();
+    let mut stalled = Client::connect(&agent);
     for seq in 2..12 {
-        let subscribed = deaf.answer(&request("stream", seq), b"\x81\xa4Type\xa1*");
+        let subscribed = stalled.call(&request("stream", seq), b"\x81\xa4Type\xa1*");
         assert!(
             subscribed.starts_with(b"\x82\xa5Error\xa0\xa3Seq"),
             "{}",
             subscribed.escape_ascii()
         );
     }
-    deaf.send(&[&request("monitor", 12), &b"\x81\xa8LogLevel\xa5DEBUG"[..]].concat());
-    deaf.send(&[&request("query", 13), &b"\x82\xa4Name\xa1q\xaaRequestAck\xc3"[..]].concat());
-    let mut reader = Client::greeted(&agent);
-    reader.answer(&request("stream", 2), b"\x81\xa4Type\xa6user:e");
-    let mut sender = Client::greeted(&agent);
+    stalled.send(&[&request("monitor", 12), &b"\x81\xa8LogLevel\xa5DEBUG"[..]].concat());
+    stalled.send(&[&request("query", 13), &b"\x82\xa4Name\xa1q\xaaRequestAck\xc3"[..]].concat());
+
+    let mut reader = Client::connect(&agent);
+    reader.call(&request("stream", 2), b"\x81\xa4Type\xa6user:e");
+    let mut sender = Client::connect(&agent);
     let before = resident_kb(&agent);
     let start = Instant::now();
     let payload = [b'x'; 400];
+
     std::thread::scope(|scope| {
         let reading = scope.spawn(|| {
             (0..EVENTS).for_each(|number| {
-                reader.frame();
-                let record = reader.frame();
+                reader.read_object();
+                let record = reader.read_object();
                 let wanted = number.to_be_bytes();
                 assert!(
                     record.windows(4).any(|bytes| bytes == wanted),
@@ -222,58 +235,61 @@ fn a_client_that_never_reads_loses_records_and_delays_no_other() {
             ]
             .concat();
             sender.send(&[&request("event", 5), &body[..]].concat());
-            assert_eq!(sender.frame(), b"\x82\xa5Error\xa0\xa3Seq\x05");
+            assert_eq!(sender.read_object(), b"\x82\xa5Error\xa0\xa3Seq\x05");
         }
         reading.join().expect("all events are read");
     });
     let took = start.elapsed();
+
     agent.assert_running();
     assert_small_growth(&agent, before);
-    let lines = count(&agent, "Dropping");
-    // Two kinds, each told of once in ten seconds.
+    let lines = count_log_lines(&agent, "Dropping");
+    // There are two kinds of drop, and each is logged at most once in ten seconds.
     let most = 2 * (took.as_secs() / 10 + 2);
     assert!(
         (1..=most).contains(&(lines as u64)),
         "{lines} lines about drops in {took:?}"
     );
-    assert!(count(&agent, "Dropping event to ipc.client: 127.0.0.1:") > 0);
-    assert!(count(&agent, "Dropping logs to ipc.client: 127.0.0.1:") > 0);
+    assert!(count_log_lines(&agent, "Dropping event to ipc.client: 127.0.0.1:") > 0);
+    assert!(count_log_lines(&agent, "Dropping logs to ipc.client: 127.0.0.1:") > 0);
 
     // The records that it did not lose are complete once it reads.
     let mut records = 0;
     while records < 512 {
-        let header = deaf.frame();
+        let header = stalled.read_object();
         assert!(
             header.starts_with(b"\x82\xa5Error\xa0\xa3Seq"),
             "{}",
             header.escape_ascii()
         );
         if header.ends_with(b"\x0c") || header.ends_with(b"\x0d") {
-            // The answer to these requests has no body; their records look the same, so they end this.
+            // The replies to `monitor` and `query` have no body, but the same header as their records, so stop here.
             break;
         }
-        deaf.frame();
+        stalled.read_object();
         records += 1;
     }
-    drop(deaf);
+    drop(stalled);
     assert_eq!(agent.members().expect("members").len(), 1);
 }
 
-/// Each change is made from what the tags were, and is on its way while the tags file is written.
+/// Each change is a read-modify-write that is in flight while the tags file is written.
 #[test]
-fn changes_of_tags_at_the_same_time_all_take_effect() {
-    let agent = Plan::new(Kind::Fyrd, "n1")
+fn concurrent_tag_changes_all_take_effect() {
+    let agent = AgentBuilder::new(Kind::Fyrd, "n1")
         .args(["-profile=local", "-tags-file=tags.json"])
         .start();
-    let mut clients: Vec<Client> = (0..16).map(|_| Client::greeted(&agent)).collect();
+    let mut clients: Vec<Client> = (0..16).map(|_| Client::connect(&agent)).collect();
+
     agent.signal("STOP");
     for (letter, client) in (b'a'..).zip(&mut clients) {
         let body = [b"\x81\xa4Tags\x81\xa1", &[letter][..], b"\xa11"].concat();
         client.send(&[request("tags", 2), body].concat());
     }
     agent.signal("CONT");
+
     for client in &mut clients {
-        assert_eq!(client.frame(), b"\x82\xa5Error\xa0\xa3Seq\x02");
+        assert_eq!(client.read_object(), b"\x82\xa5Error\xa0\xa3Seq\x02");
     }
     let members = agent.members().expect("members");
     assert_eq!(members[0].tags.len(), 16, "{members:?}");
@@ -281,7 +297,7 @@ fn changes_of_tags_at_the_same_time_all_take_effect() {
     assert_eq!(kept.matches(": \"1\"").count(), 16, "{kept}");
 }
 
-/// A client past its greeting.
+/// An RPC client that has completed the handshake.
 struct Client {
     stream: TcpStream,
     /// Bytes that were received but not parsed yet.
@@ -289,7 +305,7 @@ struct Client {
 }
 
 impl Client {
-    fn greeted(agent: &Agent) -> Client {
+    fn connect(agent: &Agent) -> Client {
         let stream = TcpStream::connect(("127.0.0.1", agent.rpc_port())).expect("a connection");
         stream
             .set_read_timeout(Some(Duration::from_secs(60)))
@@ -297,7 +313,7 @@ impl Client {
         let buffer = Vec::new();
         let mut client = Client { stream, buffer };
         client.send(HANDSHAKE);
-        assert_eq!(client.frame(), GREETED);
+        assert_eq!(client.read_object(), HANDSHAKE_REPLY);
         client
     }
 
@@ -305,8 +321,8 @@ impl Client {
         self.stream.write_all(bytes).expect("the request is taken");
     }
 
-    /// The next object.
-    fn frame(&mut self) -> Vec<u8> {
+    /// Reads the next MessagePack object.
+    fn read_object(&mut self) -> Vec<u8> {
         let mut scan = scan(1 << 20);
         loop {
             if let Some(length) = scan.advance(&self.buffer).expect("well-formed") {
@@ -319,16 +335,16 @@ impl Client {
         }
     }
 
-    /// The header of the answer to a request.
-    fn answer(&mut self, header: &[u8], body: &[u8]) -> Vec<u8> {
+    /// Sends a request, and returns the header of its response.
+    fn call(&mut self, header: &[u8], body: &[u8]) -> Vec<u8> {
         self.send(&[header, body].concat());
-        self.frame()
+        self.read_object()
     }
 }
 
-/// Sends this after a greeting: the agent must hang up.
+/// Sends `bytes` after a handshake, and asserts that the agent closes the connection.
 fn assert_closed(agent: &Agent, bytes: &[u8]) {
-    let mut stream = Client::greeted(agent).stream;
+    let mut stream = Client::connect(agent).stream;
     // The agent may hang up before all is sent, and closing over unread bytes may look like a reset.
     let _ = stream.write_all(bytes);
     let mut rest = Vec::new();
@@ -351,7 +367,7 @@ fn request(command: &str, seq: u8) -> Vec<u8> {
     .concat()
 }
 
-fn count(agent: &Agent, text: &str) -> usize {
+fn count_log_lines(agent: &Agent, text: &str) -> usize {
     agent.log().lines().filter(|line| line.contains(text)).count()
 }
 

@@ -1,13 +1,13 @@
-//! Who may command an agent that has a socket for orders.
+//! RPC permissions of an agent with `rpc_socket`: TCP clients without a token may only read.
 
 use std::os::unix::fs::PermissionsExt;
 
-use crate::support::{Agent, KEY_32, Kind, Plan, until};
+use crate::support::{Agent, AgentBuilder, KEY_32, Kind, until};
 
-/// An agent with a socket for orders, whose handler calls a command by TCP, as programs written for Serf do.
-fn agent(kind_of_command: Kind) -> Agent {
+/// Starts an agent with `rpc_socket` whose handler calls the CLI over TCP, as scripts written for Serf do.
+fn start_agent(kind_of_command: Kind) -> Agent {
     let program = kind_of_command.program();
-    Plan::new(Kind::Fyrd, "n1")
+    AgentBuilder::new(Kind::Fyrd, "n1")
         .key(Some(KEY_32))
         .with_file("c.json", r#"{"rpc_socket": "orders.sock"}"#)
         .arg("-config-file=c.json")
@@ -17,10 +17,10 @@ fn agent(kind_of_command: Kind) -> Agent {
         .start()
 }
 
-fn refuses_orders_by_tcp(agent: &Agent, kind: Kind) {
-    assert!(agent.cli_of(kind, &["members"]).success().contains("n1"));
-    assert!(agent.cli_of(kind, &["info"]).success().contains("name = n1"));
-    for order in [
+fn assert_tcp_is_read_only(agent: &Agent, kind: Kind) {
+    assert!(agent.cli_as(kind, &["members"]).success().contains("n1"));
+    assert!(agent.cli_as(kind, &["info"]).success().contains("name = n1"));
+    for command in [
         &["event", "deploy"][..],
         &["query", "-timeout=100ms", "load"],
         &["keys", "-list"],
@@ -31,17 +31,17 @@ fn refuses_orders_by_tcp(agent: &Agent, kind: Kind) {
         &["monitor"],
         &["leave"],
     ] {
-        let refused = agent.cli_of(kind, order);
-        let told = format!("{}{}", refused.stdout, refused.stderr);
+        let refused = agent.cli_as(kind, command);
+        let output = format!("{}{}", refused.stdout, refused.stderr);
         assert!(
-            refused.code == Some(1) && told.contains("Permission denied: run fyrd as root"),
-            "{order:?}: {refused:?}"
+            refused.code == Some(1) && output.contains("Permission denied: run fyrd as root"),
+            "{command:?}: {refused:?}"
         );
-        assert!(!told.contains(KEY_32), "{order:?}");
+        assert!(!output.contains(KEY_32), "{command:?}");
     }
 }
 
-fn lets_handlers_command(agent: &Agent) {
+fn assert_handlers_have_full_access(agent: &Agent) {
     let address = format!("-rpc-addr=unix:{}", agent.file("orders.sock").display());
     let by_socket = |command: &str, word: &str| Kind::Fyrd.run(&[command, &address, word]).success();
     by_socket("event", "label");
@@ -54,15 +54,17 @@ fn lets_handlers_command(agent: &Agent) {
 
 #[test]
 fn clients_without_the_socket_or_a_token_may_only_read() {
-    let mut agent = agent(Kind::Fyrd);
+    let mut agent = start_agent(Kind::Fyrd);
     let mode = std::fs::metadata(agent.file("orders.sock"))
         .expect("a socket")
         .permissions()
         .mode();
     assert_eq!(mode & 0o777, 0o660);
-    refuses_orders_by_tcp(&agent, Kind::Fyrd);
+
+    assert_tcp_is_read_only(&agent, Kind::Fyrd);
     assert_eq!(agent.cli(&["handlers", "list"]).code, Some(1));
-    lets_handlers_command(&agent);
+    assert_handlers_have_full_access(&agent);
+
     let seen = agent.read("seen");
     let token = seen.lines().find_map(|line| line.strip_prefix("SERF_RPC_AUTH="));
     let token = format!("-rpc-auth={}", token.expect("a token"));
@@ -74,25 +76,26 @@ fn clients_without_the_socket_or_a_token_may_only_read() {
             .contains("Invalid authentication token")
     );
     agent.cli(&["event", &token, "x"]).success();
-    assert_eq!(agent.times_said("Any user on this host can"), 0);
+    assert_eq!(agent.log_count("Any user on this host can"), 0);
+
     agent.cli(&["leave", &token]).success();
-    agent.ended();
+    agent.wait_for_exit();
     assert!(!agent.file("orders.sock").exists());
 }
 
 /// Serf's client waits for a body after most errors.
 #[test]
 #[ignore = "tools"]
-fn programs_written_for_serf_read_by_tcp_and_command_from_handlers() {
-    let agent = agent(Kind::Serf);
-    refuses_orders_by_tcp(&agent, Kind::Serf);
-    lets_handlers_command(&agent);
+fn serf_clients_are_read_only_over_tcp_except_in_handlers() {
+    let agent = start_agent(Kind::Serf);
+    assert_tcp_is_read_only(&agent, Kind::Serf);
+    assert_handlers_have_full_access(&agent);
 }
 
 #[test]
-fn an_agent_whose_key_every_user_can_read_says_so() {
-    let agent = Plan::new(Kind::Fyrd, "n1").key(Some(KEY_32)).start();
-    agent.says("[INFO] agent.ipc: Any user on this host can read the encryption key");
+fn an_agent_warns_if_any_local_user_can_read_its_key() {
+    let agent = AgentBuilder::new(Kind::Fyrd, "n1").key(Some(KEY_32)).start();
+    agent.wait_for_log("[INFO] agent.ipc: Any user on this host can read the encryption key");
     let line = if tempfile::tempfile_in("/run/fyrd").is_ok() {
         "\"rpc_socket\": \"/run/fyrd/rpc.sock\""
     } else {
@@ -100,6 +103,7 @@ fn an_agent_whose_key_every_user_can_read_says_so() {
     };
     assert!(agent.info()["encryption"]["rpc_warning"].contains(line));
     assert!(!agent.info().contains_key("doubts"));
+
     let checked = Kind::Fyrd.run(&[
         "validate",
         "-rpc-addr=127.0.0.1:0",
@@ -110,11 +114,12 @@ fn an_agent_whose_key_every_user_can_read_says_so() {
         format!("{}{}", checked.stdout, checked.stderr).contains(line),
         "{checked:?}"
     );
-    let token = Plan::new(Kind::Fyrd, "n2")
+
+    let token = AgentBuilder::new(Kind::Fyrd, "n2")
         .key(Some(KEY_32))
         .token("t")
         .with_file("c.json", r#"{"rpc_auth": "t"}"#)
         .arg("-config-file=c.json")
         .start();
-    assert_eq!(token.times_said("Any user on this host"), 0);
+    assert_eq!(token.log_count("Any user on this host"), 0);
 }

@@ -1,4 +1,4 @@
-//! Events, queries, streams, monitors and keys over RPC: with a Fyrd agent, the real Serf's command line and
+//! Events, queries, streams, monitors and keys over RPC: with a Fyrd agent, Serf's command line and
 //! a third-party client get the same results, down to the bytes.
 
 use std::fs;
@@ -12,11 +12,12 @@ use std::time::Duration;
 
 use crate::support::tier::tool;
 use crate::support::{
-    self, Agent, Finished, KEY_16, KEY_32, Kind, Plan, TIMEOUT, all_alive, eventually, until,
+    self, Agent, AgentBuilder, CommandOutput, KEY_16, KEY_32, Kind, TIMEOUT, eventually, until,
+    wait_all_alive,
 };
 use fyrd_agent::rpc::frame::scan;
 
-const BOTH: [Kind; 2] = [Kind::Fyrd, Kind::Serf];
+const BOTH_KINDS: [Kind; 2] = [Kind::Fyrd, Kind::Serf];
 
 /// Commands whose result must be the same for both agents and both command lines.
 const COMMANDS: &[&[&str]] = &[
@@ -57,23 +58,25 @@ fn both_command_lines_get_the_same_from_both_agents() {
             &["event", "-coalesce=false", "e", &long],
             &["query", "q", &huge],
         ];
-        let start = |kind| Plan::new(kind, "a").arg("-tag=role=web").key(key).start();
-        let agents = BOTH.map(start);
+        let start = |kind| AgentBuilder::new(kind, "a").arg("-tag=role=web").key(key).start();
+        let agents = BOTH_KINDS.map(start);
         let commands = COMMANDS.iter().chain(&sizes);
-        support::side_by_side(&commands.collect::<Vec<_>>(), |command| {
+
+        support::run_in_parallel(&commands.collect::<Vec<_>>(), |command| {
             let run = |agent: &Agent, asking| {
-                let mut finished = normal(agent.cli_of(asking, command));
+                let mut finished = normalise(agent.cli_as(asking, command));
                 // Only Fyrd's command warns of a removal without effect.
                 if finished.stderr.starts_with("Warning: no member had the key") {
                     finished.stderr.clear();
                 }
                 finished
             };
-            let at = |agent: &Agent| BOTH.map(|asking| run(agent, asking));
+            let at = |agent: &Agent| BOTH_KINDS.map(|asking| run(agent, asking));
             let [fyrd, serf] = &agents;
             let outcomes = at(fyrd);
             assert_eq!(outcomes[0], outcomes[1], "{command:?} at Fyrd");
-            // A real Serf may give two simultaneous queries the same Lamport time, and then loses the answers
+
+            // Serf may give two simultaneous queries the same Lamport time, and then loses the answers
             // to one of them.
             eventually(&format!("{command:?} at Serf is as at Fyrd"), TIMEOUT, || {
                 let theirs = at(serf);
@@ -87,8 +90,8 @@ fn both_command_lines_get_the_same_from_both_agents() {
 
 #[test]
 #[ignore = "tools"]
-fn a_protocol_without_queries_says_so() {
-    let agents = BOTH.map(|kind| Plan::new(kind, "a").arg("-protocol=3").start());
+fn protocol_3_refuses_queries_like_serf() {
+    let agents = BOTH_KINDS.map(|kind| AgentBuilder::new(kind, "a").arg("-protocol=3").start());
     for command in [
         &["query", "load"][..],
         &["keys", "-list"],
@@ -96,13 +99,13 @@ fn a_protocol_without_queries_says_so() {
     ] {
         let outcomes = agents
             .each_ref()
-            .map(|agent| normal(agent.cli_of(Kind::Serf, command)));
+            .map(|agent| normalise(agent.cli_as(Kind::Serf, command)));
         assert_eq!(outcomes[0], outcomes[1], "{command:?}");
     }
 }
 
-/// The order of lines that come when they come is left out.
-fn normal(mut finished: Finished) -> Finished {
+/// Sorts the lines, whose order depends on timing, and removes other allowed differences.
+fn normalise(mut finished: CommandOutput) -> CommandOutput {
     let mut lines: Vec<&str> = finished.stdout.lines().map(str::trim_end).collect();
     lines.sort_unstable();
     finished.stdout = lines.join("\n").replace("Fyrd", "Serf");
@@ -117,24 +120,26 @@ fn normal(mut finished: Finished) -> Finished {
 #[test]
 #[ignore = "tools"]
 fn keys_rotate_from_either_command_line() {
-    let first = Plan::new(Kind::Fyrd, "first").key(Some(KEY_16)).start();
-    let second = Plan::new(Kind::Serf, "second")
+    let first = AgentBuilder::new(Kind::Fyrd, "first").key(Some(KEY_16)).start();
+    let second = AgentBuilder::new(Kind::Serf, "second")
         .key(Some(KEY_16))
         .join(&first)
         .start();
-    all_alive(&[&first, &second]);
-    let keys = |asking, flag: &str| first.cli_of(asking, &["keys", flag]);
+    wait_all_alive(&[&first, &second]);
+    let keys = |asking, flag: &str| first.cli_as(asking, &["keys", flag]);
     for (asking, old, new) in [(Kind::Serf, KEY_16, KEY_32), (Kind::Fyrd, KEY_32, KEY_16)] {
         let done = |flag: &str, key: &str, text: &str| {
-            let said = keys(asking, &format!("-{flag}={key}")).success();
-            assert!(said.ends_with(text), "{said}");
+            let output = keys(asking, &format!("-{flag}={key}")).success();
+            assert!(output.ends_with(text), "{output}");
         };
+
         done("install", new, "Successfully installed key!\n");
         let listing = keys(asking, "-list").success();
         for key in [old, new] {
             let row = listing.lines().find(|line| line.starts_with(key));
             assert!(row.is_some_and(|row| row.ends_with("  [2/2]")), "{listing}");
         }
+
         done("use", new, "Successfully changed primary key!\n");
         let refused = keys(asking, &format!("-remove={new}"));
         assert_eq!(refused.code, Some(1));
@@ -145,26 +150,29 @@ fn keys_rotate_from_either_command_line() {
                     .ends_with("Error removing key: 2/2 nodes reported failure\n"),
             "{refused:?}"
         );
+
         done("remove", old, "Successfully removed key!\n");
         assert!(!keys(asking, "-list").success().contains(old));
     }
+
     let log = first.log();
     assert!(!log.contains(KEY_16) && !log.contains(KEY_32), "{log}");
 }
 
 #[test]
 #[ignore = "tools"]
-fn a_stream_has_the_recorded_bytes_and_queries_take_one_answer() {
-    let agent = Plan::new(Kind::Fyrd, "n1").arg("-profile=local").start();
-    let mut client = Raw::greeted(&agent);
-    client.ask("82a7436f6d6d616e64a673747265616da35365713281a454797065bd6d656d6265722d6a6f696e2c757365723a6465706c6f792c7175657279");
+fn a_stream_matches_serfs_bytes_and_a_query_takes_one_response() {
+    let agent = AgentBuilder::new(Kind::Fyrd, "n1").arg("-profile=local").start();
+    let mut client = RawClient::connect(&agent);
+    client.send_hex("82a7436f6d6d616e64a673747265616da35365713281a454797065bd6d656d6265722d6a6f696e2c757365723a6465706c6f792c7175657279");
     client.expect("82a54572726f72a0a353657132");
-    // The agent's own join may come or be past by now, and this one's comes before what is wanted.
-    let serf = Plan::new(Kind::Serf, "s")
+
+    // The stream may first carry the joins of the agent itself and of Serf. Those are skipped.
+    let serf = AgentBuilder::new(Kind::Serf, "s")
         .arg("-profile=local")
         .join(&agent)
         .start();
-    let peer = Plan::new(Kind::Fyrd, "n2")
+    let peer = AgentBuilder::new(Kind::Fyrd, "n2")
         .arg("-profile=local")
         .arg("-tag=role=web")
         .join(&agent)
@@ -176,19 +184,20 @@ fn a_stream_has_the_recorded_bytes_and_queries_take_one_answer() {
          a6537461747573a5616c697665a45461677381a4726f6c65a3776562",
         peer.gossip_port()
     );
-    let record = client.record(|record| contains(record, &unhex(&joined)));
+    let record = client.read_until(|record| contains(record, &unhex(&joined)));
     let header = unhex("82a54572726f72a0a35365713282a54576656e74ab6d656d6265722d6a6f696ea74d656d62657273");
     assert!(record.starts_with(&header), "{}", record.escape_ascii());
 
     for (name, payload) in [("other", "x"), ("deploy", "9c45b87")] {
         agent
-            .cli_of(Kind::Serf, &["event", "-coalesce=false", name, payload])
+            .cli_as(Kind::Serf, &["event", "-coalesce=false", name, payload])
             .success();
     }
     client.expect(
         "82a54572726f72a0a35365713285a8436f616c65736365c2a54576656e74a475736572a54c54696d6502\
          a44e616d65a66465706c6f79a75061796c6f6164c40739633435623837",
     );
+
     let answered = std::thread::scope(|scope| {
         let asking = scope.spawn(|| {
             serf.cli(&["query", "-timeout=3s", "-node=n1", "ask", "15m"])
@@ -198,14 +207,14 @@ fn a_stream_has_the_recorded_bytes_and_queries_take_one_answer() {
             "82a54572726f72a0a35365713285a54576656e74a57175657279a2494401a54c54696d6501\
              a44e616d65a361736ba75061796c6f6164c40331356d",
         );
-        // Serf as the asker takes no more than a datagram's worth.
+        // A query from Serf limits the response to one datagram.
         let large = [unhex("82a2494401a75061796c6f6164c50800"), vec![b'x'; 0x800]].concat();
         client.send(&[request("respond", 50), large].concat());
         client.expect_error(
             50,
             "failed to respond to key query: response exceeds limit of 1024 bytes",
         );
-        client.ask("82a7436f6d6d616e64a7726573706f6e64a35365713382a2494401a75061796c6f6164c40b6d7920726573706f6e7365");
+        client.send_hex("82a7436f6d6d616e64a7726573706f6e64a35365713382a2494401a75061796c6f6164c40b6d7920726573706f6e7365");
         client.expect("82a54572726f72a0a353657133");
         client.send(&[request("respond", 51), unhex("82a2494401a75061796c6f6164c0")].concat());
         client.expect_error(51, "failed to respond to key query: response already sent");
@@ -219,32 +228,36 @@ fn a_stream_has_the_recorded_bytes_and_queries_take_one_answer() {
         answered.ends_with("Total Acks: 1\nTotal Responses: 1\n"),
         "{answered}"
     );
+
     client.send(&[request("respond", 52), unhex("81a2494407")].concat());
     client.expect_error(52, "No pending queries matching ID");
-    // The query reached this node after its asker, and so its time here is up a little later.
+    // The query expires a little later here than on its sender.
     eventually("the query is over", TIMEOUT, || {
         client.send(&[request("respond", 53), unhex("81a2494401")].concat());
-        let answer = client.frame();
+        let answer = client.read_object();
         if contains(&answer, b"No pending queries matching ID") {
             Ok(())
         } else {
             Err(answer.escape_ascii().to_string())
         }
     });
-    client.ask("82a7436f6d6d616e64a473746f70a35365713481a453746f7032");
+
+    client.send_hex("82a7436f6d6d616e64a473746f70a35365713481a453746f7032");
     client.expect("82a54572726f72a0a353657134");
     agent.cli(&["event", "-coalesce=false", "deploy"]).success();
     client.send(&request("members", 53));
     assert!(
-        client.frame().starts_with(&unhex("82a54572726f72a0a353657135")),
+        client
+            .read_object()
+            .starts_with(&unhex("82a54572726f72a0a353657135")),
         "nothing of the stream"
     );
 }
 
 #[test]
-fn two_streams_get_a_copy_each_and_their_query_takes_one_answer() {
-    let agent = Plan::new(Kind::Fyrd, "n1").arg("-profile=local").start();
-    let mut client = Raw::greeted(&agent);
+fn two_streams_both_get_a_query_but_only_one_may_respond() {
+    let agent = AgentBuilder::new(Kind::Fyrd, "n1").arg("-profile=local").start();
+    let mut client = RawClient::connect(&agent);
     for seq in [2, 3] {
         client.send(&[request("stream", seq), unhex("81a454797065a3666f6f")].concat());
         client.expect_error(seq, "Invalid event filter");
@@ -253,18 +266,21 @@ fn two_streams_get_a_copy_each_and_their_query_takes_one_answer() {
         client.send(&[request("stream", seq), unhex("80")].concat());
         client.expect_error(seq, "Stream with given sequence exists");
     }
+
     std::thread::scope(|scope| {
         let asking = scope.spawn(|| agent.cli(&["query", "-timeout=60s", "-wait=1", "q"]).success());
-        let mut records = [client.pair(), client.pair()];
+        let mut records = [client.read_record(), client.read_record()];
         records.sort();
         for (record, number) in records.iter().zip([1, 2]) {
-            let (seq, id) = (number + 1, number);
+            let seq = number + 1;
+            let id = number;
             let expected = format!(
                 "82a54572726f72a0a3536571{seq:02x}85a54576656e74a57175657279a24944{id:02x}\
                  a54c54696d6501a44e616d65a171a75061796c6f6164c0"
             );
             assert_eq!(record[..], unhex(&expected)[..]);
         }
+
         let respond = |id: u8| {
             [
                 request("respond", 9),
@@ -278,24 +294,25 @@ fn two_streams_get_a_copy_each_and_their_query_takes_one_answer() {
         client.expect_error(9, "");
         client.send(&respond(1));
         client.expect_error(9, "failed to respond to key query: response already sent");
-        let said = asking.join().expect("the query");
-        assert!(said.contains("Response from 'n1': 1\n"), "{said}");
+        let output = asking.join().expect("the query");
+        assert!(output.contains("Response from 'n1': 1\n"), "{output}");
     });
 }
 
 #[test]
-fn a_query_has_only_acks_answers_and_an_end() {
-    let agent = Plan::new(Kind::Fyrd, "n1").arg("-profile=local").start();
-    let mut client = Raw::greeted(&agent);
+fn a_query_streams_acks_and_then_one_done_record() {
+    let agent = AgentBuilder::new(Kind::Fyrd, "n1").arg("-profile=local").start();
+    let mut client = RawClient::connect(&agent);
     // 700 ms, as recorded from the real client.
-    client.ask(
+    client.send_hex(
         "82a7436f6d6d616e64a57175657279a35365710287ab46696c7465724e6f646573c0aa46696c7465725461677380a44e616d65a46c6f6164\
          a75061796c6f6164c0ab52656c6179466163746f7200aa5265717565737441636bc3a754696d656f7574ce29b92700",
     );
     client.expect("82a54572726f72a0a353657102");
     client.expect("82a54572726f72a0a35365710283a446726f6da26e31a75061796c6f6164c0a454797065a361636b");
     client.expect("82a54572726f72a0a35365710283a446726f6da0a75061796c6f6164c0a454797065a4646f6e65");
-    // A negative timeout is the default: the ack comes, then one end, and no record without a sender.
+
+    // A negative timeout means the default. Expect the ack and one `done`, and no ack without a sender.
     client.send(
         &[
             request("query", 3),
@@ -309,18 +326,19 @@ fn a_query_has_only_acks_answers_and_an_end() {
 }
 
 #[test]
-fn a_monitor_has_the_backlog_then_live_lines_of_its_own_level() {
-    let agent = Plan::new(Kind::Fyrd, "n1")
+fn a_monitor_gets_the_backlog_and_live_lines_at_its_own_level() {
+    let agent = AgentBuilder::new(Kind::Fyrd, "n1")
         .args(["-profile=local", "-log-level=err"])
         .start();
-    let mut client = Raw::greeted(&agent);
-    client.ask("82a7436f6d6d616e64a76d6f6e69746f72a35365710381a84c6f674c6576656ca4494e464f");
+    let mut client = RawClient::connect(&agent);
+    client.send_hex("82a7436f6d6d616e64a76d6f6e69746f72a35365710381a84c6f674c6576656ca4494e464f");
     client.expect("82a54572726f72a0a353657103");
-    let first = client.line(3);
+    let first = client.read_log_line(3);
     assert!(first.ends_with(" [INFO] agent: Serf agent starting"), "{first}");
+
     agent.cli(&["event", "-coalesce=false", "deploy"]).success();
     loop {
-        let line = client.line(3);
+        let line = client.read_log_line(3);
         assert!(!line.contains("[DEBUG]"), "{line}");
         if line.ends_with("[INFO] agent: Received event: user-event: deploy") {
             break;
@@ -330,6 +348,7 @@ fn a_monitor_has_the_backlog_then_live_lines_of_its_own_level() {
         !agent.log().contains("[INFO]"),
         "the agent's own level is another"
     );
+
     let again = |level: &str| [request("monitor", 4), unhex("81a84c6f674c6576656c"), unhex(level)].concat();
     client.send(&again("a3464f4f"));
     client.expect_error(4, "Monitor already exists");
@@ -345,11 +364,11 @@ fn a_monitor_has_the_backlog_then_live_lines_of_its_own_level() {
 
 #[test]
 #[ignore = "tools"]
-fn the_real_monitor_shows_events_and_lines_until_the_agent_ends() {
-    let agent = Plan::new(Kind::Fyrd, "n1").arg("-profile=local").start();
-    for program in BOTH.map(Kind::program) {
-        let folder = tempfile::tempdir().expect("a folder");
-        let output = folder.path().join("monitor");
+fn the_monitor_command_shows_events_and_logs_until_interrupted() {
+    let agent = AgentBuilder::new(Kind::Fyrd, "n1").arg("-profile=local").start();
+    for program in BOTH_KINDS.map(Kind::program) {
+        let directory = tempfile::tempdir().expect("a folder");
+        let output = directory.path().join("monitor");
         let mut monitor = Command::new(program)
             .args([
                 "monitor",
@@ -359,40 +378,43 @@ fn the_real_monitor_shows_events_and_lines_until_the_agent_ends() {
             .stdout(fs::File::create(&output).expect("a file"))
             .spawn()
             .expect("the monitor starts");
-        let said = || fs::read_to_string(&output).unwrap_or_default();
-        let says = |text: &str| {
+        let printed = || fs::read_to_string(&output).unwrap_or_default();
+        let wait_for_output = |text: &str| {
             eventually(text, TIMEOUT, || {
-                said().contains(text).then_some(()).ok_or_else(said)
+                printed().contains(text).then_some(()).ok_or_else(printed)
             });
         };
-        says("[INFO] agent: Serf agent starting\n");
-        // Only what comes after the stream is open is shown as an event, and nothing tells when it is.
+
+        wait_for_output("[INFO] agent: Serf agent starting\n");
+        // Only events after the subscription are shown, and nothing signals when it is active.
         until("an event is shown", || {
             agent.cli(&["event", "-coalesce=false", "deploy", "v1"]).success();
-            said().contains("\n\tPayload: []byte{0x76, 0x31}\n")
+            printed().contains("\n\tPayload: []byte{0x76, 0x31}\n")
         });
-        says("Received event: user-event: deploy\n");
+        wait_for_output("Received event: user-event: deploy\n");
+
         support::signal(monitor.id(), "INT");
         assert_eq!(monitor.wait().expect("its end").code(), Some(0));
     }
 }
 
 #[test]
-fn a_unix_socket_serves_its_owner_and_goes_with_the_agent() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("fyrd.sock");
-    // A socket of a process that is no more, and a generous umask.
+fn the_unix_socket_is_owner_only_and_removed_at_exit() {
+    let directory = tempfile::tempdir().expect("a folder");
+    let path = directory.path().join("fyrd.sock");
+    // Start with a stale socket file and a permissive umask.
     drop(UnixListener::bind(&path).expect("a socket"));
     let address = format!("unix:{}", path.display());
     let flag = format!("-rpc-addr={address}");
-    let plan = |name: &str| {
+    let builder = |name: &str| {
         let umask = ["sh", "-c", "umask 0; exec \"$@\"", "sh"].map(str::to_owned);
-        Plan::new(Kind::Fyrd, name)
+        AgentBuilder::new(Kind::Fyrd, name)
             .launcher(&umask)
             .arg("-profile=local")
             .arg(&flag)
     };
-    let mut agent = plan("n1").start();
+
+    let mut agent = builder("n1").start();
     let meta = fs::symlink_metadata(&path).expect("the socket");
     assert!(meta.file_type().is_socket());
     assert_eq!(meta.permissions().mode() & 0o777, 0o600);
@@ -413,10 +435,10 @@ fn a_unix_socket_serves_its_owner_and_goes_with_the_agent() {
         by_variable.success(),
         "Event 'deploy' dispatched! Coalescing enabled: true\n"
     );
-    let mut client = Raw::new(UnixStream::connect(&path).expect("a connection"));
-    client.greet();
+    let mut client = RawClient::new(UnixStream::connect(&path).expect("a connection"));
+    client.handshake();
 
-    let Err(second) = plan("n2").try_start() else {
+    let Err(second) = builder("n2").try_start() else {
         panic!("the socket is in use")
     };
     let text = format!(
@@ -437,7 +459,7 @@ fn a_unix_socket_serves_its_owner_and_goes_with_the_agent() {
         Kind::Fyrd.run(&["leave", &flag]).success(),
         "Graceful leave complete\n"
     );
-    assert_eq!(agent.ended(), Some(0));
+    assert_eq!(agent.wait_for_exit(), Some(0));
     assert!(!path.exists());
     let gone = Kind::Fyrd.run(&["members", &flag]);
     let text = format!(
@@ -452,15 +474,16 @@ fn a_unix_socket_serves_its_owner_and_goes_with_the_agent() {
 #[ignore = "tools"]
 fn a_third_party_client_works() {
     let python = python_with_serfclient();
-    let agent = Plan::new(Kind::Fyrd, "n1")
+    let agent = AgentBuilder::new(Kind::Fyrd, "n1")
         .args(["-profile=local", "-tag=role=web"])
         .start();
-    let peer = Plan::new(Kind::Fyrd, "n2").arg("-profile=local").start();
-    let gone = Plan::new(Kind::Fyrd, "n3")
+    let peer = AgentBuilder::new(Kind::Fyrd, "n2").arg("-profile=local").start();
+    let gone = AgentBuilder::new(Kind::Fyrd, "n3")
         .arg("-profile=local")
         .join(&peer)
         .start();
-    all_alive(&[&peer, &gone]);
+    wait_all_alive(&[&peer, &gone]);
+
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/agent/interfaces/serfclient_test.py");
     let output = Command::new("timeout")
         .arg("120")
@@ -473,17 +496,17 @@ fn a_third_party_client_works() {
         ])
         .output()
         .expect("python starts");
-    let said = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    let printed = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     assert!(
         output.status.success(),
         "{}\n{}",
-        said(&output.stdout),
-        said(&output.stderr)
+        printed(&output.stdout),
+        printed(&output.stderr)
     );
-    assert_eq!(said(&output.stdout), "all is well\n");
+    assert_eq!(printed(&output.stdout), "all is well\n");
 }
 
-/// A Python that has the client, made once and kept beside the build.
+/// A Python virtual environment with `serfclient`, cached in the target directory.
 fn python_with_serfclient() -> PathBuf {
     let venv = Path::new(env!("CARGO_TARGET_TMPDIR")).join("serfclient-1.2.0");
     let python = venv.join("bin/python");
@@ -523,32 +546,32 @@ fn run_quietly(command: &mut Command) -> Result<(), String> {
 trait Socket: Read + Write {}
 impl<T: Read + Write> Socket for T {}
 
-/// A client that knows nothing but bytes, and where an object ends.
-struct Raw {
+/// An RPC client that sends and compares raw bytes. It parses only the boundaries of MessagePack objects.
+struct RawClient {
     socket: Box<dyn Socket>,
     buffer: Vec<u8>,
 }
 
-impl Raw {
-    fn new(socket: impl Socket + 'static) -> Raw {
-        Raw {
+impl RawClient {
+    fn new(socket: impl Socket + 'static) -> RawClient {
+        RawClient {
             socket: Box::new(socket),
             buffer: Vec::new(),
         }
     }
 
-    fn greeted(agent: &Agent) -> Raw {
+    fn connect(agent: &Agent) -> RawClient {
         let socket = TcpStream::connect(("127.0.0.1", agent.rpc_port())).expect("a connection");
         socket
             .set_read_timeout(Some(Duration::from_secs(30)))
             .expect("a deadline");
-        let mut client = Raw::new(socket);
-        client.greet();
+        let mut client = RawClient::new(socket);
+        client.handshake();
         client
     }
 
-    fn greet(&mut self) {
-        self.ask("82a7436f6d6d616e64a968616e647368616b65a35365710181a756657273696f6e01");
+    fn handshake(&mut self) {
+        self.send_hex("82a7436f6d6d616e64a968616e647368616b65a35365710181a756657273696f6e01");
         self.expect("82a54572726f72a0a353657101");
     }
 
@@ -556,12 +579,12 @@ impl Raw {
         self.socket.write_all(bytes).expect("the request is taken");
     }
 
-    fn ask(&mut self, hex: &str) {
+    fn send_hex(&mut self, hex: &str) {
         self.send(&unhex(hex));
     }
 
     /// The next object's bytes.
-    fn frame(&mut self) -> Vec<u8> {
+    fn read_object(&mut self) -> Vec<u8> {
         let mut scan = scan(1 << 20);
         loop {
             if let Some(length) = scan.advance(&self.buffer).expect("well-formed") {
@@ -575,14 +598,14 @@ impl Raw {
     }
 
     /// The next record, header and body.
-    fn pair(&mut self) -> Vec<u8> {
-        [self.frame(), self.frame()].concat()
+    fn read_record(&mut self) -> Vec<u8> {
+        [self.read_object(), self.read_object()].concat()
     }
 
-    /// Reads records up to one that is wanted.
-    fn record(&mut self, wanted: impl Fn(&[u8]) -> bool) -> Vec<u8> {
+    /// Returns the next record that `wanted` accepts, skipping others.
+    fn read_until(&mut self, wanted: impl Fn(&[u8]) -> bool) -> Vec<u8> {
         loop {
-            let record = self.pair();
+            let record = self.read_record();
             if wanted(&record) {
                 return record;
             }
@@ -595,7 +618,7 @@ impl Raw {
         let expected = unhex(hex);
         let mut got = Vec::new();
         while got.len() < expected.len() {
-            got.extend(self.frame());
+            got.extend(self.read_object());
         }
         assert_eq!(
             got.escape_ascii().to_string(),
@@ -613,11 +636,12 @@ impl Raw {
         header.extend(error.as_bytes());
         header.extend(unhex("a3536571"));
         header.push(seq);
+
         // Log lines may come in between.
         let got = loop {
-            let got = self.frame();
+            let got = self.read_object();
             if got.starts_with(&unhex("82a54572726f72a0a353657103")) && seq != 3 {
-                self.frame();
+                self.read_object();
                 continue;
             }
             break got;
@@ -627,8 +651,8 @@ impl Raw {
 
     /// The next log line.
     #[track_caller]
-    fn line(&mut self, seq: u8) -> String {
-        let record = self.pair();
+    fn read_log_line(&mut self, seq: u8) -> String {
+        let record = self.read_record();
         let header = [unhex("82a54572726f72a0a3536571"), vec![seq], unhex("81a34c6f67")].concat();
         let text = record.strip_prefix(header.as_slice()).expect("a log record");
         // The text follows a length of one or two bytes.
@@ -661,6 +685,8 @@ fn unhex(text: &str) -> Vec<u8> {
     let digits: Vec<u8> = text.bytes().filter(|byte| !byte.is_ascii_whitespace()).collect();
     digits
         .chunks(2)
-        .map(|pair| u8::from_str_radix(std::str::from_utf8(pair).expect("hex"), 16).expect("hex"))
+        .map(|read_record| {
+            u8::from_str_radix(std::str::from_utf8(read_record).expect("hex"), 16).expect("hex")
+        })
         .collect()
 }

@@ -1,45 +1,48 @@
-//! The page that an agent gives to browsers, in Chromium. `page/page_test.py` opens it and reads it.
+//! The web UI, which `web_ui/page_test.py` tests in Chromium.
 
 use std::path::Path;
 use std::process::Command;
 
 use crate::support::port::Port;
 use crate::support::tier::Tier;
-use crate::support::{Kind, Plan, http};
+use crate::support::{AgentBuilder, Kind, http};
 
 /// Three for each agent that the script starts, and one for a proxy.
 const PORTS: usize = 37;
 
-/// With FYRD_SCREENSHOTS=FOLDER it also writes the pictures of the manual: `docs/images`.
+/// With `FYRD_SCREENSHOTS=DIRECTORY`, this also writes the screenshots for `docs/images`.
 #[test]
 #[ignore = "tools"]
 fn browsers_show_the_cluster() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let ports: Vec<String> = (0..PORTS).map(|_| Port::for_good().to_string()).collect();
+    let directory = tempfile::tempdir().expect("a folder");
+    let ports: Vec<String> = (0..PORTS)
+        .map(|_| Port::reserve_until_exit().to_string())
+        .collect();
     // Another Python may come first in the path, and Debian's has selenium.
     Tier::Tools.require();
     let output = Command::new("timeout")
         .args(["900", "/usr/bin/python3", "-B"])
         .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/agent/interfaces/web_ui/page_test.py"))
         .arg(env!("CARGO_BIN_EXE_fyrd"))
-        .arg(folder.path())
+        .arg(directory.path())
         .arg(ports.join(","))
         .output()
         .expect("Python starts");
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{said}");
-    assert!(said.contains("... ok\n"), "{said}");
-    println!("{said}");
+    let printed = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{printed}");
+    assert!(printed.contains("... ok\n"), "{printed}");
+    println!("{printed}");
 }
 
 #[test]
-fn programs_get_the_list_of_paths() {
-    let agent = Plan::new(Kind::Fyrd, "served")
+fn the_root_path_serves_the_ui_to_browsers_and_an_index_to_others() {
+    let agent = AgentBuilder::new(Kind::Fyrd, "served")
         .with_file("token", "s3cret\n")
         .args([http::FLAG, "-http-token-file=token"])
         .start();
-    let ask = |accept: &str| http::ask(&agent, "GET", "/", &["Host: a.example.com", accept]);
-    let page = ask("Accept: text/html,application/xhtml+xml,*/*;q=0.8");
+    let request = |accept: &str| http::request(&agent, "GET", "/", &["Host: a.example.com", accept]);
+
+    let page = request("Accept: text/html,application/xhtml+xml,*/*;q=0.8");
     assert_eq!(page.status, 200);
     assert!(page.head.contains("content-type: text/html"), "{}", page.head);
     for policy in [
@@ -50,7 +53,8 @@ fn programs_get_the_list_of_paths() {
         assert!(page.head.contains(policy), "{}", page.head);
     }
     assert!(page.body.starts_with("<!doctype html>") && !page.body.contains("served"));
-    let paths = ask("Accept: */*");
+
+    let paths = request("Accept: */*");
     assert!(paths.head.contains("content-type: text/plain"), "{paths:?}");
     assert!(
         paths

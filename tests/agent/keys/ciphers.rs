@@ -1,14 +1,14 @@
-//! Clusters of Fyrd with ChaCha20-Poly1305, and strangers with another key, another cipher or none. They are
-//! refused with an error, and no member notices them.
+//! Joins with a wrong key, a wrong cipher or no key, including ChaCha20-Poly1305 clusters. They fail with an error, and
+//! leave the cluster unaffected.
 
-use crate::support::{self, Agent, Kind, Plan, all_alive, side_by_side};
+use crate::support::{self, Agent, AgentBuilder, Kind, run_in_parallel, wait_all_alive};
 
-const CHACHA: &str = "chacha20poly1305:AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
-const OTHER_CHACHA: &str = "chacha20poly1305:YGFiY2RlZmdoaWprbG1ub3BxcnN0dXZ3eHl6e3x9fn8=";
+const CHACHA_KEY: &str = "chacha20poly1305:AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
+const OTHER_CHACHA_KEY: &str = "chacha20poly1305:YGFiY2RlZmdoaWprbG1ub3BxcnN0dXZ3eHl6e3x9fn8=";
 
 /// A joiner that must be refused.
 #[derive(Clone, Copy, Debug)]
-struct Stranger {
+struct MismatchedJoiner {
     cluster: Option<&'static str>,
     kind: Kind,
     key: Option<&'static str>,
@@ -16,29 +16,29 @@ struct Stranger {
 
 #[test]
 #[ignore = "tools"]
-fn strangers_are_refused_and_the_cluster_is_undisturbed() {
-    let strangers = [
-        (Some(CHACHA), Kind::Fyrd, Some(OTHER_CHACHA)),
+fn joins_with_a_mismatched_key_are_refused_and_do_no_harm() {
+    let joiners = [
+        (Some(CHACHA_KEY), Kind::Fyrd, Some(OTHER_CHACHA_KEY)),
         // The same 32 bytes, but for the other cipher.
-        (Some(CHACHA), Kind::Fyrd, Some(support::KEY_32)),
-        (Some(CHACHA), Kind::Fyrd, None),
-        (Some(CHACHA), Kind::Serf, Some(support::KEY_32)),
-        (Some(CHACHA), Kind::Serf, None),
-        (None, Kind::Fyrd, Some(CHACHA)),
+        (Some(CHACHA_KEY), Kind::Fyrd, Some(support::KEY_32)),
+        (Some(CHACHA_KEY), Kind::Fyrd, None),
+        (Some(CHACHA_KEY), Kind::Serf, Some(support::KEY_32)),
+        (Some(CHACHA_KEY), Kind::Serf, None),
+        (None, Kind::Fyrd, Some(CHACHA_KEY)),
         (None, Kind::Fyrd, Some(support::KEY_24)),
         (None, Kind::Serf, Some(support::KEY_32)),
         (Some(support::KEY_16), Kind::Serf, Some(support::KEY_24)),
         (Some(support::KEY_16), Kind::Serf, None),
         (Some(support::KEY_16), Kind::Fyrd, Some(support::KEY_24)),
-        (Some(support::KEY_16), Kind::Fyrd, Some(CHACHA)),
+        (Some(support::KEY_16), Kind::Fyrd, Some(CHACHA_KEY)),
         (Some(support::KEY_16), Kind::Fyrd, None),
     ]
-    .map(|(cluster, kind, key)| Stranger { cluster, kind, key });
-    // Each key has a cluster of its own, because a stranger's traces would affect the next one.
-    side_by_side(&[Some(CHACHA), Some(support::KEY_16), None], |&key| {
+    .map(|(cluster, kind, key)| MismatchedJoiner { cluster, kind, key });
+    // One cluster per key. Its joiners take turns, so that they cannot affect each other.
+    run_in_parallel(&[Some(CHACHA_KEY), Some(support::KEY_16), None], |&key| {
         let mut cluster = start(Kind::Fyrd, key);
-        for stranger in strangers.iter().filter(|stranger| stranger.cluster == key) {
-            refused(stranger, &mut cluster);
+        for joiner in joiners.iter().filter(|joiner| joiner.cluster == key) {
+            assert_refused(joiner, &mut cluster);
         }
     });
 }
@@ -46,11 +46,11 @@ fn strangers_are_refused_and_the_cluster_is_undisturbed() {
 /// The other way round: what Fyrd sends with a wrong key must not disturb a Serf cluster either.
 #[test]
 #[ignore = "tools"]
-fn a_serf_cluster_refuses_strange_fyrds() {
+fn a_serf_cluster_refuses_fyrd_agents_with_a_mismatched_key() {
     let mut cluster = start(Kind::Serf, Some(support::KEY_32));
-    for key in [None, Some(support::KEY_16), Some(CHACHA)] {
-        refused(
-            &Stranger {
+    for key in [None, Some(support::KEY_16), Some(CHACHA_KEY)] {
+        assert_refused(
+            &MismatchedJoiner {
                 cluster: Some(support::KEY_32),
                 kind: Kind::Fyrd,
                 key,
@@ -61,46 +61,44 @@ fn a_serf_cluster_refuses_strange_fyrds() {
 }
 
 fn start(kind: Kind, key: Option<&str>) -> Vec<Agent> {
-    let plan = |name: &str| Plan::new(kind, name).key(key);
-    let first = plan("first").start();
-    let second = plan("second").join(&first).start();
-    let third = plan("third").join(&second).start();
+    let builder = |name: &str| AgentBuilder::new(kind, name).key(key);
+    let first = builder("first").start();
+    let second = builder("second").join(&first).start();
+    let third = builder("third").join(&second).start();
     let cluster = vec![first, second, third];
-    all_alive(&cluster.iter().collect::<Vec<_>>());
+    wait_all_alive(&cluster.iter().collect::<Vec<_>>());
     cluster
 }
 
-fn refused(stranger: &Stranger, cluster: &mut [Agent]) {
+fn assert_refused(joiner: &MismatchedJoiner, cluster: &mut [Agent]) {
     let port = cluster[0].gossip_port();
-    let started = Plan::new(stranger.kind, "stranger")
-        .key(stranger.key)
+    let started = AgentBuilder::new(joiner.kind, "stranger")
+        .key(joiner.key)
         .join(&cluster[0])
         .try_start();
-    let Err(ended) = started else {
-        panic!("{stranger:?} got in")
+    let Err(exit) = started else {
+        panic!("{joiner:?} got in")
     };
-    assert_eq!(ended.code, Some(1), "{stranger:?}: {ended:?}");
+    assert_eq!(exit.code, Some(1), "{joiner:?}: {exit:?}");
+
     // The address that it tried, and the error there.
-    let reason = ended
+    let reason = exit
         .output
         .lines()
         .find(|line| line.contains("Failed to join 127.0.0.1"));
-    let reason = reason.unwrap_or_else(|| panic!("{stranger:?} is not told why: {ended:?}"));
+    let reason = reason.unwrap_or_else(|| panic!("{joiner:?} is not told why: {exit:?}"));
     assert!(reason.len() > "	* Failed to join 127.0.0.1: ".len(), "{reason}");
-    for key in stranger.key.iter().chain(&stranger.cluster) {
+    for key in joiner.key.iter().chain(&joiner.cluster) {
         let text = key.rsplit(':').next().unwrap_or(key);
-        assert!(
-            !ended.output.contains(text),
-            "{stranger:?}: the output shows a key"
-        );
+        assert!(!exit.output.contains(text), "{joiner:?}: the output shows a key");
     }
 
     for agent in cluster.iter_mut() {
         agent.assert_running();
     }
     let all: Vec<&Agent> = cluster.iter().collect();
-    all_alive(&all);
-    // A cluster that still takes streams is one that still answers its own kind.
+    wait_all_alive(&all);
+    // The cluster still accepts joins with the right key.
     let again = cluster[1].cli(&["join", &format!("127.0.0.1:{port}")]);
     assert_eq!(
         again.success(),

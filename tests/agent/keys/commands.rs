@@ -3,17 +3,20 @@
 use std::process::Command;
 
 use super::interrupted_rotations::fingerprint;
-use crate::support::{Agent, KEY_16, KEY_24, KEY_32, Kind, Plan, all_alive, all_see, side_by_side, until};
+use crate::support::{
+    Agent, AgentBuilder, KEY_16, KEY_24, KEY_32, Kind, run_in_parallel, until, wait_all_alive,
+    wait_for_statuses,
+};
 
-fn plan(name: &str) -> Plan {
-    Plan::new(Kind::Fyrd, name)
+fn builder(name: &str) -> AgentBuilder {
+    AgentBuilder::new(Kind::Fyrd, name)
         .key(Some(KEY_32))
         .arg("-profile=local")
 }
 
 #[test]
 fn a_contradictory_command_line_changes_no_key() {
-    let agent = plan("a").start();
+    let agent = builder("a").start();
     let has_key = || agent.cli(&["keys", "-list"]).success().contains(KEY_16);
     let refused = agent.cli(&["keys", "-without=b", &format!("-install={KEY_16}")]);
     assert!(refused.code == Some(1) && !has_key(), "{refused:?}");
@@ -25,13 +28,13 @@ fn a_contradictory_command_line_changes_no_key() {
 
 #[test]
 fn the_advice_for_a_host_that_joined_after_the_install_works() {
-    let mut a = plan("a").arg("-snapshot=snapshot").start();
+    let mut a = builder("a").arg("-snapshot=snapshot").start();
     a.cli(&["keys", "install", KEY_16]).success();
     // A restart drops the broadcast, which would bring the key to the new host.
     a.kill();
     a.restart();
-    let b = plan("b").join(&a).start();
-    all_alive(&[&a, &b]);
+    let b = builder("b").join(&a).start();
+    wait_all_alive(&[&a, &b]);
     let refused = a.cli(&["keys", "use", KEY_16]);
     assert!(refused.stderr.contains("repeat 'keys install'"), "{refused:?}");
     a.cli(&["keys", "install", KEY_16]).success();
@@ -40,30 +43,32 @@ fn the_advice_for_a_host_that_joined_after_the_install_works() {
 
 #[test]
 fn an_install_names_the_members_that_have_left_while_they_can_still_return() {
-    let a = plan("a").start();
-    let mut b = plan("b").join(&a).start();
-    all_alive(&[&a, &b]);
+    let a = builder("a").start();
+    let mut b = builder("b").join(&a).start();
+    wait_all_alive(&[&a, &b]);
     b.cli(&["leave"]).success();
-    b.ended();
-    all_see(&[&a], &[("a", "alive"), ("b", "left")]);
+    b.wait_for_exit();
+    wait_for_statuses(&[&a], &[("a", "alive"), ("b", "left")]);
+
     for form in ["install", "-install"] {
         let installed = a.cli(&["keys", form, KEY_16]);
         assert!(installed.stderr.contains("b has left"), "{installed:?}");
         assert!(installed.success().ends_with("Successfully installed key!\n"));
     }
+
     b.restart();
-    all_alive(&[&a, &b]);
+    wait_all_alive(&[&a, &b]);
     assert_eq!(a.cli(&["keys", "install", KEY_16]).stderr, "");
     a.cli(&["keys", "use", KEY_16]).success();
 }
 
 #[test]
 fn serfs_flags_do_not_lock_out_a_host_that_was_down_during_the_install() {
-    let a = plan("a").start();
-    let [b, mut c] = ["b", "c"].map(|name| plan(name).join(&a).start());
-    all_alive(&[&a, &b, &c]);
+    let a = builder("a").start();
+    let [b, mut c] = ["b", "c"].map(|name| builder(name).join(&a).start());
+    wait_all_alive(&[&a, &b, &c]);
     c.kill();
-    all_see(&[&a, &b], &[("a", "alive"), ("b", "alive"), ("c", "failed")]);
+    wait_for_statuses(&[&a, &b], &[("a", "alive"), ("b", "alive"), ("c", "failed")]);
 
     let installed = a.cli(&["keys", "-install", KEY_16]);
     assert!(installed.stderr.contains("c (failed)"), "{installed:?}");
@@ -74,7 +79,7 @@ fn serfs_flags_do_not_lock_out_a_host_that_was_down_during_the_install() {
             .all(|agent| agent.info()["serf"]["query_queue"] == "0")
     });
     c.restart();
-    all_alive(&[&a, &b, &c]);
+    wait_all_alive(&[&a, &b, &c]);
 
     let refused = a.cli(&["keys", "-use", KEY_16]);
     let error = "\n\nError changing primary key: 1/3 nodes reported failure\n";
@@ -103,15 +108,15 @@ fn a_scheduled_rotation_recovers_from_an_interruption_at_any_step() {
         [&[new, old], &[new]],
         [&[new], &[new, old]],
     ];
-    side_by_side(&keyrings, |[of_a, of_b]| {
-        let plan = |name, keys: &[&str]| {
-            Plan::new(Kind::Fyrd, name)
+    run_in_parallel(&keyrings, |[of_a, of_b]| {
+        let builder = |name, keys: &[&str]| {
+            AgentBuilder::new(Kind::Fyrd, name)
                 .with_file("ring", &serde_json::json!(keys).to_string())
                 .args(["-keyring-file=ring", "-profile=local"])
         };
-        let a = plan("a", of_a).start();
-        let b = plan("b", of_b).join(&a).start();
-        all_alive(&[&a, &b]);
+        let a = builder("a", of_a).start();
+        let b = builder("b", of_b).join(&a).start();
+        wait_all_alive(&[&a, &b]);
         assert_eq!(a.cli(&["keys", "rotate"]).code, Some(1));
 
         a.cli(&["keys", "rotate", &a.info()["encryption"]["primary_key"]])
@@ -125,7 +130,7 @@ fn a_scheduled_rotation_recovers_from_an_interruption_at_any_step() {
 
 #[test]
 fn the_removal_of_a_key_that_no_member_has_says_so() {
-    let agent = plan("a").arg("-snapshot=state").start();
+    let agent = builder("a").arg("-snapshot=state").start();
     for form in ["remove", "-remove"] {
         let removed = agent.cli(&["keys", form, KEY_24]);
         assert!(removed.stderr.contains("no member had the key"), "{removed:?}");
@@ -133,13 +138,13 @@ fn the_removal_of_a_key_that_no_member_has_says_so() {
         agent.cli(&["keys", "install", KEY_16]).success();
         assert_eq!(agent.cli(&["keys", form, KEY_16]).stderr, "");
     }
-    agent.says_times(&format!("Removed key {}", fingerprint(KEY_16)), 2);
-    assert_eq!(agent.times_said("Removed key"), 2);
+    agent.wait_for_log_count(&format!("Removed key {}", fingerprint(KEY_16)), 2);
+    assert_eq!(agent.log_count("Removed key"), 2);
 }
 
 #[test]
 fn an_offline_rotation_without_a_keyring_file_says_what_to_do_instead() {
-    let refused = plan("a").start().cli(&["keys", "rotate", "-offline=1h"]);
+    let refused = builder("a").start().cli(&["keys", "rotate", "-offline=1h"]);
     assert!(
         refused.code == Some(1) && refused.stdout.contains("Rotate without -offline"),
         "{refused:?}"
@@ -148,15 +153,15 @@ fn an_offline_rotation_without_a_keyring_file_says_what_to_do_instead() {
 
 /// Three agents, of which `c` is frozen. Probes are off, so it stays listed as alive.
 fn with_a_silent_member() -> [Agent; 3] {
-    let plan = |name| {
-        Plan::new(Kind::Fyrd, name)
+    let builder = |name| {
+        AgentBuilder::new(Kind::Fyrd, name)
             .key(Some(KEY_32))
             .with_file("quiet.toml", "base = \"lan\"\nprobe_interval = \"0s\"\n")
             .arg("-profile=quiet.toml")
     };
-    let a = plan("a").start();
-    let [b, c] = ["b", "c"].map(|name| plan(name).join(&a).start());
-    all_alive(&[&a, &b, &c]);
+    let a = builder("a").start();
+    let [b, c] = ["b", "c"].map(|name| builder(name).join(&a).start());
+    wait_all_alive(&[&a, &b, &c]);
     a.cli(&["keys", "install", KEY_16]).success();
     c.signal("STOP");
     [a, b, c]
@@ -177,7 +182,8 @@ fn a_silent_member_is_named_on_stderr_and_piped_output_has_no_partial_list() {
         (&["keys", "use", KEY_16], "in doubt:  c  no answer"),
         (&["keys", "remove", KEY_16], "in doubt:  c  no answer"),
     ];
-    side_by_side(&cases, |(line, stdout)| {
+
+    run_in_parallel(&cases, |(line, stdout)| {
         let failed = a.cli(line);
         assert!(
             failed.code == Some(1) && failed.stdout.contains(stdout),
@@ -206,12 +212,15 @@ fn a_terminal_shows_the_wait_for_a_silent_member_and_the_keys_of_the_others() {
         ("list".to_owned(), "list their keys", fingerprint(KEY_32)),
         ("-list".to_owned(), "list their keys", format!("{KEY_32}  [2/3]")),
     ];
-    side_by_side(&cases, |(arguments, wait, result)| {
-        let (program, port) = (Kind::Fyrd.program(), a.rpc_port());
+
+    run_in_parallel(&cases, |(arguments, wait, result)| {
+        let program = Kind::Fyrd.program();
+        let port = a.rpc_port();
         let line = format!("{program} keys -rpc-addr=127.0.0.1:{port} {arguments}");
         let output = Command::new("script").args(["-qec", &line, "/dev/null"]).output();
         let output = output.expect("util-linux's script");
         let shown = String::from_utf8_lossy(&output.stdout);
+
         assert_eq!(output.status.code(), Some(1), "{shown}");
         assert!(
             shown.contains(&format!("Waiting for all members to {wait}")),
@@ -224,14 +233,16 @@ fn a_terminal_shows_the_wait_for_a_silent_member_and_the_keys_of_the_others() {
 
 #[test]
 fn a_rotation_that_all_hosts_start_at_once_can_be_repeated_on_one() {
-    let a = plan("a").start();
-    let [b, c] = ["b", "c"].map(|name| plan(name).join(&a).start());
-    all_alive(&[&a, &b, &c]);
-    side_by_side(&[&a, &b, &c], |agent| {
-        let said = agent.cli(&["keys", "rotate", KEY_16]).stdout;
-        let has_advice = said.contains("both may have stopped") && said.contains("on one host only");
-        assert_eq!(said.contains("is in progress"), has_advice, "{said}");
+    let a = builder("a").start();
+    let [b, c] = ["b", "c"].map(|name| builder(name).join(&a).start());
+    wait_all_alive(&[&a, &b, &c]);
+
+    run_in_parallel(&[&a, &b, &c], |agent| {
+        let output = agent.cli(&["keys", "rotate", KEY_16]).stdout;
+        let has_advice = output.contains("both may have stopped") && output.contains("on one host only");
+        assert_eq!(output.contains("is in progress"), has_advice, "{output}");
     });
+
     b.cli(&["keys", "rotate", KEY_16]).success();
     let listed = c.cli(&["keys", "-list"]).success();
     assert!(
@@ -241,23 +252,25 @@ fn a_rotation_that_all_hosts_start_at_once_can_be_repeated_on_one() {
 }
 
 #[test]
-fn a_key_that_is_configured_when_the_help_says_keeps_the_host_in_the_cluster() {
+fn configuring_the_new_key_after_use_keeps_the_host_in_the_cluster() {
     let help = Kind::Fyrd.run(&["keys", "-help"]);
     let help = Vec::from_iter((help.stdout + &help.stderr).split_whitespace()).join(" ");
     assert!(
         help.contains("(-encrypt or encrypt_key) only after 'use'"),
         "{help}"
     );
-    let a = plan("a").start();
-    let mut b = plan("b").arg("-snapshot=snapshot").join(&a).start();
-    all_alive(&[&a, &b]);
+
+    let a = builder("a").start();
+    let mut b = builder("b").arg("-snapshot=snapshot").join(&a).start();
+    wait_all_alive(&[&a, &b]);
     a.cli(&["keys", "install", KEY_16]).success();
     a.cli(&["keys", "use", KEY_16]).success();
+
     b.kill();
     b.set_args(vec![
         format!("-encrypt={KEY_16}"),
         "-snapshot=snapshot".to_owned(),
     ]);
     b.restart();
-    all_alive(&[&a, &b]);
+    wait_all_alive(&[&a, &b]);
 }

@@ -1,7 +1,7 @@
-//! Running agents turn encryption on in three steps.
+//! Enabling encryption on a running cluster, in three steps.
 
 use crate::support::http::{FLAG, get};
-use crate::support::{Agent, KEY_32, Kind, Plan, all_alive, until};
+use crate::support::{Agent, AgentBuilder, KEY_32, Kind, until, wait_all_alive};
 
 const FILE: &str = "encryption.json";
 
@@ -12,10 +12,10 @@ fn settings(outgoing: bool, incoming: bool) -> String {
 }
 
 fn reload(agent: &Agent, outgoing: bool, incoming: bool) {
-    let before = agent.times_said("Configuration reloaded");
+    let before = agent.log_count("Configuration reloaded");
     agent.write(FILE, &settings(outgoing, incoming));
     agent.signal("HUP");
-    agent.says_times("Configuration reloaded", before + 1);
+    agent.wait_for_log_count("Configuration reloaded", before + 1);
 }
 
 /// Waits until `members -long` shows these steps, and checks that UDP and TCP work in both directions.
@@ -36,13 +36,14 @@ fn assert_steps(agents: [&Agent; 2], steps: [&str; 2]) {
 
 #[test]
 fn agents_stay_connected_through_all_steps_and_warn_until_the_last() {
-    let plan = |name| {
-        let plan = Plan::new(Kind::Fyrd, name).arg(format!("-config-file={FILE}"));
-        plan.with_file(FILE, "{}")
+    let builder = |name| {
+        let builder = AgentBuilder::new(Kind::Fyrd, name).arg(format!("-config-file={FILE}"));
+        builder
+            .with_file(FILE, "{}")
             .with_file("keyring", &format!("[\"{KEY_32}\"]"))
     };
-    let mut a = plan("a").start();
-    let mut b = plan("b").join(&a).start();
+    let mut a = builder("a").start();
+    let mut b = builder("b").join(&a).start();
     let plain = a.cli(&["keys", "rotate"]);
     assert!(plain.code == Some(1) && plain.stdout.contains("docs/keys.md#encrypt-an-existing-cluster"));
 
@@ -50,17 +51,17 @@ fn agents_stay_connected_through_all_steps_and_warn_until_the_last() {
         agent.write(FILE, &settings(false, false));
         agent.kill();
         agent.restart();
-        agent.says("Encryption is at step 1 of 3");
+        agent.wait_for_log("Encryption is at step 1 of 3");
     };
     restart(&mut a);
     a.cli(&["join", &b.address()]).success();
     assert_steps([&a, &b], ["step 1, key ", " -"]);
     restart(&mut b);
-    all_alive(&[&a, &b]);
+    wait_all_alive(&[&a, &b]);
 
     a.write(FILE, &settings(false, true));
     a.signal("HUP");
-    a.says("encrypt_verify_incoming must be false too");
+    a.wait_for_log("encrypt_verify_incoming must be false too");
     reload(&a, true, false);
     assert_steps([&a, &b], ["step 2", "step 1"]);
     reload(&b, true, false);
@@ -81,10 +82,10 @@ fn agents_stay_connected_through_all_steps_and_warn_until_the_last() {
     assert_eq!(b.info()["serf"]["encrypted"], "true");
     assert!(!b.info()["encryption"].contains_key("step_warning"));
     assert!(a.cli(&["keys", "list"]).success().contains("[2/2]"));
-    let stranger = Plan::new(Kind::Fyrd, "stranger").start();
+    let stranger = AgentBuilder::new(Kind::Fyrd, "stranger").start();
     assert_eq!(stranger.cli(&["join", &b.address()]).code, Some(1));
 
-    // The steps also lead back.
+    // The steps also work in reverse.
     for outgoing in [true, false] {
         reload(&a, outgoing, false);
         reload(&b, outgoing, false);
@@ -95,17 +96,19 @@ fn agents_stay_connected_through_all_steps_and_warn_until_the_last() {
 #[test]
 fn removing_the_key_and_both_flags_keeps_the_step_until_the_restart() {
     for (outgoing, step) in [(false, 1), (true, 2)] {
-        let plan = Plan::new(Kind::Fyrd, "a")
+        let builder = AgentBuilder::new(Kind::Fyrd, "a")
             .arg(format!("-config-file={FILE}"))
             .arg(FLAG);
-        let agent = plan
+        let agent = builder
             .with_file(FILE, &settings(outgoing, false))
             .with_file("keyring", &format!("[\"{KEY_32}\"]"))
             .start();
+
         agent.write(FILE, "{}");
         agent.signal("HUP");
-        agent.says("Configuration reloaded");
+        agent.wait_for_log("Configuration reloaded");
         assert_eq!(agent.info()["serf"]["encrypted"], "false");
+
         let is_at = |step| {
             get(&agent, "/metrics")
                 .body

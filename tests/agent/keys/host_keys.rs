@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use super::recovery_tokens::install;
+use super::recovery_tokens::install_token;
 use super::theft::cluster;
-use crate::support::theft::{acquainted, assert_is_out, keys, rotate, with_keyring};
-use crate::support::{Agent, KEY_32, Kind, Plan, all_alive, http, until};
+use crate::support::theft::{assert_excluded, keys, rotate, with_keyring, with_known_hosts};
+use crate::support::{Agent, AgentBuilder, KEY_32, Kind, http, until, wait_all_alive};
 
 /// The lines of `keys hosts` by the name of the host.
-fn hosts(agent: &Agent) -> BTreeMap<String, String> {
+fn host_entries(agent: &Agent) -> BTreeMap<String, String> {
     let listed = agent.cli(&["keys", "hosts"]).success();
     let line = |line: &str| {
         line.split_once(' ')
@@ -19,29 +19,31 @@ fn hosts(agent: &Agent) -> BTreeMap<String, String> {
     listed.lines().filter_map(line).collect()
 }
 
-fn json(agent: &Agent) -> Value {
+fn hosts_json(agent: &Agent) -> Value {
     serde_json::from_str(&agent.cli(&["keys", "hosts", "-format=json"]).success()).expect("JSON")
 }
 
 /// The fingerprint of the agent's own host.
-pub fn own(agent: &Agent) -> String {
-    let line = hosts(agent).remove(agent.name()).expect("its own line");
+pub fn own_fingerprint(agent: &Agent) -> String {
+    let line = host_entries(agent).remove(agent.name()).expect("its own line");
     line.split_whitespace().next().expect("a fingerprint").to_owned()
 }
 
-pub fn wait_for(agent: &Agent, host: &str, part: &str) {
+pub fn wait_for_host_entry(agent: &Agent, host: &str, part: &str) {
     until(&format!("{} says of {host}: {part}", agent.name()), || {
-        hosts(agent).get(host).is_some_and(|line| line.contains(part))
+        host_entries(agent)
+            .get(host)
+            .is_some_and(|line| line.contains(part))
     });
 }
 
 fn wait_until_ready(agent: &Agent) {
     until(&format!("{} is ready for a theft", agent.name()), || {
-        json(agent)["ready"] == true
+        hosts_json(agent)["ready"] == true
     });
 }
 
-/// Replaces the disk of an agent, which is back before any member misses it.
+/// Restarts an agent without its host key and known hosts, before any member detects the outage.
 fn reinstall(agent: &mut Agent) {
     agent.kill();
     for file in ["ring.host-key", "ring.known-hosts"] {
@@ -54,21 +56,26 @@ fn reinstall(agent: &mut Agent) {
 fn agents_learn_host_keys_and_report_a_changed_one() {
     let n1 = with_keyring("n1").arg("-http-addr=unix:http.sock").start();
     let mut n2 = with_keyring("n2").join(&n1).start();
-    let n3 = Plan::new(Kind::Fyrd, "n3").key(Some(KEY_32)).join(&n1).start();
-    all_alive(&[&n1, &n2, &n3]);
-    let old = own(&n2);
-    wait_for(&n1, "n2", &old);
-    wait_for(&n2, "n1", &own(&n1));
-    wait_for(&n1, "n3", "cannot take part");
-    assert_eq!(n3.times_said("no host key"), 0);
+    let n3 = AgentBuilder::new(Kind::Fyrd, "n3")
+        .key(Some(KEY_32))
+        .join(&n1)
+        .start();
+    wait_all_alive(&[&n1, &n2, &n3]);
+
+    let old = own_fingerprint(&n2);
+    wait_for_host_entry(&n1, "n2", &old);
+    wait_for_host_entry(&n2, "n1", &own_fingerprint(&n1));
+    wait_for_host_entry(&n1, "n3", "cannot take part");
+    assert_eq!(n3.log_count("no host key"), 0);
     let asked = n3.cli(&["keys", "hosts"]);
     assert!(asked.stdout.contains("it has no keyring_file"), "{asked:?}");
+
     let has_problems = |count| {
         http::get(&n1, "/metrics")
             .body
             .contains(&format!("\nfyrd_host_key_problems {count}"))
     };
-    let state = json(&n1);
+    let state = hosts_json(&n1);
     assert!(
         state["ready"] == false && state["young"][0] == "n2" && state["without_key"][0] == "n3",
         "{state}"
@@ -76,80 +83,94 @@ fn agents_learn_host_keys_and_report_a_changed_one() {
     assert!(has_problems(0));
 
     reinstall(&mut n2);
-    let new = own(&n2);
-    wait_for(
+    let new = own_fingerprint(&n2);
+    wait_for_host_entry(
         &n1,
         "n2",
         &format!("has another key now, {new}, which is not trusted"),
     );
-    assert!(hosts(&n1)["n2"].contains(&old) && has_problems(1));
-    assert_eq!(n1.times_said("The host key of n2 has changed"), 1);
+    assert!(host_entries(&n1)["n2"].contains(&old) && has_problems(1));
+    assert_eq!(n1.log_count("The host key of n2 has changed"), 1);
+
     let refused = n1.cli(&["keys", "trust", &old]);
     assert_eq!(refused.code, Some(1));
-    let said = refused.stdout + &refused.stderr;
-    assert!(said.contains("Error trusting the host key: no changed"), "{said}");
+    let output = refused.stdout + &refused.stderr;
+    assert!(
+        output.contains("Error trusting the host key: no changed"),
+        "{output}"
+    );
     n1.cli(&["keys", "trust", &new]).success();
-    assert!(hosts(&n1)["n2"].contains(&new) && has_problems(0));
+    assert!(host_entries(&n1)["n2"].contains(&new) && has_problems(0));
+
     let secret = n1.read("ring.host-key");
     let secret = secret.lines().last().expect("a secret").to_owned();
     assert!([&n1, &n2].iter().all(|agent| !agent.log().contains(&secret)));
 }
 
 #[test]
-fn a_key_that_the_stolen_host_has_confirmed_gets_nothing() {
+fn a_host_key_trusted_only_by_the_stolen_host_gets_no_new_key() {
     let [lead, n2, mut impostor, lost] = cluster();
     reinstall(&mut impostor);
-    let forged = own(&impostor);
-    wait_for(&lost, "n3", &forged);
+    let forged = own_fingerprint(&impostor);
+    wait_for_host_entry(&lost, "n3", &forged);
     lost.cli(&["keys", "trust", &forged]).success();
     for agent in [&lead, &n2] {
-        wait_for(agent, "n3", "by lost");
+        wait_for_host_entry(agent, "n3", "by lost");
     }
     wait_until_ready(&lead);
-    let told = rotate(&lead, &["-without=lost", "-trust=n3"]).success();
-    assert!(told.contains(&format!("has another key now, {forged}")), "{told}");
+
+    let output = rotate(&lead, &["-without=lost", "-trust=n3"]).success();
+    assert!(
+        output.contains(&format!("has another key now, {forged}")),
+        "{output}"
+    );
     assert!(keys(&impostor) == [KEY_32] && keys(&lead) != [KEY_32] && keys(&n2) == keys(&lead));
-    assert!(hosts(&n2)["n3"].contains("not trusted"));
+    assert!(host_entries(&n2)["n3"].contains("not trusted"));
 }
 
 #[test]
 fn a_renamed_host_and_a_clone_get_keys_of_their_own() {
     let [lead, n2, mut n3, lost] = cluster();
-    let old = own(&n3);
+    let old = own_fingerprint(&n3);
     n3.cli(&["leave"]).success();
-    n3.ended();
+    n3.wait_for_exit();
     n3.rename("renamed");
     n3.restart();
-    let copy = |plan: Plan, file| plan.with_file(file, &n2.read(file));
+
+    let copy = |builder: AgentBuilder, file| builder.with_file(file, &n2.read(file));
     let clone = ["ring.host-key", "ring.known-hosts"]
         .into_iter()
         .fold(with_keyring("clone"), copy);
     let clone = clone.join(&lead).start();
-    clone.says("this host was renamed or cloned");
-    assert!(own(&n3) != old && own(&clone) != own(&n2));
+    clone.wait_for_log("this host was renamed or cloned");
+
+    assert!(own_fingerprint(&n3) != old && own_fingerprint(&clone) != own_fingerprint(&n2));
     let secret = n2.read("ring.host-key");
     let secret = secret.rsplit(':').next().expect("a secret").trim();
     assert!(!clone.read("ring.host-key").contains(secret));
     for agent in [&n3, &clone] {
-        wait_for(&lead, agent.name(), &own(agent));
+        wait_for_host_entry(&lead, agent.name(), &own_fingerprint(agent));
     }
-    assert_eq!(json(&lead)["problems"], Value::Array(Vec::new()));
+    assert_eq!(hosts_json(&lead)["problems"], Value::Array(Vec::new()));
+
     lead.cli(&["force-leave", "-prune", "n3"]).success();
     rotate(&lead, &["-without=lost", "-without=clone", "-trust=renamed"]).success();
-    assert_is_out(&lost, KEY_32, &[&lead, &n2, &n3]);
+    assert_excluded(&lost, KEY_32, &[&lead, &n2, &n3]);
 }
 
 #[test]
-fn the_original_of_an_older_clone_is_shut_out_only_with_it() {
-    let mut plans = acquainted(&["lead", "n2", "original", "lost"]).into_iter();
-    let lead = plans.next().expect("a plan").start();
-    let others: Vec<Agent> = plans.map(|plan| plan.join(&lead).start()).collect();
+fn hosts_that_share_a_host_key_are_excluded_together() {
+    let mut builders = with_known_hosts(&["lead", "n2", "original", "lost"]).into_iter();
+    let lead = builders.next().expect("a plan").start();
+    let others: Vec<Agent> = builders.map(|builder| builder.join(&lead).start()).collect();
     let clone = with_keyring("clone").with_file("ring.host-key", &others[1].read("ring.host-key"));
     let _clone = clone.join(&lead).start();
-    wait_for(&lead, "original", "has the key of clone");
+    wait_for_host_entry(&lead, "original", "has the key of clone");
+
     let listing = |without| lead.cli(&["keys", "rotate", without]).stdout;
-    let row = |told: &str| {
-        told.lines()
+    let row = |output: &str| {
+        output
+            .lines()
             .find(|line| line.contains(" original  "))
             .map(str::to_owned)
     };
@@ -161,6 +182,7 @@ fn the_original_of_an_older_clone_is_shut_out_only_with_it() {
 fn a_renewed_key_replaces_the_old_one_on_all_hosts() {
     let [lead, mut n2, mut n3, lost] = cluster();
     let backup = n2.read("ring.host-key");
+
     n3.kill();
     for _ in 0..2 {
         n2.cli(&["keys", "renew"]).success();
@@ -168,17 +190,20 @@ fn a_renewed_key_replaces_the_old_one_on_all_hosts() {
     n2.kill();
     n2.restart();
     n3.restart();
+
     for agent in [&lead, &n3] {
-        wait_for(agent, "n2", &format!("{}  renewed on", own(&n2)));
+        wait_for_host_entry(agent, "n2", &format!("{}  renewed on", own_fingerprint(&n2)));
         wait_until_ready(agent);
     }
-    all_alive(&[&lead, &n2, &n3, &lost]);
+
+    wait_all_alive(&[&lead, &n2, &n3, &lost]);
     rotate(&n2, &["-without=lost"]).success();
-    assert_is_out(&lost, KEY_32, &[&lead, &n2, &n3]);
+    assert_excluded(&lost, KEY_32, &[&lead, &n2, &n3]);
+
     n2.kill();
     n2.write("ring.host-key", &backup);
     n2.restart();
-    wait_for(&lead, "n2", "not trusted");
+    wait_for_host_entry(&lead, "n2", "not trusted");
 }
 
 #[test]
@@ -186,21 +211,23 @@ fn a_reinstalled_host_needs_one_command_on_one_host() {
     let [lead, n2, mut n3, mut lost] = cluster();
     lost.kill();
     reinstall(&mut n3);
-    let new = own(&n3);
-    wait_for(&n2, "n3", &new);
+    let new = own_fingerprint(&n3);
+    wait_for_host_entry(&n2, "n3", &new);
+
     n2.cli(&["keys", "trust", &new]).success();
-    wait_for(&lead, "n3", "by n2");
+    wait_for_host_entry(&lead, "n3", "by n2");
     // A host that was down gets the confirmation later.
     lost.restart();
-    wait_for(&lost, "n3", "by n2");
+    wait_for_host_entry(&lost, "n3", "by n2");
     wait_until_ready(&lead);
-    wait_for(&n3, "lead", &own(&lead));
+    wait_for_host_entry(&n3, "lead", &own_fingerprint(&lead));
+
     rotate(&lead, &["-without=lost"]).success();
-    assert_is_out(&lost, KEY_32, &[&lead, &n2, &n3]);
+    assert_excluded(&lost, KEY_32, &[&lead, &n2, &n3]);
 }
 
 #[test]
-fn any_member_prints_a_token_later_for_a_host_that_is_no_member_any_more() {
+fn any_member_can_issue_a_token_for_a_forgotten_host() {
     let [lead, n2, mut laptop, lost] = cluster();
     laptop.kill();
     lead.cli(&["force-leave", "-prune", "n3"]).success();
@@ -209,14 +236,17 @@ fn any_member_prints_a_token_later_for_a_host_that_is_no_member_any_more() {
             .iter()
             .all(|agent| agent.statuses().is_ok_and(|seen| !seen.contains_key("n3")))
     });
+
     lead.cli(&["keys", "rotate"]).success();
     let middle = keys(&lost).remove(0);
     let outdated = n2.cli(&["keys", "token", "n3"]).success();
-    let told = rotate(&lead, &["-without=lost"]).success();
+
+    let output = rotate(&lead, &["-without=lost"]).success();
     assert!(
-        told.lines()
+        output
+            .lines()
             .any(|line| line.starts_with("no token:") && line.contains(" n3 ")),
-        "{told}"
+        "{output}"
     );
     let refused = n2.cli(&["keys", "token", "lost"]);
     assert!(
@@ -226,12 +256,13 @@ fn any_member_prints_a_token_later_for_a_host_that_is_no_member_any_more() {
     let token = n2.cli(&["keys", "token", "n3"]).success();
 
     // The laptop cannot join, so it starts alone.
-    let copy = |plan: Plan, file| plan.with_file(file, &laptop.read(file));
+    let copy = |builder: AgentBuilder, file| builder.with_file(file, &laptop.read(file));
     let laptop = ["ring.host-key", "ring.known-hosts"]
         .into_iter()
         .fold(with_keyring("n3"), copy)
         .start();
-    let installed = install(&laptop, &token);
+
+    let installed = install_token(&laptop, &token);
     assert!(
         installed.code == Some(0) && installed.stderr.contains("of lost, revoked on"),
         "{installed:?}"
@@ -241,35 +272,44 @@ fn any_member_prints_a_token_later_for_a_host_that_is_no_member_any_more() {
         lead.statuses()
             .is_ok_and(|seen| seen.get("n3").is_some_and(|status| status == "alive"))
     });
-    assert_eq!(install(&laptop, &outdated).code, Some(1));
+
+    assert_eq!(install_token(&laptop, &outdated).code, Some(1));
     assert_eq!(keys(&laptop), keys(&lead));
 }
 
 #[test]
-fn a_revoked_host_is_a_member_but_gets_and_gives_no_key_until_it_is_trusted() {
+fn a_revoked_host_can_neither_get_nor_distribute_keys_until_trusted() {
     let [lead, n2, n3, mut lost] = cluster();
     let token = lost.cli(&["keys", "token", "n2"]).success();
     rotate(&lead, &["-without=lost"]).success();
     assert!(
-        install(&n2, &token)
+        install_token(&n2, &token)
             .stdout
             .contains("the host key of lost is revoked")
     );
+
     lost.kill();
     lost.write("ring", &lead.read("ring"));
     lost.restart();
-    all_alive(&[&lead, &n2, &n3, &lost]);
+    wait_all_alive(&[&lead, &n2, &n3, &lost]);
+
     let current = keys(&lead);
     assert_eq!(rotate(&lost, &["-without=lead", "-timeout=1s"]).code, Some(1));
     assert_eq!((keys(&n2), keys(&n3)), (current.clone(), current));
-    let told = n3.cli(&["keys", "rotate", "-without=n2"]).stdout;
+    let output = n3.cli(&["keys", "rotate", "-without=n2"]).stdout;
     assert!(
-        told.lines()
+        output
+            .lines()
             .any(|line| line.starts_with("shut out") && line.contains("revoked on")),
-        "{told}"
+        "{output}"
     );
-    assert!(n3.cli(&["keys", "list", "-here"]).stderr.contains(&own(&lost)));
-    n2.cli(&["keys", "trust", &own(&lost)]).success();
+    assert!(
+        n3.cli(&["keys", "list", "-here"])
+            .stderr
+            .contains(&own_fingerprint(&lost))
+    );
+
+    n2.cli(&["keys", "trust", &own_fingerprint(&lost)]).success();
     for agent in [&lead, &n2, &n3] {
         wait_until_ready(agent);
     }
@@ -290,20 +330,22 @@ fn a_mistyped_line_is_reported_and_does_not_reset_its_host() {
         });
         lead.write("ring.known-hosts", &lines.collect::<String>());
     };
+
     until("the typo is reported", || {
         edit("x25519:", "x2519:");
-        json(lead)["problems"]
+        hosts_json(lead)["problems"]
             .to_string()
             .contains("known-hosts: correct or remove it")
     });
-    lead.says("The list of host keys needs attention: ignoring invalid line");
+    lead.wait_for_log("The list of host keys needs attention: ignoring invalid line");
+
     until("the corrected line counts", || {
         edit("x2519:", "x25519:");
-        json(lead)["ready"] == true
+        hosts_json(lead)["ready"] == true
     });
 }
 
-/// `cddc54e` has written these files.
+/// These files were written by commit `cddc54e`.
 #[test]
 fn an_upgrade_keeps_the_host_key_and_all_known_keys() {
     let key = include_str!("host_keys_v1/n1.host-key");
@@ -317,10 +359,11 @@ fn an_upgrade_keeps_the_host_key_and_all_known_keys() {
         .with_file("ring.known-hosts", include_str!("host_keys_v1/n2.known-hosts"))
         .join(&n1)
         .start();
-    all_alive(&[&n1, &n2]);
-    assert_eq!(own(&n1), "69ec5516b57faf34063ddd9a43f44f30");
+    wait_all_alive(&[&n1, &n2]);
+
+    assert_eq!(own_fingerprint(&n1), "69ec5516b57faf34063ddd9a43f44f30");
     assert_eq!(
-        hosts(&n1)["n2"].trim(),
+        host_entries(&n1)["n2"].trim(),
         "2026-12-26  3bf8e958680b7a5b77820efd199c4565"
     );
     assert_eq!(n1.read("ring.host-key"), key);
@@ -329,28 +372,28 @@ fn an_upgrade_keeps_the_host_key_and_all_known_keys() {
 
 #[test]
 #[ignore = "tools"]
-fn requests_for_host_keys_leave_no_lamport_time_that_a_restarted_serf_would_refuse() {
+fn host_key_queries_do_not_make_a_restarted_serf_drop_queries() {
     // Push/pulls would hide a difference between the clocks.
     let fyrd = |name| with_keyring(name).arg("-profile=wan");
-    let mut serf = Plan::new(Kind::Serf, "serf")
+    let mut serf = AgentBuilder::new(Kind::Serf, "serf")
         .key(Some(KEY_32))
         .args(["-profile=wan", "-snapshot=snapshot"])
         .start();
     let n1 = fyrd("n1").join(&serf).start();
     let clock = |agent: &Agent| agent.info()["serf"]["query_time"].clone();
     // With a snapshot, Serf refuses the time before the cluster's first query.
-    wait_for(&n1, "serf", "cannot take part");
+    wait_for_host_entry(&n1, "serf", "cannot take part");
     assert_eq!(clock(&n1), clock(&serf));
 
     let used = clock(&n1);
     let n2 = fyrd("n2").join(&n1).start();
-    wait_for(&n2, "serf", "cannot take part");
+    wait_for_host_entry(&n2, "serf", "cannot take part");
     assert_eq!(clock(&serf), used);
 
     serf.signal("TERM");
-    serf.ended();
+    serf.wait_for_exit();
     serf.restart();
-    all_alive(&[&n1, &n2, &serf]);
+    wait_all_alive(&[&n1, &n2, &serf]);
     let acks = n2.cli(&["query", "-node=serf", "-timeout=5s", "load"]).success();
     assert!(acks.contains("Ack from 'serf'"), "{acks}");
 }

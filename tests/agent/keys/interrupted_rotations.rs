@@ -9,7 +9,7 @@ use fyrd_keys::Key;
 use super::theft::cluster;
 use crate::support::disk::Disk;
 use crate::support::theft::{keys, rotate, with_keyring};
-use crate::support::{Agent, Finished, KEY_32, Kind, Plan, all_alive, until};
+use crate::support::{Agent, AgentBuilder, CommandOutput, KEY_32, Kind, until, wait_all_alive};
 
 pub const OTHER_KEY: &str = "EBESExQVFhcYGRobHB0eHw==";
 
@@ -18,11 +18,11 @@ pub fn fingerprint(key: &str) -> String {
 }
 
 /// Runs a `keys -here` command with [`OTHER_KEY`] on standard input.
-pub fn here(agent: &Agent, words: &[&str]) -> Finished {
+pub fn keys_here(agent: &Agent, args: &[&str]) -> CommandOutput {
     let address = format!("-rpc-addr=127.0.0.1:{}", agent.rpc_port());
     let input = format!("echo '{OTHER_KEY}' | exec \"$@\"");
     let shell = ["sh", "-c", &input, "sh"].map(str::to_owned);
-    Kind::Fyrd.run_with(&[&["keys", &address, "-here"], words].concat(), &shell, &[])
+    Kind::Fyrd.run_with(&[&["keys", &address, "-here"], args].concat(), &shell, &[])
 }
 
 fn with_clients<const N: usize>(agent: &Agent, test: impl AsyncFnOnce([Client; N])) {
@@ -38,40 +38,43 @@ fn with_clients<const N: usize>(agent: &Agent, test: impl AsyncFnOnce([Client; N
 }
 
 #[test]
-fn a_stolen_host_that_keeps_installing_its_key_is_excluded_all_the_same() {
+fn a_stolen_host_that_keeps_installing_its_key_is_still_excluded() {
     let [lead, n2, n3, lost] = cluster();
-    let is_over = AtomicBool::new(false);
-    let told = std::thread::scope(|scope| {
+    let is_done = AtomicBool::new(false);
+    let output = std::thread::scope(|scope| {
         for _ in 0..3 {
             scope.spawn(|| {
-                while !is_over.load(Relaxed) {
+                while !is_done.load(Relaxed) {
                     lost.cli(&["keys", "install", OTHER_KEY]);
                 }
             });
         }
         until("the thief's key is installed", || keys(&n3).len() == 2);
-        let told = rotate(&lead, &["-without=lost", "-cipher=chacha20poly1305", "-print"]);
-        is_over.store(true, Relaxed);
-        told
+        let output = rotate(&lead, &["-without=lost", "-cipher=chacha20poly1305", "-print"]);
+        is_done.store(true, Relaxed);
+        output
     });
-    let (told, new) = (told.success(), keys(&lead));
+
+    let output = output.success();
+    let new = keys(&lead);
     assert!(
-        new.len() == 1 && new[0].starts_with("chacha20poly1305:") && told.contains(&new[0]),
-        "{told}"
+        new.len() == 1 && new[0].starts_with("chacha20poly1305:") && output.contains(&new[0]),
+        "{output}"
     );
     assert_eq!([keys(&n2), keys(&n3)], [new.clone(), new]);
     assert_eq!(keys(&lost), [KEY_32, OTHER_KEY]);
 }
 
 #[test]
-fn a_key_that_is_installed_by_hand_locks_the_ring_and_each_round_can_be_repeated() {
+fn a_manually_installed_key_locks_the_keyring_and_steps_are_idempotent() {
     let [mut lead, n2, n3, lost] = cluster();
     for agent in [&lead, &n2, &n3] {
-        here(agent, &["install"]).success();
+        keys_here(agent, &["install"]).success();
     }
     lead.kill();
     lead.restart();
-    all_alive(&[&lead, &n2, &n3, &lost]);
+    wait_all_alive(&[&lead, &n2, &n3, &lost]);
+
     let held = format!("{} (installed by hand)", fingerprint(OTHER_KEY));
     assert_eq!(lead.info()["encryption"]["held_back"], held);
     let refused = rotate(&lost, &["-without=n3", "-timeout=1s"]);
@@ -80,9 +83,10 @@ fn a_key_that_is_installed_by_hand_locks_the_ring_and_each_round_can_be_repeated
         "{refused:?}"
     );
     assert_eq!(keys(&lead), [KEY_32, OTHER_KEY]);
+
     for round in ["install", "use", "use", "remove", "install", "use", "remove"] {
         for agent in [&lead, &n2, &n3] {
-            here(agent, &[round]).success();
+            keys_here(agent, &[round]).success();
         }
     }
     for agent in [&lead, &n2, &n3] {
@@ -91,7 +95,7 @@ fn a_key_that_is_installed_by_hand_locks_the_ring_and_each_round_can_be_repeated
 }
 
 #[test]
-fn the_key_of_a_stopped_rotation_is_shown_and_can_be_taken_back() {
+fn the_key_of_an_interrupted_rotation_is_listed_and_can_be_removed() {
     let [lead, n2, n3, lost] = cluster();
     with_clients(&lead, async |[mut client]| {
         for (step, host) in [
@@ -104,6 +108,7 @@ fn the_key_of_a_stopped_rotation_is_shown_and_can_be_taken_back() {
             assert_eq!(answer.expect("an answer").doubts, [].into());
         }
     });
+
     let held = fingerprint(&keys(&n2)[0]);
     assert_eq!(n2.info()["encryption"]["held_back"], held);
     let list = n3.cli(&["keys", "list"]);
@@ -116,22 +121,24 @@ fn the_key_of_a_stopped_rotation_is_shown_and_can_be_taken_back() {
         refused.code == Some(1) && refused.stdout.contains("holds a key back"),
         "{refused:?}"
     );
-    // The host that was excluded cannot read n2, so it is failed or silent.
+
+    // The excluded host cannot decrypt n2's messages, so it is failed or unresponsive.
     lost.cli(&["leave"]);
     lead.cli(&["force-leave", "lost"]).success();
     lead.cli(&["keys", "remove", &held]).success();
     for agent in [&lead, &n2, &n3] {
         assert_eq!(keys(agent), [KEY_32]);
     }
-    here(&n2, &["install"]).success();
+
+    keys_here(&n2, &["install"]).success();
     for _ in 0..2 {
-        here(&n2, &["remove", &fingerprint(OTHER_KEY)]).success();
+        keys_here(&n2, &["remove", &fingerprint(OTHER_KEY)]).success();
     }
     for wrong in [&fingerprint(KEY_32), KEY_32, "junk"] {
-        assert_eq!(here(&n2, &["remove", wrong]).code, Some(1), "{wrong}");
+        assert_eq!(keys_here(&n2, &["remove", wrong]).code, Some(1), "{wrong}");
     }
-    here(&n2, &["install"]).success();
-    here(&n2, &["remove", OTHER_KEY]).success();
+    keys_here(&n2, &["install"]).success();
+    keys_here(&n2, &["remove", OTHER_KEY]).success();
     assert_eq!(keys(&n2), [KEY_32]);
     n2.cli(&["keys", "rotate"]).success();
 }
@@ -158,6 +165,7 @@ fn a_rotation_belongs_to_its_connection_and_stops_with_it() {
                 event => assert_ne!(event, RotateEvent::Stopped),
             }
         }
+
         for (step, why) in [("remove", "on this connection"), ("begin", "another rotation")] {
             let refused = second.rotate_without(step, vec!["n2".to_owned()]).await;
             assert!(
@@ -172,6 +180,7 @@ fn a_rotation_belongs_to_its_connection_and_stops_with_it() {
             "{refused:?}"
         );
     });
+
     assert_eq!(keys(&n2).len(), 2, "no key was removed");
     rotate(&lead, &["-without=lost"]).success();
     let new = keys(&lead);
@@ -185,13 +194,14 @@ fn a_waiting_rotation_is_abandoned_when_another_one_excludes_a_host() {
     let stopped = std::thread::scope(|scope| {
         n3.kill();
         let waiting = scope.spawn(|| rotate(&lead, &["-timeout=60s"]));
-        lead.says("Initiating key rotation");
+        lead.wait_for_log("Initiating key rotation");
         until("n3 has failed", || {
             n2.statuses().is_ok_and(|seen| seen["n3"] == "failed")
         });
         rotate(&n2, &["-without=lost"]).success();
         waiting.join().expect("the command")
     });
+
     assert!(
         stopped.code == Some(1) && stopped.stdout.contains("do not use its key again"),
         "{stopped:?}"
@@ -201,14 +211,15 @@ fn a_waiting_rotation_is_abandoned_when_another_one_excludes_a_host() {
 }
 
 #[test]
-fn a_rotation_whose_agent_dies_can_be_finished_by_its_advice() {
+fn a_rotation_whose_leader_dies_can_be_resumed_as_advised() {
     let [mut lead, n2, n3, _lost] = cluster();
     lead.cli(&["keys", "install", OTHER_KEY]).success();
     let resume = format!("keys rotate {}'", fingerprint(OTHER_KEY));
+
     n3.signal("STOP");
     let stopped = std::thread::scope(|scope| {
         let waiting = scope.spawn(|| rotate(&lead, &[OTHER_KEY]));
-        lead.says("Initiating key rotation");
+        lead.wait_for_log("Initiating key rotation");
         lead.signal("KILL");
         waiting.join().expect("the command")
     });
@@ -217,7 +228,8 @@ fn a_rotation_whose_agent_dies_can_be_finished_by_its_advice() {
         stopped.stdout.contains("the agent has stopped") && stopped.stdout.contains("to resume"),
         "{stopped:?}"
     );
-    lead.ended();
+
+    lead.wait_for_exit();
     lead.restart();
     n2.cli(&["join", &lead.address()]).success();
     let refused = rotate(&lead, &[]);
@@ -229,7 +241,7 @@ fn a_rotation_whose_agent_dies_can_be_finished_by_its_advice() {
 }
 
 #[test]
-fn a_host_that_is_shut_out_as_too_new_gets_no_token_until_it_is_trusted() {
+fn a_host_excluded_as_too_new_gets_no_token_until_trusted() {
     let [lead, n2, _n3, _lost] = cluster();
     let young = with_keyring("young").join(&lead).start();
     let key = young.info()["encryption"]["host_key"].clone();
@@ -238,13 +250,15 @@ fn a_host_that_is_shut_out_as_too_new_gets_no_token_until_it_is_trusted() {
             agent.cli(&["keys", "hosts"]).stdout.contains(&key)
         });
     }
-    let told = rotate(&lead, &["-without=lost"]).success();
-    assert!(told.contains("-trust=young"), "{told}");
+
+    let output = rotate(&lead, &["-without=lost"]).success();
+    assert!(output.contains("-trust=young"), "{output}");
     for agent in [&lead, &n2] {
         until("it gets no token", || {
             agent.cli(&["keys", "token", "young"]).stdout.contains("revoked")
         });
     }
+
     n2.cli(&["keys", "trust", &key]).success();
     n2.cli(&["keys", "token", "young"]).success();
 }
@@ -252,34 +266,36 @@ fn a_host_that_is_shut_out_as_too_new_gets_no_token_until_it_is_trusted() {
 #[test]
 #[ignore = "namespaces"]
 fn a_full_disk_does_not_protect_a_stolen_host() {
-    rotate_without_beside_a_broken_disk("cat /dev/zero >full", "rm full");
+    check_exclusion_with_broken_disk("cat /dev/zero >full", "rm full");
 }
 
 #[test]
 #[ignore = "namespaces"]
 fn a_read_only_disk_does_not_protect_a_stolen_host() {
-    rotate_without_beside_a_broken_disk("mount -o remount,bind,ro $PWD", "mount -o remount,bind,rw $PWD");
+    check_exclusion_with_broken_disk("mount -o remount,bind,ro $PWD", "mount -o remount,bind,rw $PWD");
 }
 
-fn rotate_without_beside_a_broken_disk(damage: &str, repair: &str) {
+fn check_exclusion_with_broken_disk(damage: &str, repair: &str) {
     const WITHOUT: [&str; 2] = ["-without=lost", "-since=2999-01-01"];
     let disk = Disk::new(1 << 20).expect("a small disk");
     disk.shell(&format!("echo {KEY_32} >ring"));
     let lead = with_keyring("lead").start();
     let lost = with_keyring("lost").join(&lead).start();
-    let full = Plan::new(Kind::Fyrd, "full")
+    let full = AgentBuilder::new(Kind::Fyrd, "full")
         .launcher(&disk.launcher())
         .join(&lead);
     let mut full = full
         .arg(format!("-keyring-file={}/ring", disk.path().display()))
         .start();
-    all_alive(&[&lead, &lost, &full]);
+    wait_all_alive(&[&lead, &lost, &full]);
+
     let readiness = |agent: &Agent| agent.cli(&["keys", "hosts", "-format=json"]).success();
     for agent in [&lead, &full] {
         until("there is no problem", || {
             readiness(agent).contains(r#""problems": []"#)
         });
     }
+
     let old = keys(&lead);
     disk.shell(damage);
     until("the member is a problem", || {
@@ -304,7 +320,7 @@ fn rotate_without_beside_a_broken_disk(damage: &str, repair: &str) {
     assert!(full.cli(&["keys", "token", "lost"]).stdout.contains("revoked"));
 
     disk.shell(repair).success();
-    full.says("The keyring is now stored");
+    full.wait_for_log("The keyring is now stored");
     assert!(full.cli(&["keys", "hosts"]).success().contains("revoked"));
     full.kill();
     full.restart();

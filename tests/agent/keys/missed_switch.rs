@@ -1,12 +1,15 @@
-//! `keys use` on a host that has met a member with only the new key. It skips its guard only in a minority.
+//! `keys use` on a host that has seen a member with only the new key. The lockout check is skipped only if the host is
+//! in a minority.
 
 use super::interrupted_rotations::fingerprint;
-use crate::support::{Agent, KEY_16 as NEW, KEY_32 as OLD, Kind, Plan, all_alive, side_by_side, until};
+use crate::support::{
+    Agent, AgentBuilder, KEY_16 as NEW, KEY_32 as OLD, Kind, run_in_parallel, until, wait_all_alive,
+};
 
 /// Agents with the names `n0`, `n1` and so on, which have only the old key.
 fn cluster(size: usize) -> Vec<Agent> {
-    let plan = |number| {
-        Plan::new(Kind::Fyrd, &format!("n{number}"))
+    let builder = |number| {
+        AgentBuilder::new(Kind::Fyrd, &format!("n{number}"))
             .with_file("ring", OLD)
             .with_file("agent.json", r#"{"reconnect_interval":"1s"}"#)
             .args([
@@ -16,11 +19,11 @@ fn cluster(size: usize) -> Vec<Agent> {
                 "-profile=local",
             ])
     };
-    let agents: Vec<Agent> = (0..size).map(|number| plan(number).start()).collect();
+    let agents: Vec<Agent> = (0..size).map(|number| builder(number).start()).collect();
     for agent in &agents[1..] {
         agent.cli(&["join", &agents[0].address()]).success();
     }
-    all_alive(&Vec::from_iter(&agents));
+    wait_all_alive(&Vec::from_iter(&agents));
     agents
 }
 
@@ -42,7 +45,7 @@ fn with_one_host_ahead(live: usize, down: usize) -> Vec<Agent> {
     agents[0].cli(&["keys", "install", NEW]).success();
     agents[live + down].write("ring", NEW);
     agents[live + down].restart();
-    agents[0].says(&advice());
+    agents[0].wait_for_log(&advice());
     agents
 }
 
@@ -56,7 +59,7 @@ fn uses(agent: &Agent, key: &str) -> bool {
 
 #[test]
 fn half_of_the_hosts_or_more_do_not_lock_out_one_that_is_down() {
-    side_by_side(&[3, 2], |&live| {
+    run_in_parallel(&[3, 2], |&live| {
         let agents = with_one_host_ahead(live, 1);
         let refused = agents[0].cli(&["keys", "use", NEW]);
         assert_eq!(refused.code, Some(1), "{refused:?}");
@@ -73,7 +76,7 @@ fn half_of_the_hosts_or_more_do_not_lock_out_one_that_is_down() {
     });
 }
 
-/// They cannot tell this from having missed a rotation.
+/// A minority cannot distinguish this from having missed a rotation.
 #[test]
 fn two_of_five_hosts_switch_and_name_those_that_are_down() {
     let agents = with_one_host_ahead(2, 2);
@@ -91,6 +94,7 @@ fn two_hosts_that_missed_a_rotation_together_return_with_one_command() {
     let mut agents = cluster(5);
     agents[0].cli(&["keys", "install", NEW]).success();
     kill_the_rest(&mut agents, 3);
+
     agents[0].cli(&["keys", "use", "-force", NEW]).success();
     agents[0].cli(&["keys", "remove", "-force", OLD]).success();
     until("the changes are no longer gossiped", || {
@@ -98,10 +102,11 @@ fn two_hosts_that_missed_a_rotation_together_return_with_one_command() {
             .iter()
             .all(|agent| agent.info()["serf"]["query_queue"] == "0")
     });
+
     agents[3..].iter_mut().for_each(Agent::restart);
     agents[3].cli(&["join", &agents[4].address()]).success();
-    agents[3].says(&advice());
+    agents[3].wait_for_log(&advice());
     agents[3].cli(&["keys", "use", &fingerprint(NEW)]).success();
-    all_alive(&Vec::from_iter(&agents));
+    wait_all_alive(&Vec::from_iter(&agents));
     assert!(agents.iter().all(|agent| uses(agent, NEW)));
 }

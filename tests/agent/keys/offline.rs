@@ -1,22 +1,22 @@
-//! `keys rotate -offline`: a rotation that neither waits for offline hosts nor strands them.
+//! `keys rotate -offline`: a rotation that neither waits for offline hosts nor locks them out.
 
 use std::time::Duration;
 
-use super::interrupted_rotations::{OTHER_KEY, fingerprint, here};
-use super::recovery_tokens::install;
-use crate::support::theft::{acquainted, keys, rotate};
-use crate::support::{Agent, KEY_32, Plan, all_alive, all_see, eventually, until};
+use super::interrupted_rotations::{OTHER_KEY, fingerprint, keys_here};
+use super::recovery_tokens::install_token;
+use crate::support::theft::{keys, rotate, with_known_hosts};
+use crate::support::{Agent, AgentBuilder, KEY_32, eventually, until, wait_all_alive, wait_for_statuses};
 
-/// Three members, and a laptop with these flags that is switched off.
-fn cluster(laptop: impl FnOnce(Plan, &Agent) -> Plan) -> [Agent; 4] {
-    let [lead, n2, lost, plan] = acquainted(&["lead", "n2", "lost", "laptop"])
+/// Three live members and a failed laptop. The closure adds the laptop's flags.
+fn cluster(laptop: impl FnOnce(AgentBuilder, &Agent) -> AgentBuilder) -> [Agent; 4] {
+    let [lead, n2, lost, builder] = with_known_hosts(&["lead", "n2", "lost", "laptop"])
         .try_into()
         .expect("four plans");
     let lead = lead.start();
     let n2 = n2.join(&lead).start();
     let lost = lost.join(&lead).start();
-    let mut laptop = laptop(plan, &n2).start();
-    all_alive(&[&lead, &n2, &lost, &laptop]);
+    let mut laptop = laptop(builder, &n2).start();
+    wait_all_alive(&[&lead, &n2, &lost, &laptop]);
     laptop.kill();
     until("the laptop has failed", || {
         lead.statuses().is_ok_and(|seen| seen["laptop"] == "failed")
@@ -25,31 +25,32 @@ fn cluster(laptop: impl FnOnce(Plan, &Agent) -> Plan) -> [Agent; 4] {
 }
 
 /// The laptop dials a member that does not lead the rotation.
-fn retry_join(plan: Plan, seed: &Agent) -> Plan {
-    plan.args([
+fn retry_join(builder: AgentBuilder, seed: &Agent) -> AgentBuilder {
+    builder.args([
         format!("-retry-join={}", seed.address()),
         "-retry-interval=1s".to_owned(),
     ])
 }
 
-const GRANTED: &str = "allows offline hosts to fetch their recovery tokens";
+const GRANT_LOG_LINE: &str = "allows offline hosts to fetch their recovery tokens";
 
 /// Starts the laptop, and checks that it gets no key in several tries.
 #[track_caller]
-fn stays_out(laptop: &mut Agent) {
+fn assert_locked_out(laptop: &mut Agent) {
     laptop.restart();
-    laptop.says_times("Join failed", laptop.times_said("Join failed") + 4);
+    laptop.wait_for_log_count("Join failed", laptop.log_count("Join failed") + 4);
     assert_eq!(keys(laptop), [KEY_32]);
 }
 
-/// Rotates twice, because the first rotation must not make the second one promise a return.
+/// Asserts that the laptop is reported as needing its token. Rotates twice, because the first rotation must not make
+/// the second promise an automatic return.
 #[track_caller]
 fn assert_needs_token(lead: &Agent) {
     for _ in 0..2 {
-        let told = rotate(lead, &["-offline=1h"]).success();
+        let output = rotate(lead, &["-offline=1h"]).success();
         assert!(
-            told.contains("laptop  needs its recovery token") && !told.contains("automatically"),
-            "{told}"
+            output.contains("laptop  needs its recovery token") && !output.contains("automatically"),
+            "{output}"
         );
     }
 }
@@ -65,7 +66,7 @@ fn a_host_that_crashed_after_the_installation_returns() {
     add_key(&laptop, OTHER_KEY);
     rotate(&lead, &[OTHER_KEY, "-offline=1h"]).success();
     laptop.restart();
-    all_alive(&[&lead, &n2, &lost, &laptop]);
+    wait_all_alive(&[&lead, &n2, &lost, &laptop]);
     assert_eq!(keys(&laptop), [OTHER_KEY]);
 }
 
@@ -73,10 +74,10 @@ fn a_host_that_crashed_after_the_installation_returns() {
 fn a_later_rotation_extends_an_expired_grant() {
     let [lead, n2, lost, mut laptop] = cluster(retry_join);
     rotate(&lead, &["-offline=0s"]).success();
-    let told = rotate(&lead, &["-offline=1h"]).success();
-    assert!(told.contains("laptop  gets a recovery token"), "{told}");
+    let output = rotate(&lead, &["-offline=1h"]).success();
+    assert!(output.contains("laptop  gets a recovery token"), "{output}");
     laptop.restart();
-    all_alive(&[&lead, &n2, &lost, &laptop]);
+    wait_all_alive(&[&lead, &n2, &lost, &laptop]);
 }
 
 #[test]
@@ -85,9 +86,10 @@ fn a_host_that_missed_a_manual_replacement_needs_a_token() {
     rotate(&lead, &["-offline=1h"]).success();
     for round in ["install", "use", "remove"] {
         for agent in [&lead, &n2, &lost] {
-            here(agent, &[round]).success();
+            keys_here(agent, &[round]).success();
         }
     }
+
     lead.kill();
     lead.restart();
     n2.cli(&["join", &lead.address()]).success();
@@ -97,9 +99,10 @@ fn a_host_that_missed_a_manual_replacement_needs_a_token() {
         ("lost", "alive"),
         ("n2", "alive"),
     ];
-    all_see(&[&n2, &lost], &seen);
+    wait_for_statuses(&[&n2, &lost], &seen);
+
     assert_needs_token(&lead);
-    stays_out(&mut laptop);
+    assert_locked_out(&mut laptop);
 }
 
 #[test]
@@ -107,30 +110,32 @@ fn an_ordinary_rotation_says_which_grants_it_cancels() {
     let [lead, n2, _lost, mut laptop] = cluster(retry_join);
     rotate(&lead, &["-offline=1h"]).success();
     lead.cli(&["force-leave", "-prune", "laptop"]).success();
-    let told = rotate(&lead, &[]);
+    let output = rotate(&lead, &[]);
     assert!(
-        told.stderr.contains("cancels the pending grants of laptop"),
-        "{told:?}"
+        output.stderr.contains("cancels the pending grants of laptop"),
+        "{output:?}"
     );
-    let told = rotate(&lead, &["-offline=1h"]);
-    assert!(told.stderr.contains("fyrd keys token laptop\n"), "{told:?}");
+    let output = rotate(&lead, &["-offline=1h"]);
+    assert!(output.stderr.contains("fyrd keys token laptop\n"), "{output:?}");
     assert_eq!(keys(&n2), keys(&lead));
-    stays_out(&mut laptop);
+    assert_locked_out(&mut laptop);
 }
 
 #[test]
 fn hosts_that_wake_up_together_return_although_they_are_the_majority() {
     let mut agents: Vec<Agent> = Vec::new();
-    for plan in acquainted(&["lead", "n2", "a", "b", "c"]) {
-        let plan = plan.args(["-snapshot=state", "-profile=local"]);
-        agents.push(agents.iter().take(1).fold(plan, Plan::join).start());
+    for builder in with_known_hosts(&["lead", "n2", "a", "b", "c"]) {
+        let builder = builder.args(["-snapshot=state", "-profile=local"]);
+        agents.push(agents.iter().take(1).fold(builder, AgentBuilder::join).start());
     }
-    all_alive(&agents.iter().collect::<Vec<_>>());
+    wait_all_alive(&agents.iter().collect::<Vec<_>>());
+
     agents[2..].iter().for_each(|agent| agent.signal("STOP"));
     until("three have failed", || {
         let seen = agents[0].statuses().unwrap_or_default();
         seen.values().filter(|status| *status == "failed").count() == 3
     });
+
     rotate(&agents[0], &["-offline=1h"]).success();
     agents[2..].iter().for_each(|agent| agent.signal("CONT"));
     eventually("all have the new key", Duration::from_secs(150), || {
@@ -140,18 +145,20 @@ fn hosts_that_wake_up_together_return_although_they_are_the_majority() {
 }
 
 #[test]
-fn a_host_that_missed_the_end_of_a_rotation_is_told_the_cure() {
+fn a_host_that_missed_the_end_of_a_rotation_logs_the_fix() {
     let [lead, n2, lost, mut laptop] = cluster(retry_join);
     add_key(&laptop, OTHER_KEY);
     lead.cli(&["force-leave", "laptop"]).success();
     rotate(&lead, &[OTHER_KEY]).success();
+
     laptop.restart();
-    let cure = format!("run 'fyrd keys use {}' on this host", fingerprint(OTHER_KEY));
-    laptop.says(&cure);
-    assert!(laptop.cli(&["members"]).stderr.contains(&cure));
+    let advice = format!("run 'fyrd keys use {}' on this host", fingerprint(OTHER_KEY));
+    laptop.wait_for_log(&advice);
+    assert!(laptop.cli(&["members"]).stderr.contains(&advice));
     assert_eq!(keys(&laptop), [KEY_32, OTHER_KEY]);
+
     laptop.cli(&["keys", "use", &fingerprint(OTHER_KEY)]).success();
-    all_alive(&[&lead, &n2, &lost, &laptop]);
+    wait_all_alive(&[&lead, &n2, &lost, &laptop]);
     assert!(!laptop.cli(&["members"]).stderr.contains("keys use"));
 }
 
@@ -163,19 +170,21 @@ fn a_failed_member_returns_by_itself_after_two_rotations() {
         stopped.code == Some(1) && stopped.stdout.contains("-offline=DURATION"),
         "{stopped:?}"
     );
-    let told = rotate(&lead, &["-offline=1h"]).success();
+
+    let output = rotate(&lead, &["-offline=1h"]).success();
     assert!(
-        told.contains("offline:  laptop  gets a recovery token") && told.contains("BEGIN FYRD KEY"),
-        "{told}"
+        output.contains("offline:  laptop  gets a recovery token") && output.contains("BEGIN FYRD KEY"),
+        "{output}"
     );
-    lost.says(GRANTED);
+    lost.wait_for_log(GRANT_LOG_LINE);
     until("the laptop has failed everywhere", || {
         lost.statuses().is_ok_and(|seen| seen["laptop"] == "failed")
     });
     rotate(&lost, &["-offline=1h"]).success();
     assert!(keys(&n2).len() == 1 && !n2.read("ring.known-hosts").contains(KEY_32));
+
     laptop.restart();
-    all_alive(&[&lead, &n2, &lost, &laptop]);
+    wait_all_alive(&[&lead, &n2, &lost, &laptop]);
     assert_eq!(keys(&laptop), keys(&lead));
 }
 
@@ -183,36 +192,38 @@ fn a_failed_member_returns_by_itself_after_two_rotations() {
 fn a_rotation_after_a_theft_cancels_the_grants() {
     let [lead, n2, _lost, mut laptop] = cluster(retry_join);
     rotate(&lead, &["-offline=1h"]).success();
-    n2.says(GRANTED);
+    n2.wait_for_log(GRANT_LOG_LINE);
     assert_eq!(rotate(&lead, &["-without=lost", "-offline=1h"]).code, Some(1));
-    let told = rotate(&lead, &["-without=lost"]);
+
+    let output = rotate(&lead, &["-without=lost"]);
     assert!(
-        told.stderr.contains("cancels the pending grants of laptop"),
-        "{told:?}"
+        output.stderr.contains("cancels the pending grants of laptop"),
+        "{output:?}"
     );
-    let told = told.success();
+    let output = output.success();
     assert_needs_token(&lead);
-    stays_out(&mut laptop);
-    install(&laptop, &told).success();
+    assert_locked_out(&mut laptop);
+    install_token(&laptop, &output).success();
 }
 
 #[test]
-fn a_grant_is_only_for_its_hosts_and_its_time() {
+fn a_grant_covers_only_its_hosts_and_expires() {
     let [lead, n2, mut retired, mut laptop] = cluster(retry_join);
     retired.cli(&["leave"]).success();
-    retired.ended();
-    let told = rotate(&lead, &["-offline=1h", "-timeout=2s"]);
-    assert!(told.stderr.contains("fyrd keys token lost\n"), "{told:?}");
-    told.success();
-    n2.says(GRANTED);
-    let copy = |plan: Plan, file| plan.with_file(file, &retired.read(file));
+    retired.wait_for_exit();
+    let output = rotate(&lead, &["-offline=1h", "-timeout=2s"]);
+    assert!(output.stderr.contains("fyrd keys token lost\n"), "{output:?}");
+    output.success();
+    n2.wait_for_log(GRANT_LOG_LINE);
+
+    let copy = |builder: AgentBuilder, file| builder.with_file(file, &retired.read(file));
     let files = ["ring.host-key", "ring.known-hosts"];
-    let plan = files
+    let builder = files
         .into_iter()
         .fold(crate::support::theft::with_keyring("lost"), copy);
-    let mut retired = retry_join(plan, &n2).start();
+    let mut retired = retry_join(builder, &n2).start();
     retired.kill();
-    stays_out(&mut retired);
+    assert_locked_out(&mut retired);
 
     let expiry = regex::Regex::new(r"(grants \w+) \d+").expect("a pattern");
     until("the grant has expired", || {
@@ -224,23 +235,26 @@ fn a_grant_is_only_for_its_hosts_and_its_time() {
         let list = n2.read("ring.known-hosts");
         expiry.replace_all(&list, "$1 1") == list
     });
-    stays_out(&mut laptop);
+    assert_locked_out(&mut laptop);
 }
 
 #[test]
 fn a_guest_fetches_its_token_from_its_gateway() {
-    let [gateway, laptop] = acquainted(&["gateway", "laptop"]).try_into().expect("two plans");
+    let [gateway, laptop] = with_known_hosts(&["gateway", "laptop"])
+        .try_into()
+        .expect("two plans");
     let gateway = gateway.arg("-gateway").start();
     let mut laptop = retry_join(laptop, &gateway)
         .arg(format!("-via={}", gateway.address()))
         .start();
-    all_alive(&[&gateway, &laptop]);
+    wait_all_alive(&[&gateway, &laptop]);
     laptop.kill();
     until("the laptop has failed", || {
         gateway.statuses().is_ok_and(|seen| seen["laptop"] == "failed")
     });
+
     rotate(&gateway, &["-offline=1h"]).success();
     laptop.restart();
-    all_alive(&[&gateway, &laptop]);
+    wait_all_alive(&[&gateway, &laptop]);
     assert_eq!(keys(&laptop), keys(&gateway));
 }

@@ -1,14 +1,14 @@
-//! A host that is away during a rotation, and comes back by a recovery token.
+//! A host that is offline during a rotation returns with a recovery token.
 
 use std::io::Write;
 use std::process::{Command, Stdio};
 
 use super::theft::cluster;
 use crate::support::theft::{keys, rotate, with_keyring};
-use crate::support::{Agent, Finished, KEY_32, Kind, until};
+use crate::support::{Agent, CommandOutput, KEY_32, Kind, until};
 
 /// Pastes a token into `keys install -here`.
-pub fn install(agent: &Agent, text: &str) -> Finished {
+pub fn install_token(agent: &Agent, token: &str) -> CommandOutput {
     let port = format!("-rpc-addr=127.0.0.1:{}", agent.rpc_port());
     let mut child = Command::new(Kind::Fyrd.program())
         .args(["keys", "install", "-here", &port])
@@ -18,10 +18,10 @@ pub fn install(agent: &Agent, text: &str) -> Finished {
         .spawn()
         .expect("the command");
     let mut input = child.stdin.take().expect("its input");
-    input.write_all(text.as_bytes()).expect("a reader");
+    input.write_all(token.as_bytes()).expect("a reader");
     drop(input);
     let output = child.wait_with_output().expect("its end");
-    Finished {
+    CommandOutput {
         code: output.status.code(),
         stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
         stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
@@ -29,9 +29,9 @@ pub fn install(agent: &Agent, text: &str) -> Finished {
 }
 
 #[track_caller]
-fn refuses(agent: &Agent, text: &str, why: &str) {
+fn assert_token_refused(agent: &Agent, token: &str, why: &str) {
     let old = keys(agent);
-    let refused = install(agent, text);
+    let refused = install_token(agent, token);
     assert!(
         refused.code == Some(1) && refused.stdout.contains(why),
         "{refused:?}"
@@ -45,6 +45,7 @@ fn a_host_that_slept_through_rotations_comes_back_by_their_tokens() {
     laptop.signal("STOP");
     let sleeps = |by: &Agent| by.statuses().is_ok_and(|seen| seen["n3"] != "alive");
     until("the laptop sleeps", || sleeps(&lead) && sleeps(&n2));
+
     let first = rotate(&lead, &["-without=lost"]).success();
     assert!(
         first.contains("gets a recovery token") && first.contains("the only key on 2 hosts"),
@@ -55,49 +56,55 @@ fn a_host_that_slept_through_rotations_comes_back_by_their_tokens() {
     let last = keys(&lead);
     laptop.signal("CONT");
 
-    refuses(&n2, &first, "the token is for n3, and this host is n2");
-    refuses(
+    assert_token_refused(&n2, &first, "the token is for n3, and this host is n2");
+    assert_token_refused(
         &laptop,
         &first.replacen("KEY-----\n", "KEY-----\nx", 1),
         "damaged",
     );
     let known = laptop.read("ring.known-hosts");
     laptop.write("ring.known-hosts", &known.replace(" lead\n", " other\n"));
-    refuses(&laptop, &first, "the host key of lead is unknown to this agent");
+    assert_token_refused(&laptop, &first, "the host key of lead is unknown to this agent");
     laptop.write("ring.known-hosts", &known);
+
     let quoted = first.replace('\n', "\r\n> ");
-    install(&laptop, &quoted).success();
+    install_token(&laptop, &quoted).success();
     assert_eq!(keys(&laptop), middle);
-    install(&laptop, &second).success();
+    install_token(&laptop, &second).success();
     assert_eq!(keys(&laptop), last);
     until("the laptop is back", || {
         let sees = |agent: &Agent, other| agent.statuses().is_ok_and(|seen| seen[other] == "alive");
         sees(&lead, "n3") && sees(&laptop, "lead")
     });
-    refuses(&laptop, &first, "a different rotation");
+    assert_token_refused(&laptop, &first, "a different rotation");
 
-    let told = format!("{first}{second}{}{}", lead.log(), laptop.log());
+    let output = format!("{first}{second}{}{}", lead.log(), laptop.log());
     for key in [KEY_32, &middle[0], &last[0]] {
-        assert!(!told.contains(key), "the text is no secret, and the log neither");
+        assert!(
+            !output.contains(key),
+            "the text is no secret, and the log neither"
+        );
     }
 }
 
 /// The thief still has the old key, and so has a laptop that wakes up.
 #[test]
-fn a_thief_in_the_name_of_the_leader_does_not_keep_a_host_from_coming_back() {
+fn a_thief_impersonating_the_leader_cannot_block_recovery() {
     let [lead, n2, laptop, lost] = cluster();
     laptop.signal("STOP");
     until("the laptop sleeps", || {
         lead.statuses().is_ok_and(|seen| seen["n3"] != "alive")
     });
-    let text = rotate(&lead, &["-without=lost"]).success();
+
+    let token = rotate(&lead, &["-without=lost"]).success();
     laptop.signal("CONT");
     until("the laptop misses the leader", || {
         laptop.statuses().is_ok_and(|seen| seen["lead"] != "alive")
     });
     let _thief = with_keyring("lead").join(&lost).start();
-    laptop.says("The host key of lead has changed");
-    install(&laptop, &text).success();
+    laptop.wait_for_log("The host key of lead has changed");
+
+    install_token(&laptop, &token).success();
     until("the laptop is back", || {
         let sees = |agent: &Agent, other| agent.statuses().is_ok_and(|seen| seen[other] == "alive");
         sees(&lead, "n3") && sees(&n2, "n3") && sees(&laptop, "n2") && sees(&laptop, "lead")

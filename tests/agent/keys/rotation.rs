@@ -1,5 +1,4 @@
-//! Keys are changed while a cluster works: no event is lost, no member is suspected or cut off, and no key
-//! appears in a log.
+//! Key rotation in a running cluster: no event is lost, no member is suspected or locked out, and no key is logged.
 
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
@@ -8,7 +7,9 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use crate::support::{Agent, Kind, Plan, TIMEOUT, all_alive, all_see, eventually, heard};
+use crate::support::{
+    Agent, AgentBuilder, Kind, TIMEOUT, count_logged_events, eventually, wait_all_alive, wait_for_statuses,
+};
 use tempfile::TempDir;
 
 const K1: &str = "HvY8ubRZMgafUOWvrOadwOckVa1wN3QWAo46FVKbVN8=";
@@ -31,16 +32,16 @@ impl Cluster {
             let file = cluster.keyring(name);
             fs::write(&file, format!("[\n  \"{K1}\"\n]")).unwrap();
             fs::set_permissions(&file, Permissions::from_mode(0o600)).unwrap();
-            let plan = Plan::new(*kind, name)
+            let builder = AgentBuilder::new(*kind, name)
                 .arg(format!("-keyring-file={}", file.display()))
                 .arg("-log-level=trace");
-            let plan = match cluster.agents.first() {
-                Some(seed) => plan.join(seed),
-                None => plan,
+            let builder = match cluster.agents.first() {
+                Some(seed) => builder.join(seed),
+                None => builder,
             };
-            cluster.agents.push(plan.start());
+            cluster.agents.push(builder.start());
         }
-        all_alive(&cluster.all());
+        wait_all_alive(&cluster.all());
         cluster
     }
 
@@ -60,7 +61,7 @@ impl Cluster {
         self.agents.iter_mut().find(|agent| agent.name() == name).unwrap()
     }
 
-    /// The keys in the files of the members, which must all be the same to the byte, and their owner's only.
+    /// The keys in the members' keyring files. Asserts that the files are identical and have mode 0600.
     #[track_caller]
     fn keys_in_files(&self) -> Vec<String> {
         let texts: BTreeMap<String, &str> = self
@@ -82,17 +83,17 @@ impl Cluster {
         serde_json::from_str(texts.keys().next().unwrap()).unwrap()
     }
 
-    /// An event from each member reaches all members, so all of them can read each other.
+    /// Asserts that an event from each member reaches all members, so all can decrypt each other's messages.
     #[track_caller]
-    fn all_talk(&self, occasion: &str) {
+    fn assert_connected(&self, label: &str) {
         for from in &self.agents {
-            let name = format!("{occasion}-{}", from.name());
+            let name = format!("{label}-{}", from.name());
             from.cli(&["event", "-coalesce=false", &name]).success();
             for to in &self.agents {
                 eventually(
                     &format!("{} hears {name}", to.name()),
                     TIMEOUT,
-                    || match times_heard(&to.log(), &name) {
+                    || match event_count(&to.log(), &name) {
                         1 => Ok(()),
                         times => Err(format!("heard {times} times")),
                     },
@@ -102,8 +103,8 @@ impl Cluster {
     }
 }
 
-fn times_heard(log: &str, event: &str) -> usize {
-    heard(log, event).get(event).copied().unwrap_or(0)
+fn event_count(log: &str, event: &str) -> usize {
+    count_logged_events(log, event).get(event).copied().unwrap_or(0)
 }
 
 #[test]
@@ -112,15 +113,15 @@ fn events_are_counted_anywhere_on_a_line() {
                [DEBUG] y    2026/11/26 [INFO] agent: Received event: user-event: a-10\n\
                [INFO] agent: Received event: user-event: b\n [INFO] agent: Received event: user-event: a-1\n";
     assert_eq!(
-        heard(log, "a-"),
+        count_logged_events(log, "a-"),
         [("a-1".to_owned(), 2), ("a-10".to_owned(), 1)].into()
     );
-    assert_eq!((times_heard(log, "a-10"), times_heard(log, "a")), (1, 0));
+    assert_eq!((event_count(log, "a-10"), event_count(log, "a")), (1, 0));
 }
 
-/// No log shows a key, whole or in part, in any of the forms in which it might slip out.
+/// Asserts that no log contains the start of a key in base64, hex or debug format.
 #[track_caller]
-fn assert_unseen(agents: &[&Agent], keys: &[String]) {
+fn assert_keys_not_logged(agents: &[&Agent], keys: &[String]) {
     for agent in agents {
         let log = agent.log();
         assert!(log.contains("Received "), "{} logs nothing", agent.name());
@@ -137,19 +138,19 @@ fn assert_unseen(agents: &[&Agent], keys: &[String]) {
 }
 
 /// The events that are sent while a test changes keys.
-struct Load {
+struct EventLoad {
     sent: AtomicUsize,
-    ends: AtomicBool,
+    stop: AtomicBool,
 }
 
-impl Load {
-    /// Sends events through all agents in turn until the end.
+impl EventLoad {
+    /// Sends events through each agent in turn, until stopped.
     fn send(&self, agents: &[&Agent]) {
-        while !self.ends.load(Ordering::SeqCst) {
+        while !self.stop.load(Ordering::SeqCst) {
             let number = self.sent.load(Ordering::SeqCst);
             let agent = agents[number % agents.len()];
             agent
-                .cli_of(
+                .cli_as(
                     Kind::Fyrd,
                     &["event", "-coalesce=false", &format!("load-{number}")],
                 )
@@ -159,8 +160,8 @@ impl Load {
         }
     }
 
-    /// Lets some more events pass.
-    fn go_on(&self) {
+    /// Waits until 20 more events have been sent.
+    fn wait_for_more_events(&self) {
         let goal = self.sent.load(Ordering::SeqCst) + 20;
         eventually("more events are sent", TIMEOUT, || {
             let sent = self.sent.load(Ordering::SeqCst);
@@ -173,12 +174,12 @@ impl Load {
     }
 }
 
-/// Ends the load even when the test fails, for the threads are waited for.
-struct EndLoad<'a>(&'a Load);
+/// Stops the load even if the test panics, because the scope joins its thread.
+struct StopLoadOnDrop<'a>(&'a EventLoad);
 
-impl Drop for EndLoad<'_> {
+impl Drop for StopLoadOnDrop<'_> {
     fn drop(&mut self) {
-        self.0.ends.store(true, Ordering::SeqCst);
+        self.0.stop.store(true, Ordering::SeqCst);
     }
 }
 
@@ -191,36 +192,36 @@ fn rotations_under_load_lose_no_event_and_no_member() {
         (Kind::Fyrd, "f2"),
         (Kind::Serf, "s2"),
     ]);
-    let load = Load {
+    let load = EventLoad {
         sent: AtomicUsize::new(0),
-        ends: AtomicBool::new(false),
+        stop: AtomicBool::new(false),
     };
     let all = cluster.all();
     let mut used: Vec<String> = [K1, K2, K3].map(str::to_owned).into();
+
     std::thread::scope(|scope| {
-        let _end = EndLoad(&load);
+        let _end = StopLoadOnDrop(&load);
         scope.spawn(|| load.send(&all));
-        let step = |agent: &str, kind: Kind, words: &[&str]| {
-            let output = cluster.agent(agent).cli_of(kind, words).success();
-            load.go_on();
+        let step = |agent: &str, kind: Kind, args: &[&str]| {
+            let output = cluster.agent(agent).cli_as(kind, args).success();
+            load.wait_for_more_events();
             output
         };
-        let (install, utilise, remove) = (
-            |key| format!("-install={key}"),
-            |key| format!("-use={key}"),
-            |key| format!("-remove={key}"),
-        );
+        let install = |key| format!("-install={key}");
+        let use_key = |key| format!("-use={key}");
+        let remove = |key| format!("-remove={key}");
+
         step("f1", Kind::Fyrd, &["keys", &install(K2)]);
         for (agent, kind) in [("f2", Kind::Serf), ("s2", Kind::Fyrd)] {
             let list = step(agent, kind, &["keys", "-list"]);
             assert_eq!(list.matches("[4/4]").count(), 2, "{list}");
         }
-        step("s1", Kind::Serf, &["keys", &utilise(K2)]);
+        step("s1", Kind::Serf, &["keys", &use_key(K2)]);
         step("f2", Kind::Serf, &["keys", &remove(K1)]);
         assert_eq!(cluster.keys_in_files(), [K2]);
 
         step("f1", Kind::Serf, &["keys", &install(K3)]);
-        step("s2", Kind::Fyrd, &["keys", &utilise(K3)]);
+        step("s2", Kind::Fyrd, &["keys", &use_key(K3)]);
         assert_eq!(cluster.keys_in_files(), [K3, K2]);
         step("s1", Kind::Fyrd, &["keys", &remove(K2)]);
         assert_eq!(cluster.keys_in_files(), [K3]);
@@ -236,12 +237,13 @@ fn rotations_under_load_lose_no_event_and_no_member() {
             used.extend(keys);
         }
     });
+
     let sent: BTreeMap<String, usize> = (0..load.sent.load(Ordering::SeqCst))
         .map(|number| (format!("load-{number}"), 1))
         .collect();
     for agent in &all {
         eventually(&format!("{} hears all events", agent.name()), TIMEOUT, || {
-            let heard = heard(&agent.log(), "load-");
+            let heard = count_logged_events(&agent.log(), "load-");
             let missing: Vec<&String> = sent.keys().filter(|name| !heard.contains_key(*name)).collect();
             if missing.is_empty() {
                 Ok(())
@@ -250,7 +252,7 @@ fn rotations_under_load_lose_no_event_and_no_member() {
             }
         });
         assert!(
-            heard(&agent.log(), "load-") == sent,
+            count_logged_events(&agent.log(), "load-") == sent,
             "{} hears events twice",
             agent.name()
         );
@@ -260,21 +262,22 @@ fn rotations_under_load_lose_no_event_and_no_member() {
             assert!(found.is_empty(), "{}: {found:?}", agent.name());
         }
     }
-    all_alive(&all);
-    assert_unseen(&all, &used);
+
+    wait_all_alive(&all);
+    assert_keys_not_logged(&all, &used);
 }
 
 #[test]
 #[ignore = "tools"]
-fn a_rotation_stops_for_a_member_that_is_down_and_goes_on_when_it_is_back() {
+fn a_rotation_is_refused_until_a_down_member_is_back() {
     let mut cluster = Cluster::start(&[(Kind::Fyrd, "f1"), (Kind::Fyrd, "f2"), (Kind::Serf, "s1")]);
     for lost in ["s1", "f2"] {
         let before = cluster.keys_in_files();
-        // Silent, but not noticed yet.
+        // The member is unresponsive, but not yet declared failed.
         cluster.agent(lost).signal("STOP");
         let stopped = cluster
             .agent("f1")
-            .cli_of(Kind::Fyrd, &["keys", "rotate", "-timeout=1s"]);
+            .cli_as(Kind::Fyrd, &["keys", "rotate", "-timeout=1s"]);
         cluster.agent(lost).signal("CONT");
         assert_eq!(stopped.code, Some(1), "{stopped:?}");
         let why = stopped.stdout.contains(&format!("in doubt:  {lost}  "));
@@ -282,7 +285,7 @@ fn a_rotation_stops_for_a_member_that_is_down_and_goes_on_when_it_is_back() {
             why && stopped.stdout.contains("Nothing was changed."),
             "{stopped:?}"
         );
-        all_alive(&cluster.all());
+        wait_all_alive(&cluster.all());
 
         cluster.agent_mut(lost).kill();
         let others: Vec<&str> = ["f1", "f2", "s1"]
@@ -294,10 +297,10 @@ fn a_rotation_stops_for_a_member_that_is_down_and_goes_on_when_it_is_back() {
             .map(|name| (*name, "alive"))
             .chain([(lost, "failed")])
             .collect();
-        all_see(&[cluster.agent("f1")], &seen);
+        wait_for_statuses(&[cluster.agent("f1")], &seen);
         let stopped = cluster
             .agent("f1")
-            .cli_of(Kind::Fyrd, &["keys", "rotate", K3, "-timeout=1s"]);
+            .cli_as(Kind::Fyrd, &["keys", "rotate", K3, "-timeout=1s"]);
         assert_eq!(stopped.code, Some(1), "{stopped:?}");
         let why = stopped.stdout.contains(&format!("in doubt:  {lost}  failed\n"));
         assert!(
@@ -307,29 +310,30 @@ fn a_rotation_stops_for_a_member_that_is_down_and_goes_on_when_it_is_back() {
         assert_eq!(cluster.keys_in_files(), before);
 
         cluster.agent_mut(lost).restart();
-        all_alive(&cluster.all());
-        cluster.all_talk(&format!("after-{lost}"));
+        wait_all_alive(&cluster.all());
+        cluster.assert_connected(&format!("after-{lost}"));
         cluster
             .agent("f1")
-            .cli_of(Kind::Fyrd, &["keys", "rotate"])
+            .cli_as(Kind::Fyrd, &["keys", "rotate"])
             .success();
         let after = cluster.keys_in_files();
         assert!(after.len() == 1 && after != before, "the rotation is complete");
-        cluster.all_talk(&format!("rotated-without-{lost}"));
+        cluster.assert_connected(&format!("rotated-without-{lost}"));
     }
 }
 
-/// A member that was away when a key was installed would be cut off for good.
+/// A member that was offline when a key was installed would be locked out permanently.
 #[test]
 #[ignore = "tools"]
 fn keys_are_not_used_or_removed_while_a_member_is_missing() {
     let mut cluster = Cluster::start(&[(Kind::Fyrd, "f1"), (Kind::Serf, "s1"), (Kind::Fyrd, "f2")]);
-    let fyrd = |cluster: &Cluster, words: &[&str]| cluster.agent("f1").cli_of(Kind::Fyrd, words);
+    let fyrd = |cluster: &Cluster, args: &[&str]| cluster.agent("f1").cli_as(Kind::Fyrd, args);
     cluster.agent_mut("s1").kill();
-    all_see(
+    wait_for_statuses(
         &[cluster.agent("f1")],
         &[("f1", "alive"), ("f2", "alive"), ("s1", "failed")],
     );
+
     let installed = fyrd(&cluster, &["keys", "install", K2]).success();
     assert!(installed.contains("not asked:  s1  failed\n"), "{installed}");
     let print = fyrd(&cluster, &["keys", "list"]).success();
@@ -338,11 +342,11 @@ fn keys_are_not_used_or_removed_while_a_member_is_missing() {
     let refused = fyrd(&cluster, &["keys", "use", K2]);
     assert_eq!(refused.code, Some(1));
     assert!(refused.stdout.contains("in doubt:  s1  failed\n"), "{refused:?}");
-    for words in [
+    for args in [
         ["keys", "remove", K2].as_slice(),
         &["keys", &format!("-remove={K2}")],
     ] {
-        let refused = fyrd(&cluster, words);
+        let refused = fyrd(&cluster, args);
         assert_eq!(refused.code, Some(1));
         assert!(refused.stdout.contains("in doubt:  s1  failed\n"), "{refused:?}");
     }
@@ -350,7 +354,7 @@ fn keys_are_not_used_or_removed_while_a_member_is_missing() {
     assert_eq!(listed.matches("[2/2]").count(), 2, "{listed}");
     fyrd(&cluster, &["keys", "remove", K2, "-force"]).success();
 
-    // A Serf that is back while these are still passed on carries them out in any order.
+    // A Serf agent that returns while these queries are still gossiped applies them in any order.
     eventually("the last of it has been sent", TIMEOUT, || {
         let waiting = ["f1", "f2"].map(|name| cluster.agent(name).info()["serf"]["query_queue"].clone());
         if waiting == ["0", "0"] {
@@ -360,13 +364,13 @@ fn keys_are_not_used_or_removed_while_a_member_is_missing() {
         }
     });
     cluster.agent_mut("s1").restart();
-    all_alive(&cluster.all());
+    wait_all_alive(&cluster.all());
     assert_eq!(cluster.keys_in_files(), [K1]);
-    cluster.all_talk("whole");
+    cluster.assert_connected("whole");
 }
 
 #[test]
-fn from_aes_to_chacha_and_back_from_the_file() {
+fn rotating_from_aes_to_chacha_and_back_survives_a_restart() {
     let mut cluster = Cluster::start(&[(Kind::Fyrd, "f1"), (Kind::Fyrd, "f2"), (Kind::Fyrd, "f3")]);
     let rotate = ["keys", "rotate", "-print", "-cipher=chacha20poly1305"];
     let output = cluster.agent("f2").cli(&rotate).success();
@@ -376,22 +380,22 @@ fn from_aes_to_chacha_and_back_from_the_file() {
         "not the right kind of key"
     );
     assert!(output.contains(&keys[0]), "-print shows the key");
-    cluster.all_talk("sealed");
+    cluster.assert_connected("sealed");
 
     cluster.agent_mut("f3").kill();
     cluster.agent_mut("f3").restart();
-    all_alive(&cluster.all());
-    cluster.all_talk("restarted");
+    wait_all_alive(&cluster.all());
+    cluster.assert_connected("restarted");
 
-    // Without a wish, the cipher stays.
+    // Without `-cipher`, a rotation keeps the cipher.
     cluster.agent("f3").cli(&["keys", "rotate"]).success();
     let again = cluster.keys_in_files();
     assert!(again.len() == 1 && again != keys && again[0].starts_with("chacha20poly1305:"));
     cluster.agent("f1").cli(&["keys", "rotate", K1]).success();
     assert_eq!(cluster.keys_in_files(), [K1]);
-    cluster.all_talk("aes");
+    cluster.assert_connected("aes");
     let shown: Vec<String> = keys.into_iter().chain(again).chain([K1.to_owned()]).collect();
-    assert_unseen(&cluster.all(), &shown);
+    assert_keys_not_logged(&cluster.all(), &shown);
 }
 
 #[test]
@@ -409,12 +413,13 @@ fn a_serf_member_refuses_chacha_by_name_and_nothing_breaks() {
         named && stopped.stdout.contains("is installed on 2 of 3 members"),
         "{stopped:?}"
     );
-    cluster.all_talk("between");
+    cluster.assert_connected("between");
+
     // The command in the output removes the new key again.
     let print = stopped.stdout.split("'keys remove ").nth(1).unwrap();
     let print = print.split('\'').next().unwrap();
     cluster.agent("f1").cli(&["keys", "remove", print]).success();
-    cluster.all_talk("after");
+    cluster.assert_connected("after");
     let lists: Vec<String> = ["f1", "s1"]
         .map(|name| cluster.agent(name).cli(&["keys", "-list"]).success())
         .into();
@@ -427,53 +432,57 @@ fn a_serf_member_refuses_chacha_by_name_and_nothing_breaks() {
 /// The same commands, sent by the real `serf` to clusters of either kind, print the same.
 #[test]
 #[ignore = "tools"]
-fn key_commands_read_the_same_from_both_kinds_of_agents() {
+fn key_commands_give_the_same_output_against_both_agents() {
     let install = format!("-install={K2}");
-    let utilise = format!("-use={K2}");
-    let (remove_1, remove_2) = (format!("-remove={K1}"), format!("-remove={K2}"));
+    let use_key = format!("-use={K2}");
+    let remove_1 = format!("-remove={K1}");
+    let remove_2 = format!("-remove={K2}");
     let script: &[&str] = &[
         "-list",
-        &utilise,
+        &use_key,
         &remove_2,
         &remove_1,
         &install,
         &install,
         "-list",
         &remove_1,
-        &utilise,
-        &utilise,
+        &use_key,
+        &use_key,
         &remove_1,
         &remove_1,
         &remove_2,
         "-install=@@@",
         "-list",
     ];
+
     for encrypted in [true, false] {
         let run = |kind: Kind| {
-            let plan = |name: &str| {
-                Plan::new(kind, name)
+            let builder = |name: &str| {
+                AgentBuilder::new(kind, name)
                     .key(encrypted.then_some(K1))
                     .arg("-profile=local")
             };
-            let first = plan("n1").start();
-            let second = plan("n2").join(&first).start();
-            all_alive(&[&first, &second]);
+            let first = builder("n1").start();
+            let second = builder("n2").join(&first).start();
+            wait_all_alive(&[&first, &second]);
+
             let outputs = script.iter().map(|word| {
-                let finished = first.cli_of(Kind::Serf, &["keys", word]);
+                let finished = first.cli_as(Kind::Serf, &["keys", word]);
                 let mut lines: Vec<&str> = finished.stdout.lines().map(str::trim_end).collect();
                 lines.sort_unstable();
                 (word.to_string(), finished.code, lines.join("\n"), finished.stderr)
             });
             outputs.collect::<Vec<_>>()
         };
+
         for (fyrd, serf) in run(Kind::Fyrd).into_iter().zip(run(Kind::Serf)) {
             assert_eq!(fyrd, serf, "fyrd (left) and serf (right) differ");
         }
     }
 }
 
-/// A keyring whose list does not fit into a datagram reaches a Fyrd agent completely. For a Serf agent it is
-/// truncated like Serf does it, with the same remark.
+/// A key list larger than a datagram reaches a Fyrd agent in full. For a Serf agent it is truncated as Serf does, with
+/// the same notice.
 #[test]
 #[ignore = "tools"]
 fn a_long_key_list_is_truncated_only_for_serf() {
@@ -483,16 +492,17 @@ fn a_long_key_list_is_truncated_only_for_serf() {
     let agent = |kind: Kind, name: &str| {
         let file = dir.path().join(name);
         fs::write(&file, serde_json::to_string(&ring).unwrap()).unwrap();
-        Plan::new(kind, name).arg(format!("-keyring-file={}", file.display()))
+        AgentBuilder::new(kind, name).arg(format!("-keyring-file={}", file.display()))
     };
+
     let fyrd = agent(Kind::Fyrd, "f").start();
-    let listed = fyrd.cli_of(Kind::Fyrd, &["keys", "list"]).success();
+    let listed = fyrd.cli_as(Kind::Fyrd, &["keys", "list"]).success();
     assert_eq!(listed.matches("[1/1]").count(), 40, "{listed}");
     assert!(!listed.contains("truncated"), "{listed}");
 
     let serf = agent(Kind::Serf, "s").join(&fyrd).start();
-    all_alive(&[&fyrd, &serf]);
-    let listed = serf.cli_of(Kind::Fyrd, &["keys", "list"]).success();
+    wait_all_alive(&[&fyrd, &serf]);
+    let listed = serf.cli_as(Kind::Fyrd, &["keys", "list"]).success();
     for name in ["f", "s"] {
         let remark = format!("{name}: truncated key list response, showing first 17 of 40 keys");
         assert!(listed.contains(&remark), "{listed}");
@@ -500,11 +510,12 @@ fn a_long_key_list_is_truncated_only_for_serf() {
     assert_eq!(listed.matches("[2/2]").count(), 17, "{listed}");
 
     // A key that a truncated list omits is not missing.
-    fyrd.cli_of(Kind::Fyrd, &["keys", "-use", &key(40)]).success();
-    serf.cli_of(Kind::Fyrd, &["keys", "-use", &key(39)]).success();
+    fyrd.cli_as(Kind::Fyrd, &["keys", "-use", &key(40)]).success();
+    serf.cli_as(Kind::Fyrd, &["keys", "-use", &key(39)]).success();
 }
 
-/// The stolen host has the old key and runs the real Serf, which answers every sender. It asks and orders after each step.
+/// The stolen host has the old key and runs Serf, which answers every sender. After each step it tries to list and
+/// change keys.
 #[test]
 #[ignore = "tools"]
 fn a_stolen_host_never_learns_a_key_that_is_changed_by_hand() {
@@ -514,6 +525,7 @@ fn a_stolen_host_never_learns_a_key_that_is_changed_by_hand() {
     let cluster = Cluster::start(&members);
     let own = names.map(|name| cluster.agent(name));
     let stolen = cluster.agent("stolen");
+
     for step in ["install", "use", "remove"] {
         for agent in own {
             let address = format!("-rpc-addr=127.0.0.1:{}", agent.rpc_port());
@@ -521,15 +533,16 @@ fn a_stolen_host_never_learns_a_key_that_is_changed_by_hand() {
             let shell = ["sh", "-c", &input, "sh"].map(str::to_owned);
             let line = ["keys", &address, step, "-here"];
             Kind::Fyrd.run_with(&line, &shell, &[]).success();
-            let told = format!("{:?}", stolen.cli(&["keys", "-list"]));
-            assert!(!told.contains(K2), "{step}: {told}");
-            // Before all members hold the new key back, the others obey a host that has the old one.
+            let output = format!("{:?}", stolen.cli(&["keys", "-list"]));
+            assert!(!output.contains(K2), "{step}: {output}");
+            // Members accept key commands under the old key until they hold the new key back.
             if step != "install" {
-                for order in ["-install", "-use", "-remove"] {
-                    stolen.cli(&["keys", &format!("{order}={K3}")]);
+                for flag in ["-install", "-use", "-remove"] {
+                    stolen.cli(&["keys", &format!("{flag}={K3}")]);
                 }
             }
         }
+
         for from in own {
             let name = format!("{step}-{}", from.name());
             from.cli(&["event", "-coalesce=false", &name]).success();
@@ -537,7 +550,7 @@ fn a_stolen_host_never_learns_a_key_that_is_changed_by_hand() {
                 eventually(
                     &format!("{} hears {name}", to.name()),
                     TIMEOUT,
-                    || match times_heard(&to.log(), &name) {
+                    || match event_count(&to.log(), &name) {
                         1 => Ok(()),
                         times => Err(format!("heard {times} times")),
                     },
@@ -545,6 +558,7 @@ fn a_stolen_host_never_learns_a_key_that_is_changed_by_hand() {
             }
         }
     }
+
     let only_new = format!("[\n  \"{K2}\"\n]");
     for agent in own {
         assert_eq!(

@@ -2,12 +2,12 @@
 
 use std::os::unix::fs::PermissionsExt;
 
-use crate::support::{self, Kind, Plan, all_alive};
+use crate::support::{self, AgentBuilder, Kind, wait_all_alive};
 
-/// Scripts do not see the key, and cannot speak for the service. A core file of the agent would not contain
-/// the key. Only event handlers inherit the RPC token, because they call commands.
+/// Scripts get neither the key nor systemd's notification socket, and core dumps are off. Only event handlers inherit
+/// the RPC token, because they run CLI commands.
 #[test]
-fn scripts_inherit_no_secret_but_handlers_the_rpc_token() {
+fn scripts_inherit_no_secrets_except_the_rpc_token_for_handlers() {
     let launcher = [
         "env".to_owned(),
         "NOTIFY_SOCKET=/nonexistent/notify".to_owned(),
@@ -18,8 +18,10 @@ fn scripts_inherit_no_secret_but_handlers_the_rpc_token() {
         "prlimit".to_owned(),
         "--core=4096:8192".to_owned(),
     ];
-    let seed = Plan::new(Kind::Fyrd, "n0").key(Some(support::KEY_32)).start();
-    let agent = Plan::new(Kind::Fyrd, "n1")
+    let seed = AgentBuilder::new(Kind::Fyrd, "n0")
+        .key(Some(support::KEY_32))
+        .start();
+    let agent = AgentBuilder::new(Kind::Fyrd, "n1")
         .launcher(&launcher)
         // The commands present the token that they find in their environment.
         .with_file("auth.json", "{\"rpc_auth\": \"the token\"}")
@@ -37,6 +39,7 @@ fn scripts_inherit_no_secret_but_handlers_the_rpc_token() {
         ))
         .start();
     assert_eq!(agent.info()["serf"]["encrypted"], "true");
+
     for file in ["env.txt", "command.txt", "seeds.txt"] {
         support::until(&format!("{file} is written"), || !agent.read(file).is_empty());
         let environment = agent.read(file);
@@ -57,18 +60,20 @@ fn scripts_inherit_no_secret_but_handlers_the_rpc_token() {
             );
         }
     }
+
     agent.cli(&["event", "label"]).success();
     support::until("a handler has set a tag", || {
         let members = agent.members().unwrap_or_default();
         members.iter().any(|member| member.tags.contains_key("by"))
     });
+
     let limits = std::fs::read_to_string(format!("/proc/{}/limits", agent.pid())).expect("its limits");
     let core = limits
         .lines()
         .find(|line| line.starts_with("Max core file size"))
         .expect("a limit");
-    let figures: Vec<&str> = core.split_whitespace().skip(4).take(2).collect();
-    assert_eq!(figures, ["0", "8192"], "scripts may raise it again");
+    let values: Vec<&str> = core.split_whitespace().skip(4).take(2).collect();
+    assert_eq!(values, ["0", "8192"], "scripts may raise it again");
 }
 
 /// Files that hold keys or tokens, and that every user of the host can read.
@@ -77,33 +82,38 @@ fn world_readable_files_with_secrets_cause_a_warning() {
     let keyring = format!("[\"{}\"]", support::KEY_32);
     let config = "{\"rpc_auth\": \"the token\"}";
     let exposed = |mode| {
-        let folder = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a folder");
         let mut args = Vec::new();
         for (name, text, flag) in [
             ("keys.json", keyring.as_str(), "-keyring-file"),
             ("secret.json", config, "-config-file"),
             ("plain.json", "{\"disable_coordinates\": true}", "-config-file"),
         ] {
-            let path = folder.path().join(name);
+            let path = directory.path().join(name);
             std::fs::write(&path, text).expect("a file");
             std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).expect("its mode");
             args.push(format!("{flag}={}", path.display()));
         }
-        let agent = Plan::new(Kind::Fyrd, "n1").args(args).token("the token").start();
-        all_alive(&[&agent]);
+
+        let agent = AgentBuilder::new(Kind::Fyrd, "n1")
+            .args(args)
+            .token("the token")
+            .start();
+        wait_all_alive(&[&agent]);
         let log = agent.log();
         assert!(
             !log.contains(support::KEY_32) && !log.contains("the token"),
             "{log}"
         );
         let warned = |name: &str| {
-            let path = folder.path().join(name).display().to_string();
+            let path = directory.path().join(name).display().to_string();
             log.contains(&format!(
                 "[WARN] agent: {path} contains secrets and is world-readable"
             ))
         };
         ["keys.json", "secret.json", "plain.json"].map(warned)
     };
+
     assert_eq!(exposed(0o644), [true, true, false]);
     assert_eq!(exposed(0o640), [false; 3]);
 }
@@ -111,13 +121,13 @@ fn world_readable_files_with_secrets_cause_a_warning() {
 /// An unset variable must not turn encryption off.
 #[test]
 fn an_empty_key_is_refused_instead_of_ignored() {
-    let ended = Plan::new(Kind::Fyrd, "n1")
+    let exit = AgentBuilder::new(Kind::Fyrd, "n1")
         .arg("-encrypt=")
         .try_start()
         .expect_err("it must not run");
-    assert_eq!(ended.code, Some(1));
+    assert_eq!(exit.code, Some(1));
     assert!(
-        ended.output.contains("-encrypt is empty, it must be <key>"),
-        "{ended:?}"
+        exit.output.contains("-encrypt is empty, it must be <key>"),
+        "{exit:?}"
     );
 }

@@ -7,19 +7,21 @@ use std::process::Command;
 
 use fyrd::Key;
 
-use super::interrupted_rotations::{OTHER_KEY as BY_HAND, fingerprint, here};
-use crate::library::embedded::{on, wait};
+use super::interrupted_rotations::{OTHER_KEY as BY_HAND, fingerprint, keys_here};
+use crate::library::embedded::{block_on, builder_on};
 use crate::support::disk::Disk;
 use crate::support::port::Port;
 use crate::support::tier::Tier;
-use crate::support::{Agent, KEY_16 as OLD, KEY_24 as OTHER, KEY_32 as NEW, Kind, Plan, all_alive, until};
+use crate::support::{
+    Agent, AgentBuilder, KEY_16 as OLD, KEY_24 as OTHER, KEY_32 as NEW, Kind, until, wait_all_alive,
+};
 
-const COPIES: [&str; 2] = ["state/.keyring-1", "state/.keyring-2"];
+const KEYRING_COPIES: [&str; 2] = ["state/.keyring-1", "state/.keyring-2"];
 
 /// An agent with a snapshot, whose configured key is in the file `key`.
-fn plan(name: &str, key: &str) -> Plan {
-    let plan = Plan::new(Kind::Fyrd, name).with_file("key", key);
-    plan.args(["-encrypt-file=key", "-snapshot=state"])
+fn builder(name: &str, key: &str) -> AgentBuilder {
+    let builder = AgentBuilder::new(Kind::Fyrd, name).with_file("key", key);
+    builder.args(["-encrypt-file=key", "-snapshot=state"])
 }
 
 #[track_caller]
@@ -40,73 +42,81 @@ fn rotate(agent: &Agent, key: &str) -> String {
     done.stderr
 }
 
-fn crash(agent: &mut Agent) {
+fn crash_and_restart(agent: &mut Agent) {
     agent.kill();
     agent.restart();
 }
 
 #[test]
 fn the_configured_key_applies_again_only_if_both_copies_are_damaged() {
-    let mut agent = plan("a", OLD).start();
+    let mut agent = builder("a", OLD).start();
     assert_eq!(agent.info()["encryption"]["source"], "configured key");
-    assert!(!agent.file(COPIES[0]).exists());
+    assert!(!agent.file(KEYRING_COPIES[0]).exists());
     rotate(&agent, NEW);
-    for copy in COPIES {
+
+    for copy in KEYRING_COPIES {
         agent.kill();
         agent.write(copy, "damaged");
         agent.restart();
         assert_uses(&agent, NEW);
         until("the copy is repaired", || {
-            agent.read(COPIES[0]) == agent.read(COPIES[1])
+            agent.read(KEYRING_COPIES[0]) == agent.read(KEYRING_COPIES[1])
         });
     }
-    agent.says("Using the stored keyring (keys: 1");
-    assert_eq!(agent.times_said("delete"), 0, "that would lock the host out");
+
+    agent.wait_for_log("Using the stored keyring (keys: 1");
+    assert_eq!(agent.log_count("delete"), 0, "that would lock the host out");
     let info = &agent.info()["encryption"];
     assert!(info["source"].starts_with("stored keyring"), "{info:?}");
     assert!(
         info["stored_keyring"].ends_with("delete state/.keyring-*"),
         "{info:?}"
     );
-    fs::remove_file(agent.file(COPIES[0])).expect("a copy");
+
+    fs::remove_file(agent.file(KEYRING_COPIES[0])).expect("a copy");
     until("the running agent writes it again", || {
         agent.info();
-        agent.file(COPIES[0]).exists()
+        agent.file(KEYRING_COPIES[0]).exists()
     });
+
     agent.kill();
     let exported = Kind::Fyrd.run(&["snapshot", "export", &agent.file("state").to_string_lossy()]);
     assert!(
         exported.stderr.contains("Serf cannot read the stored keyring"),
         "{exported:?}"
     );
-    COPIES.iter().for_each(|copy| agent.write(copy, "damaged"));
+
+    KEYRING_COPIES
+        .iter()
+        .for_each(|copy| agent.write(copy, "damaged"));
     agent.restart();
     assert_uses(&agent, OLD);
-    agent.says("both copies are damaged");
+    agent.wait_for_log("both copies are damaged");
 }
 
 #[test]
-fn another_configured_key_applies_and_the_stored_keyring_stays_until_a_member_is_met() {
-    let mut agent = plan("a", OLD).start();
+fn a_new_configured_key_wins_but_the_stored_keyring_is_kept_until_a_join() {
+    let mut agent = builder("a", OLD).start();
     rotate(&agent, NEW);
-    // A wrong key that the operator takes back loses nothing.
+    // Nothing is lost if the operator reverts a wrong key.
     for (configured, used) in [(OTHER, OTHER), (OLD, NEW), (OTHER, OTHER)] {
         agent.write("key", configured);
-        crash(&mut agent);
+        crash_and_restart(&mut agent);
         assert_uses(&agent, used);
     }
     assert!(agent.info()["encryption"]["stored_keyring"].contains("is not used"));
-    let _member = plan("b", OTHER).join(&agent).start();
-    agent.says("Deleted the unused stored keyring");
+
+    let _member = builder("b", OTHER).join(&agent).start();
+    agent.wait_for_log("Deleted the unused stored keyring");
     agent.write("key", OLD);
-    crash(&mut agent);
+    crash_and_restart(&mut agent);
     assert_uses(&agent, OLD);
 }
 
 #[test]
 fn a_failed_join_names_a_stored_keyring_that_disagrees_with_the_configured_key() {
-    let seed = plan("seed", OLD).start();
-    let mut agent = plan("a", OLD).start();
+    let seed = builder("seed", OLD).start();
+    let mut agent = builder("a", OLD).start();
     rotate(&agent, NEW);
     agent.kill();
     let join = format!("-join={}", seed.address());
@@ -118,6 +128,7 @@ fn a_failed_join_names_a_stored_keyring_that_disagrees_with_the_configured_key()
         ]);
         agent.try_restart().unwrap_err().output
     };
+
     assert!(start_with(OLD).contains("from its stored keyring instead of the configured key"));
     assert!(start_with(OTHER).contains("The stored keyring state/.keyring-* is not used"));
     assert!(!start_with(NEW).contains("stored keyring"));
@@ -125,91 +136,99 @@ fn a_failed_join_names_a_stored_keyring_that_disagrees_with_the_configured_key()
 
 #[test]
 fn a_retired_key_in_the_configuration_does_not_come_back() {
-    let mut agent = plan("a", OLD).start();
+    let mut agent = builder("a", OLD).start();
     rotate(&agent, OTHER);
     agent.write("key", OTHER);
     assert_eq!(rotate(&agent, NEW), "");
-    // A start with the current key ends the use of all earlier ones.
+    // After a start with the current key, earlier keys no longer unlock the stored keyring.
     for (configured, used) in [(OTHER, NEW), (OLD, NEW), (NEW, NEW), (OTHER, OTHER), (OLD, OLD)] {
         agent.write("key", configured);
-        crash(&mut agent);
+        crash_and_restart(&mut agent);
         assert_uses(&agent, used);
     }
 }
 
 #[test]
 fn a_start_without_a_key_names_the_likely_cause_and_keeps_the_stored_keyring() {
-    let plan = Plan::new(Kind::Fyrd, "a").with_file("a.json", &format!(r#"{{"encrypt_key": "{OLD}"}}"#));
+    let builder =
+        AgentBuilder::new(Kind::Fyrd, "a").with_file("a.json", &format!(r#"{{"encrypt_key": "{OLD}"}}"#));
     let variables = ["env", "FYRD_ENCRYPT=secret-1", "FYRD_ENCRYPT_KEY_FILE=secret-2"].map(str::to_owned);
-    let plan = plan.launcher(&variables);
-    let mut agent = plan.args(["-config-file=a.json", "-snapshot=state"]).start();
+    let builder = builder.launcher(&variables);
+    let mut agent = builder.args(["-config-file=a.json", "-snapshot=state"]).start();
     rotate(&agent, NEW);
     assert!(!agent.log().contains("FYRD_ENCRYPT"));
+
     let config = agent.read("a.json");
     agent.write("a.json", r#"{"encrypt_key": "", "keyring_file": ""}"#);
-    crash(&mut agent);
-    let member = Plan::new(Kind::Fyrd, "b").join(&agent).start();
-    all_alive(&[&agent, &member]);
+    crash_and_restart(&mut agent);
+    let member = AgentBuilder::new(Kind::Fyrd, "b").join(&agent).start();
+    wait_all_alive(&[&agent, &member]);
+
     let warning = &agent.info()["encryption"]["key_warning"];
-    for sign in [
+    for hint in [
         "the stored keyring state/.keyring-* is not used",
         "FYRD_ENCRYPT is ignored",
         "FYRD_ENCRYPT_KEY_FILE is ignored",
         "encrypt_key in 'a.json' is empty",
         "keyring_file in 'a.json' is empty",
     ] {
-        assert!(warning.contains(sign), "{warning}");
-        agent.says(sign);
+        assert!(warning.contains(hint), "{warning}");
+        agent.wait_for_log(hint);
     }
     assert!(!format!("{warning}{}", agent.log()).contains("secret-"));
     assert!(!agent.log().contains("will be deleted"));
+
     agent.write("a.json", &config);
-    crash(&mut agent);
+    crash_and_restart(&mut agent);
     assert_uses(&agent, NEW);
 }
 
 #[test]
 fn the_key_can_be_replaced_by_hand_with_a_stored_keyring() {
-    let mut agent = plan("a", OLD).start();
+    let mut agent = builder("a", OLD).start();
     agent.write("state/.keyring-1/obstacle", "");
-    let refused = here(&agent, &["install"]);
+    let refused = keys_here(&agent, &["install"]);
     assert!(refused.stdout.contains("could not be saved"), "{refused:?}");
     assert_eq!(agent.info()["encryption"]["held_back"], "none");
-    fs::remove_dir_all(agent.file(COPIES[0])).expect("the obstacle");
+
+    fs::remove_dir_all(agent.file(KEYRING_COPIES[0])).expect("the obstacle");
     for round in ["install", "use"] {
-        here(&agent, &[round]).success();
-        crash(&mut agent);
+        keys_here(&agent, &[round]).success();
+        crash_and_restart(&mut agent);
         assert!(agent.info()["encryption"]["held_back"].contains("installed by hand"));
     }
+
     let advice = format!("Configure the current key, {}, and restart", fingerprint(BY_HAND));
-    assert!(here(&agent, &["remove"]).stderr.contains(&advice));
-    agent.says(&advice);
+    assert!(keys_here(&agent, &["remove"]).stderr.contains(&advice));
+    agent.wait_for_log(&advice);
     for (configured, warns) in [(OLD, true), (BY_HAND, false)] {
         agent.write("key", configured);
-        crash(&mut agent);
+        crash_and_restart(&mut agent);
         assert_uses(&agent, BY_HAND);
         assert_eq!(agent.info()["encryption"].contains_key("key_warning"), warns);
     }
-    let forgets = Plan::new(Kind::Fyrd, "b").key(Some(OLD)).start();
-    let refused = here(&forgets, &["install"]);
+
+    let forgets = AgentBuilder::new(Kind::Fyrd, "b").key(Some(OLD)).start();
+    let refused = keys_here(&forgets, &["install"]);
     assert!(refused.stdout.contains("requires a snapshot"), "{refused:?}");
 }
 
 #[test]
-fn key_changes_wait_for_a_member_that_restarts_and_name_one_that_stays_away() {
-    let a = plan("a", OLD).start();
-    let mut b = plan("b", OLD).join(&a).start();
+fn key_changes_wait_for_a_restarting_member_and_name_an_absent_one() {
+    let a = builder("a", OLD).start();
+    let mut b = builder("b", OLD).join(&a).start();
     let leave = |b: &mut Agent| {
-        all_alive(&[&a, b]);
+        wait_all_alive(&[&a, b]);
         b.cli(&["leave"]).success();
-        b.ended();
+        b.wait_for_exit();
         until("b has left", || {
             a.statuses().is_ok_and(|seen| seen["b"] == "left")
         });
     };
-    all_alive(&[&a, &b]);
+    wait_all_alive(&[&a, &b]);
     a.cli(&["keys", "install", OTHER]).success();
-    for (words, key) in [
+
+    for (args, key) in [
         (["use", OTHER], OTHER),
         (["remove", OLD], OTHER),
         (["rotate", NEW], NEW),
@@ -217,7 +236,7 @@ fn key_changes_wait_for_a_member_that_restarts_and_name_one_that_stays_away() {
         leave(&mut b);
         let mut command = Command::new(Kind::Fyrd.program())
             .args(["keys", &format!("-rpc-addr=127.0.0.1:{}", a.rpc_port())])
-            .args(words)
+            .args(args)
             .stdout(fs::File::create(a.file("out")).expect("a file"))
             .stderr(fs::File::create(a.file("err")).expect("a file"))
             .spawn()
@@ -233,24 +252,26 @@ fn key_changes_wait_for_a_member_that_restarts_and_name_one_that_stays_away() {
         );
         assert_uses(&b, key);
     }
+
     leave(&mut b);
-    let told = a.cli(&["keys", "rotate", "-timeout=1s"]);
+    let output = a.cli(&["keys", "rotate", "-timeout=1s"]);
     assert!(
-        told.code == Some(0) && told.stderr.contains("b has left"),
-        "{told:?}"
+        output.code == Some(0) && output.stderr.contains("b has left"),
+        "{output:?}"
     );
     assert!(
-        !told.stderr.contains("keys token"),
-        "it needs host keys: {told:?}"
+        !output.stderr.contains("keys token"),
+        "it needs host keys: {output:?}"
     );
 }
 
 #[test]
-fn an_agent_that_crashes_after_key_commands_obeys_none_of_them_again() {
-    let start = |name| plan(name, OLD).arg("-profile=wan");
+fn key_commands_are_not_replayed_after_a_crash() {
+    let start = |name| builder(name, OLD).arg("-profile=wan");
     let a = start("a").start();
     let mut b = start("b").join(&a).start();
-    all_alive(&[&a, &b]);
+    wait_all_alive(&[&a, &b]);
+
     for (old, new) in [(OLD, NEW), (NEW, OTHER), (OTHER, BY_HAND)] {
         for flag in [
             format!("-install={new}"),
@@ -261,7 +282,7 @@ fn an_agent_that_crashes_after_key_commands_obeys_none_of_them_again() {
         }
         b.kill();
         let obeyed =
-            |b: &Agent| ["install", "use", "remove"].map(|op| b.times_said(&format!("Received {op}-key")));
+            |b: &Agent| ["install", "use", "remove"].map(|op| b.log_count(&format!("Received {op}-key")));
         let before = obeyed(&b);
         b.restart();
         until("gossip has ended", || a.info()["serf"]["query_queue"] == "0");
@@ -270,13 +291,14 @@ fn an_agent_that_crashes_after_key_commands_obeys_none_of_them_again() {
 }
 
 #[test]
-fn a_member_keeps_no_text_of_a_retired_key_in_memory() {
-    let a = plan("a", OLD).start();
-    let b = plan("b", OLD).join(&a).start();
-    all_alive(&[&a, &b]);
+fn a_retired_key_does_not_stay_in_memory() {
+    let a = builder("a", OLD).start();
+    let b = builder("b", OLD).join(&a).start();
+    wait_all_alive(&[&a, &b]);
     rotate(&a, NEW);
     a.cli(&["keys", "list"]).success();
     rotate(&a, OTHER);
+
     // The allocator overwrites the start of a free block.
     let text = regex::bytes::Regex::new(&regex::escape(&NEW[20..40])).expect("a pattern");
     let memory = fs::File::open(format!("/proc/{}/mem", b.pid())).expect("the agent's memory");
@@ -287,6 +309,7 @@ fn a_member_keeps_no_text_of_a_retired_key_in_memory() {
         memory.read_exact_at(&mut bytes, start).ok()?;
         Some(text.is_match(&bytes))
     };
+
     until("the cached answers have expired, and no copy is left", || {
         let maps = fs::read_to_string(format!("/proc/{}/maps", b.pid())).expect("its mappings");
         let found: Vec<bool> = maps.lines().filter_map(has_copy).collect();
@@ -298,31 +321,34 @@ fn a_member_keeps_no_text_of_a_retired_key_in_memory() {
 #[ignore = "namespaces"]
 fn members_that_will_lose_the_key_are_named_and_a_full_disk_fails_no_change() {
     let disk = Disk::new(4 << 20).expect("a small disk");
-    let kept = plan("kept", OLD).start();
-    let forgets = Plan::new(Kind::Fyrd, "forgets")
+    let kept = builder("kept", OLD).start();
+    let forgets = AgentBuilder::new(Kind::Fyrd, "forgets")
         .key(Some(OLD))
         .join(&kept)
         .start();
-    let changed = plan("changed", OLD).join(&kept).start();
-    let mut full = Plan::new(Kind::Fyrd, "full")
+    let changed = builder("changed", OLD).join(&kept).start();
+    let mut full = AgentBuilder::new(Kind::Fyrd, "full")
         .launcher(&disk.launcher())
         .key(Some(OLD))
         .arg(format!("-snapshot={}/state", disk.path().display()))
         .arg(format!("-retry-join={}", kept.address()))
         .start();
-    all_alive(&[&kept, &forgets, &changed, &full]);
+    wait_all_alive(&[&kept, &forgets, &changed, &full]);
+
     disk.shell("cat /dev/zero >full");
     changed.write("key", OTHER);
     assert_eq!(kept.cli(&["keys", "install", NEW]).stderr, "");
-    let (by_flag, remove) = (format!("-use={NEW}"), format!("-remove={OLD}"));
-    for words in [
+
+    let by_flag = format!("-use={NEW}");
+    let remove = format!("-remove={OLD}");
+    for args in [
         &["use", NEW][..],
         &[&by_flag],
         &["remove", OLD],
         &[&remove],
         &["rotate", NEW],
     ] {
-        let done = kept.cli(&[&["keys"], words].concat());
+        let done = kept.cli(&[&["keys"], args].concat());
         assert_eq!(done.code, Some(0), "{done:?}");
         for (name, why) in [
             ("forgets", "no snapshot"),
@@ -334,10 +360,12 @@ fn members_that_will_lose_the_key_are_named_and_a_full_disk_fails_no_change() {
         }
     }
     assert!(restart_warning(&full).contains("no space left"));
+
     disk.shell("rm full");
-    full.says("The keyring is now stored");
-    crash(&mut full);
+    full.wait_for_log("The keyring is now stored");
+    crash_and_restart(&mut full);
     assert_uses(&full, NEW);
+
     changed.write("key", NEW);
     changed.signal("HUP");
     until("the reload ends the warning", || {
@@ -349,16 +377,17 @@ fn members_that_will_lose_the_key_are_named_and_a_full_disk_fails_no_change() {
 #[ignore = "namespaces"]
 fn a_rotation_stops_after_the_installation_while_a_member_cannot_store_the_key() {
     let disk = Disk::new(4 << 20).expect("a small disk");
-    let a = plan("a", OLD).start();
-    let mut full = Plan::new(Kind::Fyrd, "full")
+    let a = builder("a", OLD).start();
+    let mut full = AgentBuilder::new(Kind::Fyrd, "full")
         .launcher(&disk.launcher())
         .key(Some(OLD))
         .arg(format!("-snapshot={}/state", disk.path().display()))
         .join(&a)
         .start();
-    all_alive(&[&a, &full]);
+    wait_all_alive(&[&a, &full]);
     disk.shell("cat /dev/zero >full");
     let (old, new) = (fingerprint(OLD), fingerprint(NEW));
+
     for leader in [&full, &a] {
         let stopped = leader.cli(&["keys", "rotate", "-timeout=3s", NEW]);
         assert_eq!(stopped.code, Some(1), "{stopped:?}");
@@ -373,9 +402,10 @@ fn a_rotation_stops_after_the_installation_while_a_member_cannot_store_the_key()
         assert_eq!(a.cli(&["keys", "list"]).success().matches("[2/2]").count(), 2);
         assert_uses(&a, OLD);
     }
+
     disk.shell("rm full");
     rotate(&a, &new);
-    crash(&mut full);
+    crash_and_restart(&mut full);
     assert_uses(&full, NEW);
 }
 
@@ -388,14 +418,15 @@ fn keys_are_stored_on_a_file_system_that_cannot_sync_directories() {
             r#"[ "$1" = agent ] || exec "$0" "$@"
             exec strace -D -f -o trace -e trace=fsync -e inject=fsync:error={error} -P "$PWD" -P "$PWD/state" "$0" "$@""#
         );
-        plan("a", OLD).launcher(&["sh", "-c", &script].map(str::to_owned))
+        builder("a", OLD).launcher(&["sh", "-c", &script].map(str::to_owned))
     };
+
     for error in ["EINVAL", "EOPNOTSUPP"] {
         let mut agent = failing(error).start();
         assert_eq!(rotate(&agent, NEW), "");
         until("a sync has failed", || agent.read("trace").contains("(INJECTED)"));
         assert!(!format!("{:?}", agent.info()).contains("degraded"));
-        crash(&mut agent);
+        crash_and_restart(&mut agent);
         assert_uses(&agent, NEW);
     }
     assert!(failing("EIO").try_start().is_err(), "other errors count");
@@ -403,17 +434,19 @@ fn keys_are_stored_on_a_file_system_that_cannot_sync_directories() {
 
 #[test]
 fn a_keyring_file_that_changes_under_the_agent_is_reported() {
-    let agent = Plan::new(Kind::Fyrd, "a")
+    let agent = AgentBuilder::new(Kind::Fyrd, "a")
         .with_file("ring", OLD)
         .arg("-keyring-file=ring")
         .start();
     rotate(&agent, NEW);
     assert_eq!(restart_warning(&agent), "");
+
     agent.write("ring", OLD);
     let warning = "has changed, so the next restart will use different keys";
     until("info warns", || restart_warning(&agent).contains(warning));
     agent.signal("HUP");
-    agent.says(warning);
+    agent.wait_for_log(warning);
+
     agent.cli(&["keys", "use", &fingerprint(NEW)]).success();
     assert_eq!(restart_warning(&agent), "");
     fs::remove_file(agent.file("ring")).expect("the file");
@@ -423,9 +456,10 @@ fn a_keyring_file_that_changes_under_the_agent_is_reported() {
 }
 
 #[test]
-fn the_primary_key_is_marked_on_a_terminal_and_in_json_and_flags_may_follow_the_subcommand() {
-    let agent = plan("a", OLD).start();
+fn keys_list_marks_the_primary_key_on_a_terminal_and_in_json() {
+    let agent = builder("a", OLD).start();
     agent.cli(&["keys", "install", NEW]).success();
+
     let line = format!(
         "{} keys list -rpc-addr=127.0.0.1:{}",
         Kind::Fyrd.program(),
@@ -439,6 +473,7 @@ fn the_primary_key_is_marked_on_a_terminal_and_in_json_and_flags_may_follow_the_
         "{shown}"
     );
     assert!(!shown.contains("Warning"), "{shown}");
+
     assert!(!agent.cli(&["keys", "list"]).success().contains("primary"));
     let json = agent.cli(&["keys", "list", "-format=json"]).success();
     let json: serde_json::Value = serde_json::from_str(&json).expect("JSON");
@@ -448,26 +483,29 @@ fn the_primary_key_is_marked_on_a_terminal_and_in_json_and_flags_may_follow_the_
 }
 
 #[test]
-fn a_program_keeps_its_rotated_key_even_under_another_node_name() {
+fn an_embedded_agent_keeps_its_rotated_key_after_a_rename() {
     let directory = tempfile::tempdir().expect("a directory");
-    let (old, new) = (Key::parse(OLD).expect("a key"), Key::parse(NEW).expect("a key"));
+    let old = Key::parse(OLD).expect("a key");
+    let new = Key::parse(NEW).expect("a key");
     let start = |name: &str, snapshot: &Path| {
-        wait(
-            on(&Port::reserve(), name)
+        block_on(
+            builder_on(&Port::reserve(), name)
                 .key(old.clone())
                 .snapshot(snapshot)
                 .start(),
         )
         .expect("an agent")
     };
+
     let agent = start("a", directory.path());
-    wait(agent.keys().install(&new)).expect("installed");
-    wait(agent.keys().use_key(&new)).expect("used");
-    wait(agent.keys().remove(&old)).expect("removed");
-    wait(agent.leave()).expect("left");
+    block_on(agent.keys().install(&new)).expect("installed");
+    block_on(agent.keys().use_key(&new)).expect("used");
+    block_on(agent.keys().remove(&old)).expect("removed");
+    block_on(agent.leave()).expect("left");
     drop(agent);
+
     let agent = start("renamed", directory.path());
-    let keys = wait(agent.keys().list()).expect("keys");
+    let keys = block_on(agent.keys().list()).expect("keys");
     assert_eq!(
         keys.into_iter().map(|listed| listed.key).collect::<Vec<_>>(),
         [new]

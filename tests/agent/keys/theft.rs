@@ -1,4 +1,5 @@
-//! A rotation that leaves a stolen host out. The stolen host is an agent that goes on, and answers every question.
+//! `keys rotate -without`, which excludes a stolen host. That host is an agent that keeps running and answers all
+//! queries.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -9,20 +10,20 @@ use fyrd_core::serf::host_keys::ticket;
 use fyrd_keys::packet::stream_block_len;
 use fyrd_keys::{HostKey, Key, Keyring, KnownHosts, STREAM_HEADER_LEN};
 
-use crate::library::embedded::{on, wait};
+use crate::library::embedded::{block_on, builder_on};
 use crate::support::port::Port;
-use crate::support::rough::RoughWays;
-use crate::support::theft::{acquainted, assert_is_out, keys, rotate};
-use crate::support::{Agent, KEY_32, Plan, TIMEOUT, all_alive, side_by_side, until};
+use crate::support::rough::LossyProxy;
+use crate::support::theft::{assert_excluded, keys, rotate, with_known_hosts};
+use crate::support::{Agent, AgentBuilder, KEY_32, TIMEOUT, run_in_parallel, until, wait_all_alive};
 
-/// Three agents and the lost one.
+/// Starts four agents. The last one is the stolen host.
 pub fn cluster() -> [Agent; 4] {
     let mut agents: Vec<Agent> = Vec::new();
-    for plan in acquainted(&["lead", "n2", "n3", "lost"]) {
-        let plan = agents.iter().take(1).fold(plan, Plan::join);
-        agents.push(plan.start());
+    for builder in with_known_hosts(&["lead", "n2", "n3", "lost"]) {
+        let builder = agents.iter().take(1).fold(builder, AgentBuilder::join);
+        agents.push(builder.start());
     }
-    all_alive(&agents.iter().collect::<Vec<_>>());
+    wait_all_alive(&agents.iter().collect::<Vec<_>>());
     agents.try_into().expect("four agents")
 }
 
@@ -30,11 +31,12 @@ pub fn cluster() -> [Agent; 4] {
 fn a_stolen_host_does_not_get_the_key_of_a_rotation() {
     let [lead, n2, n3, lost] = cluster();
     let refused = rotate(&lead, &["-without=lots"]);
-    let told = format!("{}{}", refused.stdout, refused.stderr);
+    let output = format!("{}{}", refused.stdout, refused.stderr);
     assert!(
-        refused.code == Some(1) && told.contains("no host 'lots'"),
-        "{told}"
+        refused.code == Some(1) && output.contains("no host 'lots'"),
+        "{output}"
     );
+
     let unconfirmed = lead.cli(&["keys", "rotate", "-without=lost"]);
     assert!(
         unconfirmed.code == Some(1)
@@ -44,37 +46,40 @@ fn a_stolen_host_does_not_get_the_key_of_a_rotation() {
         "{unconfirmed:?}"
     );
     assert_eq!(keys(&lead), [KEY_32]);
-    let is_over = AtomicBool::new(false);
+
+    let is_done = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        // The thief asks for keys all the time, and the others go on with their work.
+        // The thief keeps listing keys, while the others keep sending events.
         let thief = scope.spawn(|| {
             let mut heard = String::new();
-            while !is_over.load(Relaxed) {
-                let told = lost.cli(&["keys", "list", "-print"]);
-                heard.push_str(&format!("{}{}", told.stdout, told.stderr));
+            while !is_done.load(Relaxed) {
+                let output = lost.cli(&["keys", "list", "-print"]);
+                heard.push_str(&format!("{}{}", output.stdout, output.stderr));
             }
             heard
         });
         let worker = scope.spawn(|| {
             let mut sent = 0;
-            while !is_over.load(Relaxed) {
+            while !is_done.load(Relaxed) {
                 n2.cli(&["event", &format!("job-{sent}.")]).success();
                 sent += 1;
             }
             sent
         });
-        let told = rotate(&lead, &["-without=lost"]);
-        is_over.store(true, Relaxed);
+
+        let output = rotate(&lead, &["-without=lost"]);
+        is_done.store(true, Relaxed);
         assert!(
-            told.stderr.contains("stays in the member list until"),
+            output.stderr.contains("stays in the member list until"),
             "{}",
-            told.stderr
+            output.stderr
         );
         for needless in ["older version", "To bring another host back"] {
-            assert!(!told.stderr.contains(needless), "{}", told.stderr);
+            assert!(!output.stderr.contains(needless), "{}", output.stderr);
         }
-        let told = told.success();
-        assert!(told.ends_with("the only key on 3 hosts.\n"), "{told}");
+        let output = output.success();
+        assert!(output.ends_with("the only key on 3 hosts.\n"), "{output}");
+
         let heard = thief.join().expect("the thief");
         assert!(
             heard.contains(KEY_32) && !heard.contains(&keys(&lead)[0]),
@@ -82,36 +87,38 @@ fn a_stolen_host_does_not_get_the_key_of_a_rotation() {
         );
         for event in 0..worker.join().expect("the worker") {
             for agent in [&lead, &n3] {
-                agent.says_times(&format!("user-event: job-{event}."), 1);
+                agent.wait_for_log_count(&format!("user-event: job-{event}."), 1);
             }
         }
     });
-    assert_is_out(&lost, KEY_32, &[&lead, &n2, &n3]);
+    assert_excluded(&lost, KEY_32, &[&lead, &n2, &n3]);
+
     // The next rotation, on another host.
     let old = keys(&n3).remove(0);
     let rotated = rotate(&n3, &["-without=n2", "-print"]).success();
     assert!(rotated.contains(&keys(&n3)[0]), "{rotated}");
-    assert_is_out(&n2, &old, &[&lead, &n3]);
+    assert_excluded(&n2, &old, &[&lead, &n3]);
 }
 
 #[test]
-fn a_rotation_that_was_interrupted_goes_on_from_another_host() {
+fn an_interrupted_exclusion_can_be_finished_from_another_host() {
     let [lead, n2, n3, lost] = cluster();
     n3.signal("STOP");
     let stopped = rotate(&lead, &["-without=lost", "-timeout=1s"]);
     n3.signal("CONT");
-    let told = format!("{}{}", stopped.stdout, stopped.stderr);
-    assert!(stopped.code == Some(1) && told.contains("n3"), "{told}");
-    assert!(told.contains("all hosts can still communicate"), "{told}");
-    all_alive(&[&lead, &n2, &n3, &lost]);
+    let output = format!("{}{}", stopped.stdout, stopped.stderr);
+    assert!(stopped.code == Some(1) && output.contains("n3"), "{output}");
+    assert!(output.contains("all hosts can still communicate"), "{output}");
+    wait_all_alive(&[&lead, &n2, &n3, &lost]);
     assert!(
         !lost
             .cli(&["keys", "list", "-print"])
             .stdout
             .contains(&keys(&lead)[1])
     );
+
     rotate(&n2, &["-without=lost"]).success();
-    assert_is_out(&lost, KEY_32, &[&lead, &n2, &n3]);
+    assert_excluded(&lost, KEY_32, &[&lead, &n2, &n3]);
 }
 
 /// The steps of a rotation, in the order of the command.
@@ -127,27 +134,29 @@ const STEPS: [(&str, &str); 9] = [
     ("remove", "lead"),
 ];
 
-/// The command is the program that ends at any time. Then its agent is killed, too.
+/// The client stops after some of the steps, and then the leader's agent is killed too.
 #[test]
-fn a_rotation_goes_on_from_another_host_whatever_step_its_leader_was_killed_at() {
-    side_by_side(&[2, 4, 5, 7, 8], |&taken| {
+fn another_host_can_finish_an_exclusion_after_a_leader_crash_at_any_step() {
+    run_in_parallel(&[2, 4, 5, 7, 8], |&taken| {
         let [mut lead, n2, n3, lost] = cluster();
+
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime.expect("a runtime").block_on(async {
             let address = format!("127.0.0.1:{}", lead.rpc_port());
             let mut client = Client::connect(&address, None).await.expect("the agent");
             for (step, host) in &STEPS[..taken] {
-                let begun = Instant::now();
+                let started_at = Instant::now();
                 loop {
                     let doubts = client.rotate_without(step, vec![(*host).to_owned()]).await;
                     let doubts = doubts.expect("an answer").doubts;
                     if doubts.is_empty() {
                         break;
                     }
-                    assert!(begun.elapsed() < TIMEOUT, "{step}: {doubts:?}");
+                    assert!(started_at.elapsed() < TIMEOUT, "{step}: {doubts:?}");
                 }
             }
         });
+
         lead.kill();
         lead.restart();
         let others = [&lead, &n2, &n3];
@@ -159,41 +168,48 @@ fn a_rotation_goes_on_from_another_host_whatever_step_its_leader_was_killed_at()
                     .all(|other| seen.get(other.name()).is_some_and(|status| status == "alive"))
             })
         });
-        let told = rotate(&n3, &["-without=lost"]).success();
-        assert!(told.contains("the only key on 3 hosts"), "{told}");
-        assert_is_out(&lost, KEY_32, &others);
+
+        let output = rotate(&n3, &["-without=lost"]).success();
+        assert!(output.contains("the only key on 3 hosts"), "{output}");
+        assert_excluded(&lost, KEY_32, &others);
     });
 }
 
 #[test]
-fn a_program_with_the_library_gets_the_key() {
-    let mut plans = acquainted(&["lead", "lost"]).into_iter();
-    let lead = plans.next().expect("a plan").start();
-    let lost = plans.next().expect("a plan").join(&lead).start();
-    let (port, folder) = (Port::reserve(), tempfile::tempdir().expect("a folder"));
-    let ring = folder.path().join("ring");
+fn an_embedded_agent_gets_the_new_key() {
+    let mut builders = with_known_hosts(&["lead", "lost"]).into_iter();
+    let lead = builders.next().expect("a plan").start();
+    let lost = builders.next().expect("a plan").join(&lead).start();
+    let port = Port::reserve();
+    let directory = tempfile::tempdir().expect("a folder");
+    let ring = directory.path().join("ring");
     std::fs::write(&ring, KEY_32).expect("a keyring");
-    let program = on(&port, "program").keyring_file(&ring).join([lead.address()]);
-    let program = wait(program.start()).expect("the program's agent");
+    let program = builder_on(&port, "program")
+        .keyring_file(&ring)
+        .join([lead.address()]);
+    let program = block_on(program.start()).expect("the program's agent");
+
     let knows = |agent: &Agent| agent.cli(&["keys", "hosts"]).success();
     until("both know each other's hosts", || {
         let known = KnownHosts::load(&KnownHosts::path(&ring)).expect("a list");
         known.get("lead").is_some() && knows(&lead).lines().any(|line| line.starts_with("program  20"))
     });
-    let told = rotate(&lead, &["-without=lost", "-trust=program"]).success();
-    assert!(told.contains("the only key on 2 hosts"), "{told}");
+
+    let output = rotate(&lead, &["-without=lost", "-trust=program"]).success();
+    assert!(output.contains("the only key on 2 hosts"), "{output}");
     let new = keys(&lead);
     assert_ne!(new, [KEY_32]);
     let own = fyrd_keys::file::load(&ring).expect("the keyring");
     let own: Vec<String> = own.keys().map(|key| key.to_text().to_string()).collect();
     assert_eq!(own, new);
     assert_eq!(keys(&lost), [KEY_32]);
-    wait(program.user_event("still-here", "")).expect("an event");
-    lead.says("user-event: still-here");
+
+    block_on(program.user_event("still-here", "")).expect("an event");
+    lead.wait_for_log("user-event: still-here");
 }
 
-/// Opens a recorded datagram or stream.
-fn open(ring: &Keyring, packet: &[u8]) -> Option<Vec<u8>> {
+/// Decrypts a captured datagram or stream.
+fn decrypt(ring: &Keyring, packet: &[u8]) -> Option<Vec<u8>> {
     let mut packet = packet.to_vec();
     let opened = match packet.split_first_chunk_mut::<STREAM_HEADER_LEN>() {
         Some((header, rest)) if header[0] == 10 => {
@@ -205,26 +221,27 @@ fn open(ring: &Keyring, packet: &[u8]) -> Option<Vec<u8>> {
     opened.ok().map(|(plain, _)| plain.to_vec())
 }
 
-/// The parts of a text between a mark and so many bytes later.
-fn behind<'t>(texts: &'t [Vec<u8>], mark: &'t [u8], len: usize) -> impl Iterator<Item = &'t [u8]> {
+/// The `len` bytes after each occurrence of `mark`.
+fn bytes_after<'t>(texts: &'t [Vec<u8>], mark: &'t [u8], len: usize) -> impl Iterator<Item = &'t [u8]> {
     texts.iter().flat_map(move |text| {
         let marks = (0..text.len()).filter(move |&at| text[at..].starts_with(mark));
         marks.filter_map(move |at| text.get(at + mark.len()..at + mark.len() + len))
     })
 }
 
-/// All keys that a host finds in its files, in recorded messages, and in the texts there that are sealed for a host.
-fn found(host: &Agent, plain: &[Vec<u8>]) -> Vec<Key> {
+/// All keys that a host can recover from its files, and from the HPKE-sealed keys in the captured messages.
+fn recoverable_keys(host: &Agent, plain: &[Vec<u8>]) -> Vec<Key> {
     let files = ["ring", "ring.host-key", "ring.known-hosts"]
         .map(|file| host.read(file))
         .join(" ");
     let words = files.split(|sign: char| sign.is_whitespace() || "\"[]:,".contains(sign));
     let mut found: Vec<Key> = words.filter_map(|word| Key::parse(word).ok()).collect();
+
     let pair = HostKey::open(&host.file("ring")).expect("a key pair");
     let known = KnownHosts::load(&host.file("ring.known-hosts")).expect("a list");
-    // The payload of an answer with a challenge, and that of a question with a sealed key.
-    let challenges: Vec<&[u8]> = behind(plain, b"Payload\xb0", 16).collect();
-    for sealed in behind(plain, b"rotate=", 32 + KEY_32.len() + 16) {
+    // Challenges come in query responses, and sealed keys in queries.
+    let challenges: Vec<&[u8]> = bytes_after(plain, b"Payload\xb0", 16).collect();
+    for sealed in bytes_after(plain, b"rotate=", 32 + KEY_32.len() + 16) {
         for (challenge, (leader, from)) in challenges
             .iter()
             .flat_map(|&one| known.iter().map(move |host| (one, host)))
@@ -251,57 +268,60 @@ fn found(host: &Agent, plain: &[Vec<u8>]) -> Vec<Key> {
 }
 
 #[test]
-fn a_recording_and_the_files_of_the_stolen_host_open_no_later_packet() {
-    let ways = RoughWays::new(1);
-    let start = |plan: Plan| {
-        let agent = plan
+fn captured_traffic_and_the_stolen_files_decrypt_no_later_packet() {
+    let proxy = LossyProxy::new(1);
+    let start = |builder: AgentBuilder| {
+        let agent = builder
             .args(["-advertise=127.0.0.2:{port}", "-disable-compression"])
             .start();
         let public = SocketAddr::from(([127, 0, 0, 2], agent.gossip_port()));
-        ways.add(public, agent.address().parse().expect("an address"));
+        proxy.add(public, agent.address().parse().expect("an address"));
         agent
     };
     let names = ["lead", "n2", "n3", "lost"];
-    let [lead, n2, n3, mut lost] = acquainted(&names)
+    let [lead, n2, n3, mut lost] = with_known_hosts(&names)
         .try_into()
-        .map(|plans: [Plan; 4]| plans.map(start))
+        .map(|builders: [AgentBuilder; 4]| builders.map(start))
         .expect("four");
     for agent in [&n2, &n3, &lost] {
         agent
             .cli(&["join", &format!("127.0.0.2:{}", lead.gossip_port())])
             .success();
     }
-    all_alive(&[&lead, &n2, &n3, &lost]);
+    wait_all_alive(&[&lead, &n2, &n3, &lost]);
+
     rotate(&lead, &["-without=lost"]).success();
     // From here on, all packets are those of the others.
     lost.kill();
-    let before = ways.recorded();
+    let before = proxy.recorded();
     n2.cli(&["event", "secret"]).success();
-    n3.says("user-event: secret");
+    n3.wait_for_log("user-event: secret");
     until("the others have talked on", || {
-        ways.recorded().len() > before.len() + 20
+        proxy.recorded().len() > before.len() + 20
     });
-    let after = ways.recorded().split_off(before.len());
+    let after = proxy.recorded().split_off(before.len());
 
     let old = Keyring::new(Key::parse(KEY_32).expect("a key"));
-    let plain: Vec<Vec<u8>> = before.iter().filter_map(|packet| open(&old, packet)).collect();
+    let plain: Vec<Vec<u8>> = before.iter().filter_map(|packet| decrypt(&old, packet)).collect();
     let new = Key::parse(&keys(&lead)[0]).expect("a key");
-    // The same search finds the key in the files of a host that has got it, even if its keyring is left out.
+    // As a control, the same search recovers the key for a legitimate host, even without its keyring.
     n2.write("ring", "");
-    assert!(found(&n2, &plain).contains(&new));
-    let ring = Keyring::from_keys(found(&lost, &plain)).expect("keys");
+    assert!(recoverable_keys(&n2, &plain).contains(&new));
+
+    let ring = Keyring::from_keys(recoverable_keys(&lost, &plain)).expect("keys");
     assert!(ring.len() > 4 && ring.contains(old.primary()));
     assert!(plain.len() > 20, "{} of {}", plain.len(), before.len());
-    let is_there = |secret: &[u8]| {
+    let is_leaked = |secret: &[u8]| {
         plain
             .iter()
             .any(|text| text.windows(secret.len()).any(|part| part == secret))
     };
-    assert!(!is_there(new.to_text().as_bytes()) && !is_there(&new.to_wire()));
+    assert!(!is_leaked(new.to_text().as_bytes()) && !is_leaked(&new.to_wire()));
+
     // A member whose key the stolen host has rejected asks it for a token, under a key derived from the new one.
     let current = Keyring::from_keys(vec![ticket(&new), new]).expect("keys");
     for packet in after {
-        assert_eq!(open(&ring, &packet), None);
-        assert!(open(&current, &packet).is_some());
+        assert_eq!(decrypt(&ring, &packet), None);
+        assert!(decrypt(&current, &packet).is_some());
     }
 }

@@ -1,10 +1,10 @@
-//! The library's example: a cache spread over programs, in a cluster with a real Serf.
+//! The library's distributed cache example, in a cluster with Serf.
 
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use crate::support::port::Port;
-use crate::support::{Agent, Kind, Plan, TIMEOUT, eventually, signal, until};
+use crate::support::{Agent, AgentBuilder, Kind, TIMEOUT, eventually, signal, until};
 
 const KEYS: [&str; 12] = [
     "ash", "beech", "birch", "cedar", "elm", "fir", "hazel", "larch", "maple", "oak", "pine", "yew",
@@ -29,8 +29,8 @@ impl Cache {
         Cache { child, _port: port }
     }
 
-    /// Ends it by Ctrl-C, and returns what it printed.
-    fn end(mut self) -> String {
+    /// Stops the example with SIGINT, and returns its stdout.
+    fn stop(mut self) -> String {
         signal(self.child.id(), "INT");
         let status = self.child.wait().expect("its end");
         let printed = |pipe: &mut dyn std::io::Read| {
@@ -61,7 +61,7 @@ fn answers(agent: &Agent, query: &[&str]) -> Vec<String> {
     answers.map(|(_, answer)| answer.to_owned()).collect()
 }
 
-fn entries(agent: &Agent) -> usize {
+fn total_entries(agent: &Agent) -> usize {
     let sizes = answers(agent, &["size"]);
     sizes
         .iter()
@@ -71,8 +71,8 @@ fn entries(agent: &Agent) -> usize {
 
 #[test]
 #[ignore = "tools"]
-fn programs_with_the_library_share_a_cache_in_a_cluster_of_serf() {
-    let serf = Plan::new(Kind::Serf, "serf").start();
+fn the_cache_example_works_in_a_serf_cluster() {
+    let serf = AgentBuilder::new(Kind::Serf, "serf").start();
     let seed = serf.address();
     let caches = ["cache-1", "cache-2", "cache-3"].map(|name| Cache::start(name, &seed));
     until("all caches are members", || {
@@ -83,20 +83,23 @@ fn programs_with_the_library_share_a_cache_in_a_cluster_of_serf() {
             .count()
             == 3
     });
+
     // Until a cache knows all others, it keeps more than its share.
     for key in KEYS {
         serf.cli(&["event", "-coalesce=false", "put", &format!("{key}={key} tree")])
             .success();
     }
-    eventually("each entry is in one cache", TIMEOUT, || match entries(&serf) {
-        count if count == KEYS.len() => Ok(()),
-        count => Err(format!("{count} entries")),
+    eventually("each entry is in one cache", TIMEOUT, || {
+        match total_entries(&serf) {
+            count if count == KEYS.len() => Ok(()),
+            count => Err(format!("{count} entries")),
+        }
     });
     assert_eq!(answers(&serf, &["get", "oak"]), ["oak tree"]);
 
     let [first, second, third] = caches;
-    let before = entries(&serf);
-    let printed = third.end();
+    let before = total_entries(&serf);
+    let printed = third.stop();
     assert!(
         printed.contains("cache-3: 3 caches share the entries\n"),
         "{printed}"
@@ -109,13 +112,13 @@ fn programs_with_the_library_share_a_cache_in_a_cluster_of_serf() {
         let statuses = serf.statuses().unwrap_or_default();
         statuses.get("cache-3").is_some_and(|status| status == "left")
     });
-    let left = entries(&serf);
+    let left = total_entries(&serf);
     assert!(
         0 < left && left < before,
         "only the entries of one cache are gone: {left} of {before}"
     );
 
     serf.cli(&["event", "flush"]).success();
-    until("the caches are empty", || entries(&serf) == 0);
+    until("the caches are empty", || total_entries(&serf) == 0);
     drop((first, second));
 }

@@ -1,38 +1,38 @@
-//! The example of `fyrd-core` is a member of real clusters.
+//! The example of `fyrd-core` joins real clusters.
 
 use std::net::SocketAddr;
 
 use crate::support::port::Port;
-use crate::support::{Agent, KEY_32, Kind, Plan, TIMEOUT, eventually};
+use crate::support::{Agent, AgentBuilder, KEY_32, Kind, TIMEOUT, eventually};
 use fyrd_keys::Keyring;
 
-// Its `main` reads a command line, which no test has.
+// The example's `main` is unused here.
 #[allow(dead_code)]
 #[path = "../../../core/examples/member.rs"]
 mod example;
 
 #[test]
-fn a_program_around_the_library_is_a_member_beside_fyrd() {
-    takes_part_beside(Kind::Fyrd, "127.0.0.31");
+fn the_core_example_joins_a_fyrd_cluster() {
+    check_example_with(Kind::Fyrd, "127.0.0.31");
 }
 
 #[test]
 #[ignore = "tools"]
-fn a_program_around_the_library_is_a_member_beside_serf() {
-    takes_part_beside(Kind::Serf, "127.0.0.32");
+fn the_core_example_joins_a_serf_cluster() {
+    check_example_with(Kind::Serf, "127.0.0.32");
 }
 
-fn takes_part_beside(kind: Kind, host: &str) {
-    let agent = Plan::new(kind, "agent").key(Some(KEY_32)).start();
+fn check_example_with(kind: Kind, host: &str) {
+    let agent = AgentBuilder::new(kind, "agent").key(Some(KEY_32)).start();
     let port = Port::reserve();
     let bind: SocketAddr = format!("{host}:{}", port.number()).parse().expect("an address");
     let seed: SocketAddr = agent.address().parse().expect("an address");
     let keyring = Keyring::new(KEY_32.parse().expect("a key"));
     let member = std::thread::spawn(move || example::run("program", bind, keyring, &[seed]));
 
-    shows(&agent, "alive", "v1");
+    wait_for_example(&agent, "alive", "v1");
     agent.cli(&["event", "deploy", "v2"]).success();
-    shows(&agent, "alive", "v2");
+    wait_for_example(&agent, "alive", "v2");
     eventually("the program answers a query", TIMEOUT, || {
         let answers = agent.cli(&["query", "-timeout=2s", "version"]).success();
         let is_answered = answers.contains("Response from 'program': v2");
@@ -41,11 +41,11 @@ fn takes_part_beside(kind: Kind, host: &str) {
     agent.cli(&["event", "retire"]).success();
     let ended = member.join().expect("the program does not panic");
     ended.expect("the program leaves as it should");
-    shows(&agent, "left", "v2");
+    wait_for_example(&agent, "left", "v2");
 }
 
 /// Waits until the agent lists the program with this status and version.
-fn shows(agent: &Agent, status: &str, version: &str) {
+fn wait_for_example(agent: &Agent, status: &str, version: &str) {
     eventually(
         &format!("the program is {status}, with {version}"),
         TIMEOUT,

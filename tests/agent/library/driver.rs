@@ -1,4 +1,4 @@
-//! The driver with the real node in it, beside a real Serf agent.
+//! The runtime's `Driver` with a real node, in a cluster with a Serf agent.
 
 use std::net::SocketAddr;
 use std::process::{Child, Command as Program, Stdio};
@@ -14,7 +14,7 @@ use crate::support::{Kind, TIMEOUT};
 
 const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 
-/// A Serf agent that ends with the test.
+/// A Serf agent that is killed on drop.
 struct Serf {
     agent: Child,
     gossip: SocketAddr,
@@ -22,12 +22,12 @@ struct Serf {
 }
 
 impl Serf {
-    fn start(name: &str, more: &[&str]) -> Serf {
+    fn start(name: &str, flags: &[&str]) -> Serf {
         let (gossip, rpc) = (free_addr(), free_addr());
         let agent = Program::new(Kind::Serf.program())
             .args(["agent", "-profile=local", &format!("-node={name}")])
             .args([format!("-bind={gossip}"), format!("-rpc-addr={rpc}")])
-            .args(more)
+            .args(flags)
             .stdout(Stdio::null())
             .spawn()
             .expect("serf starts");
@@ -55,13 +55,13 @@ impl Drop for Serf {
 }
 
 fn free_addr() -> SocketAddr {
-    SocketAddr::from(([127, 0, 0, 1], crate::support::port::Port::for_good()))
+    SocketAddr::from(([127, 0, 0, 1], crate::support::port::Port::reserve_until_exit()))
 }
 
 fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     while !holds() {
-        assert!(begun.elapsed() < TIMEOUT, "{what}: not within {TIMEOUT:?}");
+        assert!(started_at.elapsed() < TIMEOUT, "{what}: not within {TIMEOUT:?}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
@@ -84,7 +84,7 @@ async fn driver(name: &str, key: Option<&str>) -> (Driver, Handle) {
     Driver::new(sockets, &mut config).unwrap()
 }
 
-/// Runs a driver on a thread of its own, as the test's other half blocks on real programs.
+/// Runs a driver on its own thread, because the test thread blocks on child processes.
 fn run_in_thread(key: Option<&'static str>) -> (Handle, std::thread::JoinHandle<StopReason>) {
     let (sender, receiver) = std::sync::mpsc::channel();
     let thread = std::thread::spawn(move || {
@@ -114,16 +114,16 @@ fn join(to: SocketAddr) -> Command {
 
 #[test]
 #[ignore = "tools"]
-fn a_node_is_an_equal_member_beside_real_serf() {
+fn a_driver_interoperates_with_serf() {
     for key in [None, Some(KEY)] {
         let encrypt = key.map(|key| format!("-encrypt={key}"));
-        let more: Vec<&str> = encrypt.iter().map(String::as_str).collect();
-        let serf = Serf::start("serf", &more);
+        let flags: Vec<&str> = encrypt.iter().map(String::as_str).collect();
+        let serf = Serf::start("serf", &flags);
         let (handle, thread) = run_in_thread(key);
-        let ask = runtime();
-        let mut events = ask.block_on(handle.subscribe(1000)).unwrap();
+        let executor = runtime();
+        let mut events = executor.block_on(handle.subscribe(1000)).unwrap();
 
-        let joined = ask.block_on(handle.command(join(serf.gossip))).unwrap();
+        let joined = executor.block_on(handle.command(join(serf.gossip))).unwrap();
         assert_eq!(
             joined,
             Answer::Joined {
@@ -137,7 +137,7 @@ fn a_node_is_an_equal_member_beside_real_serf() {
                 .lines()
                 .any(|line| line.starts_with("fyrd ") && line.ends_with("role=test"))
         });
-        let members = ask.block_on(handle.read(|node| node.members())).unwrap();
+        let members = executor.block_on(handle.read(|node| node.members())).unwrap();
         let alive = members
             .iter()
             .filter(|member| member.status == MemberStatus::Alive)
@@ -160,23 +160,28 @@ fn a_node_is_an_equal_member_beside_real_serf() {
             }
         });
 
-        // A few probes each way, then a leave that Serf notices as such.
+        // Wait for a few probes each way, then leave gracefully.
         let before = handle.counters().datagrams_received;
         until("probes go on", || {
             handle.counters().datagrams_received >= before + 6
         });
-        // A busy machine may be late with an answer, but if none came, this would never be so again.
+        // A late ack can raise the health score, but it returns to 0 only if probes succeed.
         until("probes are answered", || {
-            let stats = ask.block_on(handle.read(|node| node.stats())).unwrap();
+            let stats = executor.block_on(handle.read(|node| node.stats())).unwrap();
             assert_eq!(stats.failed, 0, "probes go unanswered");
             stats.health_score == 0
         });
-        assert_eq!(ask.block_on(handle.command(Command::Leave)), Ok(Answer::Done));
+
+        assert_eq!(
+            executor.block_on(handle.command(Command::Leave)),
+            Ok(Answer::Done)
+        );
         until("Serf sees us leave", || {
             serf.run(&["members", "-status=left"]).starts_with("fyrd ")
         });
-        ask.block_on(handle.stop());
+        executor.block_on(handle.stop());
         assert_eq!(thread.join().unwrap(), StopReason::Stopped);
+
         let counters = handle.counters();
         assert_eq!(
             counters.datagrams_refused + counters.datagrams_undecryptable,
@@ -195,7 +200,8 @@ fn a_node_is_an_equal_member_beside_real_serf() {
 #[ignore = "tools"]
 fn a_missing_or_wrong_key_is_reported_when_joining_real_serf() {
     let encrypt = format!("-encrypt={KEY}");
-    let (keyed, plain) = (Serf::start("keyed", &[&encrypt]), Serf::start("plain", &[]));
+    let keyed = Serf::start("keyed", &[&encrypt]);
+    let plain = Serf::start("plain", &[]);
     let cases = [
         (
             None,
@@ -213,17 +219,22 @@ fn a_missing_or_wrong_key_is_reported_when_joining_real_serf() {
             "No installed keys could decrypt the message",
         ),
     ];
+
     for (key, serf, reason) in cases {
         let (handle, thread) = run_in_thread(key);
-        let ask = runtime();
-        let answer = ask.block_on(handle.command(join(serf.gossip))).unwrap();
+        let executor = runtime();
+        let answer = executor.block_on(handle.command(join(serf.gossip))).unwrap();
         let errors = vec![(serf.gossip, reason.to_owned())];
         assert_eq!(answer, Answer::Joined { contacted: 0, errors });
-        // The other way round Serf tells its own user in the same words.
-        let sockets = ask.block_on(handle.read(|node| node.members())).unwrap();
-        let told = serf.run(&["join", &format!("127.0.0.1:{}", sockets[0].port)]);
-        assert!(told.contains("encrypt") || told.contains("decrypt"), "{told}");
-        ask.block_on(handle.stop());
+
+        // In the other direction, Serf reports an encryption error too.
+        let sockets = executor.block_on(handle.read(|node| node.members())).unwrap();
+        let output = serf.run(&["join", &format!("127.0.0.1:{}", sockets[0].port)]);
+        assert!(
+            output.contains("encrypt") || output.contains("decrypt"),
+            "{output}"
+        );
+        executor.block_on(handle.stop());
         thread.join().unwrap();
     }
 }

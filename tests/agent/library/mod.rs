@@ -1,4 +1,4 @@
-//! Programs that are members by means of the crates.
+//! Programs that embed a member using the library crates.
 
 mod cache_example;
 mod core_example;

@@ -1,7 +1,7 @@
-//! A migrated host is an ordinary host: the manual's recipes work on it. `alpha` and `gamma` begin with the real Serf, and
-//! `beta` is new.
+//! The manual's procedures work on a host that was migrated from Serf. `alpha` and `gamma` start with Serf, and `beta`
+//! is new.
 
-use super::{Output, Step, block, read, section, start, take};
+use super::{Output, Step, next_code_block, read, run_step, section, start};
 use crate::support::KEY_32;
 use crate::support::hosts::Hosts;
 
@@ -11,20 +11,21 @@ const GAMMA: usize = 2;
 
 #[test]
 #[ignore = "root"]
-fn from_debians_package_with_a_keyring_file() {
+fn migration_from_debians_package_with_a_keyring_file() {
     let hosts = serf_hosts(
         r#"echo "[\"$KEY\"]" >/var/lib/serf/ring
         echo '{"keyring_file": "/var/lib/serf/ring", "snapshot_path": "/var/lib/serf/snap"}' >/etc/serf/agent.json
         systemctl enable --now serf"#,
     );
+
     migrate(&hosts, "serf");
-    follow_the_recipes(&hosts);
+    run_manual_procedures(&hosts);
     roll_back(&hosts, "serf");
 }
 
 #[test]
 #[ignore = "root"]
-fn from_flags_and_an_environment_file_in_a_unit_of_another_name() {
+fn migration_from_a_custom_unit_with_flags_and_an_environment_file() {
     let hosts = serf_hosts(
         r#"echo GREETING=hello >/etc/default/serf
         cat >/etc/systemd/system/serf-agent.service <<UNIT
@@ -37,28 +38,31 @@ WantedBy=multi-user.target
 UNIT
         systemctl enable --now serf-agent"#,
     );
+
     let advice = "if fyrd from-serf -check; then exit 1; fi
         fyrd from-serf -check -unit=serf-agent | grep 'has EnvironmentFile=,'
         mkdir /etc/systemd/system/fyrd.service.d
         printf '[Service]\\nEnvironmentFile=-/etc/default/serf\\n' >/etc/systemd/system/fyrd.service.d/override.conf
         systemctl daemon-reload";
-    on(&hosts, &[ALPHA, GAMMA], advice);
+    run_script(&hosts, &[ALPHA, GAMMA], advice);
+
     migrate(&hosts, "serf-agent");
-    follow_the_recipes(&hosts);
-    until(
+    run_manual_procedures(&hosts);
+    retry_script(
         &hosts,
         BETA,
         "fyrd query -wait=2 -timeout=2s greet | grep \"'gamma': hello\"",
     );
+
     let configure = "key=$(grep -m 1 '\"' /var/lib/fyrd/keyring | tr -d ' \",')
         sed -i \"s#-encrypt [^ ]*#-encrypt $key#\" /etc/systemd/system/serf-agent.service";
-    on(&hosts, &[ALPHA], configure);
+    run_script(&hosts, &[ALPHA], configure);
     roll_back(&hosts, "serf-agent");
 }
 
 #[test]
 #[ignore = "root"]
-fn from_a_binary_in_opt_that_was_replaced_before_a_rotation() {
+fn migration_from_a_binary_in_opt_that_was_replaced_before_a_rotation() {
     let hosts = serf_hosts(
         r#"install -D /usr/bin/serf /opt/serf/0.9/serf
         ln -s 0.9 /opt/serf/current
@@ -74,41 +78,43 @@ WantedBy=multi-user.target
 UNIT
         systemctl enable --now serf"#,
     );
+
     let replace = recipe("moving-from-serf.md", "Option 1", "migrate-serf replace-binary");
-    on(&hosts, &[ALPHA], &replace);
-    on(&hosts, &[GAMMA], &replace);
+    run_script(&hosts, &[ALPHA], &replace);
+    run_script(&hosts, &[GAMMA], &replace);
     reboot(&hosts, ALPHA, "fyrd", 2);
-    until(&hosts, ALPHA, "fyrd keys list | grep -F '[2/2]'");
-    on(
+    retry_script(&hosts, ALPHA, "fyrd keys list | grep -F '[2/2]'");
+    run_script(
         &hosts,
         &[ALPHA],
         &recipe("keys.md", "Rotate the key", "keys rotate"),
     );
+
     migrate(&hosts, "serf");
-    follow_the_recipes(&hosts);
+    run_manual_procedures(&hosts);
 
     // Both options are rolled back, in reverse order.
     let configure = "key=$(grep -m 1 '\"' /var/lib/fyrd/keyring | tr -d ' \",')
         echo \"{\\\"encrypt_key\\\": \\\"$key\\\"}\" >/etc/serf/key.json";
-    on(&hosts, &[ALPHA], configure);
-    on(
+    run_script(&hosts, &[ALPHA], configure);
+    run_script(
         &hosts,
         &[ALPHA],
         &recipe("moving-from-serf.md", "Option 2", "migrate-serf restore-service"),
     );
-    until(&hosts, ALPHA, "fyrd keys list | grep -F '[3/3]'");
-    on(
+    retry_script(&hosts, ALPHA, "fyrd keys list | grep -F '[3/3]'");
+    run_script(
         &hosts,
         &[ALPHA],
         &recipe("moving-from-serf.md", "Option 1", "restore-binary"),
     );
-    is_serf_again(&hosts);
+    assert_runs_serf(&hosts);
 }
 
 /// `alpha` has neither join addresses nor a snapshot, so only the script can bring it back.
 #[test]
 #[ignore = "root"]
-fn from_a_seed_with_a_dependent_unit() {
+fn migration_of_a_seed_with_a_dependent_unit() {
     // Serf stops retrying once it has joined itself, so `gamma` must not be its own seed: `alpha` may start later.
     let hosts = serf_hosts(
         r#"echo '{"retry_join": ["10.0.0.1"], "retry_interval": "1s"}' >/etc/serf/join.json
@@ -116,38 +122,39 @@ fn from_a_seed_with_a_dependent_unit() {
         echo "{\"encrypt_key\": \"$KEY\", \"tags\": {\"role\": \"lb\"}}" >/etc/serf/serf.json
         systemctl enable --now serf"#,
     );
-    case(&hosts, "a_seed_keeps_its_cluster_and_its_dependent_units");
+
+    run_shell_test(&hosts, "a_seed_keeps_its_cluster_and_its_dependent_units");
     reboot(&hosts, ALPHA, "fyrd", 2);
-    on(
+    run_script(
         &hosts,
         &[ALPHA],
         "systemctl is-active app; ! systemctl is-active serf",
     );
 
     let own = r#"echo '{"tags": {"role": "web"}, "retry_join": ["10.0.0.1"]}' >/etc/fyrd/host.json"#;
-    on(&hosts, &[BETA], own);
+    run_script(&hosts, &[BETA], own);
     let add = recipe("production.md", "Add a host", "for host");
-    on(&hosts, &[ALPHA], &add.replace(" 10.0.0.3", ""));
-    until(
+    run_script(&hosts, &[ALPHA], &add.replace(" 10.0.0.3", ""));
+    retry_script(
         &hosts,
         GAMMA,
         "serf members -tag role=web | grep beta; serf members -tag role=lb | grep alpha",
     );
 
-    case(&hosts, "a_rollback_waits_for_the_dependent_units");
-    is_serf_again(&hosts);
+    run_shell_test(&hosts, "a_rollback_waits_for_the_dependent_units");
+    assert_runs_serf(&hosts);
 }
 
 #[test]
 #[ignore = "root"]
 fn the_script_succeeds_only_when_the_host_is_back() {
     let hosts = serf_hosts("systemctl enable --now serf");
-    case(&hosts, "failures_and_rollbacks");
+    run_shell_test(&hosts, "failures_and_rollbacks");
 }
 
 /// Runs a function of `migrate_serf.sh` on `alpha`.
-fn case(hosts: &Hosts, name: &str) {
-    on(
+fn run_shell_test(hosts: &Hosts, name: &str) {
+    run_script(
         hosts,
         &[ALPHA],
         &format!("{}\n{name}", read("../tests/agent/manual/migrate_serf.sh")),
@@ -164,38 +171,39 @@ fn a_host_with_a_configured_key_is_restored() {
         echo "{\"node_name\": \"$(hostname)\", \"encrypt_key\": \"$KEY\"}" >/etc/fyrd/zz-flags.json
         systemctl enable --now fyrd"#,
     );
-    on(
+    run_script(
         &hosts,
         &[ALPHA],
         &recipe("keys.md", "Rotate the key", "keys rotate"),
     );
     restore_gamma(&hosts);
-    until(&hosts, GAMMA, "fyrd keys list | grep -F '[2/2]'");
+    retry_script(&hosts, GAMMA, "fyrd keys list | grep -F '[2/2]'");
 }
 
 /// Starts hosts, and runs this script on `alpha` and `gamma`, which must then form a cluster.
 fn serf_hosts(script: &str) -> Hosts {
     let hosts = start();
-    on(&hosts, &[ALPHA, GAMMA], &install_script());
+    run_script(&hosts, &[ALPHA, GAMMA], &install_script());
     let seeds = r#"{"retry_join": ["10.0.0.1", "10.0.0.3"], "retry_interval": "1s"}"#;
     let common = format!("KEY={KEY_32}; mkdir -p /var/lib/serf; echo '{seeds}' >/etc/serf/join.json");
-    on(&hosts, &[ALPHA, GAMMA], &format!("{common}\n{script}"));
-    until(&hosts, ALPHA, "serf members -status=alive | grep gamma");
+    run_script(&hosts, &[ALPHA, GAMMA], &format!("{common}\n{script}"));
+    retry_script(&hosts, ALPHA, "serf members -status=alive | grep gamma");
     hosts
 }
 
 fn migrate(hosts: &Hosts, unit: &str) {
     let switch = recipe("moving-from-serf.md", "Option 2", "migrate-serf switch-service");
     for host in [ALPHA, GAMMA] {
-        on(
+        run_script(
             hosts,
             &[host],
             &switch.replace("service serf", &format!("service {unit}")),
         );
-        until(hosts, host, "fyrd keys list | grep -F '[2/2]'");
+        retry_script(hosts, host, "fyrd keys list | grep -F '[2/2]'");
     }
+
     reboot(hosts, ALPHA, "fyrd", 2);
-    on(
+    run_script(
         hosts,
         &[ALPHA],
         &format!("systemctl is-active fyrd; ! systemctl is-active {unit}"),
@@ -207,69 +215,70 @@ fn install_script() -> String {
     block.lines().next().expect("a command").to_owned()
 }
 
-/// Reboots a host, whose agent must then have this runtime, and reach this many members.
+/// Reboots a host, and waits until its agent reports `runtime` as its version and reaches `members` members.
 fn reboot(hosts: &Hosts, host: usize, runtime: &str, members: usize) {
     hosts.reboot(host);
     let check =
         format!("fyrd info | grep 'version = {runtime}'; fyrd keys -list | grep -F '[{members}/{members}]'");
-    until(hosts, host, &check);
+    retry_script(hosts, host, &check);
 }
 
 /// Adds `beta`, rotates the key, restores `gamma` from its backup, and rotates again.
-fn follow_the_recipes(hosts: &Hosts) {
+fn run_manual_procedures(hosts: &Hosts) {
     let add = recipe("production.md", "Add a host", "for host");
-    on(hosts, &[ALPHA], &add.replace(" 10.0.0.3", ""));
+    run_script(hosts, &[ALPHA], &add.replace(" 10.0.0.3", ""));
     let rotate = || {
         // `beta` can learn of the restored `gamma` later than `alpha` does, and would then list only two
         // members.
         for host in [ALPHA, BETA] {
-            until(hosts, host, "fyrd keys list | grep -F '[3/3]'");
+            retry_script(hosts, host, "fyrd keys list | grep -F '[3/3]'");
         }
-        on(
+        run_script(
             hosts,
             &[ALPHA],
             &recipe("keys.md", "Rotate the key", "keys rotate"),
         );
         let old_key_is_gone = format!("fyrd keys -list >keys; grep -F '[3/3]' keys; ! grep -F {KEY_32} keys");
-        on(hosts, &[BETA], &old_key_is_gone);
+        run_script(hosts, &[BETA], &old_key_is_gone);
     };
+
     rotate();
-    on(hosts, &[ALPHA, BETA, GAMMA], "fyrd keys hosts | grep 'this host'");
+    run_script(hosts, &[ALPHA, BETA, GAMMA], "fyrd keys hosts | grep 'this host'");
     restore_gamma(hosts);
     rotate();
 }
 
 fn restore_gamma(hosts: &Hosts) {
     let section = "Back up and restore";
-    on(
+    run_script(
         hosts,
         &[GAMMA],
         &recipe("production.md", section, "-cf fyrd-config.tar"),
     );
     let lose = "systemctl stop fyrd; dpkg --purge fyrd; rm -rf /etc/systemd/system/fyrd.service.d";
-    on(hosts, &[GAMMA], lose);
-    on(hosts, &[GAMMA], &recipe("production.md", section, "hostnamectl"));
-    until(hosts, GAMMA, "fyrd members -status=alive | grep alpha");
+    run_script(hosts, &[GAMMA], lose);
+    run_script(hosts, &[GAMMA], &recipe("production.md", section, "hostnamectl"));
+    retry_script(hosts, GAMMA, "fyrd members -status=alive | grep alpha");
 }
 
 fn roll_back(hosts: &Hosts, unit: &str) {
     let restore = recipe("moving-from-serf.md", "Option 2", "migrate-serf restore-service");
-    on(
+    run_script(
         hosts,
         &[ALPHA],
         &restore.replace("service serf", &format!("service {unit}")),
     );
-    is_serf_again(hosts);
+    assert_runs_serf(hosts);
 }
 
-fn is_serf_again(hosts: &Hosts) {
-    until(
+fn assert_runs_serf(hosts: &Hosts) {
+    retry_script(
         hosts,
         ALPHA,
         "serf info | grep 'version = go'; serf keys -list | grep -F '[3/3]'",
     );
     hosts.reboot(ALPHA);
-    until(
+    retry_script(
         hosts,
         ALPHA,
         "serf info | grep 'version = go'; systemctl show fyrd | grep -x ActiveState=inactive",
@@ -282,16 +291,16 @@ fn recipe(page: &str, heading: &str, text: &str) -> String {
     let section = section(&page, heading);
     let mut blocks = section
         .match_indices("```sh")
-        .map(|(start, _)| block(&section[start..]));
+        .map(|(start, _)| next_code_block(&section[start..]));
     blocks.find(|block| block.contains(text)).expect(text)
 }
 
-fn on(hosts: &Hosts, on: &[usize], script: &str) {
-    take(hosts, &step(on, script, false), Output::Pipe);
+fn run_script(hosts: &Hosts, on: &[usize], script: &str) {
+    run_step(hosts, &step(on, script, false), Output::Pipe);
 }
 
-fn until(hosts: &Hosts, host: usize, script: &str) {
-    take(hosts, &step(&[host], script, true), Output::Pipe);
+fn retry_script(hosts: &Hosts, host: usize, script: &str) {
+    run_step(hosts, &step(&[host], script, true), Output::Pipe);
 }
 
 fn step(hosts: &[usize], script: &str, again: bool) -> Step {

@@ -1,20 +1,27 @@
 //! An isolated agent reports it at once, and stays in service while it hears other members.
 
-use crate::support::{Agent, KEY_32, Kind, Plan, TIMEOUT, all_alive, all_see, eventually, http};
+use crate::support::{
+    Agent, AgentBuilder, KEY_32, Kind, TIMEOUT, eventually, http, wait_all_alive, wait_for_statuses,
+};
 
-fn plan(name: &str) -> Plan {
-    Plan::new(Kind::Fyrd, name)
+fn builder(name: &str) -> AgentBuilder {
+    AgentBuilder::new(Kind::Fyrd, name)
         .key(Some(KEY_32))
         .args(["-profile=wan", "-snapshot=snapshot"])
 }
 
 #[test]
 fn the_survivors_of_half_a_cluster_stay_ready() {
-    let first = plan("n0").arg(http::FLAG).start();
-    let others =
-        Vec::from_iter((1..6).map(|number| plan(&format!("n{number}")).arg(http::FLAG).join(&first).start()));
+    let first = builder("n0").arg(http::FLAG).start();
+    let others = Vec::from_iter((1..6).map(|number| {
+        builder(&format!("n{number}"))
+            .arg(http::FLAG)
+            .join(&first)
+            .start()
+    }));
     let all = Vec::from_iter([&first].into_iter().chain(&others));
-    all_alive(&all);
+    wait_all_alive(&all);
+
     let (survivors, lost) = all.split_at(3);
     lost.iter().for_each(|agent| agent.signal("STOP"));
     eventually("the survivors agree on the failures", 3 * TIMEOUT, || {
@@ -35,19 +42,20 @@ fn the_survivors_of_half_a_cluster_stay_ready() {
 
 #[test]
 fn a_renamed_seed_is_joined_again() {
-    let mut seed = plan("seed").start();
-    let member = plan("member")
+    let mut seed = builder("seed").start();
+    let member = builder("member")
         .arg(format!("-retry-join={}", seed.address()))
         .start();
-    all_alive(&[&seed, &member]);
+    wait_all_alive(&[&seed, &member]);
     // The member ties the address to the name when it looks up its seeds again, after at most 15 s.
     let joined = std::time::Instant::now();
     crate::support::until("the member has looked again", || joined.elapsed().as_secs() > 16);
+
     seed.signal("INT");
-    seed.ended();
+    seed.wait_for_exit();
     seed.rename("Seed");
     seed.restart();
-    all_see(
+    wait_for_statuses(
         &[&member],
         &[("Seed", "alive"), ("member", "alive"), ("seed", "left")],
     );
@@ -57,16 +65,21 @@ fn a_renamed_seed_is_joined_again() {
 #[test]
 fn isolation_and_its_end_are_reported_by_event_info_and_log() {
     let handler = "-event-handler=isolated,isolation-over=echo $SERF_EVENT >>events";
-    let lonely = Plan::new(Kind::Fyrd, "lonely")
+    let lonely = AgentBuilder::new(Kind::Fyrd, "lonely")
         .arg(handler)
         .arg("-event-handler=echo $SERF_EVENT >>all")
         .start();
     let peers: Vec<Agent> = (0..4)
-        .map(|i| Plan::new(Kind::Fyrd, &format!("p{i}")).join(&lonely).start())
+        .map(|i| {
+            AgentBuilder::new(Kind::Fyrd, &format!("p{i}"))
+                .join(&lonely)
+                .start()
+        })
         .collect();
     let all: Vec<&Agent> = peers.iter().chain([&lonely]).collect();
-    all_alive(&all);
+    wait_all_alive(&all);
     assert!(!lonely.info().contains_key("isolation"));
+
     for peer in &peers {
         peer.signal("STOP");
     }
@@ -82,13 +95,14 @@ fn isolation_and_its_end_are_reported_by_event_info_and_log() {
     };
     wait_for(&["isolated"]);
     assert!(lonely.info().contains_key("isolation"), "{:?}", lonely.info());
-    lonely.says("this host may be isolated");
+    lonely.wait_for_log("this host may be isolated");
+
     for peer in &peers {
         peer.signal("CONT");
     }
     wait_for(&["isolated", "isolation-over"]);
     assert!(!lonely.info().contains_key("isolation"));
-    all_alive(&all);
+    wait_all_alive(&all);
     let unknown_to_serf = |line: &String| line.starts_with("isolat");
     assert!(!lonely.lines("all").iter().any(unknown_to_serf));
 }

@@ -1,10 +1,12 @@
-//! What a host does while it has met no member (docs/internals/membership.md#trust-in-the-member-list).
+//! The behaviour of a host that has not reached any member yet (docs/internals/membership.md#trust-in-the-member-list).
 
 use std::net::UdpSocket;
 
 use crate::support::http::{FLAG, get};
 use crate::support::port::Port;
-use crate::support::{Agent, KEY_16, KEY_32, Kind, Plan, TIMEOUT, all_alive, side_by_side, until};
+use crate::support::{
+    Agent, AgentBuilder, KEY_16, KEY_32, Kind, TIMEOUT, run_in_parallel, until, wait_all_alive,
+};
 
 const DEAD_SEED: &str = "-retry-join=127.0.0.1:1";
 const OWN_SEED: &str = "-join=127.0.0.1:{port}";
@@ -16,27 +18,28 @@ const FLAGS: [&str; 4] = [
     FLAG,
 ];
 
-fn plan(name: &str) -> Plan {
+fn builder(name: &str) -> AgentBuilder {
     let settings = format!(
         r#"{{"encrypt_key": "{KEY_32}", "event_handlers": [
             {{"on": "user:job", "once": "majority", "command": "echo once >>runs"}}, "user:job=echo all >>runs"]}}"#
     );
-    Plan::new(Kind::Fyrd, name)
+    AgentBuilder::new(Kind::Fyrd, name)
         .args(FLAGS)
         .with_file("agent.json", &settings)
         .with_file("names.tmpl", "{% for m in alive %}{{ m.name }}{% endfor %}")
 }
 
-/// Starts an agent with these flags. With a signal, that has ended an earlier run in a cluster that is now down.
-fn alone(signal: Option<&str>, flags: &[&str]) -> Agent {
+/// Starts a lone agent with these flags. With `signal`, it first runs in a cluster and is stopped by that signal, and
+/// its peer is killed.
+fn start_alone(signal: Option<&str>, flags: &[&str]) -> Agent {
     let Some(signal) = signal else {
-        return plan("a").args(flags.iter().copied()).start();
+        return builder("a").args(flags.iter().copied()).start();
     };
-    let mut a = plan("a").start();
-    let mut b = plan("b").join(&a).start();
-    all_alive(&[&a, &b]);
+    let mut a = builder("a").start();
+    let mut b = builder("b").join(&a).start();
+    wait_all_alive(&[&a, &b]);
     a.signal(signal);
-    a.ended();
+    a.wait_for_exit();
     b.kill();
     a.set_args(FLAGS.iter().chain(flags).map(|flag| (*flag).to_owned()).collect());
     a.restart();
@@ -54,7 +57,7 @@ fn resolves_itself(dns: &Port) -> bool {
 }
 
 #[test]
-fn readiness_dns_and_templates_wait_only_for_seeds_and_after_a_stop_without_a_leave() {
+fn a_lone_host_serves_unless_it_awaits_seeds_or_stopped_without_leaving() {
     let table = [
         (None, "-rejoin", true),
         (None, DEAD_SEED, false),
@@ -63,10 +66,11 @@ fn readiness_dns_and_templates_wait_only_for_seeds_and_after_a_stop_without_a_le
         (Some("INT"), "-rejoin", true),
         (Some("INT"), "-rejoin=false", true),
     ];
-    side_by_side(&table, |&(signal, flag, serves)| {
+    run_in_parallel(&table, |&(signal, flag, serves)| {
         let dns = Port::reserve();
         let dns_flag = format!("-dns-addr=127.0.0.1:{}", dns.number());
-        let agent = alone(signal, &[flag, &dns_flag, "-template=names.tmpl:names"]);
+        let agent = start_alone(signal, &[flag, &dns_flag, "-template=names.tmpl:names"]);
+
         assert_eq!(get(&agent, "/readyz").status == 200, serves);
         assert_eq!(get(&agent, "/v1/self").json()["doubts"][0].is_null(), serves);
         assert_eq!(resolves_itself(&dns), serves);
@@ -78,7 +82,7 @@ fn readiness_dns_and_templates_wait_only_for_seeds_and_after_a_stop_without_a_le
 }
 
 #[test]
-fn a_host_that_misses_its_cluster_owns_nothing() {
+fn a_host_that_cannot_reach_its_cluster_owns_no_job() {
     let table = [
         (None, "-rejoin", true, true),
         (None, DEAD_SEED, false, false),
@@ -86,10 +90,11 @@ fn a_host_that_misses_its_cluster_owns_nothing() {
         (Some("TERM"), "-rejoin", false, false),
         (Some("INT"), "-rejoin", false, false),
     ];
-    side_by_side(&table, |&(signal, flag, has_owner, runs_once)| {
-        let agent = alone(signal, &[flag]);
+    run_in_parallel(&table, |&(signal, flag, has_owner, runs_once)| {
+        let agent = start_alone(signal, &[flag]);
         assert_eq!(agent.cli(&["owner", "job"]).code == Some(0), has_owner);
         assert_eq!(get(&agent, "/v1/owner?key=job").status == 200, has_owner);
+
         agent.cli(&["event", "-coalesce=false", "job"]).success();
         let is_idle = |state: &String| state.contains("queued=0") && state.contains("running=0");
         until("the event is handled", || {
@@ -105,38 +110,41 @@ fn queued_handlers_wait_for_the_rejoin_after_a_leave() {
         "-event-handler=user:slow=touch busy; while [ -e busy ]; do sleep 0.05; done",
         "-event-handler=user:next=touch resumed",
     ];
-    let mut a = plan("a").arg("-rejoin").args(handlers).start();
-    let mut b = plan("b").join(&a).start();
-    all_alive(&[&a, &b]);
+    let mut a = builder("a").arg("-rejoin").args(handlers).start();
+    let mut b = builder("b").join(&a).start();
+    wait_all_alive(&[&a, &b]);
     for name in ["slow", "next"] {
         a.cli(&["event", "-coalesce=false", name]).success();
     }
-    a.says("user-event: next");
+    a.wait_for_log("user-event: next");
     until("the first handler runs", || a.file("busy").exists());
+
     a.signal("INT");
-    a.ended();
+    a.wait_for_exit();
     b.kill();
     std::fs::remove_file(a.file("busy")).unwrap();
-    let joins = a.times_said("Received event: member-join");
+
+    let joins = a.log_count("Received event: member-join");
     a.restart();
     // The agent's own join is coalesced, which takes longer than the start of a handler.
-    a.says_times("Received event: member-join", joins + 1);
+    a.wait_for_log_count("Received event: member-join", joins + 1);
     assert!(!a.file("resumed").exists());
+
     b.restart();
     until("the queued handler runs", || a.file("resumed").exists());
 }
 
 #[test]
-fn commands_warn_on_a_host_that_has_not_rejoined_until_it_joins() {
-    let agent = alone(Some("INT"), &[]);
+fn commands_warn_until_a_host_that_left_has_rejoined() {
+    let agent = start_alone(Some("INT"), &[]);
     let assert_warnings = |warns| {
-        for words in [
+        for args in [
             &["members"][..],
             &["event", "x"],
             &["keys", "install", KEY_16],
             &["keys", "-list"],
         ] {
-            let done = agent.cli(words);
+            let done = agent.cli(args);
             assert_eq!(
                 (done.code, done.stderr.contains("-rejoin")),
                 (Some(0), warns),
@@ -144,35 +152,38 @@ fn commands_warn_on_a_host_that_has_not_rejoined_until_it_joins() {
             );
         }
     };
+
     assert_warnings(true);
-    let other = plan("c").join(&agent).start();
-    all_alive(&[&agent, &other]);
+    let other = builder("c").join(&agent).start();
+    wait_all_alive(&[&agent, &other]);
     assert_warnings(false);
 }
 
 #[test]
 fn a_member_that_was_pruned_while_this_host_was_down_has_left() {
-    side_by_side(&["INT", "KILL"], |signal| {
-        let a = plan("a").start();
-        let mut g = plan("g").join(&a).start();
+    run_in_parallel(&["INT", "KILL"], |signal| {
+        let a = builder("a").start();
+        let mut g = builder("g").join(&a).start();
         let handler = "-event-handler=member-leave,member-failed=echo $SERF_EVENT $(cut -f1) >>gone";
-        let mut c = plan("c").args([handler, "-rejoin"]).join(&a).start();
-        all_alive(&[&a, &g, &c]);
+        let mut c = builder("c").args([handler, "-rejoin"]).join(&a).start();
+        wait_all_alive(&[&a, &g, &c]);
+
         c.signal("TERM");
-        c.ended();
+        c.wait_for_exit();
         g.signal(signal);
-        g.ended();
+        g.wait_for_exit();
         until("g is gone", || {
             ["left", "failed"].contains(&&*a.statuses().unwrap()["g"])
         });
         a.cli(&["force-leave", "-prune", "g"]).success();
         // Another member uses up the broadcasts, so that only the tombstone is left.
-        let b = plan("b").join(&a).start();
+        let b = builder("b").join(&a).start();
         until("the broadcasts are over", || {
             [&a, &b]
                 .iter()
                 .all(|agent| agent.info()["serf"]["intent_queue"] == "0")
         });
+
         c.restart();
         until("a handler runs", || !c.lines("gone").is_empty());
         assert_eq!(c.lines("gone"), ["member-leave g"]);

@@ -1,20 +1,22 @@
-//! Clusters of both kinds, in every profile that crosses hosts and with every kind of key Serf has.
+//! Clusters of Fyrd and Serf, with the `lan` and `wan` profiles and each of Serf's key lengths.
 
-use crate::support::{self, Agent, Kind, Member, Plan, all_alive, all_see, eventually, side_by_side};
+use crate::support::{
+    self, Agent, AgentBuilder, Kind, Member, eventually, run_in_parallel, wait_all_alive, wait_for_statuses,
+};
 
 /// A combination of settings.
 #[derive(Clone, Copy, Debug)]
 struct Case {
     profile: &'static str,
     key: Option<&'static str>,
-    /// The kind of the agent that starts alone.
+    /// The kind of the agent that starts first.
     first: Kind,
 }
 
 #[test]
 #[ignore = "tools"]
 fn five_agents_of_both_kinds_agree_on_everything() {
-    // Each profile is there with both beginnings, and each kind of key once.
+    // Each profile is tested with both kinds as the first agent, and each key length once.
     let case = |profile, key, first| Case { profile, key, first };
     let cases = [
         case("lan", None, Kind::Serf),
@@ -22,15 +24,15 @@ fn five_agents_of_both_kinds_agree_on_everything() {
         case("wan", Some(support::KEY_24), Kind::Serf),
         case("lan", Some(support::KEY_32), Kind::Fyrd),
     ];
-    side_by_side(&cases, agree);
+    run_in_parallel(&cases, check_agreement);
 }
 
 /// Starts three Fyrd and two Serf agents, joined alternately through a seed of each kind, and compares their
 /// member lists.
-fn agree(case: &Case) {
+fn check_agreement(case: &Case) {
     let agents = start(case);
     let all: Vec<&Agent> = agents.iter().collect();
-    all_alive(&all);
+    wait_all_alive(&all);
 
     let reference = eventually("the first agent knows all tags", support::TIMEOUT, || {
         let members = agents[0].members()?;
@@ -52,6 +54,7 @@ fn agree(case: &Case) {
                 }
             });
         }
+
         let member = reference
             .iter()
             .find(|member| member.name == agent.name())
@@ -72,17 +75,17 @@ fn start(case: &Case) -> Vec<Agent> {
         Kind::Serf => (Kind::Serf, Kind::Fyrd),
         Kind::Fyrd | Kind::Windows => (Kind::Fyrd, Kind::Serf),
     };
-    let plan = |kind, name: &str| {
-        Plan::new(kind, name)
+    let builder = |kind, name: &str| {
+        AgentBuilder::new(kind, name)
             .arg(format!("-profile={}", case.profile))
             .key(case.key)
             .args(tags(name))
     };
-    let one = plan(first, "one").start();
-    let two = plan(second, "two").join(&one).start();
-    let three = plan(Kind::Fyrd, "three").join(&two).start();
-    let four = plan(Kind::Serf, "four").join(&one).start();
-    let five = plan(Kind::Fyrd, "five").join(&two).start();
+    let one = builder(first, "one").start();
+    let two = builder(second, "two").join(&one).start();
+    let three = builder(Kind::Fyrd, "three").join(&two).start();
+    let four = builder(Kind::Serf, "four").join(&one).start();
+    let five = builder(Kind::Fyrd, "five").join(&two).start();
     vec![one, two, three, four, five]
 }
 
@@ -108,19 +111,30 @@ fn has_its_tags(member: &Member) -> bool {
     member.tags == tag_pairs(&member.name).into_iter().collect()
 }
 
-/// Serf 0.9.4 does not limit the length of names. Names that fit into a datagram work normally. A longer one,
-/// which Fyrd cannot hold, must keep neither Fyrd nor other members out, whether Fyrd hears of it or from it.
+/// Serf 0.9.4 does not limit the length of names. Names that fit into a datagram work normally. Fyrd ignores a member
+/// with a longer one, but must still join, even through that member.
 #[test]
 #[ignore = "tools"]
-fn a_member_with_an_overlong_name_keeps_no_other_out() {
+fn an_overlong_member_name_does_not_prevent_joins() {
     const HANDLER: &str = "-event-handler=query:ask=printf heard";
-    let (long, listed, asking) = ("n".repeat(1500), "l".repeat(1300), "a".repeat(600));
-    let plain = Plan::new(Kind::Serf, "plain").start();
-    let asker = Plan::new(Kind::Serf, &asking).arg(HANDLER).join(&plain).start();
-    let _listed = Plan::new(Kind::Serf, &listed).join(&plain).start();
-    let odd = Plan::new(Kind::Serf, &long).join(&plain).start();
-    let far = Plan::new(Kind::Fyrd, "far").arg(HANDLER).join(&plain).start();
-    let near = Plan::new(Kind::Fyrd, "near").arg(HANDLER).join(&odd).start();
+    let long = "n".repeat(1500);
+    let listed = "l".repeat(1300);
+    let asking = "a".repeat(600);
+    let plain = AgentBuilder::new(Kind::Serf, "plain").start();
+    let asker = AgentBuilder::new(Kind::Serf, &asking)
+        .arg(HANDLER)
+        .join(&plain)
+        .start();
+    let _listed = AgentBuilder::new(Kind::Serf, &listed).join(&plain).start();
+    let overlong = AgentBuilder::new(Kind::Serf, &long).join(&plain).start();
+    let far = AgentBuilder::new(Kind::Fyrd, "far")
+        .arg(HANDLER)
+        .join(&plain)
+        .start();
+    let near = AgentBuilder::new(Kind::Fyrd, "near")
+        .arg(HANDLER)
+        .join(&overlong)
+        .start();
 
     let held = [
         ("plain", "alive"),
@@ -129,12 +143,12 @@ fn a_member_with_an_overlong_name_keeps_no_other_out() {
         ("far", "alive"),
         ("near", "alive"),
     ];
-    all_see(&[&far, &near], &held);
+    wait_for_statuses(&[&far, &near], &held);
     let everybody = [&held[..], &[(long.as_str(), "alive")]].concat();
-    all_see(&[&plain, &odd], &everybody);
+    wait_for_statuses(&[&plain, &overlong], &everybody);
     for agent in [&far, &near] {
-        let complaint = format!("Ignoring member '{}'", &long[..1400]);
-        assert!(agent.log().contains(&complaint), "{}", agent.log());
+        let message = format!("Ignoring member '{}'", &long[..1400]);
+        assert!(agent.log().contains(&message), "{}", agent.log());
     }
 
     // A query of a member with a long name is answered, because a key rotation may start there. (Serf refuses
@@ -156,16 +170,17 @@ fn a_member_with_an_overlong_name_keeps_no_other_out() {
 #[test]
 #[ignore = "tools"]
 fn serf_accepts_acks_that_carry_a_digest() {
-    let plan = |kind, name: &str| {
-        Plan::new(kind, name)
+    let builder = |kind, name: &str| {
+        AgentBuilder::new(kind, name)
             .arg("-profile=local")
             .key(Some(support::KEY_32))
     };
-    let serf = plan(Kind::Serf, "serf").arg("-log-level=trace").start();
-    let fyrd = plan(Kind::Fyrd, "fyrd").join(&serf).start();
-    all_alive(&[&serf, &fyrd]);
+    let serf = builder(Kind::Serf, "serf").arg("-log-level=trace").start();
+    let fyrd = builder(Kind::Fyrd, "fyrd").join(&serf).start();
+    wait_all_alive(&[&serf, &fyrd]);
+
     eventually("Serf knows how far Fyrd is", support::TIMEOUT, || {
-        let rtt = serf.cli_of(Kind::Serf, &["rtt", "fyrd"]);
+        let rtt = serf.cli_as(Kind::Serf, &["rtt", "fyrd"]);
         if rtt.stdout.contains("Estimated fyrd <-> serf rtt")
             || rtt.stdout.contains("Estimated serf <-> fyrd rtt")
         {
@@ -174,9 +189,10 @@ fn serf_accepts_acks_that_carry_a_digest() {
             Err(format!("{rtt:?}"))
         }
     });
-    // The log of both is quiet, that of Serf at its lowest level.
-    for complaint in ["[ERR]", "[WARN]", "decode"] {
-        assert!(!serf.log().contains(complaint), "{}", serf.log());
-        assert!(!fyrd.log().contains(complaint), "{}", fyrd.log());
+
+    // Neither agent logs a problem, even with Serf at the trace level.
+    for message in ["[ERR]", "[WARN]", "decode"] {
+        assert!(!serf.log().contains(message), "{}", serf.log());
+        assert!(!fyrd.log().contains(message), "{}", fyrd.log());
     }
 }

@@ -1,25 +1,23 @@
-//! The log of two hosts says what has happened between them, and raises no false alarm.
+//! The logs of a two-host cluster describe what happened, without false alarms.
 
 use std::net::TcpListener;
 
-use crate::support::network::Routed;
-use crate::support::{Agent, Kind, Plan, all_alive};
+use crate::support::network::RoutedNetwork;
+use crate::support::{Agent, AgentBuilder, Kind, wait_all_alive};
 
-/// A host probes several times while it announces its leave, and gives up on a stream quickly.
+/// Fast enough for several probes during a leave, and with a short stream timeout.
 const PROFILE: &str = "base = \"local\"\nprobe_interval = \"200ms\"\nprobe_timeout = \"100ms\"\n";
 
-fn plan(name: &str) -> Plan {
-    Plan::new(Kind::Fyrd, name).with_file("pair.toml", PROFILE).args([
-        "-profile=./pair.toml",
-        "-log-level=debug",
-        "-snapshot=snapshot",
-    ])
+fn builder(name: &str) -> AgentBuilder {
+    AgentBuilder::new(Kind::Fyrd, name)
+        .with_file("pair.toml", PROFILE)
+        .args(["-profile=./pair.toml", "-log-level=debug", "-snapshot=snapshot"])
 }
 
 fn pair() -> (Agent, Agent) {
-    let a = plan("a").start();
-    let b = plan("b").join(&a).start();
-    all_alive(&[&a, &b]);
+    let a = builder("a").start();
+    let b = builder("b").join(&a).start();
+    wait_all_alive(&[&a, &b]);
     (a, b)
 }
 
@@ -27,8 +25,8 @@ fn pair() -> (Agent, Agent) {
 fn a_host_that_leaves_is_not_reported_as_being_joined() {
     let (a, mut b) = pair();
     b.signal("INT");
-    b.ended();
-    a.says("EventMemberLeave: b");
+    b.wait_for_exit();
+    a.wait_for_log("EventMemberLeave: b");
     let log = a.log();
     let (_, after_leave) = log.split_once("EventMemberLeave: b").expect("the leave");
     for alarm in ["joining it", "Joined b", "-label"] {
@@ -40,29 +38,31 @@ fn a_host_that_leaves_is_not_reported_as_being_joined() {
 fn a_stream_that_times_out_is_not_blamed_on_the_label() {
     let (mut a, mut b) = pair();
     a.signal("TERM");
-    a.ended();
+    a.wait_for_exit();
     b.kill();
     let _silent = TcpListener::bind(b.address()).expect("the port of b");
     a.restart();
-    a.says("Failed to re-join b");
-    assert_eq!(a.times_said("-label"), 0, "{}", a.log());
-    a.says("timeout");
+    a.wait_for_log("Failed to re-join b");
+    assert_eq!(a.log_count("-label"), 0, "{}", a.log());
+    a.wait_for_log("timeout");
 }
 
 #[test]
 #[ignore = "root"]
-fn blocked_udp_is_a_warning_but_its_first_miss_is_not() {
-    let network = Routed::new(2).expect("two networks");
+fn blocked_udp_is_logged_at_debug_first_and_then_as_a_warning() {
+    let network = RoutedNetwork::new(2).expect("two networks");
     let on = |host, name| {
-        let plan = Plan::new(Kind::Fyrd, name).arg("-log-level=debug");
-        plan.host(&network.address(host))
+        let builder = AgentBuilder::new(Kind::Fyrd, name).arg("-log-level=debug");
+        builder
+            .host(&network.address(host))
             .launcher(&network.launcher(host))
     };
     let a = on(0, "a").start();
     let b = on(1, "b").join(&a).start();
-    all_alive(&[&a, &b]);
+    wait_all_alive(&[&a, &b]);
+
     network.block_udp(1, true);
-    a.says("[WARN] memberlist: Was able to connect to b over TCP");
+    a.wait_for_log("[WARN] memberlist: Was able to connect to b over TCP");
     let log = a.log();
     let first = log
         .lines()

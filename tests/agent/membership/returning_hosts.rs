@@ -1,51 +1,54 @@
-//! Hosts that were away, and come back to a cluster that has gone on.
+//! Hosts that return after missing changes in their cluster.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
-use crate::support::{Agent, Kind, Plan, TIMEOUT, all_alive, all_see, eventually, http};
+use crate::support::{
+    Agent, AgentBuilder, Kind, TIMEOUT, eventually, http, wait_all_alive, wait_for_statuses,
+};
 
-const OLD: &str = "HvY8ubRZMgafUOWvrOadwOckVa1wN3QWAo46FVKbVN8=";
-const NEW: &str = "cGlJ1sKQp0hCMbZrSLwKxvGhEO1tF7DEgmYzqPaVYi0=";
+const OLD_KEY: &str = "HvY8ubRZMgafUOWvrOadwOckVa1wN3QWAo46FVKbVN8=";
+const NEW_KEY: &str = "cGlJ1sKQp0hCMbZrSLwKxvGhEO1tF7DEgmYzqPaVYi0=";
 
-/// Agents with keyring files, each a seed of the others.
-fn cluster(folder: &tempfile::TempDir, names: &[&str]) -> Vec<Agent> {
+/// Agents with keyring files and snapshots. The first is the seed of the others.
+fn cluster(directory: &tempfile::TempDir, names: &[&str]) -> Vec<Agent> {
     let mut agents: Vec<Agent> = Vec::new();
     for name in names {
-        let file = keyring(folder, name);
-        std::fs::write(&file, format!("[\"{OLD}\"]")).expect("a keyring");
+        let file = keyring(directory, name);
+        std::fs::write(&file, format!("[\"{OLD_KEY}\"]")).expect("a keyring");
         std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o600)).expect("its mode");
-        let mut plan = Plan::new(Kind::Fyrd, name)
+        let mut builder = AgentBuilder::new(Kind::Fyrd, name)
             .arg(format!("-keyring-file={}", file.display()))
-            .arg(format!("-snapshot={}", folder.path().join(name).display()))
+            .arg(format!("-snapshot={}", directory.path().join(name).display()))
             .arg("-rejoin")
             .arg(http::FLAG);
         if let Some(seed) = agents.first() {
-            plan = plan.arg(format!("-retry-join={}", seed.address()));
+            builder = builder.arg(format!("-retry-join={}", seed.address()));
         }
-        agents.push(plan.start());
+        agents.push(builder.start());
     }
-    all_alive(&agents.iter().collect::<Vec<_>>());
+    wait_all_alive(&agents.iter().collect::<Vec<_>>());
     agents
 }
 
-fn keyring(folder: &tempfile::TempDir, name: &str) -> PathBuf {
-    folder.path().join(format!("{name}.json"))
+fn keyring(directory: &tempfile::TempDir, name: &str) -> PathBuf {
+    directory.path().join(format!("{name}.json"))
 }
 
-/// The rotation prints a warning and succeeds with the output that scripts know. The host that comes back
-/// logs why it is alone, and the advice of the rotation brings it back.
+/// The rotation warns on stderr, and succeeds with its usual output. The returning host logs why it is alone, and
+/// following the rotation's advice brings it back.
 #[test]
 fn a_host_that_missed_a_key_rotation_is_named_and_logs_why_it_is_alone() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let mut agents = cluster(&folder, &["h1", "h2", "h3"]);
+    let directory = tempfile::tempdir().expect("a folder");
+    let mut agents = cluster(&directory, &["h1", "h2", "h3"]);
     let mut h3 = agents.pop().expect("h3");
     h3.signal("INT");
-    h3.ended();
+    h3.wait_for_exit();
     let left = [("h1", "alive"), ("h2", "alive"), ("h3", "left")];
-    all_see(&agents.iter().collect::<Vec<_>>(), &left);
-    agents[0].cli(&["keys", "install", NEW]).success();
-    let rotated = agents[0].cli(&["keys", "rotate", NEW]);
+    wait_for_statuses(&agents.iter().collect::<Vec<_>>(), &left);
+
+    agents[0].cli(&["keys", "install", NEW_KEY]).success();
+    let rotated = agents[0].cli(&["keys", "rotate", NEW_KEY]);
     assert!(
         rotated
             .stderr
@@ -59,6 +62,7 @@ fn a_host_that_missed_a_key_rotation_is_named_and_logs_why_it_is_alone() {
         rest.contains("Successfully rotated! All 2 members") && !rest.contains("h3"),
         "{stdout}"
     );
+
     h3.restart();
     let reason = eventually("h3 says why it is alone", TIMEOUT, || {
         let answer = http::get(&h3, "/readyz");
@@ -71,28 +75,30 @@ fn a_host_that_missed_a_key_rotation_is_named_and_logs_why_it_is_alone() {
     assert_eq!(reason.status, 503);
     let names = ["h1 uses a different key", "h2 uses a different key"];
     assert!(names.iter().any(|name| reason.body.contains(name)), "{reason:?}");
-    h3.says("uses a different key");
-    assert_eq!(h3.times_said("not joining it"), 0);
+    h3.wait_for_log("uses a different key");
+    assert_eq!(h3.log_count("not joining it"), 0);
+
     h3.signal("INT");
-    h3.ended();
-    std::fs::copy(keyring(&folder, "h1"), keyring(&folder, "h3")).expect("a copy");
+    h3.wait_for_exit();
+    std::fs::copy(keyring(&directory, "h1"), keyring(&directory, "h3")).expect("a copy");
     h3.restart();
     agents.push(h3);
-    all_alive(&agents.iter().collect::<Vec<_>>());
+    wait_all_alive(&agents.iter().collect::<Vec<_>>());
 }
 
-/// Serf says that all went well, and so does this; beside that it names those who are cut off by it.
+/// Like Serf, the command reports success, but it also names the members that may be locked out.
 #[test]
-fn a_key_is_used_with_a_warning_about_missing_members() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let mut agents = cluster(&folder, &["h1", "h2", "h3"]);
+fn keys_use_warns_about_failed_members() {
+    let directory = tempfile::tempdir().expect("a folder");
+    let mut agents = cluster(&directory, &["h1", "h2", "h3"]);
     agents[2].kill();
-    all_see(
+    wait_for_statuses(
         &[&agents[0]],
         &[("h1", "alive"), ("h2", "alive"), ("h3", "failed")],
     );
-    agents[0].cli(&["keys", "-install", NEW]).success();
-    let used = agents[0].cli(&["keys", "-use", NEW]);
+    agents[0].cli(&["keys", "-install", NEW_KEY]).success();
+
+    let used = agents[0].cli(&["keys", "-use", NEW_KEY]);
     assert!(
         used.stderr.contains("These members did not answer: h3 (failed)."),
         "{used:?}"
@@ -104,13 +110,13 @@ fn a_key_is_used_with_a_warning_about_missing_members() {
 /// A member that was away while the others began to use a new key still encrypts with the old one.
 #[test]
 fn a_key_that_a_member_still_uses_is_not_removed() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let mut agents = cluster(&folder, &["h1", "h2", "h3"]);
-    agents[0].cli(&["keys", "-install", NEW]).success();
+    let directory = tempfile::tempdir().expect("a folder");
+    let mut agents = cluster(&directory, &["h1", "h2", "h3"]);
+    agents[0].cli(&["keys", "-install", NEW_KEY]).success();
     agents[2].kill();
     let failed = [("h1", "alive"), ("h2", "alive"), ("h3", "failed")];
-    all_see(&[&agents[0], &agents[1]], &failed);
-    agents[0].cli(&["keys", "-use", NEW]).success();
+    wait_for_statuses(&[&agents[0], &agents[1]], &failed);
+    agents[0].cli(&["keys", "-use", NEW_KEY]).success();
     eventually("the change is no longer passed on", TIMEOUT, || {
         let waiting = [0, 1].map(|index: usize| agents[index].info()["serf"]["query_queue"].clone());
         if waiting == ["0", "0"] {
@@ -119,10 +125,11 @@ fn a_key_that_a_member_still_uses_is_not_removed() {
             Err(format!("{waiting:?}"))
         }
     });
+
     agents[2].restart();
-    all_alive(&agents.iter().collect::<Vec<_>>());
-    for words in [["keys", "remove", OLD], ["keys", "-remove", OLD]] {
-        let refused = agents[0].cli(&words);
+    wait_all_alive(&agents.iter().collect::<Vec<_>>());
+    for args in [["keys", "remove", OLD_KEY], ["keys", "-remove", OLD_KEY]] {
+        let refused = agents[0].cli(&args);
         assert_eq!(refused.code, Some(1), "{refused:?}");
         assert!(
             refused
@@ -131,22 +138,24 @@ fn a_key_that_a_member_still_uses_is_not_removed() {
             "{refused:?}"
         );
     }
-    agents[0].cli(&["keys", "use", NEW]).success();
-    agents[0].cli(&["keys", "remove", OLD]).success();
+
+    agents[0].cli(&["keys", "use", NEW_KEY]).success();
+    agents[0].cli(&["keys", "remove", OLD_KEY]).success();
     let event = ["event", "-coalesce=false", "after"];
     agents[2].cli(&event).success();
-    agents[0].says("Received event: user-event: after");
+    agents[0].wait_for_log("Received event: user-event: after");
 }
 
-/// Until a lost member counts as failed, only some members make the change, which is an error as with Serf.
+/// Until an unresponsive member is declared failed, its missing confirmation is an error, as with Serf.
 #[test]
 fn a_change_that_only_some_members_make_is_an_error() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let agents = cluster(&folder, &["h1", "h2", "h3"]);
-    agents[0].cli(&["keys", "-install", NEW]).success();
+    let directory = tempfile::tempdir().expect("a folder");
+    let agents = cluster(&directory, &["h1", "h2", "h3"]);
+    agents[0].cli(&["keys", "-install", NEW_KEY]).success();
+
     agents[2].signal("STOP");
     // Without -force, the member could be declared failed while the command lists the keys.
-    let used = agents[0].cli(&["keys", "-force", "-use", NEW]);
+    let used = agents[0].cli(&["keys", "-force", "-use", NEW_KEY]);
     agents[2].signal("CONT");
     assert_eq!(used.code, Some(1), "{used:?}");
     assert!(
@@ -158,23 +167,24 @@ fn a_change_that_only_some_members_make_is_an_error() {
 
 #[test]
 fn an_agent_that_is_its_own_seed_logs_it_once_and_continues() {
-    let mut alone = Plan::new(Kind::Fyrd, "n1")
+    let mut alone = AgentBuilder::new(Kind::Fyrd, "n1")
         .arg("-retry-join=127.0.0.1:{port}")
         .arg("-retry-interval=1s")
         .arg("-retry-max=2")
         .start();
-    alone.says("The retry-join seeds resolve only to this node");
-    let friend = Plan::new(Kind::Fyrd, "n2").join(&alone).start();
-    all_alive(&[&alone, &friend]);
+    alone.wait_for_log("The retry-join seeds resolve only to this node");
+    let peer = AgentBuilder::new(Kind::Fyrd, "n2").join(&alone).start();
+    wait_all_alive(&[&alone, &peer]);
+
     std::thread::sleep(std::time::Duration::from_secs(4));
     alone.assert_running();
     assert_eq!(
-        alone.times_said("The retry-join seeds resolve only to this node"),
+        alone.log_count("The retry-join seeds resolve only to this node"),
         1
     );
     assert_eq!(
-        alone.times_said("Join failed") + alone.times_said("error joining"),
+        alone.log_count("Join failed") + alone.log_count("error joining"),
         0
     );
-    assert_eq!(alone.times_said("Joining cluster..."), 1);
+    assert_eq!(alone.log_count("Joining cluster..."), 1);
 }

@@ -1,23 +1,25 @@
-//! The life of members in a mixed, encrypted cluster: they fail, come back, leave, change and freeze, and
-//! both kinds report the same.
+//! Members of a mixed, encrypted cluster fail, return, leave, change tags and freeze. Fyrd and Serf report the same
+//! statuses.
 
 use std::time::{Duration, Instant};
 
-use crate::support::{self, Agent, Kind, Plan, TIMEOUT, all_alive, all_see, eventually, side_by_side};
+use crate::support::{
+    self, Agent, AgentBuilder, Kind, TIMEOUT, eventually, run_in_parallel, wait_all_alive, wait_for_statuses,
+};
 
-const BOTH: [Kind; 2] = [Kind::Fyrd, Kind::Serf];
+const BOTH_KINDS: [Kind; 2] = [Kind::Fyrd, Kind::Serf];
 
 #[test]
 #[ignore = "tools"]
 fn killed_members_are_failed_for_all_and_alive_again_after_a_restart() {
     let mut victims = [
-        member(Kind::Fyrd, "f-victim", None),
-        member(Kind::Serf, "s-victim", None),
+        start_member(Kind::Fyrd, "f-victim", None),
+        start_member(Kind::Serf, "s-victim", None),
     ];
-    let fyrd = member(Kind::Fyrd, "f", Some(&victims[0]));
-    let serf = member(Kind::Serf, "s", Some(&fyrd));
+    let fyrd = start_member(Kind::Fyrd, "f", Some(&victims[0]));
+    let serf = start_member(Kind::Serf, "s", Some(&fyrd));
     assert_eq!(victims[1].cli(&["join", &serf.address()]).code, Some(0));
-    all_alive(&[&fyrd, &serf, &victims[0], &victims[1]]);
+    wait_all_alive(&[&fyrd, &serf, &victims[0], &victims[1]]);
 
     victims.iter_mut().for_each(Agent::kill);
     let failed = [
@@ -26,9 +28,9 @@ fn killed_members_are_failed_for_all_and_alive_again_after_a_restart() {
         ("f-victim", "failed"),
         ("s-victim", "failed"),
     ];
-    all_see(&[&fyrd, &serf], &failed);
+    wait_for_statuses(&[&fyrd, &serf], &failed);
 
-    // The old record still has a higher incarnation, which each must overtake to be believed.
+    // Each must refute its old record, which has a higher incarnation.
     for victim in &mut victims {
         victim.restart();
         assert_eq!(
@@ -38,40 +40,41 @@ fn killed_members_are_failed_for_all_and_alive_again_after_a_restart() {
             victim.name()
         );
     }
-    all_alive(&[&fyrd, &serf, &victims[0], &victims[1]]);
+    wait_all_alive(&[&fyrd, &serf, &victims[0], &victims[1]]);
 }
 
 #[test]
 #[ignore = "tools"]
 fn force_leave_by_either_kind_works_on_either_kind() {
-    side_by_side(&BOTH, |&remover| {
+    run_in_parallel(&BOTH_KINDS, |&remover| {
         let other = if remover == Kind::Serf {
             Kind::Fyrd
         } else {
             Kind::Serf
         };
-        let remover = member(remover, "remover", None);
-        let witness = member(other, "witness", Some(&remover));
-        let mut victims = BOTH.map(|kind| member(kind, &format!("{kind:?}-victim"), Some(&witness)));
-        all_alive(&[&remover, &witness, &victims[0], &victims[1]]);
+        let remover = start_member(remover, "remover", None);
+        let witness = start_member(other, "witness", Some(&remover));
+        let mut victims =
+            BOTH_KINDS.map(|kind| start_member(kind, &format!("{kind:?}-victim"), Some(&witness)));
+        wait_all_alive(&[&remover, &witness, &victims[0], &victims[1]]);
 
         victims.iter_mut().for_each(Agent::kill);
         let (first, second) = (victims[0].name(), victims[1].name());
         let alive = [("remover", "alive"), ("witness", "alive")];
-        let and = |more: &[(&'static str, &'static str)]| [&alive[..], more].concat();
+        let alive_and = |more: &[(&'static str, &'static str)]| [&alive[..], more].concat();
         assert_eq!([first, second], ["Fyrd-victim", "Serf-victim"]);
-        all_see(
+        wait_for_statuses(
             &[&remover, &witness],
-            &and(&[("Fyrd-victim", "failed"), ("Serf-victim", "failed")]),
+            &alive_and(&[("Fyrd-victim", "failed"), ("Serf-victim", "failed")]),
         );
 
         for name in [first, second] {
             let done = remover.cli(&["force-leave", name]);
             assert_eq!((done.code, done.stdout.as_str()), (Some(0), ""), "{done:?}");
         }
-        all_see(
+        wait_for_statuses(
             &[&remover, &witness],
-            &and(&[("Fyrd-victim", "left"), ("Serf-victim", "left")]),
+            &alive_and(&[("Fyrd-victim", "left"), ("Serf-victim", "left")]),
         );
 
         let prune = || {
@@ -80,9 +83,8 @@ fn force_leave_by_either_kind_works_on_either_kind() {
             }
         };
         prune();
-        // Nothing but gossip carries a prune, and all four sends of a real Serf may go to the two dead: its
-        // draw of random members now and then overlooks the only one who lives. It is asked until that one
-        // has heard; Fyrd is asked once.
+        // Only gossip carries a prune, and Serf's random choice may send all four copies to the two dead members. So
+        // repeat the command on Serf until the witness has seen it. Fyrd needs it only once.
         if remover.kind() == Kind::Serf {
             eventually("the witness hears of the prune", TIMEOUT, || {
                 let seen = witness.statuses()?;
@@ -93,18 +95,18 @@ fn force_leave_by_either_kind_works_on_either_kind() {
                 Err(format!("{seen:?}"))
             });
         }
-        all_see(&[&remover, &witness], &alive);
+        wait_for_statuses(&[&remover, &witness], &alive);
     });
 }
 
 #[test]
 #[ignore = "tools"]
-fn a_graceful_leave_is_left_for_all() {
-    let fyrd = member(Kind::Fyrd, "f", None);
-    let serf = member(Kind::Serf, "s", Some(&fyrd));
-    let mut by_command = BOTH.map(|kind| member(kind, &format!("{kind:?}-command"), Some(&serf)));
-    let mut by_signal = BOTH.map(|kind| member(kind, &format!("{kind:?}-signal"), Some(&fyrd)));
-    all_alive(&[
+fn all_members_see_a_graceful_leave_as_left() {
+    let fyrd = start_member(Kind::Fyrd, "f", None);
+    let serf = start_member(Kind::Serf, "s", Some(&fyrd));
+    let mut by_command = BOTH_KINDS.map(|kind| start_member(kind, &format!("{kind:?}-command"), Some(&serf)));
+    let mut by_signal = BOTH_KINDS.map(|kind| start_member(kind, &format!("{kind:?}-signal"), Some(&fyrd)));
+    wait_all_alive(&[
         &fyrd,
         &serf,
         &by_command[0],
@@ -115,17 +117,18 @@ fn a_graceful_leave_is_left_for_all() {
 
     for agent in &mut by_command {
         assert_eq!(agent.cli(&["leave"]).success(), "Graceful leave complete\n");
-        assert_eq!(agent.ended(), Some(0), "{} after its leave", agent.name());
+        assert_eq!(agent.wait_for_exit(), Some(0), "{} after its leave", agent.name());
     }
     for agent in &mut by_signal {
         agent.signal("INT");
-        assert_eq!(agent.ended(), Some(0), "{} after SIGINT", agent.name());
+        assert_eq!(agent.wait_for_exit(), Some(0), "{} after SIGINT", agent.name());
         assert!(
             agent.log().contains("Gracefully shutting down agent"),
             "{}",
             agent.log()
         );
     }
+
     let left = [
         ("f", "alive"),
         ("s", "alive"),
@@ -134,21 +137,22 @@ fn a_graceful_leave_is_left_for_all() {
         ("Fyrd-signal", "left"),
         ("Serf-signal", "left"),
     ];
-    all_see(&[&fyrd, &serf], &left);
+    wait_for_statuses(&[&fyrd, &serf], &left);
 }
 
 #[test]
 #[ignore = "tools"]
 fn a_left_member_may_come_back() {
-    let fyrd = member(Kind::Fyrd, "f", None);
-    let serf = member(Kind::Serf, "s", Some(&fyrd));
-    let mut returning = BOTH.map(|kind| member(kind, &format!("{kind:?}-back"), Some(&serf)));
-    all_alive(&[&fyrd, &serf, &returning[0], &returning[1]]);
+    let fyrd = start_member(Kind::Fyrd, "f", None);
+    let serf = start_member(Kind::Serf, "s", Some(&fyrd));
+    let mut returning = BOTH_KINDS.map(|kind| start_member(kind, &format!("{kind:?}-back"), Some(&serf)));
+    wait_all_alive(&[&fyrd, &serf, &returning[0], &returning[1]]);
+
     for agent in &mut returning {
         agent.cli(&["leave"]).success();
-        agent.ended();
+        agent.wait_for_exit();
     }
-    all_see(
+    wait_for_statuses(
         &[&fyrd, &serf],
         &[
             ("f", "alive"),
@@ -157,21 +161,22 @@ fn a_left_member_may_come_back() {
             ("Serf-back", "left"),
         ],
     );
+
     for agent in &mut returning {
         agent.restart();
         assert_eq!(agent.cli(&["join", &fyrd.address()]).code, Some(0));
     }
-    all_alive(&[&fyrd, &serf, &returning[0], &returning[1]]);
+    wait_all_alive(&[&fyrd, &serf, &returning[0], &returning[1]]);
 }
 
 #[test]
 #[ignore = "tools"]
 fn a_change_of_tags_reaches_all() {
-    let fyrd = member(Kind::Fyrd, "f", None);
-    let serf = member(Kind::Serf, "s", Some(&fyrd));
-    let witnesses = BOTH.map(|kind| member(kind, &format!("{kind:?}-witness"), Some(&serf)));
+    let fyrd = start_member(Kind::Fyrd, "f", None);
+    let serf = start_member(Kind::Serf, "s", Some(&fyrd));
+    let witnesses = BOTH_KINDS.map(|kind| start_member(kind, &format!("{kind:?}-witness"), Some(&serf)));
     let all = [&fyrd, &serf, &witnesses[0], &witnesses[1]];
-    all_alive(&all);
+    wait_all_alive(&all);
 
     for (changed, value) in [(&fyrd, "new=value é <&>"), (&serf, "")] {
         let set = format!("fresh={value}");
@@ -197,13 +202,14 @@ fn a_change_of_tags_reaches_all() {
     }
 }
 
-/// Frozen for a moment: suspected, but able to refute, and never lost for good.
+/// A briefly frozen member is suspected, but refutes the suspicion.
 #[test]
 #[ignore = "tools"]
 fn a_frozen_member_refutes_the_suspicion() {
-    side_by_side(&BOTH, |&kind| {
-        let (fyrd, serf, sleeper) = with_sleeper(kind);
+    run_in_parallel(&BOTH_KINDS, |&kind| {
+        let (fyrd, serf, sleeper) = start_three_members(kind);
         let all = [&fyrd, &serf, &sleeper];
+
         sleeper.signal("STOP");
         eventually("the frozen member is suspected", TIMEOUT, || {
             let suspected = [&fyrd, &serf]
@@ -215,51 +221,52 @@ fn a_frozen_member_refutes_the_suspicion() {
                 Err("nobody suspects it".to_owned())
             }
         });
+
         sleeper.signal("CONT");
-        // Longer than the longest suspicion of a cluster this small, so that an unrefuted one would end here.
-        stays_mostly_alive(&all, Duration::from_secs(26));
-        all_alive(&all);
+        // Longer than the maximum suspicion timeout at this cluster size, so that an unrefuted suspicion would expire.
+        assert_no_lasting_failure(&all, Duration::from_secs(26));
+        wait_all_alive(&all);
     });
 }
 
-/// Frozen until the others gave it up: failed, and alive again for all when it wakes.
+/// The member stays frozen until it is declared failed.
 #[test]
 #[ignore = "tools"]
 fn a_member_frozen_for_long_returns_when_it_wakes() {
-    side_by_side(&BOTH, |&kind| {
-        let (fyrd, serf, sleeper) = with_sleeper(kind);
+    run_in_parallel(&BOTH_KINDS, |&kind| {
+        let (fyrd, serf, sleeper) = start_three_members(kind);
         sleeper.signal("STOP");
-        all_see(
+        wait_for_statuses(
             &[&fyrd, &serf],
             &[("f", "alive"), ("s", "alive"), ("sleeper", "failed")],
         );
         sleeper.signal("CONT");
-        all_alive(&[&fyrd, &serf, &sleeper]);
+        wait_all_alive(&[&fyrd, &serf, &sleeper]);
     });
 }
 
-fn member(kind: Kind, name: &str, seed: Option<&Agent>) -> Agent {
-    let plan = Plan::new(kind, name)
+fn start_member(kind: Kind, name: &str, seed: Option<&Agent>) -> Agent {
+    let builder = AgentBuilder::new(kind, name)
         .key(Some(support::KEY_32))
         .arg("-tag=role=before")
         .arg("-tag=gone=soon");
     match seed {
-        Some(seed) => plan.join(seed).start(),
-        None => plan.start(),
+        Some(seed) => builder.join(seed).start(),
+        None => builder.start(),
     }
 }
 
-fn with_sleeper(kind: Kind) -> (Agent, Agent, Agent) {
-    let fyrd = member(Kind::Fyrd, "f", None);
-    let serf = member(Kind::Serf, "s", Some(&fyrd));
-    let sleeper = member(kind, "sleeper", Some(&serf));
-    all_alive(&[&fyrd, &serf, &sleeper]);
+fn start_three_members(kind: Kind) -> (Agent, Agent, Agent) {
+    let fyrd = start_member(Kind::Fyrd, "f", None);
+    let serf = start_member(Kind::Serf, "s", Some(&fyrd));
+    let sleeper = start_member(kind, "sleeper", Some(&serf));
+    wait_all_alive(&[&fyrd, &serf, &sleeper]);
     (fyrd, serf, sleeper)
 }
 
-/// Watches for this time, and fails if an agent misses a member for more than a moment.
-fn stays_mostly_alive(agents: &[&Agent], span: Duration) {
-    const A_MOMENT: Duration = Duration::from_secs(15);
+/// Watches for `span`, and panics if an agent lists a member as not alive for 15 s in a row.
+fn assert_no_lasting_failure(agents: &[&Agent], span: Duration) {
+    const MAX_DOWNTIME: Duration = Duration::from_secs(15);
     let start = Instant::now();
     let mut last_good = vec![start; agents.len()];
     while start.elapsed() < span {
@@ -272,7 +279,7 @@ fn stays_mostly_alive(agents: &[&Agent], span: Duration) {
                 *last_good = Instant::now();
             }
             assert!(
-                last_good.elapsed() < A_MOMENT,
+                last_good.elapsed() < MAX_DOWNTIME,
                 "{} sees for too long: {statuses:?}",
                 agent.name()
             );

@@ -8,16 +8,16 @@ use regex::Regex;
 
 use super::prometheus::Prometheus;
 use crate::support::disk::Disk;
-use crate::support::network::Switched;
-use crate::support::{Agent, KEY_16, KEY_32, Kind, Plan, all_alive, eventually};
+use crate::support::network::SwitchedNetwork;
+use crate::support::{Agent, AgentBuilder, KEY_16, KEY_32, Kind, eventually, wait_all_alive};
 
-/// Two evaluations of a rule, the wait for the cluster to notice, and a busy machine.
+/// Allows for two rule evaluations, failure detection, and a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 const TOKEN: &str = "s3cret";
 
 /// The files of a Prometheus that finds its targets through the agent at this address.
-fn files(seed: &str) -> [(&'static str, String); 3] {
+fn prometheus_files(seed: &str) -> [(&'static str, String); 3] {
     let read = |path: &str| {
         std::fs::read_to_string(std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(path)).expect("a file")
     };
@@ -30,8 +30,9 @@ fn files(seed: &str) -> [(&'static str, String); 3] {
         .replace("/etc/prometheus/", "")
         .replace("10.0.0.1", seed)
         .replace("      - url:", "      - refresh_interval: 1s\n        url:");
+
     let minutes = Regex::new(r"\b\d+m\b").expect("a pattern");
-    // A new agent counts as new for long enough to be seen.
+    // Keep this offset long enough for the test to see a new agent as new.
     let alerts = read("dist/prometheus/alerts.yml").replace("offset 15m", "offset 60s");
     [
         (
@@ -45,7 +46,7 @@ fn files(seed: &str) -> [(&'static str, String); 3] {
 
 /// The alerts that fire now, each with the agent that it names.
 fn firing(prometheus: &Prometheus) -> Result<Vec<(String, String)>, String> {
-    let alerts = prometheus.ask("ALERTS{alertstate=\"firing\"}")?;
+    let alerts = prometheus.query("ALERTS{alertstate=\"firing\"}")?;
     let text = |value: &serde_json::Value| value.as_str().unwrap_or_default().to_owned();
     Ok(alerts
         .iter()
@@ -53,11 +54,11 @@ fn firing(prometheus: &Prometheus) -> Result<Vec<(String, String)>, String> {
         .collect())
 }
 
-/// Drops what comes in at a host and fits one of these selectors of `ip rule`.
-fn drop_incoming(network: &Switched, host: usize, selectors: &[String]) {
-    // The table of the host's own addresses stands before all other rules.
+/// Drops the incoming packets of a host that match one of these `ip rule` selectors.
+fn drop_incoming(network: &SwitchedNetwork, host: usize, selectors: &[String]) {
+    // The `local` table normally precedes all other rules, so move it down.
     let mut script = "ip rule add pref 10 lookup local && ip rule del pref 0".to_owned();
-    // Without a number of its own, a rule is refused if another one contains it.
+    // Each rule needs its own priority, or it is refused as a duplicate of a broader one.
     for (number, selector) in (1..10).zip(selectors) {
         script += &format!(" && ip rule add pref {number} iif eth0 {selector} blackhole");
     }
@@ -73,22 +74,28 @@ fn drop_incoming(network: &Switched, host: usize, selectors: &[String]) {
 #[test]
 #[ignore = "namespaces"]
 fn each_alert_fires_for_its_cause() {
-    let network = Switched::new(9).expect("a network");
+    let network = SwitchedNetwork::new(9).expect("a network");
     let disk = Disk::new(16 << 20).expect("a disk");
     let token = tempfile::NamedTempFile::new().expect("a file");
     std::fs::write(token.path(), TOKEN).expect("the token");
-    let plan = |host: usize, name: &str| {
-        Plan::new(Kind::Fyrd, name)
+    let builder = |host: usize, name: &str| {
+        AgentBuilder::new(Kind::Fyrd, name)
             .host(&network.address(host))
             .launcher(&network.launcher(host))
             .arg(format!("-http-addr={}:7380", network.address(host)))
             .arg(format!("-http-token-file={}", token.path().display()))
     };
-    let seed = plan(1, "seed")
+
+    let seed = builder(1, "seed")
         .key(Some(KEY_32))
         .arg("-event-handler=member-join=false")
         .start();
-    let member = |host: usize, name: &str| plan(host, name).key(Some(KEY_32)).port_of(&seed).join(&seed);
+    let member = |host: usize, name: &str| {
+        builder(host, name)
+            .key(Some(KEY_32))
+            .same_port_as(&seed)
+            .join(&seed)
+    };
     let deaf = member(2, "deaf").start();
     let cut = member(3, "cut").start();
     let mut gone = member(4, "gone").arg("-tag=always=yes").start();
@@ -99,10 +106,10 @@ fn each_alert_fires_for_its_cause() {
         .arg(format!("-snapshot={}", disk.path().join("snapshot").display()))
         .start();
     let mute = member(8, "mute").start();
-    all_alive(&[&seed, &deaf, &cut, &gone, &dead, &full, &mute]);
+    wait_all_alive(&[&seed, &deaf, &cut, &gone, &dead, &full, &mute]);
 
     // The handler has failed for the last time by now.
-    let files = files(&network.address(1));
+    let files = prometheus_files(&network.address(1));
     let prometheus = Prometheus::start(
         &files.each_ref().map(|(name, text)| (*name, text.as_str())),
         &network.launcher(0),
@@ -116,9 +123,10 @@ fn each_alert_fires_for_its_cause() {
             if found { Ok(()) } else { Err(format!("{firing:?}")) }
         });
     };
+
     fires("FyrdHandlerFailing", "seed");
     eventually("all agents are scraped", TIMEOUT, || {
-        match prometheus.ask("up == 1")?.len() {
+        match prometheus.query("up == 1")?.len() {
             7 => Ok(()),
             count => Err(count.to_string()),
         }
@@ -130,20 +138,22 @@ fn each_alert_fires_for_its_cause() {
         .filter(|(name, _)| name != "FyrdHandlerFailing" && name != "FyrdUnhealthy");
     assert_eq!(others.count(), 0, "{early:?}");
 
-    let (port, cuts, mutes) = (seed.gossip_port(), network.address(3), network.address(8));
+    let port = seed.gossip_port();
+    let cut_address = network.address(3);
+    let mute_address = network.address(8);
     drop_incoming(&network, 3, &[format!("dport {port}"), format!("sport {port}")]);
     for host in [1, 2, 4, 5, 6, 8] {
         let mut selectors = vec![
-            format!("from {cuts} dport {port}"),
-            format!("from {cuts} sport {port}"),
-            format!("from {mutes} ipproto udp"),
+            format!("from {cut_address} dport {port}"),
+            format!("from {cut_address} sport {port}"),
+            format!("from {mute_address} ipproto udp"),
         ];
         if host == 2 {
             selectors.push("ipproto udp".to_owned());
         }
         drop_incoming(&network, host, &selectors);
     }
-    let _stranger: Agent = plan(7, "stranger")
+    let _stranger: Agent = builder(7, "stranger")
         .key(Some(KEY_16))
         .args([
             format!("-retry-join={}", seed.address()),
@@ -151,9 +161,10 @@ fn each_alert_fires_for_its_cause() {
         ])
         .start();
     gone.cli(&["leave"]).success();
-    gone.ended();
+    gone.wait_for_exit();
     dead.kill();
     disk.shell("dd if=/dev/zero of=filler bs=4k");
+
     fires("FyrdUdpClosed", "deaf");
     fires("FyrdUdpClosed", "mute");
     fires("FyrdIsolated", "cut");
@@ -162,7 +173,8 @@ fn each_alert_fires_for_its_cause() {
     fires("FyrdPacketsRejected", "");
     fires("FyrdMemberMissing", "gone");
     fires("FyrdMemberFailed", "");
-    // The remaining space takes some events.
+
+    // It takes a few events to use up the remaining space.
     eventually("the disk is full", TIMEOUT, || {
         seed.cli(&["event", "-coalesce=false", "fill", &"x".repeat(400)])
             .success();
@@ -172,7 +184,8 @@ fn each_alert_fires_for_its_cause() {
         }
     });
     fires("FyrdSnapshotDegraded", "full");
-    // The others miss the rotation. Those that do not answer make each step fail.
+
+    // Change the key only on the isolated host. Each step reports an error, because the others do not answer.
     for step in ["install", "use"] {
         cut.cli(&["keys", &format!("-{step}={KEY_16}")]);
     }

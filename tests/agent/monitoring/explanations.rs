@@ -2,34 +2,34 @@
 
 use crate::support::disk::Disk;
 use crate::support::tier::Tier;
-use crate::support::{KEY_32, Kind, Plan, all_alive, http, until};
+use crate::support::{AgentBuilder, KEY_32, Kind, http, until, wait_all_alive};
 
-const MANUAL: &str = "docs/operations.md#handler-permissions";
+const MANUAL_LINK: &str = "docs/operations.md#handler-permissions";
 
 #[test]
 #[ignore = "namespaces"]
 fn a_write_to_a_read_only_directory_points_to_the_manual() {
     let disk = Disk::new(1 << 20).expect("a small disk");
     disk.shell("mount -o remount,ro $PWD").success();
-    let plan = || Plan::new(Kind::Fyrd, "a").launcher(&disk.launcher());
+    let builder = || AgentBuilder::new(Kind::Fyrd, "a").launcher(&disk.launcher());
     let path = disk.path().join("log");
-    let ended = plan()
+    let exit = builder()
         .arg(format!("-log-file={}", path.display()))
         .try_start()
         .unwrap_err();
-    assert!(ended.output.contains(MANUAL), "{ended:?}");
+    assert!(exit.output.contains(MANUAL_LINK), "{exit:?}");
 
     let handler = format!(
         "-event-handler=user=[ $SERF_USER_EVENT = ok ] || echo >{}",
         path.display()
     );
-    let agent = plan().arg(handler).start();
+    let agent = builder().arg(handler).start();
     let list = |format: &str| agent.cli(&["handlers", "list", format]).success();
     assert!(!list("-format=text").contains("last failure"));
     for name in ["write", "ok"] {
         agent.cli(&["event", "-coalesce=false", name]).success();
     }
-    agent.says(MANUAL);
+    agent.wait_for_log(MANUAL_LINK);
     until("both runs have ended", || {
         agent.info()["handlers"]
             .values()
@@ -49,8 +49,10 @@ fn a_write_to_a_read_only_directory_points_to_the_manual() {
 
 #[test]
 #[ignore = "namespaces"]
-fn a_trial_run_of_a_handler_says_if_the_agent_is_another_user() {
-    let agent = Plan::new(Kind::Fyrd, "a").arg("-event-handler=user=true").start();
+fn handlers_run_warns_if_the_agent_runs_as_another_user() {
+    let agent = AgentBuilder::new(Kind::Fyrd, "a")
+        .arg("-event-handler=user=true")
+        .start();
     let address = format!("-rpc-addr=127.0.0.1:{}", agent.rpc_port());
     let run =
         |launcher: &[String]| Kind::Fyrd.run_with(&["handlers", "run", &address, "true"], launcher, &[]);
@@ -59,7 +61,7 @@ fn a_trial_run_of_a_handler_says_if_the_agent_is_another_user() {
     let other = run(&["unshare", "--map-user=54321"].map(str::to_owned));
     assert_eq!(other.code, Some(0), "{other:?}");
     assert!(
-        other.stderr.contains("runs as user 54321, but the agent") && other.stderr.contains(MANUAL),
+        other.stderr.contains("runs as user 54321, but the agent") && other.stderr.contains(MANUAL_LINK),
         "{other:?}"
     );
 }
@@ -73,44 +75,46 @@ fn a_snapshot_that_is_a_mounted_file_asks_for_a_directory() {
             mount --bind file root/snapshot";
         disk.shell(&format!("{mounts} && mount -o remount,{options} $PWD/root"))
             .success();
-        let agent = Plan::new(Kind::Fyrd, "a")
+        let agent = AgentBuilder::new(Kind::Fyrd, "a")
             .launcher(&disk.launcher())
             .arg(format!("-snapshot={}/root/snapshot", disk.path().display()))
             .start();
-        agent.says("mount a directory instead");
+        agent.wait_for_log("mount a directory instead");
     }
 }
 
 #[test]
 fn the_log_says_why_a_member_is_out_of_service() {
     let check = r#"{"checks": [{"name": "web", "command": "test ! -e down", "interval": "1s", "fall": 1}]}"#;
-    let a = Plan::new(Kind::Fyrd, "a")
+    let a = AgentBuilder::new(Kind::Fyrd, "a")
         .with_file("c.json", check)
         .arg("-config-file=c.json")
         .start();
-    let b = Plan::new(Kind::Fyrd, "b").join(&a).start();
-    all_alive(&[&a, &b]);
+    let b = AgentBuilder::new(Kind::Fyrd, "b").join(&a).start();
+    wait_all_alive(&[&a, &b]);
     let both_say = |state: &str| {
-        a.says(&format!("[INFO] agent: This host is {state}\n"));
-        b.says(&format!("[INFO] agent: Member a is {state}\n"));
+        a.wait_for_log(&format!("[INFO] agent: This host is {state}\n"));
+        b.wait_for_log(&format!("[INFO] agent: Member a is {state}\n"));
     };
+
     a.cli(&["drain", "-wait=0s", "-reason=new disk"]).success();
     both_say("out of service: drained with reason \"new disk\"");
     a.cli(&["tags", "-set=version=2"]).success();
     a.cli(&["drain", "-off"]).success();
     both_say("back in service");
-    assert_eq!(a.times_said("out of service"), 1);
+    assert_eq!(a.log_count("out of service"), 1);
+
     a.write("down", "");
     both_say("out of service: failing checks: web");
-    b.says("[INFO] serf: EventMemberUpdate: a");
+    b.wait_for_log("[INFO] serf: EventMemberUpdate: a");
 }
 
 #[test]
 fn the_metrics_name_a_failed_member() {
-    let plan = |name| Plan::new(Kind::Fyrd, name).arg("-profile=local");
-    let a = plan("a").arg("-http-addr=unix:http.sock").start();
-    let mut b = plan("b\"1").join(&a).start();
-    all_alive(&[&a, &b]);
+    let builder = |name| AgentBuilder::new(Kind::Fyrd, name).arg("-profile=local");
+    let a = builder("a").arg("-http-addr=unix:http.sock").start();
+    let mut b = builder("b\"1").join(&a).start();
+    wait_all_alive(&[&a, &b]);
     b.kill();
     until("b is named", || {
         http::get(&a, "/metrics")
@@ -126,9 +130,12 @@ fn commands_of_consul_suggest_their_equivalents() {
         ("keyring", "\"keys\""),
         ("reload", "\"systemctl reload fyrd\""),
     ] {
-        let told = Kind::Fyrd.run(&[command]);
-        assert_eq!(told.code, Some(127));
-        assert!(told.stderr.contains(&format!("did you mean {meant}")), "{told:?}");
+        let output = Kind::Fyrd.run(&[command]);
+        assert_eq!(output.code, Some(127));
+        assert!(
+            output.stderr.contains(&format!("did you mean {meant}")),
+            "{output:?}"
+        );
     }
 }
 
@@ -145,15 +152,17 @@ fn errors_about_key_files_name_the_file_and_the_cause_but_not_the_key() {
             (format!("{hex}\n"), "found 64 hex digits"),
             (format!("[\"{}\"]", &KEY_32[..28]), "found 21 bytes"),
         ] {
-            let plan = Plan::new(Kind::Fyrd, "a").with_file("secret", &content).arg(flag);
-            let said = plan.try_start().unwrap_err().output;
+            let builder = AgentBuilder::new(Kind::Fyrd, "a")
+                .with_file("secret", &content)
+                .arg(flag);
+            let output = builder.try_start().unwrap_err().output;
             assert!(
-                said.contains("'secret'") && said.contains(cause),
-                "{flag}, {content}: {said}"
+                output.contains("'secret'") && output.contains(cause),
+                "{flag}, {content}: {output}"
             );
             assert!(
-                !said.contains(&KEY_32[..8]) && !said.contains(&hex[..8]),
-                "{said}"
+                !output.contains(&KEY_32[..8]) && !output.contains(&hex[..8]),
+                "{output}"
             );
         }
     }

@@ -1,5 +1,5 @@
-//! The real Prometheus scrapes agents that it finds through one of them, and its promtool checks the alerts
-//! and the expressions of the dashboard. The manual lists all metrics.
+//! Prometheus scrapes agents that it discovers through one of them, and promtool checks the alerts and the dashboard's
+//! expressions. The manual must list all metrics.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
@@ -10,21 +10,21 @@ use std::process::{Child, Command, Stdio};
 use crate::support::port::Port;
 use crate::support::tier::Tier;
 use crate::support::tier::tool;
-use crate::support::{Agent, KEY_32, Kind, Plan, TIMEOUT, all_alive, eventually};
+use crate::support::{Agent, AgentBuilder, KEY_32, Kind, TIMEOUT, eventually, wait_all_alive};
 use regex::Regex;
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// A running Prometheus in a folder of its own.
+/// A running Prometheus in a directory of its own.
 pub struct Prometheus {
     port: Port,
     launcher: Vec<String>,
     process: Child,
-    _folder: TempDir,
+    _directory: TempDir,
 }
 
 impl Prometheus {
-    /// Scrapes the web hosts that the agent at this port knows, each second.
+    /// Starts a Prometheus that discovers web hosts through the agent at this port, and scrapes them every second.
     fn of_web_hosts(agent: u16) -> Prometheus {
         let config = format!(
             "global: {{scrape_interval: 1s}}\n\
@@ -42,11 +42,12 @@ impl Prometheus {
     /// Starts Prometheus with these files, of which `prometheus.yml` is its configuration. `launcher` is a
     /// program that executes its arguments.
     pub fn start(files: &[(&str, &str)], launcher: &[String]) -> Prometheus {
-        let folder = tempfile::tempdir().expect("a temporary folder");
+        let directory = tempfile::tempdir().expect("a temporary folder");
         let port = Port::reserve();
         for (name, text) in files {
-            std::fs::write(folder.path().join(name), text).expect("a file");
+            std::fs::write(directory.path().join(name), text).expect("a file");
         }
+
         Tier::Tools.require();
         let process = Command::new("setpriv")
             .args(["--pdeathsig", "KILL", "--"])
@@ -57,7 +58,7 @@ impl Prometheus {
                 "--storage.tsdb.path=data",
             ])
             .arg(format!("--web.listen-address=127.0.0.1:{}", port.number()))
-            .current_dir(folder.path())
+            .current_dir(directory.path())
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::null())
@@ -67,14 +68,14 @@ impl Prometheus {
             port,
             launcher: launcher.to_vec(),
             process,
-            _folder: folder,
+            _directory: directory,
         }
     }
 
     /// The labels of each result of a query.
-    pub fn ask(&self, query: &str) -> Result<Vec<Value>, String> {
-        let words = ["curl", "-sSG", "--data-urlencode"].map(str::to_owned);
-        let line: Vec<String> = self.launcher.iter().cloned().chain(words).collect();
+    pub fn query(&self, query: &str) -> Result<Vec<Value>, String> {
+        let args = ["curl", "-sSG", "--data-urlencode"].map(str::to_owned);
+        let line: Vec<String> = self.launcher.iter().cloned().chain(args).collect();
         let answer = Command::new(&line[0])
             .args(&line[1..])
             .arg(format!("query={query}"))
@@ -88,9 +89,9 @@ impl Prometheus {
         Ok(results.iter().map(|result| result["metric"].clone()).collect())
     }
 
-    /// The names under which a query has a value now.
+    /// The sorted `name` labels of a query's results.
     fn names(&self, query: &str) -> Result<Vec<String>, String> {
-        let results = self.ask(query)?;
+        let results = self.query(query)?;
         let names = results.iter().filter_map(|labels| labels["name"].as_str());
         let mut names: Vec<String> = names.map(str::to_owned).collect();
         names.sort();
@@ -98,7 +99,7 @@ impl Prometheus {
     }
 
     #[track_caller]
-    fn has(&self, query: &str, names: &[&str]) {
+    fn wait_for_names(&self, query: &str, names: &[&str]) {
         eventually(query, TIMEOUT, || match self.names(query)? {
             found if found == names => Ok(()),
             found => Err(format!("{found:?}")),
@@ -116,15 +117,15 @@ impl Drop for Prometheus {
 fn agent(name: &str, role: &str, seed: Option<&Agent>) -> (Agent, Port) {
     let port = Port::reserve();
     let number = port.number();
-    let plan = Plan::new(Kind::Fyrd, name)
+    let builder = AgentBuilder::new(Kind::Fyrd, name)
         .arg(format!("-http-addr=127.0.0.1:{number}"))
         .arg(format!("-tag=role={role}"))
         .arg(format!("-tag=metrics={number}"));
-    let plan = match seed {
-        Some(seed) => plan.join(seed),
-        None => plan,
+    let builder = match seed {
+        Some(seed) => builder.join(seed),
+        None => builder,
     };
-    (plan.start(), port)
+    (builder.start(), port)
 }
 
 #[test]
@@ -133,25 +134,27 @@ fn prometheus_finds_the_hosts_of_a_role_and_scrapes_them() {
     let (balancer, http) = agent("lb", "lb", None);
     let (first, _first_port) = agent("w1", "web", Some(&balancer));
     let (mut second, _second_port) = agent("w2", "web", Some(&balancer));
-    all_alive(&[&balancer, &first, &second]);
+    wait_all_alive(&[&balancer, &first, &second]);
+
     let prometheus = Prometheus::of_web_hosts(http.number());
-    prometheus.has("up == 1", &["w1", "w2"]);
-    prometheus.has("fyrd_members{status=\"alive\"} == 3", &["w1", "w2"]);
-    prometheus.has("fyrd_probe_rtt_seconds_count > 0", &["w1", "w2"]);
+    prometheus.wait_for_names("up == 1", &["w1", "w2"]);
+    prometheus.wait_for_names("fyrd_members{status=\"alive\"} == 3", &["w1", "w2"]);
+    prometheus.wait_for_names("fyrd_probe_rtt_seconds_count > 0", &["w1", "w2"]);
+
     second.cli(&["leave"]).success();
-    second.ended();
+    second.wait_for_exit();
     // A member that has left is no target any more, and the others still are.
-    prometheus.has("up", &["w1"]);
-    prometheus.has("fyrd_members{status=\"left\"} == 1", &["w1"]);
+    prometheus.wait_for_names("up", &["w1"]);
+    prometheus.wait_for_names("fyrd_members{status=\"left\"} == 1", &["w1"]);
 }
 
 #[test]
 #[ignore = "tools"]
 fn the_alerts_fire_when_they_should_and_only_then() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("dist/prometheus");
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("dist/prometheus");
     let checked = tool("promtool")
         .args(["test", "rules", "alerts_test.yml"])
-        .current_dir(folder)
+        .current_dir(directory)
         .output()
         .expect("promtool is needed for this test; tests/run installs it with prometheus");
     assert!(checked.status.success(), "{checked:?}");
@@ -171,10 +174,10 @@ fn labels(text: &str) -> BTreeSet<String> {
     names.filter(|name| name != "le").collect()
 }
 
-/// The metrics of an agent that uses all it can, under the names that a query has.
-fn shown() -> BTreeMap<String, Metric> {
+/// The metrics of an agent with all features enabled, by the names that queries use.
+fn exported_metrics() -> BTreeMap<String, Metric> {
     let port = Port::reserve();
-    let agent = Plan::new(Kind::Fyrd, "all")
+    let agent = AgentBuilder::new(Kind::Fyrd, "all")
         .with_file("keyring", &format!("[\"{KEY_32}\"]"))
         .arg("-keyring-file=keyring")
         .with_file("names.j2", "{% for m in alive %}{{ m.name }}\n{% endfor %}")
@@ -193,16 +196,17 @@ fn shown() -> BTreeMap<String, Metric> {
             "-tag=dc=here",
         ])
         .start();
-    let distant = Plan::new(Kind::Fyrd, "distant")
+    let distant = AgentBuilder::new(Kind::Fyrd, "distant")
         .key(Some(KEY_32))
         .arg("-tag=dc=there")
         .join(&agent)
         .start();
-    let mut dead = Plan::new(Kind::Fyrd, "dead")
+    let mut dead = AgentBuilder::new(Kind::Fyrd, "dead")
         .key(Some(KEY_32))
         .join(&agent)
         .start();
-    all_alive(&[&agent, &distant, &dead]);
+    wait_all_alive(&[&agent, &distant, &dead]);
+
     dead.kill();
     let stranger = UdpSocket::bind("127.0.0.1:0").expect("a socket");
     stranger
@@ -212,7 +216,7 @@ fn shown() -> BTreeMap<String, Metric> {
         "the stranger, the failure and the other site are shown",
         TIMEOUT,
         || {
-            let text = http(port.number(), "/metrics")?;
+            let text = http_get(port.number(), "/metrics")?;
             let shows = |name: &str| text.contains(&format!("\n{name}{{"));
             if shows("fyrd_rejected_sender") && shows("fyrd_member_failed") && shows("fyrd_site_rtt_seconds")
             {
@@ -222,22 +226,24 @@ fn shown() -> BTreeMap<String, Metric> {
             }
         },
     );
+
     let guest_port = Port::reserve();
-    let _guest = Plan::new(Kind::Fyrd, "guest")
+    let _guest = AgentBuilder::new(Kind::Fyrd, "guest")
         .key(Some(KEY_32))
         .arg(format!("-http-addr=127.0.0.1:{}", guest_port.number()))
         .arg(format!("-via={}", agent.address()))
         .join(&agent)
         .start();
     let of_guest = eventually("the guest has its gateway", TIMEOUT, || {
-        let text = http(guest_port.number(), "/metrics")?;
+        let text = http_get(guest_port.number(), "/metrics")?;
         if text.contains("fyrd_reachability{path=\"gateway\"} 1") {
             Ok(text)
         } else {
             Err(text)
         }
     });
-    // Where both have a metric, that of the agent with all features counts.
+
+    // If both export a metric, the agent with all features wins.
     let text = of_guest + &text;
     let mut metrics = BTreeMap::new();
     let mut units = BTreeMap::new();
@@ -268,13 +274,14 @@ fn shown() -> BTreeMap<String, Metric> {
             }
         }
     }
+
     for (name, unit) in units {
         metrics.get_mut(&name).expect("its type").unit = unit;
     }
     metrics
 }
 
-fn http(port: u16, path: &str) -> Result<String, String> {
+fn http_get(port: u16, path: &str) -> Result<String, String> {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).map_err(|error| error.to_string())?;
     let request = format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n");
     let mut answer = String::new();
@@ -287,7 +294,7 @@ fn http(port: u16, path: &str) -> Result<String, String> {
 }
 
 /// The rows of the manual: | `NAME{LABEL, ...}` | kind | unit | meaning |
-fn documented() -> BTreeMap<String, Metric> {
+fn documented_metrics() -> BTreeMap<String, Metric> {
     let text = read("docs/metrics.md");
     let row = Regex::new(r"^\| `((?:fyrd|process)_[a-z0-9_]+)(?:\{([a-z_, ]*)\})?` \| (\w+) \| ([^|]*) \|")
         .expect("a pattern");
@@ -315,20 +322,22 @@ fn read(path: &str) -> String {
 
 #[test]
 fn the_manual_the_alerts_and_the_dashboard_name_existing_metrics() {
-    let (shown, mut documented) = (shown(), documented());
+    let exported = exported_metrics();
+    let mut documented = documented_metrics();
     for (name, metric) in &mut documented {
-        // A unit is in the text where it follows from the name; the manual names it for all.
-        let shown = shown
+        // The agent exports a unit only if it is part of the name, but the manual gives one for every metric.
+        let exported = exported
             .get(name)
             .unwrap_or_else(|| panic!("the manual has {name}, and the agent has not"));
         assert!(!metric.unit.is_empty(), "{name} has no unit");
-        if shown.unit.is_empty() {
+        if exported.unit.is_empty() {
             metric.unit.clear();
         }
     }
-    assert_eq!(documented, shown);
+    assert_eq!(documented, exported);
+
     let mut samples: BTreeSet<String> = BTreeSet::new();
-    for (name, metric) in &shown {
+    for (name, metric) in &exported {
         match metric.kind.as_str() {
             "histogram" => samples.extend(["bucket", "sum", "count"].map(|end| format!("{name}_{end}"))),
             _ => {
@@ -336,6 +345,7 @@ fn the_manual_the_alerts_and_the_dashboard_name_existing_metrics() {
             }
         }
     }
+
     let manual = read("docs/monitoring.md");
     let alerts = read("dist/prometheus/alerts.yml");
     for alert in alerts
@@ -347,9 +357,10 @@ fn the_manual_the_alerts_and_the_dashboard_name_existing_metrics() {
             "the manual does not name {alert}"
         );
     }
+
     let names = Regex::new(r"\b(fyrd|process)_[a-z0-9_]+").expect("a pattern");
     for (place, text) in [
-        ("the dashboard", expressions().join("\n")),
+        ("the dashboard", dashboard_expressions().join("\n")),
         ("the alerts", alerts),
     ] {
         let used: Vec<&str> = names.find_iter(&text).map(|found| found.as_str()).collect();
@@ -361,9 +372,9 @@ fn the_manual_the_alerts_and_the_dashboard_name_existing_metrics() {
 }
 
 /// The expressions of the dashboard's panels.
-fn expressions() -> Vec<String> {
-    let board: Value = serde_json::from_str(&read("dist/grafana/fyrd.json")).expect("JSON");
-    let panels = board["panels"].as_array().expect("panels");
+fn dashboard_expressions() -> Vec<String> {
+    let dashboard: Value = serde_json::from_str(&read("dist/grafana/fyrd.json")).expect("JSON");
+    let panels = dashboard["panels"].as_array().expect("panels");
     let targets = panels
         .iter()
         .filter_map(|panel| panel["targets"].as_array())
@@ -376,16 +387,20 @@ fn expressions() -> Vec<String> {
 #[test]
 #[ignore = "tools"]
 fn the_dashboard_is_valid_and_prometheus_accepts_its_queries() {
-    let board: Value = serde_json::from_str(&read("dist/grafana/fyrd.json")).expect("JSON");
+    let dashboard: Value = serde_json::from_str(&read("dist/grafana/fyrd.json")).expect("JSON");
     for key in ["uid", "title"] {
-        assert!(board[key].as_str().is_some_and(|text| !text.is_empty()), "{key}");
+        assert!(
+            dashboard[key].as_str().is_some_and(|text| !text.is_empty()),
+            "{key}"
+        );
     }
     assert!(
-        board["schemaVersion"]
+        dashboard["schemaVersion"]
             .as_u64()
             .is_some_and(|version| version >= 36)
     );
-    let variables: BTreeSet<&str> = board["templating"]["list"]
+
+    let variables: BTreeSet<&str> = dashboard["templating"]["list"]
         .as_array()
         .expect("variables")
         .iter()
@@ -393,7 +408,7 @@ fn the_dashboard_is_valid_and_prometheus_accepts_its_queries() {
         .collect();
     let mut ids = BTreeSet::new();
     let mut taken = BTreeSet::new();
-    for panel in board["panels"].as_array().expect("panels") {
+    for panel in dashboard["panels"].as_array().expect("panels") {
         let title = panel["title"].as_str().expect("a title");
         assert!(
             ids.insert(panel["id"].as_u64().expect("an id")),
@@ -410,22 +425,24 @@ fn the_dashboard_is_valid_and_prometheus_accepts_its_queries() {
         {
             assert!(taken.insert(cell), "{title} covers another panel at {cell:?}");
         }
-        let mut letters = BTreeSet::new();
+
+        let mut ref_ids = BTreeSet::new();
         for target in panel["targets"].as_array().into_iter().flatten() {
             assert!(
-                letters.insert(target["refId"].as_str().expect("a letter")),
+                ref_ids.insert(target["refId"].as_str().expect("a letter")),
                 "{title}"
             );
             assert_eq!(target["datasource"]["uid"], "${datasource}", "{title}");
         }
         assert!(
-            panel["type"] == "row" || !letters.is_empty(),
+            panel["type"] == "row" || !ref_ids.is_empty(),
             "{title} asks nothing"
         );
     }
+
     // promtool reads them as rules, with a value for each variable.
     let variable = Regex::new(r"\$\{?(\w+)\}?").expect("a pattern");
-    let rules: Vec<Value> = expressions()
+    let rules: Vec<Value> = dashboard_expressions()
         .iter()
         .enumerate()
         .map(|(number, expression)| {
@@ -441,12 +458,13 @@ fn the_dashboard_is_valid_and_prometheus_accepts_its_queries() {
         })
         .collect();
     let rules = serde_json::json!({"groups": [{"name": "dashboard", "rules": rules}]});
-    let folder = tempfile::tempdir().expect("a temporary folder");
+
+    let directory = tempfile::tempdir().expect("a temporary folder");
     // JSON is YAML, too.
-    std::fs::write(folder.path().join("rules.yml"), rules.to_string()).expect("the rules");
+    std::fs::write(directory.path().join("rules.yml"), rules.to_string()).expect("the rules");
     let checked = tool("promtool")
         .args(["check", "rules", "rules.yml"])
-        .current_dir(folder.path())
+        .current_dir(directory.path())
         .output()
         .expect("promtool is needed for this test; tests/run installs it with prometheus");
     assert!(checked.status.success(), "{checked:?}");

@@ -1,23 +1,25 @@
-//! Faults that real processes meet on real networks: cuts, crashes, a clock that is set back, loss and delay. Once a
-//! fault is over, all views agree, those of the real Serf members too, and no Fyrd agent holds more than before.
+//! Faults on real networks: partitions, crashes, clock jumps, packet loss and delay. After each fault, all members
+//! converge, including those that run Serf, and no Fyrd agent has leaked resources.
 //!
-//! Each test waits for most of its time, so they run side by side.
+//! The tests mostly wait, so they run in parallel.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use crate::support::http::{FLAG, get};
-use crate::support::network::Routed;
-use crate::support::process::Holdings;
-use crate::support::rough::{RoughWays, Roughness};
+use crate::support::network::RoutedNetwork;
+use crate::support::process::ResourceUsage;
+use crate::support::rough::{LinkQuality, LossyProxy};
 use crate::support::tier::Tier;
-use crate::support::{self, Agent, Kind, Plan, all_alive, all_see, eventually, side_by_side};
+use crate::support::{
+    self, Agent, AgentBuilder, Kind, eventually, run_in_parallel, wait_all_alive, wait_for_statuses,
+};
 
-/// Real Serf tries one failed member each half minute, if it tries at all.
-const HEALING: Duration = Duration::from_secs(180);
+/// Serf tries to reconnect to at most one failed member every 30 s.
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// A wrong suspicion among six members ends within 24 s, and begins within a few.
+/// Among six members, a false suspicion starts within a few seconds and expires within 24 s.
 const LONGEST_SUSPICION: Duration = Duration::from_secs(28);
 
 /// Descriptors come and go with probes, exchanges and commands.
@@ -26,24 +28,24 @@ const DESCRIPTOR_SLACK: usize = 8;
 /// Threads of the pool for blocking work linger for some seconds.
 const THREAD_SLACK: usize = 4;
 
-/// Memory may grow to this many times of what it was, and a little for the queues that a fault fills.
+/// Memory may grow by this factor, plus some slack for the queues that a fault fills.
 const MEMORY_FACTOR: u64 = 2;
 const MEMORY_SLACK: u64 = 8 << 20;
 
 /// The resources of each Fyrd agent before a fault.
-struct Before(Vec<(String, Holdings)>);
+struct ResourceBaseline(Vec<(String, ResourceUsage)>);
 
-impl Before {
-    fn of(agents: &[&Agent]) -> Before {
+impl ResourceBaseline {
+    fn of(agents: &[&Agent]) -> ResourceBaseline {
         let fyrds = agents.iter().filter(|agent| agent.kind() == Kind::Fyrd);
-        Before(
+        ResourceBaseline(
             fyrds
-                .map(|agent| (agent.name().to_owned(), Holdings::of(agent.pid())))
+                .map(|agent| (agent.name().to_owned(), ResourceUsage::of(agent.pid())))
                 .collect(),
         )
     }
 
-    /// Fails unless each of them comes back to about what it held.
+    /// Waits until each agent's resource usage is back near its baseline.
     fn assert_nothing_leaked(&self, agents: &[&Agent]) {
         for (name, before) in &self.0 {
             let agent = agents
@@ -54,11 +56,11 @@ impl Before {
                 &format!("{name} holds no more than before"),
                 support::TIMEOUT,
                 || {
-                    let now = Holdings::of(agent.pid());
-                    let kept = now.descriptors <= before.descriptors + DESCRIPTOR_SLACK
+                    let now = ResourceUsage::of(agent.pid());
+                    let is_within_bounds = now.descriptors <= before.descriptors + DESCRIPTOR_SLACK
                         && now.threads <= before.threads + THREAD_SLACK
                         && now.memory <= MEMORY_FACTOR * before.memory + MEMORY_SLACK;
-                    if kept {
+                    if is_within_bounds {
                         Ok(())
                     } else {
                         Err(format!("{before:?} before, {now:?} now"))
@@ -71,30 +73,30 @@ impl Before {
 
 /// Waits until all of them list all of them as alive.
 #[track_caller]
-fn all_agree_again(agents: &[&Agent]) {
-    // They can be checked one after the other, because the time of the first wait counts for all.
+fn wait_for_convergence(agents: &[&Agent]) {
+    // All agents share one deadline.
     let start = Instant::now();
     for agent in agents {
-        let left = HEALING.saturating_sub(start.elapsed());
+        let left = CONVERGENCE_TIMEOUT.saturating_sub(start.elapsed());
         eventually(&format!("{} sees all alive", agent.name()), left, || {
-            let odd: Vec<_> = agent
+            let not_alive: Vec<_> = agent
                 .statuses()?
                 .into_iter()
                 .filter(|(_, status)| status != "alive")
                 .collect();
             let count = agent.statuses()?.len();
-            if odd.is_empty() && count == agents.len() {
+            if not_alive.is_empty() && count == agents.len() {
                 Ok(())
             } else {
-                Err(format!("{count}: {odd:?}"))
+                Err(format!("{count}: {not_alive:?}"))
             }
         });
     }
     println!("all agree after {:?}", start.elapsed());
 }
 
-/// An event from each kind reaches every Fyrd agent: the views are not only alike, they are alive.
-fn heard_by_all(agents: &[&Agent], sender: &Agent, event: &str) {
+/// Sends an event from `sender`, and waits until each of `agents` has handled it.
+fn assert_event_reaches_all(agents: &[&Agent], sender: &Agent, event: &str) {
     sender.cli(&["event", "-coalesce=false", event]).success();
     for agent in agents {
         eventually(
@@ -112,44 +114,46 @@ fn heard_by_all(agents: &[&Agent], sender: &Agent, event: &str) {
     }
 }
 
-/// An agent that writes down each user event it hears.
-fn plan(kind: Kind, name: &str) -> Plan {
-    Plan::new(kind, name)
+/// An agent that records each user event in the file `heard`.
+fn builder(kind: Kind, name: &str) -> AgentBuilder {
+    AgentBuilder::new(kind, name)
         .key(Some(support::KEY_32))
         .arg("-event-handler=user=echo $SERF_USER_EVENT >>heard")
 }
 
-/// The kinds of a mixed cluster: every third one is a real Serf.
-fn mixed(count: usize) -> Vec<Kind> {
+/// The kinds of a mixed cluster: every third one is Serf.
+fn mixed_kinds(count: usize) -> Vec<Kind> {
     (0..count)
         .map(|index| if index % 3 == 2 { Kind::Serf } else { Kind::Fyrd })
         .collect()
 }
 
 /// A mixed cluster, each agent on a host of its own.
-fn routed_cluster(kinds: &[Kind]) -> (Routed, Vec<Agent>) {
-    let network = Routed::new(kinds.len())
+fn routed_cluster(kinds: &[Kind]) -> (RoutedNetwork, Vec<Agent>) {
+    let network = RoutedNetwork::new(kinds.len())
         .unwrap_or_else(|reason| panic!("this test needs networks of its own: {reason}"));
     let mut agents: Vec<Agent> = Vec::new();
     for (index, kind) in kinds.iter().enumerate() {
-        let mut plan = plan(*kind, &format!("n{index}"))
+        let mut builder = builder(*kind, &format!("n{index}"))
             .host(&network.address(index))
             .launcher(&network.launcher(index));
         if let Some(seed) = agents.first() {
-            plan = plan.join(seed);
+            builder = builder.join(seed);
         }
-        agents.push(plan.start());
+        agents.push(builder.start());
     }
-    all_alive(&agents.iter().collect::<Vec<_>>());
+
+    wait_all_alive(&agents.iter().collect::<Vec<_>>());
     (network, agents)
 }
 
 #[test]
 #[ignore = "namespaces"]
-fn a_partition_of_two_minutes_heals_and_leaves_nothing_behind() {
-    let (mut network, agents) = routed_cluster(&mixed(10));
+fn a_two_minute_partition_heals_without_leaks() {
+    let (mut network, agents) = routed_cluster(&mixed_kinds(10));
     let all: Vec<&Agent> = agents.iter().collect();
-    let before = Before::of(&all);
+    let before = ResourceBaseline::of(&all);
+
     let start = Instant::now();
     // Both sides have both kinds.
     let (one, other): (Vec<usize>, Vec<usize>) = (0..10).partition(|index| index % 2 == 0);
@@ -163,31 +167,34 @@ fn a_partition_of_two_minutes_heals_and_leaves_nothing_behind() {
             .map(|agent| (agent.name(), "alive"))
             .chain(beyond)
             .collect();
-        all_see(&side, &want);
+        wait_for_statuses(&side, &want);
     }
-    // Both sides go on by themselves.
+
+    // Each side keeps working.
     let fyrds = |side: &[usize]| {
         side.iter()
             .map(|&index| all[index])
             .filter(|agent| agent.kind() == Kind::Fyrd)
             .collect::<Vec<_>>()
     };
-    heard_by_all(&fyrds(&one), all[one[0]], "on-one-side");
-    heard_by_all(&fyrds(&other), all[other[0]], "on-the-other");
+    assert_event_reaches_all(&fyrds(&one), all[one[0]], "on-one-side");
+    assert_event_reaches_all(&fyrds(&other), all[other[0]], "on-the-other");
+
     std::thread::sleep(Duration::from_secs(120).saturating_sub(start.elapsed()));
     network.heal();
-    all_agree_again(&all);
-    heard_by_all(&all, all[2], "after-all");
+    wait_for_convergence(&all);
+    assert_event_reaches_all(&all, all[2], "after-all");
     before.assert_nothing_leaked(&all);
 }
 
 #[test]
 #[ignore = "namespaces"]
-fn cuts_in_one_direction_fail_no_member_and_a_deaf_one_comes_back() {
-    let (mut network, agents) = routed_cluster(&mixed(6));
+fn one_way_link_failures_cause_no_lasting_failure() {
+    let (mut network, agents) = routed_cluster(&mixed_kinds(6));
     let all: Vec<&Agent> = agents.iter().collect();
-    let before = Before::of(&all);
-    // Between single members, the others help.
+    let before = ResourceBaseline::of(&all);
+
+    // Indirect probes bridge single broken links.
     network.cut(&[0], &[1]);
     network.cut(&[3], &[2]);
     network.cut(&[5], &[4]);
@@ -197,28 +204,31 @@ fn cuts_in_one_direction_fail_no_member_and_a_deaf_one_comes_back() {
         assert_eq!(failed, 0, "{} saw somebody fail", agent.name());
     }
     network.heal();
-    // One member hears no other, but all hear it.
+
+    // One member receives nothing, but can still send.
     network.cut(&[0, 1, 2, 3, 5], &[4]);
     std::thread::sleep(LONGEST_SUSPICION);
     network.heal();
-    all_agree_again(&all);
-    heard_by_all(&all, all[4], "from-the-deaf");
+
+    wait_for_convergence(&all);
+    assert_event_reaches_all(&all, all[4], "from-the-deaf");
     before.assert_nothing_leaked(&all);
 }
 
 #[test]
 #[ignore = "tools"]
-fn restart_storms_end_in_agreement() {
-    let first = plan(Kind::Fyrd, "n0").start();
+fn the_cluster_converges_after_restart_storms() {
+    let first = builder(Kind::Fyrd, "n0").start();
     let mut others: Vec<Agent> = (1..7)
         .map(|index| {
             let kind = if index % 3 == 2 { Kind::Serf } else { Kind::Fyrd };
-            plan(kind, &format!("n{index}")).join(&first).start()
+            builder(kind, &format!("n{index}")).join(&first).start()
         })
         .collect();
     let start = [&first].into_iter().chain(&others).collect::<Vec<_>>();
-    all_alive(&start);
-    let before = Before::of(&[&first]);
+    wait_all_alive(&start);
+    let before = ResourceBaseline::of(&[&first]);
+
     for round in 0..8 {
         // Each is killed right after others have started, in another order each time.
         for step in 0..others.len() {
@@ -229,18 +239,19 @@ fn restart_storms_end_in_agreement() {
             }
         }
     }
+
     let all: Vec<&Agent> = [&first].into_iter().chain(&others).collect();
-    all_agree_again(&all);
-    heard_by_all(&all, all[1], "after-the-storm");
+    wait_for_convergence(&all);
+    assert_event_reaches_all(&all, all[1], "after-the-storm");
     before.assert_nothing_leaked(&all);
 }
 
-/// Debian's libfaketime, which shows a program another wall clock; the monotonic one stays as it is.
-fn faketime() -> PathBuf {
+/// The path of Debian's libfaketime, which fakes a program's wall clock.
+fn faketime_library() -> PathBuf {
     Tier::Tools.require();
     let folders = std::fs::read_dir("/usr/lib").expect("a folder").flatten();
     folders
-        .map(|folder| folder.path().join("faketime/libfaketimeMT.so.1"))
+        .map(|directory| directory.path().join("faketime/libfaketimeMT.so.1"))
         .find(|library| library.exists())
         .expect("this test needs Debian's package libfaketime; tests/run installs it")
 }
@@ -248,14 +259,14 @@ fn faketime() -> PathBuf {
 #[test]
 #[ignore = "tools"]
 fn a_clock_that_is_set_back_or_forward_fails_no_member() {
-    side_by_side(&["-2h", "+2h"], |jump| clock_jump(jump));
+    run_in_parallel(&["-2h", "+2h"], |jump| check_clock_jump(jump));
 }
 
-/// Starts programs by the wall clock that this file describes.
-fn by_clock(clock: &Path) -> Vec<String> {
+/// A launcher that offsets the wall clock by the value in the file `clock`. The monotonic clock is unaffected.
+fn faketime_launcher(clock: &Path) -> Vec<String> {
     [
         "env".to_owned(),
-        format!("LD_PRELOAD={}", faketime().display()),
+        format!("LD_PRELOAD={}", faketime_library().display()),
         format!("FAKETIME_TIMESTAMP_FILE={}", clock.display()),
         "FAKETIME_NO_CACHE=1".to_owned(),
         "DONT_FAKE_MONOTONIC=1".to_owned(),
@@ -268,42 +279,45 @@ fn by_clock(clock: &Path) -> Vec<String> {
 #[ignore = "tools"]
 fn times_follow_a_clock_that_is_set_after_the_start() {
     let now = || chrono::Utc::now().timestamp();
-    let folder = tempfile::tempdir().expect("a folder");
-    let clock = folder.path().join("clock");
+    let directory = tempfile::tempdir().expect("a folder");
+    let clock = directory.path().join("clock");
     std::fs::write(&clock, "+90").expect("the clock");
-    let plan = |name: &str| Plan::new(Kind::Fyrd, name).launcher(&by_clock(&clock));
-    let asked = plan("asked").args(["-snapshot=snapshot", FLAG]).start();
-    let other = plan("other").join(&asked).start();
-    all_alive(&[&asked, &other]);
-    let begun = now();
-    support::until("two seconds are over", || now() > begun + 2);
+    let builder = |name: &str| AgentBuilder::new(Kind::Fyrd, name).launcher(&faketime_launcher(&clock));
+    let agent = builder("asked").args(["-snapshot=snapshot", FLAG]).start();
+    let other = builder("other").join(&agent).start();
+    wait_all_alive(&[&agent, &other]);
+    let started_at = now();
+    support::until("two seconds are over", || now() > started_at + 2);
     std::fs::write(&clock, "+0").expect("the clock");
 
     let since = format!("-since={}", now());
-    let wait = asked.cli(&["wait", "-name=other", &since, "-timeout=1s"]);
+    let wait = agent.cli(&["wait", "-name=other", &since, "-timeout=1s"]);
     assert!(wait.stdout.contains("unchanged since before -since"), "{wait:?}");
+
     let is_past = |what: &str, time: &str| {
         let time = chrono::DateTime::parse_from_rfc3339(time).expect("a time");
         let age = now() - time.timestamp();
         assert!((1..60).contains(&age), "{what}: {time} is {age} s ago");
     };
-    let members = get(&asked, "/v1/members").json();
+    let members = get(&agent, "/v1/members").json();
     for member in members["members"].as_array().expect("members") {
         is_past("since", member["since"].as_str().expect("a time"));
     }
-    is_past("started", &asked.info()["fyrd"]["started"]);
-    let metrics = get(&asked, "/metrics").body;
+    is_past("started", &agent.info()["fyrd"]["started"]);
+
+    let metrics = get(&agent, "/metrics").body;
     let metric = metrics
         .lines()
         .find_map(|line| line.strip_prefix("process_start_time_seconds "));
     let started: f64 = metric.and_then(|text| text.parse().ok()).expect("a number");
     assert!((1..60).contains(&(now() - started as i64)), "{started}");
-    // The agent looks after its files every ten seconds.
+
+    // The agent does its snapshot maintenance every ten seconds.
     eventually("the snapshot has the right time", support::TIMEOUT, || {
         let copy = tempfile::tempdir().expect("a folder");
         let copied = std::process::Command::new("cp")
             .arg("-r")
-            .arg(asked.file("snapshot"))
+            .arg(agent.file("snapshot"))
             .arg(copy.path())
             .status();
         assert!(copied.is_ok_and(|status| status.success()));
@@ -316,7 +330,7 @@ fn times_follow_a_clock_that_is_set_after_the_start() {
         let time = shown["members"][0]["since"].as_str().expect("a time");
         let time = chrono::DateTime::parse_from_rfc3339(time).expect("a time");
         // Times in the future are shown as the present.
-        if time.timestamp() <= begun {
+        if time.timestamp() <= started_at {
             Ok(())
         } else {
             Err(shown.to_string())
@@ -324,16 +338,17 @@ fn times_follow_a_clock_that_is_set_after_the_start() {
     });
 }
 
-fn clock_jump(jump: &str) {
-    let folder = tempfile::tempdir().expect("a folder");
-    let clock = folder.path().join("clock");
+fn check_clock_jump(jump: &str) {
+    let directory = tempfile::tempdir().expect("a folder");
+    let clock = directory.path().join("clock");
     std::fs::write(&clock, "+0").expect("the clock");
-    let faked = by_clock(&clock);
-    let first = plan(Kind::Fyrd, "n0").launcher(&faked).start();
-    let second = plan(Kind::Fyrd, "n1").launcher(&faked).join(&first).start();
-    let third = plan(Kind::Serf, "n2").join(&first).start();
-    let mut fourth = plan(Kind::Fyrd, "n3").join(&second).start();
-    all_alive(&[&first, &second, &third, &fourth]);
+    let faked = faketime_launcher(&clock);
+    let first = builder(Kind::Fyrd, "n0").launcher(&faked).start();
+    let second = builder(Kind::Fyrd, "n1").launcher(&faked).join(&first).start();
+    let third = builder(Kind::Serf, "n2").join(&first).start();
+    let mut fourth = builder(Kind::Fyrd, "n3").join(&second).start();
+    wait_all_alive(&[&first, &second, &third, &fourth]);
+
     let hour = |agent: &Agent, line: &str| {
         let log = agent.log();
         let line = log
@@ -345,12 +360,14 @@ fn clock_jump(jump: &str) {
             .next()
             .and_then(|start| start.rsplit(' ').next()?.parse::<i32>().ok())
     };
+
     std::fs::write(&clock, jump).expect("the clock");
-    heard_by_all(&[&first, &second, &third, &fourth], &second, "after-the-jump");
-    // A failure is noticed in its time, and a return.
+    assert_event_reaches_all(&[&first, &second, &third, &fourth], &second, "after-the-jump");
+
+    // Failure detection and rejoining still work.
     let start = Instant::now();
     fourth.kill();
-    all_see(
+    wait_for_statuses(
         &[&first, &second, &third],
         &[
             ("n0", "alive"),
@@ -361,10 +378,8 @@ fn clock_jump(jump: &str) {
     );
     println!("{jump}: noticed after {:?}", start.elapsed());
     for agent in [&first, &second] {
-        let (before, after) = (
-            hour(agent, "EventMemberJoin: n3"),
-            hour(agent, "EventMemberFailed: n3"),
-        );
+        let before = hour(agent, "EventMemberJoin: n3");
+        let after = hour(agent, "EventMemberFailed: n3");
         let (before, after) = (before.expect("an hour"), after.expect("an hour"));
         assert!(
             (before - after + 24) % 24 >= 1,
@@ -378,21 +393,22 @@ fn clock_jump(jump: &str) {
             agent.name()
         );
     }
+
     fourth.restart();
-    all_agree_again(&[&first, &second, &third, &fourth]);
+    wait_for_convergence(&[&first, &second, &third, &fourth]);
 }
 
 #[test]
 #[ignore = "tools"]
-fn loss_and_delay_end_in_agreement() {
-    let ways = RoughWays::new(7);
+fn the_cluster_converges_after_packet_loss_and_delay() {
+    let proxy = LossyProxy::new(7);
     let start = |kind, name: &str| {
-        let agent = plan(kind, name).arg("-advertise=127.0.0.2:{port}").start();
+        let agent = builder(kind, name).arg("-advertise=127.0.0.2:{port}").start();
         let public: SocketAddr = (std::net::Ipv4Addr::new(127, 0, 0, 2), agent.gossip_port()).into();
-        ways.add(public, agent.address().parse().expect("an address"));
+        proxy.add(public, agent.address().parse().expect("an address"));
         (agent, public.to_string())
     };
-    let (agents, addresses): (Vec<Agent>, Vec<String>) = mixed(6)
+    let (agents, addresses): (Vec<Agent>, Vec<String>) = mixed_kinds(6)
         .into_iter()
         .enumerate()
         .map(|(index, kind)| start(kind, &format!("n{index}")))
@@ -401,18 +417,19 @@ fn loss_and_delay_end_in_agreement() {
         agent.cli(&["join", &addresses[0]]).success();
     }
     let all: Vec<&Agent> = agents.iter().collect();
-    all_alive(&all);
-    let before = Before::of(&all);
-    ways.set(Roughness {
+    wait_all_alive(&all);
+    let before = ResourceBaseline::of(&all);
+
+    proxy.set(LinkQuality {
         loss: 0.1,
         delay: Duration::from_millis(200),
     });
-    // Events of that time arrive too.
+    // Events arrive despite the loss.
     for round in 0..8 {
-        heard_by_all(&all, all[round % all.len()], &format!("rough-{round}"));
+        assert_event_reaches_all(&all, all[round % all.len()], &format!("rough-{round}"));
     }
     std::thread::sleep(LONGEST_SUSPICION);
-    assert!(ways.lost() > 100, "{} datagrams lost", ways.lost());
+    assert!(proxy.lost() > 100, "{} datagrams lost", proxy.lost());
     for agent in &all {
         println!(
             "{}: {} failures seen",
@@ -420,7 +437,8 @@ fn loss_and_delay_end_in_agreement() {
             agent.log().matches("EventMemberFailed").count()
         );
     }
-    ways.set(Roughness::default());
-    all_agree_again(&all);
+
+    proxy.set(LinkQuality::default());
+    wait_for_convergence(&all);
     before.assert_nothing_leaked(&all);
 }

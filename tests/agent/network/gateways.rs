@@ -1,24 +1,24 @@
-//! A host behind address translation, and its gateway, beside members that run Serf.
+//! A host behind NAT and its gateway, in a cluster with Serf members.
 
-use crate::support::network::Routed;
-use crate::support::{Agent, Kind, Plan, TIMEOUT, all_alive, eventually, spreads_within_a_second};
+use crate::support::network::RoutedNetwork;
+use crate::support::{Agent, AgentBuilder, Kind, TIMEOUT, assert_fast_gossip, eventually, wait_all_alive};
 
 /// Starts these members, each on its own host. The first ones are gateways.
-fn servers(network: &Routed, members: &[(Kind, &str)], gateways: usize) -> Vec<Agent> {
+fn start_servers(network: &RoutedNetwork, members: &[(Kind, &str)], gateways: usize) -> Vec<Agent> {
     let mut agents: Vec<Agent> = Vec::new();
     for (host, &(kind, name)) in members.iter().enumerate() {
-        let mut plan = Plan::new(kind, name)
+        let mut builder = AgentBuilder::new(kind, name)
             .host(&network.address(host))
             .launcher(&network.launcher(host));
         if host < gateways {
-            plan = plan.args(["-gateway", "-snapshot=kept"]);
+            builder = builder.args(["-gateway", "-snapshot=kept"]);
         }
         if kind == Kind::Serf {
-            plan = plan.arg("-event-handler=member-failed,member-leave=cat >>gone");
+            builder = builder.arg("-event-handler=member-failed,member-leave=cat >>gone");
         }
         agents.push(match agents.first() {
-            Some(first) => plan.join(first).start(),
-            None => plan.start(),
+            Some(first) => builder.join(first).start(),
+            None => builder.start(),
         });
     }
     agents
@@ -26,31 +26,33 @@ fn servers(network: &Routed, members: &[(Kind, &str)], gateways: usize) -> Vec<A
 
 #[test]
 #[ignore = "root"]
-fn a_laptop_at_home_is_a_member_for_all_also_after_a_restart_of_its_gateway() {
-    let network =
-        Routed::new(4).unwrap_or_else(|reason| panic!("this test needs networks of its own: {reason}"));
-    network.hide(3, 200);
+fn a_host_behind_nat_stays_a_member_across_a_gateway_restart() {
+    let network = RoutedNetwork::new(4)
+        .unwrap_or_else(|reason| panic!("this test needs networks of its own: {reason}"));
+    network.put_behind_nat(3, 200);
     let members = [(Kind::Fyrd, "alpha"), (Kind::Fyrd, "beta"), (Kind::Serf, "old")];
-    let mut agents = servers(&network, &members, 1);
+    let mut agents = start_servers(&network, &members, 1);
     let gateway = agents[0].address();
-    let laptop = Plan::new(Kind::Fyrd, "laptop")
+    let laptop = AgentBuilder::new(Kind::Fyrd, "laptop")
         .host(&network.address(3))
         .launcher(&network.launcher(3))
         .arg(format!("-via={gateway}"))
         .arg("-event-handler=query:load=echo fine")
         .join(&agents[0]);
     agents.push(laptop.start());
-    all_alive(&agents.iter().collect::<Vec<_>>());
-    let port = |agent: &Agent| {
+    wait_all_alive(&agents.iter().collect::<Vec<_>>());
+
+    let laptop_address = |agent: &Agent| {
         let members = agent.members().expect("members");
         let laptop = members.into_iter().find(|member| member.name == "laptop");
         laptop.expect("the laptop").addr
     };
-    let announced = port(&agents[2]);
+    let announced = laptop_address(&agents[2]);
     assert!(
         announced.starts_with(&format!("{}:", network.address(0))),
         "{announced}"
     );
+
     for asker in &agents {
         eventually(&format!("{} gets an answer", asker.name()), TIMEOUT, || {
             let printed = asker.cli(&["query", "-node=laptop", "load"]).stdout;
@@ -61,33 +63,35 @@ fn a_laptop_at_home_is_a_member_for_all_also_after_a_restart_of_its_gateway() {
             }
         });
     }
-    spreads_within_a_second(&agents[1], &agents[3], "in");
-    spreads_within_a_second(&agents[3], &agents[1], "out");
+    assert_fast_gossip(&agents[1], &agents[3], "in");
+    assert_fast_gossip(&agents[3], &agents[1], "out");
+
     agents[0].kill();
     agents[0].restart();
-    all_alive(&agents.iter().collect::<Vec<_>>());
-    assert_eq!(port(&agents[2]), announced);
-    assert_eq!(agents[1].times_said("EventMemberFailed: laptop"), 0);
+    wait_all_alive(&agents.iter().collect::<Vec<_>>());
+    assert_eq!(laptop_address(&agents[2]), announced);
+    assert_eq!(agents[1].log_count("EventMemberFailed: laptop"), 0);
 }
 
 #[test]
 #[ignore = "root"]
-fn a_laptop_without_udp_is_a_member_for_all_also_after_a_restart_of_its_gateway() {
-    let network =
-        Routed::new(4).unwrap_or_else(|reason| panic!("this test needs networks of its own: {reason}"));
-    network.hide(3, 200);
+fn a_host_without_udp_stays_a_member_across_a_gateway_restart() {
+    let network = RoutedNetwork::new(4)
+        .unwrap_or_else(|reason| panic!("this test needs networks of its own: {reason}"));
+    network.put_behind_nat(3, 200);
     network.block_udp(3, true);
     let members = [(Kind::Fyrd, "alpha"), (Kind::Fyrd, "beta"), (Kind::Serf, "old")];
-    let mut agents = servers(&network, &members, 1);
-    let laptop = Plan::new(Kind::Fyrd, "laptop")
+    let mut agents = start_servers(&network, &members, 1);
+    let laptop = AgentBuilder::new(Kind::Fyrd, "laptop")
         .host(&network.address(3))
         .launcher(&network.launcher(3))
         .arg(format!("-via={}", agents[0].address()))
         .arg("-event-handler=query:load=echo fine")
         .join(&agents[0]);
     agents.push(laptop.start());
+
     for restarts in 0..2 {
-        all_alive(&agents.iter().collect::<Vec<_>>());
+        wait_all_alive(&agents.iter().collect::<Vec<_>>());
         for asker in &agents {
             eventually(&format!("{} gets an answer", asker.name()), TIMEOUT, || {
                 let printed = asker.cli(&["query", "-node=laptop", "load"]).stdout;
@@ -98,64 +102,67 @@ fn a_laptop_without_udp_is_a_member_for_all_also_after_a_restart_of_its_gateway(
                 }
             });
         }
-        spreads_within_a_second(&agents[2], &agents[3], &format!("deploy{restarts}-"));
+        assert_fast_gossip(&agents[2], &agents[3], &format!("deploy{restarts}-"));
         if restarts == 0 {
             agents[0].kill();
             agents[0].restart();
         }
     }
+
     for peer in &agents[1..3] {
-        assert_eq!(peer.times_said("EventMemberFailed: laptop"), 0, "{}", peer.name());
+        assert_eq!(peer.log_count("EventMemberFailed: laptop"), 0, "{}", peer.name());
     }
+
     network.block_udp(3, false);
-    agents[3].says("UDP to the gateway works again");
-    spreads_within_a_second(&agents[1], &agents[3], "udp");
+    agents[3].wait_for_log("UDP to the gateway works again");
+    assert_fast_gossip(&agents[1], &agents[3], "udp");
 }
 
 #[test]
 #[ignore = "root"]
-fn a_guest_says_what_its_gateway_lacks() {
-    let network =
-        Routed::new(2).unwrap_or_else(|reason| panic!("this test needs networks of its own: {reason}"));
-    let host = Plan::new(Kind::Fyrd, "alpha")
+fn a_guest_reports_that_its_via_host_is_not_a_gateway() {
+    let network = RoutedNetwork::new(2)
+        .unwrap_or_else(|reason| panic!("this test needs networks of its own: {reason}"));
+    let host = AgentBuilder::new(Kind::Fyrd, "alpha")
         .host(&network.address(0))
         .launcher(&network.launcher(0))
         .start();
-    let guest = Plan::new(Kind::Fyrd, "laptop")
+    let guest = AgentBuilder::new(Kind::Fyrd, "laptop")
         .host(&network.address(1))
         .launcher(&network.launcher(1))
         .arg(format!("-via={}", host.address()))
         .arg(format!("-retry-join={}", host.address()))
         .start();
-    guest.says("answers, but is not a gateway: start its agent with -gateway");
+    guest.wait_for_log("answers, but is not a gateway: start its agent with -gateway");
     assert_eq!(host.statuses().expect("members").len(), 1);
 }
 
 #[test]
 #[ignore = "root"]
-fn a_laptop_that_only_joins_finds_its_gateway_before_any_member_lists_it() {
-    let network =
-        Routed::new(6).unwrap_or_else(|reason| panic!("this test needs networks of its own: {reason}"));
-    network.hide(3, 200);
-    network.hide(5, 201);
+fn a_host_behind_nat_discovers_a_gateway_before_announcing_itself() {
+    let network = RoutedNetwork::new(6)
+        .unwrap_or_else(|reason| panic!("this test needs networks of its own: {reason}"));
+    network.put_behind_nat(3, 200);
+    network.put_behind_nat(5, 201);
     let members = [(Kind::Fyrd, "alpha"), (Kind::Fyrd, "beta"), (Kind::Serf, "old")];
-    let mut agents = servers(&network, &members, 1);
+    let mut agents = start_servers(&network, &members, 1);
     let joining = |agents: &[Agent], name: &str, host: usize| {
-        // The member that runs Serf sends the list. In other networks, a gateway dials only its own port.
-        Plan::new(Kind::Fyrd, name)
+        // The member list comes from the Serf agent. A gateway dials back into another network only on its own port
+        // number.
+        AgentBuilder::new(Kind::Fyrd, name)
             .host(&network.address(host))
-            .port_of(&agents[0])
+            .same_port_as(&agents[0])
             .launcher(&network.launcher(host))
             .join(&agents[2])
     };
-    let (laptop, open) = (
-        joining(&agents, "laptop", 3).start(),
-        joining(&agents, "open", 4).start(),
-    );
+
+    let laptop = joining(&agents, "laptop", 3).start();
+    let open = joining(&agents, "open", 4).start();
     agents.extend([laptop, open]);
     let verdict = "so this host becomes its guest (disable with -via=none)";
-    agents[3].says(verdict);
-    all_alive(&agents.iter().collect::<Vec<_>>());
+    agents[3].wait_for_log(verdict);
+    wait_all_alive(&agents.iter().collect::<Vec<_>>());
+
     // If an overloaded gateway dials back too late, `open` is a guest until it has tested its address again.
     for agent in &agents {
         eventually("only the laptop is a guest", TIMEOUT, || {
@@ -172,30 +179,32 @@ fn a_laptop_that_only_joins_finds_its_gateway_before_any_member_lists_it() {
             }
         });
     }
+
     let join = |name: &str, host: usize| format!("EventMemberJoin: {name} {}", network.address(host));
-    let has_met = |agent: &&Agent| agent.times_said(&join("laptop", 3)) > 0;
+    let has_met = |agent: &&Agent| agent.log_count(&join("laptop", 3)) > 0;
     assert_eq!(agents[..3].iter().find(has_met).map(Agent::name), None);
+
     let free = joining(&agents, "free", 5).arg("-via=none").start();
-    agents[2].says(&join("free", 5));
-    assert_eq!(free.times_said(verdict), 0);
+    agents[2].wait_for_log(&join("free", 5));
+    assert_eq!(free.log_count(verdict), 0);
 }
 
 #[test]
 #[ignore = "root"]
-fn a_laptop_goes_to_a_second_gateway_when_its_own_one_is_killed_or_ends() {
-    goes_to_a_second_gateway(false);
+fn a_guest_fails_over_when_its_gateway_crashes_or_stops() {
+    check_gateway_failover(false);
 }
 
 #[test]
 #[ignore = "root"]
-fn a_laptop_without_udp_goes_to_a_second_gateway_too() {
-    goes_to_a_second_gateway(true);
+fn a_guest_without_udp_fails_over_to_a_second_gateway() {
+    check_gateway_failover(true);
 }
 
-fn goes_to_a_second_gateway(without_udp: bool) {
-    let network =
-        Routed::new(6).unwrap_or_else(|reason| panic!("this test needs networks of its own: {reason}"));
-    network.hide(5, 200);
+fn check_gateway_failover(without_udp: bool) {
+    let network = RoutedNetwork::new(6)
+        .unwrap_or_else(|reason| panic!("this test needs networks of its own: {reason}"));
+    network.put_behind_nat(5, 200);
     if without_udp {
         network.block_udp(5, true);
     }
@@ -206,40 +215,43 @@ fn goes_to_a_second_gateway(without_udp: bool) {
         (Kind::Serf, "old"),
         (Kind::Serf, "older"),
     ];
-    let mut agents = servers(&network, &members, 2);
-    let laptop = Plan::new(Kind::Fyrd, "laptop")
+    let mut agents = start_servers(&network, &members, 2);
+    let laptop = AgentBuilder::new(Kind::Fyrd, "laptop")
         .host(&network.address(5))
         .launcher(&network.launcher(5))
         .arg(format!("-via={}", agents[0].address()))
         .join(&agents[0]);
     agents.push(laptop.start());
-    all_alive(&agents.iter().collect::<Vec<_>>());
+    wait_all_alive(&agents.iter().collect::<Vec<_>>());
     let has_port = "The guest laptop has port";
-    agents[1].says(has_port);
+    agents[1].wait_for_log(has_port);
+
     agents[0].kill();
-    is_at(&agents[1..], &network.address(1));
-    spreads_within_a_second(&agents[2], &agents[5], "deploy");
-    // The other way round, and as planned. The laptop first needs a spare port at the restarted gateway, whose
+    wait_for_laptop_at(&agents[1..], &network.address(1));
+    assert_fast_gossip(&agents[2], &agents[5], "deploy");
+
+    // Fail back, this time by a planned shutdown. The laptop first needs a spare port at the restarted gateway, whose
     // log still has the lines of its first run.
-    let before = agents[0].times_said(has_port);
+    let before = agents[0].log_count(has_port);
     agents[0].restart();
-    agents[0].says_times(has_port, before + 1);
+    agents[0].wait_for_log_count(has_port, before + 1);
     agents[1].signal("TERM");
-    agents[5].says("is shutting down");
+    agents[5].wait_for_log("is shutting down");
     agents.remove(1);
-    is_at(&agents, &network.address(0));
+    wait_for_laptop_at(&agents, &network.address(0));
+
     for agent in &agents {
-        // Serf's log tells of a failure and a join, but its handlers hear only of the gateways.
+        // Serf logs a failure and a join of the laptop, but its handlers run only for the gateways.
         if agent.kind() == Kind::Serf {
             assert!(agent.lines("gone").iter().all(|line| !line.starts_with("laptop")));
         } else {
-            assert_eq!(agent.times_said("EventMemberFailed: laptop"), 0);
+            assert_eq!(agent.log_count("EventMemberFailed: laptop"), 0);
         }
     }
 }
 
 /// Waits until all list the laptop as alive at the gateway with this address.
-fn is_at(viewers: &[Agent], gateway: &str) {
+fn wait_for_laptop_at(viewers: &[Agent], gateway: &str) {
     let there = format!("{gateway}:");
     for viewer in viewers {
         let what = format!("{} sees the laptop at {gateway}", viewer.name());

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use crate::support::http::{FLAG, get};
-use crate::support::{Agent, Kind, Plan, TIMEOUT, all_alive, eventually};
+use crate::support::{Agent, AgentBuilder, Kind, TIMEOUT, eventually, wait_all_alive};
 
 fn gateway_of(agent: &Agent) -> Value {
     let printed = agent.cli(&["info", "-format=json"]).success();
@@ -13,13 +13,19 @@ fn gateway_of(agent: &Agent) -> Value {
 
 #[test]
 fn info_and_metrics_name_guests_on_a_gateway_and_the_gateway_on_a_guest() {
-    let alpha = Plan::new(Kind::Fyrd, "alpha").args(["-gateway", FLAG]).start();
-    let beta = Plan::new(Kind::Fyrd, "beta").arg(FLAG).join(&alpha).start();
-    let laptop = Plan::new(Kind::Fyrd, "laptop")
+    let alpha = AgentBuilder::new(Kind::Fyrd, "alpha")
+        .args(["-gateway", FLAG])
+        .start();
+    let beta = AgentBuilder::new(Kind::Fyrd, "beta")
+        .arg(FLAG)
+        .join(&alpha)
+        .start();
+    let laptop = AgentBuilder::new(Kind::Fyrd, "laptop")
         .arg(format!("-via={}", alpha.address()))
         .join(&alpha)
         .start();
-    all_alive(&[&alpha, &beta, &laptop]);
+    wait_all_alive(&[&alpha, &beta, &laptop]);
+
     assert_eq!(
         gateway_of(&alpha),
         serde_json::json!({"guests": "1", "guests_departed": "0", "guests_spare": "0", "ports": "200", "ports_taken": "1"})
@@ -32,6 +38,7 @@ fn info_and_metrics_name_guests_on_a_gateway_and_the_gateway_on_a_guest() {
     );
     assert_eq!(gateway_of(&beta), Value::Null);
     assert!(!get(&beta, "/metrics").body.contains("fyrd_guest"));
+
     eventually("bytes have passed", TIMEOUT, || {
         let text = get(&alpha, "/metrics").body;
         let has_passed = text

@@ -1,72 +1,76 @@
-//! A running agent under attack from outside: it lives, keeps its memory and its descriptors, answers its
-//! commands and pings, and stays alive for its peers.
+//! An agent under hostile traffic keeps running, leaks no memory or descriptors, answers RPC and pings, and stays alive
+//! for its peers.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use crate::support::process::{descriptors, memory, memory_peak};
-use crate::support::{self, Agent, Kind, Plan, TIMEOUT, all_alive, eventually};
+use crate::support::{self, Agent, AgentBuilder, Kind, TIMEOUT, eventually, wait_all_alive};
 use fyrd_keys::{Key, Keyring, NONCE_LEN};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use socket2::SockRef;
 
-/// Far above what honest work takes here, far below what any of the bombs would take.
-const MEMORY_GROWTH: u64 = 64 << 20;
+/// Far above normal use, and far below what any of the decompression bombs would take.
+const MAX_MEMORY_GROWTH: u64 = 64 << 20;
 
 /// A few descriptors come and go with probes and commands.
 const DESCRIPTOR_SLACK: usize = 8;
 
-/// Nothing that is sealed here is a secret, so that one nonce does for all.
+/// Nothing encrypted here is secret, so one nonce is enough.
 const NONCE: [u8; NONCE_LEN] = [7; NONCE_LEN];
 
-/// Connections opened one after another, and how many of them are held; and how many are held half-open
-/// at once. In all, with the tests side by side, below the usual limit of descriptors of a process.
+/// How many connections are opened in turn, how many of them are kept open, and how many are held half-open. The open
+/// ones of all tests together stay below the usual descriptor limit.
 const CONNECTIONS: usize = 10_000;
-const HELD: usize = 100;
-const HALF_OPEN: usize = 300;
+const HELD_CONNECTIONS: usize = 100;
+const HALF_OPEN_CONNECTIONS: usize = 300;
 
 #[test]
-fn mutated_packets_to_a_plain_agent() {
-    mutated_packets(None);
+fn an_unencrypted_agent_survives_mutated_packets() {
+    check_mutated_packets(None);
 }
 
 #[test]
-fn mutated_packets_to_an_encrypted_agent() {
-    mutated_packets(Some(support::KEY_32));
+fn an_encrypted_agent_survives_mutated_packets() {
+    check_mutated_packets(Some(support::KEY_32));
 }
 
-fn mutated_packets(key: Option<&str>) {
-    let mut subject = Subject::start(key);
+fn check_mutated_packets(key: Option<&str>) {
+    let mut fixture = Fixture::start(key);
     let mut rng = StdRng::seed_from_u64(0x5eed);
+
     for (count, vector) in vectors().into_iter().enumerate() {
         let mut packets = truncated(&vector.bytes, &mut rng);
         packets.extend(flipped(&vector.bytes, &mut rng));
-        // The checksum would catch nearly all of them before a decoder sees them.
+        // Also mutate the packet without its checksum, which would reject nearly all mutations before decoding.
         if let [0x0c, _, _, _, _, inside @ ..] = vector.bytes.as_slice() {
             packets.extend(truncated(inside, &mut rng));
             packets.extend(flipped(inside, &mut rng));
         }
+
         let every = if vector.transport == "tcp" { 1 } else { 16 };
         for (index, packet) in packets.iter().enumerate() {
-            subject.datagram(packet);
+            fixture.send_datagram(packet);
             if index % every == 0 {
-                subject.stream(packet);
+                fixture.send_stream(packet);
             }
         }
         if count % 8 == 0 {
-            subject.answers();
+            fixture.assert_responsive();
         }
     }
-    subject.unharmed();
+
+    fixture.assert_unharmed();
 }
 
 #[test]
-fn random_garbage() {
+fn an_agent_survives_random_garbage() {
     for key in [None, Some(support::KEY_16)] {
-        let mut subject = Subject::start(key);
+        let mut fixture = Fixture::start(key);
         let mut rng = StdRng::seed_from_u64(0x6a4ba6e);
+
         for round in 0..2_000_usize {
             let length = if round % 100 == 0 {
                 60_000
@@ -83,21 +87,23 @@ fn random_garbage() {
                     (round % 14) as u8
                 };
             }
-            subject.datagram(&packet);
+
+            fixture.send_datagram(&packet);
             if round % 5 == 0 {
-                subject.stream(&packet);
+                fixture.send_stream(&packet);
             }
             if round % 200 == 0 {
-                subject.answers();
+                fixture.assert_responsive();
             }
         }
-        subject.unharmed_and_joinable();
+
+        fixture.assert_unharmed_and_joinable();
     }
 }
 
 /// The agent must not allocate the memory that a header announces.
 #[test]
-fn headers_that_announce_too_much() {
+fn oversized_length_headers_allocate_no_memory() {
     let huge: [&[u8]; 4] = [
         &[0xce, 0x80, 0, 0, 0],
         &[0xce, 0xff, 0xff, 0xff, 0xff],
@@ -131,43 +137,44 @@ fn headers_that_announce_too_much() {
     messages.push([b"\x07\xff".as_slice(), &[0xff; 510], b"abc"].concat());
 
     for key in [None, Some(support::KEY_24)] {
-        let mut subject = Subject::start(key);
+        let mut fixture = Fixture::start(key);
         let mut held = Vec::new();
         for message in &messages {
-            subject.datagram(message);
-            subject.stream(message);
-            held.extend((0..4).map(|_| subject.held(subject.gossip, message)));
+            fixture.send_datagram(message);
+            fixture.send_stream(message);
+            held.extend((0..4).map(|_| fixture.open_connection(fixture.gossip, message)));
         }
-        subject.answers();
+        fixture.assert_responsive();
         drop(held);
-        subject.unharmed_and_joinable();
+        fixture.assert_unharmed_and_joinable();
     }
 }
 
 #[test]
-fn bombs_to_a_plain_agent() {
-    bombs(None);
+fn an_unencrypted_agent_survives_decompression_bombs() {
+    check_decompression_bombs(None);
 }
 
 #[test]
-fn bombs_to_an_encrypted_agent() {
-    bombs(Some(support::KEY_16));
+fn an_encrypted_agent_survives_decompression_bombs() {
+    check_decompression_bombs(Some(support::KEY_16));
 }
 
 /// Packets that expand by compression and by nesting.
-fn bombs(key: Option<&str>) {
-    let subject = Subject::start(key);
-    // 198 KB that would become 256 MiB; and what fits a datagram, which still would become 64 MiB.
+fn check_decompression_bombs(key: Option<&str>) {
+    let fixture = Fixture::start(key);
+    // 198 KB that expand to 256 MiB, and a datagram that expands to 64 MiB.
     for megabytes in [256, 64] {
         let bomb = compressed(&compress(&vec![0x06_u8; megabytes << 20]));
         for _ in 0..4 {
-            subject.stream(&bomb);
-            subject.datagram(&bomb);
+            fixture.send_stream(&bomb);
+            fixture.send_datagram(&bomb);
         }
         let checked = [b"\x0c".as_slice(), &crc32fast::hash(&bomb).to_be_bytes(), &bomb].concat();
-        subject.datagram(&checked);
+        fixture.send_datagram(&checked);
     }
-    let ping = subject.ping(1 << 20);
+
+    let ping = fixture.encode_ping(1 << 20);
     for wrap in [compound_of, compressed_of] as [fn(&[u8]) -> Vec<u8>; 2] {
         let mut nested = ping.clone();
         loop {
@@ -177,65 +184,69 @@ fn bombs(key: Option<&str>) {
             }
             nested = outer;
         }
-        subject.datagram(&nested);
-        subject.stream(&nested);
+        fixture.send_datagram(&nested);
+        fixture.send_stream(&nested);
     }
+
     // Nested arrays, as the value of an unknown field.
     for depth in [100, 10_000, 60_000] {
         for opening in [0x91_u8, 0x81] {
             let deep = [b"\x00\x83\xa1x".as_slice(), &vec![opening; depth]].concat();
-            subject.datagram(&deep);
-            subject.stream(&deep);
+            fixture.send_datagram(&deep);
+            fixture.send_stream(&deep);
         }
     }
-    subject.unharmed_and_joinable();
+
+    fixture.assert_unharmed_and_joinable();
 }
 
 #[test]
-fn connections_held_half_open() {
-    let mut subject = Subject::start(Some(support::KEY_16));
+fn half_open_connections_do_not_block_the_agent() {
+    let mut fixture = Fixture::start(Some(support::KEY_16));
     let beginning = b"\x06\x83\xa4Join\xc3\xa5Nodes\x03\xacUserState";
     let mut held: Vec<TcpStream> = Vec::new();
     for (port, begun) in [
-        (subject.gossip, beginning.as_slice()),
-        (subject.rpc, b"\x82\xa7Comm"),
+        (fixture.gossip, beginning.as_slice()),
+        (fixture.rpc, b"\x82\xa7Comm"),
     ] {
-        for index in 0..HALF_OPEN / 2 {
-            held.push(subject.held(port, &begun[..index % begun.len()]));
+        for index in 0..HALF_OPEN_CONNECTIONS / 2 {
+            held.push(fixture.open_connection(port, &begun[..index % begun.len()]));
         }
     }
-    // A byte now and then keeps a careless deadline from ever passing.
+
+    // Trickling bytes would defeat a timeout that restarts on each read.
     for _ in 0..10 {
         for stream in &mut held {
             let _ = stream.write(b"\xa1");
         }
-        subject.answers();
+        fixture.assert_responsive();
     }
-    subject.seen_alive();
+
+    fixture.assert_alive_for_peer();
     drop(held);
-    subject.unharmed_and_joinable();
+    fixture.assert_unharmed_and_joinable();
 }
 
 #[test]
-fn ten_thousand_connections_to_the_gossip_port() {
-    let mut subject = Subject::start(None);
-    subject.storm(subject.gossip, b"\x06\x83\xa4Join");
-    subject.unharmed_and_joinable();
+fn the_gossip_port_survives_ten_thousand_connections() {
+    let mut fixture = Fixture::start(None);
+    fixture.connection_storm(fixture.gossip, b"\x06\x83\xa4Join");
+    fixture.assert_unharmed_and_joinable();
 }
 
 #[test]
-fn ten_thousand_connections_to_the_rpc_port() {
-    let mut subject = Subject::start(Some(support::KEY_32));
-    subject.storm(
-        subject.rpc,
+fn the_rpc_port_survives_ten_thousand_connections() {
+    let mut fixture = Fixture::start(Some(support::KEY_32));
+    fixture.connection_storm(
+        fixture.rpc,
         b"\x82\xa7Command\xa9handshake\xa3Seq\x01\x81\xa7Version\x01",
     );
-    subject.unharmed_and_joinable();
+    fixture.assert_unharmed_and_joinable();
 }
 
 #[test]
-fn malformed_rpc_frames() {
-    let mut subject = Subject::start(None);
+fn an_agent_survives_malformed_rpc_frames() {
+    let mut fixture = Fixture::start(None);
     let handshake = b"\x82\xa7Command\xa9handshake\xa3Seq\x01\x81\xa7Version\x01";
     let join = b"\x82\xa7Command\xa4join\xa3Seq\x02";
     let mut frames: Vec<Vec<u8>> = Vec::new();
@@ -265,26 +276,27 @@ fn malformed_rpc_frames() {
         frames.push(vec![opening; 200_000]);
         frames.push([handshake, join.as_slice(), b"\x82\xa1x", &vec![opening; 200_000]].concat());
     }
+
     let mut rng = StdRng::seed_from_u64(0xf4a3e);
-    let honest = [handshake, b"\x82\xa7Command\xa7members\xa3Seq\x03".as_slice()].concat();
-    frames.extend(truncated(&honest, &mut rng));
-    frames.extend(flipped(&honest, &mut rng));
+    let valid = [handshake, b"\x82\xa7Command\xa7members\xa3Seq\x03".as_slice()].concat();
+    frames.extend(truncated(&valid, &mut rng));
+    frames.extend(flipped(&valid, &mut rng));
 
     let mut held = Vec::new();
     for frame in &frames {
-        subject.conversation(subject.rpc, frame);
-        held.push(subject.held(subject.rpc, frame));
+        fixture.exchange(fixture.rpc, frame);
+        held.push(fixture.open_connection(fixture.rpc, frame));
     }
-    subject.answers();
+    fixture.assert_responsive();
     drop(held);
-    subject.unharmed_and_joinable();
+    fixture.assert_unharmed_and_joinable();
 }
 
 /// The agent under attack, with a peer that watches it.
-struct Subject {
+struct Fixture {
     target: Agent,
     peer: Agent,
-    /// An insider's keys: what is behind the encryption must stand the same attacks.
+    /// The cluster's keys, so that the input also reaches the code behind decryption.
     ring: Option<Keyring>,
     gossip: u16,
     rpc: u16,
@@ -294,19 +306,24 @@ struct Subject {
     next_seq: u32,
 }
 
-impl Subject {
-    fn start(key: Option<&str>) -> Subject {
-        let target = Plan::new(Kind::Fyrd, "target").key(key).start();
-        let peer = Plan::new(Kind::Fyrd, "peer").key(key).join(&target).start();
-        all_alive(&[&target, &peer]);
+impl Fixture {
+    fn start(key: Option<&str>) -> Fixture {
+        let target = AgentBuilder::new(Kind::Fyrd, "target").key(key).start();
+        let peer = AgentBuilder::new(Kind::Fyrd, "peer")
+            .key(key)
+            .join(&target)
+            .start();
+        wait_all_alive(&[&target, &peer]);
+
         let socket = UdpSocket::bind("127.0.0.1:0").expect("a socket");
         socket
             .set_read_timeout(Some(Duration::from_millis(500)))
             .expect("a deadline");
         let (gossip, rpc) = (target.gossip_port(), target.rpc_port());
-        let (memory, descriptors) = (memory(target.pid()), descriptors(target.pid()));
+        let memory = memory(target.pid());
+        let descriptors = descriptors(target.pid());
         let ring = key.map(|key| Keyring::new(Key::parse(key).expect("a key")));
-        Subject {
+        Fixture {
             target,
             peer,
             ring,
@@ -319,35 +336,35 @@ impl Subject {
         }
     }
 
-    /// A datagram as it is and, if the agent encrypts, a sealed one as well.
-    fn datagram(&self, bytes: &[u8]) {
-        // Too long for a datagram is this test's problem, not the agent's.
+    /// Sends a datagram in plain text, and also encrypted if the agent has a key.
+    fn send_datagram(&self, bytes: &[u8]) {
+        // Ignore the error for input that does not fit into a datagram.
         let _ = self.socket.send_to(bytes, ("127.0.0.1", self.gossip));
         if let Some(ring) = &self.ring {
-            let mut sealed = bytes.to_vec();
-            ring.seal_datagram(&NONCE, b"", &mut sealed);
-            let _ = self.socket.send_to(&sealed, ("127.0.0.1", self.gossip));
+            let mut encrypted = bytes.to_vec();
+            ring.seal_datagram(&NONCE, b"", &mut encrypted);
+            let _ = self.socket.send_to(&encrypted, ("127.0.0.1", self.gossip));
         }
     }
 
-    /// A whole connection to the gossip port, as it is and sealed likewise.
-    fn stream(&self, bytes: &[u8]) {
-        self.conversation(self.gossip, bytes);
+    /// Like [`Self::send_datagram`], but over TCP.
+    fn send_stream(&self, bytes: &[u8]) {
+        self.exchange(self.gossip, bytes);
         if let Some(ring) = &self.ring {
-            let sealed = ring.seal_stream(&NONCE, b"", bytes);
-            self.conversation(self.gossip, &sealed.expect("a sealed message"));
+            let encrypted = ring.seal_stream(&NONCE, b"", bytes);
+            self.exchange(self.gossip, &encrypted.expect("a sealed message"));
         }
     }
 
-    /// Sends all, says that this was all, and hears the other side out.
-    fn conversation(&self, port: u16, bytes: &[u8]) {
-        let mut stream = self.held(port, bytes);
+    /// Sends `bytes`, half-closes the connection, and reads until EOF.
+    fn exchange(&self, port: u16, bytes: &[u8]) {
+        let mut stream = self.open_connection(port, bytes);
         let _ = stream.shutdown(std::net::Shutdown::Write);
         let _ = stream.read_to_end(&mut Vec::new());
     }
 
-    /// A connection left open after these bytes; the agent may refuse to read all of them.
-    fn held(&self, port: u16, bytes: &[u8]) -> TcpStream {
+    /// Opens a connection and sends `bytes`, which the agent need not read in full.
+    fn open_connection(&self, port: u16, bytes: &[u8]) -> TcpStream {
         let address = SocketAddr::from(([127, 0, 0, 1], port));
         let mut stream = TcpStream::connect_timeout(&address, TIMEOUT).expect("a connection");
         stream
@@ -360,41 +377,42 @@ impl Subject {
         stream
     }
 
-    /// Opens and drops connections in turn, some with a reset, and holds a share of them to the end.
-    fn storm(&mut self, port: u16, bytes: &[u8]) {
+    /// Opens many connections in turn. Most are closed or reset at once, and some are held until the end.
+    fn connection_storm(&mut self, port: u16, bytes: &[u8]) {
         let mut held = Vec::new();
         for index in 0..CONNECTIONS {
-            let stream = self.held(port, &bytes[..index % (bytes.len() + 1)]);
+            let stream = self.open_connection(port, &bytes[..index % (bytes.len() + 1)]);
             if index % 4 != 0 {
                 SockRef::from(&stream)
                     .set_linger(Some(Duration::ZERO))
                     .expect("an option");
             }
-            if index % (CONNECTIONS / HELD) == 0 {
+            if index % (CONNECTIONS / HELD_CONNECTIONS) == 0 {
                 held.push(stream);
             }
             if index % (CONNECTIONS / 5) == 0 {
-                self.answers();
+                self.assert_responsive();
             }
         }
-        self.answers();
-        self.seen_alive();
+        self.assert_responsive();
+        self.assert_alive_for_peer();
     }
 
-    /// The process lives and still answers a command and a ping.
-    fn answers(&mut self) {
+    /// Asserts that the agent is running, and answers an RPC command and a ping.
+    fn assert_responsive(&mut self) {
         self.target.assert_running();
         eventually("the target answers `members`", TIMEOUT, || self.target.members());
-        eventually("the target answers a ping", TIMEOUT, || self.pinged());
+        eventually("the target answers a ping", TIMEOUT, || self.try_ping());
     }
 
-    fn pinged(&mut self) -> Result<(), String> {
+    fn try_ping(&mut self) -> Result<(), String> {
         self.next_seq += 1;
-        let ping = self.ping(self.next_seq);
-        self.datagram(&ping);
+        let ping = self.encode_ping(self.next_seq);
+        self.send_datagram(&ping);
+
         let expected = [b"\xa5SeqNo\xce".as_slice(), &self.next_seq.to_be_bytes()].concat();
         let mut buffer = [0; 65_536];
-        // Answers to what the attack contained may come first.
+        // Responses to the hostile packets may arrive first.
         for _ in 0..10_000 {
             let (length, _) = self
                 .socket
@@ -417,7 +435,7 @@ impl Subject {
 
     /// A ping of a Serf agent whose name is not UTF-8. Serf allows such names, and a node that does not
     /// answer counts as failed.
-    fn ping(&self, seq: u32) -> Vec<u8> {
+    fn encode_ping(&self, seq: u32) -> Vec<u8> {
         [
             b"\x00\x83\xa4Node\xa6target\xaaSourceNode\xa5b\xfcro1\xa5SeqNo\xce".as_slice(),
             &seq.to_be_bytes(),
@@ -425,7 +443,7 @@ impl Subject {
         .concat()
     }
 
-    fn seen_alive(&self) {
+    fn assert_alive_for_peer(&self) {
         eventually("the peer sees the target alive", TIMEOUT, || {
             let statuses = self.peer.statuses()?;
             if statuses.get("target").is_some_and(|s| s == "alive") {
@@ -437,17 +455,20 @@ impl Subject {
     }
 
     /// Checks everything that an attack must not have changed.
-    fn unharmed(mut self) {
-        self.answers();
+    fn assert_unharmed(mut self) {
+        self.assert_responsive();
         self.peer.assert_running();
-        self.seen_alive();
-        let (peak, now) = (memory_peak(self.target.pid()), memory(self.target.pid()));
-        let bound = self.memory + MEMORY_GROWTH;
+        self.assert_alive_for_peer();
+
+        let peak = memory_peak(self.target.pid());
+        let now = memory(self.target.pid());
+        let bound = self.memory + MAX_MEMORY_GROWTH;
         assert!(
             peak < bound,
             "memory grew from {} to {now} bytes, with a peak of {peak}",
             self.memory
         );
+
         let most = self.descriptors + DESCRIPTOR_SLACK;
         eventually("the descriptors are given back", TIMEOUT, || {
             let count = descriptors(self.target.pid());
@@ -459,15 +480,15 @@ impl Subject {
         });
     }
 
-    /// The same, and whole states are still exchanged; not so after an attack that slipped in members
-    /// with impossible versions, for with those on the list every exchange is refused by the protocol.
-    fn unharmed_and_joinable(self) {
+    /// Also checks that a push/pull succeeds. That does not hold once the input has added members with invalid protocol
+    /// versions, because the protocol then refuses every push/pull.
+    fn assert_unharmed_and_joinable(self) {
         let join = self.peer.cli(&["join", &self.target.address()]);
         assert_eq!(
             join.success(),
             "Successfully joined cluster by contacting 1 nodes.\n"
         );
-        self.unharmed();
+        self.assert_unharmed();
     }
 }
 
@@ -497,7 +518,7 @@ fn vectors() -> Vec<Vector> {
     vectors
 }
 
-/// A sample of all the packet's beginnings, the shortest ones included.
+/// A sample of the packet's prefixes, including the shortest ones.
 fn truncated(packet: &[u8], rng: &mut StdRng) -> Vec<Vec<u8>> {
     let short = 0..packet.len().min(8);
     let sampled: Vec<usize> = (0..16).map(|_| rng.random_range(0..packet.len())).collect();
@@ -510,7 +531,7 @@ fn truncated(packet: &[u8], rng: &mut StdRng) -> Vec<Vec<u8>> {
 /// A sample of the packets that differ in one bit.
 fn flipped(packet: &[u8], rng: &mut StdRng) -> Vec<Vec<u8>> {
     let sampled: Vec<usize> = (0..40).map(|_| rng.random_range(0..packet.len())).collect();
-    // An address read from a packet is one the agent will write to: it has to stay on this machine.
+    // The agent sends to addresses that it reads from a packet, so keep them on loopback.
     let address = |at: &usize| (at.saturating_sub(3)..=*at).any(|i| packet[i..].starts_with(&[127, 0, 0, 1]));
     let flip = |at: usize| {
         let mut packet = packet.to_vec();

@@ -5,11 +5,11 @@
 use std::process::Command;
 use std::time::Duration;
 
-use crate::support::network::{Network, PRIVATE_ADDRESS, Switched};
-use crate::support::{self, Agent, Kind, Plan, all_alive, eventually};
+use crate::support::network::{Network, PRIVATE_ADDRESS, SwitchedNetwork};
+use crate::support::{self, Agent, AgentBuilder, Kind, eventually, wait_all_alive};
 
-/// A network with usable addresses. The system checks a new IPv6 address for a second. Until then, Serf
-/// cannot send to its group, and does not try again for a minute.
+/// A network whose IPv6 addresses have passed duplicate address detection, which takes a second. Until then, Serf
+/// cannot send multicast, and it does not retry for a minute.
 fn network() -> Network {
     let network =
         Network::new().unwrap_or_else(|error| panic!("a network namespace is needed for this test: {error}"));
@@ -23,7 +23,8 @@ fn network() -> Network {
                 .output();
             String::from_utf8_lossy(&output.expect("`ip` runs").stdout).into_owned()
         };
-        let (all, unusable) = (ip(&[]), ip(&["tentative"]));
+        let all = ip(&[]);
+        let unusable = ip(&["tentative"]);
         if all.matches("inet6 fe80:").count() == 2 && unusable.is_empty() {
             Ok(())
         } else {
@@ -34,20 +35,21 @@ fn network() -> Network {
 }
 
 /// An agent that discovers the others of a cluster.
-fn plan(network: &Network, kind: Kind, name: &str, cluster: &str) -> Plan {
-    Plan::new(kind, name)
+fn builder(network: &Network, kind: Kind, name: &str, cluster: &str) -> AgentBuilder {
+    AgentBuilder::new(kind, name)
         .host(PRIVATE_ADDRESS)
         .launcher(&network.launcher())
         .arg(format!("-discover={cluster}"))
 }
 
-/// The second agent asks at its start, so it is the one that finds the first.
-fn finds(second: Kind, first: Kind) {
+/// The second agent sends an mDNS query at startup, so it discovers the first.
+fn assert_discovers(second: Kind, first: Kind) {
     let network = network();
-    let one = plan(&network, first, "one", "testc").start();
-    let two = plan(&network, second, "two", "testc").start();
-    all_alive(&[&one, &two]);
-    two.says("[INFO] agent.mdns: Joined ");
+    let one = builder(&network, first, "one", "testc").start();
+    let two = builder(&network, second, "two", "testc").start();
+    wait_all_alive(&[&one, &two]);
+    two.wait_for_log("[INFO] agent.mdns: Joined ");
+
     // The second agent found the first one, not the other way round a minute later.
     let log = two.log();
     let joining = log.lines().find(|line| line.contains("agent: joining: ["));
@@ -64,23 +66,23 @@ fn finds(second: Kind, first: Kind) {
 #[test]
 #[ignore = "namespaces"]
 fn fyrd_finds_serf() {
-    finds(Kind::Fyrd, Kind::Serf);
+    assert_discovers(Kind::Fyrd, Kind::Serf);
 }
 
 #[test]
 #[ignore = "namespaces"]
 fn serf_finds_fyrd() {
-    finds(Kind::Serf, Kind::Fyrd);
+    assert_discovers(Kind::Serf, Kind::Fyrd);
 }
 
 #[test]
 #[ignore = "namespaces"]
 fn fyrd_finds_fyrd_and_not_another_cluster() {
     let network = network();
-    let one = plan(&network, Kind::Fyrd, "one.with dots", "Testc").start();
-    let other = plan(&network, Kind::Fyrd, "other", "otherc").start();
-    let two = plan(&network, Kind::Fyrd, "two", "testC").start();
-    all_alive(&[&one, &two]);
+    let one = builder(&network, Kind::Fyrd, "one.with dots", "Testc").start();
+    let other = builder(&network, Kind::Fyrd, "other", "otherc").start();
+    let two = builder(&network, Kind::Fyrd, "two", "testC").start();
+    wait_all_alive(&[&one, &two]);
     assert_eq!(other.members().unwrap().len(), 1);
 }
 
@@ -92,12 +94,13 @@ fn many_members_are_joined_at_once() {
     let first: Vec<Agent> = kinds
         .iter()
         .enumerate()
-        .map(|(number, kind)| plan(&network, *kind, &format!("n{number}"), "c").start())
+        .map(|(number, kind)| builder(&network, *kind, &format!("n{number}"), "c").start())
         .collect();
-    let last = plan(&network, Kind::Fyrd, "last", "c").start();
+    let last = builder(&network, Kind::Fyrd, "last", "c").start();
     let all: Vec<&Agent> = first.iter().chain([&last]).collect();
-    all_alive(&all);
-    last.says("[INFO] agent.mdns: Joined 3 hosts");
+    wait_all_alive(&all);
+
+    last.wait_for_log("[INFO] agent.mdns: Joined 3 hosts");
     assert_eq!(
         last.log().matches("agent: joining: [").count(),
         1,
@@ -108,59 +111,61 @@ fn many_members_are_joined_at_once() {
 
 #[test]
 #[ignore = "namespaces"]
-fn ipv6_alone_is_enough() {
+fn discovery_works_over_ipv6_only() {
     let network = network();
     let only_v6 = |name: &str| {
-        plan(&network, Kind::Fyrd, name, "c")
+        builder(&network, Kind::Fyrd, name, "c")
             .arg("-mdns-disable-ipv4")
             .start()
     };
     let one = only_v6("one");
     let two = only_v6("two");
-    all_alive(&[&one, &two]);
+    wait_all_alive(&[&one, &two]);
 }
 
 #[test]
 #[ignore = "namespaces"]
-fn a_chosen_interface_is_used_alone() {
+fn mdns_iface_limits_discovery_to_one_interface() {
     let network = network();
-    let here = plan(&network, Kind::Fyrd, "here", "c")
+    let here = builder(&network, Kind::Fyrd, "here", "c")
         .arg("-mdns-iface=here")
         .start();
     // Multicast over the loopback does not reach other interfaces.
-    let away = plan(&network, Kind::Fyrd, "away", "c")
+    let away = builder(&network, Kind::Fyrd, "away", "c")
         .args(["-mdns-iface=lo", "-mdns-disable-ipv6"])
         .start();
-    let two = plan(&network, Kind::Fyrd, "two", "c")
+    let two = builder(&network, Kind::Fyrd, "two", "c")
         .arg("-mdns-iface=here")
         .start();
-    all_alive(&[&here, &two]);
+    wait_all_alive(&[&here, &two]);
     assert_eq!(away.members().unwrap().len(), 1);
 }
 
-/// The answer to a question by another program, to the byte where it can be known.
+/// Checks the predictable bytes of the response to a third-party mDNS query.
 #[test]
 #[ignore = "namespaces"]
 fn questions_from_any_source_are_answered() {
     let network = network();
-    let agent = plan(&network, Kind::Fyrd, "n1", "c").start();
-    let ask = "import socket
+    let agent = builder(&network, Kind::Fyrd, "n1", "c").start();
+    let script = "import socket
 s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
 s.settimeout(20)
 s.sendto(bytes.fromhex('1234' '0000' '0001' '0000' '0000' '0000' '07') + b'_serf_c' + b'\\x04_tcp\\x05local\\0'
     + bytes.fromhex('000c8001'), ('224.0.0.251', 5353))
 answer, source = s.recvfrom(9000)
 print(source[1], answer.hex())";
+
     let launcher = network.launcher();
     let output = Command::new(&launcher[0])
         .args(&launcher[1..])
-        .args(["python3", "-c", ask])
+        .args(["python3", "-c", script])
         .output()
         .unwrap();
+
     let text = String::from_utf8(output.stdout).unwrap();
     let (port, answer) = text.trim().split_once(' ').expect("an answer");
     assert_eq!(port, "5353");
-    // The asked ID is kept, for this asker wanted the answer for itself alone.
+    // The response echoes the ID, because the query asked for a unicast response.
     assert!(answer.starts_with("123484000000000400000000"), "{answer}");
     let srv_data = format!("000a0001{:04x}", agent.gossip_port());
     let txt_data: String = "\u{10}Serf 'c' cluster"
@@ -191,12 +196,12 @@ fn errors_of_discovery_are_reported() {
         ),
     ];
     for (flags, expected) in table {
-        let ended = plan(&network, Kind::Fyrd, "n1", "c")
+        let exit = builder(&network, Kind::Fyrd, "n1", "c")
             .args(flags.iter().copied())
             .try_start()
             .unwrap_err();
-        assert_eq!(ended.code, Some(1));
-        assert!(ended.output.ends_with(expected), "{}", ended.output);
+        assert_eq!(exit.code, Some(1));
+        assert!(exit.output.ends_with(expected), "{}", exit.output);
     }
 }
 
@@ -205,22 +210,22 @@ fn errors_of_discovery_are_reported() {
 #[ignore = "namespaces"]
 fn a_failed_join_is_logged() {
     let network = network();
-    let serf = plan(&network, Kind::Fyrd, "plain", "c").start();
+    let serf = builder(&network, Kind::Fyrd, "plain", "c").start();
     let key = format!("-encrypt={}", support::KEY_16);
-    let two = plan(&network, Kind::Fyrd, "sealed", "c").arg(key).start();
-    two.says(&format!(
+    let two = builder(&network, Kind::Fyrd, "sealed", "c").arg(key).start();
+    two.wait_for_log(&format!(
         "[ERR] agent.mdns: Failed to join: 1 error occurred:\n\t* Failed to join {}: ",
         serf.address()
     ));
 }
 
-/// Cloned images, and hosts without a name of their own: each answer has its own address under the same host
-/// name. Of two clusters with different labels, the second one has to be found among the answers of the
-/// first.
+/// With cloned images or default host names, responses have different addresses under one host name. The second
+/// cluster, which has a label, must find its members among the responses of the first.
 #[test]
 #[ignore = "namespaces"]
-fn hosts_of_one_name_are_told_apart() {
-    let network = Switched::new(6).unwrap_or_else(|error| panic!("network namespaces are needed: {error}"));
+fn hosts_with_the_same_host_name_are_told_apart() {
+    let network =
+        SwitchedNetwork::new(6).unwrap_or_else(|error| panic!("network namespaces are needed: {error}"));
     let start = |host: usize, kind: Kind, label: &str| {
         let named = [
             "unshare",
@@ -230,18 +235,20 @@ fn hosts_of_one_name_are_told_apart() {
             "hostname localhost && exec \"$0\" \"$@\"",
         ];
         let launcher = [network.launcher(host), named.map(str::to_owned).into()].concat();
-        Plan::new(kind, &format!("n{host}"))
+        AgentBuilder::new(kind, &format!("n{host}"))
             .host(&network.address(host))
             .launcher(&launcher)
             .arg("-discover=c")
             .args((!label.is_empty()).then(|| format!("-label={label}")))
             .start()
     };
+
     let kinds = [Kind::Serf, Kind::Fyrd, Kind::Fyrd, Kind::Fyrd];
     let first: Vec<Agent> = (0..kinds.len())
         .map(|host| start(host, kinds[host], ""))
         .collect();
     let second = [4, 5].map(|host| start(host, Kind::Fyrd, "green"));
+
     // No agent asks again within a minute.
     eventually("the last has found the other", Duration::from_secs(30), || {
         let seen = second[1].statuses()?;
@@ -249,6 +256,6 @@ fn hosts_of_one_name_are_told_apart() {
             .then_some(())
             .ok_or_else(|| format!("{seen:?}\n{}", second[1].log()))
     });
-    all_alive(&first.iter().collect::<Vec<_>>());
-    all_alive(&second.iter().collect::<Vec<_>>());
+    wait_all_alive(&first.iter().collect::<Vec<_>>());
+    wait_all_alive(&second.iter().collect::<Vec<_>>());
 }

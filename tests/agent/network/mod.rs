@@ -1,4 +1,4 @@
-//! Addresses, discovery, NAT and sites, and networks that fail or attack.
+//! Addresses, discovery, NAT, sites, network faults and hostile traffic.
 
 mod addresses;
 mod announced;

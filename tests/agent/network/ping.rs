@@ -5,10 +5,10 @@ use std::net::TcpListener;
 
 use serde_json::Value;
 
-use crate::support::{Agent, KEY_16, KEY_32, Kind, Plan, all_alive, all_see};
+use crate::support::{Agent, AgentBuilder, KEY_16, KEY_32, Kind, wait_all_alive, wait_for_statuses};
 
-fn plan(name: &str) -> Plan {
-    Plan::new(Kind::Fyrd, name)
+fn builder(name: &str) -> AgentBuilder {
+    AgentBuilder::new(Kind::Fyrd, name)
 }
 
 /// The exit code, and the only result.
@@ -19,10 +19,11 @@ fn ping(agent: &Agent, target: &str) -> (Option<i32>, Value) {
 }
 
 #[test]
-fn a_member_answers_every_test() {
-    let a = plan("a").key(Some(KEY_32)).arg("-label=blue").start();
-    let mut b = plan("b").key(Some(KEY_32)).arg("-label=blue").join(&a).start();
-    all_alive(&[&a, &b]);
+fn ping_passes_for_a_live_member_and_reports_a_dead_one() {
+    let a = builder("a").key(Some(KEY_32)).arg("-label=blue").start();
+    let mut b = builder("b").key(Some(KEY_32)).arg("-label=blue").join(&a).start();
+    wait_all_alive(&[&a, &b]);
+
     for target in ["b", &b.address()] {
         let (code, result) = ping(&a, target);
         assert_eq!(code, Some(0), "{result}");
@@ -43,7 +44,7 @@ fn a_member_answers_every_test() {
     );
 
     b.kill();
-    all_see(&[&a], &[("a", "alive"), ("b", "failed")]);
+    wait_for_statuses(&[&a], &[("a", "alive"), ("b", "failed")]);
     let (code, result) = ping(&a, "b");
     assert_eq!(
         (code, &result["problems"][0]["kind"]),
@@ -56,7 +57,7 @@ fn a_member_answers_every_test() {
 
 #[test]
 fn an_rpc_port_is_named_as_the_cause() {
-    let [own, other] = ["own", "other"].map(|name| plan(name).key(Some(KEY_32)).start());
+    let [own, other] = ["own", "other"].map(|name| builder(name).key(Some(KEY_32)).start());
     let (code, result) = ping(&own, &format!("127.0.0.1:{}", other.rpc_port()));
     assert_eq!((code, &result["label"]), (Some(3), &"none".into()), "{result}");
     let advice = result["problems"][0]["advice"].to_string();
@@ -64,8 +65,9 @@ fn an_rpc_port_is_named_as_the_cause() {
 }
 
 #[test]
-fn a_host_that_has_not_joined_answers_and_does_not_join() {
-    let (a, b) = (plan("a").start(), plan("b").start());
+fn pinging_a_non_member_does_not_join_it() {
+    let a = builder("a").start();
+    let b = builder("b").start();
     for (from, to) in [(&a, &b), (&b, &a), (&a, &b)] {
         assert_eq!(ping(from, &to.address()).0, Some(0));
     }
@@ -76,10 +78,11 @@ fn a_host_that_has_not_joined_answers_and_does_not_join() {
 
 #[test]
 fn another_key_or_label_is_named_as_the_cause() {
-    let own = plan("own").key(Some(KEY_32)).start();
-    let plain = plan("plain").start();
-    let other_key = plan("key").key(Some(KEY_16)).start();
-    let other_label = plan("label").key(Some(KEY_32)).arg("-label=blue").start();
+    let own = builder("own").key(Some(KEY_32)).start();
+    let plain = builder("plain").start();
+    let other_key = builder("key").key(Some(KEY_16)).start();
+    let other_label = builder("label").key(Some(KEY_32)).arg("-label=blue").start();
+
     let cases = [
         (&own, &plain, "key", "the target does not"),
         (&plain, &own, "key", "this host does not"),
@@ -101,8 +104,8 @@ fn another_key_or_label_is_named_as_the_cause() {
 }
 
 #[test]
-fn the_bytes_of_another_program_are_not_shown() {
-    let agent = plan("a").start();
+fn ping_does_not_print_the_banner_of_another_service() {
+    let agent = builder("a").start();
     let server = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = server.local_addr().expect("its address").to_string();
     let serving = std::thread::spawn(move || {
@@ -110,6 +113,7 @@ fn the_bytes_of_another_program_are_not_shown() {
         stream.write_all(b"SSH-2.0-banner\r\n").expect("written");
         stream
     });
+
     let run = agent.cli(&["ping", &address]);
     assert_eq!(run.code, Some(3), "{run:?}");
     assert!(!format!("{run:?}{}", agent.log()).contains("banner"), "{run:?}");
@@ -118,17 +122,17 @@ fn the_bytes_of_another_program_are_not_shown() {
 
 #[test]
 fn a_bad_target_is_an_error() {
-    let agent = plan("a").start();
-    for (words, error) in [
+    let agent = builder("a").start();
+    for (args, error) in [
         (&["127.0.0.1:0"][..], "not a unicast address with a port"),
         (&["a:b:c"], "neither a member nor an address"),
         (&["-all", "a"], "Give one member name or address"),
         (&[], "Give one member name or address"),
     ] {
-        let run = agent.cli(&[&["ping"], words].concat());
+        let run = agent.cli(&[&["ping"], args].concat());
         assert!(
             run.code == Some(1) && format!("{run:?}").contains(error),
-            "{words:?}: {run:?}"
+            "{args:?}: {run:?}"
         );
     }
 }

@@ -4,21 +4,24 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use crate::support::network::Routed;
-use crate::support::{Agent, KEY_32, Kind, Plan, TIMEOUT, all_alive, eventually, side_by_side};
+use crate::support::network::RoutedNetwork;
+use crate::support::{
+    Agent, AgentBuilder, KEY_32, Kind, TIMEOUT, eventually, run_in_parallel, wait_all_alive,
+};
 
-fn network(hosts: usize) -> Routed {
-    Routed::new(hosts).unwrap_or_else(|reason| panic!("this test needs networks of its own: {reason}"))
+fn network(hosts: usize) -> RoutedNetwork {
+    RoutedNetwork::new(hosts).unwrap_or_else(|reason| panic!("this test needs networks of its own: {reason}"))
 }
 
-fn plan(network: &Routed, host: usize, kind: Kind, name: &str) -> Plan {
-    let plan = Plan::new(kind, name).key(Some(KEY_32));
-    plan.host(&network.address(host))
+fn builder(network: &RoutedNetwork, host: usize, kind: Kind, name: &str) -> AgentBuilder {
+    let builder = AgentBuilder::new(kind, name).key(Some(KEY_32));
+    builder
+        .host(&network.address(host))
         .launcher(&network.launcher(host))
 }
 
 /// Runs a shell command on a host, and returns its output.
-fn run(network: &Routed, host: usize, script: &str) -> String {
+fn run(network: &RoutedNetwork, host: usize, script: &str) -> String {
     let launcher = network.launcher(host);
     let mut command = Command::new(&launcher[0]);
     let output = command.args(&launcher[1..]).args(["sh", "-ec", script]).output();
@@ -28,7 +31,7 @@ fn run(network: &Routed, host: usize, script: &str) -> String {
 }
 
 /// Replaces the firewall rule for incoming packets on a host.
-fn filter(network: &Routed, host: usize, rule: &str) {
+fn set_firewall_rule(network: &RoutedNetwork, host: usize, rule: &str) {
     let chain = format!("chain in {{ type filter hook input priority 0; {rule}; }}");
     run(
         network,
@@ -38,7 +41,7 @@ fn filter(network: &Routed, host: usize, rule: &str) {
 }
 
 /// Pings until the exit code and the kinds of problems are as expected. Returns the first result.
-fn expect(agent: &Agent, target: &str, code: i32, kinds: &[&str]) -> Value {
+fn expect_ping(agent: &Agent, target: &str, code: i32, kinds: &[&str]) -> Value {
     eventually(&format!("{target}: {kinds:?}"), TIMEOUT, || {
         let run = agent.cli(&["ping", "-format=json", target]);
         let json: Value = serde_json::from_str(&run.stdout).map_err(|_| format!("{run:?}"))?;
@@ -57,37 +60,40 @@ fn expect(agent: &Agent, target: &str, code: i32, kinds: &[&str]) -> Value {
 #[ignore = "root"]
 fn each_broken_path_to_a_serf_member_is_named() {
     let mut network = network(3);
-    let a = plan(&network, 0, Kind::Fyrd, "a").start();
-    let old = plan(&network, 1, Kind::Serf, "old").start();
+    let a = builder(&network, 0, Kind::Fyrd, "a").start();
+    let old = builder(&network, 1, Kind::Serf, "old").start();
     // A new Serf agent gossips about itself on its acks.
-    expect(&a, &old.address(), 0, &[]);
-    expect(&a, &old.address(), 0, &[]);
+    expect_ping(&a, &old.address(), 0, &[]);
+    expect_ping(&a, &old.address(), 0, &[]);
     for agent in [&a, &old] {
         assert_eq!(agent.members().expect("members").len(), 1);
     }
 
     a.cli(&["join", &old.address()]).success();
-    let c = plan(&network, 2, Kind::Fyrd, "c").join(&a).start();
-    all_alive(&[&a, &old, &c]);
-    assert_eq!(expect(&a, "old", 0, &[])["key"], "ok");
+    let c = builder(&network, 2, Kind::Fyrd, "c").join(&a).start();
+    wait_all_alive(&[&a, &old, &c]);
+    assert_eq!(expect_ping(&a, "old", 0, &[])["key"], "ok");
+
     let from_a = format!("ip saddr {}", network.address(0));
     // 1,400 bytes and the headers of IPv4 and UDP.
-    filter(&network, 1, &format!("{from_a} ip length 1428 drop"));
-    let advice = expect(&a, "old", 2, &["mtu"]).to_string();
+    set_firewall_rule(&network, 1, &format!("{from_a} ip length 1428 drop"));
+    let advice = expect_ping(&a, "old", 2, &["mtu"]).to_string();
     let (first, _) = advice.split_once("udp_buffer_size").expect("the last step");
     assert!(first.contains("Lower the interface MTU"), "{advice}");
-    filter(
+
+    set_firewall_rule(
         &network,
         1,
         &format!("{from_a} tcp dport {} drop", old.gossip_port()),
     );
-    expect(&a, "old", 2, &["tcp-blocked"]);
-    filter(&network, 1, &format!("{from_a} meta l4proto udp drop"));
-    expect(&a, "old", 2, &["udp-blocked"]);
+    expect_ping(&a, "old", 2, &["tcp-blocked"]);
+
+    set_firewall_rule(&network, 1, &format!("{from_a} meta l4proto udp drop"));
+    expect_ping(&a, "old", 2, &["udp-blocked"]);
     run(&network, 1, "nft flush ruleset");
 
     network.cut(&[0, 1], &[0, 1]);
-    let result = expect(&a, "-all", 3, &["link-blocked"]);
+    let result = expect_ping(&a, "-all", 3, &["link-blocked"]);
     assert_eq!(
         (&result["name"], &result["through"]),
         (&"old".into(), &"c".into())
@@ -102,13 +108,13 @@ fn advice(result: &Value) -> &str {
 #[test]
 #[ignore = "root"]
 fn an_advertise_address_that_does_not_work_is_named() {
-    side_by_side(&[Kind::Serf, Kind::Fyrd], |kind| {
+    run_in_parallel(&[Kind::Serf, Kind::Fyrd], |kind| {
         let network = network(2);
-        let target = plan(&network, 0, *kind, "target").start();
-        let own = plan(&network, 1, Kind::Fyrd, "own").join(&target).start();
-        all_alive(&[&target, &own]);
-        network.hide(1, 200);
-        let result = expect(&own, "target", 2, &["advertise"]);
+        let target = builder(&network, 0, *kind, "target").start();
+        let own = builder(&network, 1, Kind::Fyrd, "own").join(&target).start();
+        wait_all_alive(&[&target, &own]);
+        network.put_behind_nat(1, 200);
+        let result = expect_ping(&own, "target", 2, &["advertise"]);
         assert!(advice(&result).contains(&own.address()), "{result}");
     });
 }
@@ -117,22 +123,24 @@ fn an_advertise_address_that_does_not_work_is_named() {
 #[ignore = "root"]
 fn packet_loss_and_a_firewall_that_rejects_are_named() {
     let network = network(2);
-    let [a, b] = [(0, "a"), (1, "b")].map(|(host, name)| plan(&network, host, Kind::Fyrd, name).start());
+    let [a, b] = [(0, "a"), (1, "b")].map(|(host, name)| builder(&network, host, Kind::Fyrd, name).start());
     let from_a = format!("ip saddr {}", network.address(0));
     let small = "meta l4proto udp ip length < 500";
-    filter(
+
+    set_firewall_rule(
         &network,
         1,
         &format!("{from_a} {small} numgen inc mod 10 < 3 drop"),
     );
-    let result = expect(&a, &b.address(), 2, &["loss"]);
+    let result = expect_ping(&a, &b.address(), 2, &["loss"]);
     assert!(advice(&result).contains("Only 14 of 20 pings"), "{result}");
-    filter(
+
+    set_firewall_rule(
         &network,
         1,
         &format!("{from_a} reject with icmp type admin-prohibited"),
     );
-    let result = expect(&a, &b.address(), 3, &["no-route"]);
+    let result = expect_ping(&a, &b.address(), 3, &["no-route"]);
     assert!(advice(&result).contains("firewall"), "{result}");
 }
 
@@ -140,7 +148,7 @@ fn packet_loss_and_a_firewall_that_rejects_are_named() {
 #[ignore = "root"]
 fn each_address_of_a_name_is_tested() {
     let network = network(2);
-    let [a, b] = [(0, "a"), (1, "b")].map(|(host, name)| plan(&network, host, Kind::Fyrd, name).start());
+    let [a, b] = [(0, "a"), (1, "b")].map(|(host, name)| builder(&network, host, Kind::Fyrd, name).start());
     let script = format!(
         "mount -t tmpfs none /mnt; printf '10.78.9.9 seed\\n{} seed\\n' >/mnt/hosts; mount --bind /mnt/hosts /etc/hosts; \
          umount -l /mnt; RESOLV_MULTI=on {} ping -rpc-addr=127.0.0.1:{} seed:{} || echo exit $?",
@@ -149,6 +157,7 @@ fn each_address_of_a_name_is_tested() {
         a.rpc_port(),
         b.gossip_port()
     );
+
     let output = run(
         &network,
         0,
@@ -163,10 +172,10 @@ fn each_address_of_a_name_is_tested() {
 #[ignore = "root"]
 fn reachability_succeeds_through_a_relay_and_names_it() {
     let mut network = network(3);
-    let a = plan(&network, 0, Kind::Fyrd, "a").start();
+    let a = builder(&network, 0, Kind::Fyrd, "a").start();
     let [b, c] =
-        [(1, "b"), (2, "c")].map(|(host, name)| plan(&network, host, Kind::Fyrd, name).join(&a).start());
-    all_alive(&[&a, &b, &c]);
+        [(1, "b"), (2, "c")].map(|(host, name)| builder(&network, host, Kind::Fyrd, name).join(&a).start());
+    wait_all_alive(&[&a, &b, &c]);
     let notes = |expected: &str| {
         eventually("the notes of reachability", TIMEOUT, || {
             let run = a.cli(&["reachability", "-wait=all"]);
@@ -174,6 +183,7 @@ fn reachability_succeeds_through_a_relay_and_names_it() {
             is_expected.then_some(()).ok_or_else(|| format!("{run:?}"))
         });
     };
+
     network.cut(&[0, 1], &[0, 1]);
     notes("Note: 'b' answered through 'c'. To test the direct path, run: fyrd ping b\n");
     network.heal();
@@ -184,15 +194,18 @@ fn reachability_succeeds_through_a_relay_and_names_it() {
 #[ignore = "root"]
 fn the_gateway_and_the_tunnel_of_a_guest_are_shown() {
     let network = network(3);
-    network.hide(2, 200);
+    network.put_behind_nat(2, 200);
     network.block_udp(2, true);
-    let gateway = plan(&network, 0, Kind::Fyrd, "gateway").arg("-gateway").start();
-    let server = plan(&network, 1, Kind::Fyrd, "server").join(&gateway).start();
-    let guest = plan(&network, 2, Kind::Fyrd, "guest").arg(format!("-via={}", gateway.address()));
+    let gateway = builder(&network, 0, Kind::Fyrd, "gateway")
+        .arg("-gateway")
+        .start();
+    let server = builder(&network, 1, Kind::Fyrd, "server").join(&gateway).start();
+    let guest = builder(&network, 2, Kind::Fyrd, "guest").arg(format!("-via={}", gateway.address()));
     let guest = guest.join(&gateway).start();
-    all_alive(&[&gateway, &server, &guest]);
-    assert_eq!(expect(&server, "guest", 0, &[])["gateway"], "gateway");
-    assert_eq!(expect(&guest, "server", 0, &[])["tunnelled"], true);
+    wait_all_alive(&[&gateway, &server, &guest]);
+
+    assert_eq!(expect_ping(&server, "guest", 0, &[])["gateway"], "gateway");
+    assert_eq!(expect_ping(&guest, "server", 0, &[])["tunnelled"], true);
 }
 
 #[test]
@@ -200,9 +213,9 @@ fn the_gateway_and_the_tunnel_of_a_guest_are_shown() {
 fn a_gateway_and_its_dns_server_reply_from_a_floating_address() {
     const FLOATING: &str = "10.78.1.9";
     let network = network(2);
-    network.hide(1, 200);
+    network.put_behind_nat(1, 200);
     run(&network, 0, &format!("ip addr add {FLOATING}/24 dev eth0"));
-    let gateway = plan(&network, 0, Kind::Fyrd, "gateway").host("0.0.0.0");
+    let gateway = builder(&network, 0, Kind::Fyrd, "gateway").host("0.0.0.0");
     let advertise = format!("-advertise={FLOATING}:7946");
     let gateway = gateway.args([
         "-gateway",
@@ -211,12 +224,13 @@ fn a_gateway_and_its_dns_server_reply_from_a_floating_address() {
         "-dns-addr=0.0.0.0:53",
     ]);
     let gateway = gateway.start();
-    let guest = plan(&network, 1, Kind::Fyrd, "guest");
+    let guest = builder(&network, 1, Kind::Fyrd, "guest");
     let guest = guest
         .args(["via", "join"].map(|flag| format!("-{flag}={FLOATING}:7946")))
         .start();
-    all_alive(&[&gateway, &guest]);
-    assert_eq!(expect(&guest, "gateway", 0, &[])["tunnelled"], false);
+    wait_all_alive(&[&gateway, &guest]);
+
+    assert_eq!(expect_ping(&guest, "gateway", 0, &[])["tunnelled"], false);
     let answer = run(
         &network,
         1,
@@ -231,12 +245,16 @@ fn members_with_different_address_families_are_told_to_select_one() {
     let advice = |result: Value| result["problems"][0]["advice"].to_string();
     let network = network(2);
     network.ip(0, "addr add fd00::1/64 dev eth0 nodad");
-    let ipv4 = plan(&network, 1, Kind::Fyrd, "ipv4").arg("-profile=wan").start();
-    let dual = plan(&network, 0, Kind::Fyrd, "dual").host("0.0.0.0").join(&ipv4);
+    let ipv4 = builder(&network, 1, Kind::Fyrd, "ipv4")
+        .arg("-profile=wan")
+        .start();
+    let dual = builder(&network, 0, Kind::Fyrd, "dual")
+        .host("0.0.0.0")
+        .join(&ipv4);
     let dual = dual.args(["-profile=wan", "-advertise=[fd00::1]:{port}"]).start();
-    all_alive(&[&ipv4, &dual]);
+    wait_all_alive(&[&ipv4, &dual]);
 
-    let outbound = advice(expect(&dual, "ipv4", 2, &["advertise"]));
+    let outbound = advice(expect_ping(&dual, "ipv4", 2, &["advertise"]));
     assert!(
         outbound.contains("this host advertises IPv6, and the target IPv4"),
         "{outbound}"
@@ -245,18 +263,18 @@ fn members_with_different_address_families_are_told_to_select_one() {
         outbound.contains("-advertise") && !outbound.contains("is behind NAT"),
         "{outbound}"
     );
-    let inbound = advice(expect(&ipv4, "dual", 3, &["no-route"]));
+    let inbound = advice(expect_ping(&ipv4, "dual", 3, &["no-route"]));
     assert!(
         inbound.contains("this host advertises IPv4, and the target IPv6"),
         "{inbound}"
     );
 
-    let stranger = advice(expect(&ipv4, "[fd00::2]:7946", 3, &["no-route"]));
+    let stranger = advice(expect_ping(&ipv4, "[fd00::2]:7946", 3, &["no-route"]));
     assert!(!stranger.contains("families"), "{stranger}");
 
     // A refusal shows that the target's address family is reachable.
     drop(ipv4);
-    let stopped = advice(expect(&dual, "ipv4", 3, &["no-agent"]));
+    let stopped = advice(expect_ping(&dual, "ipv4", 3, &["no-agent"]));
     assert!(!stopped.contains("families"), "{stopped}");
 }
 
@@ -264,10 +282,10 @@ fn members_with_different_address_families_are_told_to_select_one() {
 #[ignore = "namespaces"]
 fn a_missing_route_within_one_address_family_is_not_blamed_on_families() {
     let network = network(2);
-    let a = plan(&network, 0, Kind::Fyrd, "a").start();
-    let b = plan(&network, 1, Kind::Fyrd, "b").join(&a).start();
-    all_alive(&[&a, &b]);
-    network.forbid(0, 1, "unreachable");
-    let result = expect(&a, "b", 3, &["no-route"]).to_string();
+    let a = builder(&network, 0, Kind::Fyrd, "a").start();
+    let b = builder(&network, 1, Kind::Fyrd, "b").join(&a).start();
+    wait_all_alive(&[&a, &b]);
+    network.block_route(0, 1, "unreachable");
+    let result = expect_ping(&a, "b", 3, &["no-route"]).to_string();
     assert!(!result.contains("families"), "{result}");
 }

@@ -11,8 +11,8 @@ pub const SERF_HOST: usize = 4;
 /// How the hosts are configured.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Setup {
-    /// `-keyring-file` and the profile `lan`, with which a host fails soon enough for `-offline`. Otherwise the hosts
-    /// have the plain set-up: `-encrypt` and `wan`.
+    /// `-keyring-file` and the `lan` profile, which detects failures quickly enough for `-offline`. Otherwise the hosts
+    /// use `-encrypt` and `wan`.
     pub has_keyring_files: bool,
     /// [`SERF_HOST`] runs Serf.
     pub has_serf: bool,
@@ -27,7 +27,8 @@ pub struct Setup {
 pub enum Action {
     /// Sends the next event from this host.
     Send(usize),
-    /// Starts a key command on this host and lets it run. It follows the previous one, unless that fails.
+    /// Starts a key command on this host in the background, after the previous one has finished. Skipped if an earlier
+    /// one has failed.
     Keys(usize, KeyStep),
     /// Waits for the key command, but no longer than this.
     AwaitKeys(Duration),
@@ -39,35 +40,35 @@ pub enum Action {
     /// These hosts of a settled cluster leave in turn, and the other one sends an event. Then they start at the same
     /// moment with each other as seeds, and the first one sends an event without waiting for its join.
     RestartTogether(Vec<usize>, usize),
-    /// Each of these hosts of a settled cluster sends an event with coalescing, and leaves after this time. The jobs must
-    /// run without it, as after a scale-in. It returns only when the cluster settles, and must not repeat them.
+    /// Each of these hosts of a settled cluster sends an event with coalescing, and leaves after this time. The jobs
+    /// must run without it, as after a scale-in. It returns only when the cluster settles, and must not repeat them.
     SendAndLeave(Vec<usize>, Duration),
-    /// The first host of a settled cluster freezes, and the second sends an event. Its jobs must run once the silent host is
-    /// declared failed. Then that host continues.
+    /// The first host of a settled cluster freezes, and the second sends an event. Its jobs must run once the silent
+    /// host is declared failed. Then that host continues.
     GoSilent(usize, usize),
     /// Starts the agent with a `-join` address at which no agent runs.
     FailToStart(usize),
-    /// Waits until the snapshot has all that this host has done, so that a crash excuses no repeat.
+    /// Waits until this host's snapshot is up to date, so that no run may be repeated after a crash.
     Flush(usize),
     /// Runs `force-leave` on the first host for the second.
     ForceLeave(usize, usize),
     /// Waits until the first host lists the second as failed.
     AwaitFailure(usize, usize),
     /// Makes the handler `deploy` of this host slow: its runs last until they are released.
-    Hold(usize),
+    SlowDownHandler(usize),
     /// Waits until a slow run has begun, and two more are queued.
     AwaitBacklog(usize),
     /// Lets the slow runs that have begun finish. Later ones are slow again.
     ReleaseRuns(usize),
     Reload(usize, HandlerChange),
     /// Deletes the snapshot of a stopped host.
-    DeleteSnapshot(usize, Contact),
+    DeleteSnapshot(usize, JoinMode),
     /// Makes a backup of the snapshot of a stopped host.
     CopySnapshot(usize),
     /// Replaces the snapshot of a stopped host with its backup.
     RestoreSnapshot(usize),
     /// Starts a new host with the cluster's key.
-    AddHost(Contact),
+    AddHost(JoinMode),
     /// Starts two new hosts, which form a second cluster with another key.
     FormSecondCluster,
     /// Gives a stopped host the key and the seeds of the second cluster.
@@ -102,9 +103,9 @@ pub enum HandlerChange {
     Command,
 }
 
-/// How a host without a snapshot meets its cluster.
+/// How a host without a snapshot joins its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Contact {
+pub enum JoinMode {
     /// It has `-retry-join`.
     Dials,
     /// It has no seeds, and a peer joins it.

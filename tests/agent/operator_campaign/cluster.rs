@@ -1,4 +1,4 @@
-//! Carries out an operator's actions on real agents, and tells the model about them.
+//! Performs an operator's actions on real agents, and records them in the model.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::actions::{Action, Contact, HOSTS, HandlerChange, KeyStep, SERF_HOST, Setup, Signal};
+use super::actions::{Action, HOSTS, HandlerChange, JoinMode, KeyStep, SERF_HOST, Setup, Signal};
 use super::findings::Finding;
 use super::host::{Config, Host, SECOND_KEY, key};
 use super::journal::Journal;
@@ -15,7 +15,7 @@ use super::model::jobs::Jobs;
 use super::model::keys::Keys;
 use super::model::runs::{FAILING_START, Handler, Run};
 use crate::support::port::Port;
-use crate::support::{Agent, Finished, Kind, eventually};
+use crate::support::{Agent, CommandOutput, Kind, eventually};
 
 /// Long enough for two push/pulls with `wan` on a busy machine.
 pub const TIMEOUT: Duration = Duration::from_secs(180);
@@ -52,7 +52,10 @@ pub fn run(title: &str, setup: Setup, actions: &[Action]) {
         journal: Journal::new(title),
     };
     cluster.journal.note(format_args!("{setup:?}"));
-    (0..HOSTS).for_each(|_| cluster.add_host(0, Contact::Dials));
+
+    for _ in 0..HOSTS {
+        cluster.add_host(0, JoinMode::Dials);
+    }
     cluster.settle();
     actions.iter().for_each(|action| cluster.perform(action));
     cluster.settle();
@@ -67,7 +70,9 @@ impl Cluster {
             | Action::ForceLeave(host, _)
             | Action::Reload(host, _)
                 if !self.hosts[host].is_up => {}
-            Action::Send(host) => _ = self.send(host),
+            Action::Send(host) => {
+                self.send(host);
+            }
             Action::Keys(host, step) => self.begin_key_command(host, step),
             Action::AwaitKeys(limit) => self.await_key_command(limit),
             Action::ConfigureKey(host) => self.configure_key(host, self.keys.current),
@@ -80,11 +85,11 @@ impl Cluster {
             Action::Flush(host) => self.flush(host),
             Action::ForceLeave(by, host) => self.force_leave(by, host),
             Action::AwaitFailure(by, host) => self.await_failure(by, host),
-            Action::Hold(host) => self.shell(host, "touch hold"),
+            Action::SlowDownHandler(host) => self.shell(host, "touch hold"),
             Action::AwaitBacklog(host) => self.await_backlog(host),
             Action::ReleaseRuns(host) => self.release_runs(host),
             Action::Reload(host, change) => self.reload(host, change),
-            Action::DeleteSnapshot(host, contact) => self.delete_snapshot(host, contact),
+            Action::DeleteSnapshot(host, join_mode) => self.delete_snapshot(host, join_mode),
             Action::CopySnapshot(host) => {
                 self.shell(host, "rm -rf backup && cp -a state backup");
                 self.events.copy_snapshot(host);
@@ -94,8 +99,8 @@ impl Cluster {
                 self.events.restore_snapshot(host);
                 self.keys.lose_snapshot(host);
             }
-            Action::AddHost(contact) => self.add_host(0, contact),
-            Action::FormSecondCluster => (0..2).for_each(|_| self.add_host(1, Contact::Dials)),
+            Action::AddHost(join_mode) => self.add_host(0, join_mode),
+            Action::FormSecondCluster => (0..2).for_each(|_| self.add_host(1, JoinMode::Dials)),
             Action::Move(host) => self.move_host(host),
             Action::Pause(time) => thread::sleep(time),
             Action::Settle => self.settle(),
@@ -110,11 +115,11 @@ impl Cluster {
     }
 
     /// Runs a command of the agent's program, and records it.
-    pub fn cli(&mut self, host: usize, words: &[&str]) -> Finished {
+    pub fn cli(&mut self, host: usize, args: &[&str]) -> CommandOutput {
         let host = &self.hosts[host];
         self.journal
-            .command(&host.label, format_args!("{} {}", program(host), words.join(" ")));
-        let done = host.agent.cli(words);
+            .command(&host.label, format_args!("{} {}", program(host), args.join(" ")));
+        let done = host.agent.cli(args);
         if done.code != Some(0) {
             self.journal.note(format_args!(
                 "{}{}exit code {:?}",
@@ -140,7 +145,7 @@ impl Cluster {
         let describe = |found: Finding| {
             format!(
                 "{:?} on {}: {}\n",
-                found.fault, self.hosts[found.host].label, found.detail
+                found.violation, self.hosts[found.host].label, found.detail
             )
         };
         let text: String = findings.into_iter().map(describe).collect();
@@ -200,21 +205,23 @@ impl Cluster {
                 self.events.replace_audit(number);
             }
         }
+
         self.shell(
             number,
             &format!("echo '{}' >handlers.json", self.hosts[number].config.handlers()),
         );
         let host = &self.hosts[number];
-        let reloads = host.agent.times_said("Configuration reloaded");
+        let reloads = host.agent.log_count("Configuration reloaded");
         self.journal.command(&host.label, "kill -HUP $agent");
         host.agent.signal("HUP");
-        host.agent.says_times("Configuration reloaded", reloads + 1);
+        host.agent
+            .wait_for_log_count("Configuration reloaded", reloads + 1);
     }
 }
 
-/// The life of a host.
+/// Adding, starting and stopping hosts.
 impl Cluster {
-    fn add_host(&mut self, cluster: usize, contact: Contact) {
+    fn add_host(&mut self, cluster: usize, join_mode: JoinMode) {
         let number = self.hosts.len();
         let is_serf = self.setup.has_serf && number == SERF_HOST;
         let kind = if is_serf { Kind::Serf } else { Kind::Fyrd };
@@ -233,22 +240,24 @@ impl Cluster {
         } else {
             SECOND_KEY
         };
-        let config = Config::new(kind, self.setup, key, self.seeds(cluster, contact));
+
+        let config = Config::new(kind, self.setup, key, self.seeds(cluster, join_mode));
         let mut host = Host::new(&name, label, cluster, config);
-        host.needs_dial = contact == Contact::IsDialled;
+        host.needs_dial = join_mode == JoinMode::IsDialled;
         self.journal
             .command(&host.label, start_command(&host, &host.config.flags()));
+
         self.hosts.push(host);
         self.events.add_host(cluster, is_serf);
         self.keys.add_host();
         self.keys.start(number, Instant::now());
     }
 
-    fn seeds(&self, cluster: usize, contact: Contact) -> Vec<String> {
+    fn seeds(&self, cluster: usize, join_mode: JoinMode) -> Vec<String> {
         let first = self
             .hosts
             .iter()
-            .find(|host| host.cluster == cluster && contact == Contact::Dials);
+            .find(|host| host.cluster == cluster && join_mode == JoinMode::Dials);
         first.map(|host| host.agent.address()).into_iter().collect()
     }
 
@@ -260,6 +269,7 @@ impl Cluster {
             .collect();
         let name = format!("{signal:?}").to_uppercase();
         self.await_key_command(Duration::ZERO);
+
         for &host in &hosts {
             self.journal
                 .command(&self.hosts[host].label, format_args!("kill -{name} $agent"));
@@ -267,8 +277,9 @@ impl Cluster {
             self.events.stop(host, signal == Signal::Kill);
             self.hosts[host].agent.signal(&name);
         }
+
         for host in hosts {
-            self.hosts[host].exit_code = self.hosts[host].agent.ended();
+            self.hosts[host].exit_code = self.hosts[host].agent.wait_for_exit();
             self.hosts[host].is_up = false;
         }
     }
@@ -291,6 +302,7 @@ impl Cluster {
                 .command(&host.label, start_command(host, &host.config.flags()));
             agents.push(host.prepare_start());
         }
+
         Agent::restart_together(agents);
         for &number in numbers {
             self.keys.start(number, Instant::now());
@@ -299,16 +311,18 @@ impl Cluster {
     }
 
     fn fail_to_start(&mut self, number: usize) {
-        let (host, unused) = (&mut self.hosts[number], Port::reserve());
+        let host = &mut self.hosts[number];
+        let unused = Port::reserve();
         let mut flags = host.config.flags();
         flags.extend([
             format!("-join=127.0.0.1:{}", unused.number()),
             FAILING_START.to_owned(),
         ]);
+
         self.journal.command(&host.label, start_command(host, &flags));
         host.agent.set_args(flags);
-        let ended = host.agent.try_restart().expect_err("the join fails");
-        self.journal.note(format_args!("exit code {:?}", ended.code));
+        let exit = host.agent.try_restart().expect_err("the join fails");
+        self.journal.note(format_args!("exit code {:?}", exit.code));
         self.events.stop(number, false);
     }
 
@@ -319,7 +333,8 @@ impl Cluster {
     }
 
     fn await_failure(&mut self, by: usize, host: usize) {
-        let (agent, name) = (&self.hosts[by].agent, self.hosts[host].agent.name());
+        let agent = &self.hosts[by].agent;
+        let name = self.hosts[host].agent.name();
         self.journal.note(format_args!(
             "waiting until {} lists {name} as failed",
             agent.name()
@@ -333,11 +348,11 @@ impl Cluster {
         self.keys.fail(host);
     }
 
-    fn delete_snapshot(&mut self, number: usize, contact: Contact) {
+    fn delete_snapshot(&mut self, number: usize, join_mode: JoinMode) {
         self.shell(number, "rm -r state");
-        self.hosts[number].config.seeds = self.seeds(0, contact);
+        self.hosts[number].config.seeds = self.seeds(0, join_mode);
         let host = &mut self.hosts[number];
-        host.needs_dial = contact == Contact::IsDialled;
+        host.needs_dial = join_mode == JoinMode::IsDialled;
         self.events.lose_snapshot(number);
         self.keys.lose_snapshot(number);
         if !host.config.has_keyring_file() {
@@ -346,7 +361,7 @@ impl Cluster {
     }
 
     fn move_host(&mut self, host: usize) {
-        self.hosts[host].config.seeds = self.seeds(1, Contact::Dials);
+        self.hosts[host].config.seeds = self.seeds(1, JoinMode::Dials);
         self.hosts[host].cluster = 1;
         self.configure_key(host, SECOND_KEY);
         self.events.move_to(host, 1);
@@ -371,7 +386,7 @@ impl Cluster {
         }
     }
 
-    /// Shows the model the keys of a Fyrd host of the first cluster.
+    /// Passes a host's current keys to the model, if it is a running Fyrd host of the first cluster.
     pub fn observe_keys(&mut self, number: usize) {
         let host = &self.hosts[number];
         if host.is_up && host.is_fyrd() && host.cluster == 0 {
@@ -385,25 +400,26 @@ impl Cluster {
         if self.keys.has_failed_command() {
             return;
         }
-        let (old, new) = (
-            key(self.keys.current).to_text(),
-            key(self.keys.current + 1).to_text(),
-        );
-        let words = match step {
+
+        let old = key(self.keys.current).to_text();
+        let new = key(self.keys.current + 1).to_text();
+        let args = match step {
             KeyStep::Install => vec!["install", &new],
             KeyStep::Use => vec!["use", &new],
             KeyStep::Remove => vec!["remove", &old],
             KeyStep::Rotate => vec!["rotate", &new],
             KeyStep::RotateOffline => vec!["rotate", "-offline=1h", &new],
         };
+
         let host = &self.hosts[leader];
         self.journal
-            .command(&host.label, format_args!("fyrd keys {} &", words.join(" ")));
+            .command(&host.label, format_args!("fyrd keys {} &", args.join(" ")));
         self.keys.begin_command(leader, step, Instant::now());
+
         let output = File::create(host.agent.file("keys.out")).expect("a file");
         let child = Command::new(Kind::Fyrd.program())
             .args(["keys", &format!("-rpc-addr=127.0.0.1:{}", host.agent.rpc_port())])
-            .args(words)
+            .args(args)
             .stdin(Stdio::null())
             .stdout(output.try_clone().expect("a file"))
             .stderr(output)
@@ -417,6 +433,7 @@ impl Cluster {
         let Some(command) = &mut self.key_command else {
             return;
         };
+
         let began = Instant::now();
         let status = eventually("the key command ends", TIMEOUT, || {
             match command.child.try_wait().expect("its state") {
@@ -427,10 +444,12 @@ impl Cluster {
         let Some(status) = status else {
             return;
         };
+
         let output = self.hosts[command.leader].agent.read("keys.out");
         self.key_command = None;
         self.journal.note(format_args!("{output}{status}"));
-        // A line that shows progress warns of nothing.
+
+        // Progress lines do not count as warnings.
         let warnings = output
             .lines()
             .filter(|line| !line.trim_start().starts_with("waiting"));
@@ -440,7 +459,9 @@ impl Cluster {
         let mut named = self.members(0);
         named.retain(|&host| words.contains(&self.hosts[host].agent.name()));
         self.keys.end_command(status.success(), &named, Instant::now());
-        (0..self.hosts.len()).for_each(|host| self.observe_keys(host));
+        for host in 0..self.hosts.len() {
+            self.observe_keys(host);
+        }
     }
 }
 
@@ -454,9 +475,13 @@ impl Drop for KeyCommand {
 /// Keeps the whole logs of a run that has failed.
 impl Drop for Cluster {
     fn drop(&mut self) {
-        let Some(first) = self.hosts.first().filter(|_| thread::panicking()) else {
+        if !thread::panicking() {
+            return;
+        }
+        let Some(first) = self.hosts.first() else {
             return;
         };
+
         let name = format!("operator-campaign-{}", first.agent.gossip_port());
         let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
         let _ = fs::create_dir_all(&directory);
@@ -477,7 +502,8 @@ fn program(host: &Host) -> &'static str {
 }
 
 fn start_command(host: &Host, flags: &[String]) -> String {
-    let (name, address) = (host.agent.name(), host.agent.address());
+    let name = host.agent.name();
+    let address = host.agent.address();
     format!(
         "{} agent -node={name} -bind={address} {} &",
         program(host),

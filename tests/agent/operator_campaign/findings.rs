@@ -1,8 +1,8 @@
 //! The ways in which a run can break an invariant.
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fault {
-    /// A handler has not run an event that it is owed.
+pub enum Violation {
+    /// A handler has not run for an event that it was required to handle.
     MissedEvent,
     /// A handler ran an event again, and neither a crash nor a lost snapshot explains it.
     RepeatedEvent,
@@ -31,7 +31,7 @@ pub enum Fault {
     SilentLockout,
     /// A host is locked out by a command that should have waited for its restart.
     RestartNotAwaited,
-    /// The log of a locked-out host does not name the key as the cause, or the cure if the host has the new key.
+    /// The log of a locked-out host does not name the key as the cause, or the fix if the host has the new key.
     CauseNotNamed,
     /// A locked-out host does not use the new key after the steps that its log or the manual names.
     CureFails,
@@ -47,7 +47,7 @@ pub enum Fault {
 /// A broken invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    pub fault: Fault,
+    pub violation: Violation,
     pub host: usize,
     pub detail: String,
     /// Something has not happened yet, so waiting may help.
@@ -55,18 +55,18 @@ pub struct Finding {
 }
 
 impl Finding {
-    pub fn new(fault: Fault, host: usize, detail: String) -> Finding {
+    pub fn new(violation: Violation, host: usize, detail: String) -> Finding {
         Finding {
-            fault,
+            violation,
             host,
             detail,
             is_pending: false,
         }
     }
 
-    pub fn pending(fault: Fault, host: usize, detail: String) -> Finding {
+    pub fn pending(violation: Violation, host: usize, detail: String) -> Finding {
         Finding {
-            fault,
+            violation,
             host,
             detail,
             is_pending: true,

@@ -1,27 +1,27 @@
-//! One host: its configuration, its agent, and what can be seen on it.
+//! One host: its configuration, its agent, and its observable state.
 
 use fyrd::{Cipher, Key};
 use serde_json::json;
 
 use super::actions::Setup;
-use super::model::events::Evidence;
+use super::model::events::Observations;
 use super::model::jobs::{self, JOBS};
 use super::model::keys::Ring;
 use super::model::runs::{self, Run};
-use crate::support::{Agent, Kind, Plan, TIMEOUT, eventually};
+use crate::support::{Agent, AgentBuilder, Kind, TIMEOUT, eventually};
 
 /// The key of the second cluster, which no rotation of the first one reaches.
 pub const SECOND_KEY: usize = 99;
 
-/// The tag of the hosts that may own jobs, which are all but Serf's.
-pub const JOB_HOSTS: &str = "jobs=yes";
+/// The tag of the hosts that may own jobs: all except the Serf host.
+pub const JOB_HOST_TAG: &str = "jobs=yes";
 
 pub fn key(number: usize) -> Key {
     let byte = u8::try_from(number + 1).expect("a small number");
     Key::from_bytes(Cipher::Aes256Gcm, &[byte; 32]).expect("a key")
 }
 
-/// What the next start of an agent gets.
+/// The configuration for an agent's next start.
 pub struct Config {
     pub kind: Kind,
     pub setup: Setup,
@@ -77,11 +77,12 @@ impl Config {
         } else {
             format!("-encrypt={}", *key(self.key).to_text())
         });
+
         flags.extend(["-snapshot=state", "-rejoin", "-config-file=handlers.json"].map(str::to_owned));
         if self.setup.has_independent_handlers && self.kind == Kind::Fyrd {
             flags.push("-handler-order=independent".to_owned());
         }
-        flags.extend((self.kind == Kind::Fyrd).then(|| format!("-tag={JOB_HOSTS}")));
+        flags.extend((self.kind == Kind::Fyrd).then(|| format!("-tag={JOB_HOST_TAG}")));
         flags.extend(self.seeds.iter().map(|seed| format!("-retry-join={seed}")));
         flags.extend(self.seeds.first().map(|_| "-retry-interval=1s".to_owned()));
         flags
@@ -96,7 +97,7 @@ impl Config {
             }
         };
         let audit = format!("user:deploy=./handler audit {}", self.audit_version);
-        let job = |job| json!({"command": format!("./job {job}"), "on": "user:deploy", "at": JOB_HOSTS, "once": "yes"});
+        let job = |job| json!({"command": format!("./job {job}"), "on": "user:deploy", "at": JOB_HOST_TAG, "once": "yes"});
         let mut handlers = vec![deploy, json!(audit)];
         if self.kind == Kind::Fyrd {
             handlers.extend(JOBS.map(job));
@@ -113,7 +114,7 @@ impl Config {
 impl Host {
     /// Starts a new host.
     pub fn new(name: &str, label: String, cluster: usize, config: Config) -> Host {
-        let agent = Plan::new(config.kind, name)
+        let agent = AgentBuilder::new(config.kind, name)
             .with_file("handler", runs::SCRIPT)
             .with_file("job", jobs::SCRIPT)
             .with_file("handlers.json", &config.handlers())
@@ -148,8 +149,8 @@ impl Host {
         &mut self.agent
     }
 
-    /// Waits until the snapshot has all that the agent has done: the query moves a clock, and `info` answers only when
-    /// the clocks are on the disk.
+    /// Waits until the snapshot is up to date: the query advances a clock, and `info` answers only when the clocks are
+    /// on disk.
     pub fn flush(&self) {
         self.agent
             .cli(&["query", "-no-ack", "-timeout=1ms", "flush"])
@@ -165,8 +166,8 @@ impl Host {
         runs::parse(&self.agent.read("runs"))
     }
 
-    pub fn evidence(&self) -> Evidence {
-        Evidence {
+    pub fn observations(&self) -> Observations {
+        Observations {
             runs: self.runs(),
             log: self.agent.log(),
         }
@@ -190,6 +191,7 @@ impl Host {
                     .collect()
             }
         };
+
         let number = |fingerprint: &String| {
             let found =
                 (0..=SECOND_KEY).find(|&number| key(number).fingerprint().to_string() == *fingerprint);

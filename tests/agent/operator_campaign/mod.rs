@@ -1,8 +1,8 @@
-//! A campaign of what operators do, on five real agents. It covers what the simulator lacks: handlers, the stored
-//! keyring, recovery tokens and the CLI.
+//! Randomised operator actions on five real agents, checked against a model. This covers what the simulator lacks:
+//! handlers, the stored keyring, recovery tokens and the CLI.
 //!
-//! A seed fixes the actions, but not their timing. So the model derives what is owed from what it observes. A failure
-//! prints the seed, and the actions as commands. These repeat one seed, and try 20 fresh ones:
+//! A seed fixes the actions, but not their timing, so the model derives its expectations from what it observes. A
+//! failure prints the seed, and the actions as commands. To repeat one seed, or try 20 fresh ones:
 //!
 //! ```text
 //! FYRD_SEED=17 cargo test --test agent -- --include-ignored --nocapture chosen_seeds
@@ -26,7 +26,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use std::{env, thread};
 
 /// The number of chosen seeds that run at the same time.
-const SIDE_BY_SIDE: usize = 2;
+const PARALLEL_SEEDS: usize = 2;
 
 fn run_seed(seed: u64) {
     let (setup, actions) = seeds::generate(seed);
@@ -48,7 +48,7 @@ fn the_invariants_hold_for_seed_2_with_keyring_files() {
     run_seed(2);
 }
 
-/// Without a choice this is seed 3, which includes Serf.
+/// Defaults to seed 3, which includes Serf.
 #[test]
 #[ignore = "tools"]
 fn the_invariants_hold_for_the_chosen_seeds() {
@@ -58,8 +58,9 @@ fn the_invariants_hold_for_the_chosen_seeds() {
         let has_failed = |&seed: &u64| std::panic::catch_unwind(|| run_seed(seed)).is_err();
         std::iter::from_fn(next).filter(has_failed).collect::<Vec<_>>()
     };
+
     let failed = thread::scope(|scope| {
-        let workers = [(); SIDE_BY_SIDE].map(|()| scope.spawn(work));
+        let workers = [(); PARALLEL_SEEDS].map(|()| scope.spawn(work));
         workers.map(|worker| worker.join().expect("a worker")).concat()
     });
     assert!(failed.is_empty(), "these seeds have failed: {failed:?}");
@@ -74,6 +75,7 @@ fn chosen_seeds() -> Option<Range<u64>> {
     if let Ok(seed) = env::var("FYRD_SEED") {
         return Some(number(&seed)..number(&seed) + 1);
     }
+
     let text = env::var("FYRD_SEEDS").ok()?;
     let fresh = SystemTime::now()
         .duration_since(UNIX_EPOCH)

@@ -1,13 +1,13 @@
-//! The actions that put the handlers with `once` to the test.
+//! The actions that test `once` handlers.
 
 use std::thread;
 use std::time::Duration;
 
 use super::actions::Signal;
 use super::cluster::Cluster;
-use super::findings::{Fault, Finding};
-use super::host::{Host, JOB_HOSTS};
-use super::model::jobs::{JOBS, Jobs, Promise};
+use super::findings::{Finding, Violation};
+use super::host::{Host, JOB_HOST_TAG};
+use super::model::jobs::{Guarantee, JOBS, Jobs};
 
 impl Cluster {
     /// See [`Action::RestartTogether`](super::actions::Action::RestartTogether).
@@ -19,6 +19,7 @@ impl Cluster {
         if have_left {
             self.run_jobs(sender);
         }
+
         let seeds: Vec<String> = hosts
             .iter()
             .map(|&host| self.hosts[host].agent.address())
@@ -27,10 +28,13 @@ impl Cluster {
             .iter()
             .for_each(|&host| self.hosts[host].config.seeds = seeds.clone());
         self.start_together(hosts);
+
         let mut sure = self.members(0);
         sure.retain(|host| !hosts[1..].contains(host));
-        if let Some(event) = self.send(hosts[0]).filter(|_| have_left) {
-            self.jobs.promise(event, Promise::RunsOn(sure));
+        if let Some(event) = self.send(hosts[0])
+            && have_left
+        {
+            self.jobs.add_guarantee(event, Guarantee::RunsOn(sure));
         }
     }
 
@@ -46,7 +50,8 @@ impl Cluster {
             if self.hosts[host].exit_code != Some(0) {
                 return;
             }
-            self.jobs.promise(event, Promise::Once);
+
+            self.jobs.add_guarantee(event, Guarantee::Once);
             self.require(Cluster::check_jobs);
             // The next event must not supersede this one on a host that still holds it.
             let sender = self.members(0).into_iter().find(|&it| self.hosts[it].is_up);
@@ -59,10 +64,12 @@ impl Cluster {
         self.journal.command(&self.hosts[host].label, "kill -STOP $agent");
         self.hosts[host].agent.signal("STOP");
         self.hosts[host].is_up = false;
+
         let event = self.send(sender).expect("the sender has joined");
-        self.jobs.promise(event, Promise::Once);
+        self.jobs.add_guarantee(event, Guarantee::Once);
         self.require(Cluster::check_owners);
         self.require(Cluster::check_jobs);
+
         // The host finds the event in its socket buffer, and may repeat the job.
         self.jobs = Jobs::default();
         self.journal.command(&self.hosts[host].label, "kill -CONT $agent");
@@ -74,7 +81,7 @@ impl Cluster {
     pub fn run_jobs(&mut self, sender: usize) {
         self.require(Cluster::check_owners);
         let event = self.send(sender).expect("the sender has joined");
-        self.jobs.promise(event, Promise::Once);
+        self.jobs.add_guarantee(event, Guarantee::Once);
         self.require(Cluster::check_jobs);
     }
 
@@ -92,12 +99,13 @@ impl Cluster {
             .map(|&host| self.hosts[host].agent.name())
             .collect();
         wanted.sort_unstable();
+
         let agrees = |host: &Host| {
             let statuses = host.agent.statuses().expect("the agent answers");
             let alive = statuses.iter().filter(|(_, status)| *status == "alive");
             let owner = [
                 "owner",
-                &format!("-tag={JOB_HOSTS}"),
+                &format!("-tag={JOB_HOST_TAG}"),
                 &format!("./job {}", JOBS[0]),
             ];
             alive.map(|(name, _)| name).eq(&wanted) && host.agent.cli(&owner).code == Some(0)
@@ -106,6 +114,6 @@ impl Cluster {
             .iter()
             .find(|&&host| self.hosts[host].is_fyrd() && !agrees(&self.hosts[host]));
         let detail = format!("it names no owner among exactly {wanted:?}");
-        Vec::from_iter(other.map(|&host| Finding::pending(Fault::NoConvergence, host, detail)))
+        Vec::from_iter(other.map(|&host| Finding::pending(Violation::NoConvergence, host, detail)))
     }
 }

@@ -1,9 +1,9 @@
-//! Sequences of actions that have broken an invariant. Unlike a seed, they stay the same when the generator changes.
+//! Regression tests: action sequences that once broke an invariant. Unlike seeds, they do not depend on the generator.
 
 use std::time::Duration;
 
 use super::actions::Action::{self, *};
-use super::actions::{Contact, HOSTS, HandlerChange, KeyStep, Setup, Signal};
+use super::actions::{HOSTS, HandlerChange, JoinMode, KeyStep, Setup, Signal};
 use super::cluster::{TIMEOUT, run};
 
 fn all() -> Vec<usize> {
@@ -15,7 +15,13 @@ fn keys(step: KeyStep) -> Vec<Action> {
 }
 
 fn backlog(host: usize) -> Vec<Action> {
-    vec![Hold(host), Send(0), Send(0), Send(0), AwaitBacklog(host)]
+    vec![
+        SlowDownHandler(host),
+        Send(0),
+        Send(0),
+        Send(0),
+        AwaitBacklog(host),
+    ]
 }
 
 fn with_keyring_files() -> Setup {
@@ -26,14 +32,14 @@ fn with_keyring_files() -> Setup {
 }
 
 #[test]
-fn a_cluster_survives_two_rotations_with_crashes_and_replays_events_once_and_in_order() {
+fn two_rotations_with_crashes_keep_events_unique_and_ordered() {
     let mut actions = Vec::new();
     for _ in 0..2 {
         for (victim, step) in [(1, KeyStep::Install), (2, KeyStep::Use), (3, KeyStep::Remove)] {
             actions.extend([Flush(victim), Keys(0, step), Stop(vec![victim], Signal::Kill)]);
             actions.extend([Send(0), Send(0), Start(victim), Send(0)]);
         }
-        // No member is left to remind another of the key.
+        // All hosts crash together, so each must have stored the key itself.
         actions.extend([Settle, Stop(all(), Signal::Kill), Settle]);
     }
     actions.pop();
@@ -41,7 +47,7 @@ fn a_cluster_survives_two_rotations_with_crashes_and_replays_events_once_and_in_
 }
 
 #[test]
-fn hosts_that_move_in_turn_neither_bring_events_nor_run_old_ones() {
+fn hosts_moved_to_another_cluster_neither_leak_nor_replay_events() {
     let mut actions = vec![FormSecondCluster];
     for host in [3, 4] {
         actions.extend([Settle, Stop(vec![host], Signal::Int), Move(host)]);
@@ -58,12 +64,15 @@ fn hosts_that_move_in_turn_neither_bring_events_nor_run_old_ones() {
 
 #[test]
 fn a_host_without_a_snapshot_skips_old_events_when_a_peer_dials_it() {
-    let actions = [Stop(vec![1], Signal::Kill), DeleteSnapshot(1, Contact::IsDialled)];
+    let actions = [
+        Stop(vec![1], Signal::Kill),
+        DeleteSnapshot(1, JoinMode::IsDialled),
+    ];
     run("deleted snapshot", Setup::default(), &actions);
 }
 
 #[test]
-fn a_host_with_a_backup_from_before_a_rotation_and_a_new_host_get_later_events() {
+fn restored_and_new_hosts_get_events_after_a_rotation() {
     let stop = Stop(vec![1], Signal::Term);
     let mut actions = vec![
         stop.clone(),
@@ -76,14 +85,14 @@ fn a_host_with_a_backup_from_before_a_rotation_and_a_new_host_get_later_events()
     actions.extend([stop, RestoreSnapshot(1), Settle]);
     actions.extend([
         Reload(1, HandlerChange::Command),
-        AddHost(Contact::Dials),
+        AddHost(JoinMode::Dials),
         Send(1),
     ]);
     run("restored snapshot", Setup::default(), &actions);
 }
 
 #[test]
-fn a_running_script_finishes_and_queued_runs_outlast_starts_that_fail() {
+fn running_and_queued_handlers_survive_failed_starts() {
     let stops = vec![
         Stop(vec![1], Signal::Int),
         ReleaseRuns(1),
@@ -108,7 +117,7 @@ fn a_handler_keeps_its_queue_when_a_reload_changes_its_timeout() {
 }
 
 #[test]
-fn hosts_that_start_together_repeat_no_job_of_their_absence_and_run_later_ones() {
+fn hosts_that_restart_together_neither_repeat_nor_lose_jobs() {
     let rounds =
         [(vec![0, 1, 2], 3), (vec![4, 3, 1], 0)].map(|(hosts, sender)| vec![RestartTogether(hosts, sender)]);
     run("restarts together", Setup::default(), &rounds.join(&Settle));

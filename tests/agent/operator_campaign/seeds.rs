@@ -9,7 +9,7 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
 
-use super::actions::{Action, Contact, HOSTS, HandlerChange, KeyStep, SERF_HOST, Setup, Signal};
+use super::actions::{Action, HOSTS, HandlerChange, JoinMode, KeyStep, SERF_HOST, Setup, Signal};
 use super::cluster::TIMEOUT;
 
 const ROUNDS: usize = 4;
@@ -31,7 +31,7 @@ struct Generator {
     idle: Vec<usize>,
 }
 
-/// Half of the seeds have the plain set-up and only Fyrd, a quarter have keyring files, and a quarter include Serf.
+/// Half of the seeds have the default set-up and only Fyrd, a quarter have keyring files, and a quarter include Serf.
 pub fn generate(seed: u64) -> (Setup, Vec<Action>) {
     let mut rng = StdRng::seed_from_u64(seed);
     let setup = Setup {
@@ -49,21 +49,23 @@ pub fn generate(seed: u64) -> (Setup, Vec<Action>) {
         backup: None,
         idle: Vec::new(),
     };
+
     let mut rounds: Vec<Task> = (0..ROUNDS).map(|_| generator.round()).collect();
-    let place = generator.rng.random_range(0..2 * ROUNDS);
-    if place <= ROUNDS {
-        rounds.insert(place, generator.restart_together());
+    let index = generator.rng.random_range(0..2 * ROUNDS);
+    if index <= ROUNDS {
+        rounds.insert(index, generator.restart_together());
     }
     // Serf lets later events overtake a coalesced one, and supersede it.
     if !setup.has_serf && generator.rng.random() {
-        let place = generator.rng.random_range(0..=rounds.len());
-        rounds.insert(place, generator.scale_in());
+        let index = generator.rng.random_range(0..=rounds.len());
+        rounds.insert(index, generator.scale_in());
     }
     // It takes most of a minute with `wan`, so the fixed seeds leave it to a scenario.
     if seed % 5 == 4 {
-        let place = generator.rng.random_range(0..=rounds.len());
-        rounds.insert(place, generator.silence());
+        let index = generator.rng.random_range(0..=rounds.len());
+        rounds.insert(index, generator.silent_owner());
     }
+
     (setup, rounds.join(&Action::Settle))
 }
 
@@ -73,8 +75,11 @@ impl Generator {
         self.idle.shuffle(&mut self.rng);
         let mut tasks = vec![self.events()];
         let leader = self.take_fyrd(0).expect("a Fyrd host");
+
         match self.rng.random_range(0..10) {
-            0..4 if self.setup.has_keyring_files && !self.setup.has_serf => tasks.push(self.offline(leader)),
+            0..4 if self.setup.has_keyring_files && !self.setup.has_serf => {
+                tasks.push(self.offline_rotation(leader))
+            }
             0..5 if !self.second.is_empty() && self.members.len() > 3 => tasks.push(self.move_host(leader)),
             0 | 1 | 5 => {
                 tasks.push(self.restart(self.members.clone()));
@@ -84,7 +89,7 @@ impl Generator {
             _ => {
                 tasks.extend(self.rng.random_bool(0.6).then(|| self.rotation(leader)));
                 tasks.extend(self.rng.random_bool(0.2).then(|| self.restart(vec![leader])));
-                tasks.extend(self.rng.random_bool(0.5).then(|| self.snapshot_trouble()));
+                tasks.extend(self.rng.random_bool(0.5).then(|| self.snapshot_loss()));
                 tasks.extend(self.rng.random_bool(0.4).then(|| self.backlog()));
                 tasks.extend(self.idle.pop().map(|host| self.restart(vec![host])));
                 tasks.extend(
@@ -93,6 +98,7 @@ impl Generator {
                 );
             }
         }
+
         let mut round = self.interleave(tasks);
         if self.second.is_empty() && self.rng.random_bool(0.2) {
             self.second = vec![self.next_host, self.next_host + 1];
@@ -118,11 +124,11 @@ impl Generator {
         hosts.retain(|&host| host < HOSTS);
         hosts.shuffle(&mut self.rng);
         hosts.truncate(self.rng.random_range(1..hosts.len()));
-        vec![Action::SendAndLeave(hosts, self.up_to(1500))]
+        vec![Action::SendAndLeave(hosts, self.random_duration(1500))]
     }
 
     /// A round of its own, like [`Generator::restart_together`].
-    fn silence(&mut self) -> Task {
+    fn silent_owner(&mut self) -> Task {
         let mut hosts = self.members.clone();
         hosts.retain(|&host| host < HOSTS && self.is_fyrd(host));
         hosts.shuffle(&mut self.rng);
@@ -140,7 +146,11 @@ impl Generator {
         let mut round = Vec::new();
         for turn in turns {
             round.push(tasks[turn].remove(0));
-            round.extend(self.rng.random_bool(0.3).then(|| Action::Pause(self.up_to(600))));
+            round.extend(
+                self.rng
+                    .random_bool(0.3)
+                    .then(|| Action::Pause(self.random_duration(600))),
+            );
         }
         round
     }
@@ -172,14 +182,14 @@ impl Generator {
             &[KeyStep::Install, KeyStep::Use, KeyStep::Remove]
         };
         task.extend(steps.iter().map(|&step| Action::Keys(leader, step)));
-        task.push(Action::AwaitKeys(self.up_to(5_000)));
+        task.push(Action::AwaitKeys(self.random_duration(5_000)));
         task
     }
 
     /// A host is taken out of service before a rotation, or after its first step.
     fn missed_rotation(&mut self, leader: usize) -> Task {
         let host = self.idle[0];
-        let mut task = self.install_or_not(leader);
+        let mut task = self.maybe_install(leader);
         task.extend([
             Action::Stop(vec![host], Signal::Int),
             Action::ForceLeave(leader, host),
@@ -188,9 +198,9 @@ impl Generator {
         task
     }
 
-    fn offline(&mut self, leader: usize) -> Task {
+    fn offline_rotation(&mut self, leader: usize) -> Task {
         let asleep = self.idle[..self.rng.random_range(1..=self.idle.len().min(3))].to_vec();
-        let mut task = self.install_or_not(leader);
+        let mut task = self.maybe_install(leader);
         task.push(Action::Stop(asleep.clone(), Signal::Kill));
         task.extend(asleep.iter().map(|&host| Action::AwaitFailure(leader, host)));
         task.extend([
@@ -200,7 +210,7 @@ impl Generator {
         task
     }
 
-    fn install_or_not(&mut self, leader: usize) -> Task {
+    fn maybe_install(&mut self, leader: usize) -> Task {
         if self.rng.random_bool(0.4) {
             vec![Action::Keys(leader, KeyStep::Install), Action::AwaitKeys(TIMEOUT)]
         } else {
@@ -226,13 +236,14 @@ impl Generator {
         task
     }
 
-    /// At most one host in a round is without its past, so that each meets a peer that has one.
-    fn snapshot_trouble(&mut self) -> Task {
-        let contact = if self.rng.random() {
-            Contact::Dials
+    /// At most one host per round loses its state, so that it always joins a peer that has kept it.
+    fn snapshot_loss(&mut self) -> Task {
+        let join_mode = if self.rng.random() {
+            JoinMode::Dials
         } else {
-            Contact::IsDialled
+            JoinMode::IsDialled
         };
+
         if let Some(host) = self.backup.take_if(|host| self.idle.contains(host)) {
             self.idle.retain(|&idle| idle != host);
             return [
@@ -241,11 +252,16 @@ impl Generator {
             ]
             .concat();
         }
-        let Some(host) = self.take_fyrd(1).filter(|_| self.rng.random_bool(0.75)) else {
-            self.members.push(self.next_host);
-            self.next_host += 1;
-            return vec![Action::AddHost(contact)];
+
+        let host = match self.take_fyrd(1) {
+            Some(host) if self.rng.random_bool(0.75) => host,
+            _ => {
+                self.members.push(self.next_host);
+                self.next_host += 1;
+                return vec![Action::AddHost(join_mode)];
+            }
         };
+
         let mut task = self.stop(&[host]);
         if self.backup.is_none() && self.rng.random() {
             self.backup = Some(host);
@@ -253,7 +269,7 @@ impl Generator {
         } else {
             let has_key_flag = !self.setup.has_keyring_files;
             task.extend((has_key_flag && self.rng.random()).then_some(Action::ConfigureKey(host)));
-            task.push(Action::DeleteSnapshot(host, contact));
+            task.push(Action::DeleteSnapshot(host, join_mode));
         }
         task.push(Action::Start(host));
         task
@@ -264,7 +280,7 @@ impl Generator {
         let Some(host) = self.take_fyrd(0) else {
             return Vec::new();
         };
-        let mut task = vec![Action::Hold(host)];
+        let mut task = vec![Action::SlowDownHandler(host)];
         task.extend(vec![Action::Send(host); 3]);
         task.push(Action::AwaitBacklog(host));
         if self.rng.random_bool(0.4) {
@@ -314,13 +330,13 @@ impl Generator {
         }
     }
 
-    fn up_to(&mut self, millis: u64) -> Duration {
+    fn random_duration(&mut self, millis: u64) -> Duration {
         Duration::from_millis(self.rng.random_range(0..millis))
     }
 }
 
 #[test]
-fn a_night_of_seeds_has_every_kind_of_trouble() {
+fn the_nightly_seeds_cover_every_disruptive_action() {
     let actions = format!("{:?}", (0..150).map(generate).collect::<Vec<_>>());
     let kinds = "Install RotateOffline ConfigureKey Int Term Kill FailToStart ForceLeave Timeout Command \
                  DeleteSnapshot RestoreSnapshot AddHost IsDialled Move RestartTogether SendAndLeave GoSilent";

@@ -1,4 +1,4 @@
-//! Brings the cluster to rest as an operator would by the manual, and checks the invariants on the way.
+//! Returns the cluster to a steady state by the manual's procedures, and checks the invariants along the way.
 
 use std::collections::BTreeSet;
 use std::thread;
@@ -6,12 +6,12 @@ use std::time::Instant;
 
 use super::actions::{SERF_HOST, Signal};
 use super::cluster::{Cluster, POLL_INTERVAL, TIMEOUT};
-use super::findings::{Fault, Finding};
+use super::findings::{Finding, Violation};
 use super::host::{Host, key};
-use super::model::events::Evidence;
+use super::model::events::Observations;
 use super::model::jobs::Jobs;
 use super::model::keys::Ring;
-use crate::keys::recovery_tokens::install;
+use crate::keys::recovery_tokens::install_token;
 
 impl Cluster {
     pub fn settle(&mut self) {
@@ -23,6 +23,7 @@ impl Cluster {
             }
         }
         self.await_key_command(TIMEOUT);
+
         self.readmit();
         self.require(Cluster::check_members);
         self.finish_rotation();
@@ -30,6 +31,7 @@ impl Cluster {
         if self.setup.has_keyring_files {
             self.require(Cluster::check_host_keys);
         }
+
         for host in 0..self.hosts.len() {
             self.flush(host);
             // From now on only its snapshot finds the cluster. Serf forgets its members when it leaves.
@@ -48,7 +50,8 @@ impl Cluster {
         loop {
             let findings = check(self);
             if began.elapsed() > TIMEOUT || !findings.iter().any(|finding| finding.is_pending) {
-                return self.report(findings);
+                self.report(findings);
+                return;
             }
             thread::sleep(POLL_INTERVAL.max(began.elapsed() / 10));
         }
@@ -61,7 +64,7 @@ impl Cluster {
             .collect()
     }
 
-    /// Judges each lockout, and ends it.
+    /// Checks that each lockout is permitted, and then gives the hosts the newest key.
     fn readmit(&mut self) {
         let rings = self.rings();
         let newest = self.keys.newest(&rings);
@@ -70,27 +73,31 @@ impl Cluster {
         if locked_out.is_empty() {
             return;
         }
+
         self.journal.note(format_args!(
             "hosts with their keys: {rings:?}; locked out: {locked_out:?}"
         ));
-        let cure = advice(newest);
+        let fix = advice(newest);
         self.require(|cluster| {
             let judge = |(host, ring): &(usize, Ring)| {
-                let (model, seen) = (&cluster.keys, &cluster.hosts[*host]);
-                if model.is_promised_return(*host) {
+                let model = &cluster.keys;
+                let seen = &cluster.hosts[*host];
+                if model.must_recover(*host) {
                     let detail = format!("it has not fetched key {newest}");
                     return vec![
-                        (seen.ring()[0] != newest).then(|| Finding::pending(Fault::NoReturn, *host, detail)),
+                        (seen.ring()[0] != newest)
+                            .then(|| Finding::pending(Violation::NoReturn, *host, detail)),
                     ];
                 }
-                let cure = ring.contains(&newest).then_some(cure.as_str());
+                let fix = ring.contains(&newest).then_some(fix.as_str());
                 vec![
-                    model.judge_lockout(*host),
-                    model.judge_log(*host, &seen.log_since_start(), cure),
+                    model.check_lockout(*host),
+                    model.check_lockout_log(*host, &seen.log_since_start(), fix),
                 ]
             };
             locked_out.iter().flat_map(judge).flatten().collect()
         });
+
         // Not only those that are locked out: a host with just the new key cannot read one that still uses the old key.
         for (host, _) in rings.iter().filter(|(_, ring)| ring[0] != newest) {
             self.events.replace_key(*host);
@@ -105,7 +112,12 @@ impl Cluster {
         let fingerprint = key(number).fingerprint().to_string();
         let knows_host_keys = |host| self.setup.has_keyring_files && !self.keys.is_exempt(host);
         let can_issue = |(issuer, ring): &&(usize, Ring)| *ring == [number] && knows_host_keys(*issuer);
-        let issuer = rings.iter().find(can_issue).filter(|_| knows_host_keys(host));
+        let issuer = if knows_host_keys(host) {
+            rings.iter().find(can_issue)
+        } else {
+            None
+        };
+
         if self.hosts[host].log_since_start().contains(&advice(number)) {
             let is_refused = self.cli(host, &["keys", "use", &fingerprint]).code != Some(0);
             let behind = rings.iter().filter(|(_, ring)| ring[0] != number).count();
@@ -116,16 +128,18 @@ impl Cluster {
             let name = self.hosts[host].agent.name().to_owned();
             let token = self.cli(issuer, &["keys", "token", &name]).stdout;
             self.journal.command(&name, "fyrd keys install -here <token");
-            self.journal.note(install(&self.hosts[host].agent, &token).stderr);
+            self.journal
+                .note(install_token(&self.hosts[host].agent, &token).stderr);
         } else {
             self.stop(&[host], Signal::Term);
             self.configure_key(host, number);
             self.start(host);
         }
+
         self.require(|cluster| {
             let ring = cluster.hosts[host].ring();
             let detail = format!("it has the keys {ring:?}");
-            Vec::from_iter((ring[0] != number).then(|| Finding::pending(Fault::CureFails, host, detail)))
+            Vec::from_iter((ring[0] != number).then(|| Finding::pending(Violation::CureFails, host, detail)))
         });
     }
 
@@ -137,6 +151,7 @@ impl Cluster {
                 self.hosts[number].needs_dial = self.cli(0, &["join", &address]).code != Some(0);
             }
         }
+
         let check = |(number, host): (usize, &Host)| {
             let peers = self.hosts.iter().filter(|peer| peer.cluster == host.cluster);
             let wanted: BTreeSet<String> = peers.map(|peer| peer.agent.address()).collect();
@@ -148,7 +163,7 @@ impl Cluster {
                 .map(|member| (&member.name, &member.status))
                 .collect();
             (!is_right)
-                .then(|| Finding::pending(Fault::NoConvergence, number, format!("it lists {listed:?}")))
+                .then(|| Finding::pending(Violation::NoConvergence, number, format!("it lists {listed:?}")))
         };
         Vec::from_iter(self.hosts.iter().enumerate().find_map(check))
     }
@@ -157,6 +172,7 @@ impl Cluster {
     fn check_host_keys(&mut self) -> Vec<Finding> {
         let mut hosts = self.members(0);
         hosts.retain(|&host| self.hosts[host].is_fyrd());
+
         let check = |&host: &usize| {
             let known = self.hosts[host].agent.read("ring.known-hosts");
             let mut names = hosts
@@ -165,7 +181,7 @@ impl Cluster {
                 .map(|&peer| self.hosts[peer].agent.name());
             let unknown = names.find(|name| !known.split_whitespace().any(|word| word == *name))?;
             Some(Finding::pending(
-                Fault::NoConvergence,
+                Violation::NoConvergence,
                 host,
                 format!("it lacks the host key of {unknown}"),
             ))
@@ -182,7 +198,7 @@ impl Cluster {
             };
             cluster.cli(0, &["keys", "rotate", &key(new).to_text()]);
             vec![Finding::pending(
-                Fault::StuckRotation,
+                Violation::StuckRotation,
                 host,
                 format!("it has the keys {ring:?}"),
             )]
@@ -190,22 +206,22 @@ impl Cluster {
         self.keys.settle(new, self.setup.has_serf.then_some(SERF_HOST));
     }
 
-    /// Waits for the events so far, and then for one more, which is also owed to the hosts that have just joined.
+    /// Waits for all events so far, and then for one more, which newly joined hosts must handle too.
     fn settle_events(&mut self) {
         self.events.converge();
-        self.require(|cluster| cluster.events.check(&cluster.evidence()));
+        self.require(|cluster| cluster.events.check(&cluster.observations()));
         if let Some(&first) = self.members(1).first() {
             self.send(first);
         }
         // An owner runs its job for this event after any repeat of an earlier one.
         self.run_jobs(0);
         self.jobs = Jobs::default();
-        let mut evidence = Vec::new();
+        let mut observations = Vec::new();
         self.require(|cluster| {
-            evidence = cluster.evidence();
-            cluster.events.check(&evidence)
+            observations = cluster.observations();
+            cluster.events.check(&observations)
         });
-        self.events.settle(&evidence);
+        self.events.settle(&observations);
         self.require(Cluster::check_gossip_has_ended);
     }
 
@@ -215,15 +231,17 @@ impl Cluster {
             .hosts
             .iter()
             .position(|host| host.agent.info()["serf"]["event_queue"] != "0");
-        Vec::from_iter(
-            busy.map(|host| {
-                Finding::pending(Fault::NoConvergence, host, "it still gossips an event".to_owned())
-            }),
-        )
+        Vec::from_iter(busy.map(|host| {
+            Finding::pending(
+                Violation::NoConvergence,
+                host,
+                "it still gossips an event".to_owned(),
+            )
+        }))
     }
 
-    fn evidence(&self) -> Vec<Evidence> {
-        self.hosts.iter().map(Host::evidence).collect()
+    fn observations(&self) -> Vec<Observations> {
+        self.hosts.iter().map(Host::observations).collect()
     }
 }
 

@@ -1,5 +1,5 @@
-//! The files for Kubernetes and compose, as they stand: each container's command, environment and probes run in a network
-//! namespace for each pod, beside a DNS server that knows the service. No engine takes part.
+//! Runs the shipped Kubernetes and Compose files without a container engine. Each pod's command, environment and probes
+//! run in a network namespace, with a DNS server for the service name.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -7,30 +7,30 @@ use std::process::{Child, Command, Stdio};
 
 use serde_json::Value;
 
-use crate::support::network::Routed;
+use crate::support::network::RoutedNetwork;
 use crate::support::tier::tool;
 use crate::support::{KEY_16, KEY_32, signal, until};
 
 const PODS: usize = 3;
 const TOKEN: &str = "example-token";
 
-fn sources() -> &'static Path {
+fn repo_root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
 /// The documents of a YAML file.
-fn read(file: &str) -> Vec<Value> {
+fn read_yaml(file: &str) -> Vec<Value> {
     let program = "import json, sys, yaml; print(json.dumps(list(yaml.safe_load_all(open(sys.argv[1])))))";
     let read = tool("/usr/bin/python3")
         .args(["-c", program])
-        .arg(sources().join("dist").join(file))
+        .arg(repo_root().join("dist").join(file))
         .output();
     serde_json::from_slice(&read.expect("python3").stdout).expect("python3-yaml")
 }
 
 /// The environment that the image sets.
 fn image_variables() -> BTreeMap<String, String> {
-    let image = std::fs::read_to_string(sources().join("dist/Containerfile")).expect("the container file");
+    let image = std::fs::read_to_string(repo_root().join("dist/Containerfile")).expect("the container file");
     assert!(
         image.contains("ENTRYPOINT [\"fyrd\"]")
             && image.contains("CMD [\"agent\", \"-config-dir=/etc/fyrd\"]")
@@ -51,31 +51,31 @@ struct Pod {
     name: String,
     address: String,
     launcher: Vec<String>,
-    folder: PathBuf,
+    directory: PathBuf,
     variables: BTreeMap<String, String>,
     agent: Option<Child>,
 }
 
 impl Pod {
-    /// Makes the folders of a pod. The launcher runs commands in its network.
-    fn new(name: String, address: &str, launcher: Vec<String>, name_server: &str, folder: PathBuf) -> Pod {
-        std::fs::create_dir_all(folder.join("state")).expect("a folder");
-        std::fs::create_dir_all(folder.join("secrets")).expect("a folder");
-        std::fs::write(folder.join("secrets/http-token"), TOKEN).expect("a file");
+    /// Makes the directories of a pod. The launcher runs commands in its network.
+    fn new(name: String, address: &str, launcher: Vec<String>, name_server: &str, directory: PathBuf) -> Pod {
+        std::fs::create_dir_all(directory.join("state")).expect("a folder");
+        std::fs::create_dir_all(directory.join("secrets")).expect("a folder");
+        std::fs::write(directory.join("secrets/http-token"), TOKEN).expect("a file");
         let resolver = format!("nameserver {name_server}\n");
-        std::fs::write(folder.join("resolv.conf"), resolver).expect("a file");
+        std::fs::write(directory.join("resolv.conf"), resolver).expect("a file");
         Pod {
             name,
             address: address.to_owned(),
             launcher,
-            folder,
+            directory,
             variables: image_variables(),
             agent: None,
         }
     }
 
-    /// Sets the variables of a container of Kubernetes.
-    fn take(&mut self, container: &Value) {
+    /// Sets the environment from a Kubernetes container spec.
+    fn set_env_from(&mut self, container: &Value) {
         for variable in container["env"].as_array().expect("env") {
             let from = &variable["valueFrom"];
             let value = match (variable["value"].as_str(), from["fieldRef"]["fieldPath"].as_str()) {
@@ -92,8 +92,8 @@ impl Pod {
         }
     }
 
-    /// A command in the pod. The state and the secrets are the only folders of its own.
-    fn command(&self, words: &[&str]) -> Command {
+    /// A command that runs in the pod. Only the state and secrets directories are private to the pod.
+    fn command(&self, args: &[&str]) -> Command {
         let script = "mount --bind \"$0/resolv.conf\" /etc/resolv.conf
             mkdir -p /var/lib/fyrd /run/secrets/fyrd
             mount --bind \"$0/state\" /var/lib/fyrd
@@ -103,22 +103,22 @@ impl Pod {
         command.args(&self.launcher[1..]);
         command
             .args(["unshare", "-m", "sh", "-ec", script])
-            .arg(&self.folder);
+            .arg(&self.directory);
         command
-            .args(words)
+            .args(args)
             .env_clear()
             .env("PATH", std::env::var_os("PATH").expect("a path"));
         command.envs(&self.variables).stdin(Stdio::null());
         command
     }
 
-    fn fyrd(&self, words: &[&str]) -> std::process::Output {
-        let words = [&[env!("CARGO_BIN_EXE_fyrd")], words].concat();
-        self.command(&words).output().expect("unshare")
+    fn fyrd(&self, args: &[&str]) -> std::process::Output {
+        let args = [&[env!("CARGO_BIN_EXE_fyrd")], args].concat();
+        self.command(&args).output().expect("unshare")
     }
 
     fn start(&mut self) {
-        let log = std::fs::File::create(self.folder.join("log")).expect("a log");
+        let log = std::fs::File::create(self.directory.join("log")).expect("a log");
         let mut command = self.command(&[env!("CARGO_BIN_EXE_fyrd"), "agent"]);
         let agent = command
             .stderr(log.try_clone().expect("a log"))
@@ -127,7 +127,7 @@ impl Pod {
         self.agent = Some(agent.expect("unshare"));
     }
 
-    /// Stops the agent as an engine does.
+    /// Stops the agent with SIGTERM, as a container engine does.
     fn stop(&mut self) {
         let mut agent = self.agent.take().expect("an agent");
         signal(agent.id(), "TERM");
@@ -136,17 +136,18 @@ impl Pod {
     }
 
     fn log(&self) -> String {
-        std::fs::read_to_string(self.folder.join("log")).unwrap_or_default()
+        std::fs::read_to_string(self.directory.join("log")).unwrap_or_default()
     }
 
-    /// Whether a probe succeeds. That of Kubernetes comes from the node, which reaches all addresses of the pod.
-    fn answers(&self, probe: &Value) -> bool {
+    /// Whether a probe succeeds. Kubernetes probes come from the node, which reaches all addresses of the pod.
+    fn probe_succeeds(&self, probe: &Value) -> bool {
         let get = &probe["httpGet"];
         if get.is_null() {
             let words: Vec<&str> = probe["test"].as_str().expect("a command").split(' ').collect();
             assert_eq!(words[0], "fyrd");
             return self.fyrd(&words[1..]).status.success();
         }
+
         let host = get["host"].as_str().unwrap_or(&self.address);
         let url = format!(
             "http://{host}:{}{}",
@@ -159,7 +160,7 @@ impl Pod {
         found.expect("curl").status.success()
     }
 
-    fn alive(&self) -> usize {
+    fn alive_count(&self) -> usize {
         let members = self.fyrd(&["members", "-status=alive"]).stdout;
         String::from_utf8_lossy(&members).lines().count()
     }
@@ -175,9 +176,9 @@ impl Drop for Pod {
 }
 
 /// Starts pods with these containers, and takes them through a key rotation and the restarts that their files describe.
-fn live(set_up: impl Fn(&mut Pod), probes: &[&Value]) {
-    let network = Routed::new(PODS + 1).expect("network namespaces");
-    let folder = tempfile::tempdir().expect("a temporary folder");
+fn check_lifecycle(set_up: impl Fn(&mut Pod), probes: &[&Value]) {
+    let network = RoutedNetwork::new(PODS + 1).expect("network namespaces");
+    let directory = tempfile::tempdir().expect("a temporary folder");
     let server = network.launcher(PODS);
     let mut dns = Command::new(&server[0]);
     dns.args(&server[1..]).args([
@@ -190,6 +191,7 @@ fn live(set_up: impl Fn(&mut Pod), probes: &[&Value]) {
     ]);
     dns.args((0..PODS).map(|pod| format!("--host-record=fyrd,{}", network.address(pod))));
     let mut dns = dns.stderr(Stdio::null()).spawn().expect("dnsmasq");
+
     let mut pods: Vec<Pod> = (0..PODS)
         .map(|number| {
             let mut pod = Pod::new(
@@ -197,23 +199,26 @@ fn live(set_up: impl Fn(&mut Pod), probes: &[&Value]) {
                 &network.address(number),
                 network.launcher(number),
                 &network.address(PODS),
-                folder.path().join(number.to_string()),
+                directory.path().join(number.to_string()),
             );
             set_up(&mut pod);
             pod.start();
             pod
         })
         .collect();
+
     for pod in &pods {
         for probe in probes {
             until(&format!("the probe succeeds: {}", pod.log()), || {
-                pod.answers(probe)
+                pod.probe_succeeds(probe)
             });
         }
-        until("all are members", || pod.alive() == PODS);
+        until("all are members", || pod.alive_count() == PODS);
     }
+
     let rotated = pods[0].fyrd(&["keys", "rotate", KEY_16]);
     assert!(rotated.status.success(), "{rotated:?}");
+
     let mut last = pods.pop().expect("a pod");
     last.stop();
     let left = || {
@@ -224,26 +229,27 @@ fn live(set_up: impl Fn(&mut Pod), probes: &[&Value]) {
     until("it has left", || left() == 1);
     // A restarted container finds the rotated key in its volume.
     last.start();
-    until("it is back", || pods[0].alive() == PODS);
+    until("it is back", || pods[0].alive_count() == PODS);
     pods.push(last);
 
     // Then the secret gets the current key, and the pods are replaced: one with its volume, and one without.
     for (pod, keeps_volume) in pods.iter_mut().zip([true, false]) {
         pod.stop();
         if !keeps_volume {
-            std::fs::remove_dir_all(pod.folder.join("state/snapshot")).expect("a snapshot");
+            std::fs::remove_dir_all(pod.directory.join("state/snapshot")).expect("a snapshot");
         }
         pod.variables
             .insert("FYRD_ENCRYPT_KEY".to_owned(), KEY_16.to_owned());
         pod.start();
-        until("the new pod is a member", || pod.alive() == PODS);
+        until("the new pod is a member", || pod.alive_count() == PODS);
     }
+
     let _ = dns.kill();
     let _ = dns.wait();
 }
 
-fn kubernetes(file: &str) {
-    let documents = read(file);
+fn check_manifest(file: &str) {
+    let documents = read_yaml(file);
     let (service, set) = (&documents[0], &documents[1]);
     assert_eq!(service["spec"]["publishNotReadyAddresses"], true);
     assert_eq!(
@@ -251,8 +257,8 @@ fn kubernetes(file: &str) {
         set["spec"]["template"]["metadata"]["labels"]
     );
     let container = &set["spec"]["template"]["spec"]["containers"][0];
-    live(
-        |pod| pod.take(container),
+    check_lifecycle(
+        |pod| pod.set_env_from(container),
         &[&container["livenessProbe"], &container["readinessProbe"]],
     );
 }
@@ -260,20 +266,20 @@ fn kubernetes(file: &str) {
 #[test]
 #[ignore = "root"]
 fn the_daemon_set_forms_a_cluster_that_survives_a_rotation() {
-    kubernetes("kubernetes/daemonset.yaml");
+    check_manifest("kubernetes/daemonset.yaml");
 }
 
 #[test]
 #[ignore = "root"]
 fn the_stateful_set_forms_a_cluster_that_survives_a_rotation() {
-    kubernetes("kubernetes/statefulset.yaml");
+    check_manifest("kubernetes/statefulset.yaml");
 }
 
 #[test]
 #[ignore = "tools"]
 fn pods_request_resources_and_can_write_temporary_files() {
     for file in ["kubernetes/daemonset.yaml", "kubernetes/statefulset.yaml"] {
-        let set = &read(file)[1];
+        let set = &read_yaml(file)[1];
         let pod = &set["spec"]["template"]["spec"];
         let container = &pod["containers"][0];
         for resource in ["cpu", "memory", "ephemeral-storage"] {
@@ -282,6 +288,7 @@ fn pods_request_resources_and_can_write_temporary_files() {
                 "{file}: {resource}"
             );
         }
+
         let find = |list: &Value, key: &str, value: &Value| {
             let mut entries = list.as_array().expect("a list").iter();
             let found = entries.find(|entry| entry[key] == *value).cloned();
@@ -318,19 +325,21 @@ fn pods_can_have_any_address() {
     ];
     for file in ["kubernetes/daemonset.yaml", "kubernetes/statefulset.yaml"] {
         let parent = tempfile::tempdir().expect("a temporary folder");
-        let (launcher, folder) = (alone.map(str::to_owned).to_vec(), parent.path().join("pod"));
-        let mut pod = Pod::new("fyrd-0".to_owned(), "2600::1", launcher, "127.0.0.1", folder);
-        pod.take(&read(file)[1]["spec"]["template"]["spec"]["containers"][0]);
+        let launcher = alone.map(str::to_owned).to_vec();
+        let directory = parent.path().join("pod");
+        let mut pod = Pod::new("fyrd-0".to_owned(), "2600::1", launcher, "127.0.0.1", directory);
+        pod.set_env_from(&read_yaml(file)[1]["spec"]["template"]["spec"]["containers"][0]);
+
         let checked = pod.fyrd(&["validate"]);
-        let said = String::from_utf8_lossy(&checked.stdout);
-        assert!(checked.status.success(), "{file}: {said}");
+        let output = String::from_utf8_lossy(&checked.stdout);
+        assert!(checked.status.success(), "{file}: {output}");
     }
 }
 
 #[test]
 #[ignore = "root"]
 fn the_compose_file_forms_a_cluster_that_survives_a_rotation() {
-    let documents = read("compose.yaml");
+    let documents = read_yaml("compose.yaml");
     let service = &documents[0]["services"]["fyrd"];
     let set_up = |pod: &mut Pod| {
         for (name, value) in service["environment"].as_object().expect("an environment") {
@@ -342,16 +351,17 @@ fn the_compose_file_forms_a_cluster_that_survives_a_rotation() {
             };
             pod.variables.insert(name.clone(), value.to_owned());
         }
-        // Engines name a container's host by its ID.
+        // Container engines use the container ID as the host name.
         pod.variables.insert("FYRD_NODE".to_owned(), pod.name.clone());
     };
-    live(set_up, &[&service["healthcheck"]]);
+
+    check_lifecycle(set_up, &[&service["healthcheck"]]);
 }
 
 #[test]
-fn the_documented_build_makes_the_tag_of_the_manifests() {
+fn the_manifests_use_the_documented_image_tag() {
     let tag = concat!("fyrd:", env!("CARGO_PKG_VERSION"));
-    let text = |file| std::fs::read_to_string(sources().join("dist").join(file)).expect("a file");
+    let text = |file| std::fs::read_to_string(repo_root().join("dist").join(file)).expect("a file");
     let build = format!("build -f dist/Containerfile -t {tag} .");
     assert!(text("Containerfile").contains(&build));
     for file in ["kubernetes/daemonset.yaml", "kubernetes/statefulset.yaml"] {

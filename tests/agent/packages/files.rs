@@ -18,22 +18,24 @@ fn run(program: &str, args: &[&str]) -> Output {
         .unwrap_or_else(|error| panic!("{program} is needed for this test, tests/run installs it: {error}"))
 }
 
-/// systemd looks whether the program is there, so it is shown one that is.
+/// systemd checks that the binary exists, so the copy of the unit points to the test build.
 #[test]
 #[ignore = "tools"]
 fn the_units_are_valid_and_the_agent_is_well_confined() {
     let unit = std::fs::read_to_string(dist("systemd/fyrd.service")).expect("the unit");
     assert!(unit.contains("ExecStart=/usr/bin/fyrd agent"));
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let path = folder.path().join("fyrd.service");
+    let directory = tempfile::tempdir().expect("a temporary folder");
+    let path = directory.path().join("fyrd.service");
     std::fs::write(&path, unit.replace("/usr/bin/fyrd", Kind::Fyrd.program())).expect("a copy");
     let path = path.to_str().expect("a path");
-    let leave = folder.path().join("fyrd-leave.service");
+    let leave = directory.path().join("fyrd-leave.service");
     std::fs::copy(dist("systemd/fyrd-leave.service"), &leave).expect("a copy");
     let leave = leave.to_str().expect("a path");
+
     let verified = run("systemd-analyze", &["verify", "--man=no", path, leave]);
     assert!(verified.status.success(), "{verified:?}");
     assert_eq!(String::from_utf8_lossy(&verified.stderr), "");
+
     let secure = ["security", "--offline=yes", "--threshold=25", path];
     let secure = run("systemd-analyze", &secure);
     assert!(
@@ -53,7 +55,7 @@ fn checks_see_the_processes_of_the_host_and_the_status_names_those_that_fail() {
         "ps aux | grep '[n]ginx: master'",
         "systemctl is-active nginx",
     ];
-    let check = |(place, command)| serde_json::json!({"name": format!("c{place}"), "command": command, "interval": "1s", "fall": 1});
+    let check = |(index, command)| serde_json::json!({"name": format!("c{index}"), "command": command, "interval": "1s", "fall": 1});
     let checks: Vec<_> = commands.iter().enumerate().map(check).collect();
     let settings = serde_json::json!({ "checks": checks }).to_string();
     let settings = settings.replace('\'', "'\\''");
@@ -61,11 +63,13 @@ fn checks_see_the_processes_of_the_host_and_the_status_names_those_that_fail() {
         0,
         &format!("echo '{settings}' >/etc/fyrd/checks.json; systemctl start nginx; systemctl reload fyrd"),
     );
+
     let count = |state: &str| {
         let script = format!("fyrd info | grep -c ' = {state} since ' || true");
         hosts.succeed(0, &script).trim() == commands.len().to_string()
     };
     until("all checks pass", || count("passing"));
+
     hosts.succeed(0, "systemctl stop nginx");
     until("all checks fail", || count("failing"));
     until("the status names them", || {
@@ -77,18 +81,19 @@ fn checks_see_the_processes_of_the_host_and_the_status_names_those_that_fail() {
 
 #[test]
 #[ignore = "tools"]
-fn the_user_can_be_made() {
+fn sysusers_creates_the_fyrd_user() {
     let path = dist("sysusers/fyrd.conf");
     let root = tempfile::tempdir().expect("a temporary folder");
     std::fs::create_dir(root.path().join("etc")).expect("a folder");
     let root = format!("--root={}", root.path().display());
     let inline = std::fs::read_to_string(path).expect("the user's definition");
-    let folder = Path::new(root.trim_start_matches("--root=")).join("usr/lib/sysusers.d");
-    std::fs::create_dir_all(&folder).expect("a folder");
-    std::fs::write(folder.join("fyrd.conf"), inline).expect("a copy");
+    let directory = Path::new(root.trim_start_matches("--root=")).join("usr/lib/sysusers.d");
+    std::fs::create_dir_all(&directory).expect("a folder");
+    std::fs::write(directory.join("fyrd.conf"), inline).expect("a copy");
+
     let made = run("systemd-sysusers", &[&root]);
     assert!(made.status.success(), "{made:?}");
-    let passwd = std::fs::read_to_string(folder.join("../../../etc/passwd")).expect("users");
+    let passwd = std::fs::read_to_string(directory.join("../../../etc/passwd")).expect("users");
     assert!(
         passwd.contains("fyrd:x:") && passwd.contains(":/var/lib/fyrd:"),
         "{passwd}"
@@ -103,7 +108,8 @@ fn a_booting_host_is_out_of_service_until_its_web_server_has_started() {
     let waits = || on("journalctl --sync; journalctl -u fyrd | grep -c 'until its web servers' || true");
     hosts.reboot(0);
     assert_eq!(waits(), "0\n", "a host without a web server does not wait");
-    // The web server starts only once it has seen the tag. So it is ordered after the agent, or beside it.
+
+    // The web server starts only once it has seen the tag. It is ordered after the agent, or starts in parallel.
     for (order, boots) in [("After=fyrd.service", "1\n"), ("", "2\n")] {
         on(&format!(
             r#"mkdir -p /etc/systemd/system/nginx.service.d
@@ -124,6 +130,7 @@ CONF
         on("systemctl restart fyrd; systemctl stop fyrd; systemctl start fyrd");
         assert_eq!(waits(), boots, "only a boot waits: {order}");
     }
+
     assert_eq!(
         on("journalctl -u fyrd | grep -c 'have not started within' || true"),
         "0\n"

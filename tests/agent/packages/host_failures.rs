@@ -1,11 +1,12 @@
-//! Hosts with failures of power, network and agents. `benches/trouble` is the long run, beside the real Serf.
+//! Power, network and agent failures on real hosts. This is a short run of `benches/trouble`, whose full run compares
+//! with Serf.
 
 use std::path::Path;
 use std::process::Command;
 
 #[test]
 #[ignore = "root"]
-fn hosts_in_trouble_handle_each_event_once() {
+fn each_event_is_handled_once_despite_host_failures() {
     let results = tempfile::tempdir().expect("a folder");
     let run = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("benches/trouble"))
         .args(["--programs=fyrd", "--hosts=4", "--seconds=20", "--seeds=64"])

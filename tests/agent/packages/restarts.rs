@@ -13,7 +13,7 @@ fn send(hosts: &Hosts, first: u32, last: u32) {
 
 /// Waits until a host has handled all events up to this number, and fails if it has handled one twice.
 #[track_caller]
-fn each_is_handled_once(hosts: &Hosts, host: usize, last: u32) {
+fn assert_each_handled_once(hosts: &Hosts, host: usize, last: u32) {
     let all: Vec<u32> = (1..=last).collect();
     let handled = eventually("all events are handled", TIMEOUT, || {
         let text = hosts.succeed(host, &format!("cat {EVENTS} || true"));
@@ -39,7 +39,7 @@ fn a_restart_by_systemd_loses_no_user_event() {
             hosts.succeed(1, "systemctl restart fyrd; sleep 1");
         }
     });
-    each_is_handled_once(&hosts, 1, 80);
+    assert_each_handled_once(&hosts, 1, 80);
 }
 
 #[test]
@@ -47,21 +47,23 @@ fn a_restart_by_systemd_loses_no_user_event() {
 fn a_host_returns_with_its_state_after_a_power_cut() {
     let hosts = Hosts::cluster(&["alpha", "beta"]);
     send(&hosts, 1, 10);
-    each_is_handled_once(&hosts, 1, 10);
+    assert_each_handled_once(&hosts, 1, 10);
+
     // The agent has to find the cluster again from its snapshot.
     hosts.succeed(
         1,
         "sed -i 's/\"retry_join\":\\[[^]]*\\]/\"retry_join\":[]/' /etc/fyrd/test.json; sleep 1",
     );
-    hosts.power(1, false);
+    hosts.set_power(1, false);
     send(&hosts, 11, 20);
-    hosts.power(1, true);
-    each_is_handled_once(&hosts, 1, 20);
+    hosts.set_power(1, true);
+
+    assert_each_handled_once(&hosts, 1, 20);
     let seen = hosts.succeed(0, "fyrd members -status=alive");
     assert!(seen.contains("beta"), "{seen}");
 }
 
-/// The web server starts after the agent, as some services want it. At its stop, it asks the other host for the members.
+/// The web server is ordered after the agent. When it stops, it saves the other host's member list.
 #[test]
 #[ignore = "root"]
 fn a_host_leaves_at_shutdown_before_its_web_server_whatever_their_order() {
@@ -78,6 +80,7 @@ fn a_host_leaves_at_shutdown_before_its_web_server_whatever_their_order() {
         systemctl daemon-reload
         systemctl enable --now nginx"#,
     );
+
     hosts.reboot(1);
     let state = hosts.run(1, "systemctl is-active fyrd nginx");
     assert_eq!(String::from_utf8_lossy(&state.stdout), "active\nactive\n");
@@ -109,6 +112,7 @@ fn a_unit_that_starts_after_the_leave_unit_can_send_an_event_at_shutdown() {
             fyrd-leave.service '/usr/bin/fyrd event stopping 1' multi-user.target >/etc/systemd/system/app.service
         systemctl enable --now app"#,
     );
+
     // The second shutdown follows a boot with this order.
     for sent in ["1\n", "1\n1\n"] {
         hosts.reboot(1);

@@ -2,10 +2,11 @@
 
 use crate::support::hosts::Hosts;
 
-/// Installs the package once more, which is an upgrade for its scripts, and prints what they say.
-const UPGRADE: &str = "dpkg --install --force-unsafe-io /tmp/package.deb 2>&1 | sed -n '/^fyrd: /,$p'";
+/// Reinstalls the package, which its maintainer scripts treat as an upgrade, and prints their messages.
+const UPGRADE_COMMAND: &str =
+    "dpkg --install --force-unsafe-io /tmp/package.deb 2>&1 | sed -n '/^fyrd: /,$p'";
 
-const PROCESS: &str = "systemctl show --property=MainPID --value fyrd";
+const PRINT_MAIN_PID: &str = "systemctl show --property=MainPID --value fyrd";
 
 #[test]
 #[ignore = "root"]
@@ -17,7 +18,8 @@ fn an_upgrade_restarts_an_agent_unless_it_would_not_start_again() {
         install -m 640 -g extra /dev/null /srv/site/key; fyrd keygen >/srv/site/key
         mkdir -p /etc/systemd/system/fyrd.service.d
         echo '{}' >/etc/fyrd/agent.json");
-    // Lines of a drop-in, a configuration, and what else happens before the upgrade.
+
+    // Each row: drop-in lines, a config file, and a command to run before the upgrade.
     let table = [
         (
             "SupplementaryGroups=extra",
@@ -32,26 +34,27 @@ fn an_upgrade_restarts_an_agent_unless_it_would_not_start_again() {
         ("ExecReload=\nExecReload=/bin/false", "{}", ""),
         ("", "{}", "systemctl stop dbus.socket dbus"),
     ];
-    for (lines, configuration, more) in table {
+    for (lines, configuration, preparation) in table {
         on(&format!(
             "printf '[Service]\n%s\n' '{lines}' >/etc/systemd/system/fyrd.service.d/site.conf
             echo '{configuration}' >/etc/fyrd/site.json
-            systemctl daemon-reload; systemctl restart fyrd; {more}"
+            systemctl daemon-reload; systemctl restart fyrd; {preparation}"
         ));
-        let before = on(PROCESS);
-        assert_eq!(on(UPGRADE), "", "{lines} {more}");
-        assert_ne!(on(PROCESS), before, "{lines} {more}");
+        let before = on(PRINT_MAIN_PID);
+        assert_eq!(on(UPGRADE_COMMAND), "", "{lines} {preparation}");
+        assert_ne!(on(PRINT_MAIN_PID), before, "{lines} {preparation}");
         on("systemctl is-active fyrd");
     }
+
     on(r#"echo '{"nodename": "x"}' >/etc/fyrd/site.json"#);
-    let before = on(PROCESS);
-    let said = on(UPGRADE);
-    assert!(said.contains("line 1: unknown key 'nodename'"), "{said}");
-    assert!(said.contains("the old version keeps running"), "{said}");
-    assert_eq!(on(PROCESS), before);
+    let before = on(PRINT_MAIN_PID);
+    let output = on(UPGRADE_COMMAND);
+    assert!(output.contains("line 1: unknown key 'nodename'"), "{output}");
+    assert!(output.contains("the old version keeps running"), "{output}");
+    assert_eq!(on(PRINT_MAIN_PID), before);
 }
 
-/// dpkg calls the script that starts the agent with the same words in both cases.
+/// dpkg calls postinst with the same arguments in both cases.
 #[test]
 #[ignore = "root"]
 fn a_reinstalled_agent_starts_if_enabled_and_an_upgrade_starts_no_stopped_one() {
@@ -60,15 +63,18 @@ fn a_reinstalled_agent_starts_if_enabled_and_an_upgrade_starts_no_stopped_one() 
     let state = || on("systemctl is-active fyrd fyrd-leave || true");
     on("echo '{}' >/etc/fyrd/agent.json; systemctl enable --now fyrd");
     assert_eq!(state(), "active\nactive\n");
+
     on("dpkg --remove fyrd");
     assert_eq!(state(), "inactive\ninactive\n");
-    assert_eq!(on(UPGRADE), "");
+    assert_eq!(on(UPGRADE_COMMAND), "");
     assert_eq!(state(), "active\nactive\n");
+
     on("systemctl stop fyrd");
-    assert_eq!(on(UPGRADE), "");
+    assert_eq!(on(UPGRADE_COMMAND), "");
     assert_eq!(state(), "inactive\ninactive\n");
+
     on("systemctl disable fyrd; dpkg --remove fyrd");
-    assert_eq!(on(UPGRADE), "");
+    assert_eq!(on(UPGRADE_COMMAND), "");
     assert_eq!(state(), "inactive\ninactive\n");
 }
 

@@ -1,16 +1,16 @@
-//! The way back to Serf: its text takes the place of Fyrd's snapshot.
+//! Rolling back to Serf: an export in its text format replaces Fyrd's snapshot.
 
 use std::fs;
 
-use crate::support::{Finished, Kind, Plan};
+use crate::support::{AgentBuilder, CommandOutput, Kind};
 
-fn snapshot(words: &[&str]) -> Finished {
-    Kind::Fyrd.run(&[&["snapshot"], words].concat())
+fn snapshot(args: &[&str]) -> CommandOutput {
+    Kind::Fyrd.run(&[&["snapshot"], args].concat())
 }
 
 #[test]
 fn an_export_can_take_the_place_of_the_snapshot_and_be_imported_again() {
-    let mut agent = Plan::new(Kind::Fyrd, "a")
+    let mut agent = AgentBuilder::new(Kind::Fyrd, "a")
         .args(["-profile=local", "-snapshot=snap"])
         .start();
     agent.cli(&["event", "e1"]).success();
@@ -21,13 +21,13 @@ fn an_export_can_take_the_place_of_the_snapshot_and_be_imported_again() {
     let in_use = snapshot(&["export", "-force", &output, snap]);
     assert!(in_use.code == Some(1) && path.is_dir(), "{in_use:?}");
     agent.signal("INT");
-    assert_eq!(agent.ended(), Some(0));
+    assert_eq!(agent.wait_for_exit(), Some(0));
     let exists = snapshot(&["export", &output, snap]);
     assert!(exists.code == Some(1) && path.is_dir(), "{exists:?}");
 
     let kept = format!("{snap}.fyrd-exported");
-    let said = snapshot(&["export", "-force", &output, snap]).success();
-    assert!(said.contains(&kept), "{said}");
+    let printed = snapshot(&["export", "-force", &output, snap]).success();
+    assert!(printed.contains(&kept), "{printed}");
     assert!(fs::read_to_string(&path).unwrap().contains("event-clock: 1\n"));
     assert!(snapshot(&["inspect", &kept]).success().contains("kind = fyrd"));
 
@@ -36,18 +36,19 @@ fn an_export_can_take_the_place_of_the_snapshot_and_be_imported_again() {
 }
 
 #[test]
-fn an_export_replaces_no_folder_that_is_something_else() {
-    let mut agent = Plan::new(Kind::Fyrd, "a")
+fn an_export_never_replaces_an_unrelated_directory() {
+    let mut agent = AgentBuilder::new(Kind::Fyrd, "a")
         .args(["-profile=local", "-snapshot=snap"])
         .start();
     agent.kill();
-    let folder = agent.file("photos");
-    fs::create_dir(&folder).unwrap();
-    fs::write(folder.join("one"), "1").unwrap();
+    let directory = agent.file("photos");
+    fs::create_dir(&directory).unwrap();
+    fs::write(directory.join("one"), "1").unwrap();
     let snap = agent.file("snap");
-    let output = format!("-output={}", folder.display());
+    let output = format!("-output={}", directory.display());
+
     let refused = snapshot(&["export", "-force", &output, snap.to_str().unwrap()]);
     assert_eq!(refused.code, Some(1), "{refused:?}");
     assert!(refused.stdout.contains("it is a directory"), "{refused:?}");
-    assert_eq!(fs::read_to_string(folder.join("one")).unwrap(), "1");
+    assert_eq!(fs::read_to_string(directory.join("one")).unwrap(), "1");
 }

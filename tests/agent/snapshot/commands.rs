@@ -2,17 +2,17 @@
 
 use std::fs;
 
-use crate::support::{Agent, Finished, Kind, Plan, all_alive, all_see};
+use crate::support::{Agent, AgentBuilder, CommandOutput, Kind, wait_all_alive, wait_for_statuses};
 use serde_json::Value;
 
-fn snapshot(words: &[&str]) -> Finished {
-    Kind::Fyrd.run(&[&["snapshot"], words].concat())
+fn snapshot(args: &[&str]) -> CommandOutput {
+    Kind::Fyrd.run(&[&["snapshot"], args].concat())
 }
 
 /// The output of the command for a snapshot that it refuses.
 #[track_caller]
-fn refused(words: &[&str]) -> String {
-    let finished = snapshot(words);
+fn expect_error(args: &[&str]) -> String {
+    let finished = snapshot(args);
     assert_eq!(
         (finished.code, finished.stderr.as_str()),
         (Some(1), ""),
@@ -27,14 +27,15 @@ fn clock(agent: &Agent, name: &str) -> u64 {
 
 #[test]
 fn the_snapshot_of_a_killed_agent_is_shown_and_exported() {
-    let plan = |name| Plan::new(Kind::Fyrd, name).arg("-profile=local");
-    let mut a = plan("a").arg("-snapshot=snap").start();
-    let b = plan("two words").arg("-tag=role=web").join(&a).start();
-    let mut c = plan("c").join(&a).start();
-    all_alive(&[&a, &b, &c]);
+    let builder = |name| AgentBuilder::new(Kind::Fyrd, name).arg("-profile=local");
+    let mut a = builder("a").arg("-snapshot=snap").start();
+    let b = builder("two words").arg("-tag=role=web").join(&a).start();
+    let mut c = builder("c").join(&a).start();
+    wait_all_alive(&[&a, &b, &c]);
+
     c.signal("INT");
-    assert_eq!(c.ended(), Some(0));
-    all_see(&[&a], &[("a", "alive"), ("c", "left"), ("two words", "alive")]);
+    assert_eq!(c.wait_for_exit(), Some(0));
+    wait_for_statuses(&[&a], &[("a", "alive"), ("c", "left"), ("two words", "alive")]);
     for event in ["e1", "e2"] {
         a.cli(&["event", event, "payload"]).success();
     }
@@ -43,11 +44,11 @@ fn the_snapshot_of_a_killed_agent_is_shown_and_exported() {
 
     // A running agent keeps its snapshot locked.
     let in_use = format!("in use by process {} (node 'a')", a.pid());
-    for words in [["inspect", snap], ["export", snap]] {
-        let said = refused(&words);
+    for args in [["inspect", snap], ["export", snap]] {
+        let printed = expect_error(&args);
         assert!(
-            said.starts_with("Error reading snapshot '") && said.contains(&in_use),
-            "{said}"
+            printed.starts_with("Error reading snapshot '") && printed.contains(&in_use),
+            "{printed}"
         );
     }
 
@@ -66,6 +67,7 @@ fn the_snapshot_of_a_killed_agent_is_shown_and_exported() {
             "{name}: {time}, {json}"
         );
     }
+
     let events: Vec<_> = json["events"]
         .as_array()
         .unwrap()
@@ -122,34 +124,37 @@ fn the_snapshot_of_a_killed_agent_is_shown_and_exported() {
     assert_eq!(fs::read_to_string(&path).unwrap(), expected);
     fs::write(&path, "mine").unwrap();
     let exists = format!("Error: '{}' exists; use -force to replace it\n", path.display());
-    assert_eq!(refused(&["export", &output, snap]), exists);
+    assert_eq!(expect_error(&["export", &output, snap]), exists);
     assert_eq!(fs::read_to_string(&path).unwrap(), "mine");
     snapshot(&["export", "-force", &output, snap]).success();
     assert_eq!(fs::read_to_string(&path).unwrap(), expected);
 
     // Reading has changed nothing: the agent continues.
     a.restart();
-    all_see(
+    wait_for_statuses(
         &[&a, &b],
         &[("a", "alive"), ("c", "left"), ("two words", "alive")],
     );
     assert!(clock(&a, "event_time") >= clocks[1]);
     a.signal("INT");
-    assert_eq!(a.ended(), Some(0));
+    assert_eq!(a.wait_for_exit(), Some(0));
     let json = snapshot(&["inspect", "-format=json", snap]).success();
     assert_eq!(serde_json::from_str::<Value>(&json).unwrap()["left"], true);
     assert!(snapshot(&["export", snap]).success().contains("\nleave\nclock: "));
 }
 
 #[test]
-fn other_files_and_folders_are_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    let inside = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();
-    let (missing, empty, foreign) = (inside("missing"), inside("empty"), inside("foreign"));
+fn inspect_and_export_refuse_paths_that_are_not_snapshots() {
+    let directory = tempfile::tempdir().unwrap();
+    let inside = |name: &str| directory.path().join(name).to_str().unwrap().to_owned();
+    let missing = inside("missing");
+    let empty = inside("empty");
+    let foreign = inside("foreign");
     fs::create_dir(&empty).unwrap();
     fs::create_dir(&foreign).unwrap();
     fs::write(inside("foreign/letter.txt"), "Dear").unwrap();
     fs::write(inside("letter"), "Dear").unwrap();
+
     for verb in ["inspect", "export"] {
         for (path, reason) in [
             (&missing, "no such file or directory"),
@@ -160,32 +165,34 @@ fn other_files_and_folders_are_refused() {
                 "it is neither a Fyrd snapshot (a directory) nor a Serf snapshot (a text file)",
             ),
         ] {
-            let said = refused(&[verb, path]);
+            let output = expect_error(&[verb, path]);
             assert!(
-                said.starts_with(&format!("Error reading snapshot '{path}': ")),
-                "{said}"
+                output.starts_with(&format!("Error reading snapshot '{path}': ")),
+                "{output}"
             );
-            assert!(said.contains(reason) && said.lines().count() == 1, "{said}");
+            assert!(output.contains(reason) && output.lines().count() == 1, "{output}");
         }
     }
+
     // Reading has changed nothing.
     assert!(!fs::exists(&missing).unwrap());
     assert_eq!(fs::read_dir(&foreign).unwrap().count(), 1);
-    let usage = refused(&["inspect"]);
+
+    let usage = expect_error(&["inspect"]);
     assert!(
         usage.starts_with("The path of a snapshot must be specified.\n\nUsage: fyrd snapshot inspect "),
         "{usage}"
     );
 }
 
-/// Also while the agent runs.
+/// This works even while the Serf agent is running.
 #[test]
 #[ignore = "tools"]
-fn a_snapshot_of_serf_is_shown() {
-    let serf = Plan::new(Kind::Serf, "s").arg("-snapshot=snap").start();
+fn inspect_reads_a_serf_snapshot() {
+    let serf = AgentBuilder::new(Kind::Serf, "s").arg("-snapshot=snap").start();
     serf.cli(&["event", "e"]).success();
     let path = serf.file("snap");
-    serf.settle_snapshot(&path);
+    serf.wait_for_serf_snapshot(&path);
     let text = snapshot(&["inspect", path.to_str().unwrap()]).success();
     assert!(text.contains("\tevent_time = 2\n"), "{text}");
     assert!(

@@ -1,126 +1,144 @@
-//! `kill -9` at random points: the snapshot keeps its promises (docs/internals/storage.md#the-snapshot) over hundreds of
-//! restarts.
+//! `kill -9` at random points: the snapshot keeps its guarantees (docs/internals/storage.md#the-snapshot) over hundreds
+//! of restarts.
 //!
-//! A real, encrypted agent is killed and started again, round after round. Meanwhile it and two peers fire
-//! events and queries, tags change, and other members come, leave and fail. An observer asks the agent for
-//! its state right before each kill and right after each start. The checks use only the record of these
-//! observations (`crash/history.rs`). The last tests change the snapshot as a bug would, and expect the
-//! checks to find it.
+//! An encrypted agent, the *subject*, is killed and restarted in each round. A *run* is one of its processes. Meanwhile
+//! it and two peers send events and queries, tags change, and other members join, leave and fail. An observer fetches
+//! the subject's state right before each kill and right after each start. The checks use only these observations
+//! (`crash/history.rs`). The last tests corrupt the snapshot as a bug would, and expect the checks to notice.
 
+mod cluster;
 mod history;
+mod observations;
 mod observer;
-mod sight;
 mod subject;
-mod world;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::support::{Kind, TIMEOUT, eventually};
+use cluster::{Cluster, REJOIN_TIMEOUT, Request};
 use fyrd_core::node::memory::{Commit, Marks, Record};
 use fyrd_core::time::Time;
 use fyrd_runtime::snapshot::{self, Recorder};
-use history::{Broken, Promise, Stored};
-use subject::{SUBJECT, copy_folder};
-use world::{LastWord, REJOIN, World};
+use history::{Guarantee, StoredState, Violation};
+use subject::{SUBJECT, copy_directory};
 
-/// Rounds of each of the four worlds, 200 together.
+/// Rounds per seed. The four seeds make 200 kills in total.
 const ROUNDS: usize = 50;
 
-/// Replaces [`REJOIN`] where a planted fault keeps the subject from meeting its peers or hearing from them.
-const NO_REJOIN: Duration = Duration::from_secs(6);
+/// Replaces [`REJOIN_TIMEOUT`] where an injected fault is expected to prevent the rejoin or the delivery.
+const FAILED_REJOIN_TIMEOUT: Duration = Duration::from_secs(6);
 
 #[test]
-fn two_hundred_kills_world_1() {
-    survive(Kind::Fyrd, 1);
+fn random_kills_break_no_guarantee_with_seed_1() {
+    run_crash_rounds(Kind::Fyrd, 1);
 }
 
 #[test]
-fn two_hundred_kills_world_2() {
-    survive(Kind::Fyrd, 2);
+fn random_kills_break_no_guarantee_with_seed_2() {
+    run_crash_rounds(Kind::Fyrd, 2);
 }
 
 #[test]
-fn two_hundred_kills_world_3() {
-    survive(Kind::Fyrd, 3);
+fn random_kills_break_no_guarantee_with_seed_3() {
+    run_crash_rounds(Kind::Fyrd, 3);
 }
 
-/// One of the peers is the real Serf.
+/// One of the peers is Serf.
 #[test]
 #[ignore = "tools"]
-fn two_hundred_kills_world_4_with_serf() {
-    survive(Kind::Serf, 4);
+fn random_kills_break_no_guarantee_with_a_serf_peer() {
+    run_crash_rounds(Kind::Serf, 4);
 }
 
-/// FYRD_CRASH_ROUNDS sets more, to look for rare bugs.
+/// The number of rounds. Raise it with `FYRD_CRASH_ROUNDS` to look for rare bugs.
 fn rounds() -> usize {
     std::env::var("FYRD_CRASH_ROUNDS").map_or(ROUNDS, |text| text.parse().expect("a number of rounds"))
 }
 
-fn survive(second_peer: Kind, seed: u64) {
-    let mut world = World::new(second_peer, seed);
+fn run_crash_rounds(second_peer: Kind, seed: u64) {
+    let mut cluster = Cluster::new(second_peer, seed);
     for round in 0..rounds() {
-        world.round(round);
+        cluster.round(round);
     }
-    let broken = world.end();
-    assert!(broken.is_empty(), "seed {seed}: {broken:#?}");
+    let violations = cluster.finish();
+    assert!(violations.is_empty(), "seed {seed}: {violations:#?}");
 }
 
-/// Changes the snapshot between a kill and the restart, and expects the checks to find these broken promises.
+/// Applies `fault` to the snapshot between a kill and the restart, and asserts that exactly the `expected` guarantees
+/// are violated.
 #[track_caller]
-fn spoiled(fault: impl FnOnce(&mut World), expected: &[Promise]) {
-    spoiled_but_for(fault, |_| true, expected);
+fn assert_fault_detected(fault: impl FnOnce(&mut Cluster), expected: &[Guarantee]) {
+    assert_fault_detected_filtered(fault, |_| true, expected);
 }
 
-/// As [`spoiled`], but only some of the findings count.
+/// Like [`assert_fault_detected`], but considers only the violations that `counts` accepts.
 #[track_caller]
-fn spoiled_but_for(fault: impl FnOnce(&mut World), counts: impl Fn(&Broken) -> bool, expected: &[Promise]) {
-    let mut world = World::new(Kind::Fyrd, 5);
-    world.look_and_kill();
-    world.autopsy();
-    let before = world.subject.beside("before");
-    copy_folder(&world.subject.store(), &before).expect("a copy");
-    world.restart(false, true);
-    world.meet(REJOIN);
-    world.last_word(LastWord::Event);
-    world.last_word(LastWord::Query);
-    world.last_word(LastWord::Tags);
-    world.peer_fires(0);
-    eventually("all is handled", TIMEOUT, || match world.subject.handled() {
+fn assert_fault_detected_filtered(
+    fault: impl FnOnce(&mut Cluster),
+    counts: impl Fn(&Violation) -> bool,
+    expected: &[Guarantee],
+) {
+    let mut cluster = Cluster::new(Kind::Fyrd, 5);
+    cluster.observe_and_kill();
+    cluster.record_snapshot();
+    let before = cluster.subject.file("before");
+    copy_directory(&cluster.subject.store(), &before).expect("a copy");
+
+    cluster.restart(false, true);
+    cluster.wait_for_convergence(REJOIN_TIMEOUT);
+    cluster.send_request(Request::Event);
+    cluster.send_request(Request::Query);
+    cluster.send_request(Request::Tags);
+    cluster.send_event_from_peer(0);
+    eventually("all is handled", TIMEOUT, || match cluster.subject.handled() {
         handled if handled.len() == 3 => Ok(()),
         handled => Err(format!("{handled:?}")),
     });
-    world.settle();
-    world.look_and_kill();
-    fault(&mut world);
-    world.autopsy();
-    world.miss(2);
-    world.restart(false, true);
-    let lost = |promise: &Promise| expected.contains(promise);
-    let timeout = |in_vain| if in_vain { NO_REJOIN } else { REJOIN };
-    world.rejoin(timeout(lost(&Promise::Rejoined)));
-    world.hear(
+    cluster.wait_until_stored();
+
+    cluster.observe_and_kill();
+    fault(&mut cluster);
+    cluster.record_snapshot();
+    cluster.send_missed_events(2);
+
+    cluster.restart(false, true);
+    let lost = |guarantee: &Guarantee| expected.contains(guarantee);
+    let timeout = |must_fail| {
+        if must_fail {
+            FAILED_REJOIN_TIMEOUT
+        } else {
+            REJOIN_TIMEOUT
+        }
+    };
+    cluster.wait_for_rejoin(timeout(lost(&Guarantee::Rejoined)));
+    cluster.wait_for_missed_events(
         true,
-        timeout(lost(&Promise::Rejoined) || lost(&Promise::Delivered)),
+        timeout(lost(&Guarantee::Rejoined) || lost(&Guarantee::Delivered)),
     );
-    let broken = world.verdict();
-    let promises: BTreeSet<Promise> = broken
+
+    let violations = cluster.check_history();
+    let guarantees: BTreeSet<Guarantee> = violations
         .iter()
-        .filter(|broken| counts(broken))
-        .map(|broken| broken.promise)
+        .filter(|violation| counts(violation))
+        .map(|violation| violation.guarantee)
         .collect();
-    assert_eq!(promises.into_iter().collect::<Vec<_>>(), expected, "{broken:#?}");
+    assert_eq!(
+        guarantees.into_iter().collect::<Vec<_>>(),
+        expected,
+        "{violations:#?}"
+    );
 }
 
 /// Changes a snapshot through the product's own API.
-fn rewrite(world: &World, change: impl FnOnce(&mut Recorder, &Stored) -> Marks) {
-    let stored = world.subject.stored();
+fn rewrite(cluster: &Cluster, change: impl FnOnce(&mut Recorder, &StoredState) -> Marks) {
+    let stored = cluster.subject.stored();
     let settings = snapshot::SnapshotConfig {
-        path: world.subject.store(),
+        path: cluster.subject.store(),
         node: SUBJECT.to_owned(),
         forget_left_members: true,
     };
-    world.runtime.block_on(async {
+    cluster.runtime.block_on(async {
         let (_, mut recorder) = snapshot::open(settings, Time::ZERO).expect("the store");
         let marks = change(&mut recorder, &stored);
         recorder.commit(Commit {
@@ -133,23 +151,23 @@ fn rewrite(world: &World, change: impl FnOnce(&mut Recorder, &Stored) -> Marks) 
 }
 
 #[test]
-fn an_unchanged_snapshot_breaks_no_promise() {
-    spoiled(|_| {}, &[]);
+fn an_unchanged_snapshot_breaks_no_guarantee() {
+    assert_fault_detected(|_| {}, &[]);
 }
 
-/// As if clocks were flushed after the messages that show them.
+/// Simulates a bug that flushes clocks only after sending the messages that carry them.
 #[test]
 fn the_checks_find_an_older_snapshot() {
-    let roll_back = |world: &mut World| {
-        copy_folder(&world.subject.beside("before"), &world.subject.store()).expect("the older store");
+    let roll_back = |cluster: &mut Cluster| {
+        copy_directory(&cluster.subject.file("before"), &cluster.subject.store()).expect("the older store");
     };
-    spoiled(roll_back, &[Promise::Kept, Promise::Forward, Promise::Once]);
+    assert_fault_detected(roll_back, &[Guarantee::Kept, Guarantee::Forward, Guarantee::Once]);
 }
 
 #[test]
 fn the_checks_find_lost_events_and_queries() {
-    let forget = |world: &mut World| {
-        rewrite(world, |recorder, stored| {
+    let forget = |cluster: &mut Cluster| {
+        rewrite(cluster, |recorder, stored| {
             assert!(!stored.events.is_empty() && !stored.queries.is_empty());
             for (ltime, _) in &stored.events {
                 recorder.note(Record::ForgetEvents(*ltime));
@@ -160,13 +178,13 @@ fn the_checks_find_lost_events_and_queries() {
             Marks::default()
         });
     };
-    spoiled(forget, &[Promise::Kept, Promise::Once]);
+    assert_fault_detected(forget, &[Guarantee::Kept, Guarantee::Once]);
 }
 
 #[test]
 fn the_checks_find_lost_members() {
-    let forget = |world: &mut World| {
-        rewrite(world, |recorder, stored| {
+    let forget = |cluster: &mut Cluster| {
+        rewrite(cluster, |recorder, stored| {
             assert_eq!(stored.members.len(), 2);
             for name in stored.members.keys() {
                 recorder.note(Record::ForgetMember(name.as_str().into()));
@@ -175,14 +193,14 @@ fn the_checks_find_lost_members() {
         });
     };
     // Gossip may still bring some of the missed events.
-    let delivered = |broken: &Broken| broken.promise != Promise::Delivered;
-    spoiled_but_for(forget, delivered, &[Promise::Kept, Promise::Rejoined]);
+    let delivered = |violation: &Violation| violation.guarantee != Guarantee::Delivered;
+    assert_fault_detected_filtered(forget, delivered, &[Guarantee::Kept, Guarantee::Rejoined]);
 }
 
 #[test]
-fn the_checks_find_events_that_are_taken_for_old() {
-    let raise_floor = |world: &mut World| {
-        rewrite(world, |_, stored| Marks {
+fn the_checks_find_an_event_floor_that_is_too_high() {
+    let raise_floor = |cluster: &mut Cluster| {
+        rewrite(cluster, |_, stored| Marks {
             incarnation: stored.clocks.incarnation as u32,
             member: stored.clocks.member,
             event: stored.clocks.event,
@@ -191,5 +209,5 @@ fn the_checks_find_events_that_are_taken_for_old() {
             query_floor: 0,
         });
     };
-    spoiled(raise_floor, &[Promise::Delivered]);
+    assert_fault_detected(raise_floor, &[Guarantee::Delivered]);
 }

@@ -7,19 +7,22 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use crate::support::disk::Disk;
-use crate::support::{Agent, KEY_32, Kind, Plan, TIMEOUT, all_alive, all_see, eventually, side_by_side};
+use crate::support::{
+    Agent, AgentBuilder, KEY_32, Kind, TIMEOUT, eventually, run_in_parallel, wait_all_alive,
+    wait_for_statuses,
+};
 use fyrd_runtime::snapshot;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-fn plan(name: &str) -> Plan {
-    Plan::new(Kind::Fyrd, name)
+fn builder(name: &str) -> AgentBuilder {
+    AgentBuilder::new(Kind::Fyrd, name)
         .key(Some(KEY_32))
         .arg("-profile=local")
 }
 
-fn with_snapshot(name: &str, path: &Path) -> Plan {
-    plan(name).arg(format!("-snapshot={}", path.display()))
+fn with_snapshot(name: &str, path: &Path) -> AgentBuilder {
+    builder(name).arg(format!("-snapshot={}", path.display()))
 }
 
 fn disk(bytes: u64) -> Disk {
@@ -31,7 +34,7 @@ fn snapshot_info(agent: &Agent) -> BTreeMap<String, String> {
 }
 
 #[track_caller]
-fn until_state(agent: &Agent, state: &str) -> BTreeMap<String, String> {
+fn wait_for_state(agent: &Agent, state: &str) -> BTreeMap<String, String> {
     eventually(&format!("the snapshot is {state}"), TIMEOUT, || {
         let info = snapshot_info(agent);
         if info["state"] == state {
@@ -42,7 +45,7 @@ fn until_state(agent: &Agent, state: &str) -> BTreeMap<String, String> {
     })
 }
 
-fn fire(agent: &Agent, name: &str, payload: &str) {
+fn send_event(agent: &Agent, name: &str, payload: &str) {
     agent.cli(&["event", "-coalesce=false", name, payload]).success();
 }
 
@@ -72,19 +75,19 @@ fn a_full_disk_interrupts_only_the_snapshot() {
     let disk = disk(16 << 20);
     let path = disk.path().join("snapshot");
     let mut subject = with_snapshot("subject", &path).launcher(&disk.launcher()).start();
-    let peer = plan("peer").join(&subject).start();
-    all_alive(&[&subject, &peer]);
-    fire(&peer, "before", "");
-    let info = until_state(&subject, "recording");
+    let peer = builder("peer").join(&subject).start();
+    wait_all_alive(&[&subject, &peer]);
+    send_event(&peer, "before", "");
+    let info = wait_for_state(&subject, "recording");
     assert!(!info.contains_key("reason"), "{info:?}");
 
-    let begun = Instant::now();
+    let started_at = Instant::now();
     disk.shell("dd if=/dev/zero of=filler bs=4k");
     let payload = "x".repeat(400);
     let mut fired = 0;
     let info = eventually("the disk is full", TIMEOUT, || {
         for _ in 0..20 {
-            fire(&peer, &format!("full{fired}"), &payload);
+            send_event(&peer, &format!("full{fired}"), &payload);
             fired += 1;
         }
         let info = snapshot_info(&subject);
@@ -100,27 +103,28 @@ fn a_full_disk_interrupts_only_the_snapshot() {
     );
     assert!(info.contains_key("degraded_since"), "{info:?}");
 
-    // The cluster is not affected.
-    let newcomer = plan("newcomer").join(&subject).start();
-    all_alive(&[&subject, &peer, &newcomer]);
-    fire(&subject, "meanwhile", "");
+    // The cluster keeps working.
+    let newcomer = builder("newcomer").join(&subject).start();
+    wait_all_alive(&[&subject, &peer, &newcomer]);
+    send_event(&subject, "meanwhile", "");
     let times = || (event_time(&subject), event_time(&peer), event_time(&newcomer));
     eventually("all have heard it", TIMEOUT, || match times() {
         (a, b, c) if a == b && b == c && a > fired => Ok(()),
         times => Err(format!("{times:?}")),
     });
+
     let log = subject.log();
     let lines = log
         .lines()
         .filter(|line| line.contains("cannot be written"))
         .count();
-    // One in a minute.
-    let most = 1 + begun.elapsed().as_secs() as usize / 60;
+    // The error is logged at most once a minute.
+    let most = 1 + started_at.elapsed().as_secs() as usize / 60;
     assert!((1..=most).contains(&lines), "{log}");
 
     disk.shell("rm filler").success();
-    until_state(&subject, "recording");
-    fire(&peer, "after", "");
+    wait_for_state(&subject, "recording");
+    send_event(&peer, "after", "");
     eventually("it has heard the last event", TIMEOUT, || {
         let (own, theirs) = (event_time(&subject), event_time(&peer));
         if own == theirs {
@@ -129,16 +133,18 @@ fn a_full_disk_interrupts_only_the_snapshot() {
             Err(format!("{own} and {theirs}"))
         }
     });
+
     let before = event_time(&subject);
     subject.kill();
-    let (events, members) = stored(&disk.seen_from_outside().join("snapshot"));
+    let (events, members) = stored(&disk.external_path().join("snapshot"));
     for name in ["before", "full0", "meanwhile", "after"] {
         assert!(events.contains(name), "{name} is missing in {events:?}");
     }
     assert_eq!(members, ["newcomer", "peer"].map(str::to_owned).into());
+
     subject.restart();
     assert!(event_time(&subject) >= before);
-    all_alive(&[&subject, &peer, &newcomer]);
+    wait_all_alive(&[&subject, &peer, &newcomer]);
 }
 
 #[test]
@@ -147,29 +153,31 @@ fn an_agent_joins_although_its_disk_is_read_only_at_the_start() {
     let disk = disk(16 << 20);
     let path = disk.path().join("snapshot");
     let mut subject = with_snapshot("subject", &path).launcher(&disk.launcher()).start();
-    let peer = plan("peer").join(&subject).start();
-    all_alive(&[&subject, &peer]);
-    fire(&peer, "before", "");
+    let peer = builder("peer").join(&subject).start();
+    wait_all_alive(&[&subject, &peer]);
+    send_event(&peer, "before", "");
     eventually("it has heard it", TIMEOUT, || match event_time(&subject) {
         2 => Ok(()),
         time => Err(time.to_string()),
     });
+
     subject.kill();
     disk.shell(&format!("mount -o remount,ro {}", disk.path().display()))
         .success();
     subject.restart();
-    let info = until_state(&subject, "degraded");
+    let info = wait_for_state(&subject, "degraded");
     assert!(info["reason"].contains("read-only file system"), "{info:?}");
     // The snapshot is read: the agent rejoins, and its clocks continue.
-    all_alive(&[&subject, &peer]);
+    wait_all_alive(&[&subject, &peer]);
     assert!(event_time(&subject) >= 2);
+
     disk.shell(&format!("mount -o remount,rw {}", disk.path().display()))
         .success();
-    until_state(&subject, "recording");
-    fire(&subject, "after", "");
+    wait_for_state(&subject, "recording");
+    send_event(&subject, "after", "");
     subject.info();
     subject.kill();
-    let (events, _) = stored(&disk.seen_from_outside().join("snapshot"));
+    let (events, _) = stored(&disk.external_path().join("snapshot"));
     assert!(
         events.contains("before") && events.contains("after"),
         "{events:?}"
@@ -179,9 +187,9 @@ fn an_agent_joins_although_its_disk_is_read_only_at_the_start() {
 /// A pipe without a writer blocks its reader, as a disk that hangs would.
 #[cfg(unix)]
 #[test]
-fn a_host_whose_disk_hangs_goes_out_of_service() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("snapshot");
+fn a_host_whose_disk_hangs_can_still_be_drained() {
+    let directory = tempfile::tempdir().expect("a folder");
+    let path = directory.path().join("snapshot");
     let subject = with_snapshot("subject", &path).start();
     let pipe = std::process::Command::new("mkfifo")
         .arg(path.join("drain"))
@@ -190,13 +198,13 @@ fn a_host_whose_disk_hangs_goes_out_of_service() {
     subject.cli(&["drain", "-wait=0s", "-reason=disk"]).success();
     let members = subject.members().expect("its members");
     assert_eq!(members[0].tags["drain"], "disk");
-    subject.says("Failed to save the drain state in the snapshot, so a restart will undo the change: the disk is not responding");
+    subject.wait_for_log("Failed to save the drain state in the snapshot, so a restart will undo the change: the disk is not responding");
 }
 
-/// All files below a folder.
-fn files(folder: &Path) -> Vec<PathBuf> {
+/// All files below a directory.
+fn files(directory: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
-    for entry in fs::read_dir(folder).expect("a folder") {
+    for entry in fs::read_dir(directory).expect("a folder") {
         let path = entry.expect("an entry").path();
         if path.is_dir() {
             found.extend(files(&path));
@@ -216,18 +224,19 @@ fn a_damaged_store_loses_nothing_unless_its_log_is_damaged_as_well() {
         ("overwritten", false),
         ("overwritten", true),
     ];
-    side_by_side(&cases, |(damage, all)| {
+    run_in_parallel(&cases, |(damage, all)| {
         let mut rng = StdRng::seed_from_u64(4);
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("snapshot");
+        let directory = tempfile::tempdir().expect("a folder");
+        let path = directory.path().join("snapshot");
         let mut subject = with_snapshot("subject", &path).start();
-        let peer = plan("peer").join(&subject).start();
-        all_alive(&[&subject, &peer]);
+        let peer = builder("peer").join(&subject).start();
+        wait_all_alive(&[&subject, &peer]);
         for i in 0..50 {
-            fire(&subject, &format!("event{i}"), "some text to be kept");
+            send_event(&subject, &format!("event{i}"), "some text to be kept");
         }
         subject.info();
         subject.kill();
+
         let is_hit =
             |file: &&PathBuf| file.ends_with("db") || (*all && file.to_string_lossy().contains("essence"));
         for file in files(&path).iter().filter(is_hit) {
@@ -239,8 +248,8 @@ fn a_damaged_store_loses_nothing_unless_its_log_is_damaged_as_well() {
             match *damage {
                 "flipped" => {
                     for _ in 0..used / 64 {
-                        let place = rng.random_range(0..used);
-                        bytes[place] ^= 1 << rng.random_range(0..8);
+                        let index = rng.random_range(0..used);
+                        bytes[index] ^= 1 << rng.random_range(0..8);
                     }
                 }
                 "truncated" => bytes.truncate(rng.random_range(1..used / 2)),
@@ -248,8 +257,9 @@ fn a_damaged_store_loses_nothing_unless_its_log_is_damaged_as_well() {
             }
             fs::write(file, bytes).expect("it can be written");
         }
+
         subject.restart();
-        subject.says("has been moved to");
+        subject.wait_for_log("has been moved to");
         let log = subject.log();
         let set_aside = log
             .lines()
@@ -266,9 +276,10 @@ fn a_damaged_store_loses_nothing_unless_its_log_is_damaged_as_well() {
         } else {
             assert!(event_time(&subject) > 50, "{damage}");
         }
+
         // The new snapshot works.
-        all_see(&[&subject, &peer], &[("peer", "alive"), ("subject", "alive")]);
-        fire(&subject, "later", "");
+        wait_for_statuses(&[&subject, &peer], &[("peer", "alive"), ("subject", "alive")]);
+        send_event(&subject, "later", "");
         subject.info();
         subject.kill();
         let (events, members) = stored(&path);
@@ -281,19 +292,20 @@ fn a_damaged_store_loses_nothing_unless_its_log_is_damaged_as_well() {
 }
 
 #[test]
-fn a_second_agent_is_told_who_has_the_snapshot() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("snapshot");
+fn a_second_agent_on_the_same_snapshot_names_the_lock_holder() {
+    let directory = tempfile::tempdir().expect("a folder");
+    let path = directory.path().join("snapshot");
     let first = with_snapshot("first", &path).start();
-    let ended = with_snapshot("second", &path)
+
+    let exit = with_snapshot("second", &path)
         .try_start()
         .expect_err("it must not start");
-    assert_eq!(ended.code, Some(1));
+    assert_eq!(exit.code, Some(1));
     let expected = format!("snapshot {} is in use by process ", path.display());
     assert!(
-        ended.output.contains(&expected) && ended.output.contains("(node 'first')"),
+        exit.output.contains(&expected) && exit.output.contains("(node 'first')"),
         "{}",
-        ended.output
+        exit.output
     );
     assert_eq!(
         snapshot_info(&first)["state"],
@@ -304,14 +316,15 @@ fn a_second_agent_is_told_who_has_the_snapshot() {
 
 #[test]
 fn a_path_that_cannot_work_is_refused_with_the_reason() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let at = |name: &str| folder.path().join(name);
+    let directory = tempfile::tempdir().expect("a folder");
+    let at = |name: &str| directory.path().join(name);
     fs::write(at("file"), b"no snapshot of anybody\n").expect("a file");
-    // Serf starts there as well.
+    // Serf also starts with such a file.
     let agent = with_snapshot("subject", &at("file")).start();
     let info = snapshot_info(&agent);
     assert_eq!(info["state"], "degraded", "{info:?}");
-    agent.says("it is neither a Fyrd snapshot");
+    agent.wait_for_log("it is neither a Fyrd snapshot");
+
     fs::create_dir(at("foreign")).expect("a folder");
     fs::write(at("foreign/diary.txt"), b"dear diary").expect("a file");
     let cases = [
@@ -320,20 +333,21 @@ fn a_path_that_cannot_work_is_refused_with_the_reason() {
         (at("foreign"), "diary.txt"),
     ];
     for (path, reason) in cases {
-        let ended = with_snapshot("subject", &path)
+        let exit = with_snapshot("subject", &path)
             .try_start()
             .expect_err("it must not start");
-        assert_eq!(ended.code, Some(1), "{path:?}");
-        let said = ended.output;
+        assert_eq!(exit.code, Some(1), "{path:?}");
+        let output = exit.output;
         assert!(
-            said.contains("Failed to setup snapshot: failed to open snapshot: "),
-            "{said}"
+            output.contains("Failed to setup snapshot: failed to open snapshot: "),
+            "{output}"
         );
         assert!(
-            said.contains(reason) && said.contains(&*path.to_string_lossy()),
-            "{said}"
+            output.contains(reason) && output.contains(&*path.to_string_lossy()),
+            "{output}"
         );
     }
+
     assert_eq!(
         fs::read(at("file")).expect("the file"),
         b"no snapshot of anybody\n"

@@ -1,8 +1,7 @@
-//! The snapshot with processes that are killed as they start, disks that are full from any write on, no
-//! locks, power cuts and mounts of every kind: it keeps its promises (docs/internals/storage.md#the-snapshot), and the
-//! agent starts.
+//! The snapshot keeps its guarantees (docs/internals/storage.md#the-snapshot), and the agent starts, despite kills
+//! during startup, full disks, missing file locks, power cuts and unusual mounts.
 //!
-//! Each campaign is a small sample. The variable beside each constant sets its full size.
+//! The randomised tests run a small sample by default. Each names an environment variable for a longer run.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -24,10 +23,10 @@ use crate::support::tier::{tool, unshare};
 const TIMEOUT: Duration = Duration::from_secs(60);
 const NOW: Time = Time::from_nanos(1_700_000_000_000_000_000);
 
-/// Set for a process that runs an agent's part of a test; its value is the path of the snapshot.
-const LIFE: &str = "FYRD_TEST_LIFE";
+/// Set in a child process that plays the agent. Its value is the path of the snapshot.
+const CHILD_SNAPSHOT_VARIABLE: &str = "FYRD_TEST_LIFE";
 
-fn times(variable: &str, sample: usize) -> usize {
+fn count_from_env(variable: &str, sample: usize) -> usize {
     std::env::var(variable).map_or(sample, |text| text.parse().expect("a number"))
 }
 
@@ -39,83 +38,83 @@ fn settings(path: &Path) -> SnapshotConfig {
     }
 }
 
-fn run<T>(future: impl Future<Output = T>) -> T {
+fn block_on<T>(future: impl Future<Output = T>) -> T {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     runtime.enable_all().build().unwrap().block_on(future)
 }
 
 /// All clocks at this time.
-fn marks(at: u64) -> Marks {
+fn marks(ltime: u64) -> Marks {
     Marks {
         incarnation: 1,
-        member: at,
-        event: at,
-        query: at,
+        member: ltime,
+        event: ltime,
+        query: ltime,
         ..Marks::default()
     }
 }
 
 /// The event of this Lamport time.
-fn record(at: u64) -> Record {
+fn event_record(ltime: u64) -> Record {
     Record::Event(SeenEvent {
-        ltime: at - 1,
+        ltime: ltime - 1,
         place: 0,
-        name: format!("event-{at}").into(),
+        name: format!("event-{ltime}").into(),
         payload: vec![7; 500].into(),
     })
 }
 
 /// Waits until everything up to this time is stored. Returns false if the disk fails.
-async fn store(recorder: &mut Recorder, at: u64) -> bool {
-    recorder.note(record(at));
+async fn store(recorder: &mut Recorder, ltime: u64) -> bool {
+    recorder.note(event_record(ltime));
     recorder.commit(Commit {
-        number: at,
-        marks: marks(at),
+        number: ltime,
+        marks: marks(ltime),
         left: false,
         hurry: true,
     });
-    let told = tokio::time::timeout(TIMEOUT, async {
+    let output = tokio::time::timeout(TIMEOUT, async {
         loop {
             match recorder.news().await {
-                StoreNews::Stored(number) if number >= at => return true,
+                StoreNews::Stored(number) if number >= ltime => return true,
                 StoreNews::Stored(_) => {}
                 StoreNews::Fails | StoreNews::WantsEverything => return false,
             }
         }
     });
-    told.await.expect("the disk answers or fails")
+    output.await.expect("the disk answers or fails")
 }
 
-/// Checks that a memory has everything up to this time.
+/// Asserts that the loaded state has all clocks and events up to this Lamport time.
 #[track_caller]
-fn check(memory: &Memory, at: u64, what: &str) {
+fn assert_complete_up_to(memory: &Memory, ltime: u64, what: &str) {
     // Nothing has happened at time 1.
-    if at == 1 {
+    if ltime == 1 {
         return;
     }
     assert!(
-        memory.marks.cover(&marks(at)),
-        "{what}: {:?} instead of {at}",
+        memory.marks.cover(&marks(ltime)),
+        "{what}: {:?} instead of {ltime}",
         memory.marks
     );
     let known: BTreeSet<u64> = memory.events.iter().map(|event| event.ltime + 1).collect();
-    let missing: Vec<u64> = (2..=at).filter(|at| !known.contains(at)).collect();
+    let missing: Vec<u64> = (2..=ltime).filter(|ltime| !known.contains(ltime)).collect();
     assert!(missing.is_empty(), "{what}: events {missing:?} are missing");
 }
 
 /// Writes a snapshot with everything up to this time.
-fn prepared(path: &Path, at: u64) {
-    run(async {
+fn write_snapshot(path: &Path, ltime: u64) {
+    block_on(async {
         let (_, mut recorder) = snapshot::open(settings(path), NOW).unwrap();
-        for at in 2..=at {
-            assert!(store(&mut recorder, at).await);
+        for ltime in 2..=ltime {
+            assert!(store(&mut recorder, ltime).await);
         }
         recorder.finish(TIMEOUT).await;
     });
 }
 
-/// Runs this test again in a process of its own, with the snapshot at a path.
-fn life(test: &str, path: &Path) -> Command {
+/// A command that reruns `test` as a child process, with its snapshot at `path`.
+fn child_command(test: &str, path: &Path) -> Command {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command
         .args([
@@ -123,36 +122,36 @@ fn life(test: &str, path: &Path) -> Command {
             &format!("snapshot::faults::{test}"),
             "--include-ignored",
             "--nocapture",
-            // With one thread, the name of the test would stand before the first line of the output.
+            // With one thread, the harness would print the test's name on the first line of its output.
             "--test-threads=2",
         ])
-        .env(LIFE, path)
+        .env(CHILD_SNAPSHOT_VARIABLE, path)
         .stderr(Stdio::inherit());
     command
 }
 
 /// Prints `start N` for the state in the snapshot, then stores some events, with `stored N` after each, and
 /// ends without closing the snapshot.
-fn lead_life(path: &Path, steps: u64) -> ! {
-    run(async {
+fn run_child(path: &Path, steps: u64) -> ! {
+    block_on(async {
         let (loaded, mut recorder) = snapshot::open(settings(path), NOW).expect("the agent starts");
-        let mut at = loaded.memory.marks.event.max(1);
-        check(&loaded.memory, at, "at the start");
-        println!("start {at}");
+        let mut ltime = loaded.memory.marks.event.max(1);
+        assert_complete_up_to(&loaded.memory, ltime, "at the start");
+        println!("start {ltime}");
         for _ in 0..steps {
-            at += 1;
-            if !store(&mut recorder, at).await {
+            ltime += 1;
+            if !store(&mut recorder, ltime).await {
                 println!("fails");
                 break;
             }
-            println!("stored {at}");
+            println!("stored {ltime}");
         }
         std::process::exit(0);
     })
 }
 
-/// The output of [`lead_life`]: the first state, and the last one that was stored.
-fn told(output: &std::process::Output, what: &str) -> (u64, Option<u64>) {
+/// Parses the output of [`run_child`]: the Lamport time at the start, and the last one stored.
+fn parse_child_output(output: &std::process::Output, what: &str) -> (u64, Option<u64>) {
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{what}: {text}");
     let last = |word: &str| {
@@ -164,21 +163,23 @@ fn told(output: &std::process::Output, what: &str) -> (u64, Option<u64>) {
     (last("start ").expect("a start"), last("stored "))
 }
 
-/// FYRD_KILLED_STARTS: 3,000 for all.
+/// Set `FYRD_KILLED_STARTS=3000` for a full run.
 #[test]
 fn starts_that_are_killed_within_30_ms_lose_nothing() {
-    const SAMPLE: usize = 60;
-    const LANES: usize = 3;
+    const DEFAULT_COUNT: usize = 60;
+    const THREADS: usize = 3;
     let killed = AtomicUsize::new(0);
-    let starts = times("FYRD_KILLED_STARTS", SAMPLE).div_ceil(LANES);
+    let starts = count_from_env("FYRD_KILLED_STARTS", DEFAULT_COUNT).div_ceil(THREADS);
+
     std::thread::scope(|scope| {
-        for lane in 0..LANES {
+        for lane in 0..THREADS {
             let killed = &killed;
             scope.spawn(move || {
-                let folder = tempfile::tempdir().unwrap();
-                let path = folder.path().join("snapshot");
-                prepared(&path, 30);
+                let directory = tempfile::tempdir().unwrap();
+                let path = directory.path().join("snapshot");
+                write_snapshot(&path, 30);
                 let mut rng = Xoshiro256PlusPlus::seed_from_u64(lane as u64);
+
                 for start in 0..starts {
                     let what = format!("start {start} of lane {lane}");
                     let pause = Duration::from_micros(rng.random_range(0..30_000));
@@ -194,21 +195,23 @@ fn starts_that_are_killed_within_30_ms_lose_nothing() {
                     agent.kill().unwrap();
                     agent.wait().unwrap();
                     killed.fetch_add(1, Ordering::Relaxed);
+
                     let contents = snapshot::read(&path).unwrap_or_else(|error| panic!("{what}: {error}"));
-                    check(&contents.memory, 30, &what);
+                    assert_complete_up_to(&contents.memory, 30, &what);
                 }
+
                 let (loaded, recorder) = snapshot::open(settings(&path), NOW).unwrap();
                 assert_eq!(loaded.warnings, [] as [&str; 0], "lane {lane}");
-                check(&loaded.memory, 30, "in the end");
-                run(recorder.finish(TIMEOUT));
+                assert_complete_up_to(&loaded.memory, 30, "in the end");
+                block_on(recorder.finish(TIMEOUT));
             });
         }
     });
     println!("{} starts were killed", killed.into_inner());
 }
 
-/// A library in C that replaces calls of the system.
-fn shim(folder: &Path) -> PathBuf {
+/// Builds an `LD_PRELOAD` library that simulates a full disk or missing file locks.
+fn build_shim(directory: &Path) -> PathBuf {
     const SOURCE: &str = r#"
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -271,7 +274,9 @@ int flock(int fd, int how) {
     return real(fd, how);
 }
 "#;
-    let (source, library) = (folder.join("shim.c"), folder.join("shim.so"));
+
+    let source = directory.join("shim.c");
+    let library = directory.join("shim.so");
     fs::write(&source, SOURCE).unwrap();
     let built = tool("cc")
         .args(["-shared", "-fPIC", "-O1", "-o"])
@@ -282,50 +287,56 @@ int flock(int fd, int how) {
     library
 }
 
-/// There is no room from the first write on, then from the second, and so on.
+/// Writes fail with ENOSPC from the first one on, then from the second, and so on.
 #[test]
 #[ignore = "tools"]
 fn a_disk_that_fills_up_at_any_write_loses_nothing_over_three_starts() {
     const TEST: &str = "a_disk_that_fills_up_at_any_write_loses_nothing_over_three_starts";
-    if let Some(path) = std::env::var_os(LIFE) {
-        lead_life(Path::new(&path), 4);
+    if let Some(path) = std::env::var_os(CHILD_SNAPSHOT_VARIABLE) {
+        run_child(Path::new(&path), 4);
     }
-    let folder = tempfile::tempdir().unwrap();
-    let shim = shim(folder.path());
+
+    let directory = tempfile::tempdir().unwrap();
+    let shim = build_shim(directory.path());
     for is_new in [true, false] {
         let mut tried = 0;
         for fail_at in 0.. {
             let what = format!("no room from write {fail_at} on, a new one: {is_new}");
-            let path = folder.path().join(format!("{is_new}-{fail_at}"));
+            let path = directory.path().join(format!("{is_new}-{fail_at}"));
             let mut before = 1;
             if !is_new {
                 before = 20;
-                prepared(&path, before);
+                write_snapshot(&path, before);
             }
-            let mark = folder.path().join("mark");
+
+            let mark = directory.path().join("mark");
             let _ = fs::remove_file(&mark);
             let on_full_disk = |fail_at: usize| {
-                let output = life(TEST, &path)
+                let output = child_command(TEST, &path)
                     .env("LD_PRELOAD", &shim)
                     .env("FYRD_FAIL_AT", fail_at.to_string())
                     .env("FYRD_FAIL_MARK", &mark)
                     .output();
                 output.unwrap()
             };
-            let (start, stored) = told(&on_full_disk(fail_at), &what);
+
+            let (start, stored) = parse_child_output(&on_full_disk(fail_at), &what);
             assert!(start >= before, "{what}: {start}");
             let was_full = mark.exists();
             let mut least = stored.unwrap_or(before).max(before);
-            // The disk is still full when it starts again, and once more.
-            for life in 2..4 {
-                let (start, stored) = told(&on_full_disk(0), &what);
-                assert!(start >= least, "{what}, life {life}: {start} instead of {least}");
+
+            // The disk stays full for two more starts.
+            for child in 2..4 {
+                let (start, stored) = parse_child_output(&on_full_disk(0), &what);
+                assert!(start >= least, "{what}, life {child}: {start} instead of {least}");
                 least = stored.unwrap_or(start).max(start);
             }
+
             let (loaded, recorder) = snapshot::open(settings(&path), NOW).unwrap();
-            check(&loaded.memory, least, &what);
+            assert_complete_up_to(&loaded.memory, least, &what);
             assert_eq!(recorder.watch().status().state, State::Recording, "{what}");
-            run(recorder.finish(TIMEOUT));
+            block_on(recorder.finish(TIMEOUT));
+
             tried += 1;
             if !was_full {
                 break;
@@ -336,103 +347,115 @@ fn a_disk_that_fills_up_at_any_write_loses_nothing_over_three_starts() {
     }
 }
 
-/// The killed start leaves a store that is not complete.
+/// The killed start leaves an incomplete store.
 #[test]
 #[ignore = "tools"]
 fn an_agent_starts_on_a_full_disk_after_a_killed_first_start() {
     const TEST: &str = "an_agent_starts_on_a_full_disk_after_a_killed_first_start";
-    if let Some(path) = std::env::var_os(LIFE) {
-        lead_life(Path::new(&path), 1);
+    if let Some(path) = std::env::var_os(CHILD_SNAPSHOT_VARIABLE) {
+        run_child(Path::new(&path), 1);
     }
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("begun");
-    prepared(&path, 1);
+
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("begun");
+    write_snapshot(&path, 1);
     for entry in fs::read_dir(&path).unwrap().map(Result::unwrap) {
         if entry.file_type().unwrap().is_file() {
             fs::remove_file(entry.path()).unwrap();
         }
     }
-    let mut life = life(TEST, &path);
-    let output = life
-        .env("LD_PRELOAD", shim(folder.path()))
+
+    let mut child = child_command(TEST, &path);
+    let output = child
+        .env("LD_PRELOAD", build_shim(directory.path()))
         .env("FYRD_FAIL_AT", "0");
-    assert_eq!(told(&output.output().unwrap(), "on a full disk"), (1, None));
+    assert_eq!(
+        parse_child_output(&output.output().unwrap(), "on a full disk"),
+        (1, None)
+    );
 }
 
 #[test]
 #[ignore = "tools"]
 fn a_start_without_file_locks_reads_the_snapshot() {
     const TEST: &str = "a_start_without_file_locks_reads_the_snapshot";
-    if let Some(path) = std::env::var_os(LIFE) {
-        lead_life(Path::new(&path), 1);
+    if let Some(path) = std::env::var_os(CHILD_SNAPSHOT_VARIABLE) {
+        run_child(Path::new(&path), 1);
     }
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("snapshot");
-    let shim = shim(folder.path());
+
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("snapshot");
+    let shim = build_shim(directory.path());
     let without_locks = || {
-        let output = life(TEST, &path)
+        let output = child_command(TEST, &path)
             .env("LD_PRELOAD", &shim)
             .env("FYRD_NO_LOCKS", "1")
             .output();
-        told(&output.unwrap(), "no locks")
+        parse_child_output(&output.unwrap(), "no locks")
     };
+
     assert_eq!(without_locks().0, 1);
     fs::remove_dir_all(&path).unwrap();
-    prepared(&path, 20);
+    write_snapshot(&path, 20);
     assert_eq!(without_locks().0, 20);
 }
 
-/// Ends a process when the test ends.
-struct Ends(Child);
+/// Kills a process on drop.
+struct KillOnDrop(Child);
 
-impl Drop for Ends {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// After a power cut there is only what the device has, and not what the system still holds in memory. Half
-/// of the cuts come in the first second. FYRD_POWER_CUTS: 100 for all.
+/// A power cut loses everything that is only in the page cache. Half of the cuts come in the first second. Set
+/// `FYRD_POWER_CUTS=100` for a full run.
 #[test]
 #[ignore = "root"]
 fn power_cuts_lose_nothing_that_was_stored() {
     const TEST: &str = "power_cuts_lose_nothing_that_was_stored";
-    const SAMPLE: usize = 4;
-    if let Some(path) = std::env::var_os(LIFE) {
-        lead_life(Path::new(&path), u64::MAX);
+    const DEFAULT_COUNT: usize = 4;
+    if let Some(path) = std::env::var_os(CHILD_SNAPSHOT_VARIABLE) {
+        run_child(Path::new(&path), u64::MAX);
     }
+
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(7);
-    for cut in 0..times("FYRD_POWER_CUTS", SAMPLE) {
-        let folder = tempfile::tempdir().unwrap();
+    for cut in 0..count_from_env("FYRD_POWER_CUTS", DEFAULT_COUNT) {
+        let directory = tempfile::tempdir().unwrap();
         let mut device = Device::format();
         let path = device.path().join("snapshot");
-        let said = folder.path().join("said");
-        let life = life(TEST, &path).stdout(fs::File::create(&said).unwrap()).spawn();
-        let life = Ends(life.unwrap());
+        let output_log = directory.path().join("said");
+        let child = child_command(TEST, &path)
+            .stdout(fs::File::create(&output_log).unwrap())
+            .spawn();
+        let child = KillOnDrop(child.unwrap());
         let longest = if cut % 2 == 0 { 1_000 } else { 4_000 };
         std::thread::sleep(Duration::from_millis(rng.random_range(20..longest)));
+
         // These events must be on the device, which is copied after this.
-        let stored = fs::read_to_string(&said).unwrap();
+        let stored = fs::read_to_string(&output_log).unwrap();
         let mut stored = stored.lines().filter_map(|line| line.strip_prefix("stored "));
         let stored: Option<u64> = stored.next_back().and_then(|number| number.parse().ok());
-        drop(life);
+        drop(child);
         device.cut_power();
+
         let (loaded, recorder) = snapshot::open(settings(&path), NOW).unwrap();
         let what = format!("cut {cut}, {stored:?}: {:?}", loaded.warnings);
-        check(&loaded.memory, stored.unwrap_or(1), &what);
+        assert_complete_up_to(&loaded.memory, stored.unwrap_or(1), &what);
         assert_eq!(recorder.watch().status().state, State::Recording, "{what}");
-        run(recorder.finish(TIMEOUT));
+        block_on(recorder.finish(TIMEOUT));
     }
 }
 
 /// Runs a shell script in a mount namespace of its own.
-fn in_namespace(script: &str, words: &[&str]) -> String {
+fn in_namespace(script: &str, args: &[&str]) -> String {
     let launcher = unshare("--mount");
     let output = Command::new(launcher[0])
         .args(&launcher[1..])
         .args(["sh", "-ec", script])
-        .args(words)
+        .args(args)
         .output()
         .unwrap();
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -450,9 +473,10 @@ fn in_namespace(script: &str, words: &[&str]) -> String {
 #[ignore = "namespaces"]
 fn a_start_reads_the_snapshot_on_every_kind_of_mount() {
     const TEST: &str = "a_start_reads_the_snapshot_on_every_kind_of_mount";
-    if let Some(path) = std::env::var_os(LIFE) {
-        lead_life(Path::new(&path), 2);
+    if let Some(path) = std::env::var_os(CHILD_SNAPSHOT_VARIABLE) {
+        run_child(Path::new(&path), 2);
     }
+
     let scripts = [
         ("a mount point", "mount --bind $1/snapshot $1/snapshot", true),
         (
@@ -474,45 +498,53 @@ fn a_start_reads_the_snapshot_on_every_kind_of_mount() {
     ];
     for (what, mount, is_writable) in scripts {
         for is_damaged in [false, true] {
-            let folder = tempfile::tempdir().unwrap();
-            let path = folder.path().join("snapshot");
-            prepared(&path, 20);
+            let directory = tempfile::tempdir().unwrap();
+            let path = directory.path().join("snapshot");
+            write_snapshot(&path, 20);
             if is_damaged {
                 let database = path.join("gen-000001/db");
                 let len = fs::metadata(&database).unwrap().len() as usize;
                 fs::write(database, vec![7; len]).unwrap();
             }
-            fs::create_dir(folder.path().join("tmp")).unwrap();
+            fs::create_dir(directory.path().join("tmp")).unwrap();
+
             let script =
                 format!("{mount}; \"$2\" --exact snapshot::faults::{TEST} --include-ignored --nocapture");
-            let script = format!("export {LIFE}=$1/snapshot; {script}");
+            let script = format!("export {CHILD_SNAPSHOT_VARIABLE}=$1/snapshot; {script}");
             let program = std::env::current_exe().unwrap();
-            let words = ["sh", folder.path().to_str().unwrap(), program.to_str().unwrap()];
-            let said = in_namespace(&script, &words);
-            let what = format!("{what}, damaged: {is_damaged}: {said}");
-            assert!(said.contains("start 20"), "{what}");
-            assert_eq!(said.contains("stored 22"), is_writable, "{what}");
+            let args = [
+                "sh",
+                directory.path().to_str().unwrap(),
+                program.to_str().unwrap(),
+            ];
+            let output_log = in_namespace(&script, &args);
+
+            let what = format!("{what}, damaged: {is_damaged}: {output_log}");
+            assert!(output_log.contains("start 20"), "{what}");
+            assert_eq!(output_log.contains("stored 22"), is_writable, "{what}");
         }
     }
 }
 
-/// FYRD_IMPORTED_MEMBERS: 100,000 for the largest clusters.
+/// Set `FYRD_IMPORTED_MEMBERS=100000` to test the largest clusters.
 #[test]
-fn a_text_with_many_members_is_imported() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("snapshot");
-    let members = times("FYRD_IMPORTED_MEMBERS", 3_000);
+fn a_serf_snapshot_with_many_members_is_imported() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("snapshot");
+    let members = count_from_env("FYRD_IMPORTED_MEMBERS", 3_000);
     let mut text = String::new();
     for member in 0..members {
         let [_, a, b, c] = (member as u32).to_be_bytes();
         text.push_str(&format!("alive: member-{member} 10.{a}.{b}.{c}:7946\n"));
     }
     fs::write(&path, text).unwrap();
-    let begun = Instant::now();
+
+    let started_at = Instant::now();
     let (loaded, recorder) = snapshot::open(settings(&path), NOW).unwrap();
-    println!("{members} members in {:?}", begun.elapsed());
+    println!("{members} members in {:?}", started_at.elapsed());
     assert_eq!(loaded.memory.members.len(), members);
-    run(recorder.finish(TIMEOUT));
+    block_on(recorder.finish(TIMEOUT));
+
     if let Ok(status) = fs::read_to_string("/proc/self/status") {
         let sizes = status
             .lines()

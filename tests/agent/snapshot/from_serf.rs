@@ -1,45 +1,49 @@
-//! From Serf to Fyrd and back: the other program replaces an agent of a running, encrypted cluster, with the
-//! same flags and the same snapshot.
+//! Migration from Serf to Fyrd and back: one binary replaces the other in a running, encrypted cluster, with the same
+//! flags and snapshot.
 
 use std::fs;
 use std::net::TcpListener;
 
-use crate::support::{Agent, KEY_32, Kind, Plan, TIMEOUT, all_alive, all_see, eventually, until};
+use crate::support::{
+    Agent, AgentBuilder, KEY_32, Kind, TIMEOUT, eventually, until, wait_all_alive, wait_for_statuses,
+};
 
 /// How the agent ends before it is replaced.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum End {
+enum StopMode {
     Killed,
     Left,
 }
 
-fn plan(kind: Kind, name: &str) -> Plan {
-    let plan = Plan::new(kind, name).arg("-profile=local").key(Some(KEY_32));
-    plan.arg("-event-handler=user=echo $SERF_USER_EVENT >>events")
+fn builder(kind: Kind, name: &str) -> AgentBuilder {
+    let builder = AgentBuilder::new(kind, name)
+        .arg("-profile=local")
+        .key(Some(KEY_32));
+    builder.arg("-event-handler=user=echo $SERF_USER_EVENT >>events")
 }
 
-/// Two members that stay, and one that moves, which has no `-join`.
+/// Two permanent members, and the one to migrate, which has no `-join`.
 fn cluster(flags: &[&str]) -> (Agent, Agent, Agent) {
-    let s = plan(Kind::Serf, "s").start();
-    let f = plan(Kind::Fyrd, "f").join(&s).start();
-    let mover = plan(Kind::Serf, "mover")
+    let s = builder(Kind::Serf, "s").start();
+    let f = builder(Kind::Fyrd, "f").join(&s).start();
+    let migrant = builder(Kind::Serf, "mover")
         .arg("-snapshot=snap")
         .args(flags.iter().copied())
         .start();
-    mover.cli(&["join", &s.address()]).success();
-    all_alive(&[&s, &f, &mover]);
-    (s, f, mover)
+    migrant.cli(&["join", &s.address()]).success();
+    wait_all_alive(&[&s, &f, &migrant]);
+    (s, f, migrant)
 }
 
 /// Sends an event, and waits until the agent has handled it.
 #[track_caller]
-fn handles(agent: &Agent, from: &Agent, event: &str) {
+fn send_and_wait(agent: &Agent, from: &Agent, event: &str) {
     from.cli(&["event", event]).success();
-    waits_for(agent, event);
+    wait_for_event(agent, event);
 }
 
 #[track_caller]
-fn waits_for(agent: &Agent, event: &str) {
+fn wait_for_event(agent: &Agent, event: &str) {
     eventually(&format!("{event} is handled"), TIMEOUT, || {
         let found = events(agent);
         if found.lines().any(|line| line == event) {
@@ -54,22 +58,24 @@ fn events(agent: &Agent) -> String {
     fs::read_to_string(agent.file("events")).unwrap_or_default()
 }
 
-fn stop(mover: &mut Agent, end: End) {
-    mover.settle_snapshot(&mover.file("snap"));
-    match end {
-        End::Killed => mover.kill(),
-        End::Left => leave(mover),
+fn stop(migrant: &mut Agent, mode: StopMode) {
+    migrant.wait_for_serf_snapshot(&migrant.file("snap"));
+    match mode {
+        StopMode::Killed => migrant.kill(),
+        StopMode::Left => leave(migrant),
     }
 }
 
 fn leave(agent: &mut Agent) {
     agent.signal("INT");
-    assert_eq!(agent.ended(), Some(0));
+    assert_eq!(agent.wait_for_exit(), Some(0));
 }
 
-/// Replaces the snapshot by a text for Serf.
-fn export(mover: &Agent) {
-    let (snap, text, kept) = (mover.file("snap"), mover.file("text"), mover.file("kept"));
+/// Replaces the snapshot with an export in Serf's format.
+fn export(migrant: &Agent) {
+    let snap = migrant.file("snap");
+    let text = migrant.file("text");
+    let kept = migrant.file("kept");
     let output = format!("-output={}", text.display());
     let line = [
         "snapshot",
@@ -83,115 +89,120 @@ fn export(mover: &Agent) {
     fs::rename(text, snap).unwrap();
 }
 
-/// There and back without a leave.
+/// Migrates to Fyrd and back, without a leave.
 #[test]
 #[ignore = "tools"]
 fn a_killed_agent_that_is_replaced_misses_and_repeats_nothing() {
-    let (s, f, mut mover) = cluster(&[]);
-    handles(&mover, &s, "e1");
-    stop(&mut mover, End::Killed);
+    let (s, f, mut migrant) = cluster(&[]);
+    send_and_wait(&migrant, &s, "e1");
+    stop(&mut migrant, StopMode::Killed);
     s.cli(&["event", "e2"]).success();
 
-    mover.become_kind(Kind::Fyrd);
-    mover.restart();
-    all_alive(&[&s, &f, &mover]);
-    // From its snapshot, or because a member that it does not know yet has pinged it before.
+    migrant.set_kind(Kind::Fyrd);
+    migrant.restart();
+    wait_all_alive(&[&s, &f, &migrant]);
+    // It rejoins from its snapshot, or through a member that pings it first.
     until("it has rejoined", || {
-        let log = mover.log();
-        let ways = [
+        let log = migrant.log();
+        let log_lines = [
             "Re-joined to previously known node: ",
             ", which had pinged this node",
         ];
-        ways.iter().any(|way| log.contains(way))
+        log_lines.iter().any(|way| log.contains(way))
     });
-    waits_for(&mover, "e2");
-    handles(&mover, &f, "e3");
+    wait_for_event(&migrant, "e2");
+    send_and_wait(&migrant, &f, "e3");
+
     // The imported text is kept, and is not imported again.
     assert!(
-        fs::read_to_string(mover.file("snap.serf-imported"))
+        fs::read_to_string(migrant.file("snap.serf-imported"))
             .unwrap()
             .contains("alive: ")
     );
-    // `info` answers once everything is stored. The agent would handle the rest again.
-    mover.info();
-    mover.kill();
+    // `info` answers once everything is stored. Otherwise the restart could repeat events.
+    migrant.info();
+    migrant.kill();
     s.cli(&["event", "e4"]).success();
-    mover.restart();
-    all_alive(&[&s, &f, &mover]);
-    waits_for(&mover, "e4");
+    migrant.restart();
+    wait_all_alive(&[&s, &f, &migrant]);
+    wait_for_event(&migrant, "e4");
 
-    mover.signal("TERM");
-    assert_eq!(mover.ended(), Some(1));
-    export(&mover);
+    migrant.signal("TERM");
+    assert_eq!(migrant.wait_for_exit(), Some(1));
+    export(&migrant);
     f.cli(&["event", "e5"]).success();
-    mover.become_kind(Kind::Serf);
-    mover.restart();
-    all_alive(&[&s, &f, &mover]);
-    waits_for(&mover, "e5");
-    handles(&mover, &s, "e6");
-    assert_eq!(events(&mover), "e1\ne2\ne3\ne4\ne5\ne6\n");
+    migrant.set_kind(Kind::Serf);
+    migrant.restart();
+    wait_all_alive(&[&s, &f, &migrant]);
+    wait_for_event(&migrant, "e5");
+    send_and_wait(&migrant, &s, "e6");
+    assert_eq!(events(&migrant), "e1\ne2\ne3\ne4\ne5\ne6\n");
 }
 
 #[test]
 #[ignore = "tools"]
-fn an_agent_that_left_rejoins_with_the_flag() {
-    let (s, f, mut mover) = cluster(&["-rejoin"]);
-    handles(&mover, &s, "e1");
-    stop(&mut mover, End::Left);
-    all_see(&[&s, &f], &[("f", "alive"), ("mover", "left"), ("s", "alive")]);
+fn a_migrated_agent_that_left_returns_with_rejoin() {
+    let (s, f, mut migrant) = cluster(&["-rejoin"]);
+    send_and_wait(&migrant, &s, "e1");
+    stop(&mut migrant, StopMode::Left);
+    wait_for_statuses(&[&s, &f], &[("f", "alive"), ("mover", "left"), ("s", "alive")]);
 
-    mover.become_kind(Kind::Fyrd);
-    mover.restart();
-    all_alive(&[&s, &f, &mover]);
+    migrant.set_kind(Kind::Fyrd);
+    migrant.restart();
+    wait_all_alive(&[&s, &f, &migrant]);
     assert!(
-        mover
+        migrant
             .log()
             .contains("[INFO] serf: Ignoring previous leave in snapshot"),
         "{}",
-        mover.log()
+        migrant.log()
     );
-    handles(&mover, &f, "e2");
-    leave(&mut mover);
-    all_see(&[&s, &f], &[("f", "alive"), ("mover", "left"), ("s", "alive")]);
+    send_and_wait(&migrant, &f, "e2");
+    leave(&mut migrant);
+    wait_for_statuses(&[&s, &f], &[("f", "alive"), ("mover", "left"), ("s", "alive")]);
 
-    export(&mover);
-    mover.become_kind(Kind::Serf);
-    mover.restart();
-    all_alive(&[&s, &f, &mover]);
-    handles(&mover, &s, "e3");
-    assert_eq!(events(&mover), "e1\ne2\ne3\n");
+    export(&migrant);
+    migrant.set_kind(Kind::Serf);
+    migrant.restart();
+    wait_all_alive(&[&s, &f, &migrant]);
+    send_and_wait(&migrant, &s, "e3");
+    assert_eq!(events(&migrant), "e1\ne2\ne3\n");
 }
 
 #[test]
 #[ignore = "tools"]
-fn an_agent_that_left_stays_away_without_the_flag() {
-    let (s, f, mut mover) = cluster(&[]);
-    stop(&mut mover, End::Left);
+fn a_migrated_agent_that_left_stays_out_without_rejoin() {
+    let (s, f, mut migrant) = cluster(&[]);
+    stop(&mut migrant, StopMode::Left);
     let without = [("f", "alive"), ("mover", "left"), ("s", "alive")];
-    all_see(&[&s, &f], &without);
-    mover.become_kind(Kind::Fyrd);
-    mover.restart();
-    // A rejoin would begin within a second; this event takes longer to be everywhere.
-    handles(&s, &f, "e1");
-    handles(&f, &s, "e2");
+    wait_for_statuses(&[&s, &f], &without);
+
+    migrant.set_kind(Kind::Fyrd);
+    migrant.restart();
+    // A rejoin would start within a second, and these steps take longer.
+    send_and_wait(&s, &f, "e1");
+    send_and_wait(&f, &s, "e2");
     f.cli(&["query", "-timeout=1s", "tick"]).success();
-    assert_eq!(mover.statuses().unwrap().len(), 1);
-    assert!(!mover.log().contains("re-join"), "{}", mover.log());
-    all_see(&[&s, &f], &without);
-    mover.cli(&["join", &s.address()]).success();
-    all_alive(&[&s, &f, &mover]);
+    assert_eq!(migrant.statuses().unwrap().len(), 1);
+    assert!(!migrant.log().contains("re-join"), "{}", migrant.log());
+    wait_for_statuses(&[&s, &f], &without);
+
+    migrant.cli(&["join", &s.address()]).success();
+    wait_all_alive(&[&s, &f, &migrant]);
 }
 
 #[test]
 fn an_agent_without_peers_keeps_trying_to_rejoin() {
-    let mut a = plan(Kind::Fyrd, "a").arg("-snapshot=snap").start();
-    let mut b = plan(Kind::Fyrd, "b").start();
+    let mut a = builder(Kind::Fyrd, "a").arg("-snapshot=snap").start();
+    let mut b = builder(Kind::Fyrd, "b").start();
     a.cli(&["join", &b.address()]).success();
-    all_alive(&[&a, &b]);
+    wait_all_alive(&[&a, &b]);
+
     // `info` answers once everything is stored.
     a.info();
     a.kill();
     b.kill();
+
     // A listener that accepts and never answers.
     let silent = TcpListener::bind(b.address()).unwrap();
     a.restart();
@@ -204,7 +215,8 @@ fn an_agent_without_peers_keeps_trying_to_rejoin() {
         b.address()
     );
     assert_eq!(a.log().matches(&attempt).count(), 1, "{}", a.log());
+
     drop(silent);
     b.restart();
-    all_alive(&[&a, &b]);
+    wait_all_alive(&[&a, &b]);
 }

@@ -16,14 +16,15 @@ use fyrd_runtime::snapshot::{self, Recorder, SnapshotConfig, State};
 use crate::support::tier::unshare;
 const TIMEOUT: Duration = Duration::from_secs(90);
 const NOW: Time = Time::from_nanos(1_700_000_000_000_000_000);
-const DISK: &str = "FYRD_TEST_DISK";
+const DISK_VARIABLE: &str = "FYRD_TEST_DISK";
 
 /// Runs a test of this file again on a small disk. Returns the path of the disk to that second run.
 fn on_a_small_disk(test: &str) -> Option<PathBuf> {
-    if let Some(disk) = std::env::var_os(DISK) {
+    if let Some(disk) = std::env::var_os(DISK_VARIABLE) {
         return Some(disk.into());
     }
     let directory = tempfile::tempdir().unwrap();
+
     let status = Command::new("timeout")
         .arg("300")
         .args(unshare("--mount"))
@@ -40,7 +41,7 @@ fn on_a_small_disk(test: &str) -> Option<PathBuf> {
             "--include-ignored",
             "--nocapture",
         ])
-        .env(DISK, directory.path())
+        .env(DISK_VARIABLE, directory.path())
         .status();
     assert!(status.unwrap().success(), "{test} on a small disk");
     None
@@ -54,26 +55,26 @@ fn settings(path: &Path) -> SnapshotConfig {
     }
 }
 
-fn marks(at: u64) -> Marks {
+fn marks(ltime: u64) -> Marks {
     Marks {
         incarnation: 1,
-        member: at,
-        event: at,
-        query: at,
+        member: ltime,
+        event: ltime,
+        query: ltime,
         ..Marks::default()
     }
 }
 
 /// Acts as the driver: gives records to the recorder, and all of them when it asks for everything.
-struct Life {
+struct FakeDriver {
     recorder: Recorder,
     keeper: Keeper,
-    at: u64,
+    ltime: u64,
     commits: u64,
 }
 
-impl Life {
-    fn open(path: &Path) -> Life {
+impl FakeDriver {
+    fn open(path: &Path) -> FakeDriver {
         let (loaded, recorder) = snapshot::open(settings(path), NOW).unwrap();
         let mut keeper = Keeper::default();
         let memory = loaded.memory;
@@ -82,32 +83,32 @@ impl Life {
             .into_iter()
             .for_each(|event| keeper.apply(Record::Event(event)));
         keeper.mark(memory.marks);
-        Life {
+        FakeDriver {
             recorder,
             keeper,
-            at: memory.marks.event,
+            ltime: memory.marks.event,
             commits: 0,
         }
     }
 
     /// Records an event.
-    fn step(&mut self) {
-        self.at += 1;
+    fn record_event(&mut self) {
+        self.ltime += 1;
         let event = SeenEvent {
-            ltime: self.at - 1,
+            ltime: self.ltime - 1,
             place: 0,
             name: "deploy".into(),
             payload: vec![7; 3_000].into(),
         };
         let mut records = vec![Record::Event(event)];
-        if self.at > 100 {
-            records.push(Record::ForgetEvents(self.at - 100));
+        if self.ltime > 100 {
+            records.push(Record::ForgetEvents(self.ltime - 100));
         }
         for record in records {
             self.keeper.apply(record.clone());
             self.recorder.note(record);
         }
-        self.keeper.mark(marks(self.at));
+        self.keeper.mark(marks(self.ltime));
         self.commit();
     }
 
@@ -115,13 +116,13 @@ impl Life {
         self.commits += 1;
         self.recorder.commit(Commit {
             number: self.commits,
-            marks: marks(self.at),
+            marks: marks(self.ltime),
             left: false,
             hurry: true,
         });
     }
 
-    fn hear(&mut self, news: StoreNews) {
+    fn handle_store_update(&mut self, news: StoreNews) {
         if news == StoreNews::WantsEverything {
             for event in self.keeper.memory().events {
                 self.recorder.note(Record::Event(event));
@@ -139,35 +140,36 @@ impl Life {
     }
 
     /// Waits for a condition, and answers the recorder meanwhile.
-    async fn until(&mut self, what: &str, mut so: impl FnMut(&Life) -> bool) {
+    async fn until(&mut self, what: &str, mut condition: impl FnMut(&FakeDriver) -> bool) {
         let until = Instant::now() + TIMEOUT;
         loop {
-            if so(self) {
+            if condition(self) {
                 return;
             }
             let status = self.recorder.watch().status();
             assert!(Instant::now() < until, "not {what}: {status:?}");
             tokio::select! {
-                news = self.recorder.news() => self.hear(news),
+                news = self.recorder.news() => self.handle_store_update(news),
                 () = tokio::time::sleep(Duration::from_millis(20)) => {}
             }
         }
     }
 
-    async fn stored(&mut self) {
-        let marks = marks(self.at);
-        self.until("stored", |life| life.durable().cover(&marks)).await;
+    async fn wait_until_stored(&mut self) {
+        let marks = marks(self.ltime);
+        self.until("stored", |driver| driver.durable().cover(&marks))
+            .await;
     }
 
     /// Records events until the disk fails.
-    async fn fail(&mut self) {
+    async fn write_until_failure(&mut self) {
         let until = Instant::now() + TIMEOUT;
         while self.is_recording() {
             assert!(Instant::now() < until, "the disk takes everything");
-            self.step();
-            let marks = marks(self.at);
-            self.until("stored or failed", |life| {
-                !life.is_recording() || life.durable().cover(&marks)
+            self.record_event();
+            let marks = marks(self.ltime);
+            self.until("stored or failed", |driver| {
+                !driver.is_recording() || driver.durable().cover(&marks)
             })
             .await;
         }
@@ -180,12 +182,12 @@ fn fill(path: &Path) {
     while file.write_all(&[1; 4096]).is_ok() {}
 }
 
-fn run(command: &str, words: &[&str]) {
-    assert!(Command::new(command).args(words).status().unwrap().success());
+fn run(command: &str, args: &[&str]) {
+    assert!(Command::new(command).args(args).status().unwrap().success());
 }
 
-fn reason(life: &Life) -> String {
-    match life.recorder.watch().status().state {
+fn degraded_reason(driver: &FakeDriver) -> String {
+    match driver.recorder.watch().status().state {
         State::Recording => panic!("it records"),
         State::Degraded { reason, .. } => reason,
     }
@@ -193,10 +195,11 @@ fn reason(life: &Life) -> String {
 
 #[test]
 #[ignore = "namespaces"]
-fn recording_resumes_when_the_disk_does() {
-    let Some(disk) = on_a_small_disk("recording_resumes_when_the_disk_does") else {
+fn recording_resumes_when_the_disk_recovers() {
+    let Some(disk) = on_a_small_disk("recording_resumes_when_the_disk_recovers") else {
         return;
     };
+
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -204,53 +207,55 @@ fn recording_resumes_when_the_disk_does() {
     let path = disk.join("snapshot");
     let filler = disk.join("filler");
     runtime.block_on(async {
-        let mut life = Life::open(&path);
-        life.step();
-        life.stored().await;
+        let mut driver = FakeDriver::open(&path);
+        driver.record_event();
+        driver.wait_until_stored().await;
 
         fill(&filler);
-        life.fail().await;
-        assert_eq!(reason(&life), "no space left on device");
-        let durable = life.durable();
-        assert!(!durable.cover(&marks(life.at)));
+        driver.write_until_failure().await;
+        assert_eq!(degraded_reason(&driver), "no space left on device");
+        let durable = driver.durable();
+        assert!(!durable.cover(&marks(driver.ltime)));
 
         // The disk turns read-only as well.
         let mount = disk.to_str().unwrap();
         run("mount", &["--bind", mount, mount]);
         run("mount", &["-o", "remount,bind,ro", mount]);
         let read_only = "read-only file system";
-        life.until("read-only", |life| {
-            let state = life.recorder.watch().status().state;
-            matches!(state, State::Degraded { reason, .. } if reason == read_only)
-        })
-        .await;
-        assert_eq!(life.durable(), durable);
+        driver
+            .until("read-only", |driver| {
+                let state = driver.recorder.watch().status().state;
+                matches!(state, State::Degraded { reason, .. } if reason == read_only)
+            })
+            .await;
+        assert_eq!(driver.durable(), durable);
         for _ in 0..300 {
-            life.step();
+            driver.record_event();
         }
         run("umount", &[mount]);
         fs::remove_file(&filler).unwrap();
 
-        life.stored().await;
-        assert!(life.is_recording());
-        let status = life.recorder.watch().status();
+        driver.wait_until_stored().await;
+        assert!(driver.is_recording());
+        let status = driver.recorder.watch().status();
         assert_eq!((status.state, status.failures), (State::Recording, 1));
         for _ in 0..200 {
-            life.step();
-            life.stored().await;
+            driver.record_event();
+            driver.wait_until_stored().await;
         }
-        life.recorder.finish(TIMEOUT).await;
-        assert_eq!(snapshot::read(&path).unwrap().memory, life.keeper.memory());
+        driver.recorder.finish(TIMEOUT).await;
+        assert_eq!(snapshot::read(&path).unwrap().memory, driver.keeper.memory());
     });
 }
 
 #[test]
 #[ignore = "root"]
-fn a_start_on_a_full_disk_knows_its_past_and_records_when_there_is_room() {
-    let Some(disk) = on_a_small_disk("a_start_on_a_full_disk_knows_its_past_and_records_when_there_is_room")
+fn a_start_on_a_full_disk_loads_the_state_and_records_once_there_is_room() {
+    let Some(disk) = on_a_small_disk("a_start_on_a_full_disk_loads_the_state_and_records_once_there_is_room")
     else {
         return;
     };
+
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -258,42 +263,44 @@ fn a_start_on_a_full_disk_knows_its_past_and_records_when_there_is_room() {
     let path = disk.join("snapshot");
     let filler = disk.join("filler");
     runtime.block_on(async {
-        let mut life = Life::open(&path);
+        let mut driver = FakeDriver::open(&path);
         for _ in 0..50 {
-            life.step();
+            driver.record_event();
         }
-        life.stored().await;
-        life.recorder.finish(TIMEOUT).await;
-        let before = life.keeper.memory();
+        driver.wait_until_stored().await;
+        driver.recorder.finish(TIMEOUT).await;
+        let before = driver.keeper.memory();
+
         fill(&filler);
-        let mut life = Life::open(&path);
-        assert_eq!(life.keeper.memory(), before);
-        life.fail().await;
+        let mut driver = FakeDriver::open(&path);
+        assert_eq!(driver.keeper.memory(), before);
+        driver.write_until_failure().await;
         fs::remove_file(&filler).unwrap();
-        life.stored().await;
-        life.recorder.finish(TIMEOUT).await;
-        assert_eq!(snapshot::read(&path).unwrap().memory, life.keeper.memory());
+        driver.wait_until_stored().await;
+        driver.recorder.finish(TIMEOUT).await;
+        assert_eq!(snapshot::read(&path).unwrap().memory, driver.keeper.memory());
 
         let mount = disk.to_str().unwrap();
         run("mount", &["-o", "remount,ro", mount]);
-        let read_only = Life::open(&path);
-        assert_eq!(read_only.keeper.memory(), life.keeper.memory());
+        let read_only = FakeDriver::open(&path);
+        assert_eq!(read_only.keeper.memory(), driver.keeper.memory());
         assert!(!read_only.is_recording());
-        assert_eq!(reason(&read_only), "read-only file system");
+        assert_eq!(degraded_reason(&read_only), "read-only file system");
         // A new snapshot starts there as well.
-        let other = Life::open(&disk.join("other"));
+        let other = FakeDriver::open(&disk.join("other"));
         assert!(!other.is_recording());
-        assert_eq!(reason(&other), "read-only file system");
+        assert_eq!(degraded_reason(&other), "read-only file system");
     });
 }
 
-/// Older versions have no log.
+/// Snapshots of older versions have no log.
 #[test]
 #[ignore = "namespaces"]
-fn a_store_without_a_whole_log_is_read_on_a_full_disk() {
-    let Some(disk) = on_a_small_disk("a_store_without_a_whole_log_is_read_on_a_full_disk") else {
+fn a_store_with_a_missing_or_damaged_log_is_read_on_a_full_disk() {
+    let Some(disk) = on_a_small_disk("a_store_with_a_missing_or_damaged_log_is_read_on_a_full_disk") else {
         return;
     };
+
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -302,12 +309,13 @@ fn a_store_without_a_whole_log_is_read_on_a_full_disk() {
     for damage in ["none", "noise", "cut"] {
         let path = disk.join(damage);
         runtime.block_on(async {
-            let mut life = Life::open(&path);
+            let mut driver = FakeDriver::open(&path);
             for _ in 0..50 {
-                life.step();
-                life.stored().await;
+                driver.record_event();
+                driver.wait_until_stored().await;
             }
-            life.recorder.finish(TIMEOUT).await;
+            driver.recorder.finish(TIMEOUT).await;
+
             let log = path.join("essence-1");
             let mut bytes = fs::read(&log).unwrap();
             let middle = bytes.len() / 2;
@@ -320,12 +328,14 @@ fn a_store_without_a_whole_log_is_read_on_a_full_disk() {
                 fs::remove_file(&log).unwrap();
             }
             fill(&filler);
-            let mut next = Life::open(&path);
-            assert_eq!(next.keeper.memory(), life.keeper.memory(), "{damage}");
-            assert_eq!(reason(&next), "no space left on device", "{damage}");
+
+            let mut next = FakeDriver::open(&path);
+            assert_eq!(next.keeper.memory(), driver.keeper.memory(), "{damage}");
+            assert_eq!(degraded_reason(&next), "no space left on device", "{damage}");
+
             fs::remove_file(&filler).unwrap();
-            next.step();
-            next.stored().await;
+            next.record_event();
+            next.wait_until_stored().await;
             next.recorder.finish(TIMEOUT).await;
             assert_eq!(snapshot::read(&path).unwrap().memory, next.keeper.memory());
             fs::remove_dir_all(&path).unwrap();
@@ -333,7 +343,7 @@ fn a_store_without_a_whole_log_is_read_on_a_full_disk() {
     }
 }
 
-/// A start without the state would replace the store as soon as the disk can be written.
+/// Starting with an empty state would overwrite the store once the disk is writable again.
 #[test]
 #[ignore = "namespaces"]
 fn a_start_fails_if_the_system_refuses_the_store_and_the_log_is_unreadable() {
@@ -363,7 +373,7 @@ fn a_mounted_snapshot_of_serf_is_read_and_the_status_asks_for_a_directory() {
         "mount",
         &["--bind", path.to_str().unwrap(), path.to_str().unwrap()],
     );
-    let life = Life::open(&path);
-    assert_eq!(life.at, 6);
-    assert!(reason(&life).ends_with("mount a directory instead"));
+    let driver = FakeDriver::open(&path);
+    assert_eq!(driver.ltime, 6);
+    assert!(degraded_reason(&driver).ends_with("mount a directory instead"));
 }

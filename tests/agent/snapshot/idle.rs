@@ -3,10 +3,10 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use crate::support::{Kind, Plan, TIMEOUT, eventually};
+use crate::support::{AgentBuilder, Kind, TIMEOUT, eventually};
 
 /// The number of times that each thread of sled's pool has gone to sleep.
-fn sleeps_of_pool(pid: u32) -> Vec<String> {
+fn pool_context_switches(pid: u32) -> Vec<String> {
     let tasks = fs::read_dir(format!("/proc/{pid}/task")).unwrap().flatten();
     let states = tasks.filter_map(|task| fs::read_to_string(task.path().join("status")).ok());
     let of_pool = states.filter(|status| status.starts_with("Name:\tsled-io"));
@@ -16,11 +16,13 @@ fn sleeps_of_pool(pid: u32) -> Vec<String> {
 
 #[test]
 fn sleds_threads_do_not_wake_every_second() {
-    let agent = Plan::new(Kind::Fyrd, "a").args(["-snapshot=snapshot"]).start();
-    let mut last = (sleeps_of_pool(agent.pid()), Instant::now());
+    let agent = AgentBuilder::new(Kind::Fyrd, "a")
+        .args(["-snapshot=snapshot"])
+        .start();
+    let mut last = (pool_context_switches(agent.pid()), Instant::now());
     assert!(!last.0.is_empty());
     eventually("the pool sleeps for three seconds", TIMEOUT, || {
-        let sleeps = sleeps_of_pool(agent.pid());
+        let sleeps = pool_context_switches(agent.pid());
         if sleeps != last.0 {
             last = (sleeps, Instant::now());
         }

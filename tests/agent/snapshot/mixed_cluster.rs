@@ -7,15 +7,15 @@ use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::time::Duration;
 
-use crate::support::{Agent, KEY_32, Kind, Plan, TIMEOUT, all_alive, eventually};
+use crate::support::{Agent, AgentBuilder, KEY_32, Kind, TIMEOUT, eventually, wait_all_alive};
 use fyrd_core::wire::{PushPull, SerfMessage, StreamMessage, decode_stream};
 use fyrd_keys::{Key, Keyring, STREAM_HEADER_LEN};
 
-fn plan(kind: Kind, name: &str, profile: &str) -> Plan {
-    let plan = Plan::new(kind, name)
+fn builder(kind: Kind, name: &str, profile: &str) -> AgentBuilder {
+    let builder = AgentBuilder::new(kind, name)
         .arg(format!("-profile={profile}"))
         .key(Some(KEY_32));
-    plan.arg("-event-handler=user=echo $SERF_USER_EVENT $SERF_USER_LTIME >>events")
+    builder.arg("-event-handler=user=echo $SERF_USER_EVENT $SERF_USER_LTIME >>events")
 }
 
 /// The events that an agent has handled, in order: names with their Lamport times.
@@ -35,22 +35,26 @@ fn names(agent: &Agent) -> Vec<String> {
     events(agent).into_iter().map(|(name, _)| name).collect()
 }
 
-/// All copies of an event that a real Serf sends may go to members that are down. Then an exchange of states
-/// brings it, which each member with the profile wan begins once a minute.
-const HEARD: Duration = Duration::from_secs(200);
+/// Serf may send all copies of an event to members that are down. It then arrives by push/pull, which runs once a
+/// minute with `wan`.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(200);
 
 #[track_caller]
-fn handles(agent: &Agent, wanted: &[&str]) {
-    eventually(&format!("{} handles {wanted:?}", agent.name()), HEARD, || {
-        let found = names(agent);
-        let all = wanted.iter().all(|name| found.iter().any(|found| found == name));
-        if all { Ok(()) } else { Err(format!("{found:?}")) }
-    });
+fn wait_for_events(agent: &Agent, wanted: &[&str]) {
+    eventually(
+        &format!("{} handles {wanted:?}", agent.name()),
+        DELIVERY_TIMEOUT,
+        || {
+            let found = names(agent);
+            let all = wanted.iter().all(|name| found.iter().any(|found| found == name));
+            if all { Ok(()) } else { Err(format!("{found:?}")) }
+        },
+    );
 }
 
-/// Nothing twice.
+/// Asserts that the agent has handled no event twice.
 #[track_caller]
-fn once(agent: &Agent) {
+fn assert_no_duplicates(agent: &Agent) {
     let mut times: BTreeMap<String, usize> = BTreeMap::new();
     for name in names(agent) {
         *times.entry(name).or_default() += 1;
@@ -62,7 +66,7 @@ fn once(agent: &Agent) {
     );
 }
 
-/// The numbers of an agent that never run backwards.
+/// An agent's Lamport clocks and incarnation, which must never decrease.
 #[derive(Clone, Copy, Debug)]
 struct Clocks {
     member: u64,
@@ -82,9 +86,9 @@ impl Clocks {
     }
 }
 
-/// The clocks that the agent shows once they are on its disk. It does not show its incarnation, and does not
-/// wait for a slow disk.
-fn shown(agent: &Agent) -> Clocks {
+/// The clocks in `info`, once they are on disk. This polls, because `info` does not wait for a slow disk. The
+/// incarnation is not shown, and is 0.
+fn flushed_clocks(agent: &Agent) -> Clocks {
     let info = eventually("all is stored", TIMEOUT, || {
         let info = agent.info();
         let clocks = ["member_time", "event_time", "query_time"];
@@ -97,17 +101,17 @@ fn shown(agent: &Agent) -> Clocks {
             Err(format!("{info:?}"))
         }
     });
-    let figure = |name: &str| info["serf"][name].parse().unwrap();
+    let clock = |name: &str| info["serf"][name].parse().unwrap();
     Clocks {
-        member: figure("member_time"),
-        event: figure("event_time"),
-        query: figure("query_time"),
+        member: clock("member_time"),
+        event: clock("event_time"),
+        query: clock("query_time"),
         incarnation: 0,
     }
 }
 
-/// The clocks that another member sees, in an exchange of states to which the test contributes nothing.
-fn observed(agent: &Agent) -> Clocks {
+/// The clocks that a peer sees, fetched by a push/pull with an empty state.
+fn clocks_on_the_wire(agent: &Agent) -> Clocks {
     let ring = Keyring::new(Key::parse(KEY_32).unwrap());
     let mut plain = Vec::new();
     StreamMessage::PushPull(PushPull::default()).encode(&mut plain);
@@ -116,11 +120,13 @@ fn observed(agent: &Agent) -> Clocks {
     stream
         .write_all(&ring.seal_stream(&[7; 12], b"", &plain).unwrap())
         .unwrap();
+
     let mut header = [0; STREAM_HEADER_LEN];
     stream.read_exact(&mut header).unwrap();
     let mut block = vec![0; fyrd_keys::packet::stream_block_len(&header).unwrap()];
     stream.read_exact(&mut block).unwrap();
     let _ = stream.shutdown(Shutdown::Both);
+
     let (plain, _) = ring.open_stream(&header, b"", &mut block, None).unwrap();
     let mut scratch = Vec::new();
     let Ok(StreamMessage::PushPull(state)) = decode_stream(plain, &mut scratch, 1 << 20) else {
@@ -138,14 +144,14 @@ fn observed(agent: &Agent) -> Clocks {
     }
 }
 
-/// Restarts agents one after another: each ends with the thread that started it.
+/// Restarts agents on this thread, because an agent is killed when the thread that started it exits.
 fn restart(agents: &mut [&mut Agent]) {
     for agent in agents {
         agent.restart();
     }
 }
 
-/// Ends all agents at once.
+/// Kills all agents at once.
 fn cut_power(agents: &mut [&mut Agent]) {
     for agent in agents.iter() {
         agent.signal("KILL");
@@ -158,25 +164,26 @@ fn cut_power(agents: &mut [&mut Agent]) {
 #[test]
 #[ignore = "tools"]
 fn a_cluster_forms_again_after_a_power_cut() {
-    let agent = |kind, name| plan(kind, name, "wan").arg("-snapshot=snap").start();
+    let agent = |kind, name| builder(kind, name, "wan").arg("-snapshot=snap").start();
     let mut fyrds = ["f1", "f2", "f3"].map(|name| agent(Kind::Fyrd, name));
     let mut serfs = ["s1", "s2"].map(|name| agent(Kind::Serf, name));
-    let mut lost = plan(Kind::Fyrd, "lost", "wan").start();
-    let mut gone = plan(Kind::Serf, "gone", "wan").start();
+    let mut lost = builder(Kind::Fyrd, "lost", "wan").start();
+    let mut gone = builder(Kind::Serf, "gone", "wan").start();
     let seed = fyrds[0].address();
     for other in fyrds[1..].iter().chain(&serfs).chain([&lost, &gone]) {
         other.cli(&["join", &seed]).success();
     }
     let all = |fyrds: &[Agent; 3], serfs: &[Agent; 2], also: &[&Agent]| {
         let all: Vec<&Agent> = fyrds.iter().chain(serfs).chain(also.iter().copied()).collect();
-        all_alive(&all);
+        wait_all_alive(&all);
     };
     all(&fyrds, &serfs, &[&lost, &gone]);
 
     // One leaves and one dies. The cluster needs its time to detect the failure.
     gone.signal("INT");
-    assert_eq!(gone.ended(), Some(0));
+    assert_eq!(gone.wait_for_exit(), Some(0));
     lost.kill();
+
     let before: Vec<String> = (0..8).map(|i| format!("before{i}")).collect();
     for (event, from) in before.iter().zip(fyrds.iter().chain(&serfs).cycle()) {
         from.cli(&["event", event]).success();
@@ -184,8 +191,9 @@ fn a_cluster_forms_again_after_a_power_cut() {
     fyrds[1].cli(&["query", "-timeout=1s", "anybody"]).success();
     let before: Vec<&str> = before.iter().map(String::as_str).collect();
     for agent in fyrds.iter().chain(&serfs) {
-        handles(agent, &before);
+        wait_for_events(agent, &before);
     }
+
     let view = |agent: &Agent| -> Result<(), String> {
         let seen = agent.statuses()?;
         let five = ["f1", "f2", "f3", "s1", "s2"]
@@ -202,9 +210,10 @@ fn a_cluster_forms_again_after_a_power_cut() {
     for agent in &fyrds {
         eventually("who is gone is known to be", TIMEOUT, || view(agent));
     }
+
     let clocks: Vec<[Clocks; 2]> = fyrds
         .iter()
-        .map(|agent| [shown(agent), observed(agent)])
+        .map(|agent| [flushed_clocks(agent), clocks_on_the_wire(agent)])
         .collect();
     assert!(
         clocks
@@ -212,7 +221,7 @@ fn a_cluster_forms_again_after_a_power_cut() {
             .all(|[_, wire]| wire.event > 1 && wire.query > 1 && wire.incarnation > 0),
         "{clocks:?}"
     );
-    // Something is under way when it happens.
+    // An event is in flight during the power cut.
     fyrds[0].cli(&["event", "under-way"]).success();
 
     let [f1, f2, f3] = &mut fyrds;
@@ -222,14 +231,15 @@ fn a_cluster_forms_again_after_a_power_cut() {
     restart(&mut everybody);
 
     for (agent, [shown_before, wire_before]) in fyrds.iter().zip(&clocks) {
-        shown(agent).assert_not_before(shown_before, agent.name());
-        let wire = observed(agent);
+        flushed_clocks(agent).assert_not_before(shown_before, agent.name());
+        let wire = clocks_on_the_wire(agent);
         wire.assert_not_before(wire_before, agent.name());
         assert!(
             wire.incarnation > wire_before.incarnation,
             "{wire:?} after {wire_before:?}"
         );
     }
+
     let five = ["f1", "f2", "f3", "s1", "s2"];
     for agent in fyrds.iter().chain(&serfs) {
         eventually("the cluster forms again", TIMEOUT, || {
@@ -246,22 +256,24 @@ fn a_cluster_forms_again_after_a_power_cut() {
     for agent in &fyrds {
         eventually("who was gone is still known to be", TIMEOUT, || view(agent));
     }
+
     serfs[0].cli(&["event", "after"]).success();
     for agent in fyrds.iter().chain(&serfs) {
-        handles(agent, &["after"]);
+        wait_for_events(agent, &["after"]);
     }
     for agent in &fyrds {
         let mut handled = names(agent);
-        // It is random whether this one was sent.
+        // This event may or may not have been sent.
         handled.retain(|name| name != "under-way");
         let mut wanted: Vec<&str> = before.iter().copied().chain(["after"]).collect();
         handled.sort();
         wanted.sort();
         assert_eq!(handled, wanted, "{}", agent.name());
     }
+
     for (agent, [shown_before, wire_before]) in fyrds.iter().zip(&clocks) {
-        shown(agent).assert_not_before(shown_before, agent.name());
-        observed(agent).assert_not_before(wire_before, agent.name());
+        flushed_clocks(agent).assert_not_before(shown_before, agent.name());
+        clocks_on_the_wire(agent).assert_not_before(wire_before, agent.name());
     }
 }
 
@@ -269,22 +281,24 @@ fn a_cluster_forms_again_after_a_power_cut() {
 #[test]
 #[ignore = "tools"]
 fn missed_events_arrive_once_and_in_order() {
-    let s = plan(Kind::Serf, "s", "wan").start();
-    let f = plan(Kind::Fyrd, "f", "wan").join(&s).start();
+    let s = builder(Kind::Serf, "s", "wan").start();
+    let f = builder(Kind::Fyrd, "f", "wan").join(&s).start();
     // One comes back by its snapshot, the other one by its flags.
-    let snapshot = |name| plan(Kind::Fyrd, name, "wan").arg("-snapshot=snap");
+    let snapshot = |name| builder(Kind::Fyrd, name, "wan").arg("-snapshot=snap");
     let mut by_itself = snapshot("by-itself").start();
     by_itself.cli(&["join", &s.address()]).success();
     let mut by_join = snapshot("by-join").join(&s).start();
-    all_alive(&[&s, &f, &by_itself, &by_join]);
+    wait_all_alive(&[&s, &f, &by_itself, &by_join]);
+
     s.cli(&["event", "first"]).success();
     for agent in [&f, &by_itself, &by_join] {
-        handles(agent, &["first"]);
+        wait_for_events(agent, &["first"]);
     }
+
     let mut wanted = vec!["first".to_owned()];
     for round in 0..2 {
         for agent in [&by_itself, &by_join] {
-            shown(agent);
+            flushed_clocks(agent);
         }
         cut_power(&mut [&mut by_itself, &mut by_join]);
         let missed: Vec<String> = (0..5).map(|i| format!("missed{round}-{i}")).collect();
@@ -293,21 +307,22 @@ fn missed_events_arrive_once_and_in_order() {
             // times.
             let from = if i % 2 == 0 { &s } else { &f };
             from.cli(&["event", event]).success();
-            handles(&s, &[event]);
-            handles(&f, &[event]);
+            wait_for_events(&s, &[event]);
+            wait_for_events(&f, &[event]);
         }
         wanted.extend(missed.clone());
+
         restart(&mut [&mut by_itself, &mut by_join]);
-        all_alive(&[&s, &f, &by_itself, &by_join]);
+        wait_all_alive(&[&s, &f, &by_itself, &by_join]);
         for agent in [&by_itself, &by_join] {
-            handles(agent, &[missed.last().unwrap()]);
+            wait_for_events(agent, &[missed.last().unwrap()]);
             assert_eq!(names(agent), wanted, "{}", agent.name());
             assert!(
                 events(agent).is_sorted_by_key(|(_, ltime)| *ltime),
                 "{:?}",
                 events(agent)
             );
-            once(agent);
+            assert_no_duplicates(agent);
         }
     }
 }

@@ -4,11 +4,11 @@
 
 use std::fs;
 
-use crate::keys::host_keys::{own, wait_for};
-use crate::keys::interrupted_rotations::{OTHER_KEY as BY_HAND, fingerprint, here};
+use crate::keys::host_keys::{own_fingerprint, wait_for_host_entry};
+use crate::keys::interrupted_rotations::{OTHER_KEY as BY_HAND, fingerprint, keys_here};
 use crate::support::device::Device;
 use crate::support::theft::with_keyring;
-use crate::support::{Agent, KEY_16, KEY_24, KEY_32, Kind, Plan, until};
+use crate::support::{Agent, AgentBuilder, KEY_16, KEY_24, KEY_32, Kind, until};
 
 const CONFIGURED_KEY: &str = "-encrypt={key}";
 const KEYRING_FILE: &str = "-keyring-file={disk}/ring";
@@ -30,7 +30,7 @@ impl Host {
         let flags = flags
             .iter()
             .map(|flag| flag.replace("{disk}", &disk).replace("{key}", KEY_32));
-        let agent = Plan::new(Kind::Fyrd, "a")
+        let agent = AgentBuilder::new(Kind::Fyrd, "a")
             .arg("-profile=local")
             .args(flags)
             .start();
@@ -46,7 +46,7 @@ impl Host {
     #[track_caller]
     fn cut_after(&mut self, command: &[&str]) {
         match command {
-            ["keys", step, "-here"] => here(&self.agent, &[step]).success(),
+            ["keys", step, "-here"] => keys_here(&self.agent, &[step]).success(),
             _ => self.agent.cli(command).success(),
         };
         self.cut_power();
@@ -81,7 +81,7 @@ impl Host {
             .success();
     }
 
-    /// Waits until a flush has covered all that has happened. It is complete once a later one has begun.
+    /// Waits until all changes so far are flushed. A flush is known to be complete once the next has begun.
     fn wait_for_flush(&self) {
         for marker in ["first-marker", "second-marker"] {
             self.send("flush", marker);
@@ -105,7 +105,7 @@ fn each_confirmed_key_change_survives() {
         (&["keys", "use", "-here"], &[BY_HAND, KEY_24]),
         (&["keys", "remove", "-here"], &[BY_HAND]),
     ];
-    // The keyring file comes without a snapshot, whose flushes would commit the journal for it.
+    // Test the keyring file without a snapshot, whose flushes would commit the journal and hide a missing sync.
     for flags in [&[CONFIGURED_KEY, SNAPSHOT][..], &[KEYRING_FILE]] {
         let mut host = Host::boot(flags);
         for (command, keys) in steps {
@@ -119,14 +119,16 @@ fn each_confirmed_key_change_survives() {
 #[ignore = "root"]
 fn trusted_and_renewed_host_keys_survive() {
     let mut host = Host::boot(&[KEYRING_FILE]);
-    let first = own(&host.agent);
+    let first = own_fingerprint(&host.agent);
     let mut peer = with_keyring("b").arg("-profile=local").join(&host.agent).start();
-    wait_for(&host.agent, "b", &own(&peer));
+    wait_for_host_entry(&host.agent, "b", &own_fingerprint(&peer));
+
     peer.kill();
     fs::remove_file(peer.file("ring.host-key")).expect("a host key");
     peer.restart();
-    let reinstalled = own(&peer);
-    wait_for(&host.agent, "b", &reinstalled);
+    let reinstalled = own_fingerprint(&peer);
+    wait_for_host_entry(&host.agent, "b", &reinstalled);
+
     // After the power cut, only the disk has this key.
     drop(peer);
     host.cut_after(&["keys", "trust", &reinstalled]);
@@ -135,13 +137,16 @@ fn trusted_and_renewed_host_keys_survive() {
         listed.contains(&reinstalled) && !listed.contains("not trusted"),
         "{listed}"
     );
-    assert_eq!(own(&host.agent), first);
+    assert_eq!(own_fingerprint(&host.agent), first);
 
-    let said = host.agent.cli(&["keys", "renew"]).success();
+    let output = host.agent.cli(&["keys", "renew"]).success();
     host.cut_power();
     host.agent.restart();
-    let renewed = own(&host.agent);
-    assert!(renewed != first && said.contains(&renewed), "{renewed}: {said}");
+    let renewed = own_fingerprint(&host.agent);
+    assert!(
+        renewed != first && output.contains(&renewed),
+        "{renewed}: {output}"
+    );
 }
 
 #[test]
@@ -183,10 +188,12 @@ fn queued_runs_and_keys_survive_even_if_one_copy_is_damaged_afterwards() {
         host.send("deploy", "v2");
         host.send("deploy", "v3");
         host.wait_for_flush();
+
         host.cut_power();
         damaged.iter().for_each(|name| host.damage(name));
         fs::remove_file(host.agent.file("hold")).expect("a file");
         host.agent.restart();
+
         host.assert_keys(&[KEY_16], &format!("{damaged:?}"));
         host.send("deploy", "v4");
         until("the last run starts", || host.agent.read("runs").contains("v4\n"));

@@ -1,13 +1,14 @@
 //! Agents find their cluster from the snapshot alone (docs/snapshot.md#what-a-restart-preserves).
 
-use crate::support::{Agent, Kind, Plan, all_alive, all_see};
+use crate::support::{Agent, AgentBuilder, Kind, wait_all_alive, wait_for_statuses};
 
-const ALL_LEFT: &str = "All members in the snapshot had left";
+const ALL_LEFT_WARNING: &str = "All members in the snapshot had left";
 
 /// An agent whose options are in `agent.json`.
 fn start(name: &str) -> Agent {
-    let plan = Plan::new(Kind::Fyrd, name).with_file("agent.json", "{}");
-    plan.args(["-profile=local", "-snapshot=snapshot", "-config-file=agent.json"])
+    let builder = AgentBuilder::new(Kind::Fyrd, name).with_file("agent.json", "{}");
+    builder
+        .args(["-profile=local", "-snapshot=snapshot", "-config-file=agent.json"])
         .start()
 }
 
@@ -15,38 +16,42 @@ fn start(name: &str) -> Agent {
 fn after_a_leave_an_agent_stays_alone_until_a_start_with_rejoin() {
     let (a, mut b) = (start("a"), start("b"));
     b.cli(&["join", &a.address()]).success();
-    all_alive(&[&a, &b]);
+    wait_all_alive(&[&a, &b]);
     for signal in ["INT", "KILL"] {
         b.signal(signal);
-        b.ended();
+        b.wait_for_exit();
         b.restart();
-        b.says("To rejoin, start with -rejoin");
-        all_see(&[&b], &[("b", "alive")]);
+        b.wait_for_log("To rejoin, start with -rejoin");
+        wait_for_statuses(&[&b], &[("b", "alive")]);
     }
+
     b.kill();
     b.write("agent.json", r#"{"rejoin_after_leave": true}"#);
     b.restart();
-    all_alive(&[&a, &b]);
+    wait_all_alive(&[&a, &b]);
 }
 
 #[test]
 fn the_last_host_to_leave_warns_that_it_has_nobody_to_rejoin() {
     let [mut a, mut b, mut c] = ["a", "b", "c"].map(start);
     a.cli(&["join", &b.address(), &c.address()]).success();
-    all_alive(&[&a, &b, &c]);
+    wait_all_alive(&[&a, &b, &c]);
     leave_to_rejoin(&mut a);
-    all_see(&[&b, &c], &[("a", "left"), ("b", "alive"), ("c", "alive")]);
+    wait_for_statuses(&[&b, &c], &[("a", "left"), ("b", "alive"), ("c", "alive")]);
     leave_to_rejoin(&mut b);
-    all_see(&[&c], &[("a", "left"), ("b", "left"), ("c", "alive")]);
+    wait_for_statuses(&[&c], &[("a", "left"), ("b", "left"), ("c", "alive")]);
     leave_to_rejoin(&mut c);
 
-    c.move_away();
+    c.change_gossip_port();
     c.restart();
-    c.says(ALL_LEFT);
+    c.wait_for_log(ALL_LEFT_WARNING);
     b.restart();
     c.cli(&["join", &b.address()]).success();
-    all_see(&[&b, &c], &[("a", "left"), ("b", "alive"), ("c", "alive")]);
-    assert_eq!([b.times_said(ALL_LEFT), c.times_said(ALL_LEFT)], [0, 1]);
+    wait_for_statuses(&[&b, &c], &[("a", "left"), ("b", "alive"), ("c", "alive")]);
+    assert_eq!(
+        [b.log_count(ALL_LEFT_WARNING), c.log_count(ALL_LEFT_WARNING)],
+        [0, 1]
+    );
 }
 
 #[test]
@@ -54,25 +59,25 @@ fn an_agent_with_a_seed_or_a_failed_member_to_dial_does_not_warn() {
     for (signal, status, has_seed) in [("INT", "left", true), ("KILL", "failed", false)] {
         let (a, mut b) = (start("a"), start("b"));
         b.cli(&["join", &a.address()]).success();
-        all_alive(&[&a, &b]);
+        wait_all_alive(&[&a, &b]);
         a.signal(signal);
-        all_see(&[&b], &[("a", status), ("b", "alive")]);
+        wait_for_statuses(&[&b], &[("a", status), ("b", "alive")]);
         b.signal("TERM");
-        b.ended();
+        b.wait_for_exit();
 
         if has_seed {
             b.write("agent.json", &format!(r#"{{"retry_join": ["{}"]}}"#, a.address()));
         }
         b.restart();
-        b.says_times("EventMemberJoin: b", 2);
-        all_see(&[&b], &[("a", status), ("b", "alive")]);
-        assert_eq!(b.times_said(ALL_LEFT), 0, "{}", b.log());
+        b.wait_for_log_count("EventMemberJoin: b", 2);
+        wait_for_statuses(&[&b], &[("a", status), ("b", "alive")]);
+        assert_eq!(b.log_count(ALL_LEFT_WARNING), 0, "{}", b.log());
     }
 }
 
 /// Stops an agent as Ctrl-C does, and sets `-rejoin` for its next start.
 fn leave_to_rejoin(agent: &mut Agent) {
     agent.signal("INT");
-    agent.ended();
+    agent.wait_for_exit();
     agent.write("agent.json", r#"{"rejoin_after_leave": true}"#);
 }

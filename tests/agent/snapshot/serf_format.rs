@@ -1,11 +1,10 @@
-//! Serf's text snapshots: Fyrd reads those of the real agent, and the real agent continues from those of
-//! Fyrd.
+//! Serf's text snapshot format: Fyrd reads Serf's snapshots, and Serf resumes from Fyrd's exports.
 
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::support::{Agent, Kind, Plan, TIMEOUT, all_alive, all_see, eventually};
+use crate::support::{Agent, AgentBuilder, Kind, TIMEOUT, eventually, wait_all_alive, wait_for_statuses};
 use fyrd_core::addr::RawAddr;
 use fyrd_core::node::memory::{Marks, MemberRecord, Memory, SeenEvent};
 use fyrd_core::serf::MemberStatus;
@@ -13,12 +12,12 @@ use fyrd_core::swim::members::Facts;
 use fyrd_core::time::Time;
 use fyrd_runtime::snapshot::serf_text::{self, Imported, Reading, Warnings};
 
-/// Writes down each user event with its Lamport time.
-const NOTE_EVENTS: &str = "-event-handler=user=echo $SERF_USER_EVENT $SERF_USER_LTIME >>events";
+/// A handler that records each user event with its Lamport time.
+const RECORDING_HANDLER: &str = "-event-handler=user=echo $SERF_USER_EVENT $SERF_USER_LTIME >>events";
 
-fn serf(name: &str) -> Plan {
-    let plan = Plan::new(Kind::Serf, name).arg("-profile=local");
-    plan.arg("-snapshot=snap").arg(NOTE_EVENTS)
+fn serf(name: &str) -> AgentBuilder {
+    let builder = AgentBuilder::new(Kind::Serf, name).arg("-profile=local");
+    builder.arg("-snapshot=snap").arg(RECORDING_HANDLER)
 }
 
 fn read(agent: &Agent, rejoin_after_leave: bool) -> Imported {
@@ -51,22 +50,23 @@ fn clocks(agent: &Agent) -> [u64; 3] {
 
 #[test]
 #[ignore = "tools"]
-fn snapshots_of_the_real_agent_are_read() {
+fn snapshots_written_by_serf_are_parsed() {
     let mut a = serf("a").start();
     let mut b = serf("two words").join(&a).start();
     let mut c = serf("c").join(&a).start();
-    all_alive(&[&a, &b, &c]);
+    wait_all_alive(&[&a, &b, &c]);
     for event in ["e1", "e2", "e3"] {
         a.cli(&["event", event]).success();
     }
     a.cli(&["query", "-timeout=1s", "q"]).success();
     c.signal("INT");
-    assert_eq!(c.ended(), Some(0));
+    assert_eq!(c.wait_for_exit(), Some(0));
     let after_leave = [("a", "alive"), ("c", "left"), ("two words", "alive")];
-    all_see(&[&a, &b], &after_leave);
-    a.settle_snapshot(&a.file("snap"));
+    wait_for_statuses(&[&a, &b], &after_leave);
+    a.wait_for_serf_snapshot(&a.file("snap"));
     let before = clocks(&a);
     a.kill();
+
     let imported = read(&a, false);
     assert_eq!(imported.warnings, Warnings::default());
     assert!(!imported.left);
@@ -74,14 +74,15 @@ fn snapshots_of_the_real_agent_are_read() {
     let marks = imported.memory.marks;
     assert_eq!([marks.member, marks.event, marks.query], before);
     assert_eq!((marks.event_floor, marks.query_floor), (4, marks.query));
-    // The one that left knew all of them.
-    let overlooked = read(&c, true);
-    assert!(overlooked.left);
+
+    // The snapshot of the member that left still lists both others.
+    let with_rejoin = read(&c, true);
+    assert!(with_rejoin.left);
     let both = [
         ("a".to_owned(), a.address()),
         ("two words".to_owned(), b.address()),
     ];
-    let mut found = members(&overlooked);
+    let mut found = members(&with_rejoin);
     found.sort();
     assert_eq!(found, both);
     let left = read(&c, false);
@@ -90,7 +91,8 @@ fn snapshots_of_the_real_agent_are_read() {
         (left.memory.marks.event_floor, left.warnings),
         (1, Warnings::default())
     );
-    // Killed between its lines and a file of another kind's.
+
+    // Simulate a kill in the middle of a line.
     b.kill();
     fs::write(
         b.file("snap"),
@@ -100,7 +102,7 @@ fn snapshots_of_the_real_agent_are_read() {
     assert_eq!(read(&b, false).warnings, Warnings::default());
 }
 
-/// The memory of an agent that knew `peer` and has handled the event with this Lamport time.
+/// The state of an agent that knew `peer`, and has handled the event with the Lamport time `seen`.
 fn memory(peer: &Agent, seen: u64) -> Memory {
     let peer_addr: std::net::SocketAddr = peer.address().parse().unwrap();
     let member = |name: &str, port, status, since| MemberRecord {
@@ -116,6 +118,7 @@ fn memory(peer: &Agent, seen: u64) -> Memory {
         status_ltime: 1,
         since: Time::from_nanos(since),
     };
+
     Memory {
         marks: Marks {
             incarnation: 7,
@@ -140,19 +143,19 @@ fn memory(peer: &Agent, seen: u64) -> Memory {
     }
 }
 
-/// Starts the real agent on a snapshot of Fyrd.
-fn start_on(memory: &Memory, left: bool, flags: &[&str]) -> (Agent, tempfile::TempDir) {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("exported");
+/// Starts Serf on an export of this state.
+fn start_serf_from_export(memory: &Memory, left: bool, flags: &[&str]) -> (Agent, tempfile::TempDir) {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("exported");
     fs::write(&path, serf_text::write(memory, left).text).unwrap();
-    let plan = Plan::new(Kind::Serf, "a").arg(format!("-snapshot={}", path.display()));
-    let agent = plan
+    let builder = AgentBuilder::new(Kind::Serf, "a").arg(format!("-snapshot={}", path.display()));
+    let agent = builder
         .arg("-profile=local")
-        .arg(NOTE_EVENTS)
+        .arg(RECORDING_HANDLER)
         .args(flags.iter().copied())
         .start();
     assert!(!agent.log().contains("snapshot line"), "{}", agent.log());
-    (agent, folder)
+    (agent, directory)
 }
 
 /// An agent with two events in its buffer.
@@ -164,9 +167,9 @@ fn with_events() -> Agent {
     b
 }
 
-/// Sends a last event, and waits until the agent has handled just these and that one.
+/// Sends a marker event, and asserts that the agent handles exactly `missed` and the marker.
 #[track_caller]
-fn handles(agent: &Agent, b: &Agent, missed: &[&str]) {
+fn assert_handles_exactly(agent: &Agent, b: &Agent, missed: &[&str]) {
     b.cli(&["event", "last"]).success();
     let last = format!("last {}", clocks(b)[1] - 1);
     eventually("the last event is handled", TIMEOUT, || {
@@ -183,10 +186,10 @@ fn handles(agent: &Agent, b: &Agent, missed: &[&str]) {
 
 #[test]
 #[ignore = "tools"]
-fn the_real_agent_continues_from_an_export() {
+fn serf_resumes_from_an_export() {
     let b = with_events();
-    let (a, _folder) = start_on(&memory(&b, 1), false, &[]);
-    all_alive(&[&a, &b]);
+    let (a, _directory) = start_serf_from_export(&memory(&b, 1), false, &[]);
+    wait_all_alive(&[&a, &b]);
     let log = a.log();
     assert!(
         log.contains(&format!("Re-joined to previously known node: b: {}", b.address())),
@@ -197,30 +200,30 @@ fn the_real_agent_continues_from_an_export() {
         member >= 40 && event >= 2 && query >= 20,
         "{member} {event} {query}"
     );
-    handles(&a, &b, &["e2 2"]);
+    assert_handles_exactly(&a, &b, &["e2 2"]);
 }
 
 #[test]
 #[ignore = "tools"]
-fn the_real_agent_stays_away_after_a_leave_and_handles_nothing_twice() {
+fn serf_honours_an_exported_leave_and_repeats_no_event() {
     let b = with_events();
-    let (a, _folder) = start_on(&memory(&b, 1), true, &[]);
+    let (a, _directory) = start_serf_from_export(&memory(&b, 1), true, &[]);
     a.cli(&["join", "-replay", &b.address()]).success();
     assert!(!a.log().contains("re-join"), "{}", a.log());
-    all_alive(&[&a, &b]);
-    handles(&a, &b, &["e2 2"]);
+    wait_all_alive(&[&a, &b]);
+    assert_handles_exactly(&a, &b, &["e2 2"]);
 }
 
 #[test]
 #[ignore = "tools"]
-fn the_real_agent_overlooks_a_leave_when_told_to() {
+fn serf_ignores_an_exported_leave_with_rejoin() {
     let b = with_events();
-    let (a, _folder) = start_on(&memory(&b, 2), true, &["-rejoin"]);
-    all_alive(&[&a, &b]);
+    let (a, _directory) = start_serf_from_export(&memory(&b, 2), true, &["-rejoin"]);
+    wait_all_alive(&[&a, &b]);
     assert!(
         a.log().contains("Ignoring previous leave in snapshot"),
         "{}",
         a.log()
     );
-    handles(&a, &b, &[]);
+    assert_handles_exactly(&a, &b, &[]);
 }

@@ -1,20 +1,21 @@
-//! A clean stop saves what a failed disk accepts again, and warns of the rest (docs/snapshot.md#disk-problems).
+//! A clean shutdown retries a failed disk, and warns about what it cannot save (docs/snapshot.md#disk-problems).
 
 use std::fs;
 use std::process::Command;
 
-use crate::support::{Agent, KEY_16, KEY_32, Kind, Plan, side_by_side, until};
+use crate::support::{Agent, AgentBuilder, KEY_16, KEY_32, Kind, run_in_parallel, until};
 
-/// Notes its payload. The run for `slow` lasts until the file `go` exists.
+/// A handler that records its payload. The run for `slow` lasts until the file `go` exists.
 const HANDLER: &str = r#"#!/bin/sh
 read -r payload
 echo "$payload" >>runs
 while [ "$payload" = slow ] && [ ! -e go ] && [ -e runs ]; do sleep 0.05; done
 "#;
 
-/// An agent that cannot save a new key, because a file has taken the place of its disk. Its next retry is a second away.
+/// An agent that cannot save a new key, because a file has taken the place of its disk. Its next retry is a second
+/// away.
 fn with_failed_disk() -> Agent {
-    let agent = Plan::new(Kind::Fyrd, "a")
+    let agent = AgentBuilder::new(Kind::Fyrd, "a")
         .with_file("handler", HANDLER)
         .with_file("disk/empty", "")
         .key(Some(KEY_16))
@@ -24,7 +25,7 @@ fn with_failed_disk() -> Agent {
     agent.write("disk", "");
     send(&agent, "slow");
     send(&agent, "queued");
-    agent.says("cannot be written");
+    agent.wait_for_log("cannot be written");
     agent.cli(&["keys", "install", KEY_32]).success();
     agent
 }
@@ -42,17 +43,18 @@ fn send(agent: &Agent, payload: &str) {
 
 #[test]
 fn a_stop_right_after_the_repair_of_the_disk_loses_and_repeats_nothing() {
-    side_by_side(&["INT", "TERM"], |signal| {
+    run_in_parallel(&["INT", "TERM"], |signal| {
         let mut agent = with_failed_disk();
         repair_disk(&agent);
         agent.signal(signal);
-        agent.says("requesting serf shutdown");
+        agent.wait_for_log("requesting serf shutdown");
         agent.write("go", "");
-        agent.ended();
-        assert_eq!(agent.times_said("could not be saved"), 0);
+        agent.wait_for_exit();
+        assert_eq!(agent.log_count("could not be saved"), 0);
+
         agent.restart();
         assert_eq!(agent.info()["serf"]["event_time"], "3");
-        agent.says("Using the stored keyring (keys: 2");
+        agent.wait_for_log("Using the stored keyring (keys: 2");
         send(&agent, "last");
         until("all have run", || agent.read("runs").ends_with("last\n"));
         assert_eq!(agent.lines("runs"), ["slow", "queued", "last"]);
@@ -65,7 +67,7 @@ fn a_disk_that_is_repaired_during_the_leave_gets_the_state() {
     agent.cli(&["leave"]).success();
     repair_disk(&agent);
     agent.write("go", "");
-    agent.ended();
+    agent.wait_for_exit();
     agent.restart();
     assert_eq!(agent.info()["serf"]["event_time"], "3");
 }
@@ -75,10 +77,10 @@ fn a_stop_warns_of_what_it_cannot_save() {
     let mut agent = with_failed_disk();
     agent.write("go", "");
     agent.signal("INT");
-    assert_eq!(agent.ended(), Some(0));
-    agent.says("disk/state could not be saved at shutdown");
-    agent.says("The keyring could not be saved at shutdown");
-    assert_eq!(agent.times_said("not responding"), 0);
+    assert_eq!(agent.wait_for_exit(), Some(0));
+    agent.wait_for_log("disk/state could not be saved at shutdown");
+    agent.wait_for_log("The keyring could not be saved at shutdown");
+    assert_eq!(agent.log_count("not responding"), 0);
 }
 
 #[test]
@@ -97,6 +99,6 @@ fn a_stop_gives_up_on_a_disk_that_hangs() {
     repair_disk(&agent);
     agent.write("go", "");
     agent.signal("INT");
-    assert_eq!(agent.ended(), Some(0));
-    agent.says("could not be saved at shutdown: the disk is not responding");
+    assert_eq!(agent.wait_for_exit(), Some(0));
+    agent.wait_for_log("could not be saved at shutdown: the disk is not responding");
 }

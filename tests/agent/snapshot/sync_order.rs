@@ -1,5 +1,5 @@
-//! An agent syncs each change of its state before it makes the next one: a file after a write, and its directory after a
-//! rename, a removal or a `mkdir`. Unlike a power cut, a trace of the system calls shows this for any file system.
+//! An agent syncs each change of its state before it makes the next one: a file after a write, and its directory after
+//! a rename, a removal or a `mkdir`. Unlike a power cut, a trace of the system calls shows this for any file system.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -7,18 +7,18 @@ use std::path::{Path, PathBuf};
 
 use regex::Regex;
 
-use crate::support::{Agent, KEY_16, KEY_32, Kind, Plan, until};
+use crate::support::{Agent, AgentBuilder, KEY_16, KEY_32, Kind, until};
 
-/// Runs the agent under strace, which writes one file for each thread. `state/mounted` is a mount point, so it is written
-/// in place.
-const TRACED: &str = r#"[ "$1" = agent ] || exec "$0" "$@"
+/// Runs the agent under strace, which writes one file for each thread. `state/mounted` is a mount point, so it is
+/// written in place.
+const STRACE_WRAPPER: &str = r#"[ "$1" = agent ] || exec "$0" "$@"
 exec unshare --mount --map-root-user sh -ec 'mount --bind state/mounted state/mounted; exec "$@"' sh \
     strace -D -ff -z -y -s0 -o trace -e 'trace=/^(p?write|f(data)?sync|rename|unlink|mkdir)' "$0" "$@""#;
 
 #[test]
 #[ignore = "namespaces"]
 fn each_change_is_synced_before_the_next_one() {
-    check(
+    check_sync_order(
         &["-encrypt-file=key", "-snapshot=state/snapshot"],
         &[
             "mkdir snapshot",
@@ -29,7 +29,7 @@ fn each_change_is_synced_before_the_next_one() {
             "unlink .keyring-slots-1",
         ],
     );
-    check(
+    check_sync_order(
         &[
             "-keyring-file=state/ring",
             "-tags-file=state/mounted",
@@ -45,35 +45,39 @@ fn each_change_is_synced_before_the_next_one() {
 }
 
 /// Traces an agent with these flags. `expected` are changes that the trace must have.
-fn check(flags: &[&str], expected: &[&str]) {
-    let mut agent = Plan::new(Kind::Fyrd, "a")
+fn check_sync_order(flags: &[&str], expected: &[&str]) {
+    let mut agent = AgentBuilder::new(Kind::Fyrd, "a")
         .with_file("state/ring", &format!("[\"{KEY_32}\"]"))
         .with_file("key", KEY_32)
         .with_file("state/mounted", "{}")
         .with_file("state/of-serf", "clock: 5\n")
-        .launcher(&["sh", "-c", TRACED].map(str::to_owned))
+        .launcher(&["sh", "-c", STRACE_WRAPPER].map(str::to_owned))
         .arg("-profile=local")
         .args(flags.iter().copied())
         .start();
+
     agent.cli(&["keys", "rotate", KEY_16]).success();
     agent.cli(&["drain", "-wait=0s"]).success();
     stop(&mut agent);
+
     // A start with the current key removes the key slots.
     agent.write("key", KEY_16);
     agent.restart();
     agent.cli(&["drain", "-off"]).success();
     stop(&mut agent);
+
     let home = agent.file(".").canonicalize().expect("the agent's directory");
     let mut changes = BTreeSet::new();
     for entry in fs::read_dir(&home).expect("the agent's directory") {
         let path = entry.expect("an entry").path();
         if path.file_stem().is_some_and(|stem| stem == "trace") {
-            changes.extend(check_thread(&calls(
+            changes.extend(check_thread(&parse_syscalls(
                 &fs::read_to_string(path).expect("a trace"),
                 &home,
             )));
         }
     }
+
     for change in expected {
         assert!(changes.contains(*change), "{change} is not in {changes:?}");
     }
@@ -82,14 +86,14 @@ fn check(flags: &[&str], expected: &[&str]) {
 fn stop(agent: &mut Agent) {
     let main_thread = format!("trace.{}", agent.pid());
     agent.cli(&["leave"]).success();
-    assert_eq!(agent.ended(), Some(0));
+    assert_eq!(agent.wait_for_exit(), Some(0));
     until("the trace is complete", || {
         agent.read(&main_thread).contains("+++ exited")
     });
 }
 
-/// The calls that concern the agent's state, each with its last path.
-fn calls<'t>(trace: &'t str, home: &Path) -> Vec<(&'t str, PathBuf)> {
+/// The system calls that touch the agent's state, each with its last path argument.
+fn parse_syscalls<'t>(trace: &'t str, home: &Path) -> Vec<(&'t str, PathBuf)> {
     let call = Regex::new(r#"(write|sync|rename|unlink|mkdir)\w*\(.*[<"]([^<>",]+)[>"]"#).expect("a pattern");
     // sled orders its own writes. The owner of the lock and a temporary file mean nothing after a power cut.
     let exempt = Regex::new(r"/gen-\d+/|/owner\b|^unlink.*-a0").expect("a pattern");
@@ -101,7 +105,7 @@ fn calls<'t>(trace: &'t str, home: &Path) -> Vec<(&'t str, PathBuf)> {
         .collect()
 }
 
-/// Returns the changes of a thread, such as `rename ring`.
+/// Asserts that a thread syncs each change before the next. Returns the changes, such as `rename ring`.
 fn check_thread(calls: &[(&str, PathBuf)]) -> Vec<String> {
     let mut changes = Vec::new();
     let mut unsynced: Option<&Path> = None;
@@ -114,6 +118,7 @@ fn check_thread(calls: &[(&str, PathBuf)]) -> Vec<String> {
             "write" => path,
             _ => path.parent().expect("a directory"),
         };
+
         let continues = *name == "write" && unsynced == Some(changed);
         assert!(
             unsynced.is_none() || continues,

@@ -6,19 +6,19 @@ use std::process::Child;
 use std::time::UNIX_EPOCH;
 
 use crate::support::tier::tool;
-use crate::support::{Agent, Kind, Plan, until};
+use crate::support::{Agent, AgentBuilder, Kind, until};
 
 const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/autoscaler");
 
-/// The autoscaler beside the agent of a balancer; dropping it ends it.
-struct Scaler {
+/// The autoscaler and the load balancer's agent. Both are killed on drop.
+struct Autoscaler {
     process: Child,
     agent: Agent,
 }
 
-impl Scaler {
+impl Autoscaler {
     /// Starts it with changed settings and drivers that do nothing.
-    fn start(flags: &[String], changes: &[(&str, &str)]) -> Scaler {
+    fn start(flags: &[String], changes: &[(&str, &str)]) -> Autoscaler {
         let settings = fs::read_to_string(format!("{EXAMPLE}/settings.toml")).expect("the settings");
         let quick = [
             ("pause = 1", "pause = 0.2"),
@@ -29,7 +29,8 @@ impl Scaler {
             assert!(text.contains(old), "{old}");
             text.replace(old, new)
         });
-        let agent = Plan::new(Kind::Fyrd, "lb")
+
+        let agent = AgentBuilder::new(Kind::Fyrd, "lb")
             .args(["-profile=local", "-tag=role=lb"])
             .args(flags)
             .with_file("settings.toml", &settings)
@@ -44,12 +45,12 @@ impl Scaler {
             .stderr(log)
             .spawn()
             .expect("python3");
-        Scaler { process, agent }
+        Autoscaler { process, agent }
     }
 
-    /// Waits until it has said this, and fails if it has ended.
+    /// Waits until the autoscaler has logged `text`. Panics if it has exited.
     #[track_caller]
-    fn says(&mut self, text: &str) {
+    fn wait_for_log(&mut self, text: &str) {
         until(&format!("the autoscaler says {text:?}"), || {
             let log = self.agent.read("scale.log");
             assert!(self.process.try_wait().expect("a process").is_none(), "{log}");
@@ -57,15 +58,15 @@ impl Scaler {
         });
     }
 
-    /// What was decided, without the times and the names.
-    fn decided(&self) -> Vec<String> {
+    /// The recorded decisions, without times and host names.
+    fn decisions(&self) -> Vec<String> {
         let lines = self.agent.lines("decisions");
         let words = lines.iter().filter_map(|line| line.split(' ').nth(1));
         words.filter(|word| *word != "done").map(str::to_owned).collect()
     }
 }
 
-impl Drop for Scaler {
+impl Drop for Autoscaler {
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("{}", self.agent.read("scale.log"));
@@ -75,8 +76,8 @@ impl Drop for Scaler {
     }
 }
 
-/// The flag of an agent that writes down decisions.
-fn note() -> String {
+/// The flag for the handler that records the autoscaler's decisions.
+fn decision_handler_flag() -> String {
     format!("-event-handler=user:autoscaler='{EXAMPLE}/note'")
 }
 
@@ -84,35 +85,36 @@ fn note() -> String {
 #[ignore = "tools"]
 fn the_autoscaler_gives_up_for_a_while_on_hosts_that_never_become_ready() {
     let changes = [("patience = 30", "patience = 1"), ("tries = 3", "tries = 2")];
-    let mut scaler = Scaler::start(&[note()], &changes);
-    scaler.says("the last 2 hosts did not become ready");
-    assert_eq!(scaler.decided(), ["start", "replace", "start", "replace"]);
+    let mut scaler = Autoscaler::start(&[decision_handler_flag()], &changes);
+    scaler.wait_for_log("the last 2 hosts did not become ready");
+    assert_eq!(scaler.decisions(), ["start", "replace", "start", "replace"]);
 }
 
 /// Otherwise the host would run for ever without being a member.
 #[test]
 #[ignore = "tools"]
-fn the_autoscaler_stops_a_host_again_until_that_succeeds() {
+fn the_autoscaler_retries_a_failed_stop() {
     let changes = [
         ("stop = \"/bin/true\"", "stop = \"./stop\""),
         ("patience = 30", "patience = 1"),
         ("tries = 3", "tries = 1"),
     ];
-    let mut scaler = Scaler::start(&[note()], &changes);
-    scaler.says("waiting: [Errno 2] No such file or directory: './stop'");
+    let mut scaler = Autoscaler::start(&[decision_handler_flag()], &changes);
+
+    scaler.wait_for_log("waiting: [Errno 2] No such file or directory: './stop'");
     scaler.agent.write("stop", "#!/bin/sh\n[ -e ready ]\n");
-    scaler.says("failed with exit code 1");
+    scaler.wait_for_log("failed with exit code 1");
     scaler.agent.write("ready", "");
-    scaler.says(" again\n");
-    scaler.says(" done web-");
+    scaler.wait_for_log(" again\n");
+    scaler.wait_for_log(" done web-");
 }
 
-/// Otherwise it would start another host at each look.
+/// Otherwise it would start another host in each iteration.
 #[test]
 #[ignore = "tools"]
-fn the_autoscaler_starts_no_host_if_decisions_are_not_written_down() {
-    let mut scaler = Scaler::start(&[], &[("/bin/true", "/bin/mkdir")]);
-    scaler.says("the handler `note` has not written this to decisions");
+fn the_autoscaler_starts_no_host_if_decisions_are_not_recorded() {
+    let mut scaler = Autoscaler::start(&[], &[("/bin/true", "/bin/mkdir")]);
+    scaler.wait_for_log("the handler `note` has not written this to decisions");
     let entries = fs::read_dir(scaler.agent.file(".")).expect("a folder");
     let started = entries.filter(|entry| {
         let name = entry.as_ref().expect("an entry").file_name();
@@ -128,12 +130,13 @@ fn the_autoscaler_survives_odd_lines_and_a_missing_driver() {
         ("/bin/true", "/nowhere/start"),
         ("patience = 30", "patience = 600"),
     ];
-    let mut scaler = Scaler::start(&[note()], &changes);
-    scaler.says("waiting: [Errno 2] No such file or directory: '/nowhere/start'");
+    let mut scaler = Autoscaler::start(&[decision_handler_flag()], &changes);
+    scaler.wait_for_log("waiting: [Errno 2] No such file or directory: '/nowhere/start'");
+
     let decisions = fs::File::options()
         .append(true)
         .open(scaler.agent.file("decisions"));
-    // What a power cut can leave, and an event of another program.
+    // Garbage as a power cut can leave it, and an entry from another program.
     let now = UNIX_EPOCH.elapsed().expect("a time").as_secs();
     let lines = [
         &b"\0\0\x001 start web-a\n1 \xff\n"[..],
@@ -144,16 +147,16 @@ fn the_autoscaler_survives_odd_lines_and_a_missing_driver() {
         .expect("the decisions")
         .write_all(&lines)
         .expect("a file");
-    scaler.says("0 hosts ready, 2 on their way");
+    scaler.wait_for_log("0 hosts ready, 2 on their way");
 }
 
 #[test]
 #[ignore = "tools"]
 fn the_autoscaler_stops_a_host_that_is_not_ready_before_a_healthy_one() {
-    let mut scaler = Scaler::start(&[note()], &[("min = 1", "min = 0")]);
+    let mut scaler = Autoscaler::start(&[decision_handler_flag()], &[("min = 1", "min = 0")]);
     let web = |name: &str, check: &str| {
         let checks = format!(r#"{{"checks": [{{"name": "web", "command": "{check}"}}]}}"#);
-        Plan::new(Kind::Fyrd, name)
+        AgentBuilder::new(Kind::Fyrd, name)
             .args([
                 "-profile=local",
                 "-tag=role=web",
@@ -164,7 +167,8 @@ fn the_autoscaler_stops_a_host_that_is_not_ready_before_a_healthy_one() {
             .join(&scaler.agent)
             .start()
     };
+
     let _hosts = [web("a", "false"), web("b", "true")];
-    scaler.says(" stop ");
+    scaler.wait_for_log(" stop ");
     assert!(scaler.agent.read("scale.log").contains(" stop a\n"));
 }

@@ -1,4 +1,4 @@
-//! The scripts of `examples/`, run as their readers run them, with real balancers and web servers.
+//! The scripts in `examples/`, run as a user would, with real load balancers and web servers.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,16 +11,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crate::support::tier::Tier;
-use crate::support::{Finished, Kind, TIMEOUT, eventually, side_by_side, until};
+use crate::support::{CommandOutput, Kind, TIMEOUT, eventually, run_in_parallel, until};
 use tempfile::TempDir;
 
-/// No command of an example takes longer, not even its demo on a busy machine.
-const COMMAND_SECONDS: &str = "180";
+/// The timeout for an example's commands, long enough for a demo on a busy machine.
+const COMMAND_TIMEOUT_SECONDS: &str = "180";
 
-/// Enough requests that a balancer which takes its servers in turns asks every one of them.
+/// Enough requests for round robin to reach every server.
 const REQUESTS: usize = 20;
 
-/// A running example in a folder of its own; dropping it ends everything it has started.
+/// A running example with its own directory. Dropping it stops all its processes.
 struct Example {
     script: PathBuf,
     parent: TempDir,
@@ -33,31 +33,31 @@ impl Example {
         Example { script, parent }
     }
 
-    fn folder(&self) -> PathBuf {
+    fn directory(&self) -> PathBuf {
         self.parent.path().join("example")
     }
 
-    /// A test can replace a program by putting another one into the parent directory.
+    /// The `PATH` for the example. A test can override a program by putting one into the parent directory.
     fn path(&self) -> String {
         let rest = std::env::var("PATH").expect("a path");
         format!("{}:{rest}", self.parent.path().display())
     }
 
-    fn run(&self, args: &[&str]) -> Finished {
+    fn run(&self, args: &[&str]) -> CommandOutput {
         Tier::Tools.require();
         let output = Command::new("timeout")
-            .args(["--kill-after=20", COMMAND_SECONDS])
+            .args(["--kill-after=20", COMMAND_TIMEOUT_SECONDS])
             .arg(&self.script)
             .args(args)
             .env("PATH", self.path())
             .env("FYRD", Kind::Fyrd.program())
-            .env("FYRD_EXAMPLE_DIR", self.folder())
+            .env("FYRD_EXAMPLE_DIR", self.directory())
             // Even if this test is killed, nothing stays behind.
             .env("FYRD_EXAMPLE_OWNER", std::process::id().to_string())
             .stdin(Stdio::null())
             .output()
             .expect("coreutils' `timeout` starts");
-        Finished {
+        CommandOutput {
             code: output.status.code(),
             stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
             stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
@@ -66,7 +66,7 @@ impl Example {
 
     /// Runs a command that must succeed; a missing nginx or haproxy is a failure like any other.
     #[track_caller]
-    fn must(&self, args: &[&str]) -> String {
+    fn run_ok(&self, args: &[&str]) -> String {
         let finished = self.run(args);
         assert_eq!(
             finished.code,
@@ -78,37 +78,37 @@ impl Example {
         finished.stdout
     }
 
-    /// The names of those who answer through the balancer.
-    fn answering(&self) -> Result<BTreeSet<String>, String> {
+    /// The names of the servers that respond through the load balancer.
+    fn responding_servers(&self) -> Result<BTreeSet<String>, String> {
         (0..REQUESTS).map(|_| self.request()).collect()
     }
 
     /// Sends a request to the load balancer. Returns the name of the host, or the load balancer's error.
     fn request(&self) -> Result<String, String> {
-        let url = fs::read_to_string(self.folder().join("url")).map_err(|error| error.to_string())?;
+        let url = fs::read_to_string(self.directory().join("url")).map_err(|error| error.to_string())?;
         let address = url.trim().trim_start_matches("http://").trim_end_matches('/');
         get(address).map_err(|error| format!("{address}: {error}"))?
     }
 
     #[track_caller]
-    fn answered_by(&self, want: &[&str]) {
+    fn wait_for_servers(&self, want: &[&str]) {
         let want: BTreeSet<String> = want.iter().map(|name| (*name).to_owned()).collect();
         eventually(
             &format!("answers come from exactly {want:?}"),
             TIMEOUT,
-            || match self.answering()? {
+            || match self.responding_servers()? {
                 seen if seen == want => Ok(()),
                 seen => Err(format!("answers came from {seen:?}")),
             },
         );
     }
 
-    /// The hosts the balancer is configured with.
+    /// The hosts the load balancer is configured with.
     fn servers(&self) -> BTreeSet<String> {
-        self.must(&["servers"]).lines().map(str::to_owned).collect()
+        self.run_ok(&["servers"]).lines().map(str::to_owned).collect()
     }
 
-    /// Processes that work in the example's folder; every one it starts does.
+    /// The processes whose working directory is inside the example's, which includes all that it starts.
     fn processes(&self) -> Vec<PathBuf> {
         let all = fs::read_dir("/proc").expect("/proc").filter_map(Result::ok);
         let inside = |path: &PathBuf| {
@@ -118,28 +118,28 @@ impl Example {
     }
 
     #[track_caller]
-    fn nothing_is_left(&self) {
-        assert!(!self.folder().exists(), "the folder is left");
+    fn assert_cleaned_up(&self) {
+        assert!(!self.directory().exists(), "the folder is left");
         assert_eq!(self.processes(), Vec::<PathBuf>::new());
     }
 }
 
 impl Drop for Example {
     fn drop(&mut self) {
-        if !self.folder().exists() {
+        if !self.directory().exists() {
             return;
         }
         if std::thread::panicking() {
-            print_logs(&self.folder());
+            print_logs(&self.directory());
         }
         self.run(&["stop"]);
     }
 }
 
-/// The state that HAProxy's main process leaves behind if it is ended during a reload.
+/// HAProxy's main process leaves such children behind if it is stopped during a reload.
 #[test]
 #[ignore = "tools"]
-fn children_that_end_later_than_their_parent_are_ended_as_well() {
+fn stopping_a_process_also_stops_children_that_outlive_it() {
     let script = r#"
         set -euo pipefail
         DIR=$PWD/here
@@ -151,19 +151,23 @@ fn children_that_end_later_than_their_parent_are_ended_as_well() {
         for process in /proc/[0-9]*; do
             if [ "$process/cwd" -ef "$DIR" ]; then echo "left: $process"; fi
         done"#;
-    let folder = tempfile::tempdir().expect("a folder");
+
+    let directory = tempfile::tempdir().expect("a folder");
     let mut bash = Command::new("bash");
     bash.args(["-c", script, "bash"])
         .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/processes.sh"))
-        .current_dir(folder.path());
+        .current_dir(directory.path());
     let output = bash.output().expect("bash runs");
-    let said = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success() && said.is_empty(), "{said}");
+    let printed = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && printed.is_empty(), "{printed}");
 }
 
-fn print_logs(folder: &Path) {
+fn print_logs(directory: &Path) {
     let tail = "tail -n 30 log/*.log balancer/*.log balancer/servers* 2>/dev/null";
-    let logs = Command::new("sh").args(["-c", tail]).current_dir(folder).output();
+    let logs = Command::new("sh")
+        .args(["-c", tail])
+        .current_dir(directory)
+        .output();
     if let Ok(logs) = logs {
         eprintln!("{}", String::from_utf8_lossy(&logs.stdout));
     }
@@ -186,83 +190,85 @@ fn get(address: &str) -> std::io::Result<Result<String, String>> {
 
 #[test]
 #[ignore = "tools"]
-fn the_balancer_follows_the_cluster() {
-    side_by_side(&["nginx", "haproxy"], follow);
+fn the_load_balancer_tracks_membership_changes() {
+    run_in_parallel(&["nginx", "haproxy"], check_balancer_tracks_members);
 }
 
-fn follow(balancer: &&str) {
+fn check_balancer_tracks_members(balancer: &&str) {
     let example = Example::new("load-balancer");
-    example.must(&["start", balancer]);
-    example.answered_by(&["web1", "web2", "web3"]);
+    example.run_ok(&["start", balancer]);
+    example.wait_for_servers(&["web1", "web2", "web3"]);
 
     // A member that leaves gracefully finishes its work first, so no request may be lost.
-    while_requested(&example, || {
-        example.must(&["add", "web4"]);
-        example.answered_by(&["web1", "web2", "web3", "web4"]);
-        example.must(&["leave", "web2"]);
-        example.answered_by(&["web1", "web3", "web4"]);
-        example.must(&["add", "web6"]);
-        example.must(&["leave", "web6"]);
+    under_load(&example, || {
+        example.run_ok(&["add", "web4"]);
+        example.wait_for_servers(&["web1", "web2", "web3", "web4"]);
+        example.run_ok(&["leave", "web2"]);
+        example.wait_for_servers(&["web1", "web3", "web4"]);
+        example.run_ok(&["add", "web6"]);
+        example.run_ok(&["leave", "web6"]);
     });
-    example.answered_by(&["web1", "web3", "web4"]);
+    example.wait_for_servers(&["web1", "web3", "web4"]);
 
-    example.must(&["kill", "web3"]);
+    example.run_ok(&["kill", "web3"]);
     eventually("the balancer forgets the dead host", TIMEOUT, || {
         match example.servers() {
             servers if servers.contains("web3") => Err(format!("{servers:?}")),
             servers => Ok(servers),
         }
     });
-    example.answered_by(&["web1", "web4"]);
-    let status = example.must(&["status"]);
+    example.wait_for_servers(&["web1", "web4"]);
+    let status = example.run_ok(&["status"]);
     let row = |name: &str| {
         status
             .lines()
             .find(|line| line.starts_with(name))
             .unwrap_or_default()
     };
-    // The local profile sends a leave only twice, so that it can miss the balancer's agent, which then
-    // notices a failure. To the balancer that is the same.
+    // The `local` profile sends a leave only twice, so the load balancer's agent may see a failure instead. The effect
+    // is the same.
     assert!(!row("web2").contains(" alive "), "{status}");
     assert!(row("web3").contains(" failed "), "{status}");
 
-    // A balancer without any server says so, and recovers.
-    example.must(&["leave", "web1"]);
-    example.must(&["leave", "web4"]);
+    // Without any server, the load balancer returns an error, and recovers later.
+    example.run_ok(&["leave", "web1"]);
+    example.run_ok(&["leave", "web4"]);
     let error = eventually("the balancer has nobody to ask", TIMEOUT, || {
         example.request().err().ok_or_else(|| "an answer".to_owned())
     });
     assert!(error.contains(" 50"), "{error}");
-    example.must(&["add", "web5"]);
-    example.answered_by(&["web5"]);
+    example.run_ok(&["add", "web5"]);
+    example.wait_for_servers(&["web5"]);
 
-    example.must(&["stop"]);
-    example.nothing_is_left();
+    example.run_ok(&["stop"]);
+    example.assert_cleaned_up();
 }
 
 #[test]
 #[ignore = "tools"]
-fn a_host_that_leaves_at_once_waits_for_the_list_that_is_still_being_checked() {
+fn a_leave_waits_for_a_server_list_that_is_still_being_checked() {
     let example = Example::new("load-balancer");
     let slow = example.parent.path().join("haproxy");
     let script = "#!/bin/sh\ncase \"$*\" in *' -c '*) ! grep -qs web6 .servers-* || { touch ../checking; sleep 4; } ;; esac\n\
                   exec /usr/sbin/haproxy \"$@\"\n";
     fs::write(&slow, script).expect("a script");
     fs::set_permissions(&slow, fs::Permissions::from_mode(0o755)).expect("a script");
-    example.must(&["start", "haproxy"]);
-    example.must(&["add", "web6"]);
+    example.run_ok(&["start", "haproxy"]);
+
+    example.run_ok(&["add", "web6"]);
     until("a list with web6 is checked", || {
-        example.folder().join("checking").exists()
+        example.directory().join("checking").exists()
     });
-    example.must(&["leave", "web6"]);
-    for list in fs::read_dir(example.folder().join("balancer")).expect("a directory") {
+    example.run_ok(&["leave", "web6"]);
+
+    for list in fs::read_dir(example.directory().join("balancer")).expect("a directory") {
         let text = fs::read_to_string(list.expect("a file").path()).unwrap_or_default();
         assert!(!text.contains("web6"), "{text}");
     }
 }
 
-/// Sends one request after the other while `action` goes on; none may fail.
-fn while_requested(example: &Example, action: impl FnOnce()) {
+/// Sends requests continuously while `action` runs, and asserts that none fails.
+fn under_load(example: &Example, action: impl FnOnce()) {
     let over = AtomicBool::new(false);
     let (count, failed) = std::thread::scope(|scope| {
         let requests = scope.spawn(|| {
@@ -278,50 +284,53 @@ fn while_requested(example: &Example, action: impl FnOnce()) {
         over.store(true, Ordering::Relaxed);
         requests.join().expect("the requests")
     });
+
     assert!(failed.is_empty(), "of {count} requests failed: {failed:?}");
     assert!(count > REQUESTS, "only {count} requests");
 }
 
 #[test]
 #[ignore = "tools"]
-fn the_load_balancer_demo_works_and_leaves_room_for_another_run() {
-    side_by_side(&["nginx", "haproxy"], |balancer| {
+fn the_load_balancer_demo_works_and_cleans_up() {
+    run_in_parallel(&["nginx", "haproxy"], |balancer| {
         let example = Example::new("load-balancer");
-        let said = example.must(&["demo", balancer]);
-        assert!(said.ends_with("== It works\n"), "{said}");
-        example.nothing_is_left();
-        example.must(&["start", balancer]);
-        example.answered_by(&["web1", "web2", "web3"]);
-        example.must(&["stop"]);
-        example.nothing_is_left();
+        let output = example.run_ok(&["demo", balancer]);
+        assert!(output.ends_with("== It works\n"), "{output}");
+        example.assert_cleaned_up();
+
+        example.run_ok(&["start", balancer]);
+        example.wait_for_servers(&["web1", "web2", "web3"]);
+        example.run_ok(&["stop"]);
+        example.assert_cleaned_up();
     });
 }
 
 #[test]
 #[ignore = "tools"]
 fn the_autoscaler_demo_works_with_both_balancers() {
-    side_by_side(&["nginx", "haproxy"], |balancer| {
+    run_in_parallel(&["nginx", "haproxy"], |balancer| {
         let example = Example::new("autoscaler");
-        let said = example.must(&["demo", balancer]);
-        assert!(said.ends_with("== It works\n"), "{said}");
+        let output = example.run_ok(&["demo", balancer]);
+        assert!(output.ends_with("== It works\n"), "{output}");
         // A peak in the sampled load may start a further host, which is stopped as well.
-        assert!(said.matches("\nstop web-").count() >= 2, "{said}");
+        assert!(output.matches("\nstop web-").count() >= 2, "{output}");
+
         // Only a host that dies may lose requests. The last count is that of the time when hosts were stopped.
-        let counts: Vec<Vec<&str>> = said
+        let counts: Vec<Vec<&str>> = output
             .lines()
             .filter(|line| line.ends_with(" failed"))
             .map(|line| line.split(' ').collect())
             .collect();
         let [added, _, stopped] = &counts[..] else {
-            panic!("{said}");
+            panic!("{output}");
         };
         for count in [added, stopped] {
             assert!(
                 count[0] != "0" && count[1..] == ["requests,", "0", "failed"],
-                "{said}"
+                "{output}"
             );
         }
-        example.nothing_is_left();
+        example.assert_cleaned_up();
     });
 }
 
@@ -329,15 +338,16 @@ fn the_autoscaler_demo_works_with_both_balancers() {
 #[ignore = "tools"]
 fn a_second_start_is_refused_and_leaves_the_first_alone() {
     let example = Example::new("load-balancer");
-    example.must(&["start", "haproxy"]);
+    example.run_ok(&["start", "haproxy"]);
     for command in ["start", "demo"] {
         let second = example.run(&[command]);
         assert_eq!(second.code, Some(1), "{second:?}");
         assert!(second.stderr.contains("seems to run already"), "{second:?}");
     }
-    example.answered_by(&["web1", "web2", "web3"]);
-    example.must(&["stop"]);
-    example.nothing_is_left();
+    example.wait_for_servers(&["web1", "web2", "web3"]);
+
+    example.run_ok(&["stop"]);
+    example.assert_cleaned_up();
     let stop = example.run(&["stop"]);
     assert_eq!(stop.code, Some(1), "{stop:?}");
     assert!(stop.stderr.contains("nothing runs"), "{stop:?}");

@@ -16,39 +16,39 @@ const MEMBERS: &str = r#"{"members": [
     {"name": "b\u00fcro pc\n}", "addr": "10.0.0.6:7946", "status": "alive", "tags": {"role": "web", "http": "8086", "metrics": "9106"}},
     {"name": "db", "addr": "10.0.0.9:7946", "status": "alive", "tags": {}}]}"#;
 
-/// A folder with what a template gives.
+/// A template's output, and a directory that has it in the file `out`.
 struct Rendered {
-    folder: TempDir,
+    directory: TempDir,
     text: String,
 }
 
 impl Rendered {
     fn new(name: &str, members: &str) -> Rendered {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        std::fs::write(folder.path().join("members.json"), members).expect("the members");
+        let directory = tempfile::tempdir().expect("a temporary folder");
+        std::fs::write(directory.path().join("members.json"), members).expect("the members");
         let template = Path::new(env!("CARGO_MANIFEST_DIR"))
             .join("examples/templates")
             .join(name);
-        let members = format!("-members={}", folder.path().join("members.json").display());
+        let members = format!("-members={}", directory.path().join("members.json").display());
         let rendered = Kind::Fyrd.run(&["render", &members, template.to_str().expect("a path")]);
         let text = rendered.success();
-        std::fs::write(folder.path().join("out"), &text).expect("the result");
-        Rendered { folder, text }
+        std::fs::write(directory.path().join("out"), &text).expect("the result");
+        Rendered { directory, text }
     }
 
     fn write(&self, name: &str, text: &str) -> PathBuf {
-        let path = self.folder.path().join(name);
+        let path = self.directory.path().join(name);
         std::fs::write(&path, text).expect("a file");
         path
     }
 
     fn path(&self) -> String {
-        self.folder.path().join("out").display().to_string()
+        self.directory.path().join("out").display().to_string()
     }
 }
 
 #[track_caller]
-fn accepts(program: &str, args: &[&str]) {
+fn assert_accepts(program: &str, args: &[&str]) {
     let mut path = std::env::var("PATH").unwrap_or_default();
     path.push_str(":/usr/sbin:/sbin");
     let done = tool(program)
@@ -61,25 +61,26 @@ fn accepts(program: &str, args: &[&str]) {
 
 #[test]
 #[ignore = "root"]
-fn nginx_takes_the_upstream() {
+fn nginx_accepts_the_rendered_upstream() {
     let upstream = Rendered::new("nginx.conf.j2", MEMBERS);
     assert_eq!(upstream.text.matches("server ").count(), 3, "{}", upstream.text);
-    let folder = upstream.folder.path().display();
+    let directory = upstream.directory.path().display();
     let main = format!(
-        "pid {folder}/pid; error_log {folder}/log; events {{}}\n\
-         http {{ access_log off; client_body_temp_path {folder}/b; proxy_temp_path {folder}/p;\n\
-         fastcgi_temp_path {folder}/f; uwsgi_temp_path {folder}/u; scgi_temp_path {folder}/s;\n\
+        "pid {directory}/pid; error_log {directory}/log; events {{}}\n\
+         http {{ access_log off; client_body_temp_path {directory}/b; proxy_temp_path {directory}/p;\n\
+         fastcgi_temp_path {directory}/f; uwsgi_temp_path {directory}/u; scgi_temp_path {directory}/s;\n\
          include {}; server {{ listen 127.0.0.1:1; location / {{ proxy_pass http://web; }} }} }}\n",
         upstream.path()
     );
     let main = upstream.write("nginx.conf", &main);
-    accepts(
+
+    assert_accepts(
         "nginx",
         &[
             "-t",
             "-q",
             "-e",
-            &format!("{folder}/log"),
+            &format!("{directory}/log"),
             "-c",
             main.to_str().expect("a path"),
         ],
@@ -88,12 +89,12 @@ fn nginx_takes_the_upstream() {
 
 #[test]
 #[ignore = "tools"]
-fn haproxy_takes_the_backend() {
+fn haproxy_accepts_the_rendered_backend() {
     let backend = Rendered::new("haproxy.cfg.j2", MEMBERS);
     let main = "defaults\n    mode http\n    timeout connect 1s\n    timeout client 1s\n    timeout server 1s\n\
                 frontend here\n    bind 127.0.0.1:1\n    default_backend web\n";
     let main = backend.write("haproxy.cfg", main);
-    accepts(
+    assert_accepts(
         "haproxy",
         &["-c", "-f", main.to_str().expect("a path"), "-f", &backend.path()],
     );
@@ -106,7 +107,7 @@ fn haproxy_takes_the_backend() {
 
 #[test]
 #[ignore = "tools"]
-fn prometheus_takes_the_targets() {
+fn prometheus_accepts_the_rendered_targets() {
     for (members, targets) in [(MEMBERS, 3), (r#"{"members": null}"#, 0)] {
         let list = Rendered::new("prometheus.json.j2", members);
         let json: serde_json::Value = serde_json::from_str(&list.text).expect("JSON");
@@ -117,11 +118,11 @@ fn prometheus_takes_the_targets() {
             targets.display()
         );
         let config = list.write("prometheus.yml", &config);
-        accepts("promtool", &["check", "config", config.to_str().expect("a path")]);
+        assert_accepts("promtool", &["check", "config", config.to_str().expect("a path")]);
     }
 }
 
-/// The system's own look-up, in a mount namespace of its own.
+/// Uses the system resolver, in a private mount namespace.
 #[test]
 #[ignore = "root"]
 fn the_system_resolves_by_the_hosts_file() {
@@ -132,11 +133,11 @@ fn the_system_resolves_by_the_hosts_file() {
         hosts.path()
     );
     Tier::Root.require();
-    accepts("unshare", &["--mount", "sh", "-c", &script]);
+    assert_accepts("unshare", &["--mount", "sh", "-c", &script]);
 }
 
 #[test]
-fn the_others_have_their_form() {
+fn envoy_traefik_caddy_and_dnsmasq_templates_render_as_expected() {
     let envoy = Rendered::new("envoy-eds.json.j2", MEMBERS).text;
     let envoy: serde_json::Value = serde_json::from_str(&envoy).expect("JSON");
     let endpoints = &envoy["resources"][0]["endpoints"][0]["lb_endpoints"];
@@ -146,6 +147,7 @@ fn the_others_have_their_form() {
         (&address["address"], &address["port_value"]),
         (&"fd00::2".into(), &8082.into())
     );
+
     for (name, expected) in [
         (
             "traefik.yml.j2",
@@ -165,15 +167,15 @@ fn the_others_have_their_form() {
     }
 }
 
-/// One member's mistake must neither stop the updates for others nor write into another program's
-/// configuration.
+/// One member's invalid tag must neither block updates nor inject text into another program's config.
 #[test]
 fn a_member_with_a_wrong_port_is_left_out_with_a_warning() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let members = folder.path().join("members.json");
+    let directory = tempfile::tempdir().expect("a temporary folder");
+    let members = directory.path().join("members.json");
     std::fs::write(&members, MEMBERS).expect("the members");
     let template = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/templates/nginx.conf.j2");
     let members = format!("-members={}", members.display());
+
     let rendered = Kind::Fyrd.run(&["render", &members, template.to_str().expect("a path")]);
     assert_eq!(rendered.code, Some(0), "{rendered:?}");
     assert!(!rendered.stdout.contains("passwd"), "{rendered:?}");

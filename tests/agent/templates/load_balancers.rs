@@ -1,5 +1,4 @@
-//! Load balancers that follow the cluster with the recipes of the cookbook, on real hosts: no request fails,
-//! whatever happens to the web hosts.
+//! The load balancer recipes of the manual, on real hosts: no request fails, whatever happens to the web hosts.
 
 use std::process::Stdio;
 use std::time::Instant;
@@ -9,7 +8,7 @@ use crate::support::{TIMEOUT, until};
 
 /// Runs on the load balancer: sends 50 requests a second to each port for some time, and prints the number of
 /// successes and the first failures.
-const CLIENT: &str = r#"
+const CLIENT_SCRIPT: &str = r#"
 import concurrent.futures, http.client, sys, time
 
 def ask(port):
@@ -37,7 +36,7 @@ print(len(results) - len(failed), failed[:5])
 "#;
 
 /// Prints the servers that HAProxy sends requests to.
-const SERVING: &str = r#"
+const ACTIVE_SERVERS_SCRIPT: &str = r#"
 import socket
 
 link = socket.socket(socket.AF_UNIX)
@@ -47,12 +46,12 @@ rows = [line.split() for line in link.makefile()]
 print(*sorted(row[4] for row in rows if len(row) > 5 and row[5] == "2"))
 "#;
 
-const WEB: [usize; 4] = [1, 2, 3, 4];
+const WEB_HOSTS: [usize; 4] = [1, 2, 3, 4];
 
-const BALANCERS: &str = include_str!("../../../docs/load-balancers.md");
-const DNS: &str = include_str!("../../../docs/dns.md");
+const LOAD_BALANCER_DOC: &str = include_str!("../../../docs/load-balancers.md");
+const DNS_DOC: &str = include_str!("../../../docs/dns.md");
 
-/// The blocks of a page, between two strings, that run on these hosts.
+/// The shell blocks of `page` between `from` and `to` that are marked to run on the hosts `on`.
 fn recipes(page: &str, from: &str, to: &str, on: &str) -> String {
     let from = page.find(from).expect("the first recipe");
     let to = page.find(to).expect("the end of the last one");
@@ -64,16 +63,16 @@ fn recipes(page: &str, from: &str, to: &str, on: &str) -> String {
         .join("\n")
 }
 
-/// The rule that lets the agent reload the balancers.
-fn rule() -> &'static str {
-    let (_, rule) = BALANCERS.split_once("```js\n").expect("the rule");
+/// The rule that lets the agent reload the load balancers.
+fn polkit_rule() -> &'static str {
+    let (_, rule) = LOAD_BALANCER_DOC.split_once("```js\n").expect("the rule");
     rule.split_once("\n```").expect("the end of the rule").0
 }
 
-/// An event during the requests, and their duration in seconds. Lost hosts stay lost.
-type Trouble = (&'static str, &'static str, fn(&Hosts));
+/// A fault's description, how many seconds to send requests, and a function that injects it. Faults are not undone.
+type Fault = (&'static str, &'static str, fn(&Hosts));
 
-const TROUBLES: [Trouble; 5] = [
+const HOST_FAULTS: [Fault; 5] = [
     ("an agent restarts", "5", |hosts| {
         hosts.succeed(4, "systemctl restart fyrd");
     }),
@@ -83,33 +82,33 @@ const TROUBLES: [Trouble; 5] = [
     ("a host shuts down", "5", |hosts| {
         hosts.succeed(3, "systemctl stop nginx fyrd");
     }),
-    ("a host loses its power", "12", |hosts| hosts.power(1, false)),
-    ("a host's cable is out", "12", |hosts| hosts.cable(2, false)),
+    ("a host loses its power", "12", |hosts| hosts.set_power(1, false)),
+    ("a host's cable is out", "12", |hosts| hosts.set_link(2, false)),
 ];
 
-/// What happens to web servers whose agents live.
-const UNFIT: [Trouble; 2] = [
+/// Faults of web servers whose agents keep running.
+const WEB_SERVER_FAULTS: [Fault; 2] = [
     ("a web server dies and comes back", "15", |hosts| {
         hosts.succeed(1, "systemctl kill -s KILL nginx");
-        follow(hosts, &[3, 4, 5]);
+        wait_for_backends(hosts, &[3, 4, 5]);
         hosts.succeed(1, "systemctl restart nginx");
-        follow(hosts, &[2, 3, 4, 5]);
+        wait_for_backends(hosts, &[2, 3, 4, 5]);
     }),
     ("a drained host restarts its web server", "15", |hosts| {
         hosts.succeed(2, "fyrd drain -reason=test");
-        follow(hosts, &[2, 4, 5]);
+        wait_for_backends(hosts, &[2, 4, 5]);
         // Requests that come now would fail, or wait for another server.
         let asked = hosts.succeed(2, "wc -l </var/log/nginx/access.log");
         hosts.succeed(2, "sleep 1; systemctl stop nginx; sleep 1; systemctl start nginx");
         assert_eq!(hosts.succeed(2, "wc -l </var/log/nginx/access.log"), asked);
         hosts.succeed(2, "fyrd drain -off");
-        follow(hosts, &[2, 3, 4, 5]);
+        wait_for_backends(hosts, &[2, 3, 4, 5]);
     }),
 ];
 
-/// Waits until nginx, by its template, and HAProxy, by DNS, send requests to the hosts with these last numbers of their addresses.
+/// Waits until nginx (by template) and HAProxy (by DNS) use exactly the hosts whose addresses end in `numbers`.
 #[track_caller]
-fn follow(hosts: &Hosts, numbers: &[usize]) {
+fn wait_for_backends(hosts: &Hosts, numbers: &[usize]) {
     let wanted: Vec<String> = numbers.iter().map(|number| hosts.address(number - 1)).collect();
     let start = Instant::now();
     let script = "grep -o '[0-9.]*:8080' /var/lib/fyrd/nginx.conf | cut -d: -f1 | sort | xargs; python3 /root/serving.py";
@@ -125,8 +124,8 @@ fn follow(hosts: &Hosts, numbers: &[usize]) {
     }
 }
 
-/// The same for a balancer that asks for names.
-const TROUBLES_BY_NAME: [Trouble; 5] = [
+/// Faults for a load balancer that finds its servers by DNS.
+const DNS_BALANCER_FAULTS: [Fault; 5] = [
     (
         "the balancer's agent is away for longer than HAProxy's defaults",
         "35",
@@ -141,17 +140,17 @@ const TROUBLES_BY_NAME: [Trouble; 5] = [
     ("a host shuts down", "5", |hosts| {
         hosts.succeed(3, "systemctl stop nginx fyrd");
     }),
-    ("a host loses its power", "12", |hosts| hosts.power(1, false)),
+    ("a host loses its power", "12", |hosts| hosts.set_power(1, false)),
     ("two hosts come back", "5", |hosts| {
         hosts.succeed(4, "fyrd tags -delete=drain");
         hosts.succeed(3, "systemctl start nginx fyrd");
     }),
 ];
 
-/// A balancer and four web hosts, which say so by their tags.
+/// Starts a load balancer, and four hosts tagged as web servers.
 fn web_hosts() -> Hosts {
     let hosts = Hosts::cluster(&["lb", "w1", "w2", "w3", "w4"]);
-    for host in WEB {
+    for host in WEB_HOSTS {
         hosts.succeed(
             host,
             r#"echo 'server { listen 8080; location / { return 200 "ok\n"; } }' >/etc/nginx/conf.d/web.conf
@@ -159,12 +158,12 @@ fn web_hosts() -> Hosts {
             systemctl enable --now nginx; systemctl reload fyrd"#,
         );
     }
-    std::fs::write(hosts.root(0).join("root/client.py"), CLIENT).expect("the client");
+    std::fs::write(hosts.root(0).join("root/client.py"), CLIENT_SCRIPT).expect("the client");
     hosts
 }
 
-/// Asks at these ports of the balancer while each trouble happens. No request may fail.
-fn ask_through(hosts: &Hosts, ports: &[&str], troubles: &[Trouble]) {
+/// Sends requests to these ports of the load balancer during each fault, and asserts that none fails.
+fn assert_no_request_fails(hosts: &Hosts, ports: &[&str], faults: &[Fault]) {
     until("all balancers answer", || {
         let asked = format!(
             "for p in {}; do curl -fsS http://127.0.0.1:$p/; done",
@@ -172,7 +171,8 @@ fn ask_through(hosts: &Hosts, ports: &[&str], troubles: &[Trouble]) {
         );
         hosts.run(0, &asked).status.success()
     });
-    for (what, seconds, happens) in troubles {
+
+    for (what, seconds, inject) in faults {
         let mut client = hosts.command(0, "python3");
         let client = client
             .args(["/root/client.py", seconds])
@@ -184,7 +184,8 @@ fn ask_through(hosts: &Hosts, ports: &[&str], troubles: &[Trouble]) {
         until("requests come in", || {
             hosts.run(0, "rm /root/asking").status.success()
         });
-        happens(hosts);
+
+        inject(hosts);
         let output = client.wait_with_output().expect("its output");
         let printed = String::from_utf8_lossy(&output.stdout).into_owned();
         let (_, failed) = printed.trim().split_once(' ').expect("a result");
@@ -194,29 +195,42 @@ fn ask_through(hosts: &Hosts, ports: &[&str], troubles: &[Trouble]) {
 
 #[test]
 #[ignore = "root"]
-fn balancers_that_follow_the_cluster_lose_no_request() {
+fn template_based_load_balancers_lose_no_request() {
     let hosts = web_hosts();
-    std::fs::write(hosts.root(0).join("etc/polkit-1/rules.d/50-fyrd.rules"), rule()).expect("a rule");
-    hosts.succeed(0, &recipes(BALANCERS, "## nginx", "When `gamma` leaves", "1"));
+    std::fs::write(
+        hosts.root(0).join("etc/polkit-1/rules.d/50-fyrd.rules"),
+        polkit_rule(),
+    )
+    .expect("a rule");
+    hosts.succeed(
+        0,
+        &recipes(LOAD_BALANCER_DOC, "## nginx", "When `gamma` leaves", "1"),
+    );
     let follows = r#"test "$(grep -c ':8080' /var/lib/fyrd/nginx.conf)$(grep -c ':8080' /var/lib/fyrd/haproxy.cfg)" = 44"#;
     until("both balancers have all web hosts", || {
         hosts.run(0, follows).status.success()
     });
-    ask_through(&hosts, &["8000", "8001"], &TROUBLES);
+    assert_no_request_fails(&hosts, &["8000", "8001"], &HOST_FAULTS);
 }
 
 #[test]
 #[ignore = "root"]
-fn haproxy_that_asks_for_names_loses_no_request() {
+fn haproxy_with_dns_discovery_loses_no_request() {
     let hosts = web_hosts();
-    hosts.succeed(0, &recipes(DNS, "## Serve other hosts", "## Resolvers", "all"));
-    hosts.succeed(0, &recipes(BALANCERS, "## HAProxy with DNS", "## Caddy", "1"));
-    std::fs::write(hosts.root(0).join("root/serving.py"), SERVING).expect("a script");
+    hosts.succeed(
+        0,
+        &recipes(DNS_DOC, "## Serve other hosts", "## Resolvers", "all"),
+    );
+    hosts.succeed(
+        0,
+        &recipes(LOAD_BALANCER_DOC, "## HAProxy with DNS", "## Caddy", "1"),
+    );
+    std::fs::write(hosts.root(0).join("root/serving.py"), ACTIVE_SERVERS_SCRIPT).expect("a script");
     let follows = |wanted: &str| hosts.succeed(0, "python3 /root/serving.py").trim() == wanted;
     until("all web hosts serve", || {
         follows("10.0.0.2 10.0.0.3 10.0.0.4 10.0.0.5")
     });
-    ask_through(&hosts, &["8003"], &TROUBLES_BY_NAME);
+    assert_no_request_fails(&hosts, &["8003"], &DNS_BALANCER_FAULTS);
     until("those that are there serve", || {
         follows("10.0.0.3 10.0.0.4 10.0.0.5")
     });
@@ -227,8 +241,8 @@ fn haproxy_that_asks_for_names_loses_no_request() {
 fn dead_and_drained_servers_get_no_requests_while_their_agents_live() {
     let hosts = web_hosts();
     let check = r#"{"checks": [{"name": "web", "command": "curl -fsS http://127.0.0.1:8080/check", "interval": "1s"}]}"#;
-    for host in WEB {
-        // The log shows the requests of the balancers alone.
+    for host in WEB_HOSTS {
+        // Keep health checks out of the access log, so that it shows only the load balancers' requests.
         hosts.succeed(
             host,
             &format!(
@@ -237,11 +251,22 @@ fn dead_and_drained_servers_get_no_requests_while_their_agents_live() {
             ),
         );
     }
-    std::fs::write(hosts.root(0).join("etc/polkit-1/rules.d/50-fyrd.rules"), rule()).expect("a rule");
-    std::fs::write(hosts.root(0).join("root/serving.py"), SERVING).expect("a script");
-    hosts.succeed(0, &recipes(BALANCERS, "## nginx", "## HAProxy", "1"));
-    hosts.succeed(0, &recipes(DNS, "## Serve other hosts", "## Resolvers", "all"));
-    hosts.succeed(0, &recipes(BALANCERS, "## HAProxy with DNS", "## Caddy", "1"));
-    follow(&hosts, &[2, 3, 4, 5]);
-    ask_through(&hosts, &["8000", "8003"], &UNFIT);
+    std::fs::write(
+        hosts.root(0).join("etc/polkit-1/rules.d/50-fyrd.rules"),
+        polkit_rule(),
+    )
+    .expect("a rule");
+    std::fs::write(hosts.root(0).join("root/serving.py"), ACTIVE_SERVERS_SCRIPT).expect("a script");
+    hosts.succeed(0, &recipes(LOAD_BALANCER_DOC, "## nginx", "## HAProxy", "1"));
+    hosts.succeed(
+        0,
+        &recipes(DNS_DOC, "## Serve other hosts", "## Resolvers", "all"),
+    );
+    hosts.succeed(
+        0,
+        &recipes(LOAD_BALANCER_DOC, "## HAProxy with DNS", "## Caddy", "1"),
+    );
+
+    wait_for_backends(&hosts, &[2, 3, 4, 5]);
+    assert_no_request_fails(&hosts, &["8000", "8003"], &WEB_SERVER_FAULTS);
 }

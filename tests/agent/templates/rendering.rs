@@ -1,27 +1,27 @@
-//! Files that follow a cluster.
+//! Config files that the agent renders from the member list.
 
 use std::path::Path;
 
-use crate::support::{Agent, Kind, Plan, TIMEOUT, all_alive, eventually, until};
+use crate::support::{Agent, AgentBuilder, Kind, TIMEOUT, eventually, until, wait_all_alive};
 
-const SERVERS: &str = "{% for m in alive | role('web') %}\nserver {{ m.name }};\n{% endfor %}\n";
+const SERVERS_TEMPLATE: &str = "{% for m in alive | role('web') %}\nserver {{ m.name }};\n{% endfor %}\n";
 
-fn balancer(config: &str) -> Plan {
-    Plan::new(Kind::Fyrd, "lb")
-        .with_file("servers.j2", SERVERS)
+fn balancer(config: &str) -> AgentBuilder {
+    AgentBuilder::new(Kind::Fyrd, "lb")
+        .with_file("servers.j2", SERVERS_TEMPLATE)
         .with_file("config.json", config)
         .arg("-config-file=config.json")
 }
 
-fn web(name: &str, seed: &Agent) -> Agent {
-    Plan::new(Kind::Fyrd, name)
+fn start_web_host(name: &str, seed: &Agent) -> Agent {
+    AgentBuilder::new(Kind::Fyrd, name)
         .arg("-tag=role=web")
         .join(seed)
         .start()
 }
 
 #[track_caller]
-fn holds(agent: &Agent, file: &str, text: &str) {
+fn wait_for_file(agent: &Agent, file: &str, text: &str) {
     eventually(&format!("{file} is {text:?}"), TIMEOUT, || {
         match agent.read(file) {
             found if found == text => Ok(()),
@@ -31,7 +31,7 @@ fn holds(agent: &Agent, file: &str, text: &str) {
 }
 
 #[test]
-fn a_file_follows_the_members_and_the_command_runs_once_a_change() {
+fn each_membership_change_renders_the_file_and_runs_the_command_once() {
     let template = r#"{"templates": [{"src": "servers.j2", "dst": "servers", "command": "cat servers >>seen; echo - >>seen"}]}"#;
     let agent = balancer(template).start();
     assert!(
@@ -49,15 +49,17 @@ fn a_file_follows_the_members_and_the_command_runs_once_a_change() {
             other => Err(format!("{other:?}")),
         }
     });
-    let first = web("w1", &agent);
-    holds(&agent, "servers", "server w1;\n");
-    let mut second = web("w2", &agent);
-    holds(&agent, "servers", "server w1;\nserver w2;\n");
+
+    let first = start_web_host("w1", &agent);
+    wait_for_file(&agent, "servers", "server w1;\n");
+    let mut second = start_web_host("w2", &agent);
+    wait_for_file(&agent, "servers", "server w1;\nserver w2;\n");
     second.cli(&["leave"]).success();
-    second.ended();
-    holds(&agent, "servers", "server w1;\n");
-    // Members without the role change nothing, and so does an event.
-    let _other = Plan::new(Kind::Fyrd, "other").join(&agent).start();
+    second.wait_for_exit();
+    wait_for_file(&agent, "servers", "server w1;\n");
+
+    // Neither a member without the role nor an event changes the file.
+    let _other = AgentBuilder::new(Kind::Fyrd, "other").join(&agent).start();
     agent.cli(&["event", "deploy"]).success();
     eventually("the other is seen", TIMEOUT, || {
         match agent.statuses()?.get("other") {
@@ -65,7 +67,8 @@ fn a_file_follows_the_members_and_the_command_runs_once_a_change() {
             other => Err(format!("{other:?}")),
         }
     });
-    // The last one dies: the balancer keeps what it has.
+
+    // When the last server dies, the file is left as it is.
     drop(first);
     eventually("the failure is seen", TIMEOUT, || {
         match agent.statuses()?.get("w1") {
@@ -73,7 +76,7 @@ fn a_file_follows_the_members_and_the_command_runs_once_a_change() {
             other => Err(format!("{other:?}")),
         }
     });
-    agent.says("Template servers is not updated: the output would list too few live members (0");
+    agent.wait_for_log("Template servers is not updated: the output would list too few live members (0");
     assert_eq!(agent.read("servers"), "server w1;\n");
     assert_eq!(
         agent.read("seen"),
@@ -87,11 +90,12 @@ fn a_file_follows_the_members_and_the_command_runs_once_a_change() {
 }
 
 #[test]
-fn templates_with_the_same_command_run_it_once_a_change() {
+fn a_command_shared_by_templates_runs_once_per_change() {
     let template = |dst: &str, command: &str| {
         format!(r#"{{"src": "servers.j2", "dst": "{dst}", "command": "{command}"}}"#)
     };
-    let (common, own) = ("cat a b c | wc -l >>runs", "echo $FYRD_TEMPLATE_DST >>paths");
+    let common = "cat a b c | wc -l >>runs";
+    let own = "echo $FYRD_TEMPLATE_DST >>paths";
     let templates = [
         template("a", common),
         template("b", common),
@@ -100,9 +104,10 @@ fn templates_with_the_same_command_run_it_once_a_change() {
         template("e", own),
     ];
     let agent = balancer(&format!(r#"{{"templates": [{}]}}"#, templates.join(","))).start();
-    let _first = web("w1", &agent);
+
+    let _first = start_web_host("w1", &agent);
     until("it has run", || agent.lines("runs") == ["3"]);
-    let _second = web("w2", &agent);
+    let _second = start_web_host("w2", &agent);
     until("it has run again", || agent.lines("runs") == ["3", "6"]);
     until("all files are current", || {
         let templates = &agent.info()["templates"];
@@ -110,6 +115,7 @@ fn templates_with_the_same_command_run_it_once_a_change() {
             .values()
             .all(|state| state.starts_with("current written=2"))
     });
+
     assert_eq!(agent.lines("runs"), ["3", "6"]);
     let mut paths = agent.lines("paths");
     paths.sort();
@@ -121,9 +127,10 @@ fn a_file_that_fails_its_check_never_goes_live() {
     let template = r#"{"templates": [{"src": "servers.j2", "dst": "servers", "wait": "50ms",
         "check": "echo looking at it; ! grep bad {}", "command": "touch ran"}]}"#;
     let agent = balancer(template).start();
-    let bad = web("bad", &agent);
-    agent.says("Template servers: check 'echo looking at it; ! grep bad ");
-    agent.says("exit status 1, output: looking at it | server bad;");
+
+    let bad = start_web_host("bad", &agent);
+    agent.wait_for_log("Template servers: check 'echo looking at it; ! grep bad ");
+    agent.wait_for_log("exit status 1, output: looking at it | server bad;");
     assert!(!agent.file("servers").exists() && !agent.file("ran").exists());
     // A change of members may have begun another check.
     until("nothing is left", || {
@@ -131,10 +138,11 @@ fn a_file_that_fails_its_check_never_goes_live() {
         let mut names = files.map(|entry| entry.unwrap().file_name());
         !names.any(|name| name.to_string_lossy().starts_with(".servers"))
     });
+
     bad.cli(&["tags", "-delete", "role"]).success();
-    let good = web("good", &agent);
-    holds(&agent, "servers", "server good;\n");
-    agent.says("Template servers: written with 1 member");
+    let good = start_web_host("good", &agent);
+    wait_for_file(&agent, "servers", "server good;\n");
+    agent.wait_for_log("Template servers: written with 1 member");
     eventually("the command has run", TIMEOUT, || {
         if agent.file("ran").exists() {
             Ok(())
@@ -146,16 +154,16 @@ fn a_file_that_fails_its_check_never_goes_live() {
 }
 
 #[test]
-fn nothing_is_written_before_the_first_exchange_or_while_isolated() {
+fn nothing_is_rendered_before_the_join_or_while_isolated() {
     let all = "{% for m in members %}{{ m.name }}={{ m.status }} {% endfor %}";
-    // There is a member to join, which is not running yet.
+    // The seed is not running.
     let seed_port = crate::support::port::Port::reserve();
-    let plan = Plan::new(Kind::Fyrd, "lb")
+    let builder = AgentBuilder::new(Kind::Fyrd, "lb")
         .with_file("all.j2", all)
         .args(["-template=all.j2:all", "-retry-interval=1s"])
         .arg(format!("-retry-join=127.0.0.1:{}", seed_port.number()));
-    let agent = plan.start();
-    agent.says("[INFO] agent: Template all is not updated: no seed has answered yet");
+    let agent = builder.start();
+    agent.wait_for_log("[INFO] agent: Template all is not updated: no seed has answered yet");
     let listed = agent.cli(&["members"]);
     assert!(
         listed.stdout.starts_with("lb ") && listed.stdout.lines().count() == 1,
@@ -165,63 +173,76 @@ fn nothing_is_written_before_the_first_exchange_or_while_isolated() {
         listed.stderr,
         "Warning: the member list may be incomplete: no seed has answered yet\n"
     );
+
     let peers: Vec<Agent> = (0..3)
-        .map(|i| Plan::new(Kind::Fyrd, &format!("p{i}")).join(&agent).start())
+        .map(|i| {
+            AgentBuilder::new(Kind::Fyrd, &format!("p{i}"))
+                .join(&agent)
+                .start()
+        })
         .collect();
     let alive = "lb=alive p0=alive p1=alive p2=alive ";
-    holds(&agent, "all", alive);
+    wait_for_file(&agent, "all", alive);
+
     for peer in &peers {
         peer.signal("STOP");
     }
-    agent.says("Template all is not updated: no other member is in contact, this host may be isolated");
+    agent.wait_for_log(
+        "Template all is not updated: no other member is in contact, this host may be isolated",
+    );
     assert_eq!(agent.read("all"), alive);
+
     for peer in &peers {
         peer.signal("CONT");
     }
-    agent.says("Template all: up to date again");
+    agent.wait_for_log("Template all: up to date again");
     assert_eq!(agent.read("all"), alive);
 }
 
 #[test]
-fn mistakes_are_named_and_mended_by_a_reload() {
+fn template_errors_are_logged_and_fixed_by_a_reload() {
     let agent = balancer(r#"{"templates": [{"src": "servers.j2", "dst": "none/servers"}]}"#).start();
-    let first = web("w1", &agent);
-    agent.says("Template none/servers: cannot create a file in none: no such file or directory");
+    let first = start_web_host("w1", &agent);
+    agent.wait_for_log("Template none/servers: cannot create a file in none: no such file or directory");
+
     agent.write("servers.j2", "line\n{{ nobody }}\n");
     agent.write(
         "config.json",
         r#"{"templates": [{"src": "servers.j2", "dst": "servers"}]}"#,
     );
     agent.signal("HUP");
-    agent.says("Template servers: servers.j2:2: undefined value");
-    agent.write("servers.j2", SERVERS);
+    agent.wait_for_log("Template servers: servers.j2:2: undefined value");
+
+    agent.write("servers.j2", SERVERS_TEMPLATE);
     agent.signal("HUP");
-    holds(&agent, "servers", "server w1;\n");
+    wait_for_file(&agent, "servers", "server w1;\n");
+
     agent.write(
         "config.json",
         r#"{"templates": [{"src": "servers.j2", "dst": "a", "cmd": "x"}]}"#,
     );
     agent.signal("HUP");
-    agent.says("unknown key 'cmd'");
-    for (text, said) in [
+    agent.wait_for_log("unknown key 'cmd'");
+
+    for (text, printed) in [
         ("-template=a", "expected SRC:DST or SRC:DST:COMMAND"),
         ("-template=a:b", ""),
     ] {
-        let plan = Plan::new(Kind::Fyrd, "wrong").args([text, "-template=c:b"]);
-        let output = plan.try_start().map(drop).unwrap_err().output;
-        let said = if said.is_empty() {
+        let builder = AgentBuilder::new(Kind::Fyrd, "wrong").args([text, "-template=c:b"]);
+        let output = builder.try_start().map(drop).unwrap_err().output;
+        let printed = if printed.is_empty() {
             "another template already writes b"
         } else {
-            said
+            printed
         };
-        assert!(output.contains(said), "{output}");
+        assert!(output.contains(printed), "{output}");
     }
     drop(first);
 }
 
-/// The old settings would write their file once more after the quiet time that began before the reload.
+/// A render that was pending before the reload must not use the old settings.
 #[test]
-fn replaced_settings_write_no_more() {
+fn a_replaced_template_is_never_rendered_again() {
     let config = |source: &str, wait: &str| {
         format!(
             r#"{{"templates": [{{"src": "{source}", "dst": "servers", "wait": "{wait}", "command": "echo {source} >>ran"}}]}}"#
@@ -231,56 +252,58 @@ fn replaced_settings_write_no_more() {
     let agent = balancer(&config("servers.j2", "2s"))
         .with_file("new.j2", new)
         .start();
-    let first = web("w1", &agent);
-    holds(&agent, "servers", "server w1;\n");
-    let second = web("w2", &agent);
+    let first = start_web_host("w1", &agent);
+    wait_for_file(&agent, "servers", "server w1;\n");
+
+    let second = start_web_host("w2", &agent);
     agent.write("config.json", &config("new.j2", "3s"));
     agent.signal("HUP");
-    holds(&agent, "servers", "w1 w2 ");
-    let third = web("w3", &agent);
-    holds(&agent, "servers", "w1 w2 w3 ");
+    wait_for_file(&agent, "servers", "w1 w2 ");
+    let third = start_web_host("w3", &agent);
+    wait_for_file(&agent, "servers", "w1 w2 w3 ");
+
     let ran = agent.lines("ran");
     let after = ran.iter().skip_while(|source| *source != "new.j2");
     assert_eq!(after.filter(|source| *source != "new.j2").count(), 0, "{ran:?}");
     drop((first, second, third));
 }
 
-/// The reload may fail for a reason that only a restart or another command mends.
+/// A template's command may fail for a reason that only a restart or a changed command fixes.
 #[test]
 fn a_failed_command_runs_again_after_a_reload_and_after_a_restart() {
     let config = |command: &str| {
         format!(r#"{{"templates": [{{"src": "servers.j2", "dst": "servers", "command": "{command}"}}]}}"#)
     };
     let mut agent = balancer(&config("false")).start();
-    let first = web("w1", &agent);
-    agent.says("Template servers: command 'false': exit status 1");
+    let first = start_web_host("w1", &agent);
+    agent.wait_for_log("Template servers: command 'false': exit status 1");
     assert_eq!(agent.read("servers"), "server w1;\n");
     agent.write("config.json", &config("touch reloaded"));
     agent.signal("HUP");
-    holds(&agent, "reloaded", "");
+    wait_for_file(&agent, "reloaded", "");
 
     agent.write("config.json", &config("test -e mended && touch restarted"));
     agent.signal("HUP");
-    let second = web("w2", &agent);
-    agent.says("Template servers: command 'test -e mended");
+    let second = start_web_host("w2", &agent);
+    agent.wait_for_log("Template servers: command 'test -e mended");
     agent.write("mended", "");
     agent.kill();
     agent.restart();
     first.cli(&["join", &agent.address()]).success();
-    holds(&agent, "restarted", "");
+    wait_for_file(&agent, "restarted", "");
     drop(second);
 }
 
 #[test]
-fn files_that_need_each_other_do_not_wait_for_a_retry() {
+fn dependent_templates_do_not_wait_for_the_retry_interval() {
     // The check of the first fails until the second is there.
     let config = r#"{"templates": [
         {"src": "servers.j2", "dst": "site", "check": "test -s upstream && test -s {}", "wait": "10ms"},
         {"src": "servers.j2", "dst": "upstream", "check": "sleep 1; test -s {}", "wait": "10ms"}]}"#;
     let agent = balancer(config).start();
-    let first = web("w1", &agent);
+    let first = start_web_host("w1", &agent);
     let start = std::time::Instant::now();
-    holds(&agent, "site", "server w1;\n");
+    wait_for_file(&agent, "site", "server w1;\n");
     assert!(
         start.elapsed() < std::time::Duration::from_secs(25),
         "it waited for its retry"
@@ -291,10 +314,10 @@ fn files_that_need_each_other_do_not_wait_for_a_retry() {
 #[test]
 fn a_file_that_another_program_removes_comes_back() {
     let agent = balancer(r#"{"templates": [{"src": "servers.j2", "dst": "servers"}]}"#).start();
-    let first = web("w1", &agent);
-    holds(&agent, "servers", "server w1;\n");
+    let first = start_web_host("w1", &agent);
+    wait_for_file(&agent, "servers", "server w1;\n");
     std::fs::remove_file(agent.file("servers")).unwrap();
-    holds(&agent, "servers", "server w1;\n");
+    wait_for_file(&agent, "servers", "server w1;\n");
     drop(first);
 }
 
@@ -303,10 +326,10 @@ fn a_check_that_hangs_is_ended_and_delays_no_other() {
     let template = r#"{"templates": [{"src": "servers.j2", "dst": "servers", "check": "sleep 600; true {}",
         "timeout": "300ms"}]}"#;
     let agent = balancer(template).start();
-    let first = web("w1", &agent);
-    agent.says("timed out after 300ms");
+    let first = start_web_host("w1", &agent);
+    agent.wait_for_log("timed out after 300ms");
     assert!(!agent.file("servers").exists());
-    all_alive(&[&agent, &first]);
+    wait_all_alive(&[&agent, &first]);
 }
 
 #[test]
@@ -316,20 +339,24 @@ fn render_prints_the_output_of_a_template() {
     let source = source.to_str().unwrap();
     let shown = agent.cli(&["render", source]).success();
     assert_eq!(shown, "server lb;\n");
+
     let listing = agent.cli(&["members", "-format=json"]).success();
     agent.write("members.json", &listing);
     let members = agent.file("members.json");
     let of_file = format!("-members={}", members.display());
     let render = |args: &[&str]| Kind::Fyrd.run(&[&["render", of_file.as_str()], args].concat());
     assert_eq!(render(&[source]).stdout, "server lb;\n");
+
     agent.write("position.j2", "{{ self.name }} {{ position }}\n");
     let position = agent.file("position.j2");
     assert_eq!(render(&["-node=lb", position.to_str().unwrap()]).stdout, "lb 0\n");
+
     agent.write("old", "server gone;\n");
     let old = format!("-dry-run={}", agent.file("old").display());
     let diff = render(&[&old, source]).stdout;
     assert!(diff.contains("-server gone;\n+server lb;\n"), "{diff}");
     assert_eq!(agent.read("old"), "server gone;\n");
+
     agent.write("wrong.j2", "{{ alive | rolle('web') }}");
     let wrong = agent.file("wrong.j2");
     let refused = render(&[wrong.to_str().unwrap()]);
@@ -338,6 +365,7 @@ fn render_prints_the_output_of_a_template() {
         refused.stdout.contains("wrong.j2:1: unknown filter"),
         "{refused:?}"
     );
+
     agent.write("members.json", "[]");
     assert!(
         render(&[source])
@@ -350,15 +378,18 @@ fn render_prints_the_output_of_a_template() {
 #[test]
 fn render_takes_members_from_a_snapshot() {
     let mut agent = balancer("{}").arg("-snapshot=store").start();
-    let other = web("w1", &agent);
-    all_alive(&[&agent, &other]);
+    let other = start_web_host("w1", &agent);
+    wait_all_alive(&[&agent, &other]);
     agent.signal("INT");
-    agent.ended();
-    let (source, store) = (agent.file("servers.j2"), agent.file("store"));
+    agent.wait_for_exit();
+
+    let source = agent.file("servers.j2");
+    let store = agent.file("store");
     let store = format!("-snapshot={}", store.display());
     let source = source.to_str().unwrap();
     let shown = Kind::Fyrd.run(&["render", &store, source]);
     assert_eq!(shown.stdout, "server w1;\n", "{shown:?}");
+
     agent.write("serfs", "alive: s1 10.0.0.1:7946\n");
     agent.write(
         "names.j2",
@@ -368,6 +399,7 @@ fn render_takes_members_from_a_snapshot() {
     let names = agent.file("names.j2");
     let shown = Kind::Fyrd.run(&["render", &text, names.to_str().unwrap()]);
     assert_eq!(shown.stdout, "s1 10.0.0.1\n", "{shown:?}");
+
     let both = Kind::Fyrd.run(&["render", "-members=-", &store, source]);
     assert!(
         both.stdout.starts_with("-members cannot be used with -snapshot"),

@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 
 use super::wine::Wine;
 use crate::support::tier::tool;
-use crate::support::{Agent, KEY_16, KEY_32, Kind, Plan, all_alive};
+use crate::support::{Agent, AgentBuilder, KEY_16, KEY_32, Kind, wait_all_alive};
 
 const STORE: &str = "state/gen-000001/db";
 const LOG: &str = "state/essence-1";
@@ -15,12 +15,12 @@ const LOG: &str = "state/essence-1";
 #[ignore = "wine"]
 fn files_that_another_program_holds_do_not_count_as_damaged() {
     let wine = Wine::boot();
-    let peer = Plan::new(Kind::Fyrd, "peer").key(Some(KEY_32)).start();
+    let peer = AgentBuilder::new(Kind::Fyrd, "peer").key(Some(KEY_32)).start();
     let holder = build_holder(&peer);
-    let plan = wine.agent("w1").key(Some(KEY_32));
-    let mut agent = plan.args(["-snapshot=state", "-rejoin"]).start();
+    let builder = wine.agent("w1").key(Some(KEY_32));
+    let mut agent = builder.args(["-snapshot=state", "-rejoin"]).start();
     agent.cli(&["join", &peer.address()]).success();
-    all_alive(&[&peer, &agent]);
+    wait_all_alive(&[&peer, &agent]);
     peer.cli(&["keys", "rotate", KEY_16]).success();
     agent.cli(&["drain"]).success();
     leave(&mut agent);
@@ -30,13 +30,14 @@ fn files_that_another_program_holds_do_not_count_as_damaged() {
         let _backup = Backup::start(&wine, &holder, &agent, files);
         assert!(agent.try_restart().is_err(), "{files:?}");
     }
+
     for file in [STORE, LOG] {
         let _backup = Backup::start(&wine, &holder, &agent, &[file]);
         agent.restart();
-        all_alive(&[&peer, &agent]);
+        wait_all_alive(&[&peer, &agent]);
         leave(&mut agent);
     }
-    assert_eq!(agent.times_said("damaged") + agent.times_said("unusable"), 0);
+    assert_eq!(agent.log_count("damaged") + agent.log_count("unusable"), 0);
 
     // The log is now the only copy.
     std::fs::remove_dir_all(agent.file("state/gen-000001")).unwrap();
@@ -44,12 +45,12 @@ fn files_that_another_program_holds_do_not_count_as_damaged() {
     assert!(agent.try_restart().is_err());
     drop(backup);
     agent.restart();
-    all_alive(&[&peer, &agent]);
+    wait_all_alive(&[&peer, &agent]);
 }
 
 fn leave(agent: &mut Agent) {
     agent.cli(&["leave"]).success();
-    agent.ended();
+    agent.wait_for_exit();
 }
 
 /// A process that holds files until it is dropped.
@@ -81,7 +82,7 @@ impl Drop for Backup {
 }
 
 fn build_holder(beside: &Agent) -> PathBuf {
-    beside.write("holder.c", HOLDER);
+    beside.write("holder.c", HOLDER_SOURCE);
     let built = tool("x86_64-w64-mingw32-gcc")
         .args(["-o", "holder.exe", "holder.c"])
         .current_dir(beside.file("."))
@@ -91,7 +92,7 @@ fn build_holder(beside: &Agent) -> PathBuf {
 }
 
 /// Opens its arguments without sharing, prints a byte, and exits at the end of its input.
-const HOLDER: &str = r"
+const HOLDER_SOURCE: &str = r"
 #include <stdio.h>
 #include <windows.h>
 int main(int count, char **paths)

@@ -1,15 +1,15 @@
 //! The quick start, with the arguments that the Windows binary gets from PowerShell if nothing is quoted.
 
 use super::wine::Wine;
-use crate::support::{Agent, KEY_16, KEY_32, Kind, Plan, all_alive, until};
+use crate::support::{Agent, AgentBuilder, KEY_16, KEY_32, Kind, until, wait_all_alive};
 
 #[test]
 #[ignore = "wine"]
 fn unquoted_flags_form_an_encrypted_cluster_that_survives_a_rotation_and_a_power_cut() {
     let mut wine = Wine::boot();
     let linux = |name| {
-        let plan = Plan::new(Kind::Fyrd, name).with_file("fyrd.key", KEY_32);
-        plan.args([
+        let builder = AgentBuilder::new(Kind::Fyrd, name).with_file("fyrd.key", KEY_32);
+        builder.args([
             "-profile=wan",
             "-encrypt-file=fyrd.key",
             "-snapshot=a.snapshot",
@@ -19,6 +19,7 @@ fn unquoted_flags_form_an_encrypted_cluster_that_survives_a_rotation_and_a_power
     let mut seed = linux("seed").start();
     let retry_join = format!("-retry-join={}", seed.address());
     let mut l2 = linux("l2").arg(&retry_join).start();
+
     let typed = format!(
         "-profile=wan -event-handler=user=h.cmd -bind=127.0.0.1:{{port}} -rpc-addr=127.0.0.1:{{rpc}} \
          -encrypt-file=fyrd.key -snapshot=.\\a.snapshot -rejoin {retry_join}"
@@ -30,7 +31,7 @@ fn unquoted_flags_form_an_encrypted_cluster_that_survives_a_rotation_and_a_power
         .args(split(&typed))
         .start();
     assert!(w1.log().contains("Encrypted: true"));
-    all_alive(&[&seed, &l2, &w1]);
+    wait_all_alive(&[&seed, &l2, &w1]);
 
     let rpc = format!("-rpc-addr=127.0.0.1:{}", w1.rpc_port());
     for (step, key) in [("install", KEY_16), ("use", KEY_16), ("remove", KEY_32)] {
@@ -50,10 +51,11 @@ fn unquoted_flags_form_an_encrypted_cluster_that_survives_a_rotation_and_a_power
         l2.cli(&["event", "-coalesce=false", "deploy"]).success();
         w1.read("events").contains("deploy")
     });
+
     // A new host proves which key is in use, without a query that waits for the seed.
     for (name, member) in [("new-1", &l2), ("new-2", &w1)] {
         let joiner = |key| {
-            Plan::new(Kind::Fyrd, name)
+            AgentBuilder::new(Kind::Fyrd, name)
                 .key(Some(key))
                 .join(member)
                 .try_start()
@@ -66,7 +68,12 @@ fn unquoted_flags_form_an_encrypted_cluster_that_survives_a_rotation_and_a_power
 fn split(line: &str) -> Vec<&str> {
     let mut words = Vec::new();
     for word in line.split(' ') {
-        match word.find('.').filter(|_| word.starts_with('-')) {
+        let dot = if word.starts_with('-') {
+            word.find('.')
+        } else {
+            None
+        };
+        match dot {
             Some(dot) => words.extend([&word[..dot], &word[dot..]]),
             None => words.push(word),
         }

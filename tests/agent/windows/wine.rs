@@ -5,9 +5,9 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use crate::support::tier::Tier;
-use crate::support::{Agent, Finished, Kind, Plan};
+use crate::support::{Agent, AgentBuilder, CommandOutput, Kind};
 
-/// Debian's `wine` asks for its 32-bit half at each start; the program behind it does not.
+/// Debian's `wine` wrapper complains about missing 32-bit support at each start; this binary does not.
 const WINE: &str = "/usr/lib/wine/wine64";
 const SERVER: &str = "/usr/lib/wine/wineserver64";
 
@@ -15,11 +15,11 @@ const SERVER: &str = "/usr/lib/wine/wineserver64";
 pub const TEMPLATE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/target/wine/prefix");
 
 pub struct Wine {
-    /// The command that runs its arguments in the network and the prefix of this host.
+    /// The command prefix that selects this host's network and wine prefix.
     environment: Vec<String>,
-    /// Without a program, the server exits. The process that starts the next one passes its output on to it, so a test
-    /// would wait for the end of that output forever.
-    keeper: Option<Child>,
+    /// An idle program that keeps the server running. Otherwise the next command would start a new server, which
+    /// inherits its stdout, and the test would wait for EOF forever.
+    keepalive: Option<Child>,
     _prefix: tempfile::TempDir,
 }
 
@@ -42,7 +42,7 @@ impl Wine {
         ];
         let mut wine = Wine {
             environment: [launcher, &env.map(str::to_owned)].concat(),
-            keeper: None,
+            keepalive: None,
             _prefix: prefix,
         };
         wine.start();
@@ -54,12 +54,12 @@ impl Wine {
         [&self.environment[..], &[WINE.to_owned()]].concat()
     }
 
-    pub fn agent(&self, name: &str) -> Plan {
-        Plan::new(Kind::Windows, name).launcher(&self.launcher())
+    pub fn agent(&self, name: &str) -> AgentBuilder {
+        AgentBuilder::new(Kind::Windows, name).launcher(&self.launcher())
     }
 
     /// Runs a command of the Windows binary to its end.
-    pub fn run(&self, args: &[&str]) -> Finished {
+    pub fn run(&self, args: &[&str]) -> CommandOutput {
         Kind::Windows.run_with(args, &self.launcher(), &[])
     }
 
@@ -67,13 +67,13 @@ impl Wine {
     /// of wine 8 keeps that socket open until it exits itself.
     pub fn crash(&mut self, agent: &mut Agent) {
         agent.signal("KILL");
-        agent.ended();
+        agent.wait_for_exit();
         self.stop();
         self.start();
     }
 
     fn start(&mut self) {
-        self.keeper = Some(self.spawn(&[WINE, "ping", "-n", "600", "127.0.0.1"]));
+        self.keepalive = Some(self.spawn(&[WINE, "ping", "-n", "600", "127.0.0.1"]));
         // The server is up when a second program has run.
         self.spawn(&[WINE, "cmd", "/c", "exit"]).wait().unwrap();
     }
@@ -83,17 +83,17 @@ impl Wine {
         for flag in ["--kill", "--wait"] {
             let _ = self.spawn(&[SERVER, flag]).wait();
         }
-        if let Some(mut keeper) = self.keeper.take() {
-            let _ = keeper.kill();
-            let _ = keeper.wait();
+        if let Some(mut keepalive) = self.keepalive.take() {
+            let _ = keepalive.kill();
+            let _ = keepalive.wait();
         }
     }
 
-    fn spawn(&self, words: &[&str]) -> Child {
+    fn spawn(&self, args: &[&str]) -> Child {
         Command::new("timeout")
             .args(["--foreground", "600"])
             .args(&self.environment)
-            .args(words)
+            .args(args)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::null())
@@ -117,6 +117,7 @@ fn new_prefix() -> tempfile::TempDir {
             "{needed} is missing: run tests/run windows"
         );
     }
+
     let prefix = tempfile::tempdir().unwrap();
     for entry in std::fs::read_dir(TEMPLATE).unwrap() {
         let from = entry.unwrap().path();

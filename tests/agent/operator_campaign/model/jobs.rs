@@ -5,9 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use super::super::findings::{Fault, Finding};
+use super::super::findings::{Finding, Violation};
 
-/// The script of the jobs, which keeps their record.
+/// The script of the jobs, which logs each run to the file `jobs`.
 pub const SCRIPT: &str = "#!/bin/sh\nread -r event\necho \"$1 $event\" >>jobs\n";
 
 /// The argument of each job. They are chosen so that each of the first five hosts owns one.
@@ -15,11 +15,11 @@ pub const JOBS: [usize; 5] = [7, 2, 6, 0, 10];
 
 #[derive(Default)]
 pub struct Jobs {
-    events: BTreeMap<usize, Promise>,
+    events: BTreeMap<usize, Guarantee>,
 }
 
-/// What is known of the moment at which an event was sent.
-pub enum Promise {
+/// What is guaranteed for an event's jobs, given the state of the cluster when it was sent.
+pub enum Guarantee {
     /// All running hosts agreed on the owners, and all others had left or stay silent. Each job runs exactly once.
     Once,
     /// Hosts were starting. Each of these hosts runs the jobs that it owns in the whole cluster. Others may, too.
@@ -27,11 +27,11 @@ pub enum Promise {
 }
 
 impl Jobs {
-    pub fn promise(&mut self, event: usize, promise: Promise) {
-        self.events.insert(event, promise);
+    pub fn add_guarantee(&mut self, event: usize, guarantee: Guarantee) {
+        self.events.insert(event, guarantee);
     }
 
-    /// Takes the record of each host. The last event with [`Promise::Once`] shows who owns which job.
+    /// Checks the job logs of all hosts. The last event with [`Guarantee::Once`] shows who owns which job.
     pub fn check(&self, records: &[String]) -> Vec<Finding> {
         let runners = |job: usize, event: usize| -> Vec<usize> {
             let line = format!("{job} {event}");
@@ -43,22 +43,25 @@ impl Jobs {
         let last = self
             .events
             .iter()
-            .rfind(|(_, promise)| matches!(promise, Promise::Once));
+            .rfind(|(_, guarantee)| matches!(guarantee, Guarantee::Once));
+
         let mut findings = Vec::new();
-        for (job, (&event, promise)) in JOBS
+        for (job, (&event, guarantee)) in JOBS
             .iter()
             .flat_map(|&job| self.events.iter().map(move |it| (job, it)))
         {
             let hosts = runners(job, event);
             let detail = format!("job {job} has run event {event} on the hosts {hosts:?}");
             let owner = last.and_then(|(&last, _)| runners(job, last).pop());
-            findings.extend(match (promise, &hosts[..], owner) {
-                (Promise::Once, [], _) => Some(Finding::pending(Fault::MissedJob, 0, detail)),
-                (Promise::Once, &[_, again, ..], _) => Some(Finding::new(Fault::RepeatedJob, again, detail)),
-                (Promise::RunsOn(sure), _, Some(owner))
+            findings.extend(match (guarantee, &hosts[..], owner) {
+                (Guarantee::Once, [], _) => Some(Finding::pending(Violation::MissedJob, 0, detail)),
+                (Guarantee::Once, &[_, again, ..], _) => {
+                    Some(Finding::new(Violation::RepeatedJob, again, detail))
+                }
+                (Guarantee::RunsOn(sure), _, Some(owner))
                     if sure.contains(&owner) && !hosts.contains(&owner) =>
                 {
-                    Some(Finding::pending(Fault::MissedJob, owner, detail))
+                    Some(Finding::pending(Violation::MissedJob, owner, detail))
                 }
                 _ => None,
             });
@@ -70,21 +73,22 @@ impl Jobs {
 #[test]
 fn a_job_that_runs_twice_or_nowhere_is_found() {
     let mut model = Jobs::default();
-    model.promise(0, Promise::RunsOn(vec![0]));
-    model.promise(1, Promise::Once);
+    model.add_guarantee(0, Guarantee::RunsOn(vec![0]));
+    model.add_guarantee(1, Guarantee::Once);
     // Each of two hosts has run all jobs for these events.
     let faults = |events: [&[usize]; 2]| {
         let runs = |event: &usize| JOBS.map(|job| format!("{job} {event}\n"));
         let records = events.map(|events| events.iter().flat_map(runs).collect());
-        model.check(&records).pop().map(|finding| finding.fault)
+        model.check(&records).pop().map(|finding| finding.violation)
     };
+
     assert_eq!(faults([&[0, 1], &[0]]), None);
     assert_eq!(
         faults([&[], &[1]]),
         None,
         "a host that was starting owns the jobs"
     );
-    assert_eq!(faults([&[1], &[0]]), Some(Fault::MissedJob));
-    assert_eq!(faults([&[0], &[]]), Some(Fault::MissedJob));
-    assert_eq!(faults([&[0, 1], &[1]]), Some(Fault::RepeatedJob));
+    assert_eq!(faults([&[1], &[0]]), Some(Violation::MissedJob));
+    assert_eq!(faults([&[0], &[]]), Some(Violation::MissedJob));
+    assert_eq!(faults([&[0, 1], &[1]]), Some(Violation::RepeatedJob));
 }

@@ -5,7 +5,7 @@
 use std::time::{Duration, Instant};
 
 use super::super::actions::KeyStep;
-use super::super::findings::{Fault, Finding};
+use super::super::findings::{Finding, Violation};
 
 /// A member that left up to two minutes ago gets 30 s to return. These leave a margin for a busy machine.
 const RECENT_LEAVE: Duration = Duration::from_secs(90);
@@ -25,7 +25,7 @@ pub struct Keys {
 
 #[derive(Default)]
 struct Host {
-    /// It was seen without any key below this one.
+    /// The oldest key that the host had when it was last observed.
     oldest: usize,
     /// It runs Serf, is new, or has lost its snapshot, so no command has to know of it.
     is_exempt: bool,
@@ -39,7 +39,7 @@ struct Host {
     is_awaited: bool,
     is_failed: bool,
     is_warned: bool,
-    is_promised_return: bool,
+    must_recover: bool,
 }
 
 struct Command {
@@ -51,7 +51,7 @@ struct Command {
     has_failed: bool,
 }
 
-/// What the operator does.
+/// Model updates for the operator's actions.
 impl Keys {
     pub fn add_host(&mut self) {
         self.hosts.push(Host {
@@ -61,8 +61,9 @@ impl Keys {
     }
 
     pub fn stop(&mut self, host: usize, leaves: bool, now: Instant) {
-        (self.hosts[host].left, self.hosts[host].is_awaited) = (leaves.then_some(now), false);
-        // A command that loses its agent has failed in plain sight, and cannot name anybody.
+        self.hosts[host].left = leaves.then_some(now);
+        self.hosts[host].is_awaited = false;
+        // A command whose agent stops fails visibly, which counts as a warning about all hosts.
         if self
             .commands
             .last()
@@ -143,11 +144,11 @@ impl Keys {
     /// `named` are the hosts that the command has warned about.
     pub fn end_command(&mut self, has_succeeded: bool, named: &[usize], now: Instant) {
         let command = self.commands.last_mut().expect("a command");
-        (command.ended, command.has_failed) = (Some(now), !has_succeeded);
+        command.ended = Some(now);
+        command.has_failed = !has_succeeded;
         for (number, host) in self.hosts.iter_mut().enumerate() {
             host.is_warned |= named.contains(&number);
-            host.is_promised_return |=
-                host.is_failed && has_succeeded && command.step == KeyStep::RotateOffline;
+            host.must_recover |= host.is_failed && has_succeeded && command.step == KeyStep::RotateOffline;
         }
     }
 
@@ -172,12 +173,13 @@ impl Keys {
         let state = &mut self.hosts[host];
         if let Some(key) = state.stale_key.take().filter(|key| *ring != [*key]) {
             let detail = format!("it has the keys {ring:?} instead of the configured key {key}");
-            return Some(Finding::new(Fault::KeysSurviveDeletion, host, detail));
+            return Some(Finding::new(Violation::KeysSurviveDeletion, host, detail));
         }
+
         let is_retired = ring[0] < state.oldest;
         state.oldest = *ring.iter().min().expect("a key");
         let detail = format!("the removed key {} is its primary key", ring[0]);
-        is_retired.then(|| Finding::new(Fault::RetiredKey, host, detail))
+        is_retired.then(|| Finding::new(Violation::RetiredKey, host, detail))
     }
 
     /// The newest key that is in use.
@@ -196,32 +198,32 @@ impl Keys {
     }
 
     /// Whether this host must get the new key by itself.
-    pub fn is_promised_return(&self, host: usize) -> bool {
-        self.hosts[host].is_promised_return
+    pub fn must_recover(&self, host: usize) -> bool {
+        self.hosts[host].must_recover
     }
 
     /// Checks that this host may be locked out.
-    pub fn judge_lockout(&self, host: usize) -> Option<Finding> {
+    pub fn check_lockout(&self, host: usize) -> Option<Finding> {
         let state = &self.hosts[host];
-        let (fault, detail) = if state.is_exempt || (state.is_warned && !state.is_awaited) {
+        let (violation, detail) = if state.is_exempt || (state.is_warned && !state.is_awaited) {
             return None;
         } else if state.is_awaited {
-            (Fault::RestartNotAwaited, "a restart has locked it out")
+            (Violation::RestartNotAwaited, "a restart has locked it out")
         } else {
-            (Fault::SilentLockout, "no command has named it")
+            (Violation::SilentLockout, "no command has named it")
         };
-        Some(Finding::new(fault, host, detail.to_owned()))
+        Some(Finding::new(violation, host, detail.to_owned()))
     }
 
-    /// Checks the log of a locked-out host since its start. `cure` is the command that it must name if it has the key.
-    pub fn judge_log(&self, host: usize, log: &str, cure: Option<&str>) -> Option<Finding> {
-        let texts = cure.map_or(vec!["different key", "No installed keys could decrypt"], |cure| {
-            vec![cure]
+    /// Checks the log of a locked-out host since its start. `fix` is the command that it must name if it has the key.
+    pub fn check_lockout_log(&self, host: usize, log: &str, fix: Option<&str>) -> Option<Finding> {
+        let texts = fix.map_or(vec!["different key", "No installed keys could decrypt"], |fix| {
+            vec![fix]
         });
         let is_fine = self.hosts[host].is_exempt || texts.iter().any(|text| log.contains(text));
         (!is_fine).then(|| {
             Finding::pending(
-                Fault::CauseNotNamed,
+                Violation::CauseNotNamed,
                 host,
                 format!("its log has none of {texts:?}"),
             )
@@ -236,24 +238,29 @@ mod tests {
     /// Two hosts with the key 1.
     fn settled() -> Keys {
         let mut model = Keys::default();
-        (0..2).for_each(|_| model.add_host());
+        for _ in 0..2 {
+            model.add_host();
+        }
         model.settle(1, None);
         model
     }
 
-    fn fault(finding: Option<Finding>) -> Option<Fault> {
-        finding.map(|finding| finding.fault)
+    fn violation(finding: Option<Finding>) -> Option<Violation> {
+        finding.map(|finding| finding.violation)
     }
 
     #[test]
     fn a_removed_key_may_be_primary_only_after_the_loss_of_the_snapshot() {
-        assert_eq!(fault(settled().observe(0, &vec![1, 2])), None);
-        assert_eq!(fault(settled().observe(0, &vec![0, 1])), Some(Fault::RetiredKey));
-        for (key, expected) in [(0, None), (1, Some(Fault::KeysSurviveDeletion))] {
+        assert_eq!(violation(settled().observe(0, &vec![1, 2])), None);
+        assert_eq!(
+            violation(settled().observe(0, &vec![0, 1])),
+            Some(Violation::RetiredKey)
+        );
+        for (key, expected) in [(0, None), (1, Some(Violation::KeysSurviveDeletion))] {
             let mut model = settled();
             model.lose_snapshot(0);
             model.fall_back(0, 0);
-            assert_eq!(fault(model.observe(0, &vec![key])), expected);
+            assert_eq!(violation(model.observe(0, &vec![key])), expected);
         }
     }
 
@@ -261,23 +268,25 @@ mod tests {
     fn a_lockout_needs_a_warning_a_long_absence_and_a_cause_in_the_log() {
         for (named, seconds, expected) in [
             (&[1][..], 60, None),
-            (&[], 60, Some(Fault::SilentLockout)),
-            (&[1], 5, Some(Fault::RestartNotAwaited)),
+            (&[], 60, Some(Violation::SilentLockout)),
+            (&[1], 5, Some(Violation::RestartNotAwaited)),
         ] {
-            let (mut model, now) = (settled(), Instant::now());
+            let mut model = settled();
+            let now = Instant::now();
             model.stop(1, true, now);
             model.begin_command(0, KeyStep::Rotate, now);
             model.end_command(true, named, now + Duration::from_secs(1));
             model.start(1, now + Duration::from_secs(seconds));
-            assert_eq!(fault(model.judge_lockout(1)), expected);
+            assert_eq!(violation(model.check_lockout(1)), expected);
         }
+
         assert_eq!(
-            fault(settled().judge_log(1, "h0 uses a different key", None)),
+            violation(settled().check_lockout_log(1, "h0 uses a different key", None)),
             None
         );
         assert_eq!(
-            fault(settled().judge_log(1, "Join failed", None)),
-            Some(Fault::CauseNotNamed)
+            violation(settled().check_lockout_log(1, "Join failed", None)),
+            Some(Violation::CauseNotNamed)
         );
     }
 }

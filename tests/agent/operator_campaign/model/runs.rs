@@ -56,8 +56,9 @@ pub fn parse(record: &str) -> Vec<Run> {
             ["begin", _, _, _, _, _] => {}
             ["end", pid] => {
                 let run = runs.iter_mut().rfind(|run| pid.parse() == Ok(run.pid));
-                run.into_iter()
-                    .for_each(|run| _ = run.ended.get_or_insert(number));
+                if let Some(run) = run {
+                    run.ended.get_or_insert(number);
+                }
             }
             _ => panic!("the handler has written {line:?}"),
         }

@@ -1,12 +1,12 @@
-//! The history of a node that is killed again and again, and checks of its snapshot's promises
+//! The recorded history of a repeatedly killed node, and checks of the snapshot's guarantees
 //! (docs/internals/storage.md#the-snapshot).
 //!
-//! The checks use only a recorded [`History`], so the code that drives the node cannot influence them.
+//! The checks use only the [`History`], so the code that drives the node cannot influence them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-/// The numbers of a node that never run backwards; 0 for one that is unknown.
+/// A node's incarnation and Lamport clocks, which must never decrease. 0 means unknown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Clocks {
     pub incarnation: u64,
@@ -28,18 +28,18 @@ impl Clocks {
 
 /// A user event (`user`) or query (`query`) that a handler has handled.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Handled {
+pub struct HandledEvent {
     pub kind: String,
     /// No two events have the same name.
     pub name: String,
     pub ltime: u64,
-    /// The life that ran the handler; `None` if it was killed at that moment.
-    pub life: Option<usize>,
+    /// The run of the agent that started the handler; `None` if it was killed at that moment.
+    pub run: Option<usize>,
 }
 
 /// The content of a snapshot.
 #[derive(Clone, Debug, Default)]
-pub struct Stored {
+pub struct StoredState {
     pub clocks: Clocks,
     /// Name and status.
     pub members: BTreeMap<String, String>,
@@ -49,45 +49,45 @@ pub struct Stored {
     pub queries: BTreeSet<u64>,
 }
 
-/// An observation.
+/// Something that the test has observed about the node.
 #[derive(Clone, Debug)]
-pub enum Fact {
-    /// A new life answers for the first time.
-    Began {
+pub enum Observation {
+    /// The node's first response after a start.
+    Started {
         clocks: Clocks,
         /// Name and status of all members.
         members: BTreeMap<String, String>,
     },
     /// The clocks as another program saw them.
-    Saw { by: &'static str, clocks: Clocks },
-    /// `info` has answered. The node knew all this before the request.
-    Settled {
+    ClocksSeen { by: &'static str, clocks: Clocks },
+    /// `info` has answered, so the node has flushed this state, which it had before the request.
+    Flushed {
         clocks: Clocks,
         members: BTreeMap<String, String>,
-        handled: Vec<Handled>,
+        handled: Vec<HandledEvent>,
     },
     /// The disk was so slow that the node no longer waited for it.
     DiskWasSlow,
     /// The node was killed, and left this on the disk.
-    Killed { stored: Stored },
+    Killed { stored: StoredState },
     /// A peer fired these events, in this order, while the node was down.
     Missed { names: Vec<String> },
     /// Whether all members see each other again; if not, what they see.
-    Agreed(Result<(), String>),
+    Converged(Result<(), String>),
 }
 
 /// All observations.
 #[derive(Clone, Debug, Default)]
 pub struct History {
-    /// In order, each with the number of its life.
-    pub facts: Vec<(usize, Fact)>,
-    /// All that the node's handler has handled in all lives.
-    pub handled: Vec<Handled>,
+    /// In order, each with the number of the agent's run.
+    pub facts: Vec<(usize, Observation)>,
+    /// All events and queries that the node has handled, over all runs.
+    pub handled: Vec<HandledEvent>,
 }
 
-/// The promises of the snapshot.
+/// What the snapshot guarantees.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Promise {
+pub enum Guarantee {
     /// Whatever a flush covered is there after a crash.
     Kept,
     /// Clocks and incarnation never run backwards.
@@ -96,56 +96,61 @@ pub enum Promise {
     Once,
     /// Missed events arrive once and in order.
     Delivered,
-    /// The cluster comes together again by itself.
+    /// The node rejoins its cluster without help.
     Rejoined,
 }
 
-/// A broken promise.
+/// A violated guarantee.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Broken {
-    pub promise: Promise,
-    pub life: usize,
-    pub how: String,
+pub struct Violation {
+    pub guarantee: Guarantee,
+    pub run: usize,
+    pub detail: String,
 }
 
-impl fmt::Debug for Broken {
+impl fmt::Debug for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?} in life {}: {}", self.promise, self.life, self.how)
+        write!(f, "{:?} in life {}: {}", self.guarantee, self.run, self.detail)
     }
 }
 
-/// Everything that is wrong with a history.
-pub fn check(history: &History) -> Vec<Broken> {
+/// Returns all violations in a history.
+pub fn check(history: &History) -> Vec<Violation> {
     let checks = [
-        check_kept,
-        check_forward,
-        check_once,
+        check_durability,
+        check_monotonic_clocks,
+        check_no_duplicates,
         check_delivered,
         check_rejoined,
     ];
     checks.iter().flat_map(|check| check(history)).collect()
 }
 
-fn broken(promise: Promise, life: usize, how: String) -> Broken {
-    Broken { promise, life, how }
+fn violation(guarantee: Guarantee, run: usize, detail: String) -> Violation {
+    Violation {
+        guarantee,
+        run,
+        detail,
+    }
 }
 
 pub fn is_gone(status: &str) -> bool {
     matches!(status, "left" | "failed")
 }
 
-/// The snapshot and the next life have all that the node knew when `info` was asked.
-fn check_kept(history: &History) -> Vec<Broken> {
-    let mut wrong = Vec::new();
-    let (mut known, mut seen) = (BTreeMap::new(), BTreeSet::new());
-    for (life, fact) in &history.facts {
-        let mut kept = |how: String| wrong.push(broken(Promise::Kept, *life, how));
-        match fact {
-            Fact::Settled { members, handled, .. } => {
+/// The snapshot and the next run have all that the node knew when `info` was called.
+fn check_durability(history: &History) -> Vec<Violation> {
+    let mut violations = Vec::new();
+    let mut known = BTreeMap::new();
+    let mut seen = BTreeSet::new();
+    for (run, observation) in &history.facts {
+        let mut kept = |detail: String| violations.push(violation(Guarantee::Kept, *run, detail));
+        match observation {
+            Observation::Flushed { members, handled, .. } => {
                 known = members.clone();
                 seen.extend(handled.iter().cloned());
             }
-            Fact::Killed { stored } => {
+            Observation::Killed { stored } => {
                 for (name, status) in &known {
                     match stored.members.get(name) {
                         None => kept(format!("{name}, {status}, is not stored")),
@@ -155,7 +160,8 @@ fn check_kept(history: &History) -> Vec<Broken> {
                         Some(_) => {}
                     }
                 }
-                for Handled {
+
+                for HandledEvent {
                     kind, name, ltime, ..
                 } in &seen
                 {
@@ -169,7 +175,7 @@ fn check_kept(history: &History) -> Vec<Broken> {
                 }
             }
             // The node lists members that were alive only after it has met them again.
-            Fact::Began { members, .. } => {
+            Observation::Started { members, .. } => {
                 for (name, status) in known.iter().filter(|(_, status)| is_gone(status)) {
                     if !members.get(name).is_some_and(|now| is_gone(now)) {
                         kept(format!(
@@ -182,39 +188,39 @@ fn check_kept(history: &History) -> Vec<Broken> {
             _ => {}
         }
     }
-    wrong
+    violations
 }
 
-/// No clock in the snapshot or in a later life is below one that was seen.
-fn check_forward(history: &History) -> Vec<Broken> {
-    let mut wrong = Vec::new();
-    let mut lives: Vec<(usize, Clocks, String)> = Vec::new();
-    let slow = |life: usize| {
+/// No clock in the snapshot or in a later run is lower than an observed one.
+fn check_monotonic_clocks(history: &History) -> Vec<Violation> {
+    let mut violations = Vec::new();
+    let mut runs: Vec<(usize, Clocks, String)> = Vec::new();
+    let slow = |run: usize| {
         history
             .facts
             .iter()
-            .any(|(of, fact)| *of == life && matches!(fact, Fact::DiskWasSlow))
+            .any(|(of, observation)| *of == run && matches!(observation, Observation::DiskWasSlow))
     };
-    for (life, fact) in &history.facts {
-        let seen = match fact {
-            Fact::Saw { by, clocks } => Some((*clocks, format!("seen by {by}"))),
-            Fact::Settled { clocks, .. } => Some((*clocks, "shown by info".to_owned())),
-            Fact::Began { clocks, .. } => Some((*clocks, "first seen".to_owned())),
+    for (run, observation) in &history.facts {
+        let seen = match observation {
+            Observation::ClocksSeen { by, clocks } => Some((*clocks, format!("seen by {by}"))),
+            Observation::Flushed { clocks, .. } => Some((*clocks, "shown by info".to_owned())),
+            Observation::Started { clocks, .. } => Some((*clocks, "first seen".to_owned())),
             _ => None,
         };
-        lives.extend(
-            seen.filter(|_| !slow(*life))
-                .map(|(clocks, how)| (*life, clocks, how)),
-        );
+        if !slow(*run) {
+            runs.extend(seen.map(|(clocks, detail)| (*run, clocks, detail)));
+        }
     }
-    for (life, fact) in &history.facts {
-        // The snapshot belongs to the life that has ended. Each life announces a higher incarnation.
-        let (starts, earlier, what, step) = match fact {
-            Fact::Killed { stored } => (stored.clocks, *life + 1, "stored", 0),
-            Fact::Began { clocks, .. } => (*clocks, *life, "after the restart", 1),
+
+    for (run, observation) in &history.facts {
+        // The snapshot belongs to the run that was killed. Each run announces a higher incarnation.
+        let (starts, earlier, what, step) = match observation {
+            Observation::Killed { stored } => (stored.clocks, *run + 1, "stored", 0),
+            Observation::Started { clocks, .. } => (*clocks, *run, "after the restart", 1),
             _ => continue,
         };
-        for (seen_in, clocks, how) in lives.iter().filter(|(seen_in, _, _)| *seen_in < earlier) {
+        for (seen_in, clocks, detail) in runs.iter().filter(|(seen_in, _, _)| *seen_in < earlier) {
             for ((name, now), (_, then)) in starts.named().into_iter().zip(clocks.named()) {
                 let least = if name == "incarnation" && then > 0 {
                     then + step
@@ -222,50 +228,56 @@ fn check_forward(history: &History) -> Vec<Broken> {
                     then
                 };
                 if now < least {
-                    let how = format!("{name} {now} {what}, but it was {then} in life {seen_in}, {how}");
-                    wrong.push(broken(Promise::Forward, *life, how));
+                    let detail =
+                        format!("{name} {now} {what}, but it was {then} in life {seen_in}, {detail}");
+                    violations.push(violation(Guarantee::Forward, *run, detail));
                 }
             }
         }
     }
-    wrong
+    violations
 }
 
-/// A later life does not handle what was handled when `info` was asked, and no life handles anything twice.
-fn check_once(history: &History) -> Vec<Broken> {
-    let mut wrong = Vec::new();
+/// No run handles anything twice, or repeats what an earlier run had handled and flushed.
+fn check_no_duplicates(history: &History) -> Vec<Violation> {
+    let mut violations = Vec::new();
     let mut by_name: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
     for handled in &history.handled {
-        by_name.entry(&handled.name).or_default().extend(handled.life);
+        by_name.entry(&handled.name).or_default().extend(handled.run);
     }
-    for (name, lives) in &by_name {
-        let distinct: BTreeSet<usize> = lives.iter().copied().collect();
-        if distinct.len() < lives.len() {
-            let how = format!("{name} was handled in the lives {lives:?}");
-            wrong.push(broken(Promise::Once, lives[0], how));
+    for (name, runs) in &by_name {
+        let distinct: BTreeSet<usize> = runs.iter().copied().collect();
+        if distinct.len() < runs.len() {
+            let detail = format!("{name} was handled in the lives {runs:?}");
+            violations.push(violation(Guarantee::Once, runs[0], detail));
         }
     }
+
     let mut reported = BTreeSet::new();
-    for (life, fact) in &history.facts {
-        let Fact::Settled { handled, .. } = fact else {
+    for (run, observation) in &history.facts {
+        let Observation::Flushed { handled, .. } = observation else {
             continue;
         };
-        for Handled { name, .. } in handled {
-            let again = by_name[name.as_str()].iter().find(|later| *later > life);
-            if let Some(again) = again.filter(|_| reported.insert(name)) {
-                let how = format!("{name} was handled, all was stored, and life {again} handled it again");
-                wrong.push(broken(Promise::Once, *life, how));
+        for HandledEvent { name, .. } in handled {
+            let again = by_name[name.as_str()].iter().find(|later| *later > run);
+            if let Some(again) = again
+                && reported.insert(name)
+            {
+                let detail = format!("{name} was handled, all was stored, and life {again} handled it again");
+                violations.push(violation(Guarantee::Once, *run, detail));
             }
         }
     }
-    wrong
+    violations
 }
 
 /// Events that were fired while the node was down are handled once, in that order.
-fn check_delivered(history: &History) -> Vec<Broken> {
-    let mut wrong = Vec::new();
-    for (life, fact) in &history.facts {
-        let Fact::Missed { names } = fact else { continue };
+fn check_delivered(history: &History) -> Vec<Violation> {
+    let mut violations = Vec::new();
+    for (run, observation) in &history.facts {
+        let Observation::Missed { names } = observation else {
+            continue;
+        };
         let heard: Vec<&str> = history
             .handled
             .iter()
@@ -273,17 +285,20 @@ fn check_delivered(history: &History) -> Vec<Broken> {
             .filter(|name| names.iter().any(|missed| missed == name))
             .collect();
         if heard != *names {
-            let how = format!("fired while it was down {names:?}, handled {heard:?}");
-            wrong.push(broken(Promise::Delivered, *life, how));
+            let detail = format!("fired while it was down {names:?}, handled {heard:?}");
+            violations.push(violation(Guarantee::Delivered, *run, detail));
         }
     }
-    wrong
+    violations
 }
 
-fn check_rejoined(history: &History) -> Vec<Broken> {
-    let agreed = history.facts.iter().filter_map(|(life, fact)| match fact {
-        Fact::Agreed(Err(views)) => Some(broken(Promise::Rejoined, *life, views.clone())),
-        _ => None,
-    });
+fn check_rejoined(history: &History) -> Vec<Violation> {
+    let agreed = history
+        .facts
+        .iter()
+        .filter_map(|(run, observation)| match observation {
+            Observation::Converged(Err(views)) => Some(violation(Guarantee::Rejoined, *run, views.clone())),
+            _ => None,
+        });
     agreed.collect()
 }

@@ -18,7 +18,7 @@ const NONCE: [u8; NONCE_LEN] = [9; NONCE_LEN];
 /// The longest wait for a node's answer.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Asks with one key.
+/// A push/pull client with the cluster's key.
 pub struct Observer {
     ring: Keyring,
     question: Vec<u8>,
@@ -26,13 +26,13 @@ pub struct Observer {
 
 /// The state of a node.
 #[derive(Clone, Debug)]
-pub struct Sight {
+pub struct NodeState {
     clocks: Clocks,
     incarnations: BTreeMap<String, u32>,
 }
 
-impl Sight {
-    /// The clocks of the node, which has this name.
+impl NodeState {
+    /// The node's clocks. `name` is its own name, to look up its incarnation.
     pub fn clocks(&self, name: &str) -> Clocks {
         Clocks {
             incarnation: self.incarnation(name),
@@ -63,8 +63,8 @@ impl Observer {
         Observer { ring, question }
     }
 
-    /// Asks the node at an address. Returns at the last byte of the answer.
-    pub fn look(&self, addr: SocketAddr) -> Result<Sight, String> {
+    /// Fetches the state of the node at `addr`. Returns as soon as the last byte has arrived.
+    pub fn fetch_state(&self, addr: SocketAddr) -> Result<NodeState, String> {
         let (header, mut block) = self.ask(addr).map_err(|error| error.to_string())?;
         let (plain, _) = self
             .ring
@@ -72,7 +72,7 @@ impl Observer {
             .map_err(|error| error.to_string())?;
         let mut scratch = Vec::new();
         match decode_stream(plain, &mut scratch, STREAM_MESSAGE_MAX).map_err(|error| error.to_string())? {
-            StreamMessage::PushPull(answer) => understand(&answer),
+            StreamMessage::PushPull(answer) => parse_state(&answer),
             other => Err(format!("an unexpected answer: {other:?}")),
         }
     }
@@ -84,7 +84,7 @@ impl Observer {
         stream.write_all(&self.question)?;
         let mut header = [0; STREAM_HEADER_LEN];
         stream.read_exact(&mut header)?;
-        // The agent is under test, and not an attacker, so its length is taken as it is.
+        // The agent is trusted here, so the length is not validated.
         let [_, len @ ..] = header;
         let mut block = vec![0; u32::from_be_bytes(len) as usize];
         stream.read_exact(&mut block)?;
@@ -92,12 +92,12 @@ impl Observer {
     }
 }
 
-fn understand(answer: &PushPull<'_>) -> Result<Sight, String> {
+fn parse_state(answer: &PushPull<'_>) -> Result<NodeState, String> {
     let state = match SerfMessage::decode(answer.user_state).map_err(|error| error.to_string())? {
         SerfMessage::PushPull(state) => state,
         other => return Err(format!("an unexpected user state: {other:?}")),
     };
-    Ok(Sight {
+    Ok(NodeState {
         clocks: Clocks {
             incarnation: 0,
             member: state.ltime,

@@ -13,43 +13,42 @@ use fyrd_runtime::snapshot;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
-use super::history::{Clocks, Handled, Stored};
-use super::observer::{Observer, Sight};
+use super::history::{Clocks, HandledEvent, StoredState};
+use super::observer::{NodeState, Observer};
 use crate::support::TIMEOUT;
 use crate::support::port::Port;
 
 pub const SUBJECT: &str = "subject";
 
-/// Pause between two looks whether the agent has started.
-const POLL: Duration = Duration::from_millis(2);
+/// The pause between two checks of whether the agent has started.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// A node over all its lives.
+/// The agent under test, across all its restarts.
 pub struct Subject {
-    folder: TempDir,
+    directory: TempDir,
     gossip: Port,
     rpc: Port,
     args: Vec<String>,
     child: Option<Child>,
-    /// The process of each life.
+    /// The process ID of each run.
     pids: Vec<u32>,
 }
 
 impl Subject {
     /// Keeps its files after the test.
-    pub fn keep(&mut self) {
-        self.folder.disable_cleanup(true);
+    pub fn keep_files(&mut self) {
+        self.directory.disable_cleanup(true);
         eprintln!(
             "what {SUBJECT} left behind is in {}",
-            self.folder.path().display()
+            self.directory.path().display()
         );
     }
 
     pub fn new(key: &str, args: &[&str]) -> Subject {
         let encrypt = format!("-encrypt={key}");
         Subject {
-            // After a kill, the system still has all that was written, so memory does as well as a disk,
-            // which other programs may keep busy.
-            folder: tempfile::tempdir_in("/dev/shm").expect("a folder in memory"),
+            // A kill loses no written data, so a tmpfs is as good as a disk, and other programs cannot slow it down.
+            directory: tempfile::tempdir_in("/dev/shm").expect("a folder in memory"),
             gossip: Port::reserve(),
             rpc: Port::reserve(),
             args: std::iter::once(encrypt.as_str())
@@ -66,27 +65,27 @@ impl Subject {
         SocketAddr::from(([127, 0, 0, 1], self.gossip.number()))
     }
 
-    /// The number of its present or last life.
-    pub fn life(&self) -> usize {
+    /// The number of the current or last run.
+    pub fn run(&self) -> usize {
         self.pids.len() - 1
     }
 
     pub fn store(&self) -> PathBuf {
-        self.folder.path().join("snapshot")
+        self.directory.path().join("snapshot")
     }
 
     /// A path beside the snapshot.
-    pub fn beside(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+    pub fn file(&self, name: &str) -> PathBuf {
+        self.directory.path().join(name)
     }
 
     /// Starts it, and does not wait until it answers.
     pub fn spawn(&mut self, more: &[String]) {
         assert!(self.child.is_none(), "it still runs");
-        let log = File::create(self.beside(&format!("log{}", self.pids.len() + 1))).expect("the log");
-        let handled = self.beside("handled");
-        // The agent ends with this test, even if the test is killed. The parent of the handler's shell tells
-        // the life.
+        let log = File::create(self.file(&format!("log{}", self.pids.len() + 1))).expect("the log");
+        let handled = self.file("handled");
+
+        // The agent must not outlive the test, even if that is killed. The handler's `$PPID` identifies the run.
         let child = Command::new("setpriv")
             .args(["--pdeathsig", "KILL", "--", env!("CARGO_BIN_EXE_fyrd"), "agent"])
             .arg(format!("-node={SUBJECT}"))
@@ -107,28 +106,28 @@ impl Subject {
     }
 
     /// Waits until it answers a push/pull, and returns the answer.
-    pub fn first_sight(&mut self, observer: &Observer) -> Sight {
-        let begun = Instant::now();
+    pub fn wait_for_state(&mut self, observer: &Observer) -> NodeState {
+        let started_at = Instant::now();
         loop {
-            match observer.look(self.addr()) {
-                Ok(sight) => return sight,
-                Err(reason) => assert!(begun.elapsed() < TIMEOUT, "{reason}\n{}", self.log()),
+            match observer.fetch_state(self.addr()) {
+                Ok(state) => return state,
+                Err(reason) => assert!(started_at.elapsed() < TIMEOUT, "{reason}\n{}", self.log()),
             }
             self.assert_running();
-            std::thread::sleep(POLL);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
     /// Connects to its RPC as soon as it can.
     pub fn client(&mut self, runtime: &Runtime) -> Client {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         loop {
             match runtime.block_on(Client::connect(&self.rpc_addr(), None)) {
                 Ok(client) => return client,
-                Err(reason) => assert!(begun.elapsed() < TIMEOUT, "{reason}\n{}", self.log()),
+                Err(reason) => assert!(started_at.elapsed() < TIMEOUT, "{reason}\n{}", self.log()),
             }
             self.assert_running();
-            std::thread::sleep(POLL);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
@@ -141,20 +140,20 @@ impl Subject {
     }
 
     /// All that its handler has handled.
-    pub fn handled(&self) -> Vec<Handled> {
-        let life = |pid: u32| self.pids.iter().position(|known| *known == pid);
-        read_handled(&self.beside("handled"), life)
+    pub fn handled(&self) -> Vec<HandledEvent> {
+        let run = |pid: u32| self.pids.iter().position(|known| *known == pid);
+        read_handled(&self.file("handled"), run)
     }
 
-    /// Reads a copy of the snapshot, so that the next life finds it as the kill has left it.
-    pub fn stored(&self) -> Stored {
+    /// Reads a copy of the snapshot, so that the next run finds the original untouched.
+    pub fn stored(&self) -> StoredState {
         assert!(self.child.is_none(), "it still runs");
-        let copy = self.beside("copy");
-        copy_folder(&self.store(), &copy).expect("a copy of the store");
+        let copy = self.file("copy");
+        copy_directory(&self.store(), &copy).expect("a copy of the store");
         read_store(&copy)
     }
 
-    /// Whether its last life has given up waiting for its disk.
+    /// Whether the last run has timed out waiting for the disk.
     pub fn disk_was_slow(&self) -> bool {
         let log = fs::read(self.log_path()).unwrap_or_default();
         String::from_utf8_lossy(&log).contains("the snapshot's disk is slow")
@@ -169,7 +168,7 @@ impl Subject {
     }
 
     fn log_path(&self) -> PathBuf {
-        self.beside(&format!("log{}", self.pids.len()))
+        self.file(&format!("log{}", self.pids.len()))
     }
 
     fn rpc_addr(&self) -> String {
@@ -206,7 +205,7 @@ pub fn handler(to: &Path) -> String {
 }
 
 /// Reads the file of a [`handler`].
-pub fn read_handled(from: &Path, life: impl Fn(u32) -> Option<usize>) -> Vec<Handled> {
+pub fn read_handled(from: &Path, run: impl Fn(u32) -> Option<usize>) -> Vec<HandledEvent> {
     let text = fs::read_to_string(from).unwrap_or_default();
     let complete = text.rsplit_once('\n').map_or("", |(complete, _)| complete);
     let line = |line: &str| {
@@ -214,28 +213,29 @@ pub fn read_handled(from: &Path, life: impl Fn(u32) -> Option<usize>) -> Vec<Han
         let [pid, kind, name, ltime] = words[..] else {
             panic!("an odd line of the handler: {line:?}");
         };
-        Handled {
+        HandledEvent {
             kind: kind.to_owned(),
             name: name.to_owned(),
             ltime: ltime.parse().expect("a Lamport time"),
-            life: life(pid.parse().expect("a process")),
+            run: run(pid.parse().expect("a process")),
         }
     };
     complete.lines().map(line).collect()
 }
 
 /// Reads a snapshot as the product does.
-pub fn read_store(path: &Path) -> Stored {
+pub fn read_store(path: &Path) -> StoredState {
     let contents = snapshot::read(path).unwrap_or_else(|error| panic!("{error}"));
     assert_eq!(contents.unreadable, 0, "entries that cannot be read");
     let memory = contents.memory;
+
     let members: BTreeMap<String, String> = memory
         .members
         .iter()
         .map(|member| (member.facts.name.to_string(), member.status.as_str().to_owned()))
         .collect();
     let events = memory.events.iter();
-    Stored {
+    StoredState {
         clocks: Clocks {
             incarnation: memory.marks.incarnation.into(),
             member: memory.marks.member,
@@ -250,8 +250,8 @@ pub fn read_store(path: &Path) -> Stored {
     }
 }
 
-/// Replaces the folder `to` by a copy of `from`.
-pub fn copy_folder(from: &Path, to: &Path) -> io::Result<()> {
+/// Replaces the directory `to` by a copy of `from`.
+pub fn copy_directory(from: &Path, to: &Path) -> io::Result<()> {
     if to.exists() {
         fs::remove_dir_all(to)?;
     }
@@ -260,7 +260,7 @@ pub fn copy_folder(from: &Path, to: &Path) -> io::Result<()> {
         let entry = entry?;
         let target = to.join(entry.file_name());
         if entry.file_type()?.is_dir() {
-            copy_folder(&entry.path(), &target)?;
+            copy_directory(&entry.path(), &target)?;
         } else {
             fs::copy(entry.path(), target)?;
         }

@@ -1,4 +1,4 @@
-//! Observations, and waits for a state.
+//! Records observations of the subject, and waits for the cluster to reach a state.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -7,21 +7,22 @@ use std::time::{Duration, Instant};
 use fyrd_agent::rpc::client::ClientError;
 use fyrd_agent::rpc::types::Member;
 
-use super::history::{Broken, Clocks, Fact, Handled, check, is_gone};
+use super::cluster::{Cluster, handler_log_path};
+use super::history::{Clocks, HandledEvent, Observation, Violation, check, is_gone};
 use super::subject::{SUBJECT, read_handled};
-use super::world::{World, handled_by};
 use crate::support::{TIMEOUT, eventually};
 
-/// Pause between two looks at a state.
-const POLL: Duration = Duration::from_millis(5);
+/// The pause between two polls.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-impl World {
+impl Cluster {
     /// Waits until the subject has stored all that it knows.
-    pub fn settle(&mut self) {
-        // An earlier life may have been killed before it stored what it had handled.
-        let life = self.subject.life();
+    pub fn wait_until_stored(&mut self) {
+        // An earlier run may have been killed before it stored what it had handled.
+        let run = self.subject.run();
         let mut handled = self.subject.handled();
-        handled.retain(|handled| handled.life == Some(life));
+        handled.retain(|handled| handled.run == Some(run));
+
         let mut client = self.subject.client(&self.runtime);
         let (members, clocks) = self.runtime.block_on(async {
             let members = client.members().await.expect("members");
@@ -35,9 +36,10 @@ impl World {
             event: clock("event_time"),
             query: clock("query_time"),
         };
+
         let mut members = statuses(Ok(members));
         members.remove(SUBJECT);
-        self.note(Fact::Settled {
+        self.note(Observation::Flushed {
             clocks,
             members,
             handled,
@@ -45,72 +47,73 @@ impl World {
     }
 
     /// Asks for the subject's state, and kills it at the last byte of the answer.
-    pub fn look_and_kill(&mut self) {
-        let sight = self.observer.look(self.subject.addr());
+    pub fn observe_and_kill(&mut self) {
+        let state = self.observer.fetch_state(self.subject.addr());
         self.subject.kill();
         self.client = None;
-        let clocks = sight.expect("its state").clocks(SUBJECT);
-        self.note(Fact::Saw {
+        let clocks = state.expect("its state").clocks(SUBJECT);
+        self.note(Observation::ClocksSeen {
             by: "the observer",
             clocks,
         });
+
         for index in 0..self.peers.len() {
             let addr: SocketAddr = self.peers[index].0.address().parse().expect("its address");
             let incarnation = self
                 .observer
-                .look(addr)
+                .fetch_state(addr)
                 .expect("a peer's state")
                 .incarnation(SUBJECT);
             let clocks = Clocks {
                 incarnation,
                 ..Clocks::default()
             };
-            self.note(Fact::Saw { by: "a peer", clocks });
+            self.note(Observation::ClocksSeen { by: "a peer", clocks });
         }
     }
 
     /// Reads the snapshot that the kill has left.
-    pub fn autopsy(&mut self) {
+    pub fn record_snapshot(&mut self) {
         if self.subject.disk_was_slow() {
-            self.note(Fact::DiskWasSlow);
+            self.note(Observation::DiskWasSlow);
         }
         let stored = self.subject.stored();
-        self.note(Fact::Killed { stored });
+        self.note(Observation::Killed { stored });
     }
 
     /// Waits until the subject and its peers see each other, with the same tags, and records whether they do.
-    pub fn meet(&mut self, timeout: Duration) {
-        self.meet_if(timeout, |_| Ok(()));
+    pub fn wait_for_convergence(&mut self, timeout: Duration) {
+        self.wait_for_convergence_and(timeout, |_| Ok(()));
     }
 
-    /// As [`World::meet`], but the subject itself must have looked for its peers: one that has not missed it
-    /// may meet it by chance.
-    pub fn rejoin(&mut self, timeout: Duration) {
-        self.meet_if(timeout, |world| {
+    /// Like [`Cluster::wait_for_convergence`], but the subject must have rejoined by itself. A peer that never noticed
+    /// the crash could otherwise reconnect by chance.
+    pub fn wait_for_rejoin(&mut self, timeout: Duration) {
+        self.wait_for_convergence_and(timeout, |cluster| {
             let line = "Re-joined to previously known node";
-            let rejoined = world.subject.log().contains(line);
+            let rejoined = cluster.subject.log().contains(line);
             rejoined
                 .then_some(())
                 .ok_or_else(|| format!("{SUBJECT} has rejoined no member"))
         });
     }
 
-    fn meet_if(&mut self, timeout: Duration, more: impl Fn(&World) -> Result<(), String>) {
-        let begun = Instant::now();
+    fn wait_for_convergence_and(&mut self, timeout: Duration, more: impl Fn(&Cluster) -> Result<(), String>) {
+        let started_at = Instant::now();
         let agreed = loop {
-            match self.views().and_then(|()| more(self)) {
+            match self.compare_views().and_then(|()| more(self)) {
                 Ok(()) => break Ok(()),
-                Err(views) if begun.elapsed() > timeout => {
+                Err(views) if started_at.elapsed() > timeout => {
                     break Err(format!("not together after {timeout:?}: {views}"));
                 }
-                Err(_) => std::thread::sleep(POLL),
+                Err(_) => std::thread::sleep(POLL_INTERVAL),
             }
         };
-        self.note(Fact::Agreed(agreed));
+        self.note(Observation::Converged(agreed));
     }
 
-    fn views(&mut self) -> Result<(), String> {
-        let World {
+    fn compare_views(&mut self) -> Result<(), String> {
+        let Cluster {
             runtime,
             client,
             peers,
@@ -125,6 +128,7 @@ impl World {
                 .find(|member| member.name == name && member.status == "alive")
                 .map(|member| (member.port, member.tags.clone()))
         };
+
         for (peer, client) in peers {
             let theirs = runtime
                 .block_on(client.members())
@@ -144,58 +148,68 @@ impl World {
 
     /// Waits until the missed events are handled and stored. After a kill before that, they may be handled
     /// again.
-    pub fn hear(&mut self, anything: bool, timeout: Duration) {
-        let missed = self.history.facts.iter().rev().find_map(|(_, fact)| match fact {
-            Fact::Missed { names } => Some(names.clone()),
-            _ => None,
-        });
-        let Some(missed) = missed.filter(|_| anything) else {
+    pub fn wait_for_missed_events(&mut self, has_missed: bool, timeout: Duration) {
+        let missed = self
+            .history
+            .facts
+            .iter()
+            .rev()
+            .find_map(|(_, observation)| match observation {
+                Observation::Missed { names } => Some(names.clone()),
+                _ => None,
+            });
+        if !has_missed {
+            return;
+        }
+        let Some(missed) = missed else {
             return;
         };
-        let begun = Instant::now();
-        let heard = |handled: &[Handled]| {
+
+        let started_at = Instant::now();
+        let heard = |handled: &[HandledEvent]| {
             missed
                 .iter()
                 .all(|name| handled.iter().any(|handled| handled.name == *name))
         };
-        while !heard(&self.subject.handled()) && begun.elapsed() < timeout {
-            std::thread::sleep(POLL);
+        while !heard(&self.subject.handled()) && started_at.elapsed() < timeout {
+            std::thread::sleep(POLL_INTERVAL);
         }
-        self.settle();
+        self.wait_until_stored();
     }
 
-    /// Waits until the cluster agrees, and returns the broken promises.
-    pub fn end(mut self) -> Vec<Broken> {
-        if let Some(mut agent) = self.passing.take() {
+    /// Waits until the cluster has converged, and returns the violations.
+    pub fn finish(mut self) -> Vec<Violation> {
+        if let Some(mut agent) = self.transient.take() {
             agent.kill();
             self.gone.push(agent);
         }
-        self.whole_views_agree();
-        self.settle();
+        self.wait_for_equal_member_lists();
+        self.wait_until_stored();
         self.report();
-        self.verdict()
+        self.check_history()
     }
 
-    pub fn verdict(mut self) -> Vec<Broken> {
+    pub fn check_history(mut self) -> Vec<Violation> {
         self.history.handled = self.subject.handled();
-        self.what_peers_heard();
-        let broken = check(&self.history);
-        if !broken.is_empty() && std::env::var_os("FYRD_CRASH_KEEP").is_some() {
-            self.subject.keep();
+        self.record_peer_observations();
+        let violations = check(&self.history);
+        if !violations.is_empty() && std::env::var_os("FYRD_CRASH_KEEP").is_some() {
+            self.subject.keep_files();
         }
-        broken
+        violations
     }
 
     /// All members agree about the members that they know. The subject does not know those that came and went
     /// while it was down, and neither would a new member.
-    fn whole_views_agree(&mut self) {
-        let World {
+    fn wait_for_equal_member_lists(&mut self) {
+        let Cluster {
             runtime,
             client,
             peers,
             ..
         } = self;
         let own = client.as_mut().expect("it runs");
+
         eventually("all views are the same", TIMEOUT, || {
             let own = statuses(runtime.block_on(own.members()));
             for (peer, client) in peers.iter_mut() {
@@ -214,14 +228,15 @@ impl World {
         });
     }
 
-    /// Events and queries of the subject that its peers have heard count as seen in the life that sent them.
-    fn what_peers_heard(&mut self) {
+    /// Records the Lamport times of the subject's events and queries that its peers have handled, as observations of
+    /// the run that sent them.
+    fn record_peer_observations(&mut self) {
         for index in 0..self.peers.len() {
-            for Handled {
+            for HandledEvent {
                 kind, name, ltime, ..
-            } in read_handled(&handled_by(&self.peers[index].0), |_| None)
+            } in read_handled(&handler_log_path(&self.peers[index].0), |_| None)
             {
-                let Some((life, _)) = name.strip_prefix("own").and_then(|rest| rest.split_once('-')) else {
+                let Some((run, _)) = name.strip_prefix("own").and_then(|rest| rest.split_once('-')) else {
                     continue;
                 };
                 let clocks = match kind.as_str() {
@@ -234,10 +249,10 @@ impl World {
                         ..Clocks::default()
                     },
                 };
-                let life = life.parse().expect("a life");
+                let run = run.parse().expect("a life");
                 self.history.facts.push((
-                    life,
-                    Fact::Saw {
+                    run,
+                    Observation::ClocksSeen {
                         by: "a peer's handler",
                         clocks,
                     },
@@ -246,32 +261,33 @@ impl World {
         }
     }
 
-    /// Prints how much a run has tried.
+    /// Prints statistics on what the test has covered.
     fn report(&self) {
         let handled = self.subject.handled();
         let count = |kind: &str| handled.iter().filter(|handled| handled.kind == kind).count();
         let facts = &self.history.facts;
         let seen = facts
             .iter()
-            .filter(|(_, fact)| matches!(fact, Fact::Saw { .. }))
+            .filter(|(_, observation)| matches!(observation, Observation::ClocksSeen { .. }))
             .count();
         let settled = facts
             .iter()
-            .filter(|(_, fact)| matches!(fact, Fact::Settled { .. }))
+            .filter(|(_, observation)| matches!(observation, Observation::Flushed { .. }))
             .count();
         let slow = facts
             .iter()
-            .filter(|(_, fact)| matches!(fact, Fact::DiskWasSlow))
+            .filter(|(_, observation)| matches!(observation, Observation::DiskWasSlow))
             .count();
         let again = {
             let mut names: Vec<&str> = handled.iter().map(|handled| handled.name.as_str()).collect();
             names.sort_unstable();
             names.windows(2).filter(|pair| pair[0] == pair[1]).count()
         };
+
         println!(
             "{} lives, {seen} looks, {settled} settled points, {} events and {} queries handled, of which {again} again \
              because nothing was stored before the kill; {slow} lives met a slow disk",
-            self.subject.life() + 1,
+            self.subject.run() + 1,
             count("user"),
             count("query"),
         );
