@@ -2,10 +2,10 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use crate::net::interfaces::{Audience, Extra};
+use crate::net::interfaces::{ReachableFrom, SecondaryAddress};
 use crate::{HostId, World};
 
-/// A further address that an agent ranks below the main one.
+/// A secondary address, which an agent ranks below the main one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Fallback {
@@ -33,58 +33,58 @@ impl World {
         self.hosts[id.0].report_addresses(&mut self.net);
     }
 
-    /// Gives a host a further address, which its agent prefers to the main one. Other hosts reach it only if
-    /// `is_routable`.
+    /// Adds an address that the host's agent prefers to the main one. Other hosts reach it only if `is_routable`.
     pub fn add_address(&mut self, id: HostId, ip: IpAddr, name: &'static str, is_routable: bool) {
-        let audience = if is_routable {
-            Audience::All
+        let reachable_from = if is_routable {
+            ReachableFrom::All
         } else {
-            Audience::Nobody
+            ReachableFrom::Nobody
         };
-        self.add_extra(
+        self.add_secondary(
             id,
-            Extra {
+            SecondaryAddress {
                 ip,
                 name,
-                audience,
+                reachable_from,
                 is_preferred: true,
             },
         );
     }
 
-    /// Gives a host a further address of this kind, and returns it.
+    /// Adds a secondary address of this kind to a host, and returns it.
     #[doc(hidden)]
     pub fn add_fallback(&mut self, id: HostId, kind: Fallback) -> IpAddr {
         let number = id.0 as u16 + 1;
         let v4 = |network: u32| IpAddr::from(Ipv4Addr::from(network + u32::from(number)));
-        let (ip, name, audience) = match kind {
-            Fallback::Floating => (v4(0xac14_0000), "eth0", Audience::All),
-            Fallback::SecondNetwork => (v4(0xac15_0000), "eth1", Audience::Peers),
+        let (ip, name, reachable_from) = match kind {
+            Fallback::Floating => (v4(0xac14_0000), "eth0", ReachableFrom::All),
+            Fallback::SecondNetwork => (v4(0xac15_0000), "eth1", ReachableFrom::Peers),
             Fallback::Ipv6 => (
                 Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, number).into(),
                 "eth0",
-                Audience::Peers,
+                ReachableFrom::Peers,
             ),
-            Fallback::Bridge => ([172, 17, 0, 1].into(), "docker0", Audience::Nobody),
+            Fallback::Bridge => ([172, 17, 0, 1].into(), "docker0", ReachableFrom::Nobody),
         };
-        self.add_extra(
+
+        self.add_secondary(
             id,
-            Extra {
+            SecondaryAddress {
                 ip,
                 name,
-                audience,
+                reachable_from,
                 is_preferred: false,
             },
         );
         ip
     }
 
-    fn add_extra(&mut self, id: HostId, extra: Extra) {
+    fn add_secondary(&mut self, id: HostId, extra: SecondaryAddress) {
         self.net.interfaces_mut(id).extra.push(extra);
         self.hosts[id.0].report_addresses(&mut self.net);
     }
 
-    /// Gives the agent of a host that is down `-iface=eth0`.
+    /// Configures a stopped host's agent with `-iface=eth0`.
     #[doc(hidden)]
     pub fn bind_to_interface(&mut self, id: HostId) {
         let first = self.net.interface_addresses(id).first().map(|local| local.ip);

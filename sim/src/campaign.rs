@@ -29,7 +29,7 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
 use self::journal::Journal;
-use self::rotation::{RIVAL_KEY, Rotation};
+use self::rotation::{Rotation, SECOND_OPERATOR_KEY};
 use super::check::{Finding, Readable, Sealed, Timeouts, Watch, lacks_gateway};
 use super::event::Power;
 use super::trace::Trace;
@@ -38,14 +38,14 @@ use fyrd_core::serf::{Command, MemberStatus, QueryParams};
 use fyrd_core::swim::profile::Profile;
 use fyrd_core::time::Time;
 
-/// A text in every name, tag and payload. If it appears in a packet, the packet leaks secrets.
-const MARK: &str = "hidden";
+/// A marker in every name, tag and payload. A packet that contains it leaks plaintext.
+const PLAINTEXT_MARKER: &str = "hidden";
 
 /// The label of a cluster that has one.
 const LABEL: &[u8] = b"blue";
 
-/// The life in which a host first joins. The one before only creates the host.
-const FIRST_LIFE: u32 = 2;
+/// The value of a host's start counter when it first joins. The first start only creates the host.
+const FIRST_JOIN_START: u32 = 2;
 
 /// The result of a run.
 #[derive(Clone, Debug)]
@@ -61,7 +61,7 @@ pub struct Outcome {
     pub obligations: BTreeMap<&'static str, u64>,
     /// The number of cases that the checkers have excused, by reason.
     pub exemptions: BTreeMap<&'static str, u64>,
-    /// What happened, in the order of time. Only [`run_with_journal`] fills this.
+    /// A chronological log of the run. Only [`run_with_journal`] fills this.
     pub journal: Vec<String>,
     /// The fingerprint of the whole run.
     pub trace: Trace,
@@ -71,14 +71,14 @@ pub struct Outcome {
 
 /// Runs the world of a seed.
 pub fn run(seed: u64) -> Outcome {
-    Run::new(seed).complete()
+    Run::new(seed).run_all_phases()
 }
 
 /// Like [`run`], and keeps a journal.
 pub fn run_with_journal(seed: u64) -> Outcome {
     let mut run = Run::new(seed);
     run.journal = Some(Journal::default());
-    run.complete()
+    run.run_all_phases()
 }
 
 struct Run {
@@ -88,11 +88,11 @@ struct Run {
     world: World,
     watch: Watch,
     hosts: Vec<HostId>,
-    /// For each host, the life in which it got its seeds.
+    /// For each host, its start counter when it last got its seeds.
     seeded: BTreeMap<HostId, u32>,
-    said: u32,
+    messages_sent: u32,
     /// True once the faults have ended.
-    is_calm: bool,
+    faults_ended: bool,
     rotation: Rotation,
     journal: Option<Journal>,
     findings: Vec<Finding>,
@@ -100,14 +100,15 @@ struct Run {
 
 impl Run {
     fn new(seed: u64) -> Self {
-        Run::with(seed, |_| ())
+        Run::with_plan(seed, |_| ())
     }
 
-    /// The world of a seed, with a changed plan.
-    fn with(seed: u64, change: impl FnOnce(&mut Plan)) -> Self {
+    /// Creates the run for a seed, after `change` has modified its plan.
+    fn with_plan(seed: u64, change: impl FnOnce(&mut Plan)) -> Self {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
         let mut plan = Plan::draw(&mut rng);
         change(&mut plan);
+
         let keys = Run::keys(plan.keys);
         let mut config = WorldConfig::new(rng.random());
         config.profile = Profile::builtin(plan.profile).expect("a profile that is compiled in");
@@ -118,6 +119,7 @@ impl Run {
         }
         let mut world = World::new(config);
         world.tap();
+
         let mut run = Run {
             seed,
             plan,
@@ -126,35 +128,39 @@ impl Run {
             watch: Watch::all(),
             hosts: Vec::new(),
             seeded: BTreeMap::new(),
-            said: 0,
-            is_calm: false,
+            messages_sent: 0,
+            faults_ended: false,
             rotation: Rotation::default(),
             journal: None,
             findings: Vec::new(),
         };
-        run.watch_secrecy();
+
+        run.require_encryption();
         run.restore_links();
         run
     }
 
     /// If the plan has keys, all packets must be encrypted from now on.
-    fn watch_secrecy(&mut self) {
+    fn require_encryption(&mut self) {
         if let Some(keys) = Run::keys(self.plan.keys) {
-            let keys = keys.into_iter().chain(RIVAL_KEY.parse()).collect();
+            let keys = keys.into_iter().chain(SECOND_OPERATOR_KEY.parse()).collect();
             let ring = Keyring::from_keys(keys).expect("three keys fit a ring");
             let label = self.world.config.label.clone();
             self.watch.add(Readable::default());
-            self.watch
-                .add(Sealed::new(ring, label, vec![MARK.as_bytes().to_vec()]));
+            self.watch.add(Sealed::new(
+                ring,
+                label,
+                vec![PLAINTEXT_MARKER.as_bytes().to_vec()],
+            ));
         }
     }
 
-    fn complete(mut self) -> Outcome {
-        self.form();
+    fn run_all_phases(mut self) -> Outcome {
+        self.form_cluster();
         self.send_history();
-        self.trouble();
-        self.calm();
-        self.talk();
+        self.run_fault_phase();
+        self.end_faults();
+        self.send_load();
         self.finish_rotation();
         self.change_networks();
         self.steal_a_host();
@@ -177,7 +183,7 @@ impl Run {
     }
 
     /// Starts the hosts. Those behind NAT come second, because they need a gateway in the cluster.
-    fn form(&mut self) {
+    fn form_cluster(&mut self) {
         for _ in 0..self.plan.nodes {
             self.add_host();
         }
@@ -193,12 +199,12 @@ impl Run {
         Timeouts::of(&self.world.config.profile, self.hosts.len())
     }
 
-    /// Runs until no checker waits for a wrong state to become right. Ends early when a promise is broken,
-    /// and at the latest after `limit`.
+    /// Runs until no checker is waiting for the cluster to converge. Stops early when a promise is broken, and after
+    /// `limit` at the latest.
     fn run_until_stable(&mut self, limit: Duration) {
         let end = self.world.now() + limit;
         loop {
-            self.operate();
+            self.act_as_operator();
             self.watch.run_for(&mut self.world, Duration::from_secs(3));
             if !self.watch.is_waiting() || self.has_failed() || self.world.now() >= end {
                 return;
@@ -219,59 +225,59 @@ impl Run {
             .collect()
     }
 
-    /// Does what is due before time passes.
-    fn operate(&mut self) {
+    /// Gives hosts their seeds or joins them manually, as an operator would, and updates the journal.
+    fn act_as_operator(&mut self) {
         if !self.plan.is_plain {
-            self.name_seeds();
-        } else if self.is_calm {
-            self.join_strangers();
+            self.assign_seeds();
+        } else if self.faults_ended {
+            self.join_disconnected_groups();
         } else {
             self.join_new_hosts();
         }
-        self.note_changes();
+        self.log_host_changes();
     }
 
     /// Runs the world for a random number of milliseconds.
-    fn pause(&mut self, millis: Range<u64>) {
-        self.operate();
+    fn run_random_time(&mut self, millis: Range<u64>) {
+        self.act_as_operator();
         let pause = Duration::from_millis(self.rng.random_range(millis));
         self.watch.run_for(&mut self.world, pause);
     }
 
-    fn trouble(&mut self) {
+    fn run_fault_phase(&mut self) {
         let end = self.world.now() + self.plan.trouble_for;
         while self.world.now() < end && !self.has_failed() {
             let is_burst = self.plan.overlapping && self.rng.random_range(0..4) == 0;
             for number in 0..if is_burst { 3 } else { 1 } {
                 if number > 0 {
-                    // Checkers must see each state of a host, even one that the next strike ends.
-                    self.pause(1..2);
+                    // Checkers must see each state of a host, even one that the next fault ends.
+                    self.run_random_time(1..2);
                 }
                 if self.rng.random_range(0..3) == 0 {
-                    self.say_something();
+                    self.send_from_random_host();
                 } else if let Some(&trouble) = self.plan.troubles.choose(&mut self.rng) {
-                    self.note(format!("{trouble:?}"));
+                    self.log(format!("{trouble:?}"));
                     self.inject(trouble);
                 }
             }
             if self.plan.rotates_under_faults {
                 self.continue_rotation();
             }
-            self.pause(100..4000);
+            self.run_random_time(100..4000);
         }
     }
 
     /// Lets a random host send an event or a query, or change its tags.
-    fn say_something(&mut self) {
-        let up = self.hosts_where(Run::is_citizen);
+    fn send_from_random_host(&mut self) {
+        let up = self.hosts_where(Run::is_active_member);
         if let Some(&host) = up.choose(&mut self.rng) {
-            self.say(host);
+            self.send_random_command(host);
         }
     }
 
-    fn say(&mut self, host: HostId) {
-        self.said += 1;
-        let text = format!("{MARK} {}", self.said);
+    fn send_random_command(&mut self, host: HostId) {
+        self.messages_sent += 1;
+        let text = format!("{PLAINTEXT_MARKER} {}", self.messages_sent);
         let command = match self.rng.random_range(0..4) {
             0 | 1 => Command::UserEvent {
                 name: text,
@@ -289,17 +295,18 @@ impl Run {
         self.world.command(host, command);
     }
 
-    fn is_citizen(&self, host: HostId) -> bool {
+    fn is_active_member(&self, host: HostId) -> bool {
         let host = self.world.host(host);
         host.power() == Power::Up && host.status_of(host.name()) == Some(MemberStatus::Alive)
     }
 
     /// Ends all faults. Hosts that are leaving exit. Some of the hosts that are down start again, and so do
     /// the gateways that guests cannot do without.
-    fn calm(&mut self) {
-        self.note("All faults end".to_owned());
+    fn end_faults(&mut self) {
+        self.log("All faults end".to_owned());
         self.restore_links();
-        self.end_travels();
+        self.restore_reachability();
+
         for host in self.hosts.clone() {
             self.world.set_disk(host, Disk::Swift);
             self.world.unblock_io(host);
@@ -308,34 +315,39 @@ impl Run {
                 if self.rng.random() {
                     self.start(host);
                 }
-            } else if !self.is_citizen(host) {
+            } else if !self.is_active_member(host) {
                 self.world.crash(host);
             }
         }
-        self.pause(1..2);
+
+        self.run_random_time(1..2);
         self.update_outdated_keys();
-        self.pause(1..2);
-        self.is_calm = true;
+        self.run_random_time(1..2);
+
+        self.faults_ended = true;
         for gateway in self.hosts_where(|run, host| run.plan_of(host).role == Role::Gateway) {
             if self.world.host(gateway).power() == Power::Down && lacks_gateway(&self.world) {
                 self.start(gateway);
             }
         }
+
         let timeouts = self.timeouts();
         self.run_until_stable(timeouts.recover + timeouts.detect + timeouts.spread);
     }
 
-    /// Random load, and a query from each host that has restarted.
-    fn talk(&mut self) {
+    /// Sends random load, and a query from each host that has restarted.
+    fn send_load(&mut self) {
         for _ in 0..6 {
-            self.say_something();
+            self.send_from_random_host();
             self.watch.run_for(&mut self.world, Duration::from_millis(300));
         }
-        for host in self.hosts_where(Run::is_citizen) {
-            if self.world.host(host).transport.life > FIRST_LIFE {
+
+        for host in self.hosts_where(Run::is_active_member) {
+            if self.world.host(host).transport.life > FIRST_JOIN_START {
                 self.world.command(host, Command::Query(QueryParams::default()));
             }
         }
+
         let timeouts = self.timeouts();
         self.run_until_stable(timeouts.recover + timeouts.spread);
     }

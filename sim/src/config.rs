@@ -25,8 +25,8 @@ pub struct WorldConfig {
     pub compress: bool,
     /// The replay window of all nodes; `None` for none.
     pub replay_window: Option<Duration>,
-    /// The sites of the nodes; `None` for none. As the regions of a [`Map`](super::link::Map), three sites get the nodes
-    /// in turn.
+    /// The site settings of all nodes, if they use sites. Nodes are assigned to three sites round-robin, like the
+    /// regions of a [`Map`](super::link::Map).
     pub site: Option<SiteSettings>,
 }
 

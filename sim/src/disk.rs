@@ -41,26 +41,27 @@ pub enum Disk {
 pub(super) struct Store {
     disk: Disk,
     /// The records on the disk.
-    kept: Contents,
+    contents: Contents,
     /// The clocks of the last commit that was flushed.
     flushed: Marks,
     /// True if the node was leaving at the last commit that was flushed.
     left: bool,
-    /// The members of a node that has left for good. They and the leave stay on the disk until it meets another member.
-    parked: Vec<MemberRecord>,
+    /// The former members of a node that left and does not rejoin. They stay on disk, with the leave, until the node
+    /// meets another member.
+    former_members: Vec<MemberRecord>,
     /// The records since the last commit.
-    open: Vec<Record>,
+    uncommitted: Vec<Record>,
     /// The commits that are not on the disk yet, oldest first.
     waiting: VecDeque<Batch>,
     /// The number of the last commit.
     last: u64,
     /// True if the next commit replaces the whole content of the disk.
-    whole: bool,
+    replaces_all: bool,
     last_flush: Time,
-    work: Work,
+    flush_state: FlushState,
     /// The number of events that listeners had received at the last commit that was flushed.
-    told: usize,
-    news: VecDeque<StoreNews>,
+    delivered_events: usize,
+    notifications: VecDeque<StoreNews>,
 }
 
 /// A commit with its records.
@@ -68,13 +69,13 @@ pub(super) struct Store {
 struct Batch {
     commit: Commit,
     records: Vec<Record>,
-    whole: bool,
+    replaces_all: bool,
     /// The number of events that listeners had received at the time of the commit.
-    told: usize,
+    delivered_events: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Work {
+enum FlushState {
     Idle,
     Due(Time),
     Flushing { until: u64, done: Time },
@@ -84,18 +85,18 @@ impl Default for Store {
     fn default() -> Self {
         Store {
             disk: Disk::Swift,
-            kept: Contents::default(),
+            contents: Contents::default(),
             flushed: Marks::default(),
             left: false,
-            parked: Vec::new(),
-            open: Vec::new(),
+            former_members: Vec::new(),
+            uncommitted: Vec::new(),
             waiting: VecDeque::new(),
             last: 0,
-            whole: false,
+            replaces_all: false,
             last_flush: Time::ZERO,
-            work: Work::Idle,
-            told: 0,
-            news: VecDeque::new(),
+            flush_state: FlushState::Idle,
+            delivered_events: 0,
+            notifications: VecDeque::new(),
         }
     }
 }
@@ -113,17 +114,17 @@ impl Store {
     }
 
     /// The number of events that listeners had received at the last commit that was flushed.
-    pub fn told(&self) -> usize {
-        self.told
+    pub fn delivered_events(&self) -> usize {
+        self.delivered_events
     }
 
     /// Stores the members that a host knows from the start.
     pub fn share(&mut self, members: CommonMembers, own_name: &str) {
-        self.kept.share(members, own_name);
+        self.contents.share(members, own_name);
     }
 
     pub fn memory(&self) -> Memory {
-        self.kept.memory()
+        self.contents.memory()
     }
 
     /// Returns true if the last run ended with a graceful leave. Resets this value, because the next run has
@@ -132,31 +133,31 @@ impl Store {
         std::mem::take(&mut self.left)
     }
 
-    /// Keeps these members although the node does not know them, as the agent's snapshot does.
-    pub fn park(&mut self, members: Vec<MemberRecord>) {
+    /// Keeps these members on disk although the node has not loaded them, as the agent's snapshot does.
+    pub fn keep_former_members(&mut self, members: Vec<MemberRecord>) {
         self.left = !members.is_empty();
-        self.parked = members;
+        self.former_members = members;
     }
 
     /// Takes the notifications that the node has not received yet.
-    pub fn take_news(&mut self) -> VecDeque<StoreNews> {
-        std::mem::take(&mut self.news)
+    pub fn take_notifications(&mut self) -> VecDeque<StoreNews> {
+        std::mem::take(&mut self.notifications)
     }
 
     /// Loses the content of the disk without telling the node.
     #[cfg(feature = "campaign")]
-    pub fn lose_memory(&mut self) {
-        self.kept = Contents::default();
+    pub fn erase(&mut self) {
+        self.contents = Contents::default();
     }
 
     pub fn note(&mut self, record: Record) {
         if matches!(record, Record::Member(_)) {
-            for member in std::mem::take(&mut self.parked) {
+            for member in std::mem::take(&mut self.former_members) {
                 self.note(Record::ForgetMember(member.facts.name.clone()));
             }
         }
         if self.disk != Disk::Fails {
-            self.open.push(record);
+            self.uncommitted.push(record);
         }
     }
 
@@ -164,14 +165,15 @@ impl Store {
     pub fn set_disk(&mut self, net: &mut Net, id: HostId, disk: Disk) {
         let before = std::mem::replace(&mut self.disk, disk);
         if disk == Disk::Fails || before == Disk::Fails {
-            self.open.clear();
+            self.uncommitted.clear();
             self.waiting.clear();
-            self.work = Work::Idle;
-            self.whole = disk != Disk::Fails;
-            if self.whole {
-                self.open.extend(self.parked.iter().cloned().map(Record::Member));
+            self.flush_state = FlushState::Idle;
+            self.replaces_all = disk != Disk::Fails;
+            if self.replaces_all {
+                self.uncommitted
+                    .extend(self.former_members.iter().cloned().map(Record::Member));
             }
-            self.news.push_back(if self.whole {
+            self.notifications.push_back(if self.replaces_all {
                 StoreNews::WantsEverything
             } else {
                 StoreNews::Fails
@@ -181,29 +183,31 @@ impl Store {
         } else {
             // The flush that hung has failed, so it is planned again.
             if before == Disk::Hangs {
-                self.work = Work::Idle;
+                self.flush_state = FlushState::Idle;
             }
             self.plan_flush(net, id, true);
         }
     }
 
-    /// Takes a commit. `told` is the number of events that listeners have received. Returns true if the
+    /// Takes a commit. `delivered_events` is the number of events that listeners have received. Returns true if the
     /// commit was stored at once.
-    pub fn take(&mut self, net: &mut Net, id: HostId, mut commit: Commit, told: usize) -> bool {
+    pub fn take(&mut self, net: &mut Net, id: HostId, mut commit: Commit, delivered_events: usize) -> bool {
         if self.disk == Disk::Fails {
             return false;
         }
-        commit.left |= !self.parked.is_empty();
-        // A commit with a repeated number has no new records. It only says that output waits.
+
+        commit.left |= !self.former_members.is_empty();
+        // A repeated commit number brings no new records. It only signals that output is waiting for the flush.
         if commit.number != self.last {
             self.last = commit.number;
             self.waiting.push_back(Batch {
                 commit,
-                records: std::mem::take(&mut self.open),
-                whole: std::mem::take(&mut self.whole),
-                told,
+                records: std::mem::take(&mut self.uncommitted),
+                replaces_all: std::mem::take(&mut self.replaces_all),
+                delivered_events,
             });
         }
+
         if self.disk == Disk::Swift {
             self.flush_up_to(net.now, u64::MAX);
             return true;
@@ -218,30 +222,30 @@ impl Store {
         } else {
             net.now.max(self.last_flush + SNAPSHOT_FLUSH)
         };
-        let is_planned = match self.work {
-            Work::Idle => self.waiting.is_empty(),
-            Work::Due(due) => due <= at,
-            Work::Flushing { .. } => true,
+        let is_planned = match self.flush_state {
+            FlushState::Idle => self.waiting.is_empty(),
+            FlushState::Due(due) => due <= at,
+            FlushState::Flushing { .. } => true,
         };
         if !is_planned {
-            self.work = Work::Due(at);
-            net.agenda.set(at, QueuedEvent::Disk(id));
+            self.flush_state = FlushState::Due(at);
+            net.event_queue.set(at, QueuedEvent::Disk(id));
         }
     }
 
     /// Begins and ends the flushes that are due. Returns true if a flush has ended.
-    pub fn work(&mut self, net: &mut Net, id: HostId) -> bool {
-        match (self.work, self.disk) {
-            (Work::Due(at), Disk::Slow(takes)) if at <= net.now => {
+    pub fn advance_flush(&mut self, net: &mut Net, id: HostId) -> bool {
+        match (self.flush_state, self.disk) {
+            (FlushState::Due(at), Disk::Slow(takes)) if at <= net.now => {
                 if let Some(last) = self.waiting.back() {
                     let until = last.commit.number;
                     let done = net.now + takes;
-                    self.work = Work::Flushing { until, done };
-                    net.agenda.set(done, QueuedEvent::Disk(id));
+                    self.flush_state = FlushState::Flushing { until, done };
+                    net.event_queue.set(done, QueuedEvent::Disk(id));
                 }
                 false
             }
-            (Work::Flushing { until, done }, Disk::Slow(_)) if done <= net.now => {
+            (FlushState::Flushing { until, done }, Disk::Slow(_)) if done <= net.now => {
                 self.flush_up_to(net.now, until);
                 let hurry = self.waiting.iter().any(|batch| batch.commit.hurry);
                 self.plan_flush(net, id, hurry);
@@ -254,37 +258,38 @@ impl Store {
     /// Stores the waiting commits up to the number `last`.
     fn flush_up_to(&mut self, now: Time, last: u64) {
         while let Some(batch) = self.waiting.pop_front_if(|batch| batch.commit.number <= last) {
-            if batch.whole {
-                self.kept = Contents::default();
+            if batch.replaces_all {
+                self.contents = Contents::default();
             }
             for record in batch.records {
-                self.kept.apply(record);
+                self.contents.apply(record);
             }
-            self.kept.mark(batch.commit.marks);
+            self.contents.mark(batch.commit.marks);
             self.flushed = batch.commit.marks;
             self.left = batch.commit.left;
-            self.told = batch.told;
-            self.news.push_back(StoreNews::Stored(batch.commit.number));
+            self.delivered_events = batch.delivered_events;
+            self.notifications
+                .push_back(StoreNews::Stored(batch.commit.number));
         }
-        self.work = Work::Idle;
+        self.flush_state = FlushState::Idle;
         self.last_flush = now;
     }
 
     /// Handles a crash of the host. All state that is not on the disk is lost.
     pub fn crash(&mut self, net: &mut Net) {
-        if let Work::Flushing { until, .. } = self.work
+        if let FlushState::Flushing { until, .. } = self.flush_state
             && net.rng.random()
         {
             self.flush_up_to(net.now, until);
         }
-        self.open.clear();
+        self.uncommitted.clear();
         self.waiting.clear();
-        self.news.clear();
-        self.work = Work::Idle;
+        self.notifications.clear();
+        self.flush_state = FlushState::Idle;
         self.last = 0;
-        self.whole = false;
+        self.replaces_all = false;
         if self.disk == Disk::Fails {
-            self.news.push_back(StoreNews::Fails);
+            self.notifications.push_back(StoreNews::Fails);
         }
     }
 }
@@ -307,11 +312,11 @@ mod tests {
         }
     }
 
-    fn kept_events(world: &World, id: HostId) -> usize {
+    fn stored_events(world: &World, id: HostId) -> usize {
         world.hosts[id.0].store.memory().events.len()
     }
 
-    /// Two nodes that remember and know each other.
+    /// Two joined nodes with snapshots.
     fn pair() -> (World, HostId, HostId) {
         let mut world = World::new(WorldConfig::new(3));
         let [one, other] = ["n0", "n1"].map(|name| world.add_with(name, |config| config.records = true));
@@ -327,19 +332,22 @@ mod tests {
         world.set_disk(one, Disk::Slow(ms(20)));
         world.command(one, event("first"));
         world.run_for(ms(60));
-        assert_eq!(kept_events(&world, one), 1);
+        assert_eq!(stored_events(&world, one), 1);
         assert!(world.run_until(ms(1000), |world| world.host(other).user_events().len() == 1));
+
         world.run_for(ms(2000));
         world.set_disk(one, Disk::Hangs);
         world.command(one, event("second"));
-        // The next gossip is due within 200 ms, and waits for 250.
+        // The next gossip round is due within 200 ms, and then waits 250 ms for the disk.
         world.run_for(ms(240));
-        // No other host has got the event, so none takes the next one of this Lamport time for a repetition.
+        // No other host has the event, so none will mistake the next one with this Lamport time for a duplicate.
         assert_eq!(world.host(other).user_events().len(), 1);
+
         world.crash(one);
-        assert_eq!(kept_events(&world, one), 1);
+        assert_eq!(stored_events(&world, one), 1);
         // Two joins and the first event are stored.
         assert_eq!(world.host(one).forgotten.first(), Some(&(3..4)));
+
         world.set_disk(one, Disk::Swift);
         world.start(one);
         assert_eq!(world.node(one).stats().event_time, 2);
@@ -349,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_hangs_holds_up_output_once_and_a_reply_within_its_stream() {
+    fn a_hung_disk_delays_output_once_and_a_slow_disk_delays_replies() {
         let (mut world, one, other) = pair();
         world.set_disk(one, Disk::Hangs);
         world.command(one, event("first"));
@@ -357,13 +365,15 @@ mod tests {
         assert!(world.host(other).user_events().is_empty() && world.node(one).vouches());
         assert!(world.run_until(ms(300), |world| world.host(other).user_events().len() == 1));
         assert!(!world.node(one).vouches());
+
         // From here on nothing waits, though the disk is still behind.
         world.command(one, event("second"));
         assert!(world.run_until(ms(240), |world| world.host(other).user_events().len() == 2));
         world.set_disk(one, Disk::Slow(ms(20)));
         world.run_for(ms(30));
         assert!(world.node(one).vouches());
-        // A whole state that shows more than is stored waits as well, and comes.
+
+        // A push/pull reply with unstored clocks also waits for the flush, and is then sent.
         world.set_disk(one, Disk::Slow(ms(100)));
         world.command(one, event("third"));
         let join = world.join(other, one);
@@ -383,17 +393,18 @@ mod tests {
         world.command(one, event("first"));
         world.set_disk(one, Disk::Fails);
         world.command(one, event("second"));
-        assert_eq!(kept_events(&world, one), 1);
+        assert_eq!(stored_events(&world, one), 1);
         assert!(!world.node(one).vouches());
+
         world.set_disk(one, Disk::Slow(ms(20)));
         world.run_for(ms(10));
         assert_eq!(
-            kept_events(&world, one),
+            stored_events(&world, one),
             1,
             "the old store counts until the new one is written"
         );
         world.run_for(ms(200));
-        assert_eq!(kept_events(&world, one), 2);
+        assert_eq!(stored_events(&world, one), 2);
         assert!(world.node(one).vouches());
         assert_eq!(world.hosts[one.0].store.memory().members.len(), 1);
     }
@@ -403,16 +414,17 @@ mod tests {
         let (mut world, one, _) = pair();
         world.set_disk(one, Disk::Slow(ms(50)));
         world.command(one, event("first"));
-        let word = world.command(one, Command::Settle);
-        let answered = move |world: &World| world.host(one).answers.contains_key(&word);
+        let settle = world.command(one, Command::Settle);
+        let answered = move |world: &World| world.host(one).answers.contains_key(&settle);
         world.run_for(ms(40));
         assert!(!answered(&world));
         world.run_for(ms(20));
-        assert!(answered(&world) && kept_events(&world, one) == 1);
+        assert!(answered(&world) && stored_events(&world, one) == 1);
+
         world.set_disk(one, Disk::Hangs);
         world.command(one, event("second"));
-        let word = world.command(one, Command::Settle);
-        let answered = move |world: &World| world.host(one).answers.contains_key(&word);
+        let settle = world.command(one, Command::Settle);
+        let answered = move |world: &World| world.host(one).answers.contains_key(&settle);
         world.run_for(ms(249));
         assert!(!answered(&world));
         world.run_for(ms(2));

@@ -25,8 +25,8 @@ pub(super) enum QueuedEvent {
     Disk(HostId),
     /// The host's keyring file is written.
     KeyringSaved(HostId),
-    /// The host has finished the work for one datagram.
-    Finished(HostId),
+    /// The host has finished processing one datagram.
+    DatagramProcessed(HostId),
     /// The next segment that this host has sent on a tunnel is due.
     Segment(HostId, Connection),
 }
@@ -53,7 +53,7 @@ pub(super) enum Arrival {
     Tunnel(Connection, Segment),
     /// An arrival at a port that a gateway keeps for a guest.
     AtGuestPort(u16, Box<Arrival>),
-    /// The time limit of a dial is over. This comes not from the network, but from the host that has dialled.
+    /// A connection attempt has timed out. This is a local timer of the dialling host, not a packet.
     TimedOut {
         life: u32,
         exchange: ExchangeId,
@@ -86,7 +86,7 @@ pub(super) struct Connection {
     pub id: TunnelId,
 }
 
-/// What travels on such a connection.
+/// A TCP segment on a tunnel's connection.
 #[derive(Clone, Debug)]
 pub(super) enum Segment {
     /// The handshake. It leaves with the destination, and arrives with the source.

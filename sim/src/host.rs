@@ -54,25 +54,25 @@ pub struct Host {
     pub failed_joins: Vec<(Time, Option<Duration>)>,
     /// If this is set, the host answers every query at once with these bytes.
     pub responder: Option<Vec<u8>>,
-    /// The address of the host's gateway, if no other host reaches the host. A change counts from the next
+    /// The address of the host's gateway, if no other host reaches the host. Takes effect at the next
     /// start.
     pub via: Option<SocketAddr>,
-    /// True if the host's node finds out by itself if it needs a gateway. A change counts from the next start.
+    /// True if the host's node finds out by itself if it needs a gateway. Takes effect at the next start.
     pub may_need_gateway: bool,
-    /// True if the host's node is told of the host's addresses, as an agent without `-bind` is. A change counts from
+    /// True if the host's node is told of the host's addresses, as an agent without `-bind` is. Takes effect at
     /// the next start.
     pub follows_addresses: bool,
     /// True if the host's agent has seeds in its configuration, so that its first events wait for its join. A change counts
     /// from the next start.
     #[doc(hidden)]
     pub has_seeds: bool,
-    /// The ports that the host keeps for guests. A change counts from the next start.
+    /// The ports that the host keeps for guests. Takes effect at the next start.
     pub gateway: Option<GatewayLimits>,
-    /// The site of the host. A change counts from the next start.
+    /// The site of the host. Takes effect at the next start.
     pub site: Option<SiteSettings>,
     /// How the host saves its keys, and what its operator has done with them.
     pub keys: keys::Keys,
-    /// How far the host is in turning encryption on.
+    /// The host's current step in enabling encryption.
     pub(super) step: EncryptionStep,
     id: HostId,
     #[cfg(feature = "campaign")]
@@ -82,7 +82,7 @@ pub struct Host {
     pub(super) endpoint: Option<Endpoint>,
     /// The keyring while the host is down.
     keyring_file: Option<Keyring>,
-    /// The primary key at the end of the last life; `None` before that, or without encryption.
+    /// The primary key when the node last stopped; `None` before that, or without encryption.
     last_primary: Option<Key>,
     /// The stored host keys, if the host takes part in their exchange.
     host_keys: Option<fyrd_core::serf::host_keys::Directory>,
@@ -96,17 +96,16 @@ pub struct Host {
     pub(super) wake_at: Option<Time>,
     /// The time by which the host's clock is ahead of the world's.
     pub(super) clock_ahead: Duration,
-    /// The state that outlasts the node, if the configuration asks for records.
+    /// The snapshot, which survives a restart if `config.records` is set.
     pub(super) store: Store,
-    /// The places of events that were announced, but not stored when the node ended. These events may come
-    /// again.
+    /// The indices of events that were delivered but not yet stored when the node stopped. They may be delivered again.
     pub(super) forgotten: Vec<Range<usize>>,
-    /// The clocks with which the present life of the node began.
-    pub(super) born: Marks,
-    /// True if the store had the whole state that the node sent in its last life.
-    pub(super) vouched: bool,
-    /// The members that the snapshot gave this life to look for.
-    pub(super) remembered: Vec<Arc<str>>,
+    /// The node's clocks at its latest start.
+    pub(super) initial_marks: Marks,
+    /// True if, when the node last stopped, the store covered all state that the node had sent.
+    pub(super) stored_all_sent_state: bool,
+    /// The members from the snapshot that the node tries to rejoin after its latest start.
+    pub(super) snapshot_peers: Vec<Arc<str>>,
 }
 
 impl Host {
@@ -147,15 +146,15 @@ impl Host {
             clock_ahead: Duration::ZERO,
             store: Store::default(),
             forgotten: Vec::new(),
-            born: Marks::default(),
-            vouched: true,
-            remembered: Vec::new(),
+            initial_marks: Marks::default(),
+            stored_all_sent_state: true,
+            snapshot_peers: Vec::new(),
         }
     }
 
-    /// Returns true if the event at this place was announced, but not stored when the node stopped.
-    pub fn has_forgotten(&self, place: usize) -> bool {
-        self.forgotten.iter().any(|range| range.contains(&place))
+    /// Returns true if the event at this index was delivered, but not yet stored when the node stopped.
+    pub fn has_forgotten(&self, index: usize) -> bool {
+        self.forgotten.iter().any(|range| range.contains(&index))
     }
 
     /// The name of the host's node.
@@ -292,6 +291,7 @@ impl Host {
         let mut config = self.config.clone();
         config.memory = self.store.memory();
         change(&mut config);
+
         let parked = if self.config.left && !config.rejoin_after_leave {
             std::mem::take(&mut config.memory.members)
         } else {
@@ -301,10 +301,11 @@ impl Host {
             .iter()
             .map(|member| Arc::clone(&member.facts.name))
             .collect();
-        self.store.park(parked);
+        self.store.keep_former_members(parked);
         let members = config.memory.members.iter();
         let sought = members.filter(|member| member.status == MemberStatus::Alive);
-        self.remembered = sought.map(|member| Arc::clone(&member.facts.name)).collect();
+        self.snapshot_peers = sought.map(|member| Arc::clone(&member.facts.name)).collect();
+
         self.transport.life += 1;
         self.power = Power::Up;
         self.is_silent = false;
@@ -313,11 +314,12 @@ impl Host {
         self.create_endpoint(net, config, former);
         self.queue_events_until_joined(net);
         self.load_host_keys(net);
-        self.born = self.node().map(Node::marks).unwrap_or_default();
+        self.initial_marks = self.node().map(Node::marks).unwrap_or_default();
+
         net.trace
             .note(net.now, "start", self.id.0, self.config.name.as_bytes());
         self.drain_outputs(net);
-        self.tell_news(net);
+        self.notify_of_store(net);
     }
 
     pub(super) fn stop(&mut self, net: &mut Net) {
@@ -342,6 +344,7 @@ impl Host {
             (None, None) if self.may_need_gateway => NatMode::Auto,
             (None, None) => NatMode::Off,
         };
+
         let mut addresses = Addresses::Static;
         if self.follows_addresses {
             let local = net.local_addresses(self.id);
@@ -349,6 +352,7 @@ impl Host {
             node.addr = private.unwrap_or(Ipv4Addr::UNSPECIFIED.into()).into();
             addresses = Addresses::Local(local);
         }
+
         let keys = self.keyring().zip(self.last_primary.as_ref());
         let mut config = Config::new(node)
             .with_other_key(keys.is_some_and(|(ring, last)| !ring.contains(last)))
@@ -368,6 +372,7 @@ impl Host {
         if !self.keys.is_as_serf {
             config = config.with_key_management();
         }
+
         self.endpoint = Some(Endpoint::new(config, self.clock(net)).expect("the configuration is right"));
         net.unlisten(self.id, |_| true);
     }
@@ -378,9 +383,11 @@ impl Host {
         self.sent.note_crash();
         self.store.crash(net);
         if self.config.records {
-            self.forgotten.push(self.store.told()..self.events.len());
+            self.forgotten
+                .push(self.store.delivered_events()..self.events.len());
         }
-        self.vouched = self.node().is_none_or(Node::vouches);
+        self.stored_all_sent_state = self.node().is_none_or(Node::vouches);
+
         self.keyring_file = self.keyring().cloned();
         if let Some(endpoint) = self
             .endpoint
@@ -391,6 +398,7 @@ impl Host {
         }
         self.save_host_keys();
         self.lose_key_state(net);
+
         self.endpoint = None;
         self.power = Power::Down;
         self.inbox.clear();
@@ -406,7 +414,7 @@ impl Host {
     }
 
     /// Erases the disk of a host that is down.
-    pub(super) fn scrap(&mut self) {
+    pub(super) fn erase_disk(&mut self) {
         assert_eq!(
             self.power,
             Power::Down,
@@ -455,7 +463,7 @@ impl Host {
     }
 
     pub(super) fn input(&mut self, net: &mut Net, input: Input<'_>) {
-        self.tell(net, input);
+        self.handle_input(net, input);
         self.drain_outputs(net);
     }
 
@@ -464,7 +472,7 @@ impl Host {
     /// The node learns of refused sends once, as from the driver. If the packets that it then sends are
     /// refused as well, it learns of that at its next input.
     pub(super) fn drain_outputs(&mut self, net: &mut Net) {
-        self.carry_out_all(net);
+        self.apply_all_outputs(net);
         let refused = std::mem::take(&mut self.transport.refused_sends);
         if !refused.is_empty() {
             for to in refused {
@@ -474,11 +482,13 @@ impl Host {
                 };
                 self.call(net, |endpoint, now| endpoint.handle_link(now, event));
             }
-            self.carry_out_all(net);
+            self.apply_all_outputs(net);
         }
+
         #[cfg(feature = "campaign")]
         self.note_sent(net);
         self.trace_thresholds(net);
+
         let deadline = self.endpoint.as_ref().and_then(Endpoint::next_deadline);
         if let Some(deadline) = deadline.map(|deadline| deadline - self.clock_ahead)
             && self.wake_at.is_none_or(|wake_at| deadline < wake_at)
@@ -486,12 +496,12 @@ impl Host {
             // If the deadline has passed already, the wake-up comes at once.
             let at = deadline.max(net.now);
             self.wake_at = Some(at);
-            net.agenda.set(at, QueuedEvent::Wake(self.id));
+            net.event_queue.set(at, QueuedEvent::Wake(self.id));
         }
     }
 
-    /// Adds the Lamport times to the trace by which an agent decides how its handlers get an event. No message or
-    /// record shows them.
+    /// Traces the Lamport times below which an event counts as missed or fetched. They affect handlers, but appear in
+    /// no message or record.
     fn trace_thresholds(&self, net: &mut Net) {
         if cfg!(feature = "campaign")
             && let Some(node) = self.node()
@@ -503,11 +513,11 @@ impl Host {
     }
 
     /// Gives the node an input. The caller must carry out the outputs afterwards.
-    pub(super) fn tell(&mut self, net: &Net, input: Input<'_>) {
+    pub(super) fn handle_input(&mut self, net: &Net, input: Input<'_>) {
         self.call(net, |endpoint, now| endpoint.handle_input(now, input));
     }
 
-    pub(super) fn carry_out(&mut self, net: &mut Net, effect: Effect) {
+    pub(super) fn apply_effect(&mut self, net: &mut Net, effect: Effect) {
         match effect {
             Effect::Send { .. } | Effect::Exchange { .. } | Effect::Reply { .. } => {
                 unreachable!("the endpoint encrypts all messages")
@@ -530,21 +540,21 @@ impl Host {
             }
             Effect::Keyring { id, op, key } => {
                 let result = self.change_keyring(|ring| keyring::apply(ring.as_mut(), op, &key));
-                self.tell(net, Input::Keyring { id, result });
+                self.handle_input(net, Input::Keyring { id, result });
             }
             Effect::LookUp(names) => {
                 let looked_up = names.into_iter().map(|name| net.look_up(name)).collect();
-                self.tell(net, Input::LookedUp(looked_up));
+                self.handle_input(net, Input::LookedUp(looked_up));
             }
             Effect::JoinFailed { again, .. } => self.failed_joins.push((net.now, again)),
             Effect::Record(record) => {
-                note_record(net, self.id, &record);
+                trace_record(net, self.id, &record);
                 self.store.note(record);
             }
             Effect::Commit(commit) => {
                 if self.store.take(net, self.id, commit, self.events.len()) {
                     // The caller carries out the effects.
-                    self.hand_news(net);
+                    self.pass_store_notifications(net);
                 }
             }
             Effect::LostName => {
@@ -554,14 +564,14 @@ impl Host {
     }
 
     /// Encrypts a datagram as the host's endpoint would.
-    pub(super) fn seal_datagram(&self, net: &mut Net, plain: &[u8]) -> Vec<u8> {
+    pub(super) fn encrypt_datagram(&self, net: &mut Net, plain: &[u8]) -> Vec<u8> {
         let mut envelope = self.envelope(net);
         let closed = envelope.close_datagram(|| Ok(net.rng.random()), plain, false);
         closed.expect("a simulator has nonces").to_vec()
     }
 
     /// Encrypts the first message of a stream as the host's endpoint would.
-    pub(super) fn seal_request(&self, net: &mut Net, plain: Vec<u8>) -> Vec<u8> {
+    pub(super) fn encrypt_request(&self, net: &mut Net, plain: Vec<u8>) -> Vec<u8> {
         let closed = self.envelope(net).close_request(|| Ok(net.rng.random()), plain);
         closed.expect("the message fits a stream")
     }
@@ -571,33 +581,32 @@ impl Host {
         if self.store.disk() != disk {
             self.store.set_disk(net, self.id, disk);
             self.retry_saving(net);
-            self.tell_news(net);
+            self.notify_of_store(net);
         }
     }
 
     /// Begins and ends the disk's flushes that are due.
-    pub(super) fn work_disk(&mut self, net: &mut Net) {
-        if self.power == Power::Up && self.store.work(net, self.id) {
-            self.tell_news(net);
+    pub(super) fn advance_disk(&mut self, net: &mut Net) {
+        if self.power == Power::Up && self.store.advance_flush(net, self.id) {
+            self.notify_of_store(net);
         }
     }
 
-    /// Gives the node the news from its store, if the node runs.
-    pub(super) fn tell_news(&mut self, net: &mut Net) {
+    /// Passes the store's notifications to the node, if it is running.
+    pub(super) fn notify_of_store(&mut self, net: &mut Net) {
         if self.power == Power::Up {
-            self.hand_news(net);
+            self.pass_store_notifications(net);
             self.drain_outputs(net);
         }
     }
 
-    fn hand_news(&mut self, net: &Net) {
-        for news in self.store.take_news() {
-            self.tell(net, Input::Store(news));
+    fn pass_store_notifications(&mut self, net: &Net) {
+        for news in self.store.take_notifications() {
+            self.handle_input(net, Input::Store(news));
         }
     }
 
-    /// Ends the hold on the host's packets. Waiting output leaves at once, and waiting streams are read at
-    /// once.
+    /// Unblocks the host's I/O. Queued output is sent and waiting streams are read at once.
     pub(super) fn unblock(&mut self, net: &mut Net) {
         if self.is_blocked() {
             for stream in self.transport.unblock(net) {
@@ -610,7 +619,7 @@ impl Host {
         }
     }
 
-    /// Call this when the host has finished the work for one datagram.
+    /// Ends the processing of one datagram, and reads the next waiting packets.
     pub(super) fn finish_reading(&mut self, net: &mut Net) {
         self.transport.sockets.finish();
         self.read(net);
@@ -628,7 +637,7 @@ impl Host {
     pub(super) fn arrive(&mut self, net: &mut Net, arrival: Arrival) {
         match (self.power, arrival) {
             (Power::Up, arrival) => {
-                if let Some(arrival) = self.transport.sockets.take_in(net, self.id, arrival) {
+                if let Some(arrival) = self.transport.sockets.receive_or_queue(net, self.id, arrival) {
                     self.receive(net, Link::Gossip, arrival);
                 }
             }
@@ -664,7 +673,7 @@ impl Host {
 
 /// Adds a record of the snapshot to the trace. Only the campaign compares traces, and formatting would slow down
 /// `fyrd simulate`.
-fn note_record(net: &mut Net, id: HostId, record: &Record) {
+fn trace_record(net: &mut Net, id: HostId, record: &Record) {
     if cfg!(feature = "campaign") {
         let text = format!("{record:?}");
         net.trace.note(net.now, "record", id.0, text.as_bytes());

@@ -61,7 +61,7 @@ use fyrd_core::serf::{
 };
 use fyrd_core::time::Time;
 
-/// The default number of sites, if the nodes stand at sites.
+/// The default number of sites, if sites are enabled.
 const SITES: usize = 3;
 
 /// The port of every simulated node.
@@ -131,12 +131,12 @@ impl World {
         self.host(id).node().expect("the host is not down")
     }
 
-    /// Starts to keep a copy of every packet.
+    /// Starts capturing a copy of every packet.
     pub fn tap(&mut self) {
         self.net.tap = Some(Vec::new());
     }
 
-    /// Takes the packets that were copied since the last call.
+    /// Takes the packets captured since the last call.
     pub fn tapped(&mut self) -> Vec<Tapped> {
         self.net.tap.as_mut().map(std::mem::take).unwrap_or_default()
     }
@@ -203,9 +203,9 @@ impl World {
         self.net.name_hosts(name, hosts);
     }
 
-    /// Delivers a datagram at once that no node has sent. It is encrypted with the cluster's key.
+    /// Injects a forged datagram, which arrives at once. It is encrypted with the cluster's key.
     pub fn forge(&mut self, from: SocketAddr, to: HostId, plain: Vec<u8>) {
-        let bytes = self.hosts[to.0].seal_datagram(&mut self.net, &plain);
+        let bytes = self.hosts[to.0].encrypt_datagram(&mut self.net, &plain);
         self.net
             .deliver(Duration::ZERO, to, Arrival::Datagram { from, bytes });
     }
@@ -233,7 +233,7 @@ impl World {
     /// Delivers a stream message at once, as if `from` had opened the stream. The message is encrypted with
     /// the cluster's key. The reply is dropped.
     pub fn forge_stream(&mut self, from: HostId, to: HostId, plain: Vec<u8>) {
-        let bytes = self.hosts[to.0].seal_request(&mut self.net, plain);
+        let bytes = self.hosts[to.0].encrypt_request(&mut self.net, plain);
         let arrival = Arrival::Dial {
             from,
             life: 0,
@@ -299,20 +299,21 @@ impl World {
         }
     }
 
-    /// Handles the next event on the agenda up to the time `end`. Returns false if there is none.
+    /// Handles the next queued event up to the time `end`. Returns false if there is none.
     fn step(&mut self, end: Time) -> bool {
-        let Some(at) = self.net.agenda.next().filter(|&at| at <= end) else {
+        let Some(at) = self.net.event_queue.next().filter(|&at| at <= end) else {
             return false;
         };
-        let Some(happening) = self.net.agenda.pop_due(at) else {
+        let Some(event) = self.net.event_queue.pop_due(at) else {
             return false;
         };
+
         self.net.now = at;
-        match happening {
+        match event {
             QueuedEvent::Arrive(id, arrival) => self.arrive(id, arrival),
-            QueuedEvent::Disk(id) => self.hosts[id.0].work_disk(&mut self.net),
+            QueuedEvent::Disk(id) => self.hosts[id.0].advance_disk(&mut self.net),
             QueuedEvent::KeyringSaved(id) => self.hosts[id.0].finish_saving(&mut self.net),
-            QueuedEvent::Finished(id) => self.hosts[id.0].finish_reading(&mut self.net),
+            QueuedEvent::DatagramProcessed(id) => self.hosts[id.0].finish_reading(&mut self.net),
             QueuedEvent::Segment(from, connection) => {
                 if let Some((to, arrival)) = self.net.take_segment(from, connection) {
                     self.arrive(to, arrival);
@@ -325,9 +326,10 @@ impl World {
 
     fn arrive(&mut self, id: HostId, arrival: Arrival) {
         #[cfg(feature = "campaign")]
-        let Some(arrival) = fault::bend_arrival(&self.hosts[id.0], &mut self.net, arrival) else {
+        let Some(arrival) = fault::apply_to_arrival(&self.hosts[id.0], &mut self.net, arrival) else {
             return;
         };
+
         let stream = match &arrival {
             Arrival::AtGuestPort(_, arrival) => arrival,
             arrival => arrival,
@@ -350,6 +352,7 @@ impl World {
                 self.net.deliver(Duration::ZERO, *from, ended);
             }
         }
+
         self.hosts[id.0].arrive(&mut self.net, arrival);
     }
 
@@ -371,6 +374,7 @@ impl World {
             config.tags.insert(site.tag().to_owned(), name);
         }
         change(&mut config);
+
         let mut host = Host::new(id, config, &self.config);
         host.site.clone_from(&self.config.site);
         self.net.add(host.name(), host.addr());
@@ -460,6 +464,7 @@ impl World {
             .records()
             .map(|record| (Arc::clone(&record.facts.name), record));
         let records = Arc::new(records.collect());
+
         for &host in &hosts {
             let host = &mut self.hosts[host.0];
             if host.config.records {
@@ -477,7 +482,7 @@ impl World {
         self.hosts[id.0].change_keyring(|ring| *ring = key.map(Keyring::new));
     }
 
-    /// Takes a host to a step of turning encryption on, as a reload does. It lasts over a restart.
+    /// Sets a host's step in enabling encryption, as a reload does. The step survives a restart.
     pub fn set_encryption_step(&mut self, id: HostId, step: fyrd_core::envelope::EncryptionStep) {
         let host = &mut self.hosts[id.0];
         let net = &mut self.net;
@@ -510,8 +515,8 @@ impl World {
     }
 
     /// Erases the disk of a host that is down for good, to free its memory.
-    pub(crate) fn scrap(&mut self, id: HostId) {
-        self.hosts[id.0].scrap();
+    pub(crate) fn erase_disk(&mut self, id: HostId) {
+        self.hosts[id.0].erase_disk();
     }
 
     /// Starts a node on a host that is down, with the same name. If its configuration asks for records, the
@@ -559,10 +564,12 @@ impl World {
         if host.power != Power::Frozen {
             return;
         }
+
         host.power = Power::Up;
-        host.tell_news(net);
-        host.work_disk(net);
+        host.notify_of_store(net);
+        host.advance_disk(net);
         host.finish_saving(net);
+
         let waited = std::mem::take(&mut host.inbox);
         if net.rng.random() {
             host.tick(net);
@@ -570,6 +577,7 @@ impl World {
         for arrival in waited {
             self.arrive(id, arrival);
         }
+
         let host = &mut self.hosts[id.0];
         let net = &mut self.net;
         host.read(net);
@@ -604,8 +612,8 @@ impl World {
 
     /// Makes a host busy for this time with each datagram that it reads. The usual value is zero. Datagrams
     /// that arrive meanwhile wait in the same buffer as those of a blocked host.
-    pub fn set_pace(&mut self, id: HostId, a_datagram: Duration) {
-        self.hosts[id.0].transport.sockets.set_pace(a_datagram);
+    pub fn set_pace(&mut self, id: HostId, per_datagram: Duration) {
+        self.hosts[id.0].transport.sockets.set_pace(per_datagram);
     }
 
     /// Takes the events that a host's node has reported since the last call. In long runs this keeps the
@@ -614,7 +622,7 @@ impl World {
         std::mem::take(&mut self.hosts[id.0].events)
     }
 
-    /// Plants a bug. A bug in the handling of the next event or packet strikes once. All other bugs stay.
+    /// Plants a bug. One that affects only the next event or packet triggers once; all others persist.
     #[cfg(feature = "campaign")]
     pub fn plant(&mut self, fault: Fault) {
         fault::plant(&mut self.hosts[fault.host().0], &mut self.net, fault);

@@ -54,7 +54,7 @@ impl Default for Link {
 }
 
 /// The longest time in queues, as a multiple of the mean. The length of a buffer limits it.
-const LONGEST_QUEUE: f64 = 20.0;
+const MAX_QUEUEING_FACTOR: f64 = 20.0;
 
 impl Link {
     /// A local network: packets take a fraction of a millisecond, and seldom more.
@@ -108,27 +108,27 @@ impl Link {
             return path;
         }
         let wait = -(1.0 - rng.random::<f64>()).ln();
-        path + self.queueing.mul_f64(wait.min(LONGEST_QUEUE))
+        path + self.queueing.mul_f64(wait.min(MAX_QUEUEING_FACTOR))
     }
 
     /// Draws whether a packet is lost.
     pub(super) fn loses(&self, rng: &mut Xoshiro256PlusPlus) -> bool {
-        hits(rng, self.loss)
+        draw_chance(rng, self.loss)
     }
 
     /// Draws the arrival times of one datagram, which may arrive twice, once or not at all.
-    fn copies(&self, rng: &mut Xoshiro256PlusPlus) -> [Option<Duration>; 2] {
+    fn draw_arrivals(&self, rng: &mut Xoshiro256PlusPlus) -> [Option<Duration>; 2] {
         if self.loses(rng) {
             return [None, None];
         }
-        let first = Some(self.copy(rng));
-        let second = hits(rng, self.duplicate).then(|| self.copy(rng));
+        let first = Some(self.draw_delay(rng));
+        let second = draw_chance(rng, self.duplicate).then(|| self.draw_delay(rng));
         [first, second]
     }
 
-    fn copy(&self, rng: &mut Xoshiro256PlusPlus) -> Duration {
+    fn draw_delay(&self, rng: &mut Xoshiro256PlusPlus) -> Duration {
         let latency = self.latency(rng);
-        if hits(rng, self.reorder) {
+        if draw_chance(rng, self.reorder) {
             latency + rng.random_range(Duration::ZERO..=self.reorder_by)
         } else {
             latency
@@ -136,18 +136,18 @@ impl Link {
     }
 }
 
-fn hits(rng: &mut Xoshiro256PlusPlus, share: f64) -> bool {
+fn draw_chance(rng: &mut Xoshiro256PlusPlus, share: f64) -> bool {
     share > 0.0 && rng.random::<f64>() < share
 }
 
-/// Regions with the links between them. Hosts without a place of their own are placed in turn: host 0 in the
-/// first region, host 1 in the second and so on.
+/// Regions and the links between them. Hosts without an explicit region are assigned round-robin: host 0 to the first
+/// region, host 1 to the second, and so on.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Map {
     /// The link from each region to each region.
     links: Vec<Vec<Link>>,
     /// The region of each host, by its number.
-    places: Vec<usize>,
+    host_regions: Vec<usize>,
 }
 
 impl Map {
@@ -157,7 +157,7 @@ impl Map {
         const ONE_WAY_MS: [[u64; 3]; 3] = [[0, 40, 115], [40, 0, 75], [115, 75, 0]];
         Map {
             links: ONE_WAY_MS.map(|row| row.map(Map::link).to_vec()).to_vec(),
-            places: Vec::new(),
+            host_regions: Vec::new(),
         }
     }
 
@@ -173,19 +173,19 @@ impl Map {
         let row = |from| (0..count).map(|to| link(from, to)).collect();
         Map {
             links: (0..count).map(row).collect(),
-            places: Vec::new(),
+            host_regions: Vec::new(),
         }
     }
 
-    /// Regions at these positions on a line, where distance is one-way latency. `places` has the region of
+    /// Regions at these positions on a line, where distance is one-way latency. `host_regions` has the region of
     /// each host.
     #[cfg(feature = "campaign")]
-    pub(super) fn on_a_line(positions: &[Duration], places: Vec<usize>) -> Self {
+    pub(super) fn on_a_line(positions: &[Duration], host_regions: Vec<usize>) -> Self {
         let link = |from: &Duration, to: &Duration| Map::link(from.abs_diff(*to).as_millis() as u64);
         let row = |from| positions.iter().map(|to| link(from, to)).collect();
         Map {
             links: positions.iter().map(row).collect(),
-            places,
+            host_regions,
         }
     }
 
@@ -211,20 +211,20 @@ impl Map {
 
     fn between(&self, from: HostId, to: HostId) -> Option<Link> {
         let regions = self.links.len().max(1);
-        let place = |host: HostId| self.places.get(host.0).copied().unwrap_or(host.0 % regions);
-        self.links.get(place(from))?.get(place(to)).copied()
+        let region = |host: HostId| self.host_regions.get(host.0).copied().unwrap_or(host.0 % regions);
+        self.links.get(region(from))?.get(region(to)).copied()
     }
 }
 
 /// The highest share of lost datagrams in a calm network.
 const CALM_LOSS: f64 = 0.1;
 
-/// The time after which a router forgets that a host has sent packets to an address.
-const ROUTER_MEMORY: Duration = Duration::from_secs(30);
+/// The idle time after which a NAT mapping expires.
+const NAT_MAPPING_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A router that translates addresses, as in homes and offices.
+/// A NAT router without port forwarding, as in homes and offices.
 #[derive(Clone, Debug)]
-struct Router {
+struct NatRouter {
     /// The source that other hosts see.
     outer: SocketAddr,
     /// The time of the last packet that the host has sent to each other host.
@@ -233,7 +233,7 @@ struct Router {
 
 /// The second address of a host, which only hosts of its own site reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Inside {
+struct SiteAddress {
     site: usize,
     addr: SocketAddr,
 }
@@ -241,43 +241,43 @@ struct Inside {
 /// All links between all hosts.
 #[derive(Clone, Debug, Default)]
 pub struct Links {
-    usual: Link,
+    default_link: Link,
     map: Option<Map>,
-    /// The hosts behind an address translator, with the source address that other hosts see.
-    translated: BTreeMap<HostId, SocketAddr>,
-    special: BTreeMap<(HostId, HostId), Link>,
+    /// The hosts behind a NAT that forwards their port, with the source address that other hosts see.
+    port_forwarded: BTreeMap<HostId, SocketAddr>,
+    overrides: BTreeMap<(HostId, HostId), Link>,
     cuts: BTreeSet<(HostId, HostId)>,
     /// Pairs of hosts that cannot open streams to each other, in either direction.
     no_streams: BTreeSet<(HostId, HostId)>,
     /// Hosts that no other host can reach, except by answers on streams that they open themselves.
-    closed: BTreeSet<HostId>,
-    /// Hosts behind a router that translates addresses and lets in only answers.
-    hidden: BTreeMap<HostId, Router>,
+    inbound_blocked: BTreeSet<HostId>,
+    /// Hosts behind a NAT that lets in only replies.
+    behind_nat: BTreeMap<HostId, NatRouter>,
     /// Hosts whose network blocks UDP in both directions.
     without_udp: BTreeSet<HostId>,
     /// Pairs of a sender and a target: the sender's own system refuses to send to the target.
-    forbidden: BTreeSet<(HostId, HostId)>,
+    unroutable: BTreeSet<(HostId, HostId)>,
     refusals: BTreeSet<(HostId, HostId)>,
-    inside: BTreeMap<HostId, Inside>,
+    inside: BTreeMap<HostId, SiteAddress>,
     /// Gateways whose firewall blocks the ports for guests.
     closed_ports: BTreeSet<HostId>,
     /// Hosts whose firewall drops all that comes to their main address, or that have lost this address.
-    outages: BTreeSet<HostId>,
+    main_address_outages: BTreeSet<HostId>,
     /// The sites whose hosts do not reach each other, nor themselves, at the addresses that they announce.
     without_hairpin: BTreeSet<usize>,
 }
 
 impl Links {
-    pub(super) fn new(usual: Link) -> Self {
+    pub(super) fn new(default_link: Link) -> Self {
         Links {
-            usual,
+            default_link,
             ..Links::default()
         }
     }
 
-    /// Changes the link between all hosts without a setting of their own, and removes the map.
+    /// Sets the default link, which applies to all pairs without an override, and removes the map.
     pub fn set_usual(&mut self, link: Link) {
-        self.usual = link;
+        self.default_link = link;
         self.map = None;
     }
 
@@ -288,20 +288,22 @@ impl Links {
 
     /// Changes the usual link, or every link of the map. Links with a setting of their own keep it.
     pub fn change_all(&mut self, change: impl Fn(&mut Link)) {
-        change(&mut self.usual);
+        change(&mut self.default_link);
         let mapped = self.map.iter_mut().flat_map(|map| map.links.iter_mut().flatten());
-        mapped.for_each(change);
+        for link in mapped {
+            change(link);
+        }
     }
 
-    /// Removes the settings of all single links.
+    /// Removes all per-link overrides.
     pub fn clear_special(&mut self) {
-        self.special.clear();
+        self.overrides.clear();
     }
 
     /// Puts a host behind a NAT that forwards its port. Other hosts see `source` in its packets. Packets to the address
     /// that the host announces still arrive, and packets to `source` do not.
     pub fn translate(&mut self, host: HostId, source: SocketAddr) {
-        self.translated.insert(host, source);
+        self.port_forwarded.insert(host, source);
     }
 
     /// Puts a host behind a NAT without port forwarding. Other hosts see `outer` as the source of its packets. They
@@ -309,26 +311,26 @@ impl Links {
     /// another network.
     pub fn hide(&mut self, host: HostId, outer: SocketAddr) {
         let sent = BTreeMap::new();
-        self.hidden.insert(host, Router { outer, sent });
+        self.behind_nat.insert(host, NatRouter { outer, sent });
     }
 
     /// Undoes [`Links::hide`].
     pub fn reveal(&mut self, host: HostId) {
-        self.hidden.remove(&host);
+        self.behind_nat.remove(&host);
     }
 
     /// Sets whether a host receives nothing at its main address. It still sends from there, and its other addresses work.
     /// [`Links::heal`] does not change this.
     pub fn close_main_address(&mut self, host: HostId, is_closed: bool) {
         if is_closed {
-            self.outages.insert(host);
+            self.main_address_outages.insert(host);
         } else {
-            self.outages.remove(&host);
+            self.main_address_outages.remove(&host);
         }
     }
 
     pub(super) fn is_main_address_closed(&self, host: HostId) -> bool {
-        self.outages.contains(&host)
+        self.main_address_outages.contains(&host)
     }
 
     /// Makes a gateway's firewall block the ports for guests.
@@ -357,7 +359,7 @@ impl Links {
 
     /// Gives a host a second address, which only the hosts with such an address at the same site reach.
     pub(super) fn set_inside(&mut self, host: HostId, site: usize, addr: SocketAddr) {
-        self.inside.insert(host, Inside { site, addr });
+        self.inside.insert(host, SiteAddress { site, addr });
     }
 
     /// Sets whether the router of a site supports hairpinning. If not, the hosts with a second address there reach each
@@ -379,7 +381,7 @@ impl Links {
     pub(super) fn neighbour_at(&self, from: HostId, addr: SocketAddr) -> Option<HostId> {
         let site = self.inside.get(&from)?.site;
         let mut hosts = self.inside.iter();
-        let found = hosts.find(|(_, inside)| **inside == Inside { site, addr });
+        let found = hosts.find(|(_, inside)| **inside == SiteAddress { site, addr });
         found.map(|(&host, _)| host)
     }
 
@@ -391,14 +393,14 @@ impl Links {
 
     /// The source that other hosts see in a host's packets.
     pub(super) fn source(&self, host: HostId, own: SocketAddr) -> SocketAddr {
-        let outer = self.hidden.get(&host).map(|router| router.outer);
-        outer.or(self.translated.get(&host).copied()).unwrap_or(own)
+        let outer = self.behind_nat.get(&host).map(|router| router.outer);
+        outer.or(self.port_forwarded.get(&host).copied()).unwrap_or(own)
     }
 
     /// The host behind the router at this address.
-    pub(super) fn behind(&self, outer: SocketAddr) -> Option<HostId> {
-        let mut hidden = self.hidden.iter();
-        hidden
+    pub(super) fn host_behind_nat(&self, outer: SocketAddr) -> Option<HostId> {
+        let mut behind_nat = self.behind_nat.iter();
+        behind_nat
             .find(|(_, router)| router.outer == outer)
             .map(|(&host, _)| host)
     }
@@ -409,27 +411,27 @@ impl Links {
         if from != target && (self.blocks_udp(from) || self.blocks_udp(target)) {
             return false;
         }
-        if let Some(router) = self.hidden.get_mut(&from) {
+        if let Some(router) = self.behind_nat.get_mut(&from) {
             router.sent.insert(target, now);
         }
         if from == target {
             return true;
         }
-        let Some(router) = self.hidden.get(&target) else {
+        let Some(router) = self.behind_nat.get(&target) else {
             return true;
         };
         let asked = router.sent.get(&from);
-        router.outer == to && asked.is_some_and(|asked| now.since(*asked) < ROUTER_MEMORY)
+        router.outer == to && asked.is_some_and(|asked| now.since(*asked) < NAT_MAPPING_TIMEOUT)
     }
 
     /// Returns true if no link is cut, and hardly any packet is lost.
     pub fn is_calm(&self) -> bool {
         self.cuts.is_empty()
-            && self.outages.is_empty()
-            && self.forbidden.is_empty()
+            && self.main_address_outages.is_empty()
+            && self.unroutable.is_empty()
             && self.refusals.is_empty()
             && self.no_streams.is_empty()
-            && self.closed.is_empty()
+            && self.inbound_blocked.is_empty()
             && self
                 .all()
                 .all(|link| link.loss <= CALM_LOSS && link.corrupt <= CALM_LOSS)
@@ -438,11 +440,11 @@ impl Links {
     /// Returns true if no link is cut, and no packet is lost or damaged.
     pub fn is_clean(&self) -> bool {
         self.cuts.is_empty()
-            && self.outages.is_empty()
-            && self.forbidden.is_empty()
+            && self.main_address_outages.is_empty()
+            && self.unroutable.is_empty()
             && self.refusals.is_empty()
             && self.no_streams.is_empty()
-            && self.closed.is_empty()
+            && self.inbound_blocked.is_empty()
             && self
                 .all()
                 .all(|link| link.loss == 0.0 && link.corrupt == 0.0 && link.mtu == usize::MAX)
@@ -457,19 +459,22 @@ impl Links {
     }
 
     /// Returns true if the host is behind a NAT that forwards nothing.
-    pub(super) fn is_hidden(&self, host: HostId) -> bool {
-        self.hidden.contains_key(&host)
+    pub(super) fn is_behind_nat(&self, host: HostId) -> bool {
+        self.behind_nat.contains_key(&host)
     }
 
     fn all(&self) -> impl Iterator<Item = &Link> {
         let mapped = self.map.iter().flat_map(|map| map.links.iter().flatten());
-        let usual = self.map.is_none().then_some(&self.usual);
-        usual.into_iter().chain(mapped).chain(self.special.values())
+        let default_link = self.map.is_none().then_some(&self.default_link);
+        default_link
+            .into_iter()
+            .chain(mapped)
+            .chain(self.overrides.values())
     }
 
     /// Changes the link from one host to another, in this direction only.
     pub fn set_one_way(&mut self, from: HostId, to: HostId, link: Link) {
-        self.special.insert((from, to), link);
+        self.overrides.insert((from, to), link);
     }
 
     /// Changes both directions between two hosts.
@@ -502,7 +507,7 @@ impl Links {
     /// Datagrams in the other direction still arrive. There are no streams, because a stream needs both
     /// directions.
     pub fn forbid(&mut self, from: HostId, to: HostId) {
-        self.forbidden.insert((from, to));
+        self.unroutable.insert((from, to));
     }
 
     /// Blocks streams between two hosts. Datagrams still arrive.
@@ -510,10 +515,10 @@ impl Links {
         self.no_streams.extend([(a, b), (b, a)]);
     }
 
-    /// Closes a host: only answers on its own streams reach it. Real hosts are closed behind a NAT that forwards
-    /// nothing, or if they announce a wrong address.
+    /// Blocks all inbound traffic to a host, except replies on its own streams. This models a NAT without port
+    /// forwarding, or a wrong advertised address.
     pub fn close(&mut self, host: HostId) {
-        self.closed.insert(host);
+        self.inbound_blocked.insert(host);
     }
 
     /// Makes a firewall, or another device on the path, refuse each connection that `from` opens to `to`.
@@ -529,10 +534,10 @@ impl Links {
     /// Removes all cuts and blocks.
     pub fn heal(&mut self) {
         self.cuts.clear();
-        self.forbidden.clear();
+        self.unroutable.clear();
         self.refusals.clear();
         self.no_streams.clear();
-        self.closed.clear();
+        self.inbound_blocked.clear();
     }
 
     /// The link from one host to another. A host reaches itself without using the network.
@@ -540,27 +545,27 @@ impl Links {
         if from == to {
             return Link::steady(Duration::from_micros(20));
         }
-        let special = self.special.get(&(from, to)).copied();
-        special
+        let overrides = self.overrides.get(&(from, to)).copied();
+        overrides
             .or_else(|| self.map.as_ref()?.between(from, to))
-            .unwrap_or(self.usual)
+            .unwrap_or(self.default_link)
     }
 
-    /// Returns true if `to` is closed to packets from `from` that are no answers.
+    /// Returns true if `to` drops unsolicited packets from `from`.
     fn is_closed(&self, from: HostId, to: HostId) -> bool {
-        from != to && self.closed.contains(&to)
+        from != to && self.inbound_blocked.contains(&to)
     }
 
     pub(super) fn has_streams(&self, from: HostId, to: HostId) -> bool {
         !self.is_closed(from, to)
-            && (from == to || !self.hidden.contains_key(&to))
+            && (from == to || !self.behind_nat.contains_key(&to))
             && !self.no_streams.contains(&(from, to))
             && !self.is_cut(from, to)
             && !self.is_cut(to, from)
     }
 
     pub(super) fn is_forbidden(&self, from: HostId, to: HostId) -> bool {
-        self.forbidden.contains(&(from, to))
+        self.unroutable.contains(&(from, to))
     }
 
     pub(super) fn is_cut(&self, from: HostId, to: HostId) -> bool {
@@ -582,15 +587,15 @@ impl Links {
         if len > link.mtu {
             return [None, None];
         }
-        link.copies(rng)
+        link.draw_arrivals(rng)
     }
 
     /// Flips a bit of a datagram, if the link damages it.
     pub(super) fn damage(&self, rng: &mut Xoshiro256PlusPlus, from: HostId, to: HostId, bytes: &mut [u8]) {
         let share = self.between(from, to).corrupt;
-        if hits(rng, share) && !bytes.is_empty() {
-            let place = rng.random_range(0..bytes.len());
-            if let Some(byte) = bytes.get_mut(place) {
+        if draw_chance(rng, share) && !bytes.is_empty() {
+            let index = rng.random_range(0..bytes.len());
+            if let Some(byte) = bytes.get_mut(index) {
                 *byte ^= 1 << rng.random_range(0..8);
             }
         }
@@ -608,10 +613,11 @@ mod tests {
     }
 
     #[test]
-    fn latencies_lie_where_the_map_says_and_have_a_tail() {
+    fn latencies_match_the_map_and_have_a_long_tail() {
         let mut links = Links::default();
         links.set_map(Map::three_regions());
         let mut rng = rng();
+
         for (from, to, least_ms, mean_ms) in [(0, 3, 0, 1), (0, 1, 40, 50), (1, 2, 75, 87), (2, 0, 115, 129)]
         {
             let link = links.between(HostId(from), HostId(to));
@@ -628,6 +634,7 @@ mod tests {
             );
             assert!(drawn.iter().max() > Some(&(mean + 3 * link.queueing)), "a tail");
         }
+
         links.set_one_way(HostId(0), HostId(1), Link::steady(Duration::from_millis(7)));
         assert_eq!(
             links.between(HostId(0), HostId(1)).latency(&mut rng).as_millis(),
@@ -643,9 +650,12 @@ mod tests {
             ..Link::default()
         };
         let links = Links::new(link);
-        let (from, to, mut rng) = (HostId(0), HostId(1), rng());
+        let from = HostId(0);
+        let to = HostId(1);
+        let mut rng = rng();
         assert_eq!(links.datagram(&mut rng, from, to, 1001), [None, None]);
         assert!(links.datagram(&mut rng, from, to, 1000)[0].is_some());
+
         let wrong_bits = |bytes: [u8; 100]| bytes.iter().map(|byte| byte.count_ones()).sum::<u32>();
         let damaged: Vec<u32> = (0..1000)
             .map(|_| {

@@ -32,7 +32,7 @@ pub struct Tapped {
     pub at: Time,
     /// The sender.
     pub from: HostId,
-    /// The run of the sender in which it sent the packet, counted from 1.
+    /// The sender's start counter when it sent the packet, counted from 1.
     pub life: u32,
     /// The destination.
     pub to: SocketAddr,
@@ -44,13 +44,19 @@ pub struct Tapped {
     pub bytes: Vec<u8>,
 }
 
+#[derive(Debug)]
+struct HostEntry {
+    name: String,
+    addr: SocketAddr,
+}
+
 /// The destination of the answer on a stream.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ReplyPath {
     /// The host that accepted the stream.
     pub host: HostId,
     pub dialler: HostId,
-    /// The life of the host that opened the stream.
+    /// The start counter of the host that opened the stream.
     pub life: u32,
     pub exchange: ExchangeId,
 }
@@ -61,16 +67,16 @@ pub struct Net {
     /// The links between the hosts. Change them to partition the network.
     pub links: Links,
     pub(super) now: Time,
-    pub(super) agenda: Deadlines<QueuedEvent>,
+    pub(super) event_queue: Deadlines<QueuedEvent>,
     pub(super) rng: Xoshiro256PlusPlus,
     pub(super) trace: Trace,
-    /// The facts that members announce. All nodes share one copy.
+    /// The interned names, addresses and tags of members, shared by all nodes.
     pub(super) pool: FactsPool,
     pub(super) tap: Option<Vec<Tapped>>,
     tunnels: Tunnels,
     interfaces: Interfaces,
     /// The name and address of each host, by its number.
-    places: Vec<(String, SocketAddr)>,
+    hosts: Vec<HostEntry>,
     by_addr: BTreeMap<SocketAddr, HostId>,
     /// The ports that gateways keep for guests.
     guest_ports: BTreeMap<SocketAddr, HostId>,
@@ -88,14 +94,14 @@ impl Net {
         Net {
             links: Links::new(config.link),
             now: Time::ZERO + Duration::from_secs(1),
-            agenda: Deadlines::default(),
+            event_queue: Deadlines::default(),
             rng: Xoshiro256PlusPlus::seed_from_u64(config.seed),
             trace: Trace::default(),
             pool: FactsPool::shared(),
             tap: None,
             tunnels: Tunnels::default(),
             interfaces: Interfaces::default(),
-            places: Vec::new(),
+            hosts: Vec::new(),
             by_addr: BTreeMap::new(),
             guest_ports: BTreeMap::new(),
             names: BTreeMap::new(),
@@ -108,12 +114,15 @@ impl Net {
 
     /// Adds the next host.
     pub(super) fn add(&mut self, name: &str, addr: SocketAddr) {
-        self.by_addr.insert(addr, HostId(self.places.len()));
-        self.places.push((name.to_owned(), addr));
+        self.by_addr.insert(addr, HostId(self.hosts.len()));
+        self.hosts.push(HostEntry {
+            name: name.to_owned(),
+            addr,
+        });
     }
 
     pub(super) fn addr(&self, id: HostId) -> SocketAddr {
-        self.places[id.0].1
+        self.hosts[id.0].addr
     }
 
     pub(super) fn host_at(&self, addr: SocketAddr) -> Option<HostId> {
@@ -137,26 +146,33 @@ impl Net {
         if let Some(neighbour) = self.links.neighbour_at(from, to) {
             return Some((neighbour, None));
         }
+
         let gateway = self
             .guest_ports
             .get(&to)
             .filter(|gateway| !self.links.has_closed_ports(**gateway));
         let main = self.host_at(to).map(|host| (host, None));
         let main = main.or(gateway.map(|gateway| (*gateway, Some(to.port()))));
-        let other = || self.links.behind(to).or_else(|| self.owner_of_extra(from, to));
+        let other = || {
+            self.links
+                .host_behind_nat(to)
+                .or_else(|| self.owner_of_secondary(from, to))
+        };
         let listener = main.filter(|(host, _)| self.is_main_open(*host));
         let listener = listener.or_else(|| Some((other()?, None)));
+
         listener.filter(|(host, _)| {
             let is_connected = self.routed(from).is_some() && self.routed(*host).is_some()
                 || self.shared_network(from, *host, to.ip()).is_some();
-            let has_socket = self.links.is_hidden(*host) || self.bound(*host).is_none_or(|ip| ip == to.ip());
+            let has_socket =
+                self.links.is_behind_nat(*host) || self.bound(*host).is_none_or(|ip| ip == to.ip());
             (*host == from || is_connected) && has_socket && !self.links.lacks_hairpin(from, *host)
         })
     }
 
     pub(super) fn host_named(&self, name: &str) -> Option<HostId> {
-        let place = self.places.iter().position(|(known, _)| known == name);
-        place.map(HostId)
+        let index = self.hosts.iter().position(|host| host.name == name);
+        index.map(HostId)
     }
 
     /// Gives a host a new address. Nothing answers at the old address any more.
@@ -179,7 +195,7 @@ impl Net {
     }
 
     fn move_to(&mut self, id: HostId, ip: Ipv4Addr) {
-        let addr = &mut self.places[id.0].1;
+        let addr = &mut self.hosts[id.0].addr;
         self.by_addr.remove(addr);
         addr.set_ip(ip.into());
         self.by_addr.insert(*addr, id);
@@ -189,7 +205,7 @@ impl Net {
         }
     }
 
-    /// Makes a name lead to these hosts.
+    /// Makes a name resolve to these hosts.
     pub(super) fn name_hosts(&mut self, name: &str, hosts: &[HostId]) {
         self.names.insert(name.to_owned(), hosts.to_vec());
     }
@@ -200,8 +216,8 @@ impl Net {
         let addrs: Vec<SocketAddr> = match self.names.get(&*name) {
             Some(hosts) => hosts.iter().map(|id| self.addr(*id)).collect(),
             None => {
-                let named = self.places.iter().filter(|(known, _)| *known == *name);
-                named.map(|(_, addr)| *addr).chain(name.parse()).collect()
+                let named = self.hosts.iter().filter(|host| host.name == *name);
+                named.map(|host| host.addr).chain(name.parse()).collect()
             }
         };
         let targets = addrs.into_iter().map(|addr| JoinTarget { name: None, addr });
@@ -233,7 +249,7 @@ impl Net {
 
     /// Lets a packet, an answer or a timeout arrive at a host after this time.
     pub(super) fn deliver(&mut self, after: Duration, to: HostId, arrival: Arrival) {
-        self.agenda
+        self.event_queue
             .set(self.now + after, QueuedEvent::Arrive(to, arrival));
     }
 
@@ -266,6 +282,7 @@ impl Net {
         if !self.links.lets_through(self.now, from, target, to) {
             return None;
         }
+
         let is_inside = self.links.inside(target) == Some(to);
         let inside = if is_inside { self.links.inside(from) } else { None };
         let mut source = inside.unwrap_or_else(|| self.source(from));
@@ -280,6 +297,7 @@ impl Net {
             }
             _ => {}
         }
+
         let copies = self.links.datagram(&mut self.rng, from, target, bytes.len());
         for latency in copies.into_iter().flatten() {
             let mut bytes = bytes.to_vec();
@@ -306,6 +324,7 @@ impl Net {
             exchange,
             result: Err(failure),
         };
+
         if self.links.is_forbidden(from, target) {
             let text = format!("dial tcp {to}: connect: no route to host");
             let failure = Failure::new(Cause::Unreachable, text);
@@ -322,6 +341,7 @@ impl Net {
         if !self.links.has_streams(from, target) {
             return;
         }
+
         // The handshake takes one round trip before the request is sent.
         let link = self.links.between(from, target);
         let latency = (0..3).map(|_| link.latency(&mut self.rng)).sum::<Duration>();

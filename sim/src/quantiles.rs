@@ -64,9 +64,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nearest_ranks() {
+    fn percentiles_use_the_nearest_rank() {
         let mut samples = Samples::default();
         assert_eq!(samples.clone().quantiles(), Quantiles::default());
+
         for seconds in (1..=1000).rev() {
             samples.add(Duration::from_secs(seconds));
         }
@@ -79,6 +80,7 @@ mod tests {
             max: 1000.0,
         };
         assert_eq!(samples.quantiles(), expected);
+
         let mut one = Samples::default();
         one.add(Duration::from_millis(5));
         let one = one.quantiles();

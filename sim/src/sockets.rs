@@ -26,8 +26,8 @@ pub(super) const INBOX_MAX: usize = 4096;
 pub(super) struct Sockets {
     blocked: bool,
     /// The time that the host needs for each datagram.
-    pace: Duration,
-    /// True if the host is busy with a datagram. The end of that work is on the agenda.
+    processing_time: Duration,
+    /// True while the host processes a datagram. A queued event ends that.
     busy: bool,
     /// The unread packets, oldest first.
     unread: VecDeque<Arrival>,
@@ -63,15 +63,20 @@ impl Sockets {
     }
 
     /// Makes the host busy for this time with each datagram.
-    pub(super) fn set_pace(&mut self, a_datagram: Duration) {
-        self.pace = a_datagram;
+    pub(super) fn set_pace(&mut self, per_datagram: Duration) {
+        self.processing_time = per_datagram;
     }
 
     /// Takes an arrival. Returns it if the host reads it at once. Otherwise the arrival waits.
-    pub(super) fn take_in(&mut self, net: &mut Net, id: HostId, arrival: Arrival) -> Option<Arrival> {
-        if !self.holds_up(&arrival) {
+    pub(super) fn receive_or_queue(
+        &mut self,
+        net: &mut Net,
+        id: HostId,
+        arrival: Arrival,
+    ) -> Option<Arrival> {
+        if !self.must_wait(&arrival) {
             if matches!(arrival, Arrival::Datagram { .. }) {
-                self.be_busy(net, id);
+                self.start_processing(net, id);
             }
             return Some(arrival);
         }
@@ -87,14 +92,15 @@ impl Sockets {
             return None;
         }
         let arrival = self.unread.pop_front()?;
-        self.be_busy(net, id);
+        self.start_processing(net, id);
         Some(arrival)
     }
 
-    fn be_busy(&mut self, net: &mut Net, id: HostId) {
-        if !self.pace.is_zero() {
+    fn start_processing(&mut self, net: &mut Net, id: HostId) {
+        if !self.processing_time.is_zero() {
             self.busy = true;
-            net.agenda.set(net.now + self.pace, QueuedEvent::Finished(id));
+            net.event_queue
+                .set(net.now + self.processing_time, QueuedEvent::DatagramProcessed(id));
         }
     }
 
@@ -116,7 +122,7 @@ impl Sockets {
 
     /// Returns true if this arrival has to wait. Only datagrams wait for each other, because each stream has
     /// its own reader.
-    fn holds_up(&self, arrival: &Arrival) -> bool {
+    fn must_wait(&self, arrival: &Arrival) -> bool {
         match arrival {
             Arrival::Datagram { .. } => self.blocked || self.busy || !self.unread.is_empty(),
             Arrival::Dial { .. }
@@ -143,7 +149,7 @@ mod tests {
         Duration::from_millis(ms)
     }
 
-    /// Sends a host datagrams that say nothing.
+    /// Sends a host this many acks that it ignores.
     fn flood(world: &mut World, to: HostId, datagrams: usize) {
         let mut plain = Vec::new();
         Ack::default().encode(&mut plain);
@@ -162,11 +168,14 @@ mod tests {
             panic!("two hosts");
         };
         world.run_for(ms(10_000));
+
         world.block_io(slow);
         // Packets that are under way still reach the other host.
         world.run_for(ms(100));
-        let (sent, heard) = (world.host(slow).counters(), world.host(other).counters());
+        let sent = world.host(slow).counters();
+        let heard = world.host(other).counters();
         world.run_for(ms(60_000));
+
         assert!(world.host(slow).counters().datagrams_sent > sent.datagrams_sent + 5);
         assert_eq!(
             world.host(other).counters().datagrams_received,
@@ -184,19 +193,22 @@ mod tests {
                 1
             );
         }
+
         world.unblock_io(slow);
         assert!(world.run_until(ms(60_000), |world| world.all_alive(&hosts)));
     }
 
     #[test]
-    fn waiting_packets_are_limited_and_read_at_the_hosts_pace() {
+    fn the_receive_buffer_is_bounded_and_drains_at_the_processing_rate() {
         let mut world = World::new(WorldConfig::new(4));
         let host = world.add("n0");
         let read = |world: &World| world.host(host).counters().datagrams_received;
+
         world.block_io(host);
         flood(&mut world, host, 5000);
         world.run_for(ms(1000));
         assert_eq!(read(&world), 0);
+
         world.set_pace(host, ms(1));
         world.unblock_io(host);
         world.run_for(ms(100));
@@ -204,7 +216,8 @@ mod tests {
         world.block_io(host);
         world.run_for(ms(1000));
         assert_eq!(read(&world), 101);
-        // A process that stops reads no more either, and goes on where it was.
+
+        // A frozen process also stops reading, and later resumes where it stopped.
         world.unblock_io(host);
         world.freeze(host);
         world.run_for(ms(1000));
@@ -212,7 +225,8 @@ mod tests {
         assert!((102..=103).contains(&read(&world)));
         world.run_for(ms(5000));
         assert_eq!(read(&world), 4096);
-        // Without a pace everything is read at once.
+
+        // With no processing time, all datagrams are read at once.
         world.block_io(host);
         flood(&mut world, host, 500);
         world.set_pace(host, Duration::ZERO);
@@ -223,8 +237,10 @@ mod tests {
     #[test]
     fn at_most_256_packets_wait_to_be_sent_and_all_of_them_leave() {
         let mut world = World::new(WorldConfig::new(5));
-        let (from, to) = (world.add("n0"), world.add("n1"));
+        let from = world.add("n0");
+        let to = world.add("n1");
         let target = world.host(to).addr();
+
         world.block_io(from);
         for _ in 0..1000 {
             let transport = &mut world.hosts[from.0].transport;
@@ -233,19 +249,22 @@ mod tests {
         world.run_for(ms(100));
         let arrived = |world: &World| world.host(to).counters().unreadable;
         assert_eq!(arrived(&world), 0);
+
         world.unblock_io(from);
         world.run_for(ms(100));
         assert_eq!(arrived(&world), UNSENT_DATAGRAMS as u64);
     }
 
     #[test]
-    fn a_dial_times_out_in_a_blocked_host_and_does_not_set_out_afterwards() {
+    fn a_dial_that_times_out_while_blocked_is_not_sent_later() {
         let mut world = World::new(WorldConfig::new(6));
-        let (from, to) = (world.add("n0"), world.add("n1"));
+        let from = world.add("n0");
+        let to = world.add("n1");
         world.block_io(from);
         let join = world.join(from, to);
         let answered = |world: &World| world.host(from).answers.contains_key(&join);
         assert!(world.run_until(ms(11_000), answered));
+
         world.unblock_io(from);
         world.run_for(ms(1000));
         assert_eq!(world.host(to).status_of("n0"), None);
@@ -254,15 +273,19 @@ mod tests {
     #[test]
     fn a_stream_does_not_wait_behind_datagrams() {
         let mut world = World::new(WorldConfig::new(7));
-        let (early, late, to) = (world.add("n0"), world.add("n1"), world.add("n2"));
+        let early = world.add("n0");
+        let late = world.add("n1");
+        let to = world.add("n2");
         world.set_pace(to, ms(1));
         world.block_io(to);
         flood(&mut world, to, 1000);
+
         let join = world.join(early, to);
         let answered = |world: &World| world.host(early).answers.contains_key(&join);
         assert!(!world.run_until(ms(2000), answered));
         world.unblock_io(to);
         assert!(world.run_until(ms(50), answered), "it waited with the datagrams");
+
         let join = world.join(late, to);
         let answered = |world: &World| world.host(late).answers.contains_key(&join);
         assert!(

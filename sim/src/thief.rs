@@ -21,7 +21,7 @@ use fyrd_core::wire::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Tactic {
-    /// Installs its own key and asks for the lists. It causes no partition, so rotations tend to reach their end.
+    /// Installs its own key and lists the members' keys. It causes no partition, so rotations usually complete.
     Stealth,
     /// Also switches and removes keys.
     Sabotage,
@@ -57,7 +57,7 @@ impl Thief {
         }
     }
 
-    /// Makes one attempt, if the host runs.
+    /// Makes one random attack, if the stolen host is running.
     pub fn strike(&mut self, world: &mut World) {
         let host = world.host(self.host);
         if host.power() != Power::Up {
@@ -66,15 +66,17 @@ impl Thief {
         let Some(ring) = host.keyring() else {
             return;
         };
+
         let learned: Vec<Key> = ring
             .keys()
             .filter(|key| !self.keys.contains(key))
             .cloned()
             .collect();
         self.keys.extend(learned);
+
         let some_key = self.keys.choose(&mut self.rng).unwrap_or(&self.own_key).clone();
         match (self.rng.random_range(0..10), self.tactic) {
-            (0, Tactic::Rotations) => self.lead(world),
+            (0, Tactic::Rotations) => self.start_rotation(world),
             (1, Tactic::Sabotage | Tactic::Rotations) => self.send(world, "use", Some(&some_key)),
             (2, Tactic::Sabotage | Tactic::Rotations) => self.send(world, "remove", Some(&some_key)),
             (3 | 4, _) => self.send(world, "list", None),
@@ -95,14 +97,15 @@ impl Thief {
         }
     }
 
-    /// Starts a rotation that excludes no host but some random ones.
-    fn lead(&mut self, world: &mut World) {
+    /// Starts an exclusive rotation that leaves out a random subset of the hosts.
+    fn start_rotation(&mut self, world: &mut World) {
         let host = world.host(self.host);
         if host.keys.is_as_serf
             || host.keys.led.iter().any(|led| led.is_running()) && self.rng.random_range(0..20) > 0
         {
             return;
         }
+
         let chosen = world.hosts().filter(|_| self.rng.random_range(0..4) > 0);
         let hosts: BTreeSet<String> = chosen.map(|id| world.host(id).name().to_owned()).collect();
         let key = draw_key(&mut self.rng);
@@ -137,6 +140,7 @@ impl Thief {
             message = encoded(|out| relay.encode(out));
             to = *addrs.choose(&mut self.rng).expect("a node lists itself");
         }
+
         let host = &mut world.hosts[self.host.0];
         let net = &mut world.net;
         let mut envelope = host.envelope(net);
@@ -147,6 +151,7 @@ impl Thief {
             self.keys.choose(&mut self.rng)
         };
         *envelope.keyring_mut() = key.cloned().map(Keyring::new);
+
         let nonce = self.rng.random();
         if self.rng.random_range(0..3) > 0 {
             let plain = encoded(|out| Message::User(&message).encode(out));
@@ -171,6 +176,7 @@ impl Thief {
         let clocks = world
             .hosts()
             .filter_map(|id| Some(world.host(id).node()?.marks().query));
+
         let query = SerfMessage::Query(Query {
             // A thief that listens knows the cluster's clock.
             ltime: clocks.max().unwrap_or(1) - 1,

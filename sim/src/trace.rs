@@ -6,7 +6,7 @@ use foldhash::fast::FixedState;
 
 use fyrd_core::time::Time;
 
-/// Sums up a run. The time, the place and the bytes of each step count, and so does the order of the steps.
+/// A running hash of a run. It covers the time, host and bytes of each step, and the order of the steps.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Trace {
     sum: u64,
@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_part_of_a_step_counts() {
+    fn every_field_of_a_step_changes_the_hash() {
         let trace = |at, what, host, bytes: &[u8]| {
             let mut trace = Trace::default();
             trace.note(Time::from_nanos(1), "first", 0, b"x");

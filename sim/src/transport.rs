@@ -36,20 +36,20 @@ pub struct Counters {
 
 /// A message of the host's own node, before it was compressed and encrypted.
 #[derive(Debug)]
-pub(super) struct Plain {
+pub(super) struct Plaintext {
     /// The destination, unless the message is a reply.
     to: Option<SocketAddr>,
     pub bytes: Vec<u8>,
 }
 
-impl Plain {
-    pub fn of(effect: &Effect) -> Option<Plain> {
+impl Plaintext {
+    pub fn of(effect: &Effect) -> Option<Plaintext> {
         let (to, plain) = match effect {
             Effect::Send { to, plain, .. } | Effect::Exchange { to, plain, .. } => (Some(*to), plain),
             Effect::Reply { plain, .. } => (None, plain),
             _ => return None,
         };
-        Some(Plain {
+        Some(Plaintext {
             to,
             bytes: plain.clone(),
         })
@@ -72,7 +72,7 @@ pub(super) struct Exchange {
 #[derive(Debug)]
 pub(super) struct Transport {
     id: HostId,
-    /// The number of starts of the host. By this number, packets from before a restart are recognised.
+    /// The host's start counter, which identifies packets from before a restart.
     pub life: u32,
     pub counters: Counters,
     pub sockets: Sockets,
@@ -80,8 +80,7 @@ pub(super) struct Transport {
     pub exchanges: BTreeMap<ExchangeId, Exchange>,
     /// The open tunnels, with the ids that this host's endpoint has for them.
     pub tunnels: BTreeMap<Connection, TunnelId>,
-    /// The addresses to which the host's system has refused to send datagrams, and that the node does not
-    /// know yet.
+    /// The destinations of failed sends that have not been reported to the node yet.
     pub refused_sends: Vec<SocketAddr>,
 }
 
@@ -119,17 +118,24 @@ impl Transport {
     }
 
     /// Sends a datagram. Without `plain`, it is one that this gateway relays.
-    pub fn send(&mut self, net: &mut Net, link: Link, to: SocketAddr, bytes: Vec<u8>, plain: Option<Plain>) {
+    pub fn send(
+        &mut self,
+        net: &mut Net,
+        link: Link,
+        to: SocketAddr,
+        bytes: Vec<u8>,
+        plain: Option<Plaintext>,
+    ) {
         self.note_datagram(net, &bytes, plain);
         self.depart(net, Departure::Datagram { link, to, bytes });
     }
 
-    fn note_datagram(&mut self, net: &mut Net, bytes: &[u8], plain: Option<Plain>) {
+    fn note_datagram(&mut self, net: &mut Net, bytes: &[u8], plain: Option<Plaintext>) {
         self.counters.datagrams_sent += 1;
         self.counters.bytes_sent += bytes.len() as u64;
         if let Some(to) = plain.as_ref().and_then(|plain| plain.to) {
             self.counters.datagram_max = self.counters.datagram_max.max(bytes.len());
-            self.show_tap(net, to, plain, bytes, true);
+            self.capture_packet(net, to, plain, bytes, true);
         }
     }
 
@@ -143,7 +149,7 @@ impl Transport {
         self.depart(net, Departure::Tunnel(connection, Segment::Connect(to)));
     }
 
-    pub fn write_tunnel(&mut self, net: &mut Net, id: TunnelId, bytes: Vec<u8>, plain: Option<Plain>) {
+    pub fn write_tunnel(&mut self, net: &mut Net, id: TunnelId, bytes: Vec<u8>, plain: Option<Plaintext>) {
         let Some(connection) = self.connection(id) else {
             return;
         };
@@ -197,13 +203,13 @@ impl Transport {
         self.depart(net, dial);
     }
 
-    pub fn reply(&mut self, net: &mut Net, stream: StreamId, bytes: Vec<u8>, plain: Option<Plain>) {
+    pub fn reply(&mut self, net: &mut Net, stream: StreamId, bytes: Vec<u8>, plain: Option<Plaintext>) {
         let Some(path) = net.take_reply(stream) else {
             return;
         };
         self.counters.stream_bytes_sent += bytes.len() as u64;
         let to = net.addr(path.dialler);
-        self.show_tap(net, to, plain, &bytes, false);
+        self.capture_packet(net, to, plain, &bytes, false);
         net.send_reply(path, Ok(bytes));
     }
 
@@ -233,11 +239,11 @@ impl Transport {
         streams.into_iter()
     }
 
-    pub fn show_tap(
+    pub fn capture_packet(
         &self,
         net: &mut Net,
         to: SocketAddr,
-        plain: Option<Plain>,
+        plain: Option<Plaintext>,
         bytes: &[u8],
         is_datagram: bool,
     ) {

@@ -89,9 +89,9 @@ pub struct Progress {
 }
 
 /// The interval at which the events of the nodes are collected.
-const STEP: Duration = Duration::from_millis(200);
+const COLLECT_INTERVAL: Duration = Duration::from_millis(200);
 /// The time for which the traffic at rest is measured.
-const REST: Duration = Duration::from_secs(30);
+const IDLE_DURATION: Duration = Duration::from_secs(30);
 /// The pause between two user events.
 const EVENT_PAUSE: Duration = Duration::from_millis(100);
 
@@ -99,9 +99,9 @@ impl Trial {
     /// Runs the trial. The same trial always gives the same report.
     pub fn run(&self, progress: &mut dyn FnMut(Progress)) -> Report {
         let mut run = Run::new(self, None, progress);
-        let formed = run.form();
-        let (rest, _) = run.rest_and_talk(None);
-        run.kill();
+        let formed = run.form_cluster();
+        let (rest, _) = run.measure_idle_and_events(None);
+        run.crash_nodes();
         run.report(formed, rest)
     }
 
@@ -109,9 +109,9 @@ impl Trial {
     /// traffic between them.
     pub fn run_with_sites(&self, sites: usize, progress: &mut dyn FnMut(Progress)) -> (Report, SiteTraffic) {
         let mut run = Run::new(self, Some(sites), progress);
-        let formed = run.form();
-        let (rest, traffic) = run.rest_and_talk(Some(sites));
-        run.kill();
+        let formed = run.form_cluster();
+        let (rest, traffic) = run.measure_idle_and_events(Some(sites));
+        run.crash_nodes();
         (run.report(formed, rest), traffic.unwrap_or_default())
     }
 
@@ -124,11 +124,11 @@ impl Trial {
         progress: &mut dyn FnMut(Progress),
     ) -> (Report, Option<SiteTraffic>, ChurnReport) {
         let mut run = Run::new(self, sites, progress);
-        run.acquaint(churn::as_packaged);
+        run.start_preformed(churn::as_packaged);
         run.world.share_host_keys(&run.hosts);
-        let (rest, traffic) = run.rest_and_talk(sites);
+        let (rest, traffic) = run.measure_idle_and_events(sites);
         let churn = run.churn(churn);
-        run.kill();
+        run.crash_nodes();
         (run.report(None, rest), traffic, churn)
     }
 
@@ -140,15 +140,15 @@ impl Trial {
 
 /// The bytes and packets that all nodes together have sent so far.
 #[derive(Clone, Copy, Default)]
-struct Sent {
+struct TrafficTotals {
     at: Time,
     datagrams: u64,
     bytes: u64,
     stream_bytes: u64,
 }
 
-impl Sent {
-    fn since(self, earlier: Sent, nodes: usize) -> Traffic {
+impl TrafficTotals {
+    fn since(self, earlier: TrafficTotals, nodes: usize) -> Traffic {
         let node_seconds = self.at.since(earlier.at).as_secs_f64() * nodes as f64;
         let rate = |now: u64, before: u64| {
             let rate = (now - before) as f64 / node_seconds.max(f64::MIN_POSITIVE);
@@ -163,7 +163,7 @@ impl Sent {
 }
 
 /// A user event and its arrivals so far.
-struct Spread {
+struct EventSpread {
     sent: Time,
     sender: HostId,
     arrived: usize,
@@ -182,20 +182,20 @@ struct Run<'a> {
     dead: BTreeMap<String, Time>,
     /// For each crashed node: the times at which the first and the last node noticed, and the number of nodes
     /// that noticed.
-    noticed: BTreeMap<String, (Time, Time, usize)>,
+    detections: BTreeMap<String, (Time, Time, usize)>,
     /// The names of the nodes that the churn has replaced.
     replaced: BTreeSet<String>,
     /// The hosts that are in their first join, or in a restart up to their next start.
     in_transit: BTreeSet<HostId>,
     deliveries: Deliveries,
     is_acquainted: bool,
-    mistaken: BTreeSet<String>,
-    mistakes: usize,
-    spreads: BTreeMap<String, Spread>,
+    falsely_failed: BTreeSet<String>,
+    false_positives: usize,
+    spreads: BTreeMap<String, EventSpread>,
     delays: Samples,
     last_join: Time,
     /// The bytes of the tapped datagrams between sites.
-    crossed: usize,
+    cross_site_bytes: usize,
     started: Time,
 }
 
@@ -209,6 +209,7 @@ impl<'a> Run<'a> {
         let mut bytes = [0; 32];
         rng.fill_bytes(&mut bytes);
         config.key = Key::from_wire(&bytes).ok();
+
         let mut world = World::new(config);
         match trial.network {
             Network::Lan => world.net.links.set_usual(Link::lan()),
@@ -222,6 +223,7 @@ impl<'a> Run<'a> {
             .net
             .links
             .change_all(|link| link.loss = link.loss.max(trial.loss));
+
         let started = world.now();
         Run {
             trial,
@@ -231,17 +233,17 @@ impl<'a> Run<'a> {
             hosts: Vec::new(),
             alive: Vec::new(),
             dead: BTreeMap::new(),
-            noticed: BTreeMap::new(),
+            detections: BTreeMap::new(),
             replaced: BTreeSet::new(),
             deliveries: Deliveries::default(),
             in_transit: BTreeSet::new(),
             is_acquainted: false,
-            mistaken: BTreeSet::new(),
-            mistakes: 0,
+            falsely_failed: BTreeSet::new(),
+            false_positives: 0,
             spreads: BTreeMap::new(),
             delays: Samples::default(),
             last_join: started,
-            crossed: 0,
+            cross_site_bytes: 0,
             started,
         }
     }
@@ -250,7 +252,7 @@ impl<'a> Run<'a> {
         Timeouts::of(&self.trial.profile, self.trial.nodes)
     }
 
-    fn tell(&mut self, phase: &'static str, done: f64) {
+    fn report_progress(&mut self, phase: &'static str, done: f64) {
         (self.progress)(Progress {
             phase,
             done: done.clamp(0.0, 1.0),
@@ -268,30 +270,36 @@ impl<'a> Run<'a> {
                 .host_at(packet.to)
                 .is_some_and(|to| site(to) != site(packet.from))
             {
-                self.crossed += packet.bytes.len();
+                self.cross_site_bytes += packet.bytes.len();
             }
         }
+
         for index in 0..self.hosts.len() {
             let id = self.hosts[index];
             for (at, event) in self.world.take_events(id) {
-                self.take(id, at, &event);
+                self.record_event(id, at, &event);
             }
         }
     }
 
     /// Measures the cluster at rest, and sends the events. With `sites`, also measures the traffic between them.
-    fn rest_and_talk(&mut self, sites: Option<usize>) -> ((Traffic, HiddenReport), Option<SiteTraffic>) {
-        self.quiet_down();
+    fn measure_idle_and_events(
+        &mut self,
+        sites: Option<usize>,
+    ) -> ((Traffic, HiddenReport), Option<SiteTraffic>) {
+        self.drain_broadcasts();
         let Some(count) = sites else {
-            let rest = self.rest();
-            self.talk();
+            let rest = self.measure_idle();
+            self.send_events();
             return (rest, None);
         };
-        let (rest, rest_bytes, rest_s) = self.measure_crossing(Run::rest);
-        let ((), bytes, seconds) = self.measure_crossing(|run| {
-            run.talk();
-            run.quiet_down();
+
+        let (rest, rest_bytes, rest_s) = self.measure_cross_site(Run::measure_idle);
+        let ((), bytes, seconds) = self.measure_cross_site(|run| {
+            run.send_events();
+            run.drain_broadcasts();
         });
+
         let at_rest = rest_bytes / rest_s;
         let Trial { nodes, events, .. } = self.trial;
         let traffic = SiteTraffic {
@@ -304,20 +312,20 @@ impl<'a> Run<'a> {
     }
 
     /// Runs a phase. Also returns the bytes of the datagrams between sites, and the seconds that it took.
-    fn measure_crossing<T>(&mut self, phase: impl FnOnce(&mut Self) -> T) -> (T, f64, f64) {
+    fn measure_cross_site<T>(&mut self, phase: impl FnOnce(&mut Self) -> T) -> (T, f64, f64) {
         let start = self.world.now();
-        self.crossed = 0;
+        self.cross_site_bytes = 0;
         self.world.tap();
         let result = phase(self);
         self.world.net.tap = None;
         (
             result,
-            self.crossed as f64,
+            self.cross_site_bytes as f64,
             self.world.now().since(start).as_secs_f64(),
         )
     }
 
-    fn take(&mut self, id: HostId, at: Time, event: &Event) {
+    fn record_event(&mut self, id: HostId, at: Time, event: &Event) {
         match event {
             Event::Member { kind, members } => {
                 for member in members {
@@ -334,7 +342,7 @@ impl<'a> Run<'a> {
                         }
                         MemberEventKind::Failed => {
                             self.alive[id.0] = self.alive[id.0].saturating_sub(1);
-                            self.take_failure(at, &member.name);
+                            self.record_failure(at, &member.name);
                         }
                         MemberEventKind::Leave | MemberEventKind::Update | MemberEventKind::Reap => {}
                     }
@@ -354,28 +362,29 @@ impl<'a> Run<'a> {
         }
     }
 
-    fn take_failure(&mut self, at: Time, name: &str) {
+    fn record_failure(&mut self, at: Time, name: &str) {
         if self.dead.contains_key(name) {
             // The events of a step are collected host by host, so they are not in the order of time.
-            let (first, last, count) = self.noticed.entry(name.to_owned()).or_insert((at, at, 0));
+            let (first, last, count) = self.detections.entry(name.to_owned()).or_insert((at, at, 0));
             *first = at.min(*first);
             *last = at.max(*last);
             *count += 1;
         } else if !self.replaced.contains(name) {
-            self.mistakes += 1;
-            self.mistaken.insert(name.to_owned());
+            self.false_positives += 1;
+            self.falsely_failed.insert(name.to_owned());
         }
     }
 
     /// Starts all nodes at once. If there are not too many, each node joins a node that was started before.
     /// Returns the seconds until all nodes know each other, or `None` if there were no joins or the time was
     /// over.
-    fn form(&mut self) -> Option<f64> {
+    fn form_cluster(&mut self) -> Option<f64> {
         let nodes = self.trial.nodes;
         if nodes > SIMULATED_JOINS_MAX {
-            self.acquaint(|_| {});
+            self.start_preformed(|_| {});
             return None;
         }
+
         let reachable = self.trial.reachable();
         for number in 0..nodes {
             let id = self.add(number);
@@ -386,14 +395,15 @@ impl<'a> Run<'a> {
                 self.world.join(id, self.hosts[seed]);
             }
             if number % 64 == 0 {
-                self.tell("starting", number as f64 / nodes as f64);
+                self.report_progress("starting", number as f64 / nodes as f64);
             }
         }
+
         let limit = self.world.now() + self.timeouts().recover;
         loop {
-            self.step(STEP);
+            self.step(COLLECT_INTERVAL);
             let known: usize = self.alive.iter().sum();
-            self.tell("forming", known as f64 / (nodes * (nodes - 1)).max(1) as f64);
+            self.report_progress("forming", known as f64 / (nodes * (nodes - 1)).max(1) as f64);
             if known == nodes * (nodes - 1) {
                 return Some(self.last_join.since(self.started).as_secs_f64());
             }
@@ -404,29 +414,30 @@ impl<'a> Run<'a> {
     }
 
     /// Starts all nodes with a complete member list.
-    fn acquaint(&mut self, change: fn(&mut NodeConfig)) {
+    fn start_preformed(&mut self, change: fn(&mut NodeConfig)) {
         let nodes = self.trial.nodes;
-        self.tell("starting", 0.0);
+        self.report_progress("starting", 0.0);
         self.hosts = self.world.acquainted_with(nodes, change);
         self.alive = vec![nodes - 1; nodes];
         self.is_acquainted = true;
     }
 
-    /// Adds a node: first the gateways, and at last the hidden nodes.
+    /// Adds the node with this index. Gateways come first, and nodes behind NAT last.
     fn add(&mut self, number: usize) -> HostId {
         let name = format!("node-{number}");
         let Trial { hidden, gateways, .. } = *self.trial;
-        let Some(place) = number.checked_sub(self.trial.reachable()) else {
+        let Some(index) = number.checked_sub(self.trial.reachable()) else {
             let id = self.world.add(&name);
             if number < gateways {
                 self.world.make_gateway(id, hidden as u16);
             }
             return id;
         };
-        let router = Ipv4Addr::from(u32::from(Ipv4Addr::new(198, 18, 0, 1)) + place as u32);
+
+        let router = Ipv4Addr::from(u32::from(Ipv4Addr::new(198, 18, 0, 1)) + index as u32);
         let outer = SocketAddr::from((router, 40_000));
         if gateways > 0 {
-            return self.world.add_guest(&name, self.hosts[place % gateways], outer);
+            return self.world.add_guest(&name, self.hosts[index % gateways], outer);
         }
         let id = self.world.add(&name);
         self.world.net.links.hide(id, outer);
@@ -434,7 +445,7 @@ impl<'a> Run<'a> {
     }
 
     /// Waits until the broadcasts of the joins have been sent as often as their limit allows.
-    fn quiet_down(&mut self) {
+    fn drain_broadcasts(&mut self) {
         let limit = self.world.now() + self.timeouts().spread;
         let is_busy = |world: &World, id: HostId| {
             let lengths = world
@@ -446,28 +457,31 @@ impl<'a> Run<'a> {
                 .iter()
                 .any(|(table, len)| table.ends_with("broadcasts") && *len > 0)
         };
+
         while self.world.now() < limit {
-            self.step(STEP * 5);
+            self.step(COLLECT_INTERVAL * 5);
             let busy = self.hosts.iter().filter(|&&id| is_busy(&self.world, id)).count();
-            self.tell("settling", 1.0 - busy as f64 / self.hosts.len() as f64);
+            self.report_progress("settling", 1.0 - busy as f64 / self.hosts.len() as f64);
             if busy == 0 {
                 return;
             }
         }
     }
 
-    /// Measures the traffic at rest: that of all nodes, and that of the hidden ones and their gateways.
-    fn rest(&mut self) -> (Traffic, HiddenReport) {
+    /// Measures idle traffic: of all nodes, and separately of the nodes behind NAT and their gateways.
+    fn measure_idle(&mut self) -> (Traffic, HiddenReport) {
         let Trial { hidden, gateways, .. } = *self.trial;
         let all = self.hosts.clone();
         let groups = [&all[..], &all[self.trial.reachable()..], &all[..gateways]];
         let before = groups.map(|group| self.sent(group));
-        let end = self.world.now() + REST;
+
+        let end = self.world.now() + IDLE_DURATION;
         while self.world.now() < end {
-            self.step(STEP * 5);
-            let left = end.since(self.world.now()).as_secs_f64() / REST.as_secs_f64();
-            self.tell("resting", 1.0 - left);
+            self.step(COLLECT_INTERVAL * 5);
+            let left = end.since(self.world.now()).as_secs_f64() / IDLE_DURATION.as_secs_f64();
+            self.report_progress("resting", 1.0 - left);
         }
+
         let [before, before_hidden, before_gateways] = before;
         let traffic = |group: &[HostId], before| self.sent(group).since(before, group.len());
         let [all, of_hidden, of_gateways] = groups;
@@ -481,10 +495,10 @@ impl<'a> Run<'a> {
     }
 
     /// The traffic of these nodes so far.
-    fn sent(&self, hosts: &[HostId]) -> Sent {
-        let mut sent = Sent {
+    fn sent(&self, hosts: &[HostId]) -> TrafficTotals {
+        let mut sent = TrafficTotals {
             at: self.world.now(),
-            ..Sent::default()
+            ..TrafficTotals::default()
         };
         for &id in hosts {
             let counters = &self.world.host(id).counters();
@@ -495,13 +509,13 @@ impl<'a> Run<'a> {
         sent
     }
 
-    fn talk(&mut self) {
+    fn send_events(&mut self) {
         let others = self.hosts.len() - 1;
         for number in 0..self.trial.events {
             let sender = self.hosts[self.rng.random_range(0..self.hosts.len())];
             let name = format!("event-{number}");
             let sent = self.world.now();
-            let spread = Spread {
+            let spread = EventSpread {
                 sent,
                 sender,
                 arrived: 0,
@@ -515,15 +529,16 @@ impl<'a> Run<'a> {
             };
             self.world.command(sender, event);
             self.step(EVENT_PAUSE);
-            self.tell("sending events", number as f64 / self.trial.events as f64);
+            self.report_progress("sending events", number as f64 / self.trial.events as f64);
         }
+
         let limit = self.world.now() + self.timeouts().spread;
         let is_waiting = |run: &Run<'_>| run.spreads.values().any(|spread| spread.arrived < others);
         while is_waiting(self) && self.world.now() < limit {
-            self.step(STEP);
+            self.step(COLLECT_INTERVAL);
             let arrived: usize = self.spreads.values().map(|spread| spread.arrived).sum();
             let all = others * self.spreads.len();
-            self.tell("spreading events", arrived as f64 / all.max(1) as f64);
+            self.report_progress("spreading events", arrived as f64 / all.max(1) as f64);
         }
     }
 
@@ -536,7 +551,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    fn kill(&mut self) {
+    fn crash_nodes(&mut self) {
         let mut order = self.hosts.clone();
         order.shuffle(&mut self.rng);
         order.truncate(self.trial.kill);
@@ -546,15 +561,16 @@ impl<'a> Run<'a> {
             self.stop(id);
         }
         self.hosts.retain(|id| !order.contains(id));
+
         let limit = now + self.timeouts().detect;
         let all = self.hosts.len() * self.dead.len();
         loop {
-            let noticed: usize = self.noticed.values().map(|(_, _, count)| count).sum();
-            self.tell("detecting crashes", noticed as f64 / all.max(1) as f64);
-            if noticed >= all || self.world.now() >= limit {
+            let detections: usize = self.detections.values().map(|(_, _, count)| count).sum();
+            self.report_progress("detecting crashes", detections as f64 / all.max(1) as f64);
+            if detections >= all || self.world.now() >= limit {
                 return;
             }
-            self.step(STEP);
+            self.step(COLLECT_INTERVAL);
         }
     }
 
@@ -566,9 +582,10 @@ impl<'a> Run<'a> {
             everywhere.add(spread.last.since(spread.sent));
         }
         let everywhere_s = everywhere.quantiles();
+
         let mut first = Samples::default();
         let mut last = Samples::default();
-        for (name, (first_at, last_at, count)) in &self.noticed {
+        for (name, (first_at, last_at, count)) in &self.detections {
             let died = self.dead.get(name).copied().unwrap_or(self.started);
             first.add(first_at.since(died));
             if *count >= self.hosts.len() {
@@ -576,9 +593,10 @@ impl<'a> Run<'a> {
             }
         }
         let detected_s = last.quantiles();
-        let start = Sent {
+
+        let start = TrafficTotals {
             at: self.started,
-            ..Sent::default()
+            ..TrafficTotals::default()
         };
         Report {
             nodes: self.trial.nodes,
@@ -601,8 +619,8 @@ impl<'a> Run<'a> {
                 everywhere_s: detected_s,
             },
             false_positives: FalsePositives {
-                events: self.mistakes,
-                nodes: self.mistaken.len(),
+                events: self.false_positives,
+                nodes: self.falsely_failed.len(),
             },
             hidden,
             rest,

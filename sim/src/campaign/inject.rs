@@ -1,4 +1,4 @@
-//! Injects the faults of a plan. Most faults last until a later strike of the same kind ends them.
+//! Injects the faults of a plan. Most faults last until a later injection of the same kind ends them.
 
 use std::time::Duration;
 
@@ -18,10 +18,10 @@ impl Run {
             }
             Trouble::Disorder => {
                 let share = self.rng.random_range(0.0..0.3);
-                self.world
-                    .net
-                    .links
-                    .change_all(|link| (link.duplicate, link.reorder) = (share, share));
+                self.world.net.links.change_all(|link| {
+                    link.duplicate = share;
+                    link.reorder = share;
+                });
             }
             Trouble::Damage => {
                 let share = self.rng.random_range(0.0..0.1);
@@ -33,7 +33,7 @@ impl Run {
                     .unwrap_or(&usize::MAX);
                 self.world.net.links.change_all(|link| link.mtu = mtu);
             }
-            Trouble::EventBursts => self.send_together(),
+            Trouble::EventBursts => self.send_event_burst(),
             Trouble::OneWayCuts => self.cut_one_way(),
             Trouble::Partition => self.partition(),
             Trouble::Stalls => self.toggle_stall(),
@@ -42,10 +42,10 @@ impl Run {
             Trouble::BlockedIo => self.toggle_blocked_io(),
             Trouble::SlowDisks => {
                 let takes = Duration::from_millis(self.rng.random_range(1..400));
-                self.trouble_disk(Disk::Slow(takes));
+                self.toggle_disk_fault(Disk::Slow(takes));
             }
-            Trouble::HungDisks => self.trouble_disk(Disk::Hangs),
-            Trouble::FullDisks => self.trouble_disk(Disk::Fails),
+            Trouble::HungDisks => self.toggle_disk_fault(Disk::Hangs),
+            Trouble::FullDisks => self.toggle_disk_fault(Disk::Fails),
             Trouble::Churn => self.add_or_remove_host(),
             Trouble::Restarts => self.restart_some_host(),
             Trouble::Blackouts if self.rng.random_range(0..4) > 0 => {}
@@ -54,7 +54,7 @@ impl Run {
             Trouble::GatewayOutages => self.toggle_gateway(),
             Trouble::Roaming => self.move_some_guest(),
             Trouble::Renumbering => self.renumber_some_host(),
-            Trouble::Travel => self.travel(),
+            Trouble::Travel => self.toggle_nat(),
             Trouble::AddressOutages => self.toggle_outage(),
             Trouble::SiteLinks | Trouble::SiteOutages | Trouble::GatewayLinks
                 if self.rng.random_range(0..3) > 0 =>
@@ -73,7 +73,7 @@ impl Run {
         match self.rng.random_range(0..3) {
             0 => self.heal(),
             _ => {
-                self.note(format!("{from} does not reach {to}"));
+                self.log(format!("{from} does not reach {to}"));
                 self.world.net.links.cut_one_way(self.hosts[from], self.hosts[to]);
             }
         }
@@ -90,33 +90,33 @@ impl Run {
     }
 
     fn toggle_stall(&mut self) {
-        if let Some(host) = self.some_host(Power::Frozen)
+        if let Some(host) = self.random_host(Power::Frozen)
             && self.rng.random_range(0..3) > 0
         {
             self.world.thaw(host);
-        } else if let Some(host) = self.some_host(Power::Up) {
+        } else if let Some(host) = self.random_host(Power::Up) {
             self.world.freeze(host);
         }
     }
 
     fn jump_some_clock(&mut self) {
         let by = Duration::from_millis(self.rng.random_range(100..60_000));
-        if let Some(host) = self.some_host(Power::Up) {
-            self.note(format!("the clock of {} jumps by {by:?}", host.0));
+        if let Some(host) = self.random_host(Power::Up) {
+            self.log(format!("the clock of {} jumps by {by:?}", host.0));
             self.world.jump_clock(host, by);
         }
     }
 
     fn toggle_crash(&mut self) {
-        if let Some(host) = self.some_host(Power::Down)
+        if let Some(host) = self.random_host(Power::Down)
             && self.rng.random()
         {
             self.start(host);
-        } else if let Some(host) = self.some_host(Power::Up) {
+        } else if let Some(host) = self.random_host(Power::Up) {
             // The worst moment for a crash is just after the host has sent a message that its disk
             // does not have yet.
-            if self.plan.remembers && self.is_citizen(host) && self.rng.random() {
-                self.say(host);
+            if self.plan.remembers && self.is_active_member(host) && self.rng.random() {
+                self.send_random_command(host);
                 let pause = Duration::from_millis(self.rng.random_range(1..500));
                 self.watch.run_for(&mut self.world, pause);
             }
@@ -134,7 +134,7 @@ impl Run {
             && self.rng.random_range(0..3) > 0
         {
             self.world.unblock_io(host);
-        } else if let Some(host) = self.some_host(Power::Up) {
+        } else if let Some(host) = self.random_host(Power::Up) {
             self.world.block_io(host);
         }
     }
@@ -144,7 +144,7 @@ impl Run {
         if self.rng.random() && may_grow {
             let host = self.add_host();
             self.start(host);
-        } else if let Some(host) = self.some_host(Power::Up) {
+        } else if let Some(host) = self.random_host(Power::Up) {
             self.world.command(host, Command::Leave);
         }
     }
@@ -177,7 +177,7 @@ impl Run {
         }
     }
 
-    fn some_host(&mut self, power: Power) -> Option<HostId> {
+    fn random_host(&mut self, power: Power) -> Option<HostId> {
         // Where the first host is everyone's seed, it is never taken down.
         let others = self.hosts.iter().copied().skip(usize::from(!self.plan.is_plain));
         let fitting: Vec<HostId> = others
@@ -204,7 +204,7 @@ impl Run {
     /// Restarts a host within seconds. Now and then another host goes down first and comes back afterwards,
     /// so that the snapshot lists a member that has just failed.
     fn restart_some_host(&mut self) {
-        let candidate = self.some_host(Power::Up);
+        let candidate = self.random_host(Power::Up);
         let other = if candidate.is_some() && self.rng.random_range(0..3) == 0 {
             candidate
         } else {
@@ -212,15 +212,17 @@ impl Run {
         };
         if let Some(other) = other {
             self.take_down(other);
-            self.pause(2000..10_000);
+            self.run_random_time(2000..10_000);
         }
-        if let Some(host) = self.some_host(Power::Up) {
+
+        if let Some(host) = self.random_host(Power::Up) {
             self.take_down(host);
-            self.pause(1..3000);
+            self.run_random_time(1..3000);
             self.start(host);
         }
+
         if let Some(other) = other {
-            self.pause(1..3000);
+            self.run_random_time(1..3000);
             self.start(other);
         }
     }
@@ -230,31 +232,33 @@ impl Run {
         for &host in &running {
             self.take_down(host);
         }
-        self.pause(1..60_000);
+        self.run_random_time(1..60_000);
         running.shuffle(&mut self.rng);
         for host in running {
             self.start(host);
-            self.pause(1..3000);
+            self.run_random_time(1..3000);
         }
     }
 
-    /// One time in four the operator names a live member, which has to refute. A rotation would go on without the host and
-    /// lock it out, so the operator waits for its end.
+    /// Runs `force-leave`, one time in four for a live member, which must refute it. Does nothing during a key
+    /// rotation, which would continue without that host and lock it out.
     fn force_leave(&mut self) {
         if !self.hosts_where(Run::is_leading).is_empty() {
             return;
         }
+
         let power = if self.rng.random_range(0..4) == 0 {
             Power::Up
         } else {
             Power::Down
         };
-        let subject = self.some_host(power);
-        let others = self.hosts_where(|run, host| run.is_citizen(host) && Some(host) != subject);
+        let subject = self.random_host(power);
+        let others = self.hosts_where(|run, host| run.is_active_member(host) && Some(host) != subject);
+
         if let Some((subject, &host)) = subject.zip(others.choose(&mut self.rng)) {
             let name = self.world.host(subject).name().to_owned();
             let prune = self.rng.random();
-            self.note(format!("{} forces {name} to leave, prune: {prune}", host.0));
+            self.log(format!("{} forces {name} to leave, prune: {prune}", host.0));
             self.world.command(host, Command::ForceLeave { name, prune });
         }
     }
@@ -267,7 +271,7 @@ impl Run {
         };
         match self.world.host(gateway).power() {
             Power::Down => self.start(gateway),
-            Power::Up if self.is_citizen(gateway) && self.rng.random_range(0..3) == 0 => {
+            Power::Up if self.is_active_member(gateway) && self.rng.random_range(0..3) == 0 => {
                 self.world.command(gateway, Command::Leave);
             }
             Power::Up | Power::Frozen => self.take_down(gateway),
@@ -275,13 +279,13 @@ impl Run {
     }
 
     /// Gives a random host a bad disk, or repairs its disk.
-    fn trouble_disk(&mut self, disk: Disk) {
+    fn toggle_disk_fault(&mut self, disk: Disk) {
         let bad = |id: &HostId| self.world.disk(*id) != Disk::Swift;
         let bad: Vec<HostId> = self.hosts.iter().copied().filter(bad).collect();
         match bad.choose(&mut self.rng) {
             Some(&host) if self.rng.random() => self.world.set_disk(host, Disk::Swift),
             _ => {
-                if let Some(host) = self.some_host(Power::Up) {
+                if let Some(host) = self.random_host(Power::Up) {
                     self.world.set_disk(host, disk);
                 }
             }

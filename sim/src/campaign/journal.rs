@@ -35,6 +35,7 @@ impl Journal {
                 }
             }
         }
+
         self.lines.sort_by_key(|(at, _)| *at);
         let show = |(at, line): (Time, String)| format!("{:9.3} {line}", at.since(Time::ZERO).as_secs_f64());
         self.lines.into_iter().map(show).collect()
@@ -43,14 +44,14 @@ impl Journal {
 
 impl Run {
     /// Writes a line into the journal, if the run has one.
-    pub(super) fn note(&mut self, line: String) {
+    pub(super) fn log(&mut self, line: String) {
         if let Some(journal) = &mut self.journal {
             journal.lines.push((self.world.now(), line));
         }
     }
 
-    /// Writes down the hosts whose state has changed.
-    pub(super) fn note_changes(&mut self) {
+    /// Logs the hosts whose state has changed.
+    pub(super) fn log_host_changes(&mut self) {
         let Some(journal) = &mut self.journal else { return };
         for &id in &self.hosts {
             let host = self.world.host(id);

@@ -13,7 +13,8 @@ use fyrd_core::node::Input;
 /// The address of Docker's bridge, which is the same on every host.
 const BRIDGE: Ipv4Addr = Ipv4Addr::new(172, 17, 0, 1);
 
-/// The number of single changes in a healthy cluster, for which the shortest deadlines hold.
+/// The number of network changes that are applied one at a time to a healthy cluster, where the shortest deadlines
+/// apply.
 const SINGLE_CHANGES: usize = 3;
 
 impl Run {
@@ -37,7 +38,8 @@ impl Run {
         };
         self.world.renumber(host, interface);
         let addr = self.world.host(host).addr();
-        self.note(format!("{} now has {addr} on {interface}", host.0));
+        self.log(format!("{} now has {addr} on {interface}", host.0));
+
         // The guests that name this gateway look its name up again.
         let via = Some(host.0);
         for guest in self.hosts_where(|run, guest| run.plan_of(guest).role == Role::Guest { via }) {
@@ -64,7 +66,7 @@ impl Run {
 
     fn begin_outage(&mut self, host: HostId) {
         let is_firewall = self.rng.random();
-        self.note(format!(
+        self.log(format!(
             "the main address of {} fails; by a firewall: {is_firewall}",
             host.0
         ));
@@ -74,26 +76,26 @@ impl Run {
 
     fn end_outage(&mut self, host: HostId) {
         if self.world.net.links.is_main_address_closed(host) {
-            self.note(format!("the main address of {} works again", host.0));
+            self.log(format!("the main address of {} works again", host.0));
             self.world.net.links.close_main_address(host, false);
             self.world.set_online(host, true);
         }
     }
 
-    fn may_travel(&self, host: HostId) -> bool {
+    fn may_toggle_nat(&self, host: HostId) -> bool {
         let planned = self.plan_of(host);
         let is_plain = !planned.inside && !planned.forwarded && !planned.blocks_udp;
         host.0 != 0 && is_plain && matches!(planned.role, Role::Server | Role::Guest { via: None })
     }
 
     /// Puts a host behind NAT, or takes it out. It gets a new address, or only a firewall changes.
-    pub(super) fn travel(&mut self) {
-        let Some(&host) = self.hosts_where(Run::may_travel).choose(&mut self.rng) else {
+    pub(super) fn toggle_nat(&mut self) {
+        let Some(&host) = self.hosts_where(Run::may_toggle_nat).choose(&mut self.rng) else {
             return;
         };
-        let was_hidden = self.world.net.links.is_hidden(host);
-        self.note(format!("{} is behind NAT: {}", host.0, !was_hidden));
-        if was_hidden {
+        let was_behind_nat = self.world.net.links.is_behind_nat(host);
+        self.log(format!("{} is behind NAT: {}", host.0, !was_behind_nat));
+        if was_behind_nat {
             self.world.net.links.reveal(host);
         } else {
             self.put_behind_nat(host);
@@ -108,13 +110,13 @@ impl Run {
         let gateways = self.hosts_where(|run, host| run.plan_of(host).role == Role::Gateway);
         if let Some(&gateway) = gateways.choose(&mut self.rng) {
             let servers =
-                self.hosts_where(|run, host| host != gateway && !run.world.net.links.is_hidden(host));
+                self.hosts_where(|run, host| host != gateway && !run.world.net.links.is_behind_nat(host));
             self.world.net.links.partition(&[gateway], &servers);
         }
     }
 
     /// Ends all outages, and brings all hosts out from behind NAT if the world has no gateway for them.
-    pub(super) fn end_travels(&mut self) {
+    pub(super) fn restore_reachability(&mut self) {
         for host in self.hosts.clone() {
             self.end_outage(host);
         }
@@ -133,35 +135,36 @@ impl Run {
             };
             self.begin_outage(host);
             let longest = self.world.config.profile.probe_interval.as_millis() as u64 * 40;
-            self.pause(1000..longest);
+            self.run_random_time(1000..longest);
             self.end_outage(host);
-            self.settle();
+            self.await_recovery();
         }
+
         for _ in 0..if self.plan.changes_networks {
             SINGLE_CHANGES
         } else {
             0
         } {
             let is_gateway =
-                |run: &Run, host| run.plan_of(host).role == Role::Gateway && run.is_citizen(host);
+                |run: &Run, host| run.plan_of(host).role == Role::Gateway && run.is_active_member(host);
             let gateways = self.hosts_where(is_gateway);
             let lost = gateways.choose(&mut self.rng).copied();
             let lost = lost.filter(|gateway| gateway.0 != 0 && self.rng.random());
             match lost {
                 Some(gateway) => self.take_down(gateway),
-                None if self.rng.random() => self.travel(),
+                None if self.rng.random() => self.toggle_nat(),
                 None => self.renumber_some_host(),
             }
-            self.settle();
+            self.await_recovery();
             if let Some(gateway) = lost {
                 self.start(gateway);
             }
-            self.end_travels();
-            self.settle();
+            self.restore_reachability();
+            self.await_recovery();
         }
     }
 
-    fn settle(&mut self) {
+    fn await_recovery(&mut self) {
         self.watch.run_for(&mut self.world, Duration::from_secs(3));
         self.run_until_stable(self.timeouts().recover);
     }

@@ -60,13 +60,13 @@ const FEATURES: &[(f64, Feature)] = &[
     (0.4, draw_events),
 ];
 
-/// The same for the worlds with the plain set-up.
+/// Like [`FEATURES`], for the worlds with the plain set-up.
 const PLAIN_FEATURES: &[(f64, Feature)] = &[
     (0.4, |plan, _| plan.overlapping = true),
     (0.6, |plan, _| plan.rotates_under_faults = true),
     (0.5, |plan, _| plan.troubles.push(Trouble::Blackouts)),
     (1.0, |plan, rng| {
-        plan.draw_troubles(rng, &[Trouble::Crashes, Trouble::Restarts])
+        plan.draw_faults(rng, &[Trouble::Crashes, Trouble::Restarts])
     }),
     (0.6, draw_events),
 ];
@@ -79,7 +79,7 @@ pub enum Trouble {
     Loss,
     /// Datagrams arrive twice, and out of order.
     Disorder,
-    /// Bits are flipped. This happens only in worlds with encryption, because other nodes cannot tell.
+    /// Bits are flipped. This happens only in worlds with encryption, because only decryption detects it.
     Damage,
     /// Large datagrams are dropped, as with a low MTU.
     SmallMtu,
@@ -129,8 +129,8 @@ pub enum Trouble {
     EventBursts,
 }
 
-/// The faults that need no feature.
-const TROUBLES: [Trouble; 15] = [
+/// The faults that any world can draw, whatever its features.
+const BASE_FAULTS: [Trouble; 15] = [
     Trouble::Loss,
     Trouble::Disorder,
     Trouble::Damage,
@@ -220,7 +220,8 @@ pub struct SitePlan {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Plan {
-    /// True for the plain set-up. Its hosts have no seeds, and store their keyrings in their snapshots.
+    /// True for the plain set-up (see [`Plan::draw`]). Its hosts have no seeds, and store their keyrings in their
+    /// snapshots.
     pub is_plain: bool,
     /// The number of hosts at the start.
     pub nodes: usize,
@@ -266,7 +267,8 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Draws the plan of a world.
+    /// Draws the plan of a world. A third of the plans have the plain set-up: the `wan` profile, a key and a snapshot,
+    /// and nothing else.
     pub fn draw(rng: &mut Xoshiro256PlusPlus) -> Self {
         let nodes = rng.random_range(NODES).min(rng.random_range(NODES));
         let is_plain = rng.random_ratio(1, 3);
@@ -284,8 +286,9 @@ impl Plan {
                 .choose(rng)
                 .unwrap_or(&Network::Lan),
         };
+
         let keys = (is_plain || rng.random()).then(|| rng.random_range(0..KEYS.len()));
-        let mut troubles: Vec<Trouble> = TROUBLES
+        let mut troubles: Vec<Trouble> = BASE_FAULTS
             .into_iter()
             .filter(|_| rng.random_range(0..3) == 0)
             .collect();
@@ -295,6 +298,7 @@ impl Plan {
             Trouble::SlowDisks | Trouble::HungDisks | Trouble::FullDisks => remembers,
             _ => true,
         });
+
         let server = HostPlan {
             role: Role::Server,
             site: 0,
@@ -329,6 +333,7 @@ impl Plan {
             has_history: false,
             trouble_for: Duration::from_secs(rng.random_range(seconds)),
         };
+
         let seed: u64 = rng.random();
         let features = if is_plain { PLAIN_FEATURES } else { FEATURES };
         for (number, (share, draw)) in (0..).zip(features) {
@@ -341,7 +346,7 @@ impl Plan {
     }
 
     /// Adds each of these faults to half of the worlds.
-    fn draw_troubles(&mut self, rng: &mut Xoshiro256PlusPlus, troubles: &[Trouble]) {
+    fn draw_faults(&mut self, rng: &mut Xoshiro256PlusPlus, troubles: &[Trouble]) {
         for trouble in troubles {
             if rng.random() && !self.troubles.contains(trouble) {
                 self.troubles.push(*trouble);
@@ -350,7 +355,7 @@ impl Plan {
     }
 }
 
-/// One screen of text, for the report of a failed world.
+/// Summarises the plan for the report of a failed run.
 impl std::fmt::Display for Plan {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let nodes = self.nodes;
@@ -376,6 +381,7 @@ impl std::fmt::Display for Plan {
             }
         }
         write!(f, "\n{:?} for {:?}", self.troubles, self.trouble_for)?;
+
         for (number, host) in self.hosts.iter().enumerate() {
             write!(f, "\n  {number}: {:?}", host.role)?;
             if let Some(site) = self.sites.get(host.site) {
@@ -410,7 +416,7 @@ impl std::fmt::Display for Plan {
     }
 }
 
-/// Some gateways, and hosts behind NAT. Half of those name a gateway.
+/// Adds gateways and hosts behind NAT. Half of those hosts name a gateway with `-via`.
 fn draw_nat(plan: &mut Plan, rng: &mut Xoshiro256PlusPlus) {
     let mut numbers: Vec<usize> = (0..plan.nodes).collect();
     numbers.shuffle(rng);
@@ -425,15 +431,16 @@ fn draw_nat(plan: &mut Plan, rng: &mut Xoshiro256PlusPlus) {
             host.role = Role::Guest { via };
         }
     }
+
     let troubles = [Trouble::Restarts, Trouble::GatewayOutages, Trouble::Roaming];
-    plan.draw_troubles(rng, &troubles);
+    plan.draw_faults(rng, &troubles);
 }
 
 fn draw_events(plan: &mut Plan, rng: &mut Xoshiro256PlusPlus) {
     plan.has_boot_scripts = rng.random_bool(0.7);
-    // A full ring makes each push/pull expensive.
+    // A full event buffer makes each push/pull expensive, so only small clusters get one.
     plan.has_history = plan.nodes <= 6 && rng.random_bool(0.4);
-    plan.draw_troubles(rng, &[Trouble::EventBursts]);
+    plan.draw_faults(rng, &[Trouble::EventBursts]);
 }
 
 fn draw_serf_members(plan: &mut Plan, rng: &mut Xoshiro256PlusPlus) {
@@ -445,7 +452,7 @@ fn draw_serf_members(plan: &mut Plan, rng: &mut Xoshiro256PlusPlus) {
     }
 }
 
-/// Sites of uneven size, some of them with one host or none. A few hosts lack the tag.
+/// Spreads the hosts over sites of uneven size, some with one host or none. A few hosts lack the site tag.
 fn draw_sites(plan: &mut Plan, rng: &mut Xoshiro256PlusPlus) {
     let count = rng.random_range(SITES);
     let site = |_| SitePlan {
@@ -453,21 +460,23 @@ fn draw_sites(plan: &mut Plan, rng: &mut Xoshiro256PlusPlus) {
         hairpin: true,
     };
     plan.sites = (0..count).map(site).collect();
+
     for host in &mut plan.hosts {
         host.site = rng.random_range(0..count).min(rng.random_range(0..count));
         host.tagged = rng.random_bool(0.95);
     }
+
     if plan.profile == "wan" {
         // Neighbours probe each other at the interval of `lan`, so these worlds cost the most CPU time.
         plan.trouble_for /= 2;
     }
     if count > 1 {
-        plan.draw_troubles(rng, &[Trouble::SiteLinks, Trouble::SiteOutages]);
+        plan.draw_faults(rng, &[Trouble::SiteLinks, Trouble::SiteOutages]);
     }
 }
 
-/// Half of the sites lack hairpinning. A gateway there has a public address, because its neighbours have to
-/// reach the ports of its guests.
+/// Gives hosts site-internal addresses. Half of the sites lack hairpinning. A gateway in such a site keeps only its
+/// public address, because its neighbours must reach the ports of its guests.
 fn draw_inside_addresses(plan: &mut Plan, rng: &mut Xoshiro256PlusPlus) {
     for site in &mut plan.sites {
         site.hairpin = rng.random();
@@ -501,16 +510,16 @@ fn draw_blocked_udp(plan: &mut Plan, rng: &mut Xoshiro256PlusPlus) {
 
 fn draw_changing_networks(plan: &mut Plan, rng: &mut Xoshiro256PlusPlus) {
     plan.changes_networks = true;
-    plan.draw_troubles(rng, &[Trouble::Renumbering, Trouble::Travel]);
+    plan.draw_faults(rng, &[Trouble::Renumbering, Trouble::Travel]);
     if plan.hosts.iter().any(|host| host.role == Role::Gateway) {
-        plan.draw_troubles(rng, &[Trouble::GatewayLinks]);
+        plan.draw_faults(rng, &[Trouble::GatewayLinks]);
     }
     for host in plan.hosts.iter_mut().skip(1) {
         host.has_bridge = host.role != Role::Serf && !host.inside && rng.random_bool(0.2);
     }
 }
 
-/// Second networks, floating addresses, IPv6 and bridges, on servers that have no other special network.
+/// Adds secondary addresses (second network, floating, IPv6 or bridge) to servers with no other special network.
 fn draw_fallbacks(plan: &mut Plan, rng: &mut Xoshiro256PlusPlus) {
     let kinds = [
         Fallback::Floating,
@@ -525,5 +534,5 @@ fn draw_fallbacks(plan: &mut Plan, rng: &mut Xoshiro256PlusPlus) {
         host.fallback = kinds.choose(rng).copied();
         host.has_iface = rng.random_bool(0.3);
     }
-    plan.draw_troubles(rng, &[Trouble::AddressOutages]);
+    plan.draw_faults(rng, &[Trouble::AddressOutages]);
 }

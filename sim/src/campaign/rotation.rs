@@ -15,7 +15,7 @@ use crate::{HostId, Power};
 use fyrd_core::rotation::{LEASE, Plan};
 
 /// The new key of the second operator.
-pub(super) const RIVAL_KEY: &str = "QEFCQ0RFRkdISUpLTE1OTw==";
+pub(super) const SECOND_OPERATOR_KEY: &str = "QEFCQ0RFRkdISUpLTE1OTw==";
 
 /// The progress of the rotation.
 #[derive(Debug, Default)]
@@ -39,9 +39,10 @@ impl Run {
             Some(&host) => self.world.host(host).keyring().cloned(),
             None => self.world.config.key.clone().map(Keyring::new),
         };
+
         for id in outdated {
-            let was_running = self.is_citizen(id);
-            self.note(format!("{} gets the current keys", id.0));
+            let was_running = self.is_active_member(id);
+            self.log(format!("{} gets the current keys", id.0));
             self.world.crash(id);
             let host = self.world.host_mut(id);
             host.change_keyring(|ring| ring.clone_from(&current));
@@ -57,32 +58,40 @@ impl Run {
         Some(KEYS[pair?].map(|text| text.parse().expect("a key")))
     }
 
-    /// Starts rotations during the faults, until one has succeeded. All hosts come back later, so the operators go on
-    /// only with all of them, and give up when one leaves.
+    /// Starts rotations during the faults, until one succeeds. Hosts that are down may return, so the operators require
+    /// all hosts, and cancel when one leaves.
     pub(super) fn continue_rotation(&mut self) {
         let leaders = self.hosts_where(Run::is_leading);
-        let has_left = |run: &Run, host| run.world.host(host).power() == Power::Up && !run.is_citizen(host);
+        let has_left =
+            |run: &Run, host| run.world.host(host).power() == Power::Up && !run.is_active_member(host);
         if !self.hosts_where(has_left).is_empty() {
             for host in leaders {
                 self.world.cancel_rotations(host);
             }
             return;
         }
-        if !leaders.is_empty() || self.rotation.is_complete || self.note_completion(&self.hosts.clone()) {
+        if !leaders.is_empty() || self.rotation.is_complete || self.check_completion(&self.hosts.clone()) {
             return;
         }
-        let able = self.hosts_where(|run, host| run.is_citizen(host) && run.plan_of(host).role != Role::Serf);
-        let (Some([_, new]), Some(&first)) = (Run::keys(self.plan.keys), able.first()) else {
+
+        let candidates =
+            self.hosts_where(|run, host| run.is_active_member(host) && run.plan_of(host).role != Role::Serf);
+        let (Some([_, new]), Some(&first)) = (Run::keys(self.plan.keys), candidates.first()) else {
             return;
         };
         let all = self.hosts.len();
         self.start_rotation(first, new, BTreeSet::new(), all);
-        if let Some(&second) = able.choose(&mut self.rng)
+        if let Some(&second) = candidates.choose(&mut self.rng)
             && self.rng.random()
         {
             self.world
                 .run_for(Duration::from_millis(self.rng.random_range(0..100)));
-            self.start_rotation(second, RIVAL_KEY.parse().expect("a key"), BTreeSet::new(), all);
+            self.start_rotation(
+                second,
+                SECOND_OPERATOR_KEY.parse().expect("a key"),
+                BTreeSet::new(),
+                all,
+            );
         }
     }
 
@@ -94,6 +103,7 @@ impl Run {
         let Some([_, new]) = Run::keys(self.plan.keys) else {
             return;
         };
+
         self.world.net.links.change_all(|link| link.loss = 0.0);
         let running = self.hosts_where(|run, host| run.world.host(host).power() == Power::Up);
         for &host in &running {
@@ -105,6 +115,7 @@ impl Run {
             &mut self.world,
             if self.rotation.has_begun { LEASE } else { rest },
         );
+
         // A host without a working address accuses nobody, so it goes on listing the hosts that are down.
         let can_lead = |&&host: &&HostId| {
             self.plan_of(host).role != Role::Serf && self.world.node(host).reachability().obstacle().is_none()
@@ -117,9 +128,10 @@ impl Run {
         while self.is_leading(leader) {
             self.watch.run_for(&mut self.world, Duration::from_millis(100));
         }
+
         let led = self.world.host(leader).keys.led.last();
         let last = led.and_then(|led| led.progress.last()).cloned();
-        if !led.is_some_and(|led| led.is_done()) || !self.note_completion(&running) {
+        if !led.is_some_and(|led| led.is_done()) || !self.check_completion(&running) {
             self.findings.push(Finding {
                 at: self.world.now(),
                 promise: "in a clean network a rotation succeeds",
@@ -127,8 +139,9 @@ impl Run {
             });
             return;
         }
+
         self.watch.run_for(&mut self.world, Duration::from_secs(10));
-        self.talk();
+        self.send_load();
     }
 
     pub(super) fn names_of_down_hosts(&self) -> BTreeSet<String> {
@@ -142,15 +155,16 @@ impl Run {
     }
 
     fn start_rotation(&mut self, leader: HostId, new: Key, skip: BTreeSet<String>, least_members: usize) {
-        self.note(format!("{} rotates the key", self.world.host(leader).name()));
+        self.log(format!("{} rotates the key", self.world.host(leader).name()));
         self.rotation.has_begun = true;
         self.world.rotate(leader, Plan::Ordinary { skip }, new, |led| {
             led.least_members = least_members
         });
     }
 
-    /// Returns true if these hosts have one key, which is not the first. Hosts that are added from now on get it.
-    fn note_completion(&mut self, hosts: &[HostId]) -> bool {
+    /// Marks the rotation complete and returns true if these hosts all have only the same new key. Hosts added later
+    /// get that key.
+    fn check_completion(&mut self, hosts: &[HostId]) -> bool {
         let only = |host: &HostId| {
             let ring = self.world.host(*host).keyring().filter(|ring| ring.len() == 1);
             ring.map(Keyring::primary)

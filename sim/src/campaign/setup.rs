@@ -6,7 +6,7 @@ use std::time::Duration;
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 
-use super::{HostPlan, MARK, Role, Run};
+use super::{HostPlan, PLAINTEXT_MARKER, Role, Run};
 use crate::link::{Link, Map};
 use crate::trial::Network;
 use crate::{HostId, PORT, Power};
@@ -37,7 +37,7 @@ impl Run {
         }
     }
 
-    /// Ends all cuts and router failures. Loss and other faults of the links stay.
+    /// Ends all partitions and router failures. Packet loss and other link faults remain.
     pub(super) fn heal(&mut self) {
         let links = &mut self.world.net.links;
         links.heal();
@@ -55,17 +55,24 @@ impl Run {
     pub(super) fn add_host(&mut self) -> HostId {
         let number = self.hosts.len();
         let planned = self.plan.hosts[number];
-        let tags = self.tags(HostId(number), "role", format!("{MARK}-{}", number % 3));
-        let id = self.world.add_with(&format!("{MARK}-{number}"), |config| {
-            config.tags = tags;
-            config.records = self.plan.remembers;
-            config.replay = !self.plan.is_plain;
-            if planned.role == Role::Serf {
-                config.profile = serf_profile(self.plan.profile);
-            }
-        });
+        let tags = self.tags(
+            HostId(number),
+            "role",
+            format!("{PLAINTEXT_MARKER}-{}", number % 3),
+        );
+        let id = self
+            .world
+            .add_with(&format!("{PLAINTEXT_MARKER}-{number}"), |config| {
+                config.tags = tags;
+                config.records = self.plan.remembers;
+                config.replay = !self.plan.is_plain;
+                if planned.role == Role::Serf {
+                    config.profile = serf_profile(self.plan.profile);
+                }
+            });
         self.world.crash(id);
         self.hosts.push(id);
+
         if self.plan.has_host_keys && planned.role != Role::Serf {
             self.world.install_host_key(id);
         }
@@ -73,7 +80,7 @@ impl Run {
         host.has_seeds = true;
         host.keys.is_stored = self.plan.is_plain;
         host.keys.is_as_serf = planned.role == Role::Serf;
-        host.responder = Some(format!("{MARK} answer").into_bytes());
+        host.responder = Some(format!("{PLAINTEXT_MARKER} answer").into_bytes());
         host.may_need_gateway = matches!(planned.role, Role::Server | Role::Guest { via: None });
         host.follows_addresses = planned.role != Role::Serf;
         host.gateway = (planned.role == Role::Gateway).then_some(GatewayLimits {
@@ -84,6 +91,7 @@ impl Run {
             let lan = Profile::builtin("lan").expect("a profile that is compiled in");
             host.site = Some(SiteSettings::new(SITE_TAG, lan.pace()));
         }
+
         self.connect(id);
         id
     }
@@ -134,7 +142,7 @@ impl Run {
         self.run_boot_script(id);
     }
 
-    /// The tags of a host: this one, and the tag of its site.
+    /// Returns the given tag, plus the site tag if the host has one.
     pub(super) fn tags(&self, host: HostId, tag: &str, value: String) -> Tags {
         let planned = self.plan_of(host);
         let site = (SITE_TAG.to_owned(), format!("site-{}", planned.site));
@@ -144,7 +152,7 @@ impl Run {
 
     /// Gives seeds to hosts that have started, as their configuration would. The seeds are the first host,
     /// which is never taken down, and some other hosts that are not behind NAT.
-    pub(super) fn name_seeds(&mut self) {
+    pub(super) fn assign_seeds(&mut self) {
         for host in self.hosts.clone() {
             let life = self.world.host(host).transport.life;
             if self.world.host(host).power() != Power::Up || self.seeded.get(&host) == Some(&life) {

@@ -15,8 +15,8 @@ use crate::thief::{Tactic, Thief, draw_key};
 use crate::{HostId, Power};
 use fyrd_core::rotation::{Change, Plan, Progress};
 
-/// The faults of this act, if the plan has them.
-const TROUBLES: [Trouble; 4] = [
+/// The faults that are injected during this phase, if the plan includes them.
+const THEFT_PHASE_FAULTS: [Trouble; 4] = [
     Trouble::Loss,
     Trouble::Disorder,
     Trouble::Stalls,
@@ -34,38 +34,42 @@ impl Run {
         let Some(theft) = self.plan.theft else {
             return;
         };
-        let mut able =
-            self.hosts_where(|run, host| run.is_citizen(host) && run.plan_of(host).role != Role::Serf);
-        able.shuffle(&mut self.rng);
+
+        let mut candidates =
+            self.hosts_where(|run, host| run.is_active_member(host) && run.plan_of(host).role != Role::Serf);
+        candidates.shuffle(&mut self.rng);
         // The first host never crashes, and a guest is lost with its gateway.
-        able.sort_by_key(|&host| (host.0 == 0, self.plan_of(host).role == Role::Gateway));
-        if able.len() < 3 {
+        candidates.sort_by_key(|&host| (host.0 == 0, self.plan_of(host).role == Role::Gateway));
+        if candidates.len() < 3 {
             return;
         }
-        self.note(format!("{theft:?}"));
-        for &host in &able {
+
+        self.log(format!("{theft:?}"));
+        for &host in &candidates {
             let millis = if self.rng.random_range(0..4) == 0 { 300 } else { 20 };
             self.world.host_mut(host).keys.save_time =
                 Duration::from_millis(self.rng.random_range(0..millis));
         }
+
         if self.plan.rotates_before_theft {
-            self.begin_ordinary_rotation(&mut able);
+            self.begin_ordinary_rotation(&mut candidates);
         }
         match theft {
-            Theft::TwoOperators => self.rotate_twice(&able),
-            Theft::Active(tactic) => self.fight_thief(able[0], &able[1..], tactic),
+            Theft::TwoOperators => self.run_competing_exclusions(&candidates),
+            Theft::Active(tactic) => self.exclude_active_thief(candidates[0], &candidates[1..], tactic),
         }
     }
 
-    /// Starts an ordinary rotation that gives its key to the stolen host, and then waits: for a host that crashes, which
-    /// is taken out of `able`, or for the stolen host itself.
-    fn begin_ordinary_rotation(&mut self, able: &mut Vec<HostId>) {
+    /// Starts an ordinary rotation that gives its key to the stolen host and then stalls. It waits either for a crashed
+    /// host, which is removed from `candidates`, or for the stolen host's slow disk.
+    fn begin_ordinary_rotation(&mut self, candidates: &mut Vec<HostId>) {
         self.watch.replace(Vec::new());
-        let leader = *able[2..].choose(&mut self.rng).expect("a leader");
+        let leader = *candidates[2..].choose(&mut self.rng).expect("a leader");
         let skip = self.names_of_down_hosts();
         let key = draw_key(&mut self.rng);
-        self.note(format!("{} rotates to {key:?}", leader.0));
+        self.log(format!("{} rotates to {key:?}", leader.0));
         self.world.rotate(leader, Plan::Ordinary { skip }, key, |_| {});
+
         let is_surveying = |run: &Run| {
             let led = run.world.host(leader).keys.led.last().expect("a rotation");
             let is_surveyed = |(_, progress): &(_, Progress)| matches!(progress, Progress::Surveyed(_));
@@ -74,23 +78,24 @@ impl Run {
         while is_surveying(self) {
             self.world.run_for(Duration::from_micros(100));
         }
+
         let may_crash =
             |&host: &HostId| host != leader && host.0 != 0 && self.plan_of(host).role != Role::Gateway;
-        match able[2..].iter().position(may_crash) {
-            Some(place) if self.rng.random() => self.world.crash(able.remove(2 + place)),
-            _ => self.world.host_mut(able[0]).keys.save_time = ROTATION_TIMEOUT * 2,
+        match candidates[2..].iter().position(may_crash) {
+            Some(index) if self.rng.random() => self.world.crash(candidates.remove(2 + index)),
+            _ => self.world.host_mut(candidates[0]).keys.save_time = ROTATION_TIMEOUT * 2,
         }
-        self.interfere(None, 0..1000);
+        self.run_under_attack(None, 0..1000);
     }
 
-    fn rotate_twice(&mut self, able: &[HostId]) {
-        let remaining = &able[2..];
+    fn run_competing_exclusions(&mut self, candidates: &[HostId]) {
+        let remaining = &candidates[2..];
         self.watch.replace(vec![
             Box::new(Readable::among(remaining.to_vec())),
             Box::new(TrueSuccess::new(None)),
         ]);
-        for stolen in &able[..2] {
-            let chosen: Vec<HostId> = able.iter().copied().filter(|host| host != stolen).collect();
+        for stolen in &candidates[..2] {
+            let chosen: Vec<HostId> = candidates.iter().copied().filter(|host| host != stolen).collect();
             self.exclude_all_but(&chosen, remaining);
             let pause = Duration::from_millis(self.rng.random_range(0..150));
             self.watch.run_for(&mut self.world, pause);
@@ -98,15 +103,16 @@ impl Run {
         self.await_rotations(remaining, None);
     }
 
-    fn fight_thief(&mut self, stolen: HostId, remaining: &[HostId], tactic: Tactic) {
+    fn exclude_active_thief(&mut self, stolen: HostId, remaining: &[HostId], tactic: Tactic) {
         let mut thief = Thief::new(stolen, tactic, self.rng.random());
         self.watch.replace(vec![Box::new(TrueSuccess::new(Some(stolen)))]);
         if self.rng.random_range(0..4) > 0 {
-            self.interfere(Some(&mut thief), 0..300);
+            self.run_under_attack(Some(&mut thief), 0..300);
             self.exclude_all_but(remaining, remaining);
             self.await_rotations(remaining, Some(&mut thief));
-            self.interfere(Some(&mut thief), 500..501);
+            self.run_under_attack(Some(&mut thief), 500..501);
         }
+
         if remaining.iter().any(|&host| {
             self.world
                 .host(host)
@@ -117,6 +123,7 @@ impl Run {
         }) {
             return;
         }
+
         self.watch.replace(vec![Box::new(HandWins::new(stolen))]);
         self.change_by_hand(&mut thief, remaining);
     }
@@ -136,9 +143,9 @@ impl Run {
             .rotate(leader, plan, key, |led| led.notes = vec!["revoked".to_owned()]);
     }
 
-    /// Lets faults strike until no operator waits for a rotation any more. Then the faults end.
+    /// Injects faults until all rotations have ended or timed out. Then ends the faults.
     fn await_rotations(&mut self, leaders: &[HostId], mut thief: Option<&mut Thief>) {
-        let troubles: Vec<Trouble> = TROUBLES
+        let troubles: Vec<Trouble> = THEFT_PHASE_FAULTS
             .into_iter()
             .filter(|it| self.plan.troubles.contains(it))
             .collect();
@@ -147,11 +154,12 @@ impl Run {
             if let Some(&trouble) = troubles.choose(&mut self.rng)
                 && self.rng.random_range(0..6) == 0
             {
-                self.note(format!("{trouble:?}"));
+                self.log(format!("{trouble:?}"));
                 self.inject(trouble);
             }
-            self.interfere(thief.as_deref_mut(), 50..150);
+            self.run_under_attack(thief.as_deref_mut(), 50..150);
         }
+
         self.restore_links();
         for &host in &self.hosts {
             self.world.thaw(host);
@@ -161,10 +169,10 @@ impl Run {
                 self.world.cancel_rotations(host);
             }
         }
-        self.interfere(thief, 300..301);
+        self.run_under_attack(thief, 300..301);
     }
 
-    /// The three rounds of `fyrd keys -here`, one host after the other.
+    /// Runs the three rounds of `fyrd keys -here`, on one host at a time.
     fn change_by_hand(&mut self, thief: &mut Thief, hosts: &[HostId]) {
         let full = *hosts.choose(&mut self.rng).expect("a host");
         if self.rng.random() {
@@ -173,6 +181,7 @@ impl Run {
             self.watch.run_for(&mut self.world, Duration::from_millis(1));
             self.world.host_mut(full).keys.save_time = save_time;
         }
+
         let key = draw_key(&mut self.rng);
         for change in [
             Change::Install(key),
@@ -198,20 +207,20 @@ impl Run {
                         });
                         return;
                     }
-                    self.interfere(Some(thief), 10..60);
+                    self.run_under_attack(Some(thief), 10..60);
                 }
                 if self.rng.random_range(0..20) == 0 {
                     self.world.crash(host);
                     self.start(host);
                 }
             }
-            self.interfere(Some(thief), 0..500);
+            self.run_under_attack(Some(thief), 0..500);
         }
     }
 
-    /// Runs the world for a random number of milliseconds, while the thief strikes again and again.
-    fn interfere(&mut self, mut thief: Option<&mut Thief>, millis: std::ops::Range<u64>) {
-        self.name_seeds();
+    /// Runs the world for a random number of milliseconds, while the thief keeps attacking.
+    fn run_under_attack(&mut self, mut thief: Option<&mut Thief>, millis: std::ops::Range<u64>) {
+        self.assign_seeds();
         let end = self.world.now() + Duration::from_millis(self.rng.random_range(millis));
         while self.world.now() < end {
             if let Some(thief) = &mut thief {

@@ -1,11 +1,11 @@
-//! Checks that each agent keeps a working address, says so if it has none, leaves a working one alone, and returns
-//! from a fallback.
+//! Checks that each agent announces a working address, reports when it has none, never abandons one that works, and
+//! returns from a fallback address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use super::lasting::Lasting;
+use super::lasting::ConditionTimer;
 use super::members::{find, is_at};
 use super::{Checker, Sight, lacks_gateway};
 use crate::{HostId, Power};
@@ -19,79 +19,79 @@ use fyrd_core::time::Time;
 /// by the same deadline. After other faults, the lists have the time of [`LivingStay`](super::LivingStay).
 #[derive(Debug, Default)]
 pub struct KeepsAddress {
-    circumstances: Vec<Circumstances>,
-    broken: Lasting<HostId>,
+    network_states: Vec<HostNetworkState>,
+    broken: ConditionTimer<HostId>,
     /// True if all members listed each other at working addresses before the changes that `due` is about.
     is_settled: bool,
-    /// The hosts that all members must list at a working address, each with the time that it gets from `changed`.
+    /// The hosts that all members must list at a working address, each with its timeout, counted from `changed`.
     due: BTreeMap<HostId, Duration>,
     changed: Time,
 }
 
-/// Promises that a host without any working address says so in time, and then suspects nobody.
+/// Promises that a host without any working address reports that in time, and then suspects nobody.
 #[derive(Debug, Default)]
 pub struct AdmitsFailure {
-    circumstances: Vec<Circumstances>,
-    silent: Lasting<HostId>,
-    /// The hosts that said so at the last look.
+    network_states: Vec<HostNetworkState>,
+    unreported: ConditionTimer<HostId>,
+    /// The hosts that reported having no working address at the last check.
     admitted: Vec<HostId>,
 }
 
-/// Promises that a host returns in time to the address that first worked, or to its successor.
+/// Promises that a host returns in time to the address that first worked, or to a new lease that replaces it.
 #[derive(Debug, Default)]
 pub struct Returns {
-    /// For each host, its life and the first address at which it was confirmed in that life, if that is its main one.
+    /// For each host, its start counter and its first confirmed address since that start, if that is its main address.
     first: BTreeMap<HostId, (u32, Option<LocalAddress>)>,
     /// The hosts that have lacked their main address since they last announced it, while the network was healthy otherwise.
     lost: BTreeSet<HostId>,
-    /// The hosts that ran at the last look.
+    /// The hosts that ran at the last check.
     running: BTreeSet<HostId>,
-    late: Lasting<HostId>,
-    late_after_loss: Lasting<HostId>,
+    late: ConditionTimer<HostId>,
+    late_after_loss: ConditionTimer<HostId>,
 }
 
 /// Promises that a host keeps an address of its own that has worked, whatever happens outside its own network. It may leave
 /// a fallback for its main address.
 #[derive(Debug, Default)]
 pub struct StaysPut {
-    settled: BTreeMap<HostId, (Circumstances, SocketAddr)>,
+    settled: BTreeMap<HostId, (HostNetworkState, SocketAddr)>,
     /// The last outage of each host's main address, or its last time behind NAT. A move that began then may end a little
     /// later.
     outages: BTreeMap<HostId, Time>,
 }
 
-/// What decides whether a host's address works.
+/// The state of a host and its network that determines whether its address works.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Circumstances {
+struct HostNetworkState {
     life: u32,
     is_running: bool,
     source: Option<IpAddr>,
-    is_hidden: bool,
+    is_behind_nat: bool,
     is_main_open: bool,
 }
 
-impl Circumstances {
-    fn all(sight: &Sight<'_>) -> Vec<Circumstances> {
+impl HostNetworkState {
+    fn all(sight: &Sight<'_>) -> Vec<HostNetworkState> {
         sight
             .world
             .hosts()
-            .map(|id| Circumstances::of(sight, id))
+            .map(|id| HostNetworkState::of(sight, id))
             .collect()
     }
 
-    fn of(sight: &Sight<'_>, id: HostId) -> Circumstances {
+    fn of(sight: &Sight<'_>, id: HostId) -> HostNetworkState {
         let standing = sight.standing(id);
-        Circumstances {
+        HostNetworkState {
             life: standing.life,
             is_running: standing.power != Power::Down && !standing.departed,
             source: sight.world.net.routed(id),
-            is_hidden: sight.world.net.links.is_hidden(id),
+            is_behind_nat: sight.world.net.links.is_behind_nat(id),
             is_main_open: sight.world.net.is_main_open(id),
         }
     }
 }
 
-/// The deadlines after a local change or the loss of a gateway, and after anything else.
+/// Returns the short deadline, for a local change or the loss of a gateway, and the long one, for anything else.
 fn deadlines(sight: &Sight<'_>) -> (Duration, Duration) {
     let is_wan = sight.world.config.profile.probe_interval > Duration::from_secs(1);
     let times = if is_wan { 3 } else { 1 };
@@ -99,18 +99,18 @@ fn deadlines(sight: &Sight<'_>) -> (Duration, Duration) {
 }
 
 /// The running hosts that watch their address, each with the state of that address.
-fn watchers<'a>(sight: &'a Sight<'a>) -> impl Iterator<Item = (HostId, Reachability)> {
-    let watchers = sight
+fn hosts_tracking_addresses<'a>(sight: &'a Sight<'a>) -> impl Iterator<Item = (HostId, Reachability)> {
+    let hosts_tracking_addresses = sight
         .citizens()
         .filter(|&id| sight.world.host(id).follows_addresses);
-    watchers.map(|id| (id, sight.world.node(id).reachability()))
+    hosts_tracking_addresses.map(|id| (id, sight.world.node(id).reachability()))
 }
 
 /// Returns true if packets to the announced address arrive, and the host uses it.
-fn works(sight: &Sight<'_>, id: HostId, state: &Reachability) -> bool {
+fn address_works(sight: &Sight<'_>, id: HostId, state: &Reachability) -> bool {
     let net = &sight.world.net;
     match state.reach {
-        Reach::Direct { .. } => net.is_routable(id, state.address.ip()) && !net.links.is_hidden(id),
+        Reach::Direct { .. } => net.is_routable(id, state.address.ip()) && !net.links.is_behind_nat(id),
         Reach::Relayed { .. } => sight
             .citizens()
             .any(|gateway| relays(sight, gateway, id, state.address)),
@@ -139,24 +139,26 @@ fn lists_lost_address(sight: &Sight<'_>, id: HostId) -> bool {
 }
 
 impl KeepsAddress {
-    /// Sets the deadlines for what has changed since the last look.
+    /// Sets the deadlines for what has changed since the last check.
     fn note_changes(&mut self, sight: &Sight<'_>) {
-        let before = std::mem::replace(&mut self.circumstances, Circumstances::all(sight));
-        if before == self.circumstances {
+        let before = std::mem::replace(&mut self.network_states, HostNetworkState::all(sight));
+        if before == self.network_states {
             return;
         }
+
         self.changed = sight.now;
         self.broken.clear();
-        self.is_settled &= before.len() == self.circumstances.len();
+        self.is_settled &= before.len() == self.network_states.len();
+
         let (short, long) = deadlines(sight);
-        for (id, (old, new)) in sight.world.hosts().zip(before.iter().zip(&self.circumstances)) {
+        for (id, (old, new)) in sight.world.hosts().zip(before.iter().zip(&self.network_states)) {
             let is_gateway = sight.world.host(id).gateway.is_some();
             let has_stopped = old.is_running && !new.is_running;
             let has_moved = old.source != new.source;
             let is_outage = old.source.is_none() || new.source.is_none();
             if old.life != new.life || is_outage && has_moved || has_stopped && !is_gateway {
                 self.is_settled = false;
-            } else if has_moved || old.is_hidden != new.is_hidden {
+            } else if has_moved || old.is_behind_nat != new.is_behind_nat {
                 let time = self.due.entry(id).or_default();
                 *time = if has_moved { short } else { long }.max(*time);
             }
@@ -177,12 +179,12 @@ impl KeepsAddress {
         let mut open = BTreeMap::new();
         // A member whose own address is still broken may miss the moves of others.
         let longest = self.due.values().copied().max().unwrap_or_default();
-        for (id, state) in watchers(sight).filter(|(id, _)| self.due.contains_key(id)) {
+        for (id, state) in hosts_tracking_addresses(sight).filter(|(id, _)| self.due.contains_key(id)) {
             let misses = |observer: &HostId| {
                 let members = sight.world.node(*observer).members();
                 !is_at(find(&members, sight.name(id)), state.address)
             };
-            let fault = if works(sight, id, &state) {
+            let fault = if address_works(sight, id, &state) {
                 sight
                     .citizens()
                     .find(misses)
@@ -203,6 +205,7 @@ impl KeepsAddress {
                 None => {}
             }
         }
+
         self.due = open;
     }
 }
@@ -222,13 +225,16 @@ impl Checker for KeepsAddress {
             self.broken.clear();
             return;
         }
+
         if !self.due.is_empty() {
             self.check_lists(sight, report);
         }
+
         let Some(views) = sight.views else { return };
         let mut all_work = true;
-        sight.count(watchers(sight).count());
-        for (id, _) in watchers(sight).filter(|(id, state)| !works(sight, *id, state)) {
+        sight.count(hosts_tracking_addresses(sight).count());
+        for (id, _) in hosts_tracking_addresses(sight).filter(|(id, state)| !address_works(sight, *id, state))
+        {
             all_work = false;
             // Only a member at an address that this host knows can test its own. Seeds are dialled less often.
             let members = sight.world.node(id).members();
@@ -241,10 +247,12 @@ impl Checker for KeepsAddress {
                 self.broken.note(id);
             }
         }
-        for id in self.broken.end_glance(sight.now, deadlines(sight).1) {
+
+        for id in self.broken.take_overdue(sight.now, deadlines(sight).1) {
             let state = sight.world.node(id).reachability();
             report.push(format!("{} still has {state:?}", sight.name(id)));
         }
+
         if self.due.is_empty() {
             let lists_all = |observer: HostId| {
                 let view = views[observer.0].as_deref().unwrap_or_default();
@@ -271,17 +279,19 @@ impl Checker for AdmitsFailure {
         let links = &sight.world.net.links;
         let is_stalled = |id| world.host(id).power() == Power::Frozen || world.host(id).is_blocked();
         let has_gateway = sight.citizens().any(|id| world.host(id).gateway.is_some());
-        let is_hopeless =
+        let cannot_get_gateway =
             !has_gateway && lacks_gateway(world) && links.is_calm() && !world.hosts().any(is_stalled);
+
         // While other hosts change their networks, the host may find no member whose list it can read.
-        let circumstances = Circumstances::all(sight);
-        if std::mem::replace(&mut self.circumstances, circumstances) != self.circumstances {
-            self.silent.clear();
+        let network_states = HostNetworkState::all(sight);
+        if std::mem::replace(&mut self.network_states, network_states) != self.network_states {
+            self.unreported.clear();
         }
+
         let before = std::mem::take(&mut self.admitted);
-        for (id, state) in watchers(sight) {
+        for (id, state) in hosts_tracking_addresses(sight) {
             let is_member = |other: HostId| {
-                !links.is_hidden(other) && world.node(id).status_of(sight.name(other)).is_some()
+                !links.is_behind_nat(other) && world.node(id).status_of(sight.name(other)).is_some()
             };
             if state.obstacle().is_some() {
                 sight.count(1);
@@ -290,11 +300,11 @@ impl Checker for AdmitsFailure {
                     && sight.suspicions[id.0] > 0
                     && state
                         .confirmed
-                        .is_none_or(|at| world.host(id).clock(&world.net).since(at) > super::GLANCE)
+                        .is_none_or(|at| world.host(id).clock(&world.net).since(at) > super::CHECK_INTERVAL)
                 {
                     // It still gets the acks to its probes (docs/internals/guarantees.md#guarantees).
                     if state.obstacle() == Some(Obstacle::NoPort) && world.node(id).awaits_first_address() {
-                        sight.excuse("suspected: while waiting for the first port");
+                        sight.count_exemption("suspected: while waiting for the first port");
                         continue;
                     }
                     report.push(format!(
@@ -302,18 +312,19 @@ impl Checker for AdmitsFailure {
                         sight.name(id)
                     ));
                 }
-            } else if is_hopeless && links.is_hidden(id) && sight.citizens().any(is_member) {
+            } else if cannot_get_gateway && links.is_behind_nat(id) && sight.citizens().any(is_member) {
                 sight.count(1);
                 // A gateway that has left keeps relaying until its process stops.
                 let mut running = world
                     .hosts()
                     .filter(|&other| world.host(other).power() == Power::Up);
                 if !running.any(|gateway| relays(sight, gateway, id, state.address)) {
-                    self.silent.note(id);
+                    self.unreported.note(id);
                 }
             }
         }
-        for id in self.silent.end_glance(sight.now, deadlines(sight).1) {
+
+        for id in self.unreported.take_overdue(sight.now, deadlines(sight).1) {
             let state = world.node(id).reachability();
             report.push(format!(
                 "{} is behind NAT without a gateway, but has {state:?}",
@@ -323,26 +334,27 @@ impl Checker for AdmitsFailure {
     }
 
     fn is_waiting(&self) -> bool {
-        self.silent.is_waiting()
+        self.unreported.is_waiting()
     }
 }
 
 impl Returns {
-    /// Returns true if the host's first choice is its main address.
-    fn note_first(&mut self, sight: &Sight<'_>, id: HostId, state: &Reachability) -> bool {
+    /// Records the host's first confirmed address. Returns true if that is its main address.
+    fn record_first_address(&mut self, sight: &Sight<'_>, id: HostId, state: &Reachability) -> bool {
         let main = sight.world.net.main_address(id);
         let life = sight.standing(id).life;
         self.first.retain(|host, (then, _)| *host != id || *then == life);
         if state.confirmed.is_some() && matches!(state.reach, Reach::Direct { .. }) {
-            let is_main = state.address.ip() == main.ip && works(sight, id, state);
+            let is_main = state.address.ip() == main.ip && address_works(sight, id, state);
             self.first
                 .entry(id)
                 .or_insert((life, is_main.then(|| main.clone())));
         }
+
         let Some((_, first)) = self.first.get_mut(&id) else {
             return false;
         };
-        // A lease that comes long after the loss of the last one is no successor.
+        // A lease that arrives long after the last one was lost does not count as its replacement.
         let is_successor =
             |first: &LocalAddress| first.interface == main.interface && !self.lost.contains(&id);
         *first = first
@@ -363,23 +375,25 @@ impl Checker for Returns {
         let before = std::mem::replace(&mut self.running, sight.citizens().collect());
         // A host that stops fails the connectivity check that asks it. That is a further change, with the long deadline.
         let has_stopped = !before.is_subset(&self.running);
-        for (id, state) in watchers(sight) {
-            let has_first = self.note_first(sight, id, &state);
+
+        for (id, state) in hosts_tracking_addresses(sight) {
+            let has_first = self.record_first_address(sight, id, &state);
             let main = net.addr(id).ip();
-            // A guest has its own, longer pauses.
-            let is_away = state.address.ip() != main && sight.world.node(id).via().is_none();
+            // Guests are exempt, because they wait longer between attempts.
+            let is_on_fallback = state.address.ip() != main && sight.world.node(id).via().is_none();
             if !net.has_main_address(id) {
                 self.lost.insert(id);
-            } else if !is_away || has_stopped || sight.calm_since.is_none() || !net.links.is_healthy() {
+            } else if !is_on_fallback || has_stopped || sight.calm_since.is_none() || !net.links.is_healthy()
+            {
                 self.lost.remove(&id);
             } else if lists_lost_address(sight, id) && self.lost.remove(&id) {
-                sight.excuse("slow return: a member is listed at a lost address");
+                sight.count_exemption("slow return: a member is listed at a lost address");
             }
-            let is_open = net.is_routable(id, main) && !net.links.is_hidden(id);
+            let is_open = net.is_routable(id, main) && !net.links.is_behind_nat(id);
             let has_witness = sight
                 .citizens()
-                .any(|other| other != id && !net.links.is_hidden(other));
-            if has_first && is_away && is_open && has_witness && sight.calm_since.is_some() {
+                .any(|other| other != id && !net.links.is_behind_nat(other));
+            if has_first && is_on_fallback && is_open && has_witness && sight.calm_since.is_some() {
                 sight.count(1);
                 self.late.note(id);
                 if self.lost.contains(&id) {
@@ -387,9 +401,10 @@ impl Checker for Returns {
                 }
             }
         }
+
         let (short, long) = deadlines(sight);
         for (late, deadline) in [(&mut self.late_after_loss, short), (&mut self.late, long)] {
-            for id in late.end_glance(sight.now, deadline) {
+            for id in late.take_overdue(sight.now, deadline) {
                 let name = sight.name(id);
                 let state = sight.world.node(id).reachability();
                 report.push(format!(
@@ -412,9 +427,10 @@ impl Checker for StaysPut {
 
     fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
         self.settled
-            .retain(|&id, (then, _)| *then == Circumstances::of(sight, id));
-        for (id, state) in watchers(sight) {
-            if !sight.world.net.is_main_open(id) || sight.world.net.links.is_hidden(id) {
+            .retain(|&id, (then, _)| *then == HostNetworkState::of(sight, id));
+
+        for (id, state) in hosts_tracking_addresses(sight) {
+            if !sight.world.net.is_main_open(id) || sight.world.net.links.is_behind_nat(id) {
                 self.outages.insert(id, sight.now);
             }
             let is_recovering = self
@@ -436,10 +452,12 @@ impl Checker for StaysPut {
                 None => {
                     // An earlier confirmation may be from before the last change.
                     let clock = sight.world.host(id).clock(&sight.world.net);
-                    let is_confirmed = state.confirmed.is_some_and(|at| clock.since(at) < super::GLANCE);
-                    if is_direct && is_confirmed && !is_recovering && works(sight, id, &state) {
+                    let is_confirmed = state
+                        .confirmed
+                        .is_some_and(|at| clock.since(at) < super::CHECK_INTERVAL);
+                    if is_direct && is_confirmed && !is_recovering && address_works(sight, id, &state) {
                         self.settled
-                            .insert(id, (Circumstances::of(sight, id), state.address));
+                            .insert(id, (HostNetworkState::of(sight, id), state.address));
                     }
                 }
             }

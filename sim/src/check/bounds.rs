@@ -1,9 +1,8 @@
-//! Checks that every queue, map and table stays within its bound, and that entries for short tasks do not
-//! stay.
+//! Checks that every queue, map and table stays within its bound, and that temporary entries do not leak.
 
 use std::time::Duration;
 
-use super::lasting::Lasting;
+use super::lasting::ConditionTimer;
 use super::{Checker, Sight, Standing};
 use crate::HostId;
 use fyrd_core::bounds::{MAX_LOOKS, MAX_RELAYS};
@@ -15,12 +14,12 @@ use fyrd_core::serf::{CACHED_ANSWER_BYTES_MAX, EVENT_RING_BYTES_MAX, MAX_OWN_QUE
 /// tasks must also be empty from time to time.
 #[derive(Debug, Default)]
 pub struct WithinBounds {
-    filled: Lasting<(HostId, &'static str)>,
+    non_empty: ConditionTimer<(HostId, &'static str)>,
 }
 
-/// Tables that hold an entry only while a task is under way. In a calm network, each of them is empty from
-/// time to time, unless entries are left behind.
-const PASSING: [&str; 14] = [
+/// Tables that hold an entry only while a task is in progress. In a calm network, each is empty from time to time,
+/// unless it leaks.
+const TRANSIENT_TABLES: [&str; 14] = [
     "effects held back",
     "waits for broadcasts",
     "joins under way",
@@ -37,15 +36,16 @@ const PASSING: [&str; 14] = [
     "event broadcasts",
 ];
 
-/// Those of the tables in which each entry waits for a dial.
-const DIALLING: [&str; 3] = ["joins under way", "exchanges", "running joins"];
+/// The transient tables whose entries each wait for a connection attempt.
+const DIAL_TABLES: [&str; 3] = ["joins under way", "exchanges", "running joins"];
 
-/// The longest time for which such a table may have entries without a break. This is longer than any time-out
-/// of a stream or query in the profiles, and longer than a burst of broadcasts.
-const UNDER_WAY_MAX: Duration = Duration::from_secs(300);
+/// How long a transient table may stay non-empty. This exceeds every stream and query timeout in the profiles, and any
+/// burst of broadcasts.
+const NON_EMPTY_MAX: Duration = Duration::from_secs(300);
 
-/// A join, and the check of a suspect whose host refuses connections: it pings the suspect and eight other members.
-const STREAMS_PER_NAME: usize = 10;
+/// The streams allowed per member: one join, and nine pings to check a suspect that refuses connections (the suspect
+/// and eight others).
+const STREAMS_PER_MEMBER: usize = 10;
 
 /// The number of streams that a gateway holds for one guest.
 const STREAMS_PER_GUEST: usize = 128;
@@ -57,6 +57,7 @@ fn bound(table: &str, node: &Node, sight: &Sight<'_>) -> usize {
     let serf = &sight.world.config.profile.serf;
     // Queues are cut to their limit only at each check, so they may exceed it for a while.
     let queue = serf.max_queue_depth * 2;
+
     match table {
         // The driver has taken all effects before a checker looks.
         "effects" | "wishes to swim" => 0,
@@ -76,8 +77,8 @@ fn bound(table: &str, node: &Node, sight: &Sight<'_>) -> usize {
         "intent broadcasts" | "query broadcasts" | "event broadcasts" => queue,
         // One regular exchange and one ping over a stream, and the exchanges of joins, reconnects and large
         // answers. A guest also fetches and answers the streams that wait at its gateway.
-        "exchanges" if node.via().is_some() => 32 + STREAMS_PER_NAME * names + 2 * STREAMS_PER_GUEST,
-        "exchanges" => 32 + STREAMS_PER_NAME * names,
+        "exchanges" if node.via().is_some() => 32 + STREAMS_PER_MEMBER * names + 2 * STREAMS_PER_GUEST,
+        "exchanges" => 32 + STREAMS_PER_MEMBER * names,
         "streams to guests" => STREAMS_PER_GUEST * node.guest_ports().count(),
         // The timers of some ended relays and suspicions are still set.
         "swim timers" => 64 + 16 * names + MAX_RELAYS + MAX_LOOKS,
@@ -97,6 +98,7 @@ impl Checker for WithinBounds {
         let timeouts = sight.timeouts.detect;
         let is_settled = |standing: &Standing| sight.now.since(standing.since) > timeouts;
         let settled = sight.standings.iter().all(is_settled);
+
         for id in sight.world.hosts() {
             let Some(node) = sight.world.host(id).node() else {
                 continue;
@@ -114,23 +116,26 @@ impl Checker for WithinBounds {
                         sight.name(id)
                     ));
                 }
+
                 // A node that is alone keeps its broadcasts until another node joins.
-                let waits_for_company = is_alone && table.ends_with("broadcasts");
+                let waits_for_first_peer = is_alone && table.ends_with("broadcasts");
                 // Dials to silent hosts can overlap for as long as these hosts are seeds or failed members.
-                let waits_for_peers = DIALLING.contains(&table) && len <= dials;
-                let has_cause = waits_for_company || waits_for_peers || (table == "suspicions" && !settled);
-                if len > 0 && PASSING.contains(&table) && !has_cause {
-                    self.filled.note((id, table));
+                let waits_for_peers = DIAL_TABLES.contains(&table) && len <= dials;
+                let has_cause =
+                    waits_for_first_peer || waits_for_peers || (table == "suspicions" && !settled);
+                if len > 0 && TRANSIENT_TABLES.contains(&table) && !has_cause {
+                    self.non_empty.note((id, table));
                 }
             }
         }
+
         if sight.calm_since.is_none() {
-            self.filled.clear();
+            self.non_empty.clear();
             return;
         }
-        for (id, table) in self.filled.end_glance(sight.now, UNDER_WAY_MAX) {
+        for (id, table) in self.non_empty.take_overdue(sight.now, NON_EMPTY_MAX) {
             report.push(format!(
-                "{}: {table} were never empty for {UNDER_WAY_MAX:?}",
+                "{}: {table} were never empty for {NON_EMPTY_MAX:?}",
                 sight.name(id)
             ));
         }

@@ -11,8 +11,16 @@ use crate::HostId;
 /// starts from zero.
 #[derive(Debug, Default)]
 pub struct NeverBack {
-    /// For each host: its life, its clocks, and the clocks on its disk.
-    known: BTreeMap<HostId, (u32, [u64; 4], [u64; 4])>,
+    /// Each host's clocks at the last check.
+    known: BTreeMap<HostId, HostClocks>,
+}
+
+/// A host's clocks in memory and on disk, in the order of [`CLOCKS`].
+#[derive(Debug)]
+struct HostClocks {
+    life: u32,
+    in_memory: [u64; 4],
+    stored: [u64; 4],
 }
 
 const CLOCKS: [&str; 4] = ["incarnation", "member time", "event time", "query time"];
@@ -27,6 +35,7 @@ impl Checker for NeverBack {
             let Some(node) = sight.world.host(id).node() else {
                 continue;
             };
+
             let stats = node.stats();
             let times = [
                 u64::from(node.incarnation()),
@@ -42,9 +51,15 @@ impl Checker for NeverBack {
                 marks.event,
                 marks.query,
             ];
-            let before = match self.known.insert(id, (life, times, stored)) {
-                Some((known_life, times, _)) if known_life == life => times,
-                Some((_, _, stored)) if sight.world.host(id).config.records => stored,
+
+            let clocks = HostClocks {
+                life,
+                in_memory: times,
+                stored,
+            };
+            let before = match self.known.insert(id, clocks) {
+                Some(last) if last.life == life => last.in_memory,
+                Some(last) if sight.world.host(id).config.records => last.stored,
                 _ => continue,
             };
             sight.count(1);

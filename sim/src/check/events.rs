@@ -2,15 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::lasting::Lasting;
+use super::lasting::ConditionTimer;
 use super::{Checker, Sight};
 use crate::HostId;
 use crate::host::sent::{JOIN_WAIT, Key, Sent};
 use fyrd_core::serf::{Answer, Event};
 use fyrd_core::time::Time;
 
-/// The number of Lamport times whose events members keep for others.
-pub(super) const KEPT: u64 = 512;
+/// The number of recent Lamport times whose events members offer in a push/pull.
+pub(super) const RETAINED_LTIMES: u64 = 512;
 
 /// Promises that every event reaches every connected node exactly once.
 ///
@@ -25,29 +25,29 @@ pub struct ExactlyOnce {
     /// All events in the order in which they were sent.
     events: Vec<Sent>,
     numbers: BTreeMap<Key, usize>,
-    /// Each event that had a higher Lamport time than all before it: that time, and when it was sent.
+    /// When each new highest Lamport time was first used, by that Lamport time.
     newest: BTreeMap<u64, Time>,
     hosts: BTreeMap<HostId, Receiver>,
     /// The last time at which a host was leaving, joining, or left with outdated keys.
     changed: Time,
-    missing: Lasting<(usize, HostId)>,
+    missing: ConditionTimer<(usize, HostId)>,
     excused: BTreeSet<(usize, HostId, &'static str)>,
-    /// The hosts that have accepted an event and not sent it, each with the number of events before that.
-    unsent: Lasting<(HostId, usize)>,
+    /// The hosts with an accepted but unsent event, each with the number of events that it accepted earlier.
+    unsent: ConditionTimer<(HostId, usize)>,
 }
 
 #[derive(Debug, Default)]
 struct Receiver {
     life: u32,
-    /// The number of the host's events that have been read, now and at the beginning of this life.
-    read: usize,
+    /// How many of the host's reported events the checker has read: so far, and at the host's last start.
+    events_read: usize,
     read_before: usize,
-    /// The number of the events that it has sent, and lost before it could send them, that have been read.
+    /// How many of the host's sent events, and of those lost before sending, the checker has read.
     read_sent: usize,
     read_lost: usize,
-    /// The events that it has announced, each with its place in the host's list. Those of earlier lives count if the host
-    /// has stored them.
-    heard: BTreeMap<usize, usize>,
+    /// The delivered events, each with its index in the host's event list. Those from before a restart count only if
+    /// stored.
+    delivered: BTreeMap<usize, usize>,
     /// The beginning of the host's membership.
     joined: Option<Time>,
     /// The number of the operator's joins that have ended.
@@ -62,11 +62,11 @@ enum History {
     Known,
     /// The cluster had events, but the host's seed had none.
     Unknown,
-    /// It has learned of them later, and has then skipped all events before this Lamport time.
+    /// The host learned of the earlier events after its join, and skipped all before this Lamport time.
     SkippedTo(u64),
 }
 
-/// The time since which a host is owed events, if it is by now.
+/// Returns the time from which a host must receive all events, or `None` if it has not joined yet.
 fn joined(sight: &Sight<'_>, id: HostId) -> Option<Time> {
     let host = sight.world.host(id);
     let stats = host.node()?.stats();
@@ -74,12 +74,12 @@ fn joined(sight: &Sight<'_>, id: HostId) -> Option<Time> {
         return Some(sight.standing(id).born);
     }
     // Gossip may bring members before the first push/pull. One with the host itself does not move the member clock.
-    let has_merged = stats.has_merged && stats.member_time > host.born.member;
+    let has_merged = stats.has_merged && stats.member_time > host.initial_marks.member;
     (stats.members > 1 && has_merged).then_some(sight.now)
 }
 
 impl ExactlyOnce {
-    /// Reads the events that hosts have sent since the last look.
+    /// Reads the events that hosts have sent since the last check.
     fn read_commands(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
         let mut new = Vec::new();
         for id in sight.world.hosts() {
@@ -87,18 +87,20 @@ impl ExactlyOnce {
             let receiver = self.hosts.entry(id).or_default();
             new.extend(&log.events[std::mem::replace(&mut receiver.read_sent, log.events.len())..]);
             for _ in std::mem::replace(&mut receiver.read_lost, log.lost)..log.lost {
-                sight.excuse("lost: the sender crashed before its join");
+                sight.count_exemption("lost: the sender crashed before its join");
             }
             if log.has_unsent() && sight.calm_since.is_some() {
                 self.unsent.note((id, log.events.len() + log.lost));
             }
         }
-        for (id, _) in self.unsent.end_glance(sight.now, JOIN_WAIT) {
+
+        for (id, _) in self.unsent.take_overdue(sight.now, JOIN_WAIT) {
             report.push(format!(
                 "{} has accepted an event, and not sent it",
                 sight.name(id)
             ));
         }
+
         new.sort_by_key(|event| event.at);
         for event in new {
             let (ltime, name, _) = &event.key;
@@ -114,12 +116,12 @@ impl ExactlyOnce {
                         "{sender} has not handled its own event '{name}' ({ltime})"
                     ));
                 }
-            } else if event.is_hasty || !(event.is_handled || event.coalesce) {
+            } else if event.is_sent_before_join || !(event.is_handled || event.coalesce) {
                 report.push(format!(
                     "event '{name}' ({ltime}) of {sender} has merged with an earlier one"
                 ));
             } else {
-                sight.excuse("merged: equal to a concurrent event");
+                sight.count_exemption("merged: equal to a concurrent event");
             }
         }
     }
@@ -129,12 +131,13 @@ impl ExactlyOnce {
         let standing = sight.standing(id);
         let receiver = self.hosts.entry(id).or_default();
         if std::mem::replace(&mut receiver.life, standing.life) != standing.life {
-            let is_stored = |place| host.config.records && !host.has_forgotten(place);
-            receiver.heard.retain(|_, place| is_stored(*place));
-            receiver.read_before = receiver.read;
-            receiver.joined.take_if(|_| host.remembered.is_empty());
+            let is_stored = |index| host.config.records && !host.has_forgotten(index);
+            receiver.delivered.retain(|_, index| is_stored(*index));
+            receiver.read_before = receiver.events_read;
+            receiver.joined.take_if(|_| host.snapshot_peers.is_empty());
         }
-        for (place, (_, event)) in host.events.iter().enumerate().skip(receiver.read) {
+
+        for (index, (_, event)) in host.events.iter().enumerate().skip(receiver.events_read) {
             let Event::User {
                 ltime, name, payload, ..
             } = &**event
@@ -148,12 +151,13 @@ impl ExactlyOnce {
                 ));
                 continue;
             };
-            if !host.has_forgotten(place) && receiver.heard.insert(number, place).is_some() {
+            if !host.has_forgotten(index) && receiver.delivered.insert(number, index).is_some() {
                 report.push(format!("{} heard of event '{name}' ({ltime}) twice", host.name()));
             }
         }
-        receiver.read = host.events.len();
-        // `fyrd join` skips older events, even on a host that all its members have left.
+        receiver.events_read = host.events.len();
+
+        // `fyrd join` skips older events, even on a host whose peers have all left.
         let is_join = |(_, answer): &&(Time, Answer)| matches!(answer, Answer::Joined { .. });
         let joins = host.answers.values().filter(is_join).count();
         if std::mem::replace(&mut receiver.joins, joins) != joins && !host.config.replay {
@@ -163,6 +167,7 @@ impl ExactlyOnce {
         if is_changing && host.node().is_some() {
             self.changed = sight.now;
         }
+
         if let Some(marks) = host.node().map(|node| node.marks()) {
             if receiver.joined.is_none() {
                 let is_unaware = marks.event == 1 && !self.events.is_empty() && !host.config.replay;
@@ -179,30 +184,32 @@ impl ExactlyOnce {
     }
 
     /// The documented reason why a host that has `joined` at this time may miss an event.
-    fn excuse(&self, sight: &Sight<'_>, number: usize, id: HostId, joined: Time) -> Option<&'static str> {
+    fn exemption(&self, sight: &Sight<'_>, number: usize, id: HostId, joined: Time) -> Option<&'static str> {
         let event = &self.events[number];
         let world = sight.world;
         let ltime = event.key.0;
         let offers = |host: &Receiver| {
-            let place = host.heard.get(&number);
-            place.is_some_and(|place| *place >= host.read_before || self.changed < event.at)
+            let index = host.delivered.get(&number);
+            index.is_some_and(|index| *index >= host.read_before || self.changed < event.at)
         };
-        // Since then, the sender has missed what others have sent.
+        // From this time on, the sender's event clock was behind that of the cluster.
         let (_, &behind_since) = self.newest.range(ltime..).next()?;
         let starts = world.host(id).sent.starts.iter().map(|start| start.at);
         let mut arrivals = starts.chain([joined]);
-        // A founder knows the cluster's first events from older ones by their age, which a jump of a peer's clock falsifies.
+        // A founding member tells the cluster's first events from older ones by their age, which a jump of a peer's
+        // clock distorts.
         let has_jumped = world.hosts().any(|id| !world.host(id).clock_ahead.is_zero());
-        let lacks_first = joined < self.events[0].at && !self.hosts[&id].heard.contains_key(&0);
+        let lacks_first = joined < self.events[0].at && !self.hosts[&id].delivered.contains_key(&0);
+
         if !sight.citizens().any(|id| offers(&self.hosts[&id])) {
             Some("missed: no running host offers it")
-        } else if event.is_hasty {
+        } else if event.is_sent_before_join {
             None
         } else if arrivals.any(|at| (behind_since..event.at).contains(&at)) {
             Some("missed: the host arrived while the sender was out of touch")
         } else if matches!(self.hosts[&id].history, History::SkippedTo(floor) if ltime < floor) {
             Some("missed: the host's seed knew none of the cluster's events")
-        } else if self.newest.range(ltime + KEPT..).next().is_some() {
+        } else if self.newest.range(ltime + RETAINED_LTIMES..).next().is_some() {
             Some("missed: no longer among the last 512")
         } else {
             (has_jumped && lacks_first).then_some("missed: a clock jump misled a founder")
@@ -224,13 +231,14 @@ impl Checker for ExactlyOnce {
             self.missing.clear();
             return;
         }
+
         for id in sight.citizens() {
             let host = &self.hosts[&id];
             let Some(joined) = host.joined else { continue };
-            let mut heard = host.heard.keys().peekable();
+            let mut delivered = host.delivered.keys().peekable();
             for (number, event) in self.events.iter().enumerate() {
-                let has_heard = heard.next_if_eq(&&number).is_some();
-                let owed_until = if event.is_hasty {
+                let is_delivered = delivered.next_if_eq(&&number).is_some();
+                let owed_until = if event.is_sent_before_join {
                     event.at + JOIN_WAIT
                 } else {
                     event.at
@@ -238,10 +246,10 @@ impl Checker for ExactlyOnce {
                 if joined >= owed_until {
                     continue;
                 }
-                if !has_heard {
-                    if let Some(reason) = self.excuse(sight, number, id, joined) {
+                if !is_delivered {
+                    if let Some(reason) = self.exemption(sight, number, id, joined) {
                         if self.excused.insert((number, id, reason)) {
-                            sight.excuse(reason);
+                            sight.count_exemption(reason);
                         }
                         continue;
                     }
@@ -250,9 +258,10 @@ impl Checker for ExactlyOnce {
                 sight.count(1);
             }
         }
+
         // After a partition the lists of members heal first. Only then can the other side send its events.
         let bound = sight.timeouts.recover + sight.timeouts.spread;
-        for (number, host) in self.missing.end_glance(sight.now, bound) {
+        for (number, host) in self.missing.take_overdue(sight.now, bound) {
             let Sent {
                 key: (ltime, name, _),
                 at,

@@ -1,5 +1,5 @@
-//! Checks that a member's broadcasts leave it by gossip. Push/pulls and the retries of queries deliver them anyway, and so
-//! hide a member that has stopped gossiping. That is why this checker reads datagrams. The world must be tapped.
+//! Checks that a member gossips its broadcasts. Push/pulls and query retries would deliver them anyway and mask a
+//! failure, so this checker inspects datagrams. Packet capture must be on.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,15 +11,15 @@ use fyrd_core::serf::{Event, MemberStatus};
 use fyrd_core::time::Time;
 use fyrd_core::wire::{FLAG_NO_BROADCAST, Message, Scratch, SerfMessage, decode_datagram};
 
-/// The number of gossip intervals in which a query has to leave its sender.
-const ROUNDS: u32 = 10;
+/// The number of gossip intervals within which a sender must gossip its query.
+const MAX_GOSSIP_ROUNDS: u32 = 10;
 
 /// Promises that a member with an address and a live peer gossips each of its queries within ten gossip intervals. It
 /// assumes that queries have no filter.
 #[derive(Debug, Default)]
 pub struct Gossips {
     /// For each host: the number of its events that have been read.
-    read: BTreeMap<HostId, usize>,
+    events_read: BTreeMap<HostId, usize>,
     /// The queries that no datagram has carried as gossip, by sender, Lamport time and ID.
     unsent: BTreeMap<(HostId, u64, u32), Time>,
 }
@@ -34,6 +34,7 @@ fn can_gossip(sight: &Sight<'_>, id: HostId, at: Time) -> bool {
     let Some(node) = host.node() else {
         return false;
     };
+
     let mut peers = node
         .members()
         .into_iter()
@@ -73,8 +74,8 @@ impl Checker for Gossips {
     fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
         for sender in sight.world.hosts() {
             let host = sight.world.host(sender);
-            let read = self.read.insert(sender, host.events.len()).unwrap_or(0);
-            for (at, event) in host.events.iter().skip(read) {
+            let events_read = self.events_read.insert(sender, host.events.len()).unwrap_or(0);
+            for (at, event) in host.events.iter().skip(events_read) {
                 if let Event::Query {
                     ltime, id, source, ..
                 } = &**event
@@ -84,17 +85,20 @@ impl Checker for Gossips {
                 }
             }
         }
+
         self.unsent
             .retain(|&(sender, ..), at| can_gossip(sight, sender, *at));
         if self.unsent.is_empty() {
             return;
         }
+
         for packet in sight.packets.iter().filter(|packet| packet.is_datagram) {
             for (ltime, id) in gossiped_queries(packet) {
                 sight.count(self.unsent.remove(&(packet.from, ltime, id)).iter().count());
             }
         }
-        let bound: Duration = sight.world.config.profile.gossip_interval * ROUNDS;
+
+        let bound: Duration = sight.world.config.profile.gossip_interval * MAX_GOSSIP_ROUNDS;
         for ((sender, ltime, id), _) in self.unsent.extract_if(.., |_, at| sight.now.since(*at) > bound) {
             let name = sight.name(sender);
             report.push(format!(

@@ -2,18 +2,18 @@
 
 use std::time::Duration;
 
-use super::lasting::Lasting;
+use super::lasting::ConditionTimer;
 use super::{Checker, Sight};
 use crate::HostId;
 use fyrd_core::serf::MemberStatus;
 
-/// The time for the exchange after the last fault. Its pauses have grown while the faults lasted.
+/// The time allowed for the key exchange after the last fault. It is long because retries back off during the faults.
 const TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Promises that two members with host keys, which list each other as alive, get each other's key.
 #[derive(Debug, Default)]
 pub struct KnowHostKeys {
-    strangers: Lasting<(HostId, HostId)>,
+    missing_keys: ConditionTimer<(HostId, HostId)>,
 }
 
 impl Checker for KnowHostKeys {
@@ -23,12 +23,13 @@ impl Checker for KnowHostKeys {
 
     fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
         if sight.calm_since.is_none() {
-            self.strangers.clear();
+            self.missing_keys.clear();
             return;
         }
         if sight.views.is_none() {
             return;
         }
+
         let world = sight.world;
         let hosts = || sight.citizens().filter(|&id| world.host(id).has_host_key());
         let sees = |host, other| world.all_see(&[host], other, MemberStatus::Alive);
@@ -36,11 +37,12 @@ impl Checker for KnowHostKeys {
             for other in hosts().filter(|&other| other != host && sees(host, other) && sees(other, host)) {
                 sight.count(1);
                 if !world.knows_host_key(host, other) {
-                    self.strangers.note((host, other));
+                    self.missing_keys.note((host, other));
                 }
             }
         }
-        for (host, other) in self.strangers.end_glance(sight.now, TIMEOUT) {
+
+        for (host, other) in self.missing_keys.take_overdue(sight.now, TIMEOUT) {
             let host = sight.name(host);
             let other = sight.name(other);
             report.push(format!("{host} lacks the host key of {other}"));
@@ -48,6 +50,6 @@ impl Checker for KnowHostKeys {
     }
 
     fn is_waiting(&self) -> bool {
-        self.strangers.is_waiting()
+        self.missing_keys.is_waiting()
     }
 }

@@ -1,43 +1,44 @@
-//! Measures how long a state has lasted. Most promises allow a wrong state for a while, but not for good.
+//! Measures how long a condition has held. Most promises tolerate a wrong state, but only for a limited time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use fyrd_core::time::Time;
 
-/// Conditions that hold, each with the time since which every look at the world has found it.
+/// Tracks since when each condition has held at every check.
 #[derive(Debug)]
-pub(super) struct Lasting<K> {
+pub(super) struct ConditionTimer<K> {
     since: BTreeMap<K, (Time, bool)>,
     seen: Vec<K>,
 }
 
-impl<K: Ord> Default for Lasting<K> {
+impl<K: Ord> Default for ConditionTimer<K> {
     fn default() -> Self {
-        Lasting {
+        ConditionTimer {
             since: BTreeMap::new(),
             seen: Vec::new(),
         }
     }
 }
 
-impl<K: Ord + Clone> Lasting<K> {
-    /// Notes that a condition holds at this look.
+impl<K: Ord + Clone> ConditionTimer<K> {
+    /// Records that a condition holds at the current check.
     pub fn note(&mut self, key: K) {
         self.seen.push(key);
     }
 
-    /// Ends a look at the world. Conditions that were not noted during it have ended. Returns the conditions
-    /// that have lasted longer than `bound`, each only once.
-    pub fn end_glance(&mut self, now: Time, bound: Duration) -> Vec<K> {
+    /// Ends the current check, and forgets the conditions that it did not record. Returns those that have lasted longer
+    /// than `bound`, each only once.
+    pub fn take_overdue(&mut self, now: Time, bound: Duration) -> Vec<K> {
         let mut seen = std::mem::take(&mut self.seen);
         seen.sort();
         self.since.retain(|key, _| seen.binary_search(key).is_ok());
+
         let mut overdue = Vec::new();
         for key in seen {
-            let (since, told) = self.since.entry(key.clone()).or_insert((now, false));
-            if now.since(*since) > bound && !*told {
-                *told = true;
+            let (since, reported) = self.since.entry(key.clone()).or_insert((now, false));
+            if now.since(*since) > bound && !*reported {
+                *reported = true;
                 overdue.push(key);
             }
         }
@@ -61,21 +62,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_lasting_state_is_reported_and_once() {
-        let mut lasting = Lasting::default();
-        let mut told = Vec::new();
+    fn only_an_uninterrupted_condition_is_reported_and_only_once() {
+        let mut lasting = ConditionTimer::default();
+        let mut reported = Vec::new();
+
         for second in 0..10 {
             lasting.note("always");
             if second != 4 {
                 lasting.note("not at four");
             }
             let now = Time::ZERO + Duration::from_secs(second);
-            let overdue = lasting.end_glance(now, Duration::from_secs(5));
-            told.extend(overdue.into_iter().map(|key| (second, key)));
+            let overdue = lasting.take_overdue(now, Duration::from_secs(5));
+            reported.extend(overdue.into_iter().map(|key| (second, key)));
         }
-        assert_eq!(told, [(6, "always")]);
+
+        assert_eq!(reported, [(6, "always")]);
         assert!(lasting.is_waiting());
-        lasting.end_glance(Time::ZERO + Duration::from_secs(10), Duration::ZERO);
+        lasting.take_overdue(Time::ZERO + Duration::from_secs(10), Duration::ZERO);
         assert!(!lasting.is_waiting());
     }
 }

@@ -1,41 +1,41 @@
-//! Checks the lists of members: living nodes stay in them, dead nodes fail, and all lists agree.
+//! Checks the member lists: live nodes stay listed, dead nodes are declared failed, and all lists agree.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::lasting::Lasting;
+use super::lasting::ConditionTimer;
 use super::{Checker, Sight, Standing};
 use crate::HostId;
 use crate::Power;
 use fyrd_core::serf::{Event, Member, MemberEventKind, MemberStatus};
 use fyrd_core::time::Time;
 
-/// Promises that no node lists a living, connected node as failed for good.
+/// Promises that no node permanently lists a live, connected node as failed.
 #[derive(Debug, Default)]
 pub struct LivingStay {
-    missing: Lasting<(HostId, HostId)>,
+    missing: ConditionTimer<(HostId, HostId)>,
 }
 
 /// Promises that in a settled cluster on a healthy network, no live member is ever declared failed, whichever other
 /// hosts stop or start.
 ///
-/// A cluster has settled when all members have listed each other at two looks in a row, and suspected nobody.
+/// A cluster has settled when all members have listed each other at two checks in a row, and suspected nobody.
 #[derive(Debug, Default)]
 pub struct NoFalseFailure {
     /// For each host: the number of its events that have been read.
-    read: BTreeMap<HostId, usize>,
-    conditions: Conditions,
-    /// The members that listed each other at the last comparison, each with its life.
+    events_read: BTreeMap<HostId, usize>,
+    conditions: NetworkConditions,
+    /// The members that listed each other at the last comparison, each with its start counter.
     agreed: BTreeMap<HostId, u32>,
-    /// Those that have settled, and run without a break since.
+    /// The members that must not be declared failed: they have converged, and have run ever since.
     protected: BTreeMap<HostId, u32>,
 }
 
-/// What unsettles a cluster when it changes.
+/// The network conditions. After any change to them, the cluster must converge again.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Conditions {
+struct NetworkConditions {
     /// `None` unless the network is healthy.
     healthy_since: Option<Time>,
     /// The sum of all clock jumps. A jump is a sleep, in which a host does not answer.
@@ -48,26 +48,26 @@ struct Conditions {
 /// Promises that all nodes list a dead node as failed or left in time.
 #[derive(Debug, Default)]
 pub struct DeadFail {
-    alive: Lasting<(HostId, HostId)>,
+    alive: ConditionTimer<(HostId, HostId)>,
 }
 
 /// Promises that all nodes have the same address, tags and status for each living node.
 #[derive(Debug, Default)]
 pub struct ViewsAgree {
-    wrong: Lasting<(HostId, HostId)>,
+    wrong: ConditionTimer<(HostId, HostId)>,
 }
 
 pub(super) fn find<'a>(view: &'a [Arc<Member>], name: &str) -> Option<&'a Member> {
-    let place = view.binary_search_by(|member| (*member.name).cmp(name)).ok()?;
-    view.get(place).map(|member| &**member)
+    let index = view.binary_search_by(|member| (*member.name).cmp(name)).ok()?;
+    view.get(index).map(|member| &**member)
 }
 
 pub(super) fn is_at(member: Option<&Member>, address: SocketAddr) -> bool {
     member.is_some_and(|it| it.status == MemberStatus::Alive && it.addr.socket(it.port) == address)
 }
 
-/// The entry that each connected host has for each of the hosts `subjects`, as observer, subject and entry.
-fn beliefs<'a>(
+/// Yields `(observer, subject, entry)` for each active host's member list entry about each of `subjects`.
+fn member_entries<'a>(
     sight: &'a Sight<'a>,
     subjects: &'a [HostId],
 ) -> impl Iterator<Item = (HostId, HostId, Option<&'a Member>)> {
@@ -94,14 +94,16 @@ impl Checker for LivingStay {
         if sight.views.is_none() {
             return;
         }
+
         let citizens: Vec<HostId> = sight.citizens().collect();
-        for (observer, subject, member) in beliefs(sight, &citizens) {
+        for (observer, subject, member) in member_entries(sight, &citizens) {
             sight.count(1);
             if member.is_none_or(|member| member.status != MemberStatus::Alive) {
                 self.missing.note((observer, subject));
             }
         }
-        for (observer, subject) in self.missing.end_glance(sight.now, sight.timeouts.recover) {
+
+        for (observer, subject) in self.missing.take_overdue(sight.now, sight.timeouts.recover) {
             let status = sight.world.host(observer).status_of(sight.name(subject));
             report.push(format!(
                 "{} sees {} as {status:?}, {:?} after the network became calm",
@@ -117,14 +119,14 @@ impl Checker for LivingStay {
     }
 }
 
-impl Conditions {
-    fn of(sight: &Sight<'_>) -> Conditions {
+impl NetworkConditions {
+    fn of(sight: &Sight<'_>) -> NetworkConditions {
         let world = sight.world;
         let links = &sight.world.net.links;
-        let guests = world.hosts().filter(|&id| links.is_hidden(id));
+        let guests = world.hosts().filter(|&id| links.is_behind_nat(id));
         let gateways = world.hosts().filter(|&id| world.host(id).gateway.is_some());
         let gateways = gateways.map(|id| sight.standing(id));
-        Conditions {
+        NetworkConditions {
             healthy_since: if links.is_healthy() {
                 sight.calm_since
             } else {
@@ -138,7 +140,7 @@ impl Conditions {
 }
 
 /// Returns true if these hosts list each other as alive at addresses that work, and suspect nobody.
-fn are_at_peace(sight: &Sight<'_>, hosts: &[HostId]) -> bool {
+fn have_converged(sight: &Sight<'_>, hosts: &[HostId]) -> bool {
     let suspects_nobody = |&id: &HostId| {
         let mut lengths = sight.world.node(id).lengths().into_iter();
         lengths.all(|(table, len)| table != "suspicions" || len == 0)
@@ -146,11 +148,11 @@ fn are_at_peace(sight: &Sight<'_>, hosts: &[HostId]) -> bool {
     let is_reachable = |&id: &HostId| {
         let net = &sight.world.net;
         let ip = sight.world.node(id).address().ip();
-        let is_at = |&owner: &HostId| net.is_routable(owner, ip) && !net.links.is_hidden(owner);
+        let is_at = |&owner: &HostId| net.is_routable(owner, ip) && !net.links.is_behind_nat(owner);
         hosts.iter().any(is_at)
     };
     let is_listed = |(_, subject, member)| is_at(member, sight.world.node(subject).address());
-    beliefs(sight, hosts).all(is_listed)
+    member_entries(sight, hosts).all(is_listed)
         && hosts.iter().all(suspects_nobody)
         && hosts.iter().all(is_reachable)
 }
@@ -161,21 +163,24 @@ impl Checker for NoFalseFailure {
     }
 
     fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
-        let conditions = Conditions::of(sight);
+        let conditions = NetworkConditions::of(sight);
         if conditions.healthy_since.is_none() || conditions != self.conditions {
-            (self.agreed, self.protected) = Default::default();
+            self.agreed.clear();
+            self.protected.clear();
         }
         self.conditions = conditions;
+
         let lives = sight.citizens().map(|id| (id, sight.standing(id).life));
         let lives: BTreeMap<HostId, u32> = lives.collect();
         self.protected.retain(|id, life| lives.get(id) == Some(life));
         sight.count(self.protected.len());
+
         for observer in sight.world.hosts() {
             let events = &sight.world.host(observer).events;
-            let read = self.read.insert(observer, events.len()).unwrap_or(0);
+            let events_read = self.events_read.insert(observer, events.len()).unwrap_or(0);
             // A host that has left gets no gossip, and so no refutation.
             let has_left = sight.standing(observer).departed;
-            for (_, event) in events.iter().skip(read) {
+            for (_, event) in events.iter().skip(events_read) {
                 if !has_left
                     && let Event::Member { kind, members } = &**event
                     && *kind == MemberEventKind::Failed
@@ -187,9 +192,10 @@ impl Checker for NoFalseFailure {
                 }
             }
         }
+
         if sight.views.is_some() {
             let citizens: Vec<HostId> = lives.keys().copied().collect();
-            if !are_at_peace(sight, &citizens) {
+            if !have_converged(sight, &citizens) {
                 self.agreed.clear();
             } else if std::mem::replace(&mut self.agreed, lives.clone()) == lives {
                 self.protected = lives;
@@ -211,13 +217,14 @@ impl Checker for DeadFail {
         if sight.views.is_none() {
             return;
         }
+
         let is_down = |standing: &Standing| standing.power == Power::Down;
         let dead: Vec<HostId> = sight
             .world
             .hosts()
             .filter(|&id| is_down(&sight.standing(id)))
             .collect();
-        for (observer, subject, member) in beliefs(sight, &dead) {
+        for (observer, subject, member) in member_entries(sight, &dead) {
             sight.count(usize::from(member.is_some()));
             let gone = |member: &Member| matches!(member.status, MemberStatus::Failed | MemberStatus::Left);
             // A host that no member reaches accuses nobody.
@@ -226,7 +233,8 @@ impl Checker for DeadFail {
                 self.alive.note((observer, subject));
             }
         }
-        for (observer, subject) in self.alive.end_glance(sight.now, sight.timeouts.detect) {
+
+        for (observer, subject) in self.alive.take_overdue(sight.now, sight.timeouts.detect) {
             report.push(format!(
                 "{} sees {} as {:?}, which has been down for {:?}",
                 sight.name(observer),
@@ -254,9 +262,10 @@ impl Checker for ViewsAgree {
         }
         let Some(views) = sight.views else { return };
         let citizens: Vec<HostId> = sight.citizens().collect();
+
         // A node knows its own state best, so another entry for it is wrong. This checker ignores members
         // that are listed as gone.
-        for (observer, subject, member) in beliefs(sight, &citizens) {
+        for (observer, subject, member) in member_entries(sight, &citizens) {
             let own = views
                 .get(subject.0)
                 .and_then(|view| find(view.as_ref()?, sight.name(subject)));
@@ -272,7 +281,8 @@ impl Checker for ViewsAgree {
                 self.wrong.note((observer, subject));
             }
         }
-        for (observer, subject) in self.wrong.end_glance(sight.now, sight.timeouts.spread) {
+
+        for (observer, subject) in self.wrong.take_overdue(sight.now, sight.timeouts.spread) {
             let view = views
                 .get(observer.0)
                 .and_then(|view| find(view.as_ref()?, sight.name(subject)));

@@ -4,6 +4,13 @@
 //! protocol's promises, but not the planned faults. They look at the world to find out which hosts are up,
 //! and since when the network is calm. `sim/tests/sim/checkers.rs` proves that each of them finds a planted
 //! bug ([`super::fault`]).
+//!
+//! Terms that the checkers share:
+//!
+//! - A *promise* is an invariant from docs/internals/guarantees.md, and a [`Finding`] is a violation of one.
+//! - A *check* is one call of [`Checker::look`].
+//! - A host's *life* is its start counter, which identifies one run of its process.
+//! - The network is *calm* while no fault keeps the cluster from converging ([`Sight::calm_since`]).
 
 mod address;
 mod bounds;
@@ -47,13 +54,13 @@ use super::{HostId, Tapped, World};
 use fyrd_core::serf::{Member, MemberStatus};
 use fyrd_core::time::Time;
 
-/// The interval between two looks at the world.
-const GLANCE: Duration = Duration::from_millis(500);
+/// The interval between two checks.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The member lists are compared once in this number of looks, because that costs more.
-const VIEWS_EVERY: u32 = 6;
+/// The member lists are compared only once in this many checks, because that is expensive.
+const CHECKS_PER_LIST_COMPARISON: u32 = 6;
 
-/// The number of findings that are collected. The first findings tell the most.
+/// The maximum number of findings to collect. The first ones are the most useful.
 const FINDINGS_MAX: usize = 8;
 
 /// The state of a host that can be seen from outside.
@@ -63,11 +70,11 @@ pub struct Standing {
     pub life: u32,
     /// The state of the host's process.
     pub power: Power,
-    /// The time at which this life of the host was first seen.
+    /// When the checkers first saw the host after its latest start.
     pub born: Time,
-    /// The time since which the host runs, or does not run.
+    /// When the host last started or changed its power state.
     pub since: Time,
-    /// True if the host was asked to leave in this life. For a host that is down, this is its last life.
+    /// True if the host has been asked to leave since its latest start, even if it is down now.
     pub departed: bool,
 }
 
@@ -76,33 +83,34 @@ pub struct Standing {
 pub struct Sight<'a> {
     /// The world.
     pub world: &'a World,
-    /// The present.
+    /// The current simulated time.
     pub now: Time,
-    /// The times that the protocol needs in this world.
+    /// The deadlines for this world's profile and size.
     pub timeouts: Timeouts,
     /// The state of each host, by its number.
     pub standings: &'a [Standing],
     /// The time since which the network has been calm, with no host frozen or left with outdated keys, and a gateway
     /// for each host behind NAT. `None` if it is not calm.
     pub calm_since: Option<Time>,
-    /// The list of members of each host that is up, by the host's number. `None` at most looks.
+    /// The member list of each running host, indexed by host. `None` at most checks, because collecting the lists is
+    /// expensive.
     pub views: Option<&'a [Option<Vec<Arc<Member>>>]>,
-    /// The packets since the last look. There are none unless the world is tapped.
+    /// The packets sent since the last check. Empty unless [`World::tap`] has enabled packet capture.
     pub packets: &'a [Tapped],
-    /// The number of suspicions that have begun at each host since the last look.
+    /// The number of suspicions that have begun at each host since the last check.
     pub suspicions: &'a [u64],
     obligations: Cell<u64>,
     exemptions: RefCell<Vec<&'static str>>,
 }
 
 impl Sight<'_> {
-    /// Counts cases that the checker has judged, after all its exemptions. The campaign asserts a floor for each sum.
+    /// Counts cases that the checker has verified, excluding exemptions. The campaign asserts a minimum for each total.
     pub fn count(&self, obligations: usize) {
         self.obligations.update(|sum| sum + obligations as u64);
     }
 
     /// Counts a case that breaks the promise for a documented reason. The campaign asserts a ceiling for each reason.
-    fn excuse(&self, reason: &'static str) {
+    fn count_exemption(&self, reason: &'static str) {
         self.exemptions.borrow_mut().push(reason);
     }
 
@@ -114,10 +122,10 @@ impl Sight<'_> {
 
     /// The hosts that are up and have not left.
     pub fn citizens(&self) -> impl Iterator<Item = HostId> {
-        let is_citizen =
+        let is_active =
             |(_, standing): &(usize, &Standing)| standing.power == Power::Up && !standing.departed;
         let standings = self.standings.iter().enumerate();
-        standings.filter(is_citizen).map(|(index, _)| HostId(index))
+        standings.filter(is_active).map(|(index, _)| HostId(index))
     }
 
     /// The state of a host.
@@ -139,8 +147,7 @@ pub trait Checker: std::fmt::Debug {
     /// Looks at the world, and reports each broken promise.
     fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>);
 
-    /// Returns true if a state is wrong that must become right in time. A run may end only when no checker
-    /// waits.
+    /// Returns true while the checker waits for a temporary violation to end. A run may end only when no checker waits.
     fn is_waiting(&self) -> bool {
         false
     }
@@ -176,7 +183,7 @@ pub struct Watch {
     calm_since: Option<Time>,
     /// The source address of each host, and whether it is behind NAT.
     networks: Vec<(Option<IpAddr>, bool)>,
-    glances: u32,
+    check_count: u32,
     findings: Vec<Finding>,
     obligations: BTreeMap<&'static str, u64>,
     pub(crate) exemptions: BTreeMap<&'static str, u64>,
@@ -215,7 +222,7 @@ impl Watch {
             standings: Vec::new(),
             calm_since: None,
             networks: Vec::new(),
-            glances: 0,
+            check_count: 0,
             findings: Vec::new(),
             obligations: BTreeMap::new(),
             exemptions: BTreeMap::new(),
@@ -247,7 +254,7 @@ impl Watch {
         &self.findings
     }
 
-    /// Returns true if any checker waits for a wrong state to become right.
+    /// Returns true if any checker waits for a temporary violation to end.
     pub fn is_waiting(&self) -> bool {
         self.checkers.iter().any(|checker| checker.is_waiting())
     }
@@ -256,7 +263,7 @@ impl Watch {
     pub fn run_for(&mut self, world: &mut World, duration: Duration) {
         let end = world.now() + duration;
         while world.now() < end {
-            world.run_for(GLANCE.min(end.since(world.now())));
+            world.run_for(CHECK_INTERVAL.min(end.since(world.now())));
             self.look(world);
         }
     }
@@ -266,14 +273,18 @@ impl Watch {
         let packets = world.tapped();
         let suspicions: Vec<u64> = world.hosts.iter_mut().map(Host::take_suspicions).collect();
         self.update(world);
-        self.glances += 1;
-        let views: Option<Vec<_>> = self.glances.is_multiple_of(VIEWS_EVERY).then(|| {
-            let view = |id: HostId| match world.host(id).power() {
-                Power::Up => world.host(id).node().map(|node| node.members()),
-                _ => None,
-            };
-            world.hosts().map(view).collect()
-        });
+        self.check_count += 1;
+
+        let views: Option<Vec<_>> = self
+            .check_count
+            .is_multiple_of(CHECKS_PER_LIST_COMPARISON)
+            .then(|| {
+                let view = |id: HostId| match world.host(id).power() {
+                    Power::Up => world.host(id).node().map(|node| node.members()),
+                    _ => None,
+                };
+                world.hosts().map(view).collect()
+            });
         let sight = Sight {
             world,
             now: world.now(),
@@ -286,6 +297,7 @@ impl Watch {
             obligations: Cell::new(0),
             exemptions: RefCell::default(),
         };
+
         for checker in &mut self.checkers {
             let mut report = Vec::new();
             checker.look(&sight, &mut report);
@@ -332,11 +344,13 @@ impl Watch {
                 }
             }
         }
-        let network = |id| (world.net.routed(id), world.net.links.is_hidden(id));
+
+        let network = |id| (world.net.routed(id), world.net.links.is_behind_nat(id));
         let before = std::mem::replace(&mut self.networks, world.hosts().map(network).collect());
         if !self.networks.starts_with(&before) {
             self.calm_since = None;
         }
+
         let is_frozen = |standing: &Standing| standing.power == Power::Frozen;
         let is_blocked = |id| world.host(id).is_blocked();
         let is_stalled = self.standings.iter().any(is_frozen) || world.hosts().any(is_blocked);
@@ -356,7 +370,7 @@ pub(crate) fn lacks_gateway(world: &World) -> bool {
     let is_serving =
         |host: &&Host| host.gateway.is_some() && host.status_of(host.name()) == Some(MemberStatus::Alive);
     let gateways = || world.hosts().map(|id| world.host(id)).filter(is_serving);
-    let hidden = world.hosts().filter(|&id| world.net.links.is_hidden(id));
+    let hidden = world.hosts().filter(|&id| world.net.links.is_behind_nat(id));
     hidden.map(|id| world.host(id)).any(|host| {
         let Some(node) = host.node() else { return false };
         let is_waiting = node.via().is_some_and(|(_, is_waiting)| is_waiting);

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use super::events::KEPT;
-use super::{Checker, GLANCE, Sight};
+use super::events::RETAINED_LTIMES;
+use super::{CHECK_INTERVAL, Checker, Sight};
 use crate::HostId;
 use crate::host::sent::{Key, Start};
 use fyrd_core::node::Node;
@@ -38,16 +38,17 @@ struct Origin {
 struct Receiver {
     life: u32,
     /// The number of the host's events that have been read.
-    read: usize,
-    /// The same for the events that it has sent.
+    events_read: usize,
+    /// The number of the host's sent events that have been read.
     read_sent: usize,
-    /// The late events that the host had counted at the last look.
-    counted: u64,
-    /// The time since which each look has found the host holding events.
+    /// The late events that the host had counted at the last check.
+    late_count: u64,
+    /// Since when the host has been holding events back at every check.
     holds_since: Option<Time>,
-    /// The deliveries of all lives, in order.
+    /// All deliveries in order, across restarts.
     deliveries: Vec<Delivery>,
-    /// The number of those in earlier lives. A node counts late events only against those of its own run.
+    /// The number of deliveries before the last restart. A node counts an event as late only relative to those since
+    /// its start.
     delivered_before: usize,
 }
 
@@ -56,18 +57,18 @@ struct Delivery {
     ltime: u64,
     at: Time,
     origin: Origin,
-    /// The longest time for which the host may have held events until then.
+    /// An upper bound on how long the host had been holding events back before this delivery.
     held_for: Duration,
 }
 
 impl InOrder {
     /// Reads the new user events of all hosts, oldest first.
-    fn read(&mut self, sight: &Sight<'_>) -> Vec<(HostId, String, Delivery)> {
+    fn read_deliveries(&mut self, sight: &Sight<'_>) -> Vec<(HostId, String, Delivery)> {
         let mut new = Vec::new();
         for id in sight.world.hosts() {
             let sent = &sight.world.host(id).sent.events;
-            let read = std::mem::replace(&mut self.hosts.entry(id).or_default().read_sent, sent.len());
-            for event in &sent[read..] {
+            let events_read = std::mem::replace(&mut self.hosts.entry(id).or_default().read_sent, sent.len());
+            for event in &sent[events_read..] {
                 let sender = id;
                 let sent = event.at;
                 self.origins
@@ -76,10 +77,12 @@ impl InOrder {
                     .push(Origin { sender, sent });
             }
             let events = &sight.world.host(id).events;
-            let read = std::mem::replace(&mut self.hosts.entry(id).or_default().read, events.len());
-            let unread = events.iter().skip(read);
+            let events_read =
+                std::mem::replace(&mut self.hosts.entry(id).or_default().events_read, events.len());
+            let unread = events.iter().skip(events_read);
             new.extend(unread.map(|(at, event)| (*at, id, event)));
         }
+
         new.sort_by_key(|(at, ..)| *at);
         let delivery = |(at, id, event): (Time, HostId, &std::sync::Arc<Event>)| {
             let Event::User {
@@ -95,7 +98,7 @@ impl InOrder {
                 ltime: *ltime,
                 at,
                 origin,
-                held_for: at.since(holds_since) + GLANCE,
+                held_for: at.since(holds_since) + CHECK_INTERVAL,
             };
             Some((id, name.clone(), delivery))
         };
@@ -103,7 +106,7 @@ impl InOrder {
     }
 
     /// The documented reason why the host could not have delivered `late` before `overtaker`.
-    fn excuse(
+    fn exemption(
         &self,
         sight: &Sight<'_>,
         id: HostId,
@@ -117,20 +120,21 @@ impl InOrder {
             .profile
             .gap_timeout(1)
             .saturating_sub(host.clock_ahead);
-        let is_hidden = self.is_gap_hidden(id, sight.standing(id).born, late.ltime);
+        let is_gap_hidden = self.is_gap_hidden(id, sight.standing(id).born, late.ltime);
         let has_waited = self.hosts[&id].deliveries.iter().any(|delivery| {
-            let shows_gap = !is_hidden || delivery.origin.sender == late.origin.sender;
+            let shows_gap = !is_gap_hidden || delivery.origin.sender == late.origin.sender;
             delivery.ltime > late.ltime && shows_gap && delivery.held_for >= timeout
         });
+
         if has_waited {
             Some("late: after the timeout")
         } else if self
-            .origins_from(late.ltime + KEPT)
+            .origins_from(late.ltime + RETAINED_LTIMES)
             .any(|origin| origin.sent <= overtaker.at)
         {
             Some("late: no longer among the last 512")
-        } else if is_hidden {
-            self.reason_for_no_name(sight, late, overtaker)
+        } else if is_gap_hidden {
+            self.reason_for_broken_chain(sight, late, overtaker)
         } else {
             None
         }
@@ -144,8 +148,9 @@ impl InOrder {
         is_shared || later.any(|origin| origin.sender == id && origin.sent < born)
     }
 
-    /// The reason why no chain of predecessors need lead from `overtaker` back to `late`.
-    fn reason_for_no_name(
+    /// Returns the documented reason, if any, why the predecessor references from `overtaker` may not lead back to
+    /// `late`.
+    fn reason_for_broken_chain(
         &self,
         sight: &Sight<'_>,
         late: &Delivery,
@@ -160,6 +165,7 @@ impl InOrder {
         let keys = sender.sent.events.iter().map(|event| &event.key);
         let mut predecessors = keys.filter(|key| (late.ltime..overtaker.ltime).contains(&key.0));
         let room = sender.config.profile.udp_buffer_size - PACKET_OVERHEAD;
+
         if let Some(reason) = self.reason_from_sender_restart(sight, late, overtaker) {
             Some(reason)
         } else if chain().any(|(_, name, payload)| name.len() + payload.len() > room) {
@@ -168,7 +174,7 @@ impl InOrder {
             Some("late: merged with another sender's event")
         } else if predecessors.any(|key| self.has_hash_collision(key)) {
             Some("late: another event has the predecessor's hash")
-        } else if self.may_have_lost_name(sight, late, overtaker) {
+        } else if self.may_have_lost_predecessor(sight, late, overtaker) {
             Some("late: through a snapshot and a member that skipped it")
         } else if world
             .hosts()
@@ -235,7 +241,7 @@ impl InOrder {
 
     /// Returns true if a host has restored a successor of `late` from its snapshot without a chain back to `late`,
     /// and a host has had one without `late`.
-    fn may_have_lost_name(&self, sight: &Sight<'_>, late: &Delivery, overtaker: &Delivery) -> bool {
+    fn may_have_lost_predecessor(&self, sight: &Sight<'_>, late: &Delivery, overtaker: &Delivery) -> bool {
         let had = |id: HostId, ltimes: RangeInclusive<u64>, before: Time| {
             self.hosts[&id].deliveries.iter().any(|delivery| {
                 delivery.origin.sender == late.origin.sender
@@ -243,6 +249,7 @@ impl InOrder {
                     && delivery.at < before
             })
         };
+
         let successors = || late.ltime + 1..=overtaker.ltime;
         let has_restored = |id| {
             let mut starts = sight.world.host(id).sent.starts.iter();
@@ -254,6 +261,7 @@ impl InOrder {
         };
         let has_skipped =
             |id| had(id, successors(), overtaker.at) && !had(id, late.ltime..=late.ltime, overtaker.at);
+
         sight.world.hosts().any(has_restored) && sight.world.hosts().any(has_skipped)
     }
 
@@ -269,7 +277,7 @@ impl Checker for InOrder {
     }
 
     fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
-        for (id, name, delivery) in self.read(sight) {
+        for (id, name, delivery) in self.read_deliveries(sight) {
             let host = sight.world.host(id);
             let profile = &host.config.profile;
             let receiver = &self.hosts[&id];
@@ -279,16 +287,17 @@ impl Checker for InOrder {
             let overtaker = receiver.deliveries[receiver.delivered_before..]
                 .iter()
                 .find(is_later);
-            // Deliveries since the last look may belong to either life.
+
+            // Deliveries since the last check may belong to either life.
             let is_same_life = receiver.life == sight.standing(id).life;
             let is_checked = is_same_life && sender != id && !profile.behaves_as_serf();
             let node = if is_checked { host.node() } else { None };
             sight.count(usize::from(node.is_some()));
             if let (Some(overtaker), Some(node)) = (overtaker, node) {
-                if node.late_events() > receiver.counted
-                    && let Some(reason) = self.excuse(sight, id, &delivery, overtaker)
+                if node.late_events() > receiver.late_count
+                    && let Some(reason) = self.exemption(sight, id, &delivery, overtaker)
                 {
-                    sight.excuse(reason);
+                    sight.count_exemption(reason);
                 } else {
                     report.push(format!(
                         "{} got event '{name}' ({}) of {} after ({})",
@@ -301,6 +310,7 @@ impl Checker for InOrder {
             }
             self.hosts.entry(id).or_default().deliveries.push(delivery);
         }
+
         for (&id, receiver) in &mut self.hosts {
             let host = sight.world.host(id);
             let life = sight.standing(id).life;
@@ -313,7 +323,7 @@ impl Checker for InOrder {
             } else {
                 receiver.holds_since = None;
             }
-            receiver.counted = host.node().map_or(0, |node| node.late_events());
+            receiver.late_count = host.node().map_or(0, |node| node.late_events());
         }
     }
 }

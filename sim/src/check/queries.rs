@@ -14,28 +14,28 @@ use fyrd_core::time::Time;
 const LOSS_MAX: f64 = 0.1;
 
 /// The time that a host behind NAT gets to find a working gateway after a change.
-const SETTLE: Duration = Duration::from_secs(60);
+const GATEWAY_SETTLE_TIME: Duration = Duration::from_secs(60);
 
-/// Promises that no member runs the handler of a query twice in one life, and that results have each member once.
+/// Promises that no member runs the handler of a query twice between restarts, and that results have each member once.
 ///
 /// Among Fyrd's members it also promises that the handler runs, and that the asker gets the acknowledgement and
 /// the answer. For that, both must run and list each other during the whole query, and a direct path or one through
 /// a third member must work; under packet loss, those through a third of all members. It assumes that queries have no filter.
 #[derive(Debug, Default)]
 pub struct QueriesComplete {
-    hosts: BTreeMap<HostId, Seen>,
-    running: BTreeMap<QueryKey, Running>,
+    hosts: BTreeMap<HostId, HostProgress>,
+    running: BTreeMap<QueryKey, RunningQuery>,
     /// The time at which a host behind NAT last got another public address.
     roamed: Option<Time>,
 }
 
 #[derive(Debug, Default)]
-struct Seen {
+struct HostProgress {
     /// The numbers of the host's events and updates that have been read.
     events: usize,
     updates: usize,
     life: u32,
-    /// The queries that it has handled in this life.
+    /// The queries that the host has handled since its last start.
     handled: BTreeSet<QueryKey>,
     clock_ahead: Duration,
     source: Option<SocketAddr>,
@@ -44,10 +44,10 @@ struct Seen {
 }
 
 #[derive(Debug)]
-struct Running {
+struct RunningQuery {
     asker: HostId,
-    /// The members for which the promise holds so far.
-    owed: BTreeSet<HostId>,
+    /// The members that must still respond, because no exemption has applied to them so far.
+    must_respond: BTreeSet<HostId>,
     acks: BTreeSet<String>,
     answers: BTreeSet<String>,
     is_done: bool,
@@ -65,15 +65,20 @@ impl QueriesComplete {
         }
         seen.life = standing.life;
         seen.clock_ahead = host.clock_ahead;
+
         let source = sight.world.net.links.source(id, host.addr());
         let before = seen.source.replace(source);
         if before != Some(source) {
             self.roamed = Some(sight.now);
             seen.moved = before.map(|_| sight.now);
         }
-        let is_steady = is_steady && seen.moved.is_none_or(|at| sight.now.since(at) > SETTLE);
-        let read = std::mem::replace(&mut seen.events, host.events.len());
-        for (at, event) in host.events.iter().skip(read) {
+        let is_steady = is_steady
+            && seen
+                .moved
+                .is_none_or(|at| sight.now.since(at) > GATEWAY_SETTLE_TIME);
+
+        let events_read = std::mem::replace(&mut seen.events, host.events.len());
+        for (at, event) in host.events.iter().skip(events_read) {
             // A member that the asker meets during a query is not asked.
             if let Event::Member {
                 kind: MemberEventKind::Join,
@@ -83,7 +88,7 @@ impl QueriesComplete {
                 let is_new = |id: &HostId| members.iter().any(|member| *member.name == *sight.name(*id));
                 let own = self.running.values_mut().filter(|query| query.asker == id);
                 for query in own {
-                    query.owed.retain(|id| !is_new(id));
+                    query.must_respond.retain(|id| !is_new(id));
                 }
             }
             let Event::Query {
@@ -98,9 +103,9 @@ impl QueriesComplete {
             if !seen.handled.insert((*ltime, *query)) {
                 report.push(format!("{} ran query {query} ({ltime}) twice", host.name()));
             } else if source == host.name() {
-                let running = Running {
+                let running = RunningQuery {
                     asker: id,
-                    owed: owed_at(sight, id, *at),
+                    must_respond: required_responders(sight, id, *at),
                     acks: BTreeSet::new(),
                     answers: BTreeSet::new(),
                     is_done: false,
@@ -114,8 +119,8 @@ impl QueriesComplete {
     fn read_updates(&mut self, sight: &Sight<'_>, id: HostId, report: &mut Vec<String>) {
         let host = sight.world.host(id);
         let seen = self.hosts.entry(id).or_default();
-        let read = std::mem::replace(&mut seen.updates, host.updates.len());
-        for (_, update) in host.updates.iter().skip(read) {
+        let events_read = std::mem::replace(&mut seen.updates, host.updates.len());
+        for (_, update) in host.updates.iter().skip(events_read) {
             let Some(query) = self.running.get_mut(&(update.ltime, update.id)) else {
                 continue;
             };
@@ -139,8 +144,8 @@ impl QueriesComplete {
             .world
             .hosts()
             .filter(|&id| sight.world.host(id).gateway.is_some());
-        let is_settled = |at: Time| sight.now.since(at) > SETTLE;
-        sight.calm_for() > SETTLE
+        let is_settled = |at: Time| sight.now.since(at) > GATEWAY_SETTLE_TIME;
+        sight.calm_for() > GATEWAY_SETTLE_TIME
             && sight.world.net.links.is_healthy()
             && self.roamed.is_none_or(is_settled)
             && gateways.all(|id| {
@@ -152,7 +157,7 @@ impl QueriesComplete {
 
 /// The members that owe a response to a query that begins at `start`. A member that has only just started refuses
 /// retries, because its last run may have handled the query.
-fn owed_at(sight: &Sight<'_>, asker: HostId, start: Time) -> BTreeSet<HostId> {
+fn required_responders(sight: &Sight<'_>, asker: HostId, start: Time) -> BTreeSet<HostId> {
     let is_fyrd = |id: HostId| !sight.world.host(id).config.profile.behaves_as_serf();
     let is_old = |at: Time| start.since(at) > sight.world.config.profile.probe_timeout;
     let members = sight.citizens().filter(|&id| is_fyrd(asker) && is_fyrd(id));
@@ -182,7 +187,7 @@ fn are_linked(sight: &Sight<'_>, hosts: [HostId; 2], guests_are_served: bool) ->
 fn is_direct(sight: &Sight<'_>, id: HostId) -> bool {
     let net = &sight.world.net;
     let node = sight.world.node(id);
-    !net.links.is_hidden(id)
+    !net.links.is_behind_nat(id)
         && net.is_routable(id, node.address().ip())
         && node.reachability().obstacle().is_none()
 }
@@ -218,15 +223,20 @@ impl Checker for QueriesComplete {
             }
             self.read_updates(sight, id, report);
         }
+
         let guests_are_served = self.guests_are_served(sight);
         self.running.retain(|_, query| steady.contains(&query.asker));
-        for Running { asker, owed, .. } in self.running.values_mut() {
-            owed.retain(|&id| steady.contains(&id) && has_path(sight, *asker, id, guests_are_served));
+        for RunningQuery {
+            asker, must_respond, ..
+        } in self.running.values_mut()
+        {
+            must_respond.retain(|&id| steady.contains(&id) && has_path(sight, *asker, id, guests_are_served));
         }
+
         for (key, query) in self.running.extract_if(.., |_, query| query.is_done) {
             let asker = sight.name(query.asker);
-            sight.count(query.owed.len());
-            for id in query.owed {
+            sight.count(query.must_respond.len());
+            for id in query.must_respond {
                 let name = sight.name(id);
                 let missing = if !self.hosts[&id].handled.contains(&key) {
                     "has not run"
@@ -243,6 +253,6 @@ impl Checker for QueriesComplete {
     }
 
     fn is_waiting(&self) -> bool {
-        self.running.values().any(|query| !query.owed.is_empty())
+        self.running.values().any(|query| !query.must_respond.is_empty())
     }
 }

@@ -6,11 +6,11 @@ use super::{Checker, Sight};
 use crate::{HostId, Power};
 use fyrd_core::time::Time;
 
-/// Promises that without a thief, the remaining members can always read each other: each has the primary key of all
-/// others.
+/// Promises that without a thief, the remaining members can always decrypt each other's messages: each has the primary
+/// key of all others.
 #[derive(Debug, Default)]
 pub struct Readable {
-    /// `None` for all hosts that run and have not left.
+    /// The hosts to check. `None` means all that run and have not left.
     remaining: Option<Vec<HostId>>,
 }
 
@@ -39,6 +39,7 @@ impl Checker for Readable {
         let rings: Vec<(HostId, &Keyring)> = hosts
             .filter_map(|id| Some((id, sight.world.host(id).keyring()?)))
             .collect();
+
         sight.count(rings.iter().filter(|(_, ring)| ring.len() > 1).count());
         for (writer, ring) in &rings {
             if let Some((reader, _)) = rings.iter().find(|(_, other)| !other.contains(ring.primary())) {
@@ -75,6 +76,7 @@ impl Checker for QuietRotation {
             .map(|host| host.keyring().map(fingerprints).unwrap_or_default())
             .collect();
         let unreadable: Vec<u64> = hosts().map(|host| host.counters().unreadable).collect();
+
         let was_known = self.rings.len() == rings.len();
         if was_known && self.rings != rings {
             self.changed = Some(sight.now);
@@ -85,6 +87,7 @@ impl Checker for QuietRotation {
                 .unwrap_or(sight.now)
                 .max(sight.calm_since.unwrap_or_default())
         });
+
         let long_ago = |since: Time| sight.now.since(since) > sight.timeouts.detect;
         let settled = self.clean_since.is_some_and(long_ago)
             && sight.standings.iter().all(|standing| long_ago(standing.since));
@@ -108,6 +111,7 @@ impl Checker for QuietRotation {
                 }
             }
         }
+
         self.rings = rings;
         self.unreadable = unreadable;
     }

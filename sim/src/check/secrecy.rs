@@ -6,10 +6,8 @@ use super::{Checker, Sight};
 use crate::transport::open_stream;
 use fyrd_core::envelope::Envelope;
 
-/// Promises that every packet is encrypted with one of the cluster's keys. No packet may show a mark, a text
-/// that stands in names, tags and payloads.
-///
-/// The world must be tapped.
+/// Promises that every packet is encrypted with one of the cluster's keys. No packet may contain one of the marker
+/// strings that tests put into names, tags and payloads. Packet capture must be on.
 #[derive(Debug)]
 pub struct Sealed {
     envelope: Envelope,
@@ -51,10 +49,12 @@ impl Checker for Sealed {
                     .into_iter()
                     .any(|label| open_stream(&self.envelope, source, label, packet.bytes.clone()).is_ok())
             };
+
             let from = sight.name(packet.from);
             if !opened {
                 report.push(format!("{from} sent a {kind} that no key opens"));
             }
+
             let shows = |mark: &&Vec<u8>| {
                 packet
                     .bytes

@@ -1,4 +1,4 @@
-//! Checks the state that must outlast a restart: the clocks that a node has shown, and the events that it has
+//! Checks the state that must survive a restart: the clock values that a node has sent, and the events that it has
 //! handled.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,12 +18,12 @@ use fyrd_core::wire::{
 
 /// Promises that after a crash, the clocks of a node are never lower than in any packet that it has sent.
 ///
-/// The checker reads packets, so the world must be tapped. A node whose disk is too slow or fails goes on
+/// The checker reads packets, so packet capture must be on. A node whose disk is too slow or fails goes on
 /// without the disk. Such a node may break the promise until the disk has caught up.
 #[derive(Debug, Default)]
 pub struct KeepsWord {
-    /// For each host: its life, and the lowest clocks with which its next life may begin.
-    shown: BTreeMap<HostId, (u32, Marks)>,
+    /// For each host: its start counter, and the lowest clock values with which it may restart.
+    sent_clocks: BTreeMap<HostId, (u32, Marks)>,
     /// All events that were ever seen in a packet. The first node to send an event is the node that made it.
     events: BTreeSet<(u64, String, Vec<u8>)>,
     /// The replies of guests, which their gateway passes on. They show the guest's clocks, not the gateway's.
@@ -31,28 +31,29 @@ pub struct KeepsWord {
 }
 
 impl KeepsWord {
-    /// Compares the clocks at the start of a life with those that the host had sent before.
-    fn begin(&mut self, sight: &Sight<'_>, id: HostId, life: u32, report: &mut Vec<String>) {
+    /// After a restart, compares the host's initial clocks with the values that it sent before.
+    fn check_restart(&mut self, sight: &Sight<'_>, id: HostId, life: u32, report: &mut Vec<String>) {
         let host = sight.world.host(id);
-        let (known, shown) = self.shown.entry(id).or_default();
+        let (known, sent_clocks) = self.sent_clocks.entry(id).or_default();
         if *known == life {
             return;
         }
         *known = life;
-        if !host.config.records || !host.vouched {
-            *shown = Marks::default();
+        if !host.config.records || !host.stored_all_sent_state {
+            *sent_clocks = Marks::default();
             return;
         }
-        sight.count(usize::from(*shown != Marks::default()));
+
+        sight.count(usize::from(*sent_clocks != Marks::default()));
         for (what, before, born) in [
             (
                 "incarnation",
-                u64::from(shown.incarnation) + 1,
-                u64::from(host.born.incarnation),
+                u64::from(sent_clocks.incarnation) + 1,
+                u64::from(host.initial_marks.incarnation),
             ),
-            ("member time", shown.member, host.born.member),
-            ("event time", shown.event, host.born.event),
-            ("query time", shown.query, host.born.query),
+            ("member time", sent_clocks.member, host.initial_marks.member),
+            ("event time", sent_clocks.event, host.initial_marks.event),
+            ("query time", sent_clocks.query, host.initial_marks.query),
         ] {
             if born < before {
                 report.push(format!(
@@ -80,11 +81,12 @@ impl KeepsWord {
         } else if !self.relayed.contains(&packet.plain) {
             self.read_stream(name, &packet.plain, &mut marks);
         }
-        let (_, shown) = self.shown.entry(packet.from).or_default();
-        shown.incarnation = shown.incarnation.max(marks.incarnation);
-        shown.member = shown.member.max(marks.member);
-        shown.event = shown.event.max(marks.event);
-        shown.query = shown.query.max(marks.query);
+
+        let (_, sent_clocks) = self.sent_clocks.entry(packet.from).or_default();
+        sent_clocks.incarnation = sent_clocks.incarnation.max(marks.incarnation);
+        sent_clocks.member = sent_clocks.member.max(marks.member);
+        sent_clocks.event = sent_clocks.event.max(marks.event);
+        sent_clocks.query = sent_clocks.query.max(marks.query);
     }
 
     fn read_stream(&mut self, name: &str, plain: &[u8], marks: &mut Marks) {
@@ -111,8 +113,8 @@ impl KeepsWord {
         }
     }
 
-    /// The stamp of a message is the clock before it advances, so the clock is one higher. A push/pull has
-    /// the clocks themselves.
+    /// Raises `marks` to the clocks that a Serf message reveals. The sender's clock is one above a message's Lamport
+    /// time; a push/pull contains the clocks themselves.
     fn read_serf(&mut self, name: &str, message: &[u8], marks: &mut Marks) {
         match SerfMessage::decode(message) {
             Ok(SerfMessage::Join(join)) if join.node == name => {
@@ -154,11 +156,11 @@ impl Checker for KeepsWord {
 
     fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
         for packet in sight.packets {
-            self.begin(sight, packet.from, packet.life, report);
+            self.check_restart(sight, packet.from, packet.life, report);
             self.read_packet(sight.name(packet.from), packet);
         }
         for id in sight.world.hosts() {
-            self.begin(sight, id, sight.standing(id).life, report);
+            self.check_restart(sight, id, sight.standing(id).life, report);
         }
     }
 }
@@ -167,13 +169,13 @@ impl Checker for KeepsWord {
 #[derive(Debug, Default)]
 pub struct HandledOnce {
     /// For each host: the number of its events that have been read.
-    read: BTreeMap<HostId, usize>,
+    events_read: BTreeMap<HostId, usize>,
     /// For each event or query of a host: its place in the host's list of events.
-    handled: BTreeMap<(HostId, What), usize>,
+    handled: BTreeMap<(HostId, MessageId), usize>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum What {
+enum MessageId {
     Event(u64, String, Vec<u8>),
     Query(u64, u32),
 }
@@ -186,27 +188,29 @@ impl Checker for HandledOnce {
     fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
         for id in sight.world.hosts() {
             let host = sight.world.host(id);
-            let read = self.read.insert(id, host.events.len()).unwrap_or(0);
+            let events_read = self.events_read.insert(id, host.events.len()).unwrap_or(0);
             if !host.config.records {
                 continue;
             }
-            for (place, (_, event)) in host.events.iter().enumerate().skip(read) {
+            for (index, (_, event)) in host.events.iter().enumerate().skip(events_read) {
                 let what = match &**event {
                     Event::User {
                         ltime, name, payload, ..
-                    } => What::Event(*ltime, name.clone(), payload.clone()),
-                    Event::Query { ltime, id, .. } => What::Query(*ltime, *id),
+                    } => MessageId::Event(*ltime, name.clone(), payload.clone()),
+                    Event::Query { ltime, id, .. } => MessageId::Query(*ltime, *id),
                     Event::Member { .. } | Event::Isolation { .. } => continue,
                 };
                 sight.count(1);
-                let before = self.handled.insert((id, what.clone()), place);
+                let before = self.handled.insert((id, what.clone()), index);
                 if before.is_some_and(|before| !host.has_forgotten(before)) {
                     let name = host.name();
                     report.push(match what {
-                        What::Event(ltime, event, _) => {
+                        MessageId::Event(ltime, event, _) => {
                             format!("{name} handled event '{event}' ({ltime}) again")
                         }
-                        What::Query(ltime, query) => format!("{name} handled query {query} ({ltime}) again"),
+                        MessageId::Query(ltime, query) => {
+                            format!("{name} handled query {query} ({ltime}) again")
+                        }
                     });
                 }
             }
@@ -217,17 +221,24 @@ impl Checker for HandledOnce {
 /// Promises that a working disk gets the state of its node, even after the disk had failed.
 #[derive(Debug, Default)]
 pub struct Recorded {
-    /// For each host, with and without its member clock: its life, and clocks that must reach the disk, with the time
-    /// when they were seen.
-    awaited: BTreeMap<(HostId, bool), (u32, Time, Marks)>,
+    /// The clocks that must reach each host's disk. The flag in the key is true if they include the member clock.
+    awaited: BTreeMap<(HostId, bool), PendingClocks>,
+}
+
+/// Clock values that a node had in memory at `seen_at`.
+#[derive(Clone, Copy, Debug)]
+struct PendingClocks {
+    life: u32,
+    seen_at: Time,
+    marks: Marks,
 }
 
 /// The longest time until a change is stored. It is longer than two flushes of a slow disk and the pause
 /// between them.
-const UNTIL_STORED: Duration = Duration::from_secs(3);
+const STORE_DEADLINE: Duration = Duration::from_secs(3);
 
-/// The same for changes to other members, which may wait 5 s.
-const UNTIL_MEMBERS_STORED: Duration = Duration::from_secs(8);
+/// The longest time until a change to another member is stored. The node may defer it for 5 s.
+const MEMBER_STORE_DEADLINE: Duration = Duration::from_secs(8);
 
 impl Checker for Recorded {
     fn promise(&self) -> &'static str {
@@ -246,21 +257,25 @@ impl Checker for Recorded {
                 continue;
             };
             sight.count(1);
-            for (with_members, limit) in [(false, UNTIL_STORED), (true, UNTIL_MEMBERS_STORED)] {
+            for (with_members, limit) in [(false, STORE_DEADLINE), (true, MEMBER_STORE_DEADLINE)] {
                 let mut marks = node.marks();
                 if !with_members {
                     marks.member = 0;
                 }
-                let seen = (life, sight.now, marks);
+                let seen = PendingClocks {
+                    life,
+                    seen_at: sight.now,
+                    marks,
+                };
                 let awaited = self.awaited.entry((id, with_members)).or_insert(seen);
-                awaited.2.event_floor = awaited.2.event_floor.min(marks.event_floor);
-                if awaited.0 != life || host.store.flushed().cover(&awaited.2) {
+                awaited.marks.event_floor = awaited.marks.event_floor.min(marks.event_floor);
+                if awaited.life != life || host.store.flushed().cover(&awaited.marks) {
                     *awaited = seen;
-                } else if sight.now.since(awaited.1) > limit {
+                } else if sight.now.since(awaited.seen_at) > limit {
                     report.push(format!(
                         "{} has not stored {:?} after {limit:?}",
                         host.name(),
-                        awaited.2
+                        awaited.marks
                     ));
                     *awaited = seen;
                 }

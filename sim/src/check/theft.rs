@@ -1,4 +1,4 @@
-//! Checks the two ways to replace the key of a stolen host. The world must be tapped.
+//! Checks the two ways to replace the key of a stolen host. Packet capture must be on.
 
 use fyrd_keys::{Key, Keyring};
 
@@ -13,7 +13,7 @@ use fyrd_core::rotation::{Change, Plan};
 #[derive(Debug)]
 pub struct TrueSuccess {
     thief: Option<HostId>,
-    wiretap: Wiretap,
+    leak_detector: KeyLeakDetector,
 }
 
 impl TrueSuccess {
@@ -21,7 +21,7 @@ impl TrueSuccess {
     pub fn new(thief: Option<HostId>) -> TrueSuccess {
         TrueSuccess {
             thief,
-            wiretap: Wiretap::default(),
+            leak_detector: KeyLeakDetector::default(),
         }
     }
 }
@@ -39,13 +39,14 @@ impl Checker for TrueSuccess {
         let rotations: Vec<(HostId, &Led)> = exclusive.collect();
         // Another operator's rotation may follow at once.
         let is_honest = |key: &Key| rotations.iter().any(|(_, led)| led.key == *key);
+
         for (leader, led) in &rotations {
             let Plan::Exclusive { hosts, .. } = &led.plan else {
                 continue;
             };
             let is_chosen = |id: &HostId| id == leader || hosts.contains(sight.name(*id));
             let (chosen, excluded): (Vec<HostId>, Vec<HostId>) = world.hosts().partition(is_chosen);
-            self.wiretap.check(sight, &excluded, &led.key, report);
+            self.leak_detector.check(sight, &excluded, &led.key, report);
             if !led.is_done() {
                 continue;
             }
@@ -69,15 +70,15 @@ impl Checker for TrueSuccess {
 #[derive(Debug)]
 pub struct HandWins {
     thief: HostId,
-    wiretap: Wiretap,
+    leak_detector: KeyLeakDetector,
 }
 
 impl HandWins {
-    /// Watches the changes by hand on all hosts.
+    /// Checks the manual key changes on all hosts.
     pub fn new(thief: HostId) -> HandWins {
         HandWins {
             thief,
-            wiretap: Wiretap::default(),
+            leak_detector: KeyLeakDetector::default(),
         }
     }
 }
@@ -110,20 +111,21 @@ impl Checker for HandWins {
                 }
             }
         }
+
         if let Some(key) = secret {
-            self.wiretap.check(sight, &[self.thief], key, report);
+            self.leak_detector.check(sight, &[self.thief], key, report);
         }
     }
 }
 
 /// Finds a key in the rings of hosts that must not have it, and in all packets that they could decrypt.
 #[derive(Debug, Default)]
-struct Wiretap {
+struct KeyLeakDetector {
     /// Each key that a host has had, with that host.
     known: Vec<(HostId, Key)>,
 }
 
-impl Wiretap {
+impl KeyLeakDetector {
     fn check(&mut self, sight: &Sight<'_>, excluded: &[HostId], secret: &Key, report: &mut Vec<String>) {
         for &id in excluded {
             for key in sight.world.host(id).keyring().into_iter().flat_map(Keyring::keys) {
@@ -135,6 +137,7 @@ impl Wiretap {
                 }
             }
         }
+
         let forms = [secret.to_wire().to_vec(), secret.to_text().as_bytes().to_vec()];
         for packet in sight.packets {
             let shows = |form: &Vec<u8>| {

@@ -13,7 +13,7 @@ use super::Host;
 use crate::HostId;
 use crate::event::{Arrival, Power};
 use crate::net::Net;
-use crate::transport::{Plain, open_stream};
+use crate::transport::{Plaintext, open_stream};
 use fyrd_core::endpoint::Output;
 use fyrd_core::envelope::Envelope;
 use fyrd_core::node::memory::Record;
@@ -26,7 +26,7 @@ use fyrd_core::wire::{
 
 /// Removes the entries of some nodes from a packet. The function decides by name and incarnation. The result
 /// is `None` when nothing is left.
-type Strip = fn(Vec<u8>, &dyn Fn(&str, u32) -> bool) -> Option<Vec<u8>>;
+type StripFn = fn(Vec<u8>, &dyn Fn(&str, u32) -> bool) -> Option<Vec<u8>>;
 
 /// A bug of one host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -113,33 +113,36 @@ impl Fault {
 
 /// The bugs of one host, and the event that one of them delays.
 #[derive(Debug, Default)]
-pub(super) struct Faults(Vec<Fault>, Option<Arc<Event>>);
+pub(super) struct Faults {
+    planted: Vec<Fault>,
+    delayed_event: Option<Arc<Event>>,
+}
 
 impl Faults {
     pub fn has(&self, fault: Fault) -> bool {
-        self.0.contains(&fault)
+        self.planted.contains(&fault)
     }
 
-    /// Returns true if a fault that strikes only once strikes now. In that case, the fault is removed.
-    fn strikes(&mut self, fault: Fault) -> bool {
-        let place = self.0.iter().position(|planted| *planted == fault);
-        place.is_some_and(|place| {
-            self.0.remove(place);
+    /// Removes a one-shot fault. Returns true if it was planted, so that it triggers now.
+    fn take_once(&mut self, fault: Fault) -> bool {
+        let index = self.planted.iter().position(|planted| *planted == fault);
+        index.is_some_and(|index| {
+            self.planted.remove(index);
             true
         })
     }
 }
 
-/// Plants a bug. A bug in the handling of the next event or packet strikes once. All other bugs stay.
+/// Plants a bug. One that affects only the next event or packet triggers once; all others persist.
 pub(crate) fn plant(host: &mut Host, net: &mut Net, fault: Fault) {
     match fault {
         Fault::Forget(_) => forget(host, net),
-        Fault::LoseMemory(_) => host.store.lose_memory(),
+        Fault::LoseMemory(_) => host.store.erase(),
         Fault::InventAddress(_) => {
-            host.faults.0.push(fault);
+            host.faults.planted.push(fault);
             host.report_addresses(net);
         }
-        lasting => host.faults.0.push(lasting),
+        lasting => host.faults.planted.push(lasting),
     }
 }
 
@@ -152,7 +155,7 @@ fn forget(host: &mut Host, net: &mut Net) {
 }
 
 /// Applies the host's bugs to its addresses. Returns what the node is told.
-pub(super) fn bend_addresses(host: &Host, addresses: Vec<LocalAddress>) -> Option<Vec<LocalAddress>> {
+pub(super) fn apply_to_addresses(host: &Host, addresses: Vec<LocalAddress>) -> Option<Vec<LocalAddress>> {
     if host.faults.has(Fault::InventAddress(host.id)) {
         return Some(vec![LocalAddress::new([10, 9, 9, 9].into(), "eth0").routed(true)]);
     }
@@ -160,10 +163,10 @@ pub(super) fn bend_addresses(host: &Host, addresses: Vec<LocalAddress>) -> Optio
 }
 
 /// Applies the host's bugs to a message before the endpoint encrypts it. Returns what is left to send.
-pub(super) fn bend_message(faults: &Faults, id: HostId, name: &str, effect: Effect) -> Option<Effect> {
+pub(super) fn apply_to_message(faults: &Faults, id: HostId, name: &str, effect: Effect) -> Option<Effect> {
     match effect {
         Effect::Send { to, plain, crc } if faults.has(Fault::DropRefutations(id)) => {
-            let plain = without_defence(name, plain, strip_datagram)?;
+            let plain = without_refutations(name, plain, strip_datagram)?;
             Some(Effect::Send { to, plain, crc })
         }
         Effect::Send { plain, .. } if faults.has(Fault::SkipRetries(id)) && is_retry(&plain) => None,
@@ -180,12 +183,12 @@ pub(super) fn bend_message(faults: &Faults, id: HostId, name: &str, effect: Effe
         } if faults.has(Fault::DropRefutations(id)) => Some(Effect::Exchange {
             id: exchange,
             to,
-            plain: without_defence(name, plain, strip_stream)?,
+            plain: without_refutations(name, plain, strip_stream)?,
             expect_reply,
             timeout,
         }),
         Effect::Reply { id: stream, plain } if faults.has(Fault::DropRefutations(id)) => {
-            let plain = without_defence(name, plain, strip_stream)?;
+            let plain = without_refutations(name, plain, strip_stream)?;
             Some(Effect::Reply { id: stream, plain })
         }
         effect => Some(effect),
@@ -198,28 +201,29 @@ fn is_retry(plain: &[u8]) -> bool {
 }
 
 /// Applies the host's bugs to an output. Returns the output that is left to carry out.
-pub(super) fn bend_output(
+pub(super) fn apply_to_output(
     host: &mut Host,
     net: &mut Net,
     mut output: Output,
-    plain: Option<&Plain>,
+    plain: Option<&Plaintext>,
 ) -> Option<Output> {
-    if host.faults.0.is_empty() {
+    if host.faults.planted.is_empty() {
         return Some(output);
     }
     if let Output::Node(effect) = output {
-        return bend_effect(host, net, effect).map(Output::Node);
+        return apply_to_effect(host, net, effect).map(Output::Node);
     }
+
     let mut without_key = Envelope::new(None, host.label.clone(), host.config.compress);
     let nonce = || Ok(Default::default());
     match (&mut output, plain) {
-        (Output::Transmit { bytes, .. }, Some(plain)) if host.faults.strikes(Fault::SendPlain(host.id)) => {
+        (Output::Transmit { bytes, .. }, Some(plain)) if host.faults.take_once(Fault::SendPlain(host.id)) => {
             *bytes = without_key
                 .close_datagram(nonce, &plain.bytes, false)
                 .ok()?
                 .to_vec();
         }
-        (Output::Dial { bytes, .. }, Some(plain)) if host.faults.strikes(Fault::DialPlain(host.id)) => {
+        (Output::Dial { bytes, .. }, Some(plain)) if host.faults.take_once(Fault::DialPlain(host.id)) => {
             *bytes = without_key.close_request(nonce, plain.bytes.clone()).ok()?;
         }
         _ => {}
@@ -227,30 +231,30 @@ pub(super) fn bend_output(
     Some(output)
 }
 
-fn bend_effect(host: &mut Host, net: &mut Net, effect: Effect) -> Option<Effect> {
+fn apply_to_effect(host: &mut Host, net: &mut Net, effect: Effect) -> Option<Effect> {
     let id = host.id;
     match effect {
         Effect::Event(event) if matches!(*event, Event::User { .. }) => {
-            if host.faults.strikes(Fault::SwallowEvent(id)) {
+            if host.faults.take_once(Fault::SwallowEvent(id)) {
                 return None;
             }
             if host.faults.has(Fault::DelayEvent(id)) {
-                let Some(delayed) = host.faults.1.take() else {
-                    host.faults.1 = Some(event);
+                let Some(delayed) = host.faults.delayed_event.take() else {
+                    host.faults.delayed_event = Some(event);
                     return None;
                 };
-                host.faults.strikes(Fault::DelayEvent(id));
-                host.carry_out(net, Effect::Event(event));
+                host.faults.take_once(Fault::DelayEvent(id));
+                host.apply_effect(net, Effect::Event(event));
                 return Some(Effect::Event(delayed));
             }
-            if host.faults.strikes(Fault::RepeatEvent(id)) {
-                host.carry_out(net, Effect::Event(Arc::clone(&event)));
+            if host.faults.take_once(Fault::RepeatEvent(id)) {
+                host.apply_effect(net, Effect::Event(Arc::clone(&event)));
             }
             Some(Effect::Event(event))
         }
         Effect::Event(event) if matches!(*event, Event::Query { .. }) => {
-            if host.faults.strikes(Fault::RepeatQuery(id)) {
-                host.carry_out(net, Effect::Event(Arc::clone(&event)));
+            if host.faults.take_once(Fault::RepeatQuery(id)) {
+                host.apply_effect(net, Effect::Event(Arc::clone(&event)));
             }
             Some(Effect::Event(event))
         }
@@ -259,8 +263,8 @@ fn bend_effect(host: &mut Host, net: &mut Net, effect: Effect) -> Option<Effect>
         }
         Effect::Commit(_) if host.faults.has(Fault::SkipCommits(id)) => None,
         Effect::Commit(commit) if host.faults.has(Fault::SayStored(id)) => {
-            host.carry_out(net, effect);
-            host.tell(net, Input::Store(StoreNews::Stored(commit.number)));
+            host.apply_effect(net, effect);
+            host.handle_input(net, Input::Store(StoreNews::Stored(commit.number)));
             None
         }
         effect => Some(effect),
@@ -268,15 +272,16 @@ fn bend_effect(host: &mut Host, net: &mut Net, effect: Effect) -> Option<Effect>
 }
 
 /// Applies the host's bugs to a keyring that was just saved and confirmed.
-pub(super) fn bend_keyring(host: &mut Host, before: Option<Keyring>) {
-    if host.faults.0.is_empty() {
+pub(super) fn apply_to_keyring(host: &mut Host, before: Option<Keyring>) {
+    if host.faults.planted.is_empty() {
         return;
     }
     let (Some(before), Some(after)) = (before, host.keyring()) else {
         return;
     };
+
     let has = |fault: fn(HostId) -> Fault| host.faults.has(fault(host.id));
-    let bent = if has(Fault::SkipInstall) && after.len() > before.len() {
+    let corrupted = if has(Fault::SkipInstall) && after.len() > before.len() {
         Some(before)
     } else if has(Fault::ObeyLate) && before.holds_back() && !after.holds_back() {
         Keyring::from_keys(before.keys().take(2).cloned().collect()).ok()
@@ -286,25 +291,27 @@ pub(super) fn bend_keyring(host: &mut Host, before: Option<Keyring>) {
     } else {
         None
     };
-    if bent.is_some() {
-        host.change_keyring(|ring| *ring = bent);
+
+    if corrupted.is_some() {
+        host.change_keyring(|ring| *ring = corrupted);
     }
 }
 
-fn without_defence(own: &str, plain: Vec<u8>, strip: Strip) -> Option<Vec<u8>> {
+fn without_refutations(own: &str, plain: Vec<u8>, strip: StripFn) -> Option<Vec<u8>> {
     strip(plain, &|name, incarnation| name == own && incarnation > 1)
 }
 
 /// Applies the host's bugs to an arrival. Returns the arrival that is left to handle.
-pub(crate) fn bend_arrival(host: &Host, net: &mut Net, arrival: Arrival) -> Option<Arrival> {
-    if host.faults.0.is_empty() {
+pub(crate) fn apply_to_arrival(host: &Host, net: &mut Net, arrival: Arrival) -> Option<Arrival> {
+    if host.faults.planted.is_empty() {
         return Some(arrival);
     }
+
     let id = host.id;
     let is_down = host.power == Power::Down;
     match arrival {
         Arrival::Datagram { bytes, .. } if is_down && host.faults.has(Fault::AnswerWhenDead(id)) => {
-            answer_from_the_grave(host, net, bytes);
+            ack_pings_while_down(host, net, bytes);
             None
         }
         Arrival::Replied { .. } | Arrival::TimedOut { .. } if host.faults.has(Fault::SwallowResults(id)) => {
@@ -315,7 +322,7 @@ pub(crate) fn bend_arrival(host: &Host, net: &mut Net, arrival: Arrival) -> Opti
     }
 }
 
-fn answer_from_the_grave(host: &Host, net: &mut Net, mut bytes: Vec<u8>) {
+fn ack_pings_while_down(host: &Host, net: &mut Net, mut bytes: Vec<u8>) {
     let from = host.addr();
     let mut envelope = host.envelope(net);
     let mut sealer = host.envelope(net);
@@ -326,11 +333,13 @@ fn answer_from_the_grave(host: &Host, net: &mut Net, mut bytes: Vec<u8>) {
     let Ok(datagram) = decode_datagram(plain, &mut scratch) else {
         return;
     };
+
     for message in &datagram.messages {
         let Message::Ping(ping) = message else { continue };
         let Some(asker) = net.host_named(ping.source_node) else {
             continue;
         };
+
         let mut plain = Vec::new();
         let ack = Ack {
             seq_no: ping.seq_no,
@@ -349,10 +358,11 @@ fn without_updates(host: &Host, net: &mut Net, arrival: Arrival) -> Option<Arriv
     let own = host.addr();
     let mut envelope = host.envelope(net);
     let is_update = |_: &str, incarnation| incarnation > 1;
-    let strip_sealed = |envelope: &Envelope, label, bytes: Vec<u8>| {
+    let strip_encrypted = |envelope: &Envelope, label, bytes: Vec<u8>| {
         let mut opened = open_stream(envelope, own, label, bytes).ok()?;
         Some(strip_message(opened.message().ok()?, &is_update))
     };
+
     match arrival {
         Arrival::Dial {
             from,
@@ -364,7 +374,7 @@ fn without_updates(host: &Host, net: &mut Net, arrival: Arrival) -> Option<Arriv
             life,
             exchange,
             bytes: {
-                let plain = strip_sealed(&envelope, Some(envelope.label()), bytes)?;
+                let plain = strip_encrypted(&envelope, Some(envelope.label()), bytes)?;
                 envelope.close_request(|| Ok(net.rng.random()), plain).ok()?
             },
         }),
@@ -376,7 +386,7 @@ fn without_updates(host: &Host, net: &mut Net, arrival: Arrival) -> Option<Arriv
             life,
             exchange,
             result: {
-                let plain = strip_sealed(&envelope, None, bytes)?;
+                let plain = strip_encrypted(&envelope, None, bytes)?;
                 Ok(envelope.close_reply(|| Ok(net.rng.random()), plain).ok()?)
             },
         }),

@@ -29,7 +29,7 @@ impl World {
         }
     }
 
-    /// Changes the key of a host that is down, and nothing else: the host cannot tell, as after the restore of a backup.
+    /// Replaces only the host key of a stopped host. The host does not notice, as after restoring a backup.
     pub fn swap_host_key(&mut self, id: HostId) {
         if let Some(directory) = &mut self.hosts[id.0].host_keys {
             directory.own = random_key(&mut self.net);
@@ -79,7 +79,7 @@ impl Host {
         }
     }
 
-    /// A simulated host makes no statements, so nothing is left to deliver once a member has answered.
+    /// Confirms each due delivery at once, because simulated hosts have no statements to deliver.
     pub(super) fn handle_host_keys(&mut self, net: &Net, event: Event) {
         if let (Event::Due { name, .. }, Some(directory)) = (event, &self.host_keys) {
             let input = Input::Delivered {

@@ -7,7 +7,7 @@ use rand::RngExt;
 use super::Host;
 use crate::event::{Arrival, Connection, Power, Segment};
 use crate::net::{Net, ReplyPath, closed};
-use crate::transport::{Plain, assemble};
+use crate::transport::{Plaintext, assemble};
 use fyrd_core::endpoint::{Endpoint, Link, LinkEvent, Output, Rejection};
 use fyrd_core::node::{Cause, ExchangeId, Failure};
 use fyrd_core::time::Time;
@@ -28,12 +28,12 @@ impl Host {
     /// Tells the node of the host's addresses, if it follows them.
     pub(crate) fn report_addresses(&mut self, net: &mut Net) {
         if self.follows_addresses && self.power == Power::Up {
-            self.hand_addresses(net);
+            self.pass_addresses(net);
             self.drain_outputs(net);
         }
     }
 
-    fn hand_addresses(&mut self, net: &mut Net) {
+    fn pass_addresses(&mut self, net: &mut Net) {
         if let Some(bound) = net.bound(self.id) {
             let all = net.interface_addresses(self.id);
             let chosen = self.call(net, |endpoint, now| {
@@ -43,28 +43,28 @@ impl Host {
         }
         let addresses = net.local_addresses(self.id);
         #[cfg(feature = "campaign")]
-        let Some(addresses) = super::fault::bend_addresses(self, addresses) else {
+        let Some(addresses) = super::fault::apply_to_addresses(self, addresses) else {
             return;
         };
         self.call(net, |endpoint, now| endpoint.handle_addresses(now, addresses));
     }
 
-    pub(super) fn carry_out_all(&mut self, net: &mut Net) {
+    pub(super) fn apply_all_outputs(&mut self, net: &mut Net) {
         // The driver polls while its sockets are bound to an address that is gone.
         if net.bound(self.id).is_some() && net.local_addresses(self.id).is_empty() {
-            self.hand_addresses(net);
+            self.pass_addresses(net);
         }
         while let Some((output, plain)) = self.poll(net) {
             #[cfg(feature = "campaign")]
-            let Some(output) = super::fault::bend_output(self, net, output, plain.as_ref()) else {
+            let Some(output) = super::fault::apply_to_output(self, net, output, plain.as_ref()) else {
                 continue;
             };
-            self.carry_out_output(net, output, plain);
+            self.apply_output(net, output, plain);
         }
     }
 
     /// The next output, with its plaintext if it is a message of this node.
-    fn poll(&mut self, net: &mut Net) -> Option<(Output, Option<Plain>)> {
+    fn poll(&mut self, net: &mut Net) -> Option<(Output, Option<Plaintext>)> {
         let now = self.clock(net);
         let endpoint = self.endpoint.as_mut()?;
         endpoint.set_time_of_day(now);
@@ -73,15 +73,16 @@ impl Host {
             || Ok(net.rng.random()),
             |effect| {
                 #[cfg(feature = "campaign")]
-                let effect = super::fault::bend_message(&self.faults, self.id, &self.config.name, effect)?;
-                plain = Plain::of(&effect);
+                let effect =
+                    super::fault::apply_to_message(&self.faults, self.id, &self.config.name, effect)?;
+                plain = Plaintext::of(&effect);
                 Some(effect)
             },
         )?;
         Some((output, plain))
     }
 
-    fn carry_out_output(&mut self, net: &mut Net, output: Output, plain: Option<Plain>) {
+    fn apply_output(&mut self, net: &mut Net, output: Output, plain: Option<Plaintext>) {
         let transport = &mut self.transport;
         match output {
             Output::Transmit { link, to, bytes } => transport.send(net, link, to, bytes, plain),
@@ -92,7 +93,7 @@ impl Host {
                 expect_reply,
                 timeout,
             } => {
-                transport.show_tap(net, to, plain, &bytes, false);
+                transport.capture_packet(net, to, plain, &bytes, false);
                 transport.dial(net, id, to, bytes, expect_reply, timeout);
             }
             Output::Reply { id, bytes } => transport.reply(net, id, bytes, plain),
@@ -110,7 +111,7 @@ impl Host {
             Output::OpenTunnel { id, to } => transport.open_tunnel(net, id, to),
             Output::WriteTunnel { id, bytes } => transport.write_tunnel(net, id, bytes, plain),
             Output::CloseTunnel(id) => transport.close_tunnel(net, id),
-            Output::FindRoute(_) => self.hand_addresses(net),
+            Output::FindRoute(_) => self.pass_addresses(net),
             Output::Rejected {
                 reason: Rejection::PartlyMalformed(_),
                 ..
@@ -118,8 +119,8 @@ impl Host {
             Output::Rejected { .. } => transport.counters.unreadable += 1,
             Output::QueryStatus(status) => self.statuses.push(status),
             Output::HostKeys(event) => self.handle_host_keys(net, event),
-            Output::Keys(output) => self.carry_out_for_keys(net, output),
-            Output::Node(effect) => self.carry_out(net, effect),
+            Output::Keys(output) => self.apply_key_output(net, output),
+            Output::Node(effect) => self.apply_effect(net, effect),
             other => panic!("the simulator cannot carry out {other:?}"),
         }
     }
@@ -184,13 +185,14 @@ impl Host {
     }
 
     fn receive_reply(&mut self, net: &mut Net, life: u32, id: ExchangeId, result: Result<Vec<u8>, Failure>) {
-        // The answer may belong to an earlier life of the host, or come after the deadline of the exchange.
+        // The reply may be for a process that has since restarted, or arrive after the exchange has timed out.
         if self.transport.life != life {
             return;
         }
         let Some(exchange) = self.transport.exchanges.remove(&id) else {
             return;
         };
+
         let noted: &[u8] = result
             .as_ref()
             .map_or_else(|failure| failure.text.as_bytes(), Vec::as_slice);
@@ -227,7 +229,7 @@ impl Host {
                     endpoint.handle_link(now, LinkEvent::TunnelClosed(id))
                 });
             }
-            // The connection is of an earlier life, so the operating system resets it.
+            // The connection predates a restart, so the operating system resets it.
             (_, None) => net.send_segment(self.id, connection, Segment::Close),
         }
         self.drain_outputs(net);

@@ -25,11 +25,11 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a change of a stored keyring waits for a disk that hangs, as in the agent.
 const STORE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What has happened to the keys of a host.
+/// A host's settings for storing keys, and its history of key changes.
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct Keys {
-    /// True if the host only answers key queries, as Serf does. A change counts from the next start.
+    /// True if the host only answers key queries, as Serf does. Takes effect at the next start.
     pub is_as_serf: bool,
     /// True if the host has a configured key and stores its keyring in the snapshot. It makes a change even if it cannot
     /// save it, whereas a host with a keyring file refuses the change.
@@ -40,13 +40,13 @@ pub struct Keys {
     pub save_time: Duration,
     /// The rotations that the host has led.
     pub led: Vec<Led>,
-    /// The changes by hand, each with its result once it has one.
+    /// The manual key changes (`fyrd keys -here`), each with its result once it has completed.
     pub by_hand: Vec<(Change, Option<Result<(), String>>)>,
-    /// The notes that the host has stored.
+    /// The notes that rotation leaders have asked this host to store.
     pub notes: BTreeSet<String>,
     /// The keyring that is being saved, and when that ends.
     saving: Option<(Keyring, Time)>,
-    /// The keyring on the disk, while it lacks a change.
+    /// The outdated keyring on disk, while a change is unsaved.
     on_disk: Option<Keyring>,
 }
 
@@ -87,8 +87,9 @@ impl Led {
         }
     }
 
-    /// Replaces all other keys. Members go back to the old one if there is only one.
-    fn choose(&self, survey: &KeyReport) -> Command {
+    /// Returns the operator's decision after the survey: cancel, or replace all other keys. The old key is the fallback
+    /// if it is the only one and all members have it.
+    fn decide_after_survey(&self, survey: &KeyReport) -> Command {
         if survey.nodes < self.least_members {
             return Command::Cancel;
         }
@@ -109,7 +110,7 @@ impl Led {
 }
 
 impl World {
-    /// Makes a host lead a rotation. `change` adapts the wishes of its operator.
+    /// Makes a host lead a rotation. `change` adjusts the operator's options.
     pub fn rotate(&mut self, id: HostId, plan: Plan, key: Key, change: impl FnOnce(&mut Led)) {
         let rotation = RotationId(NonZeroU64::MIN.saturating_add(self.net.rng.random()));
         let host = &mut self.hosts[id.0];
@@ -123,12 +124,13 @@ impl World {
             has_ended: false,
         });
         change(host.keys.led.last_mut().expect("it was just added"));
+
         let start = Input::Start {
             id: rotation,
             plan,
             timeout: TIMEOUT,
         };
-        host.tell_keys(&self.net, start);
+        host.handle_key_input(&self.net, start);
         host.drain_outputs(&mut self.net);
     }
 
@@ -138,7 +140,7 @@ impl World {
         let running = host.keys.led.iter().filter(|led| led.is_running());
         for id in running.map(|led| led.id).collect::<Vec<_>>() {
             let command = Command::Cancel;
-            host.tell_keys(&self.net, Input::Command { id, command });
+            host.handle_key_input(&self.net, Input::Command { id, command });
         }
         host.drain_outputs(&mut self.net);
     }
@@ -148,13 +150,13 @@ impl World {
         let host = &mut self.hosts[id.0];
         let id = host.keys.by_hand.len() as u64;
         host.keys.by_hand.push((change.clone(), None));
-        host.tell_keys(&self.net, Input::Change { id, change });
+        host.handle_key_input(&self.net, Input::Change { id, change });
         host.drain_outputs(&mut self.net);
     }
 }
 
 impl Host {
-    pub(super) fn carry_out_for_keys(&mut self, net: &mut Net, output: Output) {
+    pub(super) fn apply_key_output(&mut self, net: &mut Net, output: Output) {
         match output {
             Output::Save { ring, .. } => {
                 let delay = match self.store.disk() {
@@ -164,12 +166,12 @@ impl Host {
                 };
                 let end = net.now + self.keys.save_time + delay;
                 self.keys.saving = Some((*ring, end));
-                net.agenda.set(end, QueuedEvent::KeyringSaved(self.id));
+                net.event_queue.set(end, QueuedEvent::KeyringSaved(self.id));
             }
             Output::Changed { id, result } => self.keys.by_hand[id as usize].1 = Some(result),
             Output::Job { id, job } => {
                 let result = self.do_job(net, job).map(|bytes| KeyBytes(bytes.into()));
-                self.tell_keys(net, Input::JobDone { id, result });
+                self.handle_key_input(net, Input::JobDone { id, result });
             }
             Output::Progress { id, progress } => {
                 let led = self
@@ -179,7 +181,7 @@ impl Host {
                     .find(|led| led.id == id)
                     .expect("a rotation of this host");
                 let command = match &progress {
-                    Progress::Surveyed(survey) => Some(led.choose(survey)),
+                    Progress::Surveyed(survey) => Some(led.decide_after_survey(survey)),
                     Progress::Switched if led.notes.is_empty() => Some(Command::Finish),
                     Progress::Switched => Some(Command::Store(std::mem::take(&mut led.notes))),
                     _ => None,
@@ -187,7 +189,7 @@ impl Host {
                 led.has_ended = matches!(progress, Progress::Done { .. } | Progress::Stopped(_));
                 led.progress.push((net.now, progress));
                 if let Some(command) = command {
-                    self.tell_keys(net, Input::Command { id, command });
+                    self.handle_key_input(net, Input::Command { id, command });
                 }
             }
             other => panic!("the simulator cannot carry out {other:?}"),
@@ -200,6 +202,7 @@ impl Host {
         if is_waiting || self.keys.saving.take_if(|(_, end)| *end <= net.now).is_none() {
             return;
         }
+
         let before = self.keyring().cloned();
         let result = if self.can_save() {
             self.keys.on_disk = None;
@@ -210,19 +213,20 @@ impl Host {
         } else {
             Input::Saved(Err("no space left on device".to_owned()))
         };
-        self.tell_keys(net, result);
+
+        self.handle_key_input(net, result);
         self.drain_outputs(net);
         #[cfg(feature = "campaign")]
-        super::fault::bend_keyring(self, before);
+        super::fault::apply_to_keyring(self, before);
     }
 
-    /// Call this when the disk has changed. One that works takes the keyring that has waited for it.
+    /// Retries a pending save of the keyring after the disk's behaviour has changed.
     pub(super) fn retry_saving(&mut self, net: &mut Net) {
         if self.can_save() {
             self.keys.on_disk = None;
         }
         if self.keys.saving.is_some() {
-            net.agenda.set(net.now, QueuedEvent::KeyringSaved(self.id));
+            net.event_queue.set(net.now, QueuedEvent::KeyringSaved(self.id));
         }
     }
 
@@ -230,7 +234,8 @@ impl Host {
         matches!(self.store.disk(), Disk::Swift | Disk::Slow(_))
     }
 
-    /// Call this at a crash. The disk has either the keyring that was saved last, or the one that was being saved.
+    /// Drops unsaved key state at a crash. The disk keeps either the last saved keyring or the one that was being
+    /// saved.
     pub(super) fn lose_key_state(&mut self, net: &mut Net) {
         if let Some(ring) = self.keys.on_disk.take() {
             self.keyring_file = Some(ring);
@@ -247,7 +252,7 @@ impl Host {
         }
     }
 
-    fn tell_keys(&mut self, net: &Net, input: Input) {
+    fn handle_key_input(&mut self, net: &Net, input: Input) {
         self.call(net, |endpoint, now| endpoint.handle_keys(now, input));
     }
 

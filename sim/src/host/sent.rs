@@ -1,4 +1,4 @@
-//! The user events that a host was asked to send. Checkers start from these, so that an event which nobody delivers counts.
+//! Logs the user events that a host was asked to send, so that checkers notice even an event that no host delivers.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -27,7 +27,7 @@ pub(crate) struct Sent {
     /// True if the sender's listeners got the event at that time.
     pub is_handled: bool,
     /// True if the sender should have waited for its join.
-    pub is_hasty: bool,
+    pub is_sent_before_join: bool,
     /// The event floor that the sender stores. Earlier events predate its join, or may be another cluster's.
     pub sender_floor: u64,
 }
@@ -93,12 +93,13 @@ impl Host {
         let Some(node) = self.node() else {
             return;
         };
+
         let stats = node.stats();
         let sender_floor = node.marks().event_floor;
         let now = self.clock(net);
         let count = (self.sent.unsent.len() - node.events_awaiting_join_count()) as u64;
-        let expects_company = (self.has_seeds && !node.is_seed()) || !self.remembered.is_empty();
-        let should_wait = expects_company
+        let expects_peers = (self.has_seeds && !node.is_seed()) || !self.snapshot_peers.is_empty();
+        let should_wait = expects_peers
             && !stats.has_merged
             && !self.config.profile.behaves_as_serf()
             && self.status_of(self.name()) == Some(MemberStatus::Alive)
@@ -107,6 +108,7 @@ impl Host {
                 .starts
                 .last()
                 .is_some_and(|start| now.since(start.local_time) < JOIN_WAIT);
+
         for ltime in stats.event_time.saturating_sub(count)..stats.event_time {
             let Some((
                 _,
@@ -123,15 +125,15 @@ impl Host {
             let key = (ltime, name, payload);
             // An event that has waited for the join may have lost its coalescing flag.
             let is_this = |event: &Event| matches!(event, Event::User { ltime, name, payload, .. } if (ltime, name, payload) == (&key.0, &key.1, &key.2));
-            let mut told = self.events.iter().rev().take_while(|(at, _)| *at == net.now);
-            let is_handled = told.any(|(_, event)| is_this(event));
+            let mut delivered = self.events.iter().rev().take_while(|(at, _)| *at == net.now);
+            let is_handled = delivered.any(|(_, event)| is_this(event));
             self.sent.events.push(Sent {
                 key,
                 coalesce,
                 sender: self.id,
                 at: net.now,
                 is_handled,
-                is_hasty: should_wait && now.since(accepted) < JOIN_WAIT,
+                is_sent_before_join: should_wait && now.since(accepted) < JOIN_WAIT,
                 sender_floor,
             });
         }

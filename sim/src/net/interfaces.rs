@@ -16,25 +16,25 @@ pub(crate) struct HostInterfaces {
     /// The interface of the main address, if it is not `eth0`.
     pub main: Option<&'static str>,
     pub is_offline: bool,
-    pub extra: Vec<Extra>,
+    pub extra: Vec<SecondaryAddress>,
     /// The only address at which the agent receives, if it runs with `-iface=eth0`.
     pub bound: Option<IpAddr>,
 }
 
-/// A further address.
+/// A secondary address of a host.
 #[derive(Debug)]
-pub(crate) struct Extra {
+pub(crate) struct SecondaryAddress {
     pub ip: IpAddr,
     pub name: &'static str,
-    pub audience: Audience,
+    pub reachable_from: ReachableFrom,
     /// True if an agent prefers it to the main address.
     pub is_preferred: bool,
 }
 
 /// The other hosts that reach an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Audience {
-    /// None, as on a container bridge.
+pub(crate) enum ReachableFrom {
+    /// No other host, as on a container bridge.
     Nobody,
     /// Those in the same second network, or with IPv6.
     Peers,
@@ -46,7 +46,7 @@ impl Net {
         self.interfaces.entry(id).or_default()
     }
 
-    fn extra(&self, id: HostId) -> impl Iterator<Item = &Extra> + Clone {
+    fn extra(&self, id: HostId) -> impl Iterator<Item = &SecondaryAddress> + Clone {
         self.interfaces.get(&id).into_iter().flat_map(|host| &host.extra)
     }
 
@@ -65,38 +65,47 @@ impl Net {
 
     /// The source address of a host's packets, or `None` if it has no route.
     pub(crate) fn routed(&self, id: HostId) -> Option<IpAddr> {
-        let other = || self.extra(id).find(|extra| extra.audience == Audience::All);
+        let other = || {
+            self.extra(id)
+                .find(|extra| extra.reachable_from == ReachableFrom::All)
+        };
         let main = self.has_main_address(id).then(|| self.addr(id).ip());
         main.or_else(|| other().map(|extra| extra.ip))
     }
 
     /// Returns true if the network routes this address to the host from everywhere.
     pub(crate) fn is_routable(&self, id: HostId, ip: IpAddr) -> bool {
-        let mut routable = self.extra(id).filter(|extra| extra.audience == Audience::All);
+        let mut routable = self
+            .extra(id)
+            .filter(|extra| extra.reachable_from == ReachableFrom::All);
         self.is_main_open(id) && self.addr(id).ip() == ip || routable.any(|extra| extra.ip == ip)
     }
 
     /// Returns true if packets can leave from this address. Those from a container bridge are masqueraded.
     pub(super) fn is_source(&self, id: HostId, ip: IpAddr) -> bool {
-        let mut sources = self.extra(id).filter(|extra| extra.audience != Audience::Nobody);
+        let mut sources = self
+            .extra(id)
+            .filter(|extra| extra.reachable_from != ReachableFrom::Nobody);
         self.routed(id) == Some(ip) || sources.any(|extra| extra.ip == ip)
     }
 
     /// The address of `from` in a second network that both hosts are in, and that carries the family of `to`.
     pub(super) fn shared_network(&self, from: HostId, host: HostId, to: IpAddr) -> Option<IpAddr> {
-        let fits = |extra: &&Extra| extra.audience == Audience::Peers && extra.ip.is_ipv4() == to.is_ipv4();
+        let fits = |extra: &&SecondaryAddress| {
+            extra.reachable_from == ReachableFrom::Peers && extra.ip.is_ipv4() == to.is_ipv4()
+        };
         self.extra(host).find(fits)?;
         self.extra(from).find(fits).map(|extra| extra.ip)
     }
 
     /// The host that `from` reaches at one of the further addresses.
-    pub(super) fn owner_of_extra(&self, from: HostId, to: SocketAddr) -> Option<HostId> {
+    pub(super) fn owner_of_secondary(&self, from: HostId, to: SocketAddr) -> Option<HostId> {
         let has = |id: HostId| {
             let mut extra = self.extra(id).filter(|extra| extra.ip == to.ip());
-            extra.any(|extra| match extra.audience {
-                Audience::Nobody => id == from,
-                Audience::Peers => self.shared_network(from, id, to.ip()).is_some(),
-                Audience::All => true,
+            extra.any(|extra| match extra.reachable_from {
+                ReachableFrom::Nobody => id == from,
+                ReachableFrom::Peers => self.shared_network(from, id, to.ip()).is_some(),
+                ReachableFrom::All => true,
             })
         };
         let mut hosts = self.interfaces.keys().copied();

@@ -14,10 +14,10 @@ use crate::event::{Arrival, Connection, QueuedEvent, Segment};
 use fyrd_core::time::Time;
 
 /// The delay that a lost segment causes: Linux's minimum retransmission timeout.
-const RETRANSMISSION: Duration = Duration::from_millis(200);
+const RETRANSMISSION_DELAY: Duration = Duration::from_millis(200);
 
 /// The time between two retransmissions during a partition.
-const RETRY: Duration = Duration::from_secs(1);
+const PARTITION_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The segments that may be in flight in one direction. Later data is dropped, as by an agent whose queue is full.
 const WINDOW: usize = 256;
@@ -25,24 +25,24 @@ const WINDOW: usize = 256;
 /// All connections.
 #[derive(Debug, Default)]
 pub(super) struct Tunnels {
-    open: BTreeMap<Connection, Pipe>,
+    open: BTreeMap<Connection, TunnelState>,
     count: u64,
 }
 
 #[derive(Debug)]
-struct Pipe {
+struct TunnelState {
     gateway: HostId,
     /// The guest's public address when it connected.
     mapping: SocketAddr,
     /// The gateway's main address at that time.
     gateway_addr: SocketAddr,
-    /// From the guest, and from the gateway.
+    /// The two directions: from the guest, and from the gateway.
     directions: [Direction; 2],
 }
 
 #[derive(Debug, Default)]
 struct Direction {
-    /// The segments with their earliest arrival. The agenda has one entry for the first.
+    /// The segments with their earliest arrival times. Only the first has an entry in the event queue.
     in_flight: VecDeque<(Time, Segment)>,
     is_closed: bool,
 }
@@ -56,6 +56,7 @@ impl Net {
             };
             segment = Segment::Connect(source);
         }
+
         let Some(pipe) = self.tunnels.open.get_mut(&connection) else {
             return;
         };
@@ -66,13 +67,14 @@ impl Net {
             return;
         }
         direction.is_closed = is_close;
+
         let link = self.links.between(from, to);
         let mut at = self.now + link.latency(&mut self.rng);
         if link.loses(&mut self.rng) {
-            at += RETRANSMISSION;
+            at += RETRANSMISSION_DELAY;
         }
         if direction.in_flight.is_empty() {
-            self.agenda.set(at, QueuedEvent::Segment(from, connection));
+            self.event_queue.set(at, QueuedEvent::Segment(from, connection));
         }
         direction.in_flight.push_back((at, segment));
     }
@@ -91,14 +93,16 @@ impl Net {
         if !self.links.has_streams(guest, gateway) {
             return None;
         }
+
         let mapping = self.source(guest);
-        let pipe = Pipe {
+        let pipe = TunnelState {
             gateway,
             mapping,
             gateway_addr: self.addr(gateway),
             directions: Default::default(),
         };
         self.tunnels.open.insert(connection, pipe);
+
         // These ports are below those of gossip and of the NAT mappings for UDP.
         self.tunnels.count += 1;
         Some(SocketAddr::new(
@@ -114,6 +118,7 @@ impl Net {
         let pipe = self.tunnels.open.get_mut(&connection)?;
         let (side, to) = pipe.side_of(from, connection);
         let next = QueuedEvent::Segment(from, connection);
+
         let is_cut = !self.links.has_streams(connection.guest, pipe.gateway);
         let has_moved = (pipe.mapping, pipe.gateway_addr) != ends;
         if has_moved || is_cut && pipe.directions.iter().all(|direction| direction.is_closed) {
@@ -121,13 +126,14 @@ impl Net {
             return None;
         }
         if is_cut {
-            self.agenda.set(self.now + RETRY, next);
+            self.event_queue.set(self.now + PARTITION_RETRY_INTERVAL, next);
             return None;
         }
+
         let in_flight = &mut pipe.directions[side].in_flight;
         let (_, segment) = in_flight.pop_front()?;
         if let Some((at, _)) = in_flight.front() {
-            self.agenda.set(self.now.max(*at), next);
+            self.event_queue.set(self.now.max(*at), next);
         }
         if matches!(segment, Segment::Close) {
             self.tunnels.open.remove(&connection);
@@ -136,7 +142,7 @@ impl Net {
     }
 }
 
-impl Pipe {
+impl TunnelState {
     /// The direction in which this host sends, and the host at the other end.
     fn side_of(&self, from: HostId, connection: Connection) -> (usize, HostId) {
         if from == connection.guest {

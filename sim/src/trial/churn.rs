@@ -17,15 +17,15 @@ use fyrd_core::serf::{Command, RetryJoin, Seeds};
 use fyrd_core::time::Time;
 
 /// The interval at which the phase looks for finished leaves and measures the queues.
-const POLL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// One user event is sent at a random moment of each such interval.
 const EVENT_INTERVAL: Duration = Duration::from_secs(1);
 /// The time for which events are measured before the churn begins.
-const QUIET: Duration = Duration::from_secs(30);
+const BASELINE_DURATION: Duration = Duration::from_secs(30);
 /// The time from the exit of an agent to its next start.
 const DOWNTIME: Duration = Duration::from_secs(1);
 /// The time that a flush of the snapshot takes, as on an SSD.
-const FLUSH: Duration = Duration::from_millis(2);
+const FLUSH_TIME: Duration = Duration::from_millis(2);
 /// The number of members that a new node is given as seeds, and the pause between its tries.
 const SEEDS: usize = 3;
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -125,7 +125,8 @@ enum Step {
     Down {
         until: Time,
     },
-    /// A new node skips the events that any of its seeds has seen, so it is owed none until all have answered.
+    /// A new node skips the events that any of its seeds has seen, so no delivery is expected until all seeds have
+    /// answered.
     Joining,
 }
 
@@ -152,10 +153,10 @@ fn has_joined(node: &Node) -> bool {
 struct Phase<'r, 'a> {
     run: &'r mut Run<'a>,
     /// The hosts in the order of their next restarts.
-    turns: VecDeque<HostId>,
+    restart_order: VecDeque<HostId>,
     steps: BTreeMap<HostId, Step>,
     /// The hosts that have started since their queues were last measured with those of all others.
-    fresh: Vec<HostId>,
+    recently_started: Vec<HostId>,
     polls: usize,
     replaced: usize,
     restarts: usize,
@@ -165,25 +166,28 @@ struct Phase<'r, 'a> {
 impl Run<'_> {
     /// Measures the quiet cluster, then the cluster under this load.
     pub(super) fn churn(&mut self, load: Churn) -> ChurnReport {
-        let mut turns = self.hosts.clone();
-        turns.shuffle(&mut self.rng);
-        for &id in &turns {
-            self.world.set_disk(id, Disk::Slow(FLUSH));
+        let mut restart_order = self.hosts.clone();
+        restart_order.shuffle(&mut self.rng);
+        for &id in &restart_order {
+            self.world.set_disk(id, Disk::Slow(FLUSH_TIME));
             self.deliveries.note_running(id);
         }
+
         let mut phase = Phase {
             run: self,
-            turns: turns.into(),
+            restart_order: restart_order.into(),
             steps: BTreeMap::new(),
-            fresh: Vec::new(),
+            recently_started: Vec::new(),
             polls: 0,
             replaced: 0,
             restarts: 0,
             longest_queues: BTreeMap::new(),
         };
-        let quiet = phase.measure("measuring when quiet", Churn::new(0.0, 0.0, QUIET));
+
+        let quiet = phase.measure("measuring when quiet", Churn::new(0.0, 0.0, BASELINE_DURATION));
         let churning = phase.measure("churning", load);
         let (lost_at_running, lost_at_restarted) = phase.run.deliveries.missing();
+
         ChurnReport {
             duration_s: load.duration.as_secs_f64(),
             replaced: phase.replaced,
@@ -207,6 +211,7 @@ impl Phase<'_, '_> {
         let sent = all(self.run);
         let cpu = usage::cpu_time();
         let start = self.run.world.now();
+
         for (after, action) in self.plan(load) {
             self.run.step((start + after).since(self.run.world.now()));
             match action {
@@ -215,9 +220,11 @@ impl Phase<'_, '_> {
                 Action::Replace => self.replace(),
                 Action::Restart => self.restart(),
             }
-            self.run.tell(name, after.div_duration_f64(load.duration));
+            self.run
+                .report_progress(name, after.div_duration_f64(load.duration));
         }
         self.run.step((start + load.duration).since(self.run.world.now()));
+
         let nodes = self.run.trial.nodes;
         let traffic = all(self.run).since(sent, nodes);
         let cpu = usage::cpu_time()
@@ -238,7 +245,7 @@ impl Phase<'_, '_> {
         let seconds = load.duration.as_secs_f64();
         let mut plan = Vec::new();
         for (action, per_s) in [
-            (Action::Poll, POLL.as_secs_f64().recip()),
+            (Action::Poll, POLL_INTERVAL.as_secs_f64().recip()),
             (Action::Send, EVENT_INTERVAL.as_secs_f64().recip()),
             (Action::Replace, load.replaced_per_hour / 3600.0),
             (Action::Restart, load.restarts_per_s),
@@ -259,11 +266,11 @@ impl Phase<'_, '_> {
             && self.run.world.now() < limit
         {
             for _ in 0..QUEUE_POLLS {
-                self.run.step(POLL);
+                self.run.step(POLL_INTERVAL);
                 self.poll();
             }
             let left = limit.since(self.run.world.now());
-            self.run.tell(
+            self.run.report_progress(
                 "settling",
                 1.0 - left.div_duration_f64(self.run.timeouts().spread),
             );
@@ -292,7 +299,7 @@ impl Phase<'_, '_> {
             Step::Down { until } if until <= now => {
                 world.start(id);
                 self.run.in_transit.remove(&id);
-                self.fresh.push(id);
+                self.recently_started.push(id);
                 false
             }
             Step::Joining if has_joined(world.node(id)) => {
@@ -302,12 +309,13 @@ impl Phase<'_, '_> {
             }
             _ => true,
         });
+
         self.polls += 1;
-        let is_turn_of_all = self.polls.is_multiple_of(QUEUE_POLLS);
-        let measured = if is_turn_of_all {
+        let measures_all = self.polls.is_multiple_of(QUEUE_POLLS);
+        let measured = if measures_all {
             &self.run.hosts
         } else {
-            &self.fresh
+            &self.recently_started
         };
         let nodes = measured.iter().filter_map(|&id| world.host(id).node());
         for (table, len) in nodes.flat_map(|node| node.lengths()) {
@@ -316,13 +324,14 @@ impl Phase<'_, '_> {
                 *longest = len.max(*longest);
             }
         }
-        if is_turn_of_all {
-            self.fresh.clear();
+
+        if measures_all {
+            self.recently_started.clear();
         }
     }
 
     /// A random host that is in the cluster. The last sender is left out, because its event may not have left it yet.
-    fn pick(&mut self) -> Option<HostId> {
+    fn pick_running_host(&mut self) -> Option<HostId> {
         let Run {
             hosts,
             deliveries,
@@ -335,7 +344,9 @@ impl Phase<'_, '_> {
     }
 
     fn send(&mut self) {
-        let Some(sender) = self.pick() else { return };
+        let Some(sender) = self.pick_running_host() else {
+            return;
+        };
         let event = Command::UserEvent {
             name: self.run.deliveries.note_sent(self.run.world.now(), sender),
             payload: vec![b'x'; 32],
@@ -345,24 +356,27 @@ impl Phase<'_, '_> {
     }
 
     fn replace(&mut self) {
-        let Some(old) = self.pick() else { return };
+        let Some(old) = self.pick_running_host() else {
+            return;
+        };
         let picks: Vec<HostId> = (0..SEEDS)
-            .filter_map(|_| self.pick())
+            .filter_map(|_| self.pick_running_host())
             .filter(|&id| id != old)
             .collect();
         if picks.is_empty() {
             return;
         }
+
         let run = &mut *self.run;
         run.replaced.insert(run.world.host(old).name().to_owned());
         run.deliveries.note_crash(old);
         run.stop(old);
-        run.world.scrap(old);
+        run.world.erase_disk(old);
         run.hosts.retain(|&id| id != old);
-        self.turns.retain(|&id| id != old);
+        self.restart_order.retain(|&id| id != old);
 
         let new = run.world.add_with(&format!("n{}", run.alive.len()), as_packaged);
-        run.world.set_disk(new, Disk::Slow(FLUSH));
+        run.world.set_disk(new, Disk::Slow(FLUSH_TIME));
         run.world.install_host_key(new);
         let retry = Some(RetryJoin {
             names: picks
@@ -379,26 +393,29 @@ impl Phase<'_, '_> {
                 ..Seeds::default()
             },
         );
+
         run.hosts.push(new);
         run.alive.push(0);
         run.in_transit.insert(new);
         self.steps.insert(new, Step::Joining);
-        self.turns.push_back(new);
-        self.fresh.push(new);
+        self.restart_order.push_back(new);
+        self.recently_started.push(new);
         self.replaced += 1;
     }
 
     /// Begins the next restart, unless that would leave fewer than two members running.
     fn restart(&mut self) {
         let deliveries = &mut self.run.deliveries;
-        let mut running = (0..self.turns.len()).filter(|&place| deliveries.is_running(self.turns[place]));
-        let (Some(place), Some(_)) = (running.next(), running.nth(1)) else {
+        let mut running =
+            (0..self.restart_order.len()).filter(|&index| deliveries.is_running(self.restart_order[index]));
+        let (Some(index), Some(_)) = (running.next(), running.nth(1)) else {
             return;
         };
-        let Some(id) = self.turns.remove(place) else {
+        let Some(id) = self.restart_order.remove(index) else {
             return;
         };
-        self.turns.push_back(id);
+
+        self.restart_order.push_back(id);
         deliveries.note_restart(id);
         self.run.in_transit.insert(id);
         let leave = self.run.world.command(id, Command::Leave);

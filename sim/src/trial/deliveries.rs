@@ -11,7 +11,7 @@ const PREFIX: &str = "churn-";
 struct Receiver {
     /// The number of the first event that was sent after the host had joined. `None` before that, and after its crash.
     first: Option<usize>,
-    /// The same for the present run of its node. `None` while the node restarts.
+    /// Like `first`, but since the node's latest start. `None` while the node restarts.
     running_from: Option<usize>,
     received: Vec<bool>,
 }
@@ -71,6 +71,7 @@ impl Deliveries {
         else {
             return;
         };
+
         let receiver = self.receiver(id);
         if receiver.received.len() <= number {
             receiver.received.resize(number + 1, false);
@@ -120,10 +121,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_event_is_owed_to_all_that_had_joined_and_timed_at_those_that_kept_running() {
+    fn all_joined_hosts_must_get_an_event_but_only_uninterrupted_ones_are_timed() {
         let mut deliveries = Deliveries::default();
         let [sender, quick, deaf, restarted, forgetful, crashed, new] = [0, 1, 2, 3, 4, 5, 6].map(HostId);
-        (0..6).for_each(|id| deliveries.note_running(HostId(id)));
+        for id in 0..6 {
+            deliveries.note_running(HostId(id));
+        }
+
         let name = deliveries.note_sent(Time::ZERO, sender);
         deliveries.note_restart(restarted);
         deliveries.note_restart(forgetful);
@@ -134,6 +138,7 @@ mod tests {
         for (seconds, id) in [(0, sender), (1, quick), (5, quick), (9, restarted)] {
             deliveries.note_received(Time::ZERO + Duration::from_secs(seconds), id, &name);
         }
+
         assert!(deliveries.is_running(deaf));
         assert_eq!(deliveries.missing(), (1, 1));
         let delays = deliveries.take_delays();

@@ -1,4 +1,4 @@
-//! What the simulation takes from the machine that runs it. Only Linux reports this; elsewhere all values are `None`.
+//! The CPU time and memory that the simulation uses. Only Linux reports them; elsewhere all values are `None`.
 
 use std::fs::read_to_string;
 use std::time::Duration;

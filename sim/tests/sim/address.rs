@@ -37,22 +37,23 @@ fn cluster_of(config: WorldConfig, gateways: usize) -> (World, Vec<HostId>) {
     (world, hosts)
 }
 
-/// Adds a host that is down, and whose agent has no setting.
-fn add(world: &mut World, name: &str) -> HostId {
+/// Adds a stopped host whose agent has the default address settings.
+fn add_stopped_host(world: &mut World, name: &str) -> HostId {
     let host = world.add(name);
     world.crash(host);
     let agent = world.host_mut(host);
-    (agent.may_need_gateway, agent.follows_addresses) = (true, true);
+    agent.may_need_gateway = true;
+    agent.follows_addresses = true;
     host
 }
 
-fn hide(world: &mut World, host: HostId) {
+fn put_behind_nat(world: &mut World, host: HostId) {
     let outer = SocketAddr::from(([192, 0, 2, 1], 40_000 + host.0 as u16));
     world.net.links.hide(host, outer);
 }
 
 /// Starts an agent with `-retry-join`.
-fn start(world: &mut World, host: HostId, seeds: &[HostId]) {
+fn start_with_seeds(world: &mut World, host: HostId, seeds: &[HostId]) {
     world.start(host);
     let retry = Some(RetryJoin {
         names: seeds
@@ -72,19 +73,20 @@ fn start(world: &mut World, host: HostId, seeds: &[HostId]) {
 }
 
 /// Adds a member, behind NAT or not.
-fn member(world: &mut World, hosts: &[HostId], name: &str, is_hidden: bool) -> HostId {
-    let host = add(world, name);
-    if is_hidden {
-        hide(world, host);
+fn add_member(world: &mut World, hosts: &[HostId], name: &str, is_behind_nat: bool) -> HostId {
+    let host = add_stopped_host(world, name);
+    if is_behind_nat {
+        put_behind_nat(world, host);
     }
-    start(world, host, &hosts[4..]);
+    start_with_seeds(world, host, &hosts[4..]);
     world.run_for(secs(8));
     host
 }
 
 /// Returns true if all these hosts list another one as alive at the IP address of `at`.
-fn is_at(world: &World, hosts: &[HostId], host: HostId, at: HostId) -> bool {
-    let (name, ip) = (world.host(host).name(), world.host(at).addr().ip());
+fn all_list_at(world: &World, hosts: &[HostId], host: HostId, at: HostId) -> bool {
+    let name = world.host(host).name();
+    let ip = world.host(at).addr().ip();
     hosts.iter().all(|&by| {
         let mut members = world.node(by).members().into_iter();
         members.any(|member| {
@@ -94,8 +96,8 @@ fn is_at(world: &World, hosts: &[HostId], host: HostId, at: HostId) -> bool {
 }
 
 #[track_caller]
-fn arrives(world: &mut World, hosts: &[HostId], (host, at): (HostId, HostId), within: u64) {
-    let has_arrived = world.run_until(secs(within), |world| is_at(world, hosts, host, at));
+fn assert_listed_within(world: &mut World, hosts: &[HostId], (host, at): (HostId, HostId), within: u64) {
+    let has_arrived = world.run_until(secs(within), |world| all_list_at(world, hosts, host, at));
     assert!(has_arrived, "{:?}", world.node(host).reachability());
 }
 
@@ -103,7 +105,7 @@ fn obstacle(world: &World, host: HostId) -> Option<Obstacle> {
     world.node(host).reachability().obstacle()
 }
 
-fn moves(world: &World, by: HostId, host: HostId) -> usize {
+fn address_change_count(world: &World, by: HostId, host: HostId) -> usize {
     let count = |kind| world.host(by).member_events(kind, world.host(host).name()).len();
     count(MemberEventKind::Update) + count(MemberEventKind::Join) - 1
 }

@@ -7,7 +7,7 @@ use crate::secs;
 
 const SEEDS: std::ops::Range<u64> = 1..21;
 
-/// A cluster with its hosts.
+/// A cluster that has formed and run for ten seconds.
 fn cluster(seed: u64, count: usize) -> (World, Vec<HostId>) {
     let mut world = World::new(WorldConfig::new(seed));
     let hosts = world.cluster(count);
@@ -15,9 +15,10 @@ fn cluster(seed: u64, count: usize) -> (World, Vec<HostId>) {
     (world, hosts)
 }
 
-/// Whether all list this host as alive where it is.
-fn all_see_it_there(world: &World, hosts: &[HostId], moved: HostId) -> bool {
-    let (name, addr) = (world.host(moved).name(), world.host(moved).addr());
+/// Returns true if all `hosts` list `moved` as alive at its current address.
+fn all_list_current_address(world: &World, hosts: &[HostId], moved: HostId) -> bool {
+    let name = world.host(moved).name();
+    let addr = world.host(moved).addr();
     hosts.iter().all(|&host| {
         let members = world.node(host).members();
         let member = members.iter().find(|member| *member.name == *name);
@@ -29,48 +30,57 @@ fn all_see_it_there(world: &World, hosts: &[HostId], moved: HostId) -> bool {
 
 /// The state of the address that a host has left.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Old {
-    /// Nothing comes back from there.
+enum OldAddress {
+    /// Packets to the address are dropped.
     Drops,
     /// Another host is there and refuses connections.
     Refuses,
     /// An agent of another name has it.
-    Another,
+    OtherAgent,
 }
 
 #[test]
 #[ignore = "slow"]
 fn a_host_that_crashes_and_comes_back_elsewhere_is_alive_within_seconds() {
-    let (mut runs, mut late) = (0, 0);
-    for (seed, old) in SEEDS.zip([Old::Drops, Old::Refuses, Old::Another].into_iter().cycle()) {
-        // Back before it is missed, while it is suspected, and after it was declared failed.
-        for away in [1, 6, 20] {
+    let mut runs = 0;
+    let mut late = 0;
+    for (seed, old) in SEEDS.zip(
+        [OldAddress::Drops, OldAddress::Refuses, OldAddress::OtherAgent]
+            .into_iter()
+            .cycle(),
+    ) {
+        // The host returns before it is suspected, while it is suspected, and after it was declared failed.
+        for downtime in [1, 6, 20] {
             let (mut world, hosts) = cluster(seed, 7);
             let address = world.host(hosts[2]).addr();
             world.crash(hosts[2]);
-            world.run_for(secs(away));
+            world.run_for(secs(downtime));
             world.move_away(hosts[2]);
-            if old != Old::Drops {
+            if old != OldAddress::Drops {
                 let another = world.add_with("another", |config| config.addr = address.ip().into());
                 world.join(another, hosts[0]);
-                if old == Old::Refuses {
+                if old == OldAddress::Refuses {
                     world.crash(another);
                 }
             }
+
             world.start(hosts[2]);
             world.join(hosts[2], hosts[5]);
-            let back = |world: &World| all_see_it_there(world, &hosts, hosts[2]);
+            let back = |world: &World| all_list_current_address(world, &hosts, hosts[2]);
             runs += 1;
-            // Gossip misses a member now and then; then it is a probe that brings the news.
+            // Gossip occasionally misses a member, which then learns of the move through a probe.
             if !world.run_until(secs(5), back) {
                 late += 1;
                 assert!(
                     world.run_until(secs(25), back),
-                    "seed {seed}, {old:?}, away for {away} s"
+                    "seed {seed}, {old:?}, away for {downtime} s"
                 );
             }
             world.run_for(secs(60));
-            assert!(world.all_alive(&hosts), "seed {seed}, {old:?}, away for {away} s");
+            assert!(
+                world.all_alive(&hosts),
+                "seed {seed}, {old:?}, away for {downtime} s"
+            );
             assert!(
                 hosts.iter().all(|&host| world.host(host).lost_name.is_none()),
                 "seed {seed}"
@@ -91,7 +101,12 @@ fn a_rolling_restart_in_which_every_address_changes_keeps_one_cluster() {
             world.join(host, hosts[(place + 1) % hosts.len()]);
             world.run_for(secs(4));
         }
-        let together = |world: &World| hosts.iter().all(|&host| all_see_it_there(world, &hosts, host));
+
+        let together = |world: &World| {
+            hosts
+                .iter()
+                .all(|&host| all_list_current_address(world, &hosts, host))
+        };
         assert!(world.run_until(secs(10), together), "seed {seed}");
         assert!(
             hosts.iter().all(|&host| world.host(host).lost_name.is_none()),
@@ -108,6 +123,7 @@ fn one_of_two_nodes_with_one_name_keeps_it_and_all_agree_which() {
         world.join(twin, hosts[0]);
         let over = |world: &World| world.host(twin).lost_name.is_some();
         assert!(world.run_until(secs(60), over), "seed {seed}");
+
         world.crash(twin);
         world.run_for(secs(30));
         assert!(world.all_alive(&hosts), "seed {seed}");
@@ -119,9 +135,9 @@ fn one_of_two_nodes_with_one_name_keeps_it_and_all_agree_which() {
     }
 }
 
-/// Two sides of a cluster get a member of one name while they cannot see each other.
+/// Each side of a partition gains a member with the same name.
 #[test]
-fn an_even_split_over_a_name_ends_one_of_the_two() {
+fn a_tied_name_conflict_stops_exactly_one_node() {
     for seed in SEEDS {
         let mut world = World::new(WorldConfig::new(seed));
         let sides = [["a", "b", "same"], ["c", "d", "same"]].map(|names| names.map(|name| world.add(name)));
@@ -131,6 +147,7 @@ fn an_even_split_over_a_name_ends_one_of_the_two() {
             world.join(side[2], side[0]);
         }
         world.run_for(secs(20));
+
         world.net.links.heal();
         world.join(sides[1][0], sides[0][0]);
         let ended = |world: &World| {
@@ -139,6 +156,7 @@ fn an_even_split_over_a_name_ends_one_of_the_two() {
         };
         let over = |world: &World| ended(world).contains(&true);
         assert!(world.run_until(secs(120), over), "seed {seed}: nobody ended");
+
         let loser = if ended(&world)[0] {
             sides[0][2]
         } else {

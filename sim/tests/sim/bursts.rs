@@ -1,4 +1,4 @@
-//! Bursts of user events, which are longer than the ring of a push/pull.
+//! Bursts of more user events than a push/pull normally carries.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,8 +9,8 @@ use fyrd_sim::{HostId, World, WorldConfig};
 
 use crate::secs;
 
-/// Six nodes that have met long ago.
-fn at_rest(seed: u64, link: Link) -> (World, Vec<HostId>) {
+/// An idle cluster of six nodes.
+fn idle_cluster(seed: u64, link: Link) -> (World, Vec<HostId>) {
     let mut config = WorldConfig::new(seed);
     config.link = link;
     let mut world = World::new(config);
@@ -28,7 +28,7 @@ fn event(host: HostId, number: usize) -> Command {
     }
 }
 
-fn heard(world: &World, host: HostId) -> usize {
+fn delivered_count(world: &World, host: HostId) -> usize {
     let events = world.host(host).events.iter();
     let mut payloads = BTreeSet::new();
     for (_, event) in events {
@@ -39,9 +39,12 @@ fn heard(world: &World, host: HostId) -> usize {
     payloads.len()
 }
 
-/// The number of times that a host has not got one of `count` events.
-fn missed(world: &World, hosts: &[HostId], count: usize) -> usize {
-    hosts.iter().map(|&host| count - heard(world, host)).sum()
+/// The number of missing deliveries of `count` events, summed over all hosts.
+fn missed_deliveries(world: &World, hosts: &[HostId], count: usize) -> usize {
+    hosts
+        .iter()
+        .map(|&host| count - delivered_count(world, host))
+        .sum()
 }
 
 #[test]
@@ -49,14 +52,14 @@ fn missed(world: &World, hosts: &[HostId], count: usize) -> usize {
 fn a_burst_of_thousands_reaches_all() {
     for (senders, each) in [(1, 8000), (3, 3000)] {
         for seed in 1..=2 {
-            let (mut world, hosts) = at_rest(seed, Link::lan());
+            let (mut world, hosts) = idle_cluster(seed, Link::lan());
             for number in 0..each {
                 for &host in &hosts[..senders] {
                     world.command(host, event(host, number));
                 }
             }
             world.run_for(secs(40));
-            let missed = missed(&world, &hosts, senders * each);
+            let missed = missed_deliveries(&world, &hosts, senders * each);
             assert_eq!(missed, 0, "{senders} senders, seed {seed}");
         }
     }
@@ -67,22 +70,24 @@ fn stream_bytes(world: &World, hosts: &[HostId]) -> u64 {
     counters.map(|counters| counters.stream_bytes_sent).sum()
 }
 
-/// A node that is deaf for a moment of the burst gets the events of that moment from the others, who hold them
-/// no longer than that takes.
+/// A node that is partitioned during part of a burst fetches the missed events from its peers, which keep them only
+/// briefly.
 #[test]
 #[ignore = "slow"]
 fn gaps_in_a_burst_are_repaired_and_push_pulls_are_small_again_soon() {
-    let (mut world, hosts) = at_rest(5, Link::lan());
+    let (mut world, hosts) = idle_cluster(5, Link::lan());
     let push_pulls = |world: &mut World| {
         let before = stream_bytes(world, &hosts);
         world.run_for(secs(600));
         stream_bytes(world, &hosts) - before
     };
+
     for number in 0..600 {
         world.command(hosts[0], event(hosts[0], number));
     }
     world.run_for(secs(180));
     let usual = push_pulls(&mut world);
+
     for number in 600..5000 {
         world.command(hosts[0], event(hosts[0], number));
         match number {
@@ -92,21 +97,23 @@ fn gaps_in_a_burst_are_repaired_and_push_pulls_are_small_again_soon() {
         }
         world.run_for(Duration::from_millis(1));
     }
+
     world.run_for(secs(30));
-    assert_eq!(missed(&world, &hosts, 5000), 0);
+    assert_eq!(missed_deliveries(&world, &hosts, 5000), 0);
     world.run_for(secs(150));
     let later = push_pulls(&mut world);
     assert!(later < usual * 6 / 5, "{later} bytes, before the burst {usual}");
 }
 
-/// The driver lets its callers wait like this.
+/// The senders wait for `takes_events`, which is how the driver applies backpressure.
 #[test]
 #[ignore = "slow"]
-fn senders_that_wait_for_their_turn_reach_all_with_any_number_of_events() {
+fn senders_that_wait_on_backpressure_lose_no_events() {
     for (senders, each, loss) in [(1, 20_000, 0.05), (3, 3000, 0.0)] {
-        let (mut world, hosts) = at_rest(7, Link::lan().losing(loss));
+        let (mut world, hosts) = idle_cluster(7, Link::lan().losing(loss));
         let begun = world.now();
         let mut sent = vec![0; senders];
+
         while sent.iter().any(|sent| *sent < each) {
             for (&host, sent) in hosts.iter().zip(&mut sent) {
                 while *sent < each && world.node(host).takes_events() {
@@ -116,12 +123,13 @@ fn senders_that_wait_for_their_turn_reach_all_with_any_number_of_events() {
             }
             world.run_for(Duration::from_millis(1));
         }
+
         let count = senders * each;
         let rate = count as f64 / world.now().since(begun).as_secs_f64();
         let shown = format!("{senders} senders, {loss} lost: {rate:.0} events a second");
         println!("{shown}");
         assert!(rate > 300.0, "{shown}");
         world.run_for(secs(40));
-        assert_eq!(missed(&world, &hosts, count), 0, "{shown}");
+        assert_eq!(missed_deliveries(&world, &hosts, count), 0, "{shown}");
     }
 }

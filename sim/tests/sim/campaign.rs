@@ -95,9 +95,9 @@ const FEATURES: &[(&str, HasFeature)] = &[
     }),
 ];
 
-/// The least number of cases that each checker judges in the fixed seeds, by the beginning of its promise. These are
-/// about half of the actual numbers.
-const FLOORS: &[(&str, u64)] = &[
+/// The minimum number of cases that each checker must verify in the fixed seeds, keyed by a prefix of its promise.
+/// These are about half of the actual numbers.
+const MIN_CHECKED_CASES: &[(&str, u64)] = &[
     ("a dead node", 90_000),
     ("a host keeps", 600_000),
     ("a host returns", 150),
@@ -170,6 +170,7 @@ pub(crate) fn run_seeds(seeds: Range<u64>) -> Vec<Outcome> {
             .map(|handle| handle.join().expect("no world panics"));
         joined.flatten().collect()
     });
+
     outcomes.sort_by_key(|outcome| outcome.seed);
     outcomes
 }
@@ -192,7 +193,7 @@ pub(crate) fn chosen_seeds(first: u64) -> Option<Range<u64>> {
     })
 }
 
-pub(crate) fn judge(outcomes: &[Outcome]) {
+pub(crate) fn assert_no_findings(outcomes: &[Outcome]) {
     let broken: Vec<&Outcome> = outcomes
         .iter()
         .filter(|outcome| !outcome.findings.is_empty())
@@ -205,6 +206,7 @@ pub(crate) fn judge(outcomes: &[Outcome]) {
         let seed = outcome.seed;
         println!("  again: FYRD_SEED={seed} cargo test --test sim -- --ignored --nocapture one_seed");
     }
+
     assert!(
         broken.is_empty(),
         "{} of {} worlds broke a promise",
@@ -218,7 +220,11 @@ fn assert_no_checker_is_idle(outcomes: &[Outcome]) {
     for (&promise, count) in outcomes.iter().flat_map(|outcome| &outcome.obligations) {
         *sums.entry(promise).or_insert(0) += count;
     }
-    let floor = |promise: &str| FLOORS.iter().find(|(start, _)| promise.starts_with(start));
+    let floor = |promise: &str| {
+        MIN_CHECKED_CASES
+            .iter()
+            .find(|(start, _)| promise.starts_with(start))
+    };
     sums.retain(|promise, sum| floor(promise).is_none_or(|(_, floor)| *sum < *floor));
     assert!(sums.is_empty(), "too few cases, or no floor: {sums:#?}");
 }
@@ -246,8 +252,9 @@ fn assert_exemptions_are_rare(outcomes: &[Outcome]) {
 #[ignore = "slow"]
 fn no_promise_is_broken_in_200_worlds() {
     let outcomes = run_seeds(FIXED_SEEDS);
-    judge(&outcomes);
-    // The worlds are what they are meant to be: not all alike, and not all quiet.
+    assert_no_findings(&outcomes);
+
+    // The seeds must cover a variety of configurations and faults.
     let plans = || outcomes.iter().map(|outcome| &outcome.plan);
     assert!(plans().filter(|plan| plan.keys.is_some()).count() > 60);
     assert!(plans().filter(|plan| plan.profile == "wan").count() > 20);
@@ -255,12 +262,14 @@ fn no_promise_is_broken_in_200_worlds() {
     assert!(plans().filter(|plan| plan.is_plain).count() > 50);
     assert_no_checker_is_idle(&outcomes);
     assert_exemptions_are_rare(&outcomes);
+
     let crash_over_bad_disks = |plan: &&Plan| {
         let has = |trouble| plan.troubles.contains(&trouble);
         has(Trouble::Crashes)
             && (has(Trouble::SlowDisks) || has(Trouble::HungDisks) || has(Trouble::FullDisks))
     };
     assert!(plans().filter(crash_over_bad_disks).count() > 10);
+
     for (feature, is_in) in FEATURES {
         let worlds: Vec<&Outcome> = outcomes.iter().filter(|outcome| is_in(&outcome.plan)).collect();
         assert!(worlds.len() >= 5, "{} worlds have {feature}", worlds.len());
@@ -268,6 +277,7 @@ fn no_promise_is_broken_in_200_worlds() {
         let first = worlds[0];
         assert_eq!(run(first.seed).trace, first.trace, "seed {}", first.seed);
     }
+
     assert!(outcomes.iter().all(|outcome| outcome.trace.steps() > 100));
     let mut sums: Vec<u64> = outcomes.iter().map(|outcome| outcome.trace.sum()).collect();
     sums.sort_unstable();
@@ -286,7 +296,7 @@ fn one_seed() {
         "{}\n{:?} of simulated time, {:?}",
         outcome.plan, outcome.lasted, outcome.trace
     );
-    judge(&[outcome]);
+    assert_no_findings(&[outcome]);
 }
 
 /// `FYRD_SEEDS` is a number of seeds, or a range.
@@ -296,15 +306,16 @@ fn fresh_seeds() {
     let clock = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .expect("a clock after 1970");
-    // Apart from the fixed seeds, and from those of other days.
+    // Choose seeds that overlap neither the fixed ones nor those of other days.
     let first = clock.as_secs() << 24;
     let seeds = chosen_seeds(first).unwrap_or(first..first + 1000);
     println!("seeds {seeds:?}");
-    // In portions, so that a long campaign reports a broken promise soon.
+
+    // Run in batches, so that a long campaign reports a broken promise early.
     for start in seeds.clone().step_by(1000) {
         let portion = start..seeds.end.min(start + 1000);
         let outcomes = run_seeds(portion.clone());
         println!("excused in {portion:?}: {:#?}", count_exemptions(&outcomes));
-        judge(&outcomes);
+        assert_no_findings(&outcomes);
     }
 }

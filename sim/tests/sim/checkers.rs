@@ -1,5 +1,4 @@
-//! Each checker bites: a planted bug is found, by the checker it is meant for, and the same world without
-//! the bug is found in order.
+//! Tests the checkers: each must detect a planted bug, and report nothing in the same world without the bug.
 
 use std::time::Duration;
 
@@ -20,12 +19,12 @@ use crate::secs;
 const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 const NEW_KEY: &str = "ICEiIyQlJicoKSorLC0uLzAxMjM0NTY3ODk6Ozw9Pj8=";
 
-/// A cluster of six, perhaps sealed.
+/// A cluster of six hosts, encrypted if there is a key.
 fn cluster(key: Option<&str>) -> (World, Vec<HostId>) {
     let mut config = WorldConfig::new(4);
     config.key = key.map(|text| text.parse().expect("a key"));
     config.compress = false;
-    // Bugs in push/pulls show only as often as there are some.
+    // Skip no periodic push/pull, so that bugs in them show up sooner.
     config.profile.push_pull_thinning = 1;
     let mut world = World::new(config);
     world.tap();
@@ -33,13 +32,13 @@ fn cluster(key: Option<&str>) -> (World, Vec<HostId>) {
     (world, hosts)
 }
 
-/// Runs `story` with and without a bug, under the eyes of one checker; gives what was found with it.
-/// Without it, nothing may be.
-fn bites(
+/// Runs `scenario` under one checker, with and without a bug. Asserts that there is no finding without it, and returns
+/// the first finding with it.
+fn finding_for_bug(
     key: Option<&str>,
     checker: impl Fn() -> Box<dyn Checker>,
     fault: impl Fn(&[HostId]) -> Fault,
-    story: impl Fn(&mut World, &[HostId], &mut Watch),
+    scenario: impl Fn(&mut World, &[HostId], &mut Watch),
 ) -> String {
     let run = |with_fault: bool| {
         let (mut world, hosts) = cluster(key);
@@ -48,13 +47,14 @@ fn bites(
         if with_fault {
             world.plant(fault(&hosts));
         }
-        story(&mut world, &hosts, &mut watch);
+        scenario(&mut world, &hosts, &mut watch);
         watch
             .findings()
             .iter()
             .map(ToString::to_string)
             .collect::<Vec<_>>()
     };
+
     assert_eq!(
         run(false),
         Vec::<String>::new(),
@@ -64,7 +64,7 @@ fn bites(
     found.first().expect("the planted bug is found").clone()
 }
 
-fn say(world: &mut World, host: HostId) {
+fn send_event(world: &mut World, host: HostId) {
     let event = Command::UserEvent {
         name: "deploy".to_owned(),
         payload: b"hidden".to_vec(),
@@ -75,17 +75,18 @@ fn say(world: &mut World, host: HostId) {
 
 #[test]
 fn an_event_that_overtakes_one_of_the_same_sender_is_noticed() {
-    let found = bites(
+    let found = finding_for_bug(
         None,
         || Box::new(InOrder::default()),
         |hosts| Fault::DelayEvent(hosts[2]),
         |world, hosts, watch| {
             for _ in 0..2 {
-                say(world, hosts[0]);
+                send_event(world, hosts[0]);
                 watch.run_for(world, secs(1));
             }
         },
     );
+
     assert!(
         found.contains("n2 got event 'deploy' (1) of n0 after (2)"),
         "{found}"
@@ -110,7 +111,7 @@ fn suspect_falsely(world: &mut World, hosts: &[HostId]) {
 
 #[test]
 fn a_living_node_that_cannot_refute_is_noticed() {
-    let found = bites(
+    let found = finding_for_bug(
         None,
         || Box::new(LivingStay::default()),
         |hosts| Fault::DropRefutations(hosts[2]),
@@ -119,12 +120,13 @@ fn a_living_node_that_cannot_refute_is_noticed() {
             watch.run_for(world, secs(900));
         },
     );
+
     assert!(found.contains("sees n2 as Some(Failed)"), "{found}");
 }
 
 #[test]
 fn a_false_failure_is_noticed_at_once() {
-    let found = bites(
+    let found = finding_for_bug(
         None,
         || Box::new(NoFalseFailure::default()),
         |hosts| Fault::DropRefutations(hosts[2]),
@@ -134,17 +136,19 @@ fn a_false_failure_is_noticed_at_once() {
             watch.run_for(world, secs(30));
         },
     );
+
     assert!(found.contains("has declared n2 failed"), "{found}");
 }
 
-/// The others are right to think it failed, for as long as it takes.
+/// While a host's I/O is blocked, the others are right to list it as failed.
 #[test]
-fn a_living_node_whose_packets_wait_is_no_bug() {
+fn a_host_with_blocked_io_may_be_declared_failed() {
     let (mut world, hosts) = cluster(None);
     let mut watch = Watch::with(vec![Box::new(LivingStay::default())]);
     world.block_io(hosts[2]);
     watch.run_for(&mut world, secs(900));
     assert_eq!(world.host(hosts[0]).status_of("n2"), Some(MemberStatus::Failed));
+
     world.unblock_io(hosts[2]);
     watch.run_for(&mut world, secs(900));
     assert!(watch.findings().is_empty(), "{:?}", watch.findings());
@@ -152,7 +156,7 @@ fn a_living_node_whose_packets_wait_is_no_bug() {
 
 #[test]
 fn a_dead_node_that_seems_to_answer_is_noticed() {
-    let found = bites(
+    let found = finding_for_bug(
         None,
         || Box::new(DeadFail::default()),
         |hosts| Fault::AnswerWhenDead(hosts[2]),
@@ -161,6 +165,7 @@ fn a_dead_node_that_seems_to_answer_is_noticed() {
             watch.run_for(world, secs(300));
         },
     );
+
     assert!(
         found.contains("sees n2 as Some(Alive), which has been down"),
         "{found}"
@@ -168,8 +173,8 @@ fn a_dead_node_that_seems_to_answer_is_noticed() {
 }
 
 #[test]
-fn a_view_that_stays_behind_is_noticed() {
-    let found = bites(
+fn a_stale_member_list_is_noticed() {
+    let found = finding_for_bug(
         None,
         || Box::new(ViewsAgree::default()),
         |hosts| Fault::MissUpdates(hosts[2]),
@@ -179,25 +184,27 @@ fn a_view_that_stays_behind_is_noticed() {
             watch.run_for(world, secs(300));
         },
     );
+
     assert!(found.contains("n2 still believes"), "{found}");
 }
 
 #[test]
 fn an_event_that_is_lost_or_doubled_is_noticed() {
-    let story = |world: &mut World, hosts: &[HostId], watch: &mut Watch| {
-        say(world, hosts[0]);
+    let scenario = |world: &mut World, hosts: &[HostId], watch: &mut Watch| {
+        send_event(world, hosts[0]);
         watch.run_for(world, secs(600));
     };
     let checker = || Box::new(ExactlyOnce::default()) as Box<dyn Checker>;
-    let found = bites(None, checker, |hosts| Fault::SwallowEvent(hosts[2]), story);
+
+    let found = finding_for_bug(None, checker, |hosts| Fault::SwallowEvent(hosts[2]), scenario);
     assert!(found.contains("n2 has not heard of event 'deploy'"), "{found}");
-    let found = bites(None, checker, |hosts| Fault::RepeatEvent(hosts[2]), story);
+    let found = finding_for_bug(None, checker, |hosts| Fault::RepeatEvent(hosts[2]), scenario);
     assert!(found.contains("n2 heard of event 'deploy' (1) twice"), "{found}");
 }
 
 #[test]
 fn a_member_that_has_stopped_gossiping_is_noticed() {
-    let found = bites(
+    let found = finding_for_bug(
         None,
         || Box::new(Gossips::default()),
         |hosts| Fault::StopGossip(hosts[2]),
@@ -211,27 +218,28 @@ fn a_member_that_has_stopped_gossiping_is_noticed() {
 
 #[test]
 fn a_lost_answer_and_a_handler_that_runs_twice_are_noticed() {
-    let story = |world: &mut World, hosts: &[HostId], watch: &mut Watch| {
+    let scenario = |world: &mut World, hosts: &[HostId], watch: &mut Watch| {
         world.host_mut(hosts[4]).responder = Some(b"answer".to_vec());
         world.net.links.cut(hosts[2], hosts[4]);
         world.command(hosts[2], Command::Query(Default::default()));
         watch.run_for(world, secs(5));
     };
     let checker = || Box::new(QueriesComplete::default()) as Box<dyn Checker>;
-    let found = bites(None, checker, |hosts| Fault::SkipRetries(hosts[2]), story);
+
+    let found = finding_for_bug(None, checker, |hosts| Fault::SkipRetries(hosts[2]), scenario);
     assert!(found.contains("n4 has no answer in query"), "{found}");
-    let found = bites(None, checker, |hosts| Fault::RepeatQuery(hosts[3]), story);
+    let found = finding_for_bug(None, checker, |hosts| Fault::RepeatQuery(hosts[3]), scenario);
     assert!(found.contains("n3 ran query"), "{found}");
 }
 
 #[test]
-fn clocks_that_run_back_are_noticed() {
-    // The bugs are alike. They differ in the message that the node has sent before it forgets.
-    let forget_after = |deed: fn(&mut World, HostId)| {
+fn clocks_that_go_backwards_are_noticed() {
+    // All cases plant the same bug. They differ in what the node sends before it loses its state.
+    let forget_after = |action: fn(&mut World, HostId)| {
         let run = |with_fault: bool| {
             let (mut world, hosts) = cluster(None);
             let mut watch = Watch::with(vec![Box::new(NeverBack::default())]);
-            deed(&mut world, hosts[2]);
+            action(&mut world, hosts[2]);
             watch.run_for(&mut world, secs(20));
             if with_fault {
                 world.plant(Fault::Forget(hosts[2]));
@@ -246,6 +254,7 @@ fn clocks_that_run_back_are_noticed() {
         assert_eq!(run(false), Vec::<String>::new());
         run(true).join("\n")
     };
+
     let incarnation = forget_after(|world, host| {
         world.command(
             host,
@@ -256,9 +265,11 @@ fn clocks_that_run_back_are_noticed() {
         incarnation.contains("the incarnation of n2 went from 2 to 1"),
         "{incarnation}"
     );
-    let event = forget_after(say);
+
+    let event = forget_after(send_event);
     assert!(event.contains("the event time of n2 went from 2 to 1"), "{event}");
     assert!(event.contains("the member time of n2 went from"), "{event}");
+
     let query = forget_after(|world, host| {
         world.command(host, Command::Query(Default::default()));
     });
@@ -266,7 +277,7 @@ fn clocks_that_run_back_are_noticed() {
 }
 
 #[test]
-fn a_memory_that_is_lost_over_a_restart_is_noticed() {
+fn a_snapshot_lost_in_a_restart_is_noticed() {
     let found = |fault: Option<fn(HostId) -> Fault>| {
         let mut world = World::new(WorldConfig::new(4));
         let hosts: Vec<_> = (0..4)
@@ -280,7 +291,7 @@ fn a_memory_that_is_lost_over_a_restart_is_noticed() {
             Box::new(ExactlyOnce::default()),
         ]);
         watch.run_for(&mut world, secs(10));
-        say(&mut world, hosts[1]);
+        send_event(&mut world, hosts[1]);
         watch.run_for(&mut world, secs(10));
         world.crash(hosts[2]);
         if let Some(fault) = fault {
@@ -297,18 +308,19 @@ fn a_memory_that_is_lost_over_a_restart_is_noticed() {
             .collect::<Vec<_>>()
             .join("\n")
     };
+
     assert_eq!(found(None), "");
     let found = found(Some(Fault::LoseMemory));
     assert!(found.contains("the event time of n2 went from 2 to 1"), "{found}");
     assert!(found.contains("n2 heard of event 'deploy' (1) twice"), "{found}");
 }
 
-/// Runs `story` in a cluster of four that remember, with and without a bug in the third; gives what was found
-/// with it. Without it, nothing may be.
-fn bites_over_a_restart(
+/// Runs `scenario` on four hosts with snapshots, with and without a bug in the third. Asserts that there is no finding
+/// without it, and returns the findings with it.
+fn findings_with_snapshots(
     checker: impl Fn() -> Box<dyn Checker>,
     fault: fn(HostId) -> Fault,
-    story: impl Fn(&mut World, &[HostId], &mut Watch),
+    scenario: impl Fn(&mut World, &[HostId], &mut Watch),
 ) -> String {
     let run = |with_fault: bool| {
         let mut world = World::new(WorldConfig::new(4));
@@ -324,10 +336,11 @@ fn bites_over_a_restart(
         if with_fault {
             world.plant(fault(hosts[2]));
         }
-        story(&mut world, &hosts, &mut watch);
+        scenario(&mut world, &hosts, &mut watch);
         let found = watch.findings().iter().map(ToString::to_string);
         found.collect::<Vec<_>>().join("\n")
     };
+
     assert_eq!(run(false), "", "nothing is wrong without the bug");
     run(true)
 }
@@ -345,9 +358,9 @@ fn restart(world: &mut World, hosts: &[HostId], watch: &mut Watch) {
 #[test]
 fn an_event_that_a_restarted_host_skips_is_noticed() {
     let checker = || Box::new(ExactlyOnce::default()) as Box<dyn Checker>;
-    let found = bites_over_a_restart(checker, Fault::SwallowEvent, |world, hosts, watch| {
+    let found = findings_with_snapshots(checker, Fault::SwallowEvent, |world, hosts, watch| {
         world.crash(hosts[2]);
-        say(world, hosts[0]);
+        send_event(world, hosts[0]);
         watch.run_for(world, secs(30));
         world.start(hosts[2]);
         watch.run_for(world, secs(600));
@@ -357,12 +370,14 @@ fn an_event_that_a_restarted_host_skips_is_noticed() {
 
 #[test]
 fn a_member_whose_host_key_nobody_gets_is_noticed() {
-    let found = bites(
+    let found = finding_for_bug(
         Some(KEY),
         || Box::new(KnowHostKeys::default()),
         |hosts| Fault::StopGossip(hosts[2]),
         |world, hosts, watch| {
-            hosts.iter().for_each(|&host| world.install_host_key(host));
+            for &host in hosts {
+                world.install_host_key(host);
+            }
             watch.run_for(world, secs(700));
         },
     );
@@ -370,14 +385,14 @@ fn a_member_whose_host_key_nobody_gets_is_noticed() {
 }
 
 #[test]
-fn a_node_that_shows_unstored_clocks_is_noticed() {
-    // The others hear what was said, and the crash comes before the disk has it. A disk that hangs holds it
-    // up for a quarter of a second, and one that failed excuses the node.
+fn a_node_that_sends_unstored_clocks_is_noticed() {
+    // Peers receive the messages, and the node crashes before its disk has stored the clocks. A hung disk delays output
+    // for 250 ms, and a failed disk exempts the node.
     let checker = || Box::new(KeepsWord::default()) as Box<dyn Checker>;
     for disk in [Disk::Slow(Duration::from_millis(450)), Disk::Hangs] {
-        let found = bites_over_a_restart(checker, Fault::SayStored, |world, hosts, watch| {
+        let found = findings_with_snapshots(checker, Fault::SayStored, |world, hosts, watch| {
             world.set_disk(hosts[2], disk);
-            say(world, hosts[2]);
+            send_event(world, hosts[2]);
             world.command(hosts[2], Command::Query(Default::default()));
             let tags = Tags::from([("role".to_owned(), "web".to_owned())]);
             world.command(hosts[2], Command::SetTags(tags));
@@ -397,14 +412,15 @@ fn a_node_that_shows_unstored_clocks_is_noticed() {
 #[test]
 fn a_second_handling_of_a_stored_event_is_noticed() {
     let checker = || Box::new(HandledOnce::default()) as Box<dyn Checker>;
-    let found = bites_over_a_restart(checker, Fault::SkipRecords, |world, hosts, watch| {
-        say(world, hosts[0]);
+    let found = findings_with_snapshots(checker, Fault::SkipRecords, |world, hosts, watch| {
+        send_event(world, hosts[0]);
         let names = |world: &World| world.host(hosts[2]).user_events().len();
         assert!(world.run_until(secs(10), |world| names(world) == 1));
         world.command(hosts[0], Command::Query(Default::default()));
         assert!(world.run_until(secs(10), |world| !world.host(hosts[2]).queries().is_empty()));
         restart(world, hosts, watch);
     });
+
     assert!(found.contains("n2 handled event 'deploy' (1) again"), "{found}");
     assert!(found.contains("n2 handled query "), "{found}");
 }
@@ -412,11 +428,11 @@ fn a_second_handling_of_a_stored_event_is_noticed() {
 #[test]
 fn a_disk_that_gets_no_records_is_noticed() {
     let checker = || Box::new(Recorded::default()) as Box<dyn Checker>;
-    let found = bites_over_a_restart(checker, Fault::SkipCommits, |world, hosts, watch| {
+    let found = findings_with_snapshots(checker, Fault::SkipCommits, |world, hosts, watch| {
         world.set_disk(hosts[2], Disk::Fails);
         watch.run_for(world, secs(10));
         world.set_disk(hosts[2], Disk::Slow(Duration::from_millis(300)));
-        say(world, hosts[0]);
+        send_event(world, hosts[0]);
         watch.run_for(world, secs(10));
     });
     assert!(found.contains("n2 has not stored Marks"), "{found}");
@@ -425,14 +441,15 @@ fn a_disk_that_gets_no_records_is_noticed() {
 #[test]
 #[ignore = "slow"]
 fn a_table_that_only_grows_is_noticed() {
-    let found = bites(
+    let found = finding_for_bug(
         None,
         || Box::new(WithinBounds::default()),
         |hosts| Fault::SwallowResults(hosts[2]),
         |world, _, watch| watch.run_for(world, secs(600)),
     );
     assert!(found.contains("n2: exchanges were never empty"), "{found}");
-    // And in the long run its bound as such.
+
+    // Eventually the table also exceeds its size limit.
     let (mut world, hosts) = cluster(None);
     let mut watch = Watch::with(vec![Box::new(WithinBounds::default())]);
     world.plant(Fault::SwallowResults(hosts[2]));
@@ -447,18 +464,19 @@ fn a_table_that_only_grows_is_noticed() {
 }
 
 #[test]
-fn a_packet_that_leaves_unsealed_is_noticed() {
+fn an_unencrypted_packet_is_noticed() {
     let checker = || {
         let ring = Keyring::new(KEY.parse::<Key>().expect("a key"));
         Box::new(Sealed::new(ring, Vec::new(), vec![b"hidden".to_vec()])) as Box<dyn Checker>
     };
-    let story = |world: &mut World, hosts: &[HostId], watch: &mut Watch| {
-        say(world, hosts[2]);
+    let scenario = |world: &mut World, hosts: &[HostId], watch: &mut Watch| {
+        send_event(world, hosts[2]);
         watch.run_for(world, secs(90));
     };
-    let found = bites(Some(KEY), checker, |hosts| Fault::SendPlain(hosts[2]), story);
+
+    let found = finding_for_bug(Some(KEY), checker, |hosts| Fault::SendPlain(hosts[2]), scenario);
     assert!(found.contains("n2 sent a datagram that no key opens"), "{found}");
-    let found = bites(Some(KEY), checker, |hosts| Fault::DialPlain(hosts[2]), story);
+    let found = finding_for_bug(Some(KEY), checker, |hosts| Fault::DialPlain(hosts[2]), scenario);
     assert!(
         found.contains("n2 sent a stream message that no key opens"),
         "{found}"
@@ -466,9 +484,8 @@ fn a_packet_that_leaves_unsealed_is_noticed() {
 }
 
 #[test]
-fn a_sealed_packet_that_shows_a_mark_is_noticed() {
-    // A seal that hides nothing cannot be planted. So the checker sees an unsealed world, and is given no
-    // keys to open it with.
+fn a_packet_that_leaks_plaintext_is_noticed() {
+    // Ineffective encryption cannot be planted, so the checker is run on an unencrypted world instead.
     let (mut world, hosts) = cluster(None);
     let ring = Keyring::new(KEY.parse::<Key>().expect("a key"));
     let mut watch = Watch::with(vec![Box::new(Sealed::new(
@@ -476,17 +493,19 @@ fn a_sealed_packet_that_shows_a_mark_is_noticed() {
         Vec::new(),
         vec![b"hidden".to_vec()],
     ))]);
-    say(&mut world, hosts[2]);
+
+    send_event(&mut world, hosts[2]);
     world.run_for(secs(2));
-    // Only what shows the mark is of interest here.
+    // Confirm that the marker is visible on the wire.
     let packets = world.tapped();
     assert!(
         packets
             .iter()
             .any(|packet| packet.bytes.windows(6).any(|window| window == b"hidden"))
     );
+
     world.tap();
-    say(&mut world, hosts[3]);
+    send_event(&mut world, hosts[3]);
     watch.run_for(&mut world, secs(2));
     let found: Vec<_> = watch.findings().iter().map(ToString::to_string).collect();
     assert!(
@@ -497,7 +516,7 @@ fn a_sealed_packet_that_shows_a_mark_is_noticed() {
 
 #[test]
 fn a_rotation_that_cuts_a_member_off_is_noticed() {
-    let found = bites(
+    let found = finding_for_bug(
         Some(KEY),
         || Box::new(QuietRotation::default()),
         |hosts| Fault::SkipInstall(hosts[2]),
@@ -513,5 +532,6 @@ fn a_rotation_that_cuts_a_member_off_is_noticed() {
             watch.run_for(world, secs(20));
         },
     );
+
     assert!(found.contains("n2 could not read"), "{found}");
 }

@@ -1,4 +1,4 @@
-//! Parts of one cluster that know nothing of each other, and strangers at an address that was a member's.
+//! Disconnected parts of one cluster merge, but foreign nodes at a former member's address are not joined.
 
 use std::time::Duration;
 
@@ -11,8 +11,9 @@ use crate::secs;
 
 const SEEDS: std::ops::Range<u64> = 1..11;
 
-/// Four hosts behind one name, each its own seed, as in a container platform; cut in two before they start.
-fn cut_at_the_start(seed: u64, retry: bool, for_long: Duration) -> (World, Vec<HostId>) {
+/// Four hosts that use one shared DNS name as their seed, as on a container platform. They are partitioned in two from
+/// the start.
+fn partitioned_from_start(seed: u64, retry: bool, duration: Duration) -> (World, Vec<HostId>) {
     let mut world = World::new(WorldConfig::new(seed));
     let hosts = world.add_many(4);
     world.name_hosts("cluster", &hosts);
@@ -38,19 +39,20 @@ fn cut_at_the_start(seed: u64, retry: bool, for_long: Duration) -> (World, Vec<H
         };
         world.seeds(host, seeds);
     }
-    world.run_for(for_long);
+    world.run_for(duration);
     (world, hosts)
 }
 
 #[test]
 #[ignore = "slow"]
-fn islands_behind_one_name_become_one_cluster_within_30_s() {
+fn partitions_that_share_a_seed_name_merge_within_30_s() {
     for seed in SEEDS {
         for retry in [false, true] {
             for length in [secs(60), secs(600)] {
-                let (mut world, hosts) = cut_at_the_start(seed, retry, length);
+                let (mut world, hosts) = partitioned_from_start(seed, retry, length);
                 assert!(!world.all_alive(&hosts), "seed {seed}: no islands");
                 world.net.links.heal();
+
                 let together = world.run_until(secs(30), |world| world.all_alive(&hosts));
                 assert!(together, "seed {seed}, retry {retry}, after {length:?}");
             }
@@ -76,14 +78,15 @@ fn a_node_that_joins_only_itself_goes_on_trying() {
         world.seeds(hosts[0], seeds);
         world.run_for(secs(60));
         world.name_hosts("cluster", &hosts);
+
         let together = world.run_until(secs(15), |world| world.all_alive(&hosts));
         assert!(together, "seed {seed}");
     }
 }
 
-/// A seed that is shut down in good order and started again knows no member, and no member contacts it.
+/// A seed that leaves gracefully and restarts knows no member, and no member contacts it.
 #[test]
-fn a_seed_that_has_left_and_is_back_without_a_word_is_joined_again() {
+fn a_seed_that_left_and_restarted_is_rejoined() {
     for seed in SEEDS {
         let mut world = World::new(WorldConfig::new(seed));
         let hosts = world.cluster(4);
@@ -92,10 +95,12 @@ fn a_seed_that_has_left_and_is_back_without_a_word_is_joined_again() {
             let joined = vec!["seed".to_owned()];
             world.seeds(host, Seeds { joined, retry: None });
         }
+
         world.ask(hosts[0], Command::Leave);
         world.crash(hosts[0]);
         world.run_for(secs(60));
         world.start(hosts[0]);
+
         let together = world.run_until(secs(60), |world| world.all_alive(&hosts));
         assert!(together, "seed {seed}");
     }
@@ -116,22 +121,26 @@ fn a_lone_host_with_a_new_name_is_joined_only_at_a_seed_address_and_with_a_key()
             (true, false, false),
         ] {
             let mut world = World::new(WorldConfig {
-                key: some_key().filter(|_| has_key),
+                key: if has_key { some_key() } else { None },
                 profile: Profile::builtin("wan").unwrap(),
                 ..WorldConfig::new(seed)
             });
             let hosts = world.cluster(3);
             let address = world.host(hosts[0]).addr();
-            for &host in hosts[1..].iter().filter(|_| is_seed) {
-                let joined = vec![address.to_string()];
-                world.seeds(host, Seeds { joined, retry: None });
+            if is_seed {
+                for &host in &hosts[1..] {
+                    let joined = vec![address.to_string()];
+                    world.seeds(host, Seeds { joined, retry: None });
+                }
             }
             world.run_for(secs(60));
+
             if leaves {
                 world.ask(hosts[0], Command::Leave);
             }
             world.crash(hosts[0]);
             world.move_away(hosts[0]);
+
             // Gossip for the old name would reveal the members.
             world.run_for(secs(120));
             let renamed = world.add_with("renamed", |config| config.addr = address.ip().into());
@@ -146,9 +155,9 @@ fn a_lone_host_with_a_new_name_is_joined_only_at_a_seed_address_and_with_a_key()
 /// The address of a member that is gone now belongs to another cluster with the same key.
 #[test]
 #[ignore = "slow"]
-fn strangers_at_an_old_address_are_not_joined() {
+fn a_foreign_cluster_at_a_former_members_address_is_not_joined() {
     for (seed, key) in SEEDS.flat_map(|seed| [(seed, None), (seed, some_key())]) {
-        // The dead are tried again as failed members, and the seed as one given by its address.
+        // The old address is dialled for two reasons: it belongs to a failed member, and it is a seed.
         let mut world = World::new(WorldConfig {
             key,
             ..WorldConfig::new(seed)
@@ -158,9 +167,10 @@ fn strangers_at_an_old_address_are_not_joined() {
         let joined = vec![address.to_string()];
         world.seeds(ours[1], Seeds { joined, retry: None });
         world.run_for(secs(60));
+
         world.crash(ours[0]);
         world.move_away(ours[0]);
-        // Until a dead member leaves the list of swim, gossip for it goes there; only a label keeps that out.
+        // Gossip goes to a dead member's address until SWIM drops the member. Only a label would keep it out.
         world.run_for(secs(120));
         let theirs = [
             world.add_with("theirs", |config| {
@@ -170,10 +180,12 @@ fn strangers_at_an_old_address_are_not_joined() {
         ];
         world.join(theirs[1], theirs[0]);
         world.run_for(secs(300));
-        // Forgotten, so that only the seed is left.
+
+        // Prune the failed member, so that the address is dialled only as a seed.
         let name = world.host(ours[0]).name().to_owned();
         world.ask(ours[1], Command::ForceLeave { name, prune: true });
         world.run_for(secs(300));
+
         for &host in &ours[1..] {
             assert_eq!(world.host(host).status_of("theirs2"), None, "seed {seed}");
         }
@@ -183,10 +195,10 @@ fn strangers_at_an_old_address_are_not_joined() {
     }
 }
 
-/// Discovery asks once a minute. Who answers and is no member any more is joined again.
+/// Discovery runs once a minute, and rejoins every node that answers but is no longer a member.
 #[test]
 #[ignore = "slow"]
-fn discovered_nodes_are_joined_again_after_all_memory_is_gone() {
+fn discovery_rejoins_members_that_were_pruned() {
     for seed in SEEDS {
         let mut config = WorldConfig::new(seed);
         config.profile.serf.reconnect_timeout = secs(60);
@@ -201,10 +213,12 @@ fn discovered_nodes_are_joined_again_after_all_memory_is_gone() {
             }
             world.run_for(secs(60));
         };
+
         for _ in 0..3 {
             round(&mut world, [&hosts, &hosts]);
         }
         assert!(world.all_alive(&hosts), "seed {seed}");
+
         let dialled = |world: &World| -> Vec<u64> {
             let counters = hosts.iter().map(|&host| world.host(host).counters());
             counters.map(|counters| counters.streams_dialled).collect()
@@ -221,6 +235,7 @@ fn discovered_nodes_are_joined_again_after_all_memory_is_gone() {
                 after - before
             );
         }
+
         world.net.links.partition(left, right);
         for _ in 0..10 {
             round(&mut world, [left, right]);
@@ -254,6 +269,7 @@ fn clusters_of_one_key_and_two_labels_never_merge() {
                 clusters.push(hosts);
             }
             world.run_for(secs(10));
+
             for (own, others) in [(0, 1), (1, 0)] {
                 let others = clusters[others].clone();
                 for &host in &clusters[own] {
@@ -265,17 +281,20 @@ fn clusters_of_one_key_and_two_labels_never_merge() {
                 }
             }
             world.run_for(secs(100));
-            // To a member that has just died the others go on to gossip, and no stream comes before that.
+
+            // Members keep gossiping to a member that has just died, without first checking its identity over TCP.
             let dead = clusters[0].remove(2);
             let address = world.host(dead).addr();
             world.crash(dead);
             world.move_away(dead);
-            let heir = world.add_labelled("heir", theirs, |config| config.addr = address.ip().into());
-            world.join(heir, clusters[1][0]);
-            clusters[1].push(heir);
+            let new_owner = world.add_labelled("heir", theirs, |config| config.addr = address.ip().into());
+            world.join(new_owner, clusters[1][0]);
+            clusters[1].push(new_owner);
             world.run_for(secs(200));
+
             for (own, others) in [(0, 1), (1, 0)] {
-                let (own, others) = (&clusters[own], &clusters[others]);
+                let own = &clusters[own];
+                let others = &clusters[others];
                 assert!(world.all_alive(own), "{ours:?} and {theirs:?}: one is not whole");
                 for &host in own {
                     for &other in others {
@@ -284,7 +303,7 @@ fn clusters_of_one_key_and_two_labels_never_merge() {
                     }
                 }
             }
-            assert!(world.host(heir).counters().unreadable > 10);
+            assert!(world.host(new_owner).counters().unreadable > 10);
         }
     }
 }

@@ -25,6 +25,7 @@ pub(crate) fn handled_payloads(world: &World, host: HostId) -> Vec<&[u8]> {
     let mut collected: Vec<(u64, &String, &[u8])> = Vec::new();
     let mut period_end = Time::ZERO;
     let mut quiet_end = Time::ZERO;
+
     for (at, event) in &world.host(host).events {
         let Event::User {
             ltime,
@@ -53,11 +54,12 @@ pub(crate) fn handled_payloads(world: &World, host: HostId) -> Vec<&[u8]> {
             collected.push((*ltime, name, payload));
         }
     }
+
     handled.append(&mut collected);
     handled.into_iter().map(|(.., payload)| payload).collect()
 }
 
-/// The first host is the sender, and the last `serf_members` behave as Serf.
+/// A settled cluster. The first host is the sender, and the last `serf_members` behave as Serf.
 fn cluster(seed: u64, profile: &str, count: usize, serf_members: usize) -> (World, Vec<HostId>) {
     let mut world = World::new(WorldConfig {
         profile: Profile::builtin(profile).unwrap(),
@@ -76,6 +78,7 @@ fn cluster(seed: u64, profile: &str, count: usize, serf_members: usize) -> (Worl
         })
     };
     let hosts: Vec<HostId> = (0..count).map(add).collect();
+
     for &host in &hosts[1..] {
         world.join(host, hosts[0]);
         world.run_for(secs(1));
@@ -118,6 +121,7 @@ fn events_sent_apart_during_an_outage_are_all_handled_in_order() {
             let (mut world, hosts) = cluster(seed, "wan", count, serf_members);
             world.net.links.partition(&hosts[..1], &hosts[1..]);
             deploy(&mut world, hosts[0], 1..=3, secs(6));
+
             world.net.links.heal();
             world.run_for(secs(20));
             assert_all_handle(&world, &hosts, 1..=3, &format!("{count} hosts, seed {seed}"));
@@ -138,6 +142,7 @@ fn events_sent_apart_while_all_peers_are_listed_as_failed_are_all_handled_in_ord
         }));
         world.run_for(secs(40));
         deploy(&mut world, hosts[0], 1..=3, secs(6));
+
         world.net.links.heal();
         assert!(world.run_until(secs(45), |world| world.all_alive(&hosts)));
         world.run_for(secs(3));
@@ -151,21 +156,25 @@ fn events_sent_apart_and_held_behind_a_gap_are_all_handled() {
     world.net.links.partition(&hosts[..2], &hosts[2..]);
     deploy(&mut world, hosts[1], 1..=1, secs(2));
     world.crash(hosts[1]);
+
     world.net.links.heal();
     world.net.links.block_streams(hosts[0], hosts[2]);
+
     deploy(&mut world, hosts[0], 2..=4, secs(4));
     assert_eq!(handled_versions(&world, hosts[2]), [0; 0]);
+
     world.net.links.heal();
     world.run_for(secs(30));
     assert_all_handle(&world, &hosts[2..], 1..=4, "after the gap");
 }
 
-/// A mixed cluster whose first host has just begun to repeat the events of an outage.
-fn while_repeating(seed: u64, events: u8) -> (World, Vec<HostId>) {
+/// A mixed cluster whose first host has just begun to retransmit the events that it sent during an outage.
+fn cluster_during_retransmission(seed: u64, events: u8) -> (World, Vec<HostId>) {
     let (mut world, hosts) = cluster(seed, "wan", 4, 2);
     world.net.links.partition(&hosts[..1], &hosts[1..]);
     deploy(&mut world, hosts[0], 1..=events, Duration::from_millis(200));
     world.run_for(secs(10));
+
     world.net.links.heal();
     assert!(world.run_until(secs(20), |world| !world.host(hosts[3]).user_events().is_empty()));
     world.run_for(secs(3));
@@ -176,12 +185,13 @@ fn while_repeating(seed: u64, events: u8) -> (World, Vec<HostId>) {
 fn a_new_event_neither_waits_for_the_repeats_nor_overtakes_them() {
     for missed in [32, 40] {
         for seed in SEEDS {
-            let (mut world, hosts) = while_repeating(seed, missed);
+            let (mut world, hosts) = cluster_during_retransmission(seed, missed);
             let newest = missed + 1;
             let case = format!("{missed} events, seed {seed}");
             deploy(&mut world, hosts[0], newest..=newest, secs(1));
             assert_all_handle(&world, &hosts[1..2], 1..=newest, &case);
             world.run_for(secs(20));
+
             for &serf_member in &hosts[2..] {
                 let versions = handled_versions(&world, serf_member);
                 assert!(versions.len() > 32, "{case}: {versions:?}");
@@ -195,7 +205,7 @@ fn a_new_event_neither_waits_for_the_repeats_nor_overtakes_them() {
 fn a_host_that_leaves_or_stops_sends_its_remaining_repeats() {
     for leaves in [true, false] {
         for seed in SEEDS {
-            let (mut world, hosts) = while_repeating(seed, 32);
+            let (mut world, hosts) = cluster_during_retransmission(seed, 32);
             if leaves {
                 world.ask(hosts[0], Command::Leave);
                 world.crash(hosts[0]);
@@ -211,7 +221,7 @@ fn a_host_that_leaves_or_stops_sends_its_remaining_repeats() {
 }
 
 /// Restarts the first host, whose link comes up only after it has accepted three events with this pause.
-fn after_boot(seed: u64, pause: Duration) -> (World, Vec<HostId>) {
+fn cluster_after_offline_boot(seed: u64, pause: Duration) -> (World, Vec<HostId>) {
     let (mut world, hosts) = cluster(seed, "wan", 3, 1);
     world.vanish(hosts[0]);
     world.net.links.partition(&hosts[..1], &hosts[1..]);
@@ -219,6 +229,7 @@ fn after_boot(seed: u64, pause: Duration) -> (World, Vec<HostId>) {
     deploy(&mut world, hosts[0], 1..=3, pause);
     world.run_for(secs(5));
     assert_eq!(world.node(hosts[0]).events_awaiting_join_count(), 3);
+
     world.net.links.heal();
     world.run_for(secs(40));
     (world, hosts)
@@ -227,7 +238,7 @@ fn after_boot(seed: u64, pause: Duration) -> (World, Vec<HostId>) {
 #[test]
 fn events_sent_apart_at_boot_are_all_handled_in_order() {
     for seed in SEEDS {
-        let (world, hosts) = after_boot(seed, secs(4));
+        let (world, hosts) = cluster_after_offline_boot(seed, secs(4));
         assert_all_handle(&world, &hosts, 1..=3, &format!("seed {seed}"));
     }
 }
@@ -235,7 +246,7 @@ fn events_sent_apart_at_boot_are_all_handled_in_order() {
 #[test]
 fn a_burst_at_boot_is_handled_once() {
     for seed in SEEDS {
-        let (world, hosts) = after_boot(seed, Duration::from_millis(100));
+        let (world, hosts) = cluster_after_offline_boot(seed, Duration::from_millis(100));
         assert_all_handle(&world, &hosts, 3..=3, &format!("seed {seed}"));
     }
 }
@@ -268,6 +279,7 @@ fn events_of_a_lone_host_are_gossiped_when_it_meets_its_cluster() {
                 world.net.links.block_streams(other, peer);
             }
         }
+
         world.join(lone, hosts[0]);
         world.run_for(secs(10));
         assert_all_handle(&world, &hosts, 1..=3, &format!("seed {seed}"));

@@ -21,7 +21,10 @@ fn no_member_fails_and_no_event_is_lost_in_the_three_steps() {
         let (first, end) = text.split_once("..")?;
         Some(first.parse().ok()?..end.parse().ok()?)
     });
-    let (mut guests, mut sites, mut broken) = (0, 0, Vec::new());
+
+    let mut guests = 0;
+    let mut sites = 0;
+    let mut broken = Vec::new();
     for seed in seeds.unwrap_or(0..16) {
         let outcome = campaign::encrypt(seed, &[Decrypts, Encrypts, Done]);
         broken.extend(
@@ -37,6 +40,7 @@ fn no_member_fails_and_no_event_is_lost_in_the_three_steps() {
         );
         sites += usize::from(outcome.plan.sites.len() > 1);
     }
+
     assert!(broken.is_empty(), "{broken:#?}");
     assert!(
         guests >= 2 && sites >= 2,
@@ -67,23 +71,27 @@ fn cluster(step: EncryptionStep) -> (World, Vec<HostId>) {
         world.set_encryption_step(host, if step == Decrypts { Encrypts } else { Done });
     }
     world.set_encryption_step(hosts[0], step);
-    hosts.iter().for_each(|&host| world.install_host_key(host));
+    for &host in &hosts {
+        world.install_host_key(host);
+    }
     (world, hosts)
 }
 
-fn list(world: &mut World, host: HostId) -> Answer {
-    let (op, key) = (KeyOp::List, KeyBytes::default());
+fn list_keys(world: &mut World, host: HostId) -> Answer {
+    let op = KeyOp::List;
+    let key = KeyBytes::default();
     world.ask(host, Command::Keys { op, key })
 }
 
 #[test]
 fn key_commands_and_host_keys_wait_for_the_last_step() {
     let (mut world, hosts) = cluster(Encrypts);
-    assert!(matches!(list(&mut world, hosts[0]), Answer::Failed(_)));
-    let Answer::Keys(report) = list(&mut world, hosts[1]) else {
+    assert!(matches!(list_keys(&mut world, hosts[0]), Answer::Failed(_)));
+    let Answer::Keys(report) = list_keys(&mut world, hosts[1]) else {
         panic!("a host at the last step lists keys");
     };
     assert_eq!((report.responses, report.errors), (3, 1));
+
     world.run_for(MINUTE);
     let is_exchanged = |world: &World, a: usize, b: usize| world.knows_host_key(hosts[a], hosts[b]);
     assert!(is_exchanged(&world, 1, 2) && !is_exchanged(&world, 0, 1) && !is_exchanged(&world, 1, 0));
@@ -91,7 +99,7 @@ fn key_commands_and_host_keys_wait_for_the_last_step() {
     world.set_encryption_step(hosts[0], Done);
     assert!(world.run_until(MINUTE, |world| is_exchanged(world, 0, 1)
         && is_exchanged(world, 1, 0)));
-    assert!(matches!(list(&mut world, hosts[0]), Answer::Keys(report) if report.errors == 0));
+    assert!(matches!(list_keys(&mut world, hosts[0]), Answer::Keys(report) if report.errors == 0));
 }
 
 #[test]
@@ -99,8 +107,11 @@ fn a_key_command_is_neither_obeyed_nor_forwarded_before_the_last_step() {
     for (step, keys) in [(Encrypts, 1), (Done, 2)] {
         for is_relayed in [false, true] {
             let (mut world, hosts) = cluster(step);
-            let (from, target) = (world.host(hosts[2]).addr(), world.host(hosts[1]).config.clone());
-            let (mut payload, mut query, mut plain) = (Vec::new(), Vec::new(), vec![8]);
+            let from = world.host(hosts[2]).addr();
+            let target = world.host(hosts[1]).config.clone();
+            let mut payload = Vec::new();
+            let mut query = Vec::new();
+            let mut plain = vec![8];
             SerfMessage::KeyRequest(KeyRequest { key: &[7; 32] }).encode(&mut payload);
             SerfMessage::Query(Query {
                 ltime: 5,
@@ -123,6 +134,7 @@ fn a_key_command_is_neither_obeyed_nor_forwarded_before_the_last_step() {
             } else {
                 plain.extend(&query);
             }
+
             world.forge(from, hosts[0], plain);
             world.run_for(Duration::from_secs(10));
             for &host in &hosts {
@@ -145,11 +157,13 @@ fn no_key_leaves_a_host_that_sends_plaintext() {
             Answer::Failed(_)
         ));
     }
-    // This host is too early, and its request still arrives.
+
+    // This host takes the last step too early, but its request still arrives.
     world.set_encryption_step(hosts[1], Done);
-    list(&mut world, hosts[1]);
+    list_keys(&mut world, hosts[1]);
     let mut packets = world.tapped();
     packets.retain(|packet| packet.from == hosts[0]);
+
     let shows = |text: &str| {
         packets.iter().any(|packet| {
             packet

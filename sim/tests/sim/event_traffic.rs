@@ -74,6 +74,7 @@ fn measure(seed: u64, profile: &str, count: usize, loss: f64, load: Load) -> u64
     let hosts = world.acquainted_with(count, |config| config.records = true);
     send(&mut world, rng, if count > 100 { 20 } else { 500 }, 200);
     world.run_for(secs(30));
+
     let before = bytes_sent(&world);
     match load {
         Load::Idle => world.run_for(secs(570)),
@@ -86,6 +87,7 @@ fn measure(seed: u64, profile: &str, count: usize, loss: f64, load: Load) -> u64
             }
         }
     }
+
     world.run_for(secs(30));
     (bytes_sent(&world) - before) / count as u64
 }

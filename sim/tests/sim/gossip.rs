@@ -1,5 +1,4 @@
-//! The speed and the cost of news, and the load on a Serf peer: eager gossip beside gossip that waits for its
-//! rounds.
+//! Compares eager gossip with gossip in fixed rounds: latency, traffic, and the load on a Serf peer.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,25 +16,27 @@ fn eager() -> Profile {
     Profile::builtin("lan").expect("a profile that is compiled in")
 }
 
-/// As Serf does it.
-fn paced() -> Profile {
+/// A profile that gossips only in fixed rounds, as Serf does.
+fn round_based() -> Profile {
     Profile {
         eager_share: 0,
         ..eager()
     }
 }
 
-/// Nodes that have met long ago, and have nothing to say any more.
-fn at_rest(profile: Profile, link: Link, nodes: usize, seed: u64) -> (World, Vec<HostId>) {
+/// An idle cluster with no pending broadcasts.
+fn idle_cluster(profile: Profile, link: Link, nodes: usize, seed: u64) -> (World, Vec<HostId>) {
     let mut config = WorldConfig::new(seed);
-    (config.profile, config.link, config.compress) = (profile, link, false);
+    config.profile = profile;
+    config.link = link;
+    config.compress = false;
     let mut world = World::new(config);
     let hosts = world.acquainted(nodes);
     world.run_for(secs(5));
     (world, hosts)
 }
 
-fn event(world: &mut World, host: HostId, number: u32) {
+fn send_event(world: &mut World, host: HostId, number: u32) {
     let command = Command::UserEvent {
         name: "deploy".to_owned(),
         payload: number.to_be_bytes().to_vec(),
@@ -44,8 +45,8 @@ fn event(world: &mut World, host: HostId, number: u32) {
     world.command(host, command);
 }
 
-/// When each host had each of its user events.
-fn heard(world: &World, hosts: &[HostId]) -> Vec<Vec<Time>> {
+/// The delivery times of each host's user events.
+fn delivery_times(world: &World, hosts: &[HostId]) -> Vec<Vec<Time>> {
     let of = |&host: &HostId| {
         let events = &world.host(host).events;
         let users = events
@@ -56,7 +57,7 @@ fn heard(world: &World, hosts: &[HostId]) -> Vec<Vec<Time>> {
     hosts.iter().map(of).collect()
 }
 
-/// Datagrams and bytes that all have sent.
+/// The total datagrams and bytes that these hosts have sent.
 fn traffic(world: &World, hosts: &[HostId]) -> (u64, u64) {
     let counters = hosts.iter().map(|&host| world.host(host).counters());
     counters.fold((0, 0), |(datagrams, bytes), counters| {
@@ -64,39 +65,40 @@ fn traffic(world: &World, hosts: &[HostId]) -> (u64, u64) {
     })
 }
 
-/// The fate of some events, sent one after the other.
+/// Delivery statistics for a series of events.
 #[derive(Debug)]
-struct Spread {
-    /// The time that each took to the last node that got it, the shortest first.
+struct SpreadStats {
+    /// Each event's delay to its last receiver, in ascending order.
     delays: Vec<Duration>,
     /// The number of times that a node did not get an event.
     missed: usize,
-    /// Of all nodes, until all was quiet again.
+    /// The datagrams that all nodes sent until the cluster was idle again.
     datagrams: u64,
     bytes: u64,
 }
 
-impl Spread {
-    fn measure(profile: Profile, link: Link, nodes: usize, events: usize) -> Spread {
-        // Push/pulls would repair what gossip misses, and this is to show gossip.
+impl SpreadStats {
+    fn measure(profile: Profile, link: Link, nodes: usize, events: usize) -> SpreadStats {
+        // Disable push/pulls, which would mask what gossip misses.
         let profile = Profile {
             push_pull_interval: Duration::ZERO,
             repair_interval: Duration::ZERO,
             ..profile
         };
-        let (mut world, hosts) = at_rest(profile, link, nodes, 7);
+        let (mut world, hosts) = idle_cluster(profile, link, nodes, 7);
         let before = traffic(&world, &hosts);
         let mut sent = Vec::new();
         for number in 0..events {
             sent.push(world.now());
-            event(&mut world, hosts[number * 13 % nodes], number as u32);
+            send_event(&mut world, hosts[number * 13 % nodes], number as u32);
             world.run_for(secs(4));
         }
+
         let after = traffic(&world, &hosts);
-        let heard = heard(&world, &hosts);
-        // All of an event is over before the next one begins.
+        let delivery_times = delivery_times(&world, &hosts);
+        // Each event has finished spreading before the next is sent.
         let of = |from: Time| {
-            let window = heard
+            let window = delivery_times
                 .iter()
                 .flatten()
                 .filter(move |at| (from..from + secs(4)).contains(*at));
@@ -105,7 +107,7 @@ impl Spread {
         };
         let (mut delays, missed): (Vec<_>, Vec<_>) = sent.iter().map(|&from| of(from)).unzip();
         delays.sort();
-        Spread {
+        SpreadStats {
             delays,
             missed: missed.iter().sum(),
             datagrams: after.0 - before.0,
@@ -120,7 +122,7 @@ impl Spread {
 
 #[test]
 #[ignore = "slow"]
-fn news_does_not_wait_for_the_rounds_and_costs_no_more_packets() {
+fn eager_gossip_is_faster_than_rounds_at_similar_cost() {
     let mut all = [(0, 0); 2];
     for (nodes, loss, events, faster) in [
         (60, 0.0, 12, 30),
@@ -129,7 +131,8 @@ fn news_does_not_wait_for_the_rounds_and_costs_no_more_packets() {
         (300, 0.05, 4, 20),
     ] {
         let link = Link::lan().losing(loss);
-        let [now, as_serf] = [eager(), paced()].map(|profile| Spread::measure(profile, link, nodes, events));
+        let [now, as_serf] =
+            [eager(), round_based()].map(|profile| SpreadStats::measure(profile, link, nodes, events));
         let shown = format!("{nodes} nodes, {loss} lost: {now:?}, as Serf {as_serf:?}");
         println!("{shown}");
         assert!(now.median() * faster < as_serf.median(), "{shown}");
@@ -138,16 +141,15 @@ fn news_does_not_wait_for_the_rounds_and_costs_no_more_packets() {
             *all = (all.0 + one.datagrams, all.1 + one.bytes);
         }
     }
-    // Probes are the same on both sides, and everything else is sent the same number of times. But in the
-    // shorter time, fewer sends ride on a probe's packets, and need some of their own. With much loss, that
-    // varies.
+
+    // Both profiles send the same probes and retransmit equally often. But eager gossip finishes sooner, so fewer
+    // messages are piggybacked on probes. The difference varies under heavy loss.
     let [now, as_serf] = all;
     assert!(now.0 * 100 <= as_serf.0 * 108, "datagrams: {all:?}");
     assert!(now.1 * 100 <= as_serf.1 * 102, "bytes: {all:?}");
 }
 
-/// The number of events that one of 60 nodes misses, of 300 in each of three worlds, if only gossip brings
-/// them.
+/// The number of missed deliveries with gossip alone, for 300 events to 60 nodes in each of three worlds.
 fn missed_by_gossip(profile: Profile, loss: f64) -> usize {
     let profile = Profile {
         push_pull_interval: Duration::ZERO,
@@ -155,21 +157,21 @@ fn missed_by_gossip(profile: Profile, loss: f64) -> usize {
         ..profile
     };
     let of_world = |seed| -> usize {
-        let (mut world, hosts) = at_rest(profile.clone(), Link::lan().losing(loss), 60, seed);
+        let (mut world, hosts) = idle_cluster(profile.clone(), Link::lan().losing(loss), 60, seed);
         for number in 0..300 {
-            event(&mut world, hosts[number as usize % 60], number);
+            send_event(&mut world, hosts[number as usize % 60], number);
             world.run_for(Duration::from_millis(100));
         }
         world.run_for(secs(5));
-        let heard = heard(&world, &hosts);
-        heard.iter().map(|times| 300 - times.len()).sum()
+        let delivery_times = delivery_times(&world, &hosts);
+        delivery_times.iter().map(|times| 300 - times.len()).sum()
     };
     (11..=13).map(of_world).sum()
 }
 
 #[test]
 #[ignore = "slow"]
-fn neighbours_on_the_ring_leave_no_member_out() {
+fn neighbours_on_the_gossip_ring_reduce_missed_deliveries() {
     let random = |profile| Profile {
         gossip_ring: 0,
         ..profile
@@ -177,7 +179,7 @@ fn neighbours_on_the_ring_leave_no_member_out() {
     for loss in [0.0, 0.05, 0.25] {
         let [with, without] = [eager(), random(eager())].map(|profile| missed_by_gossip(profile, loss));
         println!("{loss} lost: {with} missed, without the ring {without}");
-        // One in e^8 of 3 times 18,000 is 18.
+        // Random gossip misses one delivery in e^8, so about 18 of 3 × 18,000.
         assert!(without >= 9, "{loss} lost: {without} missed without the ring");
         let most = if loss < 0.1 { 2 } else { without / 3 };
         assert!(
@@ -208,19 +210,23 @@ fn longest_queue(world: &mut World, micros: u64) -> usize {
 
 #[test]
 #[ignore = "slow"]
-fn a_flood_waits_for_the_rounds_if_peers_cannot_take_it() {
-    let (mut world, hosts) = at_rest(eager(), Link::lan(), 30, 3);
+fn an_event_flood_is_rate_limited_to_what_serf_peers_can_process() {
+    let (mut world, hosts) = idle_cluster(eager(), Link::lan(), 30, 3);
     world.tap();
     let before = traffic(&world, &hosts).0;
-    let (seconds, a_second) = (4, 2000);
-    for number in 0..seconds * a_second {
-        event(&mut world, hosts[0], number);
-        world.run_for(Duration::from_secs(1) / a_second);
+
+    let seconds = 4;
+    let per_second = 2000;
+    for number in 0..seconds * per_second {
+        send_event(&mut world, hosts[0], number);
+        world.run_for(Duration::from_secs(1) / per_second);
     }
     let sent = traffic(&world, &hosts).0 - before;
+
     // memberlist drops messages when 1,024 wait; it takes about 10 us for one.
     let longest = longest_queue(&mut world, 20);
     assert!(longest < 1024, "{longest} messages would wait at once");
+
     let profile = eager();
     let rounds = 4.0 * 3.0 / profile.gossip_interval.as_secs_f64();
     let probes = 4.0;
@@ -233,9 +239,9 @@ fn a_flood_waits_for_the_rounds_if_peers_cannot_take_it() {
 #[ignore = "slow"]
 fn a_burst_arrives_whole_within_half_a_second() {
     let mut late = 0;
-    // At loss, one of 300 times 60 may be missed by all copies, and is brought by the digests of acks.
+    // Under loss, gossip may miss one of the 300 × 60 deliveries. The digests in acks then trigger a repair.
     for (loss, seed) in [(0.0, 1), (0.0, 2), (0.0, 3), (0.0, 4), (0.0, 5), (0.05, 5)] {
-        let (mut world, hosts) = at_rest(eager(), Link::lan().losing(loss), 60, seed);
+        let (mut world, hosts) = idle_cluster(eager(), Link::lan().losing(loss), 60, seed);
         world.tap();
         for number in 0..300 {
             let command = Command::UserEvent {
@@ -245,11 +251,16 @@ fn a_burst_arrives_whole_within_half_a_second() {
             };
             world.command(hosts[7], command);
         }
-        let all = |world: &World| heard(world, &hosts).iter().all(|times| times.len() == 300);
+
+        let all = |world: &World| {
+            delivery_times(world, &hosts)
+                .iter()
+                .all(|times| times.len() == 300)
+        };
         let shown = format!("seed {seed}, {loss} lost");
         if !world.run_until(Duration::from_millis(500), all) {
-            // A node that gets an event by a push/pull does not pass it on, as with Serf. If both members
-            // before another one on the ring did so, it depends on chance or on a digest.
+            // As in Serf, a node does not forward an event that it got by push/pull. If that applies to both of a
+            // member's predecessors on the gossip ring, the member depends on random gossip or a repair.
             late += 1;
             let from = world.now();
             assert!(world.run_until(secs(5), all), "{shown}");
@@ -257,23 +268,29 @@ fn a_burst_arrives_whole_within_half_a_second() {
         }
         let longest = longest_queue(&mut world, 20);
         assert!(longest < 1024, "{shown}: {longest} messages would wait at once");
-        // Nothing comes twice later.
+        // No duplicate arrives later.
         world.run_for(secs(5));
         assert!(all(&world), "{shown}");
     }
+
     assert!(late <= 2, "{late} of 6");
 }
 
 #[test]
-fn among_serf_paced_nodes_news_is_there_no_later_and_all_arrives() {
+fn eager_nodes_speed_up_a_mixed_cluster_and_lose_no_event() {
     let mut last = BTreeMap::new();
     for share_of_serf in [1, 2] {
         let mut config = WorldConfig::new(9);
-        (config.link, config.compress) = (Link::lan(), false);
+        config.link = Link::lan();
+        config.compress = false;
         let mut world = World::new(config);
         let hosts: Vec<_> = (0..40)
             .map(|i| {
-                let profile = if i % share_of_serf == 0 { paced() } else { eager() };
+                let profile = if i % share_of_serf == 0 {
+                    round_based()
+                } else {
+                    eager()
+                };
                 world.add_with(&format!("n{i}"), |config| config.profile = profile)
             })
             .collect();
@@ -282,17 +299,20 @@ fn among_serf_paced_nodes_news_is_there_no_later_and_all_arrives() {
         }
         assert!(world.run_until(secs(60), |world| world.all_alive(&hosts)));
         world.run_for(secs(5));
+
         let mut sum = Duration::ZERO;
         for number in 0..20 {
             let sent = world.now();
-            event(&mut world, hosts[number as usize], number);
+            send_event(&mut world, hosts[number as usize], number);
             world.run_for(secs(3));
-            let heard = heard(&world, &hosts);
+            let delivery_times = delivery_times(&world, &hosts);
             assert!(
-                heard.iter().all(|times| times.len() == number as usize + 1),
+                delivery_times
+                    .iter()
+                    .all(|times| times.len() == number as usize + 1),
                 "event {number}"
             );
-            sum += heard
+            sum += delivery_times
                 .iter()
                 .flatten()
                 .max()
@@ -300,13 +320,15 @@ fn among_serf_paced_nodes_news_is_there_no_later_and_all_arrives() {
         }
         last.insert(share_of_serf, sum / 20);
     }
+
     assert!(last[&2] * 2 < last[&1], "{last:?}");
 }
 
 #[test]
-fn all_other_news_is_as_fast() {
-    let (mut world, hosts) = at_rest(eager(), Link::lan(), 40, 2);
+fn queries_tags_suspicions_and_leaves_are_gossiped_eagerly() {
+    let (mut world, hosts) = idle_cluster(eager(), Link::lan(), 40, 2);
     let soon = Duration::from_millis(100);
+
     // A query: all acknowledge it.
     let params = QueryParams {
         name: "uptime".to_owned(),
@@ -325,6 +347,7 @@ fn all_other_news_is_as_fast() {
         "{} acks",
         acks(&world)
     );
+
     // New tags travel in an alive message.
     let tags = Tags::from([("role".to_owned(), "web".to_owned())]);
     world.command(hosts[4], Command::SetTags(tags.clone()));
@@ -336,6 +359,7 @@ fn all_other_news_is_as_fast() {
             .any(|member| *member.name == *name && member.tags == tags)
     };
     assert!(world.run_until(soon, |world| hosts.iter().all(|&host| knows(world, host))));
+
     // A suspicion reaches the suspect, who refutes it.
     let suspect = Suspect {
         refused: false,
@@ -347,7 +371,8 @@ fn all_other_news_is_as_fast() {
     suspect.encode(&mut plain);
     world.forge(world.host(hosts[7]).addr(), hosts[8], plain);
     assert!(world.run_until(soon, |world| world.node(hosts[6]).incarnation() == 2));
-    // A leave is an intent, and then a death.
+
+    // A leave is an intent followed by a dead message.
     world.command(hosts[5], Command::Leave);
     let left = |world: &World, status| {
         let others: Vec<_> = hosts.iter().copied().filter(|&host| host != hosts[5]).collect();

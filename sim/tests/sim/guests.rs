@@ -1,4 +1,4 @@
-//! Hosts that no other reaches, and their gateway.
+//! Guests (hosts behind NAT) and the gateways that relay for them.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -14,17 +14,17 @@ use crate::secs;
 const KEY: &str = "T9jncgl9mbLus+baTTa7q7nPSUrXwbDi2dhbtqir37s=";
 const SEEDS: std::ops::Range<u64> = 1..6;
 
-fn outer(last: u8) -> SocketAddr {
+fn nat_address(last: u8) -> SocketAddr {
     SocketAddr::from(([192, 0, 2, last], 40_000))
 }
 
-/// Four hosts of which the first is a gateway, and a laptop at home that has joined them.
-fn at_home(seed: u64) -> (World, Vec<HostId>, HostId) {
+/// Four servers, of which the first is a gateway, and a laptop behind NAT that has joined them.
+fn cluster_with_guest(seed: u64) -> (World, Vec<HostId>, HostId) {
     let mut world = World::new(WorldConfig::new(seed));
     let hosts = world.cluster(4);
     world.make_gateway(hosts[0], 4);
     world.join(hosts[0], hosts[1]);
-    let laptop = world.add_guest("laptop", hosts[0], outer(1));
+    let laptop = world.add_guest("laptop", hosts[0], nat_address(1));
     world.join(laptop, hosts[0]);
     let all = [&hosts[..], &[laptop]].concat();
     let joined = world.run_until(secs(20), |world| world.all_alive(&all));
@@ -34,10 +34,10 @@ fn at_home(seed: u64) -> (World, Vec<HostId>, HostId) {
 
 /// Eight hosts of which the first two are gateways, and a laptop whose gateway is the first. Packets take 20 ms, and 2 % of
 /// them are lost.
-fn at_two_gateways(seed: u64) -> (World, Vec<HostId>, HostId) {
+fn cluster_with_two_gateways(seed: u64) -> (World, Vec<HostId>, HostId) {
     let mut config = WorldConfig::new(seed);
-    (config.link.latency_min, config.link.latency_max) =
-        (Duration::from_millis(10), Duration::from_millis(30));
+    config.link.latency_min = Duration::from_millis(10);
+    config.link.latency_max = Duration::from_millis(30);
     config.link.loss = 0.02;
     let mut world = World::new(config);
     let hosts = world.cluster(8);
@@ -45,7 +45,8 @@ fn at_two_gateways(seed: u64) -> (World, Vec<HostId>, HostId) {
         world.make_gateway(gateway, 4);
         world.join(gateway, hosts[2]);
     }
-    let laptop = world.add_guest("laptop", hosts[0], outer(1));
+
+    let laptop = world.add_guest("laptop", hosts[0], nat_address(1));
     world.join(laptop, hosts[0]);
     let all = [&hosts[..], &[laptop]].concat();
     let joined = world.run_until(secs(20), |world| world.all_alive(&all));
@@ -55,7 +56,7 @@ fn at_two_gateways(seed: u64) -> (World, Vec<HostId>, HostId) {
 }
 
 /// Returns true if all these hosts list a guest as alive at a port of the gateway.
-fn is_at(world: &World, hosts: &[HostId], guest: HostId, gateway: HostId) -> bool {
+fn all_list_at_gateway(world: &World, hosts: &[HostId], guest: HostId, gateway: HostId) -> bool {
     let ip = world.host(gateway).addr().ip();
     hosts.iter().all(|&host| {
         let members = world.node(host).members();
@@ -67,27 +68,27 @@ fn is_at(world: &World, hosts: &[HostId], guest: HostId, gateway: HostId) -> boo
 }
 
 /// Adds a guest, and waits until the hosts list it as alive.
-fn joins(world: &mut World, hosts: &[HostId], name: &str, place: u8) -> (HostId, bool) {
-    let guest = world.add_guest(name, hosts[0], outer(place));
+fn try_join_guest(world: &mut World, hosts: &[HostId], name: &str, place: u8) -> (HostId, bool) {
+    let guest = world.add_guest(name, hosts[0], nat_address(place));
     world.join(guest, hosts[0]);
     let joined = world.run_until(secs(30), |world| world.all_see(hosts, guest, MemberStatus::Alive));
     (guest, joined)
 }
 
-fn failures(world: &World, hosts: &[HostId], of: HostId) -> usize {
+fn failure_count(world: &World, hosts: &[HostId], of: HostId) -> usize {
     world.failures(hosts, &[of]).len()
 }
 
 #[test]
-fn a_laptop_at_home_is_a_member_like_others() {
+fn a_guest_supports_tags_queries_and_events() {
     for seed in SEEDS {
-        let (mut world, hosts, laptop) = at_home(seed);
+        let (mut world, hosts, laptop) = cluster_with_guest(seed);
         let all = [&hosts[..], &[laptop]].concat();
         for &host in &all {
             world.host_mut(host).responder = Some(b"fine".to_vec());
         }
         world.run_for(secs(600));
-        assert_eq!(failures(&world, &all, laptop), 0, "seed {seed}");
+        assert_eq!(failure_count(&world, &all, laptop), 0, "seed {seed}");
         let members = world.node(hosts[3]).members();
         for member in members {
             let own = member
@@ -97,6 +98,7 @@ fn a_laptop_at_home_is_a_member_like_others() {
             let expected = (*member.name == *"laptop").then(|| world.host(laptop).addr().to_string());
             assert_eq!(own, expected.as_deref(), "seed {seed}");
         }
+
         let tags = Command::SetTags([("role".to_owned(), "desk".to_owned())].into());
         world.ask(laptop, tags);
         world.run_for(secs(5));
@@ -107,6 +109,7 @@ fn a_laptop_at_home_is_a_member_like_others() {
             .expect("a member");
         assert_eq!(member.tags.len(), 2, "seed {seed}: {:?}", member.tags);
         assert_eq!(world.node(laptop).tags().len(), 1, "seed {seed}");
+
         for asker in [laptop, hosts[2]] {
             let params = QueryParams {
                 name: "load".to_owned(),
@@ -136,9 +139,9 @@ fn a_laptop_at_home_is_a_member_like_others() {
 }
 
 #[test]
-fn a_laptop_that_travels_stays_where_it_is_for_others() {
+fn a_guests_new_nat_address_causes_no_member_event() {
     for seed in SEEDS {
-        let (mut world, hosts, laptop) = at_home(seed);
+        let (mut world, hosts, laptop) = cluster_with_guest(seed);
         let events = |world: &World| -> usize {
             let kinds = [
                 MemberEventKind::Join,
@@ -152,9 +155,10 @@ fn a_laptop_that_travels_stays_where_it_is_for_others() {
                 .iter()
                 .sum()
         };
+
         let before = events(&world);
         for place in 2..8 {
-            world.net.links.hide(laptop, outer(place));
+            world.net.links.hide(laptop, nat_address(place));
             world.run_for(secs(40));
             assert!(world.all_see(&hosts, laptop, MemberStatus::Alive), "seed {seed}");
         }
@@ -165,7 +169,7 @@ fn a_laptop_that_travels_stays_where_it_is_for_others() {
 #[test]
 fn a_gateway_that_restarts_finds_its_guests_again() {
     for seed in SEEDS {
-        let (mut world, hosts, laptop) = at_home(seed);
+        let (mut world, hosts, laptop) = cluster_with_guest(seed);
         let port = |world: &World| {
             let members = world.node(hosts[1]).members();
             members
@@ -173,6 +177,7 @@ fn a_gateway_that_restarts_finds_its_guests_again() {
                 .find(|member| &*member.name == "laptop")
                 .map(|member| member.port)
         };
+
         let before = port(&world);
         for _ in 0..3 {
             world.crash(hosts[0]);
@@ -184,37 +189,42 @@ fn a_gateway_that_restarts_finds_its_guests_again() {
             assert!(world.all_see(others, laptop, MemberStatus::Alive), "seed {seed}");
             assert_eq!(port(&world), before, "seed {seed}");
         }
-        assert_eq!(failures(&world, &hosts[1..], laptop), 0, "seed {seed}");
+        assert_eq!(failure_count(&world, &hosts[1..], laptop), 0, "seed {seed}");
     }
 }
 
 #[test]
-fn the_port_stays_with_the_guest_that_answers_and_a_recorded_packet_moves_nobody() {
+fn neither_a_replay_nor_a_duplicate_name_takes_over_a_guests_port() {
     for seed in SEEDS {
-        let (mut world, hosts, laptop) = at_home(seed);
+        let (mut world, hosts, laptop) = cluster_with_guest(seed);
         world.tap();
         world.run_for(secs(20));
         let gateway = world.host(hosts[0]).addr();
-        let visits = world.tapped();
-        let visits = visits
+        let recorded = world.tapped();
+        let recorded = recorded
             .iter()
             .filter(|packet| packet.from == laptop && packet.to == gateway);
-        let visits: Vec<_> = visits.cloned().collect();
-        assert!(visits.len() > 3, "seed {seed}");
+        let recorded: Vec<_> = recorded.cloned().collect();
+        assert!(recorded.len() > 3, "seed {seed}");
+
         let thief = world.add("thief");
-        for visit in visits {
-            let copy = fyrd_sim::Tapped { from: thief, ..visit };
+        for packet in recorded {
+            let copy = fyrd_sim::Tapped {
+                from: thief,
+                ..packet
+            };
             world.replay(&copy);
             world.run_for(secs(2));
         }
+
         // Another host of the same name, with the same key.
-        let second = world.add_guest("second", hosts[0], outer(9));
+        let second = world.add_guest("second", hosts[0], nat_address(9));
         world.crash(second);
         world.host_mut(second).config.name = "laptop".to_owned();
         world.start(second);
         world.join(second, hosts[1]);
         world.run_for(secs(60));
-        assert_eq!(failures(&world, &hosts, laptop), 0, "seed {seed}");
+        assert_eq!(failure_count(&world, &hosts, laptop), 0, "seed {seed}");
         assert_eq!(world.node(second).known(), 1, "seed {seed}: it has joined nobody");
     }
 }
@@ -226,10 +236,12 @@ fn a_guest_that_has_left_makes_room_for_another() {
         let hosts = world.cluster(3);
         world.make_gateway(hosts[0], 1);
         world.join(hosts[0], hosts[1]);
-        let (first, joined) = joins(&mut world, &hosts, "first", 1);
+        let (first, joined) = try_join_guest(&mut world, &hosts, "first", 1);
         assert!(joined, "seed {seed}");
-        let (second, joined) = joins(&mut world, &hosts, "second", 2);
+
+        let (second, joined) = try_join_guest(&mut world, &hosts, "second", 2);
         assert!(!joined, "seed {seed}: the port belongs to the first guest");
+
         assert_eq!(world.ask(first, Command::Leave), Answer::Done, "seed {seed}");
         world.crash(first);
         world.run_for(secs(200));
@@ -244,8 +256,9 @@ fn a_guest_that_has_left_makes_room_for_another() {
 #[test]
 fn streams_reach_a_guest() {
     for seed in SEEDS {
-        let (mut world, hosts, laptop) = at_home(seed);
+        let (mut world, hosts, laptop) = cluster_with_guest(seed);
         world.host_mut(hosts[2]).responder = Some(vec![7; 300_000]);
+
         let params = QueryParams {
             name: "much".to_owned(),
             ..QueryParams::default()
@@ -261,6 +274,7 @@ fn streams_reach_a_guest() {
             .map(|(_, text)| text.len())
             .collect();
         assert_eq!(answers, [300_000], "seed {seed}");
+
         // A member joins through the laptop.
         let member = world.node(hosts[1]).members();
         let member = member
@@ -301,7 +315,11 @@ fn all_promises_hold_in_a_cluster_with_guests() {
             world.join(hosts[gateway], hosts[2]);
         }
         for number in 0..5 {
-            let guest = world.add_guest(&format!("guest{number}"), hosts[number % 2], outer(number as u8));
+            let guest = world.add_guest(
+                &format!("guest{number}"),
+                hosts[number % 2],
+                nat_address(number as u8),
+            );
             world.join(guest, hosts[2]);
             hosts.push(guest);
         }
@@ -309,6 +327,7 @@ fn all_promises_hold_in_a_cluster_with_guests() {
             world.run_until(secs(30), |world| world.all_alive(&hosts)),
             "seed {seed}"
         );
+
         let mut watch = Watch::all();
         for round in 0..40 {
             let sender = hosts[round * 7 % hosts.len()];
@@ -320,23 +339,26 @@ fn all_promises_hold_in_a_cluster_with_guests() {
             world.command(sender, event);
             watch.run_for(&mut world, secs(5));
         }
-        // One guest ends, and comes back.
+
+        // One guest crashes and restarts.
         let guest = hosts[12];
         world.crash(guest);
         watch.run_for(&mut world, secs(60));
         world.start(guest);
         world.join(guest, hosts[3]);
         watch.run_for(&mut world, secs(120));
+
         assert!(!watch.is_waiting(), "seed {seed}");
         assert_eq!(watch.findings(), [], "seed {seed}");
     }
 }
 
-/// Waits until all these hosts list a guest at the gateway, which may take five seconds. Returns the number of events that
-/// a host has sent in that time.
-fn moves(world: &mut World, hosts: &[HostId], guest: HostId, gateway: HostId) -> usize {
-    let (start, mut events) = (world.now(), 0);
-    while !is_at(world, hosts, guest, gateway) {
+/// Waits up to five seconds until all `hosts` list the guest at this gateway, and sends events meanwhile. Returns their
+/// number.
+fn await_failover(world: &mut World, hosts: &[HostId], guest: HostId, gateway: HostId) -> usize {
+    let start = world.now();
+    let mut events = 0;
+    while !all_list_at_gateway(world, hosts, guest, gateway) {
         assert!(world.now().since(start) < secs(5), "it takes too long");
         let event = Command::UserEvent {
             name: format!("{:?}", world.now()),
@@ -354,7 +376,7 @@ fn moves(world: &mut World, hosts: &[HostId], guest: HostId, gateway: HostId) ->
 #[ignore = "slow"]
 fn a_guest_goes_to_a_second_gateway_when_its_own_one_dies() {
     for seed in 1..11 {
-        let (mut world, hosts, laptop) = at_two_gateways(seed);
+        let (mut world, hosts, laptop) = cluster_with_two_gateways(seed);
         let mut events = 0;
         for (dying, next) in [(hosts[0], hosts[1]), (hosts[1], hosts[0])] {
             let others: Vec<HostId> = hosts.iter().copied().filter(|host| *host != dying).collect();
@@ -363,13 +385,17 @@ fn a_guest_goes_to_a_second_gateway_when_its_own_one_dies() {
             } else {
                 world.crash(dying);
             }
-            events += moves(&mut world, &others, laptop, next);
+            events += await_failover(&mut world, &others, laptop, next);
             world.run_for(secs(30));
             world.start(dying);
             world.join(dying, others[3]);
             world.run_for(secs(40));
-            assert!(is_at(&world, &hosts, laptop, next), "seed {seed}: it wanders");
+            assert!(
+                all_list_at_gateway(&world, &hosts, laptop, next),
+                "seed {seed}: it wanders"
+            );
         }
+
         // The gateways have failed, and no other host.
         let others = &hosts[2..];
         let all = [others, &[laptop]].concat();
@@ -379,14 +405,14 @@ fn a_guest_goes_to_a_second_gateway_when_its_own_one_dies() {
 }
 
 #[test]
-fn a_gateway_that_leaves_sends_its_guests_away_first() {
+fn a_leaving_gateway_hands_over_its_guests_first() {
     for seed in SEEDS {
-        let (mut world, hosts, laptop) = at_two_gateways(seed);
+        let (mut world, hosts, laptop) = cluster_with_two_gateways(seed);
         world.command(hosts[0], Command::Leave);
-        moves(&mut world, &hosts[1..], laptop, hosts[1]);
+        await_failover(&mut world, &hosts[1..], laptop, hosts[1]);
         world.run_for(secs(20));
         let others = &hosts[1..];
-        assert_eq!(failures(&world, others, laptop), 0, "seed {seed}");
+        assert_eq!(failure_count(&world, others, laptop), 0, "seed {seed}");
         let left = world
             .host(hosts[3])
             .member_events(MemberEventKind::Leave, "laptop");
@@ -398,7 +424,7 @@ fn a_gateway_that_leaves_sends_its_guests_away_first() {
 #[ignore = "slow"]
 fn a_guest_moves_at_once_although_packets_of_its_stopping_gateway_are_lost() {
     let is_slow = |&seed: &u64| {
-        let (mut world, hosts, laptop) = at_two_gateways(seed);
+        let (mut world, hosts, laptop) = cluster_with_two_gateways(seed);
         let lossless = Link::steady(Duration::from_millis(20));
         world.net.links.set_usual(lossless);
         world
@@ -407,49 +433,57 @@ fn a_guest_moves_at_once_although_packets_of_its_stopping_gateway_are_lost() {
             .set_one_way(hosts[0], laptop, lossless.losing(0.3));
         world.end_gateway(hosts[0], true);
         world.stop(hosts[0]);
-        !world.run_until(secs(1), |world| is_at(world, &[laptop], laptop, hosts[1]))
+        !world.run_until(secs(1), |world| {
+            all_list_at_gateway(world, &[laptop], laptop, hosts[1])
+        })
     };
+
     // A single notice would be lost in about 18 of these worlds.
     let slow: Vec<u64> = (0..60).filter(is_slow).collect();
     assert!(slow.len() <= 7, "seeds {slow:?}");
 }
 
-/// Members ask the old address before they believe the new one, and the old gateway still passes packets on.
+/// Members probe the old address before they accept the new one, and the old gateway is still relaying.
 #[test]
 fn a_guest_that_leaves_a_living_gateway_does_not_answer_there() {
     for seed in SEEDS {
-        let (mut world, hosts, laptop) = at_two_gateways(seed);
+        let (mut world, hosts, laptop) = cluster_with_two_gateways(seed);
         world.end_gateway(hosts[0], true);
         world.end_gateway(hosts[0], false);
-        moves(&mut world, &hosts, laptop, hosts[1]);
+        await_failover(&mut world, &hosts, laptop, hosts[1]);
         world.run_for(secs(60));
-        assert!(is_at(&world, &hosts, laptop, hosts[1]), "seed {seed}");
-        assert_eq!(failures(&world, &hosts, laptop), 0, "seed {seed}");
+        assert!(
+            all_list_at_gateway(&world, &hosts, laptop, hosts[1]),
+            "seed {seed}"
+        );
+        assert_eq!(failure_count(&world, &hosts, laptop), 0, "seed {seed}");
         assert_eq!(world.node(laptop).has_rival(), Some(false), "seed {seed}");
     }
 }
 
 #[test]
-fn a_guest_in_need_gets_a_port_that_another_keeps_in_reserve() {
+fn a_guest_without_a_port_takes_over_another_guests_spare() {
     for seed in SEEDS {
-        let (mut world, hosts, laptop) = at_two_gateways(seed);
+        let (mut world, hosts, laptop) = cluster_with_two_gateways(seed);
         world.make_gateway(hosts[1], 1);
         world.join(hosts[1], hosts[2]);
         world.run_for(secs(30));
         assert_eq!(world.node(hosts[1]).guest_ports().count(), 1, "seed {seed}");
-        let second = world.add_guest("second", hosts[1], outer(2));
+        let second = world.add_guest("second", hosts[1], nat_address(2));
         world.join(second, hosts[1]);
         let all = [&hosts[..], &[laptop]].concat();
-        let joined = world.run_until(secs(10), |world| is_at(world, &all, second, hosts[1]));
+        let joined = world.run_until(secs(10), |world| {
+            all_list_at_gateway(world, &all, second, hosts[1])
+        });
         assert!(joined, "seed {seed}");
     }
 }
 
 #[test]
 #[ignore = "slow"]
-fn a_guest_stays_when_its_own_network_fails_or_it_sleeps() {
+fn a_guest_keeps_its_gateway_after_a_local_outage_or_sleep() {
     for seed in SEEDS {
-        let (mut world, hosts, laptop) = at_two_gateways(seed);
+        let (mut world, hosts, laptop) = cluster_with_two_gateways(seed);
         for tenths in [5, 13, 17, 22, 31, 45] {
             for &host in &hosts {
                 world.net.links.cut(laptop, host);
@@ -458,26 +492,30 @@ fn a_guest_stays_when_its_own_network_fails_or_it_sleeps() {
             world.net.links.heal();
             world.run_for(secs(30));
             assert!(
-                is_at(&world, &hosts, laptop, hosts[0]),
+                all_list_at_gateway(&world, &hosts, laptop, hosts[0]),
                 "seed {seed}: {tenths} tenths of a second"
             );
         }
+
         world.freeze(laptop);
         world.run_for(secs(600));
         world.thaw(laptop);
-        moves(&mut world, &hosts, laptop, hosts[0]);
+        await_failover(&mut world, &hosts, laptop, hosts[0]);
     }
 }
 
 #[test]
 fn a_guest_finds_its_only_gateway_at_another_address() {
     for seed in SEEDS {
-        let (mut world, hosts, laptop) = at_home(seed);
+        let (mut world, hosts, laptop) = cluster_with_guest(seed);
+
         world.crash(hosts[0]);
         world.move_away(hosts[0]);
         world.start(hosts[0]);
         world.join(hosts[0], hosts[1]);
-        let is_back = world.run_until(secs(10), |world| is_at(world, &hosts, laptop, hosts[0]));
+        let is_back = world.run_until(secs(10), |world| {
+            all_list_at_gateway(world, &hosts, laptop, hosts[0])
+        });
         assert!(is_back, "seed {seed}");
     }
 }
@@ -494,7 +532,7 @@ fn a_guest_has_at_most_a_fifth_more_traffic_than_other_members() {
         world.make_gateway(members[0], 10);
         world.join(members[0], members[1]);
         let guests: Vec<HostId> = (0..10)
-            .map(|number| world.add_guest(&format!("g{number}"), members[0], outer(number)))
+            .map(|number| world.add_guest(&format!("g{number}"), members[0], nat_address(number)))
             .collect();
         for &guest in &guests {
             world.join(guest, members[1]);
@@ -505,6 +543,7 @@ fn a_guest_has_at_most_a_fifth_more_traffic_than_other_members() {
             "{profile}"
         );
         world.run_for(secs(60));
+
         // The bytes that a host sends and gets in a second, with the headers of IP and UDP.
         let traffic = |world: &World, hosts: &[HostId]| {
             let counters = hosts.iter().map(|&host| world.host(host).counters());
@@ -516,10 +555,12 @@ fn a_guest_has_at_most_a_fifth_more_traffic_than_other_members() {
             });
             [sent, received].map(|bytes| bytes as f64 / hosts.len() as f64 / 600.0)
         };
+
         let groups = [&guests[..], &members[1..]];
         let before = groups.map(|group| traffic(&world, group));
         world.run_for(secs(600));
         let after = groups.map(|group| traffic(&world, group));
+
         for (way, name) in [(0, "sent"), (1, "received")] {
             let [guest, other] = [0, 1].map(|group| after[group][way] - before[group][way]);
             println!("{profile}, {name}: {guest:.0} and {other:.0} bytes a second");
@@ -536,12 +577,15 @@ fn a_gateway_with_a_broken_disk_keeps_its_guests_and_takes_new_ones() {
         world.host_mut(hosts[0]).config.records = true;
         world.make_gateway(hosts[0], 4);
         world.join(hosts[0], hosts[1]);
-        let (first, joined) = joins(&mut world, &hosts, "first", 1);
+        let (first, joined) = try_join_guest(&mut world, &hosts, "first", 1);
         assert!(joined, "seed {seed}");
+
         world.set_disk(hosts[0], disk);
         world.run_for(secs(120));
-        let (second, joined) = joins(&mut world, &hosts, "second", 2);
+
+        let (second, joined) = try_join_guest(&mut world, &hosts, "second", 2);
         assert!(joined, "seed {seed}, {disk:?}");
+
         world.crash(hosts[0]);
         world.run_for(secs(1));
         world.start(hosts[0]);
@@ -560,7 +604,7 @@ fn a_gateway_with_a_broken_disk_keeps_its_guests_and_takes_new_ones() {
 #[test]
 fn guests_that_have_joined_leave_no_streams_behind() {
     for seed in SEEDS {
-        let (world, hosts, _) = at_home(seed);
+        let (world, hosts, _) = cluster_with_guest(seed);
         let lengths = world.node(hosts[0]).lengths();
         let waiting = lengths.iter().find(|(table, _)| *table == "streams to guests");
         assert_eq!(waiting.map(|(_, length)| *length), Some(0), "seed {seed}");
@@ -574,11 +618,12 @@ fn a_guest_gets_long_answers_of_many_members_at_once() {
         let hosts = world.cluster(40);
         world.make_gateway(hosts[0], 4);
         world.join(hosts[0], hosts[1]);
-        let (laptop, joined) = joins(&mut world, &hosts, "laptop", 1);
+        let (laptop, joined) = try_join_guest(&mut world, &hosts, "laptop", 1);
         assert!(joined, "seed {seed}");
         for &host in &hosts {
             world.host_mut(host).responder = Some(vec![7; 5000]);
         }
+
         let params = QueryParams {
             name: "much".to_owned(),
             ..QueryParams::default()

@@ -20,7 +20,7 @@ fn fleet(count: usize, loss: f64) -> (World, Vec<HostId>) {
     (world, hosts)
 }
 
-/// The same, after the exchange has ended.
+/// Like [`fleet`], but all hosts have exchanged their keys.
 fn settled(count: usize, loss: f64) -> (World, Vec<HostId>) {
     let (mut world, hosts) = fleet(count, loss);
     world.share_host_keys(&hosts);
@@ -33,13 +33,13 @@ fn is_idle(world: &World, hosts: &[HostId]) -> bool {
     hosts.iter().all(is_idle)
 }
 
-fn is_acquainted(world: &World, host: HostId, hosts: &[HostId]) -> bool {
+fn has_exchanged_keys(world: &World, host: HostId, hosts: &[HostId]) -> bool {
     let mut others = hosts.iter().filter(|other| **other != host);
     others.all(|&other| world.knows_host_key(host, other) && world.knows_host_key(other, host))
 }
 
 /// The number of datagrams of the exchange that each host has sent since the last call.
-fn requests(world: &mut World) -> Vec<usize> {
+fn requests_per_host(world: &mut World) -> Vec<usize> {
     let mut sent = vec![0; world.hosts().count()];
     for packet in world.tapped() {
         sent[packet.from.0] += usize::from(packet.plain.windows(10).any(|part| part == b"_serf_ping"));
@@ -47,13 +47,14 @@ fn requests(world: &mut World) -> Vec<usize> {
     sent
 }
 
-fn one_new_host(count: usize) {
+fn assert_new_host_exchanges_keys(count: usize) {
     let (mut world, hosts) = settled(count, 0.02);
     let new = world.add("new");
     world.install_host_key(new);
     world.join(new, hosts[0]);
+
     let start = world.now();
-    let is_done = world.run_until(MINUTE, |world| is_acquainted(world, new, &hosts));
+    let is_done = world.run_until(MINUTE, |world| has_exchanged_keys(world, new, &hosts));
     println!("{count} hosts: {:?}", world.now().since(start));
     assert!(is_done);
 }
@@ -61,21 +62,22 @@ fn one_new_host(count: usize) {
 #[test]
 #[ignore = "slow"]
 fn a_new_host_and_a_settled_cluster_know_each_others_keys_within_a_minute() {
-    one_new_host(500);
+    assert_new_host_exchanges_keys(500);
 }
 
 #[test]
 #[ignore = "nightly"]
 fn a_new_host_and_3000_others_know_each_others_keys_within_a_minute() {
-    one_new_host(3000);
+    assert_new_host_exchanges_keys(3000);
 }
 
 #[test]
-fn a_restart_costs_three_requests_and_rest_costs_none() {
+fn a_restart_costs_three_requests_and_an_idle_cluster_none() {
     let (mut world, hosts) = settled(60, 0.0);
     world.tap();
     world.run_for(MINUTE * 5);
-    assert_eq!(requests(&mut world).iter().sum::<usize>(), 0);
+    assert_eq!(requests_per_host(&mut world).iter().sum::<usize>(), 0);
+
     for downtime in [Duration::ZERO, MINUTE * 3] {
         world.crash(hosts[7]);
         world.run_for(downtime);
@@ -83,7 +85,7 @@ fn a_restart_costs_three_requests_and_rest_costs_none() {
         world.join(hosts[7], hosts[0]);
         world.run_for(MINUTE * 2);
         assert!(world.all_alive(&hosts) && is_idle(&world, &hosts));
-        let sent = requests(&mut world);
+        let sent = requests_per_host(&mut world);
         assert!((3..=6).contains(&sent[7]), "{sent:?}");
         assert_eq!(sent.iter().sum::<usize>(), sent[7]);
     }
@@ -97,14 +99,14 @@ fn a_changed_key_is_noticed_even_if_the_restart_is_not() {
         change(&mut world, hosts[7]);
         world.start(hosts[7]);
         world.join(hosts[7], hosts[0]);
-        assert!(world.run_until(MINUTE, |world| is_acquainted(world, hosts[7], &hosts)));
+        assert!(world.run_until(MINUTE, |world| has_exchanged_keys(world, hosts[7], &hosts)));
         assert_eq!(world.failures(&hosts, &hosts), []);
         assert!(world.run_until(MINUTE * 5, |world| is_idle(world, &hosts)));
     }
 }
 
-/// The number of datagrams that the exchange alone has cost all hosts since the last call.
-fn own_datagrams(world: &mut World) -> usize {
+/// The number of datagrams since the last call that carried nothing but a key exchange message.
+fn dedicated_datagrams(world: &mut World) -> usize {
     let is_own = |packet: &Tapped| {
         let mut scratch = Scratch::default();
         decode_datagram(&packet.plain, &mut scratch).is_ok_and(|datagram| match datagram.messages[..] {
@@ -122,16 +124,20 @@ fn own_datagrams(world: &mut World) -> usize {
 fn in_a_mass_start_most_requests_and_answers_travel_with_the_probes() {
     let (mut world, hosts) = fleet(50, 0.0);
     world.tap();
-    hosts.iter().for_each(|host| world.install_host_key(*host));
+    for host in &hosts {
+        world.install_host_key(*host);
+    }
     assert!(world.run_until(MINUTE * 10, |world| is_idle(world, &hosts)));
-    assert!(hosts.iter().all(|host| is_acquainted(&world, *host, &hosts)));
-    let (own, pairs) = (own_datagrams(&mut world), 50 * 49);
+    assert!(hosts.iter().all(|host| has_exchanged_keys(&world, *host, &hosts)));
+
+    let own = dedicated_datagrams(&mut world);
+    let pairs = 50 * 49;
     assert!((1..pairs * 2 / 3).contains(&own), "{own}");
 }
 
 #[test]
 #[ignore = "slow"]
-fn hosts_that_start_one_after_the_other_leave_most_requests_to_the_probes() {
+fn a_staggered_start_piggybacks_most_requests_on_probes() {
     let mut world = World::new(WorldConfig::new(1));
     world.tap();
     let mut hosts = Vec::new();
@@ -144,9 +150,10 @@ fn hosts_that_start_one_after_the_other_leave_most_requests_to_the_probes() {
         hosts.push(host);
         world.run_for(Duration::from_millis(100));
     }
+
     assert!(world.run_until(MINUTE * 10, |world| is_idle(world, &hosts)));
-    assert!(hosts.iter().all(|host| is_acquainted(&world, *host, &hosts)));
-    let per_host = own_datagrams(&mut world) / hosts.len();
+    assert!(hosts.iter().all(|host| has_exchanged_keys(&world, *host, &hosts)));
+    let per_host = dedicated_datagrams(&mut world) / hosts.len();
     // Without the probes, there would be 198.
     assert!(per_host <= 50, "{per_host}");
 }
@@ -155,15 +162,18 @@ fn hosts_that_start_one_after_the_other_leave_most_requests_to_the_probes() {
 #[ignore = "slow"]
 fn members_that_no_probe_reaches_in_ten_minutes_are_asked_at_two_requests_a_second() {
     let (mut world, hosts) = fleet(250, 0.0);
-    hosts.iter().for_each(|host| world.install_host_key(*host));
-    // The first requests were spread over 25 s, and so are the ends of their waits.
+    for host in &hosts {
+        world.install_host_key(*host);
+    }
+    // The first requests were spread over 25 s, and so are their timeouts.
     world.run_for(MINUTE * 10 + Duration::from_secs(25));
+
     world.tap();
     world.run_for(Duration::from_secs(20));
-    let most = requests(&mut world).into_iter().max();
+    let most = requests_per_host(&mut world).into_iter().max();
     assert!((Some(20)..=Some(46)).contains(&most), "{most:?}");
     assert!(world.run_until(MINUTE, |world| is_idle(world, &hosts)));
-    assert!(hosts.iter().all(|host| is_acquainted(&world, *host, &hosts)));
+    assert!(hosts.iter().all(|host| has_exchanged_keys(&world, *host, &hosts)));
 }
 
 #[test]
@@ -173,13 +183,15 @@ fn a_member_without_a_host_key_is_not_asked_again() {
     world.run_for(MINUTE * 2);
     let exchange = world.node(hosts[0]).host_keys().unwrap();
     assert_eq!(exchange.peer("n1").map(|peer| peer.key), Some(None));
+
     world.tap();
     world.crash(hosts[0]);
     world.start(hosts[0]);
     world.join(hosts[0], hosts[1]);
     world.run_for(MINUTE * 2);
-    assert_eq!(requests(&mut world)[0], 0);
-    // It gets one after all.
+    assert_eq!(requests_per_host(&mut world)[0], 0);
+
+    // The member later gets a host key.
     world.install_host_key(hosts[1]);
-    assert!(world.run_until(MINUTE, |world| is_acquainted(world, hosts[1], &hosts[..1])));
+    assert!(world.run_until(MINUTE, |world| has_exchanged_keys(world, hosts[1], &hosts[..1])));
 }

@@ -1,4 +1,4 @@
-//! Forged and hostile messages, sealed with the cluster's key: the worst a peer can do.
+//! Forged and malicious messages from a peer that has the cluster's key.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -20,7 +20,7 @@ const SEEDS: [u64; 3] = [31, 32, 33];
 const VSN: [u8; 6] = [1, 5, 2, 2, 5, 5];
 const META: &[u8] = &[0xff, 0x80];
 
-fn stranger() -> SocketAddr {
+fn attacker_addr() -> SocketAddr {
     "10.66.6.6:666".parse().expect("address")
 }
 
@@ -30,13 +30,13 @@ fn cluster(seed: u64, count: usize) -> (World, Vec<HostId>) {
     (world, hosts)
 }
 
-fn plain(message: &Message<'_>) -> Vec<u8> {
+fn encode(message: &Message<'_>) -> Vec<u8> {
     let mut out = Vec::new();
     message.encode(&mut out);
     out
 }
 
-fn user(message: &SerfMessage<'_>) -> Vec<u8> {
+fn encode_serf(message: &SerfMessage<'_>) -> Vec<u8> {
     let mut out = vec![8];
     message.encode(&mut out);
     out
@@ -53,14 +53,15 @@ fn assert_healthy(world: &World, hosts: &[HostId], what: &str) {
     }
 }
 
-/// Tags must still spread from every node to every node: a node whose incarnation the others refuse
-/// looks alive, but is no longer heard.
-fn assert_heard(world: &mut World, hosts: &[HostId], what: &str) {
+/// Asserts that tag changes still spread from every node to all others. A node whose incarnation is rejected looks
+/// alive, but its updates are ignored.
+fn assert_updates_spread(world: &mut World, hosts: &[HostId], what: &str) {
     for &host in hosts {
         let name = world.host(host).name().to_owned();
         let tags = [("heard".to_owned(), format!("{what}-{name}"))].into();
         assert_eq!(world.ask(host, Command::SetTags(tags)), Answer::Done);
     }
+
     let spread = |world: &World| {
         hosts.iter().all(|&host| {
             let members = world.node(host).members();
@@ -76,7 +77,7 @@ fn assert_heard(world: &mut World, hosts: &[HostId], what: &str) {
 
 #[test]
 #[ignore = "slow"]
-fn no_incarnation_evicts_a_node_or_makes_it_unheard() {
+fn no_forged_incarnation_evicts_or_silences_a_node() {
     let limits = [
         2,
         1000,
@@ -113,29 +114,31 @@ fn no_incarnation_evicts_a_node_or_makes_it_unheard() {
                     from,
                 })
             };
+
             for (message, what) in [(suspect, "suspect"), (alive, "alive"), (suspect, "suspect again")] {
                 // To a bystander, and to the victim.
                 for target in [hosts[0], hosts[2]] {
-                    world.forge(stranger(), target, plain(&message));
+                    world.forge(attacker_addr(), target, encode(&message));
                     world.run_for(secs(40));
                     assert_healthy(&world, &hosts, &format!("seed {seed}: {what} {incarnation}"));
                 }
             }
+
             for message in [dead("n4"), dead("n2")] {
                 for target in [hosts[0], hosts[2]] {
-                    world.forge(stranger(), target, plain(&message));
+                    world.forge(attacker_addr(), target, encode(&message));
                     world.run_for(secs(10));
                     let back = world.run_until(secs(60), |world| world.all_alive(&hosts));
                     assert!(back, "seed {seed}: {message:?} took n2 away");
                 }
             }
-            assert_heard(&mut world, &hosts, &format!("{incarnation}"));
+            assert_updates_spread(&mut world, &hosts, &format!("{incarnation}"));
         }
     }
 }
 
 #[test]
-fn many_rounds_of_raised_incarnations_do_not_wear_a_node_out() {
+fn repeated_forged_deaths_do_not_exhaust_a_nodes_incarnations() {
     let (mut world, hosts) = cluster(34, 4);
     for _ in 0..140 {
         let current = world.node(hosts[1]).incarnation();
@@ -145,23 +148,25 @@ fn many_rounds_of_raised_incarnations_do_not_wear_a_node_out() {
                 node: "n1",
                 from: "n3",
             });
-            world.forge(stranger(), hosts[0], plain(&dead));
+            world.forge(attacker_addr(), hosts[0], encode(&dead));
         }
         world.run_for(secs(3));
     }
+
     assert!(world.run_until(secs(60), |world| world.all_alive(&hosts)));
-    assert_heard(&mut world, &hosts, "worn");
+    assert_updates_spread(&mut world, &hosts, "worn");
 }
 
-/// A push/pull tells that a member has left, but not when: the time of its last join plus one is taken. A
-/// prune behind the leave may have that very time.
+/// A push/pull says that a member has left, but not when, so the receiver assumes its last join time plus one. A
+/// subsequent prune may have exactly that Lamport time.
 #[test]
-fn a_prune_at_the_time_that_a_push_pull_gave_a_leave_counts() {
+fn a_prune_with_the_inferred_lamport_time_of_a_leave_is_applied() {
     let (mut world, hosts) = cluster(36, 5);
     assert_eq!(world.ask(hosts[4], Command::Leave), Answer::Done);
     world.crash(hosts[4]);
     let left = |world: &World| world.all_see(&hosts[..4], hosts[4], MemberStatus::Left);
     assert!(world.run_until(secs(30), left));
+
     let mut user_state = Vec::new();
     let state = PushPullState {
         ltime: 50,
@@ -172,6 +177,7 @@ fn a_prune_at_the_time_that_a_push_pull_gave_a_leave_counts() {
         query_ltime: 1,
     };
     SerfMessage::PushPull(state).encode(&mut user_state);
+
     let mut request = Vec::new();
     let push_pull = PushPull {
         user_state: &user_state,
@@ -180,12 +186,14 @@ fn a_prune_at_the_time_that_a_push_pull_gave_a_leave_counts() {
     StreamMessage::PushPull(push_pull).encode(&mut request);
     world.forge_stream(hosts[1], hosts[0], request);
     world.run_for(secs(1));
+
     let prune = LeaveIntent {
         ltime: 41,
         node: "n4",
         prune: true,
     };
-    world.forge(stranger(), hosts[1], user(&SerfMessage::Leave(prune)));
+    world.forge(attacker_addr(), hosts[1], encode_serf(&SerfMessage::Leave(prune)));
+
     let forgotten = |world: &World| {
         let mut rest = hosts[..4].iter();
         rest.all(|&host| world.host(host).status_of("n4").is_none())
@@ -246,6 +254,7 @@ fn no_lamport_time_silences_a_cluster() {
             prune: true,
         };
         let join = JoinIntent { ltime, node: "n2" };
+
         for message in [
             SerfMessage::UserEvent(event),
             SerfMessage::Query(query),
@@ -253,17 +262,19 @@ fn no_lamport_time_silences_a_cluster() {
             SerfMessage::Join(join),
             SerfMessage::Leave(leave),
         ] {
-            // Gossip may lose it for some; they must still understand the others.
+            // Some nodes may miss the forged message, and must still accept the others' later messages.
             world.net.links.cut(hosts[0], hosts[4]);
-            world.forge(stranger(), hosts[0], user(&message));
+            world.forge(attacker_addr(), hosts[0], encode_serf(&message));
             world.run_for(secs(2));
             world.net.links.heal();
         }
+
         let mut request = Vec::new();
         push_pull.encode(&mut request);
         world.forge_stream(hosts[1], hosts[0], request);
         world.run_for(secs(60));
         assert_healthy(&world, &hosts, &format!("LTime {ltime}"));
+
         for (i, &host) in hosts.iter().enumerate() {
             let event = Command::UserEvent {
                 name: "after".to_owned(),
@@ -278,6 +289,7 @@ fn no_lamport_time_silences_a_cluster() {
             world.ask(host, query);
             world.run_for(secs(10));
         }
+
         for &host in &hosts {
             let after = |name: &String| name == "after";
             let events = world.host(host).user_events();
@@ -296,6 +308,7 @@ fn no_lamport_time_silences_a_cluster() {
                 5
             );
         }
+
         // A leave still differs from a failure.
         assert_eq!(world.ask(hosts[3], Command::Leave), Answer::Done);
         world.crash(hosts[3]);
@@ -320,6 +333,7 @@ fn an_announced_death_in_a_push_pull_is_a_suspicion_at_most() {
                 state,
                 vsn: &VSN,
             };
+
             let mut request = Vec::new();
             StreamMessage::PushPull(PushPull {
                 join: false,
@@ -337,7 +351,7 @@ fn an_announced_death_in_a_push_pull_is_a_suspicion_at_most() {
 }
 
 #[test]
-fn a_push_pull_with_versions_that_do_not_fit_changes_nothing() {
+fn members_with_incompatible_protocol_versions_are_rejected() {
     for vsn in [
         &[1, 5, 9, 2, 5, 5][..],
         &[1, 5, 2, 2, 4, 4],
@@ -356,6 +370,7 @@ fn a_push_pull_with_versions_that_do_not_fit_changes_nothing() {
             state: 0,
             vsn,
         };
+
         let mut request = Vec::new();
         StreamMessage::PushPull(PushPull {
             join: true,
@@ -365,7 +380,8 @@ fn a_push_pull_with_versions_that_do_not_fit_changes_nothing() {
         })
         .encode(&mut request);
         world.forge_stream(hosts[1], hosts[0], request);
-        // By gossip neither: held by one node, it would spoil every push/pull.
+
+        // Gossip must be rejected too: a node that stored the entry would break every push/pull.
         let alive = Message::Alive(Alive {
             incarnation: 1,
             node: "fits-not",
@@ -375,12 +391,14 @@ fn a_push_pull_with_versions_that_do_not_fit_changes_nothing() {
             vsn,
             reached: false,
         });
-        world.forge(stranger(), hosts[0], plain(&alive));
+        world.forge(attacker_addr(), hosts[0], encode(&alive));
         world.run_for(secs(2));
+
         for &host in &hosts {
             assert_eq!(world.host(host).status_of("fits"), None, "{vsn:?}");
             assert_eq!(world.host(host).status_of("fits-not"), None, "{vsn:?}");
         }
+
         let late = world.add("late");
         world.join(late, hosts[0]);
         assert!(world.run_until(secs(20), |world| world.all_see(&hosts, late, MemberStatus::Alive)));
@@ -393,7 +411,7 @@ fn pings_and_responses_are_relayed_to_members_alone_and_within_a_rate() {
     let victim = "10.250.0.9:53".parse::<SocketAddr>().expect("address");
     world.tap();
     let ping = |node, target, seq_no| {
-        plain(&Message::IndirectPing(IndirectPing {
+        encode(&Message::IndirectPing(IndirectPing {
             seq_no,
             target,
             port: 53,
@@ -402,8 +420,9 @@ fn pings_and_responses_are_relayed_to_members_alone_and_within_a_rate() {
             ..IndirectPing::default()
         }))
     };
+
     for node in ["n1", "unknown", ""] {
-        world.forge(stranger(), hosts[0], ping(node, &[10, 250, 0, 9], 1));
+        world.forge(attacker_addr(), hosts[0], ping(node, &[10, 250, 0, 9], 1));
     }
     let relay = Relay {
         dest_addr: &[10, 250, 0, 9],
@@ -411,16 +430,17 @@ fn pings_and_responses_are_relayed_to_members_alone_and_within_a_rate() {
         dest_name: "n1",
         inner: &[5, 0x80],
     };
-    world.forge(stranger(), hosts[0], user(&SerfMessage::Relay(relay)));
+    world.forge(attacker_addr(), hosts[0], encode_serf(&SerfMessage::Relay(relay)));
     world.run_for(secs(5));
+
     let packets = world.tapped();
     assert!(packets.iter().all(|packet| packet.to != victim));
     // The asker got its nacks.
-    assert!(packets.iter().any(|packet| packet.to == stranger()));
+    assert!(packets.iter().any(|packet| packet.to == attacker_addr()));
 
     for seq_no in 0..2 * MAX_RELAYS as u32 {
         let target = [10, 0, 0, 2];
-        let ping = plain(&Message::IndirectPing(IndirectPing {
+        let ping = encode(&Message::IndirectPing(IndirectPing {
             seq_no,
             target: &target,
             port: 7946,
@@ -428,9 +448,10 @@ fn pings_and_responses_are_relayed_to_members_alone_and_within_a_rate() {
             nack: true,
             ..IndirectPing::default()
         }));
-        world.forge(stranger(), hosts[0], ping);
+        world.forge(attacker_addr(), hosts[0], ping);
     }
-    // Before any of them can have been answered.
+
+    // Count the relayed pings before any can have been answered.
     world.run_for(Duration::from_micros(100));
     let relayed = world
         .tapped()
@@ -442,7 +463,7 @@ fn pings_and_responses_are_relayed_to_members_alone_and_within_a_rate() {
     assert_healthy(&world, &hosts, "indirect pings");
 }
 
-/// One node alone, fed by hand.
+/// A single node to which the test passes inputs directly.
 fn lone_node() -> (World, Node) {
     let mut world = World::new(WorldConfig::new(38));
     let host = world.add("n0");
@@ -452,7 +473,7 @@ fn lone_node() -> (World, Node) {
 
 #[test]
 #[ignore = "slow"]
-fn invented_names_fill_neither_list_beyond_its_bound() {
+fn forged_members_cannot_exceed_the_member_limit() {
     let (world, mut node) = lone_node();
     let mut now = world.now();
     let mut invented = 0;
@@ -478,7 +499,7 @@ fn invented_names_fill_neither_list_beyond_its_bound() {
             node.handle(
                 now,
                 Input::Datagram {
-                    from: stranger(),
+                    from: attacker_addr(),
                     len: 1400,
                     messages: &messages,
                 },
@@ -492,6 +513,7 @@ fn invented_names_fill_neither_list_beyond_its_bound() {
             while node.poll_effect().is_some() {}
         }
     }
+
     let known = node.stats().members;
     assert!(
         known > MAX_MEMBERS / 2 && known <= MAX_MEMBERS,
@@ -504,14 +526,14 @@ fn a_flood_of_events_and_endless_queries_leaves_room_for_new_ones() {
     let (world, mut node) = lone_node();
     let now = world.now();
     while node.poll_effect().is_some() {}
-    let mut give = |message: &SerfMessage<'_>| {
+    let mut deliver = |message: &SerfMessage<'_>| {
         let mut bytes = Vec::new();
         message.encode(&mut bytes);
         let messages = [Message::User(&bytes)];
         node.handle(
             now,
             Input::Datagram {
-                from: stranger(),
+                from: attacker_addr(),
                 len: 1400,
                 messages: &messages,
             },
@@ -522,6 +544,7 @@ fn a_flood_of_events_and_endless_queries_leaves_room_for_new_ones() {
         }
         events
     };
+
     let payload = vec![7; 8000];
     let flood = EVENT_RING_BYTES_MAX / 8000 + 100;
     for i in 0..flood {
@@ -532,8 +555,9 @@ fn a_flood_of_events_and_endless_queries_leaves_room_for_new_ones() {
             payload: &payload,
             coalesce: false,
         };
-        assert_eq!(give(&SerfMessage::UserEvent(event)), 1, "event {i} of {flood}");
+        assert_eq!(deliver(&SerfMessage::UserEvent(event)), 1, "event {i} of {flood}");
     }
+
     // An event that had to be forgotten is not handled again.
     let first = UserEvent {
         ltime: 1,
@@ -541,7 +565,7 @@ fn a_flood_of_events_and_endless_queries_leaves_room_for_new_ones() {
         payload: &payload,
         coalesce: false,
     };
-    assert_eq!(give(&SerfMessage::UserEvent(first)), 0);
+    assert_eq!(deliver(&SerfMessage::UserEvent(first)), 0);
 
     for i in 0..2 * MAX_OPEN_QUERIES as u64 {
         let query = Query {
@@ -557,16 +581,17 @@ fn a_flood_of_events_and_endless_queries_leaves_room_for_new_ones() {
             name: "q",
             payload: b"",
         };
-        assert_eq!(give(&SerfMessage::Query(query)), 1, "query {i}");
+        assert_eq!(deliver(&SerfMessage::Query(query)), 1, "query {i}");
     }
 }
 
 #[test]
-fn noise_of_every_kind_leaves_a_cluster_unchanged() {
+fn corrupted_packets_leave_a_cluster_healthy() {
     let (mut world, hosts) = cluster(39, 3);
     world.tap();
     world.run_for(secs(40));
     let packets = world.tapped();
+
     // Real packets, cut short and with single bytes changed.
     for (i, packet) in packets
         .iter()
@@ -583,22 +608,25 @@ fn noise_of_every_kind_leaves_a_cluster_unchanged() {
         }
         let mut scratch = Scratch::default();
         let _ = decode_datagram(&bytes, &mut scratch);
-        world.forge(stranger(), hosts[i % 3], bytes);
+        world.forge(attacker_addr(), hosts[i % 3], bytes);
         world.run_for(Duration::from_millis(10));
     }
+
     world.run_for(secs(60));
     assert_healthy(&world, &hosts, "noise");
 }
 
-/// The sender of a packet can name any address in it. That address gets no more bytes than came from there,
-/// though every node answers a query.
+/// A packet can name any reply address. To prevent amplification, that address gets no more bytes than were sent in its
+/// name, although every node answers a query.
 #[test]
-fn no_address_gets_more_bytes_than_came_in_its_name() {
+fn a_spoofed_address_gets_no_amplified_traffic() {
     let (mut world, hosts) = cluster(61, 5);
+
     for &host in &hosts {
         world.host_mut(host).responder = Some(vec![7; 5_000]);
     }
     world.tap();
+
     let name = "x".repeat(40);
     let query = Query {
         ltime: 9,
@@ -614,8 +642,9 @@ fn no_address_gets_more_bytes_than_came_in_its_name() {
         name: &name,
         payload: b"",
     };
-    let asked = user(&SerfMessage::Query(query));
-    world.forge(stranger(), hosts[0], asked.clone());
+    let asked = encode_serf(&SerfMessage::Query(query));
+    world.forge(attacker_addr(), hosts[0], asked.clone());
+
     for seq_no in 0..50 {
         let ping = Ping {
             seq_no,
@@ -623,11 +652,15 @@ fn no_address_gets_more_bytes_than_came_in_its_name() {
             source_node: "ghost",
             ..Ping::default()
         };
-        world.forge(stranger(), hosts[0], plain(&Message::Ping(ping)));
+        world.forge(attacker_addr(), hosts[0], encode(&Message::Ping(ping)));
     }
     world.run_for(secs(20));
+
     let packets = world.tapped();
-    let to_stranger: Vec<_> = packets.iter().filter(|packet| packet.to == stranger()).collect();
+    let to_stranger: Vec<_> = packets
+        .iter()
+        .filter(|packet| packet.to == attacker_addr())
+        .collect();
     assert!(
         to_stranger
             .iter()

@@ -1,4 +1,4 @@
-//! A node that hears no other cannot tell whether the others are gone.
+//! Isolation: a node that receives nothing cannot tell whether its peers have failed or it is cut off.
 
 use std::time::Duration;
 
@@ -18,15 +18,15 @@ fn world(seed: u64, minds_silence: bool) -> World {
     World::new(config)
 }
 
-/// Twelve of sixty hosts have their packets held up for 32 s again and again. The packets that come through
-/// in the gaps are too few to bring all refutations. Returns the number of times that a healthy host was
-/// declared failed anywhere, and at a healthy host.
-fn mistakes(seed: u64, gap: Duration, minds_silence: bool) -> [usize; 2] {
+/// Repeatedly blocks the I/O of 12 of 60 hosts for 32 s, with gaps too short to deliver all refutations. Returns how
+/// often a healthy host was declared failed: by any host, and by healthy hosts.
+fn false_positives(seed: u64, gap: Duration, minds_silence: bool) -> [usize; 2] {
     let mut config = WorldConfig::new(seed);
     let profile = &mut config.profile;
     profile.refinements.minds_silence = minds_silence;
-    // Answers to accusers help as well. They are off here, to show the effect of silence alone.
-    (profile.evidence_pause, profile.late_ack_max) = (Duration::ZERO, Duration::ZERO);
+    // Replies to accusers also reduce false positives. Disable them to measure `minds_silence` alone.
+    profile.evidence_pause = Duration::ZERO;
+    profile.late_ack_max = Duration::ZERO;
     let mut world = World::new(config);
     let hosts = world.acquainted(60);
     let (slow, healthy) = hosts.split_at(12);
@@ -34,6 +34,7 @@ fn mistakes(seed: u64, gap: Duration, minds_silence: bool) -> [usize; 2] {
         world.set_pace(host, Duration::from_micros(31));
     }
     world.run_for(secs(5));
+
     for _ in 0..4 {
         for &host in slow {
             world.block_io(host);
@@ -44,6 +45,7 @@ fn mistakes(seed: u64, gap: Duration, minds_silence: bool) -> [usize; 2] {
         }
         world.run_for(gap);
     }
+
     world.run_for(secs(30));
     [
         world.failures(&hosts, healthy).len(),
@@ -53,17 +55,17 @@ fn mistakes(seed: u64, gap: Duration, minds_silence: bool) -> [usize; 2] {
 
 #[test]
 #[ignore = "slow"]
-fn hosts_whose_packets_are_held_up_keep_their_verdicts_to_themselves() {
-    // In a millisecond some thirty datagrams are read, of those that have waited longest.
+fn hosts_with_blocked_io_rarely_declare_healthy_ones_failed() {
+    // In one millisecond, a host reads about thirty of its oldest queued datagrams.
     let gaps = [
         secs(1),
         secs(1),
         Duration::from_millis(1),
         Duration::from_millis(1),
     ];
-    // One world has several times the mistakes of another, so their sums are compared.
+    // False positives vary severalfold between seeds, so compare the sums.
     let [without, with] = [false, true].map(|minds_silence| {
-        let of = |(seed, gap)| mistakes(seed, gap, minds_silence);
+        let of = |(seed, gap)| false_positives(seed, gap, minds_silence);
         let sum = |[a, b]: [usize; 2], [c, d]: [usize; 2]| [a + c, b + d];
         SEEDS
             .into_iter()
@@ -72,6 +74,7 @@ fn hosts_whose_packets_are_held_up_keep_their_verdicts_to_themselves() {
             .reduce(sum)
             .unwrap_or_default()
     });
+
     println!("{without:?}, {with:?}");
     assert!(without[0] > 300, "only {without:?}, which shows nothing");
     for (with, without) in with.iter().zip(without) {
@@ -79,14 +82,16 @@ fn hosts_whose_packets_are_held_up_keep_their_verdicts_to_themselves() {
     }
 }
 
-/// The others may be gone indeed. So the verdicts come in the end, at most twice the longest timeout after
-/// the last of them is suspected.
+/// The peers may really be down, so the host must declare them failed eventually: within twice the maximum suspicion
+/// timeout after it suspects the last one.
 #[test]
-fn a_host_that_is_cut_off_learns_that_it_is_alone() {
+fn an_isolated_host_eventually_declares_all_peers_failed() {
     for seed in SEEDS {
         let mut world = world(seed, true);
         let hosts = world.cluster(12);
-        let (lonely, others) = (hosts[0], &hosts[1..]);
+        let lonely = hosts[0];
+        let others = &hosts[1..];
+
         world.net.links.partition(&[lonely], others);
         let profile = WorldConfig::new(seed).profile;
         let (_, longest) = suspicion_bounds(
@@ -98,25 +103,26 @@ fn a_host_that_is_cut_off_learns_that_it_is_alone() {
         // Each of its probes fails, so they slow down with its health score. The first member of this round
         // may be the last of the next.
         let probes = profile.probe_interval * profile.awareness_max_multiplier * 2 * others.len() as u32;
+
         let alone = |world: &World| {
             others
                 .iter()
                 .all(|&other| world.all_see(&[lonely], other, MemberStatus::Failed))
         };
         assert!(world.run_until(probes + 2 * longest, alone), "seed {seed}");
-        // They took no longer than ever to notice.
+        // The peers' detection of the isolated host is not delayed.
         assert!(world.all_see(others, lonely, MemberStatus::Failed), "seed {seed}");
     }
 }
 
-/// Few living members are left to be heard. Deaths are noticed all the same, and no later. One world takes up
-/// to twice as long as another, so their sums are compared.
+/// With few survivors, a node receives little, but must detect failures just as fast. Times vary by a factor of two
+/// between seeds, so the sums are compared.
 #[test]
 #[ignore = "slow"]
-fn survivors_of_a_disaster_notice_it() {
+fn isolation_handling_does_not_delay_detecting_a_mass_failure() {
     for left in [1, 2, 5, 10, 20] {
         let [without, with] = [false, true].map(|minds_silence| {
-            let of = |seed| until_all_are_gone(world(seed, minds_silence), left);
+            let of = |seed| time_to_detect_mass_failure(world(seed, minds_silence), left);
             (1..=36).map(of).sum::<Duration>()
         });
         let bound = without.mul_f64(1.15);
@@ -124,24 +130,27 @@ fn survivors_of_a_disaster_notice_it() {
     }
 }
 
-fn until_all_are_gone(mut world: World, left: usize) -> Duration {
+fn time_to_detect_mass_failure(mut world: World, left: usize) -> Duration {
     let hosts = world.acquainted(40);
     world.run_for(secs(5));
-    let (stay, go) = hosts.split_at(left);
-    for &host in go {
+    let (survivors, victims) = hosts.split_at(left);
+    for &host in victims {
         world.vanish(host);
     }
+
     let before = world.now();
+
     let gone = |world: &World| {
-        go.iter()
-            .all(|&host| world.all_see(stay, host, MemberStatus::Failed))
+        victims
+            .iter()
+            .all(|&host| world.all_see(survivors, host, MemberStatus::Failed))
     };
     assert!(world.run_until(secs(1200), gone), "{left} left");
     world.now().since(before)
 }
 
 /// The times at which this host reported its isolation, and the end of it.
-fn told(world: &World, host: HostId) -> Vec<(Time, bool)> {
+fn isolation_events(world: &World, host: HostId) -> Vec<(Time, bool)> {
     let events = world.host(host).events.iter();
     events
         .filter_map(|(at, event)| match **event {
@@ -157,31 +166,35 @@ fn only_an_isolated_host_reports_its_isolation_and_does_so_in_ten_seconds() {
     for seed in 1..=6 {
         for count in [3, 10, 40] {
             let mut world = World::new(WorldConfig::new(seed));
-            // Loss alone is no isolation.
+            // Packet loss alone must not count as isolation.
             world.net.links.set_usual(Link::lan().losing(0.1));
             let hosts = world.cluster(count);
             world.run_for(secs(120));
             let (isolated, rest) = hosts.split_first().expect("a host");
             assert!(
-                hosts.iter().all(|&host| told(&world, host).is_empty()),
+                hosts
+                    .iter()
+                    .all(|&host| isolation_events(&world, host).is_empty()),
                 "{seed} {count}"
             );
+
             world.net.links.partition(&[*isolated], rest);
             let cut = world.now();
             world.run_for(secs(10));
-            let first = told(&world, *isolated);
+            let first = isolation_events(&world, *isolated);
             assert!(
                 matches!(first[..], [(_, true)]),
                 "seed {seed}, {count}: {first:?} after {cut:?}"
             );
-            // If one of three is gone, a single lost packet of the other leaves none to be heard.
+            // With three hosts, one lost packet from the only remaining peer can look like isolation.
             assert!(
-                count == 3 || rest.iter().all(|&host| told(&world, host).is_empty()),
+                count == 3 || rest.iter().all(|&host| isolation_events(&world, host).is_empty()),
                 "{seed} {count}"
             );
+
             world.net.links.heal();
             world.run_for(secs(60));
-            let all = told(&world, *isolated);
+            let all = isolation_events(&world, *isolated);
             assert!(
                 matches!(all[..], [(_, true), (_, false)]),
                 "seed {seed}, {count}: {all:?}"
@@ -192,30 +205,40 @@ fn only_an_isolated_host_reports_its_isolation_and_does_so_in_ten_seconds() {
 
 /// Eight of ten hosts die at once. The two that are left hear each other, but their lists are out of date.
 #[test]
-fn a_host_that_lost_most_members_reports_it_in_10_s_until_they_have_failed() {
-    let (mut late, mut very_late, mut again) = (0, 0, 0);
+fn losing_most_members_is_reported_as_isolation_until_they_are_declared_failed() {
+    let mut late = 0;
+    let mut very_late = 0;
+    let mut again = 0;
     for seed in 1..=10 {
         let mut world = World::new(WorldConfig::new(seed));
         let hosts = world.cluster(10);
         world.run_for(secs(60));
-        let (stay, go) = hosts.split_at(2);
-        for &host in go {
+        let (survivors, victims) = hosts.split_at(2);
+        for &host in victims {
             world.vanish(host);
         }
         world.run_for(secs(10));
-        late += stay.iter().filter(|host| told(&world, **host).is_empty()).count();
+        late += survivors
+            .iter()
+            .filter(|host| isolation_events(&world, **host).is_empty())
+            .count();
         // Local health slows the probes down, so that an answer in between may cost some seconds.
         world.run_for(secs(5));
-        very_late += stay.iter().filter(|host| told(&world, **host).is_empty()).count();
+        very_late += survivors
+            .iter()
+            .filter(|host| isolation_events(&world, **host).is_empty())
+            .count();
+
         let gone = |world: &World| {
-            go.iter()
-                .all(|&host| world.all_see(stay, host, MemberStatus::Failed))
+            victims
+                .iter()
+                .all(|&host| world.all_see(survivors, host, MemberStatus::Failed))
         };
         assert!(world.run_until(secs(180), gone), "seed {seed}");
         world.run_for(secs(30));
-        for &host in stay {
-            let all = told(&world, host);
-            // An answer to another that comes late may end it for a while.
+        for &host in survivors {
+            let all = isolation_events(&world, host);
+            // A late reply may end the isolation temporarily.
             let ends = all
                 .iter()
                 .map(|(_, begins)| *begins)
@@ -227,6 +250,7 @@ fn a_host_that_lost_most_members_reports_it_in_10_s_until_they_have_failed() {
             again += usize::from(all.len() > 2);
         }
     }
+
     assert!(
         late <= 5 && very_late <= 1 && again <= 2,
         "{late}, {very_late}, {again} of 20"
@@ -236,18 +260,19 @@ fn a_host_that_lost_most_members_reports_it_in_10_s_until_they_have_failed() {
 /// A rack goes down: three of its hosts may well be probed in a row, but the others are heard meanwhile.
 #[test]
 #[ignore = "slow"]
-fn a_rack_that_dies_makes_no_other_host_count_as_cut_off() {
+fn a_rack_failure_makes_no_survivor_report_isolation() {
     for seed in 1..=3 {
         let mut world = World::new(WorldConfig::new(seed));
         let hosts = world.acquainted(100);
         world.run_for(secs(10));
+
         let (rack, others) = hosts.split_at(30);
         for &host in rack {
             world.vanish(host);
         }
         world.run_for(secs(60));
         for &host in others {
-            assert_eq!(told(&world, host), [], "seed {seed}");
+            assert_eq!(isolation_events(&world, host), [], "seed {seed}");
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Known faults of Serf and memberlist, and the tests that show that Fyrd does not have them.
 //!
-//! The numbers are threads of hashicorp/serf, hashicorp/memberlist (mb) and hashicorp/consul. [`TABLE`] names
+//! The numbers are threads of hashicorp/serf, hashicorp/memberlist (mb) and hashicorp/consul. [`KNOWN_BUGS`] names
 //! the tests. One test here checks that all of them exist; the others here fit into no other file.
 
 use std::net::SocketAddr;
@@ -13,8 +13,8 @@ use fyrd_sim::{HostId, World, WorldConfig};
 
 use crate::secs;
 
-/// The faults, and the tests against them, as `file: test`.
-const TABLE: &[(&str, &[&str])] = &[
+/// Each known bug with its regression tests, as `file: test`.
+const KNOWN_BUGS: &[(&str, &[&str])] = &[
     // Security and correctness.
     (
         "mb#357: counts in a push/pull header allocate memory",
@@ -45,8 +45,8 @@ const TABLE: &[(&str, &[&str])] = &[
     (
         "mb#358: an incarnation of u32::MAX evicts a node for good",
         &[
-            "sim/tests/sim/hostile.rs: no_incarnation_evicts_a_node_or_makes_it_unheard",
-            "sim/tests/sim/hostile.rs: many_rounds_of_raised_incarnations_do_not_wear_a_node_out",
+            "sim/tests/sim/hostile.rs: no_forged_incarnation_evicts_or_silences_a_node",
+            "sim/tests/sim/hostile.rs: repeated_forged_deaths_do_not_exhaust_a_nodes_incarnations",
         ],
     ),
     (
@@ -98,7 +98,7 @@ const TABLE: &[(&str, &[&str])] = &[
     ),
     (
         "consul#1465: the source port behind a NAT is not the advertised one",
-        // There, each datagram comes from an address that is not its sender's.
+        // In that test, no datagram's source is its sender's advertised address.
         &["tests/agent/network/faults.rs: loss_and_delay_end_in_agreement"],
     ),
     (
@@ -115,7 +115,7 @@ const TABLE: &[(&str, &[&str])] = &[
     // Operations and scale.
     (
         "consul#3705, #7960, #14200: storms of intents",
-        &["sim/tests/sim/known_serf_bugs.rs: intents_do_not_storm"],
+        &["sim/tests/sim/known_serf_bugs.rs: a_flood_of_intents_keeps_the_queues_bounded"],
     ),
     (
         "mb#299, mb#243: membership traffic starves user events",
@@ -125,7 +125,7 @@ const TABLE: &[(&str, &[&str])] = &[
         "serf#269, consul#916: one half-detached node makes others flap",
         &[
             "sim/tests/sim/membership.rs: a_half_detached_node_makes_no_healthy_one_fail",
-            "sim/tests/sim/isolation.rs: hosts_whose_packets_are_held_up_keep_their_verdicts_to_themselves",
+            "sim/tests/sim/isolation.rs: hosts_with_blocked_io_rarely_declare_healthy_ones_failed",
             "tests/agent/network/faults.rs: cuts_in_one_direction_fail_no_member_and_a_deaf_one_comes_back",
         ],
     ),
@@ -139,7 +139,7 @@ const TABLE: &[(&str, &[&str])] = &[
     (
         "mb#157, consul#6897: the same name at a new address is blocked",
         &[
-            "sim/tests/sim/membership.rs: a_left_name_comes_back_at_another_address",
+            "sim/tests/sim/membership.rs: a_member_that_left_can_rejoin_at_another_address",
             "sim/tests/sim/address_changes.rs: a_host_that_crashes_and_comes_back_elsewhere_is_alive_within_seconds",
         ],
     ),
@@ -157,9 +157,9 @@ const TABLE: &[(&str, &[&str])] = &[
 ];
 
 #[test]
-fn every_weakness_has_its_tests() {
+fn every_known_bug_has_tests_that_ci_runs() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    for (weakness, tests) in TABLE {
+    for (weakness, tests) in KNOWN_BUGS {
         assert!(!tests.is_empty(), "{weakness}");
         for test in *tests {
             let (file, name) = test.split_once(": ").expect("file: test");
@@ -186,17 +186,17 @@ fn every_weakness_has_its_tests() {
 
 const SEEDS: [u64; 3] = [61, 62, 63];
 
-fn stranger() -> SocketAddr {
+fn attacker_addr() -> SocketAddr {
     "10.66.6.6:666".parse().expect("address")
 }
 
-fn plain(message: &Message<'_>) -> Vec<u8> {
+fn encode(message: &Message<'_>) -> Vec<u8> {
     let mut out = Vec::new();
     message.encode(&mut out);
     out
 }
 
-fn user(message: &SerfMessage<'_>) -> Vec<u8> {
+fn encode_serf(message: &SerfMessage<'_>) -> Vec<u8> {
     let mut out = vec![8];
     message.encode(&mut out);
     out
@@ -213,16 +213,16 @@ fn stale_deaths_of_high_incarnations_hide_no_member_after_a_mass_restart() {
     for seed in SEEDS {
         let (mut world, hosts) = cluster(seed, 12);
         let (stay, restart) = hosts.split_at(4);
-        // Years of changes, and what the others say of them when they are gone.
+        // Forge dead messages with the high incarnation that years of updates would produce.
         let death = |world: &World, host: HostId| {
-            plain(&Message::Dead(Dead {
+            encode(&Message::Dead(Dead {
                 incarnation: 5000,
                 node: world.host(host).name(),
                 from: "n0",
             }))
         };
         for &host in restart {
-            world.forge(stranger(), stay[0], death(&world, host));
+            world.forge(attacker_addr(), stay[0], death(&world, host));
         }
         world.run_for(secs(20));
         assert!(world.all_alive(&hosts), "seed {seed}: they refute while they run");
@@ -239,7 +239,8 @@ fn stale_deaths_of_high_incarnations_hide_no_member_after_a_mass_restart() {
                 .all(|&host| world.all_see(stay, host, MemberStatus::Failed))
         };
         assert!(world.run_until(secs(90), gone), "seed {seed}: nobody noticed");
-        // All come back at once and know nothing, while deaths of their earlier lives still go round.
+
+        // All restart at once without state, while the stale dead messages still circulate.
         for &host in restart {
             world.start(host);
             world.join(host, stay[1]);
@@ -247,13 +248,14 @@ fn stale_deaths_of_high_incarnations_hide_no_member_after_a_mass_restart() {
         for round in 0..20 {
             for (index, &host) in restart.iter().enumerate() {
                 world.forge(
-                    stranger(),
+                    attacker_addr(),
                     hosts[(index + round) % hosts.len()],
                     death(&world, host),
                 );
             }
             world.run_for(Duration::from_millis(500));
         }
+
         let back = world.run_until(secs(60), |world| world.all_alive(&hosts));
         assert!(back, "seed {seed}: somebody is hidden");
         for &host in restart {
@@ -262,7 +264,8 @@ fn stale_deaths_of_high_incarnations_hide_no_member_after_a_mass_restart() {
                 "seed {seed}: {host:?} did not refute"
             );
         }
-        // And they are heard: a change of tags reaches everybody.
+
+        // Their updates are accepted: a tag change reaches every member.
         let tags = [("after".to_owned(), "restart".to_owned())];
         for &host in restart {
             assert_eq!(
@@ -288,7 +291,7 @@ fn stale_deaths_of_high_incarnations_hide_no_member_after_a_mass_restart() {
 fn a_stale_alive_does_not_resurrect_the_dead() {
     for seed in SEEDS {
         let (mut world, hosts) = cluster(seed, 5);
-        // An attacker keeps the alive messages of its life.
+        // An attacker records the member's alive messages.
         world.tap();
         for i in 0..3 {
             let tags = [("life".to_owned(), i.to_string())].into();
@@ -304,12 +307,14 @@ fn a_stale_alive_does_not_resurrect_the_dead() {
             .filter(|plain| plain.windows(name.len()).any(|window| window == name.as_bytes()))
             .collect();
         assert!(kept.len() > 10, "seed {seed}: {} packets", kept.len());
+
         let rest = &hosts[..4];
         world.crash(hosts[4]);
         let dead = |world: &World| world.all_see(rest, hosts[4], MemberStatus::Failed);
         assert!(world.run_until(secs(60), dead));
+
         for (index, packet) in kept.iter().enumerate() {
-            world.forge(stranger(), rest[index % rest.len()], packet.clone());
+            world.forge(attacker_addr(), rest[index % rest.len()], packet.clone());
             world.run_for(Duration::from_millis(100));
             assert!(dead(&world), "seed {seed}: packet {index} brought it back");
         }
@@ -322,12 +327,12 @@ fn a_forged_leave_moves_no_name_to_another_address() {
         let (mut world, hosts) = cluster(seed, 5);
         let owner = world.host(hosts[2]).addr();
         let name = world.host(hosts[2]).name().to_owned();
-        let leave = plain(&Message::Dead(Dead {
+        let leave = encode(&Message::Dead(Dead {
             incarnation: 1,
             node: &name,
             from: &name,
         }));
-        let claim = plain(&Message::Alive(fyrd_core::wire::Alive {
+        let claim = encode(&Message::Alive(fyrd_core::wire::Alive {
             incarnation: 2,
             node: &name,
             addr: &[10, 66, 6, 6],
@@ -336,11 +341,12 @@ fn a_forged_leave_moves_no_name_to_another_address() {
             vsn: &[1, 5, 2, 2, 5, 5],
             reached: false,
         }));
+
         for round in 0..10 {
-            // To all but the owner, so that it cannot object before the claim comes.
+            // Skip the owner, so that it cannot refute the leave before the claim arrives.
             for &host in hosts.iter().filter(|&&host| host != hosts[2]) {
-                world.forge(stranger(), host, leave.clone());
-                world.forge(stranger(), host, claim.clone());
+                world.forge(attacker_addr(), host, leave.clone());
+                world.forge(attacker_addr(), host, claim.clone());
             }
             world.run_for(secs(1 + round % 3));
         }
@@ -348,6 +354,7 @@ fn a_forged_leave_moves_no_name_to_another_address() {
             world.run_until(secs(60), |world| world.all_alive(&hosts)),
             "seed {seed}: it was taken away"
         );
+
         for &host in &hosts {
             let members = world.node(host).members();
             let member = members
@@ -361,7 +368,7 @@ fn a_forged_leave_moves_no_name_to_another_address() {
 }
 
 #[test]
-fn intents_do_not_storm() {
+fn a_flood_of_intents_keeps_the_queues_bounded() {
     let (mut world, hosts) = cluster(71, 10);
     let invented: Vec<String> = (0..20).map(|index| format!("unknown-{index}")).collect();
     let names: Vec<String> = hosts[1..]
@@ -375,6 +382,7 @@ fn intents_do_not_storm() {
     let mut ltime = 100;
     let mut deepest = 0;
     let mut taken = 0;
+
     // Joins and leaves of the same nodes over and over, as when many agents restart again and again.
     for _ in 0..200 {
         for name in names.iter().chain(&invented) {
@@ -386,8 +394,8 @@ fn intents_do_not_storm() {
                 node: name,
                 prune: false,
             });
-            world.forge(stranger(), hosts[0], user(&leave));
-            world.forge(stranger(), hosts[0], user(&join));
+            world.forge(attacker_addr(), hosts[0], encode_serf(&leave));
+            world.forge(attacker_addr(), hosts[0], encode_serf(&join));
             taken += 2;
         }
         world.run_for(Duration::from_millis(20));
@@ -397,12 +405,14 @@ fn intents_do_not_storm() {
             .max();
         deepest = deepest.max(depth.unwrap_or_default());
     }
+
     let known = names.len() + invented.len() + 1;
     assert!(
         deepest <= known,
         "{deepest} intents of {taken} wait, about {known} nodes"
     );
     assert!(deepest > 5 && known < MAX_RECENT_INTENTS, "there was no storm");
+
     world.run_for(secs(30));
     assert!(world.all_alive(&hosts), "somebody is thought to leave");
     let sent: u64 = hosts
@@ -414,6 +424,7 @@ fn intents_do_not_storm() {
         "{taken} intents, at most {deepest} waiting, {} KB sent",
         sent >> 10
     );
+
     for &host in &hosts {
         assert_eq!(
             world.node(host).stats().intent_queue,

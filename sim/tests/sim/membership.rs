@@ -41,7 +41,7 @@ fn tags(pairs: &[(&str, &str)]) -> Tags {
 }
 
 /// The number of events of this kind that these hosts saw about the node of `subject`.
-fn seen(world: &World, hosts: &[HostId], kind: MemberEventKind, subject: HostId) -> usize {
+fn member_event_count(world: &World, hosts: &[HostId], kind: MemberEventKind, subject: HostId) -> usize {
     let name = world.host(subject).name();
     hosts
         .iter()
@@ -66,6 +66,7 @@ fn the_same_seed_gives_the_same_run_byte_for_byte_and_another_seed_does_not() {
         world.run_for(secs(40));
         world.trace()
     };
+
     let first = run(7);
     assert!(first.steps() > 500);
     assert_eq!(first, run(7));
@@ -73,7 +74,7 @@ fn the_same_seed_gives_the_same_run_byte_for_byte_and_another_seed_does_not() {
 }
 
 #[test]
-fn nodes_that_join_one_and_nodes_that_join_in_a_chain_all_see_each_other() {
+fn nodes_that_join_in_a_chain_all_see_each_other() {
     for seed in SEEDS {
         for count in [2, 5, 25] {
             let mut world = world(seed);
@@ -82,14 +83,21 @@ fn nodes_that_join_one_and_nodes_that_join_in_a_chain_all_see_each_other() {
             for pair in hosts.windows(2) {
                 world.join(pair[0], pair[1]);
             }
+
             let limit = secs(60);
             assert!(
                 world.run_until(limit, |world| world.all_alive(&hosts)),
                 "seed {seed}, {count} nodes"
             );
             for &host in &hosts {
-                assert_eq!(seen(&world, &hosts, MemberEventKind::Join, host), count);
-                assert_eq!(seen(&world, &hosts, MemberEventKind::Failed, host), 0);
+                assert_eq!(
+                    member_event_count(&world, &hosts, MemberEventKind::Join, host),
+                    count
+                );
+                assert_eq!(
+                    member_event_count(&world, &hosts, MemberEventKind::Failed, host),
+                    0
+                );
             }
         }
     }
@@ -97,7 +105,7 @@ fn nodes_that_join_one_and_nodes_that_join_in_a_chain_all_see_each_other() {
 
 #[test]
 fn a_node_that_was_alone_for_long_still_announces_itself_when_a_peer_comes() {
-    // n2 knows n1 alone, and hears of n0 only by gossip that has waited in n0's queue.
+    // The first alive message of n0 must stay queued until there is a peer to receive it.
     let mut world = world(5);
     let hosts = world.add_many(2);
     let sent = world.ask(
@@ -110,14 +118,16 @@ fn a_node_that_was_alone_for_long_still_announces_itself_when_a_peer_comes() {
     );
     assert_eq!(sent, Answer::Done);
     world.run_for(secs(20));
+
     world.tap();
     world.join(hosts[1], hosts[0]);
     world.run_for(secs(5));
+
     let own = world
         .tapped()
         .iter()
         .filter(|packet| packet.from == hosts[0] && packet.is_datagram)
-        .flat_map(|packet| names_said_alive(&packet.plain))
+        .flat_map(|packet| names_in_alive_messages(&packet.plain))
         .filter(|name| name == "n0")
         .count();
     assert!(
@@ -126,7 +136,7 @@ fn a_node_that_was_alone_for_long_still_announces_itself_when_a_peer_comes() {
     );
 }
 
-fn names_said_alive(plain: &[u8]) -> Vec<String> {
+fn names_in_alive_messages(plain: &[u8]) -> Vec<String> {
     let mut scratch = Scratch::default();
     let datagram = decode_datagram(plain, &mut scratch).expect("our own packets can be read");
     let alive = datagram.messages.iter().filter_map(|message| match message {
@@ -146,7 +156,8 @@ fn a_crashed_node_fails_everywhere_within_the_bound_and_not_before_the_minimum()
             let victim = hosts[count / 2];
             let rest = without(&hosts, victim);
             let crashed = world.now();
-            // If the machine is gone as well, no connection is refused, and only time can tell.
+
+            // A host without power refuses no connections, so only timeouts can detect the failure.
             world.vanish(victim);
             let (min, max) = suspicion_bounds(4, 6, count, secs(1));
             // Two rounds until the member's turn comes, the probe, the suspicion, and its spreading.
@@ -154,6 +165,7 @@ fn a_crashed_node_fails_everywhere_within_the_bound_and_not_before_the_minimum()
             let failed = |world: &World| world.all_see(&rest, victim, MemberStatus::Failed);
             assert!(world.run_until(bound, failed), "seed {seed}, {count} nodes");
             let name = world.host(victim).name().to_owned();
+
             for &host in &rest {
                 let at = world.host(host).member_events(MemberEventKind::Failed, &name);
                 assert_eq!(at.len(), 1, "seed {seed}: {name} failed {} times", at.len());
@@ -163,7 +175,10 @@ fn a_crashed_node_fails_everywhere_within_the_bound_and_not_before_the_minimum()
                     at[0].since(crashed)
                 );
                 for &other in &rest {
-                    assert_eq!(seen(&world, &[host], MemberEventKind::Failed, other), 0);
+                    assert_eq!(
+                        member_event_count(&world, &[host], MemberEventKind::Failed, other),
+                        0
+                    );
                 }
             }
         }
@@ -178,22 +193,24 @@ fn a_node_frozen_for_less_than_the_suspicion_refutes_and_never_fails() {
         let hosts = world.cluster(8);
         world.run_for(secs(10));
         let before = world.node(hosts[3]).incarnation();
+
         // Within 3.5 s a probe of it has most often failed, and the shortest suspicion lasts 4 s.
         world.freeze(hosts[3]);
         world.run_for(millis(3500));
         world.thaw(hosts[3]);
         world.run_for(secs(40));
+
         assert!(world.all_alive(&hosts), "seed {seed}");
         assert_eq!(
-            seen(&world, &hosts, MemberEventKind::Failed, hosts[3]),
+            member_event_count(&world, &hosts, MemberEventKind::Failed, hosts[3]),
             0,
             "seed {seed}"
         );
         suspected += u32::from(world.node(hosts[3]).incarnation() > before);
-        // Its own time stood still, which is no reason to accuse others.
+        // The frozen node must not blame others for its own pause.
         for &host in &without(&hosts, hosts[3]) {
             assert_eq!(
-                seen(&world, &hosts, MemberEventKind::Failed, host),
+                member_event_count(&world, &hosts, MemberEventKind::Failed, host),
                 0,
                 "seed {seed}"
             );
@@ -203,12 +220,13 @@ fn a_node_frozen_for_less_than_the_suspicion_refutes_and_never_fails() {
 }
 
 #[test]
-fn a_node_that_was_frozen_suspects_no_member_for_that_time() {
+fn a_resumed_node_does_not_blame_peers_for_its_own_pause() {
     for seed in 1..=12 {
         let mut world = world(seed);
         let hosts = world.cluster(8);
         world.run_for(millis(10_000 + 77 * seed));
-        // n2 is slow and suspected by all; it refutes while n5 sleeps, whose suspicion runs out.
+
+        // All suspect the frozen n2. It refutes while n5 is frozen, so the suspicion timer of n5 expires.
         world.freeze(hosts[2]);
         let suspected = world.now();
         world.run_for(millis(3800));
@@ -218,6 +236,7 @@ fn a_node_that_was_frozen_suspects_no_member_for_that_time() {
         world.thaw(hosts[5]);
         world.run_for(secs(30));
         let rest = without(&hosts, hosts[5]);
+
         for &host in &rest {
             let name = world.host(host).name().to_owned();
             for &observer in &hosts {
@@ -302,11 +321,14 @@ fn a_graceful_leave_is_seen_as_such_by_all() {
                 "seed {seed}, loss {loss}"
             );
             assert_eq!(
-                seen(&world, &rest, MemberEventKind::Failed, hosts[5]),
+                member_event_count(&world, &rest, MemberEventKind::Failed, hosts[5]),
                 0,
                 "seed {seed}, loss {loss}"
             );
-            assert_eq!(seen(&world, &rest, MemberEventKind::Leave, hosts[5]), rest.len());
+            assert_eq!(
+                member_event_count(&world, &rest, MemberEventKind::Leave, hosts[5]),
+                rest.len()
+            );
         }
     }
 }
@@ -323,7 +345,7 @@ fn a_leave_completes_alone_with_all_peers_dead_and_cut_off() {
         let hosts = world.cluster(3);
         world.crash(hosts[1]);
         world.crash(hosts[2]);
-        // At once, while they seem alive, no broadcast can be heard.
+        // Leave immediately: the peers are still listed as alive, but receive no broadcast.
         let before = world.now();
         assert_eq!(world.ask(hosts[0], Command::Leave), Answer::Done);
         assert!(world.now().since(before) <= secs(12));
@@ -341,6 +363,7 @@ fn a_leave_during_a_join_is_not_taken_back_by_the_join() {
             world.join(leaver, hosts[0]);
             let joined = |world: &World| world.all_see(&hosts, leaver, MemberStatus::Alive);
             assert!(world.run_until(secs(20), joined));
+
             // The second target never answers, so the join is under way until its deadline, and
             // would then announce itself while the leave is spreading.
             let nowhere = "10.9.9.9:7946".parse().expect("address");
@@ -356,9 +379,10 @@ fn a_leave_during_a_join_is_not_taken_back_by_the_join() {
             assert_eq!(world.ask(leaver, Command::Leave), Answer::Done);
             world.crash(leaver);
             world.run_for(secs(60));
+
             let left = world.all_see(&hosts, leaver, MemberStatus::Left);
             assert!(left, "seed {seed}, {before_timeout} ms");
-            let failed = seen(&world, &hosts, MemberEventKind::Failed, leaver);
+            let failed = member_event_count(&world, &hosts, MemberEventKind::Failed, leaver);
             assert_eq!(failed, 0, "seed {seed}, {before_timeout} ms");
         }
     }
@@ -384,14 +408,19 @@ fn force_leave_turns_a_failed_member_into_a_left_one_everywhere() {
         world.crash(hosts[6]);
         let failed = |world: &World| world.all_see(&rest, hosts[6], MemberStatus::Failed);
         assert!(world.run_until(secs(60), failed));
+
         let force = Command::ForceLeave {
             name: "n6".to_owned(),
             prune: false,
         };
         assert_eq!(world.ask(hosts[0], force), Answer::Done);
+
         let left = |world: &World| world.all_see(&rest, hosts[6], MemberStatus::Left);
         assert!(world.run_until(secs(10), left), "seed {seed}");
-        assert_eq!(seen(&world, &rest, MemberEventKind::Leave, hosts[6]), rest.len());
+        assert_eq!(
+            member_event_count(&world, &rest, MemberEventKind::Leave, hosts[6]),
+            rest.len()
+        );
     }
 }
 
@@ -401,14 +430,19 @@ fn force_leave_of_a_live_node_is_refuted_and_prune_does_not_forget_it() {
         for prune in [false, true] {
             let mut world = world(seed);
             let hosts = world.cluster(7);
+
             let force = Command::ForceLeave {
                 name: "n3".to_owned(),
                 prune,
             };
             assert_eq!(world.ask(hosts[0], force), Answer::Done);
             world.run_for(secs(30));
+
             assert!(world.all_alive(&hosts), "seed {seed}, prune {prune}");
-            assert_eq!(seen(&world, &hosts, MemberEventKind::Reap, hosts[3]), 0);
+            assert_eq!(
+                member_event_count(&world, &hosts, MemberEventKind::Reap, hosts[3]),
+                0
+            );
         }
     }
 }
@@ -422,11 +456,13 @@ fn prune_forgets_a_failed_member_everywhere() {
         world.crash(hosts[4]);
         let failed = |world: &World| world.all_see(&rest, hosts[4], MemberStatus::Failed);
         assert!(world.run_until(secs(60), failed));
+
         let force = Command::ForceLeave {
             name: "n4".to_owned(),
             prune: true,
         };
         assert_eq!(world.ask(hosts[0], force), Answer::Done);
+
         let forgotten = |world: &World| {
             rest.iter()
                 .all(|&host| world.host(host).status_of("n4").is_none())
@@ -439,7 +475,7 @@ fn prune_forgets_a_failed_member_everywhere() {
 }
 
 #[test]
-fn failed_and_left_members_are_forgotten_in_their_time() {
+fn failed_and_left_members_are_reaped_after_their_timeouts() {
     let mut config = WorldConfig::new(5);
     config.profile.serf.reconnect_timeout = secs(300);
     config.profile.serf.tombstone_timeout = secs(600);
@@ -449,6 +485,7 @@ fn failed_and_left_members_are_forgotten_in_their_time() {
     world.crash(hosts[3]);
     world.crash(hosts[4]);
     let rest = &hosts[..3];
+
     for (seconds, failed, left) in [
         (60, true, true),
         (200, true, true),
@@ -466,8 +503,9 @@ fn failed_and_left_members_are_forgotten_in_their_time() {
             assert_eq!(statuses, expected, "{seconds} s on");
         }
     }
+
     for gone in &hosts[3..] {
-        assert_eq!(seen(&world, rest, MemberEventKind::Reap, *gone), 3);
+        assert_eq!(member_event_count(&world, rest, MemberEventKind::Reap, *gone), 3);
     }
     assert!(world.all_alive(rest));
 }
@@ -481,6 +519,7 @@ fn new_tags_are_seen_by_all_and_raise_the_incarnation() {
         let new = tags(&[("role", "db"), ("dc", "west")]);
         assert_eq!(world.ask(hosts[2], Command::SetTags(new.clone())), Answer::Done);
         assert_eq!(world.node(hosts[2]).incarnation(), before + 1);
+
         let spread = |world: &World| {
             world.hosts().all(|host| {
                 let members = world.node(host).members();
@@ -491,9 +530,10 @@ fn new_tags_are_seen_by_all_and_raise_the_incarnation() {
         };
         assert!(world.run_until(secs(10), spread), "seed {seed}");
         assert_eq!(
-            seen(&world, &hosts, MemberEventKind::Update, hosts[2]),
+            member_event_count(&world, &hosts, MemberEventKind::Update, hosts[2]),
             hosts.len()
         );
+
         let large = tags(&[("k", &"v".repeat(506))]);
         let answer = world.ask(hosts[2], Command::SetTags(large));
         let text = "Encoded length of tags exceeds limit of 512 bytes";
@@ -503,15 +543,17 @@ fn new_tags_are_seen_by_all_and_raise_the_incarnation() {
 }
 
 #[test]
-fn a_left_name_comes_back_at_another_address() {
+fn a_member_that_left_can_rejoin_at_another_address() {
     for seed in SEEDS {
         let mut world = world(seed);
         let hosts = world.cluster(5);
         let rest = without(&hosts, hosts[1]);
         world.ask(hosts[1], Command::Leave);
         world.crash(hosts[1]);
+
         let moved = world.add("n1");
         world.join(moved, hosts[0]);
+
         let back = |world: &World| {
             rest.iter().all(|&host| {
                 let members = world.node(host).members();
@@ -529,7 +571,8 @@ fn a_left_name_comes_back_at_another_address() {
 #[test]
 fn a_partition_of_equal_halves_heals_by_the_reconnect_rule() {
     for seed in SEEDS {
-        // Short: each side still holds the other's dead. Long: it has purged them.
+        // After the short partition, SWIM still lists the other side as dead. After the long one, it has purged those
+        // entries.
         for length in [secs(30), secs(300)] {
             let mut world = world(seed);
             let hosts = world.cluster(10);
@@ -540,6 +583,7 @@ fn a_partition_of_equal_halves_heals_by_the_reconnect_rule() {
                 .iter()
                 .all(|&host| world.all_see(&[host], other[0], MemberStatus::Failed));
             assert!(split || length == secs(30), "seed {seed}: no partition");
+
             let healed = world.now();
             world.net.links.heal();
             // Each of ten nodes tries one failed member every 30 s, with certainty as half are failed.
@@ -554,16 +598,17 @@ fn a_partition_of_equal_halves_heals_by_the_reconnect_rule() {
 }
 
 #[test]
-fn two_nodes_that_cannot_reach_each_other_are_helped_by_the_others() {
+fn indirect_probes_bridge_a_broken_link() {
     for seed in SEEDS {
         let mut world = world(seed);
         let hosts = world.cluster(6);
         world.net.links.cut(hosts[0], hosts[1]);
         world.run_for(secs(120));
+
         assert!(world.all_alive(&hosts), "seed {seed}");
         for &host in &hosts {
             assert_eq!(
-                seen(&world, &hosts, MemberEventKind::Failed, host),
+                member_event_count(&world, &hosts, MemberEventKind::Failed, host),
                 0,
                 "seed {seed}"
             );
@@ -581,10 +626,11 @@ fn a_link_that_works_one_way_only_fails_no_member() {
         world.net.links.cut_one_way(hosts[0], hosts[1]);
         world.net.links.cut_one_way(hosts[3], hosts[2]);
         world.run_for(secs(120));
+
         assert!(world.all_alive(&hosts), "seed {seed}");
         for &host in &hosts {
             assert_eq!(
-                seen(&world, &hosts, MemberEventKind::Failed, host),
+                member_event_count(&world, &hosts, MemberEventKind::Failed, host),
                 0,
                 "seed {seed}"
             );
@@ -600,12 +646,14 @@ fn a_half_detached_node_makes_no_healthy_one_fail() {
         let hosts = world.cluster(10);
         let bad = hosts[4];
         let rest = without(&hosts, bad);
+
         for &host in &rest {
             world.net.links.set(host, bad, lossy(0.6));
         }
         world.run_for(secs(600));
+
         for &host in &rest {
-            let failures = seen(&world, &rest, MemberEventKind::Failed, host);
+            let failures = member_event_count(&world, &rest, MemberEventKind::Failed, host);
             assert_eq!(failures, 0, "seed {seed}: {host:?} was declared failed");
         }
         assert!(
@@ -620,18 +668,20 @@ fn a_cluster_that_loses_most_nodes_at_once_learns_it_and_takes_them_back() {
     for seed in SEEDS {
         let mut world = world(seed);
         let hosts = world.cluster(15);
-        let (stay, go) = hosts.split_at(4);
-        for &host in go {
+        let (survivors, victims) = hosts.split_at(4);
+        for &host in victims {
             world.crash(host);
         }
         let gone = |world: &World| {
-            go.iter()
-                .all(|&host| world.all_see(stay, host, MemberStatus::Failed))
+            victims
+                .iter()
+                .all(|&host| world.all_see(survivors, host, MemberStatus::Failed))
         };
         assert!(world.run_until(secs(240), gone), "seed {seed}");
-        assert!(world.all_alive(stay));
-        // They come back alone: they get no seeds, but the others try them again.
-        for &host in go {
+        assert!(world.all_alive(survivors));
+
+        // The nodes restart without seeds, so the survivors must reconnect to them.
+        for &host in victims {
             world.start(host);
         }
         let before = world.now();
@@ -649,16 +699,20 @@ fn a_cluster_whose_datagrams_are_all_lost_stays_together_over_streams() {
     let hosts = world.cluster(4);
     world.net.links.set_usual(lossy(1.0));
     world.run_for(secs(120));
+
     assert!(world.all_alive(&hosts));
     for &host in &hosts {
-        assert_eq!(seen(&world, &hosts, MemberEventKind::Failed, host), 0);
+        assert_eq!(
+            member_event_count(&world, &hosts, MemberEventKind::Failed, host),
+            0
+        );
         assert_eq!(world.node(host).stats().health_score, 0);
     }
 }
 
 #[test]
-fn helpers_that_send_nacks_do_not_worsen_the_health_and_silent_ones_do() {
-    // With its helpers there, a node that meets a dead one is still healthy.
+fn only_missing_nacks_worsen_the_health_score() {
+    // Nacks from the indirect probers keep the health score at zero when a target is dead.
     let mut healthy = world(6);
     let hosts = healthy.cluster(6);
     healthy.crash(hosts[5]);
@@ -666,14 +720,15 @@ fn helpers_that_send_nacks_do_not_worsen_the_health_and_silent_ones_do() {
     for &host in &hosts[..5] {
         assert_eq!(healthy.node(host).stats().health_score, 0);
     }
+
     // A node that hears no other gets three points for each failed probe, up to the limit.
-    let mut deaf = world(6);
-    let hosts = deaf.cluster(6);
-    deaf.net.links.partition(&hosts[..1], &hosts[1..]);
+    let mut isolated = world(6);
+    let hosts = isolated.cluster(6);
+    isolated.net.links.partition(&hosts[..1], &hosts[1..]);
     let mut highest = 0;
     for _ in 0..200 {
-        deaf.run_for(millis(100));
-        highest = highest.max(deaf.node(hosts[0]).stats().health_score);
+        isolated.run_for(millis(100));
+        highest = highest.max(isolated.node(hosts[0]).stats().health_score);
     }
     assert!((3..=7).contains(&highest), "{highest}");
 }
@@ -692,7 +747,7 @@ fn no_node_asks_itself_for_an_indirect_ping() {
 
 #[test]
 #[ignore = "slow"]
-fn no_member_list_is_left_behind_by_a_lossy_network() {
+fn member_lists_converge_despite_packet_loss() {
     for seed in SEEDS {
         let mut world = world(seed);
         let hosts = world.cluster(16);
@@ -704,12 +759,13 @@ fn no_member_list_is_left_behind_by_a_lossy_network() {
             world.all_see(&rest, hosts[7], MemberStatus::Failed),
             "seed {seed}"
         );
+
         world.net.links.set_usual(Link::default());
         let calm = world.run_until(secs(120), |world| world.all_alive(&rest));
         assert!(calm, "seed {seed}");
         let failures: usize = rest
             .iter()
-            .map(|&host| seen(&world, &rest, MemberEventKind::Failed, host))
+            .map(|&host| member_event_count(&world, &rest, MemberEventKind::Failed, host))
             .sum();
         assert_eq!(failures, 0, "seed {seed}: live nodes were declared failed");
     }
@@ -717,12 +773,13 @@ fn no_member_list_is_left_behind_by_a_lossy_network() {
 
 #[test]
 #[ignore = "slow"]
-fn every_timer_still_runs_after_a_day() {
+fn probes_and_push_pulls_still_run_after_hours() {
     let mut world = world(11);
     let hosts = world.cluster(3);
     world.run_for(secs(24 * 3600 / 8));
     let before: Vec<_> = hosts.iter().map(|&host| world.host(host).counters()).collect();
     world.run_for(secs(250));
+
     for (&host, before) in hosts.iter().zip(before) {
         let now = world.host(host).counters();
         // A ping and an ack each second, and a push/pull every 30 s, of which three of four are left out.

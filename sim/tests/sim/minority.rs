@@ -21,7 +21,7 @@ fn cluster(seed: u64, profile: &str, count: usize) -> (World, Vec<HostId>) {
 }
 
 /// How many of `servers` the templates and DNS of a host list.
-fn routed(world: &World, host: HostId, servers: &[HostId]) -> usize {
+fn routable_count(world: &World, host: HostId, servers: &[HostId]) -> usize {
     let node = world.node(host);
     let unconfirmed = node.unconfirmed_failures();
     let mut members = node.members();
@@ -42,16 +42,24 @@ fn the_survivors_of_half_a_cluster_never_count_as_alone() {
     for (seed, profile) in SEEDS.flat_map(|seed| [(seed, "lan"), (seed, "wan")]) {
         let (mut world, hosts) = cluster(seed, profile, 6);
         let (survivors, lost) = hosts.split_at(3);
-        lost.iter().for_each(|&host| world.vanish(host));
+        for &host in lost {
+            world.vanish(host);
+        }
+
         let mut was_isolated = false;
         let is_alone = world.run_until(secs(300), |world| {
             was_isolated |= world.node(survivors[0]).stats().isolated;
             survivors.iter().any(|&host| hears_nobody(world, host))
         });
         assert!(!is_alone, "seed {seed}, {profile}: at {:?}", world.now());
-        assert_eq!(routed(&world, survivors[0], lost), 0, "seed {seed}, {profile}");
+        assert_eq!(
+            routable_count(&world, survivors[0], lost),
+            0,
+            "seed {seed}, {profile}"
+        );
         isolations += usize::from(was_isolated);
     }
+
     assert!(isolations >= 10, "{isolations}");
 }
 
@@ -59,22 +67,28 @@ fn the_survivors_of_half_a_cluster_never_count_as_alone() {
 fn a_host_is_in_a_minority_only_while_it_hears_a_member() {
     for (seed, count) in SEEDS.flat_map(|seed| [(seed, 3), (seed, 6)]) {
         let (mut world, hosts) = cluster(seed, "wan", count);
-        let (balancer, old) = (hosts[0], &hosts[1..]);
-        old.iter().for_each(|&host| world.vanish(host));
+        let balancer = hosts[0];
+        let old = &hosts[1..];
+        for &host in old {
+            world.vanish(host);
+        }
         assert!(world.run_until(secs(120), |world| world.node(balancer).stats().isolated));
         assert!(hears_nobody(&world, balancer), "seed {seed}");
+
         let new = world.add("new");
         world.join(new, balancer);
         world.run_for(secs(1));
         assert!(!hears_nobody(&world, balancer), "seed {seed}");
-        assert_eq!(routed(&world, balancer, &[new]), 1, "seed {seed}");
+        assert_eq!(routable_count(&world, balancer, &[new]), 1, "seed {seed}");
+
         world.vanish(new);
         world.run_for(secs(16));
         assert!(!world.node(balancer).is_in_minority(world.now()), "seed {seed}");
     }
 }
 
-/// With no server left, `min` keeps the file. With one, that server would get all traffic after the partition.
+/// If no server is listed, a template's `min` keeps the old file. If just one were listed, it would get all traffic
+/// after the partition.
 #[test]
 #[ignore = "slow"]
 fn two_load_balancers_that_are_cut_off_together_list_all_servers_or_none() {
@@ -82,6 +96,7 @@ fn two_load_balancers_that_are_cut_off_together_list_all_servers_or_none() {
         let (mut world, hosts) = cluster(seed, profile, 7);
         let (balancers, servers) = hosts.split_at(2);
         world.net.links.partition(balancers, servers);
+
         // For each load balancer, the number of steps for which its list has been partial.
         let mut partial = [0; 2];
         for step in 0..4200 {
@@ -90,7 +105,7 @@ fn two_load_balancers_that_are_cut_off_together_list_all_servers_or_none() {
             }
             world.run_for(Duration::from_millis(100));
             for (&host, steps) in balancers.iter().zip(&mut partial) {
-                let count = routed(&world, host, servers);
+                let count = routable_count(&world, host, servers);
                 *steps = if matches!(count, 0 | 5) { 0 } else { *steps + 1 };
                 // A template is written after 500 ms without a change.
                 assert!(*steps < 5, "seed {seed}, {profile}, step {step}: {count} servers");
@@ -101,36 +116,42 @@ fn two_load_balancers_that_are_cut_off_together_list_all_servers_or_none() {
 }
 
 #[test]
-fn only_failures_during_the_isolation_are_unconfirmed_and_only_until_an_operator_confirms_them() {
+fn failures_during_isolation_stay_unconfirmed_until_force_leave() {
     let (mut world, hosts) = cluster(1, "lan", 6);
     let lone = hosts[0];
     world.crash(hosts[1]);
     world.run_for(secs(30));
-    hosts[2..].iter().for_each(|&host| world.vanish(host));
+    for &host in &hosts[2..] {
+        world.vanish(host);
+    }
     world.run_for(secs(600));
+
     for (name, prune) in [("n2", false), ("n3", true)] {
         let name = name.to_owned();
         world.ask(lone, Command::ForceLeave { name, prune });
     }
     world.run_for(secs(30));
+
     let unconfirmed = Vec::from_iter(world.node(lone).unconfirmed_failures());
     assert_eq!(unconfirmed, ["n4".into(), "n5".into()]);
 }
 
 #[test]
-fn a_member_that_is_reported_alive_after_the_isolation_counts_only_until_it_fails_again() {
+fn a_dead_member_reported_alive_after_a_partition_is_routed_only_until_it_fails() {
     let (mut world, hosts) = cluster(1, "lan", 7);
     let (balancers, servers) = hosts.split_at(2);
     world.net.links.partition(balancers, servers);
     world.run_for(secs(300));
+
     world.net.links.heal();
     world.vanish(servers[4]);
     world.join(balancers[0], servers[0]);
     world.run_for(Duration::from_millis(100));
-    assert_eq!(routed(&world, balancers[0], servers), 5);
+    assert_eq!(routable_count(&world, balancers[0], servers), 5);
+
     let changes = world.node(balancers[0]).silent_changes();
     world.run_for(secs(60));
-    assert_eq!(routed(&world, balancers[0], servers), 4);
+    assert_eq!(routable_count(&world, balancers[0], servers), 4);
     assert!(
         world.node(balancers[0]).silent_changes() > changes,
         "no event tells the templates"

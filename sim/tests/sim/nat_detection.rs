@@ -33,37 +33,40 @@ fn known_gateways(world: &World, host: HostId) -> usize {
         .count()
 }
 
-/// Adds a host without any setting, at home if it is hidden.
-fn add(world: &mut World, name: &str, is_hidden: bool) -> HostId {
+/// Adds a host with the default settings, optionally behind NAT.
+fn add_host(world: &mut World, name: &str, is_behind_nat: bool) -> HostId {
     let host = world.add_with(name, |config| config.records = true);
-    if is_hidden {
+    if is_behind_nat {
         world
             .net
             .links
             .hide(host, SocketAddr::from(([192, 0, 2, 1], 40_000)));
     }
     world.host_mut(host).may_need_gateway = true;
+
     world.crash(host);
     world.start(host);
     host
 }
 
 /// The address under which `by` lists a host.
-fn listed(world: &World, by: HostId, host: HostId) -> Option<SocketAddr> {
+fn listed_address(world: &World, by: HostId, host: HostId) -> Option<SocketAddr> {
     let members = world.node(by).members();
     let name = world.host(host).name();
     let member = members.iter().find(|member| *member.name == *name)?;
     Some(member.addr.socket(member.port))
 }
 
-/// Runs until these hosts list another one as alive. Returns whether they have always listed it at its own address
-/// (`Some(true)`), or never.
-fn joins(world: &mut World, hosts: &[HostId], host: HostId) -> Option<bool> {
+/// Runs until all `hosts` list `host` as alive. Returns `Some(true)` if they only ever listed its own address,
+/// `Some(false)` if they never did, and `None` otherwise.
+fn joins_at_own_address(world: &mut World, hosts: &[HostId], host: HostId) -> Option<bool> {
     let own = world.host(host).addr();
     let mut seen = [false; 2];
     let all = |world: &World| {
-        let addrs = hosts.iter().filter_map(|&by| listed(world, by, host));
-        addrs.for_each(|addr| seen[usize::from(addr == own)] = true);
+        let addrs = hosts.iter().filter_map(|&by| listed_address(world, by, host));
+        for addr in addrs {
+            seen[usize::from(addr == own)] = true;
+        }
         world.all_see(hosts, host, MemberStatus::Alive)
     };
     assert!(world.run_until(secs(30), all), "it is no member");
@@ -71,14 +74,18 @@ fn joins(world: &mut World, hosts: &[HostId], host: HostId) -> Option<bool> {
 }
 
 #[test]
-fn a_hidden_host_without_any_setting_becomes_a_guest_and_is_never_listed_at_its_own_address() {
+fn a_host_behind_nat_becomes_a_guest_and_never_announces_its_own_address() {
     for seed in SEEDS {
         let (mut world, hosts) = cluster(seed, 2);
-        let laptop = add(&mut world, "laptop", true);
+        let laptop = add_host(&mut world, "laptop", true);
         for _ in 0..2 {
             world.join(laptop, hosts[2]);
             let begun = world.now();
-            assert_eq!(joins(&mut world, &hosts, laptop), Some(false), "seed {seed}");
+            assert_eq!(
+                joins_at_own_address(&mut world, &hosts, laptop),
+                Some(false),
+                "seed {seed}"
+            );
             assert!(world.now().since(begun) < secs(5), "seed {seed}");
             world.run_for(secs(120));
             assert!(world.failures(&hosts, &[laptop]).is_empty(), "seed {seed}");
@@ -89,14 +96,14 @@ fn a_hidden_host_without_any_setting_becomes_a_guest_and_is_never_listed_at_its_
 }
 
 #[test]
-fn a_hidden_host_that_must_not_use_a_gateway_joins_with_its_own_address() {
+fn a_host_behind_nat_with_gateways_disabled_announces_its_own_address() {
     let (mut world, hosts) = cluster(1, 1);
-    let laptop = add(&mut world, "laptop", true);
+    let laptop = add_host(&mut world, "laptop", true);
     world.host_mut(laptop).may_need_gateway = false;
     world.crash(laptop);
     world.start(laptop);
     world.join(laptop, hosts[2]);
-    assert_eq!(joins(&mut world, &hosts[2..3], laptop), Some(true));
+    assert_eq!(joins_at_own_address(&mut world, &hosts[2..3], laptop), Some(true));
 }
 
 #[test]
@@ -104,34 +111,47 @@ fn a_host_that_a_gateway_reaches_joins_at_once_with_its_own_address() {
     for seed in SEEDS {
         let (mut world, hosts) = cluster(seed, 2);
         // The other gateway is at a site that does not reach the host.
-        let host = add(&mut world, "server", false);
+        let host = add_host(&mut world, "server", false);
         world.net.links.refuse(hosts[0], host);
         world.join(host, hosts[2]);
         let begun = world.now();
-        assert_eq!(joins(&mut world, &hosts[1..], host), Some(true), "seed {seed}");
+        assert_eq!(
+            joins_at_own_address(&mut world, &hosts[1..], host),
+            Some(true),
+            "seed {seed}"
+        );
         assert!(world.now().since(begun) < secs(1), "seed {seed}");
         assert!(world.node(host).via().is_none(), "seed {seed}");
     }
 }
 
 #[test]
-fn a_cluster_without_gateways_sees_one_exchange_more_at_each_start_of_a_host() {
+fn without_gateways_nat_detection_costs_one_exchange_per_start() {
     for seed in SEEDS {
         let (mut world, hosts) = cluster(seed, 0);
-        let host = add(&mut world, "server", false);
+        let host = add_host(&mut world, "server", false);
         world.tap();
         for _ in 0..2 {
             world.join(host, hosts[0]);
             let begun = world.now();
-            assert_eq!(joins(&mut world, &hosts, host), Some(true), "seed {seed}");
+            assert_eq!(
+                joins_at_own_address(&mut world, &hosts, host),
+                Some(true),
+                "seed {seed}"
+            );
             assert!(world.now().since(begun) < secs(1), "seed {seed}");
             world.join(host, hosts[1]);
             world.run_for(secs(5));
+
             let packets = world.tapped();
             let streams = packets
                 .iter()
                 .filter(|packet| packet.from == host && !packet.is_datagram);
-            assert_eq!(streams.filter(|stream| names_nobody(&stream.plain)).count(), 1);
+            assert_eq!(
+                streams.filter(|stream| is_empty_push_pull(&stream.plain)).count(),
+                1
+            );
+
             world.crash(host);
             world.start(host);
         }
@@ -139,22 +159,24 @@ fn a_cluster_without_gateways_sees_one_exchange_more_at_each_start_of_a_host() {
 }
 
 /// Returns true if a message is a push/pull without nodes.
-fn names_nobody(plain: &[u8]) -> bool {
+fn is_empty_push_pull(plain: &[u8]) -> bool {
     let mut room = Vec::new();
     let message = decode_stream(plain, &mut room, STREAM_MESSAGE_MAX);
     matches!(message, Ok(StreamMessage::PushPull(state)) if state.nodes.is_empty())
 }
 
 #[test]
-fn a_gateway_that_dies_during_the_question_gives_no_verdict() {
+fn a_gateway_failure_during_the_check_is_not_taken_for_nat() {
     for seed in SEEDS {
         for gateways in [1, 2] {
             let (mut world, hosts) = cluster(seed, gateways);
-            let laptop = add(&mut world, "laptop", true);
+            let laptop = add_host(&mut world, "laptop", true);
+
             let join = world.join(laptop, hosts[2]);
             world.run_for(Duration::from_millis(500));
             world.vanish(hosts[0]);
             world.run_for(secs(20));
+
             let is_guest = world.node(laptop).via().is_some();
             assert_eq!(is_guest, gateways == 2, "seed {seed}");
             let answer = world.host(laptop).answers.get(&join).map(|(_, answer)| answer);
@@ -167,14 +189,19 @@ fn a_gateway_that_dies_during_the_question_gives_no_verdict() {
 }
 
 #[test]
-fn a_member_becomes_no_guest_by_a_short_fault_at_its_restart() {
+fn a_short_fault_at_restart_does_not_make_a_member_a_guest() {
     for seed in SEEDS {
         for (fault, is_guest) in [(5, false), (60, true)] {
             let (mut world, hosts) = cluster(seed, 1);
-            let host = add(&mut world, "server", false);
+            let host = add_host(&mut world, "server", false);
             world.join(host, hosts[1]);
-            assert_eq!(joins(&mut world, &hosts, host), Some(true), "seed {seed}");
+            assert_eq!(
+                joins_at_own_address(&mut world, &hosts, host),
+                Some(true),
+                "seed {seed}"
+            );
             world.run_for(secs(10));
+
             world.crash(host);
             world.net.links.refuse(hosts[0], host);
             world.start(host);
@@ -192,16 +219,17 @@ fn a_member_becomes_no_guest_by_a_short_fault_at_its_restart() {
 }
 
 #[test]
-fn a_gateway_without_a_free_port_leaves_a_host_as_it_was() {
+fn a_host_joins_directly_if_the_gateway_has_no_free_port() {
     for seed in SEEDS {
         let (mut world, hosts) = cluster(seed, 1);
         for number in 0..4 {
             let outer = SocketAddr::from(([192, 0, 2, 10 + number], 40_000));
             let guest = world.add_guest(&format!("guest{number}"), hosts[0], outer);
             world.join(guest, hosts[0]);
-            joins(&mut world, &hosts, guest);
+            joins_at_own_address(&mut world, &hosts, guest);
         }
-        let laptop = add(&mut world, "laptop", true);
+        let laptop = add_host(&mut world, "laptop", true);
+
         let join = world.join(laptop, hosts[2]);
         world.run_for(secs(25));
         assert!(world.node(laptop).via().is_none(), "seed {seed}");

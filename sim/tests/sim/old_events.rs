@@ -18,12 +18,12 @@ fn send(world: &mut World, from: HostId, name: &str) {
     assert_eq!(world.ask(from, event), Answer::Done);
 }
 
-fn heard(world: &World, host: HostId) -> Vec<String> {
+fn delivered_names(world: &World, host: HostId) -> Vec<String> {
     let events = world.host(host).user_events();
     events.into_iter().map(|(name, _)| name).collect()
 }
 
-/// Joins as `fyrd join` and `-retry-join` do: the user wants no events from before.
+/// Joins without replaying old events, as `fyrd join` and `-retry-join` do.
 fn join(world: &mut World, host: HostId, seeds: &[HostId]) {
     let target = |seed: &HostId| JoinTarget {
         name: None,
@@ -39,8 +39,8 @@ fn join(world: &mut World, host: HostId, seeds: &[HostId]) {
     );
 }
 
-/// New hosts that remember their last run.
-fn hosts(world: &mut World, names: &[&str]) -> Vec<HostId> {
+/// Adds hosts with snapshots.
+fn add_hosts(world: &mut World, names: &[&str]) -> Vec<HostId> {
     let add = |name: &&str| world.add_with(name, |config| config.records = true);
     names.iter().map(add).collect()
 }
@@ -52,18 +52,18 @@ fn leave(world: &mut World, host: HostId) {
 }
 
 /// A restart with `-rejoin`.
-fn start(world: &mut World, host: HostId) {
+fn start_with_rejoin(world: &mut World, host: HostId) {
     world.start_with(host, |config| config.rejoin_after_leave = true);
 }
 
 #[test]
-fn who_was_alone_or_in_another_cluster_has_missed_nothing_in_a_new_one() {
+fn a_host_that_joins_a_new_cluster_replays_none_of_its_old_events() {
     for (seed, was_alone, leaves) in SEEDS
         .into_iter()
         .flat_map(|seed| [(seed, true, true), (seed, false, true), (seed, false, false)])
     {
         let mut world = World::new(WorldConfig::new(seed));
-        let all = hosts(&mut world, &["a", "b", "old", "new"]);
+        let all = add_hosts(&mut world, &["a", "b", "old", "new"]);
         let [a, b, old, new] = all[..] else { unreachable!() };
         join(&mut world, b, &[a]);
         if !was_alone {
@@ -78,37 +78,42 @@ fn who_was_alone_or_in_another_cluster_has_missed_nothing_in_a_new_one() {
         }
         world.crash(new);
         world.crash(old);
-        start(&mut world, new);
-        // The start is over, or is not.
+
+        start_with_rejoin(&mut world, new);
+        // Depending on the seed, join immediately or after start-up has finished.
         world.run_for(secs(seed % 2 * 10));
         join(&mut world, new, &[a, b]);
         world.run_for(secs(120));
         send(&mut world, b, "v4");
         world.run_for(secs(10));
+
         let case = format!("seed {seed}, alone: {was_alone}, leaves: {leaves}");
-        assert_eq!(heard(&world, new), ["v4"], "{case}");
-        // A member of the new cluster misses events there, and no older ones.
+        assert_eq!(delivered_names(&world, new), ["v4"], "{case}");
+
+        // As a member of the new cluster, the host catches up on events missed there, but on no older ones.
         world.crash(new);
         send(&mut world, a, "v5");
-        start(&mut world, new);
+
+        start_with_rejoin(&mut world, new);
         join(&mut world, new, &[a]);
         world.run_for(secs(60));
-        assert_eq!(heard(&world, new), ["v4", "v5"], "{case}");
+        assert_eq!(delivered_names(&world, new), ["v4", "v5"], "{case}");
     }
 }
 
-/// All members of the last run have left or failed since. Of those that are there, only `c` has met them.
+/// All members in the host's snapshot have since left or failed. Of the current members, only `c` ever knew them.
 #[test]
 fn a_node_whose_cluster_has_new_members_gets_the_events_that_it_missed() {
     for seed in SEEDS {
         let mut world = World::new(WorldConfig::new(seed));
-        let all = hosts(&mut world, &["a", "b", "away"]);
+        let all = add_hosts(&mut world, &["a", "b", "away"]);
         let [a, b, away] = all[..] else { unreachable!() };
         for host in [b, away] {
             join(&mut world, host, &[a]);
         }
         send(&mut world, a, "before");
         world.run_for(secs(10));
+
         world.crash(away);
         let c = world.add("c");
         join(&mut world, c, &[a]);
@@ -123,13 +128,14 @@ fn a_node_whose_cluster_has_new_members_gets_the_events_that_it_missed() {
         join(&mut world, d, &[c]);
         send(&mut world, d, "missed2");
         world.run_for(secs(10));
+
         world.start(away);
-        // Whichever answers first.
+        // The result must not depend on which seed answers first.
         let seeds = if seed % 2 == 0 { [c, d] } else { [d, c] };
         join(&mut world, away, &seeds);
         world.run_for(secs(30));
         assert_eq!(
-            heard(&world, away),
+            delivered_names(&world, away),
             ["before", "missed1", "missed2"],
             "seed {seed}"
         );
@@ -137,43 +143,45 @@ fn a_node_whose_cluster_has_new_members_gets_the_events_that_it_missed() {
 }
 
 #[test]
-fn members_are_known_by_their_names_at_new_addresses_too() {
+fn a_host_recognises_its_cluster_after_all_addresses_change() {
     for seed in SEEDS {
         let mut world = World::new(WorldConfig::new(seed));
-        let all = hosts(&mut world, &["a", "b"]);
+        let all = add_hosts(&mut world, &["a", "b"]);
         let [a, b] = all[..] else { unreachable!() };
         join(&mut world, b, &[a]);
         world.run_for(secs(10));
         world.crash(b);
         send(&mut world, a, "missed");
         world.crash(a);
+
         for host in [a, b] {
             world.move_away(host);
             world.start(host);
         }
         join(&mut world, b, &[a]);
         world.run_for(secs(30));
-        assert_eq!(heard(&world, b), ["missed"], "seed {seed}");
+        assert_eq!(delivered_names(&world, b), ["missed"], "seed {seed}");
     }
 }
 
-/// As with `-join=cluster` on the first host behind a name: it joins itself, and the others later.
+/// As on the first host with `-join=cluster`: the name resolves only to the host itself, and to the others later.
 #[test]
 fn a_node_that_was_the_only_seed_gets_no_old_events_when_it_finds_others() {
     for seed in SEEDS {
         let mut world = World::new(WorldConfig::new(seed));
-        let all = hosts(&mut world, &["a", "b"]);
+        let all = add_hosts(&mut world, &["a", "b"]);
         let [a, b] = all[..] else { unreachable!() };
         world.name_hosts("cluster", &[b]);
         let joined = vec!["cluster".to_owned()];
         world.seeds(b, Seeds { joined, retry: None });
         send(&mut world, a, "old");
         world.run_for(secs(60));
+
         world.name_hosts("cluster", &all);
         assert!(world.run_until(secs(120), |world| world.all_alive(&all)));
         send(&mut world, a, "new");
         world.run_for(secs(60));
-        assert_eq!(heard(&world, b), ["new"], "seed {seed}");
+        assert_eq!(delivered_names(&world, b), ["new"], "seed {seed}");
     }
 }
 
@@ -183,7 +191,7 @@ fn key(byte: u8) -> Key {
 
 /// A cluster of new hosts with this key.
 fn cluster(world: &mut World, names: &[&str], key: &Key) -> Vec<HostId> {
-    let all = hosts(world, names);
+    let all = add_hosts(world, names);
     for &host in &all {
         world.set_key(host, Some(key.clone()));
     }
@@ -194,7 +202,7 @@ fn cluster(world: &mut World, names: &[&str], key: &Key) -> Vec<HostId> {
     all
 }
 
-fn encrypted(seed: u64) -> World {
+fn encrypted_world(seed: u64) -> World {
     World::new(WorldConfig {
         key: Some(key(1)),
         ..WorldConfig::new(seed)
@@ -208,10 +216,10 @@ fn send_all(world: &mut World, from: HostId, names: &[&str]) {
     world.run_for(secs(5));
 }
 
-fn assert_heard(world: &World, hosts: &[HostId], expected: &[&str], case: &str) {
+fn assert_delivered(world: &World, hosts: &[HostId], expected: &[&str], case: &str) {
     for &host in hosts {
         assert_eq!(
-            heard(world, host),
+            delivered_names(world, host),
             expected,
             "{case}: {}",
             world.host(host).name()
@@ -220,22 +228,25 @@ fn assert_heard(world: &World, hosts: &[HostId], expected: &[&str], case: &str) 
 }
 
 #[test]
-fn hosts_that_are_moved_in_turn_bring_no_events_and_run_no_old_ones() {
+fn hosts_moved_to_another_cluster_neither_import_nor_replay_events() {
     for (seed, production_key, has_events) in [(61, 2, true), (62, 2, false), (63, 1, true), (64, 1, false)] {
-        let mut world = encrypted(seed);
+        let mut world = encrypted_world(seed);
         let staging = cluster(&mut world, &["s1", "s2", "s3"], &key(1));
         let production = cluster(&mut world, &["p1", "p2", "p3"], &key(production_key));
         let mut expected = if has_events { vec!["v1"] } else { Vec::new() };
         send_all(&mut world, production[0], &expected);
         send_all(&mut world, staging[0], &["reset-db", "seed-db"]);
-        staging.iter().for_each(|&host| world.crash(host));
+        for &host in &staging {
+            world.crash(host);
+        }
+
         for &moved in &staging[1..] {
             world.take_events(moved);
             world.set_key(moved, Some(key(production_key)));
             world.start(moved);
             join(&mut world, moved, &production[..1]);
             world.run_for(secs(90));
-            // Its last run is now one in production.
+            // Restart again, now with a snapshot from the production cluster.
             world.crash(moved);
             world.start(moved);
             world.run_for(secs(60));
@@ -243,25 +254,29 @@ fn hosts_that_are_moved_in_turn_bring_no_events_and_run_no_old_ones() {
         send(&mut world, production[1], "v2");
         world.run_for(secs(60));
         expected.push("v2");
+
         let case = format!("seed {seed}");
-        assert_heard(&world, &production, &expected, &case);
-        assert_heard(&world, &staging[1..], &["v2"], &case);
+
+        assert_delivered(&world, &production, &expected, &case);
+
+        assert_delivered(&world, &staging[1..], &["v2"], &case);
     }
 }
 
 #[test]
 fn equal_host_names_under_another_key_are_another_cluster() {
     for seed in SEEDS {
-        let mut world = encrypted(seed);
+        let mut world = encrypted_world(seed);
         let staging = cluster(&mut world, &["web1", "web2", "web3"], &key(1));
         let production = cluster(&mut world, &["web1", "web2"], &key(2));
         send_all(&mut world, staging[0], &["v1", "reset-db"]);
         send_all(&mut world, production[0], &["v1", "v2", "v3"]);
+
         let moved = staging[2];
         world.crash(moved);
         world.take_events(moved);
         world.set_key(moved, Some(key(2)));
-        // After this start, the key is that of the last run.
+        // After this extra start, the next one sees no change of key.
         if seed % 2 == 0 {
             world.start(moved);
             world.run_for(secs(5));
@@ -270,10 +285,12 @@ fn equal_host_names_under_another_key_are_another_cluster() {
         world.start(moved);
         join(&mut world, moved, &production);
         world.run_for(secs(120));
+
         let case = format!("seed {seed}");
-        assert_heard(&world, &production, &["v1", "v2", "v3"], &case);
+
+        assert_delivered(&world, &production, &["v1", "v2", "v3"], &case);
         if seed % 2 == 1 {
-            assert_heard(&world, &[moved], &[], &case);
+            assert_delivered(&world, &[moved], &[], &case);
         }
     }
 }
@@ -281,10 +298,11 @@ fn equal_host_names_under_another_key_are_another_cluster() {
 #[test]
 fn a_moved_host_gets_an_event_whose_lamport_time_its_old_cluster_has_used() {
     for seed in SEEDS {
-        let mut world = encrypted(seed);
+        let mut world = encrypted_world(seed);
         let staging = cluster(&mut world, &["s1", "s2"], &key(1));
         let production = cluster(&mut world, &["p1", "p2"], &key(2));
         send_all(&mut world, staging[0], &["reset-db"]);
+
         let moved = staging[1];
         world.crash(moved);
         world.take_events(moved);
@@ -293,37 +311,46 @@ fn a_moved_host_gets_an_event_whose_lamport_time_its_old_cluster_has_used() {
         join(&mut world, moved, &production[..1]);
         send(&mut world, production[1], "v1");
         world.run_for(secs(60));
-        assert_heard(&world, &[moved, production[0]], &["v1"], &format!("seed {seed}"));
+
+        assert_delivered(&world, &[moved, production[0]], &["v1"], &format!("seed {seed}"));
     }
 }
 
 #[test]
 fn a_clone_offers_no_events_even_to_the_members_of_its_original() {
     for seed in SEEDS {
-        let mut world = encrypted(seed);
+        let mut world = encrypted_world(seed);
         let staging = cluster(&mut world, &["a", "clone"], &key(1));
         send_all(&mut world, staging[0], &["reset-db"]);
-        staging.iter().for_each(|&host| world.crash(host));
+        for &host in &staging {
+            world.crash(host);
+        }
         let production = cluster(&mut world, &["a", "b"], &key(1));
-        world.start_with(staging[1], |config| drop(config.memory.forget_members()));
+        world.start_with(staging[1], |config| {
+            config.memory.forget_members();
+        });
         join(&mut world, staging[1], &production);
         world.run_for(secs(120));
-        assert_heard(&world, &production, &[], &format!("seed {seed}"));
+
+        assert_delivered(&world, &production, &[], &format!("seed {seed}"));
     }
 }
 
 #[test]
 fn a_cluster_that_is_rebuilt_around_one_old_disk_runs_none_of_its_events() {
     for seed in SEEDS {
-        let mut world = encrypted(seed);
+        let mut world = encrypted_world(seed);
         let old = cluster(&mut world, &["a", "b", "c"], &key(1));
         send_all(&mut world, old[0], &["reset-db"]);
-        old.iter().for_each(|&host| world.crash(host));
+        for &host in &old {
+            world.crash(host);
+        }
         let new = cluster(&mut world, &["x", "y"], &key(1));
         world.start(old[0]);
         join(&mut world, old[0], &new);
         world.run_for(secs(120));
-        assert_heard(&world, &new, &[], &format!("seed {seed}"));
+
+        assert_delivered(&world, &new, &[], &format!("seed {seed}"));
     }
 }
 
@@ -331,29 +358,35 @@ fn a_cluster_that_is_rebuilt_around_one_old_disk_runs_none_of_its_events() {
 fn a_cluster_whose_hosts_all_restart_passes_on_what_some_had_missed() {
     // From 12 members on, push/pulls carry only the ranges that differ.
     for (seed, size) in SEEDS.into_iter().zip([2, 3, 5, 14]) {
-        let mut world = encrypted(seed);
+        let mut world = encrypted_world(seed);
         let names: Vec<String> = (0..size).map(|number| format!("n{number}")).collect();
         let all = cluster(
             &mut world,
             &names.iter().map(String::as_str).collect::<Vec<_>>(),
             &key(1),
         );
-        all[1..].iter().for_each(|&host| world.crash(host));
+        for &host in &all[1..] {
+            world.crash(host);
+        }
         send_all(&mut world, all[0], &["v1", "v2"]);
         world.crash(all[0]);
-        all.iter().for_each(|&host| world.start(host));
+        for &host in &all {
+            world.start(host);
+        }
         world.run_for(secs(60));
-        assert_heard(&world, &all, &["v1", "v2"], &format!("seed {seed}"));
+
+        assert_delivered(&world, &all, &["v1", "v2"], &format!("seed {seed}"));
     }
 }
 
 /// With its full disk, `b` starts below the incarnation in which it has failed, so at first `a` sees no live member.
 #[test]
-fn a_host_that_first_meets_a_failed_member_passes_its_events_on_after_the_next_restart() {
+fn stored_events_are_still_offered_after_meeting_only_a_failed_member() {
     for seed in SEEDS {
-        let mut world = encrypted(seed);
+        let mut world = encrypted_world(seed);
         let all = cluster(&mut world, &["a", "b", "c"], &key(1));
         let [a, b, c] = all[..] else { unreachable!() };
+
         world.crash(c);
         world.set_disk(b, Disk::Fails);
         for role in ["web", "db"] {
@@ -365,7 +398,8 @@ fn a_host_that_first_meets_a_failed_member_passes_its_events_on_after_the_next_r
         assert!(world.run_until(secs(30), |world| world.all_see(&[a], b, MemberStatus::Failed)));
         send(&mut world, a, "v1");
         world.run_for(secs(5));
-        // The second crash comes before `b` has refuted, which would prove the cluster after all.
+
+        // The second crash comes before `b` has refuted, which would let `a` recognise its cluster.
         for next in [b, c] {
             world.crash(a);
             world.crash(b);
@@ -374,16 +408,17 @@ fn a_host_that_first_meets_a_failed_member_passes_its_events_on_after_the_next_r
             join(&mut world, next, &[a]);
         }
         world.run_for(secs(60));
-        assert_eq!(heard(&world, c), ["v1"], "seed {seed}");
+        assert_eq!(delivered_names(&world, c), ["v1"], "seed {seed}");
     }
 }
 
 #[test]
-fn a_host_that_meets_a_new_one_before_its_cluster_passes_its_events_on_after_the_next_restart() {
+fn stored_events_are_still_offered_after_meeting_a_new_host_first() {
     for seed in SEEDS {
-        let mut world = encrypted(seed);
+        let mut world = encrypted_world(seed);
         let all = cluster(&mut world, &["a", "b", "c"], &key(1));
         let [a, b, c] = all[..] else { unreachable!() };
+
         world.crash(c);
         send_all(&mut world, a, &["v1"]);
         world.crash(a);
@@ -393,44 +428,51 @@ fn a_host_that_meets_a_new_one_before_its_cluster_passes_its_events_on_after_the
         join(&mut world, new, &[a]);
         world.start(b);
         world.run_for(secs(10));
+
         for host in [a, b, new] {
             world.crash(host);
         }
         world.start(a);
         world.start(c);
         world.run_for(secs(60));
-        assert_eq!(heard(&world, c), ["v1"], "seed {seed}");
+        assert_eq!(delivered_names(&world, c), ["v1"], "seed {seed}");
     }
 }
 
 #[test]
 fn a_host_that_has_left_and_joins_again_passes_on_what_others_had_missed() {
     for seed in SEEDS {
-        let mut world = encrypted(seed);
+        let mut world = encrypted_world(seed);
         let all = cluster(&mut world, &["a", "b"], &key(1));
         world.crash(all[1]);
         send_all(&mut world, all[0], &["v1"]);
         leave(&mut world, all[0]);
-        all.iter().for_each(|&host| world.start(host));
+        for &host in &all {
+            world.start(host);
+        }
         join(&mut world, all[0], &all[1..]);
         world.run_for(secs(60));
-        assert_heard(&world, &all, &["v1"], &format!("seed {seed}"));
+
+        assert_delivered(&world, &all, &["v1"], &format!("seed {seed}"));
     }
 }
 
 #[test]
 fn a_host_that_missed_a_rotation_catches_up() {
     for (seed, before) in SEEDS.into_iter().zip([&[][..], &["v1"]].into_iter().cycle()) {
-        let mut world = encrypted(seed);
+        let mut world = encrypted_world(seed);
         let all = cluster(&mut world, &["a", "b", "away"], &key(1));
         send_all(&mut world, all[0], before);
         world.crash(all[2]);
-        all.iter().for_each(|&host| world.set_key(host, Some(key(2))));
+        for &host in &all {
+            world.set_key(host, Some(key(2)));
+        }
         send_all(&mut world, all[0], &["missed"]);
         world.start(all[2]);
         join(&mut world, all[2], &all[..1]);
         world.run_for(secs(30));
-        assert_heard(
+
+        assert_delivered(
             &world,
             &all,
             &[before, &["missed"]].concat(),
@@ -461,7 +503,8 @@ fn a_fresh_node_that_is_dialled_skips_old_events_unless_it_replays() {
         send(&mut world, member, "v3");
         world.run_for(secs(60));
         let expected = &["v1", "v2", "v3"][if replay { 0 } else { 2 }..];
-        assert_heard(&world, &[fresh], expected, &format!("seed {seed}"));
+
+        assert_delivered(&world, &[fresh], expected, &format!("seed {seed}"));
     }
 }
 
@@ -470,12 +513,15 @@ fn two_fresh_seeds_that_meet_each_other_first_skip_old_events_and_no_new_one() {
     for seed in 61..81 {
         let mut world = World::new(WorldConfig::new(seed));
         let all = seeds_without_state(&mut world);
-        all[..2].iter().for_each(|&host| world.start(host));
+        for &host in &all[..2] {
+            world.start(host);
+        }
         join(&mut world, all[1], &all[..1]);
         assert!(world.run_until(secs(300), |world| world.all_alive(&all)));
         send(&mut world, all[2], "v3");
         world.run_for(secs(60));
-        assert_heard(&world, &all[..2], &["v3"], &format!("seed {seed}"));
+
+        assert_delivered(&world, &all[..2], &["v3"], &format!("seed {seed}"));
     }
 }
 
@@ -483,8 +529,9 @@ fn two_fresh_seeds_that_meet_each_other_first_skip_old_events_and_no_new_one() {
 #[test]
 fn an_event_that_is_sent_after_the_join_is_not_skipped() {
     for (seed, joins_again) in SEEDS.into_iter().zip([false, true].into_iter().cycle()) {
-        let mut world = encrypted(seed);
+        let mut world = encrypted_world(seed);
         let all = cluster(&mut world, &["a", "b"], &key(1));
+
         // No packet reaches `b`, so only a push/pull can bring the cluster's first event.
         world.set_key(all[1], Some(key(2)));
         send_all(&mut world, all[0], &["v1"]);
@@ -493,12 +540,13 @@ fn an_event_that_is_sent_after_the_join_is_not_skipped() {
             join(&mut world, all[1], &all[..1]);
         }
         world.run_for(secs(120));
-        assert_heard(&world, &all, &["v1"], &format!("seed {seed}"));
+
+        assert_delivered(&world, &all, &["v1"], &format!("seed {seed}"));
     }
 }
 
 /// The hosts `behind`, `ahead` and `away`. The last one is down, and has missed `v1` and `v2`. Only `ahead` has `v2`.
-fn peers_that_differ(world: &mut World, stop: fn(&mut World, HostId)) -> [HostId; 3] {
+fn peers_with_different_events(world: &mut World, stop: fn(&mut World, HostId)) -> [HostId; 3] {
     let all = cluster(world, &["behind", "ahead", "away"], &key(1));
     stop(world, all[2]);
     send_all(world, all[0], &["v1"]);
@@ -510,13 +558,15 @@ fn peers_that_differ(world: &mut World, stop: fn(&mut World, HostId)) -> [HostId
 #[test]
 fn a_host_that_has_left_for_good_skips_the_old_events_of_every_seed() {
     for seed in SEEDS {
-        let mut world = encrypted(seed);
-        let [behind, ahead, away] = peers_that_differ(&mut world, leave);
+        let mut world = encrypted_world(seed);
+        let [behind, ahead, away] = peers_with_different_events(&mut world, leave);
+
         world.start(away);
         join(&mut world, away, &[behind, ahead]);
         send_all(&mut world, ahead, &["v3"]);
         world.run_for(secs(60));
-        assert_heard(&world, &[away], &["v3"], &format!("seed {seed}"));
+
+        assert_delivered(&world, &[away], &["v3"], &format!("seed {seed}"));
     }
 }
 
@@ -524,13 +574,14 @@ fn a_host_that_has_left_for_good_skips_the_old_events_of_every_seed() {
 #[test]
 fn events_count_as_fetched_from_every_peer_but_only_just_after_a_restart() {
     for seed in SEEDS {
-        let mut world = encrypted(seed);
-        let [behind, ahead, away] = peers_that_differ(&mut world, World::crash);
+        let mut world = encrypted_world(seed);
+        let [behind, ahead, away] = peers_with_different_events(&mut world, World::crash);
         let fetched_after_join = |world: &mut World, peer| {
             join(world, away, &[peer]);
             world.host(away).node().unwrap().fetched_before()
         };
         world.net.links.partition(&[away], &[ahead]);
+
         world.start(away);
         assert_eq!(fetched_after_join(&mut world, behind), 2, "seed {seed}");
         world.net.links.heal();
@@ -544,10 +595,10 @@ fn events_count_as_fetched_from_every_peer_but_only_just_after_a_restart() {
 #[test]
 fn a_host_recognises_its_cluster_by_a_large_history_that_it_does_not_download() {
     for is_same_cluster in [true, false] {
-        let mut world = encrypted(SEEDS[0]);
+        let mut world = encrypted_world(SEEDS[0]);
         let old = cluster(&mut world, &["a", "away"], &key(1));
         let away = old[1];
-        // These fill whole ranges, so the range of the next event has no earlier one.
+        // These events fill whole digest ranges, so the next event starts a new range.
         let send_history = |world: &mut World, from: HostId, name: &str| {
             for _ in 1..128 {
                 send(world, from, &name.repeat(100));
@@ -558,6 +609,7 @@ fn a_host_recognises_its_cluster_by_a_large_history_that_it_does_not_download() 
         world.net.links.cut(old[0], away);
         send(&mut world, away, "unsent");
         world.run_for(secs(3));
+
         world.crash(away);
         world.net.links.heal();
         let mut peer = old[0];
@@ -566,15 +618,17 @@ fn a_host_recognises_its_cluster_by_a_large_history_that_it_does_not_download() 
             peer = cluster(&mut world, &["a", "b"], &key(1))[0];
             send_history(&mut world, peer, "new");
         }
+
         // With mostly unknown members, the names prove nothing.
         for newcomer in cluster(&mut world, &["c", "d"], &key(1)) {
             join(&mut world, newcomer, &[peer]);
         }
-        start(&mut world, away);
+
+        start_with_rejoin(&mut world, away);
         join(&mut world, away, &[peer]);
         world.run_for(secs(1));
         assert_eq!(
-            heard(&world, peer).contains(&"unsent".to_owned()),
+            delivered_names(&world, peer).contains(&"unsent".to_owned()),
             is_same_cluster
         );
     }

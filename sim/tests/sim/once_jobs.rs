@@ -10,7 +10,7 @@ use fyrd_sim::{HostId, World, WorldConfig};
 
 use crate::secs;
 
-/// A cluster as the package sets it up, whose hosts decide about jobs as agents do.
+/// A cluster with the packaged configuration, whose hosts assign `once` jobs as agents do.
 struct Fleet {
     world: World,
     hosts: Vec<HostId>,
@@ -26,17 +26,21 @@ impl Fleet {
         });
         let add = |number| {
             world.add_with(&format!("n{number}"), |config| {
-                (config.records, config.rejoin_after_leave) = (true, true);
+                config.records = true;
+                config.rejoin_after_leave = true;
             })
         };
         let hosts: Vec<HostId> = (0..count).map(add).collect();
-        hosts[1..].iter().for_each(|&host| _ = world.join(host, hosts[0]));
+        for &host in &hosts[1..] {
+            world.join(host, hosts[0]);
+        }
         assert!(world.run_until(secs(60), |world| world.all_alive(&hosts)));
+
         let runs = BTreeMap::new();
         let mut fleet = Fleet { world, hosts, runs };
         fleet.send(0, "first");
         fleet.world.run_for(secs(10));
-        fleet.decide();
+        fleet.run_owned_jobs();
         fleet
     }
 
@@ -47,7 +51,7 @@ impl Fleet {
             coalesce: false,
         };
         self.world.command(self.hosts[host], event);
-        self.decide();
+        self.run_owned_jobs();
     }
 
     fn leave(&mut self, hosts: impl IntoIterator<Item = usize>) {
@@ -75,12 +79,12 @@ impl Fleet {
         let end = self.world.now() + time;
         while self.world.now() < end {
             self.world.run_for(Duration::from_micros(500));
-            self.decide();
+            self.run_owned_jobs();
         }
     }
 
     #[track_caller]
-    fn assert_once(&mut self, case: &str) {
+    fn assert_each_job_ran_once(&mut self, case: &str) {
         self.run_for(secs(15));
         for (job, hosts) in &self.runs {
             assert_eq!(hosts.len(), 1, "{case}: {job:?} ran on {hosts:?}");
@@ -88,7 +92,7 @@ impl Fleet {
     }
 
     /// Each host runs the jobs that it owns for its new events, unless its peers have reassigned those.
-    fn decide(&mut self) {
+    fn run_owned_jobs(&mut self) {
         for (number, &host) in self.hosts.iter().enumerate() {
             for (_, event) in self.world.take_events(host) {
                 let (
@@ -119,19 +123,22 @@ impl Fleet {
 fn hosts_that_return_together_skip_the_jobs_of_their_absence_and_run_later_ones() {
     for (count, away, seeds) in [(5, 3, &[][..]), (5, 3, &[0, 1]), (10, 8, &[]), (5, 1, &[3, 4])] {
         for seed in 0..8 {
-            let (mut fleet, last) = (Fleet::new(seed, count), count - 1);
+            let mut fleet = Fleet::new(seed, count);
+            let last = count - 1;
             fleet.leave(0..away);
             fleet.send(last, "old");
             fleet.run_for(secs(4));
             fleet.send(last, "still gossiped");
             fleet.run_for(Duration::from_millis(100));
+
             for host in 0..away {
                 fleet.start(host, seeds);
                 fleet.run_for(Duration::from_millis(seed % 4 * 15));
             }
             fleet.run_for(Duration::from_millis(1250));
             fleet.send(last, "new");
-            fleet.assert_once(&format!("{away} of {count}, seeds {seeds:?}, seed {seed}"));
+
+            fleet.assert_each_job_ran_once(&format!("{away} of {count}, seeds {seeds:?}, seed {seed}"));
         }
     }
 }
@@ -143,10 +150,14 @@ fn hosts_skip_the_jobs_of_their_absence_even_if_the_host_that_ran_them_has_resta
         fleet.leave(0..4);
         fleet.send(4, "old");
         fleet.leave([4]);
-        (0..5).for_each(|host| fleet.start(host, &[]));
+
+        for host in 0..5 {
+            fleet.start(host, &[]);
+        }
         fleet.run_for(secs(2));
         fleet.send(4, "new");
-        fleet.assert_once(&format!("seed {seed}"));
+
+        fleet.assert_each_job_ran_once(&format!("seed {seed}"));
     }
 }
 
@@ -157,10 +168,13 @@ fn an_event_at_boot_waits_for_a_peer_that_is_up_to_date_and_its_sender_runs_its_
         fleet.leave(0..3);
         fleet.send(4, "old");
         fleet.run_for(secs(4));
-        (0..3).for_each(|host| fleet.start(host, &[0, 1]));
+
+        for host in 0..3 {
+            fleet.start(host, &[0, 1]);
+        }
         fleet.send(0, "boot");
         fleet.run_for(secs(5));
-        // The others that start may take the event for a missed one.
+        // The other starting hosts may treat the event as one that they missed.
         fleet.runs.retain(|(_, job), _| ![1, 2].contains(job));
         assert_eq!(
             fleet.runs[&("boot".to_owned(), 0)],
@@ -177,14 +191,18 @@ fn a_job_from_after_the_return_runs_even_if_a_push_pull_brings_it() {
     for seed in 0..4 {
         let mut fleet = Fleet::new(seed, 5);
         fleet.leave(0..3);
-        (0..3).for_each(|host| fleet.start(host, &[0, 1]));
+
+        for host in 0..3 {
+            fleet.start(host, &[0, 1]);
+        }
         fleet.run_for(secs(3));
         fleet.world.net.links.block_udp(fleet.hosts[0], true);
         fleet.send(4, "fetched");
         fleet.world.join(fleet.hosts[0], fleet.hosts[4]);
         fleet.run_for(secs(1));
         fleet.world.net.links.block_udp(fleet.hosts[0], false);
-        fleet.assert_once(&format!("seed {seed}"));
+
+        fleet.assert_each_job_ran_once(&format!("seed {seed}"));
     }
 }
 
@@ -193,14 +211,21 @@ fn hosts_skip_the_jobs_of_their_absence_even_if_all_hosts_have_just_restarted() 
     for seed in 0..8 {
         let mut fleet = Fleet::new(seed, 5);
         fleet.leave(0..5);
-        (0..5).for_each(|host| fleet.start(host, &[]));
+
+        for host in 0..5 {
+            fleet.start(host, &[]);
+        }
         fleet.run_for(secs(5));
         fleet.leave(0..4);
         fleet.send(4, "old");
         fleet.run_for(secs(2));
-        (0..4).for_each(|host| fleet.start(host, &[0, 1]));
+
+        for host in 0..4 {
+            fleet.start(host, &[0, 1]);
+        }
         fleet.run_for(secs(2));
         fleet.send(4, "new");
-        fleet.assert_once(&format!("seed {seed}"));
+
+        fleet.assert_each_job_ran_once(&format!("seed {seed}"));
     }
 }

@@ -32,7 +32,7 @@ fn cluster(seed: u64, profile: &str, count: usize) -> (World, Vec<HostId>) {
     (world, hosts)
 }
 
-/// Payloads of different sizes, because gossip sends the longest message first.
+/// Sends a numbered event. The payload sizes vary, because gossip sends the longest message first.
 fn deploy(world: &mut World, from: HostId, version: usize) {
     let event = Command::UserEvent {
         name: version.to_string(),
@@ -60,16 +60,18 @@ fn assert_all_get(world: &mut World, hosts: &[HostId], last: usize, within: Dura
 #[test]
 #[ignore = "slow"]
 fn an_event_missed_in_an_outage_is_delivered_before_the_next_one() {
-    // Hosts in all, hosts behind the link, and the length of the outage.
+    // The cluster size, the number of isolated hosts, and the outage in seconds.
     for (count, isolated, outage) in [(3, 1, 4), (18, 6, 20)] {
         for seed in SEEDS {
             let (mut world, hosts) = cluster(seed, "wan", count);
             let (behind, others) = hosts.split_at(isolated);
+
             world.net.links.partition(behind, others);
             deploy(&mut world, others[0], 1);
             world.run_for(secs(outage));
             world.net.links.heal();
             deploy(&mut world, others[0], 2);
+
             let case = format!("{isolated} of {count}, seed {seed}");
             assert_all_get(&mut world, &hosts, 2, secs(120), &case);
         }
@@ -87,6 +89,7 @@ fn an_event_that_only_its_sender_has_reaches_a_large_cluster_before_the_next_one
             }
         });
         world.run_for(secs(5));
+
         world.net.links.partition(&hosts[..1], &hosts[1..]);
         deploy(&mut world, hosts[0], 1);
         world.run_for(secs(3));
@@ -98,11 +101,12 @@ fn an_event_that_only_its_sender_has_reaches_a_large_cluster_before_the_next_one
 
 #[test]
 #[ignore = "slow"]
-fn many_events_of_an_outage_reach_a_large_cluster_in_order_although_others_hide_the_gap() {
+fn events_from_an_outage_stay_in_order_when_others_use_their_lamport_times() {
     for missed in [3, 50, 200] {
         let mut world = world(1, "wan");
         let hosts = world.acquainted(100);
         world.run_for(secs(5));
+
         world.net.links.partition(&hosts[..1], &hosts[1..]);
         for version in 1..=missed {
             deploy(&mut world, hosts[0], version);
@@ -111,6 +115,7 @@ fn many_events_of_an_outage_reach_a_large_cluster_in_order_although_others_hide_
         world.run_for(secs(30));
         world.net.links.heal();
         world.run_for(secs(45));
+
         for &host in &hosts {
             let own: Vec<usize> = versions(&world, host)
                 .into_iter()
@@ -122,7 +127,7 @@ fn many_events_of_an_outage_reach_a_large_cluster_in_order_although_others_hide_
 }
 
 #[test]
-fn a_predecessor_from_before_the_ring_or_a_join_stalls_nobody() {
+fn a_predecessor_that_is_too_old_to_fetch_delays_no_event() {
     for others in [10, 600] {
         let (mut world, mut hosts) = cluster(1, "wan", 3);
         deploy(&mut world, hosts[0], 0);
@@ -131,6 +136,7 @@ fn a_predecessor_from_before_the_ring_or_a_join_stalls_nobody() {
             deploy(&mut world, hosts[1], version);
         }
         world.run_for(secs(130));
+
         hosts.push(world.add("new"));
         world.join(hosts[3], hosts[0]);
         world.run_for(secs(5));
@@ -143,9 +149,11 @@ fn a_predecessor_from_before_the_ring_or_a_join_stalls_nobody() {
 #[test]
 fn a_predecessor_that_died_with_its_sender_costs_one_timeout() {
     let (mut world, hosts) = cluster(1, "wan", 4);
-    let (sender, others) = (hosts[0], &hosts[1..]);
+    let sender = hosts[0];
+    let others = &hosts[1..];
     let all_have =
         |world: &World, wanted: &[usize]| others.iter().all(|&host| versions(world, host) == wanted);
+
     world.net.links.partition(&[sender], others);
     deploy(&mut world, sender, 0);
     deploy(&mut world, others[0], 1);
@@ -154,6 +162,7 @@ fn a_predecessor_that_died_with_its_sender_costs_one_timeout() {
     deploy(&mut world, sender, 2);
     world.run_for(Duration::from_millis(100));
     world.vanish(sender);
+
     world.run_for(secs(32));
     assert!(all_have(&world, &[1]));
     assert!(world.run_until(secs(2), |world| all_have(world, &[1, 2])));
@@ -166,6 +175,7 @@ fn events_sent_at_once_are_delivered_in_order_without_a_push_pull() {
         for version in 1..=10 {
             deploy(&mut world, hosts[0], version);
         }
+
         let case = format!("seed {seed}");
         assert_all_get(&mut world, &hosts, 10, Duration::from_millis(150), &case);
     }
@@ -175,10 +185,12 @@ fn events_sent_at_once_are_delivered_in_order_without_a_push_pull() {
 fn a_restarted_host_whose_network_comes_up_late_replays_in_order() {
     for seed in SEEDS {
         let (mut world, hosts) = cluster(seed, "wan", 4);
-        let (sender, restarted) = (hosts[0], hosts[3]);
+        let sender = hosts[0];
+        let restarted = hosts[3];
         deploy(&mut world, sender, 1);
         world.run_for(secs(5));
         world.vanish(restarted);
+
         world.net.links.partition(&hosts[3..], &hosts[..3]);
         world.start(restarted);
         for version in 2..=8 {
@@ -194,7 +206,9 @@ fn a_restarted_host_whose_network_comes_up_late_replays_in_order() {
 #[test]
 fn a_held_event_is_not_lost_in_a_crash() {
     let (mut world, hosts) = cluster(3, "lan", 3);
-    let (sender, host) = (hosts[0], hosts[2]);
+    let sender = hosts[0];
+    let host = hosts[2];
+
     world.net.links.partition(&hosts[2..], &hosts[..2]);
     deploy(&mut world, sender, 1);
     world.run_for(secs(3));
@@ -205,12 +219,14 @@ fn a_held_event_is_not_lost_in_a_crash() {
     deploy(&mut world, sender, 2);
     world.run_for(secs(3));
     assert_eq!(world.node(host).marks().event, 3, "the second event has arrived");
+
     // A store that is written anew must not mark the event as handled either.
     for disk in [Disk::Fails, Disk::Swift] {
         world.set_disk(host, disk);
         world.run_for(Duration::from_millis(100));
     }
     assert_eq!(versions(&world, host), [0; 0]);
+
     world.crash(host);
     world.net.links.heal();
     world.start(host);
@@ -220,11 +236,13 @@ fn a_held_event_is_not_lost_in_a_crash() {
 #[test]
 fn a_gap_that_cannot_close_delays_events_once_and_causes_few_push_pulls() {
     let (mut world, hosts) = cluster(5, "lan", 6);
-    let (sender, others) = (hosts[0], &hosts[1..]);
+    let sender = hosts[0];
+    let others = &hosts[1..];
     // Like Serf, this sender does not gossip its event again.
     world.crash(sender);
     world.start_with(sender, |config| config.profile.repair_interval = Duration::ZERO);
     world.run_for(secs(10));
+
     world.net.links.partition(&hosts[..1], others);
     deploy(&mut world, sender, 1);
     world.run_for(secs(3));
@@ -233,6 +251,7 @@ fn a_gap_that_cannot_close_delays_events_once_and_causes_few_push_pulls() {
         world.net.links.block_streams(sender, other);
     }
     deploy(&mut world, sender, 2);
+
     let dials = |world: &World| world.host(others[0]).counters().streams_dialled;
     let before = dials(&world);
     let all_have =
@@ -243,6 +262,7 @@ fn a_gap_that_cannot_close_delays_events_once_and_causes_few_push_pulls() {
     assert_eq!(world.node(others[0]).missed_events(), 1);
     let dialled = dials(&world) - before;
     assert!((2..=8).contains(&dialled), "{dialled}");
+
     deploy(&mut world, sender, 3);
     assert!(world.run_until(Duration::from_millis(100), |world| all_have(world, &[2, 3])));
     world.net.links.heal();

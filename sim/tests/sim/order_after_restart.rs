@@ -89,14 +89,14 @@ fn events_from_an_outage_precede_the_event_at_the_next_boot() {
 }
 
 /// A host whose snapshot has `v1` and `v2`, and a seed in another cluster that has used the same Lamport times.
-struct Move {
+struct MovedHost {
     world: World,
     host: HostId,
     seed: HostId,
 }
 
-impl Move {
-    fn from_cluster_of(size: usize) -> Move {
+impl MovedHost {
+    fn from_cluster_of(size: usize) -> MovedHost {
         let mut world = wan(1);
         let old = add_cluster(&mut world, "old", size);
         let new = add_cluster(&mut world, "new", 2);
@@ -104,7 +104,7 @@ impl Move {
         for &peer in &old[1..] {
             world.crash(peer);
         }
-        Move {
+        MovedHost {
             world,
             host: old[0],
             seed: new[0],
@@ -145,7 +145,7 @@ impl Move {
 
 #[test]
 fn a_lone_host_that_sends_before_its_join_causes_no_stall() {
-    let mut case = Move::from_cluster_of(1);
+    let mut case = MovedHost::from_cluster_of(1);
     case.restart();
 
     case.send();
@@ -156,7 +156,7 @@ fn a_lone_host_that_sends_before_its_join_causes_no_stall() {
 
 #[test]
 fn a_clone_that_sends_before_its_join_causes_no_stall() {
-    let mut case = Move::from_cluster_of(2);
+    let mut case = MovedHost::from_cluster_of(2);
     case.world.crash(case.host);
     case.world.start_with(case.host, |config| {
         config.memory.forget_members();
@@ -170,7 +170,7 @@ fn a_clone_that_sends_before_its_join_causes_no_stall() {
 
 #[test]
 fn a_host_with_a_changed_key_that_sends_before_its_join_causes_no_stall() {
-    let mut case = Move::from_cluster_of(2);
+    let mut case = MovedHost::from_cluster_of(2);
     case.world.crash(case.host);
     case.world.set_key(case.host, key(2));
     case.world.set_key(case.seed, key(2));
@@ -184,7 +184,7 @@ fn a_host_with_a_changed_key_that_sends_before_its_join_causes_no_stall() {
 
 #[test]
 fn a_host_that_left_without_rejoin_and_sends_before_its_join_causes_no_stall() {
-    let mut case = Move::from_cluster_of(2);
+    let mut case = MovedHost::from_cluster_of(2);
     case.world.ask(case.host, Command::Leave);
     case.restart();
 
@@ -196,7 +196,7 @@ fn a_host_that_left_without_rejoin_and_sends_before_its_join_causes_no_stall() {
 
 #[test]
 fn a_moved_host_that_sends_after_its_join_causes_no_stall() {
-    let mut case = Move::from_cluster_of(2);
+    let mut case = MovedHost::from_cluster_of(2);
     case.restart();
 
     case.join();
@@ -208,7 +208,7 @@ fn a_moved_host_that_sends_after_its_join_causes_no_stall() {
 /// Until its first contact, a moved host cannot tell its situation from an outage.
 #[test]
 fn a_moved_host_that_sends_before_its_join_causes_one_gap_timeout() {
-    let mut case = Move::from_cluster_of(2);
+    let mut case = MovedHost::from_cluster_of(2);
     case.restart();
 
     case.send();

@@ -1,4 +1,4 @@
-//! Queries reach every member in spite of loss and failed links, and leave the clocks of all members level.
+//! Queries reach every member despite packet loss and failed links, and keep the members' query clocks in sync.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -48,7 +48,7 @@ fn with_sites(seed: u64) -> WorldConfig {
     config
 }
 
-fn start(world: &mut World, host: HostId, command: Command) -> QueryKey {
+fn start_query(world: &mut World, host: HostId, command: Command) -> QueryKey {
     match world.ask(host, command) {
         Answer::QueryStarted { ltime, id } => (ltime, id),
         other => panic!("{other:?}"),
@@ -64,7 +64,7 @@ fn query() -> QueryParams {
 }
 
 /// Runs the world until a query is over. Returns the numbers of its acknowledgements and answers.
-fn results(world: &mut World, host: HostId, (_, id): QueryKey) -> (usize, usize) {
+fn await_results(world: &mut World, host: HostId, (_, id): QueryKey) -> (usize, usize) {
     let is_done = |world: &World| {
         let mut updates = world.host(host).updates.iter().rev();
         updates.any(|(_, update)| update.id == id && update.kind == QueryUpdateKind::Done)
@@ -77,16 +77,17 @@ fn results(world: &mut World, host: HostId, (_, id): QueryKey) -> (usize, usize)
 }
 
 fn ask_all(world: &mut World, host: HostId) -> (usize, usize) {
-    let key = start(world, host, Command::Query(query()));
-    results(world, host, key)
+    let key = start_query(world, host, Command::Query(query()));
+    await_results(world, host, key)
 }
 
 fn ask_one(world: &mut World, host: HostId, member: HostId) -> QueryKey {
-    let (member, payload) = (world.host(member).name().into(), b"report".to_vec());
-    start(world, host, Command::Ask { member, payload })
+    let member = world.host(member).name().into();
+    let payload = b"report".to_vec();
+    start_query(world, host, Command::Ask { member, payload })
 }
 
-fn clocks(world: &World, hosts: &[HostId]) -> BTreeSet<u64> {
+fn query_clocks(world: &World, hosts: &[HostId]) -> BTreeSet<u64> {
     hosts
         .iter()
         .map(|&host| world.node(host).stats().query_time)
@@ -102,15 +103,16 @@ fn retries(world: &mut World) -> usize {
 }
 
 #[test]
-fn questions_to_one_member_move_no_clock() {
+fn queries_to_a_single_member_advance_no_clock() {
     let (mut world, hosts) = cluster(WorldConfig::new(1), 8, 2);
     ask_all(&mut world, hosts[0]);
-    let before = clocks(&world, &hosts);
+    let before = query_clocks(&world, &hosts);
+
     for number in 0..700 {
         let key = ask_one(&mut world, hosts[0], hosts[1 + number % 7]);
-        assert_eq!(results(&mut world, hosts[0], key), (1, 1));
+        assert_eq!(await_results(&mut world, hosts[0], key), (1, 1));
     }
-    assert_eq!(clocks(&world, &hosts), before);
+    assert_eq!(query_clocks(&world, &hosts), before);
 }
 
 #[test]
@@ -121,14 +123,16 @@ fn a_member_that_refuses_more_ids_for_a_lamport_time_is_still_reached() {
         world.run_for(Duration::from_millis(5));
     }
     world.run_for(secs(4));
+
     assert_eq!(world.host(hosts[2]).queries().len(), 4200);
-    assert!(clocks(&world, &hosts).last() <= Some(&3));
+    assert!(query_clocks(&world, &hosts).last() <= Some(&3));
 }
 
 #[test]
-fn clocks_are_levelled_after_an_older_release_has_asked_members_one_by_one() {
+fn query_clocks_resynchronise_after_direct_queries_from_an_older_release() {
     let (mut world, hosts) = cluster(WorldConfig::new(1), 12, 6);
     let from = world.host(hosts[11]).addr();
+
     for ltime in 1..=2000 {
         let mut plain = vec![8];
         SerfMessage::Query(Query {
@@ -142,12 +146,14 @@ fn clocks_are_levelled_after_an_older_release_has_asked_members_one_by_one() {
             ..Query::default()
         })
         .encode(&mut plain);
-        // The later questions go to one member that levels, and to one that does not.
+        // The queries alternate between a Fyrd member, which resynchronises the clocks, and a Serf member, which does
+        // not.
         world.forge(from, hosts[ltime as usize % 2 * 10], plain);
         world.run_for(Duration::from_millis(1));
     }
     world.run_for(secs(2));
-    let clocks = clocks(&world, &hosts);
+
+    let clocks = query_clocks(&world, &hosts);
     assert!(clocks.first() > Some(&(2000 - 256)), "{clocks:?}");
     assert_eq!(ask_all(&mut world, hosts[3]), (12, 12));
     assert_eq!(ask_all(&mut world, hosts[7]), (12, 12));
@@ -158,6 +164,7 @@ fn clocks_are_levelled_after_an_older_release_has_asked_members_one_by_one() {
 fn every_member_answers_once_at_ten_percent_loss() {
     let (mut world, hosts) = cluster(WorldConfig::new(1), 18, 0);
     world.net.links.change_all(|link| link.loss = 0.1);
+
     for number in 0..100 {
         assert_eq!(
             ask_all(&mut world, hosts[number % 18]),
@@ -184,8 +191,8 @@ fn list_keys() -> Command {
 }
 
 #[test]
-fn only_a_key_request_in_a_small_cluster_is_retried_early_and_serf_does_not_run_that_copy() {
-    // The members, those of them that behave as Serf, the request, and when the last member's lost answer is replaced.
+fn only_key_requests_to_fyrd_members_of_small_clusters_are_retried_early() {
+    // Each row: cluster size, Serf members, the request, and the milliseconds until a retry recovers the lost answer.
     for (count, serfs, command, millis) in [
         (32, 0, list_keys(), 500),
         (33, 0, list_keys(), 2000),
@@ -214,16 +221,18 @@ fn only_a_key_request_in_a_small_cluster_is_retried_early_and_serf_does_not_run_
 }
 
 #[test]
-fn a_new_lamport_time_that_serf_has_accepted_is_used_up_on_all_members() {
+fn a_lamport_time_used_for_a_serf_member_advances_all_clocks() {
     let (mut world, hosts) = cluster(encrypted_wan(), 4, 1);
-    let clocks = |world: &World| Vec::from_iter(hosts.iter().map(|&host| world.node(host).marks().query));
+    let query_clocks =
+        |world: &World| Vec::from_iter(hosts.iter().map(|&host| world.node(host).marks().query));
+
     world.net.links.partition(&hosts[..3], &hosts[3..]);
     let id = world.command(hosts[0], list_keys());
     world.run_for(secs(2));
     world.net.links.heal();
     assert!(world.run_until(secs(5), |world| world.host(hosts[0]).answers.contains_key(&id)));
     world.run_for(Duration::from_millis(100));
-    assert_eq!(clocks(&world), [3; 4], "after a retry");
+    assert_eq!(query_clocks(&world), [3; 4], "after a retry");
 
     let plan = Plan::Ordinary {
         skip: BTreeSet::new(),
@@ -231,7 +240,7 @@ fn a_new_lamport_time_that_serf_has_accepted_is_used_up_on_all_members() {
     let key = Key::from_bytes(Cipher::Aes256Gcm, &[7; 32]).unwrap();
     world.rotate(hosts[0], plan, key, |_| {});
     world.run_for(Duration::from_millis(100));
-    assert_eq!(clocks(&world), [4; 4], "in a rotation");
+    assert_eq!(query_clocks(&world), [4; 4], "in a rotation");
 }
 
 #[test]
@@ -240,8 +249,10 @@ fn key_queries_are_repeated_for_serf_and_its_handlers_never_run_twice() {
     config.key = Some(KEY.parse().expect("a key"));
     let (mut world, hosts) = cluster(config, 12, 6);
     world.net.links.change_all(|link| link.loss = 0.1);
+
     for _ in 0..30 {
-        let (op, key) = (KeyOp::List, KeyBytes::default());
+        let op = KeyOp::List;
+        let key = KeyBytes::default();
         let Answer::Keys(report) = world.ask(hosts[0], Command::Keys { op, key }) else {
             panic!("no report");
         };
@@ -274,7 +285,7 @@ fn answers_of_any_size_bypass_a_link_that_has_just_failed() {
     }
 }
 
-/// The target of the promise. Ten queries begin in each second, at random hosts.
+/// Tests query delivery at the largest promised scale, with ten queries a second from different hosts.
 #[test]
 #[ignore = "nightly"]
 fn all_queries_complete_among_3000_hosts_in_30_sites_at_two_percent_loss() {
@@ -284,20 +295,23 @@ fn all_queries_complete_among_3000_hosts_in_30_sites_at_two_percent_loss() {
     world.set_sites(30);
     world.net.links.change_all(|link| link.loss = 0.02);
     let hosts = world.acquainted(3000);
-    hosts
-        .iter()
-        .for_each(|&host| world.host_mut(host).responder = Some(b"answer".to_vec()));
+    for &host in &hosts {
+        world.host_mut(host).responder = Some(b"answer".to_vec());
+    }
     world.run_for(secs(4));
+
     let ask = |number: usize| {
-        let (host, began) = (hosts[number * 997 % hosts.len()], world.now());
-        let key = start(&mut world, host, Command::Query(query()));
+        let host = hosts[number * 997 % hosts.len()];
+        let began = world.now();
+        let key = start_query(&mut world, host, Command::Query(query()));
         world.run_for(Duration::from_millis(100));
         (host, key, began)
     };
     let queries: Vec<_> = (0..100).map(ask).collect();
+
     let mut slowest = Duration::ZERO;
     for (host, key, began) in queries {
-        assert_eq!(results(&mut world, host, key), (3000, 3000));
+        assert_eq!(await_results(&mut world, host, key), (3000, 3000));
         let mut updates = world.host(host).updates.iter();
         let last = updates.rfind(|(_, update)| update.id == key.1 && update.kind != QueryUpdateKind::Done);
         slowest = slowest.max(last.expect("an answer").0.since(began));
@@ -311,12 +325,13 @@ fn the_lost_answer_of_a_slow_handler_is_fetched() {
     let (mut world, hosts) = cluster(WorldConfig::new(1), 2, 0);
     world.host_mut(hosts[1]).responder = None;
     let timeout = Some(secs(20));
-    let (ltime, id) = start(
+    let (ltime, id) = start_query(
         &mut world,
         hosts[0],
         Command::Query(QueryParams { timeout, ..query() }),
     );
     world.run_for(secs(12));
+
     world.net.links.cut(hosts[0], hosts[1]);
     let payload = b"late".to_vec();
     assert_eq!(
@@ -324,7 +339,8 @@ fn the_lost_answer_of_a_slow_handler_is_fetched() {
         Answer::Done
     );
     world.net.links.heal();
-    assert_eq!(results(&mut world, hosts[0], (ltime, id)), (2, 2));
+
+    assert_eq!(await_results(&mut world, hosts[0], (ltime, id)), (2, 2));
     assert_eq!(world.host(hosts[1]).queries().len(), 1);
 }
 
@@ -336,16 +352,17 @@ fn only_members_that_match_and_may_still_answer_are_asked_again() {
         filter_tags: [("role".to_owned(), "web".to_owned())].into(),
         ..query()
     };
-    let key = start(&mut world, hosts[0], Command::Query(filtered));
+    let key = start_query(&mut world, hosts[0], Command::Query(filtered));
     assert_eq!(
-        (results(&mut world, hosts[0], key), retries(&mut world)),
+        (await_results(&mut world, hosts[0], key), retries(&mut world)),
         ((0, 0), 0)
     );
-    hosts
-        .iter()
-        .for_each(|&host| world.host_mut(host).responder = None);
+
+    for &host in &hosts {
+        world.host_mut(host).responder = None;
+    }
     let request_ack = false;
-    let key = start(
+    let key = start_query(
         &mut world,
         hosts[0],
         Command::Query(QueryParams {
@@ -354,19 +371,20 @@ fn only_members_that_match_and_may_still_answer_are_asked_again() {
         }),
     );
     world.run_for(Duration::from_millis(300));
-    hosts
-        .iter()
-        .for_each(|&host| world.decline_query(host, key, NoAnswer::NoHandler, true));
+    for &host in &hosts {
+        world.decline_query(host, key, NoAnswer::NoHandler, true);
+    }
     assert_eq!(
-        (results(&mut world, hosts[0], key), retries(&mut world)),
+        (await_results(&mut world, hosts[0], key), retries(&mut world)),
         ((0, 0), 0)
     );
+
     ask_all(&mut world, hosts[0]);
     assert!((3..=30).contains(&retries(&mut world)));
 }
 
 #[test]
-fn the_asker_learns_each_reason_once_in_spite_of_loss() {
+fn each_reason_for_not_answering_arrives_once_despite_loss() {
     let (mut world, hosts) = cluster(WorldConfig::new(1), 5, 1);
     let [asker, failed, streamed, slow, serf] = hosts[..] else {
         unreachable!()
@@ -375,12 +393,13 @@ fn the_asker_learns_each_reason_once_in_spite_of_loss() {
         world.host_mut(host).responder = None;
     }
     let timeout = Some(secs(20));
-    let key = start(
+    let key = start_query(
         &mut world,
         asker,
         Command::Query(QueryParams { timeout, ..query() }),
     );
     assert!(world.run_until(secs(5), |world| world.host(asker).acks(key.1).len() == 5));
+
     for &host in &hosts[1..] {
         world.net.links.cut_one_way(host, asker);
     }
@@ -390,23 +409,25 @@ fn the_asker_learns_each_reason_once_in_spite_of_loss() {
     world.run_for(Duration::from_millis(300));
     world.net.links.heal();
     world.run_for(secs(10));
-    let told = |host| {
+
+    let reasons = |host| {
         let statuses = world.host(asker).statuses.iter();
         let own = statuses.filter(|status| status.from == world.host(host).name());
-        let mut told: Vec<_> = own.map(|status| (status.reason, status.is_final)).collect();
-        told.retain(|(reason, _)| host == slow || *reason != NoAnswer::Running);
-        told
+        let mut reasons: Vec<_> = own.map(|status| (status.reason, status.is_final)).collect();
+        reasons.retain(|(reason, _)| host == slow || *reason != NoAnswer::Running);
+        reasons
     };
-    assert_eq!(told(failed), [(NoAnswer::ExitStatus(3), true)]);
-    assert_eq!(told(streamed), [(NoAnswer::NoHandler, false)]);
-    assert_eq!(told(slow), [(NoAnswer::Running, false)]);
-    assert_eq!((told(serf), told(asker)), (vec![], vec![]));
+    assert_eq!(reasons(failed), [(NoAnswer::ExitStatus(3), true)]);
+    assert_eq!(reasons(streamed), [(NoAnswer::NoHandler, false)]);
+    assert_eq!(reasons(slow), [(NoAnswer::Running, false)]);
+    assert_eq!((reasons(serf), reasons(asker)), (vec![], vec![]));
 
     // The query is still open after a reason that is not final, so a lost answer is fetched.
     world.net.links.cut_one_way(streamed, asker);
-    let ((ltime, id), payload) = (key, b"late".to_vec());
+    let (ltime, id) = key;
+    let payload = b"late".to_vec();
     world.ask(streamed, Command::Respond { ltime, id, payload });
-    assert_eq!(results(&mut world, asker, key), (5, 2));
+    assert_eq!(await_results(&mut world, asker, key), (5, 2));
 }
 
 #[test]
@@ -414,18 +435,20 @@ fn a_member_that_has_restarted_does_not_run_the_handler_again() {
     let (mut world, hosts) = cluster(WorldConfig::new(1), 2, 0);
     world.net.links.cut_one_way(hosts[1], hosts[0]);
     let timeout = Some(secs(20));
-    let key = start(
+    let key = start_query(
         &mut world,
         hosts[0],
         Command::Query(QueryParams { timeout, ..query() }),
     );
     world.run_for(Duration::from_millis(1500));
+
     world.crash(hosts[1]);
     world.net.links.heal();
     world.start(hosts[1]);
     world.join(hosts[1], hosts[0]);
     world.tap();
-    assert_eq!(results(&mut world, hosts[0], key), (1, 1));
+
+    assert_eq!(await_results(&mut world, hosts[0], key), (1, 1));
     assert_eq!(
         (world.host(hosts[1]).queries().len(), retries(&mut world)),
         (1, 1)
@@ -433,20 +456,23 @@ fn a_member_that_has_restarted_does_not_run_the_handler_again() {
 }
 
 #[test]
-fn a_member_that_joins_during_a_query_does_not_take_the_place_of_another() {
+fn an_answer_from_a_new_member_does_not_end_a_query_early() {
     let mut config = WorldConfig::new(1);
     config.key = Some(KEY.parse().expect("a key"));
     let (mut world, hosts) = cluster(config, 3, 0);
     let newcomer = world.add("newcomer");
     world.host_mut(newcomer).responder = Some(b"answer".to_vec());
+
     world.freeze(hosts[2]);
-    let key = start(&mut world, hosts[0], Command::Query(query()));
-    let (op, key_bytes) = (KeyOp::List, KeyBytes::default());
+    let key = start_query(&mut world, hosts[0], Command::Query(query()));
+    let op = KeyOp::List;
+    let key_bytes = KeyBytes::default();
     let listing = world.command(hosts[0], Command::Keys { op, key: key_bytes });
     world.join(newcomer, hosts[0]);
     world.run_for(Duration::from_millis(400));
     world.thaw(hosts[2]);
-    assert_eq!(results(&mut world, hosts[0], key), (4, 4));
+
+    assert_eq!(await_results(&mut world, hosts[0], key), (4, 4));
     let (_, Answer::Keys(report)) = &world.host(hosts[0]).answers[&listing] else {
         panic!("no report");
     };
@@ -455,10 +481,11 @@ fn a_member_that_joins_during_a_query_does_not_take_the_place_of_another() {
 
 /// The campaign found this with seed 1066: a restarted host answered before the asker had met it.
 #[test]
-fn hosts_that_are_not_listed_yet_do_not_take_the_place_of_a_member() {
+fn answers_from_unknown_hosts_do_not_end_a_query_early() {
     let (mut world, hosts) = cluster(WorldConfig::new(1), 3, 0);
     world.freeze(hosts[2]);
-    let key = start(&mut world, hosts[0], Command::Query(query()));
+    let key = start_query(&mut world, hosts[0], Command::Query(query()));
+
     for number in 0..50 {
         let mut plain = vec![8];
         let response = QueryResponse {
@@ -473,7 +500,8 @@ fn hosts_that_are_not_listed_yet_do_not_take_the_place_of_a_member() {
     }
     world.run_for(Duration::from_millis(400));
     world.thaw(hosts[2]);
-    let (acks, answers) = results(&mut world, hosts[0], key);
+
+    let (acks, answers) = await_results(&mut world, hosts[0], key);
     assert!(acks == answers && answers <= 3 * hosts.len(), "{acks}, {answers}");
     let answered = format!("{:?}", world.host(hosts[0]).responses(key.1));
     for &host in &hosts {
@@ -494,13 +522,15 @@ fn cached_answers_are_bounded() {
             .find(|(name, _)| *name == "bytes of cached answers")
             .map(|(_, bytes)| bytes)
     };
+
     for _ in 0..12 {
-        start(&mut world, hosts[0], Command::Query(query()));
+        start_query(&mut world, hosts[0], Command::Query(query()));
     }
     assert_eq!(
         cached(&world),
         Some(CACHED_ANSWER_BYTES_MAX / 1_000_000 * 1_000_000)
     );
+
     world.run_for(secs(4));
     assert_eq!(cached(&world), Some(0));
 }
@@ -513,6 +543,6 @@ fn a_host_that_cannot_reach_its_own_address_gets_its_own_responses() {
         world.host_mut(hosts[0]).responder = Some(vec![b'x'; size]);
         assert_eq!(ask_all(&mut world, hosts[0]), (1, 1));
         let key = ask_one(&mut world, hosts[0], hosts[0]);
-        assert_eq!(results(&mut world, hosts[0], key), (1, 1));
+        assert_eq!(await_results(&mut world, hosts[0], key), (1, 1));
     }
 }

@@ -34,17 +34,17 @@ fn cluster(seed: u64) -> (World, Vec<HostId>) {
     (world, hosts)
 }
 
-/// Starts a new host that reaches all but `beyond`.
-fn newcomer(world: &mut World, name: &str, seed: HostId, beyond: &[HostId]) -> HostId {
+/// Adds a host that joins through `seed` and cannot reach the hosts in `unreachable`.
+fn join_new_host(world: &mut World, name: &str, seed: HostId, unreachable: &[HostId]) -> HostId {
     let host = add(world, name);
-    world.net.links.partition(&[host], beyond);
+    world.net.links.partition(&[host], unreachable);
     world.join(host, seed);
     assert!(world.run_until(secs(5), |world| world.node(host).stats().has_merged));
     host
 }
 
 /// The names that a quorum counts on this host, and how many of them are alive.
-fn counted(world: &World, host: HostId) -> (BTreeSet<String>, usize) {
+fn quorum_members(world: &World, host: HostId) -> (BTreeSet<String>, usize) {
     let node = world.node(host);
     let inherited = node.inherited_failures().into_iter().map(|(member, _)| member);
     let mut members: Vec<_> = node.members().into_iter().chain(inherited).collect();
@@ -60,7 +60,7 @@ fn counted(world: &World, host: HostId) -> (BTreeSet<String>, usize) {
 }
 
 fn has_majority(world: &World, host: HostId) -> bool {
-    let (all, alive) = counted(world, host);
+    let (all, alive) = quorum_members(world, host);
     alive * 2 > all.len()
 }
 
@@ -77,7 +77,7 @@ fn after_a_failure(seed: u64) -> (World, Vec<HostId>, HostId) {
     let (mut world, hosts) = cluster(seed);
     world.crash(hosts[4]);
     world.run_for(secs(600));
-    let new = newcomer(&mut world, "new", hosts[0], &[]);
+    let new = join_new_host(&mut world, "new", hosts[0], &[]);
     assert_eq!(inherited(&world, new), ["n4"]);
     (world, hosts, new)
 }
@@ -91,11 +91,16 @@ fn a_host_that_joins_the_smaller_side_at_any_moment_counts_both_sides() {
             let (large, small) = hosts.split_at(3);
             world.net.links.partition(large, small);
             world.run_for(secs(after));
-            let new = newcomer(&mut world, "new", small[0], large);
+            let new = join_new_host(&mut world, "new", small[0], large);
+
             let case = format!("seed {seed}, after {after} s");
-            assert_eq!(counted(&world, new).0.len(), 6, "{case}");
+            assert_eq!(quorum_members(&world, new).0.len(), 6, "{case}");
             world.run_for(secs(120));
-            assert_eq!(counted(&world, new), counted(&world, small[0]), "{case}");
+            assert_eq!(
+                quorum_members(&world, new),
+                quorum_members(&world, small[0]),
+                "{case}"
+            );
             assert!(!has_majority(&world, new), "{case}");
 
             world.net.links.heal();
@@ -123,18 +128,20 @@ fn an_inherited_failure_is_neither_listed_nor_an_event() {
 fn an_inherited_failure_keeps_its_age_from_host_to_host_and_expires_with_the_original() {
     let (mut world, hosts, mut last) = after_a_failure(2);
     let failed = world.node(hosts[0]).since("n4").expect("it is listed");
+
     for number in 0..5 {
         world.run_for(secs(300));
-        last = newcomer(&mut world, &format!("later{number}"), last, &[]);
+        last = join_new_host(&mut world, &format!("later{number}"), last, &[]);
         let since = world.node(last).inherited_failures()[0].1;
         assert!(
             since.since(failed).max(failed.since(since)) < secs(10),
             "{since:?}, {failed:?}"
         );
     }
+
     world.run_for((failed + RECONNECT_TIMEOUT + secs(60)).since(world.now()));
     for host in world.hosts().filter(|host| *host != hosts[4]) {
-        assert!(!counted(&world, host).0.contains("n4"), "{host:?}");
+        assert!(!quorum_members(&world, host).0.contains("n4"), "{host:?}");
     }
 }
 
@@ -143,6 +150,7 @@ fn an_inherited_failure_survives_a_restart_without_peers() {
     let (mut world, hosts, new) = after_a_failure(3);
     world.run_for(secs(10));
     let before = world.node(new).inherited_failures();
+
     world.crash(new);
     world.net.links.partition(&[new], &hosts);
     world.start(new);
@@ -151,24 +159,27 @@ fn an_inherited_failure_survives_a_restart_without_peers() {
 }
 
 #[test]
-fn a_host_that_missed_a_prune_forgets_the_member_but_not_after_its_return() {
+fn a_missed_prune_is_applied_later_unless_the_member_has_returned() {
     for seed in SEEDS {
         let (mut world, hosts) = cluster(seed);
-        let (deaf, dead) = (hosts[3], hosts[4]);
+        let isolated = hosts[3];
+        let dead = hosts[4];
         world.crash(dead);
         assert!(world.run_until(secs(60), |world| world.all_see(
             &hosts[..4],
             dead,
             MemberStatus::Failed
         )));
-        world.net.links.partition(&[deaf], &hosts[..3]);
-        let (name, prune) = ("n4".to_owned(), true);
+
+        world.net.links.partition(&[isolated], &hosts[..3]);
+        let name = "n4".to_owned();
+        let prune = true;
         world.ask(hosts[0], Command::ForceLeave { name, prune });
         world.run_for(secs(3));
         world.net.links.heal();
-        assert_eq!(world.host(deaf).status_of("n4"), Some(MemberStatus::Failed));
+        assert_eq!(world.host(isolated).status_of("n4"), Some(MemberStatus::Failed));
         assert!(
-            world.run_until(secs(150), |world| world.host(deaf).status_of("n4").is_none()),
+            world.run_until(secs(150), |world| world.host(isolated).status_of("n4").is_none()),
             "seed {seed}"
         );
 
@@ -176,7 +187,7 @@ fn a_host_that_missed_a_prune_forgets_the_member_but_not_after_its_return() {
         world
             .net
             .links
-            .partition(&[deaf], &[hosts[0], hosts[1], hosts[2], dead]);
+            .partition(&[isolated], &[hosts[0], hosts[1], hosts[2], dead]);
         world.start(dead);
         world.join(dead, hosts[0]);
         assert!(world.run_until(secs(60), |world| world.all_see(
@@ -206,24 +217,30 @@ fn a_host_that_missed_a_prune_forgets_the_member_but_not_after_its_return() {
 fn force_leave_on_any_host_clears_a_failure_even_for_a_host_that_missed_the_command() {
     for seed in SEEDS {
         let (mut world, hosts, new) = after_a_failure(seed);
-        let asleep = newcomer(&mut world, "asleep", new, &[]);
+        let offline = join_new_host(&mut world, "asleep", new, &[]);
         world.run_for(secs(10));
-        world.crash(asleep);
-        let (operator, prune) = ([hosts[0], new][seed as usize % 2], seed % 4 < 2);
+        world.crash(offline);
+
+        let operator = [hosts[0], new][seed as usize % 2];
+        let prune = seed % 4 < 2;
         let name = "n4".to_owned();
         world.ask(operator, Command::ForceLeave { name, prune });
         world.run_for(secs(900));
-        let later = newcomer(&mut world, "later", new, &[]);
-        world.start(asleep);
+        let later = join_new_host(&mut world, "later", new, &[]);
+        world.start(offline);
         world.run_for(secs(600));
-        for host in [hosts[0], hosts[1], new, asleep, later] {
-            assert!(!counted(&world, host).0.contains("n4"), "seed {seed}, {host:?}");
+
+        for host in [hosts[0], hosts[1], new, offline, later] {
+            assert!(
+                !quorum_members(&world, host).0.contains("n4"),
+                "seed {seed}, {host:?}"
+            );
         }
     }
 }
 
 /// The time from a partition until the last of six hosts, one site of three, has given up its majority.
-fn until_the_minority_gives_up(seed: u64, profile: &str, has_sites: bool) -> Duration {
+fn time_to_lose_quorum(seed: u64, profile: &str, has_sites: bool) -> Duration {
     let builtin = |name| Profile::builtin(name).expect("a profile");
     let mut config = WorldConfig::new(seed);
     config.profile = builtin(profile);
@@ -234,6 +251,7 @@ fn until_the_minority_gives_up(seed: u64, profile: &str, has_sites: bool) -> Dur
     }
     let hosts = world.acquainted(18);
     world.run_for(secs(180));
+
     // The map puts the hosts into its regions in turn.
     let (small, large): (Vec<HostId>, Vec<HostId>) = hosts
         .iter()
@@ -252,7 +270,7 @@ fn until_the_minority_gives_up(seed: u64, profile: &str, has_sites: bool) -> Dur
 fn the_smaller_side_gives_up_its_majority_within_the_documented_time() {
     for (profile, has_sites, bound) in [("lan", false, 35), ("wan", false, 130), ("wan", true, 130)] {
         let mut times: Vec<_> = (1..5)
-            .map(|seed| until_the_minority_gives_up(seed, profile, has_sites))
+            .map(|seed| time_to_lose_quorum(seed, profile, has_sites))
             .collect();
         times.sort();
         assert!(

@@ -25,7 +25,7 @@ fn world(seed: u64) -> World {
     World::new(config)
 }
 
-/// Starts an agent as the package does, with `-retry-join` to one of the first ten.
+/// Starts an agent as the package does, with `-retry-join` to one of the first ten hosts.
 fn start(world: &mut World, host: HostId) {
     world.start(host);
     if host.0 > 0 {
@@ -41,7 +41,7 @@ fn start(world: &mut World, host: HostId) {
 }
 
 /// Starts `count` agents with snapshots, one after each `pause`, and waits until all see each other.
-fn form(world: &mut World, count: usize, pause: Duration) -> Vec<HostId> {
+fn form_cluster(world: &mut World, count: usize, pause: Duration) -> Vec<HostId> {
     let mut hosts = Vec::new();
     for number in 0..count {
         let host = world.add_with(&format!("host-{number:05}"), |config| {
@@ -55,6 +55,7 @@ fn form(world: &mut World, count: usize, pause: Duration) -> Vec<HostId> {
         world.run_for(pause);
         hosts.push(host);
     }
+
     assert!(world.run_until(secs(60), |world| world.all_alive(&hosts)));
     hosts
 }
@@ -71,13 +72,15 @@ fn restart(world: &mut World, hosts: &[HostId], restarted: &[HostId], pause: Dur
 
 /// The number and the bytes of the packets of each kind.
 #[derive(Debug, Default)]
-struct Traffic(BTreeMap<&'static str, (usize, usize)>);
+struct Traffic {
+    by_kind: BTreeMap<&'static str, (usize, usize)>,
+}
 
 impl Traffic {
     fn take(world: &mut World) -> Traffic {
         let mut traffic = Traffic::default();
         for packet in world.tapped() {
-            let (count, bytes) = traffic.0.entry(kind(&packet)).or_default();
+            let (count, bytes) = traffic.by_kind.entry(kind(&packet)).or_default();
             *count += 1;
             *bytes += packet.bytes.len();
         }
@@ -86,13 +89,13 @@ impl Traffic {
 
     /// The bytes of the kinds that begin with `prefix`.
     fn bytes(&self, prefix: &str) -> usize {
-        let kinds = self.0.iter().filter(|(kind, _)| kind.starts_with(prefix));
+        let kinds = self.by_kind.iter().filter(|(kind, _)| kind.starts_with(prefix));
         kinds.map(|(_, (_, bytes))| bytes).sum()
     }
 
     fn print(&self, title: &str, agents: usize) {
         println!("{title}: {} bytes per agent", self.bytes("") / agents);
-        for (kind, (count, bytes)) in &self.0 {
+        for (kind, (count, bytes)) in &self.by_kind {
             let count = *count as f64 / agents as f64;
             println!("  {kind:24} {count:8.1} packets {:8} bytes", bytes / agents);
         }
@@ -104,24 +107,31 @@ fn kind(packet: &Tapped) -> &'static str {
         let mut scratch = Scratch::default();
         let datagram = decode_datagram(&packet.plain, &mut scratch).unwrap();
         let has = |fits: fn(&Message<'_>) -> bool| datagram.messages.iter().any(fits);
-        return match () {
-            () if has(|message| matches!(message, Message::Alive(_))) => "udp with alive",
-            () if has(|message| matches!(message, Message::User(_))) => "udp with intents",
-            () => "udp probe",
+        return if has(|message| matches!(message, Message::Alive(_))) {
+            "udp with alive"
+        } else if has(|message| matches!(message, Message::User(_))) {
+            "udp with intents"
+        } else {
+            "udp probe"
         };
     }
+
     let mut decoder = StreamDecoder::default();
     decoder.push(&packet.plain);
     let Ok(StreamMessage::PushPull(list)) = decoder.message() else {
         return "tcp ping";
     };
     let has = |field: &[u8]| list.user_state.windows(field.len()).any(|bytes| bytes == field);
-    match () {
-        () if has(b"\xa7Digests") => "tcp digests",
-        () if has(b"\xa8Verdicts") => "tcp ranges",
-        () if has(b"\xa6Ranges") => "tcp follow-up",
-        () if list.nodes.len() < 12 => "tcp short list",
-        () => "tcp full list",
+    if has(b"\xa7Digests") {
+        "tcp digests"
+    } else if has(b"\xa8Verdicts") {
+        "tcp ranges"
+    } else if has(b"\xa6Ranges") {
+        "tcp follow-up"
+    } else if list.nodes.len() < 12 {
+        "tcp short list"
+    } else {
+        "tcp full list"
     }
 }
 
@@ -160,7 +170,7 @@ fn await_join(world: &mut World, host: HostId, id: CommandId) {
 }
 
 /// Tells `host` of members whose entries are too large for gossip. Returns the length of the message.
-fn invent_members(world: &mut World, host: HostId, numbers: Range<usize>) -> usize {
+fn forge_members(world: &mut World, host: HostId, numbers: Range<usize>) -> usize {
     let names: Vec<String> = numbers.map(|number| format!("{number:01400}")).collect();
     let node = |name| PushNodeState {
         name,
@@ -171,7 +181,9 @@ fn invent_members(world: &mut World, host: HostId, numbers: Range<usize>) -> usi
         state: 0,
         vsn: &[1, 5, 2, 2, 5, 5],
     };
-    let (mut state, mut plain) = (Vec::new(), Vec::new());
+
+    let mut state = Vec::new();
+    let mut plain = Vec::new();
     let serf = PushPullState {
         status_ltimes: names.iter().map(|name| (name.as_str(), 0)).collect(),
         ..PushPullState::default()
@@ -182,6 +194,7 @@ fn invent_members(world: &mut World, host: HostId, numbers: Range<usize>) -> usi
         user_state: &state,
         ..PushPull::default()
     };
+
     StreamMessage::PushPull(list).encode(&mut plain);
     let len = plain.len();
     world.forge_stream(host, host, plain);
@@ -193,18 +206,23 @@ fn invent_members(world: &mut World, host: HostId, numbers: Range<usize>) -> usi
 #[ignore = "slow"]
 fn a_restart_fetches_what_has_changed_and_no_full_list() {
     let mut world = world(1);
-    let hosts = form(&mut world, 100, Duration::ZERO);
+    let hosts = form_cluster(&mut world, 100, Duration::ZERO);
     world.run_for(secs(15));
-    let (restarted, tagged, left) = (hosts[99], hosts[50], hosts[51]);
+
+    let restarted = hosts[99];
+    let tagged = hosts[50];
+    let left = hosts[51];
     world.crash(restarted);
     let tags = Tags::from([("role".to_owned(), "db".to_owned())]);
     world.command(tagged, Command::SetTags(tags.clone()));
     world.command(left, Command::Leave);
     send_event(&mut world, hosts[3], "missed");
     world.run_for(secs(10));
+
     world.tap();
     start(&mut world, restarted);
     world.run_for(secs(5));
+
     let members = world.node(restarted).members();
     let alive = members
         .iter()
@@ -223,7 +241,7 @@ fn a_restart_fetches_what_has_changed_and_no_full_list() {
 fn new_members_do_not_gossip_the_list_that_they_have_fetched() {
     let mut world = world(2);
     world.tap();
-    form(&mut world, 100, Duration::from_millis(25));
+    form_cluster(&mut world, 100, Duration::from_millis(25));
     world.run_for(secs(10));
     let traffic = Traffic::take(&mut world);
     assert!(traffic.bytes("udp with alive") / 100 < 32_000, "{traffic:?}");
@@ -237,6 +255,7 @@ fn a_new_member_soon_fetches_what_gossip_has_not_brought_it() {
     let new = world.add("new");
     world.net.links.block_udp(new, true);
     join(&mut world, new, hosts[0]);
+
     send_event(&mut world, hosts[3], "missed");
     world.run_for(Duration::from_millis(400));
     assert!(events(&world, new).is_empty());
@@ -248,16 +267,18 @@ fn a_new_member_soon_fetches_what_gossip_has_not_brought_it() {
 fn a_series_of_quick_restarts_takes_few_packets_and_delays_no_visible_change() {
     let mut world = world(8);
     let pause = Duration::from_millis(40);
-    let hosts = form(&mut world, 60, Duration::ZERO);
+    let hosts = form_cluster(&mut world, 60, Duration::ZERO);
     world.run_for(secs(15));
     let sent = |world: &World| -> u64 {
         let counters = hosts.iter().map(|&host| world.host(host).counters());
         counters.map(|of| of.datagrams_sent).sum()
     };
+
     let before = sent(&world);
     restart(&mut world, &hosts, &hosts[20..], pause);
     let packets = (sent(&world) - before) / 60;
     assert!(packets < 90, "{packets} packets per agent");
+
     world.command(hosts[3], Command::SetTags(Tags::new()));
     let knows = |world: &World, host| world.node(host).members()[3].tags.is_empty();
     let all_know = |world: &World| hosts[..50].iter().all(|&host| knows(world, host));
@@ -268,12 +289,14 @@ fn a_series_of_quick_restarts_takes_few_packets_and_delays_no_visible_change() {
 fn two_clusters_merge_through_a_new_member_that_joins_both() {
     let mut world = world(3);
     let mut all = world.add_many(30);
-    let (one, two) = (all[0], all[1]);
+    let one = all[0];
+    let two = all[1];
     for &host in &all[2..] {
         world.join(host, all[host.0 % 2]);
     }
     let link = world.add("link");
     world.run_for(secs(40));
+
     world.join(link, one);
     world.join(link, two);
     all.push(link);
@@ -284,16 +307,18 @@ fn two_clusters_merge_through_a_new_member_that_joins_both() {
 #[ignore = "slow"]
 fn lists_above_the_size_limit_of_a_stream_are_repaired_in_both_directions() {
     let mut config = WorldConfig::new(4);
-    (config.link, config.compress) = (Link::lan(), false);
+    config.link = Link::lan();
+    config.compress = false;
     let mut world = World::new(config);
     let hosts = world.cluster(2);
     for &host in &hosts {
-        let halves = [0..3200, 3200..6400].map(|half| invent_members(&mut world, host, half));
+        let halves = [0..3200, 3200..6400].map(|half| forge_members(&mut world, host, half));
         assert!(halves.iter().sum::<usize>() > STREAM_MESSAGE_MAX);
     }
-    // The ranges of these do not fit into one reply.
-    invent_members(&mut world, hosts[0], 6400..6800);
-    invent_members(&mut world, hosts[1], 6800..6850);
+    // The digest ranges that contain these members do not fit into one reply.
+    forge_members(&mut world, hosts[0], 6400..6800);
+    forge_members(&mut world, hosts[1], 6800..6850);
+
     join(&mut world, hosts[1], hosts[0]);
     let knows_all = |world: &World| hosts.iter().all(|&host| world.node(host).known() == 6852);
     assert!(world.run_until(secs(1), knows_all));
@@ -308,15 +333,18 @@ fn serf_members_exchange_only_full_lists() {
     for &host in &hosts[1..] {
         world.join(host, hosts[0]);
     }
+
     world.tap();
     world.run_for(secs(200));
     assert!(world.all_alive(&hosts));
+
     let tapped = world.tapped();
     let kinds_to = |hosts: &[HostId]| -> BTreeSet<&str> {
         let is_meant = |packet: &&Tapped| hosts.iter().any(|&host| world.host(host).addr() == packet.to);
         tapped.iter().filter(is_meant).map(kind).collect()
     };
-    let (to_fyrd, to_serf) = (kinds_to(&hosts[..10]), kinds_to(&serfs));
+    let to_fyrd = kinds_to(&hosts[..10]);
+    let to_serf = kinds_to(&serfs);
     for partial in ["tcp digests", "tcp ranges"] {
         assert!(
             to_fyrd.contains(partial) && !to_serf.contains(partial),
@@ -333,7 +361,8 @@ fn a_peer_that_is_replaced_after_its_ack_gets_the_full_list() {
         let mut world = world(6);
         let hosts = world.cluster(14);
         world.run_for(secs(10));
-        let (host, peer) = (hosts[1], hosts[2]);
+        let host = hosts[1];
+        let peer = hosts[2];
         world
             .net
             .links
@@ -344,12 +373,14 @@ fn a_peer_that_is_replaced_after_its_ack_gets_the_full_list() {
             .links
             .set(host, peer, Link::steady(Duration::from_millis(2)));
         world.tap();
+
         let id = world.join(host, peer);
         let is_request_under_way = |_| {
             world.run_for(Duration::from_micros(500));
             world.tapped().iter().any(|packet| kind(packet) == "tcp digests")
         };
         assert!((0..100).any(is_request_under_way));
+
         world.crash(peer);
         world.start_with(peer, replace);
         await_join(&mut world, host, id);
@@ -365,7 +396,7 @@ fn traffic_of_400_agents() {
         let mut world = world(1);
         world.tap();
         let began = world.now();
-        let hosts = form(&mut world, 400, pause);
+        let hosts = form_cluster(&mut world, 400, pause);
         let took = world.now().since(began);
         world.run_for(secs(10));
         Traffic::take(&mut world).print(&format!("one start in {pause:?}, formed in {took:?}"), 400);
@@ -398,7 +429,7 @@ fn send_large_events(world: &mut World, from: HostId, count: usize) {
 fn a_restart_in_a_small_cluster_transfers_less_than_one_event_ring() {
     for count in [3, 5] {
         let mut world = world(1);
-        let hosts = form(&mut world, count, secs(1));
+        let hosts = form_cluster(&mut world, count, secs(1));
         let restarted = hosts[count - 1];
         send_large_events(&mut world, hosts[0], 512);
         world.crash(restarted);
@@ -407,6 +438,7 @@ fn a_restart_in_a_small_cluster_transfers_less_than_one_event_ring() {
             let counters = world.hosts().map(|host| world.host(host).counters());
             counters.map(|counters| counters.stream_bytes_sent).sum()
         };
+
         let before = stream_bytes(&world);
         start(&mut world, restarted);
         world.run_for(secs(10));
@@ -419,13 +451,15 @@ fn a_restart_in_a_small_cluster_transfers_less_than_one_event_ring() {
 #[test]
 fn a_host_that_has_missed_all_events_does_not_download_them_in_its_previews() {
     let mut world = world(1);
-    let hosts = form(&mut world, 3, secs(1));
+    let hosts = form_cluster(&mut world, 3, secs(1));
     send_large_events(&mut world, hosts[0], 128);
     world.crash(hosts[2]);
     send_large_events(&mut world, hosts[0], 129);
+
     world.tap();
     start(&mut world, hosts[2]);
     assert!(world.run_until(secs(10), |world| world.host(hosts[2]).user_events().len() == 257));
+
     let replies = world.tapped();
     let is_list =
         |packet: &&Tapped| !packet.is_datagram && packet.from != hosts[2] && packet.plain.len() > 100;
@@ -436,7 +470,7 @@ fn a_host_that_has_missed_all_events_does_not_download_them_in_its_previews() {
 #[test]
 fn a_new_host_does_not_download_the_events_in_its_preview() {
     let mut world = world(1);
-    let mut hosts = form(&mut world, 3, secs(1));
+    let mut hosts = form_cluster(&mut world, 3, secs(1));
     send_large_events(&mut world, hosts[0], 128);
     let new = world.add("new");
     hosts.push(new);

@@ -1,5 +1,4 @@
-//! A host comes back after its cable was out, after the others have changed keys, or after it was its own
-//! only seed.
+//! A host reconnects after a network outage, after its peers have changed keys, or after it was its own only seed.
 
 use std::time::Duration;
 
@@ -11,7 +10,7 @@ use crate::secs;
 
 const SEEDS: std::ops::Range<u64> = 1..11;
 
-/// Those that listeners of this host see alive.
+/// The number of members that this host lists as alive.
 fn seen_alive(world: &World, host: HostId) -> usize {
     let members = world.node(host).members();
     let alive = members
@@ -20,21 +19,24 @@ fn seen_alive(world: &World, host: HostId) -> usize {
     alive.count()
 }
 
-/// A file that is made from the list loses healthy hosts if the list is short while the host does not count
-/// as cut off.
+/// If the isolation ended while the member list was incomplete, templates would drop healthy hosts.
 #[test]
 #[ignore = "slow"]
-fn a_host_counts_as_cut_off_until_its_list_is_whole_again() {
+fn a_host_stays_isolated_until_its_member_list_is_complete() {
     for seed in SEEDS {
         for (count, length) in [(5, 20), (5, 60), (5, 600), (40, 120)] {
             let mut world = World::new(WorldConfig::new(seed));
             let hosts = world.cluster(count);
             world.run_for(secs(20));
+
             // One of the others dies meanwhile.
-            let (lone, dead, living) = (hosts[0], hosts[1], hosts.len() - 1);
+            let lone = hosts[0];
+            let dead = hosts[1];
+            let live = hosts.len() - 1;
             world.net.links.partition(&hosts[..1], &hosts[1..]);
             world.crash(dead);
             world.run_for(secs(length));
+
             world.net.links.heal();
             let healed = world.now();
             let is_over = |world: &World| !world.node(lone).stats().isolated;
@@ -42,13 +44,14 @@ fn a_host_counts_as_cut_off_until_its_list_is_whole_again() {
                 world.run_until(secs(120), is_over),
                 "seed {seed}, {count} hosts, {length} s"
             );
+
             let took = world.now().since(healed);
             println!("seed {seed}, {count} hosts, {length} s: {took:?}");
             for _ in 0..300 {
                 let alive = seen_alive(&world, lone);
                 assert!(
-                    alive >= living,
-                    "seed {seed}, {count} hosts, {length} s: {alive} of {living} after {took:?}"
+                    alive >= live,
+                    "seed {seed}, {count} hosts, {length} s: {alive} of {live} after {took:?}"
                 );
                 world.run_for(Duration::from_millis(100));
             }
@@ -57,7 +60,7 @@ fn a_host_counts_as_cut_off_until_its_list_is_whole_again() {
 }
 
 #[test]
-fn a_host_that_comes_back_with_the_old_key_names_a_member_with_another() {
+fn a_host_with_an_outdated_key_reports_the_key_mismatch() {
     let key = |text: &str| text.parse::<Key>().ok();
     let old = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
     for seed in SEEDS {
@@ -65,6 +68,7 @@ fn a_host_that_comes_back_with_the_old_key_names_a_member_with_another() {
         config.key = key(old);
         let mut world = World::new(config);
         let hosts = world.cluster(3);
+
         let late = hosts[2];
         world.net.links.partition(&[late], &hosts[..2]);
         for &host in &hosts[..2] {
@@ -72,6 +76,7 @@ fn a_host_that_comes_back_with_the_old_key_names_a_member_with_another() {
         }
         world.run_for(secs(60));
         assert_eq!(world.node(late).refusal(), None, "seed {seed}: it reaches nobody");
+
         world.net.links.heal();
         let knows = |world: &World| world.node(late).refusal().is_some();
         assert!(world.run_until(secs(90), knows), "seed {seed}");
@@ -95,7 +100,7 @@ fn a_host_that_comes_back_with_the_old_key_names_a_member_with_another() {
     }
 }
 
-/// The host was given the address of the first host as its seed, which is its own.
+/// The first host is configured with itself as its seed.
 #[test]
 fn a_host_that_is_its_own_seed_has_not_failed_to_join() {
     for seed in SEEDS {
@@ -110,10 +115,12 @@ fn a_host_that_is_its_own_seed_has_not_failed_to_join() {
             joined: Vec::new(),
             retry: Some(retry),
         };
+
         world.seeds(hosts[0], seeds);
         world.run_for(secs(300));
         assert_eq!(world.host(hosts[0]).failed_joins, [], "seed {seed}");
-        // One name may stand for all hosts, and mean the others later.
+
+        // The seed's name may later resolve to the other hosts too.
         world.name_hosts("n0", &hosts);
         let together = world.run_until(secs(60), |world| world.all_alive(&hosts));
         assert!(together, "seed {seed}");
@@ -122,7 +129,7 @@ fn a_host_that_is_its_own_seed_has_not_failed_to_join() {
 
 /// The seed is gone for good, and others have joined through this host.
 #[test]
-fn a_host_that_has_company_does_not_give_up_for_a_seed_that_is_gone() {
+fn a_dead_seed_does_not_stop_a_host_with_peers() {
     for seed in SEEDS {
         let mut world = World::new(WorldConfig::new(seed));
         let hosts = world.add_many(3);
@@ -138,9 +145,11 @@ fn a_host_that_has_company_does_not_give_up_for_a_seed_that_is_gone() {
             joined: Vec::new(),
             retry: Some(retry),
         };
+
         world.seeds(hosts[0], seeds);
         world.run_for(secs(300));
         assert_eq!(world.host(hosts[0]).failed_joins, [], "seed {seed}");
+
         world.start(hosts[2]);
         let together = world.run_until(secs(60), |world| world.all_alive(&hosts));
         assert!(together, "seed {seed}: it goes on looking");

@@ -1,5 +1,5 @@
-//! Members know in seconds that a process is gone, because its host refuses connections. A member that does
-//! not answer for another reason has the time that Serf gives it.
+//! A killed process is detected within seconds, because its host refuses connections. A member that is merely silent
+//! gets Serf's full suspicion timeout.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ fn millis(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
-/// A world with this profile in which refusals count, or do not.
+/// A world with this profile. With `evidence`, refused connections count as evidence of a failure.
 fn world(seed: u64, profile: &str, evidence: bool) -> World {
     let mut config = WorldConfig::new(seed);
     config.profile = Profile::builtin(profile).expect("a profile");
@@ -34,24 +34,25 @@ fn false_positives(world: &World, hosts: &[HostId]) -> usize {
     world.failures(hosts, hosts).len()
 }
 
-/// The way in which a host goes.
+/// How a host fails.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum End {
+enum FailureMode {
     Killed,
-    Gone,
-    Stopped,
+    PoweredOff,
+    Frozen,
 }
 
-/// After what time the first and the last of the others know that a host is gone.
-fn notice(world: &mut World, hosts: &[HostId], end: End) -> (Duration, Duration) {
+/// Fails the last host. Returns the times until the first and the last peer declare it failed.
+fn detection_times(world: &mut World, hosts: &[HostId], mode: FailureMode) -> (Duration, Duration) {
     world.run_for(secs(10));
     let (&victim, rest) = hosts.split_last().expect("a host");
     let at = world.now();
-    match end {
-        End::Killed => world.crash(victim),
-        End::Gone => world.vanish(victim),
-        End::Stopped => world.freeze(victim),
+    match mode {
+        FailureMode::Killed => world.crash(victim),
+        FailureMode::PoweredOff => world.vanish(victim),
+        FailureMode::Frozen => world.freeze(victim),
     }
+
     let known = |world: &World| world.all_see(rest, victim, MemberStatus::Failed);
     assert!(world.run_until(secs(600), known), "never noticed");
     let times = world.failures(rest, &[victim]);
@@ -61,14 +62,20 @@ fn notice(world: &mut World, hosts: &[HostId], end: End) -> (Duration, Duration)
     (after(times.iter().min()), after(times.iter().max()))
 }
 
-/// The median of the last notices over some seeds.
-fn median_notice(profile: &str, count: usize, loss: f64, end: End, evidence: bool) -> [Duration; 2] {
+/// The first and last detection times of the median run among nine seeds, ranked by last detection.
+fn median_detection_times(
+    profile: &str,
+    count: usize,
+    loss: f64,
+    mode: FailureMode,
+    evidence: bool,
+) -> [Duration; 2] {
     let mut runs: Vec<[Duration; 2]> = (1..=9)
         .map(|seed| {
             let mut world = world(seed, profile, evidence);
             world.net.links.change_all(|link| *link = link.losing(loss));
             let hosts = world.acquainted(count);
-            let (first, last) = notice(&mut world, &hosts, end);
+            let (first, last) = detection_times(&mut world, &hosts, mode);
             [last, first]
         })
         .collect();
@@ -79,7 +86,7 @@ fn median_notice(profile: &str, count: usize, loss: f64, end: End, evidence: boo
 
 #[test]
 #[ignore = "slow"]
-fn a_killed_process_is_known_in_two_thirds_of_serfs_time_in_all_clusters() {
+fn a_killed_process_is_detected_in_two_thirds_of_serfs_time() {
     for (profile, count, loss) in [
         ("lan", 2, 0.0),
         ("lan", 3, 0.0),
@@ -88,8 +95,8 @@ fn a_killed_process_is_known_in_two_thirds_of_serfs_time_in_all_clusters() {
         ("wan", 5, 0.02),
         ("wan", 30, 0.0),
     ] {
-        let [with, without] =
-            [true, false].map(|evidence| median_notice(profile, count, loss, End::Killed, evidence)[1]);
+        let [with, without] = [true, false]
+            .map(|evidence| median_detection_times(profile, count, loss, FailureMode::Killed, evidence)[1]);
         assert!(
             with * 3 / 2 < without,
             "{profile} {count} {loss}: {with:?}, {without:?}"
@@ -97,7 +104,7 @@ fn a_killed_process_is_known_in_two_thirds_of_serfs_time_in_all_clusters() {
     }
 }
 
-/// Timing as Serf has it, which knows nothing of refusals.
+/// Changes a profile to Serf's behaviour, which ignores refused connections.
 fn as_serf(profile: &mut Profile) {
     profile.late_ack_max = Duration::ZERO;
     profile.evidence_pause = Duration::ZERO;
@@ -108,8 +115,8 @@ fn as_serf(profile: &mut Profile) {
     profile.refinements.minds_silence = false;
 }
 
-/// A cluster in which so many know of refusals, and the others are as Serf.
-fn mixed(world: &mut World, count: usize, fyrds: usize) -> Vec<HostId> {
+/// A cluster whose first `fyrds` members use refusals as evidence, while the others behave as Serf.
+fn mixed_cluster(world: &mut World, count: usize, fyrds: usize) -> Vec<HostId> {
     let mut hosts: Vec<HostId> = Vec::new();
     for number in 0..count {
         let host = world.add_with(&format!("n{number}"), |config| {
@@ -122,6 +129,7 @@ fn mixed(world: &mut World, count: usize, fyrds: usize) -> Vec<HostId> {
         }
         hosts.push(host);
     }
+
     assert!(world.run_until(secs(300), |world| world.all_alive(&hosts)));
     // Long enough for some probes.
     world.run_for(secs(100));
@@ -130,14 +138,14 @@ fn mixed(world: &mut World, count: usize, fyrds: usize) -> Vec<HostId> {
 
 #[test]
 #[ignore = "slow"]
-fn a_few_members_that_understand_refusals_are_enough_for_all() {
+fn a_few_fyrd_members_speed_up_detection_in_a_serf_cluster() {
     let cases = [("lan", 60, 2), ("wan", 4, 1), ("wan", 30, 1)];
     let slow = cases.map(|(profile, count, fyrds)| {
         let [with, without] = [fyrds, 0].map(|fyrds| {
             let mut times = [1, 2, 3, 4, 5].map(|seed| {
                 let mut world = world(seed, profile, true);
-                let hosts = mixed(&mut world, count, fyrds);
-                notice(&mut world, &hosts, End::Killed).1
+                let hosts = mixed_cluster(&mut world, count, fyrds);
+                detection_times(&mut world, &hosts, FailureMode::Killed).1
             });
             times.sort();
             times
@@ -145,11 +153,12 @@ fn a_few_members_that_understand_refusals_are_enough_for_all() {
         println!("{fyrds} of {count} on {profile}: {with:.1?}; {without:.1?}");
         (with[2] * 3 / 2 >= without[2]).then_some((profile, count, fyrds))
     });
+
     assert_eq!(slow, [None; 3]);
 }
 
-/// After what time all know of a killed process, in a cluster of which one half was there before the other.
-fn noticed_in_turns(seed: u64, in_turns: bool) -> Duration {
+/// The time until all detect a killed process, in a cluster of which half joined later.
+fn detection_time_after_growth(seed: u64, in_turns: bool) -> Duration {
     let mut config = WorldConfig::new(seed);
     config.profile.probe_turns = in_turns;
     let mut world = World::new(config);
@@ -161,36 +170,38 @@ fn noticed_in_turns(seed: u64, in_turns: bool) -> Duration {
         hosts.push(host);
     }
     assert!(world.run_until(secs(60), |world| world.all_alive(&hosts)));
-    let (_, last) = notice(&mut world, &hosts, End::Killed);
+    let (_, last) = detection_times(&mut world, &hosts, FailureMode::Killed);
     last
 }
 
 #[test]
 #[ignore = "slow"]
-fn a_killed_member_is_probed_within_two_intervals_if_all_agree_on_turns() {
-    // The pause between two refusals, and how long acks and neighbours are waited for.
+fn coordinated_probing_reaches_a_killed_member_within_two_intervals() {
+    // Two probe intervals, the pause between two refusals, and the wait for acks and neighbours.
     let within = secs(2) + secs(2) + millis(500);
     let late = |in_turns| {
-        let times = (1..=150).map(|seed| noticed_in_turns(seed, in_turns));
+        let times = (1..=150).map(|seed| detection_time_after_growth(seed, in_turns));
         times.filter(|time| *time > within).count()
     };
+
     let [with, without] = [true, false].map(late);
     assert_eq!(with, 0);
-    // Chance leaves one in 15 alone for so long, so about 10 are expected.
+    // Random probing leaves one member in 15 unprobed for that long, so about 10 are expected.
     assert!(without > 2, "{without} late without turns");
 }
 
 #[test]
 #[ignore = "slow"]
-fn a_host_that_is_silent_has_the_time_that_serf_gives_it() {
+fn a_silent_host_is_detected_as_late_as_with_serf() {
     for (profile, count) in [("lan", 3), ("lan", 20), ("wan", 12)] {
-        for end in [End::Gone, End::Stopped] {
+        for mode in [FailureMode::PoweredOff, FailureMode::Frozen] {
             let [with, without] =
-                [true, false].map(|evidence| median_notice(profile, count, 0.0, end, evidence)[1]);
-            let (low, high) = (without.mul_f64(0.8), without.mul_f64(1.25));
+                [true, false].map(|evidence| median_detection_times(profile, count, 0.0, mode, evidence)[1]);
+            let low = without.mul_f64(0.8);
+            let high = without.mul_f64(1.25);
             assert!(
                 (low..high).contains(&with),
-                "{profile} {count} {end:?}: {with:?}, {without:?}"
+                "{profile} {count} {mode:?}: {with:?}, {without:?}"
             );
         }
     }
@@ -203,8 +214,9 @@ fn table_of_detection_times() {
     for profile in ["lan", "wan"] {
         for count in [3, 10, 60, 1000] {
             for loss in [0.0, 0.05] {
-                let [with, without] =
-                    [true, false].map(|evidence| median_notice(profile, count, loss, End::Killed, evidence));
+                let [with, without] = [true, false].map(|evidence| {
+                    median_detection_times(profile, count, loss, FailureMode::Killed, evidence)
+                });
                 println!("| {profile} | {count} | {loss} | {with:.1?} | {without:.1?} |");
             }
         }
@@ -218,6 +230,7 @@ fn a_process_restarted_in_place_within_two_seconds_never_fails() {
         for seed in 1..=4 {
             let mut world = world(seed, profile, true);
             let hosts = world.cluster(count);
+
             // All of them in turn, the way an upgrade does it.
             for &host in hosts.iter().chain(&hosts) {
                 world.crash(host);
@@ -227,6 +240,7 @@ fn a_process_restarted_in_place_within_two_seconds_never_fails() {
                 world.join(host, seed_host.expect("another"));
                 world.run_for(secs(7) + millis(seed * 130));
             }
+
             world.run_for(secs(60));
             assert!(world.all_alive(&hosts), "{profile} {count}, seed {seed}");
             assert_eq!(
@@ -244,7 +258,9 @@ fn a_host_that_refuses_one_sender_while_others_reach_it_never_fails() {
         for seed in 1..=4 {
             let mut world = world(seed, profile, true);
             let hosts = world.cluster(count);
-            let (sender, target) = (hosts[1], hosts[0]);
+
+            let sender = hosts[1];
+            let target = hosts[0];
             world.net.links.refuse(sender, target);
             world.net.links.cut_one_way(sender, target);
             world.run_for(secs(300));
@@ -261,13 +277,15 @@ fn a_host_that_refuses_one_sender_while_others_reach_it_never_fails() {
 /// suspected. At this loss, it is declared failed in about 7 % of the worlds, and in 2 % even without refusals.
 #[test]
 #[ignore = "slow"]
-fn a_host_that_refuses_the_only_member_who_knows_of_refusals_seldom_fails() {
+fn a_host_that_refuses_the_only_fyrd_member_is_rarely_declared_failed() {
     let mut failed = Vec::new();
     for seed in 1..=40 {
         let mut world = world(seed, "wan", true);
         world.net.links.change_all(|link| *link = link.losing(0.3));
-        let hosts = mixed(&mut world, 8, 1);
-        let (sender, target) = (hosts[0], hosts[1]);
+        let hosts = mixed_cluster(&mut world, 8, 1);
+
+        let sender = hosts[0];
+        let target = hosts[1];
         world.net.links.refuse(sender, target);
         world.net.links.cut_one_way(sender, target);
         world.run_for(secs(300));
@@ -275,6 +293,7 @@ fn a_host_that_refuses_the_only_member_who_knows_of_refusals_seldom_fails() {
             failed.push(seed);
         }
     }
+
     assert!(failed.len() <= 7, "seeds {failed:?}");
 }
 
@@ -299,19 +318,20 @@ fn a_host_whose_tcp_port_alone_is_closed_never_fails() {
     }
 }
 
-/// The link between two sites is cut for less than the shortest suspicion, and a box on it resets the
-/// connections that it cannot pass on. So from either side, the whole other site refuses. Only a host that is
-/// alone on its side looks like one whose process is gone: the others reach it only through that box.
+/// The link between two sites fails for less than the minimum suspicion timeout, and a middlebox resets the connections
+/// that it cannot forward. So each side sees the whole other site refuse. Only a host that is alone on its side is
+/// indistinguishable from a killed process.
 #[test]
 #[ignore = "slow"]
-fn a_cut_link_whose_end_resets_connections_is_no_evidence() {
+fn connection_resets_during_a_short_partition_cause_no_false_failure() {
     for (profile, count, cut_secs) in [("lan", 12, 3), ("lan", 60, 6), ("wan", 12, 25)] {
-        for here in [1, 2, 3, count / 2] {
+        for isolated in [1, 2, 3, count / 2] {
             for seed in 1..=4 {
                 let mut world = world(seed, profile, true);
                 let hosts = world.acquainted(count);
                 world.run_for(secs(20));
-                let (one, other) = hosts.split_at(here);
+
+                let (one, other) = hosts.split_at(isolated);
                 world.net.links.partition(one, other);
                 for &a in one {
                     for &b in other {
@@ -321,11 +341,12 @@ fn a_cut_link_whose_end_resets_connections_is_no_evidence() {
                 }
                 world.run_for(secs(cut_secs));
                 world.net.links.heal();
+
                 // Suspicions that are not refuted in time may run out later, as with Serf.
                 world.run_for(secs(1));
-                let subjects = if here == 1 { other } else { &hosts };
+                let subjects = if isolated == 1 { other } else { &hosts };
                 let found = world.failures(&hosts, subjects).len();
-                assert_eq!(found, 0, "{profile} {count}, {here} cut off, seed {seed}");
+                assert_eq!(found, 0, "{profile} {count}, {isolated} cut off, seed {seed}");
             }
         }
     }

@@ -25,7 +25,7 @@ fn cluster(seed: u64, count: usize) -> (World, Vec<HostId>) {
 }
 
 /// Runs until each of the hosts lists only this many members.
-fn until_reaped(world: &mut World, hosts: &[HostId], known: usize) {
+fn run_until_reaped(world: &mut World, hosts: &[HostId], known: usize) {
     let reaped = |world: &World| hosts.iter().all(|host| world.node(*host).known() == known);
     assert!(world.run_until(RECONNECT_TIMEOUT * 4, reaped));
 }
@@ -38,12 +38,12 @@ pub fn forget_each_other(world: &mut World, one: &[HostId], other: &[HostId]) {
             world.ask(side[0], Command::ForceLeave { name, prune: true });
         }
     }
-    // The other side must not hear of these intents any more.
+    // Let the leave intents finish spreading, so that they never reach the other side.
     world.run_for(secs(60));
 }
 
 /// Crashes a host, and returns what its disk holds.
-fn stored(world: &mut World, host: HostId) -> Memory {
+fn crash_and_read_snapshot(world: &mut World, host: HostId) -> Memory {
     let mut memory = Memory::default();
     world.crash(host);
     world.start_with(host, |config| memory = config.memory.clone());
@@ -63,18 +63,22 @@ fn sides_that_have_reaped_each_other_meet_again_even_after_a_restart() {
         let (mut world, hosts) = cluster(seed, count);
         let (one, other) = hosts.split_at(cut);
         world.net.links.partition(one, other);
-        until_reaped(&mut world, one, one.len());
-        until_reaped(&mut world, other, other.len());
-        for &host in hosts.iter().filter(|_| restarts) {
-            world.crash(host);
-            world.start(host);
-            assert_eq!(world.node(host).known(), 1, "reaped members are not listed again");
+        run_until_reaped(&mut world, one, one.len());
+        run_until_reaped(&mut world, other, other.len());
+
+        if restarts {
+            for &host in &hosts {
+                world.crash(host);
+                world.start(host);
+                assert_eq!(world.node(host).known(), 1, "reaped members are not listed again");
+            }
         }
         world.run_for(RECONNECT_TIMEOUT * 2);
         let name = world.host(other[0]).name();
         let reaps = world.host(one[0]).member_events(MemberEventKind::Reap, name);
         assert_eq!(reaps.len(), 1, "seed {seed}");
         world.net.links.heal();
+
         let met = world.run_until(secs(300), |world| world.all_alive(&hosts));
         assert!(met, "seed {seed}");
     }
@@ -83,14 +87,17 @@ fn sides_that_have_reaped_each_other_meet_again_even_after_a_restart() {
 #[test]
 fn an_isolated_host_keeps_few_addresses_and_dials_them_slowly() {
     let (mut world, hosts) = cluster(6, 25);
-    hosts[1..].iter().for_each(|host| world.crash(*host));
-    until_reaped(&mut world, &hosts[..1], 1);
+    for host in &hosts[1..] {
+        world.crash(*host);
+    }
+    run_until_reaped(&mut world, &hosts[..1], 1);
+
     let dials = |world: &World| world.host(hosts[0]).counters().streams_dialled;
     let before = dials(&world);
     world.run_for(secs(3000));
     let dialled = dials(&world) - before;
     assert!((90..=101).contains(&dialled), "{dialled}");
-    assert_eq!(stored(&mut world, hosts[0]).members.len(), 16);
+    assert_eq!(crash_and_read_snapshot(&mut world, hosts[0]).members.len(), 16);
 }
 
 #[test]
@@ -98,8 +105,8 @@ fn a_healthy_cluster_keeps_no_reaped_member() {
     let (mut world, hosts) = cluster(7, 5);
     world.crash(hosts[3]);
     world.crash(hosts[4]);
-    until_reaped(&mut world, &hosts[..3], 3);
-    assert_eq!(stored(&mut world, hosts[0]).members.len(), 2);
+    run_until_reaped(&mut world, &hosts[..3], 3);
+    assert_eq!(crash_and_read_snapshot(&mut world, hosts[0]).members.len(), 2);
 }
 
 #[test]
@@ -107,26 +114,31 @@ fn a_host_that_is_back_in_its_cluster_drops_the_other_addresses() {
     let (mut world, hosts) = cluster(8, 5);
     world.net.links.partition(&hosts[..1], &hosts[1..]);
     world.crash(hosts[4]);
-    until_reaped(&mut world, &hosts[..1], 1);
+    run_until_reaped(&mut world, &hosts[..1], 1);
+
     world.net.links.heal();
     assert!(world.run_until(secs(300), |world| world.all_alive(&hosts[..4])));
     world.run_for(secs(60));
-    assert_eq!(stored(&mut world, hosts[0]).members.len(), 3);
+    assert_eq!(crash_and_read_snapshot(&mut world, hosts[0]).members.len(), 3);
 }
 
 #[test]
 fn members_that_left_are_not_kept_and_force_leave_removes_an_address() {
     let (mut world, hosts) = cluster(9, 7);
     assert_eq!(world.ask(hosts[6], Command::Leave), Answer::Done);
-    hosts[2..].iter().for_each(|host| world.crash(*host));
-    until_reaped(&mut world, &hosts[..2], 3);
+    for host in &hosts[2..] {
+        world.crash(*host);
+    }
+    run_until_reaped(&mut world, &hosts[..2], 3);
+
     for (name, prune) in [("n4", false), ("n5", true)] {
         let name = name.to_owned();
         world.ask(hosts[0], Command::ForceLeave { name, prune });
     }
     world.run_for(secs(10));
+
     for &host in &hosts[..2] {
-        let members = stored(&mut world, host).members;
+        let members = crash_and_read_snapshot(&mut world, host).members;
         let failed = members.iter().filter(|it| it.status == MemberStatus::Failed);
         assert_eq!(failed.map(|it| &*it.facts.name).collect::<Vec<_>>(), ["n2", "n3"]);
     }
@@ -149,13 +161,20 @@ fn hosts_that_come_back_with_each_others_addresses_find_each_other() {
             world.run_for(secs(120));
             world.net.links.heal();
         }
-        hosts.iter().for_each(|host| world.crash(*host));
-        let memories: Vec<Memory> = hosts.iter().map(|host| stored(&mut world, *host)).collect();
+        for host in &hosts {
+            world.crash(*host);
+        }
+
+        let memories: Vec<Memory> = hosts
+            .iter()
+            .map(|host| crash_and_read_snapshot(&mut world, *host))
+            .collect();
         for (place, &host) in hosts.iter().enumerate() {
             let was = (place + shift) % count;
             world.host_mut(host).config.name = format!("n{was}");
             world.start_with(host, |config| config.memory = memories[was].clone());
         }
+
         let within = secs(if had_failed { 120 } else { 30 });
         assert!(
             world.run_until(within, |world| world.all_alive(&hosts)),
@@ -167,9 +186,12 @@ fn hosts_that_come_back_with_each_others_addresses_find_each_other() {
 #[test]
 fn a_stranger_at_a_members_address_is_not_joined_and_learns_nothing() {
     let (mut world, hosts) = cluster(14, 2);
-    hosts.iter().for_each(|host| world.crash(*host));
+    for host in &hosts {
+        world.crash(*host);
+    }
     world.host_mut(hosts[1]).config.name = "stranger".to_owned();
     world.start_with(hosts[1], |config| config.memory = Memory::default());
+
     world.start(hosts[0]);
     world.run_for(secs(600));
     assert_eq!(hosts.iter().map(|host| world.node(*host).known()).max(), Some(1));

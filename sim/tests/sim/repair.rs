@@ -1,5 +1,5 @@
-//! Repair of news that gossip misses: digests in acks, the push/pulls that they cause, and the push/pulls
-//! that they save.
+//! Repair of updates that gossip misses: digests in acks trigger a push/pull when needed, and make most periodic ones
+//! unnecessary.
 
 use std::time::Duration;
 
@@ -14,8 +14,8 @@ fn lan() -> Profile {
     Profile::builtin("lan").expect("a profile that is compiled in")
 }
 
-/// As Serf does it.
-fn without() -> Profile {
+/// A profile without digest-based repair, like Serf's.
+fn without_repair() -> Profile {
     Profile {
         repair_interval: Duration::ZERO,
         push_pull_thinning: 1,
@@ -23,9 +23,11 @@ fn without() -> Profile {
     }
 }
 
-fn at_rest(profile: Profile, nodes: usize, seed: u64) -> (World, Vec<HostId>) {
+fn idle_cluster(profile: Profile, nodes: usize, seed: u64) -> (World, Vec<HostId>) {
     let mut config = WorldConfig::new(seed);
-    (config.profile, config.link, config.compress) = (profile, Link::lan(), false);
+    config.profile = profile;
+    config.link = Link::lan();
+    config.compress = false;
     let mut world = World::new(config);
     let hosts = world.acquainted(nodes);
     world.run_for(secs(40));
@@ -50,13 +52,14 @@ fn dialled(world: &World, hosts: &[HostId]) -> u64 {
         .sum()
 }
 
-/// The time until a host that was deaf for a moment has the news of that moment.
-fn catches_up_after(profile: Profile, seed: u64) -> Duration {
-    let (mut world, hosts) = at_rest(profile, 30, seed);
-    let deaf = hosts[9];
-    // Too short for a suspicion, but all of the gossip passes by.
-    let others: Vec<_> = hosts.iter().copied().filter(|&host| host != deaf).collect();
-    world.net.links.partition(&[deaf], &others);
+/// The time that a briefly partitioned host needs to catch up on the updates that it missed.
+fn catch_up_time(profile: Profile, seed: u64) -> Duration {
+    let (mut world, hosts) = idle_cluster(profile, 30, seed);
+    let isolated = hosts[9];
+
+    // The partition is too short for a suspicion, but outlasts the gossip.
+    let others: Vec<_> = hosts.iter().copied().filter(|&host| host != isolated).collect();
+    world.net.links.partition(&[isolated], &others);
     world.command(hosts[3], tags("2".to_owned()));
     let event = Command::UserEvent {
         name: "deploy".to_owned(),
@@ -66,25 +69,26 @@ fn catches_up_after(profile: Profile, seed: u64) -> Duration {
     world.command(hosts[4], event);
     world.run_for(Duration::from_millis(450));
     world.net.links.heal();
+
     let healed = world.now();
-    assert!(!has_tags(&world, deaf, hosts[3], "2"), "it was not deaf");
+    assert!(!has_tags(&world, isolated, hosts[3], "2"), "it was not deaf");
     let knows = |world: &World| {
         let heard = world
-            .host(deaf)
+            .host(isolated)
             .events
             .iter()
             .any(|(_, event)| matches!(**event, Event::User { .. }));
-        heard && has_tags(world, deaf, hosts[3], "2")
+        heard && has_tags(world, isolated, hosts[3], "2")
     };
     assert!(world.run_until(secs(200), knows), "never");
     world.now().since(healed)
 }
 
 #[test]
-fn missed_news_arrives_after_two_probes() {
-    let [with, plain] = [lan(), without()].map(|profile| {
+fn missed_updates_are_repaired_after_two_probes() {
+    let [with, plain] = [lan(), without_repair()].map(|profile| {
         (1..=6)
-            .map(|seed| catches_up_after(profile.clone(), seed))
+            .map(|seed| catch_up_time(profile.clone(), seed))
             .collect::<Vec<_>>()
     });
     println!("{with:?}, without digests {plain:?}");
@@ -95,11 +99,11 @@ fn missed_news_arrives_after_two_probes() {
 
 #[test]
 #[ignore = "slow"]
-fn at_rest_push_pulls_are_rare_and_never_end() {
+fn an_idle_cluster_makes_fewer_push_pulls_but_never_stops() {
     let mut bytes = Vec::new();
     // A push/pull by range digests takes two streams.
-    for (profile, streams) in [(lan(), 240..=360), (without(), 600..=620)] {
-        let (mut world, hosts) = at_rest(profile, 60, 4);
+    for (profile, streams) in [(lan(), 240..=360), (without_repair(), 600..=620)] {
+        let (mut world, hosts) = idle_cluster(profile, 60, 4);
         let sum = |world: &World| -> u64 {
             let counters = hosts.iter().map(|&host| world.host(host).counters());
             counters.map(|of| of.bytes_sent + of.stream_bytes_sent).sum()
@@ -110,19 +114,21 @@ fn at_rest_push_pulls_are_rare_and_never_end() {
         assert!(streams.contains(&dialled), "{dialled} streams");
         bytes.push(sum(&world) - before.1);
     }
+
     assert!(bytes[0] < bytes[1], "{bytes:?} bytes");
 }
 
-/// Streams that all nodes dial while so many of them change their tags a second.
-fn dialled_in_a_storm(profile: Profile, nodes: usize, a_second: u32) -> u64 {
-    let (mut world, hosts) = at_rest(profile, nodes, 6);
+/// The number of streams that all nodes open during `per_second` tag changes a second.
+fn dialled_in_a_storm(profile: Profile, nodes: usize, per_second: u32) -> u64 {
+    let (mut world, hosts) = idle_cluster(profile, nodes, 6);
     let before = dialled(&world, &hosts);
-    for number in 0..30 * a_second {
+    for number in 0..30 * per_second {
         world.command(hosts[number as usize * 7 % nodes], tags(number.to_string()));
-        world.run_for(secs(1) / a_second);
+        world.run_for(secs(1) / per_second);
     }
     world.run_for(secs(10));
-    let last = (30 * a_second - 1) as usize;
+
+    let last = (30 * per_second - 1) as usize;
     let source = hosts[last * 7 % nodes];
     assert!(
         hosts
@@ -135,12 +141,13 @@ fn dialled_in_a_storm(profile: Profile, nodes: usize, a_second: u32) -> u64 {
 #[test]
 #[ignore = "slow"]
 fn a_storm_of_changes_brings_no_storm_of_exchanges() {
-    for a_second in [1, 10] {
-        let [with, plain] = [lan(), without()].map(|profile| dialled_in_a_storm(profile, 100, a_second));
-        println!("{a_second} changes a second: {with} streams, without digests {plain}");
+    for per_second in [1, 10] {
+        let [with, plain] =
+            [lan(), without_repair()].map(|profile| dialled_in_a_storm(profile, 100, per_second));
+        println!("{per_second} changes a second: {with} streams, without digests {plain}");
         assert!(
             with <= plain * 3 / 2 + 20,
-            "{a_second} changes a second: {with} streams, without digests {plain}"
+            "{per_second} changes a second: {with} streams, without digests {plain}"
         );
     }
 }
@@ -149,7 +156,9 @@ fn a_storm_of_changes_brings_no_storm_of_exchanges() {
 /// seconds.
 fn forms_at_once(profile: &Profile, seed: u64) -> bool {
     let mut config = WorldConfig::new(seed);
-    (config.profile, config.link, config.compress) = (profile.clone(), Link::lan(), false);
+    config.profile = profile.clone();
+    config.link = Link::lan();
+    config.compress = false;
     let mut world = World::new(config);
     let mut hosts: Vec<HostId> = Vec::new();
     for number in 0..40_usize {
@@ -169,12 +178,13 @@ fn nodes_that_start_together_and_join_through_several_see_all_in_seconds() {
     let paced = Profile {
         eager_share: 0,
         gossip_ring: 0,
-        ..without()
+        ..without_repair()
     };
     let [all, plain] = [lan(), paced].map(|profile| {
         let formed = (1..=10).filter(|&seed| forms_at_once(&profile, seed));
         formed.count()
     });
+
     println!("{all} of 10, as Serf {plain}");
     assert_eq!(all, 10);
     assert!(plain < 10, "this shows nothing");
@@ -183,11 +193,12 @@ fn nodes_that_start_together_and_join_through_several_see_all_in_seconds() {
 #[test]
 fn among_serf_peers_push_pulls_come_as_often_as_with_serf() {
     let mut config = WorldConfig::new(3);
-    (config.link, config.compress) = (Link::lan(), false);
+    config.link = Link::lan();
+    config.compress = false;
     let mut world = World::new(config);
     let hosts: Vec<_> = (0..20)
         .map(|i| {
-            let profile = if i % 2 == 0 { without() } else { lan() };
+            let profile = if i % 2 == 0 { without_repair() } else { lan() };
             world.add_with(&format!("n{i}"), |config| config.profile = profile)
         })
         .collect();
@@ -196,6 +207,7 @@ fn among_serf_peers_push_pulls_come_as_often_as_with_serf() {
     }
     assert!(world.run_until(secs(60), |world| world.all_alive(&hosts)));
     world.run_for(secs(60));
+
     let before = dialled(&world, &hosts);
     world.run_for(secs(300));
     // Each host starts ten push/pulls, and those of Fyrd begin with an offer of range digests.
@@ -204,11 +216,12 @@ fn among_serf_peers_push_pulls_come_as_often_as_with_serf() {
     assert!(world.all_see(&hosts, hosts[0], MemberStatus::Alive));
 }
 
-/// After what time all know of a killed process, where gossip leaves some out.
-fn missed_death(seed: u64) -> Duration {
+/// The time until all detect a killed process, under so much loss that gossip misses some members.
+fn detection_time_under_loss(seed: u64) -> Duration {
     let wan = Profile::builtin("wan").expect("a profile that is compiled in");
-    let (mut world, mut hosts) = at_rest(wan, 200, seed);
+    let (mut world, mut hosts) = idle_cluster(wan, 200, seed);
     world.net.links.change_all(|link| link.loss = 0.4);
+
     let victim = hosts.remove(7);
     let at = world.now();
     world.crash(victim);
@@ -219,10 +232,10 @@ fn missed_death(seed: u64) -> Duration {
 
 #[test]
 #[ignore = "slow"]
-fn a_node_that_missed_a_death_learns_it_when_the_member_refuses() {
-    let times: Vec<Duration> = (1..=12).map(missed_death).collect();
+fn a_node_that_missed_a_failure_detects_it_by_a_refused_connection() {
+    let times: Vec<Duration> = (1..=12).map(detection_time_under_loss).collect();
     println!("{times:?}");
-    // Like a host that is silent it would be suspected for more than a minute.
+    // Without the refused connection, the suspicion would last more than a minute.
     assert!(times.iter().all(|time| *time < secs(30)), "{times:?}");
     assert!(
         times.iter().any(|time| *time > secs(9)),

@@ -19,17 +19,19 @@ fn world(seed: u64, replay_window: Option<Duration>) -> World {
     })
 }
 
-/// Records all packets between two hosts for a while, and sends them again after this time. Returns their
-/// number, and the number of them that did not open.
-fn replayed(window: Option<Duration>, after: Duration) -> (u64, u64) {
+/// Records 20 s of traffic and replays it after the given delay. Returns the numbers of replayed and of rejected
+/// packets.
+fn record_and_replay(window: Option<Duration>, after: Duration) -> (u64, u64) {
     let mut world = world(51, window);
     let hosts = world.cluster(3);
+
     world.tap();
     let joining = world.join(hosts[0], hosts[1]);
     world.run_for(Duration::from_secs(20));
     assert!(world.host(hosts[0]).answers.contains_key(&joining));
     let recorded = world.tapped();
     assert!(recorded.iter().any(|packet| !packet.is_datagram), "streams too");
+
     world.run_for(after);
     let unreadable = |world: &World| {
         hosts
@@ -38,7 +40,8 @@ fn replayed(window: Option<Duration>, after: Duration) -> (u64, u64) {
             .sum::<u64>()
     };
     assert_eq!(unreadable(&world), 0, "nothing honest is refused");
-    // Replies have no address of their own: only what hosts have sent to others is sent again.
+
+    // Replay only datagrams and requests, because a stream reply has no destination of its own.
     let is_request = |packet: &&fyrd_sim::Tapped| packet.is_datagram || packet.bytes.first() == Some(&0x0a);
     let sent: Vec<_> = recorded.iter().filter(is_request).collect();
     for packet in &sent {
@@ -51,18 +54,18 @@ fn replayed(window: Option<Duration>, after: Duration) -> (u64, u64) {
 
 #[test]
 fn recorded_packets_are_refused_once_the_window_has_passed() {
-    let (sent, refused) = replayed(Some(WINDOW), Duration::from_secs(61));
+    let (sent, refused) = record_and_replay(Some(WINDOW), Duration::from_secs(61));
     assert!(sent > 100, "{sent}");
     assert_eq!(refused, sent, "all of them");
-    let (_, refused) = replayed(Some(WINDOW), Duration::from_secs(1));
+    let (_, refused) = record_and_replay(Some(WINDOW), Duration::from_secs(1));
     assert_eq!(refused, 0, "within the window they are taken");
-    let (_, refused) = replayed(None, Duration::from_secs(61));
+    let (_, refused) = record_and_replay(None, Duration::from_secs(61));
     assert_eq!(refused, 0, "and without one at any time");
 }
 
 /// If a clock is wrong by more than the window, its host is kept out, and no other.
 #[test]
-fn a_clock_that_is_wrong_keeps_its_host_out() {
+fn a_host_with_clock_skew_beyond_the_window_cannot_join() {
     let mut world = world(52, Some(WINDOW));
     let hosts = world.cluster(2);
     let join = |world: &mut World, name: &str, ahead: u64| -> (HostId, Vec<String>) {
@@ -77,9 +80,11 @@ fn a_clock_that_is_wrong_keeps_its_host_out() {
             other => panic!("unexpected {other:?}"),
         }
     };
+
     let (_, errors) = join(&mut world, "late", 100);
     assert_eq!(errors.len(), 1, "{errors:?}");
     assert!(world.all_alive(&hosts) && world.host(hosts[0]).status_of("late").is_none());
+
     let (near, errors) = join(&mut world, "near", 30);
     assert!(errors.is_empty(), "{errors:?}");
     let all: Vec<HostId> = hosts.iter().copied().chain([near]).collect();

@@ -22,7 +22,7 @@ fn event(name: &str) -> Command {
     }
 }
 
-fn names(world: &World, host: HostId) -> Vec<String> {
+fn delivered_names(world: &World, host: HostId) -> Vec<String> {
     let events = world.host(host).user_events();
     events.into_iter().map(|(name, _)| name).collect()
 }
@@ -76,9 +76,10 @@ fn start(world: &mut World, host: HostId) {
 fn a_restart_loses_no_event_and_handles_none_twice() {
     for (seed, count) in [(1, 2), (2, 2), (3, 3), (4, 3), (5, 6)] {
         let (mut world, hosts) = cluster(seed, count);
-        let (here, away) = (hosts[0], hosts[count - 1]);
+        let here = hosts[0];
+        let away = hosts[count - 1];
         let mut sent = Vec::new();
-        let mut say = |world: &mut World, times: usize| {
+        let mut send_events = |world: &mut World, times: usize| {
             for _ in 0..times {
                 let name = format!("event{:03}", sent.len());
                 world.command(here, event(&name));
@@ -86,33 +87,35 @@ fn a_restart_loses_no_event_and_handles_none_twice() {
                 world.run_for(Duration::from_millis(100));
             }
         };
+
         for _ in 0..5 {
-            say(&mut world, 10);
+            send_events(&mut world, 10);
             let leave = world.command(away, Command::Leave);
             while !world.host(away).answers.contains_key(&leave) {
-                say(&mut world, 1);
+                send_events(&mut world, 1);
             }
-            // Handlers have a while to finish, in which the node still answers.
-            let told = names(&world, away).len();
-            say(&mut world, 20);
+            // After the leave, the node keeps running while its handlers finish.
+            let reported = delivered_names(&world, away).len();
+            send_events(&mut world, 20);
             assert_eq!(
-                names(&world, away).len(),
-                told,
+                delivered_names(&world, away).len(),
+                reported,
                 "seed {seed}: nobody would handle it"
             );
             world.crash(away);
-            say(&mut world, 5);
+            send_events(&mut world, 5);
             start(&mut world, away);
-            say(&mut world, 30);
+            send_events(&mut world, 30);
         }
         world.run_for(secs(30));
-        let mut heard = names(&world, away);
+
+        let mut heard = delivered_names(&world, away);
         heard.sort();
         assert_eq!(heard, sent, "seed {seed}");
     }
 }
 
-/// The times after `since` at which these hosts announced that the node of `subject` is there.
+/// The join events for `subject` that these hosts reported after `since`, each with its delay.
 fn joins_since(world: &World, hosts: &[HostId], subject: HostId, since: Time) -> Vec<(HostId, Duration)> {
     let name = world.host(subject).name();
     let joins = |host: HostId| {
@@ -126,12 +129,13 @@ fn joins_since(world: &World, hosts: &[HostId], subject: HostId, since: Time) ->
 }
 
 #[test]
-fn a_member_that_has_left_stays_so_when_another_returns_that_was_cut_off() {
+fn a_healed_partition_does_not_revive_a_member_that_left() {
     let mut wrong = Vec::new();
     for seed in 0..24 {
         let count = 3 + seed as usize % 4;
         let (mut world, hosts) = cluster(seed, count);
-        let (cut, gone) = (hosts[1], hosts[2]);
+        let cut = hosts[1];
+        let gone = hosts[2];
         let others: Vec<HostId> = hosts
             .iter()
             .copied()
@@ -147,6 +151,7 @@ fn a_member_that_has_left_stays_so_when_another_returns_that_was_cut_off() {
         world.run_for(secs(2));
         stop(&mut world, gone);
         world.run_for(secs(20 + seed));
+
         let healed = world.now();
         let held = world.host(cut).status_of("n2");
         world.net.links.heal();
@@ -156,23 +161,26 @@ fn a_member_that_has_left_stays_so_when_another_returns_that_was_cut_off() {
             wrong.push((seed, held, joins));
         }
     }
+
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
-/// The same, where the host that returns is sure to know no better.
+/// Forges the stale alive message that a host could send after a partition.
 #[test]
-fn news_from_before_a_leave_brings_no_member_back() {
+fn a_stale_alive_does_not_revive_a_member_that_left() {
     for seed in 0..4 {
         let (mut world, hosts) = cluster(seed, 4);
-        let (away, gone) = (hosts[1], hosts[3]);
+        let away = hosts[1];
+        let gone = hosts[3];
         let incarnation = world.node(gone).incarnation();
         stop(&mut world, gone);
         start(&mut world, gone);
         world.run_for(secs(2));
         stop(&mut world, gone);
-        // Members do not list it any more.
+        // Wait until SWIM has purged the member.
         world.run_for(secs(100));
-        let said = world.now();
+
+        let forged_at = world.now();
         let addr = world.host(gone).addr();
         let IpAddr::V4(ip) = addr.ip() else {
             panic!("simulated hosts have IPv4 addresses")
@@ -189,6 +197,7 @@ fn news_from_before_a_leave_brings_no_member_back() {
         })
         .encode(&mut alive);
         world.forge(world.host(away).addr(), hosts[0], alive);
+
         for _ in 0..600 {
             world.run_for(Duration::from_millis(100));
             for &host in &hosts[..3] {
@@ -201,7 +210,7 @@ fn news_from_before_a_leave_brings_no_member_back() {
                 );
             }
         }
-        let joins = joins_since(&world, &hosts[..3], gone, said);
+        let joins = joins_since(&world, &hosts[..3], gone, forged_at);
         assert!(joins.is_empty(), "seed {seed}: {joins:?}");
     }
 }
@@ -214,19 +223,19 @@ fn a_member_that_returns_after_a_long_time_is_announced() {
         stop(&mut world, gone);
         world.run_for(secs(600));
         let back = world.now();
-        // Once as itself, and once as a new node on the same host that knows nothing.
+        // The member returns first with its snapshot, and then without any state.
         start(&mut world, gone);
         world.run_for(secs(1));
-        let told = joins_since(&world, &hosts[..3], gone, back);
-        assert_eq!(told.len(), 3, "seed {seed}: {told:?}");
+        let reported = joins_since(&world, &hosts[..3], gone, back);
+        assert_eq!(reported.len(), 3, "seed {seed}: {reported:?}");
         stop(&mut world, gone);
         world.run_for(secs(600));
         let back = world.now();
         world.start_with(gone, |config| config.memory = Memory::default());
         retry_join(&mut world, gone);
         world.run_for(secs(10));
-        let told = joins_since(&world, &hosts[..3], gone, back);
-        assert_eq!(told.len(), 3, "seed {seed}: {told:?}");
+        let reported = joins_since(&world, &hosts[..3], gone, back);
+        assert_eq!(reported.len(), 3, "seed {seed}: {reported:?}");
     }
 }
 
@@ -241,10 +250,12 @@ fn a_leave_ends_in_time_with_every_profile_and_when_all_leave_at_once() {
             let mut world = World::new(config);
             let hosts = world.cluster(count);
             world.run_for(secs(20));
+
             let begun = world.now();
             let leave = |&host: &HostId| (host, world.command(host, Command::Leave));
             let leaves: Vec<_> = hosts[..leaving].iter().map(leave).collect();
             world.run_for(secs(20));
+
             let took = leaves
                 .iter()
                 .map(|(host, leave)| world.host(*host).answers[leave].0.since(begun));
@@ -258,11 +269,12 @@ fn a_leave_ends_in_time_with_every_profile_and_when_all_leave_at_once() {
             assert!(hosts[..leaving].iter().all(seen), "{name}: {leaving} of {count}");
         }
     }
+
     assert!(late.is_empty(), "{late:#?}");
 }
 
 #[test]
-fn a_member_that_is_back_after_all_were_stopped_is_never_leaving() {
+fn no_member_is_listed_as_leaving_after_a_full_cluster_restart() {
     let mut wrong = Vec::new();
     for seed in 0..20 {
         let (mut world, hosts) = cluster(seed, 4);
@@ -270,6 +282,7 @@ fn a_member_that_is_back_after_all_were_stopped_is_never_leaving() {
         for &host in &hosts {
             stop(&mut world, host);
         }
+
         let mut seen = BTreeMap::new();
         for (host, pause) in [(0, 1), (1, 5), (3, 20)] {
             start(&mut world, hosts[host]);
@@ -287,6 +300,7 @@ fn a_member_that_is_back_after_all_were_stopped_is_never_leaving() {
             wrong.push((seed, seen));
         }
     }
+
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
@@ -295,7 +309,8 @@ fn every_change_of_a_status_is_an_event_or_is_counted() {
     let (mut world, hosts) = cluster(9, 4);
     let [here, subject] = [hosts[0], hosts[2]];
     let mut known = BTreeMap::new();
-    let (mut told, mut silent) = (0, 0);
+    let mut reported = 0;
+    let mut silent = 0;
     let mut follow = |world: &World| {
         let events = &world.host(here).events;
         let members = world.node(here).members();
@@ -304,14 +319,17 @@ fn every_change_of_a_status_is_an_event_or_is_counted() {
             .map(|member| (member.name.clone(), member.status))
             .collect();
         let is_member = |event: &Event| matches!(event, Event::Member { .. });
-        let news = events[told..].iter().any(|(_, event)| is_member(event));
+        let has_event = events[reported..].iter().any(|(_, event)| is_member(event));
         let changes = world.node(here).silent_changes();
-        let is_known = news || changes > silent || known == now;
+        let is_known = has_event || changes > silent || known == now;
         assert!(is_known, "without an event: {known:?} became {now:?}");
-        (known, told, silent) = (now, events.len(), changes);
+        known = now;
+        reported = events.len();
+        silent = changes;
     };
     follow(&world);
-    // A live member objects to this.
+
+    // A live member refutes the forced leave.
     let name = "n2".to_owned();
     world.command(hosts[1], Command::ForceLeave { name, prune: false });
     for _ in 0..3000 {
@@ -319,12 +337,14 @@ fn every_change_of_a_status_is_an_event_or_is_counted() {
         follow(&world);
     }
     assert_eq!(world.host(here).status_of("n2"), Some(MemberStatus::Alive));
+
     world.command(subject, Command::Leave);
     for _ in 0..500 {
         world.run_for(Duration::from_millis(10));
         follow(&world);
     }
     assert_eq!(world.host(here).status_of("n2"), Some(MemberStatus::Left));
+
     assert_eq!(
         world.node(here).silent_changes(),
         3,
@@ -340,7 +360,8 @@ fn a_failed_host_that_restarts_on_wan_is_listed_within_a_second_and_a_half() {
             ..WorldConfig::new(1)
         });
         let hosts = world.cluster(count);
-        let (failed, peers) = (hosts[0], &hosts[1..]);
+        let failed = hosts[0];
+        let peers = &hosts[1..];
         world.crash(failed);
         assert!(world.run_until(secs(120), |world| world.all_see(
             peers,
@@ -348,9 +369,11 @@ fn a_failed_host_that_restarts_on_wan_is_listed_within_a_second_and_a_half() {
             MemberStatus::Failed
         )));
         world.run_for(secs(10));
+
         world.start(failed);
         world.join(failed, peers[0]);
         world.run_for(Duration::from_millis(1500));
+
         for &peer in peers {
             let members = world.node(peer).members();
             assert!(

@@ -1,20 +1,19 @@
 //! Key rotations: under loss, with restarts, with two operators, and against a thief.
 
+mod theft;
+
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
-use std::ops::Range;
 use std::time::Duration;
 
 use fyrd_core::rotation::{Cause, Change, Doubt, LEASE, Plan, Primary, Progress, Stage};
 use fyrd_core::serf::keyring::{KeyBytes, KeyOp, key_verdict};
 use fyrd_core::serf::{Answer, Command, MemberStatus};
 use fyrd_core::swim::profile::Profile;
-use fyrd_keys::{Cipher, Key, Keyring, MAX_KEYS};
-use fyrd_sim::check::{Checker, HandWins, Readable, TrueSuccess, Watch};
+use fyrd_keys::{Cipher, Key, Keyring};
+use fyrd_sim::check::{Readable, Watch};
 use fyrd_sim::fault::Fault;
 use fyrd_sim::host::keys::Led;
 use fyrd_sim::link::Link;
-use fyrd_sim::thief::{Tactic, Thief};
 use fyrd_sim::{Disk, HostId, World, WorldConfig};
 
 fn key(number: u8) -> Key {
@@ -42,7 +41,7 @@ fn rotate(world: &mut World, leader: HostId, new: u8) {
     world.rotate(leader, Plan::Ordinary { skip }, key(new), |_| {});
 }
 
-fn rotate_among(world: &mut World, leader: HostId, chosen: &[HostId], new: u8) {
+fn rotate_exclusively(world: &mut World, leader: HostId, chosen: &[HostId], new: u8) {
     let hosts = chosen
         .iter()
         .map(|&host| world.host(host).name().to_owned())
@@ -50,19 +49,26 @@ fn rotate_among(world: &mut World, leader: HostId, chosen: &[HostId], new: u8) {
     world.rotate(leader, Plan::Exclusive { key: key(new), hosts }, key(new), |_| {});
 }
 
-fn led(world: &World, leader: HostId) -> &Led {
+fn last_rotation(world: &World, leader: HostId) -> &Led {
     world.host(leader).keys.led.last().expect("a rotation")
 }
 
 /// Runs the world until the last rotation of `leader` has ended.
-fn outcome(world: &mut World, leader: HostId) -> Progress {
-    assert!(world.run_until(Duration::from_secs(200), |world| !led(world, leader).is_running()));
-    led(world, leader).progress.last().expect("a report").1.clone()
+fn await_outcome(world: &mut World, leader: HostId) -> Progress {
+    assert!(world.run_until(Duration::from_secs(200), |world| {
+        !last_rotation(world, leader).is_running()
+    }));
+    last_rotation(world, leader)
+        .progress
+        .last()
+        .expect("a report")
+        .1
+        .clone()
 }
 
-fn run_to(world: &mut World, leader: HostId, stage: Stage) {
+fn run_to_stage(world: &mut World, leader: HostId, stage: Stage) {
     let start = world.now();
-    while !led(world, leader)
+    while !last_rotation(world, leader)
         .progress
         .iter()
         .any(|(_, it)| *it == Progress::Began(stage))
@@ -70,13 +76,13 @@ fn run_to(world: &mut World, leader: HostId, stage: Stage) {
         assert!(
             world.now().since(start) < Duration::from_secs(60),
             "{:?}",
-            led(world, leader)
+            last_rotation(world, leader)
         );
         world.run_for(millis(1));
     }
 }
 
-fn ring(world: &World, host: HostId) -> Vec<Key> {
+fn keys_of(world: &World, host: HostId) -> Vec<Key> {
     world
         .host(host)
         .keyring()
@@ -87,10 +93,10 @@ fn ring(world: &World, host: HostId) -> Vec<Key> {
 }
 
 #[track_caller]
-fn assert_rings(world: &World, hosts: &[HostId], numbers: &[u8]) {
+fn assert_keyrings(world: &World, hosts: &[HostId], numbers: &[u8]) {
     for &host in hosts {
         assert_eq!(
-            ring(world, host),
+            keys_of(world, host),
             numbers.iter().copied().map(key).collect::<Vec<_>>(),
             "{host:?}"
         );
@@ -105,21 +111,23 @@ fn findings(watch: &Watch) -> String {
         .collect()
 }
 
-/// Rotates in a cluster that has formed without messages. Returns the time that it took.
+/// Rotates the key of a pre-formed cluster over this link. Returns how long it took.
 fn time_under_loss(seed: u64, count: usize, profile: &str, link: Link) -> Duration {
     let mut config = WorldConfig::new(seed);
-    (config.key, config.link) = (Some(key(0)), link);
+    config.key = Some(key(0));
+    config.link = link;
     config.profile = Profile::builtin(profile).expect("a profile");
     let mut world = World::new(config);
     let hosts = world.acquainted(count);
+
     let start = world.now();
     rotate(&mut world, hosts[0], 1);
-    let outcome = outcome(&mut world, hosts[0]);
+    let outcome = await_outcome(&mut world, hosts[0]);
     assert!(
         matches!(outcome, Progress::Done { members, .. } if members == count),
         "{outcome:?}"
     );
-    assert_rings(&world, &hosts, &[1]);
+    assert_keyrings(&world, &hosts, &[1]);
     world.now().since(start)
 }
 
@@ -150,18 +158,19 @@ fn a_member_that_restarts_without_the_new_key_gets_it_again() {
         let (mut world, hosts) = cluster(1, 5);
         world.host_mut(hosts[4]).keys.save_time = millis(200);
         rotate(&mut world, hosts[0], 1);
-        run_to(&mut world, hosts[0], stage);
+        run_to_stage(&mut world, hosts[0], stage);
         world.run_for(millis(delay));
+
         world.crash(hosts[1]);
         world.set_key(hosts[1], Some(key(0)));
         world.start(hosts[1]);
         world.join(hosts[1], hosts[0]);
-        let outcome = outcome(&mut world, hosts[0]);
+        let outcome = await_outcome(&mut world, hosts[0]);
         assert!(
-            led(&world, hosts[0]).is_done(),
+            last_rotation(&world, hosts[0]).is_done(),
             "{stage:?} + {delay} ms: {outcome:?}"
         );
-        assert_rings(&world, &hosts, &[1]);
+        assert_keyrings(&world, &hosts, &[1]);
     }
 }
 
@@ -169,9 +178,10 @@ fn a_member_that_restarts_without_the_new_key_gets_it_again() {
 fn members_go_back_to_the_old_key_while_one_of_them_is_missing() {
     let (mut world, hosts) = cluster(2, 5);
     rotate(&mut world, hosts[0], 1);
-    run_to(&mut world, hosts[0], Stage::Use);
+    run_to_stage(&mut world, hosts[0], Stage::Use);
     world.vanish(hosts[4]);
-    let Progress::Stopped(stop) = outcome(&mut world, hosts[0]) else {
+
+    let Progress::Stopped(stop) = await_outcome(&mut world, hosts[0]) else {
         panic!("it has succeeded");
     };
     assert_eq!((&stop.cause, stop.primary), (&Cause::Timeout, Primary::Restored));
@@ -179,11 +189,12 @@ fn members_go_back_to_the_old_key_while_one_of_them_is_missing() {
         matches!(Vec::from_iter(&stop.doubts)[..], [(name, Doubt::Absent(_))] if name == "n4"),
         "{stop:?}"
     );
-    assert_rings(&world, &hosts[..4], &[0, 1]);
+    assert_keyrings(&world, &hosts[..4], &[0, 1]);
+
     let skip = ["n4".to_owned()].into();
     world.rotate(hosts[1], Plan::Ordinary { skip }, key(1), |_| {});
     assert!(matches!(
-        outcome(&mut world, hosts[1]),
+        await_outcome(&mut world, hosts[1]),
         Progress::Done { members: 4, .. }
     ));
 }
@@ -193,19 +204,21 @@ fn of_two_rotations_that_overlap_at_most_one_removes_a_key() {
     let mut successes = 0;
     for (seed, delay) in (0..).zip((0..200).step_by(8)) {
         let (mut world, hosts) = cluster(seed, 6);
-        let (a, b) = (hosts[0], hosts[seed as usize % 3]);
+        let a = hosts[0];
+        let b = hosts[seed as usize % 3];
         let mut watch = Watch::with(vec![Box::new(Readable::among(hosts[..4].to_vec()))]);
         match seed % 4 {
-            0 | 1 => rotate_among(&mut world, a, &hosts[..5], 1),
+            0 | 1 => rotate_exclusively(&mut world, a, &hosts[..5], 1),
             _ => rotate(&mut world, a, 1),
         }
         watch.run_for(&mut world, millis(delay));
         match seed % 4 {
-            0 | 2 => rotate_among(&mut world, b, &[&hosts[..4], &hosts[5..]].concat(), 2),
+            0 | 2 => rotate_exclusively(&mut world, b, &[&hosts[..4], &hosts[5..]].concat(), 2),
             _ => rotate(&mut world, b, 2),
         }
         watch.run_for(&mut world, Duration::from_secs(10));
         assert_eq!(findings(&watch), "", "seed {seed}");
+
         let all: Vec<&Led> = hosts
             .iter()
             .flat_map(|&host| &world.host(host).keys.led)
@@ -219,7 +232,7 @@ fn of_two_rotations_that_overlap_at_most_one_removes_a_key() {
             all.iter().filter(|led| has_removed(led)).count() <= 1,
             "seed {seed}: {all:?}"
         );
-        // One that begins on a host where the other is complete waits for the host that is now excluded.
+        // A rotation that starts after the other has completed on its host keeps waiting for the excluded host.
         let is_explained = |led: &&Led| {
             matches!(
                 led.cause(),
@@ -229,16 +242,20 @@ fn of_two_rotations_that_overlap_at_most_one_removes_a_key() {
         assert!(all.iter().all(is_explained), "seed {seed}: {all:?}");
         successes += all.iter().filter(|led| led.is_done()).count();
     }
+
     assert!(successes > 10, "{successes}");
 }
 
 /// Replaces the key of these hosts with the key 2, by an exclusive rotation or by the three rounds of `-here`.
 fn replace_key(world: &mut World, hosts: &[HostId], is_by_hand: bool) {
     if !is_by_hand {
-        rotate_among(world, hosts[1], hosts, 2);
-        let end = outcome(world, hosts[1]);
-        return assert!(matches!(end, Progress::Done { .. }), "{end:?}");
+        rotate_exclusively(world, hosts[1], hosts, 2);
+
+        let end = await_outcome(world, hosts[1]);
+        assert!(matches!(end, Progress::Done { .. }), "{end:?}");
+        return;
     }
+
     for change in [
         Change::Install(key(2)),
         Change::Use(String::new()),
@@ -252,30 +269,30 @@ fn replace_key(world: &mut World, hosts: &[HostId], is_by_hand: bool) {
 }
 
 #[test]
-fn a_waiting_leader_stops_for_good_when_another_hand_replaces_the_key() {
+fn a_waiting_leader_aborts_when_another_operator_replaces_the_key() {
     for (is_by_hand, missing) in [(false, 3), (false, 4), (true, 3), (true, 4)] {
         let (mut world, hosts) = cluster(9, 5);
         world.host_mut(hosts[missing]).keys.save_time = Duration::from_secs(20);
         rotate(&mut world, hosts[0], 1);
-        run_to(&mut world, hosts[0], Stage::Install);
+        run_to_stage(&mut world, hosts[0], Stage::Install);
         world.run_for(millis(500));
         replace_key(&mut world, &hosts[..3], is_by_hand);
-        assert_eq!(led(&world, hosts[0]).cause(), Some(&Cause::Superseded));
+        assert_eq!(last_rotation(&world, hosts[0]).cause(), Some(&Cause::Superseded));
         world.run_for(Duration::from_secs(60));
-        assert_rings(&world, &hosts[..3], &[2]);
+        assert_keyrings(&world, &hosts[..3], &[2]);
     }
 }
 
 #[test]
 fn a_leader_stops_as_soon_as_its_lease_is_taken_even_if_its_disk_is_slow() {
     for (stage, keys) in [(Stage::Install, [0, 1]), (Stage::Use, [1, 0])] {
-        let (mut world, hosts) = waiting_at(stage, millis(2000));
+        let (mut world, hosts) = rotation_stalled_at(stage, millis(2000));
         world.host_mut(hosts[0]).keys.save_time = Duration::from_secs(10);
-        rotate_among(&mut world, hosts[1], &hosts[..2], 2);
+        rotate_exclusively(&mut world, hosts[1], &hosts[..2], 2);
         world.run_for(Duration::from_secs(5));
-        assert_rings(&world, &hosts[2..], &keys);
+        assert_keyrings(&world, &hosts[2..], &keys);
         assert_eq!(
-            led(&world, hosts[0]).cause(),
+            last_rotation(&world, hosts[0]).cause(),
             Some(&Cause::Superseded),
             "{stage:?}"
         );
@@ -283,11 +300,11 @@ fn a_leader_stops_as_soon_as_its_lease_is_taken_even_if_its_disk_is_slow() {
 }
 
 /// Four hosts. The first rotates to the key 1, and waits at this stage for the disk of the last.
-fn waiting_at(stage: Stage, save_time: Duration) -> (World, Vec<HostId>) {
+fn rotation_stalled_at(stage: Stage, save_time: Duration) -> (World, Vec<HostId>) {
     let (mut world, hosts) = cluster(9, 4);
     world.host_mut(hosts[3]).keys.save_time = save_time;
     rotate(&mut world, hosts[0], 1);
-    run_to(&mut world, hosts[0], stage);
+    run_to_stage(&mut world, hosts[0], stage);
     world.run_for(millis(500));
     world.host_mut(hosts[3]).keys.save_time = millis(5);
     (world, hosts)
@@ -295,30 +312,30 @@ fn waiting_at(stage: Stage, save_time: Duration) -> (World, Vec<HostId>) {
 
 #[test]
 fn a_second_rotation_gives_way_to_the_first() {
-    let (mut world, hosts) = waiting_at(Stage::Install, Duration::from_secs(12));
+    let (mut world, hosts) = rotation_stalled_at(Stage::Install, Duration::from_secs(12));
     rotate(&mut world, hosts[1], 2);
-    outcome(&mut world, hosts[1]);
+    await_outcome(&mut world, hosts[1]);
     assert_eq!(
-        led(&world, hosts[1]).cause(),
+        last_rotation(&world, hosts[1]).cause(),
         Some(&Cause::Rival("n0".to_owned()))
     );
-    outcome(&mut world, hosts[0]);
-    assert_rings(&world, &hosts, &[1]);
+    await_outcome(&mut world, hosts[0]);
+    assert_keyrings(&world, &hosts, &[1]);
 }
 
 #[test]
 fn the_lease_of_a_failed_leader_ends_early() {
-    let (mut world, hosts) = waiting_at(Stage::Install, millis(600));
+    let (mut world, hosts) = rotation_stalled_at(Stage::Install, millis(600));
     world.crash(hosts[0]);
     let skip = ["n0".to_owned()].into();
     world.rotate(hosts[1], Plan::Ordinary { skip }, key(1), |_| {});
     world.run_for(LEASE - Duration::from_secs(1));
-    assert_rings(&world, &hosts[1..], &[1]);
+    assert_keyrings(&world, &hosts[1..], &[1]);
 }
 
 #[track_caller]
 fn assert_stops_before_the_switch(world: &mut World, leader: HostId, cause: Cause) {
-    let end = outcome(world, leader);
+    let end = await_outcome(world, leader);
     let expected = (&cause, Some(Stage::Install), Primary::Unchanged);
     assert!(
         matches!(&end, Progress::Stopped(stop) if (&stop.cause, stop.stage, stop.primary) == expected),
@@ -334,7 +351,7 @@ fn no_member_switches_if_one_cannot_save_the_new_key() {
     assert_stops_before_the_switch(&mut world, hosts[0], Cause::Refused);
 }
 
-/// A cluster in which the hosts at these places cannot write their stored keyrings.
+/// A cluster in which the hosts at these indices cannot save their keyrings.
 fn with_failing_snapshots(failing: &[usize]) -> (World, Vec<HostId>) {
     let (mut world, hosts) = cluster(9, 4);
     for &place in failing {
@@ -350,16 +367,18 @@ fn all_get_the_new_key_and_none_switches_if_some_have_it_only_in_memory() {
         let (mut world, hosts) = with_failing_snapshots(failing);
         let name = |place: &usize| (world.host(hosts[*place]).name().to_owned(), Doubt::Unsaved);
         let doubts = failing.iter().map(name).collect();
+
         // The second attempt changes no keyring.
         for _ in 0..2 {
             rotate(&mut world, hosts[0], 1);
             assert_stops_before_the_switch(&mut world, hosts[0], Cause::Timeout);
-            let end = outcome(&mut world, hosts[0]);
+
+            let end = await_outcome(&mut world, hosts[0]);
             assert!(
                 matches!(&end, Progress::Stopped(stop) if stop.doubts == doubts),
                 "{end:?}"
             );
-            assert_rings(&world, &hosts, &[0, 1]);
+            assert_keyrings(&world, &hosts, &[0, 1]);
         }
     }
 }
@@ -369,42 +388,53 @@ fn a_rotation_goes_on_when_the_new_key_is_stored_within_the_timeout() {
     let (mut world, hosts) = with_failing_snapshots(&[2]);
     rotate(&mut world, hosts[0], 1);
     world.run_for(Duration::from_secs(20));
-    assert_rings(&world, &hosts, &[0, 1]);
+    assert_keyrings(&world, &hosts, &[0, 1]);
+
     world.set_disk(hosts[2], Disk::Swift);
-    assert!(matches!(outcome(&mut world, hosts[0]), Progress::Done { .. }));
-    assert_rings(&world, &hosts, &[1]);
+    assert!(matches!(
+        await_outcome(&mut world, hosts[0]),
+        Progress::Done { .. }
+    ));
+    assert_keyrings(&world, &hosts, &[1]);
 }
 
 #[test]
 fn an_unsaved_keyring_stops_neither_an_exclusion_nor_a_rotation_past_its_installation() {
     let (mut world, hosts) = with_failing_snapshots(&[2]);
-    // The leader learns of the disk from a renewal, while it waits for this host.
+    // The leader learns of the failed disk from a lease renewal, while it waits for this slow host.
     world.host_mut(hosts[1]).keys.save_time = Duration::from_secs(7);
-    rotate_among(&mut world, hosts[0], &hosts[..3], 1);
+    rotate_exclusively(&mut world, hosts[0], &hosts[..3], 1);
     world.run_for(Duration::from_secs(1));
     world.host_mut(hosts[1]).keys.save_time = millis(5);
-    assert!(matches!(outcome(&mut world, hosts[0]), Progress::Done { .. }));
+    assert!(matches!(
+        await_outcome(&mut world, hosts[0]),
+        Progress::Done { .. }
+    ));
 
     let (mut world, hosts) = cluster(9, 4);
     world.host_mut(hosts[2]).keys.is_stored = true;
     rotate(&mut world, hosts[0], 1);
-    run_to(&mut world, hosts[0], Stage::Use);
+    run_to_stage(&mut world, hosts[0], Stage::Use);
     world.set_disk(hosts[2], Disk::Fails);
-    assert!(matches!(outcome(&mut world, hosts[0]), Progress::Done { .. }));
+    assert!(matches!(
+        await_outcome(&mut world, hosts[0]),
+        Progress::Done { .. }
+    ));
 }
 
 #[test]
-fn a_member_that_fails_after_its_confirmation_stops_the_rotation_unless_that_was_the_last() {
-    let (mut world, hosts) = waiting_at(Stage::Install, Duration::from_secs(12));
+fn a_member_failure_stops_a_rotation_unless_it_confirmed_the_last_stage() {
+    let (mut world, hosts) = rotation_stalled_at(Stage::Install, Duration::from_secs(12));
     world.crash(hosts[2]);
     assert_stops_before_the_switch(&mut world, hosts[0], Cause::Timeout);
 
-    let (mut world, hosts) = waiting_at(Stage::Use, millis(600));
+    let (mut world, hosts) = rotation_stalled_at(Stage::Use, millis(600));
     world.host_mut(hosts[3]).keys.save_time = Duration::from_secs(12);
-    run_to(&mut world, hosts[0], Stage::Remove(Some(key(0).fingerprint())));
+    run_to_stage(&mut world, hosts[0], Stage::Remove(Some(key(0).fingerprint())));
     world.run_for(millis(500));
     world.crash(hosts[2]);
-    let end = outcome(&mut world, hosts[0]);
+
+    let end = await_outcome(&mut world, hosts[0]);
     assert!(matches!(end, Progress::Done { .. }), "{end:?}");
 }
 
@@ -412,25 +442,28 @@ fn a_member_that_fails_after_its_confirmation_stops_the_rotation_unless_that_was
 fn a_leader_goes_on_after_its_leases_have_expired() {
     let (mut world, hosts) = cluster(10, 4);
     rotate(&mut world, hosts[0], 1);
-    run_to(&mut world, hosts[0], Stage::Install);
+    run_to_stage(&mut world, hosts[0], Stage::Install);
     world.freeze(hosts[0]);
     world.run_for(LEASE + Duration::from_secs(1));
     world.thaw(hosts[0]);
-    let end = outcome(&mut world, hosts[0]);
+
+    let end = await_outcome(&mut world, hosts[0]);
     assert!(matches!(end, Progress::Done { members: 4, .. }), "{end:?}");
 }
 
 #[test]
-fn a_key_query_is_not_repeated_after_another_hand_has_replaced_the_key() {
+fn a_key_query_is_not_retried_after_a_manual_key_change() {
     let (mut world, hosts) = cluster(11, 3);
     world.net.links.partition(&hosts[..2], &hosts[2..]);
-    let (op, key) = (KeyOp::Install, KeyBytes(key(1).to_wire()));
+    let op = KeyOp::Install;
+    let key = KeyBytes(key(1).to_wire());
     world.command(hosts[0], Command::Keys { op, key });
     world.run_for(millis(300));
+
     replace_key(&mut world, &hosts, true);
     world.net.links.heal();
     world.run_for(Duration::from_secs(10));
-    assert_rings(&world, &hosts, &[2]);
+    assert_keyrings(&world, &hosts, &[2]);
 }
 
 fn leave(world: &mut World, host: HostId) {
@@ -446,7 +479,7 @@ fn a_member_that_restarts_with_a_leave_gets_the_new_key() {
         world.host_mut(hosts[2]).keys.save_time = millis(2500);
         if let Some(stage) = stage {
             rotate(&mut world, hosts[0], 1);
-            run_to(&mut world, hosts[0], stage);
+            run_to_stage(&mut world, hosts[0], stage);
         }
         leave(&mut world, hosts[3]);
         if stage.is_none() {
@@ -455,12 +488,13 @@ fn a_member_that_restarts_with_a_leave_gets_the_new_key() {
         world.run_for(Duration::from_secs(20));
         world.start(hosts[3]);
         world.join(hosts[3], hosts[0]);
-        let end = outcome(&mut world, hosts[0]);
+
+        let end = await_outcome(&mut world, hosts[0]);
         assert!(
             matches!(end, Progress::Done { members: 4, .. }),
             "{stage:?}: {end:?}"
         );
-        assert_rings(&world, &hosts, &[1]);
+        assert_keyrings(&world, &hosts, &[1]);
     }
 }
 
@@ -473,7 +507,8 @@ fn reinstall(world: &mut World, hosts: &[HostId]) -> MemberStatus {
     world.node(hosts[0]).members()[3].status
 }
 
-/// Without a snapshot, its incarnation does not prove its return. So it is listed as left until it has answered.
+/// Without a snapshot, the member's incarnation does not prove that it has returned. So it is listed as left until it
+/// answers.
 #[test]
 fn a_reinstalled_member_that_has_just_joined_gets_the_new_key() {
     for seconds_away in [60, 300] {
@@ -482,12 +517,13 @@ fn a_reinstalled_member_that_has_just_joined_gets_the_new_key() {
         world.run_for(Duration::from_secs(seconds_away));
         assert_eq!(reinstall(&mut world, &hosts), MemberStatus::Left);
         rotate(&mut world, hosts[0], 1);
-        let end = outcome(&mut world, hosts[0]);
+
+        let end = await_outcome(&mut world, hosts[0]);
         assert!(
             matches!(end, Progress::Done { members: 4, .. }),
             "{seconds_away} s: {end:?}"
         );
-        assert_rings(&world, &hosts, &[1]);
+        assert_keyrings(&world, &hosts, &[1]);
     }
 }
 
@@ -511,10 +547,12 @@ fn the_wait_for_a_member_that_has_left_is_limited() {
         rotate(&mut world, hosts[0], 1);
         if is_forced {
             world.run_for(Duration::from_secs(5));
-            let (name, prune) = ("n3".to_owned(), false);
+            let name = "n3".to_owned();
+            let prune = false;
             world.command(hosts[1], Command::ForceLeave { name, prune });
         }
-        let end = outcome(&mut world, hosts[0]);
+
+        let end = await_outcome(&mut world, hosts[0]);
         assert!(matches!(end, Progress::Done { members: 3, .. }), "{end:?}");
         let took = world.now().since(start).as_secs();
         assert!(
@@ -527,27 +565,32 @@ fn the_wait_for_a_member_that_has_left_is_limited() {
 #[test]
 fn a_dead_leader_blocks_nobody_for_long() {
     let (mut world, hosts) = cluster(3, 5);
-    rotate_among(&mut world, hosts[0], &hosts[..4], 1);
-    run_to(&mut world, hosts[0], Stage::Use);
+    rotate_exclusively(&mut world, hosts[0], &hosts[..4], 1);
+    run_to_stage(&mut world, hosts[0], Stage::Use);
     world.freeze(hosts[0]);
     world.run_for(millis(100));
+
     let start = world.now();
-    rotate_among(&mut world, hosts[1], &hosts[1..4], 2);
+    rotate_exclusively(&mut world, hosts[1], &hosts[1..4], 2);
     assert!(matches!(
-        outcome(&mut world, hosts[1]),
+        await_outcome(&mut world, hosts[1]),
         Progress::Done { members: 3, .. }
     ));
     assert!(world.now().since(start) < LEASE + Duration::from_secs(2));
+
     world.thaw(hosts[0]);
-    assert!(matches!(outcome(&mut world, hosts[0]), Progress::Stopped(_)));
-    assert_rings(&world, &hosts[1..4], &[2]);
+    assert!(matches!(
+        await_outcome(&mut world, hosts[0]),
+        Progress::Stopped(_)
+    ));
+    assert_keyrings(&world, &hosts[1..4], &[2]);
 }
 
 #[test]
 fn a_cancelled_rotation_removes_nothing_and_releases_its_members() {
     let (mut world, hosts) = cluster(4, 5);
     rotate(&mut world, hosts[0], 1);
-    run_to(&mut world, hosts[0], Stage::Use);
+    run_to_stage(&mut world, hosts[0], Stage::Use);
     let install = || Command::Keys {
         op: KeyOp::Install,
         key: KeyBytes(key(1).to_wire()),
@@ -557,25 +600,27 @@ fn a_cancelled_rotation_removes_nothing_and_releases_its_members() {
         !succeeds(world.ask(hosts[1], install())),
         "the lease refuses other changes"
     );
+
     world.cancel_rotations(hosts[0]);
-    outcome(&mut world, hosts[0]);
-    assert_eq!(led(&world, hosts[0]).cause(), Some(&Cause::Cancelled));
-    assert!(hosts.iter().all(|&host| ring(&world, host).len() == 2));
+    await_outcome(&mut world, hosts[0]);
+    assert_eq!(last_rotation(&world, hosts[0]).cause(), Some(&Cause::Cancelled));
+    assert!(hosts.iter().all(|&host| keys_of(&world, host).len() == 2));
     assert!(succeeds(world.ask(hosts[1], install())));
 }
 
 #[test]
-fn a_held_back_key_can_be_taken_back_until_a_host_has_no_other() {
+fn an_exclusive_key_can_be_withdrawn_until_a_host_has_no_other() {
     for (stage, remaining) in [(Stage::Use, Some([0])), (Stage::Remove(None), None)] {
         let (mut world, hosts) = cluster(5, 5);
-        rotate_among(&mut world, hosts[0], &hosts[..4], 1);
-        run_to(&mut world, hosts[0], stage);
+        rotate_exclusively(&mut world, hosts[0], &hosts[..4], 1);
+        run_to_stage(&mut world, hosts[0], stage);
         world.run_for(millis(5));
         world.cancel_rotations(hosts[0]);
         world.run_for(Duration::from_secs(1));
         rotate(&mut world, hosts[0], 2);
-        outcome(&mut world, hosts[0]);
-        assert_eq!(led(&world, hosts[0]).cause(), Some(&Cause::Refused));
+        await_outcome(&mut world, hosts[0]);
+        assert_eq!(last_rotation(&world, hosts[0]).cause(), Some(&Cause::Refused));
+
         let plan = Plan::Withdrawal {
             fingerprint: key(1).fingerprint().to_string(),
             is_forced: false,
@@ -584,7 +629,7 @@ fn a_held_back_key_can_be_taken_back_until_a_host_has_no_other() {
         // No host may drop the key while another still encrypts with it.
         for _ in 0..200 {
             world.run_for(millis(2));
-            let rings: Vec<_> = hosts[..4].iter().map(|&host| ring(&world, host)).collect();
+            let rings: Vec<_> = hosts[..4].iter().map(|&host| keys_of(&world, host)).collect();
             assert!(
                 rings
                     .iter()
@@ -592,15 +637,16 @@ fn a_held_back_key_can_be_taken_back_until_a_host_has_no_other() {
                 "{rings:?}"
             );
         }
-        let withdrawal = outcome(&mut world, hosts[0]);
+
+        let withdrawal = await_outcome(&mut world, hosts[0]);
         assert_eq!(
-            led(&world, hosts[0]).is_done(),
+            last_rotation(&world, hosts[0]).is_done(),
             remaining.is_some(),
             "{withdrawal:?}"
         );
         match remaining {
-            Some(keys) => assert_rings(&world, &hosts, &keys),
-            None => assert!(hosts[..4].iter().all(|&host| ring(&world, host)[0] == key(1))),
+            Some(keys) => assert_keyrings(&world, &hosts, &keys),
+            None => assert!(hosts[..4].iter().all(|&host| keys_of(&world, host)[0] == key(1))),
         }
     }
 }
@@ -613,8 +659,9 @@ fn each_chosen_host_stores_the_notes_before_any_key_is_removed() {
         key: key(1),
         hosts: ["n1".to_owned(), "n2".to_owned()].into(),
     };
+
     world.rotate(hosts[0], plan, key(1), |led| led.notes = notes.to_vec());
-    run_to(&mut world, hosts[0], Stage::Remove(None));
+    run_to_stage(&mut world, hosts[0], Stage::Remove(None));
     let stored: Vec<usize> = hosts
         .iter()
         .map(|&host| world.host(host).keys.notes.len())
@@ -622,16 +669,18 @@ fn each_chosen_host_stores_the_notes_before_any_key_is_removed() {
     assert_eq!(stored, [2, 2, 2, 0]);
 }
 
-/// The excluded host suspects the others as soon as it cannot read them, and their refutations void what they have
-/// confirmed.
+/// The excluded host suspects the others once it cannot decrypt their messages. Their refutations raise their
+/// incarnations, which invalidates their confirmations.
 #[test]
 fn a_host_behind_a_relay_completes_a_rotation_after_its_incarnation_has_changed() {
     let (mut world, hosts) = cluster(3, 4);
-    let (leader, far) = (hosts[0], hosts[2]);
+    let leader = hosts[0];
+    let far = hosts[2];
     world.net.links.cut(leader, far);
     world.host_mut(leader).keys.save_time = millis(1500);
-    rotate_among(&mut world, leader, &hosts[1..3], 1);
-    run_to(&mut world, leader, Stage::Use);
+
+    rotate_exclusively(&mut world, leader, &hosts[1..3], 1);
+    run_to_stage(&mut world, leader, Stage::Use);
     let uses_new = |world: &World, host| {
         world
             .host(host)
@@ -640,159 +689,32 @@ fn a_host_behind_a_relay_completes_a_rotation_after_its_incarnation_has_changed(
     };
     assert!(world.run_until(millis(20_000), |world| uses_new(world, hosts[1])
         && uses_new(world, far)));
+
     world.crash(hosts[3]);
     world.command(far, Command::SetTags([("a".to_owned(), "b".to_owned())].into()));
-    let end = outcome(&mut world, leader);
+
+    let end = await_outcome(&mut world, leader);
     assert!(matches!(end, Progress::Done { .. }), "{end:?}");
-    assert_rings(&world, &hosts[..3], &[1]);
-}
-
-/// A cluster with a gateway and its guest. The last host is stolen.
-struct Robbed {
-    world: World,
-    remaining: Vec<HostId>,
-    thief: Thief,
-    watch: Watch,
-}
-
-impl Robbed {
-    fn new(
-        seed: u64,
-        tactic: Tactic,
-        checker: fn(HostId) -> Box<dyn Checker>,
-        fault: Option<fn(HostId) -> Fault>,
-    ) -> Robbed {
-        let (mut world, mut remaining) = cluster(seed, 4);
-        let (gateway, stolen) = (remaining[2], remaining.pop().expect("a host"));
-        world.make_gateway(gateway, 4);
-        world.host_mut(gateway).keys.save_time = millis(200);
-        let guest = world.add_guest("guest", gateway, SocketAddr::from(([192, 0, 2, 1], 20_000)));
-        remaining.push(guest);
-        world.join(gateway, remaining[0]);
-        world.join(guest, remaining[0]);
-        let all = [&remaining[..], &[stolen]].concat();
-        assert!(world.run_until(Duration::from_secs(60), |world| world.all_alive(&all)));
-        if let Some(fault) = fault {
-            world.plant(fault(remaining[1]));
-        }
-        Robbed {
-            world,
-            remaining,
-            thief: Thief::new(stolen, tactic, seed),
-            watch: Watch::with(vec![checker(stolen)]),
-        }
-    }
-
-    fn suffer(&mut self, time: u64) {
-        for _ in 0..time / 2 {
-            self.thief.strike(&mut self.world);
-            self.world.run_for(millis(2));
-        }
-        self.watch.look(&mut self.world);
-    }
-}
-
-/// Rotates against a thief. Returns the number of successes, and the findings.
-fn exclude_thief(seeds: Range<u64>, tactic: Tactic, fault: Option<fn(HostId) -> Fault>) -> (usize, String) {
-    let (mut successes, mut found) = (0, String::new());
-    for seed in seeds {
-        let mut robbed = Robbed::new(
-            seed,
-            tactic,
-            |thief| Box::new(TrueSuccess::new(Some(thief))),
-            fault,
-        );
-        robbed.suffer(20);
-        let leader = robbed.remaining[0];
-        rotate_among(&mut robbed.world, leader, &robbed.remaining, 1);
-        (0..15).for_each(|_| robbed.suffer(100));
-        successes += usize::from(led(&robbed.world, leader).is_done());
-        found += &findings(&robbed.watch);
-    }
-    (successes, found)
+    assert_keyrings(&world, &hosts[..3], &[1]);
 }
 
 #[test]
-#[ignore = "slow"]
-fn a_thief_never_makes_a_rotation_falsely_succeed() {
-    assert_eq!(exclude_thief(0..10, Tactic::Stealth, None), (10, String::new()));
-    assert_eq!(exclude_thief(0..5, Tactic::Sabotage, None).1, "");
-    assert_eq!(exclude_thief(0..5, Tactic::Rotations, None).1, "");
-}
-
-#[test]
-fn a_false_success_is_noticed() {
-    let (_, found) = exclude_thief(0..1, Tactic::Stealth, Some(Fault::ObeyLate));
-    assert!(found.contains("n1 has Key"), "{found}");
-}
-
-/// Changes the key by hand on rings that the thief has filled. Returns the findings.
-fn change_by_hand(seed: u64, tactic: Tactic, fault: Option<fn(HostId) -> Fault>) -> String {
-    let mut robbed = Robbed::new(seed, tactic, |thief| Box::new(HandWins::new(thief)), fault);
-    let full = robbed.remaining[0];
-    robbed.thief.fill_ring(&mut robbed.world, full);
-    robbed.world.run_for(Duration::from_secs(2));
-    assert_eq!(ring(&robbed.world, full).len(), MAX_KEYS);
-    // The second pass repeats the rounds.
-    let rounds = [
-        Change::Install(key(1)),
-        Change::Use(String::new()),
-        Change::RemoveOthers,
-    ];
-    for (number, change) in rounds.iter().chain(&rounds).enumerate() {
-        for host in robbed.remaining.clone() {
-            robbed.world.change_by_hand(host, change.clone());
-            robbed.suffer(if number < 3 { 100 } else { 2 });
-        }
-        robbed.suffer(if number == 0 { 1000 } else { 300 });
-    }
-    if fault.is_none() {
-        assert_rings(&robbed.world, &robbed.remaining, &[1]);
-    }
-    findings(&robbed.watch)
-}
-
-#[test]
-#[ignore = "slow"]
-fn the_rounds_by_hand_succeed_on_rings_that_a_thief_has_filled() {
-    for (seed, tactic) in (0..6).zip(
-        [Tactic::Stealth, Tactic::Sabotage, Tactic::Rotations]
-            .into_iter()
-            .cycle(),
-    ) {
-        assert_eq!(change_by_hand(seed, tactic, None), "", "seed {seed}");
-    }
-}
-
-#[test]
-fn a_key_by_hand_that_a_thief_can_replace_is_noticed() {
-    for (fault, is_noticed) in [(false, false), (true, true)] {
-        let (mut world, hosts) = cluster(7, 3);
-        let mut watch = Watch::with(vec![Box::new(HandWins::new(hosts[2]))]);
-        if fault {
-            world.plant(Fault::SkipLock(hosts[1]));
-        }
-        world.change_by_hand(hosts[1], Change::Install(key(1)));
-        world.run_for(millis(100));
-        rotate_among(&mut world, hosts[2], &hosts, 2);
-        watch.run_for(&mut world, Duration::from_secs(2));
-        assert_eq!(findings(&watch).contains("n1 has Keyring"), is_noticed);
-    }
-}
-
-#[test]
-fn a_member_that_cannot_read_the_others_is_noticed() {
+fn the_checker_detects_a_member_that_cannot_decrypt_its_peers() {
     let (mut world, hosts) = cluster(8, 3);
     let mut watch = Watch::with(vec![Box::new(Readable::default())]);
     world.plant(Fault::SkipInstall(hosts[2]));
+
     rotate(&mut world, hosts[0], 1);
-    (0..20).for_each(|_| watch.run_for(&mut world, millis(10)));
+    for _ in 0..20 {
+        watch.run_for(&mut world, millis(10));
+    }
     assert!(
         findings(&watch).contains("n2 cannot read"),
         "{}",
         findings(&watch)
     );
+
     // The leader notices it, too.
-    outcome(&mut world, hosts[0]);
-    assert!(hosts.iter().all(|&host| ring(&world, host)[0] == key(0)));
+    await_outcome(&mut world, hosts[0]);
+    assert!(hosts.iter().all(|&host| keys_of(&world, host)[0] == key(0)));
 }

@@ -14,35 +14,37 @@ fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
-/// A cluster with the plain set-up.
+/// A cluster with the `wan` profile, encryption and snapshots.
 fn cluster(seed: u64, count: usize) -> (World, Vec<HostId>) {
     let mut world = World::new(WorldConfig {
         key: Key::from_bytes(Cipher::Aes256Gcm, &[1; 32]).ok(),
         profile: Profile::builtin("wan").unwrap(),
         ..WorldConfig::new(seed)
     });
-    let hosts: Vec<HostId> = (0..count).map(|_| add(&mut world)).collect();
+    let hosts: Vec<HostId> = (0..count).map(|_| add_stopped_host(&mut world)).collect();
+
     for &host in &hosts {
         world.start(host);
     }
     for &host in &hosts[1..] {
-        seed_with(&mut world, host, &hosts[..1]);
+        retry_join(&mut world, host, &hosts[..1]);
     }
     world.run_for(ms(70_000));
     (world, hosts)
 }
 
 /// A new host that is down.
-fn add(world: &mut World) -> HostId {
+fn add_stopped_host(world: &mut World) -> HostId {
     let host = world.add_with(&format!("n{}", world.hosts().count()), |config| {
-        (config.records, config.rejoin_after_leave) = (true, true);
+        config.records = true;
+        config.rejoin_after_leave = true;
         config.profile.serf.tombstone_timeout = ms(60_000);
     });
     world.crash(host);
     host
 }
 
-fn seed_with(world: &mut World, host: HostId, seeds: &[HostId]) {
+fn retry_join(world: &mut World, host: HostId, seeds: &[HostId]) {
     let retry = Some(RetryJoin {
         names: seeds
             .iter()
@@ -55,13 +57,14 @@ fn seed_with(world: &mut World, host: HostId, seeds: &[HostId]) {
     world.seeds(host, Seeds { joined, retry });
 }
 
-fn boot(world: &mut World, host: HostId) {
+fn start_expecting_seeds(world: &mut World, host: HostId) {
     world.host_mut(host).has_seeds = true;
     world.start(host);
 }
 
 fn event(name: &str, payload: &str, coalesce: bool) -> Command {
-    let (name, payload) = (name.to_owned(), payload.into());
+    let name = name.to_owned();
+    let payload = payload.into();
     Command::UserEvent {
         name,
         payload,
@@ -74,13 +77,13 @@ fn send(world: &mut World, host: HostId, name: &str) {
     assert_eq!(world.host(host).answers[&id].1, Answer::Done);
 }
 
-fn heard(world: &World, host: HostId) -> Vec<String> {
+fn delivered_names(world: &World, host: HostId) -> Vec<String> {
     let events = world.host(host).user_events();
     events.into_iter().map(|(name, _)| name).collect()
 }
 
 #[test]
-fn the_checker_notices_each_loss_that_a_stamp_before_the_join_causes() {
+fn the_checker_detects_events_lost_by_sending_before_the_join() {
     for (size, earlier, finding) in [
         (1, &[][..], "n0 has not heard of event 'up' (1)"),
         (2, &["up"], "event 'up' (1) of n2 has merged"),
@@ -88,20 +91,23 @@ fn the_checker_notices_each_loss_that_a_stamp_before_the_join_causes() {
         for has_bug in [false, true] {
             let (mut world, hosts) = cluster(1, size);
             let mut watch = Watch::with(vec![Box::new(ExactlyOnce::default())]);
-            earlier.iter().for_each(|name| send(&mut world, hosts[0], name));
+            for name in earlier {
+                send(&mut world, hosts[0], name);
+            }
             watch.run_for(&mut world, ms(6000));
-            let new = add(&mut world);
+            let new = add_stopped_host(&mut world);
             if has_bug {
                 world.plant(Fault::SendBeforeJoin(new));
             }
-            boot(&mut world, new);
+            start_expecting_seeds(&mut world, new);
             send(&mut world, new, "up");
-            seed_with(&mut world, new, &hosts);
+            retry_join(&mut world, new, &hosts);
             watch.run_for(&mut world, ms(1_500_000));
+
             let found = format!("{:?}", watch.findings());
             assert!(found.contains(if has_bug { finding } else { "[]" }), "{found}");
             assert_eq!(
-                heard(&world, hosts[0]).len(),
+                delivered_names(&world, hosts[0]).len(),
                 earlier.len() + usize::from(!has_bug)
             );
         }
@@ -111,22 +117,26 @@ fn the_checker_notices_each_loss_that_a_stamp_before_the_join_causes() {
 #[test]
 fn a_host_whose_seed_knew_no_events_misses_only_those_from_before_it_meets_the_cluster() {
     let (mut world, hosts) = cluster(1, 3);
-    let (seed, others) = (hosts[0], &hosts[1..]);
-    let new = add(&mut world);
+    let seed = hosts[0];
+    let others = &hosts[1..];
+    let new = add_stopped_host(&mut world);
     let mut watch = Watch::with(vec![Box::new(ExactlyOnce::default())]);
+
     world.net.links.partition(&[seed, new], others);
     send(&mut world, others[0], "before the join");
     watch.run_for(&mut world, ms(200_000));
-    boot(&mut world, new);
-    seed_with(&mut world, new, &[seed]);
+    start_expecting_seeds(&mut world, new);
+    retry_join(&mut world, new, &[seed]);
     watch.run_for(&mut world, ms(19_000));
     send(&mut world, others[0], "before the contact");
     watch.run_for(&mut world, ms(60_000));
+
     world.net.links.heal();
     watch.run_for(&mut world, ms(200_000));
     send(&mut world, others[0], "later");
     watch.run_for(&mut world, ms(1000));
-    assert_eq!(heard(&world, new), ["later"]);
+
+    assert_eq!(delivered_names(&world, new), ["later"]);
     assert!(!watch.is_waiting());
     assert_eq!(
         watch.exemptions()["missed: the host's seed knew none of the cluster's events"],
@@ -138,22 +148,24 @@ fn a_host_whose_seed_knew_no_events_misses_only_those_from_before_it_meets_the_c
 fn an_event_at_boot_follows_those_that_the_host_has_missed() {
     let (mut world, hosts) = cluster(1, 3);
     world.crash(hosts[2]);
-    ["v2", "v3"]
-        .iter()
-        .for_each(|name| send(&mut world, hosts[0], name));
+    for name in ["v2", "v3"] {
+        send(&mut world, hosts[0], name);
+    }
     world.run_for(ms(60_000));
+
     world.start(hosts[2]);
-    ["v4", "v5"]
-        .iter()
-        .for_each(|name| send(&mut world, hosts[2], name));
+    for name in ["v4", "v5"] {
+        send(&mut world, hosts[2], name);
+    }
     world.run_for(ms(900));
+
     for host in hosts {
-        assert_eq!(heard(&world, host), ["v2", "v3", "v4", "v5"]);
+        assert_eq!(delivered_names(&world, host), ["v2", "v3", "v4", "v5"]);
     }
 }
 
 #[test]
-fn an_event_waits_no_longer_than_the_join_can_help() {
+fn an_event_at_boot_waits_only_while_a_join_is_pending() {
     let [live, silent, refusing, itself] = [0, 1, 2, 3].map(HostId);
     for (seeds, wait) in [
         (&[live][..], 0),
@@ -165,13 +177,14 @@ fn an_event_waits_no_longer_than_the_join_can_help() {
         let (mut world, _) = cluster(1, 3);
         world.vanish(silent);
         world.crash(refusing);
-        assert_eq!(add(&mut world), itself);
-        boot(&mut world, itself);
+        assert_eq!(add_stopped_host(&mut world), itself);
+        start_expecting_seeds(&mut world, itself);
         send(&mut world, itself, "up");
-        assert!(heard(&world, itself).is_empty());
+        assert!(delivered_names(&world, itself).is_empty());
+
         let start = world.now();
-        seed_with(&mut world, itself, seeds);
-        world.run_until(ms(70_000), |world| heard(world, itself) == ["up"]);
+        retry_join(&mut world, itself, seeds);
+        world.run_until(ms(70_000), |world| delivered_names(world, itself) == ["up"]);
         let waited = world.now().since(start);
         assert!(
             (ms(wait)..=ms(wait + 100)).contains(&waited),
@@ -184,52 +197,56 @@ fn an_event_waits_no_longer_than_the_join_can_help() {
 fn an_event_at_boot_reaches_a_seed_that_starts_after_the_first_tries_to_join() {
     for late in [3_000, 45_000] {
         let (mut world, _) = cluster(1, 1);
-        let [seed, new] = [(); 2].map(|()| add(&mut world));
-        boot(&mut world, new);
-        seed_with(&mut world, new, &[seed]);
+        let [seed, new] = [(); 2].map(|()| add_stopped_host(&mut world));
+        start_expecting_seeds(&mut world, new);
+        retry_join(&mut world, new, &[seed]);
         world.run_for(ms(500));
         send(&mut world, new, "up");
         world.run_for(ms(late));
         world.start(seed);
         world.run_for(ms(120_000));
-        assert_eq!(heard(&world, seed), ["up"], "{late} ms");
+        assert_eq!(delivered_names(&world, seed), ["up"], "{late} ms");
     }
 }
 
 #[test]
-fn a_full_queue_a_leave_and_the_end_of_the_first_minute_keep_all_events_in_order() {
+fn queued_boot_events_keep_their_order_on_overflow_leave_and_timeout() {
     for leaves in [false, true] {
         let (mut world, _) = cluster(1, 1);
-        let host = add(&mut world);
-        boot(&mut world, host);
+        let host = add_stopped_host(&mut world);
+        start_expecting_seeds(&mut world, host);
         world.run_for(ms(55_000));
         let too_large = world.ask(host, event("large", &"x".repeat(500), false));
         assert!(matches!(too_large, Answer::Failed(_)));
+
         let mut names: Vec<String> = (0..258).map(|number| number.to_string()).collect();
-        names.iter().for_each(|name| send(&mut world, host, name));
+        for name in &names {
+            send(&mut world, host, name);
+        }
         world.run_for(ms(6000));
-        assert_eq!(heard(&world, host), names[..2]);
+        assert_eq!(delivered_names(&world, host), names[..2]);
+
         if leaves {
             world.command(host, Command::Leave);
         } else {
             send(&mut world, host, "late");
             names.push("late".to_owned());
         }
-        assert_eq!(heard(&world, host), names);
+        assert_eq!(delivered_names(&world, host), names);
     }
 }
 
 #[test]
-fn a_host_that_expects_nobody_sends_at_once() {
+fn a_host_without_seeds_or_peers_sends_at_once() {
     let (mut world, hosts) = cluster(1, 1);
     world.crash(hosts[0]);
     world.start(hosts[0]);
     send(&mut world, hosts[0], "up");
-    assert_eq!(heard(&world, hosts[0]), ["up"]);
+    assert_eq!(delivered_names(&world, hosts[0]), ["up"]);
 }
 
 #[test]
-fn only_prompt_coalescable_events_of_one_name_and_different_hosts_tie() {
+fn only_concurrent_coalescable_events_of_one_name_share_a_lamport_time() {
     // Each event has the pause before it, its sender, its name, whether it is coalescable, and its Lamport time.
     for events in [
         [
@@ -261,6 +278,7 @@ fn only_prompt_coalescable_events_of_one_name_and_different_hosts_tie() {
             world.command(hosts[sender], event(name, &number.to_string(), coalesce));
         }
         world.run_for(ms(500));
+
         for host in hosts {
             let ltimes = world
                 .host(host)
@@ -277,7 +295,7 @@ fn only_prompt_coalescable_events_of_one_name_and_different_hosts_tie() {
 
 /// Coalescing may have delivered the earlier event already, and then nothing would run after the later one.
 #[test]
-fn an_event_that_only_repeats_its_lamport_time_gets_the_next_one() {
+fn a_repeat_of_the_only_event_at_a_lamport_time_gets_the_next_time() {
     for (payloads, expected) in [
         (["ok", "ok", "ok"], &[(1, "ok"), (2, "ok"), (3, "ok")][..]),
         (["ok", "fail", "ok"], &[(1, "ok"), (1, "fail")]),
@@ -288,6 +306,7 @@ fn an_event_that_only_repeats_its_lamport_time_gets_the_next_one() {
             world.command(host, event("a", payload, true));
             world.run_for(ms(100));
         }
+
         for host in hosts {
             let events = world.host(host).events.iter();
             let heard = events.filter_map(|(_, event)| match &**event {
@@ -301,7 +320,8 @@ fn an_event_that_only_repeats_its_lamport_time_gets_the_next_one() {
 
 #[test]
 fn concurrent_senders_keep_their_own_order_over_slow_lossy_links() {
-    let (mut late, mut all) = (0, 0);
+    let mut late = 0;
+    let mut all = 0;
     for seed in 0..40 {
         let (mut world, hosts) = cluster(seed, 10);
         world.net.links.set_usual(Link {
@@ -310,6 +330,7 @@ fn concurrent_senders_keep_their_own_order_over_slow_lossy_links() {
             loss: 0.05,
             ..Link::default()
         });
+
         for number in 0..3 {
             for &sender in &hosts[..3] {
                 world.command(sender, event(&sender.0.to_string(), &number.to_string(), false));
@@ -317,6 +338,7 @@ fn concurrent_senders_keep_their_own_order_over_slow_lossy_links() {
             world.run_for(ms(20));
         }
         world.run_for(ms(30_000));
+
         for &host in &hosts {
             let events = world.host(host).user_events();
             assert_eq!((events.len(), world.node(host).missed_events()), (9, 0));
@@ -330,11 +352,12 @@ fn concurrent_senders_keep_their_own_order_over_slow_lossy_links() {
             }
         }
     }
+
     assert_eq!(late, 0, "of {all}");
 }
 
 /// A host that has forgotten its only peer, has sent `deploy`, and has restarted. Both have handled `first`.
-fn survivor(seed: u64) -> (World, HostId, HostId) {
+fn lone_restarted_sender(seed: u64) -> (World, HostId, HostId) {
     let (mut world, hosts) = cluster(seed, 2);
     let [a, b] = hosts[..] else { unreachable!() };
     send(&mut world, a, "first");
@@ -342,6 +365,7 @@ fn survivor(seed: u64) -> (World, HostId, HostId) {
     world.ask(b, Command::Leave);
     world.crash(b);
     assert!(world.run_until(ms(200_000), |world| world.node(a).known() == 1));
+
     send(&mut world, a, "deploy");
     world.crash(a);
     world.start(a);
@@ -352,31 +376,36 @@ fn survivor(seed: u64) -> (World, HostId, HostId) {
 #[test]
 fn a_host_that_its_only_peer_has_forgotten_catches_up() {
     for seed in 0..8 {
-        let (mut world, a, b) = survivor(seed);
+        let (mut world, a, b) = lone_restarted_sender(seed);
         world.start(b);
         world.run_for(ms(seed * 3000 + 500));
         send(&mut world, a, "next");
-        world.run_until(ms(20_000), |world| heard(world, b).len() == 3);
-        assert_eq!(heard(&world, b), ["first", "deploy", "next"], "seed {seed}");
+        world.run_until(ms(20_000), |world| delivered_names(world, b).len() == 3);
+        assert_eq!(
+            delivered_names(&world, b),
+            ["first", "deploy", "next"],
+            "seed {seed}"
+        );
     }
 }
 
 #[test]
 fn a_lone_host_that_joins_a_cluster_with_the_same_key_and_first_event_brings_no_events() {
     for was_called in [false, true] {
-        let (mut world, moved, _) = survivor(1);
-        let [caller, production] = [(); 2].map(|()| add(&mut world));
+        let (mut world, moved, _) = lone_restarted_sender(1);
+        let [caller, production] = [(); 2].map(|()| add_stopped_host(&mut world));
         world.start(production);
         send(&mut world, production, "first");
         if was_called {
             world.start(caller);
-            seed_with(&mut world, caller, &[moved]);
+            retry_join(&mut world, caller, &[moved]);
             world.run_for(ms(20_000));
         }
-        seed_with(&mut world, moved, &[production]);
+
+        retry_join(&mut world, moved, &[production]);
         world.run_for(ms(10_000));
         world.join(production, moved);
         world.run_for(ms(300_000));
-        assert_eq!(heard(&world, production), ["first"]);
+        assert_eq!(delivered_names(&world, production), ["first"]);
     }
 }

@@ -24,7 +24,7 @@ fn world(seed: u64) -> World {
     World::new(WorldConfig::new(seed))
 }
 
-fn rough() -> Link {
+fn unreliable_link() -> Link {
     Link {
         loss: 0.25,
         duplicate: 0.25,
@@ -41,14 +41,14 @@ fn event(name: &str, payload: &[u8]) -> Command {
     }
 }
 
-fn user(message: &SerfMessage<'_>) -> Vec<u8> {
+fn encode_serf(message: &SerfMessage<'_>) -> Vec<u8> {
     let mut plain = vec![8];
     message.encode(&mut plain);
     plain
 }
 
 fn forged_event(ltime: u64, name: &str, payload: &[u8]) -> Vec<u8> {
-    user(&SerfMessage::UserEvent(UserEvent {
+    encode_serf(&SerfMessage::UserEvent(UserEvent {
         ltime,
         name,
         payload,
@@ -56,8 +56,8 @@ fn forged_event(ltime: u64, name: &str, payload: &[u8]) -> Vec<u8> {
     }))
 }
 
-/// Asks, waits until the query is over, and gives its ID.
-fn query(world: &mut World, host: HostId, params: QueryParams) -> u32 {
+/// Runs a query to completion, and returns its ID.
+fn run_query(world: &mut World, host: HostId, params: QueryParams) -> u32 {
     let Answer::QueryStarted { id, .. } = world.ask(host, Command::Query(params)) else {
         panic!("the query was refused");
     };
@@ -71,7 +71,7 @@ fn query(world: &mut World, host: HostId, params: QueryParams) -> u32 {
     id
 }
 
-fn named(name: &str) -> QueryParams {
+fn query_named(name: &str) -> QueryParams {
     QueryParams {
         name: name.to_owned(),
         request_ack: true,
@@ -80,24 +80,25 @@ fn named(name: &str) -> QueryParams {
 }
 
 #[test]
-fn a_ping_with_a_question_reaches_the_program() {
+fn only_a_ping_query_with_a_payload_reaches_the_application() {
     let mut world = world(1);
     let hosts = world.cluster(3);
-    query(&mut world, hosts[0], named("_serf_ping"));
+    run_query(&mut world, hosts[0], query_named("_serf_ping"));
     assert!(
         world.host(hosts[1]).queries().is_empty(),
         "the node answers a plain ping"
     );
+
     let question = QueryParams {
         payload: b"?".to_vec(),
-        ..named("_serf_ping")
+        ..query_named("_serf_ping")
     };
-    query(&mut world, hosts[0], question);
+    run_query(&mut world, hosts[0], question);
     assert_eq!(world.host(hosts[1]).queries(), ["_serf_ping"]);
 }
 
 #[test]
-fn a_member_has_a_time_since_when_it_is_here_or_gone() {
+fn a_member_records_the_time_of_its_last_status_change() {
     let mut world = world(2);
     let hosts = world.cluster(3);
     let name = world.host(hosts[2]).name().to_owned();
@@ -108,6 +109,7 @@ fn a_member_has_a_time_since_when_it_is_here_or_gone() {
         since(&world) == came && came < Some(world.now() - secs(99)),
         "{came:?}"
     );
+
     world.crash(hosts[2]);
     world.run_for(secs(60));
     let gone = since(&world);
@@ -119,11 +121,12 @@ fn a_member_has_a_time_since_when_it_is_here_or_gone() {
 }
 
 #[test]
-fn user_events_arrive_exactly_once_everywhere_on_a_rough_network() {
+fn user_events_arrive_exactly_once_on_an_unreliable_network() {
     for seed in SEEDS {
         let mut world = world(seed);
         let hosts = world.cluster(12);
-        world.net.links.set_usual(rough());
+        world.net.links.set_usual(unreliable_link());
+
         let mut sent = BTreeSet::new();
         for i in 0..24_u8 {
             let host = hosts[usize::from(i) % hosts.len()];
@@ -162,6 +165,7 @@ fn a_burst_from_every_node_at_one_lamport_time_is_delivered_whole() {
         }
     }
     world.run_for(secs(30));
+
     for &host in &hosts {
         assert_eq!(world.host(host).user_events().len(), 15 * 20);
     }
@@ -194,6 +198,7 @@ fn a_storm_of_joining_nodes_does_not_keep_events_and_leaves_waiting() {
     let mut world = world(1);
     let hosts = world.cluster(40);
     world.run_for(secs(30));
+
     for i in 0..60 {
         let late = world.add_with(&format!("late-node-with-a-name-{i}"), |config| {
             config.tags = [("text".to_owned(), "x".repeat(150))].into();
@@ -204,6 +209,7 @@ fn a_storm_of_joining_nodes_does_not_keep_events_and_leaves_waiting() {
     for i in 0..10 {
         assert_eq!(world.ask(hosts[7], event("busy", &[i; 300])), Answer::Done);
     }
+
     let sent = world.now();
     let heard = |world: &World| {
         hosts
@@ -223,6 +229,7 @@ fn events_of_one_lamport_time_are_told_apart_and_old_ones_are_dropped() {
     let hosts = world.cluster(2);
     let from = world.host(hosts[1]).addr();
     let mut expected = Vec::new();
+
     for (ltime, name, payload, delivered) in [
         (9000, "a", &b"1"[..], true),
         (9000, "a", b"2", true),
@@ -247,7 +254,7 @@ fn events_of_one_lamport_time_are_told_apart_and_old_ones_are_dropped() {
             expected,
             "after {name} at {ltime}"
         );
-        // One node passed on all that it took. The other never saw what it refused.
+        // The first node forwards every event that it accepts, and none that it rejects.
         let mut other = world.host(hosts[1]).user_events();
         other.sort();
         let mut sorted = expected.clone();
@@ -264,6 +271,7 @@ fn a_join_that_ignores_old_events_gets_new_ones_only() {
         let hosts = world.cluster(3);
         world.ask(hosts[0], event("old", b""));
         world.run_for(secs(10));
+
         let late = world.add("late");
         let join = Command::Join {
             targets: vec![JoinTarget {
@@ -272,12 +280,14 @@ fn a_join_that_ignores_old_events_gets_new_ones_only() {
             }],
             ignore_old,
         };
+
         let joined = world.ask(late, join);
         assert!(
             matches!(joined, Answer::Joined { contacted: 1, .. }),
             "{joined:?}"
         );
-        // Push/pulls bring the ring again, and must not undo the choice.
+
+        // Later push/pulls offer the old events again, which must still be ignored.
         world.run_for(secs(120));
         world.ask(hosts[2], event("new", b""));
         world.run_for(secs(10));
@@ -292,7 +302,7 @@ fn a_join_that_ignores_old_events_gets_new_ones_only() {
 }
 
 #[test]
-fn a_message_is_sent_as_often_as_the_limit_says() {
+fn each_node_gossips_an_event_up_to_the_retransmit_limit() {
     // 4 x ceil(log10(n + 1)) sends from each node, as with real Serf.
     for (count, limit) in [(4, 4), (12, 8)] {
         let mut world = world(8);
@@ -301,6 +311,7 @@ fn a_message_is_sent_as_often_as_the_limit_says() {
         world.tap();
         world.ask(hosts[0], event("count-me", b""));
         world.run_for(secs(30));
+
         let mut sends = BTreeMap::new();
         for packet in world.tapped().iter().filter(|packet| packet.is_datagram) {
             let mut scratch = Scratch::default();
@@ -335,7 +346,8 @@ fn queries_are_acknowledged_and_answered_once_by_each() {
             let name = world.host(host).name().as_bytes().to_vec();
             world.host_mut(host).responder = Some(name);
         }
-        let id = query(&mut world, hosts[2], named("load"));
+
+        let id = run_query(&mut world, hosts[2], query_named("load"));
         let mut acks = world.host(hosts[2]).acks(id);
         acks.sort();
         let names: Vec<String> = (0..7).map(|i| format!("n{i}")).collect();
@@ -357,7 +369,7 @@ fn queries_are_acknowledged_and_answered_once_by_each() {
 fn an_internal_ping_by_a_user_is_acknowledged_and_causes_no_event() {
     let mut world = world(4);
     let hosts = world.cluster(5);
-    let id = query(&mut world, hosts[0], named("_serf_ping"));
+    let id = run_query(&mut world, hosts[0], query_named("_serf_ping"));
     assert_eq!(world.host(hosts[0]).acks(id).len(), 5);
     for &host in &hosts {
         assert!(world.host(host).queries().is_empty());
@@ -385,6 +397,7 @@ fn filters_choose_the_nodes_that_answer() {
         world.join(host, hosts[0]);
     }
     assert!(world.run_until(secs(20), |world| world.all_alive(&hosts)));
+
     for (nodes, tag, expected) in [
         (vec![], None, vec!["n0", "n1", "n2", "n3"]),
         (vec!["n1", "n3", "nobody"], None, vec!["n1", "n3"]),
@@ -399,9 +412,9 @@ fn filters_choose_the_nodes_that_answer() {
         let params = QueryParams {
             filter_nodes: nodes.iter().map(|name| (*name).to_owned()).collect(),
             filter_tags: tag.map(role).unwrap_or_default(),
-            ..named("filtered")
+            ..query_named("filtered")
         };
-        let id = query(&mut world, hosts[3], params);
+        let id = run_query(&mut world, hosts[3], params);
         let mut acks = world.host(hosts[3]).acks(id);
         acks.sort();
         assert_eq!(acks, expected, "{nodes:?} {tag:?}");
@@ -409,16 +422,16 @@ fn filters_choose_the_nodes_that_answer() {
 }
 
 #[test]
-fn relays_bring_answers_home_that_would_be_lost() {
+fn relays_recover_answers_that_would_be_lost() {
     let acks = |relay_factor| {
         let mut heard = 0;
         for seed in 1..=10 {
-            // Without retries, which would bring all answers home.
+            // Disable retries, which would recover all answers.
             let mut config = WorldConfig::new(seed);
             config.profile.repair_interval = Duration::ZERO;
             let mut world = World::new(config);
             let hosts = world.cluster(10);
-            // Half of what is sent to the asker alone is lost; the question itself spreads well.
+            // Only packets to the querying node have 50 % loss, so the query itself spreads well.
             for &host in &hosts[1..] {
                 let loss = Link {
                     loss: 0.5,
@@ -428,15 +441,17 @@ fn relays_bring_answers_home_that_would_be_lost() {
             }
             let params = QueryParams {
                 relay_factor,
-                ..named("relayed")
+                ..query_named("relayed")
             };
-            let id = query(&mut world, hosts[0], params);
+            let id = run_query(&mut world, hosts[0], params);
             heard += world.host(hosts[0]).acks(id).len();
         }
         heard
     };
-    let (direct, relayed) = (acks(0), acks(4));
-    // 10 + 90 x 0.5 without; with four relays an answer is lost once in 32.
+
+    let direct = acks(0);
+    let relayed = acks(4);
+    // Expect 10 + 90 × 0.5 acks without relays. With four relays, one in 32 is lost.
     assert!((40..=70).contains(&direct), "{direct}");
     assert!((93..=100).contains(&relayed), "{relayed}");
 }
@@ -447,6 +462,7 @@ fn a_query_with_the_no_broadcast_flag_is_not_passed_on_and_repeats_count_once() 
     let hosts = world.cluster(5);
     let asker = world.host(hosts[1]).addr();
     let addr = RawAddr::from(asker.ip());
+
     for (flags, id, reach) in [(FLAG_NO_BROADCAST | FLAG_ACK, 5, 1), (0, 6, 5)] {
         let before: usize = hosts.iter().map(|&host| world.host(host).queries().len()).sum();
         let query = Query {
@@ -463,7 +479,7 @@ fn a_query_with_the_no_broadcast_flag_is_not_passed_on_and_repeats_count_once() 
             payload: b"",
         };
         for _ in 0..3 {
-            world.forge(asker, hosts[0], user(&SerfMessage::Query(query.clone())));
+            world.forge(asker, hosts[0], encode_serf(&SerfMessage::Query(query.clone())));
             world.run_for(secs(3));
         }
         let after: usize = hosts.iter().map(|&host| world.host(host).queries().len()).sum();
@@ -472,11 +488,12 @@ fn a_query_with_the_no_broadcast_flag_is_not_passed_on_and_repeats_count_once() 
 }
 
 #[test]
-fn large_and_late_messages_are_refused_in_serfs_words() {
+fn oversized_and_late_messages_fail_with_serfs_error_messages() {
     let mut world = world(2);
     let hosts = world.cluster(2);
     let host = hosts[0];
     let failed = |text: &str| Answer::Failed(text.to_owned());
+
     assert_eq!(world.ask(host, event("e", &[0; 481])), Answer::Done);
     assert_eq!(
         world.ask(host, event("e", &[0; 512])),
@@ -486,15 +503,17 @@ fn large_and_late_messages_are_refused_in_serfs_words() {
         world.ask(host, event("e", &[0; 500])),
         failed("encoded user event exceeds configured limit of 512 bytes after encoding")
     );
+
     let large = QueryParams {
         payload: vec![0; 1000],
-        ..named("large")
+        ..query_named("large")
     };
     assert_eq!(
         world.ask(host, Command::Query(large)),
         failed("query exceeds limit of 1024 bytes")
     );
-    let Answer::QueryStarted { ltime, id } = world.ask(host, Command::Query(named("q"))) else {
+
+    let Answer::QueryStarted { ltime, id } = world.ask(host, Command::Query(query_named("q"))) else {
         panic!("the query was refused");
     };
     world.run_for(Duration::from_millis(800));
@@ -518,6 +537,7 @@ fn large_and_late_messages_are_refused_in_serfs_words() {
         respond(1),
         failed("failed to respond to key query: response already sent")
     );
+
     world.run_for(secs(10));
     let late = world.ask(
         hosts[1],
@@ -536,12 +556,12 @@ fn large_and_late_messages_are_refused_in_serfs_words() {
 }
 
 #[test]
-fn an_asker_that_takes_no_streams_gets_no_large_answer() {
+fn a_large_answer_is_rejected_if_the_query_does_not_allow_streams() {
     let mut world = world(2);
     let hosts = world.cluster(2);
     let asker = world.host(hosts[0]).addr();
     let addr = RawAddr::from(asker.ip());
-    // Serf knows no flag for it.
+    // Like a query from Serf, this one lacks the flag that allows answers by stream.
     let query = Query {
         ltime: 3,
         id: 7,
@@ -552,8 +572,9 @@ fn an_asker_that_takes_no_streams_gets_no_large_answer() {
         name: "q",
         ..Query::default()
     };
-    world.forge(asker, hosts[1], user(&SerfMessage::Query(query)));
+    world.forge(asker, hosts[1], encode_serf(&SerfMessage::Query(query)));
     world.run_for(Duration::from_millis(500));
+
     let mut respond = |len| {
         world.ask(
             hosts[1],
@@ -570,10 +591,11 @@ fn an_asker_that_takes_no_streams_gets_no_large_answer() {
 }
 
 #[test]
-fn a_newcomer_with_a_name_that_is_taken_gives_way_and_the_owner_stays() {
+fn a_new_node_loses_a_name_conflict_with_an_existing_member() {
     for seed in SEEDS {
         let mut world = world(seed);
         let hosts = world.cluster(6);
+
         let twin = world.add("n2");
         world.join(twin, hosts[0]);
         let lost = |world: &World| world.host(twin).lost_name.is_some();
@@ -594,7 +616,7 @@ fn a_newcomer_with_a_name_that_is_taken_gives_way_and_the_owner_stays() {
 }
 
 #[test]
-fn a_forged_claim_to_a_name_ends_neither_a_lone_node_nor_a_member() {
+fn a_forged_name_conflict_stops_no_node() {
     let forged = |name| {
         let mut plain = Vec::new();
         let alive = Alive {
@@ -609,6 +631,7 @@ fn a_forged_claim_to_a_name_ends_neither_a_lone_node_nor_a_member() {
         Message::Alive(alive).encode(&mut plain);
         plain
     };
+
     let from = "10.7.7.7:7946".parse().expect("address");
     for count in [1, 2, 5] {
         let mut world = world(3);
@@ -640,6 +663,7 @@ fn coordinates_learn_the_distances_along_a_line() {
         world.join(a, hosts[0]);
     }
     world.run_for(secs(1800));
+
     let mut errors = Vec::new();
     for (i, &a) in hosts.iter().enumerate() {
         for (j, &b) in hosts.iter().enumerate().filter(|(j, _)| *j != i) {
@@ -656,7 +680,7 @@ fn coordinates_learn_the_distances_along_a_line() {
 }
 
 #[test]
-fn an_encrypted_cluster_works_and_shows_no_name_and_no_packet_is_too_long() {
+fn encrypted_packets_leak_no_names_and_fit_the_size_limit() {
     let mut config = WorldConfig::new(21);
     config.key = Some(KEY.parse().expect("a key"));
     // Uncompressed, so that a leak would be readable and packets are as long as they get.
@@ -671,11 +695,13 @@ fn an_encrypted_cluster_works_and_shows_no_name_and_no_packet_is_too_long() {
         world.join(host, hosts[0]);
     }
     assert!(world.run_until(secs(60), |world| world.all_alive(&hosts)));
+
     for i in 0..30_u8 {
         world.ask(hosts[3], event("secretevent", &[i; 200]));
     }
     world.run_for(secs(30));
     world.ask(hosts[4], Command::Leave);
+
     let packets = world.tapped();
     assert!(packets.len() > 1000);
     let leaked = |bytes: &[u8]| bytes.windows(6).any(|window| window == b"secret");
@@ -684,6 +710,7 @@ fn an_encrypted_cluster_works_and_shows_no_name_and_no_packet_is_too_long() {
         "the search finds nothing at all"
     );
     assert!(!packets.iter().any(|packet| leaked(&packet.bytes)));
+
     let longest = hosts
         .iter()
         .map(|&host| world.host(host).counters().datagram_max)
@@ -704,6 +731,7 @@ fn a_peer_without_the_key_cannot_join_and_changes_nothing() {
         let hosts = world.cluster(3);
         let stranger = world.add("stranger");
         world.set_key(stranger, key.map(|key| key.parse().expect("a key")));
+
         let joined = world.ask(
             stranger,
             Command::Join {
@@ -727,23 +755,26 @@ fn a_peer_without_the_key_cannot_join_and_changes_nothing() {
         );
         assert_eq!(world.host(stranger).status_of("n0"), None::<MemberStatus>);
     };
+
     run(None);
     run(Some("//////////////////////////////////////////8="));
 }
 
 #[test]
 fn queries_reach_all_of_a_small_cluster_with_the_profile_local() {
-    // memberlist's limit of two sends a node left one of four out in one query of nine.
+    // With memberlist's limit of two transmissions per node, one query in nine missed one of the four members.
     let mut config = WorldConfig::new(61);
     config.profile = Profile::builtin("local").unwrap();
     let mut world = World::new(config);
     let hosts = world.cluster(4);
     world.run_for(secs(10));
+
     for i in 0..40 {
-        let params = named(&format!("q{i}"));
+        let params = query_named(&format!("q{i}"));
         world.ask(hosts[i % 4], Command::Query(params));
         world.run_for(secs(3));
     }
+
     for &host in &hosts {
         assert_eq!(
             world.host(host).queries().len(),

@@ -29,6 +29,7 @@ fn outage_causes_a_failure(seed: u64) -> bool {
     let mut world = world(seed, "wan");
     let hosts = world.acquainted(rng.random_range(2..=9));
     world.run_for(rng.random_range(secs(70)..secs(130)));
+
     let isolated = if rng.random() { 1 } else { hosts.len() / 2 };
     world.net.links.partition(&hosts[..isolated], &hosts[isolated..]);
     world.run_for(rng.random_range(secs(5)..=secs(30)));
@@ -55,6 +56,7 @@ fn lose_hosts(seed: u64, profile: &str, count: usize, lost: usize) -> (Duration,
     let hosts = world.acquainted(count);
     let interval = world.host(hosts[0]).config.profile.probe_interval;
     world.run_for(interval * 5);
+
     let (silent, survivors) = hosts.split_at(lost);
     for &host in silent {
         world.vanish(host);
@@ -62,6 +64,7 @@ fn lose_hosts(seed: u64, profile: &str, count: usize, lost: usize) -> (Duration,
     let began = world.now();
     let bytes_before = bytes_sent(&world);
     world.run_for(interval * 60);
+
     for &host in silent {
         assert!(
             world.all_see(survivors, host, MemberStatus::Failed),

@@ -14,13 +14,14 @@ const SITES: usize = 3;
 const SEEDS: std::ops::Range<u64> = 1..6;
 
 /// Three sites on three continents, whose hosts have two addresses and a snapshot. No host has joined yet.
-fn apart(seed: u64, size: usize, has_hairpin: bool) -> (World, Vec<HostId>) {
+fn unjoined_sites(seed: u64, size: usize, has_hairpin: bool) -> (World, Vec<HostId>) {
     let profile = |name| Profile::builtin(name).expect("a profile that is compiled in");
     let mut config = WorldConfig::new(seed);
     config.profile = profile("wan");
     config.site = Some(SiteSettings::new("dc", profile("lan").pace()));
     let mut world = World::new(config);
     world.net.links.set_map(Map::three_regions());
+
     let hosts = world.add_many(SITES * size);
     for &host in &hosts {
         world.net.links.set_hairpin(host.0 % SITES, has_hairpin);
@@ -33,9 +34,9 @@ fn apart(seed: u64, size: usize, has_hairpin: bool) -> (World, Vec<HostId>) {
     (world, hosts)
 }
 
-/// Like [`apart`], but each host has joined a host of the next site.
-fn together(seed: u64, size: usize, has_hairpin: bool) -> (World, Vec<HostId>) {
-    let (mut world, hosts) = apart(seed, size, has_hairpin);
+/// Like [`unjoined_sites`], but each host has joined a host of another site.
+fn joined_sites(seed: u64, size: usize, has_hairpin: bool) -> (World, Vec<HostId>) {
+    let (mut world, hosts) = unjoined_sites(seed, size, has_hairpin);
     for &host in &hosts[1..] {
         world.join(host, hosts[usize::from(host.0 % SITES == 0)]);
     }
@@ -58,9 +59,9 @@ fn join_inside(world: &mut World, host: HostId, seed: HostId) {
     world.command(host, join);
 }
 
-/// A cluster of one site without a hairpin. No host of another site can pass messages on.
-fn site_alone(seed: u64, size: usize) -> (World, Vec<HostId>) {
-    let (mut world, hosts) = apart(seed, size, false);
+/// A single-site cluster without hairpinning, so that no other site can relay messages.
+fn single_site(seed: u64, size: usize) -> (World, Vec<HostId>) {
+    let (mut world, hosts) = unjoined_sites(seed, size, false);
     let (site, _) = first_site(&hosts);
     for &host in &site[1..] {
         join_inside(&mut world, host, site[0]);
@@ -70,7 +71,7 @@ fn site_alone(seed: u64, size: usize) -> (World, Vec<HostId>) {
 }
 
 /// The number of members that answer a query of this host.
-fn answers(world: &mut World, host: HostId) -> usize {
+fn count_answers(world: &mut World, host: HostId) -> usize {
     let params = QueryParams {
         name: "load".to_owned(),
         ..QueryParams::default()
@@ -82,17 +83,18 @@ fn answers(world: &mut World, host: HostId) -> usize {
     world.host(host).responses(id).len()
 }
 
-/// The sum grows with each refutation.
+/// The sum of these hosts' incarnations, which grows with each refutation.
 fn incarnations(world: &World, hosts: &[HostId]) -> u32 {
     hosts.iter().map(|&host| world.node(host).incarnation()).sum()
 }
 
 #[test]
-fn hosts_that_reach_each_other_only_inside_are_members_like_others_from_their_join() {
+fn hosts_reachable_only_at_inside_addresses_work_from_their_join() {
     for seed in SEEDS {
-        let (mut world, hosts) = apart(seed, 12, false);
+        let (mut world, hosts) = unjoined_sites(seed, 12, false);
         let (site, _) = first_site(&hosts);
         let before = incarnations(&world, &site);
+
         for (count, &host) in (2..).zip(&site[1..]) {
             join_inside(&mut world, host, site[0]);
             assert!(world.run_until(secs(3), |world| world.all_alive(&site[..count])));
@@ -102,10 +104,12 @@ fn hosts_that_reach_each_other_only_inside_are_members_like_others_from_their_jo
                     .map(|&host| world.host(host).queries().len())
                     .sum::<usize>()
             };
-            let (earlier, answers) = (asked(&world), answers(&mut world, host));
+            let earlier = asked(&world);
+            let answers = count_answers(&mut world, host);
             assert_eq!(answers, asked(&world) - earlier, "seed {seed}");
             assert!(answers + 1 >= count, "seed {seed}");
         }
+
         world.run_for(secs(300));
         assert!(world.all_alive(&site), "seed {seed}");
         assert_eq!(incarnations(&world, &site), before, "seed {seed}: an accusation");
@@ -113,12 +117,14 @@ fn hosts_that_reach_each_other_only_inside_are_members_like_others_from_their_jo
 }
 
 #[test]
-fn a_site_without_a_hairpin_knows_of_a_dead_host_as_soon_as_others() {
+fn failure_detection_is_as_fast_without_hairpinning() {
     for seed in SEEDS {
-        let (mut world, mut hosts) = site_alone(seed, 12);
-        let (silent, killed) = (hosts.remove(4), hosts.remove(8));
+        let (mut world, mut hosts) = single_site(seed, 12);
+        let silent = hosts.remove(4);
+        let killed = hosts.remove(8);
         world.vanish(silent);
         world.crash(killed);
+
         let is_known = |world: &World| {
             let mut dead = [silent, killed].into_iter();
             dead.all(|host| world.all_see(&hosts, host, MemberStatus::Failed))
@@ -132,7 +138,7 @@ fn a_site_without_a_hairpin_knows_of_a_dead_host_as_soon_as_others() {
 #[ignore = "slow"]
 fn a_site_without_a_hairpin_loses_no_host_and_no_event_on_lossy_links() {
     for seed in SEEDS {
-        let (mut world, hosts) = site_alone(seed, 12);
+        let (mut world, hosts) = single_site(seed, 12);
         world.net.links.set_map(Map::three_regions().losing(0.05));
         for number in 0..60 {
             let event = Command::UserEvent {
@@ -143,6 +149,7 @@ fn a_site_without_a_hairpin_loses_no_host_and_no_event_on_lossy_links() {
             world.ask(hosts[number % hosts.len()], event);
             world.run_for(secs(5));
         }
+
         let heard = hosts.iter().map(|&host| world.host(host).user_events().len());
         assert_eq!(heard.min(), Some(60), "seed {seed}");
         assert_eq!(world.failures(&hosts, &hosts), [], "seed {seed}");
@@ -168,9 +175,9 @@ fn messages_inside(world: &mut World, hosts: &[HostId]) -> usize {
 
 #[test]
 #[ignore = "slow"]
-fn gossip_stays_at_the_announced_address_while_that_answers_and_returns_there() {
+fn gossip_uses_inside_addresses_only_while_the_announced_ones_fail() {
     for seed in SEEDS {
-        let (mut world, hosts) = together(seed, 6, true);
+        let (mut world, hosts) = joined_sites(seed, 6, true);
         world.run_for(secs(30));
         assert_eq!(messages_inside(&mut world, &hosts), 0, "seed {seed}");
         assert_eq!(
@@ -193,19 +200,21 @@ fn gossip_stays_at_the_announced_address_while_that_answers_and_returns_there() 
     }
 }
 
-/// The router that connects a site to the others also sends packets back into the site.
+/// The failed router also provides the site's hairpinning.
 #[test]
 #[ignore = "slow"]
 fn a_site_whose_router_fails_for_half_a_minute_loses_no_host() {
     for (seed, size) in SEEDS.zip([3, 6, 6, 12, 30]) {
-        let (mut world, hosts) = together(seed, size, true);
+        let (mut world, hosts) = joined_sites(seed, size, true);
         world.run_for(secs(60));
+
         let (site, others) = first_site(&hosts);
         world.net.links.partition(&site, &others);
         world.net.links.set_hairpin(0, false);
         world.run_for(secs(10));
-        assert_eq!(answers(&mut world, site[1]), size, "seed {seed}");
+        assert_eq!(count_answers(&mut world, site[1]), size, "seed {seed}");
         world.run_for(secs(15));
+
         world.net.links.heal();
         world.net.links.set_hairpin(0, true);
         world.run_for(secs(120));
@@ -214,11 +223,15 @@ fn a_site_whose_router_fails_for_half_a_minute_loses_no_host() {
 }
 
 #[test]
-fn a_site_alone_comes_together_by_its_snapshots_after_a_power_cut() {
+fn a_single_site_rejoins_from_snapshots_after_a_power_cut() {
     for seed in SEEDS {
-        let (mut world, site) = site_alone(seed, 8);
-        site.iter().for_each(|&host| world.vanish(host));
-        site.iter().for_each(|&host| world.start(host));
+        let (mut world, site) = single_site(seed, 8);
+        for &host in &site {
+            world.vanish(host);
+        }
+        for &host in &site {
+            world.start(host);
+        }
         assert!(
             world.run_until(secs(5), |world| world.all_alive(&site)),
             "seed {seed}"
@@ -230,10 +243,11 @@ fn a_site_alone_comes_together_by_its_snapshots_after_a_power_cut() {
 #[ignore = "slow"]
 fn the_halves_of_a_site_find_each_other_after_an_hour() {
     for seed in SEEDS {
-        let (mut world, site) = site_alone(seed, 6);
+        let (mut world, site) = single_site(seed, 6);
         world.net.links.partition(&site[..3], &site[3..]);
         world.run_for(secs(3600));
         assert!(world.all_see(&site[..3], site[4], MemberStatus::Failed));
+
         world.net.links.heal();
         assert!(
             world.run_until(secs(90), |world| world.all_alive(&site)),
@@ -243,10 +257,11 @@ fn the_halves_of_a_site_find_each_other_after_an_hour() {
 }
 
 #[test]
-fn a_seed_that_is_named_by_its_inside_address_counts_as_a_member_and_knows_itself() {
-    let (mut world, hosts) = together(1, 4, false);
+fn a_seed_is_recognised_by_its_inside_address() {
+    let (mut world, hosts) = joined_sites(1, 4, false);
     let (site, _) = first_site(&hosts);
     let addr = world.net.links.inside(site[0]).expect("an address");
+
     world.tap();
     for &host in &site {
         let seeds = Seeds {
@@ -256,6 +271,7 @@ fn a_seed_that_is_named_by_its_inside_address_counts_as_a_member_and_knows_itsel
         world.seeds(host, seeds);
     }
     world.run_for(secs(600));
+
     let joins = world.tapped().into_iter().filter(|packet| {
         let mut room = Vec::new();
         let message = decode_stream(&packet.plain, &mut room, STREAM_MESSAGE_MAX);
@@ -267,13 +283,14 @@ fn a_seed_that_is_named_by_its_inside_address_counts_as_a_member_and_knows_itsel
     assert_eq!(seeds.collect::<Vec<_>>(), [true, false, false, false]);
 }
 
-/// A cloud gives a host that starts again another public address.
+/// In a cloud, a restarted host gets a new public address.
 #[test]
 #[ignore = "slow"]
-fn a_host_keeps_its_name_with_a_new_announced_address_and_the_old_one_inside() {
+fn a_new_public_address_with_the_same_inside_address_is_no_name_conflict() {
     for (seed, has_snapshot) in SEEDS.zip([true, false, true, false, true]) {
-        let (mut world, hosts) = together(seed, 6, false);
+        let (mut world, hosts) = joined_sites(seed, 6, false);
         world.run_for(secs(60));
+
         let moved = hosts[3];
         world.crash(moved);
         world.move_away(moved);
@@ -283,15 +300,18 @@ fn a_host_keeps_its_name_with_a_new_announced_address_and_the_old_one_inside() {
             }
         });
         join_inside(&mut world, moved, hosts[0]);
-        let (name, addr) = (world.host(moved).name().to_owned(), world.host(moved).addr());
+
+        let name = world.host(moved).name().to_owned();
+        let addr = world.host(moved).addr();
         let lists_it = |world: &World, host: HostId| {
             let mut members = world.node(host).members().into_iter();
             members.any(|member| *member.name == *name && member.addr.socket(member.port) == addr)
         };
+
         let is_known = |world: &World| hosts.iter().all(|&host| lists_it(world, host));
         assert!(world.run_until(secs(15), is_known), "seed {seed}");
         world.run_for(secs(60));
         assert_eq!(world.host(moved).lost_name, None, "seed {seed}");
-        assert_eq!(answers(&mut world, moved), hosts.len(), "seed {seed}");
+        assert_eq!(count_answers(&mut world, moved), hosts.len(), "seed {seed}");
     }
 }

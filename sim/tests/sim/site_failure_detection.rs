@@ -1,5 +1,4 @@
-//! Members of one site judge each other at the pace of a local network, in a cluster that has the profile
-//! `wan`.
+//! Failure detection within a site uses `lan` timing, while the cluster uses the `wan` profile.
 
 use std::time::Duration;
 
@@ -15,7 +14,7 @@ fn profile(name: &str) -> Profile {
     Profile::builtin(name).expect("a profile that is compiled in")
 }
 
-/// Three sites on three continents with this number of hosts each. The profile of the sites is `pace`.
+/// Three sites on three continents with `size` hosts each. `pace` names the profile used within a site.
 fn three_sites(seed: u64, size: usize, pace: &str) -> (World, Vec<HostId>) {
     let mut config = WorldConfig::new(seed);
     config.profile = profile("wan");
@@ -32,25 +31,25 @@ fn of_site(hosts: &[HostId], site: usize) -> Vec<HostId> {
     hosts.iter().copied().skip(site).step_by(3).collect()
 }
 
-/// Takes the power of a host, and returns the time until all others list it as failed.
-fn known_after(world: &mut World, hosts: &[HostId], dead: HostId) -> Duration {
-    let living: Vec<HostId> = hosts.iter().copied().filter(|&host| host != dead).collect();
+/// Cuts a host's power, and returns the time until all others list it as failed.
+fn time_to_detect(world: &mut World, hosts: &[HostId], dead: HostId) -> Duration {
+    let live: Vec<HostId> = hosts.iter().copied().filter(|&host| host != dead).collect();
     let begin = world.now();
     world.vanish(dead);
     let known = world.run_until(secs(200), |world| {
-        world.all_see(&living, dead, MemberStatus::Failed)
+        world.all_see(&live, dead, MemberStatus::Failed)
     });
     assert!(known, "some members miss the failure");
-    assert_eq!(world.failures(&living, &living), [], "all others are alive");
+    assert_eq!(world.failures(&live, &live), [], "all others are alive");
     world.now().since(begin)
 }
 
-/// The sorted times until all know of a host without power, over this number of seeds.
-fn times(size: usize, pace: &str, seeds: u64) -> Vec<Duration> {
+/// The sorted times until all members detect a power failure, one for each seed.
+fn detection_times(size: usize, pace: &str, seeds: u64) -> Vec<Duration> {
     let mut times: Vec<Duration> = (1..=seeds)
         .map(|seed| {
             let (mut world, hosts) = three_sites(seed, size, pace);
-            known_after(&mut world, &hosts, hosts[4])
+            time_to_detect(&mut world, &hosts, hosts[4])
         })
         .collect();
     times.sort_unstable();
@@ -60,12 +59,12 @@ fn times(size: usize, pace: &str, seeds: u64) -> Vec<Duration> {
 
 #[test]
 #[ignore = "slow"]
-fn a_host_without_power_is_known_to_all_after_ten_seconds() {
+fn a_power_failure_is_detected_everywhere_in_about_ten_seconds() {
     for (size, seeds) in [(3, 20), (10, 10), (50, 2)] {
-        let found = times(size, "lan", seeds);
+        let found = detection_times(size, "lan", seeds);
         assert!(found[found.len() / 2] <= secs(10), "sites of {size}: {found:?}");
         assert!(found[found.len() - 1] <= secs(14), "sites of {size}: {found:?}");
-        let without = times(size, "wan", 2);
+        let without = detection_times(size, "wan", 2);
         assert!(without[0] > secs(30), "sites of {size}: {without:?}");
     }
 }
@@ -81,6 +80,7 @@ fn a_site_whose_link_is_cut_for_half_a_minute_loses_no_host() {
             .copied()
             .filter(|host| !site.contains(host))
             .collect();
+
         world.net.links.partition(&site, &others);
         world.run_for(secs(30));
         world.net.links.heal();
@@ -95,9 +95,9 @@ fn a_site_whose_inner_network_breaks_loses_no_host_while_the_other_sites_reach_i
         let (mut world, hosts) = three_sites(seed, 6, "lan");
         let site = of_site(&hosts, 2);
         for (number, &host) in site.iter().enumerate() {
-            site[..number]
-                .iter()
-                .for_each(|&other| world.net.links.cut(host, other));
+            for &other in &site[..number] {
+                world.net.links.cut(host, other);
+            }
         }
         world.run_for(secs(60));
         world.net.links.heal();
@@ -106,7 +106,7 @@ fn a_site_whose_inner_network_breaks_loses_no_host_while_the_other_sites_reach_i
     }
 }
 
-/// Nearly all members stand at the site, so chance seldom picks one from outside for an indirect ping.
+/// Nearly all members are in one site, so a random choice would rarely pick an outside member for an indirect ping.
 #[test]
 #[ignore = "slow"]
 fn a_large_site_whose_inner_network_breaks_accuses_few_hosts() {
@@ -130,23 +130,26 @@ fn a_large_site_whose_inner_network_breaks_accuses_few_hosts() {
         }
         world.run_for(secs(60));
         assert!(world.all_alive(&hosts));
+
         let before: u32 = site.iter().map(|&host| world.node(host).incarnation()).sum();
         for (number, &host) in site.iter().enumerate() {
-            site[..number]
-                .iter()
-                .for_each(|&other| world.net.links.cut(host, other));
+            for &other in &site[..number] {
+                world.net.links.cut(host, other);
+            }
         }
         world.run_for(secs(20));
+
         let after: u32 = site.iter().map(|&host| world.node(host).incarnation()).sum();
         println!("seed {seed}: {} refutations", after - before);
         accusations += after - before;
         assert_eq!(world.failures(&hosts, &hosts), [], "seed {seed}");
     }
+
     assert!(accusations < 10, "{accusations}");
 }
 
-/// Stops a host for this time. Returns whether a member took it for failed. It must take no other for failed, and is
-/// listed as alive again afterwards.
+/// Freezes a host for `pause`. Returns true if any member declared it failed. Asserts that it recovers and declares no
+/// peer failed.
 fn is_failed_after(world: &mut World, hosts: &[HostId], host: HostId, pause: Duration) -> bool {
     world.freeze(host);
     world.run_for(pause);
@@ -159,7 +162,7 @@ fn is_failed_after(world: &mut World, hosts: &[HostId], host: HostId, pause: Dur
 
 #[test]
 #[ignore = "slow"]
-fn a_host_that_pauses_for_long_fails_at_the_pace_of_its_site() {
+fn a_paused_host_is_declared_failed_with_its_sites_timing() {
     for seed in 1..=5 {
         for (size, pace, pause, fails) in [
             (10, "lan", 4, false),
@@ -176,28 +179,28 @@ fn a_host_that_pauses_for_long_fails_at_the_pace_of_its_site() {
 }
 
 #[test]
-fn a_host_with_the_tag_of_another_site_is_judged_at_the_pace_of_the_cluster() {
+fn a_host_with_a_wrong_site_tag_gets_the_clusters_timing() {
     for seed in 1..=5 {
         let (mut world, hosts) = three_sites(seed, 6, "lan");
-        let astray = hosts[3];
+        let mistagged = hosts[3];
         world
-            .host_mut(astray)
+            .host_mut(mistagged)
             .config
             .tags
             .insert("dc".to_owned(), "site-1".to_owned());
-        world.crash(astray);
+        world.crash(mistagged);
         world.run_for(secs(1));
-        world.start(astray);
-        world.join(astray, hosts[0]);
+        world.start(mistagged);
+        world.join(mistagged, hosts[0]);
         world.run_for(secs(120));
-        let failed = is_failed_after(&mut world, &hosts, astray, secs(20));
+        let failed = is_failed_after(&mut world, &hosts, mistagged, secs(20));
         assert!(!failed, "seed {seed}");
     }
 }
 
-/// Half of the members of each site have no setting.
+/// Half of each site's members run without `-site-tag`.
 #[test]
-fn members_without_the_setting_hear_all_events_and_believe_the_neighbours_of_the_failed() {
+fn members_without_site_settings_get_all_events_and_fast_failure_reports() {
     for seed in 1..=5 {
         let (mut world, hosts) = three_sites(seed, 6, "lan");
         for &host in &hosts[..9] {
@@ -207,6 +210,7 @@ fn members_without_the_setting_hear_all_events_and_believe_the_neighbours_of_the
             world.join(host, hosts[17]);
         }
         world.run_for(secs(60));
+
         for number in 0..12 {
             let event = Command::UserEvent {
                 name: format!("e{number}"),
@@ -218,15 +222,16 @@ fn members_without_the_setting_hear_all_events_and_believe_the_neighbours_of_the
             let heard = hosts.iter().map(|&host| world.host(host).user_events().len());
             assert_eq!(heard.min(), Some(number + 1), "seed {seed}: an event is missing");
         }
-        let took = known_after(&mut world, &hosts, hosts[10]);
+
+        let took = time_to_detect(&mut world, &hosts, hosts[10]);
         println!("seed {seed}: {took:?}");
         assert!(took <= secs(14), "seed {seed}: {took:?}");
     }
 }
 
-/// Each host starts again with another tag for sites, while the others still have the old one.
+/// Each host restarts with a new `-site-tag`, while the others still use the old one.
 #[test]
-fn the_tag_for_sites_can_change_on_one_host_after_the_other() {
+fn the_site_tag_can_change_in_a_rolling_restart() {
     for seed in 1..=3 {
         let (mut world, hosts) = three_sites(seed, 6, "lan");
         for (number, &host) in hosts.iter().enumerate() {
@@ -240,7 +245,8 @@ fn the_tag_for_sites_can_change_on_one_host_after_the_other() {
             world.run_for(secs(10));
             assert_eq!(world.failures(&hosts, &hosts), [], "seed {seed}: host {number}");
         }
-        let took = known_after(&mut world, &hosts, hosts[4]);
+
+        let took = time_to_detect(&mut world, &hosts, hosts[4]);
         assert!(took <= secs(14), "seed {seed}: {took:?}");
     }
 }

@@ -1,4 +1,4 @@
-//! Two sites that meet in one host: queries and events cross through it.
+//! Two sites that are connected only through one host, which forwards queries and events.
 
 use fyrd_core::serf::{Answer, Command, QueryParams};
 use fyrd_sim::{HostId, World, WorldConfig};
@@ -17,8 +17,8 @@ fn two_sites(seed: u64) -> (World, Vec<HostId>) {
     (world, hosts)
 }
 
-/// The members that have acknowledged a query, and those that have answered it.
-fn ask(world: &mut World, host: HostId) -> (usize, usize) {
+/// Runs a query. Returns the numbers of acknowledgements and answers.
+fn run_query(world: &mut World, host: HostId) -> (usize, usize) {
     let params = QueryParams {
         name: "load".to_owned(),
         request_ack: true,
@@ -41,7 +41,7 @@ fn a_query_from_a_site_is_answered_by_all_members() {
             world.host_mut(host).responder = Some(b"fine".to_vec());
         }
         for asker in [hosts[0], hosts[9], hosts[16]] {
-            assert_eq!(ask(&mut world, asker), (17, 17), "seed {seed}, {asker:?}");
+            assert_eq!(run_query(&mut world, asker), (17, 17), "seed {seed}, {asker:?}");
         }
     }
 }
@@ -61,6 +61,7 @@ fn nearly_every_event_from_a_site_is_everywhere_within_a_second() {
                 coalesce: false,
             };
             world.ask(host, event);
+
             let has = |world: &World, host: &HostId| {
                 let events = world.host(*host).user_events();
                 events.iter().any(|(heard, _)| *heard == name)
@@ -72,5 +73,6 @@ fn nearly_every_event_from_a_site_is_everywhere_within_a_second() {
             }
         }
     }
+
     assert!(late.len() <= 2, "late among 170 events: {late:?}");
 }

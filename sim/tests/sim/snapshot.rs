@@ -1,4 +1,4 @@
-//! The memory of a node after a restart, on a simulated network (docs/internals/storage.md#the-snapshot).
+//! What a node restores from its snapshot after a restart (docs/internals/storage.md#the-snapshot).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,22 +23,22 @@ fn event(name: &str) -> Command {
     }
 }
 
-fn names(world: &World, host: HostId) -> Vec<String> {
+fn delivered_names(world: &World, host: HostId) -> Vec<String> {
     let events = world.host(host).user_events();
     events.into_iter().map(|(name, _)| name).collect()
 }
 
-/// The time for which gone members are remembered. A day would make simulations long.
-const DAY: u64 = 3600;
+/// The seconds after which failed and left members are reaped. The default of a day would make the tests slow.
+const REAP_TIMEOUT_SECS: u64 = 3600;
 
-/// A cluster all of whose members keep what they must remember.
+/// A cluster whose members all have snapshots.
 fn cluster(seed: u64, count: usize) -> (World, Vec<HostId>) {
     cluster_of(WorldConfig::new(seed), count)
 }
 
 fn cluster_of(mut config: WorldConfig, count: usize) -> (World, Vec<HostId>) {
-    config.profile.serf.reconnect_timeout = secs(DAY);
-    config.profile.serf.tombstone_timeout = secs(DAY);
+    config.profile.serf.reconnect_timeout = secs(REAP_TIMEOUT_SECS);
+    config.profile.serf.tombstone_timeout = secs(REAP_TIMEOUT_SECS);
     let mut world = World::new(config);
     let hosts: Vec<HostId> = (0..count)
         .map(|i| world.add_with(&format!("n{i}"), |config| config.records = true))
@@ -50,90 +50,112 @@ fn cluster_of(mut config: WorldConfig, count: usize) -> (World, Vec<HostId>) {
     (world, hosts)
 }
 
-/// Starts a host whose node has its old members, but does not look for them.
-fn start_passive(world: &mut World, host: HostId) {
+/// Starts a host from its snapshot, without rejoining the stored members.
+fn start_without_rejoin(world: &mut World, host: HostId) {
     world.start_with(host, |config| config.left = true);
 }
 
 #[test]
-fn events_missed_while_down_arrive_once_and_in_order_and_others_not_again() {
+fn only_events_missed_while_down_are_replayed_once_and_in_order() {
     for seed in SEEDS {
         let (mut world, hosts) = cluster(seed, 4);
-        let (away, here) = (hosts[3], hosts[0]);
+        let restarted = hosts[3];
+        let sender = hosts[0];
         for i in 0..20 {
             world.ask(hosts[i % 4], event(&format!("before{i}")));
         }
         // The host must have sent its own event.
-        let all = |world: &World| hosts.iter().all(|host| names(world, *host).len() == 20);
+        let all = |world: &World| hosts.iter().all(|host| delivered_names(world, *host).len() == 20);
         assert!(world.run_until(secs(60), all));
-        world.crash(away);
-        // Enough that the ring of 512 places wraps around.
+        world.crash(restarted);
+        // Send enough events to wrap the 512-slot event buffer.
         for i in 0..508 {
-            world.ask(here, event(&format!("missed{i:03}")));
+            world.ask(sender, event(&format!("missed{i:03}")));
         }
         // The first node that is asked must know all of them.
-        let heard = |world: &World| hosts[..3].iter().all(|host| names(world, *host).len() == 528);
+        let heard = |world: &World| {
+            hosts[..3]
+                .iter()
+                .all(|host| delivered_names(world, *host).len() == 528)
+        };
         assert!(world.run_until(secs(600), heard), "seed {seed}");
-        world.start(away);
+        world.start(restarted);
         world.run_for(secs(120));
-        let heard = names(&world, away).split_off(20);
+        let heard = delivered_names(&world, restarted).split_off(20);
+
         let missed: Vec<String> = (0..508).map(|i| format!("missed{i:03}")).collect();
         assert_eq!(heard, missed, "seed {seed}");
     }
 }
 
 /// Keeps this host from joining others, and others from joining it.
-fn no_streams(world: &mut World, host: HostId, hosts: &[HostId]) {
+fn block_all_streams(world: &mut World, host: HostId, hosts: &[HostId]) {
     for &other in hosts.iter().filter(|other| **other != host) {
         world.net.links.block_streams(host, other);
     }
 }
 
-/// Peers that have not noticed its absence gossip to it before it has joined any of them.
+/// Peers that have not noticed the restart gossip to the host before it has rejoined.
 #[test]
 fn gossiped_events_wait_for_older_ones_that_were_missed() {
     for seed in SEEDS {
-        // With probes, a peer would find out what the host lacks before it has joined, as Serf peers do not.
+        // Disable repair, as in Serf. Otherwise probes would reveal the missing events before the join.
         let mut config = WorldConfig::new(seed);
         config.profile.repair_interval = Duration::ZERO;
         let (mut world, hosts) = cluster_of(config, 4);
-        let (away, here) = (hosts[3], hosts[0]);
-        world.ask(here, event("before"));
-        assert!(world.run_until(secs(60), |world| names(world, away).len() == 1));
-        world.crash(away);
+        let restarted = hosts[3];
+        let sender = hosts[0];
+        world.ask(sender, event("before"));
+        assert!(world.run_until(secs(60), |world| delivered_names(world, restarted).len() == 1));
+        world.crash(restarted);
         for i in 0..30 {
-            world.ask(here, event(&format!("missed{i:02}")));
+            world.ask(sender, event(&format!("missed{i:02}")));
             world.run_for(Duration::from_millis(100));
         }
-        start_passive(&mut world, away);
-        no_streams(&mut world, away, &hosts);
+
+        start_without_rejoin(&mut world, restarted);
+        block_all_streams(&mut world, restarted, &hosts);
         world.run_for(secs(1));
-        assert_eq!(names(&world, away).len(), 1, "seed {seed}: it waits");
+        assert_eq!(
+            delivered_names(&world, restarted).len(),
+            1,
+            "seed {seed}: it waits"
+        );
+
         world.net.links.heal();
-        world.join(away, here);
+        world.join(restarted, sender);
         world.run_for(secs(30));
+
         let missed: Vec<String> = (0..30).map(|i| format!("missed{i:02}")).collect();
-        assert_eq!(names(&world, away).split_off(1), missed, "seed {seed}");
+        assert_eq!(
+            delivered_names(&world, restarted).split_off(1),
+            missed,
+            "seed {seed}"
+        );
         assert!(world.all_alive(&hosts));
     }
 }
 
-/// Without a rejoin, what waits is not lost.
+/// Held events are delivered eventually, even if the host never rejoins.
 #[test]
 fn events_do_not_wait_for_ever_for_a_join() {
     let (mut world, hosts) = cluster(43, 4);
-    let (away, here) = (hosts[3], hosts[0]);
-    world.ask(here, event("before"));
-    assert!(world.run_until(secs(60), |world| names(world, away).len() == 1));
-    world.crash(away);
-    start_passive(&mut world, away);
-    no_streams(&mut world, away, &hosts);
+    let restarted = hosts[3];
+    let sender = hosts[0];
+    world.ask(sender, event("before"));
+    assert!(world.run_until(secs(60), |world| delivered_names(world, restarted).len() == 1));
+
+    world.crash(restarted);
+
+    start_without_rejoin(&mut world, restarted);
+    block_all_streams(&mut world, restarted, &hosts);
     for i in 0..5 {
-        world.ask(here, event(&format!("after{i}")));
+        world.ask(sender, event(&format!("after{i}")));
     }
-    assert!(world.run_until(secs(14), |world| names(world, away).len() > 1));
+
+    assert!(world.run_until(secs(14), |world| delivered_names(world, restarted).len() > 1));
     let expected = ["before", "after0", "after1", "after2", "after3", "after4"];
-    assert_eq!(names(&world, away), expected);
+    assert_eq!(delivered_names(&world, restarted), expected);
 }
 
 #[test]
@@ -154,8 +176,10 @@ fn clocks_do_not_run_back_over_a_restart() {
                 node,
                 Command::SetTags([("round".to_owned(), round.to_string())].into()),
             );
-            // Crashed at the very moment, and all alone afterwards.
-            let (marks, announced) = (world.node(node).marks(), world.node(node).announced());
+
+            // Crash immediately, and read the restored clocks before any peer can raise them.
+            let marks = world.node(node).marks();
+            let announced = world.node(node).announced();
             assert!(marks.cover(&announced), "{marks:?} {announced:?}");
             world.crash(node);
             world.start(node);
@@ -205,7 +229,8 @@ fn gone_members_stay_listed_over_a_restart_until_reaped() {
                 && host.status_of("n4") == Some(MemberStatus::Failed)
         }));
         let gone = world.now();
-        world.run_for(secs(DAY / 2));
+        world.run_for(secs(REAP_TIMEOUT_SECS / 2));
+
         world.crash(witness);
         world.start(witness);
         assert_eq!(
@@ -223,6 +248,7 @@ fn gone_members_stay_listed_over_a_restart_until_reaped() {
             None,
             "who was there has to be met again"
         );
+
         let again = |kind, name: &str| {
             let events = world.host(witness).member_events(kind, name);
             events.into_iter().filter(|at| *at > gone).count()
@@ -231,20 +257,21 @@ fn gone_members_stay_listed_over_a_restart_until_reaped() {
             again(MemberEventKind::Leave, "n3") + again(MemberEventKind::Failed, "n4"),
             0
         );
-        // A day after they went, not a day after the restart.
+
+        // The reap timeout counts from the leave or failure, not from the restart.
         let reaped = |world: &World| {
             ["n3", "n4"].iter().all(|name| {
                 let events = world.host(witness).member_events(MemberEventKind::Reap, name);
                 events.len() == 1
             })
         };
-        assert!(world.run_until(secs(DAY), reaped), "seed {seed}");
-        assert!(world.now().since(gone) < secs(DAY + 120));
+        assert!(world.run_until(secs(REAP_TIMEOUT_SECS), reaped), "seed {seed}");
+        assert!(world.now().since(gone) < secs(REAP_TIMEOUT_SECS + 120));
     }
 }
 
 #[test]
-fn an_old_leave_does_not_count_after_a_restart_of_its_listener() {
+fn a_restarted_node_ignores_a_stale_leave_intent() {
     let (mut world, hosts) = cluster(41, 3);
     // n2 leaves and comes back, so its leave is old.
     assert_eq!(world.ask(hosts[2], Command::Leave), Answer::Done);
@@ -257,6 +284,7 @@ fn an_old_leave_does_not_count_after_a_restart_of_its_listener() {
     world.join(hosts[2], hosts[1]);
     assert!(world.run_until(secs(60), |world| world.all_alive(&hosts)));
     world.run_for(secs(60));
+
     world.crash(hosts[0]);
     world.start(hosts[0]);
     // The first thing that it hears is the old leave, at the Lamport time that it had.
@@ -272,17 +300,19 @@ fn an_old_leave_does_not_count_after_a_restart_of_its_listener() {
     };
     world.forge(world.host(hosts[1]).addr(), hosts[0], plain);
     world.run_for(secs(1));
+
     assert!(world.run_until(secs(10), |world| world.all_alive(&hosts)));
     world.run_for(secs(60));
     assert!(world.all_alive(&hosts));
 }
 
 #[test]
-fn a_node_that_went_long_ago_is_not_kept_from_coming_back() {
+fn a_member_that_failed_long_ago_can_rejoin() {
     let (mut world, hosts) = cluster(42, 4);
     world.crash(hosts[3]);
     let failed = |world: &World| world.all_see(&hosts[..3], hosts[3], MemberStatus::Failed);
     assert!(world.run_until(secs(120), failed));
+
     for &host in &hosts[..3] {
         world.crash(host);
     }
@@ -296,61 +326,68 @@ fn a_node_that_went_long_ago_is_not_kept_from_coming_back() {
 
 #[test]
 #[ignore = "slow"]
-fn members_that_went_while_a_node_was_away_are_gone_and_not_dialled_for_ever() {
-    // It makes no difference whether the node goes to another or is met by it.
-    for (seed, goes) in SEEDS.into_iter().flat_map(|seed| [(seed, true), (seed, false)]) {
+fn a_restarted_node_learns_which_members_left_or_failed_meanwhile() {
+    // It must not matter which side initiates the join.
+    for (seed, initiates) in SEEDS.into_iter().flat_map(|seed| [(seed, true), (seed, false)]) {
         let (mut world, hosts) = cluster(seed, 5);
-        let away = hosts[0];
+        let restarted = hosts[0];
         world.run_for(secs(60));
-        world.crash(away);
+        world.crash(restarted);
         assert_eq!(world.ask(hosts[3], Command::Leave), Answer::Done);
         world.crash(hosts[3]);
         world.crash(hosts[4]);
         // After this time no member lists the dead.
         world.run_for(secs(600));
+
         let back = world.now();
-        if goes {
-            world.start(away);
+        if initiates {
+            world.start(restarted);
         } else {
-            start_passive(&mut world, away);
-            world.join(hosts[1], away);
+            start_without_rejoin(&mut world, restarted);
+            world.join(hosts[1], restarted);
         }
+
         let known = |world: &World| {
-            let host = world.host(away);
+            let host = world.host(restarted);
             host.status_of("n3") == Some(MemberStatus::Left)
                 && host.status_of("n4") == Some(MemberStatus::Failed)
         };
-        assert!(world.run_until(secs(60), known), "seed {seed}, goes: {goes}");
-        let told = |kind, name: &str| {
-            let events = world.host(away).member_events(kind, name);
+        assert!(world.run_until(secs(60), known), "seed {seed}, goes: {initiates}");
+        let event_count = |kind, name: &str| {
+            let events = world.host(restarted).member_events(kind, name);
             events.into_iter().filter(|at| *at > back).count()
         };
-        assert_eq!(told(MemberEventKind::Leave, "n3"), 1, "seed {seed}");
-        assert_eq!(told(MemberEventKind::Failed, "n4"), 1, "seed {seed}");
+        assert_eq!(event_count(MemberEventKind::Leave, "n3"), 1, "seed {seed}");
+        assert_eq!(event_count(MemberEventKind::Failed, "n4"), 1, "seed {seed}");
         assert_eq!(
-            told(MemberEventKind::Failed, "n1") + told(MemberEventKind::Failed, "n2"),
+            event_count(MemberEventKind::Failed, "n1") + event_count(MemberEventKind::Failed, "n2"),
             0
         );
+
         // The one that failed is tried again, and found when it is back.
         world.start(hosts[4]);
-        let found = |world: &World| world.host(away).status_of("n4") == Some(MemberStatus::Alive);
+        let found = |world: &World| world.host(restarted).status_of("n4") == Some(MemberStatus::Alive);
         assert!(world.run_until(secs(300), found), "seed {seed}");
+
         // Another restart finds the new state, not the old one.
-        world.run_for(secs(DAY / 2));
-        world.crash(away);
-        world.start(away);
+        world.run_for(secs(REAP_TIMEOUT_SECS / 2));
+        world.crash(restarted);
+        world.start(restarted);
         assert_eq!(
-            world.host(away).status_of("n3"),
+            world.host(restarted).status_of("n3"),
             Some(MemberStatus::Left),
             "seed {seed}"
         );
-        let forgotten = |world: &World| world.host(away).status_of("n3").is_none();
-        assert!(world.run_until(secs(DAY / 2 + 120), forgotten), "seed {seed}");
+        let forgotten = |world: &World| world.host(restarted).status_of("n3").is_none();
+        assert!(
+            world.run_until(secs(REAP_TIMEOUT_SECS / 2 + 120), forgotten),
+            "seed {seed}"
+        );
     }
 }
 
-/// Lets a host hear by gossip that others are there.
-fn tell_of(world: &mut World, host: HostId, others: &[HostId]) {
+/// Sends `host` a forged alive message for each of `others`.
+fn forge_alive(world: &mut World, host: HostId, others: &[HostId]) {
     for &other in others {
         let RawAddr::V4(addr) = world.host(other).config.addr else {
             panic!("simulated hosts have IPv4 addresses")
@@ -371,35 +408,38 @@ fn tell_of(world: &mut World, host: HostId, others: &[HostId]) {
     }
 }
 
-/// A node looks for its peers until a whole state has come, even if it has heard of all of them by then.
+/// A node keeps dialling its stored peers until a push/pull succeeds, even if gossip has announced all of them.
 #[test]
 fn a_member_known_only_by_gossip_is_still_asked_for_missed_events() {
     let (mut world, hosts) = cluster(51, 3);
-    let away = hosts[2];
-    world.crash(away);
+    let restarted = hosts[2];
+    world.crash(restarted);
     world.ask(hosts[0], event("missed"));
     world.run_for(secs(2));
+
     // Its first dials fail.
     world.net.links.partition(&hosts[..2], &hosts[2..]);
-    world.start(away);
-    let first_dials = world.host(away).counters().streams_dialled;
+    world.start(restarted);
+    let first_dials = world.host(restarted).counters().streams_dialled;
     world.run_for(secs(12));
-    assert!(world.host(away).counters().streams_dialled > first_dials);
-    tell_of(&mut world, away, &hosts[..2]);
+    assert!(world.host(restarted).counters().streams_dialled > first_dials);
+
+    forge_alive(&mut world, restarted, &hosts[..2]);
     let heard = |world: &World| {
-        let host = world.host(away);
+        let host = world.host(restarted);
         host.status_of("n0").is_some() && host.status_of("n1").is_some()
     };
     assert!(world.run_until(secs(1), heard));
-    assert_eq!(names(&world, away), [""; 0]);
+    assert_eq!(delivered_names(&world, restarted), [""; 0]);
+
     world.net.links.heal();
     // The next regular push/pull would come later.
     world.run_for(secs(13));
-    assert_eq!(names(&world, away), ["missed"]);
+    assert_eq!(delivered_names(&world, restarted), ["missed"]);
 }
 
-/// A host that was alone in the last run but for one peer, which it knows by its memory alone.
-fn remembering(world: &mut World, name: &str, peers: &[HostId]) -> HostId {
+/// Adds a host whose snapshot lists `peers` as alive, the first as the most recent.
+fn add_with_stored_peers(world: &mut World, name: &str, peers: &[HostId]) -> HostId {
     let members: Vec<MemberRecord> = peers
         .iter()
         .rev()
@@ -421,15 +461,16 @@ fn remembering(world: &mut World, name: &str, peers: &[HostId]) -> HostId {
             }
         })
         .collect();
+
     let host = world.add_with(name, |config| config.records = true);
     world.crash(host);
     world.start_with(host, |config| config.memory.members = members);
     host
 }
 
-/// Two islands and members that are gone, the nearest island being known as the newest.
+/// The snapshot lists two hosts that do not know each other, as its newest and oldest entries, and three dead ones.
 #[test]
-fn islands_are_joined_and_a_leave_ends_the_search() {
+fn a_restarted_node_dials_all_stored_peers_until_it_leaves() {
     for seed in SEEDS {
         let mut world = World::new(WorldConfig::new(seed));
         let islands = world.add_many(2);
@@ -437,14 +478,16 @@ fn islands_are_joined_and_a_leave_ends_the_search() {
         for &host in &gone {
             world.crash(host);
         }
+
         let peers = [&islands[..1], &gone, &islands[1..]].concat();
-        let back = remembering(&mut world, "back", &peers);
+        let back = add_with_stored_peers(&mut world, "back", &peers);
         let all = [islands[0], islands[1], back];
         assert!(
             world.run_until(secs(20), |world| world.all_alive(&all)),
             "seed {seed}"
         );
-        // It still looks for those that are gone.
+
+        // The host keeps dialling the dead members.
         let dials = |world: &World| world.host(back).counters().streams_dialled;
         let before = dials(&world);
         world.run_for(secs(20));
@@ -459,16 +502,16 @@ fn islands_are_joined_and_a_leave_ends_the_search() {
     }
 }
 
-/// The first to answer tells of all others, but may have missed the same events.
+/// The first peer to answer lists all others, but may have missed the same events.
 #[test]
-fn a_few_peers_are_asked_for_their_state_though_the_first_knows_all() {
+fn a_restarted_node_syncs_with_several_peers() {
     for seed in SEEDS {
         let mut world = World::new(WorldConfig::new(seed));
         let peers = world.cluster(5);
-        let back = remembering(&mut world, "back", &peers);
+        let back = add_with_stored_peers(&mut world, "back", &peers);
         world.run_for(secs(4));
         assert_eq!(world.node(back).known(), 6, "seed {seed}");
-        // Each is first asked whether it is who was there.
+        // Each stored peer's identity is checked first, so it takes two streams.
         let asked = world.host(back).counters().streams_dialled / 2;
         assert!((3..=5).contains(&asked), "{asked} of 5, seed {seed}");
     }
@@ -478,21 +521,22 @@ fn a_few_peers_are_asked_for_their_state_though_the_first_knows_all() {
 fn a_node_that_has_left_stays_away_unless_configured_to_rejoin() {
     for rejoin_after_leave in [false, true] {
         let (mut world, hosts) = cluster(52, 2);
-        let away = hosts[1];
-        world.host_mut(away).config.rejoin_after_leave = rejoin_after_leave;
-        assert_eq!(world.ask(away, Command::Leave), Answer::Done);
-        world.crash(away);
-        world.start(away);
+        let restarted = hosts[1];
+        world.host_mut(restarted).config.rejoin_after_leave = rejoin_after_leave;
+        assert_eq!(world.ask(restarted, Command::Leave), Answer::Done);
+        world.crash(restarted);
+        world.start(restarted);
         world.run_for(secs(600));
-        let back = world.host(away).status_of("n0") == Some(MemberStatus::Alive);
+        let back = world.host(restarted).status_of("n0") == Some(MemberStatus::Alive);
         assert_eq!(back, rejoin_after_leave);
-        // The life after the next crash did not begin with a leave.
+
+        // After a later crash, the earlier leave no longer prevents a rejoin.
         if !rejoin_after_leave {
-            world.join(away, hosts[0]);
+            world.join(restarted, hosts[0]);
             world.run_for(secs(60));
         }
-        world.crash(away);
-        world.start(away);
+        world.crash(restarted);
+        world.start(restarted);
         assert!(world.run_until(secs(60), |world| world.all_alive(&hosts)));
     }
 }
@@ -500,26 +544,28 @@ fn a_node_that_has_left_stays_away_unless_configured_to_rejoin() {
 #[test]
 fn a_node_that_has_left_lists_no_former_member_when_a_stranger_joins_it() {
     let (mut world, hosts) = cluster(52, 3);
-    let away = hosts[2];
-    assert_eq!(world.ask(away, Command::Leave), Answer::Done);
+    let restarted = hosts[2];
+    assert_eq!(world.ask(restarted, Command::Leave), Answer::Done);
     // The leave outlasts a run in which the node meets nobody.
     for _ in 0..2 {
-        world.crash(away);
-        world.start(away);
+        world.crash(restarted);
+        world.start(restarted);
         world.run_for(secs(60));
     }
+
     let stranger = world.add("stranger");
-    world.join(stranger, away);
+    world.join(stranger, restarted);
     world.run_for(secs(120));
-    assert_eq!(world.node(away).known(), 2);
-    world.crash(away);
-    world.start(away);
+    assert_eq!(world.node(restarted).known(), 2);
+
+    world.crash(restarted);
+    world.start(restarted);
     world.run_for(secs(120));
-    assert_eq!(world.node(away).known(), 2);
-    assert!(world.all_alive(&[away, stranger]));
+    assert_eq!(world.node(restarted).known(), 2);
+    assert!(world.all_alive(&[restarted, stranger]));
 }
 
-/// Failed members are forgotten after a while, and each side of a long partition then knows its seeds alone.
+/// Failed members are eventually reaped, so each side of a long partition is left with only its seeds.
 #[test]
 fn two_sides_that_forgot_each_other_meet_again_through_their_seeds() {
     for seed in SEEDS {
@@ -536,6 +582,7 @@ fn two_sides_that_forgot_each_other_meet_again_through_their_seeds() {
         world.run_for(secs(900));
         assert_eq!(world.node(hosts[0]).known(), 2, "seed {seed}");
         crate::rejoin_without_seeds::forget_each_other(&mut world, &hosts[..2], &hosts[2..]);
+
         world.net.links.heal();
         // At most 16 reconnect intervals, and a quarter, lie between two dials.
         let met = world.run_until(secs(16 * 30 * 5 / 4 + 60), |world| world.all_alive(&hosts));
@@ -556,16 +603,19 @@ fn a_join_is_retried_until_a_node_answers() {
             max,
         }),
     };
+
     world.seeds(hosts[0], retry(None));
     world.run_for(secs(60));
     let failures = world.host(hosts[0]).failed_joins.len();
     assert!((8..=9).contains(&failures), "{failures}");
+
     world.start(hosts[1]);
     assert!(world.run_until(secs(8), |world| world.all_alive(&hosts)));
     let failed = world.host(hosts[0]).failed_joins.clone();
     assert!(failed.iter().all(|(_, again)| *again == Some(secs(7))));
     world.run_for(secs(60));
     assert_eq!(world.host(hosts[0]).failed_joins, failed);
+
     // With a maximum, the node says when it is reached, and tries no more.
     let alone = world.add("alone");
     world.crash(hosts[1]);
@@ -592,7 +642,8 @@ fn discovered_nodes_are_joined_and_announced() {
         );
         world.run_for(secs(60));
     }
-    // Each of the others once, and push/pull.
+
+    // One join for each other host, plus the periodic push/pulls.
     let dials = world.host(hosts[0]).counters().streams_dialled;
     assert!((3..=12).contains(&dials), "{dials}");
     assert!(

@@ -1,4 +1,4 @@
-//! Random faults from a seed, then calm: afterwards all must agree again.
+//! Injects random faults, then ends them. Afterwards all member lists must converge.
 
 use std::time::Duration;
 
@@ -11,11 +11,12 @@ use rand::{RngExt, SeedableRng};
 
 const NODES: usize = 9;
 
-/// Does one random thing to the world. Host 0 is never taken down, so that the others can join it.
-fn disturb(world: &mut World, hosts: &[HostId], rng: &mut Xoshiro256PlusPlus) -> String {
+/// Applies one random fault or command. Host 0 is never taken down, so that the others can join it.
+fn inject_random_fault(world: &mut World, hosts: &[HostId], rng: &mut Xoshiro256PlusPlus) -> String {
     let host = hosts[rng.random_range(1..hosts.len())];
     let other = hosts[rng.random_range(0..hosts.len())];
     let power = world.host(host).power();
+
     match rng.random_range(0..12) {
         0 if power != Power::Down => world.crash(host),
         1 | 2 if power == Power::Down => {
@@ -58,7 +59,7 @@ fn disturb(world: &mut World, hosts: &[HostId], rng: &mut Xoshiro256PlusPlus) ->
 }
 
 /// Ends all faults, and starts every host again that is down or has left.
-fn calm(world: &mut World, hosts: &[HostId]) {
+fn end_faults(world: &mut World, hosts: &[HostId]) {
     world.net.links.heal();
     world.net.links.set_usual(Link::default());
     for &host in hosts {
@@ -70,6 +71,7 @@ fn calm(world: &mut World, hosts: &[HostId]) {
             world.start(host);
         }
     }
+
     world.run_for(Duration::from_secs(1));
     for &host in &hosts[1..] {
         world.join(host, hosts[0]);
@@ -78,18 +80,20 @@ fn calm(world: &mut World, hosts: &[HostId]) {
 
 #[test]
 #[ignore = "slow"]
-fn all_nodes_agree_again_after_any_trouble() {
+fn member_lists_converge_after_random_faults() {
     for seed in (0..20).chain([134, 154]) {
         let mut config = WorldConfig::new(seed);
         config.compress = false;
         let mut world = World::new(config);
         let hosts = world.cluster(NODES);
+
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
         for _ in 0..60 {
-            disturb(&mut world, &hosts, &mut rng);
+            inject_random_fault(&mut world, &hosts, &mut rng);
             world.run_for(Duration::from_millis(rng.random_range(0..6000)));
         }
-        calm(&mut world, &hosts);
+        end_faults(&mut world, &hosts);
+
         let agreed = world.run_until(Duration::from_secs(180), |world| world.all_alive(&hosts));
         let views: Vec<_> = hosts
             .iter()
@@ -106,6 +110,7 @@ fn all_nodes_agree_again_after_any_trouble() {
             })
             .collect();
         assert!(agreed, "seed {seed}: {views:?}");
+
         // The announced names, addresses and tags agree too, not only the status.
         world.run_for(Duration::from_secs(60));
         let facts = world.node(hosts[0]).members();

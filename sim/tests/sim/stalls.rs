@@ -1,5 +1,5 @@
-//! Hosts that stand still now and then (overloaded virtual machines, snapshots of their disks) still notice
-//! who has died.
+//! Hosts that stall periodically, such as overloaded virtual machines or those taking disk snapshots, still detect
+//! failures.
 
 use std::time::Duration;
 
@@ -8,41 +8,43 @@ use fyrd_core::wire::{Message, Scratch, decode_datagram};
 use fyrd_sim::link::Link;
 use fyrd_sim::{HostId, World, WorldConfig};
 
-/// So many agents, of which the survivors stand still for so long in each period, in milliseconds.
+/// A cluster of `agents` hosts, in which each survivor stalls for `stall_ms` in every `period_ms`.
 #[derive(Clone, Copy, Debug)]
-struct Shape {
+struct StallPattern {
     agents: usize,
     stall_ms: u64,
     period_ms: u64,
 }
 
 /// The result of one run.
-struct Notice {
-    /// After what time the last of the survivors knew.
+struct Detection {
+    /// The time until the last survivor detected the failure.
     last: Option<Duration>,
-    /// The number of living nodes that were taken for dead.
-    mistakes: usize,
+    /// How often a live node was declared failed.
+    false_positives: usize,
 }
 
-/// Kills one agent of a cluster whose survivors stand still now and then. `as_serf`: without Fyrd's additions
-/// to Lifeguard.
-fn noticed(seed: u64, shape: Shape, as_serf: bool) -> Notice {
+/// Kills one agent while the others stall periodically. `as_serf` disables Fyrd's additions to Lifeguard.
+fn measure_detection(seed: u64, pattern: StallPattern, as_serf: bool) -> Detection {
     const STEP_MS: u64 = 50;
     let mut config = WorldConfig::new(seed);
     config.profile.refinements.notices_pauses = !as_serf;
     config.profile.refinements.minds_silence = !as_serf;
     let mut world = World::new(config);
-    let hosts = world.cluster(shape.agents);
-    let (victim, survivors) = (hosts[0], &hosts[1..]);
-    let phase = |host: HostId| (seed * 7919 + host.0 as u64 * 2741) % shape.period_ms;
-    let kill_at = 30_000 + seed * 331 % shape.period_ms / STEP_MS * STEP_MS;
+    let hosts = world.cluster(pattern.agents);
+
+    let victim = hosts[0];
+    let survivors = &hosts[1..];
+    let phase = |host: HostId| (seed * 7919 + host.0 as u64 * 2741) % pattern.period_ms;
+    let kill_at = 30_000 + seed * 331 % pattern.period_ms / STEP_MS * STEP_MS;
     let mut killed = None;
+
     for now in (0..400_000).step_by(STEP_MS as usize) {
         for &host in survivors {
-            let at = (now + phase(host)) % shape.period_ms;
+            let at = (now + phase(host)) % pattern.period_ms;
             if at < STEP_MS {
                 world.freeze(host);
-            } else if (shape.stall_ms..shape.stall_ms + STEP_MS).contains(&at) {
+            } else if (pattern.stall_ms..pattern.stall_ms + STEP_MS).contains(&at) {
                 world.thaw(host);
             }
         }
@@ -51,26 +53,27 @@ fn noticed(seed: u64, shape: Shape, as_serf: bool) -> Notice {
             killed = Some(world.now());
         }
         world.run_for(Duration::from_millis(STEP_MS));
-        let told = |&host: &HostId| !world.failures(&[host], &[victim]).is_empty();
-        if killed.is_some() && survivors.iter().all(told) {
+        let detected = |&host: &HostId| !world.failures(&[host], &[victim]).is_empty();
+        if killed.is_some() && survivors.iter().all(detected) {
             break;
         }
     }
+
     let killed = killed.expect("it was killed");
-    let told = |&host: &HostId| {
+    let detected = |&host: &HostId| {
         let times = world.failures(&[host], &[victim]);
         times.iter().find(|at| **at >= killed).map(|at| at.since(killed))
     };
-    let times: Option<Vec<Duration>> = survivors.iter().map(told).collect();
-    Notice {
+    let times: Option<Vec<Duration>> = survivors.iter().map(detected).collect();
+    Detection {
         last: times.and_then(|times| times.into_iter().max()),
-        mistakes: world.failures(survivors, survivors).len(),
+        false_positives: world.failures(survivors, survivors).len(),
     }
 }
 
 #[test]
 #[ignore = "slow"]
-fn hosts_that_stand_still_at_times_notice_deaths_about_as_soon_as_with_serf() {
+fn stalling_hosts_detect_failures_about_as_fast_as_with_serf() {
     const SEEDS: u64 = 15;
     for (agents, stall_ms, period_ms) in [
         (2, 1200, 4000),
@@ -78,25 +81,28 @@ fn hosts_that_stand_still_at_times_notice_deaths_about_as_soon_as_with_serf() {
         (5, 2000, 5000),
         (10, 2000, 5000),
     ] {
-        let shape = Shape {
+        let pattern = StallPattern {
             agents,
             stall_ms,
             period_ms,
         };
         let [serf, fyrd] = [true, false].map(|as_serf| {
-            let mut runs: Vec<Notice> = (1..=SEEDS).map(|seed| noticed(seed, shape, as_serf)).collect();
+            let mut runs: Vec<Detection> = (1..=SEEDS)
+                .map(|seed| measure_detection(seed, pattern, as_serf))
+                .collect();
             runs.sort_by_key(|run| run.last);
-            let mistakes: usize = runs.iter().map(|run| run.mistakes).sum();
-            (runs[runs.len() / 2].last, mistakes)
+            let false_positives: usize = runs.iter().map(|run| run.false_positives).sum();
+            (runs[runs.len() / 2].last, false_positives)
         });
+
         let (Some(serf_last), Some(fyrd_last)) = (serf.0, fyrd.0) else {
-            panic!("{shape:?}: not noticed: {serf:?} {fyrd:?}");
+            panic!("{pattern:?}: not noticed: {serf:?} {fyrd:?}");
         };
         assert!(
             fyrd_last.as_secs_f64() < 1.5 * serf_last.as_secs_f64(),
-            "{shape:?}: {serf:?} {fyrd:?}"
+            "{pattern:?}: {serf:?} {fyrd:?}"
         );
-        assert!(fyrd.1 <= serf.1, "{shape:?}: {serf:?} {fyrd:?}");
+        assert!(fyrd.1 <= serf.1, "{pattern:?}: {serf:?} {fyrd:?}");
     }
 }
 
@@ -116,9 +122,9 @@ fn starve(world: &mut World, hosts: &[HostId], period: Duration, duration: Durat
     }
 }
 
-/// Returns the packets of a node in a second once its cluster has starved for half a minute, and the number of false
-/// failures.
-fn starved(seed: u64, period: Duration, notices: bool) -> (f64, usize) {
+/// Starves a cluster of CPU time. Returns the packets per node and second after the first 30 s, and the number of false
+/// positives.
+fn measure_starvation(seed: u64, period: Duration, notices: bool) -> (f64, usize) {
     const HALF_A_MINUTE: Duration = Duration::from_secs(30);
     let mut config = WorldConfig::new(seed);
     config.profile.refinements.notices_pauses = notices;
@@ -133,14 +139,14 @@ fn starved(seed: u64, period: Duration, notices: bool) -> (f64, usize) {
     )
 }
 
-/// A host runs a thousand agents, or its container has too little processor time. All answer late, and more
-/// questions make all answers later still.
+/// Models a host with a thousand agents, or a container with too little CPU time. All acks are late, and more probes
+/// would delay them further.
 #[test]
 #[ignore = "slow"]
-fn hosts_that_seldom_get_a_processor_make_no_more_work_for_each_other() {
+fn hosts_that_seldom_get_cpu_time_do_not_amplify_their_traffic() {
     for (seed, period) in [(1, 700), (2, 1000)] {
         let period = Duration::from_millis(period);
-        let [as_serf, fyrd] = [false, true].map(|notices| starved(seed, period, notices));
+        let [as_serf, fyrd] = [false, true].map(|notices| measure_starvation(seed, period, notices));
         assert!(
             fyrd.0 < as_serf.0 / 2.0 && fyrd.0 < 2.5,
             "{period:?}: {as_serf:?} {fyrd:?}"
@@ -173,16 +179,22 @@ fn with_snapshots(seed: u64, count: usize) -> (World, Vec<HostId>) {
 fn cost_of_restarts(seed: u64, count: usize) -> (usize, usize) {
     let (mut world, hosts) = with_snapshots(seed, count);
     overload(&mut world, &hosts, 15);
+
     world.tap();
     let (restarted, others) = hosts.split_at(10);
-    restarted.iter().for_each(|&host| world.crash(host));
+    for &host in restarted {
+        world.crash(host);
+    }
     overload(&mut world, others, 6);
-    restarted.iter().for_each(|&host| world.start(host));
+    for &host in restarted {
+        world.start(host);
+    }
     overload(&mut world, &hosts, 15);
     assert!(world.all_alive(&hosts), "seed {seed}");
     assert_eq!(world.failures(&hosts, others), [], "seed {seed}");
 
-    let (mut datagrams, mut suspicions) = (0, 0);
+    let mut datagrams = 0;
+    let mut suspicions = 0;
     for packet in world.tapped().iter().filter(|packet| packet.is_datagram) {
         let mut scratch = Scratch::default();
         let datagram = decode_datagram(&packet.plain, &mut scratch).expect("a datagram");
@@ -208,15 +220,18 @@ fn slow_restarts_in_an_overloaded_cluster_cause_no_suspicions() {
 
 #[test]
 fn an_overloaded_cluster_delivers_events_and_detects_failures() {
-    // Healthy members accuse as early as ever.
+    // Members that are not overloaded still raise suspicions without delay.
     for (healthy, seconds) in [(0, 60), (50, 15)] {
         let (mut world, hosts) = with_snapshots(1, 110);
         let (victims, others) = hosts.split_at(2);
         let slow = &others[healthy..];
         overload(&mut world, slow, 15);
+
         world.crash(victims[0]);
         world.vanish(victims[1]);
-        let (name, payload, coalesce) = ("deploy".to_owned(), Vec::new(), false);
+        let name = "deploy".to_owned();
+        let payload = Vec::new();
+        let coalesce = false;
         world.thaw(slow[0]);
         world.command(
             slow[0],
@@ -232,6 +247,7 @@ fn an_overloaded_cluster_delivers_events_and_detects_failures() {
                 .iter()
                 .all(|&host| world.host(host).user_events().len() == 1)
         );
+
         overload(&mut world, slow, seconds - 3);
         for &victim in victims {
             assert!(

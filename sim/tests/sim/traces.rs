@@ -17,7 +17,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use crate::campaign::{FIXED_SEEDS, chosen_seeds, judge, run_seeds};
+use crate::campaign::{FIXED_SEEDS, assert_no_findings, chosen_seeds, run_seeds};
 
 const HEADING: &str = "\
 # The traces of the campaign's worlds: seed, steps, sum. sim/tests/sim/traces.rs writes and compares this file.
@@ -33,12 +33,14 @@ fn behaviour_is_unchanged() {
         .lines()
         .filter_map(|line| Some((seed_of(line)?, line.to_owned())));
     let mut stored: BTreeMap<u64, String> = lines.collect();
+
     let seeds = chosen_seeds(FIXED_SEEDS.start).unwrap_or(FIXED_SEEDS);
     assert!(!seeds.is_empty(), "FYRD_SEEDS selects no world");
     let mut differ = Vec::new();
     let outcomes = run_seeds(seeds);
     for outcome in &outcomes {
-        let (steps, sum) = (outcome.trace.steps(), outcome.trace.sum());
+        let steps = outcome.trace.steps();
+        let sum = outcome.trace.sum();
         let found = format!("{} {steps} {sum:016x}", outcome.seed);
         let expected = stored.insert(outcome.seed, found.clone());
         if expected.as_ref() != Some(&found) {
@@ -48,12 +50,15 @@ fn behaviour_is_unchanged() {
             ));
         }
     }
+
     if std::env::var_os("FYRD_WRITE_TRACES").is_some() {
         let lines: String = stored.into_values().map(|line| line + "\n").collect();
         std::fs::write(&path, HEADING.to_owned() + &lines).expect("traces.txt can be written");
         // New traces mean new behaviour, which has to keep the promises.
-        return judge(&outcomes);
+        assert_no_findings(&outcomes);
+        return;
     }
+
     assert!(
         differ.is_empty(),
         "{} worlds run differently:\n{}\nOne of them: FYRD_SEED=N cargo test --test sim -- --ignored --nocapture one_seed",

@@ -1,5 +1,5 @@
-//! A host in trouble with its own system, routes or address does not declare others failed because of that,
-//! and still learns of real deaths.
+//! A host with a local fault (firewall, routes or address) declares no healthy peer failed, and still detects real
+//! failures.
 
 use std::time::Duration;
 
@@ -16,12 +16,13 @@ fn world(seed: u64) -> World {
 }
 
 #[test]
-fn a_host_that_may_send_nothing_fails_no_member_that_it_hears() {
+fn a_host_that_cannot_send_declares_no_peer_failed() {
     for seed in SEEDS {
         for count in [3, 5, 10] {
             let mut world = world(seed);
             let hosts = world.cluster(count);
-            let (mute, others) = (hosts[0], &hosts[1..]);
+            let mute = hosts[0];
+            let others = &hosts[1..];
             world.run_for(secs(5));
             for &other in others {
                 world.net.links.forbid(mute, other);
@@ -34,6 +35,7 @@ fn a_host_that_may_send_nothing_fails_no_member_that_it_hears() {
             );
             assert!(world.node(mute).stats().health_score > 0);
             assert!(world.all_see(others, mute, MemberStatus::Failed));
+
             world.net.links.heal();
             let healed = world.run_until(secs(90), |world| world.all_alive(&hosts));
             assert!(healed, "seed {seed}, {count} hosts");
@@ -42,7 +44,7 @@ fn a_host_that_may_send_nothing_fails_no_member_that_it_hears() {
 }
 
 #[test]
-fn a_member_that_others_reach_is_no_suspect_of_one_without_a_route_to_it() {
+fn a_missing_route_to_a_member_causes_no_suspicion() {
     for seed in SEEDS {
         let mut world = world(seed);
         let hosts = world.cluster(5);
@@ -57,15 +59,17 @@ fn a_member_that_others_reach_is_no_suspect_of_one_without_a_route_to_it() {
     }
 }
 
-/// After what time the first host notices that the last one has died, to which it may send nothing.
-fn noticed(seed: u64, count: usize, refused: bool) -> Option<Duration> {
+/// The time until the first host detects the crash of the last. With `refused`, its sends to that host fail locally.
+fn detection_time(seed: u64, count: usize, refused: bool) -> Option<Duration> {
     let mut world = world(seed);
     let hosts = world.cluster(count);
     world.run_for(secs(5));
-    let (first, dead) = (hosts[0], hosts[count - 1]);
+    let first = hosts[0];
+    let dead = hosts[count - 1];
     if refused {
         world.net.links.forbid(first, dead);
     }
+
     world.crash(dead);
     let began = world.now();
     let seen = world.run_until(secs(60), |world| !world.failures(&[first], &[dead]).is_empty());
@@ -76,11 +80,13 @@ fn noticed(seed: u64, count: usize, refused: bool) -> Option<Duration> {
 fn a_route_lost_to_a_member_that_dies_does_not_hide_its_death() {
     for count in [2, 3, 5] {
         let mean = |refused| {
-            let times: Option<Vec<Duration>> = SEEDS.map(|seed| noticed(seed, count, refused)).collect();
+            let times: Option<Vec<Duration>> =
+                SEEDS.map(|seed| detection_time(seed, count, refused)).collect();
             let times = times.unwrap_or_else(|| panic!("not noticed, {count} hosts, refused: {refused}"));
             times.iter().sum::<Duration>() / times.len() as u32
         };
-        let (usual, refused) = (mean(false), mean(true));
+        let usual = mean(false);
+        let refused = mean(true);
         assert!(refused < usual + secs(5), "{count} hosts: {usual:?}, {refused:?}");
     }
 }
@@ -92,6 +98,7 @@ fn a_seed_that_starts_empty_joins_the_nodes_that_ping_it() {
             let mut world = world(seed);
             let hosts = world.cluster(count);
             world.run_for(secs(20));
+
             world.crash(hosts[0]);
             world.start(hosts[0]);
             let joined = world.run_until(secs(12), |world| world.all_alive(&hosts));
@@ -100,23 +107,26 @@ fn a_seed_that_starts_empty_joins_the_nodes_that_ping_it() {
     }
 }
 
-/// A host of ten that starts without memory is pinged by all of them, and cannot reach any over a stream.
+/// One of ten hosts restarts without a snapshot. All others ping it, but it cannot open a stream to any.
 #[test]
 fn pingers_are_dialled_one_at_a_time_and_after_pauses() {
     for seed in SEEDS {
         let mut world = world(seed);
         let hosts = world.cluster(10);
-        let (blind, others) = (hosts[0], &hosts[1..]);
+        let restarted = hosts[0];
+        let others = &hosts[1..];
         // The gossip of the cluster's formation has ended.
         world.run_for(secs(20));
-        world.crash(blind);
-        world.start(blind);
+
+        world.crash(restarted);
+        world.start(restarted);
         for &other in others {
-            world.net.links.block_streams(blind, other);
+            world.net.links.block_streams(restarted, other);
         }
         world.run_for(secs(120));
-        let dialled = world.host(blind).counters().streams_dialled;
+        let dialled = world.host(restarted).counters().streams_dialled;
         assert!((2..20).contains(&dialled), "seed {seed}: {dialled}");
+
         world.net.links.heal();
         let joined = world.run_until(secs(40), |world| world.all_alive(&hosts));
         assert!(joined, "seed {seed}");
@@ -141,7 +151,8 @@ fn a_node_that_has_left_joins_no_pinger() {
         };
         ping.encode(&mut plain);
         world.forge(from, hosts[0], plain.clone());
-        // A node that is alone, but is pinged by the name of another, does not join either.
+
+        // A lone node does not join either, if the ping is addressed to another name.
         let lone = world.add("lone");
         world.forge(from, lone, plain);
         world.run_for(secs(10));
@@ -150,14 +161,16 @@ fn a_node_that_has_left_joins_no_pinger() {
     assert_eq!(world.host(hosts[0]).counters().streams_dialled, dialled);
 }
 
-/// Two sites of four hosts, and one more host through which alone they reach each other. Returns the share of
-/// five minutes in which a host sees another as failed, once they have had five minutes to find the way.
+/// Connects two sites of four hosts only through a ninth. After five minutes to adapt, returns the fraction of member
+/// list entries that are not alive over the next five.
 fn wrong_views_through_a_hub(seed: u64) -> f64 {
     let mut world = world(seed);
     let hosts = world.cluster(9);
     world.net.links.partition(&hosts[..4], &hosts[4..8]);
     world.run_for(secs(300));
-    let (mut wrong, mut all) = (0, 0);
+
+    let mut wrong = 0;
+    let mut all = 0;
     for _ in 0..300 {
         world.run_for(secs(1));
         for &subject in &hosts {
@@ -178,23 +191,25 @@ fn sites_joined_by_one_host_alone_see_each_other() {
     assert!(runs.iter().sum::<f64>() / (runs.len() as f64) < 0.005, "{runs:?}");
 }
 
-/// The number of times that members announce a host as joined and as failed, while no other host can reach it
-/// for four minutes.
+/// A host is unreachable for four minutes and keeps refuting. Members must report one failure, not one for each flap.
 #[test]
-fn a_host_that_no_other_reaches_causes_no_events_at_others() {
+fn an_unreachable_host_causes_no_flapping_events() {
     for seed in SEEDS {
         let mut world = world(seed);
         let hosts = world.cluster(4);
         world.run_for(secs(5));
-        let (closed, others) = (hosts[3], &hosts[..3]);
+        let closed = hosts[3];
+        let others = &hosts[..3];
         world.net.links.close(closed);
-        let told = |world: &World, kind| -> Vec<usize> {
+        let event_counts = |world: &World, kind| -> Vec<usize> {
             let events = others
                 .iter()
                 .map(|&host| world.host(host).member_events(kind, "n3"));
             events.map(|times| times.len()).collect()
         };
-        let (mut changes, mut accused) = (0, 0);
+
+        let mut changes = 0;
+        let mut accused = 0;
         let mut seen = world.all_see(others, closed, MemberStatus::Alive);
         for _ in 0..240 {
             world.run_for(secs(1));
@@ -219,14 +234,29 @@ fn a_host_that_no_other_reaches_causes_no_events_at_others() {
             changes > 4,
             "seed {seed}: the list follows what it says: {changes}"
         );
-        assert_eq!(told(&world, MemberEventKind::Join), [1; 3], "seed {seed}");
-        assert_eq!(told(&world, MemberEventKind::Failed), [1; 3], "seed {seed}");
+        assert_eq!(event_counts(&world, MemberEventKind::Join), [1; 3], "seed {seed}");
+        assert_eq!(
+            event_counts(&world, MemberEventKind::Failed),
+            [1; 3],
+            "seed {seed}"
+        );
         assert!(accused >= 3, "seed {seed}: its operator is told: {accused}");
+
         world.net.links.heal();
-        let healed = world.run_until(secs(90), |world| told(world, MemberEventKind::Join) == [2; 3]);
-        assert!(healed, "seed {seed}: {:?}", told(&world, MemberEventKind::Join));
+        let healed = world.run_until(secs(90), |world| {
+            event_counts(world, MemberEventKind::Join) == [2; 3]
+        });
+        assert!(
+            healed,
+            "seed {seed}: {:?}",
+            event_counts(&world, MemberEventKind::Join)
+        );
         world.run_for(secs(200));
         assert_eq!(world.node(closed).stats().accused, 0);
-        assert_eq!(told(&world, MemberEventKind::Failed), [1; 3], "seed {seed}");
+        assert_eq!(
+            event_counts(&world, MemberEventKind::Failed),
+            [1; 3],
+            "seed {seed}"
+        );
     }
 }

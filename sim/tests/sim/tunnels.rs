@@ -10,22 +10,24 @@ use crate::secs;
 const KEY: &str = "T9jncgl9mbLus+baTTa7q7nPSUrXwbDi2dhbtqir37s=";
 const SEEDS: std::ops::Range<u64> = 1..6;
 
-fn outer(last: u8) -> SocketAddr {
+fn nat_address(last: u8) -> SocketAddr {
     SocketAddr::from(([192, 0, 2, last], 40_000))
 }
 
-/// Five servers of which the first two are gateways, and last a laptop without UDP that uses the first.
-fn in_a_hotel(seed: u64) -> (World, Vec<HostId>, HostId) {
+/// Five servers and a laptop, in this order. The first two are gateways. The laptop has no UDP, and uses the first.
+fn cluster_with_tunnelled_guest(seed: u64) -> (World, Vec<HostId>, HostId) {
     let mut config = WorldConfig::new(seed);
-    (config.key, config.label) = (Some(KEY.parse().expect("a key")), b"blue".to_vec());
+    config.key = Some(KEY.parse().expect("a key"));
+    config.label = b"blue".to_vec();
     let mut world = World::new(config);
     let mut all = world.cluster(5);
     for &gateway in &all[..2] {
         world.make_gateway(gateway, 4);
         world.join(gateway, all[2]);
     }
+
     world.net.links.block_udp(HostId(all.len()), true);
-    let laptop = world.add_guest("laptop", all[0], outer(1));
+    let laptop = world.add_guest("laptop", all[0], nat_address(1));
     world.join(laptop, all[0]);
     all.push(laptop);
     let joined = world.run_until(secs(10), |world| world.all_alive(&all));
@@ -55,7 +57,7 @@ fn tunnels(world: &World, hosts: &[HostId]) -> Vec<usize> {
 #[test]
 fn a_guest_without_udp_is_a_full_member() {
     for seed in SEEDS {
-        let (mut world, all, laptop) = in_a_hotel(seed);
+        let (mut world, all, laptop) = cluster_with_tunnelled_guest(seed);
         world.run_for(secs(300));
         assert_eq!(world.failures(&all, &all), [], "seed {seed}");
         assert_eq!(tunnels(&world, &all), [1, 1, 0, 0, 0, 2], "seed {seed}");
@@ -68,12 +70,14 @@ fn a_guest_without_udp_is_a_full_member() {
 #[test]
 fn tunnels_close_when_udp_works_and_open_when_it_stops() {
     for seed in SEEDS {
-        let (mut world, all, laptop) = in_a_hotel(seed);
+        let (mut world, all, laptop) = cluster_with_tunnelled_guest(seed);
+
         world.net.links.block_udp(laptop, false);
         let closed = world.run_until(secs(20), |world| tunnels(world, &all) == [0; 6]);
         assert!(closed, "seed {seed}: {:?}", tunnels(&world, &all));
         world.run_for(secs(30));
         assert_eq!(world.failures(&all, &all), [], "seed {seed}");
+
         world.net.links.block_udp(laptop, true);
         world.run_for(secs(30));
         assert!(world.all_alive(&all), "seed {seed}");
@@ -84,9 +88,10 @@ fn tunnels_close_when_udp_works_and_open_when_it_stops() {
 #[test]
 fn a_guest_without_udp_fails_over_to_its_second_gateway() {
     for (seed, end) in SEEDS.zip([World::crash, World::vanish].into_iter().cycle()) {
-        let (mut world, all, laptop) = in_a_hotel(seed);
+        let (mut world, all, laptop) = cluster_with_tunnelled_guest(seed);
         end(&mut world, all[0]);
         world.run_for(secs(30));
+
         let second = Some(world.host(all[1]).addr());
         assert_eq!(world.node(laptop).via(), Some((second, false)), "seed {seed}");
         assert!(
@@ -100,11 +105,12 @@ fn a_guest_without_udp_fails_over_to_its_second_gateway() {
 #[test]
 fn a_tunnel_that_goes_silent_is_replaced_and_its_gateway_forgets_it() {
     for seed in SEEDS {
-        let (mut world, all, laptop) = in_a_hotel(seed);
-        world.net.links.hide(laptop, outer(2));
+        let (mut world, all, laptop) = cluster_with_tunnelled_guest(seed);
+        world.net.links.hide(laptop, nat_address(2));
         world.run_for(secs(70));
         assert!(world.all_alive(&all), "seed {seed}");
         assert_eq!(tunnels(&world, &all), [1, 1, 0, 0, 0, 2], "seed {seed}");
+
         world.vanish(laptop);
         world.run_for(secs(61));
         assert_eq!(tunnels(&world, &all), [0; 6], "seed {seed}");

@@ -9,14 +9,15 @@ use fyrd_sim::{HostId, World, WorldConfig};
 
 const STEP: Duration = Duration::from_millis(500);
 
-/// Changes the tags of all hosts at once. Returns how long it takes until each of them knows that of all.
-fn change(world: &mut World, hosts: &[HostId], tags: &Tags) -> Duration {
+/// Changes the tags of all hosts at once. Returns the time until all member lists show every change.
+fn set_all_tags(world: &mut World, hosts: &[HostId], tags: &Tags) -> Duration {
     let start = world.now();
     let commands: Vec<_> = hosts
         .iter()
         .map(|&host| (host, world.command(host, Command::SetTags(tags.clone()))))
         .collect();
-    // Hosts that do not agree yet are rare at the end, so the last one is asked first.
+
+    // Check one host at a time, and never recheck one that has converged.
     let mut behind = hosts.to_vec();
     while let Some(&host) = behind.last() {
         if world
@@ -35,9 +36,10 @@ fn change(world: &mut World, hosts: &[HostId], tags: &Tags) -> Duration {
         );
         world.run_for(STEP);
     }
+
     let took = world.now().since(start);
     println!("all agree after {took:?}");
-    // The commands end with their broadcasts.
+    // Each command completes when its broadcast has been sent.
     world.run_for(Duration::from_secs(5));
     for (host, command) in commands {
         let answer = world.host(host).answers.get(&command).map(|(_, answer)| answer);
@@ -46,7 +48,7 @@ fn change(world: &mut World, hosts: &[HostId], tags: &Tags) -> Duration {
     took
 }
 
-fn failed(world: &World, hosts: &[HostId]) -> usize {
+fn failure_count(world: &World, hosts: &[HostId]) -> usize {
     let is_failure = |(_, event): &&(Time, Arc<Event>)| {
         matches!(
             &**event,
@@ -62,12 +64,13 @@ fn failed(world: &World, hosts: &[HostId]) -> usize {
 
 #[test]
 #[ignore = "slow"]
-fn a_thousand_hosts_that_become_unfit_at_once_agree_again_and_none_fails() {
+fn a_thousand_hosts_that_become_unready_at_once_converge_without_failures() {
     let mut world = World::new(WorldConfig::new(1));
     let hosts = world.acquainted(1000);
     world.run_for(Duration::from_secs(5));
-    let unfit = Tags::from([("unready".to_owned(), "database".to_owned())]);
-    let took = change(&mut world, &hosts, &unfit);
+
+    let unready = Tags::from([("unready".to_owned(), "database".to_owned())]);
+    let took = set_all_tags(&mut world, &hosts, &unready);
     assert!(took < Duration::from_secs(30), "{took:?}");
-    assert_eq!(failed(&world, &hosts), 0);
+    assert_eq!(failure_count(&world, &hosts), 0);
 }

@@ -41,7 +41,7 @@ struct Fleet {
     watch: Watch,
     rng: Xoshiro256PlusPlus,
     /// When each host sends its next event.
-    due: Vec<Time>,
+    next_send: Vec<Time>,
     /// When each host sent its last coalescable event.
     last_coalescable: Vec<Time>,
     sent: usize,
@@ -62,6 +62,7 @@ impl Fleet {
             })
         };
         let hosts: Vec<HostId> = (0..count).map(add).collect();
+
         for region in 0..count - REGIONS {
             world
                 .net
@@ -71,6 +72,7 @@ impl Fleet {
         for &host in &hosts[1..] {
             world.join(host, hosts[0]);
         }
+
         let mut watch = Watch::with(vec![
             Box::new(InOrder::default()),
             Box::new(ExactlyOnce::default()),
@@ -78,7 +80,7 @@ impl Fleet {
         watch.run_for(&mut world, secs(70));
         assert!(world.all_alive(&hosts));
         Fleet {
-            due: vec![world.now(); hosts.len()],
+            next_send: vec![world.now(); hosts.len()],
             rng: Xoshiro256PlusPlus::seed_from_u64(seed),
             last_coalescable: vec![Time::ZERO; hosts.len()],
             sent: 0,
@@ -93,13 +95,17 @@ impl Fleet {
     fn send_for(&mut self, seconds: Range<u64>) {
         let end = self.world.now() + self.rng.random_range(secs(seconds.start)..secs(seconds.end));
         loop {
-            let host = *self.hosts.iter().min_by_key(|host| self.due[host.0]).unwrap();
-            let pause = self.due[host.0].min(end).since(self.world.now());
+            let host = *self
+                .hosts
+                .iter()
+                .min_by_key(|host| self.next_send[host.0])
+                .unwrap();
+            let pause = self.next_send[host.0].min(end).since(self.world.now());
             self.watch.run_for(&mut self.world, pause);
             if self.world.now() >= end {
                 return;
             }
-            self.due[host.0] = self.world.now() + self.rng.random_range(secs(2)..secs(20));
+            self.next_send[host.0] = self.world.now() + self.rng.random_range(secs(2)..secs(20));
             if self.world.host(host).node().is_some() {
                 self.send(host);
             }
@@ -123,7 +129,7 @@ impl Fleet {
         self.sent += 1;
     }
 
-    fn suffer(&mut self, outage: Outage, seconds: Range<u64>) {
+    fn run_outage(&mut self, outage: Outage, seconds: Range<u64>) {
         let host = *self.hosts.choose(&mut self.rng).unwrap();
         match outage {
             Outage::Link => self.isolate(|other| *other == host, seconds),
@@ -150,7 +156,7 @@ impl Fleet {
     }
 
     /// Sends nothing more. Returns the time until all hosts have all events.
-    fn settle(&mut self) -> Duration {
+    fn await_all_events(&mut self) -> Duration {
         let began = self.world.now();
         let has_all =
             |world: &World, host| BTreeSet::from_iter(world.host(host).user_events()).len() == self.sent;
@@ -201,9 +207,10 @@ fn assert_order_despite(outages: &[Outage], hosts: usize) {
                 fleet.send_for(20..30);
             }
             let outage = *outages.choose(&mut fleet.rng).unwrap();
-            fleet.suffer(outage, 5..80);
+            fleet.run_outage(outage, 5..80);
         }
-        fleet.settle();
+
+        fleet.await_all_events();
         fleet.assert_order();
         fleet.assert_none_is_coalesced_away();
     }
@@ -237,12 +244,13 @@ fn events_arrive_soon_after_an_outage_although_nobody_sends_more() {
         let delay = |seed| {
             let mut fleet = Fleet::new(seed, 6);
             fleet.send_for(20..40);
-            fleet.suffer(outage, seconds.clone());
-            let delay = fleet.settle();
+            fleet.run_outage(outage, seconds.clone());
+            let delay = fleet.await_all_events();
             fleet.assert_order();
             fleet.assert_none_is_coalesced_away();
             (delay, seed)
         };
+
         let (longest, seed) = chosen_seeds(0).unwrap_or(0..15).map(delay).max().unwrap();
         println!("{outage:?} for {seconds:?} s: at most {longest:?}");
         assert!(longest <= secs(limit), "seed {seed}");

@@ -1,11 +1,11 @@
-//! Only a member's list counts against an address.
+//! Only the member lists of current members are evidence that an address is unreachable.
 
 use fyrd_core::serf::Command;
 
 use super::*;
 
 #[test]
-fn a_host_that_has_left_and_runs_alone_raises_no_alarm_and_is_not_pulled_back() {
+fn a_former_member_running_alone_causes_no_address_warning_and_is_not_rejoined() {
     for row @ (is_joiner, pause, has_failed_member) in [
         (true, 2, false),
         (false, 2, false),
@@ -14,7 +14,7 @@ fn a_host_that_has_left_and_runs_alone_raises_no_alarm_and_is_not_pulled_back() 
     ] {
         let mut world = World::new(WorldConfig::new(1));
         let leaver = world.add("leaver");
-        let stays = add(&mut world, "stays");
+        let stays = add_stopped_host(&mut world, "stays");
         world.start(stays);
         if is_joiner {
             world.join(stays, leaver);
@@ -28,10 +28,12 @@ fn a_host_that_has_left_and_runs_alone_raises_no_alarm_and_is_not_pulled_back() 
             world.run_for(secs(10));
             world.crash(third);
         }
+
         world.ask(leaver, Command::Leave);
         world.crash(leaver);
         world.run_for(secs(pause));
         world.start(leaver);
+
         let is_wrong = |world: &World| {
             world.node(stays).stats().accused > 0
                 || obstacle(world, stays).is_some()
@@ -45,9 +47,10 @@ fn a_host_that_has_left_and_runs_alone_raises_no_alarm_and_is_not_pulled_back() 
 fn one_of_two_hosts_notices_that_the_other_cannot_reach_it() {
     let mut world = World::new(WorldConfig::new(1));
     let peer = world.add("peer");
-    let host = add(&mut world, "host");
-    start(&mut world, host, &[peer]);
+    let host = add_stopped_host(&mut world, "host");
+    start_with_seeds(&mut world, host, &[peer]);
     world.run_for(secs(10));
-    hide(&mut world, host);
+
+    put_behind_nat(&mut world, host);
     assert!(world.run_until(secs(120), |world| obstacle(world, host).is_some()));
 }

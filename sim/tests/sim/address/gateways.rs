@@ -8,10 +8,10 @@ use fyrd_sim::link::Link;
 use super::*;
 
 #[test]
-fn a_laptop_goes_home_and_back_to_the_office_without_a_restart() {
+fn a_host_moves_behind_nat_and_back_without_a_restart() {
     for seed in SEEDS {
         let (mut world, hosts) = cluster(seed, 1);
-        let laptop = member(&mut world, &hosts, "laptop", false);
+        let laptop = add_member(&mut world, &hosts, "laptop", false);
         let tag = |world: &World| {
             let mut members = world.node(hosts[3]).members().into_iter();
             members
@@ -20,31 +20,33 @@ fn a_laptop_goes_home_and_back_to_the_office_without_a_restart() {
                 .get("fyrd-guest")
                 .cloned()
         };
+
         for _ in 0..2 {
-            hide(&mut world, laptop);
+            put_behind_nat(&mut world, laptop);
             world.renumber(laptop, "wlan0");
             world.run_for(secs(15));
-            assert!(is_at(&world, &hosts, laptop, hosts[0]), "seed {seed}");
+            assert!(all_list_at(&world, &hosts, laptop, hosts[0]), "seed {seed}");
             assert!(tag(&world).is_some_and(|tag| tag.starts_with(&world.host(laptop).addr().to_string())));
         }
+
         world.net.links.reveal(laptop);
         world.renumber(laptop, "eth0");
-        arrives(&mut world, &hosts, (laptop, laptop), 15);
+        assert_listed_within(&mut world, &hosts, (laptop, laptop), 15);
         assert_eq!(tag(&world), None);
     }
 }
 
 #[test]
-fn a_laptop_takes_a_gateway_that_comes_later() {
+fn a_host_behind_nat_uses_a_gateway_that_starts_later() {
     for (seed, wait) in SEEDS.zip([2, 40, 600]) {
         let (mut world, hosts) = cluster(seed, 0);
-        let laptop = member(&mut world, &hosts, "laptop", true);
+        let laptop = add_member(&mut world, &hosts, "laptop", true);
         world.run_for(secs(wait));
         assert!(wait < 40 || obstacle(&world, laptop) == Some(Obstacle::Blocked));
         assert!(world.failures(&hosts[2..3], &[laptop]).len() <= 1);
         world.make_gateway(hosts[0], 4);
         world.join(hosts[0], hosts[1]);
-        arrives(&mut world, &hosts, (laptop, hosts[0]), 30);
+        assert_listed_within(&mut world, &hosts, (laptop, hosts[0]), 30);
     }
 }
 
@@ -56,17 +58,18 @@ fn guests_take_the_nearest_gateway_whose_ports_are_open() {
         if is_closed {
             world.net.links.close_guest_ports(near);
         }
+
         for number in 0..4 {
-            let laptop = add(&mut world, &format!("laptop{number}"));
-            hide(&mut world, laptop);
+            let laptop = add_stopped_host(&mut world, &format!("laptop{number}"));
+            put_behind_nat(&mut world, laptop);
             for (gateway, millis) in [(near, 5), (far, 60)] {
                 world
                     .net
                     .links
                     .set(laptop, gateway, Link::steady(Duration::from_millis(millis)));
             }
-            start(&mut world, laptop, &hosts[4..]);
-            arrives(
+            start_with_seeds(&mut world, laptop, &hosts[4..]);
+            assert_listed_within(
                 &mut world,
                 &hosts,
                 (laptop, if is_closed { far } else { near }),
@@ -81,12 +84,12 @@ fn guests_take_the_nearest_gateway_whose_ports_are_open() {
 fn a_guest_gets_a_port_at_a_distant_gateway() {
     for (seed, millis) in SEEDS.zip([130, 300, 450]) {
         let (mut world, hosts) = cluster_of(wan(seed), 1);
-        let laptop = add(&mut world, "laptop");
-        hide(&mut world, laptop);
+        let laptop = add_stopped_host(&mut world, "laptop");
+        put_behind_nat(&mut world, laptop);
         let far = Link::steady(Duration::from_millis(millis));
         world.net.links.set(laptop, hosts[0], far);
-        start(&mut world, laptop, &hosts[4..]);
-        arrives(&mut world, &hosts, (laptop, hosts[0]), 30);
+        start_with_seeds(&mut world, laptop, &hosts[4..]);
+        assert_listed_within(&mut world, &hosts, (laptop, hosts[0]), 30);
     }
 }
 
@@ -96,8 +99,8 @@ fn a_guest_tries_a_third_gateway() {
         let (mut world, hosts) = cluster(seed, 3);
         world.net.links.close_guest_ports(hosts[0]);
         world.net.links.close_guest_ports(hosts[1]);
-        let laptop = member(&mut world, &hosts, "laptop", true);
-        assert!(is_at(&world, &hosts, laptop, hosts[2]), "seed {seed}");
+        let laptop = add_member(&mut world, &hosts, "laptop", true);
+        assert!(all_list_at(&world, &hosts, laptop, hosts[2]), "seed {seed}");
     }
 }
 
@@ -111,22 +114,24 @@ fn gateway_of(world: &World, guest: HostId) -> HostId {
 fn a_guest_leaves_a_gateway_that_has_lost_the_other_servers() {
     for seed in SEEDS {
         let (mut world, hosts) = cluster(seed, 2);
-        let laptops = ["one", "two", "three"].map(|name| member(&mut world, &hosts, name, true));
+        let laptops = ["one", "two", "three"].map(|name| add_member(&mut world, &hosts, name, true));
         let lost = gateway_of(&world, laptops[0]);
         let others: Vec<HostId> = hosts.iter().copied().filter(|host| *host != lost).collect();
+
         world.net.links.partition(&[lost], &others);
         world.run_for(secs(15));
         for laptop in laptops {
-            assert!(is_at(&world, &others, laptop, others[0]), "seed {seed}");
+            assert!(all_list_at(&world, &others, laptop, others[0]), "seed {seed}");
         }
     }
 }
 
 #[test]
-fn a_guest_whose_only_gateway_has_lost_the_servers_says_so_until_it_is_back() {
+fn a_guest_reports_its_isolated_gateway_until_the_partition_heals() {
     for seed in SEEDS {
         let (mut world, hosts) = cluster(seed, 1);
-        let laptop = member(&mut world, &hosts, "laptop", true);
+        let laptop = add_member(&mut world, &hosts, "laptop", true);
+
         world.net.links.partition(&hosts[..1], &hosts[1..]);
         world.run_for(secs(120));
         assert_eq!(
@@ -136,7 +141,7 @@ fn a_guest_whose_only_gateway_has_lost_the_servers_says_so_until_it_is_back() {
         );
         world.net.links.heal();
         world.join(hosts[0], hosts[1]);
-        arrives(&mut world, &hosts, (laptop, hosts[0]), 30);
+        assert_listed_within(&mut world, &hosts, (laptop, hosts[0]), 30);
     }
 }
 
@@ -144,17 +149,19 @@ fn a_guest_whose_only_gateway_has_lost_the_servers_says_so_until_it_is_back() {
 fn a_server_whose_firewall_opens_late_takes_its_own_address_back() {
     for seed in SEEDS {
         let (mut world, hosts) = cluster(seed, 1);
-        let server = add(&mut world, "server");
+        let server = add_stopped_host(&mut world, "server");
         let own = world.host(server).addr();
         world.net.links.hide(server, own);
-        start(&mut world, server, &hosts[4..]);
+        start_with_seeds(&mut world, server, &hosts[4..]);
         world.run_for(secs(8));
-        assert!(is_at(&world, &hosts, server, hosts[0]));
+        assert!(all_list_at(&world, &hosts, server, hosts[0]));
+
         world.net.links.reveal(server);
-        arrives(&mut world, &hosts, (server, server), 20);
+        assert_listed_within(&mut world, &hosts, (server, server), 20);
         world.run_for(secs(120));
-        assert_eq!(moves(&world, hosts[2], server), 1, "seed {seed}");
+        assert_eq!(address_change_count(&world, hosts[2], server), 1, "seed {seed}");
         assert_eq!(world.failures(&hosts, &[server]), [], "seed {seed}");
+
         let counts = world.node(hosts[0]).guest_counts(world.now());
         assert_eq!((counts.active, counts.spare, counts.departed), (0, 0, 1));
     }
@@ -164,14 +171,19 @@ fn a_server_whose_firewall_opens_late_takes_its_own_address_back() {
 fn a_new_host_takes_a_gateway_if_the_gateways_disagree_about_it() {
     for seed in SEEDS {
         let (mut world, hosts) = cluster(seed, 2);
-        let container = add(&mut world, "container");
+        let container = add_stopped_host(&mut world, "container");
         for &host in &hosts[1..] {
             world.net.links.refuse(host, container);
         }
-        start(&mut world, container, &hosts[4..]);
-        arrives(&mut world, &hosts, (container, hosts[0]), 5);
+        start_with_seeds(&mut world, container, &hosts[4..]);
+        assert_listed_within(&mut world, &hosts, (container, hosts[0]), 5);
         world.run_for(secs(600));
-        assert_eq!(moves(&world, hosts[2], container), 0, "seed {seed}");
+        assert_eq!(
+            address_change_count(&world, hosts[2], container),
+            0,
+            "seed {seed}"
+        );
+
         let Reach::Relayed { gateway, spare, .. } = world.node(container).reachability().reach else {
             panic!("seed {seed}: it is no guest");
         };
@@ -179,6 +191,7 @@ fn a_new_host_takes_a_gateway_if_the_gateways_disagree_about_it() {
             (gateway.to_string(), spare.map(|spare| spare.to_string())),
             ("n0".into(), Some("n1".into()))
         );
+
         let counts = [0, 1].map(|gateway| world.node(hosts[gateway]).guest_counts(world.now()));
         assert_eq!(
             counts.map(|counts| (counts.active, counts.spare)),
@@ -191,7 +204,8 @@ fn a_new_host_takes_a_gateway_if_the_gateways_disagree_about_it() {
 fn a_guest_without_any_gateway_neither_refutes_nor_accuses() {
     for seed in SEEDS {
         let (mut world, hosts) = cluster(seed, 1);
-        let laptop = member(&mut world, &hosts, "laptop", true);
+        let laptop = add_member(&mut world, &hosts, "laptop", true);
+
         world.vanish(hosts[0]);
         world.run_for(secs(25));
         assert_eq!(
@@ -200,6 +214,7 @@ fn a_guest_without_any_gateway_neither_refutes_nor_accuses() {
             "seed {seed}"
         );
         assert!(world.node(laptop).stats().isolated);
+
         world.tap();
         world.run_for(secs(300));
         for packet in world.tapped().iter().filter(|packet| packet.from == laptop) {
@@ -208,9 +223,10 @@ fn a_guest_without_any_gateway_neither_refutes_nor_accuses() {
                 "seed {seed}: {packet:?}"
             );
         }
+
         world.start(hosts[0]);
         world.join(hosts[0], hosts[1]);
-        arrives(&mut world, &hosts, (laptop, hosts[0]), 15);
+        assert_listed_within(&mut world, &hosts, (laptop, hosts[0]), 15);
         assert_eq!(obstacle(&world, laptop), None);
     }
 }
@@ -237,13 +253,14 @@ fn a_join_waits_for_a_tunnel_even_with_the_local_profile() {
     let mut config = WorldConfig::new(1);
     config.profile = Profile::builtin("local").expect("a profile that is compiled in");
     let (mut world, hosts) = cluster_of(config, 1);
-    let laptop = add(&mut world, "laptop");
-    hide(&mut world, laptop);
+    let laptop = add_stopped_host(&mut world, "laptop");
+    put_behind_nat(&mut world, laptop);
     world.net.links.block_udp(laptop, true);
+
     world.start(laptop);
     let join = world.join(laptop, hosts[4]);
-    arrives(&mut world, &hosts, (laptop, hosts[0]), 8);
-    assert_eq!(moves(&world, hosts[2], laptop), 0);
+    assert_listed_within(&mut world, &hosts, (laptop, hosts[0]), 8);
+    assert_eq!(address_change_count(&world, hosts[2], laptop), 0);
     assert!(matches!(
         world.host(laptop).answers[&join].1,
         Answer::Joined { contacted: 1, .. }
@@ -252,7 +269,7 @@ fn a_join_waits_for_a_tunnel_even_with_the_local_profile() {
 
 /// Adds a host that is down, and whose agent has no setting but `-gateway`.
 fn add_gateway(world: &mut World) -> HostId {
-    let gateway = add(world, "gateway");
+    let gateway = add_stopped_host(world, "gateway");
     world.host_mut(gateway).gateway = Some(GatewayLimits {
         ports: 17_946..=17_999,
         rate: 1 << 20,
@@ -261,11 +278,11 @@ fn add_gateway(world: &mut World) -> HostId {
 }
 
 /// Adds a member behind a NAT that blocks UDP.
-fn tunnelled(world: &mut World, seed: HostId, name: &str) -> HostId {
-    let host = add(world, name);
-    hide(world, host);
+fn add_tunnelled_guest(world: &mut World, seed: HostId, name: &str) -> HostId {
+    let host = add_stopped_host(world, name);
+    put_behind_nat(world, host);
     world.net.links.block_udp(host, true);
-    start(world, host, &[seed]);
+    start_with_seeds(world, host, &[seed]);
     world.run_for(secs(15));
     host
 }
@@ -283,24 +300,27 @@ fn a_restarted_gateway_does_not_announce_a_bridge_that_only_its_tunnelled_guests
                 Vec::new()
             };
             let gateway = add_gateway(&mut world);
-            start(&mut world, gateway, &hosts);
+            start_with_seeds(&mut world, gateway, &hosts);
             world.run_for(secs(5));
-            let laptops = ["one", "two", "three"].map(|name| tunnelled(&mut world, gateway, name));
+            let laptops = ["one", "two", "three"].map(|name| add_tunnelled_guest(&mut world, gateway, name));
+
             world.crash(gateway);
             world.add_address(gateway, BRIDGE.into(), "docker0", false);
             world.run_for(secs(2 * seed));
             if is_cut {
                 world.net.links.partition(&[gateway], &hosts);
             }
+
             world.start(gateway);
             world.run_for(secs(15));
             world.net.links.heal();
             world.run_for(secs(60));
             hosts.extend(laptops);
+
             for host in laptops.into_iter().chain([gateway]) {
                 let state = world.node(gateway).reachability();
-                let story = format!("seed {seed}, {servers} servers, {is_cut}: {state:?}");
-                assert!(is_at(&world, &hosts, host, gateway), "{story}");
+                let case = format!("seed {seed}, {servers} servers, {is_cut}: {state:?}");
+                assert!(all_list_at(&world, &hosts, host, gateway), "{case}");
             }
         }
     }
@@ -316,18 +336,22 @@ fn guests_on_a_wan_report_the_loss_of_their_only_gateway_before_members_notice_i
         world.join(hosts[0], hosts[1]);
         world.run_for(secs(20));
         let laptops = [1, 2, 3, 4, 5, 6].map(|number| {
-            let laptop = add(&mut world, &format!("laptop{number}"));
-            hide(&mut world, laptop);
-            start(&mut world, laptop, &hosts[1..]);
+            let laptop = add_stopped_host(&mut world, &format!("laptop{number}"));
+            put_behind_nat(&mut world, laptop);
+            start_with_seeds(&mut world, laptop, &hosts[1..]);
             laptop
         });
         world.run_for(secs(60));
+
         world.vanish(hosts[0]);
-        let admits = |world: &World, laptop| obstacle(world, laptop) == Some(Obstacle::GatewayDown);
-        let any_admits = |world: &World| laptops.iter().any(|&laptop| admits(world, laptop));
-        assert!(!world.run_until(secs(30), any_admits), "seed {seed}: a restart");
-        let all_admit = |world: &World| laptops.iter().all(|&laptop| admits(world, laptop));
-        assert!(world.run_until(secs(60), all_admit), "seed {seed}");
+        let reports_loss = |world: &World, laptop| obstacle(world, laptop) == Some(Obstacle::GatewayDown);
+        let any_reports_loss = |world: &World| laptops.iter().any(|&laptop| reports_loss(world, laptop));
+        assert!(
+            !world.run_until(secs(30), any_reports_loss),
+            "seed {seed}: a restart"
+        );
+        let all_report_loss = |world: &World| laptops.iter().all(|&laptop| reports_loss(world, laptop));
+        assert!(world.run_until(secs(60), all_report_loss), "seed {seed}");
     }
 }
 
@@ -335,29 +359,37 @@ fn guests_on_a_wan_report_the_loss_of_their_only_gateway_before_members_notice_i
 fn guests_on_a_wan_take_their_own_addresses_when_their_only_gateway_fails() {
     for seed in SEEDS {
         let (mut world, mut hosts) = cluster_of(wan(seed), 1);
-        let laptops = ["one", "two", "three"].map(|name| member(&mut world, &hosts, name, true));
+        let laptops = ["one", "two", "three"].map(|name| add_member(&mut world, &hosts, name, true));
         world.run_for(secs(60));
         let gateway = hosts.remove(0);
+
         world.vanish(gateway);
-        laptops.iter().for_each(|&laptop| world.net.links.reveal(laptop));
+        for &laptop in &laptops {
+            world.net.links.reveal(laptop);
+        }
         hosts.extend(laptops);
-        let are_direct = |world: &World| laptops.iter().all(|&laptop| is_at(world, &hosts, laptop, laptop));
+        let are_direct = |world: &World| {
+            laptops
+                .iter()
+                .all(|&laptop| all_list_at(world, &hosts, laptop, laptop))
+        };
         assert!(world.run_until(secs(45), are_direct), "seed {seed}");
     }
 }
 
-/// The firewall lets the echo of the guest's own address in.
+/// The stateful firewall admits the reply to the guest's address test, so its own address seems to work.
 #[test]
 fn a_guest_behind_a_stateful_firewall_keeps_its_port_after_a_partition() {
     for (seed, outage) in (1..9).zip((25..).step_by(7)) {
         let (mut world, hosts) = cluster_of(wan(seed), 1);
-        let laptop = add(&mut world, "laptop");
+        let laptop = add_stopped_host(&mut world, "laptop");
         let own = world.host(laptop).addr();
         world.net.links.hide(laptop, own);
         let far = Link::steady(Duration::from_millis(100));
         world.net.links.set(laptop, hosts[0], far);
-        start(&mut world, laptop, &hosts[4..]);
-        arrives(&mut world, &hosts, (laptop, hosts[0]), 30);
+        start_with_seeds(&mut world, laptop, &hosts[4..]);
+        assert_listed_within(&mut world, &hosts, (laptop, hosts[0]), 30);
+
         world.net.links.partition(&[laptop], &hosts);
         world.run_for(secs(outage));
         world.net.links.heal();
@@ -366,7 +398,7 @@ fn a_guest_behind_a_stateful_firewall_keeps_its_port_after_a_partition() {
     }
 }
 
-/// Each of them tells the others of its move at the ports that they have just lost.
+/// Each guest announces its move to the other guests' old gateway ports, which no longer exist.
 #[test]
 #[ignore = "slow"]
 fn guests_that_fail_over_together_learn_of_each_other() {
@@ -376,17 +408,19 @@ fn guests_that_fail_over_together_learn_of_each_other() {
         world.make_gateway(hosts[0], 16);
         world.join(hosts[0], hosts[4]);
         world.run_for(secs(20));
-        let laptops =
-            [1, 2, 3, 4, 5, 6, 7, 8].map(|n| tunnelled(&mut world, hosts[4], &format!("laptop{n}")));
+        let laptops = [1, 2, 3, 4, 5, 6, 7, 8]
+            .map(|n| add_tunnelled_guest(&mut world, hosts[4], &format!("laptop{n}")));
         world.make_gateway(hosts[1], 16);
         world.join(hosts[1], hosts[4]);
         world.run_for(secs(60));
+
         world.vanish(hosts.remove(0));
         hosts.extend(laptops);
+
         let have_moved = |world: &World| {
             laptops
                 .iter()
-                .all(|&laptop| is_at(world, &hosts, laptop, hosts[0]))
+                .all(|&laptop| all_list_at(world, &hosts, laptop, hosts[0]))
         };
         assert!(world.run_until(secs(30), have_moved), "seed {seed}");
     }
@@ -399,40 +433,44 @@ fn a_gateway_whose_address_is_gone_follows_the_route_once_a_host_connects_to_it(
         let mut world = World::new(WorldConfig::new(1));
         let server = world.add("server");
         let gateway = add_gateway(&mut world);
-        start(&mut world, gateway, &[server]);
+        start_with_seeds(&mut world, gateway, &[server]);
         world.run_for(secs(10));
+
         world.vanish(server);
         world.renumber(gateway, "wlan0");
         world.run_for(secs(60));
         assert_eq!(obstacle(&world, gateway), Some(Obstacle::Vanished));
-        let laptop = add(&mut world, "laptop");
-        hide(&mut world, laptop);
+        let laptop = add_stopped_host(&mut world, "laptop");
+        put_behind_nat(&mut world, laptop);
         world.host_mut(laptop).via = has_via.then(|| world.host(gateway).addr());
-        start(&mut world, laptop, &[gateway]);
-        arrives(&mut world, &[gateway], (gateway, gateway), 15);
-        arrives(&mut world, &[gateway, laptop], (laptop, gateway), 60);
+        start_with_seeds(&mut world, laptop, &[gateway]);
+        assert_listed_within(&mut world, &[gateway], (gateway, gateway), 15);
+        assert_listed_within(&mut world, &[gateway, laptop], (laptop, gateway), 60);
     }
 }
 
-/// The first address answers again, so the member takes the port for a name conflict until the host tells it.
+/// The first address answers again, so the member treats the new gateway port as a name conflict until the host
+/// contacts it.
 #[test]
-fn a_member_that_has_missed_two_moves_is_told_while_the_first_address_answers() {
+fn a_member_that_missed_two_moves_catches_up_while_the_old_address_answers() {
     for seed in 1..=4 {
         let (mut world, hosts) = cluster(seed, 2);
-        let host = member(&mut world, &hosts, "server", false);
-        let absent = member(&mut world, &hosts, "absent", false);
+        let host = add_member(&mut world, &hosts, "server", false);
+        let absent = add_member(&mut world, &hosts, "absent", false);
+
         world.set_online(absent, false);
         world.run_for(secs(15));
         world.net.links.close_main_address(host, true);
         world.run_for(secs(200));
-        let is_first = |gateway: &HostId| is_at(&world, &hosts, host, *gateway);
+        let is_first = |gateway: &HostId| all_list_at(&world, &hosts, host, *gateway);
         let first = hosts[..2].iter().position(is_first).expect("it is a guest");
         let second = hosts[1 - first];
+
         world.crash(hosts[first]);
-        arrives(&mut world, &hosts[2..], (host, second), 15);
+        assert_listed_within(&mut world, &hosts[2..], (host, second), 15);
         world.run_for(secs(5));
         world.net.links.close_main_address(host, false);
         world.set_online(absent, true);
-        arrives(&mut world, &[absent], (host, second), 15);
+        assert_listed_within(&mut world, &[absent], (host, second), 15);
     }
 }

@@ -11,9 +11,10 @@ fn a_running_host_follows_its_new_address() {
             let mut config = WorldConfig::new(seed);
             config.profile = Profile::builtin(profile).expect("a profile that is compiled in");
             let (mut world, hosts) = cluster_of(config, gateways);
-            let host = member(&mut world, &hosts, "server", false);
+            let host = add_member(&mut world, &hosts, "server", false);
+
             world.renumber(host, interface);
-            arrives(&mut world, &hosts, (host, host), within);
+            assert_listed_within(&mut world, &hosts, (host, host), within);
             assert_eq!(world.failures(&hosts, &hosts), [], "{profile}, {interface}");
             if interface == "eth0" {
                 assert_eq!(world.failures(&hosts, &[host]), [], "{profile}: a new lease");
@@ -27,11 +28,11 @@ fn a_running_host_follows_its_new_address() {
 fn a_sleep_does_not_restart_the_wait_for_a_vanished_address() {
     for (seed, gateways) in SEEDS.zip([0, 1, 1]) {
         let (mut world, hosts) = cluster(seed, gateways);
-        let host = member(&mut world, &hosts, "server", false);
+        let host = add_member(&mut world, &hosts, "server", false);
         world.renumber(host, "wg0");
         world.run_for(secs(8));
         world.jump_clock(host, secs(37));
-        arrives(&mut world, &hosts, (host, host), 7);
+        assert_listed_within(&mut world, &hosts, (host, host), 7);
     }
 }
 
@@ -39,15 +40,17 @@ fn a_sleep_does_not_restart_the_wait_for_a_vanished_address() {
 fn an_address_that_is_back_within_ten_seconds_is_kept() {
     for seed in SEEDS {
         let (mut world, hosts) = cluster(seed, 1);
-        let host = member(&mut world, &hosts, "server", false);
+        let host = add_member(&mut world, &hosts, "server", false);
         world.add_address(host, [10, 7, 0, 1].into(), "eth1", true);
+
         world.set_online(host, false);
         world.run_for(secs(8));
         assert_eq!(obstacle(&world, host), Some(Obstacle::Vanished));
+
         world.set_online(host, true);
-        arrives(&mut world, &hosts, (host, host), 5);
+        assert_listed_within(&mut world, &hosts, (host, host), 5);
         world.run_for(secs(30));
-        assert!(is_at(&world, &hosts, host, host) && obstacle(&world, host).is_none());
+        assert!(all_list_at(&world, &hosts, host, host) && obstacle(&world, host).is_none());
     }
 }
 
@@ -56,32 +59,37 @@ fn a_dropped_vpn_does_not_move_gossip_onto_the_internet() {
     let mut config = WorldConfig::new(1);
     config.key = Some(KEY.parse().expect("a key"));
     let (mut world, hosts) = cluster_of(config, 0);
-    let (host, public) = (add(&mut world, "server"), IpAddr::from([203, 0, 113, 9]));
+    let host = add_stopped_host(&mut world, "server");
+    let public = IpAddr::from([203, 0, 113, 9]);
     world.add_address(host, public, "eth1", true);
-    start(&mut world, host, &hosts[4..]);
-    arrives(&mut world, &hosts, (host, host), 5);
+    start_with_seeds(&mut world, host, &hosts[4..]);
+    assert_listed_within(&mut world, &hosts, (host, host), 5);
+
     world.set_online(host, false);
     world.run_for(secs(120));
     assert_eq!(world.node(host).address(), world.host(host).addr());
     assert_eq!(obstacle(&world, host), Some(Obstacle::OnlyPublic(public)));
+
     world.set_online(host, true);
-    arrives(&mut world, &hosts, (host, host), 5);
+    assert_listed_within(&mut world, &hosts, (host, host), 5);
 }
 
-/// The simulator's members do not refuse a move as Serf does, so this looks for the push/pull that Serf needs.
+/// Unlike Serf, simulated members accept a move anyway, so this test checks for the push/pull that Serf needs.
 #[test]
 fn a_restart_at_another_address_moves_the_host_at_members_that_run_serf() {
     let mut world = World::new(WorldConfig::new(1));
     let serf = Profile::parse("serf", "base = 'lan'\nas_serf = true").expect("a valid profile");
     let seed = world.add_with("serf", |node| node.profile = serf);
-    let host = add(&mut world, "server");
-    start(&mut world, host, &[seed]);
+    let host = add_stopped_host(&mut world, "server");
+    start_with_seeds(&mut world, host, &[seed]);
     world.run_for(secs(10));
+
     world.vanish(host);
     world.move_away(host);
     world.tap();
-    start(&mut world, host, &[seed]);
+    start_with_seeds(&mut world, host, &[seed]);
     world.run_for(secs(3));
+
     let lists_twice = |plain: &[u8]| {
         let mut room = Vec::new();
         let message = decode_stream(plain, &mut room, STREAM_MESSAGE_MAX);
@@ -96,25 +104,38 @@ fn a_restart_at_another_address_moves_the_host_at_members_that_run_serf() {
 }
 
 #[test]
-fn a_host_that_members_reach_by_tcp_alone_or_through_a_stateful_firewall_stays() {
+fn a_host_reachable_only_by_tcp_or_through_a_stateful_firewall_keeps_its_address() {
     for seed in SEEDS {
         for has_firewall in [false, true] {
             let (mut world, hosts) = cluster(seed, 0);
-            let host = add(&mut world, "server");
+            let host = add_stopped_host(&mut world, "server");
             let own = world.host(host).addr();
             if has_firewall {
                 world.net.links.hide(host, own);
             } else {
                 world.net.links.block_udp(host, true);
             }
-            start(&mut world, host, &hosts[4..]);
-            let admits = |world: &World| obstacle(world, host).is_some();
-            assert!(!world.run_until(secs(120), admits), "seed {seed}, {has_firewall}");
+            start_with_seeds(&mut world, host, &hosts[4..]);
+            let reports_obstacle = |world: &World| obstacle(world, host).is_some();
+            assert!(
+                !world.run_until(secs(120), reports_obstacle),
+                "seed {seed}, {has_firewall}"
+            );
+
             world.net.links.partition(&[host], &hosts);
-            assert!(!world.run_until(secs(90), admits), "seed {seed}, {has_firewall}");
+            assert!(
+                !world.run_until(secs(90), reports_obstacle),
+                "seed {seed}, {has_firewall}"
+            );
             world.net.links.heal();
-            assert!(!world.run_until(secs(120), admits), "seed {seed}, {has_firewall}");
-            assert!(is_at(&world, &hosts, host, host), "seed {seed}, {has_firewall}");
+            assert!(
+                !world.run_until(secs(120), reports_obstacle),
+                "seed {seed}, {has_firewall}"
+            );
+            assert!(
+                all_list_at(&world, &hosts, host, host),
+                "seed {seed}, {has_firewall}"
+            );
         }
     }
 }
@@ -123,14 +144,16 @@ fn a_host_that_members_reach_by_tcp_alone_or_through_a_stateful_firewall_stays()
 fn on_wan_a_new_address_is_found_in_time_although_the_first_connection_fails() {
     for seed in SEEDS {
         let (mut world, hosts) = cluster_of(wan(seed), 0);
-        let host = member(&mut world, &hosts, "server", false);
+        let host = add_member(&mut world, &hosts, "server", false);
+
         world.set_online(host, false);
         world.run_for(secs(40));
         assert_eq!(obstacle(&world, host), Some(Obstacle::Vanished));
+
         world.net.links.partition(&[host], &hosts);
         world.renumber(host, "eth0");
         world.run_for(secs(12));
         world.net.links.heal();
-        arrives(&mut world, &hosts, (host, host), 33);
+        assert_listed_within(&mut world, &hosts, (host, host), 33);
     }
 }

@@ -1,5 +1,5 @@
-//! Faults that the campaign has found. Any change of behaviour gives a seed another run, so each fault has a
-//! scenario of its own.
+//! Regression tests for bugs that the campaign has found. Any change of behaviour alters a seed's run, so each bug has
+//! an explicit scenario.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -28,7 +28,7 @@ fn event() -> Command {
     }
 }
 
-fn outer(last: u8) -> SocketAddr {
+fn nat_address(last: u8) -> SocketAddr {
     SocketAddr::from(([192, 0, 2, last], 40_000))
 }
 
@@ -50,12 +50,12 @@ fn cluster(config: WorldConfig, count: usize) -> (World, Vec<HostId>) {
     (world, hosts)
 }
 
-/// Four servers, of which the first is a gateway, and last its guest.
+/// Four servers and a guest, in this order. The first server is the gateway.
 fn cluster_with_guest(blocks_udp: bool) -> (World, Vec<HostId>) {
     let (mut world, mut hosts) = cluster(WorldConfig::new(1), 4);
     world.make_gateway(hosts[0], 4);
     world.net.links.block_udp(HostId(4), blocks_udp);
-    hosts.push(world.add_guest("laptop", hosts[0], outer(1)));
+    hosts.push(world.add_guest("laptop", hosts[0], nat_address(1)));
     world.join(hosts[4], hosts[0]);
     assert!(world.run_until(secs(20), |world| world.all_alive(&hosts)));
     world.run_for(secs(20));
@@ -63,7 +63,7 @@ fn cluster_with_guest(blocks_udp: bool) -> (World, Vec<HostId>) {
 }
 
 /// Returns true if `host` has the entry for `subject` that `subject` has for itself.
-fn agrees(world: &World, host: HostId, subject: HostId) -> bool {
+fn has_current_entry(world: &World, host: HostId, subject: HostId) -> bool {
     let name = world.host(subject).name();
     let entry = |host| {
         world
@@ -75,14 +75,15 @@ fn agrees(world: &World, host: HostId, subject: HostId) -> bool {
     entry(host) == entry(subject)
 }
 
-/// Tells `to` that `subject` leaves, at the next time of the subject's clock.
+/// Sends `to` a forged leave intent for `subject`, with the subject's next Lamport time.
 fn forge_leave(world: &mut World, subject: HostId, to: HostId) {
     let leave = LeaveIntent {
         ltime: world.node(subject).stats().member_time,
         node: world.host(subject).name(),
         prune: false,
     };
-    let (mut intent, mut plain) = (Vec::new(), Vec::new());
+    let mut intent = Vec::new();
+    let mut plain = Vec::new();
     SerfMessage::Leave(leave).encode(&mut intent);
     Message::User(&intent).encode(&mut plain);
     world.forge(world.host(subject).addr(), to, plain);
@@ -103,6 +104,7 @@ fn a_guest_that_restarts_just_after_a_failure_still_gossips() {
     assert!(world.run_until(secs(20), |world| {
         world.all_alive(&[&hosts[..], &[guest]].concat())
     }));
+
     world.crash(hosts[3]);
     assert!(world.run_until(secs(20), |world| world.all_see(
         &[guest],
@@ -112,6 +114,7 @@ fn a_guest_that_restarts_just_after_a_failure_still_gossips() {
     world.run_for(secs(1));
     world.crash(guest);
     world.start(guest);
+
     let mut watch = Watch::with(vec![Box::new(Gossips::default())]);
     world.tap();
     watch.run_for(&mut world, secs(20));
@@ -119,6 +122,7 @@ fn a_guest_that_restarts_just_after_a_failure_still_gossips() {
     world.ask(guest, Command::Query(QueryParams::default()));
     watch.run_for(&mut world, secs(3));
     assert_eq!(watch.findings(), []);
+
     // A repair would deliver the event within seconds.
     world.ask(guest, event());
     world.run_for(millis(100));
@@ -146,12 +150,15 @@ fn a_guest_behind_the_same_nat_follows_a_move_that_it_hears_of_late() {
     hosts.extend([mover, neighbour]);
     assert!(world.run_until(secs(20), |world| world.all_alive(&hosts)));
     world.run_for(secs(20));
+
     world.freeze(neighbour);
     world.end_gateway(hosts[0], true);
     world.end_gateway(hosts[0], false);
     world.run_for(secs(3));
     world.thaw(neighbour);
+
     let new = world.host(hosts[1]).addr().ip();
+
     let follows = |world: &World| {
         let mut members = world.node(neighbour).members().into_iter();
         members.any(|member| &*member.name == "mover" && member.addr.ip() == new)
@@ -159,13 +166,15 @@ fn a_guest_behind_the_same_nat_follows_a_move_that_it_hears_of_late() {
     assert!(world.run_until(secs(5), follows));
 }
 
-/// The checker must not take the push/pull replies that a gateway passes on for its own, even if two are equal.
+/// The checker must not attribute relayed push/pull replies to the gateway, even if two of them are equal.
 #[test]
-fn a_gateway_does_not_vouch_for_the_clocks_of_its_guests() {
+fn the_clock_checker_ignores_replies_that_a_gateway_relays() {
     let (mut world, hosts) = cluster_with_guest(false);
-    let (gateway, guest) = (hosts[0], hosts[4]);
+    let gateway = hosts[0];
+    let guest = hosts[4];
     let mut watch = Watch::with(vec![Box::new(KeepsWord::default())]);
     world.tap();
+
     world.plant(Fault::StopGossip(guest));
     world.command(guest, event());
     let targets = vec![JoinTarget {
@@ -173,13 +182,15 @@ fn a_gateway_does_not_vouch_for_the_clocks_of_its_guests() {
         addr: world.node(guest).address(),
     }];
     for &host in &hosts[1..3] {
-        let (targets, ignore_old) = (targets.clone(), false);
+        let targets = targets.clone();
+        let ignore_old = false;
         world.command(host, Command::Join { targets, ignore_old });
         world.net.links.set(host, gateway, Link::steady(millis(20)));
     }
     let has_event = |world: &World, host: HostId| !world.host(host).user_events().is_empty();
     assert!(world.run_until(secs(1), |world| has_event(world, hosts[1])));
     assert!(!has_event(&world, gateway));
+
     watch.look(&mut world);
     world.crash(gateway);
     world.start(gateway);
@@ -187,33 +198,39 @@ fn a_gateway_does_not_vouch_for_the_clocks_of_its_guests() {
     assert_eq!(watch.findings(), []);
 }
 
-/// One member has a leave with the Lamport time of the join that all others know, so they do not pass its reminder on.
+/// One member has a leave intent with the same Lamport time as the join that all others know, so they do not forward it
+/// when it is gossiped again.
 #[test]
 fn a_member_in_another_site_is_not_listed_as_leaving_for_good() {
     for seed in 1..=5 {
         let mut config = WorldConfig::new(seed);
         config.site = Some(SiteSettings::new("dc", config.profile.pace()));
         let (mut world, hosts) = cluster(config, 30);
-        let (mistaken, subject) = (hosts[3], hosts[4]);
+        let mistaken = hosts[3];
+        let subject = hosts[4];
         let others: Vec<HostId> = hosts.iter().copied().filter(|&host| host != mistaken).collect();
+
         world.net.links.partition(&[mistaken], &others);
         forge_leave(&mut world, subject, mistaken);
         world.join(subject, hosts[1]);
         world.run_for(secs(3));
         world.net.links.heal();
+
         let sees = |world: &World, status| world.all_see(&[mistaken], subject, status);
         assert!(sees(&world, MemberStatus::Leaving), "seed {seed}");
+
         let is_alive = world.run_until(secs(35), |world| sees(world, MemberStatus::Alive));
         assert!(is_alive, "seed {seed}");
     }
 }
 
-/// Digests do not cover intents, so no repair brings the lost objection.
+/// Digests do not cover intents, so no repair delivers the lost refutation.
 #[test]
-fn a_member_objects_to_a_leave_again_if_all_have_missed_its_join() {
+fn a_member_refutes_a_leave_again_if_its_first_refutation_was_lost() {
     for seed in 1..=5 {
         let (mut world, hosts) = cluster(WorldConfig::new(seed), 5);
-        let (subject, others) = (hosts[0], &hosts[1..]);
+        let subject = hosts[0];
+        let others = &hosts[1..];
         world.run_for(secs(60));
         for &host in others {
             world
@@ -228,6 +245,7 @@ fn a_member_objects_to_a_leave_again_if_all_have_missed_its_join() {
             world.all_see(others, subject, MemberStatus::Leaving),
             "seed {seed}"
         );
+
         let is_alive = world.run_until(secs(16), |world| world.all_alive(&hosts));
         assert!(is_alive, "seed {seed}");
     }
@@ -242,7 +260,7 @@ fn a_guest_replaces_a_half_open_tunnel() {
         world.run_for(millis(500 * stall));
         world.thaw(hosts[0]);
         world.run_for(millis(20));
-        world.net.links.hide(hosts[4], outer(2));
+        world.net.links.hide(hosts[4], nat_address(2));
         world.run_for(secs(70));
         assert!(world.all_alive(&hosts), "{stall}");
     }
@@ -252,7 +270,9 @@ fn a_guest_replaces_a_half_open_tunnel() {
 #[test]
 fn a_gateway_with_tunnels_leaves_a_vanished_address() {
     let (mut world, hosts) = cluster_with_guest(true);
-    let (gateway, guest) = (hosts[0], hosts[4]);
+    let gateway = hosts[0];
+    let guest = hosts[4];
+
     world.renumber(gateway, "wlan0");
     let received = world.host(guest).counters().bytes_received;
     world.run_for(secs(2));
@@ -266,22 +286,25 @@ fn a_gateway_with_tunnels_leaves_a_vanished_address() {
 fn a_member_follows_a_move_at_once_after_a_long_stall() {
     for seed in 1..=8 {
         let (mut world, hosts) = cluster(WorldConfig::new(seed), 5);
-        let (stalled, mover) = (hosts[1], hosts[2]);
+        let stalled = hosts[1];
+        let mover = hosts[2];
         world.freeze(stalled);
         world.renumber(mover, "eth0");
         world.run_for(secs(60));
         world.thaw(stalled);
-        let follows = world.run_until(secs(3), |world| agrees(world, stalled, mover));
+
+        let follows = world.run_until(secs(3), |world| has_current_entry(world, stalled, mover));
         assert!(follows, "seed {seed}");
     }
 }
 
-/// The acks of the returned member, and the news that it has answered others, go to the address that has vanished.
+/// The restarted member's acks, and the gossip that it is alive, go to the address that has vanished.
 #[test]
 fn a_member_that_returns_during_a_move_is_listed_soon_after_it() {
     for seed in 1..=4 {
         let (mut world, hosts) = cluster(WorldConfig::new(seed), 20);
-        let (returned, mover) = (hosts[1], hosts[2]);
+        let returned = hosts[1];
+        let mover = hosts[2];
         world.crash(returned);
         assert!(world.run_until(secs(30), |world| world.all_see(
             &hosts[2..],
@@ -289,33 +312,38 @@ fn a_member_that_returns_during_a_move_is_listed_soon_after_it() {
             MemberStatus::Failed
         )));
         world.run_for(secs(5));
+
         world.start(returned);
         world.run_for(millis(500));
         world.renumber(mover, "wlan0");
         let has_moved = |world: &World| world.node(mover).address() == world.host(mover).addr();
         assert!(world.run_until(secs(15), has_moved));
-        let follows = world.run_until(secs(4), |world| agrees(world, mover, returned));
+
+        let follows = world.run_until(secs(4), |world| has_current_entry(world, mover, returned));
         assert!(follows, "seed {seed}");
     }
 }
 
 /// The disk never got the incarnation of the new tags, so the next run uses it again for the configured ones.
 #[test]
-fn tags_of_the_last_run_do_not_outlast_a_reused_incarnation() {
+fn stale_tags_are_replaced_when_a_restart_reuses_an_incarnation() {
     for seed in 1..=8 {
         let (mut world, hosts) = cluster(WorldConfig::new(seed), 8);
-        let (subject, informed) = (hosts[0], hosts[7]);
+        let subject = hosts[0];
+        let informed = hosts[7];
         world.set_disk(subject, Disk::Hangs);
         world.net.links.partition(&hosts[1..7], &[subject, informed]);
         let tags = Tags::from([("role".to_owned(), "web".to_owned())]);
         world.command(subject, Command::SetTags(tags));
         world.run_for(millis(1800));
-        assert!(agrees(&world, informed, subject), "seed {seed}");
+        assert!(has_current_entry(&world, informed, subject), "seed {seed}");
+
         world.crash(subject);
         world.net.links.heal();
         world.net.links.set(subject, informed, Link::steady(secs(1)));
         world.start(subject);
-        let all_agree = |world: &World| hosts.iter().all(|&host| agrees(world, host, subject));
+
+        let all_agree = |world: &World| hosts.iter().all(|&host| has_current_entry(world, host, subject));
         assert!(world.run_until(secs(10), all_agree), "seed {seed}");
     }
 }
@@ -330,9 +358,11 @@ fn an_asker_that_moves_during_its_query_gets_all_responses() {
         timeout: Some(secs(20)),
         ..QueryParams::default()
     };
+
     let command = world.command(hosts[1], Command::Query(query));
     world.renumber(hosts[1], "eth0");
     world.run_for(secs(20));
+
     let (_, Answer::QueryStarted { id, .. }) = world.host(hosts[1]).answers[&command] else {
         panic!("the query has not started");
     };
@@ -345,7 +375,9 @@ fn an_asker_that_moves_during_its_query_gets_all_responses() {
 fn an_isolated_host_finds_the_few_members_that_are_left() {
     for seed in 1..=20 {
         let (mut world, hosts) = cluster(WorldConfig::new(seed), 9);
-        let (host, left) = (hosts[8], &hosts[6..8]);
+        let host = hosts[8];
+        let left = &hosts[6..8];
+
         world.net.links.partition(&[host], &hosts[..8]);
         world.renumber(host, "wlan0");
         world.run_for(secs(30));
@@ -354,6 +386,7 @@ fn an_isolated_host_finds_the_few_members_that_are_left() {
         }
         world.run_for(secs(60));
         world.net.links.heal();
+
         let is_back = |world: &World| world.all_see(left, host, MemberStatus::Alive);
         assert!(world.run_until(secs(60), is_back), "seed {seed}");
     }
@@ -367,6 +400,7 @@ fn cluster_after_return() -> (World, Vec<HostId>) {
     let (mut world, hosts) = cluster(config, 5);
     let mover = hosts[1];
     let main = world.host(mover).addr();
+
     world.add_fallback(mover, Fallback::Floating);
     world.run_for(secs(10));
     world.set_online(mover, false);
@@ -379,38 +413,43 @@ fn cluster_after_return() -> (World, Vec<HostId>) {
 
 #[test]
 #[ignore = "slow"]
-fn a_member_that_goes_offline_during_a_return_is_told_again() {
+fn a_member_that_goes_offline_still_learns_of_a_return_from_a_fallback() {
     for delay in (0..3000).step_by(50).map(millis) {
         let (mut world, hosts) = cluster_after_return();
-        let (mover, absent) = (hosts[1], hosts[2]);
+        let mover = hosts[1];
+        let absent = hosts[2];
         world.run_for(delay);
         world.set_online(absent, false);
         world.run_for(secs(30));
         world.set_online(absent, true);
-        let follows = world.run_until(secs(15), |world| agrees(world, absent, mover));
+
+        let follows = world.run_until(secs(15), |world| has_current_entry(world, absent, mover));
         assert!(follows, "offline {delay:?} after the return");
     }
 }
 
 #[test]
 #[ignore = "slow"]
-fn a_member_that_moves_during_a_return_is_told_again() {
+fn a_member_that_moves_still_learns_of_a_return_from_a_fallback() {
     for delay in (0..3000).step_by(50).map(millis) {
         let (mut world, hosts) = cluster_after_return();
-        let (mover, other) = (hosts[1], hosts[2]);
+        let mover = hosts[1];
+        let other = hosts[2];
         world.run_for(delay);
         world.renumber(other, "eth0");
-        let follows = world.run_until(secs(20), |world| agrees(world, other, mover));
+
+        let follows = world.run_until(secs(20), |world| has_current_entry(world, other, mover));
         assert!(follows, "moved {delay:?} after the return");
     }
 }
 
-/// The restarted host knows no first choice to return to, so its old address answers for good.
+/// After its restart the host does not return to its old address, although that address keeps answering.
 #[test]
 fn a_member_that_has_missed_a_move_is_told_when_the_old_address_comes_back() {
     for seed in 1..=8 {
         let (mut world, hosts) = cluster(WorldConfig::new(seed), 8);
-        let (mover, absent) = (hosts[1], hosts[2]);
+        let mover = hosts[1];
+        let absent = hosts[2];
         world.add_fallback(mover, Fallback::Floating);
         world.freeze(absent);
         world
@@ -424,8 +463,9 @@ fn a_member_that_has_missed_a_move_is_told_when_the_old_address_comes_back() {
         world.set_online(mover, true);
         world.net.links.heal();
         world.thaw(absent);
-        // The host calls one member at a time.
-        let follows = world.run_until(secs(20), |world| agrees(world, absent, mover));
+
+        // The host contacts one member at a time.
+        let follows = world.run_until(secs(20), |world| has_current_entry(world, absent, mover));
         assert!(follows, "seed {seed}");
     }
 }
@@ -454,17 +494,22 @@ fn a_host_that_restarts_alone_with_a_new_key_still_gets_the_events_that_it_misse
         world.ask(member, named("missed"));
         world.ask(away, named("old key"));
         world.run_for(secs(5));
+
         world.crash(away);
-        hosts.iter().for_each(|&host| world.set_key(host, key(2)));
+        for &host in &hosts {
+            world.set_key(host, key(2));
+        }
         world.start(away);
         if sends {
             world.ask(away, named("new key"));
         }
         world.run_for(secs(70));
+
         world.crash(away);
         world.net.links.heal();
         world.start(away);
         world.run_for(secs(120));
+
         let has = |host, name: &str| world.host(host).user_events().iter().any(|event| event.0 == name);
         assert!(sends || has(away, "missed"));
         assert!(
@@ -475,7 +520,7 @@ fn a_host_that_restarts_alone_with_a_new_key_still_gets_the_events_that_it_misse
     }
 }
 
-/// Peers still have the events from before their ring, and a later push/pull can bring those after the newer ones.
+/// Peers still have events older than their 512 most recent ones, and a later push/pull can deliver those out of order.
 #[test]
 fn a_replay_just_after_a_long_burst_is_in_order() {
     let (mut world, hosts) = cluster(WorldConfig::new(1), 3);
@@ -484,11 +529,13 @@ fn a_replay_just_after_a_long_burst_is_in_order() {
         world.run_for(millis(20));
     }
     world.run_for(secs(5));
+
     let new = world.add_many(1)[0];
     for &peer in &hosts {
         world.join(new, peer);
         world.run_for(secs(3));
     }
+
     let ltimes = world
         .host(new)
         .events
@@ -500,8 +547,8 @@ fn a_replay_just_after_a_long_burst_is_in_order() {
     assert_eq!(Vec::from_iter(ltimes), Vec::from_iter(1..=600));
 }
 
-/// The last outage ends just as the host tests its addresses, so the test seems to contradict the members. That costs the
-/// shortest hold, because no test has misled the host before.
+/// The last outage ends just as the host tests its addresses, so the result seems to contradict the members. That
+/// causes only the shortest hold-down, because no test has been wrong before.
 #[test]
 #[ignore = "slow"]
 fn a_host_returns_to_its_address_within_a_minute_after_several_outages() {
@@ -521,6 +568,7 @@ fn a_host_returns_to_its_address_within_a_minute_after_several_outages() {
         let main = world.host(mover).addr();
         world.add_fallback(mover, Fallback::Floating);
         world.run_for(secs(10));
+
         for outage in [secs(30), secs(30), last] {
             world.net.links.close_main_address(mover, true);
             world.run_for(outage);
