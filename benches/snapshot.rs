@@ -115,7 +115,7 @@ fn commit(recorder: &mut Recorder, at: u64, hurry: bool) {
 async fn stored(recorder: &mut Recorder, at: u64) {
     commit(recorder, at, true);
     loop {
-        match recorder.news().await {
+        match recorder.next_status().await {
             StoreNews::Stored(number) if number >= at => return,
             StoreNews::Stored(_) => {}
             other => panic!("{other:?}: {:?}", recorder.watch().status()),

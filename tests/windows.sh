@@ -61,6 +61,6 @@ all=(--locked --target "$target" -p fyrd -p fyrd-agent -p fyrd-runtime -p fyrd-k
 [ -d "$prefix" ] || make_prefix
 # The skipped tests only compute, as on Linux, and take half a minute each in this unoptimised build.
 timeout 400 "${cargo[@]}" test "${all[@]}" --no-fail-fast -- \
-    --skip the_longest_stream_is_sealed_and_opened_and_no_longer_one \
+    --skip stream_messages_round_trip_up_to_the_size_limit \
     --skip endless_templates_are_stopped \
     --skip encoded_requests_are_decoded_unchanged

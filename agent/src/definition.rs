@@ -16,26 +16,26 @@ pub struct Object(Map<String, Value>);
 /// An error in an object.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
-pub struct Wrong {
+pub struct ObjectError {
     /// The key with the error; `None` if a key is missing.
     pub key: Option<String>,
     /// The error text, which names the key.
     pub text: String,
 }
 
-impl Advice for Wrong {}
+impl Advice for ObjectError {}
 
-impl Wrong {
+impl ObjectError {
     /// An error in the value of a key.
-    pub fn at(key: &str, text: String) -> Wrong {
-        Wrong {
+    pub fn at(key: &str, text: String) -> ObjectError {
+        ObjectError {
             key: Some(key.to_owned()),
             text,
         }
     }
 
-    fn missing(key: &str) -> Wrong {
-        Wrong {
+    fn missing(key: &str) -> ObjectError {
+        ObjectError {
             key: None,
             text: format!("{key} is missing"),
         }
@@ -44,8 +44,8 @@ impl Wrong {
 
 impl Object {
     /// Parses an object. Keys that are not in `keys` are an error.
-    pub fn read(text: &str, keys: &[&str]) -> Result<Object, Wrong> {
-        let object: Map<String, Value> = serde_json::from_str(text).map_err(|error| Wrong {
+    pub fn read(text: &str, keys: &[&str]) -> Result<Object, ObjectError> {
+        let object: Map<String, Value> = serde_json::from_str(text).map_err(|error| ObjectError {
             key: None,
             text: format!("not a JSON object: {error}"),
         })?;
@@ -57,7 +57,7 @@ impl Object {
             None => format!("valid keys are {}", keys.join(", ")),
         };
         let text = format!("unknown key '{unknown}'; {about}");
-        Err(Wrong::at(unknown, text))
+        Err(ObjectError::at(unknown, text))
     }
 
     fn take(&mut self, key: &str) -> Option<Value> {
@@ -65,21 +65,21 @@ impl Object {
     }
 
     /// Takes a string value; `None` if the key is missing.
-    pub fn text(&mut self, key: &str) -> Result<Option<String>, Wrong> {
+    pub fn text(&mut self, key: &str) -> Result<Option<String>, ObjectError> {
         match self.take(key) {
             None => Ok(None),
             Some(Value::String(text)) => Ok(Some(text)),
-            Some(other) => Err(Wrong::at(key, format!("{key} takes {}", quoted(&other)))),
+            Some(other) => Err(ObjectError::at(key, format!("{key} takes {}", quoted(&other)))),
         }
     }
 
     /// Takes a required string value.
-    pub fn needed(&mut self, key: &str) -> Result<String, Wrong> {
-        self.text(key)?.ok_or_else(|| Wrong::missing(key))
+    pub fn needed(&mut self, key: &str) -> Result<String, ObjectError> {
+        self.text(key)?.ok_or_else(|| ObjectError::missing(key))
     }
 
     /// Takes `yes`, `no` or another word. YAML turns the first two into true and false, which are accepted too.
-    pub fn word(&mut self, key: &str) -> Result<Option<String>, Wrong> {
+    pub fn word(&mut self, key: &str) -> Result<Option<String>, ObjectError> {
         match self.0.get(key) {
             Some(Value::Bool(is_true)) => {
                 let word = if *is_true { "yes" } else { "no" };
@@ -92,7 +92,7 @@ impl Object {
 
     /// Takes a whole number of at least `min`. It may stand in quotes, because tools that fill in configurations
     /// often add them.
-    pub fn number(&mut self, key: &str, min: u32) -> Result<Option<u32>, Wrong> {
+    pub fn number(&mut self, key: &str, min: u32) -> Result<Option<u32>, ObjectError> {
         let Some(value) = self.take(key) else {
             return Ok(None);
         };
@@ -107,30 +107,35 @@ impl Object {
 
         let wrong = || {
             let text = format!("{key} is {value}, must be a whole number of at least {min}");
-            Wrong::at(key, text)
+            ObjectError::at(key, text)
         };
         number.filter(|number| *number >= min).map(Some).ok_or_else(wrong)
     }
 
     /// Takes a duration of at least `min`.
-    pub fn time(&mut self, key: &str, min: Duration) -> Result<Option<Duration>, Wrong> {
+    pub fn time(&mut self, key: &str, min: Duration) -> Result<Option<Duration>, ObjectError> {
         let text = match self.take(key) {
             None => return Ok(None),
             Some(Value::String(text)) => text,
             Some(Value::Number(number)) => number.to_string(),
-            Some(_) => return Err(Wrong::at(key, format!("{key} takes {}", time_for("")))),
+            Some(_) => {
+                return Err(ObjectError::at(
+                    key,
+                    format!("{key} takes {}", expected_duration("")),
+                ));
+            }
         };
 
         let nanos = duration::parse(&text)
             .ok()
             .and_then(|nanos| u64::try_from(nanos).ok());
         let Some(time) = nanos.map(Duration::from_nanos) else {
-            let text = format!("{key} is '{text}', but takes {}", time_for(&text));
-            return Err(Wrong::at(key, text));
+            let text = format!("{key} is '{text}', but takes {}", expected_duration(&text));
+            return Err(ObjectError::at(key, text));
         };
         if time < min {
             let text = format!("{key} is '{text}', must be a duration of at least {min:?}, such as 5s");
-            return Err(Wrong::at(key, text));
+            return Err(ObjectError::at(key, text));
         }
         Ok(Some(time))
     }
@@ -145,7 +150,7 @@ pub fn quoted(value: &Value) -> String {
 }
 
 /// For error messages: describes the right form of a duration that has no unit, or one that Go does not know.
-pub fn time_for(text: &str) -> String {
+pub fn expected_duration(text: &str) -> String {
     let text = text.trim();
     let days = text
         .strip_suffix('d')

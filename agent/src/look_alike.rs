@@ -9,12 +9,12 @@ const BLANKS: [char; 8] = [
 ];
 
 /// True for a curly quote or an unusual space.
-pub fn is_one(letter: char) -> bool {
+pub fn is_look_alike(letter: char) -> bool {
     QUOTES.contains(&letter) || BLANKS.contains(&letter)
 }
 
 /// Names the character and tells the user what to do about it.
-pub fn about(letter: char) -> String {
+pub fn describe(letter: char) -> String {
     if QUOTES.contains(&letter) {
         return format!("{letter} is a curly quote; type \" instead");
     }

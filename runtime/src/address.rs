@@ -261,7 +261,7 @@ const SPECIAL_V6: [([u16; 8], u32); 9] = [
 ];
 
 /// A link-local address of an interface, with its scope.
-pub fn link_of(interface: &str) -> Option<SocketAddr> {
+pub fn link_local_address(interface: &str) -> Option<SocketAddr> {
     let all = if_addrs::get_if_addrs().unwrap_or_default();
     let mut matching = all.iter().filter(|entry| entry.name == interface);
     matching.find_map(|entry| match entry.ip() {
@@ -345,7 +345,7 @@ fn pick_private(addresses: &[(IpAddr, bool)]) -> Option<IpAddr> {
 
 /// True for a name that resolves to the local host everywhere, such as `localhost`. If a member had this name, other
 /// hosts that look it up would reach themselves.
-pub fn is_of_each_host(name: &str) -> bool {
+pub fn is_localhost_name(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
     let mut labels = name.split('.');
     name.starts_with("ip6-") || labels.next() == Some("localhost") || labels.next_back() == Some("localhost")

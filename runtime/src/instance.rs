@@ -5,9 +5,9 @@ use std::sync::Arc;
 use tokio::task::JoinHandle;
 
 use crate::driver::{Driver, DriverConfig, Handle, Sockets, StopReason};
-use crate::host_keys::{Hosts, Identity};
+use crate::host_keys::{HostKeys, Identity};
 use crate::problem::Problem;
-use crate::seeds::{Resolve, Seeker};
+use crate::seeds::{Resolve, SeedJoiner};
 
 /// A node that does not run yet. Subscribe before [`Instance::start`], because the first event is the node's own join.
 pub struct Instance {
@@ -16,9 +16,9 @@ pub struct Instance {
     /// Sends requests to the driver.
     pub handle: Handle,
     /// The host keys; `None` without a keyring file or a key pair.
-    pub hosts: Option<Arc<Hosts>>,
+    pub hosts: Option<Arc<HostKeys>>,
     /// Resolves seeds, and joins the cluster through them.
-    pub seeker: Seeker,
+    pub seed_joiner: SeedJoiner,
 }
 
 impl Instance {
@@ -43,11 +43,11 @@ impl Instance {
             has_foreign_snapshot: config.restored.is_foreign,
         };
         Ok(Instance {
-            hosts: keyring_file.and_then(|file| Hosts::open(&file, identity, &handle)),
-            seeker: Seeker {
+            hosts: keyring_file.and_then(|file| HostKeys::open(&file, identity, &handle)),
+            seed_joiner: SeedJoiner {
                 driver: handle.clone(),
                 port: seed_port,
-                home: config.link_scope,
+                link_scope: config.link_scope,
                 resolve_seed,
             },
             driver,
@@ -58,7 +58,7 @@ impl Instance {
     /// Spawns the driver and the tasks that serve it. Returns the driver's task.
     pub async fn start(self) -> JoinHandle<StopReason> {
         if let Ok(names) = self.handle.subscribe_name_lookups().await {
-            tokio::spawn(self.seeker.serve_name_lookups(names));
+            tokio::spawn(self.seed_joiner.serve_name_lookups(names));
         }
         tokio::spawn(self.handle.maintain_keys());
         if let Some(hosts) = self.hosts {

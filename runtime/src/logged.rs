@@ -9,15 +9,15 @@ use tracing::{Dispatch, Event, Subscriber};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 
 /// Counts the lines that this thread logs until the value is dropped.
-pub(crate) struct Lines {
+pub(crate) struct LogCounter {
     count: Arc<AtomicUsize>,
     _guard: DefaultGuard,
     _second_subscriber: Dispatch,
 }
 
-impl Lines {
+impl LogCounter {
     /// Creates a counter for lines that contain `text`.
-    pub fn with(text: &'static str) -> Lines {
+    pub fn with(text: &'static str) -> LogCounter {
         // A second subscriber makes tracing ask each thread whether a log line is enabled. With only one, the first
         // thread that reaches the line would decide for all.
         let other = Dispatch::new(tracing_subscriber::registry());
@@ -26,7 +26,7 @@ impl Lines {
             text,
             count: Arc::clone(&count),
         };
-        Lines {
+        LogCounter {
             count,
             _guard: tracing::subscriber::set_default(tracing_subscriber::registry().with(counter)),
             _second_subscriber: other,

@@ -92,12 +92,14 @@ impl From<&str> for Problem {
 }
 
 /// Advice about the form of a key.
-pub const KEY: &str = "A key is 16, 24 or 32 bytes in base64; 'fyrd keygen' creates one.";
+pub const KEY_FORMAT_ADVICE: &str = "A key is 16, 24 or 32 bytes in base64; 'fyrd keygen' creates one.";
 
 impl Advice for KeyError {
     fn advice(&self) -> Option<&'static str> {
         match self {
-            KeyError::IllegalBase64 { .. } | KeyError::AesSize | KeyError::CipherSize { .. } => Some(KEY),
+            KeyError::IllegalBase64 { .. } | KeyError::AesSize | KeyError::CipherSize { .. } => {
+                Some(KEY_FORMAT_ADVICE)
+            }
             KeyError::UnknownPrefix => None,
         }
     }

@@ -9,11 +9,11 @@ use tokio::sync::mpsc::{self, error::TryRecvError};
 
 /// Creates a queue for up to `capacity` items.
 pub fn bounded<T>(capacity: usize) -> (Sender<T>, Receiver<T>) {
-    weighed(capacity, |_| 1)
+    weighted(capacity, |_| 1)
 }
 
 /// Creates a queue for items with a total weight of up to `capacity`.
-pub fn weighed<T>(capacity: usize, weigh: fn(&T) -> usize) -> (Sender<T>, Receiver<T>) {
+pub fn weighted<T>(capacity: usize, weigh: fn(&T) -> usize) -> (Sender<T>, Receiver<T>) {
     let (sender, receiver) = mpsc::unbounded_channel();
     let shared = Arc::new(Shared {
         capacity,
@@ -257,7 +257,7 @@ mod tests {
 
     #[test]
     fn capacity_is_measured_by_item_weight() {
-        let (sender, mut receiver) = weighed(10, String::len);
+        let (sender, mut receiver) = weighted(10, String::len);
         let item = |len: usize| "x".repeat(len);
 
         assert_eq!(sender.offer(item(6)), Offered::Queued);

@@ -55,13 +55,13 @@ impl Advice for JoinError {}
 /// Resolves seed names, and joins the cluster through them. Lookups run concurrently, so that a slow one does not
 /// delay the others.
 #[derive(Clone, Debug)]
-pub struct Seeker {
+pub struct SeedJoiner {
     /// The node that joins.
     pub driver: Handle,
     /// The port for seeds without one.
     pub port: u16,
     /// The network link to which link-local addresses of members belong.
-    pub home: LinkScope,
+    pub link_scope: LinkScope,
     /// Finds the addresses of a configured seed. Such a seed may also name a program that prints addresses.
     pub resolve_seed: Resolve,
 }
@@ -72,7 +72,7 @@ pub type Resolve = fn(Arc<str>, u16) -> Targets;
 /// A future that returns the addresses of a seed.
 pub type Targets = Pin<Box<dyn Future<Output = Result<Vec<JoinTarget>, Problem>> + Send>>;
 
-impl Seeker {
+impl SeedJoiner {
     /// Joins the cluster through members of the form `[NAME/]HOST[:PORT]`. If a host has several addresses, all are
     /// contacted. With `replay`, the node also gets events from before the join.
     ///
@@ -82,10 +82,10 @@ impl Seeker {
         self.join_and_log(names, replay, resolve_name).await
     }
 
-    /// Like [`Seeker::join`], but for seeds from the configuration.
+    /// Like [`SeedJoiner::join`], but for seeds from the configuration.
     ///
     /// # Errors
-    /// Like [`Seeker::join`].
+    /// Like [`SeedJoiner::join`].
     pub async fn join_seeds(&self, names: &[String], replay: bool) -> Result<Joined, JoinError> {
         self.join_and_log(names, replay, self.resolve_seed).await
     }
@@ -219,7 +219,7 @@ impl Seeker {
     async fn look_up(self, name: Arc<str>, resolve: Resolve) -> LookedUp {
         let mut found = resolve(Arc::clone(&name), self.port).await;
         for target in found.iter_mut().flatten() {
-            target.addr = self.home.strip_scope(target.addr);
+            target.addr = self.link_scope.strip_scope(target.addr);
         }
         // The core only needs the error message.
         let found = found.map_err(|problem| problem.to_string());

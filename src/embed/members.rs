@@ -7,7 +7,7 @@ use fyrd_core::serf::MemberStatus;
 
 use super::Member;
 use fyrd_runtime::members::owner::{Candidate, Quorum, owner};
-use fyrd_runtime::members::ready::keep_fittest;
+use fyrd_runtime::members::ready::retain_ready;
 
 /// A point-in-time list of members, sorted by name. It dereferences to a slice, so it has `len`, `iter` and `first`.
 ///
@@ -58,7 +58,7 @@ impl Members {
     /// remaining hosts.
     pub fn ready_share(&self, share: f64) -> Members {
         let mut members = self.alive().to_vec();
-        keep_fittest(&mut members, share, Member::tags);
+        retain_ready(&mut members, share, Member::tags);
         Members(members.into())
     }
 

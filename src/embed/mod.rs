@@ -206,13 +206,13 @@ impl Agent {
         let view = Arc::clone(&self.0.view);
         let read = self.0.driver.read_with_list_trust(move |node| {
             view.update_members(node);
-            let inherited = fyrd_runtime::members::inherited(node).into_iter();
+            let inherited = fyrd_runtime::members::unlisted_failed_members(node).into_iter();
             (view.members(), inherited.map(Member::from).collect::<Vec<_>>())
         });
 
         let (trust, (members, inherited)) = self.with_stop_reason(read.await).await?;
-        match trust.objections(User::Library).next() {
-            Some((state, _)) if state.is_unmet() => Err(Error::Alone),
+        match trust.blocking_states(User::Library).next() {
+            Some((state, _)) if state.awaits_first_peer() => Err(Error::Alone),
             Some(_) => Err(Error::CutOff),
             None => Ok(job.owner(&members, &inherited)?),
         }

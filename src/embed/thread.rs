@@ -24,12 +24,12 @@ use fyrd_runtime::clock;
 use fyrd_runtime::driver::{
     DriverConfig, Handle, LinkScope, MissingAddressPolicy, Node, Sockets, StopReason,
 };
-use fyrd_runtime::host_keys::{self, Hosts};
+use fyrd_runtime::host_keys::{self, HostKeys};
 use fyrd_runtime::instance::Instance;
 use fyrd_runtime::members::reserved::ADDRESS_TAGS;
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::queue::{Next, Receiver};
-use fyrd_runtime::seeds::{self, JoinError, Seeker, resolve_name};
+use fyrd_runtime::seeds::{self, JoinError, SeedJoiner, resolve_name};
 use fyrd_runtime::snapshot::Restored;
 
 /// The maximum time that the start waits for the first join. Then the program continues without an answer.
@@ -100,7 +100,7 @@ fn run(settings: Settings, mut started: oneshot::Sender<Result<Agent, Error>>) {
 
 /// The state that the agent's thread owns.
 struct RunningAgent {
-    seeker: Seeker,
+    seed_joiner: SeedJoiner,
     seeds: Vec<String>,
     view: Arc<View>,
     joins: mpsc::UnboundedReceiver<JoinRequest>,
@@ -144,7 +144,7 @@ impl RunningAgent {
         };
 
         let restored = Restored::open(settings.snapshot.as_deref(), &node)?;
-        let expects_peers = !settings.join.is_empty() || restored.remembers_living();
+        let expects_peers = !settings.join.is_empty() || restored.has_members_to_rejoin();
         let mut config = DriverConfig {
             link_scope: LinkScope::from_addresses(std::iter::once(bind).chain(advertise)),
             keyring,
@@ -184,7 +184,7 @@ impl RunningAgent {
         let (sender, joins) = mpsc::unbounded_channel();
         let agent = Agent::new(settings.name.into(), handle, Arc::clone(&view), sender);
         let running = RunningAgent {
-            seeker: instance.seeker.clone(),
+            seed_joiner: instance.seed_joiner.clone(),
             seeds: settings.join,
             view,
             joins,
@@ -207,14 +207,14 @@ impl RunningAgent {
             };
             tokio::select! {
                 // The join runs in a task of its own. After a timeout it goes on, so that its errors appear in the log.
-                _ = tokio::spawn(join_through(self.seeker.clone(), names.clone())) => {}
+                _ = tokio::spawn(join_through(self.seed_joiner.clone(), names.clone())) => {}
                 () = others => {}
                 () = sleep(JOIN_TIMEOUT) => {}
             }
         }
 
         // An error means that the agent has ended. The agent reports the reason to the program.
-        let _ = self.view.refresh(&self.seeker.driver).await;
+        let _ = self.view.refresh(&self.seed_joiner.driver).await;
         if names.is_empty() {
             return Ok(());
         }
@@ -238,7 +238,7 @@ impl RunningAgent {
         };
 
         // An error means that the node has ended. Then the agent ends as well.
-        let _ = self.seeker.driver.send_input(Input::Seeds(seeds)).await;
+        let _ = self.seed_joiner.driver.send_input(Input::Seeds(seeds)).await;
         Ok(())
     }
 
@@ -251,7 +251,7 @@ impl RunningAgent {
             (node.has_rival(), node.local_name().to_owned(), refusal)
         };
         loop {
-            let Ok((has_rival, name, refusal)) = self.seeker.driver.read(read_refusal).await else {
+            let Ok((has_rival, name, refusal)) = self.seed_joiner.driver.read(read_refusal).await else {
                 // The agent has ended, and reports the reason to the program itself.
                 return Ok(());
             };
@@ -270,17 +270,17 @@ impl RunningAgent {
             tokio::select! {
                 join = self.joins.recv() => match join {
                     Some((names, joined)) => {
-                        let seeker = self.seeker.clone();
+                        let seed_joiner = self.seed_joiner.clone();
                         let view = Arc::clone(&self.view);
                         tokio::spawn(async move {
-                            let driver = seeker.driver.clone();
-                            let result = join_through(seeker, names).await;
+                            let driver = seed_joiner.driver.clone();
+                            let result = join_through(seed_joiner, names).await;
                             let _ = view.refresh(&driver).await;
                             joined.send(result)
                         });
                     }
                     None => {
-                        self.seeker.driver.stop().await;
+                        self.seed_joiner.driver.stop().await;
                         break;
                     }
                 },
@@ -303,8 +303,8 @@ impl RunningAgent {
 }
 
 /// Joins the cluster through these members. Returns the number of addresses that answered.
-async fn join_through(seeker: Seeker, names: Vec<String>) -> Result<usize, JoinError> {
-    Ok(seeker.join(&names, false).await?.contacted)
+async fn join_through(seed_joiner: SeedJoiner, names: Vec<String>) -> Result<usize, JoinError> {
+    Ok(seed_joiner.join(&names, false).await?.contacted)
 }
 
 /// Passes the node's events to the program until the node ends. The member list is updated before the events, so that a
@@ -313,7 +313,7 @@ async fn forward_events(
     view: Arc<View>,
     driver: Handle,
     mut events: Receiver<Arc<Event>>,
-    hosts: Option<Arc<Hosts>>,
+    hosts: Option<Arc<HostKeys>>,
 ) {
     let start = clock::now();
     loop {
@@ -339,10 +339,10 @@ async fn forward_events(
 
         for event in &all {
             if let (Event::Member { kind, members }, Some(hosts)) = (&**event, &hosts) {
-                hosts.note_members(*kind, members);
+                hosts.handle_member_event(*kind, members);
             }
             let uptime = clock::now().since(start);
-            match host_keys::answer(event, &driver, hosts.as_ref(), None, uptime) {
+            match host_keys::answer_status_query(event, &driver, hosts.as_ref(), None, uptime) {
                 Some(answer) => {
                     tokio::spawn(answer);
                 }

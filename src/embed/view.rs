@@ -9,11 +9,11 @@ use tokio::sync::Notify;
 use super::{Member, Members};
 use fyrd_runtime::driver::{Handle, Node, Stopped};
 use fyrd_runtime::members::list_trust::PeerSearch;
-use fyrd_runtime::members::reached;
+use fyrd_runtime::members::with_reachable_addresses;
 use fyrd_runtime::queue::{self, Receiver, Sender};
 
 /// The maximum size of the events that wait for a slow reader, for each [`Events`](super::Events).
-const EMBEDDED_EVENTS_WAITING: usize = 4 * 1024 * 1024;
+const SUBSCRIBER_BUFFER_BYTES: usize = 4 * 1024 * 1024;
 
 /// The estimated size of an event without its name and payload.
 const EVENT_OVERHEAD_BYTES: usize = 256;
@@ -41,7 +41,7 @@ struct Listeners {
 impl View {
     /// Creates a view without members.
     pub fn new(search: Arc<PeerSearch>) -> View {
-        let (sender, first) = queue::weighed(EMBEDDED_EVENTS_WAITING, estimated_size);
+        let (sender, first) = queue::weighted(SUBSCRIBER_BUFFER_BYTES, estimated_size);
         View {
             members: RwLock::default(),
             version: AtomicU64::new(0),
@@ -76,7 +76,7 @@ impl View {
         // Closed listeners are removed here, because otherwise only the next event would remove them, and
         // there may be no event.
         listeners.open.retain(|listener| !listener.is_closed());
-        let (sender, receiver) = queue::weighed(EMBEDDED_EVENTS_WAITING, estimated_size);
+        let (sender, receiver) = queue::weighted(SUBSCRIBER_BUFFER_BYTES, estimated_size);
         if !listeners.has_ended {
             listeners.open.push(sender);
         }
@@ -95,7 +95,7 @@ impl View {
     pub fn update_members(&self, node: &Node) {
         let version = node.members_version();
         if self.version.swap(version, Relaxed) != version {
-            let members = reached(node.members(), &node.nearby(), node.local_name());
+            let members = with_reachable_addresses(node.members(), &node.nearby(), node.local_name());
             let members = members.into_iter().map(Member::from).collect();
             *self.members.write().unwrap_or_else(PoisonError::into_inner) = members;
         }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::definition::{Object, Wrong};
+use crate::definition::{Object, ObjectError};
 use fyrd_runtime::problem::Problem;
 
 /// The maximum number of checks of an agent.
@@ -111,11 +111,11 @@ impl Spec {
     }
 
     /// Parses one check.
-    pub fn read(text: &str) -> Result<Spec, Wrong> {
+    pub fn read(text: &str) -> Result<Spec, ObjectError> {
         if !text.trim_start().starts_with('{') {
             let text =
                 r#"expected an object such as {"name": "web", "command": "curl -fsS http://127.0.0.1/"}"#;
-            return Err(Wrong {
+            return Err(ObjectError {
                 key: None,
                 text: text.to_owned(),
             });
@@ -129,11 +129,11 @@ impl Spec {
             |letter: char| letter.is_ascii_lowercase() || letter.is_ascii_digit() || letter == '-';
         if !(1..=NAME_MAX).contains(&name.len()) || !name.chars().all(is_name_char) {
             let text = format!("name is '{name}', must be 1 to {NAME_MAX} characters from a-z, 0-9 and -");
-            return Err(Wrong::at("name", text));
+            return Err(ObjectError::at("name", text));
         }
         if command.trim().is_empty() {
             let text = "command is empty, must be a shell command";
-            return Err(Wrong::at("command", text.to_owned()));
+            return Err(ObjectError::at("command", text.to_owned()));
         }
 
         Ok(Spec {

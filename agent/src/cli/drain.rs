@@ -13,7 +13,7 @@ use super::{Failure, Terminal, flags, rpc};
 use crate::go::printable::word;
 use crate::rpc::stats::{self, Stats};
 use announce::{Propagation, announce};
-use fyrd_runtime::members::ready::{DRAIN, MAINTENANCE, UNREADY, drain_for};
+use fyrd_runtime::members::ready::{DRAIN, MAINTENANCE, UNREADY, drain_tag_value};
 
 /// The time that a server gets to pass its checks after a restart.
 const DEFAULT_CHECK_TIMEOUT: Duration = Duration::from_secs(60);
@@ -83,7 +83,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
     };
     let wait = time("wait", DEFAULT_WAIT)?;
     let timeout = time("timeout", DEFAULT_CHECK_TIMEOUT)?;
-    let reason = drain_for(flags.string("reason").unwrap_or_default());
+    let reason = drain_tag_value(flags.string("reason").unwrap_or_default());
 
     rpc::with_agent(&flags, terminal, async |terminal, mut client| {
         let (changed, failure) = if !is_off {

@@ -32,8 +32,8 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
     let flags = flags::parse(define(), words)?;
     let (name, payload) = match flags.words() {
         [] => return Err(Failure::Usage(Some("An event name must be specified."))),
-        [name] => (rpc::text_word(name)?, None),
-        [name, payload] => (rpc::text_word(name)?, Some(payload)),
+        [name] => (rpc::utf8_argument(name)?, None),
+        [name, payload] => (rpc::utf8_argument(name)?, Some(payload)),
         _ => {
             let problem = "Too many command line arguments. Only a name and payload must be specified.";
             return Err(Failure::Usage(Some(problem)));

@@ -152,7 +152,7 @@ impl FlagError {
 /// them.
 pub fn parse(command: Command, words: &[OsString]) -> Result<Flags, FlagError> {
     let late = misplaced_flags(&command, words);
-    let flags = parse_front(command, words)?;
+    let flags = parse_leading(command, words)?;
     if std::io::stderr().is_terminal() {
         for word in late {
             eprintln!("Warning: {word} is treated as an argument, not a flag; put flags before arguments");
@@ -204,7 +204,7 @@ fn misplaced_flags(command: &Command, words: &[OsString]) -> Vec<String> {
 }
 
 /// Like [`parse`], but without the warning.
-pub fn parse_front(command: Command, words: &[OsString]) -> Result<Flags, FlagError> {
+pub fn parse_leading(command: Command, words: &[OsString]) -> Result<Flags, FlagError> {
     let command = command
         .no_binary_name(true)
         .disable_help_flag(true)
@@ -258,7 +258,7 @@ pub fn parse_front(command: Command, words: &[OsString]) -> Result<Flags, FlagEr
 }
 
 /// Like [`parse`], but also accepts flags between and after the positional arguments, up to `--`. Returns both.
-pub fn parse_between(
+pub fn parse_interspersed(
     define: fn() -> Command,
     words: &[OsString],
 ) -> Result<(Flags, Vec<OsString>), FlagError> {
@@ -266,7 +266,7 @@ pub fn parse_between(
     let mut positionals = Vec::new();
     let mut rest = words;
     loop {
-        let after = parse_front(define(), rest)?.words().len();
+        let after = parse_leading(define(), rest)?.words().len();
         let (read, left) = rest.split_at(rest.len() - after);
         let ends = read.last().is_some_and(|word| word == "--");
         flag_args.extend(read.iter().filter(|word| *word != "--").cloned());
@@ -283,7 +283,7 @@ pub fn parse_between(
         }
     }
 
-    Ok((parse_front(define(), &flag_args)?, positionals))
+    Ok((parse_leading(define(), &flag_args)?, positionals))
 }
 
 /// The text after the dashes of a flag: empty for `--`, and `None` if the argument is not a flag.

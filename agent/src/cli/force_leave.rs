@@ -52,7 +52,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
             "A node name must be specified to force leave.",
         )));
     };
-    let name = rpc::text_word(name)?;
+    let name = rpc::utf8_argument(name)?;
 
     rpc::with_agent(&flags, terminal, async |terminal, mut client| {
         let hint = if terminal.shows_hints() {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use clap::Command;
 
 use super::info::Format;
-use super::{FAILED, Failure, Terminal, WrongWord, flags, rpc, table};
+use super::{BadSubcommand, FAILED, Failure, Terminal, flags, rpc, table};
 use crate::events::environment;
 use crate::events::filter::EventFilter;
 use crate::go;
@@ -54,7 +54,7 @@ pub(super) fn define() -> Command {
 }
 
 pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), Failure> {
-    let (flags, words) = flags::parse_between(define, words)?;
+    let (flags, words) = flags::parse_interspersed(define, words)?;
     match words.first().and_then(|word| word.to_str()) {
         Some("list") if words.len() == 1 => {
             rpc::with_agent(&flags, terminal, async |terminal, mut client| {
@@ -67,7 +67,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
             })
         }
         Some("run") if (2..=3).contains(&words.len()) => {
-            let name = rpc::text_word(&words[1])?;
+            let name = rpc::utf8_argument(&words[1])?;
             let payload = rpc::payload(words.get(2));
             let event = flags.string("event");
             let of = flags.string("of");
@@ -79,7 +79,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
             "A handler name must be specified, with at most one payload.",
         ))),
         Some("list") => Err(Failure::Usage(Some("'list' takes no arguments."))),
-        _ => Err(WrongWord::of(words.first(), &["list", "run"])),
+        _ => Err(BadSubcommand::of(words.first(), &["list", "run"])),
     }
 }
 

@@ -283,7 +283,7 @@ Rare:
             for call in calls {
                 let mut words: Vec<_> = call.split_whitespace().map(Into::into).collect();
                 while !words.is_empty() {
-                    let parsed = flags::parse_front(command.clone(), &words).expect(call);
+                    let parsed = flags::parse_leading(command.clone(), &words).expect(call);
                     words = parsed.words().iter().skip(1).cloned().collect();
                 }
             }

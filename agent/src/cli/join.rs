@@ -35,7 +35,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
     let addresses: Vec<String> = flags
         .words()
         .iter()
-        .map(|word| rpc::text_word(word))
+        .map(|word| rpc::utf8_argument(word))
         .collect::<Result<_, _>>()?;
     for hint in addresses
         .iter()

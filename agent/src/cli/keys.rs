@@ -208,7 +208,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
     rpc::with_agent(&flags, terminal, async |terminal, mut client| {
         let client = &mut client;
         if !matches!(action, Action::LocalKeyring(_)) {
-            rpc::warn_of_doubts(terminal, client).await;
+            rpc::warn_if_list_incomplete(terminal, client).await;
         }
 
         match action {
@@ -292,7 +292,7 @@ async fn run_serf_form(
     }
 
     let is_install = matches!(operation, KeyOperation::Install(_));
-    let can_lock_out = operation.cuts_off();
+    let can_lock_out = operation.can_lock_out();
     let response = run_or_show_partial_keys(terminal, client, operation, messages, print_keys).await?;
     terminal.line(format!("==> {}", messages.success));
     if let Some(warning) = warning {

@@ -103,7 +103,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         let order = LongOrder::parse(order)?;
         return rpc::with_agent(&flags, terminal, async |terminal, mut client| {
             let members = long::run(terminal, &mut client, &filter, &order, Format::of(&flags)?).await?;
-            rpc::warn_of_doubts(terminal, &mut client).await;
+            rpc::warn_if_list_incomplete(terminal, &mut client).await;
             hint_if_no_match(terminal, &filter, members == 0);
             Ok(())
         });
@@ -123,7 +123,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
             Format::Text => show(terminal, &members, flags.is_set("detailed")),
             json_form => json_form.print(terminal, &json(&members), String::new)?,
         }
-        rpc::warn_of_doubts(terminal, &mut client).await;
+        rpc::warn_if_list_incomplete(terminal, &mut client).await;
         hint_if_no_match(terminal, &filter, members.is_empty());
         Ok(())
     })

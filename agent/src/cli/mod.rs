@@ -185,7 +185,7 @@ pub enum Failure {
     /// Wrong arguments: the usage, and an error if there is one; exit code 1.
     Usage(Option<&'static str>),
     /// An unknown subcommand: the usage, and a suggestion; exit code 1.
-    Word(WrongWord),
+    Word(BadSubcommand),
     /// Wrong flags: the usage; exit code 1.
     Flags(FlagError),
     /// The command has already printed its output. The process exits with this exit code.
@@ -200,18 +200,18 @@ impl Failure {
 
 /// An unknown subcommand, and the valid ones.
 #[derive(Debug, PartialEq, Eq)]
-pub struct WrongWord {
+pub struct BadSubcommand {
     word: String,
     known: &'static [&'static str],
 }
 
-impl WrongWord {
+impl BadSubcommand {
     /// The error for a command whose subcommand must be one of `known`. If the subcommand is missing, only the usage is
     /// printed.
     fn of(word: Option<&OsString>, known: &'static [&'static str]) -> Failure {
         match word {
             None => Failure::Usage(None),
-            Some(word) => Failure::Word(WrongWord {
+            Some(word) => Failure::Word(BadSubcommand {
                 word: word.to_string_lossy().into_owned(),
                 known,
             }),

@@ -72,7 +72,7 @@ fn report_owner(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), F
     let [key] = flags.words() else {
         return Err(Failure::Usage(Some("Exactly one key must be specified.")));
     };
-    let key = rpc::text_word(key)?;
+    let key = rpc::utf8_argument(key)?;
     let quorum = flags.string("quorum").unwrap_or_default();
     let quorum = Quorum::parse(quorum)
         .ok_or_else(|| Failure::Error(format!("Error: -quorum={quorum}: must be half or majority").into()))?;

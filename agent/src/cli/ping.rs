@@ -54,7 +54,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
     let flags = flags::parse(define(), words)?;
     let format = Format::of(&flags)?;
     let target = match (flags.words(), flags.is_set("all")) {
-        ([target], false) => Some(rpc::text_word(target)?),
+        ([target], false) => Some(rpc::utf8_argument(target)?),
         ([], true) => None,
         _ => return Err(Failure::Usage(Some("Give one member name or address, or -all."))),
     };

@@ -106,7 +106,7 @@ fn request(flags: &Flags) -> Result<QueryRequest, Failure> {
     Ok(QueryRequest {
         filter_nodes: flags.list("node"),
         filter_tags: rpc::key_values(&flags.list("tag"))?,
-        name: rpc::text_word(name)?,
+        name: rpc::utf8_argument(name)?,
         payload: rpc::payload(payload),
         reasons: false,
         relay_factor,
@@ -132,7 +132,7 @@ async fn run_query(
             .unwrap_or_default(),
         _ => expected_respondents(&mut client, &query).await?,
     };
-    let may_miss_members = required == Wait::All && rpc::warn_of_doubts(terminal, &mut client).await;
+    let may_miss_members = required == Wait::All && rpc::warn_if_list_incomplete(terminal, &mut client).await;
 
     let dispatched = format!("Query '{}' dispatched", word(&query.name));
     client

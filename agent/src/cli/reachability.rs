@@ -68,7 +68,7 @@ async fn test_reachability(
         .members()
         .await
         .map_err(rpc::failed("Error getting members"))?;
-    rpc::warn_of_doubts(terminal, &mut client).await;
+    rpc::warn_if_list_incomplete(terminal, &mut client).await;
     let alive: BTreeSet<String> = members
         .iter()
         .filter(|member| member.status == "alive")

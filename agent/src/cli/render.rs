@@ -90,7 +90,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         let members = members.into_iter().filter_map(entry_from_rpc).collect();
         let view = View::new(members, node.or(own));
         show(terminal, &flags, Path::new(&template), &view)?;
-        rpc::warn_of_doubts(terminal, &mut client).await;
+        rpc::warn_if_list_incomplete(terminal, &mut client).await;
         Ok(())
     })
 }

@@ -14,8 +14,8 @@ use zeroize::Zeroizing;
 
 use super::flags::{self, Flags};
 use super::{Failure, Terminal};
-use crate::rpc::client::{Client, ClientError, DIAL_AND_WRITE_LIMIT};
-use crate::rpc::dial::{ORDERS_SOCKET, SYSTEM_ORDERS_SOCKET, UNIX_PREFIX, dial};
+use crate::rpc::client::{Client, ClientError, DIAL_AND_WRITE_TIMEOUT};
+use crate::rpc::dial::{ADMIN_SOCKET, SYSTEM_ADMIN_SOCKET, UNIX_PREFIX, dial};
 use crate::rpc::stats::{self, Stats};
 use fyrd_runtime::problem::Problem;
 
@@ -95,17 +95,17 @@ pub(super) async fn connect(flags: &Flags) -> Result<Client, ClientError> {
         Some(Ok(0) | Err(_)) => None,
         Some(Ok(nanos)) => Some(Duration::from_nanos(nanos)),
     };
-    let socket = if Path::new(SYSTEM_ORDERS_SOCKET).exists() {
-        SYSTEM_ORDERS_SOCKET
+    let socket = if Path::new(SYSTEM_ADMIN_SOCKET).exists() {
+        SYSTEM_ADMIN_SOCKET
     } else {
-        ORDERS_SOCKET
+        ADMIN_SOCKET
     };
     #[cfg(windows)]
     let is_default = address.is_none() && token.is_empty();
 
     let mut client = match address {
         Some(address) => Client::connect(&dial_address(&address), timeout).await?,
-        None => match dial(&format!("{UNIX_PREFIX}{socket}"), DIAL_AND_WRITE_LIMIT).await {
+        None => match dial(&format!("{UNIX_PREFIX}{socket}"), DIAL_AND_WRITE_TIMEOUT).await {
             Ok(stream) => Client::over(stream, timeout).await?,
             // The socket does not exist, or this user has no access to it.
             Err(_) => Client::connect(DEFAULT_ADDRESS, timeout).await?,
@@ -165,12 +165,12 @@ pub(super) async fn own_name(client: &mut Client) -> Result<Option<String>, Fail
 
 /// Warns on stderr if the agent may not know all members. Otherwise, an incomplete list could pass for a small cluster.
 /// Returns true if the agent expects members that it lacks.
-pub(super) async fn warn_of_doubts(terminal: &mut Terminal<'_>, client: &mut Client) -> bool {
+pub(super) async fn warn_if_list_incomplete(terminal: &mut Terminal<'_>, client: &mut Client) -> bool {
     // Without statistics, there is nothing to warn about: the agent is Serf's, or is shutting down.
     show_list_warnings(terminal, &client.stats().await.unwrap_or_default())
 }
 
-/// Like [`warn_of_doubts`], for a command that has the statistics.
+/// Like [`warn_if_list_incomplete`], for a command that has the statistics.
 pub(super) fn show_list_warnings(terminal: &mut Terminal<'_>, stats: &Stats) -> bool {
     for stat in [stats::DOUBTS, stats::NOT_REJOINED] {
         if let Some(warning) = stat.get(stats) {
@@ -240,7 +240,7 @@ impl Wait {
 }
 
 /// Converts an argument that must be UTF-8, such as a name.
-pub(super) fn text_word(word: &OsStr) -> Result<String, Failure> {
+pub(super) fn utf8_argument(word: &OsStr) -> Result<String, Failure> {
     word.to_str()
         .map(str::to_owned)
         .ok_or_else(|| Failure::error(format!("Error: Not valid UTF-8: {}", word.to_string_lossy())))

@@ -83,7 +83,7 @@ async fn print_all_estimates(
 ) -> Result<(), Failure> {
     let from = match words {
         [] => rpc::own_name(client).await?.unwrap_or_default(),
-        [name] => rpc::text_word(name)?,
+        [name] => rpc::utf8_argument(name)?,
         _ => {
             return Err(Failure::Usage(Some(
                 "With -all, at most one node name can be specified",
@@ -144,10 +144,10 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         }
         let names = match flags.words() {
             [first] => [
-                rpc::text_word(first)?,
+                rpc::utf8_argument(first)?,
                 rpc::own_name(&mut client).await?.unwrap_or_default(),
             ],
-            [first, second] => [rpc::text_word(first)?, rpc::text_word(second)?],
+            [first, second] => [rpc::utf8_argument(first)?, rpc::utf8_argument(second)?],
             _ => return Err(Failure::Usage(Some("One or two node names must be specified"))),
         };
 

@@ -85,7 +85,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
 fn parse_args(words: &[OsString]) -> Result<(Action, String, Option<String>), Failure> {
     const MISSING_SUBCOMMAND: Failure =
         Failure::Usage(Some("A subcommand must be specified: install, uninstall or run."));
-    let (flags, words) = flags::parse_between(define, words)?;
+    let (flags, words) = flags::parse_interspersed(define, words)?;
     let (action, rest) = words.split_first().ok_or(MISSING_SUBCOMMAND)?;
     let action = match action.to_str() {
         Some("install") => Action::Install,

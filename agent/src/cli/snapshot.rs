@@ -13,7 +13,7 @@ use serde::Serialize;
 use super::flags::Flags;
 use super::info::Format;
 use super::plural::{counted, counted_as};
-use super::{Failure, Terminal, WrongWord, flags, table};
+use super::{BadSubcommand, Failure, Terminal, flags, table};
 use crate::go;
 use crate::go::printable::word;
 use fyrd_core::node::memory::{MemberRecord, Memory};
@@ -22,7 +22,7 @@ use fyrd_core::time::Time;
 use fyrd_keys::replace::{Access, replace};
 use fyrd_keys::stored::StoredKeyring;
 use fyrd_runtime::problem::Problem;
-use fyrd_runtime::snapshot::serf_text::{self, Reading, Warnings};
+use fyrd_runtime::snapshot::serf_text::{self, ReadOptions, Warnings};
 
 pub(super) fn define() -> Command {
     Command::new("snapshot")
@@ -58,13 +58,13 @@ pub(super) fn define() -> Command {
 }
 
 pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), Failure> {
-    let (flags, words) = flags::parse_between(define, words)?;
+    let (flags, words) = flags::parse_interspersed(define, words)?;
     let mut words = words.iter();
     let subcommand = words.next();
     let run = match subcommand.and_then(|word| word.to_str()) {
         Some("inspect") => inspect,
         Some("export") => export,
-        _ => return Err(WrongWord::of(subcommand, &["inspect", "export"])),
+        _ => return Err(BadSubcommand::of(subcommand, &["inspect", "export"])),
     };
 
     let path = words.next().filter(|path| !path.is_empty()).map(Path::new);
@@ -241,9 +241,9 @@ impl Snapshot {
 
     fn read_text(path: &Path) -> Result<Snapshot, Failure> {
         // These options keep everything that the file contains. An agent may use less of it.
-        let reading = Reading {
+        let reading = ReadOptions {
             rejoin_after_leave: true,
-            ..Reading::default()
+            ..ReadOptions::default()
         };
         let imported =
             serf_text::read(path, reading).map_err(|error| read_error(path, &error.to_string()))?;
@@ -468,7 +468,7 @@ mod tests {
         #[rustfmt::skip]
         let table: [(&[&str], _); 9] = [
             (&[], usage(None)),
-            (&["show", "x"], Err(WrongWord::of(Some(&"show".into()), &["inspect", "export"]))),
+            (&["show", "x"], Err(BadSubcommand::of(Some(&"show".into()), &["inspect", "export"]))),
             (&["inspect"], usage(Some("The path of a snapshot must be specified."))),
             (&["export", ""], usage(Some("The path of a snapshot must be specified."))),
             (&["inspect", "x", "y"], usage(Some("Too many command line arguments."))),

@@ -142,7 +142,7 @@ impl EventLoop {
                 }
 
                 if let Some(hosts) = &self.agent.0.host_keys {
-                    hosts.note_members(*kind, members);
+                    hosts.handle_member_event(*kind, members);
                 }
                 if *kind == MemberEventKind::Join {
                     self.profile_check.on_members_joined(&self.agent, members);
@@ -186,7 +186,7 @@ impl EventLoop {
         let agent = &self.agent.0;
         let config = agent.config_fingerprint.get();
         let uptime = agent.uptime();
-        host_keys::answer(
+        host_keys::answer_status_query(
             event,
             &agent.driver,
             agent.host_keys.as_ref(),

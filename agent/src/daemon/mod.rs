@@ -42,11 +42,11 @@ use crate::secret::Secret;
 use fyrd_core::serf::{Answer, Command, QueryParams};
 use fyrd_core::time::Time;
 use fyrd_runtime::driver::{CommandError, Handle, QueryReplies, Stopped};
-use fyrd_runtime::host_keys::Hosts;
+use fyrd_runtime::host_keys::HostKeys;
 use fyrd_runtime::members::sites::Sites;
 use fyrd_runtime::problem::Problem;
 
-use fyrd_runtime::seeds::Seeker;
+use fyrd_runtime::seeds::SeedJoiner;
 use fyrd_runtime::snapshot::Watch;
 
 /// The error for requests to an agent that is shutting down.
@@ -80,14 +80,14 @@ struct AgentState {
     rpc_limits: Limits,
     tags: tags::OwnTags,
     /// The store of the hosts' public keys. `None` without encryption, or if this host has no key pair.
-    host_keys: Option<Arc<Hosts>>,
+    host_keys: Option<Arc<HostKeys>>,
     /// The number of ports that this host, as a gateway (relay), can allocate to hosts behind NAT. 0 if it is
     /// not a gateway.
     relay_port_count: usize,
     /// The cluster's label; empty if it has none.
     label: String,
     /// Resolves seed addresses and joins them.
-    seed_joiner: Seeker,
+    seed_joiner: SeedJoiner,
     /// True once the agent has left the cluster.
     has_left: Cell<bool>,
     /// The state of the snapshot, if there is one.

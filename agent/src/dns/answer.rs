@@ -36,7 +36,7 @@ const RECORD_LEN_MIN: usize = 16;
 
 /// The transport of a packet, which limits its answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Carrier {
+pub enum Transport {
     /// A datagram. The client states the maximum size of its answer.
     Udp,
     /// A TCP stream.
@@ -50,7 +50,7 @@ pub fn answer(
     zone: &Zone,
     live: Option<&[Arc<Member>]>,
     ttl: u32,
-    transport: Carrier,
+    transport: Transport,
 ) -> Option<Vec<u8>> {
     let (header, _) = packet.split_first_chunk::<HEADER_LEN>()?;
     if header[2] & 0x80 != 0 {
@@ -86,7 +86,7 @@ pub fn answer(
     if query.has_flags(PacketFlag::RECURSION_DESIRED) {
         reply.packet.set_flags(PacketFlag::RECURSION_DESIRED);
     }
-    if transport == Carrier::Udp {
+    if transport == Transport::Udp {
         let accepted = query
             .opt()
             .map_or(NON_EDNS_DATAGRAM_MAX, |opt| opt.udp_packet_size);

@@ -9,6 +9,6 @@ mod reverse;
 mod server;
 mod zone;
 
-pub use answer::{Carrier, answer};
+pub use answer::{Transport, answer};
 pub use server::{Sockets, serve};
 pub use zone::Zone;

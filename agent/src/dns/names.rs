@@ -14,7 +14,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use fyrd_core::serf::Member;
-use fyrd_runtime::members::ready::keep_fittest;
+use fyrd_runtime::members::ready::retain_ready;
 use fyrd_runtime::members::tag_port;
 
 /// The last label in the DNS names of members.
@@ -50,7 +50,7 @@ pub(super) struct Service {
 }
 
 /// Resolves a name. `labels` are its labels before the zone. The result has the order of `live`. For `ready_threshold`,
-/// see [`keep_fittest`].
+/// see [`retain_ready`].
 pub(super) fn find(labels: &[&[u8]], live: &[Arc<Member>], ready_threshold: f64) -> Resolution<'static> {
     match labels {
         [] => Resolution::NoData,
@@ -72,7 +72,7 @@ pub(super) fn find(labels: &[&[u8]], live: &[Arc<Member>], ready_threshold: f64)
             if members.is_empty() {
                 return Resolution::NxDomain;
             }
-            keep_fittest(&mut members, ready_threshold, |member| &member.tags);
+            retain_ready(&mut members, ready_threshold, |member| &member.tags);
             hosts(&members)
         }
     }
@@ -162,7 +162,7 @@ fn services(key: &[u8], pairs: &[&[u8]], live: &[Arc<Member>], ready_threshold: 
 
     let port = |member: &Arc<Member>| tag_port::parse(tag(member, key)?);
     members.retain(|member| port(member).is_some());
-    keep_fittest(&mut members, ready_threshold, |member| &member.tags);
+    retain_ready(&mut members, ready_threshold, |member| &member.tags);
 
     let mut seen = BTreeSet::new();
     let all = members.iter().filter_map(|member| {

@@ -12,7 +12,7 @@ use tokio::task::{spawn_local, yield_now};
 use tokio::time::{sleep, timeout};
 use tracing::{debug, error, warn};
 
-use super::answer::{Carrier, answer};
+use super::answer::{Transport, answer};
 use super::directory::MemberCache;
 use super::zone::Zone;
 use crate::events::source::MemberSource;
@@ -28,7 +28,7 @@ const DNS_QUESTION_MAX: usize = 4096;
 const DNS_CONNECTIONS_MAX: usize = 64;
 
 /// The time that a TCP client may take for its next question after an answer.
-const DNS_IDLE: Duration = Duration::from_secs(30);
+const DNS_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The time within which a TCP client must accept its answer.
 const DNS_WRITE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -80,7 +80,7 @@ struct Resolver<S> {
 }
 
 impl<S: MemberSource> Resolver<S> {
-    async fn answer(&self, packet: &[u8], transport: Carrier) -> Option<Vec<u8>> {
+    async fn answer(&self, packet: &[u8], transport: Transport) -> Option<Vec<u8>> {
         let known = self.directory.known().await;
         let ttl = if known.may_be_stale { 0 } else { self.zone.ttl() };
         answer(packet, &self.zone, known.live.as_deref(), ttl, transport)
@@ -97,7 +97,7 @@ async fn serve_udp<S: MemberSource>(socket: &UdpSocket, resolver: &Resolver<S>) 
         });
         match received {
             Ok((length, client)) => {
-                if let Some(answer) = resolver.answer(&buffer[..length], Carrier::Udp).await {
+                if let Some(answer) = resolver.answer(&buffer[..length], Transport::Udp).await {
                     // The datagram may be lost. A client that gets no answer asks again.
                     let _ = match &sources {
                         Some(sources) => sources.try_send_to(socket, &answer, client),
@@ -134,14 +134,14 @@ async fn serve_client<S: MemberSource>(mut connection: Connection, slot: Slot, r
     let peer = std::mem::take(&mut connection.peer);
     loop {
         let question = tokio::select! {
-            question = timeout(DNS_IDLE, read_query(&mut connection)) => question.ok().flatten(),
+            question = timeout(DNS_IDLE_TIMEOUT, read_query(&mut connection)) => question.ok().flatten(),
             () = slot.evicted() => None,
         };
         let Some(question) = question else { return };
 
         slot.set_idle(false);
         slot.admit();
-        let Some(answer) = resolver.answer(&question, Carrier::Tcp).await else {
+        let Some(answer) = resolver.answer(&question, Transport::Tcp).await else {
             return;
         };
 

@@ -31,7 +31,7 @@ pub struct Zone {
     /// The time that clients may cache an answer, in seconds.
     ttl: u32,
     /// If a smaller share of the members is ready, answers also name members that are not ready. See
-    /// [`keep_fittest`](fyrd_runtime::members::ready::keep_fittest).
+    /// [`retain_ready`](fyrd_runtime::members::ready::retain_ready).
     ready_threshold: f64,
     /// The address that the zone names as its name server.
     server: IpAddr,
@@ -76,9 +76,9 @@ impl Zone {
         })
     }
 
-    /// The same zone with this threshold for [`keep_fittest`](fyrd_runtime::members::ready::keep_fittest).
+    /// The same zone with this threshold for [`retain_ready`](fyrd_runtime::members::ready::retain_ready).
     #[must_use]
-    pub fn with_share(self, ready_threshold: f64) -> Zone {
+    pub fn with_ready_threshold(self, ready_threshold: f64) -> Zone {
         Zone {
             ready_threshold,
             ..self

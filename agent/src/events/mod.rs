@@ -3,7 +3,7 @@
 //! Terms that the files of this directory share (see also docs/handlers.md):
 //!
 //! * A *handler* is a script with filters and conditions. A *run* is one invocation of it for one event.
-//! * A handler with `once` is a *single-host* handler: it runs on only one host of the cluster, its *owner*,
+//! * A handler with `once` runs on only one host of the cluster, its *owner*,
 //!   which every host computes from its own member list. The members that can be the owner are the
 //!   *candidates*. A *once job*, or *job*, is a run of such a handler, and a *plain run* is a run of any
 //!   other.

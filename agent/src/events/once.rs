@@ -17,9 +17,9 @@ use fyrd_core::serf::tags::GUEST;
 use fyrd_core::serf::{Event, Member, MemberEventKind, MemberStatus};
 use fyrd_core::time::Time;
 use fyrd_runtime::driver::Handle;
-use fyrd_runtime::members::counted;
 use fyrd_runtime::members::list_trust::User;
 use fyrd_runtime::members::owner::{self, Candidate, Quorum};
+use fyrd_runtime::members::quorum_members;
 
 /// Members that join within this time of each other count as having joined together, and cannot own the jobs
 /// for each other's joins. When a network partition heals, the two sides find each other within a few
@@ -88,7 +88,7 @@ impl OwnerView {
             let version = Some(node.members_version());
             // The list is read only after a change, because it takes milliseconds with thousands of members.
             let changed = (version != known).then(|| OwnerView {
-                members: counted(node).into_iter().map(with_time).collect(),
+                members: quorum_members(node).into_iter().map(with_time).collect(),
                 unlisted_members: node.unlisted_members(),
                 version,
                 is_isolated: false,

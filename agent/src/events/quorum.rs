@@ -18,8 +18,8 @@ use super::spec::HandlerSpec;
 use fyrd_core::node::Node;
 use fyrd_core::serf::{Member, MemberStatus, PING_QUERY, QueryParams, Tags};
 use fyrd_runtime::driver::{CommandError, Handle, QueryReplies, QueryReply};
-use fyrd_runtime::members::counted;
 use fyrd_runtime::members::owner::Quorum;
+use fyrd_runtime::members::quorum_members;
 
 /// How long members get to ack a quorum ping. Half of a large cluster answers within two seconds.
 const ACK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -96,7 +96,7 @@ struct Candidates {
 
 impl Candidates {
     async fn read(node: &Handle, me: &str, rule: &HandlerConditions) -> Option<Candidates> {
-        let members = node.read(counted).await.ok()?;
+        let members = node.read(quorum_members).await.ok()?;
 
         // Count this host as alive even while it leaves, because it still runs its last jobs then.
         let status_of = |member: &Member| {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use regex::Regex;
 
 use super::filter::EventFilter;
-use crate::definition::{Object, Wrong};
+use crate::definition::{Object, ObjectError};
 use fyrd_core::serf::{Event, Tags};
 use fyrd_core::{duration, re2};
 use fyrd_runtime::members::owner::Quorum;
@@ -74,9 +74,9 @@ impl DefinitionError {
     }
 }
 
-impl From<DefinitionError> for Wrong {
-    fn from(error: DefinitionError) -> Wrong {
-        Wrong::at(error.key(), error.to_string())
+impl From<DefinitionError> for ObjectError {
+    fn from(error: DefinitionError) -> ObjectError {
+        ObjectError::at(error.key(), error.to_string())
     }
 }
 
@@ -156,7 +156,7 @@ impl TagCondition {
 
 impl RawDefinition {
     /// Parses an object of the configuration. Returns its command and the other keys.
-    pub(super) fn parse_object(text: &str) -> Result<(String, RawDefinition), Wrong> {
+    pub(super) fn parse_object(text: &str) -> Result<(String, RawDefinition), ObjectError> {
         let mut given = Object::read(text, &KEYS)?;
         let definition = RawDefinition {
             on: given.text("on")?,

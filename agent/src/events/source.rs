@@ -9,7 +9,7 @@ use super::hub::Subscription;
 use fyrd_core::serf::{Member, MemberStatus};
 use fyrd_core::time::Time;
 use fyrd_core::wire::WireCoordinate;
-use fyrd_runtime::members::reached;
+use fyrd_runtime::members::with_reachable_addresses;
 
 /// How far the member list can be trusted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -53,7 +53,7 @@ pub struct View {
 impl View {
     /// Moves the members out of the view, each with the address at which programs on this host can reach it.
     pub fn take_with_reachable_addrs(&mut self) -> Vec<Arc<Member>> {
-        reached(
+        with_reachable_addresses(
             std::mem::take(&mut self.members),
             &self.local_addrs,
             &self.local_name,

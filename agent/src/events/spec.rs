@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 
 use super::filter::EventFilter;
 use super::rule::{DefinitionError, HandlerConditions, RawDefinition};
-use crate::definition::Wrong;
+use crate::definition::ObjectError;
 use crate::scripts::program;
 use crate::scripts::shell::{Shell, quoted};
 use fyrd_core::addr::is_windows_path;
@@ -89,13 +89,13 @@ impl HandlerSpec {
     }
 
     /// Parses a handler that is given as a JSON object in the configuration.
-    pub fn parse_object(text: &str, shell: Shell) -> Result<HandlerSpec, Wrong> {
+    pub fn parse_object(text: &str, shell: Shell) -> Result<HandlerSpec, ObjectError> {
         let (script, definition) = RawDefinition::parse_object(text)?;
         if script.is_empty() {
-            return Err(Wrong::at("command", "command is empty".to_owned()));
+            return Err(ObjectError::at("command", "command is empty".to_owned()));
         }
         let checked = shell.check(&script);
-        checked.map_err(|problem| Wrong::at("command", format!("command: {problem}")))?;
+        checked.map_err(|problem| ObjectError::at("command", format!("command: {problem}")))?;
         let mut spec = HandlerSpec::from_definition(&script, definition)?;
         spec.shell = shell;
         Ok(spec)

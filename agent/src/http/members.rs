@@ -11,7 +11,7 @@ use crate::events::source::MemberDetails;
 use fyrd_core::serf::coordinate::distance;
 use fyrd_core::serf::{Member, MemberStatus, Tags};
 use fyrd_core::time::Time;
-use fyrd_runtime::members::ready::{is_ready, keep_fittest, parse_share};
+use fyrd_runtime::members::ready::{is_ready, parse_threshold, retain_ready};
 use fyrd_runtime::members::tag_port;
 use fyrd_runtime::problem::Problem;
 
@@ -170,14 +170,14 @@ impl Filter {
     }
 }
 
-/// Reads `ready=true`, or `ready=0.5` for the threshold of [`keep_fittest`]. `None` means that the client wants all
+/// Reads `ready=true`, or `ready=0.5` for the threshold of [`retain_ready`]. `None` means that the client wants all
 /// members.
 pub(super) fn ready_threshold(params: &Params<'_>) -> Result<Option<f64>, Problem> {
     match params.one("ready")? {
         None | Some("false") => Ok(None),
         Some("true") => Ok(Some(0.0)),
         // A client that sends 1 usually means true, but as a threshold, 1 means something else.
-        Some(text) => match parse_share(text) {
+        Some(text) => match parse_threshold(text) {
             Some(threshold) if text.contains('.') => Ok(Some(threshold)),
             _ => Err(format!(
                 "parameter \"ready\" is {text:?}, must be true, false or a threshold such as 0.5"
@@ -187,10 +187,10 @@ pub(super) fn ready_threshold(params: &Params<'_>) -> Result<Option<f64>, Proble
     }
 }
 
-/// Keeps the live members that should receive traffic; see [`keep_fittest`].
+/// Keeps the live members that should receive traffic; see [`retain_ready`].
 pub(super) fn keep_ready(members: &mut Vec<Arc<Member>>, threshold: f64) {
     members.retain(|member| member.status == MemberStatus::Alive);
-    keep_fittest(members, threshold, |member| &member.tags);
+    retain_ready(members, threshold, |member| &member.tags);
 }
 
 /// The index of a member among the live members of its role, sorted by name. `None` if the member is not

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use fyrd_core::serf::{Member, MemberEventKind};
 use fyrd_core::time::Time;
-use fyrd_runtime::members::ready::is_fit;
+use fyrd_runtime::members::ready::has_ready_tags;
 
 /// The live members whose tags name a failing check or a drain, each with the time at which that began.
 #[derive(Debug, Default)]
@@ -19,7 +19,7 @@ impl UnreadySince {
         let mut unready = self.0.borrow_mut();
         for member in members {
             let is_alive = matches!(kind, MemberEventKind::Join | MemberEventKind::Update);
-            if !is_alive || is_fit(&member.tags) {
+            if !is_alive || has_ready_tags(&member.tags) {
                 unready.remove(&member.name);
                 continue;
             }

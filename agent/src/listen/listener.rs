@@ -60,7 +60,7 @@ impl Listener {
     /// Also listens on a Unix socket that the file's owner and group can use. Clients of this socket may send
     /// all requests. TCP clients without a token may then only read.
     #[cfg(unix)]
-    pub fn with_orders_at(mut self, path: &str) -> Result<Listener, Problem> {
+    pub fn with_admin_socket(mut self, path: &str) -> Result<Listener, Problem> {
         self.admin = Some(AdminSocket {
             socket: bind_unix(path, crate::listen::unix::GROUP_MODE)?,
             path: path.into(),
@@ -70,7 +70,7 @@ impl Listener {
 
     /// Always fails, because this system has no Unix sockets.
     #[cfg(not(unix))]
-    pub fn with_orders_at(self, path: &str) -> Result<Listener, Problem> {
+    pub fn with_admin_socket(self, path: &str) -> Result<Listener, Problem> {
         Listener::unix(path)
     }
 

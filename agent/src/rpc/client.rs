@@ -19,10 +19,10 @@ use super::types::*;
 use crate::go;
 use crate::rpc::stats::Stats;
 use fyrd_runtime::members::ready::DRAIN;
-use fyrd_runtime::problem::{Advice, KEY};
+use fyrd_runtime::problem::{Advice, KEY_FORMAT_ADVICE};
 
 /// The timeout for connecting, and for sending a request.
-pub const DIAL_AND_WRITE_LIMIT: Duration = Duration::from_secs(10);
+pub const DIAL_AND_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The maximum time that an agent waits for the reports of members.
 pub const SURVEY_TIME_MAX: Duration = Duration::from_secs(15);
@@ -96,8 +96,8 @@ pub(crate) fn advice_on_refusal(text: &str) -> Option<&'static str> {
             "This agent requires a token. Pass the rpc_auth value from its configuration with -rpc-auth=TOKEN or \
              SERF_RPC_AUTH.",
         ),
-        ("illegal base64 data", KEY),
-        ("key size must be", KEY),
+        ("illegal base64 data", KEY_FORMAT_ADVICE),
+        ("key size must be", KEY_FORMAT_ADVICE),
         (
             "nknown log level",
             "Valid levels are trace, debug, info, warn and err.",
@@ -153,7 +153,7 @@ impl Client {
     /// Connects to `HOST:PORT` or `unix:PATH` and performs the handshake. `max_wait` is the timeout for requests
     /// that the agent can answer at once. Joins, leaves and changes of keys and tags have no limit.
     pub async fn connect(address: &str, max_wait: Option<Duration>) -> Result<Client, ClientError> {
-        let stream = dial(address, DIAL_AND_WRITE_LIMIT).await?;
+        let stream = dial(address, DIAL_AND_WRITE_TIMEOUT).await?;
         Client::over(stream, max_wait).await
     }
 
@@ -476,7 +476,7 @@ impl Client {
             self.writer.write_all(&bytes).await?;
             self.writer.flush().await
         };
-        match tokio::time::timeout(DIAL_AND_WRITE_LIMIT, write).await {
+        match tokio::time::timeout(DIAL_AND_WRITE_TIMEOUT, write).await {
             Ok(Ok(())) => Ok(self.last_seq),
             Ok(Err(error)) => Err(ClientError::Write(error)),
             Err(_) => Err(ClientError::Write(io::Error::other("i/o timeout"))),
@@ -601,7 +601,7 @@ pub enum KeyOperation {
 
 impl KeyOperation {
     /// True if a member that misses this change may become unable to decrypt the messages of other members.
-    pub(crate) fn cuts_off(&self) -> bool {
+    pub(crate) fn can_lock_out(&self) -> bool {
         matches!(self, KeyOperation::Use(_) | KeyOperation::Remove(_))
     }
 }

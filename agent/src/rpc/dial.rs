@@ -21,15 +21,15 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 pub const UNIX_PREFIX: &str = "unix:";
 
 /// The admin socket (`rpc_socket`) of an agent from Fyrd's packages.
-pub const ORDERS_SOCKET: &str = "/run/fyrd/rpc.sock";
+pub const ADMIN_SOCKET: &str = "/run/fyrd/rpc.sock";
 
 /// The admin socket's path on this operating system (docs/systems.md). macOS and FreeBSD have no /run.
-pub const SYSTEM_ORDERS_SOCKET: &str = if cfg!(target_os = "macos") {
+pub const SYSTEM_ADMIN_SOCKET: &str = if cfg!(target_os = "macos") {
     "/usr/local/var/run/fyrd/rpc.sock"
 } else if cfg!(target_os = "freebsd") {
     "/var/run/fyrd/rpc.sock"
 } else {
-    ORDERS_SOCKET
+    ADMIN_SOCKET
 };
 
 /// The reason why no connection was opened, in the words of Go's net package.

@@ -100,7 +100,7 @@ fn environment(file: &str, diagnostics: &Arc<Diagnostics>) -> Result<Environment
         }
         let live = filter_members(list, Entry::is_alive)?;
         let mut members = live.try_iter()?.collect();
-        ready::keep_fittest(&mut members, threshold, |value: &Value| {
+        ready::retain_ready(&mut members, threshold, |value: &Value| {
             value
                 .downcast_object_ref::<Member>()
                 .map_or(&NO_TAGS, |member| &member.entry.tags)
@@ -189,10 +189,11 @@ fn syntax_error(file: &str, source: &str, error: &Error) -> String {
         .and_then(|line| source.lines().nth(line.checked_sub(1)?));
     let character = TAG.find_iter(line.unwrap_or_default()).find_map(|tag| {
         let code = TEXT.replace_all(tag.as_str(), "");
-        code.chars().find(|character| look_alike::is_one(*character))
+        code.chars()
+            .find(|character| look_alike::is_look_alike(*character))
     });
     let cause = character.map_or(String::new(), |character| {
-        format!(": {}", look_alike::about(character))
+        format!(": {}", look_alike::describe(character))
     });
     describe(file, error) + &cause
 }

@@ -2,7 +2,7 @@
 
 use sha2::{Digest, Sha256};
 
-use fyrd_runtime::address::is_of_each_host;
+use fyrd_runtime::address::is_localhost_name;
 
 /// Turns a member's name into a name that every configuration file, host name and comment can take. It has
 /// ASCII letters, digits, `.`, `_` and `-`, and begins with a letter or digit. A name of this form stays as
@@ -14,7 +14,7 @@ use fyrd_runtime::address::is_of_each_host;
 pub(super) fn safe_name(name: &str) -> String {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
     let has_valid_start = name.starts_with(|c: char| c.is_ascii_alphanumeric());
-    if has_valid_start && name.chars().all(is_allowed) && !is_of_each_host(name) {
+    if has_valid_start && name.chars().all(is_allowed) && !is_localhost_name(name) {
         return name.to_owned();
     }
 

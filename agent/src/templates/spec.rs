@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use fyrd_core::addr::is_windows_path;
 
-use crate::definition::{Object, Wrong};
+use crate::definition::{Object, ObjectError};
 use fyrd_runtime::problem::Problem;
 
 /// A template with its output file and commands.
@@ -45,7 +45,7 @@ impl Spec {
     }
 
     /// Like [`Spec::parse`], but the error names the key at fault.
-    pub fn read(text: &str) -> Result<Spec, Wrong> {
+    pub fn read(text: &str) -> Result<Spec, ObjectError> {
         let mut spec = if text.trim_start().starts_with('{') {
             Spec::from_object(Object::read(text, &KEYS)?)?
         } else {
@@ -53,7 +53,7 @@ impl Spec {
                 // The text after the paths is a command, which can contain a password.
                 let given = path(text).map_or("", |(src, _)| src);
                 let text = format!("expected SRC:DST or SRC:DST:COMMAND, not '{given}'");
-                Wrong { key: None, text }
+                ObjectError { key: None, text }
             })?
         };
 
@@ -62,26 +62,26 @@ impl Spec {
         spec.check = spec.check.filter(is_non_empty);
         if spec.check.as_ref().is_some_and(|check| !check.contains("{}")) {
             let text = "check must contain {}, the placeholder for the new file";
-            return Err(Wrong::at("check", text.to_owned()));
+            return Err(ObjectError::at("check", text.to_owned()));
         }
 
         for (key, path) in [("src", &spec.src), ("dst", &spec.dst)] {
             if path.as_os_str().is_empty() {
-                return Err(Wrong::at(key, format!("{key} is empty, must be a path")));
+                return Err(ObjectError::at(key, format!("{key} is empty, must be a path")));
             }
         }
         if spec.src == spec.dst {
             let text = "src and dst are the same file, so the template would be overwritten";
-            return Err(Wrong::at("dst", text.to_owned()));
+            return Err(ObjectError::at("dst", text.to_owned()));
         }
         Ok(spec)
     }
 
-    fn from_object(mut given: Object) -> Result<Spec, Wrong> {
+    fn from_object(mut given: Object) -> Result<Spec, ObjectError> {
         let mode = |text: String| {
             let octal = u32::from_str_radix(&text, 8).ok().filter(|mode| *mode <= 0o777);
             let wrong = || format!("mode is '{text}', must be three octal digits such as 0644");
-            octal.ok_or_else(|| Wrong::at("mode", wrong()))
+            octal.ok_or_else(|| ObjectError::at("mode", wrong()))
         };
         Ok(Spec {
             src: given.needed("src")?.into(),

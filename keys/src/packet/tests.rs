@@ -447,7 +447,7 @@ fn stream_headers_are_bounded() {
 }
 
 #[test]
-fn the_longest_stream_is_sealed_and_opened_and_no_longer_one() {
+fn stream_messages_round_trip_up_to_the_size_limit() {
     let ring = Keyring::new(key(Cipher::Aes128Gcm, 1));
     let mut plain = vec![7; MAX_STREAM_BLOCK - OVERHEAD];
     let mut stream = ring.seal_stream(&NONCE, b"", &plain).unwrap();

@@ -49,7 +49,7 @@ pub(super) type PingResultSender = oneshot::Sender<Result<PingReport, PingError>
 
 /// Creates the queue for the replies to one query.
 pub(super) fn query_reply_queue() -> (QueryReplySender, QueryReplies) {
-    queue::weighed(QUERY_REPLY_BYTES_MAX, |answer| {
+    queue::weighted(QUERY_REPLY_BYTES_MAX, |answer| {
         let bytes = match answer {
             QueryReply::Response { payload, .. } => payload.len(),
             QueryReply::Ack { .. } => 0,

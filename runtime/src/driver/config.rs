@@ -176,7 +176,7 @@ impl DriverConfig {
             started: clock::now(),
             has_seeds: self.has_seeds.into(),
             uses_mdns: self.uses_mdns,
-            has_stored_peers: self.restored.remembers_living(),
+            has_stored_peers: self.restored.has_members_to_rejoin(),
             has_left: self.restored.left,
             skips_rejoin_after_leave: self.restored.skips_rejoin_after_leave,
             reached_peer: false.into(),

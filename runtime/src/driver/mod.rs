@@ -572,7 +572,7 @@ enum ReceiveBacklog {
 /// Waits for the snapshot recorder's next status report. Never completes without a recorder.
 async fn next_snapshot_status(recorder: &mut Option<Recorder>) -> StoreNews {
     match recorder {
-        Some(recorder) => recorder.news().await,
+        Some(recorder) => recorder.next_status().await,
         None => std::future::pending().await,
     }
 }

@@ -16,7 +16,7 @@ use tokio::time::timeout;
 use super::datagrams::{CONSECUTIVE_ERRORS_MAX, CONSECUTIVE_RESETS_MAX};
 use super::streams::FIRST_BYTES_TIMEOUT;
 use super::*;
-use crate::logged::Lines;
+use crate::logged::LogCounter;
 use crate::snapshot::Restored;
 use fyrd_core::addr::RawAddr;
 use fyrd_core::endpoint::NatMode;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use fyrd_keys::{HostId, HostKey};
 use tracing::{debug, info, warn};
 
-use super::Hosts;
+use super::HostKeys;
 use super::list::HostList;
 use super::statement::{Claim, Statement, StoredStatement, split_fields};
 use super::trust::{Trust, TrustPolicy};
@@ -19,7 +19,7 @@ const MAX_BATCH_BYTES: usize = 500;
 /// The first word of a receipt. The ID of the last statement in the batch follows.
 const RECEIPT_KEYWORD: &str = "stored";
 
-impl Hosts {
+impl HostKeys {
     /// Builds the next message for a host that has acknowledged this host's statements up to the serial number
     /// `delivered`. If nothing is left to send, marks the host as up to date instead.
     pub(super) fn deliver(

@@ -15,7 +15,7 @@ use tracing::{info, warn};
 use super::list::HostList;
 use super::statement::{Claim, Grant, Statement, StoredStatement};
 use super::trust::{Trust, TrustPolicy};
-use super::{Hosts, recovery_token, unix_seconds};
+use super::{HostKeys, recovery_token, unix_seconds};
 use crate::problem::Problem;
 use fyrd_core::serf::host_keys::ticket;
 use fyrd_core::serf::{Command, JoinTarget};
@@ -23,7 +23,7 @@ use fyrd_core::serf::{Command, JoinTarget};
 /// The maximum number of hosts in one grant, which has to fit into a datagram.
 const HOSTS_PER_GRANT: usize = 20;
 
-impl Hosts {
+impl HostKeys {
     /// Authorises these hosts to fetch a recovery token for `duration`. Call this while the old key is still second
     /// in the keyring. The grants for the old key are carried over, and are extended for these hosts.
     pub async fn grant(&self, names: &[String], duration: Duration) -> Result<(), Problem> {

@@ -10,7 +10,7 @@ use fyrd_keys::{Cipher, HostId, Key};
 use rand::TryRng;
 use rand::rngs::SysRng;
 
-use super::{Exclusion, Hosts};
+use super::{Exclusion, HostKeys};
 use crate::driver::{Handle, RotationHandle, RotationUpdate};
 use crate::problem::Problem;
 use fyrd_core::rotation::{Command, Job, Plan, Progress, RotationId};
@@ -21,9 +21,9 @@ use fyrd_core::serf::keyring::KeyBytes;
 pub struct Rotation {
     handle: RotationHandle,
     driver: Handle,
-    hosts: Option<Arc<Hosts>>,
+    hosts: Option<Arc<HostKeys>>,
     /// The new key, once it is chosen.
-    leading: Option<NewKey>,
+    new_key: Option<NewKey>,
     /// The excluded hosts, until the others have been told to revoke their keys.
     exclusion: Option<Exclusion>,
     is_stepwise: bool,
@@ -54,7 +54,7 @@ impl Rotation {
     /// Starts a rotation with this plan. For one that seals its key for each host, use [`Rotation::start_exclusive`].
     pub async fn start(
         driver: &Handle,
-        hosts: Option<&Arc<Hosts>>,
+        hosts: Option<&Arc<HostKeys>>,
         plan: Plan,
         timeout: Duration,
     ) -> Result<Rotation, Problem> {
@@ -66,7 +66,7 @@ impl Rotation {
             handle: handle.map_err(|stopped| stopped.to_string())?,
             driver: driver.clone(),
             hosts: hosts.cloned(),
-            leading: None,
+            new_key: None,
             exclusion: None,
             is_stepwise,
         })
@@ -75,7 +75,7 @@ impl Rotation {
     /// Generates a new key, and starts a rotation that distributes it only to the chosen hosts.
     pub async fn start_exclusive(
         driver: &Handle,
-        hosts: &Arc<Hosts>,
+        hosts: &Arc<HostKeys>,
         options: ExclusiveOptions,
         timeout: Duration,
     ) -> Result<Rotation, Problem> {
@@ -101,9 +101,9 @@ impl Rotation {
             None => (Plan::Stepwise { key: key.clone() }, hosts.trusted().await?, None),
         };
 
-        let leading = NewKey::new(driver, key, recipients).await?;
+        let new_key = NewKey::new(driver, key, recipients).await?;
         let mut rotation = Rotation::start(driver, Some(hosts), plan, timeout).await?;
-        rotation.leading = Some(leading);
+        rotation.new_key = Some(new_key);
         rotation.exclusion = exclusion;
         Ok(rotation)
     }
@@ -114,8 +114,8 @@ impl Rotation {
     }
 
     /// The new key.
-    pub fn leading(&self) -> Result<&NewKey, Problem> {
-        self.leading
+    pub fn new_key(&self) -> Result<&NewKey, Problem> {
+        self.new_key
             .as_ref()
             .ok_or_else(|| "the rotation has no key yet".into())
     }
@@ -123,14 +123,14 @@ impl Rotation {
     /// Passes a client's command to the rotation.
     pub async fn command(&mut self, command: Command) -> Result<(), Problem> {
         if let Command::Switch { new, .. } = &command
-            && self.leading.is_none()
+            && self.new_key.is_none()
         {
             // An ordinary rotation needs the keys of hosts only for recovery tokens.
             let recipients = match &self.hosts {
                 Some(hosts) => hosts.trusted().await.unwrap_or_default(),
                 None => BTreeMap::new(),
             };
-            self.leading = Some(NewKey::new(&self.driver, new.clone(), recipients).await?);
+            self.new_key = Some(NewKey::new(&self.driver, new.clone(), recipients).await?);
         }
         self.handle.command(command).await;
         Ok(())
@@ -169,7 +169,7 @@ impl Rotation {
             return Err("this agent has no host key".into());
         };
 
-        let to = self.leading()?.hosts.get(&member);
+        let to = self.new_key()?.hosts.get(&member);
         let to = to.ok_or("its host key is unknown to this agent, or has changed")?;
         let sealed = hosts.key_pair().seal(to, &context, key.to_text().as_bytes());
         Ok(KeyBytes(sealed.map_err(|error| error.to_string())?.into()))

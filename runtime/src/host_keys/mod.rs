@@ -54,14 +54,14 @@ use list::HostList;
 pub use list::is_fingerprint;
 use listing::ListingBuilder;
 pub use listing::{KeyState, ListedHost, Listing};
-pub use requests::answer;
+pub use requests::answer_status_query;
 use statement::{Claim, Statement};
 pub use trust::Exclusion;
 use trust::{Trust, TrustPolicy};
 
 /// This host's key pair and the known public keys of other hosts. All tasks of an agent share it.
 #[derive(Debug)]
-pub struct Hosts {
+pub struct HostKeys {
     name: String,
     /// The cluster's label.
     label: String,
@@ -79,10 +79,10 @@ pub struct Hosts {
 /// The status of each member.
 type Members = BTreeMap<Arc<str>, MemberStatus>;
 
-impl Hosts {
+impl HostKeys {
     /// Loads this host's key pair from the file next to the keyring, or generates it. On failure, logs the reason and
     /// returns `None`; the agent then runs without a host key.
-    pub fn open(keyring: &Path, node: Identity<'_>, driver: &Handle) -> Option<Arc<Hosts>> {
+    pub fn open(keyring: &Path, node: Identity<'_>, driver: &Handle) -> Option<Arc<HostKeys>> {
         let path = KnownHosts::path(keyring);
         let mut list = HostList::load(&path).ok();
         let own = identity::open(keyring, node, list.as_ref());
@@ -97,7 +97,7 @@ impl Hosts {
             let _ = list.save(&path);
         }
 
-        Some(Arc::new(Hosts {
+        Some(Arc::new(HostKeys {
             name: node.name.to_owned(),
             label: node.label.to_owned(),
             keyring: keyring.to_owned(),

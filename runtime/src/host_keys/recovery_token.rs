@@ -11,7 +11,7 @@ use regex::Regex;
 use tracing::info;
 use zeroize::Zeroizing;
 
-use super::Hosts;
+use super::HostKeys;
 use super::delivery::{self, find_key_pair, next_batch};
 use super::lead::NewKey;
 use super::list::{HostList, MAX_RETIRED_KEYS, is_fingerprint};
@@ -32,7 +32,7 @@ const BASE64_LINE_LEN: usize = 64;
 const TOKEN_PATTERN: &str = r"(?s)BEGIN[\s>]+FYRD[\s>]+KEY(.*?)(?:END[\s>]+FYRD[\s>]+KEY|$)";
 
 /// True if `text` contains a recovery token, as opposed to a plain key.
-pub fn is_sealed(text: &str) -> bool {
+pub fn contains_token(text: &str) -> bool {
     Regex::new(TOKEN_PATTERN).is_ok_and(|pattern| pattern.is_match(text))
 }
 
@@ -84,7 +84,7 @@ impl RecoveryToken {
         })
     }
 
-    fn hpke_context(&self, hosts: &Hosts) -> Vec<u8> {
+    fn hpke_context(&self, hosts: &HostKeys) -> Vec<u8> {
         let names = (self.from.as_str(), self.to.as_str());
         Binding::new(hosts.label().as_bytes(), Step::Install.as_str(), names, b"").context("away")
     }
@@ -93,15 +93,15 @@ impl RecoveryToken {
 /// Seals the new key of the rotation that this agent leads. Returns a token for each of the members. `address` is
 /// that of this agent, through which the members join again.
 pub async fn seal(
-    hosts: &Hosts,
-    leading: &NewKey,
+    hosts: &HostKeys,
+    new_key: &NewKey,
     address: &str,
     members: Vec<String>,
 ) -> Result<BTreeMap<String, String>, Problem> {
     let (list, _) = hosts.refresh().await?;
-    let content = token_plaintext(&list, &leading.key, address, &leading.replaced);
+    let content = token_plaintext(&list, &new_key.key, address, &new_key.replaced);
     let token = |member: String| {
-        let id = leading.hosts.get(&member);
+        let id = new_key.hosts.get(&member);
         let id =
             id.ok_or_else(|| format!("the host key of {member} is unknown to this agent, or has changed"))?;
         Ok((
@@ -114,7 +114,7 @@ pub async fn seal(
 
 /// Creates a token with the current key for each of these hosts.
 pub async fn tokens(
-    hosts: &Hosts,
+    hosts: &HostKeys,
     address: &str,
     names: Vec<String>,
 ) -> Result<BTreeMap<String, String>, Problem> {
@@ -149,7 +149,7 @@ pub async fn tokens(
 
 /// Creates a token for one host with the cluster's current key.
 pub(super) fn current_token(
-    hosts: &Hosts,
+    hosts: &HostKeys,
     list: &HostList,
     key: &Key,
     address: &str,
@@ -188,7 +188,7 @@ fn token_plaintext(list: &HostList, key: &Key, address: &str, replaced: &str) ->
 /// Seals the content for one host. If it may have missed a renewal of this host's key, adds a copy that is sealed
 /// with the old key.
 fn seal_for_host(
-    hosts: &Hosts,
+    hosts: &HostKeys,
     list: &HostList,
     (to, id): (&str, &HostId),
     content: &str,
@@ -218,13 +218,13 @@ fn seal_for_host(
 
 /// Installs the key from this host's token as its only key: the cluster has removed the old one, and an attacker may
 /// know it. Returns the address of a member to join.
-pub async fn open(hosts: &Hosts, driver: &Handle, mail: &str) -> Result<String, Problem> {
+pub async fn open(hosts: &HostKeys, driver: &Handle, mail: &str) -> Result<String, Problem> {
     open_and_install(hosts, driver, mail, Change::Replace).await
 }
 
 /// Like [`open`], for a token that was fetched automatically. It must not undo key changes made since the request.
 pub(super) async fn open_fetched(
-    hosts: &Hosts,
+    hosts: &HostKeys,
     token: &str,
     replaces: Fingerprint,
 ) -> Result<String, Problem> {
@@ -233,7 +233,7 @@ pub(super) async fn open_fetched(
 }
 
 async fn open_and_install(
-    hosts: &Hosts,
+    hosts: &HostKeys,
     driver: &Handle,
     mail: &str,
     change: impl FnOnce(Key) -> Change,
@@ -271,7 +271,7 @@ struct TokenContent {
 
 /// Opens a token, and checks that it replaces the key of this host.
 async fn open_and_verify(
-    hosts: &Hosts,
+    hosts: &HostKeys,
     driver: &Handle,
     token: &RecoveryToken,
 ) -> Result<TokenContent, Problem> {
@@ -321,7 +321,7 @@ async fn open_and_verify(
 }
 
 async fn install(
-    hosts: &Hosts,
+    hosts: &HostKeys,
     driver: &Handle,
     from: &str,
     content: TokenContent,
@@ -362,7 +362,7 @@ mod tests {
         let token = token_for("Zürich 2");
         let other = token_for("b");
         let text = token.to_text();
-        assert!(text.lines().all(|line| line.len() <= BASE64_LINE_LEN) && is_sealed(&text));
+        assert!(text.lines().all(|line| line.len() <= BASE64_LINE_LEN) && contains_token(&text));
 
         for mail in [
             text.clone(),
@@ -401,7 +401,7 @@ mod tests {
             RecoveryToken::parse_all("AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8="),
             []
         );
-        assert!(!is_sealed("AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8="));
+        assert!(!contains_token("AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8="));
     }
 
     #[test]

@@ -3,17 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Hosts;
+use super::HostKeys;
 use crate::driver::Handle;
 use fyrd_core::serf::{Event, PING_QUERY};
 use fyrd_core::wire::ext::Request;
 
 /// If the event is a query for this agent's status report, returns a future that responds to it. Handlers and
 /// subscribers must not see these queries.
-pub fn answer(
+pub fn answer_status_query(
     event: &Event,
     driver: &Handle,
-    hosts: Option<&Arc<Hosts>>,
+    hosts: Option<&Arc<HostKeys>>,
     config: Option<u32>,
     uptime: Duration,
 ) -> Option<impl Future<Output = ()> + Send + use<>> {

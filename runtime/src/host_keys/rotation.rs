@@ -3,12 +3,12 @@
 
 use std::sync::Arc;
 
-use super::Hosts;
+use super::HostKeys;
 use crate::problem::Problem;
 use fyrd_core::rotation::Job;
 use fyrd_core::serf::keyring::KeyBytes;
 
-impl Hosts {
+impl HostKeys {
     /// Performs the host key operations that rotation leaders request, until the driver stops.
     pub async fn serve_rotations(self: Arc<Self>) {
         let Ok(mut jobs) = self.driver.subscribe_key_jobs().await else {

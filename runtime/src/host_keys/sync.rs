@@ -13,7 +13,7 @@ use super::list::{HostList, PresentedKey};
 use super::listing::{Listing, ListingBuilder};
 use super::statement::Statement;
 use super::trust::{Trust, TrustPolicy};
-use super::{Hosts, Members, delivery, grants, identity, lock, today};
+use super::{HostKeys, Members, delivery, grants, identity, lock, today};
 use crate::clock;
 use crate::driver::{KeyUpdate, Node};
 use crate::problem::Problem;
@@ -61,7 +61,7 @@ struct UnsavedEvents {
     statements: Vec<(String, HostId, Statement)>,
 }
 
-impl Hosts {
+impl HostKeys {
     /// Runs the host key exchange and keeps the file up to date, until the driver stops.
     pub async fn run_key_exchange(self: Arc<Self>) {
         let Ok(mut updates) = self.driver.subscribe_key_updates().await else {
@@ -99,7 +99,7 @@ impl Hosts {
     }
 
     /// Records leaves, and schedules an update of the file. Call this for each member event.
-    pub fn note_members(&self, kind: MemberEventKind, members: &[Arc<Member>]) {
+    pub fn handle_member_event(&self, kind: MemberEventKind, members: &[Arc<Member>]) {
         if kind == MemberEventKind::Leave {
             let names = members.iter().map(|member| Arc::clone(&member.name));
             lock(&self.state).unsaved.left.extend(names);

@@ -27,7 +27,7 @@ const THEFT_DAY: &str = "2026-01-09";
 const FUTURE: &str = "2999-01-01";
 
 struct Host {
-    hosts: Arc<Hosts>,
+    hosts: Arc<HostKeys>,
     addr: SocketAddr,
     _directory: TempDir,
 }
@@ -116,13 +116,13 @@ async fn start_pair() -> (Host, Host) {
     (a, b)
 }
 
-fn open(keyring: &Path, name: &str, driver: &Handle) -> Arc<Hosts> {
+fn open(keyring: &Path, name: &str, driver: &Handle) -> Arc<HostKeys> {
     let identity = Identity {
         name,
         label: "",
         has_foreign_snapshot: false,
     };
-    Hosts::open(keyring, identity, driver).unwrap()
+    HostKeys::open(keyring, identity, driver).unwrap()
 }
 
 fn cluster_key(number: u8) -> Key {
@@ -154,7 +154,7 @@ async fn only_status_report_queries_are_hidden_from_handlers() {
             source: "b".to_owned(),
         };
 
-        let answer = answer(&query, &a.hosts.driver, None, None, Duration::ZERO);
+        let answer = answer_status_query(&query, &a.hosts.driver, None, None, Duration::ZERO);
         assert_eq!(answer.is_some(), is_answered, "{query:?}");
     }
 }

@@ -80,7 +80,7 @@ impl State {
     }
 
     /// True if the state ends when the node reaches its first peer.
-    pub fn is_unmet(self) -> bool {
+    pub fn awaits_first_peer(self) -> bool {
         !matches!(
             self,
             State::Isolated | State::Minority | State::Unreachable | State::MissedKeyChange | State::Left
@@ -97,7 +97,7 @@ pub struct ListTrust {
 
 impl ListTrust {
     /// The current states that keep this feature from using the list.
-    pub fn objections(&self, user: User) -> impl Iterator<Item = &(State, Reason)> {
+    pub fn blocking_states(&self, user: User) -> impl Iterator<Item = &(State, Reason)> {
         self.states.iter().filter(move |(state, _)| {
             let (always, during_startup) = state.blocked_users();
             always.contains(&user) || self.is_starting_up && during_startup.contains(&user)
@@ -106,16 +106,18 @@ impl ListTrust {
 
     /// True if this feature can rely on the list.
     pub fn allows(&self, user: User) -> bool {
-        self.objections(user).next().is_none()
+        self.blocking_states(user).next().is_none()
     }
 
     /// The reasons why this feature cannot rely on the list.
     pub fn reasons(&self, user: User) -> Vec<Reason> {
-        self.objections(user).map(|(_, reason)| reason.clone()).collect()
+        self.blocking_states(user)
+            .map(|(_, reason)| reason.clone())
+            .collect()
     }
 
     /// Like [`ListTrust::reasons`], but as strings.
-    pub fn doubts(&self, user: User) -> Vec<String> {
+    pub fn warnings(&self, user: User) -> Vec<String> {
         self.reasons(user).iter().map(Reason::to_string).collect()
     }
 
@@ -290,7 +292,10 @@ mod tests {
                 users.retain(|&user| trust.allows(user));
                 assert_eq!(users, expected, "{states:?}");
             }
-            assert!(!states.iter().any(|state| state.is_unmet()), "{states:?}");
+            assert!(
+                !states.iter().any(|state| state.awaits_first_peer()),
+                "{states:?}"
+            );
         }
     }
 

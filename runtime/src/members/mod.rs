@@ -23,7 +23,7 @@ use fyrd_core::serf::{Member, MemberStatus, RawAddr, tags};
 ///
 /// Other hosts behind NAT are omitted: their address is that of their gateway, which relays only agent traffic. The
 /// local host, `me`, is always included.
-pub fn reached(
+pub fn with_reachable_addresses(
     members: Vec<Arc<Member>>,
     nearby: &BTreeMap<Arc<str>, SocketAddr>,
     me: &str,
@@ -40,16 +40,16 @@ pub fn reached(
 }
 
 /// The failed members that count towards a quorum, but are not in the member list.
-pub fn inherited(node: &Node) -> Vec<Arc<Member>> {
+pub fn unlisted_failed_members(node: &Node) -> Vec<Arc<Member>> {
     let mut members = node.unlisted_members();
     members.retain(|member| member.status == MemberStatus::Failed);
     members
 }
 
 /// The members that a quorum counts, sorted by name.
-pub fn counted(node: &Node) -> Vec<Arc<Member>> {
+pub fn quorum_members(node: &Node) -> Vec<Arc<Member>> {
     let mut members = node.members();
-    members.extend(inherited(node));
+    members.extend(unlisted_failed_members(node));
     members.sort_by(|a, b| a.name.cmp(&b.name));
     members
 }
@@ -84,7 +84,7 @@ mod tests {
         let at = |host| (Arc::from(host), SocketAddr::from(([10, 0, 0, 5], 7947)));
         let nearby = BTreeMap::from([at("near"), at("my-neighbour"), at("unknown")]);
 
-        let reached = reached(members, &nearby, "me");
+        let reached = with_reachable_addresses(members, &nearby, "me");
 
         let seen = reached
             .iter()

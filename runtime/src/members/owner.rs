@@ -9,7 +9,7 @@ use fyrd_core::serf::tags::GUEST;
 use fyrd_core::serf::{Member, Tags};
 use sha2::{Digest, Sha256};
 
-use crate::members::ready::is_fit;
+use crate::members::ready::has_ready_tags;
 
 /// A member that can own the job.
 #[derive(Clone, Copy, Debug)]
@@ -128,10 +128,10 @@ pub fn owner<'a>(key: &str, candidates: &[Candidate<'a>], quorum: Quorum) -> Res
         return Err(NoOwner::NoQuorum { alive, total });
     }
 
-    let any_ready = alive.iter().any(|candidate| is_fit(candidate.tags));
+    let any_ready = alive.iter().any(|candidate| has_ready_tags(candidate.tags));
     alive
         .into_iter()
-        .filter(|candidate| !any_ready || is_fit(candidate.tags))
+        .filter(|candidate| !any_ready || has_ready_tags(candidate.tags))
         .map(|candidate| candidate.name)
         .max_by_key(|name| (score(name, key), *name))
         .ok_or(NoOwner::NoneAlive)

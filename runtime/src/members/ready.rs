@@ -56,11 +56,11 @@ impl fmt::Display for Reason {
 
 /// True if a member is alive, passes its checks and is not drained.
 pub fn is_ready(member: &Member) -> bool {
-    member.status == MemberStatus::Alive && is_fit(&member.tags)
+    member.status == MemberStatus::Alive && has_ready_tags(&member.tags)
 }
 
 /// True if the tags of a member have neither a failing check nor a drain.
-pub fn is_fit(tags: &Tags) -> bool {
+pub fn has_ready_tags(tags: &Tags) -> bool {
     !tags.contains_key(UNREADY) && !is_drained(tags)
 }
 
@@ -70,7 +70,7 @@ pub fn is_drained(tags: &Tags) -> bool {
 }
 
 /// The value of the tag [`DRAIN`] that takes a host out of service for this reason.
-pub fn drain_for(reason: &str) -> String {
+pub fn drain_tag_value(reason: &str) -> String {
     match reason.trim() {
         "" => MAINTENANCE.to_owned(),
         _ if is_drain_value(reason) => reason.to_owned(),
@@ -90,20 +90,20 @@ fn is_drain_value(reason: &str) -> bool {
 /// Then all undrained members stay. If all members are drained, all of them stay.
 ///
 /// So a failing check can neither take a whole service down nor send all work to the last hosts.
-pub fn keep_fittest<T>(members: &mut Vec<T>, threshold: f64, tags: impl Fn(&T) -> &Tags) {
+pub fn retain_ready<T>(members: &mut Vec<T>, threshold: f64, tags: impl Fn(&T) -> &Tags) {
     let count = |belongs: fn(&Tags) -> bool| members.iter().filter(|member| belongs(tags(member))).count();
-    let ready = count(is_fit);
+    let ready = count(has_ready_tags);
     let in_service = count(|tags| !is_drained(tags));
     // The comparison needs no tolerance: if the quotient equals the threshold, both round to the same float.
     if ready > 0 && ready as f64 / in_service as f64 >= threshold {
-        members.retain(|member| is_fit(tags(member)));
+        members.retain(|member| has_ready_tags(tags(member)));
     } else if in_service > 0 {
         members.retain(|member| !is_drained(tags(member)));
     }
 }
 
-/// Parses a threshold for [`keep_fittest`], a number from 0 to 1.
-pub fn parse_share(text: &str) -> Option<f64> {
+/// Parses a threshold for [`retain_ready`], a number from 0 to 1.
+pub fn parse_threshold(text: &str) -> Option<f64> {
     text.parse()
         .ok()
         .filter(|threshold| (0.0..=1.0).contains(threshold))
@@ -129,7 +129,7 @@ mod tests {
             ("0", false, "maintenance: 0"),
         ] {
             assert_eq!(is_drained(&tags(&[(DRAIN, reason)])), drains, "{reason:?}");
-            assert_eq!(drain_for(reason), written);
+            assert_eq!(drain_tag_value(reason), written);
             assert!(is_drained(&tags(&[(DRAIN, written)])));
         }
         assert!(!is_drained(&tags(&[("dc", "x")])));
@@ -157,7 +157,7 @@ mod tests {
             let members = kinds.iter().zip(counts);
             let mut members: Vec<&Tags> = members.flat_map(|(tags, count)| vec![tags; count]).collect();
 
-            keep_fittest(&mut members, threshold, |tags| tags);
+            retain_ready(&mut members, threshold, |tags| tags);
             assert_eq!(members.len(), kept, "{counts:?}, {threshold}");
         }
     }
@@ -165,10 +165,10 @@ mod tests {
     #[test]
     fn a_threshold_is_a_number_from_0_to_1() {
         for (text, threshold) in [("0", Some(0.0)), ("0.5", Some(0.5)), ("1", Some(1.0))] {
-            assert_eq!(parse_share(text), threshold);
+            assert_eq!(parse_threshold(text), threshold);
         }
         for text in ["", "50%", "1.01", "-0.1", "NaN", "inf", "half"] {
-            assert_eq!(parse_share(text), None, "{text}");
+            assert_eq!(parse_threshold(text), None, "{text}");
         }
     }
 
@@ -189,7 +189,7 @@ mod tests {
             };
             let mut members: Vec<Tags> = members.iter().map(with).collect();
 
-            keep_fittest(&mut members, 0.0, |tags| tags);
+            retain_ready(&mut members, 0.0, |tags| tags);
             assert_eq!(members, kept.iter().map(with).collect::<Vec<_>>());
         }
     }

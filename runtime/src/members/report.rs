@@ -99,7 +99,7 @@ impl KeysAtRestart {
 }
 
 /// The public key of the host in a report.
-pub fn host_of(report: &[u8]) -> Option<HostId> {
+pub fn host_key_in(report: &[u8]) -> Option<HostId> {
     field_of(report, "host")?.parse().ok()
 }
 

@@ -8,7 +8,7 @@ use fyrd_core::serf::tags::{GATEWAY, GUEST, INSIDE};
 pub const ADDRESS_TAGS: [&str; 3] = [GATEWAY, GUEST, INSIDE];
 
 /// The error message for an attempt to set this tag; `None` if the tag is not reserved.
-pub fn refusal(name: &str) -> Option<String> {
+pub fn error_if_reserved(name: &str) -> Option<String> {
     let instead = match name {
         UNREADY => {
             let text = "the tag 'unready' lists the failing checks, and only the agent can change it; to take a host \
@@ -27,5 +27,6 @@ pub fn refusal(name: &str) -> Option<String> {
 
 /// Removes the reserved tags, and returns them.
 pub fn take(tags: &mut Tags) -> Tags {
-    tags.extract_if(.., |name, _| refusal(name).is_some()).collect()
+    tags.extract_if(.., |name, _| error_if_reserved(name).is_some())
+        .collect()
 }

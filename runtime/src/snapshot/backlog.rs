@@ -105,7 +105,7 @@ impl Edit<'_> {
 
     /// Removes the entry that [`Edit::add_unmatched_event`] stored for this event. Also removes all older entries,
     /// whose events a full queue has dropped.
-    pub fn remove_arrival(&mut self, event: &Arc<Event>) {
+    pub fn remove_unmatched_event(&mut self, event: &Arc<Event>) {
         let mut unmatched_events = self.runs.unmatched_events.iter().flatten();
         let Some(index) = unmatched_events.position(|(arrived, _)| Arc::ptr_eq(arrived, event)) else {
             return;
@@ -139,7 +139,7 @@ impl Run {
             stage: Stage::Waiting,
             ltime: *ltime,
             name: name.clone(),
-            payload: Payload::Of(Arc::clone(event)),
+            payload: Payload::Shared(Arc::clone(event)),
         })
     }
 
@@ -189,7 +189,7 @@ mod tests {
             stage,
             ltime: 1,
             name: "deploy".to_owned(),
-            payload: Payload::Own(vec![0; bytes]),
+            payload: Payload::Owned(vec![0; bytes]),
         }
     }
 

@@ -551,7 +551,7 @@ mod tests {
             stage: crate::snapshot::runs::Stage::Waiting,
             ltime: 5,
             name: "deploy".into(),
-            payload: crate::snapshot::Payload::Own(vec![7; 2 * MAX_PART_BYTES]),
+            payload: crate::snapshot::Payload::Owned(vec![7; 2 * MAX_PART_BYTES]),
         };
 
         let parts = encode_run(RunId(3), &run);
@@ -573,7 +573,7 @@ mod tests {
         });
         let mut run = Run::waiting(&event).unwrap();
         assert_eq!(Arc::strong_count(&event), 2);
-        run.handler = Some(Arc::new(crate::snapshot::HandlerFacts {
+        run.handler = Some(Arc::new(crate::snapshot::HandlerIdentity {
             digest: vec![1],
             label: "h".into(),
         }));

@@ -26,8 +26,8 @@ struct Drain {
 ///
 /// # Errors
 /// If the file cannot be written or removed.
-pub fn keep_drain(path: &Path, node: &str, reason: Option<&str>) -> io::Result<()> {
-    if kept_drain(path, node).as_deref() == reason {
+pub fn store_drain(path: &Path, node: &str, reason: Option<&str>) -> io::Result<()> {
+    if stored_drain(path, node).as_deref() == reason {
         return Ok(());
     }
     let file = path.join(DRAIN_FILE);
@@ -44,7 +44,7 @@ pub fn keep_drain(path: &Path, node: &str, reason: Option<&str>) -> io::Result<(
 }
 
 /// The stored reason why `node` is drained; `None` if it is not.
-pub fn kept_drain(path: &Path, node: &str) -> Option<String> {
+pub fn stored_drain(path: &Path, node: &str) -> Option<String> {
     let drain: Drain = serde_json::from_slice(&fs::read(path.join(DRAIN_FILE)).ok()?).ok()?;
     (drain.node == node).then_some(drain.reason)
 }
@@ -67,20 +67,20 @@ mod tests {
     fn a_stored_drain_applies_only_to_the_same_node_until_cleared() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path();
-        assert_eq!(kept_drain(path, "a"), None);
-        keep_drain(path, "a", None).unwrap();
+        assert_eq!(stored_drain(path, "a"), None);
+        store_drain(path, "a", None).unwrap();
 
         for reason in ["disk\nreplaced", ""] {
-            keep_drain(path, "a", Some(reason)).unwrap();
-            assert_eq!(kept_drain(path, "a").as_deref(), Some(reason));
-            assert_eq!(kept_drain(path, "b"), None);
+            store_drain(path, "a", Some(reason)).unwrap();
+            assert_eq!(stored_drain(path, "a").as_deref(), Some(reason));
+            assert_eq!(stored_drain(path, "b"), None);
         }
 
-        keep_drain(path, "a", None).unwrap();
-        assert_eq!(kept_drain(path, "a"), None);
+        store_drain(path, "a", None).unwrap();
+        assert_eq!(stored_drain(path, "a"), None);
 
         fs::write(path.join(DRAIN_FILE), "{").unwrap();
-        assert_eq!(kept_drain(path, "a"), None);
-        assert!(keep_drain(&path.join("gone"), "a", Some("x")).is_err());
+        assert_eq!(stored_drain(path, "a"), None);
+        assert!(store_drain(&path.join("gone"), "a", Some("x")).is_err());
     }
 }

@@ -17,7 +17,7 @@ use super::error::{OpenError, StorageError};
 use super::files::{self, is_missing};
 use super::image::{Image, Owner, UNKNOWN_IDENTITY};
 use super::log::{self, Log};
-use super::serf_text::{self, Imported, Reading, Unreadable};
+use super::serf_text::{self, Imported, ReadOptions, Unreadable};
 use fyrd_core::time::Time;
 use fyrd_keys::replace::{Access, replace};
 
@@ -113,7 +113,7 @@ fn finish_interrupted_import(path: &Path) -> io::Result<()> {
 
 /// Reads the text snapshot at the path. Returns `None` if the file is not a Serf snapshot.
 fn read_text(config: &SnapshotConfig, now: Time) -> Result<Option<Imported>, OpenError> {
-    let reading = Reading {
+    let reading = ReadOptions {
         node: Some(&config.node),
         rejoin_after_leave: !config.forget_left_members,
         now,

@@ -12,7 +12,7 @@ use tracing::{info, warn};
 use crate::clock;
 
 use crate::snapshot::codec::key_tag;
-use crate::snapshot::serf_text::{self, Reading};
+use crate::snapshot::serf_text::{self, ReadOptions};
 use crate::snapshot::{OpenError, Recorder, SnapshotConfig, Watch, log, open};
 
 /// The state restored from the snapshot, and the recorder for this run. Without a snapshot, all fields are
@@ -83,16 +83,16 @@ impl Restored {
     }
 
     /// True if there are live members to rejoin. After a graceful leave, that requires `rejoin_after_leave`.
-    pub fn remembers_living(&self) -> bool {
+    pub fn has_members_to_rejoin(&self) -> bool {
         has_live_members(&self.memory)
     }
 
-    /// Predicts [`Restored::remembers_living`] without locking or changing the snapshot, which an agent may be using.
-    pub fn would_remember_living(path: &Path, node: &NodeConfig) -> bool {
+    /// Predicts [`Restored::has_members_to_rejoin`] without locking or changing the snapshot, which an agent may be using.
+    pub fn would_have_members_to_rejoin(path: &Path, node: &NodeConfig) -> bool {
         let now = clock::to_unix(clock::now());
         let rejoin_after_leave = node.rejoin_after_leave;
         if path.is_file() {
-            let reading = Reading {
+            let reading = ReadOptions {
                 node: Some(&node.name),
                 rejoin_after_leave,
                 now,

@@ -3,7 +3,7 @@
 //! [`open`] locks and reads the snapshot before any socket opens. It returns the [`Memory`] from which the
 //! node starts, and the [`Recorder`] for later changes. The driver owns the recorder, which never blocks. A
 //! writer thread saves the records in batches, first to the store and then to the log, and the recorder
-//! reports which of them are on disk ([`Recorder::news`]). If the disk fails, recording stops, but the node
+//! reports which of them are on disk ([`Recorder::next_status`]). If the disk fails, recording stops, but the node
 //! stays in the cluster.
 //!
 //! | term | meaning |
@@ -54,12 +54,12 @@ use error::StorageError;
 
 pub use backlog::Edit;
 pub use directory::{MAX_STORES_SET_ASIDE, is_locked};
-pub use drain::{keep_drain, kept_drain};
+pub use drain::{store_drain, stored_drain};
 pub use error::{Found, OpenError};
 pub use last_run::Restored;
 pub use mailbox::Backlog;
 pub use recorder::{Recorder, State, Status, Watch};
-pub use runs::{HandlerFacts, HandlerId, Payload, Process, Run, RunId, Stage};
+pub use runs::{HandlerId, HandlerIdentity, Payload, Process, Run, RunId, Stage};
 
 /// The schema of the store that this version writes.
 pub const SCHEMA: u32 = 1;

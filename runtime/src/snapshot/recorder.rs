@@ -253,7 +253,7 @@ impl Recorder {
     }
 
     /// Waits for the next status report for the node. Cancel safe.
-    pub async fn news(&mut self) -> StoreNews {
+    pub async fn next_status(&mut self) -> StoreNews {
         loop {
             if let Some(news) = self.poll_status() {
                 return news;
@@ -449,12 +449,12 @@ mod tests {
         }
         fixture.recorder.commit(commit(1));
 
-        assert_eq!(fixture.recorder.news().await, StoreNews::Fails);
+        assert_eq!(fixture.recorder.next_status().await, StoreNews::Fails);
         assert!(matches!(fixture.next(true), Task::RequestFullState));
         assert!(matches!(fixture.next(true), Task::Idle));
 
         fixture.progress.send_modify(|progress| progress.epoch += 1);
-        assert_eq!(fixture.recorder.news().await, StoreNews::WantsEverything);
+        assert_eq!(fixture.recorder.next_status().await, StoreNews::WantsEverything);
         assert_eq!(fixture.recorder.poll_status(), None);
 
         fixture.recorder.note(Record::Query((2, 1)));
@@ -472,14 +472,14 @@ mod tests {
         fixture
             .progress
             .send_modify(|progress| progress.fail("full".into()));
-        assert_eq!(fixture.recorder.news().await, StoreNews::Fails);
+        assert_eq!(fixture.recorder.next_status().await, StoreNews::Fails);
         assert_eq!(fixture.recorder.poll_status(), None);
         fixture.recorder.note(Record::Query((1, 1)));
         fixture.recorder.commit(commit(1));
         assert!(matches!(status(&fixture), State::Degraded { .. }) && fixture.pending().is_none());
 
         fixture.progress.send_modify(|progress| progress.epoch += 1);
-        assert_eq!(fixture.recorder.news().await, StoreNews::WantsEverything);
+        assert_eq!(fixture.recorder.next_status().await, StoreNews::WantsEverything);
         fixture.recorder.commit(commit(2));
         let whole = fixture.pending().unwrap();
         assert!(whole.replaces_store && whole.epoch == 2 && whole.batch.len() == 0);
@@ -497,7 +497,7 @@ mod tests {
         );
 
         drop(fixture.progress);
-        assert_eq!(fixture.recorder.news().await, StoreNews::Fails);
+        assert_eq!(fixture.recorder.next_status().await, StoreNews::Fails);
         fixture.recorder.finish(Duration::from_secs(60)).await;
     }
 

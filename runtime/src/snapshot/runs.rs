@@ -37,18 +37,18 @@ pub struct Run {
 #[derive(Clone, Debug)]
 pub enum Payload {
     /// The payload of this user event, shared with its other runs.
-    Of(Arc<Event>),
+    Shared(Arc<Event>),
     /// An owned payload, such as one that was read from the disk.
-    Own(Vec<u8>),
+    Owned(Vec<u8>),
 }
 
 /// Identifies a handler. All runs of that handler share one allocation.
-pub type HandlerId = Arc<HandlerFacts>;
+pub type HandlerId = Arc<HandlerIdentity>;
 
 /// What is stored to identify a handler. Its command line is not stored, so that the snapshot contains
 /// nothing executable and no secrets from arguments.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HandlerFacts {
+pub struct HandlerIdentity {
     /// The SHA-256 of the command line.
     #[serde(with = "serde_bytes")]
     pub digest: Vec<u8>,
@@ -87,8 +87,8 @@ impl Deref for Payload {
 
     fn deref(&self) -> &[u8] {
         match self {
-            Payload::Own(bytes) => bytes,
-            Payload::Of(event) => match &**event {
+            Payload::Owned(bytes) => bytes,
+            Payload::Shared(event) => match &**event {
                 Event::User { payload, .. } => payload,
                 _ => &[],
             },
@@ -110,7 +110,7 @@ impl Serialize for Payload {
 
 impl<'de> Deserialize<'de> for Payload {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Payload, D::Error> {
-        serde_bytes::deserialize(deserializer).map(Payload::Own)
+        serde_bytes::deserialize(deserializer).map(Payload::Owned)
     }
 }
 

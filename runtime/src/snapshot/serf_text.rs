@@ -40,7 +40,7 @@ const NEWEST_PROTOCOL: u8 = 5;
 
 /// The options for reading a snapshot.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Reading<'a> {
+pub struct ReadOptions<'a> {
     /// The name of this node. Serf lists the node among the members, and the reader leaves it out.
     pub node: Option<&'a str>,
     /// True if members from before a graceful leave are kept.
@@ -107,7 +107,7 @@ pub enum Unreadable {
 ///
 /// # Errors
 /// If the file cannot be read, or is not a snapshot.
-pub fn read(path: &Path, reading: Reading<'_>) -> Result<Imported, Unreadable> {
+pub fn read(path: &Path, reading: ReadOptions<'_>) -> Result<Imported, Unreadable> {
     let failed = |what| move |source| Unreadable::Io { what, source };
     let file = File::open(path).map_err(failed("open"))?;
     let (imported, has_content) = read_lines(BufReader::new(file), reading).map_err(failed("read"))?;
@@ -119,14 +119,14 @@ pub fn read(path: &Path, reading: Reading<'_>) -> Result<Imported, Unreadable> {
 
 /// Parses the text of a snapshot. Unknown lines are skipped with a warning. An incomplete last line is
 /// skipped without a warning, because Serf was killed while it wrote the line.
-pub fn parse(text: &[u8], reading: Reading<'_>) -> Imported {
+pub fn parse(text: &[u8], reading: ReadOptions<'_>) -> Imported {
     // This cannot fail, because the text is in memory.
     read_lines(text, reading).map_or_else(|_| Imported::default(), |(imported, _)| imported)
 }
 
 /// Reads all lines. Also returns whether the text contains anything but zeros. After a crash of the host, a file can
 /// have zeros where the file system had not written the data yet.
-fn read_lines(mut text: impl BufRead, reading: Reading<'_>) -> io::Result<(Imported, bool)> {
+fn read_lines(mut text: impl BufRead, reading: ReadOptions<'_>) -> io::Result<(Imported, bool)> {
     let mut reader = Reader::default();
     let mut line = Vec::new();
     let mut has_content = false;
@@ -187,7 +187,7 @@ struct Reader {
 }
 
 impl Reader {
-    fn parse_line(&mut self, line: &[u8], reading: Reading<'_>) {
+    fn parse_line(&mut self, line: &[u8], reading: ReadOptions<'_>) {
         let warnings = &mut self.imported.warnings;
         let mut time = |clock: &mut u64, digits: &[u8], what: &str| match parse_ltime(digits) {
             Some(seen) if seen <= MAX_LTIME => *clock = seen,
@@ -250,7 +250,7 @@ impl Reader {
         self.alive.insert(name.into(), (self.alive_lines, addr));
     }
 
-    fn finish(mut self, reading: Reading<'_>) -> Imported {
+    fn finish(mut self, reading: ReadOptions<'_>) -> Imported {
         if let Some(me) = reading.node {
             self.alive.remove(me);
         }
@@ -363,7 +363,7 @@ mod tests {
     const NOW: Time = Time::from_nanos(1_000_000);
 
     fn parsed(text: &str, rejoin_after_leave: bool) -> Imported {
-        let reading = Reading {
+        let reading = ReadOptions {
             node: Some("me"),
             rejoin_after_leave,
             now: NOW,
@@ -394,7 +394,7 @@ mod tests {
     fn a_file_without_a_known_line_is_refused() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("snapshot");
-        let refusal = || match read(&path, Reading::default()) {
+        let refusal = || match read(&path, ReadOptions::default()) {
             Err(Unreadable::Io { what, source }) => format!("{what}: {}", os_error_message(&source)),
             Err(error) => error.to_string(),
             Ok(imported) => panic!("{imported:?}"),
@@ -403,8 +403,12 @@ mod tests {
         assert_eq!(refusal(), "open: no such file or directory");
         for text in ["", "# a comment\nalive: b 10.0.0.2:7946\n", SERF_SNAPSHOT] {
             std::fs::write(&path, text).unwrap();
-            let imported = read(&path, Reading::default()).unwrap();
-            assert_eq!(imported, parse(text.as_bytes(), Reading::default()), "{text:?}");
+            let imported = read(&path, ReadOptions::default()).unwrap();
+            assert_eq!(
+                imported,
+                parse(text.as_bytes(), ReadOptions::default()),
+                "{text:?}"
+            );
         }
 
         for text in ["#!/bin/sh\n", "\n", "clock: 5"] {
@@ -441,7 +445,7 @@ mod tests {
             ),
         ] {
             std::fs::write(&path, &text).unwrap();
-            let imported = read(&path, Reading::default()).unwrap();
+            let imported = read(&path, ReadOptions::default()).unwrap();
             let shown = (imported.known_lines, imported.warnings.texts.len());
             assert_eq!(shown, (known, warnings), "{} bytes", text.len());
         }
@@ -532,7 +536,7 @@ mod tests {
 
         for (line, warning) in table {
             let text = [b"alive: ok 1.2.3.4:5\nclock: 3\n", line, b"\n"].concat();
-            let imported = parse(&text, Reading::default());
+            let imported = parse(&text, ReadOptions::default());
             assert_eq!(imported.warnings.texts, [warning], "{line:?}");
             assert_eq!(members(&imported), ["ok@1.2.3.4:5"], "{line:?}");
             assert_eq!(clocks(&imported), [4, 1, 1, 1, 1], "{line:?}");
@@ -640,7 +644,7 @@ mod tests {
     proptest! {
         #[test]
         fn arbitrary_bytes_parse_without_a_panic(text: Vec<u8>, rejoin: bool) {
-            let reading = Reading { rejoin_after_leave: rejoin, ..Reading::default() };
+            let reading = ReadOptions { rejoin_after_leave: rejoin, ..ReadOptions::default() };
             let imported = parse(&text, reading);
             let lines = text.iter().filter(|byte| **byte == b'\n').count();
             prop_assert!(imported.known_lines + imported.warnings.texts.len() <= 2 * lines);
@@ -662,7 +666,7 @@ mod tests {
             };
 
             let exported = write(&memory, left);
-            let reading = Reading { rejoin_after_leave: true, ..Reading::default() };
+            let reading = ReadOptions { rejoin_after_leave: true, ..ReadOptions::default() };
             let imported = parse(exported.text.as_bytes(), reading);
 
             prop_assert_eq!(&imported.warnings, &Warnings::default());

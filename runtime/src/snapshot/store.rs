@@ -469,7 +469,7 @@ mod tests {
             stage: Stage::Waiting,
             ltime: 1,
             name: "deploy".to_owned(),
-            payload: Payload::Own(b"v2".to_vec()),
+            payload: Payload::Owned(b"v2".to_vec()),
         };
         let mut batch = Batch::default();
         batch.runs.insert(RunId(0), Some(run.clone().into()));

@@ -130,7 +130,7 @@ async fn commit_and_flush(recorder: &mut Recorder, marks: Marks) {
         hurry: true,
     });
 
-    let stored = async { while recorder.news().await != StoreNews::Stored(number) {} };
+    let stored = async { while recorder.next_status().await != StoreNews::Stored(number) {} };
     let in_time = tokio::time::timeout(TIMEOUT, stored).await.is_ok();
     assert!(in_time, "never flushed: {:?}", recorder.watch().status());
 }
@@ -303,7 +303,7 @@ async fn wait_for_recovery(recorder: &mut Recorder, marks: Marks) {
     let watch = recorder.watch();
     let recovered = async {
         while watch.status().durable != marks || watch.status().state != State::Recording {
-            if recorder.news().await == StoreNews::WantsEverything {
+            if recorder.next_status().await == StoreNews::WantsEverything {
                 commit(recorder, marks, false);
             }
         }
@@ -435,7 +435,7 @@ fn members_are_kept_after_a_leave_until_a_new_peer_is_recorded() {
             stage: Stage::Waiting,
             ltime: 5,
             name: "deploy".to_owned(),
-            payload: snapshot::Payload::Own(Vec::new()),
+            payload: snapshot::Payload::Owned(Vec::new()),
         };
         recorder.watch().backlog().edit(|edit| edit.add(queued)).unwrap();
         finish(recorder).await;
@@ -478,13 +478,13 @@ fn the_dry_run_predicts_whether_a_start_will_rejoin() {
         let profile = Profile::builtin("lan").unwrap();
         let mut node = NodeConfig::new(name, address, profile, 1);
         node.rejoin_after_leave = rejoin_after_leave;
-        let predicted = Restored::would_remember_living(&path, &node);
+        let predicted = Restored::would_have_members_to_rejoin(&path, &node);
         let restored = Restored::open(Some(&path), &node).unwrap();
 
         assert_eq!(
             (
                 predicted,
-                restored.remembers_living(),
+                restored.has_members_to_rejoin(),
                 restored.skips_rejoin_after_leave
             ),
             (rejoins, rejoins, skips_rejoin_after_leave),

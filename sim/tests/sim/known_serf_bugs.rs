@@ -19,7 +19,7 @@ const KNOWN_BUGS: &[(&str, &[&str])] = &[
     (
         "mb#357: counts in a push/pull header allocate memory",
         &[
-            "tests/agent/network/hostile.rs: headers_that_announce_too_much",
+            "tests/agent/network/hostile.rs: oversized_length_headers_allocate_no_memory",
             "core/tests/wire/properties.rs: a_header_that_promises_2_to_the_31_nodes_is_refused_before_any_comes",
         ],
     ),
@@ -27,19 +27,19 @@ const KNOWN_BUGS: &[(&str, &[&str])] = &[
         "mb#362: 198 KB of LZW become 256 MiB",
         &[
             "core/tests/wire/properties.rs: a_bomb_is_refused_with_bounded_memory",
-            "tests/agent/network/hostile.rs: bombs_to_an_encrypted_agent",
+            "tests/agent/network/hostile.rs: an_encrypted_agent_survives_decompression_bombs",
         ],
     ),
     (
         "mb#360: the length of a user message is believed",
-        &["tests/agent/network/hostile.rs: headers_that_announce_too_much"],
+        &["tests/agent/network/hostile.rs: oversized_length_headers_allocate_no_memory"],
     ),
     (
         "mb#368, #369, #336: malformed packets panic",
         &[
             "tests/fuzz_corpus.rs: every_input_of_the_corpus_keeps_the_promises",
             "core/tests/wire/properties.rs: vectors_with_any_one_bit_flipped_never_panic",
-            "tests/agent/network/hostile.rs: mutated_packets_to_a_plain_agent",
+            "tests/agent/network/hostile.rs: an_unencrypted_agent_survives_mutated_packets",
         ],
     ),
     (
@@ -77,7 +77,7 @@ const KNOWN_BUGS: &[(&str, &[&str])] = &[
         "mb#222, serf#605: partitions that outlast the dead-gossip window never heal",
         &[
             "sim/tests/sim/membership.rs: a_partition_of_equal_halves_heals_by_the_reconnect_rule",
-            "tests/agent/network/faults.rs: a_partition_of_two_minutes_heals_and_leaves_nothing_behind",
+            "tests/agent/network/faults.rs: a_two_minute_partition_heals_without_leaks",
             "sim/tests/sim/snapshot.rs: two_sides_that_forgot_each_other_meet_again_through_their_seeds",
         ],
     ),
@@ -92,14 +92,14 @@ const KNOWN_BUGS: &[(&str, &[&str])] = &[
     (
         "serf#684, #315, #72: IPv6",
         &[
-            "tests/agent/network/addresses.rs: a_mixed_cluster_lives_on_ipv6",
+            "tests/agent/network/addresses.rs: a_mixed_cluster_works_over_ipv6",
             "tests/agent/network/addresses.rs: every_form_of_a_join_address_works",
         ],
     ),
     (
         "consul#1465: the source port behind a NAT is not the advertised one",
         // In that test, no datagram's source is its sender's advertised address.
-        &["tests/agent/network/faults.rs: loss_and_delay_end_in_agreement"],
+        &["tests/agent/network/faults.rs: the_cluster_converges_after_packet_loss_and_delay"],
     ),
     (
         "indirect pings are relayed to any address",
@@ -108,8 +108,8 @@ const KNOWN_BUGS: &[(&str, &[&str])] = &[
     (
         "serf#148: the RPC token comes late and in the open",
         &[
-            "tests/agent/interfaces/rpc_against_serf.rs: an_rpc_token_is_asked_for_and_honoured",
-            "agent/src/rpc/server/tests.rs: a_token_guards_every_command",
+            "tests/agent/interfaces/rpc_against_serf.rs: the_rpc_token_is_enforced",
+            "agent/src/rpc/server/tests/auth.rs: a_token_guards_every_command",
         ],
     ),
     // Operations and scale.
@@ -126,7 +126,7 @@ const KNOWN_BUGS: &[(&str, &[&str])] = &[
         &[
             "sim/tests/sim/membership.rs: a_half_detached_node_makes_no_healthy_one_fail",
             "sim/tests/sim/isolation.rs: hosts_with_blocked_io_rarely_declare_healthy_ones_failed",
-            "tests/agent/network/faults.rs: cuts_in_one_direction_fail_no_member_and_a_deaf_one_comes_back",
+            "tests/agent/network/faults.rs: one_way_link_failures_cause_no_lasting_failure",
         ],
     ),
     (
@@ -146,7 +146,7 @@ const KNOWN_BUGS: &[(&str, &[&str])] = &[
     (
         "consul#719, serf#579: offline during a rotation means locked out",
         &[
-            "tests/agent/keys/rotation.rs: a_rotation_stops_for_a_member_that_is_down_and_goes_on_when_it_is_back",
+            "tests/agent/keys/rotation.rs: a_rotation_is_refused_until_a_down_member_is_back",
             "tests/agent/keys/rotation.rs: keys_are_not_used_or_removed_while_a_member_is_missing",
         ],
     ),

@@ -75,7 +75,7 @@ async fn store(recorder: &mut Recorder, ltime: u64) -> bool {
     });
     let output = tokio::time::timeout(TIMEOUT, async {
         loop {
-            match recorder.news().await {
+            match recorder.next_status().await {
                 StoreNews::Stored(number) if number >= ltime => return true,
                 StoreNews::Stored(_) => {}
                 StoreNews::Fails | StoreNews::WantsEverything => return false,

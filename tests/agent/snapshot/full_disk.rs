@@ -149,7 +149,7 @@ impl FakeDriver {
             let status = self.recorder.watch().status();
             assert!(Instant::now() < until, "not {what}: {status:?}");
             tokio::select! {
-                news = self.recorder.news() => self.handle_store_update(news),
+                news = self.recorder.next_status() => self.handle_store_update(news),
                 () = tokio::time::sleep(Duration::from_millis(20)) => {}
             }
         }

@@ -10,7 +10,7 @@ use fyrd_core::node::memory::{Marks, MemberRecord, Memory, SeenEvent};
 use fyrd_core::serf::MemberStatus;
 use fyrd_core::swim::members::Facts;
 use fyrd_core::time::Time;
-use fyrd_runtime::snapshot::serf_text::{self, Imported, Reading, Warnings};
+use fyrd_runtime::snapshot::serf_text::{self, Imported, ReadOptions, Warnings};
 
 /// A handler that records each user event with its Lamport time.
 const RECORDING_HANDLER: &str = "-event-handler=user=echo $SERF_USER_EVENT $SERF_USER_LTIME >>events";
@@ -22,7 +22,7 @@ fn serf(name: &str) -> AgentBuilder {
 
 fn read(agent: &Agent, rejoin_after_leave: bool) -> Imported {
     let text = fs::read(agent.file("snap")).unwrap();
-    let reading = Reading {
+    let reading = ReadOptions {
         node: Some(agent.name()),
         rejoin_after_leave,
         now: Time::ZERO,

@@ -3,16 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fyrd_agent::dns::{Carrier, Zone, answer};
+use fyrd_agent::dns::{Transport, Zone, answer};
 use fyrd_core::serf::{Member, MemberStatus, RawAddr};
 
 /// A packet: an answer to it is one, names the question, and is no longer than its carrier allows.
 pub fn dns(input: &[u8]) {
     let zone = Zone::new("fyrd", Duration::from_secs(1)).expect("a zone");
     let living: Vec<Arc<Member>> = (0..40).map(member).collect();
-    for (carrier, most) in [(Carrier::Udp, 8192), (Carrier::Tcp, 65_535)] {
+    for (transport, most) in [(Transport::Udp, 8192), (Transport::Tcp, 65_535)] {
         for living in [Some(&living[..]), Some(&living[..1]), None] {
-            let Some(bytes) = answer(input, &zone, living, 1, carrier) else {
+            let Some(bytes) = answer(input, &zone, living, 1, transport) else {
                 assert!(
                     input.len() < 12 || input[2] & 0x80 != 0,
                     "a question without an answer"
@@ -23,7 +23,7 @@ pub fn dns(input: &[u8]) {
             assert_eq!(bytes[..2], input[..2], "the number of the question");
             assert_eq!(bytes[2] & 0x80, 0x80, "an answer is no question");
             assert_eq!(
-                answer(&bytes, &zone, living, 1, carrier),
+                answer(&bytes, &zone, living, 1, transport),
                 None,
                 "and is not answered"
             );

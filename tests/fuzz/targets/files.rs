@@ -12,7 +12,7 @@ use fyrd_core::time::Time;
 use fyrd_keys::{MAX_KEYS, file};
 use fyrd_runtime::snapshot;
 use fyrd_runtime::snapshot::serf_text::{
-    self, Imported, MAX_LINE_WARNINGS, MAX_QUOTED_BYTES, Reading, Warnings,
+    self, Imported, MAX_LINE_WARNINGS, MAX_QUOTED_BYTES, ReadOptions, Warnings,
 };
 
 use super::node::config_of;
@@ -92,7 +92,7 @@ pub fn keyring(input: &[u8]) {
 /// Serf's text snapshot: what is read can be written, and is the same when it is read again.
 pub fn snapshot(input: &[u8]) {
     for rejoin_after_leave in [false, true] {
-        let reading = Reading {
+        let reading = ReadOptions {
             node: Some("self"),
             rejoin_after_leave,
             now: Time::from_nanos(1 << 60),

@@ -17,8 +17,8 @@ use fyrd_core::wire::ext::Request;
 use fyrd_core::wire::{Message, Query, QueryResponse, SerfMessage};
 use fyrd_keys::{Fingerprint, HostKey, Key, Keyring, KnownHosts, file};
 use fyrd_runtime::driver::{Driver, DriverConfig, Handle, Sockets};
-use fyrd_runtime::host_keys::{Hosts, Identity, recovery_token};
-use fyrd_runtime::members::report::host_of;
+use fyrd_runtime::host_keys::{HostKeys, Identity, recovery_token};
+use fyrd_runtime::members::report::host_key_in;
 
 use super::node::local;
 use super::{encoded, steps};
@@ -66,8 +66,8 @@ pub fn report(input: &[u8]) {
     for text in [&report.version, &report.config] {
         assert!(text.len() <= 3 * 256 && !text.contains([' ', '\n']), "{text:?}");
     }
-    if let Some(id) = host_of(&payload) {
-        assert_eq!(host_of(format!("host={id}").as_bytes()), Some(id));
+    if let Some(id) = host_key_in(&payload) {
+        assert_eq!(host_key_in(format!("host={id}").as_bytes()), Some(id));
     }
 }
 
@@ -144,7 +144,7 @@ pub fn token(input: &[u8]) {
         match recovery_token::open(&host.hosts, &host.driver, &text).await {
             Ok(_) => {
                 assert!(
-                    mode % 3 == 2 && recovery_token::is_sealed(&text),
+                    mode % 3 == 2 && recovery_token::contains_token(&text),
                     "a token without a key is accepted"
                 );
                 assert_eq!(host.keys().await.len(), 1, "an old key is left");
@@ -292,7 +292,7 @@ fn context(kind: &str, step: &str, challenge: &[u8]) -> Vec<u8> {
 /// A running agent with a keyring file, which knows the host key of `leader`.
 struct Host {
     driver: Handle,
-    hosts: Arc<Hosts>,
+    hosts: Arc<HostKeys>,
     leader: HostKey,
 }
 
@@ -322,7 +322,7 @@ impl Host {
                 label: "",
                 has_foreign_snapshot: false,
             };
-            let hosts = Hosts::open(&path, identity, &driver).expect("a host key");
+            let hosts = HostKeys::open(&path, identity, &driver).expect("a host key");
             let host = Host {
                 driver,
                 hosts,

@@ -108,7 +108,7 @@ impl CommandLine {
         let words = unit.agent_arguments()?;
         key_flags::reject_if_taken_as_value(&agent::define(), &words)
             .map_err(|problem| problem.about(&about))?;
-        let flags = flags::parse_front(agent::define(), &words).map_err(|error| match error {
+        let flags = flags::parse_leading(agent::define(), &words).map_err(|error| match error {
             FlagError::Unknown(name) => format!("{about}: unknown flag -{name}"),
             // The parser quotes the argument, which may be a key.
             _ => format!("{about}: one is invalid; 'fyrd validate' with the same flags names it"),

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::cli::flags::{self, Flags};
 use crate::cli::info::Format;
-use crate::cli::{Failure, WrongWord, rpc};
+use crate::cli::{BadSubcommand, Failure, rpc};
 use crate::rpc::client::KeyOperation;
 use crate::rpc::types::{HostsRequest, OwnKeysRequest};
 
@@ -50,9 +50,9 @@ impl Action {
     pub fn parse(line: &[OsString]) -> Result<(Action, Flags), Failure> {
         // Serf's form ignores everything from the first positional argument on. In the form with subcommands,
         // flags may follow arguments.
-        let (flags, words) = match serf_operation(&flags::parse_front(define(), line)?)? {
+        let (flags, words) = match serf_operation(&flags::parse_leading(define(), line)?)? {
             Some(_) => (flags::parse(define(), line)?, Vec::new()),
-            None => flags::parse_between(define, line)?,
+            None => flags::parse_interspersed(define, line)?,
         };
         let serf = serf_operation(&flags)?;
         let is_here = flags.is_set("here");
@@ -104,8 +104,8 @@ impl Action {
             return Ok(Action::HostKeys { request, json });
         }
 
-        let verb = subcommand(words).ok_or_else(|| WrongWord::of(words.first(), SUBCOMMANDS))?;
-        let key = words.get(1).map(|word| rpc::text_word(word)).transpose()?;
+        let verb = subcommand(words).ok_or_else(|| BadSubcommand::of(words.first(), SUBCOMMANDS))?;
+        let key = words.get(1).map(|word| rpc::utf8_argument(word)).transpose()?;
         let key = key.filter(|key| !key.is_empty()).map(Zeroizing::new);
 
         if offline::duration_from_flags(flags)?.is_some()
@@ -126,7 +126,7 @@ impl Action {
             ("install", Some(key), _) => Ok(Action::Change(KeyChange::Install, key)),
             ("use", Some(key), _) => Ok(Action::Change(KeyChange::Use, key)),
             ("remove", Some(key), _) => Ok(Action::Change(KeyChange::Remove, key)),
-            _ => Err(WrongWord::of(words.first(), SUBCOMMANDS)),
+            _ => Err(BadSubcommand::of(words.first(), SUBCOMMANDS)),
         }
     }
 }

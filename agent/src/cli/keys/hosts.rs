@@ -32,7 +32,7 @@ pub(super) fn parse_request(words: &[OsString]) -> Result<Option<HostsRequest>, 
         (Some("renew"), [_]) => request.renew = true,
         (Some("hosts" | "renew"), _) => return usage("'hosts' and 'renew' take no arguments."),
         (Some("trust"), [_, fingerprint]) if !fingerprint.is_empty() => {
-            request.trust = rpc::text_word(fingerprint)?
+            request.trust = rpc::utf8_argument(fingerprint)?
         }
         (Some("trust"), _) => {
             return usage("'trust' requires the fingerprint of a host key; see 'keys hosts'.");
@@ -40,7 +40,7 @@ pub(super) fn parse_request(words: &[OsString]) -> Result<Option<HostsRequest>, 
         (Some("token"), [_, names @ ..]) if !names.is_empty() => {
             request.tokens = names
                 .iter()
-                .map(|name| rpc::text_word(name))
+                .map(|name| rpc::utf8_argument(name))
                 .collect::<Result<_, _>>()?;
         }
         (Some("token"), _) => return usage("'token' requires at least one host name; see 'keys hosts'."),

@@ -13,7 +13,7 @@ use fyrd_keys::text::Text;
 use zeroize::Zeroizing;
 
 use super::progress;
-use crate::cli::{Failure, Terminal, WrongWord, rpc, table};
+use crate::cli::{BadSubcommand, Failure, Terminal, rpc, table};
 use crate::go;
 use crate::rpc::client::Client;
 use crate::rpc::stats;
@@ -75,10 +75,10 @@ fn build_request(
 ) -> Result<OwnKeysRequest, Failure> {
     let verb = words.first().and_then(|word| word.to_str()).unwrap_or_default();
     if !SUBCOMMANDS.contains(&verb) {
-        return Err(WrongWord::of(words.first(), SUBCOMMANDS));
+        return Err(BadSubcommand::of(words.first(), SUBCOMMANDS));
     }
 
-    let word = words.get(1).map(|word| rpc::text_word(word)).transpose()?;
+    let word = words.get(1).map(|word| rpc::utf8_argument(word)).transpose()?;
     let key = match (verb, word) {
         ("install", None) => read_input().map_err(rpc::failed("Error reading the key"))?,
         // A key on the command line would be visible to other users of the host.
@@ -98,7 +98,7 @@ fn build_request(
     }
 
     let change = match verb {
-        "install" if recovery_token::is_sealed(&key) => "open",
+        "install" if recovery_token::contains_token(&key) => "open",
         "remove" if words.len() > 1 => "withdraw",
         verb => verb,
     };
@@ -122,7 +122,7 @@ fn read_key(input: impl Read) -> Result<Zeroizing<String>, Problem> {
     }
 
     let text = Text::decode(&bytes);
-    if recovery_token::is_sealed(text.as_str()) {
+    if recovery_token::contains_token(text.as_str()) {
         return Ok(Zeroizing::new(text.as_str().to_owned()));
     }
     match text.entries().as_slice() {

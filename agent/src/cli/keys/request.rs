@@ -26,7 +26,7 @@ pub(super) async fn run_or_show_partial_keys(
     messages: &OperationMessages,
     show: impl FnOnce(&mut Terminal<'_>, &KeyResponse),
 ) -> Result<KeyResponse, Failure> {
-    let can_lock_out = operation.cuts_off();
+    let can_lock_out = operation.can_lock_out();
     let (mut response, error) = send_with_progress(terminal, client, operation)
         .await
         .map_err(|error| {

@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 
 use crate::daemon::config::error::JsonSource;
 use crate::daemon::config::options::{Entry, OptionKind, Options, TABLE, parse_duration};
-use crate::definition::{quoted, time_for};
+use crate::definition::{expected_duration, quoted};
 use crate::go;
 use crate::secret::Secret;
 use crate::suggest::suggest;
@@ -207,7 +207,11 @@ impl Decoder<'_> {
             {
                 let time = parse_duration(&text, || format!("{} = \"{text}\"", entry.key));
                 *place(&mut self.options) = time.map_err(|error| {
-                    let about = format!("{} is \"{text}\", but takes {}", entry.key, time_for(&text));
+                    let about = format!(
+                        "{} is \"{text}\", but takes {}",
+                        entry.key,
+                        expected_duration(&text)
+                    );
                     Problem::from(error).with_causes([self.source.message_at_key(&[entry.key], &about)])
                 })?;
             }
@@ -228,8 +232,8 @@ fn describe_expected_type(kind: &OptionKind, value: &Value) -> String {
         OptionKind::List(_) | OptionKind::Definitions(_) => "a list, such as [\"a\", \"b\"]".to_owned(),
         OptionKind::Tags(_) => "an object of strings, such as {\"role\": \"web\"}".to_owned(),
         OptionKind::Time(_) => match value {
-            Value::Number(number) => time_for(&number.to_string()),
-            _ => time_for(""),
+            Value::Number(number) => expected_duration(&number.to_string()),
+            _ => expected_duration(""),
         },
         OptionKind::Secret(_) => "a quoted string".to_owned(),
         OptionKind::Text(_) | OptionKind::Source | OptionKind::Ignored => quoted(value),

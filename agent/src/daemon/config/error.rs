@@ -77,7 +77,7 @@ impl JsonSource<'_> {
             '#' | '/' => "JSON does not allow comments; delete this one".to_owned(),
             '`' => "` is Markdown syntax; delete this line".to_owned(),
             '\'' => "JSON does not allow single quotes; use \" instead".to_owned(),
-            other => look_alike::about(other),
+            other => look_alike::describe(other),
         };
         Some(format!("'{}', line {}: {about}", self.path, self.line_at(at)))
     }
@@ -85,7 +85,8 @@ impl JsonSource<'_> {
     /// The offset and value of the first character before `end` that makes the JSON invalid: a stray one
     /// outside of strings, or a curly quote where the last string should end.
     fn find_invalid_char(&self, end: usize) -> Option<(usize, char)> {
-        let is_odd = |letter: char| look_alike::is_one(letter) || ['\'', '#', '/', '`'].contains(&letter);
+        let is_odd =
+            |letter: char| look_alike::is_look_alike(letter) || ['\'', '#', '/', '`'].contains(&letter);
         let find = |from: usize, to: usize| {
             let mut letters = self.text.get(from..to)?.char_indices();
             let (at, letter) = letters.find(|(_, letter)| is_odd(*letter))?;
@@ -209,8 +210,8 @@ impl PathSegment<'_> {
 pub fn describe_look_alike(toml: &str) -> Option<String> {
     toml.lines().zip(1..).find_map(|(line, number)| {
         let code = line.split('#').next()?;
-        let letter = code.chars().find(|letter| look_alike::is_one(*letter))?;
-        Some(format!("line {number}: {}", look_alike::about(letter)))
+        let letter = code.chars().find(|letter| look_alike::is_look_alike(*letter))?;
+        Some(format!("line {number}: {}", look_alike::describe(letter)))
     })
 }
 

@@ -20,7 +20,7 @@ use serde_json::Value;
 use crate::checks;
 use crate::daemon::log::form::LogFormat;
 use crate::daemon::log::syslog;
-use crate::definition::Wrong;
+use crate::definition::ObjectError;
 use crate::events::spec::HandlerSpec;
 use crate::go::{self, NumberError};
 use crate::scripts::shell::Shell;
@@ -54,7 +54,7 @@ pub struct Entry {
     /// Validates the option's value.
     pub validate: fn(&Options) -> Result<(), Problem>,
     /// Validates a JSON object that defines an event handler, a health check or a template.
-    pub validate_definition: fn(&str) -> Result<(), Wrong>,
+    pub validate_definition: fn(&str) -> Result<(), ObjectError>,
     /// An example of a list of definitions, shown in the error about a value of the wrong type.
     pub example: &'static str,
     /// The description of the flag.
@@ -414,7 +414,7 @@ pub fn parse_gateway_ports(text: &str) -> Result<RangeInclusive<u16>, Problem> {
     }
 }
 
-fn validate_template(text: &str) -> Result<(), Wrong> {
+fn validate_template(text: &str) -> Result<(), ObjectError> {
     crate::templates::Spec::read(text).map(drop)
 }
 

@@ -230,7 +230,7 @@ async fn run_discovery_round(
         tokio::select! {
             Some(reply) = reply_receiver.recv() => {
                 let (found, questions) = round.add_reply(reply);
-                let home = &agent.0.seed_joiner.home;
+                let home = &agent.0.seed_joiner.link_scope;
                 let found = found.into_iter().map(|addr| home.strip_scope(addr)).collect();
                 // An error means that the node has stopped.
                 let _ = agent.0.driver.send_input(Input::Discovered(found)).await;

@@ -28,7 +28,7 @@ pub(super) async fn start(
     let NodeConfig { name, tags, .. } = &mut setup.driver.node;
     if setup.tags_file.is_none()
         && let Some(path) = setup.snapshot.as_deref()
-        && let Some(reason) = snapshot::kept_drain(path, name)
+        && let Some(reason) = snapshot::stored_drain(path, name)
     {
         add_drain(tags, reason, !setup.reloadable.checks.is_empty());
     }

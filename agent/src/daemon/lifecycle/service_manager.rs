@@ -99,7 +99,7 @@ pub(super) fn spawn_status_updates(agent: Agent) {
                 return;
             };
 
-            let list_warnings = outlook.doubts(User::Owner);
+            let list_warnings = outlook.warnings(User::Owner);
             let trouble = problem_status(
                 &agent.0.checks.failing(),
                 &tags,

@@ -243,7 +243,7 @@ async fn open_components(
     };
 
     let has_keys = setup.driver.keyring.is_some();
-    let remembers_members = setup.driver.restored.remembers_living();
+    let remembers_members = setup.driver.restored.has_members_to_rejoin();
     let instance = create_node(setup)
         .await
         .map_err(|problem| problem.about("Failed to start the Serf agent: Error creating Serf"))?;
@@ -409,7 +409,7 @@ async fn summarise_suppressed_lines(console: Console) {
 /// Opens the gossip sockets and creates the node.
 async fn create_node(setup: &mut Setup) -> Result<Instance, Problem> {
     // The address to announce is chosen first, so that no socket is opened if there is none.
-    let bind = own_address::choose(setup, setup.driver.restored.remembers_living())?;
+    let bind = own_address::choose(setup, setup.driver.restored.has_members_to_rejoin())?;
     let config = &mut setup.driver;
     let sockets = Sockets::open(bind)
         .await
@@ -573,7 +573,7 @@ fn create_agent(
         host_keys: instance.hosts.clone(),
         relay_port_count: setup.gateway.as_ref().map_or(0, |limits| limits.ports.len()),
         label: setup.driver.label.clone(),
-        seed_joiner: instance.seeker.clone(),
+        seed_joiner: instance.seed_joiner.clone(),
         has_left: Cell::new(false),
         snapshot: watch,
         site_tag: setup.site.as_ref().map(|site| site.tag().to_owned()),
@@ -635,7 +635,7 @@ async fn listen_for_rpc(text: &str, socket: Option<&str>) -> Result<Listener, Pr
         None => listen_for_rpc_on_tcp(text).await?,
     };
     match socket {
-        Some(path) => listener.with_orders_at(path),
+        Some(path) => listener.with_admin_socket(path),
         None => Ok(listener),
     }
 }

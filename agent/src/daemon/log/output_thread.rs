@@ -26,7 +26,7 @@ impl<T: Send + 'static> OutputThread<T> {
         weigh: fn(&T) -> usize,
         mut write: impl FnMut(T) + Send + 'static,
     ) -> io::Result<OutputThread<T>> {
-        let (items, mut waiting) = queue::weighed(capacity, weigh);
+        let (items, mut waiting) = queue::weighted(capacity, weigh);
         let (ended, done) = mpsc::channel();
 
         std::thread::Builder::new().name(name.to_owned()).spawn(move || {

@@ -2,7 +2,7 @@
 //! an unprotected RPC port.
 
 use crate::daemon::config::options::Options;
-use crate::rpc::dial::{SYSTEM_ORDERS_SOCKET, UNIX_PREFIX};
+use crate::rpc::dial::{SYSTEM_ADMIN_SOCKET, UNIX_PREFIX};
 use crate::secret::Secret;
 use fyrd_keys::Key;
 use fyrd_runtime::address;
@@ -41,7 +41,7 @@ pub(crate) fn open_access_warning(options: &Options, is_encrypted: bool) -> Opti
         )),
         (true, None) if is_encrypted => Some(format!(
             "Any user on this host can read the encryption key and control the cluster: {}",
-            advice(SYSTEM_ORDERS_SOCKET)
+            advice(SYSTEM_ADMIN_SOCKET)
         )),
         (true, _) => None,
     }

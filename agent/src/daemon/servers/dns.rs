@@ -10,7 +10,7 @@ use crate::daemon::config::options::{Options, limit_to_usize};
 use crate::dns::{self, Sockets, Zone};
 use crate::rpc::dial::UNIX_PREFIX;
 use fyrd_runtime::address;
-use fyrd_runtime::members::ready::parse_share;
+use fyrd_runtime::members::ready::parse_threshold;
 use fyrd_runtime::problem::Problem;
 
 /// The address and zone of the DNS server.
@@ -31,12 +31,12 @@ impl DnsConfig {
             return Err(format!("Invalid DNS address: {text} is a path, must be IP:PORT").into());
         }
         let addr = address::parse(text, None).map_err(|problem| problem.about("Invalid DNS address"))?;
-        let threshold = parse_share(&options.dns_ready).ok_or_else(|| {
+        let threshold = parse_threshold(&options.dns_ready).ok_or_else(|| {
             let text = &options.dns_ready;
             format!("dns_ready is {text:?}, must be a fraction from 0 to 1, such as 0.5")
         })?;
         let zone = Zone::new(&options.dns_zone, options.dns_ttl)?
-            .with_share(threshold)
+            .with_ready_threshold(threshold)
             .with_addresses(limit_to_usize(options.dns_addresses));
         Ok(Some(DnsConfig { addr, zone }))
     }

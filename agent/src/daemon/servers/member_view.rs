@@ -10,8 +10,8 @@ use crate::events::hub::Subscription;
 use crate::events::source::{ListTrust, MemberDetails, MemberSource, View};
 use fyrd_core::node::Node;
 use fyrd_core::serf::Member;
-use fyrd_runtime::members::inherited;
 use fyrd_runtime::members::list_trust::{State, User};
+use fyrd_runtime::members::unlisted_failed_members;
 
 impl MemberSource for Agent {
     async fn view(&self, known: Option<u64>) -> Option<View> {
@@ -28,7 +28,10 @@ impl MemberSource for Agent {
             members,
             local_addrs: nearby,
             unconfirmed_failures: unconfirmed,
-            trust: if outlook.objections(User::Dns).any(|(state, _)| state.is_unmet()) {
+            trust: if outlook
+                .blocking_states(User::Dns)
+                .any(|(state, _)| state.awaits_first_peer())
+            {
                 ListTrust::NotJoined
             } else if !outlook.allows(User::Dns) {
                 ListTrust::Isolated
@@ -37,9 +40,9 @@ impl MemberSource for Agent {
             } else {
                 ListTrust::Full
             },
-            warnings: outlook.doubts(User::Http),
-            owner_warnings: outlook.doubts(User::Owner),
-            render_blocked_reason: Some(outlook.doubts(User::Templates).join("; "))
+            warnings: outlook.warnings(User::Http),
+            owner_warnings: outlook.warnings(User::Owner),
+            render_blocked_reason: Some(outlook.warnings(User::Templates).join("; "))
                 .filter(|why| !why.is_empty()),
         })
     }
@@ -58,7 +61,11 @@ impl MemberSource for Agent {
     }
 
     async fn inherited_failures(&self) -> Vec<Arc<Member>> {
-        self.0.driver.read(inherited).await.unwrap_or_default()
+        self.0
+            .driver
+            .read(unlisted_failed_members)
+            .await
+            .unwrap_or_default()
     }
 
     async fn events(&self) -> Option<Subscription> {

@@ -77,7 +77,8 @@ fn create_node(mut setup: Setup, findings: &mut Findings) -> Result<(), Problem>
     // The snapshot may be large, and matters only on a host without an address.
     if own_address::choose(&mut setup, false).is_err() {
         let snapshot = setup.snapshot.as_deref();
-        let remembers = snapshot.is_some_and(|path| Restored::would_remember_living(path, setup.node()));
+        let remembers =
+            snapshot.is_some_and(|path| Restored::would_have_members_to_rejoin(path, setup.node()));
         own_address::choose(&mut setup, remembers)?;
     }
 

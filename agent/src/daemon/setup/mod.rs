@@ -75,7 +75,7 @@ impl ReloadableSettings {
         let checks = found.ok_or_record(Invalid, checks::Spec::parse_all(&options.checks));
 
         for name in reserved::take(&mut options.tags).keys() {
-            found.warn(reserved::refusal(name).map(|reason| format!("Warning: {reason}")));
+            found.warn(reserved::error_if_reserved(name).map(|reason| format!("Warning: {reason}")));
         }
 
         if !options.interface.is_empty() && !may_wait_for_address(options) {
@@ -100,7 +100,7 @@ impl ReloadableSettings {
         }
 
         let name = &options.node_name;
-        if address::is_of_each_host(name) {
+        if address::is_localhost_name(name) {
             found.warn([format!(
                 "Warning: the node name '{name}' is not unique to this host; set a unique name with -node (node_name)"
             )]);
@@ -213,7 +213,7 @@ impl Setup {
         let (tags, tag_layers) = tags?;
         let node = node_config(&options, tags, bind, profile?, seed?)?;
         let step = options.encryption_step().ok()?;
-        let link = address::link_of(&options.interface);
+        let link = address::link_local_address(&options.interface);
         let path = |text: &str| Some(PathBuf::from(text)).filter(|path| !path.as_os_str().is_empty());
         options.encrypt_key = Secret::default();
 

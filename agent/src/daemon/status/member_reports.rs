@@ -15,7 +15,7 @@ use fyrd_core::time::Time;
 use fyrd_core::wire::ext::Request;
 use fyrd_runtime::clock;
 use fyrd_runtime::driver::QueryReply;
-use fyrd_runtime::members::report::{KeysAtRestart, host_of};
+use fyrd_runtime::members::report::{KeysAtRestart, host_key_in};
 
 /// The maximum size of a report.
 const MAX_REPORT_BYTES: usize = 256;
@@ -54,7 +54,7 @@ pub fn parse_report(payload: &[u8], report: &mut MemberReport) {
 
     // Older releases do not report whether their keys survive a restart. But they have a host key only if
     // they have a keyring file, which keeps the keys.
-    if report.keys.is_empty() && host_of(payload).is_some() {
+    if report.keys.is_empty() && host_key_in(payload).is_some() {
         KeysAtRestart::Kept.as_str().clone_into(&mut report.keys);
     }
 }

@@ -109,7 +109,7 @@ pub(crate) async fn collect(agent: &AgentState) -> Pairs<&'static str, Group> {
     if early_events > 0 {
         add_alone(stats::WAITING_FOR_JOIN, to_text(early_events));
     }
-    let doubts = outlook.doubts(User::Owner);
+    let doubts = outlook.warnings(User::Owner);
     if !doubts.is_empty() {
         add_alone(stats::DOUBTS, doubts.join("; ").into());
     }

@@ -24,7 +24,7 @@ impl TagLayers {
         let edited = changed_names(&self.last_file_contents, &file);
         for name in &edited {
             set_or_remove(&mut self.run_time, name, file.get(name));
-            match reserved::refusal(name) {
+            match reserved::error_if_reserved(name) {
                 None => set_or_remove(live, name, file.get(name).or(self.configured.get(name))),
                 Some(reason) if file.contains_key(name) => {
                     warn!(target: "agent", "The tag '{name}' in {path} is kept in the file, but not advertised: {reason}");

@@ -101,7 +101,7 @@ impl OwnTags {
         // Of the reserved tags, only `unready` is an error to delete. Deleting another one changes nothing,
         // and programs do it when they delete all tags that they see.
         let mut names = set.keys().chain(delete.iter().filter(|name| *name == UNREADY));
-        if let Some(reason) = names.find_map(|name| reserved::refusal(name)) {
+        if let Some(reason) = names.find_map(|name| reserved::error_if_reserved(name)) {
             return Err(reason.into());
         }
 
@@ -120,7 +120,7 @@ impl OwnTags {
         let mut run_time = before.clone();
         for name in delete.iter().chain(set.keys()) {
             set_or_remove(&mut new, name, set.get(name));
-            if self.file.is_some() && reserved::refusal(name).is_none() {
+            if self.file.is_some() && reserved::error_if_reserved(name).is_none() {
                 set_or_remove(&mut run_time, name, set.get(name));
             }
         }

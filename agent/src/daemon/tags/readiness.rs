@@ -12,7 +12,7 @@ use crate::checks::{self, Checks, Host};
 use crate::daemon::Agent;
 use fyrd_core::node::limits::SERF_PROTOCOLS;
 use fyrd_core::serf::{Tags, tags};
-use fyrd_runtime::members::ready::{DRAIN, UNREADY, drain_for, is_drained};
+use fyrd_runtime::members::ready::{DRAIN, UNREADY, drain_tag_value, is_drained};
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::snapshot;
 
@@ -26,7 +26,7 @@ pub(crate) fn add_drain(tags: &mut Tags, reason: String, has_checks: bool) {
     if tags.get(DRAIN) == Some(&reason) {
         return;
     }
-    tags.insert(DRAIN.to_owned(), drain_for(&reason));
+    tags.insert(DRAIN.to_owned(), drain_tag_value(&reason));
     let room = if has_checks {
         check_room_for_unready(tags)
     } else {
@@ -95,7 +95,7 @@ pub(crate) async fn save_drain(path: &Path, node: &str, tags: &Tags) -> Option<S
 
     let path = path.to_owned();
     let node = node.to_owned();
-    let kept = tokio::task::spawn_blocking(move || snapshot::keep_drain(&path, &node, reason.as_deref()));
+    let kept = tokio::task::spawn_blocking(move || snapshot::store_drain(&path, &node, reason.as_deref()));
     let problem = match timeout(DISK_TIMEOUT, kept).await {
         Ok(Ok(Err(error))) => crate::go::os_error(&error),
         Ok(_) => return None,

@@ -240,7 +240,7 @@ mod tests {
 
     #[tokio::test(flavor = "current_thread")]
     async fn a_statsd_that_stays_down_is_logged_once() {
-        let lines = crate::logged::Lines::with("telemetry: ");
+        let lines = crate::logged::LogCounter::with("telemetry: ");
         let mut server = Server::new("statsd", "127.0.0.1:1");
         let refused = || Err(io::ErrorKind::ConnectionRefused.into());
         let mut now = Instant::now();

@@ -36,7 +36,7 @@ fn question(name: &str, kind: QTYPE, size: Option<u16>) -> Vec<u8> {
     packet.build_bytes_vec().unwrap()
 }
 
-fn ask(packet: &[u8], members: &[Arc<Member>], transport: Carrier) -> Vec<u8> {
+fn ask(packet: &[u8], members: &[Arc<Member>], transport: Transport) -> Vec<u8> {
     answer(packet, &zone(), Some(members), 7, transport).unwrap()
 }
 
@@ -111,7 +111,7 @@ fn each_name_has_its_records() {
         ("fyrd.example.com", TYPE::A, RCODE::Refused, ""),
         ("com", TYPE::SOA, RCODE::Refused, ""),
     ] {
-        let bytes = ask(&question(name, QTYPE::TYPE(kind), None), &members, Carrier::Udp);
+        let bytes = ask(&question(name, QTYPE::TYPE(kind), None), &members, Transport::Udp);
         let mut parsable = bytes.clone();
         // The library cannot parse a response whose question has an unknown type.
         let at = 12 + name.len() + 2;
@@ -155,7 +155,7 @@ fn same_site_hosts_come_first_in_round_robin_order() {
         let mut seen = BTreeSet::new();
         for id in 0..6_u16 {
             let packet = [&id.to_be_bytes()[..], &question[2..]].concat();
-            let bytes = answer(&packet, &zone, Some(&members), 7, Carrier::Udp).unwrap();
+            let bytes = answer(&packet, &zone, Some(&members), 7, Transport::Udp).unwrap();
             let reply = Packet::parse(&bytes).unwrap();
             let last = |record: &ResourceRecord<'_>| match &record.rdata {
                 RData::A(a) => (a.address & 0xff).to_string(),
@@ -186,7 +186,7 @@ fn srv_answers_include_addresses_as_additional_records() {
     let members = cluster(&CLUSTER);
     for kind in [QTYPE::TYPE(TYPE::SRV), QTYPE::ANY] {
         let packet = question("_HTTP._tcp.web.role.fyrd", kind, Some(4096));
-        let bytes = ask(&packet, &members, Carrier::Udp);
+        let bytes = ask(&packet, &members, Transport::Udp);
         let reply = Packet::parse(&bytes).unwrap();
         let ipv6 = "20010db8000000000000000000000002.addr.fyrd";
         assert_eq!(
@@ -217,8 +217,8 @@ fn web_servers(count: u16) -> Vec<Arc<Member>> {
 fn as_many_services_fit_as_the_manual_says() {
     let cluster = web_servers(3000);
     for (size, transport, with_addresses, alone) in [
-        (Some(8192), Carrier::Udp, 120, 210),
-        (None, Carrier::Tcp, 950, 1700),
+        (Some(8192), Transport::Udp, 120, 210),
+        (None, Transport::Tcp, 950, 1700),
     ] {
         let packet = question("_http._tcp.web.role.fyrd", QTYPE::TYPE(TYPE::SRV), size);
         let count = |members: usize| {
@@ -235,13 +235,13 @@ fn as_many_services_fit_as_the_manual_says() {
 fn truncation_drops_additional_records_before_answers() {
     let web = ("_http._tcp.web.role.fyrd", TYPE::SRV);
     for ((name, kind), members, size, transport, limit) in [
-        (web, 20, Some(1232), Carrier::Udp, 1232),
-        (web, 200, Some(u16::MAX), Carrier::Udp, 8192),
-        (web, 1200, None, Carrier::Tcp, 65_535),
-        (web, 200, None, Carrier::Udp, 512),
-        (web, 200, Some(100), Carrier::Udp, 512),
-        (web, 2000, None, Carrier::Tcp, 65_535),
-        (("web.role.fyrd", TYPE::A), 200, Some(1232), Carrier::Udp, 1232),
+        (web, 20, Some(1232), Transport::Udp, 1232),
+        (web, 200, Some(u16::MAX), Transport::Udp, 8192),
+        (web, 1200, None, Transport::Tcp, 65_535),
+        (web, 200, None, Transport::Udp, 512),
+        (web, 200, Some(100), Transport::Udp, 512),
+        (web, 2000, None, Transport::Tcp, 65_535),
+        (("web.role.fyrd", TYPE::A), 200, Some(1232), Transport::Udp, 1232),
     ] {
         let cluster = web_servers(members);
         let packet = question(name, QTYPE::TYPE(kind), size);
@@ -286,7 +286,7 @@ fn the_opt_record_comes_last() {
     let members = cluster(&CLUSTER);
     for name in ["_http._tcp.web.role.fyrd", "b.node.fyrd", "x.node.fyrd", "com"] {
         let packet = question(name, QTYPE::TYPE(TYPE::SRV), Some(4096));
-        let bytes = ask(&packet, &members, Carrier::Udp);
+        let bytes = ask(&packet, &members, Transport::Udp);
         assert!(bytes.ends_with(&opt_record_bytes(0)), "{name}: {bytes:?}");
     }
 }
@@ -298,7 +298,7 @@ fn an_unknown_edns_version_gets_badvers() {
     let version = packet.len() - 5;
     packet[version] = 1;
 
-    let bytes = ask(&packet, &members, Carrier::Udp);
+    let bytes = ask(&packet, &members, Transport::Udp);
     assert!(bytes.ends_with(&opt_record_bytes(1)), "BADVERS: {bytes:?}");
     assert_eq!(bytes[3] & 0xf, 0);
     assert_eq!(bytes[6..12], [0, 0, 0, 0, 0, 1], "no other record");
@@ -309,9 +309,9 @@ fn an_unknown_edns_version_gets_badvers() {
     let other = [1, b'x', 0, 0, 1, 0, 1, 0, 9, 0, 0, 0, 4, 10, 0, 0, 1];
     let at = packet.len() - 11;
     packet.splice(at..at, other);
-    assert!(ask(&packet, &members, Carrier::Udp).ends_with(&opt_record_bytes(0)));
+    assert!(ask(&packet, &members, Transport::Udp).ends_with(&opt_record_bytes(0)));
     packet[version + other.len()] = 1;
-    assert!(ask(&packet, &members, Carrier::Udp).ends_with(&opt_record_bytes(1)));
+    assert!(ask(&packet, &members, Transport::Udp).ends_with(&opt_record_bytes(1)));
 }
 
 #[test]
@@ -321,7 +321,7 @@ fn answers_respect_the_zones_address_limit() {
         let packet = question("web.role.fyrd", QTYPE::TYPE(TYPE::A), None);
         let packet = [&[0, id][..], &packet[2..]].concat();
         let zone = zone().with_addresses(max_records);
-        let bytes = answer(&packet, &zone, Some(&members), 7, Carrier::Udp).unwrap();
+        let bytes = answer(&packet, &zone, Some(&members), 7, Transport::Udp).unwrap();
         let reply = Packet::parse(&bytes).unwrap();
         assert!(!reply.has_flags(PacketFlag::TRUNCATION));
         reply
@@ -344,7 +344,7 @@ fn the_first_address_rotates_with_the_query_id() {
     let packet = question("web.role.fyrd", QTYPE::TYPE(TYPE::A), None);
     let first = |id: u8| {
         let packet = [&[0, id][..], &packet[2..]].concat();
-        let bytes = ask(&packet, &members, Carrier::Udp);
+        let bytes = ask(&packet, &members, Transport::Udp);
         format_records(&Packet::parse(&bytes).unwrap().answers[..1])
     };
 
@@ -359,7 +359,7 @@ fn invalid_queries_get_an_error_or_no_response() {
     let code = |change: &dyn Fn(&mut Vec<u8>)| {
         let mut packet = good.clone();
         change(&mut packet);
-        let bytes = answer(&packet, &zone(), Some(&members), 7, Carrier::Udp)?;
+        let bytes = answer(&packet, &zone(), Some(&members), 7, Transport::Udp)?;
         assert_eq!(bytes[..2], packet[..2], "the number is that of the question");
         assert_eq!(
             bytes[2] & 0xf8,
@@ -403,7 +403,7 @@ fn while_the_members_are_unknown_every_name_of_the_zone_fails() {
         ("example.com", RCODE::Refused),
     ] {
         let packet = question(name, QTYPE::TYPE(TYPE::A), None);
-        let bytes = answer(&packet, &zone(), None, 7, Carrier::Udp).unwrap();
+        let bytes = answer(&packet, &zone(), None, 7, Transport::Udp).unwrap();
         assert_eq!(Packet::parse(&bytes).unwrap().rcode(), code, "{name}");
     }
 }

@@ -152,7 +152,7 @@ mod tests {
 
     /// A run of another handler that is queued behind it does not start, and stays in the snapshot.
     #[tokio::test(flavor = "local")]
-    async fn leave_waits_for_a_single_host_handler_to_run() {
+    async fn leave_waits_for_a_once_handler_to_run() {
         let plain = handler_spec(json!({"command": "true"}));
         let job = handler_spec(json!({"command": "true job", "once": "majority"}));
         let host = TestHost::start("a", ClusterState::Single, &[&job, &plain]).await;
@@ -210,7 +210,7 @@ mod tests {
 
     /// The run for the user event stays in the snapshot. Only the run for the member event starts.
     #[tokio::test(flavor = "local")]
-    async fn leave_does_not_wait_if_no_single_host_handler_matches_an_event() {
+    async fn leave_does_not_wait_if_no_once_handler_matches_an_event() {
         let plain = handler_spec(json!({"command": "true"}));
         let job = handler_spec(json!({"command": "true job", "on": "user:other", "once": "yes"}));
         let host = TestHost::start("a", ClusterState::Single, &[&plain, &job]).await;
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "local")]
-    async fn timeout_of_an_earlier_handler_does_not_block_a_single_host_handler_during_a_leave() {
+    async fn timeout_of_an_earlier_handler_does_not_block_a_once_handler_during_a_leave() {
         let plain = handler_spec(json!({"command": "sleep 60", "timeout": "10ms"}));
         let job = handler_spec(json!({"command": "true", "once": "yes"}));
         let host = TestHost::start("a", ClusterState::Single, &[&plain, &job]).await;
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "local")]
-    async fn failed_single_host_run_is_not_retried_outside_a_leave() {
+    async fn failed_once_run_is_not_retried_outside_a_leave() {
         for command in ["false", "kill -TERM $$"] {
             let job = handler_spec(json!({"command": command, "once": "yes"}));
             let host = TestHost::start("a", ClusterState::Single, &[&job]).await;
@@ -254,7 +254,7 @@ mod tests {
 
     /// Only such a run also stays queued in the snapshot, so that a restart can retry it.
     #[tokio::test(flavor = "local")]
-    async fn leave_waits_only_for_single_host_runs_that_started_after_it_began() {
+    async fn leave_waits_only_for_once_runs_that_started_after_it_began() {
         for is_started_by_leave in [true, false] {
             let host = TestHost::start("a", ClusterState::Single, &[]).await;
             host.reload(&[&handler_spec(
@@ -280,7 +280,7 @@ mod tests {
 
     /// The handler needs a majority, so the host must also still count towards the quorum.
     #[tokio::test(flavor = "local")]
-    async fn host_that_has_left_still_runs_its_single_host_handlers() {
+    async fn host_that_has_left_still_runs_its_once_handlers() {
         let job = handler_spec(json!({"command": "true", "once": "majority"}));
         let host = TestHost::start("a", ClusterState::Single, &[&job]).await;
         begin_leave_by_signal(&host);
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "local")]
-    async fn single_host_run_does_not_overtake_a_run_postponed_until_the_restart() {
+    async fn once_run_does_not_overtake_a_run_postponed_until_the_restart() {
         let job = handler_spec(json!({"command": "true", "once": "majority"}));
         // The first run waits for the agent to be ready.
         let host = TestHost::start("a", ClusterState::Single, &[&job]).await;
@@ -318,7 +318,7 @@ mod tests {
 
     /// Nor does it wait for a once job of a user event that has already finished.
     #[tokio::test(flavor = "local")]
-    async fn leave_does_not_wait_for_single_host_handlers_of_member_events() {
+    async fn leave_does_not_wait_for_once_handlers_of_member_events() {
         let host = TestHost::start("a", ClusterState::Single, &[]).await;
         let quick = handler_spec(json!({"command": "true", "on": "user", "once": "yes"}));
         let slow = handler_spec(json!({"command": host.slow_command(), "on": "member-leave", "once": "yes"}));

@@ -375,7 +375,7 @@ mod tests {
         ClusterState, TestHost, handler_spec, stored_run_of, user_event,
     };
     use crate::events::spec::HandlerSpec;
-    use crate::logged::Lines;
+    use crate::logged::LogCounter;
     use crate::scripts::shell::quoted;
     use fyrd_runtime::snapshot::Run;
 
@@ -410,7 +410,7 @@ mod tests {
         host.reload(&[&first, &second]);
         assert_eq!(host.settle().await, 0);
 
-        let lines = Lines::with("Taking over once jobs");
+        let lines = LogCounter::with("Taking over once jobs");
         host.handlers.reassign(&[Outage {
             number: 1,
             member: OWNER.into(),
@@ -427,7 +427,7 @@ mod tests {
 
     /// After the join, it executes those that it owns, in order, and removes the others from the snapshot.
     #[tokio::test(flavor = "local")]
-    async fn isolated_host_defers_single_host_runs_until_it_has_joined() {
+    async fn isolated_host_defers_once_runs_until_it_has_joined() {
         for (name, peer, expected) in [(OWNER, NON_OWNER, "1 2 3 4 "), (NON_OWNER, OWNER, "")] {
             let file = NamedTempFile::new().unwrap();
             let job = logging_once_handler(&file, "");

@@ -291,7 +291,7 @@ mod tests {
     use crate::events::handlers::test_host::{
         ClusterState, TestHost, handler_spec, member_event, query, user_event,
     };
-    use crate::logged::Lines;
+    use crate::logged::LogCounter;
 
     #[tokio::test(flavor = "local")]
     async fn running_script_is_persisted_unless_it_handles_a_query_without_a_timeout() {
@@ -325,7 +325,7 @@ mod tests {
             (user_event(1), LOGGED_OUTPUT_MAX_BYTES + 1, 1),
             (query(), LOGGED_OUTPUT_MAX_BYTES + 1, 0),
         ] {
-            let lines = Lines::with("bytes of output, truncated");
+            let lines = LogCounter::with("bytes of output, truncated");
             let talker = handler_spec(json!({"command": format!("printf %{bytes}s x")}));
             let host = TestHost::start("a", ClusterState::Single, &[&talker]).await;
             host.deliver(&event).await;

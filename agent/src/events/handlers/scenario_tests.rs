@@ -8,7 +8,7 @@ use super::test_host::{
     ClusterState, TestHost, handler_spec, member_event, query, stored_run_of, user_event,
 };
 use super::*;
-use crate::logged::Lines;
+use crate::logged::LogCounter;
 use fyrd_core::serf::{Answer, Command, QueryParams, STREAM_ANSWER_MAX};
 use fyrd_runtime::driver::{QueryReplies, QueryReply};
 use fyrd_runtime::snapshot::{Run, Stage};
@@ -105,7 +105,7 @@ async fn query_is_dropped_if_the_handler_queue_is_full() {
     let slow = handler(&host.slow_command());
     host.reload(&[&slow]);
     let (event, replies) = send_query(&host).await;
-    let warnings = Lines::with("its queue");
+    let warnings = LogCounter::with("its queue");
 
     while statistics(&host, &slow).dropped < 2 {
         assert!(statistics(&host, &slow).queued <= 1024);
@@ -176,7 +176,7 @@ async fn configured_handlers_and_directory_handlers_are_replaced_independently()
     host.reload(&[&configured("new")]);
     assert_eq!(run_event().await, ["new", "file"]);
 
-    let warnings = Lines::with("the directory cannot be read");
+    let warnings = LogCounter::with("the directory cannot be read");
     for _ in 0..2 {
         let error = io::ErrorKind::PermissionDenied.into();
         host.handlers.apply_directory(Path::new("handlers"), Err(error));
@@ -302,7 +302,7 @@ async fn shutdown_keeps_queued_user_events_but_drops_queued_member_events() {
     let all_started = || timeout(5 * SHUTDOWN_POLL_INTERVAL, host.handlers.wait_until_all_started());
     assert!(all_started().await.is_err());
 
-    let warnings = Lines::with("(queued events: 2); queued events are dropped, except user events");
+    let warnings = LogCounter::with("(queued events: 2); queued events are dropped, except user events");
     assert!(host.handlers.begin_shutdown());
     host.deliver(&member_event()).await;
     host.handlers.close().await;
@@ -325,7 +325,7 @@ async fn handler_run_scheduled_but_not_started_at_shutdown_stays_queued_for_the_
     let job = handler_spec(json!({"command": host.journal_command("ran"), "once": "yes"}));
     host.reload(&[&job]);
     host.become_ready();
-    let warnings = Lines::with("Keeping once jobs that could not start before the shutdown: 1 ('");
+    let warnings = LogCounter::with("Keeping once jobs that could not start before the shutdown: 1 ('");
     host.resume(stored_run_of(&job, Stage::Waiting));
     host.handlers.close().await;
     assert_eq!(
@@ -344,7 +344,8 @@ async fn shutdown_of_an_isolated_host_keeps_deferred_runs_in_the_snapshot() {
     let host = TestHost::start("a", ClusterState::Unreachable, &[&job]).await;
     host.deliver(&user_event(1)).await;
     assert!(host.handlers.has_deferred_jobs());
-    let warnings = Lines::with("shutdown: 1 ('*=true' for event 'deploy' (Lamport time 1)). They run when");
+    let warnings =
+        LogCounter::with("shutdown: 1 ('*=true' for event 'deploy' (Lamport time 1)). They run when");
     host.handlers.close().await;
     assert_eq!(warnings.count(), 1);
     assert_eq!(host.stored_stages(), [Stage::NeedsQuorum]);
@@ -492,7 +493,7 @@ async fn script_that_outlives_a_leave_and_a_restart_is_not_started_again() {
 
 /// No user event has loaded the member list yet, from which the owner is computed.
 #[tokio::test(flavor = "local")]
-async fn single_host_handler_runs_for_a_member_event_or_query_right_after_startup() {
+async fn once_handler_runs_for_a_member_event_or_query_right_after_startup() {
     let job = handler_spec(json!({"command": "true", "once": "yes"}));
     for event in [member_event(), query()] {
         let host = TestHost::start("a", ClusterState::Single, &[&job]).await;
@@ -503,7 +504,7 @@ async fn single_host_handler_runs_for_a_member_event_or_query_right_after_startu
 }
 
 #[tokio::test(flavor = "local")]
-async fn single_host_handler_uses_the_cached_member_list_after_the_node_stops() {
+async fn once_handler_uses_the_cached_member_list_after_the_node_stops() {
     let job = handler_spec(json!({"command": "true", "once": "majority"}));
     let host = TestHost::start("a", ClusterState::Single, &[&job]).await;
     host.handlers.cache_member_view().await;
@@ -515,7 +516,7 @@ async fn single_host_handler_uses_the_cached_member_list_after_the_node_stops() 
 
 /// A reload that removes `once` from the handler discards the deferred runs.
 #[tokio::test(flavor = "local")]
-async fn isolated_host_defers_single_host_runs_for_leaves_but_not_for_joins() {
+async fn isolated_host_defers_once_runs_for_leaves_but_not_for_joins() {
     let job = handler_spec(json!({"command": "true", "once": "yes"}));
     let host = TestHost::start("a", ClusterState::Unreachable, &[&job]).await;
     let join = Arc::new(Event::Member {
@@ -536,7 +537,7 @@ async fn isolated_host_defers_single_host_runs_for_leaves_but_not_for_joins() {
 }
 
 #[tokio::test(flavor = "local")]
-async fn single_host_runs_resumed_after_a_restart_execute_in_event_order() {
+async fn once_runs_resumed_after_a_restart_execute_in_event_order() {
     let host = start_host().await;
     let job = |text| handler_spec(json!({"command": host.journal_command(text), "once": "yes"}));
     host.reload(&[&job("x$SERF_USER_LTIME"), &job("y$SERF_USER_LTIME")]);
@@ -552,7 +553,7 @@ async fn single_host_runs_resumed_after_a_restart_execute_in_event_order() {
 }
 
 #[tokio::test(flavor = "local")]
-async fn isolated_host_resumes_a_single_host_run_that_needs_no_quorum() {
+async fn isolated_host_resumes_a_once_run_that_needs_no_quorum() {
     let job = handler_spec(json!({"command": "true", "once": "yes"}));
     let previous = TestHost::start("a", ClusterState::Single, &[&job]).await;
     previous.handlers.reserve_runs(&user_event(1)).await;
@@ -565,11 +566,11 @@ async fn isolated_host_resumes_a_single_host_run_that_needs_no_quorum() {
 
 /// Postponed runs no longer count as queued.
 #[tokio::test(flavor = "local")]
-async fn shutdown_logs_single_host_runs_that_it_postpones_until_the_restart() {
+async fn shutdown_logs_once_runs_that_it_postpones_until_the_restart() {
     for once in ["yes", "majority"] {
         let job = handler_spec(json!({"command": "true", "once": once}));
         let host = TestHost::start("a", ClusterState::Single, &[&job]).await;
-        let warnings = Lines::with("Keeping once jobs that could not start before the shutdown: 2 (");
+        let warnings = LogCounter::with("Keeping once jobs that could not start before the shutdown: 2 (");
         host.resume(stored_run_of(&job, Stage::Waiting));
         assert!(host.handlers.begin_shutdown());
         host.deliver(&user_event(2)).await;
@@ -583,7 +584,7 @@ async fn shutdown_logs_single_host_runs_that_it_postpones_until_the_restart() {
 
 #[tokio::test(flavor = "local")]
 async fn new_handler_whose_program_is_missing_is_reported_once() {
-    let warnings = Lines::with("Invalid event handler: /no/such/program");
+    let warnings = LogCounter::with("Invalid event handler: /no/such/program");
     let missing = handler("/no/such/program");
     let host = TestHost::start("a", ClusterState::Single, &[&missing]).await;
     host.reload(&[&missing]);
@@ -678,7 +679,7 @@ async fn exit_of_a_query_script_from_before_the_restart_starts_no_queued_run() {
     host.deliver(&member_event()).await;
     host.wait_for_slow_command().await;
 
-    let exits = Lines::with("has now exited");
+    let exits = LogCounter::with("has now exited");
     previous.stop().await;
     wait_until("the query's script has exited", || exits.count() == 1).await;
     sleep(SHUTDOWN_POLL_INTERVAL).await;

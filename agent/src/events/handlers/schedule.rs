@@ -568,9 +568,9 @@ mod tests {
         assert_eq!(steps(&mut schedule), [Step::Skip("next")]);
     }
 
-    /// The single-host run must be stored too. One for a member event overtakes the others instead.
+    /// The `once` run must be stored too. One for a member event overtakes the others instead.
     #[test]
-    fn leave_starts_a_persisted_run_only_if_a_single_host_run_follows_it() {
+    fn leave_starts_a_persisted_run_only_if_a_once_run_follows_it() {
         const JOBS: u8 = 1;
         let mut schedule = Schedule::default();
         schedule.exempt_from_shutdown([JOBS].into());
@@ -594,7 +594,7 @@ mod tests {
     }
 
     #[test]
-    fn leave_starts_runs_ahead_of_a_single_host_run_only_with_sequential_order() {
+    fn leave_starts_runs_ahead_of_a_once_run_only_with_sequential_order() {
         const JOBS: u8 = 1;
         for (order, job, expected) in [
             (Order::Sequential, Persistence::Stored, vec![Step::Start("plain")]),

@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "local")]
-    async fn single_host_run_skipped_for_lack_of_a_quorum_is_logged() {
+    async fn once_run_skipped_for_lack_of_a_quorum_is_logged() {
         let job = handler_spec(json!({"command": "true", "once": "majority"}));
         let host = TestHost::start("a", ClusterState::MostlyFailed, &[&job]).await;
         host.deliver(&member_event()).await;
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "local")]
-    async fn shutdown_logs_postponed_runs_of_single_host_handlers_only() {
+    async fn shutdown_logs_postponed_runs_of_once_handlers_only() {
         let plain = handler_spec(json!({"command": "true"}));
         let job = handler_spec(json!({"command": "true job", "once": "yes"}));
         let host = TestHost::start("a", ClusterState::Unreachable, &[&plain, &job]).await;

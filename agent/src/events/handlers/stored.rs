@@ -28,7 +28,7 @@ use fyrd_core::serf::Event;
 use fyrd_runtime::members::list_trust::User;
 use fyrd_runtime::members::owner::Quorum;
 use fyrd_runtime::snapshot::{
-    Backlog, Edit, HandlerFacts, HandlerId, Payload, Run, RunId, Stage, State, Watch,
+    Backlog, Edit, HandlerId, HandlerIdentity, Payload, Run, RunId, Stage, State, Watch,
 };
 
 /// The longest time that the start of a script waits for its snapshot entry to be flushed to disk.
@@ -73,7 +73,7 @@ enum RepeatPolicy {
 /// The ID of a handler in the snapshot. It depends on the command line, so that a handler keeps its stored
 /// runs when its timeout or conditions change.
 pub(super) fn handler_id(spec: &HandlerSpec) -> HandlerId {
-    Arc::new(HandlerFacts {
+    Arc::new(HandlerIdentity {
         digest: Sha256::digest(spec.script.as_bytes()).to_vec(),
         label: label(&spec.text),
     })
@@ -118,7 +118,7 @@ impl Handlers {
             .collect();
 
         let reserved = shared.edit_stored_runs(|edit| {
-            edit.remove_arrival(event);
+            edit.remove_unmatched_event(event);
             let add = |(handler, stage): (Rc<Handler>, Stage)| {
                 let id = edit.add(handler.stored_run(event, stage)?)?;
                 Some((handler, id))
@@ -364,10 +364,12 @@ impl Shared {
 
 impl Handler {
     fn stored_run(&self, event: &Arc<Event>, stage: Stage) -> Option<Run> {
-        let none = Payload::Own(Vec::new());
+        let none = Payload::Owned(Vec::new());
         let (ltime, name, payload) = match (&**event, &stage) {
             (Event::User { ltime, name, .. }, Stage::Started(_)) => (*ltime, name.clone(), none),
-            (Event::User { ltime, name, .. }, _) => (*ltime, name.clone(), Payload::Of(Arc::clone(event))),
+            (Event::User { ltime, name, .. }, _) => {
+                (*ltime, name.clone(), Payload::Shared(Arc::clone(event)))
+            }
             (_, Stage::Started(Some(_))) => (NO_LTIME, event_kind_name(event).to_owned(), none),
             _ => return None,
         };
@@ -390,7 +392,7 @@ impl Job {
         if self.retry_id.is_some() {
             // Include the payload, so that this entry can be matched to its retry entry. Events with the same
             // Lamport time and name differ only in their payloads.
-            run.payload = Payload::Of(Arc::clone(&self.event));
+            run.payload = Payload::Shared(Arc::clone(&self.event));
         }
         shared.edit_stored_runs(|edit| match self.stored_id {
             Some(id) => edit.replace(id, run),
@@ -460,7 +462,7 @@ mod tests {
 
     /// The run of a handler without `once` is stored on all hosts.
     #[tokio::test(flavor = "local")]
-    async fn only_the_owner_persists_the_run_of_a_single_host_handler() {
+    async fn only_the_owner_persists_the_run_of_a_once_handler() {
         let plain = handler_spec(json!({"command": "true"}));
         let job = handler_spec(json!({"command": "true job", "once": "majority"}));
         let a = TestHost::start("a", ClusterState::Single, &[&plain, &job]).await;
@@ -532,7 +534,7 @@ mod tests {
 
     #[cfg(target_os = "linux")]
     #[tokio::test(flavor = "local")]
-    async fn single_host_run_started_during_a_leave_is_repeated_after_a_restart() {
+    async fn once_run_started_during_a_leave_is_repeated_after_a_restart() {
         let job = handler_spec(json!({"command": "true", "once": "yes"}));
         let own = survivor::identify_process(std::process::id(), None).unwrap();
         let started = |birth: &str| {
@@ -544,7 +546,7 @@ mod tests {
         let exited = started(&format!("{}1", own.birth));
         let queued = stored_run_of(&job, Stage::Waiting);
         let tied = Run {
-            payload: Payload::Own(b"other".to_vec()),
+            payload: Payload::Owned(b"other".to_vec()),
             ..queued.clone()
         };
 
@@ -559,7 +561,7 @@ mod tests {
             ),
         ] {
             let host = TestHost::start("a", ClusterState::Single, &[&job]).await;
-            let lines = crate::logged::Lines::with("Running it again");
+            let lines = crate::logged::LogCounter::with("Running it again");
             let entries = entries.map(|run| (host.store_run(run.clone()), Arc::new(run.clone())));
 
             host.handlers.resume(entries.into());

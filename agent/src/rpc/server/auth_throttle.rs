@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 /// The number of wrong tokens of an address after which every answer to that address is delayed, whether the token is
 /// right or wrong.
-const RPC_WRONG_TOKENS: u32 = 5;
+const RPC_AUTH_FAILURES_MAX: u32 = 5;
 
 /// The delay. It limits an address to one guess a second.
 pub const RPC_AUTH_DELAY: Duration = Duration::from_secs(1);
@@ -38,7 +38,7 @@ impl AuthThrottle {
 
     fn delay_at(&self, now: Instant, source: &str) -> Duration {
         let is_throttled =
-            |failures: &FailedAttempts| failures.count >= RPC_WRONG_TOKENS && !failures.is_expired(now);
+            |failures: &FailedAttempts| failures.count >= RPC_AUTH_FAILURES_MAX && !failures.is_expired(now);
         match self.0.borrow().get(source) {
             Some(failures) if is_throttled(failures) => RPC_AUTH_DELAY,
             _ => Duration::ZERO,
@@ -87,7 +87,7 @@ mod tests {
         let throttle = AuthThrottle::default();
         let now = Instant::now();
 
-        for count in 1..=RPC_WRONG_TOKENS {
+        for count in 1..=RPC_AUTH_FAILURES_MAX {
             assert_eq!(throttle.delay_at(now, "1"), Duration::ZERO);
             assert_eq!(throttle.record_failure_at(now, "1"), count);
         }

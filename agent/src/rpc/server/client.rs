@@ -26,7 +26,7 @@ use fyrd_runtime::problem::Problem;
 const RPC_ADMISSION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The maximum size of an object from an RPC client before its handshake and token. A token is much shorter.
-const RPC_FRAME_OF_STRANGER: usize = 4 * 1024;
+const RPC_UNADMITTED_FRAME_MAX: usize = 4 * 1024;
 
 /// The time that a refused RPC client gets to read the reason, and the time that a client gets to close the connection
 /// after it made the agent leave.
@@ -49,7 +49,7 @@ pub(super) struct Client<B> {
 /// Refuses a client that gets no slot. The client reads the reason in the answer to its first request.
 pub(super) async fn refuse(connection: Connection, max: usize) {
     let Connection { reader, writer, .. } = connection;
-    let mut requests = FrameReader::new(reader, RPC_FRAME_OF_STRANGER);
+    let mut requests = FrameReader::new(reader, RPC_UNADMITTED_FRAME_MAX);
 
     let outbox = Outbox::new(writer);
 
@@ -85,7 +85,7 @@ impl<B: Backend> Client<B> {
             origin,
         } = connection;
         Client {
-            requests: FrameReader::new(reader, RPC_FRAME_OF_STRANGER),
+            requests: FrameReader::new(reader, RPC_UNADMITTED_FRAME_MAX),
             outbox: Outbox::new(writer),
             header: RequestHeader::default(),
             session: Session::new(
@@ -121,7 +121,7 @@ impl<B: Backend> Client<B> {
                 return Ok(false);
             };
             self.header = header;
-            self.session.backend.note_request();
+            self.session.backend.count_request();
             self.session.subscriptions.reap_finished();
             let handling = self.handle().await;
             match handling.map_err(|problem| problem.about(REQUEST_FAILED))? {

@@ -62,7 +62,7 @@ pub(super) async fn change_own(
     };
 
     let changed = match change {
-        Ok(_) if body.change == "open" => backend.open_key(&body.key).await,
+        Ok(_) if body.change == "open" => backend.redeem_recovery_token(&body.key).await,
         Ok(change) => backend.own_keys(change).await,
         Err(problem) => Err(problem),
     };

@@ -65,7 +65,7 @@ const RPC_SUBSCRIPTIONS_MAX: usize = 128;
 
 /// The maximum number of records that wait for an RPC client, for each event stream and each log monitor. Serf has the
 /// same limit.
-const RPC_RECORDS_WAITING: usize = 512;
+const RPC_QUEUED_RECORDS_MAX: usize = 512;
 
 /// The functions of the agent that the server needs.
 #[expect(
@@ -130,7 +130,7 @@ pub trait Backend: Clone + 'static {
     /// Lists the host keys, after the changes that the request asks for.
     async fn hosts(&self, request: HostsRequest) -> Result<HostsResponse, Problem>;
     /// Takes the new key of a rotation from a recovery token, and makes it the only key. Returns the agent's keys.
-    async fn open_key(&self, text: &str) -> Result<Vec<LocalKey>, Problem>;
+    async fn redeem_recovery_token(&self, text: &str) -> Result<Vec<LocalKey>, Problem>;
     /// Starts, continues or follows the rotation of a client, which `slot` holds.
     async fn rotate(
         &self,
@@ -147,9 +147,9 @@ pub trait Backend: Clone + 'static {
     /// The limits for clients.
     fn limits(&self) -> Limits;
     /// Counts a client that has connected.
-    fn note_client(&self);
+    fn count_client(&self);
     /// Counts a request.
-    fn note_request(&self);
+    fn count_request(&self);
 }
 
 /// The reason why an answer to a query was not sent.
@@ -203,7 +203,7 @@ async fn accept<B: Backend>(listener: Listener, backend: B, left: Rc<Notify>) {
 
     let serve = |connection: Connection, slot| {
         debug!(target: "agent.ipc", "Accepted client: {}", connection.peer);
-        backend.note_client();
+        backend.count_client();
         let backend = backend.clone();
         let auth_throttle = auth_throttle.clone();
         let member_cache = Rc::clone(&member_cache);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot;
 
-use super::RPC_RECORDS_WAITING;
+use super::RPC_QUEUED_RECORDS_MAX;
 use super::members::rpc_member;
 use super::outbox::{RecordBatch, Reply};
 use super::pending::PendingQueries;
@@ -25,7 +25,7 @@ pub(super) async fn relay(
     pending: Rc<PendingQueries>,
     loss: Rc<LossCounter>,
 ) {
-    let (matching, mut waiting) = queue::bounded(RPC_RECORDS_WAITING);
+    let (matching, mut waiting) = queue::bounded(RPC_QUEUED_RECORDS_MAX);
     let sending = async {
         while let Some(event) = next(&mut waiting, &mut stopped).await {
             let record = |event: Arc<Event>| event_record(&event, &pending);

@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 
 use super::outbox::Reply;
 use super::pending::PendingQueries;
-use super::{Backend, RPC_RECORDS_WAITING, RespondError, monitor, query, stream};
+use super::{Backend, RPC_QUEUED_RECORDS_MAX, RespondError, monitor, query, stream};
 use crate::events::filter::EventFilter;
 use crate::listen::LossCounter;
 use crate::rpc::types::{QueryRequest, RespondRequest};
@@ -64,7 +64,7 @@ impl Subscriptions {
             return reply.refuse(reason).await;
         }
 
-        let events = backend.events(RPC_RECORDS_WAITING);
+        let events = backend.events(RPC_QUEUED_RECORDS_MAX);
         reply.acknowledge(Ok(())).await?;
 
         let (stop, stopped) = oneshot::channel();
@@ -87,7 +87,7 @@ impl Subscriptions {
         if self.monitor.is_some() {
             return reply.refuse("Monitor already exists").await;
         }
-        let tap = match backend.log(level, RPC_RECORDS_WAITING) {
+        let tap = match backend.log(level, RPC_QUEUED_RECORDS_MAX) {
             Ok(tap) => tap,
             Err(reason) => return reply.refuse(reason).await,
         };

@@ -271,7 +271,7 @@ impl Backend for FakeAgent {
         Err("This agent keeps no host keys".into())
     }
 
-    async fn open_key(&self, _text: &str) -> Result<Vec<LocalKey>, Problem> {
+    async fn redeem_recovery_token(&self, _text: &str) -> Result<Vec<LocalKey>, Problem> {
         Err("This agent keeps no host keys".into())
     }
 
@@ -292,9 +292,9 @@ impl Backend for FakeAgent {
         Err("This agent keeps no host keys".into())
     }
 
-    fn note_client(&self) {}
+    fn count_client(&self) {}
 
-    fn note_request(&self) {}
+    fn count_request(&self) {}
 }
 
 struct Server {

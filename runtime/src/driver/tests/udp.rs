@@ -90,7 +90,7 @@ async fn ipv4_and_dual_stack_sockets_exchange_datagrams() {
 
     let mut peer = Peer::new(None, "").await;
     let source: &str = format!("from={}", peer.socket.local_addr().unwrap()).leak();
-    let told = Lines::with(source);
+    let told = LogCounter::with(source);
     peer.send(local(&dual), vec![99]).await;
     dual.wait_for_counters("a bad one came", |counters| counters.datagrams_refused == 1)
         .await;

@@ -1,7 +1,7 @@
 //! Tests of `known-hosts` under membership changes and manual edits.
 
 use super::*;
-use crate::logged::Lines;
+use crate::logged::LogCounter;
 use fyrd_core::serf::host_keys::Peer;
 use fyrd_core::serf::keyring::{KeyBytes, KeyOp};
 use fyrd_core::serf::{JoinTarget, MemberEventKind};
@@ -157,7 +157,7 @@ async fn a_leave_is_recorded_even_if_the_member_is_no_longer_listed() {
     let (a, b) = start_pair().await;
     let members = b.hosts.driver.read(|node| node.members()).await.unwrap();
 
-    a.hosts.note_members(MemberEventKind::Leave, &members);
+    a.hosts.handle_member_event(MemberEventKind::Leave, &members);
     assert!(a.listing_of("b").await.has_left);
 }
 
@@ -194,7 +194,7 @@ async fn serial_numbers_continue_after_the_owner_record_is_deleted() {
 async fn a_leave_but_not_a_failure_is_recorded_despite_a_disk_outage() {
     let (a, b) = start_pair().await;
     let members = b.hosts.driver.read(|node| node.members()).await.unwrap();
-    a.hosts.note_members(MemberEventKind::Failed, &members);
+    a.hosts.handle_member_event(MemberEventKind::Failed, &members);
     assert!(!a.listing_of("b").await.has_left);
     let wakeup = tokio::time::timeout(Duration::ZERO, a.hosts.changed.notified());
     wakeup.await.expect("the background task is woken");
@@ -202,7 +202,7 @@ async fn a_leave_but_not_a_failure_is_recorded_despite_a_disk_outage() {
     let directory = a.hosts.keyring.parent().unwrap();
     let text = std::fs::read(a.path()).unwrap();
     std::fs::remove_dir_all(directory).unwrap();
-    a.hosts.note_members(MemberEventKind::Leave, &members);
+    a.hosts.handle_member_event(MemberEventKind::Leave, &members);
     assert_eq!(a.hosts.list(None).await.unwrap().problems.len(), 1);
 
     std::fs::create_dir(directory).unwrap();
@@ -228,7 +228,7 @@ async fn a_revocation_that_the_operator_removes_from_the_file_stays_removed() {
 #[tokio::test]
 async fn an_invalid_line_is_logged_once_and_reported_until_it_is_corrected() {
     let a = Host::start("a").await;
-    let lines = Lines::with("needs attention");
+    let lines = LogCounter::with("needs attention");
     a.hosts.refresh().await.unwrap();
     a.replace_text("\nself ", "\njunk\nself ");
 
@@ -248,7 +248,7 @@ async fn an_invalid_line_is_logged_once_and_reported_until_it_is_corrected() {
 
 #[tokio::test]
 async fn a_changed_host_key_is_logged_once_and_a_first_key_is_not() {
-    let lines = Lines::with("has changed");
+    let lines = LogCounter::with("has changed");
     let b = Host::start("b").await;
     let a = Host::start("a").await;
     a.join_and_learn_key(&b).await;

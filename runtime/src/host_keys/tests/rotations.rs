@@ -50,18 +50,18 @@ async fn a_rotation_after_a_theft_replaces_the_key_and_revokes_stolen_and_new_ho
         "the revocations of new hosts follow in the background"
     );
 
-    let leading = rotation.leading().unwrap();
-    assert_eq!(leading.key.cipher(), cluster_key(1).cipher());
-    assert!(leading.hosts.keys().eq(["b", "offline"]));
+    let new_key = rotation.new_key().unwrap();
+    assert_eq!(new_key.key.cipher(), cluster_key(1).cipher());
+    assert!(new_key.hosts.keys().eq(["b", "offline"]));
     let token_for =
-        async |name: &str| recovery_token::seal(&a.hosts, leading, "", vec![name.to_owned()]).await;
+        async |name: &str| recovery_token::seal(&a.hosts, new_key, "", vec![name.to_owned()]).await;
     token_for("thief").await.unwrap_err();
     offline
         .install(&token_for("offline").await.unwrap()["offline"])
         .await
         .unwrap();
 
-    let expected = [leading.key.clone()];
+    let expected = [new_key.key.clone()];
     rotation.command(rotation::Command::Finish).await.unwrap();
     let end = next_pause(&mut rotation).await;
     assert!(matches!(end, Progress::Done { members: 2, .. }), "{end:?}");
@@ -96,7 +96,7 @@ async fn a_repeated_switch_command_does_not_change_the_key_for_recovery_tokens()
         .unwrap();
 
     assert!(matches!(next_pause(&mut rotation).await, Progress::Surveyed(_)));
-    rotation.leading().unwrap_err();
+    rotation.new_key().unwrap_err();
 
     for new in [2, 3] {
         let switch = rotation::Command::Switch {
@@ -109,8 +109,8 @@ async fn a_repeated_switch_command_does_not_change_the_key_for_recovery_tokens()
 
     assert_eq!(next_pause(&mut rotation).await, Progress::Switched);
     assert_eq!(saved_keys(&a), [cluster_key(2), cluster_key(1)]);
-    let leading = rotation.leading().unwrap();
-    assert_eq!(leading.key, cluster_key(2));
-    assert_eq!(leading.replaced, cluster_key(1).fingerprint().to_string());
-    assert_eq!(leading.hosts, [("offline".to_owned(), key(1))].into());
+    let new_key = rotation.new_key().unwrap();
+    assert_eq!(new_key.key, cluster_key(2));
+    assert_eq!(new_key.replaced, cluster_key(1).fingerprint().to_string());
+    assert_eq!(new_key.hosts, [("offline".to_owned(), key(1))].into());
 }

@@ -4,12 +4,12 @@
 //! *grant* allows an offline host to fetch its token automatically when it returns.
 
 use crate::rpc::types::{HostReport, HostsRequest, HostsResponse};
-use fyrd_runtime::host_keys::{Exclusion, Hosts, ListedHost, recovery_token};
+use fyrd_runtime::host_keys::{Exclusion, HostKeys, ListedHost, recovery_token};
 use fyrd_runtime::problem::Problem;
 
 /// Handles a `hosts` request. `address` is the gossip address of this agent.
 pub(super) async fn handle_request(
-    hosts: &Hosts,
+    hosts: &HostKeys,
     address: &str,
     request: HostsRequest,
 ) -> Result<HostsResponse, Problem> {

@@ -232,7 +232,7 @@ impl Backend for Agent {
         changed.map_err(|Stopped| SHUTDOWN_ERROR)?.map_err(Problem::from)
     }
 
-    async fn open_key(&self, text: &str) -> Result<Vec<LocalKey>, Problem> {
+    async fn redeem_recovery_token(&self, text: &str) -> Result<Vec<LocalKey>, Problem> {
         let hosts = self.0.host_keys.as_ref().ok_or(NO_HOST_KEYS_ERROR)?;
         encryption::require_full_encryption(&self.0.driver).await?;
         let member = recovery_token::open(hosts, &self.0.driver, text).await?;
@@ -270,13 +270,13 @@ impl Backend for Agent {
         self.0.rpc_limits
     }
 
-    fn note_client(&self) {
+    fn count_client(&self) {
         self.0
             .telemetry
             .add_to_counter("agent.ipc.accept", &Tally::ones(1));
     }
 
-    fn note_request(&self) {
+    fn count_request(&self) {
         self.0.telemetry.count_rpc_command();
     }
 }

@@ -116,7 +116,7 @@ pub(super) async fn rotate(
         .await?
         .map(progress_response)
         .unwrap_or_default();
-    if let (RotateEvent::Done, Ok(leading)) = (response.event, rotation.leading()) {
+    if let (RotateEvent::Done, Ok(leading)) = (response.event, rotation.new_key()) {
         response.key = leading.key.to_text();
     }
     Ok(response)
@@ -143,7 +143,7 @@ pub(super) async fn run_client_driven_step(
             Step::Install
         }
         "seal" => {
-            let leading = slot.as_ref().ok_or(NOT_STARTED_ERROR)?.leading()?;
+            let leading = slot.as_ref().ok_or(NOT_STARTED_ERROR)?.new_key()?;
             answer.texts =
                 recovery_token::seal(hosts, leading, &driver.address().announced.to_string(), members)
                     .await?;

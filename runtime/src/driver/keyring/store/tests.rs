@@ -3,7 +3,7 @@
 use fyrd_keys::Cipher;
 
 use super::*;
-use crate::logged::Lines;
+use crate::logged::LogCounter;
 
 fn ring(keys: &[u8]) -> Keyring {
     let key = |byte: &u8| Key::from_bytes(Cipher::Aes256Gcm, &[*byte; 32]).unwrap();
@@ -184,7 +184,7 @@ async fn a_write_failure_and_its_recovery_are_each_logged_once() {
     let (store, _) = start(1, Some(&snapshot));
     store.clone().save(ring(&[1]), ring(&[2]), true).await.unwrap();
     let lines_of_three_attempts = |text| {
-        let lines = Lines::with(text);
+        let lines = LogCounter::with(text);
         for _ in 0..3 {
             store.0.repair_stored_keyring();
         }
@@ -202,7 +202,7 @@ fn a_failing_deletion_is_logged_once() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::create_dir(dir.path().join(".keyring-1")).unwrap();
     let (store, _) = start(1, Some(dir.path()));
-    let lines = Lines::with("Failed to delete");
+    let lines = LogCounter::with("Failed to delete");
 
     for _ in 0..3 {
         store.0.delete_obsolete();
