@@ -278,11 +278,11 @@ fn a_failed_command_runs_again_after_a_reload_and_after_a_restart() {
     let first = start_web_host("w1", &agent);
     agent.wait_for_log("Template servers: command 'false': exit status 1");
     assert_eq!(agent.read("servers"), "server w1;\n");
-    agent.write("config.json", &config("touch reloaded"));
+    agent.write("config.json", &config("echo ran >reloaded"));
     agent.signal("HUP");
-    wait_for_file(&agent, "reloaded", "");
+    wait_for_file(&agent, "reloaded", "ran\n");
 
-    agent.write("config.json", &config("test -e mended && touch restarted"));
+    agent.write("config.json", &config("test -e mended && echo ran >restarted"));
     agent.signal("HUP");
     let second = start_web_host("w2", &agent);
     agent.wait_for_log("Template servers: command 'test -e mended");
@@ -290,7 +290,7 @@ fn a_failed_command_runs_again_after_a_reload_and_after_a_restart() {
     agent.kill();
     agent.restart();
     first.cli(&["join", &agent.address()]).success();
-    wait_for_file(&agent, "restarted", "");
+    wait_for_file(&agent, "restarted", "ran\n");
     drop(second);
 }
 
