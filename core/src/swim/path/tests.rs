@@ -5,3 +5,4 @@ mod guest;
 mod near_addresses;
 mod network;
 mod start;
+mod timeline;

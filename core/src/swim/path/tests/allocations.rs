@@ -102,18 +102,27 @@ impl Guest {
 #[test]
 fn a_guest_answers_only_two_consecutive_cookie_challenges_immediately() {
     let mut guest = Guest::new();
-    for (answer, retries_at_once, is_unanswered) in [
-        (CHALLENGE, true, false),
-        (CHALLENGE, true, false),
-        (CHALLENGE, false, true),
-        (PORT, true, false),
-        (NO_PORT_YET, false, true),
-        (CHALLENGE, true, false),
-    ] {
-        guest.refresh();
-        assert_eq!(guest.answer(answer, 0), retries_at_once);
-        assert_eq!(guest.allocation.has_unanswered_refresh(), is_unanswered);
+    struct Case {
+        answer: Welcome<'static>,
+        retries_at_once: bool,
+        is_unanswered: bool,
     }
+    #[rustfmt::skip]
+    let cases = [
+        Case { answer: CHALLENGE, retries_at_once: true, is_unanswered: false },
+        Case { answer: CHALLENGE, retries_at_once: true, is_unanswered: false },
+        Case { answer: CHALLENGE, retries_at_once: false, is_unanswered: true },
+        Case { answer: PORT, retries_at_once: true, is_unanswered: false },
+        Case { answer: NO_PORT_YET, retries_at_once: false, is_unanswered: true },
+        Case { answer: CHALLENGE, retries_at_once: true, is_unanswered: false },
+    ];
+
+    for case in cases {
+        guest.refresh();
+        assert_eq!(guest.answer(case.answer, 0), case.retries_at_once);
+        assert_eq!(guest.allocation.has_unanswered_refresh(), case.is_unanswered);
+    }
+
     guest.refresh();
     assert_eq!((guest.last.pass, guest.last.port), (9, 100));
 }
@@ -122,23 +131,33 @@ fn a_guest_answers_only_two_consecutive_cookie_challenges_immediately() {
 #[test]
 fn late_gateway_answers_lengthen_the_retry_interval() {
     let mut guest = Guest::new();
-    for (age, is_unanswered, backoff) in [
-        (8, true, 1),
-        (7, false, 2),
-        (1, false, 4),
-        (1, false, 8),
-        (1, false, 8),
-    ] {
+    struct Case {
+        age: u32,
+        is_unanswered: bool,
+        backoff: u64,
+    }
+    #[rustfmt::skip]
+    let cases = [
+        Case { age: 8, is_unanswered: true, backoff: 1 },
+        Case { age: 7, is_unanswered: false, backoff: 2 },
+        Case { age: 1, is_unanswered: false, backoff: 4 },
+        Case { age: 1, is_unanswered: false, backoff: 8 },
+        Case { age: 1, is_unanswered: false, backoff: 8 },
+    ];
+
+    for case in cases {
         guest.refresh();
-        assert!(!guest.answer(PORT, age));
+        assert!(!guest.answer(PORT, case.age));
         assert_eq!(
             (guest.allocation.has_unanswered_refresh(), guest.backoff()),
-            (is_unanswered, backoff)
+            (case.is_unanswered, case.backoff)
         );
     }
+
     guest.answer(PORT, 0);
     guest.answer(PORT, 0);
     assert_eq!(guest.backoff(), 8);
+
     guest.return_port_check(0);
     guest.answer(PORT, 0);
     assert_eq!(guest.backoff(), 1);
@@ -150,10 +169,12 @@ fn a_port_counts_as_open_only_after_it_relays_a_recent_check() {
     guest.refresh();
     guest.return_port_check(0);
     assert!(!guest.allocation.is_answering());
+
     guest.answer(PORT, 0);
     guest.return_port_check(8);
     assert_eq!(guest.allocation.verified_port(), None);
     assert!(!guest.allocation.is_ready() && !guest.allocation.is_answering());
+
     guest.return_port_check(7);
     assert_eq!(guest.allocation.verified_port().map(|(_, port)| port), Some(100));
 
@@ -238,17 +259,25 @@ fn a_port_whose_udp_checks_fail_six_times_is_reported_to_the_gateway() {
 #[test]
 fn a_guest_reports_a_blocked_tcp_port_until_a_recheck_succeeds() {
     let mut guest = Guest::with_open_port();
-    for (result, extras, is_reported) in [
-        (Some(("10.0.0.2:101", Some("refused"))), "", false),
-        (Some(("10.0.0.2:100", Some("refused"))), "TCP check", true),
-        (None, "", true),
-        (Some(("10.0.0.2:100", None)), "", false),
-    ] {
-        if let Some((port, error)) = result {
+    struct Case<'a> {
+        port_and_error: Option<(&'a str, Option<&'a str>)>,
+        also_sends: &'a str,
+        is_reported: bool,
+    }
+    #[rustfmt::skip]
+    let cases = [
+        Case { port_and_error: Some(("10.0.0.2:101", Some("refused"))), also_sends: "", is_reported: false },
+        Case { port_and_error: Some(("10.0.0.2:100", Some("refused"))), also_sends: "TCP check", is_reported: true },
+        Case { port_and_error: None, also_sends: "", is_reported: true },
+        Case { port_and_error: Some(("10.0.0.2:100", None)), also_sends: "", is_reported: false },
+    ];
+
+    for case in cases {
+        if let Some((port, error)) = case.port_and_error {
             guest.allocation.note_tcp_check_result(socket(port), error);
         }
-        assert_eq!(guest.refresh(), extras);
-        assert_eq!(guest.last.closed_tcp, is_reported);
+        assert_eq!(guest.refresh(), case.also_sends);
+        assert_eq!(guest.last.closed_tcp, case.is_reported);
         guest.answer(PORT, 0);
     }
 }
@@ -268,15 +297,18 @@ fn a_guest_reports_a_failed_tcp_port_check_in_its_next_refresh() {
             other => panic!("{other:?}"),
         }
     };
+
     let number = last_refresh(&mut node).number;
     node.receive_guest_message(addr(2), &GuestMessage::Welcome(Welcome { number, ..PORT }));
     let refresh = last_refresh(&mut node);
+
     let foreign = Visit {
         id: refresh.id ^ 1,
         ..refresh
     };
     node.receive_guest_message(addr(2), &GuestMessage::Visit(foreign));
     assert_eq!(node.swim.take_home(), None);
+
     let check = node.take_dial("port check");
     node.fail(&check, Cause::Refused);
     assert!(node.lab.shared.timers.get(Timer::Refresh).is_some());
@@ -289,10 +321,13 @@ fn a_tunnelled_guest_sends_udp_copies_only_of_periodic_refreshes() {
     let mut guest = Guest::with_open_port();
     guest.allocation.note_tunnel(true);
     assert_eq!(guest.refresh(), "ping");
+
     guest.answer(PORT, 0);
     assert_eq!(guest.refresh(), "UDP copy");
+
     guest.answer(CHALLENGE, 0);
     assert_eq!(guest.refresh(), "");
+
     guest.answer(Welcome { port: 101, ..PORT }, 0);
     assert_eq!(guest.refresh(), "UDP check, TCP check");
     guest.answer(Welcome { port: 101, ..PORT }, 0);

@@ -10,7 +10,7 @@ use crate::swim::delegate::StreamId;
 use crate::swim::encoded;
 use crate::swim::failure::Cause;
 use crate::swim::members::{Record, State};
-use crate::swim::path::server::GatewayLimits;
+use crate::swim::path::server::{GatewayLimits, GuestCounts};
 use crate::swim::test_node::*;
 use crate::wire::ext::{DialBack, GuestMessage, Parcel, Visit};
 use crate::wire::message::{Ping, StreamMessage};
@@ -128,9 +128,11 @@ fn notifications(node: &mut TestNode) -> Vec<(SocketAddr, u64)> {
 fn a_gateway_grants_a_port_only_after_the_cookie_challenge() {
     let mut node = gateway_node(100..=100, &[]);
     let mut client = Client::new("a", 1);
+
     assert_eq!(client.refresh(&mut node), Answer::Challenge);
     assert_eq!(route(&mut node), None);
     assert_eq!(client.refresh(&mut node), Answer::AskAgain);
+
     node.swim.gateway_mut().note_opened(100, Ok(()));
     assert_eq!(client.refresh(&mut node), Answer::Port(100));
     assert_eq!(route(&mut node), Some(client.from));
@@ -143,9 +145,11 @@ fn a_port_that_cannot_be_bound_is_never_allocated_again() {
     let mut client = Client::new("a", 1);
     client.wanted_port = 100;
     client.refresh(&mut node);
+
     node.swim.gateway_mut().note_opened(100, Err("in use".into()));
     assert_eq!(node.swim.gateway().changes(), 2);
     assert_eq!(client.allocate(&mut node), Some(101));
+
     node.add_member(&guest("b", 1, 100));
     node.with(|swim, cx| swim.path.gateway.remember(cx, swim.detector.members()));
     assert_eq!(ports(&node), [101]);
@@ -165,20 +169,29 @@ fn a_guest_with_the_gateways_own_name_is_refused() {
 /// A port of this gateway that the guest already announces takes precedence.
 #[test]
 fn a_guest_gets_its_requested_port_if_that_is_free() {
-    let table: [(&[Record], u16, u16); 6] = [
-        (&[], 100, 100),
-        (&[], 101, 101),
-        (&[guest("a", 1, 101)], 100, 101),
-        (&[guest("a", 2, 101)], 100, 100),
-        (&[guest("b", 1, 100)], 100, 101),
-        (&[guest("b", 2, 100)], 100, 100),
-    ];
-    for (row, (members, wanted_port, expected)) in table.into_iter().enumerate() {
-        let mut node = gateway_node(100..=101, members);
-        let mut client = Client::new("a", 1);
-        client.wanted_port = wanted_port;
-        assert_eq!(client.allocate(&mut node), Some(expected), "row {row}");
+    #[derive(Debug)]
+    struct Case<'a> {
+        members: &'a [Record],
+        wanted_port: u16,
+        expected: u16,
     }
+    #[rustfmt::skip]
+    let cases = [
+        Case { members: &[], wanted_port: 100, expected: 100 },
+        Case { members: &[], wanted_port: 101, expected: 101 },
+        Case { members: &[guest("a", 1, 101)], wanted_port: 100, expected: 101 },
+        Case { members: &[guest("a", 2, 101)], wanted_port: 100, expected: 100 },
+        Case { members: &[guest("b", 1, 100)], wanted_port: 100, expected: 101 },
+        Case { members: &[guest("b", 2, 100)], wanted_port: 100, expected: 100 },
+    ];
+
+    for case in cases {
+        let mut node = gateway_node(100..=101, case.members);
+        let mut client = Client::new("a", 1);
+        client.wanted_port = case.wanted_port;
+        assert_eq!(client.allocate(&mut node), Some(case.expected), "{case:?}");
+    }
+
     let mut node = gateway_node(100..=100, &[]);
     let mut client = Client::new("a", 1);
     client.wanted_port = 22;
@@ -189,22 +202,32 @@ fn a_guest_gets_its_requested_port_if_that_is_free() {
 #[test]
 fn the_port_of_a_silent_guest_is_reused_after_a_day() {
     // Who declares the guest dead, how long it refreshes after that, and how long it is then silent.
-    for (declared_by, active_ms, silent_ms, is_reused) in [
-        ("other", 0, DAY, false),
-        ("other", 0, DAY + 1, true),
-        ("a", 0, 180 * SECOND, false),
-        ("a", 0, 180 * SECOND + 1, true),
-        ("a", 179 * SECOND, 181 * SECOND, true),
-        ("a", 180 * SECOND, 181 * SECOND, false),
-    ] {
+    #[derive(Debug)]
+    struct Case {
+        declared_by: &'static str,
+        active_ms: u64,
+        silent_ms: u64,
+        is_reused: bool,
+    }
+    #[rustfmt::skip]
+    let cases = [
+        Case { declared_by: "other", active_ms: 0, silent_ms: DAY, is_reused: false },
+        Case { declared_by: "other", active_ms: 0, silent_ms: DAY + 1, is_reused: true },
+        Case { declared_by: "a", active_ms: 0, silent_ms: 180 * SECOND, is_reused: false },
+        Case { declared_by: "a", active_ms: 0, silent_ms: 180 * SECOND + 1, is_reused: true },
+        Case { declared_by: "a", active_ms: 179 * SECOND, silent_ms: 181 * SECOND, is_reused: true },
+        Case { declared_by: "a", active_ms: 180 * SECOND, silent_ms: 181 * SECOND, is_reused: false },
+    ];
+
+    for case in cases {
         let (mut node, mut client) = gateway_with_guest();
         node.add_member(&guest("a", 1, 100));
-        node.receive_dead("a", declared_by);
-        node.wait_ms(active_ms);
+        node.receive_dead("a", case.declared_by);
+        node.wait_ms(case.active_ms);
         client.refresh(&mut node);
-        node.wait_ms(silent_ms);
+        node.wait_ms(case.silent_ms);
         let port = Client::new("b", 2).allocate(&mut node);
-        assert_eq!(port.is_some(), is_reused, "{declared_by} {active_ms} {silent_ms}");
+        assert_eq!(port.is_some(), case.is_reused, "{case:?}");
     }
 }
 
@@ -242,6 +265,7 @@ fn a_restarted_gateway_reserves_the_ports_that_its_live_guests_announce() {
         client.wanted_port = port;
         client.allocate(&mut node);
     }
+
     node.join(1, &[addr(2)]);
     let join = node.take_dial("join");
     let list = [
@@ -254,6 +278,7 @@ fn a_restarted_gateway_reserves_the_ports_that_its_live_guests_announce() {
         guest("moved", 1, 7947),
     ];
     node.answer(&join, Some(&member_list(&list)));
+
     assert_eq!(ports(&node), [7940, 7944, 7945]);
     let gateway = node.swim.gateway();
     assert_eq!(gateway.changes(), 3);
@@ -263,30 +288,41 @@ fn a_restarted_gateway_reserves_the_ports_that_its_live_guests_announce() {
 
 #[test]
 fn ports_are_counted_as_active_spare_or_departed() {
-    let table = [
-        (guest("a", 1, 100), 60 * SECOND, false, (1, 0, 0)),
-        (in_state(State::Dead, guest("a", 1, 100)), 0, false, (0, 0, 1)),
-        (guest("a", 2, 100), 50 * SECOND - 1, false, (0, 1, 0)),
-        (guest("a", 2, 100), 50 * SECOND, false, (0, 0, 1)),
-        (guest("a", 2, 100), 0, true, (0, 0, 1)),
-        (member_at("a", addr(5), &[]), 0, false, (0, 0, 1)),
+    let none = GuestCounts::default();
+    let active = GuestCounts { active: 1, ..none };
+    let spare = GuestCounts { spare: 1, ..none };
+    let departed = GuestCounts { departed: 1, ..none };
+    let dead_guest = in_state(State::Dead, guest("a", 1, 100));
+
+    #[derive(Debug)]
+    struct Case {
+        member: Record,
+        silent_ms: u64,
+        has_lost_tunnel: bool,
+        expected: GuestCounts,
+    }
+    #[rustfmt::skip]
+    let cases = [
+        Case { member: guest("a", 1, 100), silent_ms: 60 * SECOND, has_lost_tunnel: false, expected: active },
+        Case { member: dead_guest, silent_ms: 0, has_lost_tunnel: false, expected: departed },
+        Case { member: guest("a", 2, 100), silent_ms: 50 * SECOND - 1, has_lost_tunnel: false, expected: spare },
+        Case { member: guest("a", 2, 100), silent_ms: 50 * SECOND, has_lost_tunnel: false, expected: departed },
+        Case { member: guest("a", 2, 100), silent_ms: 0, has_lost_tunnel: true, expected: departed },
+        Case { member: member_at("a", addr(5), &[]), silent_ms: 0, has_lost_tunnel: false, expected: departed },
     ];
-    for (row, (member, silent_ms, has_lost_tunnel, expected)) in table.into_iter().enumerate() {
+
+    for case in cases {
         let (mut node, client) = gateway_with_guest();
-        node.add_member(&member);
-        node.wait_ms(silent_ms);
-        if has_lost_tunnel {
+        node.add_member(&case.member);
+        node.wait_ms(case.silent_ms);
+        if case.has_lost_tunnel {
             node.swim.gateway_mut().note_ended(client.from);
         }
         let counts = node
             .swim
             .gateway()
             .guest_counts(node.now, addr(1).ip(), node.swim.members());
-        assert_eq!(
-            (counts.active, counts.spare, counts.departed),
-            expected,
-            "row {row}"
-        );
+        assert_eq!(counts, case.expected, "{case:?}");
     }
 }
 
@@ -294,6 +330,7 @@ fn ports_are_counted_as_active_spare_or_departed() {
 fn changing_a_guests_forwarding_address_requires_a_fresh_cookie() {
     let (mut node, mut client) = gateway_with_guest();
     let old_address = client.from;
+
     client.from = socket("198.51.100.1:1");
     assert_eq!(client.refresh(&mut node), Answer::Challenge);
     client.cookie ^= 1;
@@ -305,8 +342,10 @@ fn changing_a_guests_forwarding_address_requires_a_fresh_cookie() {
         "cookie for another address"
     );
     assert_eq!(route(&mut node), Some(old_address));
+
     assert_eq!(client.refresh(&mut node), Answer::Port(100));
     assert_eq!(route(&mut node), Some(client.from));
+
     node.swim.gateway_mut().note_ended(client.from);
     assert_eq!(client.refresh(&mut node), Answer::Challenge, "used cookie");
     assert_eq!(notifications(&mut node), []);
@@ -358,19 +397,30 @@ fn the_route_to_a_guest_expires_three_minutes_after_its_last_refresh() {
 #[test]
 fn relayed_bytes_per_second_are_limited_separately_in_each_direction() {
     let (mut node, client) = gateway_with_guest();
-    for (millis, len, passes) in [
-        (0, 600, true),
-        (0, 400, true),
-        (999, 1, false),
-        (1, 1000, true),
-        (1, 1, false),
-    ] {
-        node.wait_ms(millis);
+    struct Case {
+        wait_ms: u64,
+        bytes: usize,
+        passes: bool,
+    }
+    #[rustfmt::skip]
+    let cases = [
+        Case { wait_ms: 0, bytes: 600, passes: true },
+        Case { wait_ms: 0, bytes: 400, passes: true },
+        Case { wait_ms: 999, bytes: 1, passes: false },
+        Case { wait_ms: 1, bytes: 1000, passes: true },
+        Case { wait_ms: 1, bytes: 1, passes: false },
+    ];
+
+    for case in cases {
+        node.wait_ms(case.wait_ms);
         let gateway = node.swim.gateway_mut();
-        assert_eq!(gateway.pass(node.now, 100, len), passes.then_some(client.from));
         assert_eq!(
-            gateway.pass_from(node.now, client.from, len),
-            passes.then_some(100)
+            gateway.pass(node.now, 100, case.bytes),
+            case.passes.then_some(client.from)
+        );
+        assert_eq!(
+            gateway.pass_from(node.now, client.from, case.bytes),
+            case.passes.then_some(100)
         );
         assert_eq!(gateway.pass_from(node.now, addr(9), 0), None);
     }
@@ -422,11 +472,13 @@ fn send_parcel(node: &mut TestNode, id: u64, message: &[u8]) -> Option<Vec<u8>> 
 #[test]
 fn a_gateway_notifies_a_guest_until_it_fetches_the_relayed_stream() {
     let (mut node, client) = gateway_with_guest();
+
     hold_stream(&mut node, 100, 5, &stream_ping());
     node.wait_ms(500);
     let sent = notifications(&mut node);
     let id = sent[0].1;
     assert_eq!(sent, [(client.from, id); 3]);
+
     assert_eq!(send_parcel(&mut node, id ^ 1, b""), None);
     assert_eq!(
         send_parcel(&mut node, id, b""),
@@ -435,6 +487,7 @@ fn a_gateway_notifies_a_guest_until_it_fetches_the_relayed_stream() {
     node.wait_ms(1000);
     assert_eq!(notifications(&mut node), []);
     assert!(node.swim.gateway().holds(StreamId(5)) && !node.swim.gateway().holds(StreamId(6)));
+
     for _ in 0..2 {
         send_parcel(&mut node, id, b"ack");
     }
@@ -475,12 +528,15 @@ fn a_relayed_stream_is_dropped_after_the_tcp_timeout() {
     let id = notifications(&mut node)[0].1;
     send_parcel(&mut node, id, b"");
     hold_stream(&mut node, 100, 6, &stream_ping());
+
     node.wait_ms(9999);
     assert_eq!(is_held(&node), [true, true, false]);
     node.wait_ms(1);
     assert!(!is_held(&node)[1]);
+
     hold_stream(&mut node, 100, 7, &stream_ping());
     assert_eq!(is_held(&node), [false, false, true]);
+
     node.swim.gateway_mut().drop_streams();
     assert_eq!(is_held(&node), [false; 3]);
 }
@@ -490,10 +546,12 @@ fn relayed_streams_are_limited_for_each_guest() {
     let mut node = gateway_node(100..=101, &[]);
     let first = Client::new("a", 1).allocate(&mut node).unwrap();
     let second = Client::new("b", 2).allocate(&mut node).unwrap();
+
     for stream in 0..=128 {
         hold_stream(&mut node, first, stream, &stream_ping());
     }
     hold_stream(&mut node, second, 200, &stream_ping());
+
     let is_held = [127, 128, 200].map(|stream| node.swim.gateway().holds(StreamId(stream)));
     assert_eq!(is_held, [true, false, true]);
     assert_eq!(node.lab.shared.refused(), 1);

@@ -135,13 +135,18 @@ fn the_first_message_to_a_neighbour_waits_for_pings_to_both_addresses() {
 fn sending_to_a_neighbour_pings_its_addresses_once_a_second_until_one_answers() {
     for answering in [addr(2), inside(2)] {
         let mut node = node_in_site(&[neighbour(2)]);
-        for (millis, answers, pings) in [(0, false, 2), (999, false, 0), (1, true, 2), (5000, false, 0)] {
+        let mut pings_after_ms = |millis, answering: &[SocketAddr]| {
             node.wait_ms(millis);
             route(&mut node, 2);
-            let answering = Vec::from_iter(answers.then_some(answering));
-            assert_eq!(answer_pings(&mut node, &answering).len(), pings);
+            let pinged = answer_pings(&mut node, answering);
             assert!(open_pings(&node) <= 2);
-        }
+            pinged.len()
+        };
+
+        assert_eq!(pings_after_ms(0, &[]), 2);
+        assert_eq!(pings_after_ms(999, &[]), 0);
+        assert_eq!(pings_after_ms(1, &[answering]), 2);
+        assert_eq!(pings_after_ms(5000, &[]), 0);
     }
 }
 
@@ -173,6 +178,7 @@ fn a_probe_without_an_ack_pings_both_addresses_of_its_target() {
     node.lab.shared.timers.set(node.now, Timer::Probe);
     node.wait_ms(1);
     answer_pings(&mut node, &[addr(2), inside(2)]);
+
     node.wait_ms(499);
     assert_eq!(answer_pings(&mut node, &[]), [addr(2), inside(2)]);
 }
@@ -228,6 +234,7 @@ fn a_member_that_returns_is_tested_at_its_announced_address_again() {
     node.set_state("n2", State::Dead);
     node.seek(&neighbour(2));
     tick(&mut node);
+
     node.add_member(&Record {
         incarnation: 2,
         ..neighbour(2)
@@ -243,9 +250,11 @@ fn a_tag_change_resets_a_route_only_if_the_site_local_address_changes() {
         let record = member_at("n2", addr(2), &[("dc", "east"), (INSIDE, &near), ("role", "db")]);
         node.receive(addr(9), &Message::Alive(record.facts.alive(incarnation)));
     };
+
     announce(&mut node, 2, inside(2));
     assert_eq!(working(&node), [("n2".into(), inside(2))]);
     assert_eq!(route(&mut node, 2), Some(addr(2)));
+
     announce(&mut node, 3, inside(7));
     assert_eq!(working(&node), []);
     route(&mut node, 2);
@@ -260,9 +269,11 @@ fn a_member_keeps_its_site_local_address_when_its_announced_address_changes() {
         incarnation: 2,
         ..site_member("n2", addr(5), inside(2))
     };
+
     node.receive_stream(addr(9), &member_list(&[moved]));
     assert_eq!(route(&mut node, 5), None);
     answer_pings(&mut node, &[inside(2)]);
+
     tick(&mut node);
     assert_eq!(node.swim.nearby().len(), 1);
     assert_eq!(node.swim.nearby().announced_sender(inside(2)), addr(5));
@@ -305,6 +316,7 @@ fn gossip_never_uses_the_local_address_of_a_guest() {
     let mut node = TestNode::start_as(&own, &[guest("laptop", 2, 7946)]);
     assert_eq!(route(&mut node, 2), Some(addr(2)));
     assert_eq!(answer_pings(&mut node, &[]), []);
+
     tick(&mut node);
     assert_eq!(node.lab.shared.next_deadline(), None);
     assert_eq!(answer_pings(&mut node, &[inside(9)]), [inside(9)]);
@@ -319,6 +331,7 @@ fn an_ack_from_the_node_itself_confirms_only_its_own_address() {
     let mut node = TestNode::start_as(&own, &[neighbour(2)]);
     route(&mut node, 1);
     route(&mut node, 2);
+
     for seq_no in 1..=4 {
         node.receive_ack(addr(1), seq_no);
     }
@@ -339,8 +352,10 @@ fn a_round_of_pings_is_evaluated_only_at_its_timeout() {
     let mut node = node_after_first_round(&[2], &[addr(2), inside(2)]);
     node.with(|swim, cx| swim.nearby_mut().note_probe_timeout(cx, addr(2)));
     answer_pings(&mut node, &[inside(2)]);
+
     node.with(|swim, cx| swim.nearby_mut().end_round(cx, addr(2)));
     assert_eq!(route(&mut node, 2), Some(addr(2)));
+
     node.wait_ms(100);
     node.with(|swim, cx| swim.nearby_mut().end_round(cx, addr(2)));
     assert!(
@@ -357,10 +372,12 @@ fn a_working_address_that_misses_a_ping_is_pinged_in_each_interval_again() {
         &mut node,
         &Vec::from_iter((10..110).flat_map(|host| [addr(host), inside(host)])),
     );
+
     for host in 10..110 {
         node.with(|swim, cx| swim.nearby_mut().note_probe_timeout(cx, addr(host)));
     }
     answer_pings(&mut node, &[]);
+
     tick(&mut node);
     assert_eq!(answer_pings(&mut node, &[]).len(), 200);
 }

@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::timeline::Timeline;
 use crate::addr::RawAddr;
 use crate::swim::failure::Cause;
 use crate::swim::members::{Record, State};
@@ -192,26 +193,54 @@ impl Network {
         self.run(seconds);
     }
 
-    /// Runs for some seconds, and compares the timeline. A line such as "4 7.33: read list" has the times in
-    /// seconds since this call, and the events at each of them.
+    /// Runs for some seconds, and compares the whole timeline, in the format of [`Timeline::lines`]. Only one
+    /// test of each schedule does so, so that a change of timing does not break the tests of other rules.
     #[track_caller]
-    pub fn expect(&mut self, seconds: u64, expected: &[&str]) {
-        let timeline = self.run(seconds);
-        assert_eq!(timeline, expected);
+    pub fn expect_timeline(&mut self, seconds: u64, expected: &[&str]) {
+        assert_eq!(self.run(seconds).lines(), expected);
+    }
+
+    /// Runs for some seconds, and asserts that there is no event at all.
+    #[track_caller]
+    pub fn expect_quiet(&mut self, seconds: u64) {
+        self.expect_timeline(seconds, &[]);
     }
 
     /// Runs for some seconds, and asserts that no event contains this text.
     #[track_caller]
-    pub fn expect_no(&mut self, seconds: u64, event: &str) {
-        let timeline = self.run(seconds);
-        assert!(!timeline.iter().any(|line| line.contains(event)), "{timeline:#?}");
+    pub fn expect_no(&mut self, seconds: u64, event: &str) -> Timeline {
+        self.run(seconds).and_no(event)
     }
 
     /// Runs for some seconds, and asserts that an event contains this text.
     #[track_caller]
-    pub fn expect_within(&mut self, seconds: u64, event: &str) {
+    pub fn expect_within(&mut self, seconds: u64, event: &str) -> Timeline {
+        self.run(seconds).and(event)
+    }
+
+    /// Runs for some seconds, and asserts that exactly `count` events contain this text.
+    #[track_caller]
+    pub fn expect_count(&mut self, seconds: u64, event: &str, count: usize) -> Timeline {
         let timeline = self.run(seconds);
-        assert!(timeline.iter().any(|line| line.contains(event)), "{timeline:#?}");
+        assert_eq!(
+            timeline.count(event),
+            count,
+            "{event:?} in {:#?}",
+            timeline.lines()
+        );
+        timeline
+    }
+
+    /// Runs for some seconds, and asserts that events with these texts occur in this order, among any others.
+    #[track_caller]
+    pub fn expect_in_order(&mut self, seconds: u64, events: &[&str]) -> Timeline {
+        let timeline = self.run(seconds);
+        assert!(
+            timeline.has_in_order(events),
+            "expected {events:?} in {:#?}",
+            timeline.lines()
+        );
+        timeline
     }
 
     /// Delivers one ping of the member at 10.0.0.`from`, whatever is blocked.
@@ -220,7 +249,7 @@ impl Network {
             .receive(addr(from), &Message::Ping(member(from).facts.ping("me", 1)));
     }
 
-    fn run(&mut self, seconds: u64) -> Vec<String> {
+    fn run(&mut self, seconds: u64) -> Timeline {
         let start = self.node.now;
         let end = start + Duration::from_secs(seconds);
         for _ in 0..10_000 {
@@ -230,7 +259,7 @@ impl Network {
             let next = replies.chain(timers).fold(self.next_tick, Time::min);
             if next > end {
                 self.node.now = end;
-                return timeline(start, &std::mem::take(&mut self.events));
+                return Timeline::new(start, std::mem::take(&mut self.events));
             }
             self.node.now = self.node.now.max(next);
             self.node.with(|swim, cx| swim.handle_tick(cx));
@@ -579,25 +608,4 @@ impl Network {
             self.events.push(entry);
         }
     }
-}
-
-/// One line for each time with events. Consecutive times with the same events share a line.
-fn timeline(start: Time, events: &[(Time, String)]) -> Vec<String> {
-    let mut lines: Vec<(String, String)> = Vec::new();
-    for moment in events.chunk_by(|a, b| a.0 == b.0) {
-        let seconds = (moment[0].0.since(start).as_secs_f64() * 100.0).round() / 100.0;
-        for part in moment.chunks(4) {
-            let text = Vec::from_iter(part.iter().map(|(_, event)| event.as_str())).join(", ");
-            match lines.last_mut() {
-                Some((times, last)) if *last == text && times.len() < 40 => {
-                    times.push_str(&format!(" {seconds}"))
-                }
-                _ => lines.push((seconds.to_string(), text)),
-            }
-        }
-    }
-    lines
-        .iter()
-        .map(|(times, text)| format!("{times}: {text}"))
-        .collect()
 }

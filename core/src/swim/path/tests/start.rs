@@ -32,11 +32,17 @@ fn restarted(peers: &[Record]) -> Network {
 fn a_node_with_a_fixed_address_never_checks_or_monitors_its_reachability() {
     let mut net = Network::new(&[member(2), gateway(3)]);
     net.join();
-    net.expect(2, &["0: [direct], joined"]);
+
+    net.expect_within(2, "joined")
+        .and_no("preview")
+        .and_no("dial-back");
     net.block("10.0.0.1");
     net.receive_push_pull(2);
     net.suspend(Duration::from_secs(60));
-    net.expect(30, &["0: answers push/pull"]);
+    net.expect_within(30, "answers push/pull")
+        .and_no("read list")
+        .and_no("dial-back")
+        .and_no("announces");
     let swim = &net.node.swim;
     assert_eq!(swim.address().status(addr(1), swim.members()).confirmed, None);
 }
@@ -45,8 +51,11 @@ fn a_node_with_a_fixed_address_never_checks_or_monitors_its_reachability() {
 fn a_host_with_one_address_joins_without_a_connectivity_check() {
     let mut net = Network::new(&[member(2)]);
     net.set_addresses("eth0=10.0.0.1*");
+
     net.join();
-    net.expect(10, &["0: [direct untested], joined, [direct]"]);
+    net.expect_in_order(10, &["joined", "[direct]"])
+        .and_no("preview")
+        .and_no("echo");
 }
 
 /// It only reads one member list before it joins.
@@ -54,14 +63,10 @@ fn a_host_with_one_address_joins_without_a_connectivity_check() {
 fn a_multihomed_host_skips_the_connectivity_check_if_the_route_uses_its_address() {
     let mut net = Network::new(&[member(2)]);
     net.set_addresses("eth0=10.0.0.1* eth1=10.1.0.1");
+
     net.join();
-    net.expect(
-        10,
-        &[
-            "0: [direct untested], preview, [direct untested silent], [direct]",
-            "0: joined",
-        ],
-    );
+    net.expect_in_order(10, &["preview", "[direct]", "joined"])
+        .and_no("echo");
 }
 
 /// This holds although the route to the seed has another source address.
@@ -69,14 +74,11 @@ fn a_multihomed_host_skips_the_connectivity_check_if_the_route_uses_its_address(
 fn a_host_keeps_its_preferred_address_if_an_ack_arrives_there() {
     let mut net = Network::new(&[member(2)]);
     net.set_addresses("eth0=10.0.0.1 eth1=10.1.0.1* eth2=10.2.0.1");
+
     net.join();
-    net.expect(
-        10,
-        &[
-            "0: [direct untested], preview, [direct untested silent], echo 10.0.0.1",
-            "0: [direct], joined",
-        ],
-    );
+    net.expect_in_order(10, &["echo 10.0.0.1", "[direct]", "joined"])
+        .and_no("announces")
+        .and_no("echo 10.1.0.1");
 }
 
 /// Here that is the source address of the route. Gossip is ignored until the check has ended.
@@ -85,22 +87,20 @@ fn a_host_switches_to_the_only_address_at_which_acks_arrive() {
     let mut net = Network::new(&[member(2)]);
     net.set_addresses("docker0=10.0.0.1 eth0=10.1.0.1* eth2=10.2.0.1");
     net.block("10.0.0.1");
+
     net.join();
-    net.expect(
-        1,
-        &[
-            "0: [direct untested], preview, [direct untested silent], echo 10.0.0.1",
-            "0: echo 10.1.0.1",
-            "0.4 0.8: echo 10.0.0.1",
-        ],
-    );
+    net.expect_within(1, "echo 10.1.0.1")
+        .and_no("echo 10.2.0.1")
+        .and_no("joined");
+
     net.node
         .receive(addr(2), &Message::Alive(member(2).facts.alive(1)));
     assert!(
         !net.node.swim.has_peers(),
         "gossip must wait for the end of the test"
     );
-    net.expect(3, &["0.3: announces 10.1.0.1, [direct], joined"]);
+
+    net.expect_in_order(3, &["announces 10.1.0.1", "joined"]);
 }
 
 #[test]
@@ -109,26 +109,12 @@ fn a_suspected_host_that_gets_no_acks_switches_to_the_routes_source_address() {
     net.set_addresses("docker0=10.0.0.1 eth0=10.1.0.1*");
     net.block("10.0.0.1");
     net.block("10.1.0.1");
+
     net.join();
-    net.expect(
-        2,
-        &[
-            "0: [direct untested], preview, [direct untested silent], echo 10.0.0.1",
-            "0: echo 10.1.0.1",
-            "0.4 0.8: echo 10.0.0.1, echo 10.1.0.1",
-            "1.3: [direct], joined",
-        ],
-    );
+    net.expect_within(2, "joined").and_no("announces");
+
     net.listed_as = Some(State::Suspect);
-    net.expect(
-        10,
-        &[
-            "4: read list, push/pull NotListed, echo 10.0.0.1, echo 10.1.0.1",
-            "4.4 4.8: echo 10.0.0.1, echo 10.1.0.1",
-            "7.33: read list",
-            "9.3: announces 10.1.0.1, push/pull Moved",
-        ],
-    );
+    net.expect_within(10, "announces 10.1.0.1");
 }
 
 #[test]
@@ -138,14 +124,9 @@ fn a_local_address_change_restarts_the_initial_connectivity_check() {
     net.block("10.0.0.1");
     net.join();
     net.skip(1);
+
     net.set_addresses("eth0=10.1.0.1*");
-    net.expect(
-        3,
-        &[
-            "0: network changed, announces 10.1.0.1, [direct untested], preview",
-            "0: [direct untested silent], [direct], joined",
-        ],
-    );
+    net.expect_in_order(3, &["announces 10.1.0.1", "preview", "joined"]);
 }
 
 #[test]
@@ -153,20 +134,16 @@ fn joins_fail_until_the_host_has_a_usable_address() {
     let mut net = without_address(&[member(2)]);
     net.set_addresses("eth0=8.8.8.8*");
     net.allow_gateways();
+
     net.join();
-    net.expect(
-        2,
-        &["0: [OnlyPublic(8.8.8.8) untested silent], preview, join failed"],
-    );
+    net.expect_in_order(2, &["[OnlyPublic(8.8.8.8)", "join failed"]);
+
     net.receive_push_pull(2);
     net.set_addresses("eth0=8.8.8.8 vpn0=10.1.0.1*");
     net.join();
-    net.expect(
+    net.expect_in_order(
         2,
-        &[
-            "0: ignores push/pull, network changed, announces 10.1.0.1, [direct untested silent]",
-            "0: preview, [direct], joined",
-        ],
+        &["ignores push/pull", "announces 10.1.0.1", "silent]", "joined"],
     );
 }
 
@@ -176,26 +153,16 @@ fn a_host_without_an_address_becomes_a_guest_if_a_gateway_allocates_a_port() {
     net.allow_gateways();
     net.set_addresses("eth0=8.8.8.8*");
     net.join();
-    net.expect(
-        2,
-        &[
-            "0: [OnlyPublic(8.8.8.8) untested silent], preview, [NoPort silent], announces g2",
-            "0: [relayed], joined",
-        ],
-    );
+    net.expect_in_order(2, &["announces g2", "joined"]);
 
     let mut net = without_address(&[gateway(2)]);
     net.peer("g2").service = Service::Refuses;
     net.allow_gateways();
     net.set_addresses("eth0=8.8.8.8*");
     net.join();
-    net.expect(
-        12,
-        &[
-            "0: [OnlyPublic(8.8.8.8) untested silent], preview, [NoPort silent]",
-            "10: [OnlyPublic(8.8.8.8) silent], join failed",
-        ],
-    );
+    net.expect_no(9, "join");
+    net.expect_in_order(3, &["[OnlyPublic(8.8.8.8)", "join failed"])
+        .and_no("announces");
 }
 
 #[test]
@@ -206,23 +173,22 @@ fn joining_itself_as_a_seed_needs_no_connectivity_check() {
     net.peer("me").sends_pings = false;
     net.set_addresses("eth0=10.0.0.1 eth1=10.1.0.1*");
     net.join();
-    net.expect(10, &["0: [direct untested], preview, joined"]);
+    net.expect_within(10, "joined").and_no("echo").and_no("silent");
 
     let mut net = without_address(&[member_at("me", socket("8.8.8.8:7946"), &[])]);
     net.set_addresses("eth0=8.8.8.8*");
     net.join();
-    net.expect(
-        1,
-        &["0: [OnlyPublic(8.8.8.8) untested silent], preview, join failed"],
-    );
+    net.expect_within(1, "join failed");
 }
 
 #[test]
 fn route_lookups_target_the_first_remote_seed_until_a_member_answers() {
     let mut net = Network::new(&[member(2)]);
     net.set_addresses("eth0=10.0.0.1* eth1=10.1.0.1");
+
     net.node.join(1, &[socket("10.1.0.1:7946"), addr(8), addr(2)]);
     assert_eq!(net.node.swim.address().route_target(), Some(addr(8)));
+
     net.skip(2);
     assert_eq!(net.node.swim.address().route_target(), Some(addr(2)));
     net.node.join(2, &[addr(9)]);
@@ -233,14 +199,10 @@ fn route_lookups_target_the_first_remote_seed_until_a_member_answers() {
 fn a_host_that_a_gateway_reaches_joins_directly() {
     let mut net = Network::new(&[member(2), gateway(3)]);
     net.allow_gateways();
+
     net.join();
-    net.expect(
-        10,
-        &[
-            "0: [direct untested], preview, [direct untested silent], dial-back 10.0.0.1",
-            "0: [direct], joined",
-        ],
-    );
+    net.expect_in_order(10, &["dial-back 10.0.0.1", "[direct]", "joined"])
+        .and_no("announces");
 }
 
 #[test]
@@ -248,8 +210,9 @@ fn a_host_behind_nat_becomes_a_guest_before_it_joins() {
     let mut net = Network::new(&[member(2), gateway(3)]);
     net.allow_gateways();
     net.firewall("10.0.0.1");
+
     net.join();
-    net.expect(
+    net.expect_timeline(
         5,
         &[
             "0: [direct untested], preview, [direct untested silent], dial-back 10.0.0.1",
@@ -263,14 +226,10 @@ fn a_host_that_may_not_use_gateways_does_not_ask_them() {
     let mut net = Network::new(&[member(2), gateway(3)]);
     net.set_addresses("eth0=10.0.0.1* eth1=10.1.0.1");
     net.firewall("10.0.0.1");
+
     net.join();
-    net.expect(
-        5,
-        &[
-            "0: [direct untested], preview, [direct untested silent], [direct]",
-            "0: joined",
-        ],
-    );
+    net.expect_in_order(5, &["[direct]", "joined"])
+        .and_no("dial-back");
 }
 
 #[test]
@@ -279,28 +238,17 @@ fn a_host_joins_directly_if_no_gateway_answers_or_allocates_a_port() {
     net.allow_gateways();
     net.peer("g3").is_up = false;
     net.join();
-    net.expect(
-        6,
-        &[
-            "0: [direct untested], preview, [direct untested silent], dial-back 10.0.0.1",
-            "4.5: [direct], joined",
-        ],
-    );
+    net.expect_in_order(6, &["[direct]", "joined"]).and_no("NoPort");
 
     let mut net = Network::new(&[member(2), gateway(3)]);
     net.allow_gateways();
     net.firewall("10.0.0.1");
     net.peer("g3").service = Service::Refuses;
     net.join();
-    net.expect(
-        3,
-        &[
-            "0: [direct untested], preview, [direct untested silent], dial-back 10.0.0.1",
-            "2.5: [NoPort silent]",
-        ],
-    );
+    net.expect_within(3, "[NoPort").and_no("joined");
     net.node.join(2, &[addr(2)]);
-    net.expect(11, &["9.5: [direct], joined"]);
+    net.expect_in_order(11, &["[direct]", "joined"])
+        .and_no("announces");
 }
 
 #[test]
@@ -309,15 +257,10 @@ fn a_multihomed_host_prefers_the_address_that_a_gateway_can_dial() {
     net.allow_gateways();
     net.set_addresses("eth0=10.0.0.1* eth1=10.1.0.1");
     net.firewall("10.0.0.1");
+
     net.join();
-    net.expect(
-        4,
-        &[
-            "0: [direct untested], preview, [direct untested silent], dial-back 10.0.0.1",
-            "0: dial-back 10.1.0.1",
-            "2.5: announces 10.1.0.1, [direct], joined",
-        ],
-    );
+    net.expect_in_order(4, &["announces 10.1.0.1", "joined"])
+        .and_no("relayed");
 }
 
 /// Joins a cluster in which one of two gateways cannot reach the node.
@@ -334,47 +277,22 @@ fn a_former_member_joins_directly_if_only_one_gateway_reaches_it() {
     let peers = [member(2), gateway(3), gateway(4)];
     let mut new = Network::new(&peers);
     join_with_divided_gateways(&mut new);
-    new.expect(
-        4,
-        &[
-            "0: [direct untested], preview, [direct untested silent], dial-back 10.0.0.1",
-            "2.5: [NoPort silent], announces g3, [relayed], joined",
-        ],
-    );
+    new.expect_in_order(4, &["announces g3", "joined"]);
 
     let mut forgotten = restarted(&peers);
     join_with_divided_gateways(&mut forgotten);
-    forgotten.expect(
-        4,
-        &[
-            "0: [direct untested], preview, [direct untested silent], dial-back 10.0.0.1",
-            "0: echo 10.0.0.1, [direct], joined",
-        ],
-    );
+    forgotten.expect_in_order(1, &["echo 10.0.0.1", "[direct]", "joined"]);
 
     let mut listed = restarted(&peers);
     listed.listed_as = Some(State::Alive);
     join_with_divided_gateways(&mut listed);
-    listed.expect(
-        4,
-        &[
-            "0: [direct untested], preview, [direct untested silent], dial-back 10.0.0.1",
-            "0: [direct], joined",
-        ],
-    );
+    listed.expect_in_order(1, &["[direct]", "joined"]).and_no("echo");
 
     let mut listed_elsewhere = restarted(&peers);
     listed_elsewhere.listed_as = Some(State::Left);
     listed_elsewhere.listed_at = Some(addr(9));
     join_with_divided_gateways(&mut listed_elsewhere);
-    listed_elsewhere.expect(
-        4,
-        &[
-            "0: [direct untested], preview, [direct untested silent], dial-back 10.0.0.1",
-            "2.5: [NoPort silent], announces g3, [relayed], joined",
-            "4: push/pull Moved",
-        ],
-    );
+    listed_elsewhere.expect_in_order(4, &["announces g3", "joined"]);
 }
 
 /// Peers still list it at its address. A check that no gateway answers is not retried.
@@ -385,28 +303,17 @@ fn a_restarted_member_retries_a_failed_connectivity_check_for_ten_seconds() {
     net.node.swim.doubt_address(true);
     net.peer("g3").firewalled.push(ip("10.0.0.1"));
     net.join();
-    net.expect(
-        12,
-        &[
-            "0: [direct untested silent], preview, dial-back 10.0.0.1",
-            "2.5 5 7.5: dial-back 10.0.0.1",
-            "10: [NoPort silent], announces g3, [relayed], joined",
-            "11.5: push/pull Moved",
-        ],
-    );
+    net.expect_count(9, "dial-back", 4).and_no("announces");
+    net.expect_in_order(3, &["announces g3", "joined"]);
 
     let mut net = restarted(&[member(2), gateway(3)]);
     net.listed_as = Some(State::Alive);
     net.allow_gateways();
     net.peer("g3").is_up = false;
     net.join();
-    net.expect(
-        6,
-        &[
-            "0: [direct untested], preview, [direct untested silent], dial-back 10.0.0.1",
-            "4.5: [direct], joined",
-        ],
-    );
+    net.expect_count(6, "dial-back", 1)
+        .and("joined")
+        .and_no("announces");
 }
 
 #[test]
@@ -416,8 +323,10 @@ fn an_incoming_push_pull_ends_the_initial_connectivity_check() {
     net.peer("g3").blocked.push(ip("10.0.0.1"));
     net.join();
     net.skip(1);
+
     net.receive_push_pull(2);
-    net.expect(5, &["0: answers push/pull, [direct untested], joined, [direct]"]);
+    net.expect_in_order(0, &["answers push/pull", "joined", "[direct]"]);
+    net.expect_no(5, "announces");
 }
 
 #[test]
@@ -426,26 +335,17 @@ fn a_seed_checks_its_addresses_when_the_first_node_joins() {
     net.allow_gateways();
     net.set_addresses("docker0=10.0.0.1 eth0=10.1.0.1*");
     net.block("10.0.0.1");
-    net.expect(20, &["0: [direct untested]"]);
+    net.expect_no(20, "echo").and_no("announces");
+
     net.receive_push_pull(2);
-    net.expect(
-        1,
-        &[
-            "0: answers push/pull, echo 10.0.0.1, echo 10.1.0.1",
-            "0.4 0.8: echo 10.0.0.1",
-        ],
-    );
+    net.expect_in_order(1, &["answers push/pull", "echo 10.1.0.1"])
+        .and_no("dial-back");
+
     net.receive_push_pull(2);
-    net.expect(
-        3,
-        &[
-            "0: answers push/pull",
-            "0.3: announces 10.1.0.1, [direct], push/pull Moved",
-            "1.8: push/pull Moved",
-        ],
-    );
+    net.expect_in_order(1, &["answers push/pull", "announces 10.1.0.1", "push/pull Moved"]);
+
     net.receive_push_pull(2);
-    net.expect(1, &["0: answers push/pull"]);
+    net.expect_within(1, "answers push/pull").and_no("echo");
 }
 
 /// A reply would replace that entry with an address that is not tested yet.
@@ -461,22 +361,10 @@ fn a_restarted_seed_ignores_push_pulls_that_list_it_at_another_local_address() {
         net.receive_push_pull(2);
         net
     };
-    seed_listed_at("10.1.0.1:7946").expect(
-        2,
-        &[
-            "0: ignores push/pull, [direct untested silent], echo 10.0.0.1, echo 10.1.0.1",
-            "0.4 0.8: echo 10.0.0.1",
-            "1.3: announces 10.1.0.1, [direct]",
-        ],
-    );
-    seed_listed_at("10.0.0.1:7946").expect(
-        0,
-        &["0: answers push/pull, [direct untested], echo 10.0.0.1, echo 10.1.0.1"],
-    );
-    seed_listed_at("10.9.0.1:7946").expect(
-        0,
-        &["0: answers push/pull, [direct untested], echo 10.0.0.1, echo 10.1.0.1"],
-    );
+
+    seed_listed_at("10.1.0.1:7946").expect_in_order(2, &["ignores push/pull", "announces 10.1.0.1"]);
+    seed_listed_at("10.0.0.1:7946").expect_within(0, "answers push/pull");
+    seed_listed_at("10.9.0.1:7946").expect_within(0, "answers push/pull");
 }
 
 #[test]
@@ -491,16 +379,9 @@ fn a_multihomed_gateway_does_not_check_its_addresses_with_its_own_guest() {
     net.set_addresses("docker0=10.0.0.1 eth0=10.1.0.1*");
     net.peer("n2").blocked.push(ip("10.0.0.1"));
     net.peer("n2").blocked.push(ip("10.1.0.1"));
+
     net.join();
-    net.expect(
-        2,
-        &[
-            "0: [direct untested], preview, [direct untested silent], echo 10.0.0.1",
-            "0: echo 10.1.0.1",
-            "0.4 0.8: echo 10.0.0.1, echo 10.1.0.1",
-            "1.3: announces 10.1.0.1, [direct], joined",
-        ],
-    );
+    net.expect_in_order(2, &["announces 10.1.0.1", "joined"]);
     assert_eq!(net.node.swim.address().route_target(), Some(addr(2)));
 }
 
@@ -509,12 +390,16 @@ fn a_lone_node_adopts_local_address_changes_without_connectivity_checks() {
     let mut net = Network::new(&[]);
     net.set_addresses("eth0=10.0.0.1");
     net.skip(1);
+
     net.set_addresses("eth0=10.0.0.1 eth1=10.1.0.1");
-    net.expect(20, &["0: network changed"]);
+    net.expect_no(20, "announces");
+
     net.set_addresses("eth1=10.1.0.1");
-    net.expect(12, &["0: network changed", "10: announces 10.1.0.1"]);
+    net.expect_no(9, "announces");
+    net.expect_within(3, "announces 10.1.0.1").and_no("echo");
+
     net.set_addresses("eth1=10.1.0.2");
-    net.expect(2, &["0: network changed, announces 10.1.0.2"]);
+    net.expect_within(0, "announces 10.1.0.2");
 }
 
 #[test]
@@ -525,15 +410,11 @@ fn a_configured_guest_stays_silent_towards_members_until_it_has_a_port() {
     net.allow_gateways();
     net.set_addresses("eth0=10.0.0.1* eth1=10.1.0.1");
     net.add_peers_as_members();
+
     net.join();
     net.receive_push_pull(2);
-    net.expect(
-        11,
-        &[
-            "0: ignores push/pull, [NoPort untested silent]",
-            "10: join failed",
-        ],
-    );
+    net.expect_in_order(11, &["ignores push/pull", "silent]", "join failed"])
+        .and_no("announces");
 
     let node = &mut net.node;
     let ping = Ping {
@@ -545,6 +426,7 @@ fn a_configured_guest_stays_silent_towards_members_until_it_has_a_port() {
         node.receive_stream(addr(2), &encoded(|out| ping.encode(out))),
         None
     );
+
     node.lab.shared.timers.stop(Timer::Refresh);
     for timer in [Timer::Gossip, Timer::Eager] {
         node.lab.shared.timers.set(node.now, timer);
@@ -563,13 +445,13 @@ fn a_node_configured_as_a_guest_during_a_connectivity_check_stays_a_guest() {
     let preview = net.node.take_dial("preview");
     net.node
         .answer(&preview, Some(&member_list(&[member(2), gateway(3)])));
+
     net.use_gateway(3);
-    net.expect(
-        2,
-        &["0: [NoPort untested silent], announces g3, [relayed], joined"],
-    );
+    net.expect_in_order(2, &["announces g3", "joined"])
+        .and_no("dial-back");
+
     net.use_gateway(3);
-    net.expect(30, &[]);
+    net.expect_quiet(30);
     assert_eq!(net.node.swim.address().guest_tag().unwrap().0, addr(1));
 }
 
@@ -578,16 +460,12 @@ fn a_node_that_has_left_runs_a_connectivity_check_only_for_a_join() {
     let mut net = Network::new(&[member(2), gateway(3)]);
     net.allow_gateways();
     net.node.with(|swim, cx| swim.leave(cx, Token(1)));
+
     net.join();
-    net.expect(
-        2,
-        &[
-            "0: [direct untested], preview, [direct untested silent], dial-back 10.0.0.1",
-            "0: [direct], joined",
-        ],
-    );
+    net.expect_in_order(2, &["dial-back 10.0.0.1", "joined"]);
+
     net.block("10.0.0.1");
-    net.expect(20, &[]);
+    net.expect_quiet(20);
 }
 
 #[test]
@@ -597,8 +475,10 @@ fn a_node_that_knows_members_keeps_gossiping_during_its_initial_connectivity_che
     net.node
         .receive(addr(2), &Message::Alive(member(2).facts.alive(1)));
     net.peer("g3").is_up = false;
+
     net.join();
-    net.expect(1, &["0: [direct untested], preview, dial-back 10.0.0.1"]);
+    net.expect_within(1, "dial-back 10.0.0.1").and_no("silent");
+
     net.node
         .receive(addr(2), &Message::Alive(member(7).facts.alive(1)));
     assert_eq!(net.node.swim.members().len(), 3);
@@ -613,8 +493,10 @@ fn a_waiting_join_succeeds_after_the_port_allocation_times_out() {
     net.peer("g3").service = Service::Refuses;
     net.join();
     net.skip(1);
+
     net.node.join(2, &[addr(2)]);
-    net.expect(12, &["1.5: [NoPort silent]", "11.5: [direct], joined"]);
+    net.expect_in_order(12, &["[NoPort", "[direct]", "joined"])
+        .and_no("join failed");
 }
 
 #[test]
@@ -631,7 +513,7 @@ fn a_node_that_has_contacted_no_member_since_startup_requests_no_member_lists() 
     net.peer("n2").is_up = false;
     net.add_peers_as_members();
     net.set_addresses("eth0=10.0.0.1*");
-    net.expect(20, &["0: [direct untested]"]);
+    net.expect_no(20, "read list");
 
     let mut net = Network::new(&[guest("laptop", 7, 100)]);
     net.add_peers_as_members();
@@ -656,6 +538,7 @@ fn the_initial_connectivity_check_covers_all_addresses_if_the_announced_one_has_
     net.set_addresses("eth0=10.0.0.1* eth1=10.1.0.1 eth2=10.2.0.1");
     net.set_addresses("eth1=10.1.0.1* eth2=10.2.0.1");
     net.block("10.1.0.1");
+
     net.join();
     net.expect_within(2, "announces 10.2.0.1");
 }
@@ -675,6 +558,7 @@ fn a_host_that_was_pinged_keeps_its_address_at_the_first_suspicion() {
     let mut net = with_container_bridge(&[member(2)], &["10.0.0.1", "10.1.0.1"]);
     net.join();
     net.skip(2);
+
     net.receive_ping(2);
     net.listed_as = Some(State::Suspect);
     net.expect_no(13, "announces");
@@ -687,6 +571,7 @@ fn an_inbound_ping_during_the_initial_check_does_not_override_a_failed_dial_back
     net.allow_gateways();
     net.join();
     net.skip(1);
+
     net.receive_ping(2);
     net.expect_within(2, "announces g3");
 }
@@ -697,6 +582,7 @@ fn a_seed_abandons_its_docker_bridge_address_despite_an_inbound_ping() {
     let mut net = with_container_bridge(&[member(2)], &["10.0.0.1"]);
     net.receive_push_pull(2);
     net.skip(1);
+
     net.receive_ping(2);
     net.expect_within(1, "announces 10.1.0.1");
 }
@@ -708,6 +594,7 @@ fn a_gateway_abandons_its_docker_bridge_address_despite_an_inbound_ping() {
     net.node.swim.address_mut().note_gateway_role();
     net.receive_push_pull(2);
     net.skip(1);
+
     net.receive_ping(2);
     net.expect_within(1, "announces 10.1.0.1");
 }
@@ -739,6 +626,7 @@ fn a_running_seed_answers_push_pulls_that_list_it_at_another_local_address() {
     net.set_addresses("eth0=10.0.0.1* eth1=10.1.0.1");
     net.listed_as = Some(State::Alive);
     net.listed_at = Some(socket("10.1.0.1:7946"));
+
     net.receive_push_pull(2);
     net.expect_within(0, "answers push/pull");
 }
@@ -754,6 +642,7 @@ fn route_lookups_of_a_seed_target_the_first_node_that_joins_it() {
     net.set_addresses("eth0=10.0.0.1* eth1=10.1.0.1");
     net.join();
     net.skip(1);
+
     net.receive_push_pull(2);
     net.skip(2);
     net.node.join(2, &[addr(9)]);
@@ -766,6 +655,7 @@ fn enabling_gateways_starts_a_connectivity_check_despite_an_earlier_push_pull() 
     net.firewall("10.0.0.1");
     net.receive_push_pull(2);
     net.skip(1);
+
     net.allow_gateways();
     net.join();
     net.expect_within(3, "announces g3");
@@ -775,8 +665,11 @@ fn enabling_gateways_starts_a_connectivity_check_despite_an_earlier_push_pull() 
 fn a_report_of_local_addresses_does_not_release_gossip_before_the_connectivity_check() {
     let mut net = Network::new(&[member(2)]);
     net.node.swim.doubt_address(true);
+
     net.set_addresses("eth0=10.0.0.1* eth1=10.1.0.1");
-    net.expect(2, &["0: [direct untested silent]"]);
+    net.expect_within(2, "silent]")
+        .and_no("[direct untested]")
+        .and_no("[direct]");
 }
 
 #[test]
@@ -784,8 +677,9 @@ fn a_configured_guest_without_an_address_waits_for_a_port() {
     let mut net = without_address(&[gateway(2)]);
     net.peer("g2").is_up = false;
     net.use_gateway(2);
+
     net.set_addresses("");
-    net.expect(2, &["0: [NoPort untested silent]"]);
+    net.expect_within(2, "[NoPort").and_no("NoAddress");
 }
 
 /// The address changes while the guest waits for a port.
@@ -796,6 +690,7 @@ fn a_guests_first_tag_has_its_latest_local_address() {
     net.use_gateway(2);
     net.set_addresses("eth0=10.0.0.1*");
     net.skip(2);
+
     net.peer("g2").is_up = true;
     net.set_addresses("wlan0=192.168.0.5*");
     net.expect_within(0, "announces g2");

@@ -151,17 +151,28 @@ fn sockets_rebind_five_seconds_after_their_address_has_vanished() {
     let all = "e=10.0.0.1 e=10.0.0.8 e=10.0.0.9*";
     assert_eq!(rebind(&mut candidates, 300, all, "10.0.0.1"), "10.0.0.1");
     candidates.note_address_reached();
-    for (second, addresses, bound, expected) in [
-        (310, "e=10.0.0.8 e=10.0.0.9*", "10.0.0.1", ""),
-        (314, "e=10.0.0.8 e=10.0.0.9*", "10.0.0.1", ""),
-        (315, "e=10.0.0.8 e=10.0.0.9*", "10.0.0.1", "10.0.0.9"),
-        (316, "e=10.0.0.8* e=10.0.0.9", "10.0.0.9", "10.0.0.9"),
-        (317, "e=10.0.0.9* e=10.0.0.1", "10.0.0.9", "10.0.0.1"),
-    ] {
+
+    struct Case {
+        second: u64,
+        addresses: &'static str,
+        bound: &'static str,
+        expected: &'static str,
+    }
+    #[rustfmt::skip]
+    let cases = [
+        Case { second: 310, addresses: "e=10.0.0.8 e=10.0.0.9*", bound: "10.0.0.1", expected: "" },
+        Case { second: 314, addresses: "e=10.0.0.8 e=10.0.0.9*", bound: "10.0.0.1", expected: "" },
+        Case { second: 315, addresses: "e=10.0.0.8 e=10.0.0.9*", bound: "10.0.0.1", expected: "10.0.0.9" },
+        Case { second: 316, addresses: "e=10.0.0.8* e=10.0.0.9", bound: "10.0.0.9", expected: "10.0.0.9" },
+        Case { second: 317, addresses: "e=10.0.0.9* e=10.0.0.1", bound: "10.0.0.9", expected: "10.0.0.1" },
+    ];
+
+    for case in cases {
         assert_eq!(
-            rebind(&mut candidates, second, addresses, bound),
-            expected,
-            "at {second} s"
+            rebind(&mut candidates, case.second, case.addresses, case.bound),
+            case.expected,
+            "at {} s",
+            case.second
         );
     }
 }

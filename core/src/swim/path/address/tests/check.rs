@@ -15,6 +15,7 @@ use crate::swim::path::need::Need;
 use crate::swim::test_node::*;
 use crate::swim::{Egress, PathTest};
 use crate::wire::ext::{DialBack, GuestMessage};
+use Reply::{Echo, No, Timeout, WrongId, Yes};
 
 fn survey_of(node: &mut TestNode, list: &[Record]) -> MemberListSummary {
     with_push_pull(&member_list(list), |list| {
@@ -41,22 +42,37 @@ fn dial_back(id: u64, reached: bool) -> DialBack<'static> {
     }
 }
 
-/// Applies events about the first address: a gateway says `y`es or `n`o, is `s`ilent or gives a `w`rong id,
-/// or another witness `e`choes.
-fn apply(node: &TestNode, check: &mut ConnectivityCheck, events: &str) {
+/// One host's reply to a connectivity check.
+#[derive(Debug)]
+enum Reply {
+    /// A gateway has reached the address.
+    Yes,
+    /// A gateway has failed to reach it.
+    No,
+    /// A gateway does not answer.
+    Timeout,
+    /// A gateway reports the success of another dial-back.
+    WrongId,
+    /// A member's ack arrives at the address.
+    Echo,
+}
+
+/// Passes replies about the first address to the check, each from a different host.
+fn receive_replies(node: &TestNode, check: &mut ConnectivityCheck, replies: &[Reply]) {
     let id = check.dial_back_ids().next().unwrap();
-    for (host, event) in (10..).zip(events.chars()) {
-        let answer = match event {
-            'e' => {
+    for (host, reply) in (10..).zip(replies) {
+        let answer = match reply {
+            Echo => {
                 check.note_echo(1, addr(host));
                 continue;
             }
-            's' => {
+            Timeout => {
                 check.note_dial_back_result(node.now, addr(host), id, None);
                 continue;
             }
-            'w' => dial_back(id ^ 1, true),
-            _ => dial_back(id, event == 'y'),
+            WrongId => dial_back(id ^ 1, true),
+            Yes => dial_back(id, true),
+            No => dial_back(id, false),
         };
         with_stream_message(&guest_stream(&GuestMessage::DialBack(answer)), |answer| {
             check.note_dial_back_result(node.now, addr(host), id, Some(answer));
@@ -68,55 +84,78 @@ fn apply(node: &TestNode, check: &mut ConnectivityCheck, events: &str) {
 fn the_outcome_of_a_connectivity_check_depends_on_its_quorum() {
     use Evidence::{Echoed, Reached};
     use Quorum::{AllAnswering, AllAsked, One, OneAndEcho};
-    // The quorum, the number of gateways and the events; then the final evidence, and whether echoes are
-    // requested.
-    for row @ (quorum, gateways, events, result, wants_echo) in [
-        (One, 2, "y", Some(Reached), false),
-        (One, 2, "n", None, false),
-        (One, 2, "ny", Some(Reached), false),
-        (One, 3, "ny", None, false),
-        (One, 1, "w", Some(Evidence::None), false),
-        (OneAndEcho, 1, "y", Some(Reached), false),
-        (OneAndEcho, 2, "n", None, false),
-        (OneAndEcho, 2, "y", None, true),
-        (OneAndEcho, 2, "ye", Some(Reached), true),
-        (OneAndEcho, 2, "ny", Some(Evidence::None), false),
-        (OneAndEcho, 2, "yne", Some(Reached), true),
-        (AllAnswering, 2, "ye", None, false),
-        (AllAnswering, 2, "ys", Some(Reached), false),
-        (AllAnswering, 2, "yn", Some(Evidence::None), false),
-        (AllAnswering, 2, "yne", Some(Echoed), false),
-        (AllAnswering, 1, "s", Some(Evidence::None), false),
-        (AllAnswering, 0, "e", Some(Echoed), true),
-        (AllAsked, 2, "ys", Some(Evidence::None), false),
-        (AllAsked, 2, "yy", Some(Reached), false),
-        (AllAsked, 0, "e", None, true),
-        (AllAsked, 0, "ee", Some(Echoed), true),
-    ] {
+
+    #[derive(Debug)]
+    struct Case<'a> {
+        quorum: Quorum,
+        gateways: u8,
+        replies: &'a [Reply],
+        /// `None` if the check is not over yet.
+        result: Option<Evidence>,
+        /// True if the check pings members for echoes.
+        pings: bool,
+    }
+    #[rustfmt::skip]
+    let cases = [
+        Case { quorum: One, gateways: 2, replies: &[Yes], result: Some(Reached), pings: false },
+        Case { quorum: One, gateways: 2, replies: &[No], result: None, pings: false },
+        Case { quorum: One, gateways: 2, replies: &[No, Yes], result: Some(Reached), pings: false },
+        Case { quorum: One, gateways: 3, replies: &[No, Yes], result: None, pings: false },
+        Case { quorum: One, gateways: 1, replies: &[WrongId], result: Some(Evidence::None), pings: false },
+        Case { quorum: OneAndEcho, gateways: 1, replies: &[Yes], result: Some(Reached), pings: false },
+        Case { quorum: OneAndEcho, gateways: 2, replies: &[No], result: None, pings: false },
+        Case { quorum: OneAndEcho, gateways: 2, replies: &[Yes], result: None, pings: true },
+        Case { quorum: OneAndEcho, gateways: 2, replies: &[Yes, Echo], result: Some(Reached), pings: true },
+        Case { quorum: OneAndEcho, gateways: 2, replies: &[No, Yes], result: Some(Evidence::None), pings: false },
+        Case { quorum: OneAndEcho, gateways: 2, replies: &[Yes, No, Echo], result: Some(Reached), pings: true },
+        Case { quorum: AllAnswering, gateways: 2, replies: &[Yes, Echo], result: None, pings: false },
+        Case { quorum: AllAnswering, gateways: 2, replies: &[Yes, Timeout], result: Some(Reached), pings: false },
+        Case { quorum: AllAnswering, gateways: 2, replies: &[Yes, No], result: Some(Evidence::None), pings: false },
+        Case { quorum: AllAnswering, gateways: 2, replies: &[Yes, No, Echo], result: Some(Echoed), pings: false },
+        Case { quorum: AllAnswering, gateways: 1, replies: &[Timeout], result: Some(Evidence::None), pings: false },
+        Case { quorum: AllAnswering, gateways: 0, replies: &[Echo], result: Some(Echoed), pings: true },
+        Case { quorum: AllAsked, gateways: 2, replies: &[Yes, Timeout], result: Some(Evidence::None), pings: false },
+        Case { quorum: AllAsked, gateways: 2, replies: &[Yes, Yes], result: Some(Reached), pings: false },
+        Case { quorum: AllAsked, gateways: 0, replies: &[Echo], result: None, pings: true },
+        Case { quorum: AllAsked, gateways: 0, replies: &[Echo, Echo], result: Some(Echoed), pings: true },
+    ];
+
+    for case in cases {
         let mut node = TestNode::new(&[]);
-        let mut check = begin(&mut node, gateways, quorum, 1);
-        apply(&node, &mut check, events);
+        let mut check = begin(&mut node, case.gateways, case.quorum, 1);
+        receive_replies(&node, &mut check, case.replies);
         let evidence = check.results().next().unwrap().1;
-        assert_eq!(check.is_over().then_some(evidence), result, "{row:?}");
-        assert_eq!(check.deadline().is_some(), wants_echo, "{row:?}");
+        assert_eq!(check.is_over().then_some(evidence), case.result, "{case:?}");
+        assert_eq!(check.deadline().is_some(), case.pings, "{case:?}");
     }
 }
 
 #[test]
 fn an_ack_ends_a_check_of_several_addresses_only_without_gateways() {
-    for (gateways, events, is_over, wants_echo) in [
-        (0, "e", true, true),
-        (1, "ne", false, false),
-        (1, "s", false, true),
-        (1, "y", true, false),
-    ] {
+    #[derive(Debug)]
+    struct Case<'a> {
+        gateways: u8,
+        replies: &'a [Reply],
+        is_over: bool,
+        /// True if the check pings members for echoes.
+        pings: bool,
+    }
+    #[rustfmt::skip]
+    let cases = [
+        Case { gateways: 0, replies: &[Echo], is_over: true, pings: true },
+        Case { gateways: 1, replies: &[No, Echo], is_over: false, pings: false },
+        Case { gateways: 1, replies: &[Timeout], is_over: false, pings: true },
+        Case { gateways: 1, replies: &[Yes], is_over: true, pings: false },
+    ];
+
+    for case in cases {
         let mut node = TestNode::new(&[]);
-        let mut check = begin(&mut node, gateways, Quorum::AllAnswering, 2);
-        apply(&node, &mut check, events);
+        let mut check = begin(&mut node, case.gateways, Quorum::AllAnswering, 2);
+        receive_replies(&node, &mut check, case.replies);
         assert_eq!(
             (check.is_over(), check.deadline().is_some()),
-            (is_over, wants_echo),
-            "{events}"
+            (case.is_over, case.pings),
+            "{case:?}"
         );
     }
 }
@@ -130,6 +169,7 @@ fn a_connectivity_check_answers_only_the_dial_backs_that_it_requested() {
         Vec::from_iter(node.take_dials().iter().map(|dial| dial.to)),
         [10, 11, 12].map(addr)
     );
+
     let id = check.dial_back_ids().next().unwrap();
     let own_request = DialBack {
         addr: &[10, 0, 0, 1],
@@ -138,6 +178,7 @@ fn a_connectivity_check_answers_only_the_dial_backs_that_it_requested() {
     assert!(check.reply_to_dial_back(&dial_back(id, false)).is_some());
     assert_eq!(check.reply_to_dial_back(&dial_back(id ^ 1, false)), None);
     assert_eq!(check.reply_to_dial_back(&own_request), None);
+
     node.with(|_, cx| check.cancel_echo_requests(cx));
     assert!(node.lab.shared.questions.get(1).is_none());
 }
@@ -146,16 +187,25 @@ fn a_connectivity_check_answers_only_the_dial_backs_that_it_requested() {
 #[test]
 fn a_connectivity_check_without_gateways_sends_three_rounds_of_pings() {
     let from_tested_address = (Egress::Source(addr(1).ip()), addr(2));
-    for (quorum, addresses, from_gossip_socket, from_address) in [
-        (Quorum::AllAnswering, "a=10.0.0.1* b=10.0.0.3", true, false),
-        (Quorum::AllAnswering, "a=10.0.0.1 b=10.0.0.3*", true, true),
-        (Quorum::AllAsked, "a=10.0.0.1* b=10.0.0.3", false, true),
-    ] {
+    struct Case {
+        quorum: Quorum,
+        addresses: &'static str,
+        from_gossip: bool,
+        from_tested: bool,
+    }
+    #[rustfmt::skip]
+    let cases = [
+        Case { quorum: Quorum::AllAnswering, addresses: "a=10.0.0.1* b=10.0.0.3", from_gossip: true, from_tested: false },
+        Case { quorum: Quorum::AllAnswering, addresses: "a=10.0.0.1 b=10.0.0.3*", from_gossip: true, from_tested: true },
+        Case { quorum: Quorum::AllAsked, addresses: "a=10.0.0.1* b=10.0.0.3", from_gossip: false, from_tested: true },
+    ];
+
+    for case in cases {
         let mut node = TestNode::new(&[]);
         let mut candidates = Candidates::default();
         node.with(|_, cx| candidates.init_from_config(cx));
-        candidates.update(node.now, local_addresses(addresses), false);
-        let mut check = begin(&mut node, 0, quorum, 1);
+        candidates.update(node.now, local_addresses(case.addresses), false);
+        let mut check = begin(&mut node, 0, case.quorum, 1);
         for (millis, is_due) in [
             (0, true),
             (399, false),
@@ -173,7 +223,7 @@ fn a_connectivity_check_without_gateways_sends_three_rounds_of_pings() {
             let sent = Vec::from_iter(node.take_datagrams().iter().map(|(to, _)| *to));
             assert_eq!(
                 sent,
-                Vec::from_iter((is_due && from_gossip_socket).then_some(addr(2)))
+                Vec::from_iter((is_due && case.from_gossip).then_some(addr(2)))
             );
             let test = node
                 .lab
@@ -181,7 +231,7 @@ fn a_connectivity_check_without_gateways_sends_three_rounds_of_pings() {
                 .path_tests
                 .pop_front()
                 .map(|PathTest { by, to, .. }| (by, to));
-            assert_eq!(test, (is_due && from_address).then_some(from_tested_address));
+            assert_eq!(test, (is_due && case.from_tested).then_some(from_tested_address));
         }
         assert!(check.is_over());
     }
@@ -224,6 +274,7 @@ fn a_node_prefers_the_gateway_at_which_peers_list_it() {
         first.dedup();
         first
     };
+
     assert_eq!(first_gateways(&list), [10, 11].map(addr));
     list.push(guest("me", 11, 100));
     assert_eq!(first_gateways(&list), [addr(11)]);
@@ -245,20 +296,30 @@ fn a_connectivity_check_picks_no_guest_as_its_second_ping_target() {
 
 #[test]
 fn a_peer_that_omits_this_node_from_a_nonempty_list_counts_it_as_failed() {
-    for (own_state, has_others, is_missed, is_failed) in [
-        (Some(State::Alive), true, false, false),
-        (Some(State::Suspect), true, true, false),
-        (Some(State::Dead), true, true, true),
-        (None, true, true, true),
-        (None, false, false, false),
-    ] {
-        let mut list = Vec::from_iter(own_state.map(|state| in_state(state, me())));
-        list.extend(has_others.then(|| member(2)));
+    #[derive(Debug)]
+    struct Case {
+        own_state: Option<State>,
+        has_others: bool,
+        is_missed: bool,
+        is_failed: bool,
+    }
+    #[rustfmt::skip]
+    let cases = [
+        Case { own_state: Some(State::Alive), has_others: true, is_missed: false, is_failed: false },
+        Case { own_state: Some(State::Suspect), has_others: true, is_missed: true, is_failed: false },
+        Case { own_state: Some(State::Dead), has_others: true, is_missed: true, is_failed: true },
+        Case { own_state: None, has_others: true, is_missed: true, is_failed: true },
+        Case { own_state: None, has_others: false, is_missed: false, is_failed: false },
+    ];
+
+    for case in cases {
+        let mut list = Vec::from_iter(case.own_state.map(|state| in_state(state, me())));
+        list.extend(case.has_others.then(|| member(2)));
         let survey = survey_of(&mut TestNode::new(&[]), &list);
         assert_eq!(
             (survey.lacks_me_as_alive(), survey.lists_me_as_failed()),
-            (is_missed, is_failed),
-            "{own_state:?}"
+            (case.is_missed, case.is_failed),
+            "{case:?}"
         );
     }
 }

@@ -78,6 +78,7 @@ fn an_isolated_node_requests_member_lists_from_several_peers_at_once() {
     let mut node = TestNode::new(&Vec::from_iter((2..5).map(member)));
     let mut watch = ReachabilityMonitor::default();
     watch.note_peer(node.now, addr(9));
+
     let mut counts = Vec::new();
     for request in 0..30 {
         let asked = read_list(&mut node, &mut watch, Witnesses::All);
@@ -85,6 +86,7 @@ fn an_isolated_node_requests_member_lists_from_several_peers_at_once() {
         assert_eq!(asked.contains(&addr(9)), request > 0);
         counts.push(asked.len());
     }
+
     assert_eq!(counts[..4], [1, 2, 2, 2]);
     assert_eq!(counts.iter().max(), Some(&4));
 }
@@ -105,11 +107,14 @@ fn a_node_pings_a_peer_after_two_intervals_without_inbound_packets() {
             other => panic!("{other:?}"),
         }
     };
+
     let pings = [1999, 1, 499, 1, 500].map(|millis| ping(&mut node, millis));
     assert_eq!(pings, [None, Some(1), None, Some(1), Some(1)]);
+
     // The node forgets a ping after many newer ones.
     node.lab.shared.questions.close(1);
     assert_eq!(ping(&mut node, 500), Some(2));
+
     node.with(|_, cx| watch.note_address_reached(cx));
     assert!(node.lab.shared.questions.get(2).is_none());
 
@@ -137,23 +142,32 @@ fn an_address_fails_after_four_separate_signs_of_unreachability() {
 /// The dead messages must be for different incarnations, neither older than the monitor's restart.
 #[test]
 fn a_node_declared_dead_twice_counts_as_flapping_for_two_minutes() {
-    for (incarnations, seconds, is_flapping) in [
-        ([5, 6], 119, true),
-        ([5, 6], 120, false),
-        ([5, 5], 0, false),
-        ([4, 5], 0, false),
-    ] {
+    #[derive(Debug)]
+    struct Case {
+        incarnations: [u32; 2],
+        seconds_later: u64,
+        is_flapping: bool,
+    }
+    #[rustfmt::skip]
+    let cases = [
+        Case { incarnations: [5, 6], seconds_later: 119, is_flapping: true },
+        Case { incarnations: [5, 6], seconds_later: 120, is_flapping: false },
+        Case { incarnations: [5, 5], seconds_later: 0, is_flapping: false },
+        Case { incarnations: [4, 5], seconds_later: 0, is_flapping: false },
+    ];
+
+    for case in cases {
         let mut node = TestNode::new(&[]);
         let mut watch = ReachabilityMonitor::default();
         node.with(|_, cx| watch.restart(cx, 5));
-        for incarnation in incarnations {
+        for incarnation in case.incarnations {
             watch.note_declared_dead(node.now, incarnation);
         }
-        node.now += Duration::from_secs(seconds);
+        node.now += Duration::from_secs(case.seconds_later);
         assert_eq!(
             node.with(|_, cx| watch.is_flapping(cx)),
-            is_flapping,
-            "{incarnations:?} {seconds}"
+            case.is_flapping,
+            "{case:?}"
         );
     }
 }
@@ -164,6 +178,7 @@ fn a_restarted_monitor_confirms_the_address_only_when_a_packet_arrives() {
     let mut watch = ReachabilityMonitor::default();
     node.with(|_, cx| watch.restart(cx, 1));
     assert_eq!(watch.confirmed_at(), None);
+
     node.now += Duration::from_secs(4);
     watch.note_packet(node.now);
     assert_eq!(watch.confirmed_at(), Some(node.now));

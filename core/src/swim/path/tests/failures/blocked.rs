@@ -9,8 +9,9 @@ use crate::swim::test_node::*;
 #[test]
 fn a_blocked_node_without_another_address_reports_itself_unreachable_until_traffic_returns() {
     let mut net = running(ONE_ADDRESS, &[member(2)]);
+
     net.block("10.0.0.1");
-    net.expect(
+    net.expect_timeline(
         16,
         &[
             "4: read list, push/pull NotListed",
@@ -22,7 +23,8 @@ fn a_blocked_node_without_another_address_reports_itself_unreachable_until_traff
     );
     assert!(net.node.swim.accused() >= 4);
     assert!(net.node.swim.is_isolated());
-    net.expect(
+
+    net.expect_timeline(
         25,
         &[
             "1.33: read list, echo 10.0.0.1",
@@ -34,26 +36,20 @@ fn a_blocked_node_without_another_address_reports_itself_unreachable_until_traff
             "24.67: read list, echo 10.0.0.1",
         ],
     );
+
     net.unblock();
-    net.expect(5, &["0.07: echo 10.0.0.1, [direct], push/pull Reachable"]);
+    net.expect_in_order(1, &["[direct]", "push/pull Reachable"]);
     assert!(!net.node.swim.is_isolated());
 }
 
 #[test]
 fn a_blocked_node_moves_to_a_fallback_address_and_returns_after_two_successful_checks() {
     let mut net = running(TWO_ADDRESSES, &[member(2)]);
+
     net.block("10.0.0.1");
-    net.expect(
-        16,
-        &[
-            "4: read list, push/pull NotListed",
-            "7.33 10.67: read list",
-            "14: read list, echo 10.0.0.1, echo 10.1.0.1",
-            "14.4 14.8: echo 10.0.0.1",
-            "15.3: announces 10.1.0.1, [direct fallback], push/pull Moved",
-        ],
-    );
-    net.expect(
+    net.expect_no(13, "announces");
+    net.expect_in_order(3, &["announces 10.1.0.1", "[direct fallback]", "push/pull Moved"]);
+    net.expect_timeline(
         45,
         &[
             "0.8: push/pull Moved",
@@ -61,15 +57,11 @@ fn a_blocked_node_moves_to_a_fallback_address_and_returns_after_two_successful_c
             "39.6 40: echo 10.0.0.1",
         ],
     );
+
     net.unblock();
-    net.expect(
-        20,
-        &[
-            "7.5: echo 10.0.0.1",
-            "11.5: echo 10.0.0.1, announces 10.0.0.1, [direct], push/pull Moved",
-            "13: push/pull Moved",
-        ],
-    );
+    net.expect_count(20, "echo 10.0.0.1", 2)
+        .and("announces 10.0.0.1")
+        .and("[direct]");
 }
 
 #[test]
@@ -77,26 +69,10 @@ fn a_node_moves_to_the_same_fallback_address_again_only_after_a_delay() {
     let mut net = on_fallback();
     net.unblock();
     net.skip(10);
+
     net.block("10.0.0.1");
-    net.expect(
-        40,
-        &[
-            "4: read list, push/pull NotListed",
-            "7.33 10.67: read list",
-            "14: read list, echo 10.0.0.1, echo 10.1.0.1",
-            "14.4 14.8: echo 10.0.0.1",
-            "15.3: [Blocked]",
-            "17.33: read list, echo 10.0.0.1, echo 10.1.0.1",
-            "17.73 18.13: echo 10.0.0.1",
-            "20.67: read list, echo 10.0.0.1, echo 10.1.0.1",
-            "21.07 21.47: echo 10.0.0.1",
-            "30.67: read list, echo 10.0.0.1, echo 10.1.0.1",
-            "31.07 31.47: echo 10.0.0.1",
-            "31.97: announces 10.1.0.1, [direct fallback], push/pull Moved",
-            "33.47: push/pull Moved",
-            "35.97 36.37 36.77: echo 10.0.0.1",
-        ],
-    );
+    net.expect_no(30, "announces");
+    net.expect_within(10, "announces 10.1.0.1");
 }
 
 #[test]
@@ -106,110 +82,54 @@ fn rechecking_the_preferred_address_needs_a_live_member_of_the_same_address_fami
     net.node
         .add_member(&member_at("v6", socket("[fd00::2]:7946"), &[]));
     net.node.add_member(&guest("laptop", 7, 100));
+
     net.unblock();
-    net.expect(9, &["0.8: push/pull Moved"]);
+    net.expect_no(9, "echo");
+
     net.node.set_state("n2", State::Alive);
-    net.expect(
-        8,
-        &[
-            "2.3: echo 10.0.0.1",
-            "6.3: echo 10.0.0.1, announces 10.0.0.1, [direct], push/pull Moved",
-            "7.8: push/pull Moved",
-        ],
-    );
+    net.expect_within(8, "announces 10.0.0.1");
 }
 
 #[test]
 fn rechecking_the_preferred_address_uses_dial_backs_only_if_gateways_are_allowed() {
     let mut net = running_with_gateway(TWO_ADDRESSES);
     net.block("10.0.0.1");
-    net.expect(
-        17,
-        &[
-            "4: read list, push/pull NotListed",
-            "7.33 10.67: read list",
-            "14: read list, dial-back 10.0.0.1, dial-back 10.1.0.1, echo 10.0.0.1",
-            "14: echo 10.1.0.1",
-            "14.4 14.8: echo 10.0.0.1",
-            "16.5: announces 10.1.0.1, [direct fallback], push/pull Moved",
-        ],
-    );
+    net.expect_within(17, "announces 10.1.0.1");
     net.unblock();
-    net.expect(
-        10,
-        &[
-            "1: push/pull Moved",
-            "3.5: dial-back 10.0.0.1",
-            "7.5: dial-back 10.0.0.1, announces 10.0.0.1, [direct], push/pull Moved",
-            "9: push/pull Moved",
-        ],
-    );
+    net.expect_in_order(10, &["dial-back 10.0.0.1", "announces 10.0.0.1"])
+        .and_no("echo");
 
     let mut net = running(TWO_ADDRESSES, &[member(2), gateway(3)]);
     net.block("10.0.0.1");
     net.skip(16);
     net.unblock();
-    net.expect(
-        10,
-        &[
-            "0.8: push/pull Moved",
-            "3.3: echo 10.0.0.1",
-            "7.3: echo 10.0.0.1, announces 10.0.0.1, [direct], push/pull Moved",
-            "8.8: push/pull Moved",
-        ],
-    );
+    net.expect_in_order(10, &["echo 10.0.0.1", "announces 10.0.0.1"])
+        .and_no("dial-back");
 }
 
 #[test]
 fn a_node_behind_a_new_firewall_becomes_a_guest_and_goes_direct_again_once_unblocked() {
     let mut net = running_with_gateway(ONE_ADDRESS);
+
     net.block("10.0.0.1");
-    net.expect(
-        20,
-        &[
-            "4: read list, push/pull NotListed",
-            "7.33 10.67: read list",
-            "14: read list, dial-back 10.0.0.1, echo 10.0.0.1",
-            "14.4 14.8: echo 10.0.0.1",
-            "16.5: announces g3, [relayed], push/pull Moved",
-            "18: push/pull Moved",
-        ],
-    );
+    net.expect_in_order(20, &["announces g3", "[relayed]", "push/pull Moved"]);
     assert_eq!(net.last_push_pull, Some(addr(3)));
+
     net.unblock();
-    net.expect(
-        25,
-        &[
-            "7: dial-back 10.0.0.1",
-            "17: dial-back 10.0.0.1, announces 10.0.0.1, [direct], push/pull Moved",
-            "18.5: push/pull Moved",
-        ],
-    );
+    net.expect_count(15, "dial-back 10.0.0.1", 1).and_no("announces");
+    net.expect_in_order(5, &["announces 10.0.0.1", "[direct]"]);
 }
 
 #[test]
 fn a_blocked_node_is_unreachable_while_its_gateway_gives_no_port() {
     let mut net = running_with_gateway(ONE_ADDRESS);
     net.peer("g3").service = Service::Refuses;
+
     net.block("10.0.0.1");
-    net.expect(
-        25,
-        &[
-            "4: read list, push/pull NotListed",
-            "7.33 10.67: read list",
-            "14: read list, dial-back 10.0.0.1, echo 10.0.0.1",
-            "14.4 14.8: echo 10.0.0.1",
-            "17.33: read list, dial-back 10.0.0.1, echo 10.0.0.1",
-            "17.73 18.13: echo 10.0.0.1",
-            "19.83: [NoPort]",
-            "20.67: read list, dial-back 10.0.0.1, echo 10.0.0.1",
-            "21.07 21.47: echo 10.0.0.1",
-            "24: read list, dial-back 10.0.0.1, echo 10.0.0.1",
-            "24.4 24.8: echo 10.0.0.1",
-        ],
-    );
+    net.expect_within(25, "[NoPort]").and_no("announces");
+
     net.unblock();
-    net.expect(3, &["1: [direct], push/pull Reachable"]);
+    net.expect_in_order(3, &["[direct]", "push/pull Reachable"]);
     assert!(net.node.swim.via().is_none());
 }
 
@@ -217,28 +137,20 @@ fn a_blocked_node_is_unreachable_while_its_gateway_gives_no_port() {
 fn a_fallback_address_that_members_reach_is_kept_even_if_a_gateway_cannot_reach_it() {
     let mut net = moved_while_alone();
     net.peer("g3").blocked.push(ip("10.1.0.1"));
-    net.expect(2, &[]);
+    net.expect_quiet(2);
+
     net.join();
-    net.expect(13, &["0: joined, dial-back 10.1.0.1", "2.5: [direct fallback]"]);
+    net.expect_in_order(13, &["dial-back 10.1.0.1", "[direct fallback]"])
+        .and_no("announces");
 }
 
 #[test]
 fn an_unchecked_fallback_address_that_nobody_reaches_is_replaced_by_a_gateway_port() {
     let mut net = moved_while_alone();
+
     net.block("10.1.0.1");
-    net.expect(
-        15,
-        &[
-            "1: read list, push/pull NotListed, dial-back 10.1.0.1",
-            "3.5: dial-back 10.1.0.1",
-            "5: read list",
-            "6: dial-back 10.1.0.1",
-            "8.33: read list",
-            "8.5: dial-back 10.1.0.1",
-            "11: [direct fallback], announces g3, [relayed], push/pull Moved",
-            "12.5: push/pull Moved",
-        ],
-    );
+    net.expect_within(10, "push/pull NotListed").and_no("announces");
+    net.expect_within(5, "announces g3");
 }
 
 #[test]
@@ -246,6 +158,7 @@ fn a_node_returns_to_its_preferred_address_while_no_packet_reaches_its_fallback(
     let mut net = on_fallback();
     net.peer("n2").blocked.push(ip("10.1.0.1"));
     net.skip(10);
+
     net.peer("n2").blocked = vec![ip("10.1.0.1")];
     net.expect_within(20, "announces 10.0.0.1");
 }
@@ -257,6 +170,7 @@ fn an_address_that_only_some_gateways_reach_is_replaced_by_a_relay_port() {
         incarnation: 2,
         ..me()
     };
+
     for list_without_node in [None, Some(peers.to_vec())] {
         let mut net = Network::around(&restarted, &peers);
         net.allow_gateways();
@@ -281,8 +195,10 @@ fn a_node_that_waits_for_a_port_asks_a_gateway_that_appears_later() {
     net.set_addresses(ONE_ADDRESS);
     net.join();
     net.skip(20);
+
     net.block("10.0.0.1");
     net.expect_within(21, "[NoPort]");
+
     net.peer("g4").record.state = State::Alive;
     net.expect_within(15, "announces g4");
 }
@@ -290,13 +206,10 @@ fn a_node_that_waits_for_a_port_asks_a_gateway_that_appears_later() {
 #[test]
 fn a_checked_address_that_replaces_an_unchecked_one_needs_no_second_check() {
     let mut net = moved_while_alone();
+
     net.set_addresses("eth2=10.2.0.1*");
     net.expect_within(6, "[Vanished untested]");
-    net.expect(
-        6,
-        &[
-            "1: announces 10.2.0.1, [direct fallback], push/pull Moved",
-            "2.5: push/pull Moved",
-        ],
-    );
+    net.expect_in_order(6, &["announces 10.2.0.1", "[direct fallback]"])
+        .and_no("untested")
+        .and_no("dial-back");
 }

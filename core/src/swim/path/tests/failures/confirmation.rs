@@ -13,9 +13,10 @@ use crate::wire::message::Message;
 #[test]
 fn inbound_pings_or_acks_confirm_the_address_without_a_connectivity_check() {
     let mut net = running(TWO_ADDRESSES, &[member(2)]);
-    net.expect(30, &[]);
+    net.expect_quiet(30);
+
     net.peer("n2").sends_pings = false;
-    net.expect(30, &[]);
+    net.expect_quiet(30);
     let swim = &net.node.swim;
     assert_eq!(
         swim.address().status(addr(1), swim.members()).confirmed,
@@ -28,20 +29,12 @@ fn each_incoming_push_pull_gives_a_blocked_address_another_try() {
     let mut net = running(ONE_ADDRESS, &[member(2)]);
     net.block("10.0.0.1");
     net.skip(16);
+
     net.receive_push_pull(2);
-    net.expect(
-        16,
-        &[
-            "0: answers push/pull, [direct], push/pull Reachable",
-            "4: read list, push/pull NotListed",
-            "7.33 10.67: read list",
-            "14: read list, echo 10.0.0.1",
-            "14.4 14.8: echo 10.0.0.1",
-            "15.3: [Blocked]",
-        ],
-    );
+    net.expect_in_order(16, &["[direct]", "push/pull Reachable", "[Blocked]"]);
+
     net.receive_push_pull(2);
-    net.expect(0, &["0: answers push/pull, [direct], push/pull Reachable"]);
+    net.expect_in_order(0, &["[direct]", "push/pull Reachable"]);
 }
 
 #[test]
@@ -51,12 +44,10 @@ fn packets_to_the_site_local_address_do_not_confirm_a_vanished_announced_address
     net.set_addresses(TWO_ADDRESSES);
     net.join();
     net.skip(5);
+
     net.set_addresses("eth1=10.1.0.1");
     net.listed_at = Some(socket("10.1.0.1:7946"));
-    net.expect(
-        5,
-        &["0: network changed", "4: [Vanished], read list, echo 10.1.0.1"],
-    );
+    net.expect_within(5, "[Vanished]");
 }
 
 #[test]
@@ -66,8 +57,9 @@ fn an_inbound_ping_ends_the_wait_for_a_gateway_port() {
     net.block("10.0.0.1");
     net.skip(17);
     assert!(net.node.swim.via().is_some());
+
     net.unblock();
-    net.expect(3, &["0.33: read list, dial-back 10.0.0.1"]);
+    net.expect_no(3, "announces").and_no("[NoPort]");
     assert!(net.node.swim.via().is_none());
 }
 
@@ -104,17 +96,9 @@ fn pings_from_its_guests_do_not_confirm_the_address_of_a_gateway_with_several_ad
         net.listed_as = Some(State::Suspect);
         net
     };
-    gateway_that_only_its_guest_reaches(ONE_ADDRESS).expect(16, &[]);
-    gateway_that_only_its_guest_reaches(TWO_ADDRESSES).expect(
-        16,
-        &[
-            "4: read list, push/pull NotListed",
-            "7.33 10.67: read list",
-            "14: read list, echo 10.0.0.1, echo 10.1.0.1",
-            "14.4 14.8: echo 10.0.0.1",
-            "15.3: announces 10.1.0.1, [direct fallback], push/pull Moved",
-        ],
-    );
+
+    gateway_that_only_its_guest_reaches(ONE_ADDRESS).expect_quiet(16);
+    gateway_that_only_its_guest_reaches(TWO_ADDRESSES).expect_within(16, "announces 10.1.0.1");
 }
 
 #[test]
@@ -123,11 +107,15 @@ fn an_incoming_push_pull_does_not_affect_a_guest_or_a_node_with_a_working_addres
     net.peer("g3").is_up = false;
     net.skip(15);
     net.receive_push_pull(2);
-    net.expect(0, &["0: answers push/pull"]);
+    net.expect_within(0, "answers push/pull")
+        .and_no("[relayed]")
+        .and_no("Reachable");
 
     let mut net = running("eth0=10.0.0.1 eth1=10.1.0.1*", &[member(2)]);
     net.receive_push_pull(2);
-    net.expect(2, &["0: answers push/pull"]);
+    net.expect_within(2, "answers push/pull")
+        .and_no("echo")
+        .and_no("Reachable");
 }
 
 #[test]
@@ -149,14 +137,17 @@ fn an_ack_from_a_guests_own_port_does_not_confirm_the_port() {
     let node = &mut net.node;
     let confirmed = |node: &TestNode| node.swim.address().status(own, node.swim.members()).confirmed;
     let before = confirmed(node);
+
     node.now += Duration::from_secs(2);
     node.with(|swim, cx| swim.path.address_selector.step(cx, &mut swim.detector));
     let (_, plain) = node.take_datagrams().remove(0);
     let Ok(Message::Ping(ping)) = Message::decode(&plain) else {
         panic!("expected a ping");
     };
+
     node.receive_ack(own, ping.seq_no);
     assert_eq!(confirmed(node), before);
+
     node.receive_ack(addr(2), ping.seq_no);
     assert_eq!(confirmed(node), Some(node.now));
 }
@@ -166,8 +157,9 @@ fn an_inbound_ping_cancels_the_connectivity_check_that_would_change_the_address(
     let mut net = running(TWO_ADDRESSES, &[member(2)]);
     net.block("10.0.0.1");
     net.skip(14);
+
     net.receive_ping(2);
-    net.expect(3, &[]);
+    net.expect_quiet(3);
 }
 
 #[test]
@@ -176,9 +168,10 @@ fn an_inbound_ping_cancels_the_request_for_a_gateway_port_at_once() {
     net.peer("g3").service = Service::Refuses;
     net.block("10.0.0.1");
     net.skip(17);
+
     net.peer("g3").service = Service::Allocates;
     net.receive_ping(2);
-    net.expect(3, &[]);
+    net.expect_quiet(3);
     assert_eq!(net.announced(), addr(1));
 }
 
@@ -188,7 +181,9 @@ fn an_inbound_push_pull_makes_an_unreachable_node_keep_its_own_address() {
     net.peer("g3").service = Service::Refuses;
     net.block("10.0.0.1");
     net.expect_within(21, "[NoPort]");
+
     net.peer("g3").service = Service::Allocates;
     net.receive_push_pull(2);
-    net.expect(3, &["0: answers push/pull, [direct], push/pull Reachable"]);
+    net.expect_in_order(3, &["[direct]", "push/pull Reachable"])
+        .and_no("announces");
 }

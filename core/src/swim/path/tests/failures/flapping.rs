@@ -20,23 +20,16 @@ fn flapping(addresses: &str) -> Network {
 fn a_node_that_is_repeatedly_declared_dead_switches_to_a_relay_although_it_receives_acks() {
     let mut net = running_with_gateway(ONE_ADDRESS);
     net.peer("n2").firewalled.push(ip("10.0.0.1"));
+
     net.node.receive_dead("me", "n2");
     for _ in 0..2 {
         net.node.receive_dead("g3", "n2");
     }
     net.node.set_state("g3", State::Alive);
-    net.expect(10, &[]);
+    net.expect_quiet(10);
+
     net.node.receive_dead("me", "n2");
-    net.expect(
-        25,
-        &[
-            "4: read list, push/pull NotListed",
-            "7.33 10.67: read list",
-            "14: read list, dial-back 10.0.0.1, announces g3, [relayed]",
-            "14 15.5: push/pull Moved",
-            "24: dial-back 10.0.0.1",
-        ],
-    );
+    net.expect_within(25, "announces g3").and_no("announces 10.0.0.1");
 }
 
 #[test]
@@ -58,15 +51,9 @@ fn acks_stop_confirming_the_address_only_if_member_lists_repeatedly_show_this_no
         net.listed_as = Some(State::Alive);
         net
     };
-    behind_firewall(State::Alive).expect(15, &[]);
-    behind_firewall(State::Dead).expect(
-        15,
-        &[
-            "4: read list, push/pull NotListed",
-            "7.33 10.67: read list",
-            "14: read list, echo 10.0.0.1, [Blocked]",
-        ],
-    );
+
+    behind_firewall(State::Alive).expect_quiet(15);
+    behind_firewall(State::Dead).expect_within(15, "[Blocked]");
 }
 
 #[test]
@@ -77,10 +64,11 @@ fn a_flapping_node_that_only_a_gateway_still_reaches_keeps_its_address() {
         net.node.receive_dead("me", "n2");
     }
     net.skip(8);
+
     net.peer("n2").is_up = false;
     net.node.set_state("n2", State::Dead);
     net.listed_as = Some(State::Suspect);
-    net.expect(50, &["2.67 6 9.33 12.67: read list"]);
+    net.expect_no(50, "announces").and_no("dial-back");
 }
 
 #[test]
@@ -88,6 +76,7 @@ fn a_flapping_node_that_gets_no_relay_port_retries_its_own_address_after_a_delay
     let mut net = flapping(ONE_ADDRESS);
     net.peer("g3").service = Service::Refuses;
     net.expect_within(20, "[NoPort]");
+
     net.receive_push_pull(2);
     net.expect_no(33, "[direct]");
     net.expect_within(12, "[direct]");
@@ -98,6 +87,7 @@ fn an_unreachable_flapping_node_keeps_requesting_dial_backs_when_only_a_gateway_
     let mut net = flapping(ONE_ADDRESS);
     net.peer("g3").service = Service::Refuses;
     net.expect_within(20, "[NoPort]");
+
     stop_n2(&mut net);
     net.skip(5);
     net.expect_within(20, "dial-back 10.0.0.1");
@@ -117,6 +107,7 @@ fn a_flapping_node_tests_a_new_lease_with_a_gateway_at_once() {
     let mut net = flapping(ONE_ADDRESS);
     stop_n2(&mut net);
     net.node.set_state("g3", State::Suspect);
+
     net.set_addresses("eth0=10.0.0.7*");
     net.expect_within(1, "announces 10.0.0.7");
 }
@@ -136,6 +127,7 @@ fn a_node_that_falls_back_to_a_relay_again_does_not_switch_back_at_once() {
     net.unblock();
     net.peer("n2").firewalled.push(ip("10.0.0.1"));
     net.expect_within(18, "announces 10.0.0.1");
+
     for _ in 0..2 {
         net.node.receive_dead("me", "n2");
     }

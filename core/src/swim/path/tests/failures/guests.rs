@@ -23,113 +23,73 @@ fn guest_with_address_off_the_route() -> Network {
 #[test]
 fn a_guest_retests_its_own_address_with_backoff() {
     let mut net = guest_behind_nat();
-    net.expect(180, &["7.5 30 73 156: dial-back 10.0.0.1"]);
+    net.expect_timeline(180, &["7.5 30 73 156: dial-back 10.0.0.1"]);
 }
 
 #[test]
 fn a_guest_whose_only_gateway_is_down_reports_itself_unreachable_until_the_gateway_answers() {
     let mut net = configured_guest(&[member(2), gateway(3)]);
+
     net.peer("g3").is_up = false;
     net.peer("g3").record.state = State::Dead;
-    net.expect(
-        20,
-        &[
-            "4 7.33 10.67: read list",
-            "14: read list, [GatewayDown]",
-            "17.33: read list",
-        ],
-    );
+    net.expect_within(20, "[GatewayDown]");
+
     net.peer("g3").is_up = true;
-    net.expect(
-        15,
-        &[
-            "0.67: read list, [GatewayIsolated]",
-            "1: [relayed], push/pull Reachable",
-        ],
-    );
+    net.expect_in_order(2, &["[relayed]", "push/pull Reachable"]);
 }
 
 #[test]
 fn a_guest_reports_its_gateway_down_after_two_member_lists_show_the_guest_as_dead() {
     let mut net = configured_guest(&[member(2), gateway(3)]);
+
     net.peer("g3").is_up = false;
     net.listed_as = Some(State::Dead);
-    net.expect(9, &["4: read list", "7.33: read list, [GatewayDown]"]);
+    net.expect_count(5, "read list", 1).and_no("[GatewayDown]");
+    net.expect_count(4, "read list", 1).and("[GatewayDown]");
 }
 
 #[test]
 fn a_guest_whose_gateway_is_down_announces_a_local_address_that_receives_acks() {
     let mut net = guest_behind_nat();
+
     net.peer("g3").is_up = false;
-    net.expect(
-        20,
-        &[
-            "4: read list, echo 10.0.0.1",
-            "7.33: read list",
-            "10: announces 10.0.0.1, [direct], push/pull Moved",
-            "11.5: push/pull Moved",
-        ],
-    );
+    net.expect_within(9, "echo 10.0.0.1").and_no("announces");
+    net.expect_in_order(2, &["announces 10.0.0.1", "[direct]"]);
 }
 
 #[test]
 fn a_guest_keeps_its_port_if_the_gateway_is_back_soon() {
     let mut net = guest_behind_nat();
     net.peer("g3").is_up = false;
-    net.expect(6, &["4: read list, echo 10.0.0.1"]);
+    net.expect_within(6, "echo 10.0.0.1").and_no("announces");
+
     net.peer("g3").is_up = true;
     net.peer("n2").blocked.push(ip("10.0.0.3"));
-    net.expect(8, &["1.33 4.67 8: read list"]);
+    net.expect_no(8, "announces");
 }
 
 #[test]
 fn a_guest_fails_over_from_a_gateway_that_members_cannot_reach_but_does_not_switch_back() {
     let mut net = configured_guest(&[member(2), gateway(3), gateway(4)]);
+
     net.block("10.0.0.3");
-    net.expect(
-        10,
-        &[
-            "4: read list, push/pull NotListed",
-            "7.33: read list, announces g4, [relayed]",
-            "8.33: [relayed with spare g3]",
-            "8.83: push/pull Moved",
-        ],
-    );
+    net.expect_no(5, "announces");
+    net.expect_in_order(5, &["announces g4", "push/pull Moved"]);
+
     net.block("10.0.0.4");
-    net.expect(
-        25,
-        &[
-            "4: read list, push/pull NotListed",
-            "7.33 10.67: read list",
-            "14: read list, [GatewayIsolated]",
-            "17.33 20.67: read list",
-        ],
-    );
+    net.expect_within(25, "[GatewayIsolated]").and_no("announces");
 }
 
 #[test]
 fn a_guest_reports_an_isolated_gateway_and_retries_it_after_a_hold_down() {
     let mut net = configured_guest(&[member(2), gateway(3)]);
+
     net.peer("n2").blocked.push(ip("10.0.0.3"));
     net.listed_as = Some(State::Suspect);
-    net.expect(
-        20,
-        &[
-            "4: read list, push/pull NotListed",
-            "7.33 10.67: read list",
-            "14: read list, [GatewayIsolated]",
-            "17.33: read list",
-        ],
-    );
-    net.expect(
-        50,
-        &[
-            "0.67 10.67 20.67 30.67: read list",
-            "40.67: read list, [relayed], push/pull Reachable",
-            "45: read list, push/pull NotListed",
-            "48.33: read list",
-        ],
-    );
+    net.expect_within(20, "[GatewayIsolated]");
+
+    net.expect_no(35, "[relayed]");
+    net.expect_in_order(10, &["[relayed]", "push/pull Reachable"]);
 }
 
 #[test]
@@ -138,30 +98,17 @@ fn a_guest_does_not_retry_a_gateway_that_members_list_as_failed() {
     net.peer("n2").blocked.push(ip("10.0.0.3"));
     net.peer("g3").record.state = State::Dead;
     net.peer("n2").own_list = Some(vec![member(2)]);
-    net.expect(
-        35,
-        &[
-            "4: read list, push/pull NotListed",
-            "7.33 10.67: read list",
-            "14: read list, [GatewayIsolated]",
-            "17.33 20.67 30.67: read list",
-        ],
-    );
+    net.expect_within(35, "[GatewayIsolated]").and_no("[relayed]");
+
     net.peer("g3").record.state = State::Alive;
     net.peer("n2").own_list = Some(vec![member(2), gateway(3)]);
-    net.expect(
-        12,
-        &[
-            "5.67: read list, [relayed], push/pull Reachable",
-            "10: read list, push/pull NotListed",
-        ],
-    );
+    net.expect_in_order(12, &["[relayed]", "push/pull Reachable"]);
 }
 
 #[test]
 fn a_guest_with_only_its_gateway_and_other_guests_requests_no_member_lists() {
     let mut net = configured_guest(&[gateway(3), guest("laptop", 3, 100)]);
-    net.expect(40, &[]);
+    net.expect_quiet(40);
 }
 
 #[test]
@@ -169,9 +116,9 @@ fn a_guest_that_moves_to_another_network_keeps_its_port_and_updates_its_local_ad
     let mut net = configured_guest(&[member(2), gateway(3)]);
     net.set_addresses("wlan0=192.168.0.5*");
     net.traces_gateways = true;
-    net.expect(0, &["0: network changed, refresh g3"]);
+    net.expect_within(0, "refresh g3");
     net.traces_gateways = false;
-    net.expect(20, &[]);
+    net.expect_quiet(20);
     assert_eq!(
         net.node.swim.address().guest_tag().unwrap().0,
         socket("192.168.0.5:7946")
@@ -180,7 +127,7 @@ fn a_guest_that_moves_to_another_network_keeps_its_port_and_updates_its_local_ad
     let mut net = guest_behind_nat();
     net.firewall("192.168.0.5");
     net.set_addresses("wlan0=192.168.0.5*");
-    net.expect(5, &["0: network changed, dial-back 192.168.0.5"]);
+    net.expect_within(5, "dial-back 192.168.0.5").and_no("announces");
     assert_eq!(
         net.node.swim.address().guest_tag().unwrap().0,
         socket("192.168.0.5:7946")
@@ -190,24 +137,22 @@ fn a_guest_that_moves_to_another_network_keeps_its_port_and_updates_its_local_ad
 #[test]
 fn a_guest_without_a_local_address_stays_relayed() {
     let mut net = configured_guest(&[member(2), gateway(3)]);
+
     net.set_addresses("");
-    net.expect(10, &["0: network changed"]);
+    net.expect_no(10, "[Vanished]").and_no("read list");
+
     net.peer("n2").is_up = false;
     net.peer("g3").is_up = false;
-    net.expect(10, &["4 7.33: read list"]);
+    net.expect_no(10, "[Vanished]").and_no("announces");
 }
 
 #[test]
 fn an_unreachable_guest_that_is_listed_as_alive_requests_member_lists_less_often_after_30s() {
     let mut net = configured_guest(&[member(2), gateway(3)]);
+
     net.peer("n2").blocked.push(ip("10.0.0.3"));
-    net.expect(
-        60,
-        &[
-            "4 7.33 10.67 14 17.33 20.67 24 27.33 30.67: read list",
-            "34 44 54: read list",
-        ],
-    );
+    net.expect_count(34, "read list", 10);
+    net.expect_count(30, "read list", 3);
 }
 
 #[test]
@@ -215,29 +160,24 @@ fn a_guest_trusts_the_member_list_of_its_gateway_only_when_no_other_member_answe
     let mut net = configured_guest(&[member(2), gateway(3)]);
     net.peer("n2").is_up = false;
     net.node.set_state("n2", State::Dead);
+
     net.block("10.0.0.3");
-    net.expect(
-        50,
-        &[
-            "4 7.33 10.67: read list",
-            "14: read list, push/pull NotListed",
-            "24: read list, [GatewayIsolated]",
-            "34 44: read list",
-        ],
-    );
+    net.expect_no(13, "NotListed");
+    net.expect_in_order(15, &["push/pull NotListed", "[GatewayIsolated]"]);
 }
 
 #[test]
 fn a_guest_does_not_check_its_own_address_while_no_gateway_is_listed_as_alive() {
     let mut net = guest_behind_nat();
     net.node.set_state("g3", State::Suspect);
-    net.expect(40, &[]);
+    net.expect_quiet(40);
 }
 
 #[test]
 fn a_guest_does_not_fail_over_to_a_spare_that_members_do_not_list_as_alive() {
     let mut net = configured_guest(&[member(2), gateway(3), gateway(4)]);
     net.peer("g4").record.state = State::Suspect;
+
     net.block("10.0.0.3");
     net.skip(11);
     assert_eq!(net.node.swim.via().unwrap().gateway(), Some(addr(3)));
@@ -246,8 +186,9 @@ fn a_guest_does_not_fail_over_to_a_spare_that_members_do_not_list_as_alive() {
 #[test]
 fn a_guest_does_not_count_a_silent_gateway_as_a_suspicion_against_itself() {
     let mut net = configured_guest(&[member(2), gateway(3)]);
+
     net.peer("g3").is_up = false;
-    net.expect(12, &["4 7.33 10.67: read list"]);
+    net.expect_within(12, "read list").and_no("NotListed");
     assert_eq!(net.node.swim.accused(), 0);
 }
 
@@ -269,6 +210,7 @@ fn a_guest_waits_for_another_gateway_before_it_announces_a_firewalled_address() 
     net.firewall("10.0.0.1");
     net.join();
     net.expect_within(5, "announces g3");
+
     net.peer("g3").is_up = false;
     net.peer("g4").sends_pings = false;
     net.expect_no(13, "announces");
@@ -321,8 +263,9 @@ fn a_new_public_dhcp_lease_triggers_no_connectivity_check_on_a_guest() {
     set_encrypted(&mut net, "eth0=8.8.8.8*");
     net.join();
     net.skip(20);
+
     set_encrypted(&mut net, "eth0=8.8.4.4*");
-    net.expect(20, &[]);
+    net.expect_quiet(20);
 }
 
 #[test]
@@ -331,8 +274,9 @@ fn a_local_address_change_resets_the_member_list_backoff_of_an_unreachable_guest
     net.peer("n2").blocked.push(ip("10.0.0.3"));
     net.peer("n2").own_list = Some(vec![member(2)]);
     net.skip(45);
+
     net.set_addresses(TWO_ADDRESSES);
-    net.expect(8, &["0: network changed, read list", "3.33 6.67: read list"]);
+    net.expect_count(8, "read list", 3);
 }
 
 #[test]
@@ -343,6 +287,7 @@ fn a_guest_that_still_hears_its_gateway_requests_few_member_lists() {
     net.for_all_peers(|peer| peer.is_up = false);
     net.peer("g3").is_up = true;
     net.skip(15);
+
     net.lists_requested = 0;
     net.skip(10);
     assert!((1..=2).contains(&net.lists_requested), "{}", net.lists_requested);
@@ -352,11 +297,13 @@ fn a_guest_that_still_hears_its_gateway_requests_few_member_lists() {
 fn an_inbound_push_pull_does_not_change_the_route_target_of_a_configured_guest() {
     let mut net = configured_guest(&[member(2), gateway(3)]);
     assert_eq!(net.node.swim.address().route_target(), Some(addr(2)));
+
     net.peer("g3").is_up = false;
     net.expect_within(15, "[GatewayDown]");
     net.peer("n2").is_up = false;
     net.set_addresses("");
     net.skip(15);
+
     net.receive_push_pull(9);
     assert_eq!(net.node.swim.address().route_target(), Some(addr(2)));
 }
@@ -368,9 +315,11 @@ fn a_guest_retests_its_own_address_again_after_its_gateway_was_isolated() {
     net.peer("g3").blocked.push(ip("10.0.0.1"));
     net.listed_as = Some(State::Suspect);
     net.expect_within(20, "[GatewayIsolated]");
+
     net.peer("n2").blocked = vec![ip("10.0.0.1")];
     net.listed_as = Some(State::Alive);
     net.expect_within(1, "[relayed]");
+
     net.unblock();
     net.expect_within(40, "announces 10.0.0.1");
 }
@@ -380,6 +329,7 @@ fn after_a_partition_a_guest_waits_briefly_for_its_gateway_before_using_its_own_
     let mut net = guest_behind_nat();
     net.for_all_peers(|peer| peer.is_up = false);
     net.skip(13);
+
     net.peer("n2").is_up = true;
     net.expect_no(1, "announces");
     net.expect_within(1, "announces 10.0.0.1");
@@ -390,6 +340,6 @@ fn inbound_pings_confirm_a_relay_port_even_if_the_local_address_is_not_the_route
     let mut net = guest_with_address_off_the_route();
     for _ in 0..8 {
         net.receive_ping(2);
-        net.expect(1, &[]);
+        net.expect_quiet(1);
     }
 }

@@ -14,56 +14,30 @@ fn a_local_address_change_rechecks_the_preferred_address_at_once() {
     let mut net = on_fallback();
     net.skip(30);
     net.unblock();
+
     net.set_addresses("eth0=10.0.0.1* eth1=10.1.0.1 eth2=10.2.0.1");
-    net.expect(
-        6,
-        &[
-            "0: network changed, echo 10.0.0.1",
-            "4: echo 10.0.0.1, announces 10.0.0.1, [direct], push/pull Moved",
-            "5.5: push/pull Moved",
-        ],
-    );
+    net.expect_within(0, "echo 10.0.0.1");
+    net.expect_within(6, "announces 10.0.0.1");
 }
 
 #[test]
 fn a_new_dhcp_lease_replaces_the_address_without_a_grace_period() {
     let mut net = running(ONE_ADDRESS, &[member(2)]);
+
     net.set_addresses("eth0=10.0.0.7*");
-    net.expect(
-        10,
-        &[
-            "0: network changed, [direct fallback], read list, echo 10.0.0.7",
-            "3.33: read list, echo 10.0.0.7, announces 10.0.0.7, [direct]",
-            "3.33 4.83: push/pull Moved",
-        ],
-    );
+    net.expect_in_order(4, &["announces 10.0.0.7", "[direct]"]);
 }
 
 #[test]
 fn an_unconfirmed_dhcp_lease_is_announced_once_it_is_the_source_address_of_the_route() {
     let mut net = running(ONE_ADDRESS, &[member(2)]);
     net.peer("n2").blocked.push(ip("10.0.0.7"));
+
     net.set_addresses("eth0=10.0.0.7");
-    net.expect(
-        2,
-        &[
-            "0: network changed, [direct fallback], read list, echo 10.0.0.7",
-            "0.4 0.8: echo 10.0.0.7",
-        ],
-    );
+    net.expect_within(2, "echo 10.0.0.7").and_no("announces");
+
     net.set_addresses("eth0=10.0.0.7*");
-    net.expect(
-        5,
-        &[
-            "0: network changed",
-            "1.33: read list, echo 10.0.0.7",
-            "1.73: echo 10.0.0.7",
-            "2: [Vanished]",
-            "2.13: echo 10.0.0.7",
-            "2.63: announces 10.0.0.7, [direct], push/pull Moved",
-            "4.13: push/pull Moved",
-        ],
-    );
+    net.expect_within(5, "announces 10.0.0.7");
 }
 
 #[test]
@@ -71,73 +45,57 @@ fn a_new_route_counts_as_a_network_change_only_soon_after_a_new_address() {
     let mut net = running(ONE_ADDRESS, &[member(2)]);
     net.set_addresses("eth0=10.0.0.1 eth1=10.1.0.1");
     net.skip(1);
+
     net.set_addresses("eth0=10.0.0.1 eth1=10.1.0.1");
-    net.expect(8, &[]);
+    net.expect_quiet(8);
+
     net.set_addresses(TWO_ADDRESSES);
-    net.expect(0, &["0: network changed"]);
+    net.expect_within(0, "network changed");
+
     net.set_addresses(TWO_ADDRESSES);
-    net.expect(1, &[]);
+    net.expect_quiet(1);
+
     net.set_addresses("eth0=10.0.0.1 eth1=10.1.0.1");
     net.set_addresses(TWO_ADDRESSES);
-    net.expect(1, &[]);
+    net.expect_quiet(1);
 }
 
 #[test]
 fn another_interface_takes_over_ten_seconds_after_the_address_has_vanished() {
     let mut net = running(TWO_ADDRESSES, &[member(2)]);
+
     net.set_addresses("eth1=10.1.0.1*");
     net.listed_as = Some(State::Suspect);
-    net.expect(
-        13,
-        &[
-            "0: network changed",
-            "4: [Vanished], read list, echo 10.1.0.1",
-            "7.33: read list",
-            "10: announces 10.1.0.1, [direct fallback], push/pull Moved",
-            "11.5: push/pull Moved",
-        ],
-    );
+    net.expect_within(9, "[Vanished]")
+        .and_no("announces")
+        .and_no("push/pull");
+    net.expect_in_order(1, &["announces 10.1.0.1", "[direct fallback]"]);
+
     net.set_addresses("eth0=10.0.0.1");
-    net.expect(
-        5,
-        &[
-            "0: network changed, read list, echo 10.0.0.1",
-            "3.33: read list, echo 10.0.0.1, announces 10.0.0.1, [direct]",
-            "3.33 4.83: push/pull Moved",
-        ],
-    );
+    net.expect_in_order(5, &["announces 10.0.0.1", "[direct]"]);
 }
 
 #[test]
 fn a_node_whose_only_address_vanishes_reports_itself_unreachable_until_it_is_back() {
     let mut net = running(ONE_ADDRESS, &[member(2)]);
+
     net.set_addresses("");
-    net.expect(
-        30,
-        &[
-            "0: network changed",
-            "4: [Vanished], read list",
-            "7.33 10.67 20.67: read list",
-        ],
-    );
+    net.expect_within(5, "[Vanished]");
+    net.expect_no(25, "[direct");
+
     net.receive_push_pull(2);
-    net.expect(0, &["0: answers push/pull"]);
+    net.expect_within(0, "answers push/pull").and_no("[direct");
+
     net.set_addresses(ONE_ADDRESS);
-    net.expect(5, &["0: network changed, [direct], push/pull Reachable"]);
+    net.expect_in_order(0, &["[direct]", "push/pull Reachable"]);
 }
 
 #[test]
 fn a_dropped_vpn_does_not_move_gossip_to_a_public_address() {
     let mut net = running("vpn0=10.0.0.1* eth0=8.8.8.8", &[member(2)]);
+
     net.set_addresses("eth0=8.8.8.8*");
-    net.expect(
-        12,
-        &[
-            "0: network changed",
-            "4: [OnlyPublic(8.8.8.8)], read list",
-            "7.33 10.67: read list",
-        ],
-    );
+    net.expect_within(12, "[OnlyPublic(8.8.8.8)]").and_no("announces");
 }
 
 #[test]
@@ -146,22 +104,14 @@ fn a_node_whose_only_peers_are_guests_changes_its_address_without_a_connectivity
     net.node.set_state("n2", State::Dead);
     net.node.add_member(&guest("laptop", 7, 100));
     net.peer("n2").is_up = false;
+
     net.set_addresses("eth1=10.1.0.1*");
-    net.expect(
-        12,
-        &[
-            "0: network changed",
-            "4: [Vanished], read list",
-            "7.33: read list",
-            "10: announces 10.1.0.1, [direct fallback untested], push/pull Moved",
-            "11.5: push/pull Moved",
-        ],
-    );
+    net.expect_no(9, "announces");
+    net.expect_in_order(3, &["announces 10.1.0.1", "untested]"])
+        .and_no("echo");
+
     net.set_addresses(TWO_ADDRESSES);
-    net.expect(
-        1,
-        &["0: network changed, announces 10.0.0.1, [direct untested], push/pull Moved"],
-    );
+    net.expect_within(1, "announces 10.0.0.1").and_no("echo");
 }
 
 #[test]
@@ -169,8 +119,9 @@ fn a_node_without_live_members_is_not_reported_as_unreachable() {
     let mut net = running(ONE_ADDRESS, &[member(2)]);
     net.node.set_state("n2", State::Dead);
     net.peer("n2").is_up = false;
+
     net.set_addresses("");
-    net.expect(12, &["0: network changed", "4 7.33 10.67: read list"]);
+    net.expect_no(12, "[Vanished]");
 }
 
 #[test]
@@ -182,23 +133,16 @@ fn a_node_whose_peers_are_down_picks_its_address_by_the_route_to_a_host_that_con
     let mut net = running(TWO_ADDRESSES, &[member(2)]);
     net.peer("n2").is_up = false;
     net.set_addresses("eth1=10.1.0.1*");
+
     net.node.receive_guest_message(addr(9), &refresh);
-    net.expect(
-        12,
-        &[
-            "0: network changed",
-            "4: [Vanished], read list",
-            "7.33 10.67: read list",
-        ],
-    );
+    net.expect_within(12, "[Vanished]").and_no("announces");
+
     net.node.receive_guest_message(socket("10.1.0.1:50000"), &refresh);
-    net.expect(0, &[]);
+    net.expect_quiet(0);
     assert_eq!(net.node.swim.address().route_target(), Some(addr(2)));
+
     net.node.receive_guest_message(addr(9), &refresh);
-    net.expect(
-        2,
-        &["1.3: announces 10.1.0.1, [direct fallback], push/pull Moved"],
-    );
+    net.expect_within(2, "announces 10.1.0.1");
 }
 
 #[test]
@@ -219,12 +163,14 @@ fn a_local_address_change_or_an_inbound_packet_resets_the_backoff_of_member_list
     let mut net = running(ONE_ADDRESS, &[member(2)]);
     net.peer("n2").is_up = false;
     net.skip(15);
+
     net.set_addresses(TWO_ADDRESSES);
-    net.expect(11, &["0: network changed, read list", "3.33 6.67 10: read list"]);
+    net.expect_count(11, "read list", 4);
+
     net.peer("n2").is_up = true;
     net.skip(1);
     net.peer("n2").is_up = false;
-    net.expect(8, &["4 7.33: read list"]);
+    net.expect_count(8, "read list", 2);
 }
 
 #[test]
@@ -234,31 +180,18 @@ fn a_local_address_change_allows_an_immediate_retry_of_failed_addresses() {
     net.skip(10);
     net.block("10.0.0.1");
     net.skip(16);
+
     net.set_addresses("eth1=10.1.0.1 eth0=10.0.0.1* eth2=8.8.8.8");
-    net.expect(
-        2,
-        &[
-            "0: network changed, read list, echo 10.0.0.1, echo 10.1.0.1",
-            "0.4 0.8: echo 10.0.0.1",
-            "1.3: announces 10.1.0.1, [direct fallback], push/pull Moved",
-        ],
-    );
+    net.expect_within(2, "announces 10.1.0.1");
 }
 
 #[test]
 fn a_relay_port_is_preferred_to_a_new_address_behind_a_stateful_firewall() {
     let mut net = running_with_gateway(TWO_ADDRESSES);
     net.firewall("10.1.0.1");
+
     net.set_addresses("eth1=10.1.0.1*");
-    net.expect(
-        11,
-        &[
-            "0: network changed",
-            "4: [Vanished], read list, dial-back 10.1.0.1, echo 10.1.0.1",
-            "7.33: read list",
-            "10: announces g3, [relayed], push/pull Moved",
-        ],
-    );
+    net.expect_within(11, "announces g3").and_no("announces 10.1.0.1");
 }
 
 #[test]
@@ -267,14 +200,17 @@ fn a_message_from_an_unknown_guest_does_not_change_the_route_target_of_a_blocked
         node: "laptop",
         ..Visit::default()
     });
+
     let mut has_member = running(ONE_ADDRESS, &[member(2)]);
     has_member.set_addresses("");
     has_member.skip(11);
+
     let mut blocked = running(ONE_ADDRESS, &[member(2)]);
     blocked.block("10.0.0.1");
     blocked.skip(16);
     blocked.peer("n2").is_up = false;
     blocked.skip(15);
+
     for mut net in [has_member, blocked] {
         net.node.receive_guest_message(addr(9), &refresh);
         assert_eq!(net.node.swim.address().route_target(), Some(addr(2)));
@@ -288,6 +224,7 @@ fn a_node_without_live_members_finishes_a_running_check_before_it_picks_an_addre
     net.block("10.1.0.1");
     net.set_addresses("eth1=10.1.0.1* eth2=10.2.0.1");
     net.skip(9);
+
     // The test starts again, and is still running when the address has been missing for 10 s.
     net.set_addresses("eth1=10.1.0.1* eth2=10.2.0.1 eth3=10.3.0.1");
     net.expect_no(1, "announces");
@@ -299,6 +236,7 @@ fn a_node_announces_an_unconfirmed_dhcp_lease_rather_than_report_itself_unreacha
     let mut net = running(ONE_ADDRESS, &[member(2)]);
     net.node.set_state("n2", State::Suspect);
     net.peer("n2").blocked.push(ip("10.0.0.7"));
+
     net.set_addresses("eth0=10.0.0.7*");
     net.expect_within(2, "announces 10.0.0.7");
 }
@@ -307,6 +245,7 @@ fn a_node_announces_an_unconfirmed_dhcp_lease_rather_than_report_itself_unreacha
 fn a_node_becomes_a_guest_at_the_first_suspicion_after_its_addresses_have_changed() {
     let mut net = running_with_gateway(ONE_ADDRESS);
     net.set_addresses(TWO_ADDRESSES);
+
     net.block("10.0.0.1");
     net.block("10.1.0.1");
     net.expect_no(9, "announces");
@@ -325,6 +264,7 @@ fn a_local_address_change_cancels_the_pending_echo_requests_of_a_connectivity_ch
             .count()
     };
     assert_eq!(open_echoes(&net), 2);
+
     net.set_addresses(ONE_ADDRESS);
     assert_eq!(open_echoes(&net), 0);
 }

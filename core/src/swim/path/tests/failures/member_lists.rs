@@ -9,24 +9,24 @@ use crate::swim::test_node::*;
 #[test]
 fn a_partition_changes_no_address_and_backs_off_member_list_requests() {
     let mut net = running(TWO_ADDRESSES, &[member(2)]);
+
     net.peer("n2").is_up = false;
-    net.expect(40, &["4 7.33 10.67 14 24 34: read list"]);
+    net.expect_timeline(40, &["4 7.33 10.67 14 24 34: read list"]);
+
     net.peer("n2").is_up = true;
-    net.expect(20, &[]);
+    net.expect_quiet(20);
 }
 
 #[test]
 fn a_node_that_members_list_as_alive_keeps_its_address_even_if_it_receives_no_packets() {
     let mut net = running(TWO_ADDRESSES, &[member(2)]);
+
     net.block("10.0.0.1");
     net.listed_as = Some(State::Alive);
-    net.expect(
-        60,
-        &[
-            "4 7.33 10.67 14 17.33 20.67 24 27.33 30.67: read list",
-            "34 37.33 40.67 44 47.33 50.67 54 57.33: read list",
-        ],
-    );
+    net.expect_within(60, "read list")
+        .and_no("echo")
+        .and_no("announces")
+        .and_no("push/pull");
     assert_eq!(net.node.swim.accused(), 0);
 }
 
@@ -35,10 +35,16 @@ fn a_member_list_from_another_cluster_does_not_count_as_a_reachability_failure()
     let mut net = running(TWO_ADDRESSES, &[member(2)]);
     net.node.add_member(&in_state(State::Left, member(9)));
     net.block("10.0.0.1");
+
     net.peer("n2").own_list = Some(vec![member(8)]);
-    net.expect(20, &["4 7.33 10.67 14: read list"]);
+    net.expect_within(20, "read list")
+        .and_no("NotListed")
+        .and_no("echo");
+
     net.peer("n2").own_list = Some(vec![member(9)]);
-    net.expect(40, &["4 14 24 34: read list"]);
+    net.expect_within(40, "read list")
+        .and_no("NotListed")
+        .and_no("echo");
 }
 
 #[test]
@@ -52,27 +58,22 @@ fn an_empty_member_list_counts_against_an_unconfirmed_address_only_on_a_host_wit
         net.peer("n2").own_list = Some(Vec::new());
         net
     };
-    last_host("docker0=10.0.0.1 eth0=8.8.8.8*").expect(
-        15,
-        &[
-            "2: read list, push/pull NotListed, echo 10.0.0.1",
-            "2.4 2.8: echo 10.0.0.1",
-            "5.33: read list",
-            "8.67: read list, echo 10.0.0.1",
-            "9.07 9.47: echo 10.0.0.1",
-            "12: read list, echo 10.0.0.1",
-            "12.4 12.8: echo 10.0.0.1",
-            "13.3: [OnlyPublic(8.8.8.8)]",
-        ],
-    );
-    last_host(ONE_ADDRESS).expect(15, &["2 5.33 8.67 12: read list"]);
+
+    last_host("docker0=10.0.0.1 eth0=8.8.8.8*").expect_within(15, "[OnlyPublic(8.8.8.8)]");
+    last_host(ONE_ADDRESS)
+        .expect_within(15, "read list")
+        .and_no("NotListed")
+        .and_no("[Blocked]");
 
     let mut proven = running("vpn0=10.0.0.1 eth0=8.8.8.8*", &[member(2)]);
     proven.peer("n2").sends_pings = false;
     proven.skip(3);
     proven.block("10.0.0.1");
     proven.peer("n2").own_list = Some(Vec::new());
-    proven.expect(17, &["3 6.33 9.67 13 16.33: read list"]);
+    proven
+        .expect_within(17, "read list")
+        .and_no("NotListed")
+        .and_no("OnlyPublic");
 }
 
 #[test]
@@ -80,6 +81,7 @@ fn a_node_checks_the_address_at_which_a_peer_lists_it_as_failed() {
     let mut net = running(ONE_ADDRESS, &[member(2)]);
     net.join();
     let join = net.node.take_dial("join");
+
     let old_entry = in_state(State::Dead, member_at("me", addr(9), &[]));
     net.node
         .answer(&join, Some(&member_list(&[member(2), old_entry])));
@@ -91,8 +93,10 @@ fn connectivity_checks_do_not_use_a_peer_from_another_cluster() {
     let mut net = running(TWO_ADDRESSES, &[member(2)]);
     net.node.add_member(&in_state(State::Left, member(9)));
     net.peer("n2").own_list = Some(vec![member(8)]);
+
     net.set_addresses("eth1=10.1.0.1*");
     net.expect_no(11, "echo");
+
     net.peer("n2").own_list = Some(vec![member(9)]);
     net.expect_within(15, "announces 10.1.0.1");
 }
@@ -100,12 +104,10 @@ fn connectivity_checks_do_not_use_a_peer_from_another_cluster() {
 #[test]
 fn two_simultaneous_member_lists_that_omit_this_node_count_only_once() {
     let mut net = running(ONE_ADDRESS, &[member(2)]);
+
     net.block("10.0.0.1");
     net.peer("n2").own_list = Some(vec![member(2)]);
-    net.expect(
-        11,
-        &["4: read list, push/pull NotListed", "7.33 10.67: read list"],
-    );
+    net.expect_count(11, "read list", 3).and_no("echo");
     assert_eq!(net.node.swim.accused(), 3);
 }
 
@@ -114,9 +116,10 @@ fn a_suspicion_that_a_join_has_refuted_needs_no_further_push_pull() {
     let mut net = running(ONE_ADDRESS, &[member(2)]);
     net.peer("n2").blocked.push(ip("10.0.0.1"));
     net.skip(5);
+
     net.listed_as = Some(State::Suspect);
     net.join();
-    net.expect(0, &["0: joined"]);
+    net.expect_within(0, "joined").and_no("push/pull");
 }
 
 #[test]
@@ -126,12 +129,15 @@ fn a_private_address_listed_as_alive_is_kept_on_a_host_with_a_public_route() {
     net.set_addresses("vpn0=10.0.0.1 eth0=8.8.8.8*");
     net.join();
     net.skip(2);
-    net.expect(15, &["2 5.33 8.67 12: read list"]);
+
+    net.expect_within(15, "read list")
+        .and_no("NotListed")
+        .and_no("OnlyPublic");
 }
 
 #[test]
 fn a_node_with_an_unchecked_address_sends_no_refutation_if_it_is_listed_as_alive() {
     let mut net = moved_while_alone();
     net.for_all_peers(|peer| peer.blocked.push(ip("10.1.0.1")));
-    net.expect(1, &["1: read list, dial-back 10.1.0.1"]);
+    net.expect_within(1, "read list").and_no("push/pull");
 }

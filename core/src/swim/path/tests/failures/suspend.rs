@@ -10,19 +10,27 @@ fn a_system_suspend_discards_earlier_evidence_that_the_address_is_unreachable() 
     let mut net = running(TWO_ADDRESSES, &[member(2)]);
     net.block("10.0.0.1");
     net.skip(8);
+
+    // A short stall does not count as a suspend.
     net.suspend(Duration::from_secs(2));
-    net.expect(2, &["0.67: read list"]);
+    net.expect_within(2, "read list");
+
     net.suspend(Duration::from_secs(3));
-    net.expect(9, &["4: read list, push/pull NotListed", "7.33: read list"]);
+    net.expect_no(3, "read list");
+    net.expect_within(6, "push/pull NotListed")
+        .and_no("echo")
+        .and_no("announces");
 }
 
 #[test]
 fn a_connectivity_check_interrupted_by_a_system_suspend_is_repeated_early() {
     let mut net = guest_behind_nat();
     net.skip(68);
-    net.expect(14, &["5: dial-back 10.0.0.1"]);
+    net.expect_within(14, "dial-back 10.0.0.1");
+
     net.suspend(Duration::from_secs(3));
-    net.expect(13, &["10: dial-back 10.0.0.1"]);
+    net.expect_no(9, "dial-back");
+    net.expect_within(4, "dial-back 10.0.0.1");
 }
 
 #[test]
@@ -30,8 +38,9 @@ fn a_dial_back_that_a_suspend_has_interrupted_does_not_count() {
     let mut net = running_with_gateway(ONE_ADDRESS);
     net.block("10.0.0.1");
     net.skip(15);
+
     net.suspend(Duration::from_secs(3));
-    net.expect(3, &[]);
+    net.expect_quiet(3);
 }
 
 #[test]
