@@ -11,14 +11,16 @@
 //!                 +--> Unreachable <---+
 //! ```
 //!
+//! Its files share the terms of the [path layer](super), and these:
+//!
 //! | term | meaning |
 //! | --- | --- |
 //! | candidate | an address of this host that the node may announce |
-//! | first choice | the address that first worked; the node returns to it when it can |
+//! | first choice, preferred address | the address that first worked; the node returns to it when it can |
 //! | fallback | the address that the node announces while the first choice fails |
 //! | routed address | the source address of the host's route to the cluster |
-//! | gateway, guest | a relay, and a host behind NAT that announces a port of that relay |
 //! | witness | a member whose packets prove that the announced address works |
+//! | miss | a peer's member list that suggests that the announced address does not work |
 //! | survey | the summary of a peer's member list: how it lists this node, and which gateways are alive |
 //! | check, test | a connectivity check of candidates, by dial-backs from gateways or echoes from members |
 //! | echo | the ack of a ping that names the tested address as its source |
@@ -297,6 +299,7 @@ impl AddressSelector {
                 is_tunnelled,
             }
         };
+
         let reach = match (
             self.state,
             self.active_gateway_allocations().and_then(Via::active_gateway),
@@ -312,6 +315,7 @@ impl AddressSelector {
                 interface: self.candidates.interface().map(str::to_owned),
             },
         };
+
         Reachability {
             address,
             reach,

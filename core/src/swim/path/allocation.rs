@@ -1,9 +1,11 @@
-//! The port that one gateway (a relay) has allocated to this guest (a host behind NAT), and the periodic
-//! requests that keep it allocated, called refreshes.
+//! The port that one gateway has allocated to this guest, and the periodic requests that keep it allocated,
+//! called refreshes.
 //!
 //! The gateway names the port in its answer to a refresh. The guest then checks the port by sending a refresh
 //! to the port itself. When the gateway relays that packet back, the port is known to be open. On the wire, a
 //! refresh is a `Visit` and its answer is a `Welcome`.
+//!
+//! See [`crate::swim::path`] for the terms.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -232,6 +234,7 @@ impl Allocation {
             // If the host acks pings, UDP works and a tunnel would not help: the host is not a gateway.
             self.tunnel.note_refresh();
         }
+
         self.refresh_number = self.refresh_number.wrapping_add(1);
         self.last_refresh_at = cx.now;
         let config = cx.config;
@@ -250,6 +253,7 @@ impl Allocation {
                 .unwrap_or(0),
         };
         send_guest_message(cx, self.gateway, &GuestMessage::Visit(refresh));
+
         if is_regular && self.tunnel.is_open() {
             let by_udp = Visit {
                 number: self.refresh_number ^ UDP_COPY_BIT,
@@ -258,6 +262,7 @@ impl Allocation {
             self.tunnel
                 .queue_udp_refresh(by_udp.number, encode_guest_message(&GuestMessage::Visit(by_udp)));
         }
+
         if self.unanswered_refreshes > 0 && !self.has_acked_ping {
             // An ack distinguishes a host that is not a gateway from one that is down.
             let seq_no = cx.questions.open(Purpose::Gateway);
@@ -276,6 +281,7 @@ impl Allocation {
         if let Some(given) = self.allocated_port {
             self.check_port(cx, given, &refresh);
         }
+
         let gateway = self.gateway;
         if self.unanswered_refreshes == UNANSWERED_MAX && should_log(cx, gateway) {
             if self.has_acked_ping {
@@ -299,6 +305,7 @@ impl Allocation {
             let plain = encoded(|out| StreamMessage::User(&inner).encode(out));
             cx.dial(Exchange::PortCheck(to), to, plain, cx.config.profile.tcp_timeout);
         }
+
         if self.is_port_open {
             return;
         }
@@ -357,6 +364,7 @@ impl Allocation {
         if self.refresh_number.wrapping_sub(welcome.number) >= IN_FLIGHT_WINDOW {
             return false;
         }
+
         self.is_shutting_down = welcome.ends;
         if welcome.number != self.refresh_number {
             // The answer is to an earlier refresh. It only shows that the gateway is up.
@@ -364,11 +372,13 @@ impl Allocation {
             self.late_answers = (self.late_answers + 1).min(LATE_ANSWER_BACKOFFS_MAX);
             return false;
         }
+
         if self.unanswered_refreshes > UNANSWERED_MAX {
             info!(target: "memberlist", "The gateway {} answers again", self.gateway);
         }
         self.has_acked_ping = false;
         self.public_ip = RawAddr::from_bytes(welcome.outer).map(|addr| addr.ip());
+
         let is_refused = !welcome.refusal.is_empty();
         if !std::mem::replace(&mut self.is_refused, is_refused) && is_refused && should_log(cx, self.gateway)
         {
@@ -380,6 +390,7 @@ impl Allocation {
             self.unanswered_refreshes = UNANSWERED_MAX - 2;
             return false;
         }
+
         let addr = if welcome.port == 0 {
             None
         } else {
@@ -393,6 +404,7 @@ impl Allocation {
             self.unanswered_refreshes = u32::from(!retries_at_once);
             return retries_at_once;
         };
+
         self.answers_without_port = 0;
         self.refusals = 0;
         let given = (addr, welcome.port);

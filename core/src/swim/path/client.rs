@@ -135,7 +135,11 @@ impl Via {
 
     /// Takes the address that this node has to announce from now on.
     pub fn take_home(&mut self) -> Option<Home> {
-        std::mem::take(&mut self.has_moved).then_some(self.announced_address)?
+        if std::mem::take(&mut self.has_moved) {
+            self.announced_address
+        } else {
+            None
+        }
     }
 
     /// Sets the resolved address of the gateway that the user has configured. If this node already announces
@@ -189,6 +193,7 @@ impl Via {
             self.set_timer(cx);
             return;
         }
+
         let active_ip = self.announced_address.map(|(addr, _)| addr.ip());
         let others = gateways
             .iter()
@@ -202,6 +207,7 @@ impl Via {
             self.spare_allocation = Some(Allocation::new(cx, other));
             self.refresh_spare(cx);
         }
+
         // The member's answer shows that this host's network works, so do not wait for the backoff.
         let is_late = |allocation: &Allocation| {
             cx.now.since(allocation.last_refresh_at()) > expected_packet_interval(cx)
@@ -218,6 +224,7 @@ impl Via {
         if self.announced_address.is_some() || self.offered_gateways.is_empty() {
             return;
         }
+
         let is_spare_ready = self.spare_allocation.as_ref().is_some_and(Allocation::is_ready);
         self.spare_ready_since = is_spare_ready.then(|| self.spare_ready_since.unwrap_or(cx.now));
         let is_overtaken = self
@@ -232,6 +239,7 @@ impl Via {
         {
             return;
         }
+
         if self.active_allocation.is_none() {
             self.active_allocation = self
                 .spare_allocation
@@ -309,6 +317,7 @@ impl Via {
         let Some(allocation) = allocations.find(|allocation| allocation.gateway() == gateway) else {
             return;
         };
+
         allocation.note_tunnel(is_open);
         if is_open {
             if self.gateway() == Some(gateway) {
@@ -341,6 +350,7 @@ impl Via {
         if self.next_refresh(cx).is_some_and(|next| next <= cx.now) {
             self.refresh(cx);
         }
+
         let is_unanswered = self
             .active_allocation
             .as_ref()
@@ -361,13 +371,14 @@ impl Via {
             self.last_unusable_gateway = Some(useless.gateway());
             let is_urgent =
                 is_unanswered || self.announced_address.is_none() && self.offered_gateways.len() > 2;
-            self.next_spare_search = cx.now
-                + if is_urgent {
-                    MIN_RETRY_INTERVAL
-                } else {
-                    REFRESH_INTERVAL
-                };
+            let delay = if is_urgent {
+                MIN_RETRY_INTERVAL
+            } else {
+                REFRESH_INTERVAL
+            };
+            self.next_spare_search = cx.now + delay;
         }
+
         self.request_first_port(cx);
         match self.next_spare_refresh() {
             Some(next) if next <= cx.now => self.refresh_spare(cx),
@@ -385,6 +396,7 @@ impl Via {
         if self.announced_address.is_none() {
             return Some(allocation.next_retry(MIN_RETRY_INTERVAL, max_pause));
         }
+
         if allocation.has_unanswered_refresh() {
             let pause = (profile.probe_timeout / 2).max(MIN_RETRY_INTERVAL);
             // With a ready spare there is no backoff, so that the failover is decided soon.
@@ -395,6 +407,7 @@ impl Via {
             };
             return Some(allocation.next_retry(pause, max_pause));
         }
+
         Some(
             self.silence_deadline(cx, allocation)
                 .min(allocation.last_refresh_at() + max_pause),
@@ -437,6 +450,7 @@ impl Via {
         let Some(allocation) = &self.active_allocation else {
             return;
         };
+
         let is_silent = self.announced_address.is_some()
             && (allocation.has_unanswered_refresh() || self.silence_deadline(cx, allocation) <= cx.now);
         self.spare_only_answers = match self.spare_only_answers {
@@ -452,6 +466,7 @@ impl Via {
         if self.spare_only_answers >= Some(FAILOVER_THRESHOLD) && self.fail_over(cx, "does not answer") {
             return;
         }
+
         if let Some(allocation) = &mut self.active_allocation {
             allocation.refresh(cx, identity);
         }
@@ -482,6 +497,7 @@ impl Via {
             return;
         };
         self.next_spare_search = cx.now + REFRESH_INTERVAL;
+
         // A second agent on the active gateway's host would fail together with it.
         let is_other = |addr: &SocketAddr| addr.ip() != active_addr.ip() && Some(*addr) != self.gateway();
         let is_gone = |addr: &SocketAddr| {
@@ -489,6 +505,7 @@ impl Via {
             gone.any(|record| record.facts.socket() == *addr)
         };
         let named = self.configured_gateway.filter(|named| !is_gone(named));
+
         // While no gossip comes through the port, members that this node lists as failed may be alive.
         let is_unanswered = self
             .active_allocation
@@ -506,6 +523,7 @@ impl Via {
         {
             others.remove(&useless);
         }
+
         let first = named.filter(|named| others.contains(named));
         let mut others: Vec<SocketAddr> = others.into_iter().collect();
         others.shuffle(cx.rng);
@@ -515,6 +533,7 @@ impl Via {
                 .and_then(|record| cx.delegate.round_trip(&record.facts.name))
                 .unwrap_or(Duration::MAX)
         };
+
         if let Some(gateway) = first.or_else(|| others.into_iter().min_by_key(distance)) {
             self.spare_allocation = Some(Allocation::new(cx, gateway));
             self.refresh_spare(cx);
@@ -597,6 +616,7 @@ impl Via {
             }
             _ => return,
         };
+
         if refreshes_again {
             if is_in_use {
                 self.refresh(cx);
@@ -604,6 +624,7 @@ impl Via {
                 self.refresh_spare(cx);
             }
         }
+
         if self
             .active_allocation
             .as_ref()
@@ -612,6 +633,7 @@ impl Via {
             self.next_spare_search = self.next_spare_search.min(cx.now);
             self.fail_over(cx, "is shutting down");
         }
+
         self.request_first_port(cx);
         self.set_timer(cx);
     }
@@ -625,6 +647,7 @@ impl Via {
         else {
             return;
         };
+
         if self.announced_address.replace(home) != Some(home) {
             self.has_moved = true;
             self.next_spare_search = self.next_spare_search.max(cx.now + expected_packet_interval(cx));
@@ -662,6 +685,7 @@ impl Via {
         let Some(Ok(GuestMessage::Parcel(relayed))) = GuestMessage::decode(bytes) else {
             return None;
         };
+
         let from = RawAddr::from_bytes(relayed.addr)?.socket(relayed.port);
         let stream = StreamId(id | RELAYED_STREAM_BIT);
         (!relayed.message.is_empty()).then_some((from, stream, relayed.message))

@@ -1,6 +1,7 @@
-//! The gateway's side of the connectivity check. On request, the gateway (a relay for hosts behind NAT)
-//! connects to the address that a host wants to announce (a dial-back), and reports whether it reached that
-//! host there.
+//! The gateway's side of the connectivity check. On request, the gateway connects to the address that a host
+//! wants to announce (a dial-back), and reports whether it reached that host there.
+//!
+//! See [`crate::swim::path`] for the terms.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -63,6 +64,7 @@ impl DialBacks {
             ));
             return;
         }
+
         let limit = if is_third_party {
             THIRD_PARTY_DIAL_BACKS_MAX
         } else {
@@ -76,6 +78,7 @@ impl DialBacks {
         {
             return;
         }
+
         self.pending
             .insert(stream, DialBackRequest { id, is_third_party });
         let plain = encode_dial_back(DialBack {
@@ -163,12 +166,14 @@ mod tests {
     #[test]
     fn concurrent_dial_backs_to_third_parties_are_limited() {
         let (_, mut lab) = start(1);
-        let (cx, mut dial_backs) = (&mut lab.at(Time::ZERO), DialBacks::default());
+        let cx = &mut lab.at(Time::ZERO);
+        let mut dial_backs = DialBacks::default();
         assert!(
             request_dial_back(&mut dial_backs, cx, 1, 9, 22),
             "the asker itself"
         );
         assert!(!request_dial_back(&mut dial_backs, cx, 2, 8, 22));
+
         let most = THIRD_PARTY_DIAL_BACKS_MAX as u64;
         assert!((0..most).all(|stream| request_dial_back(&mut dial_backs, cx, 100 + stream, 8, 7946)));
         assert!(!request_dial_back(&mut dial_backs, cx, 3, 8, 7946));
@@ -176,6 +181,7 @@ mod tests {
             request_dial_back(&mut dial_backs, cx, 4, 9, 7946),
             "the asker itself"
         );
+
         dial_backs.end(cx, StreamId(100), false);
         assert!(request_dial_back(&mut dial_backs, cx, 3, 8, 7946));
     }
@@ -183,8 +189,10 @@ mod tests {
     #[test]
     fn a_dial_back_succeeds_only_if_the_reply_has_the_right_id() {
         let (_, mut lab) = start(1);
-        let (cx, mut dial_backs) = (&mut lab.at(Time::ZERO), DialBacks::default());
+        let cx = &mut lab.at(Time::ZERO);
+        let mut dial_backs = DialBacks::default();
         assert!(request_dial_back(&mut dial_backs, cx, 1, 9, 7946));
+
         for (id, is_reached) in [(8, false), (7, true)] {
             let mut answer = Vec::new();
             DialBack {

@@ -1,9 +1,7 @@
 //! Dispatches messages, streams, exchange results and timers. The path layer handles those that concern
 //! addresses and gateways, and passes the others on to the failure detector.
 //!
-//! A gateway is a relay for hosts behind NAT, its guests. A dial-back is its TCP connection to a host, which
-//! tests whether that host is reachable. A near address is a member's second address, which only hosts of its
-//! site or network can use.
+//! See [`crate::swim::path`] for the terms.
 
 use std::net::SocketAddr;
 
@@ -35,6 +33,7 @@ impl Path {
             self.handle_guest_message(cx, detector.members(), from, message);
             return;
         }
+
         let sender = self.near_routes.announced_sender(from);
         match message {
             Message::Ack(ack) => self.handle_ack(cx, detector, sender, ack),
@@ -55,6 +54,7 @@ impl Path {
             Message::Dead(dead) if dead.node == dead.from => self.gateway.note_left(cx.now, dead.node),
             _ => {}
         }
+
         detector.handle_message(cx, from, sender, message);
         self.apply_member_changes(cx, detector);
     }
@@ -99,6 +99,7 @@ impl Path {
         // If another member announces this node's address, this node answers its own pings to that member.
         let is_own = from == cx.config.facts.socket();
         let is_local = is_own || self.address_selector.is_own_socket(from);
+
         match (
             cx.questions.get(ack.seq_no),
             self.address_selector.gateway_client_mut(),
@@ -138,10 +139,12 @@ impl Path {
             cx.delegate.reply(stream, answer);
             return;
         }
+
         if self.address_selector.lacks_address() {
             return;
         }
         detector.liveness.note_message(cx, None);
+
         match guest_message {
             Some(Ok(GuestMessage::Parcel(relayed))) => self.gateway.handle_parcel(cx, stream, &relayed),
             Some(Ok(GuestMessage::DialBack(question))) => {
@@ -235,6 +238,7 @@ impl Path {
                     }
                     _ => None,
                 };
+
                 detector.handle_exchange(cx, exchange, result);
                 if let Some((peer, list)) = answer {
                     self.address_selector
@@ -293,6 +297,7 @@ impl Path {
             }
             timer => detector.handle_timer(cx, timer),
         }
+
         self.apply_member_changes(cx, detector);
     }
 }

@@ -1,6 +1,6 @@
 //! Finds out which members this node reaches at a near address: a second address that only nearby hosts can
-//! use. That is a member's address inside its site (such as a data centre), or the private address of a guest
-//! (a host behind NAT). See docs/internals/protocol.md#a26-addresses-for-near-hosts.
+//! use. That is a member's address inside its site (such as a data centre), or the private address of a
+//! guest. See docs/internals/protocol.md#a26-addresses-for-near-hosts.
 //!
 //! Many networks use the same private addresses, so a near address is trusted only once the member has acked
 //! a ping to its name there. Programs on this host then use it.
@@ -8,6 +8,8 @@
 //! Gossip uses the address inside a site only while the announced address does not answer. All other modules
 //! know a member by its announced address alone. The address of a packet is translated when the packet leaves
 //! ([`Nearby::route`]) and when it arrives ([`Nearby::announced_sender`]).
+//!
+//! See [`crate::swim::path`] for the terms.
 
 mod near_member;
 
@@ -61,6 +63,7 @@ impl Nearby {
         if std::mem::replace(&mut self.member_list_digest, digest) != digest {
             self.correct_stale_routes(cx, members);
         }
+
         let live = self.routes.iter().filter(|(_, route)| route.is_live());
         let live: Vec<SocketAddr> = live.map(|(&announced, _)| announced).collect();
         let chance = MEMBERS_PINGED_PER_INTERVAL / live.len() as f64;
@@ -70,12 +73,12 @@ impl Nearby {
                     return false;
                 }
                 route.close_round(cx);
-                cx.rng.random::<f64>()
-                    < if route.has_test_result() {
-                        chance / RETEST_SLOWDOWN
-                    } else {
-                        chance
-                    }
+                let chance = if route.has_test_result() {
+                    chance / RETEST_SLOWDOWN
+                } else {
+                    chance
+                };
+                cx.rng.random::<f64>() < chance
             });
             if is_due == Some(true) {
                 self.start_ping_round(cx, announced, false);
@@ -110,6 +113,7 @@ impl Nearby {
             .address_successors
             .iter()
             .filter(|(at, name)| !lives_at(name, **at));
+
         let stale: BTreeSet<SocketAddr> = routes
             .map(|(at, _)| *at)
             .chain(vacated.map(|(at, _)| *at))
@@ -141,6 +145,7 @@ impl Nearby {
                 }
             }
         }
+
         let outdated = self
             .routes
             .keys()
@@ -148,6 +153,7 @@ impl Nearby {
         for announced in outdated.copied().collect::<Vec<_>>() {
             self.remove_route(cx, announced);
         }
+
         let mut known: Vec<_> = known.into_values().collect();
         known.sort_by_key(|(_, is_live)| *is_live);
         for (facts, is_live) in known {
@@ -175,6 +181,7 @@ impl Nearby {
         if !self.routes.get(&announced).is_some_and(is_same) {
             self.remove_route(cx, announced);
         }
+
         let Some(near) = near else { return };
         if near.allows_gossip {
             self.announced_by_near_addr.insert(near.near_addr, announced);
@@ -223,6 +230,7 @@ impl Nearby {
         let Some((name, pings)) = self.modify_route(announced, ask) else {
             return;
         };
+
         for (to, seq_no) in pings {
             // Without a source address in the ping, the ack goes to the packet's source. The sender's name
             // makes the ping longer than the ack, which a member requires before it answers an unknown
@@ -292,11 +300,13 @@ impl Nearby {
             self.start_ping_round(cx, to, false);
         }
         let route = &self.routes[&to];
-        (!route.is_route_undecided()).then_some(if route.uses_near_addr() {
-            route.near_addr
+        if route.is_route_undecided() {
+            None
+        } else if route.uses_near_addr() {
+            Some(route.near_addr)
         } else {
-            to
-        })
+            Some(to)
+        }
     }
 
     /// Returns true if a route has been decided since the last call, so that waiting messages should be
@@ -381,6 +391,7 @@ mod tests {
         swim.path
             .near_routes
             .tick(&mut lab.at(*now), &mut swim.detector.liveness.view.members);
+
         let pings: Vec<_> = std::iter::from_fn(|| lab.shared.path_tests.pop_front()).collect();
         for PathTest { plain, .. } in pings.iter().filter(|test| answers && test.to == inside) {
             let Ok(Message::Ping(Ping { seq_no, .. })) = Message::decode(plain) else {
@@ -393,6 +404,7 @@ mod tests {
             swim.path
                 .handle_ack(&mut lab.at(*now), &mut swim.detector, inside, &ack);
         }
+
         *now += Duration::from_secs(1);
         swim.nearby_mut().end_round(&lab.at(*now), announced);
         (swim.nearby().addresses().count(), !pings.is_empty())
@@ -411,10 +423,12 @@ mod tests {
             .handle_alive(&mut lab.at(Time::ZERO), &member);
         let mut now = Time::ZERO;
         let mut next = |answers| run_probe_interval(&mut swim, &mut lab, &mut now, answers);
+
         assert_eq!(
             [next(false), next(false), next(true)],
             [(0, true), (0, true), (1, true)]
         );
+
         // A working address is pinged rarely, but after a lost ping in every interval.
         while next(false) == (1, false) {}
         for _ in 1..near_member::UNANSWERED_PINGS_MAX {

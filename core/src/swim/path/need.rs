@@ -1,5 +1,7 @@
-//! The connectivity check of a single address, which shows whether a host needs a gateway (a relay for hosts
-//! behind NAT). It is kept because it is a released interface; the node itself uses the `address` module.
+//! The connectivity check of a single address, which shows whether a host needs a gateway. It is kept because
+//! it is a released interface; the node itself uses the `address` module.
+//!
+//! See [`crate::swim::path`] for the terms.
 
 use std::net::SocketAddr;
 
@@ -100,6 +102,7 @@ impl Need {
         if !check.is_over() {
             return None;
         }
+
         let is_needed = check.has_failed_dial_back() && check.best_address_with(Evidence::Reached).is_none();
         let gateway = if is_needed {
             check.gateways_by_preference().first().copied()

@@ -106,9 +106,12 @@ struct Guest {
     outbound_limiter: RateWindow,
 }
 
-/// A rate limiter: the start of the current one-second window, and the bytes counted in it.
+/// A rate limiter that counts the bytes in the current one-second window.
 #[derive(Clone, Copy, Debug)]
-struct RateWindow(Time, u64);
+struct RateWindow {
+    started_at: Time,
+    bytes: u64,
+}
 
 /// A host that requests a guest's port from a new address. It may be the guest itself, after a move.
 #[derive(Clone, Copy, Debug)]
@@ -201,11 +204,11 @@ impl Gateway {
                 .by_name(&guest.name)
                 .filter(|record| !record.state.is_gone());
             let is_refreshed = guest.route.is_some() && now.since(guest.refreshed_at) < SPARE_TIMEOUT;
-            *match member {
-                Some(member) if member.facts.socket() == SocketAddr::new(own, port) => &mut counts.active,
-                Some(member) if is_refreshed && has_tag(&member.facts.meta, GUEST) => &mut counts.spare,
-                _ => &mut counts.departed,
-            } += 1;
+            match member {
+                Some(member) if member.facts.socket() == SocketAddr::new(own, port) => counts.active += 1,
+                Some(member) if is_refreshed && has_tag(&member.facts.meta, GUEST) => counts.spare += 1,
+                _ => counts.departed += 1,
+            }
         }
         counts
     }
@@ -234,10 +237,10 @@ impl Gateway {
     pub fn pass(&mut self, now: Time, port: u16, len: usize) -> Option<SocketAddr> {
         let rate = self.limits.as_ref()?.rate;
         let guest = self.guests.get_mut(&port)?;
-        guest
-            .inbound_limiter
-            .admit(now, len, rate)
-            .then(|| guest.live_route(now))?
+        if !guest.inbound_limiter.admit(now, len, rate) {
+            return None;
+        }
+        guest.live_route(now)
     }
 
     /// Returns the port from which to forward a datagram of `len` bytes that the guest at `from` has
@@ -309,6 +312,7 @@ impl Gateway {
             .by_name(request.node)
             .filter(|record| record.facts.addr.ip() == own_ip);
         let own = own.map_or(request.port, |record| record.facts.port);
+
         let count = u64::from(ports.end() - ports.start()) + 1;
         let first = stable_hash([request.node.as_bytes()]) % count;
         let by_name = (0..count).map(|step| *ports.start() + ((first + step) % count) as u16);
@@ -319,12 +323,14 @@ impl Gateway {
                 && !self.guests.contains_key(port)
         };
         let free = [own].into_iter().chain(by_name).find(is_free);
+
         let port = free.or_else(|| {
             // Evict the expired guest that has been offline for longest.
             let gone = self.guests.iter().filter(|(_, guest)| guest.is_expired(cx.now));
             gone.min_by_key(|(_, guest)| guest.refreshed_at)
                 .map(|(&port, _)| port)
         });
+
         // Guests of other gateways hold only a spare port here, which a guest without any port may take over.
         let is_elsewhere = |name: &str| {
             let record = members.by_name(name);
@@ -337,6 +343,7 @@ impl Gateway {
             let spare = self.guests.iter().find(|(_, guest)| is_elsewhere(&guest.name));
             spare.map(|(&port, _)| port)
         })?;
+
         // The driver listens there already if another guest had the port.
         let is_open = self.guests.get(&port).is_some_and(|guest| guest.is_port_bound);
         let guest = Guest {
@@ -366,6 +373,7 @@ impl Gateway {
         let first = *limits.ports.start();
         let last = *limits.ports.end();
         let is_shutting_down = self.is_shutting_down;
+
         if cx.is_me(request.node) {
             send_refresh_reply(
                 cx,
@@ -377,6 +385,7 @@ impl Gateway {
             );
             return;
         }
+
         let Some(port) = self
             .port_of(request.node)
             .or_else(|| self.allocate_port(cx, members, request))
@@ -398,6 +407,7 @@ impl Gateway {
         let Some(guest) = self.guests.get_mut(&port) else {
             return;
         };
+
         if guest.route != Some(from) {
             match guest.handle_claim(cx, from, request) {
                 ClaimResult::Granted => {
@@ -426,6 +436,7 @@ impl Gateway {
                 }
             }
         }
+
         guest.process_id = request.id;
         guest.refresh_number = request.number;
         guest.refreshed_at = cx.now;
@@ -434,6 +445,7 @@ impl Gateway {
             send_refresh_reply(cx, from, request.number, Ok(0), 0, is_shutting_down);
             return;
         }
+
         for (is_closed, transport) in [(request.closed_udp, "UDP"), (request.closed_tcp, "TCP")] {
             if is_closed && cx.peer_errors.repeats.again(PeerError::Guest, request.node) {
                 warn!(target: "memberlist", "The guest {} cannot reach its port {port} on this gateway over \
@@ -469,6 +481,7 @@ impl Gateway {
             ));
             return;
         }
+
         let has_answer = !matches!(message, StreamMessage::User(_));
         let waiting = RelayedStream {
             port,
@@ -481,6 +494,7 @@ impl Gateway {
         // The guest uses the highest bit to mark relayed streams, and the id 0 asks it for a refresh.
         let id = cx.rng.random_range(1..1 << 63);
         self.relayed_streams.insert(id, waiting);
+
         notify_guest(cx, route, id);
         cx.timers.set(
             cx.now + cx.config.profile.probe_timeout / 2,
@@ -503,6 +517,7 @@ impl Gateway {
             self.relayed_streams.remove(&id);
             return;
         }
+
         let route = self
             .guests
             .get(&waiting.port)
@@ -534,6 +549,7 @@ impl Gateway {
             }
             return;
         }
+
         let is_over = waiting.stream.is_none();
         let addr = RawAddr::from(waiting.from.ip());
         let relayed = Parcel {
@@ -545,6 +561,7 @@ impl Gateway {
         let inner = encoded(|out| relayed.encode(out));
         cx.delegate
             .reply(stream, encoded(|out| StreamMessage::User(&inner).encode(out)));
+
         if is_over {
             self.relayed_streams.remove(&relayed.id);
         }
@@ -606,8 +623,8 @@ impl Guest {
             refreshed_at: now,
             left_at: None,
             claimant: None,
-            inbound_limiter: RateWindow(now, 0),
-            outbound_limiter: RateWindow(now, 0),
+            inbound_limiter: RateWindow::new(now),
+            outbound_limiter: RateWindow::new(now),
         }
     }
 
@@ -637,20 +654,21 @@ impl Guest {
             .filter(|claimant| claimant.from == from && claimant.cookie == request.pass);
         let Some(claimant) = known else {
             let pass = cx.rng.random_range(1..=u64::MAX);
-            let asked = None;
             self.claimant = Some(Claimant {
                 from,
                 cookie: pass,
-                owner_asked_at: asked,
+                owner_asked_at: None,
             });
             return ClaimResult::Retry(pass);
         };
+
         if self.process_id == request.id {
             return ClaimResult::Granted;
         }
         let Some(old) = self.live_route(cx.now) else {
             return ClaimResult::Granted;
         };
+
         match claimant.owner_asked_at {
             Some(asked) if self.refreshed_at > asked => {
                 self.claimant = None;
@@ -673,15 +691,20 @@ impl Guest {
 }
 
 impl RateWindow {
+    fn new(now: Time) -> RateWindow {
+        RateWindow {
+            started_at: now,
+            bytes: 0,
+        }
+    }
+
     /// Counts a datagram of `len` bytes. Returns true if it is within `rate` bytes for the current second.
     fn admit(&mut self, now: Time, len: usize, rate: u64) -> bool {
-        let RateWindow(since, passed) = self;
-        if now.since(*since) >= Duration::from_secs(1) {
-            *since = now;
-            *passed = 0;
+        if now.since(self.started_at) >= Duration::from_secs(1) {
+            *self = RateWindow::new(now);
         }
-        *passed += len as u64;
-        *passed <= rate
+        self.bytes += len as u64;
+        self.bytes <= rate
     }
 }
 

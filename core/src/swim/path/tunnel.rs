@@ -1,10 +1,12 @@
-//! Decides when a guest (a host behind NAT) tunnels its datagrams to its gateway (a relay) over TCP, because
-//! a network on the path blocks UDP.
+//! Decides when a guest tunnels its datagrams to its gateway over TCP, because a network on the path blocks
+//! UDP.
 //!
 //! The guest renews its port at the gateway with numbered requests, called refreshes. When these stay
 //! unanswered, it asks the driver for a TCP connection, and for a new one as long as they do. While a
 //! connection is open, each regular refresh is also sent by UDP. If the gateway answers that copy, UDP works
 //! again, and the connection is closed.
+//!
+//! See [`crate::swim::path`] for the terms.
 
 use tracing::info;
 
@@ -82,6 +84,7 @@ impl Tunnel {
         if !is_by_udp && number != last {
             return false;
         }
+
         self.unanswered_refreshes = 0;
         if std::mem::replace(&mut self.is_confirmed, !is_by_udp) == is_by_udp {
             let what = if is_by_udp {
@@ -91,6 +94,7 @@ impl Tunnel {
             };
             info!(target: "memberlist", "{what}");
         }
+
         let was_open = self.is_open;
         if is_by_udp {
             self.is_wanted = false;
@@ -122,10 +126,12 @@ mod tests {
         let mut tunnel = tunnel_with_udp_blocked();
         tunnel.note_refresh();
         assert_eq!(tunnel.wanted_connection(), Some(2), "the first one did not open");
+
         tunnel.set_open(true, 5);
         tunnel.note_refresh();
         assert!(!tunnel.note_answer(6, 6));
         assert_eq!((tunnel.wanted_connection(), tunnel.is_open()), (Some(2), true));
+
         tunnel.set_open(false, 6);
         tunnel.note_refresh();
         assert_eq!(tunnel.wanted_connection(), Some(3), "it has ended");
@@ -166,11 +172,13 @@ mod tests {
         let mut tunnel = tunnel_with_udp_blocked();
         assert!(!tunnel.note_answer(4, 4));
         assert_eq!(tunnel.wanted_connection(), None);
+
         // The gateway's answer by UDP arrives just after the connection has opened.
         let mut tunnel = tunnel_with_udp_blocked();
         tunnel.set_open(true, 4);
         assert!(tunnel.note_answer(4, 5));
         assert_eq!(tunnel.wanted_connection(), None);
+
         // The network lets UDP through again.
         let mut tunnel = tunnel_with_udp_blocked();
         tunnel.set_open(true, 4);

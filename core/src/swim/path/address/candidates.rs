@@ -1,8 +1,8 @@
 //! The host's own addresses, and which of them this node may announce.
 //!
-//! The first choice is the address that first worked; any other is a fallback. An address is "routed" if it
-//! is the source address of the host's route to the cluster. A guest is a host behind NAT that announces a
-//! port of a relay, its gateway. A [`Home`] is an IP address with a port.
+//! A [`Home`] is an IP address with a port.
+//!
+//! See [`crate::swim::path::address`] for the terms.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -34,8 +34,8 @@ pub struct Candidates {
     /// Since when the host has lacked the chosen address.
     vanished_at: Option<Time>,
     first_choice: FirstChoice,
-    /// The address to which the sockets are bound, if they are confined to one interface. Then `list` has
-    /// only that address.
+    /// The address to which the sockets are bound, if they are confined to one interface. Then
+    /// `host_addresses` has only that address.
     bound_ip: Option<IpAddr>,
     /// The peer whose route decides which address is the routed one.
     route_target: Option<SocketAddr>,
@@ -77,6 +77,7 @@ impl Candidates {
             self.first_choice = FirstChoice::default();
         }
         self.first_choice.update(now, list, list.first());
+
         let is_allowed = |local: &&LocalAddress| {
             !self.has_address_list() || !self.requires_private_address || is_private(local.ip)
         };
@@ -90,6 +91,7 @@ impl Candidates {
             .iter()
             .filter(is_allowed)
             .find(|local| local.is_routed && is_due);
+
         let chosen = self
             .first_choice
             .best_available()
@@ -305,6 +307,7 @@ impl Candidates {
         let others = self
             .announceable_addresses()
             .filter_map(|local| self.with_gossip_port(local));
+
         let mut homes = Vec::new();
         for home in [self.better_address(), own, self.route_source_address()]
             .into_iter()

@@ -1,5 +1,5 @@
 //! The connectivity check: tests local addresses without announcing them. It has two methods, of which the
-//! first needs a gateway (a member that relays for hosts behind NAT).
+//! first needs a gateway.
 //!
 //! * Dial-back: gateways connect to each address over TCP. The dialled host must know a random id, because
 //!   another host may have the same address in the gateway's network. A gateway that does not answer proves
@@ -7,6 +7,8 @@
 //! * Echo: any member, even one that runs Serf, sends the ack of a ping to the address that the ping names.
 //!   This is weaker evidence, because a stateful firewall lets replies in. The pinged members are called
 //!   witnesses.
+//!
+//! See [`crate::swim::path::address`] for the terms.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -126,6 +128,7 @@ impl ConnectivityCheck {
                 is_echoed: false,
             }
         };
+
         ConnectivityCheck {
             addresses: homes.into_iter().map(ask).collect(),
             gateways_asked: gateways.len(),
@@ -150,11 +153,13 @@ impl ConnectivityCheck {
         {
             return;
         }
+
         self.ping_rounds_sent += 1;
         self.next_ping_at = Some(match self.ping_rounds_sent {
             ECHO_PINGS => cx.now + cx.config.profile.probe_timeout.max(ECHO_PING_INTERVAL),
             _ => cx.now + ECHO_PING_INTERVAL,
         });
+
         for tested in self.addresses.iter().filter(|tested| !tested.is_echoed) {
             let (addr, port) = tested.address;
             // The ping names no target node, because a member that is alone would then join this address.
@@ -166,6 +171,7 @@ impl ConnectivityCheck {
                 source_node: &cx.config.facts.name,
             };
             let plain = encoded(|out| ping.encode(out));
+
             for &to in self
                 .survey
                 .echo_peers
@@ -220,17 +226,19 @@ impl ConnectivityCheck {
         let Some(tested) = self.addresses.iter_mut().find(|tested| tested.dial_back_id == id) else {
             return;
         };
+
         tested.pending_count = tested.pending_count.saturating_sub(1);
         if let Some(answer) = dial_back::decode_dial_back(answer).filter(|answer| answer.id == id) {
-            *(if answer.reached {
-                &mut tested.reached_count
+            if answer.reached {
+                tested.reached_count += 1;
             } else {
-                &mut tested.unreached_count
-            }) += 1;
+                tested.unreached_count += 1;
+            }
             if !self.answering_gateways.contains(&gateway) {
                 self.answering_gateways.push(gateway);
             }
         }
+
         let wants_echo =
             tested.quorum == Quorum::OneAndEcho && tested.reached_count > 0 && tested.pending_count > 0;
         let is_unanswered = tested.pending_count + tested.reached_count + tested.unreached_count == 0;
@@ -308,10 +316,12 @@ impl TestedAddress {
             Quorum::AllAnswering => self.unreached_count == 0,
             Quorum::AllAsked => self.reached_count == gateways_asked,
         };
-        match (is_reached && self.reached_count > 0, self.is_echoed) {
-            (true, _) => Evidence::Reached,
-            (false, true) => Evidence::Echoed,
-            (false, false) => Evidence::None,
+        if is_reached && self.reached_count > 0 {
+            Evidence::Reached
+        } else if self.is_echoed {
+            Evidence::Echoed
+        } else {
+            Evidence::None
         }
     }
 }

@@ -1,12 +1,10 @@
 //! The decisions of the address state machine: when this node tests its addresses, switches to another one,
 //! or considers itself unreachable.
 //!
-//! A guest is a host behind NAT that announces a port of a relay, its gateway; its spare is a port at a
-//! second gateway. A witness is a member whose packets prove that the announced address works. A miss is a
-//! peer's member list that suggests the opposite. The first choice is the address that first worked, and any
-//! other is a fallback. The parent module has the other terms.
+//! See [`crate::swim::path::address`] for the terms.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use tracing::{info, warn};
 
@@ -58,9 +56,11 @@ impl AddressSelector {
         if self.policy == AddressPolicy::Static || has_left && self.join_mode() == JoinMode::Open {
             return;
         }
+
         self.switch_address_without_test(cx, detector);
         self.continue_address_test(cx, detector);
         self.sync_after_move(cx, detector);
+
         match self.state {
             State::Allocating { until: Some(until) } if until <= cx.now => {
                 self.give_up_allocating(cx, detector)
@@ -74,6 +74,7 @@ impl AddressSelector {
                 self.search_while_unreachable(cx, detector, obstacle, tell_at)
             }
         }
+
         detector.continue_joins(cx, self.join_mode());
     }
 
@@ -86,6 +87,7 @@ impl AddressSelector {
             self.catch_up_at = Some(at);
             self.wake_at(cx, at);
         }
+
         if self.state != State::Relayed {
             self.retest_schedule = RetestSchedule::due_after(cx.now, self.retest_intervals(cx).0);
         }
@@ -94,6 +96,7 @@ impl AddressSelector {
             self.enter_state(State::Relayed, TransitionReason::Port);
         }
         self.monitor.restart(cx, own_incarnation(detector));
+
         if was_member && self.has_contacted_member {
             let peer = self.monitor.recent_peer(cx);
             sync(cx, detector.members(), SyncReason::Moved, peer.into());
@@ -151,6 +154,7 @@ impl AddressSelector {
             }
             return;
         }
+
         if !self.is_tested
             && self.gateway_client.is_none()
             && let Some(first) = self.candidates.better_address()
@@ -159,6 +163,7 @@ impl AddressSelector {
             self.switch_to(cx, detector, first, TransitionReason::Untested);
             return;
         }
+
         let is_starting = matches!(self.state, State::Waiting | State::Checking { .. });
         if !is_starting && vanished.is_none() || self.is_testing() || self.gateway_client.is_some() {
             return;
@@ -166,6 +171,7 @@ impl AddressSelector {
         let Some(home) = self.candidates.best_untested_address() else {
             return;
         };
+
         let members = detector.members();
         let can_test = |record: &Record| {
             !record.state.is_gone() && !cx.is_me(&record.facts.name) && !has_tag(&record.facts.meta, GUEST)
@@ -173,6 +179,7 @@ impl AddressSelector {
         if Some(home) == self.candidates.chosen() || members.iter().any(can_test) {
             return;
         }
+
         if let Some(vanished) = vanished
             && !is_starting
             && !self.is_address_superseded()
@@ -192,6 +199,7 @@ impl AddressSelector {
         let is_deaf = self.monitor.receives_nothing(cx);
         let is_doubtful = self.monitor.lacks_recent_witness_packet(cx)
             && (has_witness || is_deaf || self.monitor.misses() > 0);
+
         if is_doubtful || self.is_address_superseded() {
             let has_vanished =
                 self.active_gateway_allocations().is_none() && self.candidates.vanished_at().is_some();
@@ -205,6 +213,7 @@ impl AddressSelector {
                 self.wake_at(cx, next);
             }
         }
+
         // A fallback that few members reach is unconfirmed most of the time, which must not block the retest.
         if !is_doubtful || self.state == State::Direct {
             self.plan_retest(cx, detector);
@@ -230,6 +239,7 @@ impl AddressSelector {
             self.resume_at_announced_address(cx, detector, TransitionReason::Contact);
             return;
         }
+
         match log_at {
             Some(at) if cx.now < at => self.wake_at(cx, at),
             Some(_) => {
@@ -240,6 +250,7 @@ impl AddressSelector {
             }
             None => {}
         }
+
         let is_settled = self
             .addresses_changed_at
             .is_none_or(|at| cx.now.since(at) > monitor_interval(cx) * FAST_SEARCH_PROBE_INTERVALS);
@@ -271,6 +282,7 @@ impl AddressSelector {
                     .any(|record| record.facts.socket() == survey.peer && witnesses.includes(&record.facts))
             }
         };
+
         let has_lost_all =
             self.monitor.receives_nothing(cx) || self.is_unreachable() || self.is_address_superseded();
         if !is_witness
@@ -286,6 +298,7 @@ impl AddressSelector {
         if is_witness {
             self.monitor.note_peer(cx.now, survey.peer);
         }
+
         // Hosts that all announce the same container bridge address become unreachable one by one, and then
         // send empty lists. The last host sees only such lists, so it must count one as a miss.
         let is_last = !survey.lists_other_members
@@ -295,6 +308,7 @@ impl AddressSelector {
             survey.lacks_me_as_alive() || is_last || witnesses == Witnesses::NoGateways && is_witness;
         // Members may list a guest as alive for minutes after its gateway has failed, because it refutes over TCP.
         let is_port_lost = self.is_gateway_silent();
+
         let is_new_miss = (is_missed || is_port_lost) && self.monitor.note_miss(cx);
         if is_new_miss && is_missed {
             detector.liveness.accusations.add(cx.now, None);
@@ -309,6 +323,7 @@ impl AddressSelector {
                 Peer::At(survey.peer),
             );
         }
+
         if let Some(via) = self.gateway_client.as_mut().filter(|via| !via.is_waiting()) {
             via.offer_gateways(cx, &survey.gateways);
             if is_witness
@@ -318,10 +333,12 @@ impl AddressSelector {
                 return;
             }
         }
+
         let is_dead_port = is_port_lost && self.monitor.misses() >= 2;
         if is_dead_port && (survey.lists_me_as_failed() || self.monitor.address_has_failed()) {
             self.become_unreachable(cx, detector, Obstacle::GatewayDown);
         }
+
         let has_changed = self.active_gateway_allocations().is_none()
             && self
                 .addresses_changed_at
@@ -344,6 +361,7 @@ impl AddressSelector {
         else {
             return false;
         };
+
         let spare = via
             .ready_spare()
             .filter(|(spare, _)| survey.gateways.contains(spare));
@@ -373,6 +391,7 @@ impl AddressSelector {
             let routed = self.candidates.route_source_address();
             homes.retain(|home| routed.is_some() && routed != own && [own, routed].contains(&Some(*home)));
         }
+
         if let Some(gateway) = self
             .active_gateway_allocations()
             .filter(|via| !via.is_gateway_answering())
@@ -380,6 +399,7 @@ impl AddressSelector {
         {
             survey.gateways.retain(|listed| *listed != gateway);
         }
+
         let quorum = |(addr, port): Home| match survey.own_entry {
             _ if goal == CheckGoal::RetestBetterAddress => Quorum::AllAsked,
             Some(listing) if is_first && listing.addr == addr.socket(port) => Quorum::One,
@@ -387,6 +407,7 @@ impl AddressSelector {
             _ => Quorum::AllAnswering,
         };
         let homes = homes.into_iter().map(|home| (home, quorum(home))).collect();
+
         let mut check = ConnectivityCheck::begin(cx, survey, homes);
         if goal == CheckGoal::ReplaceFailedAddress {
             check.request_echoes(cx.now);
@@ -402,23 +423,24 @@ impl AddressSelector {
         let is_long_gone = self.active_gateway_allocations().is_none()
             && vanished.is_some_and(|since| since + FAILOVER_GRACE <= cx.now);
         let is_urgent = self.is_address_superseded() || self.monitor.address_has_failed() || is_long_gone;
-        let gateway_grace = cx.config.profile.probe_timeout
-            * if self.is_gateway_silent() {
-                GATEWAY_GRACE_PROBE_TIMEOUTS
-            } else {
-                0
-            };
+        let gateway_grace = if self.is_gateway_silent() {
+            cx.config.profile.probe_timeout * GATEWAY_GRACE_PROBE_TIMEOUTS
+        } else {
+            Duration::ZERO
+        };
         let last_packet = match self.witnesses(cx) {
             // Guests in one network still reach each other without any gateway, so only witnesses count.
             Witnesses::BeyondGateway(_) => self.monitor.last_witness_packet_at(),
             Witnesses::All | Witnesses::NoGateways => self.monitor.last_packet_at(),
         };
+
         let Some((goal, check)) = &mut self.check else {
             return;
         };
         if !check.is_over() {
             check.tick(cx, &self.candidates);
         }
+
         let earliest = match goal {
             CheckGoal::ReplaceFailedAddress if !is_urgent => {
                 (last_packet + FAILOVER_GRACE).max(check.started_at + gateway_grace)
@@ -456,6 +478,7 @@ impl AddressSelector {
             self.switch_to(cx, detector, home, TransitionReason::Tested);
             return;
         }
+
         let by_route = if self.ignores_guest_packets() {
             self.candidates.route_source_address()
         } else {
@@ -470,10 +493,12 @@ impl AddressSelector {
             self.enter_state(State::Direct, TransitionReason::Tested);
             return;
         }
+
         if check.has_failed_dial_back() && cx.now < retry_until {
             self.plan_check(cx, CheckGoal::InitialCheck { retry_until }, check.survey);
             return;
         }
+
         let has_no_address = self.candidates.addresses_to_test().is_empty();
         let gateways = check.gateways_by_preference();
         if let Some(gateway) = gateways.first()
@@ -491,19 +516,19 @@ impl AddressSelector {
             };
             return;
         }
+
         if !gateways.is_empty() {
             info!(target: "memberlist", "No gateway answered the connectivity check, so this host joins without a \
                 gateway");
         }
-        match check.best_address_with(Evidence::Echoed).or(by_route).or(self
-            .candidates
-            .addresses_to_test()
-            .first()
-            .copied())
-        {
+        let echoed = check.best_address_with(Evidence::Echoed);
+        let first_candidate = self.candidates.addresses_to_test().first().copied();
+        match echoed.or(by_route).or(first_candidate) {
             Some(home) => self.switch_to(cx, detector, home, TransitionReason::Tested),
             None if self.state == State::Waiting => self.refuse_joins(cx, detector),
-            None => _ = self.enter_state(State::Direct, TransitionReason::Tested),
+            None => {
+                self.enter_state(State::Direct, TransitionReason::Tested);
+            }
         }
     }
 
@@ -528,7 +553,9 @@ impl AddressSelector {
                 self.enter_state(State::Waiting, TransitionReason::NoPort);
                 self.refuse_joins(cx, detector);
             }
-            None => _ = self.enter_state(State::Direct, TransitionReason::NoPort),
+            None => {
+                self.enter_state(State::Direct, TransitionReason::NoPort);
+            }
         }
     }
 
@@ -545,6 +572,7 @@ impl AddressSelector {
         let own = cx.config.facts.socket();
         let is_fresh_verdict = self.monitor.address_has_failed() && !self.is_unreachable();
         let is_misleading = is_fresh_verdict && self.witnesses(cx) == Witnesses::NoGateways;
+
         let mut usable = Vec::new();
         for ((addr, port), evidence) in check.results() {
             if is_misleading && addr.socket(port) == own {
@@ -555,9 +583,11 @@ impl AddressSelector {
             }
         }
         let with = |wanted| usable.iter().copied().find(|(_, evidence)| *evidence == wanted);
+
         let gateways = check.gateways_by_preference();
         let asks_for_port =
             self.policy == AddressPolicy::Any && self.gateway_client.is_none() && !gateways.is_empty();
+
         let routed = self
             .candidates
             .route_source_address()
@@ -565,6 +595,7 @@ impl AddressSelector {
         let by_route = usable.iter().copied().find(|(home, _)| Some(*home) == routed);
         let trusts_route = self.gateway_client.is_none() && !check.has_failed_dial_back();
         let by_route = if trusts_route { by_route } else { None };
+
         let has_failed =
             self.monitor.address_has_failed() || self.is_unreachable() || self.is_address_superseded();
         // Keep the port if its gateway answers again, or another gateway may still take over.
@@ -577,6 +608,7 @@ impl AddressSelector {
         } else {
             with(Evidence::Echoed).or(by_route)
         };
+
         if let Some(((addr, port), evidence)) = with(Evidence::Reached).or(weak) {
             if has_failed || evidence != Evidence::None || self.is_unreached_off_route_address() {
                 self.hold_downs.start(now, addr.socket(port), evidence);
@@ -584,6 +616,7 @@ impl AddressSelector {
             }
             return;
         }
+
         if asks_for_port && (has_failed || check.has_failed_dial_back()) {
             warn!(target: "memberlist", "Members cannot reach this host at {own} (NAT or firewall), so it becomes \
                 the guest of a gateway (disable with -via=none)");
@@ -595,6 +628,7 @@ impl AddressSelector {
         if let Some(via) = self.gateway_client.as_mut().filter(|via| via.is_waiting()) {
             via.offer_gateways(cx, &gateways);
         }
+
         if has_failed && !self.resume_at_gateway_port(cx, detector, &gateways, is_fresh_verdict) {
             let obstacle = match &self.gateway_client {
                 Some(via) if via.is_waiting() => Obstacle::NoPort,
@@ -622,12 +656,14 @@ impl AddressSelector {
         else {
             return false;
         };
+
         let is_listed = live.iter().any(|live| live.ip() == cx.config.facts.addr.ip());
         let evidence = if via.is_gateway_answering() && is_listed {
             Evidence::Reached
         } else {
             Evidence::None
         };
+
         let is_allowed =
             self.hold_downs.check_allowed(cx.now, gateway, evidence) && evidence == Evidence::Reached;
         if is_allowed {

@@ -44,6 +44,7 @@ impl FirstChoice {
                 self.vanished_at.get_or_insert(now);
             }
         }
+
         let is_timely = |next: &&LocalAddress| {
             let appeared = self.appeared_at.get(&next.ip).zip(self.vanished_at);
             appeared.is_some_and(|(at, vanished)| *at <= vanished + SUCCESSOR_DELAY_MAX)
@@ -55,6 +56,7 @@ impl FirstChoice {
                 .retain(|ip, _| replaced.as_ref().is_none_or(|old| old.ip != *ip));
             self.vanished_at = None;
         }
+
         // Addresses of one interface and family change their order when one is added again, so ignore that
         // order.
         let is_outranked =
@@ -81,6 +83,7 @@ impl FirstChoice {
         {
             self.removed_at.insert(old.ip, now);
         }
+
         self.appeared_at
             .retain(|ip, _| contains_ip(&self.host_addresses, *ip) || self.removed_at.contains_key(ip));
         for new in list
@@ -91,6 +94,7 @@ impl FirstChoice {
                 self.appeared_at.insert(new.ip, now);
             }
         }
+
         self.host_addresses = list.to_vec();
         self.has_initial_list = true;
     }
@@ -105,6 +109,7 @@ impl FirstChoice {
         let Some(own) = self.host_addresses.iter().find(|local| local.ip == ip) else {
             return;
         };
+
         let is_preferred = self.host_addresses.first() == Some(own);
         let first = match self.host_addresses.iter().find(|local| local.is_routed) {
             _ if own.is_routed || !has_seed => own,
@@ -112,6 +117,7 @@ impl FirstChoice {
             Some(routed) => routed,
             None => return,
         };
+
         self.address = Some(first.clone());
         self.vanished_at = None;
         self.is_settled = true;
@@ -185,6 +191,7 @@ mod tests {
                 choice.note_address_reached(local(word).ip, true);
             }
         }
+
         let show = |ip: Option<IpAddr>| ip.map_or("-".to_owned(), |ip| ip.to_string());
         format!(
             "{} {}",

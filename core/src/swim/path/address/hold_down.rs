@@ -78,12 +78,15 @@ mod tests {
 
     #[test]
     fn renewing_a_hold_down_never_makes_it_longer() {
-        let (mut holds, addr) = (HoldDowns::default(), SocketAddr::from(([10, 0, 0, 1], 7946)));
+        let mut holds = HoldDowns::default();
+        let addr = SocketAddr::from(([10, 0, 0, 1], 7946));
         let at = |secs| Time::ZERO + Duration::from_secs(secs);
+
         holds.start(at(0), addr, Evidence::Reached);
         holds.renew(at(25), addr, Evidence::Reached);
         assert!(!holds.check_allowed(at(39), addr, Evidence::Reached));
         assert!(holds.check_allowed(at(40), addr, Evidence::Reached));
+
         holds.renew(at(50), addr, Evidence::Reached);
         assert!(!holds.check_allowed(at(89), addr, Evidence::Reached));
         assert!(holds.check_allowed(at(90), addr, Evidence::Reached));
@@ -91,7 +94,8 @@ mod tests {
 
     #[test]
     fn a_hold_down_after_a_different_check_result_starts_at_the_initial_length() {
-        let (mut holds, addr) = (HoldDowns::default(), SocketAddr::from(([10, 0, 0, 1], 7946)));
+        let mut holds = HoldDowns::default();
+        let addr = SocketAddr::from(([10, 0, 0, 1], 7946));
         let at = |secs| Time::ZERO + Duration::from_secs(secs);
         holds.renew(at(0), addr, Evidence::None);
         holds.start(at(20), addr, Evidence::Echoed);
@@ -106,6 +110,7 @@ mod tests {
         let other = SocketAddr::from(([10, 0, 0, 2], 7946));
         let at = |secs| Time::ZERO + Duration::from_secs(secs);
         holds.start(at(0), addr, Evidence::None);
+
         for (second, is_allowed) in [(3639, false), (3640, true)] {
             holds.start(at(second), other, Evidence::Reached);
             assert_eq!(holds.check_allowed(at(second), addr, Evidence::None), is_allowed);
@@ -115,8 +120,10 @@ mod tests {
     /// A different result lifts the hold-down.
     #[test]
     fn a_hold_down_quadruples_each_time_the_check_result_is_the_same() {
-        let (mut holds, addr) = (HoldDowns::default(), SocketAddr::from(([10, 0, 0, 1], 7946)));
+        let mut holds = HoldDowns::default();
+        let addr = SocketAddr::from(([10, 0, 0, 1], 7946));
         let at = |secs| Time::ZERO + Duration::from_secs(secs);
+
         let mut taken = Vec::new();
         for second in 0..6000 {
             if holds.check_allowed(at(second), addr, Evidence::Echoed) {
@@ -125,6 +132,7 @@ mod tests {
             }
         }
         assert_eq!(taken, [0, 40, 200, 840, 3400]);
+
         assert!(holds.check_allowed(at(6000), addr, Evidence::Reached));
         assert!(!holds.check_allowed(at(6000), addr, Evidence::Echoed));
         holds.check_allowed(at(6001), addr, Evidence::None);

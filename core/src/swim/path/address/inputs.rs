@@ -1,9 +1,7 @@
 //! The inputs of the address state machine: packets, member lists, and changes of the host's addresses. Each
 //! handler records what its input shows, and leaves decisions to [`AddressSelector::step`].
 //!
-//! A guest is a host behind NAT that announces a port of a relay, its gateway. A witness is a member whose
-//! packets prove that the announced address works. A dial-back is a gateway's TCP connection to a tested
-//! address, and an echo is an ack that arrives there. The parent module has the other terms.
+//! See [`crate::swim::path::address`] for the terms.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -63,6 +61,7 @@ impl AddressSelector {
                 .addresses_changed_at
                 .is_some_and(|at| cx.now < at + FAILOVER_GRACE);
         let has_changed = self.candidates.update(cx.now, list, is_encrypted);
+
         if is_first && self.policy != AddressPolicy::Guest {
             if cx.config.facts.addr.ip().is_unspecified() {
                 self.enter_state(State::Waiting, TransitionReason::Start);
@@ -70,6 +69,7 @@ impl AddressSelector {
                 self.enter_state(State::Checking { is_silent: false }, TransitionReason::Start);
             }
         }
+
         if has_changed {
             detector
                 .move_notices
@@ -83,6 +83,7 @@ impl AddressSelector {
                 via.refresh_now(cx);
             }
         }
+
         self.step(cx, detector);
         has_changed || awaits_route && self.candidates.has_route()
     }
@@ -126,6 +127,7 @@ impl AddressSelector {
         if self.policy == AddressPolicy::Static || !cx.is_me(ping.node) || cx.is_me(ping.source_node) {
             return;
         }
+
         let is_witness = match self.witnesses(cx) {
             // The sender may list another address of this host. Only an ack is sure to come to the announced
             // one.
@@ -153,6 +155,7 @@ impl AddressSelector {
         if self.policy == AddressPolicy::Static {
             return;
         }
+
         let is_witness = match self.witnesses(cx) {
             Witnesses::All => true,
             // An indirect ack may have come through another guest, so it proves as little as a guest's own
@@ -182,10 +185,12 @@ impl AddressSelector {
             // The packet was in flight when the address vanished, or has come to the address inside the site.
             return;
         }
+
         if !is_witness {
             self.monitor.note_packet(cx.now);
             return;
         }
+
         match self.state {
             // The last run may have left a pinhole in a stateful firewall. That closes soon, so the check
             // goes on.
@@ -196,12 +201,14 @@ impl AddressSelector {
             State::Direct | State::Relayed => {}
         }
         self.monitor.note_address_reached(cx);
+
         if !self.is_tested
             && (self.candidates.has_several_addresses() || self.candidates.fallback_from().is_some())
         {
             // The member may have sent the packet to another address of this host that was announced before.
             return;
         }
+
         if self.active_gateway_allocations().is_none() {
             self.candidates.note_address_reached();
             self.gateway_client = None;
@@ -228,7 +235,8 @@ impl AddressSelector {
 
     /// Returns the reply to an incoming dial-back, if the running connectivity check has requested it.
     pub fn reply_to_dial_back(&self, dial_back: &DialBack<'_>) -> Option<Vec<u8>> {
-        self.check.as_ref()?.1.reply_to_dial_back(dial_back)
+        let (_, check) = self.check.as_ref()?;
+        check.reply_to_dial_back(dial_back)
     }
 
     /// Handles a gateway's result for the dial-back `id`. `answer` is `None` if the gateway has not replied.
@@ -284,9 +292,11 @@ impl AddressSelector {
         {
             return true;
         }
+
         self.candidates.init_from_config(cx);
         let own = cx.config.facts.socket();
         self.has_contacted_member |= list.nodes.iter().any(|node| !cx.is_me(node.name));
+
         if let State::Unreachable { .. } = self.state {
             if self.candidates.vanished_at().is_none()
                 && self.hold_downs.check_allowed(cx.now, own, Evidence::Reached)
@@ -299,6 +309,7 @@ impl AddressSelector {
         if self.is_tested {
             return true;
         }
+
         let mut survey = MemberListSummary::from_list(cx, SocketAddr::new(from.ip(), own.port()), list);
         survey.gateways.clear();
         let listed = survey.own_entry.map(|listing| listing.addr);
@@ -311,6 +322,7 @@ impl AddressSelector {
             self.enter_state(State::Direct, TransitionReason::Contact);
             self.monitor.restart(cx, own_incarnation(detector));
         }
+
         if !self.is_own_socket(survey.peer) {
             self.monitor.note_probable_peer(survey.peer);
         }
@@ -333,6 +345,7 @@ impl AddressSelector {
         if self.policy == AddressPolicy::Static {
             return;
         }
+
         self.candidates.init_from_config(cx);
         if is_merged {
             self.has_contacted_member |= !self.candidates.is_own_socket(peer);
@@ -342,6 +355,7 @@ impl AddressSelector {
         if let Some(node) = own.find(|node| node.state == MemberState::Dead.code()) {
             self.monitor.note_declared_dead(cx.now, node.incarnation);
         }
+
         let is_first = match self.state {
             State::Allocating { .. } => return,
             State::Waiting | State::Checking { .. } => true,
@@ -351,12 +365,14 @@ impl AddressSelector {
         if is_first && !self.is_own_socket(peer) {
             self.monitor.note_peer(cx.now, peer);
         }
+
         let is_in_trouble = self.is_unreachable()
             || self.monitor.lacks_recent_witness_packet(cx)
             || self.is_address_superseded();
         if !is_first && !is_in_trouble || is_first && self.is_testing() {
             return;
         }
+
         let mut survey = MemberListSummary::from_list(cx, peer, list);
         if self.policy == AddressPolicy::Local {
             survey.gateways.clear();
@@ -391,6 +407,7 @@ impl AddressSelector {
         } else {
             Duration::ZERO
         };
+
         self.monitor.restart(cx, own_incarnation(detector));
         self.plan_check(
             cx,
@@ -417,6 +434,7 @@ impl AddressSelector {
             let other = survey.echo_peers.first().copied();
             target = other.or(self.candidates.route_target()).unwrap_or(target);
         }
+
         self.candidates.set_route_target(target, false);
         self.planned_check = Some((goal, survey));
         self.wake_at(cx, cx.now);

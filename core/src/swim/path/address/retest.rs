@@ -1,6 +1,7 @@
-//! Periodic retests of a better address. A node on a fallback address tests its first choice (the address
-//! that first worked), and a guest (a host that is relayed by a gateway) tests its own addresses. The node
-//! switches after two passed tests in a row.
+//! Periodic retests of a better address. A node on a fallback address tests its first choice, and a guest
+//! tests its own addresses. The node switches after two passed tests in a row.
+//!
+//! See [`crate::swim::path::address`] for the terms.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -81,6 +82,7 @@ impl AddressSelector {
             }
             return;
         }
+
         let mut sample = |count, fits: &dyn Fn(&[u8]) -> bool| -> Vec<SocketAddr> {
             let members = detector.members().iter();
             let live =
@@ -99,6 +101,7 @@ impl AddressSelector {
         } else {
             sample(RETEST_WITNESSES, &|meta| !has_tag(meta, GUEST))
         };
+
         let Some(&peer) = gateways.first().or(witnesses.first()) else {
             self.retest_schedule.due_at = cx.now + self.retest_intervals(cx).0;
             return;
@@ -125,6 +128,7 @@ impl AddressSelector {
                 passed = passed.or(Some(((addr, port), evidence)));
             }
         }
+
         let (shortest, longest) = self.retest_intervals(cx);
         match passed {
             Some(((addr, port), evidence))

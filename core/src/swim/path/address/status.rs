@@ -1,5 +1,6 @@
-//! The status of this node's own address, as it is reported to operators. A gateway is a member that relays
-//! packets for hosts behind NAT.
+//! The status of this node's own address, as it is reported to operators.
+//!
+//! See [`crate::swim::path::address`] for the terms.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};

@@ -1,5 +1,7 @@
 //! Summarises a peer's member list: how it lists this node, and which gateways and members could test this
-//! node's address. A gateway is a member that relays packets for hosts behind NAT, its guests.
+//! node's address.
+//!
+//! See [`crate::swim::path::address`] for the terms.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -49,12 +51,14 @@ impl MemberListSummary {
             .iter()
             .find(|node| !is_other(node))
             .and_then(OwnEntry::from_node);
+
         let live = list.nodes.iter().filter(is_other);
         let live = live.filter(|node| node.state == State::Alive.code());
         let gateways = live.clone().filter(|node| has_tag(node.meta, GATEWAY));
         let mut gateways: Vec<SocketAddr> = gateways.filter_map(address_of).collect();
         gateways.shuffle(cx.rng);
         gateways.sort_by_key(|gateway| !listing.is_some_and(|listing| listing.is_at_gateway(*gateway)));
+
         let direct = live
             .filter(|node| !has_tag(node.meta, GUEST))
             .filter_map(address_of);
@@ -145,6 +149,7 @@ mod tests {
             ..(*swim.members().own().unwrap().facts).clone()
         };
         lab.failed.push((Time::ZERO, Arc::new(failed)));
+
         for (names, expected) in [
             ("x y", true),
             ("x me", false),

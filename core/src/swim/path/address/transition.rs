@@ -1,8 +1,7 @@
 //! The transitions of the address state machine, and their effects on the announced address. Every transition
 //! passes through [`AddressSelector::enter_state`].
 //!
-//! A gateway is a member that relays for hosts behind NAT, at a port that it allocates to each. A fallback is
-//! a local address that replaces the usual one while that fails.
+//! See [`crate::swim::path::address`] for the terms.
 
 use std::time::Duration;
 
@@ -54,6 +53,7 @@ impl AddressSelector {
             TransitionReason::Failed | TransitionReason::NoPort => self.is_tested || state == State::Direct,
             TransitionReason::Start | TransitionReason::Contact => self.is_tested,
         };
+
         if state != self.state && reason != TransitionReason::Start {
             debug!(target: "memberlist", "Advertise address: {:?} becomes {state:?} ({reason:?})", self.state);
         }
@@ -77,11 +77,13 @@ impl AddressSelector {
             self.resume_at_announced_address(cx, detector, reason);
             return;
         }
+
         let interface = self.candidates.interface().map(|name| format!(" on {name}"));
         let fallback = self.candidates.fallback_from();
         let fallback = fallback.map(|first| format!(", as a fallback from {first}"));
         info!(target: "memberlist", "This host now advertises {addr}{}{}", interface.unwrap_or_default(),
             fallback.unwrap_or_default());
+
         self.pending_address = Some(home);
         self.enter_state(State::Direct, reason);
     }

@@ -5,8 +5,9 @@
 //! node pings a witness, and then reads member lists over TCP, without announcing anything.
 //!
 //! Silence alone may be a network partition, so only a list counts against the address. Such a list is a
-//! miss: it does not have this node as alive, or it arrives while this node's gateway does not answer. A
-//! gateway is a member that relays packets for hosts behind NAT, its guests.
+//! miss: it does not have this node as alive, or it arrives while this node's gateway does not answer.
+//!
+//! See [`crate::swim::path::address`] for the terms.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -230,6 +231,7 @@ impl ReachabilityMonitor {
         let Some(witness) = pick_live_member(cx, members, |facts| witnesses.includes(facts)) else {
             return false;
         };
+
         if self
             .pending_ping
             .is_none_or(|(_, at)| cx.now.since(at) >= monitor_interval(cx) / 2)
@@ -266,6 +268,7 @@ impl ReachabilityMonitor {
         {
             return Some(next);
         }
+
         let is_isolated = self.receives_nothing(cx) && self.are_witnesses_unresponsive();
         let picks = if is_isolated { PEERS_ASKED_WHEN_ISOLATED } else { 1 };
         let mut peers: Vec<_> = (0..picks)
@@ -277,6 +280,7 @@ impl ReachabilityMonitor {
         }
         peers.sort_unstable();
         peers.dedup();
+
         for to in peers {
             cx.dial(
                 Exchange::Survey(to),
@@ -312,6 +316,7 @@ impl ReachabilityMonitor {
                 .choose(cx.rng)
                 .or(live)
         };
+
         let takes_any = self.unanswered_list_requests % (UNANSWERED_LIST_REQUESTS_MAX + 1)
             == UNANSWERED_LIST_REQUESTS_MAX;
         let witness = pick(&|facts| is_peer(facts) && (takes_any || witnesses.includes(facts)));

@@ -162,6 +162,7 @@ impl NearMember {
         if self.allows_gossip {
             cx.timers.set(cx.now + PING_TIMEOUT, Timer::Nearby(announced));
         }
+
         self.round = Some(PingRound {
             started_at: cx.now,
             near_seq_no: Some(near),
@@ -192,6 +193,7 @@ impl NearMember {
         let round = self.round.as_mut().filter(is_due)?;
         round.has_timed_out = true;
         round.announced_seq_no?;
+
         let (state, finding) = match self.announced_state {
             AnnouncedState::Answers => (
                 AnnouncedState::Unknown,
@@ -202,6 +204,7 @@ impl NearMember {
             }
         };
         self.announced_state = state;
+
         if round.near_seq_no.is_none() {
             finding
         } else {

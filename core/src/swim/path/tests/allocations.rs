@@ -1,7 +1,8 @@
 //! How a guest handles each answer of one gateway: challenges, late answers, refusals and blocked ports.
 //!
-//! A guest is a host behind NAT, and a gateway relays for it at an allocated port. A refresh (`Visit`)
-//! requests or renews that port. A port check is a packet or connection from the guest to its own port.
+//! A port check is a packet or connection from the guest to its own port.
+//!
+//! See [`crate::swim::path`] for the terms.
 
 use std::time::Duration;
 
@@ -62,6 +63,7 @@ impl Guest {
             port: None,
         };
         self.node.with(|_, cx| self.allocation.refresh(cx, identity));
+
         let mut extras = Vec::new();
         for (to, plain) in self.node.take_datagrams() {
             match guest_datagram(&plain) {

@@ -1,9 +1,7 @@
 //! What a running node does when its address fails, and when a better one works again. This file has the
 //! set-up that the tests share.
 //!
-//! In the timelines, brackets show a change of the node's status. "read list" is a request for a peer's
-//! member list, "echo" a ping whose ack goes to the address under test, and "dial-back" a request that a
-//! gateway connect to it.
+//! See [`crate::swim::path::address`] for the terms, and [`super::timeline`] for the events.
 
 mod blocked;
 mod confirmation;

@@ -1,7 +1,6 @@
 //! The node as a gateway: which ports it allocates, and what it relays.
 //!
-//! A gateway is a relay for hosts behind NAT, its guests. A refresh (`Visit`) requests or renews a port. A
-//! dial-back is the gateway's TCP connection to a host, which tests whether that host is reachable.
+//! See [`crate::swim::path`] for the terms.
 
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
@@ -60,12 +59,14 @@ impl Client {
             ..Visit::default()
         };
         node.receive_guest_message(self.from, &GuestMessage::Visit(refresh));
+
         assert_eq!(node.lab.sent.pop(), Some(self.from));
         let plain = node.lab.packets.pop().unwrap();
         let Some(GuestMessage::Welcome(welcome)) = guest_datagram(&plain) else {
             panic!("no answer");
         };
         assert_eq!(welcome.number, 7);
+
         if !welcome.refusal.is_empty() {
             Answer::Refused(welcome.refusal.into())
         } else if welcome.pass != 0 {
@@ -226,6 +227,7 @@ fn the_port_of_a_silent_guest_is_reused_after_a_day() {
         node.wait_ms(case.active_ms);
         client.refresh(&mut node);
         node.wait_ms(case.silent_ms);
+
         let port = Client::new("b", 2).allocate(&mut node);
         assert_eq!(port.is_some(), case.is_reused, "{case:?}");
     }
@@ -246,6 +248,7 @@ fn a_full_gateway_reassigns_a_failover_port_to_a_guest_without_any() {
         for member in members {
             node.add_member(member);
         }
+
         let mut newcomer = Client::new("b", 2);
         newcomer.refresh(&mut node);
         let expected = if is_taken_over {
@@ -318,6 +321,7 @@ fn ports_are_counted_as_active_spare_or_departed() {
         if case.has_lost_tunnel {
             node.swim.gateway_mut().note_ended(client.from);
         }
+
         let counts = node
             .swim
             .gateway()
@@ -361,6 +365,7 @@ fn a_second_guest_with_the_same_name_gets_the_port_only_if_the_first_stops_answe
         node.wait_ms(699);
         assert_eq!(rival.refresh(&mut node), Answer::Challenge);
         assert_eq!(notifications(&mut node), [(owner.from, 0)]);
+
         if owner_answers {
             assert_eq!(owner.refresh(&mut node), Answer::Port(100));
         }
@@ -578,6 +583,7 @@ fn a_failed_dial_back_is_reported_only_after_the_full_timeout() {
         node.receive_stream(addr(9), &dial_back_request());
         let dial = node.take_dial("dial-back");
         assert_eq!(dial.to, addr(9));
+
         if is_reached {
             node.answer(&dial, Some(&dial.plain));
         } else {

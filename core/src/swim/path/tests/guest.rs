@@ -1,8 +1,6 @@
 //! The node as a guest: its first port, refreshes, failover, tunnels and relayed streams.
 //!
-//! A guest is a host behind NAT that announces a port of a relay, its gateway. A refresh requests or renews
-//! that port, and the spare is a second gateway for failover. A timeline has lines of the form `SECONDS:
-//! EVENTS`, in which brackets show a change of the node's status.
+//! See [`crate::swim::path`] for the terms, and [`super::timeline`] for the events.
 
 use std::net::SocketAddr;
 use std::time::Duration;

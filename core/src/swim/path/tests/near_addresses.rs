@@ -1,7 +1,9 @@
 //! Which of a nearby member's two addresses the node uses, and when it pings them.
 //!
 //! A neighbour is a member of the same site. Besides the address that it announces to the cluster, it has a
-//! site-local ("near") one. A route records which of the two answers. A guest is a host behind NAT.
+//! site-local ("near") one. A route records which of the two answers.
+//!
+//! See [`crate::swim::path`] for the terms.
 
 use std::net::SocketAddr;
 
@@ -98,11 +100,13 @@ fn the_first_message_to_a_neighbour_waits_for_pings_to_both_addresses() {
         (&[near], near),
         (&[], announced),
     ];
+
     for (answering, expected) in table {
         let mut node = node_in_site(&[neighbour(2)]);
         assert_eq!(route(&mut node, 2), None);
         assert_eq!(route(&mut node, 2), None);
         assert!(!node.swim.nearby_mut().take_route_decision_flag());
+
         assert_eq!(answer_pings(&mut node, answering), [announced, near]);
         assert_eq!(open_pings(&node), 2 - answering.len());
         if answering.is_empty() {
@@ -116,9 +120,11 @@ fn the_first_message_to_a_neighbour_waits_for_pings_to_both_addresses() {
             assert_eq!(route(&mut node, 2), None);
             node.wait_ms(1);
         }
+
         assert!(node.swim.nearby_mut().take_route_decision_flag(), "{answering:?}");
         assert_eq!(route(&mut node, 2), Some(expected), "{answering:?}");
         assert!(!node.swim.nearby().is_silent(announced));
+
         node.wait_ms(100);
         let nearby = node.swim.nearby_mut();
         assert!(!nearby.take_route_decision_flag());
@@ -160,12 +166,14 @@ fn one_broken_announced_address_switches_all_neighbours_to_site_local_addresses(
         (&[addr(2), inside(2)], [addr(2), addr(3)]),
         (&[], [inside(2), addr(3)]),
     ];
+
     for (answering, expected) in table {
         let mut node = node_after_first_round(&[2, 3, 4], &all);
         for host in [2, 4] {
             node.with(|swim, cx| swim.nearby_mut().note_probe_timeout(cx, addr(host)));
         }
         assert_eq!(answer_pings(&mut node, answering), [addr(2), inside(2)]);
+
         node.wait_ms(100);
         assert_eq!([2, 3].map(|host| route(&mut node, host).unwrap()), expected);
         assert!(node.swim.nearby().is_silent(addr(4)));
@@ -211,6 +219,7 @@ fn the_route_to_a_failed_member_is_kept_only_for_reconnect_attempts() {
         if is_sought {
             node.seek(&neighbour(2));
         }
+
         tick(&mut node);
         assert_eq!(answer_pings(&mut node, &[inside(3)]), [addr(3), inside(3)]);
         assert_eq!(working(&node), [("n3".into(), inside(3))]);
@@ -286,6 +295,7 @@ fn a_failed_members_route_is_unused_while_another_member_has_its_address() {
         node.set_state("n2", State::Dead);
         node.seek(&neighbour(2));
         tick(&mut node);
+
         node.add_member(&member_at("successor", addr(2), &[]));
         if rebuilds {
             node.with(|swim, cx| swim.path.note_own_tags(cx, &mut swim.detector));
@@ -293,6 +303,7 @@ fn a_failed_members_route_is_unused_while_another_member_has_its_address() {
         node.set_state("n3", State::Dead);
         tick(&mut node);
         assert_eq!(route(&mut node, 2), Some(addr(2)));
+
         node.set_state("successor", State::Dead);
         tick(&mut node);
         assert_eq!(route(&mut node, 2), None, "the message waits for the pings to n2");

@@ -1,5 +1,7 @@
-//! Scripted members and gateways (relays for hosts behind NAT) around one node. They answer without delay,
-//! and a timeline records what the node sends and reports.
+//! Scripted members and gateways around one node. They answer without delay, and a timeline records what the
+//! node sends and reports.
+//!
+//! See [`crate::swim::path`] for the terms.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -261,6 +263,7 @@ impl Network {
                 self.node.now = end;
                 return Timeline::new(start, std::mem::take(&mut self.events));
             }
+
             self.node.now = self.node.now.max(next);
             self.node.with(|swim, cx| swim.handle_tick(cx));
             for (_, dial, reply) in Vec::from_iter(self.delayed.extract_if(.., |(at, ..)| *at <= next)) {
@@ -269,6 +272,7 @@ impl Network {
                     None => self.node.fail(&dial, Cause::Unanswered),
                 }
             }
+
             if self.next_tick <= next {
                 self.answer_all();
                 self.next_tick += Duration::from_secs(1);
@@ -292,6 +296,7 @@ impl Network {
             }
             return;
         }
+
         let to = self.listed_at.unwrap_or(self.announced());
         let is_pinging =
             |peer: &&Peer| self.listed_as.is_some() && peer.sends_pings && self.arrives(peer, to, false);
@@ -303,6 +308,7 @@ impl Network {
             self.node
                 .receive(sender.socket(), &Message::Ping(sender.ping("me", 1)));
         }
+
         self.node
             .with(|swim, cx| swim.path.address_selector.step(cx, &mut swim.detector));
     }
@@ -367,6 +373,7 @@ impl Network {
             {
                 return;
             }
+
             for dial in dials {
                 self.answer_dial(dial);
             }
@@ -414,10 +421,12 @@ impl Network {
                 status.push_str(word);
             }
         }
+
         if status != self.status {
             self.record(&format!("[{status}]"));
             self.status = status;
         }
+
         for result in std::mem::take(&mut self.node.lab.join_results) {
             self.record(if result.contacted > 0 {
                 "joined"
@@ -450,6 +459,7 @@ impl Network {
             Some(list) => member_list(list),
             None => self.cluster_list(),
         });
+
         match dial.kind {
             "connectivity check" => {
                 self.dial_back(dial);
@@ -486,6 +496,7 @@ impl Network {
                 return;
             }
         }
+
         match list {
             Some(list) => self.node.answer(&dial, Some(&list)),
             None => self.delayed.push((self.node.now + dial.timeout, dial, None)),
@@ -505,6 +516,7 @@ impl Network {
             self.delayed.push((self.node.now + dial.timeout, dial, None));
             return;
         };
+
         let message = |reached| {
             guest_stream(&GuestMessage::DialBack(DialBack {
                 id,
@@ -528,6 +540,7 @@ impl Network {
         let Ok(Message::Ping(ping)) = Message::decode(plain) else {
             return;
         };
+
         let source = RawAddr::from_bytes(ping.source_addr).map(|addr| addr.socket(ping.source_port));
         match self.node.lab.shared.questions.get(ping.seq_no) {
             Some(Purpose::Echo) => self.record(&format!("echo {}", source.unwrap().ip())),
@@ -535,6 +548,7 @@ impl Network {
             Some(Purpose::Watch) => {}
             _ => return,
         }
+
         let is_acked = self.live_peer(to).is_some_and(|peer| match source {
             Some(source) => self.arrives(peer, source, true),
             None => !self.blocks_udp,
@@ -553,6 +567,7 @@ impl Network {
             _ => "refresh",
         };
         self.trace(kind, gateway);
+
         let is_tunnelled = by != Egress::Udp && self.tunnels.contains_key(&gateway);
         if self.blocks_udp && !is_tunnelled {
             return;
@@ -564,10 +579,12 @@ impl Network {
             }
             return;
         }
+
         let service = self.live_peer(to).map_or(Service::Off, |peer| peer.service);
         if service == Service::Off {
             return;
         }
+
         let gateway_ip = RawAddr::from(self.live_peer(to).unwrap().relay_ip);
         let welcome = Welcome {
             addr: gateway_ip.as_bytes(),

@@ -1,8 +1,6 @@
-//! How a node chooses its first address. In the timelines, brackets show a change of the node's status.
+//! How a node chooses its first address.
 //!
-//! A guest is a host behind NAT that announces a port of a relay, its gateway. A preview reads a seed's
-//! member list before the join. The connectivity check tests an address by a dial-back (a gateway's TCP
-//! connection to it) or by an echo (an ack that a pinged member sends there).
+//! See [`crate::swim::path::address`] for the terms, and [`super::timeline`] for the events.
 
 use std::time::Duration;
 

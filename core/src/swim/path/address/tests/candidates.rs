@@ -1,7 +1,9 @@
 //! Which of the host's addresses a node may announce, test and bind to.
 //!
-//! The preferred address, or first choice, is the one that first worked. A guest is a host behind NAT. In the
-//! tables, `e=10.0.0.1` is an address on the interface `e`, and `*` marks the source address of the route.
+//! In the tables, `e=10.0.0.1` is an address on the interface `e`, and `*` marks the source address of the
+//! route.
+//!
+//! See [`crate::swim::path::address`] for the terms.
 
 use std::time::Duration;
 

@@ -1,7 +1,6 @@
 //! The connectivity check: whom it asks, when it is over, and which evidence it finds.
 //!
-//! A gateway is a relay for hosts behind NAT, its guests. A dial-back is a gateway's TCP connection to the
-//! tested address. An echo is an ack that a pinged member, a witness, sends there.
+//! See [`crate::swim::path::address`] for the terms.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -206,6 +205,7 @@ fn a_connectivity_check_without_gateways_sends_three_rounds_of_pings() {
         node.with(|_, cx| candidates.init_from_config(cx));
         candidates.update(node.now, local_addresses(case.addresses), false);
         let mut check = begin(&mut node, 0, case.quorum, 1);
+
         for (millis, is_due) in [
             (0, true),
             (399, false),
@@ -220,6 +220,7 @@ fn a_connectivity_check_without_gateways_sends_three_rounds_of_pings() {
                 check.request_echoes(node.now);
             }
             node.with(|_, cx| check.tick(cx, &candidates));
+
             let sent = Vec::from_iter(node.take_datagrams().iter().map(|(to, _)| *to));
             assert_eq!(
                 sent,
@@ -250,6 +251,7 @@ fn gateways_that_answered_the_connectivity_check_rank_first() {
         let survey = survey_of(&mut node, &[own_entry, gateway(10), gateway(11), gateway(12)]);
         let homes = vec![((addr(1).ip().into(), 7946), Quorum::One)];
         let mut check = node.with(|_, cx| ConnectivityCheck::begin(cx, survey, homes));
+
         let id = check.dial_back_ids().next().unwrap();
         with_stream_message(
             &guest_stream(&GuestMessage::DialBack(dial_back(id, false))),
@@ -259,6 +261,7 @@ fn gateways_that_answered_the_connectivity_check_rank_first() {
                 }
             },
         );
+
         assert_eq!(check.gateways_by_preference(), expected.map(addr));
     }
 }
@@ -336,6 +339,7 @@ fn the_single_address_check_picks_a_gateway_only_if_dial_backs_fail() {
         let mut need = Need::default();
         need.open(false);
         assert_eq!((need.way(), need.is_silent()), (JoinMode::ReadOnly, false));
+
         with_push_pull(&member_list(&[gateway(10), gateway(11)]), |list| {
             node.with(|_, cx| need.read(cx, list))
         });
@@ -343,6 +347,7 @@ fn the_single_address_check_picks_a_gateway_only_if_dial_backs_fail() {
             GuestMessage::DialBack(request) => request.id,
             other => panic!("{other:?}"),
         });
+
         let mut gateway = None;
         for (host, reached) in (10..).zip(answers) {
             assert!(!need.give_up());
@@ -359,6 +364,7 @@ fn the_single_address_check_picks_a_gateway_only_if_dial_backs_fail() {
                 |answer| node.with(|_, cx| need.answered(cx, addr(host), Some(answer))),
             );
         }
+
         assert_eq!(gateway, is_needed.then_some(addr(10)));
         assert_eq!(need.give_up(), is_needed);
         assert!(need.is_over());

@@ -1,7 +1,6 @@
 //! Whom a node pings and asks for member lists when packets stop, and how often.
 //!
-//! A witness is a member whose packets prove that the node's address works, and a miss is a member list that
-//! suggests the opposite. A gateway is a relay for hosts behind NAT, its guests.
+//! See [`crate::swim::path::address`] for the terms.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -30,6 +29,7 @@ fn possible_peers(
     for member in sought {
         node.seek(member);
     }
+
     let mut peers = BTreeSet::new();
     for _ in 0..20 {
         let mut watch = ReachabilityMonitor::default();

@@ -1,5 +1,7 @@
-//! What a node does when its address is blocked: it moves to another local address or to a port of a gateway
-//! (a relay), and returns when its preferred address works again.
+//! What a node does when its address is blocked: it moves to another local address or to a port of a gateway,
+//! and returns when its preferred address works again.
+//!
+//! See [`crate::swim::path`] for the terms.
 
 use super::{ONE_ADDRESS, TWO_ADDRESSES, moved_while_alone, on_fallback, running, running_with_gateway};
 use crate::swim::members::{Record, State};
@@ -177,6 +179,7 @@ fn an_address_that_only_some_gateways_reach_is_replaced_by_a_relay_port() {
         net.set_addresses(ONE_ADDRESS);
         net.join();
         net.skip(20);
+
         // Only "g3" reaches the node, and the two exchange no pings.
         net.node.set_state("g3", State::Dead);
         net.peer("g3").sends_pings = false;

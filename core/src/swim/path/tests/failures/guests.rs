@@ -1,4 +1,6 @@
-//! What a guest (a host behind NAT) does when its gateway (its relay) fails, or its own network changes.
+//! What a guest does when its gateway fails, or its own network changes.
+//!
+//! See [`crate::swim::path`] for the terms.
 
 use super::{ONE_ADDRESS, TWO_ADDRESSES, configured_guest, guest_behind_nat, stop_n2};
 use crate::swim::members::State;
