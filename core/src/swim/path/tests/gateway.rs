@@ -224,6 +224,7 @@ fn the_port_of_a_silent_guest_is_reused_after_a_day() {
         let (mut node, mut client) = gateway_with_guest();
         node.add_member(&guest("a", 1, 100));
         node.receive_dead("a", case.declared_by);
+
         node.wait_ms(case.active_ms);
         client.refresh(&mut node);
         node.wait_ms(case.silent_ms);

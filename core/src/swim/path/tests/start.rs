@@ -53,7 +53,8 @@ fn a_host_with_one_address_joins_without_a_connectivity_check() {
     net.join();
     net.expect_in_order(10, &["joined", "[direct]"])
         .and_no("preview")
-        .and_no("echo");
+        .and_no("echo")
+        .and_no("push/pull");
 }
 
 /// It only reads one member list before it joins.
@@ -360,7 +361,8 @@ fn a_restarted_seed_ignores_push_pulls_that_list_it_at_another_local_address() {
         net
     };
 
-    seed_listed_at("10.1.0.1:7946").expect_in_order(2, &["ignores push/pull", "announces 10.1.0.1"]);
+    seed_listed_at("10.1.0.1:7946")
+        .expect_in_order(2, &["ignores push/pull", "silent]", "announces 10.1.0.1"]);
     seed_listed_at("10.0.0.1:7946").expect_within(0, "answers push/pull");
     seed_listed_at("10.9.0.1:7946").expect_within(0, "answers push/pull");
 }

@@ -214,3 +214,9 @@ fn no_address_becomes_preferred_while_there_is_no_route_to_the_seed() {
         None
     );
 }
+
+#[test]
+fn the_route_does_not_override_the_chosen_address_before_any_address_has_worked() {
+    let candidates = after("10.0.0.1", "a=10.0.0.1*, b=10.2.0.1* c=10.3.0.1, choose 10.3.0.1");
+    assert_eq!(candidates.better_address(), None);
+}

@@ -185,6 +185,8 @@ fn a_connectivity_check_answers_only_the_dial_backs_that_it_requested() {
 /// A ping leaves from the tested address in a retest, or if the route has another source address.
 #[test]
 fn a_connectivity_check_without_gateways_sends_three_rounds_of_pings() {
+    use Quorum::{AllAnswering, AllAsked};
+
     let from_tested_address = (Egress::Source(addr(1).ip()), addr(2));
     struct Case {
         quorum: Quorum,
@@ -194,9 +196,9 @@ fn a_connectivity_check_without_gateways_sends_three_rounds_of_pings() {
     }
     #[rustfmt::skip]
     let cases = [
-        Case { quorum: Quorum::AllAnswering, addresses: "a=10.0.0.1* b=10.0.0.3", from_gossip: true, from_tested: false },
-        Case { quorum: Quorum::AllAnswering, addresses: "a=10.0.0.1 b=10.0.0.3*", from_gossip: true, from_tested: true },
-        Case { quorum: Quorum::AllAsked, addresses: "a=10.0.0.1* b=10.0.0.3", from_gossip: false, from_tested: true },
+        Case { quorum: AllAnswering, addresses: "a=10.0.0.1* b=10.0.0.3", from_gossip: true, from_tested: false },
+        Case { quorum: AllAnswering, addresses: "a=10.0.0.1 b=10.0.0.3*", from_gossip: true, from_tested: true },
+        Case { quorum: AllAsked, addresses: "a=10.0.0.1* b=10.0.0.3", from_gossip: false, from_tested: true },
     ];
 
     for case in cases {

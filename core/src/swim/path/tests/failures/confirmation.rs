@@ -8,7 +8,7 @@ use crate::swim::path::tests::network::{Network, Service};
 use crate::swim::test_node::*;
 use crate::swim::timers::Timer;
 use crate::wire::INSIDE;
-use crate::wire::message::Message;
+use crate::wire::message::{Message, Ping};
 
 #[test]
 fn inbound_pings_or_acks_confirm_the_address_without_a_connectivity_check() {
@@ -186,4 +186,30 @@ fn an_inbound_push_pull_makes_an_unreachable_node_keep_its_own_address() {
     net.receive_push_pull(2);
     net.expect_in_order(3, &["[direct]", "push/pull Reachable"])
         .and_no("announces");
+}
+
+#[test]
+fn an_unreachable_node_refutes_its_failure_as_soon_as_a_ping_arrives() {
+    let mut net = running(ONE_ADDRESS, &[member(2)]);
+    net.block("10.0.0.1");
+    net.expect_within(20, "[Blocked]");
+    let old_incarnation = net.node.swim.own_record().unwrap().incarnation;
+
+    net.receive_ping(2);
+    assert!(net.node.swim.own_record().unwrap().incarnation > old_incarnation);
+}
+
+#[test]
+fn a_ping_for_another_node_does_not_confirm_the_address() {
+    let mut net = running(ONE_ADDRESS, &[member(2)]);
+    net.block("10.0.0.1");
+    net.expect_within(20, "[Blocked]");
+
+    let ping = Ping {
+        node: "other",
+        source_node: "n2",
+        ..Ping::default()
+    };
+    net.node.receive(addr(2), &Message::Ping(ping));
+    net.expect_no(1, "[direct]");
 }

@@ -55,7 +55,7 @@ fn a_guest_whose_gateway_is_down_announces_a_local_address_that_receives_acks() 
     let mut net = guest_behind_nat();
 
     net.peer("g3").is_up = false;
-    net.expect_within(9, "echo 10.0.0.1").and_no("announces");
+    net.expect_count(9, "echo 10.0.0.1", 1).and_no("announces");
     net.expect_in_order(2, &["announces 10.0.0.1", "[direct]"]);
 }
 
@@ -76,7 +76,7 @@ fn a_guest_fails_over_from_a_gateway_that_members_cannot_reach_but_does_not_swit
 
     net.block("10.0.0.3");
     net.expect_no(5, "announces");
-    net.expect_in_order(5, &["announces g4", "push/pull Moved"]);
+    net.expect_count(5, "push/pull Moved", 1).and("announces g4");
 
     net.block("10.0.0.4");
     net.expect_within(25, "[GatewayIsolated]").and_no("announces");
@@ -344,4 +344,13 @@ fn inbound_pings_confirm_a_relay_port_even_if_the_local_address_is_not_the_route
         net.receive_ping(2);
         net.expect_quiet(1);
     }
+}
+
+#[test]
+fn a_guest_whose_gateway_is_down_does_not_announce_a_blocked_local_address() {
+    let mut net = guest_behind_nat();
+    net.peer("n2").blocked.push(ip("10.0.0.1"));
+
+    net.peer("g3").is_up = false;
+    net.expect_within(40, "[GatewayDown]").and_no("announces");
 }

@@ -25,7 +25,8 @@ fn a_new_dhcp_lease_replaces_the_address_without_a_grace_period() {
     let mut net = running(ONE_ADDRESS, &[member(2)]);
 
     net.set_addresses("eth0=10.0.0.7*");
-    net.expect_in_order(4, &["announces 10.0.0.7", "[direct]"]);
+    net.expect_in_order(4, &["announces 10.0.0.7", "[direct]"])
+        .and_no("[Vanished]");
 }
 
 #[test]

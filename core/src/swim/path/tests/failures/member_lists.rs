@@ -139,5 +139,6 @@ fn a_private_address_listed_as_alive_is_kept_on_a_host_with_a_public_route() {
 fn a_node_with_an_unchecked_address_sends_no_refutation_if_it_is_listed_as_alive() {
     let mut net = moved_while_alone();
     net.for_all_peers(|peer| peer.blocked.push(ip("10.1.0.1")));
-    net.expect_within(1, "read list").and_no("push/pull");
+    net.expect_in_order(1, &["read list", "dial-back 10.1.0.1"])
+        .and_no("push/pull");
 }
