@@ -1,4 +1,4 @@
-//! A member of a cluster in a program of its own, with the sockets of the standard library.
+//! A standalone cluster member that uses the standard library's sockets.
 //!
 //! The member joins a cluster of Fyrd or Serf agents and answers the query `version`. The user event `deploy`
 //! changes its tag `version`, and the user event `retire` makes it leave:
@@ -38,16 +38,16 @@ use fyrd_keys::Keyring;
 use rand::TryRng;
 use rand::rngs::SysRng;
 
-/// The time for which a peer may be silent on a stream that it has opened.
+/// The idle timeout of an inbound stream.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The number of messages that can wait for the member. While there are more, its sockets are not read.
+/// The capacity of the member's input queue. While it is full, the sockets are not read.
 const WAITING: usize = 256;
 
-/// The reason why a member has ended.
+/// The reason why a member has stopped.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The operating system has refused something that a member needs.
+    /// A system call has failed.
     #[error("{what}: {source}")]
     System {
         /// The step that failed.
@@ -73,7 +73,7 @@ fn system(what: &'static str) -> impl FnOnce(io::Error) -> Error {
     move |source| Error::System { what, source }
 }
 
-/// What the threads of the sockets report.
+/// An input from one of the socket threads.
 enum Arrival {
     Datagram(SocketAddr, Vec<u8>),
     Request(SocketAddr, TcpStream, Result<Received, Unreadable>),
@@ -102,6 +102,7 @@ impl Member {
         let bound = tcp.local_addr().map_err(system("read the address"))?;
         let udp = UdpSocket::bind(bound).map_err(system("bind the UDP socket"))?;
         let receiver = udp.try_clone().map_err(system("share the UDP socket"))?;
+
         let profile = Profile::builtin("lan").ok_or_else(|| Error::Config("no profile `lan`".to_owned()))?;
         let seed = SysRng
             .try_next_u64()
@@ -112,11 +113,13 @@ impl Member {
         };
         let endpoint = Endpoint::new(Config::new(node).with_keyring(keyring), Time::ZERO)
             .map_err(|error| Error::Config(error.to_string()))?;
+
         let (threads, incoming) = sync_channel(WAITING);
         let arrivals = threads.clone();
         thread::spawn(move || receive(&receiver, &arrivals));
         let (framing, arrivals) = (endpoint.framing(), threads.clone());
         thread::spawn(move || accept(&tcp, &framing, &arrivals));
+
         Ok(Member {
             endpoint,
             udp,
@@ -196,6 +199,7 @@ impl Member {
             Duration::ZERO => None,
             left => self.incoming.recv_timeout(left).ok(),
         };
+
         let now = self.now();
         match arrival {
             None => self.endpoint.handle_timeout(now),
@@ -232,7 +236,7 @@ impl Member {
                     let reply = expect_reply.then(|| self.endpoint.framing().reply());
                     let arrivals = self.threads.clone();
                     thread::spawn(move || {
-                        // The member may have ended.
+                        // This fails only after the member has stopped.
                         let _ = arrivals.send(Arrival::Reply(id, to, exchange(to, &bytes, reply, timeout)));
                     });
                 }
@@ -242,7 +246,9 @@ impl Member {
                         thread::spawn(move || stream.write_all(&bytes));
                     }
                 }
-                Output::Close(id) => drop(self.streams.remove(&id)),
+                Output::Close(id) => {
+                    self.streams.remove(&id);
+                }
                 Output::Rejected { from, reason } => eprintln!("rejected a packet from {from}: {reason}"),
                 Output::Unsent { to, reason } => eprintln!("dropped a packet to {to}: {reason}"),
                 Output::Node(Effect::Event(event)) => self.events.push_back(event),
@@ -266,7 +272,7 @@ impl Member {
     }
 }
 
-/// A nonce must never come twice under one key, so each one is drawn from the operating system.
+/// A nonce must never be reused with the same key, so each one comes from the operating system's random generator.
 fn nonce() -> Drawn {
     let mut nonce = Nonce::default();
     SysRng
@@ -275,7 +281,7 @@ fn nonce() -> Drawn {
     Ok(nonce)
 }
 
-/// Passes datagrams on until the member ends.
+/// Forwards datagrams to the member until it stops.
 fn receive(udp: &UdpSocket, arrivals: &SyncSender<Arrival>) {
     let mut packet = vec![0; usize::from(u16::MAX)];
     loop {
@@ -299,14 +305,14 @@ fn accept(tcp: &TcpListener, framing: &Framing, arrivals: &SyncSender<Arrival>) 
             let from = stream.peer_addr()?;
             stream.set_write_timeout(Some(STREAM_TIMEOUT))?;
             let request = read(&mut stream, framing.request(), Instant::now() + STREAM_TIMEOUT)?;
-            // The member may have ended.
+            // This fails only after the member has stopped.
             let _ = arrivals.send(Arrival::Request(from, stream, request));
             Ok::<_, io::Error>(())
         });
     }
 }
 
-/// Sends a request on a stream of its own and reads the reply if one is expected.
+/// Sends a request on a new stream, and reads the reply if one is expected.
 fn exchange(
     to: SocketAddr,
     request: &[u8],
@@ -322,6 +328,7 @@ fn exchange(
         };
         Failure::new(cause, format!("connect to {to}: {error}"))
     })?;
+
     let converse = || {
         stream.set_write_timeout(Some(timeout))?;
         stream.write_all(request)?;
@@ -366,12 +373,13 @@ fn read(
     }
 }
 
-/// Follows the cluster until the user event `retire`, and then leaves.
+/// Handles cluster events until the user event `retire` arrives, and then leaves.
 pub fn run(name: &str, bind: SocketAddr, keyring: Keyring, seeds: &[SocketAddr]) -> Result<(), Error> {
     let tags = Tags::from([("version".to_owned(), "v1".to_owned())]);
     let mut member = Member::start(name, bind, keyring, tags)?;
     let contacted = member.join(seeds)?;
     println!("{contacted} seeds have answered");
+
     loop {
         match &*member.event()? {
             Event::Member { kind, members } => {
@@ -396,13 +404,16 @@ pub fn run(name: &str, bind: SocketAddr, keyring: Keyring, seeds: &[SocketAddr])
                 match member.command(respond) {
                     // Too late: the sender of the query has stopped waiting.
                     Err(Error::Refused(reason)) => println!("query {name}: {reason}"),
-                    other => drop(other?),
+                    other => {
+                        other?;
+                    }
                 }
             }
             Event::Query { name, source, .. } => println!("{source} asks {name}"),
             Event::Isolation { isolated } => println!("cut off: {isolated}"),
         }
     }
+
     member.command(Command::Leave)?;
     println!(
         "{} of {} members are left behind",

@@ -12,8 +12,8 @@ pub fn is_windows_path(text: &str) -> bool {
     }
 }
 
-/// Returns true for the addresses that Serf announces without being told to: those of RFC 1918, carrier-grade NAT,
-/// benchmarks, and IPv6 unique local addresses.
+/// Returns true for the addresses that Serf advertises by default: those of RFC 1918, carrier-grade NAT, benchmarks,
+/// and IPv6 unique local addresses.
 pub fn is_private(ip: IpAddr) -> bool {
     match ip.to_canonical() {
         IpAddr::V4(ip) => ip.is_private() || matches!(ip.octets(), [100, 64..128, ..] | [198, 18..20, ..]),
@@ -50,7 +50,7 @@ impl RawAddr {
         }
     }
 
-    /// The bytes for a message.
+    /// The address as it is encoded in messages.
     pub fn as_bytes(&self) -> &[u8] {
         match self {
             RawAddr::V4(bytes) => bytes,

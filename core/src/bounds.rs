@@ -20,14 +20,13 @@ pub const MAX_MEMBERS: usize = 1 << 17;
 /// so this also limits the rate.
 pub const MAX_RELAYS: usize = 512;
 
-/// The number of members that are kept as witnesses of a suspicion: their connections were refused by the
-/// suspect's host, too. This is one more than the number of witnesses that a verdict needs by default.
-/// Members pass on only the accusations of the witnesses that they keep, and each witness must hear of enough
-/// others.
+/// The maximum number of witnesses kept for a suspicion: members whose connections the suspect's host has refused, too.
+/// By default, declaring a failure takes one fewer. Members rebroadcast only the accusations of the witnesses that they
+/// keep, and each witness must learn of enough others.
 pub const MAX_WITNESSES: usize = 3;
 
-/// The highest number of names for which another address is checked at a time. Each check costs a few pings,
-/// and takes a probe timeout.
+/// The maximum number of address conflicts that are checked at a time. Each check costs a few pings, and takes a probe
+/// timeout.
 pub const MAX_LOOKS: usize = 64;
 
 /// The highest number of exchanges that one join runs at the same time.

@@ -1,4 +1,4 @@
-//! A queue of deadlines that may repeat, as the simulator needs it. The protocol uses `timers`.
+//! A deadline queue for the simulator, in which one value may have several deadlines. The protocol uses `timers`.
 //!
 //! A timer may be outdated when it fires, because the probe was answered or the suspicion refuted. The owner
 //! of the timer must ignore it then. Timers that would often fire needlessly are cancelled.

@@ -27,6 +27,7 @@ pub fn parse(text: &str) -> Result<i64, DurationError<'_>> {
     if unsigned.is_empty() {
         return Err(DurationError::Invalid);
     }
+
     let mut total: u64 = 0;
     let mut rest = unsigned;
     while !rest.is_empty() {
@@ -37,6 +38,7 @@ pub fn parse(text: &str) -> Result<i64, DurationError<'_>> {
             .ok_or(DurationError::Invalid)?;
         rest = after;
     }
+
     let sign = if text.starts_with('-') { -1 } else { 1 };
     i64::try_from(sign * i128::from(total)).map_err(|_| DurationError::Invalid)
 }
@@ -51,6 +53,7 @@ fn parse_term(term: &str) -> Result<(u64, &str), DurationError<'_>> {
     if whole.is_empty() && fraction.is_empty() {
         return Err(DurationError::Invalid);
     }
+
     let (unit, rest) = split_where(rest, |byte| byte == b'.' || byte.is_ascii_digit());
     let scale = match unit {
         "" => return Err(DurationError::MissingUnit),
@@ -62,6 +65,7 @@ fn parse_term(term: &str) -> Result<(u64, &str), DurationError<'_>> {
         "h" => HOUR,
         _ => return Err(DurationError::UnknownUnit(unit)),
     };
+
     let whole: u64 = if whole.is_empty() {
         0
     } else {

@@ -28,7 +28,7 @@ use replay::Window;
 /// Twelve bytes. No two packets with the same key may have the same nonce.
 pub type Nonce = [u8; NONCE_LEN];
 
-/// A nonce, or the reason why there is none. Without a nonce, no packet is encrypted.
+/// A fresh nonce, or the error of the random generator. Without a nonce, no packet is encrypted.
 pub type Drawn = Result<Nonce, String>;
 
 /// Adds the outer layers to the packets of one node, and removes them from the packets of its peers.
@@ -44,8 +44,8 @@ pub struct Envelope {
     datagram: Vec<u8>,
 }
 
-/// How far a member with a keyring is in turning encryption on (docs/keys.md#encrypt-an-existing-cluster). Members can
-/// talk to those that are one step away. Before the last step, a member counts as unencrypted for all other purposes.
+/// The progress of a member with a keyring in enabling encryption (docs/keys.md#encrypt-an-existing-cluster). Members
+/// at adjacent steps can communicate. Before the last step, a member counts as unencrypted for all other purposes.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum EncryptionStep {
@@ -58,7 +58,7 @@ pub enum EncryptionStep {
     Done = 3,
 }
 
-/// The reason why a datagram was not opened.
+/// The reason why a datagram failed the label check or decryption.
 #[derive(Debug, thiserror::Error)]
 pub enum Unopened {
     /// The label header is damaged.
@@ -75,7 +75,7 @@ pub enum Unopened {
     Stale(Stale),
 }
 
-/// The difference between the encryption of two nodes that keeps them from talking to each other.
+/// An encryption mismatch that prevents two nodes from communicating.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Mismatch {
     /// Both nodes encrypt, but this node has no key that decrypts the other's messages.
@@ -145,7 +145,7 @@ pub enum Opened {
     Sealed {
         /// The block that contains the decrypted message.
         block: Vec<u8>,
-        /// The place of the message in `block`.
+        /// The byte range of the message in `block`.
         plain: Range<usize>,
         /// Receives the decompressed message.
         inflated: Vec<u8>,
@@ -172,8 +172,8 @@ impl Opened {
 }
 
 impl Envelope {
-    /// Makes the outer layers of one node. Without a keyring, packets are not encrypted. With an empty label,
-    /// they have no label header.
+    /// Creates the envelope of one node. Without a keyring, packets are not encrypted. With an empty label, they have
+    /// no label header.
     pub fn new(keyring: Option<Keyring>, label: Vec<u8>, compress: bool) -> Envelope {
         Envelope {
             keyring,
@@ -205,7 +205,7 @@ impl Envelope {
         self.step
     }
 
-    /// Has no effect without a keyring.
+    /// Sets the progress in enabling encryption. Has no effect without a keyring.
     pub(crate) fn set_step(&mut self, step: EncryptionStep) {
         self.step = self.keyring.as_ref().map_or(EncryptionStep::Done, |_| step);
     }
@@ -243,7 +243,7 @@ impl Envelope {
         self.keyring.as_ref()
     }
 
-    /// The keyring, to be changed. The next packet already uses the changed keys.
+    /// Mutable access to the keyring. Changes apply from the next packet on.
     pub fn keyring_mut(&mut self) -> &mut Option<Keyring> {
         &mut self.keyring
     }
@@ -261,19 +261,23 @@ impl Envelope {
                 own: self.label.clone(),
             }));
         }
+
         let skip = packet.len() - body.len();
         let body = packet.get_mut(skip..).unwrap_or_default();
         let Some(keyring) = &self.keyring else {
             return Ok(body);
         };
+
         let head: [u8; HEADROOM] = body.first_chunk().copied().unwrap_or_default();
         let (len, key) = match keyring.open_datagram(&self.label, body, self.peers.hint(&from)) {
             Ok((plain, key)) => (plain.len(), key),
-            // The first byte does not tell the two forms apart. A failed attempt leaves plaintext unchanged.
+            // The first byte does not distinguish plaintext from ciphertext. A failed decryption leaves plaintext
+            // unchanged.
             Err(_) if self.step != EncryptionStep::Done => return Ok(body),
             Err(error) => return Err(error.into()),
         };
         self.peers.remember(keyring, from, key);
+
         if let Some(window) = &self.window {
             window.check(&head).map_err(Unopened::Stale)?;
         }
@@ -353,8 +357,8 @@ impl Envelope {
             (_, Received::Plain(decoder)) => Ok((Opened::Plain(decoder), None)),
             (None, Received::Sealed { .. }) => Err(Mismatch::PeerIsSealed.into()),
             (Some(keyring), Received::Sealed { header, mut block }) => {
-                // There is rarely a hint for this address, because hints belong to the ports from which peers
-                // send datagrams.
+                // The peer's key is rarely cached for this address, because the cache is indexed by the source ports of
+                // datagrams.
                 let (plain, key) =
                     keyring.open_stream(&header, &self.label, &mut block, self.peers.hint(&from))?;
                 let plain = HEADROOM..HEADROOM + plain.len();
@@ -375,7 +379,7 @@ impl Envelope {
     }
 }
 
-/// Draws a nonce, and writes the time into it if there is a replay window.
+/// Generates a nonce, with a timestamp if there is a replay window.
 fn stamped(window: Option<&Window>, nonce: impl FnOnce() -> Drawn) -> Drawn {
     let nonce = nonce()?;
     Ok(window.map_or(nonce, |window| window.stamp(nonce)))
@@ -436,6 +440,7 @@ mod tests {
             .unwrap();
         let (label, block) = wire::split_label(datagram).unwrap();
         assert_eq!((label, &block[1..HEADROOM]), (&b"lab"[..], &[7; NONCE_LEN][..]));
+
         let reply = sealer
             .close_reply(|| Ok([8; NONCE_LEN]), b"\x08x".to_vec())
             .unwrap();
@@ -444,6 +449,7 @@ mod tests {
             .close_request(|| Ok([8; NONCE_LEN]), b"\x08x".to_vec())
             .unwrap();
         assert_eq!(request, [b"\xf4\x03lab", &reply[..]].concat());
+
         let none = || Err("no randomness".to_owned());
         let refused = sealer.close_datagram(none, b"\x08x", false);
         assert_eq!(refused, Err("no randomness".to_owned()));
@@ -467,8 +473,10 @@ mod tests {
         };
         let plain = || Received::Plain(Box::default());
         let ours = envelope(Some(KEY), "");
+
         let mut opened = ours.open_stream(from(), sealed(KEY)).unwrap();
         assert_eq!(opened.message(), Ok(StreamMessage::Err("x")));
+
         for (refused, text) in [
             (
                 ours.open_stream(from(), sealed(OTHER)),

@@ -1,4 +1,4 @@
-//! A hash of data that two nodes compare.
+//! Stable hashes, for data that nodes compare with each other.
 
 /// Hashes `parts`. The result is the same in every process and version, because nodes send it to each other.
 pub fn stable_hash<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> u64 {

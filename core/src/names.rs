@@ -1,8 +1,7 @@
 //! A table of entries that have a name and a small, stable id.
 //!
-//! The entries stand in numbered slots, and an index of hashes finds them by name. So an entry costs only a
-//! few machine words more than its content. Iteration follows the slots and never the hashes, which keeps the
-//! core deterministic.
+//! The entries are stored in numbered slots, and a hash index finds them by name. So an entry costs only a few machine
+//! words more than its content. Iteration is in slot order, never in hash order, which keeps the core deterministic.
 
 use std::cmp::Ordering;
 use std::fmt;

@@ -173,6 +173,7 @@ impl Node {
             }
             Input::Command { id, command } => self.handle_command(now, id, command),
         }
+
         self.finish_input(now);
     }
 
@@ -199,11 +200,13 @@ impl Node {
     fn finish_input(&mut self, now: Time) {
         self.now = now;
         self.serf.send_early_events(now);
+
         let mut finished = self.swim.take_finished();
         finished.extend(self.serf.take_finished());
         self.finish_broadcast_waits(now, &finished);
         self.continue_leave(now, &finished);
         self.announce_address_change(now);
+
         while let Some(ask) = self.serf.poll_ask() {
             match ask {
                 Ask::Join {
@@ -228,6 +231,7 @@ impl Node {
                 }
             }
         }
+
         self.swim.spread(&mut self.shared.at(now, &mut self.serf));
         if self.serf.config().records {
             let marks = self.marks();

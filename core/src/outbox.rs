@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-/// The number of entries for which memory is kept. A node at rest needs no more.
+/// The capacity that an empty queue keeps. An idle node needs no more.
 const KEEP: usize = 32;
 
 /// A queue that frees its memory when it becomes empty. One push/pull can produce thousands of effects at

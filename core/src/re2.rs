@@ -18,15 +18,15 @@ const REGEX_MAX: usize = 1 << 20;
 /// one filter with a few hundred repetitions of any letter.
 const QUERY_FILTERS_WORK: usize = 256 * 1024;
 
-/// The least size that counts for a named class such as `\\pL`. The library builds its tables before it
+/// The minimum size that is charged for a named class such as `\\pL`. The `regex` crate builds its tables before it
 /// checks their size.
 const FILTER_CLASS_WORK: usize = 8 * 1024;
 
 /// The limit for the text of all tag filters of one query. By default even a whole query must be shorter.
 const QUERY_FILTERS_TEXT: usize = 4 * 1024;
 
-/// The number of compiled expressions that are kept, those that were used last. Together they take no more
-/// memory than a few queries at their limit.
+/// The capacity of the LRU cache of compiled expressions. Together they take no more memory than a few queries at their
+/// limit.
 const FILTERS_KEPT: usize = 64;
 
 /// Compiles a pattern that may match part of a string. The error is one line and says what is wrong with the pattern.
@@ -40,7 +40,7 @@ pub fn whole(pattern: &str) -> Result<Regex, String> {
     compile(&format!("^{pattern}$"))
 }
 
-/// The size that is left for the filters of one query. Make one budget for each query.
+/// The remaining size budget for the filters of one query. Create one for each query.
 #[derive(Debug)]
 pub struct Budget {
     work: usize,
@@ -65,8 +65,8 @@ pub enum Refusal {
     TooMuch,
 }
 
-/// Compiles the expressions of filters within the budget of a query. The expressions that were used last are
-/// kept, because queries often repeat them.
+/// Compiles filter expressions within the budget of a query. Recently used expressions are cached, because queries
+/// often repeat them.
 #[derive(Debug, Default)]
 pub struct Filters {
     kept: VecDeque<Kept>,
@@ -80,8 +80,7 @@ struct Kept {
 }
 
 impl Filters {
-    /// Compiles a pattern. A kept expression costs the budget as much as a new one, because matching takes as
-    /// long.
+    /// Compiles a pattern. A cached expression costs the budget as much as a new one, because matching takes as long.
     pub fn compile(&mut self, pattern: &str, budget: &mut Budget) -> Result<&Regex, Refusal> {
         let at = self.kept.iter().position(|kept| *kept.pattern == *pattern);
         let found = match at.and_then(|at| self.kept.remove(at)) {
@@ -116,6 +115,7 @@ fn build_within(pattern: &str, budget: &Budget) -> Result<Kept, Refusal> {
     if pattern.len() > budget.text || least > budget.work {
         return Err(Refusal::TooMuch);
     }
+
     let mut limit = SMALLEST_REGEX.max(least);
     loop {
         match build(pattern, limit.min(budget.work)) {
@@ -146,7 +146,7 @@ fn build(pattern: &str, limit: usize) -> Result<Regex, regex::Error> {
 fn explain(pattern: &str, error: &regex::Error) -> String {
     let reason = match error {
         regex::Error::CompiledTooBig(limit) => format!("the compiled expression exceeds {limit} bytes"),
-        // The library draws a syntax error over several lines. The last line has the reason.
+        // The `regex` crate formats a syntax error over several lines. The last line has the reason.
         other => {
             let text = other.to_string();
             text.lines()
@@ -162,6 +162,7 @@ fn explain(pattern: &str, error: &regex::Error) -> String {
 fn rewrite(pattern: &str) -> String {
     let mut out = String::with_capacity(pattern.len() + 16);
     let mut rest = pattern.chars().peekable();
+
     while let Some(letter) = rest.next() {
         match letter {
             '\\' => match rest.next() {
@@ -172,7 +173,7 @@ fn rewrite(pattern: &str) -> String {
                 None => out.push('\\'),
             },
             '[' => class(&mut rest, &mut out),
-            // A brace that does not begin a repetition stands for itself.
+            // A brace that does not begin a repetition is a literal.
             '{' if !is_count(rest.clone()) => out.push_str("\\{"),
             other => out.push(other),
         }
@@ -182,17 +183,18 @@ fn rewrite(pattern: &str) -> String {
 
 type Letters<'a> = std::iter::Peekable<std::str::Chars<'a>>;
 
-/// Rewrites a class, whose opening bracket has been read. Letters that the `regex` crate would read as
+/// Rewrites a character class whose opening bracket has been read. Characters that the `regex` crate would read as
 /// nesting or as a set operation are escaped.
 fn class(rest: &mut Letters<'_>, out: &mut String) {
     out.push('[');
     if rest.next_if_eq(&'^').is_some() {
         out.push('^');
     }
-    // A `]` or `-` at the start of a class stands for itself.
+    // A `]` or `-` at the start of a class is a literal.
     if let Some(first) = rest.next_if(|letter| matches!(letter, ']' | '-')) {
         out.extend(['\\', first]);
     }
+
     while let Some(letter) = rest.next() {
         match letter {
             ']' => {
@@ -318,7 +320,7 @@ mod tests {
     #[test]
     fn the_filters_of_a_query_share_a_budget() {
         let mut filters = Filters::default();
-        // As one query's, with a hundred different ones and some in other alphabets.
+        // The budget of one query fits a hundred simple filters. Filters with Unicode classes fit into a budget, too.
         let mut budget = Budget::default();
         for n in 0..100 {
             let ordinary = format!("^(web|db)-[0-9]+{n}$");
@@ -331,12 +333,14 @@ mod tests {
         ] {
             assert!(filters.compile(one, &mut Budget::default()).is_ok(), "{one}");
         }
+
         assert_eq!(
             filters.compile("a**b(", &mut Budget::default()).err(),
             Some(Refusal::Malformed(
                 "error parsing regexp: unclosed group: `a**b(`".to_owned()
             ))
         );
+
         let bomb = "(?:.{0,50}){0,20}";
         for _ in 0..2 {
             assert_eq!(
@@ -344,13 +348,15 @@ mod tests {
                 Some(Refusal::TooMuch)
             );
         }
-        // Those that are kept are counted as well.
+
+        // Cached expressions are charged as well.
         let large = "^.{0,100}$";
         let mut budget = Budget::default();
         let taken = (0..100)
             .take_while(|_| filters.compile(large, &mut budget).is_ok())
             .count();
         assert!((1..10).contains(&taken), "{taken}");
+
         let classes = r"\pL".repeat(1000);
         assert_eq!(
             filters.compile(&classes, &mut Budget::default()).err(),
@@ -361,6 +367,7 @@ mod tests {
             filters.compile(&text, &mut Budget::default()).err(),
             Some(Refusal::TooMuch)
         );
+
         assert!(filters.kept.len() <= FILTERS_KEPT);
     }
 

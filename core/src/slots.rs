@@ -44,7 +44,7 @@ impl<T: Clone> Slots<T> {
         }
     }
 
-    /// The entry in this slot, to be changed.
+    /// Mutable access to the entry in this slot.
     #[inline]
     pub fn get_mut(&mut self, slot: usize) -> Option<&mut T> {
         match self {
@@ -83,8 +83,8 @@ impl<T: Clone> Slots<T> {
     }
 }
 
-/// Makes room for another element and for an eighth more. Tables of members take most of the memory of a
-/// simulated cluster. If they doubled when full, a quarter of this memory would be empty on average.
+/// Reserves capacity for another element, plus an eighth. Member tables take most of the memory of a simulated cluster.
+/// If they doubled when full, a quarter of this memory would be unused on average.
 pub fn grow_slowly<T>(elements: &mut Vec<T>) {
     if elements.len() == elements.capacity() {
         elements.reserve_exact((elements.len() / 8).max(8));
@@ -107,6 +107,7 @@ mod tests {
             let mut origin = Slots::Own(first.clone());
             origin.share();
             let mut shared = origin.clone();
+
             for (index, change, value) in changes {
                 let slot = index.index(own.len() + 1);
                 match change {
@@ -123,7 +124,8 @@ mod tests {
                     prop_assert_eq!(own.get(slot), shared.get(slot));
                 }
             }
-            // Changes of one table do not reach the others.
+
+            // Changes to one table do not affect the others.
             for (slot, entry) in first.iter().enumerate() {
                 prop_assert_eq!(origin.get(slot), entry.as_ref());
             }

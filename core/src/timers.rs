@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use crate::time::Time;
 
-/// The timers that are set, and the loops that rest. Timers with the same time fire in the order in which they were set.
+/// The running timers, and the suspended periodic ones. Timers with the same deadline fire in the order in which they
+/// were set.
 #[derive(Debug)]
 pub(crate) struct Timers<K> {
     slots: BTreeMap<K, (Time, u64)>,
     queue: BTreeMap<(Time, u64), K>,
     sets: u64,
-    /// The resting loops. Each has the time of its next turn, and its interval.
+    /// The suspended periodic timers, each with the time of its next tick and its interval.
     pub resting: Vec<(K, Time, Duration)>,
 }
 
@@ -28,7 +29,7 @@ impl<K> Default for Timers<K> {
 }
 
 impl<K: Copy + Ord> Timers<K> {
-    /// Makes the timer fire at `at`, and at no other time.
+    /// Sets the timer to fire at `at`, replacing any previous deadline.
     pub fn set(&mut self, at: Time, key: K) {
         self.stop(key);
         self.sets += 1;
@@ -75,12 +76,12 @@ impl<K: Copy + Ord> Timers<K> {
         self.slots.len()
     }
 
-    /// Lets a loop rest whose next turn would be at `next`. The process is not woken for it until [`Timers::wake`].
+    /// Suspends a periodic timer whose next tick would be at `next`. It does not fire until [`Timers::wake`].
     pub fn rest(&mut self, key: K, next: Time, interval: Duration) {
         self.resting.push((key, next, interval));
     }
 
-    /// Resumes the resting loops for which `which` returns true, at the times that they would have kept.
+    /// Resumes the suspended timers for which `which` returns true, on their original schedule.
     pub fn wake(&mut self, now: Time, which: impl Fn(K) -> bool) {
         while let Some(&(key, due, interval)) = self.resting.iter().find(|(key, ..)| which(*key)) {
             let missed = now.since(due).as_nanos().div_ceil(interval.as_nanos());
@@ -90,7 +91,7 @@ impl<K: Copy + Ord> Timers<K> {
     }
 }
 
-/// Pauses that double from `first` up to `longest`.
+/// An exponential backoff: delays that double from `first` up to `longest`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Backoff {
     pub first: Duration,

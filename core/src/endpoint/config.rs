@@ -1,7 +1,9 @@
 //! The settings of an endpoint.
 //!
-//! A *gateway* is a relay, and a *guest* is a host behind NAT that uses one. A *site* is a group of members
-//! with the same value of a configured tag. The *last run* is the member's process before the restart.
+//! A *site* is a group of members with the same value of a configured tag. The *last run* is the member's process
+//! before the restart.
+//!
+//! See [`crate::endpoint`] for the terms *gateway* and *guest*.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -209,9 +211,11 @@ impl Config {
         if self.label.len() > LABEL_MAX {
             return Err(ConfigError::LabelTooLong(self.label.len()));
         }
+
         let envelope = Envelope::new(self.keyring, self.label, self.node.compress);
         let mut envelope = envelope.with_replay_window(self.replay_window);
         envelope.set_step(self.encryption_step);
+
         let config = NodeConfig {
             seal_overhead: envelope.seal_overhead(),
             label_overhead: envelope.label_overhead(),
@@ -222,6 +226,7 @@ impl Config {
             Node::sharing(config, now, self.pool.unwrap_or_default()).map_err(ConfigError::Node)?;
         // `NodeConfig` cannot gain fields, so the node takes these settings as its first inputs.
         node.set_last_run(now, self.last_run);
+
         let settings = [
             self.inside_address.map(|(addr, tag)| Input::Inside { addr, tag }),
             match self.nat_mode {

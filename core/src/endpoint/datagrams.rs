@@ -62,6 +62,7 @@ impl Endpoint {
         let node = &mut self.node;
         let mut temporary = Scratch::default();
         let scratch = self.scratch.as_mut().unwrap_or(&mut temporary);
+
         let datagram = match decode_news(plain, scratch, |message| node.recognise(now, message)) {
             Ok(datagram) => datagram,
             Err(error) => {
@@ -71,11 +72,13 @@ impl Endpoint {
         };
         let messages = &datagram.messages;
         let refusal = datagram.first_refusal;
+
         if !self.pings.record_acks(now, messages) {
             node.handle(now, Input::Datagram { from, len, messages });
         }
         let room = datagram.into_room();
         scratch.keep(room);
+
         self.counters.datagrams_handled += 1;
         if let Some(error) = refusal {
             self.reject(from, Rejection::PartlyMalformed(error));

@@ -1,8 +1,7 @@
 //! The framing of a TCP tunnel (docs/internals/protocol.md#a25-gateways). The connecting side sends one byte
 //! as a preamble. After that, each datagram in either direction has a two-byte length prefix.
 //!
-//! A *tunnel* carries the datagrams between a gateway (a relay) and a host behind NAT whose network blocks
-//! UDP.
+//! See [`crate::endpoint`] for the term *tunnel*.
 
 use std::net::SocketAddr;
 

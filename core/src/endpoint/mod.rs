@@ -14,6 +14,7 @@
 //! | --- | --- |
 //! | stream, exchange | a TCP connection for one request and at most one reply, such as a push/pull |
 //! | gateway, guest | a relay, and a host behind NAT that members reach through a port of that relay |
+//! | guest port | the port on which a gateway listens for one guest |
 //! | tunnel | a long-lived TCP connection that carries a guest's datagrams if its network blocks UDP |
 //! | label | a cluster name in front of each packet; packets with another one are rejected |
 
@@ -102,6 +103,7 @@ impl Endpoint {
         let scratch = (!config.shares_process()).then(Scratch::default);
         let manages_keys = config.manages_keys();
         let (node, envelope, stream_timeout) = config.build(now)?;
+
         let mut endpoint = Endpoint {
             keys: manages_keys.then(|| KeyManagement::new(envelope.label())),
             node,

@@ -186,11 +186,13 @@ impl Endpoint {
         if self.pings.running.len() >= PINGS_MAX {
             return Err(PingError::Busy);
         }
+
         self.now = now;
         let ping = self.prepare_ping(target)?;
         self.pings.last_id += 1;
         self.pings.check_acks_until = Some(now + LATE_ACK_WINDOW);
         let id = PingId(self.pings.last_id);
+
         let mut plain = Vec::new();
         let own = self.node.own_facts();
         StreamMessage::Ping(ping_message(&own, &ping, MEMBER_SEQ_BASE)).encode(&mut plain);
@@ -201,6 +203,7 @@ impl Endpoint {
             expect_reply: true,
             timeout: TCP_TIMEOUT,
         });
+
         self.pings.running.insert(id, ping);
         self.continue_pings(now);
         Ok(id)
@@ -222,10 +225,12 @@ impl Endpoint {
                 (node.live_facts().find(|facts| facts.socket() == to).cloned(), to)
             }
         };
+
         let ip = to.ip();
         if ip.is_unspecified() || ip.is_multicast() || ip == IpAddr::from([255; 4]) || to.port() == 0 {
             return Err(PingError::NotUnicast(to));
         }
+
         let route = match &facts {
             Some(facts) if facts.socket() != to => Route::Inside,
             Some(facts) if has_tag(&facts.meta, GUEST) => {
@@ -235,6 +240,7 @@ impl Endpoint {
             }
             _ => Route::Direct,
         };
+
         let report = PingReport {
             name: facts.as_ref().map(|facts| Arc::clone(&facts.name)),
             to,
@@ -267,6 +273,7 @@ impl Endpoint {
     pub(super) fn continue_pings(&mut self, now: Time) {
         let is_due = |_: &PingId, ping: &mut RunningPing| ping.deadline().is_some_and(|due| due <= now);
         let due: Vec<_> = self.pings.running.extract_if(.., is_due).collect();
+
         for (id, mut ping) in due {
             match ping.round_trip() {
                 None if ping.round < ROUNDS_MAX => self.send_round(now, &mut ping),
@@ -310,12 +317,14 @@ impl Endpoint {
         ping.round += 1;
         ping.next_round = now + ROUND_INTERVAL;
         self.send_datagrams(now, ping);
+
         if ping.round <= 1 {
             return;
         }
         let Some(target) = ping.member.clone() else {
             return;
         };
+
         let own = self.node.own_facts();
         let seq_no = self.pings.next_seq(true);
         self.send_plain(
@@ -324,6 +333,7 @@ impl Endpoint {
         );
         ping.unacked
             .push((seq_no, now, ProbeKind::Sourceless(own.socket())));
+
         if ping.report.through.is_some() {
             return;
         }

@@ -1,6 +1,6 @@
 //! The target and the result of a diagnostic ping.
 //!
-//! A *guest* is a host behind NAT, which members reach through a relay, its *gateway*.
+//! See [`crate::endpoint`] for the terms *gateway* and *guest*.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

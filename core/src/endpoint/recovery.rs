@@ -121,11 +121,13 @@ impl Endpoint {
         if !is_short {
             return false;
         }
+
         let tickets = self.recovery.tickets.as_ref();
         let Some((name, ticket)) = tickets.and_then(|tickets| self.decrypt_with_tickets(tickets, request))
         else {
             return false;
         };
+
         let requests = &mut self.recovery.requests;
         let now = self.now;
         requests.retain(|_, (_, at)| now.since(*at) < FETCH_TIMEOUT);
@@ -159,6 +161,7 @@ impl Endpoint {
                 .seal_stream(&nonce().ok()?, label, text.as_bytes())
                 .ok()
         };
+
         match message {
             TokenMessage::Token(id, ticket, token) => {
                 Some(seal(ticket, token).map_or(Output::Close(id), |bytes| Output::Reply { id, bytes }))

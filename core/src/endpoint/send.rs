@@ -1,7 +1,6 @@
 //! The send path: all outputs pass through one queue, and messages are encrypted as they leave it.
 //!
-//! A *guest* is a host behind NAT. Its relay listens on a *guest port* for it, and a *tunnel* carries its
-//! datagrams over TCP if UDP is blocked.
+//! See [`crate::endpoint`] for the terms *gateway*, *guest*, *guest port* and *tunnel*.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -39,6 +38,7 @@ impl Endpoint {
                 // closed.
                 return self.close_next_unanswered_stream();
             };
+
             let (effect, by) = match next {
                 Queued::Ready(output) => return Some(output),
                 Queued::RecoveryToken(message) => match self.encrypt_with_ticket(message, &mut nonce) {
@@ -65,6 +65,7 @@ impl Endpoint {
                     by,
                 ),
             };
+
             if let Some(output) = filter(effect).and_then(|effect| self.encrypt(effect, by, &mut nonce)) {
                 return Some(output);
             }
@@ -90,6 +91,7 @@ impl Endpoint {
         });
         self.sync_guest_ports();
         self.run_key_management(random);
+
         while let Some((id, report)) = self.pings.poll() {
             self.emit(Output::Pinged { id, report });
         }

@@ -127,6 +127,7 @@ impl Endpoint {
             self.finish_token_fetch(reply);
             return;
         }
+
         let decrypted = reply.map(|reply| reply.map(|reply| self.envelope.unseal_stream_by(to, reply)));
         if let Ok(Some(Err(Sealed::Mismatch(Mismatch::OtherKey)))) = decrypted {
             self.fetch_token(to);
@@ -147,6 +148,7 @@ impl Endpoint {
             Ok(None) => Ok(None),
             Err(failure) => Err(failure.clone()),
         };
+
         let result = message.as_ref().map(Option::as_ref).map_err(Failure::clone);
         self.handle_input(now, Input::Exchange { id, result });
     }

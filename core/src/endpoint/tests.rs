@@ -1,5 +1,6 @@
-//! Tests of the endpoint, at the level of packets. A *gateway* is a relay, a *guest* is a host behind NAT,
-//! and a *tunnel* carries the datagrams between the two over TCP.
+//! Tests of the endpoint, at the level of packets.
+//!
+//! See [`crate::endpoint`] for the terms *gateway* and *guest*.
 
 mod guests;
 mod keys;
@@ -94,7 +95,9 @@ fn run_join(joiner: &mut Endpoint, seed: &mut Endpoint) -> (usize, Vec<Rejection
     let Some(Output::Dial { id, to, bytes, .. }) = outputs(joiner).pop() else {
         panic!("no dial");
     };
+
     let is_member = deliver_request(seed, bytes);
+
     let mut rejections = Vec::new();
     for output in outputs(seed) {
         match output {
@@ -111,6 +114,7 @@ fn run_join(joiner: &mut Endpoint, seed: &mut Endpoint) -> (usize, Vec<Rejection
             _ => {}
         }
     }
+
     assert_eq!(is_member, rejections.is_empty());
     (poll_join_result(joiner, nonce), rejections)
 }
@@ -227,6 +231,7 @@ fn gateway_with_guest() -> (Endpoint, TunnelId) {
         !gateway.handle_tunnel(Time::ZERO, id, &first),
         "it has no port yet"
     );
+
     let Some(Output::WriteTunnel { mut bytes, .. }) = outputs(&mut gateway).pop() else {
         panic!("no answer");
     };
@@ -238,6 +243,7 @@ fn gateway_with_guest() -> (Endpoint, TunnelId) {
     let Some(Ok(GuestMessage::Welcome(answer))) = GuestMessage::decode(answer) else {
         panic!("no answer");
     };
+
     assert!(gateway.handle_tunnel(Time::ZERO, id, &frame(None, &port_request(KEY, answer.pass))));
     outputs(&mut gateway);
     (gateway, id)
@@ -279,6 +285,7 @@ fn an_inbound_tunnel_gets_a_longer_timeout_with_each_authentication_step() {
         assert!(!gateway.handle_tunnel(Time::ZERO, id, &bytes), "{what}");
         assert_eq!(closed_at(&mut gateway, id), at(seconds), "{what}");
     }
+
     let (mut gateway, id) = gateway_with_guest();
     assert_eq!(closed_at(&mut gateway, id), at(60));
     assert_eq!(gateway.node().guests(at(60)).count(), 0);
@@ -425,6 +432,7 @@ fn each_stream_gets_either_one_reply_or_one_close() {
         StreamMessage::User(b"\x63"),
         StreamMessage::Ping(Default::default()),
     ];
+
     for (id, message) in (1..).zip(messages) {
         let mut plain = Vec::new();
         message.encode(&mut plain);
@@ -432,6 +440,7 @@ fn each_stream_gets_either_one_reply_or_one_close() {
         let request = assemble(endpoint.framing().request(), bytes);
         endpoint.handle_stream(at(0), Link::Gossip, addr(9), StreamId(id), request);
     }
+
     let found = outputs(&mut endpoint);
     assert!(
         matches!(
@@ -526,6 +535,7 @@ fn a_query_sender_is_told_when_all_handlers_finish_without_responding() {
     };
     network.command(1, Command::Query(params));
     network.run(300);
+
     let query = network.outputs.iter().find_map(|(_, output)| match output {
         Output::Node(Effect::Answer {
             answer: Answer::QueryStarted { ltime, id, .. },
@@ -536,6 +546,7 @@ fn a_query_sender_is_told_when_all_handlers_finish_without_responding() {
     let now = network.now;
     network.host(2).finish_query(now, query.unwrap());
     network.run(1000);
+
     let is_status = |(host, output): &(u8, Output)| {
         *host == 1 && matches!(output, Output::QueryStatus(status) if status.from == "n2" && status.is_final)
     };

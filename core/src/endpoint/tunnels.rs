@@ -97,6 +97,7 @@ impl Endpoint {
                 }
                 continue;
             }
+
             let Some(mut packet) = tunnel.frames.read(&mut bytes) else {
                 return matches!(state, State::ToGateway | State::FromGuest);
             };
@@ -139,10 +140,12 @@ impl Endpoint {
             self.decode_and_handle(peer, len, plain);
             return true;
         };
+
         let bytes = packet[header..].to_vec();
         if self.decrypt(peer, &mut packet[header..]).is_none() {
             return false;
         }
+
         if let Some(port) = self.node.relay_from_guest(self.now, peer, to, bytes.len()) {
             let link = Link::GuestPort(port);
             self.emit(Output::Transmit { link, to, bytes });
@@ -178,6 +181,7 @@ impl Endpoint {
             self.now = now;
             self.fetch_token(gateway);
         }
+
         let Some(Tunnel { peer, state, .. }) = self.tunnels.remove(id) else {
             return;
         };
@@ -223,6 +227,7 @@ impl Tunnels {
         if wanted.clone().eq(known) {
             return;
         }
+
         let mut old = std::mem::take(&mut self.gateways);
         for (addr, wanted) in wanted {
             let gateway = match old
@@ -244,6 +249,7 @@ impl Tunnels {
             };
             self.gateways.push(gateway);
         }
+
         for id in old.into_iter().filter_map(|old| old.tunnel) {
             if self.remove(id).is_some() {
                 emit(Output::CloseTunnel(id));
@@ -265,9 +271,11 @@ impl Tunnels {
             };
             gateway.tunnel.filter(is_open)
         };
+
         if let Some(gateway) = self.gateways.iter().find(|gateway| gateway.addr == to) {
             return Some((open(gateway)?, None));
         }
+
         // Prefer a gateway on the target's host, because only it forwards to a port that it has just
         // allocated.
         let mut on_that_host = self

@@ -1,7 +1,6 @@
 //! The types exchanged between an endpoint and its caller.
 //!
-//! A *gateway* is a relay, and a *guest* is a host behind NAT that members reach through a port of that
-//! relay.
+//! See [`crate::endpoint`] for the terms *gateway* and *guest*.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;

@@ -16,11 +16,11 @@ pub enum Received {
         /// The bytes after the header.
         block: Vec<u8>,
     },
-    /// A message in plain form.
+    /// An unencrypted message.
     Plain(Box<StreamDecoder>),
 }
 
-/// The reason why a stream gives no message.
+/// The reason why no message could be read from a stream.
 #[derive(Debug)]
 pub enum Unreadable {
     /// The driver must send this text to the peer as an answer, and close the stream.
@@ -53,7 +53,7 @@ pub struct Assembly<'a> {
     label: Option<&'a [u8]>,
     /// Whether the message must be encrypted; `None` accepts both forms.
     encrypted: Option<bool>,
-    /// The decoder of a message in plain form.
+    /// The decoder of an unencrypted message.
     decoder: Option<Box<StreamDecoder>>,
 }
 
@@ -81,6 +81,7 @@ impl<'a> Assembly<'a> {
         if self.decoder.is_some() {
             return self.collect_plain();
         }
+
         match StreamPrefix::parse(&self.bytes).map_err(refusal)? {
             StreamPrefix::NeedMore => Ok(None),
             StreamPrefix::Label { .. } => {
@@ -149,8 +150,8 @@ fn other_label(met: &[u8], own: &[u8]) -> Unreadable {
     })
 }
 
-/// Turns a decoding error into the reaction to the peer. The answer to a frame above the limit is an error in
-/// Serf's words. After any other fault, the stream is closed.
+/// Maps a decoding error to the reaction to the peer. An oversized frame is answered with Serf's error message. After
+/// any other error, the stream is closed.
 fn refusal(error: DecodeError) -> Unreadable {
     match error.fault {
         Fault::Value(msgpack::Fault::TooMany { len, .. }) => {

@@ -1,9 +1,9 @@
 //! The replay window (docs/internals/protocol.md#a8-encryption). Nonces carry the time, so a packet that an attacker
 //! recorded and sends again is recognised by its age.
 //!
-//! The first four of the twelve bytes count 64ths of a second since 1970, big-endian. The count starts again
-//! at zero every two years. The other eight bytes are random. Encryption authenticates the nonce, so an
-//! attacker cannot make a packet younger.
+//! The first four of the twelve bytes count 64ths of a second since 1970, big-endian. The count wraps around every two
+//! years. The other eight bytes are random. Encryption authenticates the nonce, so an attacker cannot change the
+//! timestamp.
 
 use std::time::Duration;
 
@@ -50,11 +50,11 @@ impl Window {
         [a, b, c, d, e, f, g, h, i, j, k, l]
     }
 
-    /// Checks the time of a packet, which is part of `block`. Call this after a key has opened the packet.
+    /// Checks the timestamp in a packet's encrypted `block`. Call this after the packet was decrypted.
     pub(super) fn check(&self, block: &[u8]) -> Result<(), Stale> {
         let [a, b, c, d] = match block {
             [_, a, b, c, d, ..] => [*a, *b, *c, *d],
-            // No key opens a block this short, so the value does not matter.
+            // A block this short never decrypts, so the value does not matter.
             _ => [0; 4],
         };
         let apart = u32::from_be_bytes([a, b, c, d]).wrapping_sub(self.units()) as i32;
@@ -71,7 +71,7 @@ impl Window {
     }
 
     fn units(&self) -> u32 {
-        // The high bits are cut off on purpose, because the count starts again at zero.
+        // The truncation is intended: the timestamp wraps around.
         (u128::from(self.now.as_nanos()) * u128::from(UNITS_PER_SECOND) / 1_000_000_000) as u32
     }
 }
@@ -81,6 +81,7 @@ impl std::fmt::Display for Stale {
         const DAY: Duration = Duration::from_secs(86_400);
         let Stale { width, apart, ahead } = self;
         let seconds = apart.as_secs();
+
         write!(f, "Refused by replay_window={}s: ", width.as_secs())?;
         if *apart > DAY {
             return f.write_str(
@@ -88,6 +89,7 @@ impl std::fmt::Display for Stale {
                  support it)",
             );
         }
+
         let what = if *ahead {
             "ahead of this host's clock"
         } else {
@@ -137,7 +139,7 @@ mod tests {
         assert!(told(200_000).contains("set replay_window on every member (Serf does not support it)"));
     }
 
-    /// So it is switched on in a cluster that runs.
+    /// This allows enabling the replay window in a running cluster.
     #[test]
     fn a_window_of_half_the_count_refuses_nothing() {
         let mut window = Window::new(Duration::from_secs((1 << 31) / UNITS_PER_SECOND));

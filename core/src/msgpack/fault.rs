@@ -4,8 +4,8 @@
 /// five levels. The other levels are room for fields of later versions.
 pub const MSGPACK_DEPTH_MAX: usize = 8;
 
-/// The reason why a message could not be read, and the place of the fault. The error is small and needs no
-/// allocation, because hostile input causes many of these errors.
+/// Why and where the decoding of a message failed. The error is small and needs no allocation, because hostile input
+/// causes many of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}{}{field} at byte {offset}: {fault}", if .field.is_empty() { "" } else { " " })]
 pub struct DecodeError<F> {
@@ -13,10 +13,10 @@ pub struct DecodeError<F> {
     pub message: &'static str,
     /// The field that could not be read. Empty when the fault is not in a known field.
     pub field: &'static str,
-    /// The place where reading stopped, counted from the start of the message's body (in a datagram: from the
-    /// byte after the type byte).
+    /// The byte offset at which decoding stopped, from the start of the message's body (in a datagram: from the byte
+    /// after the type byte).
     pub offset: usize,
-    /// The fault at that place.
+    /// The cause of the error.
     pub fault: F,
 }
 

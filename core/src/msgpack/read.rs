@@ -16,10 +16,10 @@ pub struct Reader<'a> {
 pub(crate) trait Table<'a>: Sized {
     /// The name of the struct in errors.
     const NAME: &'static str;
-    /// The names of the fields, in the order in which they are written. The number is the field's place in
-    /// Go's declaration, which counts when the struct arrives as an array.
+    /// The names of the fields, in encoding order. The number is the field's index in Go's declaration, which is used
+    /// when the struct arrives as an array.
     const FIELDS: &'static [(&'static str, u32)];
-    /// Stops the compiler if the fields of a table are out of order.
+    /// A compile-time check that the fields of a table are in order.
     const IS_SOUND: () = assert!(
         is_sound(Self::FIELDS),
         "fields stand in the order of their names, each with a place of its own"
@@ -252,25 +252,25 @@ impl<'a> Reader<'a> {
             .ok_or(Fault::Range(range))
     }
 
-    /// Reads an unsigned integer of this width.
+    /// Reads an unsigned integer that fits into 8 bits.
     #[inline]
     pub fn u8(&mut self) -> Result<u8, Fault> {
         self.unsigned("0..=255")
     }
 
-    /// Reads an unsigned integer of this width.
+    /// Reads an unsigned integer that fits into 16 bits.
     #[inline]
     pub fn u16(&mut self) -> Result<u16, Fault> {
         self.unsigned("0..=65535")
     }
 
-    /// Reads an unsigned integer of this width.
+    /// Reads an unsigned integer that fits into 32 bits.
     #[inline]
     pub fn u32(&mut self) -> Result<u32, Fault> {
         self.unsigned("0..=4294967295")
     }
 
-    /// Reads an unsigned integer of this width.
+    /// Reads an unsigned integer that fits into 64 bits.
     pub fn u64(&mut self) -> Result<u64, Fault> {
         self.unsigned("0..=18446744073709551615")
     }
@@ -285,7 +285,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Reads a truth value: true or false, 1 or 0, or nil for false.
+    /// Reads a boolean: true or false, 1 or 0, or nil for false.
     pub fn bool(&mut self) -> Result<bool, Fault> {
         match self.byte()? {
             0xc3 | 0x01 => Ok(true),
@@ -320,8 +320,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Reads a struct as [`Reader::table`] does, but survives faults in its content. If its msgpack is sound,
-    /// the reader skips the struct, and the inner result has the fault.
+    /// Like [`Reader::table`], but recovers from invalid field values. If the msgpack is well-formed, the reader skips
+    /// the struct, and the inner result has the error.
     pub(crate) fn table_or_skip<T: Table<'a>>(
         &mut self,
     ) -> Result<Result<T, DecodeError<Fault>>, DecodeError<Fault>> {
@@ -343,6 +343,7 @@ impl<'a> Reader<'a> {
         let fail = |reader: &Reader<'a>, field, fault: Fault| {
             DecodeError::in_field(T::NAME, field, reader.offset(), fault)
         };
+
         let shape = self.open_struct().map_err(|fault| fail(self, "", fault))?;
         match shape {
             Shape::Map(len) => {
@@ -362,6 +363,7 @@ impl<'a> Reader<'a> {
                 }
             }
         }
+
         self.close();
         value.check().map_err(|(field, fault)| fail(self, field, fault))?;
         Ok(value)
@@ -404,7 +406,7 @@ impl<'a> Reader<'a> {
         let mut scan = ValueScan::new(0, MSGPACK_DEPTH_MAX.saturating_sub(self.depth), self.rest.len());
         match scan.advance(self.rest) {
             Ok(Some(end)) => self.take(end).map(drop),
-            // The scan is bounded by the end of the input, so a value beyond the bound is cut short.
+            // The scan's limit is the end of the input, so a value that exceeds it is truncated.
             Ok(None) | Err(Fault::TooMany { .. }) => Err(Fault::Truncated),
             Err(fault) => Err(fault),
         }
@@ -448,20 +450,19 @@ enum Integer {
     Signed(i64),
 }
 
-/// The name of a field as [`Table::FIELDS`] has it; empty for an unknown field. Errors can keep this name
-/// longer than `key`.
+/// The `'static` name of a field from [`Table::FIELDS`], for errors that outlive `key`; empty for an unknown field.
 fn name_of<'a, T: Table<'a>>(key: &[u8]) -> &'static str {
     let mut names = T::FIELDS.iter().map(|(name, _)| *name);
     names.find(|name| name.as_bytes() == key).unwrap_or("")
 }
 
-/// The name of the field at this place of Go's declaration; empty if the struct has no such place.
+/// The name of the field with this index in Go's declaration; empty if there is none.
 fn name_at<'a, T: Table<'a>>(place: u32) -> &'static str {
     let field = T::FIELDS.iter().find(|(_, found)| *found == place);
     field.map_or("", |(name, _)| *name)
 }
 
-/// Returns true if the names ascend byte by byte, and no two fields have the same place.
+/// Returns true if the names are sorted bytewise, and no two fields have the same index.
 pub(super) const fn is_sound(mut fields: &[(&str, u32)]) -> bool {
     let mut taken = 0u64;
     while let [(first, place), rest @ ..] = fields {

@@ -7,7 +7,7 @@ use super::fault::{Fault, MSGPACK_DEPTH_MAX};
 #[derive(Clone, Debug)]
 pub struct ValueScan {
     start: usize,
-    /// The place of the next header to look at. It may lie beyond the bytes that have arrived.
+    /// The offset of the next header. It may lie beyond the bytes that have arrived.
     next: usize,
     max_bytes: usize,
     max_depth: usize,
@@ -38,8 +38,8 @@ impl ValueScan {
         self.next
     }
 
-    /// Continues the scan. `bytes` holds all bytes that have arrived, with the value at the same place in
-    /// each call. Returns the end of the value once the value is complete.
+    /// Continues the scan. `bytes` holds all bytes that have arrived, with the value at the same offset in each call.
+    /// Returns the end of the value once it is complete.
     pub fn advance(&mut self, bytes: &[u8]) -> Result<Option<usize>, Fault> {
         loop {
             while self.pending.get(self.level) == Some(&0) {
@@ -73,12 +73,14 @@ impl ValueScan {
             // bound has bytes is refused at once.
             least += self.pending.iter().take(self.level + 1).sum::<u64>();
         }
+
         if least > self.max_bytes as u64 {
             return Err(Fault::TooMany {
                 len: least,
                 max: self.max_bytes as u64,
             });
         }
+
         self.next = self.start + used as usize;
         Ok(())
     }
@@ -97,6 +99,7 @@ impl Header {
             rest.get(..width)
                 .map(|digits| digits.iter().fold(0, |sum, digit| sum << 8 | u64::from(*digit)))
         };
+
         let (bytes, items) = match code {
             0x00..=0x7f | 0xe0..=0xff | 0xc0 | 0xc2 | 0xc3 => (1, 0),
             0x80..=0x8f => (1, 2 * u64::from(code & 0x0f)),

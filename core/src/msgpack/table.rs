@@ -1,5 +1,5 @@
-//! Tables that describe the structs in messages. Reading, writing and the names in errors follow from these
-//! tables.
+//! Declarative descriptions of message structs, called tables. The decoder, the encoder and the field names in errors
+//! are generated from them.
 
 use std::marker::PhantomData;
 
@@ -32,11 +32,11 @@ pub(crate) trait Form<'a, T> {
     }
 }
 
-/// Defines a struct and its form in messages.
+/// Defines a struct and its msgpack encoding.
 ///
-/// Each line describes one field: its place in Go's declaration, its name in the message, its [`Form`], and
-/// the field in Rust. The lines stand in the order of the names. A struct that is a message of its own also
-/// names its type byte, and gets a method `encode`.
+/// Each line describes one field: its index in Go's declaration, its name in the message, its [`Form`], and the field
+/// in Rust. The lines are sorted by name. A struct that is a complete message also names its type byte, and gets a
+/// method `encode`.
 macro_rules! table {
     ($(#[$attr:meta])* $vis:vis struct $name:ident<$life:lifetime>, $title:literal $(, $byte:path)? {
         $($(#[$doc:meta])* $place:literal $key:ident: $form:ty => $fvis:vis $field:ident: $ty:ty,)*
@@ -131,7 +131,7 @@ pub(crate) const fn key<const LEN: usize>(name: &str) -> [u8; LEN] {
     key
 }
 
-/// A number, truth value, text or bytes in its usual form.
+/// The default codec for numbers, booleans, strings and bytes.
 pub(crate) struct Plain;
 
 macro_rules! plain {
@@ -373,7 +373,7 @@ mod tests {
         parts.concat()
     }
 
-    /// The newer generation accepts these where the two differ. The ping carries them.
+    /// Fields must be sorted by name, and have distinct indices.
     #[test]
     fn a_table_out_of_order_is_noticed() {
         assert!(is_sound(&[("A", 1), ("AB", 0), ("B", 2)]));
@@ -449,9 +449,11 @@ mod tests {
                 joined(&[b"\x82\xa4Node\xa5alpha\xa5SeqNo\x07rest"]),
             ),
         ];
+
         for (what, body) in cases {
             assert_eq!(ping(&body), Ok(expected), "{what}");
         }
+
         assert_eq!(ping(b"\x80"), Ok(Ping::default()), "missing keys");
         assert_eq!(ping(b"\xc0"), Ok(Ping::default()), "nil for the struct");
         assert_eq!(
@@ -481,12 +483,14 @@ mod tests {
             assert_eq!(Reader::new(code).u64(), Ok(7));
             assert_eq!(Reader::new(code).u8(), Ok(7));
         }
+
         assert_eq!(Reader::new(b"\xce\xff\xff\xff\xff").u32(), Ok(u32::MAX));
         assert_eq!(
             Reader::new(b"\xcf\xff\xff\xff\xff\xff\xff\xff\xff").u64(),
             Ok(u64::MAX)
         );
         assert_eq!(Reader::new(b"\xd3\x80\0\0\0\0\0\0\0").i64(), Ok(i64::MIN));
+
         for (code, value) in [
             (&b"\xff"[..], -1),
             (b"\xe0", -32),
@@ -504,6 +508,7 @@ mod tests {
         assert_eq!(seq_no(b"\xcf\0\0\0\x01\0\0\0\x01"), range);
         assert_eq!(seq_no(b"\xff"), range);
         assert_eq!(seq_no(b"\xd3\xff\xff\xff\xff\xff\xff\xff\xff"), range);
+
         let kind = |found| {
             Err(Fault::Kind {
                 expected: "an integer",
@@ -513,6 +518,7 @@ mod tests {
         assert_eq!(seq_no(b"\xcb\x40\x1c\0\0\0\0\0\0"), kind(0xcb));
         assert_eq!(seq_no(b"\xca\x40\xe0\0\0"), kind(0xca));
         assert_eq!(seq_no(b"\xa1\x31"), kind(0xa1));
+
         assert_eq!(Reader::new(b"\xcd\x01\0").u8(), Err(Fault::Range("0..=255")));
         assert_eq!(
             Reader::new(b"\xce\0\x01\0\0").u16(),
@@ -549,6 +555,7 @@ mod tests {
         for body in [&b"\x81\xa7Payload\xc0"[..], b"\x81\xa7Payload\xa0"] {
             assert_eq!(Reader::new(body).table(), Ok(Ack::default()));
         }
+
         let error = Reader::new(b"\x81\xa7Payload\x92\x01\x02")
             .table::<Ack<'_>>()
             .expect_err("an array");

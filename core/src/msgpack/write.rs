@@ -47,8 +47,7 @@ impl<'o> Writer<'o> {
         self
     }
 
-    /// Writes the header of a long text. This is a function of its own so that `raw` is small enough to be
-    /// inlined.
+    /// Writes the header of a long string. This is a separate function so that `raw` is small enough to be inlined.
     #[inline(never)]
     fn long_raw(&mut self, len: usize) {
         match len {
@@ -96,8 +95,8 @@ impl<'o> Writer<'o> {
         self
     }
 
-    /// Writes a number with seven digits in half the bytes. No measurement has more digits. A number that is
-    /// too large for this form is written with all its digits.
+    /// Writes a float with 32 bits, whose seven digits are enough for any measurement. A number that is too large for
+    /// that is written with 64 bits.
     pub(crate) fn float(&mut self, value: f64) -> &mut Self {
         let short = value as f32;
         if short.is_finite() {
@@ -141,6 +140,7 @@ mod tests {
             assert_eq!(written(|writer| writer.uint(value)), bytes);
             assert_eq!(written(|writer| writer.int(value as i64)), bytes);
         }
+
         for (value, bytes) in [
             (-1i64, &b"\xff"[..]),
             (-32, b"\xe0"),
@@ -152,6 +152,7 @@ mod tests {
         ] {
             assert_eq!(written(|writer| writer.int(value)), bytes);
         }
+
         for (len, head) in [
             (0, &b"\xa0"[..]),
             (31, b"\xbf"),
@@ -163,6 +164,7 @@ mod tests {
             let bytes = written(|writer| writer.raw(vec![7; len]));
             assert_eq!((&bytes[..head.len()], bytes.len()), (head, head.len() + len));
         }
+
         for (len, map, array) in [
             (15, &b"\x8f"[..], &b"\x9f"[..]),
             (16, b"\xde\0\x10", b"\xdc\0\x10"),

@@ -1,8 +1,9 @@
 //! The accessors of a node, for users and tests: members, health, clocks and statistics.
 //!
-//! The *last run* is this node's process before the restart. A node is *isolated* while it reaches too few
-//! members to trust its member list. A *site* is a group of members with the same value of a configured tag,
-//! such as a data centre.
+//! The *last run* is this node's process before the restart. A node is *isolated* while it reaches too few members to
+//! trust its member list.
+//!
+//! See [`crate::node`] for the term *site*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -239,6 +240,7 @@ impl Node {
             let other = self.coordinate(name);
             Duration::try_from_secs_f64(distance(&own?, &other?)).ok()
         };
+
         let failure_window = profile.longest_suspicion(self.known());
         let mut list = Site::group(
             self.members(),
@@ -247,6 +249,7 @@ impl Node {
             |name| self.since(name),
             round_trip,
         );
+
         // Coordinates take long to converge if most probes stay inside the site, so measurements replace them.
         let sites = self.swim.sites();
         if sites.tag() == Some(tag) {

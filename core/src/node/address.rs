@@ -1,6 +1,6 @@
 //! The node's own address: takes the host's addresses as input, and announces each change of the chosen one.
 //!
-//! A *guest* is a host behind NAT. It announces a port on a *gateway* (a relay) as its address.
+//! See [`crate::node`] for the terms *gateway* and *guest*.
 
 use std::net::{IpAddr, SocketAddr};
 

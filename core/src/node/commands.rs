@@ -110,6 +110,7 @@ impl Node {
             self.answer_command(id, Answer::Failed(timeout_error.to_owned()));
             return;
         }
+
         match self.encode_tags(&new) {
             Ok(meta) => {
                 self.tags = new;
@@ -151,9 +152,11 @@ impl Node {
         if self.leave.is_none() {
             return;
         }
+
         // If all other members leave at the same time, none can receive a broadcast, so do not wait for it.
         let is_alone = !self.swim.has_peers();
         let has_ended = |token| is_alone || finished.contains(&token);
+
         while let Some(leave) = &mut self.leave
             && let Some(step) = leave.next_step(now, has_ended)
         {

@@ -4,8 +4,7 @@
 //! other members are batched, because a large cluster changes constantly, and a restarted node relearns them
 //! from any peer.
 //!
-//! A *record* is one change of the node's state. A *commit* tells the store to write the records so far,
-//! together with the clocks (`Marks`).
+//! See [`crate::node`] for the terms *record* and *commit*.
 
 use std::time::Duration;
 

@@ -158,12 +158,14 @@ impl OutputHold {
         if !self.has_store || required_commit <= self.last_stored_commit {
             return Some(effect);
         }
+
         if self.disk != DiskState::Healthy {
             // Peers are about to see this clock, so do not defer its commit like changes to other members.
             self.deferred.commit_now(self.now);
             self.last_commit_sent_unstored = self.last_commit_sent_unstored.max(required_commit);
             return Some(effect);
         }
+
         queue.push_back(Held {
             commit: required_commit,
             since: self.now,
@@ -199,6 +201,7 @@ impl OutputHold {
         if !hurry && self.deferred.due().is_none_or(|due| due > self.now) {
             return None;
         }
+
         if let Some(record) = self.deferred.pop() {
             return Some(Effect::Record(record));
         }
@@ -206,6 +209,7 @@ impl OutputHold {
         if !hurry && self.next_commit() == self.last_commit {
             return None;
         }
+
         self.last_commit = self.next_commit();
         if hurry {
             self.last_urgent_commit = self.last_commit;
@@ -437,12 +441,14 @@ mod tests {
             };
             self.hold
                 .update_after_input(self.now, marks, event(self.announced), self.live);
+
             let mut out = Vec::new();
             for effect in effects {
                 out.extend(self.hold.filter_effect(effect));
             }
             out.splice(0..0, std::iter::from_fn(|| self.hold.poll_released()));
             out.extend(std::iter::from_fn(|| self.hold.poll_commit()));
+
             let mut shown = Vec::new();
             for effect in out {
                 match effect {
@@ -674,10 +680,12 @@ mod tests {
         fixture.broadcast("one");
         assert_eq!(fixture.pass_time(250), ["one"]);
         assert!(!fixture.hold.are_sent_clocks_stored());
+
         // The disk is still behind, so output that would normally be held goes out at once.
         assert_eq!(fixture.broadcast("two"), ["two"]);
         assert_eq!(fixture.step(vec![reply(1)]), ["reply 1"]);
         assert_eq!(fixture.settle(1), ["done 1"]);
+
         fixture.handle_store(StoreNews::Stored(1));
         assert_eq!(
             fixture.step(vec![reply(2)]),
@@ -686,6 +694,7 @@ mod tests {
         );
         assert_eq!(fixture.handle_store(StoreNews::Stored(2)), ["reply 2"]);
         assert_eq!(fixture.broadcast("three"), NOTHING);
+
         let told = fixture.hold.last_warning;
         assert_eq!(fixture.pass_time(250), ["three"]);
         assert_eq!(fixture.hold.last_warning, told, "users are told once in a while");
@@ -697,6 +706,7 @@ mod tests {
         fixture.broadcast("one");
         assert_eq!(fixture.step(vec![reply(1)]), NOTHING);
         assert_eq!(fixture.handle_store(StoreNews::Fails), ["one", "reply 1"]);
+
         let last = fixture.commit;
         assert_eq!(fixture.broadcast("two"), ["two"]);
         assert_eq!(
@@ -706,6 +716,7 @@ mod tests {
         );
         assert_eq!(fixture.settle(1), ["done 1"]);
         assert_eq!(fixture.commit, last);
+
         // The store works again, but has not stored the clocks that were sent meanwhile.
         fixture.handle_store(StoreNews::WantsEverything);
         assert_eq!(fixture.commit.number, 2);
@@ -716,6 +727,7 @@ mod tests {
             !fixture.hold.are_sent_clocks_stored(),
             "the clock of the third is not stored yet"
         );
+
         assert_eq!(fixture.broadcast("four"), NOTHING);
         assert_eq!(fixture.handle_store(StoreNews::Stored(4)), ["four"]);
         assert!(fixture.hold.are_sent_clocks_stored());

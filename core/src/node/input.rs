@@ -1,8 +1,8 @@
 //! The [`Input`]s that the driver gives to a node.
 //!
-//! The *driver* is the code that does the node's I/O. A *gateway* is a relay, and a *guest* is a host behind
-//! NAT that members reach through a port of that relay. A *site* is a group of members with the same value of
-//! a configured tag, such as a data centre.
+//! The *driver* is the code that does the node's I/O.
+//!
+//! See [`crate::node`] for the terms *gateway*, *guest* and *site*.
 
 use std::net::SocketAddr;
 

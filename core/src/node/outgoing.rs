@@ -1,7 +1,7 @@
 //! The node's output path: each message is held until its clocks are stored, and is then routed to the
 //! address at which its target can be reached.
 //!
-//! A host behind NAT (a *guest*) is reached through a relay (its *gateway*).
+//! See [`crate::node`] for the terms *gateway* and *guest*.
 
 use super::{Effect, Node, StreamId};
 use crate::serf::Outgoing;
@@ -23,10 +23,12 @@ impl Node {
             if let Some(test) = self.shared.path_tests.pop_front() {
                 return Some(Outgoing::PathTest(test));
             }
+
             if self.swim.nearby_mut().take_route_decision_flag() {
                 self.output_hold
                     .requeue_released(std::mem::take(&mut self.unrouted));
             }
+
             let unheld = match self.output_hold.poll_released() {
                 None => match self.serf.poll_outgoing() {
                     Some(Outgoing::Effect(effect)) => self.output_hold.filter_effect(effect),

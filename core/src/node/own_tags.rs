@@ -1,6 +1,6 @@
 //! The internal tags that the node adds to the user's, such as those that mark it as a gateway.
 //!
-//! A *gateway* is a relay for hosts behind NAT.
+//! See [`crate::node`] for the terms *gateway* and *guest*.
 
 use tracing::warn;
 
@@ -17,6 +17,7 @@ impl Node {
         if self.own_tags.is_empty() {
             return Ok(plain);
         }
+
         let own = self
             .own_tags
             .iter()

@@ -22,6 +22,7 @@ impl Company {
         let mut swim = Members::new(0);
         let mut serf = serf::Members::new(0);
         let mut site_tag = None;
+
         for node in nodes {
             site_tag = site_tag.or(node.swim.sites().tag());
             if let Some(record) = node.swim.own_record()
@@ -31,6 +32,7 @@ impl Company {
                 swim.insert(record.clone(), usize::MAX);
             }
         }
+
         if let Some(tag) = site_tag {
             swim.update_sites(tag);
         }

@@ -1,7 +1,8 @@
 //! Groups the members by site for operators, and detects sites whose members have all failed.
 //!
-//! A *site* is a group of members with the same value of a configured tag, such as a data centre. It is
-//! *silent* if all its members have failed.
+//! A site is *silent* if all its members have failed.
+//!
+//! See [`crate::node`] for the term *site*.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -45,6 +46,7 @@ impl Site {
                 groups.entry(name).or_default().push(member);
             }
         }
+
         let site = |(name, members): (String, Vec<Arc<Member>>)| {
             let (failed, live): (Vec<_>, Vec<_>) = members
                 .iter()
@@ -99,6 +101,7 @@ mod tests {
                 .find(|member| member.0 == name)
                 .map(|member| member.3)
         };
+
         Site::group(
             members.collect(),
             "dc",

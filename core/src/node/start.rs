@@ -43,6 +43,7 @@ impl Node {
             .whole()
             .saturating_sub(1);
         config.query_size_limit = config.query_size_limit.min(longest_query);
+
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(config.seed);
         config.seed = rng.random();
         let mut shared = Shared::new(SwimConfig {
@@ -56,11 +57,13 @@ impl Node {
             pool,
             seed: rng.random(),
         });
+
         let tags = std::mem::take(&mut config.tags);
         let hold = OutputHold::new(config.records, memory.marks, now);
         let mut serf = Serf::new(config, facts, &memory, now);
         let gone = memory.members.iter().filter_map(departed_swim_record).collect();
         let swim = Swim::new(&mut shared.at(now, &mut serf), gone);
+
         let mut node = Node {
             tags,
             own_tags: BTreeMap::new(),
@@ -121,6 +124,7 @@ fn validate_config(config: &NodeConfig) -> Result<Facts, String> {
     limits::check_protocol(config.protocol.into())?;
     limits::check_user_event_size(config.user_event_size_limit)?;
     config.profile.check_label(config.label_overhead)?;
+
     let serf = &config.profile.serf;
     for (interval, name) in [
         (serf.reap_interval, "reap_interval"),
@@ -132,6 +136,7 @@ fn validate_config(config: &NodeConfig) -> Result<Facts, String> {
             return Err(format!("{name} must be greater than 0"));
         }
     }
+
     let meta = tags::write(&config.tags, config.protocol)?;
     let [pmin, pmax, pcur] = MEMBERLIST_PROTOCOL_VERSIONS;
     let (low, high) = limits::SERF_PROTOCOLS.into_inner();

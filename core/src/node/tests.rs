@@ -1,5 +1,7 @@
-//! Tests of a single node, driven through its inputs and effects. A *guest* is a host behind NAT, and a
-//! *gateway* is its relay. A *key message* is a query or response that may contain an encryption key.
+//! Tests of a single node, driven through its inputs and effects. A *key message* is a query or response that may
+//! contain an encryption key.
+//!
+//! See [`crate::node`] for the terms *gateway* and *guest*.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -49,6 +51,7 @@ fn an_invalid_configuration_is_rejected_at_start() {
             "reconnect_interval must be greater than 0",
         ),
     ];
+
     assert!(Node::new(config(), Time::ZERO).is_ok());
     for (change, text) in table {
         let mut config = config();
@@ -81,13 +84,16 @@ fn a_rebuilt_snapshot_includes_restored_members_not_yet_contacted() {
         member("leaving", MemberStatus::Leaving),
         member("left", MemberStatus::Left),
     ];
+
     let mut config = config();
     config.records = true;
     config.memory.members = members.clone();
     let now = Time::from_nanos(9);
     let mut node = Node::new(config, now).expect("the configuration is right");
     while node.poll_effect().is_some() {}
+
     node.handle(now, Input::Store(StoreNews::WantsEverything));
+
     let mut keeper = memory::Keeper::default();
     while let Some(effect) = node.poll_effect() {
         if let Effect::Record(record) = effect {
@@ -124,6 +130,7 @@ fn broadcasts_caused_by_a_tick_are_sent_in_the_same_tick() {
     let others: Vec<Node> = (1..9).map(|number| node(format!("n{number}"))).collect();
     let mut node = node("n".to_owned());
     node.acquaint(Time::ZERO, &Company::of(others.iter().chain([&node])));
+
     let mut sent = 0;
     while let Some(now) = node
         .next_deadline()
@@ -139,6 +146,7 @@ fn broadcasts_caused_by_a_tick_are_sent_in_the_same_tick() {
             sent += usize::from(matches!(effect, Effect::Send { plain, .. } if plain[0] != 0));
         }
     }
+
     assert!(sent > 0, "nobody was suspected");
 }
 
@@ -161,6 +169,7 @@ fn a_node_without_peers_completes_commands_at_once() {
         name: "nobody".to_owned(),
         prune: true,
     };
+
     for (i, (command, expected, seconds)) in [
         (join(), nobody, 0),
         (Command::SetTags(Tags::new()), done.clone(), 0),
@@ -201,6 +210,7 @@ fn a_query_larger_than_a_packet_is_refused_despite_a_higher_limit() {
         node.handle(Time::ZERO, Input::Command { id, command });
         run_until_answered(&mut node, Time::ZERO, id).1
     };
+
     assert!(matches!(ask(1100), Answer::QueryStarted { .. }));
     let refused = "query exceeds limit of 1361 bytes".to_owned();
     assert_eq!(ask(1361), Answer::Failed(refused));
@@ -231,9 +241,11 @@ fn a_host_behind_nat_starts_a_push_pull_when_its_tunnel_reopens() {
         effects.filter(is_exchange).count()
     };
     let carrier = |is_open| Input::Carrier { gateway, is_open };
+
     node.handle(now, Input::Via(Some(gateway)));
     node.handle(now, carrier(true));
     assert_eq!(exchanges(&mut node), 0, "it has no address yet");
+
     node.handle(now, carrier(true));
     for port in [17_946, 0] {
         let visit = std::iter::from_fn(|| node.poll_effect()).find_map(|effect| match effect {
@@ -261,6 +273,7 @@ fn a_host_behind_nat_starts_a_push_pull_when_its_tunnel_reopens() {
         node.handle(now, Input::Datagram { from, len, messages });
     }
     assert_eq!(exchanges(&mut node), 0);
+
     node.handle(now, carrier(false));
     assert_eq!(exchanges(&mut node), 0);
     node.handle(now, carrier(true));
@@ -495,7 +508,9 @@ fn a_query_ack_from_another_members_address_counts_as_relayed() {
         };
         let mut bytes = Vec::new();
         SerfMessage::QueryResponse(response).encode(&mut bytes);
+
         receive(&mut node, peer_address(from), Message::User(&bytes));
+
         let relay = node.relayed_acks().get("p1").map(|relay| &**relay);
         assert_eq!(relay, is_relayed.then_some("p2"), "{flags} {from}");
     }
@@ -581,6 +596,7 @@ fn assert_only_key_change_is_dropped(mut node: Node, start: Time, is_queued: fn(
         });
         (now.since(start), sent.collect::<Vec<u8>>())
     };
+
     submit(&mut node, start, 1, install_key());
     submit(&mut node, start, 2, user_event());
     loop {
@@ -590,6 +606,7 @@ fn assert_only_key_change_is_dropped(mut node: Node, start: Time, is_queued: fn(
             break;
         }
     }
+
     node.stop_key_change_retries(None);
     node.drop_key_messages();
     let mut sent = Vec::new();
@@ -598,6 +615,7 @@ fn assert_only_key_change_is_dropped(mut node: Node, start: Time, is_queued: fn(
     {
         sent.extend(bytes);
     }
+
     assert!(contains(&sent, b"deploy"));
     assert!(!contains(&sent, &[7; 16]));
 }
@@ -632,6 +650,7 @@ fn dropping_key_messages_removes_those_that_wait_for_a_route() {
         vsn: &[1, 5, 2, 2, 5, 5],
     };
     receive(&mut node, peer_address(1), Message::Alive(alive));
+
     assert_only_key_change_is_dropped(node, Time::ZERO, |node, _| {
         let has_key =
             |effect: &Effect| matches!(effect, Effect::Send { plain, .. } if contains(plain, &[7; 16]));

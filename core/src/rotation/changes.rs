@@ -4,8 +4,7 @@
 //! loses a change that this node has confirmed, unless the caller has reported it as
 //! [unsaved](super::Input::Unsaved).
 //!
-//! An *exclusive* rotation sends its new key only to selected hosts, to lock out a stolen one. Until it ends,
-//! that key is *held back*: key lists omit it. A *withdrawal* undoes an unfinished exclusive rotation.
+//! See [`crate::rotation`] for the terms *exclusive rotation*, *held-back key* and *withdrawal*.
 
 use std::collections::VecDeque;
 
@@ -104,6 +103,7 @@ impl<R> ChangeQueue<R> {
                 (result, _) => self.results.push_back((receipt, result)),
             }
         }
+
         self.results.pop_front()
     }
 
@@ -128,6 +128,7 @@ impl<R> ChangeQueue<R> {
             self.results.push_back((receipt, Err(reason)));
             return false;
         }
+
         let distrusts_old_keys = matches!(request, Request::Operator(_))
             || ring.holds_back()
             || cx.ring.as_ref().is_some_and(Keyring::holds_back);
@@ -138,8 +139,10 @@ impl<R> ChangeQueue<R> {
             cx.node
                 .set_key_restriction(cx.now, KeyRestriction::for_keyring(Some(&ring)));
         }
+
         *cx.ring = Some(ring);
         self.results.push_back((receipt, Ok(())));
+
         if distrusts_old_keys {
             for (waiting, receipt) in std::mem::take(&mut self.waiting) {
                 match (&waiting, &request) {

@@ -1,10 +1,9 @@
 //! The follower: validates, executes and answers the key requests that this node receives. These are Serf's
 //! key queries, the steps of exclusive rotations, and changes by the local operator.
 //!
-//! An *exclusive* rotation sends its new key only to selected hosts, to lock out a stolen one. Until it ends,
-//! that key is *held back*: key lists omit it. An *order* is a request that is encrypted with that key, which
-//! authenticates it. A *lease* permits one rotation at a time to change the keyring. A [`Job`] is an
-//! operation that the caller performs, such as decrypting with the host key.
+//! A [`Job`] is an operation that the caller performs, such as decrypting with the host key.
+//!
+//! See [`crate::rotation`] for the terms *exclusive rotation*, *held-back key*, *order* and *lease*.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -142,6 +141,7 @@ impl Follower {
                 ReplyTarget::Step(_) | ReplyTarget::Operator(_) => Some(Interference::Takeover),
             };
         }
+
         if self.changes.finish_save(cx, result) {
             self.challenge = None;
         }
@@ -179,11 +179,13 @@ impl Follower {
             self.answer_query(cx, source, claim, Err(reason));
             return;
         }
+
         if op == KeyOp::List {
             let list = keyring::apply(cx.ring.as_mut(), op, &key);
             self.answer_query(cx, source, claim, list);
             return;
         }
+
         // A leader repeats the installation to learn whether the disk has recovered.
         let always_save = claim.is_none() || self.is_unsaved && op == KeyOp::Install;
         self.queue_change(
@@ -293,6 +295,7 @@ impl Follower {
             .challenge
             .filter(|(_, drawn)| cx.now.since(*drawn) < CHALLENGE_LIFETIME);
         let (challenge, _) = fresh.ok_or(STALE_CHALLENGE)?;
+
         let leader = leader.to_owned();
         let sealed = sealed.to_vec();
         let context = associated_data(cx, "key", Step::Install.as_str(), &leader, &challenge);
@@ -301,6 +304,7 @@ impl Follower {
             context,
             sealed,
         });
+
         self.jobs.insert(
             job,
             PendingJob::Open {
@@ -324,6 +328,7 @@ impl Follower {
             .split_at_checked(size_of::<Challenge>())
             .ok_or("the request is truncated")?;
         let (key, step, text) = authenticate(cx, leader, challenge, sealed)?;
+
         let confirmation = Confirmation {
             reply_to: to,
             key: key.clone(),
@@ -341,6 +346,7 @@ impl Follower {
         } else {
             None
         };
+
         // Without a held-back key, the order was encrypted with the node's only key, which every member
         // knows. Such an order must change nothing: its sender only learns that the rotation is complete
         // here.
@@ -366,6 +372,7 @@ impl Follower {
             }
             (None, None) => return Err("this version does not support the request".to_owned()),
         };
+
         let Some(mut confirmation) = self.claim_lease(cx, owner, leader, confirmation) else {
             return Ok(());
         };
@@ -441,6 +448,7 @@ impl Follower {
         if let Some(claim) = claim.filter(|claim| claim.term == Term::Last && result.is_ok()) {
             self.lease.release(&lease_owner(&claim));
         }
+
         let number = match source {
             Source::Peer(id) => {
                 cx.node.answer_key_query(cx.now, id, &result, &remark);
@@ -448,6 +456,7 @@ impl Follower {
             }
             Source::Local(number) => number,
         };
+
         let keys: Vec<&str> = result
             .iter()
             .flat_map(|list| &list.0)

@@ -5,8 +5,7 @@
 //! each other's rotation therefore exclude each other regardless of clocks; the timeout only releases the
 //! leases of a leader that has died.
 //!
-//! An *exclusive* rotation sends its new key only to selected hosts, to lock out a stolen one. An *ordinary*
-//! rotation replaces the key on all members.
+//! See [`crate::rotation`] for the terms *exclusive rotation* and *ordinary rotation*.
 
 use std::time::Duration;
 
@@ -95,6 +94,7 @@ impl Lease {
                 });
             }
         }
+
         self.0 = Some(Grant {
             owner,
             leader: leader.to_owned(),

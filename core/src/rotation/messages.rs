@@ -1,8 +1,6 @@
 //! The messages between the leader of a rotation and its followers (docs/internals/protocol.md#a-key-for-chosen-hosts).
 //!
-//! An *exclusive* rotation sends its new key only to selected hosts, to lock out a stolen one. Until it ends,
-//! that key is *held back*: key lists omit it. An *order* is a request that is encrypted with that key, which
-//! authenticates it.
+//! See [`crate::rotation`] for the terms *exclusive rotation*, *held-back key* and *order*.
 
 use std::fmt;
 use std::time::Duration;
@@ -213,6 +211,7 @@ impl Reply {
                 idle: Duration::from_millis(idle.parse().ok()?),
             })
         };
+
         match text {
             "" => Reply::Done(None),
             _ => done()
@@ -256,9 +255,11 @@ mod tests {
         };
         let failed = Reply::Failed("ok run=out of space".to_owned());
         let statuses = [status(true, false), status(false, true), status(true, true)];
+
         for reply in [Reply::Done(None), busy, failed].into_iter().chain(statuses) {
             assert_eq!(Reply::parse(&reply.to_string()), reply);
         }
+
         for control in [
             Control::Renew,
             Control::Release,

@@ -181,6 +181,7 @@ impl Manager {
             }
             _ => {}
         }
+
         self.check_interference(cx);
         self.deliver_local_responses(cx);
     }

@@ -84,6 +84,7 @@ impl Host {
         profile.probe_interval = Duration::ZERO;
         let mut node = Node::new(NodeConfig::new(name, addr(place), profile, 1), Time::ZERO).unwrap();
         node.set_encrypted(true);
+
         Host {
             now: Time::ZERO,
             node,
@@ -175,6 +176,7 @@ impl Host {
             if self.manager.has_work(self.now) {
                 self.with_manager(Manager::run_pending);
             }
+
             match self.shared.outputs.pop_front() {
                 None => return,
                 Some(Output::Save { .. }) => {
@@ -261,6 +263,7 @@ impl Cluster {
     fn step(&mut self, place: usize) -> bool {
         let hosts = self.hosts();
         hosts[place].drive_manager();
+
         match hosts[place].node.poll_outgoing() {
             None => return false,
             Some(Outgoing::Effect(Effect::Send { to, plain, .. })) => {

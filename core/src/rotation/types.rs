@@ -1,8 +1,6 @@
 //! The types exchanged between the key management of an endpoint and its caller.
 //!
-//! An *exclusive* rotation sends its new key only to selected hosts, to lock out a stolen one. Until it ends,
-//! that key is *held back*: key lists omit it. A *lease* is a member's permission for one rotation at a time
-//! to change its keyring.
+//! See [`crate::rotation`] for the terms *exclusive rotation*, *held-back key* and *lease*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;

@@ -80,12 +80,14 @@ impl Broadcasts {
             3 if is_crowded => 2,
             _ => 0,
         };
+
         let mut queues = self.queues_mut();
         queues.rotate_left(first);
         let mut has_overflowed = false;
         for queue in queues {
             has_overflowed |= queue.fill(packet, limit, pace);
         }
+
         for length in packet.lengths().iter().skip(others) {
             // The first byte is the type byte of the user message, which is not a part of the Serf message.
             measures.sent.add(f64::from(length.saturating_sub(1)));
@@ -100,6 +102,7 @@ impl Broadcasts {
             0 => serf.max_queue_depth,
             min => min.max(2 * members),
         };
+
         for (name, queue, tally) in [
             ("Intent", &mut self.intents, &mut measures.intent_queue),
             ("Query", &mut self.queries, &mut measures.query_queue),
@@ -110,6 +113,7 @@ impl Broadcasts {
             if depth >= serf.queue_depth_warning {
                 warn!(target: "serf", "{name} queue depth: {depth}");
             }
+
             let dropped = queue.prune(max);
             if dropped > 0 {
                 warn!(

@@ -1,9 +1,9 @@
 //! Implements the SWIM layer's [`Delegate`] callbacks: membership changes, received messages, gossip, and
 //! Serf's part of a push/pull (docs/internals/protocol.md#b5-member-table).
 //!
-//! A *job* is the run of a `once` handler, which only one member of the cluster executes for each event. It
-//! is *reassigned* if peers have chosen another member for it, because they listed this node as failed or
-//! left.
+//! A job is *reassigned* if peers have chosen another member for it, because they listed this node as failed or left.
+//!
+//! See [`crate::serf::events`] for the term *job*.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -145,12 +145,14 @@ impl Delegate for Serf {
                 known.name, known.addr, known.port);
             return;
         }
+
         let resolve = self.cx.config.resolve_name_conflicts;
         error!(
             target: "serf",
             "Node name conflicts with another node at {addr}:{port}. Names must be unique! \
              (Resolution enabled: {resolve})"
         );
+
         if !resolve || self.queries.is_name_vote_running() || self.cx.is_leaving {
             return;
         }
@@ -260,6 +262,7 @@ impl Delegate for Serf {
                 return;
             }
         };
+
         let measures = &mut self.cx.measures;
         measures.round_trips.add(rtt);
         measures.zero_round_trips += u64::from(rtt.is_zero());
@@ -287,6 +290,7 @@ impl Delegate for Serf {
                 return;
             }
         };
+
         let misses_events = self.is_listed_as_left();
         let cx = &mut self.cx;
         let members = &mut self.members;
@@ -417,6 +421,7 @@ impl Serf {
             events,
             query_ltime: self.queries.clock.time(),
         };
+
         let mut out = Vec::with_capacity(1024);
         state.encode(&mut out);
         predecessors.add_to(&mut out, &state.events);
@@ -445,6 +450,7 @@ impl Serf {
                 return;
             }
         };
+
         // A clock in a push/pull is the sender's next stamp, so the highest time that the sender has seen is
         // one lower.
         let seen = |clock: u64| clock.saturating_sub(1);
@@ -458,13 +464,16 @@ impl Serf {
                 .log_refusal(format_args!("a push/pull with a clock at {ltime}: too far ahead"));
             return;
         }
+
         self.members.clock.witness(seen(remote.ltime));
         self.queries.clock.witness(seen(remote.query_ltime));
         self.queries.sync_clocks(&mut self.cx);
+
         let is_first = !self.members.has_completed_push_pull();
         self.members.mark_push_pull_completed(&mut self.cx);
         self.dialer.handle_membership_change(&mut self.cx, &self.members);
         self.members.merge_intents(&mut self.cx, &remote);
+
         let failures = if self.cx.is_repair_enabled() {
             failures_in(state)
         } else {
@@ -473,6 +482,7 @@ impl Serf {
         self.members.merge_failures(&mut self.cx, failures.as_deref());
         let mut failed = failures.iter().flatten();
         let has_failed_there = failed.any(|failure| self.cx.is_me(failure.name));
+
         let EventFlags {
             behind,
             events_age: age,
@@ -501,6 +511,7 @@ impl Serf {
                 .reassigned
                 .begin_push_pull(now, self.has_peer_excluded_this_node(&peer, failures));
         }
+
         let is_listed_as_left = self.is_listed_as_left();
         self.events
             .merge(&mut self.cx, &self.members, &peer, is_listed_as_left);

@@ -87,6 +87,7 @@ impl SerfMeasures {
             sum.merge(more);
         }
         self.round_trips.merge(&later.round_trips);
+
         self.queries += later.queries;
         self.acks += later.acks;
         self.responses += later.responses;

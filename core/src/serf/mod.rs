@@ -166,13 +166,16 @@ impl Serf {
         members.restore_clock(memory.marks.member, config.left);
         let reconnect_interval = config.profile.serf.reconnect_interval;
         let dialer = Dialer::new(reconnect_interval, rng.random());
+
         let mut cx = Context::new(now, config, facts, rng);
         cx.set_timer(cx.config.profile.serf.reap_interval, Timer::Reap);
         cx.set_timer(reconnect_interval, Timer::Reconnect);
         cx.set_timer(cx.config.profile.serf.queue_check_interval, Timer::CheckQueues);
+
         for record in &memory.members {
             members.restore(&mut cx, record);
         }
+
         let mut serf = Serf {
             members,
             events: UserEvents::new(&mut cx, memory),
@@ -251,6 +254,7 @@ impl Serf {
         if let Some(exchange) = &mut self.keys.host_key_exchange {
             exchange.handle_tick(&mut self.cx, &self.members, self.queries.clock.time());
         }
+
         while let Some(timer) = self.cx.timers.pop_due(now) {
             let cx = &mut self.cx;
             let members = &mut self.members;
@@ -403,6 +407,7 @@ impl Serf {
             self.answer(command, Answer::Failed(HELD_BACK.to_owned()));
             return;
         }
+
         if let Err(reason) = self.start_query(
             now,
             &Keys::query_params(op, key),

@@ -122,6 +122,7 @@ impl OpenQuery {
         let to = self.addr.socket(self.port);
         let len = message.len() - 1;
         let limit = cx.config.query_response_size_limit;
+
         // A query can name any return address, and every node responds. To prevent amplification, only a
         // member's address gets a response that is longer than the query.
         let asker = members.find(&self.source);
@@ -134,6 +135,7 @@ impl OpenQuery {
                 self.source
             ));
         }
+
         if len > limit {
             if self.accepts_streams
                 && is_member
@@ -158,6 +160,7 @@ impl OpenQuery {
                 "failed to respond to key query: response exceeds limit of {limit} bytes"
             ));
         }
+
         let relay = self.relay_copies(cx, members, &message);
         if is_member && let Some((_, asker)) = asker {
             match self.retry_relay {
@@ -248,12 +251,14 @@ pub(super) fn forward_relayed(cx: &mut Context, members: &MemberList, relay: &Re
         return;
     };
     let to = addr.socket(relay.dest_port);
+
     if cx.key_restriction.blocks(relay.inner) {
         cx.log_refusal(format_args!(
             "to relay a key message, because this agent is holding back a key or accepts plaintext"
         ));
         return;
     }
+
     let named = members.find(relay.dest_name).map(|(_, entry)| entry);
     if named
         .into_iter()

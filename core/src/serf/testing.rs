@@ -146,6 +146,7 @@ impl TestNode {
         for record in members.chain(events).chain(queries) {
             snapshot.apply(record);
         }
+
         let mut node = TestNode {
             serf: Serf::new(config, (*facts_of("me")).clone(), memory, now),
             now,
@@ -155,6 +156,7 @@ impl TestNode {
             lines: Vec::new(),
             ignored: Vec::new(),
         };
+
         node.alive("me");
         node.collect();
         node.lines.retain(|line| line != "member-join me");
@@ -348,6 +350,7 @@ impl TestNode {
             let line = self.describe_ask(ask);
             self.lines.extend(line);
         }
+
         let gossip = RefCell::new(Vec::new());
         let queues = &mut self.serf.cx.broadcasts;
         for queue in [&mut queues.intents, &mut queues.queries, &mut queues.events] {
@@ -360,6 +363,7 @@ impl TestNode {
             let line = self.describe_sent("gossip", &message[1..]);
             self.lines.push(line);
         }
+
         let ignored = &self.ignored;
         self.lines
             .retain(|line| !ignored.iter().any(|prefix| line.starts_with(prefix)));
@@ -530,6 +534,7 @@ fn describe_response(response: &QueryResponse<'_>) -> String {
     if line.is_empty() {
         line += "answer";
     }
+
     match (SerfMessage::decode(response.payload), response.payload.len()) {
         (_, 0) => line,
         (Ok(SerfMessage::KeyResponse(keys)), _) => format!(

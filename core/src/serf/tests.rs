@@ -197,14 +197,17 @@ fn a_restarted_node_handles_no_event_or_query_twice() {
         queries: (1..=WINDOW + 1).rev().map(|ltime| (ltime, 9)).collect(),
         ..Memory::default()
     };
+
     let mut serf = restarted(&memory);
     let too_old = [Record::ForgetEvents(1), Record::ForgetQueries(1)];
     assert_eq!(records(&mut serf), too_old);
+
     push_pull(&mut serf, &[]);
     for ltime in 1..=WINDOW + 1 {
         assert!(!gossip(&mut serf, event(ltime)), "event {ltime}");
         assert!(!gossip(&mut serf, query(ltime, 9)), "query {ltime}");
     }
+
     serf.record_everything();
     let mut held = records(&mut serf);
     held.sort_by_key(|record| match record {
@@ -215,6 +218,7 @@ fn a_restarted_node_handles_no_event_or_query_twice() {
     let events = (2..=WINDOW + 1).map(|ltime| Record::Event(seen(ltime)));
     let queries = (2..=WINDOW + 1).map(|ltime| Record::Query((ltime, 9)));
     assert!(held.iter().cloned().eq(events.chain(queries)), "{held:?}");
+
     assert!(gossip(&mut serf, query(2, 8)), "another one of that time");
 }
 
@@ -226,12 +230,14 @@ fn a_restarted_node_ignores_events_older_than_the_512_in_its_snapshot() {
         gossip(&mut serf, event(ltime));
     }
     gossip(&mut serf, event(1000));
+
     records(&mut serf)
         .into_iter()
         .for_each(|record| keeper.apply(record));
     keeper.mark(serf.marks());
     let memory = keeper.memory();
     assert_eq!(memory.events.len(), 512);
+
     let mut serf = node_with_window(&memory, 8192);
     push_pull(&mut serf, &[]);
     for ltime in [1, 1000, 1488, 1489, 2000] {
@@ -344,6 +350,7 @@ fn a_seed_that_is_removed_during_its_look_up_stays_removed() {
             addr: name.parse().unwrap(),
         }]),
     };
+
     for kept in [&all[..0], &all[..1], &all] {
         let mut serf = new_node();
         serf.handle_seeds(NOW, seeds(&all));
@@ -371,6 +378,7 @@ fn members_that_do_not_reappear_after_a_restart_are_listed_as_failed_or_left() {
         ..Memory::default()
     });
     let wait = serf.cx.config.profile.serf.reconnect_interval;
+
     serf.merge_state(
         NOW,
         &encoded(SerfMessage::PushPull(PushPullState::default())),
@@ -380,9 +388,11 @@ fn members_that_do_not_reappear_after_a_restart_are_listed_as_failed_or_left() {
     serf.handle_tick(NOW + wait - Duration::from_nanos(1));
     assert_eq!(serf.known(), 0);
     while serf.poll_ask().is_some() {}
+
     let end = NOW + wait;
     serf.handle_tick(end);
     assert_eq!(records(&mut serf), []);
+
     let asks = std::iter::from_fn(|| serf.poll_ask());
     let mut recorded: Vec<String> = asks
         .filter_map(|ask| match ask {
@@ -441,9 +451,11 @@ fn events_count_as_missed_if_the_first_peer_lists_this_node_as_failed() {
         crate::wire::add_failures(vec![me], &mut state);
         state
     };
+
     let mut serf = catching_up_node();
     serf.merge_state(NOW, &state(9), false);
     assert_eq!(serf.missed_before(), 9);
+
     serf.merge_state(NOW, &state(12), false);
     assert_eq!(serf.missed_before(), 9, "only the first peer counts");
 }
@@ -521,6 +533,7 @@ fn a_member_keeps_its_stored_join_time_unless_it_has_rejoined() {
         ..Memory::default()
     };
     let later = Time::ZERO + Duration::from_secs(60);
+
     // The snapshot has the member's intent at Lamport time 10, so a later intent shows a rejoin.
     for (gossip_before, told, since) in [(None, 10, came), (None, 11, later), (Some(11), 11, later)] {
         let mut serf = restarted(&memory);
@@ -535,6 +548,7 @@ fn a_member_keeps_its_stored_join_time_unless_it_has_rejoined() {
             ..PushPullState::default()
         };
         serf.merge_state(later, &encoded(SerfMessage::PushPull(state)), false);
+
         assert_eq!(serf.since("other"), Some(since), "{gossip_before:?} {told}");
         // The join time is also stored for the next restart.
         assert_eq!(serf.member_record(later, "other").unwrap().since, since);
@@ -551,7 +565,8 @@ fn a_restarted_node_keeps_buffering_events_after_syncing_with_a_stale_peer() {
         payload: Box::default(),
     };
     let mut memory = Memory::default();
-    (memory.marks.event, memory.events) = (5, vec![own]);
+    memory.marks.event = 5;
+    memory.events = vec![own];
     let mut serf = node_with_window(&memory, 8192);
     push_pull(&mut serf, &[]);
     gossip(&mut serf, event(5));
@@ -575,6 +590,7 @@ fn events_after_a_gap_stay_buffered_until_a_push_pull_fills_the_gap() {
 fn the_timeout_for_a_missing_event_starts_when_a_later_one_arrives() {
     let after = |seconds| NOW + Duration::from_secs(seconds);
     let mut serf = node_with_window(&Memory::default(), 8192);
+
     for (second, arrives, delivered) in [
         (0, Some(2), &[][..]),
         (10, Some(4), &[]),
@@ -656,15 +672,18 @@ fn buffered_events_are_delivered_when_the_reorder_buffer_exceeds_its_size_limit(
         })
     };
     let mut serf = catching_up_node();
+
     let mut events = 5..;
     let mut seen = Vec::new();
     while seen.is_empty() {
         gossip(&mut serf, large(events.next().unwrap()));
         seen = delivered_ltimes(&mut serf);
     }
+
     let most = HELD_EVENT_BYTES_MAX / payload.len();
     assert!((most * 9 / 10..=most).contains(&seen.len()), "{}", seen.len());
     assert!(seen.iter().copied().eq(5..events.start));
+
     gossip(&mut serf, large(events.start));
     assert_eq!(delivered_ltimes(&mut serf), [events.start]);
 }
@@ -719,6 +738,7 @@ fn duplicates_of_an_intent_reduce_its_retransmissions_in_large_clusters() {
         }
         sends
     };
+
     assert_eq!(sends(150, 4, 5), 4);
     assert_eq!(sends(150, 4, 4), 12, "an older one");
     assert_eq!(sends(150, 0, 5), 12, "as with Serf");
@@ -795,6 +815,7 @@ fn a_dead_message_from_the_member_itself_counts_as_a_leave() {
 fn a_request_to_one_member_is_sent_directly_and_not_gossiped() {
     let mut asker = new_node();
     assert!(asker.ask(NOW, "n2", b"report".to_vec()).is_err(), "unknown");
+
     let elsewhere = Arc::new(Facts {
         port: 7947,
         ..(*facts("n2")).clone()
@@ -802,6 +823,7 @@ fn a_request_to_one_member_is_sent_directly_and_not_gossiped() {
     asker.member_joined(NOW, &elsewhere, false);
     effects(&mut asker);
     let (ltime, id) = asker.ask(NOW, "n2", b"report".to_vec()).unwrap();
+
     let sent: Vec<Vec<u8>> = effects(&mut asker)
         .into_iter()
         .filter_map(|effect| match effect {
@@ -818,6 +840,7 @@ fn a_request_to_one_member_is_sent_directly_and_not_gossiped() {
         panic!("{question:?}")
     };
     assert_eq!((query.ltime, query.id, query.name), (ltime, id, PING_QUERY));
+
     // If the member is unreachable, another member relays the request.
     let second_way = std::iter::from_fn(|| asker.poll_ask()).find_map(|ask| match ask {
         Ask::Help { to, relay } => Some((to, relay?)),
@@ -828,6 +851,7 @@ fn a_request_to_one_member_is_sent_directly_and_not_gossiped() {
         panic!("{relay:?}")
     };
     assert_eq!((&*to, relay.dest_name, relay.inner), ("n2", "n2", &sent[0][1..]));
+
     // Any other receiver, such as a node that has taken over the address, neither answers nor gossips it.
     let mut other = new_node();
     assert!(!gossip(&mut other, question));

@@ -2,8 +2,7 @@
 //! memberlist. The SWIM layer sends packets, reports changes and asks for data through [`Delegate`], and
 //! knows nothing else of Serf.
 //!
-//! A member's facts are its name, address, metadata and protocol versions. A gone member is dead or has left.
-//! An exchange is a request and its reply on a TCP stream.
+//! See [`crate::swim`] for the terms *facts*, *gone* and *exchange*.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,8 +1,10 @@
 //! Applies alive, suspect and dead messages to the member list
 //! (docs/internals/protocol.md#a17-state-machine), and refutes those that are wrong about this node.
 //!
-//! A claim is the content of an alive message. An accusation is a suspect or dead message. A refusal is a TCP
-//! connection that a suspect's host has refused, which suggests that its process has exited.
+//! A claim is the content of an alive message. A refusal is a TCP connection that a suspect's host has refused, which
+//! suggests that its process has exited.
+//!
+//! See [`crate::swim`] for the term *accusation*.
 
 mod alive;
 mod failures;

@@ -1,7 +1,8 @@
 //! The SWIM layer as one state machine: the path layer, and the failure detector above it.
 //!
-//! The path layer decides at which addresses this node and its peers are reached. A gateway is a relay for
-//! hosts behind NAT, its guests. A site is a group of hosts with the same site tag, such as a data centre.
+//! The path layer decides at which addresses this node and its peers are reached.
+//!
+//! See [`crate::swim`] for the terms *gateway*, *guest* and *site*.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -92,6 +93,7 @@ impl Swim {
         if matches!(result, Ok(Some(_))) && !matches!(exchange, Some(Exchange::Survey(_))) {
             self.detector.liveness.note_message(cx, None);
         }
+
         let list = match result {
             Ok(Some(StreamMessage::PushPull(list))) => Some(list),
             _ => None,

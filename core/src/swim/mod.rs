@@ -26,6 +26,8 @@
 //! | gone | dead or left; any other member is live |
 //! | accusation | a suspect or dead message about a member |
 //! | stream, exchange | a TCP connection; a request and its reply on one |
+//! | gateway, guest | a relay, and a host behind NAT that members reach through a port of that relay |
+//! | site | the hosts with the same site tag, such as a data centre; they suspect each other with a shorter timeout |
 //! | withdrawn | no member reaches this node, so it neither probes, accuses nor refutes |
 
 #[doc(hidden)]
@@ -448,6 +450,7 @@ pub(crate) mod testing {
             incarnation: 1,
             seed,
         };
+
         let shared = Shared::new(config);
         let delegate = RecordingDelegate::default();
         let mut lab = Lab { shared, delegate };

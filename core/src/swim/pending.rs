@@ -1,8 +1,9 @@
 //! The pending requests, called questions: pings by their sequence number, and exchanges over TCP by their
 //! id. Each has a purpose, which shows which module waits for the answer.
 //!
-//! A gateway is a relay for hosts behind NAT. With range digests, a push/pull transfers only the parts of the
-//! state that differ.
+//! With range digests, a push/pull transfers only the parts of the state that differ.
+//!
+//! See [`crate::swim`] for the terms *gateway* and *guest*.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -336,6 +336,7 @@ impl Profile {
                 self.late_ack_max,
             ));
         }
+
         for (key, quiet, period_key, period) in [
             (
                 "serf.quiescent_period",
@@ -354,6 +355,7 @@ impl Profile {
                 return Err(excess(key, quiet, &format!("at most {period_key}"), period));
             }
         }
+
         if serf.queue_depth_warning > serf.max_queue_depth {
             return Err(format!(
                 "serf.queue_depth_warning = {} must be at most max_queue_depth ({})",

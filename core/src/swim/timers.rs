@@ -1,5 +1,6 @@
-//! The timers of the SWIM layer. A gateway is a relay for hosts behind NAT, its guests. A site is a group of
-//! hosts with the same site tag.
+//! The timers of the SWIM layer.
+//!
+//! See [`crate::swim`] for the terms *gateway*, *guest* and *site*.
 
 use std::net::SocketAddr;
 

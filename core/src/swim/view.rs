@@ -1,7 +1,8 @@
 //! The list of members, and the messages that this node sends about them.
 //!
-//! A member's facts are its name, address, metadata and protocol versions. While this node is withdrawn,
-//! because no member reaches it, it neither refutes nor broadcasts its own alive message.
+//! While this node is withdrawn, because no member reaches it, it neither refutes nor broadcasts its own alive message.
+//!
+//! See [`crate::swim`] for the term *facts*.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -188,6 +189,7 @@ impl View {
     ) -> (Vec<Arc<Facts>>, u32) {
         let mut peers = self.relays.pick(cx, &self.members, target);
         self.sites.ask_outside(cx, &self.members, target, &mut peers);
+
         let source = &cx.config.facts;
         let mut expected_nacks = 0;
         for peer in &peers {

@@ -20,8 +20,8 @@ pub struct Words<'a> {
 }
 
 impl<'a> Words<'a> {
-    /// Splits an alive message into its words and its incarnation. The result is `None` for other messages,
-    /// and for an alive message in another form.
+    /// Splits an alive message into its incarnation and all other fields. Returns `None` for other messages, and for an
+    /// alive message in another encoding.
     #[inline]
     pub fn split(message: &'a [u8]) -> Option<(Words<'a>, u32)> {
         let (head, behind) = message.strip_prefix(&HEAD)?.split_first()?;
@@ -41,7 +41,7 @@ impl<'a> Words<'a> {
         Some((Words { addr, rest }, incarnation))
     }
 
-    /// Appends the alive message with these words and this incarnation.
+    /// Appends the alive message with these fields and this incarnation.
     pub fn write(&self, incarnation: u32, out: &mut Vec<u8>) {
         out.extend_from_slice(&HEAD);
         let mut writer = Writer::new(out);
@@ -87,6 +87,7 @@ mod tests {
             vsn: &[1, 5, 2, 2, 5, 5],
             reached: false,
         };
+
         for addr in [v4, v6] {
             let usual = encoded(of(addr, 1));
             let words = Words::split(&usual).unwrap().0;
@@ -97,6 +98,7 @@ mod tests {
                 words.write(incarnation, &mut out);
                 assert_eq!(out, message);
             }
+
             for other in [
                 Alive {
                     node: "m",
@@ -114,6 +116,7 @@ mod tests {
                 assert_ne!(Words::split(&encoded(other)).unwrap().0, words, "{other:?}");
             }
         }
+
         assert_ne!(
             Words::split(&encoded(of(v4, 1))),
             Words::split(&encoded(of(v6, 1)))

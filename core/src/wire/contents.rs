@@ -17,7 +17,7 @@ use crate::hash::WordHash;
 /// The average number of members in a range. Larger ranges shorten the request, and lengthen the reply.
 const MEMBERS_PER_RANGE: usize = 4;
 
-/// The least number of ranges of members. With fewer, one range of the largest list would not fit into a reply.
+/// The minimum number of member ranges. With fewer, one range of the largest list would not fit into a reply.
 const MEMBER_RANGES_MIN: usize = 16;
 
 /// The number of consecutive Lamport times that share a range. Missed events are consecutive, too.
@@ -26,7 +26,7 @@ const LTIMES_PER_RANGE: u64 = 16;
 /// An upper bound for the encoded size of an entry beside its names, tags and payloads.
 const ENTRY_OVERHEAD: usize = 96;
 
-/// The lowest state of a node that is dead or has left.
+/// The lowest state number on the wire that means dead or left.
 const GONE: u8 = 2;
 
 /// What an entry is about: a member, by the hash of its name, or the events of one Lamport time.
@@ -239,11 +239,13 @@ impl<'a> Contents<'a> {
             let hash = hash(key).map_or(0, WordHash::finish);
             each(Subject::Member(key), hash, name.len() + bytes + ENTRY_OVERHEAD);
         };
+
         for node in &self.nodes {
             member(node.name, node.meta.len(), &|key| {
                 (node.state < GONE).then(|| hash_node(key, node))
             });
         }
+
         let gone = self.gone();
         for &(name, ltime) in &self.serf.status_ltimes {
             // The name may be among the left members as well.
@@ -252,12 +254,14 @@ impl<'a> Contents<'a> {
                 is_live.then(|| WordHash::new(2).word(key).word(ltime))
             });
         }
+
         for failure in self.failures.iter().flatten() {
             member(failure.name, failure.meta.len(), &|key| {
                 let hash = WordHash::new(3).word(key).word(failure.ltime);
                 is_hashed(failure).then(|| hash.word(failure.is_cleared.into()))
             });
         }
+
         for slot in self.serf.events.iter().flatten() {
             if slot.events.is_empty() {
                 let hash = WordHash::new(4).word(slot.ltime);

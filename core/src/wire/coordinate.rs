@@ -19,7 +19,7 @@ table! {
         1 Error: Plain => pub error: f64,
         /// The delay of the node's own access link.
         3 Height: Plain => pub height: f64,
-        /// The place of the node in Euclidean space.
+        /// The position of the node in Euclidean space.
         0 Vec: Components => pub vec: [f64; 8],
     }
 }
@@ -42,7 +42,7 @@ impl WireCoordinate {
     }
 }
 
-/// The form of `vec`: one number for each dimension.
+/// The codec of `vec`: one number for each dimension.
 struct Components;
 
 impl<'a> Form<'a, [f64; DIMENSIONS]> for Components {
@@ -126,7 +126,7 @@ mod tests {
                 read.height
             );
         }
-        // Eleven numbers, and their names.
+        // The size of eleven 32-bit floats, and of the field names.
         assert_eq!(encoded().len(), 11 * 5 + 31);
     }
 
@@ -158,6 +158,7 @@ mod tests {
             fault(b"\x01\x81\xa3Vec\x99\0\0\0\0\0\0\0\0\0"),
             Fault::Value(TooMany { len: 9, max: 8 })
         );
+
         for bad in [f64::NAN, f64::INFINITY, f64::NEG_INFINITY] {
             let mut payload = Vec::new();
             WireCoordinate {

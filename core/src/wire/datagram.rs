@@ -43,14 +43,14 @@ impl Scratch {
         self.inflated.capacity()
     }
 
-    /// Takes back the memory of a datagram whose messages have been handled.
+    /// Recycles the message list of a datagram that has been handled.
     pub fn keep(&mut self, room: Room) {
         self.room = room;
     }
 }
 
 impl Datagram<'_> {
-    /// Ends the use of the messages. Give the result to [`Scratch::keep`].
+    /// Drops the messages, and returns their allocation. Pass it to [`Scratch::keep`].
     pub fn into_room(self) -> Room {
         let mut messages = self.messages;
         messages.clear();
@@ -93,6 +93,7 @@ pub fn decode_news<'a>(
         }
         _ => plain,
     };
+
     let mut messages = std::mem::take(&mut scratch.room.0);
     match plain.split_first() {
         Some((&kind::COMPOUND, body)) => decode_compound(body, messages, is_known),
@@ -131,11 +132,13 @@ fn decode_compound<'a>(
     let (&count, rest) = body.split_first().ok_or_else(|| truncated(0))?;
     let count = usize::from(count);
     let (lengths, mut bodies) = rest.split_at_checked(2 * count).ok_or_else(|| truncated(1))?;
+
     messages.reserve(count);
     let mut datagram = Datagram {
         messages,
         ..Datagram::default()
     };
+
     for (index, length) in lengths.as_chunks().0.iter().enumerate() {
         let Some((message, rest)) = bodies.split_at_checked(usize::from(u16::from_be_bytes(*length))) else {
             datagram.refuse(count - index, truncated(body.len()));
@@ -249,7 +252,7 @@ mod tests {
         assert_eq!(with_message(&datagram, &user), Some(compound(&[nack, user])));
     }
 
-    /// Messages, number of refusals, first fault.
+    /// Decodes a datagram. Returns the numbers of decoded and of rejected messages, and the first error.
     fn outcome(datagram: &[u8]) -> Result<(usize, usize, Option<Fault>), Fault> {
         let mut scratch = Scratch::default();
         decode_datagram(datagram, &mut scratch)
@@ -328,6 +331,7 @@ mod tests {
         let nack = encoded(NACK);
         let crc = finish_datagram(&nack, false, true);
         let compress = lzw::deflate(&nack);
+
         assert_eq!(outcome(&crc), Ok((1, 0, None)));
         assert_eq!(outcome(&compress), Ok((1, 0, None)));
         assert_eq!(
@@ -339,6 +343,7 @@ mod tests {
             Err(Fault::Type(kind::COMPRESS))
         );
         assert_eq!(outcome(&lzw::deflate(&crc)), Err(Fault::Type(kind::CRC)));
+
         for inner in [crc, compress, compound(std::slice::from_ref(&nack))] {
             let kind = inner[0];
             let datagram = compound(&[inner, nack.clone()]);

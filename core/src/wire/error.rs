@@ -2,13 +2,13 @@
 
 use crate::msgpack;
 
-/// The part of a message or layer that could not be read, its place, and the reason.
+/// A decoding error: the message and field, the offset, and the cause.
 pub type DecodeError = msgpack::DecodeError<Fault>;
 
 /// The reasons why a message or layer cannot be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Fault {
-    /// A msgpack value, or a length in front of bytes, is wrong.
+    /// A msgpack value or a length prefix is invalid.
     #[error(transparent)]
     Value(#[from] msgpack::Fault),
     /// The type byte is unknown, or not allowed in this layer.

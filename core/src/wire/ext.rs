@@ -1,4 +1,4 @@
-//! Everything on the wire that only Fyrd knows. Serf ignores or skips all that this table lists.
+//! Fyrd's extensions of the wire protocol. Serf ignores or skips all that this table lists.
 //!
 //! | extension | travels as | handled by |
 //! | --- | --- | --- |
@@ -37,12 +37,12 @@ pub enum Request<'a> {
     Report,
     /// Asks for a challenge, which binds the next step of a key rotation to this exchange.
     Challenge,
-    /// Brings a new key, sealed for the member.
+    /// Carries a new key, encrypted for the member.
     Key(&'a [u8]),
-    /// Brings the command for a step of the rotation.
+    /// Carries the command for a step of the rotation.
     Step(&'a [u8]),
-    /// Brings statements about host keys, or their receipt. Without content, it asks the member to fetch the sender's key
-    /// again.
+    /// Carries statements about host keys, or their acknowledgement. If empty, it asks the member to fetch the sender's
+    /// key again.
     HostKeys(&'a [u8]),
 }
 
@@ -83,20 +83,21 @@ impl Ack<'_> {
 }
 
 table! {
-    /// A host that no other reaches asks its gateway for a port, and shows that it is still there.
+    /// An allocation request: a host behind NAT (a guest) asks its relay (the gateway) for a port. It also serves as a
+    /// keepalive.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub struct Visit<'a>, "visit", kind::VISIT {
-        /// Whether the port of the last answer is closed for UDP, and whether it is for TCP.
+        /// True if the port from the last answer is unreachable over TCP.
         5 ClosedTCP: Omit<Plain> => pub closed_tcp: bool,
-        /// As `closed_tcp`.
+        /// True if the port from the last answer is unreachable over UDP.
         4 ClosedUDP: Omit<Plain> => pub closed_udp: bool,
-        /// Random; another one after each start of the guest.
+        /// A random id that changes with each start of the guest.
         2 ID: Plain => pub id: u64,
         /// The guest's name, to which the port belongs.
         0 Node: Filled<Name> => pub node: &'a str,
-        /// The answer repeats this number.
+        /// The sequence number, which the answer repeats.
         1 Number: Plain => pub number: u32,
-        /// The pass of the last answer: it shows that the guest is at the address from which it speaks.
+        /// The cookie from the last answer. It proves that the guest receives packets at its source address.
         6 Pass: Omit<Plain> => pub pass: u64,
         /// The port that the guest announces, or 0.
         3 Port: Omit<Plain> => pub port: u16,
@@ -104,19 +105,19 @@ table! {
 }
 
 table! {
-    /// The gateway's answer to an allocation request. Without a port, the guest has to repeat the request, with this
-    /// pass.
+    /// The gateway's answer to an allocation request. If it has no port, the guest must repeat the request with the
+    /// cookie in `pass`.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub struct Welcome<'a>, "welcome", kind::WELCOME {
         /// The address that the guest announces: the gateway's own.
         2 Addr: Address => pub addr: &'a [u8],
-        /// True if the gateway is about to end. A guest that has a port at another gateway goes there.
+        /// True if the gateway is about to stop. A guest that has a port at another gateway fails over to it.
         6 Ends: Omit<Plain> => pub ends: bool,
         /// The number of the allocation request.
         0 Number: Plain => pub number: u32,
-        /// The address from which the guest has spoken.
+        /// The guest's source address, as the gateway sees it.
         3 Outer: Address => pub outer: &'a [u8],
-        /// A random number for the next allocation request, or 0.
+        /// A random cookie for the next allocation request, or 0.
         4 Pass: Omit<Plain> => pub pass: u64,
         /// The port that the guest announces, or 0.
         1 Port: Omit<Plain> => pub port: u16,
@@ -126,14 +127,14 @@ table! {
 }
 
 table! {
-    /// The message of a stream that was dialled to a guest's port. By datagram the gateway tells the guest that it
-    /// has one, without the message. The guest then dials the gateway, sends the same back, and gets the message. The
-    /// answer goes back in another one.
+    /// Relays the message of a stream that a peer has opened to a guest's port. The gateway first notifies the guest by
+    /// a datagram without the message. The guest then connects to the gateway, echoes the notice, and gets the message.
+    /// It sends its reply in another `Parcel`.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub struct Parcel<'a>, "parcel", kind::PARCEL {
-        /// The address that has dialled, or empty.
+        /// The address of the peer that has opened the stream, or empty.
         1 Addr: Omit<Address> => pub addr: &'a [u8],
-        /// Random; names the stream.
+        /// The random id of the stream.
         0 ID: Plain => pub id: u64,
         /// One message of a stream, or empty.
         3 Message: Omit<Plain> => pub message: &'a [u8],
@@ -143,13 +144,14 @@ table! {
 }
 
 table! {
-    /// A host asks a gateway over a stream to dial the address that the host would announce. The gateway sends the same
-    /// number there, without an address, and the host sends it back. Then the gateway answers.
+    /// A connectivity check: a host asks a gateway, over a stream, to connect to the address that the host would
+    /// announce. The gateway sends the same id there, without an address, and the host echoes it. Then the gateway
+    /// answers.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub struct DialBack<'a>, "dial-back", kind::DIAL_BACK {
         /// The address to dial, or empty.
         1 Addr: Omit<Address> => pub addr: &'a [u8],
-        /// Random. Only the host that has asked knows it.
+        /// A random id that only the requesting host knows.
         0 ID: Plain => pub id: u64,
         /// The port that belongs to `addr`.
         2 Port: Omit<Plain> => pub port: u16,
@@ -158,16 +160,16 @@ table! {
     }
 }
 
-/// Any of them.
+/// A message between a gateway (a relay) and a guest (a host behind NAT).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GuestMessage<'a> {
-    /// To a gateway.
+    /// An allocation request, sent to a gateway.
     Visit(Visit<'a>),
-    /// To a guest.
+    /// The answer to an allocation request, sent to a guest.
     Welcome(Welcome<'a>),
-    /// Both ways.
+    /// A relayed stream message, in either direction.
     Parcel(Parcel<'a>),
-    /// Both ways, before a host is a guest.
+    /// A connectivity check, in either direction, before a host becomes a guest.
     DialBack(DialBack<'a>),
 }
 
@@ -197,8 +199,7 @@ impl<'a> GuestMessage<'a> {
     }
 }
 
-/// The first byte of a stream that carries the datagrams between a guest and its gateway. Other streams never begin with
-/// it.
+/// The first byte of a TCP tunnel between a guest and its gateway. Other streams never begin with it.
 pub const CARRIER: u8 = kind::CARRIER;
 
 /// Puts the relay header before a datagram that a gateway passes on: the address that it came from, or that a guest
@@ -217,7 +218,7 @@ pub fn put_source(from: SocketAddr, out: &mut Vec<u8>) {
     out.extend_from_slice(&from.port().to_be_bytes());
 }
 
-/// Reads that head: the address, and the length of the head. `None` if the datagram has none.
+/// Reads the relay header. Returns its address and its length, or `None` if the datagram has none.
 pub fn split_source(packet: &[u8]) -> Option<(SocketAddr, usize)> {
     let (&kind, rest) = packet.split_first()?;
     let (ip, rest): (IpAddr, &[u8]) = match kind {
@@ -265,6 +266,7 @@ mod tests {
             port: 7946,
             reached: true,
         };
+
         for message in [
             GuestMessage::Visit(visit),
             GuestMessage::Welcome(welcome),
@@ -277,6 +279,7 @@ mod tests {
             bytes.truncate(bytes.len() - 1);
             assert!(matches!(GuestMessage::decode(&bytes), Some(Err(_))));
         }
+
         assert_eq!(GuestMessage::decode(b""), None);
         assert_eq!(GuestMessage::decode(b"\x09relay"), None);
     }

@@ -11,7 +11,7 @@ table! {
     pub(crate) struct WireFailure<'a>, "failed member" {
         /// 4 or 16 raw bytes.
         1 Addr: Address => pub(crate) addr: &'a [u8],
-        /// The seconds since the failure. Hosts share no time of day.
+        /// The seconds since the failure. It is relative because the hosts' clocks may differ.
         4 Age: Plain => pub(crate) age: u64,
         /// True after a `force-leave`.
         6 Cleared: Omit<Plain> => pub(crate) is_cleared: bool,
@@ -44,7 +44,7 @@ pub(crate) fn add_failures(failures: Vec<WireFailure<'_>>, state: &mut Vec<u8>) 
     add_field(&State { failed }, state);
 }
 
-/// The form of a list whose absence differs from an empty list.
+/// The codec of an optional list, whose absence differs from an empty list.
 struct Present;
 
 type Entries = List<Nested, PUSH_PULL_NODES_MAX>;

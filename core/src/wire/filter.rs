@@ -29,6 +29,7 @@ impl<'a> Filter<'a> {
         let (&kind, body) = entry
             .split_first()
             .ok_or_else(|| fail(Fault::Value(msgpack::Fault::Empty)))?;
+
         let mut reader = Reader::new(body);
         match kind {
             NODES => {

@@ -1,4 +1,4 @@
-//! The forms of fields that several messages share: names, addresses, metadata, versions.
+//! The codecs of fields that several messages share: names, addresses, metadata, versions.
 
 use super::tags::META_MAX;
 use crate::msgpack::{AtMost, Fault, Form, Reader, Writer};

@@ -37,10 +37,10 @@ pub(super) mod guest {
     pub(in super::super) const WELCOME: u8 = 241;
     pub(in super::super) const PARCEL: u8 = 242;
     pub(in super::super) const DIAL_BACK: u8 = 243;
-    /// A datagram behind the IPv4 address of the member that has sent it, or that is to get it.
+    /// A relayed datagram, prefixed with the IPv4 address of its source or destination.
     pub(in super::super) const PASSED_V4: u8 = 245;
-    /// A datagram behind the IPv6 address of its sender.
+    /// A relayed datagram, prefixed with an IPv6 address.
     pub(in super::super) const PASSED_V6: u8 = 246;
-    /// Begins a stream that carries datagrams.
+    /// The first byte of a TCP tunnel for datagrams.
     pub(in super::super) const CARRIER: u8 = 247;
 }

@@ -60,7 +60,7 @@ pub enum StreamPrefix<'a> {
         /// The header, which the encryption authenticates.
         header: [u8; 5],
     },
-    /// A message in plain form. Its first byte is the first byte of the stream.
+    /// An unencrypted message. Its first byte is the first byte of the stream.
     Plain,
 }
 
@@ -172,6 +172,7 @@ mod tests {
         ] {
             assert_eq!(StreamPrefix::parse(bytes), Ok(prefix), "{bytes:x?}");
         }
+
         assert!(StreamPrefix::parse(b"\x0a\x01\x40\x00\x01").is_err());
         assert!(StreamPrefix::parse(b"\xf4\x00").is_err());
     }

@@ -65,7 +65,7 @@ mod tests {
             .map_err(|error| error.fault)
     }
 
-    /// Known answers, which Go's encoder gives as well.
+    /// Go's encoder produces the same bytes for these test vectors.
     #[test]
     fn known_answers_both_ways() {
         for (plain, lzw) in [(&b""[..], &b"\x00\x03\x02"[..]), (b"a", b"\x00\xc3\x04\x04")] {

@@ -37,7 +37,7 @@ impl<'a> BitWriter<'a> {
         }
     }
 
-    /// Writes the waiting bits. Zeros fill up the last byte.
+    /// Flushes the buffered bits, and pads the last byte with zeros.
     pub(super) fn finish(self) {
         let bytes = self.filled.div_ceil(8) as usize;
         self.out.extend_from_slice(&self.bits.to_le_bytes()[..bytes]);

@@ -1,12 +1,12 @@
 //! Reads LZW data as Go does (docs/internals/protocol.md#a7-compression).
 //!
-//! Each string of the table also stands in the output, at the place where it was first written. So the table
-//! holds places in the output instead of a tree of bytes. It has at most one entry for each code of the data.
+//! Each string of the table also occurs in the output, where it was first written. So the table holds offsets into the
+//! output instead of a tree of bytes. It has at most one entry for each code of the data.
 
 use super::error::Fault;
 use super::lzw_codes::{BitReader, CLEAR, END, FIRST, WIDTH_MAX, WIDTH_MIN};
 
-/// The place of a string in the output.
+/// The offset and length of a string in the output.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Span {
     start: usize,
@@ -25,9 +25,11 @@ pub(super) fn lzw_decode(
     spans.clear();
     let mut codes = BitReader::new(data);
     let mut width = WIDTH_MIN;
+
     // A code has at least nine bits, and the table gets at most one string for each code.
     let most = (8 * data.len() / WIDTH_MIN as usize).min(1 << WIDTH_MAX);
     spans.reserve(most);
+
     // `last` is the previous string, if the next string completes a new entry; `newest` is the code of that
     // entry.
     let (mut last, mut newest): (Option<Span>, u32) = (None, FIRST - 1);
@@ -65,6 +67,7 @@ pub(super) fn lzw_decode(
                 out.extend_from_within(from..=from);
             }
         }
+
         spans.extend(last.map(Span::and_one));
         let len = out.len() - start;
         last = Some(Span { start, len });
@@ -99,7 +102,7 @@ mod tests {
     use super::super::lzw_codes::BitWriter;
     use super::*;
 
-    /// The result of the library, which is right if it reads the data up to the end code.
+    /// Decodes with the `weezl` crate as a reference. It succeeds only if it reaches the end code.
     fn theirs(data: &[u8]) -> Option<Vec<u8>> {
         let mut out = vec![0; 1 << 20];
         let result = Decoder::new(BitOrder::Lsb, 8).decode_bytes(data, &mut out);
@@ -113,7 +116,7 @@ mod tests {
         lzw_decode(data, 1 << 20, &mut out, &mut spans).ok().map(|()| out)
     }
 
-    /// Codes of nine bits.
+    /// Packs codes of nine bits each.
     fn written(codes: &[u32]) -> Vec<u8> {
         let mut data = Vec::new();
         let mut bits = BitWriter::new(&mut data);
@@ -125,8 +128,9 @@ mod tests {
     #[test]
     fn codes_are_read_as_go_reads_them() {
         let (a, b) = (u32::from(b'a'), u32::from(b'b'));
+
         for (codes, plain) in [
-            // Without a clear code at the beginning as well.
+            // The initial clear code is optional.
             (&[a, b, 258, END][..], Some("abab")),
             (&[CLEAR, a, 258, 259, END], Some("aaaaaa")),
             (
@@ -134,11 +138,11 @@ mod tests {
                 Some("ababbabbb"),
             ),
             (&[CLEAR, END], Some("")),
-            // There is no such string yet, or no longer.
+            // The code is not defined yet, or was cleared.
             (&[258, END], None),
             (&[CLEAR, a, 259, END], None),
             (&[CLEAR, a, b, 258, CLEAR, 258, END], None),
-            // No end.
+            // The end code is missing.
             (&[CLEAR, a, b], None),
             (&[], None),
         ] {
@@ -157,11 +161,12 @@ mod tests {
             let data = Encoder::new(BitOrder::Lsb, 8).encode(&noise[..len]).unwrap();
             assert!(ours(&data).is_some_and(|out| out == noise[..len]), "{len} bytes");
         }
-        // No clear code comes: after all codes of 12 bits, strings and literals are still understood.
+
+        // Without a clear code, strings and literals are still decoded after all 12-bit codes are used up.
         let mut data = Vec::new();
         let mut bits = BitWriter::new(&mut data);
         let mut expected = Vec::new();
-        // The width that the reader expects rises with the entries that it has made.
+        // The decoder's code width grows with the number of its table entries.
         let width = |written: u32| (FIRST - 1 + written).min(4095).ilog2() + 1;
         for written in 0..5000 {
             let byte = (written % 251) as u8;
@@ -172,6 +177,7 @@ mod tests {
         bits.put(258, 12);
         bits.put(END, 12);
         bits.finish();
+
         assert_eq!(ours(&data), Some(expected));
     }
 

@@ -16,8 +16,7 @@ const SLOTS_OF_DATAGRAM: usize = 4096;
 const SLOTS_OF_MESSAGE: usize = 256;
 /// The multiplier that spreads bytes over the table: 2^32 divided by the golden ratio.
 const SPREAD: u32 = 0x9E37_79B9;
-/// The distance from a slot that is taken to the next slot to try. It is odd, so that every slot gets its
-/// turn.
+/// The probe step after a collision. It is odd, so that probing visits every slot.
 const STEP: usize = 0x6D5;
 
 /// Appends the LZW form of `plain`.
@@ -40,6 +39,7 @@ pub(super) fn lzw_encode(plain: &[u8], out: &mut Vec<u8>) {
 fn encode(plain: &[u8], mut strings: Strings<'_>, out: &mut Vec<u8>) {
     let mut codes = Codes::new(out);
     codes.put(CLEAR);
+
     let mut bytes = plain.iter().map(|&byte| u32::from(byte));
     if let Some(mut prefix) = bytes.next() {
         for byte in bytes {
@@ -59,6 +59,7 @@ fn encode(plain: &[u8], mut strings: Strings<'_>, out: &mut Vec<u8>) {
         codes.put(prefix);
         codes.next();
     }
+
     codes.put(END);
     codes.bits.finish();
 }
@@ -78,9 +79,9 @@ impl Strings<'_> {
     fn find(&self, prefix: u32, byte: u32) -> Result<u32, usize> {
         let string = prefix << 8 | byte;
         let mask = self.slots.len() - 1;
-        // The byte selects a place, and the prefix moves it: strings with the same last byte have different
-        // prefixes, and so different slots. The prefix is known last, when the previous string is found, so
-        // it enters by the cheapest step.
+        // The byte selects a slot, and the prefix offsets it: strings with the same last byte have different prefixes,
+        // and so different slots. The prefix depends on the previous lookup, so it is mixed in with the cheapest
+        // operation.
         let mut slot = (byte.wrapping_mul(SPREAD) >> 19 ^ prefix) as usize;
         loop {
             let entry = self.slots[slot & mask];
@@ -103,7 +104,7 @@ impl Strings<'_> {
     }
 }
 
-/// Writes codes, and counts them as the reader does.
+/// Writes codes, and tracks the code width as the decoder does.
 struct Codes<'a> {
     bits: BitWriter<'a>,
     width: u32,
@@ -148,7 +149,7 @@ mod tests {
     use super::super::lzw_codes::BitReader;
     use super::*;
 
-    /// Below this many codes the library does the same; then it clears one code later than Go does.
+    /// Below this many codes, the output of `weezl` is identical. Above, it clears one code later than Go does.
     const SAME: usize = 3800;
 
     fn check(plain: &[u8]) {

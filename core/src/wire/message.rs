@@ -55,14 +55,15 @@ table! {
     /// The answer to a [`Ping`].
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub struct Ack<'a>, "ack", kind::ACK {
-        /// A digest of the sender's knowledge (docs/internals/protocol.md#a15-probe-cycle), or empty. Serf skips the
-        /// field.
+        /// A digest of the sender's members and events (docs/internals/protocol.md#a15-probe-cycle), or empty. Serf
+        /// skips the field.
         2 Digest: Omit<Plain> => pub digest: &'a [u8],
         /// The payload of the layer above: Serf's network coordinate. An empty payload is the same as nil.
         1 Payload: OrNil<Plain> => pub payload: &'a [u8],
         /// The sequence number of the ping.
         0 SeqNo: Plain => pub seq_no: u32,
-        /// The sender's turn of probes (docs/internals/protocol.md#a15-probe-cycle), or 0. Serf skips the field.
+        /// The sender's position in the shared probe order (docs/internals/protocol.md#a15-probe-cycle), or 0. Serf
+        /// skips the field.
         3 Turn: Omit<Plain> => pub turn: u32,
     }
 }
@@ -77,7 +78,7 @@ table! {
 }
 
 table! {
-    /// Tells that `from` suspects `node` of having failed.
+    /// Announces that `from` suspects `node` of having failed.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub struct Suspect<'a>, "suspect", kind::SUSPECT {
         /// The node that has the suspicion.
@@ -93,7 +94,7 @@ table! {
 }
 
 table! {
-    /// Tells that `node` is alive at this address with this metadata.
+    /// Announces that `node` is alive at this address with this metadata.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub struct Alive<'a>, "alive", kind::ALIVE {
         /// 4 or 16 raw bytes, kept and passed on exactly as received (docs/internals/protocol.md#a23-addresses).
@@ -114,7 +115,7 @@ table! {
 }
 
 table! {
-    /// Tells that `node` has failed. If `from` is `node` itself, the node has left.
+    /// Announces that `node` has failed. If `from` is `node` itself, the node has left.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub struct Dead<'a>, "dead", kind::DEAD {
         /// The node that declares the death. In a graceful leave this is `node` itself.
@@ -250,12 +251,12 @@ pub struct PushPull<'a> {
     pub nodes: Vec<PushNodeState<'a>>,
     /// The raw state of the layer above. If it is empty, there is none.
     pub user_state: &'a [u8],
-    /// Nodes that the sender knows, but that this node has to leave out. Never sent.
+    /// The entries of the sender's list that the decoder has rejected. Never sent.
     pub refused: RefusedNodes<'a>,
 }
 
-/// Nodes of a push/pull that exceed a limit. They are left out, so that one bad entry does not keep out all
-/// other nodes.
+/// The entries of a push/pull that exceed a limit. They are skipped, so that one bad entry does not invalidate the
+/// whole list.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RefusedNodes<'a> {
     /// The number of refused nodes.
@@ -420,6 +421,7 @@ mod tests {
             });
             let expected = if ok { None } else { Some(("Addr", length)) };
             assert_eq!(fault(&encoded(Message::Alive(alive))), expected);
+
             let ping = Ping {
                 source_addr: &[9; 17][..len],
                 ..Ping::default()
@@ -430,6 +432,7 @@ mod tests {
                 Some(("SourceAddr", length))
             };
             assert_eq!(fault(&encoded(Message::Ping(ping))), expected);
+
             let ping = IndirectPing {
                 target: &[9; 17][..len],
                 ..IndirectPing::default()
@@ -448,6 +451,7 @@ mod tests {
                 vsn: &[1; 8][..len],
                 ..Alive::default()
             };
+
             let expected = match len {
                 0 | 6 => None,
                 found => Some((

@@ -1,24 +1,26 @@
-//! Reads the address that a member announces for hosts near it (docs/internals/protocol.md#a26-addresses-for-near-hosts).
+//! Reads the second address that a member announces for hosts in its own site or network
+//! (docs/internals/protocol.md#a26-addresses-for-near-hosts).
 
 use std::borrow::Cow;
 use std::net::SocketAddr;
 
 use super::tags::{GUEST, INSIDE, decode_tags};
 
-/// The beginning of both tags. Most members have neither, and their tags need not be decoded.
+/// The prefix of the two tags with such an address. Most members have neither, and their tags need not be decoded.
 const OWN: &[u8] = b"fyrd-";
 
-/// Returns true if this metadata may have a tag with an address for near hosts.
+/// Returns true if this metadata may have a tag with a second address.
 pub fn has_own_tag(meta: &[u8]) -> bool {
     meta.windows(OWN.len()).any(|part| part == OWN)
 }
 
-/// The address in a member's metadata for hosts near it, if the host with the tags `own` is one of them.
+/// The second address in a member's metadata, if the host with the tags `own` is in the same site or network.
 pub fn address_near(own: &[(Cow<'_, str>, Cow<'_, str>)], meta: &[u8]) -> Option<SocketAddr> {
     fn value<'a>(tags: &'a [(Cow<'_, str>, Cow<'_, str>)], key: &str) -> Option<&'a str> {
         let mut tags = tags.iter();
         tags.find(|(own, _)| own == key).map(|(_, value)| &**value)
     }
+
     let tags = decode_tags(meta);
     let (address, is_near) = if let Some(guest) = value(&tags, GUEST) {
         let (address, network) = guest.split_once('/')?;
@@ -32,6 +34,7 @@ pub fn address_near(own: &[(Cow<'_, str>, Cow<'_, str>)], meta: &[u8]) -> Option
     if !is_near {
         return None;
     }
+
     let address: SocketAddr = address.parse().ok()?;
     let is_one_host = !address.ip().is_unspecified() && !address.ip().is_multicast() && address.port() != 0;
     is_one_host.then_some(address)
@@ -52,6 +55,7 @@ mod tests {
     fn an_address_is_for_hosts_of_the_same_site_or_network() {
         let inside = |site| meta(&[("dc", site), (INSIDE, "10.1.0.5:7946/dc")]);
         let guest = |network| meta(&[(GUEST, network), ("dc", "east")]);
+
         for (own, other, is_near) in [
             (meta(&[("dc", "east")]), inside("east"), true),
             (meta(&[("dc", "west")]), inside("east"), false),

@@ -13,7 +13,7 @@ pub(crate) fn event_hash(ltime: u64, name: &str, payload: &[u8]) -> u32 {
     stable_hash([&ltime.to_be_bytes()[..], name.as_bytes(), payload]) as u32
 }
 
-/// Names an event by its Lamport time and the low bits of its hash.
+/// A reference to an event: its Lamport time and the low bits of its hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Previous {
     pub(crate) ltime: u64,
@@ -88,9 +88,11 @@ impl Predecessors {
         if ring.iter().all(Option::is_none) {
             return predecessors;
         }
+
         let State { entries } = Reader::new(state.get(1..).unwrap_or_default())
             .table()
             .unwrap_or_default();
+
         let mut earlier: Vec<Previous> = Vec::new();
         for (entry, (index, event)) in entries.into_iter().zip(events_in(ring)) {
             let previous = match u16::try_from(entry) {
@@ -144,7 +146,7 @@ impl Predecessors {
     }
 }
 
-/// The index in its slot and the name of each event, in the order of the message.
+/// For each event, in message order: its index in its slot, and the reference to it.
 fn events_in(ring: &[Option<UserEvents<'_>>]) -> impl Iterator<Item = (usize, Previous)> {
     ring.iter().flatten().flat_map(|slot| {
         let events = slot.events.iter();

@@ -11,7 +11,7 @@ pub(crate) const FLAG_RUNNING: u32 = 4;
 pub(crate) const FLAG_FINISHED: u32 = 8;
 
 table! {
-    /// Marks a query as the repetition of an earlier one.
+    /// Marks a query as a retry of an earlier one.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub(crate) struct Retry<'a>, "query retry" {
         /// The milliseconds since the original query was sent.
@@ -34,14 +34,14 @@ table! {
 }
 
 impl<'a> Retry<'a> {
-    /// Reads the mark from an encoded query, which begins with its type byte.
+    /// Reads the retry field from an encoded query, which begins with its type byte.
     pub(crate) fn of(query: &'a [u8]) -> Option<Retry<'a>> {
         let Additions { retry } = Reader::new(query.get(1..)?).table().ok()?;
         (retry != Retry::default()).then_some(retry)
     }
 
-    /// Adds the mark to an encoded query whose map begins at `map`: raises the number of its fields, and appends
-    /// the field.
+    /// Appends the retry field to an encoded query whose map begins at the offset `map`, and increments the field
+    /// count.
     pub(crate) fn add_to(self, message: &mut Vec<u8>, map: usize) {
         let mut own = Vec::new();
         Additions { retry: self }.write(&mut Writer::new(&mut own));

@@ -1,5 +1,5 @@
-//! The fields by which a key query names the rotation that it is a step of (docs/internals/protocol.md#the-identity-of-a-rotation).
-//! Serf skips them.
+//! The fields of a key query that identify its rotation (docs/internals/protocol.md#the-identity-of-a-rotation). Serf
+//! skips them.
 
 use super::DecodeError;
 use super::kind::serf as kind;
@@ -11,7 +11,7 @@ table! {
     pub(crate) struct RotationRequest<'a>, "key request", kind::KEY_REQUEST {
         0 Key: Plain => pub key: &'a [u8],
         1 Leader: Omit<Plain> => pub leader: &'a str,
-        /// Random, and never 0.
+        /// The random id of the rotation, which is never 0.
         2 Rotation: Omit<Plain> => pub rotation: u64,
         3 Term: Omit<Plain> => pub term: u8,
     }
@@ -30,7 +30,7 @@ pub(crate) struct Claim {
 pub(crate) enum Term {
     /// Until a rotation that excludes a stolen host takes precedence.
     Open = 0,
-    /// Even then, because keys are about to be removed.
+    /// No other rotation can take over, because keys are about to be removed.
     Firm = 1,
     /// Until this request has succeeded.
     Last = 2,

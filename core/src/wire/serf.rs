@@ -46,6 +46,7 @@ impl<'a> SerfMessage<'a> {
         let (&kind, body) = message
             .split_first()
             .ok_or_else(|| fail(Fault::Value(msgpack::Fault::Empty)))?;
+
         let mut reader = Reader::new(body);
         Ok(match kind {
             kind::LEAVE => SerfMessage::Leave(reader.table()?),
@@ -90,7 +91,7 @@ pub const FLAG_NO_BROADCAST: u32 = 2;
 pub const FLAG_STREAM_ANSWERS: u32 = 1 << 16;
 
 table! {
-    /// Tells that `node` is about to leave.
+    /// Announces that `node` is about to leave.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub struct LeaveIntent<'a>, "leave intent", kind::LEAVE {
         /// Lamport time of the member clock.
@@ -103,7 +104,7 @@ table! {
 }
 
 table! {
-    /// Tells that `node` joins.
+    /// Announces that `node` joins.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub struct JoinIntent<'a>, "join intent", kind::JOIN {
         /// Lamport time of the member clock.
@@ -145,7 +146,7 @@ pub(crate) fn unreadable_event(message: &[u8]) -> Option<u64> {
 }
 
 table! {
-    /// A question to the cluster.
+    /// A query: a request to all members that match its filters.
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     pub struct Query<'a>, "query", kind::QUERY {
         /// The address for answers: 4 or 16 bytes.
@@ -165,7 +166,7 @@ table! {
         10 Payload: OrNil<Plain> => pub payload: &'a [u8],
         /// Port that belongs to `addr`.
         3 Port: Plain => pub port: u16,
-        /// The number of members that also pass on each answer.
+        /// The number of members that relay an extra copy of each answer.
         7 RelayFactor: Plain => pub relay_factor: u8,
         /// The name of the node that sent the query.
         4 SourceNode: Speaker => pub source_node: &'a str,
@@ -313,7 +314,7 @@ impl<'a> Form<'a, ()> for NoZone {
     }
 }
 
-/// Tells the kind of an encoded Serf message without decoding it.
+/// Returns true if an encoded Serf message is a query response, without decoding it.
 pub(crate) fn is_query_response(message: &[u8]) -> bool {
     message.first() == Some(&kind::QUERY_RESPONSE)
 }
@@ -340,6 +341,7 @@ mod tests {
             b"\x07\x81\xa3Key\xa0"
         );
         assert_eq!(encoded(SerfMessage::ConflictResponse(None)), b"\x06\xc0");
+
         let response = KeyResponse {
             result: true,
             ..KeyResponse::default()
@@ -348,6 +350,7 @@ mod tests {
             encoded(SerfMessage::KeyResponse(response)),
             b"\x08\x84\xa4Keys\xc0\xa7Message\xa0\xaaPrimaryKey\xa0\xa6Result\xc3"
         );
+
         let event = UserEvent {
             ltime: 2,
             name: "restart",
@@ -394,6 +397,7 @@ mod tests {
             fault(b"\x09\x82\xa8DestAddr\x81\xa2IP\xa4abcd\xa8DestName\xa1a"),
             Some(Fault::Value(Empty))
         );
+
         let query = Query {
             addr: &[1, 2, 3, 4],
             filters: vec![b"x"; 129],

@@ -46,7 +46,7 @@ table! {
     pub(crate) struct EventFlags, "serf push/pull" {
         /// While the sender may lack events after a restart: the highest restored event clock that it knows. Otherwise 0.
         10 Behind: Omit<Plain> => pub(crate) behind: u64,
-        /// The least number of milliseconds since the first user event in the sender's cluster; 0 if it has had none.
+        /// A lower bound for the milliseconds since the first user event in the sender's cluster; 0 if it has had none.
         9 EventsAge: Omit<Plain> => pub(crate) events_age: u64,
         /// True if the answer should also have user events from before the ring.
         6 OlderEvents: Omit<Plain> => pub(crate) older_events: bool,
@@ -101,7 +101,8 @@ table! {
     }
 }
 
-/// The form of the events in a slot. Serf allows any bytes in a name, and such an event must not spoil the whole state.
+/// The codec of the events in a slot. It skips those whose names are not UTF-8: Serf allows them, and they must not
+/// invalidate the whole state.
 struct Readable;
 
 impl<'a> Form<'a, Vec<RingEvent<'a>>> for Readable {
@@ -123,7 +124,7 @@ impl<'a> Form<'a, Vec<RingEvent<'a>>> for Readable {
     }
 }
 
-/// The form of the ring: an array whose slots may be nil.
+/// The codec of the event ring: an array whose slots may be nil.
 struct Ring;
 
 impl<'a> Form<'a, Vec<Option<UserEvents<'a>>>> for Ring {
@@ -157,7 +158,7 @@ impl<'a> Form<'a, Vec<Option<UserEvents<'a>>>> for Ring {
     }
 }
 
-/// The form of lists about members. A name that no member on this node can have is left out.
+/// The codec of lists of member names. It skips names that this node does not accept for a member.
 struct Listed;
 
 impl Listed {
@@ -258,6 +259,7 @@ mod tests {
             }),
             None,
         ];
+
         for len in 0..ring.len() {
             let sent = PushPullState {
                 events: ring[..len].to_vec(),
@@ -267,6 +269,7 @@ mod tests {
             sent.encode(&mut bytes);
             assert_eq!(state(&bytes), Ok(sent));
         }
+
         assert_eq!(state(b"\x02\x81\xa6Events\xc0"), Ok(PushPullState::default()));
         assert_eq!(state(b"\x02\x81\xa6Events\x90"), Ok(PushPullState::default()));
     }
@@ -345,7 +348,7 @@ mod tests {
             })
         );
 
-        // Nil stands for an event with neither name nor payload: one byte that becomes 32.
+        // Nil decodes to an event with neither name nor payload, so one byte of input takes 32 bytes of memory.
         let mut bytes = b"\x02\x81\xa6Events\x92".to_vec();
         for _ in 0..2 {
             bytes.extend_from_slice(b"\x81\xa6Events\xdd\x00\x01\x00\x01");

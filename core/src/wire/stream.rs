@@ -21,8 +21,8 @@ pub const STREAM_INFLATE_RATIO_MAX: usize = 100;
 /// quiet cluster with a few large, repetitive events is small and compresses very well.
 pub const STREAM_INFLATE_FLOOR: usize = 1024 * 1024;
 
-/// Collects a plain stream message while its bytes arrive. The length of an encrypted stream is known: open
-/// its frame and call [`decode_stream`].
+/// Collects an unencrypted stream message while its bytes arrive. The length of an encrypted one is known: decrypt its
+/// frame and call [`decode_stream`].
 #[derive(Clone, Debug)]
 pub struct StreamDecoder {
     received: Vec<u8>,
@@ -121,6 +121,7 @@ pub fn decode_stream<'a>(
         }
         _ => plain,
     };
+
     // The scan enforces the limits for nodes and structs, and finds out whether the message is complete.
     if !StreamScan::new(limit, false).advance(plain)? {
         return Err(DecodeError::new(
@@ -294,6 +295,7 @@ mod tests {
             [b"\x06\x83\xa4Join\xc3\xa5Nodes", nodes, b"\xacUserStateLen", len].concat()
         };
         let nodes_max = PUSH_PULL_NODES_MAX as u64;
+
         let bytes = header(b"\xce\x80\0\0\0", b"\0");
         assert_eq!(
             fault(&bytes),
@@ -310,6 +312,7 @@ mod tests {
                 max: nodes_max
             })
         );
+
         assert_eq!(
             fault(&header(b"\x00", b"\xce\xff\xff\xff\xff")),
             Fault::Value(TooMany {
@@ -332,7 +335,8 @@ mod tests {
                 max: STREAM_MESSAGE_MAX as u64
             })
         );
-        // As many nodes as allowed may be announced; nothing is set aside for them.
+
+        // A header may announce the maximum number of nodes; no memory is reserved for them.
         let mut decoder = StreamDecoder::default();
         decoder.push(&header(b"\xce\x00\x10\0\0", b"\0"));
         assert_eq!(decoder.is_complete(), Ok(false));
@@ -365,11 +369,13 @@ mod tests {
             assert!(decoder.received() <= limit + 1);
             decoder.message().map(|_| ()).map_err(|error| error.fault)
         };
+
         assert_eq!(run(plain.len(), &plain), Ok(()));
         assert!(matches!(
             run(plain.len() - 1, &plain),
             Err(Fault::Value(TooMany { .. }))
         ));
+
         let compressed = finish_stream(plain.clone(), true);
         assert_eq!(run(plain.len(), &compressed), Ok(()));
         assert_eq!(
@@ -463,6 +469,7 @@ mod tests {
                 Fault::Value(Range("0..=3")),
             ),
         ];
+
         for (odd, name, fault) in table {
             let state = PushPull {
                 join: true,
@@ -471,11 +478,13 @@ mod tests {
                 ..PushPull::default()
             };
             let bytes = encoded(&StreamMessage::PushPull(state));
+
             let mut decoder = StreamDecoder::default();
             decoder.push(&bytes);
             let Ok(StreamMessage::PushPull(read)) = decoder.message() else {
                 panic!("{name} {fault}");
             };
+
             assert_eq!(read.nodes, [node(), node()], "{fault}");
             assert_eq!(read.user_state, b"state", "{fault}");
             assert_eq!(read.refused.count, 2, "{fault}");

@@ -4,8 +4,8 @@ use std::borrow::Cow;
 
 use crate::msgpack::{Fault, Reader, Writer};
 
-/// The tag of a member that has another address for hosts of its own site. Its value is `ADDRESS:PORT/TAG`.
-/// Hosts with the same value of TAG stand at the same site. The node itself sets it.
+/// The tag of a member that has another address for hosts of its own site. Its value is `ADDRESS:PORT/TAG`. Hosts with
+/// the same value of TAG are in the same site. The node itself sets it.
 pub const INSIDE: &str = "fyrd-inside";
 
 /// The tag of a member that other members reach only through a gateway. Its value is `ADDRESS:PORT/NETWORK`.

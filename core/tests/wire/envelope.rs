@@ -1,4 +1,4 @@
-//! The envelopes of captured packets of a cluster with a label: taken off, and put on again byte for byte.
+//! Decrypts captured packets of a cluster with a label, and encrypts them again to the same bytes.
 
 use std::net::SocketAddr;
 
@@ -14,7 +14,7 @@ fn envelope(vector: &Vector, label: &str) -> Envelope {
     Envelope::new(ring, label.as_bytes().to_vec(), false)
 }
 
-/// The nonce of a sealed packet, of which so many bytes are neither ciphertext nor nonce.
+/// The nonce of an encrypted packet, which follows `skip` header bytes.
 fn nonce(sealed: &[u8], skip: usize) -> Nonce {
     sealed[skip..].first_chunk().copied().unwrap_or_default()
 }
@@ -46,6 +46,7 @@ fn check_datagram(vector: &Vector) {
         .open_datagram(from(), &mut vector.bytes.clone())
         .expect(name)
         .to_vec();
+
     // A label's header, then the version of the encryption.
     let nonce = nonce(&vector.bytes, 2 + vector.label.len() + 1);
     assert_eq!(
@@ -53,6 +54,7 @@ fn check_datagram(vector: &Vector) {
         Ok(&*vector.bytes),
         "{name}"
     );
+
     for label in ["", "lab2", "lab"] {
         let mut other = self::envelope(vector, label);
         let mut packet = vector.bytes.clone();
@@ -78,6 +80,7 @@ fn check_stream(vector: &Vector) {
         assembly.bytes = bytes.to_vec();
         assembly.advance()
     };
+
     let received = advance(is_request.then_some(label), &vector.bytes);
     let received = received.expect(name).expect("all of it");
     let plain = match envelope.open_stream(from(), received).expect(name) {
@@ -87,6 +90,7 @@ fn check_stream(vector: &Vector) {
             vector.bytes[header..].to_vec()
         }
     };
+
     // The frame's header, then the version of the encryption.
     let nonce = nonce(&vector.bytes, header + 5 + 1);
     let again = if is_request {
@@ -95,6 +99,7 @@ fn check_stream(vector: &Vector) {
         envelope.close_reply(|| Ok(nonce), plain)
     };
     assert_eq!(again.as_ref(), Ok(&vector.bytes), "{name}");
+
     if !is_request {
         return;
     }

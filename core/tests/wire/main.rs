@@ -1,4 +1,4 @@
-//! The wire format: packets of the real thing, and what holds for all packets.
+//! Tests of the wire format: packets captured from Serf, and properties of all packets.
 
 mod envelope;
 mod properties;

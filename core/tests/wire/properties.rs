@@ -359,7 +359,7 @@ proptest! {
     #[test]
     fn coordinates_round_trip(vec in any::<[i32; 8]>(), error in 0.0..1.5f32, height in any::<f32>()) {
         prop_assume!(height.is_finite());
-        // They leave with 32 bits.
+        // Coordinates are encoded as 32-bit floats.
         let vec = vec.map(|component| f64::from(component as f32 / 1e9));
         let error = f64::from(error);
         let coordinate = WireCoordinate { vec, error, adjustment: -error, height: f64::from(height) };
@@ -387,7 +387,7 @@ proptest! {
         feed(&noise);
     }
 
-    /// Noise that begins as a message does gets further into the decoders.
+    /// Random input with a valid beginning reaches deeper into the decoders.
     #[test]
     fn msgpack_like_noise_never_panics(
         kind in 0..14u8,
@@ -399,7 +399,7 @@ proptest! {
     }
 }
 
-/// Keys that some decoder knows, and values that are hard to digest.
+/// Field names that the decoders know, and edge-case values.
 const PIECES: &[&[u8]] = &[
     b"\x83",
     b"\xa5SeqNo",
@@ -442,7 +442,7 @@ fn vectors_with_any_one_bit_flipped_never_panic() {
     }
 }
 
-/// A bomb of about 198 KB that would become 256 MB.
+/// A decompression bomb of about 198 KB that would expand to 256 MB.
 #[test]
 fn a_bomb_is_refused_with_bounded_memory() {
     let mut plain = b"\x08\x81\xaaUserMsgLen\xce\x10\0\0\0".to_vec();
@@ -497,19 +497,22 @@ fn nests_of_layers_are_refused() {
     let nack = encoded(|out| Nack { seq_no: 1 }.encode(out));
     let mut compounds = nack.clone();
     let mut compressed = nack;
-    // Fewer of the latter, for each makes it longer by a fifth.
+    // Compression is nested less deeply than compounds, because each layer adds a fifth to the size.
     for _ in 0..10 {
         compressed = deflate(&compressed);
     }
     for _ in 0..1000 {
         compounds = encoded(|out| encode_compound(&[&compounds], out));
     }
+
     let mut scratch = Scratch::default();
     let datagram = decode_datagram(&compounds, &mut scratch).expect("its outermost compound");
     assert_eq!((datagram.messages.len(), datagram.refused), (0, 1));
+
     let mut scratch = Scratch::default();
     let error = decode_datagram(&compressed, &mut scratch).expect_err("nested");
     assert!(matches!(error.fault, Fault::Type(9)), "{error}");
+
     let mut scratch = Vec::new();
     assert!(decode_stream(&compressed, &mut scratch, STREAM_MESSAGE_MAX).is_err());
 }
@@ -547,6 +550,7 @@ fn a_full_compound_is_read() {
 fn the_next_datagram_is_read_without_allocations() {
     let nack = encoded(|out| Nack { seq_no: 1 }.encode(out));
     let packet = encoded(|out| encode_compound(&vec![&nack; COMPOUND_BODIES_MAX], out));
+
     for (plain, messages) in [(nack.clone(), 1), (packet, COMPOUND_BODIES_MAX)] {
         for compress in [false, true] {
             let datagram = finish_datagram(&plain, compress, true);
@@ -567,7 +571,7 @@ fn the_next_datagram_is_read_without_allocations() {
     }
 }
 
-/// Shows every decoder the input; none may panic, nor hold more than its bound.
+/// Passes the input to every decoder. None may panic or exceed its memory limit.
 fn feed(input: &[u8]) {
     let mut scratch = Scratch::default();
     if let Ok(datagram) = decode_datagram(input, &mut scratch) {
@@ -575,24 +579,31 @@ fn feed(input: &[u8]) {
         for message in &datagram.messages {
             match message {
                 Message::User(bytes) => feed_serf(bytes),
-                Message::Ack(ack) => drop(WireCoordinate::decode_payload(ack.payload)),
-                Message::Alive(alive) => drop(decode_tags(alive.meta)),
+                Message::Ack(ack) => {
+                    let _ = WireCoordinate::decode_payload(ack.payload);
+                }
+                Message::Alive(alive) => {
+                    let _ = decode_tags(alive.meta);
+                }
                 _ => {}
             }
         }
     }
     assert!(scratch.capacity() <= 2 * DATAGRAM_PLAIN_MAX);
+
     let _ = StreamPrefix::parse(input);
     if let Ok((_, rest)) = split_label(input)
         && rest.len() < input.len()
     {
         feed(rest);
     }
+
     let mut decoder = StreamDecoder::default();
     decoder.push(input);
     if let Ok(StreamMessage::PushPull(state)) = decoder.message() {
         feed_serf(state.user_state);
     }
+
     feed_serf(input);
 }
 
@@ -615,13 +626,14 @@ fn vectors() -> Vec<Vec<u8>> {
         let digits = |pair| u8::from_str_radix(std::str::from_utf8(pair).expect("ASCII"), 16).expect("hex");
         Some(hex.chunks(2).map(digits).collect())
     };
-    // Of the encrypted ones the plain form, where it is stated, says more.
+
+    // For encrypted packets, use the plaintext if the vector has it: it exercises more of the decoders.
     let vectors: Vec<Vec<u8>> = all
         .as_array()
         .expect("a list")
         .iter()
         .filter_map(|vector| of_hex(&vector["decoded"]["plain_hex"]).or_else(|| of_hex(&vector["hex"])))
-        // Without the checksum around it, a flipped bit reaches what lies inside.
+        // Strip the checksum, so that a flipped bit reaches the inner decoders.
         .map(|bytes| {
             if bytes.first() == Some(&12) {
                 bytes[5..].to_vec()
@@ -630,6 +642,7 @@ fn vectors() -> Vec<Vec<u8>> {
             }
         })
         .collect();
+
     assert_eq!(vectors.len(), 58);
     vectors
 }

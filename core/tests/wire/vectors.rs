@@ -1,9 +1,7 @@
-//! Every captured packet is read to its stated meaning, and written again byte for byte where its
-//! encoding is determined.
+//! Every captured packet decodes to its expected value, and encodes to the same bytes if its encoding is deterministic.
 //!
-//! `vectors.json` holds packets captured from real agents on loopback, with their decoding by a
-//! second implementation. Encrypted ones are opened here with the cipher itself, so that this test
-//! depends on nothing but the codec.
+//! `vectors.json` holds packets captured from real agents on loopback, with their decoding by a second implementation.
+//! Encrypted ones are decrypted here directly with the cipher, so that this test depends only on the codec.
 
 use aes_gcm::aead::{Aead, KeyInit, Payload};
 use aes_gcm::{Aes128Gcm, Aes256Gcm};
@@ -13,7 +11,7 @@ use fyrd_core::wire::{
 };
 use serde_json::{Map, Value, json};
 
-/// Captured from the newer codec, which writes signed integers in another way than we do.
+/// The vectors from Go's newer codec, which encodes signed integers differently from Fyrd.
 const SIGNED: [&str; 5] = [
     "tcp_pushpull_msgpack_v2_signed_ints",
     "udp_msgpack_v2_query_event",
@@ -24,30 +22,31 @@ const SIGNED: [&str; 5] = [
 
 /// One captured packet.
 pub struct Vector {
-    /// Its name in failures.
+    /// The name for assertion messages.
     pub name: String,
     /// Whether it is a datagram.
     pub udp: bool,
     key: Option<Vec<u8>>,
     /// Its cluster's label, empty for none.
     pub label: String,
-    /// All of it.
+    /// The complete packet.
     pub bytes: Vec<u8>,
     decoded: Value,
 }
 
 impl Vector {
-    /// The key that seals it, as text.
+    /// The packet's encryption key, as a string.
     pub fn key_text(&self) -> Option<String> {
         let encode = |key| base64::engine::general_purpose::STANDARD.encode(key);
         self.key.as_ref().map(encode)
     }
 }
 
-/// All of them.
+/// Loads all packets from `vectors.json`.
 pub fn vectors() -> Vec<Vector> {
     let all: Value = serde_json::from_str(include_str!("vectors.json")).expect("JSON");
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+
     all.as_array()
         .expect("a list")
         .iter()
@@ -184,6 +183,7 @@ fn check_leaf(name: &str, message: &Message<'_>, leaf: &Value) {
             ("alive", body)
         }
     };
+
     assert_eq!(leaf["name"], kind, "{name}");
     same(name, &leaf["body"], &body);
 }
@@ -248,7 +248,7 @@ fn check_stream(vector: &Vector) {
     }
 }
 
-/// Takes label and encryption off a stream.
+/// Strips the label from a stream, and decrypts it.
 fn stream_plain(vector: &Vector) -> Vec<u8> {
     let mut rest = vector.bytes.as_slice();
     let mut label: &[u8] = if vector.decoded.get("label").is_none() {
@@ -261,6 +261,7 @@ fn stream_plain(vector: &Vector) -> Vec<u8> {
         label = found;
         rest = &rest[len..];
     }
+
     match (StreamPrefix::parse(rest).expect("a prefix"), &vector.key) {
         (StreamPrefix::Encrypted { len, header }, Some(key)) => {
             let block = &rest[5..];
@@ -376,6 +377,7 @@ fn serf_state_json(state: &wire::PushPullState<'_>) -> Value {
             );
         }
     }
+
     let status: Map<String, Value> = state
         .status_ltimes
         .iter()
@@ -408,10 +410,12 @@ fn check_coordinate(name: &str, payload: &[u8], expected: &Value) {
         let coordinate = wire::WireCoordinate::decode_payload(payload);
         coordinate.expect(name).expect("a coordinate")
     };
+
     // The JSON reader may differ in a last digit, and eleven of the written numbers have 32 bits instead of
     // 64.
     let written = encoded(|out| read(payload).encode_payload(out));
     assert_eq!(written.len() + 11 * 4, payload.len(), "{name}");
+
     for (coordinate, precision) in [(read(payload), 1e-15), (read(&written), 1e-7)] {
         let close = |expected: &Value, found: f64| {
             let expected = expected.as_f64().expect("a number");
@@ -503,7 +507,7 @@ fn encoded(encode: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     out
 }
 
-/// Opens a ciphertext block: version, nonce, ciphertext with tag; version 0 is padded.
+/// Decrypts a block of version, nonce, and ciphertext with tag. Version 0 is padded.
 fn open(key: &[u8], block: &[u8], aad: &[u8]) -> Vec<u8> {
     let (version, rest) = block.split_first().expect("a version");
     let (nonce, msg) = rest.split_first_chunk::<12>().expect("a nonce");

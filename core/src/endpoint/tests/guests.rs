@@ -74,11 +74,13 @@ fn a_host_behind_nat_moves_away_from_a_draining_or_leaving_relay() {
             config(3).with_nat_mode(NatMode::Guest(Some(addr(1)))),
         ])
         .joined();
+
         network.run(30_000);
         if leaves {
             network.command(1, Command::Leave);
             network.run(50);
         }
+
         assert_eq!(
             host_at(network.host(3).node().address()),
             expected,
@@ -98,9 +100,11 @@ fn a_host_behind_nat_announces_a_new_local_address_unless_it_has_left() {
         if has_left {
             network.command(2, Command::Leave);
         }
+
         let now = network.now;
         network.host(2).handle_addresses(now, local(1));
         network.run(30_000);
+
         for host in [1, 2] {
             let members = network.host(host).node().members();
             let guest = members.iter().find(|member| &*member.name == "n2").unwrap();

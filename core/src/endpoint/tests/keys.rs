@@ -40,6 +40,7 @@ fn a_queued_key_query_is_dropped_if_forwarding_it_could_leak_a_key() {
             false,
         ),
     ];
+
     for (row, (update, is_forwarded)) in table.into_iter().enumerate() {
         let mut network = Network::new([1, 2, 3].map(config)).joined();
         network.filter = |datagram| datagram.to != addr(2);
@@ -66,6 +67,7 @@ fn a_key_query_is_not_retried_after_a_manual_key_install() {
             network.host(1).handle_keys(now, input);
             network.settle();
         };
+
         network.filter = |_| false;
         network.command(1, install_key());
         handle_keys(&mut network, rotation::Input::Saved(Ok(())));
@@ -75,6 +77,7 @@ fn a_key_query_is_not_retried_after_a_manual_key_install() {
             handle_keys(&mut network, rotation::Input::Saved(Ok(())));
         }
         assert_eq!(network.host(1).keyring().unwrap().holds_back(), is_held);
+
         network.filter = |_| true;
         network.run(5000);
         assert_eq!(has_key_request(&network, 2), !is_held);

@@ -104,6 +104,7 @@ impl Network {
     pub fn run(&mut self, millis: u64) {
         let end = self.now + Duration::from_millis(millis);
         self.settle();
+
         while self.now < end {
             self.now += STEP;
             let now = self.now;
@@ -114,6 +115,7 @@ impl Network {
                 self.host(host_at(to))
                     .handle_datagram(now, link_at(to), from, &mut bytes);
             }
+
             for endpoint in &mut self.endpoints {
                 if endpoint.next_deadline().is_some_and(|due| due <= now) {
                     endpoint.handle_timeout(now);

@@ -63,6 +63,7 @@ fn a_healthy_member_answers_every_kind_of_ping() {
         sent: 20,
         answered: 20,
     };
+
     for target in [member("n2"), PingTarget::Address(addr(2))] {
         network.sent.clear();
         assert_eq!(ping(&mut network, &target), (expected.clone(), 420));
@@ -218,6 +219,7 @@ fn a_ping_report_waits_for_the_tcp_result() {
     StreamMessage::Err("no").encode(&mut error);
     let error = envelope(KEY).close_reply(nonce, error).unwrap();
     let error = assemble(start(config(1)).framing().reply(), error).unwrap();
+
     for (reply, expected) in [
         (Ok(Some(error)), TcpResult::Rejected),
         (Ok(None), TcpResult::Failed(Cause::Closed)),
@@ -231,6 +233,7 @@ fn a_ping_report_waits_for_the_tcp_result() {
         let Output::Dial { id, to, .. } = outputs(&mut endpoint).remove(0) else {
             panic!("no dial");
         };
+
         for second in 1..10 {
             endpoint.handle_timeout(at(second));
         }
@@ -239,6 +242,7 @@ fn a_ping_report_waits_for_the_tcp_result() {
                 .iter()
                 .all(|output| matches!(output, Output::Transmit { .. }))
         );
+
         endpoint.handle_dialled(at(10), id, to, reply);
         assert!(
             matches!(&outputs(&mut endpoint)[..], [Output::Pinged { report, .. }] if report.tcp == expected)

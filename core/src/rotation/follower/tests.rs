@@ -1,7 +1,6 @@
-//! Tests of how a node handles key requests. An *exclusive* rotation sends its new key only to selected
-//! hosts, to lock out a stolen one. Until it ends, that key is *held back*: key lists omit it. An *order* is
-//! a request that is encrypted with that key, which authenticates it. A *withdrawal* undoes an unfinished
-//! exclusive rotation.
+//! Tests of how a node handles key requests.
+//!
+//! See [`crate::rotation`] for the terms *exclusive rotation*, *held-back key*, *order* and *withdrawal*.
 
 use super::*;
 use crate::node::{self, Effect, Node, NodeConfig, StoreNews};
@@ -24,6 +23,7 @@ fn receive_key_query(host: &mut Host, op: KeyOp, number: u8, claim: Option<(u64,
         term: term as u8,
     };
     request.encode(&mut payload);
+
     let query = Query {
         ltime: 1,
         id: host.shared.next_id() as u32,
@@ -38,6 +38,7 @@ fn receive_key_query(host: &mut Host, op: KeyOp, number: u8, claim: Option<(u64,
         payload: &payload,
     };
     SerfMessage::Query(query).encode(&mut message);
+
     host.receive(&[Message::User(&message)]);
     while let Some(outgoing) = host.node.poll_outgoing() {
         if let Outgoing::Keys(effect) = outgoing {
@@ -106,6 +107,7 @@ fn a_rotation_rewrites_an_unchanged_keyring_only_to_retry_a_failed_save() {
             receive_key_query(&mut host, KeyOp::Install, NEW, None);
             assert!(finish_save(&mut host, Input::Unsaved));
         }
+
         receive_key_query(&mut host, op, OLD, claim);
         assert_eq!(
             finish_save(&mut host, Input::Unsaved),
@@ -201,10 +203,12 @@ fn a_new_key_encrypted_for_a_stale_challenge_is_refused() {
         (Duration::ZERO, true, &[OTHER]),
     ] {
         let mut host = Host::new("a", 0);
+
         send_request(&mut host, ext::Request::Challenge);
         host.now += delay;
         send_request(&mut host, ext::Request::Key(b"sealed"));
         let job = host.shared.outputs.pop_front();
+
         if is_replaced {
             host.with_manager(|manager, cx| {
                 manager
@@ -222,6 +226,7 @@ fn a_new_key_encrypted_for_a_stale_challenge_is_refused() {
             host.with_manager(|manager, cx| manager.handle_input(cx, Input::JobDone { id, result }));
             finish_save(&mut host, Input::Saved(Ok(())));
         }
+
         assert_eq!(host.keys(), keys, "{delay:?} {is_replaced}");
     }
 }
@@ -257,12 +262,14 @@ fn a_revocation_is_stored_only_if_authenticated_with_the_new_key() {
     ] {
         let mut host = Host::new("a", 0);
         host.set_ring(before);
+
         send_order(
             &mut host,
             number,
             CONTROL_STEP,
             &Control::Note("revokes").to_string(),
         );
+
         assert_eq!(
             host.shared.outputs.pop_front().is_some(),
             is_stored,
@@ -404,12 +411,14 @@ fn a_key_list_query_is_answered_during_a_rotation() {
     for (plan, primary) in [(ordinary_plan(), old.as_str()), (exclusive_plan(NEW), "")] {
         let mut cluster = Cluster::new();
         cluster.start(plan, 10);
+
         cluster.b.with_manager(|manager, cx| {
             let no_key = KeyBytes::default();
             manager
                 .follower
                 .handle_query(cx, Source::Local(1), KeyOp::List, no_key, None);
         });
+
         let (_, answer) = cluster.b.shared.local_responses.pop_front().unwrap();
         let Ok(SerfMessage::KeyResponse(response)) = SerfMessage::decode(&answer) else {
             panic!("no key response");

@@ -5,10 +5,10 @@
 //! *pass* it goes over the members, and sends a request to those that have not confirmed all open tasks. A
 //! member that restarts, fails or lets its lease expire starts again at the first task.
 //!
-//! An *ordinary* rotation replaces the key on all members. An *exclusive* rotation sends its new key only to
-//! selected hosts, to lock out a stolen one. Until it ends, that key is *held back*: key lists omit it. A
-//! *stepwise* rotation is an exclusive one whose caller requests each step. A *withdrawal* undoes an
-//! unfinished exclusive rotation. A [`Doubt`] is the reason why a member has not confirmed a task.
+//! A [`Doubt`] is the reason why a member has not confirmed a task.
+//!
+//! See [`crate::rotation`] for the terms *ordinary rotation*, *exclusive rotation*, *held-back key*, *stepwise
+//! rotation* and *withdrawal*.
 
 mod requests;
 mod roster;
@@ -185,6 +185,7 @@ impl Leader {
                 crate::serf::keyring::NOT_FULLY_ENCRYPTED.to_owned(),
             ));
         }
+
         let mut key = None;
         let (kind, scope, tasks) = match plan {
             Plan::Ordinary { skip } => (Kind::Ordinary, Scope::AllBut(skip), vec![Task::Survey]),
@@ -222,6 +223,7 @@ impl Leader {
                 )
             }
         };
+
         // Exclusive rotations do not reach all members, so they must not advance the shared query clock.
         if !kind.is_exclusive() {
             cx.node.advance_query_clock();
@@ -327,6 +329,7 @@ impl Leader {
             }
             _ => return,
         }
+
         self.is_paused = false;
         self.deadline = cx.now + time;
     }
@@ -380,6 +383,7 @@ impl Leader {
             self.reset_restarted_members(cx);
             self.retry_unsaved_installs(cx);
         }
+
         let is_late = cx.now >= self.deadline;
         let is_confirmed = self.all_have_confirmed();
         if self.is_paused && is_late {
@@ -508,6 +512,7 @@ impl Leader {
             self.set_mode(cx, Mode::Release);
             return;
         }
+
         self.open_task_count = self.index_of(Task::Use);
         for peer in self.peers.values_mut() {
             peer.confirmed_task_count = if peer.is_unreachable() {
@@ -545,6 +550,7 @@ impl Leader {
         let mut due: Vec<(Arc<str>, RequestKind)> = due.collect();
         // Requests to unresponsive members stay in flight for seconds, so they are sent last.
         due.sort_by_key(|(name, _)| (*name != self.local_name, self.peers[name].is_unreachable()));
+
         let is_backlog = due.len() > room;
         for (name, kind) in due.into_iter().take(room) {
             self.send_request(cx, follower, &name, kind);
@@ -552,6 +558,7 @@ impl Leader {
         if is_backlog {
             self.schedule_next_pass();
         }
+
         let is_awaited = |peer: &Peer| {
             peer.has_pending_request() && (self.mode == Mode::Release || !peer.is_unreachable())
         };
@@ -584,6 +591,7 @@ impl Leader {
         if peer.has_pending_request() || peer.not_alive_reason.is_some() {
             return None;
         }
+
         match self.mode {
             Mode::Rollback => {
                 return (peer.may_use_new_key && !peer.was_sent_rollback_or_release)
@@ -596,6 +604,7 @@ impl Leader {
             Mode::Forward if now < peer.retry_at || peer.has_reached_refusal_limit() => return None,
             Mode::Forward => {}
         }
+
         let task = self.tasks[..self.open_task_count]
             .get(peer.confirmed_task_count)
             .filter(|task| match task {

@@ -3,10 +3,9 @@
 //! Each request is a query to one member, which the Serf layer retries over other paths until it times out.
 //! Requests to the leader's own node go directly to the local follower, with the same content.
 //!
-//! An *exclusive* rotation sends its new key only to selected hosts, to lock out a stolen one. Until it ends,
-//! that key is *held back*: key lists omit it. An *order* is a request that is encrypted with that key, which
-//! authenticates it. A *withdrawal* undoes an unfinished exclusive rotation. The *survey* is the first task
-//! of other rotations, in which members list their keys.
+//! The *survey* is the first task of other rotations, in which members list their keys.
+//!
+//! See [`crate::rotation`] for the terms *exclusive rotation*, *held-back key*, *order* and *withdrawal*.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -83,6 +82,7 @@ impl Leader {
         peer.was_sent_rollback_or_release =
             matches!(kind, RequestKind::UseFallbackKey | RequestKind::ReleaseLease);
         peer.may_have_lease |= !self.kind.is_exclusive();
+
         let is_needless = match kind {
             RequestKind::Task(Task::StoreNote(_)) => !peer.supports_leases,
             RequestKind::Task(Task::StopUsing | Task::Withdraw) => !peer.has_held_back_key,
@@ -93,6 +93,7 @@ impl Leader {
             self.schedule_next_pass();
             return;
         }
+
         match kind {
             RequestKind::Task(Task::Use) => {
                 peer.may_use_new_key = true;
@@ -103,6 +104,7 @@ impl Leader {
             RequestKind::Task(Task::Remove(_) | Task::RemoveOthers) => self.primary_key_state = Primary::New,
             _ => {}
         }
+
         // A host that was reset, for example after a refutation, proves by a lease renewal that it still has
         // the key. Resending the key could fail: members that already encrypt with it would not relay it.
         let can_prove_key = self.kind == Kind::Exclusive && peer.has_installed_key && peer.supports_leases;
@@ -128,6 +130,7 @@ impl Leader {
             RequestKind::ReleaseLease => (CONTROL_STEP, Control::Release.to_string()),
             _ => (CONTROL_STEP, Control::Renew.to_string()),
         };
+
         match self.build_authenticated_request(cx, name, step, &text) {
             Ok((payload, expects)) if *name == self.local_name => {
                 let number = self.register_local_request(cx, kind, expects);
@@ -250,6 +253,7 @@ impl Leader {
             }
             ExpectedResponse::SealedKey(_) => return,
         };
+
         self.handle_reply(cx, &name, &request, reply);
     }
 
@@ -305,6 +309,7 @@ impl Leader {
             _ => (KeyOp::List, None),
         };
         let key = KeyBytes(key.map(Key::to_wire).unwrap_or_default());
+
         let is_firm = self.open_task_count > self.index_of(Task::Verify).min(self.index_of(Task::StopUsing));
         let claim = Claim {
             rotation: self.id.0.get(),
@@ -316,11 +321,13 @@ impl Leader {
                 _ => Term::Open,
             },
         };
+
         if *name == self.local_name {
             let number = self.register_local_request(cx, kind, ExpectedResponse::KeyResponse);
             follower.handle_query(cx, Source::Local(number), op, key, Some(claim));
             return;
         }
+
         let mut payload = Vec::with_capacity(512);
         RotationRequest::new(&key.0, &claim).encode(&mut payload);
         let query = format!("{INTERNAL_PREFIX}{}", op.query_name());
@@ -368,6 +375,7 @@ impl Leader {
         let Some(key) = self.key.clone() else {
             return;
         };
+
         let context = self
             .binding(cx, Step::Install.as_str(), name, &challenge)
             .context("key");
@@ -378,6 +386,7 @@ impl Leader {
             context,
             key,
         });
+
         self.register_request(
             cx,
             name,
@@ -500,12 +509,14 @@ impl Leader {
             // Any other message in a successful response says that the key list is truncated.
             _ => None,
         };
+
         if !matches!(
             kind,
             RequestKind::Task(Task::Survey | Task::Verify) | RequestKind::RenewLease
         ) {
             return Reply::Done(status);
         }
+
         // An older Fyrd reports no primary key while it has a held-back key. Serf reports one since 0.9.4.
         let holds_back = status.map_or(response.primary_key.is_empty(), |status| status.has_held_back_key);
         let objection = match self.kind {
@@ -513,6 +524,7 @@ impl Leader {
             _ if holds_back && status.is_some() => Some(HELD_BACK_KEY_ERROR),
             _ => self.find_list_conflict(name, kind, &response),
         };
+
         if kind == RequestKind::Task(Task::Survey)
             && let Some(peer) = self.peers.get_mut(name)
         {
@@ -581,6 +593,7 @@ impl Leader {
                 return;
             }
         };
+
         let is_unsaved = status.is_some_and(|status| status.is_unsaved) && self.must_wait_for_saved_key();
         let Some(peer) = self.peers.get_mut(name) else {
             return;
@@ -589,10 +602,12 @@ impl Leader {
         if matches!(request.expects, ExpectedResponse::KeyResponse) {
             peer.supports_leases = status.is_some();
         }
+
         let run = status.map(|status| status.run_id);
         let has_restarted = peer.run_id.zip(run).is_some_and(|(before, now)| before != now);
         peer.run_id = run.or(peer.run_id);
         peer.lease_renewed_at = request.sent_at;
+
         match request.kind {
             RequestKind::Task(task) => {
                 peer.confirmed_task_count += 1;
@@ -630,6 +645,7 @@ impl Leader {
         let is_refusal = matches!(doubt, Doubt::Refused(_));
         let is_silence = doubt == Doubt::Silent;
         peer.last_failure = Some(doubt);
+
         if self.mode != Mode::Forward {
             return;
         }

@@ -1,8 +1,9 @@
 //! Tracks which members take part in a rotation, and which of their confirmations are still valid.
 //!
-//! A *task* is a step that every member must confirm, such as installing the key. An *exclusive* rotation
-//! sends its new key only to selected hosts. An *order* is a request that is encrypted with that key, which
-//! authenticates it. A [`Doubt`] is the reason why a member has not confirmed a task.
+//! A *task* is a step that every member must confirm, such as installing the key. A [`Doubt`] is the reason why a
+//! member has not confirmed a task.
+//!
+//! See [`crate::rotation`] for the terms *exclusive rotation* and *order*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -108,6 +109,7 @@ impl Leader {
         if self.update_restarting(cx) || has_changed {
             self.update_peers(cx);
         }
+
         let is_void = |(name, peer): &(&Arc<str>, &Peer)| {
             let is_expired = cx.now.since(peer.lease_renewed_at) >= LEASE;
             peer.confirmed_task_count > 0
@@ -173,6 +175,7 @@ impl Leader {
         {
             return;
         }
+
         self.abandon_request(cx, name);
         if let Some(peer) = self.peers.get_mut(name) {
             peer.confirmed_task_count = 0;
@@ -221,6 +224,7 @@ impl Leader {
         if self.kind != Kind::Ordinary {
             return false;
         }
+
         let mut restarting = BTreeSet::new();
         for name in cx.node.recently_left(cx.now) {
             if !self.rejoin_deadlines.contains_key(name) && cx.now.since(self.started_at) < REJOIN_WAIT_CUTOFF
@@ -236,6 +240,7 @@ impl Leader {
         if !self.restarting_members.is_empty() && !self.is_paused {
             self.deadline = cx.now + self.timeout;
         }
+
         let has_changed = restarting != self.restarting_members;
         self.restarting_members = restarting;
         has_changed
@@ -259,6 +264,7 @@ impl Leader {
                 members.map(|(name, _)| Arc::clone(name)).collect()
             }
         };
+
         if self.kind != Kind::Stepwise {
             let gone: Vec<Arc<str>> = self
                 .peers
@@ -271,6 +277,7 @@ impl Leader {
                 self.peers.remove(&name);
             }
         }
+
         for name in names {
             let status = statuses.get(&name).copied();
             let absence = (status != Some(MemberStatus::Alive) && name != self.local_name)

@@ -43,11 +43,13 @@ fn a_second_rotation_starts_only_if_the_first_is_cancelled_promptly() {
         let mut cluster = Cluster::new();
         cluster.start(ordinary_plan(), 10);
         start_second_rotation(&mut cluster);
+
         for (number, command) in commands.clone() {
             let id = rotation_id(number);
             cluster.a.manager.push(Input::Command { id, command });
         }
         cluster.run(1000);
+
         let mut reports = cluster.a.progress.iter().filter(|(of, _)| *of == rotation_id(2));
         match (&reports.next_back().expect("a report").1, stopped) {
             (Progress::Stopped(stop), Some(cause)) => assert_eq!(stop.cause, cause, "{commands:?}"),

@@ -23,8 +23,10 @@ fn invalid_gossip_and_push_pulls_are_counted_as_refused() {
         ..UserEvent::default()
     }));
     let key_request = encode(&SerfMessage::KeyRequest(KeyRequest { key: b"k1" }));
+
     let mut node = TestNode::new();
     let marks = node.serf.marks();
+
     for state in [
         state(u64::MAX, 5, 5),
         state(5, u64::MAX, 5),
@@ -37,6 +39,7 @@ fn invalid_gossip_and_push_pulls_are_counted_as_refused() {
     for message in [state(5, 5, 5), key_request, far_ahead, vec![99]] {
         node.serf.user_message(node.now, &message);
     }
+
     node.expect(&[]);
     let stats = node.serf.stats();
     assert_eq!((stats.refused_messages, stats.has_merged), (9, false));
@@ -52,6 +55,7 @@ fn acks_carry_network_coordinates_unless_coordinates_are_disabled() {
             config.disable_coordinates = is_disabled
         });
         assert_eq!(node.serf.ack_payload().is_empty(), is_disabled);
+
         for (rtt, payload) in [
             (Duration::ZERO, &payload[..]),
             (millis(5), &payload),
@@ -61,6 +65,7 @@ fn acks_carry_network_coordinates_unless_coordinates_are_disabled() {
         ] {
             node.serf.ping_answered(node.now, &facts_of("a"), rtt, payload);
         }
+
         let measures = node.serf.take_measures();
         let counts = [
             measures.round_trips.count,

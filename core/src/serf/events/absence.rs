@@ -4,8 +4,7 @@
 //! A node that restarts after a leave does not know how many events it has missed. It learns that from a peer
 //! that is *up to date*. A peer is *behind* instead if it has restarted too, and has not caught up yet.
 //!
-//! A *job* is the run of a `once` handler, which only one member of the cluster executes for each event. A
-//! *held* event is one that was received, and waits for its delivery.
+//! See [`crate::serf::events`] for the terms *job* and *held event*.
 
 use std::time::Duration;
 
@@ -74,6 +73,7 @@ impl Absence {
             return;
         };
         let clock = self.peer_clock;
+
         if self.last_run_left {
             let missed = match (self.first_push_pull_at, self.up_to_date_peer_deadline(now)) {
                 (None, _) => clock,
@@ -84,6 +84,7 @@ impl Absence {
             self.missed_before = self.missed_before.max(missed);
         }
         self.first_push_pull_at.get_or_insert(now);
+
         let is_current = behind.is_none() && clock >= catch_up_ltime;
         self.catch_up_ltime = if is_current {
             None
@@ -189,6 +190,7 @@ mod tests {
                 absence.up_to_date_peer_deadline(at(second)),
             )
         };
+
         assert_eq!(state(after_push_pulls(true, &[]), 99), (Some(5), None));
         assert_eq!(
             state(after_push_pulls(true, &[PEER_BEHIND]), 0),

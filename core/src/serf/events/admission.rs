@@ -1,9 +1,7 @@
 //! Decides which user events this node accepts, and which events from its snapshot it sends to peers.
 //! [`super::last_cluster`] adjusts this state at each push/pull.
 //!
-//! A *floor* is the Lamport time below which events are ignored. A *withheld* event was restored from the
-//! snapshot, and is not sent to peers, because they may be another cluster. A *run* is one lifetime of the
-//! process.
+//! See [`crate::serf::events`] for the terms *floor*, *withheld event* and *last run*.
 
 use std::collections::BTreeSet;
 

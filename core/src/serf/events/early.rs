@@ -132,6 +132,7 @@ impl EarlyEvents {
             cx.timers.set_earliest(deadline.min(joined), Timer::EarlyEvents);
             return None;
         }
+
         let due = self.queue.pop_front()?;
         if waits || self.has_given_up {
             warn!(

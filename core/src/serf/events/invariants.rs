@@ -2,8 +2,7 @@
 //! with debug assertions, and so in every test and simulation. Each component checks its own state; this
 //! module checks the invariants between components, and those over time.
 //!
-//! A *floor* is the Lamport time below which events are ignored. A *withheld* event was restored from the
-//! snapshot, and is not sent to peers.
+//! See [`crate::serf::events`] for the terms *floor* and *withheld event*.
 
 use super::UserEvents;
 

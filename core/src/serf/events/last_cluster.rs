@@ -5,8 +5,10 @@
 //! missed. With any other cluster, it exchanges no events from before its join. A cluster has no ID, so the
 //! node compares the encryption key, the member names and the event history.
 //!
-//! A *floor* is the Lamport time below which events are ignored. Events restored from the snapshot are
-//! *withheld*, not sent to peers, until a peer proves to be in the cluster of the last run.
+//! Events restored from the snapshot are *withheld*, not sent to peers, until a peer proves to be in the cluster of the
+//! last run.
+//!
+//! See [`crate::serf::events`] for the term *floor*.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -113,6 +115,7 @@ impl LastCluster {
         let has_left_for_good = config.left && !config.rejoin_after_leave;
         let names = memory.members.iter().map(|member| Arc::clone(&member.facts.name));
         let names: BTreeSet<_> = names.filter(|name| **name != *config.name).collect();
+
         LastCluster {
             newcomer: if (has_left_for_good || names.is_empty()) && !config.replay {
                 NewcomerState::Alone
@@ -186,6 +189,7 @@ impl LastCluster {
     ) {
         let first_event = peer.events_age.map(|age| cx.now - age);
         self.first_event_at = self.first_event_at.into_iter().chain(first_event).min();
+
         // Ignore a push/pull with this node itself, which may be its own seed.
         if peer.state.status_ltimes.iter().all(|(name, _)| cx.is_me(name)) {
             return;
@@ -202,6 +206,7 @@ impl LastCluster {
                 order.skip_history(peer.state.event_ltime);
             }
         }
+
         if !self.has_joined || self.has_just_rejoined(cx) {
             self.fetched_before = self.fetched_before.max(peer.state.event_ltime);
         }
@@ -226,6 +231,7 @@ impl LastCluster {
             .clone()
             .filter(|name| self.member_names.contains(*name))
             .count();
+
         let mut is_last_cluster = false;
         let mut is_proved = false;
         if known > 0 {
@@ -255,6 +261,7 @@ impl LastCluster {
                 self.first_inbound_members = None;
             }
         }
+
         if is_proved {
             self.first_inbound_members = None;
             self.member_names.clear();

@@ -16,6 +16,7 @@
 //! | withheld event | one restored from the snapshot that is not sent to peers, who may be another cluster |
 //! | early event | one that this node queues until its first join |
 //! | catch-up | fetching the missed events by push/pull after a restart |
+//! | job | the run of a `once` handler, which only one member of the cluster executes for each event |
 //! | run | one lifetime of the process; the last run is the one before the restart |
 
 mod absence;
@@ -190,6 +191,7 @@ impl UserEvents {
         }
         self.last_cluster
             .track_first_event(cx.now, self.cache.clock.time());
+
         if is_listed_as_left && self.ordering.first_held_ltime().is_some() {
             if cx.config.records {
                 return;
@@ -202,6 +204,7 @@ impl UserEvents {
             cx.timers.set_earliest(until, Timer::EventGap);
             return;
         }
+
         self.ordering
             .deliver(cx, &self.cache, self.admission.floor(), members);
     }
@@ -295,6 +298,7 @@ impl UserEvents {
             ));
             return None;
         }
+
         self.cache.clock.witness(ltime);
         let window_start = self.cache.window_start();
         let now = self.cache.clock.time();
@@ -305,6 +309,7 @@ impl UserEvents {
             }
             return None;
         }
+
         let seen = SeenEvent {
             ltime,
             place: self.cache.index_if_new(&mut self.admission, event)?,

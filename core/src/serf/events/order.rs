@@ -6,8 +6,7 @@
 //! Another sender's event with the same Lamport time hides a gap. So an event also refers to its predecessor,
 //! the previous event of its sender, and a missing predecessor is a gap like any other.
 //!
-//! A *floor* is the Lamport time below which events are ignored. The *ring* is the last 512 Lamport times,
-//! whose events are in each push/pull.
+//! See [`crate::serf::events`] for the terms *floor* and *ring*.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -104,6 +103,7 @@ impl EventOrder {
         if !std::mem::take(&mut self.needs_delivery_pass) {
             return;
         }
+
         loop {
             self.skip_to(self.first_missing_ltime(cx, cache, floor));
             while self.missing_predecessor(cache, floor).is_none()
@@ -116,6 +116,7 @@ impl EventOrder {
                 break;
             }
         }
+
         debug_assert!(self.held_bytes <= HELD_EVENT_BYTES_MAX);
         if let Some(since) = self.oldest_wait_start(cache, floor) {
             cx.timers
@@ -325,6 +326,7 @@ impl EventOrder {
         let text = format_args!(
             "User event '{name}' (Lamport time {ltime}) is delivered after a later one ({newest})"
         );
+
         // Concurrent senders share Lamport times even in a healthy cluster, so that needs no warning.
         let is_concurrent = event.place > 0;
         let is_quiet = self

@@ -1,9 +1,7 @@
 //! The user events in a push/pull: when this node needs one, which events it sends, and how it merges the
 //! peer's.
 //!
-//! A *floor* is the Lamport time below which events are ignored. The *ring* is the last 512 Lamport times,
-//! whose events are in each push/pull. A *held* event waits behind a missing one. A *withheld* event was
-//! restored from the snapshot, and is not sent to peers.
+//! See [`crate::serf::events`] for the terms *floor*, *ring*, *held event* and *withheld event*.
 
 use super::admission::{Admission, Source};
 use super::sent::{REPEATED_EVENTS_MAX, gossip_message};
@@ -150,6 +148,7 @@ impl UserEvents {
         if clock >= self.clock_at_start || !cx.is_repair_enabled() {
             self.ordering.is_catching_up = false;
         }
+
         let held = if was_catching_up {
             0
         } else {
@@ -157,6 +156,7 @@ impl UserEvents {
         };
         let mut awaited = Vec::new();
         self.ordering.needs_delivery_pass = true;
+
         // Sort the slots, which are in ring order: a later event could push earlier ones out of the window.
         let mut slots: Vec<_> = ring.iter().flatten().collect();
         slots.sort_by_key(|slot| slot.ltime);
@@ -164,6 +164,7 @@ impl UserEvents {
             if slot.events.is_empty() {
                 self.skip_non_utf8_event(cx, slot.ltime, Source::NotGossip);
             }
+
             // Sort events with the same Lamport time as the coalescer on the other hosts has done.
             let mut events: Vec<_> = slot.events.iter().enumerate().collect();
             events.sort_unstable_by_key(|(_, event)| (event.name, event.payload));
@@ -176,6 +177,7 @@ impl UserEvents {
                     payload,
                     coalesce,
                 };
+
                 let Some(seen) = self.accept(cx, &event, Source::NotGossip) else {
                     continue;
                 };
@@ -183,12 +185,14 @@ impl UserEvents {
                 let previous = predecessors.get(ltime, index);
                 self.cache.set_previous(&seen, previous);
                 self.ordering.push(cx.now, seen, coalesce, previous);
+
                 let fits = name.len() + payload.len() <= cx.config.profile.udp_buffer_size / 2;
                 if fits && ltime < held {
                     awaited.push((event, previous));
                 }
             }
         }
+
         let first = awaited.len().saturating_sub(REPEATED_EVENTS_MAX);
         for &(event, previous) in &awaited[first..] {
             let message = gossip_message(cx, event, previous);

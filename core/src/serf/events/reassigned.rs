@@ -5,7 +5,7 @@
 //! After a start, all events below one Lamport time were reassigned. After a network outage there is no such
 //! time, because both sides have used the same ones. The event's source then decides: a push/pull, or gossip.
 //!
-//! A *job* is the run of a `once` handler, which only one member of the cluster executes for each event.
+//! See [`crate::serf::events`] for the term *job*.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -175,6 +175,7 @@ mod tests {
             node.classify_fetched(at(100), &event(20));
             node.classify_gossiped(at(100), &event(21), false);
             node.set_join_ltime(at(100), 30);
+
             assert_eq!(node.contains(20, "deploy", b""), expected, "{case}");
             assert!(!node.contains(20, "deploy", b"own"), "{case}");
             assert!(!node.contains(21, "deploy", b""), "{case}");

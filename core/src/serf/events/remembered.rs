@@ -5,8 +5,7 @@
 //! the ring keep their name and payload for a minute or two, for members that have missed them. They are then
 //! *compacted*: only a hash remains, until they leave the *window* of `event_buffer` Lamport times.
 //!
-//! A *floor* is the Lamport time below which events are ignored. A *withheld* event was restored from the
-//! snapshot, and is not sent to peers, because they may be another cluster.
+//! See [`crate::serf::events`] for the terms *floor* and *withheld event*.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -228,6 +227,7 @@ impl EventCache {
                 }
             }
         }
+
         match (same, different) {
             (0, 0) => HistoryMatch::Unknown,
             _ if same > different => HistoryMatch::Same,
@@ -257,6 +257,7 @@ impl EventCache {
             }
             place = last + 1;
         }
+
         let may_be_older = self.compacted.back().is_some_and(|(last, _)| ltime <= *last);
         let is_older = || {
             self.compacted
@@ -272,6 +273,7 @@ impl EventCache {
         if place >= MAX_EVENTS_PER_LTIME || !self.make_room(admission, cx, event_size(&event), ltime) {
             return false;
         }
+
         self.bytes += event_size(&event);
         let hash = event_hash(ltime, &event.name, &event.payload);
         self.recent.insert(
@@ -282,6 +284,7 @@ impl EventCache {
                 previous: None,
             },
         );
+
         self.trim_snapshot(cx);
         if self.clock_at_compaction_timer.is_none() && self.ring_start() > 0 {
             self.start_compaction_timer(cx);
@@ -338,6 +341,7 @@ impl EventCache {
             self.compacted
                 .insert(self.compacted.partition_point(|older| *older < entry), entry);
         }
+
         let start = self.window_start();
         while let Some((ltime, _)) = self.compacted.front().copied()
             && (ltime < start || self.compacted.len() > EVENT_HASHES_MAX)
@@ -449,6 +453,7 @@ impl EventCache {
             self.ring_len
         };
         let first = self.clock.time().saturating_sub(length);
+
         let mut slots: Vec<WireSlot<'_>> = Vec::new();
         let mut predecessors = Predecessors::default();
         for CachedEvent { event, previous, .. } in self.shareable_since(admission, first) {
@@ -466,6 +471,7 @@ impl EventCache {
             });
             slots.push(WireSlot { ltime, events });
         }
+
         let mut ring = vec![None; self.ring_len as usize];
         // An empty slot tells a Fyrd peer not to wait for that Lamport time. Serf ignores it.
         for &ltime in self.non_utf8_ltimes.range(start..) {

@@ -1,6 +1,6 @@
 //! Sends this node's user events: checks their size, assigns their Lamport times, and queues them for gossip.
 //!
-//! An *early* event is one that was submitted before the first join, and is queued until then.
+//! See [`crate::serf::events`] for the term *early event*.
 
 use std::time::Duration;
 
@@ -53,6 +53,7 @@ impl UserEvents {
         if self.is_stopped {
             return Err("Serf can't send events after Leave or Shutdown".to_owned());
         }
+
         let configured = cx.config.user_event_size_limit;
         let check = |size: usize, what: &str, hard: &str, when: &str| {
             let (kind, limit) = match size {
@@ -72,6 +73,7 @@ impl UserEvents {
         };
         let message = user_message(&SerfMessage::UserEvent(event.with_ltime(self.cache.clock.time())));
         check(message.len() - 1, "encoded user event", "reasonable", "after")?;
+
         if self.early.is_queueing(cx.now) {
             self.early.push(cx, event);
             return Ok(());
@@ -79,6 +81,7 @@ impl UserEvents {
         // Flush the queued events first, so that this one does not overtake them.
         self.early.stop_waiting_for_join();
         self.send_early_events(cx);
+
         let reuses_ltime = self.reusable_ltime.take().is_some_and(|(opened, by, at)| {
             let is_open = opened + 1 == self.cache.clock.time()
                 && !self

@@ -63,6 +63,7 @@ mod tests {
             ("127.0.0.1:1".parse().unwrap(), "a".to_string()),
             ("127.0.0.1:1".parse().unwrap(), "c".to_string()),
         ];
+
         assert_eq!(
             list_errors(&join_errors(&looked_up, &failures)),
             "4 errors occurred:\n\t* Failed to join 127.0.0.1: a\n\t* Failed to join ::1: b\n\

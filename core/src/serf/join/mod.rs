@@ -175,6 +175,7 @@ impl Dialer {
             self.refusals
                 .record_join_result(cx.now, members, contacted, &errors);
         }
+
         let by_user = match purpose {
             Some(JoinPurpose::Command(id)) => {
                 let errors = errors.into_iter();
@@ -229,11 +230,13 @@ impl Dialer {
                 target.addr = me;
             }
         }
+
         let mut found = looked_up
             .iter()
             .filter_map(|seed| seed.found.as_ref().ok())
             .flatten();
         self.is_seed |= found.any(|target| target.addr == me);
+
         if self.seeds.pending_retry_join().is_some() {
             self.retry_join(cx, members, looked_up);
         } else {
@@ -346,6 +349,7 @@ impl Dialer {
             self.seeds.clear();
             return;
         }
+
         let next_look = self.look_up_seeds(cx);
         let next_dial = loop {
             let reached = self.targets.reached_peer_count();
@@ -368,6 +372,7 @@ impl Dialer {
                 DialStep::Wait(next) => break next,
             }
         };
+
         if let Some(next) = [next_look, next_dial].into_iter().flatten().min() {
             cx.timers.set_earliest(next, Timer::Dial);
         }
@@ -428,8 +433,10 @@ impl Dialer {
             self.start_due_dials(cx, members);
             return;
         }
+
         let reason = list_errors(&join_errors(looked_up, errors));
         warn!(target: "agent", "error joining: {reason}");
+
         if members.is_in_cluster() {
             let others = members.live_count() - 1;
             info!(
@@ -463,10 +470,12 @@ impl Dialer {
                 return true;
             }
         };
+
         // A seed given as a host name accepts any node. One given as an address accepts only the member last
         // seen there.
         let is_address = name.parse::<SocketAddr>().is_ok() || name.parse::<IpAddr>().is_ok();
         let me = cx.facts.socket();
+
         let mut is_missing = false;
         for addr in found
             .into_iter()
@@ -528,6 +537,7 @@ impl Dialer {
                 addrs.iter().copied().map(unnamed_contact).collect()
             }
         };
+
         // A discovered node, or a seed while no other member is known, is this node's first contact with a
         // cluster.
         let is_first =
@@ -581,11 +591,13 @@ impl Dialer {
                 }
             }
         }
+
         // Only an unreachable seed counts as failed, and is dialled again after each look-up. A seed that
         // answers but belongs to another cluster gets a backoff instead.
         let counts = |failure: &Failure| !matches!(dial, Dial::Seed { .. }) || failure.reached_nobody();
         let failed = errors.iter().filter(|(_, failure)| counts(failure));
         let failed: Vec<SocketAddr> = failed.map(|(addr, _)| *addr).collect();
+
         self.targets.handle_dial_result(cx.now, dial, &failed);
         if matches!(dial, Dial::Peer { .. }) && contacted == 0 {
             self.warn_if_rejoin_failed(cx.now);

@@ -82,6 +82,7 @@ impl SeedSchedule {
                 resolved_to_self: false,
                 skips_next_pause: false,
             });
+
         match &self.retry {
             Some(retry) => {
                 self.names.extend(retry.names.iter().cloned());
@@ -206,6 +207,7 @@ mod tests {
         for (max, works_at) in [(None, Some(50)), (Some(2), None), (Some(2), Some(3))] {
             let mut schedule = SeedSchedule::new(INTERVAL, 1);
             schedule.set_seeds(now, seeds_with_retry_join(max));
+
             let mut tries = 0;
             let given_up = loop {
                 assert_eq!(schedule.poll(now), SeedStep::RetryJoin);
@@ -225,8 +227,10 @@ mod tests {
                     }
                 }
             };
+
             assert_eq!(given_up, works_at.is_none());
             assert_eq!(tries, works_at.unwrap_or(3));
+
             let after = schedule.poll(now + 2 * INTERVAL);
             let expected = if given_up {
                 SeedStep::Wait(None)
@@ -244,6 +248,7 @@ mod tests {
         let mut now = Time::ZERO;
         schedule.set_seeds(now, seeds_with_retry_join(Some(0)));
         assert_eq!(schedule.poll(now), SeedStep::RetryJoin);
+
         for look in 0..10 {
             assert_eq!(
                 schedule.handle_resolved_to_self(now),
@@ -277,6 +282,7 @@ mod tests {
             }
             looks
         };
+
         let (one, other) = (looks(1), looks(2));
         for (place, pair) in one.windows(2).enumerate() {
             let pause = pair[1].since(pair[0]);
@@ -289,6 +295,7 @@ mod tests {
             assert!(pause >= interval / 2 && pause <= interval * 3 / 2, "{pause:?}");
         }
         assert_ne!(one, other);
+
         let mut none = SeedSchedule::new(INTERVAL, 1);
         none.set_seeds(Time::ZERO, Seeds::default());
         assert_eq!(none.poll(Time::ZERO + INTERVAL * 2), SeedStep::Wait(None));

@@ -1,9 +1,10 @@
-//! The dialer's schedule: which nodes to join, in which order, and with which backoff. To *dial* a node is to
-//! start a push/pull with it. There is no I/O here.
+//! The dialer's schedule: which nodes to join, in which order, and with which backoff. There is no I/O here.
 //!
 //! Members of the last run (*peers*) and failed members wait in one queue, the most recently seen first. Only
 //! a few dials from that queue run at a time. The delay between two of them is short while this node is
 //! alone, and long while it has other members. Seeds and discovered addresses are few, and bypass the queue.
+//!
+//! See [`crate::serf::join`] for the term *dial*.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -320,6 +321,7 @@ impl Targets {
             .filter(|target_id| matches!(target_id, TargetId::Failed(_)))
             .count();
         let tries = (share as usize + usize::from(one_more)).min(MAX_RECONNECTS.saturating_sub(waiting));
+
         let drawn: Vec<KnownNode> = failed.sample(&mut self.rng, tries).cloned().collect();
         for KnownNode {
             name,
@@ -349,6 +351,7 @@ impl Targets {
             .targets
             .entry(target_id)
             .or_insert_with(|| Target::new(now, now));
+
         if let Some(member) = member {
             // Reset the backoff, in case the seed drops out of the member list later.
             target.failures = 0;
@@ -392,10 +395,12 @@ impl Targets {
             }
             return;
         }
+
         if !self.may_dial_discovered(now, addr) || self.discovery_batch.addrs.len() >= MAX_DISCOVERED_PER_JOIN
         {
             return;
         }
+
         let batch = &mut self.discovery_batch;
         if batch.addrs.is_empty() {
             batch.first_added_at = now;
@@ -411,6 +416,7 @@ impl Targets {
         if let Some(dial) = self.immediate_dials.pop_front() {
             return DialStep::Dial(dial);
         }
+
         if self.discovery_batch.due().is_some_and(|due| due <= now) {
             let mut addrs: Vec<SocketAddr> = std::mem::take(&mut self.discovery_batch.addrs)
                 .into_iter()
@@ -422,6 +428,7 @@ impl Targets {
                 return DialStep::Dial(Dial::Discovered(addrs));
             }
         }
+
         while let Some(due) = self.next_queued_dial()
             && due <= now
             && let Some((_, _, target_id)) = self.dial_queue.pop_first()
@@ -436,6 +443,7 @@ impl Targets {
                 return DialStep::Dial(dial);
             }
         }
+
         let times = [self.next_queued_dial(), self.discovery_batch.due()];
         DialStep::Wait(times.into_iter().flatten().min())
     }
@@ -550,6 +558,7 @@ impl Targets {
     fn begin_queued_dial(&mut self, now: Time, target_id: TargetId) -> Option<Dial> {
         let target = self.targets.get_mut(&target_id)?;
         target.state = TargetState::Dialling;
+
         let known = |name| {
             Some(KnownNode {
                 name,
@@ -565,6 +574,7 @@ impl Targets {
             TargetId::Failed(name) => Dial::Failed(known(name)?),
             TargetId::Seed(_) | TargetId::Discovered(_) => return None,
         };
+
         self.active_dials += 1;
         let spacing = if self.is_alone || self.is_fast_dialling {
             DIAL_SPACING_ALONE

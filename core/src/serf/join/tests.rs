@@ -231,10 +231,12 @@ fn a_moved_peers_old_address_is_dialled_while_another_member_is_missing() {
         if let Some(e_at) = e_at {
             node.serf.member_joined(node.now, &facts_at("e", e_at), true);
         }
+
         for name in ["a", "b", "c"] {
             expect_next(&mut node, &[&format!("dial {name}@{name}")]);
             succeed(&mut node, &[name]);
         }
+
         node.wait(secs(5));
         node.expect(expected);
     }
@@ -309,6 +311,7 @@ fn a_rejoining_node_quickly_tries_eight_peers_to_fetch_missed_events() {
         for name in names {
             node.alive(name);
         }
+
         let mut times = Vec::new();
         while node.wait_for_output(secs(10)) < secs(10) {
             node.take();
@@ -317,6 +320,7 @@ fn a_rejoining_node_quickly_tries_eight_peers_to_fetch_missed_events() {
             let (id, _) = node.joins.pop_front().unwrap();
             node.serf.join_ended(node.now, id, 1, Vec::new());
         }
+
         assert_eq!(times.len(), dials);
         assert!(times[dials - 1].since(times[0]) <= longest, "{times:?}");
     }
@@ -828,6 +832,7 @@ fn only_the_first_node_of_a_cluster_sends_events_before_joining() {
             false,
         ),
     ];
+
     for (case, step, is_sent) in table {
         let mut node = lone_node();
         node.serf.queue_events_until_joined(true);

@@ -3,8 +3,7 @@
 //! The driver owns the keyring. This layer asks it to apply each operation ([`Effect::Keyring`]), and sends
 //! the result to the member that sent the query.
 //!
-//! A *held-back* key is a new key that the node keeps secret from members while a rotation locks out a stolen
-//! host.
+//! See [`crate::serf::keys`] for the term *held-back key*.
 
 use tracing::{error, info, warn};
 use zeroize::Zeroizing;
@@ -85,6 +84,7 @@ impl Keys {
                 error!(target: "serf", "Failed to {}: {reason}", op.description());
             }
         }
+
         let keys: &[Zeroizing<String>] = result.as_ref().map_or(&[], |list| &list.0);
         let room = cx.config.query_response_size_limit / MIN_LISTED_KEY_BYTES;
         let mut shown = if open.accepts_streams {
@@ -92,6 +92,7 @@ impl Keys {
         } else {
             keys.len().min(room)
         };
+
         loop {
             let truncated = format!(
                 "truncated key list response, showing first {shown} of {} keys",
@@ -111,6 +112,7 @@ impl Keys {
                     _ => "",
                 },
             };
+
             let answer = keyring::encode_response(response);
             match open.respond(cx, members, &answer) {
                 Ok(()) => return Some(answer),

@@ -9,8 +9,7 @@
 //! messages for all hosts, such as revocations. This module schedules their delivery, and treats their bytes
 //! as opaque.
 //!
-//! A *held-back* key is a new key that the node keeps secret from members while a rotation locks out a stolen
-//! host.
+//! See `serf::keys` for the term *held-back key*.
 
 mod answer;
 mod schedule;
@@ -362,12 +361,14 @@ impl Exchange {
             }
             return;
         }
+
         self.checked_members.insert(Arc::clone(name));
         let recipient = if delivered < self.stored.serial { key } else { None };
         let Some(key) = recipient else {
             self.schedule.remove(name);
             return;
         };
+
         self.schedule
             .await_delivery(cx.now, name, answer.accepts_statements);
         if cx.key_restriction == KeyRestriction::Unrestricted {
@@ -415,6 +416,7 @@ impl Serf {
         self.cx.now = now;
         let cx = &mut self.cx;
         let members = &self.members;
+
         match (input, &mut self.keys.host_key_exchange) {
             (Input::Stored(stored), _) if cx.key_restriction == KeyRestriction::AcceptsPlaintext => {
                 self.keys.paused_directory = Some(stored)
@@ -462,6 +464,7 @@ fn send_request(cx: &mut Context, to: &Facts, ltime: u64, request: Request<'_>) 
     let id = cx.rng.random_range(0..1 << 31);
     let mut filter = Vec::new();
     Filter::Nodes(vec![&to.name]).encode(&mut filter);
+
     let message = user_message(&SerfMessage::Query(Query {
         ltime,
         id,

@@ -1,7 +1,6 @@
 //! Scenario tests of the queries that change and list keyrings.
 //!
-//! A *held-back* key is a new key that the node keeps secret from members while a rotation locks out a stolen
-//! host.
+//! See [`crate::serf::keys`] for the term *held-back key*.
 
 use zeroize::Zeroizing;
 
@@ -94,6 +93,7 @@ fn a_retried_key_query_gets_the_cached_result() {
         receive(&mut node, &key_query(INSTALL, FLAG_STATUS));
         receive(&mut node, &key_query(INSTALL, FLAG_STATUS));
         node.expect(&["keys: Install k1", "gossip: query 5 _serf_install-key"]);
+
         node.serf.answer_key_query(ID, &result, "fine");
         node.serf.handle_keyring(ID, &result);
         receive_retry(&mut node, INSTALL);
@@ -171,6 +171,7 @@ fn a_key_list_is_truncated_to_the_response_size_limit() {
         node.serf.hold_key_back(is_held);
         receive(&mut node, &key_query(LIST, FLAG_STATUS | flags));
         node.take();
+
         let others = std::iter::repeat_n("x".repeat(len), keys - 1);
         let list = ["k00".to_owned()]
             .into_iter()
@@ -178,6 +179,7 @@ fn a_key_list_is_truncated_to_the_response_size_limit() {
             .map(Zeroizing::new)
             .collect();
         node.serf.handle_keyring(ID, &Ok(KeyList(list)));
+
         node.expect(&[&expected]);
     }
 }
@@ -276,8 +278,10 @@ fn a_node_starts_no_key_change_that_could_leak_a_key() {
     ] {
         let mut node = cluster(&["a"]);
         node.serf.set_key_restriction(holding);
+
         node.serf
             .key_query(node.now, CommandId(1), op, &KeyBytes::default());
+
         match error {
             Some(error) => node.expect(&[&format!("error: {error}")]),
             None => node.expect(&["keys: List", "gossip: query 1 _serf_list-keys"]),
@@ -307,12 +311,15 @@ fn a_node_that_accepts_plaintext_answers_key_commands_only_with_an_error() {
     let refusal = format!("udp a: answer ok=false keys=0 primary= '{NOT_FULLY_ENCRYPTED}'");
     let mut node = cluster(&["a"]);
     node.serf.set_key_restriction(KeyRestriction::AcceptsPlaintext);
+
     receive(&mut node, &key_query(INSTALL, 0));
     receive(&mut node, &key_query(INSTALL, 0));
     node.expect(&[&refusal]);
+
     node.wait(millis(1));
     receive_retry(&mut node, INSTALL);
     node.expect(&[&refusal]);
+
     for (ltime, payload) in [
         (6, &b"rotate?"[..]),
         (7, b"rotate=x"),
@@ -326,6 +333,7 @@ fn a_node_that_accepts_plaintext_answers_key_commands_only_with_an_error() {
         node.expect(&[&refusal]);
     }
     assert_eq!(node.serf.stats().refused_messages, 6);
+
     node.receive(SerfMessage::Query(query_from_a(10, "load")));
     node.expect(&["query 10 load", "gossip: query 10 load"]);
 }

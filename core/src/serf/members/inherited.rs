@@ -101,6 +101,7 @@ impl InheritedFailures {
         if own.remove(INHERITED_TAG).is_none() {
             return false;
         }
+
         let facts = Facts {
             meta: super::encode_meta(&own).unwrap_or_default(),
             ..(*record.facts).clone()
@@ -230,6 +231,7 @@ impl MemberList {
         let inherited = self.inherited_failures.failures.values();
         let inherited = inherited.map(|known| (&known.facts, known.ltime, known.failed_at, known.resolution));
         let all = listed.chain(inherited);
+
         let mut all: Vec<_> = all
             .map(|(facts, ltime, since, resolution)| WireFailure {
                 name: &facts.name,
@@ -248,6 +250,7 @@ impl MemberList {
             .collect();
         all.sort_by_key(|failure| failure.age);
         let mut bytes = 0;
+
         all.retain(|failure| {
             bytes += failure.name.len() + failure.meta.len() + FAILURE_OVERHEAD;
             bytes <= FAILURE_BYTES_MAX
@@ -268,6 +271,7 @@ impl MemberList {
     pub fn merge_failures(&mut self, cx: &mut Context, failures: Option<&[WireFailure<'_>]>) {
         let suspects = std::mem::take(&mut self.inherited_failures.unknown_suspects);
         let Some(failures) = failures else { return };
+
         let timeout = cx.config.profile.serf.reconnect_timeout;
         let oldest = (timeout - EXPIRY_MARGIN.min(timeout / 8)).min(cx.now.since(Time::ZERO));
         for wire in failures {
@@ -279,6 +283,7 @@ impl MemberList {
             if !is_relevant {
                 continue;
             }
+
             let Some(addr) = RawAddr::from_bytes(wire.addr) else {
                 continue;
             };
@@ -296,6 +301,7 @@ impl MemberList {
                 cx.now - age,
             );
         }
+
         for facts in suspects {
             if self.table.find(&facts.name).is_none() {
                 let intent = self.buffered_intents.get(&*facts.name);
@@ -340,11 +346,13 @@ impl MemberList {
             failed_at: since,
             resolution: leave.map_or(resolution, |_| resolution.max(Resolution::ForcedToLeave)),
         };
+
         let known = self.inherited_failures.failures.get(&name);
         let has_room = self.inherited_failures.len() < MAX_MEMBERS;
         if cx.is_me(&name) || !known.map_or(has_room, |known| failure.replaces(known)) {
             return;
         }
+
         self.inherited_failures
             .failures
             .insert(Arc::clone(&name), failure);

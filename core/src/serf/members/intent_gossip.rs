@@ -115,6 +115,7 @@ impl MemberList {
         let Some((id, entry)) = self.find(node) else {
             return self.buffer_intent(cx, node, ltime, true);
         };
+
         let stays = !cx.is_leaving && cx.is_me(node);
         let is_tie = ltime == entry.status_ltime;
         // A leave intent for this node can have the same Lamport time as its join. Members that received the
@@ -128,11 +129,13 @@ impl MemberList {
         if ltime <= entry.status_ltime && !contradicts_join && !erases {
             return false;
         }
+
         if stays {
             debug!(target: "serf", "Refuting an older leave intent");
             self.announce_join(cx);
             return false;
         }
+
         self.forget_recent_leave(node);
         self.apply_leave_intent(cx, id, ltime);
         if prune {
@@ -170,12 +173,14 @@ impl MemberList {
         let ltimes: BTreeMap<&str, u64> = times
             .filter(|&(node, ltime)| left.contains(node) || !is_old(node, ltime))
             .collect();
+
         for &node in &left {
             self.merge_left_member(cx, node, ltimes.get(node).map_or(0, |ltime| *ltime));
         }
         for (node, ltime) in ltimes.into_iter().filter(|(node, _)| !left.contains(node)) {
             self.handle_join(cx, &JoinIntent { ltime, node });
         }
+
         // Other peers may still gossip the leave that ended this node's last run, so override it with a join.
         if std::mem::take(&mut self.must_announce_return) && !cx.is_leaving {
             self.announce_join(cx);

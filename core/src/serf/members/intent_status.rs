@@ -14,6 +14,7 @@ impl MemberList {
         let Some(entry) = self.table.get_mut(id).filter(|entry| ltime > entry.status_ltime) else {
             return false;
         };
+
         entry.status_ltime = ltime;
         // The member has rejoined while this node was offline, so its stored join time no longer applies.
         if self
@@ -28,6 +29,7 @@ impl MemberList {
             entry.status = MemberStatus::Alive;
             self.changes_without_event += 1;
         }
+
         self.request_snapshot_record(cx, id);
         true
     }
@@ -62,6 +64,7 @@ impl MemberList {
         {
             self.write_unlisted_to_snapshot(cx, [name]);
         }
+
         let intent = BufferedIntent {
             ltime,
             is_leave,

@@ -90,6 +90,7 @@ impl LostMembers {
         if !is_at_most_half(live_count, size) {
             return Vec::new();
         }
+
         if self.0.is_empty() {
             info!(
                 target: "serf",
@@ -97,6 +98,7 @@ impl LostMembers {
                  force-leave to remove one)"
             );
         }
+
         let record = MemberRecord {
             facts: Arc::new(with_marker_tag(&member.facts, LOST_TAG, size.to_string())),
             incarnation: 0,

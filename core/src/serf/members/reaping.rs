@@ -19,6 +19,7 @@ impl MemberList {
         let serf = &cx.config.profile.serf;
         let now = cx.now;
         let intents_last = serf.recent_intent_timeout;
+
         let expired = self.gone_since.iter().filter(|&(&id, &since)| {
             let is_failed = self
                 .table
@@ -33,6 +34,7 @@ impl MemberList {
         });
         let mut expired: Vec<_> = expired.map(|(&id, &since)| (since, id)).collect();
         expired.sort_unstable();
+
         let mut failures: Vec<Time> = self.failed().map(|(_, since)| since).collect();
         failures.sort_unstable();
         let live_count = self.live_count();
@@ -51,6 +53,7 @@ impl MemberList {
                 );
             }
         }
+
         changed.extend(self.inherited_failures.reap(cx));
         self.write_unlisted_to_snapshot(cx, changed);
         self.buffered_intents

@@ -27,6 +27,7 @@ impl MemberList {
             since,
             ..
         } = member;
+
         let is_known = cx.is_me(&facts.name) || self.table.find(&facts.name).is_some();
         if is_known
             || self.reaped_to_redial.restore(member)
@@ -34,6 +35,7 @@ impl MemberList {
         {
             return;
         }
+
         if matches!(status, MemberStatus::Alive | MemberStatus::Leaving) {
             if *status_ltime > 0 {
                 let leaves = *status == MemberStatus::Leaving;

@@ -27,6 +27,7 @@ impl MemberList {
         if self.live_count() <= 1 && !cx.is_me(&facts.name) {
             self.first_peer_at_secs = joined_at_secs;
         }
+
         let mut must_answer = false;
         let id = if let Some(id) = self.table.find(&facts.name) {
             if let Some(entry) = self.table.get_mut(id) {
@@ -67,6 +68,7 @@ impl MemberList {
             self.make_room(cx);
             self.table.insert(entry)
         };
+
         self.request_snapshot_record(cx, id);
         if must_answer {
             debug!(target: "serf", "{} is reported alive; waiting for it to answer", facts.name);
@@ -106,11 +108,13 @@ impl MemberList {
         let Some(entry) = self.table.get_mut(id) else {
             return;
         };
+
         let known = self.unconfirmed_returns.remove(&id);
         let is_known_as = |status| known.as_ref().is_some_and(|known| known.status == status);
         let intent = self.buffered_intents.get(&*facts.name);
         let left_before =
             intent.is_some_and(|intent| intent.is_leave_complete && intent.supersedes(entry.status_ltime));
+
         let (status, kind) = match (entry.status, gone) {
             (status, _) if is_known_as(Left) => {
                 debug!(target: "serf", "{} had not rejoined ({status:?}): it has left", facts.name);
@@ -130,6 +134,7 @@ impl MemberList {
             entry.facts = known.facts;
             entry.joined_at_secs = known.joined_at_secs;
         }
+
         if !entry.is_gone() {
             self.gone_since.insert(id, cx.now);
         }
@@ -147,6 +152,7 @@ impl MemberList {
         } else if kind == Some(MemberEventKind::Failed) {
             self.failed_in_isolation.insert(id);
         }
+
         self.request_snapshot_record(cx, id);
         if let Some(kind) = kind {
             self.log_and_emit_event(cx, kind, id, "");
@@ -212,6 +218,7 @@ impl MemberList {
         let Some(id) = self.table.find(&facts.name) else {
             return;
         };
+
         let is_alone = self.live_count() <= 1;
         let mut needs_event = true;
         if let Some(entry) = self.table.get_mut(id) {
@@ -221,6 +228,7 @@ impl MemberList {
         if cx.is_me(&facts.name) {
             cx.facts = (**facts).clone();
         }
+
         self.request_snapshot_record(cx, id);
         if !needs_event {
             // A relay has assigned this node its address before any member knew the old one, so there is no

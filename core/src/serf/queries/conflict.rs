@@ -49,6 +49,7 @@ impl NameVote {
             votes_for_this_node: matching,
         } = self;
         let facts = &cx.facts;
+
         // If no member answers, this node stays. By memberlist's rule it would stop. Then a single forged
         // message could stop a node, and two nodes that share a name would both stop. A node that stays harms
         // no member.
@@ -70,6 +71,7 @@ impl NameVote {
 pub(super) fn encode_response(cx: &Context, members: &MemberList, name: &[u8]) -> Option<Vec<u8>> {
     let name = std::str::from_utf8(name).ok().filter(|name| !cx.is_me(name))?;
     let member = members.find(name).map(|(_, entry)| entry.to_member());
+
     let wire = member.as_ref().map(|member| {
         let [protocol_min, protocol_max, protocol_cur] = member.protocol;
         let [delegate_min, delegate_max, delegate_cur] = member.delegate;
@@ -88,6 +90,7 @@ pub(super) fn encode_response(cx: &Context, members: &MemberList, name: &[u8]) -
             delegate_cur,
         }
     });
+
     let mut answer = Vec::new();
     SerfMessage::ConflictResponse(wire).encode(&mut answer);
     Some(answer)

@@ -82,6 +82,7 @@ impl Queries {
             own: own::OwnQueries::default(),
             filters: Filters::default(),
         };
+
         let mut seen = memory.queries.clone();
         seen.sort_unstable();
         for (ltime, id) in seen {
@@ -118,12 +119,14 @@ impl Queries {
         let key = retry.map_or((query.ltime, query.id), |retry| (retry.ltime, retry.id));
         let ltime = key.0;
         let name = query.name;
+
         if !self.clock.accepts(ltime) {
             cx.log_refusal(format_args!(
                 "query '{name}' at Lamport time {ltime}: too far ahead"
             ));
             return false;
         }
+
         // A direct ping is idempotent, so it needs neither the clock nor duplicate detection. But an older
         // release, which sets no status flag, has advanced its clock for the ping, and the other clocks must
         // follow.
@@ -134,6 +137,7 @@ impl Queries {
         if !is_direct {
             self.clock_sync.observe_gossiped(ltime);
         }
+
         let may_have_run = retry.is_some_and(|retry| self.may_have_run_before_start(cx, name, &retry));
         let is_new = is_direct_ping || !may_have_run && self.remember_if_new(cx, key, name);
         let via = retry.and_then(|retry| Some(members.find(retry.via)?.1.facts.socket()));
@@ -238,9 +242,11 @@ impl Queries {
                 cx.emit_record(|| Record::ForgetQueries(old));
             }
         }
+
         if ids.contains(&id) {
             return false;
         }
+
         let has_room = ids.len() < MAX_QUERIES_PER_LTIME;
         if has_room {
             ids.push(id);
@@ -259,6 +265,7 @@ impl Queries {
     fn filters_match(&mut self, facts: &Facts, filters: &[&[u8]]) -> Result<bool, String> {
         let own = tags::read(&facts.meta);
         let mut budget = Budget::default();
+
         // All filters are compiled, even after a mismatch, so that every node refuses the same queries.
         let mut addressed = true;
         for filter in filters {
@@ -278,6 +285,7 @@ impl Queries {
                 }
             };
         }
+
         Ok(addressed)
     }
 
@@ -305,6 +313,7 @@ impl Queries {
         };
         let key_op = internal.and_then(KeyOp::from_query_name);
         let is_answered_later = internal.is_none() || key_op.is_some();
+
         if query.flags & FLAG_ACK != 0 {
             let status = if is_answered_later {
                 FLAG_RUNNING
@@ -317,6 +326,7 @@ impl Queries {
             let timeout = Duration::from_nanos(u64::try_from(query.timeout_ns).unwrap_or(0));
             self.open.insert(cx, open.clone(), timeout);
         }
+
         if let Some(op) = key_op {
             keys.handle_query(cx, op, query.payload, open);
             return;
@@ -325,6 +335,7 @@ impl Queries {
             Self::answer_internal_query(cx, members, name, query.payload, &open);
             return;
         }
+
         let (ltime, id) = open.key;
         let event = Event::Query {
             ltime,

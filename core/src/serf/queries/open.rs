@@ -103,6 +103,7 @@ impl OpenQueries {
                 "an old query, because {MAX_OPEN_QUERIES} newer ones are open"
             ));
         }
+
         cx.set_timer(timeout.min(QUERY_TIMEOUT_MAX), Timer::OpenQueryTimeout(query.key));
         let backoff = ResendBackoff {
             sends: 0,
@@ -154,11 +155,13 @@ impl OpenQueries {
             self.cached.insert(key);
             self.cached_bytes += payload.len();
         }
+
         entry.progress = HandlerProgress::Answered(answer);
         entry.reason = NoAnswer::Silent;
         for backoff in &mut entry.stream_backoffs {
             backoff.try_send(cx);
         }
+
         while self.cached_bytes > CACHED_ANSWER_BYTES_MAX
             && let Some(&oldest) = self.cached.first()
         {
@@ -195,6 +198,7 @@ impl OpenQueries {
             return;
         };
         entry.query.reroute(retry);
+
         let status = match &entry.progress {
             HandlerProgress::Running => FLAG_RUNNING,
             HandlerProgress::Finished | HandlerProgress::Answered(None) => FLAG_FINISHED,
@@ -211,6 +215,7 @@ impl OpenQueries {
                 return;
             }
         };
+
         entry
             .query
             .send_status(cx, members, FLAG_ACK | status, entry.reason);

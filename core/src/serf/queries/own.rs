@@ -108,6 +108,7 @@ impl Queries {
         if cx.is_forbidden_key_query(&params.name, &params.payload) {
             return Err(NOT_FULLY_ENCRYPTED.to_owned());
         }
+
         let profile = &cx.config.profile;
         let default = default_timeout(
             profile.gossip_interval,
@@ -119,6 +120,7 @@ impl Queries {
             .filter(|timeout| !timeout.is_zero())
             .unwrap_or(default);
         let expect = expected_response(cx, params, &owner);
+
         let filters = encode_filters(params);
         let facts = cx.facts.clone();
         let query = Query {
@@ -137,11 +139,13 @@ impl Queries {
         };
         let key = (query.ltime, query.id);
         let message = user_message(&SerfMessage::Query(query.clone()));
+
         let limit = cx.config.query_size_limit;
         if message.len() - 1 > limit {
             return Err(format!("query exceeds limit of {limit} bytes"));
         }
         self.filters_match(&facts, &query.filters)?;
+
         let retries = expect.map(|expect| {
             let addressed = matching_members(members, self, params, &query.filters);
             let timeouts = (timeout.min(QUERY_TIMEOUT_MAX), default);
@@ -167,6 +171,7 @@ impl Queries {
         };
         self.own.running.insert(key, query_state);
         cx.set_timer(timeout, Timer::OwnQueryTimeout(key));
+
         match to {
             Some(to) => send_direct(cx, to, message),
             None => {
@@ -191,6 +196,7 @@ impl Queries {
             debug!(target: "serf", "reply for non-running query (LTime: {ltime}, ID: {id})");
             return;
         };
+
         // A host that this node does not list yet may respond, too. Names can be forged, so the number of
         // such responses is limited. Responses of members are always accepted.
         let is_known =
@@ -199,6 +205,7 @@ impl Queries {
             cx.log_refusal(format_args!("a response of {from}, which is no member"));
             return;
         }
+
         let is_answer = flags & (FLAG_ACK | FLAG_RUNNING | FLAG_FINISHED) == 0;
         // An answer shows that the query has arrived, even if the acknowledgement was lost.
         if query.wants_acks && (flags & FLAG_ACK != 0 || is_answer) {
@@ -208,6 +215,7 @@ impl Queries {
             .retries
             .as_mut()
             .is_some_and(|it| it.record_response(from, flags));
+
         if let QueryOwner::Keys { report, .. } = &mut query.owner {
             let is_newcomer = !was_awaited && !query.responses.contains(from);
             report.nodes += usize::from(is_answer && is_newcomer);
@@ -219,6 +227,7 @@ impl Queries {
         {
             cx.emit(Outgoing::QueryStatus(status));
         }
+
         if is_last_answer || query.can_end_early() {
             self.end(cx, key);
         }
@@ -391,6 +400,7 @@ fn matching_members(
     let live = named
         .chain(all.into_iter().flatten())
         .filter(|entry| !entry.is_gone());
+
     // A malformed filter matches no member, and would be logged for each.
     let is_valid = params
         .filter_tags
@@ -445,6 +455,7 @@ mod tests {
                 "{members} members"
             );
         }
+
         assert_eq!(
             default_timeout(Duration::from_millis(500), 16, 5),
             Duration::from_secs(8)

@@ -152,6 +152,7 @@ impl Retries {
                 .clamp(BATCH_INTERVAL, longest_pause),
             longest_pause,
         };
+
         let first = (default_timeout / ROUNDS_PER_TIMEOUT).min(2 * longest_pause);
         (retries, first.max(BATCH_INTERVAL))
     }
@@ -209,6 +210,7 @@ impl Retries {
         if cx.now.since(self.started_at) >= self.timeout {
             return None;
         }
+
         if budget.batch_end.is_none_or(|until| until <= cx.now) {
             budget.batch_end = Some(cx.now + BATCH_INTERVAL);
             budget.remaining = RETRIES_PER_BATCH;
@@ -216,6 +218,7 @@ impl Retries {
         if self.due.is_empty() {
             self.begin_round(cx, members);
         }
+
         while budget.remaining > 0
             && let Some(name) = self.due.pop()
         {
@@ -226,6 +229,7 @@ impl Retries {
                     .saturating_sub(self.resend_to(cx, &entry.facts, clock));
             }
         }
+
         if !self.due.is_empty() {
             return budget.batch_end.map(|until| until.since(cx.now));
         }
@@ -243,12 +247,14 @@ impl Retries {
             self.awaited
                 .retain(|_, member| member.retries_since_ack < REPORT_RETRIES_AFTER_ACK);
         }
+
         // A member that has responded to the last retry is reachable and busy, so only the slowest rounds
         // include it.
         let is_for_all = is_report || self.rounds == 0 || self.pause == self.longest_pause;
         let is_due = |member: &AwaitedMember| is_for_all || member.unanswered_retries > 0;
         let due = self.awaited.iter().filter(|(_, member)| is_due(member));
         self.due = due.map(|(name, _)| Arc::clone(name)).collect();
+
         if self.pause_after_early_round.is_some() {
             return;
         }
@@ -256,6 +262,7 @@ impl Retries {
         if self.expected != ExpectedResponse::Handler {
             self.retry_ids.push(cx.rng.random_range(0..1 << 31));
         }
+
         if self.relays.is_empty() && self.awaited.values().any(|member| member.unanswered_retries > 0) {
             let able = members.iter().filter(|entry| can_relay(cx, entry));
             self.relays = able.map(|entry| Arc::clone(&entry.facts)).collect();
@@ -275,6 +282,7 @@ impl Retries {
         let Ok(SerfMessage::Query(original)) = SerfMessage::decode(&self.query) else {
             return 0;
         };
+
         let age = cx.now.since(self.started_at);
         let retry = Retry {
             age_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
@@ -295,6 +303,7 @@ impl Retries {
             message
         };
         let relayed = |message: &[u8]| relay_message((&to.addr, to.port), &to.name, &message[1..]);
+
         let direct = encode("");
         let relay = Some(relayed(&direct));
         cx.send_by_datagram_or_stream(to.socket(), direct);
@@ -303,6 +312,7 @@ impl Retries {
         for relay in &relays {
             cx.send_by_datagram_or_stream(relay.socket(), relayed(&encode(&relay.name)));
         }
+
         member.clock_at_last_retry = clock;
         member.unanswered_retries += u32::from(self.pause_after_early_round.is_none());
         member.retries_since_ack += u32::from(member.last_response == LastResponse::Ack);
@@ -325,6 +335,7 @@ impl Retries {
             relay_factor: 0,
             ..original
         };
+
         if let Some(&alias) = self.retry_ids.last() {
             let is_refusing = member.last_response == LastResponse::Nothing
                 && member.unanswered_retries >= MISSES_BEFORE_NEW_LTIME
@@ -351,6 +362,7 @@ impl Retries {
                 .is_some_and(|it| it.unanswered_retries > 0)
         };
         let wanted = MAX_RELAYS_PER_ROUND.min(member.unanswered_retries as usize);
+
         let mut picked = Vec::new();
         let mut fallback = None;
         for _ in 0..self.relays.len().min(MAX_CANDIDATES) {
@@ -365,6 +377,7 @@ impl Retries {
                 fallback = fallback.or(Some(relay));
             }
         }
+
         if picked.is_empty() {
             picked.extend(fallback.cloned());
         }

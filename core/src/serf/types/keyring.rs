@@ -200,10 +200,12 @@ impl KeyReport {
             self.messages.insert(from.to_owned(), message);
             return self.responses >= self.nodes;
         };
+
         self.errors += usize::from(!response.result);
         if !response.message.is_empty() || !response.result {
             self.messages.insert(from.to_owned(), response.message.to_owned());
         }
+
         for key in &response.keys {
             *self.keys.entry(KeyText::new(key)).or_default() += 1;
         }
@@ -237,12 +239,14 @@ pub fn apply(ring: Option<&mut Keyring>, op: KeyOp, key: &KeyBytes) -> KeyringRe
         }
         .to_owned());
     };
+
     if op == KeyOp::List {
         return Ok(KeyList(ring.told().map(Key::to_text).collect()));
     }
     if ring.holds_back() {
         return Err(HELD_BACK.to_owned());
     }
+
     let changed = match (op, Key::from_wire(&key.0)) {
         (KeyOp::Install, Ok(key)) => ring.install(key).map(drop),
         (KeyOp::Use, Ok(key)) => ring.use_key(&key),
@@ -351,6 +355,7 @@ mod tests {
             (&[K1], KeyOp::Remove, junk(), Ok(&[K1])),
             (&[K1, K2], KeyOp::Remove, key_bytes(K1), Err("Removing the primary key is not allowed")),
         ];
+
         for (before, op, wish, after) in table {
             let mut found = ring(before);
             match (apply(Some(&mut found), op, &wish), after) {
@@ -397,6 +402,7 @@ mod tests {
             }))
         };
         let keys = encoded(SerfMessage::KeyResponse(KeyResponse::default()));
+
         for (mut message, blocked) in [
             (query("_serf_install-key", b""), [false, true, true]),
             (query("_serf_list-keys", b""), [false, true, true]),
@@ -445,6 +451,7 @@ mod tests {
             primary_key: "a",
             ..KeyResponse::default()
         };
+
         assert!(!add_to_report(&mut report, "n1", fine.clone()));
         assert!(!add_to_report(
             &mut report,
@@ -457,6 +464,7 @@ mod tests {
         assert_eq!(key_verdict(&report), Err("1/3 nodes reported failure".to_owned()));
         report.errors = 0;
         assert_eq!(key_verdict(&report), Err("2/3 nodes reported success".to_owned()));
+
         assert!(add_to_report(&mut report, "n3", fine));
         assert_eq!(key_verdict(&report), Ok(()));
         assert_eq!(
@@ -468,6 +476,7 @@ mod tests {
             report.messages,
             BTreeMap::from([("n2".to_owned(), "no".to_owned())])
         );
+
         assert!(report.add_response("n4", b"\tjunk"));
         assert_eq!(report.errors, 1);
     }

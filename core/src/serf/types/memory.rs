@@ -4,7 +4,7 @@
 //! the [`Memory`] with which the node restarts. Times are those of the node's clock, so they stay valid after
 //! a restart only if the driver counts time from the Unix epoch.
 //!
-//! A *floor* is the Lamport time below which events or queries are ignored.
+//! See [`crate::serf`] for the term *floor*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -193,6 +193,7 @@ mod tests {
             query_floor: 5,
         };
         assert!(marks.cover(&marks) && marks.cover(&Marks::default()));
+
         for higher in [
             Marks {
                 incarnation: 6,

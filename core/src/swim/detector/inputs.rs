@@ -48,6 +48,7 @@ impl Detector {
         let liveness = &mut self.liveness;
         let disputes = &liveness.disputes;
         let view = &mut liveness.view;
+
         match message {
             Message::Ping(ping) if answers::is_from_itself(cx, ping) => liveness.leave_old_address(cx),
             Message::Ping(ping) if answers::is_for_me(cx, &view.members, from, ping) => {
@@ -91,6 +92,7 @@ impl Detector {
         // itself. Such an ack may have the same sequence number as one of this node's pings, so it is
         // ignored.
         let is_own = from == cx.config.facts.socket();
+
         let liveness = &mut self.liveness;
         match cx.questions.get(ack.seq_no) {
             _ if is_own => {}
@@ -135,6 +137,7 @@ impl Detector {
     ) {
         let members = &self.liveness.view.members;
         let accepts_ranges = ranges::are_enabled(cx) && !needs_full_list && !cx.delegate.needs_full_state();
+
         match message {
             StreamMessage::PushPull(remote) => {
                 let request = Ranges::of(remote.user_state);

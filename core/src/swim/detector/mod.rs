@@ -1,9 +1,10 @@
 //! The failure detector: SWIM (Das, Gupta and Motivala, 2002) with Lifeguard's extensions (Dadgar, Phillips and
 //! Currey, 2018).
 //!
-//! It knows members only by their advertised addresses. The path layer decides how a packet gets there, and
-//! passes all inputs on to the detector, which does not import it. The *delegate* is the layer above, Serf. A
-//! *gone* member has failed or left.
+//! It knows members only by their advertised addresses. The path layer decides how a packet gets there, and passes all
+//! inputs on to the detector, which does not import it. The *delegate* is the layer above, Serf.
+//!
+//! See [`crate::swim`] for the term *gone*.
 
 mod inputs;
 mod moves;
@@ -57,6 +58,7 @@ impl Detector {
         };
         members.insert(record, 0);
         members.list_gone(gone, config.profile.gossip_to_the_dead_time, now);
+
         let mut detector = Detector {
             liveness: Liveness::new(cx, members),
             prober: Prober::default(),
@@ -66,6 +68,7 @@ impl Detector {
             move_notices: Calls::default(),
             gaps: Gaps::default(),
         };
+
         detector.liveness.view.announce_self(cx, None);
         cx.delegate.member_joined(now, &facts, true);
         start_timers(cx);

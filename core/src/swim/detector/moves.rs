@@ -1,7 +1,9 @@
 //! Handles a change of this node's own address, a *move*: notifies the members, and corrects those that still
 //! list an old address.
 //!
-//! A *rival* is another node with this node's name. A node is *withdrawn* while no member reaches it.
+//! A *rival* is another node with this node's name.
+//!
+//! See [`crate::swim`] for the term *withdrawn*.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -64,6 +66,7 @@ impl Detector {
         let Some(me) = view.members.own() else {
             return;
         };
+
         if self.move_notices.is_old_addr(listed.socket()) {
             let owner = view.members.iter().find(|record| record.facts.socket() == peer);
             if let Some(owner) = owner
@@ -84,6 +87,7 @@ impl Detector {
         if let Some((peer, _)) = answer {
             self.move_notices.note_confirmed(peer);
         }
+
         let view = &mut self.liveness.view;
         if let Some((peer, list)) = answer
             && let Some((listed, incarnation, state)) = listed_elsewhere(cx, list)
@@ -101,6 +105,7 @@ impl Detector {
             self.move_notices
                 .revive(cx, &view.members, peer.socket(), &listed);
         }
+
         self.move_notices.end_dial(cx, &view.members);
     }
 

@@ -24,6 +24,7 @@ impl Detector {
     pub fn handle_timer(&mut self, cx: &mut Context<'_>, timer: Timer) {
         let prober = &mut self.prober;
         let liveness = &mut self.liveness;
+
         match timer {
             Timer::Probe => self.tick_probe(cx),
             Timer::ProbeTimeout(seq_no) => prober.handle_timeout(cx, liveness, seq_no),

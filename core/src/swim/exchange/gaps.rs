@@ -66,6 +66,7 @@ impl Gaps {
             self.watch(cx);
             return;
         }
+
         if self.next_attempt(cx, members.len()) <= cx.now {
             let revealed_by = self.revealed_by.take();
             let revealed_by = members
@@ -77,6 +78,7 @@ impl Gaps {
             self.last_attempt = Some(cx.now);
             self.attempts += 1;
         }
+
         let next = self.next_attempt(cx, members.len());
         cx.timers.set(next, Timer::Gap);
     }

@@ -1,8 +1,9 @@
 //! Joins: this node starts a push/pull with each of several addresses. The nodes there, the targets, need not
 //! be known members.
 //!
-//! A preview is a push/pull that only reads a target's member list. A host behind NAT may first have to wait
-//! for a port at a gateway, which relays for it.
+//! A host behind NAT may first have to wait for a port at a gateway, which relays for it.
+//!
+//! See [`crate::swim::exchange`] for the term *preview*.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -172,6 +173,7 @@ impl Joins {
         let Some(join) = self.open.get_mut(&id) else {
             return;
         };
+
         let limit = match self.mode {
             JoinMode::Open => MAX_PARALLEL_JOINS,
             JoinMode::ReadOnly => (self.max_previews + join.running)
@@ -199,6 +201,7 @@ impl Joins {
                 dial(cx, members, id, to, self.mode);
             }
         }
+
         if join.running == 0
             && join.waiting.is_empty()
             && let Some(join) = self.open.remove(&id)
@@ -267,6 +270,7 @@ impl Joins {
         let nodes = list.iter().flat_map(|list| &list.nodes);
         let live = nodes.clone().filter(|node| node.state < State::Dead.code());
         let is_lone_seed = live.count() == 1 && cx.delegate.is_encrypted_seed(to);
+
         let mut at_target = nodes.filter(|node| {
             let addr = RawAddr::from_bytes(node.addr).map(|addr| addr.socket(node.port));
             node.state == State::Alive.code() && addr == Some(to)
@@ -278,6 +282,7 @@ impl Joins {
             dial(cx, members, id, to, self.mode);
             return;
         }
+
         let failure = match list {
             Ok(_) => wrong_name_failure(cx, to, name),
             Err(failure) if !is_hang_up(&failure) => failure,

@@ -188,6 +188,7 @@ fn merge(
     });
     version::check(theirs.chain(ours))?;
     note_refused_nodes(cx, &remote.refused);
+
     liveness.is_catching_up = is_only_behind(cx, &liveness.view.members, remote);
     // Updates that are spreading now may miss both this list and this node, which few members know yet. A restarted node
     // asks several members anyway.
@@ -199,6 +200,7 @@ fn merge(
         merge_node(cx, liveness, node);
     }
     liveness.is_catching_up = false;
+
     match side {
         _ if remote.user_state.is_empty() => {}
         Side::Request => cx.delegate.merge_request(cx.now, remote.user_state),
@@ -306,6 +308,7 @@ fn note_refused_nodes(cx: &mut Context<'_>, nodes: &RefusedNodes<'_>) {
     };
     cx.peer_errors.refused += nodes.count;
     cx.peer_errors.lists_with_refused_nodes += 1;
+
     if cx.peer_errors.lists_with_refused_nodes.is_power_of_two() {
         // The name is empty if it was not valid text. Then only the reason is logged.
         let name = if name.is_empty() {
@@ -346,6 +349,7 @@ mod tests {
                 .liveness
                 .handle_alive(&mut lab.at(Time::ZERO), &alive(&format!("n{host}"), host, 1));
         }
+
         let ms = |ms| Time::ZERO + Duration::from_millis(ms);
         let first = answer(&mut swim, &lab.at(ms(0)), true);
         swim.detector
@@ -355,12 +359,14 @@ mod tests {
         assert_ne!(answer(&mut swim, &lab.at(ms(5)), false), first, "no join");
         let second = answer(&mut swim, &lab.at(ms(5)), true);
         assert_ne!(second, first, "made anew");
+
         lab.digest.push(1);
         swim.detector
             .liveness
             .handle_alive(&mut lab.at(ms(5)), &alive("newer", 98, 1));
         let third = answer(&mut swim, &lab.at(ms(6)), true);
         assert_ne!(third, second, "an event has come");
+
         swim.detector.tick_probe(&mut lab.at(ms(7)));
         assert!(swim.detector.reply_cache.last.is_some());
         swim.detector.tick_probe(&mut lab.at(ms(40)));

@@ -109,6 +109,7 @@ fn request_in_round(cx: &mut Context<'_>, members: &Members, exchange: Exchange,
     } else {
         cx.delegate.event_floor()
     };
+
     let expected = List::expected(cx, members);
     let mut contents = expected.contents();
     contents.retain_events(|ltime| ltime >= event_floor);
@@ -118,11 +119,13 @@ fn request_in_round(cx: &mut Context<'_>, members: &Members, exchange: Exchange,
         .into_iter()
         .flat_map(Summary::digest)
         .collect();
+
     if is_read_only {
         contents = Contents::default();
     }
     contents.retain(|subject| subject == me);
     let announced = contents.hashes().get(&me).copied().unwrap_or(0);
+
     let ranges = Ranges {
         digests: &digests,
         event_ranges: layout.event_ranges() as u32,
@@ -132,6 +135,7 @@ fn request_in_round(cx: &mut Context<'_>, members: &Members, exchange: Exchange,
         ..Ranges::default()
     };
     let plain = encode(contents, !matches!(exchange, Exchange::PushPull(_)), ranges);
+
     let request = Request {
         to,
         expected,
@@ -156,11 +160,13 @@ pub fn answer(
         return None;
     }
     let layout = Layout::of(request)?;
+
     let state = cx
         .delegate
         .local_state(cx.delegate.wants_older_events(remote.user_state));
     let mut contents = contents_of(listed(members), &state);
     contents.retain_events(|ltime| ltime >= request.event_floor);
+
     let summaries = contents.summaries(layout);
     let pairs = summaries.iter().zip(request.digests.chunks(DIGEST_LEN));
     let verdict = |(own, theirs): (&Summary, &[u8])| if own.digest() == theirs { SAME } else { SENT };
@@ -170,6 +176,7 @@ pub fn answer(
     if let Some(verdict) = verdicts.get_mut(request.own as usize) {
         *verdict = SENT;
     }
+
     contents.retain(|subject| verdicts[layout.range(subject)] == SENT);
     let ranges = Ranges {
         verdicts: &verdicts,
@@ -254,6 +261,7 @@ impl Request {
         let mut contents = contents_of(listed(members), &state);
         contents.retain(|subject| reply.ranges.verdicts[layout.range(subject)] == SENT);
         contents.retain_events(|ltime| ltime >= reply.ranges.event_floor);
+
         let mut theirs = reply.contents.hashes();
         theirs.insert(Subject::member(&cx.config.facts.name), announced);
         let ours = contents.hashes();
@@ -261,9 +269,11 @@ impl Request {
         if contents.is_empty() {
             return;
         }
+
         let mut verdicts = vec![SENT; layout.len()];
         defer_excess(cx, layout, &contents.summaries(layout), &mut verdicts);
         contents.retain(|subject| verdicts[layout.range(subject)] == SENT);
+
         let ranges = Ranges {
             is_last: true,
             ..Ranges::default()

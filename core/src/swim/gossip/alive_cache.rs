@@ -64,6 +64,7 @@ impl AliveCache {
             id,
             spot,
         };
+
         if let Some(known) = self.table.find_mut(hash, |cached| cached.hash == hash) {
             *known = cached;
             return;
@@ -158,6 +159,7 @@ mod tests {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);
         let [mut reads, mut recognises] = [start(1), start(1)];
         let mut recognised = 0;
+
         for step in 0..20_000 {
             let name = ["b", "c", "d"][rng.random_range(0..3)];
             let incarnation = match rng.random_range(0..200) {
@@ -173,6 +175,7 @@ mod tests {
                 message.meta = b"other";
             }
             let accusation = rng.random_range(0..40);
+
             for ((swim, lab), may_recognise) in [(&mut reads, false), (&mut recognises, true)] {
                 match accusation {
                     0 => swim
@@ -199,6 +202,7 @@ mod tests {
                 assert_eq!(outcome(&mut reads), outcome(&mut recognises), "step {step}");
             }
         }
+
         assert!(recognised > 10_000, "{recognised}");
         assert_eq!(reads.1.shared.measures.alive, recognises.1.shared.measures.alive);
     }

@@ -68,12 +68,14 @@ impl Compressor {
             datagrams.push(packet.finish());
             return;
         }
+
         let limit = packet.limit();
         let plain = packet.plain();
         let smaller = deflate(plain);
         let before = plain.len();
         let after = smaller.len();
         self.update_ratio(before, after);
+
         if after <= limit && after < before {
             datagrams.push(smaller);
         } else if fits {
@@ -130,7 +132,9 @@ mod tests {
             }
             put.push(message);
         }
+
         let datagrams = compressor.finish(packet);
+
         let mut held = Vec::new();
         for datagram in &datagrams {
             let wire = finish_datagram(datagram, false, true);

@@ -1,6 +1,5 @@
 //! Forwards user events, queries and intents between sites, in at most three copies for each site
-//! (docs/internals/networking.md#one-cluster-over-many-sites). A *site* is a group of hosts with the same
-//! site tag.
+//! (docs/internals/networking.md#one-cluster-over-many-sites).
 //!
 //! Inside a site, a broadcast spreads as in a separate cluster. The sites form a ring, and each forwards
 //! every broadcast over a [`link`] to the next site and to the previous one. The host where a broadcast
@@ -10,6 +9,8 @@
 //! All members have the same member list, so they agree on the ring without coordination. Hosts without a
 //! site count as one more site. SWIM's own messages are gossiped across the whole cluster, because failure
 //! detection depends on them.
+//!
+//! See [`crate::swim`] for the term *site*.
 
 mod link;
 mod link_hosts;
@@ -88,15 +89,18 @@ impl Crossing {
                 self.remote_hosts.remove(id);
             }
         }
+
         let has_ring = sites.contains_key(own) && (2..=SITES_MAX).contains(&sites.len());
         let after = sites.iter().filter(|(name, _)| *name > own);
         let ring = after.chain(sites.iter().filter(|(name, _)| *name < own));
         let ring: Vec<_> = if has_ring { ring.collect() } else { Vec::new() };
         self.sites = ring.iter().map(|(_, hosts)| Arc::clone(hosts)).collect();
+
         let is_large = |name: &str, hosts: &Hosts| !name.is_empty() && hosts.ids.len() >= MIN_SITE_HOSTS;
         let small = ring.iter().filter(|(name, hosts)| !is_large(name, hosts));
         self.unwatched = (has_ring && is_large(own, &self.own_site))
             .then(|| small.map(|(_, hosts)| Arc::clone(hosts)).collect());
+
         let ends = ring.first().into_iter().chain(ring.iter().skip(1).next_back());
         self.links
             .update(members, (own, &self.own_site), ends.copied(), changed);
@@ -154,6 +158,7 @@ impl Crossing {
     ) -> Vec<Arc<Facts>> {
         let hosts = &self.own_site.ids;
         let fits = |id: &NodeId| *id != members.me() && !relays.needs_relay(*id);
+
         // Most hosts usually qualify, so a few random draws are enough, and a scan of the whole site is rare.
         let mut picked = Vec::with_capacity(count);
         for _ in 0..DRAWS_PER_PICK * count {
@@ -170,6 +175,7 @@ impl Crossing {
                 .collect();
             picked.extend(rest.sample(cx.rng, count - picked.len()));
         }
+
         let records = picked.into_iter().filter_map(|id| members.get(id));
         let live = records.filter(|record| !record.state.is_gone());
         live.map(|record| Arc::clone(&record.facts)).collect()
@@ -188,6 +194,7 @@ impl Crossing {
         if self.sites.is_empty() || !cx.delegate.has_due(FIRST_SEND) {
             return 0;
         }
+
         let next = self.ring_at_site(members, relays, 1);
         let mut packets = 0;
         while cx.delegate.has_due(FIRST_SEND) {
@@ -203,6 +210,7 @@ impl Crossing {
                 cx.send(next, packet.finish());
             }
         }
+
         self.received.clear();
         packets
     }
@@ -214,6 +222,7 @@ impl Crossing {
         if own.is_empty() {
             return;
         }
+
         for (place, hosts) in self.sites.iter().enumerate() {
             let Some((id, to)) = pick(cx, members, hosts, None) else {
                 continue;

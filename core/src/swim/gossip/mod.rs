@@ -9,7 +9,7 @@
 //! | send | one transmission of a queued message, which counts against its retransmit limit |
 //! | round | gossip at the regular interval, as in memberlist |
 //! | wave | gossip that is sent as soon as a message is queued |
-//! | ring | all live members in an order that they agree on; one gossip target is a neighbour on it |
+//! | ring | all live members ordered by the hashes of their names; one gossip target is a neighbour on it |
 //! | delegate | the layer above, Serf, which has its own queues of events, queries and intents |
 
 pub mod alive_cache;
@@ -142,6 +142,7 @@ impl Sender {
         let Some(cached) = self.alive_cache.find_mut(&words) else {
             return Recognised::New;
         };
+
         if incarnation < cached.incarnation {
             return Recognised::Repeated;
         }
@@ -151,6 +152,7 @@ impl Sender {
             self.queue.spare_at(&mut cached.spot, limit, profile.gossip_least);
             return Recognised::Repeated;
         }
+
         // The message must be decoded if its member is gone, or if its incarnation is too high.
         let only_raises_incarnation = |record: &Record| {
             incarnation > record.incarnation
@@ -161,6 +163,7 @@ impl Sender {
         if !members.get(id).is_some_and(only_raises_incarnation) {
             return Recognised::New;
         }
+
         let write = |out: &mut Vec<u8>| words.write(incarnation, out);
         cached.spot = self.queue.rewrite(cached.spot, Subject::Member(id), write);
         cached.incarnation = incarnation;

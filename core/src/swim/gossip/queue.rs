@@ -4,7 +4,7 @@
 //! The message that was sent least often goes first. Among equals, the longest message that still fits goes
 //! first, then the newest.
 //!
-//! A wave is eager gossip: it is sent as soon as a message is queued, between the regular gossip rounds.
+//! See [`crate::swim::gossip`] for the term *wave*.
 
 use std::collections::{BTreeMap, VecDeque, btree_map};
 use std::hash::BuildHasher;
@@ -276,6 +276,7 @@ impl GossipQueue {
             self.unlink(slot);
         }
         let slot = known.unwrap_or_else(|| self.free_slot());
+
         let item = Item {
             bytes,
             subject,
@@ -285,6 +286,7 @@ impl GossipQueue {
             saved_sends: 0,
         };
         self.order.entry(item.rank()).or_default().push_front(slot);
+
         if let Some(mut replaced) = self.slots[slot as usize].replace(item) {
             self.finished.extend(replaced.token);
             replaced.bytes.clear();
@@ -295,6 +297,7 @@ impl GossipQueue {
             self.by_subject
                 .insert_unique(subject, slot, |&slot| subject_in(slots, slot).unwrap_or_default());
         }
+
         Spot {
             slot,
             number: NonZeroU32::new(self.pushed as u32),
@@ -498,6 +501,7 @@ impl GossipQueue {
         let mut packed = Vec::new();
         let mut has_backlog = false;
         let mut from = Rank::new(0, packet.remaining());
+
         // The search restarts after messages that are too long, or that go to another target. That happens at
         // most once for each packed message, and twice for each transmit count, which the limit keeps small.
         'ranges: loop {
@@ -538,6 +542,7 @@ impl GossipQueue {
         } else {
             run.get_mut().drain(..count).collect()
         };
+
         sent.retain(|&slot| {
             let item = self.slots[slot as usize].as_mut();
             let stays = item.is_some_and(|item| {
@@ -549,6 +554,7 @@ impl GossipQueue {
             }
             stays
         });
+
         if sent.is_empty() {
             return;
         }

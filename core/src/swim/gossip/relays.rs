@@ -51,12 +51,14 @@ impl Relays {
         let fits = |id: NodeId, record: &Record| id != target && id != me && record.state == State::Alive;
         let known = self.reached_by.get(&target).copied().or(self.last_relay);
         let first = known.and_then(|id| Some((id, members.get(id).filter(|record| fits(id, record))?)));
+
         let mut relays = Vec::with_capacity(count);
         if count > 0
             && let Some((_, record)) = first
         {
             relays.push(Arc::clone(&record.facts));
         }
+
         for is_silent in [false, true] {
             let is_first = |id| first.is_some_and(|(first, _)| first == id);
             let fits = |id, record: &Record| {
@@ -194,11 +196,13 @@ mod tests {
         view.relays.note_silence(old);
         view.relays.direct.insert(old);
         view.relays.last_relay = Some(old);
+
         view.members.retain(|record| *record.facts.name != *"b");
         view.relays.forget_unlisted(&view.members);
         swim.detector
             .liveness
             .handle_alive(&mut lab.at(Time::ZERO), &alive("c", 3, 1));
+
         let new = swim.members().find("c").expect("a member");
         assert_eq!(new, old, "the id is used again");
         let relays = &swim.detector.liveness.view.relays;

@@ -107,12 +107,14 @@ impl Repair {
         if profile.behaves_as_serf() {
             return false;
         }
+
         if u32::from_be_bytes(*digest) == members.digest() && cx.delegate.agrees(delegate_digest) {
             self.digest_at_mismatch = None;
             self.pause = Duration::ZERO;
             self.agreed = self.agreed.map(|acks| acks.saturating_add(1));
             return false;
         }
+
         self.agreed = None;
         let own = own_digest(cx, members);
         let differs_again = self.digest_at_mismatch.replace(own.clone()) == Some(own);
@@ -122,6 +124,7 @@ impl Repair {
         let is_spreading =
             cx.slowness.is_overloaded(cx.now, members) && cx.now.since(self.changed) < 2 * OVERLOAD_INTERVAL;
         let wants_exchange = (differs_again || is_young) && !is_spreading && self.allows_exchange(cx.now);
+
         if wants_exchange {
             self.note_exchange(cx, members.len());
         }
@@ -179,6 +182,7 @@ mod tests {
         let now = Time::ZERO;
         let empty = one.detector.liveness.view.members.digest();
         assert_eq!(empty, two.detector.liveness.view.members.digest());
+
         for (name, host) in [("a", 10), ("b", 11), ("c", 12)] {
             one.detector
                 .liveness
@@ -191,9 +195,11 @@ mod tests {
                 .handle_alive(&mut other.at(now), &alive(name, host, 1));
         }
         assert!(agree(&mut one, &mut two));
+
         // A suspicion does not change the digest. A new incarnation and a failure do.
         one.detector.liveness.suspect(&mut lab.at(now), "a", 1, "b");
         assert!(agree(&mut one, &mut two));
+
         one.detector
             .liveness
             .handle_alive(&mut lab.at(now), &alive("a", 10, 2));
@@ -202,6 +208,7 @@ mod tests {
             .liveness
             .handle_alive(&mut other.at(now), &alive("a", 10, 2));
         assert!(agree(&mut one, &mut two));
+
         one.detector.liveness.handle_dead(&mut lab.at(now), "b", 1, "a");
         assert!(!agree(&mut one, &mut two));
         for name in ["a", "c"] {

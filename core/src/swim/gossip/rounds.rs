@@ -134,6 +134,7 @@ impl Sender {
             cx.timers.rest(Timer::Gossip, cx.now + interval, interval);
             return;
         }
+
         let me = members.me();
         let now = cx.now;
         let profile = &cx.config.profile;
@@ -145,6 +146,7 @@ impl Sender {
             };
             gets_gossip && id != me
         });
+
         // Dead or unreachable targets get a copy of another target's packet. The copy does not count against
         // the retransmit limit, which is low, because such a target most likely does not receive it.
         let is_reachable =
@@ -159,12 +161,14 @@ impl Sender {
         } else {
             (reachable, unreachable, self.waves.part_outside_waves(cx, members))
         };
+
         let sent = self.spread(cx, members, relays, &ring, recipients, part);
         if !sent.first.is_empty() {
             for target in &copy_to {
                 cx.send(target, sent.first.clone());
             }
         }
+
         let mut pause = if sent.has_backlog {
             interval / BACKLOG_INTERVAL_DIVISOR
         } else {

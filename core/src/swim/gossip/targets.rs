@@ -1,8 +1,7 @@
 //! Sends gossip to its targets: random members, this node's neighbours on the ring of all members, and other
 //! sites.
 //!
-//! The ring orders the live members by the hashes of their names. A site is a group of hosts with the same
-//! site tag. A wave is gossip that is sent at once, between the regular rounds.
+//! See [`crate::swim::gossip`] for the terms *ring* and *wave*. See [`crate::swim`] for the term *site*.
 
 use std::sync::Arc;
 
@@ -73,6 +72,7 @@ impl Sender {
         if !targets.is_empty() || !ring.is_empty() {
             return self.send_to_targets(cx, members, &ring, targets, part, Layers::Delegate);
         }
+
         // A host that is alone at its site has no target. It still counts transmissions at the usual rate,
         // because the length of its queue throttles a burst of events until the other sites have spread them.
         let mut sent = Sent::default();
@@ -108,6 +108,7 @@ impl Sender {
             part,
             lane: Some(Lane { lanes, lane, turn }),
         };
+
         let mut served = None;
         for (turn, neighbour) in (0..).zip(ring) {
             let before = sent.packets;
@@ -124,6 +125,7 @@ impl Sender {
                 break;
             }
         }
+
         targets.retain(|target| served.is_none_or(|served| served.name != target.name));
         let random = if ring.is_empty() { 0..lanes } else { 1..lanes };
         for (lane, target) in random.zip(&targets) {

@@ -23,6 +23,7 @@ fn random_gossip_targets_are_distinct_and_evenly_distributed() {
                 .handle_alive(&mut lab.at(Time::ZERO), &alive(name, 10 + i as u8, 1));
         }
         let me = swim.members().me();
+
         let mut picks = BTreeMap::new();
         for _ in 0..400 {
             let picked = swim
@@ -38,6 +39,7 @@ fn random_gossip_targets_are_distinct_and_evenly_distributed() {
                 *picks.entry(name).or_insert(0) += 1;
             }
         }
+
         if wanted > 0 {
             assert_eq!(picks.len(), listed, "somebody was never picked");
             let mean = 400 * wanted.min(listed) / listed.max(1);
@@ -64,6 +66,7 @@ fn ring_neighbours_receive_every_message_even_under_backlog() {
     while !swim.detector.liveness.view.sender.queue.is_empty() {
         swim.detector.tick_gossip(&mut lab.at(Time::ZERO));
     }
+
     let ring = neighbours(
         &lab.at(Time::ZERO),
         &mut swim.detector.liveness.view.members,
@@ -71,6 +74,7 @@ fn ring_neighbours_receive_every_message_even_under_backlog() {
     );
     assert_eq!(ring.len(), 4);
     let ring: Vec<u8> = ring.iter().map(|facts| host(facts.socket())).collect();
+
     // A packet holds only nine of these messages, so each neighbour needs several packets.
     let update = |i: u32| [vec![8], i.to_be_bytes().to_vec(), vec![0; 145]].concat();
     for i in 0..90 {
@@ -82,6 +86,7 @@ fn ring_neighbours_receive_every_message_even_under_backlog() {
             .push(None, update(i), None);
     }
     lab.shared.timers = Default::default();
+
     let mut heard: BTreeMap<u8, Vec<u32>> = BTreeMap::new();
     let mut sends = vec![0; 90];
     let now = Time::from_nanos(1_000_000_000);
@@ -99,6 +104,7 @@ fn ring_neighbours_receive_every_message_even_under_backlog() {
             }
         }
     }
+
     assert_eq!(sends, vec![8; 90]);
     // The nearest three neighbours get the first, fourth and seventh of each message's eight transmissions.
     for neighbour in &ring[..3] {
@@ -121,6 +127,7 @@ fn with_one_gossip_target_per_round_all_members_get_gossip() {
     lab.shared.config.profile.gossip_nodes = 1;
     let members = &mut swim.detector.liveness.view.members;
     assert!(neighbours(&lab.at(Time::ZERO), members, &Relays::default()).is_empty());
+
     lab.sent.clear();
     for i in 0..200 {
         swim.detector
@@ -131,6 +138,7 @@ fn with_one_gossip_target_per_round_all_members_get_gossip() {
             .push(None, vec![8, i], None);
         swim.detector.tick_gossip(&mut lab.at(Time::ZERO));
     }
+
     let told: BTreeSet<_> = lab.sent.iter().collect();
     assert_eq!(told.len(), 30);
 }
@@ -145,12 +153,14 @@ fn a_lone_node_suspends_its_timers_until_a_member_joins() {
     let (mut swim, mut lab) = start(1);
     let first = lab.shared.timers.next().unwrap();
     let profile = lab.shared.config.profile.clone();
+
     swim.handle_tick(&mut lab.at(first + profile.probe_interval));
     // Only the push/pull timer is still running, and it has not fired yet.
     let next = lab.shared.timers.next().unwrap();
     assert!(next > Time::ZERO + profile.push_pull_interval, "{next:?}");
     let resting = lab.shared.timers.resting.clone();
     assert_eq!(resting.len(), 2);
+
     let now = first + Duration::from_secs(20);
     swim.detector
         .liveness
@@ -175,6 +185,7 @@ fn gossip_rounds_pause_while_the_queue_is_empty() {
     lab.shared.timers = Default::default();
     lab.shared.timers.set(Time::ZERO, Timer::Gossip);
     let interval = lab.shared.config.profile.gossip_interval;
+
     let mut now = Time::ZERO;
     while let Some(due) = lab.shared.timers.next() {
         now = due;
@@ -182,10 +193,12 @@ fn gossip_rounds_pause_while_the_queue_is_empty() {
         swim.spread(&mut lab.at(now));
     }
     assert!(swim.detector.liveness.view.sender.queue.is_empty());
+
     // A quarter of an interval after a round would have been due.
     now = now + interval * 7 + interval / 4;
     swim.spread(&mut lab.at(now));
     assert_eq!(lab.shared.timers.next(), None, "there is nothing to say");
+
     swim.detector
         .liveness
         .handle_alive(&mut lab.at(now), &alive("n3", 13, 2));
@@ -210,6 +223,7 @@ fn gossip_rounds_continue_while_a_member_is_suspected() {
         swim.detector.tick_gossip(&mut lab.at(Time::ZERO));
     }
     lab.shared.timers = Default::default();
+
     swim.detector.tick_gossip(&mut lab.at(Time::ZERO));
     assert_eq!(
         lab.shared.timers.next(),
@@ -231,6 +245,7 @@ fn dead_members_get_gossip_without_using_up_retransmissions() {
             .liveness
             .handle_dead(&mut lab.at(now), name, 1, "living");
     }
+
     let mut heard = BTreeMap::new();
     while !swim.detector.liveness.view.sender.queue.is_empty() {
         swim.detector.tick_gossip(&mut lab.at(now));
@@ -238,6 +253,7 @@ fn dead_members_get_gossip_without_using_up_retransmissions() {
     for to in &lab.sent {
         *heard.entry(to.ip().to_string()).or_insert(0) += 1;
     }
+
     // With four members, each message has four transmissions. All go to the live member; the others get
     // copies.
     let each = ["10.0.0.10", "10.0.0.11", "10.0.0.12"].map(|ip| heard.get(ip).copied());
@@ -271,6 +287,7 @@ fn duplicates_of_an_update_reduce_its_retransmissions_in_large_clusters() {
         }
         lab.sent.len()
     };
+
     let same = |swim: &mut Swim, lab: &mut Lab| {
         swim.detector
             .liveness
@@ -291,6 +308,7 @@ fn duplicates_of_an_update_reduce_its_retransmissions_in_large_clusters() {
             .liveness
             .handle_dead(&mut lab.at(Time::ZERO), "n7", 5, "n8")
     };
+
     assert_eq!(sends(150, 4, &older), 12);
     for copy in [&same as &dyn Fn(&mut Swim, &mut Lab), &suspect, &dead] {
         assert_eq!(sends(150, 4, copy), 4);
@@ -309,6 +327,7 @@ fn a_backlog_shortens_the_gossip_interval() {
     }
     assert_eq!(swim.detector.liveness.view.sender.queue.len(), 1);
     assert_eq!(lab.sent, []);
+
     let now = Time::ZERO + Duration::from_secs(100);
     for i in 0..200 {
         let name = format!("a-node-with-quite-a-long-name-{i}");
@@ -317,6 +336,7 @@ fn a_backlog_shortens_the_gossip_interval() {
             .handle_alive(&mut lab.at(now), &alive(&name, 1 + i as u8, 1));
     }
     lab.shared.timers = Default::default();
+
     swim.detector.tick_gossip(&mut lab.at(now));
     assert_eq!(lab.sent.len(), 3);
     let quick = lab.shared.config.profile.gossip_interval / BACKLOG_INTERVAL_DIVISOR;

@@ -369,6 +369,7 @@ mod tests {
         swim.detector
             .liveness
             .handle_alive(&mut lab.at(T), &alive("n7", 7, 2));
+
         for is_held_back in [false, true] {
             if is_held_back {
                 let burst = lab.shared.config.profile.eager_burst;
@@ -382,6 +383,7 @@ mod tests {
                     .bucket
                     .take(&cx, Limit::of(&cx), burst);
             }
+
             swim.spread(&mut lab.at(T));
             lab.sent.clear();
             lab.packets.clear();
@@ -392,6 +394,7 @@ mod tests {
                 .send(&mut lab.at(Time::ZERO), to, |out| out.push(0));
             let rides_along = lab.packets[0].windows(2).any(|part| part == b"n7");
             assert_eq!(rides_along, is_held_back);
+
             swim.detector.tick_gossip(&mut lab.at(T));
             assert_eq!(lab.sent.len() > 1, is_held_back);
         }
@@ -422,8 +425,10 @@ mod tests {
                 * lab.shared.config.profile.eager_rate as f64;
             (taken.round() as usize, lab.sent.len())
         };
+
         let (taken, sent) = taken_and_sent(false);
         assert_eq!(taken, sent);
+
         let (taken, sent) = taken_and_sent(true);
         assert!(2 * taken > 3 * sent, "{taken} {sent}");
     }
@@ -468,11 +473,13 @@ mod tests {
         }
         let slack = lab.shared.slowness.slack();
         assert!((ms(290)..=ms(300)).contains(&slack), "{slack:?}");
+
         swim.detector
             .liveness
             .handle_alive(&mut lab.at(T), &alive("n7", 7, 2));
         let early = waves(&mut swim, &mut lab, T);
         assert_eq!(early, [(ms(0), 3)]);
+
         // The next update waits for the lengthened pause.
         swim.detector
             .liveness
@@ -483,6 +490,7 @@ mod tests {
         assert!(pause < slack && pause > slack / 2);
         let times: Vec<_> = early.iter().map(|(at, _)| *at).collect();
         assert_eq!(times, [slack * 7 / 8]);
+
         swim.detector
             .liveness
             .view
@@ -578,6 +586,7 @@ mod tests {
                 true,
             ),
         ];
+
         for (number, (update, has_wave)) in updates.into_iter().enumerate() {
             let (mut swim, mut lab) = at_rest(20);
             let mut send = |at: Time, update: &dyn Fn(&mut Swim, &mut Context<'_>)| {
@@ -587,6 +596,7 @@ mod tests {
                 swim.handle_tick(&mut lab.at(at));
                 lab.sent.len() - before
             };
+
             let restarts = (0..20).map(|i| {
                 let restart = alive("n1", 1, 2 + i);
                 send(T + ms(50) * i, &|swim, cx| {
@@ -602,6 +612,7 @@ mod tests {
     #[test]
     fn eager_gossip_of_continuous_updates_stays_within_the_rate_limit() {
         let (mut swim, mut lab) = at_rest(20);
+
         let mut early = Vec::new();
         for at in (0..20_000).map(|i| T + ms(i)) {
             let number = at.since(T).as_millis() as u32;
@@ -617,6 +628,7 @@ mod tests {
             swim.handle_tick(&mut lab.at(at));
             early.extend((lab.sent.len() > before).then_some(at));
         }
+
         assert_eq!(early[..4], [0, 5, 15, 35].map(|at| T + ms(at)));
         let profile = &lab.shared.config.profile;
         let allowed = profile.eager_burst + 20 * profile.eager_rate;

@@ -87,10 +87,12 @@ impl Liveness {
             cx.peer_errors.refused += 1;
             return;
         }
+
         let facts = cx.config.pool.share(claim.to_facts());
         warn_if_unreachable(cx, &facts);
         let is_restarted = members.is_restarted(claim.name, incarnation);
         let id = self.view.add_member(cx, &facts, incarnation);
+
         cx.measures.alive += 1;
         if !self.is_catching_up {
             self.view.broadcast_alive(id, false);
@@ -106,6 +108,7 @@ impl Liveness {
         let Some(record) = self.view.members.get(id) else {
             return;
         };
+
         // Most alive messages repeat what is known. They end here, before anything is copied.
         if id != me && claim.incarnation <= record.incarnation && claim.has_address_of(&record.facts) {
             if claim.incarnation < record.incarnation || record.state != State::Alive {
@@ -122,10 +125,12 @@ impl Liveness {
             cx.send(&record.facts, plain);
             return;
         }
+
         let known = &record.facts;
         let current = record.incarnation;
         let incarnation = claim.incarnation;
         let mut reclaimed = false;
+
         let is_elsewhere = known.socket() != claim.socket();
         let own = self.view.members.own();
         let has_moved =
@@ -145,12 +150,14 @@ impl Liveness {
             info!(target: "memberlist", "Updating address for left or failed node {} from {}:{} to {}:{}",
                 known.name, known.addr, known.port, claim.addr, claim.port);
         }
+
         if id == me {
             if incarnation > current || (incarnation == current && !claim.matches(known)) {
                 self.view.refute(cx, incarnation);
             }
             return;
         }
+
         if !reclaimed && incarnation <= current {
             return;
         }
@@ -158,6 +165,7 @@ impl Liveness {
             refuse_incarnation(cx, claim.name, current, incarnation);
             return;
         }
+
         let new_facts = (!claim.matches(known)).then(|| cx.config.pool.share(claim.to_facts()));
         let updated = has_moved || *known.meta != *claim.meta;
         if has_moved && !reclaimed {
@@ -182,6 +190,7 @@ impl Liveness {
         let Some(state) = self.raise_incarnation(cx, id, incarnation) else {
             return;
         };
+
         let is_back = state.is_gone();
         // A restart is routine, unlike a refutation, or a change of tags or address.
         let is_priority = matches!(state, State::Suspect | State::Dead) || new_facts.is_some() && !is_back;
@@ -189,6 +198,7 @@ impl Liveness {
             self.view.broadcast_alive(id, is_priority);
             return;
         }
+
         let Some(record) = self.view.members.get_mut(id) else {
             return;
         };
@@ -201,6 +211,7 @@ impl Liveness {
             // as updates.
             self.view.sender.forget_alive(&known);
         }
+
         self.view.broadcast_alive(id, is_priority);
         if is_back {
             if cx.delegate.member_joined(cx.now, &facts, true) {
@@ -225,6 +236,7 @@ impl Liveness {
         let Some((claimed, incarnation)) = unanswered else {
             return;
         };
+
         if id == self.view.members.me() {
             if !self.has_left() {
                 debug!(target: "memberlist", "No member at {} answers to this node's name", claimed.socket());
@@ -233,6 +245,7 @@ impl Liveness {
             }
             return;
         }
+
         // Keep the record unless the claimed incarnation is higher. A node at the claimed address will
         // receive the record and refute it.
         let is_older =
@@ -240,6 +253,7 @@ impl Liveness {
         let Some(record) = self.view.members.get(id).filter(is_older) else {
             return;
         };
+
         info!(target: "memberlist", "Updating address for {} from {}:{}, where it does not answer, to {}:{}",
             claimed.name, record.facts.addr, record.facts.port, claimed.addr, claimed.port);
         self.disputes.note_move(cx.now, id, record.facts.socket());

@@ -1,9 +1,7 @@
 //! Applies suspect and dead messages: starts and confirms suspicions, declares members failed, and refutes
 //! accusations (such messages) against this node.
 //!
-//! A refusal is a TCP connection that a suspect's host has refused, which suggests that its process has
-//! exited. A site is a group of hosts with the same site tag, and has a shorter suspicion timeout. A node is
-//! withdrawn while no member reaches it.
+//! See [`crate::swim::liveness`] for the term *refusal*. See [`crate::swim`] for the terms *site* and *withdrawn*.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -56,12 +54,14 @@ impl Liveness {
             }
             return;
         }
+
         let was_broadcast = self.accuse(cx, suspect);
         if !cx.uses_refusals() || cx.is_me(suspect.from) {
             return;
         }
         let members = &self.view.members;
         evidence::repeat_death(cx, members, source, suspect);
+
         let is_current = |id: &NodeId| {
             let record = members.get(*id);
             record.is_some_and(|record| record.incarnation == suspect.incarnation)
@@ -102,6 +102,7 @@ impl Liveness {
         let Some((id, state)) = self.accused_member(cx, node, incarnation) else {
             return false;
         };
+
         let is_from_neighbour = !cx.is_me(from) && self.apply_site_timeout(cx, id, from);
         if let Some(suspicion) = self.suspects.get_mut(id) {
             if suspicion.confirm(from) || is_from_neighbour {
@@ -115,6 +116,7 @@ impl Liveness {
             self.view.note_duplicate(cx, id);
             return false;
         }
+
         if state != State::Alive {
             return false;
         }
@@ -122,6 +124,7 @@ impl Liveness {
             self.refute_accusation(cx, "suspect", incarnation, from);
             return false;
         }
+
         cx.measures.suspect += 1;
         self.view.broadcast_suspect(id, suspect);
         self.start_suspicion(cx, id, incarnation, from);
@@ -197,9 +200,11 @@ impl Liveness {
             n,
             interval,
         );
+
         let suspicion = Suspicion::new(cx.now, k, min, max, from);
         cx.timers.set(suspicion.deadline(), Timer::Suspicion(id));
         self.suspects.insert(id, suspicion);
+
         if let Some(record) = self.view.members.get_mut(id) {
             record.incarnation = incarnation;
             record.state = State::Suspect;
@@ -217,6 +222,7 @@ impl Liveness {
             cx.timers.set(suspicion.deadline(), Timer::Suspicion(id));
             return;
         }
+
         let delay_ends = suspicion.deadline() + suspicion.max_delay();
         let interval = self.view.sites.pace(cx.config).interval;
         let is_refused = suspicion.evidence.is_first_hand() && self.suspects.is_refused_by_several();
@@ -230,6 +236,7 @@ impl Liveness {
             cx.timers.set(retry_at.min(delay_ends), Timer::Suspicion(id));
             return;
         }
+
         let confirmations = suspicion.confirmations();
         cx.measures.degraded_timeouts += u64::from(confirmations < suspicion.expected_confirmations());
         if let Some(record) = self.view.members.get(id) {
@@ -258,6 +265,7 @@ impl Liveness {
             self.refute_accusation(cx, "dead", incarnation, from);
             return;
         }
+
         self.suspects.remove(id);
         self.returns.forget(cx, id);
         let gone = if node == from { State::Left } else { State::Dead };
@@ -272,9 +280,11 @@ impl Liveness {
             }
             return;
         }
+
         self.note_outage(cx, id, gone);
         cx.measures.dead += 1;
         self.view.repair.note_change(cx.now);
+
         let message = Dead {
             incarnation,
             node,
@@ -285,6 +295,7 @@ impl Liveness {
         if gone == State::Dead {
             queue.mark_priority(spot);
         }
+
         let Some(record) = self.view.members.get_mut(id) else {
             return;
         };
@@ -293,6 +304,7 @@ impl Liveness {
         if !is_late {
             record.changed = cx.now;
         }
+
         let facts = Arc::clone(&record.facts);
         self.isolation.note_gone(facts.socket());
         cx.delegate.member_gone(cx.now, &facts, gone);
@@ -302,6 +314,7 @@ impl Liveness {
         let Some(record) = self.view.members.get(id) else {
             return;
         };
+
         let profile = &cx.config.profile;
         let members = self.view.members.len();
         let (shortest, longest) = suspicion_bounds(
@@ -315,6 +328,7 @@ impl Liveness {
             shortest_suspicion: shortest,
             per_silent_member: longest / members as u32,
         };
+
         self.outages
             .note(cx.now, record, gone, self.suspects.len(), times);
     }

@@ -93,6 +93,7 @@ fn confirmations_after_the_minimum_timeout_end_a_suspicion_at_once() {
     // Run only the suspicion timers, and do not extend them for silence.
     lab.shared.timers = Default::default();
     lab.shared.config.profile.refinements.minds_silence = false;
+
     swim.detector.liveness.suspect(&mut lab.at(T), "b", 1, "c");
     swim.detector
         .liveness
@@ -103,6 +104,7 @@ fn confirmations_after_the_minimum_timeout_end_a_suspicion_at_once() {
         swim.detector.liveness.suspect(&mut lab.at(now), "b", 1, from);
     }
     swim.handle_tick(&mut lab.at(now));
+
     assert_eq!(state(&swim, "b"), Some((State::Dead, 1)));
     assert_eq!(state(&swim, "d"), Some((State::Suspect, 1)));
     let left = swim.detector.liveness.suspects.deadlines();
@@ -143,12 +145,14 @@ fn a_node_that_receives_nothing_delays_declaring_a_failure_up_to_a_limit() {
         }
         // Run only the suspicion's timer.
         lab.shared.timers = Default::default();
+
         swim.detector.liveness.suspect(&mut lab.at(T), "b", 1, "me");
         if let Some(at) = hears_at {
             run_suspicions(&mut swim, &mut lab, secs(at));
             // A datagram that carries no new information.
             swim.note_arrival(&mut lab.at(secs(at)), ([10, 0, 0, 3], 7946).into(), 1400);
         }
+
         // From then on, a message arrives each second; without `hears_at`, none ever does.
         let first = hears_at.unwrap_or(100);
         let mut ended = None;
@@ -163,6 +167,7 @@ fn a_node_that_receives_nothing_delays_declaring_a_failure_up_to_a_limit() {
                 ended = Some(second);
             }
         }
+
         assert_eq!(ended, Some(ends_at), "{others} others, hears at {hears_at:?}");
     }
 }
@@ -175,6 +180,7 @@ fn a_datagram_from_the_node_itself_does_not_count_as_traffic_for_isolation_detec
             .liveness
             .handle_alive(&mut lab.at(T), &alive(name, host, 1));
     }
+
     let own = lab.shared.config.facts.socket();
     for (from, is_silent) in [(own, true), (([10, 0, 0, 2], 7946).into(), false)] {
         let now = T + Duration::from_secs(10);
@@ -200,6 +206,7 @@ fn alive_suspect_and_dead_messages_override_by_incarnation() {
         Left(u32),
     }
     use State::{Alive as A, Dead as D, Left as L, Suspect as S};
+
     let (mut swim, mut lab) = start(1);
     for (i, (say, held)) in [
         (Say::Dead(1), None),
@@ -244,6 +251,7 @@ fn alive_suspect_and_dead_messages_override_by_incarnation() {
         }
         assert_eq!(state(&swim, "b"), held, "step {i}");
     }
+
     assert_eq!(lab.joined, ["me", "b", "b", "b"]);
     assert_eq!(lab.gone, ["b", "b"]);
 }
@@ -275,6 +283,7 @@ fn an_unusable_address_is_reported_again_when_its_member_returns() {
     swim.detector
         .liveness
         .handle_alive(&mut lab.at(T), &alive("b", 1, 1));
+
     lab.shared.peer_errors.repeats.over(PeerError::Address, "b");
     swim.detector
         .liveness
@@ -284,6 +293,7 @@ fn an_unusable_address_is_reported_again_when_its_member_returns() {
         0,
         "nothing is new about it"
     );
+
     swim.detector.liveness.handle_dead(&mut lab.at(T), "b", 2, "x");
     swim.detector
         .liveness
@@ -321,6 +331,7 @@ fn duplicates_of_an_alive_message_count_towards_its_retransmit_limit() {
     let (old, new) = (alive("b", 2, 1), alive("b", 2, 2));
     swim.detector.liveness.handle_alive(&mut lab.at(T), &old);
     swim.detector.liveness.handle_alive(&mut lab.at(T), &new);
+
     // Send each broadcast once. Without duplicates from peers, it would be sent four times.
     let limit = swim
         .detector
@@ -334,6 +345,7 @@ fn duplicates_of_an_alive_message_count_towards_its_retransmit_limit() {
         .sender
         .queue
         .fill(&mut PacketBuilder::new(1400, 0), limit, Pace::ALL);
+
     for (message, waiting) in [(old, 2), (new, 1)] {
         for _ in 1..limit {
             assert!(swim.recognise(&mut lab.at(T), &bytes(message)));
@@ -347,11 +359,14 @@ fn a_node_refutes_suspect_and_dead_messages_until_it_leaves() {
     let (mut swim, mut lab) = start(1);
     swim.detector.liveness.suspect(&mut lab.at(T), "me", 50, "x");
     assert_eq!(swim.incarnation(), 51);
+
     swim.detector.liveness.handle_dead(&mut lab.at(T), "me", 60, "me");
     assert_eq!(swim.incarnation(), 61);
     assert_eq!(lab.shared.health_score(), 2);
+
     swim.detector.liveness.suspect(&mut lab.at(T), "me", 60, "x");
     assert_eq!(swim.incarnation(), 61, "old news");
+
     // The check of this claimed address is still running when the node leaves.
     swim.detector
         .liveness

@@ -125,6 +125,7 @@ mod tests {
             (5, &[(1, ""), (2, "a"), (3, "a")], 0),
             (5, &[(1, "a"), (2, "b"), (3, ""), (99, "c")], 4),
         ];
+
         let at = |secs| Time::ZERO + Duration::from_secs(secs);
         for (others, said, expected) in table {
             let mut accusations = Accusations::default();
@@ -134,6 +135,7 @@ mod tests {
             assert_eq!(accusations.count(at(100), others), expected, "{said:?}");
             assert_eq!(accusations.count(at(281), others), 0, "{said:?}");
         }
+
         let mut accusations = Accusations::default();
         for _ in 0..1000 {
             accusations.add(at(1), Some("a"));

@@ -209,6 +209,7 @@ impl Isolation {
         if signs.silent.len() == 0 && signs.isolated_since.is_none() {
             return None;
         }
+
         let was_silent = signs.silent.forget(from);
         let is_new_contact = signs.heard.note(from, now) || was_silent;
         let are_enough = signs.heard.len() >= signs.silent.len();
@@ -217,6 +218,7 @@ impl Isolation {
         // silent or suspected any more.
         let is_over = (is_empty && !has_suspects) || (is_new_contact && are_enough);
         let isolated_since = signs.isolated_since;
+
         if isolated_since.is_some() && is_over {
             *signs = Signs {
                 isolated_since,
@@ -270,6 +272,7 @@ mod tests {
                 .liveness
                 .handle_alive(&mut lab.at(Time::ZERO), &alive(name, host, 1));
         }
+
         let mut reports = Vec::new();
         for (number, step) in steps.iter().enumerate() {
             let place = |host: u8, at: u64| {
@@ -296,6 +299,7 @@ mod tests {
                     isolated
                 }
             };
+
             assert_eq!(swim.is_isolated(), isolated, "{others} others, step {number}");
             if reports.last().copied().unwrap_or(false) != isolated {
                 reports.push(isolated);
@@ -339,6 +343,7 @@ mod tests {
             Heard(9, 9, false),
         ];
         check(9, &two_of_ten);
+
         let with_help_of_others = [
             Silent(2, 1, false),
             Heard(7, 2, false),
@@ -351,6 +356,7 @@ mod tests {
             Silent(5, 6, true),
         ];
         check(9, &with_help_of_others);
+
         // Both were silent, but not at the same time.
         check(2, &[Silent(2, 1, false), Heard(3, 2, false), Silent(3, 3, false)]);
         // Two silent members of five are not enough.
@@ -368,12 +374,14 @@ mod tests {
         let at = |secs| Time::ZERO + std::time::Duration::from_secs(secs);
         let constant = SocketAddr::from(([10, 0, 0, 10], 7946));
         swim.detector.liveness.note_heard(&mut lab.at(at(1)), constant);
+
         for host in 2..5 {
             let id = swim.members().find(&format!("n{host}")).expect("a member");
             swim.detector.liveness.note_silence(&mut lab.at(at(host)), id);
             swim.detector.liveness.note_heard(&mut lab.at(at(host)), constant);
         }
         assert!(swim.is_isolated());
+
         swim.detector.liveness.suspect(&mut lab.at(at(5)), "n6", 1, "n10");
         for host in 2..5 {
             swim.detector
@@ -382,6 +390,7 @@ mod tests {
         }
         swim.detector.liveness.note_heard(&mut lab.at(at(7)), constant);
         assert!(swim.is_isolated(), "a verdict is still to come");
+
         swim.detector
             .liveness
             .handle_dead(&mut lab.at(at(8)), "n6", 1, "x");

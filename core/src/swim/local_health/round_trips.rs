@@ -57,16 +57,19 @@ mod tests {
         let ms = Duration::from_millis;
         let mut round_trips = RoundTrips::default();
         assert_eq!((round_trips.smoothed(), round_trips.longest()), (ms(0), None));
+
         round_trips.note(ms(40));
         assert_eq!(
             (round_trips.smoothed(), round_trips.longest()),
             (ms(40), Some(ms(40)))
         );
+
         round_trips.note(ms(120));
         assert_eq!(
             (round_trips.smoothed(), round_trips.longest()),
             (ms(50), Some(ms(120)))
         );
+
         let longest_after = |probes: usize| {
             let mut round_trips = RoundTrips::default();
             round_trips.note(ms(120));

@@ -188,6 +188,7 @@ mod tests {
             swim.handle_tick(&mut lab.at(Time::ZERO + ms(80)));
             lab.shared.slowness.slack()
         };
+
         for _ in 0..40 {
             tick_late(&mut swim, &mut lab);
         }
@@ -196,6 +197,7 @@ mod tests {
             "{:?}",
             lab.shared.slowness.slack()
         );
+
         // A stall of two hours, as when a laptop is suspended.
         swim.detector
             .note_late_timer(&mut lab.at(Time::ZERO), Duration::from_secs(7200));
@@ -209,6 +211,7 @@ mod tests {
             "{:?}",
             lab.shared.slowness.extra_timeout()
         );
+
         let suspicion_ends = |swim: &mut Swim, lab: &mut Lab| {
             lab.shared.timers = Default::default();
             swim.detector.liveness.suspects = Default::default();
@@ -233,12 +236,14 @@ mod tests {
         );
         // Without late timers, this suspicion would take 4 s.
         assert!((ms(27_600)..=ms(28_000)).contains(&suspicion_ends(&mut swim, &mut lab)));
+
         let interval = std::mem::take(&mut lab.shared.config.profile.probe_interval);
         assert_eq!(
             suspicion_ends(&mut swim, &mut lab),
             Duration::ZERO,
             "probes are turned off"
         );
+
         lab.shared.config.profile.probe_interval = interval;
         lab.shared.config.profile.refinements.notices_pauses = false;
         lab.shared.slowness = Slowness::default();
@@ -253,6 +258,7 @@ mod tests {
             let late = if number % 16 == 0 { ms(2000) } else { ms(50) };
             swim.detector.note_late_timer(&mut lab.at(Time::ZERO), late);
         }
+
         assert!(
             lab.shared.slowness.slack() < ms(500),
             "{:?}",
@@ -263,6 +269,7 @@ mod tests {
             "{:?}",
             lab.shared.slowness.extra_timeout()
         );
+
         // The load ends, and timers are punctual again.
         for _ in 0..1000 {
             swim.detector
@@ -284,6 +291,7 @@ mod tests {
             let cx = lab.at(Time::ZERO);
             cx.slowness.late_ack_timeout(&cx, &facts)
         };
+
         for (round_trip, late) in [
             (None, 250),
             (Some(ms(1)), 100),
@@ -293,12 +301,14 @@ mod tests {
             lab.round_trip = round_trip;
             assert_eq!(late_ack_timeout(&mut lab), Some(ms(late)), "{round_trip:?}");
         }
+
         // For a member without an estimate, the peak round trip of all members is used.
         lab.round_trip = None;
         for (measured, late) in [(ms(1), 100), (ms(40), 160), (ms(1), 155), (ms(500), 250)] {
             lab.shared.slowness.round_trips.note(measured);
             assert_eq!(late_ack_timeout(&mut lab), Some(ms(late)), "{measured:?}");
         }
+
         lab.shared.config.profile.late_ack_max = Duration::ZERO;
         assert_eq!(late_ack_timeout(&mut lab), None, "as with Serf");
     }

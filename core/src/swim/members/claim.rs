@@ -34,6 +34,7 @@ impl<'a> Claim<'a> {
             ));
             return None;
         };
+
         let port = match alive.port {
             0 => cx.config.bind_port,
             port => port,

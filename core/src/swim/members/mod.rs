@@ -273,6 +273,7 @@ impl Members {
         let n = self.len();
         let mut picked = BTreeSet::new();
         let mut facts = Vec::with_capacity(count);
+
         for _ in 0..DRAWS_PER_PICK * count {
             if facts.len() == count || n == 0 {
                 return facts;
@@ -287,6 +288,7 @@ impl Members {
                 facts.push(Arc::clone(&record.facts));
             }
         }
+
         let others = self.order.iter().filter(|id| !picked.contains(id));
         let rest: Vec<&Arc<Facts>> = others
             .filter_map(|&id| Some((id, self.get(id)?)))
@@ -405,6 +407,7 @@ impl Members {
         else {
             return 0;
         };
+
         // Both forms of an IPv4 address must have the same hash.
         let (v4, v6);
         let addr: &[u8] = match facts.socket().ip() {
@@ -417,6 +420,7 @@ impl Members {
                 &v6
             }
         };
+
         let port = facts.port.to_be_bytes();
         let incarnation = incarnation.to_be_bytes();
         stable_hash([facts.name.as_bytes(), addr, &port, &incarnation])
@@ -596,6 +600,7 @@ mod tests {
         let mut members = Members::new(1);
         let me = members.insert(record(0), 0);
         let mut changes = 0;
+
         for step in 1..400 {
             let before = members.ring_from(me).concat();
             match step % 4 {
@@ -618,6 +623,7 @@ mod tests {
                 }),
                 _ => {}
             }
+
             if step % 3 > 0 {
                 assert_eq!(members.digest(), fresh_digest(&members), "step {step}");
             }
@@ -632,6 +638,7 @@ mod tests {
             assert!(after.iter().all(|&(_, id)| id != me));
             changes += usize::from(before != after);
         }
+
         assert!(changes > 10, "{changes}");
     }
 }

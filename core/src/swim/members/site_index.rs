@@ -128,16 +128,19 @@ mod tests {
                     members.insert(record(step), 0);
                 }
             }
+
             if step % 7 > 0 {
                 continue;
             }
             members.update_sites("dc");
+
             let mut expected = Vec::new();
             for record in members.iter().filter(|record| !record.state.is_gone()) {
                 let id = members.find(&record.facts.name).unwrap();
                 expected.push((site_of("dc", &record.facts), record.facts.socket(), id));
             }
             expected.sort();
+
             let mut found = Vec::new();
             for (site, hosts) in members.sites() {
                 assert!(hosts.ids.len() > 0 && hosts.ids.len() == hosts.addrs.len());

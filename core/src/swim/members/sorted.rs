@@ -107,6 +107,7 @@ mod tests {
     fn a_sorted_set_behaves_like_a_btree_set() {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);
         let (mut set, mut model) = (SortedSet::default(), BTreeSet::new());
+
         for inserts in [0.9, 0.5, 0.0, 0.9] {
             let (clone, before) = (set.clone(), model.clone());
             for _ in 0..8000 {
@@ -122,6 +123,7 @@ mod tests {
                 assert_eq!(set.first_from(&other), model.range(other..).next().copied());
                 assert_eq!(set.len(), model.len());
             }
+
             assert!(clone.iter().eq(before));
             let mut all: Vec<_> = model.iter().copied().collect();
             assert!((0..=all.len()).all(|rank| set.get(rank) == all.get(rank).copied()));

@@ -35,6 +35,7 @@ pub fn check<'a>(nodes: impl Iterator<Item = Speaker<'a>> + Clone) -> Result<(),
             *high = node_high.min(*high);
         }
     }
+
     for node in nodes {
         let vsn = node.vsn.unwrap_or_default();
         for ((low, high), (current, layer)) in ranges

@@ -62,6 +62,7 @@ impl AmplificationLimiter {
                 self.accounts.clear();
             }
         }
+
         let account = self.accounts.entry(from).or_insert(Account {
             since: now,
             credit_bytes: 0,
@@ -72,6 +73,7 @@ impl AmplificationLimiter {
                 credit_bytes: 0,
             };
         }
+
         account.credit_bytes = account.credit_bytes.saturating_add(len);
     }
 }

@@ -92,11 +92,13 @@ impl Responder {
             ));
             return;
         }
+
         let reply_to = reply_address(ping.source_addr, ping.source_port, from);
         let is_member = is_member_at(&view.members, ping.source_node, reply_to);
         if !is_member && !self.may_send(cx, reply_to, MAX_RELAYED_ACK_BYTES) {
             return;
         }
+
         let seq_no = cx.questions.open(Purpose::Relay(RelayedPing {
             is_member,
             reply_to,
@@ -105,6 +107,7 @@ impl Responder {
         }));
         cx.timers
             .set(cx.now + cx.config.profile.probe_timeout, Timer::Relay(seq_no));
+
         // For a peer, this node pings only known members, and only at their known addresses. Otherwise any
         // host could make this node send packets to any address. For other targets, the peer gets only a
         // nack.

@@ -152,6 +152,7 @@ impl Prober {
             cx.timers.rest(Timer::Neighbour, cx.now + interval, interval);
             return;
         }
+
         cx.timers.set(cx.now + interval, Timer::Neighbour);
         sites.update(members, &mut sender.crossing);
         if sites.is_judging() {
@@ -184,6 +185,7 @@ impl Prober {
         if view.members.is_withdrawn {
             return;
         }
+
         let (target, pace) = match scope {
             Scope::All => (self.next_target(cx, view), cx.config.profile.pace()),
             Scope::Site => (
@@ -201,12 +203,14 @@ impl Prober {
                 None => {}
             }
         }
+
         let Some(record) = view.members.get(target) else {
             return;
         };
         let facts = Arc::clone(&record.facts);
         let state = record.state;
         let incarnation = record.incarnation;
+
         let seq_no = cx.questions.open(Purpose::Probe);
         let health = cx.slowness.health_score();
         cx.measures.degraded_probes += u64::from(health > 0);
@@ -216,6 +220,7 @@ impl Prober {
         let indirect_at = cx.now + pace.timeout + extra_timeout;
         cx.timers.set(indirect_at, Timer::ProbeTimeout(seq_no));
         cx.timers.set(cx.now + interval, Timer::ProbeDeadline(seq_no));
+
         self.cycle(scope).probe = Some(Probe {
             seq_no,
             scope,
@@ -238,6 +243,7 @@ impl Prober {
             let late = cx.now + late + cx.slowness.slack();
             cx.timers.set(late, Timer::LateAck(seq_no));
         }
+
         if state == State::Alive || !cx.config.profile.refinements.buddy {
             view.ping(cx, &facts, seq_no);
             cx.delegate.probed(cx.now, &facts);
@@ -393,6 +399,7 @@ impl Prober {
     ) {
         let Some(probe) = self.probe(seq_no) else { return };
         probe.stream = StreamPing::Idle;
+
         match answer {
             StreamPingResult::Ack => {
                 probe.stream = StreamPing::Answered;
@@ -437,6 +444,7 @@ impl Prober {
             return;
         };
         cx.questions.close(probe.seq_no);
+
         if cx.now < probe.indirect_at && !probe.indirect_sent && !probe.paused {
             let round_trip = cx.now.since(probe.sent);
             let View { sites, members, .. } = &mut liveness.view;
@@ -448,6 +456,7 @@ impl Prober {
                     .ping_answered(cx.now, &probe.facts, round_trip, ack.payload);
             }
         }
+
         let view = &mut liveness.view;
         // A relayed ack has no digest of the target's state.
         if !probe.indirect_sent {
@@ -471,6 +480,7 @@ impl Prober {
         cx.peer_errors
             .repeats
             .over(PeerError::Datagrams, &probe.facts.name);
+
         let target = (probe.target, &*probe.facts);
         let has_stream_ack = probe.stream == StreamPing::Answered;
         let View {
@@ -482,6 +492,7 @@ impl Prober {
         if let Some(path) = relays.note_answer(members, target, &probe.relays, from, has_stream_ack) {
             sites.note_ack_path(cx, members, relays, (probe.target, path));
         }
+
         liveness.note_heard(cx, probe.facts.socket());
         liveness.note_reached(cx, probe.target);
         let change = health_delta(cx, &probe, from);
@@ -506,6 +517,7 @@ impl Prober {
         if cx.slowness.is_overloaded(now, &liveness.view.members) {
             self.ping_again(cx, seq_no);
         }
+
         let Some(probe) = self.take(seq_no, |probe| probe.ends_at <= now) else {
             return;
         };
@@ -525,6 +537,7 @@ impl Prober {
             self.end(cx, liveness, &probe);
             return;
         }
+
         // A refused connection shows that the target is at fault, so missing nacks do not count against this
         // node. Nor do they in a probe within the site: nacks are sent with the cluster's timing, which may
         // be too late.
@@ -542,6 +555,7 @@ impl Prober {
         } else {
             debug!(target: "memberlist", "The state of {name} is unknown: this host could not send it a probe");
         }
+
         self.end(cx, liveness, &probe);
     }
 
@@ -604,6 +618,7 @@ fn accuse(cx: &mut Context<'_>, liveness: &mut Liveness, probe: &Probe) {
     let Some(incarnation) = known.map(|record| record.incarnation) else {
         return;
     };
+
     let suspect = Suspect {
         from: &cx.config.facts.name,
         incarnation,
@@ -611,6 +626,7 @@ fn accuse(cx: &mut Context<'_>, liveness: &mut Liveness, probe: &Probe) {
         refused: probe.refused.is_some(),
     };
     liveness.accuse_after_probe(cx, probe.target, &suspect, probe.seq_no);
+
     if let Some(at) = probe.refused {
         let indirect = IndirectProbe {
             seq_no: probe.seq_no,
@@ -636,6 +652,7 @@ mod tests {
                 .liveness
                 .handle_alive(&mut lab.at(Time::ZERO), &alive(&format!("n{i}"), 10 + i, 1));
         }
+
         let mut wakes = 0;
         while let Some(now) = lab
             .shared
@@ -656,6 +673,7 @@ mod tests {
             // Skip the first seconds, in which the members' alive messages are gossiped.
             wakes += usize::from(now.since(Time::ZERO).as_secs() >= 10);
         }
+
         // 60 probes, and two push/pulls.
         assert!((60..=63).contains(&wakes), "{wakes}");
     }
@@ -683,6 +701,7 @@ mod tests {
             });
             [due.next(), due.next(), due.next()]
         };
+
         let ms = |late, indirect, end| [late, indirect, end].map(Some);
         assert_eq!(steps(Duration::ZERO), ms(250, 500, 1000));
         assert_eq!(steps(Duration::from_millis(80)), ms(409, 659, 1159));
@@ -700,6 +719,7 @@ mod tests {
             }
             // Each probe takes eight intervals.
             lab.shared.slowness.change_health(&lab.shared.config, i32::MAX);
+
             let mut probes = std::collections::BTreeMap::new();
             while probes.len() < 6 {
                 let due = lab.shared.timers.next().unwrap();
@@ -713,6 +733,7 @@ mod tests {
                         .map(|probe| (probe.seq_no, probe.target)),
                 );
             }
+
             let targets: std::collections::BTreeSet<_> = probes.values().collect();
             assert_eq!(targets.len(), 3, "from turn {first}: {probes:?}");
         }
@@ -728,11 +749,13 @@ mod tests {
             let due = lab.shared.timers.next().unwrap();
             swim.handle_tick(&mut lab.at(due));
         }
+
         let sent = swim.detector.prober.all.probe.as_ref().unwrap().sent;
         let ack = Ack {
             seq_no: lab.shared.questions.next_seq_no() - 1,
             ..Ack::default()
         };
+
         for (from, answered) in [("10.0.0.1:7946", false), ("10.0.0.2:7946", true)] {
             swim.detector
                 .handle_ack(&mut lab.at(sent), from.parse().unwrap(), &ack);
@@ -761,6 +784,7 @@ mod tests {
                 let due = lab.shared.timers.next().unwrap();
                 swim.handle_tick(&mut lab.at(due));
             }
+
             lab.shared.slowness.change_health(&lab.shared.config, before);
             let (sent, seq_no) = swim
                 .detector
@@ -776,6 +800,7 @@ mod tests {
             while let Some(due) = lab.shared.timers.next().filter(|due| *due <= sent + acked) {
                 swim.handle_tick(&mut lab.at(due));
             }
+
             let from = swim.detector.prober.all.probe.as_ref().unwrap().facts.socket();
             let relay = ([10, 0, 0, 99], 7946).into();
             let ack = Ack {
@@ -787,6 +812,7 @@ mod tests {
                 if by_target { from } else { relay },
                 &ack,
             );
+
             assert_eq!(lab.shared.health_score(), after, "{acked:?} {by_target} {before}");
         }
     }

@@ -152,11 +152,13 @@ mod tests {
         swim.detector
             .liveness
             .handle_dead(&mut lab.at(Time::ZERO), "b", 1, "x");
+
         end_round(&mut swim, &mut lab, Time::ZERO);
         assert!(
             swim.recognise(&mut lab.at(Time::ZERO), &message),
             "it is listed still"
         );
+
         let later = Time::ZERO + lab.shared.config.profile.gossip_to_the_dead_time * 2;
         end_round(&mut swim, &mut lab, later);
         assert!(!swim.recognise(&mut lab.at(Time::ZERO), &message));
@@ -179,11 +181,13 @@ mod tests {
             swim.members().find("b"),
             swim.detector.liveness.view.sender.queue.len(),
         );
+
         let later = Time::ZERO + lab.shared.config.profile.gossip_to_the_dead_time * 2;
         end_round(&mut swim, &mut lab, later);
         swim.detector
             .liveness
             .handle_alive(&mut lab.at(Time::ZERO), &alive("c", 3, 1));
+
         assert_eq!(swim.members().find("c"), id, "an id is used again");
         assert_eq!(swim.detector.liveness.view.sender.queue.len(), waiting + 1);
     }
@@ -194,6 +198,7 @@ mod tests {
         for count in [2, 3, 4, 20, 50] {
             let (mut members, ids) = ring(count);
             let others = count as u32 - 1;
+
             for first in [0, 1, 7, 1000, u32::MAX - others] {
                 let mut pairs = std::collections::BTreeSet::new();
                 for turn in (0..2 * others).map(|turn| first.wrapping_add(turn)) {

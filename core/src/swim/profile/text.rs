@@ -81,6 +81,7 @@ pub(super) fn parse(label: &str, text: &str) -> Result<(Profile, Vec<&'static st
 fn changed(mut profile: Profile, label: &str, values: &[(String, Value)]) -> Result<Profile, ProfileError> {
     let fault = |text: String| ProfileError::new(label, &text);
     profile.name = label.to_string();
+
     let mut as_serf = false;
     for (key, value) in values {
         if key == AS_SERF {
@@ -97,6 +98,7 @@ fn changed(mut profile: Profile, label: &str, values: &[(String, Value)]) -> Res
         slot.fill(&mut profile, value)
             .map_err(|want| fault(format!("{key} = {value} must be {want}")))?;
     }
+
     // This comes last, because a copy of lan.toml sets some of the same values.
     if as_serf {
         profile.behave_as_serf();
@@ -261,6 +263,7 @@ mod tests {
             assert_eq!((p.gossip_ring, p.gossip_least), (4, 4));
             assert_eq!((p.repair_interval, p.push_pull_thinning), (ms(1_000), 4));
             assert!(p.probe_turns);
+
             let expected = SerfProfile {
                 coalesce_period: ms(3_000),
                 quiescent_period: ms(1_000),
@@ -283,6 +286,7 @@ mod tests {
             };
             assert_eq!(p.serf, expected);
         }
+
         assert_eq!(Profile::builtin("LAN"), None);
     }
 
@@ -372,10 +376,12 @@ mod tests {
             ("[serf]\nevent_buffer = 0", "serf.event_buffer = 0 must be from 1 to 65536"),
             ("[serf]\nmax_queue_depth = 10", "serf.queue_depth_warning = 128 must be at most max_queue_depth (10)"),
         ];
+
         for (text, expected) in table {
             let error = Profile::parse("x.toml", &format!("base = \"lan\"\n{text}")).unwrap_err();
             assert_eq!(error.to_string(), format!("profile 'x.toml': {expected}"));
         }
+
         let unknown = Profile::parse("x.toml", "[serf]\nreap = 1").unwrap_err();
         assert_eq!(unknown.unknown_key(), Some("serf.reap"));
         let base = Profile::parse("x.toml", "base = \"LAN\"")
@@ -385,6 +391,7 @@ mod tests {
             base,
             "profile 'x.toml': base = \"LAN\" must be \"lan\", \"wan\" or \"local\""
         );
+
         let syntax = Profile::parse("x.toml", "base = \"lan\"\n\ngossip_nodes =")
             .unwrap_err()
             .to_string();

@@ -98,6 +98,7 @@ impl Returns {
         let Some((returned, record)) = self.pending.get_mut(&id).zip(members.get(id)) else {
             return;
         };
+
         if returned.pings < MAX_PINGS {
             returned.pings += 1;
             let seq_no = returned.seq_no;
@@ -107,6 +108,7 @@ impl Returns {
             cx.ping(&record.facts, seq_no);
             return;
         }
+
         let probation_ends = returned.since + 2 * longest;
         if record.state == State::Suspect || cx.now < probation_ends {
             let retry_at = probation_ends.max(cx.now + profile.probe_interval);
@@ -215,6 +217,7 @@ mod tests {
         run(&mut swim, &mut lab, 2);
         assert!(!lab.sent.is_empty() && lab.sent.len() <= MAX_PINGS as usize);
         assert_eq!(lab.answered.len(), 0);
+
         let seq_no = swim
             .detector
             .liveness
@@ -229,6 +232,7 @@ mod tests {
             seq_no,
             ..Ack::default()
         };
+
         swim.detector.handle_ack(&mut lab.at(T), from, &ack);
         swim.detector.liveness.note_reached_at(&mut lab.at(T), from);
         assert_eq!(lab.answered, ["b"]);
@@ -245,12 +249,14 @@ mod tests {
             swim.detector.liveness.handle_alive(&mut lab.at(T), &told);
             assert_eq!(lab.answered.len(), answered, "{incarnation}");
         }
+
         // The confirmation is rebroadcast.
         lab.packets.clear();
         run(&mut swim, &mut lab, 1);
         swim.detector.tick_gossip(&mut lab.at(T));
         let says_so = |packet: &Vec<u8>| packet.windows(7).any(|part| part == b"Reached");
         assert!(lab.packets.iter().any(says_so));
+
         // A node that has missed the return learns of it and of its confirmation from one message.
         let (mut swim, mut lab, id) = returned();
         swim.detector.liveness.handle_dead(&mut lab.at(T), "b", 2, "c");
@@ -303,6 +309,7 @@ mod tests {
                 lab.shared.timers.next().expect("its turn").since(T).as_secs()
             })
             .collect();
+
         let asks = |second| first_asks.iter().filter(|at| **at == second).count();
         // 5 of 100 ping in the first second, then 10, 20, 40 and 80 % of those that have not pinged yet.
         assert!((3..=20).contains(&asks(0)), "{first_asks:?}");

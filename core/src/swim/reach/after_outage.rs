@@ -88,6 +88,7 @@ impl AfterOutage {
         {
             return;
         }
+
         let peer = view
             .members
             .iter()
@@ -95,6 +96,7 @@ impl AfterOutage {
         let Some(peer) = peer.map(|record| Arc::clone(&record.facts)) else {
             return;
         };
+
         let seq_no = cx.questions.open(Purpose::AfterOutage);
         cx.ping(&peer, seq_no);
         if let Some(unanswered) = self.check.replace(Check {
@@ -182,6 +184,7 @@ mod tests {
         liveness
             .after_outage
             .note_missed_ack(&lab.at(at(0)), at(0), false);
+
         let addr = |host| Some(SocketAddr::from(([10, 0, 0, host], 7946)));
         for (millis, host, pings) in [
             (999, 2, 0),
@@ -194,6 +197,7 @@ mod tests {
             liveness.note_message(&mut lab.at(at(millis)), addr(host));
             assert_eq!(lab.sent.len(), pings, "at {millis} from {host}");
         }
+
         liveness.view.members.is_withdrawn = true;
         liveness.note_message(&mut lab.at(at(3000)), addr(2));
         liveness.view.members.is_withdrawn = false;

@@ -107,6 +107,7 @@ impl AfterPartition {
         if self.targets.is_empty() {
             return false;
         }
+
         let mut sent = 0;
         let mut next: Option<Time> = None;
         for mut target in std::mem::take(&mut self.targets) {
@@ -124,10 +125,12 @@ impl AfterPartition {
                 target.due = cx.now + ping_interval(cx);
                 ping_failed(cx, &view.members, &target);
             }
+
             let due = target.due.max(cx.now + BATCH_INTERVAL);
             next = Some(next.map_or(due, |next| next.min(due)));
             self.targets.push(target);
         }
+
         let Some(next) = next else {
             // Members that were declared failed during this round are pinged in the next round.
             return self.begin(cx, view, returns, self.round_started, Vec::new());
@@ -213,6 +216,7 @@ mod tests {
                 .liveness
                 .handle_alive(&mut lab.at(Time::ZERO), &alive(name, host, 1));
         }
+
         for name in &names {
             let id = swim.members().find(name).expect("a member");
             let record = swim.members().get(id).expect("a member");
@@ -225,9 +229,11 @@ mod tests {
                 .handle_dead(&mut lab.at(at(9000)), name, 1, "me");
         }
         assert!(swim.is_isolated());
+
         lab.requires_ack = true;
         lab.sent.clear();
         lab.shared.timers = Default::default();
+
         swim.detector
             .liveness
             .note_heard(&mut lab.at(at(60_000)), addr(2));
@@ -249,6 +255,7 @@ mod tests {
             (2..6).map(addr).collect::<Vec<_>>(),
             "all are asked at once"
         );
+
         for host in 2..5 {
             let name = format!("n{host}");
             let target = swim
@@ -268,9 +275,11 @@ mod tests {
                 .liveness
                 .handle_alive(&mut lab.at(at(60_200)), &alive(&name, host, 2));
         }
+
         run(&mut swim, &mut lab, at(60_300));
         assert_eq!(lab.answered, ["n2", "n3", "n4"], "listeners see them at once");
         assert!(swim.is_isolated(), "n5 may answer yet");
+
         run(&mut swim, &mut lab, at(65_100));
         assert!(!swim.is_isolated());
         assert_eq!(lab.isolation, [true, false]);
@@ -296,10 +305,12 @@ mod tests {
                 .liveness
                 .handle_alive(&mut lab.at(at(60_000)), &alive(name, host, 2));
         }
+
         lab.sent.clear();
         swim.detector
             .liveness
             .note_heard(&mut lab.at(at(60_001)), addr(2));
+
         assert_eq!(lab.sent, [addr(2), addr(3)]);
         assert!(swim.is_isolated());
     }

@@ -92,6 +92,7 @@ impl Disputes {
             }
             return;
         }
+
         if self.open.len() >= MAX_LOOKS {
             cx.refuse(format_args!(
                 "a new address for {}: {MAX_LOOKS} address changes are already being verified",
@@ -107,6 +108,7 @@ impl Disputes {
         if incarnation < record.incarnation && old_addr == Some(claimed.socket()) {
             return;
         }
+
         let target = if id == view.members.me() {
             claimed.clone()
         } else {
@@ -122,6 +124,7 @@ impl Disputes {
             let timeout = cx.config.profile.probe_timeout * 3 / 4;
             cx.ping_over_stream(target.socket(), &target.name, seq_no, timeout);
         }
+
         let dispute = Dispute {
             claimed,
             incarnation,
@@ -171,8 +174,10 @@ impl Disputes {
         self.has_rival |= id == members.me();
         let cooldown_ends = cx.now + cx.config.profile.probe_timeout * COOLDOWN_TIMEOUTS;
         cx.timers.set(cooldown_ends, Timer::Dispute(id));
+
         let addr = dispute.claimed.addr;
         let port = dispute.claimed.port;
+
         let Some(record) = members.get(id) else { return };
         let known = Arc::clone(&record.facts);
         let state = record.state;
@@ -181,6 +186,7 @@ impl Disputes {
             error!(target: "memberlist", "Conflicting address for {}. Mine: {}:{} Theirs: {addr}:{port} Old state: {state:?}",
                 known.name, known.addr, known.port);
         }
+
         // A conflict between two other nodes is only logged, so it is subject to the log's rate limit.
         if should_log || id == members.me() {
             cx.delegate.name_conflict(cx.now, &known, addr, port);
@@ -232,10 +238,12 @@ impl Disputes {
         else {
             return;
         };
+
         let is_newer = |record: &&Record| record.state == State::Alive && record.incarnation > incarnation;
         let accuser = members
             .by_name(accuser)
             .filter(|accuser| !accuser.state.is_gone());
+
         if let (Some(record), Some(accuser)) = (members.get(id).filter(is_newer), accuser) {
             correct_at_random(
                 cx,
@@ -302,6 +310,7 @@ mod tests {
             .values()
             .next()
             .expect("a dispute");
+
         if answers {
             let seq_no = dispute.seq_no;
             let payload = &[][..];
@@ -316,6 +325,7 @@ mod tests {
                 },
             );
         }
+
         lab.shared.timers = Default::default();
         let end = T + lab.shared.config.profile.probe_timeout;
         for id in [1, 2].map(|part| (part, swim.detector.liveness.disputes.open.keys().next().copied())) {
@@ -349,11 +359,13 @@ mod tests {
             swim.detector
                 .liveness
                 .handle_alive(&mut lab.at(T), &alive("b", 2, 5));
+
             swim.detector
                 .liveness
                 .handle_alive(&mut lab.at(T), &alive("b", 3, claimed));
             assert_eq!(lab.sent, ["10.0.0.2:7946".parse().expect("an address")]);
             assert_eq!(lab.conflicts.len(), 0, "before it is clear");
+
             finish_dispute(&mut swim, &mut lab, answers);
             assert_eq!(listed(&swim, "b"), listed_after, "{answers} {claimed}");
             assert_eq!(lab.conflicts.len(), conflicts, "{answers} {claimed}");
@@ -379,6 +391,7 @@ mod tests {
                 told += lab.sent.len();
                 assert!(lab.sent.iter().all(|to| to.ip().to_string() == "10.0.0.9"));
             }
+
             assert!(correctors.contains(&told), "{others}: {told}");
         }
     }
@@ -394,10 +407,12 @@ mod tests {
             .handle_alive(&mut lab.at(T), &alive("b", 3, 6));
         finish_dispute(&mut swim, &mut lab, false);
         assert_eq!(listed(&swim, "b"), (3, 6));
+
         swim.detector
             .liveness
             .handle_alive(&mut lab.at(T), &alive("b", 2, 5));
         assert_eq!(swim.detector.liveness.disputes.open.len(), 0, "left behind");
+
         // A dispute does open for a higher incarnation, for a third address, or long after the move.
         for (host, incarnation, later) in [(2, 7, 0), (4, 5, 0), (2, 5, 121)] {
             swim.detector.liveness.handle_alive(
@@ -455,6 +470,7 @@ mod tests {
             swim.detector
                 .liveness
                 .handle_alive(&mut lab.at(T), &alive("me", 9, 9));
+
             let own = lab.shared.config.facts.clone();
             let (from, ping) = (own.socket(), own.ping("me", 1));
             if is_stream {
@@ -462,6 +478,7 @@ mod tests {
             } else {
                 swim.handle_message(&mut lab.at(T), from, &Message::Ping(ping));
             }
+
             let mut packet = PacketBuilder::new(1400, 0);
             let queue = &mut swim.detector.liveness.view.sender.queue;
             queue.fill(&mut packet, 4, Pace::ALL);
@@ -472,6 +489,7 @@ mod tests {
                 from: node,
             };
             assert_eq!(packet.finish(), encoded(|out| leave.encode(out)), "{is_stream}");
+
             finish_dispute(&mut swim, &mut lab, false);
             assert_eq!((listed(&swim, "me"), lab.conflicts.len()), ((1, 10), 0));
         }
@@ -524,6 +542,7 @@ mod tests {
         swim.detector
             .liveness
             .handle_alive(&mut lab.at(T), &alive("b", 2, 5));
+
         for host in 3..100 {
             swim.detector
                 .liveness
@@ -533,6 +552,7 @@ mod tests {
             (swim.detector.liveness.disputes.open.len(), lab.sent.len()),
             (1, 1)
         );
+
         for i in 0..2 * MAX_LOOKS {
             let name = format!("n{i}");
             swim.detector
@@ -559,6 +579,7 @@ mod tests {
                         .liveness
                         .handle_alive(&mut lab.at(T), &alive(&format!("n{i}"), 10 + i as u8, 2));
                 }
+
                 let suspect = Suspect {
                     refused: false,
                     incarnation: if old { 1 } else { 2 },
@@ -568,12 +589,14 @@ mod tests {
                 let from = "10.0.0.9:7946".parse().expect("an address");
                 swim.handle_message(&mut lab.at(T), from, &Message::Suspect(suspect));
                 assert_eq!(lab.sent, [], "nobody has moved");
+
                 let id = swim.members().find("n0").expect("a member");
                 swim.detector.liveness.disputes.note_move(T, id, from);
                 swim.handle_message(&mut lab.at(T), from, &Message::Suspect(suspect));
                 told += lab.sent.len();
                 assert!(lab.sent.iter().all(|to| to.ip().to_string() == "10.0.0.11"));
             }
+
             assert!(correctors.contains(&told), "{members} {old}: {told}");
         }
     }
@@ -592,11 +615,13 @@ mod tests {
             claim.addr = long.as_bytes();
             swim.detector.liveness.handle_alive(&mut lab.at(T), &claim);
         }
+
         assert!(swim.detector.liveness.disputes.open.is_empty());
         assert_eq!(
             swim.members().by_name("b").map(|record| record.facts.addr),
             Some(long)
         );
+
         let long = RawAddr::mapped("10.0.0.1".parse().expect("an address"));
         let mut claim = alive("me", 1, 5);
         claim.addr = long.as_bytes();

@@ -177,6 +177,7 @@ impl Calls {
             self.open.clear();
             return;
         };
+
         let now = cx.now;
         let timeout = cx.config.profile.probe_timeout;
         let silent = self
@@ -187,6 +188,7 @@ impl Calls {
             self.awaiting_push_pull.splice(..0, silent);
             self.start_push_pulls(cx, members);
         }
+
         let due = self.open.iter_mut().filter(|(_, notice)| notice.due <= now);
         for (&seq_no, notice) in due.take(PACKETS_PER_BATCH) {
             let mut packet = PacketBuilder::new(cx.config.profile.udp_buffer_size, cx.config.overhead);
@@ -195,6 +197,7 @@ impl Calls {
             }
             packet.push_base(|out| me.facts.alive(me.incarnation).encode(out));
             cx.send(&notice.facts, packet.finish());
+
             // Wait longer after the first packet, because Fyrd members ping the old address for one probe
             // timeout.
             notice.due = now
@@ -205,6 +208,7 @@ impl Calls {
                 };
             notice.sent += 1;
         }
+
         if !self.sends_pings {
             self.open.retain(|_, notice| notice.sent == 0);
         }
@@ -291,6 +295,7 @@ fn encode_move(me: &Record, revived: Option<&Facts>) -> Vec<u8> {
     } else {
         Vec::new()
     };
+
     let entries = [
         revived.map(|old| (old, meta, State::Alive, before)),
         Some((&*me.facts, meta, State::Left, before)),
@@ -311,6 +316,7 @@ fn encode_move(me: &Record, revived: Option<&Facts>) -> Vec<u8> {
             state: state.code(),
             vsn: &me.facts.vsn,
         });
+
     let message = PushPull {
         join: false,
         nodes: nodes.collect(),

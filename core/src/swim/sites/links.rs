@@ -1,8 +1,9 @@
 //! Tracks the link to each site from this node's probes: its round-trip time, and whether it works directly.
-//! A site is a group of hosts with the same site tag, such as a data centre.
 //!
 //! All hosts of a site share one link to this node's site. So if a few probes are answered only indirectly,
 //! through another member (the relay), messages to all hosts of that site go through the relay from then on.
+//!
+//! See [`crate::swim`] for the term *site*.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -119,6 +120,7 @@ impl Links {
         else {
             return;
         };
+
         let AckPath::Relayed(relay) = path else {
             link.relayed_probes = 0;
             if link.dead_link.take().is_some() {
@@ -127,6 +129,7 @@ impl Links {
             }
             return;
         };
+
         link.relayed_probes = link.relayed_probes.saturating_add(1);
         if link.relayed_probes < RELAYED_PROBES_FOR_LINK_DOWN {
             return;
@@ -134,8 +137,10 @@ impl Links {
         let Some(record) = members.get(relay) else {
             return;
         };
+
         relays.note_dead_link(link.hosts.ids.iter(), relay);
         let relay = Arc::clone(&record.facts.name);
+
         if link.dead_link.is_none() {
             warn!(target: "memberlist", "The link to site {tag}={site} is down: its hosts answer only through relays \
                 such as {relay}. Check the routes and firewalls between the two sites");
@@ -156,11 +161,13 @@ impl Links {
                     .last_checked_at
                     .is_none_or(|checked| cx.now.since(checked) >= pause)
         };
+
         let due = self
             .links
             .values_mut()
             .filter(|link| link.other_host_count() > 0 && (is_in_doubt(link) || is_due(link)));
         let link = due.min_by_key(|link| (!is_in_doubt(link), link.last_checked_at))?;
+
         link.last_checked_at = Some(cx.now);
         let rank = cx.rng.random_range(0..link.other_host_count());
         let drawn = link.hosts.ids.get(rank).filter(|&id| Some(id) != link.me);

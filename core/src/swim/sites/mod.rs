@@ -177,6 +177,7 @@ impl Sites {
         if changed.is_empty() && self.own_id_and_site.is_some() {
             return;
         }
+
         let site = members.own().map(|own| site_of(tag, &own.facts));
         let me = members.me();
         let site = site.unwrap_or_default();
@@ -186,6 +187,7 @@ impl Sites {
             changed.sort_unstable();
             changed.dedup();
         }
+
         crossing.update(members, &site, &changed);
         self.links.update(me, &site, members.sites());
         let home = if site.is_empty() {
@@ -194,6 +196,7 @@ impl Sites {
             members.sites().get(&site)
         };
         self.site_hosts = home.cloned().unwrap_or_default();
+
         for id in changed.into_iter().filter(|id| !self.site_hosts.ids.contains(id)) {
             if let Some(latency) = self.latencies.remove(&id) {
                 self.round_trips.remove(&(latency.min_round_trip, id));
@@ -253,6 +256,7 @@ impl Sites {
             warn!(target: "memberlist", "The round-trip time to the other hosts with the same {tag} tag is \
                 {usual:?}; check this host's tag");
         }
+
         let previous_outliers = std::mem::take(&mut self.outliers);
         let slowest = self.round_trips.iter().rev();
         for (shortest, id) in
@@ -288,11 +292,13 @@ impl Sites {
         if !self.is_judging() {
             return None;
         }
+
         if let Some(id) = accused
             && cx.rng.random::<f64>() * (self.neighbour_count() as f64) < SUSPECT_PROBES_PER_INTERVAL
         {
             return Some(id);
         }
+
         // The loop ends, because there are neighbours and each round visits all hosts.
         loop {
             let id = self
@@ -370,6 +376,7 @@ mod tests {
         };
         swim.settle(cx, SiteSettings::new("dc", pace));
         swim.set_meta(cx, meta(&[("dc", "east")]), Token(1));
+
         for (number, name, tags) in [
             (2, "b", &[("dc", "east")][..]),
             (3, "c", &[("dc", "east")]),
@@ -382,6 +389,7 @@ mod tests {
             member.meta = &meta;
             swim.detector.liveness.handle_alive(cx, &member);
         }
+
         let view = &mut swim.detector.liveness.view;
         view.sites.update(&mut view.members, &mut view.sender.crossing);
         let is_near = |name: &&str| view.members.find(name).is_some_and(|id| view.sites.is_near(id));

@@ -86,6 +86,7 @@ mod tests {
                     ..Ack::default()
                 });
             }
+
             assert_eq!(
                 (known.among(60), known.are_all()),
                 (among, all),

@@ -185,6 +185,7 @@ impl Suspects {
         let Some(evidence) = self.open.get_mut(&id).map(|suspicion| &mut suspicion.evidence) else {
             return;
         };
+
         let known = evidence.witnesses.len();
         let is_first = evidence.draws == 0;
         let is_next =
@@ -192,6 +193,7 @@ impl Suspects {
         if evidence.checks > 0 || evidence.is_first_hand() || !(is_first || is_next) {
             return;
         }
+
         let [behind, before] = members.ring_from(members.me());
         let others = (behind.len() + before.len()).saturating_sub(suspects);
         let checkers = self.checkers.among(others).max(1);
@@ -201,6 +203,7 @@ impl Suspects {
             self.start_check(cx, members, id);
             return;
         }
+
         let due = cx.now + pause / 2;
         evidence.due = Some(due);
         cx.timers.set(due, Timer::Evidence(id));
@@ -213,6 +216,7 @@ impl Suspects {
         if !facts.takes_stream_pings() || cx.config.profile.disable_tcp_pings {
             return;
         }
+
         let late = cx.ack_timeout(facts);
         let seq_no = cx.questions.open(Purpose::Suspect(id));
         let Some(evidence) = self.evidence(id) else { return };
@@ -223,6 +227,7 @@ impl Suspects {
             ack_deadline: cx.now + late,
             refused: None,
         });
+
         cx.ping_suspect(facts, record.incarnation, seq_no);
         let timeout = cx.config.profile.evidence_pause * 2;
         cx.ping_over_stream(facts.socket(), &facts.name, seq_no, timeout);
@@ -240,6 +245,7 @@ impl Suspects {
         let Some(check) = evidence.check.as_mut().filter(|check| check.seq_no == seq_no) else {
             return;
         };
+
         match answer {
             StreamPingResult::Failed(failure) if failure.cause == Cause::Refused => {
                 check.refused = Some(cx.now);
@@ -321,6 +327,7 @@ impl Suspects {
         };
         let is_first = !evidence.is_first_hand();
         evidence.note_refusal(at);
+
         // A probe of the suspect may have been refused in the meantime, too. The next check is then planned
         // already.
         if is_first || evidence.due.is_none() {
@@ -331,6 +338,7 @@ impl Suspects {
             evidence.due = Some(due);
             cx.timers.set(due, Timer::Evidence(id));
         }
+
         // At the first refusal, the failed probe may have requested indirect pings already.
         let needs_indirect_ping = if is_first {
             evidence.indirect.is_none()
@@ -343,6 +351,7 @@ impl Suspects {
         if needs_indirect_ping {
             self.ping_indirectly(cx, view, id);
         }
+
         self.evaluate(cx, &view.members, id)
     }
 
@@ -371,11 +380,13 @@ impl Suspects {
             return;
         };
         let facts = Arc::clone(&record.facts);
+
         // Answers to earlier indirect pings may still arrive, so their sequence number is used again.
         let indirect = self.evidence(id).and_then(|evidence| evidence.indirect.as_ref());
         let seq_no = indirect.map(|indirect| indirect.seq_no);
         let seq_no = seq_no.unwrap_or_else(|| cx.questions.open(Purpose::Suspect(id)));
         let (peers, _) = view.send_indirect_pings(cx, id, &facts, seq_no);
+
         if let Some(evidence) = self.evidence(id) {
             let new = || IndirectProbe {
                 seq_no,
@@ -424,6 +435,7 @@ impl Suspects {
         let Some(record) = members.get(id) else { return };
         let suspect = &record.facts;
         let me = members.me();
+
         let mut others: Vec<Arc<Facts>> = members
             .iter()
             .filter(|record| {
@@ -443,12 +455,14 @@ impl Suspects {
             // Suspects are included: in a partition, they are the members on the other side.
             other != me && other != id && !record.state.is_gone()
         }));
+
         let Some(evidence) = self.evidence(id) else { return };
         let round = evidence.controls.round + 1;
         evidence.controls = ControlPings {
             round,
             outstanding: Some(others.len()),
         };
+
         for facts in others {
             let seq_no = cx.questions.open(Purpose::Control(id, round));
             let timeout = cx.config.profile.evidence_pause;
@@ -494,6 +508,7 @@ impl Suspects {
         if !is_refused_twice || evidence.controls.outstanding != Some(0) || evidence.check.is_some() {
             return false;
         }
+
         let Some(record) = members.get(id) else {
             return false;
         };
@@ -509,6 +524,7 @@ impl Suspects {
         if witnesses < wanted {
             return false;
         }
+
         let name = &record.facts.name;
         let refusing = self
             .open
@@ -524,6 +540,7 @@ impl Suspects {
             self.ping_controls(cx, members, id);
             return false;
         }
+
         info!(target: "memberlist", "Marking {name} as failed, its host refuses connections ({witnesses} peer \
             confirmations)");
         true

@@ -46,11 +46,13 @@ impl Outages {
             (State::Alive, State::Dead) => now - times.shortest_suspicion,
             _ => return,
         };
+
         let number = self.0.back().map_or(1, |last| last.number + 1);
         let expired = self
             .0
             .partition_point(|outage| outage.declared + OUTAGE_RETENTION < now);
         self.0.drain(..expired);
+
         let silent_since = suspected - times.probe_interval.saturating_mul(UNNOTICED_INTERVALS);
         let earlier = self.0.partition_point(|outage| outage.declared < silent_since);
         let also_silent = (suspects + self.0.len() - earlier) as u32;

@@ -1,8 +1,6 @@
 //! Tests of exclusive and stepwise rotations, and of withdrawing their held-back key.
 //!
-//! An *exclusive* rotation sends its new key only to selected hosts, to lock out a stolen one. Until it ends,
-//! that key is *held back*: key lists omit it. A *stepwise* rotation is an exclusive one whose caller
-//! requests each step. A *withdrawal* undoes an unfinished exclusive rotation.
+//! See [`crate::rotation`] for the terms *exclusive rotation*, *held-back key*, *stepwise rotation* and *withdrawal*.
 
 use super::*;
 
@@ -36,7 +34,8 @@ fn a_rotation_for_selected_hosts_succeeds_despite_a_full_disk() {
 #[test]
 fn the_leader_distinguishes_unsupported_hosts_from_unreachable_ones() {
     let mut cluster = Cluster::new();
-    (cluster.b.ignores_requests, cluster.c.is_unreachable) = (true, true);
+    cluster.b.ignores_requests = true;
+    cluster.c.is_unreachable = true;
     cluster.start(exclusive_plan(NEW), 5);
     cluster.run(6000);
     let expected = doubts(&[("b", Doubt::Unable), ("c", Doubt::Silent)]);
@@ -48,7 +47,8 @@ fn a_rotation_for_selected_hosts_retries_a_refused_step_after_a_delay() {
     let mut cluster = Cluster::new();
     cluster.c.disk = Disk::Hangs;
     cluster.start(exclusive_plan(NEW), 10);
-    (cluster.b.disk, cluster.c.disk) = (Disk::Fails, Disk::Works);
+    cluster.b.disk = Disk::Fails;
+    cluster.c.disk = Disk::Works;
     cluster.b.saves.clear();
     cluster.b.requests.clear();
     cluster.run(2000);

@@ -98,7 +98,8 @@ fn a_leader_whose_own_keyring_blocks_the_rotation_sends_no_requests() {
 #[test]
 fn a_refusal_stops_the_rotation_once_slower_members_have_answered() {
     let mut cluster = surveyed_cluster(10);
-    (cluster.b.disk, cluster.c.disk) = (Disk::Fails, Disk::Hangs);
+    cluster.b.disk = Disk::Fails;
+    cluster.c.disk = Disk::Hangs;
     cluster.command(switch_command(&[OLD]), 1000);
     cluster.c.disk = Disk::Works;
     cluster.run(300);
@@ -113,7 +114,8 @@ fn an_unresponsive_member_is_reported_when_the_rotation_times_out() {
     // A step timeout of 1 s is shorter than the timeout of a request; one of 10 s allows three requests.
     for (seconds, is_silent) in [(1, true), (10, true), (10, false)] {
         let mut cluster = Cluster::new();
-        (cluster.b.is_unreachable, cluster.b.ignores_requests) = (is_silent, true);
+        cluster.b.is_unreachable = is_silent;
+        cluster.b.ignores_requests = true;
         cluster.start(ordinary_plan(), seconds);
         cluster.run(seconds * 1000 + 1500);
         let stop = cluster.expect_stopped();
@@ -142,10 +144,12 @@ fn a_failed_member_blocks_the_removal_of_the_old_key() {
     cluster.a.receive_dead("b", "c");
     cluster.a.progress.clear();
     cluster.command(Command::Finish, 2000);
+
     // "b" is alive again, but has not confirmed any task yet.
     cluster.a.receive_alive("b", 1, 2);
     cluster.b.is_unreachable = true;
     cluster.run(1000);
+
     let failed = doubts(&[("b", Doubt::Absent(Some(MemberStatus::Failed)))]);
     let waits = cluster
         .a
@@ -191,12 +195,14 @@ fn a_timeout_reverts_the_primary_key_if_there_is_a_fallback() {
         (without_fallback, false, Primary::Mixed, [NEW, OLD]),
     ] {
         let mut cluster = cluster_with_key_installed(command, 1);
+
         cluster.b.is_unreachable = true;
         cluster.run(100);
         if is_cancelled {
             cluster.command(Command::Cancel, 0);
         }
         cluster.run(6000);
+
         assert_eq!(
             (cluster.expect_stopped().primary, cluster.c.keys()),
             (primary, keys.into())
@@ -211,7 +217,8 @@ fn a_timeout_reverts_the_primary_key_if_there_is_a_fallback() {
 fn a_failed_rollback_is_reported_as_mixed_primary_keys() {
     let mut cluster = cluster_with_key_installed(switch_command(&[OLD]), 5);
     cluster.run(10);
-    (cluster.c.disk, cluster.c.saves) = (Disk::Fails, Vec::new());
+    cluster.c.disk = Disk::Fails;
+    cluster.c.saves = Vec::new();
     cluster.a.receive_dead("b", "c");
     cluster.run(6000);
     assert_eq!(
@@ -289,6 +296,7 @@ fn a_key_list_that_contradicts_earlier_confirmations_stops_the_rotation() {
             (Cause::Rival(String::new()), Doubts::new()),
         ),
     ];
+
     for (edit, expected) in table {
         let mut cluster = surveyed_cluster(10);
         cluster.b.edit_response = edit;
@@ -394,6 +402,7 @@ fn last_request_is(host: &Host, request: &str) -> bool {
 fn out_of_order_rotation_commands_are_ignored() {
     let mut cluster = surveyed_cluster(10);
     cluster.a.progress.clear();
+
     cluster.command(Command::Finish, 300);
     cluster.command(switch_command(&[OLD]), 0);
     cluster.command(Command::Finish, 1000);
@@ -403,6 +412,7 @@ fn out_of_order_rotation_commands_are_ignored() {
         fallback: None,
     };
     cluster.command(other_switch, 300);
+
     let expected = [
         Progress::Began(Stage::Install),
         Progress::Began(Stage::Use),
@@ -410,6 +420,7 @@ fn out_of_order_rotation_commands_are_ignored() {
     ];
     assert_eq!(reports(&cluster), expected);
     assert_eq!(cluster.b.keys(), [NEW, OLD]);
+
     cluster.command(Command::Finish, 1000);
     cluster.assert_done();
 }
@@ -447,6 +458,7 @@ fn only_a_response_from_the_queried_member_confirms_a_rotation_step() {
     let mut cluster = Cluster::new();
     cluster.b.is_unreachable = true;
     cluster.start(ordinary_plan(), 10);
+
     cluster.a.with_manager(|manager, cx| {
         let leader = manager.leader.as_mut().unwrap();
         let Some(&RequestId::Query(query)) = leader.in_flight.keys().next() else {
@@ -460,6 +472,7 @@ fn only_a_response_from_the_queried_member_confirms_a_rotation_step() {
         leader.handle_query_update(cx, query, QueryUpdateKind::Ack { from: "b".to_owned() });
     });
     cluster.run(3000);
+
     assert_eq!(
         *cluster.last_progress(),
         Progress::Waiting(doubts(&[("b", Doubt::Silent)]))
@@ -542,6 +555,7 @@ fn a_flapping_member_does_not_extend_the_rotation_timeout() {
 fn after_a_rollback_only_the_unreachable_member_installs_the_new_key_again() {
     for disk in [Disk::Works, Disk::Fails] {
         let mut cluster = cluster_with_key_installed(switch_command(&[OLD]), 20);
+
         cluster.b.is_unreachable = true;
         cluster.run(100);
         cluster.c.disk = disk;
@@ -549,6 +563,7 @@ fn after_a_rollback_only_the_unreachable_member_installs_the_new_key_again() {
         cluster.c.disk = Disk::Works;
         cluster.b.is_unreachable = false;
         cluster.run(1200);
+
         assert_eq!(*cluster.last_progress(), Progress::Switched);
         assert_eq!(
             cluster.b.requests,

@@ -1,7 +1,8 @@
 //! Scenario tests of the catch-up: which events a node accepts and shares after a start or an outage.
 //!
-//! The *catch-up* fetches missed events by push/pull. An event's jobs are *reassigned* if it was handled
-//! elsewhere: peers have run its `once` handlers on another member.
+//! An event's jobs are *reassigned* if it was handled elsewhere: peers have run its `once` handlers on another member.
+//!
+//! See [`crate::serf::events`] for the term *catch-up*.
 
 use super::*;
 use crate::serf::testing::{START, TestNode, addr_of, encode, secs};
@@ -57,6 +58,7 @@ impl Remote<'_> {
                 node.alive(name);
             }
         }
+
         let slots = self.events.chunk_by(|a, b| a.0 == b.0).map(|events| {
             let payload = &[];
             Some(WireSlot {
@@ -78,6 +80,7 @@ impl Remote<'_> {
             events: slots.collect(),
             ..PushPullState::default()
         }));
+
         let flags = EventFlags {
             behind: self.behind,
             events_age: self.events_age,
@@ -98,6 +101,7 @@ impl Remote<'_> {
             };
             ranges.add_to(&mut state);
         }
+
         node.serf.merge_state(node.now, &state, self.ignore_old);
     }
 }
@@ -169,6 +173,7 @@ fn a_join_without_replay_drops_older_events_only_if_it_succeeds() {
         events: &[(5, "new")],
         ..OLD_CLUSTER
     };
+
     for (contacted, at_the_end, later) in [(0, &[][..], &["event 5 new"][..]), (1, &["event 9 new"], &[])] {
         let mut node = restarted().ignoring(&["gossip"]);
         joined.merge_into(&mut node);
@@ -270,6 +275,7 @@ fn the_former_cluster_is_recognised_by_a_majority_of_members_or_events() {
     ] {
         let mut node = restarted();
         assert!(node.serf.state_with_withheld_events().is_some());
+
         Remote {
             live,
             unknown,
@@ -277,6 +283,7 @@ fn the_former_cluster_is_recognised_by_a_majority_of_members_or_events() {
             ..OLD_CLUSTER
         }
         .merge_into(&mut node);
+
         assert_eq!(shared(&node).contains(&4), is_proved, "{live:?} {events:?}");
         assert_eq!(node.serf.state_with_withheld_events().is_none(), is_proved);
     }
@@ -344,6 +351,7 @@ fn a_node_with_an_empty_snapshot_skips_events_from_before_its_join() {
 fn dialling_an_unknown_cluster_ends_the_search_for_the_former_cluster() {
     let mut memory = last_run();
     memory.members.clear();
+
     for is_partial in [false, true] {
         let mut node = start(&memory, |config| config.replay = true);
         node.serf.set_last_run(LastRun {
@@ -355,12 +363,14 @@ fn dialling_an_unknown_cluster_ends_the_search_for_the_former_cluster() {
             ..OTHER_CLUSTER
         }
         .merge_into(&mut node);
+
         let inbound = PushPullState {
             status_ltimes: vec![("a", 0)],
             ..PushPullState::default()
         };
         node.serf
             .merge_request(node.now, &encode(&SerfMessage::PushPull(inbound)));
+
         assert_eq!(node.serf.is_exchange_due(), is_partial);
     }
 }
@@ -399,11 +409,14 @@ fn a_node_reports_the_age_of_the_oldest_event_that_it_knows_of() {
         let mut memory = Memory::default();
         memory.marks.event = clock;
         let mut node = start(&memory, |_| {});
+
         node.wait(secs(1));
         assert_eq!(flags(&mut node).events_age, age_at_start);
+
         gossip_event(&mut node, 1, "new");
         node.wait(secs(2));
         assert_eq!(flags(&mut node).events_age, age_at_start + 2000);
+
         for events_age in [60_000, 5000] {
             Remote {
                 events_age,
@@ -435,6 +448,7 @@ fn a_restarted_node_tells_peers_that_it_is_catching_up() {
         .merge_into(&mut node);
         node.alive("a");
         assert_eq!(flags(&mut node).behind, behind);
+
         Remote {
             clock: 9,
             ..OLD_CLUSTER
@@ -475,6 +489,7 @@ fn a_restarted_node_sends_its_queued_events_only_after_catching_up() {
         node.serf.user_event("own", b"", false).unwrap();
         node.serf.join(CommandId(1), Vec::new(), true);
         node.take();
+
         Remote {
             clock,
             behind,
@@ -484,6 +499,7 @@ fn a_restarted_node_sends_its_queued_events_only_after_catching_up() {
         let (id, _) = node.joins.pop_front().unwrap();
         node.serf.join_ended(node.now, id, 1, Vec::new());
         node.serf.send_early_events(node.now);
+
         assert_eq!(
             node.serf.events_awaiting_join_count() == 0,
             is_sent,
@@ -505,6 +521,7 @@ fn events_sent_while_a_node_was_failed_count_as_handled_elsewhere() {
         memory.marks.event_floor = 5;
         let mut node = start(&memory, |_| {});
         node.wait(secs(2));
+
         let peer = Remote {
             failed,
             behind,
@@ -514,6 +531,7 @@ fn events_sent_while_a_node_was_failed_count_as_handled_elsewhere() {
         };
         peer.merge_into(&mut node);
         gossip_event(&mut node, 5, "new");
+
         assert_eq!(
             [6, 5].map(|ltime| is_reassigned(&node, ltime)),
             expected,
@@ -550,6 +568,7 @@ fn events_from_an_outage_count_as_handled_elsewhere_only_if_peers_dropped_this_n
         events: &[(5, "new")],
         ..OLD_CLUSTER
     };
+
     // Whether pings have kept arriving, whether the node was isolated, and the peer after 10 s.
     for (is_pinged, is_isolated, peer, expected) in [
         (false, false, dropped, true),
@@ -600,7 +619,9 @@ fn events_from_an_outage_count_as_handled_elsewhere_only_if_peers_dropped_this_n
                 node.serf.pinged(node.now, "a", addr_of("a"));
             }
         }
+
         peer.merge_into(&mut node);
+
         assert_eq!(
             is_reassigned(&node, 5),
             expected,

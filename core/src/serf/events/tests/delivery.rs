@@ -251,6 +251,7 @@ fn the_size_of_an_event_is_limited_before_and_after_encoding() {
     node.serf.user_event("deploy", &[0; 300], false).unwrap();
     node.take();
     let overhead = node.sent[0].len() - 300;
+
     for (limit, len, expected) in [
         (512, 512 - overhead, ""),
         (512, 513 - overhead, "configured limit of 512 bytes after"),

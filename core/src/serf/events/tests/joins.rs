@@ -58,11 +58,15 @@ impl PreviousRun {
                 name: "deploy".into(),
                 payload: b"v2"[..].into(),
             };
-            (memory.marks.event, memory.events) = (4, (1..=3).map(seen).collect());
+            memory.marks.event = 4;
+            memory.events = (1..=3).map(seen).collect();
         }
+
         let own = facts("me");
         let mut config = fresh_node().cx.config;
-        (config.left, config.rejoin_after_leave, config.replay) = (self.has_left, self.rejoins, self.replays);
+        config.left = self.has_left;
+        config.rejoin_after_leave = self.rejoins;
+        config.replay = self.replays;
         let mut serf = Serf::new(config, (*own).clone(), &memory, NOW);
         serf.set_last_run(LastRun {
             has_other_key: self.has_same_key == Some(false),
@@ -126,6 +130,7 @@ impl PushPull {
         for name in self.live {
             serf.member_joined(now, &facts(name), true);
         }
+
         let slot = |ltime, payload: &'static [u8]| {
             let event = (!payload.is_empty()).then_some(RingEvent {
                 name: "deploy",
@@ -152,6 +157,7 @@ impl PushPull {
             events: old.chain(last).collect(),
             ..PushPullState::default()
         }));
+
         EventFlags {
             events_age: self.events_age,
             ..EventFlags::default()
@@ -164,6 +170,7 @@ impl PushPull {
             }
             .add_to(&mut state);
         }
+
         if self.is_inbound {
             serf.merge_request(now, &state);
         } else {
@@ -185,6 +192,7 @@ fn events_from_the_snapshot_are_shared_only_with_the_former_cluster() {
         live: &["b", "x", "y"],
         ..OLD_CLUSTER
     };
+
     for (before, peer, takes, is_offering) in [
         (WAS_MEMBER, OLD_CLUSTER, true, true),
         (
@@ -362,6 +370,7 @@ fn an_inbound_peer_with_the_same_events_counts_as_the_former_cluster() {
         is_inbound: false,
         ..proof
     };
+
     for (before, meetings, is_offering) in [
         (HAD_NO_PEERS, &[proof][..], true),
         (
@@ -427,6 +436,7 @@ fn a_join_skips_no_events_if_the_node_is_already_a_member() {
         clock: 6,
         ..OTHER_CLUSTER
     };
+
     for (before, first, peer, takes) in [
         (NEW_NODE, Some(NEW_PEER), recent, true),
         (
@@ -490,6 +500,7 @@ fn a_new_cluster_without_events_skips_the_events_of_an_older_cluster() {
     // The snapshot has no events, but its clock shows that there were some.
     let mut memory = Memory::default();
     memory.marks.event = 3;
+
     for (mut serf, sends, takes) in [
         (fresh_node(), false, false),
         (fresh_node(), true, true),
@@ -524,6 +535,7 @@ fn the_snapshot_keeps_the_old_key_until_the_new_key_is_used() {
             false,
         ),
     ];
+
     for (row, (before, use_key, keeps)) in table.into_iter().enumerate() {
         let mut serf = before.restart();
         use_key(&mut serf);

@@ -1,7 +1,6 @@
 //! Tests of received events: ordering, duplicate detection, repair, and memory limits.
 //!
-//! An event's *predecessor* is the previous event of the same sender. The *ring* is the last 512 Lamport
-//! times, whose events are in each push/pull. A *floor* is the Lamport time below which events are ignored.
+//! See [`crate::serf::events`] for the terms *predecessor*, *ring* and *floor*.
 
 use super::sending::gossiped_events;
 use super::*;
@@ -57,6 +56,7 @@ fn an_event_waits_for_the_previous_event_of_its_sender() {
             &[2, 3],
         ),
     ];
+
     for (row, (release, delivered)) in table.into_iter().enumerate() {
         let mut serf = joined_node();
         // Another sender's event with Lamport time 1 hides the gap.
@@ -143,6 +143,7 @@ fn an_undelivered_event_evicted_from_the_cache_is_not_written_to_the_snapshot() 
     gossip(&mut serf, event(1));
     gossip_event_with_predecessor(&mut serf);
     records(&mut serf);
+
     // Eight events share each Lamport time, so the held event stays within the ring.
     for number in 0..EVENTS_OVER_LIMIT {
         gossip(
@@ -150,6 +151,7 @@ fn an_undelivered_event_evicted_from_the_cache_is_not_written_to_the_snapshot() 
             user_event(3 + number / 8, &number.to_string(), LARGE_PAYLOAD, false),
         );
     }
+
     let records = records(&mut serf);
     assert_eq!(serf.events.ordering.held_bytes, 0);
     assert!(records.contains(&Record::ForgetEvents(2)));
@@ -168,6 +170,7 @@ fn a_full_reorder_buffer_is_flushed_while_a_restarted_node_catches_up() {
     for name in ["me", "b"] {
         serf.member_joined(NOW, &facts(name), true);
     }
+
     let mut state = encoded(SerfMessage::PushPull(PushPullState {
         event_ltime: 5,
         ..PushPullState::default()
@@ -178,8 +181,10 @@ fn a_full_reorder_buffer_is_flushed_while_a_restarted_node_catches_up() {
     }
     .add_to(&mut state);
     serf.merge_state(NOW, &state, false);
+
     gossip(&mut serf, event(5));
     assert_eq!(delivered_ltimes(&mut serf), [0; 0]);
+
     for ltime in 6..6 + EVENTS_OVER_LIMIT {
         gossip(&mut serf, user_event(ltime, "deploy", LARGE_PAYLOAD, false));
     }
@@ -234,6 +239,7 @@ fn an_event_is_not_redelivered_after_its_hash_is_evicted() {
     let mut serf = node_with_window(&Memory::default(), 1 << 20);
     serf.cx.config.records = false;
     let (events, cx) = (&mut serf.events, &mut serf.cx);
+
     for ltime in 1..EVENT_HASHES_MAX as u64 + 1000 {
         events.accept(
             cx,
@@ -245,6 +251,7 @@ fn an_event_is_not_redelivered_after_its_hash_is_evicted() {
         );
     }
     (0..2).for_each(|_| events.compact_old_events(cx));
+
     assert!(
         events
             .cache
@@ -267,12 +274,16 @@ fn events_from_before_a_node_was_a_member_are_not_counted_as_missed() {
             };
             serf.merge_state(NOW, &encoded(SerfMessage::PushPull(state)), false);
         };
-        first_peer.into_iter().for_each(|clock| meet(&mut serf, clock));
+
+        if let Some(clock) = first_peer {
+            meet(&mut serf, clock);
+        }
         gossiped
             .into_iter()
             .for_each(|ltime| assert!(gossip(&mut serf, event(ltime))));
         meet(&mut serf, 10);
         gossip(&mut serf, event(10));
+
         assert_eq!(delivered_ltimes(&mut serf), [0; 0]);
         serf.handle_tick(at_millis(30_000));
         assert_eq!(serf.missed_events(), missed, "{first_peer:?} {gossiped:?}");
@@ -300,6 +311,7 @@ fn an_event_that_closes_a_gap_is_gossiped_only_if_it_is_small() {
     for (payload, queued) in [(&b"v2"[..], 2), (LARGE_PAYLOAD, 1)] {
         let mut serf = fresh_node();
         gossip(&mut serf, event(2));
+
         let events = vec![RingEvent {
             name: "deploy",
             payload,
@@ -310,6 +322,7 @@ fn an_event_that_closes_a_gap_is_gossiped_only_if_it_is_small() {
             &[Some(WireSlot { ltime: 1, events })],
             &Predecessors::default(),
         );
+
         assert_eq!(
             (delivered_ltimes(&mut serf), serf.cx.broadcasts.events.len()),
             (vec![1, 2], queued)
@@ -364,17 +377,20 @@ fn late_events_of_a_long_burst_are_delivered_exactly_once() {
     }
     serf.events.ordering.expire_gaps(NOW);
     delivered_ltimes(&mut serf);
+
     for &ltime in late.iter().chain(&late) {
         gossip(&mut serf, event(ltime));
     }
     assert_eq!(delivered_ltimes(&mut serf), late);
     assert!(serf.wants_older_events(&serf.local_state(false)));
+
     let slots = |serf: &Serf, with_older| {
         let (ring, _) = serf.events.cache.wire_ring(&serf.events.admission, with_older);
         (ring.len(), ring.iter().flatten().count())
     };
     assert_eq!(slots(&serf, false), (512, 512));
     assert_eq!(slots(&serf, true), (8000, 8000));
+
     // Two minutes later, the events before the ring have been compacted to hashes.
     for minute in 1..=2 {
         serf.handle_tick(NOW + Duration::from_secs(60) * minute);
@@ -417,6 +433,7 @@ fn an_event_with_a_non_utf8_name_does_not_block_later_events() {
         gossip(node, event(3));
         assert_eq!(delivered_ltimes(node), [1]);
     }
+
     for _ in 0..2 {
         serf.user_message(NOW, &non_utf8_event(2));
         assert_eq!(
@@ -425,6 +442,7 @@ fn an_event_with_a_non_utf8_name_does_not_block_later_events() {
         );
     }
     peer.merge_state(NOW, &serf.local_state(false), false);
+
     for node in [&mut serf, &mut peer] {
         assert_eq!((delivered_ltimes(node), node.gap()), (vec![3], None));
         node.events.ordering.count_missed(&node.events.cache, 1, 4);
@@ -464,6 +482,7 @@ fn an_event_buffered_for_over_a_second_loses_its_coalesce_flag() {
             at_millis(gap_closes),
             &encoded(user_event(1, "first", b"", false)),
         );
+
         let flags = coalescing_flags(&mut serf);
         assert_eq!(
             flags[..2],

@@ -103,6 +103,7 @@ fn only_coalescable_events_of_the_same_name_share_a_lamport_time() {
             2,
         ),
     ];
+
     for (row, (case, ltime)) in table.into_iter().enumerate() {
         let mut serf = fresh_node();
         (case.before_peer_event)(&mut serf);
@@ -195,6 +196,7 @@ fn events_delayed_by_the_join_lose_their_coalesce_flag_except_in_bursts() {
         (&[(0, "a", true), (4000, "a", true), (9000, "a", true)], 1, 3),
         (&many, 0, 8),
     ];
+
     for (commands, coalescable, at_once) in table {
         let mut serf = fresh_node();
         serf.queue_events_until_joined(true);
@@ -202,8 +204,10 @@ fn events_delayed_by_the_join_lose_their_coalesce_flag_except_in_bursts() {
             serf.send_early_events(at_millis(millis));
             serf.user_event(name, b"", coalesce).unwrap();
         }
+
         serf.events.stop_waiting_for_join();
         serf.send_early_events(at_millis(10_000));
+
         assert_eq!(serf.cx.broadcasts.events.len(), at_once, "{commands:?}");
         let flags = coalescing_flags(&mut serf);
         assert_eq!(
@@ -248,11 +252,13 @@ fn events_are_queued_until_the_join_a_timeout_or_the_queue_limit() {
         let mut serf = fresh_node();
         serf.queue_events_until_joined(true);
         (0..events).for_each(|_| serf.user_event("deploy", b"", false).unwrap());
+
         for now in [NOW, at_millis(millis)] {
             serf.cx.now = now;
             serf.events.early.update_join_progress(now, has_peer, has_joined);
             serf.events.send_early_events(&mut serf.cx);
         }
+
         assert_eq!(
             events - serf.events_awaiting_join_count(),
             sent,

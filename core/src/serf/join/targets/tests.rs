@@ -1,4 +1,6 @@
-//! Tests of the dial schedule in simulated time. *Peers* are the members of the last run.
+//! Tests of the dial schedule in simulated time.
+//!
+//! See [`crate::serf::join`] for the term *peer*.
 
 use super::*;
 
@@ -81,6 +83,7 @@ impl World {
             {
                 self.known.extend(self.all_peers.iter().cloned());
             }
+
             let (known, enough) = (
                 &self.known,
                 self.targets.reached_peer_count() >= MIN_PEERS_TO_SYNC,
@@ -89,6 +92,7 @@ impl World {
                 let TargetId::Peer(name) = who else { return false };
                 (enough || dialled) && known.contains(&**name)
             });
+
             match step {
                 DialStep::Dial(dial) => self.dial(dial),
                 DialStep::Wait(until) => {
@@ -157,6 +161,7 @@ impl World {
 fn a_lone_node_redials_all_peers_with_exponential_backoff() {
     let mut world = World::new(peers(5), 7);
     assert!(!world.targets.has_rejoin_failed());
+
     assert!(world.run(180));
     assert_eq!(world.dialled_names()[..5], ["p0", "p1", "p2", "p3", "p4"]);
     assert_eq!(world.max_parallel, MAX_PARALLEL_DIALS);
@@ -170,6 +175,7 @@ fn a_lone_node_redials_all_peers_with_exponential_backoff() {
             assert!(range.contains(pause), "{pauses:?}");
         }
     }
+
     // Two nodes that start together do not dial together.
     let mut other = World::new(peers(5), 8);
     other.run(180);
@@ -198,7 +204,9 @@ fn after_three_successful_dials_only_missing_peers_are_dialled() {
     world.reachable = (1..4).chain([30]).map(|i| format!("p{i}")).collect();
     // The first successful push/pull lists nearly all other peers.
     world.learned_from_first_peer = (2..30).chain(33..40).map(|i| format!("p{i}")).collect();
+
     assert!(world.run(20));
+
     let dials = |name: &str| {
         world
             .dialled_names()
@@ -216,6 +224,7 @@ fn after_three_successful_dials_only_missing_peers_are_dialled() {
     // Dials may be under way when the third one answers.
     assert!(all.len() < 7 + MAX_PARALLEL_DIALS, "{all:?}");
     assert!(!world.targets.has_rejoin_failed());
+
     // The remaining peers are then listed as failed, and are no longer dialled as peers.
     assert!(!world.run(60));
 }
@@ -224,11 +233,13 @@ fn after_three_successful_dials_only_missing_peers_are_dialled() {
 fn joining_or_losing_the_cluster_resets_the_dial_backoff() {
     let mut world = World::new(peers(4), 7);
     assert!(world.run(40));
+
     let before = world.dial_log.len();
     world.is_in_cluster = true;
     world.known.extend(["p1", "p2"].map(str::to_string));
     let came = world.now;
     assert!(world.run(10));
+
     let since = &world.dial_log[before..];
     assert!(since[0].0.since(came) < secs(2));
     assert!(
@@ -239,6 +250,7 @@ fn joining_or_losing_the_cluster_resets_the_dial_backoff() {
     );
     // Dials are slower while the node has other members.
     assert!(since.len() <= 10, "{since:?}");
+
     world.is_in_cluster = false;
     world.known.clear();
     let alone = world.dial_log.len();
@@ -272,6 +284,7 @@ fn a_discovered_address_is_redialled_with_backoff_unless_it_is_a_member() {
     let none = |_: &TargetId, _| false;
     let (fails, answers, member) = (addr(1), addr(2), addr(3));
     let mut dials = BTreeMap::from([fails, answers, member].map(|addr| (addr, Vec::new())));
+
     for round in 0..300 {
         let now = Time::ZERO + secs(60 * round);
         targets.add_discovered(now, fails, false);
@@ -280,6 +293,7 @@ fn a_discovered_address_is_redialled_with_backoff_unless_it_is_a_member() {
         // This agent is discovered before it is a member, and later drops out of the list for two minutes.
         let is_member = round > 0 && !(200..202).contains(&round);
         targets.add_discovered(now, member, is_member);
+
         let now = now + DISCOVERY_BATCH_TIMEOUT;
         while let DialStep::Dial(dial) = targets.poll(now, none) {
             let Dial::Discovered(addrs) = &dial else {
@@ -291,6 +305,7 @@ fn a_discovered_address_is_redialled_with_backoff_unless_it_is_a_member() {
             targets.handle_dial_result(now, &dial, &[fails]);
         }
     }
+
     assert_eq!(dials[&member], [0, 200, 201]);
     for addr in [fails, answers] {
         let rounds = &dials[&addr];
@@ -309,12 +324,14 @@ fn discovered_addresses_are_joined_in_batches_without_duplicates() {
     let none = |_: &TargetId, _| false;
     let start = Time::ZERO + secs(1);
     let ms = |ms| start + Duration::from_millis(ms);
+
     for i in 0..3 {
         targets.add_discovered(ms(50 * i), addr(i as u16), false);
     }
     assert_eq!(targets.poll(ms(150), none), DialStep::Wait(Some(ms(200))));
     let dial = Dial::Discovered((0..3).map(addr).collect());
     assert_eq!(targets.poll(ms(200), none), DialStep::Dial(dial.clone()));
+
     // While the join is running, one of its addresses is discovered again, and a new one too.
     targets.add_discovered(ms(210), addr(1), false);
     targets.add_discovered(ms(210), addr(9), false);
@@ -323,6 +340,7 @@ fn discovered_addresses_are_joined_in_batches_without_duplicates() {
     let later = Dial::Discovered(vec![addr(9)]);
     assert_eq!(targets.poll(ms(900), none), DialStep::Dial(later.clone()));
     targets.handle_dial_result(ms(901), &later, &[]);
+
     // A steady stream of new addresses does not delay the batch for ever, and the batch size is limited.
     for i in 0..2000 {
         targets.add_discovered(ms(1000 + i), addr(100 + i as u16), false);
@@ -350,6 +368,7 @@ fn dial_backoff_applies_only_to_seeds_that_answer() {
                 DialStep::Wait(_) => false,
             }
         };
+
         let dialled: Vec<u32> = (0..100).filter(|number| look(*number, None)).collect();
         assert_eq!(dialled[0], 0);
         let found = dialled.windows(2).map(|pair| pair[1] - pair[0]);
@@ -359,6 +378,7 @@ fn dial_backoff_applies_only_to_seeds_that_answer() {
                 "{dialled:?}"
             );
         }
+
         assert!(!look(100, Some("n")));
         assert!(look(101, None), "it is no member any more");
     }
@@ -386,6 +406,7 @@ fn only_a_seed_given_by_ip_address_is_pinned_to_a_node_name() {
                 expected_name: met,
             })
         };
+
         assert_eq!(dialled(Time::ZERO, None), dial(None), "before anybody was there");
         assert_eq!(dialled(Time::ZERO + INTERVAL, Some("n")), None);
         assert_eq!(dialled(Time::ZERO + INTERVAL * 2, None), dial(expected));
@@ -410,6 +431,7 @@ fn live_members_together_dial_each_failed_member_once_per_interval() {
         let mut targets = targets(Vec::new(), 7);
         targets.set_in_cluster(Time::ZERO, true);
         let failed = peers(failed);
+
         let mut dials = 0;
         for draw in 0..1000 {
             let mut now = Time::ZERO + INTERVAL * draw;
@@ -426,6 +448,7 @@ fn live_members_together_dial_each_failed_member_once_per_interval() {
             }
             assert!(now < Time::ZERO + INTERVAL * (draw + 1), "one interval's turns");
         }
+
         let near = expected * 9 / 10..=expected * 11 / 10;
         assert!(near.contains(&dials), "{dials} of {expected}");
     }

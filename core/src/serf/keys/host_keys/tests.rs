@@ -661,11 +661,14 @@ fn a_host_key_request_is_deferred_at_most_once() {
             answer_next(node, busy);
         }
     };
+
     store(&mut node, 0, &[]);
     answer_busy(&mut node);
+
     node.alive("a");
     node.wait(secs(598));
     node.expect(&[]);
+
     for name in ["b", "c", "d", "e"] {
         node.alive(name);
     }

@@ -45,6 +45,7 @@ fn a_push_pull_reports_failures_and_tombstones_newest_first() {
         .member_updated(node.now, &facts_with_tags("a", &[("v", "2")]));
     node.serf
         .member_updated(node.now, &facts_with_tags("b", &[("v", "2")]));
+
     node.dead("a");
     node.wait(secs(10));
     node.dead("b");
@@ -52,6 +53,7 @@ fn a_push_pull_reports_failures_and_tombstones_newest_first() {
     node.wait(secs(10));
     node.prune_intent("b", 3);
     node.push_pull_with_failures(&[failure("x", 4), aged(tombstone("y", 5), 50)]);
+
     assert_eq!(
         reported(&mut node),
         [
@@ -61,6 +63,7 @@ fn a_push_pull_reports_failures_and_tombstones_newest_first() {
             "x failed 4, 101 s"
         ]
     );
+
     let state = node.serf.local_state(false);
     let failures = failures_in(&state).unwrap();
     assert_eq!((failures[0].meta.len(), failures[1].meta.len()), (0, 6));
@@ -157,6 +160,7 @@ fn a_leave_intent_clears_a_failure_learned_from_a_peer_whichever_arrives_first()
             if !is_intent_first {
                 node.push_pull_with_failures(&[failure("x", 5)]);
             }
+
             let has_changed = changes_version(&mut node, |node| {
                 if is_leave {
                     node.leave_intent("x", ltime);
@@ -169,6 +173,7 @@ fn a_leave_intent_clears_a_failure_learned_from_a_peer_whichever_arrives_first()
             } else {
                 assert_eq!(has_changed, stored == 0);
             }
+
             assert_eq!(reported(&mut node), [expected]);
             assert_eq!(node.stored().members.len(), stored, "{expected}");
         }
@@ -220,7 +225,9 @@ fn a_prune_tombstone_erases_a_member_that_has_not_rejoined_since() {
         if status == Alive {
             node.alive("a");
         }
+
         node.push_pull_with_failures(&[tombstone]);
+
         assert_eq!(
             node.serf.status_of("a").is_none(),
             is_erased,
@@ -258,11 +265,13 @@ fn reaped_members_are_still_dialled_if_half_of_the_cluster_failed_together() {
         (&["x"], [0, 901, 901], &["b", "c"]),
     ] {
         let mut node = cluster(&["c", "b", "a"]).joined(live);
+
         for (name, second) in ["a", "b", "c"].into_iter().zip(failures) {
             node.wait((START + secs(second)).since(node.now));
             node.dead(name);
         }
         node.wait(RECONNECT_TIMEOUT + secs(15));
+
         assert_eq!(node.serf.known(), 1 + live.len());
         assert_eq!(dialled(&node), expected, "{live:?} {failures:?}");
     }

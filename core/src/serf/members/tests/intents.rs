@@ -135,14 +135,18 @@ fn intents_in_a_push_pull_are_applied_but_not_rebroadcast() {
         query_ltime: 30,
         ..PushPullState::default()
     };
+
     node.push_pull(state.clone());
     node.expect(&["store: b leaving 4", "store: a alive 3"]);
+
     node.push_pull(state);
     node.expect(&[]);
     let stats = node.serf.stats();
     assert_eq!((stats.member_time, stats.query_time), (20, 30));
+
     node.push_pull(state_with_left("b", 6));
     node.expect(&["store: b leaving 6"]);
+
     node.alive("x");
     node.expect(&["member-join x", "store: x alive 5"]);
 }
@@ -156,15 +160,18 @@ fn an_intent_for_an_unknown_member_is_buffered_for_five_minutes() {
         node.leave_intent(name, 5);
         node.expect(&[&format!("gossip: leave {name} 5")]);
     }
+
     node.leave_intent("x", 5);
     node.join_intent("x", 5);
     node.push_pull(state_with_left("y", 4));
     node.wait(secs(300));
     node.expect(&[]);
+
     node.alive("x");
     node.alive("y");
     node.take();
     assert_eq!(node.members(), "a alive, x leaving, y leaving");
+
     node.wait(secs(15));
     node.take();
     node.alive("z");

@@ -112,7 +112,9 @@ fn an_empty_snapshot_is_refilled_with_all_tracked_members() {
     node.alive("a");
     node.push_pull_with_failures(&[failure("x", 5), tombstone("y", 6), failure("b", 2)]);
     node.take();
+
     node.serf.record_everything();
+
     let mut lines = node.take();
     lines.sort();
     lines.dedup();

@@ -210,6 +210,7 @@ fn failed_and_left_members_are_reaped_after_their_own_timeouts() {
     node.serf
         .ping_answered(node.now, &facts_of("a"), millis(5), &payload);
     assert!(node.serf.coordinate("a").is_some());
+
     node.dead("a");
     node.left("b");
     node.take();
@@ -219,6 +220,7 @@ fn failed_and_left_members_are_reaped_after_their_own_timeouts() {
         node.wait(secs(15));
         node.expect(&[&format!("member-reap {name}"), &format!("store: forget {name}")]);
     }
+
     assert_eq!(node.members(), "c alive, d alive");
     assert_eq!(counts(&node), (3, 0, 0));
     assert_eq!(node.serf.coordinate("a"), None);

@@ -94,6 +94,7 @@ fn a_query_is_delivered_only_if_all_filters_match() {
     };
     let nodes = |name| encoded(Filter::Nodes(vec![name]));
     let role = |expr| encoded(Filter::Tag { tag: "role", expr });
+
     for (filters, is_delivered, is_refused) in [
         (vec![nodes("me"), role("^w")], true, false),
         (vec![nodes("b"), role("^w")], false, false),
@@ -184,6 +185,7 @@ fn internal_queries_are_answered_without_an_event() {
         ("_serf_conflict", b"me", &["udp a: ack+finished"]),
     ] {
         let mut node = cluster(&["a", "b"]).ignoring(&["gossip"]);
+
         receive(
             &mut node,
             Query {
@@ -192,6 +194,7 @@ fn internal_queries_are_answered_without_an_event() {
                 ..load(FYRD_FLAGS)
             },
         );
+
         node.expect(expected);
         let is_running = expected[0].ends_with("running");
         assert_eq!(node.length("open queries"), usize::from(is_running), "{name}");
@@ -212,6 +215,7 @@ fn a_direct_ping_query_bypasses_deduplication_and_the_query_clock() {
         if is_serf {
             node = node.behaving_as_serf();
         }
+
         for _ in 0..2 {
             receive(
                 &mut node,
@@ -221,6 +225,7 @@ fn a_direct_ping_query_bypasses_deduplication_and_the_query_clock() {
                 },
             );
         }
+
         let lines = node.take();
         let count = |prefix| lines.iter().filter(|line| line.starts_with(prefix)).count();
         let rebroadcasts = usize::from(flags & FLAG_NO_BROADCAST == 0);
@@ -356,6 +361,7 @@ fn a_response_is_copied_to_as_many_live_relays_as_the_query_asks_for() {
     let mut old = (*facts_of("c")).clone();
     old.vsn[1] = 4;
     node.serf.member_updated(node.now, &old.into());
+
     let relayed = ["udp a: answer", "udp a: relay to a: answer"];
     for (ltime, relay_factor, lines) in [(1, 0, 1), (2, 1, 2), (3, 3, 2), (4, 4, 1)] {
         receive(
@@ -400,8 +406,10 @@ fn a_response_above_the_size_limit_is_sent_over_tcp_or_fails() {
             },
         );
         node.take();
+
         // The length field of a payload above 64 KiB has two more bytes.
         let result = node.serf.respond(KEY, &payload_for(len));
+
         let lines = node.take();
         let found: Vec<_> = lines.iter().map(|line| line.split(':').next().unwrap()).collect();
         assert_eq!(found.join(", "), routes, "{flags} {len}");
@@ -496,6 +504,7 @@ fn a_large_answer_is_resent_with_a_backoff_for_each_route() {
 fn the_oldest_cached_answers_are_dropped_above_the_size_limit() {
     let mut node = cluster(&["a"]);
     let payload = vec![0; CACHED_ANSWER_BYTES_MAX / 16];
+
     for ltime in 1..=17 {
         receive(
             &mut node,
@@ -507,6 +516,7 @@ fn the_oldest_cached_answers_are_dropped_above_the_size_limit() {
         node.serf.respond((ltime, 7), &payload).unwrap();
     }
     assert_eq!(node.length("bytes of cached answers"), CACHED_ANSWER_BYTES_MAX);
+
     node.wait(secs(2));
     node.take();
     for ltime in [1, 2] {
@@ -537,6 +547,7 @@ fn a_relay_message_is_forwarded_only_to_a_member() {
     // A datagram holds 1,400 bytes, of which one is the type byte.
     let padding = [0; 1400];
     let longest = 1399 - (event(&padding).len() - padding.len());
+
     for (dest_name, host, len, expected) in [
         ("b", b'b', longest, &["udp b: event 1 deploy"][..]),
         ("b", b'b', longest + 1, &["tcp b: event 1 deploy"]),
@@ -557,5 +568,6 @@ fn a_relay_message_is_forwarded_only_to_a_member() {
         }));
         node.expect(expected);
     }
+
     assert_eq!(refused(&node), 1);
 }

@@ -39,6 +39,7 @@ fn duplicate_and_outdated_query_statuses_are_not_reported() {
     let mut node = cluster(&["a"]);
     let key = start(&mut node, &query_to(&["a"], secs(10)));
     node.take();
+
     for (from, flags, reason, expected) in [
         ("a", FLAG_ACK, "still running", &[][..]),
         (
@@ -71,13 +72,16 @@ fn only_responses_from_non_members_are_limited_in_number() {
             ..query_to(&["a"], secs(10))
         };
         let key = start(&mut node, &params);
+
         for name in ["v", "w", "x", "y"] {
             node.response(key, name, first, b"");
         }
         assert_eq!(refused(&node), 0);
+
         node.take();
         node.response(key, "z", 0, b"");
         node.expect(&[]);
+
         node.response(key, "y", second, b"");
         node.response(key, "a", 0, b"");
         assert_eq!(refused(&node), 1);
@@ -105,8 +109,10 @@ fn the_flags_of_a_query_depend_on_the_expected_response() {
             request_ack,
             ..query_to(&["a"], Duration::ZERO)
         };
+
         start(&mut node, &params);
         node.take();
+
         let query = node.last_query();
         assert_eq!(query.flags, flags | FLAG_STREAM_ANSWERS, "{name} {payload}");
         assert_eq!(query.timeout_ns, 3_200_000_000, "zero selects the default");
@@ -180,12 +186,14 @@ fn only_live_members_that_match_the_filters_get_a_retry() {
         node.serf
             .member_updated(node.now, &facts_with_tags("a", &[("role", "web")]));
         node.dead("c");
+
         let params = QueryParams {
             filter_tags: Tags::from_iter(role.map(|expr| ("role".to_owned(), expr.to_owned()))),
             ..query_to(nodes, secs(10))
         };
         let key = start(&mut node, &params);
         let _ = node.serf.respond(key, b"");
+
         node.alive("c");
         node.take();
         node.wait(millis(400));
@@ -233,6 +241,7 @@ fn a_node_loses_its_name_if_most_voters_list_it_elsewhere() {
         report_conflict(&mut node, "me");
         node.take();
         let key = (node.last_query().ltime, node.last_query().id);
+
         for (voter, vote) in ["a", "b", "c"].into_iter().zip(votes) {
             let payload = vote.map(|host| {
                 encode(&SerfMessage::ConflictResponse(Some(WireMember {
@@ -244,6 +253,7 @@ fn a_node_loses_its_name_if_most_voters_list_it_elsewhere() {
             });
             node.response(key, voter, 0, &payload.unwrap_or_default());
         }
+
         node.wait(secs(10));
         node.expect(expected);
     }

@@ -1,5 +1,6 @@
-//! When, and with whom, a node starts a push/pull outside a join. A gap is a missing user event behind which
-//! later events are held back.
+//! When, and with whom, a node starts a push/pull outside a join.
+//!
+//! See [`crate::swim::exchange`] for the term *gap*.
 
 use std::net::SocketAddr;
 use std::time::Duration;

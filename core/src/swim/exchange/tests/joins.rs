@@ -1,5 +1,6 @@
-//! The steps of a join: previews, the check of a target's name, and the result. A preview is a read-only
-//! push/pull, which announces nothing.
+//! The steps of a join: previews, the check of a target's name, and the result.
+//!
+//! See [`crate::swim::exchange`] for the term *preview*.
 
 use std::time::Duration;
 
@@ -190,6 +191,7 @@ fn a_join_identifies_an_unexpected_node_only_if_it_may_be_a_member() {
         node.add_member(&in_state(State::Dead, member_at("other", addr(2), &[])));
     };
     let other_key = Cause::Encryption(Mismatch::OtherKey);
+
     for (row, (setup, cause, expected)) in [
         (alone, None, NO_NAME),
         (alone, Some(Cause::Closed), NO_NAME),
@@ -207,11 +209,13 @@ fn a_join_identifies_an_unexpected_node_only_if_it_may_be_a_member() {
     {
         let mut node = TestNode::new(&[]);
         setup(&mut node);
+
         let ping = join_by_name(&mut node);
         match cause {
             Some(cause) => node.fail(&ping, cause),
             None => node.answer(&ping, None),
         }
+
         assert_eq!(next_steps(&mut node), expected, "row {row}");
         assert_eq!(
             node.swim.mismatch().is_some(),
@@ -265,6 +269,7 @@ fn a_join_target_with_an_unknown_name_is_rejected() {
         ),
         (true, &[at_target("me")], WRONG_NAME),
     ];
+
     for (row, (is_encrypted_seed, list, expected)) in table.into_iter().enumerate() {
         let (mut node, request) = identifying_node();
         if is_encrypted_seed {
@@ -320,6 +325,7 @@ fn a_seed_that_lacks_many_members_gets_a_second_push_pull() {
         if behaves_as_serf {
             node.lab.shared.config.profile.repair_interval = Duration::ZERO;
         }
+
         node.join(1, &[addr(10), addr(2)]);
         let dials = node.take_dials();
         node.answer(
@@ -329,9 +335,11 @@ fn a_seed_that_lacks_many_members_gets_a_second_push_pull() {
         if has_n10_failed_here {
             node.set_state("n10", State::Dead);
         }
+
         let mut list = vec![member(2)];
         list.extend(state_of_n10.map(|state| in_state(state, member(10))));
         node.answer(&dials[1], Some(&member_list(&list)));
+
         let offers = node.take_dials().iter().filter(|dial| dial.to == addr(2)).count();
         assert_eq!(
             offers,

@@ -91,6 +91,7 @@ fn many_new_members_are_gossiped_unless_the_node_is_only_catching_up() {
             node.lab.remembered.push(format!("n{host}"));
         }
     }
+
     // The peer lists twelve new members. The results are: are they gossiped, and does an extra push/pull
     // follow?
     let table: [(&str, Setup, bool, bool); 9] = [
@@ -144,6 +145,7 @@ fn many_new_members_are_gossiped_unless_the_node_is_only_catching_up() {
             false,
         ),
     ];
+
     for (case, setup, gossips, follows_up) in table {
         let mut node = TestNode::new(&[]);
         let mut list = Vec::from_iter((2..14).map(member));
@@ -168,7 +170,9 @@ fn a_member_that_a_peer_lists_as_dead_is_only_suspected() {
         in_state(State::Suspect, member(5)),
         in_state(State::Dead, member(6)),
     ];
+
     node.receive_stream(addr(9), &member_list(&list));
+
     let state = |name| node.swim.members().by_name(name).map(|record| record.state);
     assert_eq!(
         ["n2", "n3", "n4", "n5", "n6"].map(state),

@@ -148,11 +148,14 @@ fn nodes_converge_by_exchanging_only_the_ranges_that_differ() {
     });
     node.lab.user_state = state_with_events(&[5, 6]);
     peer.lab.user_state = state_with_events(&[5, 7]);
+
     let messages = push_pull(&mut node, &mut peer);
+
     let mut expected = messages.names_in_ranges_of(&peer, &["me", "n50", "n60", "n7"]);
     expected.retain(|name| name != "n60");
     assert_eq!(names_in(&messages.reply), expected);
     assert_eq!(events_in(&messages.reply), [5, 7]);
+
     let follow_up = messages.follow_up.unwrap();
     assert_eq!(names_in(&follow_up), ["n60", "n7"]);
     assert_eq!(events_in(&follow_up), [6]);
@@ -174,7 +177,9 @@ fn a_node_resends_its_own_record_in_a_push_pull_only_after_a_refutation() {
         } else {
             peer.set_state("me", listed_as);
         }
+
         let follow_up = push_pull(&mut node, &mut peer).follow_up;
+
         assert_eq!(
             follow_up.map(|plain| names_in(&plain)),
             is_sent_again.then(|| vec!["me".into()])
@@ -211,7 +216,9 @@ fn a_restarted_node_restores_members_and_events_from_matching_digests() {
     node.lab.user_state = state_with_events(&[]);
     node.lab.state_with_withheld_events = Some(state_with_events(&[4, 5, 6]));
     node.lab.event_floor = 5;
+
     let messages = push_pull(&mut node, &mut peer);
+
     assert_eq!(
         names_in(&messages.reply),
         messages.names_in_ranges_of(&peer, &["me", "n41"])
@@ -295,6 +302,7 @@ fn deferred_ranges_are_requested_again_up_to_64_times() {
             .into_message(false, ranges, &mut Vec::new())
             .encode(out)
     });
+
     for round in 1..=64 {
         assert_eq!(requests.len(), 1, "round {round}");
         node.answer(&requests[0], Some(&reply));
@@ -347,12 +355,14 @@ fn matching_ranges_do_not_count_towards_the_reply_size_limit() {
             .members
             .insert(record, usize::MAX);
     };
+
     let (mut node, mut peer) = two_nodes();
     for record in &records {
         insert(&mut node, record.clone());
     }
     let request = start_push_pull(&mut node, &mut peer);
     let layout = layout_of(&request.plain);
+
     // Of every 8 ranges, so many differ.
     for (differing, exceeds_limit) in [(1, false), (7, true)] {
         let (_, mut peer) = two_nodes();
@@ -362,6 +372,7 @@ fn matching_ranges_do_not_count_towards_the_reply_size_limit() {
             }
             insert(&mut peer, record);
         }
+
         let reply = peer.receive_stream(addr(1), &request.plain).unwrap();
         let verdicts = with_push_pull(&reply, |list| Ranges::of(list.user_state).verdicts.to_vec());
         assert_eq!(verdicts.contains(&DEFERRED), exceeds_limit);

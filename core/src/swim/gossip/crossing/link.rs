@@ -90,6 +90,7 @@ impl RingLinks {
         self.watchers.clear();
         self.watched.clear();
         let known = std::mem::take(&mut self.link_hosts);
+
         for there @ (name, hosts) in neighbours {
             let mut link_hosts = |site, other| {
                 let link_hosts = LinkHosts::find(members, site, other, &known, changed);
@@ -105,6 +106,7 @@ impl RingLinks {
             let Some([sender, watcher]) = link_hosts(there, own_site.0) else {
                 continue;
             };
+
             let facts = |id| members.get(id).map(|record| Arc::clone(&record.facts));
             if own_sender == members.me() {
                 self.watchers.extend(facts(watcher));
@@ -147,6 +149,7 @@ impl RingLinks {
         for watcher in &self.watchers {
             cx.send(watcher, packet.plain().to_vec());
         }
+
         for link in &self.watched {
             let deadline = cx.now + reply_timeout(cx, &link.sender);
             for message in packet.messages() {
@@ -163,6 +166,7 @@ impl RingLinks {
                 }
             }
         }
+
         if !self.watched.is_empty() {
             self.set_timer(cx);
         }
@@ -180,6 +184,7 @@ impl RingLinks {
         for expected in late {
             by_site.entry(expected.site).or_default().push(expected);
         }
+
         for late in by_site.into_values() {
             let fallbacks = late.last().map(|newest| &newest.fallbacks);
             let Some((_, to)) =
@@ -189,6 +194,7 @@ impl RingLinks {
             };
             let messages: Vec<&Vec<u8>> = late.iter().map(|expected| &expected.message).collect();
             send_all(cx, to, &messages);
+
             let deadline = now + reply_timeout(cx, to);
             let left = late.into_iter().filter(|expected| expected.retransmits_left > 1);
             self.expected.extend(left.map(|expected| Expected {
@@ -197,6 +203,7 @@ impl RingLinks {
                 ..expected
             }));
         }
+
         self.set_timer(cx);
     }
 

@@ -33,6 +33,7 @@ impl LinkHosts {
             other: Arc::clone(other),
             lowest: Vec::new(),
         };
+
         let is_valid = |known: &&LinkHosts| {
             let stays = |(_, id): &(u64, NodeId)| changed.binary_search(id).is_err();
             (&known.site, &known.other) == (site, other) && known.lowest.iter().all(stays)

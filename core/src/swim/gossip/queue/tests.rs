@@ -109,12 +109,14 @@ fn duplicates_reduce_retransmissions_down_to_the_minimum() {
         let before = copies_after.len();
         before + (0..12).filter(|_| !sent(&mut queue, 100, 12).is_empty()).count()
     };
+
     assert_eq!(sends(&[0], 4, None), 12);
     assert_eq!(sends(&[3], 4, None), 9);
     assert_eq!(sends(&[1, 0, 5, 20], 4, None), 4);
     assert_eq!(sends(&[20], 12, None), 12);
     assert_eq!(sends(&[20], 0, None), 12, "copies do not count");
     assert_eq!(sends(&[20], 4, Some(Token(1))), 12, "somebody waits for it");
+
     // The last duplicate arrives when the reduced limit is already reached, and removes the message.
     let mut queue = GossipQueue::default();
     let [mut old, mut new] = [b"a", b"a"].map(|text| queue.push(Some(x), text.to_vec(), None));
@@ -127,6 +129,7 @@ fn duplicates_reduce_retransmissions_down_to_the_minimum() {
     for _ in 0..9 {
         queue.spare_at(&mut old, || 12, 4);
     }
+
     queue.spare_at(&mut new, || 12, 4);
     queue.spare(x, 12, 4, |bytes| bytes == b"a");
     assert!(!queue.is_empty());
@@ -250,6 +253,7 @@ impl Model {
         self.end(|item| item.1 > longest);
         self.items
             .sort_by_key(|&(number, len, transmits, _)| (transmits, Reverse(len), Reverse(number)));
+
         let mut retired = Vec::new();
         for item in &mut self.items {
             let is_early = item.2 < 2 && 100 * item.2 < 75 * limit;
@@ -270,6 +274,7 @@ impl Model {
                 retired.extend((item.2 >= limit).then_some(item.0));
             }
         }
+
         self.end(|item| retired.contains(&item.0));
     }
 
@@ -305,11 +310,13 @@ proptest! {
                     model.prune(keep);
                 }
             }
+
             let mut finished = queue.take_finished();
             finished.sort();
             model.finished.sort();
             prop_assert_eq!(finished, std::mem::take(&mut model.finished));
             prop_assert_eq!(queue.len(), model.items.len());
+
             // The indexes have no stale entries.
             let subjects = model.items.iter().filter(|item| item.3.is_some()).count();
             prop_assert_eq!(queue.by_subject.len(), subjects);

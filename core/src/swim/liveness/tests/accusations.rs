@@ -43,6 +43,7 @@ fn an_outdated_suspect_message_makes_a_node_resend_its_refutation() {
             0,
         ),
     ];
+
     for (row, (change, sent)) in table.into_iter().enumerate() {
         let (mut swim, mut lab) = among(&["b"]);
         swim.detector.liveness.view.refute(&mut lab.at(T), 1);
@@ -83,6 +84,7 @@ fn with_suspected_neighbour() -> (Swim, Lab) {
     pace.interval /= 10;
     swim.settle(cx, SiteSettings::new("dc", pace));
     swim.set_meta(cx, meta.clone(), Token(1));
+
     let liveness = &mut swim.detector.liveness;
     for (host, name) in [(8, "b"), (9, "c")] {
         liveness.handle_alive(
@@ -95,6 +97,7 @@ fn with_suspected_neighbour() -> (Swim, Lab) {
     }
     let view = &mut liveness.view;
     view.sites.update(&mut view.members, &mut view.sender.crossing);
+
     for from in far.iter() {
         liveness.suspect(cx, "b", 1, from);
     }
@@ -107,6 +110,7 @@ fn a_new_confirmation_from_the_same_site_is_gossiped_once() {
     let (mut swim, mut lab) = with_suspected_neighbour();
     let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T));
     let id = liveness.view.members.find("b").expect("a member");
+
     // This node counts as an accuser within the site only after its own probe, not after a push/pull.
     for (from, has_probed, is_gossiped) in [
         ("me", false, false),
@@ -149,8 +153,10 @@ fn connections_refused_by_two_hosts_show_that_this_node_is_not_isolated() {
             };
             liveness.handle_refusal(cx, id, T, asked, &[]);
         }
+
         let id = liveness.view.members.find("b").expect("a member");
         let deadline = liveness.suspects.get(id).expect("a suspicion").deadline();
+
         liveness.handle_suspicion_timeout(&mut lab.at(deadline), id);
         assert_eq!(state(&swim, "b"), Some((verdict, 1)), "{refusing:?}");
     }

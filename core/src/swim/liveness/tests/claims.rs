@@ -138,6 +138,7 @@ fn a_members_new_address_is_accepted_unverified_if_its_site_local_address_is_unc
             liveness.handle_dead(&mut lab.at(T), "b", 5, "b");
         }
         lab.updated.clear();
+
         liveness.handle_alive(
             &mut lab.at(T),
             &Alive {
@@ -145,6 +146,7 @@ fn a_members_new_address_is_accepted_unverified_if_its_site_local_address_is_unc
                 ..alive("b", host, incarnation)
             },
         );
+
         let record = liveness.view.members.by_name("b").expect("a member");
         assert_eq!(
             (record.facts.socket(), record.incarnation),

@@ -54,6 +54,7 @@ impl Bench {
         pace.interval /= speedup;
         swim.settle(cx, SiteSettings::new("dc", pace));
         swim.set_meta(cx, tags("east"), Token(1));
+
         let mut liveness = swim.detector.liveness;
         for host in 2..=8 {
             let name = format!("n{host}");
@@ -66,6 +67,7 @@ impl Bench {
         }
         let view = &mut liveness.view;
         view.sites.update(&mut view.members, &mut view.sender.crossing);
+
         Bench {
             prober: Prober::default(),
             liveness,
@@ -220,6 +222,7 @@ fn the_buddy_system_piggybacks_the_suspicion_on_a_ping_to_a_suspect() {
         refused: false,
     };
     let accusation = encoded(|out| suspect.encode(out));
+
     for (is_suspect, buddy, is_accused) in [(true, true, true), (true, false, false), (false, true, false)] {
         let mut bench = Bench::among(1);
         bench.lab.shared.config.profile.refinements.buddy = buddy;
@@ -335,6 +338,7 @@ fn an_ack_from_fyrd_starts_a_push_pull_if_states_may_differ() {
         digest: &[1, 2, 3, 4],
         ..fyrd
     };
+
     for (ack, misses_events, streams) in [
         (fyrd, false, 0),
         (fyrd, true, 1),
@@ -437,6 +441,7 @@ fn only_repeated_udp_probe_failures_are_logged_as_warnings() {
         ("a b c d", &[3, 4]),
     ] {
         let mut bench = Bench::among(1);
+
         let mut warned = Vec::new();
         for (number, name) in (1..).zip(probes.split(' ')) {
             if name == "ack" {
@@ -446,6 +451,7 @@ fn only_repeated_udp_probe_failures_are_logged_as_warnings() {
                 warned.push(number);
             }
         }
+
         assert_eq!(warned, warnings, "{probes}");
     }
 }

@@ -54,6 +54,7 @@ fn end_streams(swim: &mut Swim, now: Time, case: Case, lab: &mut Lab) {
         Exchange::Ping(seq_no) => Some((id, *seq_no)),
         _ => None,
     });
+
     for (id, seq_no) in pings.collect::<Vec<_>>() {
         let (seq_no, answers) = match lab.shared.questions.get(seq_no) {
             Some(Purpose::Control(..)) => (0, case.controls),
@@ -88,11 +89,13 @@ fn declared(case: Case, pause: Duration) -> Option<u64> {
     lab.shared.config.profile.evidence_looks = 1000;
     lab.shared.config.profile.evidence_pause = pause;
     lab.shared.config.profile.refinements.notices_pauses = false;
+
     accuse(&mut swim, Time::ZERO, "b", "e", false, &mut lab);
     for tenth in 1..=35 {
         let now = Time::ZERO + Duration::from_millis(100) * tenth;
         swim.handle_tick(&mut lab.at(now));
         end_streams(&mut swim, now, case, &mut lab);
+
         if tenth == 5 {
             for other in case.also_refusing {
                 accuse(&mut swim, now, other, "e", true, &mut lab);
@@ -177,6 +180,7 @@ fn a_suspect_fails_early_only_after_confirmed_connection_refusals() {
             ..GOOD
         },
     ];
+
     for case in cases {
         let at = declared(case, pause);
         assert_eq!(at.is_some(), case.fails, "{case:?}: {at:?}");
@@ -246,10 +250,12 @@ fn nacks_count_as_evidence_against_a_suspect_until_an_ack_arrives() {
     let now = Time::ZERO + Duration::from_millis(300);
     let Liveness { suspects, view, .. } = &mut swim.detector.liveness;
     assert!(!suspects.note_refusal(&mut lab.at(now), view, b, now));
+
     let evidence = |swim: &Swim| {
         let evidence = &swim.detector.liveness.suspects.open[&b].evidence;
         (evidence.witnesses.len(), evidence.is_first_hand())
     };
+
     let asked = swim.detector.liveness.suspects.open[&b]
         .evidence
         .indirect
@@ -267,6 +273,7 @@ fn nacks_count_as_evidence_against_a_suspect_until_an_ack_arrives() {
         swim.handle_message(&mut lab.at(now), from, &Message::Nack(Nack { seq_no }));
         assert_eq!(evidence(&swim), (witnesses, true), "{from} {seq_no}");
     }
+
     let ack = Ack {
         seq_no,
         ..Ack::default()
