@@ -42,7 +42,7 @@ use rand::rngs::SysRng;
 const STREAM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The capacity of the member's input queue. While it is full, the sockets are not read.
-const WAITING: usize = 256;
+const INPUT_QUEUE_LEN: usize = 256;
 
 /// The reason why a member has stopped.
 #[derive(Debug, thiserror::Error)]
@@ -74,7 +74,7 @@ fn system(what: &'static str) -> impl FnOnce(io::Error) -> Error {
 }
 
 /// An input from one of the socket threads.
-enum Arrival {
+enum SocketInput {
     Datagram(SocketAddr, Vec<u8>),
     Request(SocketAddr, TcpStream, Result<Received, Unreadable>),
     Reply(ExchangeId, SocketAddr, Result<Option<Received>, Failure>),
@@ -86,8 +86,8 @@ pub struct Member {
     endpoint: Endpoint,
     udp: UdpSocket,
     started: Instant,
-    incoming: Receiver<Arrival>,
-    threads: SyncSender<Arrival>,
+    incoming: Receiver<SocketInput>,
+    input_sender: SyncSender<SocketInput>,
     /// Inbound streams that wait for a reply.
     streams: HashMap<StreamId, TcpStream>,
     events: VecDeque<Arc<Event>>,
@@ -114,18 +114,18 @@ impl Member {
         let endpoint = Endpoint::new(Config::new(node).with_keyring(keyring), Time::ZERO)
             .map_err(|error| Error::Config(error.to_string()))?;
 
-        let (threads, incoming) = sync_channel(WAITING);
-        let arrivals = threads.clone();
-        thread::spawn(move || receive(&receiver, &arrivals));
-        let (framing, arrivals) = (endpoint.framing(), threads.clone());
-        thread::spawn(move || accept(&tcp, &framing, &arrivals));
+        let (input_sender, incoming) = sync_channel(INPUT_QUEUE_LEN);
+        let inputs = input_sender.clone();
+        thread::spawn(move || receive(&receiver, &inputs));
+        let (framing, inputs) = (endpoint.framing(), input_sender.clone());
+        thread::spawn(move || accept(&tcp, &framing, &inputs));
 
         Ok(Member {
             endpoint,
             udp,
             started: Instant::now(),
             incoming,
-            threads,
+            input_sender,
             streams: HashMap::new(),
             events: VecDeque::new(),
             answers: VecDeque::new(),
@@ -155,7 +155,7 @@ impl Member {
         let id = CommandId(self.next_id());
         self.endpoint.handle_command(self.now(), id, command);
         loop {
-            self.perform()?;
+            self.execute_outputs()?;
             while let Some((answered, answer)) = self.answers.pop_front() {
                 match answer {
                     Answer::Failed(reason) if answered == id => return Err(Error::Refused(reason)),
@@ -170,7 +170,7 @@ impl Member {
     /// Waits for the next event.
     pub fn event(&mut self) -> Result<Arc<Event>, Error> {
         loop {
-            self.perform()?;
+            self.execute_outputs()?;
             if let Some(event) = self.events.pop_front() {
                 return Ok(event);
             }
@@ -195,28 +195,28 @@ impl Member {
     /// Waits for the sockets or for the endpoint's deadline, whichever is first, and tells the endpoint.
     fn wait(&mut self) {
         let left = self.endpoint.next_deadline().map(|due| due.since(self.now()));
-        let arrival = match left.unwrap_or(STREAM_TIMEOUT) {
+        let input = match left.unwrap_or(STREAM_TIMEOUT) {
             Duration::ZERO => None,
             left => self.incoming.recv_timeout(left).ok(),
         };
 
         let now = self.now();
-        match arrival {
+        match input {
             None => self.endpoint.handle_timeout(now),
-            Some(Arrival::Datagram(from, mut bytes)) => {
+            Some(SocketInput::Datagram(from, mut bytes)) => {
                 self.endpoint.handle_datagram(now, Link::Gossip, from, &mut bytes)
             }
-            Some(Arrival::Request(from, stream, request)) => {
+            Some(SocketInput::Request(from, stream, request)) => {
                 let id = StreamId(self.next_id());
                 self.streams.insert(id, stream);
                 self.endpoint.handle_stream(now, Link::Gossip, from, id, request);
             }
-            Some(Arrival::Reply(id, to, reply)) => self.endpoint.handle_dialled(now, id, to, reply),
+            Some(SocketInput::Reply(id, to, reply)) => self.endpoint.handle_dialled(now, id, to, reply),
         }
     }
 
     /// Carries out all outputs of the endpoint.
-    fn perform(&mut self) -> Result<(), Error> {
+    fn execute_outputs(&mut self) -> Result<(), Error> {
         while let Some(output) = self.endpoint.poll(nonce) {
             match output {
                 Output::Transmit { to, bytes, .. } => {
@@ -234,10 +234,10 @@ impl Member {
                     timeout,
                 } => {
                     let reply = expect_reply.then(|| self.endpoint.framing().reply());
-                    let arrivals = self.threads.clone();
+                    let inputs = self.input_sender.clone();
                     thread::spawn(move || {
                         // This fails only after the member has stopped.
-                        let _ = arrivals.send(Arrival::Reply(id, to, exchange(to, &bytes, reply, timeout)));
+                        let _ = inputs.send(SocketInput::Reply(id, to, exchange(to, &bytes, reply, timeout)));
                     });
                 }
                 Output::Reply { id, bytes } => {
@@ -282,13 +282,13 @@ fn nonce() -> Drawn {
 }
 
 /// Forwards datagrams to the member until it stops.
-fn receive(udp: &UdpSocket, arrivals: &SyncSender<Arrival>) {
+fn receive(udp: &UdpSocket, inputs: &SyncSender<SocketInput>) {
     let mut packet = vec![0; usize::from(u16::MAX)];
     loop {
         // An error here says that an earlier datagram was not delivered. The socket still works.
         if let Ok((len, from)) = udp.recv_from(&mut packet)
-            && arrivals
-                .send(Arrival::Datagram(from, packet[..len].to_vec()))
+            && inputs
+                .send(SocketInput::Datagram(from, packet[..len].to_vec()))
                 .is_err()
         {
             return;
@@ -298,15 +298,15 @@ fn receive(udp: &UdpSocket, arrivals: &SyncSender<Arrival>) {
 
 /// Reads one message from each stream that peers open. A program on an open network also limits the number of
 /// streams.
-fn accept(tcp: &TcpListener, framing: &Framing, arrivals: &SyncSender<Arrival>) {
+fn accept(tcp: &TcpListener, framing: &Framing, inputs: &SyncSender<SocketInput>) {
     for mut stream in tcp.incoming().flatten() {
-        let (framing, arrivals) = (framing.clone(), arrivals.clone());
+        let (framing, inputs) = (framing.clone(), inputs.clone());
         thread::spawn(move || {
             let from = stream.peer_addr()?;
             stream.set_write_timeout(Some(STREAM_TIMEOUT))?;
             let request = read(&mut stream, framing.request(), Instant::now() + STREAM_TIMEOUT)?;
             // This fails only after the member has stopped.
-            let _ = arrivals.send(Arrival::Request(from, stream, request));
+            let _ = inputs.send(SocketInput::Request(from, stream, request));
             Ok::<_, io::Error>(())
         });
     }
@@ -329,7 +329,7 @@ fn exchange(
         Failure::new(cause, format!("connect to {to}: {error}"))
     })?;
 
-    let converse = || {
+    let send_and_receive = || {
         stream.set_write_timeout(Some(timeout))?;
         stream.write_all(request)?;
         if let Some(reply) = reply {
@@ -338,7 +338,7 @@ fn exchange(
         stream.shutdown(Shutdown::Write)?;
         Ok(None)
     };
-    let reply = converse().map_err(|error: io::Error| {
+    let reply = send_and_receive().map_err(|error: io::Error| {
         let cause = match error.kind() {
             ErrorKind::WouldBlock | ErrorKind::TimedOut => Cause::Stalled,
             ErrorKind::UnexpectedEof => Cause::Closed,

@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_forms_of_an_ipv4_address_send_alike_and_stay_distinct() {
+    fn mapped_and_plain_ipv4_differ_but_give_the_same_socket_address() {
         let ip: IpAddr = "10.1.2.3".parse().expect("address");
         let short = RawAddr::from(ip);
         let long = RawAddr::mapped(ip);

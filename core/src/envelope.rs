@@ -22,8 +22,8 @@ use crate::wire::{self, DecodeError, STREAM_MESSAGE_MAX, StreamDecoder, StreamMe
 
 use crate::time::Time;
 pub use assembly::{Assembly, Received, Unreadable};
+use replay::ReplayWindow;
 pub use replay::Stale;
-use replay::Window;
 
 /// Twelve bytes. No two packets with the same key may have the same nonce.
 pub type Nonce = [u8; NONCE_LEN];
@@ -40,7 +40,7 @@ pub struct Envelope {
     label: Vec<u8>,
     compress: bool,
     /// The replay window. If it is set, nonces carry the time, and packets outside of the window are refused.
-    window: Option<Window>,
+    window: Option<ReplayWindow>,
     datagram: Vec<u8>,
 }
 
@@ -189,7 +189,7 @@ impl Envelope {
     /// Adds a replay window: packets carry the time, and a packet that was encrypted more than `width` before or after
     /// the current time is refused. The caller must tell the current time by [`Envelope::set_time`].
     pub fn with_replay_window(mut self, width: Option<Duration>) -> Envelope {
-        self.window = width.map(Window::new);
+        self.window = width.map(ReplayWindow::new);
         self
     }
 
@@ -305,7 +305,7 @@ impl Envelope {
         out.resize(start + headroom, 0);
         wire::write_datagram(plain, self.compress, crc, out);
         if let Some(keyring) = keyring {
-            let nonce = stamped(self.window.as_ref(), nonce)?;
+            let nonce = timestamped_nonce(self.window.as_ref(), nonce)?;
             keyring.seal_datagram_in(&nonce, &self.label, out, start);
         }
         Ok(out)
@@ -329,7 +329,11 @@ impl Envelope {
         let plain = wire::finish_stream(plain, self.compress);
         match self.keyring() {
             Some(keyring) if self.step != EncryptionStep::Decrypts => keyring
-                .seal_stream(&stamped(self.window.as_ref(), nonce)?, &self.label, &plain)
+                .seal_stream(
+                    &timestamped_nonce(self.window.as_ref(), nonce)?,
+                    &self.label,
+                    &plain,
+                )
                 .map_err(|error| error.to_string()),
             _ => Ok(plain),
         }
@@ -343,11 +347,11 @@ impl Envelope {
 
     /// Like [`Envelope::open_stream`], but the error also tells how the encryption of the two nodes differs.
     pub fn unseal_stream(&self, from: SocketAddr, received: Received) -> Result<Opened, Sealed> {
-        Ok(self.unseal_stream_by(from, received)?.0)
+        Ok(self.decrypt_stream_with_key(from, received)?.0)
     }
 
     /// Like [`Envelope::unseal_stream`], but also returns the key that has decrypted the message.
-    pub(crate) fn unseal_stream_by(
+    pub(crate) fn decrypt_stream_with_key(
         &self,
         from: SocketAddr,
         received: Received,
@@ -380,7 +384,7 @@ impl Envelope {
 }
 
 /// Generates a nonce, with a timestamp if there is a replay window.
-fn stamped(window: Option<&Window>, nonce: impl FnOnce() -> Drawn) -> Drawn {
+fn timestamped_nonce(window: Option<&ReplayWindow>, nonce: impl FnOnce() -> Drawn) -> Drawn {
     let nonce = nonce()?;
     Ok(window.map_or(nonce, |window| window.stamp(nonce)))
 }
@@ -390,7 +394,7 @@ mod tests {
     use super::*;
 
     const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
-    const OTHER: &str = "EBESExQVFhcYGRobHB0eHw==";
+    const OTHER_KEY: &str = "EBESExQVFhcYGRobHB0eHw==";
 
     fn envelope(key: Option<&str>, label: &str) -> Envelope {
         let ring = key.map(|key| Keyring::new(key.parse().unwrap()));
@@ -406,13 +410,13 @@ mod tests {
     }
 
     #[test]
-    fn datagrams_cross_only_between_equals() {
+    fn datagrams_need_the_same_key_and_label() {
         let kinds = [
             (None, ""),
             (None, "lab"),
             (Some(KEY), ""),
             (Some(KEY), "lab"),
-            (Some(OTHER), "lab"),
+            (Some(OTHER_KEY), "lab"),
         ];
         for sender in kinds {
             for receiver in kinds {
@@ -423,8 +427,8 @@ mod tests {
                 let mut opener = envelope(receiver.0, receiver.1);
                 let opened = opener.open_datagram(from(), &mut packet);
                 // Ciphertext looks like a message to a node without keys; decoding refuses it later.
-                let crosses = sender == receiver || (receiver.0.is_none() && sender.1 == receiver.1);
-                assert_eq!(opened.is_ok(), crosses, "{sender:?} -> {receiver:?}");
+                let is_accepted = sender == receiver || (receiver.0.is_none() && sender.1 == receiver.1);
+                assert_eq!(opened.is_ok(), is_accepted, "{sender:?} -> {receiver:?}");
                 if sender == receiver {
                     assert_eq!(opened.unwrap(), b"\x08hello");
                 }
@@ -460,7 +464,7 @@ mod tests {
     }
 
     #[test]
-    fn streams_tell_a_wrong_setup_by_serfs_words() {
+    fn encryption_mismatches_on_streams_give_serfs_error_messages() {
         let sealed = |key| {
             let mut message = Vec::new();
             StreamMessage::Err("x").encode(&mut message);
@@ -479,7 +483,7 @@ mod tests {
 
         for (refused, text) in [
             (
-                ours.open_stream(from(), sealed(OTHER)),
+                ours.open_stream(from(), sealed(OTHER_KEY)),
                 "No installed keys could decrypt the message",
             ),
             (

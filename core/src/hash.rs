@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_hash_is_the_same_for_ever() {
+    fn hash_values_never_change() {
         assert_eq!(
             stable_hash([&b"n1"[..], &1_u32.to_be_bytes()]),
             0x781b_078c_e794_516b

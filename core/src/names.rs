@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_stay_valid_while_others_come_and_go() {
+    fn ids_stay_valid_across_inserts_and_removals() {
         let mut table = NameTable::new(7);
         let ids: Vec<Id<String>> = (0..1000).map(|i| table.insert(format!("n{i}"))).collect();
         for id in ids.iter().step_by(2) {

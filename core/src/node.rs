@@ -93,7 +93,7 @@ impl Node {
     /// [`Node::handle`] with the other messages of the datagram, as an [`Input::Datagram`].
     pub fn recognise(&mut self, now: Time, message: &[u8]) -> bool {
         self.swim
-            .recognise(&mut self.shared.at(now, &mut self.serf), message)
+            .handle_cached_alive(&mut self.shared.at(now, &mut self.serf), message)
     }
 
     /// Handles an input. Call [`Node::poll_effect`] afterwards, until that returns `None`.
@@ -111,7 +111,7 @@ impl Node {
             }
             Input::Datagram { from, len, messages } => {
                 let cx = &mut self.shared.at(now, serf);
-                swim.note_arrival(cx, from, len);
+                swim.record_datagram(cx, from, len);
                 for message in without_repeated_pings(messages) {
                     swim.handle_message(cx, from, message);
                 }
@@ -130,7 +130,7 @@ impl Node {
             }
             Input::Keyring { id, result } => serf.handle_keyring(id, &result),
             Input::Seeds(seeds) => serf.handle_seeds(now, seeds),
-            Input::LookedUp(seeds) => serf.handle_looked_up(now, seeds),
+            Input::LookedUp(seeds) => serf.handle_resolved_seeds(now, seeds),
             Input::Discovered(addrs) => serf.handle_discovered(now, &addrs),
             Input::Gateway(limits) => {
                 swim.gateway_mut().open(limits);
@@ -139,7 +139,7 @@ impl Node {
             }
             Input::Inside { addr, tag } => self.set_internal_tag(now, tags::INSIDE, format!("{addr}/{tag}")),
             Input::GatewayEnds(is_ending) => {
-                swim.send_guests_away(&mut self.shared.at(now, serf), is_ending);
+                swim.set_gateway_draining(&mut self.shared.at(now, serf), is_ending);
             }
             Input::Opened { port, result } => {
                 swim.gateway_mut().note_opened(port, result);
@@ -157,14 +157,14 @@ impl Node {
                 let cx = &mut self.shared.at(now, serf);
                 swim.gateway_mut().hold_stream(cx, port, id, from, message);
             }
-            Input::Via(gateway) => swim.visit(&mut self.shared.at(now, serf), gateway),
+            Input::Via(gateway) => swim.use_gateway(&mut self.shared.at(now, serf), gateway),
             Input::Carrier { gateway, is_open } => {
-                swim.note_carrier(&mut self.shared.at(now, serf), gateway, is_open);
+                swim.set_tunnel_open(&mut self.shared.at(now, serf), gateway, is_open);
             }
             Input::MayNeedGateway => {
-                swim.doubt_address(serf.remembers_gateway());
+                swim.require_check_before_join(serf.remembers_gateway());
             }
-            Input::Site(settings) => swim.settle(&mut self.shared.at(now, serf), settings),
+            Input::Site(settings) => swim.enable_sites(&mut self.shared.at(now, serf), settings),
             Input::Store(news) => {
                 self.output_hold.handle_store(news);
                 if news == StoreNews::WantsEverything {
@@ -201,13 +201,13 @@ impl Node {
         self.now = now;
         self.serf.send_early_events(now);
 
-        let mut finished = self.swim.take_finished();
-        finished.extend(self.serf.take_finished());
+        let mut finished = self.swim.take_finished_broadcasts();
+        finished.extend(self.serf.take_finished_broadcasts());
         self.finish_broadcast_waits(now, &finished);
         self.continue_leave(now, &finished);
         self.announce_address_change(now);
 
-        while let Some(ask) = self.serf.poll_ask() {
+        while let Some(ask) = self.serf.poll_swim_request() {
             match ask {
                 Ask::Join {
                     id,
@@ -222,7 +222,7 @@ impl Node {
                 }
                 Ask::Help { to, relay } => {
                     let cx = &mut self.shared.at(now, &mut self.serf);
-                    self.swim.send_through_helper(cx, &to, relay);
+                    self.swim.relay_if_unreachable(cx, &to, relay);
                 }
                 Ask::Record(name) => {
                     if let Some(record) = self.member_record(now, &name) {
@@ -232,7 +232,8 @@ impl Node {
             }
         }
 
-        self.swim.spread(&mut self.shared.at(now, &mut self.serf));
+        self.swim
+            .schedule_gossip(&mut self.shared.at(now, &mut self.serf));
         if self.serf.config().records {
             let marks = self.marks();
             let announced = self.announced();

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 /// The capacity that an empty queue keeps. An idle node needs no more.
-const KEEP: usize = 32;
+const RETAINED_CAPACITY: usize = 32;
 
 /// A queue that frees its memory when it becomes empty. One push/pull can produce thousands of effects at
 /// once, and a simulator holds thousands of nodes.
@@ -43,7 +43,7 @@ impl<T> Outbox<T> {
     /// Takes the oldest entry.
     pub fn pop_front(&mut self) -> Option<T> {
         let entry = self.0.pop_front();
-        if self.0.is_empty() && self.0.capacity() > KEEP {
+        if self.0.is_empty() && self.0.capacity() > RETAINED_CAPACITY {
             self.0 = VecDeque::new();
         }
         entry
@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_come_in_order_and_leave_no_room_behind() {
+    fn the_queue_is_fifo_and_shrinks_when_empty() {
         let mut outbox = Outbox::default();
         (0..10_000).for_each(|i| outbox.push_back(i));
         assert!((0..10_000).all(|i| outbox.pop_front() == Some(i)));

@@ -27,11 +27,11 @@ const QUERY_FILTERS_TEXT: usize = 4 * 1024;
 
 /// The capacity of the LRU cache of compiled expressions. Together they take no more memory than a few queries at their
 /// limit.
-const FILTERS_KEPT: usize = 64;
+const FILTER_CACHE_LEN: usize = 64;
 
 /// Compiles a pattern that may match part of a string. The error is one line and says what is wrong with the pattern.
 pub fn compile(pattern: &str) -> Result<Regex, String> {
-    build(pattern, REGEX_MAX).map_err(|error| explain(pattern, &error))
+    build(pattern, REGEX_MAX).map_err(|error| describe_error(pattern, &error))
 }
 
 /// Compiles a pattern that must match a whole text. It is anchored like Serf's filters of members, without a
@@ -69,11 +69,11 @@ pub enum Refusal {
 /// often repeat them.
 #[derive(Debug, Default)]
 pub struct Filters {
-    kept: VecDeque<Kept>,
+    cached: VecDeque<CachedRegex>,
 }
 
 #[derive(Debug)]
-struct Kept {
+struct CachedRegex {
     pattern: Box<str>,
     work: usize,
     regex: Regex,
@@ -82,45 +82,46 @@ struct Kept {
 impl Filters {
     /// Compiles a pattern. A cached expression costs the budget as much as a new one, because matching takes as long.
     pub fn compile(&mut self, pattern: &str, budget: &mut Budget) -> Result<&Regex, Refusal> {
-        let at = self.kept.iter().position(|kept| *kept.pattern == *pattern);
-        let found = match at.and_then(|at| self.kept.remove(at)) {
-            Some(kept) => kept,
+        let at = self.cached.iter().position(|cached| *cached.pattern == *pattern);
+        let found = match at.and_then(|at| self.cached.remove(at)) {
+            Some(cached) => cached,
             None => build_within(pattern, budget)?,
         };
-        let pays = pay(&mut budget.work, found.work) && pay(&mut budget.text, pattern.len());
-        self.kept.push_back(found);
-        while self.kept.len() > FILTERS_KEPT
-            || self.kept.iter().map(|kept| kept.work).sum::<usize>() > 4 * QUERY_FILTERS_WORK
+        let is_affordable =
+            try_spend(&mut budget.work, found.work) && try_spend(&mut budget.text, pattern.len());
+        self.cached.push_back(found);
+        while self.cached.len() > FILTER_CACHE_LEN
+            || self.cached.iter().map(|cached| cached.work).sum::<usize>() > 4 * QUERY_FILTERS_WORK
         {
-            self.kept.pop_front();
+            self.cached.pop_front();
         }
-        match self.kept.back() {
-            Some(kept) if pays => Ok(&kept.regex),
+        match self.cached.back() {
+            Some(cached) if is_affordable => Ok(&cached.regex),
             _ => Err(Refusal::TooMuch),
         }
     }
 }
 
-fn pay(left: &mut usize, price: usize) -> bool {
-    let rest = left.checked_sub(price);
+fn try_spend(left: &mut usize, cost: usize) -> bool {
+    let rest = left.checked_sub(cost);
     *left = rest.unwrap_or(0);
     rest.is_some()
 }
 
 /// Compiles an expression at the smallest size limit that suffices. This limit counts as the size of the
 /// expression, because the library does not tell the real size.
-fn build_within(pattern: &str, budget: &Budget) -> Result<Kept, Refusal> {
+fn build_within(pattern: &str, budget: &Budget) -> Result<CachedRegex, Refusal> {
     let classes = pattern.matches(r"\p").count() + pattern.matches(r"\P").count();
-    let least = classes.saturating_mul(FILTER_CLASS_WORK);
-    if pattern.len() > budget.text || least > budget.work {
+    let min_size = classes.saturating_mul(FILTER_CLASS_WORK);
+    if pattern.len() > budget.text || min_size > budget.work {
         return Err(Refusal::TooMuch);
     }
 
-    let mut limit = SMALLEST_REGEX.max(least);
+    let mut limit = SMALLEST_REGEX.max(min_size);
     loop {
         match build(pattern, limit.min(budget.work)) {
             Ok(regex) => {
-                return Ok(Kept {
+                return Ok(CachedRegex {
                     pattern: pattern.into(),
                     work: limit.min(budget.work),
                     regex,
@@ -128,7 +129,7 @@ fn build_within(pattern: &str, budget: &Budget) -> Result<Kept, Refusal> {
             }
             Err(regex::Error::CompiledTooBig(_)) if limit >= budget.work => return Err(Refusal::TooMuch),
             Err(regex::Error::CompiledTooBig(_)) => limit = limit.saturating_mul(4),
-            Err(error) => return Err(Refusal::Malformed(explain(pattern, &error))),
+            Err(error) => return Err(Refusal::Malformed(describe_error(pattern, &error))),
         }
     }
 }
@@ -143,7 +144,7 @@ fn build(pattern: &str, limit: usize) -> Result<Regex, regex::Error> {
         .build()
 }
 
-fn explain(pattern: &str, error: &regex::Error) -> String {
+fn describe_error(pattern: &str, error: &regex::Error) -> String {
     let reason = match error {
         regex::Error::CompiledTooBig(limit) => format!("the compiled expression exceeds {limit} bytes"),
         // The `regex` crate formats a syntax error over several lines. The last line has the reason.
@@ -163,8 +164,8 @@ fn rewrite(pattern: &str) -> String {
     let mut out = String::with_capacity(pattern.len() + 16);
     let mut rest = pattern.chars().peekable();
 
-    while let Some(letter) = rest.next() {
-        match letter {
+    while let Some(ch) = rest.next() {
+        match ch {
             '\\' => match rest.next() {
                 Some('Q') => quote(&mut rest, &mut out),
                 Some('b') => out.push_str(r"(?-u:\b)"),
@@ -172,31 +173,31 @@ fn rewrite(pattern: &str) -> String {
                 Some(escaped) => escape(escaped, &mut rest, &mut out),
                 None => out.push('\\'),
             },
-            '[' => class(&mut rest, &mut out),
+            '[' => rewrite_class(&mut rest, &mut out),
             // A brace that does not begin a repetition is a literal.
-            '{' if !is_count(rest.clone()) => out.push_str("\\{"),
+            '{' if !is_repetition_count(rest.clone()) => out.push_str("\\{"),
             other => out.push(other),
         }
     }
     out
 }
 
-type Letters<'a> = std::iter::Peekable<std::str::Chars<'a>>;
+type PatternChars<'a> = std::iter::Peekable<std::str::Chars<'a>>;
 
 /// Rewrites a character class whose opening bracket has been read. Characters that the `regex` crate would read as
 /// nesting or as a set operation are escaped.
-fn class(rest: &mut Letters<'_>, out: &mut String) {
+fn rewrite_class(rest: &mut PatternChars<'_>, out: &mut String) {
     out.push('[');
     if rest.next_if_eq(&'^').is_some() {
         out.push('^');
     }
     // A `]` or `-` at the start of a class is a literal.
-    if let Some(first) = rest.next_if(|letter| matches!(letter, ']' | '-')) {
+    if let Some(first) = rest.next_if(|ch| matches!(ch, ']' | '-')) {
         out.extend(['\\', first]);
     }
 
-    while let Some(letter) = rest.next() {
-        match letter {
+    while let Some(ch) = rest.next() {
+        match ch {
             ']' => {
                 out.push(']');
                 return;
@@ -206,7 +207,7 @@ fn class(rest: &mut Letters<'_>, out: &mut String) {
                 copy_up_to(']', rest, out);
             }
             '-' if rest.next_if_eq(&'-').is_some() => out.push_str(r"-\-"),
-            '[' | '&' | '~' => out.extend(['\\', letter]),
+            '[' | '&' | '~' => out.extend(['\\', ch]),
             '\\' => match rest.next() {
                 Some(escaped) => escape(escaped, rest, out),
                 None => out.push('\\'),
@@ -216,42 +217,42 @@ fn class(rest: &mut Letters<'_>, out: &mut String) {
     }
 }
 
-fn copy_up_to(end: char, rest: &mut Letters<'_>, out: &mut String) {
-    for letter in rest.by_ref() {
-        out.push(letter);
-        if letter == end {
+fn copy_up_to(end: char, rest: &mut PatternChars<'_>, out: &mut String) {
+    for ch in rest.by_ref() {
+        out.push(ch);
+        if ch == end {
             return;
         }
     }
 }
 
 /// Returns true if the text continues with a repetition such as `2}`, `2,}` or `2,5}`.
-fn is_count(mut rest: Letters<'_>) -> bool {
+fn is_repetition_count(mut rest: PatternChars<'_>) -> bool {
     if !rest.peek().is_some_and(char::is_ascii_digit) {
         return false;
     }
     let mut after_digits = rest.skip_while(char::is_ascii_digit);
     match after_digits.next() {
         Some('}') => true,
-        Some(',') => after_digits.find(|letter| !letter.is_ascii_digit()) == Some('}'),
+        Some(',') => after_digits.find(|ch| !ch.is_ascii_digit()) == Some('}'),
         _ => false,
     }
 }
 
-fn quote(rest: &mut Letters<'_>, out: &mut String) {
+fn quote(rest: &mut PatternChars<'_>, out: &mut String) {
     let mut quoted = String::new();
-    while let Some(letter) = rest.next() {
-        if letter == '\\' && rest.next_if_eq(&'E').is_some() {
+    while let Some(ch) = rest.next() {
+        if ch == '\\' && rest.next_if_eq(&'E').is_some() {
             break;
         }
-        quoted.push(letter);
+        quoted.push(ch);
     }
     out.push_str(&regex::escape(&quoted));
 }
 
 /// Rewrites an escape such as `\d`. The result is a class, which the `regex` crate accepts both inside and
 /// outside of another class.
-fn escape(escaped: char, rest: &mut Letters<'_>, out: &mut String) {
+fn escape(escaped: char, rest: &mut PatternChars<'_>, out: &mut String) {
     match escaped {
         'd' => out.push_str("[0-9]"),
         'D' => out.push_str("[^0-9]"),
@@ -272,7 +273,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_mean_what_they_mean_in_go() {
+    fn patterns_match_as_in_go() {
         let cases: &[(&str, &str, bool)] = &[
             ("^zz|1$", "n1", true),
             ("^zz|1$", "zzz", true),
@@ -368,11 +369,11 @@ mod tests {
             Some(Refusal::TooMuch)
         );
 
-        assert!(filters.kept.len() <= FILTERS_KEPT);
+        assert!(filters.cached.len() <= FILTER_CACHE_LEN);
     }
 
     #[test]
-    fn bad_and_greedy_patterns_are_refused_in_one_line() {
+    fn invalid_and_oversized_patterns_give_one_line_errors() {
         for pattern in [
             "(",
             "[",
@@ -392,7 +393,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn any_text_is_a_pattern_or_an_error(pattern in "\\PC{0,40}") {
+        fn compiling_never_panics(pattern in "\\PC{0,40}") {
             let _ = compile(&pattern);
         }
     }

@@ -62,10 +62,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_come_ever_less_often_and_start_again_after_a_pause() {
+    fn logging_backs_off_exponentially_until_it_is_reset() {
         let mut repeats = Repeats::default();
-        let said: Vec<u32> = (1..=20).filter(|_| repeats.again('a', "n")).collect();
-        assert_eq!(said, [1, 2, 4, 8, 16]);
+        let logged: Vec<u32> = (1..=20).filter(|_| repeats.again('a', "n")).collect();
+        assert_eq!(logged, [1, 2, 4, 8, 16]);
         assert!(repeats.again('b', "n") && repeats.again('a', "m"));
         repeats.over('a', "n");
         assert!(repeats.again('a', "n"));

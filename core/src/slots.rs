@@ -60,7 +60,7 @@ impl<T: Clone> Slots<T> {
     pub fn replace(&mut self, slot: usize, entry: Option<T>) -> Option<T> {
         match self {
             Slots::Own(slots) if slot == slots.len() => {
-                grow_slowly(slots);
+                reserve_an_eighth(slots);
                 slots.push(entry);
                 None
             }
@@ -85,7 +85,7 @@ impl<T: Clone> Slots<T> {
 
 /// Reserves capacity for another element, plus an eighth. Member tables take most of the memory of a simulated cluster.
 /// If they doubled when full, a quarter of this memory would be unused on average.
-pub fn grow_slowly<T>(elements: &mut Vec<T>) {
+pub fn reserve_an_eighth<T>(elements: &mut Vec<T>) {
     if elements.len() == elements.capacity() {
         elements.reserve_exact((elements.len() / 8).max(8));
     }
@@ -99,7 +99,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn shared_slots_do_as_their_own_would(
+        fn shared_slots_behave_like_unshared_ones(
             first in proptest::collection::vec(any::<Option<u8>>(), 0..20),
             changes in proptest::collection::vec((any::<prop::sample::Index>(), 0..3, any::<u8>()), 0..60),
         ) {

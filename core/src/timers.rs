@@ -14,7 +14,7 @@ pub(crate) struct Timers<K> {
     queue: BTreeMap<(Time, u64), K>,
     sets: u64,
     /// The suspended periodic timers, each with the time of its next tick and its interval.
-    pub resting: Vec<(K, Time, Duration)>,
+    pub suspended: Vec<(K, Time, Duration)>,
 }
 
 impl<K> Default for Timers<K> {
@@ -23,7 +23,7 @@ impl<K> Default for Timers<K> {
             slots: BTreeMap::new(),
             queue: BTreeMap::new(),
             sets: 0,
-            resting: Vec::new(),
+            suspended: Vec::new(),
         }
     }
 }
@@ -45,7 +45,7 @@ impl<K: Copy + Ord> Timers<K> {
     }
 
     pub fn stop(&mut self, key: K) {
-        self.resting.retain(|(resting, ..)| *resting != key);
+        self.suspended.retain(|(suspended, ..)| *suspended != key);
         if let Some(place) = self.slots.remove(&key) {
             self.queue.remove(&place);
         }
@@ -77,13 +77,13 @@ impl<K: Copy + Ord> Timers<K> {
     }
 
     /// Suspends a periodic timer whose next tick would be at `next`. It does not fire until [`Timers::wake`].
-    pub fn rest(&mut self, key: K, next: Time, interval: Duration) {
-        self.resting.push((key, next, interval));
+    pub fn suspend(&mut self, key: K, next: Time, interval: Duration) {
+        self.suspended.push((key, next, interval));
     }
 
     /// Resumes the suspended timers for which `which` returns true, on their original schedule.
     pub fn wake(&mut self, now: Time, which: impl Fn(K) -> bool) {
-        while let Some(&(key, due, interval)) = self.resting.iter().find(|(key, ..)| which(*key)) {
+        while let Some(&(key, due, interval)) = self.suspended.iter().find(|(key, ..)| which(*key)) {
             let missed = now.since(due).as_nanos().div_ceil(interval.as_nanos());
             let missed = u32::try_from(missed).unwrap_or(u32::MAX);
             self.set(due + interval.saturating_mul(missed), key);
@@ -144,10 +144,10 @@ mod tests {
     }
 
     #[test]
-    fn a_resting_loop_keeps_its_step_unless_it_is_set() {
+    fn a_suspended_timer_keeps_its_schedule_unless_it_is_set() {
         let mut timers = Timers::default();
         for key in ['a', 'b'] {
-            timers.rest(key, AT(10), Duration::from_nanos(10));
+            timers.suspend(key, AT(10), Duration::from_nanos(10));
         }
         timers.set(AT(36), 'b');
         timers.wake(AT(35), |_| true);
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn pauses_double_up_to_the_longest() {
+    fn the_backoff_doubles_up_to_its_maximum() {
         let backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(9));
         assert_eq!(
             [0, 1, 2, 3, u32::MAX].map(|n| backoff.pause(n).as_secs()),

@@ -128,7 +128,8 @@ impl Endpoint {
             return;
         }
 
-        let decrypted = reply.map(|reply| reply.map(|reply| self.envelope.unseal_stream_by(to, reply)));
+        let decrypted =
+            reply.map(|reply| reply.map(|reply| self.envelope.decrypt_stream_with_key(to, reply)));
         if let Ok(Some(Err(Sealed::Mismatch(Mismatch::OtherKey)))) = decrypted {
             self.fetch_token(to);
         }

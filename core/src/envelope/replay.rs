@@ -14,7 +14,7 @@ use crate::time::Time;
 /// of this host. It has to cover the difference between the clocks of two hosts, and the time that a packet
 /// travels.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Window {
+pub(super) struct ReplayWindow {
     width: Duration,
     /// The time of day that the caller set last.
     now: Time,
@@ -24,15 +24,15 @@ pub(super) struct Window {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stale {
     width: Duration,
-    apart: Duration,
+    skew: Duration,
     ahead: bool,
 }
 
 const UNITS_PER_SECOND: u64 = 64;
 
-impl Window {
-    pub(super) fn new(width: Duration) -> Window {
-        Window {
+impl ReplayWindow {
+    pub(super) fn new(width: Duration) -> ReplayWindow {
+        ReplayWindow {
             width,
             now: Time::ZERO,
         }
@@ -44,7 +44,7 @@ impl Window {
 
     /// Writes the time into a nonce.
     pub(super) fn stamp(&self, nonce: Nonce) -> Nonce {
-        let [a, b, c, d] = self.units().to_be_bytes();
+        let [a, b, c, d] = self.timestamp().to_be_bytes();
         let [_, _, _, _, rest @ ..] = nonce;
         let [e, f, g, h, i, j, k, l] = rest;
         [a, b, c, d, e, f, g, h, i, j, k, l]
@@ -57,20 +57,20 @@ impl Window {
             // A block this short never decrypts, so the value does not matter.
             _ => [0; 4],
         };
-        let apart = u32::from_be_bytes([a, b, c, d]).wrapping_sub(self.units()) as i32;
+        let skew = u32::from_be_bytes([a, b, c, d]).wrapping_sub(self.timestamp()) as i32;
         let stale = Stale {
             width: self.width,
-            apart: Duration::from_nanos(u64::from(apart.unsigned_abs()) * (1_000_000_000 / UNITS_PER_SECOND)),
-            ahead: apart > 0,
+            skew: Duration::from_nanos(u64::from(skew.unsigned_abs()) * (1_000_000_000 / UNITS_PER_SECOND)),
+            ahead: skew > 0,
         };
-        if stale.apart > self.width {
+        if stale.skew > self.width {
             Err(stale)
         } else {
             Ok(())
         }
     }
 
-    fn units(&self) -> u32 {
+    fn timestamp(&self) -> u32 {
         // The truncation is intended: the timestamp wraps around.
         (u128::from(self.now.as_nanos()) * u128::from(UNITS_PER_SECOND) / 1_000_000_000) as u32
     }
@@ -79,11 +79,11 @@ impl Window {
 impl std::fmt::Display for Stale {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         const DAY: Duration = Duration::from_secs(86_400);
-        let Stale { width, apart, ahead } = self;
-        let seconds = apart.as_secs();
+        let Stale { width, skew, ahead } = self;
+        let seconds = skew.as_secs();
 
         write!(f, "Refused by replay_window={}s: ", width.as_secs())?;
-        if *apart > DAY {
+        if *skew > DAY {
             return f.write_str(
                 "the packet has no timestamp, or a very old one; set replay_window on every member (Serf does not \
                  support it)",
@@ -106,14 +106,14 @@ impl std::fmt::Display for Stale {
 mod tests {
     use super::*;
 
-    fn at(seconds: u64) -> Window {
-        let mut window = Window::new(Duration::from_secs(60));
+    fn at(seconds: u64) -> ReplayWindow {
+        let mut window = ReplayWindow::new(Duration::from_secs(60));
         window.set_time(Time::ZERO + Duration::from_secs(seconds));
         window
     }
 
     #[test]
-    fn older_and_later_packets_are_refused_also_where_the_count_starts_again() {
+    fn packets_outside_the_window_are_refused_even_at_wraparound() {
         let wrap = (1 << 32) / UNITS_PER_SECOND;
         for base in [1_800_000_000, wrap, 7 * wrap] {
             let nonce = at(base).stamp([9; 12]);
@@ -131,18 +131,18 @@ mod tests {
     }
 
     #[test]
-    fn refusals_are_explained() {
+    fn the_error_of_a_stale_packet_explains_the_cause() {
         let block = [&[1], &at(1000).stamp([9; 12])[..]].concat();
-        let told = |seconds| at(seconds).check(&block).expect_err("it is stale").to_string();
-        assert!(told(1075).starts_with("Refused by replay_window=60s: the packet is 75s old; either"));
-        assert!(told(900).contains("the packet is 100s ahead of this host's clock"));
-        assert!(told(200_000).contains("set replay_window on every member (Serf does not support it)"));
+        let error_text = |seconds| at(seconds).check(&block).expect_err("it is stale").to_string();
+        assert!(error_text(1075).starts_with("Refused by replay_window=60s: the packet is 75s old; either"));
+        assert!(error_text(900).contains("the packet is 100s ahead of this host's clock"));
+        assert!(error_text(200_000).contains("set replay_window on every member (Serf does not support it)"));
     }
 
     /// This allows enabling the replay window in a running cluster.
     #[test]
-    fn a_window_of_half_the_count_refuses_nothing() {
-        let mut window = Window::new(Duration::from_secs((1 << 31) / UNITS_PER_SECOND));
+    fn a_window_of_half_the_timestamp_range_accepts_every_packet() {
+        let mut window = ReplayWindow::new(Duration::from_secs((1 << 31) / UNITS_PER_SECOND));
         window.set_time(Time::ZERO + Duration::from_secs(1_800_000_000));
         for byte in 0..=255 {
             assert_eq!(window.check(&[byte; 13]), Ok(()));

@@ -18,5 +18,7 @@ pub use fault::{DecodeError, Fault, MSGPACK_DEPTH_MAX};
 pub(crate) use read::Table;
 pub use read::{Reader, Shape};
 pub use scan::ValueScan;
-pub(crate) use table::{AtMost, Filled, Form, List, Nested, Omit, OrNil, Pairs, Plain, key, table};
+pub(crate) use table::{
+    AtMost, FieldCodec, List, Nested, NonEmpty, OmitEmpty, OrNil, Pairs, Plain, key, table,
+};
 pub(crate) use write::Writer;

@@ -12,7 +12,7 @@ pub struct Reader<'a> {
     depth: usize,
 }
 
-/// A struct with named fields. The macro [`table!`](super::table) implements this trait.
+/// A struct with named fields. The macro `table!` implements this trait.
 pub(crate) trait Table<'a>: Sized {
     /// The name of the struct in errors.
     const NAME: &'static str;
@@ -20,8 +20,8 @@ pub(crate) trait Table<'a>: Sized {
     /// when the struct arrives as an array.
     const FIELDS: &'static [(&'static str, u32)];
     /// A compile-time check that the fields of a table are in order.
-    const IS_SOUND: () = assert!(
-        is_sound(Self::FIELDS),
+    const ASSERT_FIELD_ORDER: () = assert!(
+        is_valid_field_order(Self::FIELDS),
         "fields stand in the order of their names, each with a place of its own"
     );
 
@@ -338,7 +338,7 @@ impl<'a> Reader<'a> {
     /// Reads a struct: a map, an array in declaration order, or nil for a struct of zeros.
     #[inline]
     pub(crate) fn table<T: Table<'a>>(&mut self) -> Result<T, DecodeError<Fault>> {
-        let () = T::IS_SOUND;
+        let () = T::ASSERT_FIELD_ORDER;
         let mut value = T::absent();
         let fail = |reader: &Reader<'a>, field, fault: Fault| {
             DecodeError::in_field(T::NAME, field, reader.offset(), fault)
@@ -351,14 +351,14 @@ impl<'a> Reader<'a> {
                 let read = read.map_err(|(field, fault)| fail(self, field, fault))?;
                 for _ in read..len {
                     let key = self.bytes().map_err(|fault| fail(self, "", fault))?;
-                    self.one_field(&mut value, key)
+                    self.read_or_skip_field(&mut value, key)
                         .map_err(|fault| fail(self, name_of::<T>(key), fault))?;
                 }
             }
             Shape::Array(len) => {
-                for place in 0..len {
-                    let key = name_at::<T>(place);
-                    self.one_field(&mut value, key.as_bytes())
+                for index in 0..len {
+                    let key = name_at::<T>(index);
+                    self.read_or_skip_field(&mut value, key.as_bytes())
                         .map_err(|fault| fail(self, key, fault))?;
                 }
             }
@@ -369,7 +369,7 @@ impl<'a> Reader<'a> {
         Ok(value)
     }
 
-    fn one_field<T: Table<'a>>(&mut self, value: &mut T, key: &[u8]) -> Result<(), Fault> {
+    fn read_or_skip_field<T: Table<'a>>(&mut self, value: &mut T, key: &[u8]) -> Result<(), Fault> {
         if value.read_field(key, self)? {
             Ok(())
         } else {
@@ -457,24 +457,24 @@ fn name_of<'a, T: Table<'a>>(key: &[u8]) -> &'static str {
 }
 
 /// The name of the field with this index in Go's declaration; empty if there is none.
-fn name_at<'a, T: Table<'a>>(place: u32) -> &'static str {
-    let field = T::FIELDS.iter().find(|(_, found)| *found == place);
+fn name_at<'a, T: Table<'a>>(index: u32) -> &'static str {
+    let field = T::FIELDS.iter().find(|(_, found)| *found == index);
     field.map_or("", |(name, _)| *name)
 }
 
 /// Returns true if the names are sorted bytewise, and no two fields have the same index.
-pub(super) const fn is_sound(mut fields: &[(&str, u32)]) -> bool {
+pub(super) const fn is_valid_field_order(mut fields: &[(&str, u32)]) -> bool {
     let mut taken = 0u64;
-    while let [(first, place), rest @ ..] = fields {
+    while let [(first, index), rest @ ..] = fields {
         if let [(second, _), ..] = rest
             && !is_before(first.as_bytes(), second.as_bytes())
         {
             return false;
         }
-        if taken & 1 << *place != 0 {
+        if taken & 1 << *index != 0 {
             return false;
         }
-        taken |= 1 << *place;
+        taken |= 1 << *index;
         fields = rest;
     }
     true

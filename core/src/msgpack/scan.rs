@@ -60,7 +60,7 @@ impl ValueScan {
 
     fn step(&mut self, header: Header) -> Result<(), Fault> {
         let used = (self.next - self.start) as u64 + header.bytes;
-        let mut least = used;
+        let mut min_bytes = used;
         if header.items > 0 {
             self.level += 1;
             if self.level > self.max_depth {
@@ -71,12 +71,12 @@ impl ValueScan {
             }
             // Each missing value takes at least one byte. So a container that announces more values than the
             // bound has bytes is refused at once.
-            least += self.pending.iter().take(self.level + 1).sum::<u64>();
+            min_bytes += self.pending.iter().take(self.level + 1).sum::<u64>();
         }
 
-        if least > self.max_bytes as u64 {
+        if min_bytes > self.max_bytes as u64 {
             return Err(Fault::TooMany {
-                len: least,
+                len: min_bytes,
                 max: self.max_bytes as u64,
             });
         }
@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_scan_needs_each_byte_once_however_they_arrive() {
+    fn a_scan_resumes_when_more_bytes_arrive() {
         let value = b"\x83\xa1a\x92\x01\xcd\x01\x02\xa1b\xda\0\x03xyz\xa1c\xdc\0\x01\xc7\x02\x05ab";
         let mut scan = ValueScan::new(0, MSGPACK_DEPTH_MAX, 100);
         for len in 0..value.len() {

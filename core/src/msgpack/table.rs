@@ -8,7 +8,7 @@ use super::read::{Reader, Table};
 use super::write::Writer;
 
 /// Reads and writes a field of type `T`.
-pub(crate) trait Form<'a, T> {
+pub(crate) trait FieldCodec<'a, T> {
     fn read(reader: &mut Reader<'a>) -> Result<T, Fault>;
 
     fn write(value: &T, writer: &mut Writer<'_>);
@@ -22,7 +22,7 @@ pub(crate) trait Form<'a, T> {
     }
 
     /// Returns true if the writer leaves out a field with this value.
-    fn is_left_out(_: &T) -> bool {
+    fn is_omitted(_: &T) -> bool {
         false
     }
 
@@ -34,22 +34,22 @@ pub(crate) trait Form<'a, T> {
 
 /// Defines a struct and its msgpack encoding.
 ///
-/// Each line describes one field: its index in Go's declaration, its name in the message, its [`Form`], and the field
-/// in Rust. The lines are sorted by name. A struct that is a complete message also names its type byte, and gets a
-/// method `encode`.
+/// Each line describes one field: its index in Go's declaration, its name in the message, its [`FieldCodec`], and the
+/// field in Rust. The lines are sorted by name. A struct that is a complete message also names its type byte, and gets
+/// a method `encode`.
 macro_rules! table {
     ($(#[$attr:meta])* $vis:vis struct $name:ident<$life:lifetime>, $title:literal $(, $byte:path)? {
-        $($(#[$doc:meta])* $place:literal $key:ident: $form:ty => $fvis:vis $field:ident: $ty:ty,)*
+        $($(#[$doc:meta])* $index:literal $key:ident: $form:ty => $fvis:vis $field:ident: $ty:ty,)*
     }) => {
         $(#[$attr])* $vis struct $name<$life> { $($(#[$doc])* $fvis $field: $ty,)* }
-        $crate::msgpack::table!(@impl $life ($name<$life>), $title { $($place $key: $form => $field: $ty,)* });
+        $crate::msgpack::table!(@impl $life ($name<$life>), $title { $($index $key: $form => $field: $ty,)* });
         $(impl $name<'_> { $crate::msgpack::table!(@encode $byte); })?
     };
     ($(#[$attr:meta])* $vis:vis struct $name:ident, $title:literal $(, $byte:path)? {
-        $($(#[$doc:meta])* $place:literal $key:ident: $form:ty => $fvis:vis $field:ident: $ty:ty,)*
+        $($(#[$doc:meta])* $index:literal $key:ident: $form:ty => $fvis:vis $field:ident: $ty:ty,)*
     }) => {
         $(#[$attr])* $vis struct $name { $($(#[$doc])* $fvis $field: $ty,)* }
-        $crate::msgpack::table!(@impl 'a ($name), $title { $($place $key: $form => $field: $ty,)* });
+        $crate::msgpack::table!(@impl 'a ($name), $title { $($index $key: $form => $field: $ty,)* });
         $(impl $name { $crate::msgpack::table!(@encode $byte); })?
     };
     (@key $key:ident) => {
@@ -63,14 +63,14 @@ macro_rules! table {
         }
     };
     (@impl $life:lifetime ($($target:tt)*), $title:literal {
-        $($place:literal $key:ident: $form:ty => $field:ident: $ty:ty,)*
+        $($index:literal $key:ident: $form:ty => $field:ident: $ty:ty,)*
     }) => {
         impl<$life> $crate::msgpack::Table<$life> for $($target)* {
             const NAME: &'static str = $title;
-            const FIELDS: &'static [(&'static str, u32)] = &[$((stringify!($key), $place)),*];
+            const FIELDS: &'static [(&'static str, u32)] = &[$((stringify!($key), $index)),*];
 
             fn absent() -> Self {
-                Self { $($field: <$form as $crate::msgpack::Form<$life, $ty>>::absent(),)* }
+                Self { $($field: <$form as $crate::msgpack::FieldCodec<$life, $ty>>::absent(),)* }
             }
 
             fn read_field(
@@ -79,7 +79,7 @@ macro_rules! table {
                 reader: &mut $crate::msgpack::Reader<$life>,
             ) -> Result<bool, $crate::msgpack::Fault> {
                 $(if key == stringify!($key).as_bytes() {
-                    self.$field = <$form as $crate::msgpack::Form<$life, $ty>>::read(reader)?;
+                    self.$field = <$form as $crate::msgpack::FieldCodec<$life, $ty>>::read(reader)?;
                     return Ok(true);
                 })*
                 Ok(false)
@@ -93,7 +93,7 @@ macro_rules! table {
             ) -> Result<u32, (&'static str, $crate::msgpack::Fault)> {
                 let mut read = 0;
                 $(if read < len && reader.key($crate::msgpack::table!(@key $key)) {
-                    self.$field = <$form as $crate::msgpack::Form<$life, $ty>>::read(reader)
+                    self.$field = <$form as $crate::msgpack::FieldCodec<$life, $ty>>::read(reader)
                         .map_err(|fault| (stringify!($key), fault))?;
                     read += 1;
                 })*
@@ -101,17 +101,17 @@ macro_rules! table {
             }
 
             fn check(&self) -> Result<(), (&'static str, $crate::msgpack::Fault)> {
-                $(<$form as $crate::msgpack::Form<$life, $ty>>::check(&self.$field)
+                $(<$form as $crate::msgpack::FieldCodec<$life, $ty>>::check(&self.$field)
                     .map_err(|fault| (stringify!($key), fault))?;)*
                 Ok(())
             }
 
             fn write(&self, writer: &mut $crate::msgpack::Writer<'_>) {
-                let left_out = [$(<$form as $crate::msgpack::Form<$life, $ty>>::is_left_out(&self.$field)),*];
-                writer.map(left_out.iter().filter(|is_left_out| !**is_left_out).count());
-                $(if !<$form as $crate::msgpack::Form<$life, $ty>>::is_left_out(&self.$field) {
+                let left_out = [$(<$form as $crate::msgpack::FieldCodec<$life, $ty>>::is_omitted(&self.$field)),*];
+                writer.map(left_out.iter().filter(|is_omitted| !**is_omitted).count());
+                $(if !<$form as $crate::msgpack::FieldCodec<$life, $ty>>::is_omitted(&self.$field) {
                     writer.key($crate::msgpack::table!(@key $key));
-                    <$form as $crate::msgpack::Form<$life, $ty>>::write(&self.$field, writer);
+                    <$form as $crate::msgpack::FieldCodec<$life, $ty>>::write(&self.$field, writer);
                 })*
             }
         }
@@ -136,7 +136,7 @@ pub(crate) struct Plain;
 
 macro_rules! plain {
     ($($ty:ty: $read:ident, $write:ident;)*) => {
-        $(impl<'a> Form<'a, $ty> for Plain {
+        $(impl<'a> FieldCodec<'a, $ty> for Plain {
             #[inline]
             fn read(reader: &mut Reader<'a>) -> Result<$ty, Fault> {
                 reader.$read()
@@ -166,7 +166,7 @@ plain! {
 /// every receiver.
 pub(crate) struct OrNil<K>(PhantomData<K>);
 
-impl<'a, K: Form<'a, &'a [u8]>> Form<'a, &'a [u8]> for OrNil<K> {
+impl<'a, K: FieldCodec<'a, &'a [u8]>> FieldCodec<'a, &'a [u8]> for OrNil<K> {
     #[inline]
     fn read(reader: &mut Reader<'a>) -> Result<&'a [u8], Fault> {
         K::read(reader)
@@ -182,7 +182,7 @@ impl<'a, K: Form<'a, &'a [u8]>> Form<'a, &'a [u8]> for OrNil<K> {
     }
 }
 
-impl<'a, T, K: Form<'a, Vec<T>>> Form<'a, Vec<T>> for OrNil<K> {
+impl<'a, T, K: FieldCodec<'a, Vec<T>>> FieldCodec<'a, Vec<T>> for OrNil<K> {
     fn read(reader: &mut Reader<'a>) -> Result<Vec<T>, Fault> {
         K::read(reader)
     }
@@ -197,9 +197,9 @@ impl<'a, T, K: Form<'a, Vec<T>>> Form<'a, Vec<T>> for OrNil<K> {
 }
 
 /// A field that is left out when it is zero or empty.
-pub(crate) struct Omit<K>(PhantomData<K>);
+pub(crate) struct OmitEmpty<K>(PhantomData<K>);
 
-impl<'a, T: Default + PartialEq, K: Form<'a, T>> Form<'a, T> for Omit<K> {
+impl<'a, T: Default + PartialEq, K: FieldCodec<'a, T>> FieldCodec<'a, T> for OmitEmpty<K> {
     #[inline]
     fn read(reader: &mut Reader<'a>) -> Result<T, Fault> {
         K::read(reader)
@@ -210,12 +210,12 @@ impl<'a, T: Default + PartialEq, K: Form<'a, T>> Form<'a, T> for Omit<K> {
         K::write(value, writer);
     }
 
-    fn is_left_out(value: &T) -> bool {
+    fn is_omitted(value: &T) -> bool {
         *value == T::default()
     }
 
     fn check(value: &T) -> Result<(), Fault> {
-        if Self::is_left_out(value) {
+        if Self::is_omitted(value) {
             Ok(())
         } else {
             K::check(value)
@@ -226,9 +226,9 @@ impl<'a, T: Default + PartialEq, K: Form<'a, T>> Form<'a, T> for Omit<K> {
 /// Text or bytes of at most `MAX` bytes.
 pub(crate) struct AtMost<const MAX: usize>;
 
-impl<'a, T: AsRef<[u8]>, const MAX: usize> Form<'a, T> for AtMost<MAX>
+impl<'a, T: AsRef<[u8]>, const MAX: usize> FieldCodec<'a, T> for AtMost<MAX>
 where
-    Plain: Form<'a, T>,
+    Plain: FieldCodec<'a, T>,
 {
     #[inline]
     fn read(reader: &mut Reader<'a>) -> Result<T, Fault> {
@@ -244,9 +244,9 @@ where
 }
 
 /// Text that must not be missing or empty.
-pub(crate) struct Filled<K>(PhantomData<K>);
+pub(crate) struct NonEmpty<K>(PhantomData<K>);
 
-impl<'a, K: Form<'a, &'a str>> Form<'a, &'a str> for Filled<K> {
+impl<'a, K: FieldCodec<'a, &'a str>> FieldCodec<'a, &'a str> for NonEmpty<K> {
     #[inline]
     fn read(reader: &mut Reader<'a>) -> Result<&'a str, Fault> {
         K::read(reader)
@@ -269,7 +269,7 @@ impl<'a, K: Form<'a, &'a str>> Form<'a, &'a str> for Filled<K> {
 /// A struct within a struct.
 pub(crate) struct Nested;
 
-impl<'a, T: Table<'a>> Form<'a, T> for Nested {
+impl<'a, T: Table<'a>> FieldCodec<'a, T> for Nested {
     fn read(reader: &mut Reader<'a>) -> Result<T, Fault> {
         reader.table().map_err(|error| error.fault)
     }
@@ -290,7 +290,7 @@ impl<'a, T: Table<'a>> Form<'a, T> for Nested {
 /// An array of at most `MAX` entries.
 pub(crate) struct List<K, const MAX: usize>(PhantomData<K>);
 
-impl<'a, T, K: Form<'a, T>, const MAX: usize> Form<'a, Vec<T>> for List<K, MAX> {
+impl<'a, T, K: FieldCodec<'a, T>, const MAX: usize> FieldCodec<'a, Vec<T>> for List<K, MAX> {
     fn read(reader: &mut Reader<'a>) -> Result<Vec<T>, Fault> {
         let mut list = Vec::new();
         reader.array(MAX, |reader| {
@@ -311,7 +311,9 @@ impl<'a, T, K: Form<'a, T>, const MAX: usize> Form<'a, Vec<T>> for List<K, MAX> 
 /// A map of at most `MAX` entries, in the order in which they come.
 pub(crate) struct Pairs<K, V, const MAX: usize>(PhantomData<(K, V)>);
 
-impl<'a, A, B, K: Form<'a, A>, V: Form<'a, B>, const MAX: usize> Form<'a, Vec<(A, B)>> for Pairs<K, V, MAX> {
+impl<'a, A, B, K: FieldCodec<'a, A>, V: FieldCodec<'a, B>, const MAX: usize> FieldCodec<'a, Vec<(A, B)>>
+    for Pairs<K, V, MAX>
+{
     fn read(reader: &mut Reader<'a>) -> Result<Vec<(A, B)>, Fault> {
         let mut pairs = Vec::new();
         reader.map(MAX, |reader| {
@@ -334,7 +336,7 @@ impl<'a, A, B, K: Form<'a, A>, V: Form<'a, B>, const MAX: usize> Form<'a, Vec<(A
 mod tests {
     use super::*;
     use crate::msgpack::DecodeError;
-    use crate::msgpack::read::is_sound;
+    use crate::msgpack::read::is_valid_field_order;
 
     table! {
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -359,7 +361,7 @@ mod tests {
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
         struct Alive<'a>, "alive" {
             1 Incarnation: Plain => incarnation: u32,
-            0 Node: Filled<Plain> => node: &'a str,
+            0 Node: NonEmpty<Plain> => node: &'a str,
         }
     }
 
@@ -375,16 +377,16 @@ mod tests {
 
     /// Fields must be sorted by name, and have distinct indices.
     #[test]
-    fn a_table_out_of_order_is_noticed() {
-        assert!(is_sound(&[("A", 1), ("AB", 0), ("B", 2)]));
-        assert!(!is_sound(&[("B", 0), ("A", 1)]));
-        assert!(!is_sound(&[("AB", 0), ("A", 1)]));
-        assert!(!is_sound(&[("A", 0), ("A", 1)]));
-        assert!(!is_sound(&[("A", 1), ("B", 1)]));
+    fn unsorted_or_duplicate_fields_are_detected() {
+        assert!(is_valid_field_order(&[("A", 1), ("AB", 0), ("B", 2)]));
+        assert!(!is_valid_field_order(&[("B", 0), ("A", 1)]));
+        assert!(!is_valid_field_order(&[("AB", 0), ("A", 1)]));
+        assert!(!is_valid_field_order(&[("A", 0), ("A", 1)]));
+        assert!(!is_valid_field_order(&[("A", 1), ("B", 1)]));
     }
 
     #[test]
-    fn messages_of_both_generations_are_accepted() {
+    fn encodings_of_the_old_and_new_go_codec_are_accepted() {
         let expected = Ping {
             seq_no: 7,
             node: "alpha",
@@ -569,7 +571,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_names_message_field_and_place() {
+    fn an_error_names_message_field_and_offset() {
         let error = Reader::new(b"\x82\xa5SeqNo\x07\xa4Node\x05")
             .table::<Ping<'_>>()
             .expect_err("no text");
@@ -622,7 +624,7 @@ mod tests {
     }
 
     #[test]
-    fn a_struct_may_come_in_both_shapes_with_the_same_meaning() {
+    fn a_struct_decodes_equally_from_a_map_and_an_array() {
         let alive = Alive {
             incarnation: 7,
             node: "a",

@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_texts_and_containers_are_written_in_their_shortest_old_form() {
+    fn values_use_the_shortest_encoding_of_the_old_msgpack_spec() {
         for (value, bytes) in [
             (0u64, &b"\0"[..]),
             (127, b"\x7f"),

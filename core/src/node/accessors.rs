@@ -67,13 +67,13 @@ impl Node {
     /// A counter that grows with each change of [`Node::members`], [`Node::inherited_failures`] and
     /// [`Node::nearby`]. It may also grow without a change.
     pub fn members_version(&self) -> u64 {
-        self.serf.members_version() + self.swim.nearby().changes()
+        self.serf.members_version() + self.swim.near_addresses().changes()
     }
 
     /// A counter that grows when a member changes without an event: it begins or cancels a leave, or its
     /// address in [`Node::nearby`] changes.
     pub fn silent_changes(&self) -> u64 {
-        self.serf.silent_changes() + self.swim.nearby().changes()
+        self.serf.changes_without_event() + self.swim.near_addresses().changes()
     }
 
     /// The current status of a member, even if no event has reported it yet; `None` if the member is unknown.
@@ -84,24 +84,24 @@ impl Node {
     /// When a member joined, to the second, if it is live; otherwise when it failed or left. `None` if it is
     /// unknown.
     pub fn since(&self, name: &str) -> Option<Time> {
-        self.serf.since(name)
+        self.serf.status_since(name)
     }
 
     /// The number of known members, including this node and those that have failed or left.
     pub fn known(&self) -> usize {
-        self.serf.known()
+        self.serf.member_count()
     }
 
     /// The numbers of alive, suspect, dead and left members in the SWIM layer, which keeps the last two kinds
     /// only for a while.
     pub fn in_states(&self) -> [usize; 4] {
-        self.swim.in_states()
+        self.swim.member_counts_by_state()
     }
 
     /// Returns true if all other live members run Fyrd rather than Serf, judging by their acks. After a
     /// start, this needs an ack from each member, or 64 acks in a larger cluster.
     pub fn is_among_fyrd(&self) -> bool {
-        self.swim.is_among_fyrd()
+        self.swim.all_peers_run_fyrd()
     }
 
     /// Statistics for operators.
@@ -110,7 +110,7 @@ impl Node {
         Stats {
             health_score: self.shared.health_score(),
             isolated: self.swim.is_isolated(),
-            accused: self.swim.accused(),
+            accused: self.swim.recent_accusations(),
             refused_messages: stats.refused_messages + self.shared.refused(),
             ..stats
         }
@@ -140,20 +140,20 @@ impl Node {
     /// A peer that rejects this node's joins, and why. There is one only while this node is alone, and every
     /// node that it reaches rejects it.
     pub fn refusal(&self) -> Option<&Refusal> {
-        self.serf.refusal()
+        self.serf.encryption_mismatch()
     }
 
     /// The last node that could not be joined because its encryption differs, if this node is alone. Unlike
     /// [`Node::refusal`], this includes joins by a user.
     pub fn mismatch(&self) -> Option<Refusal> {
-        let (addr, mismatch) = self.swim.mismatch()?;
+        let (addr, mismatch) = self.swim.encryption_mismatch()?;
         let name = addr.to_string().into();
         Some(Refusal { name, mismatch })
     }
 
     /// Whether another node with this node's name has answered a ping; `None` while that check is pending.
     pub fn has_rival(&self) -> Option<bool> {
-        self.swim.has_rival()
+        self.swim.has_name_conflict()
     }
 
     /// The Lamport time at which this node last rejoined after peers had listed it as failed or left. A user
@@ -195,7 +195,7 @@ impl Node {
 
     /// Returns true if the last run had other members, and this run has not reached any of them yet.
     pub fn misses_all(&self) -> bool {
-        self.serf.misses_all()
+        self.serf.awaits_rejoin()
     }
 
     /// Returns true if this node is one of its own seeds, like the first node of a cluster.
@@ -274,7 +274,7 @@ impl Node {
     /// of the same site, and hosts behind the same NAT. Each has answered a ping at that address. This node
     /// is included if it cannot reach its own announced address because the NAT does no hairpinning.
     pub fn nearby(&self) -> BTreeMap<Arc<str>, SocketAddr> {
-        let nearby = self.swim.nearby();
+        let nearby = self.swim.near_addresses();
         let is_own_silent = nearby.is_silent(self.serf.config().socket());
         let others = nearby
             .addresses()
@@ -285,7 +285,7 @@ impl Node {
     /// The members whose site tag seems to be wrong: they claim this node's site, but their round-trip time is high. If
     /// that is true of all others, the result is this node itself. Empty without site timing.
     pub fn misplaced(&self) -> Vec<Arc<str>> {
-        self.swim.misplaced()
+        self.swim.members_with_wrong_site()
     }
 
     /// Returns true while the snapshot must keep naming the last run's primary key, so that the next run also
@@ -299,7 +299,7 @@ impl Node {
     pub fn marks(&self) -> Marks {
         Marks {
             incarnation: self.swim.incarnation(),
-            ..self.serf.marks()
+            ..self.serf.snapshot_clocks()
         }
     }
 
@@ -308,7 +308,7 @@ impl Node {
     pub fn announced(&self) -> Marks {
         Marks {
             incarnation: self.swim.incarnation(),
-            ..self.serf.announced()
+            ..self.serf.sent_clocks()
         }
     }
 

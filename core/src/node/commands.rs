@@ -88,7 +88,7 @@ impl Node {
                 self.answer_command(id, started.map_or_else(Answer::Failed, Answer::query_started));
             }
             Command::Ask { member, payload } => {
-                let started = self.serf.ask(now, &member, payload);
+                let started = self.serf.send_request(now, &member, payload);
                 self.answer_command(id, started.map_or_else(Answer::Failed, Answer::query_started));
             }
             Command::Keys { op, key } => self.serf.key_query(now, id, op, &key),
@@ -140,8 +140,8 @@ impl Node {
         }
         self.output_hold.begin_leave();
         self.swim
-            .send_guests_away(&mut self.shared.at(now, &mut self.serf), true);
-        self.swim.hurry(&mut self.shared.at(now, &mut self.serf));
+            .set_gateway_draining(&mut self.shared.at(now, &mut self.serf), true);
+        self.swim.begin_leave(&mut self.shared.at(now, &mut self.serf));
         let token = self.next_token();
         let has_peers = self.serf.begin_leave(now, token);
         let intent = self.pending_broadcast(now, has_peers.then_some(token));

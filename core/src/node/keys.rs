@@ -37,7 +37,7 @@ impl Node {
     pub(crate) fn drop_key_messages(&mut self) {
         self.serf.drop_key_broadcasts();
         self.swim
-            .retain_repeats(|message| !KeyRestriction::PrimaryHeldBack.blocks(message));
+            .retain_cross_site_retransmits(|message| !KeyRestriction::PrimaryHeldBack.blocks(message));
         let keep = |effect: &Effect| !may_carry_keys(effect);
         self.output_hold.retain(keep);
         self.unrouted.retain(keep);

@@ -24,7 +24,7 @@ impl Node {
                 return Some(Outgoing::PathTest(test));
             }
 
-            if self.swim.nearby_mut().take_route_decision_flag() {
+            if self.swim.near_addresses_mut().take_route_decision_flag() {
                 self.output_hold
                     .requeue_released(std::mem::take(&mut self.unrouted));
             }
@@ -46,7 +46,7 @@ impl Node {
     /// While UDP is blocked, a guest reaches its gateway through a TCP tunnel. Returns the next datagram that
     /// tests whether UDP works again. It bypasses [`Node::poll_effect`], whose caller would use the tunnel.
     pub(crate) fn poll_udp_test(&mut self) -> Option<PathTest> {
-        let (to, plain) = self.swim.via_mut()?.take_udp_visit()?;
+        let (to, plain) = self.swim.gateway_client_mut()?.take_udp_visit()?;
         let by = Egress::Udp;
         Some(PathTest { by, to, plain })
     }
@@ -70,7 +70,7 @@ impl Node {
             }
             // A request that was relayed by the gateway gets its reply through the gateway too.
             Effect::Reply { id, plain } => {
-                if let Some((id, to, plain)) = self.swim.send_back(&mut self.shared, *id, plain) {
+                if let Some((id, to, plain)) = self.swim.relayed_stream_reply(&mut self.shared, *id, plain) {
                     return Some(Effect::Exchange {
                         id,
                         to,

@@ -44,7 +44,7 @@ impl Node {
 
     fn member_sending_from(&self, from: SocketAddr) -> Option<Arc<str>> {
         let announced = self.live_facts().map(|facts| (&facts.name, facts.socket()));
-        let mut all = self.swim.nearby().addresses().chain(announced);
+        let mut all = self.swim.near_addresses().addresses().chain(announced);
         all.find(|(_, at)| *at == from).map(|(name, _)| Arc::clone(name))
     }
 }

@@ -94,8 +94,8 @@ impl Node {
     /// nothing if the node is not in that list.
     pub fn acquaint(&mut self, now: Time, company: &Company) {
         let cx = &mut self.shared.at(now, &mut self.serf);
-        if self.swim.acquaint(cx, &company.swim) {
-            self.serf.acquaint(&company.serf);
+        if self.swim.install_members(cx, &company.swim) {
+            self.serf.install_members(&company.serf);
             self.finish_input(now);
         }
     }

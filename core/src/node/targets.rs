@@ -31,7 +31,7 @@ impl Node {
     pub(crate) fn gossip_address_of(&self, facts: &Facts) -> SocketAddr {
         let inside = self
             .swim
-            .nearby()
+            .near_addresses()
             .addresses()
             .find(|(name, _)| **name == facts.name);
         inside.map_or(facts.socket(), |(_, at)| at)

@@ -29,7 +29,7 @@ use crate::wire::previous::Predecessors;
 use crate::wire::ranges::Ranges;
 use crate::wire::{
     EventFlags, FLAG_ACK, PushPullState, SerfMessage, WireCoordinate, WireFailure, add_failures, failures_in,
-    unreadable_event,
+    non_utf8_event_ltime,
 };
 
 impl Serf {
@@ -226,7 +226,7 @@ impl Delegate for Serf {
         self.dialer.handle_ping(&mut self.cx, &self.members, by, at);
     }
 
-    fn probed(&mut self, now: Time, facts: &Facts) {
+    fn probe_sent(&mut self, now: Time, facts: &Facts) {
         if let Some(exchange) = &mut self.keys.host_key_exchange {
             self.cx.now = now;
             exchange.piggyback_on_probe(&mut self.cx, facts, self.queries.clock.time());
@@ -283,7 +283,7 @@ impl Delegate for Serf {
         let message = match SerfMessage::decode(bytes) {
             Ok(message) => message,
             Err(error) => {
-                match unreadable_event(bytes) {
+                match non_utf8_event_ltime(bytes) {
                     Some(ltime) => self.events.receive_non_utf8_event(&mut self.cx, ltime, bytes),
                     None => self.cx.log_refusal(format_args!("a message: {error}")),
                 }

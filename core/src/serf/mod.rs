@@ -3,7 +3,7 @@
 //! [`Serf`] builds on the SWIM layer, which detects joins and failures
 //! ([`crate::swim::delegate::Delegate`]) and gossips the messages of this layer. The directories `events`,
 //! `queries`, `members`, `keys` and `join` have one component each, which owns its state and gets the
-//! shared [`Context`] with each input. All other modules are shared.
+//! shared `Context` with each input. All other modules are shared.
 //!
 //! | term | meaning |
 //! | --- | --- |
@@ -240,7 +240,7 @@ impl Serf {
     }
 
     /// Changes the address that this node advertises.
-    pub fn move_to(&mut self, addr: crate::addr::RawAddr, port: u16) {
+    pub(crate) fn set_address(&mut self, addr: crate::addr::RawAddr, port: u16) {
         let Context { config, facts, .. } = &mut self.cx;
         config.addr = addr;
         config.port = port;
@@ -304,7 +304,7 @@ impl Serf {
     }
 
     /// The next request for the SWIM layer.
-    pub fn poll_ask(&mut self) -> Option<Ask> {
+    pub(crate) fn poll_swim_request(&mut self) -> Option<Ask> {
         while let Some(message) = self.cx.loopback.pop_front() {
             self.user_message(self.cx.now, &message[1..]);
         }
@@ -317,7 +317,7 @@ impl Serf {
     }
 
     /// Returns the tokens of the broadcasts whose gossip has finished since the last call.
-    pub fn take_finished(&mut self) -> Vec<Token> {
+    pub(crate) fn take_finished_broadcasts(&mut self) -> Vec<Token> {
         self.cx.broadcasts.take_finished()
     }
 
@@ -330,7 +330,7 @@ impl Serf {
     }
 
     /// Starts a graceful leave; this node no longer refutes leave intents about itself. Returns true if
-    /// another member can receive the intent. [`Serf::take_finished`] then returns `token` when its gossip
+    /// another member can receive the intent. [`Serf::take_finished_broadcasts`] then returns `token` when its gossip
     /// has finished.
     pub fn begin_leave(&mut self, now: Time, token: Token) -> bool {
         self.flush_queued_events(now);
@@ -350,7 +350,7 @@ impl Serf {
     }
 
     /// Broadcasts a leave intent for a node. Returns true if another member can receive the intent.
-    /// [`Serf::take_finished`] then returns `token` when its gossip has finished.
+    /// [`Serf::take_finished_broadcasts`] then returns `token` when its gossip has finished.
     pub fn force_leave(&mut self, now: Time, name: &str, prune: bool, token: Token) -> bool {
         self.cx.now = now;
         self.members.announce_leave(&mut self.cx, name, prune, token)
@@ -463,7 +463,7 @@ impl Serf {
     }
 
     /// Handles the resolved seed addresses that an [`Effect::LookUp`] has requested.
-    pub fn handle_looked_up(&mut self, now: Time, seeds: Vec<LookedUp>) {
+    pub(crate) fn handle_resolved_seeds(&mut self, now: Time, seeds: Vec<LookedUp>) {
         self.cx.now = now;
         self.dialer.handle_looked_up(&mut self.cx, &self.members, seeds);
     }
@@ -486,19 +486,19 @@ impl Serf {
     }
 
     /// A counter that grows when the status of a member changes without an event.
-    pub fn silent_changes(&self) -> u64 {
+    pub(crate) fn changes_without_event(&self) -> u64 {
         self.members.changes_without_event
     }
 
     /// Installs a prebuilt member list, so that a simulation can start with a formed cluster. Emits no events
     /// and no snapshot records.
-    pub fn acquaint(&mut self, members: &Members) {
+    pub(crate) fn install_members(&mut self, members: &Members) {
         self.members.install_prebuilt(members);
         self.events.assume_joined();
     }
 
     /// The number of known members, including failed and left members.
-    pub fn known(&self) -> usize {
+    pub(crate) fn member_count(&self) -> usize {
         self.members.len()
     }
 
@@ -513,7 +513,7 @@ impl Serf {
     }
 
     /// The time at which a live member joined, or at which a member failed or left.
-    pub fn since(&self, name: &str) -> Option<Time> {
+    pub(crate) fn status_since(&self, name: &str) -> Option<Time> {
         self.members.status_since(name)
     }
 
@@ -528,7 +528,7 @@ impl Serf {
     }
 
     /// A node that this node cannot join because their encryption differs. `None` unless this node is alone.
-    pub fn refusal(&self) -> Option<&Refusal> {
+    pub(crate) fn encryption_mismatch(&self) -> Option<&Refusal> {
         if self.members.live_count() > 1 {
             return None;
         }
@@ -557,7 +557,7 @@ impl Serf {
     }
 
     /// Returns true if the last run had other members, and this run has not completed a push/pull yet.
-    pub fn misses_all(&self) -> bool {
+    pub(crate) fn awaits_rejoin(&self) -> bool {
         self.members.awaits_first_peer()
     }
 
@@ -601,7 +601,7 @@ impl Serf {
     }
 
     /// The Lamport clocks and floors for the snapshot. The SWIM layer adds the incarnation.
-    pub fn marks(&self) -> Marks {
+    pub(crate) fn snapshot_clocks(&self) -> Marks {
         Marks {
             incarnation: 0,
             member: self.members.clock.time(),
@@ -614,7 +614,7 @@ impl Serf {
 
     /// For each Lamport clock, one more than the time of the last message that this node has sent, or 0 if it
     /// has sent none.
-    pub fn announced(&self) -> Marks {
+    pub(crate) fn sent_clocks(&self) -> Marks {
         Marks {
             member: self.members.clock.announced(),
             event: self.events.clock().announced(),

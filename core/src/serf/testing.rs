@@ -193,7 +193,7 @@ impl TestNode {
     /// The state that the snapshot has now.
     pub fn stored(&mut self) -> Memory {
         self.collect();
-        self.snapshot.mark(self.serf.marks());
+        self.snapshot.mark(self.serf.snapshot_clocks());
         self.snapshot.memory()
     }
 
@@ -341,7 +341,7 @@ impl TestNode {
     }
 
     fn collect(&mut self) {
-        let asks: Vec<Ask> = std::iter::from_fn(|| self.serf.poll_ask()).collect();
+        let asks: Vec<Ask> = std::iter::from_fn(|| self.serf.poll_swim_request()).collect();
         while let Some(output) = self.serf.poll_outgoing() {
             let line = self.describe_output(&output);
             self.lines.push(line);

@@ -111,7 +111,7 @@ pub trait Delegate {
     fn pinged(&mut self, now: Time, by: &str, at: SocketAddr);
     /// Called right after the ping of a probe was sent to a live member.
     #[doc(hidden)]
-    fn probed(&mut self, _now: Time, _facts: &Facts) {}
+    fn probe_sent(&mut self, _now: Time, _facts: &Facts) {}
     /// The user payload for an ack.
     fn ack_payload(&self) -> Vec<u8>;
     /// Appends a digest of the state of the delegate. Each ack carries the digest.

@@ -1,7 +1,7 @@
 //! Applies alive, suspect and dead messages to the member list
 //! (docs/internals/protocol.md#a17-state-machine), and refutes those that are wrong about this node.
 //!
-//! A claim is the content of an alive message. A refusal is a TCP connection that a suspect's host has refused, which
+//! A *claim* is the content of an alive message. A *refusal* is a TCP connection that a suspect's host has refused, which
 //! suggests that its process has exited.
 //!
 //! See [`crate::swim`] for the term *accusation*.
@@ -18,10 +18,10 @@ use super::local_health::accusations::Accusations;
 use super::local_health::isolation::Isolation;
 use super::members::{Members, State};
 use super::view::View;
-use crate::swim::reach::after_failure::Returns;
+use crate::swim::reach::after_failure::ReturnChecks;
 use crate::swim::reach::after_outage::AfterOutage;
 use crate::swim::reach::after_partition::AfterPartition;
-use crate::swim::reach::new_address::Disputes;
+use crate::swim::reach::new_address::AddressDisputes;
 use crate::swim::suspects::evidence::Suspects;
 use crate::swim::suspects::outages::Outages;
 
@@ -34,8 +34,8 @@ pub struct Liveness {
     pub view: View,
     pub suspects: Suspects,
     pub outages: Outages,
-    pub disputes: Disputes,
-    pub returns: Returns,
+    pub disputes: AddressDisputes,
+    pub returns: ReturnChecks,
     pub accusations: Accusations,
     pub isolation: Isolation,
     pub after_partition: AfterPartition,
@@ -54,8 +54,8 @@ impl Liveness {
             view: View::new(cx, members),
             suspects: Suspects::default(),
             outages: Outages::default(),
-            disputes: Disputes::default(),
-            returns: Returns::default(),
+            disputes: AddressDisputes::default(),
+            returns: ReturnChecks::default(),
             accusations: Accusations::default(),
             isolation: Isolation::new(cx.now),
             after_partition: AfterPartition::default(),

@@ -28,7 +28,7 @@ use crate::wire::message::{Message, StreamMessage};
 /// The SWIM layer, which decides which members are alive. [`Node`](crate::node::Node) passes all inputs about
 /// members to it.
 ///
-/// Call [`Swim::spread`] after each input. A [`Context`] carries the time and the shared state into each
+/// Call `Swim::schedule_gossip` after each input. A [`Context`] carries the time and the shared state into each
 /// call.
 #[derive(Debug)]
 pub struct Swim {
@@ -48,7 +48,7 @@ impl Swim {
 
     /// Notes that a datagram of `len` bytes has arrived. Call this before [`Swim::handle_message`] for its
     /// messages.
-    pub fn note_arrival(&mut self, cx: &mut Context<'_>, from: SocketAddr, len: usize) {
+    pub(crate) fn record_datagram(&mut self, cx: &mut Context<'_>, from: SocketAddr, len: usize) {
         self.detector
             .note_arrival(cx, from, self.path.near_routes.announced_sender(from), len);
     }
@@ -56,13 +56,13 @@ impl Swim {
     /// Handles an encoded alive message without decoding it, if it repeats what is known of a member or only
     /// raises its incarnation. Returns true if the message was handled. If not, pass it to
     /// [`Swim::handle_message`].
-    pub fn recognise(&mut self, cx: &mut Context<'_>, message: &[u8]) -> bool {
-        let is_handled = self.detector.liveness.recognise(cx, message);
+    pub(crate) fn handle_cached_alive(&mut self, cx: &mut Context<'_>, message: &[u8]) -> bool {
+        let is_handled = self.detector.liveness.handle_cached_alive(cx, message);
         self.path.apply_member_changes(cx, &mut self.detector);
         is_handled
     }
 
-    /// Handles one message of a datagram. Call [`Swim::note_arrival`] for the datagram first.
+    /// Handles one message of a datagram. Call `Swim::record_datagram` for the datagram first.
     pub fn handle_message(&mut self, cx: &mut Context<'_>, from: SocketAddr, message: &Message<'_>) {
         self.path.handle_message(cx, &mut self.detector, from, message);
     }
@@ -144,14 +144,14 @@ impl Swim {
     }
 
     /// Schedules the gossip of newly queued broadcasts. Call this after each input.
-    pub fn spread(&mut self, cx: &mut Context<'_>) {
+    pub(crate) fn schedule_gossip(&mut self, cx: &mut Context<'_>) {
         let may_announce = self.path.may_gossip(&self.detector);
         // The search for a live peer comes last, because it reads the whole list if there is none.
         if cx.delegate.has_queued_events() && (!may_announce || !self.has_peers()) {
             self.detector.liveness.after_outage.note_no_gossip_target(cx);
         }
         if may_announce {
-            self.detector.spread(cx);
+            self.detector.schedule_gossip(cx);
         }
     }
 
@@ -165,41 +165,41 @@ impl Swim {
 
     /// Makes this node a guest: a host that is reached through a port of a gateway. `gateway` is `None` while
     /// the gateway's name is not resolved.
-    pub fn visit(&mut self, cx: &mut Context<'_>, gateway: Option<SocketAddr>) {
+    pub(crate) fn use_gateway(&mut self, cx: &mut Context<'_>, gateway: Option<SocketAddr>) {
         self.path.address_selector.use_gateway(cx, gateway);
     }
 
     /// Returns true while this node has no address at which other members reach it. Until it has one, it
     /// joins no member.
-    pub fn is_waiting(&self) -> bool {
+    pub(crate) fn lacks_address(&self) -> bool {
         self.path.address_selector.lacks_address()
     }
 
     /// Makes the next join begin with a connectivity check, which shows whether this node needs a gateway.
     /// With `knows_gateway` (one is known from the last run), the node sends no gossip until then.
-    pub fn doubt_address(&mut self, knows_gateway: bool) {
+    pub(crate) fn require_check_before_join(&mut self, knows_gateway: bool) {
         self.path
             .address_selector
             .require_check_before_join(knows_gateway);
     }
 
     /// This node's allocations at gateways, if it has or requests any.
-    pub fn via(&self) -> Option<&Via> {
+    pub(crate) fn gateway_client(&self) -> Option<&Via> {
         self.path.address_selector.gateway_client()
     }
 
-    /// Like [`Swim::via`], but mutable, so that the caller can report relayed packets.
-    pub fn via_mut(&mut self) -> Option<&mut Via> {
+    /// Like [`Swim::gateway_client`], but mutable, so that the caller can report relayed packets.
+    pub(crate) fn gateway_client_mut(&mut self) -> Option<&mut Via> {
         self.path.address_selector.gateway_client_mut()
     }
 
     /// Records that the TCP tunnel to `gateway` has opened or closed.
-    pub fn note_carrier(&mut self, cx: &mut Context<'_>, gateway: SocketAddr, is_open: bool) {
+    pub(crate) fn set_tunnel_open(&mut self, cx: &mut Context<'_>, gateway: SocketAddr, is_open: bool) {
         self.path.note_tunnel(cx, gateway, is_open);
     }
 
     /// The new address that this node has to announce, if it has changed since the last call.
-    pub fn take_home(&mut self) -> Option<Home> {
+    pub(crate) fn take_address_change(&mut self) -> Option<Home> {
         self.path.address_selector.take_new_address()
     }
 
@@ -227,18 +227,19 @@ impl Swim {
 
     /// If `stream` was relayed by this node's gateway, returns the exchange that carries `reply` back: its
     /// id, the gateway's address and the encoded message.
-    pub fn send_back(
+    pub(crate) fn relayed_stream_reply(
         &self,
         shared: &mut Shared,
         stream: StreamId,
         reply: &[u8],
     ) -> Option<(ExchangeId, SocketAddr, Vec<u8>)> {
-        self.via()?.send_back(&mut shared.questions, stream, reply)
+        self.gateway_client()?
+            .send_back(&mut shared.questions, stream, reply)
     }
 
     /// With `is_ending` true, tells this gateway's guests to fail over to other gateways. With false, returns
     /// to normal service.
-    pub fn send_guests_away(&mut self, cx: &mut Context<'_>, is_ending: bool) {
+    pub(crate) fn set_gateway_draining(&mut self, cx: &mut Context<'_>, is_ending: bool) {
         self.path.gateway.send_away(cx, is_ending);
     }
 
@@ -253,21 +254,21 @@ impl Swim {
     }
 
     /// Cancels the retransmission to other sites of those user messages for which `keep` returns false.
-    pub(crate) fn retain_repeats(&mut self, keep: impl Fn(&[u8]) -> bool) {
+    pub(crate) fn retain_cross_site_retransmits(&mut self, keep: impl Fn(&[u8]) -> bool) {
         self.detector.liveness.view.sender.crossing.retain(keep);
     }
 
     /// The members' second addresses, which only hosts of the same site or network can use.
-    pub fn nearby(&self) -> &Nearby {
+    pub(crate) fn near_addresses(&self) -> &Nearby {
         &self.path.near_routes
     }
 
-    /// Like [`Swim::nearby`], but mutable, for a caller that routes packets.
-    pub fn nearby_mut(&mut self) -> &mut Nearby {
+    /// Like [`Swim::near_addresses`], but mutable, for a caller that routes packets.
+    pub(crate) fn near_addresses_mut(&mut self) -> &mut Nearby {
         &mut self.path.near_routes
     }
 
-    /// The address to which a message for `to` goes, or `None` if the message has to wait ([`Nearby::route`]).
+    /// The address to which a message for `to` goes, or `None` if the message has to wait (`Nearby::route`).
     pub fn route(&mut self, cx: &mut Context<'_>, to: SocketAddr) -> Option<SocketAddr> {
         self.path.route(cx, to)
     }
@@ -288,8 +289,8 @@ impl Swim {
     ///
     /// If another member is known to reach `to`, `relay` goes to that member, which passes the message on.
     /// `relay` is `None` if the message is too long for that.
-    pub fn send_through_helper(&mut self, cx: &mut Context<'_>, to: &str, relay: Option<Vec<u8>>) {
-        self.detector.send_through_helper(cx, to, relay);
+    pub(crate) fn relay_if_unreachable(&mut self, cx: &mut Context<'_>, to: &str, relay: Option<Vec<u8>>) {
+        self.detector.relay_if_unreachable(cx, to, relay);
     }
 
     /// Sends a message of the delegate over a stream of its own.
@@ -299,7 +300,7 @@ impl Swim {
 
     /// Enables site-aware failure detection: among the members of its own site, this node uses the timing in
     /// `settings`.
-    pub fn settle(&mut self, cx: &mut Context<'_>, settings: SiteSettings) {
+    pub(crate) fn enable_sites(&mut self, cx: &mut Context<'_>, settings: SiteSettings) {
         self.detector.liveness.view.sites.begin(cx, settings);
     }
 
@@ -309,13 +310,13 @@ impl Swim {
     }
 
     /// The names of the members whose round-trip times suggest that their site tag is wrong.
-    pub fn misplaced(&self) -> Vec<Arc<str>> {
+    pub(crate) fn members_with_wrong_site(&self) -> Vec<Arc<str>> {
         let view = &self.detector.liveness.view;
         view.sites.misplaced(&view.members)
     }
 
-    /// Announces new metadata of this node. `token` is reported by [`Swim::take_finished`] when the broadcast
-    /// has ended.
+    /// Announces new metadata of this node. `token` is reported by `Swim::take_finished_broadcasts` when the
+    /// broadcast has ended.
     pub fn set_meta(&mut self, cx: &mut Context<'_>, meta: Vec<u8>, token: Token) {
         self.detector.set_meta(cx, meta, token);
         self.path.note_own_tags(cx, &mut self.detector);
@@ -336,26 +337,26 @@ impl Swim {
 
     /// Replaces the member list by a prebuilt one, as if the cluster had formed long ago; queued broadcasts
     /// are dropped. Returns false, and changes nothing, if this node is not in the list.
-    pub fn acquaint(&mut self, cx: &mut Context<'_>, members: &Members) -> bool {
-        let is_listed = self.detector.acquaint(cx, members);
+    pub(crate) fn install_members(&mut self, cx: &mut Context<'_>, members: &Members) -> bool {
+        let is_listed = self.detector.install_members(cx, members);
         self.path.note_own_tags(cx, &mut self.detector);
         is_listed
     }
 
     /// Shortens the time between gossip rounds. Call this when the node begins to leave.
-    pub fn hurry(&mut self, cx: &mut Context<'_>) {
+    pub(crate) fn begin_leave(&mut self, cx: &mut Context<'_>) {
         let view = &mut self.detector.liveness.view;
         view.sender.begin_leave(cx, &view.members);
     }
 
-    /// Announces that this node leaves. `token` is reported by [`Swim::take_finished`] when the broadcast has
-    /// ended. The node still answers probes until its process exits.
+    /// Announces that this node leaves. `token` is reported by `Swim::take_finished_broadcasts` when the broadcast
+    /// has ended. The node still answers probes until its process exits.
     pub fn leave(&mut self, cx: &mut Context<'_>, token: Token) {
         self.detector.liveness.view.announce_leave(cx, token);
     }
 
     /// The tokens of the broadcasts that have ended since the last call.
-    pub fn take_finished(&mut self) -> Vec<Token> {
+    pub(crate) fn take_finished_broadcasts(&mut self) -> Vec<Token> {
         self.detector.liveness.view.sender.take_finished()
     }
 
@@ -380,13 +381,13 @@ impl Swim {
     }
 
     /// Whether another node with this node's name has answered; `None` while that check is still running.
-    pub fn has_rival(&self) -> Option<bool> {
+    pub(crate) fn has_name_conflict(&self) -> Option<bool> {
         self.detector.liveness.disputes.has_rival(self.members().me())
     }
 
     /// The last node that could not be joined because its encryption differs, if this node sees no other
     /// member.
-    pub fn mismatch(&self) -> Option<(SocketAddr, Mismatch)> {
+    pub(crate) fn encryption_mismatch(&self) -> Option<(SocketAddr, Mismatch)> {
         if self.has_peers() {
             return None;
         }
@@ -411,7 +412,7 @@ impl Swim {
 
     /// The number of recent suspect and dead messages about this node, or 0 if they are too few to suggest a
     /// fault of this host.
-    pub fn accused(&self) -> usize {
+    pub(crate) fn recent_accusations(&self) -> usize {
         let heard = self.detector.liveness.isolation.last_heard();
         self.detector
             .liveness
@@ -421,7 +422,7 @@ impl Swim {
 
     /// The number of listed members in each state, in the order of [`State`](super::members::State). Members
     /// that are gone are listed for a while.
-    pub fn in_states(&self) -> [usize; 4] {
+    pub(crate) fn member_counts_by_state(&self) -> [usize; 4] {
         let mut counts = [0; 4];
         for record in self.members().iter() {
             counts[usize::from(record.state.code())] += 1;
@@ -430,13 +431,13 @@ impl Swim {
     }
 
     /// Returns true if all other live members run Fyrd, as far as their acks show.
-    pub fn is_among_fyrd(&self) -> bool {
-        self.detector.is_among_fyrd()
+    pub(crate) fn all_peers_run_fyrd(&self) -> bool {
+        self.detector.all_peers_run_fyrd()
     }
 
     /// The name and length of each internal table and queue, for statistics.
     pub fn lengths(&self) -> impl Iterator<Item = (&'static str, usize)> {
-        let nearby = ("addresses for hosts near a member", self.nearby().len());
+        let nearby = ("addresses for hosts near a member", self.near_addresses().len());
         self.detector
             .lengths()
             .chain([nearby])

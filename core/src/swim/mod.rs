@@ -73,7 +73,7 @@ use crate::outbox::Outbox;
 use crate::repeats::Repeats;
 use crate::swim::delegate::Delegate;
 use crate::swim::gossip::packet::PacketBuilder;
-use crate::swim::local_health::slowness::Slowness;
+use crate::swim::local_health::slowness::HostLag;
 use crate::swim::measures::SwimMeasures;
 use crate::swim::members::pool::FactsPool;
 use crate::swim::members::{Facts, Members};
@@ -90,6 +90,7 @@ pub use gossip::{packet, queue};
 pub use machine::Swim;
 #[doc(hidden)]
 pub use members::{pool, version};
+pub(crate) use path::local::Nearby;
 #[doc(hidden)]
 pub use suspects::outages::Outage;
 
@@ -155,7 +156,7 @@ pub struct Shared {
     rng: Xoshiro256PlusPlus,
     timers: Timers,
     questions: Questions,
-    slowness: Slowness,
+    slowness: HostLag,
     peer_errors: PeerErrors,
     measures: SwimMeasures,
     /// The number of push/pulls that this node has started, by reason.
@@ -171,7 +172,7 @@ impl Shared {
             config,
             timers: Timers::default(),
             questions: Questions::default(),
-            slowness: Slowness::default(),
+            slowness: HostLag::default(),
             peer_errors: PeerErrors::default(),
             measures: SwimMeasures::default(),
             syncs: BTreeMap::new(),
@@ -218,7 +219,7 @@ impl Shared {
         self.slowness.health_score()
     }
 
-    /// See [`Slowness::is_overloaded`].
+    /// See [`HostLag::is_overloaded`].
     pub(crate) fn is_overloaded(&self, now: Time, members: &Members) -> bool {
         self.slowness.is_overloaded(now, members)
     }
@@ -246,7 +247,7 @@ pub struct Context<'a> {
     rng: &'a mut Xoshiro256PlusPlus,
     timers: &'a mut Timers,
     questions: &'a mut Questions,
-    slowness: &'a mut Slowness,
+    slowness: &'a mut HostLag,
     peer_errors: &'a mut PeerErrors,
     measures: &'a mut SwimMeasures,
     syncs: &'a mut BTreeMap<SyncReason, u64>,
@@ -262,7 +263,7 @@ impl Context<'_> {
     }
 
     /// Returns true if refused connections count as evidence of a failure. The profile can turn this off.
-    fn uses_refusals(&self) -> bool {
+    fn refusals_are_evidence(&self) -> bool {
         !self.config.profile.evidence_pause.is_zero()
     }
 

@@ -4,7 +4,7 @@ mod text;
 
 use std::time::Duration;
 
-use text::Slot;
+use text::FieldAccessor;
 
 use crate::swim::formulas::suspicion_bounds;
 use crate::swim::sites::Pace;
@@ -69,11 +69,11 @@ macro_rules! profile {
         }
 
         /// Every key of a profile.
-        const FIELDS: &[(&str, Slot)] = &[
-            $((stringify!($key), Slot::$kind(|p| &mut p.$key $(, $bound)*)),)*
+        const FIELDS: &[(&str, FieldAccessor)] = &[
+            $((stringify!($key), FieldAccessor::$kind(|p| &mut p.$key $(, $bound)*)),)*
             $((
                 concat!("serf.", stringify!($serf_key)),
-                Slot::$serf_kind(|p| &mut p.serf.$serf_key $(, $serf_bound)*),
+                FieldAccessor::$serf_kind(|p| &mut p.serf.$serf_key $(, $serf_bound)*),
             ),)*
         ];
 
@@ -233,7 +233,7 @@ const AS_SERF: &str = "as_serf";
 
 /// The keys of mechanisms that need no tuning. Files may set them, but the commented profiles and the manual omit them.
 /// Each default is defined next to its mechanism.
-const INTERNAL: [&str; 14] = [
+const INTERNAL_KEYS: [&str; 14] = [
     "repair_interval",
     "push_pull_thinning",
     "probe_turns",
@@ -285,7 +285,7 @@ impl Profile {
     /// The keys that operators tune. Keys of the table `serf` are written `serf.KEY`.
     pub fn keys() -> impl Iterator<Item = &'static str> {
         let keys = FIELDS.iter().map(|(key, _)| *key);
-        keys.filter(|key| !INTERNAL.contains(key)).chain([AS_SERF])
+        keys.filter(|key| !INTERNAL_KEYS.contains(key)).chain([AS_SERF])
     }
 
     /// A built-in profile: `lan`, `wan` or `local`.

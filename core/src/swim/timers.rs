@@ -56,7 +56,7 @@ pub enum Timer {
     /// Notify a guest of this gateway again that the relayed stream with this id waits for it.
     RelayedStream(u64),
     /// Probe the next member of this node's own site.
-    Neighbour,
+    SiteProbe,
     /// Resend the broadcasts that an adjacent site has not echoed in time.
     Crossing,
     /// The pings to the announced and the site-local address of this member have timed out.

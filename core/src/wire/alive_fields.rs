@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_incarnation_is_left_out_and_can_be_put_back() {
+    fn splitting_off_the_incarnation_round_trips() {
         let [v4, v6] = [&[10, 0, 0, 1][..], &[7; 16]];
         let of = |addr, incarnation| Alive {
             addr,
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn cut_off_and_longer_messages_have_no_words() {
+    fn truncated_and_extended_messages_are_not_split() {
         let alive = Alive {
             addr: &[10, 0, 0, 1],
             ..Alive::default()

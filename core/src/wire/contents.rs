@@ -27,7 +27,7 @@ const LTIMES_PER_RANGE: u64 = 16;
 const ENTRY_OVERHEAD: usize = 96;
 
 /// The lowest state number on the wire that means dead or left.
-const GONE: u8 = 2;
+const FIRST_GONE_STATE: u8 = 2;
 
 /// What an entry is about: a member, by the hash of its name, or the events of one Lamport time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -192,7 +192,7 @@ impl<'a> Contents<'a> {
     /// Drops the entries that no digest covers. An equal digest does not show that the peer has them.
     pub(crate) fn retain_hashed(&mut self) {
         let gone = self.gone();
-        self.nodes.retain(|node| node.state < GONE);
+        self.nodes.retain(|node| node.state < FIRST_GONE_STATE);
         self.serf.left_members.clear();
         if let Some(failures) = &mut self.failures {
             failures.retain(is_hashed);
@@ -208,7 +208,7 @@ impl<'a> Contents<'a> {
     /// The summary of each range.
     pub(crate) fn summaries(&self, layout: Layout) -> Vec<Summary> {
         let mut ranges = vec![Summary::default(); layout.len()];
-        self.visit(|subject, hash, size| {
+        self.for_each_entry(|subject, hash, size| {
             let range = &mut ranges[layout.range(subject)];
             range.sum = range.sum.wrapping_add(hash);
             range.size += size;
@@ -219,7 +219,7 @@ impl<'a> Contents<'a> {
     /// The hash of each subject. It is 0 if no digest covers the subject's entries.
     pub(crate) fn hashes(&self) -> BTreeMap<Subject, u64> {
         let mut hashes = BTreeMap::new();
-        self.visit(|subject, hash, _| {
+        self.for_each_entry(|subject, hash, _| {
             let sum: &mut u64 = hashes.entry(subject).or_default();
             *sum = sum.wrapping_add(hash);
         });
@@ -233,7 +233,7 @@ impl<'a> Contents<'a> {
     }
 
     /// Calls `each` with the subject, the hash and the size of each entry.
-    fn visit(&self, mut each: impl FnMut(Subject, u64, usize)) {
+    fn for_each_entry(&self, mut each: impl FnMut(Subject, u64, usize)) {
         let mut member = |name: &str, bytes: usize, hash: &dyn Fn(u64) -> Option<WordHash>| {
             let key = key(name);
             let hash = hash(key).map_or(0, WordHash::finish);
@@ -242,7 +242,7 @@ impl<'a> Contents<'a> {
 
         for node in &self.nodes {
             member(node.name, node.meta.len(), &|key| {
-                (node.state < GONE).then(|| hash_node(key, node))
+                (node.state < FIRST_GONE_STATE).then(|| hash_node(key, node))
             });
         }
 
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_that_agree_have_equal_digests_whatever_they_remember_of_gone_members() {
+    fn digests_ignore_dead_and_left_members() {
         let changes: [fn(&mut Contents<'static>); 6] = [
             |it| it.nodes[0].addr = b"\0\0\0\0\0\0\0\0\0\0\xff\xff\x0a\0\0\x01",
             |it| it.failures.as_mut().unwrap()[0].age = 60,

@@ -1,7 +1,7 @@
 //! The network coordinate in the payload of an ack (docs/internals/protocol.md#b13-network-coordinates).
 
 use super::error::DecodeError;
-use crate::msgpack::{Fault, Form, Plain, Reader, Table, Writer, table};
+use crate::msgpack::{Fault, FieldCodec, Plain, Reader, Table, Writer, table};
 
 /// The only version of the payload that is known.
 const VERSION: u8 = 1;
@@ -45,7 +45,7 @@ impl WireCoordinate {
 /// The codec of `vec`: one number for each dimension.
 struct Components;
 
-impl<'a> Form<'a, [f64; DIMENSIONS]> for Components {
+impl<'a> FieldCodec<'a, [f64; DIMENSIONS]> for Components {
     fn read(reader: &mut Reader<'a>) -> Result<[f64; DIMENSIONS], Fault> {
         let mut vec = [0.0; DIMENSIONS];
         let mut components = vec.iter_mut();
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_lose_less_than_any_clock_tells_and_none_becomes_infinite() {
+    fn encoding_loses_negligible_precision_and_never_overflows() {
         for number in [1e-5, -0.123_456_789, 3e38, -1e300] {
             let mut payload = Vec::new();
             WireCoordinate {

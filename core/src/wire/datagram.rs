@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn all_layers_at_once() {
+    fn a_compressed_compound_with_a_checksum_round_trips() {
         let plain = compound(&[
             encoded(NACK),
             encoded(SUSPECT),
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn known_messages_are_left_out_unread() {
+    fn known_messages_are_skipped_without_decoding() {
         let (nack, bad) = (encoded(NACK), vec![kind::ALIVE, 0x93]);
         let datagram = compound(&[bad.clone(), nack.clone(), bad.clone()]);
         for (datagram, news) in [(&datagram, &[NACK][..]), (&bad, &[]), (&nack, &[NACK])] {
@@ -303,14 +303,14 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_body_does_not_harm_its_neighbours() {
+    fn an_invalid_message_does_not_discard_the_rest_of_a_compound() {
         let bad = vec![kind::ALIVE, 0x93];
         let datagram = compound(&[encoded(NACK), bad, vec![], vec![99], encoded(SUSPECT)]);
         assert_eq!(outcome(&datagram), Ok((2, 3, Some(Fault::Value(Truncated)))));
     }
 
     #[test]
-    fn a_compound_that_is_cut_off_keeps_what_came_before() {
+    fn a_truncated_compound_keeps_its_complete_messages() {
         let whole = compound(&[encoded(NACK), encoded(SUSPECT), encoded(NACK)]);
         let cut = &whole[..whole.len() - 10];
         assert_eq!(outcome(cut), Ok((1, 2, Some(Fault::Value(Truncated)))));
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn compressed_messages_leave_unchanged() {
+    fn compressed_messages_are_not_compressed_again() {
         let mut packet = vec![kind::COMPRESS];
         packet.resize(400, 0);
         assert_eq!(finish_datagram(&packet, true, false), packet);

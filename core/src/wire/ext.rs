@@ -27,7 +27,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use super::forms::{Address, Name};
 use super::{Ack, DecodeError, kind::guest as kind};
-use crate::msgpack::{Filled, Omit, Plain, Reader, table};
+use crate::msgpack::{NonEmpty, OmitEmpty, Plain, Reader, table};
 
 /// A request to another agent, as the payload of the query `_serf_ping`. Serf only acknowledges that query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,19 +88,19 @@ table! {
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub struct Visit<'a>, "visit", kind::VISIT {
         /// True if the port from the last answer is unreachable over TCP.
-        5 ClosedTCP: Omit<Plain> => pub closed_tcp: bool,
+        5 ClosedTCP: OmitEmpty<Plain> => pub closed_tcp: bool,
         /// True if the port from the last answer is unreachable over UDP.
-        4 ClosedUDP: Omit<Plain> => pub closed_udp: bool,
+        4 ClosedUDP: OmitEmpty<Plain> => pub closed_udp: bool,
         /// A random id that changes with each start of the guest.
         2 ID: Plain => pub id: u64,
         /// The guest's name, to which the port belongs.
-        0 Node: Filled<Name> => pub node: &'a str,
+        0 Node: NonEmpty<Name> => pub node: &'a str,
         /// The sequence number, which the answer repeats.
         1 Number: Plain => pub number: u32,
         /// The cookie from the last answer. It proves that the guest receives packets at its source address.
-        6 Pass: Omit<Plain> => pub pass: u64,
+        6 Pass: OmitEmpty<Plain> => pub pass: u64,
         /// The port that the guest announces, or 0.
-        3 Port: Omit<Plain> => pub port: u16,
+        3 Port: OmitEmpty<Plain> => pub port: u16,
     }
 }
 
@@ -112,17 +112,17 @@ table! {
         /// The address that the guest announces: the gateway's own.
         2 Addr: Address => pub addr: &'a [u8],
         /// True if the gateway is about to stop. A guest that has a port at another gateway fails over to it.
-        6 Ends: Omit<Plain> => pub ends: bool,
+        6 Ends: OmitEmpty<Plain> => pub ends: bool,
         /// The number of the allocation request.
         0 Number: Plain => pub number: u32,
         /// The guest's source address, as the gateway sees it.
         3 Outer: Address => pub outer: &'a [u8],
         /// A random cookie for the next allocation request, or 0.
-        4 Pass: Omit<Plain> => pub pass: u64,
+        4 Pass: OmitEmpty<Plain> => pub pass: u64,
         /// The port that the guest announces, or 0.
-        1 Port: Omit<Plain> => pub port: u16,
+        1 Port: OmitEmpty<Plain> => pub port: u16,
         /// Why there is no port, or empty.
-        5 Refusal: Omit<Plain> => pub refusal: &'a str,
+        5 Refusal: OmitEmpty<Plain> => pub refusal: &'a str,
     }
 }
 
@@ -133,13 +133,13 @@ table! {
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub struct Parcel<'a>, "parcel", kind::PARCEL {
         /// The address of the peer that has opened the stream, or empty.
-        1 Addr: Omit<Address> => pub addr: &'a [u8],
+        1 Addr: OmitEmpty<Address> => pub addr: &'a [u8],
         /// The random id of the stream.
         0 ID: Plain => pub id: u64,
         /// One message of a stream, or empty.
-        3 Message: Omit<Plain> => pub message: &'a [u8],
+        3 Message: OmitEmpty<Plain> => pub message: &'a [u8],
         /// The port that belongs to `addr`.
-        2 Port: Omit<Plain> => pub port: u16,
+        2 Port: OmitEmpty<Plain> => pub port: u16,
     }
 }
 
@@ -150,13 +150,13 @@ table! {
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub struct DialBack<'a>, "dial-back", kind::DIAL_BACK {
         /// The address to dial, or empty.
-        1 Addr: Omit<Address> => pub addr: &'a [u8],
+        1 Addr: OmitEmpty<Address> => pub addr: &'a [u8],
         /// A random id that only the requesting host knows.
         0 ID: Plain => pub id: u64,
         /// The port that belongs to `addr`.
-        2 Port: Omit<Plain> => pub port: u16,
+        2 Port: OmitEmpty<Plain> => pub port: u16,
         /// In the gateway's answer: whether the host was reached.
-        3 Reached: Omit<Plain> => pub reached: bool,
+        3 Reached: OmitEmpty<Plain> => pub reached: bool,
     }
 }
 
@@ -207,11 +207,11 @@ pub const CARRIER: u8 = kind::CARRIER;
 pub fn put_source(from: SocketAddr, out: &mut Vec<u8>) {
     match from.ip() {
         IpAddr::V4(ip) => {
-            out.push(kind::PASSED_V4);
+            out.push(kind::RELAYED_V4);
             out.extend_from_slice(&ip.octets());
         }
         IpAddr::V6(ip) => {
-            out.push(kind::PASSED_V6);
+            out.push(kind::RELAYED_V6);
             out.extend_from_slice(&ip.octets());
         }
     }
@@ -222,11 +222,11 @@ pub fn put_source(from: SocketAddr, out: &mut Vec<u8>) {
 pub fn split_source(packet: &[u8]) -> Option<(SocketAddr, usize)> {
     let (&kind, rest) = packet.split_first()?;
     let (ip, rest): (IpAddr, &[u8]) = match kind {
-        kind::PASSED_V4 => {
+        kind::RELAYED_V4 => {
             let (ip, rest) = rest.split_first_chunk::<4>()?;
             ((*ip).into(), rest)
         }
-        kind::PASSED_V6 => {
+        kind::RELAYED_V6 => {
             let (ip, rest) = rest.split_first_chunk::<16>()?;
             ((*ip).into(), rest)
         }
@@ -243,7 +243,7 @@ mod tests {
     use crate::wire::Message;
 
     #[test]
-    fn messages_round_trip_and_others_are_for_the_layer_above() {
+    fn guest_messages_round_trip_and_other_types_are_ignored() {
         let visit = Visit {
             id: u64::MAX,
             node: "laptop",
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn the_head_of_a_passed_datagram_round_trips_and_is_no_other_packet() {
+    fn the_relay_header_round_trips_and_is_unambiguous() {
         for (from, length) in [("192.0.2.1:7946", 7), ("[2001:db8::1]:1", 19)] {
             let from: SocketAddr = from.parse().unwrap();
             let mut packet = Vec::new();

@@ -3,7 +3,7 @@
 
 use super::forms::{Address, Meta, Name};
 use super::serf_state::{PUSH_PULL_NODES_MAX, add_field};
-use crate::msgpack::{Fault, Filled, Form, List, Nested, Omit, Plain, Reader, Writer, table};
+use crate::msgpack::{Fault, FieldCodec, List, Nested, NonEmpty, OmitEmpty, Plain, Reader, Writer, table};
 
 table! {
     /// A member that has failed, or whose failure an operator has cleared.
@@ -14,22 +14,22 @@ table! {
         /// The seconds since the failure. It is relative because the hosts' clocks may differ.
         4 Age: Plain => pub(crate) age: u64,
         /// True after a `force-leave`.
-        6 Cleared: Omit<Plain> => pub(crate) is_cleared: bool,
+        6 Cleared: OmitEmpty<Plain> => pub(crate) is_cleared: bool,
         /// The Lamport time of the last intent about the member.
         5 LTime: Plain => pub(crate) ltime: u64,
         /// The encoded tags.
         3 Meta: Meta => pub(crate) meta: &'a [u8],
-        0 Name: Filled<Name> => pub(crate) name: &'a str,
+        0 Name: NonEmpty<Name> => pub(crate) name: &'a str,
         2 Port: Plain => pub(crate) port: u16,
         /// True if that `force-leave` had `-prune`.
-        7 Pruned: Omit<Plain> => pub(crate) is_pruned: bool,
+        7 Pruned: OmitEmpty<Plain> => pub(crate) is_pruned: bool,
     }
 }
 
 table! {
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     struct State<'a>, "serf push/pull" {
-        7 Failed: Present => failed: Option<Vec<WireFailure<'a>>>,
+        7 Failed: OptionalList => failed: Option<Vec<WireFailure<'a>>>,
     }
 }
 
@@ -45,11 +45,11 @@ pub(crate) fn add_failures(failures: Vec<WireFailure<'_>>, state: &mut Vec<u8>) 
 }
 
 /// The codec of an optional list, whose absence differs from an empty list.
-struct Present;
+struct OptionalList;
 
 type Entries = List<Nested, PUSH_PULL_NODES_MAX>;
 
-impl<'a> Form<'a, Option<Vec<WireFailure<'a>>>> for Present {
+impl<'a> FieldCodec<'a, Option<Vec<WireFailure<'a>>>> for OptionalList {
     fn read(reader: &mut Reader<'a>) -> Result<Option<Vec<WireFailure<'a>>>, Fault> {
         Entries::read(reader).map(Some)
     }
@@ -65,7 +65,7 @@ mod tests {
     use crate::wire::{PushPullState, SerfMessage};
 
     #[test]
-    fn failures_change_nothing_of_the_state_that_serf_reads() {
+    fn the_failures_field_leaves_serfs_state_unchanged() {
         let failure = WireFailure {
             name: "web1",
             addr: &[10, 0, 0, 1],

@@ -1,7 +1,7 @@
 //! The codecs of fields that several messages share: names, addresses, metadata, versions.
 
 use super::tags::META_MAX;
-use crate::msgpack::{AtMost, Fault, Form, Reader, Writer};
+use crate::msgpack::{AtMost, Fault, FieldCodec, Reader, Writer};
 
 /// Longest name of a member in bytes. Serf has no limit, but a longer name does not fit into its datagrams.
 pub const PEER_NAME_MAX: usize = 1400;
@@ -20,9 +20,9 @@ pub(super) type Meta = AtMost<META_MAX>;
 /// The sender need not be a member that this node can list: its message counts in any case, and the first
 /// [`PEER_NAME_MAX`] bytes are enough to tell senders apart. Serf allows names that are not UTF-8. Such a
 /// name is read as empty, because a part of it could be the name of another member.
-pub(super) struct Speaker;
+pub(super) struct SenderName;
 
-impl<'a> Form<'a, &'a str> for Speaker {
+impl<'a> FieldCodec<'a, &'a str> for SenderName {
     fn read(reader: &mut Reader<'a>) -> Result<&'a str, Fault> {
         let name = str::from_utf8(reader.bytes()?).unwrap_or_default();
         Ok(name
@@ -38,7 +38,7 @@ impl<'a> Form<'a, &'a str> for Speaker {
 /// An IP address as raw bytes. Fyrd keeps it and passes it on exactly as received.
 pub(super) struct Address;
 
-impl<'a> Form<'a, &'a [u8]> for Address {
+impl<'a> FieldCodec<'a, &'a [u8]> for Address {
     #[inline]
     fn read(reader: &mut Reader<'a>) -> Result<&'a [u8], Fault> {
         reader.bytes()
@@ -64,7 +64,7 @@ impl<'a> Form<'a, &'a [u8]> for Address {
 /// later push/pull of the nodes that store it (docs/internals/protocol.md#a13-merging-a-pushpull).
 pub(super) struct Versions;
 
-impl<'a> Form<'a, &'a [u8]> for Versions {
+impl<'a> FieldCodec<'a, &'a [u8]> for Versions {
     #[inline]
     fn read(reader: &mut Reader<'a>) -> Result<&'a [u8], Fault> {
         let versions = reader.bytes()?;
@@ -96,12 +96,12 @@ mod tests {
 
     table! {
         struct Sent<'a>, "sent" {
-            0 From: Speaker => from: &'a str,
+            0 From: SenderName => from: &'a str,
         }
     }
 
     #[test]
-    fn a_sender_with_a_name_that_is_not_utf8_is_heard_without_a_name() {
+    fn a_non_utf8_sender_name_decodes_as_empty() {
         for (name, expected) in [(&b"web"[..], "web"), (b"web\xfc", "")] {
             let mut body = b"\x81\xa4From".to_vec();
             Writer::new(&mut body).raw(name);

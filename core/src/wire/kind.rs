@@ -38,9 +38,9 @@ pub(super) mod guest {
     pub(in super::super) const PARCEL: u8 = 242;
     pub(in super::super) const DIAL_BACK: u8 = 243;
     /// A relayed datagram, prefixed with the IPv4 address of its source or destination.
-    pub(in super::super) const PASSED_V4: u8 = 245;
+    pub(in super::super) const RELAYED_V4: u8 = 245;
     /// A relayed datagram, prefixed with an IPv6 address.
-    pub(in super::super) const PASSED_V6: u8 = 246;
+    pub(in super::super) const RELAYED_V6: u8 = 246;
     /// The first byte of a TCP tunnel for datagrams.
     pub(in super::super) const CARRIER: u8 = 247;
 }

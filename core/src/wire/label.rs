@@ -109,7 +109,7 @@ mod tests {
     use crate::msgpack::Fault::{Empty, Truncated};
 
     #[test]
-    fn a_label_round_trips_and_its_absence_is_the_empty_one() {
+    fn a_label_round_trips_and_a_missing_one_is_empty() {
         for label in [&b""[..], b"a", &[0xf4; 255]] {
             let mut packet = Vec::new();
             put_label(label, &mut packet);
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_tells_by_its_first_bytes_what_it_is() {
+    fn the_first_bytes_identify_a_streams_outer_layer() {
         use StreamPrefix::*;
         for (bytes, prefix) in [
             (&b""[..], NeedMore),

@@ -67,7 +67,7 @@ mod tests {
 
     /// Go's encoder produces the same bytes for these test vectors.
     #[test]
-    fn known_answers_both_ways() {
+    fn go_test_vectors_compress_and_decompress() {
         for (plain, lzw) in [(&b""[..], &b"\x00\x03\x02"[..]), (b"a", b"\x00\xc3\x04\x04")] {
             let mut expected = vec![kind::COMPRESS];
             expected.extend(compressed(lzw));
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bomb_costs_no_more_memory_than_the_bound() {
+    fn a_decompression_bomb_stays_within_the_memory_limit() {
         let bomb = deflate(&vec![0; 64 << 20]);
         assert!(
             bomb.len() < 64 * 1024,

@@ -6,7 +6,7 @@ pub(super) const CLEAR: u32 = 256;
 /// The code that ends the data.
 pub(super) const END: u32 = 257;
 /// The code of the first string longer than one byte.
-pub(super) const FIRST: u32 = 258;
+pub(super) const FIRST_STRING_CODE: u32 = 258;
 pub(super) const WIDTH_MIN: u32 = 9;
 pub(super) const WIDTH_MAX: u32 = 12;
 
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn codes_of_all_widths_come_back_until_the_data_ends() {
+    fn codes_of_all_widths_round_trip() {
         // The first code has the lowest bits.
         let mut out = vec![7];
         let mut writer = BitWriter::new(&mut out);

@@ -4,7 +4,7 @@
 //! output instead of a tree of bytes. It has at most one entry for each code of the data.
 
 use super::error::Fault;
-use super::lzw_codes::{BitReader, CLEAR, END, FIRST, WIDTH_MAX, WIDTH_MIN};
+use super::lzw_codes::{BitReader, CLEAR, END, FIRST_STRING_CODE, WIDTH_MAX, WIDTH_MIN};
 
 /// The offset and length of a string in the output.
 #[derive(Clone, Copy, Debug)]
@@ -32,14 +32,14 @@ pub(super) fn lzw_decode(
 
     // `last` is the previous string, if the next string completes a new entry; `newest` is the code of that
     // entry.
-    let (mut last, mut newest): (Option<Span>, u32) = (None, FIRST - 1);
+    let (mut last, mut newest): (Option<Span>, u32) = (None, FIRST_STRING_CODE - 1);
     loop {
         let code = codes.take(width).ok_or(Fault::Lzw)?;
         let start = out.len();
         if code == CLEAR {
             spans.clear();
             last = None;
-            newest = FIRST - 1;
+            newest = FIRST_STRING_CODE - 1;
             width = WIDTH_MIN;
             continue;
         } else if code == END {
@@ -53,11 +53,11 @@ pub(super) fn lzw_decode(
             // The newest entry may be used before its last byte is known. That byte is then the first byte of
             // the same entry.
             let repeat = if code == newest {
-                last.map(Span::and_one)
+                last.map(Span::with_next_byte)
             } else {
                 None
             };
-            let known = || spans.get((code - FIRST) as usize).copied();
+            let known = || spans.get((code - FIRST_STRING_CODE) as usize).copied();
             let Span { start: from, len } = repeat.or_else(known).ok_or(Fault::Lzw)?;
             if len > max - start {
                 return Err(Fault::Inflates(max));
@@ -68,7 +68,7 @@ pub(super) fn lzw_decode(
             }
         }
 
-        spans.extend(last.map(Span::and_one));
+        spans.extend(last.map(Span::with_next_byte));
         let len = out.len() - start;
         last = Some(Span { start, len });
         newest += 1;
@@ -86,7 +86,7 @@ pub(super) fn lzw_decode(
 
 impl Span {
     /// The string together with the byte that follows it.
-    fn and_one(self) -> Span {
+    fn with_next_byte(self) -> Span {
         Span {
             len: self.len + 1,
             ..self
@@ -103,14 +103,14 @@ mod tests {
     use super::*;
 
     /// Decodes with the `weezl` crate as a reference. It succeeds only if it reaches the end code.
-    fn theirs(data: &[u8]) -> Option<Vec<u8>> {
+    fn decode_with_weezl(data: &[u8]) -> Option<Vec<u8>> {
         let mut out = vec![0; 1 << 20];
         let result = Decoder::new(BitOrder::Lsb, 8).decode_bytes(data, &mut out);
         out.truncate(result.consumed_out);
         matches!(result.status, Ok(LzwStatus::Done)).then_some(out)
     }
 
-    fn ours(data: &[u8]) -> Option<Vec<u8>> {
+    fn decode_with_fyrd(data: &[u8]) -> Option<Vec<u8>> {
         let mut out = b"what was there before".to_vec();
         let mut spans = vec![Span { start: 7, len: 9 }];
         lzw_decode(data, 1 << 20, &mut out, &mut spans).ok().map(|()| out)
@@ -146,20 +146,24 @@ mod tests {
             (&[CLEAR, a, b], None),
             (&[], None),
         ] {
-            let found = ours(&written(codes)).map(|out| String::from_utf8_lossy(&out).into_owned());
+            let found =
+                decode_with_fyrd(&written(codes)).map(|out| String::from_utf8_lossy(&out).into_owned());
             assert_eq!(found.as_deref(), plain, "{codes:?}");
         }
     }
 
     #[test]
-    fn a_full_table_is_used_on_until_it_is_cleared() {
+    fn a_full_table_stays_in_use_until_it_is_cleared() {
         // The library clears one code later than Go does, after the table was full.
         let noise: Vec<u8> = (0..60_000_u32)
             .map(|i| (i.wrapping_mul(2_654_435_761) >> 27) as u8)
             .collect();
         for len in (3700..4300).step_by(7).chain([noise.len()]) {
             let data = Encoder::new(BitOrder::Lsb, 8).encode(&noise[..len]).unwrap();
-            assert!(ours(&data).is_some_and(|out| out == noise[..len]), "{len} bytes");
+            assert!(
+                decode_with_fyrd(&data).is_some_and(|out| out == noise[..len]),
+                "{len} bytes"
+            );
         }
 
         // Without a clear code, strings and literals are still decoded after all 12-bit codes are used up.
@@ -167,7 +171,7 @@ mod tests {
         let mut bits = BitWriter::new(&mut data);
         let mut expected = Vec::new();
         // The decoder's code width grows with the number of its table entries.
-        let width = |written: u32| (FIRST - 1 + written).min(4095).ilog2() + 1;
+        let width = |written: u32| (FIRST_STRING_CODE - 1 + written).min(4095).ilog2() + 1;
         for written in 0..5000 {
             let byte = (written % 251) as u8;
             expected.push(byte);
@@ -178,32 +182,32 @@ mod tests {
         bits.put(END, 12);
         bits.finish();
 
-        assert_eq!(ours(&data), Some(expected));
+        assert_eq!(decode_with_fyrd(&data), Some(expected));
     }
 
     proptest! {
         #[test]
-        fn any_bytes_come_back(
+        fn any_bytes_round_trip(
             words in proptest::collection::vec(proptest::collection::vec(0..6_u8, 1..40), 1..20),
             picks in proptest::collection::vec(0..20_usize, 0..600),
         ) {
             let plain: Vec<u8> = picks.iter().flat_map(|pick| words[pick % words.len()].clone()).collect();
             let data = Encoder::new(BitOrder::Lsb, 8).encode(&plain).expect("bytes of 8 bits");
-            prop_assert!(ours(&data).is_some_and(|out| out == plain));
+            prop_assert!(decode_with_fyrd(&data).is_some_and(|out| out == plain));
         }
 
         #[test]
-        fn any_data_is_read_as_the_library_reads_it(
+        fn decoding_matches_weezl(
             codes in proptest::collection::vec(prop_oneof![0..259_u32, 256..300_u32, 0..512_u32], 0..200),
         ) {
             let data = written(&codes);
-            if let Some(theirs) = theirs(&data) {
-                prop_assert_eq!(ours(&data), Some(theirs));
+            if let Some(decode_with_weezl) = decode_with_weezl(&data) {
+                prop_assert_eq!(decode_with_fyrd(&data), Some(decode_with_weezl));
             }
         }
 
         #[test]
-        fn the_bound_holds(data: Vec<u8>, max in 0..200_usize) {
+        fn the_output_never_exceeds_its_limit(data: Vec<u8>, max in 0..200_usize) {
             let mut out = Vec::new();
             match lzw_decode(&data, max, &mut out, &mut Vec::new()) {
                 Ok(()) => prop_assert!(out.len() <= max),

@@ -4,10 +4,10 @@
 //! encoder, which is the reference in the tests below, keeps a tree of tables of 256 codes. This encoder has
 //! a small hash table that stays in the nearest cache, and takes half of the time (benches/README.md).
 
-use super::lzw_codes::{BitWriter, CLEAR, END, FIRST, WIDTH_MIN};
+use super::lzw_codes::{BitWriter, CLEAR, END, FIRST_STRING_CODE, WIDTH_MIN};
 
 /// The last code for a string. After this code the table is full, and is emptied.
-const LAST: u32 = 4094;
+const LAST_STRING_CODE: u32 = 4094;
 
 /// The number of slots for a full table. Strings take less than half of the slots.
 const SLOTS_MAX: usize = 8192;
@@ -15,9 +15,9 @@ const SLOTS_MAX: usize = 8192;
 const SLOTS_OF_DATAGRAM: usize = 4096;
 const SLOTS_OF_MESSAGE: usize = 256;
 /// The multiplier that spreads bytes over the table: 2^32 divided by the golden ratio.
-const SPREAD: u32 = 0x9E37_79B9;
+const HASH_MULTIPLIER: u32 = 0x9E37_79B9;
 /// The probe step after a collision. It is odd, so that probing visits every slot.
-const STEP: usize = 0x6D5;
+const PROBE_STEP: usize = 0x6D5;
 
 /// Appends the LZW form of `plain`.
 pub(super) fn lzw_encode(plain: &[u8], out: &mut Vec<u8>) {
@@ -26,18 +26,18 @@ pub(super) fn lzw_encode(plain: &[u8], out: &mut Vec<u8>) {
     // The table is on the stack: clearing it costs less than allocating memory for each packet.
     if slots <= SLOTS_OF_MESSAGE {
         let slots = &mut [0; SLOTS_OF_MESSAGE];
-        encode(plain, Strings { slots }, out);
+        encode(plain, StringTable { slots }, out);
     } else if slots <= SLOTS_OF_DATAGRAM {
         let slots = &mut [0; SLOTS_OF_DATAGRAM];
-        encode(plain, Strings { slots }, out);
+        encode(plain, StringTable { slots }, out);
     } else {
         let slots = &mut vec![0; SLOTS_MAX];
-        encode(plain, Strings { slots }, out);
+        encode(plain, StringTable { slots }, out);
     }
 }
 
-fn encode(plain: &[u8], mut strings: Strings<'_>, out: &mut Vec<u8>) {
-    let mut codes = Codes::new(out);
+fn encode(plain: &[u8], mut strings: StringTable<'_>, out: &mut Vec<u8>) {
+    let mut codes = CodeWriter::new(out);
     codes.put(CLEAR);
 
     let mut bytes = plain.iter().map(|&byte| u32::from(byte));
@@ -69,12 +69,12 @@ fn encode(plain: &[u8], mut strings: Strings<'_>, out: &mut Vec<u8>) {
 ///
 /// An entry holds the code of the shorter string in 12 bits, the byte in 8, and its own code in 12. An empty
 /// slot is 0, which no entry can be, because no string has the code 0.
-struct Strings<'a> {
+struct StringTable<'a> {
     /// The slots. Their number is a power of two.
     slots: &'a mut [u32],
 }
 
-impl Strings<'_> {
+impl StringTable<'_> {
     /// Returns the code of a string, or the free slot where the string belongs.
     fn find(&self, prefix: u32, byte: u32) -> Result<u32, usize> {
         let string = prefix << 8 | byte;
@@ -82,7 +82,7 @@ impl Strings<'_> {
         // The byte selects a slot, and the prefix offsets it: strings with the same last byte have different prefixes,
         // and so different slots. The prefix depends on the previous lookup, so it is mixed in with the cheapest
         // operation.
-        let mut slot = (byte.wrapping_mul(SPREAD) >> 19 ^ prefix) as usize;
+        let mut slot = (byte.wrapping_mul(HASH_MULTIPLIER) >> 19 ^ prefix) as usize;
         loop {
             let entry = self.slots[slot & mask];
             if entry >> 12 == string && entry != 0 {
@@ -91,7 +91,7 @@ impl Strings<'_> {
             if entry == 0 {
                 return Err(slot & mask);
             }
-            slot = slot.wrapping_add(STEP);
+            slot = slot.wrapping_add(PROBE_STEP);
         }
     }
 
@@ -105,18 +105,18 @@ impl Strings<'_> {
 }
 
 /// Writes codes, and tracks the code width as the decoder does.
-struct Codes<'a> {
+struct CodeWriter<'a> {
     bits: BitWriter<'a>,
     width: u32,
     newest: u32,
 }
 
-impl<'a> Codes<'a> {
+impl<'a> CodeWriter<'a> {
     fn new(out: &'a mut Vec<u8>) -> Self {
-        Codes {
+        CodeWriter {
             bits: BitWriter::new(out),
             width: WIDTH_MIN,
-            newest: FIRST - 1,
+            newest: FIRST_STRING_CODE - 1,
         }
     }
 
@@ -131,12 +131,12 @@ impl<'a> Codes<'a> {
         if self.newest == 1 << self.width {
             self.width += 1;
         }
-        if self.newest <= LAST {
+        if self.newest <= LAST_STRING_CODE {
             return true;
         }
         self.put(CLEAR);
         self.width = WIDTH_MIN;
-        self.newest = FIRST - 1;
+        self.newest = FIRST_STRING_CODE - 1;
         false
     }
 }
@@ -150,12 +150,12 @@ mod tests {
     use super::*;
 
     /// Below this many codes, the output of `weezl` is identical. Above, it clears one code later than Go does.
-    const SAME: usize = 3800;
+    const IDENTICAL_CODES_MAX: usize = 3800;
 
     fn check(plain: &[u8]) {
         let mut ours = Vec::new();
         lzw_encode(plain, &mut ours);
-        if plain.len() < SAME {
+        if plain.len() < IDENTICAL_CODES_MAX {
             let theirs = Encoder::new(BitOrder::Lsb, 8)
                 .encode(plain)
                 .expect("bytes of 8 bits");
@@ -191,12 +191,12 @@ mod tests {
     }
 
     #[test]
-    fn the_clear_code_comes_when_code_4095_would_be_next_as_with_go() {
+    fn the_table_is_cleared_before_code_4095_as_in_go() {
         let mut data = Vec::new();
         lzw_encode(&noise(40_000), &mut data);
         let mut codes = BitReader::new(&data);
         assert_eq!(codes.take(9), Some(CLEAR));
-        for newest in FIRST..4096 {
+        for newest in FIRST_STRING_CODE..4096 {
             let width = (newest - 1).ilog2() + 1;
             assert_ne!(codes.take(width), Some(CLEAR), "before code {newest}");
         }
@@ -205,7 +205,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_come_out_as_from_the_library(
+        fn encoding_matches_weezl(
             words in proptest::collection::vec(proptest::collection::vec(0..6_u8, 1..40), 1..20),
             picks in proptest::collection::vec(0..20_usize, 0..600),
         ) {

@@ -4,9 +4,9 @@
 //! are in docs/internals/protocol.md#a4-structs.
 
 use super::error::{DecodeError, Fault};
-use super::forms::{Address, Meta, Name, Speaker, Versions};
+use super::forms::{Address, Meta, Name, SenderName, Versions};
 use super::kind;
-use crate::msgpack::{self, Filled, Form, Omit, OrNil, Plain, Reader, Table, Writer, table};
+use crate::msgpack::{self, FieldCodec, NonEmpty, OmitEmpty, OrNil, Plain, Reader, Table, Writer, table};
 
 table! {
     /// A probe: asks a member for an [`Ack`] with the same sequence number.
@@ -19,11 +19,11 @@ table! {
         0 SeqNo: Plain => pub seq_no: u32,
         /// The address for the ack: 4 or 16 bytes. If it is empty, the ack goes to the address from which the
         /// ping came.
-        2 SourceAddr: Omit<Address> => pub source_addr: &'a [u8],
+        2 SourceAddr: OmitEmpty<Address> => pub source_addr: &'a [u8],
         /// The sender's name; may be empty.
-        4 SourceNode: Omit<Speaker> => pub source_node: &'a str,
+        4 SourceNode: OmitEmpty<SenderName> => pub source_node: &'a str,
         /// The port that belongs to `source_addr`; 0 when absent.
-        3 SourcePort: Omit<Plain> => pub source_port: u16,
+        3 SourcePort: OmitEmpty<Plain> => pub source_port: u16,
     }
 }
 
@@ -35,17 +35,17 @@ table! {
         4 Nack: Plain => pub nack: bool,
         /// Name of the node to ping. If the name is not UTF-8, the receiver knows no such member, and answers
         /// with a nack.
-        3 Node: Speaker => pub node: &'a str,
+        3 Node: SenderName => pub node: &'a str,
         /// Port of the node to ping.
         2 Port: Plain => pub port: u16,
         /// The sender's sequence number, which the ack or nack repeats.
         0 SeqNo: Plain => pub seq_no: u32,
         /// As in [`Ping`].
-        5 SourceAddr: Omit<Address> => pub source_addr: &'a [u8],
+        5 SourceAddr: OmitEmpty<Address> => pub source_addr: &'a [u8],
         /// As in [`Ping`].
-        7 SourceNode: Omit<Speaker> => pub source_node: &'a str,
+        7 SourceNode: OmitEmpty<SenderName> => pub source_node: &'a str,
         /// As in [`Ping`].
-        6 SourcePort: Omit<Plain> => pub source_port: u16,
+        6 SourcePort: OmitEmpty<Plain> => pub source_port: u16,
         /// Address of the node to ping: 4 or 16 bytes.
         1 Target: Address => pub target: &'a [u8],
     }
@@ -57,14 +57,14 @@ table! {
     pub struct Ack<'a>, "ack", kind::ACK {
         /// A digest of the sender's members and events (docs/internals/protocol.md#a15-probe-cycle), or empty. Serf
         /// skips the field.
-        2 Digest: Omit<Plain> => pub digest: &'a [u8],
+        2 Digest: OmitEmpty<Plain> => pub digest: &'a [u8],
         /// The payload of the layer above: Serf's network coordinate. An empty payload is the same as nil.
         1 Payload: OrNil<Plain> => pub payload: &'a [u8],
         /// The sequence number of the ping.
         0 SeqNo: Plain => pub seq_no: u32,
         /// The sender's position in the shared probe order (docs/internals/protocol.md#a15-probe-cycle), or 0. Serf
         /// skips the field.
-        3 Turn: Omit<Plain> => pub turn: u32,
+        3 Turn: OmitEmpty<Plain> => pub turn: u32,
     }
 }
 
@@ -82,14 +82,14 @@ table! {
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub struct Suspect<'a>, "suspect", kind::SUSPECT {
         /// The node that has the suspicion.
-        2 From: Speaker => pub from: &'a str,
+        2 From: SenderName => pub from: &'a str,
         /// The incarnation of `node` that is suspected.
         0 Incarnation: Plain => pub incarnation: u32,
         /// The suspected node.
-        1 Node: Filled<Name> => pub node: &'a str,
+        1 Node: NonEmpty<Name> => pub node: &'a str,
         /// True if the host of `node` refused a connection from `from`. Serf does not send this field, and
         /// skips it.
-        3 Refused: Omit<Plain> => pub refused: bool,
+        3 Refused: OmitEmpty<Plain> => pub refused: bool,
     }
 }
 
@@ -104,11 +104,11 @@ table! {
         /// Metadata that only the layer above reads: Serf's tags.
         4 Meta: OrNil<Meta> => pub meta: &'a [u8],
         /// The node's name.
-        1 Node: Filled<Name> => pub node: &'a str,
+        1 Node: NonEmpty<Name> => pub node: &'a str,
         /// The gossip port; 0 means "the receiver's own port".
         3 Port: Plain => pub port: u16,
         /// True if the node has answered a member since it was declared failed. Serf skips this field.
-        6 Reached: Omit<Plain> => pub reached: bool,
+        6 Reached: OmitEmpty<Plain> => pub reached: bool,
         /// Protocol versions, 6 bytes or absent.
         5 Vsn: OrNil<Versions> => pub vsn: &'a [u8],
     }
@@ -119,11 +119,11 @@ table! {
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub struct Dead<'a>, "dead", kind::DEAD {
         /// The node that declares the death. In a graceful leave this is `node` itself.
-        2 From: Speaker => pub from: &'a str,
+        2 From: SenderName => pub from: &'a str,
         /// The incarnation that is declared dead.
         0 Incarnation: Plain => pub incarnation: u32,
         /// The dead node.
-        1 Node: Filled<Name> => pub node: &'a str,
+        1 Node: NonEmpty<Name> => pub node: &'a str,
     }
 }
 
@@ -197,7 +197,7 @@ table! {
         /// As in [`Alive`].
         3 Meta: OrNil<Meta> => pub meta: &'a [u8],
         /// The node's name. The field is called `Name` here, and `Node` in other messages.
-        0 Name: Filled<Name> => pub name: &'a str,
+        0 Name: NonEmpty<Name> => pub name: &'a str,
         /// As in [`Alive`].
         2 Port: Plain => pub port: u16,
         /// 0 alive, 1 suspect, 2 dead, 3 left; any other value is refused while decoding.
@@ -217,7 +217,7 @@ impl PushNodeState<'_> {
 /// The state of a node in a push/pull.
 struct NodeState;
 
-impl<'a> Form<'a, u8> for NodeState {
+impl<'a> FieldCodec<'a, u8> for NodeState {
     fn read(reader: &mut Reader<'a>) -> Result<u8, msgpack::Fault> {
         reader.u8()
     }
@@ -238,7 +238,7 @@ impl<'a> Form<'a, u8> for NodeState {
 table! {
     /// The name of a node whose other fields cannot be read.
     pub(super) struct NameOnly<'a>, "push/pull node" {
-        0 Name: Speaker => pub(super) name: &'a str,
+        0 Name: SenderName => pub(super) name: &'a str,
     }
 }
 

@@ -64,7 +64,7 @@ pub use serf::{
     FLAG_ACK, FLAG_NO_BROADCAST, FLAG_STREAM_ANSWERS, JoinIntent, KeyRequest, KeyResponse, LeaveIntent,
     QUERY_FILTERS_MAX, Query, QueryResponse, Relay, SerfMessage, UserEvent,
 };
-pub(crate) use serf::{is_query_response, unreadable_event};
+pub(crate) use serf::{is_query_response, non_utf8_event_ltime};
 pub(crate) use serf_state::EventFlags;
 pub use serf_state::{
     PUSH_PULL_NODES_MAX, PushPullState, RING_EVENTS_MAX, RingEvent, UserEvents, WireMember,

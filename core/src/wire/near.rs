@@ -7,11 +7,11 @@ use std::net::SocketAddr;
 use super::tags::{GUEST, INSIDE, decode_tags};
 
 /// The prefix of the two tags with such an address. Most members have neither, and their tags need not be decoded.
-const OWN: &[u8] = b"fyrd-";
+const TAG_PREFIX: &[u8] = b"fyrd-";
 
 /// Returns true if this metadata may have a tag with a second address.
 pub fn has_own_tag(meta: &[u8]) -> bool {
-    meta.windows(OWN.len()).any(|part| part == OWN)
+    meta.windows(TAG_PREFIX.len()).any(|part| part == TAG_PREFIX)
 }
 
 /// The second address in a member's metadata, if the host with the tags `own` is in the same site or network.
@@ -52,7 +52,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_for_hosts_of_the_same_site_or_network() {
+    fn a_second_address_applies_only_in_the_same_site_or_network() {
         let inside = |site| meta(&[("dc", site), (INSIDE, "10.1.0.5:7946/dc")]);
         let guest = |network| meta(&[(GUEST, network), ("dc", "east")]);
 

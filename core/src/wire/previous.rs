@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use super::serf_state::{RING_EVENTS_MAX, UserEvents, add_field};
 use crate::hash::stable_hash;
-use crate::msgpack::{List, Omit, Plain, Reader, Table, Writer, table};
+use crate::msgpack::{List, OmitEmpty, Plain, Reader, Table, Writer, table};
 
 /// The hash of an event. Half of its bits are enough, because nodes compare only half of the sum of these
 /// hashes.
@@ -23,7 +23,7 @@ pub struct Previous {
 table! {
     /// The field of a user event that only Fyrd knows. It is short because every event of a burst has it.
     #[derive(Default)]
-    struct Addition, "user event" {
+    struct EventExtension, "user event" {
         4 P: Plain => packed: u32,
     }
 }
@@ -37,7 +37,7 @@ impl Previous {
 
     /// Reads the field from an encoded event with this Lamport time, which begins with its type byte.
     pub fn of(event: &[u8], ltime: u64) -> Option<Previous> {
-        let Addition { packed } = Reader::new(event.get(1..)?).table().ok()?;
+        let EventExtension { packed } = Reader::new(event.get(1..)?).table().ok()?;
         Previous::unpack(packed, ltime)
     }
 
@@ -47,7 +47,7 @@ impl Previous {
             return;
         };
         let mut map = Vec::new();
-        Addition { packed }.write(&mut Writer::new(&mut map));
+        EventExtension { packed }.write(&mut Writer::new(&mut map));
         if message.len() + map[1..].len() <= room {
             // The number of fields follows the two type bytes.
             message[2] += 1;
@@ -77,7 +77,7 @@ table! {
     struct State, "serf push/pull" {
         /// One entry for each event of the ring: 0 for none, the number of events back to the predecessor, or the packed
         /// form, which exceeds 16 bits. A number of events takes a fifth of the room, and compresses well.
-        11 Previous: Omit<List<Plain, RING_EVENTS_MAX>> => entries: Vec<u32>,
+        11 Previous: OmitEmpty<List<Plain, RING_EVENTS_MAX>> => entries: Vec<u32>,
     }
 }
 
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_push_pull_names_predecessors_inside_and_outside_its_ring_and_stays_readable() {
+    fn event_predecessors_round_trip_in_a_push_pull() {
         let mut predecessors = Predecessors::default();
         predecessors.insert(7, 1, Previous::naming(5, "a", b""));
         for (ltimes, added) in [(&[5, 7][..], 14), (&[7, 5], 18), (&[7], 16)] {

@@ -2,7 +2,7 @@
 //! (docs/internals/protocol.md#a27-range-digests).
 
 use super::serf_state::add_field;
-use crate::msgpack::{AtMost, Nested, Omit, Plain, Reader, table};
+use crate::msgpack::{AtMost, Nested, OmitEmpty, Plain, Reader, table};
 
 /// The payload of a stream ping's ack if its sender accepts range digests.
 pub(crate) const ACCEPTS_RANGES: &[u8] = b"R";
@@ -23,26 +23,26 @@ table! {
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub(crate) struct Ranges<'a>, "ranges" {
         /// The digests of the ranges of events, then those of the ranges of members.
-        0 Digests: Omit<AtMost<{ RANGES_MAX * DIGEST_LEN }>> => pub(crate) digests: &'a [u8],
+        0 Digests: OmitEmpty<AtMost<{ RANGES_MAX * DIGEST_LEN }>> => pub(crate) digests: &'a [u8],
         /// The number of ranges of events.
-        1 Events: Omit<Plain> => pub(crate) event_ranges: u32,
+        1 Events: OmitEmpty<Plain> => pub(crate) event_ranges: u32,
         /// The sender ignores events before this Lamport time.
-        2 Floor: Omit<Plain> => pub(crate) event_floor: u64,
+        2 Floor: OmitEmpty<Plain> => pub(crate) event_floor: u64,
         /// True if the push/pull gets no reply.
-        3 Last: Omit<Plain> => pub(crate) is_last: bool,
+        3 Last: OmitEmpty<Plain> => pub(crate) is_last: bool,
         /// The range of the sender's own name. The reply always has it.
-        4 Own: Omit<Plain> => pub(crate) own: u32,
+        4 Own: OmitEmpty<Plain> => pub(crate) own: u32,
         /// True if the receiver must merge nothing.
-        5 ReadOnly: Omit<Plain> => pub(crate) is_read_only: bool,
+        5 ReadOnly: OmitEmpty<Plain> => pub(crate) is_read_only: bool,
         /// One byte for each range.
-        6 Verdicts: Omit<AtMost<RANGES_MAX>> => pub(crate) verdicts: &'a [u8],
+        6 Verdicts: OmitEmpty<AtMost<RANGES_MAX>> => pub(crate) verdicts: &'a [u8],
     }
 }
 
 table! {
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     struct State<'a>, "serf push/pull" {
-        8 Ranges: Omit<Nested> => ranges: Ranges<'a>,
+        8 Ranges: OmitEmpty<Nested> => ranges: Ranges<'a>,
     }
 }
 
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_change_nothing_of_the_state_that_serf_reads() {
+    fn the_ranges_field_leaves_serfs_state_unchanged() {
         let ranges = Ranges {
             digests: &[7; 8],
             event_ranges: 1,

@@ -1,7 +1,7 @@
 //! The additions to queries and their responses that make retries possible
 //! (docs/internals/protocol.md#retries). Serf ignores the flags and skips the field.
 
-use crate::msgpack::{Nested, Omit, Plain, Reader, Table, Writer, table};
+use crate::msgpack::{Nested, OmitEmpty, Plain, Reader, Table, Writer, table};
 
 /// Bit of a query's flags: the asker understands [`FLAG_RUNNING`] and [`FLAG_FINISHED`].
 pub(crate) const FLAG_STATUS: u32 = 1 << 17;
@@ -21,14 +21,14 @@ table! {
         /// The Lamport time of the original query.
         0 LTime: Plain => pub(crate) ltime: u64,
         /// The member that relays this copy and the response to it, or empty.
-        3 Via: Omit<Plain> => pub(crate) via: &'a str,
+        3 Via: OmitEmpty<Plain> => pub(crate) via: &'a str,
     }
 }
 
 table! {
     /// The fields of a query that only Fyrd knows.
     #[derive(Default)]
-    struct Additions<'a>, "query" {
+    struct QueryExtension<'a>, "query" {
         11 Retry: Nested => retry: Retry<'a>,
     }
 }
@@ -36,7 +36,7 @@ table! {
 impl<'a> Retry<'a> {
     /// Reads the retry field from an encoded query, which begins with its type byte.
     pub(crate) fn of(query: &'a [u8]) -> Option<Retry<'a>> {
-        let Additions { retry } = Reader::new(query.get(1..)?).table().ok()?;
+        let QueryExtension { retry } = Reader::new(query.get(1..)?).table().ok()?;
         (retry != Retry::default()).then_some(retry)
     }
 
@@ -44,7 +44,7 @@ impl<'a> Retry<'a> {
     /// count.
     pub(crate) fn add_to(self, message: &mut Vec<u8>, map: usize) {
         let mut own = Vec::new();
-        Additions { retry: self }.write(&mut Writer::new(&mut own));
+        QueryExtension { retry: self }.write(&mut Writer::new(&mut own));
         message[map] += 1;
         message.extend_from_slice(&own[1..]);
     }

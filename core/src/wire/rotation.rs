@@ -3,17 +3,17 @@
 
 use super::DecodeError;
 use super::kind::serf as kind;
-use crate::msgpack::{self, Omit, Plain, Reader, table};
+use crate::msgpack::{self, OmitEmpty, Plain, Reader, table};
 
 table! {
     /// A [`KeyRequest`](super::KeyRequest) with these fields.
     #[derive(Clone, Copy, Default)]
     pub(crate) struct RotationRequest<'a>, "key request", kind::KEY_REQUEST {
         0 Key: Plain => pub key: &'a [u8],
-        1 Leader: Omit<Plain> => pub leader: &'a str,
+        1 Leader: OmitEmpty<Plain> => pub leader: &'a str,
         /// The random id of the rotation, which is never 0.
-        2 Rotation: Omit<Plain> => pub rotation: u64,
-        3 Term: Omit<Plain> => pub term: u8,
+        2 Rotation: OmitEmpty<Plain> => pub rotation: u64,
+        3 Term: OmitEmpty<Plain> => pub term: u8,
     }
 }
 

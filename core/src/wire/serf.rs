@@ -5,10 +5,10 @@
 //! raws. Serf does both.
 
 use super::error::{DecodeError, Fault};
-use super::forms::{Address, Name, Speaker};
+use super::forms::{Address, Name, SenderName};
 use super::kind::serf as kind;
 use super::serf_state::{PushPullState, WireMember};
-use crate::msgpack::{self, Filled, Form, List, Nested, OrNil, Plain, Reader, Writer, table};
+use crate::msgpack::{self, FieldCodec, List, Nested, NonEmpty, OrNil, Plain, Reader, Writer, table};
 
 /// The number of filters in a query. Clients send one filter for names and one for each tag.
 pub const QUERY_FILTERS_MAX: usize = 128;
@@ -97,7 +97,7 @@ table! {
         /// Lamport time of the member clock.
         0 LTime: Plain => pub ltime: u64,
         /// The node that leaves.
-        1 Node: Filled<Name> => pub node: &'a str,
+        1 Node: NonEmpty<Name> => pub node: &'a str,
         /// True if the member is also erased.
         2 Prune: Plain => pub prune: bool,
     }
@@ -110,7 +110,7 @@ table! {
         /// Lamport time of the member clock.
         0 LTime: Plain => pub ltime: u64,
         /// The node that joins.
-        1 Node: Filled<Name> => pub node: &'a str,
+        1 Node: NonEmpty<Name> => pub node: &'a str,
     }
 }
 
@@ -138,7 +138,7 @@ table! {
 }
 
 /// The Lamport time of a message that is a user event whose name is not UTF-8.
-pub(crate) fn unreadable_event(message: &[u8]) -> Option<u64> {
+pub(crate) fn non_utf8_event_ltime(message: &[u8]) -> Option<u64> {
     let body = message.strip_prefix(&[kind::USER_EVENT])?;
     let fault = Reader::new(body).table::<UserEvent<'_>>().err()?.fault;
     let time: EventTime = Reader::new(body).table().ok()?;
@@ -169,7 +169,7 @@ table! {
         /// The number of members that relay an extra copy of each answer.
         7 RelayFactor: Plain => pub relay_factor: u8,
         /// The name of the node that sent the query.
-        4 SourceNode: Speaker => pub source_node: &'a str,
+        4 SourceNode: SenderName => pub source_node: &'a str,
         /// The time for answers in nanoseconds, counted from the arrival of the query.
         8 Timeout: Plain => pub timeout_ns: i64,
     }
@@ -182,7 +182,7 @@ table! {
         /// [`FLAG_ACK`] marks an ack.
         3 Flags: Plain => pub flags: u32,
         /// The node that answers.
-        2 From: Filled<Speaker> => pub from: &'a str,
+        2 From: NonEmpty<SenderName> => pub from: &'a str,
         /// The query's ID.
         1 ID: Plain => pub id: u32,
         /// The query's Lamport time.
@@ -304,7 +304,7 @@ table! {
 /// and written as empty.
 struct NoZone;
 
-impl<'a> Form<'a, ()> for NoZone {
+impl<'a> FieldCodec<'a, ()> for NoZone {
     fn read(reader: &mut Reader<'a>) -> Result<(), msgpack::Fault> {
         reader.skip()
     }
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn signed_codes_of_the_newer_generation_are_read() {
+    fn signed_integers_of_the_newer_go_codec_are_accepted() {
         let bytes = b"\x04\x82\xa4Addr\xa4abcd\xa7Timeout\xd3\0\0\0\0\xbe\xbc\x20\0";
         match SerfMessage::decode(bytes) {
             Ok(SerfMessage::Query(query)) => assert_eq!(query.timeout_ns, 3_200_000_000),

@@ -5,7 +5,7 @@ use super::forms::{Address, Name, PEER_NAME_MAX};
 use super::kind::serf as kind;
 use super::tags::TAGS_MAX;
 use crate::msgpack::{
-    Fault, Filled, Form, List, Nested, Omit, OrNil, Pairs, Plain, Reader, Table, Writer, table,
+    Fault, FieldCodec, List, Nested, NonEmpty, OmitEmpty, OrNil, Pairs, Plain, Reader, Table, Writer, table,
 };
 
 /// The number of nodes in a push/pull. This is the limit of recent memberlist releases.
@@ -31,11 +31,11 @@ table! {
         /// The member clock.
         0 LTime: Plain => pub ltime: u64,
         /// The names of members that have left.
-        2 LeftMembers: Listed => pub left_members: Vec<&'a str>,
+        2 LeftMembers: MemberNames => pub left_members: Vec<&'a str>,
         /// The query clock.
         5 QueryLTime: Plain => pub query_ltime: u64,
         /// The Lamport time of each member's last intent.
-        1 StatusLTimes: Listed => pub status_ltimes: Vec<(&'a str, u64)>,
+        1 StatusLTimes: MemberNames => pub status_ltimes: Vec<(&'a str, u64)>,
     }
 }
 
@@ -45,11 +45,11 @@ table! {
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub(crate) struct EventFlags, "serf push/pull" {
         /// While the sender may lack events after a restart: the highest restored event clock that it knows. Otherwise 0.
-        10 Behind: Omit<Plain> => pub(crate) behind: u64,
+        10 Behind: OmitEmpty<Plain> => pub(crate) behind: u64,
         /// A lower bound for the milliseconds since the first user event in the sender's cluster; 0 if it has had none.
-        9 EventsAge: Omit<Plain> => pub(crate) events_age: u64,
+        9 EventsAge: OmitEmpty<Plain> => pub(crate) events_age: u64,
         /// True if the answer should also have user events from before the ring.
-        6 OlderEvents: Omit<Plain> => pub(crate) older_events: bool,
+        6 OlderEvents: OmitEmpty<Plain> => pub(crate) older_events: bool,
     }
 }
 
@@ -84,7 +84,7 @@ table! {
     pub struct UserEvents<'a>, "user events" {
         /// The events, in the order in which the sender received them. Those whose names are not UTF-8 are left out,
         /// so an empty list means that this Lamport time had only such events.
-        1 Events: Readable => pub events: Vec<RingEvent<'a>>,
+        1 Events: Utf8Events => pub events: Vec<RingEvent<'a>>,
         /// The Lamport time of the events.
         0 LTime: Plain => pub ltime: u64,
     }
@@ -103,9 +103,9 @@ table! {
 
 /// The codec of the events in a slot. It skips those whose names are not UTF-8: Serf allows them, and they must not
 /// invalidate the whole state.
-struct Readable;
+struct Utf8Events;
 
-impl<'a> Form<'a, Vec<RingEvent<'a>>> for Readable {
+impl<'a> FieldCodec<'a, Vec<RingEvent<'a>>> for Utf8Events {
     fn read(reader: &mut Reader<'a>) -> Result<Vec<RingEvent<'a>>, Fault> {
         let mut events = Vec::new();
         reader.array(RING_EVENTS_MAX, |reader| {
@@ -127,7 +127,7 @@ impl<'a> Form<'a, Vec<RingEvent<'a>>> for Readable {
 /// The codec of the event ring: an array whose slots may be nil.
 struct Ring;
 
-impl<'a> Form<'a, Vec<Option<UserEvents<'a>>>> for Ring {
+impl<'a> FieldCodec<'a, Vec<Option<UserEvents<'a>>>> for Ring {
     fn read(reader: &mut Reader<'a>) -> Result<Vec<Option<UserEvents<'a>>>, Fault> {
         let mut ring = Vec::new();
         let mut total = 0;
@@ -159,20 +159,20 @@ impl<'a> Form<'a, Vec<Option<UserEvents<'a>>>> for Ring {
 }
 
 /// The codec of lists of member names. It skips names that this node does not accept for a member.
-struct Listed;
+struct MemberNames;
 
-impl Listed {
+impl MemberNames {
     fn name<'a>(reader: &mut Reader<'a>) -> Result<Option<&'a str>, Fault> {
         let name = std::str::from_utf8(reader.bytes()?).ok();
         Ok(name.filter(|name| (1..=PEER_NAME_MAX).contains(&name.len())))
     }
 }
 
-impl<'a> Form<'a, Vec<&'a str>> for Listed {
+impl<'a> FieldCodec<'a, Vec<&'a str>> for MemberNames {
     fn read(reader: &mut Reader<'a>) -> Result<Vec<&'a str>, Fault> {
         let mut names = Vec::new();
         reader.array(PUSH_PULL_NODES_MAX, |reader| {
-            names.extend(Listed::name(reader)?);
+            names.extend(MemberNames::name(reader)?);
             Ok(())
         })?;
         Ok(names)
@@ -183,11 +183,11 @@ impl<'a> Form<'a, Vec<&'a str>> for Listed {
     }
 }
 
-impl<'a> Form<'a, Vec<(&'a str, u64)>> for Listed {
+impl<'a> FieldCodec<'a, Vec<(&'a str, u64)>> for MemberNames {
     fn read(reader: &mut Reader<'a>) -> Result<Vec<(&'a str, u64)>, Fault> {
         let mut times = Vec::new();
         reader.map(PUSH_PULL_NODES_MAX, |reader| {
-            let name = Listed::name(reader)?;
+            let name = MemberNames::name(reader)?;
             let time = reader.u64()?;
             times.extend(name.map(|name| (name, time)));
             Ok(())
@@ -213,7 +213,7 @@ table! {
         /// The lowest Serf protocol that the member understands.
         8 DelegateMin: Plain => pub delegate_min: u8,
         /// The member's name.
-        0 Name: Filled<Name> => pub name: &'a str,
+        0 Name: NonEmpty<Name> => pub name: &'a str,
         /// Gossip port.
         2 Port: Plain => pub port: u16,
         /// The memberlist protocol in use.
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn event_flags_stand_beside_the_state_and_change_nothing_of_it() {
+    fn event_flags_leave_serfs_state_unchanged() {
         let mut bytes = Vec::new();
         PushPullState::default().encode(&mut bytes);
         let plain = bytes.clone();
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_no_member_here_can_have_are_left_out_of_the_lists() {
+    fn invalid_member_names_are_skipped() {
         let (long, longest) = ("n".repeat(PEER_NAME_MAX + 1), "n".repeat(PEER_NAME_MAX));
         let state = PushPullState {
             ltime: 5,
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_whose_name_is_not_utf8_is_left_out_and_other_faults_spoil_the_state() {
+    fn non_utf8_events_are_skipped_but_other_errors_reject_the_state() {
         let with = |event: &[u8]| {
             let slot = b"\x02\x81\xa6Events\x91\x82\xa6Events\x92";
             [slot, event, b"\x81\xa4Name\xa2ok\xa5LTime\x07"].concat()

@@ -353,8 +353,8 @@ mod tests {
             matches!(fault(b"\x06\xdf\xff\xff\xff\xff"), Fault::Value(TooMany { max: m, .. }) if m == max)
         );
         let limit = STREAM_MESSAGE_MAX as u64;
-        let promise = b"\x09\x82\xa4Algo\x00\xa3Buf\xdb\xff\xff\xff\xff";
-        assert!(matches!(fault(promise), Fault::Value(TooMany { max, .. }) if max == limit));
+        let announced = b"\x09\x82\xa4Algo\x00\xa3Buf\xdb\xff\xff\xff\xff";
+        assert!(matches!(fault(announced), Fault::Value(TooMany { max, .. }) if max == limit));
     }
 
     #[test]
@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn compression_is_taken_off_once() {
+    fn nested_compression_is_refused() {
         let once = finish_stream(encoded(&StreamMessage::Err("no")), true);
         assert_eq!(finish_stream(once.clone(), true), once);
         let twice = lzw::deflate(&once);
@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn datagram_types_have_no_place_on_a_stream() {
+    fn datagram_only_types_are_refused_on_a_stream() {
         for kind in [
             kind::SUSPECT,
             kind::ALIVE,
@@ -424,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_cannot_be_held_is_left_out_and_named() {
+    fn an_invalid_node_is_skipped_and_reported_by_name() {
         let long = "ä".repeat(750);
         let table: [(PushNodeState<'_>, &str, Fault); 6] = [
             (
@@ -470,10 +470,10 @@ mod tests {
             ),
         ];
 
-        for (odd, name, fault) in table {
+        for (invalid, name, fault) in table {
             let state = PushPull {
                 join: true,
-                nodes: vec![node(), odd, odd, node()],
+                nodes: vec![node(), invalid, invalid, node()],
                 user_state: b"state",
                 ..PushPull::default()
             };
@@ -494,7 +494,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_of_any_length_are_kept_for_the_check() {
+    fn a_push_pull_decodes_version_vectors_of_any_length() {
         for vsn in [&b""[..], b"\x01\x05\x02", b"\x01\x05\x02\x02\x05\x05\x09"] {
             let nodes = vec![PushNodeState { vsn, ..node() }];
             let message = StreamMessage::PushPull(PushPull {
@@ -509,14 +509,14 @@ mod tests {
     }
 
     #[test]
-    fn a_node_whose_msgpack_is_broken_refuses_the_whole() {
+    fn malformed_msgpack_in_one_node_rejects_the_push_pull() {
         let mut bytes = b"\x06\x83\xa4Join\xc3\xa5Nodes\x01\xacUserStateLen\0".to_vec();
         bytes.extend_from_slice(b"\x81\xa4Name\xc1");
         assert!(matches!(fault(&bytes), Fault::Value(Kind { .. })));
     }
 
     #[test]
-    fn a_stream_bomb_is_refused_by_its_ratio() {
+    fn an_excessive_compression_ratio_is_refused() {
         let plain = encoded(&StreamMessage::User(&vec![0; 8 << 20]));
         let bomb = finish_stream(plain, true);
         assert!(

@@ -24,7 +24,7 @@ fn from() -> SocketAddr {
 }
 
 #[test]
-fn packets_of_a_labelled_cluster_are_opened_and_closed_to_the_byte() {
+fn captured_labelled_packets_round_trip_byte_for_byte() {
     let labelled: Vec<Vector> = vectors()
         .into_iter()
         .filter(|one| !one.label.is_empty())

@@ -384,23 +384,23 @@ proptest! {
 
     #[test]
     fn noise_never_panics(noise in vec(any::<u8>(), 0..600)) {
-        feed(&noise);
+        run_all_decoders(&noise);
     }
 
     /// Random input with a valid beginning reaches deeper into the decoders.
     #[test]
     fn msgpack_like_noise_never_panics(
         kind in 0..14u8,
-        parts in vec(proptest::sample::select(PIECES), 0..40),
+        parts in vec(proptest::sample::select(MSGPACK_FRAGMENTS), 0..40),
     ) {
         let mut input = vec![kind];
         input.extend(parts.concat());
-        feed(&input);
+        run_all_decoders(&input);
     }
 }
 
 /// Field names that the decoders know, and edge-case values.
-const PIECES: &[&[u8]] = &[
+const MSGPACK_FRAGMENTS: &[&[u8]] = &[
     b"\x83",
     b"\xa5SeqNo",
     b"\xa4Node",
@@ -424,7 +424,7 @@ const PIECES: &[&[u8]] = &[
 fn truncated_vectors_never_panic() {
     for bytes in vectors() {
         for len in 0..bytes.len() {
-            feed(&bytes[..len]);
+            run_all_decoders(&bytes[..len]);
         }
     }
 }
@@ -435,7 +435,7 @@ fn vectors_with_any_one_bit_flipped_never_panic() {
         for index in 0..bytes.len() {
             for bit in 0..8 {
                 bytes[index] ^= 1 << bit;
-                feed(&bytes);
+                run_all_decoders(&bytes);
                 bytes[index] ^= 1 << bit;
             }
         }
@@ -444,7 +444,7 @@ fn vectors_with_any_one_bit_flipped_never_panic() {
 
 /// A decompression bomb of about 198 KB that would expand to 256 MB.
 #[test]
-fn a_bomb_is_refused_with_bounded_memory() {
+fn a_decompression_bomb_is_refused_with_bounded_memory() {
     let mut plain = b"\x08\x81\xaaUserMsgLen\xce\x10\0\0\0".to_vec();
     plain.resize(plain.len() + (256 << 20), 0);
     let bomb = finish_stream(plain, true);
@@ -478,7 +478,7 @@ fn a_bomb_is_refused_with_bounded_memory() {
 }
 
 #[test]
-fn a_header_that_promises_2_to_the_31_nodes_is_refused_before_any_comes() {
+fn an_excessive_node_count_is_refused_at_the_header() {
     let mut decoder = StreamDecoder::default();
     decoder.push(b"\x06\x83\xa4Join\xc3\xa5Nodes\xce\x80\0\0\0\xacUserStateLen\0");
     let error = decoder.is_complete().expect_err("too many nodes");
@@ -493,7 +493,7 @@ fn a_header_that_promises_2_to_the_31_nodes_is_refused_before_any_comes() {
 }
 
 #[test]
-fn nests_of_layers_are_refused() {
+fn nested_compounds_and_compression_are_refused() {
     let nack = encoded(|out| Nack { seq_no: 1 }.encode(out));
     let mut compounds = nack.clone();
     let mut compressed = nack;
@@ -532,7 +532,7 @@ fn deep_msgpack_is_refused() {
                 let error = decode_stream(&bomb, &mut scratch, STREAM_MESSAGE_MAX).expect_err("too deep");
                 assert_eq!(error.fault, Fault::Value(Depth));
             }
-            feed(&bomb);
+            run_all_decoders(&bomb);
         }
     }
 }
@@ -572,13 +572,13 @@ fn the_next_datagram_is_read_without_allocations() {
 }
 
 /// Passes the input to every decoder. None may panic or exceed its memory limit.
-fn feed(input: &[u8]) {
+fn run_all_decoders(input: &[u8]) {
     let mut scratch = Scratch::default();
     if let Ok(datagram) = decode_datagram(input, &mut scratch) {
         assert!(datagram.messages.len() + datagram.refused <= COMPOUND_BODIES_MAX);
         for message in &datagram.messages {
             match message {
-                Message::User(bytes) => feed_serf(bytes),
+                Message::User(bytes) => run_serf_decoders(bytes),
                 Message::Ack(ack) => {
                     let _ = WireCoordinate::decode_payload(ack.payload);
                 }
@@ -595,19 +595,19 @@ fn feed(input: &[u8]) {
     if let Ok((_, rest)) = split_label(input)
         && rest.len() < input.len()
     {
-        feed(rest);
+        run_all_decoders(rest);
     }
 
     let mut decoder = StreamDecoder::default();
     decoder.push(input);
     if let Ok(StreamMessage::PushPull(state)) = decoder.message() {
-        feed_serf(state.user_state);
+        run_serf_decoders(state.user_state);
     }
 
-    feed_serf(input);
+    run_serf_decoders(input);
 }
 
-fn feed_serf(input: &[u8]) {
+fn run_serf_decoders(input: &[u8]) {
     if let Ok(SerfMessage::Query(query)) = SerfMessage::decode(input) {
         for filter in query.filters {
             let _ = Filter::decode(filter);

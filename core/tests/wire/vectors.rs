@@ -12,7 +12,7 @@ use fyrd_core::wire::{
 use serde_json::{Map, Value, json};
 
 /// The vectors from Go's newer codec, which encodes signed integers differently from Fyrd.
-const SIGNED: [&str; 5] = [
+const SIGNED_INTEGER_VECTORS: [&str; 5] = [
     "tcp_pushpull_msgpack_v2_signed_ints",
     "udp_msgpack_v2_query_event",
     "tcp_label_pushpull_request",
@@ -66,7 +66,7 @@ pub fn vectors() -> Vec<Vector> {
 }
 
 #[test]
-fn every_vector_is_read_to_its_meaning_and_written_again() {
+fn every_captured_packet_decodes_and_encodes_as_expected() {
     let vectors = vectors();
     assert_eq!(vectors.len(), 58);
     for vector in &vectors {
@@ -185,7 +185,7 @@ fn check_leaf(name: &str, message: &Message<'_>, leaf: &Value) {
     };
 
     assert_eq!(leaf["name"], kind, "{name}");
-    same(name, &leaf["body"], &body);
+    assert_json_matches(name, &leaf["body"], &body);
 }
 
 fn check_stream(vector: &Vector) {
@@ -200,7 +200,7 @@ fn check_stream(vector: &Vector) {
         StreamMessage::PushPull(state) => {
             let header = json!({ "Join": state.join, "Nodes": state.nodes.len(),
                 "UserStateLen": state.user_state.len() });
-            same(name, &expected["header"], &header);
+            assert_json_matches(name, &expected["header"], &header);
             for (node, expected) in state
                 .nodes
                 .iter()
@@ -209,34 +209,34 @@ fn check_stream(vector: &Vector) {
                 let body = json!({ "Name": node.name, "Addr": bytes(node.addr), "Port": node.port,
                     "Meta": bytes(node.meta), "Incarnation": node.incarnation, "State": node.state,
                     "Vsn": bytes(node.vsn) });
-                same(name, expected, &body);
+                assert_json_matches(name, expected, &body);
             }
             check_serf(name, state.user_state, &expected["user_state"]);
             "pushPull"
         }
         StreamMessage::User(bytes) => {
-            same(name, &expected["header"], &json!({ "UserMsgLen": bytes.len() }));
+            assert_json_matches(name, &expected["header"], &json!({ "UserMsgLen": bytes.len() }));
             check_serf(name, bytes, &expected["inner"]);
             "userStream"
         }
         StreamMessage::Ping(ping) => {
-            same(name, &expected["body"], &ping_json(ping));
+            assert_json_matches(name, &expected["body"], &ping_json(ping));
             "ping"
         }
         StreamMessage::Ack(ack) => {
             let body = json!({ "SeqNo": ack.seq_no, "Payload": bytes(ack.payload) });
-            same(name, &expected["body"], &body);
+            assert_json_matches(name, &expected["body"], &body);
             "ack"
         }
         StreamMessage::Err(text) => {
-            same(name, &expected["body"], &json!({ "Error": text }));
+            assert_json_matches(name, &expected["body"], &json!({ "Error": text }));
             "err"
         }
     };
     assert_eq!(expected["name"], kind, "{name}");
 
     let again = wire::finish_stream(encoded(|out| message.encode(out)), compress);
-    if SIGNED.contains(&name.as_str()) {
+    if SIGNED_INTEGER_VECTORS.contains(&name.as_str()) {
         let mut scratch = Vec::new();
         assert_eq!(
             wire::decode_stream(&again, &mut scratch, STREAM_MESSAGE_MAX),
@@ -283,9 +283,9 @@ fn check_serf(name: &str, encoded_message: &[u8], expected: &Value) {
     } else {
         &expected["body"]
     };
-    same(name, expected_body, &body);
+    assert_json_matches(name, expected_body, &body);
     let again = encoded(|out| message.encode(out));
-    if SIGNED.contains(&name) {
+    if SIGNED_INTEGER_VECTORS.contains(&name) {
         assert_eq!(SerfMessage::decode(&again), Ok(message), "{name}");
     } else {
         assert_eq!(again, encoded_message, "{name}");
@@ -463,7 +463,7 @@ fn source(body: &mut Value, addr: &[u8], port: u16, node: &str) {
 }
 
 /// Compares as `==` does, but bytes may be stated as hex, as text, or, when empty, as null.
-fn same(name: &str, expected: &Value, found: &Value) {
+fn assert_json_matches(name: &str, expected: &Value, found: &Value) {
     match (expected, found) {
         (Value::Object(left), Value::Object(right)) if right.contains_key("hex") => {
             assert_eq!(left.get("hex"), right.get("hex"), "{name}");
@@ -475,14 +475,14 @@ fn same(name: &str, expected: &Value, found: &Value) {
                 "{name}"
             );
             for (key, value) in left {
-                same(&format!("{name} {key}"), value, &right[key]);
+                assert_json_matches(&format!("{name} {key}"), value, &right[key]);
             }
         }
         (Value::Array(left), Value::Array(right)) => {
             assert_eq!(left.len(), right.len(), "{name}");
             left.iter()
                 .zip(right)
-                .for_each(|(left, right)| same(name, left, right));
+                .for_each(|(left, right)| assert_json_matches(name, left, right));
         }
         (Value::String(text), Value::Object(_)) => assert_eq!(bytes(text.as_bytes()), *found, "{name}"),
         (Value::Null, Value::Object(_)) => assert_eq!(bytes(b""), *found, "{name}"),

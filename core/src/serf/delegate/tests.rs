@@ -25,7 +25,7 @@ fn invalid_gossip_and_push_pulls_are_counted_as_refused() {
     let key_request = encode(&SerfMessage::KeyRequest(KeyRequest { key: b"k1" }));
 
     let mut node = TestNode::new();
-    let marks = node.serf.marks();
+    let marks = node.serf.snapshot_clocks();
 
     for state in [
         state(u64::MAX, 5, 5),
@@ -43,7 +43,7 @@ fn invalid_gossip_and_push_pulls_are_counted_as_refused() {
     node.expect(&[]);
     let stats = node.serf.stats();
     assert_eq!((stats.refused_messages, stats.has_merged), (9, false));
-    assert_eq!(node.serf.marks(), marks);
+    assert_eq!(node.serf.snapshot_clocks(), marks);
     assert_eq!(node.serf.take_measures().received.count, 4);
 }
 
@@ -118,7 +118,7 @@ fn a_node_with_a_prebuilt_member_list_counts_as_joined() {
         members.insert(crate::serf::MemberEntry::new_alive(&facts_of(name)));
     }
     let mut node = TestNode::new();
-    node.serf.acquaint(&members);
+    node.serf.install_members(&members);
     assert_eq!(node.members(), "a alive");
     assert!(node.serf.stats().has_merged);
     node.push_pull(PushPullState {

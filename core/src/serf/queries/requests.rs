@@ -17,7 +17,12 @@ impl Serf {
     ///
     /// # Errors
     /// The same as those of [`Serf::query`], and if the member is unknown, has failed or has left.
-    pub fn ask(&mut self, now: Time, member: &str, payload: Vec<u8>) -> Result<QueryKey, String> {
+    pub(crate) fn send_request(
+        &mut self,
+        now: Time,
+        member: &str,
+        payload: Vec<u8>,
+    ) -> Result<QueryKey, String> {
         let params = QueryParams {
             name: PING_QUERY.to_owned(),
             payload,

@@ -212,9 +212,9 @@ impl Detector {
             },
             Exchange::Join(id, to) => {
                 let ignore_old = self.joins.ignores_old(id);
-                let lists_me = push_pull::lists_me(cx, &result);
-                let is_partial =
-                    self.joins.began_alone(id) && push_pull::lacks_many(cx, self.members(), &result);
+                let lists_me = push_pull::lists_this_node(cx, &result);
+                let is_partial = self.joins.began_alone(id)
+                    && push_pull::peer_lacks_many_members(cx, self.members(), &result);
                 let merged = push_pull::merge_reply(cx, &mut self.liveness, result, ignore_old);
                 if merged.is_ok() {
                     if !lists_me {

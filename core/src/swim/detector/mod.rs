@@ -81,7 +81,7 @@ impl Detector {
     }
 
     /// Schedules the gossip of new broadcasts, and the push/pulls that fetch missing user events.
-    pub fn spread(&mut self, cx: &mut Context<'_>) {
+    pub fn schedule_gossip(&mut self, cx: &mut Context<'_>) {
         let view = &mut self.liveness.view;
         let suspects = &self.liveness.suspects;
         self.gaps.watch(cx);
@@ -109,7 +109,7 @@ impl Detector {
     /// after the message was sent directly.
     ///
     /// `relay` is the message wrapped for the relaying member, or `None` if it is too long for that.
-    pub fn send_through_helper(&mut self, cx: &mut Context<'_>, to: &str, relay: Option<Vec<u8>>) {
+    pub fn relay_if_unreachable(&mut self, cx: &mut Context<'_>, to: &str, relay: Option<Vec<u8>>) {
         let View { members, relays, .. } = &self.liveness.view;
         let Some(helper) = members.find(to).and_then(|id| relays.relay_for(members, id)) else {
             // The message may contain keys.
@@ -155,7 +155,7 @@ impl Detector {
 
     /// Installs a prebuilt member list and drops all queued broadcasts, so that a simulation can start with a
     /// formed cluster. Returns false, and changes nothing, if this node is not in the list.
-    pub fn acquaint(&mut self, cx: &mut Context<'_>, members: &Members) -> bool {
+    pub fn install_members(&mut self, cx: &mut Context<'_>, members: &Members) -> bool {
         let Some(members) = members.seen_by(&cx.config.facts.name) else {
             return false;
         };
@@ -168,10 +168,10 @@ impl Detector {
     }
 
     /// Returns true if all other live members run Fyrd, as far as their acks show.
-    pub fn is_among_fyrd(&self) -> bool {
+    pub fn all_peers_run_fyrd(&self) -> bool {
         let live = self.members().iter().filter(|record| !record.state.is_gone());
         let others = live.count().saturating_sub(1);
-        self.liveness.suspects.checkers.are_all_of(others)
+        self.liveness.suspects.checkers.all_certainly_check(others)
     }
 
     /// The name and the length of each table and queue.

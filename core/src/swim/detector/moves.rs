@@ -44,7 +44,7 @@ impl Detector {
     }
 
     fn announce_move(&mut self, cx: &mut Context<'_>, old_addr: SocketAddr, old_addr_answers: bool) {
-        let may_have_serf = !self.is_among_fyrd();
+        let may_have_serf = !self.all_peers_run_fyrd();
         let members = &self.liveness.view.members;
         self.move_notices.note_old_addr(old_addr, old_addr_answers);
         if members.has_others() {

@@ -49,7 +49,7 @@ impl Detector {
                 self.gaps.handle_timeout(cx, &view.members, &mut view.repair);
             }
             Timer::MoveNotice => self.move_notices.tick(cx, &liveness.view.members),
-            Timer::Neighbour => prober.tick_site(cx, liveness),
+            Timer::SiteProbe => prober.tick_site(cx, liveness),
             Timer::Crossing => {
                 let View { sender, members, .. } = &mut liveness.view;
                 sender.crossing.tick(cx, members);
@@ -85,9 +85,9 @@ impl Detector {
         let view = &mut self.liveness.view;
         let interval = push_pull_interval(cx.config.profile.push_pull_interval, view.members.len());
         cx.timers.set(cx.now + interval, Timer::PushPull);
-        if !view.repair.skip_push_pull(cx) {
+        if !view.repair.should_skip_push_pull(cx) {
             let crossing = &view.sender.crossing;
-            let is_at_site = crossing.is_on() && view.repair.stays_at_site();
+            let is_at_site = crossing.is_active() && view.repair.should_sync_within_site();
             let fits = |id, record: &Record| {
                 record.state == State::Alive && !(is_at_site && crossing.is_at_remote_site(id))
             };

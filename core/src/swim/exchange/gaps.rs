@@ -22,7 +22,7 @@ use crate::timers::Backoff;
 #[derive(Debug, Default)]
 pub struct Gaps {
     /// The gap for which the timer is set.
-    watched: Option<u64>,
+    current_gap: Option<u64>,
     /// The number of push/pulls that have failed to close the watched gap.
     attempts: u32,
     /// When the last push/pull for any gap began.
@@ -43,14 +43,14 @@ impl Gaps {
     pub fn watch(&mut self, cx: &mut Context<'_>) {
         // The backoff after failed attempts can outlast their gap, and must not delay the repair of the next
         // gap.
-        if self.attempts > 1 && cx.delegate.gap() != self.watched {
-            self.watched = None;
+        if self.attempts > 1 && cx.delegate.gap() != self.current_gap {
+            self.current_gap = None;
         }
-        if self.watched.is_some() || cx.config.profile.behaves_as_serf() {
+        if self.current_gap.is_some() || cx.config.profile.behaves_as_serf() {
             return;
         }
         let Some(gap) = cx.delegate.gap() else { return };
-        self.watched = Some(gap);
+        self.current_gap = Some(gap);
         self.attempts = 0;
         self.revealed_by = self.last_sender;
         // The first member that fetches the event gossips it, so the jitter saves most others their push/pull.
@@ -61,8 +61,8 @@ impl Gaps {
 
     /// Starts a push/pull if the gap is still open and the rate limit allows one.
     pub fn handle_timeout(&mut self, cx: &mut Context<'_>, members: &Members, repair: &mut Repair) {
-        if self.watched.is_none() || cx.delegate.gap() != self.watched {
-            self.watched = None;
+        if self.current_gap.is_none() || cx.delegate.gap() != self.current_gap {
+            self.current_gap = None;
             self.watch(cx);
             return;
         }
@@ -74,7 +74,7 @@ impl Gaps {
                 .find(|record| Some(record.facts.socket()) == revealed_by);
             let peer = revealed_by.map_or(Peer::Any, |record| Peer::Member(&record.facts));
             sync(cx, members, SyncReason::MissingEvents, peer);
-            repair.note_exchange(cx, members.len());
+            repair.start_backoff(cx, members.len());
             self.last_attempt = Some(cx.now);
             self.attempts += 1;
         }
@@ -102,13 +102,13 @@ mod tests {
         for (attempts, gap, expected) in [(5, 2, (Some(2), 0)), (5, 1, (Some(1), 5)), (1, 2, (Some(1), 1))] {
             let (_, mut lab) = start(1);
             let mut gaps = Gaps {
-                watched: Some(1),
+                current_gap: Some(1),
                 attempts,
                 ..Gaps::default()
             };
             lab.gap = Some(gap);
             gaps.watch(&mut lab.at(Time::ZERO));
-            assert_eq!((gaps.watched, gaps.attempts), expected);
+            assert_eq!((gaps.current_gap, gaps.attempts), expected);
         }
     }
 }

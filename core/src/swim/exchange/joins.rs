@@ -242,7 +242,7 @@ impl Joins {
             {
                 failure
             }
-            _ if is_worth_identifying(cx, members, to) => {
+            _ if may_host_missing_member(cx, members, to) => {
                 let exchange = Exchange::Identify(id, to, Arc::from(name));
                 cx.dial(exchange, to, empty_state(), cx.config.profile.tcp_timeout);
                 return;
@@ -362,7 +362,7 @@ pub fn empty_state() -> Vec<u8> {
 }
 
 /// Returns true if no live member has this address, and a missing member or a renamed seed may be there.
-fn is_worth_identifying(cx: &Context<'_>, members: &Members, addr: SocketAddr) -> bool {
+fn may_host_missing_member(cx: &Context<'_>, members: &Members, addr: SocketAddr) -> bool {
     let mut live = members.iter().filter(|record| !record.state.is_gone());
     !live.any(|record| record.facts.socket() == addr)
         && (cx.delegate.is_encrypted_seed(addr) || !cx.delegate.sought().is_empty())

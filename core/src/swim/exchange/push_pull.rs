@@ -102,7 +102,7 @@ impl ReplyCache {
     /// lifetime is longer while this process is slow, because its gossip is slow too.
     pub fn expire(&mut self, cx: &Context<'_>, members: &Members) {
         let number = u32::try_from(members.len()).unwrap_or(u32::MAX);
-        let ttl = CACHE_TTL_PER_MEMBER.saturating_mul(number) + cx.slowness.slack();
+        let ttl = CACHE_TTL_PER_MEMBER.saturating_mul(number) + cx.slowness.average_extra_time();
         let are_few = members.len() < MIN_MEMBERS_FOR_CACHE;
         for cached in [&mut self.last, &mut self.last_preview] {
             cached.take_if(|last| are_few || cx.now.since(last.created) >= ttl);
@@ -119,7 +119,7 @@ fn should_omit_events(cx: &Context<'_>, request: &PushPull<'_>) -> bool {
 
 /// Returns true if the answer to a push/pull lists this node as alive or suspect. If not, the peer listed this node
 /// as gone, or did not know it.
-pub fn lists_me(cx: &Context<'_>, result: &Result<Option<&StreamMessage<'_>>, Failure>) -> bool {
+pub fn lists_this_node(cx: &Context<'_>, result: &Result<Option<&StreamMessage<'_>>, Failure>) -> bool {
     let is_here = |node: &PushNodeState<'_>| cx.is_me(node.name) && node.state < State::Dead.code();
     matches!(result, Ok(Some(StreamMessage::PushPull(remote))) if remote.nodes.iter().any(is_here))
 }
@@ -132,7 +132,7 @@ pub fn merge_reply(
     result: Result<Option<&StreamMessage<'_>>, Failure>,
     ignore_old: bool,
 ) -> Result<(), Failure> {
-    merge(cx, liveness, state_in(result)?, Side::Reply { ignore_old }).map_err(Failure::protocol)
+    merge(cx, liveness, state_in(result)?, StateSource::Reply { ignore_old }).map_err(Failure::protocol)
 }
 
 /// Extracts the peer's state from the result of a push/pull. Any other reply is an error.
@@ -154,7 +154,7 @@ pub fn state_in<'a>(
 /// Merges the state of a peer that has started a push/pull with this node.
 pub fn merge_request(cx: &mut Context<'_>, liveness: &mut Liveness, from: SocketAddr, remote: &PushPull<'_>) {
     let peer = from.ip().to_string();
-    match merge(cx, liveness, remote, Side::Request) {
+    match merge(cx, liveness, remote, StateSource::Request) {
         Ok(()) => cx.peer_errors.repeats.over(PeerError::PushPull, &peer),
         Err(reason) if cx.peer_errors.repeats.again(PeerError::PushPull, &peer) => {
             error!(target: "memberlist", "Failed push/pull merge: {reason} from={from}");
@@ -164,7 +164,7 @@ pub fn merge_request(cx: &mut Context<'_>, liveness: &mut Liveness, from: Socket
 }
 
 /// Whether a peer's state came in the request or in the reply of a push/pull.
-enum Side {
+enum StateSource {
     Request,
     Reply { ignore_old: bool },
 }
@@ -174,7 +174,7 @@ fn merge(
     cx: &mut Context<'_>,
     liveness: &mut Liveness,
     remote: &PushPull<'_>,
-    side: Side,
+    side: StateSource,
 ) -> Result<(), String> {
     let theirs = remote.nodes.iter().map(|node| Speaker {
         name: node.name,
@@ -189,7 +189,7 @@ fn merge(
     version::check(theirs.chain(ours))?;
     note_refused_nodes(cx, &remote.refused);
 
-    liveness.is_catching_up = is_only_behind(cx, &liveness.view.members, remote);
+    liveness.is_catching_up = is_catch_up_merge(cx, &liveness.view.members, remote);
     // Updates that are spreading now may miss both this list and this node, which few members know yet. A restarted node
     // asks several members anyway.
     if liveness.is_catching_up && cx.delegate.unmet().is_empty() {
@@ -203,8 +203,8 @@ fn merge(
 
     match side {
         _ if remote.user_state.is_empty() => {}
-        Side::Request => cx.delegate.merge_request(cx.now, remote.user_state),
-        Side::Reply { ignore_old } => cx.delegate.merge_state(cx.now, remote.user_state, ignore_old),
+        StateSource::Request => cx.delegate.merge_request(cx.now, remote.user_state),
+        StateSource::Reply { ignore_old } => cx.delegate.merge_state(cx.now, remote.user_state, ignore_old),
     }
     Ok(())
 }
@@ -212,7 +212,7 @@ fn merge(
 /// Returns true if the peer's list has many new members that the cluster already knows, so that they need no
 /// broadcast. The peer must list all live members of this node, except a few that have also restarted and
 /// rejoin by themselves. Otherwise this node may be the only link between two clusters.
-fn is_only_behind(cx: &Context<'_>, members: &Members, remote: &PushPull<'_>) -> bool {
+fn is_catch_up_merge(cx: &Context<'_>, members: &Members, remote: &PushPull<'_>) -> bool {
     let is_new = |node: &&PushNodeState<'_>| members.find(node.name).is_none();
     let alive = || {
         remote
@@ -223,13 +223,16 @@ fn is_only_behind(cx: &Context<'_>, members: &Members, remote: &PushPull<'_>) ->
     if !ranges::are_enabled(cx) || alive().filter(is_new).nth(MIN_MEMBERS_FOR_RANGES - 1).is_none() {
         return false;
     }
-    let unlisted = unlisted(cx, members, remote);
-    unlisted.len() < MIN_MEMBERS_FOR_RANGES && unlisted.iter().all(|name| cx.delegate.remembers(name))
+    let members_unknown_to_peer = members_unknown_to_peer(cx, members, remote);
+    members_unknown_to_peer.len() < MIN_MEMBERS_FOR_RANGES
+        && members_unknown_to_peer
+            .iter()
+            .all(|name| cx.delegate.remembers(name))
 }
 
 /// Returns true if the peer's reply lacks many of this node's live members. This node may have merged them
 /// without a broadcast, so gossip will not bring them to the peer.
-pub fn lacks_many(
+pub fn peer_lacks_many_members(
     cx: &Context<'_>,
     members: &Members,
     result: &Result<Option<&StreamMessage<'_>>, Failure>,
@@ -237,11 +240,15 @@ pub fn lacks_many(
     let Ok(Some(StreamMessage::PushPull(remote))) = result else {
         return false;
     };
-    ranges::are_enabled(cx) && unlisted(cx, members, remote).len() >= MIN_MEMBERS_FOR_RANGES
+    ranges::are_enabled(cx) && members_unknown_to_peer(cx, members, remote).len() >= MIN_MEMBERS_FOR_RANGES
 }
 
 /// The other live members that a peer does not list as alive or suspect.
-fn unlisted<'a>(cx: &Context<'_>, members: &'a Members, remote: &PushPull<'_>) -> Vec<&'a str> {
+fn members_unknown_to_peer<'a>(
+    cx: &Context<'_>,
+    members: &'a Members,
+    remote: &PushPull<'_>,
+) -> Vec<&'a str> {
     let mut theirs = IdSet::default();
     let live = remote.nodes.iter().filter(|node| node.state < State::Dead.code());
     for id in live.filter_map(|node| members.find(node.name)) {
@@ -294,7 +301,9 @@ fn merge_node(cx: &mut Context<'_>, liveness: &mut Liveness, node: &PushNodeStat
             }
             liveness.suspect(cx, node.name, node.incarnation, &cx.config.facts.name);
             if state == State::Dead.code() {
-                liveness.suspects.check_death(cx, &mut liveness.view, node.name);
+                liveness
+                    .suspects
+                    .verify_reported_death(cx, &mut liveness.view, node.name);
             }
         }
     }

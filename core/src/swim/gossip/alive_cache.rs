@@ -47,17 +47,17 @@ impl AliveCache {
     }
 
     /// The cached alive message that equals this one except for its incarnation, if there is one.
-    pub fn find_mut(&mut self, words: &Words<'_>) -> Option<&mut CachedAlive> {
-        let hash = self.hasher.hash_one(words);
+    pub fn find_mut(&mut self, fields: &Words<'_>) -> Option<&mut CachedAlive> {
+        let hash = self.hasher.hash_one(fields);
         self.table.find_mut(hash, |cached| cached.hash == hash)
     }
 
     /// Caches an alive message about this member, which has just been queued for gossip at `spot`.
     pub fn note(&mut self, message: &[u8], id: NodeId, spot: Spot) {
-        let Some((words, incarnation)) = Words::split(message) else {
+        let Some((fields, incarnation)) = Words::split(message) else {
             return;
         };
-        let hash = self.hasher.hash_one(words);
+        let hash = self.hasher.hash_one(fields);
         let cached = CachedAlive {
             hash,
             incarnation,
@@ -79,8 +79,8 @@ impl AliveCache {
     pub fn forget(&mut self, facts: &Facts) {
         let mut message = Vec::new();
         facts.alive(0).encode(&mut message);
-        if let Some((words, _)) = Words::split(&message) {
-            let hash = self.hasher.hash_one(words);
+        if let Some((fields, _)) = Words::split(&message) {
+            let hash = self.hasher.hash_one(fields);
             if let Ok(cached) = self.table.find_entry(hash, |cached| cached.hash == hash) {
                 cached.remove();
             }
@@ -111,9 +111,9 @@ mod tests {
     use crate::time::Time;
     use crate::wire::message::Alive;
 
-    const T: Time = Time::ZERO;
+    const T0: Time = Time::ZERO;
 
-    fn words(number: u32) -> Vec<u8> {
+    fn fields(number: u32) -> Vec<u8> {
         let addr = number.to_be_bytes();
         let alive = Alive {
             addr: &addr,
@@ -129,9 +129,9 @@ mod tests {
         let mut queue = GossipQueue::default();
         for number in 0..20_000 {
             let spot = queue.push(None, Vec::new(), None);
-            alive_cache.note(&words(number), id, spot);
-            let newest =
-                Words::split(&words(number)).and_then(|(words, _)| Some(alive_cache.find_mut(&words)?.spot));
+            alive_cache.note(&fields(number), id, spot);
+            let newest = Words::split(&fields(number))
+                .and_then(|(fields, _)| Some(alive_cache.find_mut(&fields)?.spot));
             assert_eq!(newest, Some(spot));
             assert!(alive_cache.table.len() <= MAX_CACHED_MEMBERS);
         }
@@ -157,7 +157,7 @@ mod tests {
     #[test]
     fn a_cache_hit_has_the_same_effect_as_decoding_the_message() {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);
-        let [mut reads, mut recognises] = [start(1), start(1)];
+        let [mut decoding, mut caching] = [start(1), start(1)];
         let mut recognised = 0;
 
         for step in 0..20_000 {
@@ -176,34 +176,34 @@ mod tests {
             }
             let accusation = rng.random_range(0..40);
 
-            for ((swim, lab), may_recognise) in [(&mut reads, false), (&mut recognises, true)] {
+            for ((swim, lab), may_recognise) in [(&mut decoding, false), (&mut caching, true)] {
                 match accusation {
                     0 => swim
                         .detector
                         .liveness
-                        .suspect(&mut lab.at(T), name, incarnation, "x"),
+                        .suspect(&mut lab.at(T0), name, incarnation, "x"),
                     1 => swim
                         .detector
                         .liveness
-                        .handle_dead(&mut lab.at(T), name, incarnation, "x"),
+                        .handle_dead(&mut lab.at(T0), name, incarnation, "x"),
                     2 => swim
                         .detector
                         .liveness
-                        .handle_dead(&mut lab.at(T), name, incarnation, name),
+                        .handle_dead(&mut lab.at(T0), name, incarnation, name),
                     _ if may_recognise
-                        && swim.recognise(&mut lab.at(T), &encoded(|out| message.encode(out))) =>
+                        && swim.handle_cached_alive(&mut lab.at(T0), &encoded(|out| message.encode(out))) =>
                     {
                         recognised += 1;
                     }
-                    _ => swim.detector.liveness.handle_alive(&mut lab.at(T), &message),
+                    _ => swim.detector.liveness.handle_alive(&mut lab.at(T0), &message),
                 }
             }
             if step % 7 == 0 {
-                assert_eq!(outcome(&mut reads), outcome(&mut recognises), "step {step}");
+                assert_eq!(outcome(&mut decoding), outcome(&mut caching), "step {step}");
             }
         }
 
         assert!(recognised > 10_000, "{recognised}");
-        assert_eq!(reads.1.shared.measures.alive, recognises.1.shared.measures.alive);
+        assert_eq!(decoding.1.shared.measures.alive, caching.1.shared.measures.alive);
     }
 }

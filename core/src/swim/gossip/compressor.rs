@@ -64,20 +64,20 @@ impl Compressor {
     /// handled in the same way.
     fn finish_into(&mut self, mut packet: PacketBuilder, datagrams: &mut Vec<Vec<u8>>) {
         let fits = packet.worth() <= 1;
-        if fits && !self.is_worth_trying(&packet) {
+        if fits && !self.should_try_compression(&packet) {
             datagrams.push(packet.finish());
             return;
         }
 
         let limit = packet.limit();
         let plain = packet.plain();
-        let smaller = deflate(plain);
+        let deflated = deflate(plain);
         let before = plain.len();
-        let after = smaller.len();
+        let after = deflated.len();
         self.update_ratio(before, after);
 
         if after <= limit && after < before {
-            datagrams.push(smaller);
+            datagrams.push(deflated);
         } else if fits {
             datagrams.push(packet.finish());
         } else {
@@ -89,7 +89,7 @@ impl Compressor {
 
     /// Returns true if this packet should be compressed. One that is less than half full needs no extra
     /// space, and says little about the ratio of full ones.
-    fn is_worth_trying(&mut self, packet: &PacketBuilder) -> bool {
+    fn should_try_compression(&mut self, packet: &PacketBuilder) -> bool {
         if !self.compress || 2 * packet.used() < packet.limit() {
             return false;
         }
@@ -124,18 +124,18 @@ mod tests {
     /// them.
     fn round(compressor: &mut Compressor, mut next: impl FnMut() -> Vec<u8>) -> (Vec<Vec<u8>>, Vec<Vec<u8>>) {
         let mut packet = compressor.packet(SIZE, OVERHEAD);
-        let mut put = Vec::new();
+        let mut pushed = Vec::new();
         loop {
             let message = [vec![8], next()].concat();
             if !packet.push(&message) {
                 break;
             }
-            put.push(message);
+            pushed.push(message);
         }
 
         let datagrams = compressor.finish(packet);
 
-        let mut held = Vec::new();
+        let mut decoded = Vec::new();
         for datagram in &datagrams {
             let wire = finish_datagram(datagram, false, true);
             assert!(wire.len() + OVERHEAD <= SIZE, "{} bytes", wire.len());
@@ -144,13 +144,13 @@ mod tests {
                 messages, refused, ..
             } = decode_datagram(&wire, &mut scratch).unwrap();
             assert_eq!(refused, 0);
-            held.extend(messages.iter().map(|message| match message {
+            decoded.extend(messages.iter().map(|message| match message {
                 Message::User(body) => [&[8], *body].concat(),
                 other => panic!("{other:?}"),
             }));
         }
-        assert_eq!(held, put, "every message once, in order");
-        (datagrams, put)
+        assert_eq!(decoded, pushed, "every message once, in order");
+        (datagrams, pushed)
     }
 
     fn update(number: u32) -> Vec<u8> {
@@ -191,11 +191,11 @@ mod tests {
             round(&mut compressor, || update(number));
         }
         let rng = &mut Xoshiro256PlusPlus::seed_from_u64(1);
-        let (datagrams, put) = round(&mut compressor, || noise(rng));
+        let (datagrams, pushed) = round(&mut compressor, || noise(rng));
         assert!(
-            datagrams.len() > 1 && put.len() > 20,
+            datagrams.len() > 1 && pushed.len() > 20,
             "{} in {}",
-            put.len(),
+            pushed.len(),
             datagrams.len()
         );
         assert_eq!(round(&mut compressor, || noise(rng)).0.len(), 1);

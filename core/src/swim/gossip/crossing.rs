@@ -65,7 +65,7 @@ pub struct Crossing {
     remote_hosts: IdSet<Record>,
     /// The other sites that are too small for their own failure detection. `None` if this site is too, or if
     /// there is no ring.
-    unwatched: Option<Vec<Arc<Hosts>>>,
+    small_sites: Option<Vec<Arc<Hosts>>>,
     /// The hashes of the messages that have arrived since the last send. Any other new message originates at
     /// this node.
     received: BTreeSet<u64>,
@@ -98,7 +98,7 @@ impl Crossing {
 
         let is_large = |name: &str, hosts: &Hosts| !name.is_empty() && hosts.ids.len() >= MIN_SITE_HOSTS;
         let small = ring.iter().filter(|(name, hosts)| !is_large(name, hosts));
-        self.unwatched = (has_ring && is_large(own, &self.own_site))
+        self.small_sites = (has_ring && is_large(own, &self.own_site))
             .then(|| small.map(|(_, hosts)| Arc::clone(hosts)).collect());
 
         let ends = ring.first().into_iter().chain(ring.iter().skip(1).next_back());
@@ -107,14 +107,14 @@ impl Crossing {
     }
 
     /// Returns true if broadcasts stay inside the site after their first send.
-    pub fn is_on(&self) -> bool {
+    pub fn is_active(&self) -> bool {
         !self.is_partitioned && !self.sites.is_empty()
     }
 
     /// Returns true if this member is at another site, and both sites run their own failure detection.
     pub fn is_at_remote_site(&self, id: NodeId) -> bool {
         let is_watched = |small: &Vec<Arc<Hosts>>| !small.iter().any(|hosts| hosts.ids.contains(&id));
-        self.remote_hosts.contains(id) && self.unwatched.as_ref().is_some_and(is_watched)
+        self.remote_hosts.contains(id) && self.small_sites.as_ref().is_some_and(is_watched)
     }
 
     /// Returns true if Serf broadcasts may be piggybacked on a packet to this address. A new message must

@@ -51,9 +51,9 @@ enum Layers {
     Delegate,
 }
 
-/// The result of [`Sender::recognise`].
+/// The result of [`Sender::handle_cached_alive`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Recognised {
+pub enum AliveLookup {
     /// The message may be new. It has to be decoded.
     New,
     /// The message is a duplicate, or outdated.
@@ -135,22 +135,27 @@ impl Sender {
 
     /// Compares an encoded alive message with the cached one for its member. A duplicate shows that a peer
     /// has rebroadcast it, so this node transmits its own copy fewer times.
-    pub fn recognise(&mut self, cx: &Context<'_>, members: &Members, message: &[u8]) -> Recognised {
-        let Some((words, incarnation)) = Words::split(message) else {
-            return Recognised::New;
+    pub fn handle_cached_alive(
+        &mut self,
+        cx: &Context<'_>,
+        members: &Members,
+        message: &[u8],
+    ) -> AliveLookup {
+        let Some((fields, incarnation)) = Words::split(message) else {
+            return AliveLookup::New;
         };
-        let Some(cached) = self.alive_cache.find_mut(&words) else {
-            return Recognised::New;
+        let Some(cached) = self.alive_cache.find_mut(&fields) else {
+            return AliveLookup::New;
         };
 
         if incarnation < cached.incarnation {
-            return Recognised::Repeated;
+            return AliveLookup::Repeated;
         }
         if incarnation == cached.incarnation {
             let profile = &cx.config.profile;
             let limit = || retransmit_limit(profile.retransmit_mult, members.len());
             self.queue.spare_at(&mut cached.spot, limit, profile.gossip_least);
-            return Recognised::Repeated;
+            return AliveLookup::Repeated;
         }
 
         // The message must be decoded if its member is gone, or if its incarnation is too high.
@@ -161,13 +166,13 @@ impl Sender {
         };
         let id = cached.id;
         if !members.get(id).is_some_and(only_raises_incarnation) {
-            return Recognised::New;
+            return AliveLookup::New;
         }
 
-        let write = |out: &mut Vec<u8>| words.write(incarnation, out);
+        let write = |out: &mut Vec<u8>| fields.write(incarnation, out);
         cached.spot = self.queue.rewrite(cached.spot, Subject::Member(id), write);
         cached.incarnation = incarnation;
-        Recognised::Raised(id, incarnation)
+        AliveLookup::Raised(id, incarnation)
     }
 
     /// Records that a member was added to the list. If its id belonged to a removed member, the queued
@@ -203,7 +208,7 @@ impl Sender {
     ) {
         let mut packet = PacketBuilder::new(cx.config.profile.udp_buffer_size, cx.config.overhead);
         packet.push_base(write);
-        let part = self.waves.part_outside_waves(cx, members);
+        let part = self.waves.sends_outside_waves(cx, members);
         let layers = if self.crossing.may_piggyback(cx, to) {
             Layers::Both
         } else {

@@ -4,7 +4,7 @@
 //! The message that was sent least often goes first. Among equals, the longest message that still fits goes
 //! first, then the newest.
 //!
-//! See [`crate::swim::gossip`] for the term *wave*.
+//! See `swim::gossip` for the term *wave*.
 
 use std::collections::{BTreeMap, VecDeque, btree_map};
 use std::hash::BuildHasher;
@@ -17,7 +17,7 @@ use super::packet::PacketBuilder;
 use crate::swim::members::NodeId;
 
 /// The number of slots that an empty queue may keep allocated.
-const KEEP_SLOTS: usize = 64;
+const RETAINED_SLOTS: usize = 64;
 
 /// The initial buffer size for a message, which is enough for most membership messages.
 const TYPICAL_MESSAGE_BYTES: usize = 96;
@@ -50,7 +50,7 @@ pub struct Spot {
 
 impl Spot {
     /// Returns true if this handle refers to the message.
-    fn is_of(self, item: &Item) -> bool {
+    fn refers_to(self, item: &Item) -> bool {
         self.number
             .is_some_and(|number| number.get() == item.number as u32)
     }
@@ -123,12 +123,12 @@ impl Pace {
 
     /// Returns true if this selection includes a message that was already sent `transmits` times. The caller
     /// must have checked that this count is below [`Pace::sends`].
-    fn takes(self, transmits: u32, limit: u32) -> bool {
+    fn selects(self, transmits: u32, limit: u32) -> bool {
         let is_part = match self.part {
             Part::All | Part::Early(_) => true,
             Part::Rest(share) => transmits >= share.of(limit),
         };
-        is_part && self.lane.is_none_or(|lane| lane.takes(transmits))
+        is_part && self.lane.is_none_or(|lane| lane.selects(transmits))
     }
 }
 
@@ -141,7 +141,7 @@ impl Share {
 
 impl Lane {
     /// Returns true if a message that was sent `transmits` times goes to this target next.
-    fn takes(self, transmits: u32) -> bool {
+    fn selects(self, transmits: u32) -> bool {
         let turn = transmits / self.lanes;
         let lane = transmits % self.lanes;
         lane == self.lane && self.turn.is_none_or(|(which, of)| turn % of == which)
@@ -178,7 +178,7 @@ impl Rank {
 ///
 /// Nearly all messages are added and removed at the ends. So a packet takes its messages out and moves them
 /// to the next run without a search for each.
-type Run = VecDeque<u32>;
+type RankGroup = VecDeque<u32>;
 
 /// A waiting message.
 #[derive(Debug)]
@@ -220,7 +220,7 @@ pub struct GossipQueue {
     slots: Vec<Option<Item>>,
     free: Vec<u32>,
     /// The slots in the order of sending, grouped by rank. No group is empty.
-    order: BTreeMap<Rank, Run>,
+    order: BTreeMap<Rank, RankGroup>,
     by_subject: HashTable<u32>,
     hasher: FixedState,
     pushed: u64,
@@ -252,8 +252,9 @@ impl GossipQueue {
 
     /// The number of sends that are left for all waiting messages, if each is sent `limit` times.
     pub fn sends_left(&self, limit: u32) -> usize {
-        let of_run = |(rank, run): (&Rank, &Run)| run.len() * limit.saturating_sub(rank.transmits()) as usize;
-        self.order.iter().map(of_run).sum()
+        let of_group =
+            |(rank, run): (&Rank, &RankGroup)| run.len() * limit.saturating_sub(rank.transmits()) as usize;
+        self.order.iter().map(of_group).sum()
     }
 
     /// Queues an encoded message, which replaces any older one with the same subject. Returns a handle to it.
@@ -295,7 +296,7 @@ impl GossipQueue {
         if let (None, Some(subject)) = (known, subject) {
             let slots = &self.slots;
             self.by_subject
-                .insert_unique(subject, slot, |&slot| subject_in(slots, slot).unwrap_or_default());
+                .insert_unique(subject, slot, |&slot| subject_at(slots, slot).unwrap_or_default());
         }
 
         Spot {
@@ -339,7 +340,7 @@ impl GossipQueue {
     /// Protects the waiting message about this subject: no later message replaces it.
     pub fn detach(&mut self, subject: Subject<'_>) {
         let subject = self.hash(subject);
-        let is_match = |&slot: &u32| subject_in(&self.slots, slot) == Some(subject);
+        let is_match = |&slot: &u32| subject_at(&self.slots, slot) == Some(subject);
         if let Ok(entry) = self.by_subject.find_entry(subject, is_match) {
             let (slot, _) = entry.remove();
             if let Some(item) = &mut self.slots[slot as usize] {
@@ -355,7 +356,7 @@ impl GossipQueue {
 
     fn item(&self, spot: Spot) -> Option<&Item> {
         let item = self.slots.get(spot.slot as usize)?.as_ref();
-        item.filter(|item| spot.is_of(item))
+        item.filter(|item| spot.refers_to(item))
     }
 
     /// Returns true if `pace` selects a queued message.
@@ -386,7 +387,7 @@ impl GossipQueue {
     /// Fills `packet` with the messages that `pace` selects, and removes those that have now been sent
     /// `limit` times. Returns true if a message did not fit that would fit into the next packet.
     pub fn fill(&mut self, packet: &mut PacketBuilder, limit: u32, pace: Pace) -> bool {
-        self.drop_longer(packet.whole());
+        self.drop_oversized(packet.whole());
         let (packed, has_backlog) = self.pack(packet, limit, pace);
         // Go in reverse, because an advanced message may join a later group that this packet has also taken
         // from.
@@ -400,7 +401,7 @@ impl GossipQueue {
     /// Drops messages that are too long for any packet, such as a very long user event, which push/pulls
     /// spread instead. They would come first in the order, and every packet would try in vain to include
     /// them.
-    fn drop_longer(&mut self, longest: usize) {
+    fn drop_oversized(&mut self, longest: usize) {
         while let Some(run) = self.order.first_entry().filter(|run| run.key().len() > longest) {
             for slot in run.remove() {
                 self.retire(slot);
@@ -409,25 +410,33 @@ impl GossipQueue {
     }
 
     /// Reduces the transmissions of the message about this subject, because another member has sent a
-    /// duplicate ([`sends_saved_per_duplicate`]). At least `least` transmissions remain. A message with a
+    /// duplicate (`sends_saved_per_duplicate`). At least `least` transmissions remain. A message with a
     /// token keeps all of them.
     pub fn spare(&mut self, subject: Subject<'_>, limit: u32, least: usize, is_same: impl Fn(&[u8]) -> bool) {
         let subject = self.hash(subject);
         if let Some(slot) = self.find(subject) {
-            self.spare_if(slot, limit, least, |item| is_same(&item.bytes));
+            self.skip_sends_if(slot, limit, least, |item| is_same(&item.bytes));
         }
     }
 
     /// Like [`GossipQueue::spare`], for the message at `spot`, if it still waits there.
     pub fn spare_at(&mut self, spot: &mut Spot, limit: impl FnOnce() -> u32, least: usize) {
-        if spot.number.is_some() && !self.spare_if(spot.slot, limit(), least, |item| spot.is_of(item)) {
+        if spot.number.is_some()
+            && !self.skip_sends_if(spot.slot, limit(), least, |item| spot.refers_to(item))
+        {
             spot.number = None;
         }
     }
 
     /// Reduces the transmissions of the message in this slot, if `is_match` returns true for it. Returns true
     /// if another duplicate may reduce them further.
-    fn spare_if(&mut self, slot: u32, limit: u32, least: usize, is_match: impl Fn(&Item) -> bool) -> bool {
+    fn skip_sends_if(
+        &mut self,
+        slot: u32,
+        limit: u32,
+        least: usize,
+        is_match: impl Fn(&Item) -> bool,
+    ) -> bool {
         let Some(Some(item)) = self.slots.get_mut(slot as usize) else {
             return false;
         };
@@ -449,7 +458,7 @@ impl GossipQueue {
 
     /// Frees the memory of a long queue when it is empty.
     fn shrink_if_empty(&mut self) {
-        if self.order.is_empty() && self.slots.capacity() > KEEP_SLOTS {
+        if self.order.is_empty() && self.slots.capacity() > RETAINED_SLOTS {
             self.slots = Vec::new();
             self.free = Vec::new();
             self.by_subject = HashTable::new();
@@ -473,12 +482,12 @@ impl GossipQueue {
         dropped
     }
 
-    /// Drops the messages for which `stays` returns false.
-    pub(crate) fn retain(&mut self, stays: impl Fn(&[u8]) -> bool) {
+    /// Drops the messages for which `should_keep` returns false.
+    pub(crate) fn retain(&mut self, should_keep: impl Fn(&[u8]) -> bool) {
         for slot in 0..self.slots.len() as u32 {
             if self.slots[slot as usize]
                 .as_ref()
-                .is_some_and(|item| !stays(&item.bytes))
+                .is_some_and(|item| !should_keep(&item.bytes))
             {
                 self.unlink(slot);
                 self.retire(slot);
@@ -509,7 +518,7 @@ impl GossipQueue {
                 if rank.transmits() >= most {
                     break;
                 }
-                if !pace.takes(rank.transmits(), limit) {
+                if !pace.selects(rank.transmits(), limit) {
                     from = Rank::new(rank.transmits() + 1, packet.remaining());
                     continue 'ranges;
                 }
@@ -537,7 +546,7 @@ impl GossipQueue {
         let btree_map::Entry::Occupied(mut run) = self.order.entry(rank) else {
             return;
         };
-        let mut sent: Run = if count == run.get().len() {
+        let mut sent: RankGroup = if count == run.get().len() {
             run.remove()
         } else {
             run.get_mut().drain(..count).collect()
@@ -545,14 +554,14 @@ impl GossipQueue {
 
         sent.retain(|&slot| {
             let item = self.slots[slot as usize].as_mut();
-            let stays = item.is_some_and(|item| {
+            let should_keep = item.is_some_and(|item| {
                 item.transmits += 1;
                 !item.is_done(limit)
             });
-            if !stays {
+            if !should_keep {
                 self.retire(slot);
             }
-            stays
+            should_keep
         });
 
         if sent.is_empty() {
@@ -576,7 +585,7 @@ impl GossipQueue {
             if run.get().back() == Some(&slot) {
                 run.get_mut().pop_back();
             } else {
-                let at = place_in(&self.slots, run.get(), item.number);
+                let at = position_in(&self.slots, run.get(), item.number);
                 run.get_mut().remove(at);
             }
             if run.get().is_empty() {
@@ -595,7 +604,7 @@ impl GossipQueue {
     }
 
     fn find(&self, subject: u64) -> Option<u32> {
-        let is_match = |&slot: &u32| subject_in(&self.slots, slot) == Some(subject);
+        let is_match = |&slot: &u32| subject_at(&self.slots, slot) == Some(subject);
         self.by_subject.find(subject, is_match).copied()
     }
 
@@ -635,27 +644,27 @@ fn sends_saved_per_duplicate(limit: u32, least: u32) -> u32 {
 }
 
 /// Merges messages into a group that is sorted newest first. Usually they all belong at its end.
-fn merge(slots: &[Option<Item>], run: &mut Run, mut sent: Run) {
-    let number = |slot: Option<&u32>| slot.map(|&slot| number_in(slots, slot));
+fn merge(slots: &[Option<Item>], run: &mut RankGroup, mut sent: RankGroup) {
+    let number = |slot: Option<&u32>| slot.map(|&slot| sequence_number_at(slots, slot));
     if number(sent.front()) < number(run.back()) {
         run.append(&mut sent);
         return;
     }
     for slot in sent {
-        run.insert(place_in(slots, run, number_in(slots, slot)), slot);
+        run.insert(position_in(slots, run, sequence_number_at(slots, slot)), slot);
     }
 }
 
 /// The number of messages in a run that are newer than `number`.
-fn place_in(slots: &[Option<Item>], run: &Run, number: u64) -> usize {
-    run.partition_point(|&slot| number_in(slots, slot) > number)
+fn position_in(slots: &[Option<Item>], run: &RankGroup, number: u64) -> usize {
+    run.partition_point(|&slot| sequence_number_at(slots, slot) > number)
 }
 
-fn number_in(slots: &[Option<Item>], slot: u32) -> u64 {
+fn sequence_number_at(slots: &[Option<Item>], slot: u32) -> u64 {
     slots[slot as usize].as_ref().map_or(0, |item| item.number)
 }
 
-fn subject_in(slots: &[Option<Item>], slot: u32) -> Option<u64> {
+fn subject_at(slots: &[Option<Item>], slot: u32) -> Option<u64> {
     slots[slot as usize].as_ref()?.subject
 }
 

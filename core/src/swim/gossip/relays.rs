@@ -141,7 +141,7 @@ impl Relays {
     }
 
     /// The member through which this node reaches the other part of a partitioned network.
-    pub fn bridge(&self, members: &Members) -> Option<Arc<Facts>> {
+    pub fn partition_relay(&self, members: &Members) -> Option<Arc<Facts>> {
         if !self.is_partitioned {
             return None;
         }
@@ -149,14 +149,14 @@ impl Relays {
     }
 
     /// The member that can relay messages to `id`, if this node may not reach `id` directly. For a member
-    /// that was not probed yet, this is [`Relays::bridge`].
+    /// that was not probed yet, this is [`Relays::partition_relay`].
     pub fn relay_for(&self, members: &Members, id: NodeId) -> Option<Arc<Facts>> {
         match self.reached_by.get(&id) {
             Some(&relay) => facts_if_alive(members, relay),
             None if self.direct.contains(id) || id == members.me() => None,
             None => self
-                .bridge(members)
-                .filter(|bridge| members.find(&bridge.name) != Some(id)),
+                .partition_relay(members)
+                .filter(|partition_relay| members.find(&partition_relay.name) != Some(id)),
         }
     }
 

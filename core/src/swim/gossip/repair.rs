@@ -15,7 +15,7 @@ use crate::time::Time;
 pub const MIN_REPAIR_INTERVAL: Duration = Duration::from_secs(1);
 
 /// While all probed members have the same digest, only one in this many regular push/pulls takes place.
-pub const PUSH_PULL_THINNING: usize = 4;
+pub const IN_SYNC_PUSH_PULL_EVERY: usize = 4;
 
 /// The minimum number of acks with a matching digest, and none without, for a regular push/pull to be
 /// skipped.
@@ -41,11 +41,11 @@ pub struct Repair {
     pause: Duration,
     /// The number of acks with a matching digest since the last regular push/pull was due. `None` after a
     /// mismatch.
-    agreed: Option<u32>,
+    matching_acks: Option<u32>,
     /// The number of push/pulls in a row that were skipped.
-    skipped: usize,
+    skipped_push_pulls: usize,
     /// The number of consecutive regular push/pulls that took place although all digests had matched.
-    routine: u32,
+    in_sync_push_pulls: u32,
 }
 
 impl Repair {
@@ -57,9 +57,9 @@ impl Repair {
             digest_at_mismatch: None,
             not_before: now,
             pause: Duration::ZERO,
-            agreed: Some(0),
-            skipped: 0,
-            routine: 0,
+            matching_acks: Some(0),
+            skipped_push_pulls: 0,
+            in_sync_push_pulls: 0,
         }
     }
 
@@ -70,15 +70,19 @@ impl Repair {
 
     /// Returns true if the regular push/pull that is due may be skipped, because all members probed since the
     /// last one had the same digest as this node.
-    pub fn skip_push_pull(&mut self, cx: &Context<'_>) -> bool {
-        let agreed = self
-            .agreed
+    pub fn should_skip_push_pull(&mut self, cx: &Context<'_>) -> bool {
+        let matching_acks = self
+            .matching_acks
             .replace(0)
             .is_some_and(|acks| acks >= MIN_AGREEING_ACKS);
-        let is_skipped = agreed && self.skipped + 1 < cx.config.profile.push_pull_thinning;
-        self.skipped = if is_skipped { self.skipped + 1 } else { 0 };
-        self.routine = if agreed {
-            self.routine.wrapping_add(u32::from(!is_skipped))
+        let is_skipped = matching_acks && self.skipped_push_pulls + 1 < cx.config.profile.push_pull_thinning;
+        self.skipped_push_pulls = if is_skipped {
+            self.skipped_push_pulls + 1
+        } else {
+            0
+        };
+        self.in_sync_push_pulls = if matching_acks {
+            self.in_sync_push_pulls.wrapping_add(u32::from(!is_skipped))
         } else {
             0
         };
@@ -87,8 +91,8 @@ impl Repair {
 
     /// Returns true if the regular push/pull should stay within this node's site. While all digests match,
     /// only one in [`REMOTE_PUSH_PULL_EVERY`] may go to another site.
-    pub fn stays_at_site(&self) -> bool {
-        !self.routine.is_multiple_of(REMOTE_PUSH_PULL_EVERY)
+    pub fn should_sync_within_site(&self) -> bool {
+        !self.in_sync_push_pulls.is_multiple_of(REMOTE_PUSH_PULL_EVERY)
     }
 
     /// Compares the digest of an ack with this node's own. Returns true if this node should start a push/pull
@@ -100,7 +104,7 @@ impl Repair {
     pub fn compare(&mut self, cx: &Context<'_>, members: &mut Members, theirs: &[u8]) -> bool {
         let Some((digest, delegate_digest)) = theirs.split_first_chunk::<MEMBERS_DIGEST_BYTES>() else {
             // Serf sends no digest, so only regular push/pulls repair its state.
-            self.agreed = None;
+            self.matching_acks = None;
             return false;
         };
         let profile = &cx.config.profile;
@@ -111,11 +115,11 @@ impl Repair {
         if u32::from_be_bytes(*digest) == members.digest() && cx.delegate.agrees(delegate_digest) {
             self.digest_at_mismatch = None;
             self.pause = Duration::ZERO;
-            self.agreed = self.agreed.map(|acks| acks.saturating_add(1));
+            self.matching_acks = self.matching_acks.map(|acks| acks.saturating_add(1));
             return false;
         }
 
-        self.agreed = None;
+        self.matching_acks = None;
         let own = own_digest(cx, members);
         let differs_again = self.digest_at_mismatch.replace(own.clone()) == Some(own);
         let is_young = cx.now.since(self.started) < profile.push_pull_interval
@@ -123,22 +127,22 @@ impl Repair {
         // Among overloaded hosts, an update may still be spreading after two probes.
         let is_spreading =
             cx.slowness.is_overloaded(cx.now, members) && cx.now.since(self.changed) < 2 * OVERLOAD_INTERVAL;
-        let wants_exchange = (differs_again || is_young) && !is_spreading && self.allows_exchange(cx.now);
+        let wants_exchange = (differs_again || is_young) && !is_spreading && self.is_backoff_over(cx.now);
 
         if wants_exchange {
-            self.note_exchange(cx, members.len());
+            self.start_backoff(cx, members.len());
         }
         wants_exchange
     }
 
     /// Returns true if the backoff after the last repair push/pull has expired.
-    pub fn allows_exchange(&self, now: Time) -> bool {
+    pub fn is_backoff_over(&self, now: Time) -> bool {
         now >= self.not_before
     }
 
     /// Starts the backoff after a repair push/pull. It doubles up to the regular push/pull interval, because
     /// repairs may not help: two nodes may never agree, or updates may arrive all the time.
-    pub fn note_exchange(&mut self, cx: &Context<'_>, members: usize) {
+    pub fn start_backoff(&mut self, cx: &Context<'_>, members: usize) {
         let profile = &cx.config.profile;
         let min_pause = push_pull_interval(profile.repair_interval, members);
         let max_pause = push_pull_interval(profile.push_pull_interval, members).max(min_pause);
@@ -172,7 +176,7 @@ mod tests {
     use crate::swim::Swim;
     use crate::swim::testing::{after_late_timers, alive, start};
 
-    fn agree(one: &mut Swim, two: &mut Swim) -> bool {
+    fn have_same_digest(one: &mut Swim, two: &mut Swim) -> bool {
         one.detector.liveness.view.members.digest() == two.detector.liveness.view.members.digest()
     }
 
@@ -189,28 +193,28 @@ mod tests {
                 .handle_alive(&mut lab.at(now), &alive(name, host, 1));
         }
         for (name, host) in [("c", 12), ("a", 10), ("b", 11)] {
-            assert!(!agree(&mut one, &mut two));
+            assert!(!have_same_digest(&mut one, &mut two));
             two.detector
                 .liveness
                 .handle_alive(&mut other.at(now), &alive(name, host, 1));
         }
-        assert!(agree(&mut one, &mut two));
+        assert!(have_same_digest(&mut one, &mut two));
 
         // A suspicion does not change the digest. A new incarnation and a failure do.
         one.detector.liveness.suspect(&mut lab.at(now), "a", 1, "b");
-        assert!(agree(&mut one, &mut two));
+        assert!(have_same_digest(&mut one, &mut two));
 
         one.detector
             .liveness
             .handle_alive(&mut lab.at(now), &alive("a", 10, 2));
-        assert!(!agree(&mut one, &mut two));
+        assert!(!have_same_digest(&mut one, &mut two));
         two.detector
             .liveness
             .handle_alive(&mut other.at(now), &alive("a", 10, 2));
-        assert!(agree(&mut one, &mut two));
+        assert!(have_same_digest(&mut one, &mut two));
 
         one.detector.liveness.handle_dead(&mut lab.at(now), "b", 1, "a");
-        assert!(!agree(&mut one, &mut two));
+        assert!(!have_same_digest(&mut one, &mut two));
         for name in ["a", "c"] {
             one.detector.liveness.handle_dead(&mut lab.at(now), name, 2, name);
         }

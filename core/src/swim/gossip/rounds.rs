@@ -8,7 +8,7 @@ use super::Sender;
 use super::queue::{Pace, Part};
 use super::relays::Relays;
 use super::targets::neighbours;
-use super::waves::{self, Waiting};
+use super::waves::{self, DueClasses};
 use crate::swim::Context;
 use crate::swim::local_health::slowness::OVERLOAD_INTERVAL;
 use crate::swim::members::{Facts, Members, NodeId, State};
@@ -54,7 +54,7 @@ impl Sender {
     }
 
     /// Finds out which classes of queued messages are due for a wave of immediate gossip.
-    fn waiting(&self, cx: &Context<'_>, members: &Members) -> Waiting {
+    fn waiting(&self, cx: &Context<'_>, members: &Members) -> DueClasses {
         let find = |has_due: &dyn Fn(Pace) -> bool| {
             [false, true].into_iter().find(|&is_repeated| {
                 let part = Part::Early(waves::share(cx, members, is_repeated));
@@ -65,7 +65,7 @@ impl Sender {
         let limit = self.retransmit_limit(cx, members);
         let any = find(&|pace| self.queue.has_due(pace, limit) || cx.delegate.has_due(pace));
         let has_priority = |pace| self.queue.has_priority(pace, limit) || cx.delegate.has_priority(pace);
-        Waiting {
+        DueClasses {
             any,
             priority: any.and_then(|_| find(&has_priority)),
             urgent: any.and_then(|_| find(&|pace| cx.delegate.has_urgent(pace))),
@@ -86,7 +86,7 @@ impl Sender {
         }
         let part = Part::Early(waves::share(cx, members, is_repeated));
         let ring = neighbours(cx, members, relays);
-        let sent = self.spread(cx, members, relays, &ring, targets, part);
+        let sent = self.send_due_messages(cx, members, relays, &ring, targets, part);
         self.waves.end(cx, waiting, sent.packets, sent.has_backlog);
     }
 
@@ -98,7 +98,7 @@ impl Sender {
             }
             let targets = wave_targets(cx, members, relays);
             let ring = neighbours(cx, members, relays);
-            self.spread(cx, members, relays, &ring, targets, Part::All);
+            self.send_due_messages(cx, members, relays, &ring, targets, Part::All);
         }
     }
 
@@ -131,7 +131,7 @@ impl Sender {
     ) {
         let interval = self.interval(cx, members);
         if members.len() == 1 || !has_suspects && !self.has_broadcasts(cx) {
-            cx.timers.rest(Timer::Gossip, cx.now + interval, interval);
+            cx.timers.suspend(Timer::Gossip, cx.now + interval, interval);
             return;
         }
 
@@ -159,10 +159,14 @@ impl Sender {
             // Waves are not sent to these targets, so the round sends all due messages.
             (unreachable, reachable, Part::All)
         } else {
-            (reachable, unreachable, self.waves.part_outside_waves(cx, members))
+            (
+                reachable,
+                unreachable,
+                self.waves.sends_outside_waves(cx, members),
+            )
         };
 
-        let sent = self.spread(cx, members, relays, &ring, recipients, part);
+        let sent = self.send_due_messages(cx, members, relays, &ring, recipients, part);
         if !sent.first.is_empty() {
             for target in &copy_to {
                 cx.send(target, sent.first.clone());
@@ -178,8 +182,10 @@ impl Sender {
         if cx.slowness.is_overloaded(cx.now, members) && self.has_only_routine(cx, members) {
             pause = pause.max(OVERLOAD_INTERVAL);
         }
-        cx.timers
-            .set(cx.now + pause.max(cx.slowness.slack()), Timer::Gossip);
+        cx.timers.set(
+            cx.now + pause.max(cx.slowness.average_extra_time()),
+            Timer::Gossip,
+        );
     }
 }
 

@@ -13,7 +13,7 @@ use crate::swim::members::{Facts, Members};
 
 /// The result of sending one gossip round or wave.
 #[derive(Debug, Default)]
-pub(super) struct Sent {
+pub(super) struct SendOutcome {
     /// The number of packets, for the rate limit. A compressed packet counts as many as its messages would
     /// fill uncompressed, because a peer handles messages one by one.
     pub packets: usize,
@@ -27,7 +27,7 @@ impl Sender {
     /// Sends the due messages to these targets. If the cluster has sites, these targets get only SWIM's
     /// messages. Serf's broadcasts then go to members of this site, except that their first transmission also
     /// goes to the other sites.
-    pub(super) fn spread(
+    pub(super) fn send_due_messages(
         &mut self,
         cx: &mut Context<'_>,
         members: &mut Members,
@@ -35,10 +35,10 @@ impl Sender {
         ring: &[Arc<Facts>],
         targets: Vec<Arc<Facts>>,
         part: Part,
-    ) -> Sent {
-        self.crossing.is_partitioned = relays.bridge(members).is_some();
+    ) -> SendOutcome {
+        self.crossing.is_partitioned = relays.partition_relay(members).is_some();
         let crossed = self.crossing.send_new(cx, members, relays);
-        let layers = if self.crossing.is_on() {
+        let layers = if self.crossing.is_active() {
             Layers::Swim
         } else {
             Layers::Both
@@ -61,7 +61,7 @@ impl Sender {
         relays: &Relays,
         has_ring: bool,
         part: Part,
-    ) -> Sent {
+    ) -> SendOutcome {
         let profile = &cx.config.profile;
         let targets = self
             .crossing
@@ -75,7 +75,7 @@ impl Sender {
 
         // A host that is alone at its site has no target. It still counts transmissions at the usual rate,
         // because the length of its queue throttles a burst of events until the other sites have spread them.
-        let mut sent = Sent::default();
+        let mut sent = SendOutcome::default();
         for _ in 0..profile.gossip_nodes {
             let mut packet = crossing::new_packet(cx);
             sent.has_backlog |= cx.delegate.fill(&mut packet, Pace { part, lane: None });
@@ -99,8 +99,8 @@ impl Sender {
         mut targets: Vec<Arc<Facts>>,
         part: Part,
         layers: Layers,
-    ) -> Sent {
-        let mut sent = Sent::default();
+    ) -> SendOutcome {
+        let mut sent = SendOutcome::default();
         let number = |count| u32::try_from(count).unwrap_or(u32::MAX);
         let lanes = number(targets.len().max(ring.len().min(1)));
         let turns = number(ring.len());
@@ -142,7 +142,7 @@ impl Sender {
         target: &Facts,
         pace: Pace,
         layers: Layers,
-        sent: &mut Sent,
+        sent: &mut SendOutcome,
     ) {
         let size = cx.config.profile.udp_buffer_size;
         let mut packet = self.compressor.packet(size, cx.config.overhead);
@@ -176,9 +176,9 @@ pub(super) fn neighbours(cx: &Context<'_>, members: &mut Members, relays: &Relay
         return Vec::new();
     }
     let mut ring = members.neighbours(count, |id| !relays.needs_relay(id));
-    if let Some(bridge) = relays.bridge(members) {
-        ring.retain(|neighbour| neighbour.name != bridge.name);
-        ring.insert(0, bridge);
+    if let Some(partition_relay) = relays.partition_relay(members) {
+        ring.retain(|neighbour| neighbour.name != partition_relay.name);
+        ring.insert(0, partition_relay);
         ring.truncate(count);
     }
     ring

@@ -91,12 +91,12 @@ fn ring_neighbours_receive_every_message_even_under_backlog() {
     let mut sends = vec![0; 90];
     let now = Time::from_nanos(1_000_000_000);
     lab.shared.timers.set(now, Timer::Gossip);
-    swim.spread(&mut lab.at(now));
+    swim.schedule_gossip(&mut lab.at(now));
     while let Some(at) = lab.shared.timers.next() {
         lab.sent.clear();
         lab.packets.clear();
         swim.handle_tick(&mut lab.at(at));
-        swim.spread(&mut lab.at(at));
+        swim.schedule_gossip(&mut lab.at(at));
         for (to, packet) in lab.sent.iter().zip(&lab.packets) {
             for i in (0..90).filter(|&i| holds(packet, &update(i))) {
                 heard.entry(host(*to)).or_default().push(i);
@@ -139,8 +139,8 @@ fn with_one_gossip_target_per_round_all_members_get_gossip() {
         swim.detector.tick_gossip(&mut lab.at(Time::ZERO));
     }
 
-    let told: BTreeSet<_> = lab.sent.iter().collect();
-    assert_eq!(told.len(), 30);
+    let recipients: BTreeSet<_> = lab.sent.iter().collect();
+    assert_eq!(recipients.len(), 30);
 }
 
 fn holds(packet: &[u8], message: &[u8]) -> bool {
@@ -158,19 +158,19 @@ fn a_lone_node_suspends_its_timers_until_a_member_joins() {
     // Only the push/pull timer is still running, and it has not fired yet.
     let next = lab.shared.timers.next().unwrap();
     assert!(next > Time::ZERO + profile.push_pull_interval, "{next:?}");
-    let resting = lab.shared.timers.resting.clone();
-    assert_eq!(resting.len(), 2);
+    let suspended = lab.shared.timers.suspended.clone();
+    assert_eq!(suspended.len(), 2);
 
     let now = first + Duration::from_secs(20);
     swim.detector
         .liveness
         .handle_alive(&mut lab.at(now), &alive("other", 10, 1));
-    assert_eq!(lab.shared.timers.resting, []);
+    assert_eq!(lab.shared.timers.suspended, []);
     let soon = lab.shared.timers.next().unwrap();
     assert!(soon >= now && soon <= now + profile.gossip_interval, "{soon:?}");
     let step =
         |(_, due, interval): &(Timer, Time, Duration)| soon.since(*due).as_nanos() % interval.as_nanos() == 0;
-    assert!(resting.iter().any(step), "{soon:?} {resting:?}");
+    assert!(suspended.iter().any(step), "{soon:?} {suspended:?}");
 }
 
 /// They resume on their original schedule.
@@ -190,22 +190,22 @@ fn gossip_rounds_pause_while_the_queue_is_empty() {
     while let Some(due) = lab.shared.timers.next() {
         now = due;
         swim.handle_tick(&mut lab.at(now));
-        swim.spread(&mut lab.at(now));
+        swim.schedule_gossip(&mut lab.at(now));
     }
     assert!(swim.detector.liveness.view.sender.queue.is_empty());
 
     // A quarter of an interval after a round would have been due.
     now = now + interval * 7 + interval / 4;
-    swim.spread(&mut lab.at(now));
+    swim.schedule_gossip(&mut lab.at(now));
     assert_eq!(lab.shared.timers.next(), None, "there is nothing to say");
 
     swim.detector
         .liveness
         .handle_alive(&mut lab.at(now), &alive("n3", 13, 2));
-    swim.spread(&mut lab.at(now));
+    swim.schedule_gossip(&mut lab.at(now));
     lab.shared.timers.stop(Timer::Eager);
     assert_eq!(lab.shared.timers.next(), Some(now + interval * 3 / 4));
-    assert_eq!(lab.shared.timers.resting, []);
+    assert_eq!(lab.shared.timers.suspended, []);
 }
 
 #[test]

@@ -45,7 +45,7 @@ pub const BURST_PACKETS: usize = 200;
 
 /// The rate limit for waves of routine updates, in packets. It covers the waves of one join, which is an
 /// alive message and an intent, in a cluster of up to 10,000 members.
-const ROUTINE_LIMIT: Limit = Limit { rate: 2, burst: 24 };
+const ROUTINE_LIMIT: RateLimit = RateLimit { rate: 2, burst: 24 };
 
 /// A cluster is forming if more than 1/`FORMING_DIVISOR` of its members are new.
 const FORMING_DIVISOR: usize = 10;
@@ -69,13 +69,13 @@ pub(super) struct Waves {
     urgent: Throttle,
     /// The rate limit for the waves that carry only routine updates.
     routine: TokenBucket,
-    growth: Growth,
+    growth: GrowthDetector,
 }
 
 /// For each class of message: `None` if none is due for a wave, `Some(false)` if one has had no wave yet, and
 /// `Some(true)` if only repeats are due.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Waiting {
+pub(super) struct DueClasses {
     pub any: Option<bool>,
     pub priority: Option<bool>,
     pub urgent: Option<bool>,
@@ -96,14 +96,14 @@ struct Throttle {
 /// Detects whether the cluster is still forming. A wave in that time would use up an update's transmissions
 /// on the few members that are known, and leave none for the others.
 #[derive(Debug, Default)]
-struct Growth {
+struct GrowthDetector {
     /// When a member was last added to the list.
     last: Time,
     /// The number of members before this growth began.
     from: usize,
 }
 
-impl Growth {
+impl GrowthDetector {
     /// When the growth counts as over: one gossip interval after the last new member. `None` if there is no
     /// growth to wait for.
     fn ends(&self, cx: &Context<'_>, members: usize) -> Option<Time> {
@@ -121,28 +121,28 @@ struct TokenBucket {
 
 impl TokenBucket {
     /// The time at which the bucket has enough packets for a wave.
-    fn ready_at(&self, cx: &Context<'_>, limit: Limit) -> Time {
+    fn ready_at(&self, cx: &Context<'_>, limit: RateLimit) -> Time {
         self.full_at - limit.refill_time(limit.burst.saturating_sub(cx.config.profile.gossip_nodes))
     }
 
     /// Takes packets out of the bucket. Called after each wave.
-    fn take(&mut self, cx: &Context<'_>, limit: Limit, packets: usize) {
+    fn take(&mut self, cx: &Context<'_>, limit: RateLimit, packets: usize) {
         self.full_at = self.full_at.max(cx.now) + limit.refill_time(packets);
     }
 }
 
 /// A rate limit: the packets that a token bucket gains per second, and its capacity.
 #[derive(Clone, Copy, Debug)]
-struct Limit {
+struct RateLimit {
     rate: usize,
     burst: usize,
 }
 
-impl Limit {
-    fn of(cx: &Context<'_>) -> Limit {
+impl RateLimit {
+    fn of(cx: &Context<'_>) -> RateLimit {
         let rate = cx.config.profile.eager_rate;
         let burst = cx.config.profile.eager_burst;
-        Limit { rate, burst }
+        RateLimit { rate, burst }
     }
 
     fn refill_time(self, packets: usize) -> Duration {
@@ -172,9 +172,9 @@ impl Waves {
     }
 
     /// Sets the timer of the next wave. Call this after each input.
-    pub fn schedule(&mut self, cx: &mut Context<'_>, members: &Members, waiting: Waiting) {
+    pub fn schedule(&mut self, cx: &mut Context<'_>, members: &Members, waiting: DueClasses) {
         let not_before = self.not_before(cx, members);
-        let allowed = self.routine_from(cx, members).max(not_before);
+        let allowed = self.earliest_routine(cx, members).max(not_before);
         self.is_unthrottled = allowed <= cx.now;
         let any = self.all.earliest(cx, waiting.any).map(|at| at.max(allowed));
         let priority = self
@@ -191,7 +191,7 @@ impl Waves {
 
     /// The transmissions that a gossip round or a piggyback may make. Unless waves are throttled, that
     /// excludes those which a wave is about to make.
-    pub fn part_outside_waves(&self, cx: &Context<'_>, members: &Members) -> Part {
+    pub fn sends_outside_waves(&self, cx: &Context<'_>, members: &Members) -> Part {
         if self.is_unthrottled {
             Part::Rest(share(cx, members, true))
         } else {
@@ -202,13 +202,13 @@ impl Waves {
     /// The earliest time for a wave of membership updates: the bucket has enough packets, and the cluster is
     /// not forming.
     fn not_before(&self, cx: &Context<'_>, members: &Members) -> Time {
-        let refilled = self.all.bucket.ready_at(cx, Limit::of(cx));
+        let refilled = self.all.bucket.ready_at(cx, RateLimit::of(cx));
         let grown = self.growth.ends(cx, members.len());
         grown.map_or(refilled, |grown| grown.max(refilled))
     }
 
     /// The earliest time for a wave of routine updates. An overloaded node leaves them to its gossip rounds.
-    fn routine_from(&self, cx: &Context<'_>, members: &Members) -> Time {
+    fn earliest_routine(&self, cx: &Context<'_>, members: &Members) -> Time {
         self.routine
             .ready_at(cx, ROUTINE_LIMIT)
             .max(cx.slowness.overloaded_until(members))
@@ -219,7 +219,7 @@ impl Waves {
     /// In a small cluster they wait until it has formed. Otherwise an event from the time when this node was alone would
     /// overtake the answer that tells a joining member to skip it. In a larger one they do not: during a rolling
     /// restart, a restarted node keeps finding new members for seconds.
-    fn earliest_urgent(&self, cx: &Context<'_>, members: &Members, waiting: Waiting) -> Option<Time> {
+    fn earliest_urgent(&self, cx: &Context<'_>, members: &Members, waiting: DueClasses) -> Option<Time> {
         let at = self.urgent.earliest(cx, waiting.urgent)?;
         match self.growth.ends(cx, members.len()) {
             Some(formed) if members.len() <= FORMING_DIVISOR => Some(at.max(formed)),
@@ -229,12 +229,12 @@ impl Waves {
 
     /// Decides whether to send a wave when its timer fires. Returns `None` if not, and otherwise whether the
     /// wave may repeat messages of an earlier wave.
-    pub fn begin(&mut self, cx: &Context<'_>, members: &Members, waiting: Waiting) -> Option<bool> {
+    pub fn begin(&mut self, cx: &Context<'_>, members: &Members, waiting: DueClasses) -> Option<bool> {
         let urgent = self.earliest_urgent(cx, members, waiting);
         if urgent.is_some_and(|at| at <= cx.now) {
             return Some(cx.now >= self.urgent.next_repeat);
         }
-        let is_held = self.routine_from(cx, members) > cx.now;
+        let is_held = self.earliest_routine(cx, members) > cx.now;
         let due = if is_held { waiting.priority } else { waiting.any };
         let may_repeat = cx.now >= self.all.next_repeat;
         let is_repeated = due?;
@@ -257,7 +257,7 @@ impl Waves {
 
     /// Charges a finished wave to the rate limits of its `waiting` classes. [`Throttle::end`] explains the
     /// other parameters.
-    pub fn end(&mut self, cx: &Context<'_>, waiting: Waiting, packets: usize, has_backlog: bool) {
+    pub fn end(&mut self, cx: &Context<'_>, waiting: DueClasses, packets: usize, has_backlog: bool) {
         self.all.end(cx, packets, has_backlog);
         if waiting.urgent.is_some() {
             self.urgent.end(cx, packets, has_backlog);
@@ -268,9 +268,9 @@ impl Waves {
 }
 
 impl Throttle {
-    /// The earliest time for a wave of one class of message. `waiting` is that class's field of [`Waiting`].
+    /// The earliest time for a wave of one class of message. `waiting` is that class's field of [`DueClasses`].
     fn earliest(&self, cx: &Context<'_>, waiting: Option<bool>) -> Option<Time> {
-        let at = self.next.max(self.bucket.ready_at(cx, Limit::of(cx)));
+        let at = self.next.max(self.bucket.ready_at(cx, RateLimit::of(cx)));
         waiting.map(|is_repeated| if is_repeated { at.max(self.next_repeat) } else { at })
     }
 
@@ -287,7 +287,7 @@ impl Throttle {
     fn end(&mut self, cx: &Context<'_>, packets: usize, has_backlog: bool) {
         let now = cx.now;
         let profile = &cx.config.profile;
-        self.bucket.take(cx, Limit::of(cx), packets);
+        self.bucket.take(cx, RateLimit::of(cx), packets);
         if now >= self.next_repeat && !has_backlog {
             let round_trip = cx.slowness.round_trips.smoothed();
             self.next_repeat = now + round_trip.min(profile.gossip_interval).max(profile.eager_repeat);
@@ -298,7 +298,7 @@ impl Throttle {
         } else {
             profile.eager_pause
         };
-        self.next = now + self.pause.max(cx.slowness.slack());
+        self.next = now + self.pause.max(cx.slowness.average_extra_time());
     }
 }
 
@@ -311,14 +311,14 @@ mod tests {
     use crate::wire::message::Alive;
 
     /// A time at which the cluster no longer counts as forming.
-    const T: Time = Time::from_nanos(1_000_000_000);
+    const T0: Time = Time::from_nanos(1_000_000_000);
 
     fn ms(ms: u64) -> Duration {
         Duration::from_millis(ms)
     }
 
     /// A node that lists this many other members, and has an empty gossip queue.
-    fn at_rest(others: u8) -> (Swim, Lab) {
+    fn idle_node(others: u8) -> (Swim, Lab) {
         let (mut swim, mut lab) = start(1);
         for i in 1..=others {
             swim.detector
@@ -326,7 +326,7 @@ mod tests {
                 .handle_alive(&mut lab.at(Time::ZERO), &alive(&format!("n{i}"), i, 1));
         }
         while !swim.detector.liveness.view.sender.queue.is_empty() {
-            swim.detector.tick_gossip(&mut lab.at(T));
+            swim.detector.tick_gossip(&mut lab.at(T0));
         }
         lab.shared.timers = Default::default();
         lab.sent.clear();
@@ -336,27 +336,27 @@ mod tests {
     /// Fires all timers up to `until`. Returns the time of each, and the number of packets that it has sent.
     fn waves(swim: &mut Swim, lab: &mut Lab, until: Time) -> Vec<(Duration, usize)> {
         let mut waves = Vec::new();
-        swim.spread(&mut lab.at(T));
+        swim.schedule_gossip(&mut lab.at(T0));
         while let Some(at) = lab.shared.timers.next().filter(|at| *at <= until) {
             let before = lab.sent.len();
             swim.handle_tick(&mut lab.at(at));
-            swim.spread(&mut lab.at(at));
-            waves.push((at.since(T), lab.sent.len() - before));
+            swim.schedule_gossip(&mut lab.at(at));
+            waves.push((at.since(T0), lab.sent.len() - before));
         }
         waves
     }
 
     #[test]
     fn most_transmissions_of_an_update_precede_the_next_gossip_round() {
-        let (mut swim, mut lab) = at_rest(20);
+        let (mut swim, mut lab) = idle_node(20);
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T), &alive("n7", 7, 2));
-        let early = waves(&mut swim, &mut lab, T + ms(100));
+            .handle_alive(&mut lab.at(T0), &alive("n7", 7, 2));
+        let early = waves(&mut swim, &mut lab, T0 + ms(100));
         assert_eq!(early, [(ms(0), 3), (ms(20), 3)]);
         assert_eq!(swim.detector.liveness.view.sender.queue.len(), 1);
         // The retransmit limit is 8.
-        swim.detector.tick_gossip(&mut lab.at(T + ms(150)));
+        swim.detector.tick_gossip(&mut lab.at(T0 + ms(150)));
         assert_eq!(
             (lab.sent.len(), swim.detector.liveness.view.sender.queue.len()),
             (8, 0)
@@ -365,15 +365,15 @@ mod tests {
 
     #[test]
     fn rounds_and_piggybacking_send_new_updates_only_while_eager_gossip_is_throttled() {
-        let (mut swim, mut lab) = at_rest(20);
+        let (mut swim, mut lab) = idle_node(20);
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T), &alive("n7", 7, 2));
+            .handle_alive(&mut lab.at(T0), &alive("n7", 7, 2));
 
         for is_held_back in [false, true] {
             if is_held_back {
                 let burst = lab.shared.config.profile.eager_burst;
-                let cx = lab.at(T);
+                let cx = lab.at(T0);
                 swim.detector
                     .liveness
                     .view
@@ -381,10 +381,10 @@ mod tests {
                     .waves
                     .all
                     .bucket
-                    .take(&cx, Limit::of(&cx), burst);
+                    .take(&cx, RateLimit::of(&cx), burst);
             }
 
-            swim.spread(&mut lab.at(T));
+            swim.schedule_gossip(&mut lab.at(T0));
             lab.sent.clear();
             lab.packets.clear();
             let to = ([10, 0, 0, 1], 7946).into();
@@ -392,10 +392,10 @@ mod tests {
                 .liveness
                 .view
                 .send(&mut lab.at(Time::ZERO), to, |out| out.push(0));
-            let rides_along = lab.packets[0].windows(2).any(|part| part == b"n7");
-            assert_eq!(rides_along, is_held_back);
+            let is_piggybacked = lab.packets[0].windows(2).any(|part| part == b"n7");
+            assert_eq!(is_piggybacked, is_held_back);
 
-            swim.detector.tick_gossip(&mut lab.at(T));
+            swim.detector.tick_gossip(&mut lab.at(T0));
             assert_eq!(lab.sent.len() > 1, is_held_back);
         }
     }
@@ -403,14 +403,14 @@ mod tests {
     #[test]
     fn the_rate_limit_counts_a_compressed_packet_by_its_uncompressed_size() {
         let taken_and_sent = |compress| {
-            let (mut swim, mut lab) = at_rest(200);
+            let (mut swim, mut lab) = idle_node(200);
             swim.detector.liveness.view.sender.compressor = Compressor::new(compress);
             for i in 1..=200 {
                 swim.detector
                     .liveness
-                    .handle_alive(&mut lab.at(T), &alive(&format!("n{i}"), i, 2));
+                    .handle_alive(&mut lab.at(T0), &alive(&format!("n{i}"), i, 2));
             }
-            waves(&mut swim, &mut lab, T + ms(30));
+            waves(&mut swim, &mut lab, T0 + ms(30));
             let taken = swim
                 .detector
                 .liveness
@@ -420,7 +420,7 @@ mod tests {
                 .all
                 .bucket
                 .full_at
-                .since(T)
+                .since(T0)
                 .as_secs_f64()
                 * lab.shared.config.profile.eager_rate as f64;
             (taken.round() as usize, lab.sent.len())
@@ -435,61 +435,64 @@ mod tests {
 
     #[test]
     fn eager_gossip_repeats_an_update_after_one_round_trip() {
-        let (mut swim, mut lab) = at_rest(20);
+        let (mut swim, mut lab) = idle_node(20);
         lab.shared.slowness.round_trips.note(ms(80));
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T), &alive("n7", 7, 2));
-        let early = waves(&mut swim, &mut lab, T + ms(150));
+            .handle_alive(&mut lab.at(T0), &alive("n7", 7, 2));
+        let early = waves(&mut swim, &mut lab, T0 + ms(150));
         assert_eq!(early, [(ms(0), 3), (ms(80), 3)]);
     }
 
     #[test]
     fn a_new_update_does_not_wait_for_the_repeat_interval_of_an_earlier_one() {
-        let (mut swim, mut lab) = at_rest(20);
+        let (mut swim, mut lab) = idle_node(20);
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T), &alive("n7", 7, 2));
-        assert_eq!(waves(&mut swim, &mut lab, T + ms(2)), [(ms(0), 3)]);
+            .handle_alive(&mut lab.at(T0), &alive("n7", 7, 2));
+        assert_eq!(waves(&mut swim, &mut lab, T0 + ms(2)), [(ms(0), 3)]);
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T), &alive("n9", 9, 2));
+            .handle_alive(&mut lab.at(T0), &alive("n9", 9, 2));
         lab.packets.clear();
-        assert_eq!(waves(&mut swim, &mut lab, T + ms(19)), [(ms(5), 3)]);
+        assert_eq!(waves(&mut swim, &mut lab, T0 + ms(19)), [(ms(5), 3)]);
         let mentions = |name: &[u8]| {
             let holds = |packet: &&Vec<u8>| packet.windows(name.len()).any(|part| part == name);
             lab.packets.iter().filter(holds).count()
         };
         assert_eq!((mentions(b"n9"), mentions(b"n7")), (3, 0));
         // The next wave carries both updates.
-        assert_eq!(waves(&mut swim, &mut lab, T + ms(24)), [(ms(20), 3)]);
+        assert_eq!(waves(&mut swim, &mut lab, T0 + ms(24)), [(ms(20), 3)]);
     }
 
     #[test]
     fn late_timers_slow_down_both_eager_and_periodic_gossip() {
-        let (mut swim, mut lab) = at_rest(20);
+        let (mut swim, mut lab) = idle_node(20);
         for _ in 0..50 {
-            swim.detector.note_late_timer(&mut lab.at(T), ms(150));
+            swim.detector.note_late_timer(&mut lab.at(T0), ms(150));
         }
-        let slack = lab.shared.slowness.slack();
-        assert!((ms(290)..=ms(300)).contains(&slack), "{slack:?}");
+        let average_extra_time = lab.shared.slowness.average_extra_time();
+        assert!(
+            (ms(290)..=ms(300)).contains(&average_extra_time),
+            "{average_extra_time:?}"
+        );
 
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T), &alive("n7", 7, 2));
-        let early = waves(&mut swim, &mut lab, T);
+            .handle_alive(&mut lab.at(T0), &alive("n7", 7, 2));
+        let early = waves(&mut swim, &mut lab, T0);
         assert_eq!(early, [(ms(0), 3)]);
 
         // The next update waits for the lengthened pause.
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T), &alive("n9", 9, 2));
-        let early = waves(&mut swim, &mut lab, T + ms(300));
+            .handle_alive(&mut lab.at(T0), &alive("n9", 9, 2));
+        let early = waves(&mut swim, &mut lab, T0 + ms(300));
         // The timers are on time again, so the pause shrinks.
-        let pause = lab.shared.slowness.slack();
-        assert!(pause < slack && pause > slack / 2);
+        let pause = lab.shared.slowness.average_extra_time();
+        assert!(pause < average_extra_time && pause > average_extra_time / 2);
         let times: Vec<_> = early.iter().map(|(at, _)| *at).collect();
-        assert_eq!(times, [slack * 7 / 8]);
+        assert_eq!(times, [average_extra_time * 7 / 8]);
 
         swim.detector
             .liveness
@@ -504,53 +507,53 @@ mod tests {
             .queue
             .push(None, vec![8; 1000], None);
         lab.shared.timers = Default::default();
-        swim.detector.tick_gossip(&mut lab.at(T + ms(400)));
-        assert_eq!(lab.shared.timers.next(), Some(T + ms(400) + pause));
+        swim.detector.tick_gossip(&mut lab.at(T0 + ms(400)));
+        assert_eq!(lab.shared.timers.next(), Some(T0 + ms(400) + pause));
     }
 
     #[test]
     fn eager_gossip_waits_while_the_cluster_is_forming() {
-        let (mut swim, mut lab) = at_rest(20);
+        let (mut swim, mut lab) = idle_node(20);
         for i in 30..33 {
             swim.detector
                 .liveness
-                .handle_alive(&mut lab.at(T), &alive(&format!("n{i}"), i, 1));
+                .handle_alive(&mut lab.at(T0), &alive(&format!("n{i}"), i, 1));
         }
-        let early = waves(&mut swim, &mut lab, T + ms(220));
+        let early = waves(&mut swim, &mut lab, T0 + ms(220));
         assert_eq!(early[..2], [(ms(200), 3), (ms(220), 3)]);
         // A single new member among many does not count as forming.
-        let (mut swim, mut lab) = at_rest(20);
+        let (mut swim, mut lab) = idle_node(20);
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T), &alive("n30", 30, 1));
-        let early = waves(&mut swim, &mut lab, T + ms(100));
+            .handle_alive(&mut lab.at(T0), &alive("n30", 30, 1));
+        let early = waves(&mut swim, &mut lab, T0 + ms(100));
         assert_eq!(early, [(ms(0), 3), (ms(20), 3)]);
     }
 
     /// With `eager_share` at zero there are none.
     #[test]
     fn eager_transmissions_of_an_update_never_outnumber_the_peers() {
-        let (mut swim, mut lab) = at_rest(2);
+        let (mut swim, mut lab) = idle_node(2);
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T), &alive("n1", 1, 2));
-        assert_eq!(waves(&mut swim, &mut lab, T + ms(100)), [(ms(0), 2)]);
-        let (mut swim, mut lab) = at_rest(20);
+            .handle_alive(&mut lab.at(T0), &alive("n1", 1, 2));
+        assert_eq!(waves(&mut swim, &mut lab, T0 + ms(100)), [(ms(0), 2)]);
+        let (mut swim, mut lab) = idle_node(20);
         lab.shared.config.profile.eager_share = 0;
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T), &alive("n7", 7, 2));
-        assert_eq!(waves(&mut swim, &mut lab, T + ms(100)), []);
+            .handle_alive(&mut lab.at(T0), &alive("n7", 7, 2));
+        assert_eq!(waves(&mut swim, &mut lab, T0 + ms(100)), []);
     }
 
     #[test]
     fn without_live_peers_eager_gossip_is_postponed_by_a_gossip_interval() {
-        let (mut swim, mut lab) = at_rest(3);
+        let (mut swim, mut lab) = idle_node(3);
         for name in ["n1", "n2", "n3"] {
-            swim.detector.liveness.handle_dead(&mut lab.at(T), name, 1, "me");
+            swim.detector.liveness.handle_dead(&mut lab.at(T0), name, 1, "me");
         }
         assert_eq!(
-            waves(&mut swim, &mut lab, T + ms(300)),
+            waves(&mut swim, &mut lab, T0 + ms(300)),
             [(ms(0), 0), (ms(200), 0)]
         );
     }
@@ -588,34 +591,34 @@ mod tests {
         ];
 
         for (number, (update, has_wave)) in updates.into_iter().enumerate() {
-            let (mut swim, mut lab) = at_rest(20);
+            let (mut swim, mut lab) = idle_node(20);
             let mut send = |at: Time, update: &dyn Fn(&mut Swim, &mut Context<'_>)| {
                 let before = lab.sent.len();
                 update(&mut swim, &mut lab.at(at));
-                swim.spread(&mut lab.at(at));
+                swim.schedule_gossip(&mut lab.at(at));
                 swim.handle_tick(&mut lab.at(at));
                 lab.sent.len() - before
             };
 
             let restarts = (0..20).map(|i| {
                 let restart = alive("n1", 1, 2 + i);
-                send(T + ms(50) * i, &|swim, cx| {
+                send(T0 + ms(50) * i, &|swim, cx| {
                     swim.detector.liveness.handle_alive(cx, &restart)
                 })
             });
             assert_eq!(restarts.sum::<usize>(), ROUTINE_LIMIT.burst);
-            assert_eq!(send(T + ms(1000), &update) > 0, has_wave, "update {number}");
+            assert_eq!(send(T0 + ms(1000), &update) > 0, has_wave, "update {number}");
         }
     }
 
     /// At first the pauses between waves double, so that updates share packets.
     #[test]
     fn eager_gossip_of_continuous_updates_stays_within_the_rate_limit() {
-        let (mut swim, mut lab) = at_rest(20);
+        let (mut swim, mut lab) = idle_node(20);
 
         let mut early = Vec::new();
-        for at in (0..20_000).map(|i| T + ms(i)) {
-            let number = at.since(T).as_millis() as u32;
+        for at in (0..20_000).map(|i| T0 + ms(i)) {
+            let number = at.since(T0).as_millis() as u32;
             let name = format!("n{}", number % 20 + 1);
             let host = (number % 20 + 1) as u8;
             swim.detector
@@ -623,13 +626,13 @@ mod tests {
                 .handle_alive(&mut lab.at(at), &alive(&name, host, 2 + number));
             let view = &mut swim.detector.liveness.view;
             view.mark_priority(view.members.find(&name).unwrap());
-            swim.spread(&mut lab.at(at));
+            swim.schedule_gossip(&mut lab.at(at));
             let before = lab.sent.len();
             swim.handle_tick(&mut lab.at(at));
             early.extend((lab.sent.len() > before).then_some(at));
         }
 
-        assert_eq!(early[..4], [0, 5, 15, 35].map(|at| T + ms(at)));
+        assert_eq!(early[..4], [0, 5, 15, 35].map(|at| T0 + ms(at)));
         let profile = &lab.shared.config.profile;
         let allowed = profile.eager_burst + 20 * profile.eager_rate;
         assert!(
@@ -642,20 +645,20 @@ mod tests {
     #[test]
     fn an_overloaded_node_delays_routine_updates_but_not_refutations() {
         for is_refutation in [false, true] {
-            let (mut swim, mut lab) = at_rest(99);
+            let (mut swim, mut lab) = idle_node(99);
             for _ in 0..20 {
-                swim.detector.note_late_timer(&mut lab.at(T), ms(50));
+                swim.detector.note_late_timer(&mut lab.at(T0), ms(50));
             }
             let liveness = &mut swim.detector.liveness;
             if is_refutation {
-                liveness.suspect(&mut lab.at(T), "n7", 1, "n8");
+                liveness.suspect(&mut lab.at(T0), "n7", 1, "n8");
             }
-            liveness.handle_alive(&mut lab.at(T), &alive("n7", 7, 2));
-            assert_eq!(waves(&mut swim, &mut lab, T).len(), usize::from(is_refutation));
+            liveness.handle_alive(&mut lab.at(T0), &alive("n7", 7, 2));
+            assert_eq!(waves(&mut swim, &mut lab, T0).len(), usize::from(is_refutation));
             lab.shared.timers = Default::default();
-            swim.detector.tick_gossip(&mut lab.at(T));
+            swim.detector.tick_gossip(&mut lab.at(T0));
             let pause = if is_refutation { ms(200) } else { ms(1000) };
-            assert_eq!(lab.shared.timers.next(), Some(T + pause));
+            assert_eq!(lab.shared.timers.next(), Some(T0 + pause));
         }
     }
 }

@@ -11,7 +11,7 @@ use tracing::{debug, info, warn};
 
 use super::Liveness;
 use crate::bounds::MAX_MEMBERS;
-use crate::swim::gossip::Recognised;
+use crate::swim::gossip::AliveLookup;
 use crate::swim::gossip::queue::Subject;
 use crate::swim::members::claim::Claim;
 use crate::swim::members::near::is_same_host;
@@ -23,14 +23,17 @@ use crate::wire::message::{Alive, Dead};
 impl Liveness {
     /// Handles an encoded alive message without decoding it, if it repeats what is known of a member or only
     /// raises its incarnation. Returns true if the message was handled.
-    pub fn recognise(&mut self, cx: &mut Context<'_>, message: &[u8]) -> bool {
-        let recognised = self.view.sender.recognise(cx, &self.view.members, message);
-        if let Recognised::Raised(id, incarnation) = recognised
+    pub fn handle_cached_alive(&mut self, cx: &mut Context<'_>, message: &[u8]) -> bool {
+        let recognised = self
+            .view
+            .sender
+            .handle_cached_alive(cx, &self.view.members, message);
+        if let AliveLookup::Raised(id, incarnation) = recognised
             && self.raise_incarnation(cx, id, incarnation) == Some(State::Suspect)
         {
             self.view.mark_priority(id);
         }
-        recognised != Recognised::New
+        recognised != AliveLookup::New
     }
 
     /// Handles an alive message: lists a new member, updates a known one, or refutes a false claim about

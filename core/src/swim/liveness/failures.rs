@@ -48,19 +48,19 @@ impl Liveness {
         let is_old = members
             .own()
             .is_some_and(|me| suspect.incarnation < me.incarnation);
-        if cx.is_me(suspect.node) && is_old && cx.uses_refusals() {
+        if cx.is_me(suspect.node) && is_old && cx.refusals_are_evidence() {
             if !self.has_left() && !members.is_withdrawn {
-                evidence::repeat_refutation(cx, members, source, suspect.from);
+                evidence::resend_refutation(cx, members, source, suspect.from);
             }
             return;
         }
 
         let was_broadcast = self.accuse(cx, suspect);
-        if !cx.uses_refusals() || cx.is_me(suspect.from) {
+        if !cx.refusals_are_evidence() || cx.is_me(suspect.from) {
             return;
         }
         let members = &self.view.members;
-        evidence::repeat_death(cx, members, source, suspect);
+        evidence::resend_dead_message(cx, members, source, suspect);
 
         let is_current = |id: &NodeId| {
             let record = members.get(*id);
@@ -192,7 +192,7 @@ impl Liveness {
         // the suspicion timeout is zero.
         let interval = match profile.probe_interval {
             Duration::ZERO => Duration::ZERO,
-            interval => interval.saturating_add(cx.slowness.slack()),
+            interval => interval.saturating_add(cx.slowness.average_extra_time()),
         };
         let (min, max) = suspicion_bounds(
             profile.suspicion_mult,
@@ -225,11 +225,11 @@ impl Liveness {
 
         let delay_ends = suspicion.deadline() + suspicion.max_delay();
         let interval = self.view.sites.pace(cx.config).interval;
-        let is_refused = suspicion.evidence.is_first_hand() && self.suspects.is_refused_by_several();
+        let is_refused = suspicion.evidence.has_refused_this_node() && self.suspects.is_refused_by_several();
         if cx.now < delay_ends
             && self
                 .isolation
-                .hears_no_live_member(cx, interval, &self.view.members)
+                .is_silent_despite_live_members(cx, interval, &self.view.members)
             && !is_refused
         {
             let retry_at = cx.now + interval;

@@ -23,9 +23,9 @@ impl Liveness {
         let silence = self.isolation.note_message(cx.now, from);
         self.after_outage.note_silence(cx, silence);
         if let Some(from) = from {
-            self.note_heard(cx, from);
+            self.note_packet_from(cx, from);
             if !self.view.members.is_withdrawn {
-                self.after_outage.note_heard(cx, &mut self.view, from);
+                self.after_outage.note_packet_from(cx, &mut self.view, from);
             }
         }
         let interval = self.view.sites.pace(cx.config).interval;
@@ -52,9 +52,9 @@ impl Liveness {
 
     /// Records that this node or a peer has received a packet from the member at this address. If that ends a
     /// partition, the members that failed during it are pinged before the end is reported.
-    pub fn note_heard(&mut self, cx: &mut Context<'_>, from: SocketAddr) {
+    pub fn note_packet_from(&mut self, cx: &mut Context<'_>, from: SocketAddr) {
         let has_suspects = !self.suspects.is_empty();
-        if let Some(since) = self.isolation.note_heard(cx.now, from, has_suspects)
+        if let Some(since) = self.isolation.note_packet_from(cx.now, from, has_suspects)
             && self.after_partition.len() == 0
         {
             self.begin_recovery(cx, since);

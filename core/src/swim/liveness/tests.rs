@@ -18,7 +18,7 @@ use crate::swim::{PeerError, Swim, encoded};
 use crate::time::Time;
 use crate::wire::message::{Alive, Dead, Suspect};
 
-const T: Time = Time::ZERO;
+const T0: Time = Time::ZERO;
 
 fn dead<'a>(node: &'a str, from: &'a str, incarnation: u32) -> Dead<'a> {
     Dead {
@@ -34,12 +34,12 @@ fn state(swim: &Swim, node: &str) -> Option<(State, u32)> {
 }
 
 /// Starts a node that lists these members, at the addresses from 10.0.0.2 upwards.
-fn among(names: &[&str]) -> (Swim, Lab) {
+fn node_with_members(names: &[&str]) -> (Swim, Lab) {
     let (mut swim, mut lab) = start(1);
     for (host, name) in (2..).zip(names) {
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T), &alive(name, host, 1));
+            .handle_alive(&mut lab.at(T0), &alive(name, host, 1));
     }
     (swim, lab)
 }
@@ -88,17 +88,17 @@ fn confirmations_after_the_minimum_timeout_end_a_suspicion_at_once() {
     for (host, name) in (2..).zip(["b", "c", "d", "e"]) {
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T), &alive(name, host, 1));
+            .handle_alive(&mut lab.at(T0), &alive(name, host, 1));
     }
     // Run only the suspicion timers, and do not extend them for silence.
     lab.shared.timers = Default::default();
     lab.shared.config.profile.refinements.minds_silence = false;
 
-    swim.detector.liveness.suspect(&mut lab.at(T), "b", 1, "c");
+    swim.detector.liveness.suspect(&mut lab.at(T0), "b", 1, "c");
     swim.detector
         .liveness
-        .suspect(&mut lab.at(T + Duration::from_secs(2)), "d", 1, "c");
-    let now = T + Duration::from_secs(10);
+        .suspect(&mut lab.at(T0 + Duration::from_secs(2)), "d", 1, "c");
+    let now = T0 + Duration::from_secs(10);
     let others_end = swim.detector.liveness.suspects.deadlines().into_iter().max();
     for from in ["d", "e"] {
         swim.detector.liveness.suspect(&mut lab.at(now), "b", 1, from);
@@ -120,7 +120,7 @@ fn run_suspicions(swim: &mut Swim, lab: &mut Lab, end: Time) {
 
 #[test]
 fn a_node_that_receives_nothing_delays_declaring_a_failure_up_to_a_limit() {
-    let secs = |secs| T + Duration::from_secs(secs);
+    let secs = |secs| T0 + Duration::from_secs(secs);
     // With five members, an unconfirmed suspicion takes 24 s, and is delayed by at most another 24 s.
     for (others, hears_at, ends_at) in [
         // Other members are alive, so the silence suggests that this node is isolated.
@@ -138,19 +138,19 @@ fn a_node_that_receives_nothing_delays_declaring_a_failure_up_to_a_limit() {
         for (host, name) in (2..).zip(names) {
             swim.detector
                 .liveness
-                .handle_alive(&mut lab.at(T), &alive(name, host, 1));
+                .handle_alive(&mut lab.at(T0), &alive(name, host, 1));
         }
         for name in &names[1 + others..] {
-            swim.detector.liveness.handle_dead(&mut lab.at(T), name, 1, "me");
+            swim.detector.liveness.handle_dead(&mut lab.at(T0), name, 1, "me");
         }
         // Run only the suspicion's timer.
         lab.shared.timers = Default::default();
 
-        swim.detector.liveness.suspect(&mut lab.at(T), "b", 1, "me");
+        swim.detector.liveness.suspect(&mut lab.at(T0), "b", 1, "me");
         if let Some(at) = hears_at {
             run_suspicions(&mut swim, &mut lab, secs(at));
             // A datagram that carries no new information.
-            swim.note_arrival(&mut lab.at(secs(at)), ([10, 0, 0, 3], 7946).into(), 1400);
+            swim.record_datagram(&mut lab.at(secs(at)), ([10, 0, 0, 3], 7946).into(), 1400);
         }
 
         // From then on, a message arrives each second; without `hears_at`, none ever does.
@@ -178,13 +178,13 @@ fn a_datagram_from_the_node_itself_does_not_count_as_traffic_for_isolation_detec
     for (host, name) in (2..).zip(["b", "c", "d"]) {
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T), &alive(name, host, 1));
+            .handle_alive(&mut lab.at(T0), &alive(name, host, 1));
     }
 
     let own = lab.shared.config.facts.socket();
     for (from, is_silent) in [(own, true), (([10, 0, 0, 2], 7946).into(), false)] {
-        let now = T + Duration::from_secs(10);
-        swim.note_arrival(&mut lab.at(now), from, 100);
+        let now = T0 + Duration::from_secs(10);
+        swim.record_datagram(&mut lab.at(now), from, 100);
         assert_eq!(
             swim.detector
                 .liveness
@@ -199,7 +199,7 @@ fn a_datagram_from_the_node_itself_does_not_count_as_traffic_for_isolation_detec
 #[test]
 fn alive_suspect_and_dead_messages_override_by_incarnation() {
     // Each step is a message, and the state and incarnation of "b" afterwards.
-    enum Say {
+    enum Received {
         Alive(u32),
         Suspect(u32),
         Dead(u32),
@@ -208,48 +208,48 @@ fn alive_suspect_and_dead_messages_override_by_incarnation() {
     use State::{Alive as A, Dead as D, Left as L, Suspect as S};
 
     let (mut swim, mut lab) = start(1);
-    for (i, (say, held)) in [
-        (Say::Dead(1), None),
-        (Say::Suspect(1), None),
-        (Say::Alive(0), None),
-        (Say::Alive(3), Some((A, 3))),
-        (Say::Alive(2), Some((A, 3))),
-        (Say::Suspect(2), Some((A, 3))),
-        (Say::Suspect(3), Some((S, 3))),
-        (Say::Alive(3), Some((S, 3))),
-        (Say::Alive(4), Some((A, 4))),
-        (Say::Suspect(5), Some((S, 5))),
-        (Say::Dead(4), Some((S, 5))),
-        (Say::Dead(5), Some((D, 5))),
-        (Say::Suspect(9), Some((D, 5))),
-        (Say::Alive(5), Some((D, 5))),
+    for (i, (input, expected)) in [
+        (Received::Dead(1), None),
+        (Received::Suspect(1), None),
+        (Received::Alive(0), None),
+        (Received::Alive(3), Some((A, 3))),
+        (Received::Alive(2), Some((A, 3))),
+        (Received::Suspect(2), Some((A, 3))),
+        (Received::Suspect(3), Some((S, 3))),
+        (Received::Alive(3), Some((S, 3))),
+        (Received::Alive(4), Some((A, 4))),
+        (Received::Suspect(5), Some((S, 5))),
+        (Received::Dead(4), Some((S, 5))),
+        (Received::Dead(5), Some((D, 5))),
+        (Received::Suspect(9), Some((D, 5))),
+        (Received::Alive(5), Some((D, 5))),
         // A dead message with a higher incarnation blocks older alive messages.
-        (Say::Dead(7), Some((D, 7))),
-        (Say::Alive(6), Some((D, 7))),
-        (Say::Alive(8), Some((A, 8))),
-        (Say::Left(8), Some((L, 8))),
-        (Say::Dead(8), Some((L, 8))),
-        (Say::Alive(8), Some((L, 8))),
-        (Say::Alive(9), Some((A, 9))),
+        (Received::Dead(7), Some((D, 7))),
+        (Received::Alive(6), Some((D, 7))),
+        (Received::Alive(8), Some((A, 8))),
+        (Received::Left(8), Some((L, 8))),
+        (Received::Dead(8), Some((L, 8))),
+        (Received::Alive(8), Some((L, 8))),
+        (Received::Alive(9), Some((A, 9))),
     ]
     .into_iter()
     .enumerate()
     {
-        match say {
-            Say::Alive(i) => swim
+        match input {
+            Received::Alive(i) => swim
                 .detector
                 .liveness
-                .handle_alive(&mut lab.at(T), &alive("b", 2, i)),
-            Say::Suspect(i) => swim.detector.liveness.suspect(&mut lab.at(T), "b", i, "x"),
-            Say::Dead(i) => {
+                .handle_alive(&mut lab.at(T0), &alive("b", 2, i)),
+            Received::Suspect(i) => swim.detector.liveness.suspect(&mut lab.at(T0), "b", i, "x"),
+            Received::Dead(i) => {
                 let dead = dead("b", "x", i);
                 swim.detector
                     .liveness
-                    .handle_dead(&mut lab.at(T), dead.node, dead.incarnation, dead.from);
+                    .handle_dead(&mut lab.at(T0), dead.node, dead.incarnation, dead.from);
             }
-            Say::Left(i) => swim.detector.liveness.handle_dead(&mut lab.at(T), "b", i, "b"),
+            Received::Left(i) => swim.detector.liveness.handle_dead(&mut lab.at(T0), "b", i, "b"),
         }
-        assert_eq!(state(&swim, "b"), held, "step {i}");
+        assert_eq!(state(&swim, "b"), expected, "step {i}");
     }
 
     assert_eq!(lab.joined, ["me", "b", "b", "b"]);
@@ -263,12 +263,12 @@ fn a_members_new_address_needs_no_verification_after_a_leave() {
         let (mut swim, mut lab) = start(1);
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T), &alive("b", 2, 5));
-        swim.detector.liveness.handle_dead(&mut lab.at(T), "b", 5, from);
+            .handle_alive(&mut lab.at(T0), &alive("b", 2, 5));
+        swim.detector.liveness.handle_dead(&mut lab.at(T0), "b", 5, from);
         // The new owner starts at incarnation 1 and need not know the old one's.
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T), &alive("b", 3, 1));
+            .handle_alive(&mut lab.at(T0), &alive("b", 3, 1));
         let moved =
             swim.members().by_name("b").map(|record| record.facts.addr) == Some(RawAddr::V4([10, 0, 0, 3]));
         assert_eq!(moved, moves, "after a death from {from}");
@@ -282,22 +282,22 @@ fn an_unusable_address_is_reported_again_when_its_member_returns() {
     // "b" announces the address of this node.
     swim.detector
         .liveness
-        .handle_alive(&mut lab.at(T), &alive("b", 1, 1));
+        .handle_alive(&mut lab.at(T0), &alive("b", 1, 1));
 
     lab.shared.peer_errors.repeats.over(PeerError::Address, "b");
     swim.detector
         .liveness
-        .handle_alive(&mut lab.at(T), &alive("b", 1, 2));
+        .handle_alive(&mut lab.at(T0), &alive("b", 1, 2));
     assert_eq!(
         lab.shared.peer_errors.repeats.remembered(),
         0,
         "nothing is new about it"
     );
 
-    swim.detector.liveness.handle_dead(&mut lab.at(T), "b", 2, "x");
+    swim.detector.liveness.handle_dead(&mut lab.at(T0), "b", 2, "x");
     swim.detector
         .liveness
-        .handle_alive(&mut lab.at(T), &alive("b", 1, 3));
+        .handle_alive(&mut lab.at(T0), &alive("b", 1, 3));
     assert_eq!(lab.shared.peer_errors.repeats.remembered(), 1);
 }
 
@@ -309,18 +309,18 @@ fn bytes(alive: Alive<'_>) -> Vec<u8> {
 fn a_duplicate_alive_message_hits_the_cache_until_the_member_changes_its_address() {
     let (mut swim, mut lab) = start(1);
     let (here, there) = (alive("b", 2, 5), alive("b", 3, 4));
-    assert!(!swim.recognise(&mut lab.at(T), &bytes(here)));
-    swim.detector.liveness.handle_alive(&mut lab.at(T), &here);
-    assert!(swim.recognise(&mut lab.at(T), &bytes(here)));
-    assert!(!swim.recognise(&mut lab.at(T), &bytes(there)));
+    assert!(!swim.handle_cached_alive(&mut lab.at(T0), &bytes(here)));
+    swim.detector.liveness.handle_alive(&mut lab.at(T0), &here);
+    assert!(swim.handle_cached_alive(&mut lab.at(T0), &bytes(here)));
+    assert!(!swim.handle_cached_alive(&mut lab.at(T0), &bytes(there)));
     // After a leave, the name may move to any address, including an earlier one.
     for (old, new) in [(here, there), (there, here), (here, there)] {
-        swim.detector.liveness.handle_dead(&mut lab.at(T), "b", 9, "b");
-        assert!(swim.recognise(&mut lab.at(T), &bytes(old)));
-        swim.detector.liveness.handle_alive(&mut lab.at(T), &new);
+        swim.detector.liveness.handle_dead(&mut lab.at(T0), "b", 9, "b");
+        assert!(swim.handle_cached_alive(&mut lab.at(T0), &bytes(old)));
+        swim.detector.liveness.handle_alive(&mut lab.at(T0), &new);
         assert_eq!(state(&swim, "b"), Some((State::Alive, new.incarnation)));
-        assert!(swim.recognise(&mut lab.at(T), &bytes(new)));
-        assert!(!swim.recognise(&mut lab.at(T), &bytes(old)));
+        assert!(swim.handle_cached_alive(&mut lab.at(T0), &bytes(new)));
+        assert!(!swim.handle_cached_alive(&mut lab.at(T0), &bytes(old)));
     }
 }
 
@@ -329,8 +329,8 @@ fn duplicates_of_an_alive_message_count_towards_its_retransmit_limit() {
     let (mut swim, mut lab) = start(1);
     lab.shared.config.profile.gossip_least = 1;
     let (old, new) = (alive("b", 2, 1), alive("b", 2, 2));
-    swim.detector.liveness.handle_alive(&mut lab.at(T), &old);
-    swim.detector.liveness.handle_alive(&mut lab.at(T), &new);
+    swim.detector.liveness.handle_alive(&mut lab.at(T0), &old);
+    swim.detector.liveness.handle_alive(&mut lab.at(T0), &new);
 
     // Send each broadcast once. Without duplicates from peers, it would be sent four times.
     let limit = swim
@@ -348,7 +348,7 @@ fn duplicates_of_an_alive_message_count_towards_its_retransmit_limit() {
 
     for (message, waiting) in [(old, 2), (new, 1)] {
         for _ in 1..limit {
-            assert!(swim.recognise(&mut lab.at(T), &bytes(message)));
+            assert!(swim.handle_cached_alive(&mut lab.at(T0), &bytes(message)));
         }
         assert_eq!(swim.detector.liveness.view.sender.queue.len(), waiting);
     }
@@ -357,27 +357,29 @@ fn duplicates_of_an_alive_message_count_towards_its_retransmit_limit() {
 #[test]
 fn a_node_refutes_suspect_and_dead_messages_until_it_leaves() {
     let (mut swim, mut lab) = start(1);
-    swim.detector.liveness.suspect(&mut lab.at(T), "me", 50, "x");
+    swim.detector.liveness.suspect(&mut lab.at(T0), "me", 50, "x");
     assert_eq!(swim.incarnation(), 51);
 
-    swim.detector.liveness.handle_dead(&mut lab.at(T), "me", 60, "me");
+    swim.detector
+        .liveness
+        .handle_dead(&mut lab.at(T0), "me", 60, "me");
     assert_eq!(swim.incarnation(), 61);
     assert_eq!(lab.shared.health_score(), 2);
 
-    swim.detector.liveness.suspect(&mut lab.at(T), "me", 60, "x");
+    swim.detector.liveness.suspect(&mut lab.at(T0), "me", 60, "x");
     assert_eq!(swim.incarnation(), 61, "old news");
 
     // The check of this claimed address is still running when the node leaves.
     swim.detector
         .liveness
-        .handle_alive(&mut lab.at(T), &alive("me", 9, 70));
-    swim.leave(&mut lab.at(T), Token(1));
-    run_suspicions(&mut swim, &mut lab, T + Duration::from_secs(1));
-    swim.detector.liveness.suspect(&mut lab.at(T), "me", 61, "x");
+        .handle_alive(&mut lab.at(T0), &alive("me", 9, 70));
+    swim.leave(&mut lab.at(T0), Token(1));
+    run_suspicions(&mut swim, &mut lab, T0 + Duration::from_secs(1));
+    swim.detector.liveness.suspect(&mut lab.at(T0), "me", 61, "x");
     swim.detector
         .liveness
-        .handle_alive(&mut lab.at(T), &alive("me", 1, 99));
-    swim.detector.liveness.handle_dead(&mut lab.at(T), "me", 61, "x");
+        .handle_alive(&mut lab.at(T0), &alive("me", 1, 99));
+    swim.detector.liveness.handle_dead(&mut lab.at(T0), "me", 61, "x");
     assert_eq!(state(&swim, "me"), Some((State::Left, 61)));
 }
 
@@ -387,8 +389,8 @@ fn a_system_suspend_does_not_extend_a_later_suspicion() {
     let (mut swim, mut lab) = start(1);
     swim.detector
         .liveness
-        .handle_alive(&mut lab.at(T), &alive("b", 2, 1));
-    let woke = T + Duration::from_secs(300);
+        .handle_alive(&mut lab.at(T0), &alive("b", 2, 1));
+    let woke = T0 + Duration::from_secs(300);
     swim.detector.liveness.suspect(&mut lab.at(woke), "b", 1, "x");
     for step in 0..=40 {
         assert_eq!(state(&swim, "b"), Some((State::Suspect, 1)), "step {step}");

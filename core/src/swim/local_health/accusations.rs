@@ -115,8 +115,8 @@ mod tests {
     fn three_suspicions_from_more_than_one_peer_indicate_a_local_fault() {
         // The number of other members, the time and sender of each accusation, and the expected count after
         // 100 s.
-        type Said = &'static [(u64, &'static str)];
-        let table: [(usize, Said, usize); 7] = [
+        type Received = &'static [(u64, &'static str)];
+        let table: [(usize, Received, usize); 7] = [
             (5, &[(1, "a"), (2, "b")], 0),
             (5, &[(1, "a"), (2, "b"), (3, "a")], 3),
             (5, &[(1, "a"), (2, "a"), (3, "a"), (4, "a")], 0),
@@ -127,13 +127,13 @@ mod tests {
         ];
 
         let at = |secs| Time::ZERO + Duration::from_secs(secs);
-        for (others, said, expected) in table {
+        for (others, history, expected) in table {
             let mut accusations = Accusations::default();
-            for (second, from) in said {
+            for (second, from) in history {
                 accusations.add(at(*second), Some(*from).filter(|from| !from.is_empty()));
             }
-            assert_eq!(accusations.count(at(100), others), expected, "{said:?}");
-            assert_eq!(accusations.count(at(281), others), 0, "{said:?}");
+            assert_eq!(accusations.count(at(100), others), expected, "{history:?}");
+            assert_eq!(accusations.count(at(281), others), 0, "{history:?}");
         }
 
         let mut accusations = Accusations::default();

@@ -35,12 +35,12 @@ pub struct Isolation {
     last_heard: Time,
     /// The sender of the last datagram.
     last_sender: Option<SocketAddr>,
-    signs: Signs,
+    evidence: PartitionEvidence,
 }
 
 /// The evidence for and against a partition.
 #[derive(Debug, Default)]
-struct Signs {
+struct PartitionEvidence {
     /// Members that have missed a direct ping, and were not heard since.
     silent: RecentAddrs,
     /// Members that were heard since the first silent member missed its ping.
@@ -83,7 +83,7 @@ impl RecentAddrs {
     }
 }
 
-impl Signs {
+impl PartitionEvidence {
     /// Finds a time since which more members were silent than were heard. If no member was heard since then,
     /// `min_silent` silent members are sufficient.
     fn find_isolation(&self, min_silent: usize) -> Option<Time> {
@@ -105,7 +105,7 @@ impl Signs {
     /// Records that the partition began at `since`, and drops the evidence from before that time.
     fn begin(&mut self, since: Time) {
         self.isolated_since = Some(since);
-        let Signs { silent, heard, .. } = self;
+        let PartitionEvidence { silent, heard, .. } = self;
         silent.entries.retain(|(_, at)| *at >= since);
         heard
             .entries
@@ -118,13 +118,13 @@ impl Isolation {
         Isolation {
             last_heard: now,
             last_sender: None,
-            signs: Signs::default(),
+            evidence: PartitionEvidence::default(),
         }
     }
 
     /// Returns true while this node seems to be isolated, and has reported that.
     pub fn is_isolated(&self) -> bool {
-        self.signs.isolated_since.is_some()
+        self.evidence.isolated_since.is_some()
     }
 
     /// Notes that a message was received. Call this for each message. Returns the time since the last
@@ -158,13 +158,18 @@ impl Isolation {
         let is_in_contact = now.since(self.last_heard) <= CONTACT_TIMEOUT_INTERVALS * interval;
         is_in_contact
             && self
-                .signs
+                .evidence
                 .isolated_since
                 .is_some_and(|since| self.last_heard > since)
     }
 
     /// Returns true if no message arrives although another member is listed as alive.
-    pub fn hears_no_live_member(&self, cx: &Context<'_>, interval: Duration, members: &Members) -> bool {
+    pub fn is_silent_despite_live_members(
+        &self,
+        cx: &Context<'_>,
+        interval: Duration,
+        members: &Members,
+    ) -> bool {
         let is_other = |name: &str| !cx.is_me(name);
         let mut alive = members.iter().filter(|record| record.state == State::Alive);
         self.is_silent(cx, interval) && alive.any(|record| is_other(&record.facts.name))
@@ -188,46 +193,46 @@ impl Isolation {
         let Some(addr) = target.map(|record| record.facts.socket()) else {
             return false;
         };
-        self.signs.silent.note(addr, now);
+        self.evidence.silent.note(addr, now);
         if self.is_isolated() {
             return false;
         }
         let others = members.iter().filter(|member| !member.state.is_gone());
         // If only one other member is left, its silence says nothing about this node.
         let min_silent = others.skip(1).take(MIN_SILENT_MEMBERS).count().max(2);
-        let since = self.signs.find_isolation(min_silent);
+        let since = self.evidence.find_isolation(min_silent);
         if let Some(since) = since {
-            self.signs.begin(since);
+            self.evidence.begin(since);
         }
         since.is_some()
     }
 
     /// Notes that this node or a peer has heard a member at this address. `has_suspects` is true while any member is
     /// suspected. If the partition seems to be over, returns the time when it began.
-    pub fn note_heard(&mut self, now: Time, from: SocketAddr, has_suspects: bool) -> Option<Time> {
-        let signs = &mut self.signs;
-        if signs.silent.len() == 0 && signs.isolated_since.is_none() {
+    pub fn note_packet_from(&mut self, now: Time, from: SocketAddr, has_suspects: bool) -> Option<Time> {
+        let evidence = &mut self.evidence;
+        if evidence.silent.len() == 0 && evidence.isolated_since.is_none() {
             return None;
         }
 
-        let was_silent = signs.silent.forget(from);
-        let is_new_contact = signs.heard.note(from, now) || was_silent;
-        let are_enough = signs.heard.len() >= signs.silent.len();
-        let is_empty = signs.silent.len() == 0;
+        let was_silent = evidence.silent.forget(from);
+        let is_new_contact = evidence.heard.note(from, now) || was_silent;
+        let are_enough = evidence.heard.len() >= evidence.silent.len();
+        let is_empty = evidence.silent.len() == 0;
         // A member that was heard during the partition does not show that the partition is over, unless no member is
         // silent or suspected any more.
         let is_over = (is_empty && !has_suspects) || (is_new_contact && are_enough);
-        let isolated_since = signs.isolated_since;
+        let isolated_since = evidence.isolated_since;
 
         if isolated_since.is_some() && is_over {
-            *signs = Signs {
+            *evidence = PartitionEvidence {
                 isolated_since,
-                ..Signs::default()
+                ..PartitionEvidence::default()
             };
             return isolated_since;
         }
         if isolated_since.is_none() && is_empty {
-            signs.heard = RecentAddrs::default();
+            evidence.heard = RecentAddrs::default();
         }
         None
     }
@@ -235,12 +240,12 @@ impl Isolation {
     /// Stops counting the member at this address as silent, because it is now reported as dead or left. This
     /// alone does not end a partition: if this node hears no other member, the member may be alive.
     pub fn note_gone(&mut self, addr: SocketAddr) {
-        self.signs.silent.forget(addr);
+        self.evidence.silent.forget(addr);
     }
 
     /// Ends the isolation. Returns true if this node was isolated.
     pub fn end(&mut self) -> bool {
-        std::mem::take(&mut self.signs).isolated_since.is_some()
+        std::mem::take(&mut self.evidence).isolated_since.is_some()
     }
 }
 
@@ -288,7 +293,7 @@ mod tests {
                 }
                 Step::Heard(host, at, isolated) => {
                     let (addr, now) = place(host, at);
-                    swim.detector.liveness.note_heard(&mut lab.at(now), addr);
+                    swim.detector.liveness.note_packet_from(&mut lab.at(now), addr);
                     isolated
                 }
                 Step::Gone(host, at, isolated) => {
@@ -373,12 +378,16 @@ mod tests {
         }
         let at = |secs| Time::ZERO + std::time::Duration::from_secs(secs);
         let constant = SocketAddr::from(([10, 0, 0, 10], 7946));
-        swim.detector.liveness.note_heard(&mut lab.at(at(1)), constant);
+        swim.detector
+            .liveness
+            .note_packet_from(&mut lab.at(at(1)), constant);
 
         for host in 2..5 {
             let id = swim.members().find(&format!("n{host}")).expect("a member");
             swim.detector.liveness.note_silence(&mut lab.at(at(host)), id);
-            swim.detector.liveness.note_heard(&mut lab.at(at(host)), constant);
+            swim.detector
+                .liveness
+                .note_packet_from(&mut lab.at(at(host)), constant);
         }
         assert!(swim.is_isolated());
 
@@ -388,13 +397,17 @@ mod tests {
                 .liveness
                 .handle_dead(&mut lab.at(at(6)), &format!("n{host}"), 1, "x");
         }
-        swim.detector.liveness.note_heard(&mut lab.at(at(7)), constant);
+        swim.detector
+            .liveness
+            .note_packet_from(&mut lab.at(at(7)), constant);
         assert!(swim.is_isolated(), "a verdict is still to come");
 
         swim.detector
             .liveness
             .handle_dead(&mut lab.at(at(8)), "n6", 1, "x");
-        swim.detector.liveness.note_heard(&mut lab.at(at(9)), constant);
+        swim.detector
+            .liveness
+            .note_packet_from(&mut lab.at(at(9)), constant);
         assert!(!swim.is_isolated());
     }
 
@@ -426,9 +439,11 @@ mod tests {
             let id = swim.members().find(&name).expect("a member");
             swim.detector.liveness.note_silence(&mut lab.at(Time::ZERO), id);
             let other = SocketAddr::from(([10, 0, 1, host], 7946));
-            swim.detector.liveness.note_heard(&mut lab.at(Time::ZERO), other);
+            swim.detector
+                .liveness
+                .note_packet_from(&mut lab.at(Time::ZERO), other);
         }
-        let signs = &swim.detector.liveness.isolation.signs;
-        assert!(signs.silent.len() <= MAX_RECENT_ADDRS && signs.heard.len() <= MAX_RECENT_ADDRS);
+        let evidence = &swim.detector.liveness.isolation.evidence;
+        assert!(evidence.silent.len() <= MAX_RECENT_ADDRS && evidence.heard.len() <= MAX_RECENT_ADDRS);
     }
 }

@@ -53,7 +53,7 @@ const MAX_RESTART_TIME: Duration = Duration::from_secs(30);
 
 /// Measures how slow this host is, and so how much extra time the other members get for an answer.
 #[derive(Debug, Default)]
-pub struct Slowness {
+pub struct HostLag {
     /// The average delay of the last timers.
     lag: Duration,
     /// The peak delay of recent timers, which decays slowly.
@@ -69,7 +69,7 @@ pub struct Slowness {
     unlogged_time: Duration,
 }
 
-impl Slowness {
+impl HostLag {
     /// Notes the delay of a timer. Each time that timers fire, call this for the first of them.
     pub fn note_timer(&mut self, config: &SwimConfig, now: Time, late: Duration) {
         let profile = &config.profile;
@@ -133,7 +133,7 @@ impl Slowness {
     }
 
     /// The average extra time for an answer, if the other hosts are as slow as this one.
-    pub fn slack(&self) -> Duration {
+    pub fn average_extra_time(&self) -> Duration {
         self.lag * LAG_MULT
     }
 
@@ -186,25 +186,25 @@ mod tests {
             lab.shared.timers = Default::default();
             lab.shared.timers.set(Time::ZERO, Timer::ProbeTimeout(0));
             swim.handle_tick(&mut lab.at(Time::ZERO + ms(80)));
-            lab.shared.slowness.slack()
+            lab.shared.slowness.average_extra_time()
         };
 
         for _ in 0..40 {
             tick_late(&mut swim, &mut lab);
         }
         assert!(
-            (ms(150)..=ms(160)).contains(&lab.shared.slowness.slack()),
+            (ms(150)..=ms(160)).contains(&lab.shared.slowness.average_extra_time()),
             "{:?}",
-            lab.shared.slowness.slack()
+            lab.shared.slowness.average_extra_time()
         );
 
         // A stall of two hours, as when a laptop is suspended.
         swim.detector
             .note_late_timer(&mut lab.at(Time::ZERO), Duration::from_secs(7200));
         assert!(
-            lab.shared.slowness.slack() < ms(410),
+            lab.shared.slowness.average_extra_time() < ms(410),
             "{:?}",
-            lab.shared.slowness.slack()
+            lab.shared.slowness.average_extra_time()
         );
         assert!(
             lab.shared.slowness.extra_timeout() < ms(1200),
@@ -230,9 +230,9 @@ mod tests {
             swim.detector.note_late_timer(&mut lab.at(Time::ZERO), ms(3000));
         }
         assert!(
-            (ms(5900)..=ms(6000)).contains(&lab.shared.slowness.slack()),
+            (ms(5900)..=ms(6000)).contains(&lab.shared.slowness.average_extra_time()),
             "{:?}",
-            lab.shared.slowness.slack()
+            lab.shared.slowness.average_extra_time()
         );
         // Without late timers, this suspicion would take 4 s.
         assert!((ms(27_600)..=ms(28_000)).contains(&suspicion_ends(&mut swim, &mut lab)));
@@ -246,7 +246,7 @@ mod tests {
 
         lab.shared.config.profile.probe_interval = interval;
         lab.shared.config.profile.refinements.notices_pauses = false;
-        lab.shared.slowness = Slowness::default();
+        lab.shared.slowness = HostLag::default();
         assert_eq!(tick_late(&mut swim, &mut lab), Duration::ZERO, "as with Serf");
     }
 
@@ -260,9 +260,9 @@ mod tests {
         }
 
         assert!(
-            lab.shared.slowness.slack() < ms(500),
+            lab.shared.slowness.average_extra_time() < ms(500),
             "{:?}",
-            lab.shared.slowness.slack()
+            lab.shared.slowness.average_extra_time()
         );
         assert!(
             (ms(3000)..=ms(4000)).contains(&lab.shared.slowness.extra_timeout()),

@@ -14,9 +14,9 @@ const MAX_FORGOTTEN_MEMBERS: usize = 1 << 14;
 /// The highest incarnation in which each forgotten member was listed, by name. It shows whether a message
 /// about such a member is old, or whether the member has started again.
 #[derive(Clone, Debug, Default)]
-pub struct Forgotten(BTreeMap<Arc<str>, u32>);
+pub struct RemovedIncarnations(BTreeMap<Arc<str>, u32>);
 
-impl Forgotten {
+impl RemovedIncarnations {
     /// Remembers the last incarnation of a member. Call this when the member is removed from the list.
     pub fn note(&mut self, name: &Arc<str>, incarnation: u32) {
         let last = self.0.entry(Arc::clone(name)).or_default();
@@ -39,7 +39,7 @@ mod tests {
 
     #[test]
     fn a_removed_member_counts_as_restarted_only_above_its_highest_known_incarnation() {
-        let mut forgotten = Forgotten::default();
+        let mut forgotten = RemovedIncarnations::default();
         for incarnation in [5, 7, 6] {
             forgotten.note(&"n1".into(), incarnation);
         }
@@ -49,7 +49,7 @@ mod tests {
 
     #[test]
     fn the_number_of_remembered_members_is_bounded() {
-        let mut forgotten = Forgotten::default();
+        let mut forgotten = RemovedIncarnations::default();
         for number in 0..MAX_FORGOTTEN_MEMBERS + 9 {
             forgotten.note(&number.to_string().into(), 1);
         }

@@ -21,8 +21,8 @@ use crate::addr::RawAddr;
 use crate::bounds::{MAX_INCARNATION, MAX_INCARNATION_STEP, MAX_MEMBERS};
 use crate::hash::stable_hash;
 use crate::names::{Id, IdSet, NameTable, Named};
-use crate::slots::grow_slowly;
-use crate::swim::members::forgotten::Forgotten;
+use crate::slots::reserve_an_eighth;
+use crate::swim::members::forgotten::RemovedIncarnations;
 use crate::swim::members::site_index::{HostsBySite, SiteIndex};
 use crate::time::Time;
 use crate::wire::message::{Alive, Ping};
@@ -173,7 +173,7 @@ pub struct Members {
     /// The id of this node itself. It is the first id, except after [`Members::seen_by`].
     me: NodeId,
     /// The last incarnations of members that were removed from the list.
-    forgotten: Forgotten,
+    forgotten: RemovedIncarnations,
     order: Arc<Vec<NodeId>>,
     /// The sum of the members' hashes, which gives the digest. It excludes the members in `changed`.
     sum: u64,
@@ -217,7 +217,7 @@ impl Members {
         Members {
             table: NameTable::new(seed),
             me: NodeId::FIRST,
-            forgotten: Forgotten::default(),
+            forgotten: RemovedIncarnations::default(),
             order: Arc::default(),
             sum: 0,
             ring: Arc::default(),
@@ -322,9 +322,9 @@ impl Members {
     }
 
     /// Marks a member as about to change, so that the digest, the ring and the site index are updated later.
-    fn touch(&mut self, id: NodeId) {
+    fn mark_changing(&mut self, id: NodeId) {
         if let Some(site_index) = &mut self.site_index {
-            site_index.touch(id, live_facts(&self.table, id));
+            site_index.mark_changing(id, live_facts(&self.table, id));
         }
         if self.changed.insert(id) {
             self.sum = self.sum.wrapping_sub(self.member_hash(id));
@@ -338,7 +338,7 @@ impl Members {
         let site_index = self.site_index.get_or_insert_with(|| {
             let mut site_index = SiteIndex::new(tag);
             for &id in self.order.iter() {
-                site_index.touch(id, None);
+                site_index.mark_changing(id, None);
             }
             site_index
         });
@@ -380,7 +380,7 @@ impl Members {
         match (self.ring.binary_search(&here), is_live) {
             (Err(index), true) => {
                 let ring = Arc::make_mut(&mut self.ring);
-                grow_slowly(ring);
+                reserve_an_eighth(ring);
                 ring.insert(index, here);
             }
             (Ok(index), false) => {
@@ -448,7 +448,7 @@ impl Members {
 
     /// The record with this id, to be changed.
     pub fn get_mut(&mut self, id: NodeId) -> Option<&mut Record> {
-        self.touch(id);
+        self.mark_changing(id);
         self.table.get_mut(id)
     }
 
@@ -479,11 +479,11 @@ impl Members {
         let id = self.table.insert(record);
         self.changed.insert(id);
         if let Some(site_index) = &mut self.site_index {
-            site_index.touch(id, None);
+            site_index.mark_changing(id, None);
         }
         let last = self.order.len();
         let order = Arc::make_mut(&mut self.order);
-        grow_slowly(order);
+        reserve_an_eighth(order);
         order.push(id);
         order.swap(place.min(last), last);
         id
@@ -531,7 +531,7 @@ impl Members {
         order.retain(|&id| {
             let kept = self.table.get(id).is_some_and(&mut keep);
             if !kept {
-                self.touch(id);
+                self.mark_changing(id);
                 self.update_ring(id, false);
                 self.table.remove(id);
             }
@@ -571,7 +571,7 @@ mod tests {
     }
 
     /// The digest of a new list with the same records, computed from scratch.
-    fn fresh_digest(members: &Members) -> u32 {
+    fn recomputed_digest(members: &Members) -> u32 {
         let mut anew = Members::new(2);
         for (place, record) in members.iter().enumerate() {
             anew.insert(record.clone(), place);
@@ -579,14 +579,14 @@ mod tests {
         anew.digest()
     }
 
-    fn names_behind(members: &mut Members, me: NodeId) -> Vec<Arc<str>> {
+    fn successor_names(members: &mut Members, me: NodeId) -> Vec<Arc<str>> {
         let [behind, before] = members.ring_from(me);
         let ids: Vec<_> = behind.iter().chain(before).map(|&(_, id)| id).collect();
         let name = |id: NodeId| Arc::clone(&members.get(id).unwrap().facts.name);
         ids.into_iter().map(name).collect()
     }
 
-    fn fresh_names(members: &Members, me: NodeId) -> Vec<Arc<str>> {
+    fn recomputed_successor_names(members: &Members, me: NodeId) -> Vec<Arc<str>> {
         let from = members.place(me);
         let live = members.iter().filter(|record| !record.state.is_gone());
         let mut names: Vec<_> = live.map(|record| Arc::clone(&record.facts.name)).collect();
@@ -625,13 +625,13 @@ mod tests {
             }
 
             if step % 3 > 0 {
-                assert_eq!(members.digest(), fresh_digest(&members), "step {step}");
+                assert_eq!(members.digest(), recomputed_digest(&members), "step {step}");
             }
             let after = members.ring_from(me).concat();
             if step % 5 == 0 {
                 assert_eq!(
-                    names_behind(&mut members, me),
-                    fresh_names(&members, me),
+                    successor_names(&mut members, me),
+                    recomputed_successor_names(&members, me),
                     "step {step}"
                 );
             }

@@ -18,10 +18,10 @@ const MIN_SWEEP_ENTRIES: usize = 1024;
 
 /// A pool of facts. The default is no pool: then each node holds its own facts. Clones share one pool.
 #[derive(Clone, Debug, Default)]
-pub struct FactsPool(Option<Arc<Mutex<Pooled>>>);
+pub struct FactsPool(Option<Arc<Mutex<PoolState>>>);
 
 #[derive(Debug)]
-struct Pooled {
+struct PoolState {
     facts: HashTable<Arc<Facts>>,
     hasher: FixedState,
     sweep_at: usize,
@@ -30,7 +30,7 @@ struct Pooled {
 impl FactsPool {
     /// Makes an empty pool. Give clones of it to all nodes of a process.
     pub fn shared() -> Self {
-        FactsPool(Some(Arc::new(Mutex::new(Pooled {
+        FactsPool(Some(Arc::new(Mutex::new(PoolState {
             facts: HashTable::new(),
             hasher: FixedState::default(),
             sweep_at: MIN_SWEEP_ENTRIES,
@@ -47,7 +47,7 @@ impl FactsPool {
     }
 }
 
-impl Pooled {
+impl PoolState {
     fn share(&mut self, facts: Facts) -> Arc<Facts> {
         let hasher = &self.hasher;
         let hash = hasher.hash_one(&facts);

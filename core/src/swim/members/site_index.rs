@@ -47,7 +47,7 @@ impl SiteIndex {
     }
 
     /// Marks a member as about to change. `facts` are its current ones, or `None` if it is not live.
-    pub fn touch(&mut self, id: NodeId, facts: Option<&Arc<Facts>>) {
+    pub fn mark_changing(&mut self, id: NodeId, facts: Option<&Arc<Facts>>) {
         self.pending.entry(id).or_insert_with(|| facts.cloned());
     }
 

@@ -54,7 +54,7 @@ impl<T: Copy + Ord> SortedSet<T> {
             return;
         };
         let run = Arc::make_mut(&mut self.runs[index]);
-        crate::slots::grow_slowly(run);
+        crate::slots::reserve_an_eighth(run);
         run.insert(place, element);
         self.len += 1;
         if run.len() > MAX_RUN_LEN {

@@ -29,7 +29,7 @@ use super::pending::{Purpose, StreamPingResult};
 use super::timers::Timer;
 use super::view::View;
 use crate::swim::exchange::scheduler::{Peer, sync};
-use crate::swim::probe::turns::Turns;
+use crate::swim::probe::turns::ProbeTurns;
 use crate::swim::suspects::suspicion::IndirectProbe;
 use crate::swim::{Context, PeerError, SyncReason};
 use crate::time::Time;
@@ -41,7 +41,7 @@ const TURNS_PER_REMOTE_PROBE: u32 = 4;
 
 /// This many probes in a row without a UDP answer suggest a firewall. Two would be too few: a cluster of two
 /// hosts has no indirect pings, so at 1 % loss it misses two in a row about once an hour on `lan`.
-const LASTING_UDP_MISSES: u32 = 3;
+const UDP_MISSES_BEFORE_WARNING: u32 = 3;
 
 /// The members among which a probe chooses its target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,7 +88,7 @@ impl Probe {
     /// If this host could not send the direct ping, the missing ack means nothing. The target is then suspected only
     /// if another member got no ack either. A nack shows this; members that send no nacks are assumed to have tried.
     /// If there was no other member to ask, the target is suspected only while no messages arrive.
-    fn is_evidence(&self, is_silent: bool) -> bool {
+    fn justifies_suspicion(&self, is_silent: bool) -> bool {
         if self.relays.is_empty() {
             return !self.send_failed || is_silent;
         }
@@ -119,7 +119,7 @@ struct Cycle {
 pub struct Prober {
     all: Cycle,
     site: Cycle,
-    pub turns: Turns,
+    pub turns: ProbeTurns,
     /// The number of probes since the last UDP ack that were answered only over TCP.
     udp_misses: u32,
 }
@@ -129,7 +129,7 @@ impl Prober {
     pub fn tick(&mut self, cx: &mut Context<'_>, liveness: &mut Liveness) {
         let interval = cx.config.profile.probe_interval;
         if liveness.view.members.len() == 1 {
-            cx.timers.rest(Timer::Probe, cx.now + interval, interval);
+            cx.timers.suspend(Timer::Probe, cx.now + interval, interval);
             return;
         }
         cx.timers.set(cx.now + interval, Timer::Probe);
@@ -149,11 +149,11 @@ impl Prober {
             return;
         };
         if members.len() == 1 {
-            cx.timers.rest(Timer::Neighbour, cx.now + interval, interval);
+            cx.timers.suspend(Timer::SiteProbe, cx.now + interval, interval);
             return;
         }
 
-        cx.timers.set(cx.now + interval, Timer::Neighbour);
+        cx.timers.set(cx.now + interval, Timer::SiteProbe);
         sites.update(members, &mut sender.crossing);
         if sites.is_judging() {
             self.begin(cx, liveness, Scope::Site);
@@ -189,7 +189,7 @@ impl Prober {
         let (target, pace) = match scope {
             Scope::All => (self.next_target(cx, view), cx.config.profile.pace()),
             Scope::Site => (
-                view.sites.next(cx, suspects.accused_neighbour()),
+                view.sites.next(cx, suspects.unprobed_suspect_in_site()),
                 view.sites.pace(cx.config),
             ),
         };
@@ -199,7 +199,7 @@ impl Prober {
         if scope == Scope::All && suspects.is_empty() && self.is_redundant(cx, view, target) {
             match view.sites.links.next_host_to_probe(cx) {
                 Some(host) => target = host,
-                None if view.sender.crossing.is_on() => return,
+                None if view.sender.crossing.is_active() => return,
                 None => {}
             }
         }
@@ -240,13 +240,13 @@ impl Prober {
             paused: false,
         });
         if let Some(late) = cx.slowness.late_ack_timeout(cx, &facts) {
-            let late = cx.now + late + cx.slowness.slack();
+            let late = cx.now + late + cx.slowness.average_extra_time();
             cx.timers.set(late, Timer::LateAck(seq_no));
         }
 
         if state == State::Alive || !cx.config.profile.refinements.buddy {
             view.ping(cx, &facts, seq_no);
-            cx.delegate.probed(cx.now, &facts);
+            cx.delegate.probe_sent(cx.now, &facts);
         } else {
             cx.ping_suspect(&facts, incarnation, seq_no);
         }
@@ -403,7 +403,7 @@ impl Prober {
         match answer {
             StreamPingResult::Ack => {
                 probe.stream = StreamPing::Answered;
-                liveness.note_heard(cx, probe.facts.socket());
+                liveness.note_packet_from(cx, probe.facts.socket());
             }
             StreamPingResult::NoAck => {
                 debug!(target: "memberlist", "Fallback ping of {} got no ack", probe.facts.name)
@@ -412,7 +412,7 @@ impl Prober {
                 debug!(target: "memberlist", "Failed fallback ping: {failure}");
                 // If the local system has rejected the UDP ping, it may also be what has refused the
                 // connection.
-                if failure.cause == Cause::Refused && !probe.send_failed && cx.uses_refusals() {
+                if failure.cause == Cause::Refused && !probe.send_failed && cx.refusals_are_evidence() {
                     probe.refused = Some(cx.now);
                     self.shorten_after_refusal(cx, &mut liveness.view, seq_no);
                 }
@@ -493,7 +493,7 @@ impl Prober {
             sites.note_ack_path(cx, members, relays, (probe.target, path));
         }
 
-        liveness.note_heard(cx, probe.facts.socket());
+        liveness.note_packet_from(cx, probe.facts.socket());
         liveness.note_reached(cx, probe.target);
         let change = health_delta(cx, &probe, from);
         cx.slowness.change_health(cx.config, change);
@@ -549,7 +549,7 @@ impl Prober {
             cx.slowness.change_health(cx.config, missed as i32);
         }
         let interval = liveness.view.sites.pace(cx.config).interval;
-        if probe.is_evidence(liveness.isolation.is_silent(cx, interval)) {
+        if probe.justifies_suspicion(liveness.isolation.is_silent(cx, interval)) {
             info!(target: "memberlist", "Suspect {name} has failed, no acks received");
             accuse(cx, liveness, &probe);
         } else {
@@ -565,8 +565,8 @@ impl Prober {
     fn note_udp_miss(&mut self, cx: &mut Context<'_>, name: &str) -> bool {
         self.udp_misses = self.udp_misses.saturating_add(1);
         let of_member = cx.peer_errors.repeats.count(PeerError::Datagrams, name);
-        let is_lasting = of_member.max(self.udp_misses) >= LASTING_UDP_MISSES;
-        is_lasting && (of_member == LASTING_UDP_MISSES || of_member.is_power_of_two())
+        let is_lasting = of_member.max(self.udp_misses) >= UDP_MISSES_BEFORE_WARNING;
+        is_lasting && (of_member == UDP_MISSES_BEFORE_WARNING || of_member.is_power_of_two())
     }
 
     /// Extends a probe that is about to fail by one more ping, while its target may still be restarting.
@@ -637,183 +637,4 @@ fn accuse(cx: &mut Context<'_>, liveness: &mut Liveness, probe: &Probe) {
 }
 
 #[cfg(test)]
-mod tests {
-    mod cycle;
-
-    use super::*;
-    use crate::swim::probe::turns::Turns;
-    use crate::swim::testing::{alive, start};
-
-    #[test]
-    fn an_idle_node_wakes_up_once_per_probe_interval() {
-        let (mut swim, mut lab) = start(1);
-        for i in 0..9 {
-            swim.detector
-                .liveness
-                .handle_alive(&mut lab.at(Time::ZERO), &alive(&format!("n{i}"), 10 + i, 1));
-        }
-
-        let mut wakes = 0;
-        while let Some(now) = lab
-            .shared
-            .timers
-            .next()
-            .filter(|due| due.since(Time::ZERO).as_secs() < 70)
-        {
-            swim.handle_tick(&mut lab.at(now));
-            if let Some(probe) = &swim.detector.prober.all.probe {
-                let ack = Ack {
-                    seq_no: probe.seq_no,
-                    ..Ack::default()
-                };
-                let from = probe.facts.socket();
-                swim.detector.handle_ack(&mut lab.at(now), from, &ack);
-            }
-            swim.spread(&mut lab.at(now));
-            // Skip the first seconds, in which the members' alive messages are gossiped.
-            wakes += usize::from(now.since(Time::ZERO).as_secs() >= 10);
-        }
-
-        // 60 probes, and two push/pulls.
-        assert!((60..=63).contains(&wakes), "{wakes}");
-    }
-
-    #[test]
-    fn a_node_whose_timers_are_late_gives_each_step_of_a_probe_more_time() {
-        let steps = |lateness| {
-            let (mut swim, mut lab) = start(1);
-            swim.detector
-                .liveness
-                .handle_alive(&mut lab.at(Time::ZERO), &alive("n1", 10, 1));
-            for _ in 0..80 {
-                swim.detector.note_late_timer(&mut lab.at(Time::ZERO), lateness);
-            }
-            lab.shared.timers = Default::default();
-            swim.detector
-                .prober
-                .start(&mut lab.at(Time::ZERO), &mut swim.detector.liveness, Scope::All);
-            let mut due = std::iter::from_fn(|| {
-                let at = lab.shared.timers.next()?;
-                lab.shared
-                    .timers
-                    .pop_due(at)
-                    .map(|_| at.since(Time::ZERO).as_millis())
-            });
-            [due.next(), due.next(), due.next()]
-        };
-
-        let ms = |late, indirect, end| [late, indirect, end].map(Some);
-        assert_eq!(steps(Duration::ZERO), ms(250, 500, 1000));
-        assert_eq!(steps(Duration::from_millis(80)), ms(409, 659, 1159));
-    }
-
-    #[test]
-    fn slow_unanswered_probes_still_cycle_through_all_members() {
-        for first in 0..40 {
-            let (mut swim, mut lab) = start(1);
-            swim.detector.prober.turns = Turns::at(first);
-            for i in 0..3 {
-                swim.detector
-                    .liveness
-                    .handle_alive(&mut lab.at(Time::ZERO), &alive(&format!("n{i}"), 10 + i, 1));
-            }
-            // Each probe takes eight intervals.
-            lab.shared.slowness.change_health(&lab.shared.config, i32::MAX);
-
-            let mut probes = std::collections::BTreeMap::new();
-            while probes.len() < 6 {
-                let due = lab.shared.timers.next().unwrap();
-                swim.handle_tick(&mut lab.at(due));
-                probes.extend(
-                    swim.detector
-                        .prober
-                        .all
-                        .probe
-                        .as_ref()
-                        .map(|probe| (probe.seq_no, probe.target)),
-                );
-            }
-
-            let targets: std::collections::BTreeSet<_> = probes.values().collect();
-            assert_eq!(targets.len(), 3, "from turn {first}: {probes:?}");
-        }
-    }
-
-    #[test]
-    fn an_ack_from_the_nodes_own_address_does_not_end_a_probe() {
-        let (mut swim, mut lab) = start(1);
-        swim.detector
-            .liveness
-            .handle_alive(&mut lab.at(Time::ZERO), &alive("twin", 1, 1));
-        while swim.detector.prober.all.probe.is_none() {
-            let due = lab.shared.timers.next().unwrap();
-            swim.handle_tick(&mut lab.at(due));
-        }
-
-        let sent = swim.detector.prober.all.probe.as_ref().unwrap().sent;
-        let ack = Ack {
-            seq_no: lab.shared.questions.next_seq_no() - 1,
-            ..Ack::default()
-        };
-
-        for (from, answered) in [("10.0.0.1:7946", false), ("10.0.0.2:7946", true)] {
-            swim.detector
-                .handle_ack(&mut lab.at(sent), from.parse().unwrap(), &ack);
-            assert_eq!(swim.detector.prober.all.probe.is_none(), answered, "{from}");
-        }
-    }
-
-    #[test]
-    fn a_late_direct_ack_raises_the_health_score_up_to_half_its_maximum() {
-        let ms = Duration::from_millis;
-        for (acked, by_target, before, after) in [
-            (ms(900), true, 2, 3),
-            (ms(900), true, 4, 4),
-            (ms(900), true, 6, 6),
-            // A relayed ack only shows packet loss, so the score falls.
-            (ms(900), false, 2, 1),
-            (ms(450), true, 2, 1),
-        ] {
-            let (mut swim, mut lab) = start(1);
-            for i in 0..9 {
-                swim.detector
-                    .liveness
-                    .handle_alive(&mut lab.at(Time::ZERO), &alive(&format!("n{i}"), 10 + i, 1));
-            }
-            while swim.detector.prober.all.probe.is_none() {
-                let due = lab.shared.timers.next().unwrap();
-                swim.handle_tick(&mut lab.at(due));
-            }
-
-            lab.shared.slowness.change_health(&lab.shared.config, before);
-            let (sent, seq_no) = swim
-                .detector
-                .prober
-                .all
-                .probe
-                .as_ref()
-                .map(|probe| (probe.sent, probe.seq_no))
-                .unwrap();
-            for timer in [Timer::Probe, Timer::ProbeDeadline(seq_no)] {
-                lab.shared.timers.stop(timer);
-            }
-            while let Some(due) = lab.shared.timers.next().filter(|due| *due <= sent + acked) {
-                swim.handle_tick(&mut lab.at(due));
-            }
-
-            let from = swim.detector.prober.all.probe.as_ref().unwrap().facts.socket();
-            let relay = ([10, 0, 0, 99], 7946).into();
-            let ack = Ack {
-                seq_no,
-                ..Ack::default()
-            };
-            swim.detector.handle_ack(
-                &mut lab.at(sent + acked),
-                if by_target { from } else { relay },
-                &ack,
-            );
-
-            assert_eq!(lab.shared.health_score(), after, "{acked:?} {by_target} {before}");
-        }
-    }
-}
+mod tests;

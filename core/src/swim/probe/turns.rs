@@ -22,7 +22,7 @@ const GOLDEN_RATIO_FRACTION: u32 = 0x9e37_79b9;
 
 /// Selects the member to probe next.
 #[derive(Debug, Default)]
-pub struct Turns {
+pub struct ProbeTurns {
     /// The number of the current turn. It wraps around.
     current: u32,
     /// The number of probes in the current pass over the member list. After each pass, members that failed or
@@ -30,10 +30,10 @@ pub struct Turns {
     probed: usize,
 }
 
-impl Turns {
+impl ProbeTurns {
     #[cfg(test)]
-    pub fn at(current: u32) -> Turns {
-        Turns { current, probed: 0 }
+    pub fn at(current: u32) -> ProbeTurns {
+        ProbeTurns { current, probed: 0 }
     }
 
     /// Begins the next turn. Called once for each probe.
@@ -155,13 +155,13 @@ mod tests {
 
         end_round(&mut swim, &mut lab, Time::ZERO);
         assert!(
-            swim.recognise(&mut lab.at(Time::ZERO), &message),
+            swim.handle_cached_alive(&mut lab.at(Time::ZERO), &message),
             "it is listed still"
         );
 
         let later = Time::ZERO + lab.shared.config.profile.gossip_to_the_dead_time * 2;
         end_round(&mut swim, &mut lab, later);
-        assert!(!swim.recognise(&mut lab.at(Time::ZERO), &message));
+        assert!(!swim.handle_cached_alive(&mut lab.at(Time::ZERO), &message));
         swim.detector
             .liveness
             .handle_alive(&mut lab.at(Time::ZERO), &alive("b", 2, 1));
@@ -204,7 +204,7 @@ mod tests {
                 for turn in (0..2 * others).map(|turn| first.wrapping_add(turn)) {
                     let mut targets = Vec::new();
                     for &id in &ids {
-                        let target = Turns::at(turn).target(id, &mut members).unwrap();
+                        let target = ProbeTurns::at(turn).target(id, &mut members).unwrap();
                         assert_ne!(target, id);
                         targets.push(target);
                         pairs.insert((id, target));
@@ -221,7 +221,7 @@ mod tests {
     fn a_node_that_skips_probe_rounds_still_probes_all_members() {
         let (mut members, ids) = ring(21);
         for (step, turns) in [(2, 100), (3, 100), (4, 100), (8, 200)] {
-            let probed = (0..turns).map(|turn| Turns::at(step * turn).target(ids[0], &mut members));
+            let probed = (0..turns).map(|turn| ProbeTurns::at(step * turn).target(ids[0], &mut members));
             let probed: std::collections::BTreeSet<_> = probed.collect();
             assert_eq!(probed.len(), 20, "each {step}th");
         }
@@ -230,7 +230,7 @@ mod tests {
     #[test]
     fn adding_a_member_shifts_each_probe_offset_by_at_most_one() {
         for turn in 0..1000 {
-            let offset = |others| Turns::at(turn).offset(others).unwrap();
+            let offset = |others| ProbeTurns::at(turn).offset(others).unwrap();
             for others in 1..60 {
                 assert!(
                     offset(others + 1).abs_diff(offset(others)) <= 1,
@@ -247,13 +247,13 @@ mod tests {
             members.get_mut(*gone).unwrap().state = State::Dead;
         }
         for turn in 0..9 {
-            assert_eq!(Turns::at(turn).target(ids[0], &mut members), Some(ids[4]));
-            assert_eq!(Turns::at(turn).target(ids[4], &mut members), Some(ids[0]));
+            assert_eq!(ProbeTurns::at(turn).target(ids[0], &mut members), Some(ids[4]));
+            assert_eq!(ProbeTurns::at(turn).target(ids[4], &mut members), Some(ids[0]));
         }
         members.get_mut(ids[4]).unwrap().state = State::Left;
-        assert_eq!(Turns::at(1).target(ids[0], &mut members), None);
+        assert_eq!(ProbeTurns::at(1).target(ids[0], &mut members), None);
         // A node that has left still probes the others.
-        assert_eq!(Turns::at(1).target(ids[4], &mut members), Some(ids[0]));
+        assert_eq!(ProbeTurns::at(1).target(ids[4], &mut members), Some(ids[0]));
     }
 
     #[test]
@@ -265,11 +265,11 @@ mod tests {
             (u32::MAX, 3, 3),
             (3, u32::MAX, 3),
         ] {
-            let mut turns = Turns::at(own);
+            let mut turns = ProbeTurns::at(own);
             turns.observe(theirs);
             assert_eq!(turns.current, then, "{own} {theirs}");
         }
-        let mut last = Turns::at(u32::MAX);
+        let mut last = ProbeTurns::at(u32::MAX);
         last.advance();
         assert_eq!(last.current, 0);
     }
@@ -284,7 +284,7 @@ mod tests {
         liveness.handle_alive(cx, &alive("c", 3, 1));
         liveness.handle_dead(cx, "c", 1, "b");
         let members = &mut liveness.view.members;
-        let mut turns = Turns::default();
+        let mut turns = ProbeTurns::default();
         // A search that spans the shuffle between two rounds may find no target.
         let mut targets: Vec<_> = (0..6).filter_map(|_| turns.next_target(cx, members)).collect();
         targets.dedup();

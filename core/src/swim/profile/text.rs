@@ -20,26 +20,26 @@ const BUILTIN: [(&str, &str); 3] = [
 ];
 
 /// The longest duration in a profile. With this limit, deadlines cannot overflow.
-const LONGEST: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+const MAX_DURATION: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
 /// The largest factor in a profile. With this limit, products cannot overflow.
-const LARGEST_FACTOR: u32 = 1000;
+const MAX_FACTOR: u32 = 1000;
 
 /// Implements [`Profile::builtin`].
 pub(super) fn builtin(name: &str) -> Option<Profile> {
     let (name, text) = BUILTIN.iter().find(|(known, _)| *known == name)?;
     // A test parses all built-in profiles, so an error in them is found before a release.
     match *name {
-        "lan" => changed(mechanisms(), name, &flatten(text.parse().ok()?).ok()?).ok(),
+        "lan" => changed(internal_defaults(), name, &flatten(text.parse().ok()?).ok()?).ok(),
         _ => Some(parse(name, text).ok()?.0),
     }
 }
 
 /// A profile with the defaults of the internal keys, and zeros for the keys that `lan` sets.
-fn mechanisms() -> Profile {
+fn internal_defaults() -> Profile {
     Profile {
         repair_interval: repair::MIN_REPAIR_INTERVAL,
-        push_pull_thinning: repair::PUSH_PULL_THINNING,
+        push_pull_thinning: repair::IN_SYNC_PUSH_PULL_EVERY,
         probe_turns: true,
         gossip_ring: gossip::RING_NEIGHBOURS,
         gossip_least: queue::LEAST,
@@ -108,26 +108,26 @@ fn changed(mut profile: Profile, label: &str, values: &[(String, Value)]) -> Res
 }
 
 /// An accessor for the profile field of one key, with the bounds of its value.
-pub(super) enum Slot {
+pub(super) enum FieldAccessor {
     Time(fn(&mut Profile) -> &mut Duration, Duration),
     Count(fn(&mut Profile) -> &mut usize, usize, usize),
     Factor(fn(&mut Profile) -> &mut u32),
     Switch(fn(&mut Profile) -> &mut bool),
 }
 
-impl Slot {
+impl FieldAccessor {
     /// Stores a value in the field. The error says what the value must be.
     fn fill(&self, profile: &mut Profile, value: &Value) -> Result<(), String> {
         match self {
-            Slot::Time(place, least) => {
+            FieldAccessor::Time(place, least) => {
                 let text = value.as_str().ok_or("a duration in quotes, such as \"500ms\"")?;
                 let time = parse_duration(text).ok_or("a duration such as \"500ms\", \"1.5s\" or \"24h\"")?;
-                if time < *least || time > LONGEST {
-                    return Err(format!("from {least:?} to {}h", LONGEST.as_secs() / 3600));
+                if time < *least || time > MAX_DURATION {
+                    return Err(format!("from {least:?} to {}h", MAX_DURATION.as_secs() / 3600));
                 }
                 *place(profile) = time;
             }
-            Slot::Count(place, least, largest) => {
+            FieldAccessor::Count(place, least, largest) => {
                 let number = value.as_integer().ok_or("a whole number, without quotes")?;
                 let number = usize::try_from(number)
                     .ok()
@@ -137,14 +137,14 @@ impl Slot {
                     _ => format!("from {least} to {largest}"),
                 })?;
             }
-            Slot::Factor(place) => {
+            FieldAccessor::Factor(place) => {
                 let number = value.as_integer().ok_or("a whole number, without quotes")?;
                 let number = u32::try_from(number)
                     .ok()
-                    .filter(|n| (1..=LARGEST_FACTOR).contains(n));
-                *place(profile) = number.ok_or_else(|| format!("from 1 to {LARGEST_FACTOR}"))?;
+                    .filter(|n| (1..=MAX_FACTOR).contains(n));
+                *place(profile) = number.ok_or_else(|| format!("from 1 to {MAX_FACTOR}"))?;
             }
-            Slot::Switch(place) => *place(profile) = value.as_bool().ok_or("true or false")?,
+            FieldAccessor::Switch(place) => *place(profile) = value.as_bool().ok_or("true or false")?,
         }
         Ok(())
     }

@@ -35,7 +35,7 @@ const MAX_PINGERS: u32 = 200;
 
 /// A failed member that claims to be alive, and has not answered yet.
 #[derive(Debug)]
-struct Return {
+struct ReturnCheck {
     since: Time,
     seq_no: u32,
     pings: u32,
@@ -45,14 +45,14 @@ struct Return {
 
 /// The failed members that claim to be alive and have not answered yet.
 #[derive(Debug, Default)]
-pub struct Returns {
-    pending: BTreeMap<NodeId, Return>,
+pub struct ReturnChecks {
+    pending: BTreeMap<NodeId, ReturnCheck>,
 }
 
-impl Returns {
+impl ReturnChecks {
     /// Starts to check whether a failed member that claims to be alive can be reached.
     pub fn begin(&mut self, cx: &mut Context<'_>, members: &Members, id: NodeId) {
-        let returned = Return {
+        let returned = ReturnCheck {
             since: cx.now,
             seq_no: cx.questions.open(Purpose::Return(id)),
             pings: 0,
@@ -183,7 +183,7 @@ mod tests {
     use crate::swim::testing::{Lab, alive, start};
     use crate::wire::message::Ack;
 
-    const T: Time = Time::ZERO;
+    const T0: Time = Time::ZERO;
 
     /// A node that has just received an alive message from the failed member "b". Its other timers are
     /// cleared.
@@ -192,12 +192,12 @@ mod tests {
         lab.requires_ack = true;
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T), &alive("b", 2, 1));
-        swim.detector.liveness.handle_dead(&mut lab.at(T), "b", 1, "c");
+            .handle_alive(&mut lab.at(T0), &alive("b", 2, 1));
+        swim.detector.liveness.handle_dead(&mut lab.at(T0), "b", 1, "c");
         lab.shared.timers = Default::default();
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T), &alive("b", 2, 2));
+            .handle_alive(&mut lab.at(T0), &alive("b", 2, 2));
         let id = swim.members().find("b").expect("a member");
         assert!(swim.detector.liveness.returns.pending.contains_key(&id));
         (swim, lab, id)
@@ -205,7 +205,7 @@ mod tests {
 
     /// Lets the timers run until `secs` seconds are over.
     fn run(swim: &mut Swim, lab: &mut Lab, secs: u64) {
-        let end = T + Duration::from_secs(secs);
+        let end = T0 + Duration::from_secs(secs);
         while let Some(due) = lab.shared.timers.next().filter(|due| *due <= end) {
             swim.handle_tick(&mut lab.at(due));
         }
@@ -233,8 +233,8 @@ mod tests {
             ..Ack::default()
         };
 
-        swim.detector.handle_ack(&mut lab.at(T), from, &ack);
-        swim.detector.liveness.note_reached_at(&mut lab.at(T), from);
+        swim.detector.handle_ack(&mut lab.at(T0), from, &ack);
+        swim.detector.liveness.note_reached_at(&mut lab.at(T0), from);
         assert_eq!(lab.answered, ["b"]);
     }
 
@@ -242,29 +242,33 @@ mod tests {
     fn a_gossiped_recovery_confirmation_applies_only_to_its_own_incarnation() {
         let (mut swim, mut lab, _) = returned();
         for (incarnation, answered) in [(1, 0), (2, 1), (2, 1)] {
-            let told = Alive {
+            let reached_alive = Alive {
                 reached: true,
                 ..alive("b", 2, incarnation)
             };
-            swim.detector.liveness.handle_alive(&mut lab.at(T), &told);
+            swim.detector
+                .liveness
+                .handle_alive(&mut lab.at(T0), &reached_alive);
             assert_eq!(lab.answered.len(), answered, "{incarnation}");
         }
 
         // The confirmation is rebroadcast.
         lab.packets.clear();
         run(&mut swim, &mut lab, 1);
-        swim.detector.tick_gossip(&mut lab.at(T));
-        let says_so = |packet: &Vec<u8>| packet.windows(7).any(|part| part == b"Reached");
-        assert!(lab.packets.iter().any(says_so));
+        swim.detector.tick_gossip(&mut lab.at(T0));
+        let has_reached_flag = |packet: &Vec<u8>| packet.windows(7).any(|part| part == b"Reached");
+        assert!(lab.packets.iter().any(has_reached_flag));
 
         // A node that has missed the return learns of it and of its confirmation from one message.
         let (mut swim, mut lab, id) = returned();
-        swim.detector.liveness.handle_dead(&mut lab.at(T), "b", 2, "c");
-        let told = Alive {
+        swim.detector.liveness.handle_dead(&mut lab.at(T0), "b", 2, "c");
+        let reached_alive = Alive {
             reached: true,
             ..alive("b", 2, 3)
         };
-        swim.detector.liveness.handle_alive(&mut lab.at(T), &told);
+        swim.detector
+            .liveness
+            .handle_alive(&mut lab.at(T0), &reached_alive);
         assert_eq!(
             (
                 lab.answered.len(),
@@ -277,10 +281,10 @@ mod tests {
     #[test]
     fn a_member_that_fails_and_returns_again_has_only_one_ping_timer() {
         let (mut swim, mut lab, id) = returned();
-        swim.detector.liveness.handle_dead(&mut lab.at(T), "b", 2, "c");
+        swim.detector.liveness.handle_dead(&mut lab.at(T0), "b", 2, "c");
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T), &alive("b", 2, 3));
+            .handle_alive(&mut lab.at(T0), &alive("b", 2, 3));
         let all = lab.shared.timers.len();
         lab.shared.timers.stop(Timer::Return(id));
         assert_eq!(all - lab.shared.timers.len(), 1);
@@ -289,32 +293,35 @@ mod tests {
     #[test]
     fn the_number_of_members_that_ping_a_returning_member_grows_gradually() {
         const MEMBERS: u8 = 100;
-        let first_asks: Vec<u64> = (1..=200)
+        let first_ping_times: Vec<u64> = (1..=200)
             .map(|seed| {
                 let (mut swim, mut lab) = start(seed);
                 lab.requires_ack = true;
                 for host in 2..=MEMBERS {
                     swim.detector
                         .liveness
-                        .handle_alive(&mut lab.at(T), &alive(&format!("n{host}"), host, 1));
+                        .handle_alive(&mut lab.at(T0), &alive(&format!("n{host}"), host, 1));
                 }
                 lab.shared.timers = Default::default();
                 swim.detector.liveness.returns.pending.clear();
                 let id = swim.members().find("n9").expect("a member");
                 swim.detector.liveness.returns.begin(
-                    &mut lab.at(T),
+                    &mut lab.at(T0),
                     &swim.detector.liveness.view.members,
                     id,
                 );
-                lab.shared.timers.next().expect("its turn").since(T).as_secs()
+                lab.shared.timers.next().expect("its turn").since(T0).as_secs()
             })
             .collect();
 
-        let asks = |second| first_asks.iter().filter(|at| **at == second).count();
+        let pings_in = |second| first_ping_times.iter().filter(|at| **at == second).count();
         // 5 of 100 ping in the first second, then 10, 20, 40 and 80 % of those that have not pinged yet.
-        assert!((3..=20).contains(&asks(0)), "{first_asks:?}");
-        assert!(asks(0) < asks(2), "{first_asks:?}");
-        assert!(first_asks.iter().all(|at| (0..=5).contains(at)), "{first_asks:?}");
+        assert!((3..=20).contains(&pings_in(0)), "{first_ping_times:?}");
+        assert!(pings_in(0) < pings_in(2), "{first_ping_times:?}");
+        assert!(
+            first_ping_times.iter().all(|at| (0..=5).contains(at)),
+            "{first_ping_times:?}"
+        );
     }
 
     #[test]
@@ -333,7 +340,7 @@ mod tests {
         run(&mut swim, &mut lab, 47);
         swim.detector
             .liveness
-            .suspect(&mut lab.at(T + Duration::from_secs(47)), "b", 2, "c");
+            .suspect(&mut lab.at(T0 + Duration::from_secs(47)), "b", 2, "c");
         run(&mut swim, &mut lab, 50);
         assert_eq!(lab.answered.len(), 0);
         run(&mut swim, &mut lab, 100);
@@ -346,7 +353,7 @@ mod tests {
     #[test]
     fn the_recovery_of_a_member_that_fails_again_is_not_reported() {
         let (mut swim, mut lab, id) = returned();
-        swim.detector.liveness.handle_dead(&mut lab.at(T), "b", 2, "c");
+        swim.detector.liveness.handle_dead(&mut lab.at(T0), "b", 2, "c");
         assert!(!swim.detector.liveness.returns.pending.contains_key(&id));
         run(&mut swim, &mut lab, 100);
         assert_eq!(lab.answered.len(), 0);

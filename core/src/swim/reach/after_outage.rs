@@ -80,11 +80,11 @@ impl AfterOutage {
     }
 
     /// Pings the sender of a datagram for its digest, if an outage is suspected and the rate limit allows.
-    pub fn note_heard(&mut self, cx: &mut Context<'_>, view: &mut View, from: SocketAddr) {
+    pub fn note_packet_from(&mut self, cx: &mut Context<'_>, view: &mut View, from: SocketAddr) {
         let is_open = |check: &Check| cx.now.since(check.sent) < cx.config.profile.probe_timeout;
         if !self.is_check_due
             || self.check.as_ref().is_some_and(is_open)
-            || !view.repair.allows_exchange(cx.now)
+            || !view.repair.is_backoff_over(cx.now)
         {
             return;
         }
@@ -120,7 +120,7 @@ impl AfterOutage {
         if !events_differ(cx, ack.digest) {
             return None;
         }
-        view.repair.note_exchange(cx, view.members.len());
+        view.repair.start_backoff(cx, view.members.len());
         Some(check.peer)
     }
 }
@@ -164,10 +164,10 @@ mod tests {
                     .handle_alive(&mut lab.at(at(0)), &alive("peer", 2, 1));
             }
             if !has_address {
-                swim.visit(&mut lab.at(at(0)), None);
+                swim.use_gateway(&mut lab.at(at(0)), None);
             }
             lab.has_queued_events = true;
-            swim.spread(&mut lab.at(at(0)));
+            swim.schedule_gossip(&mut lab.at(at(0)));
             assert_eq!(lab.has_queued_events, has_peer && has_address);
         }
     }
@@ -180,7 +180,7 @@ mod tests {
         liveness.handle_alive(&mut lab.at(at(0)), &alive("live", 2, 1));
         liveness.handle_alive(&mut lab.at(at(0)), &alive("left", 3, 1));
         liveness.handle_dead(&mut lab.at(at(0)), "left", 1, "left");
-        liveness.view.repair.note_exchange(&lab.at(at(0)), 3);
+        liveness.view.repair.start_backoff(&lab.at(at(0)), 3);
         liveness
             .after_outage
             .note_missed_ack(&lab.at(at(0)), at(0), false);

@@ -12,7 +12,7 @@ use std::time::Duration;
 use crate::swim::Context;
 use crate::swim::members::{Facts, Members, NodeId, State};
 use crate::swim::pending::Purpose;
-use crate::swim::reach::after_failure::Returns;
+use crate::swim::reach::after_failure::ReturnChecks;
 use crate::swim::timers::Timer;
 use crate::swim::view::View;
 use crate::time::Time;
@@ -79,7 +79,7 @@ impl AfterPartition {
         &mut self,
         cx: &mut Context<'_>,
         view: &mut View,
-        returns: &mut Returns,
+        returns: &mut ReturnChecks,
         since: Time,
         others: Vec<Arc<Facts>>,
     ) -> bool {
@@ -103,7 +103,7 @@ impl AfterPartition {
 
     /// Pings the members that are due. Called when the timer fires. Returns true if no member is left to
     /// ping.
-    pub fn tick(&mut self, cx: &mut Context<'_>, view: &mut View, returns: &mut Returns) -> bool {
+    pub fn tick(&mut self, cx: &mut Context<'_>, view: &mut View, returns: &mut ReturnChecks) -> bool {
         if self.targets.is_empty() {
             return false;
         }
@@ -154,7 +154,13 @@ impl AfterPartition {
     }
 
     /// Returns true while it is not clear whether this member is alive.
-    fn is_awaited(&self, cx: &Context<'_>, members: &Members, returns: &Returns, target: &Target) -> bool {
+    fn is_awaited(
+        &self,
+        cx: &Context<'_>,
+        members: &Members,
+        returns: &ReturnChecks,
+        target: &Target,
+    ) -> bool {
         let state = members.by_name(&target.facts.name).map(|record| record.state);
         let is_back = |id| state == Some(State::Alive) && !returns.awaits(id);
         if state == Some(State::Left) || members.find(&target.facts.name).is_some_and(is_back) {
@@ -236,7 +242,7 @@ mod tests {
 
         swim.detector
             .liveness
-            .note_heard(&mut lab.at(at(60_000)), addr(2));
+            .note_packet_from(&mut lab.at(at(60_000)), addr(2));
         (swim, lab)
     }
 
@@ -309,7 +315,7 @@ mod tests {
         lab.sent.clear();
         swim.detector
             .liveness
-            .note_heard(&mut lab.at(at(60_001)), addr(2));
+            .note_packet_from(&mut lab.at(at(60_001)), addr(2));
 
         assert_eq!(lab.sent, [addr(2), addr(3)]);
         assert!(swim.is_isolated());

@@ -65,7 +65,7 @@ struct Move {
 
 /// Finds out at which address a member is, when messages contradict each other.
 #[derive(Debug, Default)]
-pub struct Disputes {
+pub struct AddressDisputes {
     open: BTreeMap<NodeId, Dispute>,
     /// The members that have moved, with the time of the move and the old address.
     moved: BTreeMap<NodeId, Move>,
@@ -73,7 +73,7 @@ pub struct Disputes {
     has_rival: bool,
 }
 
-impl Disputes {
+impl AddressDisputes {
     /// Handles a claim that contradicts the address of a listed node. Begins a dispute, unless a dispute
     /// about this name is open.
     pub fn claim(
@@ -194,7 +194,7 @@ impl Disputes {
         // Members that list one of the two nodes send no gossip to the other. But both must learn of the
         // conflict. Otherwise only one of them starts a vote, and if the votes are evenly split, both stay.
         if id != members.me() {
-            correct_at_random(cx, members, dispute.claimed.socket(), &known, record.incarnation);
+            maybe_send_correction(cx, members, dispute.claimed.socket(), &known, record.incarnation);
         }
     }
 
@@ -245,7 +245,7 @@ impl Disputes {
             .filter(|accuser| !accuser.state.is_gone());
 
         if let (Some(record), Some(accuser)) = (members.get(id).filter(is_newer), accuser) {
-            correct_at_random(
+            maybe_send_correction(
                 cx,
                 members,
                 accuser.facts.socket(),
@@ -273,7 +273,7 @@ impl Disputes {
 
 /// Sends a member's alive message to a node, with a probability such that on average [`MEAN_CORRECTORS`]
 /// members do so.
-fn correct_at_random(
+fn maybe_send_correction(
     cx: &mut Context<'_>,
     members: &Members,
     to: SocketAddr,
@@ -298,7 +298,7 @@ mod tests {
     use crate::swim::testing::{Lab, alive, start};
     use crate::wire::message::{Ack, Dead, Message, StreamMessage, Suspect};
 
-    const T: Time = Time::ZERO;
+    const T0: Time = Time::ZERO;
 
     /// Runs the open dispute to its end. With `answers`, the pinged node sends an ack.
     fn finish_dispute(swim: &mut Swim, lab: &mut Lab, answers: bool) {
@@ -316,7 +316,7 @@ mod tests {
             let payload = &[][..];
             let from = dispute.target.socket();
             swim.detector.handle_ack(
-                &mut lab.at(T),
+                &mut lab.at(T0),
                 from,
                 &Ack {
                     seq_no,
@@ -327,12 +327,12 @@ mod tests {
         }
 
         lab.shared.timers = Default::default();
-        let end = T + lab.shared.config.profile.probe_timeout;
+        let end = T0 + lab.shared.config.profile.probe_timeout;
         for id in [1, 2].map(|part| (part, swim.detector.liveness.disputes.open.keys().next().copied())) {
             if let (part, Some(id)) = id {
                 swim.detector
                     .liveness
-                    .tick_dispute(&mut lab.at(T + (end.since(T) / 2) * part), id);
+                    .tick_dispute(&mut lab.at(T0 + (end.since(T0) / 2) * part), id);
             }
         }
     }
@@ -358,11 +358,11 @@ mod tests {
             let (mut swim, mut lab) = start(1);
             swim.detector
                 .liveness
-                .handle_alive(&mut lab.at(T), &alive("b", 2, 5));
+                .handle_alive(&mut lab.at(T0), &alive("b", 2, 5));
 
             swim.detector
                 .liveness
-                .handle_alive(&mut lab.at(T), &alive("b", 3, claimed));
+                .handle_alive(&mut lab.at(T0), &alive("b", 3, claimed));
             assert_eq!(lab.sent, ["10.0.0.2:7946".parse().expect("an address")]);
             assert_eq!(lab.conflicts.len(), 0, "before it is clear");
 
@@ -375,24 +375,24 @@ mod tests {
     #[test]
     fn only_a_few_members_notify_the_second_node_of_a_name_conflict() {
         for (others, correctors) in [(1, 20..21), (200, 0..5)] {
-            let mut told = 0;
+            let mut corrections = 0;
             for seed in 0..20 {
                 let (mut swim, mut lab) = start(seed);
                 for i in 0..others {
                     swim.detector
                         .liveness
-                        .handle_alive(&mut lab.at(T), &alive(&format!("n{i}"), 10 + i as u8, 2));
+                        .handle_alive(&mut lab.at(T0), &alive(&format!("n{i}"), 10 + i as u8, 2));
                 }
                 swim.detector
                     .liveness
-                    .handle_alive(&mut lab.at(T), &alive("n0", 9, 2));
+                    .handle_alive(&mut lab.at(T0), &alive("n0", 9, 2));
                 lab.sent.clear();
                 finish_dispute(&mut swim, &mut lab, true);
-                told += lab.sent.len();
+                corrections += lab.sent.len();
                 assert!(lab.sent.iter().all(|to| to.ip().to_string() == "10.0.0.9"));
             }
 
-            assert!(correctors.contains(&told), "{others}: {told}");
+            assert!(correctors.contains(&corrections), "{others}: {corrections}");
         }
     }
 
@@ -401,22 +401,22 @@ mod tests {
         let (mut swim, mut lab) = start(1);
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T), &alive("b", 2, 5));
+            .handle_alive(&mut lab.at(T0), &alive("b", 2, 5));
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T), &alive("b", 3, 6));
+            .handle_alive(&mut lab.at(T0), &alive("b", 3, 6));
         finish_dispute(&mut swim, &mut lab, false);
         assert_eq!(listed(&swim, "b"), (3, 6));
 
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T), &alive("b", 2, 5));
+            .handle_alive(&mut lab.at(T0), &alive("b", 2, 5));
         assert_eq!(swim.detector.liveness.disputes.open.len(), 0, "left behind");
 
         // A dispute does open for a higher incarnation, for a third address, or long after the move.
         for (host, incarnation, later) in [(2, 7, 0), (4, 5, 0), (2, 5, 121)] {
             swim.detector.liveness.handle_alive(
-                &mut lab.at(T + Duration::from_secs(later)),
+                &mut lab.at(T0 + Duration::from_secs(later)),
                 &alive("b", host, incarnation),
             );
             assert_eq!(
@@ -435,15 +435,15 @@ mod tests {
         for name in &names {
             swim.detector
                 .liveness
-                .handle_alive(&mut lab.at(T), &alive(name, 3, 6));
+                .handle_alive(&mut lab.at(T0), &alive(name, 3, 6));
             let id = swim.members().find(name).expect("a member");
             let old_addr = ([10, 0, 0, 2], 7946).into();
-            swim.detector.liveness.disputes.note_move(T, id, old_addr);
+            swim.detector.liveness.disputes.note_move(T0, id, old_addr);
         }
         for name in &names {
             swim.detector
                 .liveness
-                .handle_alive(&mut lab.at(T), &alive(name, 2, 5));
+                .handle_alive(&mut lab.at(T0), &alive(name, 2, 5));
         }
         assert_eq!(swim.detector.liveness.disputes.open.len(), 0);
     }
@@ -454,7 +454,7 @@ mod tests {
             let (mut swim, mut lab) = start(1);
             swim.detector
                 .liveness
-                .handle_alive(&mut lab.at(T), &alive("me", 9, 9));
+                .handle_alive(&mut lab.at(T0), &alive("me", 9, 9));
             assert_eq!(lab.sent, ["10.0.0.9:7946".parse().expect("an address")]);
             finish_dispute(&mut swim, &mut lab, answers);
             assert_eq!(listed(&swim, "me"), (1, incarnation));
@@ -469,14 +469,14 @@ mod tests {
             let (mut swim, mut lab) = start(1);
             swim.detector
                 .liveness
-                .handle_alive(&mut lab.at(T), &alive("me", 9, 9));
+                .handle_alive(&mut lab.at(T0), &alive("me", 9, 9));
 
             let own = lab.shared.config.facts.clone();
             let (from, ping) = (own.socket(), own.ping("me", 1));
             if is_stream {
-                swim.handle_stream(&mut lab.at(T), from, StreamId(1), &StreamMessage::Ping(ping));
+                swim.handle_stream(&mut lab.at(T0), from, StreamId(1), &StreamMessage::Ping(ping));
             } else {
-                swim.handle_message(&mut lab.at(T), from, &Message::Ping(ping));
+                swim.handle_message(&mut lab.at(T0), from, &Message::Ping(ping));
             }
 
             let mut packet = PacketBuilder::new(1400, 0);
@@ -502,11 +502,11 @@ mod tests {
             let (mut swim, mut lab) = start(1);
             swim.detector
                 .liveness
-                .handle_alive(&mut lab.at(T), &alive("b", 2, 5));
+                .handle_alive(&mut lab.at(T0), &alive("b", 2, 5));
             for incarnation in 6..11 {
                 swim.detector
                     .liveness
-                    .handle_alive(&mut lab.at(T), &alive(name, 9, incarnation));
+                    .handle_alive(&mut lab.at(T0), &alive(name, 9, incarnation));
                 finish_dispute(&mut swim, &mut lab, true);
                 swim.detector.liveness.disputes.open.clear();
             }
@@ -520,10 +520,10 @@ mod tests {
             let (mut swim, mut lab) = start(1);
             swim.detector
                 .liveness
-                .handle_alive(&mut lab.at(T), &alive("b", 2, 5));
+                .handle_alive(&mut lab.at(T0), &alive("b", 2, 5));
             swim.detector
                 .liveness
-                .handle_alive(&mut lab.at(T), &alive(name, 9, u32::MAX - 1));
+                .handle_alive(&mut lab.at(T0), &alive(name, 9, u32::MAX - 1));
             assert_eq!(
                 (
                     swim.detector.liveness.disputes.open.len(),
@@ -541,12 +541,12 @@ mod tests {
         let (mut swim, mut lab) = start(1);
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T), &alive("b", 2, 5));
+            .handle_alive(&mut lab.at(T0), &alive("b", 2, 5));
 
         for host in 3..100 {
             swim.detector
                 .liveness
-                .handle_alive(&mut lab.at(T), &alive("b", host, 6));
+                .handle_alive(&mut lab.at(T0), &alive("b", host, 6));
         }
         assert_eq!(
             (swim.detector.liveness.disputes.open.len(), lab.sent.len()),
@@ -557,10 +557,10 @@ mod tests {
             let name = format!("n{i}");
             swim.detector
                 .liveness
-                .handle_alive(&mut lab.at(T), &alive(&name, 2, 5));
+                .handle_alive(&mut lab.at(T0), &alive(&name, 2, 5));
             swim.detector
                 .liveness
-                .handle_alive(&mut lab.at(T), &alive(&name, 3, 6));
+                .handle_alive(&mut lab.at(T0), &alive(&name, 3, 6));
         }
         assert_eq!(swim.detector.liveness.disputes.open.len(), MAX_LOOKS);
     }
@@ -570,14 +570,14 @@ mod tests {
         // The cluster size, whether the accusation has an old incarnation, and the corrections expected in 20
         // runs.
         for (members, old, correctors) in [(3, true, 20..21), (3, false, 0..1), (200, true, 0..5)] {
-            let mut told = 0;
+            let mut corrections = 0;
             for seed in 0..20 {
                 let (mut swim, mut lab) = start(seed);
                 lab.shared.config.profile.evidence_looks = 0;
                 for i in 0..members - 1 {
                     swim.detector
                         .liveness
-                        .handle_alive(&mut lab.at(T), &alive(&format!("n{i}"), 10 + i as u8, 2));
+                        .handle_alive(&mut lab.at(T0), &alive(&format!("n{i}"), 10 + i as u8, 2));
                 }
 
                 let suspect = Suspect {
@@ -587,17 +587,20 @@ mod tests {
                     from: "n1",
                 };
                 let from = "10.0.0.9:7946".parse().expect("an address");
-                swim.handle_message(&mut lab.at(T), from, &Message::Suspect(suspect));
+                swim.handle_message(&mut lab.at(T0), from, &Message::Suspect(suspect));
                 assert_eq!(lab.sent, [], "nobody has moved");
 
                 let id = swim.members().find("n0").expect("a member");
-                swim.detector.liveness.disputes.note_move(T, id, from);
-                swim.handle_message(&mut lab.at(T), from, &Message::Suspect(suspect));
-                told += lab.sent.len();
+                swim.detector.liveness.disputes.note_move(T0, id, from);
+                swim.handle_message(&mut lab.at(T0), from, &Message::Suspect(suspect));
+                corrections += lab.sent.len();
                 assert!(lab.sent.iter().all(|to| to.ip().to_string() == "10.0.0.11"));
             }
 
-            assert!(correctors.contains(&told), "{members} {old}: {told}");
+            assert!(
+                correctors.contains(&corrections),
+                "{members} {old}: {corrections}"
+            );
         }
     }
 
@@ -608,12 +611,12 @@ mod tests {
         let (mut swim, mut lab) = start(1);
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T), &alive("b", 2, 5));
+            .handle_alive(&mut lab.at(T0), &alive("b", 2, 5));
         let long = RawAddr::mapped("10.0.0.2".parse().expect("an address"));
         for incarnation in [5, 6] {
             let mut claim = alive("b", 2, incarnation);
             claim.addr = long.as_bytes();
-            swim.detector.liveness.handle_alive(&mut lab.at(T), &claim);
+            swim.detector.liveness.handle_alive(&mut lab.at(T0), &claim);
         }
 
         assert!(swim.detector.liveness.disputes.open.is_empty());
@@ -625,7 +628,7 @@ mod tests {
         let long = RawAddr::mapped("10.0.0.1".parse().expect("an address"));
         let mut claim = alive("me", 1, 5);
         claim.addr = long.as_bytes();
-        swim.detector.liveness.handle_alive(&mut lab.at(T), &claim);
+        swim.detector.liveness.handle_alive(&mut lab.at(T0), &claim);
         assert!(swim.detector.liveness.disputes.open.is_empty());
         assert_eq!(
             swim.incarnation(),

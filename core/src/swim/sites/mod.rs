@@ -131,7 +131,7 @@ impl Sites {
                 profile is no faster", cx.config.profile.name);
         }
         let stagger = cx.rng.random_range(Duration::ZERO..interval);
-        cx.timers.set(cx.now + stagger, Timer::Neighbour);
+        cx.timers.set(cx.now + stagger, Timer::SiteProbe);
         self.settings = Some(settings);
     }
 
@@ -325,7 +325,7 @@ impl Sites {
             return None;
         }
         let pace = self.settings.as_ref()?.pace;
-        let interval = pace.interval.saturating_add(cx.slowness.slack());
+        let interval = pace.interval.saturating_add(cx.slowness.average_extra_time());
         let (length, _) = suspicion_bounds(pace.suspicion_mult, 1, self.neighbour_count() + 1, interval);
         Some(FastTime::new(cx.now, length))
     }
@@ -374,7 +374,7 @@ mod tests {
             interval: Duration::from_millis(100),
             ..cx.config.profile.pace()
         };
-        swim.settle(cx, SiteSettings::new("dc", pace));
+        swim.enable_sites(cx, SiteSettings::new("dc", pace));
         swim.set_meta(cx, meta(&[("dc", "east")]), Token(1));
 
         for (number, name, tags) in [

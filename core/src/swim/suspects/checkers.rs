@@ -6,7 +6,7 @@ use crate::wire::message::Ack;
 
 /// Estimates from the last acks how many members check suspects themselves.
 #[derive(Debug, Default)]
-pub struct Checkers {
+pub struct CheckerEstimate {
     /// One bit for each of the last acks, the newest in the lowest place. A set bit means that the sender
     /// does not check suspects.
     serf_acks: u64,
@@ -14,7 +14,7 @@ pub struct Checkers {
     acks: usize,
 }
 
-impl Checkers {
+impl CheckerEstimate {
     /// Records whether the ack of a direct ping came from Fyrd, which a digest or a turn number in the ack
     /// shows.
     pub fn note(&mut self, ack: &Ack<'_>) {
@@ -25,18 +25,18 @@ impl Checkers {
 
     /// The estimated number of members that check suspects, among `members` members. Before the first ack, it
     /// is all of them.
-    pub fn among(&self, members: usize) -> usize {
+    pub fn estimated_count(&self, members: usize) -> usize {
         members - members * self.serf_acks.count_ones() as usize / self.acks.max(1)
     }
 
     /// Returns true if all members check suspects, as far as the last acks show.
-    pub fn are_all(&self) -> bool {
+    pub fn all_seem_to_check(&self) -> bool {
         self.acks > 0 && self.serf_acks == 0
     }
 
     /// Returns true if it is certain that all of `members` members check suspects. After a start, that takes
     /// as many acks as there are members, or 64 in a larger cluster.
-    pub fn are_all_of(&self, members: usize) -> bool {
+    pub fn all_certainly_check(&self, members: usize) -> bool {
         self.serf_acks == 0 && self.acks >= members.min(u64::BITS as usize)
     }
 }
@@ -47,8 +47,8 @@ mod tests {
 
     #[test]
     fn all_members_are_assumed_to_run_fyrd_only_after_enough_acks() {
-        let mut known = Checkers::default();
-        assert!(known.are_all_of(0) && !known.are_all_of(1));
+        let mut known = CheckerEstimate::default();
+        assert!(known.all_certainly_check(0) && !known.all_certainly_check(1));
         let checker = Ack {
             turn: 1,
             ..Ack::default()
@@ -56,20 +56,20 @@ mod tests {
         for _ in 0..3 {
             known.note(&checker);
         }
-        assert!(known.are_all_of(3) && !known.are_all_of(4));
+        assert!(known.all_certainly_check(3) && !known.all_certainly_check(4));
         known.note(&Ack::default());
-        assert!(!known.are_all_of(3));
+        assert!(!known.all_certainly_check(3));
         for _ in 0..64 {
             known.note(&checker);
         }
-        assert!(known.are_all_of(3000));
+        assert!(known.all_certainly_check(3000));
     }
 
     #[test]
     fn the_fraction_of_fyrd_members_is_estimated_from_the_last_64_acks() {
         // The acks from Serf and from Fyrd; then the estimate for 60 members, and whether all count as
         // checkers.
-        for (serf_acks, checkers, among, all) in [
+        for (serf_acks, checkers, estimated_count, all) in [
             (0, 0, 60, false),
             (0, 9, 60, true),
             (1, 0, 0, false),
@@ -77,7 +77,7 @@ mod tests {
             (64, 16, 15, false),
             (64, 64, 60, true),
         ] {
-            let mut known = Checkers::default();
+            let mut known = CheckerEstimate::default();
             let digests =
                 std::iter::repeat_n(&[][..], serf_acks).chain(std::iter::repeat_n(&[1][..], checkers));
             for digest in digests {
@@ -88,8 +88,8 @@ mod tests {
             }
 
             assert_eq!(
-                (known.among(60), known.are_all()),
-                (among, all),
+                (known.estimated_count(60), known.all_seem_to_check()),
+                (estimated_count, all),
                 "{serf_acks} {checkers}"
             );
         }

@@ -31,7 +31,7 @@ use crate::swim::failure::Cause;
 use crate::swim::members::{Facts, Members, NodeId, Record, State};
 use crate::swim::pending::{Purpose, StreamPingResult};
 use crate::swim::sites::fast_time::FastTime;
-use crate::swim::suspects::checkers::Checkers;
+use crate::swim::suspects::checkers::CheckerEstimate;
 use crate::swim::suspects::suspicion::{Check, ControlPings, Evidence, IndirectProbe, Refusals, Suspicion};
 use crate::swim::timers::Timer;
 use crate::swim::view::View;
@@ -74,7 +74,7 @@ const MAX_CHECK_PAUSE_MULT: u32 = 16;
 pub struct Suspects {
     open: BTreeMap<NodeId, Suspicion>,
     /// Estimates how many members check suspects themselves.
-    pub checkers: Checkers,
+    pub checkers: CheckerEstimate,
 }
 
 impl Suspects {
@@ -143,7 +143,7 @@ impl Suspects {
             if !was_broadcast {
                 view.broadcast_suspect(id, suspect);
             }
-            if evidence.is_first_hand() {
+            if evidence.has_refused_this_node() {
                 // The queue keeps only the newest message about a member, so gossip could lose a witness.
                 // That is why the witnesses also tell each other directly.
                 send_refusal(cx, &view.members, id, suspect.from);
@@ -158,10 +158,10 @@ impl Suspects {
     ///
     /// This node may have missed the dead message. If the member's host refuses the connection, this node
     /// reports that in a suspect message, and a peer that knows of the failure resends the dead message
-    /// ([`repeat_death`]). If there are many suspects, a partition has probably just healed. Then most of
+    /// ([`resend_dead_message`]). If there are many suspects, a partition has probably just healed. Then most of
     /// them are alive, and this node checks none.
-    pub fn check_death(&mut self, cx: &mut Context<'_>, view: &mut View, name: &str) {
-        if !cx.uses_refusals() || self.open.len() > MAX_SIMULTANEOUS_REFUSALS {
+    pub fn verify_reported_death(&mut self, cx: &mut Context<'_>, view: &mut View, name: &str) {
+        if !cx.refusals_are_evidence() || self.open.len() > MAX_SIMULTANEOUS_REFUSALS {
             return;
         }
         let Some(id) = view.members.find(name) else {
@@ -170,7 +170,7 @@ impl Suspects {
         match self.evidence(id) {
             // This node has reported a refusal already, but no peer knew of the death then. So it reports the
             // refusal again.
-            Some(evidence) if evidence.is_first_hand() => self.broadcast_refusal(cx, view, id),
+            Some(evidence) if evidence.has_refused_this_node() => self.broadcast_refusal(cx, view, id),
             Some(evidence) if evidence.check.is_none() => self.start_check(cx, &view.members, id),
             _ => {}
         }
@@ -190,13 +190,13 @@ impl Suspects {
         let is_first = evidence.draws == 0;
         let is_next =
             evidence.due.is_none() && evidence.draws <= MAX_REDRAWS && (1..MAX_WITNESSES).contains(&known);
-        if evidence.checks > 0 || evidence.is_first_hand() || !(is_first || is_next) {
+        if evidence.checks > 0 || evidence.has_refused_this_node() || !(is_first || is_next) {
             return;
         }
 
         let [behind, before] = members.ring_from(members.me());
         let others = (behind.len() + before.len()).saturating_sub(suspects);
-        let checkers = self.checkers.among(others).max(1);
+        let checkers = self.checkers.estimated_count(others).max(1);
         let chance = wanted_checkers as f64 * f64::from(1 << evidence.draws) / checkers as f64;
         evidence.draws += 1;
         if cx.rng.random::<f64>() < chance {
@@ -281,7 +281,7 @@ impl Suspects {
     }
 
     /// A suspect in this node's site that this node has not probed since the suspicion began.
-    pub fn accused_neighbour(&self) -> Option<NodeId> {
+    pub fn unprobed_suspect_in_site(&self) -> Option<NodeId> {
         let needs_probe = |suspicion: &Suspicion| suspicion.fast.as_ref().is_some_and(FastTime::needs_probe);
         let mut open = self.open.iter();
         open.find_map(|(&id, suspicion)| needs_probe(suspicion).then_some(id))
@@ -309,7 +309,7 @@ impl Suspects {
         if let Some(at) = evidence.check.take().and_then(|check| check.refused) {
             return self.note_refusal(cx, view, id, at);
         }
-        if evidence.is_first_hand() {
+        if evidence.has_refused_this_node() {
             self.start_check(cx, &view.members, id);
             self.ping_controls(cx, &view.members, id);
         } else {
@@ -325,7 +325,7 @@ impl Suspects {
         let Some(evidence) = self.evidence(id) else {
             return false;
         };
-        let is_first = !evidence.is_first_hand();
+        let is_first = !evidence.has_refused_this_node();
         evidence.note_refusal(at);
 
         // A probe of the suspect may have been refused in the meantime, too. The next check is then planned
@@ -373,7 +373,7 @@ impl Suspects {
     /// Asks some members to ping a suspect whose host has refused this node. This is not necessary if all
     /// members check suspects themselves.
     fn ping_indirectly(&mut self, cx: &mut Context<'_>, view: &mut View, id: NodeId) {
-        if self.checkers.are_all() {
+        if self.checkers.all_seem_to_check() {
             return;
         }
         let Some(record) = view.members.get(id) else {
@@ -550,7 +550,7 @@ impl Suspects {
     /// even if it receives no messages.
     pub fn is_refused_by_several(&self) -> bool {
         let all = self.open.values();
-        let mut refusing = all.filter(|suspicion| suspicion.evidence.is_first_hand());
+        let mut refusing = all.filter(|suspicion| suspicion.evidence.has_refused_this_node());
         refusing.nth(1).is_some()
     }
 }
@@ -579,7 +579,7 @@ fn send_refusal(cx: &mut Context<'_>, members: &Members, id: NodeId, witness: &s
 ///
 /// Otherwise the accuser would wait in vain for a refutation. Only the accuser itself gets this answer,
 /// because other members may only be passing on an old message.
-pub fn repeat_refutation(cx: &mut Context<'_>, members: &Members, source: SocketAddr, accuser: &str) {
+pub fn resend_refutation(cx: &mut Context<'_>, members: &Members, source: SocketAddr, accuser: &str) {
     if let Some(me) = members.own() {
         let plain = encoded(|out| me.facts.alive(me.incarnation).encode(out));
         reply_to_accuser(cx, members, source, accuser, plain);
@@ -590,7 +590,12 @@ pub fn repeat_refutation(cx: &mut Context<'_>, members: &Members, source: Socket
 ///
 /// The other members do not suspect the dead member any more, so they confirm nothing. Without this answer,
 /// the peer would wait as long as for a silent host.
-pub fn repeat_death(cx: &mut Context<'_>, members: &Members, source: SocketAddr, suspect: &Suspect<'_>) {
+pub fn resend_dead_message(
+    cx: &mut Context<'_>,
+    members: &Members,
+    source: SocketAddr,
+    suspect: &Suspect<'_>,
+) {
     if !suspect.refused {
         return;
     }

@@ -175,7 +175,7 @@ impl Evidence {
     }
 
     /// Returns true if the suspect's host has refused a connection of this node itself.
-    pub fn is_first_hand(&self) -> bool {
+    pub fn has_refused_this_node(&self) -> bool {
         self.refused.is_some()
     }
 

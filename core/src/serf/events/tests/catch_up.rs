@@ -259,7 +259,7 @@ fn moving_to_another_cluster_makes_the_next_run_ignore_the_stored_events() {
         for peer in peers {
             peer.merge_into(&mut node);
         }
-        assert_eq!(node.serf.marks().event_floor, floor, "{peers:?}");
+        assert_eq!(node.serf.snapshot_clocks().event_floor, floor, "{peers:?}");
     }
 }
 
@@ -538,7 +538,7 @@ fn events_sent_while_a_node_was_failed_count_as_handled_elsewhere() {
             "{peer:?}"
         );
         let joined_at = if failed.is_empty() { START } else { node.now };
-        assert_eq!(node.serf.since("me"), Some(joined_at));
+        assert_eq!(node.serf.status_since("me"), Some(joined_at));
     }
 }
 

@@ -158,7 +158,7 @@ fn the_snapshot_keeps_only_events_of_the_last_512_lamport_times() {
         gossip_event(&mut node, ltime, "new");
         node.expect(expected);
     }
-    assert_eq!(node.serf.marks().event_floor, 489);
+    assert_eq!(node.serf.snapshot_clocks().event_floor, 489);
 }
 
 #[test]
@@ -225,7 +225,7 @@ fn a_member_join_stops_coalescable_events_from_sharing_a_lamport_time() {
         }
         node.serf.user_event("deploy", b"own", true).unwrap();
         assert_eq!(last_gossiped(&mut node).ltime, ltime);
-        assert_eq!(node.serf.announced().event, ltime + 1);
+        assert_eq!(node.serf.sent_clocks().event, ltime + 1);
     }
 }
 

@@ -114,7 +114,7 @@ fn probe(node: &mut TestNode, name: &str) {
     let mut ping = Vec::new();
     Ping::default().encode(&mut ping);
     node.serf.send(addr_of(name), ping, false);
-    node.serf.probed(node.now, &facts_of(name));
+    node.serf.probe_sent(node.now, &facts_of(name));
 }
 
 #[test]

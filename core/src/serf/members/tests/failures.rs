@@ -272,7 +272,7 @@ fn reaped_members_are_still_dialled_if_half_of_the_cluster_failed_together() {
         }
         node.wait(RECONNECT_TIMEOUT + secs(15));
 
-        assert_eq!(node.serf.known(), 1 + live.len());
+        assert_eq!(node.serf.member_count(), 1 + live.len());
         assert_eq!(dialled(&node), expected, "{live:?} {failures:?}");
     }
 }

@@ -10,7 +10,7 @@ fn only_a_newer_intent_changes_a_member_and_is_rebroadcast() {
     let mut node = cluster(&["a"]);
     node.leave_intent("a", 5);
     node.expect(&["store: a leaving 5", "gossip: leave a 5"]);
-    assert_eq!(node.serf.silent_changes(), 1);
+    assert_eq!(node.serf.changes_without_event(), 1);
     for ltime in [4, 5] {
         node.leave_intent("a", ltime);
         node.prune_intent("a", ltime);
@@ -19,7 +19,7 @@ fn only_a_newer_intent_changes_a_member_and_is_rebroadcast() {
     node.expect(&[]);
     node.join_intent("a", 6);
     node.expect(&["store: a alive 6", "gossip: join a 6"]);
-    assert_eq!(node.serf.silent_changes(), 2);
+    assert_eq!(node.serf.changes_without_event(), 2);
 
     node.dead("a");
     node.take();
@@ -82,7 +82,7 @@ fn a_leaving_node_refutes_no_intent() {
     let mut node = cluster(&["a"]);
     assert!(node.serf.begin_leave(node.now, Token(9)));
     node.expect(&["gossip: leave me 1"]);
-    assert_eq!(node.serf.take_finished(), [Token(9)]);
+    assert_eq!(node.serf.take_finished_broadcasts(), [Token(9)]);
     node.leave_intent("me", 1);
     node.leave_intent("me", 2);
     node.push_pull(state_with_left("me", 3));

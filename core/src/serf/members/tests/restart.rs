@@ -27,16 +27,16 @@ fn after_a_restart_only_failed_and_left_members_are_listed_at_once() {
     node.expect(&[]);
     assert_eq!(node.members(), "c failed, d left");
     assert_eq!(node.serf.live_count(), 1);
-    assert_eq!(node.serf.since("c"), Some(START - secs(100)));
-    assert_eq!(node.serf.since("d"), Some(START));
+    assert_eq!(node.serf.status_since("c"), Some(START - secs(100)));
+    assert_eq!(node.serf.status_since("d"), Some(START));
     assert_eq!(presumed_gone(&node), "a failed, b left, e failed");
     assert_eq!(node.length("recent intents"), 2);
-    assert!(node.serf.misses_all());
+    assert!(node.serf.awaits_rejoin());
 
     node.alive("e");
     node.push_pull(PushPullState::default());
-    assert!(!node.serf.misses_all());
-    assert!(!restored(&[]).serf.misses_all());
+    assert!(!node.serf.awaits_rejoin());
+    assert!(!restored(&[]).serf.awaits_rejoin());
     assert_eq!(node.serf.missing_member_count(), 2);
     assert!(node.serf.remembers("e") && !node.serf.remembers("c"));
     assert_eq!(node.serf.sought(), ["a", "b", "c"].map(facts_of));
@@ -69,8 +69,8 @@ fn members_missing_after_a_restart_are_declared_gone_after_a_reconnect_interval(
         "store: d left 6",
         "store: e failed 5",
     ]);
-    assert_eq!(node.serf.since("c"), Some(reported_at - secs(100)));
-    assert_eq!(node.serf.since("e"), Some(node.now));
+    assert_eq!(node.serf.status_since("c"), Some(reported_at - secs(100)));
+    assert_eq!(node.serf.status_since("e"), Some(node.now));
     assert_eq!(node.length("inherited failures"), 0);
     assert!(!node.serf.remembers("a"));
 }
@@ -94,7 +94,7 @@ fn a_member_keeps_its_join_time_if_a_push_pull_repeats_its_stored_intent() {
     node.wait(secs(400));
     node.alive("a");
     node.push_pull(state_with_intent("a", 5));
-    assert_eq!(node.serf.since("a"), Some(START - secs(100)));
+    assert_eq!(node.serf.status_since("a"), Some(START - secs(100)));
 }
 
 #[test]

@@ -29,7 +29,7 @@ fn each_change_of_status_is_emitted_and_stored_once() {
     node.wait(secs(2));
     assert!(!node.alive("a"));
     node.expect(&["member-join a", "store: a alive 0"]);
-    assert_eq!(node.serf.since("a"), Some(node.now));
+    assert_eq!(node.serf.status_since("a"), Some(node.now));
 
     node.wait(secs(2));
     let failed_at = node.now;
@@ -47,7 +47,7 @@ fn each_change_of_status_is_emitted_and_stored_once() {
     node.dead("x");
     node.expect(&["member-leave a", "store: a left 0"]);
     assert_eq!(counts(&node), (1, 0, 1));
-    assert_eq!(node.serf.since("a"), Some(failed_at));
+    assert_eq!(node.serf.status_since("a"), Some(failed_at));
     assert_eq!(node.serf.failed_since(START), []);
 }
 
@@ -71,7 +71,7 @@ fn a_failed_member_reported_alive_stays_listed_as_failed_until_it_answers() {
     node.expect(&["member-join a"]);
     assert_eq!(node.members(), "a alive");
     assert_eq!(counts(&node), (2, 0, 0));
-    assert_eq!(node.serf.since("a"), Some(node.now));
+    assert_eq!(node.serf.status_since("a"), Some(node.now));
 }
 
 #[test]
@@ -142,7 +142,7 @@ fn an_address_change_of_a_lone_node_emits_no_update_event() {
     let mut node = cluster(&[]);
     node.serf.member_updated(node.now, &facts_at("me", "g"));
     node.expect(&[]);
-    assert_eq!(node.serf.silent_changes(), 1);
+    assert_eq!(node.serf.changes_without_event(), 1);
     assert_eq!(*node.serf.own_facts(), *facts_at("me", "g"));
     node.serf.member_updated(node.now, &facts_at("me", "g"));
     node.expect(&["member-update me"]);
@@ -155,7 +155,7 @@ fn an_address_change_of_a_lone_node_emits_no_update_event() {
     node.serf.member_updated(node.now, &facts_of("x"));
     node.expect(&["member-update me", "member-update a", "store: a alive 0 v=2"]);
     assert_eq!(*node.serf.own_facts(), *facts_of("me"));
-    assert_eq!(node.serf.silent_changes(), 1);
+    assert_eq!(node.serf.changes_without_event(), 1);
 }
 
 #[test]
@@ -181,7 +181,7 @@ fn failures_count_as_unconfirmed_while_this_node_is_isolated() {
     node.alive("b");
     assert_eq!(unconfirmed_failures(&node), ["b"]);
     node.dead("b");
-    assert_eq!(node.serf.silent_changes(), 1);
+    assert_eq!(node.serf.changes_without_event(), 1);
     node.alive("b");
     assert_eq!(unconfirmed_failures(&node), [""; 0]);
 
@@ -198,7 +198,7 @@ fn a_new_member_does_not_inherit_the_unconfirmed_failure_of_a_pruned_member() {
     node.alive("b");
     node.serf.isolation_changed(node.now, false);
     node.dead("b");
-    assert_eq!(node.serf.silent_changes(), 0);
+    assert_eq!(node.serf.changes_without_event(), 0);
     assert_eq!(counts(&node), (1, 1, 0));
 }
 
@@ -257,11 +257,11 @@ fn a_full_member_list_drops_the_members_that_are_gone_longest() {
     config.records = false;
     let mut serf = Serf::new(config, (*facts_of("me")).clone(), &memory, START);
     serf.members.expire_missing_members(&mut serf.cx);
-    assert_eq!((serf.known(), serf.status_of("b")), (MAX_MEMBERS, None));
+    assert_eq!((serf.member_count(), serf.status_of("b")), (MAX_MEMBERS, None));
 
     serf.member_joined(START, &facts_of("c"), true);
     let dropped = MAX_MEMBERS / 8;
-    assert_eq!(serf.known(), MAX_MEMBERS - dropped + 1);
+    assert_eq!(serf.member_count(), MAX_MEMBERS - dropped + 1);
     let statuses = [dropped - 1, dropped].map(|number| serf.status_of(&format!("n{number}")));
     assert_eq!(statuses, [None, Some(Left)]);
     assert_eq!(

@@ -143,7 +143,7 @@ fn the_retries_of_all_queries_share_one_rate_limit() {
 #[test]
 fn each_retry_of_an_internal_query_has_a_new_id() {
     let mut node = cluster(&["a"]);
-    let key = node.serf.ask(node.now, "a", b"other".into()).unwrap();
+    let key = node.serf.send_request(node.now, "a", b"other".into()).unwrap();
     node.take();
     let mut ids = BTreeSet::from([key.1]);
     let mut next_ltime = |node: &mut TestNode| {
@@ -195,7 +195,7 @@ fn a_member_that_only_acks_a_report_request_gets_two_retries() {
 fn a_retry_has_the_current_address_of_this_node() {
     let mut node = cluster(&["a"]);
     start(&mut node, &query_to(&["a"], secs(10)));
-    node.serf.move_to(facts_of("x").addr, 7000);
+    node.serf.set_address(facts_of("x").addr, 7000);
     node.wait(millis(400));
     let retry = node.last_query();
     assert_eq!((retry.addr, retry.port), (&[10, 0, 0, b'x'][..], 7000));

@@ -15,7 +15,7 @@ fn each_ack_and_response_to_a_query_is_reported_once() {
     };
     let key = start(&mut node, &params);
     node.expect(&["query 1 load", "ack of me", "gossip: query 1 load"]);
-    assert_eq!(node.serf.announced().query, 2);
+    assert_eq!(node.serf.sent_clocks().query, 2);
 
     for _ in 0..2 {
         node.response(key, "a", FLAG_ACK, b"");
@@ -158,8 +158,8 @@ fn a_query_to_one_member_ends_when_that_member_answers() {
     let mut node = cluster(&["a", "b"]);
     node.dead("b");
     node.take();
-    assert!(node.serf.ask(node.now, "b", b"other".into()).is_err());
-    let key = node.serf.ask(node.now, "a", b"other".into()).unwrap();
+    assert!(node.serf.send_request(node.now, "b", b"other".into()).is_err());
+    let key = node.serf.send_request(node.now, "a", b"other".into()).unwrap();
     node.response(key, "a", FLAG_ACK, b"");
     node.response(key, "a", FLAG_ACK | FLAG_RUNNING, b"still running");
     node.expect(&["udp a: query 0 _serf_ping", "ack of a"]);
@@ -168,7 +168,7 @@ fn a_query_to_one_member_ends_when_that_member_answers() {
     assert_eq!(node.serf.stats().query_time, 1);
 
     node.serf.advance_query_clock();
-    let key = node.serf.ask(node.now, "a", b"other".into()).unwrap();
+    let key = node.serf.send_request(node.now, "a", b"other".into()).unwrap();
     node.serf.end_query(key);
     node.wait(secs(10));
     node.expect(&["udp a: query 1 _serf_ping", "query done"]);

@@ -17,7 +17,7 @@ use crate::wire::message::Message;
 fn reveal_gap(node: &mut TestNode, sender: u8, gap: u64) {
     node.lab.gap = Some(gap);
     node.receive(addr(sender), &Message::User(b"event"));
-    node.with(|swim, cx| swim.spread(cx));
+    node.with(|swim, cx| swim.schedule_gossip(cx));
 }
 
 /// The time in milliseconds and the peer of each push/pull in the next `millis`, in steps of 10 ms.
@@ -41,7 +41,7 @@ fn a_missing_event_triggers_push_pulls_with_exponential_backoff() {
             matches!(first[..], [(200.., to)] if to == addr(sender)),
             "{first:?}"
         );
-        assert!(!node.swim.detector.liveness.view.repair.allows_exchange(node.now));
+        assert!(!node.swim.detector.liveness.view.repair.is_backoff_over(node.now));
         let later = push_pulls_within(&mut node, 10_000);
         let pauses = later.iter().map(|(at, _)| 400 + at - first[0].0);
         assert_eq!(Vec::from_iter(pauses), [1000, 3000, 7000]);
@@ -86,7 +86,7 @@ fn push_pull_retries_stop_once_the_missing_event_arrives() {
     reveal_gap(&mut node, 2, 7);
     assert_eq!(push_pulls_within(&mut node, 1400).len(), 2);
     node.lab.gap = None;
-    node.with(|swim, cx| swim.spread(cx));
+    node.with(|swim, cx| swim.schedule_gossip(cx));
     assert_eq!(push_pulls_within(&mut node, 5000), []);
 }
 

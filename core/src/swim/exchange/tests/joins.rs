@@ -218,7 +218,7 @@ fn a_join_identifies_an_unexpected_node_only_if_it_may_be_a_member() {
 
         assert_eq!(next_steps(&mut node), expected, "row {row}");
         assert_eq!(
-            node.swim.mismatch().is_some(),
+            node.swim.encryption_mismatch().is_some(),
             cause == Some(other_key),
             "row {row}"
         );

@@ -34,16 +34,16 @@ type SiteHash = u64;
 
 /// A link to another site on which this node checks that each broadcast is echoed.
 #[derive(Debug)]
-struct Watched {
+struct WatchedLink {
     site: SiteHash,
     /// The other site's sender.
     sender: Arc<Facts>,
-    fallbacks: Fallbacks,
+    fallbacks: RetransmitTargets,
 }
 
 /// The hosts to which a message is retransmitted if the other site does not echo it.
 #[derive(Clone, Debug)]
-struct Fallbacks {
+struct RetransmitTargets {
     /// All hosts of the other site.
     hosts: Arc<Hosts>,
     /// The other site's watcher, which is skipped because it may be dead. `None` if it is that site's only
@@ -53,7 +53,7 @@ struct Fallbacks {
 
 /// A broadcast that another site has not echoed yet, and so may have missed.
 #[derive(Debug)]
-struct Expected {
+struct AwaitedEcho {
     site: SiteHash,
     hash: u64,
     message: Vec<u8>,
@@ -61,7 +61,7 @@ struct Expected {
     retransmits_left: u32,
     /// The retransmission targets, copied so that the message is still delivered if other hosts take over the
     /// link.
-    fallbacks: Fallbacks,
+    fallbacks: RetransmitTargets,
 }
 
 /// This node's roles in the links between its site and the adjacent sites.
@@ -71,10 +71,10 @@ pub(super) struct RingLinks {
     link_hosts: Vec<LinkHosts>,
     /// The hosts in other sites to which this node forwards every broadcast.
     watchers: Vec<Arc<Facts>>,
-    watched: Vec<Watched>,
+    watched: Vec<WatchedLink>,
     /// The hashes of the last messages from the sites whose echoes this node checks.
     received: VecDeque<(SiteHash, u64)>,
-    expected: Vec<Expected>,
+    expected: Vec<AwaitedEcho>,
 }
 
 impl RingLinks {
@@ -91,7 +91,7 @@ impl RingLinks {
         self.watched.clear();
         let known = std::mem::take(&mut self.link_hosts);
 
-        for there @ (name, hosts) in neighbours {
+        for remote_site @ (name, hosts) in neighbours {
             let mut link_hosts = |site, other| {
                 let link_hosts = LinkHosts::find(members, site, other, &known, changed);
                 let roles = link_hosts.roles();
@@ -103,7 +103,7 @@ impl RingLinks {
             else {
                 continue;
             };
-            let Some([sender, watcher]) = link_hosts(there, own_site.0) else {
+            let Some([sender, watcher]) = link_hosts(remote_site, own_site.0) else {
                 continue;
             };
 
@@ -112,10 +112,10 @@ impl RingLinks {
                 self.watchers.extend(facts(watcher));
             }
             if own_watcher == members.me() {
-                self.watched.extend(facts(sender).map(|sender| Watched {
+                self.watched.extend(facts(sender).map(|sender| WatchedLink {
                     site: stable_hash([name.as_bytes()]),
                     sender,
-                    fallbacks: Fallbacks {
+                    fallbacks: RetransmitTargets {
                         hosts: Arc::clone(hosts),
                         except: (hosts.ids.len() > 1).then_some(watcher),
                     },
@@ -155,7 +155,7 @@ impl RingLinks {
             for message in packet.messages() {
                 let hash = stable_hash([&message[1..]]);
                 if self.expected.len() < MAX_TRACKED_MESSAGES && !self.received.contains(&(link.site, hash)) {
-                    self.expected.push(Expected {
+                    self.expected.push(AwaitedEcho {
                         site: link.site,
                         hash,
                         message: message.to_vec(),
@@ -180,7 +180,7 @@ impl RingLinks {
     pub fn tick(&mut self, cx: &mut Context<'_>, members: &Members) {
         let now = cx.now;
         let late = self.expected.extract_if(.., |expected| expected.deadline <= now);
-        let mut by_site: BTreeMap<SiteHash, Vec<Expected>> = BTreeMap::new();
+        let mut by_site: BTreeMap<SiteHash, Vec<AwaitedEcho>> = BTreeMap::new();
         for expected in late {
             by_site.entry(expected.site).or_default().push(expected);
         }
@@ -197,7 +197,7 @@ impl RingLinks {
 
             let deadline = now + reply_timeout(cx, to);
             let left = late.into_iter().filter(|expected| expected.retransmits_left > 1);
-            self.expected.extend(left.map(|expected| Expected {
+            self.expected.extend(left.map(|expected| AwaitedEcho {
                 deadline,
                 retransmits_left: expected.retransmits_left - 1,
                 ..expected

@@ -42,17 +42,17 @@ impl LinkHosts {
             link_hosts.lowest.clone_from(&known.lowest);
             let new = changed.iter().filter(|id| hosts.ids.contains(id));
             for &id in new {
-                link_hosts.offer(members, id);
+                link_hosts.consider_host(members, id);
             }
         } else {
             for id in hosts.ids.iter() {
-                link_hosts.offer(members, id);
+                link_hosts.consider_host(members, id);
             }
         }
         link_hosts
     }
 
-    fn offer(&mut self, members: &Members, id: NodeId) {
+    fn consider_host(&mut self, members: &Members, id: NodeId) {
         if let Some(record) = members.get(id) {
             let hash = stable_hash([self.other.as_bytes(), record.facts.name.as_bytes()]);
             self.lowest.push((hash, id));

@@ -321,7 +321,7 @@ proptest! {
             let subjects = model.items.iter().filter(|item| item.3.is_some()).count();
             prop_assert_eq!(queue.by_subject.len(), subjects);
             prop_assert_eq!(queue.slots.iter().flatten().count(), queue.len());
-            prop_assert_eq!(queue.order.values().map(Run::len).sum::<usize>(), queue.len());
+            prop_assert_eq!(queue.order.values().map(RankGroup::len).sum::<usize>(), queue.len());
             prop_assert!(queue.order.values().all(|run| !run.is_empty()));
         }
     }

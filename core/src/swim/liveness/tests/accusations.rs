@@ -15,8 +15,8 @@ fn accusation<'a>(node: &'a str, from: &'a str) -> Suspect<'a> {
 
 #[test]
 fn a_member_is_suspected_even_if_this_node_has_a_higher_incarnation() {
-    let (mut swim, mut lab) = among(&["b", "c"]);
-    let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T));
+    let (mut swim, mut lab) = node_with_members(&["b", "c"]);
+    let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T0));
     liveness.view.refute(cx, 7);
     liveness.handle_suspect(cx, addr(3), &accusation("b", "c"));
     assert_eq!(state(&swim, "b"), Some((State::Suspect, 1)));
@@ -33,11 +33,11 @@ fn an_outdated_suspect_message_makes_a_node_resend_its_refutation() {
                 swim.detector
                     .liveness
                     .view
-                    .announce_leave(&mut lab.at(T), Token(1))
+                    .announce_leave(&mut lab.at(T0), Token(1))
             },
             0,
         ),
-        (|swim, lab| swim.detector.liveness.withdraw(&mut lab.at(T)), 0),
+        (|swim, lab| swim.detector.liveness.withdraw(&mut lab.at(T0)), 0),
         (
             |_, lab| lab.shared.config.profile.evidence_pause = Duration::ZERO,
             0,
@@ -45,12 +45,12 @@ fn an_outdated_suspect_message_makes_a_node_resend_its_refutation() {
     ];
 
     for (row, (change, sent)) in table.into_iter().enumerate() {
-        let (mut swim, mut lab) = among(&["b"]);
-        swim.detector.liveness.view.refute(&mut lab.at(T), 1);
+        let (mut swim, mut lab) = node_with_members(&["b"]);
+        swim.detector.liveness.view.refute(&mut lab.at(T0), 1);
         change(&mut swim, &mut lab);
         swim.detector
             .liveness
-            .handle_suspect(&mut lab.at(T), addr(2), &accusation("me", "b"));
+            .handle_suspect(&mut lab.at(T0), addr(2), &accusation("me", "b"));
         assert_eq!(lab.sent.len(), sent, "row {row}");
     }
 }
@@ -59,9 +59,9 @@ fn an_outdated_suspect_message_makes_a_node_resend_its_refutation() {
 #[test]
 fn a_peer_that_suspects_a_dead_member_is_sent_the_dead_message() {
     for (pause, told) in [(2, &[addr(3)][..]), (0, &[])] {
-        let (mut swim, mut lab) = among(&["b", "c"]);
+        let (mut swim, mut lab) = node_with_members(&["b", "c"]);
         lab.shared.config.profile.evidence_pause = Duration::from_secs(pause);
-        let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T));
+        let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T0));
         liveness.handle_dead(cx, "b", 1, "me");
         liveness.handle_suspect(
             cx,
@@ -78,11 +78,11 @@ fn a_peer_that_suspects_a_dead_member_is_sent_the_dead_message() {
 /// A node in one site with "b" and "c". It suspects "b", and has all confirmations already, from other sites.
 fn with_suspected_neighbour() -> (Swim, Lab) {
     let far = ["x", "y", "z"];
-    let (mut swim, mut lab) = among(&far);
-    let (cx, meta) = (&mut lab.at(T), &tags(&[("dc", "east")]));
+    let (mut swim, mut lab) = node_with_members(&far);
+    let (cx, meta) = (&mut lab.at(T0), &tags(&[("dc", "east")]));
     let mut pace = cx.config.profile.pace();
     pace.interval /= 10;
-    swim.settle(cx, SiteSettings::new("dc", pace));
+    swim.enable_sites(cx, SiteSettings::new("dc", pace));
     swim.set_meta(cx, meta.clone(), Token(1));
 
     let liveness = &mut swim.detector.liveness;
@@ -108,7 +108,7 @@ fn with_suspected_neighbour() -> (Swim, Lab) {
 #[test]
 fn a_new_confirmation_from_the_same_site_is_gossiped_once() {
     let (mut swim, mut lab) = with_suspected_neighbour();
-    let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T));
+    let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T0));
     let id = liveness.view.members.find("b").expect("a member");
 
     // This node counts as an accuser within the site only after its own probe, not after a push/pull.
@@ -141,8 +141,8 @@ fn connections_refused_by_two_hosts_show_that_this_node_is_not_isolated() {
         (&["b"], State::Suspect),
         (&["c", "d"], State::Suspect),
     ] {
-        let (mut swim, mut lab) = among(&["b", "c", "d", "e"]);
-        let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T));
+        let (mut swim, mut lab) = node_with_members(&["b", "c", "d", "e"]);
+        let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T0));
         liveness.suspect(cx, "b", 1, "me");
         for name in refusing {
             liveness.suspect(cx, name, 1, "me");
@@ -151,7 +151,7 @@ fn connections_refused_by_two_hosts_show_that_this_node_is_not_isolated() {
                 seq_no: 1,
                 peers: Vec::new(),
             };
-            liveness.handle_refusal(cx, id, T, asked, &[]);
+            liveness.handle_refusal(cx, id, T0, asked, &[]);
         }
 
         let id = liveness.view.members.find("b").expect("a member");
@@ -164,13 +164,13 @@ fn connections_refused_by_two_hosts_show_that_this_node_is_not_isolated() {
 
 #[test]
 fn a_nack_counts_as_evidence_against_a_suspect_that_refuses_connections() {
-    let (mut swim, mut lab) = among(&["b", "c"]);
-    let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T));
+    let (mut swim, mut lab) = node_with_members(&["b", "c"]);
+    let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T0));
     liveness.suspect(cx, "b", 1, "me");
     let members = &liveness.view.members;
     let id = members.find("b").expect("a member");
     let peers = vec![Arc::clone(&members.by_name("c").expect("a member").facts)];
-    liveness.handle_refusal(cx, id, T, IndirectProbe { seq_no: 1, peers }, &[addr(3)]);
+    liveness.handle_refusal(cx, id, T0, IndirectProbe { seq_no: 1, peers }, &[addr(3)]);
     let evidence = &liveness.suspects.get(id).expect("a suspicion").evidence;
     assert_eq!(evidence.witnesses, ["c".into()]);
 }
@@ -178,23 +178,23 @@ fn a_nack_counts_as_evidence_against_a_suspect_that_refuses_connections() {
 #[test]
 fn an_unreachable_node_does_not_count_dead_messages_about_itself() {
     for (is_withdrawn, counted) in [(false, 3), (true, 0)] {
-        let (mut swim, mut lab) = among(&["b"]);
+        let (mut swim, mut lab) = node_with_members(&["b"]);
         let liveness = &mut swim.detector.liveness;
         if is_withdrawn {
-            liveness.withdraw(&mut lab.at(T));
+            liveness.withdraw(&mut lab.at(T0));
         }
         for incarnation in 1..=3 {
-            liveness.handle_dead(&mut lab.at(T), "me", incarnation, "b");
+            liveness.handle_dead(&mut lab.at(T0), "me", incarnation, "b");
         }
-        assert_eq!(swim.accused(), counted);
+        assert_eq!(swim.recent_accusations(), counted);
     }
 }
 
 #[test]
 fn a_leave_after_a_failure_changes_the_state_to_left() {
-    let (mut swim, mut lab) = among(&["b"]);
+    let (mut swim, mut lab) = node_with_members(&["b"]);
     for from in ["c", "b"] {
-        swim.detector.liveness.handle_dead(&mut lab.at(T), "b", 1, from);
+        swim.detector.liveness.handle_dead(&mut lab.at(T0), "b", 1, from);
     }
     assert_eq!(state(&swim, "b"), Some((State::Left, 1)));
 }
@@ -206,8 +206,8 @@ fn a_late_ack_from_the_same_site_restores_the_full_suspicion_timeout() {
         let liveness = &mut swim.detector.liveness;
         let id = liveness.view.members.find("b").expect("a member");
         let full = liveness.suspects.deadlines();
-        liveness.suspect(&mut lab.at(T), "b", 1, "c");
-        liveness.accuse_after_probe(&mut lab.at(T), id, &accusation("b", "me"), 7);
+        liveness.suspect(&mut lab.at(T0), "b", 1, "c");
+        liveness.accuse_after_probe(&mut lab.at(T0), id, &accusation("b", "me"), 7);
         liveness.suspects.handle_ack(id, seq_no);
         assert_eq!(liveness.suspects.deadlines() == full, is_restored);
     }
@@ -216,15 +216,15 @@ fn a_late_ack_from_the_same_site_restores_the_full_suspicion_timeout() {
 #[test]
 fn a_dead_message_is_not_resent_for_a_leave_or_an_older_incarnation() {
     for (declared_by, incarnation, told) in [("me", 1, 1), ("me", 2, 0), ("b", 1, 0)] {
-        let (mut swim, mut lab) = among(&["b", "c"]);
+        let (mut swim, mut lab) = node_with_members(&["b", "c"]);
         let liveness = &mut swim.detector.liveness;
-        liveness.handle_dead(&mut lab.at(T), "b", 1, declared_by);
+        liveness.handle_dead(&mut lab.at(T0), "b", 1, declared_by);
         let refusal = Suspect {
             incarnation,
             refused: true,
             ..accusation("b", "c")
         };
-        liveness.handle_suspect(&mut lab.at(T), addr(3), &refusal);
+        liveness.handle_suspect(&mut lab.at(T0), addr(3), &refusal);
         assert_eq!(lab.sent.len(), told, "{declared_by} {incarnation}");
     }
 }
@@ -232,17 +232,18 @@ fn a_dead_message_is_not_resent_for_a_leave_or_an_older_incarnation() {
 #[test]
 fn repeated_pings_to_a_suspect_stop_once_it_refutes() {
     for (has_refuted, is_accused_again, pings) in [(false, false, 1), (true, false, 0), (true, true, 0)] {
-        let (mut swim, mut lab) = among(&["b", "c"]);
+        let (mut swim, mut lab) = node_with_members(&["b", "c"]);
         let liveness = &mut swim.detector.liveness;
         let id = liveness.view.members.find("b").expect("a member");
-        liveness.accuse_after_probe(&mut lab.at(T), id, &accusation("b", "me"), 7);
+        liveness.accuse_after_probe(&mut lab.at(T0), id, &accusation("b", "me"), 7);
         if has_refuted {
-            liveness.handle_alive(&mut lab.at(T), &alive("b", 2, 2));
+            liveness.handle_alive(&mut lab.at(T0), &alive("b", 2, 2));
         }
         if is_accused_again {
-            liveness.suspect(&mut lab.at(T), "b", 2, "c");
+            liveness.suspect(&mut lab.at(T0), "b", 2, "c");
         }
-        swim.detector.handle_timer(&mut lab.at(T), Timer::PingSuspect(id));
+        swim.detector
+            .handle_timer(&mut lab.at(T0), Timer::PingSuspect(id));
         assert_eq!(lab.sent.len(), pings, "{has_refuted} {is_accused_again}");
     }
 }

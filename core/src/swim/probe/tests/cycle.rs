@@ -12,7 +12,7 @@ use crate::wire::message::Alive;
 const TIMEOUT: Duration = Duration::from_millis(500);
 const INTERVAL: Duration = Duration::from_secs(1);
 
-struct Bench {
+struct Fixture {
     prober: Prober,
     liveness: Liveness,
     lab: Lab,
@@ -20,39 +20,39 @@ struct Bench {
 }
 
 /// An action that a test case applies before or during a probe.
-type Step = fn(&mut Bench);
+type Step = fn(&mut Fixture);
 
-impl Bench {
+impl Fixture {
     /// A node that lists `others` members, from "n2" at 10.0.0.2 on.
-    fn among(others: u8) -> Bench {
+    fn with_members(others: u8) -> Fixture {
         let (swim, lab) = start(1);
-        let mut bench = Bench {
+        let mut fixture = Fixture {
             prober: Prober::default(),
             liveness: swim.detector.liveness,
             lab,
             now: Time::ZERO,
         };
         for host in 2..2 + others {
-            bench.hear(alive(&format!("n{host}"), host, 1));
+            fixture.hear(alive(&format!("n{host}"), host, 1));
         }
-        bench
+        fixture
     }
 
-    /// Like [`Bench::among`], right after the direct ping.
-    fn probing(others: u8) -> Bench {
-        let mut bench = Bench::among(others);
-        bench.start(Scope::All);
-        bench
+    /// Like [`Fixture::with_members`], right after the direct ping.
+    fn probing(others: u8) -> Fixture {
+        let mut fixture = Fixture::with_members(others);
+        fixture.start(Scope::All);
+        fixture
     }
 
     /// A node in one of two sites of four hosts each. Probes within a site are `speedup` times as frequent.
-    fn in_two_sites(speedup: u32) -> Bench {
+    fn in_two_sites(speedup: u32) -> Fixture {
         let tags = |site| encoded(|out| crate::wire::encode_tags([("dc", site)], out));
         let (mut swim, mut lab) = start(1);
         let cx = &mut lab.at(Time::ZERO);
         let mut pace = cx.config.profile.pace();
         pace.interval /= speedup;
-        swim.settle(cx, SiteSettings::new("dc", pace));
+        swim.enable_sites(cx, SiteSettings::new("dc", pace));
         swim.set_meta(cx, tags("east"), Token(1));
 
         let mut liveness = swim.detector.liveness;
@@ -68,7 +68,7 @@ impl Bench {
         let view = &mut liveness.view;
         view.sites.update(&mut view.members, &mut view.sender.crossing);
 
-        Bench {
+        Fixture {
             prober: Prober::default(),
             liveness,
             lab,
@@ -161,15 +161,15 @@ impl Bench {
 fn only_a_timely_direct_ack_without_a_process_stall_yields_an_rtt_sample() {
     let table: [(_, Step, _); 4] = [
         ("timely", |_| {}, true),
-        ("late", |bench| bench.now += TIMEOUT, false),
-        ("possibly relayed", Bench::fail_send, false),
-        ("paused", Bench::pause, false),
+        ("late", |fixture| fixture.now += TIMEOUT, false),
+        ("possibly relayed", Fixture::fail_send, false),
+        ("paused", Fixture::pause, false),
     ];
     for (what, step, is_measured) in table {
-        let mut bench = Bench::probing(2);
-        step(&mut bench);
-        bench.ack(Ack::default());
-        let round_trip = bench.lab.shared.slowness.round_trips.longest();
+        let mut fixture = Fixture::probing(2);
+        step(&mut fixture);
+        fixture.ack(Ack::default());
+        let round_trip = fixture.lab.shared.slowness.round_trips.longest();
         assert_eq!(round_trip.is_some(), is_measured, "{what}");
     }
 }
@@ -179,38 +179,38 @@ fn after_a_send_error_the_target_is_suspected_only_if_indirect_pings_failed() {
     for (expects_nacks, gets_nack, is_suspect) in
         [(true, false, false), (true, true, true), (false, false, true)]
     {
-        let mut bench = Bench::probing(2);
-        bench.lab.shared.config.profile.refinements.nacks = expects_nacks;
-        bench.fail_send();
+        let mut fixture = Fixture::probing(2);
+        fixture.lab.shared.config.profile.refinements.nacks = expects_nacks;
+        fixture.fail_send();
         if gets_nack {
-            bench.nack();
+            fixture.nack();
         }
-        bench.expire();
-        assert_eq!(bench.has_suspect(), is_suspect, "{expects_nacks} {gets_nack}");
+        fixture.expire();
+        assert_eq!(fixture.has_suspect(), is_suspect, "{expects_nacks} {gets_nack}");
     }
 }
 
 #[test]
 fn without_indirect_pings_a_send_error_causes_suspicion_only_after_a_long_silence() {
     for (is_sent, intervals, is_suspect) in [(true, 1, true), (false, 1, false), (false, 10, true)] {
-        let mut bench = Bench::probing(1);
+        let mut fixture = Fixture::probing(1);
         if !is_sent {
-            bench.fail_send();
+            fixture.fail_send();
         }
-        bench.now += INTERVAL * intervals;
-        bench.expire();
-        assert_eq!(bench.has_suspect(), is_suspect, "{is_sent} {intervals}");
+        fixture.now += INTERVAL * intervals;
+        fixture.expire();
+        assert_eq!(fixture.has_suspect(), is_suspect, "{is_sent} {intervals}");
     }
 }
 
 #[test]
 fn send_errors_of_other_datagrams_do_not_prevent_a_suspicion() {
-    let mut bench = Bench::probing(2);
-    bench.fail_send_to(([10, 0, 0, 99], 7946).into());
-    bench.handle_timeout();
-    bench.fail_send();
-    bench.expire();
-    assert!(bench.has_suspect());
+    let mut fixture = Fixture::probing(2);
+    fixture.fail_send_to(([10, 0, 0, 99], 7946).into());
+    fixture.handle_timeout();
+    fixture.fail_send();
+    fixture.expire();
+    assert!(fixture.has_suspect());
 }
 
 #[test]
@@ -224,16 +224,18 @@ fn the_buddy_system_piggybacks_the_suspicion_on_a_ping_to_a_suspect() {
     let accusation = encoded(|out| suspect.encode(out));
 
     for (is_suspect, buddy, is_accused) in [(true, true, true), (true, false, false), (false, true, false)] {
-        let mut bench = Bench::among(1);
-        bench.lab.shared.config.profile.refinements.buddy = buddy;
+        let mut fixture = Fixture::with_members(1);
+        fixture.lab.shared.config.profile.refinements.buddy = buddy;
         if is_suspect {
             // Use another accuser, so that the gossiped suspicion in the same packet differs from the
             // buddy's.
-            bench.liveness.suspect(&mut bench.lab.at(bench.now), "n2", 1, "x");
+            fixture
+                .liveness
+                .suspect(&mut fixture.lab.at(fixture.now), "n2", 1, "x");
         }
-        bench.start(Scope::All);
+        fixture.start(Scope::All);
         assert_eq!(
-            bench.lab.packets[0].ends_with(&accusation),
+            fixture.lab.packets[0].ends_with(&accusation),
             is_accused,
             "{is_suspect} {buddy}"
         );
@@ -244,24 +246,24 @@ fn the_buddy_system_piggybacks_the_suspicion_on_a_ping_to_a_suspect() {
 #[test]
 fn faster_probing_within_sites_reduces_probes_of_other_sites() {
     const TURNS: usize = 70;
-    let probed_hosts = |mut bench: Bench| {
+    let probed_hosts = |mut fixture: Fixture| {
         for _ in 0..TURNS {
-            bench.start(Scope::All);
+            fixture.start(Scope::All);
         }
-        bench.lab.delegate.sent
+        fixture.lab.delegate.sent
     };
     let count_far = |hosts: &[SocketAddr]| {
         let first_far = SocketAddr::from(([10, 0, 0, 5], 7946));
         hosts.iter().filter(|host| **host >= first_far).count()
     };
-    let all = probed_hosts(Bench::in_two_sites(1));
+    let all = probed_hosts(Fixture::in_two_sites(1));
     assert_eq!(all.len(), TURNS);
 
-    let mut suspicious = Bench::in_two_sites(10);
+    let mut suspicious = Fixture::in_two_sites(10);
     suspicious.suspect("n8");
     assert_eq!(probed_hosts(suspicious), all);
 
-    let fewer = probed_hosts(Bench::in_two_sites(10));
+    let fewer = probed_hosts(Fixture::in_two_sites(10));
     let far = count_far(&fewer);
     assert!((5..=15).contains(&far), "{far} is not about a quarter of 40");
     assert!(
@@ -273,56 +275,56 @@ fn faster_probing_within_sites_reduces_probes_of_other_sites() {
 #[test]
 fn a_stream_ping_is_not_repeated_after_an_ack_or_a_refusal() {
     let table: [(_, Step, _); 3] = [
-        ("reset", |bench| bench.fail_stream(Cause::Reset), 1),
-        ("refused", |bench| bench.fail_stream(Cause::Refused), 0),
-        ("answered", |bench| bench.end_stream(StreamPingResult::Ack), 0),
+        ("reset", |fixture| fixture.fail_stream(Cause::Reset), 1),
+        ("refused", |fixture| fixture.fail_stream(Cause::Refused), 0),
+        ("answered", |fixture| fixture.end_stream(StreamPingResult::Ack), 0),
     ];
     for (what, step, streams) in table {
-        let mut bench = Bench::probing(2);
-        step(&mut bench);
-        bench.handle_timeout();
-        assert_eq!(bench.streams(), streams, "{what}");
+        let mut fixture = Fixture::probing(2);
+        step(&mut fixture);
+        fixture.handle_timeout();
+        assert_eq!(fixture.streams(), streams, "{what}");
     }
 }
 
 #[test]
 fn a_member_with_an_old_protocol_gets_no_stream_ping() {
-    let mut bench = Bench::among(0);
-    bench.hear(Alive {
+    let mut fixture = Fixture::with_members(0);
+    fixture.hear(Alive {
         vsn: &[1, 2, 2, 2, 5, 5],
         ..alive("old", 2, 1)
     });
-    bench.start(Scope::All);
-    bench.handle_timeout();
-    assert_eq!(bench.streams(), 0);
+    fixture.start(Scope::All);
+    fixture.handle_timeout();
+    assert_eq!(fixture.streams(), 0);
 }
 
 #[test]
 fn a_target_counts_as_unresponsive_from_the_probe_timeout_until_a_tcp_ack() {
-    let mut bench = Bench::probing(1);
-    let seq_no = bench.probe().seq_no;
-    assert!(bench.prober.silent_target(bench.now, seq_no).is_none());
-    bench.now += TIMEOUT;
-    assert!(bench.prober.silent_target(bench.now, seq_no).is_some());
-    bench.end_stream(StreamPingResult::Ack);
-    assert!(bench.prober.silent_target(bench.now, seq_no).is_none());
+    let mut fixture = Fixture::probing(1);
+    let seq_no = fixture.probe().seq_no;
+    assert!(fixture.prober.silent_target(fixture.now, seq_no).is_none());
+    fixture.now += TIMEOUT;
+    assert!(fixture.prober.silent_target(fixture.now, seq_no).is_some());
+    fixture.end_stream(StreamPingResult::Ack);
+    assert!(fixture.prober.silent_target(fixture.now, seq_no).is_none());
 }
 
 /// It does not if this host failed to send the UDP ping, or with `evidence_pause` at zero.
 #[test]
 fn a_connection_refused_by_the_target_shortens_the_probe() {
-    let turn_off: Step = |bench| bench.lab.shared.config.profile.evidence_pause = Duration::ZERO;
+    let turn_off: Step = |fixture| fixture.lab.shared.config.profile.evidence_pause = Duration::ZERO;
     let table: [(_, Step, _); 3] = [
         ("sent", |_| {}, true),
-        ("unsent", Bench::fail_send, false),
+        ("unsent", Fixture::fail_send, false),
         ("evidence is off", turn_off, false),
     ];
     for (what, step, is_shorter) in table {
-        let mut bench = Bench::probing(2);
-        step(&mut bench);
-        bench.fail_stream(Cause::Refused);
+        let mut fixture = Fixture::probing(2);
+        step(&mut fixture);
+        fixture.fail_stream(Cause::Refused);
         assert_eq!(
-            bench.probe().ends_at < Time::ZERO + INTERVAL,
+            fixture.probe().ends_at < Time::ZERO + INTERVAL,
             is_shorter,
             "{what}"
         );
@@ -345,11 +347,11 @@ fn an_ack_from_fyrd_starts_a_push_pull_if_states_may_differ() {
         (serf, true, 0),
         (differing, false, 1),
     ] {
-        let mut bench = Bench::probing(1);
-        bench.lab.is_exchange_due = misses_events;
-        bench.now += TIMEOUT;
-        bench.ack(ack);
-        assert_eq!(bench.streams(), streams, "{ack:?} {misses_events}");
+        let mut fixture = Fixture::probing(1);
+        fixture.lab.is_exchange_due = misses_events;
+        fixture.now += TIMEOUT;
+        fixture.ack(ack);
+        assert_eq!(fixture.streams(), streams, "{ack:?} {misses_events}");
     }
 }
 
@@ -361,13 +363,13 @@ fn missing_nacks_do_not_raise_the_health_score_after_a_refused_connection() {
         (Scope::All, Cause::Refused, false),
         (Scope::Site, Cause::Reset, false),
     ] {
-        let mut bench = Bench::in_two_sites(10);
-        bench.start(scope);
-        bench.handle_timeout();
-        bench.fail_stream(cause);
-        bench.expire();
+        let mut fixture = Fixture::in_two_sites(10);
+        fixture.start(scope);
+        fixture.handle_timeout();
+        fixture.fail_stream(cause);
+        fixture.expire();
         assert_eq!(
-            bench.lab.shared.health_score() > 0,
+            fixture.lab.shared.health_score() > 0,
             is_raised,
             "{scope:?} {cause:?}"
         );
@@ -377,11 +379,11 @@ fn missing_nacks_do_not_raise_the_health_score_after_a_refused_connection() {
 #[test]
 fn a_late_ack_raises_the_health_score_only_if_stall_detection_is_enabled() {
     for (notices_pauses, score) in [(true, 1), (false, 0)] {
-        let mut bench = Bench::probing(1);
-        bench.lab.shared.config.profile.refinements.notices_pauses = notices_pauses;
-        bench.now += INTERVAL;
-        bench.ack(Ack::default());
-        assert_eq!(bench.lab.shared.health_score(), score);
+        let mut fixture = Fixture::probing(1);
+        fixture.lab.shared.config.profile.refinements.notices_pauses = notices_pauses;
+        fixture.now += INTERVAL;
+        fixture.ack(Ack::default());
+        assert_eq!(fixture.lab.shared.health_score(), score);
     }
 }
 
@@ -389,46 +391,54 @@ fn a_late_ack_raises_the_health_score_only_if_stall_detection_is_enabled() {
 fn an_overloaded_node_extends_a_probe_only_while_its_target_may_be_restarting() {
     let table: [(_, Step, _); 3] = [
         ("silent", |_| {}, true),
-        ("silent for a minute", |bench| bench.now += INTERVAL * 60, false),
-        ("answered", |bench| bench.end_stream(StreamPingResult::Ack), false),
+        (
+            "silent for a minute",
+            |fixture| fixture.now += INTERVAL * 60,
+            false,
+        ),
+        (
+            "answered",
+            |fixture| fixture.end_stream(StreamPingResult::Ack),
+            false,
+        ),
     ];
     for (what, step, is_extended) in table {
-        let mut bench = Bench::probing(100);
-        step(&mut bench);
-        let shared = &mut bench.lab.shared;
+        let mut fixture = Fixture::probing(100);
+        step(&mut fixture);
+        let shared = &mut fixture.lab.shared;
         for _ in 0..10 {
-            shared.slowness.note_timer(&shared.config, bench.now, TIMEOUT);
+            shared.slowness.note_timer(&shared.config, fixture.now, TIMEOUT);
         }
-        bench.expire();
-        assert_eq!(bench.prober.probes().next().is_some(), is_extended, "{what}");
+        fixture.expire();
+        assert_eq!(fixture.prober.probes().next().is_some(), is_extended, "{what}");
     }
 }
 
 #[test]
 fn a_failed_probe_does_not_suspect_a_member_that_has_changed_its_address() {
-    let mut bench = Bench::probing(1);
-    bench
+    let mut fixture = Fixture::probing(1);
+    fixture
         .liveness
-        .handle_dead(&mut bench.lab.at(bench.now), "n2", 1, "n2");
-    bench.hear(alive("n2", 9, 2));
-    bench.expire();
-    assert!(!bench.has_suspect());
+        .handle_dead(&mut fixture.lab.at(fixture.now), "n2", 1, "n2");
+    fixture.hear(alive("n2", 9, 2));
+    fixture.expire();
+    assert!(!fixture.has_suspect());
 }
 
 #[test]
 fn a_failed_probe_does_not_suspect_a_new_member_with_the_same_id_and_address() {
-    let mut bench = Bench::probing(1);
-    let id = bench.probe().target;
-    bench
+    let mut fixture = Fixture::probing(1);
+    let id = fixture.probe().target;
+    fixture
         .liveness
         .view
         .members
         .retain(|record| &*record.facts.name != "n2");
-    bench.hear(alive("successor", 2, 1));
-    bench.hear(alive("n2", 9, 1));
-    assert_eq!(bench.liveness.view.members.find("successor"), Some(id));
-    bench.expire();
-    assert!(!bench.has_suspect());
+    fixture.hear(alive("successor", 2, 1));
+    fixture.hear(alive("n2", 9, 1));
+    assert_eq!(fixture.liveness.view.members.find("successor"), Some(id));
+    fixture.expire();
+    assert!(!fixture.has_suspect());
 }
 
 #[test]
@@ -440,14 +450,17 @@ fn only_repeated_udp_probe_failures_are_logged_as_warnings() {
         ("a ack a ack a", &[5]),
         ("a b c d", &[3, 4]),
     ] {
-        let mut bench = Bench::among(1);
+        let mut fixture = Fixture::with_members(1);
 
         let mut warned = Vec::new();
         for (number, name) in (1..).zip(probes.split(' ')) {
             if name == "ack" {
-                bench.start(Scope::All);
-                bench.ack(Ack::default());
-            } else if bench.prober.note_udp_miss(&mut bench.lab.at(bench.now), name) {
+                fixture.start(Scope::All);
+                fixture.ack(Ack::default());
+            } else if fixture
+                .prober
+                .note_udp_miss(&mut fixture.lab.at(fixture.now), name)
+            {
                 warned.push(number);
             }
         }

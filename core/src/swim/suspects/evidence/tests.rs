@@ -20,20 +20,20 @@ struct Case {
     /// True if the controls, which this node pings to test the network, answer.
     controls: bool,
     /// True if "b" pings this node after the first refusal.
-    life: bool,
+    suspect_pings_us: bool,
     /// The other members whose hosts are reported to refuse connections.
     also_refusing: &'static [&'static str],
     /// Whether b is declared failed before any suspicion runs out.
-    fails: bool,
+    fails_early: bool,
 }
 
-const GOOD: Case = Case {
+const SUFFICIENT_EVIDENCE: Case = Case {
     cause: Cause::Refused,
     witnesses: &["c", "d"],
     controls: true,
-    life: false,
+    suspect_pings_us: false,
     also_refusing: &[],
-    fails: true,
+    fails_early: true,
 };
 
 fn accuse(swim: &mut Swim, now: Time, node: &str, from: &str, refused: bool, lab: &mut Lab) {
@@ -77,7 +77,7 @@ fn end_streams(swim: &mut Swim, now: Time, case: Case, lab: &mut Lab) {
 }
 
 /// Runs the scenario. Returns when "b" is declared failed, in milliseconds after its first check.
-fn declared(case: Case, pause: Duration) -> Option<u64> {
+fn time_of_failure(case: Case, pause: Duration) -> Option<u64> {
     let (mut swim, mut lab) = start(1);
     for (host, name) in (2..).zip(["b", "c", "d", "e", "f"]) {
         swim.detector
@@ -104,7 +104,7 @@ fn declared(case: Case, pause: Duration) -> Option<u64> {
                 accuse(&mut swim, now, "b", witness, true, &mut lab);
             }
         }
-        if case.life && tenth >= 10 {
+        if case.suspect_pings_us && tenth >= 10 {
             let ping = Ping {
                 node: "me",
                 source_node: "b",
@@ -125,69 +125,73 @@ fn declared(case: Case, pause: Duration) -> Option<u64> {
 fn a_suspect_fails_early_only_after_confirmed_connection_refusals() {
     let pause = Duration::from_secs(2);
     let cases = [
-        GOOD,
+        SUFFICIENT_EVIDENCE,
         Case {
             witnesses: &["c", "c", "me"],
-            fails: false,
-            ..GOOD
+            fails_early: false,
+            ..SUFFICIENT_EVIDENCE
         },
         Case {
             witnesses: &["c", "unknown"],
-            fails: false,
-            ..GOOD
+            fails_early: false,
+            ..SUFFICIENT_EVIDENCE
         },
         Case {
             witnesses: &["c", "d", "e", "f"],
-            ..GOOD
+            ..SUFFICIENT_EVIDENCE
         },
         Case {
             cause: Cause::Unanswered,
-            fails: false,
-            ..GOOD
+            fails_early: false,
+            ..SUFFICIENT_EVIDENCE
         },
         Case {
             cause: Cause::Stalled,
-            fails: false,
-            ..GOOD
+            fails_early: false,
+            ..SUFFICIENT_EVIDENCE
         },
         Case {
             cause: Cause::Reset,
-            fails: false,
-            ..GOOD
+            fails_early: false,
+            ..SUFFICIENT_EVIDENCE
         },
         Case {
             cause: Cause::Unreachable,
-            fails: false,
-            ..GOOD
+            fails_early: false,
+            ..SUFFICIENT_EVIDENCE
         },
         Case {
             controls: false,
-            fails: false,
-            ..GOOD
+            fails_early: false,
+            ..SUFFICIENT_EVIDENCE
         },
         Case {
-            life: true,
-            fails: false,
-            ..GOOD
+            suspect_pings_us: true,
+            fails_early: false,
+            ..SUFFICIENT_EVIDENCE
         },
         Case {
             also_refusing: &["f"],
-            ..GOOD
+            ..SUFFICIENT_EVIDENCE
         },
         Case {
             also_refusing: &["e", "f"],
-            fails: false,
-            ..GOOD
+            fails_early: false,
+            ..SUFFICIENT_EVIDENCE
         },
     ];
 
     for case in cases {
-        let at = declared(case, pause);
-        assert_eq!(at.is_some(), case.fails, "{case:?}: {at:?}");
+        let at = time_of_failure(case, pause);
+        assert_eq!(at.is_some(), case.fails_early, "{case:?}: {at:?}");
         // The failure follows the second refusal, one `pause` after the first.
         assert!(at.is_none_or(|at| (2000..3000).contains(&at)), "{case:?}: {at:?}");
     }
-    assert_eq!(declared(GOOD, Duration::ZERO), None, "as with Serf");
+    assert_eq!(
+        time_of_failure(SUFFICIENT_EVIDENCE, Duration::ZERO),
+        None,
+        "as with Serf"
+    );
 }
 
 #[test]
@@ -253,7 +257,7 @@ fn nacks_count_as_evidence_against_a_suspect_until_an_ack_arrives() {
 
     let evidence = |swim: &Swim| {
         let evidence = &swim.detector.liveness.suspects.open[&b].evidence;
-        (evidence.witnesses.len(), evidence.is_first_hand())
+        (evidence.witnesses.len(), evidence.has_refused_this_node())
     };
 
     let asked = swim.detector.liveness.suspects.open[&b]

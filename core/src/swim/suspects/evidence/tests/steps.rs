@@ -3,30 +3,30 @@
 use super::*;
 use crate::wire::message::Alive;
 
-const T: Time = Time::ZERO;
+const T0: Time = Time::ZERO;
 const PAUSE: Duration = Duration::from_secs(2);
 
 /// A node that lists "b" to "f", suspects "b", and always decides to check a suspect itself.
-struct Bench {
+struct Fixture {
     liveness: Liveness,
     lab: Lab,
     suspect: NodeId,
 }
 
-type Change = fn(&mut Bench);
+type Change = fn(&mut Fixture);
 
-impl Bench {
-    fn new() -> Bench {
+impl Fixture {
+    fn new() -> Fixture {
         let (swim, mut lab) = start(1);
         lab.shared.config.profile.evidence_looks = 1000;
         lab.shared.config.profile.evidence_pause = PAUSE;
         let mut liveness = swim.detector.liveness;
         for (host, name) in (2..).zip(["b", "c", "d", "e", "f"]) {
-            liveness.handle_alive(&mut lab.at(T), &alive(name, host, 1));
+            liveness.handle_alive(&mut lab.at(T0), &alive(name, host, 1));
         }
-        liveness.suspect(&mut lab.at(T), "b", 1, "me");
+        liveness.suspect(&mut lab.at(T0), "b", 1, "me");
         let suspect = liveness.view.members.find("b").expect("a member");
-        Bench {
+        Fixture {
             liveness,
             lab,
             suspect,
@@ -34,13 +34,13 @@ impl Bench {
     }
 
     /// The suspect has refused this node once, "c" is a witness, and all control pings were answered.
-    fn after_one_refusal() -> Bench {
-        let mut bench = Bench::new();
-        let evidence = bench.evidence();
-        evidence.note_refusal(T);
+    fn after_one_refusal() -> Fixture {
+        let mut fixture = Fixture::new();
+        let evidence = fixture.evidence();
+        evidence.note_refusal(T0);
         evidence.add_witness("c");
         evidence.controls.outstanding = Some(0);
-        bench
+        fixture
     }
 
     fn evidence(&mut self) -> &mut Evidence {
@@ -51,12 +51,12 @@ impl Bench {
     }
 
     /// Handles a push/pull that lists this member as failed.
-    fn hear_of_failure(&mut self, name: &str) {
-        let cx = &mut self.lab.at(T);
+    fn merge_reported_failure(&mut self, name: &str) {
+        let cx = &mut self.lab.at(T0);
         self.liveness.suspect(cx, name, 1, "me");
         self.liveness
             .suspects
-            .check_death(cx, &mut self.liveness.view, name);
+            .verify_reported_death(cx, &mut self.liveness.view, name);
     }
 
     /// Ends a probe whose TCP connection was refused at `at`, and in which "d" was asked for an indirect
@@ -72,7 +72,7 @@ impl Bench {
             seq_no: 99,
             peers: vec![Arc::clone(relay)],
         };
-        let cx = &mut self.lab.at(T + PAUSE);
+        let cx = &mut self.lab.at(T0 + PAUSE);
         self.liveness.handle_refusal(cx, self.suspect, at, asked, &nacks);
     }
 
@@ -88,8 +88,8 @@ impl Bench {
 /// At most `MAX_WITNESSES` members do.
 #[test]
 fn each_member_that_reports_a_refused_connection_gets_one_direct_reply() {
-    let mut bench = Bench::new();
-    bench.evidence().note_refusal(T);
+    let mut fixture = Fixture::new();
+    fixture.evidence().note_refusal(T0);
     for (from, answers) in [("c", 1), ("c", 1), ("d", 2), ("e", 3), ("f", MAX_WITNESSES)] {
         let refusal = Suspect {
             from,
@@ -98,41 +98,43 @@ fn each_member_that_reports_a_refused_connection_gets_one_direct_reply() {
             refused: true,
         };
         let source = ([10, 0, 0, 9], 7946).into();
-        bench
+        fixture
             .liveness
-            .handle_suspect(&mut bench.lab.at(T), source, &refusal);
-        assert_eq!(bench.lab.sent.len(), answers, "{from}");
+            .handle_suspect(&mut fixture.lab.at(T0), source, &refusal);
+        assert_eq!(fixture.lab.sent.len(), answers, "{from}");
     }
 }
 
 #[test]
 fn failures_from_a_push_pull_are_checked_only_while_there_are_few_suspects() {
-    let mut bench = Bench::new();
+    let mut fixture = Fixture::new();
     for name in ["b", "c", "d", "e"] {
-        bench.hear_of_failure(name);
+        fixture.merge_reported_failure(name);
     }
-    assert_eq!(bench.streams(), MAX_SIMULTANEOUS_REFUSALS);
+    assert_eq!(fixture.streams(), MAX_SIMULTANEOUS_REFUSALS);
 }
 
 #[test]
 fn a_suspect_gets_no_tcp_ping_if_disabled_or_unsupported() {
     let table: [Change; 3] = [
-        |bench| bench.lab.shared.config.profile.evidence_pause = Duration::ZERO,
-        |bench| bench.lab.shared.config.profile.disable_tcp_pings = true,
-        |bench| {
+        |fixture| fixture.lab.shared.config.profile.evidence_pause = Duration::ZERO,
+        |fixture| fixture.lab.shared.config.profile.disable_tcp_pings = true,
+        |fixture| {
             let old_protocol = Alive {
                 vsn: &[1, 2, 2, 2, 5, 5],
                 ..alive("b", 2, 2)
             };
-            bench.liveness.handle_alive(&mut bench.lab.at(T), &old_protocol);
-            bench.liveness.suspect(&mut bench.lab.at(T), "b", 2, "me");
+            fixture
+                .liveness
+                .handle_alive(&mut fixture.lab.at(T0), &old_protocol);
+            fixture.liveness.suspect(&mut fixture.lab.at(T0), "b", 2, "me");
         },
     ];
     for (row, change) in table.into_iter().enumerate() {
-        let mut bench = Bench::new();
-        change(&mut bench);
-        bench.hear_of_failure("b");
-        assert_eq!(bench.streams(), 0, "row {row}");
+        let mut fixture = Fixture::new();
+        change(&mut fixture);
+        fixture.merge_reported_failure("b");
+        assert_eq!(fixture.streams(), 0, "row {row}");
     }
 }
 
@@ -140,91 +142,95 @@ fn a_suspect_gets_no_tcp_ping_if_disabled_or_unsupported() {
 fn a_node_reconsiders_checking_a_suspect_only_while_confirmations_are_missing() {
     let table: [(_, Change, _); 6] = [
         ("needed", |_| {}, 1),
-        ("not due", |bench| bench.evidence().due = Some(T + PAUSE), 0),
+        ("not due", |fixture| fixture.evidence().due = Some(T0 + PAUSE), 0),
         (
             "no draw left",
-            |bench| bench.evidence().draws = MAX_REDRAWS + 1,
+            |fixture| fixture.evidence().draws = MAX_REDRAWS + 1,
             0,
         ),
-        ("no refusal", |bench| bench.evidence().witnesses.clear(), 0),
-        ("has checked", |bench| bench.evidence().checks = 1, 0),
-        ("was refused", |bench| bench.evidence().note_refusal(T), 0),
+        ("no refusal", |fixture| fixture.evidence().witnesses.clear(), 0),
+        ("has checked", |fixture| fixture.evidence().checks = 1, 0),
+        ("was refused", |fixture| fixture.evidence().note_refusal(T0), 0),
     ];
     for (what, change, checks) in table {
-        let mut bench = Bench::new();
-        bench.evidence().draws = 1;
-        bench.evidence().add_witness("c");
-        change(&mut bench);
-        let Liveness { suspects, view, .. } = &mut bench.liveness;
-        suspects.check_at_random(&mut bench.lab.at(T), &mut view.members, bench.suspect);
-        assert_eq!(bench.streams(), checks, "{what}");
+        let mut fixture = Fixture::new();
+        fixture.evidence().draws = 1;
+        fixture.evidence().add_witness("c");
+        change(&mut fixture);
+        let Liveness { suspects, view, .. } = &mut fixture.liveness;
+        suspects.check_at_random(&mut fixture.lab.at(T0), &mut view.members, fixture.suspect);
+        assert_eq!(fixture.streams(), checks, "{what}");
     }
 }
 
 #[test]
 fn a_refused_connection_schedules_the_next_check_unless_one_is_scheduled() {
-    let planned = T + PAUSE * 3 / 2;
-    let after_pause = T + PAUSE * 2;
-    for (mut bench, before, after) in [
-        (Bench::new(), Some(planned), after_pause),
-        (Bench::after_one_refusal(), None, after_pause),
-        (Bench::after_one_refusal(), Some(planned), planned),
+    let planned = T0 + PAUSE * 3 / 2;
+    let after_pause = T0 + PAUSE * 2;
+    for (mut fixture, before, after) in [
+        (Fixture::new(), Some(planned), after_pause),
+        (Fixture::after_one_refusal(), None, after_pause),
+        (Fixture::after_one_refusal(), Some(planned), planned),
     ] {
-        bench.evidence().due = before;
-        bench.end_refused_probe(T + PAUSE, false);
-        assert_eq!(bench.evidence().due, Some(after));
+        fixture.evidence().due = before;
+        fixture.end_refused_probe(T0 + PAUSE, false);
+        assert_eq!(fixture.evidence().due, Some(after));
     }
 }
 
 /// No check of the suspect may be pending, either.
 #[test]
 fn a_suspect_fails_only_if_two_refused_connections_are_far_enough_apart() {
-    for (after, is_checking, fails) in [
+    for (after, is_checking, fails_early) in [
         (PAUSE, false, true),
         (PAUSE * 3 / 4, false, false),
         (PAUSE, true, false),
     ] {
-        let mut bench = Bench::after_one_refusal();
-        bench.evidence().add_witness("d");
+        let mut fixture = Fixture::after_one_refusal();
+        fixture.evidence().add_witness("d");
         if is_checking {
-            let Liveness { suspects, view, .. } = &mut bench.liveness;
-            suspects.start_check(&mut bench.lab.at(T), &view.members, bench.suspect);
+            let Liveness { suspects, view, .. } = &mut fixture.liveness;
+            suspects.start_check(&mut fixture.lab.at(T0), &view.members, fixture.suspect);
         }
-        bench.end_refused_probe(T + after, false);
-        assert_eq!(bench.has_failed(), fails, "{after:?} {is_checking}");
+        fixture.end_refused_probe(T0 + after, false);
+        assert_eq!(fixture.has_failed(), fails_early, "{after:?} {is_checking}");
     }
 }
 
 #[test]
 fn a_nack_can_complete_the_evidence_against_a_suspect() {
     for has_nack in [false, true] {
-        let mut bench = Bench::after_one_refusal();
-        bench.evidence().note_refusal(T + PAUSE);
-        bench.end_refused_probe(T + PAUSE * 3 / 4, has_nack);
-        assert_eq!(bench.has_failed(), has_nack);
+        let mut fixture = Fixture::after_one_refusal();
+        fixture.evidence().note_refusal(T0 + PAUSE);
+        fixture.end_refused_probe(T0 + PAUSE * 3 / 4, has_nack);
+        assert_eq!(fixture.has_failed(), has_nack);
     }
 }
 
 #[test]
 fn a_nack_from_a_member_that_was_not_asked_is_ignored() {
-    let mut bench = Bench::after_one_refusal();
-    bench.evidence().note_refusal(T + PAUSE);
-    bench.evidence().add_witness("d");
+    let mut fixture = Fixture::after_one_refusal();
+    fixture.evidence().note_refusal(T0 + PAUSE);
+    fixture.evidence().add_witness("d");
     let stranger = ([10, 0, 0, 99], 7946).into();
-    let cx = &mut bench.lab.at(T + PAUSE);
-    bench.liveness.handle_nack(cx, bench.suspect, stranger, 99);
-    assert!(!bench.has_failed());
+    let cx = &mut fixture.lab.at(T0 + PAUSE);
+    fixture.liveness.handle_nack(cx, fixture.suspect, stranger, 99);
+    assert!(!fixture.has_failed());
 }
 
 /// The suspect is not one of them.
 #[test]
 fn pings_that_test_the_network_go_only_to_other_live_members() {
-    let mut bench = Bench::new();
-    let cx = &mut bench.lab.at(T);
+    let mut fixture = Fixture::new();
+    let cx = &mut fixture.lab.at(T0);
     for name in ["d", "e", "f"] {
-        bench.liveness.handle_dead(cx, name, 1, "me");
+        fixture.liveness.handle_dead(cx, name, 1, "me");
     }
-    let Liveness { suspects, view, .. } = &mut bench.liveness;
-    suspects.ping_controls(cx, &view.members, bench.suspect);
-    assert_eq!(bench.streams(), 2, "c is both the nearest and the random member");
+    let Liveness { suspects, view, .. } = &mut fixture.liveness;
+    suspects.ping_controls(cx, &view.members, fixture.suspect);
+    assert_eq!(
+        fixture.streams(),
+        2,
+        "c is both the nearest and the random member"
+    );
 }
