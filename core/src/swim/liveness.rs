@@ -42,7 +42,7 @@ pub struct Liveness {
     pub after_outage: AfterOutage,
     /// An old address at which members still list this node, but no agent answers to its name. The path layer
     /// takes it, and announces the move.
-    pub vacated: Option<SocketAddr>,
+    pub vacated_addr: Option<SocketAddr>,
     /// True while a peer's list is merged whose entries the cluster knows already, so that new members are
     /// not broadcast.
     pub is_catching_up: bool,
@@ -60,7 +60,7 @@ impl Liveness {
             isolation: Isolation::new(cx.now),
             after_partition: AfterPartition::default(),
             after_outage: AfterOutage::new(cx.now),
-            vacated: None,
+            vacated_addr: None,
             is_catching_up: false,
         }
     }

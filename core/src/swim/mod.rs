@@ -409,32 +409,32 @@ pub(crate) mod testing {
     use crate::wire::message::Alive;
 
     /// What a [`Swim`] needs in tests: the shared state, and a delegate that records its calls.
-    pub(crate) struct Lab {
+    pub(crate) struct TestEnv {
         pub shared: Shared,
         pub delegate: RecordingDelegate,
     }
 
-    impl Lab {
+    impl TestEnv {
         pub fn at(&mut self, now: Time) -> Context<'_> {
             self.shared.at(now, &mut self.delegate)
         }
     }
 
-    impl Deref for Lab {
+    impl Deref for TestEnv {
         type Target = RecordingDelegate;
         fn deref(&self) -> &RecordingDelegate {
             &self.delegate
         }
     }
 
-    impl DerefMut for Lab {
+    impl DerefMut for TestEnv {
         fn deref_mut(&mut self) -> &mut RecordingDelegate {
             &mut self.delegate
         }
     }
 
     /// Starts a node named "me" at 10.0.0.1, which has no other members.
-    pub fn start(seed: u64) -> (Swim, Lab) {
+    pub fn start(seed: u64) -> (Swim, TestEnv) {
         let config = SwimConfig {
             facts: Facts {
                 name: "me".into(),
@@ -454,22 +454,22 @@ pub(crate) mod testing {
 
         let shared = Shared::new(config);
         let delegate = RecordingDelegate::default();
-        let mut lab = Lab { shared, delegate };
-        (Swim::new(&mut lab.at(Time::ZERO), Vec::new()), lab)
+        let mut env = TestEnv { shared, delegate };
+        (Swim::new(&mut env.at(Time::ZERO), Vec::new()), env)
     }
 
     /// Starts a node with `others` further members ("n1", "n2", ...), and makes `timers` timers fire 300 ms
     /// late.
-    pub fn after_late_timers(others: u8, timers: usize) -> (Swim, Lab) {
-        let (mut swim, mut lab) = start(1);
-        let (cx, detector) = (&mut lab.at(Time::ZERO), &mut swim.detector);
+    pub fn after_late_timers(others: u8, timers: usize) -> (Swim, TestEnv) {
+        let (mut swim, mut env) = start(1);
+        let (cx, detector) = (&mut env.at(Time::ZERO), &mut swim.detector);
         for i in 1..=others {
             detector.liveness.handle_alive(cx, &alive(&format!("n{i}"), i, 1));
         }
         for _ in 0..timers {
             detector.note_late_timer(cx, Duration::from_millis(300));
         }
-        (swim, lab)
+        (swim, env)
     }
 
     /// The record of a live member with the name "n`number`".

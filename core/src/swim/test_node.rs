@@ -10,7 +10,7 @@ use super::failure::{Cause, Failure};
 use super::members::{Facts, Record, State};
 use super::path::address::LocalAddress;
 use super::pending::Exchange;
-use super::testing::{Lab, start};
+use super::testing::{TestEnv, start};
 use super::{Context, Swim, encoded};
 use crate::time::Time;
 use crate::wire::ext::GuestMessage;
@@ -20,7 +20,7 @@ use crate::wire::{GATEWAY, GUEST, STREAM_MESSAGE_MAX, decode_stream, encode_tags
 /// A node whose periodic probes, gossip and push/pulls are stopped, so that it only reacts to the test.
 pub(super) struct TestNode {
     pub swim: Swim,
-    pub lab: Lab,
+    pub env: TestEnv,
     pub now: Time,
 }
 
@@ -42,14 +42,14 @@ impl TestNode {
     }
 
     pub fn start_as(own: &Record, members: &[Record]) -> TestNode {
-        let (_, mut lab) = start(1);
-        lab.shared.config.facts = Facts::clone(&own.facts);
-        lab.shared.config.incarnation = own.incarnation;
-        let swim = Swim::new(&mut lab.at(Time::ZERO), Vec::new());
-        lab.shared.timers = Default::default();
+        let (_, mut env) = start(1);
+        env.shared.config.facts = Facts::clone(&own.facts);
+        env.shared.config.incarnation = own.incarnation;
+        let swim = Swim::new(&mut env.at(Time::ZERO), Vec::new());
+        env.shared.timers = Default::default();
         let mut node = TestNode {
             swim,
-            lab,
+            env,
             now: Time::ZERO,
         };
         for member in members {
@@ -60,7 +60,7 @@ impl TestNode {
 
     /// Calls the SWIM layer at the current time.
     pub fn with<T>(&mut self, call: impl FnOnce(&mut Swim, &mut Context<'_>) -> T) -> T {
-        call(&mut self.swim, &mut self.lab.at(self.now))
+        call(&mut self.swim, &mut self.env.at(self.now))
     }
 
     /// Adds or updates a member through an alive message, and then gives it the record's state.
@@ -81,14 +81,14 @@ impl TestNode {
 
     /// Makes the delegate look for this member, as it does after the member's failure.
     pub fn seek(&mut self, member: &Record) {
-        self.lab.failed.push((Time::ZERO, Arc::clone(&member.facts)));
+        self.env.failed.push((Time::ZERO, Arc::clone(&member.facts)));
     }
 
     /// Lets time pass, and fires each timer at its deadline.
     pub fn wait_ms(&mut self, millis: u64) {
         let end = self.now + Duration::from_millis(millis);
         for _ in 0..10_000 {
-            let Some(due) = self.lab.shared.next_deadline().filter(|due| *due <= end) else {
+            let Some(due) = self.env.shared.next_deadline().filter(|due| *due <= end) else {
                 self.now = end;
                 return;
             };
@@ -135,18 +135,18 @@ impl TestNode {
         with_stream_message(plain, |message| {
             self.with(|swim, cx| swim.handle_stream(cx, from, StreamId(1), message));
         });
-        let reply = self.lab.replies.pop_if(|(stream, _)| *stream == StreamId(1));
+        let reply = self.env.replies.pop_if(|(stream, _)| *stream == StreamId(1));
         reply.map(|(_, plain)| plain)
     }
 
     pub fn take_datagrams(&mut self) -> Vec<(SocketAddr, Vec<u8>)> {
-        let delegate = &mut self.lab.delegate;
+        let delegate = &mut self.env.delegate;
         delegate.sent.drain(..).zip(delegate.packets.drain(..)).collect()
     }
 
     pub fn take_dials(&mut self) -> Vec<Dial> {
-        let started = std::mem::take(&mut self.lab.exchanges);
-        let open = self.lab.shared.questions.exchanges();
+        let started = std::mem::take(&mut self.env.exchanges);
+        let open = self.env.shared.questions.exchanges();
         let dial = |(id, to, plain, timeout)| Dial {
             id,
             kind: kind_of(&open[&id]),

@@ -10,7 +10,7 @@ use super::tags::{GUEST, INSIDE, decode_tags};
 const TAG_PREFIX: &[u8] = b"fyrd-";
 
 /// Returns true if this metadata may have a tag with a second address.
-pub fn has_own_tag(meta: &[u8]) -> bool {
+pub fn may_have_near_address(meta: &[u8]) -> bool {
     meta.windows(TAG_PREFIX.len()).any(|part| part == TAG_PREFIX)
 }
 

@@ -42,7 +42,7 @@ use crate::serf::{limits, tags};
 use crate::swim::members::Facts;
 use crate::time::Time;
 use crate::wire::decode_tags;
-use crate::wire::near::{address_near, has_own_tag};
+use crate::wire::near::{address_near, may_have_near_address};
 use coordinate::Coordinates;
 use inherited::InheritedFailures;
 use lost::LostMembers;
@@ -344,7 +344,7 @@ impl MemberList {
         let there = self.iter().filter(|entry| entry.status != MemberStatus::Left);
         let tagged = there
             .map(|entry| &entry.facts)
-            .filter(|facts| has_own_tag(&facts.meta));
+            .filter(|facts| may_have_near_address(&facts.meta));
         tagged
             .filter_map(|facts| Some((address_near(&own, &facts.meta)?, Arc::clone(&facts.name))))
             .collect()

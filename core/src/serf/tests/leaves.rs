@@ -89,9 +89,9 @@ fn member_event_kinds(serf: &mut Serf) -> Vec<MemberEventKind> {
 fn after_dead_messages(accusers: &[&str]) -> (Option<MemberStatus>, Vec<MemberEventKind>) {
     let mut serf = new_node();
     let (now, source) = (Time::ZERO, "10.0.0.9:7946".parse().expect("an address"));
-    let (mut swim, mut lab) = start(1);
+    let (mut swim, mut env) = start(1);
     let mut hear = |message: &Message<'_>| {
-        let cx = &mut lab.shared.at(now, &mut serf);
+        let cx = &mut env.shared.at(now, &mut serf);
         swim.handle_message(cx, source, message)
     };
     hear(&Message::Alive(alive("b", 2, 1)));

@@ -233,11 +233,11 @@ impl Detector {
             }
             Exchange::Identify(id, to, name) => {
                 let members = &self.liveness.view.members;
-                let list = push_pull::state_in(result);
+                let list = push_pull::peer_state_in(result);
                 self.joins.handle_identity(cx, members, (id, to), &name, list);
             }
             Exchange::MoveNotice(member) => {
-                self.end_move_notice(cx, member.as_deref().zip(push_pull::state_in(result).ok()));
+                self.end_move_notice(cx, member.as_deref().zip(push_pull::peer_state_in(result).ok()));
             }
             Exchange::UserMessage(to) => {
                 if let Err(reason) = result {

@@ -89,19 +89,19 @@ impl Detector {
     }
 
     /// Sets the join mode, and resumes the waiting joins as far as it allows.
-    pub fn release_joins(&mut self, cx: &mut Context<'_>, mode: JoinMode) {
+    pub fn resume_joins(&mut self, cx: &mut Context<'_>, mode: JoinMode) {
         self.joins.release(cx, &self.liveness.view.members, mode);
     }
 
-    /// Like [`Detector::release_joins`], but does nothing if the mode is unchanged.
-    pub fn continue_joins(&mut self, cx: &mut Context<'_>, mode: JoinMode) {
+    /// Like [`Detector::resume_joins`], but does nothing if the mode is unchanged.
+    pub fn update_join_mode(&mut self, cx: &mut Context<'_>, mode: JoinMode) {
         if self.joins.mode() != mode {
-            self.release_joins(cx, mode);
+            self.resume_joins(cx, mode);
         }
     }
 
     /// Fails the waiting joins with `reason`, because this node has no address to advertise.
-    pub fn refuse_joins(&mut self, cx: &mut Context<'_>, reason: &str) {
+    pub fn fail_waiting_joins(&mut self, cx: &mut Context<'_>, reason: &str) {
         self.joins.refuse(cx, &self.liveness.view.members, reason);
     }
 

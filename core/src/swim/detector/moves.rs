@@ -55,8 +55,8 @@ impl Detector {
     }
 
     /// Corrects a peer whose push/pull lists this node at another address.
-    pub fn correct_listing(&mut self, cx: &mut Context<'_>, peer: SocketAddr, list: &PushPull<'_>) {
-        let Some((listed, incarnation, state)) = listed_elsewhere(cx, list) else {
+    pub fn correct_stale_own_address(&mut self, cx: &mut Context<'_>, peer: SocketAddr, list: &PushPull<'_>) {
+        let Some((listed, incarnation, state)) = own_entry_at_other_address(cx, list) else {
             return;
         };
         let view = &mut self.liveness.view;
@@ -90,7 +90,7 @@ impl Detector {
 
         let view = &mut self.liveness.view;
         if let Some((peer, list)) = answer
-            && let Some((listed, incarnation, state)) = listed_elsewhere(cx, list)
+            && let Some((listed, incarnation, state)) = own_entry_at_other_address(cx, list)
             && state == State::Dead.code()
             && self.move_notices.is_old_addr(listed.socket())
         {
@@ -127,7 +127,7 @@ impl Detector {
 }
 
 /// The facts, incarnation and state of this node's entry in a list, if it has another address and has not left.
-fn listed_elsewhere(cx: &Context<'_>, list: &PushPull<'_>) -> Option<(Facts, u32, u8)> {
+fn own_entry_at_other_address(cx: &Context<'_>, list: &PushPull<'_>) -> Option<(Facts, u32, u8)> {
     let node = list.nodes.iter().find(|node| cx.is_me(node.name))?;
     let addr = RawAddr::from_bytes(node.addr)?;
     let is_elsewhere = addr.socket(node.port) != cx.config.facts.socket();

@@ -100,14 +100,14 @@ mod tests {
     #[test]
     fn a_newly_missing_event_resets_the_push_pull_backoff() {
         for (attempts, gap, expected) in [(5, 2, (Some(2), 0)), (5, 1, (Some(1), 5)), (1, 2, (Some(1), 1))] {
-            let (_, mut lab) = start(1);
+            let (_, mut env) = start(1);
             let mut gaps = Gaps {
                 current_gap: Some(1),
                 attempts,
                 ..Gaps::default()
             };
-            lab.gap = Some(gap);
-            gaps.watch(&mut lab.at(Time::ZERO));
+            env.gap = Some(gap);
+            gaps.watch(&mut env.at(Time::ZERO));
             assert_eq!((gaps.current_gap, gaps.attempts), expected);
         }
     }

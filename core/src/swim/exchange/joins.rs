@@ -409,8 +409,8 @@ mod tests {
     #[test]
     fn the_join_error_suggests_a_wrong_label_unless_the_member_has_left() {
         for (from, blames_label) in [("b", false), ("c", true)] {
-            let (mut swim, mut lab) = start(1);
-            let cx = &mut lab.at(Time::ZERO);
+            let (mut swim, mut env) = start(1);
+            let cx = &mut env.at(Time::ZERO);
             swim.detector.liveness.handle_alive(cx, &alive("b", 2, 1));
             swim.detector.liveness.handle_dead(cx, "b", 1, from);
             let failure = unidentified_failure(cx, swim.members(), ([10, 0, 0, 2], 7946).into(), "b");

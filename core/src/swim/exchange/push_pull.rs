@@ -132,11 +132,17 @@ pub fn merge_reply(
     result: Result<Option<&StreamMessage<'_>>, Failure>,
     ignore_old: bool,
 ) -> Result<(), Failure> {
-    merge(cx, liveness, state_in(result)?, StateSource::Reply { ignore_old }).map_err(Failure::protocol)
+    merge(
+        cx,
+        liveness,
+        peer_state_in(result)?,
+        StateSource::Reply { ignore_old },
+    )
+    .map_err(Failure::protocol)
 }
 
 /// Extracts the peer's state from the result of a push/pull. Any other reply is an error.
-pub fn state_in<'a>(
+pub fn peer_state_in<'a>(
     result: Result<Option<&'a StreamMessage<'a>>, Failure>,
 ) -> Result<&'a PushPull<'a>, Failure> {
     let text = match result? {
@@ -352,41 +358,41 @@ mod tests {
 
     #[test]
     fn a_cached_reply_is_reused_until_it_expires_or_a_user_event_arrives() {
-        let (mut swim, mut lab) = start(1);
+        let (mut swim, mut env) = start(1);
         for host in 1..=210 {
             swim.detector
                 .liveness
-                .handle_alive(&mut lab.at(Time::ZERO), &alive(&format!("n{host}"), host, 1));
+                .handle_alive(&mut env.at(Time::ZERO), &alive(&format!("n{host}"), host, 1));
         }
 
         let ms = |ms| Time::ZERO + Duration::from_millis(ms);
-        let first = answer(&mut swim, &lab.at(ms(0)), true);
+        let first = answer(&mut swim, &env.at(ms(0)), true);
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(ms(0)), &alive("new", 99, 1));
-        assert_eq!(answer(&mut swim, &lab.at(ms(5)), true), first);
-        assert_ne!(answer(&mut swim, &lab.at(ms(5)), false), first, "no join");
-        let second = answer(&mut swim, &lab.at(ms(5)), true);
+            .handle_alive(&mut env.at(ms(0)), &alive("new", 99, 1));
+        assert_eq!(answer(&mut swim, &env.at(ms(5)), true), first);
+        assert_ne!(answer(&mut swim, &env.at(ms(5)), false), first, "no join");
+        let second = answer(&mut swim, &env.at(ms(5)), true);
         assert_ne!(second, first, "made anew");
 
-        lab.digest.push(1);
+        env.digest.push(1);
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(ms(5)), &alive("newer", 98, 1));
-        let third = answer(&mut swim, &lab.at(ms(6)), true);
+            .handle_alive(&mut env.at(ms(5)), &alive("newer", 98, 1));
+        let third = answer(&mut swim, &env.at(ms(6)), true);
         assert_ne!(third, second, "an event has come");
 
-        swim.detector.tick_probe(&mut lab.at(ms(7)));
+        swim.detector.tick_probe(&mut env.at(ms(7)));
         assert!(swim.detector.reply_cache.last.is_some());
-        swim.detector.tick_probe(&mut lab.at(ms(40)));
+        swim.detector.tick_probe(&mut env.at(ms(40)));
         assert!(swim.detector.reply_cache.last.is_none(), "it is not kept");
     }
 
     #[test]
     fn only_a_preview_of_a_large_event_ring_is_answered_without_events() {
-        let (swim, mut lab) = start(1);
-        lab.user_state = b"events".to_vec();
-        lab.shared.config.compress = false;
+        let (swim, mut env) = start(1);
+        env.user_state = b"events".to_vec();
+        env.shared.config.compress = false;
         let peer = record(1);
         let preview = PushPull::default();
         let with_node = PushPull {
@@ -402,16 +408,16 @@ mod tests {
             reply.ends_with(b"events")
         };
 
-        lab.event_bytes = LARGE_EVENT_RING_BYTES;
-        assert!(has_events(&lab.at(Time::ZERO), &preview));
+        env.event_bytes = LARGE_EVENT_RING_BYTES;
+        assert!(has_events(&env.at(Time::ZERO), &preview));
 
-        lab.event_bytes += 1;
-        assert!(!has_events(&lab.at(Time::ZERO), &preview));
-        assert!(has_events(&lab.at(Time::ZERO), &with_node));
-        assert!(has_events(&lab.at(Time::ZERO), &with_state));
+        env.event_bytes += 1;
+        assert!(!has_events(&env.at(Time::ZERO), &preview));
+        assert!(has_events(&env.at(Time::ZERO), &with_node));
+        assert!(has_events(&env.at(Time::ZERO), &with_state));
 
-        lab.shared.config.profile.repair_interval = Duration::ZERO;
-        assert!(has_events(&lab.at(Time::ZERO), &preview), "as Serf");
+        env.shared.config.profile.repair_interval = Duration::ZERO;
+        assert!(has_events(&env.at(Time::ZERO), &preview), "as Serf");
     }
 
     /// It still merges dead entries.
@@ -422,21 +428,21 @@ mod tests {
             (2, State::Suspect, 0),
             (2, State::Dead, 1),
         ] {
-            let (mut swim, mut lab) = after_late_timers(99, late_timers);
+            let (mut swim, mut env) = after_late_timers(99, late_timers);
             let (liveness, mut listed) = (&mut swim.detector.liveness, record(1));
             listed.state = state;
-            merge_node(&mut lab.at(Time::ZERO), liveness, &wire_node(&listed));
+            merge_node(&mut env.at(Time::ZERO), liveness, &wire_node(&listed));
             assert_eq!(liveness.suspects.len(), suspects, "{late_timers}, {state:?}");
         }
     }
 
     #[test]
     fn an_overloaded_node_refutes_a_list_that_suspects_it() {
-        let (mut swim, mut lab) = after_late_timers(99, 2);
+        let (mut swim, mut env) = after_late_timers(99, 2);
         let mut listed = swim.members().own().unwrap().clone();
         listed.state = State::Suspect;
         let liveness = &mut swim.detector.liveness;
-        merge_node(&mut lab.at(Time::ZERO), liveness, &wire_node(&listed));
+        merge_node(&mut env.at(Time::ZERO), liveness, &wire_node(&listed));
         assert!(swim.members().own().unwrap().incarnation > listed.incarnation);
     }
 }

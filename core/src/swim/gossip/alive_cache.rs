@@ -107,7 +107,7 @@ mod tests {
     use crate::swim::gossip::queue::{GossipQueue, Pace};
     use crate::swim::members::Record;
     use crate::swim::members::State;
-    use crate::swim::testing::{Lab, alive, start};
+    use crate::swim::testing::{TestEnv, alive, start};
     use crate::time::Time;
     use crate::wire::message::Alive;
 
@@ -141,7 +141,7 @@ mod tests {
     /// The member list, the next gossip packet, and the number of joins reported to the delegate.
     type Outcome = (Vec<(Arc<Facts>, u32, State)>, Vec<u8>, usize);
 
-    fn outcome((swim, lab): &mut (Swim, Lab)) -> Outcome {
+    fn outcome((swim, env): &mut (Swim, TestEnv)) -> Outcome {
         let known = |record: &Record| (Arc::clone(&record.facts), record.incarnation, record.state);
         let members = swim.members().iter().map(known).collect();
         let mut packet = PacketBuilder::new(10_000, 0);
@@ -151,7 +151,7 @@ mod tests {
             .sender
             .queue
             .fill(&mut packet, 4, Pace::ALL);
-        (members, packet.finish(), lab.joined.len())
+        (members, packet.finish(), env.joined.len())
     }
 
     #[test]
@@ -176,26 +176,26 @@ mod tests {
             }
             let accusation = rng.random_range(0..40);
 
-            for ((swim, lab), may_recognise) in [(&mut decoding, false), (&mut caching, true)] {
+            for ((swim, env), may_recognise) in [(&mut decoding, false), (&mut caching, true)] {
                 match accusation {
                     0 => swim
                         .detector
                         .liveness
-                        .suspect(&mut lab.at(T0), name, incarnation, "x"),
+                        .suspect(&mut env.at(T0), name, incarnation, "x"),
                     1 => swim
                         .detector
                         .liveness
-                        .handle_dead(&mut lab.at(T0), name, incarnation, "x"),
+                        .handle_dead(&mut env.at(T0), name, incarnation, "x"),
                     2 => swim
                         .detector
                         .liveness
-                        .handle_dead(&mut lab.at(T0), name, incarnation, name),
+                        .handle_dead(&mut env.at(T0), name, incarnation, name),
                     _ if may_recognise
-                        && swim.handle_cached_alive(&mut lab.at(T0), &encoded(|out| message.encode(out))) =>
+                        && swim.handle_cached_alive(&mut env.at(T0), &encoded(|out| message.encode(out))) =>
                     {
                         recognised += 1;
                     }
-                    _ => swim.detector.liveness.handle_alive(&mut lab.at(T0), &message),
+                    _ => swim.detector.liveness.handle_alive(&mut env.at(T0), &message),
                 }
             }
             if step % 7 == 0 {

@@ -187,10 +187,10 @@ mod tests {
 
     #[test]
     fn a_reused_member_id_inherits_no_relay_state() {
-        let (mut swim, mut lab) = start(1);
+        let (mut swim, mut env) = start(1);
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(Time::ZERO), &alive("b", 2, 1));
+            .handle_alive(&mut env.at(Time::ZERO), &alive("b", 2, 1));
         let old = swim.members().find("b").expect("a member");
         let view = &mut swim.detector.liveness.view;
         view.relays.note_silence(old);
@@ -201,7 +201,7 @@ mod tests {
         view.relays.forget_unlisted(&view.members);
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(Time::ZERO), &alive("c", 3, 1));
+            .handle_alive(&mut env.at(Time::ZERO), &alive("c", 3, 1));
 
         let new = swim.members().find("c").expect("a member");
         assert_eq!(new, old, "the id is used again");

@@ -182,7 +182,7 @@ mod tests {
 
     #[test]
     fn the_member_digest_is_independent_of_the_order_of_updates() {
-        let [(mut one, mut lab), (mut two, mut other)] = [start(1), start(2)];
+        let [(mut one, mut env), (mut two, mut other)] = [start(1), start(2)];
         let now = Time::ZERO;
         let empty = one.detector.liveness.view.members.digest();
         assert_eq!(empty, two.detector.liveness.view.members.digest());
@@ -190,7 +190,7 @@ mod tests {
         for (name, host) in [("a", 10), ("b", 11), ("c", 12)] {
             one.detector
                 .liveness
-                .handle_alive(&mut lab.at(now), &alive(name, host, 1));
+                .handle_alive(&mut env.at(now), &alive(name, host, 1));
         }
         for (name, host) in [("c", 12), ("a", 10), ("b", 11)] {
             assert!(!have_same_digest(&mut one, &mut two));
@@ -201,22 +201,22 @@ mod tests {
         assert!(have_same_digest(&mut one, &mut two));
 
         // A suspicion does not change the digest. A new incarnation and a failure do.
-        one.detector.liveness.suspect(&mut lab.at(now), "a", 1, "b");
+        one.detector.liveness.suspect(&mut env.at(now), "a", 1, "b");
         assert!(have_same_digest(&mut one, &mut two));
 
         one.detector
             .liveness
-            .handle_alive(&mut lab.at(now), &alive("a", 10, 2));
+            .handle_alive(&mut env.at(now), &alive("a", 10, 2));
         assert!(!have_same_digest(&mut one, &mut two));
         two.detector
             .liveness
             .handle_alive(&mut other.at(now), &alive("a", 10, 2));
         assert!(have_same_digest(&mut one, &mut two));
 
-        one.detector.liveness.handle_dead(&mut lab.at(now), "b", 1, "a");
+        one.detector.liveness.handle_dead(&mut env.at(now), "b", 1, "a");
         assert!(!have_same_digest(&mut one, &mut two));
         for name in ["a", "c"] {
-            one.detector.liveness.handle_dead(&mut lab.at(now), name, 2, name);
+            one.detector.liveness.handle_dead(&mut env.at(now), name, 2, name);
         }
         assert_eq!(one.detector.liveness.view.members.digest(), empty);
     }
@@ -224,8 +224,8 @@ mod tests {
     #[test]
     fn an_overloaded_node_delays_repair_until_its_member_list_is_stable() {
         for (late_timers, seconds, repairs) in [(0, 1, true), (2, 1, false), (2, 2, true)] {
-            let (mut swim, mut lab) = after_late_timers(99, late_timers);
-            let cx = lab.at(Time::ZERO + Duration::from_secs(seconds));
+            let (mut swim, mut env) = after_late_timers(99, late_timers);
+            let cx = env.at(Time::ZERO + Duration::from_secs(seconds));
             let view = &mut swim.detector.liveness.view;
             assert_eq!(view.repair.compare(&cx, &mut view.members, &[0; 4]), repairs);
         }

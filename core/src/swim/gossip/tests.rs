@@ -8,19 +8,19 @@ use super::relays::Relays;
 use super::rounds::BACKLOG_INTERVAL_DIVISOR;
 use super::targets::neighbours;
 use crate::swim::Swim;
-use crate::swim::testing::{Lab, alive, start};
+use crate::swim::testing::{TestEnv, alive, start};
 use crate::swim::timers::Timer;
 use crate::time::Time;
 
 #[test]
 fn random_gossip_targets_are_distinct_and_evenly_distributed() {
     for (listed, wanted) in [(0, 3), (1, 3), (2, 3), (3, 3), (4, 3), (30, 3), (5, 0)] {
-        let (mut swim, mut lab) = start(listed as u64 + 7);
+        let (mut swim, mut env) = start(listed as u64 + 7);
         let names: Vec<String> = (0..listed).map(|i| format!("n{i}")).collect();
         for (i, name) in names.iter().enumerate() {
             swim.detector
                 .liveness
-                .handle_alive(&mut lab.at(Time::ZERO), &alive(name, 10 + i as u8, 1));
+                .handle_alive(&mut env.at(Time::ZERO), &alive(name, 10 + i as u8, 1));
         }
         let me = swim.members().me();
 
@@ -31,7 +31,7 @@ fn random_gossip_targets_are_distinct_and_evenly_distributed() {
                 .liveness
                 .view
                 .members
-                .pick(&mut lab.shared.rng, wanted, |id, _| id != me);
+                .pick(&mut env.shared.rng, wanted, |id, _| id != me);
             let distinct: BTreeSet<_> = picked.iter().map(|facts| facts.name.clone()).collect();
             assert_eq!(distinct.len(), wanted.min(listed), "{wanted} of {listed}");
             assert_eq!(picked.len(), distinct.len());
@@ -57,18 +57,18 @@ fn host(address: std::net::SocketAddr) -> u8 {
 
 #[test]
 fn ring_neighbours_receive_every_message_even_under_backlog() {
-    let (mut swim, mut lab) = start(3);
+    let (mut swim, mut env) = start(3);
     for i in 0..30 {
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(Time::ZERO), &alive(&format!("n{i}"), 10 + i, 1));
+            .handle_alive(&mut env.at(Time::ZERO), &alive(&format!("n{i}"), 10 + i, 1));
     }
     while !swim.detector.liveness.view.sender.queue.is_empty() {
-        swim.detector.tick_gossip(&mut lab.at(Time::ZERO));
+        swim.detector.tick_gossip(&mut env.at(Time::ZERO));
     }
 
     let ring = neighbours(
-        &lab.at(Time::ZERO),
+        &env.at(Time::ZERO),
         &mut swim.detector.liveness.view.members,
         &Relays::default(),
     );
@@ -85,19 +85,19 @@ fn ring_neighbours_receive_every_message_even_under_backlog() {
             .queue
             .push(None, update(i), None);
     }
-    lab.shared.timers = Default::default();
+    env.shared.timers = Default::default();
 
     let mut heard: BTreeMap<u8, Vec<u32>> = BTreeMap::new();
     let mut sends = vec![0; 90];
     let now = Time::from_nanos(1_000_000_000);
-    lab.shared.timers.set(now, Timer::Gossip);
-    swim.schedule_gossip(&mut lab.at(now));
-    while let Some(at) = lab.shared.timers.next() {
-        lab.sent.clear();
-        lab.packets.clear();
-        swim.handle_tick(&mut lab.at(at));
-        swim.schedule_gossip(&mut lab.at(at));
-        for (to, packet) in lab.sent.iter().zip(&lab.packets) {
+    env.shared.timers.set(now, Timer::Gossip);
+    swim.schedule_gossip(&mut env.at(now));
+    while let Some(at) = env.shared.timers.next() {
+        env.sent.clear();
+        env.packets.clear();
+        swim.handle_tick(&mut env.at(at));
+        swim.schedule_gossip(&mut env.at(at));
+        for (to, packet) in env.sent.iter().zip(&env.packets) {
             for i in (0..90).filter(|&i| holds(packet, &update(i))) {
                 heard.entry(host(*to)).or_default().push(i);
                 sends[i as usize] += 1;
@@ -118,17 +118,17 @@ fn ring_neighbours_receive_every_message_even_under_backlog() {
 
 #[test]
 fn with_one_gossip_target_per_round_all_members_get_gossip() {
-    let (mut swim, mut lab) = start(3);
+    let (mut swim, mut env) = start(3);
     for i in 0..30 {
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(Time::ZERO), &alive(&format!("n{i}"), 10 + i, 1));
+            .handle_alive(&mut env.at(Time::ZERO), &alive(&format!("n{i}"), 10 + i, 1));
     }
-    lab.shared.config.profile.gossip_nodes = 1;
+    env.shared.config.profile.gossip_nodes = 1;
     let members = &mut swim.detector.liveness.view.members;
-    assert!(neighbours(&lab.at(Time::ZERO), members, &Relays::default()).is_empty());
+    assert!(neighbours(&env.at(Time::ZERO), members, &Relays::default()).is_empty());
 
-    lab.sent.clear();
+    env.sent.clear();
     for i in 0..200 {
         swim.detector
             .liveness
@@ -136,10 +136,10 @@ fn with_one_gossip_target_per_round_all_members_get_gossip() {
             .sender
             .queue
             .push(None, vec![8, i], None);
-        swim.detector.tick_gossip(&mut lab.at(Time::ZERO));
+        swim.detector.tick_gossip(&mut env.at(Time::ZERO));
     }
 
-    let recipients: BTreeSet<_> = lab.sent.iter().collect();
+    let recipients: BTreeSet<_> = env.sent.iter().collect();
     assert_eq!(recipients.len(), 30);
 }
 
@@ -150,23 +150,23 @@ fn holds(packet: &[u8], message: &[u8]) -> bool {
 /// They resume on their original schedule.
 #[test]
 fn a_lone_node_suspends_its_timers_until_a_member_joins() {
-    let (mut swim, mut lab) = start(1);
-    let first = lab.shared.timers.next().unwrap();
-    let profile = lab.shared.config.profile.clone();
+    let (mut swim, mut env) = start(1);
+    let first = env.shared.timers.next().unwrap();
+    let profile = env.shared.config.profile.clone();
 
-    swim.handle_tick(&mut lab.at(first + profile.probe_interval));
+    swim.handle_tick(&mut env.at(first + profile.probe_interval));
     // Only the push/pull timer is still running, and it has not fired yet.
-    let next = lab.shared.timers.next().unwrap();
+    let next = env.shared.timers.next().unwrap();
     assert!(next > Time::ZERO + profile.push_pull_interval, "{next:?}");
-    let suspended = lab.shared.timers.suspended.clone();
+    let suspended = env.shared.timers.suspended.clone();
     assert_eq!(suspended.len(), 2);
 
     let now = first + Duration::from_secs(20);
     swim.detector
         .liveness
-        .handle_alive(&mut lab.at(now), &alive("other", 10, 1));
-    assert_eq!(lab.shared.timers.suspended, []);
-    let soon = lab.shared.timers.next().unwrap();
+        .handle_alive(&mut env.at(now), &alive("other", 10, 1));
+    assert_eq!(env.shared.timers.suspended, []);
+    let soon = env.shared.timers.next().unwrap();
     assert!(soon >= now && soon <= now + profile.gossip_interval, "{soon:?}");
     let step =
         |(_, due, interval): &(Timer, Time, Duration)| soon.since(*due).as_nanos() % interval.as_nanos() == 0;
@@ -176,81 +176,81 @@ fn a_lone_node_suspends_its_timers_until_a_member_joins() {
 /// They resume on their original schedule.
 #[test]
 fn gossip_rounds_pause_while_the_queue_is_empty() {
-    let (mut swim, mut lab) = start(1);
+    let (mut swim, mut env) = start(1);
     for i in 0..9 {
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(Time::ZERO), &alive(&format!("n{i}"), 10 + i, 1));
+            .handle_alive(&mut env.at(Time::ZERO), &alive(&format!("n{i}"), 10 + i, 1));
     }
-    lab.shared.timers = Default::default();
-    lab.shared.timers.set(Time::ZERO, Timer::Gossip);
-    let interval = lab.shared.config.profile.gossip_interval;
+    env.shared.timers = Default::default();
+    env.shared.timers.set(Time::ZERO, Timer::Gossip);
+    let interval = env.shared.config.profile.gossip_interval;
 
     let mut now = Time::ZERO;
-    while let Some(due) = lab.shared.timers.next() {
+    while let Some(due) = env.shared.timers.next() {
         now = due;
-        swim.handle_tick(&mut lab.at(now));
-        swim.schedule_gossip(&mut lab.at(now));
+        swim.handle_tick(&mut env.at(now));
+        swim.schedule_gossip(&mut env.at(now));
     }
     assert!(swim.detector.liveness.view.sender.queue.is_empty());
 
     // A quarter of an interval after a round would have been due.
     now = now + interval * 7 + interval / 4;
-    swim.schedule_gossip(&mut lab.at(now));
-    assert_eq!(lab.shared.timers.next(), None, "there is nothing to say");
+    swim.schedule_gossip(&mut env.at(now));
+    assert_eq!(env.shared.timers.next(), None, "there is nothing to say");
 
     swim.detector
         .liveness
-        .handle_alive(&mut lab.at(now), &alive("n3", 13, 2));
-    swim.schedule_gossip(&mut lab.at(now));
-    lab.shared.timers.stop(Timer::Eager);
-    assert_eq!(lab.shared.timers.next(), Some(now + interval * 3 / 4));
-    assert_eq!(lab.shared.timers.suspended, []);
+        .handle_alive(&mut env.at(now), &alive("n3", 13, 2));
+    swim.schedule_gossip(&mut env.at(now));
+    env.shared.timers.stop(Timer::Eager);
+    assert_eq!(env.shared.timers.next(), Some(now + interval * 3 / 4));
+    assert_eq!(env.shared.timers.suspended, []);
 }
 
 #[test]
 fn gossip_rounds_continue_while_a_member_is_suspected() {
-    let (mut swim, mut lab) = start(1);
+    let (mut swim, mut env) = start(1);
     for i in 0..9 {
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(Time::ZERO), &alive(&format!("n{i}"), 10 + i, 1));
+            .handle_alive(&mut env.at(Time::ZERO), &alive(&format!("n{i}"), 10 + i, 1));
     }
     swim.detector
         .liveness
-        .suspect(&mut lab.at(Time::ZERO), "n3", 1, "n4");
+        .suspect(&mut env.at(Time::ZERO), "n3", 1, "n4");
     while !swim.detector.liveness.view.sender.queue.is_empty() {
-        swim.detector.tick_gossip(&mut lab.at(Time::ZERO));
+        swim.detector.tick_gossip(&mut env.at(Time::ZERO));
     }
-    lab.shared.timers = Default::default();
+    env.shared.timers = Default::default();
 
-    swim.detector.tick_gossip(&mut lab.at(Time::ZERO));
+    swim.detector.tick_gossip(&mut env.at(Time::ZERO));
     assert_eq!(
-        lab.shared.timers.next(),
-        Some(Time::ZERO + lab.shared.config.profile.gossip_interval)
+        env.shared.timers.next(),
+        Some(Time::ZERO + env.shared.config.profile.gossip_interval)
     );
 }
 
 #[test]
 fn dead_members_get_gossip_without_using_up_retransmissions() {
-    let (mut swim, mut lab) = start(1);
+    let (mut swim, mut env) = start(1);
     let now = Time::ZERO;
     for (i, name) in ["living", "dead", "dead too"].into_iter().enumerate() {
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(now), &alive(name, 10 + i as u8, 1));
+            .handle_alive(&mut env.at(now), &alive(name, 10 + i as u8, 1));
     }
     for name in ["dead", "dead too"] {
         swim.detector
             .liveness
-            .handle_dead(&mut lab.at(now), name, 1, "living");
+            .handle_dead(&mut env.at(now), name, 1, "living");
     }
 
     let mut heard = BTreeMap::new();
     while !swim.detector.liveness.view.sender.queue.is_empty() {
-        swim.detector.tick_gossip(&mut lab.at(now));
+        swim.detector.tick_gossip(&mut env.at(now));
     }
-    for to in &lab.sent {
+    for to in &env.sent {
         *heard.entry(to.ip().to_string()).or_insert(0) += 1;
     }
 
@@ -262,55 +262,55 @@ fn dead_members_get_gossip_without_using_up_retransmissions() {
 
 #[test]
 fn duplicates_of_an_update_reduce_its_retransmissions_in_large_clusters() {
-    let sends = |members: u32, least, copy: &dyn Fn(&mut Swim, &mut Lab)| {
-        let (mut swim, mut lab) = start(3);
-        lab.shared.config.profile.gossip_least = least;
+    let sends = |members: u32, least, copy: &dyn Fn(&mut Swim, &mut TestEnv)| {
+        let (mut swim, mut env) = start(3);
+        env.shared.config.profile.gossip_least = least;
         for i in 0..members {
             let name = format!("n{i}");
             swim.detector
                 .liveness
-                .handle_alive(&mut lab.at(Time::ZERO), &alive(&name, i as u8, 1));
+                .handle_alive(&mut env.at(Time::ZERO), &alive(&name, i as u8, 1));
         }
         while !swim.detector.liveness.view.sender.queue.is_empty() {
-            swim.detector.tick_gossip(&mut lab.at(Time::ZERO));
+            swim.detector.tick_gossip(&mut env.at(Time::ZERO));
         }
-        lab.sent.clear();
-        lab.packets.clear();
+        env.sent.clear();
+        env.packets.clear();
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(Time::ZERO), &alive("n7", 7, 5));
+            .handle_alive(&mut env.at(Time::ZERO), &alive("n7", 7, 5));
         for _ in 0..20 {
-            copy(&mut swim, &mut lab);
+            copy(&mut swim, &mut env);
         }
         while !swim.detector.liveness.view.sender.queue.is_empty() {
-            swim.detector.tick_gossip(&mut lab.at(Time::ZERO));
+            swim.detector.tick_gossip(&mut env.at(Time::ZERO));
         }
-        lab.sent.len()
+        env.sent.len()
     };
 
-    let same = |swim: &mut Swim, lab: &mut Lab| {
+    let same = |swim: &mut Swim, env: &mut TestEnv| {
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(Time::ZERO), &alive("n7", 7, 5));
+            .handle_alive(&mut env.at(Time::ZERO), &alive("n7", 7, 5));
     };
-    let older = |swim: &mut Swim, lab: &mut Lab| {
+    let older = |swim: &mut Swim, env: &mut TestEnv| {
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(Time::ZERO), &alive("n7", 7, 4));
+            .handle_alive(&mut env.at(Time::ZERO), &alive("n7", 7, 4));
     };
-    let suspect = |swim: &mut Swim, lab: &mut Lab| {
+    let suspect = |swim: &mut Swim, env: &mut TestEnv| {
         swim.detector
             .liveness
-            .suspect(&mut lab.at(Time::ZERO), "n7", 5, "n8")
+            .suspect(&mut env.at(Time::ZERO), "n7", 5, "n8")
     };
-    let dead = |swim: &mut Swim, lab: &mut Lab| {
+    let dead = |swim: &mut Swim, env: &mut TestEnv| {
         swim.detector
             .liveness
-            .handle_dead(&mut lab.at(Time::ZERO), "n7", 5, "n8")
+            .handle_dead(&mut env.at(Time::ZERO), "n7", 5, "n8")
     };
 
     assert_eq!(sends(150, 4, &older), 12);
-    for copy in [&same as &dyn Fn(&mut Swim, &mut Lab), &suspect, &dead] {
+    for copy in [&same as &dyn Fn(&mut Swim, &mut TestEnv), &suspect, &dead] {
         assert_eq!(sends(150, 4, copy), 4);
         assert_eq!(sends(150, 0, copy), 12, "as with Serf");
         assert_eq!(sends(50, 4, copy), 8);
@@ -320,25 +320,25 @@ fn duplicates_of_an_update_reduce_its_retransmissions_in_large_clusters() {
 /// Before that, the node is alone and keeps its own alive message queued.
 #[test]
 fn a_backlog_shortens_the_gossip_interval() {
-    let (mut swim, mut lab) = start(1);
+    let (mut swim, mut env) = start(1);
     for i in 1..50 {
         swim.detector
-            .tick_gossip(&mut lab.at(Time::ZERO + Duration::from_secs(i)));
+            .tick_gossip(&mut env.at(Time::ZERO + Duration::from_secs(i)));
     }
     assert_eq!(swim.detector.liveness.view.sender.queue.len(), 1);
-    assert_eq!(lab.sent, []);
+    assert_eq!(env.sent, []);
 
     let now = Time::ZERO + Duration::from_secs(100);
     for i in 0..200 {
         let name = format!("a-node-with-quite-a-long-name-{i}");
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(now), &alive(&name, 1 + i as u8, 1));
+            .handle_alive(&mut env.at(now), &alive(&name, 1 + i as u8, 1));
     }
-    lab.shared.timers = Default::default();
+    env.shared.timers = Default::default();
 
-    swim.detector.tick_gossip(&mut lab.at(now));
-    assert_eq!(lab.sent.len(), 3);
-    let quick = lab.shared.config.profile.gossip_interval / BACKLOG_INTERVAL_DIVISOR;
-    assert_eq!(lab.shared.timers.next(), Some(now + quick));
+    swim.detector.tick_gossip(&mut env.at(now));
+    assert_eq!(env.sent.len(), 3);
+    let quick = env.shared.config.profile.gossip_interval / BACKLOG_INTERVAL_DIVISOR;
+    assert_eq!(env.shared.timers.next(), Some(now + quick));
 }

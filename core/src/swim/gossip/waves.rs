@@ -307,7 +307,7 @@ mod tests {
     use super::*;
     use crate::swim::Swim;
     use crate::swim::gossip::compressor::Compressor;
-    use crate::swim::testing::{Lab, alive, start};
+    use crate::swim::testing::{TestEnv, alive, start};
     use crate::wire::message::Alive;
 
     /// A time at which the cluster no longer counts as forming.
@@ -318,62 +318,62 @@ mod tests {
     }
 
     /// A node that lists this many other members, and has an empty gossip queue.
-    fn idle_node(others: u8) -> (Swim, Lab) {
-        let (mut swim, mut lab) = start(1);
+    fn idle_node(others: u8) -> (Swim, TestEnv) {
+        let (mut swim, mut env) = start(1);
         for i in 1..=others {
             swim.detector
                 .liveness
-                .handle_alive(&mut lab.at(Time::ZERO), &alive(&format!("n{i}"), i, 1));
+                .handle_alive(&mut env.at(Time::ZERO), &alive(&format!("n{i}"), i, 1));
         }
         while !swim.detector.liveness.view.sender.queue.is_empty() {
-            swim.detector.tick_gossip(&mut lab.at(T0));
+            swim.detector.tick_gossip(&mut env.at(T0));
         }
-        lab.shared.timers = Default::default();
-        lab.sent.clear();
-        (swim, lab)
+        env.shared.timers = Default::default();
+        env.sent.clear();
+        (swim, env)
     }
 
     /// Fires all timers up to `until`. Returns the time of each, and the number of packets that it has sent.
-    fn waves(swim: &mut Swim, lab: &mut Lab, until: Time) -> Vec<(Duration, usize)> {
+    fn waves(swim: &mut Swim, env: &mut TestEnv, until: Time) -> Vec<(Duration, usize)> {
         let mut waves = Vec::new();
-        swim.schedule_gossip(&mut lab.at(T0));
-        while let Some(at) = lab.shared.timers.next().filter(|at| *at <= until) {
-            let before = lab.sent.len();
-            swim.handle_tick(&mut lab.at(at));
-            swim.schedule_gossip(&mut lab.at(at));
-            waves.push((at.since(T0), lab.sent.len() - before));
+        swim.schedule_gossip(&mut env.at(T0));
+        while let Some(at) = env.shared.timers.next().filter(|at| *at <= until) {
+            let before = env.sent.len();
+            swim.handle_tick(&mut env.at(at));
+            swim.schedule_gossip(&mut env.at(at));
+            waves.push((at.since(T0), env.sent.len() - before));
         }
         waves
     }
 
     #[test]
     fn most_transmissions_of_an_update_precede_the_next_gossip_round() {
-        let (mut swim, mut lab) = idle_node(20);
+        let (mut swim, mut env) = idle_node(20);
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T0), &alive("n7", 7, 2));
-        let early = waves(&mut swim, &mut lab, T0 + ms(100));
+            .handle_alive(&mut env.at(T0), &alive("n7", 7, 2));
+        let early = waves(&mut swim, &mut env, T0 + ms(100));
         assert_eq!(early, [(ms(0), 3), (ms(20), 3)]);
         assert_eq!(swim.detector.liveness.view.sender.queue.len(), 1);
         // The retransmit limit is 8.
-        swim.detector.tick_gossip(&mut lab.at(T0 + ms(150)));
+        swim.detector.tick_gossip(&mut env.at(T0 + ms(150)));
         assert_eq!(
-            (lab.sent.len(), swim.detector.liveness.view.sender.queue.len()),
+            (env.sent.len(), swim.detector.liveness.view.sender.queue.len()),
             (8, 0)
         );
     }
 
     #[test]
     fn rounds_and_piggybacking_send_new_updates_only_while_eager_gossip_is_throttled() {
-        let (mut swim, mut lab) = idle_node(20);
+        let (mut swim, mut env) = idle_node(20);
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T0), &alive("n7", 7, 2));
+            .handle_alive(&mut env.at(T0), &alive("n7", 7, 2));
 
         for is_held_back in [false, true] {
             if is_held_back {
-                let burst = lab.shared.config.profile.eager_burst;
-                let cx = lab.at(T0);
+                let burst = env.shared.config.profile.eager_burst;
+                let cx = env.at(T0);
                 swim.detector
                     .liveness
                     .view
@@ -384,33 +384,33 @@ mod tests {
                     .take(&cx, RateLimit::of(&cx), burst);
             }
 
-            swim.schedule_gossip(&mut lab.at(T0));
-            lab.sent.clear();
-            lab.packets.clear();
+            swim.schedule_gossip(&mut env.at(T0));
+            env.sent.clear();
+            env.packets.clear();
             let to = ([10, 0, 0, 1], 7946).into();
             swim.detector
                 .liveness
                 .view
-                .send(&mut lab.at(Time::ZERO), to, |out| out.push(0));
-            let is_piggybacked = lab.packets[0].windows(2).any(|part| part == b"n7");
+                .send(&mut env.at(Time::ZERO), to, |out| out.push(0));
+            let is_piggybacked = env.packets[0].windows(2).any(|part| part == b"n7");
             assert_eq!(is_piggybacked, is_held_back);
 
-            swim.detector.tick_gossip(&mut lab.at(T0));
-            assert_eq!(lab.sent.len() > 1, is_held_back);
+            swim.detector.tick_gossip(&mut env.at(T0));
+            assert_eq!(env.sent.len() > 1, is_held_back);
         }
     }
 
     #[test]
     fn the_rate_limit_counts_a_compressed_packet_by_its_uncompressed_size() {
         let taken_and_sent = |compress| {
-            let (mut swim, mut lab) = idle_node(200);
+            let (mut swim, mut env) = idle_node(200);
             swim.detector.liveness.view.sender.compressor = Compressor::new(compress);
             for i in 1..=200 {
                 swim.detector
                     .liveness
-                    .handle_alive(&mut lab.at(T0), &alive(&format!("n{i}"), i, 2));
+                    .handle_alive(&mut env.at(T0), &alive(&format!("n{i}"), i, 2));
             }
-            waves(&mut swim, &mut lab, T0 + ms(30));
+            waves(&mut swim, &mut env, T0 + ms(30));
             let taken = swim
                 .detector
                 .liveness
@@ -422,8 +422,8 @@ mod tests {
                 .full_at
                 .since(T0)
                 .as_secs_f64()
-                * lab.shared.config.profile.eager_rate as f64;
-            (taken.round() as usize, lab.sent.len())
+                * env.shared.config.profile.eager_rate as f64;
+            (taken.round() as usize, env.sent.len())
         };
 
         let (taken, sent) = taken_and_sent(false);
@@ -435,43 +435,43 @@ mod tests {
 
     #[test]
     fn eager_gossip_repeats_an_update_after_one_round_trip() {
-        let (mut swim, mut lab) = idle_node(20);
-        lab.shared.slowness.round_trips.note(ms(80));
+        let (mut swim, mut env) = idle_node(20);
+        env.shared.slowness.round_trips.note(ms(80));
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T0), &alive("n7", 7, 2));
-        let early = waves(&mut swim, &mut lab, T0 + ms(150));
+            .handle_alive(&mut env.at(T0), &alive("n7", 7, 2));
+        let early = waves(&mut swim, &mut env, T0 + ms(150));
         assert_eq!(early, [(ms(0), 3), (ms(80), 3)]);
     }
 
     #[test]
     fn a_new_update_does_not_wait_for_the_repeat_interval_of_an_earlier_one() {
-        let (mut swim, mut lab) = idle_node(20);
+        let (mut swim, mut env) = idle_node(20);
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T0), &alive("n7", 7, 2));
-        assert_eq!(waves(&mut swim, &mut lab, T0 + ms(2)), [(ms(0), 3)]);
+            .handle_alive(&mut env.at(T0), &alive("n7", 7, 2));
+        assert_eq!(waves(&mut swim, &mut env, T0 + ms(2)), [(ms(0), 3)]);
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T0), &alive("n9", 9, 2));
-        lab.packets.clear();
-        assert_eq!(waves(&mut swim, &mut lab, T0 + ms(19)), [(ms(5), 3)]);
+            .handle_alive(&mut env.at(T0), &alive("n9", 9, 2));
+        env.packets.clear();
+        assert_eq!(waves(&mut swim, &mut env, T0 + ms(19)), [(ms(5), 3)]);
         let mentions = |name: &[u8]| {
             let holds = |packet: &&Vec<u8>| packet.windows(name.len()).any(|part| part == name);
-            lab.packets.iter().filter(holds).count()
+            env.packets.iter().filter(holds).count()
         };
         assert_eq!((mentions(b"n9"), mentions(b"n7")), (3, 0));
         // The next wave carries both updates.
-        assert_eq!(waves(&mut swim, &mut lab, T0 + ms(24)), [(ms(20), 3)]);
+        assert_eq!(waves(&mut swim, &mut env, T0 + ms(24)), [(ms(20), 3)]);
     }
 
     #[test]
     fn late_timers_slow_down_both_eager_and_periodic_gossip() {
-        let (mut swim, mut lab) = idle_node(20);
+        let (mut swim, mut env) = idle_node(20);
         for _ in 0..50 {
-            swim.detector.note_late_timer(&mut lab.at(T0), ms(150));
+            swim.detector.note_late_timer(&mut env.at(T0), ms(150));
         }
-        let average_extra_time = lab.shared.slowness.average_extra_time();
+        let average_extra_time = env.shared.slowness.average_extra_time();
         assert!(
             (ms(290)..=ms(300)).contains(&average_extra_time),
             "{average_extra_time:?}"
@@ -479,17 +479,17 @@ mod tests {
 
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T0), &alive("n7", 7, 2));
-        let early = waves(&mut swim, &mut lab, T0);
+            .handle_alive(&mut env.at(T0), &alive("n7", 7, 2));
+        let early = waves(&mut swim, &mut env, T0);
         assert_eq!(early, [(ms(0), 3)]);
 
         // The next update waits for the lengthened pause.
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T0), &alive("n9", 9, 2));
-        let early = waves(&mut swim, &mut lab, T0 + ms(300));
+            .handle_alive(&mut env.at(T0), &alive("n9", 9, 2));
+        let early = waves(&mut swim, &mut env, T0 + ms(300));
         // The timers are on time again, so the pause shrinks.
-        let pause = lab.shared.slowness.average_extra_time();
+        let pause = env.shared.slowness.average_extra_time();
         assert!(pause < average_extra_time && pause > average_extra_time / 2);
         let times: Vec<_> = early.iter().map(|(at, _)| *at).collect();
         assert_eq!(times, [average_extra_time * 7 / 8]);
@@ -506,54 +506,54 @@ mod tests {
             .sender
             .queue
             .push(None, vec![8; 1000], None);
-        lab.shared.timers = Default::default();
-        swim.detector.tick_gossip(&mut lab.at(T0 + ms(400)));
-        assert_eq!(lab.shared.timers.next(), Some(T0 + ms(400) + pause));
+        env.shared.timers = Default::default();
+        swim.detector.tick_gossip(&mut env.at(T0 + ms(400)));
+        assert_eq!(env.shared.timers.next(), Some(T0 + ms(400) + pause));
     }
 
     #[test]
     fn eager_gossip_waits_while_the_cluster_is_forming() {
-        let (mut swim, mut lab) = idle_node(20);
+        let (mut swim, mut env) = idle_node(20);
         for i in 30..33 {
             swim.detector
                 .liveness
-                .handle_alive(&mut lab.at(T0), &alive(&format!("n{i}"), i, 1));
+                .handle_alive(&mut env.at(T0), &alive(&format!("n{i}"), i, 1));
         }
-        let early = waves(&mut swim, &mut lab, T0 + ms(220));
+        let early = waves(&mut swim, &mut env, T0 + ms(220));
         assert_eq!(early[..2], [(ms(200), 3), (ms(220), 3)]);
         // A single new member among many does not count as forming.
-        let (mut swim, mut lab) = idle_node(20);
+        let (mut swim, mut env) = idle_node(20);
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T0), &alive("n30", 30, 1));
-        let early = waves(&mut swim, &mut lab, T0 + ms(100));
+            .handle_alive(&mut env.at(T0), &alive("n30", 30, 1));
+        let early = waves(&mut swim, &mut env, T0 + ms(100));
         assert_eq!(early, [(ms(0), 3), (ms(20), 3)]);
     }
 
     /// With `eager_share` at zero there are none.
     #[test]
     fn eager_transmissions_of_an_update_never_outnumber_the_peers() {
-        let (mut swim, mut lab) = idle_node(2);
+        let (mut swim, mut env) = idle_node(2);
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T0), &alive("n1", 1, 2));
-        assert_eq!(waves(&mut swim, &mut lab, T0 + ms(100)), [(ms(0), 2)]);
-        let (mut swim, mut lab) = idle_node(20);
-        lab.shared.config.profile.eager_share = 0;
+            .handle_alive(&mut env.at(T0), &alive("n1", 1, 2));
+        assert_eq!(waves(&mut swim, &mut env, T0 + ms(100)), [(ms(0), 2)]);
+        let (mut swim, mut env) = idle_node(20);
+        env.shared.config.profile.eager_share = 0;
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T0), &alive("n7", 7, 2));
-        assert_eq!(waves(&mut swim, &mut lab, T0 + ms(100)), []);
+            .handle_alive(&mut env.at(T0), &alive("n7", 7, 2));
+        assert_eq!(waves(&mut swim, &mut env, T0 + ms(100)), []);
     }
 
     #[test]
     fn without_live_peers_eager_gossip_is_postponed_by_a_gossip_interval() {
-        let (mut swim, mut lab) = idle_node(3);
+        let (mut swim, mut env) = idle_node(3);
         for name in ["n1", "n2", "n3"] {
-            swim.detector.liveness.handle_dead(&mut lab.at(T0), name, 1, "me");
+            swim.detector.liveness.handle_dead(&mut env.at(T0), name, 1, "me");
         }
         assert_eq!(
-            waves(&mut swim, &mut lab, T0 + ms(300)),
+            waves(&mut swim, &mut env, T0 + ms(300)),
             [(ms(0), 0), (ms(200), 0)]
         );
     }
@@ -591,13 +591,13 @@ mod tests {
         ];
 
         for (number, (update, has_wave)) in updates.into_iter().enumerate() {
-            let (mut swim, mut lab) = idle_node(20);
+            let (mut swim, mut env) = idle_node(20);
             let mut send = |at: Time, update: &dyn Fn(&mut Swim, &mut Context<'_>)| {
-                let before = lab.sent.len();
-                update(&mut swim, &mut lab.at(at));
-                swim.schedule_gossip(&mut lab.at(at));
-                swim.handle_tick(&mut lab.at(at));
-                lab.sent.len() - before
+                let before = env.sent.len();
+                update(&mut swim, &mut env.at(at));
+                swim.schedule_gossip(&mut env.at(at));
+                swim.handle_tick(&mut env.at(at));
+                env.sent.len() - before
             };
 
             let restarts = (0..20).map(|i| {
@@ -614,7 +614,7 @@ mod tests {
     /// At first the pauses between waves double, so that updates share packets.
     #[test]
     fn eager_gossip_of_continuous_updates_stays_within_the_rate_limit() {
-        let (mut swim, mut lab) = idle_node(20);
+        let (mut swim, mut env) = idle_node(20);
 
         let mut early = Vec::new();
         for at in (0..20_000).map(|i| T0 + ms(i)) {
@@ -623,42 +623,42 @@ mod tests {
             let host = (number % 20 + 1) as u8;
             swim.detector
                 .liveness
-                .handle_alive(&mut lab.at(at), &alive(&name, host, 2 + number));
+                .handle_alive(&mut env.at(at), &alive(&name, host, 2 + number));
             let view = &mut swim.detector.liveness.view;
             view.mark_priority(view.members.find(&name).unwrap());
-            swim.schedule_gossip(&mut lab.at(at));
-            let before = lab.sent.len();
-            swim.handle_tick(&mut lab.at(at));
-            early.extend((lab.sent.len() > before).then_some(at));
+            swim.schedule_gossip(&mut env.at(at));
+            let before = env.sent.len();
+            swim.handle_tick(&mut env.at(at));
+            early.extend((env.sent.len() > before).then_some(at));
         }
 
         assert_eq!(early[..4], [0, 5, 15, 35].map(|at| T0 + ms(at)));
-        let profile = &lab.shared.config.profile;
+        let profile = &env.shared.config.profile;
         let allowed = profile.eager_burst + 20 * profile.eager_rate;
         assert!(
-            (allowed - 10..=allowed).contains(&lab.sent.len()),
+            (allowed - 10..=allowed).contains(&env.sent.len()),
             "{}",
-            lab.sent.len()
+            env.sent.len()
         );
     }
 
     #[test]
     fn an_overloaded_node_delays_routine_updates_but_not_refutations() {
         for is_refutation in [false, true] {
-            let (mut swim, mut lab) = idle_node(99);
+            let (mut swim, mut env) = idle_node(99);
             for _ in 0..20 {
-                swim.detector.note_late_timer(&mut lab.at(T0), ms(50));
+                swim.detector.note_late_timer(&mut env.at(T0), ms(50));
             }
             let liveness = &mut swim.detector.liveness;
             if is_refutation {
-                liveness.suspect(&mut lab.at(T0), "n7", 1, "n8");
+                liveness.suspect(&mut env.at(T0), "n7", 1, "n8");
             }
-            liveness.handle_alive(&mut lab.at(T0), &alive("n7", 7, 2));
-            assert_eq!(waves(&mut swim, &mut lab, T0).len(), usize::from(is_refutation));
-            lab.shared.timers = Default::default();
-            swim.detector.tick_gossip(&mut lab.at(T0));
+            liveness.handle_alive(&mut env.at(T0), &alive("n7", 7, 2));
+            assert_eq!(waves(&mut swim, &mut env, T0).len(), usize::from(is_refutation));
+            env.shared.timers = Default::default();
+            swim.detector.tick_gossip(&mut env.at(T0));
             let pause = if is_refutation { ms(200) } else { ms(1000) };
-            assert_eq!(lab.shared.timers.next(), Some(T0 + pause));
+            assert_eq!(env.shared.timers.next(), Some(T0 + pause));
         }
     }
 }

@@ -244,7 +244,7 @@ impl Liveness {
             if !self.has_left() {
                 debug!(target: "memberlist", "No member at {} answers to this node's name", claimed.socket());
                 self.view.refute(cx, incarnation);
-                self.vacated = Some(claimed.socket());
+                self.vacated_addr = Some(claimed.socket());
             }
             return;
         }

@@ -12,7 +12,7 @@ use crate::swim::gossip::packet::PacketBuilder;
 use crate::swim::gossip::queue::{Pace, Token};
 use crate::swim::members::{may_accuse, may_claim};
 use crate::swim::suspects::suspicion::IndirectProbe;
-use crate::swim::testing::{Lab, alive, start};
+use crate::swim::testing::{TestEnv, alive, start};
 use crate::swim::timers::Timer;
 use crate::swim::{PeerError, Swim, encoded};
 use crate::time::Time;
@@ -34,14 +34,14 @@ fn state(swim: &Swim, node: &str) -> Option<(State, u32)> {
 }
 
 /// Starts a node that lists these members, at the addresses from 10.0.0.2 upwards.
-fn node_with_members(names: &[&str]) -> (Swim, Lab) {
-    let (mut swim, mut lab) = start(1);
+fn node_with_members(names: &[&str]) -> (Swim, TestEnv) {
+    let (mut swim, mut env) = start(1);
     for (host, name) in (2..).zip(names) {
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T0), &alive(name, host, 1));
+            .handle_alive(&mut env.at(T0), &alive(name, host, 1));
     }
-    (swim, lab)
+    (swim, env)
 }
 
 fn addr(host: u8) -> SocketAddr {
@@ -84,26 +84,26 @@ fn incarnations_too_high_to_refute_are_rejected() {
 /// The deadlines of other suspicions do not move.
 #[test]
 fn confirmations_after_the_minimum_timeout_end_a_suspicion_at_once() {
-    let (mut swim, mut lab) = start(1);
+    let (mut swim, mut env) = start(1);
     for (host, name) in (2..).zip(["b", "c", "d", "e"]) {
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T0), &alive(name, host, 1));
+            .handle_alive(&mut env.at(T0), &alive(name, host, 1));
     }
     // Run only the suspicion timers, and do not extend them for silence.
-    lab.shared.timers = Default::default();
-    lab.shared.config.profile.refinements.minds_silence = false;
+    env.shared.timers = Default::default();
+    env.shared.config.profile.refinements.minds_silence = false;
 
-    swim.detector.liveness.suspect(&mut lab.at(T0), "b", 1, "c");
+    swim.detector.liveness.suspect(&mut env.at(T0), "b", 1, "c");
     swim.detector
         .liveness
-        .suspect(&mut lab.at(T0 + Duration::from_secs(2)), "d", 1, "c");
+        .suspect(&mut env.at(T0 + Duration::from_secs(2)), "d", 1, "c");
     let now = T0 + Duration::from_secs(10);
     let others_end = swim.detector.liveness.suspects.deadlines().into_iter().max();
     for from in ["d", "e"] {
-        swim.detector.liveness.suspect(&mut lab.at(now), "b", 1, from);
+        swim.detector.liveness.suspect(&mut env.at(now), "b", 1, from);
     }
-    swim.handle_tick(&mut lab.at(now));
+    swim.handle_tick(&mut env.at(now));
 
     assert_eq!(state(&swim, "b"), Some((State::Dead, 1)));
     assert_eq!(state(&swim, "d"), Some((State::Suspect, 1)));
@@ -112,9 +112,9 @@ fn confirmations_after_the_minimum_timeout_end_a_suspicion_at_once() {
 }
 
 /// Fires all timers that are due up to `end`.
-fn run_suspicions(swim: &mut Swim, lab: &mut Lab, end: Time) {
-    while let Some(due) = lab.shared.timers.next().filter(|due| *due <= end) {
-        swim.handle_tick(&mut lab.at(due));
+fn run_suspicions(swim: &mut Swim, env: &mut TestEnv, end: Time) {
+    while let Some(due) = env.shared.timers.next().filter(|due| *due <= end) {
+        swim.handle_tick(&mut env.at(due));
     }
 }
 
@@ -133,35 +133,35 @@ fn a_node_that_receives_nothing_delays_declaring_a_failure_up_to_a_limit() {
         // All other members are dead, so silence is expected.
         (0, None, 24),
     ] {
-        let (mut swim, mut lab) = start(1);
+        let (mut swim, mut env) = start(1);
         let names = ["b", "c", "d", "e"];
         for (host, name) in (2..).zip(names) {
             swim.detector
                 .liveness
-                .handle_alive(&mut lab.at(T0), &alive(name, host, 1));
+                .handle_alive(&mut env.at(T0), &alive(name, host, 1));
         }
         for name in &names[1 + others..] {
-            swim.detector.liveness.handle_dead(&mut lab.at(T0), name, 1, "me");
+            swim.detector.liveness.handle_dead(&mut env.at(T0), name, 1, "me");
         }
         // Run only the suspicion's timer.
-        lab.shared.timers = Default::default();
+        env.shared.timers = Default::default();
 
-        swim.detector.liveness.suspect(&mut lab.at(T0), "b", 1, "me");
+        swim.detector.liveness.suspect(&mut env.at(T0), "b", 1, "me");
         if let Some(at) = hears_at {
-            run_suspicions(&mut swim, &mut lab, secs(at));
+            run_suspicions(&mut swim, &mut env, secs(at));
             // A datagram that carries no new information.
-            swim.record_datagram(&mut lab.at(secs(at)), ([10, 0, 0, 3], 7946).into(), 1400);
+            swim.record_datagram(&mut env.at(secs(at)), ([10, 0, 0, 3], 7946).into(), 1400);
         }
 
         // From then on, a message arrives each second; without `hears_at`, none ever does.
         let first = hears_at.unwrap_or(100);
         let mut ended = None;
         for second in 1..100 {
-            run_suspicions(&mut swim, &mut lab, secs(second));
+            run_suspicions(&mut swim, &mut env, secs(second));
             if second > first {
                 swim.detector
                     .liveness
-                    .note_message(&mut lab.at(secs(second)), None);
+                    .note_message(&mut env.at(secs(second)), None);
             }
             if ended.is_none() && state(&swim, "b") == Some((State::Dead, 1)) {
                 ended = Some(second);
@@ -174,22 +174,22 @@ fn a_node_that_receives_nothing_delays_declaring_a_failure_up_to_a_limit() {
 
 #[test]
 fn a_datagram_from_the_node_itself_does_not_count_as_traffic_for_isolation_detection() {
-    let (mut swim, mut lab) = start(1);
+    let (mut swim, mut env) = start(1);
     for (host, name) in (2..).zip(["b", "c", "d"]) {
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T0), &alive(name, host, 1));
+            .handle_alive(&mut env.at(T0), &alive(name, host, 1));
     }
 
-    let own = lab.shared.config.facts.socket();
+    let own = env.shared.config.facts.socket();
     for (from, is_silent) in [(own, true), (([10, 0, 0, 2], 7946).into(), false)] {
         let now = T0 + Duration::from_secs(10);
-        swim.record_datagram(&mut lab.at(now), from, 100);
+        swim.record_datagram(&mut env.at(now), from, 100);
         assert_eq!(
             swim.detector
                 .liveness
                 .isolation
-                .is_silent(&lab.at(now), Duration::from_secs(1)),
+                .is_silent(&env.at(now), Duration::from_secs(1)),
             is_silent,
             "{from}"
         );
@@ -207,7 +207,7 @@ fn alive_suspect_and_dead_messages_override_by_incarnation() {
     }
     use State::{Alive as A, Dead as D, Left as L, Suspect as S};
 
-    let (mut swim, mut lab) = start(1);
+    let (mut swim, mut env) = start(1);
     for (i, (input, expected)) in [
         (Received::Dead(1), None),
         (Received::Suspect(1), None),
@@ -239,36 +239,36 @@ fn alive_suspect_and_dead_messages_override_by_incarnation() {
             Received::Alive(i) => swim
                 .detector
                 .liveness
-                .handle_alive(&mut lab.at(T0), &alive("b", 2, i)),
-            Received::Suspect(i) => swim.detector.liveness.suspect(&mut lab.at(T0), "b", i, "x"),
+                .handle_alive(&mut env.at(T0), &alive("b", 2, i)),
+            Received::Suspect(i) => swim.detector.liveness.suspect(&mut env.at(T0), "b", i, "x"),
             Received::Dead(i) => {
                 let dead = dead("b", "x", i);
                 swim.detector
                     .liveness
-                    .handle_dead(&mut lab.at(T0), dead.node, dead.incarnation, dead.from);
+                    .handle_dead(&mut env.at(T0), dead.node, dead.incarnation, dead.from);
             }
-            Received::Left(i) => swim.detector.liveness.handle_dead(&mut lab.at(T0), "b", i, "b"),
+            Received::Left(i) => swim.detector.liveness.handle_dead(&mut env.at(T0), "b", i, "b"),
         }
         assert_eq!(state(&swim, "b"), expected, "step {i}");
     }
 
-    assert_eq!(lab.joined, ["me", "b", "b", "b"]);
-    assert_eq!(lab.gone, ["b", "b"]);
+    assert_eq!(env.joined, ["me", "b", "b", "b"]);
+    assert_eq!(env.gone, ["b", "b"]);
 }
 
 /// After a failure it does.
 #[test]
 fn a_members_new_address_needs_no_verification_after_a_leave() {
     for (from, moves) in [("x", false), ("b", true)] {
-        let (mut swim, mut lab) = start(1);
+        let (mut swim, mut env) = start(1);
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T0), &alive("b", 2, 5));
-        swim.detector.liveness.handle_dead(&mut lab.at(T0), "b", 5, from);
+            .handle_alive(&mut env.at(T0), &alive("b", 2, 5));
+        swim.detector.liveness.handle_dead(&mut env.at(T0), "b", 5, from);
         // The new owner starts at incarnation 1 and need not know the old one's.
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T0), &alive("b", 3, 1));
+            .handle_alive(&mut env.at(T0), &alive("b", 3, 1));
         let moved =
             swim.members().by_name("b").map(|record| record.facts.addr) == Some(RawAddr::V4([10, 0, 0, 3]));
         assert_eq!(moved, moves, "after a death from {from}");
@@ -278,27 +278,27 @@ fn a_members_new_address_needs_no_verification_after_a_leave() {
 
 #[test]
 fn an_unusable_address_is_reported_again_when_its_member_returns() {
-    let (mut swim, mut lab) = start(1);
+    let (mut swim, mut env) = start(1);
     // "b" announces the address of this node.
     swim.detector
         .liveness
-        .handle_alive(&mut lab.at(T0), &alive("b", 1, 1));
+        .handle_alive(&mut env.at(T0), &alive("b", 1, 1));
 
-    lab.shared.peer_errors.repeats.over(PeerError::Address, "b");
+    env.shared.peer_errors.repeats.over(PeerError::Address, "b");
     swim.detector
         .liveness
-        .handle_alive(&mut lab.at(T0), &alive("b", 1, 2));
+        .handle_alive(&mut env.at(T0), &alive("b", 1, 2));
     assert_eq!(
-        lab.shared.peer_errors.repeats.remembered(),
+        env.shared.peer_errors.repeats.remembered(),
         0,
         "nothing is new about it"
     );
 
-    swim.detector.liveness.handle_dead(&mut lab.at(T0), "b", 2, "x");
+    swim.detector.liveness.handle_dead(&mut env.at(T0), "b", 2, "x");
     swim.detector
         .liveness
-        .handle_alive(&mut lab.at(T0), &alive("b", 1, 3));
-    assert_eq!(lab.shared.peer_errors.repeats.remembered(), 1);
+        .handle_alive(&mut env.at(T0), &alive("b", 1, 3));
+    assert_eq!(env.shared.peer_errors.repeats.remembered(), 1);
 }
 
 fn bytes(alive: Alive<'_>) -> Vec<u8> {
@@ -307,30 +307,30 @@ fn bytes(alive: Alive<'_>) -> Vec<u8> {
 
 #[test]
 fn a_duplicate_alive_message_hits_the_cache_until_the_member_changes_its_address() {
-    let (mut swim, mut lab) = start(1);
+    let (mut swim, mut env) = start(1);
     let (here, there) = (alive("b", 2, 5), alive("b", 3, 4));
-    assert!(!swim.handle_cached_alive(&mut lab.at(T0), &bytes(here)));
-    swim.detector.liveness.handle_alive(&mut lab.at(T0), &here);
-    assert!(swim.handle_cached_alive(&mut lab.at(T0), &bytes(here)));
-    assert!(!swim.handle_cached_alive(&mut lab.at(T0), &bytes(there)));
+    assert!(!swim.handle_cached_alive(&mut env.at(T0), &bytes(here)));
+    swim.detector.liveness.handle_alive(&mut env.at(T0), &here);
+    assert!(swim.handle_cached_alive(&mut env.at(T0), &bytes(here)));
+    assert!(!swim.handle_cached_alive(&mut env.at(T0), &bytes(there)));
     // After a leave, the name may move to any address, including an earlier one.
     for (old, new) in [(here, there), (there, here), (here, there)] {
-        swim.detector.liveness.handle_dead(&mut lab.at(T0), "b", 9, "b");
-        assert!(swim.handle_cached_alive(&mut lab.at(T0), &bytes(old)));
-        swim.detector.liveness.handle_alive(&mut lab.at(T0), &new);
+        swim.detector.liveness.handle_dead(&mut env.at(T0), "b", 9, "b");
+        assert!(swim.handle_cached_alive(&mut env.at(T0), &bytes(old)));
+        swim.detector.liveness.handle_alive(&mut env.at(T0), &new);
         assert_eq!(state(&swim, "b"), Some((State::Alive, new.incarnation)));
-        assert!(swim.handle_cached_alive(&mut lab.at(T0), &bytes(new)));
-        assert!(!swim.handle_cached_alive(&mut lab.at(T0), &bytes(old)));
+        assert!(swim.handle_cached_alive(&mut env.at(T0), &bytes(new)));
+        assert!(!swim.handle_cached_alive(&mut env.at(T0), &bytes(old)));
     }
 }
 
 #[test]
 fn duplicates_of_an_alive_message_count_towards_its_retransmit_limit() {
-    let (mut swim, mut lab) = start(1);
-    lab.shared.config.profile.gossip_least = 1;
+    let (mut swim, mut env) = start(1);
+    env.shared.config.profile.gossip_least = 1;
     let (old, new) = (alive("b", 2, 1), alive("b", 2, 2));
-    swim.detector.liveness.handle_alive(&mut lab.at(T0), &old);
-    swim.detector.liveness.handle_alive(&mut lab.at(T0), &new);
+    swim.detector.liveness.handle_alive(&mut env.at(T0), &old);
+    swim.detector.liveness.handle_alive(&mut env.at(T0), &new);
 
     // Send each broadcast once. Without duplicates from peers, it would be sent four times.
     let limit = swim
@@ -338,7 +338,7 @@ fn duplicates_of_an_alive_message_count_towards_its_retransmit_limit() {
         .liveness
         .view
         .sender
-        .retransmit_limit(&lab.at(Time::ZERO), swim.members());
+        .retransmit_limit(&env.at(Time::ZERO), swim.members());
     swim.detector
         .liveness
         .view
@@ -348,7 +348,7 @@ fn duplicates_of_an_alive_message_count_towards_its_retransmit_limit() {
 
     for (message, waiting) in [(old, 2), (new, 1)] {
         for _ in 1..limit {
-            assert!(swim.handle_cached_alive(&mut lab.at(T0), &bytes(message)));
+            assert!(swim.handle_cached_alive(&mut env.at(T0), &bytes(message)));
         }
         assert_eq!(swim.detector.liveness.view.sender.queue.len(), waiting);
     }
@@ -356,45 +356,45 @@ fn duplicates_of_an_alive_message_count_towards_its_retransmit_limit() {
 
 #[test]
 fn a_node_refutes_suspect_and_dead_messages_until_it_leaves() {
-    let (mut swim, mut lab) = start(1);
-    swim.detector.liveness.suspect(&mut lab.at(T0), "me", 50, "x");
+    let (mut swim, mut env) = start(1);
+    swim.detector.liveness.suspect(&mut env.at(T0), "me", 50, "x");
     assert_eq!(swim.incarnation(), 51);
 
     swim.detector
         .liveness
-        .handle_dead(&mut lab.at(T0), "me", 60, "me");
+        .handle_dead(&mut env.at(T0), "me", 60, "me");
     assert_eq!(swim.incarnation(), 61);
-    assert_eq!(lab.shared.health_score(), 2);
+    assert_eq!(env.shared.health_score(), 2);
 
-    swim.detector.liveness.suspect(&mut lab.at(T0), "me", 60, "x");
+    swim.detector.liveness.suspect(&mut env.at(T0), "me", 60, "x");
     assert_eq!(swim.incarnation(), 61, "old news");
 
     // The check of this claimed address is still running when the node leaves.
     swim.detector
         .liveness
-        .handle_alive(&mut lab.at(T0), &alive("me", 9, 70));
-    swim.leave(&mut lab.at(T0), Token(1));
-    run_suspicions(&mut swim, &mut lab, T0 + Duration::from_secs(1));
-    swim.detector.liveness.suspect(&mut lab.at(T0), "me", 61, "x");
+        .handle_alive(&mut env.at(T0), &alive("me", 9, 70));
+    swim.leave(&mut env.at(T0), Token(1));
+    run_suspicions(&mut swim, &mut env, T0 + Duration::from_secs(1));
+    swim.detector.liveness.suspect(&mut env.at(T0), "me", 61, "x");
     swim.detector
         .liveness
-        .handle_alive(&mut lab.at(T0), &alive("me", 1, 99));
-    swim.detector.liveness.handle_dead(&mut lab.at(T0), "me", 61, "x");
+        .handle_alive(&mut env.at(T0), &alive("me", 1, 99));
+    swim.detector.liveness.handle_dead(&mut env.at(T0), "me", 61, "x");
     assert_eq!(state(&swim, "me"), Some((State::Left, 61)));
 }
 
 #[test]
 fn a_system_suspend_does_not_extend_a_later_suspicion() {
     // Otherwise a node that was suspended for an hour would keep a dead member for another hour.
-    let (mut swim, mut lab) = start(1);
+    let (mut swim, mut env) = start(1);
     swim.detector
         .liveness
-        .handle_alive(&mut lab.at(T0), &alive("b", 2, 1));
+        .handle_alive(&mut env.at(T0), &alive("b", 2, 1));
     let woke = T0 + Duration::from_secs(300);
-    swim.detector.liveness.suspect(&mut lab.at(woke), "b", 1, "x");
+    swim.detector.liveness.suspect(&mut env.at(woke), "b", 1, "x");
     for step in 0..=40 {
         assert_eq!(state(&swim, "b"), Some((State::Suspect, 1)), "step {step}");
-        swim.handle_tick(&mut lab.at(woke + step * Duration::from_millis(100)));
+        swim.handle_tick(&mut env.at(woke + step * Duration::from_millis(100)));
     }
     assert_eq!(state(&swim, "b"), Some((State::Dead, 1)));
 }

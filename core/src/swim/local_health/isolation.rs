@@ -270,12 +270,12 @@ mod tests {
 
     /// Runs the steps on a node with `others` further members, and asserts after each whether it is isolated.
     fn check(others: u8, steps: &[Step]) {
-        let (mut swim, mut lab) = start(1);
+        let (mut swim, mut env) = start(1);
         let names: Vec<String> = (2..2 + others).map(|host| format!("n{host}")).collect();
         for (host, name) in (2..).zip(&names) {
             swim.detector
                 .liveness
-                .handle_alive(&mut lab.at(Time::ZERO), &alive(name, host, 1));
+                .handle_alive(&mut env.at(Time::ZERO), &alive(name, host, 1));
         }
 
         let mut reports = Vec::new();
@@ -288,19 +288,19 @@ mod tests {
                 Step::Silent(host, at, isolated) => {
                     let (_, now) = place(host, at);
                     let id = swim.members().find(&format!("n{host}")).expect("a member");
-                    swim.detector.liveness.note_silence(&mut lab.at(now), id);
+                    swim.detector.liveness.note_silence(&mut env.at(now), id);
                     isolated
                 }
                 Step::Heard(host, at, isolated) => {
                     let (addr, now) = place(host, at);
-                    swim.detector.liveness.note_packet_from(&mut lab.at(now), addr);
+                    swim.detector.liveness.note_packet_from(&mut env.at(now), addr);
                     isolated
                 }
                 Step::Gone(host, at, isolated) => {
                     let (_, now) = place(host, at);
                     swim.detector
                         .liveness
-                        .handle_dead(&mut lab.at(now), &format!("n{host}"), 1, "x");
+                        .handle_dead(&mut env.at(now), &format!("n{host}"), 1, "x");
                     isolated
                 }
             };
@@ -309,7 +309,7 @@ mod tests {
             if reports.last().copied().unwrap_or(false) != isolated {
                 reports.push(isolated);
             }
-            assert_eq!(lab.isolation, reports, "{others} others, step {number}");
+            assert_eq!(env.isolation, reports, "{others} others, step {number}");
         }
     }
 
@@ -370,44 +370,44 @@ mod tests {
 
     #[test]
     fn a_member_that_stayed_reachable_does_not_end_the_isolation_while_suspicions_remain() {
-        let (mut swim, mut lab) = start(1);
+        let (mut swim, mut env) = start(1);
         for host in 2..11 {
             swim.detector
                 .liveness
-                .handle_alive(&mut lab.at(Time::ZERO), &alive(&format!("n{host}"), host, 1));
+                .handle_alive(&mut env.at(Time::ZERO), &alive(&format!("n{host}"), host, 1));
         }
         let at = |secs| Time::ZERO + std::time::Duration::from_secs(secs);
         let constant = SocketAddr::from(([10, 0, 0, 10], 7946));
         swim.detector
             .liveness
-            .note_packet_from(&mut lab.at(at(1)), constant);
+            .note_packet_from(&mut env.at(at(1)), constant);
 
         for host in 2..5 {
             let id = swim.members().find(&format!("n{host}")).expect("a member");
-            swim.detector.liveness.note_silence(&mut lab.at(at(host)), id);
+            swim.detector.liveness.note_silence(&mut env.at(at(host)), id);
             swim.detector
                 .liveness
-                .note_packet_from(&mut lab.at(at(host)), constant);
+                .note_packet_from(&mut env.at(at(host)), constant);
         }
         assert!(swim.is_isolated());
 
-        swim.detector.liveness.suspect(&mut lab.at(at(5)), "n6", 1, "n10");
+        swim.detector.liveness.suspect(&mut env.at(at(5)), "n6", 1, "n10");
         for host in 2..5 {
             swim.detector
                 .liveness
-                .handle_dead(&mut lab.at(at(6)), &format!("n{host}"), 1, "x");
+                .handle_dead(&mut env.at(at(6)), &format!("n{host}"), 1, "x");
         }
         swim.detector
             .liveness
-            .note_packet_from(&mut lab.at(at(7)), constant);
+            .note_packet_from(&mut env.at(at(7)), constant);
         assert!(swim.is_isolated(), "a verdict is still to come");
 
         swim.detector
             .liveness
-            .handle_dead(&mut lab.at(at(8)), "n6", 1, "x");
+            .handle_dead(&mut env.at(at(8)), "n6", 1, "x");
         swim.detector
             .liveness
-            .note_packet_from(&mut lab.at(at(9)), constant);
+            .note_packet_from(&mut env.at(at(9)), constant);
         assert!(!swim.is_isolated());
     }
 
@@ -430,18 +430,18 @@ mod tests {
 
     #[test]
     fn isolation_detection_remembers_a_bounded_number_of_members() {
-        let (mut swim, mut lab) = start(1);
+        let (mut swim, mut env) = start(1);
         for host in 2..200 {
             let name = format!("n{host}");
             swim.detector
                 .liveness
-                .handle_alive(&mut lab.at(Time::ZERO), &alive(&name, host, 1));
+                .handle_alive(&mut env.at(Time::ZERO), &alive(&name, host, 1));
             let id = swim.members().find(&name).expect("a member");
-            swim.detector.liveness.note_silence(&mut lab.at(Time::ZERO), id);
+            swim.detector.liveness.note_silence(&mut env.at(Time::ZERO), id);
             let other = SocketAddr::from(([10, 0, 1, host], 7946));
             swim.detector
                 .liveness
-                .note_packet_from(&mut lab.at(Time::ZERO), other);
+                .note_packet_from(&mut env.at(Time::ZERO), other);
         }
         let evidence = &swim.detector.liveness.isolation.evidence;
         assert!(evidence.silent.len() <= MAX_RECENT_ADDRS && evidence.heard.len() <= MAX_RECENT_ADDRS);

@@ -171,124 +171,124 @@ impl HostLag {
 mod tests {
     use super::*;
     use crate::swim::Swim;
-    use crate::swim::testing::Lab;
+    use crate::swim::testing::TestEnv;
     use crate::swim::testing::{after_late_timers, alive, start};
     use crate::swim::timers::Timer;
 
     #[test]
     fn repeatedly_late_timers_extend_timeouts_but_a_single_stall_barely_does() {
         let ms = Duration::from_millis;
-        let (mut swim, mut lab) = start(1);
+        let (mut swim, mut env) = start(1);
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(Time::ZERO), &alive("n1", 1, 1));
-        let tick_late = |swim: &mut Swim, lab: &mut Lab| {
-            lab.shared.timers = Default::default();
-            lab.shared.timers.set(Time::ZERO, Timer::ProbeTimeout(0));
-            swim.handle_tick(&mut lab.at(Time::ZERO + ms(80)));
-            lab.shared.slowness.average_extra_time()
+            .handle_alive(&mut env.at(Time::ZERO), &alive("n1", 1, 1));
+        let tick_late = |swim: &mut Swim, env: &mut TestEnv| {
+            env.shared.timers = Default::default();
+            env.shared.timers.set(Time::ZERO, Timer::ProbeTimeout(0));
+            swim.handle_tick(&mut env.at(Time::ZERO + ms(80)));
+            env.shared.slowness.average_extra_time()
         };
 
         for _ in 0..40 {
-            tick_late(&mut swim, &mut lab);
+            tick_late(&mut swim, &mut env);
         }
         assert!(
-            (ms(150)..=ms(160)).contains(&lab.shared.slowness.average_extra_time()),
+            (ms(150)..=ms(160)).contains(&env.shared.slowness.average_extra_time()),
             "{:?}",
-            lab.shared.slowness.average_extra_time()
+            env.shared.slowness.average_extra_time()
         );
 
         // A stall of two hours, as when a laptop is suspended.
         swim.detector
-            .note_late_timer(&mut lab.at(Time::ZERO), Duration::from_secs(7200));
+            .note_late_timer(&mut env.at(Time::ZERO), Duration::from_secs(7200));
         assert!(
-            lab.shared.slowness.average_extra_time() < ms(410),
+            env.shared.slowness.average_extra_time() < ms(410),
             "{:?}",
-            lab.shared.slowness.average_extra_time()
+            env.shared.slowness.average_extra_time()
         );
         assert!(
-            lab.shared.slowness.extra_timeout() < ms(1200),
+            env.shared.slowness.extra_timeout() < ms(1200),
             "{:?}",
-            lab.shared.slowness.extra_timeout()
+            env.shared.slowness.extra_timeout()
         );
 
-        let suspicion_ends = |swim: &mut Swim, lab: &mut Lab| {
-            lab.shared.timers = Default::default();
+        let suspicion_ends = |swim: &mut Swim, env: &mut TestEnv| {
+            env.shared.timers = Default::default();
             swim.detector.liveness.suspects = Default::default();
             let incarnation = swim.members().by_name("n1").expect("a member").incarnation;
             swim.detector
                 .liveness
-                .suspect(&mut lab.at(Time::ZERO), "n1", incarnation, "me");
+                .suspect(&mut env.at(Time::ZERO), "n1", incarnation, "me");
             let ends = swim.detector.liveness.suspects.deadlines();
             swim.detector
                 .liveness
-                .handle_alive(&mut lab.at(Time::ZERO), &alive("n1", 1, incarnation + 1));
+                .handle_alive(&mut env.at(Time::ZERO), &alive("n1", 1, incarnation + 1));
             ends[0].since(Time::ZERO)
         };
         // If every timer is seconds late, refutations take that much longer too.
         for _ in 0..80 {
-            swim.detector.note_late_timer(&mut lab.at(Time::ZERO), ms(3000));
+            swim.detector.note_late_timer(&mut env.at(Time::ZERO), ms(3000));
         }
         assert!(
-            (ms(5900)..=ms(6000)).contains(&lab.shared.slowness.average_extra_time()),
+            (ms(5900)..=ms(6000)).contains(&env.shared.slowness.average_extra_time()),
             "{:?}",
-            lab.shared.slowness.average_extra_time()
+            env.shared.slowness.average_extra_time()
         );
         // Without late timers, this suspicion would take 4 s.
-        assert!((ms(27_600)..=ms(28_000)).contains(&suspicion_ends(&mut swim, &mut lab)));
+        assert!((ms(27_600)..=ms(28_000)).contains(&suspicion_ends(&mut swim, &mut env)));
 
-        let interval = std::mem::take(&mut lab.shared.config.profile.probe_interval);
+        let interval = std::mem::take(&mut env.shared.config.profile.probe_interval);
         assert_eq!(
-            suspicion_ends(&mut swim, &mut lab),
+            suspicion_ends(&mut swim, &mut env),
             Duration::ZERO,
             "probes are turned off"
         );
 
-        lab.shared.config.profile.probe_interval = interval;
-        lab.shared.config.profile.refinements.notices_pauses = false;
-        lab.shared.slowness = HostLag::default();
-        assert_eq!(tick_late(&mut swim, &mut lab), Duration::ZERO, "as with Serf");
+        env.shared.config.profile.probe_interval = interval;
+        env.shared.config.profile.refinements.notices_pauses = false;
+        env.shared.slowness = HostLag::default();
+        assert_eq!(tick_late(&mut swim, &mut env), Duration::ZERO, "as with Serf");
     }
 
     #[test]
     fn the_extra_probe_timeout_follows_the_peak_timer_delay_not_the_average() {
         let ms = Duration::from_millis;
-        let (mut swim, mut lab) = start(1);
+        let (mut swim, mut env) = start(1);
         for number in 0..160 {
             let late = if number % 16 == 0 { ms(2000) } else { ms(50) };
-            swim.detector.note_late_timer(&mut lab.at(Time::ZERO), late);
+            swim.detector.note_late_timer(&mut env.at(Time::ZERO), late);
         }
 
         assert!(
-            lab.shared.slowness.average_extra_time() < ms(500),
+            env.shared.slowness.average_extra_time() < ms(500),
             "{:?}",
-            lab.shared.slowness.average_extra_time()
+            env.shared.slowness.average_extra_time()
         );
         assert!(
-            (ms(3000)..=ms(4000)).contains(&lab.shared.slowness.extra_timeout()),
+            (ms(3000)..=ms(4000)).contains(&env.shared.slowness.extra_timeout()),
             "{:?}",
-            lab.shared.slowness.extra_timeout()
+            env.shared.slowness.extra_timeout()
         );
 
         // The load ends, and timers are punctual again.
         for _ in 0..1000 {
             swim.detector
-                .note_late_timer(&mut lab.at(Time::ZERO), Duration::ZERO);
+                .note_late_timer(&mut env.at(Time::ZERO), Duration::ZERO);
         }
         assert!(
-            lab.shared.slowness.extra_timeout() < ms(3),
+            env.shared.slowness.extra_timeout() < ms(3),
             "{:?}",
-            lab.shared.slowness.extra_timeout()
+            env.shared.slowness.extra_timeout()
         );
     }
 
     #[test]
     fn the_late_ack_timeout_is_a_bounded_multiple_of_the_round_trip_time() {
-        let (_, mut lab) = start(1);
-        let facts = lab.shared.config.facts.clone();
+        let (_, mut env) = start(1);
+        let facts = env.shared.config.facts.clone();
         let ms = Duration::from_millis;
-        let late_ack_timeout = |lab: &mut Lab| {
-            let cx = lab.at(Time::ZERO);
+        let late_ack_timeout = |env: &mut TestEnv| {
+            let cx = env.at(Time::ZERO);
             cx.slowness.late_ack_timeout(&cx, &facts)
         };
 
@@ -298,19 +298,19 @@ mod tests {
             (Some(ms(40)), 160),
             (Some(ms(500)), 250),
         ] {
-            lab.round_trip = round_trip;
-            assert_eq!(late_ack_timeout(&mut lab), Some(ms(late)), "{round_trip:?}");
+            env.round_trip = round_trip;
+            assert_eq!(late_ack_timeout(&mut env), Some(ms(late)), "{round_trip:?}");
         }
 
         // For a member without an estimate, the peak round trip of all members is used.
-        lab.round_trip = None;
+        env.round_trip = None;
         for (measured, late) in [(ms(1), 100), (ms(40), 160), (ms(1), 155), (ms(500), 250)] {
-            lab.shared.slowness.round_trips.note(measured);
-            assert_eq!(late_ack_timeout(&mut lab), Some(ms(late)), "{measured:?}");
+            env.shared.slowness.round_trips.note(measured);
+            assert_eq!(late_ack_timeout(&mut env), Some(ms(late)), "{measured:?}");
         }
 
-        lab.shared.config.profile.late_ack_max = Duration::ZERO;
-        assert_eq!(late_ack_timeout(&mut lab), None, "as with Serf");
+        env.shared.config.profile.late_ack_max = Duration::ZERO;
+        assert_eq!(late_ack_timeout(&mut env), None, "as with Serf");
     }
 
     #[test]
@@ -321,10 +321,10 @@ mod tests {
             (99, 1, 0, false),
             (98, 2, 0, false),
         ] {
-            let (swim, lab) = after_late_timers(others, timers);
+            let (swim, env) = after_late_timers(others, timers);
             let now = Time::ZERO + Duration::from_secs(seconds);
             assert_eq!(
-                lab.shared.slowness.is_overloaded(now, swim.members()),
+                env.shared.slowness.is_overloaded(now, swim.members()),
                 expected,
                 "{others} others, {timers} timers, {seconds} s"
             );

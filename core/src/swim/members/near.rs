@@ -3,13 +3,13 @@
 use std::net::SocketAddr;
 
 use super::Facts;
-use crate::wire::near::{address_near, has_own_tag};
+use crate::wire::near::{address_near, may_have_near_address};
 use crate::wire::{GUEST, decode_tags, has_tag};
 
 /// The second address of `member` if the node `own` is in the same site or network, and whether gossip may
 /// use it.
 pub fn near_address(own: &Facts, member: &Facts) -> Option<(SocketAddr, bool)> {
-    if !has_own_tag(&member.meta) {
+    if !may_have_near_address(&member.meta) {
         return None;
     }
     let at = address_near(&decode_tags(&own.meta), &member.meta)?;

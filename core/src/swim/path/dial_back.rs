@@ -165,8 +165,8 @@ mod tests {
     /// They also go only to the gossip port. Neither restriction applies to the requester's own address.
     #[test]
     fn concurrent_dial_backs_to_third_parties_are_limited() {
-        let (_, mut lab) = start(1);
-        let cx = &mut lab.at(Time::ZERO);
+        let (_, mut env) = start(1);
+        let cx = &mut env.at(Time::ZERO);
         let mut dial_backs = DialBacks::default();
         assert!(
             request_dial_back(&mut dial_backs, cx, 1, 9, 22),
@@ -188,8 +188,8 @@ mod tests {
 
     #[test]
     fn a_dial_back_succeeds_only_if_the_reply_has_the_right_id() {
-        let (_, mut lab) = start(1);
-        let cx = &mut lab.at(Time::ZERO);
+        let (_, mut env) = start(1);
+        let cx = &mut env.at(Time::ZERO);
         let mut dial_backs = DialBacks::default();
         assert!(request_dial_back(&mut dial_backs, cx, 1, 9, 7946));
 

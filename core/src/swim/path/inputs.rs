@@ -178,12 +178,12 @@ impl Path {
         result: Result<Option<&StreamMessage<'_>>, Failure>,
     ) {
         match exchange {
-            Exchange::Preview(id, to) => match push_pull::state_in(result) {
+            Exchange::Preview(id, to) => match push_pull::peer_state_in(result) {
                 Ok(list) => {
                     detector.joins.end_preview(id, to);
                     self.address_selector
                         .note_member_list(cx, detector, (to, false), list);
-                    detector.release_joins(cx, self.address_selector.join_mode());
+                    detector.resume_joins(cx, self.address_selector.join_mode());
                 }
                 Err(failure) => {
                     let members = &detector.liveness.view.members;
@@ -192,7 +192,7 @@ impl Path {
             },
             Exchange::Survey(to) => {
                 // The address of a failed member may belong to another cluster by now.
-                let list = push_pull::state_in(result).ok();
+                let list = push_pull::peer_state_in(result).ok();
                 if let Some(list) = list.filter(|list| detector.is_own_cluster(cx, list)) {
                     self.address_selector
                         .note_member_list(cx, detector, (to, false), list);
@@ -270,10 +270,14 @@ impl Path {
             Timer::Address => self.address_selector.handle_timer(cx, detector),
             Timer::Dispute(_) => {
                 detector.handle_timer(cx, timer);
-                if let Some(vacated) = detector.liveness.vacated.take()
+                if let Some(vacated_addr) = detector.liveness.vacated_addr.take()
                     && self.address_selector.is_monitored()
                 {
-                    detector.reclaim_name(cx, vacated, self.address_selector.is_own_socket(vacated));
+                    detector.reclaim_name(
+                        cx,
+                        vacated_addr,
+                        self.address_selector.is_own_socket(vacated_addr),
+                    );
                 }
             }
             Timer::DialBack(id) => self.gateway.dial_backs().end(cx, StreamId(id), false),
@@ -290,7 +294,7 @@ impl Path {
                 self.address_selector.step(cx, detector);
             }
             Timer::ProbeTimeout(seq_no) => {
-                if let Some(announced) = detector.prober.silent_target(cx.now, seq_no) {
+                if let Some(announced) = detector.prober.timed_out_target(cx.now, seq_no) {
                     self.near_routes.note_probe_timeout(cx, announced);
                 }
                 detector.handle_timer(cx, timer);

@@ -25,7 +25,7 @@ use crate::swim::members::near::near_address;
 use crate::swim::members::{Facts, Members};
 use crate::swim::{Context, Egress, encoded};
 use crate::wire::message::Ping;
-use crate::wire::near::has_own_tag;
+use crate::wire::near::may_have_near_address;
 use near_member::{NearMember, RoundResult};
 
 /// The average number of members that are pinged in a probe interval while their near address is untested.
@@ -109,14 +109,14 @@ impl Nearby {
                 !sought.contains(at)
             }
         });
-        let vacated = self
+        let vacated_addr = self
             .address_successors
             .iter()
             .filter(|(at, name)| !lives_at(name, **at));
 
         let stale: BTreeSet<SocketAddr> = routes
             .map(|(at, _)| *at)
-            .chain(vacated.map(|(at, _)| *at))
+            .chain(vacated_addr.map(|(at, _)| *at))
             .collect();
         if !stale.is_empty() {
             self.rebuild_routes_at(cx, members, |at| stale.contains(at));
@@ -138,7 +138,7 @@ impl Nearby {
         let all = sought.iter().map(|facts| (facts, false));
         for (facts, is_live) in all.chain(live.map(|record| (&record.facts, true))) {
             let at = facts.socket();
-            if is_selected(&at) && (has_own_tag(&facts.meta) || known.contains_key(&at)) {
+            if is_selected(&at) && (may_have_near_address(&facts.meta) || known.contains_key(&at)) {
                 let earlier = known.insert(at, (facts, is_live));
                 if is_live && earlier.is_some() {
                     self.address_successors.insert(at, Arc::clone(&facts.name));
@@ -369,7 +369,7 @@ mod tests {
 
     use super::*;
     use crate::swim::gossip::queue::Token;
-    use crate::swim::testing::{Lab, alive, start};
+    use crate::swim::testing::{TestEnv, alive, start};
     use crate::swim::{PathTest, Swim};
     use crate::time::Time;
     use crate::wire::message::{Ack, Message};
@@ -383,16 +383,21 @@ mod tests {
 
     /// Runs one probe interval, in which the member acks at its near address if `answers` is true. Returns
     /// the number of working near addresses, and whether the member was pinged.
-    fn run_probe_interval(swim: &mut Swim, lab: &mut Lab, now: &mut Time, answers: bool) -> (usize, bool) {
+    fn run_probe_interval(
+        swim: &mut Swim,
+        env: &mut TestEnv,
+        now: &mut Time,
+        answers: bool,
+    ) -> (usize, bool) {
         let inside = "10.1.0.5:7946".parse().expect("an address");
         let announced = "10.0.0.2:7946".parse().expect("an address");
         swim.path
-            .apply_member_changes(&mut lab.at(*now), &mut swim.detector);
+            .apply_member_changes(&mut env.at(*now), &mut swim.detector);
         swim.path
             .near_routes
-            .tick(&mut lab.at(*now), &mut swim.detector.liveness.view.members);
+            .tick(&mut env.at(*now), &mut swim.detector.liveness.view.members);
 
-        let pings: Vec<_> = std::iter::from_fn(|| lab.shared.path_tests.pop_front()).collect();
+        let pings: Vec<_> = std::iter::from_fn(|| env.shared.path_tests.pop_front()).collect();
         for PathTest { plain, .. } in pings.iter().filter(|test| answers && test.to == inside) {
             let Ok(Message::Ping(Ping { seq_no, .. })) = Message::decode(plain) else {
                 panic!("no ping: {plain:?}");
@@ -402,27 +407,27 @@ mod tests {
                 ..Ack::default()
             };
             swim.path
-                .handle_ack(&mut lab.at(*now), &mut swim.detector, inside, &ack);
+                .handle_ack(&mut env.at(*now), &mut swim.detector, inside, &ack);
         }
 
         *now += Duration::from_secs(1);
-        swim.nearby_mut().end_round(&lab.at(*now), announced);
-        (swim.nearby().addresses().count(), !pings.is_empty())
+        swim.near_addresses_mut().end_round(&env.at(*now), announced);
+        (swim.near_addresses().addresses().count(), !pings.is_empty())
     }
 
     #[test]
     fn a_site_local_address_becomes_unusable_after_five_unanswered_pings() {
-        let (mut swim, mut lab) = start(1);
+        let (mut swim, mut env) = start(1);
         let own = meta(&[("dc", "east")]);
-        swim.set_meta(&mut lab.at(Time::ZERO), own, Token(1));
+        swim.set_meta(&mut env.at(Time::ZERO), own, Token(1));
         let tags = meta(&[("dc", "east"), (INSIDE, "10.1.0.5:7946/dc")]);
         let mut member = alive("b", 2, 5);
         member.meta = &tags;
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(Time::ZERO), &member);
+            .handle_alive(&mut env.at(Time::ZERO), &member);
         let mut now = Time::ZERO;
-        let mut next = |answers| run_probe_interval(&mut swim, &mut lab, &mut now, answers);
+        let mut next = |answers| run_probe_interval(&mut swim, &mut env, &mut now, answers);
 
         assert_eq!(
             [next(false), next(false), next(true)],
@@ -435,6 +440,6 @@ mod tests {
             assert_eq!(next(false), (1, true));
         }
         assert_eq!(next(false).0, 0);
-        assert_eq!(swim.nearby().changes(), 2);
+        assert_eq!(swim.near_addresses().changes(), 2);
     }
 }

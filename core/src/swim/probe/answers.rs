@@ -242,15 +242,15 @@ mod tests {
 
     /// Returns true if a node that lists "b" and "c" relays this ping, which arrives in a datagram of `len` bytes.
     fn is_relayed(ping: IndirectPing<'_>, len: usize) -> bool {
-        let (mut swim, mut lab) = start(1);
+        let (mut swim, mut env) = start(1);
         let liveness = &mut swim.detector.liveness;
-        let cx = &mut lab.at(Time::ZERO);
+        let cx = &mut env.at(Time::ZERO);
         liveness.handle_alive(cx, &alive("b", 2, 1));
         liveness.handle_alive(cx, &alive("c", 3, 1));
         let mut answers = Responder::default();
         answers.note_arrival(addr(2), len);
         answers.relay(cx, &mut liveness.view, addr(2), &ping);
-        !lab.sent.is_empty()
+        !env.sent.is_empty()
     }
 
     #[test]
@@ -274,28 +274,28 @@ mod tests {
 
     #[test]
     fn a_ping_is_for_this_node_unless_it_names_another() {
-        let (swim, mut lab) = start(1);
+        let (swim, mut env) = start(1);
         for (node, expected) in [("me", true), ("", true), ("b", false)] {
             let ping = Ping {
                 node,
                 ..Ping::default()
             };
-            let is_mine = is_for_me(&mut lab.at(Time::ZERO), swim.members(), addr(2), &ping);
+            let is_mine = is_for_me(&mut env.at(Time::ZERO), swim.members(), addr(2), &ping);
             assert_eq!(is_mine, expected, "{node:?}");
         }
     }
 
     #[test]
     fn only_named_pings_from_other_nodes_are_reported_to_the_delegate() {
-        let (_, mut lab) = start(1);
+        let (_, mut env) = start(1);
         for (node, source_node) in [("me", "b"), ("", "c"), ("me", ""), ("me", "me")] {
             let ping = Ping {
                 node,
                 source_node,
                 ..Ping::default()
             };
-            note_pinger(&mut lab.at(Time::ZERO), addr(2), &ping);
+            note_pinger(&mut env.at(Time::ZERO), addr(2), &ping);
         }
-        assert_eq!(lab.pingers, ["b"]);
+        assert_eq!(env.pingers, ["b"]);
     }
 }

@@ -325,7 +325,7 @@ impl Prober {
     }
 
     /// The address of a probe's target, if the direct ping has timed out and the target has not answered.
-    pub fn silent_target(&mut self, now: Time, seq_no: u32) -> Option<SocketAddr> {
+    pub fn timed_out_target(&mut self, now: Time, seq_no: u32) -> Option<SocketAddr> {
         let probe = self.probe(seq_no)?;
         (probe.indirect_at <= now && probe.stream != StreamPing::Answered).then(|| probe.facts.socket())
     }

@@ -123,15 +123,15 @@ mod tests {
     use crate::swim::Swim;
     use crate::swim::encoded;
     use crate::swim::members::State;
-    use crate::swim::testing::{Lab, alive, record, start};
+    use crate::swim::testing::{TestEnv, alive, record, start};
     use crate::time::Time;
 
     /// Ends a round of probes, and begins the next one.
-    fn end_round(swim: &mut Swim, lab: &mut Lab, now: Time) {
+    fn end_round(swim: &mut Swim, env: &mut TestEnv, now: Time) {
         swim.detector.prober.turns.probed = 1000;
         swim.detector
             .prober
-            .next_target(&mut lab.at(now), &mut swim.detector.liveness.view);
+            .next_target(&mut env.at(now), &mut swim.detector.liveness.view);
     }
 
     fn ring(count: usize) -> (Members, Vec<NodeId>) {
@@ -144,49 +144,49 @@ mod tests {
 
     #[test]
     fn a_removed_member_can_rejoin_with_the_same_alive_message() {
-        let (mut swim, mut lab) = start(1);
+        let (mut swim, mut env) = start(1);
         let message = encoded(|out| alive("b", 2, 1).encode(out));
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(Time::ZERO), &alive("b", 2, 1));
+            .handle_alive(&mut env.at(Time::ZERO), &alive("b", 2, 1));
         swim.detector
             .liveness
-            .handle_dead(&mut lab.at(Time::ZERO), "b", 1, "x");
+            .handle_dead(&mut env.at(Time::ZERO), "b", 1, "x");
 
-        end_round(&mut swim, &mut lab, Time::ZERO);
+        end_round(&mut swim, &mut env, Time::ZERO);
         assert!(
-            swim.handle_cached_alive(&mut lab.at(Time::ZERO), &message),
+            swim.handle_cached_alive(&mut env.at(Time::ZERO), &message),
             "it is listed still"
         );
 
-        let later = Time::ZERO + lab.shared.config.profile.gossip_to_the_dead_time * 2;
-        end_round(&mut swim, &mut lab, later);
-        assert!(!swim.handle_cached_alive(&mut lab.at(Time::ZERO), &message));
+        let later = Time::ZERO + env.shared.config.profile.gossip_to_the_dead_time * 2;
+        end_round(&mut swim, &mut env, later);
+        assert!(!swim.handle_cached_alive(&mut env.at(Time::ZERO), &message));
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(Time::ZERO), &alive("b", 2, 1));
-        assert_eq!(lab.joined, ["me", "b", "b"]);
+            .handle_alive(&mut env.at(Time::ZERO), &alive("b", 2, 1));
+        assert_eq!(env.joined, ["me", "b", "b"]);
     }
 
     #[test]
     fn reusing_an_id_keeps_queued_broadcasts() {
-        let (mut swim, mut lab) = start(1);
+        let (mut swim, mut env) = start(1);
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(Time::ZERO), &alive("b", 2, 1));
+            .handle_alive(&mut env.at(Time::ZERO), &alive("b", 2, 1));
         swim.detector
             .liveness
-            .handle_dead(&mut lab.at(Time::ZERO), "b", 1, "x");
+            .handle_dead(&mut env.at(Time::ZERO), "b", 1, "x");
         let (id, waiting) = (
             swim.members().find("b"),
             swim.detector.liveness.view.sender.queue.len(),
         );
 
-        let later = Time::ZERO + lab.shared.config.profile.gossip_to_the_dead_time * 2;
-        end_round(&mut swim, &mut lab, later);
+        let later = Time::ZERO + env.shared.config.profile.gossip_to_the_dead_time * 2;
+        end_round(&mut swim, &mut env, later);
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(Time::ZERO), &alive("c", 3, 1));
+            .handle_alive(&mut env.at(Time::ZERO), &alive("c", 3, 1));
 
         assert_eq!(swim.members().find("c"), id, "an id is used again");
         assert_eq!(swim.detector.liveness.view.sender.queue.len(), waiting + 1);
@@ -276,10 +276,10 @@ mod tests {
 
     #[test]
     fn with_random_probe_order_a_node_probes_neither_itself_nor_failed_members() {
-        let (mut swim, mut lab) = start(1);
-        lab.shared.config.profile.probe_turns = false;
+        let (mut swim, mut env) = start(1);
+        env.shared.config.profile.probe_turns = false;
         let liveness = &mut swim.detector.liveness;
-        let cx = &mut lab.at(Time::ZERO);
+        let cx = &mut env.at(Time::ZERO);
         liveness.handle_alive(cx, &alive("b", 2, 1));
         liveness.handle_alive(cx, &alive("c", 3, 1));
         liveness.handle_dead(cx, "c", 1, "b");

@@ -180,43 +180,43 @@ impl ReturnChecks {
 mod tests {
     use super::*;
     use crate::swim::Swim;
-    use crate::swim::testing::{Lab, alive, start};
+    use crate::swim::testing::{TestEnv, alive, start};
     use crate::wire::message::Ack;
 
     const T0: Time = Time::ZERO;
 
     /// A node that has just received an alive message from the failed member "b". Its other timers are
     /// cleared.
-    fn returned() -> (Swim, Lab, NodeId) {
-        let (mut swim, mut lab) = start(1);
-        lab.requires_ack = true;
+    fn returned() -> (Swim, TestEnv, NodeId) {
+        let (mut swim, mut env) = start(1);
+        env.requires_ack = true;
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T0), &alive("b", 2, 1));
-        swim.detector.liveness.handle_dead(&mut lab.at(T0), "b", 1, "c");
-        lab.shared.timers = Default::default();
+            .handle_alive(&mut env.at(T0), &alive("b", 2, 1));
+        swim.detector.liveness.handle_dead(&mut env.at(T0), "b", 1, "c");
+        env.shared.timers = Default::default();
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T0), &alive("b", 2, 2));
+            .handle_alive(&mut env.at(T0), &alive("b", 2, 2));
         let id = swim.members().find("b").expect("a member");
         assert!(swim.detector.liveness.returns.pending.contains_key(&id));
-        (swim, lab, id)
+        (swim, env, id)
     }
 
     /// Lets the timers run until `secs` seconds are over.
-    fn run(swim: &mut Swim, lab: &mut Lab, secs: u64) {
+    fn run(swim: &mut Swim, env: &mut TestEnv, secs: u64) {
         let end = T0 + Duration::from_secs(secs);
-        while let Some(due) = lab.shared.timers.next().filter(|due| *due <= end) {
-            swim.handle_tick(&mut lab.at(due));
+        while let Some(due) = env.shared.timers.next().filter(|due| *due <= end) {
+            swim.handle_tick(&mut env.at(due));
         }
     }
 
     #[test]
     fn a_failed_member_is_reported_as_recovered_when_it_acks_a_ping() {
-        let (mut swim, mut lab, _) = returned();
-        run(&mut swim, &mut lab, 2);
-        assert!(!lab.sent.is_empty() && lab.sent.len() <= MAX_PINGS as usize);
-        assert_eq!(lab.answered.len(), 0);
+        let (mut swim, mut env, _) = returned();
+        run(&mut swim, &mut env, 2);
+        assert!(!env.sent.is_empty() && env.sent.len() <= MAX_PINGS as usize);
+        assert_eq!(env.answered.len(), 0);
 
         let seq_no = swim
             .detector
@@ -233,14 +233,14 @@ mod tests {
             ..Ack::default()
         };
 
-        swim.detector.handle_ack(&mut lab.at(T0), from, &ack);
-        swim.detector.liveness.note_reached_at(&mut lab.at(T0), from);
-        assert_eq!(lab.answered, ["b"]);
+        swim.detector.handle_ack(&mut env.at(T0), from, &ack);
+        swim.detector.liveness.note_reached_at(&mut env.at(T0), from);
+        assert_eq!(env.answered, ["b"]);
     }
 
     #[test]
     fn a_gossiped_recovery_confirmation_applies_only_to_its_own_incarnation() {
-        let (mut swim, mut lab, _) = returned();
+        let (mut swim, mut env, _) = returned();
         for (incarnation, answered) in [(1, 0), (2, 1), (2, 1)] {
             let reached_alive = Alive {
                 reached: true,
@@ -248,30 +248,30 @@ mod tests {
             };
             swim.detector
                 .liveness
-                .handle_alive(&mut lab.at(T0), &reached_alive);
-            assert_eq!(lab.answered.len(), answered, "{incarnation}");
+                .handle_alive(&mut env.at(T0), &reached_alive);
+            assert_eq!(env.answered.len(), answered, "{incarnation}");
         }
 
         // The confirmation is rebroadcast.
-        lab.packets.clear();
-        run(&mut swim, &mut lab, 1);
-        swim.detector.tick_gossip(&mut lab.at(T0));
+        env.packets.clear();
+        run(&mut swim, &mut env, 1);
+        swim.detector.tick_gossip(&mut env.at(T0));
         let has_reached_flag = |packet: &Vec<u8>| packet.windows(7).any(|part| part == b"Reached");
-        assert!(lab.packets.iter().any(has_reached_flag));
+        assert!(env.packets.iter().any(has_reached_flag));
 
         // A node that has missed the return learns of it and of its confirmation from one message.
-        let (mut swim, mut lab, id) = returned();
-        swim.detector.liveness.handle_dead(&mut lab.at(T0), "b", 2, "c");
+        let (mut swim, mut env, id) = returned();
+        swim.detector.liveness.handle_dead(&mut env.at(T0), "b", 2, "c");
         let reached_alive = Alive {
             reached: true,
             ..alive("b", 2, 3)
         };
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T0), &reached_alive);
+            .handle_alive(&mut env.at(T0), &reached_alive);
         assert_eq!(
             (
-                lab.answered.len(),
+                env.answered.len(),
                 swim.detector.liveness.returns.pending.contains_key(&id)
             ),
             (1, false)
@@ -280,14 +280,14 @@ mod tests {
 
     #[test]
     fn a_member_that_fails_and_returns_again_has_only_one_ping_timer() {
-        let (mut swim, mut lab, id) = returned();
-        swim.detector.liveness.handle_dead(&mut lab.at(T0), "b", 2, "c");
+        let (mut swim, mut env, id) = returned();
+        swim.detector.liveness.handle_dead(&mut env.at(T0), "b", 2, "c");
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T0), &alive("b", 2, 3));
-        let all = lab.shared.timers.len();
-        lab.shared.timers.stop(Timer::Return(id));
-        assert_eq!(all - lab.shared.timers.len(), 1);
+            .handle_alive(&mut env.at(T0), &alive("b", 2, 3));
+        let all = env.shared.timers.len();
+        env.shared.timers.stop(Timer::Return(id));
+        assert_eq!(all - env.shared.timers.len(), 1);
     }
 
     #[test]
@@ -295,22 +295,22 @@ mod tests {
         const MEMBERS: u8 = 100;
         let first_ping_times: Vec<u64> = (1..=200)
             .map(|seed| {
-                let (mut swim, mut lab) = start(seed);
-                lab.requires_ack = true;
+                let (mut swim, mut env) = start(seed);
+                env.requires_ack = true;
                 for host in 2..=MEMBERS {
                     swim.detector
                         .liveness
-                        .handle_alive(&mut lab.at(T0), &alive(&format!("n{host}"), host, 1));
+                        .handle_alive(&mut env.at(T0), &alive(&format!("n{host}"), host, 1));
                 }
-                lab.shared.timers = Default::default();
+                env.shared.timers = Default::default();
                 swim.detector.liveness.returns.pending.clear();
                 let id = swim.members().find("n9").expect("a member");
                 swim.detector.liveness.returns.begin(
-                    &mut lab.at(T0),
+                    &mut env.at(T0),
                     &swim.detector.liveness.view.members,
                     id,
                 );
-                lab.shared.timers.next().expect("its turn").since(T0).as_secs()
+                env.shared.timers.next().expect("its turn").since(T0).as_secs()
             })
             .collect();
 
@@ -326,36 +326,36 @@ mod tests {
 
     #[test]
     fn a_recovery_without_an_ack_is_accepted_after_twice_the_suspicion_timeout() {
-        let (mut swim, mut lab, _) = returned();
+        let (mut swim, mut env, _) = returned();
         // With two members a suspicion takes 24 s at most.
-        run(&mut swim, &mut lab, 47);
-        assert_eq!((lab.answered.len(), lab.sent.len()), (0, MAX_PINGS as usize));
-        run(&mut swim, &mut lab, 50);
-        assert_eq!(lab.answered, ["b"]);
+        run(&mut swim, &mut env, 47);
+        assert_eq!((env.answered.len(), env.sent.len()), (0, MAX_PINGS as usize));
+        run(&mut swim, &mut env, 50);
+        assert_eq!(env.answered, ["b"]);
     }
 
     #[test]
     fn a_recovery_without_an_ack_is_not_accepted_while_the_member_is_suspected() {
-        let (mut swim, mut lab, _) = returned();
-        run(&mut swim, &mut lab, 47);
+        let (mut swim, mut env, _) = returned();
+        run(&mut swim, &mut env, 47);
         swim.detector
             .liveness
-            .suspect(&mut lab.at(T0 + Duration::from_secs(47)), "b", 2, "c");
-        run(&mut swim, &mut lab, 50);
-        assert_eq!(lab.answered.len(), 0);
-        run(&mut swim, &mut lab, 100);
+            .suspect(&mut env.at(T0 + Duration::from_secs(47)), "b", 2, "c");
+        run(&mut swim, &mut env, 50);
+        assert_eq!(env.answered.len(), 0);
+        run(&mut swim, &mut env, 100);
         assert_eq!(
-            (lab.answered.len(), swim.detector.liveness.returns.pending.len()),
+            (env.answered.len(), swim.detector.liveness.returns.pending.len()),
             (0, 0)
         );
     }
 
     #[test]
     fn the_recovery_of_a_member_that_fails_again_is_not_reported() {
-        let (mut swim, mut lab, id) = returned();
-        swim.detector.liveness.handle_dead(&mut lab.at(T0), "b", 2, "c");
+        let (mut swim, mut env, id) = returned();
+        swim.detector.liveness.handle_dead(&mut env.at(T0), "b", 2, "c");
         assert!(!swim.detector.liveness.returns.pending.contains_key(&id));
-        run(&mut swim, &mut lab, 100);
-        assert_eq!(lab.answered.len(), 0);
+        run(&mut swim, &mut env, 100);
+        assert_eq!(env.answered.len(), 0);
     }
 }

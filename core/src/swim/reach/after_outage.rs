@@ -144,10 +144,10 @@ mod tests {
             (999, 5100, true, false),
             (1000, 4900, true, false),
         ] {
-            let (_, mut lab) = start(1);
+            let (_, mut env) = start(1);
             let mut outage = AfterOutage::new(Time::ZERO);
-            outage.note_silence(&lab.at(at(end)), Duration::from_millis(silence_ms));
-            outage.note_missed_ack(&lab.at(at(5500)), at(5000), has_stream_ack);
+            outage.note_silence(&env.at(at(end)), Duration::from_millis(silence_ms));
+            outage.note_missed_ack(&env.at(at(5500)), at(5000), has_stream_ack);
             outage.note_contact(at(6000));
             assert_eq!(outage.is_check_due, is_outage, "{silence_ms} {end}");
             assert_eq!(outage.last_contact, at(if is_outage { 0 } else { 6000 }));
@@ -157,33 +157,33 @@ mod tests {
     #[test]
     fn queued_events_are_discarded_while_the_node_has_no_peer_or_address() {
         for (has_peer, has_address) in [(true, true), (true, false), (false, true)] {
-            let (mut swim, mut lab) = start(1);
+            let (mut swim, mut env) = start(1);
             if has_peer {
                 swim.detector
                     .liveness
-                    .handle_alive(&mut lab.at(at(0)), &alive("peer", 2, 1));
+                    .handle_alive(&mut env.at(at(0)), &alive("peer", 2, 1));
             }
             if !has_address {
-                swim.use_gateway(&mut lab.at(at(0)), None);
+                swim.use_gateway(&mut env.at(at(0)), None);
             }
-            lab.has_queued_events = true;
-            swim.schedule_gossip(&mut lab.at(at(0)));
-            assert_eq!(lab.has_queued_events, has_peer && has_address);
+            env.has_queued_events = true;
+            swim.schedule_gossip(&mut env.at(at(0)));
+            assert_eq!(env.has_queued_events, has_peer && has_address);
         }
     }
 
     /// They are rate-limited, and are not sent while this node is withdrawn.
     #[test]
     fn pings_after_an_outage_repeat_until_a_live_member_answers() {
-        let (mut swim, mut lab) = start(1);
+        let (mut swim, mut env) = start(1);
         let liveness = &mut swim.detector.liveness;
-        liveness.handle_alive(&mut lab.at(at(0)), &alive("live", 2, 1));
-        liveness.handle_alive(&mut lab.at(at(0)), &alive("left", 3, 1));
-        liveness.handle_dead(&mut lab.at(at(0)), "left", 1, "left");
-        liveness.view.repair.start_backoff(&lab.at(at(0)), 3);
+        liveness.handle_alive(&mut env.at(at(0)), &alive("live", 2, 1));
+        liveness.handle_alive(&mut env.at(at(0)), &alive("left", 3, 1));
+        liveness.handle_dead(&mut env.at(at(0)), "left", 1, "left");
+        liveness.view.repair.start_backoff(&env.at(at(0)), 3);
         liveness
             .after_outage
-            .note_missed_ack(&lab.at(at(0)), at(0), false);
+            .note_missed_ack(&env.at(at(0)), at(0), false);
 
         let addr = |host| Some(SocketAddr::from(([10, 0, 0, host], 7946)));
         for (millis, host, pings) in [
@@ -194,17 +194,17 @@ mod tests {
             (1499, 2, 1),
             (1500, 2, 2),
         ] {
-            liveness.note_message(&mut lab.at(at(millis)), addr(host));
-            assert_eq!(lab.sent.len(), pings, "at {millis} from {host}");
+            liveness.note_message(&mut env.at(at(millis)), addr(host));
+            assert_eq!(env.sent.len(), pings, "at {millis} from {host}");
         }
 
         liveness.view.members.is_withdrawn = true;
-        liveness.note_message(&mut lab.at(at(3000)), addr(2));
+        liveness.note_message(&mut env.at(at(3000)), addr(2));
         liveness.view.members.is_withdrawn = false;
         liveness
             .after_outage
-            .handle_ack(&mut lab.at(at(3000)), &mut liveness.view, &Ack::default());
-        liveness.note_message(&mut lab.at(at(9000)), addr(2));
-        assert_eq!(lab.sent.len(), 2);
+            .handle_ack(&mut env.at(at(3000)), &mut liveness.view, &Ack::default());
+        liveness.note_message(&mut env.at(at(9000)), addr(2));
+        assert_eq!(env.sent.len(), 2);
     }
 }

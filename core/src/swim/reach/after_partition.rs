@@ -201,7 +201,7 @@ mod tests {
 
     use super::*;
     use crate::swim::Swim;
-    use crate::swim::testing::{Lab, alive, start};
+    use crate::swim::testing::{TestEnv, alive, start};
     use crate::wire::message::Ack;
 
     fn at(millis: u64) -> Time {
@@ -214,50 +214,50 @@ mod tests {
 
     /// A node that has declared this many members failed during its isolation, and receives the first packet
     /// at 60 s.
-    fn after_isolation(others: u8) -> (Swim, Lab) {
-        let (mut swim, mut lab) = start(1);
+    fn after_isolation(others: u8) -> (Swim, TestEnv) {
+        let (mut swim, mut env) = start(1);
         let names: Vec<String> = (2..2 + others).map(|host| format!("n{host}")).collect();
         for (host, name) in (2..).zip(&names) {
             swim.detector
                 .liveness
-                .handle_alive(&mut lab.at(Time::ZERO), &alive(name, host, 1));
+                .handle_alive(&mut env.at(Time::ZERO), &alive(name, host, 1));
         }
 
         for name in &names {
             let id = swim.members().find(name).expect("a member");
             let record = swim.members().get(id).expect("a member");
-            lab.failed.push((at(9000), Arc::clone(&record.facts)));
-            swim.detector.liveness.note_silence(&mut lab.at(at(1000)), id);
+            env.failed.push((at(9000), Arc::clone(&record.facts)));
+            swim.detector.liveness.note_silence(&mut env.at(at(1000)), id);
         }
         for name in &names {
             swim.detector
                 .liveness
-                .handle_dead(&mut lab.at(at(9000)), name, 1, "me");
+                .handle_dead(&mut env.at(at(9000)), name, 1, "me");
         }
         assert!(swim.is_isolated());
 
-        lab.requires_ack = true;
-        lab.sent.clear();
-        lab.shared.timers = Default::default();
+        env.requires_ack = true;
+        env.sent.clear();
+        env.shared.timers = Default::default();
 
         swim.detector
             .liveness
-            .note_packet_from(&mut lab.at(at(60_000)), addr(2));
-        (swim, lab)
+            .note_packet_from(&mut env.at(at(60_000)), addr(2));
+        (swim, env)
     }
 
     /// Fires all timers up to `until`.
-    fn run(swim: &mut Swim, lab: &mut Lab, until: Time) {
-        while let Some(due) = lab.shared.timers.next().filter(|due| *due <= until) {
-            swim.handle_tick(&mut lab.at(due));
+    fn run(swim: &mut Swim, env: &mut TestEnv, until: Time) {
+        while let Some(due) = env.shared.timers.next().filter(|due| *due <= until) {
+            swim.handle_tick(&mut env.at(due));
         }
     }
 
     #[test]
     fn isolation_lasts_until_each_failed_member_has_returned_or_timed_out() {
-        let (mut swim, mut lab) = after_isolation(4);
+        let (mut swim, mut env) = after_isolation(4);
         assert_eq!(
-            lab.sent,
+            env.sent,
             (2..6).map(addr).collect::<Vec<_>>(),
             "all are asked at once"
         );
@@ -276,59 +276,59 @@ mod tests {
                 ..Ack::default()
             };
             swim.detector
-                .handle_ack(&mut lab.at(at(60_200)), addr(host), &ack);
+                .handle_ack(&mut env.at(at(60_200)), addr(host), &ack);
             swim.detector
                 .liveness
-                .handle_alive(&mut lab.at(at(60_200)), &alive(&name, host, 2));
+                .handle_alive(&mut env.at(at(60_200)), &alive(&name, host, 2));
         }
 
-        run(&mut swim, &mut lab, at(60_300));
-        assert_eq!(lab.answered, ["n2", "n3", "n4"], "listeners see them at once");
+        run(&mut swim, &mut env, at(60_300));
+        assert_eq!(env.answered, ["n2", "n3", "n4"], "listeners see them at once");
         assert!(swim.is_isolated(), "n5 may answer yet");
 
-        run(&mut swim, &mut lab, at(65_100));
+        run(&mut swim, &mut env, at(65_100));
         assert!(!swim.is_isolated());
-        assert_eq!(lab.isolation, [true, false]);
+        assert_eq!(env.isolation, [true, false]);
     }
 
     /// A push/pull has listed the members as alive before the first packet arrives.
     #[test]
     fn members_whose_recovery_is_unconfirmed_are_pinged_after_a_partition() {
-        let (mut swim, mut lab) = start(1);
-        lab.requires_ack = true;
+        let (mut swim, mut env) = start(1);
+        env.requires_ack = true;
         for (host, name) in [(2, "n2"), (3, "n3")] {
             swim.detector
                 .liveness
-                .handle_alive(&mut lab.at(Time::ZERO), &alive(name, host, 1));
+                .handle_alive(&mut env.at(Time::ZERO), &alive(name, host, 1));
             let id = swim.members().find(name).expect("a member");
-            swim.detector.liveness.note_silence(&mut lab.at(at(1000)), id);
+            swim.detector.liveness.note_silence(&mut env.at(at(1000)), id);
         }
         for (host, name) in [(2, "n2"), (3, "n3")] {
             swim.detector
                 .liveness
-                .handle_dead(&mut lab.at(at(9000)), name, 1, "me");
+                .handle_dead(&mut env.at(at(9000)), name, 1, "me");
             swim.detector
                 .liveness
-                .handle_alive(&mut lab.at(at(60_000)), &alive(name, host, 2));
+                .handle_alive(&mut env.at(at(60_000)), &alive(name, host, 2));
         }
 
-        lab.sent.clear();
+        env.sent.clear();
         swim.detector
             .liveness
-            .note_packet_from(&mut lab.at(at(60_001)), addr(2));
+            .note_packet_from(&mut env.at(at(60_001)), addr(2));
 
-        assert_eq!(lab.sent, [addr(2), addr(3)]);
+        assert_eq!(env.sent, [addr(2), addr(3)]);
         assert!(swim.is_isolated());
     }
 
     #[test]
     fn failed_members_of_a_large_cluster_are_pinged_in_batches() {
-        let (mut swim, mut lab) = after_isolation(120);
-        assert_eq!(lab.sent.len(), PINGS_PER_BATCH);
-        run(&mut swim, &mut lab, at(60_100));
-        assert_eq!(lab.sent.len(), 120);
-        run(&mut swim, &mut lab, at(65_100));
-        assert_eq!(lab.sent.len(), 1200, "ten pings each");
+        let (mut swim, mut env) = after_isolation(120);
+        assert_eq!(env.sent.len(), PINGS_PER_BATCH);
+        run(&mut swim, &mut env, at(60_100));
+        assert_eq!(env.sent.len(), 120);
+        run(&mut swim, &mut env, at(65_100));
+        assert_eq!(env.sent.len(), 1200, "ten pings each");
         assert!(!swim.is_isolated());
     }
 }

@@ -295,13 +295,13 @@ mod tests {
     use crate::swim::delegate::StreamId;
     use crate::swim::packet::PacketBuilder;
     use crate::swim::queue::Pace;
-    use crate::swim::testing::{Lab, alive, start};
+    use crate::swim::testing::{TestEnv, alive, start};
     use crate::wire::message::{Ack, Dead, Message, StreamMessage, Suspect};
 
     const T0: Time = Time::ZERO;
 
     /// Runs the open dispute to its end. With `answers`, the pinged node sends an ack.
-    fn finish_dispute(swim: &mut Swim, lab: &mut Lab, answers: bool) {
+    fn finish_dispute(swim: &mut Swim, env: &mut TestEnv, answers: bool) {
         let dispute = swim
             .detector
             .liveness
@@ -316,7 +316,7 @@ mod tests {
             let payload = &[][..];
             let from = dispute.target.socket();
             swim.detector.handle_ack(
-                &mut lab.at(T0),
+                &mut env.at(T0),
                 from,
                 &Ack {
                     seq_no,
@@ -326,13 +326,13 @@ mod tests {
             );
         }
 
-        lab.shared.timers = Default::default();
-        let end = T0 + lab.shared.config.profile.probe_timeout;
+        env.shared.timers = Default::default();
+        let end = T0 + env.shared.config.profile.probe_timeout;
         for id in [1, 2].map(|part| (part, swim.detector.liveness.disputes.open.keys().next().copied())) {
             if let (part, Some(id)) = id {
                 swim.detector
                     .liveness
-                    .tick_dispute(&mut lab.at(T0 + (end.since(T0) / 2) * part), id);
+                    .tick_dispute(&mut env.at(T0 + (end.since(T0) / 2) * part), id);
             }
         }
     }
@@ -355,20 +355,20 @@ mod tests {
             (true, 6, (2, 5), 1),
             (true, 1, (2, 5), 1),
         ] {
-            let (mut swim, mut lab) = start(1);
+            let (mut swim, mut env) = start(1);
             swim.detector
                 .liveness
-                .handle_alive(&mut lab.at(T0), &alive("b", 2, 5));
+                .handle_alive(&mut env.at(T0), &alive("b", 2, 5));
 
             swim.detector
                 .liveness
-                .handle_alive(&mut lab.at(T0), &alive("b", 3, claimed));
-            assert_eq!(lab.sent, ["10.0.0.2:7946".parse().expect("an address")]);
-            assert_eq!(lab.conflicts.len(), 0, "before it is clear");
+                .handle_alive(&mut env.at(T0), &alive("b", 3, claimed));
+            assert_eq!(env.sent, ["10.0.0.2:7946".parse().expect("an address")]);
+            assert_eq!(env.conflicts.len(), 0, "before it is clear");
 
-            finish_dispute(&mut swim, &mut lab, answers);
+            finish_dispute(&mut swim, &mut env, answers);
             assert_eq!(listed(&swim, "b"), listed_after, "{answers} {claimed}");
-            assert_eq!(lab.conflicts.len(), conflicts, "{answers} {claimed}");
+            assert_eq!(env.conflicts.len(), conflicts, "{answers} {claimed}");
         }
     }
 
@@ -377,19 +377,19 @@ mod tests {
         for (others, correctors) in [(1, 20..21), (200, 0..5)] {
             let mut corrections = 0;
             for seed in 0..20 {
-                let (mut swim, mut lab) = start(seed);
+                let (mut swim, mut env) = start(seed);
                 for i in 0..others {
                     swim.detector
                         .liveness
-                        .handle_alive(&mut lab.at(T0), &alive(&format!("n{i}"), 10 + i as u8, 2));
+                        .handle_alive(&mut env.at(T0), &alive(&format!("n{i}"), 10 + i as u8, 2));
                 }
                 swim.detector
                     .liveness
-                    .handle_alive(&mut lab.at(T0), &alive("n0", 9, 2));
-                lab.sent.clear();
-                finish_dispute(&mut swim, &mut lab, true);
-                corrections += lab.sent.len();
-                assert!(lab.sent.iter().all(|to| to.ip().to_string() == "10.0.0.9"));
+                    .handle_alive(&mut env.at(T0), &alive("n0", 9, 2));
+                env.sent.clear();
+                finish_dispute(&mut swim, &mut env, true);
+                corrections += env.sent.len();
+                assert!(env.sent.iter().all(|to| to.ip().to_string() == "10.0.0.9"));
             }
 
             assert!(correctors.contains(&corrections), "{others}: {corrections}");
@@ -398,25 +398,25 @@ mod tests {
 
     #[test]
     fn a_stale_alive_message_with_the_old_address_is_ignored() {
-        let (mut swim, mut lab) = start(1);
+        let (mut swim, mut env) = start(1);
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T0), &alive("b", 2, 5));
+            .handle_alive(&mut env.at(T0), &alive("b", 2, 5));
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T0), &alive("b", 3, 6));
-        finish_dispute(&mut swim, &mut lab, false);
+            .handle_alive(&mut env.at(T0), &alive("b", 3, 6));
+        finish_dispute(&mut swim, &mut env, false);
         assert_eq!(listed(&swim, "b"), (3, 6));
 
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T0), &alive("b", 2, 5));
+            .handle_alive(&mut env.at(T0), &alive("b", 2, 5));
         assert_eq!(swim.detector.liveness.disputes.open.len(), 0, "left behind");
 
         // A dispute does open for a higher incarnation, for a third address, or long after the move.
         for (host, incarnation, later) in [(2, 7, 0), (4, 5, 0), (2, 5, 121)] {
             swim.detector.liveness.handle_alive(
-                &mut lab.at(T0 + Duration::from_secs(later)),
+                &mut env.at(T0 + Duration::from_secs(later)),
                 &alive("b", host, incarnation),
             );
             assert_eq!(
@@ -430,12 +430,12 @@ mod tests {
 
     #[test]
     fn stale_alive_messages_are_ignored_however_many_members_have_moved() {
-        let (mut swim, mut lab) = start(1);
+        let (mut swim, mut env) = start(1);
         let names: Vec<String> = (0..2 * MAX_LOOKS).map(|number| format!("n{number}")).collect();
         for name in &names {
             swim.detector
                 .liveness
-                .handle_alive(&mut lab.at(T0), &alive(name, 3, 6));
+                .handle_alive(&mut env.at(T0), &alive(name, 3, 6));
             let id = swim.members().find(name).expect("a member");
             let old_addr = ([10, 0, 0, 2], 7946).into();
             swim.detector.liveness.disputes.note_move(T0, id, old_addr);
@@ -443,7 +443,7 @@ mod tests {
         for name in &names {
             swim.detector
                 .liveness
-                .handle_alive(&mut lab.at(T0), &alive(name, 2, 5));
+                .handle_alive(&mut env.at(T0), &alive(name, 2, 5));
         }
         assert_eq!(swim.detector.liveness.disputes.open.len(), 0);
     }
@@ -451,14 +451,14 @@ mod tests {
     #[test]
     fn a_node_refutes_another_address_for_its_name_unless_that_address_answers() {
         for (answers, incarnation, conflicts) in [(false, 10, 0), (true, 1, 1)] {
-            let (mut swim, mut lab) = start(1);
+            let (mut swim, mut env) = start(1);
             swim.detector
                 .liveness
-                .handle_alive(&mut lab.at(T0), &alive("me", 9, 9));
-            assert_eq!(lab.sent, ["10.0.0.9:7946".parse().expect("an address")]);
-            finish_dispute(&mut swim, &mut lab, answers);
+                .handle_alive(&mut env.at(T0), &alive("me", 9, 9));
+            assert_eq!(env.sent, ["10.0.0.9:7946".parse().expect("an address")]);
+            finish_dispute(&mut swim, &mut env, answers);
             assert_eq!(listed(&swim, "me"), (1, incarnation));
-            assert_eq!(lab.conflicts.len(), conflicts);
+            assert_eq!(env.conflicts.len(), conflicts);
         }
     }
 
@@ -466,17 +466,17 @@ mod tests {
     #[test]
     fn a_node_broadcasts_a_leave_for_an_old_address_that_still_reaches_it() {
         for is_stream in [false, true] {
-            let (mut swim, mut lab) = start(1);
+            let (mut swim, mut env) = start(1);
             swim.detector
                 .liveness
-                .handle_alive(&mut lab.at(T0), &alive("me", 9, 9));
+                .handle_alive(&mut env.at(T0), &alive("me", 9, 9));
 
-            let own = lab.shared.config.facts.clone();
+            let own = env.shared.config.facts.clone();
             let (from, ping) = (own.socket(), own.ping("me", 1));
             if is_stream {
-                swim.handle_stream(&mut lab.at(T0), from, StreamId(1), &StreamMessage::Ping(ping));
+                swim.handle_stream(&mut env.at(T0), from, StreamId(1), &StreamMessage::Ping(ping));
             } else {
-                swim.handle_message(&mut lab.at(T0), from, &Message::Ping(ping));
+                swim.handle_message(&mut env.at(T0), from, &Message::Ping(ping));
             }
 
             let mut packet = PacketBuilder::new(1400, 0);
@@ -490,8 +490,8 @@ mod tests {
             };
             assert_eq!(packet.finish(), encoded(|out| leave.encode(out)), "{is_stream}");
 
-            finish_dispute(&mut swim, &mut lab, false);
-            assert_eq!((listed(&swim, "me"), lab.conflicts.len()), ((1, 10), 0));
+            finish_dispute(&mut swim, &mut env, false);
+            assert_eq!((listed(&swim, "me"), env.conflicts.len()), ((1, 10), 0));
         }
     }
 
@@ -499,36 +499,36 @@ mod tests {
     fn conflicts_over_this_nodes_name_are_reported_without_a_rate_limit() {
         // A conflict over another name is reported only the first, second and fourth time.
         for (name, said) in [("me", 5), ("b", 3)] {
-            let (mut swim, mut lab) = start(1);
+            let (mut swim, mut env) = start(1);
             swim.detector
                 .liveness
-                .handle_alive(&mut lab.at(T0), &alive("b", 2, 5));
+                .handle_alive(&mut env.at(T0), &alive("b", 2, 5));
             for incarnation in 6..11 {
                 swim.detector
                     .liveness
-                    .handle_alive(&mut lab.at(T0), &alive(name, 9, incarnation));
-                finish_dispute(&mut swim, &mut lab, true);
+                    .handle_alive(&mut env.at(T0), &alive(name, 9, incarnation));
+                finish_dispute(&mut swim, &mut env, true);
                 swim.detector.liveness.disputes.open.clear();
             }
-            assert_eq!(lab.conflicts.len(), said, "{name}");
+            assert_eq!(env.conflicts.len(), said, "{name}");
         }
     }
 
     #[test]
     fn an_alive_message_with_an_irrefutably_high_incarnation_is_rejected_without_a_ping() {
         for name in ["b", "me"] {
-            let (mut swim, mut lab) = start(1);
+            let (mut swim, mut env) = start(1);
             swim.detector
                 .liveness
-                .handle_alive(&mut lab.at(T0), &alive("b", 2, 5));
+                .handle_alive(&mut env.at(T0), &alive("b", 2, 5));
             swim.detector
                 .liveness
-                .handle_alive(&mut lab.at(T0), &alive(name, 9, u32::MAX - 1));
+                .handle_alive(&mut env.at(T0), &alive(name, 9, u32::MAX - 1));
             assert_eq!(
                 (
                     swim.detector.liveness.disputes.open.len(),
-                    lab.sent.len(),
-                    lab.shared.peer_errors.refused
+                    env.sent.len(),
+                    env.shared.peer_errors.refused
                 ),
                 (0, 0, 1)
             );
@@ -538,18 +538,18 @@ mod tests {
     /// There is at most one for each member, and `MAX_LOOKS` in all.
     #[test]
     fn pending_address_conflict_checks_are_bounded() {
-        let (mut swim, mut lab) = start(1);
+        let (mut swim, mut env) = start(1);
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T0), &alive("b", 2, 5));
+            .handle_alive(&mut env.at(T0), &alive("b", 2, 5));
 
         for host in 3..100 {
             swim.detector
                 .liveness
-                .handle_alive(&mut lab.at(T0), &alive("b", host, 6));
+                .handle_alive(&mut env.at(T0), &alive("b", host, 6));
         }
         assert_eq!(
-            (swim.detector.liveness.disputes.open.len(), lab.sent.len()),
+            (swim.detector.liveness.disputes.open.len(), env.sent.len()),
             (1, 1)
         );
 
@@ -557,10 +557,10 @@ mod tests {
             let name = format!("n{i}");
             swim.detector
                 .liveness
-                .handle_alive(&mut lab.at(T0), &alive(&name, 2, 5));
+                .handle_alive(&mut env.at(T0), &alive(&name, 2, 5));
             swim.detector
                 .liveness
-                .handle_alive(&mut lab.at(T0), &alive(&name, 3, 6));
+                .handle_alive(&mut env.at(T0), &alive(&name, 3, 6));
         }
         assert_eq!(swim.detector.liveness.disputes.open.len(), MAX_LOOKS);
     }
@@ -572,12 +572,12 @@ mod tests {
         for (members, old, correctors) in [(3, true, 20..21), (3, false, 0..1), (200, true, 0..5)] {
             let mut corrections = 0;
             for seed in 0..20 {
-                let (mut swim, mut lab) = start(seed);
-                lab.shared.config.profile.evidence_looks = 0;
+                let (mut swim, mut env) = start(seed);
+                env.shared.config.profile.evidence_looks = 0;
                 for i in 0..members - 1 {
                     swim.detector
                         .liveness
-                        .handle_alive(&mut lab.at(T0), &alive(&format!("n{i}"), 10 + i as u8, 2));
+                        .handle_alive(&mut env.at(T0), &alive(&format!("n{i}"), 10 + i as u8, 2));
                 }
 
                 let suspect = Suspect {
@@ -587,14 +587,14 @@ mod tests {
                     from: "n1",
                 };
                 let from = "10.0.0.9:7946".parse().expect("an address");
-                swim.handle_message(&mut lab.at(T0), from, &Message::Suspect(suspect));
-                assert_eq!(lab.sent, [], "nobody has moved");
+                swim.handle_message(&mut env.at(T0), from, &Message::Suspect(suspect));
+                assert_eq!(env.sent, [], "nobody has moved");
 
                 let id = swim.members().find("n0").expect("a member");
                 swim.detector.liveness.disputes.note_move(T0, id, from);
-                swim.handle_message(&mut lab.at(T0), from, &Message::Suspect(suspect));
-                corrections += lab.sent.len();
-                assert!(lab.sent.iter().all(|to| to.ip().to_string() == "10.0.0.11"));
+                swim.handle_message(&mut env.at(T0), from, &Message::Suspect(suspect));
+                corrections += env.sent.len();
+                assert!(env.sent.iter().all(|to| to.ip().to_string() == "10.0.0.11"));
             }
 
             assert!(
@@ -608,15 +608,15 @@ mod tests {
     /// 4.
     #[test]
     fn an_ipv4_mapped_form_of_the_same_address_starts_no_address_conflict_check() {
-        let (mut swim, mut lab) = start(1);
+        let (mut swim, mut env) = start(1);
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(T0), &alive("b", 2, 5));
+            .handle_alive(&mut env.at(T0), &alive("b", 2, 5));
         let long = RawAddr::mapped("10.0.0.2".parse().expect("an address"));
         for incarnation in [5, 6] {
             let mut claim = alive("b", 2, incarnation);
             claim.addr = long.as_bytes();
-            swim.detector.liveness.handle_alive(&mut lab.at(T0), &claim);
+            swim.detector.liveness.handle_alive(&mut env.at(T0), &claim);
         }
 
         assert!(swim.detector.liveness.disputes.open.is_empty());
@@ -628,7 +628,7 @@ mod tests {
         let long = RawAddr::mapped("10.0.0.1".parse().expect("an address"));
         let mut claim = alive("me", 1, 5);
         claim.addr = long.as_bytes();
-        swim.detector.liveness.handle_alive(&mut lab.at(T0), &claim);
+        swim.detector.liveness.handle_alive(&mut env.at(T0), &claim);
         assert!(swim.detector.liveness.disputes.open.is_empty());
         assert_eq!(
             swim.incarnation(),

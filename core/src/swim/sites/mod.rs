@@ -363,13 +363,13 @@ mod tests {
 
     #[test]
     fn neighbours_are_the_members_with_the_same_site_tag_except_guests() {
-        let (mut swim, mut lab) = start(1);
+        let (mut swim, mut env) = start(1);
         let meta = |tags: &[(&str, &str)]| {
             let mut meta = Vec::new();
             encode_tags(tags.iter().copied(), &mut meta);
             meta
         };
-        let cx = &mut lab.at(Time::ZERO);
+        let cx = &mut env.at(Time::ZERO);
         let pace = Pace {
             interval: Duration::from_millis(100),
             ..cx.config.profile.pace()

@@ -15,7 +15,7 @@ use crate::wire::message::Message;
 
 /// Delivers gossip from `sender`, after which the delegate misses the event `gap`.
 fn reveal_gap(node: &mut TestNode, sender: u8, gap: u64) {
-    node.lab.gap = Some(gap);
+    node.env.gap = Some(gap);
     node.receive(addr(sender), &Message::User(b"event"));
     node.with(|swim, cx| swim.schedule_gossip(cx));
 }
@@ -52,7 +52,7 @@ fn a_missing_event_triggers_push_pulls_with_exponential_backoff() {
 fn a_missing_event_that_arrives_by_gossip_causes_no_push_pull() {
     let mut node = TestNode::new(&[member(2)]);
     reveal_gap(&mut node, 2, 7);
-    node.lab.gap = None;
+    node.env.gap = None;
     assert_eq!(push_pulls_within(&mut node, 3000), []);
     reveal_gap(&mut node, 2, 8);
     assert_eq!(push_pulls_within(&mut node, 400).len(), 1);
@@ -85,7 +85,7 @@ fn push_pull_retries_stop_once_the_missing_event_arrives() {
     let mut node = TestNode::new(&[member(2)]);
     reveal_gap(&mut node, 2, 7);
     assert_eq!(push_pulls_within(&mut node, 1400).len(), 2);
-    node.lab.gap = None;
+    node.env.gap = None;
     node.with(|swim, cx| swim.schedule_gossip(cx));
     assert_eq!(push_pulls_within(&mut node, 5000), []);
 }
@@ -93,16 +93,16 @@ fn push_pull_retries_stop_once_the_missing_event_arrives() {
 #[test]
 fn a_node_in_serf_mode_does_not_fetch_missing_events() {
     let mut node = TestNode::new(&[member(2)]);
-    node.lab.shared.config.profile.repair_interval = Duration::ZERO;
+    node.env.shared.config.profile.repair_interval = Duration::ZERO;
     reveal_gap(&mut node, 2, 7);
-    assert_eq!(node.lab.shared.timers.get(Timer::Gap), None);
+    assert_eq!(node.env.shared.timers.get(Timer::Gap), None);
 }
 
 /// Starts a push/pull, and returns the name and address of its peer.
 fn start_push_pull(node: &mut TestNode, peer: Peer<'_>) -> Option<(String, SocketAddr)> {
     node.with(|swim, cx| sync(cx, swim.members(), SyncReason::Moved, peer));
     let dial = node.take_dials().pop()?;
-    match &node.lab.shared.questions.exchanges()[&dial.id] {
+    match &node.env.shared.questions.exchanges()[&dial.id] {
         Exchange::PushPull(peer) => Some((peer.name.to_string(), dial.to)),
         other => panic!("{other:?}"),
     }
@@ -123,7 +123,7 @@ fn a_node_that_never_had_members_starts_no_push_pull_by_address() {
         let peer = start_push_pull(&mut node, Peer::At(addr(host)));
         assert_eq!(peer, Some((name.into(), addr(host))));
     }
-    assert_eq!(node.lab.shared.syncs[&SyncReason::Moved], 4);
+    assert_eq!(node.env.shared.syncs[&SyncReason::Moved], 4);
 }
 
 #[test]

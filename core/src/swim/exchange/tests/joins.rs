@@ -18,7 +18,7 @@ use crate::wire::ranges::ACCEPTS_RANGES;
 fn next_steps(node: &mut TestNode) -> String {
     let dials = node.take_dials();
     let mut steps = Vec::from_iter(dials.iter().map(|dial| format!("{} {}", dial.kind, dial.to.ip())));
-    for result in node.lab.join_results.drain(..) {
+    for result in node.env.join_results.drain(..) {
         let errors = result.errors.iter().map(|(_, failure)| format!(": {failure}"));
         steps.push(format!(
             "{} joined{}",
@@ -44,7 +44,7 @@ fn begin_join(node: &mut TestNode, id: u64, hosts: &[u8], mode: JoinMode) {
 }
 
 fn set_mode(node: &mut TestNode, mode: JoinMode) {
-    node.with(|swim, cx| swim.detector.release_joins(cx, mode));
+    node.with(|swim, cx| swim.detector.resume_joins(cx, mode));
 }
 
 /// Starts a join with "n2" by its name, and returns the ping that checks the name.
@@ -112,14 +112,14 @@ fn read_only_push_pulls_start_250_ms_apart_across_all_joins() {
         node.wait_ms(millis);
         assert_eq!(next_steps(&mut node), steps);
     }
-    assert_eq!(node.lab.shared.next_deadline(), None);
+    assert_eq!(node.env.shared.next_deadline(), None);
 }
 
 #[test]
 fn read_only_push_pulls_resume_one_at_a_time_after_joins_are_enabled_again() {
     let mut node = TestNode::new(&[]);
     set_mode(&mut node, JoinMode::ReadOnly);
-    assert_eq!(node.lab.shared.next_deadline(), None);
+    assert_eq!(node.env.shared.next_deadline(), None);
     begin_join(&mut node, 1, &[2, 3, 4, 5], JoinMode::ReadOnly);
     node.wait_ms(250);
     set_mode(&mut node, JoinMode::Closed);
@@ -129,7 +129,7 @@ fn read_only_push_pulls_resume_one_at_a_time_after_joins_are_enabled_again() {
     node.wait_ms(1000);
     set_mode(&mut node, JoinMode::Closed);
     assert_eq!(next_steps(&mut node), "");
-    assert_eq!(node.lab.shared.next_deadline(), None);
+    assert_eq!(node.env.shared.next_deadline(), None);
     set_mode(&mut node, JoinMode::ReadOnly);
     assert_eq!(next_steps(&mut node), "preview 10.0.0.4");
     set_mode(&mut node, JoinMode::Open);
@@ -140,7 +140,7 @@ fn read_only_push_pulls_resume_one_at_a_time_after_joins_are_enabled_again() {
 fn a_refused_join_reports_the_reason_for_each_waiting_target() {
     let mut node = TestNode::new(&[]);
     begin_join(&mut node, 1, &[2, 3], JoinMode::Closed);
-    node.with(|swim, cx| swim.detector.refuse_joins(cx, "no address"));
+    node.with(|swim, cx| swim.detector.fail_waiting_joins(cx, "no address"));
     assert_eq!(next_steps(&mut node), "0 joined: no address: no address");
 }
 
@@ -181,7 +181,7 @@ fn a_join_identifies_an_unexpected_node_only_if_it_may_be_a_member() {
     type Setup = fn(&mut TestNode);
     let alone: Setup = |_| {};
     let seeking: Setup = |node| node.seek(&member(3));
-    let seed: Setup = |node| node.lab.encrypted_seeds.push(addr(2));
+    let seed: Setup = |node| node.env.encrypted_seeds.push(addr(2));
     let address_in_use: Setup = |node| {
         node.seek(&member(3));
         node.add_member(&member_at("other", addr(2), &[]));
@@ -273,7 +273,7 @@ fn a_join_target_with_an_unknown_name_is_rejected() {
     for (row, (is_encrypted_seed, list, expected)) in table.into_iter().enumerate() {
         let (mut node, request) = identifying_node();
         if is_encrypted_seed {
-            node.lab.encrypted_seeds.push(addr(2));
+            node.env.encrypted_seeds.push(addr(2));
         }
         node.answer(&request, Some(&member_list(list)));
         assert_eq!(next_steps(&mut node), expected, "row {row}");
@@ -306,7 +306,7 @@ fn a_join_counts_as_a_rejoin_unless_the_seed_lists_this_node_as_alive_or_suspect
         let mut list = vec![member(2)];
         list.extend(listed_as.map(|state| in_state(state, me())));
         node.answer(&dial, Some(&member_list(&list)));
-        assert_eq!(node.lab.came_back_count, comebacks, "{listed_as:?}");
+        assert_eq!(node.env.came_back_count, comebacks, "{listed_as:?}");
     }
 }
 
@@ -323,7 +323,7 @@ fn a_seed_that_lacks_many_members_gets_a_second_push_pull() {
     ] {
         let mut node = TestNode::new(&[]);
         if behaves_as_serf {
-            node.lab.shared.config.profile.repair_interval = Duration::ZERO;
+            node.env.shared.config.profile.repair_interval = Duration::ZERO;
         }
 
         node.join(1, &[addr(10), addr(2)]);

@@ -42,8 +42,8 @@ fn only_large_clusters_briefly_cache_push_pull_replies() {
 fn a_request_for_older_events_bypasses_a_cached_reply_without_them() {
     let mut node = TestNode::new(&Vec::from_iter((2..=200).map(member)));
     reply(&mut node);
-    node.lab.wants_older_events = true;
-    node.lab.user_state = b"older events".to_vec();
+    node.env.wants_older_events = true;
+    node.env.user_state = b"older events".to_vec();
     with_push_pull(&reply(&mut node), |list| {
         assert_eq!(list.user_state, b"older events")
     });
@@ -52,8 +52,8 @@ fn a_request_for_older_events_bypasses_a_cached_reply_without_them() {
 #[test]
 fn replies_with_and_without_events_are_cached_separately() {
     let mut node = TestNode::new(&Vec::from_iter((2..=200).map(member)));
-    node.lab.user_state = b"events".to_vec();
-    node.lab.event_bytes = 1 << 20;
+    node.env.user_state = b"events".to_vec();
+    node.env.event_bytes = 1 << 20;
     let request = PushPull {
         join: true,
         user_state: b"state",
@@ -78,7 +78,7 @@ fn replies_with_and_without_events_are_cached_separately() {
 fn a_reply_is_compressed_only_if_compression_is_on() {
     let mut node = TestNode::new(&[member(2)]);
     let plain = reply(&mut node);
-    node.lab.shared.config.compress = true;
+    node.env.shared.config.compress = true;
     assert_eq!(reply(&mut node), deflate(&plain));
 }
 
@@ -88,7 +88,7 @@ fn many_new_members_are_gossiped_unless_the_node_is_only_catching_up() {
     fn add_restarted_members(node: &mut TestNode, count: u8) {
         for host in 100..100 + count {
             node.add_member(&member(host));
-            node.lab.remembered.push(format!("n{host}"));
+            node.env.remembered.push(format!("n{host}"));
         }
     }
 
@@ -98,7 +98,7 @@ fn many_new_members_are_gossiped_unless_the_node_is_only_catching_up() {
         ("new node", |_, _| {}, false, true),
         (
             "restarted node",
-            |node, _| node.lab.unmet.push(member(50)),
+            |node, _| node.env.unmet.push(member(50)),
             false,
             false,
         ),
@@ -140,7 +140,7 @@ fn many_new_members_are_gossiped_unless_the_node_is_only_catching_up() {
         ),
         (
             "as Serf",
-            |node, _| node.lab.shared.config.profile.repair_interval = Duration::ZERO,
+            |node, _| node.env.shared.config.profile.repair_interval = Duration::ZERO,
             true,
             false,
         ),
@@ -152,7 +152,7 @@ fn many_new_members_are_gossiped_unless_the_node_is_only_catching_up() {
         setup(&mut node, &mut list);
         node.receive_stream(addr(2), &member_list(&list));
         assert_eq!(is_gossiped(&node, "n2"), gossips, "{case}");
-        let timer = node.lab.shared.timers.get(Timer::AfterJoin);
+        let timer = node.env.shared.timers.get(Timer::AfterJoin);
         assert_eq!(timer.is_some(), follows_up, "{case}");
         node.add_member(&member(200));
         assert!(is_gossiped(&node, "n200"), "{case}");
@@ -189,8 +189,8 @@ fn a_member_that_a_peer_lists_as_dead_is_only_suspected() {
         vsn: [0; 6],
         ..Facts::clone(&member(5).facts)
     };
-    assert_eq!(node.lab.unknown_suspects, [unknown]);
-    assert!(node.lab.merged_states.is_empty(), "the list has no user state");
+    assert_eq!(node.env.unknown_suspects, [unknown]);
+    assert!(node.env.merged_states.is_empty(), "the list has no user state");
 }
 
 #[test]
@@ -205,5 +205,5 @@ fn invalid_entries_of_a_peers_list_are_counted_as_refused() {
         ..PushPull::default()
     });
     node.with(|swim, cx| swim.handle_stream(cx, addr(2), StreamId(1), &list));
-    assert_eq!(node.lab.shared.refused(), 3);
+    assert_eq!(node.env.shared.refused(), 3);
 }

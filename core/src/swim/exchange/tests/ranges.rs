@@ -19,9 +19,9 @@ fn two_nodes() -> (TestNode, TestNode) {
     let mut node = TestNode::new(&Vec::from_iter((2..=40).map(member)));
     let mut peer = TestNode::start_as(&member(2), &Vec::from_iter((3..=40).map(member)));
     peer.add_member(&me());
-    peer.lab.accepts_range_digests = true;
-    node.lab.user_state = state_with_events(&[]);
-    peer.lab.user_state = state_with_events(&[]);
+    peer.env.accepts_range_digests = true;
+    node.env.user_state = state_with_events(&[]);
+    peer.env.user_state = state_with_events(&[]);
     (node, peer)
 }
 
@@ -111,10 +111,10 @@ fn digests_are_used_from_twelve_members_or_32_kib_of_events() {
         (0, 0, (32 << 10) + 1, false, true),
     ] {
         let mut node = TestNode::new(&Vec::from_iter((2..2 + others).map(member)));
-        node.lab.unmet = Vec::from_iter((100..100 + unmet).map(member));
-        node.lab.event_bytes = event_bytes;
+        node.env.unmet = Vec::from_iter((100..100 + unmet).map(member));
+        node.env.event_bytes = event_bytes;
         if behaves_as_serf {
-            node.lab.shared.config.profile.repair_interval = Duration::ZERO;
+            node.env.shared.config.profile.repair_interval = Duration::ZERO;
         }
         let uses_digests = node.with(|swim, cx| are_worthwhile(cx, swim.members()));
         assert_eq!(uses_digests, expected, "{others} {unmet} {event_bytes}");
@@ -124,8 +124,8 @@ fn digests_are_used_from_twelve_members_or_32_kib_of_events() {
 #[test]
 fn nodes_with_equal_digests_exchange_only_the_range_with_the_requesters_entry() {
     let (mut node, mut peer) = two_nodes();
-    node.lab.user_state = state_with_events(&[5, 6]);
-    peer.lab.user_state = state_with_events(&[5, 6]);
+    node.env.user_state = state_with_events(&[5, 6]);
+    peer.env.user_state = state_with_events(&[5, 6]);
     let messages = push_pull(&mut node, &mut peer);
     assert_eq!(names_in(&messages.request), ["me"]);
     assert_eq!(
@@ -134,7 +134,7 @@ fn nodes_with_equal_digests_exchange_only_the_range_with_the_requesters_entry() 
     );
     assert!(events_in(&messages.request).is_empty() && events_in(&messages.reply).is_empty());
     assert_eq!(messages.follow_up, None);
-    assert!(events_in_state(&node.lab.merged_states[0]).is_empty());
+    assert!(events_in_state(&node.env.merged_states[0]).is_empty());
 }
 
 #[test]
@@ -146,8 +146,8 @@ fn nodes_converge_by_exchanging_only_the_ranges_that_differ() {
         incarnation: 2,
         ..member(7)
     });
-    node.lab.user_state = state_with_events(&[5, 6]);
-    peer.lab.user_state = state_with_events(&[5, 7]);
+    node.env.user_state = state_with_events(&[5, 6]);
+    peer.env.user_state = state_with_events(&[5, 7]);
 
     let messages = push_pull(&mut node, &mut peer);
 
@@ -191,16 +191,16 @@ fn a_node_resends_its_own_record_in_a_push_pull_only_after_a_refutation() {
 #[test]
 fn events_below_the_receivers_minimum_lamport_time_are_neither_compared_nor_sent() {
     let (mut node, mut peer) = two_nodes();
-    node.lab.event_floor = 5;
-    node.lab.user_state = state_with_events(&[3, 5, 6]);
-    peer.lab.user_state = state_with_events(&[4, 5, 6]);
+    node.env.event_floor = 5;
+    node.env.user_state = state_with_events(&[3, 5, 6]);
+    peer.env.user_state = state_with_events(&[4, 5, 6]);
     let messages = push_pull(&mut node, &mut peer);
     assert!(events_in(&messages.reply).is_empty());
     assert_eq!(messages.follow_up, None);
 
-    peer.lab.event_floor = 7;
-    node.lab.user_state = state_with_events(&[6, 7, 8]);
-    peer.lab.user_state = state_with_events(&[4, 5]);
+    peer.env.event_floor = 7;
+    node.env.user_state = state_with_events(&[6, 7, 8]);
+    peer.env.user_state = state_with_events(&[4, 5]);
     let messages = push_pull(&mut node, &mut peer);
     assert_eq!(events_in(&messages.reply), [5]);
     assert_eq!(events_in(&messages.follow_up.unwrap()), [7, 8]);
@@ -209,13 +209,13 @@ fn events_below_the_receivers_minimum_lamport_time_are_neither_compared_nor_sent
 #[test]
 fn a_restarted_node_restores_members_and_events_from_matching_digests() {
     let (_, mut peer) = two_nodes();
-    peer.lab.user_state = with_status_times(&state_with_events(&[4, 5, 6]), 2..=40);
+    peer.env.user_state = with_status_times(&state_with_events(&[4, 5, 6]), 2..=40);
     let mut node = TestNode::new(&[]);
     node.seek(&member(2));
-    node.lab.unmet = Vec::from_iter((2..=41).map(member));
-    node.lab.user_state = state_with_events(&[]);
-    node.lab.state_with_withheld_events = Some(state_with_events(&[4, 5, 6]));
-    node.lab.event_floor = 5;
+    node.env.unmet = Vec::from_iter((2..=41).map(member));
+    node.env.user_state = state_with_events(&[]);
+    node.env.state_with_withheld_events = Some(state_with_events(&[4, 5, 6]));
+    node.env.event_floor = 5;
 
     let messages = push_pull(&mut node, &mut peer);
 
@@ -228,7 +228,7 @@ fn a_restarted_node_restores_members_and_events_from_matching_digests() {
         node.swim.members().find("n41").is_none(),
         "the peer does not list it"
     );
-    assert_eq!(events_in_state(&node.lab.merged_states[0]), [5, 6]);
+    assert_eq!(events_in_state(&node.env.merged_states[0]), [5, 6]);
 }
 
 /// Adds the Lamport time 0 as the last intent of each of these members.
@@ -252,7 +252,7 @@ fn a_peers_member_list_rebuilt_from_matching_digests_excludes_dead_members() {
     }
     let request = start_push_pull(&mut node, &mut peer);
     let reply = peer.receive_stream(addr(1), &request.plain).unwrap();
-    let Exchange::Ranges(open) = &node.lab.shared.questions.exchanges()[&request.id] else {
+    let Exchange::Ranges(open) = &node.env.shared.questions.exchanges()[&request.id] else {
         panic!("no ranges");
     };
     let (_, pending) = &**open;
@@ -267,7 +267,7 @@ fn a_peers_member_list_rebuilt_from_matching_digests_excludes_dead_members() {
 fn a_read_only_push_pull_with_digests_merges_no_state_on_either_side() {
     let (mut node, mut peer) = two_nodes();
     node.add_member(&member(60));
-    peer.lab.user_state = state_with_events(&[5]);
+    peer.env.user_state = state_with_events(&[5]);
     node.with(|swim, cx| request(cx, swim.members(), Exchange::Preview(JoinId(1), addr(2)), addr(2)));
     let request = node.take_dial("ranges");
     assert!(names_in(&request.plain).is_empty());
@@ -275,14 +275,14 @@ fn a_read_only_push_pull_with_digests_merges_no_state_on_either_side() {
     assert!(events_in(&reply).is_empty());
     node.answer(&request, Some(&reply));
     assert!(node.take_dials().is_empty());
-    assert!(node.lab.merged_states.is_empty() && peer.lab.merged_states.is_empty());
+    assert!(node.env.merged_states.is_empty() && peer.env.merged_states.is_empty());
 }
 
 #[test]
 fn a_peer_that_stops_accepting_digests_gets_the_full_list() {
     let (mut node, mut peer) = two_nodes();
     let request = start_push_pull(&mut node, &mut peer);
-    peer.lab.accepts_range_digests = false;
+    peer.env.accepts_range_digests = false;
     node.answer(&request, peer.receive_stream(addr(1), &request.plain).as_deref());
     assert_eq!(names_in(&node.take_dial("push/pull").plain).len(), 40);
 }
@@ -333,7 +333,7 @@ fn a_list_of_more_than_4_mib_is_sent_in_parts() {
     );
     assert!(is_partial(&node.take_dial("follow-up").plain));
 
-    node.lab.accepts_range_digests = true;
+    node.env.accepts_range_digests = true;
     peer.with(|swim, cx| request(cx, swim.members(), Exchange::PushPull(me().facts), addr(1)));
     let peers_request = peer.take_dial("ranges");
     assert!(is_partial(

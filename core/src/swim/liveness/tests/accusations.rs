@@ -15,8 +15,8 @@ fn accusation<'a>(node: &'a str, from: &'a str) -> Suspect<'a> {
 
 #[test]
 fn a_member_is_suspected_even_if_this_node_has_a_higher_incarnation() {
-    let (mut swim, mut lab) = node_with_members(&["b", "c"]);
-    let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T0));
+    let (mut swim, mut env) = node_with_members(&["b", "c"]);
+    let (liveness, cx) = (&mut swim.detector.liveness, &mut env.at(T0));
     liveness.view.refute(cx, 7);
     liveness.handle_suspect(cx, addr(3), &accusation("b", "c"));
     assert_eq!(state(&swim, "b"), Some((State::Suspect, 1)));
@@ -25,33 +25,33 @@ fn a_member_is_suspected_even_if_this_node_has_a_higher_incarnation() {
 /// It does not after a leave, while it is withdrawn, or with `evidence_pause` at zero.
 #[test]
 fn an_outdated_suspect_message_makes_a_node_resend_its_refutation() {
-    type Change = fn(&mut Swim, &mut Lab);
+    type Change = fn(&mut Swim, &mut TestEnv);
     let table: [(Change, _); 4] = [
         (|_, _| {}, 1),
         (
-            |swim, lab| {
+            |swim, env| {
                 swim.detector
                     .liveness
                     .view
-                    .announce_leave(&mut lab.at(T0), Token(1))
+                    .announce_leave(&mut env.at(T0), Token(1))
             },
             0,
         ),
-        (|swim, lab| swim.detector.liveness.withdraw(&mut lab.at(T0)), 0),
+        (|swim, env| swim.detector.liveness.withdraw(&mut env.at(T0)), 0),
         (
-            |_, lab| lab.shared.config.profile.evidence_pause = Duration::ZERO,
+            |_, env| env.shared.config.profile.evidence_pause = Duration::ZERO,
             0,
         ),
     ];
 
     for (row, (change, sent)) in table.into_iter().enumerate() {
-        let (mut swim, mut lab) = node_with_members(&["b"]);
-        swim.detector.liveness.view.refute(&mut lab.at(T0), 1);
-        change(&mut swim, &mut lab);
+        let (mut swim, mut env) = node_with_members(&["b"]);
+        swim.detector.liveness.view.refute(&mut env.at(T0), 1);
+        change(&mut swim, &mut env);
         swim.detector
             .liveness
-            .handle_suspect(&mut lab.at(T0), addr(2), &accusation("me", "b"));
-        assert_eq!(lab.sent.len(), sent, "row {row}");
+            .handle_suspect(&mut env.at(T0), addr(2), &accusation("me", "b"));
+        assert_eq!(env.sent.len(), sent, "row {row}");
     }
 }
 
@@ -59,9 +59,9 @@ fn an_outdated_suspect_message_makes_a_node_resend_its_refutation() {
 #[test]
 fn a_peer_that_suspects_a_dead_member_is_sent_the_dead_message() {
     for (pause, told) in [(2, &[addr(3)][..]), (0, &[])] {
-        let (mut swim, mut lab) = node_with_members(&["b", "c"]);
-        lab.shared.config.profile.evidence_pause = Duration::from_secs(pause);
-        let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T0));
+        let (mut swim, mut env) = node_with_members(&["b", "c"]);
+        env.shared.config.profile.evidence_pause = Duration::from_secs(pause);
+        let (liveness, cx) = (&mut swim.detector.liveness, &mut env.at(T0));
         liveness.handle_dead(cx, "b", 1, "me");
         liveness.handle_suspect(
             cx,
@@ -71,15 +71,15 @@ fn a_peer_that_suspects_a_dead_member_is_sent_the_dead_message() {
                 ..accusation("b", "c")
             },
         );
-        assert_eq!(lab.sent, told);
+        assert_eq!(env.sent, told);
     }
 }
 
 /// A node in one site with "b" and "c". It suspects "b", and has all confirmations already, from other sites.
-fn with_suspected_neighbour() -> (Swim, Lab) {
+fn with_suspected_neighbour() -> (Swim, TestEnv) {
     let far = ["x", "y", "z"];
-    let (mut swim, mut lab) = node_with_members(&far);
-    let (cx, meta) = (&mut lab.at(T0), &tags(&[("dc", "east")]));
+    let (mut swim, mut env) = node_with_members(&far);
+    let (cx, meta) = (&mut env.at(T0), &tags(&[("dc", "east")]));
     let mut pace = cx.config.profile.pace();
     pace.interval /= 10;
     swim.enable_sites(cx, SiteSettings::new("dc", pace));
@@ -101,14 +101,14 @@ fn with_suspected_neighbour() -> (Swim, Lab) {
     for from in far.iter() {
         liveness.suspect(cx, "b", 1, from);
     }
-    (swim, lab)
+    (swim, env)
 }
 
 /// This holds even if other sites have already supplied all expected confirmations.
 #[test]
 fn a_new_confirmation_from_the_same_site_is_gossiped_once() {
-    let (mut swim, mut lab) = with_suspected_neighbour();
-    let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T0));
+    let (mut swim, mut env) = with_suspected_neighbour();
+    let (liveness, cx) = (&mut swim.detector.liveness, &mut env.at(T0));
     let id = liveness.view.members.find("b").expect("a member");
 
     // This node counts as an accuser within the site only after its own probe, not after a push/pull.
@@ -141,8 +141,8 @@ fn connections_refused_by_two_hosts_show_that_this_node_is_not_isolated() {
         (&["b"], State::Suspect),
         (&["c", "d"], State::Suspect),
     ] {
-        let (mut swim, mut lab) = node_with_members(&["b", "c", "d", "e"]);
-        let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T0));
+        let (mut swim, mut env) = node_with_members(&["b", "c", "d", "e"]);
+        let (liveness, cx) = (&mut swim.detector.liveness, &mut env.at(T0));
         liveness.suspect(cx, "b", 1, "me");
         for name in refusing {
             liveness.suspect(cx, name, 1, "me");
@@ -157,15 +157,15 @@ fn connections_refused_by_two_hosts_show_that_this_node_is_not_isolated() {
         let id = liveness.view.members.find("b").expect("a member");
         let deadline = liveness.suspects.get(id).expect("a suspicion").deadline();
 
-        liveness.handle_suspicion_timeout(&mut lab.at(deadline), id);
+        liveness.handle_suspicion_timeout(&mut env.at(deadline), id);
         assert_eq!(state(&swim, "b"), Some((verdict, 1)), "{refusing:?}");
     }
 }
 
 #[test]
 fn a_nack_counts_as_evidence_against_a_suspect_that_refuses_connections() {
-    let (mut swim, mut lab) = node_with_members(&["b", "c"]);
-    let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T0));
+    let (mut swim, mut env) = node_with_members(&["b", "c"]);
+    let (liveness, cx) = (&mut swim.detector.liveness, &mut env.at(T0));
     liveness.suspect(cx, "b", 1, "me");
     let members = &liveness.view.members;
     let id = members.find("b").expect("a member");
@@ -178,13 +178,13 @@ fn a_nack_counts_as_evidence_against_a_suspect_that_refuses_connections() {
 #[test]
 fn an_unreachable_node_does_not_count_dead_messages_about_itself() {
     for (is_withdrawn, counted) in [(false, 3), (true, 0)] {
-        let (mut swim, mut lab) = node_with_members(&["b"]);
+        let (mut swim, mut env) = node_with_members(&["b"]);
         let liveness = &mut swim.detector.liveness;
         if is_withdrawn {
-            liveness.withdraw(&mut lab.at(T0));
+            liveness.withdraw(&mut env.at(T0));
         }
         for incarnation in 1..=3 {
-            liveness.handle_dead(&mut lab.at(T0), "me", incarnation, "b");
+            liveness.handle_dead(&mut env.at(T0), "me", incarnation, "b");
         }
         assert_eq!(swim.recent_accusations(), counted);
     }
@@ -192,9 +192,9 @@ fn an_unreachable_node_does_not_count_dead_messages_about_itself() {
 
 #[test]
 fn a_leave_after_a_failure_changes_the_state_to_left() {
-    let (mut swim, mut lab) = node_with_members(&["b"]);
+    let (mut swim, mut env) = node_with_members(&["b"]);
     for from in ["c", "b"] {
-        swim.detector.liveness.handle_dead(&mut lab.at(T0), "b", 1, from);
+        swim.detector.liveness.handle_dead(&mut env.at(T0), "b", 1, from);
     }
     assert_eq!(state(&swim, "b"), Some((State::Left, 1)));
 }
@@ -202,12 +202,12 @@ fn a_leave_after_a_failure_changes_the_state_to_left() {
 #[test]
 fn a_late_ack_from_the_same_site_restores_the_full_suspicion_timeout() {
     for (seq_no, is_restored) in [(7, true), (8, false)] {
-        let (mut swim, mut lab) = with_suspected_neighbour();
+        let (mut swim, mut env) = with_suspected_neighbour();
         let liveness = &mut swim.detector.liveness;
         let id = liveness.view.members.find("b").expect("a member");
         let full = liveness.suspects.deadlines();
-        liveness.suspect(&mut lab.at(T0), "b", 1, "c");
-        liveness.accuse_after_probe(&mut lab.at(T0), id, &accusation("b", "me"), 7);
+        liveness.suspect(&mut env.at(T0), "b", 1, "c");
+        liveness.accuse_after_probe(&mut env.at(T0), id, &accusation("b", "me"), 7);
         liveness.suspects.handle_ack(id, seq_no);
         assert_eq!(liveness.suspects.deadlines() == full, is_restored);
     }
@@ -216,34 +216,34 @@ fn a_late_ack_from_the_same_site_restores_the_full_suspicion_timeout() {
 #[test]
 fn a_dead_message_is_not_resent_for_a_leave_or_an_older_incarnation() {
     for (declared_by, incarnation, told) in [("me", 1, 1), ("me", 2, 0), ("b", 1, 0)] {
-        let (mut swim, mut lab) = node_with_members(&["b", "c"]);
+        let (mut swim, mut env) = node_with_members(&["b", "c"]);
         let liveness = &mut swim.detector.liveness;
-        liveness.handle_dead(&mut lab.at(T0), "b", 1, declared_by);
+        liveness.handle_dead(&mut env.at(T0), "b", 1, declared_by);
         let refusal = Suspect {
             incarnation,
             refused: true,
             ..accusation("b", "c")
         };
-        liveness.handle_suspect(&mut lab.at(T0), addr(3), &refusal);
-        assert_eq!(lab.sent.len(), told, "{declared_by} {incarnation}");
+        liveness.handle_suspect(&mut env.at(T0), addr(3), &refusal);
+        assert_eq!(env.sent.len(), told, "{declared_by} {incarnation}");
     }
 }
 
 #[test]
 fn repeated_pings_to_a_suspect_stop_once_it_refutes() {
     for (has_refuted, is_accused_again, pings) in [(false, false, 1), (true, false, 0), (true, true, 0)] {
-        let (mut swim, mut lab) = node_with_members(&["b", "c"]);
+        let (mut swim, mut env) = node_with_members(&["b", "c"]);
         let liveness = &mut swim.detector.liveness;
         let id = liveness.view.members.find("b").expect("a member");
-        liveness.accuse_after_probe(&mut lab.at(T0), id, &accusation("b", "me"), 7);
+        liveness.accuse_after_probe(&mut env.at(T0), id, &accusation("b", "me"), 7);
         if has_refuted {
-            liveness.handle_alive(&mut lab.at(T0), &alive("b", 2, 2));
+            liveness.handle_alive(&mut env.at(T0), &alive("b", 2, 2));
         }
         if is_accused_again {
-            liveness.suspect(&mut lab.at(T0), "b", 2, "c");
+            liveness.suspect(&mut env.at(T0), "b", 2, "c");
         }
         swim.detector
-            .handle_timer(&mut lab.at(T0), Timer::PingSuspect(id));
-        assert_eq!(lab.sent.len(), pings, "{has_refuted} {is_accused_again}");
+            .handle_timer(&mut env.at(T0), Timer::PingSuspect(id));
+        assert_eq!(env.sent.len(), pings, "{has_refuted} {is_accused_again}");
     }
 }

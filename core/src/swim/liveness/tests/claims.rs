@@ -5,26 +5,26 @@ use crate::wire::INSIDE;
 
 #[test]
 fn a_node_that_has_left_still_learns_of_other_members() {
-    let (mut swim, mut lab) = node_with_members(&["b"]);
-    swim.leave(&mut lab.at(T0), Token(1));
+    let (mut swim, mut env) = node_with_members(&["b"]);
+    swim.leave(&mut env.at(T0), Token(1));
     swim.detector
         .liveness
-        .handle_alive(&mut lab.at(T0), &alive("c", 3, 1));
+        .handle_alive(&mut env.at(T0), &alive("c", 3, 1));
     assert_eq!(state(&swim, "c"), Some((State::Alive, 1)));
 }
 
 #[test]
 fn a_new_member_with_the_maximum_incarnation_is_rejected() {
-    let (mut swim, mut lab) = start(1);
+    let (mut swim, mut env) = start(1);
     swim.detector
         .liveness
-        .handle_alive(&mut lab.at(T0), &alive("b", 2, u32::MAX));
-    assert_eq!((state(&swim, "b"), lab.shared.refused()), (None, 1));
+        .handle_alive(&mut env.at(T0), &alive("b", 2, u32::MAX));
+    assert_eq!((state(&swim, "b"), env.shared.refused()), (None, 1));
 }
 
 #[test]
 fn a_full_member_list_rejects_new_members() {
-    let (mut swim, mut lab) = start(1);
+    let (mut swim, mut env) = start(1);
     let liveness = &mut swim.detector.liveness;
     for number in 2..MAX_MEMBERS {
         liveness
@@ -33,17 +33,17 @@ fn a_full_member_list_rejects_new_members() {
             .insert(crate::swim::testing::record(number), usize::MAX);
     }
     for name in ["last", "too many"] {
-        liveness.handle_alive(&mut lab.at(T0), &alive(name, 2, 1));
+        liveness.handle_alive(&mut env.at(T0), &alive(name, 2, 1));
     }
-    assert_eq!(lab.joined, ["me", "last"]);
+    assert_eq!(env.joined, ["me", "last"]);
 }
 
 #[test]
 fn a_node_refutes_a_current_alive_message_that_misstates_its_tags() {
     let wrong = tags(&[("role", "db")]);
     for (incarnation, meta, after) in [(2, &wrong[..], 3), (2, &[], 2), (1, &wrong, 2)] {
-        let (mut swim, mut lab) = start(1);
-        let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T0));
+        let (mut swim, mut env) = start(1);
+        let (liveness, cx) = (&mut swim.detector.liveness, &mut env.at(T0));
         liveness.view.refute(cx, 1);
         liveness.handle_alive(
             cx,
@@ -61,8 +61,8 @@ fn a_node_refutes_a_current_alive_message_that_misstates_its_tags() {
 fn a_member_reusing_an_incarnation_with_other_tags_is_sent_its_old_record() {
     let meta = &tags(&[("role", "db")]);
     for (has_failed, told) in [(false, &[addr(2)][..]), (true, &[])] {
-        let (mut swim, mut lab) = node_with_members(&["b"]);
-        let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T0));
+        let (mut swim, mut env) = node_with_members(&["b"]);
+        let (liveness, cx) = (&mut swim.detector.liveness, &mut env.at(T0));
         if has_failed {
             liveness.handle_dead(cx, "b", 1, "c");
         }
@@ -73,7 +73,7 @@ fn a_member_reusing_an_incarnation_with_other_tags_is_sent_its_old_record() {
                 ..alive("b", 2, 1)
             },
         );
-        assert_eq!(lab.sent, told);
+        assert_eq!(env.sent, told);
     }
 }
 
@@ -82,10 +82,10 @@ fn new_tags_are_reported_as_an_update_but_a_new_protocol_version_is_not() {
     let (plain, meta) = (alive("b", 2, 2), &tags(&[("role", "db")]));
     let vsn = &[1, 5, 3, 2, 5, 5];
     for (claim, updates) in [(Alive { meta, ..plain }, 1), (Alive { vsn, ..plain }, 0)] {
-        let (mut swim, mut lab) = node_with_members(&["b"]);
-        swim.detector.liveness.handle_alive(&mut lab.at(T0), &claim);
+        let (mut swim, mut env) = node_with_members(&["b"]);
+        swim.detector.liveness.handle_alive(&mut env.at(T0), &claim);
         assert_eq!(
-            (state(&swim, "b"), lab.updated.len()),
+            (state(&swim, "b"), env.updated.len()),
             (Some((State::Alive, 2)), updates)
         );
     }
@@ -95,8 +95,8 @@ fn new_tags_are_reported_as_an_update_but_a_new_protocol_version_is_not() {
 fn new_tags_are_gossiped_eagerly_unless_they_come_with_a_restart() {
     let meta = &tags(&[("role", "db")]);
     for has_left in [false, true] {
-        let (mut swim, mut lab) = node_with_members(&["b"]);
-        let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T0));
+        let (mut swim, mut env) = node_with_members(&["b"]);
+        let (liveness, cx) = (&mut swim.detector.liveness, &mut env.at(T0));
         if has_left {
             liveness.handle_dead(cx, "b", 1, "b");
         }
@@ -124,23 +124,23 @@ fn a_members_new_address_is_accepted_unverified_if_its_site_local_address_is_unc
     for (has_left, host, incarnation, updates, moves) in
         [(false, 3, 6, 1, 1), (false, 2, 6, 0, 0), (true, 3, 1, 0, 0)]
     {
-        let (mut swim, mut lab) = start(1);
-        swim.set_meta(&mut lab.at(T0), site_tags(1), Token(1));
+        let (mut swim, mut env) = start(1);
+        swim.set_meta(&mut env.at(T0), site_tags(1), Token(1));
         let (liveness, meta) = (&mut swim.detector.liveness, &site_tags(2));
         liveness.handle_alive(
-            &mut lab.at(T0),
+            &mut env.at(T0),
             &Alive {
                 meta,
                 ..alive("b", 2, 5)
             },
         );
         if has_left {
-            liveness.handle_dead(&mut lab.at(T0), "b", 5, "b");
+            liveness.handle_dead(&mut env.at(T0), "b", 5, "b");
         }
-        lab.updated.clear();
+        env.updated.clear();
 
         liveness.handle_alive(
-            &mut lab.at(T0),
+            &mut env.at(T0),
             &Alive {
                 meta,
                 ..alive("b", host, incarnation)
@@ -153,7 +153,7 @@ fn a_members_new_address_is_accepted_unverified_if_its_site_local_address_is_unc
             (addr(host), incarnation)
         );
         assert_eq!(
-            (lab.updated.len(), liveness.disputes.len()),
+            (env.updated.len(), liveness.disputes.len()),
             (updates, (0, moves)),
             "{has_left} {host}"
         );
@@ -162,27 +162,27 @@ fn a_members_new_address_is_accepted_unverified_if_its_site_local_address_is_unc
 
 #[test]
 fn a_clone_with_this_nodes_name_and_site_local_address_is_pinged() {
-    let (mut swim, mut lab) = start(1);
+    let (mut swim, mut env) = start(1);
     let meta = &site_tags(1);
-    swim.set_meta(&mut lab.at(T0), meta.clone(), Token(1));
+    swim.set_meta(&mut env.at(T0), meta.clone(), Token(1));
     swim.detector.liveness.handle_alive(
-        &mut lab.at(T0),
+        &mut env.at(T0),
         &Alive {
             meta,
             ..alive("me", 9, 9)
         },
     );
-    assert_eq!(lab.sent, [addr(9)]);
+    assert_eq!(env.sent, [addr(9)]);
 }
 
 #[test]
 fn a_dead_members_name_can_be_reused_only_after_the_reclaim_time() {
     for (reclaim_time, later, host) in [(0, 100, 2), (60, 60, 2), (60, 61, 3)] {
-        let (mut swim, mut lab) = node_with_members(&["b"]);
-        lab.shared.config.profile.dead_node_reclaim_time = Duration::from_secs(reclaim_time);
+        let (mut swim, mut env) = node_with_members(&["b"]);
+        env.shared.config.profile.dead_node_reclaim_time = Duration::from_secs(reclaim_time);
         let liveness = &mut swim.detector.liveness;
-        liveness.handle_dead(&mut lab.at(T0), "b", 1, "c");
-        liveness.handle_alive(&mut lab.at(T0 + Duration::from_secs(later)), &alive("b", 3, 1));
+        liveness.handle_dead(&mut env.at(T0), "b", 1, "c");
+        liveness.handle_alive(&mut env.at(T0 + Duration::from_secs(later)), &alive("b", 3, 1));
         let listed = swim.members().by_name("b").map(|record| record.facts.socket());
         assert_eq!(listed, Some(addr(host)), "{reclaim_time} {later}");
     }
@@ -190,8 +190,8 @@ fn a_dead_members_name_can_be_reused_only_after_the_reclaim_time() {
 
 #[test]
 fn a_stale_address_check_does_not_affect_a_member_that_reuses_the_id() {
-    let (mut swim, mut lab) = node_with_members(&["b"]);
-    let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T0));
+    let (mut swim, mut env) = node_with_members(&["b"]);
+    let (liveness, cx) = (&mut swim.detector.liveness, &mut env.at(T0));
     let id = liveness.view.members.find("b").expect("a member");
     liveness.handle_alive(cx, &alive("b", 9, 5));
     liveness.view.members.retain(|record| *record.facts.name != *"b");
@@ -205,20 +205,20 @@ fn a_stale_address_check_does_not_affect_a_member_that_reuses_the_id() {
 
 #[test]
 fn a_member_that_advertises_the_wildcard_address_is_reported() {
-    let (mut swim, mut lab) = start(1);
+    let (mut swim, mut env) = start(1);
     let claim = Alive {
         addr: &[0; 4],
         ..alive("b", 2, 1)
     };
-    swim.detector.liveness.handle_alive(&mut lab.at(T0), &claim);
-    assert!(!lab.shared.peer_errors.repeats.first(PeerError::Address, "b"));
+    swim.detector.liveness.handle_alive(&mut env.at(T0), &claim);
+    assert!(!env.shared.peer_errors.repeats.first(PeerError::Address, "b"));
 }
 
 #[test]
 fn the_reached_flag_is_ignored_for_a_suspected_member() {
-    let (mut swim, mut lab) = node_with_members(&["b"]);
-    lab.requires_ack = true;
-    let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T0));
+    let (mut swim, mut env) = node_with_members(&["b"]);
+    env.requires_ack = true;
+    let (liveness, cx) = (&mut swim.detector.liveness, &mut env.at(T0));
     liveness.handle_dead(cx, "b", 1, "c");
     liveness.handle_alive(cx, &alive("b", 2, 2));
     liveness.suspect(cx, "b", 2, "c");
@@ -229,16 +229,16 @@ fn the_reached_flag_is_ignored_for_a_suspected_member() {
             ..alive("b", 2, 2)
         },
     );
-    assert_eq!(lab.answered, [""; 0]);
+    assert_eq!(env.answered, [""; 0]);
 }
 
 #[test]
 fn a_higher_incarnation_is_gossiped_eagerly_only_if_it_is_a_refutation() {
     for is_decoded in [false, true] {
         for is_suspect in [false, true] {
-            let (mut swim, mut lab) = node_with_members(&["b"]);
+            let (mut swim, mut env) = node_with_members(&["b"]);
             let liveness = &mut swim.detector.liveness;
-            let cx = &mut lab.at(T0);
+            let cx = &mut env.at(T0);
             if is_suspect {
                 liveness.suspect(cx, "b", 1, "c");
             }

@@ -40,35 +40,35 @@ fn an_unreachable_address_during_a_partition_is_reported_as_one_isolation() {
         [Partition, Withdraw, Heal, Rejoin],
         [Rejoin, Partition, Rejoin, Heal],
     ] {
-        let (mut swim, mut lab) = node_with_members(&["b", "c"]);
+        let (mut swim, mut env) = node_with_members(&["b", "c"]);
         for step in steps {
-            assert!(!lab.isolation.contains(&false), "{steps:?} before {step:?}");
-            take(step, &mut swim.detector.liveness, &mut lab.at(T0));
+            assert!(!env.isolation.contains(&false), "{steps:?} before {step:?}");
+            take(step, &mut swim.detector.liveness, &mut env.at(T0));
         }
-        assert_eq!(lab.isolation, [true, false], "{steps:?}");
+        assert_eq!(env.isolation, [true, false], "{steps:?}");
     }
 }
 
 #[test]
 fn failed_members_are_pinged_only_once_after_a_partition() {
-    let (mut swim, mut lab) = node_with_members(&["b", "c"]);
-    lab.failed.push((T0, crate::swim::testing::record(7).facts));
+    let (mut swim, mut env) = node_with_members(&["b", "c"]);
+    env.failed.push((T0, crate::swim::testing::record(7).facts));
     for step in [Step::Partition, Step::Heal, Step::Partition, Step::Heal] {
-        take(step, &mut swim.detector.liveness, &mut lab.at(T0));
+        take(step, &mut swim.detector.liveness, &mut env.at(T0));
     }
-    assert_eq!(lab.sent.len(), 1);
+    assert_eq!(env.sent.len(), 1);
 }
 
 #[test]
 fn a_node_without_inbound_traffic_pings_the_last_sender_unless_it_is_dead() {
     for (last, pinged) in [(3, &[addr(3)][..]), (4, &[addr(4)]), (5, &[])] {
-        let (mut swim, mut lab) = node_with_members(&["b", "c", "d", "e"]);
-        let (liveness, cx) = (&mut swim.detector.liveness, &mut lab.at(T0));
+        let (mut swim, mut env) = node_with_members(&["b", "c", "d", "e"]);
+        let (liveness, cx) = (&mut swim.detector.liveness, &mut env.at(T0));
         liveness.note_message(cx, Some(addr(last)));
         liveness.suspect(cx, "b", 1, "me");
         liveness.handle_dead(cx, "e", 1, "me");
         let interval = Duration::from_secs(1);
-        liveness.ping_last_sender(&mut lab.at(T0 + interval), interval);
-        assert_eq!(lab.sent, pinged);
+        liveness.ping_last_sender(&mut env.at(T0 + interval), interval);
+        assert_eq!(env.sent, pinged);
     }
 }

@@ -75,7 +75,7 @@ impl AddressSelector {
             }
         }
 
-        detector.continue_joins(cx, self.join_mode());
+        detector.update_join_mode(cx, self.join_mode());
     }
 
     /// Completes a move: restarts the monitoring, starts a push/pull and releases waiting joins. Call this
@@ -101,7 +101,7 @@ impl AddressSelector {
             let peer = self.monitor.recent_peer(cx);
             sync(cx, detector.members(), SyncReason::Moved, peer.into());
         }
-        detector.release_joins(cx, self.join_mode());
+        detector.resume_joins(cx, self.join_mode());
     }
 
     /// Starts the delayed push/pull after a move, if it is due. Guests that fail over together send their new
@@ -525,7 +525,7 @@ impl AddressSelector {
         let first_candidate = self.candidates.addresses_to_test().first().copied();
         match echoed.or(by_route).or(first_candidate) {
             Some(home) => self.switch_to(cx, detector, home, TransitionReason::Tested),
-            None if self.state == State::Waiting => self.refuse_joins(cx, detector),
+            None if self.state == State::Waiting => self.fail_waiting_joins(cx, detector),
             None => {
                 self.enter_state(State::Direct, TransitionReason::Tested);
             }
@@ -533,12 +533,12 @@ impl AddressSelector {
     }
 
     /// Fails the waiting joins, because the host has no address that it may announce.
-    pub(super) fn refuse_joins(&self, cx: &mut Context<'_>, detector: &mut Detector) {
+    pub(super) fn fail_waiting_joins(&self, cx: &mut Context<'_>, detector: &mut Detector) {
         let reason = format!(
             "no member can reach this host: {}",
             self.refine_obstacle(Obstacle::NoAddress)
         );
-        detector.refuse_joins(cx, &reason);
+        detector.fail_waiting_joins(cx, &reason);
     }
 
     /// Handles the timeout of the first allocation: continues with a local address, if there is one.
@@ -551,7 +551,7 @@ impl AddressSelector {
             Some(&home) => self.switch_to(cx, detector, home, TransitionReason::NoPort),
             None if cx.config.facts.addr.ip().is_unspecified() => {
                 self.enter_state(State::Waiting, TransitionReason::NoPort);
-                self.refuse_joins(cx, detector);
+                self.fail_waiting_joins(cx, detector);
             }
             None => {
                 self.enter_state(State::Direct, TransitionReason::NoPort);

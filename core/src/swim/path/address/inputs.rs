@@ -349,7 +349,7 @@ impl AddressSelector {
         self.candidates.init_from_config(cx);
         if is_merged {
             self.has_contacted_member |= !self.candidates.is_own_socket(peer);
-            detector.correct_listing(cx, peer, list);
+            detector.correct_stale_own_address(cx, peer, list);
         }
         let mut own = list.nodes.iter().filter(|node| cx.is_me(node.name));
         if let Some(node) = own.find(|node| node.state == MemberState::Dead.code()) {
@@ -382,7 +382,7 @@ impl AddressSelector {
             if let State::Checking { .. } = self.state {
                 self.enter_state(State::Direct, TransitionReason::Contact);
             } else if self.state == State::Waiting {
-                self.refuse_joins(cx, detector);
+                self.fail_waiting_joins(cx, detector);
             }
         } else if is_first {
             if !is_merged && self.state == State::Direct && survey.lacks_me_as_alive() {

@@ -141,14 +141,14 @@ mod tests {
 
     #[test]
     fn a_member_list_is_from_another_cluster_only_if_it_names_no_known_member() {
-        let (mut swim, mut lab) = start(1);
+        let (mut swim, mut env) = start(1);
         let liveness = &mut swim.detector.liveness;
-        liveness.handle_alive(&mut lab.at(Time::ZERO), &alive("live", 2, 1));
+        liveness.handle_alive(&mut env.at(Time::ZERO), &alive("live", 2, 1));
         let failed = Facts {
             name: "failed".into(),
             ..(*swim.members().own().unwrap().facts).clone()
         };
-        lab.failed.push((Time::ZERO, Arc::new(failed)));
+        env.failed.push((Time::ZERO, Arc::new(failed)));
 
         for (names, expected) in [
             ("x y", true),
@@ -166,7 +166,7 @@ mod tests {
                 ..Default::default()
             };
             assert_eq!(
-                is_from_other_cluster(&lab.at(Time::ZERO), swim.members(), &list),
+                is_from_other_cluster(&env.at(Time::ZERO), swim.members(), &list),
                 expected,
                 "{names}"
             );

@@ -60,8 +60,8 @@ impl Client {
         };
         node.receive_guest_message(self.from, &GuestMessage::Visit(refresh));
 
-        assert_eq!(node.lab.sent.pop(), Some(self.from));
-        let plain = node.lab.packets.pop().unwrap();
+        assert_eq!(node.env.sent.pop(), Some(self.from));
+        let plain = node.env.packets.pop().unwrap();
         let Some(GuestMessage::Welcome(welcome)) = guest_datagram(&plain) else {
             panic!("no answer");
         };
@@ -436,7 +436,7 @@ fn relayed_bytes_per_second_are_limited_separately_in_each_direction() {
 fn a_gateway_sends_each_guest_three_notices_when_it_shuts_down() {
     let (mut node, client) = gateway_with_guest();
     for (is_ending, copies) in [(false, 0), (true, 3), (true, 0), (false, 0), (true, 3)] {
-        node.with(|swim, cx| swim.send_guests_away(cx, is_ending));
+        node.with(|swim, cx| swim.set_gateway_draining(cx, is_ending));
         let notices = node.take_datagrams();
         assert_eq!(notices.len(), copies);
         for (to, plain) in notices {
@@ -497,7 +497,7 @@ fn a_gateway_notifies_a_guest_until_it_fetches_the_relayed_stream() {
     for _ in 0..2 {
         send_parcel(&mut node, id, b"ack");
     }
-    assert_eq!(node.lab.replies, [(StreamId(5), b"ack".to_vec())]);
+    assert_eq!(node.env.replies, [(StreamId(5), b"ack".to_vec())]);
     assert!(!node.swim.gateway().holds(StreamId(5)));
 }
 
@@ -560,7 +560,7 @@ fn relayed_streams_are_limited_for_each_guest() {
 
     let is_held = [127, 128, 200].map(|stream| node.swim.gateway().holds(StreamId(stream)));
     assert_eq!(is_held, [true, false, true]);
-    assert_eq!(node.lab.shared.refused(), 1);
+    assert_eq!(node.env.shared.refused(), 1);
 }
 
 fn dial_back_request() -> Vec<u8> {
@@ -599,7 +599,7 @@ fn a_failed_dial_back_is_reported_only_after_the_full_timeout() {
             ..DialBack::default()
         };
         assert_eq!(
-            node.lab.replies,
+            node.env.replies,
             [(StreamId(1), guest_stream(&GuestMessage::DialBack(result)))]
         );
     }

@@ -19,7 +19,7 @@ use crate::wire::message::Ping;
 fn new_guest(peers: &[Record]) -> Network {
     let mut net = Network::new(peers);
     net.traces_gateways = true;
-    net.node.with(|swim, cx| swim.visit(cx, None));
+    net.node.with(|swim, cx| swim.use_gateway(cx, None));
     net
 }
 
@@ -34,7 +34,7 @@ fn guest_of_g2(peers: &[Record]) -> Network {
 
 fn with_via<T>(net: &mut Network, call: impl FnOnce(&mut Via, &mut Context<'_>) -> T) -> T {
     net.node
-        .with(|swim: &mut Swim, cx| call(swim.via_mut().unwrap(), cx))
+        .with(|swim: &mut Swim, cx| call(swim.gateway_client_mut().unwrap(), cx))
 }
 
 fn offer(net: &mut Network, hosts: &[u8]) {
@@ -301,7 +301,7 @@ fn the_configured_gateway_is_preferred_as_the_spare_unless_it_is_dead() {
         let gateways = net
             .node
             .swim
-            .via()
+            .gateway_client()
             .unwrap()
             .carriers()
             .map(|(gateway, _)| gateway);
@@ -332,7 +332,7 @@ fn a_guest_retries_soon_after_its_tunnel_has_closed() {
     net.use_gateway(2);
     net.skip(3);
 
-    net.node.with(|swim, cx| swim.note_carrier(cx, addr(2), false));
+    net.node.with(|swim, cx| swim.set_tunnel_open(cx, addr(2), false));
     net.expect_within(1, "refresh g2");
 }
 
@@ -380,7 +380,7 @@ fn a_guest_refreshes_when_one_of_its_gateways_asks() {
     let mut net = guest_of_g2(&[gateway(2), gateway(3)]);
     for (gateway, refreshed) in [(2, &[addr(2)][..]), (3, &[addr(3)]), (4, &[])] {
         notify(&mut net.node, gateway, 0);
-        assert_eq!(net.node.lab.sent, refreshed);
+        assert_eq!(net.node.env.sent, refreshed);
         net.skip(0);
     }
 }
@@ -410,8 +410,11 @@ fn repeated_notices_of_a_relayed_stream_start_only_one_fetch() {
     };
     node.answer(&fetch, Some(&guest_stream(&GuestMessage::Parcel(parcel))));
 
-    let (stream, ack) = node.lab.replies.remove(0);
-    let (_, to, plain) = node.swim.send_back(&mut node.lab.shared, stream, &ack).unwrap();
+    let (stream, ack) = node.env.replies.remove(0);
+    let (_, to, plain) = node
+        .swim
+        .relayed_stream_reply(&mut node.env.shared, stream, &ack)
+        .unwrap();
     let expected = Parcel {
         id: 7,
         message: &ack,
@@ -421,7 +424,11 @@ fn repeated_notices_of_a_relayed_stream_start_only_one_fetch() {
         (to, plain),
         (addr(2), guest_stream(&GuestMessage::Parcel(expected)))
     );
-    assert_eq!(node.swim.send_back(&mut node.lab.shared, StreamId(7), &ack), None);
+    assert_eq!(
+        node.swim
+            .relayed_stream_reply(&mut node.env.shared, StreamId(7), &ack),
+        None
+    );
 }
 
 /// It also refreshes the allocations at both gateways at once.
@@ -453,7 +460,7 @@ fn failover_to_a_recovered_spare_gateway_needs_three_answered_refreshes() {
 
 /// The gateways at which the node has or requests a port, the active one first.
 fn gateways(net: &Network) -> Vec<SocketAddr> {
-    let carriers = net.node.swim.via().unwrap().carriers();
+    let carriers = net.node.swim.gateway_client().unwrap().carriers();
     carriers.map(|(gateway, _)| gateway).collect()
 }
 

@@ -43,7 +43,7 @@ fn route(node: &mut TestNode, host: u8) -> Option<SocketAddr> {
 /// destinations.
 fn answer_pings(node: &mut TestNode, answering: &[SocketAddr]) -> Vec<SocketAddr> {
     let mut pinged = Vec::new();
-    while let Some(test) = node.lab.shared.path_tests.pop_front() {
+    while let Some(test) = node.env.shared.path_tests.pop_front() {
         let Ok(Message::Ping(ping)) = Message::decode(&test.plain) else {
             panic!("not a ping");
         };
@@ -73,19 +73,19 @@ fn node_after_first_round(hosts: &[u8], answering: &[SocketAddr]) -> TestNode {
     }
     answer_pings(&mut node, answering);
     node.wait_ms(1000);
-    node.swim.nearby_mut().take_route_decision_flag();
+    node.swim.near_addresses_mut().take_route_decision_flag();
     node
 }
 
 /// The near addresses that work, with the names of their members.
 fn working(node: &TestNode) -> Vec<(String, SocketAddr)> {
-    let addresses = node.swim.nearby().addresses();
+    let addresses = node.swim.near_addresses().addresses();
     addresses.map(|(name, addr)| (name.to_string(), addr)).collect()
 }
 
 /// The number of pings of the node that still wait for an ack.
 fn open_pings(node: &TestNode) -> usize {
-    let questions = &node.lab.shared.questions;
+    let questions = &node.env.shared.questions;
     (0..200).filter(|&seq_no| questions.get(seq_no).is_some()).count()
 }
 
@@ -105,7 +105,7 @@ fn the_first_message_to_a_neighbour_waits_for_pings_to_both_addresses() {
         let mut node = node_in_site(&[neighbour(2)]);
         assert_eq!(route(&mut node, 2), None);
         assert_eq!(route(&mut node, 2), None);
-        assert!(!node.swim.nearby_mut().take_route_decision_flag());
+        assert!(!node.swim.near_addresses_mut().take_route_decision_flag());
 
         assert_eq!(answer_pings(&mut node, answering), [announced, near]);
         assert_eq!(open_pings(&node), 2 - answering.len());
@@ -116,17 +116,20 @@ fn the_first_message_to_a_neighbour_waits_for_pings_to_both_addresses() {
                     .near_routes
                     .tick(cx, &mut swim.detector.liveness.view.members)
             });
-            assert!(!node.swim.nearby_mut().take_route_decision_flag());
+            assert!(!node.swim.near_addresses_mut().take_route_decision_flag());
             assert_eq!(route(&mut node, 2), None);
             node.wait_ms(1);
         }
 
-        assert!(node.swim.nearby_mut().take_route_decision_flag(), "{answering:?}");
+        assert!(
+            node.swim.near_addresses_mut().take_route_decision_flag(),
+            "{answering:?}"
+        );
         assert_eq!(route(&mut node, 2), Some(expected), "{answering:?}");
-        assert!(!node.swim.nearby().is_silent(announced));
+        assert!(!node.swim.near_addresses().is_silent(announced));
 
         node.wait_ms(100);
-        let nearby = node.swim.nearby_mut();
+        let nearby = node.swim.near_addresses_mut();
         assert!(!nearby.take_route_decision_flag());
         assert_eq!(nearby.is_silent(announced), expected == near);
         assert_eq!(
@@ -170,20 +173,20 @@ fn one_broken_announced_address_switches_all_neighbours_to_site_local_addresses(
     for (answering, expected) in table {
         let mut node = node_after_first_round(&[2, 3, 4], &all);
         for host in [2, 4] {
-            node.with(|swim, cx| swim.nearby_mut().note_probe_timeout(cx, addr(host)));
+            node.with(|swim, cx| swim.near_addresses_mut().note_probe_timeout(cx, addr(host)));
         }
         assert_eq!(answer_pings(&mut node, answering), [addr(2), inside(2)]);
 
         node.wait_ms(100);
         assert_eq!([2, 3].map(|host| route(&mut node, host).unwrap()), expected);
-        assert!(node.swim.nearby().is_silent(addr(4)));
+        assert!(node.swim.near_addresses().is_silent(addr(4)));
     }
 }
 
 #[test]
 fn a_probe_without_an_ack_pings_both_addresses_of_its_target() {
     let mut node = node_after_first_round(&[2], &[addr(2), inside(2)]);
-    node.lab.shared.timers.set(node.now, Timer::Probe);
+    node.env.shared.timers.set(node.now, Timer::Probe);
     node.wait_ms(1);
     answer_pings(&mut node, &[addr(2), inside(2)]);
 
@@ -214,7 +217,7 @@ fn a_site_local_address_is_pinged_rarely_once_its_reachability_is_known() {
 fn the_route_to_a_failed_member_is_kept_only_for_reconnect_attempts() {
     for is_sought in [false, true] {
         let mut node = node_after_first_round(&[2, 3], &[inside(2), inside(3)]);
-        let changes = node.swim.nearby().changes();
+        let changes = node.swim.near_addresses().changes();
         node.set_state("n2", State::Dead);
         if is_sought {
             node.seek(&neighbour(2));
@@ -223,16 +226,16 @@ fn the_route_to_a_failed_member_is_kept_only_for_reconnect_attempts() {
         tick(&mut node);
         assert_eq!(answer_pings(&mut node, &[inside(3)]), [addr(3), inside(3)]);
         assert_eq!(working(&node), [("n3".into(), inside(3))]);
-        assert_eq!(node.swim.nearby().changes(), changes + 1);
-        assert_eq!(node.swim.nearby().announced_sender(inside(2)), inside(2));
-        assert_eq!(node.swim.nearby().len(), 1 + usize::from(is_sought));
+        assert_eq!(node.swim.near_addresses().changes(), changes + 1);
+        assert_eq!(node.swim.near_addresses().announced_sender(inside(2)), inside(2));
+        assert_eq!(node.swim.near_addresses().len(), 1 + usize::from(is_sought));
         assert_eq!(route(&mut node, 2), (!is_sought).then_some(addr(2)));
 
-        node.lab.failed.clear();
+        node.env.failed.clear();
         node.add_member(&member(9));
         tick(&mut node);
-        assert_eq!(node.swim.nearby().len(), 1);
-        assert!(node.swim.nearby_mut().take_route_decision_flag());
+        assert_eq!(node.swim.near_addresses().len(), 1);
+        assert!(node.swim.near_addresses_mut().take_route_decision_flag());
         assert_eq!(open_pings(&node), 2);
     }
 }
@@ -268,7 +271,7 @@ fn a_tag_change_resets_a_route_only_if_the_site_local_address_changes() {
     assert_eq!(working(&node), []);
     route(&mut node, 2);
     assert_eq!(answer_pings(&mut node, &[inside(7)]), [addr(2), inside(7)]);
-    assert_eq!(node.swim.nearby().announced_sender(inside(2)), inside(2));
+    assert_eq!(node.swim.near_addresses().announced_sender(inside(2)), inside(2));
 }
 
 #[test]
@@ -284,8 +287,8 @@ fn a_member_keeps_its_site_local_address_when_its_announced_address_changes() {
     answer_pings(&mut node, &[inside(2)]);
 
     tick(&mut node);
-    assert_eq!(node.swim.nearby().len(), 1);
-    assert_eq!(node.swim.nearby().announced_sender(inside(2)), addr(5));
+    assert_eq!(node.swim.near_addresses().len(), 1);
+    assert_eq!(node.swim.near_addresses().announced_sender(inside(2)), addr(5));
 }
 
 #[test]
@@ -316,7 +319,7 @@ fn site_local_routes_are_rebuilt_when_the_site_tag_of_this_node_changes() {
     for (site, routes) in [("east", 1), ("west", 0)] {
         let meta = member_at("me", addr(1), &[("dc", site)]).facts.meta.to_vec();
         node.with(|swim, cx| swim.set_meta(cx, meta, Token(1)));
-        assert_eq!(node.swim.nearby().len(), routes);
+        assert_eq!(node.swim.near_addresses().len(), routes);
     }
 }
 
@@ -329,11 +332,11 @@ fn gossip_never_uses_the_local_address_of_a_guest() {
     assert_eq!(answer_pings(&mut node, &[]), []);
 
     tick(&mut node);
-    assert_eq!(node.lab.shared.next_deadline(), None);
+    assert_eq!(node.env.shared.next_deadline(), None);
     assert_eq!(answer_pings(&mut node, &[inside(9)]), [inside(9)]);
     assert_eq!(working(&node), [("laptop".into(), inside(9))]);
     assert_eq!(route(&mut node, 2), Some(addr(2)));
-    assert_eq!(node.swim.nearby().announced_sender(inside(9)), inside(9));
+    assert_eq!(node.swim.near_addresses().announced_sender(inside(9)), inside(9));
 }
 
 #[test]
@@ -355,22 +358,22 @@ fn members_learned_from_a_join_get_their_site_local_routes_at_once() {
     node.join(1, &[addr(9)]);
     let join = node.take_dial("join");
     node.answer(&join, Some(&member_list(&[neighbour(2)])));
-    assert_eq!(node.swim.nearby().len(), 1);
+    assert_eq!(node.swim.near_addresses().len(), 1);
 }
 
 #[test]
 fn a_round_of_pings_is_evaluated_only_at_its_timeout() {
     let mut node = node_after_first_round(&[2], &[addr(2), inside(2)]);
-    node.with(|swim, cx| swim.nearby_mut().note_probe_timeout(cx, addr(2)));
+    node.with(|swim, cx| swim.near_addresses_mut().note_probe_timeout(cx, addr(2)));
     answer_pings(&mut node, &[inside(2)]);
 
-    node.with(|swim, cx| swim.nearby_mut().end_round(cx, addr(2)));
+    node.with(|swim, cx| swim.near_addresses_mut().end_round(cx, addr(2)));
     assert_eq!(route(&mut node, 2), Some(addr(2)));
 
     node.wait_ms(100);
-    node.with(|swim, cx| swim.nearby_mut().end_round(cx, addr(2)));
+    node.with(|swim, cx| swim.near_addresses_mut().end_round(cx, addr(2)));
     assert!(
-        !node.swim.nearby().is_silent(addr(2)),
+        !node.swim.near_addresses().is_silent(addr(2)),
         "one lost ping proves nothing"
     );
 }
@@ -385,7 +388,7 @@ fn a_working_address_that_misses_a_ping_is_pinged_in_each_interval_again() {
     );
 
     for host in 10..110 {
-        node.with(|swim, cx| swim.nearby_mut().note_probe_timeout(cx, addr(host)));
+        node.with(|swim, cx| swim.near_addresses_mut().note_probe_timeout(cx, addr(host)));
     }
     answer_pings(&mut node, &[]);
 

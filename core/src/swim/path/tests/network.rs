@@ -141,12 +141,12 @@ impl Network {
 
     /// Lets the node use a gateway if it needs one, as without `-via`.
     pub fn allow_gateways(&mut self) {
-        self.node.swim.doubt_address(false);
+        self.node.swim.require_check_before_join(false);
     }
 
     /// Configures the node as the guest of the gateway at 10.0.0.`host`.
     pub fn use_gateway(&mut self, host: u8) {
-        self.node.with(|swim, cx| swim.visit(cx, Some(addr(host))));
+        self.node.with(|swim, cx| swim.use_gateway(cx, Some(addr(host))));
     }
 
     /// Reports the host's addresses, in the notation of [`local_addresses`].
@@ -257,7 +257,7 @@ impl Network {
         for _ in 0..10_000 {
             self.answer_all();
             let replies = self.delayed.iter().map(|(at, ..)| *at);
-            let timers = self.node.lab.shared.next_deadline();
+            let timers = self.node.env.shared.next_deadline();
             let next = replies.chain(timers).fold(self.next_tick, Time::min);
             if next > end {
                 self.node.now = end;
@@ -285,13 +285,13 @@ impl Network {
     /// One probe interval: the members ping the node, and the node checks its address.
     fn tick(&mut self) {
         if self.traces_gateways {
-            let gateway = self.node.swim.via().and_then(|via| via.gateway());
+            let gateway = self.node.swim.gateway_client().and_then(|via| via.gateway());
             let is_relaying = |gateway: &SocketAddr| {
                 let peer = self.live_peer(*gateway);
                 peer.is_some_and(|peer| peer.sends_pings && peer.service == Service::Allocates)
             };
             if let Some(gateway) = gateway.filter(is_relaying) {
-                let via = self.node.swim.via_mut().unwrap();
+                let via = self.node.swim.gateway_client_mut().unwrap();
                 assert!(via.note_passed(self.node.now, gateway, addr(99)));
             }
             return;
@@ -302,7 +302,7 @@ impl Network {
             |peer: &&Peer| self.listed_as.is_some() && peer.sends_pings && self.arrives(peer, to, false);
         let senders = self.peers.iter().filter(is_pinging);
         for sender in Vec::from_iter(senders.map(|peer| Arc::clone(&peer.record.facts))) {
-            if let Some(via) = self.node.swim.via_mut() {
+            if let Some(via) = self.node.swim.gateway_client_mut() {
                 via.note_passed(self.node.now, SocketAddr::new(to.ip(), 7946), sender.socket());
             }
             self.node
@@ -314,7 +314,7 @@ impl Network {
     }
 
     pub fn announced(&self) -> SocketAddr {
-        self.node.lab.shared.config.facts.socket()
+        self.node.env.shared.config.facts.socket()
     }
 
     fn live_peer(&self, at: SocketAddr) -> Option<&Peer> {
@@ -363,8 +363,12 @@ impl Network {
             let dials = self.node.take_dials();
             let datagrams = self.node.take_datagrams();
             let path_tests =
-                Vec::from_iter(std::iter::from_fn(|| self.node.lab.shared.path_tests.pop_front()));
-            let udp_refresh = self.node.swim.via_mut().and_then(|via| via.take_udp_visit());
+                Vec::from_iter(std::iter::from_fn(|| self.node.env.shared.path_tests.pop_front()));
+            let udp_refresh = self
+                .node
+                .swim
+                .gateway_client_mut()
+                .and_then(|via| via.take_udp_visit());
             if dials.is_empty()
                 && datagrams.is_empty()
                 && path_tests.is_empty()
@@ -391,10 +395,10 @@ impl Network {
     }
 
     fn announce_new_address(&mut self) {
-        let Some(home) = self.node.swim.take_home() else {
+        let Some(home) = self.node.swim.take_address_change() else {
             return;
         };
-        self.node.lab.shared.move_to(home);
+        self.node.env.shared.move_to(home);
         self.node.with(|swim, cx| swim.announce_address(cx, None));
         self.record(&format!("announces {}", self.name_of(self.announced())));
         self.listed_as = self.listed_as.and(Some(State::Alive));
@@ -427,7 +431,7 @@ impl Network {
             self.status = status;
         }
 
-        for result in std::mem::take(&mut self.node.lab.join_results) {
+        for result in std::mem::take(&mut self.node.env.join_results) {
             self.record(if result.contacted > 0 {
                 "joined"
             } else {
@@ -438,7 +442,13 @@ impl Network {
 
     /// Opens a tunnel that the node has requested. Returns false if there is none to open.
     fn open_tunnel(&mut self) -> bool {
-        let wanted = Vec::from_iter(self.node.swim.via().into_iter().flat_map(|via| via.carriers()));
+        let wanted = Vec::from_iter(
+            self.node
+                .swim
+                .gateway_client()
+                .into_iter()
+                .flat_map(|via| via.carriers()),
+        );
         self.tunnels
             .retain(|gateway, _| wanted.iter().any(|(to, id)| to == gateway && id.is_some()));
         for (gateway, id) in wanted {
@@ -447,7 +457,7 @@ impl Network {
                 && self.live_peer(gateway).is_some()
             {
                 self.trace("tunnel", gateway);
-                self.node.with(|swim, cx| swim.note_carrier(cx, gateway, true));
+                self.node.with(|swim, cx| swim.set_tunnel_open(cx, gateway, true));
                 return true;
             }
         }
@@ -475,7 +485,7 @@ impl Network {
             }
             "push/pull" => {
                 self.last_push_pull = Some(dial.to);
-                let reasons = std::mem::take(&mut self.node.lab.shared.syncs);
+                let reasons = std::mem::take(&mut self.node.env.shared.syncs);
                 // The search for another gateway belongs to the traffic of the allocations.
                 let traces_gateways = self.traces_gateways;
                 for reason in reasons
@@ -542,7 +552,7 @@ impl Network {
         };
 
         let source = RawAddr::from_bytes(ping.source_addr).map(|addr| addr.socket(ping.source_port));
-        match self.node.lab.shared.questions.get(ping.seq_no) {
+        match self.node.env.shared.questions.get(ping.seq_no) {
             Some(Purpose::Echo) => self.record(&format!("echo {}", source.unwrap().ip())),
             Some(Purpose::Gateway) => self.trace("ping", to),
             Some(Purpose::Watch) => {}

@@ -287,11 +287,11 @@ fn a_former_member_joins_directly_if_only_one_gateway_reaches_it() {
     join_with_divided_gateways(&mut listed);
     listed.expect_in_order(1, &["[direct]", "joined"]).and_no("echo");
 
-    let mut listed_elsewhere = restarted(&peers);
-    listed_elsewhere.listed_as = Some(State::Left);
-    listed_elsewhere.listed_at = Some(addr(9));
-    join_with_divided_gateways(&mut listed_elsewhere);
-    listed_elsewhere.expect_in_order(4, &["announces g3", "joined"]);
+    let mut own_entry_at_other_address = restarted(&peers);
+    own_entry_at_other_address.listed_as = Some(State::Left);
+    own_entry_at_other_address.listed_at = Some(addr(9));
+    join_with_divided_gateways(&mut own_entry_at_other_address);
+    own_entry_at_other_address.expect_in_order(4, &["announces g3", "joined"]);
 }
 
 /// Peers still list it at its address. A check that no gateway answers is not retried.
@@ -299,7 +299,7 @@ fn a_former_member_joins_directly_if_only_one_gateway_reaches_it() {
 fn a_restarted_member_retries_a_failed_connectivity_check_for_ten_seconds() {
     let mut net = restarted(&[member(2), gateway(3)]);
     net.listed_as = Some(State::Alive);
-    net.node.swim.doubt_address(true);
+    net.node.swim.require_check_before_join(true);
     net.peer("g3").firewalled.push(ip("10.0.0.1"));
     net.join();
     net.expect_count(9, "dial-back", 4).and_no("announces");
@@ -427,14 +427,14 @@ fn a_configured_guest_stays_silent_towards_members_until_it_has_a_port() {
         None
     );
 
-    node.lab.shared.timers.stop(Timer::Refresh);
+    node.env.shared.timers.stop(Timer::Refresh);
     for timer in [Timer::Gossip, Timer::Eager] {
-        node.lab.shared.timers.set(node.now, timer);
+        node.env.shared.timers.set(node.now, timer);
     }
     node.wait_ms(0);
-    assert_eq!(node.lab.sent, []);
+    assert_eq!(node.env.sent, []);
     let next_round = node.now + Duration::from_millis(200);
-    assert_eq!(node.lab.shared.timers.get(Timer::Gossip), Some(next_round));
+    assert_eq!(node.env.shared.timers.get(Timer::Gossip), Some(next_round));
 }
 
 #[test]
@@ -471,7 +471,7 @@ fn a_node_that_has_left_runs_a_connectivity_check_only_for_a_join() {
 #[test]
 fn a_node_that_knows_members_keeps_gossiping_during_its_initial_connectivity_check() {
     let mut net = Network::new(&[member(2), gateway(3)]);
-    net.node.swim.doubt_address(true);
+    net.node.swim.require_check_before_join(true);
     net.node
         .receive(addr(2), &Message::Alive(member(2).facts.alive(1)));
     net.peer("g3").is_up = false;
@@ -664,7 +664,7 @@ fn enabling_gateways_starts_a_connectivity_check_despite_an_earlier_push_pull() 
 #[test]
 fn a_report_of_local_addresses_does_not_release_gossip_before_the_connectivity_check() {
     let mut net = Network::new(&[member(2)]);
-    net.node.swim.doubt_address(true);
+    net.node.swim.require_check_before_join(true);
 
     net.set_addresses("eth0=10.0.0.1* eth1=10.1.0.1");
     net.expect_within(2, "silent]")

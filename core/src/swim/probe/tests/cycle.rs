@@ -5,7 +5,7 @@ use crate::swim::encoded;
 use crate::swim::failure::Failure;
 use crate::swim::gossip::queue::Token;
 use crate::swim::sites::SiteSettings;
-use crate::swim::testing::Lab;
+use crate::swim::testing::TestEnv;
 use crate::wire::message::Alive;
 
 /// The probe timeout and the probe interval of the profile `lan`.
@@ -15,7 +15,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 struct Fixture {
     prober: Prober,
     liveness: Liveness,
-    lab: Lab,
+    env: TestEnv,
     now: Time,
 }
 
@@ -25,11 +25,11 @@ type Step = fn(&mut Fixture);
 impl Fixture {
     /// A node that lists `others` members, from "n2" at 10.0.0.2 on.
     fn with_members(others: u8) -> Fixture {
-        let (swim, lab) = start(1);
+        let (swim, env) = start(1);
         let mut fixture = Fixture {
             prober: Prober::default(),
             liveness: swim.detector.liveness,
-            lab,
+            env,
             now: Time::ZERO,
         };
         for host in 2..2 + others {
@@ -48,8 +48,8 @@ impl Fixture {
     /// A node in one of two sites of four hosts each. Probes within a site are `speedup` times as frequent.
     fn in_two_sites(speedup: u32) -> Fixture {
         let tags = |site| encoded(|out| crate::wire::encode_tags([("dc", site)], out));
-        let (mut swim, mut lab) = start(1);
-        let cx = &mut lab.at(Time::ZERO);
+        let (mut swim, mut env) = start(1);
+        let cx = &mut env.at(Time::ZERO);
         let mut pace = cx.config.profile.pace();
         pace.interval /= speedup;
         swim.enable_sites(cx, SiteSettings::new("dc", pace));
@@ -71,22 +71,22 @@ impl Fixture {
         Fixture {
             prober: Prober::default(),
             liveness,
-            lab,
+            env,
             now: Time::ZERO,
         }
     }
 
     fn hear(&mut self, claim: Alive<'_>) {
-        self.liveness.handle_alive(&mut self.lab.at(self.now), &claim);
+        self.liveness.handle_alive(&mut self.env.at(self.now), &claim);
     }
 
     fn suspect(&mut self, name: &str) {
-        self.liveness.suspect(&mut self.lab.at(self.now), name, 1, "me");
+        self.liveness.suspect(&mut self.env.at(self.now), name, 1, "me");
     }
 
     fn start(&mut self, scope: Scope) {
         self.prober
-            .start(&mut self.lab.at(self.now), &mut self.liveness, scope);
+            .start(&mut self.env.at(self.now), &mut self.liveness, scope);
     }
 
     fn probe(&mut self) -> &Probe {
@@ -95,7 +95,7 @@ impl Fixture {
 
     fn pause(&mut self) {
         self.prober
-            .extend_after_pause(&mut self.lab.at(self.now), INTERVAL);
+            .extend_after_pause(&mut self.env.at(self.now), INTERVAL);
     }
 
     fn fail_send(&mut self) {
@@ -104,7 +104,7 @@ impl Fixture {
     }
 
     fn fail_send_to(&mut self, to: SocketAddr) {
-        let cx = &mut self.lab.at(self.now);
+        let cx = &mut self.env.at(self.now);
         self.prober
             .handle_send_failed(cx, &mut self.liveness, to, "no route");
     }
@@ -112,13 +112,13 @@ impl Fixture {
     fn handle_timeout(&mut self) {
         let seq_no = self.probe().seq_no;
         self.now += TIMEOUT;
-        let cx = &mut self.lab.at(self.now);
+        let cx = &mut self.env.at(self.now);
         self.prober.handle_timeout(cx, &mut self.liveness, seq_no);
     }
 
     fn end_stream(&mut self, answer: StreamPingResult) {
         let seq_no = self.probe().seq_no;
-        let cx = &mut self.lab.at(self.now);
+        let cx = &mut self.env.at(self.now);
         self.prober
             .handle_stream_ping_result(cx, &mut self.liveness, seq_no, answer);
     }
@@ -130,7 +130,7 @@ impl Fixture {
     fn ack(&mut self, mut ack: Ack<'_>) {
         ack.seq_no = self.probe().seq_no;
         let from = self.probe().facts.socket();
-        let cx = &mut self.lab.at(self.now);
+        let cx = &mut self.env.at(self.now);
         self.prober.handle_ack(cx, &mut self.liveness, from, &ack);
     }
 
@@ -144,7 +144,7 @@ impl Fixture {
     fn expire(&mut self) {
         let seq_no = self.probe().seq_no;
         self.now = self.now.max(self.probe().ends_at);
-        let cx = &mut self.lab.at(self.now);
+        let cx = &mut self.env.at(self.now);
         self.prober.handle_deadline(cx, &mut self.liveness, seq_no);
     }
 
@@ -153,7 +153,7 @@ impl Fixture {
     }
 
     fn streams(&self) -> usize {
-        self.lab.shared.questions.exchanges().len()
+        self.env.shared.questions.exchanges().len()
     }
 }
 
@@ -169,7 +169,7 @@ fn only_a_timely_direct_ack_without_a_process_stall_yields_an_rtt_sample() {
         let mut fixture = Fixture::probing(2);
         step(&mut fixture);
         fixture.ack(Ack::default());
-        let round_trip = fixture.lab.shared.slowness.round_trips.longest();
+        let round_trip = fixture.env.shared.slowness.round_trips.longest();
         assert_eq!(round_trip.is_some(), is_measured, "{what}");
     }
 }
@@ -180,7 +180,7 @@ fn after_a_send_error_the_target_is_suspected_only_if_indirect_pings_failed() {
         [(true, false, false), (true, true, true), (false, false, true)]
     {
         let mut fixture = Fixture::probing(2);
-        fixture.lab.shared.config.profile.refinements.nacks = expects_nacks;
+        fixture.env.shared.config.profile.refinements.nacks = expects_nacks;
         fixture.fail_send();
         if gets_nack {
             fixture.nack();
@@ -225,17 +225,17 @@ fn the_buddy_system_piggybacks_the_suspicion_on_a_ping_to_a_suspect() {
 
     for (is_suspect, buddy, is_accused) in [(true, true, true), (true, false, false), (false, true, false)] {
         let mut fixture = Fixture::with_members(1);
-        fixture.lab.shared.config.profile.refinements.buddy = buddy;
+        fixture.env.shared.config.profile.refinements.buddy = buddy;
         if is_suspect {
             // Use another accuser, so that the gossiped suspicion in the same packet differs from the
             // buddy's.
             fixture
                 .liveness
-                .suspect(&mut fixture.lab.at(fixture.now), "n2", 1, "x");
+                .suspect(&mut fixture.env.at(fixture.now), "n2", 1, "x");
         }
         fixture.start(Scope::All);
         assert_eq!(
-            fixture.lab.packets[0].ends_with(&accusation),
+            fixture.env.packets[0].ends_with(&accusation),
             is_accused,
             "{is_suspect} {buddy}"
         );
@@ -250,7 +250,7 @@ fn faster_probing_within_sites_reduces_probes_of_other_sites() {
         for _ in 0..TURNS {
             fixture.start(Scope::All);
         }
-        fixture.lab.delegate.sent
+        fixture.env.delegate.sent
     };
     let count_far = |hosts: &[SocketAddr]| {
         let first_far = SocketAddr::from(([10, 0, 0, 5], 7946));
@@ -303,17 +303,17 @@ fn a_member_with_an_old_protocol_gets_no_stream_ping() {
 fn a_target_counts_as_unresponsive_from_the_probe_timeout_until_a_tcp_ack() {
     let mut fixture = Fixture::probing(1);
     let seq_no = fixture.probe().seq_no;
-    assert!(fixture.prober.silent_target(fixture.now, seq_no).is_none());
+    assert!(fixture.prober.timed_out_target(fixture.now, seq_no).is_none());
     fixture.now += TIMEOUT;
-    assert!(fixture.prober.silent_target(fixture.now, seq_no).is_some());
+    assert!(fixture.prober.timed_out_target(fixture.now, seq_no).is_some());
     fixture.end_stream(StreamPingResult::Ack);
-    assert!(fixture.prober.silent_target(fixture.now, seq_no).is_none());
+    assert!(fixture.prober.timed_out_target(fixture.now, seq_no).is_none());
 }
 
 /// It does not if this host failed to send the UDP ping, or with `evidence_pause` at zero.
 #[test]
 fn a_connection_refused_by_the_target_shortens_the_probe() {
-    let turn_off: Step = |fixture| fixture.lab.shared.config.profile.evidence_pause = Duration::ZERO;
+    let turn_off: Step = |fixture| fixture.env.shared.config.profile.evidence_pause = Duration::ZERO;
     let table: [(_, Step, _); 3] = [
         ("sent", |_| {}, true),
         ("unsent", Fixture::fail_send, false),
@@ -348,7 +348,7 @@ fn an_ack_from_fyrd_starts_a_push_pull_if_states_may_differ() {
         (differing, false, 1),
     ] {
         let mut fixture = Fixture::probing(1);
-        fixture.lab.is_exchange_due = misses_events;
+        fixture.env.is_exchange_due = misses_events;
         fixture.now += TIMEOUT;
         fixture.ack(ack);
         assert_eq!(fixture.streams(), streams, "{ack:?} {misses_events}");
@@ -369,7 +369,7 @@ fn missing_nacks_do_not_raise_the_health_score_after_a_refused_connection() {
         fixture.fail_stream(cause);
         fixture.expire();
         assert_eq!(
-            fixture.lab.shared.health_score() > 0,
+            fixture.env.shared.health_score() > 0,
             is_raised,
             "{scope:?} {cause:?}"
         );
@@ -380,10 +380,10 @@ fn missing_nacks_do_not_raise_the_health_score_after_a_refused_connection() {
 fn a_late_ack_raises_the_health_score_only_if_stall_detection_is_enabled() {
     for (notices_pauses, score) in [(true, 1), (false, 0)] {
         let mut fixture = Fixture::probing(1);
-        fixture.lab.shared.config.profile.refinements.notices_pauses = notices_pauses;
+        fixture.env.shared.config.profile.refinements.notices_pauses = notices_pauses;
         fixture.now += INTERVAL;
         fixture.ack(Ack::default());
-        assert_eq!(fixture.lab.shared.health_score(), score);
+        assert_eq!(fixture.env.shared.health_score(), score);
     }
 }
 
@@ -405,7 +405,7 @@ fn an_overloaded_node_extends_a_probe_only_while_its_target_may_be_restarting() 
     for (what, step, is_extended) in table {
         let mut fixture = Fixture::probing(100);
         step(&mut fixture);
-        let shared = &mut fixture.lab.shared;
+        let shared = &mut fixture.env.shared;
         for _ in 0..10 {
             shared.slowness.note_timer(&shared.config, fixture.now, TIMEOUT);
         }
@@ -419,7 +419,7 @@ fn a_failed_probe_does_not_suspect_a_member_that_has_changed_its_address() {
     let mut fixture = Fixture::probing(1);
     fixture
         .liveness
-        .handle_dead(&mut fixture.lab.at(fixture.now), "n2", 1, "n2");
+        .handle_dead(&mut fixture.env.at(fixture.now), "n2", 1, "n2");
     fixture.hear(alive("n2", 9, 2));
     fixture.expire();
     assert!(!fixture.has_suspect());
@@ -459,7 +459,7 @@ fn only_repeated_udp_probe_failures_are_logged_as_warnings() {
                 fixture.ack(Ack::default());
             } else if fixture
                 .prober
-                .note_udp_miss(&mut fixture.lab.at(fixture.now), name)
+                .note_udp_miss(&mut fixture.env.at(fixture.now), name)
             {
                 warned.push(number);
             }

@@ -7,7 +7,7 @@ use crate::swim::failure::Failure;
 use crate::swim::liveness::Liveness;
 use crate::swim::pending::Exchange;
 use crate::swim::suspects::evidence::*;
-use crate::swim::testing::{Lab, alive, start};
+use crate::swim::testing::{TestEnv, alive, start};
 use crate::wire::message::{Ack, Message, Nack, Ping, StreamMessage};
 
 /// A scenario for a node with five other members, "b" to "f", of which "b" is suspected.
@@ -36,7 +36,7 @@ const SUFFICIENT_EVIDENCE: Case = Case {
     fails_early: true,
 };
 
-fn accuse(swim: &mut Swim, now: Time, node: &str, from: &str, refused: bool, lab: &mut Lab) {
+fn accuse(swim: &mut Swim, now: Time, node: &str, from: &str, refused: bool, env: &mut TestEnv) {
     let suspect = Suspect {
         from,
         incarnation: 1,
@@ -44,19 +44,19 @@ fn accuse(swim: &mut Swim, now: Time, node: &str, from: &str, refused: bool, lab
         refused,
     };
     let source = "10.0.0.9:7946".parse().expect("an address");
-    swim.handle_message(&mut lab.at(now), source, &Message::Suspect(suspect));
+    swim.handle_message(&mut env.at(now), source, &Message::Suspect(suspect));
 }
 
 /// Completes the pending TCP pings of suspects and controls as `case` prescribes.
-fn end_streams(swim: &mut Swim, now: Time, case: Case, lab: &mut Lab) {
-    let exchanges = lab.shared.questions.exchanges().iter();
+fn end_streams(swim: &mut Swim, now: Time, case: Case, env: &mut TestEnv) {
+    let exchanges = env.shared.questions.exchanges().iter();
     let pings = exchanges.filter_map(|(&id, exchange)| match exchange {
         Exchange::Ping(seq_no) => Some((id, *seq_no)),
         _ => None,
     });
 
     for (id, seq_no) in pings.collect::<Vec<_>>() {
-        let (seq_no, answers) = match lab.shared.questions.get(seq_no) {
+        let (seq_no, answers) = match env.shared.questions.get(seq_no) {
             Some(Purpose::Control(..)) => (0, case.controls),
             Some(Purpose::Suspect(_)) => (seq_no, false),
             _ => continue,
@@ -72,36 +72,36 @@ fn end_streams(swim: &mut Swim, now: Time, case: Case, lab: &mut Lab) {
         } else {
             Err(Failure::new(case.cause, "refused, or not"))
         };
-        swim.handle_exchange(&mut lab.at(now), id, result);
+        swim.handle_exchange(&mut env.at(now), id, result);
     }
 }
 
 /// Runs the scenario. Returns when "b" is declared failed, in milliseconds after its first check.
 fn time_of_failure(case: Case, pause: Duration) -> Option<u64> {
-    let (mut swim, mut lab) = start(1);
+    let (mut swim, mut env) = start(1);
     for (host, name) in (2..).zip(["b", "c", "d", "e", "f"]) {
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(Time::ZERO), &alive(name, host, 1));
+            .handle_alive(&mut env.at(Time::ZERO), &alive(name, host, 1));
     }
     // Stop the regular timers, and make every member a checker.
-    lab.shared.timers = Default::default();
-    lab.shared.config.profile.evidence_looks = 1000;
-    lab.shared.config.profile.evidence_pause = pause;
-    lab.shared.config.profile.refinements.notices_pauses = false;
+    env.shared.timers = Default::default();
+    env.shared.config.profile.evidence_looks = 1000;
+    env.shared.config.profile.evidence_pause = pause;
+    env.shared.config.profile.refinements.notices_pauses = false;
 
-    accuse(&mut swim, Time::ZERO, "b", "e", false, &mut lab);
+    accuse(&mut swim, Time::ZERO, "b", "e", false, &mut env);
     for tenth in 1..=35 {
         let now = Time::ZERO + Duration::from_millis(100) * tenth;
-        swim.handle_tick(&mut lab.at(now));
-        end_streams(&mut swim, now, case, &mut lab);
+        swim.handle_tick(&mut env.at(now));
+        end_streams(&mut swim, now, case, &mut env);
 
         if tenth == 5 {
             for other in case.also_refusing {
-                accuse(&mut swim, now, other, "e", true, &mut lab);
+                accuse(&mut swim, now, other, "e", true, &mut env);
             }
             for witness in case.witnesses {
-                accuse(&mut swim, now, "b", witness, true, &mut lab);
+                accuse(&mut swim, now, "b", witness, true, &mut env);
             }
         }
         if case.suspect_pings_us && tenth >= 10 {
@@ -111,9 +111,9 @@ fn time_of_failure(case: Case, pause: Duration) -> Option<u64> {
                 ..Ping::default()
             };
             let source = "10.0.0.2:7946".parse().expect("an address");
-            swim.handle_message(&mut lab.at(now), source, &Message::Ping(ping));
+            swim.handle_message(&mut env.at(now), source, &Message::Ping(ping));
         }
-        if lab.gone.iter().any(|name| name == "b") {
+        if env.gone.iter().any(|name| name == "b") {
             return Some(100 * u64::from(tenth));
         }
     }
@@ -197,11 +197,11 @@ fn a_suspect_fails_early_only_after_confirmed_connection_refusals() {
 #[test]
 fn a_refutation_is_resent_only_to_the_originator_of_a_suspect_message() {
     for (source, incarnation, told) in [("10.0.0.2", 1, 1), ("10.0.0.3", 1, 0), ("10.0.0.2", 2, 0)] {
-        let (mut swim, mut lab) = start(1);
+        let (mut swim, mut env) = start(1);
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(Time::ZERO), &alive("b", 2, 1));
-        swim.detector.liveness.view.refute(&mut lab.at(Time::ZERO), 1);
+            .handle_alive(&mut env.at(Time::ZERO), &alive("b", 2, 1));
+        swim.detector.liveness.view.refute(&mut env.at(Time::ZERO), 1);
         assert_eq!(swim.incarnation(), 2);
         let suspect = Suspect {
             from: "b",
@@ -210,8 +210,8 @@ fn a_refutation_is_resent_only_to_the_originator_of_a_suspect_message() {
             refused: false,
         };
         let source = format!("{source}:7946").parse().expect("an address");
-        swim.handle_message(&mut lab.at(Time::ZERO), source, &Message::Suspect(suspect));
-        assert_eq!(lab.sent.len(), told, "{source} {incarnation}");
+        swim.handle_message(&mut env.at(Time::ZERO), source, &Message::Suspect(suspect));
+        assert_eq!(env.sent.len(), told, "{source} {incarnation}");
     }
 }
 
@@ -220,14 +220,14 @@ fn about_five_members_check_a_suspect_in_a_cluster_of_any_size() {
     for members in [5_u8, 40, 200] {
         let mut checks = 0;
         for seed in 0..200 {
-            let (mut swim, mut lab) = start(seed);
+            let (mut swim, mut env) = start(seed);
             for host in 2..2 + members {
                 swim.detector
                     .liveness
-                    .handle_alive(&mut lab.at(Time::ZERO), &alive(&format!("n{host}"), host, 1));
+                    .handle_alive(&mut env.at(Time::ZERO), &alive(&format!("n{host}"), host, 1));
             }
-            accuse(&mut swim, Time::ZERO, "n2", "n3", false, &mut lab);
-            checks += lab.shared.questions.exchanges().len();
+            accuse(&mut swim, Time::ZERO, "n2", "n3", false, &mut env);
+            checks += env.shared.questions.exchanges().len();
         }
         // Every member but one receives the suspect message.
         let checkers = checks as f64 / 200.0 * f64::from(members - 1);
@@ -237,11 +237,11 @@ fn about_five_members_check_a_suspect_in_a_cluster_of_any_size() {
 
 #[test]
 fn nacks_count_as_evidence_against_a_suspect_until_an_ack_arrives() {
-    let (mut swim, mut lab) = start(1);
+    let (mut swim, mut env) = start(1);
     for (host, name) in (2..).zip(["b", "c", "d", "e", "f"]) {
         swim.detector
             .liveness
-            .handle_alive(&mut lab.at(Time::ZERO), &alive(name, host, 1));
+            .handle_alive(&mut env.at(Time::ZERO), &alive(name, host, 1));
     }
     let suspect = Suspect {
         from: "c",
@@ -249,11 +249,11 @@ fn nacks_count_as_evidence_against_a_suspect_until_an_ack_arrives() {
         node: "b",
         refused: false,
     };
-    swim.detector.liveness.accuse(&mut lab.at(Time::ZERO), &suspect);
+    swim.detector.liveness.accuse(&mut env.at(Time::ZERO), &suspect);
     let b = swim.members().find("b").unwrap();
     let now = Time::ZERO + Duration::from_millis(300);
     let Liveness { suspects, view, .. } = &mut swim.detector.liveness;
-    assert!(!suspects.note_refusal(&mut lab.at(now), view, b, now));
+    assert!(!suspects.note_refusal(&mut env.at(now), view, b, now));
 
     let evidence = |swim: &Swim| {
         let evidence = &swim.detector.liveness.suspects.open[&b].evidence;
@@ -274,7 +274,7 @@ fn nacks_count_as_evidence_against_a_suspect_until_an_ack_arrives() {
         (peers[0].socket(), seq_no, 1),
         (peers[1].socket(), seq_no, 2),
     ] {
-        swim.handle_message(&mut lab.at(now), from, &Message::Nack(Nack { seq_no }));
+        swim.handle_message(&mut env.at(now), from, &Message::Nack(Nack { seq_no }));
         assert_eq!(evidence(&swim), (witnesses, true), "{from} {seq_no}");
     }
 
@@ -282,6 +282,6 @@ fn nacks_count_as_evidence_against_a_suspect_until_an_ack_arrives() {
         seq_no,
         ..Ack::default()
     };
-    swim.handle_message(&mut lab.at(now), peers[2].socket(), &Message::Ack(ack));
+    swim.handle_message(&mut env.at(now), peers[2].socket(), &Message::Ack(ack));
     assert_eq!(evidence(&swim), (0, false));
 }

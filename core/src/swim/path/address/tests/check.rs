@@ -179,7 +179,7 @@ fn a_connectivity_check_answers_only_the_dial_backs_that_it_requested() {
     assert_eq!(check.reply_to_dial_back(&own_request), None);
 
     node.with(|_, cx| check.cancel_echo_requests(cx));
-    assert!(node.lab.shared.questions.get(1).is_none());
+    assert!(node.env.shared.questions.get(1).is_none());
 }
 
 /// A ping leaves from the tested address in a retest, or if the route has another source address.
@@ -229,7 +229,7 @@ fn a_connectivity_check_without_gateways_sends_three_rounds_of_pings() {
                 Vec::from_iter((is_due && case.from_gossip).then_some(addr(2)))
             );
             let test = node
-                .lab
+                .env
                 .shared
                 .path_tests
                 .pop_front()

@@ -23,7 +23,7 @@ fn a_blocked_node_without_another_address_reports_itself_unreachable_until_traff
             "15.3: [Blocked]",
         ],
     );
-    assert!(net.node.swim.accused() >= 4);
+    assert!(net.node.swim.recent_accusations() >= 4);
     assert!(net.node.swim.is_isolated());
 
     net.expect_timeline(
@@ -132,7 +132,7 @@ fn a_blocked_node_is_unreachable_while_its_gateway_gives_no_port() {
 
     net.unblock();
     net.expect_in_order(3, &["[direct]", "push/pull Reachable"]);
-    assert!(net.node.swim.via().is_none());
+    assert!(net.node.swim.gateway_client().is_none());
 }
 
 #[test]

@@ -56,11 +56,11 @@ fn an_inbound_ping_ends_the_wait_for_a_gateway_port() {
     net.peer("g3").service = Service::Refuses;
     net.block("10.0.0.1");
     net.skip(17);
-    assert!(net.node.swim.via().is_some());
+    assert!(net.node.swim.gateway_client().is_some());
 
     net.unblock();
     net.expect_no(3, "announces").and_no("[NoPort]");
-    assert!(net.node.swim.via().is_none());
+    assert!(net.node.swim.gateway_client().is_none());
 }
 
 #[test]
@@ -68,7 +68,7 @@ fn a_probe_ack_confirms_the_address_only_if_it_comes_from_another_node() {
     for (from, is_confirmed) in [(2, true), (1, false)] {
         let mut node = TestNode::new(&[member(2)]);
         node.with(|swim, cx| swim.address_mut().enable_monitoring(cx));
-        node.lab.shared.timers.set(node.now, Timer::Probe);
+        node.env.shared.timers.set(node.now, Timer::Probe);
         node.wait_ms(1);
         node.receive_ack(addr(from), 1);
         let status = node.swim.address().status(addr(1), node.swim.members());
@@ -121,7 +121,7 @@ fn an_incoming_push_pull_does_not_affect_a_guest_or_a_node_with_a_working_addres
 #[test]
 fn a_node_with_a_fixed_address_does_not_record_acks_as_address_confirmations() {
     let mut node = TestNode::new(&[member(2)]);
-    node.lab.shared.timers.set(node.now, Timer::Probe);
+    node.env.shared.timers.set(node.now, Timer::Probe);
     node.wait_ms(1);
     node.receive_ack(addr(2), 1);
     assert_eq!(

@@ -182,7 +182,7 @@ fn a_guest_does_not_fail_over_to_a_spare_that_members_do_not_list_as_alive() {
 
     net.block("10.0.0.3");
     net.skip(11);
-    assert_eq!(net.node.swim.via().unwrap().gateway(), Some(addr(3)));
+    assert_eq!(net.node.swim.gateway_client().unwrap().gateway(), Some(addr(3)));
 }
 
 #[test]
@@ -191,7 +191,7 @@ fn a_guest_does_not_count_a_silent_gateway_as_a_suspicion_against_itself() {
 
     net.peer("g3").is_up = false;
     net.expect_within(12, "read list").and_no("NotListed");
-    assert_eq!(net.node.swim.accused(), 0);
+    assert_eq!(net.node.swim.recent_accusations(), 0);
 }
 
 #[test]

@@ -259,7 +259,7 @@ fn a_local_address_change_cancels_the_pending_echo_requests_of_a_connectivity_ch
     net.block("10.0.0.1");
     net.skip(14);
     let open_echoes = |net: &Network| {
-        let questions = &net.node.lab.shared.questions;
+        let questions = &net.node.env.shared.questions;
         (0..200)
             .filter(|&seq_no| matches!(questions.get(seq_no), Some(Purpose::Echo)))
             .count()

@@ -27,7 +27,7 @@ fn a_node_that_members_list_as_alive_keeps_its_address_even_if_it_receives_no_pa
         .and_no("echo")
         .and_no("announces")
         .and_no("push/pull");
-    assert_eq!(net.node.swim.accused(), 0);
+    assert_eq!(net.node.swim.recent_accusations(), 0);
 }
 
 #[test]
@@ -85,7 +85,7 @@ fn a_node_checks_the_address_at_which_a_peer_lists_it_as_failed() {
     let old_entry = in_state(State::Dead, member_at("me", addr(9), &[]));
     net.node
         .answer(&join, Some(&member_list(&[member(2), old_entry])));
-    assert!(net.node.lab.sent.contains(&addr(9)));
+    assert!(net.node.env.sent.contains(&addr(9)));
 }
 
 #[test]
@@ -108,7 +108,7 @@ fn two_simultaneous_member_lists_that_omit_this_node_count_only_once() {
     net.block("10.0.0.1");
     net.peer("n2").own_list = Some(vec![member(2)]);
     net.expect_count(11, "read list", 3).and_no("echo");
-    assert_eq!(net.node.swim.accused(), 3);
+    assert_eq!(net.node.swim.recent_accusations(), 3);
 }
 
 #[test]

@@ -9,7 +9,7 @@ const PAUSE: Duration = Duration::from_secs(2);
 /// A node that lists "b" to "f", suspects "b", and always decides to check a suspect itself.
 struct Fixture {
     liveness: Liveness,
-    lab: Lab,
+    env: TestEnv,
     suspect: NodeId,
 }
 
@@ -17,18 +17,18 @@ type Change = fn(&mut Fixture);
 
 impl Fixture {
     fn new() -> Fixture {
-        let (swim, mut lab) = start(1);
-        lab.shared.config.profile.evidence_looks = 1000;
-        lab.shared.config.profile.evidence_pause = PAUSE;
+        let (swim, mut env) = start(1);
+        env.shared.config.profile.evidence_looks = 1000;
+        env.shared.config.profile.evidence_pause = PAUSE;
         let mut liveness = swim.detector.liveness;
         for (host, name) in (2..).zip(["b", "c", "d", "e", "f"]) {
-            liveness.handle_alive(&mut lab.at(T0), &alive(name, host, 1));
+            liveness.handle_alive(&mut env.at(T0), &alive(name, host, 1));
         }
-        liveness.suspect(&mut lab.at(T0), "b", 1, "me");
+        liveness.suspect(&mut env.at(T0), "b", 1, "me");
         let suspect = liveness.view.members.find("b").expect("a member");
         Fixture {
             liveness,
-            lab,
+            env,
             suspect,
         }
     }
@@ -52,7 +52,7 @@ impl Fixture {
 
     /// Handles a push/pull that lists this member as failed.
     fn merge_reported_failure(&mut self, name: &str) {
-        let cx = &mut self.lab.at(T0);
+        let cx = &mut self.env.at(T0);
         self.liveness.suspect(cx, name, 1, "me");
         self.liveness
             .suspects
@@ -72,16 +72,16 @@ impl Fixture {
             seq_no: 99,
             peers: vec![Arc::clone(relay)],
         };
-        let cx = &mut self.lab.at(T0 + PAUSE);
+        let cx = &mut self.env.at(T0 + PAUSE);
         self.liveness.handle_refusal(cx, self.suspect, at, asked, &nacks);
     }
 
     fn streams(&self) -> usize {
-        self.lab.shared.questions.exchanges().len()
+        self.env.shared.questions.exchanges().len()
     }
 
     fn has_failed(&self) -> bool {
-        self.lab.gone == ["b"]
+        self.env.gone == ["b"]
     }
 }
 
@@ -100,8 +100,8 @@ fn each_member_that_reports_a_refused_connection_gets_one_direct_reply() {
         let source = ([10, 0, 0, 9], 7946).into();
         fixture
             .liveness
-            .handle_suspect(&mut fixture.lab.at(T0), source, &refusal);
-        assert_eq!(fixture.lab.sent.len(), answers, "{from}");
+            .handle_suspect(&mut fixture.env.at(T0), source, &refusal);
+        assert_eq!(fixture.env.sent.len(), answers, "{from}");
     }
 }
 
@@ -117,8 +117,8 @@ fn failures_from_a_push_pull_are_checked_only_while_there_are_few_suspects() {
 #[test]
 fn a_suspect_gets_no_tcp_ping_if_disabled_or_unsupported() {
     let table: [Change; 3] = [
-        |fixture| fixture.lab.shared.config.profile.evidence_pause = Duration::ZERO,
-        |fixture| fixture.lab.shared.config.profile.disable_tcp_pings = true,
+        |fixture| fixture.env.shared.config.profile.evidence_pause = Duration::ZERO,
+        |fixture| fixture.env.shared.config.profile.disable_tcp_pings = true,
         |fixture| {
             let old_protocol = Alive {
                 vsn: &[1, 2, 2, 2, 5, 5],
@@ -126,8 +126,8 @@ fn a_suspect_gets_no_tcp_ping_if_disabled_or_unsupported() {
             };
             fixture
                 .liveness
-                .handle_alive(&mut fixture.lab.at(T0), &old_protocol);
-            fixture.liveness.suspect(&mut fixture.lab.at(T0), "b", 2, "me");
+                .handle_alive(&mut fixture.env.at(T0), &old_protocol);
+            fixture.liveness.suspect(&mut fixture.env.at(T0), "b", 2, "me");
         },
     ];
     for (row, change) in table.into_iter().enumerate() {
@@ -158,7 +158,7 @@ fn a_node_reconsiders_checking_a_suspect_only_while_confirmations_are_missing() 
         fixture.evidence().add_witness("c");
         change(&mut fixture);
         let Liveness { suspects, view, .. } = &mut fixture.liveness;
-        suspects.check_at_random(&mut fixture.lab.at(T0), &mut view.members, fixture.suspect);
+        suspects.check_at_random(&mut fixture.env.at(T0), &mut view.members, fixture.suspect);
         assert_eq!(fixture.streams(), checks, "{what}");
     }
 }
@@ -190,7 +190,7 @@ fn a_suspect_fails_only_if_two_refused_connections_are_far_enough_apart() {
         fixture.evidence().add_witness("d");
         if is_checking {
             let Liveness { suspects, view, .. } = &mut fixture.liveness;
-            suspects.start_check(&mut fixture.lab.at(T0), &view.members, fixture.suspect);
+            suspects.start_check(&mut fixture.env.at(T0), &view.members, fixture.suspect);
         }
         fixture.end_refused_probe(T0 + after, false);
         assert_eq!(fixture.has_failed(), fails_early, "{after:?} {is_checking}");
@@ -213,7 +213,7 @@ fn a_nack_from_a_member_that_was_not_asked_is_ignored() {
     fixture.evidence().note_refusal(T0 + PAUSE);
     fixture.evidence().add_witness("d");
     let stranger = ([10, 0, 0, 99], 7946).into();
-    let cx = &mut fixture.lab.at(T0 + PAUSE);
+    let cx = &mut fixture.env.at(T0 + PAUSE);
     fixture.liveness.handle_nack(cx, fixture.suspect, stranger, 99);
     assert!(!fixture.has_failed());
 }
@@ -222,7 +222,7 @@ fn a_nack_from_a_member_that_was_not_asked_is_ignored() {
 #[test]
 fn pings_that_test_the_network_go_only_to_other_live_members() {
     let mut fixture = Fixture::new();
-    let cx = &mut fixture.lab.at(T0);
+    let cx = &mut fixture.env.at(T0);
     for name in ["d", "e", "f"] {
         fixture.liveness.handle_dead(cx, name, 1, "me");
     }
