@@ -2,7 +2,7 @@
 //!
 //! Scripts for member and user events run one after the other: in the order of the events and, for one event, in the
 //! order of the configuration. Serf does the same, and scripts that share a file rely on it. With
-//! [`Order::Independent`], each handler has a queue of its own. [`schedule`] has the exact rules.
+//! [`Order::Independent`], each handler has a queue of its own. `schedule.rs` has the exact rules.
 //!
 //! A query does not wait for earlier events. Its scripts run in the order of the configuration, and the first output is
 //! the answer. Different queries run at the same time, but each handler takes one query at a time.

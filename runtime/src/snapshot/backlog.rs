@@ -103,7 +103,7 @@ impl Edit<'_> {
         }
     }
 
-    /// Removes the entry that [`Edit::add_unmatched_event`] stored for this event. Also removes all older entries,
+    /// Removes the entry that `add_unmatched_event` stored for this event. Also removes all older entries,
     /// whose events a full queue has dropped.
     pub fn remove_unmatched_event(&mut self, event: &Arc<Event>) {
         let mut unmatched_events = self.runs.unmatched_events.iter().flatten();

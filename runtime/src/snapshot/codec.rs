@@ -9,7 +9,7 @@
 //! | `members` | name | a member |
 //! | `seen` | `e`, Lamport time u64, place u32, part u16 | part of: name length u16, name, payload |
 //! | `seen` | `q`, Lamport time u64, ID u32 | nothing |
-//! | `runs` | number u64, part u16 | part of a [`Run`](super::runs::Run) |
+//! | `runs` | number u64, part u16 | part of a [`Run`] |
 //! | `clocks` | `now` | a [`Checkpoint`] |
 //! | `meta` | `schema` | u32 |
 //! | `meta` | `node` | the node's name |

@@ -27,7 +27,7 @@ pub struct Restored {
     pub skips_rejoin_after_leave: bool,
     /// True if the last run had another node name.
     pub is_foreign: bool,
-    /// The [`key_tag`] of the last run's primary key, if the snapshot has it.
+    /// The `key_tag` of the last run's primary key, if the snapshot has it.
     pub key: Option<NonZeroU64>,
     /// Records the state of this run.
     pub recorder: Option<Recorder>,

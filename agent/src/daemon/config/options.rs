@@ -147,6 +147,7 @@ macro_rules! options {
     ($($kind:ident $($key:ident)?: $help:literal { $($column:ident: $cell:expr),* })*) => {
         /// The options of one source, or the merged options of all sources.
         #[derive(Clone, Debug, Default, PartialEq)]
+        #[allow(rustdoc::broken_intra_doc_links, rustdoc::invalid_html_tags, reason = "help is plain text")]
         pub struct Options {
             $($(#[doc = $help] pub $key: place!($kind),)?)*
             /// Set if both an encryption key and a keyring file are configured: advice that names their
