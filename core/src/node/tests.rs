@@ -241,43 +241,61 @@ fn a_host_behind_nat_starts_a_push_pull_when_its_tunnel_reopens() {
         effects.filter(is_exchange).count()
     };
     let carrier = |is_open| Input::Carrier { gateway, is_open };
+    let receive = |node: &mut Node, message: &[u8]| {
+        let datagram = Input::Datagram {
+            from: gateway,
+            len: message.len(),
+            messages: &[Message::User(message)],
+        };
+        node.handle(now, datagram);
+    };
 
     node.handle(now, Input::Via(Some(gateway)));
     node.handle(now, carrier(true));
     assert_eq!(exchanges(&mut node), 0, "it has no address yet");
 
     node.handle(now, carrier(true));
-    for port in [17_946, 0] {
-        let visit = std::iter::from_fn(|| node.poll_effect()).find_map(|effect| match effect {
-            Effect::Send { plain, .. } => plain.strip_prefix(&[8]).map(<[u8]>::to_vec),
-            _ => None,
-        });
-        let mut message = visit.expect("a visit");
-        if port != 0 {
-            let Some(Ok(GuestMessage::Visit(Visit { number, .. }))) = GuestMessage::decode(&message) else {
-                panic!("unexpected {message:?}");
-            };
-            let addr = &[10, 0, 0, 2];
-            let welcome = Welcome {
-                addr,
-                number,
-                outer: addr,
-                port,
-                ..Welcome::default()
-            };
-            message = Vec::new();
-            GuestMessage::Welcome(welcome).encode(&mut message);
-        }
-        let messages = &[Message::User(&message)];
-        let (from, len) = (gateway, message.len());
-        node.handle(now, Input::Datagram { from, len, messages });
-    }
+    let request = next_user_message(&mut node);
+    receive(&mut node, &grant_port(&request));
+    let port_check = next_user_message(&mut node);
+    receive(&mut node, &port_check);
     assert_eq!(exchanges(&mut node), 0);
 
     node.handle(now, carrier(false));
     assert_eq!(exchanges(&mut node), 0);
+
     node.handle(now, carrier(true));
+    let request = next_user_message(&mut node);
+    assert_eq!(exchanges(&mut node), 0, "the gateway has not answered yet");
+    receive(&mut node, &grant_port(&request));
     assert_eq!(exchanges(&mut node), 1);
+}
+
+fn next_user_message(node: &mut Node) -> Vec<u8> {
+    let message = std::iter::from_fn(|| node.poll_effect()).find_map(|effect| match effect {
+        Effect::Send { plain, .. } => plain.strip_prefix(&[8]).map(<[u8]>::to_vec),
+        _ => None,
+    });
+    message.expect("a message to the gateway")
+}
+
+/// The gateway's answer to an allocation request.
+fn grant_port(request: &[u8]) -> Vec<u8> {
+    let Some(Ok(GuestMessage::Visit(Visit { number, .. }))) = GuestMessage::decode(request) else {
+        panic!("unexpected {request:?}");
+    };
+    let addr = &[10, 0, 0, 2];
+    let welcome = Welcome {
+        addr,
+        number,
+        outer: addr,
+        port: 17_946,
+        ..Welcome::default()
+    };
+
+    let mut answer = Vec::new();
+    GuestMessage::Welcome(welcome).encode(&mut answer);
+    answer
 }
 
 fn peer_address(number: u8) -> SocketAddr {
