@@ -28,7 +28,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn typing_errors_are_matched_and_other_words_are_not() {
+    fn typos_get_a_suggestion_and_unrelated_words_do_not() {
         let known = [
             "members",
             "monitor",

@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_parse_in_every_form() {
+    fn addresses_parse_with_optional_host_port_brackets_and_ipv6_zone() {
         #[rustfmt::skip]
         let table = [
             ("127.0.0.1", Ok("127.0.0.1:7946")), ("127.0.0.1:99", Ok("127.0.0.1:99")), ("127.0.0.1:", Ok("127.0.0.1:0")),

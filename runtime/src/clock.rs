@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_offset_follows_clock_steps_and_ignores_jitter() {
+    fn the_wall_clock_offset_follows_clock_steps_and_ignores_jitter() {
         const SECOND: i64 = 1_000_000_000;
         let first = updated_offset(i64::MAX, 7 * SECOND);
         assert_eq!(first, 7 * SECOND);

@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn seeds_parse_in_every_form() {
+    fn seeds_parse_with_optional_node_name_port_brackets_and_ipv6_zone() {
         #[rustfmt::skip]
         let table = [
             ("127.0.0.1", Ok("127.0.0.1:7000")), ("127.0.0.1:5", Ok("127.0.0.1:5")), ("::1", Ok("[::1]:7000")),

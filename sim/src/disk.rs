@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_works_again_gets_all_records() {
+    fn a_recovered_disk_stores_the_records_made_while_it_was_failing() {
         let (mut world, one, _) = pair();
         world.command(one, event("first"));
         world.set_disk(one, Disk::Fails);
@@ -410,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn settle_is_answered_when_all_is_stored_or_the_disk_is_too_slow() {
+    fn the_settle_command_returns_once_records_are_stored_or_after_250_ms() {
         let (mut world, one, _) = pair();
         world.set_disk(one, Disk::Slow(ms(50)));
         world.command(one, event("first"));

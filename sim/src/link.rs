@@ -613,7 +613,7 @@ mod tests {
     }
 
     #[test]
-    fn latencies_match_the_map_and_have_a_long_tail() {
+    fn link_latencies_match_the_region_map_and_have_a_long_tail() {
         let mut links = Links::default();
         links.set_map(Map::three_regions());
         let mut rng = rng();

@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_gets_in_or_out_of_a_blocked_host_while_its_timers_go_on() {
+    fn a_host_with_blocked_io_exchanges_no_datagrams_but_its_timers_still_fire() {
         let mut world = World::new(WorldConfig::new(3));
         let hosts = world.cluster(2);
         let [slow, other] = hosts[..] else {
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn at_most_256_packets_wait_to_be_sent_and_all_of_them_leave() {
+    fn blocked_io_queues_at_most_256_datagrams_and_sends_them_when_unblocked() {
         let mut world = World::new(WorldConfig::new(5));
         let from = world.add("n0");
         let to = world.add("n1");

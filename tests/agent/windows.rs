@@ -299,7 +299,7 @@ fn a_windows_member_keeps_a_rotated_key_and_follows_a_new_address() {
 /// Covers files with a BOM and CRLF, a handler without a shell, and a tags file.
 #[test]
 #[ignore = "wine"]
-fn windows_files_and_handlers_work() {
+fn windows_accepts_bom_and_crlf_files_and_runs_handlers_without_a_shell() {
     let wine = Wine::boot();
     let dir = tempfile::Builder::new().prefix("c d ").tempdir().unwrap();
     let file = |name: &str| dir.path().join(name);
@@ -349,7 +349,7 @@ fn windows_files_and_handlers_work() {
 
 #[test]
 #[ignore = "wine"]
-fn the_next_agent_waits_for_a_script_that_has_outlived_the_last_one() {
+fn a_restarted_agent_waits_for_a_handler_that_is_still_running() {
     let wine = Wine::boot();
     let script = "@echo off\r\necho begun>>runs\r\n:wait\r\nif exist go goto over\r\nping -n 2 127.0.0.1 >nul\r\n\
                   if exist runs goto wait\r\n:over\r\necho done>>runs\r\n";
@@ -379,7 +379,7 @@ fn the_next_agent_waits_for_a_script_that_has_outlived_the_last_one() {
 /// Under wine, all files belong to one user, as those in a Downloads directory do.
 #[test]
 #[ignore = "wine"]
-fn a_binary_and_a_configuration_that_one_user_can_change_cause_warnings() {
+fn validate_warns_if_a_non_administrator_can_modify_the_binary_or_the_config() {
     let wine = Wine::boot();
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("agent.json"), r#"{"bind": "127.0.0.1:0"}"#).unwrap();

@@ -510,7 +510,7 @@ mod tests {
 
     #[cfg(unix)]
     #[tokio::test(flavor = "local")]
-    async fn renew_retries_with_backoff_until_a_new_run_passes() {
+    async fn renewing_check_results_reruns_a_failing_check_with_backoff_until_it_passes() {
         let dir = tempfile::tempdir().unwrap();
         let runs = dir.path().join("runs");
         // The second and the third run fail. The arithmetic removes the padding of BSD's wc.

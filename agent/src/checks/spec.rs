@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_check_has_a_name_a_command_and_defaults() {
+    fn a_check_definition_parses_with_defaults_for_omitted_fields() {
         let full =
             r#"{"name": "web-1", "command": "a b", "interval": "5s", "timeout": "1m", "fall": 3, "rise": 4}"#;
         let spec = |name: &str, times: [u64; 2], fall, rise| Spec {

@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn consecutive_results_change_the_state_and_the_first_counts_at_once() {
+    fn the_first_result_sets_the_state_and_later_ones_must_reach_the_rise_or_fall_count() {
         for (fall, rise, results, expected) in [
             (2, 1, "+", "p"),
             (2, 1, "-", "f"),
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tag_names_the_failing_checks_as_far_as_they_fit() {
+    fn the_unready_tag_lists_the_failing_checks_or_a_placeholder_if_they_do_not_fit() {
         let tag = |failing: &[&str]| tag(failing, |names| names.len() <= 8);
         assert_eq!(tag(&[]), None);
         assert_eq!(tag(&["web"]).as_deref(), Some("web"));

@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_key_is_refused() {
+    fn an_empty_encryption_key_or_key_file_path_is_rejected() {
         for flag in ["-encrypt=", "-encrypt= ", "-encrypt-file=", "-keyring-file="] {
             let error = options(&parse(&[flag])).unwrap_err().to_string();
             let name = flag.split('=').next().unwrap();
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flag_has_its_setting() {
+    fn each_agent_flag_sets_its_config_option() {
         #[rustfmt::skip]
         let flags = parse(&[
             "-node=n", "-role=r", "-tags-file=tf", "-bind=b", "-advertise=a", "-iface=i", "-discover=d", "-mdns-iface=mi",
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn both_path_flags_keep_their_order() {
+    fn config_paths_keep_their_command_line_order_after_those_from_the_environment() {
         let flags = parse(&["-config-dir=a", "-config-file=b", "-config-dir", "c"]);
         assert_eq!(paths(&flags, |_| None), ["a", "b", "c"]);
         let variable = |name: &str| match name {
@@ -257,12 +257,12 @@ mod tests {
     }
 
     #[test]
-    fn a_protocol_below_one_counts_as_not_given() {
+    fn a_negative_protocol_version_is_treated_as_unset() {
         assert_eq!(options(&parse(&["-protocol=-1"])), Ok(Options::default()));
     }
 
     #[test]
-    fn the_last_value_of_a_repeated_flag_counts() {
+    fn the_last_value_of_a_repeated_flag_wins() {
         let flags = parse(&[
             "-node=a",
             "-syslog",

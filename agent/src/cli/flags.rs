@@ -537,7 +537,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn never_panics(words: Vec<String>) {
+        fn flag_parsing_never_panics(words: Vec<String>) {
             let words: Vec<OsString> = words.into_iter().map(OsString::from).collect();
             let _ = parse(command(), &words);
             for word in &words {

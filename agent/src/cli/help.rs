@@ -223,7 +223,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lays_out_a_command() {
+    fn command_help_shows_usage_wrapped_description_examples_and_grouped_options() {
         let command = Command::new("try")
             .about("Tries")
             .long_about("First paragraph.\n\nup\tGo up.\ndown\tGo down.\n\nSecond one, which is so long that it has to be broken somewhere near to its end.")
@@ -291,7 +291,7 @@ Rare:
     }
 
     #[test]
-    fn lists_the_commands() {
+    fn general_help_lists_each_command_with_its_summary() {
         let commands = [
             Command::new("a").about("Does a"),
             Command::new("long").about("Does more"),

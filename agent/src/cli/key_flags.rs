@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_flag_is_rejected_only_as_another_flags_separate_value() {
+    fn an_encryption_flag_consumed_as_the_value_of_the_preceding_flag_is_rejected() {
         assert!(is_refused("-node|a|-rejoin|--tag|--keyring-file|ring"));
         assert!(is_refused("-event-handler|-encrypt-file=key"));
         for line in [
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn an_escaped_quote_swallows_a_key_flag_on_windows() {
+    fn an_encryption_flag_swallowed_by_an_escaped_quote_is_rejected_on_windows() {
         for line in [
             r#"-handler-dir=C:\dir" -encrypt=KEY"#,
             r#"-snapshot|C:\a b" -rejoin --keyring-file ring"#,

@@ -555,7 +555,7 @@ mod tests {
     }
 
     #[test]
-    fn no_or_unknown_command_gives_general_help_and_127() {
+    fn a_missing_or_unknown_command_prints_general_help_and_exits_with_127() {
         for words in [
             [].as_slice(),
             &["bogus"],

@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn describes_a_query() {
+    fn a_query_event_is_printed_in_go_syntax() {
         let event = EventRecord::Query(QueryEventRecord {
             event: "query".into(),
             id: 1,
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn describes_members() {
+    fn a_member_event_is_printed_in_go_syntax() {
         let member = Member {
             addr: vec![127, 0, 0, 1],
             name: "n".into(),

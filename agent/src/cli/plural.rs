@@ -19,7 +19,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_one_is_singular() {
+    fn only_a_count_of_one_takes_the_singular() {
         assert_eq!(
             [0, 1, 21].map(|count| counted(count, "host")),
             ["0 hosts", "1 host", "21 hosts"]

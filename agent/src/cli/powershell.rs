@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn positional_arguments_that_start_with_a_dot_or_a_bracket_stay() {
+    fn positional_arguments_that_start_with_a_dot_or_a_bracket_are_not_rejoined() {
         assert_rejoins("event -rpc-addr=localhost:7373 .hidden [1]");
         assert_rejoins("query -node=web .hidden");
         assert_rejoins("query --node=web .hidden payload");

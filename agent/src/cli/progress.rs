@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "current_thread")]
-    async fn an_interrupted_wait_leaves_no_line_behind() {
+    async fn a_cancelled_wait_erases_its_progress_line() {
         let (mut out, mut err) = (Vec::new(), Vec::new());
         let mut terminal = Terminal::new("fyrd".into(), &mut out, &mut err).with_hints(true);
         let progress = Progress::start();

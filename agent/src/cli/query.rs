@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn json_keeps_payloads_whole() {
+    fn json_output_keeps_newlines_in_payloads_and_replaces_invalid_utf8() {
         let answers = [answer(QueryRecordKind::Response, "n1", b"<up>\n\xff")];
         let expected =
             "{\n  \"Acks\": null,\n  \"Responses\": {\n    \"n1\": \"\\u003cup\\u003e\\n\\ufffd\"\n  }\n}\n";

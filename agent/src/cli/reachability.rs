@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn the_requested_number_of_answers_is_enough() {
+    fn reachability_with_a_wait_count_succeeds_once_that_many_members_answer() {
         let (result, text) = verdict_with_wait(Wait::Count(1), &["a"], &["a", "b"]);
         assert_eq!(
             (result, text.as_str()),

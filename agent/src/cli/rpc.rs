@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn wait_takes_all_or_a_number() {
+    fn the_wait_flag_accepts_all_or_a_positive_count() {
         let wait = |word: &str| {
             let command = clap::Command::new("try").arg(Wait::argument(""));
             Wait::of(&flags::parse(command, &[word.into()]).unwrap())

@@ -502,7 +502,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_snapshot_is_shown() {
+    fn inspect_prints_a_serf_snapshot_as_text_and_json() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("with blank");
         let name = path.to_str().unwrap();
@@ -537,7 +537,7 @@ mod tests {
     }
 
     #[test]
-    fn other_files_are_not_snapshots() {
+    fn inspect_and_export_fail_for_a_missing_or_non_snapshot_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x");
         let name = path.to_str().unwrap();
@@ -554,7 +554,7 @@ mod tests {
     }
 
     #[test]
-    fn an_output_file_is_replaced_only_by_force_and_as_a_whole() {
+    fn overwriting_an_output_file_requires_force_and_a_failed_write_creates_no_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("out");
         write(&path, "one\n", false).unwrap();

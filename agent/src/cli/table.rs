@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_characters_and_takes_ragged_rows() {
+    fn columns_align_with_multibyte_characters_and_rows_of_unequal_length() {
         assert_eq!(
             columns(&["\u{e4}\u{e4}|x", "a|y|z", "b"]),
             "\u{e4}\u{e4}  x\na   y  z\nb"

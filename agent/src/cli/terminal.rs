@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_pipe_is_noticed_without_a_panic() {
+    fn writing_to_a_closed_pipe_marks_the_terminal_as_broken_without_a_panic() {
         let mut out = FailingWriter(ErrorKind::BrokenPipe);
         let mut err = FailingWriter(ErrorKind::BrokenPipe);
         let mut terminal = Terminal::new("fyrd".into(), &mut out, &mut err);

@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_named_serf_prints_serfs_version() {
+    fn a_binary_named_serf_prints_serfs_version() {
         let output = |program: &str| version_output(false, program, &[]);
         let version = env!("CARGO_PKG_VERSION");
         let protocol = "Agent Protocol: 5 (Understands back to: 2)";

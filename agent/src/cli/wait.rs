@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn impossible_conditions_are_refused() {
+    fn wait_rejects_a_missing_name_and_invalid_status_or_since_values() {
         let plain = condition(&["-name=a"]).unwrap();
         assert!(plain.pattern.is_match("alive") && !plain.pattern.is_match("left") && plain.since.is_none());
         let either = condition(&["-name=a", "-status=left|failed", "-since=1000"]).unwrap();

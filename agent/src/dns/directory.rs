@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_list_is_unknown_before_the_join_and_frozen_during_isolation() {
+    async fn the_cached_member_list_is_unknown_before_the_join_and_frozen_during_isolation() {
         let agent = FakeAgent::default();
         let cache = MemberCache::new(agent.clone());
         let start = Instant::now();

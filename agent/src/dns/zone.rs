@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_compared_without_case() {
+    fn names_are_compared_case_insensitively() {
         let zone = Zone::new("a.B", Duration::from_secs(1)).unwrap();
         let relative = |text: &str| {
             let name = Name::new(text).unwrap();

@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_text_cannot_forge_a_line() {
+    fn a_log_message_cannot_forge_another_log_line() {
         let errors = "2 errors occurred:\n\t* one\n\t* two\n\n";
         assert_eq!(entry(errors), errors);
         let errors = "2 error(s) decoding:\n\n* one\n* two";
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn tabs_and_line_breaks_of_a_layout_stay() {
+    fn multiline_escaping_preserves_tabs_and_newlines() {
         assert_eq!(lines("a:\n\tb = \u{1b}c\n"), "a:\n\tb = \\x1bc\n");
     }
 }

@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_bytes_as_go_does() {
+    fn byte_slices_are_formatted_as_go_literals() {
         assert_eq!(bytes("[]byte", b"p\0"), "[]byte{0x70, 0x0}");
         assert_eq!(bytes("[]byte", b""), "<nil>");
     }

@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn values_are_shown_as_go_does() {
+    fn json_values_are_formatted_as_go_prints_them() {
         let table = [
             ("5", "5"),
             ("1.5", "1.5"),

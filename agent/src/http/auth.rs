@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn without_a_token_the_host_name_must_be_known() {
+    fn without_a_token_an_unknown_domain_in_the_host_header_is_rejected() {
         let auth = Auth::new(None, vec!["web-1.example.com".to_owned()]);
         for host in [
             "127.0.0.1:8080",

@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_lagging_client_gets_a_lost_event_and_then_the_buffered_events() {
+    async fn a_lagging_client_is_notified_of_lost_events_and_then_gets_the_buffered_ones() {
         let feed = Rc::new(Feed::new());
         for _ in 0..=HTTP_FEED_EVENTS {
             push_user_event(&feed);

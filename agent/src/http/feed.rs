@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn before_last_counts_only_matching_events() {
+    fn the_position_before_the_last_n_events_counts_only_those_matching_the_filter() {
         let feed = Feed::new();
         for name in ["a", "b", "a", "b", "b"] {
             feed.push_event(&user_event(name, b""));
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn only_member_events_change_the_index_of_members() {
+    fn only_member_events_advance_the_feed_position_of_the_member_list() {
         let feed = Feed::new();
         feed.push_event(&user_event("deploy", b""));
         assert_eq!(feed.members_end().number, 0);

@@ -28,7 +28,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn handlers_with_equal_labels_are_added_up() {
+    fn statistics_of_handlers_with_the_same_label_are_summed() {
         let done = |done| HandlerStatistics {
             succeeded: done,
             ..HandlerStatistics::default()

@@ -427,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn positions_count_the_live_members_of_a_role() {
+    fn a_members_position_is_its_index_among_the_live_members_of_its_role() {
         let all = cluster();
         let of = |name| position(&all, name);
         assert_eq!(
@@ -437,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn targets_have_a_port_and_their_tags_as_labels() {
+    fn prometheus_targets_use_the_requested_port_and_expose_tags_as_labels() {
         let of = |query: &str| {
             let params = Params::parse(query, &["port", "port_tag"]).unwrap();
             let port = ScrapePort::read(&params)?;

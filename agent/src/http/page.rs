@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn the_policy_has_the_hashes_of_the_script_and_the_style() {
+    fn the_content_security_policy_has_the_hashes_of_the_script_and_the_style() {
         let nothing = STANDARD.encode(Sha256::digest(""));
         assert!(
             POLICY.matches("'sha256-").count() == 2 && !POLICY.contains(&nothing),

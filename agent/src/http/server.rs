@@ -116,7 +116,7 @@ async fn serve_client<B: Backend>(connection: Connection, slot: Slot, shared: Rc
 #[cfg(test)]
 mod tests {
     #[test]
-    fn a_refusal_has_a_content_length() {
+    fn the_too_many_clients_response_has_the_correct_content_length() {
         let text = std::str::from_utf8(super::TOO_MANY_CLIENTS_RESPONSE).unwrap();
         let (head, body) = text.split_once("\r\n\r\n").unwrap();
         assert!(

@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counters_keep_their_help_and_type() {
+    fn conversion_from_openmetrics_adds_the_total_suffix_to_counter_help_and_type_lines() {
         let open = "# HELP a_packets Datagrams, good and bad.\n# TYPE a_packets \
                     counter\na_packets_total{d=\"in\"} 1\n\
                     # HELP a_size_bytes Size.\n# TYPE a_size_bytes gauge\n# UNIT a_size_bytes \

@@ -119,7 +119,7 @@ pub struct PingResult {
     pub answered: u32,
     /// True if the agent encrypts gossip.
     pub encrypted: bool,
-    /// The size of a full-size datagram in bytes.
+    /// The agent's maximum datagram size in bytes, at which `full_udp` is measured.
     pub full_size: u64,
     /// The round-trip time of a full-size datagram.
     pub full_udp: Option<u64>,

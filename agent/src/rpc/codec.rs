@@ -437,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn arrays_are_read_by_position() {
+    fn an_array_decodes_into_struct_fields_by_position() {
         let expected = Sample {
             a: 7u8,
             b: "x".to_owned(),
@@ -446,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_value_of_a_repeated_field_counts() {
+    fn the_last_value_of_a_repeated_field_wins() {
         assert_eq!(read(&[0x82, 0xa1, b'A', 0xa1, b'x', 0xa1, b'A', 7]), Ok(7u8));
     }
 
@@ -501,7 +501,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_extensions_truncation_and_depth() {
+    fn decoding_rejects_extension_types_truncated_input_and_excessive_nesting() {
         assert!(decode_field::<String>(&[0xd4, 1, 1]).is_err());
         assert!(read::<String>(&[0x92, 1]).is_err());
         assert!(read::<String>(&[]).is_err());

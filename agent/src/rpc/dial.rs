@@ -249,7 +249,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn splits_as_go_does() {
+    fn host_and_port_are_split_as_in_go() {
         let cases = [
             ("127.0.0.1:7373", Ok(("127.0.0.1", "7373"))),
             (":1", Ok(("", "1"))),
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn common_errors_have_advice() {
+    async fn dial_errors_for_a_malformed_address_or_missing_socket_include_advice() {
         #[cfg(unix)]
         let dir = tempfile::tempdir().unwrap();
         #[cfg(unix)]

@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn reads_objects_from_small_pieces() {
+    async fn the_frame_reader_reassembles_objects_from_partial_reads() {
         let (ours, mut theirs) = tokio::io::duplex(3);
         let writer = tokio::spawn(async move {
             use tokio::io::AsyncWriteExt;

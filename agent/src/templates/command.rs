@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_run_counts_for_all_files_that_were_written_before_it() {
+    async fn a_shared_command_runs_once_for_all_files_written_before_it_starts() {
         let shared_command = SharedCommand::default();
         let written = watch::Sender::new(2);
         let runs = Cell::new(0);

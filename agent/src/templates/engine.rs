@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn filters_select_members_and_named_ones_are_counted() {
+    fn template_filters_select_members_and_rendering_counts_those_named_in_the_output() {
         let servers =
             "{% for m in alive | role('web') %}\nserver {{ m.host }}:{{ m.tags.http }};\n{% endfor %}\nend\n";
         assert_eq!(
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn the_filter_ready_never_leaves_a_service_without_members() {
+    fn the_ready_filter_never_removes_all_members_of_a_service() {
         let fails = ("unready", "web");
         for (extra_tags, expected) in [
             (vec![], "w1 w2"),

@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn links_stay_links_even_if_their_target_is_missing() {
+    fn writing_through_a_symlink_preserves_it_even_if_its_target_is_missing() {
         let dir = tempfile::tempdir().unwrap();
         let link = dir.path().join("link");
         let path = dir.path().join("a.conf");

@@ -259,7 +259,7 @@ enum StaleReason {
     /// An error.
     Failed(Problem),
     /// The template's check or command failed.
-    Command {
+    CommandFailed {
         what: &'static str,
         command: String,
         error_text: String,
@@ -294,7 +294,10 @@ impl<S: MemberSource> Task<S> {
                 )
                 .await;
             let is_list_incomplete = matches!(result, Err(StaleReason::IncompleteList(_)));
-            let failed = matches!(result, Err(StaleReason::Failed(_) | StaleReason::Command { .. }));
+            let failed = matches!(
+                result,
+                Err(StaleReason::Failed(_) | StaleReason::CommandFailed { .. })
+            );
             let is_current = result.is_ok();
             self.pending_write = None;
             self.record_result(result);
@@ -474,7 +477,7 @@ impl<S: MemberSource> Task<S> {
         }
 
         let run = async || match self.execute("command", command).await {
-            Err(StaleReason::Command { error_text, .. }) => Err(Problem::from(error_text)),
+            Err(StaleReason::CommandFailed { error_text, .. }) => Err(Problem::from(error_text)),
             _ => Ok(()),
         };
         let result = self.shared_command.run(
@@ -484,7 +487,7 @@ impl<S: MemberSource> Task<S> {
             self.spec.timeout,
             run,
         );
-        result.await.map_err(|error_text| StaleReason::Command {
+        result.await.map_err(|error_text| StaleReason::CommandFailed {
             what: "command",
             command: command.to_owned(),
             error_text: error_text.to_string(),
@@ -510,7 +513,7 @@ impl<S: MemberSource> Task<S> {
             output_limit: OutputLimit::Last(LOGGED_OUTPUT_MAX_BYTES),
             inherit_stderr: false,
         };
-        let stale_reason = |error_text: String| StaleReason::Command {
+        let stale_reason = |error_text: String| StaleReason::CommandFailed {
             what,
             command: command.to_owned(),
             error_text,
@@ -544,7 +547,7 @@ impl<S: MemberSource> Task<S> {
             Err(StaleReason::IncompleteList(stale_reason)) => (stale_reason, Level::INFO),
             Err(StaleReason::Held(stale_reason)) => (stale_reason, Level::WARN),
             Err(StaleReason::Failed(problem)) => (problem.to_string(), Level::ERROR),
-            Err(StaleReason::Command {
+            Err(StaleReason::CommandFailed {
                 what,
                 command,
                 error_text,

@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn objects_can_set_all_fields() {
+    fn a_json_template_definition_is_parsed_with_defaults_and_validated() {
         let full = r#"{"src": "a", "dst": "b", "command": "c", "check": "nginx -t -c {}", "min": 0, "wait": "2s",
             "mode": "0600", "timeout": "1m"}"#;
         let expected = Spec {

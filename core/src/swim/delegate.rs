@@ -126,7 +126,7 @@ pub trait Delegate {
     fn user_message(&mut self, now: Time, bytes: &[u8]);
     /// Returns true if the delegate has no broadcast to send.
     fn is_quiet(&self) -> bool;
-    /// Returns true if the delegate has a broadcast that is due in a packet with this [`Pace`].
+    /// Returns true if the delegate has a queued broadcast that `pace` selects, by transmit count and gossip target.
     fn has_due(&self, pace: Pace) -> bool;
     /// Like [`Delegate::has_due`], but only for urgent broadcasts, which membership updates must not delay.
     fn has_urgent(&self, _pace: Pace) -> bool {

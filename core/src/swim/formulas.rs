@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn push_pulls_slow_down_above_32_nodes() {
+    fn the_push_pull_interval_grows_above_32_nodes() {
         for (n, factor) in [
             (1, 1),
             (32, 1),

@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_are_read_from_the_kernels_table() {
+    fn temporary_and_deprecated_ipv6_flags_are_parsed_from_the_kernels_address_table() {
         let table = "fd000000000000000000000000000009 02 40 00 01     eth0\n\
                      fd000000000000000000000000000001 02 40 00 a0     eth0\n";
         let flags = |ip: &str| {

@@ -436,7 +436,7 @@ fn the_primary_key_history_is_bounded_and_deduplicated() {
 }
 
 #[test]
-fn a_host_whose_line_was_removed_no_longer_counts_as_absent() {
+fn an_absence_record_without_a_matching_host_line_is_dropped_on_load() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("list");
     std::fs::write(&path, "# absent since key 0123abcd removed\n").unwrap();

@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn revoking_a_host_keeps_its_revocations_but_cancels_its_restorations() {
+    fn revoking_a_host_keeps_the_revocations_it_issued_and_reinstates_those_it_lifted() {
         let mut list = sample_list();
         let id = add_statement(&mut list, A, Claim::Revoke(key(THIEF)));
         let is_revoked = |list: &HostList| Trust::of(list, TrustPolicy::All).sender_keys("thief").is_empty();
@@ -416,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn an_excluded_host_is_not_admitted_even_if_it_is_old_or_trusted() {
+    fn an_excluded_host_is_not_admitted_even_if_it_is_trusted_and_predates_the_theft() {
         let mut theft = theft_exclusion();
         theft.trusted.insert("thief".to_owned());
         assert!(!theft.admits("thief", "2026-03-01"));
@@ -441,13 +441,13 @@ mod tests {
     }
 
     #[test]
-    fn a_confirmation_of_the_first_key_is_not_stored() {
+    fn a_confirmation_of_a_hosts_first_seen_key_is_not_stored() {
         let statement = Statement::parse(&format!("confirms 1 {} {} a", key(A), key(10))).unwrap();
         assert!(!Trust::of(&sample_list(), TrustPolicy::All).should_store(key(B), &statement));
     }
 
     #[test]
-    fn a_flood_of_statements_is_limited_and_leaves_room_for_revocations() {
+    fn the_limits_on_stored_statements_do_not_block_another_hosts_revocation() {
         let void = Statement {
             id: u64::MAX,
             claim: Claim::Void(0),

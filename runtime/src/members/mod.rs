@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_member_has_the_address_that_this_host_can_use() {
+    fn members_get_their_site_local_address_and_unreachable_hosts_behind_nat_are_omitted() {
         let member = |name: &str, tag: Option<&str>| {
             Arc::new(Member {
                 name: name.into(),

@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn the_score_is_the_documented_one() {
+    fn the_ownership_score_is_the_sha256_prefix_of_the_member_and_job_names() {
         // printf 'web1\0backup' | sha256sum
         assert_eq!(score("web1", "backup"), 0xc835_763b_0150_7383);
     }
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn jobs_are_spread_and_only_those_of_a_lost_host_move() {
+    fn jobs_are_spread_over_hosts_and_only_those_of_a_lost_host_are_reassigned() {
         let names: Vec<String> = (1..=10).map(|number| format!("web{number}")).collect();
         let none = Tags::new();
         let keys = 0..1000;

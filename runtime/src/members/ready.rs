@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_or_negative_drain_tags_do_not_drain() {
+    fn a_drain_tag_that_is_empty_no_false_or_zero_does_not_drain_the_host() {
         for (reason, drains, written) in [
             ("disk", true, "disk"),
             ("none", true, "none"),

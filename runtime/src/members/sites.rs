@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_that_differ_only_in_case_or_spaces_get_one_warning() {
+    fn site_names_that_differ_only_in_case_or_spaces_get_one_warning() {
         let warnings = lookalike_warnings(["", " ", "A", "a", "b", "b ", "c"].into_iter());
         assert_eq!(warnings.len(), 2, "{warnings:?}");
         assert!(warnings[0].contains(r#""A" and "a""#) && warnings[1].contains(r#""b" and "b ""#));

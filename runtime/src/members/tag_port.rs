@@ -17,7 +17,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ports_parse_leniently_but_only_canonical_ones_are_plain() {
+    fn a_port_with_a_leading_zero_or_plus_sign_parses_but_is_not_canonical() {
         for (text, port, plain) in [
             ("1", Some(1), true),
             ("65535", Some(65535), true),

@@ -194,7 +194,7 @@ mod tests {
     ];
 
     #[test]
-    fn the_states_of_the_store_and_the_log_decide_how_a_node_starts() {
+    fn each_combination_of_store_and_log_state_selects_the_expected_recovery_action() {
         for &(store, log, expected) in DECISIONS {
             let log_state = log.state();
             let store_state = store.state(&log_state);

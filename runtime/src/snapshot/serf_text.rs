@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_without_a_known_line_is_refused() {
+    fn a_nonempty_file_without_any_serf_snapshot_line_is_rejected() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("snapshot");
         let refusal = || match read(&path, ReadOptions::default()) {

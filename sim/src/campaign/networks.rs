@@ -40,7 +40,7 @@ impl Run {
         let addr = self.world.host(host).addr();
         self.log(format!("{} now has {addr} on {interface}", host.0));
 
-        // The guests that name this gateway look its name up again.
+        // Simulate a new DNS lookup on each guest that has this gateway as its `-via`.
         let via = Some(host.0);
         for guest in self.hosts_where(|run, guest| run.plan_of(guest).role == Role::Guest { via }) {
             self.world.host_mut(guest).via = Some(addr);

@@ -96,7 +96,7 @@ impl Run {
         ]);
         for stolen in &candidates[..2] {
             let chosen: Vec<HostId> = candidates.iter().copied().filter(|host| host != stolen).collect();
-            self.exclude_all_but(&chosen, remaining);
+            self.start_exclusive_rotation(&chosen, remaining);
             let pause = Duration::from_millis(self.rng.random_range(0..150));
             self.watch.run_for(&mut self.world, pause);
         }
@@ -108,7 +108,7 @@ impl Run {
         self.watch.replace(vec![Box::new(TrueSuccess::new(Some(stolen)))]);
         if self.rng.random_range(0..4) > 0 {
             self.run_under_attack(Some(&mut thief), 0..300);
-            self.exclude_all_but(remaining, remaining);
+            self.start_exclusive_rotation(remaining, remaining);
             self.await_rotations(remaining, Some(&mut thief));
             self.run_under_attack(Some(&mut thief), 500..501);
         }
@@ -128,7 +128,7 @@ impl Run {
         self.change_by_hand(&mut thief, remaining);
     }
 
-    fn exclude_all_but(&mut self, chosen: &[HostId], leaders: &[HostId]) {
+    fn start_exclusive_rotation(&mut self, chosen: &[HostId], leaders: &[HostId]) {
         let hosts: BTreeSet<String> = chosen
             .iter()
             .map(|&host| self.world.host(host).name().to_owned())

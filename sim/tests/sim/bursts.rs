@@ -49,7 +49,7 @@ fn missed_deliveries(world: &World, hosts: &[HostId], count: usize) -> usize {
 
 #[test]
 #[ignore = "slow"]
-fn a_burst_of_thousands_reaches_all() {
+fn a_burst_of_thousands_of_events_reaches_every_member() {
     for (senders, each) in [(1, 8000), (3, 3000)] {
         for seed in 1..=2 {
             let (mut world, hosts) = idle_cluster(seed, Link::lan());

@@ -250,7 +250,7 @@ fn assert_exemptions_are_rare(outcomes: &[Outcome]) {
 
 #[test]
 #[ignore = "slow"]
-fn no_promise_is_broken_in_200_worlds() {
+fn all_invariants_hold_for_200_fixed_seeds() {
     let outcomes = run_seeds(FIXED_SEEDS);
     assert_no_findings(&outcomes);
 

@@ -74,7 +74,7 @@ fn send_event(world: &mut World, host: HostId) {
 }
 
 #[test]
-fn an_event_that_overtakes_one_of_the_same_sender_is_noticed() {
+fn the_checker_detects_one_senders_events_delivered_out_of_order() {
     let found = finding_for_bug(
         None,
         || Box::new(InOrder::default()),
@@ -110,7 +110,7 @@ fn suspect_falsely(world: &mut World, hosts: &[HostId]) {
 }
 
 #[test]
-fn a_living_node_that_cannot_refute_is_noticed() {
+fn the_checker_detects_a_live_node_that_stays_listed_as_failed() {
     let found = finding_for_bug(
         None,
         || Box::new(LivingStay::default()),
@@ -125,7 +125,7 @@ fn a_living_node_that_cannot_refute_is_noticed() {
 }
 
 #[test]
-fn a_false_failure_is_noticed_at_once() {
+fn the_checker_detects_a_healthy_node_being_declared_failed() {
     let found = finding_for_bug(
         None,
         || Box::new(NoFalseFailure::default()),
@@ -155,7 +155,7 @@ fn a_host_with_blocked_io_may_be_declared_failed() {
 }
 
 #[test]
-fn a_dead_node_that_seems_to_answer_is_noticed() {
+fn the_checker_detects_a_dead_node_that_stays_listed_as_alive() {
     let found = finding_for_bug(
         None,
         || Box::new(DeadFail::default()),
@@ -173,7 +173,7 @@ fn a_dead_node_that_seems_to_answer_is_noticed() {
 }
 
 #[test]
-fn a_stale_member_list_is_noticed() {
+fn the_checker_detects_a_stale_member_list() {
     let found = finding_for_bug(
         None,
         || Box::new(ViewsAgree::default()),
@@ -189,7 +189,7 @@ fn a_stale_member_list_is_noticed() {
 }
 
 #[test]
-fn an_event_that_is_lost_or_doubled_is_noticed() {
+fn the_checker_detects_a_lost_or_duplicated_event() {
     let scenario = |world: &mut World, hosts: &[HostId], watch: &mut Watch| {
         send_event(world, hosts[0]);
         watch.run_for(world, secs(600));
@@ -203,7 +203,7 @@ fn an_event_that_is_lost_or_doubled_is_noticed() {
 }
 
 #[test]
-fn a_member_that_has_stopped_gossiping_is_noticed() {
+fn the_checker_detects_a_member_that_has_stopped_gossiping() {
     let found = finding_for_bug(
         None,
         || Box::new(Gossips::default()),
@@ -217,7 +217,7 @@ fn a_member_that_has_stopped_gossiping_is_noticed() {
 }
 
 #[test]
-fn a_lost_answer_and_a_handler_that_runs_twice_are_noticed() {
+fn the_checker_detects_a_lost_query_response_and_a_query_handled_twice() {
     let scenario = |world: &mut World, hosts: &[HostId], watch: &mut Watch| {
         world.host_mut(hosts[4]).responder = Some(b"answer".to_vec());
         world.net.links.cut(hosts[2], hosts[4]);
@@ -233,7 +233,7 @@ fn a_lost_answer_and_a_handler_that_runs_twice_are_noticed() {
 }
 
 #[test]
-fn clocks_that_go_backwards_are_noticed() {
+fn the_checker_detects_a_decreasing_incarnation_or_lamport_clock() {
     // All cases plant the same bug. They differ in what the node sends before it loses its state.
     let forget_after = |action: fn(&mut World, HostId)| {
         let run = |with_fault: bool| {
@@ -277,7 +277,7 @@ fn clocks_that_go_backwards_are_noticed() {
 }
 
 #[test]
-fn a_snapshot_lost_in_a_restart_is_noticed() {
+fn the_checkers_detect_a_snapshot_lost_in_a_restart() {
     let found = |fault: Option<fn(HostId) -> Fault>| {
         let mut world = World::new(WorldConfig::new(4));
         let hosts: Vec<_> = (0..4)
@@ -356,7 +356,7 @@ fn restart(world: &mut World, hosts: &[HostId], watch: &mut Watch) {
 }
 
 #[test]
-fn an_event_that_a_restarted_host_skips_is_noticed() {
+fn the_checker_detects_an_event_that_a_restarted_host_skips() {
     let checker = || Box::new(ExactlyOnce::default()) as Box<dyn Checker>;
     let found = findings_with_snapshots(checker, Fault::SwallowEvent, |world, hosts, watch| {
         world.crash(hosts[2]);
@@ -369,7 +369,7 @@ fn an_event_that_a_restarted_host_skips_is_noticed() {
 }
 
 #[test]
-fn a_member_whose_host_key_nobody_gets_is_noticed() {
+fn the_checker_detects_a_member_that_lacks_a_peers_host_key() {
     let found = finding_for_bug(
         Some(KEY),
         || Box::new(KnowHostKeys::default()),
@@ -385,7 +385,7 @@ fn a_member_whose_host_key_nobody_gets_is_noticed() {
 }
 
 #[test]
-fn a_node_that_sends_unstored_clocks_is_noticed() {
+fn the_checker_detects_clock_values_sent_before_they_are_stored() {
     // Peers receive the messages, and the node crashes before its disk has stored the clocks. A hung disk delays output
     // for 250 ms, and a failed disk exempts the node.
     let checker = || Box::new(KeepsWord::default()) as Box<dyn Checker>;
@@ -410,7 +410,7 @@ fn a_node_that_sends_unstored_clocks_is_noticed() {
 }
 
 #[test]
-fn a_second_handling_of_a_stored_event_is_noticed() {
+fn the_checker_detects_an_event_or_query_handled_again_after_a_restart() {
     let checker = || Box::new(HandledOnce::default()) as Box<dyn Checker>;
     let found = findings_with_snapshots(checker, Fault::SkipRecords, |world, hosts, watch| {
         send_event(world, hosts[0]);
@@ -426,7 +426,7 @@ fn a_second_handling_of_a_stored_event_is_noticed() {
 }
 
 #[test]
-fn a_disk_that_gets_no_records_is_noticed() {
+fn the_checker_detects_records_that_are_never_written_to_disk() {
     let checker = || Box::new(Recorded::default()) as Box<dyn Checker>;
     let found = findings_with_snapshots(checker, Fault::SkipCommits, |world, hosts, watch| {
         world.set_disk(hosts[2], Disk::Fails);
@@ -440,7 +440,7 @@ fn a_disk_that_gets_no_records_is_noticed() {
 
 #[test]
 #[ignore = "slow"]
-fn a_table_that_only_grows_is_noticed() {
+fn the_checker_detects_a_table_that_grows_without_bound() {
     let found = finding_for_bug(
         None,
         || Box::new(WithinBounds::default()),
@@ -464,7 +464,7 @@ fn a_table_that_only_grows_is_noticed() {
 }
 
 #[test]
-fn an_unencrypted_packet_is_noticed() {
+fn the_checker_detects_an_unencrypted_datagram_or_stream_message() {
     let checker = || {
         let ring = Keyring::new(KEY.parse::<Key>().expect("a key"));
         Box::new(Sealed::new(ring, Vec::new(), vec![b"hidden".to_vec()])) as Box<dyn Checker>
@@ -484,7 +484,7 @@ fn an_unencrypted_packet_is_noticed() {
 }
 
 #[test]
-fn a_packet_that_leaks_plaintext_is_noticed() {
+fn the_checker_detects_the_plaintext_traffic_of_an_unencrypted_cluster() {
     // Ineffective encryption cannot be planted, so the checker is run on an unencrypted world instead.
     let (mut world, hosts) = cluster(None);
     let ring = Keyring::new(KEY.parse::<Key>().expect("a key"));
@@ -515,7 +515,7 @@ fn a_packet_that_leaks_plaintext_is_noticed() {
 }
 
 #[test]
-fn a_rotation_that_cuts_a_member_off_is_noticed() {
+fn the_checker_detects_a_key_rotation_that_locks_a_member_out() {
     let found = finding_for_bug(
         Some(KEY),
         || Box::new(QuietRotation::default()),

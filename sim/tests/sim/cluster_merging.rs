@@ -61,7 +61,7 @@ fn partitions_that_share_a_seed_name_merge_within_30_s() {
 }
 
 #[test]
-fn a_node_that_joins_only_itself_goes_on_trying() {
+fn retry_join_continues_while_the_seed_name_resolves_only_to_the_node_itself() {
     for seed in SEEDS {
         let mut world = World::new(WorldConfig::new(seed));
         let hosts = world.add_many(2);

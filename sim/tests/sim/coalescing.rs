@@ -115,7 +115,7 @@ fn assert_all_handle(world: &World, hosts: &[HostId], versions: RangeInclusive<u
 }
 
 #[test]
-fn events_sent_apart_during_an_outage_are_all_handled_in_order() {
+fn events_sent_seconds_apart_in_an_outage_are_neither_coalesced_nor_reordered() {
     for (count, serf_members) in [(2, 0), (2, 1), (3, 0), (5, 2)] {
         for seed in SEEDS {
             let (mut world, hosts) = cluster(seed, "wan", count, serf_members);
@@ -130,7 +130,7 @@ fn events_sent_apart_during_an_outage_are_all_handled_in_order() {
 }
 
 #[test]
-fn events_sent_apart_while_all_peers_are_listed_as_failed_are_all_handled_in_order() {
+fn events_sent_seconds_apart_with_all_peers_failed_are_neither_coalesced_nor_reordered() {
     for seed in SEEDS {
         let (mut world, hosts) = cluster(seed, "lan", 5, 0);
         let (sender, others) = hosts.split_at(1);
@@ -151,7 +151,7 @@ fn events_sent_apart_while_all_peers_are_listed_as_failed_are_all_handled_in_ord
 }
 
 #[test]
-fn events_sent_apart_and_held_behind_a_gap_are_all_handled() {
+fn events_sent_seconds_apart_and_held_for_a_missing_predecessor_are_not_coalesced() {
     let (mut world, hosts) = cluster(1, "wan", 3, 0);
     world.net.links.partition(&hosts[..2], &hosts[2..]);
     deploy(&mut world, hosts[1], 1..=1, secs(2));
@@ -182,7 +182,7 @@ fn cluster_during_retransmission(seed: u64, events: u8) -> (World, Vec<HostId>) 
 }
 
 #[test]
-fn a_new_event_neither_waits_for_the_repeats_nor_overtakes_them() {
+fn a_new_event_neither_waits_for_retransmitted_events_nor_overtakes_them() {
     for missed in [32, 40] {
         for seed in SEEDS {
             let (mut world, hosts) = cluster_during_retransmission(seed, missed);
@@ -202,7 +202,7 @@ fn a_new_event_neither_waits_for_the_repeats_nor_overtakes_them() {
 }
 
 #[test]
-fn a_host_that_leaves_or_stops_sends_its_remaining_repeats() {
+fn a_host_that_leaves_or_stops_flushes_its_pending_event_retransmissions() {
     for leaves in [true, false] {
         for seed in SEEDS {
             let (mut world, hosts) = cluster_during_retransmission(seed, 32);
@@ -236,7 +236,7 @@ fn cluster_after_offline_boot(seed: u64, pause: Duration) -> (World, Vec<HostId>
 }
 
 #[test]
-fn events_sent_apart_at_boot_are_all_handled_in_order() {
+fn events_sent_seconds_apart_at_boot_are_neither_coalesced_nor_reordered() {
     for seed in SEEDS {
         let (world, hosts) = cluster_after_offline_boot(seed, secs(4));
         assert_all_handle(&world, &hosts, 1..=3, &format!("seed {seed}"));

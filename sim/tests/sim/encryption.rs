@@ -16,7 +16,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 /// `FYRD_SEEDS=0..500` runs other worlds.
 #[test]
 #[ignore = "slow"]
-fn no_member_fails_and_no_event_is_lost_in_the_three_steps() {
+fn enabling_encryption_in_three_steps_causes_no_false_failure_and_loses_no_event() {
     let seeds = std::env::var("FYRD_SEEDS").ok().and_then(|text| {
         let (first, end) = text.split_once("..")?;
         Some(first.parse().ok()?..end.parse().ok()?)
@@ -50,7 +50,7 @@ fn no_member_fails_and_no_event_is_lost_in_the_three_steps() {
 
 #[test]
 #[ignore = "slow"]
-fn members_fail_if_a_step_is_skipped() {
+fn skipping_a_step_of_enabling_encryption_causes_false_failures() {
     for steps in [[Decrypts, Done], [Encrypts, Done]] {
         let findings = |seed| campaign::encrypt(seed, &steps).findings;
         let mut promises = (0..4).flat_map(findings).map(|finding| finding.promise);
@@ -84,7 +84,7 @@ fn list_keys(world: &mut World, host: HostId) -> Answer {
 }
 
 #[test]
-fn key_commands_and_host_keys_wait_for_the_last_step() {
+fn key_commands_and_host_key_exchange_work_only_once_encryption_is_enforced() {
     let (mut world, hosts) = cluster(Encrypts);
     assert!(matches!(list_keys(&mut world, hosts[0]), Answer::Failed(_)));
     let Answer::Keys(report) = list_keys(&mut world, hosts[1]) else {
@@ -103,7 +103,7 @@ fn key_commands_and_host_keys_wait_for_the_last_step() {
 }
 
 #[test]
-fn a_key_command_is_neither_obeyed_nor_forwarded_before_the_last_step() {
+fn a_key_command_is_neither_applied_nor_forwarded_until_encryption_is_enforced() {
     for (step, keys) in [(Encrypts, 1), (Done, 2)] {
         for is_relayed in [false, true] {
             let (mut world, hosts) = cluster(step);

@@ -237,7 +237,7 @@ fn an_event_flood_is_rate_limited_to_what_serf_peers_can_process() {
 
 #[test]
 #[ignore = "slow"]
-fn a_burst_arrives_whole_within_half_a_second() {
+fn a_burst_of_300_events_usually_reaches_every_member_within_half_a_second() {
     let mut late = 0;
     // Under loss, gossip may miss one of the 300 × 60 deliveries. The digests in acks then trigger a repair.
     for (loss, seed) in [(0.0, 1), (0.0, 2), (0.0, 3), (0.0, 4), (0.0, 5), (0.05, 5)] {

@@ -230,7 +230,7 @@ fn neither_a_replay_nor_a_duplicate_name_takes_over_a_guests_port() {
 }
 
 #[test]
-fn a_guest_that_has_left_makes_room_for_another() {
+fn the_gateway_port_of_a_guest_that_has_left_is_reused_for_another_guest() {
     for seed in SEEDS {
         let mut world = World::new(WorldConfig::new(seed));
         let hosts = world.cluster(3);
@@ -305,7 +305,7 @@ fn streams_reach_a_guest() {
 
 #[test]
 #[ignore = "slow"]
-fn all_promises_hold_in_a_cluster_with_guests() {
+fn all_invariants_hold_in_a_cluster_with_guests() {
     for seed in SEEDS {
         let mut world = World::new(WorldConfig::new(seed));
         world.net.links.change_all(|link| link.loss = 0.02);
@@ -445,7 +445,7 @@ fn a_guest_moves_at_once_although_packets_of_its_stopping_gateway_are_lost() {
 
 /// Members probe the old address before they accept the new one, and the old gateway is still relaying.
 #[test]
-fn a_guest_that_leaves_a_living_gateway_does_not_answer_there() {
+fn failover_from_a_live_gateway_causes_no_name_conflict_or_false_failure() {
     for seed in SEEDS {
         let (mut world, hosts, laptop) = cluster_with_two_gateways(seed);
         world.end_gateway(hosts[0], true);
@@ -602,7 +602,7 @@ fn a_gateway_with_a_broken_disk_keeps_its_guests_and_takes_new_ones() {
 }
 
 #[test]
-fn guests_that_have_joined_leave_no_streams_behind() {
+fn a_gateway_has_no_pending_streams_after_a_guest_has_joined() {
     for seed in SEEDS {
         let (world, hosts, _) = cluster_with_guest(seed);
         let lengths = world.node(hosts[0]).lengths();
@@ -612,7 +612,7 @@ fn guests_that_have_joined_leave_no_streams_behind() {
 }
 
 #[test]
-fn a_guest_gets_long_answers_of_many_members_at_once() {
+fn a_guest_receives_large_query_responses_from_40_members_at_once() {
     for seed in SEEDS {
         let mut world = World::new(WorldConfig::new(seed));
         let hosts = world.cluster(40);

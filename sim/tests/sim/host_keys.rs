@@ -72,7 +72,7 @@ fn a_new_host_and_3000_others_know_each_others_keys_within_a_minute() {
 }
 
 #[test]
-fn a_restart_costs_three_requests_and_an_idle_cluster_none() {
+fn a_restarted_host_sends_three_to_six_host_key_requests_and_an_idle_cluster_none() {
     let (mut world, hosts) = settled(60, 0.0);
     world.tap();
     world.run_for(MINUTE * 5);
@@ -92,7 +92,7 @@ fn a_restart_costs_three_requests_and_an_idle_cluster_none() {
 }
 
 #[test]
-fn a_changed_key_is_noticed_even_if_the_restart_is_not() {
+fn peers_learn_a_changed_host_key_after_a_restart_too_quick_to_be_detected() {
     for change in [World::install_host_key, World::swap_host_key] {
         let (mut world, hosts) = settled(60, 0.05);
         world.crash(hosts[7]);
@@ -121,7 +121,7 @@ fn dedicated_datagrams(world: &mut World) -> usize {
 }
 
 #[test]
-fn in_a_mass_start_most_requests_and_answers_travel_with_the_probes() {
+fn a_mass_start_piggybacks_most_host_key_messages_on_probes() {
     let (mut world, hosts) = fleet(50, 0.0);
     world.tap();
     for host in &hosts {
@@ -160,7 +160,7 @@ fn a_staggered_start_piggybacks_most_requests_on_probes() {
 
 #[test]
 #[ignore = "slow"]
-fn members_that_no_probe_reaches_in_ten_minutes_are_asked_at_two_requests_a_second() {
+fn host_keys_still_missing_after_ten_minutes_are_requested_at_two_per_second() {
     let (mut world, hosts) = fleet(250, 0.0);
     for host in &hosts {
         world.install_host_key(*host);

@@ -202,7 +202,7 @@ fn a_prune_with_the_inferred_lamport_time_of_a_leave_is_applied() {
 }
 
 #[test]
-fn no_lamport_time_silences_a_cluster() {
+fn a_huge_forged_lamport_time_does_not_block_later_messages() {
     for ltime in [
         1 << 40,
         (1 << 40) + 3,
@@ -522,7 +522,7 @@ fn forged_members_cannot_exceed_the_member_limit() {
 }
 
 #[test]
-fn a_flood_of_events_and_endless_queries_leaves_room_for_new_ones() {
+fn new_events_and_queries_are_still_delivered_when_a_flood_fills_their_buffers() {
     let (world, mut node) = lone_node();
     let now = world.now();
     while node.poll_effect().is_some() {}

@@ -20,13 +20,13 @@ const KNOWN_BUGS: &[(&str, &[&str])] = &[
         "mb#357: counts in a push/pull header allocate memory",
         &[
             "tests/agent/network/hostile.rs: oversized_length_headers_allocate_no_memory",
-            "core/tests/wire/properties.rs: a_header_that_promises_2_to_the_31_nodes_is_refused_before_any_comes",
+            "core/tests/wire/properties.rs: an_excessive_node_count_is_refused_at_the_header",
         ],
     ),
     (
         "mb#362: 198 KB of LZW become 256 MiB",
         &[
-            "core/tests/wire/properties.rs: a_bomb_is_refused_with_bounded_memory",
+            "core/tests/wire/properties.rs: a_decompression_bomb_is_refused_with_bounded_memory",
             "tests/agent/network/hostile.rs: an_encrypted_agent_survives_decompression_bombs",
         ],
     ),
@@ -52,7 +52,7 @@ const KNOWN_BUGS: &[(&str, &[&str])] = &[
     (
         "a Lamport time near 2^64 makes all later events too old",
         &[
-            "sim/tests/sim/hostile.rs: no_lamport_time_silences_a_cluster",
+            "sim/tests/sim/hostile.rs: a_huge_forged_lamport_time_does_not_block_later_messages",
             "core/src/serf/lamport.rs: a_lamport_time_far_above_the_limit_is_rejected",
         ],
     ),
@@ -69,7 +69,7 @@ const KNOWN_BUGS: &[(&str, &[&str])] = &[
     (
         "mb#370: a forged leave takes another node's address",
         &[
-            "sim/tests/sim/known_serf_bugs.rs: a_forged_leave_moves_no_name_to_another_address",
+            "sim/tests/sim/known_serf_bugs.rs: a_forged_leave_and_alive_cannot_take_over_a_members_name",
             "core/src/swim/liveness/tests.rs: a_members_new_address_needs_no_verification_after_a_leave",
         ],
     ),
@@ -115,16 +115,16 @@ const KNOWN_BUGS: &[(&str, &[&str])] = &[
     // Operations and scale.
     (
         "consul#3705, #7960, #14200: storms of intents",
-        &["sim/tests/sim/known_serf_bugs.rs: a_flood_of_intents_keeps_the_queues_bounded"],
+        &["sim/tests/sim/known_serf_bugs.rs: intent_queues_stay_bounded_under_a_flood_of_joins_and_leaves"],
     ),
     (
         "mb#299, mb#243: membership traffic starves user events",
-        &["sim/tests/sim/serf.rs: a_storm_of_joining_nodes_does_not_keep_events_and_leaves_waiting"],
+        &["sim/tests/sim/serf.rs: a_mass_join_does_not_starve_user_events"],
     ),
     (
         "serf#269, consul#916: one half-detached node makes others flap",
         &[
-            "sim/tests/sim/membership.rs: a_half_detached_node_makes_no_healthy_one_fail",
+            "sim/tests/sim/membership.rs: a_node_with_heavy_packet_loss_gets_no_healthy_member_declared_failed",
             "sim/tests/sim/isolation.rs: hosts_with_blocked_io_rarely_declare_healthy_ones_failed",
             "tests/agent/network/faults.rs: one_way_link_failures_cause_no_lasting_failure",
         ],
@@ -132,8 +132,8 @@ const KNOWN_BUGS: &[(&str, &[&str])] = &[
     (
         "serf#359, #604: members stuck in leaving; a failed broadcast aborts the leave",
         &[
-            "sim/tests/sim/membership.rs: a_leave_completes_alone_with_all_peers_dead_and_cut_off",
-            "sim/tests/sim/membership.rs: a_leave_during_a_join_is_not_taken_back_by_the_join",
+            "sim/tests/sim/membership.rs: a_leave_completes_without_peers_or_when_all_peers_are_dead",
+            "sim/tests/sim/membership.rs: a_pending_join_does_not_undo_a_leave",
         ],
     ),
     (
@@ -322,7 +322,7 @@ fn a_stale_alive_does_not_resurrect_the_dead() {
 }
 
 #[test]
-fn a_forged_leave_moves_no_name_to_another_address() {
+fn a_forged_leave_and_alive_cannot_take_over_a_members_name() {
     for seed in SEEDS {
         let (mut world, hosts) = cluster(seed, 5);
         let owner = world.host(hosts[2]).addr();
@@ -368,7 +368,7 @@ fn a_forged_leave_moves_no_name_to_another_address() {
 }
 
 #[test]
-fn a_flood_of_intents_keeps_the_queues_bounded() {
+fn intent_queues_stay_bounded_under_a_flood_of_joins_and_leaves() {
     let (mut world, hosts) = cluster(71, 10);
     let invented: Vec<String> = (0..20).map(|index| format!("unknown-{index}")).collect();
     let names: Vec<String> = hosts[1..]

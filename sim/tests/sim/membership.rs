@@ -104,7 +104,7 @@ fn nodes_that_join_in_a_chain_all_see_each_other() {
 }
 
 #[test]
-fn a_node_that_was_alone_for_long_still_announces_itself_when_a_peer_comes() {
+fn a_lone_node_keeps_its_alive_broadcast_queued_until_a_peer_joins() {
     // The first alive message of n0 must stay queued until there is a peer to receive it.
     let mut world = world(5);
     let hosts = world.add_many(2);
@@ -147,7 +147,7 @@ fn names_in_alive_messages(plain: &[u8]) -> Vec<String> {
 }
 
 #[test]
-fn a_crashed_node_fails_everywhere_within_the_bound_and_not_before_the_minimum() {
+fn all_members_declare_a_crashed_node_failed_within_the_detection_time_bounds() {
     for seed in SEEDS {
         for count in [3, 8, 20] {
             let mut world = world(seed);
@@ -186,7 +186,7 @@ fn a_crashed_node_fails_everywhere_within_the_bound_and_not_before_the_minimum()
 }
 
 #[test]
-fn a_node_frozen_for_less_than_the_suspicion_refutes_and_never_fails() {
+fn a_node_paused_for_less_than_the_suspicion_timeout_refutes_and_is_not_declared_failed() {
     let mut suspected = 0;
     for seed in SEEDS {
         let mut world = world(seed);
@@ -294,7 +294,7 @@ fn a_restarted_node_with_incarnation_one_is_alive_everywhere_again() {
 }
 
 #[test]
-fn a_graceful_leave_is_seen_as_such_by_all() {
+fn all_members_list_a_node_that_leaves_gracefully_as_left_and_never_as_failed() {
     for seed in SEEDS {
         for loss in [0.0, 0.2] {
             let mut world = world(seed);
@@ -334,7 +334,7 @@ fn a_graceful_leave_is_seen_as_such_by_all() {
 }
 
 #[test]
-fn a_leave_completes_alone_with_all_peers_dead_and_cut_off() {
+fn a_leave_completes_without_peers_or_when_all_peers_are_dead() {
     for seed in SEEDS {
         let mut alone = world(seed);
         let host = alone.add("solo");
@@ -354,7 +354,7 @@ fn a_leave_completes_alone_with_all_peers_dead_and_cut_off() {
 }
 
 #[test]
-fn a_leave_during_a_join_is_not_taken_back_by_the_join() {
+fn a_pending_join_does_not_undo_a_leave() {
     for seed in SEEDS {
         for before_timeout in [9500, 9700, 9900, 9990] {
             let mut world = world(seed);
@@ -640,7 +640,7 @@ fn a_link_that_works_one_way_only_fails_no_member() {
 
 #[test]
 #[ignore = "slow"]
-fn a_half_detached_node_makes_no_healthy_one_fail() {
+fn a_node_with_heavy_packet_loss_gets_no_healthy_member_declared_failed() {
     for seed in SEEDS {
         let mut world = world(seed);
         let hosts = world.cluster(10);
@@ -664,7 +664,7 @@ fn a_half_detached_node_makes_no_healthy_one_fail() {
 }
 
 #[test]
-fn a_cluster_that_loses_most_nodes_at_once_learns_it_and_takes_them_back() {
+fn survivors_detect_a_mass_failure_and_reconnect_to_the_restarted_nodes() {
     for seed in SEEDS {
         let mut world = world(seed);
         let hosts = world.cluster(15);

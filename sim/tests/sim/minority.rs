@@ -37,7 +37,7 @@ fn hears_nobody(world: &World, host: HostId) -> bool {
 
 #[test]
 #[ignore = "slow"]
-fn the_survivors_of_half_a_cluster_never_count_as_alone() {
+fn survivors_of_losing_half_the_cluster_never_report_that_no_peer_is_reachable() {
     let mut isolations = 0;
     for (seed, profile) in SEEDS.flat_map(|seed| [(seed, "lan"), (seed, "wan")]) {
         let (mut world, hosts) = cluster(seed, profile, 6);
@@ -64,7 +64,7 @@ fn the_survivors_of_half_a_cluster_never_count_as_alone() {
 }
 
 #[test]
-fn a_host_is_in_a_minority_only_while_it_hears_a_member() {
+fn a_host_reports_being_in_a_minority_only_while_some_peer_is_reachable() {
     for (seed, count) in SEEDS.flat_map(|seed| [(seed, 3), (seed, 6)]) {
         let (mut world, hosts) = cluster(seed, "wan", count);
         let balancer = hosts[0];
@@ -137,7 +137,7 @@ fn failures_during_isolation_stay_unconfirmed_until_force_leave() {
 }
 
 #[test]
-fn a_dead_member_reported_alive_after_a_partition_is_routed_only_until_it_fails() {
+fn a_dead_member_reported_alive_after_a_partition_is_routable_only_until_declared_failed() {
     let (mut world, hosts) = cluster(1, "lan", 7);
     let (balancers, servers) = hosts.split_at(2);
     world.net.links.partition(balancers, servers);

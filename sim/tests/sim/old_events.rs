@@ -264,7 +264,7 @@ fn hosts_moved_to_another_cluster_neither_import_nor_replay_events() {
 }
 
 #[test]
-fn equal_host_names_under_another_key_are_another_cluster() {
+fn old_events_do_not_cross_between_clusters_with_equal_host_names_but_different_keys() {
     for seed in SEEDS {
         let mut world = encrypted_world(seed);
         let staging = cluster(&mut world, &["web1", "web2", "web3"], &key(1));
@@ -317,7 +317,7 @@ fn a_moved_host_gets_an_event_whose_lamport_time_its_old_cluster_has_used() {
 }
 
 #[test]
-fn a_clone_offers_no_events_even_to_the_members_of_its_original() {
+fn a_cloned_host_sends_no_stored_events_even_to_a_member_named_in_its_snapshot() {
     for seed in SEEDS {
         let mut world = encrypted_world(seed);
         let staging = cluster(&mut world, &["a", "clone"], &key(1));
@@ -337,7 +337,7 @@ fn a_clone_offers_no_events_even_to_the_members_of_its_original() {
 }
 
 #[test]
-fn a_cluster_that_is_rebuilt_around_one_old_disk_runs_none_of_its_events() {
+fn a_rebuilt_cluster_gets_no_old_events_from_a_host_that_kept_its_snapshot() {
     for seed in SEEDS {
         let mut world = encrypted_world(seed);
         let old = cluster(&mut world, &["a", "b", "c"], &key(1));
@@ -355,7 +355,7 @@ fn a_cluster_that_is_rebuilt_around_one_old_disk_runs_none_of_its_events() {
 }
 
 #[test]
-fn a_cluster_whose_hosts_all_restart_passes_on_what_some_had_missed() {
+fn missed_events_are_delivered_after_a_full_cluster_restart() {
     // From 12 members on, push/pulls carry only the ranges that differ.
     for (seed, size) in SEEDS.into_iter().zip([2, 3, 5, 14]) {
         let mut world = encrypted_world(seed);
@@ -399,7 +399,8 @@ fn stored_events_are_still_offered_after_meeting_only_a_failed_member() {
         send(&mut world, a, "v1");
         world.run_for(secs(5));
 
-        // The second crash comes before `b` has refuted, which would let `a` recognise its cluster.
+        // The second iteration crashes both before `b` can refute its failure. Otherwise `a` would see `b` alive,
+        // and recognise its cluster by that.
         for next in [b, c] {
             world.crash(a);
             world.crash(b);
@@ -440,7 +441,7 @@ fn stored_events_are_still_offered_after_meeting_a_new_host_first() {
 }
 
 #[test]
-fn a_host_that_has_left_and_joins_again_passes_on_what_others_had_missed() {
+fn a_host_that_leaves_and_rejoins_still_sends_peers_the_events_that_they_missed() {
     for seed in SEEDS {
         let mut world = encrypted_world(seed);
         let all = cluster(&mut world, &["a", "b"], &key(1));
@@ -494,7 +495,7 @@ fn seeds_without_state(world: &mut World) -> [HostId; 3] {
 }
 
 #[test]
-fn a_fresh_node_that_is_dialled_skips_old_events_unless_it_replays() {
+fn a_fresh_node_that_a_peer_dials_skips_old_events_unless_replay_is_set() {
     for (seed, replay) in SEEDS.into_iter().zip([false, false, false, true]) {
         let mut world = World::new(WorldConfig::new(seed));
         let [fresh, _, member] = seeds_without_state(&mut world);
@@ -556,7 +557,7 @@ fn peers_with_different_events(world: &mut World, stop: fn(&mut World, HostId)) 
 }
 
 #[test]
-fn a_host_that_has_left_for_good_skips_the_old_events_of_every_seed() {
+fn a_host_that_joins_again_after_a_leave_skips_the_old_events_of_every_seed() {
     for seed in SEEDS {
         let mut world = encrypted_world(seed);
         let [behind, ahead, away] = peers_with_different_events(&mut world, leave);
@@ -572,7 +573,7 @@ fn a_host_that_has_left_for_good_skips_the_old_events_of_every_seed() {
 
 /// The agent stores the start of a handler for a fetched event first, because that handler may have caused the crash.
 #[test]
-fn events_count_as_fetched_from_every_peer_but_only_just_after_a_restart() {
+fn push_pull_events_from_any_peer_are_marked_as_fetched_only_just_after_a_restart() {
     for seed in SEEDS {
         let mut world = encrypted_world(seed);
         let [behind, ahead, away] = peers_with_different_events(&mut world, World::crash);

@@ -120,7 +120,7 @@ impl Fleet {
 
 #[test]
 #[ignore = "slow"]
-fn hosts_that_return_together_skip_the_jobs_of_their_absence_and_run_later_ones() {
+fn hosts_that_rejoin_together_skip_jobs_sent_while_they_were_down_and_run_later_ones() {
     for (count, away, seeds) in [(5, 3, &[][..]), (5, 3, &[0, 1]), (10, 8, &[]), (5, 1, &[3, 4])] {
         for seed in 0..8 {
             let mut fleet = Fleet::new(seed, count);
@@ -144,7 +144,7 @@ fn hosts_that_return_together_skip_the_jobs_of_their_absence_and_run_later_ones(
 }
 
 #[test]
-fn hosts_skip_the_jobs_of_their_absence_even_if_the_host_that_ran_them_has_restarted() {
+fn rejoining_hosts_do_not_rerun_jobs_even_if_the_host_that_ran_them_has_restarted() {
     for seed in 0..8 {
         let mut fleet = Fleet::new(seed, 5);
         fleet.leave(0..4);
@@ -162,7 +162,7 @@ fn hosts_skip_the_jobs_of_their_absence_even_if_the_host_that_ran_them_has_resta
 }
 
 #[test]
-fn an_event_at_boot_waits_for_a_peer_that_is_up_to_date_and_its_sender_runs_its_job() {
+fn the_sender_of_an_event_at_boot_runs_its_own_job_exactly_once() {
     for seed in 0..8 {
         let mut fleet = Fleet::new(seed, 5);
         fleet.leave(0..3);
@@ -187,7 +187,7 @@ fn an_event_at_boot_waits_for_a_peer_that_is_up_to_date_and_its_sender_runs_its_
 }
 
 #[test]
-fn a_job_from_after_the_return_runs_even_if_a_push_pull_brings_it() {
+fn a_job_sent_after_its_owner_rejoined_runs_once_even_if_it_arrives_by_push_pull() {
     for seed in 0..4 {
         let mut fleet = Fleet::new(seed, 5);
         fleet.leave(0..3);
@@ -207,7 +207,7 @@ fn a_job_from_after_the_return_runs_even_if_a_push_pull_brings_it() {
 }
 
 #[test]
-fn hosts_skip_the_jobs_of_their_absence_even_if_all_hosts_have_just_restarted() {
+fn rejoining_hosts_do_not_rerun_jobs_even_just_after_a_full_cluster_restart() {
     for seed in 0..8 {
         let mut fleet = Fleet::new(seed, 5);
         fleet.leave(0..5);

@@ -116,7 +116,7 @@ fn queries_to_a_single_member_advance_no_clock() {
 }
 
 #[test]
-fn a_member_that_refuses_more_ids_for_a_lamport_time_is_still_reached() {
+fn direct_queries_reach_a_member_beyond_its_limit_of_query_ids_per_lamport_time() {
     let (mut world, hosts) = cluster(WorldConfig::new(1), 3, 1);
     for _ in 0..4200 {
         ask_one(&mut world, hosts[0], hosts[2]);
@@ -221,7 +221,7 @@ fn only_key_requests_to_fyrd_members_of_small_clusters_are_retried_early() {
 }
 
 #[test]
-fn a_lamport_time_used_for_a_serf_member_advances_all_clocks() {
+fn a_key_query_sent_to_a_serf_member_advances_every_members_query_clock() {
     let (mut world, hosts) = cluster(encrypted_wan(), 4, 1);
     let query_clocks =
         |world: &World| Vec::from_iter(hosts.iter().map(|&host| world.node(host).marks().query));
@@ -244,7 +244,7 @@ fn a_lamport_time_used_for_a_serf_member_advances_all_clocks() {
 }
 
 #[test]
-fn key_queries_are_repeated_for_serf_and_its_handlers_never_run_twice() {
+fn key_queries_to_serf_members_are_retried_but_user_queries_are_never_handled_twice() {
     let mut config = WorldConfig::new(2);
     config.key = Some(KEY.parse().expect("a key"));
     let (mut world, hosts) = cluster(config, 12, 6);

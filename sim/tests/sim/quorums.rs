@@ -84,7 +84,7 @@ fn after_a_failure(seed: u64) -> (World, Vec<HostId>, HostId) {
 
 #[test]
 #[ignore = "slow"]
-fn a_host_that_joins_the_smaller_side_at_any_moment_counts_both_sides() {
+fn a_host_that_joins_a_minority_partition_counts_both_sides_for_its_quorum() {
     for seed in SEEDS {
         for after in [0, 2, 4, 8, 16, 120] {
             let (mut world, hosts) = cluster(seed);
@@ -115,7 +115,7 @@ fn a_host_that_joins_the_smaller_side_at_any_moment_counts_both_sides() {
 }
 
 #[test]
-fn an_inherited_failure_is_neither_listed_nor_an_event() {
+fn a_failure_from_before_a_host_joined_is_not_listed_there_and_causes_no_member_event() {
     let (mut world, _, new) = after_a_failure(1);
     world.run_for(secs(120));
     assert_eq!(world.node(new).status_of("n4"), None);

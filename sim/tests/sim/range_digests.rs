@@ -355,7 +355,7 @@ fn serf_members_exchange_only_full_lists() {
 }
 
 #[test]
-fn a_peer_that_is_replaced_after_its_ack_gets_the_full_list() {
+fn a_peer_that_restarts_during_a_digest_exchange_gets_the_full_member_list() {
     let replacements: [fn(&mut NodeConfig); 2] = [as_serf, |_| {}];
     for replace in replacements {
         let mut world = world(6);

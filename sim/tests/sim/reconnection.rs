@@ -129,7 +129,7 @@ fn a_host_that_is_its_own_seed_has_not_failed_to_join() {
 
 /// The seed is gone for good, and others have joined through this host.
 #[test]
-fn a_dead_seed_does_not_stop_a_host_with_peers() {
+fn a_host_with_peers_keeps_retrying_a_dead_seed_beyond_the_retry_limit() {
     for seed in SEEDS {
         let mut world = World::new(WorldConfig::new(seed));
         let hosts = world.add_many(3);

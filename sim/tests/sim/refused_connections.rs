@@ -192,7 +192,7 @@ fn coordinated_probing_reaches_a_killed_member_within_two_intervals() {
 
 #[test]
 #[ignore = "slow"]
-fn a_silent_host_is_detected_as_late_as_with_serf() {
+fn detecting_a_powered_off_or_paused_host_takes_about_as_long_as_with_serf() {
     for (profile, count) in [("lan", 3), ("lan", 20), ("wan", 12)] {
         for mode in [FailureMode::PoweredOff, FailureMode::Frozen] {
             let [with, without] =

@@ -85,7 +85,7 @@ fn sides_that_have_reaped_each_other_meet_again_even_after_a_restart() {
 }
 
 #[test]
-fn an_isolated_host_keeps_few_addresses_and_dials_them_slowly() {
+fn an_isolated_host_keeps_16_reaped_addresses_and_dials_one_every_30_s() {
     let (mut world, hosts) = cluster(6, 25);
     for host in &hosts[1..] {
         world.crash(*host);
@@ -101,7 +101,7 @@ fn an_isolated_host_keeps_few_addresses_and_dials_them_slowly() {
 }
 
 #[test]
-fn a_healthy_cluster_keeps_no_reaped_member() {
+fn a_host_in_a_healthy_cluster_keeps_no_reaped_member_in_its_snapshot() {
     let (mut world, hosts) = cluster(7, 5);
     world.crash(hosts[3]);
     world.crash(hosts[4]);
@@ -110,7 +110,7 @@ fn a_healthy_cluster_keeps_no_reaped_member() {
 }
 
 #[test]
-fn a_host_that_is_back_in_its_cluster_drops_the_other_addresses() {
+fn a_host_drops_reaped_members_from_its_snapshot_once_it_has_rejoined() {
     let (mut world, hosts) = cluster(8, 5);
     world.net.links.partition(&hosts[..1], &hosts[1..]);
     world.crash(hosts[4]);
@@ -123,7 +123,7 @@ fn a_host_that_is_back_in_its_cluster_drops_the_other_addresses() {
 }
 
 #[test]
-fn members_that_left_are_not_kept_and_force_leave_removes_an_address() {
+fn the_snapshot_keeps_no_reaped_member_that_left_or_was_forced_to_leave() {
     let (mut world, hosts) = cluster(9, 7);
     assert_eq!(world.ask(hosts[6], Command::Leave), Answer::Done);
     for host in &hosts[2..] {
@@ -184,7 +184,7 @@ fn hosts_that_come_back_with_each_others_addresses_find_each_other() {
 }
 
 #[test]
-fn a_stranger_at_a_members_address_is_not_joined_and_learns_nothing() {
+fn an_unknown_node_at_a_members_address_is_not_joined_and_learns_of_no_member() {
     let (mut world, hosts) = cluster(14, 2);
     for host in &hosts {
         world.crash(*host);

@@ -140,7 +140,7 @@ fn dialled_in_a_storm(profile: Profile, nodes: usize, per_second: u32) -> u64 {
 
 #[test]
 #[ignore = "slow"]
-fn a_storm_of_changes_brings_no_storm_of_exchanges() {
+fn frequent_updates_cause_few_extra_push_pulls() {
     for per_second in [1, 10] {
         let [with, plain] =
             [lan(), without_repair()].map(|profile| dialled_in_a_storm(profile, 100, per_second));
@@ -174,7 +174,7 @@ fn forms_at_once(profile: &Profile, seed: u64) -> bool {
 
 #[test]
 #[ignore = "slow"]
-fn nodes_that_start_together_and_join_through_several_see_all_in_seconds() {
+fn nodes_that_start_together_and_join_several_seeds_converge_in_seconds() {
     let paced = Profile {
         eager_share: 0,
         gossip_ring: 0,

@@ -53,7 +53,7 @@ fn record_and_replay(window: Option<Duration>, after: Duration) -> (u64, u64) {
 }
 
 #[test]
-fn recorded_packets_are_refused_once_the_window_has_passed() {
+fn replayed_packets_are_rejected_once_the_replay_window_has_passed() {
     let (sent, refused) = record_and_replay(Some(WINDOW), Duration::from_secs(61));
     assert!(sent > 100, "{sent}");
     assert_eq!(refused, sent, "all of them");

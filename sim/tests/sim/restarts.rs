@@ -241,7 +241,7 @@ fn a_member_that_returns_after_a_long_time_is_announced() {
 
 #[test]
 #[ignore = "slow"]
-fn a_leave_ends_in_time_with_every_profile_and_when_all_leave_at_once() {
+fn a_leave_completes_within_2500_ms_with_every_profile_even_if_all_members_leave() {
     let mut late = Vec::new();
     for name in ["lan", "wan", "local"] {
         for (count, leaving) in [(1, 1), (2, 1), (2, 2), (3, 1), (3, 3), (5, 5), (12, 1), (40, 40)] {
@@ -305,7 +305,7 @@ fn no_member_is_listed_as_leaving_after_a_full_cluster_restart() {
 }
 
 #[test]
-fn every_change_of_a_status_is_an_event_or_is_counted() {
+fn every_status_change_emits_a_member_event_or_increments_silent_changes() {
     let (mut world, hosts) = cluster(9, 4);
     let [here, subject] = [hosts[0], hosts[2]];
     let mut known = BTreeMap::new();

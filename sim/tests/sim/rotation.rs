@@ -175,7 +175,7 @@ fn a_member_that_restarts_without_the_new_key_gets_it_again() {
 }
 
 #[test]
-fn members_go_back_to_the_old_key_while_one_of_them_is_missing() {
+fn a_rotation_restores_the_old_primary_key_if_a_member_fails_during_the_switch() {
     let (mut world, hosts) = cluster(2, 5);
     rotate(&mut world, hosts[0], 1);
     run_to_stage(&mut world, hosts[0], Stage::Use);
@@ -362,7 +362,7 @@ fn with_failing_snapshots(failing: &[usize]) -> (World, Vec<HostId>) {
 }
 
 #[test]
-fn all_get_the_new_key_and_none_switches_if_some_have_it_only_in_memory() {
+fn the_new_key_is_installed_but_not_made_primary_if_a_member_cannot_persist_it() {
     for failing in [&[2][..], &[0], &[0, 1, 3]] {
         let (mut world, hosts) = with_failing_snapshots(failing);
         let name = |place: &usize| (world.host(hosts[*place]).name().to_owned(), Doubt::Unsaved);
@@ -399,7 +399,7 @@ fn a_rotation_goes_on_when_the_new_key_is_stored_within_the_timeout() {
 }
 
 #[test]
-fn an_unsaved_keyring_stops_neither_an_exclusion_nor_a_rotation_past_its_installation() {
+fn an_unsaved_keyring_stops_neither_an_exclusive_rotation_nor_one_past_the_install_stage() {
     let (mut world, hosts) = with_failing_snapshots(&[2]);
     // The leader learns of the failed disk from a lease renewal, while it waits for this slow host.
     world.host_mut(hosts[1]).keys.save_time = Duration::from_secs(7);
@@ -439,7 +439,7 @@ fn a_member_failure_stops_a_rotation_unless_it_confirmed_the_last_stage() {
 }
 
 #[test]
-fn a_leader_goes_on_after_its_leases_have_expired() {
+fn a_leader_paused_until_its_leases_expire_still_completes_the_rotation() {
     let (mut world, hosts) = cluster(10, 4);
     rotate(&mut world, hosts[0], 1);
     run_to_stage(&mut world, hosts[0], Stage::Install);
@@ -472,7 +472,7 @@ fn leave(world: &mut World, host: HostId) {
 }
 
 #[test]
-fn a_member_that_restarts_with_a_leave_gets_the_new_key() {
+fn a_member_that_leaves_and_rejoins_during_a_rotation_gets_the_new_key() {
     for stage in [None, Some(Stage::Install), Some(Stage::Use)] {
         let (mut world, hosts) = cluster(12, 4);
         // The rotation lasts longer than the leave.
@@ -563,7 +563,7 @@ fn the_wait_for_a_member_that_has_left_is_limited() {
 }
 
 #[test]
-fn a_dead_leader_blocks_nobody_for_long() {
+fn an_unresponsive_leader_blocks_another_rotation_only_until_its_lease_expires() {
     let (mut world, hosts) = cluster(3, 5);
     rotate_exclusively(&mut world, hosts[0], &hosts[..4], 1);
     run_to_stage(&mut world, hosts[0], Stage::Use);
@@ -609,7 +609,7 @@ fn a_cancelled_rotation_removes_nothing_and_releases_its_members() {
 }
 
 #[test]
-fn an_exclusive_key_can_be_withdrawn_until_a_host_has_no_other() {
+fn the_key_of_an_exclusive_rotation_can_be_withdrawn_until_a_host_removes_the_old_key() {
     for (stage, remaining) in [(Stage::Use, Some([0])), (Stage::Remove(None), None)] {
         let (mut world, hosts) = cluster(5, 5);
         rotate_exclusively(&mut world, hosts[0], &hosts[..4], 1);
@@ -652,7 +652,7 @@ fn an_exclusive_key_can_be_withdrawn_until_a_host_has_no_other() {
 }
 
 #[test]
-fn each_chosen_host_stores_the_notes_before_any_key_is_removed() {
+fn hosts_included_in_an_exclusive_rotation_store_its_notes_before_any_key_is_removed() {
     let (mut world, hosts) = cluster(6, 4);
     let notes = ["one".to_owned(), "t".repeat(fyrd_core::rotation::NOTE_MAX)];
     let plan = Plan::Exclusive {

@@ -115,7 +115,7 @@ fn the_checker_detects_events_lost_by_sending_before_the_join() {
 }
 
 #[test]
-fn a_host_whose_seed_knew_no_events_misses_only_those_from_before_it_meets_the_cluster() {
+fn a_host_that_joins_a_partitioned_seed_misses_only_events_sent_before_the_partition_heals() {
     let (mut world, hosts) = cluster(1, 3);
     let seed = hosts[0];
     let others = &hosts[1..];

@@ -194,7 +194,7 @@ fn an_event_that_fits_no_packet_travels_by_push_pull_and_leaves_no_backlog() {
 }
 
 #[test]
-fn a_storm_of_joining_nodes_does_not_keep_events_and_leaves_waiting() {
+fn a_mass_join_does_not_starve_user_events() {
     let mut world = world(1);
     let hosts = world.cluster(40);
     world.run_for(secs(30));
@@ -333,7 +333,7 @@ fn each_node_gossips_an_event_up_to_the_retransmit_limit() {
 }
 
 #[test]
-fn queries_are_acknowledged_and_answered_once_by_each() {
+fn every_member_acknowledges_and_answers_a_query_exactly_once() {
     for seed in SEEDS {
         let mut world = world(seed);
         let hosts = world.cluster(7);
@@ -650,7 +650,7 @@ fn a_forged_name_conflict_stops_no_node() {
 }
 
 #[test]
-fn coordinates_learn_the_distances_along_a_line() {
+fn network_coordinates_predict_round_trip_times_in_a_line_topology() {
     let mut world = world(1);
     let hosts = world.add_many(8);
     for (i, &a) in hosts.iter().enumerate() {

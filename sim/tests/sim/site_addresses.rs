@@ -89,7 +89,7 @@ fn incarnations(world: &World, hosts: &[HostId]) -> u32 {
 }
 
 #[test]
-fn hosts_reachable_only_at_inside_addresses_work_from_their_join() {
+fn hosts_reachable_only_at_inside_addresses_answer_queries_at_once_and_are_not_suspected() {
     for seed in SEEDS {
         let (mut world, hosts) = unjoined_sites(seed, 12, false);
         let (site, _) = first_site(&hosts);
@@ -136,7 +136,7 @@ fn failure_detection_is_as_fast_without_hairpinning() {
 
 #[test]
 #[ignore = "slow"]
-fn a_site_without_a_hairpin_loses_no_host_and_no_event_on_lossy_links() {
+fn a_site_without_hairpinning_has_no_false_failure_or_lost_event_on_lossy_links() {
     for seed in SEEDS {
         let (mut world, hosts) = single_site(seed, 12);
         world.net.links.set_map(Map::three_regions().losing(0.05));
@@ -203,7 +203,7 @@ fn gossip_uses_inside_addresses_only_while_the_announced_ones_fail() {
 /// The failed router also provides the site's hairpinning.
 #[test]
 #[ignore = "slow"]
-fn a_site_whose_router_fails_for_half_a_minute_loses_no_host() {
+fn a_25_s_outage_of_a_sites_router_causes_no_false_failure() {
     for (seed, size) in SEEDS.zip([3, 6, 6, 12, 30]) {
         let (mut world, hosts) = joined_sites(seed, size, true);
         world.run_for(secs(60));

@@ -71,7 +71,7 @@ fn a_power_failure_is_detected_everywhere_in_about_ten_seconds() {
 
 #[test]
 #[ignore = "slow"]
-fn a_site_whose_link_is_cut_for_half_a_minute_loses_no_host() {
+fn partitioning_a_site_for_30_s_causes_no_false_failure() {
     for seed in 1..=5 {
         let (mut world, hosts) = three_sites(seed, 6, "lan");
         let site = of_site(&hosts, 0);
@@ -90,7 +90,7 @@ fn a_site_whose_link_is_cut_for_half_a_minute_loses_no_host() {
 }
 
 #[test]
-fn a_site_whose_inner_network_breaks_loses_no_host_while_the_other_sites_reach_it() {
+fn a_lan_outage_in_a_site_causes_no_false_failure_while_other_sites_reach_its_hosts() {
     for seed in 1..=5 {
         let (mut world, hosts) = three_sites(seed, 6, "lan");
         let site = of_site(&hosts, 2);

@@ -216,7 +216,7 @@ fn a_query_is_not_delivered_again_after_a_restart() {
 }
 
 #[test]
-fn gone_members_stay_listed_over_a_restart_until_reaped() {
+fn left_and_failed_members_stay_listed_across_a_restart_until_reaped() {
     for seed in [31, 32] {
         let (mut world, hosts) = cluster(seed, 5);
         let witness = hosts[0];
@@ -518,7 +518,7 @@ fn a_restarted_node_syncs_with_several_peers() {
 }
 
 #[test]
-fn a_node_that_has_left_stays_away_unless_configured_to_rejoin() {
+fn a_node_restarted_after_a_leave_rejoins_only_with_rejoin_after_leave() {
     for rejoin_after_leave in [false, true] {
         let (mut world, hosts) = cluster(52, 2);
         let restarted = hosts[1];

@@ -109,7 +109,7 @@ fn a_seed_that_starts_empty_joins_the_nodes_that_ping_it() {
 
 /// One of ten hosts restarts without a snapshot. All others ping it, but it cannot open a stream to any.
 #[test]
-fn pingers_are_dialled_one_at_a_time_and_after_pauses() {
+fn a_node_without_members_rate_limits_its_attempts_to_join_nodes_that_ping_it() {
     for seed in SEEDS {
         let mut world = world(seed);
         let hosts = world.cluster(10);
@@ -185,7 +185,7 @@ fn wrong_views_through_a_hub(seed: u64) -> f64 {
 
 #[test]
 #[ignore = "slow"]
-fn sites_joined_by_one_host_alone_see_each_other() {
+fn sites_connected_only_through_one_host_rarely_list_each_other_as_failed() {
     let runs: Vec<f64> = SEEDS.map(wrong_views_through_a_hub).collect();
     // It would be a tenth of the time if the members for indirect pings were drawn only at random.
     assert!(runs.iter().sum::<f64>() / (runs.len() as f64) < 0.005, "{runs:?}");

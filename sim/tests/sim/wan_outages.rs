@@ -232,7 +232,7 @@ fn events_keep_their_order_while_regions_are_cut_off() {
 
 #[test]
 #[ignore = "slow"]
-fn events_arrive_soon_after_an_outage_although_nobody_sends_more() {
+fn missed_events_arrive_soon_after_an_outage_even_if_no_later_event_is_sent() {
     // Hosts that have declared each other failed meet again only after up to a reconnect interval of 30 s.
     for (outage, seconds, limit) in [
         (Outage::Link, 5..12, 20),

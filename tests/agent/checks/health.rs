@@ -161,7 +161,7 @@ fn serf_handlers_see_the_join_of_a_host_that_becomes_ready_at_once() {
 }
 
 #[test]
-fn commands_that_misbehave_are_bounded_and_logged() {
+fn check_commands_that_hang_fork_or_flood_output_are_contained_and_logged() {
     let check = |name: &str, command: &str| {
         // The log has only the first failure of a check, and on a busy machine any command can take a second.
         let timeout = if name == "hangs" { "1s" } else { "1h" };
@@ -268,7 +268,7 @@ fn a_new_check_sees_the_tags_of_the_same_reload() {
 }
 
 #[test]
-fn tags_leave_room_for_the_failing_checks() {
+fn the_tag_size_limit_reserves_space_for_the_unready_tag() {
     let checks: Vec<String> = (10..30)
         .map(|number| file_check(&format!("check-number-{number}")))
         .collect();
@@ -317,7 +317,7 @@ fn tags_leave_room_for_the_failing_checks() {
 }
 
 #[test]
-fn checks_that_flap_end_in_the_right_tag() {
+fn the_unready_tag_is_removed_once_flapping_checks_pass() {
     let other = AgentBuilder::new(Kind::Fyrd, "other").start();
     let flap = |name: &str, odd: u8| {
         format!(
@@ -386,7 +386,7 @@ fn a_drain_propagates_immediately_and_survives_a_restart() {
 }
 
 #[test]
-fn the_ready_filter_lists_all_hosts_below_its_threshold() {
+fn the_ready_filter_lists_all_hosts_when_too_few_are_ready() {
     let database = tempfile::tempdir().unwrap();
     let down = database.path().join("down");
     let check = format!(
@@ -602,7 +602,7 @@ fn a_guest_of_a_gateway_is_checked_and_drained_like_other_hosts() {
 }
 
 #[test]
-fn users_cannot_set_the_tags_that_describe_an_address() {
+fn users_cannot_set_the_reserved_gateway_guest_and_inside_tags() {
     let builder = AgentBuilder::new(Kind::Fyrd, "a").args(["-tag=role=web", "-tag=fyrd-gateway=1"]);
     let agent = builder.start();
     agent.wait_for_log("the tag 'fyrd-gateway' is reserved for the agent");

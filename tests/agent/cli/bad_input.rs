@@ -281,7 +281,7 @@ fn an_error_is_one_line() {
 
 #[test]
 #[ignore = "tools"]
-fn a_port_in_use_is_named() {
+fn the_address_in_use_error_names_the_port() {
     let holder = AgentBuilder::new(Kind::Fyrd, "holder").start();
     let (gossip, rpc) = (holder.gossip_port(), holder.rpc_port());
     let in_use = [

@@ -17,7 +17,7 @@ fn owner(agent: &Agent, args: &[&str]) -> String {
 }
 
 #[test]
-fn one_host_does_a_job_and_another_takes_over_when_it_fails() {
+fn members_agree_on_a_job_owner_and_replace_it_when_it_drains_or_fails() {
     let a = builder("a").arg("-tag=role=web").start();
     let b = builder("b").arg("-tag=role=web").join(&a).start();
     let c = builder("c").join(&a).start();

@@ -28,7 +28,7 @@ fn wait(agent: &Agent, args: &[&str]) -> CommandOutput {
 }
 
 #[test]
-fn members_long_shows_the_reports_of_members() {
+fn members_long_shows_each_live_members_version_uptime_health_and_config() {
     let a = builder("a").start();
     let b = builder("b").arg("-tag=role=web").join(&a).start();
     let c = builder("c").arg("-log-level=debug").join(&a).start();
@@ -81,7 +81,7 @@ fn members_long_shows_the_reports_of_members() {
 }
 
 #[test]
-fn missing_answers_and_missing_reports_are_distinguished() {
+fn members_long_shows_a_question_mark_for_an_unresponsive_member() {
     let a = builder("a").arg("-profile=lan").start();
     let b = builder("b").arg("-profile=lan").join(&a).start();
     wait_all_alive(&[&a, &b]);

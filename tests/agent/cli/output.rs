@@ -87,7 +87,7 @@ fn a_missing_and_a_wrong_token_are_told_apart() {
 }
 
 #[test]
-fn ordinary_clients_are_not_logged() {
+fn rpc_connections_are_not_logged_at_the_default_log_level() {
     let agent = start(AgentBuilder::new(Kind::Fyrd, "n1"));
     agent.cli(&["members"]).success();
     let shown = agent.cli(&["info"]).success();
@@ -206,7 +206,7 @@ fn members_prints_a_table_on_a_terminal_and_serfs_format_in_a_pipe() {
 }
 
 #[test]
-fn watchers_see_each_change() {
+fn members_watch_and_monitor_stream_changes_as_json() {
     let agent = start(AgentBuilder::new(Kind::Fyrd, "n1").arg("-tag=a=1"));
     let rpc_flag = format!("-rpc-addr=127.0.0.1:{}", agent.rpc_port());
     let lines = |args: &[&str]| {

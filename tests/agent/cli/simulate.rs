@@ -104,7 +104,7 @@ fn large_simulated_clusters_start_with_known_members() {
 }
 
 #[test]
-fn the_seed_determines_the_report() {
+fn the_random_seed_determines_the_simulation_report() {
     let json = |seed: &str| {
         let output = simulate(&[
             "-nodes=8",

@@ -7,7 +7,7 @@ use std::process::Command;
 use crate::support::{AgentBuilder, KEY_16, KEY_24, KEY_32, Kind};
 
 #[test]
-fn a_split_flag_before_a_key_flag_is_refused() {
+fn a_stray_argument_before_a_key_flag_fails_startup_and_validate() {
     let encrypt = format!("-encrypt={KEY_32}");
     for (args, flag) in [
         (["-event-handler=h", ".cmd", "-rejoin", &encrypt], "-encrypt"),

@@ -57,7 +57,7 @@ fn options_come_from_the_environment_and_flags_override_them() {
 }
 
 #[test]
-fn errors_name_the_variable() {
+fn invalid_environment_variables_fail_startup_with_a_specific_error() {
     for (variable, error) in [
         (
             "FYRD_REPLAY=perhaps",

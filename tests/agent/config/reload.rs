@@ -205,7 +205,7 @@ fn files_that_editors_leave_behind_are_skipped() {
 }
 
 #[test]
-fn a_directory_that_becomes_empty_changes_nothing() {
+fn a_reload_is_refused_if_a_config_file_or_directory_has_become_empty() {
     let agent = start(r#"{"tags":{"a":"1"}}"#);
     assert!(
         std::process::Command::new("mkfifo")
@@ -461,7 +461,7 @@ fn a_start_a_reload_and_validate_agree_on_each_configuration() {
 
 #[test]
 #[ignore = "namespaces"]
-fn a_host_without_a_private_address_is_valid_if_its_agent_starts() {
+fn validate_agrees_with_startup_on_a_host_without_a_private_address() {
     let network = RoutedNetwork::new(1).unwrap();
     let launcher = network.launcher(0);
     let key = format!("-encrypt={KEY_32}");
@@ -580,7 +580,7 @@ fn a_tags_file_in_the_configuration_directory_is_not_configuration() {
 }
 
 #[test]
-fn a_new_key_is_reported_unless_the_command_line_overrides_it() {
+fn a_reload_logs_a_changed_encrypt_key_unless_a_flag_overrides_it() {
     let settings = |key| format!(r#"{{"encrypt_key":"{key}"}}"#);
     for flag in [None, Some(KEY_32)] {
         let agent = builder(Kind::Fyrd, &settings(KEY_32))

@@ -87,7 +87,7 @@ fn a_removed_seed_is_not_dialled_again_and_no_join_starts() {
 }
 
 #[test]
-fn the_old_seeds_stay_if_all_are_replaced() {
+fn a_joined_agent_keeps_its_old_seeds_if_a_reload_replaces_them_all() {
     let [mut old, new] = ["old", "new"].map(|name| builder(name).start());
     let agent = start_with(&[&old]);
     reload(&agent, &[&new]);

@@ -159,7 +159,7 @@ fn a_failed_start_prints_its_cause_even_without_a_terminal() {
 
 /// systemd connects stdout and stderr to the same socket.
 #[test]
-fn causes_follow_the_error_when_both_outputs_are_one_file() {
+fn a_startup_error_precedes_its_cause_when_stdout_and_stderr_are_merged() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("c.json");
     fs::write(&path, "{\"bnid\": \"x\"}").unwrap();
@@ -222,7 +222,7 @@ fn conflicting_keys_cause_a_warning_at_startup() {
 }
 
 #[test]
-fn flags_for_keys_take_a_fingerprint_and_refuse_other_text() {
+fn keys_use_and_remove_accept_a_fingerprint_and_remove_rejects_an_unknown_one() {
     let agent = AgentBuilder::new(Kind::Fyrd, "a").key(Some(KEY_32)).start();
     let fingerprint = |key: &str| key.parse::<fyrd_keys::Key>().unwrap().fingerprint().to_string();
     let keys = |flag: &str, text: &str| agent.cli(&["keys", &format!("-{flag}={text}")]);

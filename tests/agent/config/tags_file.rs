@@ -63,7 +63,7 @@ fn tags_set_at_run_time_override_configured_ones_and_survive_a_restart() {
 }
 
 #[test]
-fn edits_are_applied_by_a_reload_or_the_next_change() {
+fn tags_file_edits_are_applied_by_a_reload_or_the_next_tags_command() {
     let agent = start(json!({"role": "web"}), r#"{"role": "db", "a": "1"}"#);
     let edit = r#"{"a": "2", "unready": "x"}"#;
     agent.write(FILE, edit);
@@ -114,7 +114,7 @@ fn an_invalid_edit_is_neither_applied_nor_lost_and_does_not_prevent_a_drain() {
 }
 
 #[test]
-fn a_refused_change_does_not_stay_in_the_file() {
+fn a_rejected_tag_change_is_not_kept_in_the_tags_file() {
     let agent = start(json!({"role": "x".repeat(300)}), r#"{"a": "1"}"#);
     let refused = agent.cli(&["tags", "-delete=a", &format!("-set=b={}", "x".repeat(300))]);
     assert_eq!(refused.code, Some(1), "{refused:?}");

@@ -157,7 +157,7 @@ fn all_errors_of_all_files_are_reported_at_once() {
 }
 
 #[test]
-fn a_gossip_port_that_is_taken_for_tcp_only_is_noticed() {
+fn validate_warns_if_the_gossip_port_is_in_use_for_tcp_only() {
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let addr = taken.local_addr().unwrap();
     let directory = tempfile::tempdir().unwrap();

@@ -34,7 +34,7 @@ fn a_new_agent_starts_while_the_old_one_waits_for_a_handler() {
 }
 
 #[test]
-fn the_name_of_another_member_does_not_stop_the_local_agent() {
+fn leave_with_another_members_name_is_refused() {
     let mut a = AgentBuilder::new(Kind::Fyrd, "a").start();
     let mut b = AgentBuilder::new(Kind::Fyrd, "web-3").join(&a).start();
     wait_all_alive(&[&a, &b]);

@@ -175,7 +175,7 @@ fn sighup_sigusr_and_sigpipe_do_not_stop_the_agent() {
 }
 
 #[test]
-fn a_leave_by_rpc_ends_the_agent_with_success() {
+fn the_leave_command_makes_the_agent_exit_with_status_0() {
     let agent = Agent::start(&[]);
     let leave = agent.command(&["leave"]);
     assert_eq!(
@@ -337,7 +337,7 @@ fn changed_tags_are_kept_in_the_tags_file() {
 }
 
 #[test]
-fn a_closed_output_loses_lines_but_does_not_end_the_agent() {
+fn the_agent_survives_a_closed_stdout_and_warns_of_lost_log_lines() {
     let mut agent = Agent::start(&["-log-level=trace"]);
     close_output(&mut agent);
 

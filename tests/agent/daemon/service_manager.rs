@@ -83,7 +83,7 @@ fn an_agent_without_a_reachable_seed_is_ready() {
 }
 
 #[test]
-fn the_status_shows_why_members_may_be_missing() {
+fn the_systemd_status_warns_of_an_incomplete_member_list_until_the_join() {
     let manager = ServiceManager::new();
     let agent = manager
         .service("lonely", &[])

@@ -201,7 +201,7 @@ fn syslog_setup_errors_match_serf() {
 
 /// The agent writes to a pipe that nobody reads. It keeps working, and exits on request.
 #[test]
-fn a_stalled_reader_does_not_stop_the_agent() {
+fn a_full_stdout_pipe_blocks_neither_rpc_nor_shutdown() {
     let rpc = Port::reserve();
     let addr = format!("-rpc-addr=127.0.0.1:{}", rpc.number());
     let mut child = Command::new(Kind::Fyrd.program())

@@ -104,7 +104,7 @@ fn the_boot_event_of_a_restarted_host_follows_the_events_that_it_missed() {
 }
 
 #[test]
-fn an_orderly_exit_stores_the_events_that_wait_for_the_join() {
+fn events_deferred_until_the_join_survive_an_orderly_exit() {
     run_in_parallel(&["TERM", "INT", "a failed join"], |&cause| {
         let [mut a, mut b] = cluster(|builder| builder.arg("-rejoin"));
         stop(&mut a, "TERM");
@@ -278,7 +278,7 @@ fn a_host_restarted_with_a_new_key_catches_up_but_spreads_no_old_events() {
 }
 
 #[test]
-fn a_lone_host_leaks_no_events_into_a_similar_cluster() {
+fn a_moved_or_cloned_host_leaks_no_events_into_a_cluster_with_a_similar_history() {
     run_in_parallel(&["moved", "clone", "restarted clone"], |&case| {
         let [mut staging, production] = ["staging", "production"].map(|name| builder(name).start());
         deploy(&production, "v1");

@@ -155,7 +155,7 @@ fn a_member_that_left_is_reported_but_not_counted_by_require_all() {
 }
 
 #[test]
-fn a_member_with_an_rpc_stream_gives_its_reason_and_is_still_awaited() {
+fn a_query_waits_for_a_member_whose_handler_failed_if_an_rpc_client_may_respond() {
     let agents = cluster(&[("a", "exit 3")]);
     let mut monitor = Command::new(Kind::Fyrd.program())
         .args([
@@ -180,7 +180,7 @@ fn a_member_with_an_rpc_stream_gives_its_reason_and_is_still_awaited() {
 
 #[test]
 #[ignore = "tools"]
-fn serf_is_listed_as_silent_and_its_client_gets_no_reasons() {
+fn a_serf_member_is_listed_as_silent_and_serfs_cli_gets_no_unknown_records() {
     let fyrd = cluster(&[("fyrd", "exit 3")]).remove(0);
     let serf = AgentBuilder::new(Kind::Serf, "serf")
         .arg("-event-handler=query:q=exit 3")

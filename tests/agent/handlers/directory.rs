@@ -87,7 +87,7 @@ fn handler_files_are_added_changed_and_removed_without_reload_or_event_loss() {
 }
 
 #[test]
-fn handlers_are_listed_and_can_be_tried_out() {
+fn handlers_list_shows_handler_files_and_handlers_run_executes_one() {
     let agent = builder("a").arg("-tag=role=web").start();
     let hook = "#!/bin/sh\n# fyrd-about: Tells a hook.\n# fyrd-on: member-failed\n# fyrd-of: role=web\n# fyrd-once: yes\n\
                 echo \"$SERF_EVENT\"; cat\n";
@@ -117,7 +117,7 @@ fn handlers_are_listed_and_can_be_tried_out() {
 }
 
 #[test]
-fn a_once_handler_reports_each_failure_once_including_the_owners() {
+fn a_once_handler_runs_once_per_failed_member_even_if_its_owner_fails() {
     let mut agents: Vec<Agent> = Vec::new();
     for number in 0..8 {
         let builder = builder(&format!("n{number}"));

@@ -77,7 +77,7 @@ RULE
 
 #[test]
 #[ignore = "root"]
-fn the_example_handlers_work_on_real_hosts() {
+fn the_example_handlers_answer_queries_restart_services_and_report_failures() {
     let hosts = start();
     let list = hosts.succeed(1, "fyrd handlers list");
     assert!(!list.contains("ignored"), "{list}");

@@ -51,7 +51,7 @@ fn an_owner_that_was_declared_failed_runs_only_the_jobs_that_were_not_taken_over
     until("the next owner has taken over", || {
         agents[1..].iter().any(|agent| agent.lines("jobs") == ["theirs"])
     });
-    // Otherwise the owner could hear of its failure, or of the event, before a push/pull.
+    // Let gossip finish first, so that the owner learns of its failure and of the event only by push/pull.
     until("gossip has ended", || {
         agents[1..]
             .iter()

@@ -68,7 +68,7 @@ fn wait_until_stored(agent: &Agent, payload: &str) {
 }
 
 /// Sends a marker event, and returns the log of all runs before it.
-fn completed_runs(agent: &Agent) -> String {
+fn flush_and_read_run_log(agent: &Agent) -> String {
     deploy(agent, "last");
     until("the last run ends", || {
         agent.read("runs").ends_with("done last\n")
@@ -91,7 +91,7 @@ fn queued_runs_resume_once_and_in_order_after_any_signal() {
 
         agent.write("go", "");
         assert_eq!(
-            completed_runs(&agent),
+            flush_and_read_run_log(&agent),
             "begun slow\ndone slow\nbegun v2\ndone v2\nbegun v3\ndone v3\n"
         );
         assert!(stats().contains("failed=0 ended=0"), "{}", stats());
@@ -100,7 +100,7 @@ fn queued_runs_resume_once_and_in_order_after_any_signal() {
         agent.wait_for_exit();
         agent.write("runs", "");
         agent.restart();
-        assert_eq!(completed_runs(&agent), "", "nothing is repeated");
+        assert_eq!(flush_and_read_run_log(&agent), "", "nothing is repeated");
     });
 }
 
@@ -114,7 +114,7 @@ fn a_surviving_script_is_killed_at_its_timeout() {
     );
     agent.restart();
     assert_eq!(
-        completed_runs(&agent),
+        flush_and_read_run_log(&agent),
         "begun slow\nbegun v2\ndone v2\nbegun v3\ndone v3\n"
     );
     agent.wait_for_log("a handler of the last agent, timed out after 2s");
@@ -168,14 +168,17 @@ fn a_container_that_is_stopped_waits_for_its_running_handler_and_starts_no_other
 
         agent.write("runs", "");
         agent.restart();
-        assert_eq!(completed_runs(&agent), "begun v2\ndone v2\nbegun v3\ndone v3\n");
+        assert_eq!(
+            flush_and_read_run_log(&agent),
+            "begun v2\ndone v2\nbegun v3\ndone v3\n"
+        );
         assert_eq!(agent.log_count("when the agent stopped."), 0);
     });
 }
 
 #[test]
 #[ignore = "namespaces"]
-fn a_second_signal_or_a_leave_command_ends_a_container_with_its_handler() {
+fn a_second_signal_or_a_leave_stops_a_container_and_kills_its_running_handler() {
     run_in_parallel(&[true, false], |&by_signal| {
         let mut agent = start_as_pid_1(true);
         if by_signal {
@@ -209,7 +212,7 @@ fn a_hung_surviving_script_counts_as_running_and_the_suggested_command_kills_it(
     assert!(killed.expect("a shell").success());
 
     assert_eq!(
-        completed_runs(&agent),
+        flush_and_read_run_log(&agent),
         "begun slow\nbegun v2\ndone v2\nbegun v3\ndone v3\n"
     );
     wait_for_stats(&agent, "queued=0 running=0");
@@ -228,7 +231,7 @@ fn a_surviving_query_handler_delays_nothing_and_is_ended_at_its_timeout() {
         agent.signal(signal);
         agent.wait_for_exit();
         agent.restart();
-        assert_eq!(completed_runs(&agent), "begun slow\n");
+        assert_eq!(flush_and_read_run_log(&agent), "begun slow\n");
 
         agent.cli(&["query", "-timeout=100ms", "q", "quick"]).success();
         until("the next query runs", || {
@@ -287,7 +290,7 @@ fn an_event_held_for_coalescing_survives_a_kill() {
         agent.kill();
         assert_eq!(agent.read("runs"), "");
         agent.restart();
-        assert_eq!(completed_runs(&agent), "begun v3\ndone v3\n");
+        assert_eq!(flush_and_read_run_log(&agent), "begun v3\ndone v3\n");
     });
 }
 
@@ -332,14 +335,14 @@ fn a_job_runs_once_if_its_owner_leaves_or_returns_during_coalescing() {
         other.read("runs").contains("done")
     });
     assert_eq!(other.read("runs"), "begun missed\ndone missed\n");
-    assert_eq!(completed_runs(&owner), "begun stored\ndone stored\n");
+    assert_eq!(flush_and_read_run_log(&owner), "begun stored\ndone stored\n");
 }
 
 #[test]
 fn an_event_that_is_not_coalesced_does_not_overtake_a_held_one() {
     let agent = builder("a", HANDLER_CONFIG).start();
     agent.cli(&["event", "deploy", "v1"]).success();
-    assert_eq!(completed_runs(&agent), "begun v1\ndone v1\n");
+    assert_eq!(flush_and_read_run_log(&agent), "begun v1\ndone v1\n");
 }
 
 #[test]
@@ -361,7 +364,7 @@ fn a_backlog_from_a_rejoin_survives_the_next_restart() {
     agent.restart();
     agent.write("go", "");
     assert_eq!(
-        completed_runs(&agent),
+        flush_and_read_run_log(&agent),
         "begun slow\ndone slow\nbegun v2\ndone v2\nbegun v3\ndone v3\n"
     );
 }
@@ -376,7 +379,7 @@ fn runs_of_a_removed_handler_are_dropped_and_a_new_handler_gets_none() {
     agent.wait_for_log(
         "Dropping queued runs of handler 'user:deploy=deploy', which is no longer configured: 2",
     );
-    assert_eq!(completed_runs(&agent), "begun slow\ndone slow\n");
+    assert_eq!(flush_and_read_run_log(&agent), "begun slow\ndone slow\n");
 }
 
 #[test]
@@ -397,12 +400,12 @@ fn queued_runs_survive_a_lost_store_but_are_dropped_by_a_clone() {
         .arg(format!("-snapshot={}", path.display()))
         .start();
     clone.wait_for_log("that belong to another node: 3");
-    assert_eq!(completed_runs(&clone), "");
+    assert_eq!(flush_and_read_run_log(&clone), "");
 
     std::fs::remove_dir_all(agent.file("snapshot/gen-000001")).expect("a store");
     agent.restart();
     assert_eq!(
-        completed_runs(&agent),
+        flush_and_read_run_log(&agent),
         "begun slow\ndone slow\nbegun v2\ndone v2\nbegun v3\ndone v3\n"
     );
 }
@@ -418,7 +421,7 @@ fn waiting_runs_are_written_again_when_the_snapshot_recovers() {
     agent.kill();
     agent.write("go", "");
     agent.restart();
-    let begun = completed_runs(&agent)
+    let begun = flush_and_read_run_log(&agent)
         .lines()
         .filter_map(|line| line.strip_prefix("begun "))
         .collect::<Vec<_>>()
@@ -481,7 +484,7 @@ echo done >>runs
 }
 
 #[test]
-fn the_next_agent_waits_for_the_script_of_a_member_event() {
+fn a_restarted_agent_waits_for_a_member_event_handler_that_is_still_running() {
     let config = r#"{"event_handlers": ["member-join=echo slow | ./deploy"]}"#;
     run_in_parallel(&["INT", "TERM", "KILL"], |signal| {
         let mut agent = builder("a", config).start();
@@ -544,11 +547,14 @@ fn a_failed_start_keeps_queued_runs() {
 
     seed.restart();
     agent.restart();
-    assert_eq!(completed_runs(&agent), "begun v2\ndone v2\nbegun v3\ndone v3\n");
+    assert_eq!(
+        flush_and_read_run_log(&agent),
+        "begun v2\ndone v2\nbegun v3\ndone v3\n"
+    );
 }
 
 #[test]
-fn resumed_runs_and_newer_ones_wait_for_the_rejoin_and_the_boot() {
+fn queued_handler_runs_wait_until_the_agent_has_rejoined_and_the_host_has_booted() {
     run_in_parallel(&[false, true], |boots| {
         let run = tempfile::tempdir().expect("a directory");
         let mut peer = builder("peer", "{}").start();
@@ -584,7 +590,7 @@ fn resumed_runs_and_newer_ones_wait_for_the_rejoin_and_the_boot() {
             peer.restart();
         }
         assert_eq!(
-            completed_runs(&agent),
+            flush_and_read_run_log(&agent),
             "begun v2\ndone v2\nbegun v3\ndone v3\nbegun v4\ndone v4\n"
         );
     });
@@ -656,7 +662,7 @@ fn a_reload_lets_no_two_scripts_of_a_handler_overlap() {
         });
         agent.write("go", "");
         assert_eq!(
-            completed_runs(&agent),
+            flush_and_read_run_log(&agent),
             "begun slow\ndone slow\nbegun v2\ndone v2\nbegun v3\ndone v3\n"
         );
     });
@@ -685,7 +691,7 @@ fn a_host_that_gets_another_clusters_key_brings_none_of_its_events() {
         moved.cli(&["join", &production.address()]).success();
     }
     wait_all_alive(&[&production, &moved]);
-    assert_eq!(completed_runs(&production), "");
+    assert_eq!(flush_and_read_run_log(&production), "");
 }
 
 #[test]
@@ -767,7 +773,10 @@ fn a_host_that_catches_up_handles_every_event_even_across_a_restart() {
         until("the runs go on", || agent.lines("runs").len() > 2 * done);
     }
     let expected = payloads().map(|payload| format!("begun {payload}\ndone {payload}\n"));
-    assert_eq!(completed_runs(&agent), expected.collect::<Vec<_>>().concat());
+    assert_eq!(
+        flush_and_read_run_log(&agent),
+        expected.collect::<Vec<_>>().concat()
+    );
 }
 
 #[test]

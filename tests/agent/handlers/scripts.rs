@@ -544,7 +544,7 @@ fn a_slow_handler_delays_no_query_and_no_gossip() {
 }
 
 #[test]
-fn events_come_in_order() {
+fn a_handler_receives_user_events_in_the_order_they_were_sent() {
     let agent = builder(Kind::Fyrd, "n1")
         .arg("-event-handler=user:step=cat >> steps")
         .start();

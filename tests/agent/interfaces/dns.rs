@@ -70,7 +70,7 @@ fn start_web_server(number: usize, seed: &Agent) -> Agent {
 
 #[test]
 #[ignore = "tools"]
-fn names_are_answered_with_1_30_and_200_members() {
+fn dns_resolves_node_tag_and_srv_names_with_1_30_and_200_members() {
     let server = DnsServer::start("Name.Server", &["-tag=role=db", "-tag=dc=eu west"]);
     assert_eq!(server.dig_short(&["name.server.node.fyrd"]), ["127.0.0.1"]);
     assert_eq!(server.dig_short(&["db.role.fyrd"]), ["127.0.0.1"]);
@@ -133,7 +133,7 @@ fn names_are_answered_with_1_30_and_200_members() {
 
 #[test]
 #[ignore = "tools"]
-fn names_follow_tags_joins_and_failures() {
+fn dns_answers_reflect_joins_drains_health_checks_and_failures() {
     let server = DnsServer::start("server", &[]);
     let seed = &server.agent;
     let check =

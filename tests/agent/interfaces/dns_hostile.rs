@@ -142,7 +142,7 @@ fn a_client_that_never_reads_is_disconnected() {
 }
 
 #[test]
-fn garbage_by_udp_does_no_harm() {
+fn the_dns_server_keeps_answering_after_malformed_udp_queries() {
     let mut target = Target::start();
     let socket = UdpSocket::bind("127.0.0.1:0").expect("a socket");
     socket

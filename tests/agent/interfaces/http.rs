@@ -349,7 +349,7 @@ fn the_api_is_read_only_and_checks_token_and_host() {
 }
 
 #[test]
-fn readiness_names_its_reasons() {
+fn readyz_returns_503_with_the_reason_until_the_agent_has_joined() {
     // No seed has answered, so the agent is still trying to join.
     let alone = AgentBuilder::new(Kind::Fyrd, "alone")
         .args([FLAG, "-retry-join=127.0.0.1:1"])
@@ -368,7 +368,7 @@ fn readiness_names_its_reasons() {
 }
 
 #[test]
-fn answers_say_why_the_member_list_may_be_incomplete() {
+fn http_responses_say_why_the_member_list_may_be_incomplete() {
     let alone = AgentBuilder::new(Kind::Fyrd, "alone")
         .args([FLAG, "-retry-join=127.0.0.1:1"])
         .start();

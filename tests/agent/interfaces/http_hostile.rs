@@ -133,7 +133,7 @@ fn clients_that_never_read_are_disconnected_and_delay_no_other() {
 }
 
 #[test]
-fn streaming_clients_leave_room_for_requests() {
+fn event_stream_clients_do_not_starve_other_http_requests() {
     let (mut agent, other) = pair();
     let stream_request = b"GET /v1/events HTTP/1.1\r\nHost: localhost\r\n\r\n";
     let clients: Vec<UnixStream> = (0..CLIENTS)

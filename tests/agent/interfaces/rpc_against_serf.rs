@@ -64,7 +64,7 @@ const INVALID_COMMANDS: &[&[&str]] = &[
 
 #[test]
 #[ignore = "tools"]
-fn command_lines_and_agents_of_both_kinds_answer_alike() {
+fn fyrd_and_serf_clis_print_the_same_output_against_either_agent() {
     let (fyrd, serf) = pair();
     for agent in [&fyrd, &serf] {
         for command in COMMANDS {
@@ -156,7 +156,7 @@ fn info_has_the_groups_keys_and_counts_of_serf() {
 
 #[test]
 #[ignore = "tools"]
-fn join_tags_force_leave_and_leave_work_from_the_other_command_line() {
+fn fyrd_and_serf_clis_can_run_join_tags_force_leave_and_leave_on_each_others_agent() {
     for (own, other) in [(Kind::Fyrd, Kind::Serf), (Kind::Serf, Kind::Fyrd)] {
         let mut agent = AgentBuilder::new(own, "agent").start();
         let peer = AgentBuilder::new(other, "peer").start();
@@ -264,7 +264,7 @@ fn the_rpc_token_is_enforced() {
 
 #[test]
 #[ignore = "tools"]
-fn commands_without_an_agent_fail_alike() {
+fn errors_for_an_unreachable_or_invalid_rpc_address_match_serf() {
     for command in ["members", "info", "leave", "rtt"] {
         for address in ["127.0.0.1:1", "127.0.0.1", "127.0.0.1:99999"] {
             let flag = format!("-rpc-addr={address}");
@@ -277,7 +277,7 @@ fn commands_without_an_agent_fail_alike() {
 /// Requests as a client may send them, and the replies compared byte by byte.
 #[test]
 #[ignore = "tools"]
-fn replies_are_the_same_bytes() {
+fn rpc_replies_match_serf_byte_for_byte() {
     let (fyrd, serf) = pair();
     let handshake = request("handshake", 1, "81a756657273696f6e01");
     let golden = unhex("82a54572726f72a0a353657101");

@@ -48,7 +48,7 @@ const COMMANDS: &[&[&str]] = &[
 
 #[test]
 #[ignore = "tools"]
-fn both_command_lines_get_the_same_from_both_agents() {
+fn event_query_and_key_commands_match_across_fyrd_and_serf_clis_and_agents() {
     for key in [None, Some(KEY_32)] {
         let large = "x".repeat(600);
         let long = "x".repeat(490);
@@ -119,7 +119,7 @@ fn normalise(mut finished: CommandOutput) -> CommandOutput {
 
 #[test]
 #[ignore = "tools"]
-fn keys_rotate_from_either_command_line() {
+fn fyrd_and_serf_clis_can_both_rotate_the_key_of_a_mixed_cluster() {
     let first = AgentBuilder::new(Kind::Fyrd, "first").key(Some(KEY_16)).start();
     let second = AgentBuilder::new(Kind::Serf, "second")
         .key(Some(KEY_16))
@@ -472,7 +472,7 @@ fn the_unix_socket_is_owner_only_and_removed_at_exit() {
 /// The third-party client `serfclient` 1.2.0 from PyPI, driven by `serfclient_test.py`.
 #[test]
 #[ignore = "tools"]
-fn a_third_party_client_works() {
+fn the_python_serfclient_library_can_control_a_fyrd_agent() {
     let python = python_with_serfclient();
     let agent = AgentBuilder::new(Kind::Fyrd, "n1")
         .args(["-profile=local", "-tag=role=web"])

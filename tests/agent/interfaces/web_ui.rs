@@ -13,7 +13,7 @@ const PORTS: usize = 37;
 /// With `FYRD_SCREENSHOTS=DIRECTORY`, this also writes the screenshots for `docs/images`.
 #[test]
 #[ignore = "tools"]
-fn browsers_show_the_cluster() {
+fn the_web_ui_shows_the_cluster_in_real_browsers() {
     let directory = tempfile::tempdir().expect("a folder");
     let ports: Vec<String> = (0..PORTS)
         .map(|_| Port::reserve_until_exit().to_string())

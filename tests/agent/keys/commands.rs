@@ -27,7 +27,7 @@ fn a_contradictory_command_line_changes_no_key() {
 }
 
 #[test]
-fn the_advice_for_a_host_that_joined_after_the_install_works() {
+fn keys_use_requires_another_install_if_a_new_member_lacks_the_key() {
     let mut a = builder("a").arg("-snapshot=snapshot").start();
     a.cli(&["keys", "install", KEY_16]).success();
     // A restart drops the broadcast, which would bring the key to the new host.

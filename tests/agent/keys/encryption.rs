@@ -35,7 +35,7 @@ fn assert_steps(agents: [&Agent; 2], steps: [&str; 2]) {
 }
 
 #[test]
-fn agents_stay_connected_through_all_steps_and_warn_until_the_last() {
+fn enabling_encryption_keeps_agents_connected_and_warns_until_the_last_step() {
     let builder = |name| {
         let builder = AgentBuilder::new(Kind::Fyrd, name).arg(format!("-config-file={FILE}"));
         builder
@@ -94,7 +94,7 @@ fn agents_stay_connected_through_all_steps_and_warn_until_the_last() {
 }
 
 #[test]
-fn removing_the_key_and_both_flags_keeps_the_step_until_the_restart() {
+fn a_reload_without_the_key_and_verify_options_keeps_the_encryption_step() {
     for (outgoing, step) in [(false, 1), (true, 2)] {
         let builder = AgentBuilder::new(Kind::Fyrd, "a")
             .arg(format!("-config-file={FILE}"))

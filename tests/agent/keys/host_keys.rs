@@ -207,7 +207,7 @@ fn a_renewed_key_replaces_the_old_one_on_all_hosts() {
 }
 
 #[test]
-fn a_reinstalled_host_needs_one_command_on_one_host() {
+fn keys_trust_on_one_member_makes_the_cluster_trust_a_reinstalled_host() {
     let [lead, n2, mut n3, mut lost] = cluster();
     lost.kill();
     reinstall(&mut n3);
@@ -316,7 +316,7 @@ fn a_revoked_host_can_neither_get_nor_distribute_keys_until_trusted() {
 }
 
 #[test]
-fn a_mistyped_line_is_reported_and_does_not_reset_its_host() {
+fn an_invalid_known_hosts_line_is_reported_and_takes_effect_once_corrected() {
     let [lead, ..] = &cluster();
     wait_until_ready(lead);
     let edit = |from: &str, to: &str| {

@@ -144,7 +144,7 @@ fn the_key_of_an_interrupted_rotation_is_listed_and_can_be_removed() {
 }
 
 #[test]
-fn a_rotation_belongs_to_its_connection_and_stops_with_it() {
+fn a_rotation_blocks_other_rotations_until_its_rpc_connection_closes() {
     let [lead, n2, n3, lost] = cluster();
     with_clients(&lead, async |[mut first, mut second]| {
         let mut request = RotateRequest {
@@ -241,7 +241,7 @@ fn a_rotation_whose_leader_dies_can_be_resumed_as_advised() {
 }
 
 #[test]
-fn a_host_excluded_as_too_new_gets_no_token_until_trusted() {
+fn a_new_host_excluded_from_a_rotation_gets_no_recovery_token_until_trusted() {
     let [lead, n2, _n3, _lost] = cluster();
     let young = with_keyring("young").join(&lead).start();
     let key = young.info()["encryption"]["host_key"].clone();
@@ -265,13 +265,13 @@ fn a_host_excluded_as_too_new_gets_no_token_until_trusted() {
 
 #[test]
 #[ignore = "namespaces"]
-fn a_full_disk_does_not_protect_a_stolen_host() {
+fn a_rotation_excludes_a_stolen_host_despite_a_full_disk() {
     check_exclusion_with_broken_disk("cat /dev/zero >full", "rm full");
 }
 
 #[test]
 #[ignore = "namespaces"]
-fn a_read_only_disk_does_not_protect_a_stolen_host() {
+fn a_rotation_excludes_a_stolen_host_despite_a_read_only_disk() {
     check_exclusion_with_broken_disk("mount -o remount,bind,ro $PWD", "mount -o remount,bind,rw $PWD");
 }
 

@@ -58,7 +58,7 @@ fn uses(agent: &Agent, key: &str) -> bool {
 }
 
 #[test]
-fn half_of_the_hosts_or_more_do_not_lock_out_one_that_is_down() {
+fn keys_use_refuses_to_lock_out_a_failed_member_if_at_least_half_are_live() {
     run_in_parallel(&[3, 2], |&live| {
         let agents = with_one_host_ahead(live, 1);
         let refused = agents[0].cli(&["keys", "use", NEW]);
@@ -78,7 +78,7 @@ fn half_of_the_hosts_or_more_do_not_lock_out_one_that_is_down() {
 
 /// A minority cannot distinguish this from having missed a rotation.
 #[test]
-fn two_of_five_hosts_switch_and_name_those_that_are_down() {
+fn keys_use_in_a_minority_succeeds_and_warns_about_the_failed_members() {
     let agents = with_one_host_ahead(2, 2);
     let used = agents[0].cli(&["keys", "use", NEW]);
     assert!(
@@ -90,7 +90,7 @@ fn two_of_five_hosts_switch_and_name_those_that_are_down() {
 }
 
 #[test]
-fn two_hosts_that_missed_a_rotation_together_return_with_one_command() {
+fn two_hosts_that_missed_a_rotation_rejoin_after_keys_use_on_one_of_them() {
     let mut agents = cluster(5);
     agents[0].cli(&["keys", "install", NEW]).success();
     kill_the_rest(&mut agents, 3);

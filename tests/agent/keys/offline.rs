@@ -61,7 +61,7 @@ fn add_key(agent: &Agent, key: &str) {
 }
 
 #[test]
-fn a_host_that_crashed_after_the_installation_returns() {
+fn an_offline_host_that_already_has_the_new_key_rejoins_after_the_rotation() {
     let [lead, n2, lost, mut laptop] = cluster(retry_join);
     add_key(&laptop, OTHER_KEY);
     rotate(&lead, &[OTHER_KEY, "-offline=1h"]).success();
@@ -81,7 +81,7 @@ fn a_later_rotation_extends_an_expired_grant() {
 }
 
 #[test]
-fn a_host_that_missed_a_manual_replacement_needs_a_token() {
+fn a_host_that_missed_a_manual_key_replacement_needs_a_recovery_token() {
     let [mut lead, n2, lost, mut laptop] = cluster(retry_join);
     rotate(&lead, &["-offline=1h"]).success();
     for round in ["install", "use", "remove"] {
@@ -122,7 +122,7 @@ fn an_ordinary_rotation_says_which_grants_it_cancels() {
 }
 
 #[test]
-fn hosts_that_wake_up_together_return_although_they_are_the_majority() {
+fn a_majority_suspended_during_an_offline_rotation_gets_the_new_key_on_resume() {
     let mut agents: Vec<Agent> = Vec::new();
     for builder in with_known_hosts(&["lead", "n2", "a", "b", "c"]) {
         let builder = builder.args(["-snapshot=state", "-profile=local"]);

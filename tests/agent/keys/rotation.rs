@@ -108,7 +108,7 @@ fn event_count(log: &str, event: &str) -> usize {
 }
 
 #[test]
-fn events_are_counted_anywhere_on_a_line() {
+fn count_logged_events_finds_events_in_interleaved_log_lines() {
     let log = "  [INFO] agent: Received event: user-event: a-1    2026/11/26 04:05:12 [DEBUG] serf: x a-2\n\n\
                [DEBUG] y    2026/11/26 [INFO] agent: Received event: user-event: a-10\n\
                [INFO] agent: Received event: user-event: b\n [INFO] agent: Received event: user-event: a-1\n";
@@ -400,7 +400,7 @@ fn rotating_from_aes_to_chacha_and_back_survives_a_restart() {
 
 #[test]
 #[ignore = "tools"]
-fn a_serf_member_refuses_chacha_by_name_and_nothing_breaks() {
+fn a_rotation_to_chacha_stops_names_the_serf_member_and_keeps_the_cluster_connected() {
     let cluster = Cluster::start(&[(Kind::Fyrd, "f1"), (Kind::Serf, "s1"), (Kind::Fyrd, "f2")]);
     let stopped = cluster
         .agent("f1")

@@ -48,7 +48,7 @@ fn crash_and_restart(agent: &mut Agent) {
 }
 
 #[test]
-fn the_configured_key_applies_again_only_if_both_copies_are_damaged() {
+fn the_configured_key_applies_again_only_if_both_keyring_copies_are_damaged() {
     let mut agent = builder("a", OLD).start();
     assert_eq!(agent.info()["encryption"]["source"], "configured key");
     assert!(!agent.file(KEYRING_COPIES[0]).exists());
@@ -319,7 +319,7 @@ fn a_retired_key_does_not_stay_in_memory() {
 
 #[test]
 #[ignore = "namespaces"]
-fn members_that_will_lose_the_key_are_named_and_a_full_disk_fails_no_change() {
+fn key_changes_succeed_but_warn_about_members_that_will_lose_them_on_restart() {
     let disk = Disk::new(4 << 20).expect("a small disk");
     let kept = builder("kept", OLD).start();
     let forgets = AgentBuilder::new(Kind::Fyrd, "forgets")

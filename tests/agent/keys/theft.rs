@@ -176,7 +176,7 @@ fn another_host_can_finish_an_exclusion_after_a_leader_crash_at_any_step() {
 }
 
 #[test]
-fn an_embedded_agent_gets_the_new_key() {
+fn an_embedded_agent_gets_the_new_key_when_a_rotation_excludes_a_stolen_host() {
     let mut builders = with_known_hosts(&["lead", "lost"]).into_iter();
     let lead = builders.next().expect("a plan").start();
     let lost = builders.next().expect("a plan").join(&lead).start();

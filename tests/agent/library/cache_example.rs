@@ -71,7 +71,7 @@ fn total_entries(agent: &Agent) -> usize {
 
 #[test]
 #[ignore = "tools"]
-fn the_cache_example_works_in_a_serf_cluster() {
+fn the_cache_example_shards_entries_and_answers_queries_in_a_serf_cluster() {
     let serf = AgentBuilder::new(Kind::Serf, "serf").start();
     let seed = serf.address();
     let caches = ["cache-1", "cache-2", "cache-3"].map(|name| Cache::start(name, &seed));

@@ -88,7 +88,7 @@ fn events_sent_at_once_reach_every_member_in_order() {
 }
 
 #[test]
-fn bursts_of_three_members_at_once_reach_all_six() {
+fn concurrent_event_bursts_from_three_members_reach_all_six_exactly_once() {
     const EVENTS_PER_SENDER: usize = 3000;
     let ports: Vec<Port> = (0..6).map(|_| Port::reserve()).collect();
     let mut agents: Vec<Agent> = Vec::new();
@@ -740,7 +740,7 @@ fn queries_and_events_can_be_constructed_and_serialised() {
 }
 
 #[test]
-fn an_answer_that_comes_too_late_is_no_error() {
+fn answering_a_query_after_its_timeout_is_not_an_error() {
     let port = Port::reserve();
     let agent = block_on(builder_on(&port, "a").start()).unwrap();
     let question = Question::new("load").timeout(Duration::from_millis(10));

@@ -11,7 +11,7 @@ const GAMMA: usize = 2;
 
 #[test]
 #[ignore = "root"]
-fn migration_from_debians_package_with_a_keyring_file() {
+fn debians_serf_package_with_a_keyring_file_can_be_migrated_and_rolled_back() {
     let hosts = serf_hosts(
         r#"echo "[\"$KEY\"]" >/var/lib/serf/ring
         echo '{"keyring_file": "/var/lib/serf/ring", "snapshot_path": "/var/lib/serf/snap"}' >/etc/serf/agent.json
@@ -25,7 +25,7 @@ fn migration_from_debians_package_with_a_keyring_file() {
 
 #[test]
 #[ignore = "root"]
-fn migration_from_a_custom_unit_with_flags_and_an_environment_file() {
+fn a_custom_unit_with_flags_and_an_environment_file_can_be_migrated_and_rolled_back() {
     let hosts = serf_hosts(
         r#"echo GREETING=hello >/etc/default/serf
         cat >/etc/systemd/system/serf-agent.service <<UNIT
@@ -62,7 +62,7 @@ UNIT
 
 #[test]
 #[ignore = "root"]
-fn migration_from_a_binary_in_opt_that_was_replaced_before_a_rotation() {
+fn serf_in_opt_can_be_migrated_and_rolled_back_after_replace_binary_and_a_rotation() {
     let hosts = serf_hosts(
         r#"install -D /usr/bin/serf /opt/serf/0.9/serf
         ln -s 0.9 /opt/serf/current
@@ -114,7 +114,7 @@ UNIT
 /// `alpha` has neither join addresses nor a snapshot, so only the script can bring it back.
 #[test]
 #[ignore = "root"]
-fn migration_of_a_seed_with_a_dependent_unit() {
+fn a_migrated_seed_keeps_its_cluster_and_its_dependent_units() {
     // Serf stops retrying once it has joined itself, so `gamma` must not be its own seed: `alpha` may start later.
     let hosts = serf_hosts(
         r#"echo '{"retry_join": ["10.0.0.1"], "retry_interval": "1s"}' >/etc/serf/join.json
@@ -147,7 +147,7 @@ fn migration_of_a_seed_with_a_dependent_unit() {
 
 #[test]
 #[ignore = "root"]
-fn the_script_succeeds_only_when_the_host_is_back() {
+fn migrate_serf_succeeds_only_when_the_host_has_rejoined() {
     let hosts = serf_hosts("systemctl enable --now serf");
     run_shell_test(&hosts, "failures_and_rollbacks");
 }
@@ -164,7 +164,7 @@ fn run_shell_test(hosts: &Hosts, name: &str) {
 /// Up to version 0.1.6, `from-serf` left the key in the configuration, and removed the package's file.
 #[test]
 #[ignore = "root"]
-fn a_host_with_a_configured_key_is_restored() {
+fn a_host_with_encrypt_key_in_its_config_can_be_restored_after_a_rotation() {
     let hosts = serf_hosts(
         r#"rm /etc/fyrd/*.json
         cp /etc/serf/join.json /etc/fyrd

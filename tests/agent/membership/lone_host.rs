@@ -57,7 +57,7 @@ fn resolves_itself(dns: &Port) -> bool {
 }
 
 #[test]
-fn a_lone_host_serves_unless_it_awaits_seeds_or_stopped_without_leaving() {
+fn a_lone_host_is_ready_unless_it_awaits_seeds_or_stopped_without_leaving() {
     let table = [
         (None, "-rejoin", true),
         (None, DEAD_SEED, false),
@@ -160,7 +160,7 @@ fn commands_warn_until_a_host_that_left_has_rejoined() {
 }
 
 #[test]
-fn a_member_that_was_pruned_while_this_host_was_down_has_left() {
+fn a_restarted_agent_emits_member_leave_for_a_member_pruned_while_it_was_down() {
     run_in_parallel(&["INT", "KILL"], |signal| {
         let a = builder("a").start();
         let mut g = builder("g").join(&a).start();

@@ -15,7 +15,7 @@ struct Case {
 
 #[test]
 #[ignore = "tools"]
-fn five_agents_of_both_kinds_agree_on_everything() {
+fn five_fyrd_and_serf_agents_converge_with_lan_and_wan_profiles_and_each_key_length() {
     // Each profile is tested with both kinds as the first agent, and each key length once.
     let case = |profile, key, first| Case { profile, key, first };
     let cases = [

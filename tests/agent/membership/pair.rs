@@ -22,7 +22,7 @@ fn pair() -> (Agent, Agent) {
 }
 
 #[test]
-fn a_host_that_leaves_is_not_reported_as_being_joined() {
+fn an_agent_logs_no_join_attempt_after_its_only_peer_leaves() {
     let (a, mut b) = pair();
     b.signal("INT");
     b.wait_for_exit();

@@ -148,7 +148,7 @@ fn a_key_that_a_member_still_uses_is_not_removed() {
 
 /// Until an unresponsive member is declared failed, its missing confirmation is an error, as with Serf.
 #[test]
-fn a_change_that_only_some_members_make_is_an_error() {
+fn keys_use_fails_and_names_a_member_that_does_not_answer() {
     let directory = tempfile::tempdir().expect("a folder");
     let agents = cluster(&directory, &["h1", "h2", "h3"]);
     agents[0].cli(&["keys", "-install", NEW_KEY]).success();

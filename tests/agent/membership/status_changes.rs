@@ -45,7 +45,7 @@ fn killed_members_are_failed_for_all_and_alive_again_after_a_restart() {
 
 #[test]
 #[ignore = "tools"]
-fn force_leave_by_either_kind_works_on_either_kind() {
+fn fyrd_and_serf_can_each_force_leave_and_prune_fyrd_and_serf_members() {
     run_in_parallel(&BOTH_KINDS, |&remover| {
         let other = if remover == Kind::Serf {
             Kind::Fyrd

@@ -68,7 +68,7 @@ fn handlers_run_warns_if_the_agent_runs_as_another_user() {
 
 #[test]
 #[ignore = "namespaces"]
-fn a_snapshot_that_is_a_mounted_file_asks_for_a_directory() {
+fn the_log_advises_mounting_a_directory_if_the_snapshot_is_a_mounted_file() {
     for options in ["rw", "ro"] {
         let disk = Disk::new(4 << 20).expect("a small disk");
         let mounts = "mkdir root && mount -t tmpfs none root && touch file root/snapshot && \

@@ -150,7 +150,7 @@ fn prometheus_finds_the_hosts_of_a_role_and_scrapes_them() {
 
 #[test]
 #[ignore = "tools"]
-fn the_alerts_fire_when_they_should_and_only_then() {
+fn the_alert_rules_pass_their_promtool_unit_tests() {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("dist/prometheus");
     let checked = tool("promtool")
         .args(["test", "rules", "alerts_test.yml"])

@@ -108,7 +108,7 @@ fn usr1_prints_the_same_metrics_as_serf() {
 }
 
 #[test]
-fn queues_and_members_are_measured() {
+fn metrics_include_queue_depths_and_member_counts_by_state() {
     let agent = AgentBuilder::new(Kind::Fyrd, "one").start();
     let log = dump(&agent, "'serf-agent.serf.queue.Event': Count: 1 Sum: 0.000");
     for (state, count) in [("alive", 1), ("suspect", 0), ("dead", 0), ("left", 0)] {

@@ -277,7 +277,7 @@ fn faketime_launcher(clock: &Path) -> Vec<String> {
 /// Many hosts set their clock only after the agent has started.
 #[test]
 #[ignore = "tools"]
-fn times_follow_a_clock_that_is_set_after_the_start() {
+fn reported_timestamps_are_corrected_when_the_system_clock_is_set_after_startup() {
     let now = || chrono::Utc::now().timestamp();
     let directory = tempfile::tempdir().expect("a folder");
     let clock = directory.path().join("clock");

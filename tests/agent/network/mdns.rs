@@ -88,7 +88,7 @@ fn fyrd_finds_fyrd_and_not_another_cluster() {
 
 #[test]
 #[ignore = "namespaces"]
-fn many_members_are_joined_at_once() {
+fn all_discovered_members_are_contacted_in_a_single_join() {
     let network = network();
     let kinds = [Kind::Fyrd, Kind::Serf, Kind::Fyrd];
     let first: Vec<Agent> = kinds
@@ -144,7 +144,7 @@ fn mdns_iface_limits_discovery_to_one_interface() {
 /// Checks the predictable bytes of the response to a third-party mDNS query.
 #[test]
 #[ignore = "namespaces"]
-fn questions_from_any_source_are_answered() {
+fn a_third_party_mdns_query_gets_a_unicast_response() {
     let network = network();
     let agent = builder(&network, Kind::Fyrd, "n1", "c").start();
     let script = "import socket

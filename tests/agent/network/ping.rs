@@ -56,7 +56,7 @@ fn ping_passes_for_a_live_member_and_reports_a_dead_one() {
 }
 
 #[test]
-fn an_rpc_port_is_named_as_the_cause() {
+fn ping_reports_that_its_target_is_an_rpc_port() {
     let [own, other] = ["own", "other"].map(|name| builder(name).key(Some(KEY_32)).start());
     let (code, result) = ping(&own, &format!("127.0.0.1:{}", other.rpc_port()));
     assert_eq!((code, &result["label"]), (Some(3), &"none".into()), "{result}");
@@ -77,7 +77,7 @@ fn pinging_a_non_member_does_not_join_it() {
 }
 
 #[test]
-fn another_key_or_label_is_named_as_the_cause() {
+fn ping_diagnoses_a_mismatched_key_or_label() {
     let own = builder("own").key(Some(KEY_32)).start();
     let plain = builder("plain").start();
     let other_key = builder("key").key(Some(KEY_16)).start();

@@ -58,7 +58,7 @@ fn expect_ping(agent: &Agent, target: &str, code: i32, kinds: &[&str]) -> Value 
 
 #[test]
 #[ignore = "root"]
-fn each_broken_path_to_a_serf_member_is_named() {
+fn ping_diagnoses_each_network_fault_on_the_path_to_a_serf_member() {
     let mut network = network(3);
     let a = builder(&network, 0, Kind::Fyrd, "a").start();
     let old = builder(&network, 1, Kind::Serf, "old").start();
@@ -107,7 +107,7 @@ fn advice(result: &Value) -> &str {
 
 #[test]
 #[ignore = "root"]
-fn an_advertise_address_that_does_not_work_is_named() {
+fn ping_diagnoses_an_unusable_advertise_address() {
     run_in_parallel(&[Kind::Serf, Kind::Fyrd], |kind| {
         let network = network(2);
         let target = builder(&network, 0, *kind, "target").start();
@@ -121,7 +121,7 @@ fn an_advertise_address_that_does_not_work_is_named() {
 
 #[test]
 #[ignore = "root"]
-fn packet_loss_and_a_firewall_that_rejects_are_named() {
+fn ping_diagnoses_packet_loss_and_a_firewall_reject_rule() {
     let network = network(2);
     let [a, b] = [(0, "a"), (1, "b")].map(|(host, name)| builder(&network, host, Kind::Fyrd, name).start());
     let from_a = format!("ip saddr {}", network.address(0));
@@ -146,7 +146,7 @@ fn packet_loss_and_a_firewall_that_rejects_are_named() {
 
 #[test]
 #[ignore = "root"]
-fn each_address_of_a_name_is_tested() {
+fn ping_tests_each_address_of_a_host_name() {
     let network = network(2);
     let [a, b] = [(0, "a"), (1, "b")].map(|(host, name)| builder(&network, host, Kind::Fyrd, name).start());
     let script = format!(

@@ -61,7 +61,7 @@ fn site_status_is_aggregated_and_a_silent_site_is_logged_once() {
 
 #[test]
 #[ignore = "root"]
-fn a_dead_link_is_named_once_and_queries_bypass_it() {
+fn a_failed_link_between_sites_is_logged_once_and_queries_are_relayed_around_it() {
     let mut network = RoutedNetwork::new(3)
         .unwrap_or_else(|reason| panic!("this test needs networks of its own: {reason}"));
     let mut agents: Vec<Agent> = Vec::new();

@@ -314,7 +314,7 @@ fn pods_request_resources_and_can_write_temporary_files() {
 /// Some clusters give their pods IPv6 addresses, or IPv4 addresses that are not private.
 #[test]
 #[ignore = "root"]
-fn pods_can_have_any_address() {
+fn the_manifests_pass_validate_with_a_public_ipv6_pod_address() {
     let alone = [
         "unshare",
         "-n",

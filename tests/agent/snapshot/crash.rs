@@ -151,13 +151,13 @@ fn rewrite(cluster: &Cluster, change: impl FnOnce(&mut Recorder, &StoredState) -
 }
 
 #[test]
-fn an_unchanged_snapshot_breaks_no_guarantee() {
+fn the_history_checker_accepts_an_intact_snapshot() {
     assert_fault_detected(|_| {}, &[]);
 }
 
 /// Simulates a bug that flushes clocks only after sending the messages that carry them.
 #[test]
-fn the_checks_find_an_older_snapshot() {
+fn the_history_checker_detects_a_rolled_back_snapshot() {
     let roll_back = |cluster: &mut Cluster| {
         copy_directory(&cluster.subject.file("before"), &cluster.subject.store()).expect("the older store");
     };
@@ -165,7 +165,7 @@ fn the_checks_find_an_older_snapshot() {
 }
 
 #[test]
-fn the_checks_find_lost_events_and_queries() {
+fn the_history_checker_detects_events_and_queries_missing_from_the_snapshot() {
     let forget = |cluster: &mut Cluster| {
         rewrite(cluster, |recorder, stored| {
             assert!(!stored.events.is_empty() && !stored.queries.is_empty());
@@ -182,7 +182,7 @@ fn the_checks_find_lost_events_and_queries() {
 }
 
 #[test]
-fn the_checks_find_lost_members() {
+fn the_history_checker_detects_members_missing_from_the_snapshot() {
     let forget = |cluster: &mut Cluster| {
         rewrite(cluster, |recorder, stored| {
             assert_eq!(stored.members.len(), 2);
@@ -198,7 +198,7 @@ fn the_checks_find_lost_members() {
 }
 
 #[test]
-fn the_checks_find_an_event_floor_that_is_too_high() {
+fn the_history_checker_detects_an_event_floor_that_is_too_high() {
     let raise_floor = |cluster: &mut Cluster| {
         rewrite(cluster, |_, stored| Marks {
             incarnation: stored.clocks.incarnation as u32,

@@ -315,7 +315,7 @@ fn a_second_agent_on_the_same_snapshot_names_the_lock_holder() {
 }
 
 #[test]
-fn a_path_that_cannot_work_is_refused_with_the_reason() {
+fn an_unusable_snapshot_path_is_reported_with_the_reason_and_not_overwritten() {
     let directory = tempfile::tempdir().expect("a folder");
     let at = |name: &str| directory.path().join(name);
     fs::write(at("file"), b"no snapshot of anybody\n").expect("a file");

@@ -92,7 +92,7 @@ fn export(migrant: &Agent) {
 /// Migrates to Fyrd and back, without a leave.
 #[test]
 #[ignore = "tools"]
-fn a_killed_agent_that_is_replaced_misses_and_repeats_nothing() {
+fn migrating_a_killed_serf_agent_to_fyrd_and_back_loses_and_repeats_no_event() {
     let (s, f, mut migrant) = cluster(&[]);
     send_and_wait(&migrant, &s, "e1");
     stop(&mut migrant, StopMode::Killed);

@@ -346,9 +346,9 @@ fn a_store_with_a_missing_or_damaged_log_is_read_on_a_full_disk() {
 /// Starting with an empty state would overwrite the store once the disk is writable again.
 #[test]
 #[ignore = "namespaces"]
-fn a_start_fails_if_the_system_refuses_the_store_and_the_log_is_unreadable() {
+fn opening_a_snapshot_fails_if_its_store_is_read_only_and_its_log_is_corrupt() {
     let Some(disk) =
-        on_a_small_disk("a_start_fails_if_the_system_refuses_the_store_and_the_log_is_unreadable")
+        on_a_small_disk("opening_a_snapshot_fails_if_its_store_is_read_only_and_its_log_is_corrupt")
     else {
         return;
     };

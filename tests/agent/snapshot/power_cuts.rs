@@ -95,7 +95,7 @@ impl Host {
 
 #[test]
 #[ignore = "root"]
-fn each_confirmed_key_change_survives() {
+fn each_confirmed_key_change_survives_a_power_cut() {
     let steps: [(&[&str], &[&str]); 7] = [
         (&["keys", "install", KEY_16], &[KEY_32, KEY_16]),
         (&["keys", "use", KEY_16], &[KEY_16, KEY_32]),
@@ -117,7 +117,7 @@ fn each_confirmed_key_change_survives() {
 
 #[test]
 #[ignore = "root"]
-fn trusted_and_renewed_host_keys_survive() {
+fn trusted_and_renewed_host_keys_survive_a_power_cut() {
     let mut host = Host::boot(&[KEYRING_FILE]);
     let first = own_fingerprint(&host.agent);
     let mut peer = with_keyring("b").arg("-profile=local").join(&host.agent).start();
@@ -151,7 +151,7 @@ fn trusted_and_renewed_host_keys_survive() {
 
 #[test]
 #[ignore = "root"]
-fn confirmed_tags_and_drains_survive() {
+fn confirmed_tags_and_drains_survive_a_power_cut() {
     let steps: [(&[&str], &str, Option<&str>); 4] = [
         (&["drain", "-wait=0s", "-reason=disk"], "drain", Some("disk")),
         (&["drain", "-off"], "drain", None),

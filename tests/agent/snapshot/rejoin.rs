@@ -55,7 +55,7 @@ fn the_last_host_to_leave_warns_that_it_has_nobody_to_rejoin() {
 }
 
 #[test]
-fn an_agent_with_a_seed_or_a_failed_member_to_dial_does_not_warn() {
+fn an_agent_with_a_seed_or_a_failed_member_does_not_warn_of_having_nobody_to_rejoin() {
     for (signal, status, has_seed) in [("INT", "left", true), ("KILL", "failed", false)] {
         let (a, mut b) = (start("a"), start("b"));
         b.cli(&["join", &a.address()]).success();

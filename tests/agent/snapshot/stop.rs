@@ -62,7 +62,7 @@ fn a_stop_right_after_the_repair_of_the_disk_loses_and_repeats_nothing() {
 }
 
 #[test]
-fn a_disk_that_is_repaired_during_the_leave_gets_the_state() {
+fn the_snapshot_is_saved_if_the_disk_recovers_during_a_leave() {
     let mut agent = with_failed_disk();
     agent.cli(&["leave"]).success();
     repair_disk(&agent);

@@ -125,7 +125,7 @@ fn the_autoscaler_starts_no_host_if_decisions_are_not_recorded() {
 
 #[test]
 #[ignore = "tools"]
-fn the_autoscaler_survives_odd_lines_and_a_missing_driver() {
+fn the_autoscaler_survives_a_corrupt_decisions_file_and_a_missing_start_command() {
     let changes = [
         ("/bin/true", "/nowhere/start"),
         ("patience = 30", "patience = 600"),

@@ -336,7 +336,7 @@ fn the_autoscaler_demo_works_with_both_balancers() {
 
 #[test]
 #[ignore = "tools"]
-fn a_second_start_is_refused_and_leaves_the_first_alone() {
+fn starting_the_demo_twice_fails_without_disturbing_the_running_instance() {
     let example = Example::new("load-balancer");
     example.run_ok(&["start", "haproxy"]);
     for command in ["start", "demo"] {

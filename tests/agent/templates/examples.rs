@@ -125,7 +125,7 @@ fn prometheus_accepts_the_rendered_targets() {
 /// Uses the system resolver, in a private mount namespace.
 #[test]
 #[ignore = "root"]
-fn the_system_resolves_by_the_hosts_file() {
+fn the_system_resolver_finds_members_in_the_rendered_hosts_file() {
     let hosts = Rendered::new("hosts.j2", MEMBERS);
     let script = format!(
         "mount --bind {} /etc/hosts && getent ahosts w1 | grep -q '^10.0.0.1 ' && getent ahosts w2 | grep -q '^fd00::2 ' \

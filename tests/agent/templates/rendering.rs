@@ -312,7 +312,7 @@ fn dependent_templates_do_not_wait_for_the_retry_interval() {
 }
 
 #[test]
-fn a_file_that_another_program_removes_comes_back() {
+fn a_deleted_output_file_is_rendered_again() {
     let agent = balancer(r#"{"templates": [{"src": "servers.j2", "dst": "servers"}]}"#).start();
     let first = start_web_host("w1", &agent);
     wait_for_file(&agent, "servers", "server w1;\n");
@@ -322,7 +322,7 @@ fn a_file_that_another_program_removes_comes_back() {
 }
 
 #[test]
-fn a_check_that_hangs_is_ended_and_delays_no_other() {
+fn a_hung_template_check_times_out_and_the_file_is_not_installed() {
     let template = r#"{"templates": [{"src": "servers.j2", "dst": "servers", "check": "sleep 600; true {}",
         "timeout": "300ms"}]}"#;
     let agent = balancer(template).start();

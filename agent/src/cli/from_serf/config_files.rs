@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn the_package_file_of_an_encrypted_host_is_unchanged() {
+    fn the_config_generated_for_an_encrypted_host_equals_the_packaged_agent_json() {
         let keyring = Map::from_iter([("keyring_file".to_owned(), json!("/var/lib/fyrd/keyring"))]);
         let packaged = fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/../dist/agent.json")).unwrap();
         assert_eq!(*format_json(keyring), packaged);

@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_to_create_the_backups_changes_nothing_and_spares_earlier_ones() {
+    fn a_commit_that_cannot_create_backups_changes_no_file_and_keeps_earlier_backups() {
         let top = destinations();
         fs::create_dir_all(top.path().join("a").join(BACKUPS).join("earlier")).unwrap();
         fs::write(top.path().join("b").join(BACKUPS), "not a directory").unwrap();

@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_terminal_shows_the_commits_if_any_member_has_one() {
+    fn the_commit_column_is_shown_on_a_terminal_if_any_member_reports_a_commit() {
         let members = members();
         let now = Utc::now();
         let shown = text(&members, true);
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_or_tag_with_a_bar_stays_in_its_column() {
+    fn a_name_or_tag_with_a_pipe_character_stays_in_its_column() {
         let members = [(member("x|failed", &[("port", "80|443")]), MemberReport::default())];
         let text = text(&members, false);
         let (_, row) = text.split_once('\n').unwrap();
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn sites_have_a_table_and_a_list_in_json() {
+    fn site_statistics_are_shown_as_a_text_table_and_as_a_json_list() {
         let site = |name: &str, round_trip| SiteReport {
             members: 12,
             name: name.to_owned(),
@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn sorts_by_reported_values() {
+    fn the_long_listing_sorts_by_name_since_health_or_tag() {
         let sorted = |by: &str| {
             let mut members = members();
             LongOrder::parse(by).unwrap().sort(&mut members);

@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_cluster_gets_one_short_line_for_each_reason() {
+    fn the_no_response_summary_names_ten_members_and_counts_the_rest() {
         let names: Vec<String> = (0..3000).map(|number| format!("w{number:04}")).collect();
         let members: Vec<_> = names.iter().map(|name| (name.as_str(), "alive")).collect();
         let summary = respondents(&members, &[], "").summary();

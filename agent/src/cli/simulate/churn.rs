@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn rates_are_relative_to_the_size_unless_they_are_given_as_numbers() {
+    fn churn_rates_scale_with_the_cluster_size_unless_given_as_absolute_numbers() {
         let goal = Churn::new(900.0, 5.0, DEFAULT_DURATION);
         for (line, expected) in [
             ("-nodes=9000", None),

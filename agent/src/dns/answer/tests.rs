@@ -58,7 +58,7 @@ fn format_records(records: &[ResourceRecord<'_>]) -> String {
 }
 
 #[test]
-fn each_name_has_its_records() {
+fn each_query_name_and_type_gets_the_expected_records_and_rcode() {
     let members = cluster(&CLUSTER);
     let web = "_http._tcp.web.role.fyrd";
     for (name, kind, code, answers) in [
@@ -214,7 +214,7 @@ fn web_servers(count: u16) -> Vec<Arc<Member>> {
 }
 
 #[test]
-fn as_many_services_fit_as_the_manual_says() {
+fn udp_and_tcp_responses_hold_the_documented_number_of_srv_records() {
     let cluster = web_servers(3000);
     for (size, transport, with_addresses, alone) in [
         (Some(8192), Transport::Udp, 120, 210),
@@ -397,7 +397,7 @@ fn invalid_queries_get_an_error_or_no_response() {
 }
 
 #[test]
-fn while_the_members_are_unknown_every_name_of_the_zone_fails() {
+fn queries_in_the_zone_get_servfail_while_the_member_list_is_unknown() {
     for (name, code) in [
         ("b.node.fyrd", RCODE::ServerFailure),
         ("example.com", RCODE::Refused),

@@ -144,7 +144,7 @@ async fn a_record_without_a_sender_ends_a_query() {
 }
 
 #[tokio::test]
-async fn errors_come_with_and_without_bodies() {
+async fn the_client_reports_an_error_response_with_or_without_a_body() {
     let (mut client, mut agent) = FakeAgent::handshake().await;
     agent.answer(2, "cannot join").await;
     agent.send(&JoinResponse::default()).await;

@@ -193,7 +193,7 @@ fn recorded_requests() -> Vec<(u64, Request, &'static str)> {
 }
 
 #[test]
-fn requests_are_encoded_and_decoded_as_recorded() {
+fn requests_encode_to_and_decode_from_the_golden_bytes() {
     for (seq, request, hex) in recorded_requests() {
         let expected = bytes(hex);
         assert_eq!(*request.encode(seq).unwrap(), expected, "{request:?}");
@@ -232,7 +232,7 @@ fn assert_event_format(record: &EventRecord, hex: &str) {
 }
 
 #[test]
-fn answers_are_encoded_and_decoded_as_recorded() {
+fn responses_encode_to_and_decode_from_the_golden_bytes() {
     assert_wire_format(
         &ResponseHeader {
             error: String::new(),
@@ -288,7 +288,7 @@ fn answers_are_encoded_and_decoded_as_recorded() {
 }
 
 #[test]
-fn members_are_encoded_and_decoded_as_recorded() {
+fn members_encode_to_and_decode_from_the_golden_bytes() {
     let member = Member {
         addr: vec![127, 0, 0, 1],
         delegate_cur: 5,
@@ -324,7 +324,7 @@ fn members_are_encoded_and_decoded_as_recorded() {
 }
 
 #[test]
-fn records_are_encoded_and_decoded_as_recorded() {
+fn stream_records_encode_to_and_decode_from_the_golden_bytes() {
     assert_event_format(
         &EventRecord::User(UserEventRecord {
             coalesce: false,
@@ -367,7 +367,7 @@ fn records_are_encoded_and_decoded_as_recorded() {
 }
 
 #[test]
-fn a_header_inherits_missing_fields() {
+fn a_request_header_inherits_missing_fields_from_the_previous_header() {
     let previous = RequestHeader {
         command: "members".into(),
         seq: 7,
@@ -401,7 +401,7 @@ fn a_header_inherits_missing_fields() {
 }
 
 #[test]
-fn bodies_are_read_leniently() {
+fn request_bodies_may_use_arrays_nil_unknown_fields_and_compatible_types() {
     let event = |hex: &str| decode::<EventRequest>(&bytes(hex)).unwrap();
     let expected = EventRequest {
         coalesce: true,
@@ -475,7 +475,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_requests_never_panic(which: proptest::sample::Index, at: proptest::sample::Index, byte: u8) {
+    fn decoding_a_corrupted_request_never_panics(which: proptest::sample::Index, at: proptest::sample::Index, byte: u8) {
         let requests = recorded_requests();
         let (seq, request, _) = which.get(&requests);
         let mut encoded = request.encode(*seq).unwrap().to_vec();

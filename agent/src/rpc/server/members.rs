@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn filters_are_anchored_without_a_group() {
+    fn member_filter_regexes_are_anchored_without_grouping_alternatives() {
         let members = [
             member(
                 "n1",

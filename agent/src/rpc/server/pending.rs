@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_count_up_and_the_oldest_are_forgotten() {
+    fn pending_queries_get_sequential_ids_and_the_oldest_is_evicted_at_the_limit() {
         let pending = PendingQueries::default();
         assert_eq!((pending.register((7, 1)), pending.register((7, 1))), (1, 2));
         assert_eq!(pending.query(2), Some((7, 1)));

@@ -122,7 +122,7 @@ mod tests {
     use fyrd_core::serf::MemberEventKind;
 
     #[test]
-    fn filters_choose_by_kind_and_name() {
+    fn stream_filters_select_events_by_kind_and_name() {
         let member = |kind| Event::Member {
             kind,
             members: Vec::new(),

@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_preview_of_a_large_event_ring_is_answered_without_events() {
+    fn a_reply_omits_events_only_for_a_read_only_push_pull_with_a_large_event_buffer() {
         let (swim, mut env) = start(1);
         env.user_state = b"events".to_vec();
         env.shared.config.compress = false;
@@ -437,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn an_overloaded_node_refutes_a_list_that_suspects_it() {
+    fn an_overloaded_node_refutes_a_suspicion_of_itself_in_a_push_pull() {
         let (mut swim, mut env) = after_late_timers(99, 2);
         let mut listed = swim.members().own().unwrap().clone();
         listed.state = State::Suspect;

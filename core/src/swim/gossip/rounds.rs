@@ -87,7 +87,8 @@ impl Sender {
         let part = Part::Early(waves::share(cx, members, is_repeated));
         let ring = neighbours(cx, members, relays);
         let sent = self.send_due_messages(cx, members, relays, &ring, targets, part);
-        self.waves.end(cx, waiting, sent.packets, sent.has_backlog);
+        self.waves
+            .charge_finished_wave(cx, waiting, sent.packets, sent.has_backlog);
     }
 
     /// Makes the remaining transmissions of user events and queries at once.

@@ -257,7 +257,13 @@ impl Waves {
 
     /// Charges a finished wave to the rate limits of its `waiting` classes. [`Throttle::end`] explains the
     /// other parameters.
-    pub fn end(&mut self, cx: &Context<'_>, waiting: DueClasses, packets: usize, has_backlog: bool) {
+    pub fn charge_finished_wave(
+        &mut self,
+        cx: &Context<'_>,
+        waiting: DueClasses,
+        packets: usize,
+        has_backlog: bool,
+    ) {
         self.all.end(cx, packets, has_backlog);
         if waiting.urgent.is_some() {
             self.urgent.end(cx, packets, has_backlog);

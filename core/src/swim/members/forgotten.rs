@@ -48,7 +48,7 @@ mod tests {
     }
 
     #[test]
-    fn the_number_of_remembered_members_is_bounded() {
+    fn incarnations_are_remembered_for_a_bounded_number_of_removed_members() {
         let mut forgotten = RemovedIncarnations::default();
         for number in 0..MAX_FORGOTTEN_MEMBERS + 9 {
             forgotten.note(&number.to_string().into(), 1);

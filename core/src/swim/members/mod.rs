@@ -66,7 +66,7 @@ impl Facts {
         self.pmax() >= PMAX_CRC
     }
 
-    /// The ping that the node with these facts sends to the node with the name `node`.
+    /// Builds a ping from this member to the member named `node`.
     pub fn ping<'a>(&'a self, node: &'a str, seq_no: u32) -> Ping<'a> {
         Ping {
             seq_no,

@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ping_is_relayed_only_if_it_names_the_listed_address_and_port() {
+    fn an_indirect_ping_is_relayed_only_to_the_targets_known_address_and_port() {
         for (host, port, expected) in [(3, 7946, true), (4, 7946, false), (3, 7947, false)] {
             let ping = IndirectPing {
                 target: &[10, 0, 0, host],

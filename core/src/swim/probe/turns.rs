@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn reusing_an_id_keeps_queued_broadcasts() {
+    fn reusing_a_member_id_keeps_queued_broadcasts_about_the_removed_member() {
         let (mut swim, mut env) = start(1);
         swim.detector
             .liveness

@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn a_single_lost_packet_is_no_outage() {
+    fn a_missed_udp_ack_is_not_an_outage_if_tcp_acks_and_inbound_traffic_continues() {
         // The length and end of a period without messages, and whether the target of a ping at 5 s answered
         // over TCP.
         for (silence_ms, end, has_stream_ack, is_outage) in [

@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_few_members_notify_the_second_node_of_a_name_conflict() {
+    fn only_a_few_members_report_a_name_conflict_to_the_node_that_claims_the_name() {
         for (others, correctors) in [(1, 20..21), (200, 0..5)] {
             let mut corrections = 0;
             for seed in 0..20 {

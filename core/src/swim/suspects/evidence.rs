@@ -429,8 +429,8 @@ impl Suspects {
         evidence.is_some_and(|evidence| evidence.handle_nack(from, seq_no)) && self.evaluate(cx, members, id)
     }
 
-    /// Checks whether the members nearest to a suspect, and some random ones, can be reached. Those that are suspects
-    /// themselves are included: if they do not answer either, the path to all of them may be broken.
+    /// Pings a control group: the members whose addresses are closest to the suspect's, and some random ones. Other
+    /// suspects are included: if they do not answer either, the path to all of them may be broken.
     fn ping_controls(&mut self, cx: &mut Context<'_>, members: &Members, id: NodeId) {
         let Some(record) = members.get(id) else { return };
         let suspect = &record.facts;

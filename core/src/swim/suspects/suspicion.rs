@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_suspect_counts_as_refusing_connections_once_any_member_was_refused() {
+    fn a_refused_connection_is_evidence_whether_seen_locally_or_by_a_witness() {
         let mut evidence = Evidence::default();
         evidence.note_refusal(Time::ZERO);
         assert!(evidence.is_refused());

@@ -191,7 +191,7 @@ async fn serial_numbers_continue_after_the_owner_record_is_deleted() {
 }
 
 #[tokio::test]
-async fn a_leave_but_not_a_failure_is_recorded_despite_a_disk_outage() {
+async fn only_a_leave_marks_a_host_as_left_and_is_saved_once_the_disk_recovers() {
     let (a, b) = start_pair().await;
     let members = b.hosts.driver.read(|node| node.members()).await.unwrap();
     a.hosts.handle_member_event(MemberEventKind::Failed, &members);

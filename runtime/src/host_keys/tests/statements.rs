@@ -79,7 +79,7 @@ async fn a_key_renewal_survives_a_restart_and_is_delivered_first() {
 }
 
 #[tokio::test]
-async fn a_leader_queues_a_duplicate_revocation_exactly_once() {
+async fn a_rotation_leader_queues_a_repeated_revocation_only_once() {
     let (a, b) = start_pair().await;
     let note = Statement::new(Claim::Revoke(key(1))).unwrap().to_string();
 

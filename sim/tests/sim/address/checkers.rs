@@ -72,7 +72,7 @@ fn a_guest_is_reachable_until_its_departed_gateway_stops() {
 }
 
 #[test]
-fn a_return_has_the_long_deadline_if_a_peer_has_lost_its_listed_address() {
+fn the_checker_allows_60_s_on_a_fallback_address_if_a_peer_has_lost_its_own_address() {
     let (mut world, hosts) = cluster(1, 0);
     let host = add_member(&mut world, &hosts, "server", false);
     world.add_fallback(host, Fallback::Floating);
@@ -117,7 +117,7 @@ fn the_checker_detects_a_host_stuck_on_its_fallback() {
 /// behind the NAT still counts when acks arrive again.
 #[test]
 #[ignore = "slow"]
-fn a_host_that_withdraws_just_after_its_nat_has_gone_returns_within_a_minute() {
+fn a_host_that_withdraws_its_address_just_after_nat_ends_is_listed_again_within_a_minute() {
     for hidden in (5000..25_000).step_by(500).map(Duration::from_millis) {
         let (mut world, hosts) = cluster(1, 0);
         let host = add_member(&mut world, &hosts, "server", false);
@@ -143,7 +143,7 @@ fn a_host_that_withdraws_just_after_its_nat_has_gone_returns_within_a_minute() {
 
 /// Each gateway that is asked must reach the address, in two checks in a row.
 #[test]
-fn a_host_returns_within_a_minute_if_a_gateway_loses_power_meanwhile() {
+fn a_host_returns_to_its_main_address_within_a_minute_despite_a_gateway_failure() {
     let (mut world, hosts) = cluster(1, 2);
     let host = add_member(&mut world, &hosts, "server", false);
     world.add_fallback(host, Fallback::Floating);

@@ -104,7 +104,7 @@ fn a_floating_address_is_used_only_while_the_main_one_is_gone() {
 
 #[test]
 #[ignore = "slow"]
-fn a_host_leaves_a_storage_network_once_its_firewall_or_its_address_is_repaired() {
+fn a_host_moves_back_from_a_storage_network_once_its_main_address_is_reachable() {
     for (is_firewall, peers) in [(true, 1), (true, 5), (false, 1), (false, 5)] {
         in_each_cluster(|mut world, hosts, times| {
             for &peer in hosts.iter().rev().take(peers) {
@@ -150,7 +150,7 @@ fn a_host_that_starts_behind_a_closed_firewall_takes_its_main_address_later() {
 }
 
 #[test]
-fn a_new_lease_is_preferred_to_a_floating_address() {
+fn a_new_dhcp_address_is_preferred_to_a_floating_address() {
     for has_iface in [false, true] {
         in_each_cluster(|mut world, hosts, times| {
             let (host, _) = add_member_with_fallback(&mut world, &hosts, Fallback::Floating, has_iface);
@@ -178,7 +178,7 @@ fn an_agent_with_iface_takes_ipv4_when_that_arrives_after_ipv6() {
 }
 
 #[test]
-fn docker_hosts_take_their_addresses_back_at_once_after_an_outage_of_all() {
+fn hosts_on_a_docker_bridge_address_move_back_at_once_after_a_cluster_wide_outage() {
     for (seed, outage) in (1..7).zip([12, 20, 30, 45, 60, 300]) {
         let mut world = World::new(WorldConfig::new(seed));
         let hosts = ["a", "b", "c", "d"].map(|name| add_stopped_host(&mut world, name));
@@ -212,7 +212,7 @@ fn docker_hosts_take_their_addresses_back_at_once_after_an_outage_of_all() {
 }
 
 #[test]
-fn a_guest_does_not_keep_a_bridge_in_its_tag_after_an_outage() {
+fn a_guest_does_not_keep_a_bridge_address_as_its_local_address_after_an_outage() {
     let (mut world, hosts) = cluster(1, 1);
     let laptop = add_member(&mut world, &hosts, "laptop", true);
     world.add_fallback(laptop, Fallback::Bridge);
@@ -298,7 +298,7 @@ fn a_host_that_lost_its_first_address_returns_to_its_best_fallback() {
 /// confirms it.
 #[test]
 #[ignore = "slow"]
-fn a_host_that_falls_back_just_as_its_firewall_opens_returns_in_time() {
+fn a_host_that_falls_back_just_as_its_firewall_opens_returns_to_its_main_address() {
     let blocked_after_return = |seed| {
         let mut config = WorldConfig::new(seed);
         config.profile = Profile::builtin("local").expect("a profile that is compiled in");

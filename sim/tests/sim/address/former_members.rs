@@ -44,7 +44,7 @@ fn a_former_member_running_alone_causes_no_address_warning_and_is_not_rejoined()
 }
 
 #[test]
-fn one_of_two_hosts_notices_that_the_other_cannot_reach_it() {
+fn a_host_reports_itself_unreachable_when_nat_blocks_its_only_peer() {
     let mut world = World::new(WorldConfig::new(1));
     let peer = world.add("peer");
     let host = add_stopped_host(&mut world, "host");

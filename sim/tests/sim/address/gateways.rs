@@ -94,7 +94,7 @@ fn a_guest_gets_a_port_at_a_distant_gateway() {
 }
 
 #[test]
-fn a_guest_tries_a_third_gateway() {
+fn a_guest_uses_the_third_gateway_if_the_relay_ports_of_two_are_closed() {
     for seed in 1..7 {
         let (mut world, hosts) = cluster(seed, 3);
         world.net.links.close_guest_ports(hosts[0]);
@@ -111,7 +111,7 @@ fn gateway_of(world: &World, guest: HostId) -> HostId {
 }
 
 #[test]
-fn a_guest_leaves_a_gateway_that_has_lost_the_other_servers() {
+fn a_guest_fails_over_when_its_gateway_is_partitioned_from_the_other_servers() {
     for seed in SEEDS {
         let (mut world, hosts) = cluster(seed, 2);
         let laptops = ["one", "two", "three"].map(|name| add_member(&mut world, &hosts, name, true));
@@ -168,7 +168,7 @@ fn a_server_whose_firewall_opens_late_takes_its_own_address_back() {
 }
 
 #[test]
-fn a_new_host_takes_a_gateway_if_the_gateways_disagree_about_it() {
+fn a_new_host_becomes_a_guest_if_only_one_of_two_gateways_can_reach_it() {
     for seed in SEEDS {
         let (mut world, hosts) = cluster(seed, 2);
         let container = add_stopped_host(&mut world, "container");
@@ -201,7 +201,7 @@ fn a_new_host_takes_a_gateway_if_the_gateways_disagree_about_it() {
 }
 
 #[test]
-fn a_guest_without_any_gateway_neither_refutes_nor_accuses() {
+fn a_guest_whose_only_gateway_is_down_sends_no_refutations_or_suspicions() {
     for seed in SEEDS {
         let (mut world, hosts) = cluster(seed, 1);
         let laptop = add_member(&mut world, &hosts, "laptop", true);
@@ -428,7 +428,7 @@ fn guests_that_fail_over_together_learn_of_each_other() {
 
 /// The gateway still lists the failed server as alive, and waits for it to test the new address.
 #[test]
-fn a_gateway_whose_address_is_gone_follows_the_route_once_a_host_connects_to_it() {
+fn a_gateway_that_lost_its_address_announces_the_new_one_once_a_host_connects() {
     for has_via in [false, true] {
         let mut world = World::new(WorldConfig::new(1));
         let server = world.add("server");

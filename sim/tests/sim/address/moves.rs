@@ -5,7 +5,7 @@ use fyrd_core::wire::{STREAM_MESSAGE_MAX, StreamMessage, decode_stream};
 use super::*;
 
 #[test]
-fn a_running_host_follows_its_new_address() {
+fn a_running_host_whose_address_changes_is_listed_at_the_new_one() {
     for (seed, (profile, within)) in SEEDS.zip([("lan", 15), ("wan", 45), ("local", 15)]) {
         for (gateways, interface) in [(0, "eth0"), (0, "wg0"), (1, "eth0"), (1, "wg0")] {
             let mut config = WorldConfig::new(seed);
@@ -76,7 +76,7 @@ fn a_dropped_vpn_does_not_move_gossip_onto_the_internet() {
 
 /// Unlike Serf, simulated members accept a move anyway, so this test checks for the push/pull that Serf needs.
 #[test]
-fn a_restart_at_another_address_moves_the_host_at_members_that_run_serf() {
+fn a_host_restarted_at_a_new_address_lists_itself_twice_in_a_push_pull_for_serf() {
     let mut world = World::new(WorldConfig::new(1));
     let serf = Profile::parse("serf", "base = 'lan'\nas_serf = true").expect("a valid profile");
     let seed = world.add_with("serf", |node| node.profile = serf);
@@ -141,7 +141,7 @@ fn a_host_reachable_only_by_tcp_or_through_a_stateful_firewall_keeps_its_address
 }
 
 #[test]
-fn on_wan_a_new_address_is_found_in_time_although_the_first_connection_fails() {
+fn on_wan_a_new_address_is_listed_within_45_s_although_the_first_connection_fails() {
     for seed in SEEDS {
         let (mut world, hosts) = cluster_of(wan(seed), 0);
         let host = add_member(&mut world, &hosts, "server", false);

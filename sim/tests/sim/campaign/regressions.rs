@@ -134,7 +134,7 @@ fn a_guest_that_restarts_just_after_a_failure_still_gossips() {
 /// The old gateway becomes the guest's spare. There the guest must not answer a member that checks its old
 /// address, even if that member has the guest's own public IP address.
 #[test]
-fn a_guest_behind_the_same_nat_follows_a_move_that_it_hears_of_late() {
+fn a_paused_guest_learns_the_new_address_of_a_guest_behind_the_same_nat() {
     let mut world = World::new(WorldConfig::new(1));
     let mut hosts = world.cluster(4);
     for gateway in [0, 1] {
@@ -268,7 +268,7 @@ fn a_guest_replaces_a_half_open_tunnel() {
 
 /// The tunnels to a gateway end with its address. While they last, they make that address look alive.
 #[test]
-fn a_gateway_with_tunnels_leaves_a_vanished_address() {
+fn open_tunnels_do_not_keep_a_gateway_on_an_address_that_it_has_lost() {
     let (mut world, hosts) = cluster_with_guest(true);
     let gateway = hosts[0];
     let guest = hosts[4];
@@ -283,7 +283,7 @@ fn a_gateway_with_tunnels_leaves_a_vanished_address() {
 
 /// The claim of the new address waits in the socket, so its check begins before the node notices the stall.
 #[test]
-fn a_member_follows_a_move_at_once_after_a_long_stall() {
+fn a_member_learns_a_peers_new_address_within_3_s_after_a_long_stall() {
     for seed in 1..=8 {
         let (mut world, hosts) = cluster(WorldConfig::new(seed), 5);
         let stalled = hosts[1];
@@ -300,7 +300,7 @@ fn a_member_follows_a_move_at_once_after_a_long_stall() {
 
 /// The restarted member's acks, and the gossip that it is alive, go to the address that has vanished.
 #[test]
-fn a_member_that_returns_during_a_move_is_listed_soon_after_it() {
+fn a_host_soon_lists_a_peer_that_restarted_during_the_hosts_address_change() {
     for seed in 1..=4 {
         let (mut world, hosts) = cluster(WorldConfig::new(seed), 20);
         let returned = hosts[1];
@@ -413,7 +413,7 @@ fn cluster_after_return() -> (World, Vec<HostId>) {
 
 #[test]
 #[ignore = "slow"]
-fn a_member_that_goes_offline_still_learns_of_a_return_from_a_fallback() {
+fn a_member_that_goes_offline_still_learns_that_a_peer_is_back_at_its_main_address() {
     for delay in (0..3000).step_by(50).map(millis) {
         let (mut world, hosts) = cluster_after_return();
         let mover = hosts[1];
@@ -430,7 +430,7 @@ fn a_member_that_goes_offline_still_learns_of_a_return_from_a_fallback() {
 
 #[test]
 #[ignore = "slow"]
-fn a_member_that_moves_still_learns_of_a_return_from_a_fallback() {
+fn a_member_that_changes_address_still_learns_that_a_peer_is_back_at_its_main_address() {
     for delay in (0..3000).step_by(50).map(millis) {
         let (mut world, hosts) = cluster_after_return();
         let mover = hosts[1];

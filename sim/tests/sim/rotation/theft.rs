@@ -87,7 +87,7 @@ fn a_thief_never_makes_a_rotation_falsely_succeed() {
 }
 
 #[test]
-fn a_false_success_is_noticed() {
+fn the_checker_detects_a_rotation_that_falsely_reports_success() {
     let (_, found) = exclude_thief(0..1, Tactic::Stealth, Some(Fault::ObeyLate));
     assert!(found.contains("n1 has Key"), "{found}");
 }

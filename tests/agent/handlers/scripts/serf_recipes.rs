@@ -5,7 +5,7 @@ use crate::support::tier::Tier;
 use crate::support::{Agent, Kind, TIMEOUT, eventually, until};
 
 #[test]
-fn the_handler_router_recipe_works() {
+fn serfs_handler_router_recipe_dispatches_events_and_queries_by_name() {
     let agent = builder(Kind::Fyrd, "n1")
         .with_file(
             "router.sh",
@@ -64,7 +64,7 @@ fn start_demo_agent(name: &str, role: &str) -> Agent {
 /// The demo of Serf's web load balancer: scripts keep a list of servers up to date.
 #[test]
 #[ignore = "tools"]
-fn the_web_load_balancer_demo_works() {
+fn serfs_load_balancer_demo_tracks_joins_leaves_and_failures() {
     // For `uptime`.
     Tier::Tools.require();
     let balancer = start_demo_agent("lb", "lb");

@@ -90,7 +90,7 @@ fn an_agent_with_iface_switches_to_ipv4_when_it_appears() {
 
 #[test]
 #[ignore = "root"]
-fn an_agent_leaves_a_second_network_once_its_firewall_is_repaired() {
+fn an_agent_returns_to_its_primary_address_once_the_firewall_unblocks_it() {
     const STORAGE: &str = "10.99.0.1";
     let network = network(3);
     let [serf, release] = start_servers(&network);

@@ -451,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missed_repeated_late_or_overlapping_run_is_found() {
+    fn the_model_detects_a_missed_repeated_late_or_overlapping_handler_run() {
         let model = two_events();
         assert_eq!(violations(&model, ran(&[0, 1])), []);
         assert_eq!(violations(&model, ran(&[1])), [Violation::MissedEvent]);

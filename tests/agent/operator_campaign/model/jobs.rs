@@ -71,7 +71,7 @@ impl Jobs {
 }
 
 #[test]
-fn a_job_that_runs_twice_or_nowhere_is_found() {
+fn the_model_detects_a_repeated_or_missed_job() {
     let mut model = Jobs::default();
     model.add_guarantee(0, Guarantee::RunsOn(vec![0]));
     model.add_guarantee(1, Guarantee::Once);

@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lockout_needs_a_warning_a_long_absence_and_a_cause_in_the_log() {
+    fn the_model_allows_a_lockout_only_with_a_warning_a_long_absence_and_a_logged_cause() {
         for (named, seconds, expected) in [
             (&[1][..], 60, None),
             (&[], 60, Some(Violation::SilentLockout)),

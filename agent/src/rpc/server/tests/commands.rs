@@ -56,7 +56,7 @@ async fn the_number_of_streams_is_limited() {
 }
 
 #[tokio::test(flavor = "local")]
-async fn a_bad_pattern_is_answered_with_its_error() {
+async fn an_invalid_member_filter_regex_returns_an_error_and_keeps_the_connection_open() {
     with_server(None, async |server: Server| {
         let mut stream = connect_and_handshake(server.addr).await;
         let refused = response(

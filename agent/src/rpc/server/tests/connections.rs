@@ -137,7 +137,7 @@ async fn a_client_that_reads_slowly_gets_its_whole_answer() {
 }
 
 #[tokio::test(flavor = "local")]
-async fn a_leave_ends_the_server_even_if_the_client_does_not_read_its_records() {
+async fn a_leave_request_stops_the_server_even_if_the_client_does_not_read_its_event_stream() {
     let ended = with_server(None, async |server: Server| {
         let mut client = connect_and_handshake(server.addr).await;
         let stream = request("stream", 2, b"\x81\xa4Type\xa1*");
@@ -194,7 +194,7 @@ async fn the_longest_idle_client_is_evicted_and_told_why() {
 }
 
 #[tokio::test(flavor = "local")]
-async fn a_client_without_a_slot_is_refused_in_the_first_answer() {
+async fn a_client_over_the_connection_limit_gets_an_error_in_reply_to_its_handshake() {
     let (theirs, ours) = tokio::io::duplex(1024);
     let (reader, writer) = tokio::io::split(ours);
     let connection = crate::listen::Connection {

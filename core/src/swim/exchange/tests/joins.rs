@@ -137,7 +137,7 @@ fn read_only_push_pulls_resume_one_at_a_time_after_joins_are_enabled_again() {
 }
 
 #[test]
-fn a_refused_join_reports_the_reason_for_each_waiting_target() {
+fn aborting_a_queued_join_reports_the_reason_for_each_target() {
     let mut node = TestNode::new(&[]);
     begin_join(&mut node, 1, &[2, 3], JoinMode::Closed);
     node.with(|swim, cx| swim.detector.fail_waiting_joins(cx, "no address"));
@@ -145,7 +145,7 @@ fn a_refused_join_reports_the_reason_for_each_waiting_target() {
 }
 
 #[test]
-fn a_join_by_name_uses_range_digests_only_if_both_sides_agree() {
+fn a_join_by_name_uses_range_digests_from_twelve_members_if_the_target_supports_them() {
     for (last_host, payload, expected) in [
         (12, ACCEPTS_RANGES, "ranges 10.0.0.2"),
         (12, b"", "join 10.0.0.2"),
@@ -177,7 +177,7 @@ fn a_join_sends_the_full_list_to_a_target_that_ignores_the_ping() {
 
 /// The node has not acked a ping to the expected name. It may be a missing member, or a renamed seed.
 #[test]
-fn a_join_identifies_an_unexpected_node_only_if_it_may_be_a_member() {
+fn a_join_asks_an_unexpected_node_for_its_name_only_if_it_may_be_a_member() {
     type Setup = fn(&mut TestNode);
     let alone: Setup = |_| {};
     let seeking: Setup = |node| node.seek(&member(3));

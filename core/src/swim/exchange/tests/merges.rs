@@ -83,7 +83,7 @@ fn a_reply_is_compressed_only_if_compression_is_on() {
 }
 
 #[test]
-fn many_new_members_are_gossiped_unless_the_node_is_only_catching_up() {
+fn many_members_learned_in_a_push_pull_are_gossiped_unless_this_node_is_catching_up() {
     type Setup = fn(&mut TestNode, &mut Vec<Record>);
     fn add_restarted_members(node: &mut TestNode, count: u8) {
         for host in 100..100 + count {

@@ -176,7 +176,7 @@ fn a_nack_counts_as_evidence_against_a_suspect_that_refuses_connections() {
 }
 
 #[test]
-fn an_unreachable_node_does_not_count_dead_messages_about_itself() {
+fn a_node_that_has_withdrawn_its_address_does_not_count_dead_messages_about_itself() {
     for (is_withdrawn, counted) in [(false, 3), (true, 0)] {
         let (mut swim, mut env) = node_with_members(&["b"]);
         let liveness = &mut swim.detector.liveness;

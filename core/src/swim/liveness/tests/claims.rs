@@ -215,7 +215,7 @@ fn a_member_that_advertises_the_wildcard_address_is_reported() {
 }
 
 #[test]
-fn the_reached_flag_is_ignored_for_a_suspected_member() {
+fn a_gossiped_recovery_confirmation_is_ignored_for_a_suspected_member() {
     let (mut swim, mut env) = node_with_members(&["b"]);
     env.requires_ack = true;
     let (liveness, cx) = (&mut swim.detector.liveness, &mut env.at(T0));

@@ -32,7 +32,7 @@ fn take(step: Step, liveness: &mut Liveness, cx: &mut Context<'_>) {
 }
 
 #[test]
-fn an_unreachable_address_during_a_partition_is_reported_as_one_isolation() {
+fn an_address_withdrawal_that_overlaps_a_partition_is_reported_as_one_isolation() {
     use Step::{Heal, Partition, Rejoin, Withdraw};
     for steps in [
         [Withdraw, Partition, Heal, Rejoin],

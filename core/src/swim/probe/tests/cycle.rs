@@ -273,7 +273,7 @@ fn faster_probing_within_sites_reduces_probes_of_other_sites() {
 }
 
 #[test]
-fn a_stream_ping_is_not_repeated_after_an_ack_or_a_refusal() {
+fn a_tcp_ping_is_not_repeated_after_an_ack_or_a_refused_connection() {
     let table: [(_, Step, _); 3] = [
         ("reset", |fixture| fixture.fail_stream(Cause::Reset), 1),
         ("refused", |fixture| fixture.fail_stream(Cause::Refused), 0),
@@ -288,7 +288,7 @@ fn a_stream_ping_is_not_repeated_after_an_ack_or_a_refusal() {
 }
 
 #[test]
-fn a_member_with_an_old_protocol_gets_no_stream_ping() {
+fn a_member_with_an_old_protocol_version_gets_no_tcp_ping() {
     let mut fixture = Fixture::with_members(0);
     fixture.hear(Alive {
         vsn: &[1, 2, 2, 2, 5, 5],
@@ -333,7 +333,7 @@ fn a_connection_refused_by_the_target_shortens_the_probe() {
 
 /// They may differ if the ack has another digest, or if this node may have missed events.
 #[test]
-fn an_ack_from_fyrd_starts_a_push_pull_if_states_may_differ() {
+fn an_ack_from_a_fyrd_peer_starts_a_push_pull_on_a_digest_mismatch_or_missed_events() {
     let serf = Ack::default();
     let fyrd = Ack { turn: 1, ..serf };
     let differing = Ack {

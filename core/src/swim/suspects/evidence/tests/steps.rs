@@ -106,7 +106,7 @@ fn each_member_that_reports_a_refused_connection_gets_one_direct_reply() {
 }
 
 #[test]
-fn failures_from_a_push_pull_are_checked_only_while_there_are_few_suspects() {
+fn tcp_pings_to_members_that_a_push_pull_lists_as_failed_are_limited_in_number() {
     let mut fixture = Fixture::new();
     for name in ["b", "c", "d", "e"] {
         fixture.merge_reported_failure(name);
@@ -220,7 +220,7 @@ fn a_nack_from_a_member_that_was_not_asked_is_ignored() {
 
 /// The suspect is not one of them.
 #[test]
-fn pings_that_test_the_network_go_only_to_other_live_members() {
+fn pings_that_test_this_nodes_connectivity_go_only_to_other_live_members() {
     let mut fixture = Fixture::new();
     let cx = &mut fixture.env.at(T0);
     for name in ["d", "e", "f"] {
