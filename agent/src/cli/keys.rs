@@ -276,11 +276,15 @@ async fn run_serf_form(
             Failure::Error(problem.about(messages.failure))
         })?;
 
+    // An agent that rejects the listing rejects the change too, with the error that scripts expect.
+    let mut before_switch = None;
     if let KeyOperation::Use(text) = &operation
         && !flags.is_set("force")
         && let Ok(key) = Key::parse(text)
+        && let Ok(survey) = request::list_member_keys(terminal, client).await
     {
-        refuse_partial_switch(terminal, client, &key).await?;
+        refuse_partial_switch(terminal, &survey, &key)?;
+        before_switch = Some(survey);
     }
     let mut warning = None;
     if let KeyOperation::Remove(text) = &operation
@@ -294,6 +298,10 @@ async fn run_serf_form(
     let is_install = matches!(operation, KeyOperation::Install(_));
     let can_lock_out = operation.can_lock_out();
     let response = run_or_show_partial_keys(terminal, client, operation, messages, print_keys).await?;
+    if let Some(survey) = &before_switch {
+        fail_if_silent_members_were_skipped(terminal, client, survey, &response).await?;
+    }
+
     terminal.line(format!("==> {}", messages.success));
     if let Some(warning) = warning {
         terminal.help(&warning);
@@ -615,15 +623,7 @@ async fn print_absent_members(terminal: &mut Terminal<'_>, client: &mut Client) 
 
 /// Fails if some members would reject `key` as their primary key while others might switch to it. Scripts
 /// written for Serf get the error line that the change itself would cause.
-async fn refuse_partial_switch(
-    terminal: &mut Terminal<'_>,
-    client: &mut Client,
-    key: &Key,
-) -> Result<(), Failure> {
-    // An agent that rejects the listing rejects the change too, with the error that scripts expect.
-    let Ok(survey) = request::list_member_keys(terminal, client).await else {
-        return Ok(());
-    };
+fn refuse_partial_switch(terminal: &mut Terminal<'_>, survey: &Survey, key: &Key) -> Result<(), Failure> {
     let lacking = survey.lacking_count(key);
     let asked = survey.queried_count;
     if lacking == 0 || lacking == asked {
@@ -639,6 +639,27 @@ async fn refuse_partial_switch(
     Err(Failure::error(format!(
         "{}: {lacking}/{asked} nodes reported failure",
         USE_MESSAGES.failure
+    )))
+}
+
+/// A member can be declared failed while the listing waits for it, and the switch then succeeds without it.
+/// It was alive when the command began, so this fails as Serf does.
+async fn fail_if_silent_members_were_skipped(
+    terminal: &mut Terminal<'_>,
+    client: &mut Client,
+    listing: &Survey,
+    switch: &KeyResponse,
+) -> Result<(), Failure> {
+    let asked = listing.queried_count;
+    if listing.response_count >= asked || switch.num_resp >= asked {
+        return Ok(());
+    }
+
+    missed::warn_of_lockout(terminal, client, switch).await;
+    terminal.line("");
+    Err(Failure::error(format!(
+        "{}: {}/{asked} nodes reported success",
+        USE_MESSAGES.failure, switch.num_resp
     )))
 }
 

@@ -149,20 +149,23 @@ fn a_key_that_a_member_still_uses_is_not_removed() {
 /// Until an unresponsive member is declared failed, its missing confirmation is an error, as with Serf.
 #[test]
 fn keys_use_fails_and_names_a_member_that_does_not_answer() {
-    let directory = tempfile::tempdir().expect("a folder");
-    let agents = cluster(&directory, &["h1", "h2", "h3"]);
-    agents[0].cli(&["keys", "-install", NEW_KEY]).success();
+    // Without -force, the member can be declared failed while the command lists the keys.
+    for (force, warning) in [
+        ("-force", "These members did not answer: h3"),
+        ("-force=false", "h3"),
+    ] {
+        let directory = tempfile::tempdir().expect("a directory");
+        let agents = cluster(&directory, &["h1", "h2", "h3"]);
+        agents[0].cli(&["keys", "-install", NEW_KEY]).success();
 
-    agents[2].signal("STOP");
-    // Without -force, the member could be declared failed while the command lists the keys.
-    let used = agents[0].cli(&["keys", "-force", "-use", NEW_KEY]);
-    agents[2].signal("CONT");
-    assert_eq!(used.code, Some(1), "{used:?}");
-    assert!(
-        used.stdout.contains("2/3 nodes reported success")
-            && used.stderr.contains("These members did not answer: h3"),
-        "{used:?}"
-    );
+        agents[2].signal("STOP");
+        let used = agents[0].cli(&["keys", force, "-use", NEW_KEY]);
+        agents[2].signal("CONT");
+
+        assert_eq!(used.code, Some(1), "{used:?}");
+        assert!(used.stdout.contains("2/3 nodes reported success"), "{used:?}");
+        assert!(used.stderr.contains(warning), "{used:?}");
+    }
 }
 
 #[test]

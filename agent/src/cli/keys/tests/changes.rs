@@ -3,6 +3,7 @@
 //! See [`crate::cli::keys`] for the terms *held-back key*, *host key*, *recovery token* and *grant*.
 
 use super::*;
+use crate::rpc::types::KeyResponse;
 use crate::rpc::types::OwnKeyReport;
 
 /// A cluster in which all members confirm a change, "b" loses it at a restart, and "c" has left.
@@ -159,6 +160,28 @@ fn use_flag_changes_nothing_if_a_member_lacks_the_key_unless_forced() {
 
     agent.run(&format!("-use={K2} -force"));
     assert_eq!(agent.changes, ["use-key"]);
+}
+
+#[test]
+fn use_flag_fails_if_a_member_answers_neither_the_listing_nor_the_switch() {
+    for (listed, switched, is_ok, case) in [
+        (1, 1, false, "declared failed during the listing"),
+        (1, 2, true, "its answer to the listing was lost"),
+        (2, 1, true, "left after the listing"),
+    ] {
+        let mut agent = MockAgent::new();
+        agent.keys.num_resp = listed;
+        agent.keys_at_change = Some(KeyResponse {
+            num_nodes: switched,
+            num_resp: switched,
+            ..KeyResponse::default()
+        });
+
+        let outcome = agent.run(&format!("-use={K2}"));
+
+        assert_eq!(outcome.is_ok, is_ok, "{case}");
+        assert_eq!(outcome.stdout.contains("Successfully"), is_ok, "{case}");
+    }
 }
 
 #[test]
