@@ -82,7 +82,7 @@ fn copy(from: &Path, to: &Path) {
         fs::copy(from, to).expect("a copy");
         return;
     }
-    fs::create_dir_all(to).expect("a folder");
+    fs::create_dir_all(to).expect("a directory");
     for path in entries(from) {
         copy(&path, &to.join(path.file_name().expect("a name")));
     }
@@ -103,7 +103,7 @@ fn check_flags(release: &Path) {
 
 /// Checks configurations and profiles, in the directory that contains the files they name.
 fn check_configs(release: &Path) {
-    let directory = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     copy(release, directory.path());
     let shell = format!("cd '{}' && exec \"$@\"", directory.path().display());
     let launcher = ["sh", "-c", &shell, "sh"].map(str::to_owned);
@@ -129,7 +129,7 @@ fn check_snapshots(release: &Path) {
         if !seen.exists() {
             continue;
         }
-        let directory = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join(name);
         copy(&release.join(name), &path);
         let path = path.to_str().expect("a path");
@@ -183,7 +183,7 @@ fn check_keyring_and_queued_runs(release: &Path) {
     let resumed: ResumedState =
         serde_json::from_str(&read_text(&release.join("resumed.json"))).expect("JSON");
     for key in &resumed.keys {
-        let directory = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a directory");
         copy(&release.join("snapshot"), directory.path());
         let agent = AgentBuilder::new(Kind::Fyrd, &resumed.node)
             .key(Some(key))

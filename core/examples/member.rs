@@ -117,7 +117,8 @@ impl Member {
         let (input_sender, incoming) = sync_channel(INPUT_QUEUE_LEN);
         let inputs = input_sender.clone();
         thread::spawn(move || receive(&receiver, &inputs));
-        let (framing, inputs) = (endpoint.framing(), input_sender.clone());
+        let framing = endpoint.framing();
+        let inputs = input_sender.clone();
         thread::spawn(move || accept(&tcp, &framing, &inputs));
 
         Ok(Member {
@@ -300,7 +301,8 @@ fn receive(udp: &UdpSocket, inputs: &SyncSender<SocketInput>) {
 /// streams.
 fn accept(tcp: &TcpListener, framing: &Framing, inputs: &SyncSender<SocketInput>) {
     for mut stream in tcp.incoming().flatten() {
-        let (framing, inputs) = (framing.clone(), inputs.clone());
+        let framing = framing.clone();
+        let inputs = inputs.clone();
         thread::spawn(move || {
             let from = stream.peer_addr()?;
             stream.set_write_timeout(Some(STREAM_TIMEOUT))?;

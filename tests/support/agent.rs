@@ -131,7 +131,7 @@ impl AgentBuilder {
             builder: self,
             gossip: Port::reserve(),
             rpc: Port::reserve(),
-            directory: tempfile::tempdir().expect("a temporary folder"),
+            directory: tempfile::tempdir().expect("a temporary directory"),
             child: None,
         };
         for (name, text) in &agent.builder.files {
@@ -215,7 +215,7 @@ impl Agent {
     /// Writes a file in the agent's directory, creating parent directories. Scripts are made executable.
     pub fn write(&self, name: &str, text: &str) {
         let path = self.file(name);
-        std::fs::create_dir_all(path.parent().expect("a folder")).expect("its folder");
+        std::fs::create_dir_all(path.parent().expect("a directory")).expect("its directory");
         std::fs::write(&path, text).expect("a file");
         #[cfg(unix)]
         if text.starts_with("#!") {

@@ -14,7 +14,7 @@ pub const EVENTS: &str = "/var/lib/fyrd/events";
 
 /// Hosts on the network 10.0.0.0/24. They are indexed from 0, and the first has the address 10.0.0.1.
 ///
-/// They shut down on drop, and also if the test is killed.
+/// They shut down on drop, or when the test is killed.
 #[derive(Debug)]
 pub struct Hosts {
     /// The parent of the hosts' directory, which `tests/hosts.sh` creates itself.
@@ -27,7 +27,7 @@ impl Hosts {
         Tier::Root.require();
         assert!(is_root(), "hosts need root");
         let hosts = Hosts {
-            directory: tempfile::tempdir().expect("a temporary folder"),
+            directory: tempfile::tempdir().expect("a temporary directory"),
         };
         let count = names.len().to_string();
         let owner = std::process::id().to_string();

@@ -39,7 +39,7 @@ pub fn memory_peak(pid: u32) -> u64 {
 
 fn entries(pid: u32, directory: &str) -> usize {
     std::fs::read_dir(format!("/proc/{pid}/{directory}"))
-        .expect("a folder of the process")
+        .expect("a directory of the process")
         .count()
 }
 

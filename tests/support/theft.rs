@@ -16,7 +16,7 @@ pub fn with_keyring(name: &str) -> AgentBuilder {
 
 /// Agents with keyring files that have known each other's host keys since [`KNOWN_SINCE`].
 pub fn with_known_hosts(names: &[&str]) -> Vec<AgentBuilder> {
-    let directory = tempfile::tempdir().expect("a temporary folder");
+    let directory = tempfile::tempdir().expect("a temporary directory");
     let file = |name: &str| directory.path().join(name);
     let mut known = KnownHosts::default();
     for name in names {

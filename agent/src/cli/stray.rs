@@ -98,7 +98,7 @@ impl<'a> StrayArgument<'a> {
                 _ => return None,
             };
             Some(format!(
-                "The {source} of -{flag} is ignored, and so is any encryption key in it"
+                "The {source} given with -{flag} is ignored, and so is any encryption key in it"
             ))
         })
     }

@@ -80,7 +80,7 @@ fn a_file_gets_the_wanted_access() {
 /// Root must not take a service's files away from it.
 #[test]
 #[cfg(unix)]
-fn a_new_file_belongs_to_the_owner_of_the_old_one_or_of_the_folder() {
+fn a_new_file_belongs_to_the_owner_of_the_old_one_or_of_the_directory() {
     use std::os::unix::fs::{MetadataExt, chown};
 
     const SERVICE: u32 = 12345;

@@ -221,7 +221,7 @@ const BAD_ARGUMENTS: &[BadArguments] = &[
 #[test]
 #[ignore = "tools"]
 fn every_error_has_serfs_message_and_status_1() {
-    let directory = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     write_files(directory.path());
 
     let mut mismatches = Vec::new();
@@ -260,7 +260,7 @@ fn every_error_has_serfs_message_and_status_1() {
 /// line of advice may be on stderr.
 #[test]
 fn an_error_is_one_line() {
-    let directory = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     write_files(directory.path());
     for bad in BAD_ARGUMENTS.iter().filter(|bad| bad.message.starts_with("==>")) {
         let finished = run_agent(Kind::Fyrd, bad, directory.path());
@@ -310,7 +310,7 @@ fn the_address_in_use_error_names_the_port() {
 /// Logs get shared, so neither normal output nor errors may contain a key.
 #[test]
 fn no_key_appears_in_any_output() {
-    let directory = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     write_files(directory.path());
     let assert_no_keys = |what: &str, text: &str, keys: &[&str]| {
         for key in keys {

@@ -123,7 +123,7 @@ fn the_random_seed_determines_the_simulation_report() {
 
 #[test]
 fn a_profile_file_changes_the_result_and_a_bad_one_is_refused() {
-    let directory = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("own.toml");
     let option = format!("-profile={}", path.display());
     // This measures the suspicion timeout, so nothing else may end a suspicion early.

@@ -195,8 +195,8 @@ fn other_stray_arguments_get_a_warning_that_advises_quotes() {
 fn the_warning_names_a_pasted_dash_and_an_ignored_config_file() {
     const DASH: &str = "'–' (U+2013)";
     const QUOTES: &str = "in quotes";
-    const FILE: &str = "The file of -config-file is ignored, and so is any encryption key in it";
-    const DIRECTORY: &str = "The directory of -config-dir is ignored";
+    const FILE: &str = "The file given with -config-file is ignored, and so is any encryption key in it";
+    const DIRECTORY: &str = "The directory given with -config-dir is ignored";
     for (line, expected) in [
         ("–config-file=a.json", &[DASH, FILE][..]),
         ("–rejoin|--config-dir|.", &[DASH, DIRECTORY]),

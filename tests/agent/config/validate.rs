@@ -288,11 +288,11 @@ fn oversized_tags_are_reported() {
 #[ignore = "tools"]
 fn the_schema_and_the_agent_reject_the_same_configs() {
     const VALIDATOR_SCRIPT: &str = "import json, jsonschema, sys
-folder = sys.argv[1]
-schema = json.load(open(folder + '/schema'))
+directory = sys.argv[1]
+schema = json.load(open(directory + '/schema'))
 jsonschema.Draft202012Validator.check_schema(schema)
 valid = jsonschema.Draft202012Validator(schema).is_valid
-print(json.dumps([valid(config) for config in json.load(open(folder + '/configs'))]))";
+print(json.dumps([valid(config) for config in json.load(open(directory + '/configs'))]))";
     let shipped = include_str!("../../../dist/agent.json");
     let table = [
         (json!({}), true),

@@ -14,7 +14,7 @@ struct ServiceManager {
 
 impl ServiceManager {
     fn new() -> ServiceManager {
-        let directory = tempfile::tempdir().expect("a temporary folder");
+        let directory = tempfile::tempdir().expect("a temporary directory");
         let socket = UnixDatagram::bind(directory.path().join("notify")).expect("a socket");
         socket.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
         ServiceManager { socket, directory }

@@ -17,9 +17,9 @@ fn builder(name: &str) -> AgentBuilder {
 /// Installs an executable atomically, by renaming a temporary file.
 fn install(path: &Path, text: &str) {
     let new = path.with_extension("disabled");
-    fs::write(&new, text).expect("a writable folder");
+    fs::write(&new, text).expect("a writable directory");
     fs::set_permissions(&new, fs::Permissions::from_mode(0o755)).expect("an own file");
-    fs::rename(&new, path).expect("a writable folder");
+    fs::rename(&new, path).expect("a writable directory");
 }
 
 /// A shell command that appends `line` to `file`.
@@ -169,7 +169,7 @@ fn a_once_handler_runs_once_per_failed_member_even_if_its_owner_fails() {
 
 #[test]
 fn a_once_handler_for_a_join_runs_on_an_existing_member() {
-    let directory = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     let run_log = directory.path().join("told");
     let script = format!(
         "#!/bin/sh\n# fyrd-on: member-join\n# fyrd-once: majority\nwhile read -r name rest; do\n{}done\n",

@@ -83,7 +83,7 @@ fn is_idle(agent: &Agent) -> bool {
 fn each_failure_is_handled_once_and_only_by_the_majority() {
     let mut network = RoutedNetwork::new(2)
         .unwrap_or_else(|reason| panic!("this test needs networks of its own: {reason}"));
-    let directory = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     let file = directory.path().join("told").display().to_string();
     let handler = format!(
         "#!/bin/sh\n# fyrd-on: member-failed\n# fyrd-once: majority\n\

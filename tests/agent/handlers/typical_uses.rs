@@ -54,7 +54,7 @@ fn a_deploy_handler_runs_everywhere_and_can_filter_by_role() {
 }
 
 fn check_deploy(kinds: &Cluster) {
-    let directory = tempfile::tempdir().expect("a temporary folder");
+    let directory = tempfile::tempdir().expect("a temporary directory");
     let script = write_script(
         directory.path(),
         "deploy",
@@ -122,7 +122,7 @@ struct HandlerRun {
 }
 
 fn check_catch_all_handler(kinds: &Cluster) {
-    let directory = tempfile::tempdir().expect("a temporary folder");
+    let directory = tempfile::tempdir().expect("a temporary directory");
     let script = write_script(
         directory.path(),
         "watch",
@@ -216,7 +216,7 @@ fn handlers_can_reply_to_an_event_with_events() {
 }
 
 fn check_reply_events(kinds: &Cluster) {
-    let directory = tempfile::tempdir().expect("a temporary folder");
+    let directory = tempfile::tempdir().expect("a temporary directory");
     // Answers of several nodes in one second would be coalesced into the last of them.
     let script = write_script(
         directory.path(),

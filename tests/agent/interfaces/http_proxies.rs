@@ -21,12 +21,12 @@ struct Proxy {
 }
 
 impl Proxy {
-    /// Starts a proxy. In `config`, `{folder}` stands for its directory.
+    /// Starts a proxy. In `config`, `{directory}` stands for its directory.
     fn start(command: &[&str], config: &str) -> Proxy {
-        let directory = tempfile::tempdir().expect("a temporary folder");
+        let directory = tempfile::tempdir().expect("a temporary directory");
         let path = directory.path().display().to_string();
         let file = format!("{path}/config");
-        fs::write(&file, config.replace("{folder}", &path)).expect("its configuration");
+        fs::write(&file, config.replace("{directory}", &path)).expect("its configuration");
 
         Tier::Tools.require();
         let process = Command::new("setpriv")
@@ -76,9 +76,10 @@ fn haproxy_finds_an_agent_healthy_with_each_form_of_its_check() {
         "option httpchk GET /readyz/?verbose",
         "option httpchk HEAD /healthz HTTP/1.1\\r\\nHost:\\ web.example.com",
     ];
-    let mut config = "global\n  stats socket {folder}/stats\ndefaults\n  mode http\n  timeout connect 1s\n  \
+    let mut config =
+        "global\n  stats socket {directory}/stats\ndefaults\n  mode http\n  timeout connect 1s\n  \
                       timeout client 9s\n  timeout server 9s\n"
-        .to_owned();
+            .to_owned();
     for (number, check) in checks.iter().enumerate() {
         config += &format!("backend b{number}\n  {check}\n  server s 127.0.0.1:{port} check inter 200ms\n");
     }
@@ -110,9 +111,9 @@ fn streams_and_long_polls_work_through_nginx_defaults() {
     let agent_port = port.number();
     let proxy_port = front.number();
     let config = format!(
-        "pid {{folder}}/pid; error_log {{folder}}/error.log; daemon off; master_process off; events {{}}\n\
-         http {{ access_log off; client_body_temp_path {{folder}}/1; proxy_temp_path {{folder}}/2;\n\
-         fastcgi_temp_path {{folder}}/3; uwsgi_temp_path {{folder}}/4; scgi_temp_path {{folder}}/5;\n\
+        "pid {{directory}}/pid; error_log {{directory}}/error.log; daemon off; master_process off; events {{}}\n\
+         http {{ access_log off; client_body_temp_path {{directory}}/1; proxy_temp_path {{directory}}/2;\n\
+         fastcgi_temp_path {{directory}}/3; uwsgi_temp_path {{directory}}/4; scgi_temp_path {{directory}}/5;\n\
          server {{ listen 127.0.0.1:{proxy_port}; location / {{ proxy_pass http://127.0.0.1:{agent_port}; }} }} }}\n"
     );
     let _nginx = Proxy::start(&["nginx", "-c"], &config);

@@ -207,7 +207,7 @@ fn fyrd_and_serf_clis_can_run_join_tags_force_leave_and_leave_on_each_others_age
 #[ignore = "tools"]
 fn the_rpc_token_is_enforced() {
     for kind in BOTH_KINDS {
-        let directory = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a directory");
         let config = directory.path().join("auth.json");
         std::fs::write(&config, r#"{"rpc_auth": "the token"}"#).expect("the config file");
         let guarded = AgentBuilder::new(kind, "guarded").token("the token");

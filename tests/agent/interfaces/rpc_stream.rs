@@ -367,7 +367,7 @@ fn a_monitor_gets_the_backlog_and_live_lines_at_its_own_level() {
 fn the_monitor_command_shows_events_and_logs_until_interrupted() {
     let agent = AgentBuilder::new(Kind::Fyrd, "n1").arg("-profile=local").start();
     for program in BOTH_KINDS.map(Kind::program) {
-        let directory = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a directory");
         let output = directory.path().join("monitor");
         let mut monitor = Command::new(program)
             .args([
@@ -400,7 +400,7 @@ fn the_monitor_command_shows_events_and_logs_until_interrupted() {
 
 #[test]
 fn the_unix_socket_is_owner_only_and_removed_at_exit() {
-    let directory = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("fyrd.sock");
     // Start with a stale socket file and a permissive umask.
     drop(UnixListener::bind(&path).expect("a socket"));

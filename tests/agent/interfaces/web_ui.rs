@@ -14,7 +14,7 @@ const PORTS: usize = 37;
 #[test]
 #[ignore = "tools"]
 fn the_web_ui_shows_the_cluster_in_real_browsers() {
-    let directory = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     let ports: Vec<String> = (0..PORTS)
         .map(|_| Port::reserve_until_exit().to_string())
         .collect();

@@ -82,7 +82,7 @@ fn world_readable_files_with_secrets_cause_a_warning() {
     let keyring = format!("[\"{}\"]", support::KEY_32);
     let config = "{\"rpc_auth\": \"the token\"}";
     let exposed = |mode| {
-        let directory = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a directory");
         let mut args = Vec::new();
         for (name, text, flag) in [
             ("keys.json", keyring.as_str(), "-keyring-file"),

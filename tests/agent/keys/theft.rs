@@ -181,7 +181,7 @@ fn an_embedded_agent_gets_the_new_key_when_a_rotation_excludes_a_stolen_host() {
     let lead = builders.next().expect("a plan").start();
     let lost = builders.next().expect("a plan").join(&lead).start();
     let port = Port::reserve();
-    let directory = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     let ring = directory.path().join("ring");
     std::fs::write(&ring, KEY_32).expect("a keyring");
     let program = builder_on(&port, "program")

@@ -39,7 +39,7 @@ fn keyring(directory: &tempfile::TempDir, name: &str) -> PathBuf {
 /// following the rotation's advice brings it back.
 #[test]
 fn a_host_that_missed_a_key_rotation_is_named_and_logs_why_it_is_alone() {
-    let directory = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     let mut agents = cluster(&directory, &["h1", "h2", "h3"]);
     let mut h3 = agents.pop().expect("h3");
     h3.signal("INT");
@@ -89,7 +89,7 @@ fn a_host_that_missed_a_key_rotation_is_named_and_logs_why_it_is_alone() {
 /// Like Serf, the command reports success, but it also names the members that may be locked out.
 #[test]
 fn keys_use_warns_about_failed_members() {
-    let directory = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     let mut agents = cluster(&directory, &["h1", "h2", "h3"]);
     agents[2].kill();
     wait_for_statuses(
@@ -110,7 +110,7 @@ fn keys_use_warns_about_failed_members() {
 /// A member that was away while the others began to use a new key still encrypts with the old one.
 #[test]
 fn a_key_that_a_member_still_uses_is_not_removed() {
-    let directory = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     let mut agents = cluster(&directory, &["h1", "h2", "h3"]);
     agents[0].cli(&["keys", "-install", NEW_KEY]).success();
     agents[2].kill();

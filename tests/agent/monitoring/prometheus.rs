@@ -42,7 +42,7 @@ impl Prometheus {
     /// Starts Prometheus with these files, of which `prometheus.yml` is its configuration. `launcher` is a
     /// program that executes its arguments.
     pub fn start(files: &[(&str, &str)], launcher: &[String]) -> Prometheus {
-        let directory = tempfile::tempdir().expect("a temporary folder");
+        let directory = tempfile::tempdir().expect("a temporary directory");
         let port = Port::reserve();
         for (name, text) in files {
             std::fs::write(directory.path().join(name), text).expect("a file");
@@ -459,7 +459,7 @@ fn the_dashboard_is_valid_and_prometheus_accepts_its_queries() {
         .collect();
     let rules = serde_json::json!({"groups": [{"name": "dashboard", "rules": rules}]});
 
-    let directory = tempfile::tempdir().expect("a temporary folder");
+    let directory = tempfile::tempdir().expect("a temporary directory");
     // JSON is YAML, too.
     std::fs::write(directory.path().join("rules.yml"), rules.to_string()).expect("the rules");
     let checked = tool("promtool")

@@ -228,7 +228,7 @@ fn assert_no_conflict_after_push_pull(all: &[&Agent]) {
 #[ignore = "namespaces"]
 fn an_agent_exits_during_a_dns_lookup() {
     let network = network();
-    let directory = tempfile::tempdir().expect("a temporary folder");
+    let directory = tempfile::tempdir().expect("a temporary directory");
     let servers = directory.path().join("resolv.conf");
     std::fs::write(&servers, "nameserver 10.77.0.99\noptions timeout:30 attempts:1\n").expect("resolv.conf");
     // A static neighbour entry keeps the kernel from reporting the server as unreachable.

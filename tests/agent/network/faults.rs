@@ -249,8 +249,8 @@ fn the_cluster_converges_after_restart_storms() {
 /// The path of Debian's libfaketime, which fakes a program's wall clock.
 fn faketime_library() -> PathBuf {
     Tier::Tools.require();
-    let folders = std::fs::read_dir("/usr/lib").expect("a folder").flatten();
-    folders
+    let directories = std::fs::read_dir("/usr/lib").expect("a directory").flatten();
+    directories
         .map(|directory| directory.path().join("faketime/libfaketimeMT.so.1"))
         .find(|library| library.exists())
         .expect("this test needs Debian's package libfaketime; tests/run installs it")
@@ -279,7 +279,7 @@ fn faketime_launcher(clock: &Path) -> Vec<String> {
 #[ignore = "tools"]
 fn reported_timestamps_are_corrected_when_the_system_clock_is_set_after_startup() {
     let now = || chrono::Utc::now().timestamp();
-    let directory = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     let clock = directory.path().join("clock");
     std::fs::write(&clock, "+90").expect("the clock");
     let builder = |name: &str| AgentBuilder::new(Kind::Fyrd, name).launcher(&faketime_launcher(&clock));
@@ -314,7 +314,7 @@ fn reported_timestamps_are_corrected_when_the_system_clock_is_set_after_startup(
 
     // The agent does its snapshot maintenance every ten seconds.
     eventually("the snapshot has the right time", support::TIMEOUT, || {
-        let copy = tempfile::tempdir().expect("a folder");
+        let copy = tempfile::tempdir().expect("a directory");
         let copied = std::process::Command::new("cp")
             .arg("-r")
             .arg(agent.file("snapshot"))
@@ -339,7 +339,7 @@ fn reported_timestamps_are_corrected_when_the_system_clock_is_set_after_startup(
 }
 
 fn check_clock_jump(jump: &str) {
-    let directory = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     let clock = directory.path().join("clock");
     std::fs::write(&clock, "+0").expect("the clock");
     let faked = faketime_launcher(&clock);

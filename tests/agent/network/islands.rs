@@ -89,7 +89,7 @@ fn start(
 #[test]
 #[ignore = "namespaces"]
 fn clusters_merge_when_the_seed_name_resolves_to_new_hosts() {
-    let directory = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     let network = RoutedNetwork::new(4)
         .unwrap_or_else(|reason| panic!("this test needs networks of its own: {reason}"));
     let (agents, files) = start(&network, directory.path(), [&[0, 1], &[2, 3]]);

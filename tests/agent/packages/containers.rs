@@ -59,8 +59,8 @@ struct Pod {
 impl Pod {
     /// Makes the directories of a pod. The launcher runs commands in its network.
     fn new(name: String, address: &str, launcher: Vec<String>, name_server: &str, directory: PathBuf) -> Pod {
-        std::fs::create_dir_all(directory.join("state")).expect("a folder");
-        std::fs::create_dir_all(directory.join("secrets")).expect("a folder");
+        std::fs::create_dir_all(directory.join("state")).expect("a directory");
+        std::fs::create_dir_all(directory.join("secrets")).expect("a directory");
         std::fs::write(directory.join("secrets/http-token"), TOKEN).expect("a file");
         let resolver = format!("nameserver {name_server}\n");
         std::fs::write(directory.join("resolv.conf"), resolver).expect("a file");
@@ -178,7 +178,7 @@ impl Drop for Pod {
 /// Starts pods with these containers, and takes them through a key rotation and the restarts that their files describe.
 fn check_lifecycle(set_up: impl Fn(&mut Pod), probes: &[&Value]) {
     let network = RoutedNetwork::new(PODS + 1).expect("network namespaces");
-    let directory = tempfile::tempdir().expect("a temporary folder");
+    let directory = tempfile::tempdir().expect("a temporary directory");
     let server = network.launcher(PODS);
     let mut dns = Command::new(&server[0]);
     dns.args(&server[1..]).args([
@@ -324,7 +324,7 @@ fn the_manifests_pass_validate_with_a_public_ipv6_pod_address() {
         "sh",
     ];
     for file in ["kubernetes/daemonset.yaml", "kubernetes/statefulset.yaml"] {
-        let parent = tempfile::tempdir().expect("a temporary folder");
+        let parent = tempfile::tempdir().expect("a temporary directory");
         let launcher = alone.map(str::to_owned).to_vec();
         let directory = parent.path().join("pod");
         let mut pod = Pod::new("fyrd-0".to_owned(), "2600::1", launcher, "127.0.0.1", directory);

@@ -24,7 +24,7 @@ fn run(program: &str, args: &[&str]) -> Output {
 fn the_units_are_valid_and_the_agent_is_well_confined() {
     let unit = std::fs::read_to_string(dist("systemd/fyrd.service")).expect("the unit");
     assert!(unit.contains("ExecStart=/usr/bin/fyrd agent"));
-    let directory = tempfile::tempdir().expect("a temporary folder");
+    let directory = tempfile::tempdir().expect("a temporary directory");
     let path = directory.path().join("fyrd.service");
     std::fs::write(&path, unit.replace("/usr/bin/fyrd", Kind::Fyrd.program())).expect("a copy");
     let path = path.to_str().expect("a path");
@@ -83,12 +83,12 @@ fn checks_see_the_processes_of_the_host_and_the_status_names_those_that_fail() {
 #[ignore = "tools"]
 fn sysusers_creates_the_fyrd_user() {
     let path = dist("sysusers/fyrd.conf");
-    let root = tempfile::tempdir().expect("a temporary folder");
-    std::fs::create_dir(root.path().join("etc")).expect("a folder");
+    let root = tempfile::tempdir().expect("a temporary directory");
+    std::fs::create_dir(root.path().join("etc")).expect("a directory");
     let root = format!("--root={}", root.path().display());
     let inline = std::fs::read_to_string(path).expect("the user's definition");
     let directory = Path::new(root.trim_start_matches("--root=")).join("usr/lib/sysusers.d");
-    std::fs::create_dir_all(&directory).expect("a folder");
+    std::fs::create_dir_all(&directory).expect("a directory");
     std::fs::write(directory.join("fyrd.conf"), inline).expect("a copy");
 
     let made = run("systemd-sysusers", &[&root]);

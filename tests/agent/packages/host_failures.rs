@@ -7,7 +7,7 @@ use std::process::Command;
 #[test]
 #[ignore = "root"]
 fn each_event_is_handled_once_despite_host_failures() {
-    let results = tempfile::tempdir().expect("a folder");
+    let results = tempfile::tempdir().expect("a directory");
     let run = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("benches/trouble"))
         .args(["--programs=fyrd", "--hosts=4", "--seconds=20", "--seeds=64"])
         .arg(format!("--fyrd={}", env!("CARGO_BIN_EXE_fyrd")))

@@ -28,7 +28,7 @@ fn an_upgrade_restarts_an_agent_unless_it_would_not_start_again() {
         ),
         (
             "User=site\nStateDirectory=site\nExecStart=\nExecStart=/usr/bin/fyrd agent -config-dir=/srv/site",
-            r#"{"no such key": "in a folder that the agent does not read"}"#,
+            r#"{"no such key": "in a directory that the agent does not read"}"#,
             "",
         ),
         ("ExecReload=\nExecReload=/bin/false", "{}", ""),

@@ -188,7 +188,7 @@ fn an_agent_joins_although_its_disk_is_read_only_at_the_start() {
 #[cfg(unix)]
 #[test]
 fn a_host_whose_disk_hangs_can_still_be_drained() {
-    let directory = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("snapshot");
     let subject = with_snapshot("subject", &path).start();
     let pipe = std::process::Command::new("mkfifo")
@@ -204,7 +204,7 @@ fn a_host_whose_disk_hangs_can_still_be_drained() {
 /// All files below a directory.
 fn files(directory: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
-    for entry in fs::read_dir(directory).expect("a folder") {
+    for entry in fs::read_dir(directory).expect("a directory") {
         let path = entry.expect("an entry").path();
         if path.is_dir() {
             found.extend(files(&path));
@@ -226,7 +226,7 @@ fn a_damaged_store_loses_nothing_unless_its_log_is_damaged_as_well() {
     ];
     run_in_parallel(&cases, |(damage, all)| {
         let mut rng = StdRng::seed_from_u64(4);
-        let directory = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("snapshot");
         let mut subject = with_snapshot("subject", &path).start();
         let peer = builder("peer").join(&subject).start();
@@ -293,7 +293,7 @@ fn a_damaged_store_loses_nothing_unless_its_log_is_damaged_as_well() {
 
 #[test]
 fn a_second_agent_on_the_same_snapshot_names_the_lock_holder() {
-    let directory = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("snapshot");
     let first = with_snapshot("first", &path).start();
 
@@ -316,7 +316,7 @@ fn a_second_agent_on_the_same_snapshot_names_the_lock_holder() {
 
 #[test]
 fn an_unusable_snapshot_path_is_reported_with_the_reason_and_not_overwritten() {
-    let directory = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     let at = |name: &str| directory.path().join(name);
     fs::write(at("file"), b"no snapshot of anybody\n").expect("a file");
     // Serf also starts with such a file.
@@ -325,7 +325,7 @@ fn an_unusable_snapshot_path_is_reported_with_the_reason_and_not_overwritten() {
     assert_eq!(info["state"], "degraded", "{info:?}");
     agent.wait_for_log("it is neither a Fyrd snapshot");
 
-    fs::create_dir(at("foreign")).expect("a folder");
+    fs::create_dir(at("foreign")).expect("a directory");
     fs::write(at("foreign/diary.txt"), b"dear diary").expect("a file");
     let cases = [
         (at("missing/snapshot"), "no such file or directory"),
@@ -353,7 +353,7 @@ fn an_unusable_snapshot_path_is_reported_with_the_reason_and_not_overwritten() {
         b"no snapshot of anybody\n"
     );
     assert_eq!(
-        fs::read_dir(at("foreign")).expect("the folder").count(),
+        fs::read_dir(at("foreign")).expect("the directory").count(),
         1,
         "nothing was written into it"
     );

@@ -115,7 +115,7 @@ fn the_autoscaler_retries_a_failed_stop() {
 fn the_autoscaler_starts_no_host_if_decisions_are_not_recorded() {
     let mut scaler = Autoscaler::start(&[], &[("/bin/true", "/bin/mkdir")]);
     scaler.wait_for_log("the handler `note` has not written this to decisions");
-    let entries = fs::read_dir(scaler.agent.file(".")).expect("a folder");
+    let entries = fs::read_dir(scaler.agent.file(".")).expect("a directory");
     let started = entries.filter(|entry| {
         let name = entry.as_ref().expect("an entry").file_name();
         name.to_string_lossy().starts_with("web-")

@@ -29,7 +29,7 @@ struct Example {
 impl Example {
     fn new(name: &str) -> Example {
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("examples/{name}/run"));
-        let parent = tempfile::tempdir().expect("a temporary folder");
+        let parent = tempfile::tempdir().expect("a temporary directory");
         Example { script, parent }
     }
 
@@ -119,7 +119,7 @@ impl Example {
 
     #[track_caller]
     fn assert_cleaned_up(&self) {
-        assert!(!self.directory().exists(), "the folder is left");
+        assert!(!self.directory().exists(), "the directory is left");
         assert_eq!(self.processes(), Vec::<PathBuf>::new());
     }
 }
@@ -152,7 +152,7 @@ fn stopping_a_process_also_stops_children_that_outlive_it() {
             if [ "$process/cwd" -ef "$DIR" ]; then echo "left: $process"; fi
         done"#;
 
-    let directory = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a directory");
     let mut bash = Command::new("bash");
     bash.args(["-c", script, "bash"])
         .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/processes.sh"))

@@ -24,7 +24,7 @@ struct Rendered {
 
 impl Rendered {
     fn new(name: &str, members: &str) -> Rendered {
-        let directory = tempfile::tempdir().expect("a temporary folder");
+        let directory = tempfile::tempdir().expect("a temporary directory");
         std::fs::write(directory.path().join("members.json"), members).expect("the members");
         let template = Path::new(env!("CARGO_MANIFEST_DIR"))
             .join("examples/templates")
@@ -170,7 +170,7 @@ fn envoy_traefik_caddy_and_dnsmasq_templates_render_as_expected() {
 /// One member's invalid tag must neither block updates nor inject text into another program's config.
 #[test]
 fn a_member_with_a_wrong_port_is_left_out_with_a_warning() {
-    let directory = tempfile::tempdir().expect("a temporary folder");
+    let directory = tempfile::tempdir().expect("a temporary directory");
     let members = directory.path().join("members.json");
     std::fs::write(&members, MEMBERS).expect("the members");
     let template = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/templates/nginx.conf.j2");

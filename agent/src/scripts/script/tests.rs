@@ -252,7 +252,7 @@ async fn background_process_keeps_running_after_its_script_finishes() {
     let command = format!("D={}; {daemon} echo $!; echo 'at once'", dir.path().display());
 
     let outcome = run_command(&command, b"", Some(Duration::from_secs(30))).await;
-    assert_eq!(outcome.result, Ok(()), "the time limit would have ended it");
+    assert_eq!(outcome.result, Ok(()), "the timeout would have ended it");
     let text = String::from_utf8(outcome.output).unwrap();
     let (pid, rest) = text.split_once('\n').unwrap();
     assert_eq!(rest, "at once\n");

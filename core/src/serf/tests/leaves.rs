@@ -88,7 +88,8 @@ fn member_event_kinds(serf: &mut Serf) -> Vec<MemberEventKind> {
 /// The status of member "b" and the events about it, after each of these nodes has declared it dead.
 fn after_dead_messages(accusers: &[&str]) -> (Option<MemberStatus>, Vec<MemberEventKind>) {
     let mut serf = new_node();
-    let (now, source) = (Time::ZERO, "10.0.0.9:7946".parse().expect("an address"));
+    let now = Time::ZERO;
+    let source = "10.0.0.9:7946".parse().expect("an address");
     let (mut swim, mut env) = start(1);
     let mut hear = |message: &Message<'_>| {
         let cx = &mut env.shared.at(now, &mut serf);
@@ -96,7 +97,8 @@ fn after_dead_messages(accusers: &[&str]) -> (Option<MemberStatus>, Vec<MemberEv
     };
     hear(&Message::Alive(alive("b", 2, 1)));
     for from in accusers {
-        let (incarnation, node) = (1, "b");
+        let incarnation = 1;
+        let node = "b";
         hear(&Message::Dead(Dead {
             incarnation,
             node,

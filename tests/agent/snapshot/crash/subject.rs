@@ -48,7 +48,7 @@ impl Subject {
         let encrypt = format!("-encrypt={key}");
         Subject {
             // A kill loses no written data, so a tmpfs is as good as a disk, and other programs cannot slow it down.
-            directory: tempfile::tempdir_in("/dev/shm").expect("a folder in memory"),
+            directory: tempfile::tempdir_in("/dev/shm").expect("a directory in memory"),
             gossip: Port::reserve(),
             rpc: Port::reserve(),
             args: std::iter::once(encrypt.as_str())

@@ -16,7 +16,8 @@ fn accusation<'a>(node: &'a str, from: &'a str) -> Suspect<'a> {
 #[test]
 fn a_member_is_suspected_even_if_this_node_has_a_higher_incarnation() {
     let (mut swim, mut env) = node_with_members(&["b", "c"]);
-    let (liveness, cx) = (&mut swim.detector.liveness, &mut env.at(T0));
+    let liveness = &mut swim.detector.liveness;
+    let cx = &mut env.at(T0);
     liveness.view.refute(cx, 7);
     liveness.handle_suspect(cx, addr(3), &accusation("b", "c"));
     assert_eq!(state(&swim, "b"), Some((State::Suspect, 1)));
@@ -61,7 +62,8 @@ fn a_peer_that_suspects_a_dead_member_is_sent_the_dead_message() {
     for (pause, told) in [(2, &[addr(3)][..]), (0, &[])] {
         let (mut swim, mut env) = node_with_members(&["b", "c"]);
         env.shared.config.profile.evidence_pause = Duration::from_secs(pause);
-        let (liveness, cx) = (&mut swim.detector.liveness, &mut env.at(T0));
+        let liveness = &mut swim.detector.liveness;
+        let cx = &mut env.at(T0);
         liveness.handle_dead(cx, "b", 1, "me");
         liveness.handle_suspect(
             cx,
@@ -108,7 +110,8 @@ fn with_suspected_neighbour() -> (Swim, TestEnv) {
 #[test]
 fn a_new_confirmation_from_the_same_site_is_gossiped_once() {
     let (mut swim, mut env) = with_suspected_neighbour();
-    let (liveness, cx) = (&mut swim.detector.liveness, &mut env.at(T0));
+    let liveness = &mut swim.detector.liveness;
+    let cx = &mut env.at(T0);
     let id = liveness.view.members.find("b").expect("a member");
 
     // This node counts as an accuser within the site only after its own probe, not after a push/pull.
@@ -142,7 +145,8 @@ fn connections_refused_by_two_hosts_show_that_this_node_is_not_isolated() {
         (&["c", "d"], State::Suspect),
     ] {
         let (mut swim, mut env) = node_with_members(&["b", "c", "d", "e"]);
-        let (liveness, cx) = (&mut swim.detector.liveness, &mut env.at(T0));
+        let liveness = &mut swim.detector.liveness;
+        let cx = &mut env.at(T0);
         liveness.suspect(cx, "b", 1, "me");
         for name in refusing {
             liveness.suspect(cx, name, 1, "me");
@@ -165,7 +169,8 @@ fn connections_refused_by_two_hosts_show_that_this_node_is_not_isolated() {
 #[test]
 fn a_nack_counts_as_evidence_against_a_suspect_that_refuses_connections() {
     let (mut swim, mut env) = node_with_members(&["b", "c"]);
-    let (liveness, cx) = (&mut swim.detector.liveness, &mut env.at(T0));
+    let liveness = &mut swim.detector.liveness;
+    let cx = &mut env.at(T0);
     liveness.suspect(cx, "b", 1, "me");
     let members = &liveness.view.members;
     let id = members.find("b").expect("a member");

@@ -43,7 +43,8 @@ fn a_node_refutes_a_current_alive_message_that_misstates_its_tags() {
     let wrong = tags(&[("role", "db")]);
     for (incarnation, meta, after) in [(2, &wrong[..], 3), (2, &[], 2), (1, &wrong, 2)] {
         let (mut swim, mut env) = start(1);
-        let (liveness, cx) = (&mut swim.detector.liveness, &mut env.at(T0));
+        let liveness = &mut swim.detector.liveness;
+        let cx = &mut env.at(T0);
         liveness.view.refute(cx, 1);
         liveness.handle_alive(
             cx,
@@ -62,7 +63,8 @@ fn a_member_reusing_an_incarnation_with_other_tags_is_sent_its_old_record() {
     let meta = &tags(&[("role", "db")]);
     for (has_failed, told) in [(false, &[addr(2)][..]), (true, &[])] {
         let (mut swim, mut env) = node_with_members(&["b"]);
-        let (liveness, cx) = (&mut swim.detector.liveness, &mut env.at(T0));
+        let liveness = &mut swim.detector.liveness;
+        let cx = &mut env.at(T0);
         if has_failed {
             liveness.handle_dead(cx, "b", 1, "c");
         }
@@ -96,7 +98,8 @@ fn new_tags_are_gossiped_eagerly_unless_they_come_with_a_restart() {
     let meta = &tags(&[("role", "db")]);
     for has_left in [false, true] {
         let (mut swim, mut env) = node_with_members(&["b"]);
-        let (liveness, cx) = (&mut swim.detector.liveness, &mut env.at(T0));
+        let liveness = &mut swim.detector.liveness;
+        let cx = &mut env.at(T0);
         if has_left {
             liveness.handle_dead(cx, "b", 1, "b");
         }
@@ -191,7 +194,8 @@ fn a_dead_members_name_can_be_reused_only_after_the_reclaim_time() {
 #[test]
 fn a_stale_address_check_does_not_affect_a_member_that_reuses_the_id() {
     let (mut swim, mut env) = node_with_members(&["b"]);
-    let (liveness, cx) = (&mut swim.detector.liveness, &mut env.at(T0));
+    let liveness = &mut swim.detector.liveness;
+    let cx = &mut env.at(T0);
     let id = liveness.view.members.find("b").expect("a member");
     liveness.handle_alive(cx, &alive("b", 9, 5));
     liveness.view.members.retain(|record| *record.facts.name != *"b");
@@ -218,7 +222,8 @@ fn a_member_that_advertises_the_wildcard_address_is_reported() {
 fn a_gossiped_recovery_confirmation_is_ignored_for_a_suspected_member() {
     let (mut swim, mut env) = node_with_members(&["b"]);
     env.requires_ack = true;
-    let (liveness, cx) = (&mut swim.detector.liveness, &mut env.at(T0));
+    let liveness = &mut swim.detector.liveness;
+    let cx = &mut env.at(T0);
     liveness.handle_dead(cx, "b", 1, "c");
     liveness.handle_alive(cx, &alive("b", 2, 2));
     liveness.suspect(cx, "b", 2, "c");

@@ -63,7 +63,8 @@ fn failed_members_are_pinged_only_once_after_a_partition() {
 fn a_node_without_inbound_traffic_pings_the_last_sender_unless_it_is_dead() {
     for (last, pinged) in [(3, &[addr(3)][..]), (4, &[addr(4)]), (5, &[])] {
         let (mut swim, mut env) = node_with_members(&["b", "c", "d", "e"]);
-        let (liveness, cx) = (&mut swim.detector.liveness, &mut env.at(T0));
+        let liveness = &mut swim.detector.liveness;
+        let cx = &mut env.at(T0);
         liveness.note_message(cx, Some(addr(last)));
         liveness.suspect(cx, "b", 1, "me");
         liveness.handle_dead(cx, "e", 1, "me");
