@@ -9,7 +9,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 use super::port::Port;
-use super::{CommandOutput, Kind, Member, TIMEOUT, eventually, parse_members, signal};
+use super::{CommandOutput, Kind, Member, SERF_REPAIR_TIMEOUT, TIMEOUT, eventually, parse_members, signal};
 
 /// Both Fyrd and Serf print this once startup, including joins, has succeeded.
 const READY: &str = "Log data will now stream in";
@@ -169,6 +169,16 @@ impl Agent {
     /// Which binary the agent runs.
     pub fn kind(&self) -> Kind {
         self.builder.kind
+    }
+
+    /// How long the agent may take to learn of a change to another member. Fyrd notices within a few probes that it
+    /// has missed one, and Serf does not.
+    pub fn member_list_timeout(&self) -> Duration {
+        if self.kind() == Kind::Serf {
+            SERF_REPAIR_TIMEOUT
+        } else {
+            TIMEOUT
+        }
     }
 
     /// The UDP and TCP gossip port.
@@ -546,7 +556,11 @@ impl Drop for Agent {
         self.kill_process();
         if std::thread::panicking() {
             let log = self.log();
-            let lines: Vec<&str> = log.lines().collect();
+            // Serf logs each poll, which would push everything else out of the tail.
+            let lines: Vec<&str> = log
+                .lines()
+                .filter(|line| !line.contains("agent.ipc: Accepted client"))
+                .collect();
             let tail = &lines[lines.len().saturating_sub(TAIL_LINES)..];
             eprintln!(
                 "---- end of the log of {} ----\n{}\n",

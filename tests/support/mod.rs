@@ -31,6 +31,10 @@ use tier::Tier;
 /// Long enough for every state change on a machine that is busy with other tests as well.
 pub const TIMEOUT: Duration = Duration::from_secs(90);
 
+/// Long enough for Serf to repair what gossip has missed. Only its regular push/pull does that, and with `wan` the
+/// first one comes 60 to 120 s after its start.
+pub const SERF_REPAIR_TIMEOUT: Duration = Duration::from_secs(200);
+
 /// Most polls spawn a command, so they back off to this interval to save CPU time.
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -230,14 +234,18 @@ pub fn count_logged_events(log: &str, prefix: &str) -> BTreeMap<String, usize> {
 pub fn wait_for_statuses(agents: &[&Agent], want: &[(&str, &str)]) {
     let want: BTreeMap<String, String> = want.iter().map(|(n, s)| (n.to_string(), s.to_string())).collect();
     for agent in agents {
-        eventually(&format!("{} sees {want:?}", agent.name()), TIMEOUT, || {
-            let seen: BTreeMap<String, String> = agent.statuses()?;
-            if seen == want {
-                Ok(())
-            } else {
-                Err(format!("{} sees {seen:?}", agent.name()))
-            }
-        });
+        eventually(
+            &format!("{} sees {want:?}", agent.name()),
+            agent.member_list_timeout(),
+            || {
+                let seen: BTreeMap<String, String> = agent.statuses()?;
+                if seen == want {
+                    Ok(())
+                } else {
+                    Err(format!("{} sees {seen:?}", agent.name()))
+                }
+            },
+        );
     }
 }
 

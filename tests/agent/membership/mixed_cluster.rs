@@ -34,18 +34,22 @@ fn check_agreement(case: &Case) {
     let all: Vec<&Agent> = agents.iter().collect();
     wait_all_alive(&all);
 
-    let reference = eventually("the first agent knows all tags", support::TIMEOUT, || {
-        let members = agents[0].members()?;
-        if members.iter().all(has_its_tags) {
-            Ok(members)
-        } else {
-            Err(format!("{members:#?}"))
-        }
-    });
+    let reference = eventually(
+        "the first agent knows all tags",
+        agents[0].member_list_timeout(),
+        || {
+            let members = agents[0].members()?;
+            if members.iter().all(has_its_tags) {
+                Ok(members)
+            } else {
+                Err(format!("{members:#?}"))
+            }
+        },
+    );
     for agent in &agents {
         for asking in [Kind::Serf, Kind::Fyrd] {
             let what = format!("{asking:?} at {} agrees with {}", agent.name(), agents[0].name());
-            eventually(&what, support::TIMEOUT, || {
+            eventually(&what, agent.member_list_timeout(), || {
                 let members = agent.members_by(asking)?;
                 if members == reference {
                     Ok(())

@@ -7,7 +7,9 @@ use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::time::Duration;
 
-use crate::support::{Agent, AgentBuilder, KEY_32, Kind, TIMEOUT, eventually, wait_all_alive};
+use crate::support::{
+    Agent, AgentBuilder, KEY_32, Kind, SERF_REPAIR_TIMEOUT, TIMEOUT, eventually, wait_all_alive,
+};
 use fyrd_core::wire::{PushPull, SerfMessage, StreamMessage, decode_stream};
 use fyrd_keys::{Key, Keyring, STREAM_HEADER_LEN};
 
@@ -35,15 +37,12 @@ fn names(agent: &Agent) -> Vec<String> {
     events(agent).into_iter().map(|(name, _)| name).collect()
 }
 
-/// Serf may send all copies of an event to members that are down. It then arrives by push/pull, which runs once a
-/// minute with `wan`.
-const DELIVERY_TIMEOUT: Duration = Duration::from_secs(200);
-
+/// Serf may send all copies of an event to members that are down. It then arrives by push/pull.
 #[track_caller]
 fn wait_for_events(agent: &Agent, wanted: &[&str]) {
     eventually(
         &format!("{} handles {wanted:?}", agent.name()),
-        DELIVERY_TIMEOUT,
+        SERF_REPAIR_TIMEOUT,
         || {
             let found = names(agent);
             let all = wanted.iter().all(|name| found.iter().any(|found| found == name));
@@ -242,10 +241,10 @@ fn a_cluster_forms_again_after_a_power_cut() {
 
     let five = ["f1", "f2", "f3", "s1", "s2"];
     for agent in fyrds.iter().chain(&serfs) {
-        eventually("the cluster forms again", TIMEOUT, || {
-            let mut seen = agent.statuses()?;
-            seen.retain(|_, status| status == "alive");
-            let names: Vec<&str> = seen.keys().map(String::as_str).collect();
+        eventually("the cluster forms again", agent.member_list_timeout(), || {
+            let seen = agent.statuses()?;
+            let alive = seen.iter().filter(|(_, status)| *status == "alive");
+            let names: Vec<&str> = alive.map(|(name, _)| name.as_str()).collect();
             if names == five {
                 Ok(())
             } else {
