@@ -100,6 +100,8 @@ pub struct RotateResponse {
     pub reason: String,
     /// In the stage `remove`: the fingerprint of the key; empty if all old keys are removed at once.
     pub removes: String,
+    /// With `stopped`: the members in `doubts` that are listed as alive but have not answered.
+    pub silent: BTreeSet<String>,
     /// With `began` and `stopped`: the stage.
     pub stage: RotationStage,
     /// With the cause `error`: true if the agent's keys were changed by something else, so that the rotation must not

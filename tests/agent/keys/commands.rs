@@ -196,6 +196,16 @@ fn a_silent_member_is_named_on_stderr_and_piped_output_has_no_partial_list() {
 }
 
 #[test]
+fn a_rotation_that_a_silent_member_stops_advises_a_ping() {
+    let [a, _b, _c] = with_a_silent_member();
+
+    let stopped = a.cli(&["keys", "rotate", "-timeout=1s"]);
+
+    assert_eq!(stopped.code, Some(1), "{stopped:?}");
+    assert!(stopped.stdout.contains("'fyrd ping NAME' first"), "{stopped:?}");
+}
+
+#[test]
 fn a_terminal_shows_the_wait_for_a_silent_member_and_the_keys_of_the_others() {
     let [a, _b, _c] = with_a_silent_member();
     let cases = [

@@ -216,7 +216,7 @@ impl RotationRunner<'_, '_> {
                 return Err(Failure::error(format!("\n{ERROR_PREFIX}: {why}.\n{advice}")));
             }
             StopCause::Timeout | StopCause::Refused => {
-                return Err(self.unconfirmed_error(step, &response.doubts));
+                return Err(self.unconfirmed_error(step, &response.doubts, &response.silent));
             }
             StopCause::Rival => format!(
                 "{}; both may have stopped",
@@ -280,8 +280,13 @@ impl RotationRunner<'_, '_> {
     }
 
     /// Prints the hosts that have not confirmed a step, and returns the command's error.
-    fn unconfirmed_error(&mut self, step: &str, unconfirmed: &BTreeMap<String, String>) -> Failure {
-        progress::print_unconfirmed(self.terminal, unconfirmed);
+    fn unconfirmed_error(
+        &mut self,
+        step: &str,
+        unconfirmed: &BTreeMap<String, String>,
+        silent: &BTreeSet<String>,
+    ) -> Failure {
+        progress::print_unconfirmed(self.terminal, unconfirmed, silent);
         Failure::error(format!(
             "\n{ERROR_PREFIX}: not every host has confirmed the step '{step}'. {}\n\
              Fix the errors above, then run the command again. A host that stays down gets a recovery token once \
@@ -299,7 +304,8 @@ impl RotationRunner<'_, '_> {
             let doubts = doubts.map_err(rpc::failed(ERROR_PREFIX))?.doubts;
             pending.retain(|name| doubts.contains_key(name));
             if !pending.is_empty() && Instant::now() >= deadline {
-                return Err(self.unconfirmed_error(step, &doubts));
+                // Only older agents need these steps, and they do not report which hosts are silent.
+                return Err(self.unconfirmed_error(step, &doubts, &BTreeSet::new()));
             }
             if !pending.is_empty() {
                 tokio::time::sleep(RETRY_INTERVAL).await;
@@ -478,6 +484,17 @@ mod tests {
                 Some(stopped(StopCause::Timeout, false)),
                 "in doubt: c failed
                  error: Error rotating keys: not every host has confirmed the step 'use'. The hosts have both *
+                 error: Fix the errors above, *",
+            ),
+            (
+                Some(RotateResponse {
+                    doubts: [("c".to_owned(), "no answer".to_owned())].into(),
+                    silent: ["c".to_owned()].into(),
+                    ..stopped(StopCause::Timeout, false)
+                }),
+                "in doubt: c no answer
+                 stderr: * 'fyrd ping NAME' first*
+                 error: Error rotating keys: not every host has confirmed the step 'use'. *
                  error: Fix the errors above, *",
             ),
             (

@@ -5,7 +5,7 @@
 //!
 //! See [`crate::cli::keys`] for the term *held-back key*.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::names::join_names;
@@ -16,7 +16,6 @@ use crate::go::printable::word;
 use crate::rpc::client::{Client, ClientError};
 use crate::rpc::stats::{self, Stat};
 use crate::rpc::types::{RotateAction, RotateEvent, RotateRequest, RotateResponse};
-use fyrd_core::rotation::Doubt;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -125,21 +124,19 @@ pub(super) async fn send_and_print_progress(
     }
 }
 
-/// Prints a row for each member that has not confirmed a step, and advice if any is silent.
-pub(super) fn print_unconfirmed(terminal: &mut Terminal<'_>, doubts: &BTreeMap<String, String>) {
+/// Prints a row for each member that has not confirmed a step, and advice if any is `silent`.
+pub(super) fn print_unconfirmed(
+    terminal: &mut Terminal<'_>,
+    doubts: &BTreeMap<String, String>,
+    silent: &BTreeSet<String>,
+) {
     let rows = doubts.iter().map(|(name, why)| vec!["in doubt:", name, why]);
     if !doubts.is_empty() {
         terminal.line(table::cells(&rows.collect::<Vec<_>>()));
     }
-    if has_silent_member(doubts) {
+    if !silent.is_empty() {
         terminal.help(PING_ADVICE);
     }
-}
-
-/// True if an unconfirmed member is listed as alive but has not answered. RPC encodes a [`Doubt`] as a string.
-pub(super) fn has_silent_member(doubts: &BTreeMap<String, String>) -> bool {
-    let silent = Doubt::Silent.to_string();
-    doubts.values().any(|doubt| *doubt == silent)
 }
 
 /// The message that a concurrent rotation has stopped this one, with the name of its leader if that is known.

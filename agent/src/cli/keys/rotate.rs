@@ -250,7 +250,7 @@ fn expect_event(
     Err(RotationError::Unconfirmed {
         rows: rows.collect(),
         is_refused: response.cause == StopCause::Refused || is_unsaved,
-        has_silent_member: progress::has_silent_member(&response.doubts),
+        has_silent_member: !response.silent.is_empty(),
         problem: what,
         cluster_state: state,
     })

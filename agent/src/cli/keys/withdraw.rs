@@ -50,7 +50,7 @@ pub(super) async fn remove_if_held_back(
         return Ok(true);
     }
 
-    progress::print_unconfirmed(terminal, &response.doubts);
+    progress::print_unconfirmed(terminal, &response.doubts, &response.silent);
     let why = match response.cause {
         StopCause::Timeout => {
             "not every member answered. Bring the missing members back or remove them with 'force-leave', \

@@ -328,17 +328,18 @@ fn offline_flag_is_not_suggested_unless_a_member_has_failed() {
 #[test]
 fn stopped_rotation_or_rollback_advises_a_ping_first_only_for_a_silent_member() {
     for command in ["rotate".to_owned(), format!("remove {}", fingerprint(K3))] {
-        for (doubt, is_advised) in [("no answer", true), ("failed", false)] {
+        for (doubt, silent) in [("no answer", Some("b")), ("failed", None)] {
             let mut agent = rotation_leader(&[K1]);
             agent.set_stat(stats::HELD_BACK, &fingerprint(K3));
             agent.rotation_responses[0] = RotateResponse {
                 doubts: [("b".to_owned(), doubt.to_owned())].into(),
+                silent: silent.into_iter().map(str::to_owned).collect(),
                 ..stopped(StopCause::Timeout)
             };
 
             let advice = agent.run(&command).stderr;
             let (first, _) = advice.split_once("force-leave").unwrap();
-            assert_eq!(first.contains("'fyrd ping NAME'"), is_advised, "{advice}");
+            assert_eq!(first.contains("'fyrd ping NAME'"), silent.is_some(), "{advice}");
         }
     }
 }

@@ -5,7 +5,7 @@
 //! new key for each recipient's public *host key*. *Doubts* are the members that have not confirmed a step,
 //! with the reasons.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -267,9 +267,17 @@ fn set_stop_details(response: &mut RotateResponse, stop: Stop) {
 
     response.members = stop.members as u64;
     response.holders = stop.holders as u64;
-    let unsaved = stop.doubts.iter().filter(|(_, doubt)| **doubt == Doubt::Unsaved);
-    response.cannot_save = unsaved.map(|(name, _)| name.clone()).collect();
+    response.cannot_save = members_with(&stop.doubts, &Doubt::Unsaved);
+    response.silent = members_with(&stop.doubts, &Doubt::Silent);
     response.doubts = reasons_by_member(stop.doubts);
+}
+
+fn members_with(doubts: &Doubts, wanted: &Doubt) -> BTreeSet<String> {
+    doubts
+        .iter()
+        .filter(|(_, doubt)| *doubt == wanted)
+        .map(|(name, _)| name.clone())
+        .collect()
 }
 
 fn reasons_by_member(doubts: Doubts) -> BTreeMap<String, String> {
