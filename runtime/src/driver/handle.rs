@@ -31,7 +31,8 @@ use fyrd_core::swim::measures::SwimMeasures;
 pub(super) const REQUEST_QUEUE_LEN: usize = 1024;
 
 /// The error for a user event that had to wait too long.
-const TOO_MANY_EVENTS: &str = "too many user events at once: this one was not sent, try again later";
+pub(super) const TOO_MANY_EVENTS: &str =
+    "too many user events at once: this one was not sent, try again later";
 
 /// The error for a request to a driver that has stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -160,7 +161,11 @@ impl Handle {
         sent.unwrap_or_else(|_| Ok(Answer::Failed(TOO_MANY_EVENTS.to_owned())))
     }
 
-    async fn send_user_event(&self, event: Command, until: Option<Instant>) -> Result<Answer, Stopped> {
+    pub(super) async fn send_user_event(
+        &self,
+        event: Command,
+        until: Option<Instant>,
+    ) -> Result<Answer, Stopped> {
         let (caller, answered) = oneshot::channel();
         let waiting = QueuedUserEvent {
             event,

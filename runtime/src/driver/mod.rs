@@ -85,7 +85,7 @@ use alarm::Alarm;
 use callers::{PendingCalls, QueryReplySender};
 use counters::NetworkStats;
 use datagrams::DatagramSocket;
-use handle::{QueuedUserEvent, Request};
+use handle::{QueuedUserEvent, Request, TOO_MANY_EVENTS};
 use interfaces::InterfaceWatcher;
 use key_events::KeySubscriber;
 use keyring::KeyManagement;
@@ -368,6 +368,9 @@ impl Driver {
                 }
                 if until.is_none_or(|until| Instant::now() < until) {
                     self.submit_command(event, caller, None);
+                } else {
+                    // An error means that the caller has given up.
+                    let _ = caller.send(Answer::Failed(TOO_MANY_EVENTS.to_owned()));
                 }
             }
         }

@@ -374,3 +374,18 @@ async fn backpressure_delays_user_events_until_the_last_peer_leaves() {
         assert_eq!(agent.next_user_event().await.0, name);
     }
 }
+
+/// On a busy host, the driver can notice the timeout before the caller does.
+#[tokio::test]
+async fn an_event_that_times_out_in_the_queue_is_not_reported_as_a_shutdown() {
+    let agent = start(setup(None)).await;
+    let event = Command::UserEvent {
+        name: "late".to_owned(),
+        payload: Vec::new(),
+        coalesce: false,
+    };
+
+    let answer = agent.handle.send_user_event(event, Some(Instant::now())).await;
+
+    assert_eq!(answer, Ok(Answer::Failed(TOO_MANY_EVENTS.to_owned())));
+}
