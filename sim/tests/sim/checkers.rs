@@ -508,10 +508,9 @@ fn the_checker_detects_the_plaintext_traffic_of_an_unencrypted_cluster() {
     send_event(&mut world, hosts[3]);
     watch.run_for(&mut world, secs(2));
     let found: Vec<_> = watch.findings().iter().map(ToString::to_string).collect();
-    assert!(
-        found.iter().any(|found| found.contains("no key opens")),
-        "{found:?}"
-    );
+    for expected in ["no key opens", "shows 'hidden'"] {
+        assert!(found.iter().any(|found| found.contains(expected)), "{found:?}");
+    }
 }
 
 #[test]

@@ -139,6 +139,37 @@ fn a_guest_reports_that_its_via_host_is_not_a_gateway() {
 
 #[test]
 #[ignore = "root"]
+fn a_full_gateway_logs_the_refused_guest_and_the_setting_to_widen() {
+    let network = RoutedNetwork::new(3)
+        .unwrap_or_else(|reason| panic!("this test needs networks of its own: {reason}"));
+    let on_host = |host, name| {
+        AgentBuilder::new(Kind::Fyrd, name)
+            .host(&network.address(host))
+            .launcher(&network.launcher(host))
+    };
+    let gateway = on_host(0, "alpha")
+        .with_file("ports.json", r#"{"gateway_ports": "17946-17946"}"#)
+        .args(["-gateway", "-config-file=ports.json"])
+        .start();
+    let start_guest = |host, name| {
+        on_host(host, name)
+            .arg(format!("-via={}", gateway.address()))
+            .arg(format!("-retry-join={}", gateway.address()))
+            .start()
+    };
+    let first = start_guest(1, "first");
+    wait_all_alive(&[&gateway, &first]);
+
+    let second = start_guest(2, "second");
+
+    gateway.wait_for_log(
+        "No free port for the guest second: ports 17946 to 17946 are all allocated; widen gateway_ports",
+    );
+    second.wait_for_log("The gateway refused to allocate a port for this host");
+}
+
+#[test]
+#[ignore = "root"]
 fn a_host_behind_nat_discovers_a_gateway_before_announcing_itself() {
     let network = RoutedNetwork::new(6)
         .unwrap_or_else(|reason| panic!("this test needs networks of its own: {reason}"));
