@@ -337,7 +337,9 @@ impl Allocation {
 
     /// Records that the gateway's host has acked a ping.
     pub fn note_ack(&mut self) {
-        self.has_acked_ping = true;
+        // The ack usually follows the answer to the refresh that went with the ping. It must not count then, or it
+        // would delay the tunnel when a later refresh gets no answer.
+        self.has_acked_ping |= self.unanswered_refreshes > 0;
     }
 
     /// Handles a port check that was relayed back. If it has the number of a recent refresh of this

@@ -618,3 +618,37 @@ fn an_event_is_overtaken_only_if_a_concurrent_one_has_its_hash() {
         assert_eq!(Vec::from_iter(watch.exemptions().keys().copied()), excuses);
     }
 }
+
+#[test]
+fn a_guest_without_udp_that_roams_after_a_pause_of_its_gateway_opens_a_new_tunnel_at_once() {
+    let mut world = World::new(WorldConfig::new(1));
+    let mut hosts = world.add_many(2);
+    world.make_gateway(hosts[0], 4);
+    world.join(hosts[1], hosts[0]);
+    let guest = world.add_guest("guest", hosts[0], ([192, 0, 2, 1], 40_000).into());
+    world.net.links.block_udp(guest, true);
+    world.join(guest, hosts[0]);
+    hosts.push(guest);
+
+    // Some of these pauses delay one refresh. The ack of the ping that goes with its repeat follows the answer.
+    for step in 0..20 {
+        world.run_for(secs(20));
+        world.freeze(hosts[0]);
+        world.run_for(Duration::from_millis(500 + 80 * u64::from(step)));
+        world.thaw(hosts[0]);
+        world.run_for(secs(1));
+
+        world
+            .net
+            .links
+            .hide(guest, ([192, 0, 2, 2 + step], 40_000).into());
+        world.run_for(secs(5));
+        let before = world.host(guest).counters().datagrams_received;
+        world.run_for(secs(2));
+        assert!(
+            world.host(guest).counters().datagrams_received > before,
+            "step {step}"
+        );
+    }
+    assert_eq!(world.failures(&hosts, &hosts), []);
+}
