@@ -260,6 +260,23 @@ impl StoredKeyring {
         self.write(SLOTS_FILE, content.slots.as_deref())
     }
 
+    /// Like [`StoredKeyring::store`], but also writes the copies that have this content.
+    #[doc(hidden)]
+    pub fn rewrite(&self, content: &Content) -> io::Result<()> {
+        for (name, bytes) in [
+            (KEYRING_FILE, Some(&content.keyring)),
+            (SLOTS_FILE, content.slots.as_ref()),
+        ] {
+            let Some(bytes) = bytes else {
+                return self.write(name, None);
+            };
+            for copy in self.copies(name) {
+                replace_bytes(&copy, Access::Owner, bytes).map_err(|error| error.source)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Deletes all files.
     ///
     /// # Errors

@@ -6,6 +6,7 @@ use tokio::task::JoinHandle;
 
 use crate::driver::{Driver, DriverConfig, Handle, Sockets, StopReason};
 use crate::host_keys::{HostKeys, Identity};
+use crate::panics::supervise;
 use crate::problem::Problem;
 use crate::seeds::{Resolve, SeedJoiner};
 
@@ -58,13 +59,19 @@ impl Instance {
     /// Spawns the driver and the tasks that serve it. Returns the driver's task.
     pub async fn start(self) -> JoinHandle<StopReason> {
         if let Ok(names) = self.handle.subscribe_name_lookups().await {
-            tokio::spawn(self.seed_joiner.serve_name_lookups(names));
+            tokio::spawn(supervise(
+                "the seed resolver",
+                self.seed_joiner.serve_name_lookups(names),
+            ));
         }
-        tokio::spawn(self.handle.maintain_keys());
+        tokio::spawn(supervise("the keyring store", self.handle.maintain_keys()));
         if let Some(hosts) = self.hosts {
-            tokio::spawn(Arc::clone(&hosts).run_key_exchange());
-            tokio::spawn(hosts.serve_rotations());
+            tokio::spawn(supervise(
+                "the host key exchange",
+                Arc::clone(&hosts).run_key_exchange(),
+            ));
+            tokio::spawn(supervise("the key rotation service", hosts.serve_rotations()));
         }
-        tokio::spawn(self.driver.run())
+        tokio::spawn(supervise("the gossip loop", self.driver.run()))
     }
 }

@@ -3,6 +3,7 @@
 //! The `fyrd` library and the agent share this crate. It has no stable API: programs use `fyrd`.
 
 pub mod address;
+pub mod blocking;
 pub mod build;
 pub mod clock;
 pub mod driver;
@@ -13,6 +14,7 @@ pub mod log_throttle;
 #[cfg(test)]
 mod logged;
 pub mod members;
+pub mod panics;
 pub mod problem;
 pub mod queue;
 pub mod seeds;

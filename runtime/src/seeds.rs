@@ -9,15 +9,16 @@ use std::time::Duration;
 use fyrd_core::node::Input;
 use fyrd_core::serf::dial::{join_errors, list_errors};
 use fyrd_core::serf::{Answer, Command, JoinTarget, LookedUp};
-use tokio::net::lookup_host;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::{info, warn};
 
 use crate::address;
+use crate::blocking;
 use crate::driver::{Handle, LinkScope, Stopped};
 use crate::go;
+use crate::panics::{isolate, supervise};
 use crate::problem::{Advice, Problem};
 
 /// The timeout for resolving a name. The system's resolver asks its second server after 5 s and its third after 10 s.
@@ -120,7 +121,10 @@ impl SeedJoiner {
         let mut lookups = JoinSet::new();
         for (index, name) in names.iter().enumerate() {
             let look_up = self.clone().look_up(name.as_str().into(), resolve);
-            lookups.spawn(async move { (index, look_up.await) });
+            lookups.spawn(supervise(
+                "the seed resolver",
+                async move { (index, look_up.await) },
+            ));
         }
 
         let mut found = Vec::new();
@@ -132,10 +136,9 @@ impl SeedJoiner {
         .await;
 
         let mut joins = JoinSet::new();
-        joins.spawn(join_addresses(
-            self.driver.clone(),
-            resolved_targets(&found),
-            replay,
+        joins.spawn(isolate(
+            "a join",
+            join_addresses(self.driver.clone(), resolved_targets(&found), replay),
         ));
         let mut contacted = 0;
         let mut failures = Vec::new();
@@ -145,16 +148,18 @@ impl SeedJoiner {
             tokio::select! {
                 Some(next) = lookups.join_next() => {
                     let next = Vec::from_iter(next);
-                    joins.spawn(join_addresses(self.driver.clone(), resolved_targets(&next), replay));
+                    let join = join_addresses(self.driver.clone(), resolved_targets(&next), replay);
+                    joins.spawn(isolate("a join", join));
                     found.extend(next);
                 }
                 Some(joined) = joins.join_next() => match joined {
-                    Ok(Ok((number, errors))) => {
+                    Ok(Ok(Ok((number, errors)))) => {
                         contacted += number;
                         failures.extend(errors);
                     }
-                    Ok(Err(error)) => refusal = Some(error),
-                    Err(_) => {}
+                    Ok(Ok(Err(error))) => refusal = Some(error),
+                    Ok(Err(panicked)) => refusal = Some(JoinError::Refused(panicked.to_string())),
+                    Err(_) => refusal = Some(JoinError::Stopped),
                 },
                 else => break,
             }
@@ -180,7 +185,10 @@ impl SeedJoiner {
         while let Some(names) = requests.recv().await {
             for name in &names {
                 if !resolved.contains_key(name) && pending.insert(Arc::clone(name)) {
-                    lookups.spawn(self.clone().look_up(Arc::clone(name), self.resolve_seed));
+                    lookups.spawn(supervise(
+                        "the seed resolver",
+                        self.clone().look_up(Arc::clone(name), self.resolve_seed),
+                    ));
                 }
             }
 
@@ -217,7 +225,8 @@ impl SeedJoiner {
     }
 
     async fn look_up(self, name: Arc<str>, resolve: Resolve) -> LookedUp {
-        let mut found = resolve(Arc::clone(&name), self.port).await;
+        let found = isolate("a name lookup", resolve(Arc::clone(&name), self.port)).await;
+        let mut found = found.unwrap_or_else(|panicked| Err(panicked.into()));
         for target in found.iter_mut().flatten() {
             target.addr = self.link_scope.strip_scope(target.addr);
         }
@@ -297,7 +306,7 @@ pub async fn resolve(text: &str, default_port: u16) -> Result<Vec<JoinTarget>, P
         )?)));
     }
 
-    let found = timeout(LOOKUP_TIMEOUT, lookup_host((host.as_str(), port)))
+    let found = timeout(LOOKUP_TIMEOUT, blocking::lookup_host((host.clone(), port)))
         .await
         .map_err(|_| format!("lookup {host}: timed out after {LOOKUP_TIMEOUT:?}"))?
         .map_err(|e| go::lookup_error(&host, &e))?;

@@ -140,6 +140,7 @@ impl<'a> Keys<'a> {
                 .await?
         {
             // An error means that the agent has stopped, which the next read reports.
+            // Bare spawn: the task only sleeps.
             let _ = agent
                 .0
                 .runtime

@@ -20,6 +20,7 @@ use super::settings::Settings;
 use super::view::View;
 use super::{Agent, Error, JoinRequest};
 use fyrd_runtime::address::{self, DEFAULT_PORT};
+use fyrd_runtime::blocking;
 use fyrd_runtime::clock;
 use fyrd_runtime::driver::{
     DriverConfig, Handle, LinkScope, MissingAddressPolicy, Node, Sockets, StopReason,
@@ -27,6 +28,7 @@ use fyrd_runtime::driver::{
 use fyrd_runtime::host_keys::{self, HostKeys};
 use fyrd_runtime::instance::Instance;
 use fyrd_runtime::members::reserved::ADDRESS_TAGS;
+use fyrd_runtime::panics::{self, isolate_task, supervise};
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::queue::{Next, Receiver};
 use fyrd_runtime::seeds::{self, JoinError, SeedJoiner, resolve_name};
@@ -56,12 +58,15 @@ const EVENT_QUEUE_LEN: usize = 1 << 20;
 pub(super) async fn start(settings: Settings) -> Result<Agent, Error> {
     let (started, agent) = oneshot::channel();
     let thread = std::thread::Builder::new().name("fyrd".to_owned());
+    // Bare spawn: this thread supervises the others. If it panics, all calls return `Stopped`.
     thread.spawn(move || run(settings, started))?;
     agent.await.map_err(|_| Error::Stopped)?
 }
 
 fn run(settings: Settings, mut started: oneshot::Sender<Result<Agent, Error>>) {
-    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+    let runtime = blocking::keep_thread()
+        .and_then(|()| tokio::runtime::Builder::new_current_thread().enable_all().build());
+    let runtime = match runtime {
         Ok(runtime) => runtime,
         Err(error) => {
             let _ = started.send(Err(error.into()));
@@ -69,13 +74,14 @@ fn run(settings: Settings, mut started: oneshot::Sender<Result<Agent, Error>>) {
         }
     };
 
-    runtime.block_on(async {
+    runtime.block_on(supervise("the main task", async {
         match RunningAgent::begin(settings).await {
             Ok((mut running, agent)) => {
                 let joined = tokio::select! {
                     joined = running.join_seeds() => joined,
                     // The caller has dropped the future, so the agent is not needed any more.
                     () = started.closed() => Err(Error::Stopped),
+                    _ = panics::failure() => Err(Error::Stopped),
                 };
                 match joined {
                     Ok(()) => {
@@ -94,8 +100,9 @@ fn run(settings: Settings, mut started: oneshot::Sender<Result<Agent, Error>>) {
                 let _ = started.send(Err(error));
             }
         }
-    });
-    runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
+    }));
+    drop(runtime);
+    blocking::finish(RUNTIME_SHUTDOWN_TIMEOUT);
 }
 
 /// The state that the agent's thread owns.
@@ -179,7 +186,10 @@ impl RunningAgent {
         let hosts = instance.hosts.clone();
         let view = Arc::new(View::new(Arc::clone(handle.peer_search())));
         let events = handle.subscribe(EVENT_QUEUE_LEN).await?;
-        let event_forwarder = tokio::spawn(forward_events(Arc::clone(&view), handle.clone(), events, hosts));
+        let event_forwarder = tokio::spawn(supervise(
+            "the event loop",
+            forward_events(Arc::clone(&view), handle.clone(), events, hosts),
+        ));
 
         let (sender, joins) = mpsc::unbounded_channel();
         let agent = Agent::new(settings.name.into(), handle, Arc::clone(&view), sender);
@@ -201,13 +211,14 @@ impl RunningAgent {
     async fn join_seeds(&mut self) -> Result<(), Error> {
         let names = std::mem::take(&mut self.seeds);
         if !names.is_empty() {
+            let join = join_through(self.seed_joiner.clone(), names.clone());
             let others = async {
                 self.view.wait_for_peer().await;
                 sleep(REMAINING_SEEDS_TIMEOUT).await;
             };
             tokio::select! {
                 // The join runs in a task of its own. After a timeout it goes on, so that its errors appear in the log.
-                _ = tokio::spawn(join_through(self.seed_joiner.clone(), names.clone())) => {}
+                _ = tokio::spawn(isolate_task("a join", join)) => {}
                 () = others => {}
                 () = sleep(JOIN_TIMEOUT) => {}
             }
@@ -272,18 +283,22 @@ impl RunningAgent {
                     Some((names, joined)) => {
                         let seed_joiner = self.seed_joiner.clone();
                         let view = Arc::clone(&self.view);
-                        tokio::spawn(async move {
+                        tokio::spawn(isolate_task("a join", async move {
                             let driver = seed_joiner.driver.clone();
                             let result = join_through(seed_joiner, names).await;
                             let _ = view.refresh(&driver).await;
                             joined.send(result)
-                        });
+                        }));
                     }
                     None => {
                         self.seed_joiner.driver.stop().await;
                         break;
                     }
                 },
+                _ = panics::failure() => {
+                    self.seed_joiner.driver.stop().await;
+                    break;
+                }
                 ended = &mut self.node => {
                     if let Ok(StopReason::LostNameConflict) = ended {
                         self.view.record_name_conflict();
@@ -294,11 +309,18 @@ impl RunningAgent {
         }
 
         // Waits until the program has all events up to the end.
-        let _ = self.event_forwarder.await;
+        let _ = (&mut self.event_forwarder).await;
         // Another thread may send a request at this moment. The loop drops such requests, because otherwise they would
         // stay in the closed channel without an answer.
         self.joins.close();
         while self.joins.recv().await.is_some() {}
+    }
+}
+
+impl Drop for RunningAgent {
+    /// Ends the program's event streams, even after a panic.
+    fn drop(&mut self) {
+        self.view.close();
     }
 }
 
@@ -344,14 +366,12 @@ async fn forward_events(
             let uptime = clock::now().since(start);
             match host_keys::answer_status_query(event, &driver, hosts.as_ref(), None, uptime) {
                 Some(answer) => {
-                    tokio::spawn(answer);
+                    tokio::spawn(isolate_task("a status query", answer));
                 }
                 None => view.publish(event),
             }
         }
     }
-
-    view.close();
 }
 
 fn setting_error(setting: &'static str) -> impl Fn(Problem) -> Error {

@@ -18,6 +18,7 @@ mod monitoring;
 mod network;
 mod operator_campaign;
 mod packages;
+mod sick_host;
 mod snapshot;
 #[path = "../support/mod.rs"]
 mod support;

@@ -16,4 +16,5 @@ mod packages;
 #[cfg(target_os = "linux")]
 mod runner;
 mod sources;
+mod spawns;
 mod surface;

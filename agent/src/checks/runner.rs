@@ -19,6 +19,7 @@ use fyrd_core::serf::Tags;
 use fyrd_core::time::Time;
 use fyrd_runtime::clock;
 use fyrd_runtime::members::ready::UNREADY;
+use fyrd_runtime::panics::supervise;
 use fyrd_runtime::problem::Problem;
 
 /// The number of bytes to keep from the end of a check's output. They must hold the part of the last line that is
@@ -167,7 +168,7 @@ impl Checks {
 
         let mut workers = self.workers.borrow_mut();
         while workers.try_join_next().is_some() {}
-        workers.spawn_local(task.run(restart_requests));
+        workers.spawn_local(supervise("the health checks", task.run(restart_requests)));
         active
     }
 
@@ -175,11 +176,11 @@ impl Checks {
     pub fn boot_until(&self, booted: impl Future<Output = ()> + 'static) {
         let shared = Rc::clone(&self.shared);
         shared.is_booting.set(true);
-        spawn_local(async move {
+        spawn_local(supervise("the boot monitor", async move {
             booted.await;
             shared.is_booting.set(false);
             shared.notify_change();
-        });
+        }));
     }
 
     /// True while the host is out of service because it boots.
@@ -237,7 +238,7 @@ impl Checks {
 
         let host = host.clone();
         let mut changes = self.shared.changes.subscribe();
-        spawn_local(async move {
+        spawn_local(supervise("the readiness publisher", async move {
             loop {
                 changes.mark_unchanged();
                 let is_published = match host.announce().await {
@@ -253,7 +254,7 @@ impl Checks {
                     return;
                 }
             }
-        });
+        }));
     }
 
     /// Stops all checks and their running commands. The states are kept, so that an unhealthy host is not announced as

@@ -28,6 +28,7 @@ use fyrd_core::time::Time;
 use fyrd_core::wire::RING_EVENTS_MAX;
 use fyrd_runtime::host_keys;
 use fyrd_runtime::members::list_trust::User;
+use fyrd_runtime::panics::isolate_task;
 use fyrd_runtime::snapshot::{Run, RunId};
 
 /// The capacity of the loop's event queue. The loop cannot run during a push/pull, so the queue holds all
@@ -174,7 +175,7 @@ impl EventLoop {
             }
             _ => match self.respond_to_internal_query(&event) {
                 Some(answer) => {
-                    tokio::task::spawn_local(answer);
+                    tokio::task::spawn_local(isolate_task("a status query", answer));
                 }
                 None => self.dispatch(&event, ReservedRuns::default()).await,
             },

@@ -19,6 +19,7 @@ use crate::events::source::MemberSource;
 use crate::go;
 use crate::listen::{self, Connection, Listener, Slot, Slots};
 use fyrd_runtime::driver::{ACCEPT_ERROR_BACKOFF, SourceAddresses, is_per_datagram_error};
+use fyrd_runtime::panics::{isolate, supervise};
 use fyrd_runtime::problem::Problem;
 
 /// The maximum size of a question. A name has at most 255 bytes. The other bytes are room for options.
@@ -64,7 +65,10 @@ pub async fn serve<S: MemberSource>(sockets: Sockets, source: S, zone: Zone) {
         zone,
     });
     if let Some(events) = events {
-        spawn_local(Rc::clone(&resolver.directory).watch(events));
+        spawn_local(supervise(
+            "the DNS cache",
+            Rc::clone(&resolver.directory).watch(events),
+        ));
     }
     tokio::join!(
         serve_udp(&sockets.udp, &resolver),
@@ -97,7 +101,8 @@ async fn serve_udp<S: MemberSource>(socket: &UdpSocket, resolver: &Resolver<S>) 
         });
         match received {
             Ok((length, client)) => {
-                if let Some(answer) = resolver.answer(&buffer[..length], Transport::Udp).await {
+                let answer = resolver.answer(&buffer[..length], Transport::Udp);
+                if let Ok(Some(answer)) = isolate("a DNS query", answer).await {
                     // The datagram may be lost. A client that gets no answer asks again.
                     let _ = match &sources {
                         Some(sources) => sources.try_send_to(socket, &answer, client),
@@ -123,9 +128,14 @@ async fn serve_tcp<S: MemberSource>(listener: &Listener, resolver: &Rc<Resolver<
     let log = |error| error!(target: "agent.dns", "Failed to accept client: {error}");
     let serve = |connection, slot| serve_client(connection, slot, Rc::clone(resolver));
     // If all slots are taken, a new connection is closed, so the resolver asks another server.
-    listen::serve(listener, &slots, log, serve, |connection| async move {
-        drop(connection)
-    })
+    listen::serve(
+        "a DNS connection",
+        listener,
+        &slots,
+        log,
+        serve,
+        |connection| async move { drop(connection) },
+    )
     .await;
 }
 

@@ -16,6 +16,7 @@ use super::rule::{DefinitionError, RawDefinition};
 use super::spec::HandlerSpec;
 use crate::go;
 use crate::pattern::pattern;
+use fyrd_runtime::blocking;
 
 /// Header lines take effect only within this many bytes from the start of a file.
 const HEADER_MAX_BYTES: usize = 4096;
@@ -111,7 +112,8 @@ impl HandlerDirectory {
 /// file is gone.
 pub(super) async fn wait_until_written(file: &Path) -> bool {
     for _ in 0..MAX_SETTLE_WAITS {
-        let Ok(metadata) = tokio::fs::metadata(file).await else {
+        let file = file.to_owned();
+        let Ok(Ok(metadata)) = blocking::run(|| fs::metadata(file)).await else {
             return false;
         };
         match time_since_change(&metadata) {

@@ -37,7 +37,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::{Mutex, watch};
-use tokio::task::{spawn_blocking, spawn_local};
+use tokio::task::spawn_local;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
@@ -49,8 +49,10 @@ use crate::go;
 use crate::scripts::environment::RpcAccess;
 use fyrd_core::serf::{Event, Member, MemberEventKind, NoAnswer, Tags};
 use fyrd_core::time::Time;
+use fyrd_runtime::blocking;
 use fyrd_runtime::driver::Handle;
 use fyrd_runtime::log_throttle::LogThrottle;
+use fyrd_runtime::panics::{isolate_task, supervise};
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::snapshot::HandlerId;
 use leave::LeaveProgress;
@@ -264,11 +266,9 @@ impl Handlers {
         let mut skipped_scans = 0;
         loop {
             let path = directory.clone();
-            // An error means that the runtime is shutting down.
-            let Ok(read) = spawn_blocking(move || HandlerDirectory::read(&path)).await else {
-                return;
-            };
-            self.apply_directory_if_stable(&directory, read, &mut skipped_scans);
+            if let Ok(read) = blocking::run(move || HandlerDirectory::read(&path)).await {
+                self.apply_directory_if_stable(&directory, read, &mut skipped_scans);
+            }
             sleep(DIRECTORY_SCAN_INTERVAL).await;
         }
     }
@@ -343,7 +343,7 @@ impl Handlers {
             .collect();
         let handlers = specs.into_iter().zip(kept).map(|(spec, kept)| {
             kept.unwrap_or_else(|| {
-                self.shared.spawn(warn_if_misconfigured(spec.clone()));
+                self.shared.start_task(warn_if_misconfigured(spec.clone()));
                 Rc::new(Handler::new(spec, &mut taken, &old))
             })
         });
@@ -416,7 +416,7 @@ impl Handlers {
 
         let shared = Rc::clone(&self.shared);
         let query = Arc::clone(query);
-        self.shared.spawn(async move {
+        self.shared.start_task(async move {
             for handler in chain {
                 let _guard = handler.query_lock.lock().await;
                 let job = Job::new(Rc::clone(&handler), Arc::clone(&query), None);
@@ -497,7 +497,7 @@ impl Handlers {
     pub async fn definitions(&self) -> (Vec<(HandlerSpec, Option<String>)>, Vec<IgnoredFile>) {
         let specs = self.specs(|_| true);
         let ignored = self.ignored_files.borrow().clone();
-        let checked = spawn_blocking(|| {
+        let checked = blocking::run(|| {
             let with_error = |spec: HandlerSpec| (spec.find_problem(), spec);
             specs
                 .into_iter()
@@ -505,7 +505,6 @@ impl Handlers {
                 .map(|(error, spec)| (spec, error))
                 .collect()
         });
-        // An error means that the runtime is shutting down.
         (checked.await.unwrap_or_default(), ignored)
     }
 
@@ -546,12 +545,12 @@ impl Handlers {
 }
 
 impl Shared {
-    fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+    fn start_task(&self, task: impl Future<Output = ()> + 'static) {
         let running = self.task_tracker.subscribe();
-        spawn_local(async move {
+        spawn_local(supervise("the event handlers", async move {
             task.await;
             drop(running);
-        });
+        }));
     }
 
     async fn wait_until_stopped(&self) {
@@ -617,10 +616,10 @@ impl Handler {
                 self.spec.script, self.queue_usage.count(), self.dropped.get()
             );
             let handler = Rc::clone(self);
-            spawn_local(async move {
+            spawn_local(isolate_task("a log summary", async move {
                 sleep(DROP_LOG_INTERVAL).await;
                 handler.log_drops();
-            });
+            }));
         }
         false
     }
@@ -659,7 +658,7 @@ impl Handler {
 
 /// Warns about a new handler that cannot run, so that operators know before an event is lost.
 async fn warn_if_misconfigured(spec: HandlerSpec) {
-    if let Ok(Some(error)) = spawn_blocking(move || spec.find_problem()).await {
+    if let Ok(Some(error)) = blocking::run(move || spec.find_problem()).await {
         warn!(target: "agent", "Invalid event handler: {error}");
     }
 }

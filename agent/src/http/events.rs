@@ -13,6 +13,7 @@ use super::body::Body;
 use super::feed::{Entry, Feed, HIDDEN_KIND, HTTP_FEED_EVENTS, Position};
 use super::params::Params;
 use crate::events::filter::EventFilter;
+use fyrd_runtime::panics::isolate_task;
 use fyrd_runtime::problem::Problem;
 
 /// The interval at which a stream of events sends a comment. Proxies close streams that are silent for a minute.
@@ -94,10 +95,10 @@ pub(super) fn stream(
         keepalive: HTTP_KEEPALIVE,
         _permit: permit,
     };
-    spawn_local(async move {
+    spawn_local(isolate_task("an HTTP event stream", async move {
         // An error means that the client is gone.
         let _ = client.run(start, has_restarted).await;
-    });
+    }));
     body
 }
 

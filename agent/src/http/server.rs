@@ -22,6 +22,7 @@ use super::route::{self, Shared};
 use crate::listen::{self, Connection, Listener, Slot, Slots};
 use fyrd_runtime::driver::ACCEPT_ERROR_BACKOFF;
 use fyrd_runtime::log_throttle::LogThrottle;
+use fyrd_runtime::panics::supervise;
 
 /// The maximum number of concurrent HTTP connections. Each costs some 20 KiB of buffers, and scrapers and load
 /// balancers need only a few.
@@ -53,7 +54,7 @@ const TOO_MANY_CLIENTS_RESPONSE: &[u8] =
 pub async fn serve<B: Backend>(listener: Listener, backend: B, auth: Auth) {
     let feed = Rc::new(Feed::new());
     if let Some(events) = backend.events().await {
-        spawn_local(Rc::clone(&feed).run(events));
+        spawn_local(supervise("the HTTP event feed", Rc::clone(&feed).run(events)));
     }
 
     let shared = Rc::new(Shared {
@@ -68,7 +69,7 @@ pub async fn serve<B: Backend>(listener: Listener, backend: B, auth: Auth) {
     let slots = Slots::new(HTTP_CONNECTIONS_MAX, "HTTP client", "", log);
     let log = |error| error!(target: "agent.http", "Failed to accept client: {error}");
     let serve = |connection, slot| serve_client(connection, slot, Rc::clone(&shared));
-    listen::serve(&listener, &slots, log, serve, refuse).await;
+    listen::serve("an HTTP connection", &listener, &slots, log, serve, refuse).await;
 }
 
 /// Tells a client that all connections are taken. A new connection's buffer has room for the text, so this does not

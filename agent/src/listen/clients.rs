@@ -8,10 +8,13 @@ use tokio::time::sleep;
 
 use super::{Connection, Listener, Slot, Slots};
 use fyrd_runtime::driver::ACCEPT_ERROR_BACKOFF;
+use fyrd_runtime::panics::isolate_task;
 
 /// Serves each client that gets a slot in its own task, and refuses the other clients. `log` reports clients
-/// that could not be accepted. Dropping the future closes all connections. Call this within a `LocalRuntime`.
+/// that could not be accepted, and `what` names a connection after a panic. Dropping the future closes all
+/// connections. Call this within a `LocalRuntime`.
 pub(crate) async fn serve<S, R>(
+    what: &'static str,
     listener: &Listener,
     slots: &Rc<Slots>,
     log: fn(io::Error),
@@ -31,11 +34,11 @@ pub(crate) async fn serve<S, R>(
                     // The slot is marked here and not in the client's task, because that task may start only
                     // after the next client has looked for an idle client.
                     slot.set_idle(true);
-                    clients.spawn_local(serve(connection, slot));
+                    clients.spawn_local(isolate_task(what, serve(connection, slot)));
                     continue;
                 }
                 None => {
-                    clients.spawn_local(refuse(connection));
+                    clients.spawn_local(isolate_task(what, refuse(connection)));
                 }
             },
             Err(error) => log(error),

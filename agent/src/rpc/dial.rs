@@ -10,6 +10,7 @@ use tokio::net::TcpStream;
 
 use crate::go;
 use fyrd_core::addr::is_windows_path;
+use fyrd_runtime::blocking;
 use fyrd_runtime::problem::Advice;
 
 /// A connection of any kind: TCP, or another stream socket.
@@ -190,7 +191,7 @@ async fn resolve(host: &str, port: u16) -> Option<Vec<SocketAddr>> {
     if is_numeric {
         return None;
     }
-    let mut found: Vec<SocketAddr> = tokio::net::lookup_host((host, port)).await.ok()?.collect();
+    let mut found: Vec<SocketAddr> = blocking::lookup_host((host.to_owned(), port)).await.ok()?;
     found.sort_by_key(|address| !address.is_ipv4());
     (!found.is_empty()).then_some(found)
 }

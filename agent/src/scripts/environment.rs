@@ -1,11 +1,7 @@
 //! The environment variables for scripts: this node's name and tags, and the address and token with which
 //! commands in scripts reach the agent. The agent's own secrets are removed.
 
-use std::sync::LazyLock;
-
 use fyrd_core::serf::Tags;
-use rand::TryRng;
-use rand::rngs::SysRng;
 
 use crate::secret::Secret;
 
@@ -65,56 +61,6 @@ impl RpcAccess {
     }
 }
 
-/// Creates a `TMPDIR` for event handlers in the packaged service's cache directory, because a handler may
-/// outlive the agent, and systemd removes the private `/tmp` when the agent stops. Returns `None` if `TMPDIR`
-/// is set already, or the directory is unavailable.
-pub fn persistent_tmpdir() -> Option<(String, String)> {
-    static NAME: LazyLock<Option<u64>> = LazyLock::new(|| SysRng.try_next_u64().ok());
-    let directories = std::env::var("CACHE_DIRECTORY").ok()?;
-    let parent = directories.split(':').find(|path| path.ends_with("/fyrd-tmp"))?;
-    if std::env::var_os("TMPDIR").is_some() {
-        return None;
-    }
-
-    let directory = format!("{parent}/{:016x}", (*NAME)?);
-    std::fs::create_dir_all(&directory).ok()?;
-
-    #[cfg(unix)]
-    {
-        let chmod = |path: &std::path::Path, mode| {
-            std::fs::set_permissions(path, std::os::unix::fs::PermissionsExt::from_mode(mode))
-        };
-        if can_switch_users(&std::fs::read_to_string("/proc/self/status").unwrap_or_default()) {
-            // A handler may switch to another user, who inherits the variable and needs permissions like
-            // those of /tmp.
-            chmod(directory.as_ref(), 0o1777).ok()?;
-        } else {
-            chmod(directory.as_ref(), 0o700).ok()?;
-            // Earlier agents may have left their directories writable for all users.
-            for entry in std::fs::read_dir(parent).into_iter().flatten().flatten() {
-                let _ = chmod(&entry.path(), 0o700);
-            }
-        }
-    }
-    Some(("TMPDIR".to_owned(), directory))
-}
-
-/// True if the children of a process with this /proc/PID/status can become another user: it is root, may run
-/// setuid programs such as sudo, or passes on CAP_SETUID.
-#[cfg(unix)]
-fn can_switch_users(status: &str) -> bool {
-    const CAP_SETUID: u64 = 1 << 7;
-    let field = |name| {
-        status
-            .lines()
-            .find_map(|line| line.strip_prefix(name)?.split_whitespace().next())
-    };
-    let ambient = field("CapAmb:").and_then(|mask| u64::from_str_radix(mask, 16).ok());
-    field("Uid:") == Some("0")
-        || field("NoNewPrivs:") == Some("0")
-        || ambient.is_some_and(|mask| mask & CAP_SETUID != 0)
-}
-
 /// The agent's own `SERF_RPC_AUTH`, the token for its RPC port, if it is set. Event handlers inherit it, as
 /// with Serf.
 pub fn rpc_token_variable() -> Option<(String, String)> {
@@ -162,22 +108,6 @@ fn variable_name(tag: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[cfg(unix)]
-    #[test]
-    fn only_root_sudo_and_cap_setuid_can_switch_users() {
-        for (uid, no_new_privs, ambient, expected) in [
-            (999, 1, 0, false),
-            (999, 1, 0x400, false),
-            (0, 1, 0, true),
-            (999, 0, 0, true),
-            (999, 1, 0xc0, true),
-        ] {
-            let status =
-                format!("Uid:\t{uid}\t{uid}\nCapAmb:\t{ambient:016x}\nNoNewPrivs:\t{no_new_privs}\n");
-            assert_eq!(can_switch_users(&status), expected, "{status}");
-        }
-    }
 
     #[test]
     fn tag_names_become_variable_names() {

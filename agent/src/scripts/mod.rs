@@ -12,3 +12,4 @@ pub(crate) mod program;
 pub(crate) mod script;
 pub mod shell;
 pub(crate) mod survivor;
+pub(crate) mod tmpdir;

@@ -22,7 +22,6 @@ use std::time::Duration;
 
 use tokio::io::AsyncWriteExt;
 use tokio::process::ChildStdin;
-use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
@@ -31,6 +30,8 @@ use crate::scripts::environment;
 use crate::scripts::program;
 use crate::scripts::shell::Shell;
 use crate::scripts::survivor::{self, SIGTERM_GRACE_PERIOD};
+use fyrd_runtime::blocking;
+use fyrd_runtime::panics::isolate_task;
 use fyrd_runtime::snapshot;
 pub(crate) use system::decode_output;
 use system::{Child, Output, command, filled_pipe, normalize_line_endings, signal_name, signal_of};
@@ -194,7 +195,7 @@ async fn diagnose_failure(failure: Failure, script: &Script<'_>) -> Failure {
     };
     let line = script.command.to_owned();
     let shell = script.shell;
-    let reason = spawn_blocking(move || program::diagnose_shebang(&line, shell)).await;
+    let reason = blocking::run(move || program::diagnose_shebang(&line, shell)).await;
     match (reason, status) {
         (Ok(Some(reason)), Some(status)) => Failure::NotRunnable { status, reason },
         (Ok(Some(reason)), None) => Failure::NotStarted(format!("{failure}: {reason}")),
@@ -353,11 +354,11 @@ fn drain_in_background(mut output: Output) {
         return;
     }
     OPEN.set(OPEN.get() + 1);
-    tokio::spawn(async move {
+    tokio::spawn(isolate_task("a script's output", async move {
         // A read error is treated like the end of the output.
         let _ = output.read_to_end().await;
         OPEN.set(OPEN.get() - 1);
-    });
+    }));
 }
 
 /// Logs one warning if the command runs for too long. The future never completes.

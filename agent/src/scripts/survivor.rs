@@ -164,14 +164,20 @@ async fn terminate(process: &Process) {
     exits_within(process, SIGTERM_GRACE_PERIOD).await;
 }
 
+/// The path of `cat`. The first call reads the disk, so the agent makes it at startup.
+#[cfg(unix)]
+pub(crate) fn cat_path() -> Option<&'static str> {
+    static PATH: std::sync::OnceLock<Option<&str>> = std::sync::OnceLock::new();
+    let is_installed = |cat: &&str| std::path::Path::new(cat).exists();
+    *PATH.get_or_init(|| ["/bin/cat", "/usr/bin/cat"].into_iter().find(is_installed))
+}
+
 /// Starts a `cat` process that reads a pipe to its end and discards the data.
 #[cfg(unix)]
 pub(super) fn spawn_discarding_reader(pipe: std::os::fd::OwnedFd) -> std::io::Result<()> {
     use std::process::Stdio;
     use tokio::net::unix::pipe::Receiver;
-    let is_installed = |cat: &&str| std::path::Path::new(cat).exists();
-    let cat = ["/bin/cat", "/usr/bin/cat"].into_iter().find(is_installed);
-    let mut cat = tokio::process::Command::new(cat.ok_or(std::io::ErrorKind::NotFound)?);
+    let mut cat = tokio::process::Command::new(cat_path().ok_or(std::io::ErrorKind::NotFound)?);
     let spare = pipe.try_clone()?;
     let pipe = Receiver::from_owned_fd(pipe)?.into_blocking_fd()?;
     cat.env_clear().current_dir("/").process_group(0);

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::{Notify, watch};
-use tokio::task::{spawn_blocking, spawn_local};
+use tokio::task::spawn_local;
 use tokio::time::sleep;
 use tracing::{Level, error, info, warn};
 
@@ -36,6 +36,7 @@ use fyrd_core::time::Time;
 use fyrd_keys::text;
 use fyrd_runtime::clock;
 use fyrd_runtime::log_throttle::LogThrottle;
+use fyrd_runtime::panics::{isolate, supervise};
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::queue::Next;
 
@@ -159,7 +160,10 @@ impl Templates {
         }
 
         if !is_listening && !new.is_empty() {
-            spawn_local(count_changes(source.clone(), self.changes.clone()));
+            spawn_local(supervise(
+                "the templates",
+                count_changes(source.clone(), self.changes.clone()),
+            ));
         }
         self.active.replace(new);
         let is_used =
@@ -200,7 +204,10 @@ impl Templates {
             last_seen_run: Cell::default(),
             required_writes: *self.written.borrow(),
         };
-        spawn_local(task.run(self.changes.subscribe(), ended));
+        spawn_local(supervise(
+            "the templates",
+            task.run(self.changes.subscribe(), ended),
+        ));
         active
     }
 }
@@ -286,13 +293,14 @@ impl<S: MemberSource> Task<S> {
                 return;
             }
 
-            let result = self
-                .refresh(
-                    View::of(&member_view, &details),
-                    member_view.render_blocked_reason,
-                    &ended,
-                )
-                .await;
+            let refresh = async {
+                let view = View::of(&member_view, &details);
+                self.refresh(view, member_view.render_blocked_reason, &ended)
+                    .await
+            };
+            let result = isolate("a template", refresh)
+                .await
+                .unwrap_or_else(|panicked| Err(StaleReason::Failed(panicked.into())));
             let is_list_incomplete = matches!(result, Err(StaleReason::IncompleteList(_)));
             let failed = matches!(
                 result,
@@ -390,11 +398,13 @@ impl<S: MemberSource> Task<S> {
         let mode = spec.mode;
         let staged = blocking(move || file::stage(&path, &rendered.text, mode)).await;
         if let Some(staged) = staged.map_err(StaleReason::Failed)? {
-            self.check(staged.path()).await?;
+            let checked = self.check(staged.path()).await;
             // The check may have taken long, and a reload may have replaced this template. The file then belongs to the
             // new settings.
-            if ended.has_changed().is_err() {
-                return Ok(());
+            if checked.is_err() || ended.has_changed().is_err() {
+                // Dropping the staged file deletes it, which can wait for the disk.
+                let _ = fyrd_runtime::blocking::run(move || drop(staged)).await;
+                return checked;
             }
 
             let dst = spec.dst.clone();
@@ -623,7 +633,7 @@ fn is_replaced(found: Version, version: Version, can_be_missing: bool) -> bool {
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Problem> + Send + 'static,
 ) -> Result<T, Problem> {
-    let done = spawn_blocking(work).await;
+    let done = fyrd_runtime::blocking::run(work).await;
     done.unwrap_or_else(|error| Err(error.to_string().into()))
 }
 

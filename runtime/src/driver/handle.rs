@@ -1,8 +1,10 @@
 //! [`Handle`], through which the rest of the agent uses the driver, from any task or thread.
 
 use std::net::IpAddr;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::thread;
 use std::time::{Duration, Instant};
 
 use fyrd_keys::{Cipher, Fingerprint, HostId, Keyring};
@@ -214,12 +216,21 @@ impl Handle {
         read: impl FnOnce(&Node) -> T + Send + 'static,
     ) -> Result<T, Stopped> {
         let (found, seen) = oneshot::channel();
+        let caller = thread::current().id();
         let read = Box::new(move |node: &Node| {
+            // A panic belongs to the task that has asked, which may serve only one request. A caller on another
+            // thread is the program that embeds the agent, and must never get one.
+            let result = if thread::current().id() == caller {
+                catch_unwind(AssertUnwindSafe(|| read(node)))
+            } else {
+                Ok(read(node))
+            };
             // An error means that the caller has given up.
-            let _ = found.send(read(node));
+            let _ = found.send(result);
         });
         self.send(Request::Read(read)).await?;
-        self.wait_for_response(seen).await
+        let result = self.wait_for_response(seen).await?;
+        Ok(result.unwrap_or_else(|panic| resume_unwind(panic)))
     }
 
     /// Like [`Handle::read`], but also returns whether the member list can be trusted.

@@ -257,7 +257,8 @@ impl Changes {
                 }
             }
         };
-        std::thread::Builder::new().spawn(watch).ok().map(|_| changes)
+        crate::panics::supervise_thread("interfaces", "the interface watcher", watch).ok()?;
+        Some(changes)
     }
 
     async fn wait(&self) {

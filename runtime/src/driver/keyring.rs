@@ -18,6 +18,7 @@ use tracing::info;
 
 use super::{Driver, DriverConfig};
 use crate::clock;
+use crate::panics::supervise;
 use crate::problem::Problem;
 use fyrd_core::envelope::EncryptionStep;
 use fyrd_core::rotation::{Change, Input, Job, JobId, Output, Plan, Progress, RotationId};
@@ -165,7 +166,7 @@ impl Driver {
                 let is_manual = !self.keys.pending_replies.is_empty();
                 let save = self.keys.store().save(old, *ring, is_manual);
                 self.keys.saving = Some(PendingSave {
-                    task: tokio::spawn(save),
+                    task: tokio::spawn(supervise("the keyring store", save)),
                     description,
                 });
             }

@@ -55,6 +55,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::clock;
 use crate::members::list_trust::PeerSearch;
+use crate::panics::isolate_call;
 use crate::problem::Problem;
 use crate::queue;
 use crate::snapshot::{Recorder, Watch};
@@ -392,8 +393,10 @@ impl Driver {
             match self.datagrams.receive(&mut self.receive_buffer, &mut next) {
                 Ok((len, from)) => {
                     let packet = self.receive_buffer.get_mut(..len).unwrap_or_default();
-                    self.endpoint
-                        .handle_datagram(clock::now(), Link::Gossip, from, packet);
+                    let _ = isolate_call("a datagram", || {
+                        self.endpoint
+                            .handle_datagram(clock::now(), Link::Gossip, from, packet)
+                    });
                     self.execute_pending_outputs();
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return ReceiveBacklog::Drained,
@@ -420,8 +423,10 @@ impl Driver {
             else {
                 return ReceiveBacklog::Drained;
             };
-            self.endpoint
-                .handle_datagram(clock::now(), Link::GuestPort(port), from, &mut packet);
+            let _ = isolate_call("a datagram", || {
+                self.endpoint
+                    .handle_datagram(clock::now(), Link::GuestPort(port), from, &mut packet)
+            });
             self.execute_pending_outputs();
         }
         ReceiveBacklog::More
@@ -438,8 +443,13 @@ impl Driver {
                 reply,
             } => {
                 let id = self.streams.register_reply(reply);
-                if self.endpoint.handle_stream(now, link, from, id, request) {
-                    auth.mark_authenticated();
+                let handle = || self.endpoint.handle_stream(now, link, from, id, request);
+                match isolate_call("a stream message", handle) {
+                    Ok(true) => auth.mark_authenticated(),
+                    Ok(false) => {}
+                    Err(_) => {
+                        self.streams.take_reply(id);
+                    }
                 }
             }
             StreamEvent::ExchangeFinished {
@@ -461,8 +471,10 @@ impl Driver {
             }
             TunnelEvent::Opened(id) => self.endpoint.handle_link(now, LinkEvent::TunnelOpened(id)),
             TunnelEvent::Received(id, bytes) if self.tunnels.reserve_bytes(id, bytes.len()) => {
-                if self.endpoint.handle_tunnel(now, id, &bytes) {
-                    self.tunnels.exempt_from_limits(id);
+                match isolate_call("a tunnel", || self.endpoint.handle_tunnel(now, id, &bytes)) {
+                    Ok(true) => self.tunnels.exempt_from_limits(id),
+                    Ok(false) => {}
+                    Err(_) => self.handle_tunnel_event(TunnelEvent::Closed(id)),
                 }
             }
             TunnelEvent::Received(id, _) | TunnelEvent::Closed(id) => {
@@ -520,7 +532,11 @@ impl Driver {
         query_replies: Option<QueryReplySender>,
     ) {
         if let Some(id) = self.pending_calls.add_command(caller, query_replies) {
-            self.endpoint.handle_command(clock::now(), id, command);
+            let handle = || self.endpoint.handle_command(clock::now(), id, command);
+            if let Err(panicked) = isolate_call("a command", handle) {
+                self.pending_calls
+                    .finish_command(id, Answer::Failed(panicked.to_string()));
+            }
             self.execute_pending_outputs();
         }
     }

@@ -15,6 +15,7 @@ use super::sockets::{
     LinkScope, Sockets, UDP_RECEIVE_BUFFER, is_per_datagram_error, to_socket_family, unmap_ipv4,
 };
 use super::streams::Streams;
+use crate::panics::supervise;
 use crate::problem::Problem;
 
 /// The capacity of the queue of datagrams for guests. Further ones are dropped, because gossip is redundant.
@@ -98,7 +99,7 @@ impl GuestPorts {
         let reading = receive_loop(socket.clone(), port, self.link_scope, self.sender.clone());
         let tasks = [
             streams.accept_for_guest(port, sockets.tcp),
-            streams.tasks.spawn(reading),
+            streams.tasks.spawn(supervise("a guest's port", reading)),
         ];
         self.open.insert(port, (socket, tasks));
         Ok(())

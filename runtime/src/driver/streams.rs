@@ -27,6 +27,7 @@ use super::stream_limits::{Eviction, StreamAuthHandle, StreamLimiter, StreamPerm
 use super::tunnels::{InboundTunnel, TunnelEvent};
 use crate::address::DEFAULT_PORT;
 use crate::go;
+use crate::panics::{isolate, isolate_task, supervise};
 use fyrd_core::endpoint::{Framing, Link};
 use fyrd_core::envelope::{Assembly, Received, Unreadable};
 use fyrd_core::node::{Cause, ExchangeId, Failure, StreamId};
@@ -157,7 +158,10 @@ impl Streams {
 
     /// Accepts streams at another address.
     pub fn replace_listener(&mut self, listener: TcpListener) {
-        let task = self.tasks.spawn(accept(listener, self.shared.clone()));
+        let task = self.tasks.spawn(supervise(
+            "the gossip listener",
+            accept(listener, self.shared.clone()),
+        ));
         if let Some(old) = self.accept_task.replace(task) {
             old.abort();
         }
@@ -169,7 +173,8 @@ impl Streams {
             link: Link::GuestPort(port),
             ..self.shared.clone()
         };
-        self.tasks.spawn(accept(listener, shared))
+        self.tasks
+            .spawn(supervise("a guest's port", accept(listener, shared)))
     }
 
     /// Waits for the next message from a stream's task.
@@ -193,7 +198,10 @@ impl Streams {
             expect_reply,
             deadline: Instant::now() + timeout,
         };
-        self.tasks.spawn(exchange(job, self.shared.clone()));
+        self.tasks.spawn(supervise(
+            "the outbound streams",
+            exchange(job, self.shared.clone()),
+        ));
     }
 
     /// Stores the reply channel of an inbound stream until the node replies, and returns the stream's new id.
@@ -250,7 +258,10 @@ async fn accept(listener: TcpListener, shared: Shared) {
 
                 increment(&shared.stats.counters.streams_accepted);
                 shared.stats.traffic().tcp_accepted += 1;
-                streams.spawn(serve(stream, from, permit, eviction, shared.clone()));
+                streams.spawn(isolate_task(
+                    "an inbound stream",
+                    serve(stream, from, permit, eviction, shared.clone()),
+                ));
             }
             Err(error) => {
                 let reason = go::os_error(&error);
@@ -276,7 +287,10 @@ async fn exchange(job: Exchange, shared: Shared) {
         deadline,
     } = job;
     let mut permit = shared.limiter.outbound_permit();
-    let result = dial_and_exchange(to, &bytes, expect_reply, deadline, &mut permit, &shared).await;
+    let exchange = dial_and_exchange(to, &bytes, expect_reply, deadline, &mut permit, &shared);
+    let result = isolate("an outbound stream", exchange)
+        .await
+        .unwrap_or_else(|panicked| Err(Failure::new(Cause::Local, panicked.to_string())));
     let result = result.map_err(|failure| with_port_hint(failure, to));
 
     // An error means that the driver has ended.

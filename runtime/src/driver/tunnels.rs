@@ -16,6 +16,7 @@ use tokio::time::timeout;
 use super::counters::{NetworkStats, increment};
 use super::sockets::LinkScope;
 use super::stream_limits::{Eviction, StreamPermit, record_eviction};
+use crate::panics::{isolate_task, supervise};
 use fyrd_core::endpoint::TunnelId;
 
 /// The capacity of a tunnel's send queue. Further datagrams are dropped, because gossip is redundant.
@@ -98,7 +99,7 @@ impl Tunnels {
     /// Connects to a gateway.
     pub fn connect(&mut self, id: TunnelId, to: SocketAddr) {
         let target = self.link_scope.add_scope(to);
-        self.spawn(id, None, |mut task| async move {
+        self.start(id, None, |mut task| async move {
             let connected = async {
                 let stream = TcpStream::connect(target).await?;
                 task.stats.traffic().tcp_connected += 1;
@@ -108,7 +109,6 @@ impl Tunnels {
             if let Err(error) = connected.await {
                 tracing::debug!(target: "memberlist", "The tunnel to the gateway {to} was closed: {error}");
             }
-            task.report(TunnelEvent::Closed(id)).await;
         });
     }
 
@@ -121,16 +121,15 @@ impl Tunnels {
             eviction,
         } = inbound;
         let stats = self.stats.clone();
-        self.spawn(id, Some(permit), |mut task| async move {
+        self.start(id, Some(permit), |mut task| async move {
             tokio::select! {
                 _ = task.pump(stream) => {}
                 Ok(()) = eviction => record_eviction(&stats, from),
             }
-            task.report(TunnelEvent::Closed(id)).await;
         });
     }
 
-    fn spawn<F>(&mut self, id: TunnelId, permit: Option<StreamPermit>, run: impl FnOnce(Task) -> F)
+    fn start<F>(&mut self, id: TunnelId, permit: Option<StreamPermit>, run: impl FnOnce(Task) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
     {
@@ -139,11 +138,16 @@ impl Tunnels {
         let (sender, unsent) = mpsc::channel(SEND_QUEUE_LEN);
         let events = self.sender();
         let stats = self.stats.clone();
-        let task = self.tasks.spawn(run(Task {
+        let running = run(Task {
             id,
             unsent,
-            events,
+            events: events.clone(),
             stats,
+        });
+        let task = self.tasks.spawn(supervise("the tunnels", async move {
+            isolate_task("a tunnel", running).await;
+            // An error means that the driver has ended.
+            let _ = events.send(TunnelEvent::Closed(id)).await;
         }));
 
         self.open.insert(

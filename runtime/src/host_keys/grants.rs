@@ -16,6 +16,7 @@ use super::list::HostList;
 use super::statement::{Claim, Grant, Statement, StoredStatement};
 use super::trust::{Trust, TrustPolicy};
 use super::{HostKeys, recovery_token, unix_seconds};
+use crate::panics::isolate_task;
 use crate::problem::Problem;
 use fyrd_core::serf::host_keys::ticket;
 use fyrd_core::serf::{Command, JoinTarget};
@@ -142,7 +143,7 @@ impl HostKeys {
         };
         // Ignore the result, which is logged. Periodic reconnection would find the members too, only later.
         let driver = self.driver.clone();
-        tokio::spawn(async move { driver.command(join).await });
+        tokio::spawn(isolate_task("a join", async move { driver.command(join).await }));
     }
 }
 

@@ -14,6 +14,7 @@ use super::listing::{Listing, ListingBuilder};
 use super::statement::Statement;
 use super::trust::{Trust, TrustPolicy};
 use super::{HostKeys, Members, delivery, grants, identity, lock, today};
+use crate::blocking;
 use crate::clock;
 use crate::driver::{KeyUpdate, Node};
 use crate::problem::Problem;
@@ -342,9 +343,7 @@ impl HostKeys {
 pub(super) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, HostFileError> + Send + 'static,
 ) -> Result<T, Problem> {
-    let result = tokio::task::spawn_blocking(work)
-        .await
-        .map_err(|error| error.to_string())?;
+    let result = blocking::run(work).await.map_err(|error| error.to_string())?;
     Ok(result.map_err(|error| error.to_string())?)
 }
 

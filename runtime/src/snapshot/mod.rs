@@ -50,6 +50,7 @@ use std::time::{Duration, SystemTime};
 use fyrd_core::node::memory::Memory;
 use fyrd_core::time::Time;
 
+use crate::panics::supervise_thread;
 use error::StorageError;
 
 pub use backlog::Edit;
@@ -131,7 +132,7 @@ pub struct Contents {
 pub fn open(config: SnapshotConfig, now: Time) -> Result<(Loaded, Recorder), OpenError> {
     // Use a separate thread, because on Linux it may switch its filesystem UID to the snapshot's owner.
     let path = config.path.clone();
-    let opening = std::thread::Builder::new().spawn(move || {
+    let opening = supervise_thread("snapshot-open", "the snapshot reader", move || {
         #[cfg(target_os = "linux")]
         owner::act_as_owner_of(&config.path);
         start::open(config, now)

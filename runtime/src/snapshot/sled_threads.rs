@@ -33,6 +33,7 @@ impl Watchdog {
         let watched = Arc::clone(&flushing);
         // If the system cannot start a thread, flushes work without this protection.
         let builder = thread::Builder::new().name("snapshot-watch".to_owned());
+        // Bare spawn: only sled can panic here, which must not stop the agent.
         let _ = builder.spawn(move || watch(&watched, &wakeups));
         Watchdog { flushing, wake }
     }
@@ -102,6 +103,7 @@ pub(super) fn start_pool() {
 
     STARTED.call_once(|| {
         let (sender, receiver) = mpsc::channel();
+        // Bare spawn: the wait below ends after a panic too.
         let _ = thread::Builder::new().spawn(move || sender.send(flush_throwaway()));
         // After a failure or a timeout, the store starts the pool without the slack.
         let _ = receiver.recv_timeout(POOL_START_TIMEOUT);

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
-use std::{io, mem, thread};
+use std::{io, mem};
 
 use rand::TryRng;
 use rand::rngs::SysRng;
@@ -22,6 +22,7 @@ use super::recovery::{self, Recovered};
 use super::runs::{Run, RunId};
 use super::worker::{self, Progress, Worker};
 use super::{Loaded, SnapshotConfig, drain, import};
+use crate::panics::supervise_thread;
 use fyrd_core::node::memory::Record;
 use fyrd_core::serf::MemberStatus;
 use fyrd_core::time::Time;
@@ -211,10 +212,8 @@ fn spawn_worker(
     let mut recorder = Recorder::new(path.clone(), Arc::clone(&mailbox), receiver);
     recorder.key = loaded.key;
 
-    thread::Builder::new()
-        .name("snapshot".to_owned())
-        .spawn(move || Worker::new(config, owner, directory, disk, mailbox, sender).run())
-        .map_err(OpenError::io("start a thread for", path))?;
+    let run = move || Worker::new(config, owner, directory, disk, mailbox, sender).run();
+    supervise_thread("snapshot", Worker::PART, run).map_err(OpenError::io("start a thread for", path))?;
     Ok(recorder)
 }
 

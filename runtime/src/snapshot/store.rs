@@ -99,6 +99,7 @@ impl Store {
             let _ = sender.send(catch_sled_panic(read));
         };
 
+        // Bare spawn: sled's panics are caught, and count as damage.
         thread::Builder::new()
             .name("snapshot-read".to_owned())
             .spawn(run)?;

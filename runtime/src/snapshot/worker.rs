@@ -20,6 +20,7 @@ use super::import::{self, PreparedPath};
 use super::mailbox::{Mailbox, PendingWrite, Task};
 use crate::clock;
 use crate::log_throttle::LogThrottle;
+use crate::panics::panic_if_planted;
 use fyrd_core::node::memory::Marks;
 use fyrd_core::time::Time;
 
@@ -123,6 +124,9 @@ pub(super) struct Worker {
 }
 
 impl Worker {
+    /// The name under which a panic is logged.
+    pub const PART: &str = "the snapshot writer";
+
     /// Creates the worker. If `directory` or `disk` is unavailable, it retries opening them later.
     pub fn new(
         config: SnapshotConfig,
@@ -175,6 +179,7 @@ impl Worker {
                 Task::Idle => self.check_files(),
                 Task::Stop => break,
             }
+            panic_if_planted(Worker::PART);
             self.check_clock();
             self.retry();
         }

@@ -18,10 +18,15 @@ struct Cache {
 
 impl Cache {
     fn start(name: &str, seed: &str) -> Cache {
+        Cache::start_with(name, seed, None)
+    }
+
+    fn start_with(name: &str, seed: &str, planted_panics: Option<&Path>) -> Cache {
         let port = Port::reserve();
         let program = Path::new(env!("CARGO_BIN_EXE_fyrd")).with_file_name("examples/cache");
         let child = Command::new(program)
             .args([name, &format!("127.0.0.1:{}", port.number()), seed])
+            .envs(planted_panics.map(|directory| ("PLANTED_PANICS", directory)))
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
@@ -121,4 +126,25 @@ fn the_cache_example_shards_entries_and_answers_queries_in_a_serf_cluster() {
     serf.cli(&["event", "flush"]).success();
     until("the caches are empty", || total_entries(&serf) == 0);
     drop((first, second));
+}
+
+#[cfg(debug_assertions)]
+#[test]
+fn a_panic_in_the_library_stops_its_node_and_returns_stopped_to_the_program() {
+    crate::support::run_in_parallel(
+        &["the event loop", "the gossip loop", "the gossip listener"],
+        |part| {
+            let peer = AgentBuilder::new(Kind::Fyrd, "peer").start();
+            let mut cache = Cache::start_with("cache", &peer.address(), Some(&peer.file(".")));
+            crate::support::until("the example answers", || answers(&peer, &["size"]).len() == 1);
+
+            peer.write(part, "");
+            peer.cli(&["event", "wake"]).success();
+            peer.cli(&["ping", "cache"]);
+            peer.wait_for_log("EventMemberFailed: cache");
+
+            let errors = std::io::read_to_string(cache.child.stderr.take().expect("a pipe")).expect("text");
+            assert!(errors.ends_with("Error: Stopped\n"), "{errors}");
+        },
+    );
 }

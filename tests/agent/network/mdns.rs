@@ -259,3 +259,23 @@ fn hosts_with_the_same_host_name_are_told_apart() {
     wait_all_alive(&first.iter().collect::<Vec<_>>());
     wait_all_alive(&second.iter().collect::<Vec<_>>());
 }
+
+#[cfg(debug_assertions)]
+#[test]
+#[ignore = "namespaces"]
+fn a_panic_over_one_mdns_query_does_not_end_the_discovery() {
+    let network = network();
+    let launcher = [
+        network.launcher(),
+        vec!["env".to_owned(), "PLANTED_PANICS=.".to_owned()],
+    ]
+    .concat();
+    let one = builder(&network, Kind::Fyrd, "one", "testc")
+        .launcher(&launcher)
+        .with_file("an mDNS query", "")
+        .start();
+    one.wait_for_log("Internal error (panic) in an mDNS query");
+
+    let two = builder(&network, Kind::Fyrd, "two", "testc").start();
+    wait_all_alive(&[&one, &two]);
+}

@@ -111,6 +111,7 @@ impl PushPulls<'_> {
         let mut client = rpc::connect(self.flags)
             .await
             .map_err(rpc::failed("Error connecting to Serf agent"))?;
+        // Bare spawn: this is a command, not the agent, and it reads the result.
         self.running.spawn(async move {
             // A join is a push/pull. With `replay`, it skips no events.
             let joined = client.join(vec![address], true).await;

@@ -24,6 +24,7 @@ use tracing::{debug, error};
 use crate::daemon::Agent;
 use crate::go;
 use fyrd_core::node::Input;
+use fyrd_runtime::panics::{isolate_call, supervise};
 use fyrd_runtime::problem::Problem;
 use records::{DiscoveryRound, MAX_PACKET_BYTES, Reply, Service};
 
@@ -183,15 +184,17 @@ impl Discovery {
         let mut query_sockets = Vec::new();
         for (socket, targets) in self.query_sockets {
             let socket = Rc::new(socket);
-            listeners.spawn_local(listen(
-                Rc::clone(&socket),
-                Rc::clone(&self.service),
-                replies.clone(),
+            listeners.spawn_local(supervise(
+                "the mDNS listener",
+                listen(Rc::clone(&socket), Rc::clone(&self.service), replies.clone()),
             ));
             query_sockets.push((socket, targets));
         }
         for socket in self.multicast_sockets {
-            listeners.spawn_local(listen(Rc::new(socket), Rc::clone(&self.service), replies.clone()));
+            listeners.spawn_local(supervise(
+                "the mDNS listener",
+                listen(Rc::new(socket), Rc::clone(&self.service), replies.clone()),
+            ));
         }
 
         let mut pause = INITIAL_BACKOFF;
@@ -229,7 +232,8 @@ async fn run_discovery_round(
     loop {
         tokio::select! {
             Some(reply) = reply_receiver.recv() => {
-                let (found, questions) = round.add_reply(reply);
+                let added = isolate_call("an mDNS reply", || round.add_reply(reply));
+                let (found, questions) = added.unwrap_or_default();
                 let home = &agent.0.seed_joiner.link_scope;
                 let found = found.into_iter().map(|addr| home.strip_scope(addr)).collect();
                 // An error means that the node has stopped.
@@ -282,7 +286,7 @@ async fn listen(socket: Rc<UdpSocket>, service: Rc<Service>, replies: mpsc::Send
         };
 
         let packet = packet.get(..len).unwrap_or_default();
-        if let Some(answer) = service.answer(packet) {
+        if let Ok(Some(answer)) = isolate_call("an mDNS query", || service.answer(packet)) {
             if second.elapsed() >= Duration::from_secs(1) {
                 second = Instant::now();
                 answered = 0;
@@ -292,7 +296,7 @@ async fn listen(socket: Rc<UdpSocket>, service: Rc<Service>, replies: mpsc::Send
                 // If the answer is lost, the other agent asks again in a minute.
                 let _ = socket.try_send_to(&answer, from);
             }
-        } else if let Some(reply) = service.read_reply(from, packet) {
+        } else if let Ok(Some(reply)) = isolate_call("an mDNS reply", || service.read_reply(from, packet)) {
             // If the queue is full, drop the reply. The next poll gets it again.
             let _ = replies.try_send(reply);
         }

@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use crate::checks::{BOOTING, Checks};
+use fyrd_runtime::blocking;
 use fyrd_runtime::problem::Problem;
 
 /// The longest wait for the web servers. It is systemd's default timeout for the start of a service.
@@ -53,7 +54,8 @@ fn find_boot_marker() -> Option<PathBuf> {
 /// Waits until the marker is gone. Returns false after the timeout.
 async fn wait_for_removal(marker: PathBuf, timeout: Duration) -> bool {
     let deadline = Instant::now() + timeout;
-    while marker.exists() {
+    let exists = |path: PathBuf| blocking::run(move || path.exists());
+    while exists(marker.clone()).await.unwrap_or(true) {
         if Instant::now() >= deadline {
             return false;
         }

@@ -25,6 +25,7 @@ use crate::daemon::tags::readiness;
 use crate::daemon::{Agent, encryption};
 use fyrd_core::node::limits;
 use fyrd_core::serf::{RetryJoin, Seeds, Tags, tags};
+use fyrd_runtime::blocking;
 use fyrd_runtime::driver::KeyStore;
 use fyrd_runtime::problem::Problem;
 
@@ -142,7 +143,10 @@ impl Reloader {
     /// Reloads the configuration. All options are checked before any of them changes.
     async fn reload(&self, agent: &Agent, console: &Console) -> Result<(), Problem> {
         console.reopen_file();
-        let read = files::read_options(&self.config_paths, &self.flags);
+        let paths = self.config_paths.clone();
+        let flags = self.flags.clone();
+        let read = blocking::run(move || files::read_options(&paths, &flags)).await;
+        let read = read.map_err(|error| error.to_string())?;
         let log_causes = |problem: &Problem| {
             for cause in problem.causes() {
                 warn!(target: "agent", "{cause}");
@@ -154,8 +158,12 @@ impl Reloader {
         }
         sources.check_not_emptied_since(&self.sources.borrow())?;
 
-        let mut found = Findings::new(CheckMode::Reload);
-        let new = ReloadableSettings::resolve(&mut options, &mut found);
+        let resolved = blocking::run(move || {
+            let mut found = Findings::new(CheckMode::Reload);
+            let new = ReloadableSettings::resolve(&mut options, &mut found);
+            (options, new, found)
+        });
+        let (mut options, new, found) = resolved.await.map_err(|error| error.to_string())?;
         for warning in &found.warnings {
             console.warning(warning);
         }
@@ -287,7 +295,7 @@ fn defer_new_seeds(wanted: &mut Vec<String>, current: &[String]) -> bool {
 /// Checks that the agent could start with these options, and returns the warnings. This runs on another
 /// thread, because it may wait for a DNS server.
 async fn dry_run(options: Options, reloadable: ReloadableSettings) -> Result<Vec<String>, Problem> {
-    let checked = tokio::task::spawn_blocking(move || {
+    let checked = blocking::run(move || {
         let mut found = Findings::new(CheckMode::Reload);
         dry_run::dry_run(options, reloadable, &mut found);
         found.to_result().map(|()| found.warnings)

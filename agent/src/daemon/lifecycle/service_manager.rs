@@ -16,6 +16,7 @@ use fyrd_core::serf::Tags;
 use fyrd_runtime::driver::Handle;
 use fyrd_runtime::members::list_trust::User;
 use fyrd_runtime::members::ready::{DRAIN, is_drained};
+use fyrd_runtime::panics::supervise;
 
 /// The status text of a running agent that has no problems.
 pub(super) const STATUS_SERVING: &str = "Serving";
@@ -74,12 +75,12 @@ pub(super) fn feed_watchdog(driver: Handle) {
     let Some(timeout) = watchdog_timeout() else {
         return;
     };
-    spawn_local(async move {
+    spawn_local(supervise("the systemd watchdog", async move {
         while driver.read(|_| ()).await.is_ok() {
             send_watchdog_ping();
             sleep(timeout / 2).await;
         }
-    });
+    }));
 }
 
 /// Spawns a task that keeps the status text up to date with the agent's problems: why the host is out of
@@ -90,7 +91,7 @@ pub(super) fn spawn_status_updates(agent: Agent) {
         return;
     }
 
-    spawn_local(async move {
+    spawn_local(supervise("the systemd status", async move {
         let mut is_shown = false;
         loop {
             sleep(STATUS_INTERVAL).await;
@@ -115,7 +116,7 @@ pub(super) fn spawn_status_updates(agent: Agent) {
             }
             is_shown = trouble.is_some();
         }
-    });
+    }));
 }
 
 /// The templates whose files are out of date, each with the reason. While `list_warnings` say that the member

@@ -1,4 +1,4 @@
-//! Stops the agent after a signal, after a leave by RPC, or when it has lost a name conflict
+//! Stops the agent after a signal, a leave by RPC or a panic, or when it has lost a name conflict
 //! (docs/internals/serf-reference.md#signals).
 
 use std::rc::Rc;
@@ -16,6 +16,7 @@ use crate::daemon::log::console::Console;
 use crate::scripts::survivor;
 use fyrd_core::node::Input;
 use fyrd_runtime::driver::StopReason;
+use fyrd_runtime::panics::{self, Panicked, supervise};
 use fyrd_runtime::problem::Problem;
 
 /// The exit code of an agent that could not start, or that stopped without a leave.
@@ -26,6 +27,9 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long each step of the shutdown waits for handler scripts to start or to exit.
 const HANDLER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The timeout for the shutdown after a panic, which may wait for the part that has died.
+const PANIC_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A running agent with its tasks.
 pub(super) struct RunningAgent {
@@ -48,6 +52,8 @@ enum StopCause {
     LeftByRpc,
     /// The network loop has ended.
     DriverEnded(StopReason),
+    /// A supervised part has panicked.
+    Panic,
 }
 
 /// Whether the shutdown waits for running handler scripts.
@@ -68,8 +74,9 @@ pub(super) async fn run_until_exit(mut running: RunningAgent, console: &Console)
             signal = running.signals.next() => StopCause::Signal(signal),
             served = &mut running.rpc_task => match served {
                 Ok(()) => StopCause::LeftByRpc,
-                Err(_) => StopCause::DriverEnded(StopReason::Stopped),
+                Err(_) => StopCause::Panic,
             },
+            _ = panics::failure() => StopCause::Panic,
             ended = &mut running.driver_task => StopCause::DriverEnded(ended.unwrap_or(StopReason::Stopped)),
         };
         match cause {
@@ -80,7 +87,8 @@ pub(super) async fn run_until_exit(mut running: RunningAgent, console: &Console)
             StopCause::Signal(signal) => break handle_stop_signal(signal, &mut running, console).await,
             StopCause::LeftByRpc => break (0, ScriptShutdownPolicy::Detach),
             // Exit with an error, so that the service manager restarts the agent.
-            StopCause::DriverEnded(
+            StopCause::Panic
+            | StopCause::DriverEnded(
                 StopReason::LostNameConflict | StopReason::JoinAttemptsExhausted | StopReason::Stopped,
             ) => {
                 break (EXIT_FAILURE, ScriptShutdownPolicy::Detach);
@@ -90,6 +98,13 @@ pub(super) async fn run_until_exit(mut running: RunningAgent, console: &Console)
 
     shut_down(running, scripts).await;
     code
+}
+
+/// Completes when the agent must exit after a panic, even if its shutdown has not finished.
+pub(super) async fn deadline_after_panic() -> Panicked {
+    let panicked = panics::failure().await;
+    tokio::time::sleep(PANIC_SHUTDOWN_TIMEOUT).await;
+    panicked
 }
 
 /// Shuts the agent down: stops its tasks, runs handlers for the last events, and closes its sockets last.
@@ -196,10 +211,15 @@ async fn handle_stop_signal(
     }
 
     let agent = running.agent.clone();
-    let leaving: JoinHandle<Result<(), Problem>> =
-        tokio::task::spawn_local(async move { agent.announce_leave().await });
+    let leaving: JoinHandle<Result<(), Problem>> = tokio::task::spawn_local(supervise(
+        "the leave",
+        async move { agent.announce_leave().await },
+    ));
     let left = async {
-        if let Ok(Err(reason)) = leaving.await {
+        let left = leaving
+            .await
+            .unwrap_or_else(|_| Err("the leave has failed".into()));
+        if let Err(reason) = left {
             console.error(&format!("Error: {reason}"));
             // A failed leave waits for the timeout, like any leave that does not finish.
             std::future::pending::<()>().await;

@@ -44,14 +44,17 @@ use crate::rpc::server;
 use crate::scripts::environment::RpcAccess;
 #[cfg(target_os = "linux")]
 use crate::scripts::orphans;
+use crate::scripts::tmpdir;
 use fyrd_core::endpoint::NatMode;
 use fyrd_core::node::Input;
 use fyrd_core::serf::{MemberStatus, RetryJoin, Seeds};
 use fyrd_runtime::address::{self, DEFAULT_PORT};
+use fyrd_runtime::blocking;
 use fyrd_runtime::clock;
 use fyrd_runtime::driver::{Handle, Sockets};
 use fyrd_runtime::instance::Instance;
 use fyrd_runtime::members::ready::is_drained;
+use fyrd_runtime::panics::{self, isolate, isolate_task, supervise};
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::seeds::Resolve;
 use fyrd_runtime::snapshot::Restored;
@@ -155,13 +158,17 @@ fn configure_and_run(
     let setup = setup.ok_or_else(|| explain(found.to_result().err().unwrap_or_default()))?;
     let reload = Reloader::new(paths, sources, flags, options);
 
+    #[cfg(unix)]
+    crate::scripts::survivor::cat_path();
+    let cannot_start = |error| format!("Failed to start the Serf agent: {}", go::os_error(&error));
+    blocking::keep_thread().map_err(cannot_start)?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         // This runtime replaces a `LocalSet`, which costs two system calls each time that a task wakes up.
         .build_local(LocalOptions::default())
-        .map_err(|e| format!("Failed to start the Serf agent: {}", go::os_error(&e)))?;
+        .map_err(cannot_start)?;
 
-    let outcome = runtime.block_on(async {
+    let main_task = isolate("the main task", async {
         // The start needs much memory. Boxing its future frees that memory as soon as the start is complete.
         let started = Box::pin(start_agent(setup, reload, signals, console)).await?;
         match started {
@@ -169,10 +176,17 @@ fn configure_and_run(
             StartOutcome::Exited(code) => Ok(code),
         }
     });
+    let outcome = runtime.block_on(async {
+        tokio::select! {
+            outcome = main_task => outcome?,
+            panicked = shutdown::deadline_after_panic() => Err(panicked.into()),
+        }
+    });
 
     // The timeout keeps a DNS lookup that gets no answer from delaying the exit. Abandoning threads cannot
     // damage files, because files are always replaced atomically.
     runtime.shutdown_timeout(THREAD_EXIT_TIMEOUT);
+    blocking::finish(THREAD_EXIT_TIMEOUT);
     outcome
 }
 
@@ -295,18 +309,24 @@ async fn spawn_tasks(
         // The handlers are ready before the join, which causes the first events.
         let handlers = &agent.0.handlers;
         handlers.apply_directory(&handler_dir, HandlerDirectory::read(&handler_dir));
-        spawn_local(Rc::clone(handlers).watch_directory(handler_dir));
+        spawn_local(supervise(
+            "the handler directory watcher",
+            Rc::clone(handlers).watch_directory(handler_dir),
+        ));
     }
 
     let (events, finish_events) = spawn_subscribers(&agent, setup).await?;
     #[cfg(target_os = "linux")]
-    spawn_local(orphans::reap());
+    spawn_local(supervise("the process reaper", orphans::reap()));
     reload.watch_configured_key(handle.key_store());
     let driver = parts.instance.start().await;
 
     console.headline("Starting Serf agent RPC...");
     log_rpc_exposure(&agent, &setup.options.rpc_addr);
-    let rpc = spawn_local(server::serve(parts.rpc, agent.clone()));
+    let rpc = spawn_local(supervise(
+        "the RPC server",
+        server::serve(parts.rpc, agent.clone()),
+    ));
     if let Some(http) = parts.http {
         http.serve(&agent);
     }
@@ -314,7 +334,7 @@ async fn spawn_tasks(
         dns.serve(&agent);
     }
     if let Some(discovery) = parts.discovery {
-        spawn_local(discovery.run(agent.clone()));
+        spawn_local(supervise("the mDNS discovery", discovery.run(agent.clone())));
     }
 
     print_banner(setup, matches!(handle.keys().await, Ok(Some(_))), console);
@@ -375,10 +395,24 @@ async fn finish_start(
         .seeds
         .send_replace(seeds_from_options(&setup.options));
     let seeds = running.reloader.seeds.subscribe();
-    spawn_local(forward_seeds(running.agent.0.driver.clone(), seeds, offline));
-    spawn_local(Rc::clone(&running.reloader).serve(running.agent.clone(), console.clone()));
-    spawn_local(event_loop::report_readiness(running.agent.clone()));
-    spawn_local(summarise_suppressed_lines(console.clone()));
+    spawn_local(supervise(
+        "the seed list",
+        forward_seeds(running.agent.0.driver.clone(), seeds, offline),
+    ));
+    spawn_local(supervise(
+        "the reloader",
+        Rc::clone(&running.reloader).serve(running.agent.clone(), console.clone()),
+    ));
+    spawn_local(supervise(
+        "the event handlers",
+        event_loop::report_readiness(running.agent.clone()),
+    ));
+    spawn_local(supervise(
+        "the log summaries",
+        summarise_suppressed_lines(console.clone()),
+    ));
+    // Only now, so that failed starts leave no directories behind.
+    spawn_local(isolate_task("the setup of TMPDIR", tmpdir::prepare()));
     Ok(StartOutcome::Running(Box::new(running)))
 }
 
@@ -453,9 +487,9 @@ async fn create_node(setup: &mut Setup) -> Result<Instance, Problem> {
     instance.driver.queue_events_until_joined(expects_join);
 
     if let NatMode::Guest(_) = config.nat_mode {
-        spawn_local(track_gateway_address(
-            instance.handle.clone(),
-            setup.options.via.clone(),
+        spawn_local(supervise(
+            "the gateway resolver",
+            track_gateway_address(instance.handle.clone(), setup.options.via.clone()),
         ));
     }
     Ok(instance)
@@ -592,7 +626,10 @@ async fn spawn_subscribers(
     let shared = &agent.0;
     let node = &shared.driver;
     if let Ok(events) = node.subscribe(telemetry::EVENT_QUEUE_CAPACITY).await {
-        spawn_local(telemetry::run(shared.telemetry.clone(), node.clone(), events));
+        spawn_local(supervise(
+            "the telemetry",
+            telemetry::run(shared.telemetry.clone(), node.clone(), events),
+        ));
     }
     let (finish_events, finish) = oneshot::channel();
     let event_loop = EventLoop::new(&setup.node().profile.serf, agent.clone());
@@ -600,7 +637,10 @@ async fn spawn_subscribers(
         .subscribe(event_loop::EVENT_QUEUE_CAPACITY)
         .await
         .map_err(|stopped| format!("Failed to start the Serf agent: {stopped}"))?;
-    Ok((spawn_local(event_loop.run(events, finish)), finish_events))
+    Ok((
+        spawn_local(supervise("the event loop", event_loop.run(events, finish))),
+        finish_events,
+    ))
 }
 
 /// Gives the node its seeds once the host has an address, and again when a reload changes them.
@@ -736,6 +776,7 @@ async fn first_join(
                 }
                 Err(error) => return Some(Err(error.into())),
             },
+            panicked = panics::failure() => return Some(Err(panicked.into())),
             signal = running.signals.next() => {
                 console.headline(&format!("Caught signal: {}", signal.as_str()));
                 if signal != Signal::Hangup {

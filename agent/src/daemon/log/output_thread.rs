@@ -5,6 +5,7 @@ use std::io;
 use std::sync::mpsc;
 use std::time::Duration;
 
+use fyrd_runtime::panics::{isolate_call, supervise_thread};
 use fyrd_runtime::queue;
 
 /// Passes items to a thread, in order. If too many items are waiting, further items are dropped. A notice
@@ -29,9 +30,9 @@ impl<T: Send + 'static> OutputThread<T> {
         let (items, mut waiting) = queue::weighted(capacity, weigh);
         let (ended, done) = mpsc::channel();
 
-        std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+        supervise_thread(name, "a log output", move || {
             while let Some(item) = waiting.blocking_recv() {
-                write(item);
+                let _ = isolate_call("a log line", || write(item));
             }
             drop::<mpsc::Sender<()>>(ended);
         })?;

@@ -11,6 +11,7 @@ use crate::dns::{self, Sockets, Zone};
 use crate::rpc::dial::UNIX_PREFIX;
 use fyrd_runtime::address;
 use fyrd_runtime::members::ready::parse_threshold;
+use fyrd_runtime::panics::supervise;
 use fyrd_runtime::problem::Problem;
 
 /// The address and zone of the DNS server.
@@ -78,6 +79,9 @@ impl DnsListener {
             Some(tag) => zone.at_site_of(&agent.0.name, tag),
             None => zone,
         };
-        spawn_local(dns::serve(sockets, agent.clone(), zone));
+        spawn_local(supervise(
+            "the DNS server",
+            dns::serve(sockets, agent.clone(), zone),
+        ));
     }
 }

@@ -15,6 +15,7 @@ use fyrd_runtime::clock;
 use fyrd_runtime::driver::KEY_USAGE_LIMIT;
 use fyrd_runtime::members::list_trust::User;
 use fyrd_runtime::members::ready::{Reason, is_drained};
+use fyrd_runtime::panics::supervise;
 use fyrd_runtime::problem::Problem;
 
 /// The address of the HTTP port, with the rules for admitting clients.
@@ -80,7 +81,10 @@ pub struct HttpListener {
 impl HttpListener {
     /// Starts to answer requests with the data of this agent.
     pub fn serve(self, agent: &Agent) {
-        spawn_local(http::serve(self.listener, agent.clone(), self.access_control));
+        spawn_local(supervise(
+            "the HTTP server",
+            http::serve(self.listener, agent.clone(), self.access_control),
+        ));
     }
 }
 

@@ -20,6 +20,7 @@ use fyrd_core::swim::profile::Profile;
 use fyrd_core::wire::ext::Request;
 use fyrd_runtime::driver::QueryReply;
 use fyrd_runtime::members::probe_timing::ProbeTiming;
+use fyrd_runtime::panics::isolate_task;
 
 /// The number of members that are asked for their profile after a start. More than one, because some may run Serf.
 const MEMBERS_TO_QUERY: usize = 3;
@@ -43,14 +44,14 @@ impl ProfileCheck {
             let agent = agent.clone();
             let name = Arc::clone(&member.name);
             let has_warned = Rc::clone(&self.has_warned);
-            spawn_local(async move {
+            spawn_local(isolate_task("a profile comparison", async move {
                 sleep(QUERY_DELAY).await;
                 if let Some(warning) = compare_with_member(&agent, &name).await
                     && !has_warned.replace(true)
                 {
                     warn!(target: "agent", "{warning}");
                 }
-            });
+            }));
         }
     }
 }

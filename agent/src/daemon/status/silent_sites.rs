@@ -11,6 +11,7 @@ use tracing::{info, warn};
 
 use crate::daemon::Agent;
 use fyrd_runtime::members::sites::lookalike_warnings;
+use fyrd_runtime::panics::supervise;
 
 /// The interval at which the agent looks for silent sites.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -49,7 +50,7 @@ pub(crate) fn spawn_monitor(agent: Agent) {
         return;
     }
 
-    spawn_local(async move {
+    spawn_local(supervise("the site monitor", async move {
         let mut seen = None;
         let mut warned = Vec::new();
         while let Ok(version) = agent.0.driver.read(|node| node.members_version()).await {
@@ -67,5 +68,5 @@ pub(crate) fn spawn_monitor(agent: Agent) {
             }
             sleep(POLL_INTERVAL).await;
         }
-    });
+    }));
 }

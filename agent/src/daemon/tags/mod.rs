@@ -9,15 +9,16 @@
 
 pub(super) mod layers;
 pub(super) mod readiness;
+mod store;
 
-use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::rc::Rc;
 use std::time::Duration;
 
 use tokio::sync::{Mutex, MutexGuard, watch};
 use tracing::{error, info, warn};
 
 use super::command_result;
-use super::config::tags_file;
 use crate::checks::Checks;
 use fyrd_core::node::Input;
 use fyrd_core::serf::{Command, MemberStatus, Tags};
@@ -28,6 +29,7 @@ use fyrd_runtime::members::reserved;
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::snapshot::Watch;
 use layers::{TagLayers, changed_names, set_or_remove};
+use store::TagStore;
 
 /// How long after a join a change of tags would hide the join from the handlers of Serf members. Serf
 /// coalesces events for up to 3 s, and delivers only the last event of each member. One second is added for
@@ -40,26 +42,22 @@ pub(super) struct OwnTags {
     driver: Handle,
     /// The node's name.
     name: String,
-    file: Option<String>,
-    /// The snapshot, if there is one. It persists the drain state across restarts.
-    snapshot: Option<Watch>,
-    /// Locked during a change, because each change builds on the current tags.
-    layers: Mutex<TagLayers>,
+    store: Rc<TagStore>,
+    /// Held while the live tags change, because each change builds on them. It is never held during disk access, so
+    /// that a hanging disk cannot keep a host in service.
+    live_lock: Mutex<()>,
     /// Notifies when an operator drains this host.
     drain_notifier: watch::Sender<()>,
-    /// True while `drain -off` waits for the health checks. The drain is not persisted during this time, so a
-    /// restart ends it too, which is safe because a restart also runs the checks.
-    is_drain_ending: Cell<bool>,
-    /// The error that prevented saving the last change of the drain state.
-    drain_save_error: RefCell<Option<String>>,
 }
 
-/// The tags that result from the edits in the tags file and the configuration. No other change can start while this
-/// value exists.
+/// The tags that result from the edits in the tags file and the configuration. The agent does not write the tags
+/// file while this value exists.
 pub(super) struct ReloadedTags<'a> {
     layers_guard: MutexGuard<'a, TagLayers>,
     layers: TagLayers,
     pub tags: Tags,
+    /// The names of the tags that differ from the live ones.
+    changed: BTreeSet<String>,
     /// The names of the tags that were edited in the tags file.
     pub edited: Vec<String>,
 }
@@ -74,24 +72,21 @@ impl OwnTags {
     ) -> OwnTags {
         OwnTags {
             driver,
+            store: Rc::new(TagStore::new(name.clone(), file, layers, snapshot)),
             name,
-            file,
-            snapshot,
-            layers: Mutex::new(layers),
+            live_lock: Mutex::default(),
             drain_notifier: watch::Sender::new(()),
-            is_drain_ending: Cell::new(false),
-            drain_save_error: RefCell::default(),
         }
     }
 
     /// The path of the tags file, if there is one.
     pub fn file(&self) -> Option<&str> {
-        self.file.as_deref()
+        self.store.file.as_deref()
     }
 
     /// The error that prevented saving the last change of the drain state; `None` if it was saved.
     pub fn drain_save_error(&self) -> Option<String> {
-        self.drain_save_error.borrow().clone()
+        self.store.drain_save_error.borrow().clone()
     }
 
     /// Deletes tags, then sets other tags. Persistent tags are saved first, and the change fails if they
@@ -105,58 +100,104 @@ impl OwnTags {
             return Err(reason.into());
         }
 
-        // An invalid edit in the tags file must not prevent a drain, so a drain does not reload that file.
-        let is_drain_alone = set.keys().chain(delete).all(|name| name == DRAIN);
-        if !is_drain_alone && self.file.is_some() {
-            self.apply(checks, self.reload(None).await?).await?;
+        let names: BTreeSet<String> = set.keys().chain(delete).cloned().collect();
+        match self.file() {
+            // An invalid edit in the tags file must not prevent a drain, so a drain does not reload that file.
+            Some(path) if names.iter().any(|name| name != DRAIN) => {
+                self.apply(checks, self.reload(None).await?).await?;
+                self.change_with_file(checks, path, &names, &set).await
+            }
+            _ => self.change_even_if_unsaved(checks, &names, &set).await,
         }
-        if set.contains_key(DRAIN) {
-            self.on_drain_changed(&set);
-        }
+    }
 
-        let mut layers = self.layers.lock().await;
-        let mut new = self.live_tags().await?;
+    /// Changes tags of which only `drain` is persistent.
+    async fn change_even_if_unsaved(
+        &self,
+        checks: &Checks,
+        names: &BTreeSet<String>,
+        values: &Tags,
+    ) -> Result<(), Problem> {
+        self.edited_live_tags(checks, names, values).await?;
+        if names.contains(DRAIN) {
+            self.request_drain(values);
+        }
+        self.save_drain_if_due(names).await;
+
+        let published = self.publish(checks, names, values).await;
+        if published.is_err() && names.contains(DRAIN) {
+            self.store.save_drain().await;
+        }
+        published
+    }
+
+    async fn change_with_file(
+        &self,
+        checks: &Checks,
+        path: &str,
+        names: &BTreeSet<String>,
+        values: &Tags,
+    ) -> Result<(), Problem> {
+        let mut layers = self.store.layers.lock().await;
+        let new = self.edited_live_tags(checks, names, values).await?;
         let before = layers.run_time.clone();
         let mut run_time = before.clone();
-        for name in delete.iter().chain(set.keys()) {
-            set_or_remove(&mut new, name, set.get(name));
-            if self.file.is_some() && reserved::error_if_reserved(name).is_none() {
-                set_or_remove(&mut run_time, name, set.get(name));
-            }
+        for name in names
+            .iter()
+            .filter(|name| reserved::error_if_reserved(name).is_none())
+        {
+            set_or_remove(&mut run_time, name, values.get(name));
         }
-        let new = with_check_results(&new, checks)?;
 
-        self.persist(&mut layers, run_time, &new, is_drain_alone).await?;
-        if let Err(problem) = self.publish(checks, &new).await {
+        let log = |problem: &Problem| error!(target: "agent", "{problem}");
+        store::write_file(path, &mut layers, run_time)
+            .await
+            .inspect_err(log)?;
+        if names.contains(DRAIN) {
+            self.request_drain(values);
+        }
+
+        if let Err(problem) = self.publish(checks, names, values).await {
             // After a timeout, the node may have the new tags. After another error, it has the old tags. The
             // stored tags must agree with the node's.
-            if let Some(old) = self.live_tags().await.ok().filter(|tags| *tags != new) {
-                self.persist(&mut layers, before, &old, true).await?;
+            let lacks_change = |live: Tags| !changed_names(&live, &new).is_disjoint(names);
+            if self.live_tags().await.is_ok_and(lacks_change) {
+                layers.run_time.clone_from(&before);
+                let _ = store::write_file(path, &mut layers, before)
+                    .await
+                    .inspect_err(log);
             }
             return Err(problem);
         }
 
-        for name in delete
-            .iter()
-            .filter(|name| self.file.is_some() && !new.contains_key(*name))
-        {
-            if layers.configured.contains_key(name) {
+        for name in names {
+            if layers.configured.contains_key(name) && !new.contains_key(name) {
                 warn!(target: "agent", "The deleted tag '{name}' is in the configuration, and returns at the next restart");
             }
         }
+        drop(layers);
+        self.save_drain_if_due(names).await;
         Ok(())
+    }
+
+    /// Saves the drain state if it is among the changed tags, or if the last attempt has failed.
+    async fn save_drain_if_due(&self, changed: &BTreeSet<String>) {
+        if changed.contains(DRAIN) || self.drain_save_error().is_some() {
+            self.store.save_drain().await;
+        }
     }
 
     /// Reads the tags file, and computes the tags that result from it and the `configured` tags. Nothing
     /// changes until [`OwnTags::apply`].
     pub async fn reload(&self, configured: Option<&Tags>) -> Result<ReloadedTags<'_>, Problem> {
-        let locked = self.layers.lock().await;
+        let locked = self.store.layers.lock().await;
         let mut layers = locked.clone();
-        let mut tags = self.live_tags().await?;
+        let live = self.live_tags().await?;
+        let mut tags = live.clone();
 
         let mut edited = Vec::new();
-        if let Some(path) = &self.file
-            && let Some(file) = spawn_file_io(path, read_tags_file).await?
+        if let Some(path) = self.file()
+            && let Some(file) = store::read_file(path).await?
         {
             edited = layers.apply_file(path, file, &mut tags);
         }
@@ -167,6 +208,7 @@ impl OwnTags {
         Ok(ReloadedTags {
             layers_guard: locked,
             layers,
+            changed: changed_names(&live, &tags),
             tags,
             edited,
         })
@@ -174,17 +216,13 @@ impl OwnTags {
 
     /// Makes reloaded tags the node's tags. The tags file is not written. After an error, the next reload tries again.
     pub async fn apply(&self, checks: &Checks, mut reloaded: ReloadedTags<'_>) -> Result<(), Problem> {
-        let old = self.live_tags().await?;
         let path = self.file().unwrap_or_default();
 
-        if reloaded.tags != old {
-            if reloaded.tags.get(DRAIN) != old.get(DRAIN) {
-                self.on_drain_changed(&reloaded.tags);
+        if !reloaded.changed.is_empty() {
+            if reloaded.changed.contains(DRAIN) {
+                self.request_drain(&reloaded.tags);
             }
-            let published = async {
-                self.publish(checks, &with_check_results(&reloaded.tags, checks)?)
-                    .await
-            };
+            let published = self.publish(checks, &reloaded.changed, &reloaded.tags);
             published.await.map_err(|problem| {
                 if reloaded.edited.is_empty() {
                     problem
@@ -192,9 +230,8 @@ impl OwnTags {
                     problem.about(format!("Cannot apply the edits in {path}"))
                 }
             })?;
-            if self.file.is_none() {
-                self.persist(&mut reloaded.layers, Tags::new(), &reloaded.tags, true)
-                    .await?;
+            if self.file().is_none() {
+                self.save_drain_if_due(&reloaded.changed).await;
             }
         }
 
@@ -209,13 +246,9 @@ impl OwnTags {
     /// Checks that still fail then keep the host out of service, and the error names them.
     pub async fn end_drain(&self, checks: &Checks, timeout: Duration) -> Result<(), Problem> {
         let mut drains = self.drain_notifier.subscribe();
-        self.is_drain_ending.set(true);
-        {
-            let mut layers = self.layers.lock().await;
-            let run_time = layers.run_time.clone();
-            self.persist(&mut layers, run_time, &self.live_tags().await?, true)
-                .await?;
-        }
+        // A restart during the wait ends the drain too, which is safe because a restart also runs the checks.
+        self.request_drain(&Tags::new());
+        self.store.save_drain().await;
 
         tokio::select! {
             biased;
@@ -237,7 +270,7 @@ impl OwnTags {
     /// Updates the `unready` tag, which lists the failing health checks. Returns false if the caller must
     /// retry later: within [`SERF_COALESCE_WINDOW`] after the join, an existing `unready` tag is not changed.
     pub async fn update_unready_tag(&self, checks: &Checks) -> Result<bool, Problem> {
-        let _alone = self.layers.lock().await;
+        let _alone = self.live_lock.lock().await;
         let me = self.name.clone();
         let read = self.driver.read(move |node| {
             let joined = if node.is_among_fyrd() {
@@ -271,67 +304,52 @@ impl OwnTags {
         tags.map_err(|stopped| stopped.to_string().into())
     }
 
-    /// Lets a new value of the `drain` tag override a `drain -off` that is waiting for the health checks.
-    fn on_drain_changed(&self, tags: &Tags) {
-        self.is_drain_ending.set(false);
+    /// The live tags, after those in `names` are set to their `values`, or deleted if they have none.
+    async fn edited_live_tags(
+        &self,
+        checks: &Checks,
+        names: &BTreeSet<String>,
+        values: &Tags,
+    ) -> Result<Tags, Problem> {
+        let mut tags = self.live_tags().await?;
+        for name in names {
+            set_or_remove(&mut tags, name, values.get(name));
+        }
+        with_check_results(&tags, checks)
+    }
+
+    /// Records a new value of the `drain` tag. It overrides a `drain -off` that is waiting for the health checks.
+    fn request_drain(&self, tags: &Tags) {
+        self.store.requested_drain.replace(tags.get(DRAIN).cloned());
         if is_drained(tags) {
             self.drain_notifier.send_replace(());
         }
     }
 
-    async fn publish(&self, checks: &Checks, tags: &Tags) -> Result<(), Problem> {
-        command_result(self.driver.command(Command::SetTags(tags.clone())).await)?;
-        checks.learn_tags(tags);
+    /// Advertises [`OwnTags::edited_live_tags`]. If that fails, the live drain state replaces the requested one.
+    async fn publish(&self, checks: &Checks, names: &BTreeSet<String>, values: &Tags) -> Result<(), Problem> {
+        let _alone = self.live_lock.lock().await;
+        // A newer drain request may have come while this change waited for the disk.
+        let mut values = values.clone();
+        self.store.apply_requested_drain(&mut values);
+        let tags = self.edited_live_tags(checks, names, &values).await?;
+
+        if let Err(problem) = command_result(self.driver.command(Command::SetTags(tags.clone())).await) {
+            if names.contains(DRAIN)
+                && let Ok(live) = self.live_tags().await
+                && live.get(DRAIN) != tags.get(DRAIN)
+            {
+                self.request_drain(&live);
+            }
+            return Err(problem);
+        }
+
+        checks.learn_tags(&tags);
         // A drain often precedes maintenance, so a drained gateway prepares to stop relaying.
-        let _ = self.driver.send_input(Input::GatewayEnds(is_drained(tags))).await;
-        Ok(())
-    }
-
-    /// Persists the `run_time` tags in the tags file, and the drain state of `live` in the snapshot. With
-    /// `is_optional`, a failure to write is recorded but not returned.
-    async fn persist(
-        &self,
-        layers: &mut TagLayers,
-        run_time: Tags,
-        live: &Tags,
-        is_optional: bool,
-    ) -> Result<(), Problem> {
-        let lasting = |tags: &Tags| {
-            let mut tags = tags.clone();
-            tags.retain(|name, _| name != DRAIN || !self.is_drain_ending.get());
-            tags
-        };
-
-        let mut unsaved = None;
-        if let Some(path) = &self.file {
-            let old = layers.last_file_contents.clone();
-            let new = lasting(&run_time);
-            let wanted = lasting(&run_time);
-            match spawn_file_io(path, move |path| update_file(path, old, &new)).await {
-                Ok(()) => layers.last_file_contents = wanted,
-                Err(problem) if !is_optional => {
-                    error!(target: "agent", "{problem}");
-                    return Err(problem);
-                }
-                Err(problem) => {
-                    let stored = spawn_file_io(path, tags_file::read_tags).await.ok().flatten();
-                    if stored.unwrap_or_default().get(DRAIN) != wanted.get(DRAIN) {
-                        warn!(target: "agent", "The drain state was not saved, so a restart will undo the change: {problem}");
-                        unsaved = Some(problem.to_string());
-                    }
-                }
-            }
-        }
-        layers.run_time = run_time;
-
-        if let Some(watch) = &self.snapshot {
-            let problem = readiness::save_drain(&watch.status().path, &self.name, &lasting(live)).await;
-            // With a tags file, a start ignores the drain in the snapshot.
-            if self.file.is_none() {
-                unsaved = unsaved.or(problem);
-            }
-        }
-        self.drain_save_error.replace(unsaved);
+        let _ = self
+            .driver
+            .send_input(Input::GatewayEnds(is_drained(&tags)))
+            .await;
         Ok(())
     }
 }
@@ -343,33 +361,4 @@ fn with_check_results(tags: &Tags, checks: &Checks) -> Result<Tags, Problem> {
         readiness::check_room_for_unready(tags)?;
     }
     Ok(readiness::with_failing_checks(tags, checks))
-}
-
-/// Runs I/O on the tags file on a blocking thread, because a slow disk would delay gossip.
-async fn spawn_file_io<T: Send + 'static>(
-    path: &str,
-    work: impl FnOnce(&str) -> Result<T, Problem> + Send + 'static,
-) -> Result<T, Problem> {
-    let path = path.to_owned();
-    let done = tokio::task::spawn_blocking(move || work(&path)).await;
-    done.unwrap_or_else(|error| Err(format!("Failed to access tags file: {error}").into()))
-}
-
-/// Reads the tags file of a running agent. `None` if it does not exist.
-fn read_tags_file(path: &str) -> Result<Option<Tags>, Problem> {
-    tags_file::read_tags(path).map_err(|problem| {
-        let problem = problem.with_causes(tags_file::tags_file_advice(path));
-        problem.about(format!("Fix or delete {path}"))
-    })
-}
-
-/// Writes the tags that differ between `old` and `new` to the tags file, and always the `drain` tag. An
-/// operator's edits of other tags are preserved.
-fn update_file(path: &str, old: Tags, new: &Tags) -> Result<(), Problem> {
-    let names = changed_names(&old, new);
-    let mut tags = read_tags_file(path)?.unwrap_or(old);
-    for name in names.iter().map(String::as_str).chain([DRAIN]) {
-        set_or_remove(&mut tags, name, new.get(name));
-    }
-    tags_file::write_tags(path, &tags)
 }

@@ -3,21 +3,12 @@
 //! Load balancers send no traffic to such a node. An operator sets `drain`, for example before maintenance;
 //! its value is the reason.
 
-use std::path::Path;
-use std::time::Duration;
-
-use tokio::time::timeout;
-
 use crate::checks::{self, Checks, Host};
 use crate::daemon::Agent;
 use fyrd_core::node::limits::SERF_PROTOCOLS;
 use fyrd_core::serf::{Tags, tags};
-use fyrd_runtime::members::ready::{DRAIN, UNREADY, drain_tag_value, is_drained};
+use fyrd_runtime::members::ready::{DRAIN, UNREADY, drain_tag_value};
 use fyrd_runtime::problem::Problem;
-use fyrd_runtime::snapshot;
-
-/// The timeout for saving the drain state. If the disk hangs, the host must still go out of service.
-const DISK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Adds the `drain` tag with a reason. If the other tags leave no room for the reason, the value is `1`.
 pub(crate) fn add_drain(tags: &mut Tags, reason: String, has_checks: bool) {
@@ -82,31 +73,6 @@ impl Host for Agent {
     async fn announce(&self) -> Result<bool, Problem> {
         self.0.tags.update_unready_tag(&self.0.checks).await
     }
-}
-
-/// Saves the drain state in the snapshot, so that it survives a restart. Returns the error message if that
-/// fails; the host still goes out of service.
-pub(crate) async fn save_drain(path: &Path, node: &str, tags: &Tags) -> Option<String> {
-    let reason = if is_drained(tags) {
-        tags.get(DRAIN).cloned()
-    } else {
-        None
-    };
-
-    let path = path.to_owned();
-    let node = node.to_owned();
-    let kept = tokio::task::spawn_blocking(move || snapshot::store_drain(&path, &node, reason.as_deref()));
-    let problem = match timeout(DISK_TIMEOUT, kept).await {
-        Ok(Ok(Err(error))) => crate::go::os_error(&error),
-        Ok(_) => return None,
-        Err(_) => "the disk is not responding".to_owned(),
-    };
-
-    tracing::warn!(
-        target: "agent",
-        "Failed to save the drain state in the snapshot, so a restart will undo the change: {problem}"
-    );
-    Some(problem)
 }
 
 #[cfg(test)]

@@ -239,6 +239,7 @@ pub fn memory_usage() -> Option<(f64, f64)> {
 
 /// Writes the metrics to standard error. Another thread does this, because writing may block.
 fn print_to_stderr(text: String) {
+    // Bare spawn: a failure costs only this dump.
     let _ = std::thread::Builder::new()
         .name("metrics".to_string())
         .spawn(move || {

@@ -8,7 +8,7 @@ use std::io;
 use std::time::Duration;
 
 use tokio::io::AsyncWriteExt;
-use tokio::net::{TcpStream, UdpSocket, lookup_host};
+use tokio::net::{TcpStream, UdpSocket};
 use tokio::task::spawn_local;
 use tokio::time::{Instant, timeout};
 use tracing::{info, warn};
@@ -16,6 +16,8 @@ use tracing::{info, warn};
 use super::MetricKind;
 use crate::go;
 use fyrd_core::swim::measures::Tally;
+use fyrd_runtime::blocking;
+use fyrd_runtime::panics::supervise;
 use fyrd_runtime::queue;
 
 /// The maximum size of a packet in bytes. It fits into a datagram on usual networks.
@@ -55,7 +57,7 @@ impl Exporter {
 
     fn start(server: Server) -> Exporter {
         let (packets, waiting) = queue::bounded(MAX_QUEUED_PACKETS);
-        spawn_local(server.serve(waiting));
+        spawn_local(supervise("a metrics exporter", server.serve(waiting)));
         Exporter {
             lines: String::new(),
             packets,
@@ -187,7 +189,7 @@ impl Server {
 
 async fn connect(what: &str, addr: &str) -> io::Result<Connection> {
     let connecting = async {
-        let found = lookup_host(addr).await?.next();
+        let found = blocking::lookup_host(addr.to_owned()).await?.first().copied();
         let addr = found.ok_or_else(|| io::Error::other("no such host"))?;
         if what == "statsite" {
             return Ok(Connection::Tcp(TcpStream::connect(addr).await?));

@@ -59,7 +59,7 @@ impl Job {
         if self.handler.spec.conditions.once.is_none() || self.resumed_stage == Some(Stage::Waiting) {
             self.fill_reserved_slot(shared, ticket);
         } else {
-            shared.spawn(self.confirm_quorum(Rc::clone(shared), ticket));
+            shared.start_task(self.confirm_quorum(Rc::clone(shared), ticket));
         }
     }
 
@@ -138,7 +138,7 @@ impl Shared {
         let result = change(&mut schedule);
         while let Some(step) = schedule.poll() {
             match step {
-                Step::Start(job) => self.spawn(Rc::clone(self).run(job)),
+                Step::Start(job) => self.start_task(Rc::clone(self).run(job)),
                 Step::Skip(job) => {
                     job.record_skipped_at_shutdown(self);
                     job.handler.release_queue_slot(&job.event);

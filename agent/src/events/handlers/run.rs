@@ -13,12 +13,13 @@ use super::{Handler, LOGGED_OUTPUT_MAX_BYTES, Shared, increment};
 use crate::events::filter::event_kind_name;
 use crate::events::once::{Owner, OwnerView};
 use crate::events::{directory, environment};
-use crate::scripts::environment::persistent_tmpdir;
 use crate::scripts::script::{self, Failure, Outcome, OutputLimit, Script};
 use crate::scripts::survivor;
+use crate::scripts::tmpdir;
 use fyrd_core::serf::{Answer, Command, Event, NoAnswer, STREAM_ANSWER_MAX};
 use fyrd_runtime::clock;
 use fyrd_runtime::driver::Handle;
+use fyrd_runtime::panics::isolate;
 use fyrd_runtime::snapshot::Stage;
 
 /// The number of output lines that each get a log line. All further output lines share one log line.
@@ -73,6 +74,9 @@ impl Handler {
     /// snapshot. Returns the reason to report if the event is a query that gets no response.
     pub(super) async fn run(&self, shared: &Shared, mut job: Job) -> NoAnswer {
         let is_due = self.should_run(shared, &job.event).await;
+        if is_due {
+            tmpdir::prepare().await;
+        }
         let is_in_leave = shared.leave.has_begun() && matches!(*job.event, Event::User { .. });
         let is_once_job_in_leave = is_in_leave && self.spec.conditions.once.is_some();
         if is_due && !is_in_leave {
@@ -140,11 +144,19 @@ impl Handler {
     }
 
     async fn invoke(&self, shared: &Shared, job: &mut Job) -> ScriptExit {
+        let exit = isolate("a handler run", self.run_script(shared, job)).await;
+        exit.unwrap_or_else(|_| {
+            increment(&self.failed);
+            ScriptExit::Failure(NoAnswer::Failed)
+        })
+    }
+
+    async fn run_script(&self, shared: &Shared, job: &mut Job) -> ScriptExit {
         let event = &*Arc::clone(&job.event);
         let command = self.spec.script.as_str();
         // Read at the start of the script, because the tags may have changed while the event waited.
         let mut variables = environment::variables(event, &shared.node_name, &shared.tags.borrow());
-        variables.extend(shared.rpc_access.variables().chain(persistent_tmpdir()));
+        variables.extend(shared.rpc_access.variables().chain(tmpdir::variable()));
         let script = Script {
             command,
             shell: self.spec.shell,

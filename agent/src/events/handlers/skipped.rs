@@ -15,6 +15,7 @@ use tracing::warn;
 use super::Handler;
 use crate::events::once::SkipReason;
 use fyrd_core::serf::Event;
+use fyrd_runtime::panics::isolate_task;
 
 /// How long skipped jobs are collected before they are logged. It covers the default coalescing period.
 const LOG_DELAY: Duration = Duration::from_secs(4);
@@ -43,10 +44,10 @@ impl SkippedJobs {
         let mut skipped = self.0.borrow_mut();
         if skipped.is_empty() {
             let this = Rc::clone(self);
-            spawn_local(async move {
+            spawn_local(isolate_task("a log summary", async move {
                 sleep(LOG_DELAY).await;
                 this.flush_to_log();
-            });
+            }));
         }
 
         let jobs = skipped.entry(reason).or_default();

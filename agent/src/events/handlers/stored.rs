@@ -286,7 +286,7 @@ impl Handlers {
         }
         found.as_ref().inspect(|handler| increment(&handler.running));
 
-        self.shared.spawn(async move {
+        self.shared.start_task(async move {
             tokio::select! {
                 has_timed_out = survivor::adopt(&process, limit) => {
                     if has_timed_out && let Some(handler) = &found {

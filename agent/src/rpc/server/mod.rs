@@ -212,5 +212,5 @@ async fn accept<B: Backend>(listener: Listener, backend: B, left: Rc<Notify>) {
 
     let log = |error| error!(target: "agent.ipc", "Failed to accept client: {error}");
     let refuse = |connection| client::refuse(connection, max);
-    listen::serve(&listener, &slots, log, serve, refuse).await;
+    listen::serve("an RPC connection", &listener, &slots, log, serve, refuse).await;
 }

@@ -13,6 +13,7 @@ use super::{Backend, RPC_QUEUED_RECORDS_MAX, RespondError, monitor, query, strea
 use crate::events::filter::EventFilter;
 use crate::listen::LossCounter;
 use crate::rpc::types::{QueryRequest, RespondRequest};
+use fyrd_runtime::panics::isolate_task;
 use fyrd_runtime::problem::Problem;
 
 const NOT_PENDING: &str = "No pending queries matching ID";
@@ -71,7 +72,7 @@ impl Subscriptions {
         let pending = self.pending.clone();
         let loss = self.lost_events.clone();
         let relay = stream::relay(events, filters, stopped, reply.clone(), pending, loss);
-        self.tasks.spawn_local(relay);
+        self.tasks.spawn_local(isolate_task("an RPC subscription", relay));
         self.streams.insert(reply.seq, stop);
         Ok(())
     }
@@ -95,7 +96,7 @@ impl Subscriptions {
         reply.acknowledge(Ok(())).await?;
         let (stop, stopped) = oneshot::channel();
         let relay = monitor::relay(tap, stopped, reply.clone(), self.lost_lines.clone());
-        self.tasks.spawn_local(relay);
+        self.tasks.spawn_local(isolate_task("an RPC subscription", relay));
         self.monitor = Some((reply.seq, stop));
         Ok(())
     }
@@ -122,7 +123,7 @@ impl Subscriptions {
         };
         reply.acknowledge(Ok(())).await?;
         let relay = query::relay(answers, wants_reasons, reply.clone(), self.lost_answers.clone());
-        self.tasks.spawn_local(relay);
+        self.tasks.spawn_local(isolate_task("an RPC subscription", relay));
         Ok(())
     }
 

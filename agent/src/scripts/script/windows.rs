@@ -54,6 +54,7 @@ impl Output {
             }
         };
 
+        // Bare spawn: a panic only ends this script's output.
         std::thread::Builder::new()
             .name("handler-output".to_string())
             .spawn(read)?;

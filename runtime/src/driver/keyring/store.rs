@@ -22,6 +22,7 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 use tracing::{info, warn};
 
+use crate::blocking;
 use crate::go;
 use crate::members::report::KeysAtRestart;
 use crate::problem::Problem;
@@ -95,6 +96,8 @@ struct State {
     pending_keyring: Option<Keyring>,
     /// Why the last key change has not reached the disk; `None` if it has.
     write_error: Option<String>,
+    /// True if the last write of the stored keyring has failed, and was not just slow.
+    has_write_failed: bool,
     /// True once a failed write or deletion has been logged.
     is_error_logged: bool,
     /// Why the stored keyring that was found at the start is unusable. `None` once it is deleted or replaced.
@@ -245,7 +248,11 @@ impl KeyStore {
         let is_stuck = self.0.state().write_error.is_some() && self.0.disk_lock.try_lock().is_err();
         {
             let mut state = self.0.state();
+            // Each encryption gives other bytes. A slow disk would never catch up with a rotation that repeats a step.
+            let is_unchanged =
+                state.expected_file_content.is_some() && file::to_json(&old) == file::to_json(&new);
             if self.0.stored.is_some()
+                && !is_unchanged
                 && let Some(key) = &mut state.storage_key
             {
                 let content = key.encrypt(&new).map_err(|error| go::os_error(&error))?;
@@ -396,7 +403,7 @@ impl KeyStore {
     ) -> Result<T, Problem> {
         let shared = Arc::clone(&self.0);
         let disk = Arc::clone(&self.0.disk_lock).lock_owned().await;
-        let done = tokio::task::spawn_blocking(move || {
+        let done = blocking::run(move || {
             let _disk = disk;
             job(&shared)
         });
@@ -449,8 +456,15 @@ impl Shared {
             return;
         };
 
-        let result = stored.store(&content);
+        // After a failed sync, a copy can have the right content without being on the disk.
+        let has_write_failed = self.state().has_write_failed;
+        let result = if has_write_failed {
+            stored.rewrite(&content)
+        } else {
+            stored.store(&content)
+        };
         let mut state = self.state();
+        state.has_write_failed = result.is_err();
         if state.expected_file_content.as_ref() != Some(&content) {
             // The keys have changed again meanwhile.
             return;

@@ -39,6 +39,7 @@ pub(super) async fn force_leave_failed_members(
         for name in batch {
             let agent = agent.clone();
             let name = name.to_string();
+            // Bare spawn: `join_all` passes a panic on to the request.
             running.spawn_local(async move { agent.force_leave(name, prune).await });
         }
         // An error only means that a broadcast is slow. The intent has been applied, and push/pull spreads

@@ -35,6 +35,7 @@ use fyrd_runtime::driver::{LocalKey, QueryReplies, Stopped};
 use fyrd_runtime::host_keys::lead::Rotation;
 use fyrd_runtime::host_keys::recovery_token;
 use fyrd_runtime::members::sites::count_ready;
+use fyrd_runtime::panics::isolate_task;
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::seeds::Joined;
 use rotation::NO_HOST_KEYS_ERROR;
@@ -238,7 +239,9 @@ impl Backend for Agent {
         let member = recovery_token::open(hosts, &self.0.driver, text).await?;
         // Join at once, rather than wait for the next automatic attempt. The result is only logged.
         let agent = self.clone();
-        spawn_local(async move { agent.join(vec![member], true).await });
+        spawn_local(isolate_task("a join", async move {
+            agent.join(vec![member], true).await
+        }));
         self.own_keys(None).await
     }
 

@@ -40,6 +40,7 @@ pub(super) async fn ping(driver: &Handle, request: PingRequest) -> Result<Vec<Pi
     loop {
         for target in targets.by_ref().take(MAX_CONCURRENT_PINGS - running.len()) {
             let driver = driver.clone();
+            // Bare spawn: the task only waits for the driver, and its failure fails the request.
             running.spawn_local(async move { driver.ping(target).await });
         }
         match running.join_next().await {
