@@ -36,7 +36,9 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 const LOSS_SERIES_LEN: u32 = 20;
 const LOSS_SERIES_INTERVAL: Duration = Duration::from_millis(20);
 
-const TCP_TIMEOUT: Duration = Duration::from_secs(4);
+/// The timeout of the TCP ping in probe timeouts, and its minimum. The ping takes two round trips.
+const TCP_PROBE_TIMEOUTS: u32 = 3;
+const TCP_TIMEOUT_MIN: Duration = Duration::from_secs(4);
 
 /// The number of other members that are asked for an indirect ping in each round after the first.
 const INDIRECT_PINGS_PER_ROUND: usize = 2;
@@ -201,7 +203,7 @@ impl Endpoint {
             to: ping.report.to,
             plain,
             expect_reply: true,
-            timeout: TCP_TIMEOUT,
+            timeout: TCP_TIMEOUT_MIN.max(self.node.profile().probe_timeout * TCP_PROBE_TIMEOUTS),
         });
 
         self.pings.running.insert(id, ping);
@@ -315,7 +317,12 @@ impl Endpoint {
 
     fn send_round(&mut self, now: Time, ping: &mut RunningPing) {
         ping.round += 1;
-        ping.next_round = now + ROUND_INTERVAL;
+        let wait = if ping.round == ROUNDS_MAX {
+            ROUND_INTERVAL.max(self.node.profile().probe_timeout)
+        } else {
+            ROUND_INTERVAL
+        };
+        ping.next_round = now + wait;
         self.send_datagrams(now, ping);
 
         if ping.round <= 1 {

@@ -264,7 +264,7 @@ fn closed_at(endpoint: &mut Endpoint, id: TunnelId) -> Time {
 #[test]
 fn an_inbound_tunnel_gets_a_longer_timeout_with_each_authentication_step() {
     let after_preamble = |bytes: &[u8]| [&[PREAMBLE], bytes].concat();
-    for (what, bytes, seconds) in [
+    for (what, bytes, thirds) in [
         ("no preamble", vec![6], 0),
         (
             "another key",
@@ -277,13 +277,14 @@ fn an_inbound_tunnel_gets_a_longer_timeout_with_each_authentication_step() {
         (
             "a key, but no port",
             after_preamble(&frame(None, &port_request(KEY, 0))),
-            10,
+            3,
         ),
     ] {
         let mut gateway = start(gateway_config());
         let id = gateway.accept_tunnel(Time::ZERO, addr(5));
         assert!(!gateway.handle_tunnel(Time::ZERO, id, &bytes), "{what}");
-        assert_eq!(closed_at(&mut gateway, id), at(seconds), "{what}");
+        let timeout = gateway.node().profile().tcp_timeout * thirds / 3;
+        assert_eq!(closed_at(&mut gateway, id), Time::ZERO + timeout, "{what}");
     }
 
     let (mut gateway, id) = gateway_with_guest();

@@ -75,7 +75,7 @@ impl Endpoint {
     pub fn accept_tunnel(&mut self, now: Time, from: SocketAddr) -> TunnelId {
         let id = self.tunnels.add(from, State::Accepted(now));
         let timeout = self.tunnels.stream_timeout;
-        let first_datagram = (timeout / 10).max(FIRST_DATAGRAM_TIMEOUT).min(timeout);
+        let first_datagram = (timeout / 3).max(FIRST_DATAGRAM_TIMEOUT).min(timeout);
         self.tunnels.deadlines.set(now + first_datagram, id);
         id
     }

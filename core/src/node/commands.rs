@@ -174,6 +174,10 @@ impl Node {
                     leave.await_propagation(now + self.serf.config().profile.serf.leave_propagate_delay)
                 }
                 Step::End(commands) => {
+                    if let Some(intent) = self.serf.leave_intent_to_repeat() {
+                        self.swim
+                            .repeat_leave(&mut self.shared.at(now, &mut self.serf), &intent);
+                    }
                     self.serf.end_leave();
                     for command in commands {
                         self.answer_command(command, Answer::Done);

@@ -80,7 +80,11 @@ fn addr(place: usize) -> SocketAddr {
 
 impl Host {
     pub fn new(name: &str, place: usize) -> Host {
-        let mut profile = Profile::builtin("lan").unwrap();
+        Host::with_profile(name, place, "lan")
+    }
+
+    pub fn with_profile(name: &str, place: usize, profile: &str) -> Host {
+        let mut profile = Profile::builtin(profile).unwrap();
         profile.probe_interval = Duration::ZERO;
         let mut node = Node::new(NodeConfig::new(name, addr(place), profile, 1), Time::ZERO).unwrap();
         node.set_encrypted(true);

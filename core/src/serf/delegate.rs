@@ -367,6 +367,10 @@ impl Delegate for Serf {
         self.events.floor()
     }
 
+    fn skips_all_events(&self) -> bool {
+        self.events.skips_all()
+    }
+
     fn needs_full_state(&self) -> bool {
         !self.members.is_in_cluster() || self.events.is_catching_up()
     }

@@ -344,6 +344,14 @@ impl Serf {
         self.cx.is_leaving
     }
 
+    /// The intent to repeat at the end of this node's leave; `None` if repair is disabled.
+    pub(crate) fn leave_intent_to_repeat(&self) -> Option<Vec<u8>> {
+        if !self.cx.is_repair_enabled() {
+            return None;
+        }
+        self.members.own_leave_intent(&self.cx)
+    }
+
     /// Completes the leave. The agent is about to exit, so user events are rejected from now on.
     pub fn end_leave(&mut self) {
         self.events.stop();

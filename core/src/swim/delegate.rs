@@ -153,6 +153,11 @@ pub trait Delegate {
     fn event_floor(&self) -> u64 {
         0
     }
+    /// Returns true if the delegate has no user events, and will skip all that its first peer has.
+    #[doc(hidden)]
+    fn skips_all_events(&self) -> bool {
+        false
+    }
     /// Returns true if the delegate needs a peer's complete state next, so that range digests must not be
     /// used.
     fn needs_full_state(&self) -> bool {

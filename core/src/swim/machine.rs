@@ -355,6 +355,14 @@ impl Swim {
         self.detector.liveness.view.announce_leave(cx, token);
     }
 
+    /// Sends the delegate's leave `intent` and the dead message once more. All their transmissions fall within a
+    /// moment, so a short gap in the link can swallow them.
+    pub(crate) fn repeat_leave(&mut self, cx: &mut Context<'_>, intent: &[u8]) {
+        if self.path.may_gossip(&self.detector) {
+            self.detector.liveness.view.repeat_leave(cx, intent);
+        }
+    }
+
     /// The tokens of the broadcasts that have ended since the last call.
     pub(crate) fn take_finished_broadcasts(&mut self) -> Vec<Token> {
         self.detector.liveness.view.sender.take_finished()

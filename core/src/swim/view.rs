@@ -15,9 +15,11 @@ use super::gossip::Sender;
 use super::gossip::queue::{Subject, Token};
 use super::members::{Facts, Members, NodeId, Record, State, may_claim};
 use crate::outbox::Outbox;
+use crate::swim::encoded;
 use crate::swim::gossip::relays::Relays;
 use crate::swim::gossip::repair::Repair;
 use crate::swim::sites::Sites;
+use crate::wire::encode_compound;
 use crate::wire::message::{Dead, IndirectPing, Suspect};
 
 /// The oldest memberlist protocol that has nacks.
@@ -139,6 +141,26 @@ impl View {
         self.sender
             .broadcast(Subject::Member(me), Some(token), |out| message.encode(out));
         cx.delegate.member_gone(cx.now, &facts, State::Left);
+    }
+
+    /// Sends `intent` and this node's dead message to some live members.
+    pub fn repeat_leave(&self, cx: &mut Context<'_>, intent: &[u8]) {
+        let Some(me) = self.members.own() else { return };
+        let dead = Dead {
+            incarnation: me.incarnation,
+            node: &me.facts.name,
+            from: &me.facts.name,
+        };
+        let dead = encoded(|out| dead.encode(out));
+        let plain = encoded(|out| encode_compound(&[intent, &dead], out));
+
+        let count = cx.config.profile.gossip_nodes;
+        for target in self
+            .members
+            .pick(cx.rng, count, |_, record| !record.state.is_gone())
+        {
+            cx.send(&target, plain.clone());
+        }
     }
 
     /// Broadcasts the record of a live member. Call this after the record has changed.

@@ -498,9 +498,9 @@ async fn serve_request(
     }
 }
 
-/// The timeout for a stream's first bytes: a tenth of `timeout`, but at least a second and at most `timeout`.
+/// The timeout for a stream's first bytes: a third of `timeout`, but at least a second and at most `timeout`.
 fn first_bytes_timeout(timeout: Duration) -> Duration {
-    (timeout / 10).max(FIRST_BYTES_TIMEOUT).min(timeout)
+    (timeout / 3).max(FIRST_BYTES_TIMEOUT).min(timeout)
 }
 
 /// Counts and logs an inbound stream that has not delivered a readable message.

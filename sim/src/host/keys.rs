@@ -64,6 +64,8 @@ pub struct Led {
     pub least_members: usize,
     /// The notes that are still to be stored.
     pub notes: Vec<String>,
+    /// How long each stage waits for missing members.
+    pub timeout: Duration,
     id: RotationId,
     has_ended: bool,
 }
@@ -120,15 +122,17 @@ impl World {
             progress: Vec::new(),
             least_members: 0,
             notes: Vec::new(),
+            timeout: TIMEOUT,
             id: rotation,
             has_ended: false,
         });
-        change(host.keys.led.last_mut().expect("it was just added"));
+        let led = host.keys.led.last_mut().expect("it was just added");
+        change(led);
 
         let start = Input::Start {
             id: rotation,
             plan,
-            timeout: TIMEOUT,
+            timeout: led.timeout,
         };
         host.handle_key_input(&self.net, start);
         host.drain_outputs(&mut self.net);

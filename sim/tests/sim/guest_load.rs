@@ -62,6 +62,21 @@ fn guests_do_not_flood_a_paused_gateway_with_streams() {
 }
 
 #[test]
+fn guests_do_not_flood_a_stopped_gateway_with_control_pings() {
+    let (mut world, all) = cluster(1, 1, 24);
+    world.crash(GATEWAY);
+    let (streams, _) = traffic(&mut world, secs(25));
+    assert!(
+        streams < 24 * 25 * 6,
+        "{} streams a second from each guest",
+        streams / (24 * 25)
+    );
+
+    world.start(GATEWAY);
+    assert!(world.run_until(secs(60), |world| world.all_alive(&all)));
+}
+
+#[test]
 fn a_guest_whose_port_is_blocked_sends_one_datagram_a_second() {
     let (mut world, _) = cluster(1, 1, 0);
     world.net.links.close_guest_ports(GATEWAY);

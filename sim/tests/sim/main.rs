@@ -42,6 +42,7 @@ mod short_outages;
 mod site_addresses;
 mod site_failure_detection;
 mod sites;
+mod slow_links;
 mod snapshot;
 mod soak;
 mod stalls;

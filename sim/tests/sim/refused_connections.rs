@@ -351,3 +351,25 @@ fn connection_resets_during_a_short_partition_cause_no_false_failure() {
         }
     }
 }
+
+#[test]
+fn a_killed_agent_is_detected_early_once_the_other_refusing_members_are_back() {
+    let mut config = fyrd_sim::WorldConfig::new(1);
+    config.profile = fyrd_core::swim::profile::Profile::builtin("wan").expect("a profile");
+    let mut world = World::new(config);
+    let hosts = world.cluster(10);
+    world.run_for(secs(30));
+    for &host in &hosts[6..] {
+        world.crash(host);
+    }
+    world.run_for(secs(12));
+    assert_eq!(world.failures(&hosts[..6], &hosts), []);
+
+    for &host in &hosts[7..] {
+        world.start(host);
+        world.join(host, hosts[0]);
+    }
+    // The suspicion itself lasts at least 30 s.
+    world.run_for(secs(15));
+    assert_eq!(world.failures(&hosts[..6], &hosts[6..7]).len(), 6);
+}

@@ -317,3 +317,26 @@ fn a_host_behind_nat_is_pinged_at_its_relay_port() {
         assert_eq!(report.answered, 20);
     }
 }
+
+#[test]
+fn a_ping_on_wan_waits_for_round_trips_of_four_seconds() {
+    let config = || {
+        Config::new(NodeConfig::new(
+            "n1",
+            addr(1),
+            Profile::builtin("wan").unwrap(),
+            1,
+        ))
+    };
+    let target = PingTarget::Address(addr(2));
+
+    let mut endpoint = start(config());
+    endpoint.ping(Time::ZERO, &target).unwrap();
+    let is_patient =
+        |output: &Output| matches!(output, Output::Dial { timeout, .. } if timeout.as_secs() > 8);
+    assert!(outputs(&mut endpoint).iter().any(is_patient));
+
+    let mut network = Network::new([config(), config_without_probes(2)]);
+    network.filter = |_| false;
+    assert_eq!(ping(&mut network, &target).1, 5000);
+}

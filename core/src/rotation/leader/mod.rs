@@ -43,8 +43,10 @@ const REQUESTS_IN_FLIGHT_MAX: usize = 512;
 /// other rotations.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The time after which a [`Command::Step`] reports the hosts that have not confirmed it.
-const STEP_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time after which a [`Command::Step`] reports the hosts that have not confirmed it, in probe timeouts, and its
+/// minimum. Installing a key takes two requests.
+const STEP_PROBE_TIMEOUTS: u32 = 4;
+const STEP_TIMEOUT_MIN: Duration = Duration::from_secs(3);
 
 /// How long a task may take before the leader reports which members it is waiting for.
 const WAITING_REPORT_DELAY: Duration = Duration::from_millis(500);
@@ -325,7 +327,7 @@ impl Leader {
                 }];
                 self.select_step_hosts(cx, members);
                 self.open_task_count = 1;
-                time = STEP_TIMEOUT;
+                time = STEP_TIMEOUT_MIN.max(cx.node.profile().probe_timeout * STEP_PROBE_TIMEOUTS);
             }
             _ => return,
         }
@@ -395,6 +397,10 @@ impl Leader {
         } else if is_confirmed {
             self.advance_after_confirmation(cx);
         } else if is_late {
+            // The rollback must not wait once more for the members that have caused the timeout.
+            for peer in self.peers.values_mut().filter(|peer| peer.last_failure.is_none()) {
+                peer.last_failure = peer.overdue_reason(cx.now);
+            }
             self.stop(cx, Cause::Timeout);
         } else if self.can_roll_back() && self.peers.values().any(Peer::is_unreachable) {
             self.set_mode(cx, Mode::Rollback);
@@ -635,7 +641,10 @@ impl Leader {
             .peers
             .iter()
             .filter(|(_, peer)| peer.confirmed_task_count < self.open_task_count);
-        let troubled = troubled.filter_map(|(name, peer)| Some((name.to_string(), peer.blocking_reason()?)));
+        let troubled = troubled.filter_map(|(name, peer)| {
+            let reason = peer.blocking_reason().or(peer.overdue_reason(cx.now))?;
+            Some((name.to_string(), reason))
+        });
         let doubts: Doubts = troubled.collect();
         if !doubts.is_empty() && doubts != self.last_reported_blockers {
             self.last_reported_blockers.clone_from(&doubts);

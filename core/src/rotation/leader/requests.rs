@@ -25,8 +25,11 @@ use crate::time::Time;
 use crate::wire::rotation::{Claim, RotationRequest, Term};
 use crate::wire::{KeyResponse, SerfMessage, ext};
 
-/// The timeout of a request. It exceeds the 2 s for which a member waits for a hanging disk.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a member waits for a hanging disk before it responds.
+const MEMBER_DISK_WAIT: Duration = Duration::from_secs(2);
+
+/// The time after which a member that has not responded is named to the operator. No request times out sooner.
+const RESPONSE_OVERDUE: Duration = Duration::from_secs(3);
 
 /// The timeout of a lease release. It can be short, because a lease that is not released expires anyway.
 const LEASE_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -51,6 +54,23 @@ pub(super) struct PendingRequest {
     sent_at: Time,
     expects: ExpectedResponse,
     is_acknowledged: bool,
+}
+
+impl PendingRequest {
+    /// The reason to report if the response of another member is overdue.
+    pub fn overdue_reason(&self, now: Time) -> Option<Doubt> {
+        let is_overdue =
+            matches!(self.id, RequestId::Query(_)) && now.since(self.sent_at) >= RESPONSE_OVERDUE;
+        is_overdue.then(|| self.timeout_reason())
+    }
+
+    fn timeout_reason(&self) -> Doubt {
+        if self.is_acknowledged && matches!(self.expects, ExpectedResponse::Challenge) {
+            Doubt::Unable
+        } else {
+            Doubt::Silent
+        }
+    }
 }
 
 /// The kind of response that a pending request waits for.
@@ -166,9 +186,7 @@ impl Leader {
             }
             QueryUpdateKind::Done => {
                 if let Some((name, request)) = self.take_pending_request(request_id) {
-                    let is_unable =
-                        request.is_acknowledged && matches!(request.expects, ExpectedResponse::Challenge);
-                    self.record_failure(cx, &name, if is_unable { Doubt::Unable } else { Doubt::Silent });
+                    self.record_failure(cx, &name, request.timeout_reason());
                 }
             }
         }
@@ -444,7 +462,7 @@ impl Leader {
             timeout: Some(if kind == RequestKind::ReleaseLease {
                 LEASE_RELEASE_TIMEOUT
             } else {
-                REQUEST_TIMEOUT
+                self.request_timeout(cx)
             }),
             ..QueryParams::default()
         };
@@ -452,6 +470,12 @@ impl Leader {
             Ok(query) => self.register_request(cx, member, kind, RequestId::Query(query), expects),
             Err(reason) => self.record_failure(cx, member, Doubt::Refused(reason)),
         }
+    }
+
+    /// Allows for the member's disk and for a retry on a slow link, unless the operator's timeout is shorter.
+    fn request_timeout(&self, cx: &Context<'_>) -> Duration {
+        let needed = MEMBER_DISK_WAIT + 2 * cx.node.profile().probe_timeout;
+        needed.min(self.timeout).max(RESPONSE_OVERDUE)
     }
 
     fn register_local_request(

@@ -16,8 +16,8 @@ use crate::serf::MemberStatus;
 use crate::serf::keyring::KeyBytes;
 use crate::time::Time;
 
-/// The age of a member's last confirmation at which the leader renews the lease. It leaves time for two more
-/// attempts before the lease expires.
+/// The age of a member's last confirmation at which the leader renews the lease. A renewal that times out is
+/// repeated before the lease expires, but on `wan` the repeat has only 2 s.
 const RENEWAL_AGE: Duration = Duration::from_secs(LEASE.as_secs() / 3);
 
 /// The number of refusals after which a member is not asked again. The first may be due to a restart.
@@ -93,6 +93,10 @@ impl Peer {
             .as_ref()
             .or(self.last_failure.as_ref())
             .cloned()
+    }
+
+    pub fn overdue_reason(&self, now: Time) -> Option<Doubt> {
+        self.pending_request.as_ref()?.overdue_reason(now)
     }
 
     pub fn is_due_for_renewal(&self, now: Time) -> bool {

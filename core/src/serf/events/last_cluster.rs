@@ -172,6 +172,11 @@ impl LastCluster {
         self.newcomer = NewcomerState::NothingToSkip;
     }
 
+    /// Returns true if this node has had no push/pull, and wants no events from before its join.
+    pub fn is_new_and_alone(&self) -> bool {
+        self.newcomer == NewcomerState::Alone
+    }
+
     /// Returns true if this node has not joined yet, and wants the events from before its join.
     pub fn awaits_replay(&self) -> bool {
         self.newcomer == NewcomerState::NothingToSkip && !self.has_joined

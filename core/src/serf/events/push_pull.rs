@@ -59,6 +59,11 @@ impl UserEvents {
         Some(self.cache.wire_ring(&nothing_withheld, false))
     }
 
+    /// Returns true if this node has no events, and will skip all that its first peer has.
+    pub fn skips_all(&self) -> bool {
+        self.last_cluster.is_new_and_alone() && self.cache.clock.time() <= 1
+    }
+
     /// The size of the cached events in bytes, including the restored ones.
     pub fn cached_bytes(&self) -> usize {
         self.cache.bytes

@@ -106,6 +106,18 @@ impl MemberList {
         is_heard
     }
 
+    /// Encodes the intent with which this node has left.
+    pub fn own_leave_intent(&self, cx: &Context) -> Option<Vec<u8>> {
+        let node = &cx.facts.name;
+        let (_, entry) = self.find(node)?;
+        let intent = LeaveIntent {
+            ltime: entry.status_ltime,
+            node,
+            prune: false,
+        };
+        Some(user_message(&SerfMessage::Leave(intent)))
+    }
+
     /// Applies or refutes a leave intent. Returns true if the caller has to rebroadcast it.
     fn handle_leave(&mut self, cx: &mut Context, intent: &LeaveIntent<'_>) -> bool {
         let LeaveIntent { ltime, node, prune } = *intent;

@@ -65,10 +65,11 @@ pub fn are_enabled(cx: &Context<'_>) -> bool {
     !cx.config.profile.behaves_as_serf()
 }
 
-/// Returns true if this node knows enough members or events for digests to save anything.
+/// Returns true if there are enough members or events for digests to save anything.
 pub fn are_worthwhile(cx: &Context<'_>, members: &Members) -> bool {
     are_enabled(cx)
         && (members.len() >= MIN_MEMBERS_FOR_RANGES
+            || members.has_peer_with_many_events
             || cx.delegate.event_bytes() > LARGE_EVENT_RING_BYTES
             || members.len() + cx.delegate.unmet().len() >= MIN_MEMBERS_FOR_RANGES)
 }
@@ -103,8 +104,9 @@ pub fn request(cx: &mut Context<'_>, members: &Members, exchange: Exchange, to: 
 fn request_in_round(cx: &mut Context<'_>, members: &Members, exchange: Exchange, to: SocketAddr, round: u32) {
     let is_read_only = matches!(exchange, Exchange::Preview(..));
     let me = Subject::member(&cx.config.facts.name);
-    // A preview reads only the members.
-    let event_floor = if is_read_only {
+    // A preview reads only the members, and a new node would download the events only to skip them.
+    let is_new = !members.has_others() && cx.delegate.skips_all_events();
+    let event_floor = if is_read_only || is_new {
         u64::MAX
     } else {
         cx.delegate.event_floor()

@@ -187,6 +187,8 @@ pub struct Members {
     site_index: Option<SiteIndex>,
     /// True while no member reaches this node. It then neither probes, suspects nor refutes.
     pub(crate) is_withdrawn: bool,
+    /// True once a peer has omitted its user events from a preview, because they are large.
+    pub(crate) has_peer_with_many_events: bool,
 }
 
 /// If more than 1/`RING_REBUILD_DIVISOR` of the members have changed, the whole ring is built again.
@@ -224,6 +226,7 @@ impl Members {
             changed: IdSet::default(),
             site_index: None,
             is_withdrawn: false,
+            has_peer_with_many_events: false,
         }
     }
 

@@ -34,8 +34,14 @@ const UDP_COPY_BIT: u32 = 1 << 31;
 /// Answers and returning port checks are accepted for this many of the latest refreshes.
 const IN_FLIGHT_WINDOW: u32 = 8;
 
-/// The maximum number of times that late answers double the retry interval.
-const LATE_ANSWER_BACKOFFS_MAX: u32 = 3;
+/// The minimum interval before an unanswered refresh is repeated.
+pub const MIN_RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Late answers double the retry interval until it exceeds the probe timeout, and at least this many times.
+const LATE_ANSWER_BACKOFFS_MIN: u32 = 3;
+
+/// The maximum number of times that the retry interval doubles.
+const BACKOFFS_MAX: u32 = 8;
 
 /// The backoff from a gateway that keeps refusing this node, or whose port stays blocked. Its limit is low, so
 /// that the node joins soon after an operator has fixed the cause.
@@ -192,7 +198,7 @@ impl Allocation {
         let doublings = self
             .unanswered_refreshes
             .saturating_sub(2)
-            .clamp(self.late_answers, 8);
+            .clamp(self.late_answers, BACKOFFS_MAX);
         let after_silence = Backoff::new(pause, max_pause).pause(doublings);
 
         let failures = if self.is_refused {
@@ -371,7 +377,8 @@ impl Allocation {
         if welcome.number != self.refresh_number {
             // The answer is to an earlier refresh. It only shows that the gateway is up.
             self.unanswered_refreshes = 0;
-            self.late_answers = (self.late_answers + 1).min(LATE_ANSWER_BACKOFFS_MAX);
+            let limit = backoffs_to_exceed(cx.config.profile.probe_timeout).max(LATE_ANSWER_BACKOFFS_MIN);
+            self.late_answers = (self.late_answers + 1).min(limit);
             return false;
         }
 
@@ -421,6 +428,12 @@ impl Allocation {
         self.is_checking_tcp = false;
         true
     }
+}
+
+/// The number of times that the retry interval must double to exceed `round_trip`.
+fn backoffs_to_exceed(round_trip: Duration) -> u32 {
+    let is_enough = |doublings: &u32| MIN_RETRY_INTERVAL * (1 << doublings) > round_trip;
+    (0..BACKOFFS_MAX).find(is_enough).unwrap_or(BACKOFFS_MAX)
 }
 
 /// Counts an error with this gateway, and returns true if it should be logged. The log is throttled, because

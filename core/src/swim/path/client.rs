@@ -23,7 +23,7 @@ use rand::seq::SliceRandom;
 use tracing::{debug, info, warn};
 
 pub use super::allocation::Home;
-use super::allocation::{Allocation, GuestIdentity};
+use super::allocation::{Allocation, GuestIdentity, MIN_RETRY_INTERVAL};
 use crate::addr::RawAddr;
 use crate::hash::stable_hash;
 use crate::swim::delegate::{ExchangeId, StreamId};
@@ -43,9 +43,6 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(15);
 /// The active allocation is refreshed after this many probe intervals, or after [`REFRESH_INTERVAL`] if that
 /// is shorter.
 const PROBE_INTERVALS_PER_REFRESH: u32 = 10;
-
-/// The minimum interval before an unanswered refresh is repeated.
-const MIN_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// This node fails over after this many refreshes in a row that only the spare gateway has answered. With
 /// two, a guest whose network loses 2 % of the packets would fail over several times a day.

@@ -180,6 +180,7 @@ impl Path {
         match exchange {
             Exchange::Preview(id, to) => match push_pull::peer_state_in(result) {
                 Ok(list) => {
+                    detector.liveness.view.members.has_peer_with_many_events |= list.user_state.is_empty();
                     detector.joins.end_preview(id, to);
                     self.address_selector
                         .note_member_list(cx, detector, (to, false), list);
@@ -199,12 +200,8 @@ impl Path {
                 }
             }
             Exchange::ConnectivityCheck(gateway, id) => {
-                self.address_selector.note_dial_back_result(
-                    cx,
-                    detector,
-                    (gateway, id),
-                    result.ok().flatten(),
-                );
+                self.address_selector
+                    .note_dial_back_result(cx, detector, (gateway, id), result);
             }
             Exchange::DialBack(stream) => {
                 self.gateway

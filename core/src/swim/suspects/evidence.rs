@@ -432,6 +432,14 @@ impl Suspects {
     /// Pings a control group: the members whose addresses are closest to the suspect's, and some random ones. Other
     /// suspects are included: if they do not answer either, the path to all of them may be broken.
     fn ping_controls(&mut self, cx: &mut Context<'_>, members: &Members, id: NodeId) {
+        // No verdict is possible then, and the pings would flood a gateway that all these members share.
+        if self.are_too_many_refusing(members) {
+            if let Some(evidence) = self.evidence(id) {
+                evidence.controls.outstanding = None;
+            }
+            return;
+        }
+
         let Some(record) = members.get(id) else { return };
         let suspect = &record.facts;
         let me = members.me();
@@ -526,11 +534,7 @@ impl Suspects {
         }
 
         let name = &record.facts.name;
-        let refusing = self
-            .open
-            .values()
-            .filter(|suspicion| suspicion.evidence.is_refused());
-        if refusing.count() > MAX_SIMULTANEOUS_REFUSALS.max(members.len() / MEMBERS_PER_REFUSAL) {
+        if self.are_too_many_refusing(members) {
             debug!(target: "memberlist", "{name} refuses connections, but so do many other members; not marking it \
                 as failed yet");
             return false;
@@ -544,6 +548,15 @@ impl Suspects {
         info!(target: "memberlist", "Marking {name} as failed, its host refuses connections ({witnesses} peer \
             confirmations)");
         true
+    }
+
+    /// Returns true if so many members refuse connections that the network is the likely cause.
+    fn are_too_many_refusing(&self, members: &Members) -> bool {
+        let refusing = self
+            .open
+            .values()
+            .filter(|suspicion| suspicion.evidence.is_refused());
+        refusing.count() > MAX_SIMULTANEOUS_REFUSALS.max(members.len() / MEMBERS_PER_REFUSAL)
     }
 
     /// Returns true if the hosts of several members refuse connections from this node. Then this node is not isolated,

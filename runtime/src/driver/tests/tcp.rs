@@ -258,7 +258,7 @@ async fn a_silent_stream_is_closed_after_a_second() {
     // The stream's deadline is ten seconds.
     let elapsed = begun.elapsed();
     assert!(
-        elapsed >= FIRST_BYTES_TIMEOUT && elapsed < Duration::from_secs(8),
+        elapsed >= 3 * FIRST_BYTES_TIMEOUT && elapsed < Duration::from_secs(8),
         "{elapsed:?}"
     );
 }

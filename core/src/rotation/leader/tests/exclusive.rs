@@ -138,6 +138,19 @@ fn run_step(cluster: &mut Cluster, step: Step, hosts: &[&str], millis: u64) -> V
 }
 
 #[test]
+fn a_step_on_wan_waits_twelve_seconds_for_its_hosts() {
+    let mut cluster = Cluster::new();
+    cluster.a = Host::with_profile("a", 0, "wan");
+    cluster.a.receive_alive("b", 1, 1);
+    cluster.b.is_unreachable = true;
+    cluster.start(Plan::Stepwise { key: key(NEW) }, 30);
+
+    assert_eq!(run_step(&mut cluster, Step::Install, &["b"], 11_500), []);
+    cluster.run(1000);
+    assert!(matches!(cluster.last_progress(), Progress::Stepped(_)));
+}
+
+#[test]
 fn a_stepwise_rotation_is_done_when_the_leader_has_removed_its_old_keys() {
     let (mut cluster, all) = (stepwise_cluster(), &["a", "b", "c"][..]);
     for (next, hosts) in [(Step::Install, all), (Step::Use, all), (Step::Remove, &["b"])] {

@@ -67,6 +67,8 @@ pub struct ConnectivityCheck {
     gateways_asked: usize,
     /// The gateways that have answered, in the order of their first answers, so the nearest comes first.
     answering_gateways: Vec<SocketAddr>,
+    /// True if a gateway has accepted a request, but its result has not arrived in time.
+    has_stalled: bool,
     ping_rounds_sent: u32,
     /// When to ping again, or to stop waiting for echoes.
     next_ping_at: Option<Time>,
@@ -133,6 +135,7 @@ impl ConnectivityCheck {
             addresses: homes.into_iter().map(ask).collect(),
             gateways_asked: gateways.len(),
             answering_gateways: Vec::new(),
+            has_stalled: false,
             ping_rounds_sent: 0,
             next_ping_at: gateways.is_empty().then_some(cx.now),
             survey,
@@ -245,6 +248,20 @@ impl ConnectivityCheck {
         if wants_echo || is_unanswered && self.addresses.len() > 1 {
             self.request_echoes(now);
         }
+    }
+
+    /// Lets echoes decide, because a gateway has accepted the request but not answered in time. On a slow link, its
+    /// result is always late.
+    pub fn note_stalled_request(&mut self, now: Time, id: u64) {
+        if self.dial_back_ids().any(|own| own == id) {
+            self.has_stalled = true;
+            self.request_echoes(now);
+        }
+    }
+
+    /// Returns true if a request has stalled, and no echo has arrived at any address.
+    pub fn has_stalled_without_echo(&self) -> bool {
+        self.has_stalled && self.results().all(|(_, evidence)| evidence == Evidence::None)
     }
 
     /// Returns true if no outstanding answer can change which address is best.

@@ -500,12 +500,19 @@ impl AddressSelector {
         }
 
         let has_no_address = self.candidates.addresses_to_test().is_empty();
+        let is_unreachable = check.has_failed_dial_back() || has_no_address;
         let gateways = check.gateways_by_preference();
         if let Some(gateway) = gateways.first()
-            && (check.has_failed_dial_back() || has_no_address)
+            && (is_unreachable || check.has_stalled_without_echo())
         {
-            warn!(target: "memberlist", "The gateway {gateway} cannot reach this host at {} (NAT or firewall), so \
-                this host becomes its guest (disable with -via=none)", cx.config.facts.socket());
+            let own = cx.config.facts.socket();
+            if is_unreachable {
+                warn!(target: "memberlist", "The gateway {gateway} cannot reach this host at {own} (NAT or firewall), \
+                    so this host becomes its guest (disable with -via=none)");
+            } else {
+                warn!(target: "memberlist", "The connectivity check timed out, and no ack has reached this host at \
+                    {own}, so it becomes a guest of the gateway {gateway} (disable with -via=none)");
+            }
             self.gateway_client
                 .get_or_insert_with(|| Via::new(cx))
                 .offer_gateways(cx, &gateways);

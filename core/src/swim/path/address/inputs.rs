@@ -17,6 +17,7 @@ use super::{AddressPolicy, AddressSelector, CheckGoal, LocalAddress, State};
 use crate::swim::delegate::Contact;
 use crate::swim::detector::Detector;
 use crate::swim::exchange::scheduler::{Peer, sync};
+use crate::swim::failure::{Cause, Failure};
 use crate::swim::members::{Facts, State as MemberState};
 use crate::swim::{Context, SyncReason};
 use crate::wire::ext::DialBack;
@@ -239,16 +240,22 @@ impl AddressSelector {
         check.reply_to_dial_back(dial_back)
     }
 
-    /// Handles a gateway's result for the dial-back `id`. `answer` is `None` if the gateway has not replied.
+    /// Handles a gateway's result for the dial-back `id`.
     pub fn note_dial_back_result(
         &mut self,
         cx: &mut Context<'_>,
         detector: &mut Detector,
         (gateway, id): (SocketAddr, u64),
-        answer: Option<&StreamMessage<'_>>,
+        result: Result<Option<&StreamMessage<'_>>, Failure>,
     ) {
-        if let Some((_, check)) = &mut self.check {
-            check.note_dial_back_result(cx.now, gateway, id, answer);
+        if let Some((goal, check)) = &mut self.check {
+            let has_stalled = result
+                .as_ref()
+                .is_err_and(|failure| failure.cause == Cause::Stalled);
+            if has_stalled && matches!(goal, CheckGoal::InitialCheck { .. }) {
+                check.note_stalled_request(cx.now, id);
+            }
+            check.note_dial_back_result(cx.now, gateway, id, result.ok().flatten());
             self.step(cx, detector);
         }
     }
