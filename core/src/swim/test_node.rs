@@ -269,8 +269,13 @@ pub(super) fn in_state(state: State, record: Record) -> Record {
 
 /// Encodes a push/pull with these entries and no user state.
 pub(super) fn member_list(records: &[Record]) -> Vec<u8> {
+    member_list_with_state(records, &[])
+}
+
+pub(super) fn member_list_with_state(records: &[Record], user_state: &[u8]) -> Vec<u8> {
     let list = PushPull {
         nodes: records.iter().map(wire_node).collect(),
+        user_state,
         ..PushPull::default()
     };
     encoded(|out| list.encode(out))

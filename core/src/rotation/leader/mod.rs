@@ -231,6 +231,11 @@ impl Leader {
             cx.node.advance_query_clock();
         }
         let is_paused = kind == Kind::Stepwise;
+        let timeout = if kind == Kind::Stepwise {
+            STEP_TIMEOUT_MIN.max(cx.node.profile().probe_timeout * STEP_PROBE_TIMEOUTS)
+        } else {
+            timeout
+        };
         Ok(Leader {
             id,
             kind,
@@ -285,7 +290,6 @@ impl Leader {
     /// Continues or cancels the rotation. A command that is not valid in the current state is ignored.
     pub fn handle_command(&mut self, cx: &mut Context<'_>, command: Command) {
         self.next_pass = cx.now;
-        let mut time = self.timeout;
         match (command, self.kind) {
             _ if self.is_ending() => return,
             (Command::Cancel, _) => {
@@ -327,13 +331,12 @@ impl Leader {
                 }];
                 self.select_step_hosts(cx, members);
                 self.open_task_count = 1;
-                time = STEP_TIMEOUT_MIN.max(cx.node.profile().probe_timeout * STEP_PROBE_TIMEOUTS);
             }
             _ => return,
         }
 
         self.is_paused = false;
-        self.deadline = cx.now + time;
+        self.deadline = cx.now + self.timeout;
     }
 
     /// Handles a keyring or lease change that this rotation did not request. Returns the final report if the

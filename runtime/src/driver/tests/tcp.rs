@@ -248,7 +248,7 @@ async fn unauthenticated_streams_are_evicted_to_admit_new_ones() {
 }
 
 #[tokio::test]
-async fn a_silent_stream_is_closed_after_a_second() {
+async fn a_silent_stream_is_closed_after_a_third_of_the_timeout() {
     let agent = start(setup(Some(KEY))).await;
 
     let begun = Instant::now();

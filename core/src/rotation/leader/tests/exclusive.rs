@@ -143,7 +143,7 @@ fn a_step_on_wan_waits_twelve_seconds_for_its_hosts() {
     cluster.a = Host::with_profile("a", 0, "wan");
     cluster.a.receive_alive("b", 1, 1);
     cluster.b.is_unreachable = true;
-    cluster.start(Plan::Stepwise { key: key(NEW) }, 30);
+    cluster.start(Plan::Stepwise { key: key(NEW) }, 0);
 
     assert_eq!(run_step(&mut cluster, Step::Install, &["b"], 11_500), []);
     cluster.run(1000);

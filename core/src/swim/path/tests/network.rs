@@ -20,6 +20,9 @@ use crate::time::Time;
 use crate::wire::ext::{DialBack, GuestMessage, Visit, Welcome};
 use crate::wire::message::Message;
 
+/// A list without user state would make the node ask for range digests, which these peers do not answer.
+const USER_STATE: &[u8] = b"state";
+
 /// The port that each gateway allocates to the node.
 pub const GUEST_PORT: u16 = 17_000;
 
@@ -352,7 +355,7 @@ impl Network {
             }
             list.push(in_state(state, own));
         }
-        member_list(&list)
+        member_list_with_state(&list, USER_STATE)
     }
 
     /// Answers everything that the node has sent, until it is quiet.
@@ -466,7 +469,7 @@ impl Network {
 
     fn answer_dial(&mut self, dial: Dial) {
         let list = self.live_peer(dial.to).map(|peer| match &peer.own_list {
-            Some(list) => member_list(list),
+            Some(list) => member_list_with_state(list, USER_STATE),
             None => self.cluster_list(),
         });
 
