@@ -43,7 +43,7 @@ use super::flags::Flags;
 use super::{FAILED, Failure, Terminal, flags, rpc, table};
 use crate::go::printable::word;
 use crate::rpc::client::{Client, ClientError, KeyOperation};
-use crate::rpc::types::{KeyResponse, Member};
+use crate::rpc::types::{KeyResponse, Member, OwnKeysRequest};
 use action::{Action, KeyChange};
 use fyrd_runtime::problem::Problem;
 use request::{run_on_all_members, run_or_show_partial_keys};
@@ -65,9 +65,9 @@ pub(super) fn define() -> Command {
              member confirms it. It is safe to run a failed command again.\n\n\
              Run 'rotate' on one host only: rotations that start at the same time can stop each other. \
              A rotation waits for all members to confirm each step. If a member has failed, the rotation stops \
-             safely and prints the command that resumes it. 'use', 'remove' and 'rotate' wait up to 30s for \
-             a member that has just left, in case it is restarting. Members that have left, such as hosts that \
-             were shut down cleanly, only cause a warning, and are locked out if they miss the new key.\n\n\
+             safely and prints the command that resumes it. 'use', 'remove' and 'rotate' wait up to -timeout (at most \
+             2m) for a member that has just left, in case it is restarting. Members that have left, such as hosts \
+             that were shut down cleanly, only cause a warning, and are locked out if they miss the new key.\n\n\
              An agent needs a keyring file or a snapshot to keep key changes across restarts. 'use', \
              'remove' and 'rotate' warn about members that would lose them.\n\n\
              Put the new key in the configuration (-encrypt or encrypt_key) only after 'use' or 'rotate' has \
@@ -138,7 +138,7 @@ fn general_flags() -> [Arg; 5] {
             "timeout",
             "30s",
             "Time to wait for missing members in each step of 'rotate', or when 'remove' cancels an \
-             unfinished rotation.",
+             unfinished rotation. Also the wait for members that have just left, up to 2m.",
         ),
     ]
 }
@@ -281,6 +281,7 @@ async fn run_serf_form(
     if let KeyOperation::Use(text) = &operation
         && !flags.is_set("force")
         && let Ok(key) = Key::parse(text)
+        && is_listing_safe_for_serf(terminal, client).await
         && let Ok(survey) = request::list_member_keys(terminal, client).await
     {
         refuse_partial_switch(terminal, &survey, &key)?;
@@ -315,6 +316,32 @@ async fn run_serf_form(
     }
     print_keys(terminal, &response);
     Ok(())
+}
+
+/// Serf 0.9.4 crashes if it has to list 20 to 32 keys (its bug 647). The margin is for members that have a few more
+/// keys than the local agent.
+const SAFELY_LISTED_KEYS_MAX: usize = 16;
+
+/// Returns false, with a warning, if the agent has so many keys that a listing could crash Serf members.
+async fn is_listing_safe_for_serf(terminal: &mut Terminal<'_>, client: &mut Client) -> bool {
+    // Serf does not report its own keys, and closes the connection if asked.
+    if !matches!(progress::read_held_back_keys(client).await, Ok(Some(_))) {
+        return true;
+    }
+    let list = OwnKeysRequest {
+        change: "list".to_owned(),
+        ..OwnKeysRequest::default()
+    };
+    let count = client.own_keys(list).await.unwrap_or_default().len();
+    if count <= SAFELY_LISTED_KEYS_MAX {
+        return true;
+    }
+
+    terminal.help(&format!(
+        "Warning: not checking that all members have the key, because listing {count} keys can crash Serf 0.9.4. \
+         Remove old keys with 'keys -remove=KEY -force'.\n"
+    ));
+    false
 }
 
 /// Prints the keys themselves, as Serf does, if the response is a listing.

@@ -49,9 +49,13 @@ use crate::time::Time;
 use follower::{Follower, Source};
 use leader::{Leader, RequestId};
 
-/// How long a key change waits for a member that has just left, in case that member is restarting.
+/// How long a key change waits by default for a member that has just left, in case that member is restarting.
 #[doc(hidden)]
 pub const RETURN_WAIT: Duration = Duration::from_secs(30);
+
+/// The longest such wait that an operator's timeout can select.
+#[doc(hidden)]
+pub const RETURN_WAIT_MAX: Duration = crate::serf::RESTART_GRACE_PERIOD;
 
 /// The parts of the endpoint that the leader and the follower borrow while they handle an input.
 pub(crate) struct Context<'a> {

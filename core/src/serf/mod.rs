@@ -50,7 +50,7 @@ pub use join::Refusal;
 pub use keys::{MAX_OPEN_QUERIES, host_keys};
 pub use limits::USER_EVENT_HARD_LIMIT;
 pub use members::{MAX_RECENT_INTENTS, coordinate};
-pub(crate) use members::{MemberEntry, Members};
+pub(crate) use members::{MemberEntry, Members, RESTART_GRACE_PERIOD};
 pub(crate) use queries::QueryOwner;
 pub use queries::{CACHED_ANSWER_BYTES_MAX, MAX_OWN_QUERIES, PAST_DEADLINE};
 pub use responses::{PING_QUERY, STREAM_ANSWER_MAX};

@@ -718,3 +718,28 @@ fn the_checker_detects_a_member_that_cannot_decrypt_its_peers() {
     await_outcome(&mut world, hosts[0]);
     assert!(hosts.iter().all(|&host| keys_of(&world, host)[0] == key(0)));
 }
+
+#[test]
+fn a_rotation_waits_for_a_rebooting_member_as_long_as_its_timeout_but_at_most_two_minutes() {
+    for (timeout, down_for, is_awaited) in [(30, 33, false), (120, 110, true), (600, 125, false)] {
+        let (mut world, hosts) = cluster(1, 3);
+        world.ask(hosts[2], Command::Leave);
+        world.stop(hosts[2]);
+        let skip = BTreeSet::new();
+        world.rotate(hosts[0], Plan::Ordinary { skip }, key(1), |led| {
+            led.timeout = Duration::from_secs(timeout)
+        });
+
+        world.run_for(Duration::from_secs(down_for));
+        assert_eq!(
+            last_rotation(&world, hosts[0]).is_running(),
+            is_awaited,
+            "{timeout} s"
+        );
+        world.start(hosts[2]);
+        world.join(hosts[2], hosts[0]);
+        await_outcome(&mut world, hosts[0]);
+        assert_keyrings(&world, &hosts[..2], &[1]);
+        assert_keyrings(&world, &hosts[2..], &[u8::from(is_awaited)]);
+    }
+}

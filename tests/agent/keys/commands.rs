@@ -284,3 +284,27 @@ fn configuring_the_new_key_after_use_keeps_the_host_in_the_cluster() {
     b.restart();
     wait_all_alive(&[&a, &b]);
 }
+
+#[test]
+#[ignore = "tools"]
+fn the_use_flag_does_not_crash_serf_members_that_have_many_keys() {
+    for count in [16, 17, 24] {
+        let keys: Vec<String> = (0..count).map(|number| format!("{number:042}A=")).collect();
+        let builder = |kind, name| {
+            let ring = serde_json::to_string(&keys).expect("JSON");
+            AgentBuilder::new(kind, name)
+                .with_file("ring", &ring)
+                .arg("-keyring-file=ring")
+        };
+        let fyrd = builder(Kind::Fyrd, "fyrd").start();
+        let mut serf = builder(Kind::Serf, "serf").join(&fyrd).start();
+        crate::support::wait_all_alive(&[&fyrd, &serf]);
+
+        let used = fyrd.cli(&["keys", &format!("-use={}", keys[1])]);
+        assert_eq!(used.stderr.contains("can crash Serf"), count > 16, "{used:?}");
+        used.success();
+        fyrd.cli(&["keys", &format!("-remove={}", keys[0]), "-force"])
+            .success();
+        serf.assert_running();
+    }
+}

@@ -16,7 +16,7 @@ use crate::go::printable::word;
 use crate::rpc::client::{Client, ClientError};
 use crate::rpc::stats;
 use crate::rpc::types::{KeyResponse, Member};
-use fyrd_core::rotation::RETURN_WAIT;
+use fyrd_core::rotation::RETURN_WAIT_MAX;
 
 const RESTORE_WITH_TOKEN_ADVICE: &str = "To restore a member that missed the key, run 'fyrd keys token NAME' here and pass the token to \
      'fyrd keys install -here' on that host. If it runs Serf or has no host key, give it the current key or \
@@ -33,7 +33,7 @@ pub(super) async fn wait_for_restarting_members(
     client: &mut Client,
     timeout: Duration,
 ) -> Result<(), ClientError> {
-    let end = Instant::now() + timeout.min(RETURN_WAIT);
+    let end = Instant::now() + timeout.min(RETURN_WAIT_MAX);
     let mut last_shown = String::new();
 
     while Instant::now() < end

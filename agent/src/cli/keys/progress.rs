@@ -17,7 +17,7 @@ use crate::rpc::client::{Client, ClientError};
 use crate::rpc::stats::{self, Stat};
 use crate::rpc::types::{RotateAction, RotateEvent, RotateRequest, RotateResponse};
 
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The advice after another key change has superseded a rotation. The rotation's key must not be reused,
 /// because a host that has since been locked out may know it.

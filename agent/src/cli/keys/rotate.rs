@@ -33,7 +33,7 @@ pub(super) async fn rotate(
 ) -> Result<(), Failure> {
     progress::require_encryption(client).await?;
 
-    let mut resume_command = outcome::resume_command(None, options, 0);
+    let mut resume_command = None;
     let result = match progress::read_held_back_keys(client).await {
         Ok(Some(_)) => rotate_through_agent(terminal, client, options, &mut resume_command).await,
         Ok(None) if options.offline.is_some() => Err(RotationError::Other(
@@ -43,9 +43,10 @@ pub(super) async fn rotate(
         Err(error) => Err(error.into()),
     };
     if let Err(stop) = result {
-        let supports_offline =
-            matches!(stop, RotationError::Unconfirmed { .. }) && progress::has_host_keys(client).await;
-        return Err(stop.report(terminal, &resume_command, supports_offline));
+        let suggests_offline = options.offline.is_none()
+            && matches!(stop, RotationError::Unconfirmed { .. })
+            && progress::has_host_keys(client).await;
+        return Err(stop.report(terminal, resume_command.as_deref(), suggests_offline));
     }
 
     restart::warn_if_not_persisted(terminal, client).await;
@@ -58,7 +59,7 @@ async fn rotate_through_agent(
     terminal: &mut Terminal<'_>,
     client: &mut Client,
     options: &Options,
-    resume_command: &mut String,
+    resume_command: &mut Option<String>,
 ) -> Result<(), RotationError> {
     if options.offline.is_some() && !progress::has_host_keys(client).await {
         return Err(RotationError::Other(offline::NO_HOST_KEYS_ERROR.into()));
@@ -75,7 +76,7 @@ async fn rotate_through_agent(
     let surveyed = expect_event(RotateEvent::Surveyed, surveyed, None, options)?;
     let survey = Survey::new(surveyed.survey, String::new(), &client.members().await?);
     if options.new.is_none() && survey.keys.len() > 1 {
-        fail_if_rotation_unfinished(client, &survey).await?;
+        fail_if_rotation_unfinished(client, &survey, options).await?;
     }
 
     let mut reported_left_members = BTreeSet::new();
@@ -84,7 +85,7 @@ async fn rotate_through_agent(
     if options.offline.is_none() {
         offline::warn_if_offline_hosts_await_key(terminal, client).await;
     }
-    *resume_command = outcome::resume_command(Some(&choice), options, 0);
+    *resume_command = Some(outcome::resume_command(&choice, options, 0));
 
     let title = |began: &RotateResponse| match began.stage {
         RotationStage::Install => Some(format!(
@@ -105,6 +106,10 @@ async fn rotate_through_agent(
         ..RotateRequest::default()
     };
     let switched = send_and_print_progress(terminal, client, switch, title).await?;
+    if switched.event == RotateEvent::Stopped && switched.holders == 0 {
+        // No member could resolve the fingerprint.
+        *resume_command = None;
+    }
     expect_event(RotateEvent::Switched, switched, Some(&choice), options)?;
 
     // Issue the recovery tokens now: all members use the new key, and none has removed the old one.
@@ -115,11 +120,8 @@ async fn rotate_through_agent(
         ..RotateRequest::default()
     };
     let done = send_and_print_progress(terminal, client, finish, title).await?;
-    *resume_command = outcome::resume_command(
-        Some(&choice),
-        options,
-        removed_key_count(&choice, &done).unwrap_or(0),
-    );
+    let removed = removed_key_count(&choice, &done).unwrap_or(0);
+    *resume_command = Some(outcome::resume_command(&choice, options, removed));
     missed::warn_of_left_members(terminal, client, &mut reported_left_members).await;
     let done = expect_event(RotateEvent::Done, done, Some(&choice), options)?;
 
@@ -129,7 +131,11 @@ async fn rotate_through_agent(
 
 /// Fails if the members have two keys and agree on which they installed last, which indicates an unfinished
 /// rotation. The error shows the command that finishes that rotation.
-async fn fail_if_rotation_unfinished(client: &mut Client, survey: &Survey) -> Result<(), RotationError> {
+async fn fail_if_rotation_unfinished(
+    client: &mut Client,
+    survey: &Survey,
+    options: &Options,
+) -> Result<(), RotationError> {
     let inspect = RotateRequest {
         action: RotateAction::Inspect,
         ..RotateRequest::default()
@@ -142,9 +148,10 @@ async fn fail_if_rotation_unfinished(client: &mut Client, survey: &Survey) -> Re
     if newest.len() != 1 || survey.keys.len() != 2 {
         return Ok(());
     }
+    let flags = outcome::repeated_flags(options);
     let problem = format!(
         "members have 2 keys, possibly from an unfinished rotation, and {new} is the new one. To finish, run 'fyrd \
-         keys rotate {new}'; or specify the key to keep"
+         keys rotate {new}{flags}'; or specify the key to keep"
     );
     Err(RotationError::Other(problem.into()))
 }

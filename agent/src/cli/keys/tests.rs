@@ -239,6 +239,7 @@ fn stopped_rotation_suggests_only_the_remedies_that_apply() {
         }
         agent.rotation_responses[1] = RotateResponse {
             cause,
+            holders: 2,
             doubts: [("c".to_owned(), "failed".to_owned())].into(),
             ..response_with_event(RotateEvent::Stopped)
         };

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::requests::PendingRequest;
 use super::{Kind, Leader, Task};
-use crate::rotation::{Context, Doubt, LEASE, Primary, RETURN_WAIT};
+use crate::rotation::{Context, Doubt, LEASE, Primary, RETURN_WAIT_MAX};
 use crate::serf::MemberStatus;
 use crate::serf::keyring::KeyBytes;
 use crate::time::Time;
@@ -234,7 +234,7 @@ impl Leader {
             if !self.rejoin_deadlines.contains_key(name) && cx.now.since(self.started_at) < REJOIN_WAIT_CUTOFF
             {
                 self.rejoin_deadlines
-                    .insert(Arc::clone(name), cx.now + RETURN_WAIT.min(self.timeout));
+                    .insert(Arc::clone(name), cx.now + RETURN_WAIT_MAX.min(self.timeout));
             }
             if self.rejoin_deadlines.get(name).is_some_and(|end| cx.now < *end) {
                 restarting.insert(Arc::clone(name));

@@ -46,6 +46,7 @@ use crate::wire::near::{address_near, may_have_near_address};
 use coordinate::Coordinates;
 use inherited::InheritedFailures;
 use lost::LostMembers;
+pub(crate) use status::RESTART_GRACE_PERIOD;
 
 /// The maximum number of buffered join and leave intents for members that are not listed yet.
 pub const MAX_RECENT_INTENTS: usize = 1 << 14;

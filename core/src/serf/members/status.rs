@@ -15,7 +15,7 @@ use crate::swim::members::{Facts, State};
 use crate::time::Time;
 
 /// The time after a leave in which a member may be only restarting.
-const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(120);
+pub(crate) const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(120);
 
 impl MemberList {
     /// Lists a node as alive that the SWIM layer has newly discovered, or that had failed or left.

@@ -39,7 +39,7 @@ pub(super) async fn rotate(
     terminal: &mut Terminal<'_>,
     client: &mut Client,
     options: &Options,
-    resume_command: &mut String,
+    resume_command: &mut Option<String>,
 ) -> Result<(), RotationError> {
     let mut rotation = Rotation {
         deadline: Instant::now() + options.timeout,
@@ -56,7 +56,11 @@ pub(super) async fn rotate(
     let choice = rotation.prepare(options).await?;
     rotation.expected_keys = [&choice.old[..], &choice.kept, std::slice::from_ref(&choice.new)].concat();
     let result = rotation.run(&choice, options.print_key).await;
-    *resume_command = outcome::resume_command(Some(&choice), options, rotation.removed_key_count);
+    *resume_command = Some(outcome::resume_command(
+        &choice,
+        options,
+        rotation.removed_key_count,
+    ));
     result
 }
 

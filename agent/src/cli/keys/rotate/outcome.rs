@@ -5,7 +5,7 @@ use std::fmt::Display;
 use fyrd_keys::Key;
 use zeroize::Zeroizing;
 
-use super::super::progress::PING_ADVICE;
+use super::super::progress::{DEFAULT_TIMEOUT, PING_ADVICE};
 use super::super::survey::display_name;
 use super::{Options, RotationKeys};
 use crate::cli::{Failure, Terminal, table};
@@ -41,19 +41,23 @@ impl From<ClientError> for RotationError {
 
 impl RotationError {
     /// Prints the unconfirmed members, and returns the command's error. `resume_command` continues the
-    /// rotation. If `supports_offline` is true, the error may suggest `-offline`.
+    /// rotation; without one, the same command does. With `suggests_offline`, the error may suggest `-offline`.
     pub fn report(
         self,
         terminal: &mut Terminal<'_>,
-        resume_command: &str,
-        supports_offline: bool,
+        resume_command: Option<&str>,
+        suggests_offline: bool,
     ) -> Failure {
+        let resume = match resume_command {
+            Some(command) => format!("run '{} {command}'", terminal.program()),
+            // The command may have a key, which must not be printed, and which no member knows by its fingerprint yet.
+            None => "run the same command again".to_owned(),
+        };
         match self {
             RotationError::Client(error @ (ClientError::Closed | ClientError::Write(_))) => {
                 Failure::error(format!(
                     "\nError rotating keys: the agent has stopped ({error}). No member is locked out, because the old key \
-                 is removed last.\nStart the agent, then run '{} {resume_command}' on any member to resume.",
-                    terminal.program()
+                 is removed last.\nStart the agent, then {resume} on any member to resume."
                 ))
             }
             RotationError::Other(problem) => Failure::Error(problem.about("\nError rotating keys")),
@@ -78,10 +82,7 @@ impl RotationError {
                          '{program} force-leave -failed-for=DURATION')"
                     )
                 };
-                let hint = if supports_offline
-                    && rows.iter().any(|row| row.ends_with("|failed"))
-                    && !resume_command.contains("-offline")
-                {
+                let hint = if suggests_offline && rows.iter().any(|row| row.ends_with("|failed")) {
                     "\nOr add -offline=DURATION to continue without the failed members. Those that \
                          return within that time fetch the new key."
                 } else {
@@ -90,7 +91,7 @@ impl RotationError {
                 Failure::error(format!(
                     "\nError rotating keys: {what}\n\
                      {state}\n\
-                     {ping}{remedy}, then run '{program} {resume_command}' to resume.{hint}"
+                     {ping}{remedy}, then {resume} to resume.{hint}"
                 ))
             }
         }
@@ -99,14 +100,7 @@ impl RotationError {
 
 /// The command line that resumes a stopped rotation. `removed` is the number of old keys that are already
 /// gone.
-pub(super) fn resume_command(choice: Option<&RotationKeys>, options: &Options, removed: usize) -> String {
-    let offline = options
-        .offline
-        .map(|duration| format!(" -offline={}s", duration.as_secs()));
-    let offline = offline.unwrap_or_default();
-    let Some(choice) = choice else {
-        return format!("keys rotate{offline}");
-    };
+pub(super) fn resume_command(choice: &RotationKeys, options: &Options, removed: usize) -> String {
     // Repeat the `-old` flags. Otherwise the next run would ask for them, or remove a key that must stay.
     let named: String = if options.old.is_empty() {
         String::new()
@@ -116,7 +110,26 @@ pub(super) fn resume_command(choice: Option<&RotationKeys>, options: &Options, r
             .map(|key| format!(" -old={}", key.fingerprint()))
             .collect()
     };
-    format!("keys rotate {}{named}{offline}", choice.new.fingerprint())
+    format!(
+        "keys rotate {}{named}{}",
+        choice.new.fingerprint(),
+        repeated_flags(options)
+    )
+}
+
+/// The flags that a command which continues a rotation must repeat, each after a space.
+pub(super) fn repeated_flags(options: &Options) -> String {
+    let mut flags = String::new();
+    if let Some(offline) = options.offline {
+        flags += &format!(" -offline={}s", offline.as_secs());
+    }
+    if options.timeout != DEFAULT_TIMEOUT {
+        flags += &format!(" -timeout={}s", options.timeout.as_secs_f64());
+    }
+    if options.print_key {
+        flags += " -print";
+    }
+    flags
 }
 
 pub(super) fn print_success(terminal: &mut Terminal<'_>, members: impl Display, new: &Key, print_key: bool) {

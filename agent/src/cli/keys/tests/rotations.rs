@@ -184,7 +184,7 @@ fn rotation_that_stops_while_listing_keys_reports_that_nothing_was_changed() {
              in doubt: c failed
              error: Error rotating keys: {problem}
              error: Nothing was changed.
-             error: {remedy}*, then run 'fyrd keys rotate' to resume."
+             error: {remedy}*, then run the same command again to resume."
         ));
     }
 }
@@ -294,7 +294,7 @@ fn stopped_rotation_gives_advice_specific_to_the_cause() {
     }
 }
 
-/// It repeats `-offline`, and has `-old` only for the keys that are still installed.
+/// It repeats `-offline`, `-timeout` and `-print`, and has `-old` only for the keys that are still installed.
 #[test]
 fn suggested_resume_command_has_the_flags_for_the_remaining_work() {
     let mut agent = rotation_leader(&[K1, K2, K3]);
@@ -304,9 +304,11 @@ fn suggested_resume_command_has_the_flags_for_the_remaining_work() {
         removes: fingerprint(K3),
         ..stopped(StopCause::Timeout)
     };
-    let outcome = agent.run(&format!("rotate -offline=1m -old={K1} -old={K3} {K2}"));
+    let outcome = agent.run(&format!(
+        "rotate -offline=1m -timeout=2m -print -old={K1} -old={K3} {K2}"
+    ));
     let ending = format!(
-        "run 'fyrd keys rotate {} -old={} -offline=60s' to resume.",
+        "run 'fyrd keys rotate {} -old={} -offline=60s -timeout=120s -print' to resume.",
         fingerprint(K2),
         fingerprint(K3)
     );
@@ -410,4 +412,18 @@ fn rotation_with_excluded_hosts_refuses_to_lock_out_most_live_members() {
         "{outcome:?}"
     );
     assert!(agent.changes.is_empty());
+}
+
+#[test]
+fn rotation_that_stops_before_any_member_has_the_given_key_advises_the_same_command() {
+    for step in [0, 1] {
+        let mut agent = rotation_leader(&[K1]);
+        agent.rotation_responses[step] = stopped(StopCause::Refused);
+        let outcome = agent.run(&format!("rotate {K2}"));
+        assert!(
+            outcome.stderr.contains("run the same command again"),
+            "{outcome:?}"
+        );
+        assert!(!outcome.stderr.contains(K2), "{outcome:?}");
+    }
 }

@@ -252,9 +252,9 @@ async fn run_rotation(model: &mut MockCluster, timeout_ms: u64) -> (bool, String
 
     let rotating = async {
         let mut client = Client::over(Box::new(ours), None).await.unwrap();
-        let mut again = String::new();
+        let mut again = None;
         let result = rotate(&mut terminal, &mut client, &options, &mut again).await;
-        result.map_err(|stop| stop.report(&mut terminal, &again, false))
+        result.map_err(|stop| stop.report(&mut terminal, again.as_deref(), false))
     };
     let (result, ()) = tokio::join!(rotating, model.serve(theirs));
 
@@ -338,7 +338,7 @@ fn suggested_resume_command_repeats_the_old_key_flag() {
     let (done, output) = block_on(run_rotation(&mut model, 700));
     let old = parse_keys(model.old_flags)[0].fingerprint();
     assert!(
-        !done && output.contains(&format!(" -old={old}' to resume")),
+        !done && output.contains(&format!(" -old={old} -timeout=0.7s' to resume")),
         "{output}"
     );
 }
@@ -483,7 +483,7 @@ fn resume_command_omits_the_old_keys_that_are_already_removed() {
     let (_, output) = block_on(run_rotation(&mut model, 0));
     let [new, remaining] = [K2, K3].map(|key| parse_keys(&[key])[0].fingerprint());
     assert!(
-        output.contains(&format!("rotate {new} -old={remaining}' to resume")),
+        output.contains(&format!("rotate {new} -old={remaining} -timeout=0s' to resume")),
         "{output}"
     );
 }
