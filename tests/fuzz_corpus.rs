@@ -288,6 +288,26 @@ fn requests() -> Vec<Vec<u8>> {
         Request::ListKeys,
         Request::Stats,
         Request::GetCoordinate(CoordinateRequest { node: "n".to_owned() }),
+        Request::ForceLeaveFailed(ForceLeaveFailedRequest::default()),
+        Request::MembersLong(MembersFilteredRequest::default()),
+        Request::OwnKeys(OwnKeysRequest {
+            change: "use".to_owned(),
+            ..OwnKeysRequest::default()
+        }),
+        Request::Hosts(HostsRequest::default()),
+        Request::Rotate(RotateRequest {
+            action: RotateAction::Switch,
+            key: key().key,
+            old: vec![key().key],
+            ..RotateRequest::default()
+        }),
+        Request::RotateWithout(RotateWithoutRequest::default()),
+        Request::Ping(PingRequest {
+            address: "127.0.0.1:7946".to_owned(),
+            ..PingRequest::default()
+        }),
+        Request::Handlers,
+        Request::RelayedAcks,
     ];
     let bytes: Vec<Vec<u8>> = (1..)
         .zip(&requests)

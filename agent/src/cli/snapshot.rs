@@ -158,7 +158,8 @@ fn write(path: &Path, text: &str, force: bool) -> Result<Option<PathBuf>, Proble
         return Err(format!("Error: '{shown}' exists; use -force to replace it").into());
     }
     if path.is_dir() {
-        let kept = fyrd_runtime::snapshot::replace_with_text(path, text);
+        // Shell completion adds a slash, which the name of the new file cannot have.
+        let kept = fyrd_runtime::snapshot::replace_with_text(path.components().as_path(), text);
         return kept.map(Some).map_err(|error| {
             format!(
                 "Error writing '{shown}': it is a directory, and cannot be moved aside as a snapshot: {error}"

@@ -12,6 +12,7 @@ use tokio::net::{TcpListener, UdpSocket};
 
 use crate::go;
 use crate::problem::Advice;
+use fyrd_core::addr::is_private;
 
 /// The size of the receive buffer, which has room for the largest possible datagram.
 pub const UDP_RECEIVE_BUFFER: usize = 65_536;
@@ -100,6 +101,11 @@ impl Advice for BindError {
             io::ErrorKind::AddrInUse => Some(
                 "Another program, perhaps another agent, is using this port. Choose a different one with \
                     -bind=IP:PORT.",
+            ),
+            io::ErrorKind::AddrNotAvailable if !is_private(self.addr.ip()) => Some(
+                "This host does not have that address; 'ip address' lists its addresses. If a cloud provider or \
+                 router translates it (NAT), bind to the private address, and pass the public one as \
+                 -advertise=IP:PORT.",
             ),
             io::ErrorKind::AddrNotAvailable => {
                 Some("This host does not have that address; 'ip address' lists its addresses.")
@@ -349,5 +355,22 @@ mod tests {
         }
         assert_eq!(unmap_ipv4(addr("[::ffff:10.0.0.1]:5")), addr("10.0.0.1:5"));
         assert_eq!(unmap_ipv4(addr("[fe80::1%3]:5")), addr("[fe80::1%3]:5"));
+    }
+
+    #[test]
+    fn a_failed_bind_suggests_advertise_only_for_a_public_address() {
+        for (addr, expected) in [("11.0.0.1:7946", true), ("10.0.0.1:7946", false)] {
+            let error = BindError {
+                transport: "tcp",
+                addr: addr.parse().unwrap(),
+                step: "bind",
+                source: io::ErrorKind::AddrNotAvailable.into(),
+            };
+            assert_eq!(
+                error.advice().unwrap().contains("-advertise=IP:PORT"),
+                expected,
+                "{addr}"
+            );
+        }
     }
 }

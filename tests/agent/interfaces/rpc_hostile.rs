@@ -27,6 +27,13 @@ const COMMANDS_WITH_BODY: &[&str] = &[
     "use-key",
     "remove-key",
     "get-coordinate",
+    "force-leave-failed",
+    "members-long",
+    "own-keys",
+    "hosts",
+    "rotate",
+    "rotate-without",
+    "ping",
 ];
 
 /// The allowed growth of resident memory: far above the noise of a test run, and far below the lengths that these

@@ -288,4 +288,5 @@ fn a_missing_route_within_one_address_family_is_not_blamed_on_families() {
     network.block_route(0, 1, "unreachable");
     let result = expect_ping(&a, "b", 3, &["no-route"]).to_string();
     assert!(!result.contains("families"), "{result}");
+    assert!(result.contains("-advertise=IP:PORT"), "{result}");
 }

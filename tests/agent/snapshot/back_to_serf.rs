@@ -10,12 +10,21 @@ fn snapshot(args: &[&str]) -> CommandOutput {
 
 #[test]
 fn an_export_can_take_the_place_of_the_snapshot_and_be_imported_again() {
+    export_in_place("");
+}
+
+#[test]
+fn an_export_in_place_accepts_a_trailing_slash() {
+    export_in_place("/");
+}
+
+fn export_in_place(suffix: &str) {
     let mut agent = AgentBuilder::new(Kind::Fyrd, "a")
         .args(["-profile=local", "-snapshot=snap"])
         .start();
     agent.cli(&["event", "e1"]).success();
     let path = agent.file("snap");
-    let snap = path.to_str().unwrap();
+    let snap = &format!("{}{suffix}", path.display());
     let output = format!("-output={snap}");
 
     let in_use = snapshot(&["export", "-force", &output, snap]);
@@ -25,7 +34,7 @@ fn an_export_can_take_the_place_of_the_snapshot_and_be_imported_again() {
     let exists = snapshot(&["export", &output, snap]);
     assert!(exists.code == Some(1) && path.is_dir(), "{exists:?}");
 
-    let kept = format!("{snap}.fyrd-exported");
+    let kept = format!("{}.fyrd-exported", path.display());
     let printed = snapshot(&["export", "-force", &output, snap]).success();
     assert!(printed.contains(&kept), "{printed}");
     assert!(fs::read_to_string(&path).unwrap().contains("event-clock: 1\n"));

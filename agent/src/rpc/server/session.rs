@@ -70,8 +70,24 @@ pub(super) async fn deny(reply: &Reply, request: &Request, socket: &str) -> Resu
         | Request::UseKey(_)
         | Request::RemoveKey(_)
         | Request::ListKeys
+        | Request::Members
+        | Request::MembersFiltered(_)
+        | Request::MembersLong(_)
+        | Request::Stats
+        | Request::RelayedAcks
+        | Request::GetCoordinate(_)
         | Request::Handlers => reply.send(&reason, Some(&BTreeMap::<(), ()>::new())).await,
-        _ => reply.refuse(reason).await,
+        Request::Handshake(_)
+        | Request::Auth(_)
+        | Request::Event(_)
+        | Request::ForceLeave(_)
+        | Request::Tags(_)
+        | Request::Stream(_)
+        | Request::Monitor(_)
+        | Request::Stop(_)
+        | Request::Query(_)
+        | Request::Respond(_)
+        | Request::Leave => reply.refuse(reason).await,
     }
 }
 

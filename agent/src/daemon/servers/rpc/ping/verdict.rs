@@ -5,6 +5,7 @@
 use std::net::SocketAddr;
 
 use crate::rpc::types::PingProblem;
+use fyrd_core::addr::is_private;
 use fyrd_core::endpoint::{PingReport, Route, TcpResult};
 use fyrd_core::envelope::Mismatch;
 use fyrd_core::node::Cause;
@@ -119,6 +120,10 @@ impl Fault {
             _ => self.advice(report),
         };
 
+        let is_advertised_by_target = report.name.is_some() && report.route == Route::Direct;
+        if is_advertised_by_target {
+            advice += self.nat_advice(report.to);
+        }
         if report.has_label && self == Fault::Encryption(Mismatch::OtherKey) {
             advice += " If it runs Serf, the label is the cause: Serf does not support labels.";
         }
@@ -132,6 +137,16 @@ impl Fault {
         PingProblem { advice, kind }
     }
 
+    /// Further advice if a member cannot be reached at the private address that it advertises.
+    fn nat_advice(self, target: SocketAddr) -> &'static str {
+        if is_private(target.ip()) && matches!(self, Fault::HostDown | Fault::NoRoute | Fault::LinkBlocked) {
+            " The target advertises a private address. If it is in another network, such as a cloud VM's, start it \
+             with its public address as -advertise=IP:PORT."
+        } else {
+            ""
+        }
+    }
+
     fn advice(self, report: &PingReport) -> String {
         let port = report.to.port();
         let size = report.full_size;
@@ -142,8 +157,8 @@ impl Fault {
             ),
             Fault::AdvertisedAddrUnreachable => format!(
                 "The target receives this host's pings, but its answers to the advertise address {} do not arrive. \
-                 This host is behind NAT, or advertises the wrong address. Correct -advertise, forward the port, or \
-                 run a gateway (-gateway).",
+                 This host is behind NAT, or advertises the wrong address. On a cloud VM, or with port forwarding, pass \
+                 the public address as -advertise=IP:PORT. Otherwise run a gateway (-gateway).",
                 report.unreached.map(|addr| addr.to_string()).unwrap_or_default()
             ),
             Fault::PacketLoss => format!(
@@ -273,6 +288,24 @@ mod tests {
                 lost_datagrams: TOLERATED_LOSS,
             };
             assert_eq!(diagnose(&seen), expected, "{udp} {full_udp} {tcp:?} {is_relayed}");
+        }
+    }
+
+    #[test]
+    fn advertise_is_suggested_only_for_a_private_address_that_is_not_reached() {
+        for (fault, target, expected) in [
+            (Fault::HostDown, "172.31.0.5:7946", true),
+            (Fault::NoRoute, "10.0.0.5:7946", true),
+            (Fault::LinkBlocked, "10.0.0.5:7946", true),
+            (Fault::HostDown, "203.0.113.5:7946", false),
+            (Fault::UdpBlocked, "10.0.0.5:7946", false),
+        ] {
+            let advice = fault.nat_advice(target.parse().unwrap());
+            assert_eq!(
+                advice.contains("-advertise=IP:PORT"),
+                expected,
+                "{fault:?} {target}"
+            );
         }
     }
 }
