@@ -147,11 +147,20 @@ class Network:
 class Link:
     """Carries IP packets between two networks, in a process of its own. Each packet is delayed by `delay_s`, and
     `loss_percent` of 100 packets are lost. `rate_kbit` limits the bandwidth in each direction, unless it is 0.
+    `pattern` is that of `varying_delay_s`, with the uplink from `other` to `one`.
     This works like netem, but needs no kernel module."""
 
-    def __init__(self, one: Network, other: Network, delay_s: float = 0.0, loss_percent: float = 0.0, rate_kbit: int = 0):
+    def __init__(
+        self,
+        one: Network,
+        other: Network,
+        delay_s: float = 0.0,
+        loss_percent: float = 0.0,
+        rate_kbit: int = 0,
+        pattern: str = "steady",
+    ):
         self.ends = [one.tunnel(other), other.tunnel(one)]
-        words = [str(word) for word in (*self.ends, delay_s, loss_percent, rate_kbit)]
+        words = [str(word) for word in (*self.ends, delay_s, loss_percent, rate_kbit, pattern)]
         command = [sys.executable, os.path.realpath(__file__), *words]
         self.process = subprocess.Popen(command, pass_fds=self.ends)
 
@@ -175,12 +184,25 @@ def packets(end: int) -> Iterator[bytes]:
             return
 
 
-def carry(one: int, other: int, delay_s: float, loss_percent: float, rate_kbit: int) -> None:
+def varying_delay_s(pattern: str, age_s: float, is_uplink: bool) -> float | None:
+    """The additional delay of a packet; None if it falls into a gap. Links of the same age behave alike."""
+    if pattern == "mobile":
+        gap_s = random.Random(age_s // 20).uniform(0, 3)
+        if age_s % 20 >= 20 - gap_s:
+            return None
+        return random.Random(f"{is_uplink} {age_s // 2}").uniform(0, 0.35)
+    if pattern == "upload" and is_uplink:
+        return min(max(age_s % 130 - 40, 0), 2.5)
+    return 0.0
+
+
+def carry(one: int, other: int, delay_s: float, loss_percent: float, rate_kbit: int, pattern: str) -> None:
     """The process of a link. It ends with the benchmark, even if that is killed."""
     checked(LIBC.prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0), "prctl")
     loss = random.Random(1)
     far_end = {one: other, other: one}
     byte_s = 8 / (1000 * rate_kbit) if rate_kbit else 0.0
+    began = time.monotonic()
     busy_until = {one: 0.0, other: 0.0}
     # A sequence number keeps the order of packets that are due at the same time.
     sequence = itertools.count()
@@ -190,10 +212,12 @@ def carry(one: int, other: int, delay_s: float, loss_percent: float, rate_kbit: 
         ready, _, _ = select.select(list(far_end), [], [], timeout)
         now = time.monotonic()
         for end in ready:
+            extra_s = varying_delay_s(pattern, now - began, end == other)
             for packet in packets(end):
-                if loss.random() * 100 >= loss_percent and busy_until[end] < now + QUEUE_S:
+                if extra_s is not None and loss.random() * 100 >= loss_percent and busy_until[end] < now + QUEUE_S:
                     busy_until[end] = max(busy_until[end], now) + len(packet) * byte_s
-                    heapq.heappush(waiting, (busy_until[end] + delay_s, next(sequence), far_end[end], packet))
+                    due = busy_until[end] + delay_s + extra_s
+                    heapq.heappush(waiting, (due, next(sequence), far_end[end], packet))
         while waiting and waiting[0][0] <= time.monotonic():
             _, _, end, packet = heapq.heappop(waiting)
             # If the queue at the far end is full, the packet is lost, as in a router with a full buffer.
@@ -208,4 +232,4 @@ def alone_with_its_network() -> None:
 
 
 if __name__ == "__main__":
-    carry(int(sys.argv[1]), int(sys.argv[2]), float(sys.argv[3]), float(sys.argv[4]), int(sys.argv[5]))
+    carry(int(sys.argv[1]), int(sys.argv[2]), float(sys.argv[3]), float(sys.argv[4]), int(sys.argv[5]), sys.argv[6])
