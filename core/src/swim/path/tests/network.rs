@@ -21,7 +21,7 @@ use crate::wire::ext::{DialBack, GuestMessage, Visit, Welcome};
 use crate::wire::message::Message;
 
 /// A list without user state would make the node ask for range digests, which these peers do not answer.
-const USER_STATE: &[u8] = b"state";
+pub const USER_STATE: &[u8] = b"state";
 
 /// The port that each gateway allocates to the node.
 pub const GUEST_PORT: u16 = 17_000;

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use super::network::{Network, Service};
+use super::network::{Network, Service, USER_STATE};
 use crate::swim::encoded;
 use crate::swim::gossip::queue::Token;
 use crate::swim::members::{Record, State};
@@ -443,8 +443,8 @@ fn a_node_configured_as_a_guest_during_a_connectivity_check_stays_a_guest() {
     net.allow_gateways();
     net.join();
     let preview = net.node.take_dial("preview");
-    net.node
-        .answer(&preview, Some(&member_list(&[member(2), gateway(3)])));
+    let list = member_list_with_state(&[member(2), gateway(3)], USER_STATE);
+    net.node.answer(&preview, Some(&list));
 
     net.use_gateway(3);
     net.expect_in_order(2, &["announces g3", "joined"])
