@@ -389,3 +389,17 @@ async fn an_event_that_times_out_in_the_queue_is_not_reported_as_a_shutdown() {
 
     assert_eq!(answer, Ok(Answer::Failed(TOO_MANY_EVENTS.to_owned())));
 }
+
+#[tokio::test]
+async fn a_panic_in_a_read_fails_only_its_request_and_never_reaches_another_thread() {
+    let agent = start(setup(None)).await;
+    let request = crate::panics::isolate("a request", agent.handle.read(|_| panic!("planted")));
+    assert!(request.await.is_err());
+    assert!(agent.handle.read(|_| ()).await.is_ok());
+
+    let handle = agent.handle.clone();
+    let program = tokio::task::spawn_blocking(move || {
+        tokio::runtime::Handle::current().block_on(handle.read(|_| panic!("planted")))
+    });
+    assert!(matches!(program.await, Ok(Err(Stopped))));
+}

@@ -80,7 +80,11 @@ impl TagStore {
     }
 
     fn record_unsaved_drain(&self, reason: String) {
-        warn!(target: "agent", "The drain state was not saved, so a restart will undo the change: {reason}");
+        let what = match self.file {
+            Some(_) => "The drain state was not saved",
+            None => "Failed to save the drain state in the snapshot",
+        };
+        warn!(target: "agent", "{what}, so a restart will undo the change: {reason}");
         self.drain_save_error.replace(Some(reason));
     }
 
