@@ -1,6 +1,5 @@
 //! Experiments on simulated clusters. They repeat the measurements of the Lifeguard paper, compare the
-//! spreading of a change with theory, and check how well coordinates fit known topologies. The tables with
-//! the results are in benches/README.md.
+//! spreading of a change with theory, and check how well coordinates fit known topologies.
 //!
 //! ```text
 //! cargo bench --bench experiments                    # lifeguard, convergence and vivaldi

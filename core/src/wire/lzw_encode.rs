@@ -2,7 +2,7 @@
 //!
 //! Compression takes most of the time that sending a packet costs, so the encoder is our own. The library's
 //! encoder, which is the reference in the tests below, keeps a tree of tables of 256 codes. This encoder has
-//! a small hash table that stays in the nearest cache, and takes half of the time (benches/README.md).
+//! a small hash table that stays in the nearest cache, and takes half of the time.
 
 use super::lzw_codes::{BitWriter, CLEAR, END, FIRST_STRING_CODE, WIDTH_MIN};
 

@@ -1,4 +1,4 @@
-//! Measures what user events cost, to compare two versions (benches/README.md#traffic-for-events).
+//! Measures what user events cost, to compare two versions.
 //!
 //! ```text
 //! cargo test --test sim -- --ignored --nocapture event_traffic

@@ -7,7 +7,7 @@ use crate::support::network::{Network, RoutedNetwork};
 use crate::support::theft::{assert_excluded, keys, rotate, with_keyring, with_known_hosts};
 use crate::support::{self, Agent, KEY_32, TIMEOUT, eventually, wait_all_alive};
 
-/// The environment variable with the number of members. benches/README.md has the times for 100.
+/// The environment variable with the number of members.
 const MEMBER_COUNT_VARIABLE: &str = "FYRD_THEFT_MEMBERS";
 
 #[test]
