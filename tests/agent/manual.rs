@@ -102,6 +102,9 @@ fn start() -> Hosts {
     hosts
 }
 
+/// The exit code of `timeout` when it has ended its command.
+const TIMED_OUT: i32 = 124;
+
 /// Runs a script on a host. Returns whether it succeeded, and its output.
 fn run_on(hosts: &Hosts, host: usize, script: &str) -> (bool, String) {
     let output = hosts
@@ -110,7 +113,10 @@ fn run_on(hosts: &Hosts, host: usize, script: &str) -> (bool, String) {
         .arg(format!("exec 2>&1; cd\n{script}"))
         .output()
         .expect("a shell");
-    let printed = String::from_utf8_lossy(&output.stdout).into_owned();
+    let mut printed = String::from_utf8_lossy(&output.stdout).into_owned();
+    if output.status.code() == Some(TIMED_OUT) {
+        printed.push_str("(timed out)\n");
+    }
     (output.status.success(), printed)
 }
 
@@ -203,8 +209,12 @@ fn panic_with_log(
         "journalctl -u fyrd -o short-precise | grep -v 'Accepted client'",
     );
     let what = if fails { "fail" } else { "succeed" };
+    // The last lines come first, because CI systems truncate long logs.
+    let lines: Vec<&str> = printed.lines().collect();
+    let ending = lines[lines.len().saturating_sub(5)..].join("\n");
     panic!(
-        "on {}:\n{script}\nprinted:\n{printed}\nand has to {what}, and to print:\n{}\nThe log of its agent:\n{log}",
+        "a step on {} ended with:\n{ending}\nIts script:\n{script}\nprinted:\n{printed}\n\
+         and has to {what}, and to print:\n{}\nThe log of its agent:\n{log}",
         HOST_NAMES[host],
         shown.unwrap_or("anything"),
     );

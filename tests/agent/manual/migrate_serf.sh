@@ -1,5 +1,6 @@
 # shellcheck shell=bash
 # The cases of migrated.rs for examples/migrate-serf. They run on alpha, which begins in a Serf cluster with gamma.
+PS4='+ $SECONDS s: '
 set -x
 NOTED=/var/lib/fyrd-migration.members
 
@@ -58,7 +59,7 @@ a_rollback_waits_for_the_dependent_units() {
     systemctl is-active app
 }
 
-failures_and_rollbacks() {
+run_serf_as_nobody_with_state_files() {
     mkdir /etc/systemd/system/serf.service.d
     printf '[Service]\nUser=nobody\nExecStartPre=\n' >/etc/systemd/system/serf.service.d/user.conf
     chown nobody /var/lib/serf
@@ -66,14 +67,6 @@ failures_and_rollbacks() {
     systemctl daemon-reload
     systemctl restart serf
     eventually 'serf members -status=alive | grep gamma'
-
-    bad_input_changes_nothing
-    an_init_script_is_referred_to_the_manual
-    serf_returns_if_the_copy_fails
-    the_user_of_the_unit_can_read_what_a_stopped_agent_left
-    lost_members_fail_every_run
-    a_second_run_applies_the_fix
-    a_host_that_was_alone_needs_no_member
 }
 
 bad_input_changes_nothing() {

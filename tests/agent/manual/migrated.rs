@@ -149,7 +149,20 @@ fn a_migrated_seed_keeps_its_cluster_and_its_dependent_units() {
 #[ignore = "root"]
 fn migrate_serf_succeeds_only_when_the_host_has_rejoined() {
     let hosts = serf_hosts("systemctl enable --now serf");
-    run_shell_test(&hosts, "failures_and_rollbacks");
+    run_shell_test(&hosts, "run_serf_as_nobody_with_state_files");
+
+    // On a busy machine, these cases together exceed the time limit of one step.
+    for case in [
+        "bad_input_changes_nothing",
+        "an_init_script_is_referred_to_the_manual",
+        "serf_returns_if_the_copy_fails",
+        "the_user_of_the_unit_can_read_what_a_stopped_agent_left",
+        "lost_members_fail_every_run",
+        "a_second_run_applies_the_fix",
+        "a_host_that_was_alone_needs_no_member",
+    ] {
+        run_shell_test(&hosts, case);
+    }
 }
 
 /// Runs a function of `migrate_serf.sh` on `alpha`.
