@@ -261,8 +261,16 @@ impl InOrder {
         };
         let has_skipped =
             |id| had(id, successors(), overtaker.at) && !had(id, late.ltime..=late.ltime, overtaker.at);
+        // Both hold for a host that has handled `late`, but skipped it again in a join before its restart.
+        let has_forgotten = |id| {
+            let starts = sight.world.host(id).sent.starts.iter();
+            starts
+                .filter(|start| successors().contains(&start.event_floor))
+                .any(|start| start.at <= overtaker.at && had(id, successors(), start.at))
+        };
 
-        sight.world.hosts().any(has_restored) && sight.world.hosts().any(has_skipped)
+        let hosts = || sight.world.hosts();
+        (hosts().any(has_restored) && hosts().any(has_skipped)) || hosts().any(has_forgotten)
     }
 
     fn origins_from(&self, ltime: u64) -> impl Iterator<Item = &Origin> {

@@ -40,6 +40,8 @@ pub(crate) struct Start {
     pub local_time: Time,
     /// The events in the host's snapshot.
     pub restored: Vec<SeenEvent>,
+    /// The snapshot's event floor. The host offers no earlier event, even if it has handled it.
+    pub event_floor: u64,
     /// True if the host looks for the members in its snapshot.
     pub expects_to_rejoin: bool,
 }
@@ -78,6 +80,7 @@ impl Host {
             at: net.now,
             local_time: self.clock(net),
             restored: memory.events.clone(),
+            event_floor: memory.marks.event_floor,
             expects_to_rejoin: members.any(|member| *member.facts.name != *self.name()),
         };
         self.sent.starts.push(start);

@@ -45,6 +45,18 @@ fn send(world: &mut World, from: HostId, names: &[&str]) {
     }
 }
 
+fn join_without_replay(world: &mut World, host: HostId, seed: HostId) {
+    let seed = JoinTarget {
+        name: None,
+        addr: world.host(seed).addr(),
+    };
+    let join = Command::Join {
+        targets: vec![seed],
+        ignore_old: true,
+    };
+    world.ask(host, join);
+}
+
 /// The delivered events whose names begin with "v".
 fn versions(world: &World, host: HostId) -> Vec<String> {
     let names = world.host(host).user_events().into_iter().map(|(name, _)| name);
@@ -88,6 +100,46 @@ fn events_from_an_outage_precede_the_event_at_the_next_boot() {
     }
 }
 
+/// A join after a leave skips the old events, including those that the host has handled.
+#[test]
+fn a_rejoined_relay_breaks_the_order_only_if_it_restores_the_later_event() {
+    let excuse = "late: through a snapshot and a member that skipped it";
+    for (restarts, expected, excuses) in [(true, ["v2", "v1"], &[excuse][..]), (false, ["v1", "v2"], &[])] {
+        let mut world = wan(1);
+        let hosts = add_cluster(&mut world, "n", 3);
+        let (sender, relay, receiver) = (hosts[0], hosts[1], hosts[2]);
+        let mut watch = Watch::with(vec![Box::new(InOrder::default())]);
+        world.net.links.partition(&[sender, relay], &[receiver]);
+        send(&mut world, sender, &["v1"]);
+        send(&mut world, receiver, &["other"]);
+        watch.run_for(&mut world, secs(10));
+
+        world.ask(relay, Command::Leave);
+        world.stop(relay);
+        world.start(relay);
+        join_without_replay(&mut world, relay, sender);
+        watch.run_for(&mut world, secs(10));
+        send(&mut world, sender, &["v2"]);
+        watch.run_for(&mut world, secs(10));
+        if restarts {
+            world.crash(relay);
+            world.start(relay);
+        }
+        watch.run_for(&mut world, secs(10));
+
+        world.net.links.heal();
+        world.net.links.partition(&[sender], &[receiver]);
+        world.join(relay, receiver);
+        watch.run_for(&mut world, secs(2));
+        world.net.links.heal();
+        watch.run_for(&mut world, secs(200));
+
+        assert_eq!(versions(&world, receiver), expected);
+        assert_eq!(watch.findings(), []);
+        assert_eq!(Vec::from_iter(watch.exemptions().keys().copied()), excuses);
+    }
+}
+
 /// A host whose snapshot has `v1` and `v2`, and a seed in another cluster that has used the same Lamport times.
 struct MovedHost {
     world: World,
@@ -125,15 +177,7 @@ impl MovedHost {
     }
 
     fn join(&mut self) {
-        let seed = JoinTarget {
-            name: None,
-            addr: self.world.host(self.seed).addr(),
-        };
-        let join = Command::Join {
-            targets: vec![seed],
-            ignore_old: true,
-        };
-        self.world.ask(self.host, join);
+        join_without_replay(&mut self.world, self.host, self.seed);
     }
 
     #[track_caller]
