@@ -261,7 +261,7 @@ impl InOrder {
         };
         let has_skipped =
             |id| had(id, successors(), overtaker.at) && !had(id, late.ltime..=late.ltime, overtaker.at);
-        // Both hold for a host that has handled `late`, but skipped it again in a join before its restart.
+        // A host that has handled `late` no longer offers it once a join has raised its event floor.
         let has_forgotten = |id| {
             let starts = sight.world.host(id).sent.starts.iter();
             starts

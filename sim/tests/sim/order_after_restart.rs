@@ -107,7 +107,9 @@ fn a_rejoined_relay_breaks_the_order_only_if_it_restores_the_later_event() {
     for (restarts, expected, excuses) in [(true, ["v2", "v1"], &[excuse][..]), (false, ["v1", "v2"], &[])] {
         let mut world = wan(1);
         let hosts = add_cluster(&mut world, "n", 3);
-        let (sender, relay, receiver) = (hosts[0], hosts[1], hosts[2]);
+        let sender = hosts[0];
+        let relay = hosts[1];
+        let receiver = hosts[2];
         let mut watch = Watch::with(vec![Box::new(InOrder::default())]);
         world.net.links.partition(&[sender, relay], &[receiver]);
         send(&mut world, sender, &["v1"]);

@@ -151,7 +151,7 @@ fn migrate_serf_succeeds_only_when_the_host_has_rejoined() {
     let hosts = serf_hosts("systemctl enable --now serf");
     run_shell_test(&hosts, "run_serf_as_nobody_with_state_files");
 
-    // On a busy machine, these cases together exceed the time limit of one step.
+    // On a busy machine, these cases together exceed the timeout of one step.
     for case in [
         "bad_input_changes_nothing",
         "an_init_script_is_referred_to_the_manual",
