@@ -134,7 +134,7 @@ impl InOrder {
         {
             Some("late: no longer among the last 512")
         } else if is_gap_hidden {
-            self.reason_for_broken_chain(sight, late, overtaker)
+            self.reason_for_broken_chain(sight, id, late, overtaker)
         } else {
             None
         }
@@ -153,6 +153,7 @@ impl InOrder {
     fn reason_for_broken_chain(
         &self,
         sight: &Sight<'_>,
+        receiver: HostId,
         late: &Delivery,
         overtaker: &Delivery,
     ) -> Option<&'static str> {
@@ -164,6 +165,10 @@ impl InOrder {
         };
         let keys = sender.sent.events.iter().map(|event| &event.key);
         let mut predecessors = keys.filter(|key| (late.ltime..overtaker.ltime).contains(&key.0));
+        let has_restored_alone = |relay| {
+            let mut starts = world.host(relay).sent.starts.iter();
+            starts.any(|start| self.offers_only_successor((relay, start), receiver, late, overtaker))
+        };
         let room = sender.config.profile.udp_buffer_size - PACKET_OVERHEAD;
 
         if let Some(reason) = self.reason_from_sender_restart(sight, late, overtaker) {
@@ -174,7 +179,9 @@ impl InOrder {
             Some("late: merged with another sender's event")
         } else if predecessors.any(|key| self.has_hash_collision(key)) {
             Some("late: another event has the predecessor's hash")
-        } else if self.may_have_lost_predecessor(sight, late, overtaker) {
+        } else if self.may_have_lost_predecessor(sight, late, overtaker)
+            || world.hosts().any(has_restored_alone)
+        {
             Some("late: through a snapshot and a member that skipped it")
         } else if world
             .hosts()
@@ -261,16 +268,28 @@ impl InOrder {
         };
         let has_skipped =
             |id| had(id, successors(), overtaker.at) && !had(id, late.ltime..=late.ltime, overtaker.at);
-        // A host that has handled `late` no longer offers it once a join has raised its event floor.
-        let has_forgotten = |id| {
-            let starts = sight.world.host(id).sent.starts.iter();
-            starts
-                .filter(|start| successors().contains(&start.event_floor))
-                .any(|start| start.at <= overtaker.at && had(id, successors(), start.at))
-        };
 
         let hosts = || sight.world.hosts();
-        (hosts().any(has_restored) && hosts().any(has_skipped)) || hosts().any(has_forgotten)
+        hosts().any(has_restored) && hosts().any(has_skipped)
+    }
+
+    /// Returns true if, from this start on, the relay can pass a restored successor of `late` to the receiver
+    /// without `late`. Even a host that has handled `late` does not offer it below its event floor.
+    fn offers_only_successor(
+        &self,
+        (relay, start): (HostId, &Start),
+        receiver: HostId,
+        late: &Delivery,
+        overtaker: &Delivery,
+    ) -> bool {
+        let is_offered_successor = |event: &SeenEvent| {
+            (start.event_floor..=overtaker.ltime).contains(&event.ltime)
+                && self.is_from(late.origin.sender, event)
+        };
+        relay != receiver
+            && start.at <= overtaker.at
+            && late.ltime < start.event_floor
+            && start.restored.iter().any(is_offered_successor)
     }
 
     fn origins_from(&self, ltime: u64) -> impl Iterator<Item = &Origin> {
@@ -339,4 +358,92 @@ impl Checker for InOrder {
 fn holds_events(node: &Node) -> bool {
     let mut lengths = node.lengths().into_iter();
     lengths.any(|(name, length)| name == "bytes of held events" && length > 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SENDER: HostId = HostId(0);
+    const RELAY: HostId = HostId(1);
+    const RECEIVER: HostId = HostId(2);
+
+    /// A host that has restarted with one event. The sender's event 7 overtakes its event 5 after 10 s.
+    struct Restart {
+        host: HostId,
+        at_secs: u64,
+        event_floor: u64,
+        restored_ltime: u64,
+        restored_from: HostId,
+    }
+
+    fn is_excused(change: fn(&mut Restart)) -> bool {
+        let mut restart = Restart {
+            host: RELAY,
+            at_secs: 10,
+            event_floor: 6,
+            restored_ltime: 6,
+            restored_from: SENDER,
+        };
+        change(&mut restart);
+
+        let time = |secs| Time::ZERO + Duration::from_secs(secs);
+        let origin = |sender| Origin {
+            sender,
+            sent: Time::ZERO,
+        };
+        let delivery = |ltime, secs| Delivery {
+            ltime,
+            at: time(secs),
+            origin: origin(SENDER),
+            held_for: Duration::ZERO,
+        };
+        let event = SeenEvent {
+            ltime: restart.restored_ltime,
+            place: 0,
+            name: "deploy".into(),
+            payload: Vec::new().into(),
+        };
+        let mut checker = InOrder::default();
+        let key = (event.ltime, event.name.to_string(), Vec::new());
+        checker.origins.insert(key, vec![origin(restart.restored_from)]);
+        let start = Start {
+            at: time(restart.at_secs),
+            local_time: Time::ZERO,
+            restored: vec![event],
+            event_floor: restart.event_floor,
+            expects_to_rejoin: true,
+        };
+        checker.offers_only_successor(
+            (restart.host, &start),
+            RECEIVER,
+            &delivery(5, 20),
+            &delivery(7, 10),
+        )
+    }
+
+    #[test]
+    fn a_relay_that_restores_a_successor_above_its_floor_excuses_a_late_event() {
+        assert!(is_excused(|_| {}));
+        assert!(is_excused(|restart| restart.restored_ltime = 7));
+    }
+
+    #[test]
+    fn a_restart_of_the_receiver_or_after_the_overtaking_is_no_excuse() {
+        assert!(!is_excused(|restart| restart.host = RECEIVER));
+        assert!(!is_excused(|restart| restart.at_secs = 11));
+    }
+
+    #[test]
+    fn a_floor_that_admits_both_events_or_neither_is_no_excuse() {
+        assert!(!is_excused(|restart| restart.event_floor = 5));
+        assert!(!is_excused(|restart| restart.event_floor = 7));
+    }
+
+    #[test]
+    fn a_restored_event_outside_the_chain_is_no_excuse() {
+        assert!(!is_excused(|restart| restart.restored_ltime = 5));
+        assert!(!is_excused(|restart| restart.restored_ltime = 8));
+        assert!(!is_excused(|restart| restart.restored_from = RELAY));
+    }
 }
