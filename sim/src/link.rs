@@ -219,6 +219,9 @@ impl Map {
 /// The highest share of lost datagrams in a calm network.
 const CALM_LOSS: f64 = 0.1;
 
+/// The size of the largest stream message that fits into one packet, in bytes.
+const TCP_SEGMENT_BYTES: usize = 1460;
+
 /// The idle time after which a NAT mapping expires.
 const NAT_MAPPING_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -247,6 +250,8 @@ pub struct Links {
     port_forwarded: BTreeMap<HostId, SocketAddr>,
     overrides: BTreeMap<(HostId, HostId), Link>,
     cuts: BTreeSet<(HostId, HostId)>,
+    /// The time that a large stream reply takes from one host to another, in addition to the latency.
+    transfer_times: BTreeMap<(HostId, HostId), Duration>,
     /// Pairs of hosts that cannot open streams to each other, in either direction.
     no_streams: BTreeSet<(HostId, HostId)>,
     /// Hosts that no other host can reach, except by answers on streams that they open themselves.
@@ -292,6 +297,19 @@ impl Links {
         let mapped = self.map.iter_mut().flat_map(|map| map.links.iter_mut().flatten());
         for link in mapped {
             change(link);
+        }
+    }
+
+    /// Delays the stream replies that need more than one packet, as a thin link does. With a time above
+    /// `tcp_timeout`, the path drops full-sized packets.
+    pub fn set_transfer_time(&mut self, from: HostId, to: HostId, time: Duration) {
+        self.transfer_times.insert((from, to), time);
+    }
+
+    pub(super) fn transfer_time(&self, from: HostId, to: HostId, bytes: usize) -> Duration {
+        match self.transfer_times.get(&(from, to)) {
+            Some(&time) if bytes > TCP_SEGMENT_BYTES => time,
+            _ => Duration::ZERO,
         }
     }
 

@@ -386,12 +386,15 @@ impl Net {
             return;
         }
         let latency = self.links.between(from, to).latency(&mut self.rng);
+        let transfer_time = self
+            .links
+            .transfer_time(from, to, result.as_ref().map_or(0, Vec::len));
         let reply = Arrival::Replied {
             life: path.life,
             exchange: path.exchange,
             result,
         };
-        self.deliver(latency, to, reply);
+        self.deliver(latency + transfer_time, to, reply);
     }
 }
 

@@ -363,6 +363,10 @@ impl Delegate for Serf {
         EventFlags::of(state).older_events
     }
 
+    fn requests_older_events(&self) -> bool {
+        self.events.wants_older_events()
+    }
+
     fn event_floor(&self) -> u64 {
         self.events.floor()
     }

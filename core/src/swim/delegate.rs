@@ -149,6 +149,11 @@ pub trait Delegate {
     }
     /// Returns true if the sender of this part of a push/pull wants older events in the answer.
     fn wants_older_events(&self, state: &[u8]) -> bool;
+    /// Returns true if the delegate's own part of a push/pull asks for older events.
+    #[doc(hidden)]
+    fn requests_older_events(&self) -> bool {
+        false
+    }
     /// The Lamport time before which the delegate ignores user events.
     fn event_floor(&self) -> u64 {
         0
@@ -240,6 +245,7 @@ pub(crate) struct RecordingDelegate {
     pub state_with_withheld_events: Option<Vec<u8>>,
     pub event_floor: u64,
     pub event_bytes: usize,
+    pub skips_all_events: bool,
     pub accepts_range_digests: bool,
     pub wants_older_events: bool,
 }
@@ -361,6 +367,9 @@ impl Delegate for RecordingDelegate {
     }
     fn event_floor(&self) -> u64 {
         self.event_floor
+    }
+    fn skips_all_events(&self) -> bool {
+        self.skips_all_events
     }
     fn event_bytes(&self) -> usize {
         self.event_bytes

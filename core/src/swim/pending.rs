@@ -87,8 +87,8 @@ pub enum Exchange {
     Offer(Arc<Facts>),
     /// A push/pull with range digests, and its purpose: `PushPull`, `Join` or `Preview`.
     Ranges(Box<(Exchange, Request)>),
-    /// The last step of a push/pull with range digests, which sends the entries that the peer lacks. It has
-    /// no reply.
+    /// The last step of a push/pull with range digests, which sends the entries that the peer lacks. No
+    /// reply is read.
     FollowUp,
     /// A message of the delegate, which has no answer.
     UserMessage(SocketAddr),

@@ -45,6 +45,8 @@ pub enum Timer {
     Join(u64),
     /// Read the list of another target of a join, because the first ones have not answered yet.
     NextPreview,
+    /// Fetch the missed events from a second target of a join, because the first is slow.
+    SecondDownload,
     /// Take the next step in choosing this node's own address.
     Address,
     /// The connectivity check that a host has requested on this stream has timed out: report the failure.

@@ -3,10 +3,13 @@
 mod gateways;
 mod joins;
 mod leaves;
+mod rejoins;
+mod repairs;
 mod rotation;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::time::Duration;
 
 use fyrd_core::rotation::Plan;
@@ -14,7 +17,7 @@ use fyrd_core::serf::{Command, RetryJoin, Seeds};
 use fyrd_core::swim::profile::Profile;
 use fyrd_keys::{Cipher, Key};
 use fyrd_sim::link::Link;
-use fyrd_sim::{HostId, World, WorldConfig};
+use fyrd_sim::{HostId, Tapped, World, WorldConfig};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 
@@ -102,6 +105,26 @@ fn send_event(world: &mut World, from: HostId, name: &str, payload: Vec<u8>) {
     );
 }
 
+/// Sends an event for each number, with the number as its name and 300 incompressible bytes, 20 a second.
+fn send_large_events(world: &mut World, from: HostId, numbers: Range<usize>) {
+    let mut rng = Xoshiro256PlusPlus::seed_from_u64(numbers.start as u64);
+    for name in numbered(numbers) {
+        send_event(world, from, &name, (0..300).map(|_| rng.random()).collect());
+        world.run_for(millis(50));
+    }
+}
+
+fn numbered(numbers: Range<usize>) -> Vec<String> {
+    numbers.map(|number| number.to_string()).collect()
+}
+
+/// Takes the tapped stream messages that were sent to a host.
+fn streams_to(world: &mut World, host: HostId) -> Vec<Tapped> {
+    let mut packets = world.tapped();
+    packets.retain(|packet| packet.to == world.host(host).addr() && !packet.is_datagram);
+    packets
+}
+
 fn event_names(world: &World, host: HostId) -> Vec<String> {
     let events = world.host(host).user_events();
     events.into_iter().map(|(name, _)| name).collect()
@@ -155,9 +178,7 @@ fn varying_delays_and_short_gaps_lose_no_event_member_or_rotation() {
         run_on_mobile_link(&mut world, far, &mut rng);
         assert_eq!(world.failures(&hosts, &hosts), [], "seed {seed}");
         for &host in &hosts {
-            let mut names = event_names(&world, host);
-            names.sort();
-            assert_eq!(names, sent, "seed {seed}");
+            assert_eq!(event_names(&world, host), sent, "seed {seed}");
         }
     }
 }

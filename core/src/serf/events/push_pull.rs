@@ -56,7 +56,7 @@ impl UserEvents {
             return None;
         }
         let nothing_withheld = Admission::default();
-        Some(self.cache.wire_ring(&nothing_withheld, false))
+        Some(self.cache.wire_ring(&nothing_withheld, self.wants_older_events()))
     }
 
     /// Returns true if this node has no events, and will skip all that its first peer has.
@@ -114,7 +114,7 @@ impl UserEvents {
 
     /// Returns true if peers should also send the events before their last 512 Lamport times. A replay needs
     /// them in its first push/pull, because a later one would bring them after the newer events.
-    fn wants_older_events(&self) -> bool {
+    pub fn wants_older_events(&self) -> bool {
         let is_catching_up = self.ordering.is_catching_up || self.last_cluster.awaits_replay();
         self.cache.wants_older_events(is_catching_up)
     }

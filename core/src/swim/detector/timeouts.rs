@@ -44,6 +44,7 @@ impl Detector {
             }
             Timer::PushPull => self.tick_push_pull(cx),
             Timer::AfterJoin => sync(cx, self.members(), SyncReason::AfterJoin, Peer::Any),
+            Timer::SecondDownload => self.joins.allow_second_download(cx, &liveness.view.members),
             Timer::Gap => {
                 let view = &mut liveness.view;
                 self.gaps.handle_timeout(cx, &view.members, &mut view.repair);

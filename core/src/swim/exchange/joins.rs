@@ -3,7 +3,7 @@
 //!
 //! A host behind NAT may first have to wait for a port at a gateway, which relays for it.
 //!
-//! See [`crate::swim::exchange`] for the term *preview*.
+//! See [`crate::swim::exchange`] for the terms *preview* and *download*.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -16,6 +16,7 @@ use crate::addr::RawAddr;
 use crate::bounds::MAX_PARALLEL_JOINS;
 use crate::envelope::Mismatch;
 use crate::swim::delegate::{Contact, JoinId};
+use crate::swim::exchange::downloads::{Downloads, ReadyTarget};
 use crate::swim::exchange::full_list::encode_state;
 use crate::swim::exchange::ranges;
 use crate::swim::failure::{Cause, Failure};
@@ -68,6 +69,7 @@ pub struct Joins {
     mode: JoinMode,
     /// The number of previews that may run at a time. A timer raises it; it is 0 while that timer is not set.
     max_previews: usize,
+    downloads: Downloads,
     /// The last node that could not be joined because its encryption differs.
     pub mismatch: Option<(SocketAddr, Mismatch)>,
 }
@@ -189,7 +191,13 @@ impl Joins {
             if let Some(name) = name {
                 let seq_no = cx.questions.open(Purpose::Join(id, to, name.clone()));
                 cx.ping_over_stream(to, &name, seq_no, timeout);
-            } else if ranges::are_worthwhile(cx, members) {
+            } else if !ranges::are_worthwhile(cx, members) {
+                dial(cx, members, id, to, self.mode);
+            } else if self.mode == JoinMode::Open && ranges::is_new_and_alone(cx, members) {
+                // This node skips all events that a target has when the request arrives. During a ping to a
+                // distant target, a near one would already list this node, and scripts would send it events.
+                ranges::request(cx, members, Exchange::Join(id, to), to);
+            } else {
                 let seq_no = cx.questions.open(Purpose::Join(id, to, Arc::default()));
                 cx.dial(
                     Exchange::Ping(seq_no),
@@ -197,8 +205,6 @@ impl Joins {
                     ranges::anonymous_ping(seq_no),
                     timeout,
                 );
-            } else {
-                dial(cx, members, id, to, self.mode);
             }
         }
 
@@ -222,18 +228,13 @@ impl Joins {
         (answer, accepts_ranges): (StreamPingResult, bool),
     ) {
         let failure = match answer {
-            StreamPingResult::Ack if accepts_ranges && ranges::are_worthwhile(cx, members) => {
-                let exchange = exchange_for(id, to, self.mode);
-                ranges::request(cx, members, exchange, to);
-                return;
-            }
             StreamPingResult::Failed(failure) if name.is_empty() => failure,
             StreamPingResult::Ack => {
-                dial(cx, members, id, to, self.mode);
+                self.queue_push_pull(cx, members, (id, to), accepts_ranges);
                 return;
             }
             StreamPingResult::NoAck if name.is_empty() => {
-                dial(cx, members, id, to, self.mode);
+                self.queue_push_pull(cx, members, (id, to), false);
                 return;
             }
             // Such a failure says nothing about which node is at the address.
@@ -279,7 +280,7 @@ impl Joins {
         let is_known =
             |name: &str| sought.iter().any(|facts| *facts.name == *name) || members.by_name(name).is_some();
         if at_target.any(|node| !cx.is_me(node.name) && (is_lone_seed || is_known(node.name))) {
-            dial(cx, members, id, to, self.mode);
+            self.queue_push_pull(cx, members, (id, to), false);
             return;
         }
 
@@ -289,6 +290,39 @@ impl Joins {
             Err(_) => unidentified_failure(cx, members, to, name),
         };
         self.end_target(cx, members, id, to, Err(failure));
+    }
+
+    fn queue_push_pull(
+        &mut self,
+        cx: &mut Context<'_>,
+        members: &Members,
+        (join, addr): (JoinId, SocketAddr),
+        accepts_ranges: bool,
+    ) {
+        self.downloads.push(ReadyTarget {
+            join,
+            addr,
+            accepts_ranges,
+        });
+        self.start_due_push_pulls(cx, members);
+    }
+
+    /// Handles [`Timer::SecondDownload`].
+    pub fn allow_second_download(&mut self, cx: &mut Context<'_>, members: &Members) {
+        self.downloads.allow_second();
+        self.start_due_push_pulls(cx, members);
+    }
+
+    fn start_due_push_pulls(&mut self, cx: &mut Context<'_>, members: &Members) {
+        let is_preview = self.mode != JoinMode::Open;
+        for target in self.downloads.take_due(cx, members, is_preview) {
+            if target.accepts_ranges && ranges::are_worthwhile(cx, members) {
+                let exchange = exchange_for(target.join, target.addr, self.mode);
+                ranges::request(cx, members, exchange, target.addr);
+            } else {
+                dial(cx, members, target.join, target.addr, self.mode);
+            }
+        }
     }
 
     /// Records the outcome of the exchange with a target, and contacts the next target or ends the join.
@@ -313,6 +347,8 @@ impl Joins {
                 Err(reason) => join.errors.push((to, reason)),
             }
         }
+        self.downloads.end(id, to);
+        self.start_due_push_pulls(cx, members);
         self.advance(cx, members, id);
     }
 

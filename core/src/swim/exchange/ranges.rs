@@ -2,6 +2,7 @@
 //! (docs/internals/membership.md#range-digests).
 //!
 //! 1. The ack of a stream ping shows whether the peer accepts digests. Any other peer gets the full list.
+//!    A new node skips this step in its first join.
 //! 2. The request has this node's own entry, and the digests of the list that it expects the peer to have.
 //! 3. The reply has the ranges that differ. This node fills in the others from the expected list, so the merge and the
 //!    address checks see the peer's full list.
@@ -34,15 +35,19 @@ const RANGE_BYTES_MAX: usize = 4 << 20;
 /// The maximum number of requests in a row to a peer that defers ranges. It is enough for the largest list.
 const ROUNDS_MAX: u32 = 64;
 
+/// The event floor of a request that wants no events.
+const NO_EVENTS: u64 = u64::MAX;
+
 impl List {
     /// The state that this node expects a peer to have: its own, plus the members and events from its last
-    /// run.
+    /// run. If the request asks for older events, the peer's digests cover them, and so must these.
     fn expected(cx: &Context<'_>, members: &Members) -> List {
+        let with_older_events = cx.delegate.requests_older_events();
         let with_withheld = cx.delegate.state_with_withheld_events();
         List {
             nodes: listed(members).cloned().collect(),
             has_withheld_events: with_withheld.is_some(),
-            state: with_withheld.unwrap_or_else(|| cx.delegate.local_state(false)),
+            state: with_withheld.unwrap_or_else(|| cx.delegate.local_state(with_older_events)),
             unmet: cx.delegate.unmet(),
         }
     }
@@ -69,9 +74,18 @@ pub fn are_enabled(cx: &Context<'_>) -> bool {
 pub fn are_worthwhile(cx: &Context<'_>, members: &Members) -> bool {
     are_enabled(cx)
         && (members.len() >= MIN_MEMBERS_FOR_RANGES
-            || members.has_peer_with_many_events
-            || cx.delegate.event_bytes() > LARGE_EVENT_RING_BYTES
+            || knows_of_many_events(cx, members)
             || members.len() + cx.delegate.unmet().len() >= MIN_MEMBERS_FOR_RANGES)
+}
+
+/// Returns true if this node or a previewed peer has more than [`LARGE_EVENT_RING_BYTES`] of user events.
+pub(super) fn knows_of_many_events(cx: &Context<'_>, members: &Members) -> bool {
+    members.has_peer_with_many_events || cx.delegate.event_bytes() > LARGE_EVENT_RING_BYTES
+}
+
+/// Returns true if this node has no other member and no events, and will skip those of its first peer.
+pub(super) fn is_new_and_alone(cx: &Context<'_>, members: &Members) -> bool {
+    !members.has_others() && cx.delegate.skips_all_events()
 }
 
 /// Encodes a ping without names. Any node acks it, and learns nothing about this node.
@@ -96,7 +110,8 @@ pub struct Reply<'a> {
     contents: Contents<'a>,
 }
 
-/// Starts `exchange` as a push/pull with range digests. The peer at `to` must accept them.
+/// Starts `exchange` as a push/pull with range digests. A peer that does not accept them replies with its
+/// full list.
 pub fn request(cx: &mut Context<'_>, members: &Members, exchange: Exchange, to: SocketAddr) {
     request_in_round(cx, members, exchange, to, 1);
 }
@@ -105,9 +120,8 @@ fn request_in_round(cx: &mut Context<'_>, members: &Members, exchange: Exchange,
     let is_read_only = matches!(exchange, Exchange::Preview(..));
     let me = Subject::member(&cx.config.facts.name);
     // A preview reads only the members, and a new node would download the events only to skip them.
-    let is_new = !members.has_others() && cx.delegate.skips_all_events();
-    let event_floor = if is_read_only || is_new {
-        u64::MAX
+    let event_floor = if is_read_only || is_new_and_alone(cx, members) {
+        NO_EVENTS
     } else {
         cx.delegate.event_floor()
     };
@@ -239,18 +253,29 @@ impl Request {
     }
 
     /// Sends the peer what it lacks, and asks for the deferred ranges. Call this after the peer's list was
-    /// merged. `reply` is `None` if the peer has answered with its full list, because it has restarted or
-    /// stopped accepting digests since its ack. It then gets a full push/pull.
+    /// merged. `reply` is `None` if the peer has answered with its full list, because it accepts no
+    /// digests. It then gets a full push/pull.
     pub fn follow_up(&self, cx: &mut Context<'_>, members: &Members, reply: Option<&Reply<'_>>) {
         let Some(announced) = self.announced else { return };
         let Some(reply) = reply else {
-            full_list::start(cx, members, &full_list::placeholder_facts(cx, self.to));
+            self.push_full_list(cx, members);
             return;
         };
         self.push_missing(cx, members, reply, announced);
         if reply.ranges.verdicts.contains(&DEFERRED) && self.round < ROUNDS_MAX {
             let exchange = Exchange::PushPull(full_list::placeholder_facts(cx, self.to));
             request_in_round(cx, members, exchange, self.to, self.round + 1);
+        }
+    }
+
+    fn push_full_list(&self, cx: &mut Context<'_>, members: &Members) {
+        if self.event_floor == NO_EVENTS {
+            // A new node does not read the reply. It would download the events again, and count as a member
+            // before its other seeds have shown which events are old.
+            let plain = full_list::encode_state(cx, members, false, false);
+            cx.dial(Exchange::FollowUp, self.to, plain, cx.config.profile.tcp_timeout);
+        } else {
+            full_list::start(cx, members, &full_list::placeholder_facts(cx, self.to));
         }
     }
 

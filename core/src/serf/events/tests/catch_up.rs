@@ -290,6 +290,15 @@ fn the_former_cluster_is_recognised_by_a_majority_of_members_or_events() {
 }
 
 #[test]
+fn digests_cover_the_withheld_events_before_the_ring_if_older_events_are_requested() {
+    let mut node = restarted();
+    node.receive(user_event(600, "new", b"", false));
+    assert!(node.serf.requests_older_events());
+    let (slots, _) = node.serf.events.ring_with_withheld().unwrap();
+    assert!(slots.iter().flatten().any(|slot| slot.ltime == 4));
+}
+
+#[test]
 fn after_a_key_change_missed_events_are_accepted_only_if_most_members_match() {
     for (live, expected) in [(&["a"][..], &[][..]), (&["a", "b"], &["event 5 new"])] {
         let mut node = restarted();

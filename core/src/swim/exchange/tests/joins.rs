@@ -348,3 +348,79 @@ fn a_seed_that_lacks_many_members_gets_a_second_push_pull() {
         );
     }
 }
+
+/// A node that is alone, and has more than 32 KiB of events.
+fn node_with_many_events() -> TestNode {
+    let mut node = TestNode::new(&[]);
+    node.env.event_bytes = (32 << 10) + 1;
+    node
+}
+
+/// Joins "n2" to "n4" by their names, lets them ack, and returns the push/pulls that begin.
+fn push_pulls_after_three_acks(node: &mut TestNode, mode: JoinMode) -> Vec<Dial> {
+    let contact = |host| Contact {
+        addr: addr(host),
+        name: Some(format!("n{host}").into()),
+    };
+    node.with(|swim, cx| swim.join(cx, JoinId(1), (2..=4).map(contact).collect(), false));
+    set_mode(node, mode);
+    for ping in node.take_dials() {
+        ack_ping(node, &ping, ACCEPTS_RANGES);
+    }
+    node.take_dials()
+}
+
+#[test]
+fn targets_wait_only_while_the_node_is_alone_and_will_fetch_many_events() {
+    let started = |change: fn(&mut TestNode)| {
+        let mut node = node_with_many_events();
+        change(&mut node);
+        push_pulls_after_three_acks(&mut node, JoinMode::Open).len()
+    };
+    assert_eq!(started(|_| {}), 1);
+    assert_eq!(started(|node| node.add_member(&member(9))), 3);
+    assert_eq!(started(|node| node.env.skips_all_events = true), 3);
+    assert_eq!(started(|node| node.env.event_bytes -= 1), 3);
+    assert_eq!(
+        started(|node| node.env.shared.config.profile.repair_interval = Duration::ZERO),
+        3
+    );
+
+    let previews = push_pulls_after_three_acks(&mut node_with_many_events(), JoinMode::ReadOnly);
+    assert_eq!(previews.len(), 3);
+}
+
+#[test]
+fn the_download_after_a_failed_one_gets_its_full_head_start() {
+    let mut node = node_with_many_events();
+    node.env.shared.config.profile.tcp_timeout = Duration::from_secs(6);
+    let ping = join_by_name(&mut node);
+    ack_ping(&mut node, &ping, ACCEPTS_RANGES);
+    let download = node.take_dial("ranges");
+    node.wait_ms(2000);
+    node.fail(&download, Cause::Reset);
+
+    assert_eq!(push_pulls_after_three_acks(&mut node, JoinMode::Open).len(), 1);
+    node.wait_ms(999);
+    assert!(node.take_dials().is_empty());
+    node.wait_ms(1);
+    assert_eq!(node.take_dial("ranges").to, addr(3));
+}
+
+#[test]
+fn only_the_first_join_of_a_new_node_sends_digests_without_a_ping() {
+    for (is_new, is_alone, mode, expected) in [
+        (true, true, JoinMode::Open, "ranges 10.0.0.2"),
+        (false, true, JoinMode::Open, "ping 10.0.0.2"),
+        (true, false, JoinMode::Open, "ping 10.0.0.2"),
+        (true, true, JoinMode::ReadOnly, "ping 10.0.0.2"),
+    ] {
+        let mut node = node_with_many_events();
+        node.env.skips_all_events = is_new;
+        if !is_alone {
+            node.add_member(&member(9));
+        }
+        begin_join(&mut node, 1, &[2], mode);
+        assert_eq!(next_steps(&mut node), expected);
+    }
+}
