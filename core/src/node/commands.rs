@@ -1,5 +1,7 @@
 //! Executes user commands. Some of them complete only once their broadcast has been sent.
 
+use tracing::warn;
+
 use super::leave::{Broadcast, Leave, Step};
 use super::{CommandId, Node};
 use crate::serf::{Answer, Command, NoAnswer, QueryKey, Tags};
@@ -142,10 +144,30 @@ impl Node {
         self.swim
             .set_gateway_draining(&mut self.shared.at(now, &mut self.serf), true);
         self.swim.begin_leave(&mut self.shared.at(now, &mut self.serf));
+        if self.serf.is_losing_name_vote() {
+            self.leave_unannounced(now, command);
+            return;
+        }
         let token = self.next_token();
         let has_peers = self.serf.begin_leave(now, token);
         let intent = self.pending_broadcast(now, has_peers.then_some(token));
         self.leave = Some(Leave::new(command, intent));
+    }
+
+    /// Completes a leave that only the snapshot records. Its messages name no address, so members would apply
+    /// them to the other node with this name.
+    fn leave_unannounced(&mut self, now: Time, command: CommandId) {
+        warn!(
+            target: "serf",
+            "Not announcing the leave, because members list another host as {}. Give this host a unique name \
+             with -node",
+            self.serf.own_facts().name
+        );
+        self.serf.begin_unannounced_leave(now);
+        self.swim.flush_events(&mut self.shared.at(now, &mut self.serf));
+        self.serf.end_leave();
+        self.leave = Some(Leave::finished());
+        self.answer_command(command, Answer::Done);
     }
 
     pub(super) fn continue_leave(&mut self, now: Time, finished: &[Token]) {

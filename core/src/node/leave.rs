@@ -57,6 +57,14 @@ impl Leave {
         }
     }
 
+    /// A leave that has nothing to broadcast.
+    pub fn finished() -> Leave {
+        Leave {
+            commands: Vec::new(),
+            stage: Stage::Finished,
+        }
+    }
+
     /// Makes another command wait for the end of the leave. Returns false if the leave is already over.
     pub fn add_command(&mut self, command: CommandId) -> bool {
         let is_over = matches!(self.stage, Stage::Finished);

@@ -333,10 +333,20 @@ impl Serf {
     /// another member can receive the intent. [`Serf::take_finished_broadcasts`] then returns `token` when its gossip
     /// has finished.
     pub fn begin_leave(&mut self, now: Time, token: Token) -> bool {
-        self.flush_queued_events(now);
-        self.cx.is_leaving = true;
+        self.begin_unannounced_leave(now);
         let name = Arc::clone(&self.cx.facts.name);
         self.force_leave(now, &name, false, token)
+    }
+
+    /// Like [`Serf::begin_leave`], but without the intent.
+    pub(crate) fn begin_unannounced_leave(&mut self, now: Time) {
+        self.flush_queued_events(now);
+        self.cx.is_leaving = true;
+    }
+
+    /// Returns true if the running vote on this node's name is going against it.
+    pub(crate) fn is_losing_name_vote(&self) -> bool {
+        self.queries.is_losing_name_vote(&self.cx)
     }
 
     /// Returns true if this node has begun to leave.

@@ -51,6 +51,7 @@ mod trouble;
 mod tunnels;
 mod unready;
 mod wan_outages;
+mod wrong_leaves;
 
 use std::time::Duration;
 

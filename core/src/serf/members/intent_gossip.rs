@@ -190,7 +190,11 @@ impl MemberList {
             self.merge_left_member(cx, node, ltimes.get(node).map_or(0, |ltime| *ltime));
         }
         for (node, ltime) in ltimes.into_iter().filter(|(node, _)| !left.contains(node)) {
-            self.handle_join(cx, &JoinIntent { ltime, node });
+            // This node would pass the time on as that of the leave, which would then override the
+            // member's return and a later failure on all peers.
+            if self.status_of(node) != Some(MemberStatus::Left) {
+                self.handle_join(cx, &JoinIntent { ltime, node });
+            }
         }
 
         // Other peers may still gossip the leave that ended this node's last run, so override it with a join.

@@ -133,6 +133,10 @@ impl MemberList {
         if let Some(known) = known.filter(|known| known.status == Left) {
             entry.facts = known.facts;
             entry.joined_at_secs = known.joined_at_secs;
+            // With the time of a later join, the old leave would override the failure that peers have seen.
+            if entry.status == Alive && gone != State::Left {
+                entry.status_ltime = known.status_ltime;
+            }
         }
 
         if !entry.is_gone() {

@@ -41,6 +41,16 @@ impl NameVote {
         self.votes_for_this_node += u32::from(addr == Some(me));
     }
 
+    /// Returns true if this node would lose its name by the responses so far.
+    pub(super) fn is_losing(&self, cx: &Context) -> bool {
+        !keeps_name(
+            cx.facts.socket(),
+            self.other_node_addr,
+            self.votes_for_this_node,
+            self.responses,
+        )
+    }
+
     /// Ends the vote. If this node loses its name, it has to stop.
     pub(super) fn end(self, cx: &mut Context) {
         let NameVote {

@@ -295,6 +295,12 @@ impl Queries {
             .any(|query| matches!(query.owner, QueryOwner::Vote(_)))
     }
 
+    /// Returns true if the running vote on this node's name is going against it.
+    pub fn is_losing_name_vote(&self, cx: &Context) -> bool {
+        let mut running = self.own.running.values();
+        running.any(|query| matches!(&query.owner, QueryOwner::Vote(vote) if vote.is_losing(cx)))
+    }
+
     pub fn own_query_count(&self) -> usize {
         self.own.running.len()
     }

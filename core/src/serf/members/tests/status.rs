@@ -111,6 +111,27 @@ fn a_stale_report_about_a_left_member_changes_nothing() {
 }
 
 #[test]
+fn an_unconfirmed_return_keeps_the_time_of_the_old_leave_unless_the_member_leaves_again() {
+    let stored_ltime = |end: fn(&mut TestNode)| {
+        let mut node = cluster(&["a"]);
+        node.leave_intent("a", 3);
+        node.left("a");
+        node.serf.member_joined(node.now, &facts_of("a"), false);
+        node.push_pull(state_with_intent("a", 5));
+        end(&mut node);
+        assert_eq!(node.members(), "a left");
+        node.stored().members[0].status_ltime
+    };
+    assert_eq!(stored_ltime(|node| node.dead("a")), 3);
+    assert_eq!(stored_ltime(|node| node.left("a")), 5);
+    let force_leave = |node: &mut TestNode| {
+        node.leave_intent("a", 7);
+        node.dead("a");
+    };
+    assert_eq!(stored_ltime(force_leave), 7);
+}
+
+#[test]
 fn a_member_counts_as_restarting_for_two_minutes_after_a_graceful_leave() {
     let mut node = cluster(&["a", "b", "c", "d", "e"]);
     node.left("a");
