@@ -21,6 +21,9 @@ jobs:
     steps:
       - run: apt-get update && apt-get install -y --no-install-recommends ca-certificates curl gcc git libc6-dev
       - uses: actions/checkout@v5
+        with:
+          # The upgrade test compiles the last release.
+          fetch-depth: 0
       - uses: dtolnay/rust-toolchain@1.95
         with:
           components: rustfmt, clippy

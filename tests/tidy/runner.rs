@@ -8,6 +8,7 @@ use std::process::Command;
 struct Sandbox {
     directory: tempfile::TempDir,
     timeout: &'static str,
+    is_ci: bool,
 }
 
 impl Sandbox {
@@ -16,6 +17,7 @@ impl Sandbox {
         let sandbox = Sandbox {
             directory: tempfile::tempdir().expect("a directory"),
             timeout: "600",
+            is_ci: false,
         };
         let script = include_str!("../run").replacen("\nflaky=(", &format!("\nflaky=({flaky} "), 1);
         sandbox.write("tests/run", &script);
@@ -25,6 +27,8 @@ impl Sandbox {
         );
         // Keeps the script from installing anything.
         sandbox.write("cc", "#!/bin/sh\n");
+        sandbox.write("id", "#!/bin/sh\necho 1000\n");
+        sandbox.write("sudo", "#!/bin/sh\ncat >/dev/null\n");
         sandbox
     }
 
@@ -51,12 +55,14 @@ impl Sandbox {
         self.write("program", &program);
     }
 
-    /// The output of `tests/run KIND`, and whether it succeeds.
-    fn run(&self, kind: &str) -> (String, bool) {
+    /// The output of `tests/run` with these arguments, and whether it succeeds.
+    fn run(&self, arguments: &str) -> (String, bool) {
         let path = std::env::var("PATH").unwrap_or_default();
         let output = Command::new("bash")
             .arg(self.directory.path().join("tests/run"))
-            .arg(kind)
+            .args(arguments.split(' '))
+            .env("CI", self.is_ci.to_string())
+            .env("SECONDS", "6000")
             .env("PATH", format!("{}:{path}", self.directory.path().display()))
             .env("FYRD_TEST_TIMEOUT", self.timeout)
             .output()
@@ -171,4 +177,52 @@ fn a_run_fails_if_its_tools_cannot_be_installed() {
         let (said, succeeds) = sandbox.run(kind);
         assert!(!succeeds && said.contains("=== FAILED"), "{said}");
     }
+}
+
+#[test]
+fn a_skipped_test_fails_the_run_only_in_ci() {
+    for arguments in ["agent", "windows", "upgrade last", "upgrade semver", "install"] {
+        for is_ci in [false, true] {
+            let mut sandbox = Sandbox::new("");
+            sandbox.is_ci = is_ci;
+            sandbox.test(Some(", root"), "true");
+            for program in ["git", "rustc", "rustup"] {
+                sandbox.write(program, "#!/bin/sh\nexit 1\n");
+            }
+            for program in ["mypy", "python3", "ruff", "unshare"] {
+                sandbox.write(program, "#!/bin/sh\n");
+            }
+
+            let (said, succeeds) = sandbox.run(arguments);
+            assert!(said.contains("=== Left out"), "{arguments}: {said}");
+            assert_eq!(succeeds, !is_ci, "{arguments}: {said}");
+        }
+    }
+}
+
+#[test]
+fn ci_passes_without_the_tools_of_other_kinds() {
+    let mut sandbox = Sandbox::new("");
+    sandbox.is_ci = true;
+    sandbox.test(Some(", slow"), "true");
+    for program in ["git", "rustc", "rustup", "unshare"] {
+        sandbox.write(program, "#!/bin/sh\nexit 1\n");
+    }
+
+    let (said, succeeds) = sandbox.run("slow");
+    assert!(
+        succeeds && said.ends_with("1 passed, 0 failed, 0 skipped\n"),
+        "{said}"
+    );
+}
+
+#[test]
+fn headings_continue_the_elapsed_time_of_the_caller() {
+    let sandbox = Sandbox::new("");
+    sandbox.test(Some(", slow"), "true");
+    let (said, _) = sandbox.run("slow");
+
+    // The sandbox starts at 100 minutes.
+    let is_timed = |line: &&str| line.starts_with("[10") && line.contains("] === ");
+    assert_eq!(said.lines().filter(is_timed).count(), 3, "{said}");
 }

@@ -1,12 +1,16 @@
 #!/usr/bin/env bash
-# A release without stored keyrings opens a snapshot of this version, with a stored keyring and waiting handler runs, and this version
+# A release opens a snapshot of this version, with a stored keyring and waiting handler runs, and this version
 # continues from it afterwards.
 #
-#   tests/upgrade/downgrade.sh [OLD_BINARY [NEW_BINARY]]    without arguments, both come from the packages of tests/deb
+#   tests/upgrade/downgrade.sh RELEASE [OLD_BINARY [NEW_BINARY]]    by default, the binaries come from the packages of tests/deb
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 
-release=cddc54e
+release=${1:?the commit of a release}
+# 9f21adf1 is the first release with stored keyrings and handler queues.
+reads_all_state=true
+if git merge-base --is-ancestor "$release" 9f21adf1^; then reads_all_state=false; fi
+
 work=$(mktemp -d)
 declare -A pids
 finish() {
@@ -18,17 +22,13 @@ trap finish EXIT
 fail() { echo "tests/upgrade/downgrade.sh: $*" >&2; tail -n 30 "$work"/*.log >&2; exit 1; }
 trap 'fail "line $LINENO fails"' ERR
 
-# Prints the path of the binary in a package.
+# Prints the path of the binary in a package. `unpack NAME [COMMIT]`
 unpack() {
-    dpkg-deb --extract "$2" "$work/$1"
-    echo "$work/$1/usr/bin/fyrd"
+    local package
+    package=$(tests/deb "${@:2}") && dpkg-deb --extract "$package" "$work/$1" && echo "$work/$1/usr/bin/fyrd"
 }
-if [ $# = 0 ] && ! git cat-file -e "$release^{commit}" 2>/dev/null; then
-    echo 'Left out, because the history lacks the released versions'
-    exit
-fi
-old=$(realpath "${1:-$(unpack old "$(tests/deb $release)")}")
-new=$(realpath "${2:-$(unpack new "$(tests/deb)")}")
+new=$(realpath "${3:-$(unpack new)}")
+old=$(realpath "${2:-$(unpack old "$release")}")
 cd "$work"
 
 network=127.$((RANDOM % 200 + 20)).$((RANDOM % 250))
@@ -75,9 +75,15 @@ stored=$(cat b/.keyring-1 b/.keyring-2 | cksum)
 grep -q "${addresses[a]}:17946" inspected || fail "$release does not find the member: $(cat inspected)"
 [ ! -s warnings ] || fail "$release warns: $(cat warnings)"
 
-# The release does not read the stored keyring, so it needs the current key. It rejoins by the snapshot alone.
+# The release rejoins by the snapshot alone. An operator's configuration still has the original key.
 : >b.log
-start b "$old" "$second"
+if $reads_all_state; then
+    start b "$old" "$first"
+    eventually handled b 2
+    eventually handled b 3
+else
+    start b "$old" "$second"
+fi
 eventually both_alive b
 ask a event -coalesce=false deploy 4 >/dev/null
 eventually handled b 4

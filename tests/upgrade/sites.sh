@@ -8,10 +8,6 @@ cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 . tests/support/on_hosts.sh
 
 release=cddc54e
-if ! git cat-file -e "$release^{commit}" 2>/dev/null; then
-    echo 'Left out, because the history lacks the released versions'
-    exit
-fi
 old=$(tests/deb $release)
 new=$(tests/deb)
 key=$(target/dist/files/bin/fyrd keygen)

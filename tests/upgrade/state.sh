@@ -1,19 +1,18 @@
 #!/usr/bin/env bash
 # Upgrades a host whose current key is only in its stored keyring, while handler runs are queued. It must rejoin with that
 # key, and run each queued event once and in order.
+#
+#   tests/upgrade/state.sh RELEASE
+#
 # shellcheck disable=SC2016 # The shells of the hosts expand these scripts.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 # shellcheck source=SCRIPTDIR/../support/on_hosts.sh
 . tests/support/on_hosts.sh
 
-release=9f21adf1
-if ! git cat-file -e "$release^{commit}" 2>/dev/null; then
-    echo 'Left out, because the history lacks the released versions'
-    exit
-fi
-old=$(tests/deb $release)
+release=${1:?the commit of a release}
 new=$(tests/deb)
+old=$(tests/deb "$release")
 configured=$(target/dist/files/bin/fyrd keygen)
 rotated=$(target/dist/files/bin/fyrd keygen)
 
@@ -50,12 +49,13 @@ eventually 'the first run blocks the others' 2 'test "$(cat /var/lib/fyrd/begun)
 
 said=$(install_on 2 "$new")
 ! grep '^fyrd:' <<<"$said" || fail 'the upgrade complains'
+eventually 'the new binary runs' 2 'test /proc/"$(systemctl show --property=MainPID --value fyrd)"/exe -ef /usr/bin/fyrd'
 both_alive 'after the upgrade'
 on 2 "fyrd keys list -print | grep -F '$rotated' | grep -qF '[2/2]'" || fail 'the upgrade loses the stored keyring'
 on 2 'touch /var/lib/fyrd/go; fyrd event -coalesce=false deploy 4' >/dev/null
 eventually 'each event is handled once, in order' 2 'seq 4 | cmp - /var/lib/fyrd/begun'
 
-# The new version adds key slots to the old keyring.
+# The new version writes to the old keyring, and adds key slots if it has none.
 on 1 'fyrd keys rotate' >/dev/null
 tests/hosts.sh reboot "$hosts" 2
 both_alive 'after another rotation and a reboot'
