@@ -48,16 +48,23 @@ class Agent:
     the agent fails, the end of the file is shown. `gate` is the reading end of a pipe: the agent starts when the other
     end is closed."""
 
-    # In production each host has its own disk. On one shared disk, the agents' syncs wait for each other.
-    state = Path("/dev/shm")
+    # The default parent of the agents' directories. Unlike /tmp, it is on a disk, so syncs take time as in production.
+    state = Path("/var/tmp")
 
     def __init__(
-        self, binary: str, name: str, network: Network, place: int, options: Iterable[str], gate: int | None = None
+        self,
+        binary: str,
+        name: str,
+        network: Network,
+        place: int,
+        options: Iterable[str],
+        gate: int | None = None,
+        state: Path | None = None,
     ):
         self.name, self.network = name, network
         self.bind = f"{network.address(place)}:7946"
         self.rpc = (network.rpc_address, RPC_PORT + place)
-        self.folder = tempfile.TemporaryDirectory(dir=Agent.state)
+        self.folder = tempfile.TemporaryDirectory(dir=state or Agent.state)
         keyring = f"{self.folder.name}/keyring"
         with open(os.open(keyring, os.O_WRONLY | os.O_CREAT, 0o600), "w", encoding="ascii") as file:
             json.dump([KEY], file)

@@ -17,7 +17,7 @@ OPTIONS = ["-tag=role=web", "-tag=dc=east", "-retry-interval=2s"]
 # Gossip about the last phase has ended after this time.
 SETTLE_S = 10.0
 REST_S = 30.0
-# The restart phase includes this time after the last member is back.
+# Gossip about a restart continues after the last member is back.
 AFTER_RESTART_S = 5.0
 NUMBERS = iter(range(1, 250))
 
@@ -31,14 +31,16 @@ UNITS = {"s": "duration, s", "cpu": "CPU time, ms", "sent": "sent, kB", "memory"
 
 
 @contextlib.contextmanager
-def phase(name: str, cluster: Cluster, found: dict[str, float]) -> Iterator[None]:
-    """Adds the costs of a phase per agent, unless it fails."""
+def phase(name: str, cluster: Cluster, found: dict[str, float], tail_s: float = 0.0) -> Iterator[None]:
+    """Adds the costs of a phase per agent, unless it fails. CPU time and traffic include the next `tail_s` seconds."""
     before = {agent.pid: cpu_s(agent.pid) for agent in cluster.agents}
     begin = cluster.networks[0].traffic()
     yield
+    seconds = time.perf_counter() - begin.at
+    time.sleep(tail_s)
     end, count = cluster.networks[0].traffic(), len(cluster.agents)
     used = sum(cpu_s(agent.pid) - before.get(agent.pid, 0.0) for agent in cluster.agents)
-    costs = {"s": end.at - begin.at, "cpu": 1000 * used / count, "sent": (end.bytes - begin.bytes) / 1000 / count}
+    costs = {"s": seconds, "cpu": 1000 * used / count, "sent": (end.bytes - begin.bytes) / 1000 / count}
     found.update({f"{name}_{unit}": value for unit, value in costs.items()})
     print(f"  {name}:", ", ".join(f"{unit} {figures.number(value)}" for unit, value in costs.items()), flush=True)
 
@@ -89,12 +91,11 @@ def measure(cluster: Cluster, count: int, limit: float, found: dict[str, float])
     with phase("rest", cluster, found):
         time.sleep(REST_S)
     found["rest_memory"] = private_mb(cluster.agents)
-    with phase("restart", cluster, found):
+    with phase("restart", cluster, found, AFTER_RESTART_S):
         begin = time.perf_counter()
         for agent in cluster.agents[count - max(1, count // 10) :]:
             agent.restart()
         wait_for_all_alive(cluster, limit, begin)
-        time.sleep(AFTER_RESTART_S)
 
 
 def table(results: dict[str, dict[str, float]]) -> str:
@@ -109,7 +110,7 @@ def table(results: dict[str, dict[str, float]]) -> str:
 
 def run(binaries: dict[str, str], count: int, limit: float, directory: Path) -> None:
     outrank_agents()
-    about = figures.machine(binaries)
+    about = figures.machine(binaries) | figures.storage(Agent.state)
     samples = figures.Samples()
     results: dict[str, dict[str, float]] = {name: {} for name in binaries}
     for name, binary in binaries.items():

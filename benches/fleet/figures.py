@@ -148,6 +148,12 @@ def machine(binaries: dict[str, str]) -> dict[str, object]:
     }
 
 
+def storage(directory: Path) -> dict[str, object]:
+    """Where the agents keep their state, and on which file system."""
+    kind = first_line("findmnt", "--noheadings", "--output=FSTYPE", "--target", str(directory))
+    return {"snapshots in": f"{directory} ({kind})"}
+
+
 def write(folder: Path, name: str, about: dict[str, object], samples: Samples, text: str) -> None:
     """Writes a file for people, and a file with all samples for programs."""
     folder.mkdir(parents=True, exist_ok=True)

@@ -135,6 +135,9 @@ def rest(contenders: Contenders, plan: Plan) -> None:
 
 def event(contenders: Contenders, plan: Plan) -> None:
     """Sends an event from a random agent to all others. Both contenders use the same agents."""
+    for contender in contenders:
+        contender.cluster.wait_for_host_keys()
+
     chosen = random.Random(7)
     for turn in range(plan.events):
         place = chosen.randrange(1 << 30)

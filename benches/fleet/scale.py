@@ -131,7 +131,7 @@ def measure(cluster: Cluster, network: Network, count: int, group: int, minutes:
 
 
 def run(binary: str, count: int, group: int, minutes: float, results: Path) -> None:
-    about = figures.machine({figures.OURS: binary})
+    about = figures.machine({figures.OURS: binary}) | figures.storage(Agent.state)
     network = Network(1)
     cluster = Cluster([network], [binary] * count, [])
     try:
