@@ -137,6 +137,7 @@ def event(contenders: Contenders, plan: Plan) -> None:
     """Sends an event from a random agent to all others. Both contenders use the same agents."""
     for contender in contenders:
         contender.cluster.wait_for_host_keys()
+    time.sleep(plan.settle)
 
     chosen = random.Random(7)
     for turn in range(plan.events):
