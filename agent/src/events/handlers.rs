@@ -18,6 +18,7 @@
 mod leave;
 mod owners;
 mod queue;
+mod removal;
 mod run;
 #[cfg(all(test, unix))]
 mod scenario_tests;
@@ -190,7 +191,7 @@ pub struct HandlerStatistics {
     /// Runs that the agent killed at their timeout, and runs that were interrupted because their host or
     /// container stopped.
     pub killed: u64,
-    /// Events that were dropped because too many were waiting.
+    /// Runs that were lost before their start, for example because the queue was full.
     pub dropped: u64,
     /// Responses to queries that could not be sent.
     pub unsent: u64,
@@ -370,7 +371,9 @@ impl Handlers {
         if self.has_once_handler_for(event) {
             self.reassign_jobs().await;
         }
+        let mut queued = Vec::new();
         for (handler, event) in self.matching_handlers(event) {
+            queued.push(Arc::clone(&handler.id));
             let stored = reserved.take(&handler);
             let job = Job::new(handler, event, stored);
             if job.handler.spec.conditions.once.is_some() {
@@ -379,8 +382,7 @@ impl Handlers {
                 job.enqueue(&self.shared);
             }
         }
-        // A reload may have removed a handler while the event was held for coalescing.
-        self.cancel_reserved_runs(reserved);
+        reserved.remove_rest(&self.shared, event, &queued);
     }
 
     /// The handlers whose conditions match, each with the event reduced to the members that it selects. A
@@ -407,7 +409,10 @@ impl Handlers {
             .matching_handlers(query)
             .into_iter()
             .map(|(handler, ..)| handler);
-        let (chain, full): (Vec<_>, Vec<_>) = matched.partition(|handler| handler.reserve_queue_slot(query));
+        let (chain, full): (Vec<_>, Vec<_>) = matched.partition(|handler| handler.queue_usage.try_add(query));
+        for handler in &full {
+            handler.record_full_queue();
+        }
         let mut reason = if full.is_empty() {
             NoAnswer::NoHandler
         } else {
@@ -598,13 +603,8 @@ impl Handler {
         }
     }
 
-    /// Reserves queue space for an event. Returns false, and counts the event as dropped, if the queue is
-    /// full.
-    fn reserve_queue_slot(self: &Rc<Self>, event: &Event) -> bool {
-        if self.queue_usage.try_add(event) {
-            return true;
-        }
-
+    /// Counts and logs an event that is dropped because the queue is full.
+    fn record_full_queue(self: &Rc<Self>) {
         increment(&self.dropped);
         let logs = self.drop_log_throttle.allows(Instant::now());
         self.has_unlogged_drops.set(!logs);
@@ -621,7 +621,6 @@ impl Handler {
                 handler.log_drops();
             }));
         }
-        false
     }
 
     /// Releases the queue space of an event whose run has started or was cancelled.

@@ -26,21 +26,6 @@ use fyrd_runtime::members::quorum_members;
 /// seconds.
 const SIMULTANEOUS_JOIN_WINDOW: Duration = Duration::from_secs(10);
 
-/// The reason why this host skips a once job that peers may expect it to run.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum SkipReason {
-    /// The event was sent while this host was out of the cluster.
-    SentWhileAbsent,
-    /// This host is isolated and cannot keep the job until that ends: too many jobs wait, or the handler was
-    /// removed.
-    Isolated,
-    NoQuorum,
-    /// The agent is shutting down. The job stays in the snapshot, and runs after the restart.
-    Postponed,
-    /// The agent is shutting down, and cannot store the job in a snapshot.
-    Dropped,
-}
-
 /// The host that must run a once job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Owner {

@@ -380,3 +380,24 @@ fn a_broken_handler_is_diagnosed_when_loaded_and_when_run() {
         });
     }
 }
+
+#[test]
+fn runs_dropped_for_a_missing_directory_are_counted_and_logged_without_a_snapshot() {
+    let agent = builder("a").with_file("hold", "").start();
+    let script = "#!/bin/sh\necho run >>runs; while [ -e hold ]; do sleep 0.05; done\n";
+    install(&agent.file("handlers/user"), script);
+    agent.wait_for_log("/handlers: 1");
+    let shows = |counters: &str| agent.cli(&["info"]).stdout.contains(counters);
+    for name in ["first", "second", "third"] {
+        agent.cli(&["event", "-coalesce=false", name]).success();
+    }
+    until("two runs wait", || {
+        shows("queued=2 ") && agent.lines("runs").len() == 1
+    });
+
+    fs::rename(agent.file("handlers"), agent.file("old")).expect("the directory");
+    fs::remove_file(agent.file("hold")).expect("the marker");
+
+    agent.wait_for_log("Dropping queued runs whose handler file is missing: 2 (");
+    assert!(shows("done=1 failed=0 ended=0 dropped=2"));
+}

@@ -17,8 +17,10 @@ use std::sync::Arc;
 use tracing::{info, warn};
 
 use super::queue::Job;
+use super::removal::Removal;
+use super::skipped::SkipReason;
 use super::{Handler, Handlers, Shared};
-use crate::events::once::{Owner, OwnerView, OwnersAtArrival, SkipReason};
+use crate::events::once::{Owner, OwnerView, OwnersAtArrival};
 use crate::events::standby::{STANDBY_JOBS_MAX, StandbyJobs};
 use fyrd_core::node::Node;
 use fyrd_core::serf::{Event, Member, MemberEventKind};
@@ -298,7 +300,7 @@ impl Job {
         match owner {
             Owner::Me => self.enqueue(shared),
             Owner::Other(owner) => {
-                shared.remove_stored_run(self.stored_id.take());
+                shared.remove_stored_run(self.stored_id.take(), Removal::NotOwned);
                 handler.unqueued_jobs.borrow_mut().standby.remember_for_takeover(
                     clock::now(),
                     self.detach(),
@@ -317,15 +319,8 @@ impl Job {
         }
     }
 
-    fn skip(self, shared: &Shared, reason: SkipReason) {
-        if self.may_be_owned_locally(shared) {
-            shared.skipped_jobs.record(reason, &self.handler, &self.event);
-        }
-        shared.remove_stored_run(self.stored_id);
-    }
-
     /// True if this host has stored the job, or would own it if peers listed this host as alive.
-    fn may_be_owned_locally(&self, shared: &Shared) -> bool {
+    pub(super) fn may_be_owned_locally(&self, shared: &Shared) -> bool {
         self.stored_id.is_some() || self.handler.would_own(shared, &self.event)
     }
 

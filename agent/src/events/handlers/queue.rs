@@ -10,9 +10,10 @@ use std::sync::Arc;
 
 use tracing::warn;
 
+use super::removal::Removal;
 use super::schedule::{Persistence, Schedule, Step, Ticket};
+use super::skipped::SkipReason;
 use super::{Handler, Shared};
-use crate::events::once::SkipReason;
 use fyrd_core::serf::Event;
 use fyrd_runtime::snapshot::{RunId, Stage};
 
@@ -51,8 +52,8 @@ impl Job {
     /// Queues a run that this host must execute, or drops it if the handler's queue is full. A once job
     /// confirms its quorum first.
     pub fn enqueue(self, shared: &Rc<Shared>) {
-        if !self.handler.reserve_queue_slot(&self.event) {
-            shared.remove_stored_run(self.stored_id);
+        if !self.handler.queue_usage.try_add(&self.event) {
+            shared.remove_stored_run(self.stored_id, Removal::QueueFull(&self.handler));
             return;
         }
         let ticket = shared.schedule.borrow_mut().reserve(&self.handler.lane);
@@ -61,15 +62,6 @@ impl Job {
         } else {
             shared.start_task(self.confirm_quorum(Rc::clone(shared), ticket));
         }
-    }
-
-    /// Records for the log that the shutdown has kept this run from starting.
-    pub fn record_skipped_at_shutdown(&self, shared: &Shared) {
-        let reason = match self.stored_id {
-            Some(_) if shared.is_snapshot_writable() => SkipReason::Postponed,
-            _ => SkipReason::Dropped,
-        };
-        shared.skipped_jobs.record(reason, &self.handler, &self.event);
     }
 
     /// Stores the run in the snapshot, and puts it into the queue position that `ticket` has reserved.
@@ -105,7 +97,7 @@ impl Job {
             self.record_skipped_at_shutdown(&shared);
             shared.schedule.borrow_mut().postpone_after(&handler.lane, ticket);
         } else {
-            shared.remove_stored_run(self.stored_id);
+            self.skip(&shared, SkipReason::NoQuorum);
         }
 
         handler.release_queue_slot(&self.event);
@@ -195,6 +187,7 @@ mod tests {
             host.become_ready();
             assert_eq!(host.settle().await, runs, "{once}, {stage:?}, {cluster:?}");
             assert_eq!(host.stored_stages(), []);
+            assert_eq!(host.handlers.statistics()[&job.text].dropped, 1 - runs);
             host.stop().await;
         }
     }

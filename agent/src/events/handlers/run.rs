@@ -9,6 +9,8 @@ use std::time::{Duration, Instant};
 use tracing::{debug, error, info, warn};
 
 use super::queue::Job;
+use super::removal::Removal;
+use super::skipped::SkipReason;
 use super::{Handler, LOGGED_OUTPUT_MAX_BYTES, Shared, increment};
 use crate::events::filter::event_kind_name;
 use crate::events::once::{Owner, OwnerView};
@@ -73,7 +75,8 @@ impl Handler {
     /// Runs the handler's script for a queued event, unless the run no longer applies, and updates the
     /// snapshot. Returns the reason to report if the event is a query that gets no response.
     pub(super) async fn run(&self, shared: &Shared, mut job: Job) -> NoAnswer {
-        let is_due = self.should_run(shared, &job.event).await;
+        let is_wanted = self.should_run(shared, &job.event).await;
+        let is_due = is_wanted && self.wait_for_file().await;
         if is_due {
             tmpdir::prepare().await;
         }
@@ -90,7 +93,12 @@ impl Handler {
             return NoAnswer::Failed;
         }
         if !is_due {
-            shared.remove_stored_run(job.stored_id);
+            let reason = if is_wanted {
+                Removal::Lost(&job, SkipReason::FileMissing)
+            } else {
+                Removal::NotOwned
+            };
+            shared.remove_stored_run(job.stored_id, reason);
             return NoAnswer::NoHandler;
         }
 
@@ -116,8 +124,8 @@ impl Handler {
         if !is_finished && job.can_retry(shared) {
             job.retry_after_restart(shared);
         } else {
-            shared.remove_stored_run(job.retry_id);
-            shared.remove_stored_run(job.stored_id);
+            shared.remove_stored_run(job.retry_id, Removal::Finished);
+            shared.remove_stored_run(job.stored_id, Removal::Finished);
         }
         reason
     }
@@ -127,9 +135,11 @@ impl Handler {
             return false;
         }
         // For other events, the owner was found before the run was scheduled.
-        if matches!(**event, Event::Query { .. }) && !self.should_handle_query(shared, event).await {
-            return false;
-        }
+        !matches!(**event, Event::Query { .. }) || self.should_handle_query(shared, event).await
+    }
+
+    /// Waits until the handler's file, if it has one, can be executed. Returns false if that file is gone.
+    async fn wait_for_file(&self) -> bool {
         match &self.spec.file {
             Some(file) => directory::wait_until_written(file).await,
             None => true,

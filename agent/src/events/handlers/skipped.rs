@@ -1,7 +1,7 @@
-//! Logs the once jobs that this host skips although peers may expect it to run them. A host that catches up
-//! on missed events can skip hundreds, so they are summarised in one log line for each reason.
+//! Logs the runs that this host skips although it may be expected to execute them. One fault can cost
+//! hundreds, so they are summarised in one log line for each reason.
 //!
-//! See [`crate::events`] for the terms *once job* and *owner*.
+//! See [`crate::events`] for the terms *run*, *once job* and *owner*.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use tracing::warn;
 
 use super::Handler;
-use crate::events::once::SkipReason;
+use crate::events::filter::event_kind_name;
 use fyrd_core::serf::Event;
 use fyrd_runtime::panics::isolate_task;
 
@@ -23,9 +23,34 @@ const LOG_DELAY: Duration = Duration::from_secs(4);
 /// The maximum number of jobs that one log line names.
 const MAX_JOBS_PER_LINE: usize = 20;
 
-/// The skipped jobs that have not been logged yet, by reason.
+/// The reason why this host skips a run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum SkipReason {
+    /// The event of a once job was sent while this host was out of the cluster.
+    SentWhileAbsent,
+    /// This host is isolated and cannot keep a once job until that ends: too many jobs wait, or the handler
+    /// was removed.
+    Isolated,
+    NoQuorum,
+    /// The agent is shutting down. The once job stays in the snapshot, and runs after the restart.
+    Postponed,
+    /// The agent is shutting down, and cannot store the once job in a snapshot.
+    Dropped,
+    /// Like `Dropped`, for any other run.
+    Shutdown,
+    /// The handler's file was not in the handler directory when the run was due.
+    FileMissing,
+    /// The handler was removed, or stopped matching the event, while that was held for coalescing.
+    NoLongerMatches,
+}
+
+/// The skipped runs that have not been logged yet.
 #[derive(Debug, Default)]
-pub(super) struct SkippedJobs(RefCell<BTreeMap<SkipReason, JobSummary>>);
+pub(super) struct SkippedJobs {
+    by_reason: RefCell<BTreeMap<SkipReason, JobSummary>>,
+    /// The number of runs from before the restart whose handler is gone, by the handler's label.
+    unconfigured: RefCell<BTreeMap<String, usize>>,
+}
 
 #[derive(Debug, Default)]
 struct JobSummary {
@@ -34,14 +59,9 @@ struct JobSummary {
 }
 
 impl SkippedJobs {
-    /// Records a skipped run, to be logged after a delay. Ignores all but runs of `once` handlers for user
-    /// events.
+    /// Records a skipped run, to be logged after a delay.
     pub fn record(self: &Rc<Self>, reason: SkipReason, handler: &Handler, event: &Event) {
-        let (Some(_), Event::User { name, ltime, .. }) = (handler.spec.conditions.once, event) else {
-            return;
-        };
-
-        let mut skipped = self.0.borrow_mut();
+        let mut skipped = self.by_reason.borrow_mut();
         if skipped.is_empty() {
             let this = Rc::clone(self);
             spawn_local(isolate_task("a log summary", async move {
@@ -54,14 +74,24 @@ impl SkippedJobs {
         jobs.count += 1;
         if jobs.names.len() < MAX_JOBS_PER_LINE {
             let label = &handler.id.label;
-            let name = name.escape_debug();
-            jobs.names
-                .push(format!("'{label}' for event '{name}' (Lamport time {ltime})"));
+            jobs.names.push(format!("'{label}' for {}", describe(event)));
         }
     }
 
+    /// Records a run whose handler is gone, for the next [`SkippedJobs::flush_to_log`].
+    pub fn record_unconfigured(&self, label: &str) {
+        *self
+            .unconfigured
+            .borrow_mut()
+            .entry(label.to_owned())
+            .or_default() += 1;
+    }
+
     pub fn flush_to_log(&self) {
-        for (reason, JobSummary { count, names }) in self.0.take() {
+        for (label, count) in self.unconfigured.take() {
+            warn!(target: "agent", "Dropping queued runs of handler '{label}', which is no longer configured: {count}");
+        }
+        for (reason, JobSummary { count, names }) in self.by_reason.take() {
             let more = if count > names.len() { ", ..." } else { "" };
             let (what, advice) = message_and_advice(reason);
             warn!(target: "agent", "{what}: {count} ({}{more}). {advice}", names.join(", "));
@@ -69,9 +99,17 @@ impl SkippedJobs {
     }
 }
 
+fn describe(event: &Event) -> String {
+    match event {
+        Event::User { name, ltime, .. } => format!("event '{}' (Lamport time {ltime})", name.escape_debug()),
+        _ => event_kind_name(event).to_owned(),
+    }
+}
+
 /// The log message for a reason, and the advice for the operator.
 fn message_and_advice(reason: SkipReason) -> (&'static str, &'static str) {
     const CHECK: &str = "If no other host has run them, send the events again";
+    const RESEND: &str = "If this host needs them, send the events again";
     match reason {
         SkipReason::SentWhileAbsent => (
             "Skipping once jobs that were sent while this host was out of the cluster",
@@ -90,6 +128,15 @@ fn message_and_advice(reason: SkipReason) -> (&'static str, &'static str) {
             "Dropping once jobs that could not start before the shutdown",
             CHECK,
         ),
+        SkipReason::Shutdown => (
+            "Dropping queued runs that could not start before the shutdown",
+            "Only user events survive a restart, and only with a working snapshot",
+        ),
+        SkipReason::FileMissing => ("Dropping queued runs whose handler file is missing", RESEND),
+        SkipReason::NoLongerMatches => (
+            "Dropping queued runs whose handler was removed or no longer matches",
+            RESEND,
+        ),
     }
 }
 
@@ -106,7 +153,7 @@ mod tests {
     /// Takes the skipped jobs that have not been logged: each reason, its number of jobs, and how many are
     /// named.
     fn take_skipped(host: &TestHost) -> Vec<(SkipReason, usize, usize)> {
-        let skipped = host.handlers.shared.skipped_jobs.0.take().into_iter();
+        let skipped = host.handlers.shared.skipped_jobs.by_reason.take().into_iter();
         skipped
             .map(|(reason, jobs)| (reason, jobs.count, jobs.names.len()))
             .collect()
@@ -122,6 +169,7 @@ mod tests {
             (host.settle().await, take_skipped(&host)),
             (0, vec![(SkipReason::NoQuorum, 1, 1)])
         );
+        assert_eq!(host.handlers.statistics()[&job.text].dropped, 1);
         host.stop().await;
     }
 

@@ -8,7 +8,7 @@
 //!
 //! See [`crate::events`] for the terms *run*, *plain run*, *once job* and *owner*.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,6 +18,8 @@ use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use super::queue::Job;
+use super::removal::Removal;
+use super::skipped::SkipReason;
 use super::{Handler, Handlers, Shared, increment};
 use crate::events::filter::event_kind_name;
 use crate::events::label::label;
@@ -47,15 +49,29 @@ pub(super) struct RunStore {
     snapshot_status: Watch,
 }
 
-/// The snapshot entries for a user event that has arrived but is not queued yet, each with its handler.
+/// The runs for a user event that has arrived but is not queued yet: their handlers, and their snapshot
+/// entries if they are stored.
 #[derive(Debug, Default)]
-pub struct ReservedRuns(VecDeque<(Rc<Handler>, RunId)>);
+pub struct ReservedRuns(VecDeque<(Rc<Handler>, Option<RunId>)>);
 
 impl ReservedRuns {
     /// Removes and returns the ID of this handler's first entry.
     pub(super) fn take(&mut self, handler: &Rc<Handler>) -> Option<RunId> {
         let index = self.0.iter().position(|(of, _)| Rc::ptr_eq(of, handler))?;
-        self.0.remove(index).map(|(_, id)| id)
+        self.0.remove(index).and_then(|(_, id)| id)
+    }
+
+    /// Removes the runs that are left after `event` was queued for the handlers in `queued`. A reload may have
+    /// changed or removed their handlers while the event was held for coalescing.
+    pub(super) fn remove_rest(self, shared: &Shared, event: &Arc<Event>, queued: &[HandlerId]) {
+        for (handler, id) in self.0 {
+            if queued.iter().any(|new| new.digest == handler.id.digest) {
+                shared.remove_stored_run(id, Removal::Superseded);
+            } else {
+                let job = Job::new(handler, Arc::clone(event), id);
+                shared.remove_stored_run(id, Removal::Lost(&job, SkipReason::NoLongerMatches));
+            }
+        }
     }
 }
 
@@ -117,21 +133,23 @@ impl Handlers {
             .filter_map(with_stage)
             .collect();
 
-        let reserved = shared.edit_stored_runs(|edit| {
+        let mut reserved: VecDeque<_> = runs
+            .iter()
+            .map(|(handler, _)| (Rc::clone(handler), None))
+            .collect();
+        shared.edit_stored_runs(|edit| {
             edit.remove_unmatched_event(event);
-            let add = |(handler, stage): (Rc<Handler>, Stage)| {
-                let id = edit.add(handler.stored_run(event, stage)?)?;
-                Some((handler, id))
-            };
-            runs.into_iter().filter_map(add).collect()
+            for ((handler, stage), (_, id)) in runs.into_iter().zip(&mut reserved) {
+                *id = handler.stored_run(event, stage).and_then(|run| edit.add(run));
+            }
         });
-        ReservedRuns(reserved.unwrap_or_default())
+        ReservedRuns(reserved)
     }
 
-    /// Removes the reserved runs of an event from the snapshot, because they will not be queued.
+    /// Removes the reserved runs of an event from the snapshot, because a newer event supersedes it.
     pub fn cancel_reserved_runs(&self, reserved: ReservedRuns) {
         for (_, id) in reserved.0 {
-            self.shared.remove_stored_run(Some(id));
+            self.shared.remove_stored_run(id, Removal::Superseded);
         }
     }
 
@@ -163,7 +181,6 @@ impl Handlers {
         }
 
         let mut resumed = 0;
-        let mut dropped = BTreeMap::<&str, usize>::new();
         for (id, run) in &waiting {
             let event = Arc::new(run.event());
             let Some(wanted) = &run.handler else {
@@ -171,8 +188,8 @@ impl Handlers {
                 continue;
             };
             let Some(handler) = self.find_handler(wanted, Some(&event)) else {
-                *dropped.entry(&wanted.label).or_default() += 1;
-                self.shared.remove_stored_run(Some(*id));
+                self.shared
+                    .remove_stored_run(Some(*id), Removal::Unconfigured(wanted));
                 continue;
             };
 
@@ -190,9 +207,7 @@ impl Handlers {
             }
         }
 
-        for (label, runs) in dropped {
-            warn!(target: "agent", "Dropping queued runs of handler '{label}', which is no longer configured: {runs}");
-        }
+        self.shared.skipped_jobs.flush_to_log();
         if resumed > 0 {
             info!(target: "agent", "Resuming handler runs that were queued when the agent stopped: {resumed}; they start once the agent is ready");
         }
@@ -231,9 +246,9 @@ impl Handlers {
     fn recover_interrupted_run(&self, id: RunId, run: &Run, repeat: RepeatPolicy) {
         let forget = move |shared: &Shared| {
             if let RepeatPolicy::IfKilled(queued) = repeat {
-                shared.remove_stored_run(Some(queued));
+                shared.remove_stored_run(Some(queued), Removal::Finished);
             }
-            shared.remove_stored_run(Some(id));
+            shared.remove_stored_run(Some(id), Removal::Finished);
         };
         let (Some(wanted), Stage::Started(process)) = (&run.handler, &run.stage) else {
             forget(&self.shared);
@@ -332,7 +347,7 @@ impl Handlers {
 }
 
 impl Shared {
-    fn edit_stored_runs<T>(&self, change: impl FnOnce(&mut Edit<'_>) -> T) -> Option<T> {
+    pub(super) fn edit_stored_runs<T>(&self, change: impl FnOnce(&mut Edit<'_>) -> T) -> Option<T> {
         Some(self.run_store.get()?.backlog.edit(change))
     }
 
@@ -340,13 +355,6 @@ impl Shared {
     pub(super) fn is_snapshot_writable(&self) -> bool {
         let stored = self.run_store.get();
         stored.is_some_and(|stored| stored.snapshot_status.status().state == State::Recording)
-    }
-
-    /// Removes a stored run.
-    pub(super) fn remove_stored_run(&self, id: Option<RunId>) {
-        if let Some(id) = id {
-            self.edit_stored_runs(|edit| edit.remove(id));
-        }
     }
 
     /// Waits until the node is back in contact with its cluster after a restart; returns false on timeout.
@@ -415,7 +423,7 @@ impl Job {
     /// Postpones a run that has failed during a leave until the restart, together with all stored runs behind
     /// it.
     pub(super) fn retry_after_restart(self, shared: &Shared) {
-        shared.remove_stored_run(self.stored_id);
+        shared.remove_stored_run(self.stored_id, Removal::Finished);
         shared.schedule.borrow_mut().postpone_all(&self.handler.lane);
         warn!(
             target: "agent",
