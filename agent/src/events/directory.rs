@@ -5,8 +5,9 @@ use std::fs;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
+use fyrd_keys::replace::is_sharing_violation;
 use fyrd_keys::text::Text;
 use regex::Regex;
 use tokio::time::sleep;
@@ -35,6 +36,11 @@ const WRITE_SETTLE_TIME: Duration = Duration::from_secs(1);
 /// The maximum number of times that the agent waits [`WRITE_SETTLE_TIME`] for a file that keeps changing.
 pub(super) const MAX_SETTLE_WAITS: u32 = 10;
 
+/// How long a scan or a run waits for files that another program holds exclusively.
+const HELD_TIMEOUT: Duration = Duration::from_secs(2);
+
+const HELD_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
 /// The handlers of a directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HandlerDirectory {
@@ -53,11 +59,65 @@ pub struct IgnoredFile {
     pub path: PathBuf,
     /// The reason, and what the operator can do.
     pub reason: String,
+    /// Whether the reason lies in the file itself.
+    pub cause: Cause,
+}
+
+/// The kind of reason for which a file or directory is ignored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cause {
+    /// Its name, contents or permissions.
+    Invalid,
+    /// An error that says nothing about the handler, such as an I/O error or a lack of file descriptors.
+    ReadError,
+    /// On Windows, another program holds it exclusively, as backup programs do.
+    Held,
+}
+
+impl Cause {
+    pub(super) fn of(error: &io::Error) -> Cause {
+        if is_sharing_violation(error) {
+            Cause::Held
+        } else if is_absent(error) || error.kind() == io::ErrorKind::PermissionDenied {
+            Cause::Invalid
+        } else {
+            Cause::ReadError
+        }
+    }
+}
+
+impl IgnoredFile {
+    fn new(path: PathBuf, reason: &IgnoreReason) -> IgnoredFile {
+        IgnoredFile {
+            path,
+            reason: reason.to_string(),
+            cause: match reason {
+                IgnoreReason::Unreadable(error) => Cause::of(error),
+                _ => Cause::Invalid,
+            },
+        }
+    }
+
+    /// True if this is the handler's file or directory, and the handler may still be valid.
+    pub(super) fn hides(&self, handler: &HandlerSpec) -> bool {
+        let file = handler.file.as_ref();
+        self.cause != Cause::Invalid && file.is_some_and(|file| file.starts_with(&self.path))
+    }
 }
 
 impl HandlerDirectory {
-    /// Reads the handlers in a directory and in its direct subdirectories.
+    /// Reads the handlers in a directory and in its direct subdirectories. All held files share one timeout.
     pub fn read(directory: &Path) -> io::Result<HandlerDirectory> {
+        retry_while_held(
+            || HandlerDirectory::scan(directory),
+            |read| match read {
+                Ok(found) => found.ignored.iter().any(|file| file.cause == Cause::Held),
+                Err(error) => is_sharing_violation(error),
+            },
+        )
+    }
+
+    fn scan(directory: &Path) -> io::Result<HandlerDirectory> {
         let mut found = HandlerDirectory::default();
         let mut files = Vec::new();
         let mut directories = vec![directory.to_owned()];
@@ -66,10 +126,9 @@ impl HandlerDirectory {
                 Ok(metadata) if metadata.is_dir() => {
                     match list_entries(&path) {
                         Ok(inner) => files.extend(inner),
-                        Err(error) => found.ignored.push(IgnoredFile {
-                            path: path.clone(),
-                            reason: IgnoreReason::Unreadable(error).to_string(),
-                        }),
+                        Err(error) => found
+                            .ignored
+                            .push(IgnoredFile::new(path.clone(), &IgnoreReason::Unreadable(error))),
                     }
                     directories.push(path);
                 }
@@ -85,6 +144,7 @@ impl HandlerDirectory {
                     "the directory has more than {FILES_MAX} files, so this one and all later ones are \
                     skipped"
                 ),
+                cause: Cause::Invalid,
             });
             files.truncate(FILES_MAX);
         }
@@ -98,10 +158,7 @@ impl HandlerDirectory {
         for path in files {
             match read_file(&path) {
                 Ok(handler) => found.handlers.extend(handler),
-                Err(reason) => found.ignored.push(IgnoredFile {
-                    path,
-                    reason: reason.to_string(),
-                }),
+                Err(reason) => found.ignored.push(IgnoredFile::new(path, &reason)),
             }
         }
         Ok(found)
@@ -109,12 +166,13 @@ impl HandlerDirectory {
 }
 
 /// Waits until a file has not changed for a moment, because a program may still be writing it. Returns false if the
-/// file is gone.
+/// file is gone. After any other error, the run goes ahead and reports its own result.
 pub(super) async fn wait_until_written(file: &Path) -> bool {
     for _ in 0..MAX_SETTLE_WAITS {
         let file = file.to_owned();
-        let Ok(Ok(metadata)) = blocking::run(|| fs::metadata(file)).await else {
-            return false;
+        let metadata = match blocking::run(move || metadata_once_free(&file)).await.flatten() {
+            Ok(metadata) => metadata,
+            Err(error) => return !is_absent(&error),
         };
         match time_since_change(&metadata) {
             Some(age) if age < WRITE_SETTLE_TIME => sleep(WRITE_SETTLE_TIME - age).await,
@@ -122,6 +180,35 @@ pub(super) async fn wait_until_written(file: &Path) -> bool {
         }
     }
     true
+}
+
+/// A file's metadata. Windows cannot execute a file that another program holds, so this waits for that first.
+fn metadata_once_free(file: &Path) -> io::Result<fs::Metadata> {
+    if cfg!(windows) {
+        retry_while_held(
+            || fs::File::open(file),
+            |opened| opened.as_ref().is_err_and(is_sharing_violation),
+        )?;
+    }
+    fs::metadata(file)
+}
+
+fn retry_while_held<T>(mut attempt: impl FnMut() -> T, is_held: impl Fn(&T) -> bool) -> T {
+    let deadline = Instant::now() + HELD_TIMEOUT;
+    loop {
+        let result = attempt();
+        if !is_held(&result) || Instant::now() >= deadline {
+            return result;
+        }
+        std::thread::sleep(HELD_POLL_INTERVAL);
+    }
+}
+
+fn is_absent(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::NotFound | io::ErrorKind::NotADirectory
+    )
 }
 
 /// The time since a file's last change. `None` if the change lies in the future, because the clock was set.
@@ -216,6 +303,7 @@ fn is_documentation(path: &Path) -> bool {
 fn read_file(path: &Path) -> Result<Option<HandlerSpec>, IgnoreReason> {
     let metadata = match fs::metadata(path) {
         Ok(metadata) if metadata.is_file() => metadata,
+        Err(error) if Cause::of(&error) != Cause::Invalid => return Err(IgnoreReason::Unreadable(error)),
         // The file was removed after the directory was read, or is not a regular file.
         _ => return Ok(None),
     };
@@ -227,6 +315,8 @@ fn read_file(path: &Path) -> Result<Option<HandlerSpec>, IgnoreReason> {
         misplaced,
     } = match read_header(path) {
         Ok(found) => found,
+        // A held file fails the start, which one that cannot run anyway must not do.
+        Err(error) if is_sharing_violation(&error) && !is_executable(path, &metadata) => return Ok(None),
         Err(error) if named_event.is_some() || is_executable(path, &metadata) => {
             return Err(IgnoreReason::Unreadable(error));
         }
@@ -694,5 +784,17 @@ mod tests {
         fs::remove_file(&file).unwrap();
         assert!(HandlerDirectory::read(directory).unwrap().is_changing);
         assert!(!wait_until_written(&file).await);
+    }
+
+    #[test]
+    fn held_file_is_retried_until_it_is_free_or_the_timeout_ends() {
+        let mut attempts = 1..;
+        assert_eq!(
+            retry_while_held(|| attempts.next(), |attempt| *attempt == Some(1)),
+            Some(2)
+        );
+        let began = Instant::now();
+        retry_while_held(|| (), |()| true);
+        assert!(began.elapsed() >= HELD_TIMEOUT);
     }
 }

@@ -19,6 +19,7 @@ mod leave;
 mod owners;
 mod queue;
 mod removal;
+mod rescan;
 mod run;
 #[cfg(all(test, unix))]
 mod scenario_tests;
@@ -31,8 +32,6 @@ mod waiting;
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
-use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -40,13 +39,12 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Mutex, watch};
 use tokio::task::spawn_local;
 use tokio::time::{sleep, timeout};
-use tracing::{info, warn};
+use tracing::warn;
 
-use super::directory::{self, HandlerDirectory, IgnoredFile};
+use super::directory::IgnoredFile;
 use super::once::OwnerView;
 use super::quorum::QuorumChecker;
 use super::spec::HandlerSpec;
-use crate::go;
 use crate::scripts::environment::RpcAccess;
 use fyrd_core::serf::{Event, Member, MemberEventKind, NoAnswer, Tags};
 use fyrd_core::time::Time;
@@ -72,9 +70,6 @@ pub const LOGGED_OUTPUT_MAX_BYTES: usize = 8 * 1024;
 
 /// The minimum time between two log lines about dropped events of one handler.
 const DROP_LOG_INTERVAL: Duration = Duration::from_secs(10);
-
-/// The interval at which the agent reads the directory of handlers.
-const DIRECTORY_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The interval at which the shutdown checks whether all scripts have started or exited.
 const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -260,64 +255,6 @@ impl Handlers {
         self.shared.update_schedule(|schedule| schedule.order = order);
         specs.extend(self.specs(|spec| spec.file.is_some()));
         self.set_active(specs);
-    }
-
-    /// Rescans the handler directory at once and then at intervals, and applies its changes.
-    pub async fn watch_directory(self: Rc<Self>, directory: PathBuf) {
-        let mut skipped_scans = 0;
-        loop {
-            let path = directory.clone();
-            if let Ok(read) = blocking::run(move || HandlerDirectory::read(&path)).await {
-                self.apply_directory_if_stable(&directory, read, &mut skipped_scans);
-            }
-            sleep(DIRECTORY_SCAN_INTERVAL).await;
-        }
-    }
-
-    /// Applies a scan of the handler directory, unless a file has just changed. A partly written file may
-    /// lack its conditions, so the old handler gets the events meanwhile. `skipped_scans` counts the
-    /// consecutive scans that were skipped, which are limited.
-    fn apply_directory_if_stable(
-        &self,
-        path: &Path,
-        read: io::Result<HandlerDirectory>,
-        skipped_scans: &mut u32,
-    ) {
-        if read.as_ref().is_ok_and(|read| read.is_changing) && *skipped_scans < directory::MAX_SETTLE_WAITS {
-            *skipped_scans += 1;
-        } else {
-            *skipped_scans = 0;
-            self.apply_directory(path, read);
-        }
-    }
-
-    /// Replaces the handlers from the handler directory, which run after those from the configuration. If the
-    /// directory could not be read, the old handlers stay.
-    pub fn apply_directory(&self, path: &Path, read: io::Result<HandlerDirectory>) {
-        let HandlerDirectory {
-            handlers, ignored, ..
-        } = read.unwrap_or_else(|error| HandlerDirectory {
-            handlers: self.specs(|spec| spec.file.is_some()),
-            ignored: vec![IgnoredFile {
-                path: path.to_owned(),
-                reason: format!("the directory cannot be read: {}", go::os_error(&error)),
-            }],
-            is_changing: false,
-        });
-
-        let known = self.ignored_files.replace(ignored.clone());
-        for IgnoredFile { path, reason } in ignored.iter().filter(|ignored| !known.contains(ignored)) {
-            warn!(target: "agent", "Ignoring handler {}: {reason}", path.display());
-        }
-
-        if handlers == self.specs(|spec| spec.file.is_some()) {
-            return;
-        }
-        let mut specs = self.specs(|spec| spec.file.is_none());
-        let count = handlers.len();
-        specs.extend(handlers);
-        self.set_active(specs);
-        info!(target: "agent", "Handlers in {}: {count}", path.display());
     }
 
     /// The definitions of the current handlers that `wanted` selects.
@@ -685,28 +622,6 @@ mod tests {
             error.contains("'Independent'") && error.contains("or independent"),
             "{error}"
         );
-    }
-
-    #[cfg(unix)]
-    #[tokio::test(flavor = "local")]
-    async fn constantly_changing_directory_is_applied_after_a_limited_number_of_scans() {
-        for (is_changing, skipped) in [(false, 0), (true, directory::MAX_SETTLE_WAITS)] {
-            let host = TestHost::start("a", ClusterState::Single, &[]).await;
-            let directory = HandlerDirectory {
-                handlers: vec![handler_spec(json!({"command": "true"}))],
-                ignored: Vec::new(),
-                is_changing,
-            };
-            let mut waited = 0;
-            let first = (0..100).find(|_| {
-                let read = Ok(directory.clone());
-                host.handlers
-                    .apply_directory_if_stable(Path::new("handlers"), read, &mut waited);
-                !host.handlers.scripts_by_filter().is_empty()
-            });
-            assert_eq!(first, Some(skipped));
-            host.stop().await;
-        }
     }
 
     #[cfg(unix)]

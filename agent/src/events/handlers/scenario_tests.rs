@@ -2,12 +2,16 @@
 //!
 //! See [`crate::events`] for the terms *run*, *job*, *owner* and *isolated*.
 
+use std::io;
+use std::path::Path;
+
 use serde_json::json;
 
 use super::test_host::{
     ClusterState, TestHost, handler_spec, member_event, query, stored_run_of, user_event,
 };
 use super::*;
+use crate::events::directory::{self, HandlerDirectory};
 use crate::logged::LogCounter;
 use fyrd_core::serf::{Answer, Command, QueryParams, STREAM_ANSWER_MAX};
 use fyrd_runtime::driver::{QueryReplies, QueryReply};

@@ -1,0 +1,214 @@
+//! Keeps the active handlers in step with the handler directory.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::time::Duration;
+
+use tokio::time::sleep;
+use tracing::{info, warn};
+
+use super::Handlers;
+use crate::events::directory::{self, Cause, HandlerDirectory, IgnoredFile};
+use crate::go;
+use fyrd_runtime::blocking;
+use fyrd_runtime::problem::Problem;
+
+/// The interval at which the agent reads the directory of handlers.
+const DIRECTORY_SCAN_INTERVAL: Duration = Duration::from_secs(1);
+
+impl Handlers {
+    /// Applies the scan at the agent's start. Fails if another program holds a handler, because a start without
+    /// that handler would drop its stored runs.
+    pub fn load_directory(&self, path: &Path, read: io::Result<HandlerDirectory>) -> Result<(), Problem> {
+        let held = match &read {
+            Ok(found) => {
+                let held = found.ignored.iter().find(|file| file.cause == Cause::Held);
+                held.map(|file| file.path.as_path())
+            }
+            Err(error) => (Cause::of(error) == Cause::Held).then_some(path),
+        };
+        if let Some(held) = held {
+            return Err(format!(
+                "Failed to read the event handlers: {} is in use by another program, such as a backup. Start \
+                 the agent again when that has finished",
+                held.display()
+            )
+            .into());
+        }
+
+        self.apply_directory(path, read);
+        Ok(())
+    }
+
+    /// Rescans the handler directory at once and then at intervals, and applies its changes.
+    pub async fn watch_directory(self: Rc<Self>, directory: PathBuf) {
+        let mut skipped_scans = 0;
+        loop {
+            let path = directory.clone();
+            if let Ok(read) = blocking::run(move || HandlerDirectory::read(&path)).await {
+                self.apply_directory_if_stable(&directory, read, &mut skipped_scans);
+            }
+            sleep(DIRECTORY_SCAN_INTERVAL).await;
+        }
+    }
+
+    /// Applies a scan of the handler directory, unless a file has just changed. A partly written file may
+    /// lack its conditions, so the old handler gets the events meanwhile. `skipped_scans` counts the
+    /// consecutive scans that were skipped, which are limited.
+    pub(super) fn apply_directory_if_stable(
+        &self,
+        path: &Path,
+        read: io::Result<HandlerDirectory>,
+        skipped_scans: &mut u32,
+    ) {
+        if read.as_ref().is_ok_and(|read| read.is_changing) && *skipped_scans < directory::MAX_SETTLE_WAITS {
+            *skipped_scans += 1;
+        } else {
+            *skipped_scans = 0;
+            self.apply_directory(path, read);
+        }
+    }
+
+    /// Replaces the handlers from the handler directory, which run after those from the configuration. If the
+    /// directory or a file could not be read, its old handlers stay.
+    pub fn apply_directory(&self, path: &Path, read: io::Result<HandlerDirectory>) {
+        let previous = self.specs(|spec| spec.file.is_some());
+        let (handlers, ignored) = match read {
+            Ok(HandlerDirectory {
+                mut handlers,
+                ignored,
+                ..
+            }) => {
+                let hidden = previous
+                    .iter()
+                    .filter(|spec| ignored.iter().any(|file| file.hides(spec)));
+                handlers.extend(hidden.cloned());
+                handlers.sort_by(|a, b| a.file.cmp(&b.file));
+                (handlers, ignored)
+            }
+            Err(error) => {
+                let directory = IgnoredFile {
+                    path: path.to_owned(),
+                    reason: format!("the directory cannot be read: {}", go::os_error(&error)),
+                    cause: Cause::of(&error),
+                };
+                (previous.clone(), vec![directory])
+            }
+        };
+
+        let known = self.ignored_files.replace(ignored.clone());
+        for file in ignored.iter().filter(|file| !known.contains(file)) {
+            let action = if previous.iter().any(|spec| file.hides(spec)) {
+                "Keeping the previous definition of"
+            } else {
+                "Ignoring"
+            };
+            warn!(target: "agent", "{action} handler {}: {}", file.path.display(), file.reason);
+        }
+
+        if handlers == previous {
+            return;
+        }
+        let mut specs = self.specs(|spec| spec.file.is_none());
+        let count = handlers.len();
+        specs.extend(handlers);
+        self.set_active(specs);
+        info!(target: "agent", "Handlers in {}: {count}", path.display());
+    }
+}
+
+#[cfg(all(test, unix))]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::{PermissionsExt, symlink};
+
+    use serde_json::json;
+
+    use super::*;
+    use crate::events::handlers::test_host::{ClusterState, TestHost, handler_spec, user_event};
+    use crate::logged::LogCounter;
+
+    #[tokio::test(flavor = "local")]
+    async fn constantly_changing_directory_is_applied_after_a_limited_number_of_scans() {
+        for (is_changing, skipped) in [(false, 0), (true, directory::MAX_SETTLE_WAITS)] {
+            let host = TestHost::start("a", ClusterState::Single, &[]).await;
+            let directory = HandlerDirectory {
+                handlers: vec![handler_spec(json!({"command": "true"}))],
+                ignored: Vec::new(),
+                is_changing,
+            };
+            let mut waited = 0;
+            let first = (0..100).find(|_| {
+                let read = Ok(directory.clone());
+                host.handlers
+                    .apply_directory_if_stable(Path::new("handlers"), read, &mut waited);
+                !host.handlers.scripts_by_filter().is_empty()
+            });
+            assert_eq!(first, Some(skipped));
+            host.stop().await;
+        }
+    }
+
+    #[tokio::test(flavor = "local")]
+    async fn handler_stays_while_its_file_or_subdirectory_cannot_be_read() {
+        for unreadable in ["a/user", "a"] {
+            let directory = tempfile::tempdir().unwrap();
+            let directory = directory.path();
+            fs::create_dir(directory.join("a")).unwrap();
+            for name in ["a/user", "member-join", "query"] {
+                fs::write(directory.join(name), "").unwrap();
+                fs::set_permissions(directory.join(name), fs::Permissions::from_mode(0o755)).unwrap();
+            }
+            let host = TestHost::start("a", ClusterState::Single, &[]).await;
+            let scan = || {
+                host.handlers
+                    .apply_directory(directory, HandlerDirectory::read(directory));
+                let specs = host.handlers.specs(|_| true);
+                specs.into_iter().map(|spec| spec.name).collect::<Vec<_>>()
+            };
+            assert_eq!(scan(), ["user", "member-join", "query"]);
+
+            // Not even root can read a link to itself.
+            let unreadable = directory.join(unreadable);
+            fs::rename(&unreadable, directory.join(".aside")).unwrap();
+            symlink(&unreadable, &unreadable).unwrap();
+            fs::set_permissions(directory.join("query"), fs::Permissions::from_mode(0o000)).unwrap();
+            let warnings = LogCounter::with("Keeping the previous definition");
+            for _ in 0..2 {
+                assert_eq!(scan(), ["user", "member-join"]);
+            }
+            assert_eq!(warnings.count(), 1);
+
+            host.deliver(&user_event(1)).await;
+            host.settle().await;
+            assert!(host.handlers.statistics().values().any(|runs| runs.failed == 1));
+
+            fs::remove_file(&unreadable).unwrap();
+            symlink("missing", &unreadable).unwrap();
+            assert_eq!(scan(), ["member-join"]);
+            host.stop().await;
+        }
+    }
+
+    #[tokio::test(flavor = "local")]
+    async fn only_a_held_file_fails_the_start() {
+        let host = TestHost::start("a", ClusterState::Single, &[]).await;
+        let starts = |read| host.handlers.load_directory(Path::new("handlers"), read).is_ok();
+        for (cause, expected) in [
+            (Cause::Held, false),
+            (Cause::ReadError, true),
+            (Cause::Invalid, true),
+        ] {
+            let mut found = HandlerDirectory::default();
+            found.ignored.push(IgnoredFile {
+                path: "handlers/user.cmd".into(),
+                reason: String::new(),
+                cause,
+            });
+            assert_eq!(starts(Ok(found)), expected, "{cause:?}");
+        }
+        assert!(starts(Err(io::ErrorKind::NotFound.into())));
+        host.stop().await;
+    }
+}
