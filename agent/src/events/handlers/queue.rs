@@ -64,6 +64,37 @@ impl Job {
         }
     }
 
+    /// Discards a once job. That is a loss only for a user event that this host may own: each host sees its
+    /// own member events, and some have no owner, such as the joins in a new cluster.
+    pub fn skip(&self, shared: &Shared, reason: SkipReason) {
+        let removal = if !self.is_once_job_for_user_event() || !self.may_be_owned_locally(shared) {
+            Removal::NotOwned
+        } else if reason == SkipReason::SentWhileAbsent {
+            shared.skipped_jobs.record(reason, &self.handler, &self.event);
+            Removal::NotOwned
+        } else {
+            Removal::Lost(&self.handler, &self.event, reason)
+        };
+        shared.remove_stored_run(self.stored_id, removal);
+    }
+
+    /// Records for the log that the shutdown has kept this run from starting. If it is stored, it stays so,
+    /// because the next agent may find it even in a snapshot that is failing now.
+    pub fn record_skipped_at_shutdown(&self, shared: &Shared) {
+        let is_kept = self.stored_id.is_some() && shared.is_snapshot_writable();
+        let reason = match (self.is_once_job_for_user_event(), is_kept) {
+            (true, true) => SkipReason::Postponed,
+            (true, false) => SkipReason::Dropped,
+            (false, true) => return,
+            (false, false) => SkipReason::Shutdown,
+        };
+        shared.skipped_jobs.record(reason, &self.handler, &self.event);
+    }
+
+    fn is_once_job_for_user_event(&self) -> bool {
+        self.handler.spec.conditions.once.is_some() && matches!(*self.event, Event::User { .. })
+    }
+
     /// Stores the run in the snapshot, and puts it into the queue position that `ticket` has reserved.
     fn fill_reserved_slot(mut self, shared: &Rc<Shared>, ticket: Ticket) {
         if self.stored_id.is_none() || self.handler.spec.conditions.once.is_some() {

@@ -5,7 +5,6 @@
 
 use std::rc::Rc;
 
-use super::queue::Job;
 use super::skipped::SkipReason;
 use super::{Handler, Shared, increment};
 use fyrd_core::serf::Event;
@@ -25,7 +24,7 @@ pub(super) enum Removal<'a> {
     /// It is lost, because the agent has restarted without this handler.
     Unconfigured(&'a HandlerId),
     /// It is lost for another reason.
-    Lost(&'a Job, SkipReason),
+    Lost(&'a Handler, &'a Event, SkipReason),
 }
 
 impl Shared {
@@ -39,44 +38,11 @@ impl Shared {
             Removal::Finished | Removal::NotOwned | Removal::Superseded => {}
             Removal::QueueFull(handler) => handler.record_full_queue(),
             Removal::Unconfigured(handler) => self.skipped_jobs.record_unconfigured(&handler.label),
-            Removal::Lost(job, reason) => {
-                increment(&job.handler.dropped);
-                self.skipped_jobs.record(reason, &job.handler, &job.event);
+            Removal::Lost(handler, event, reason) => {
+                increment(&handler.dropped);
+                self.skipped_jobs.record(reason, handler, event);
             }
         }
-    }
-}
-
-impl Job {
-    /// Discards a once job. That is a loss only for a user event that this host may own: each host sees its
-    /// own member events, and some have no owner, such as the joins in a new cluster.
-    pub(super) fn skip(&self, shared: &Shared, reason: SkipReason) {
-        let removal = if !self.is_once_job_for_user_event() || !self.may_be_owned_locally(shared) {
-            Removal::NotOwned
-        } else if reason == SkipReason::SentWhileAbsent {
-            shared.skipped_jobs.record(reason, &self.handler, &self.event);
-            Removal::NotOwned
-        } else {
-            Removal::Lost(self, reason)
-        };
-        shared.remove_stored_run(self.stored_id, removal);
-    }
-
-    /// Records for the log that the shutdown has kept this run from starting. If it is stored, it stays so,
-    /// because the next agent may find it even in a snapshot that is failing now.
-    pub(super) fn record_skipped_at_shutdown(&self, shared: &Shared) {
-        let is_kept = self.stored_id.is_some() && shared.is_snapshot_writable();
-        let reason = match (self.is_once_job_for_user_event(), is_kept) {
-            (true, true) => SkipReason::Postponed,
-            (true, false) => SkipReason::Dropped,
-            (false, true) => return,
-            (false, false) => SkipReason::Shutdown,
-        };
-        shared.skipped_jobs.record(reason, &self.handler, &self.event);
-    }
-
-    fn is_once_job_for_user_event(&self) -> bool {
-        self.handler.spec.conditions.once.is_some() && matches!(*self.event, Event::User { .. })
     }
 }
 
@@ -85,6 +51,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::events::handlers::queue::Job;
     use crate::events::handlers::test_host::{
         ClusterState, TestHost, handler_spec, member_event, query, user_event,
     };

@@ -94,7 +94,7 @@ impl Handler {
         }
         if !is_due {
             let reason = if is_wanted {
-                Removal::Lost(&job, SkipReason::FileMissing)
+                Removal::Lost(self, &job.event, SkipReason::FileMissing)
             } else {
                 Removal::NotOwned
             };

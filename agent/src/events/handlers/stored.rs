@@ -63,13 +63,12 @@ impl ReservedRuns {
 
     /// Removes the runs that are left after `event` was queued for the handlers in `queued`. A reload may have
     /// changed or removed their handlers while the event was held for coalescing.
-    pub(super) fn remove_rest(self, shared: &Shared, event: &Arc<Event>, queued: &[HandlerId]) {
+    pub(super) fn remove_rest(self, shared: &Shared, event: &Event, queued: &[HandlerId]) {
         for (handler, id) in self.0 {
             if queued.iter().any(|new| new.digest == handler.id.digest) {
                 shared.remove_stored_run(id, Removal::Superseded);
             } else {
-                let job = Job::new(handler, Arc::clone(event), id);
-                shared.remove_stored_run(id, Removal::Lost(&job, SkipReason::NoLongerMatches));
+                shared.remove_stored_run(id, Removal::Lost(&handler, event, SkipReason::NoLongerMatches));
             }
         }
     }
