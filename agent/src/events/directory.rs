@@ -1,29 +1,24 @@
 //! Event handlers in a directory (`handler_dir`). A file there is a program. It names its event in its file
 //! name, or in its *header*: comment lines of the form `fyrd-KEY: VALUE` before the first line of code.
 
+mod cache;
+mod header;
+
 use std::fs;
-use std::io::{self, Read};
+use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
 use std::time::{Duration, Instant, SystemTime};
 
 use fyrd_keys::replace::is_sharing_violation;
-use fyrd_keys::text::Text;
-use regex::Regex;
 use tokio::time::sleep;
 
 use super::filter::EventFilter;
-use super::rule::{DefinitionError, RawDefinition};
+use super::rule::DefinitionError;
 use super::spec::HandlerSpec;
 use crate::go;
-use crate::pattern::pattern;
+pub(super) use cache::HeaderCache;
 use fyrd_runtime::blocking;
-
-/// Header lines take effect only within this many bytes from the start of a file.
-const HEADER_MAX_BYTES: usize = 4096;
-
-/// How many bytes from the start of a file are searched for misplaced header lines, to warn about them.
-const MISPLACED_HEADER_SEARCH_BYTES: u64 = 64 * 1024;
+use header::{Header, MisplacedHeaderLine};
 
 /// The maximum number of files. More than this indicates a wrong setting, such as the path of a data
 /// directory.
@@ -108,8 +103,13 @@ impl IgnoredFile {
 impl HandlerDirectory {
     /// Reads the handlers in a directory and in its direct subdirectories. All held files share one timeout.
     pub fn read(directory: &Path) -> io::Result<HandlerDirectory> {
+        HandlerDirectory::reread(directory, &mut HeaderCache::default())
+    }
+
+    /// Like [`HandlerDirectory::read`], with the headers from the previous call.
+    pub(super) fn reread(directory: &Path, headers: &mut HeaderCache) -> io::Result<HandlerDirectory> {
         retry_while_held(
-            || HandlerDirectory::scan(directory),
+            || HandlerDirectory::scan(directory, headers),
             |read| match read {
                 Ok(found) => found.ignored.iter().any(|file| file.cause == Cause::Held),
                 Err(error) => is_sharing_violation(error),
@@ -117,7 +117,7 @@ impl HandlerDirectory {
         )
     }
 
-    fn scan(directory: &Path) -> io::Result<HandlerDirectory> {
+    fn scan(directory: &Path, headers: &mut HeaderCache) -> io::Result<HandlerDirectory> {
         let mut found = HandlerDirectory::default();
         let mut files = Vec::new();
         let mut directories = vec![directory.to_owned()];
@@ -155,8 +155,9 @@ impl HandlerDirectory {
                 .is_ok_and(|metadata| time_since_change(&metadata).is_some_and(|age| age < WRITE_SETTLE_TIME))
         });
 
+        headers.begin_scan();
         for path in files {
-            match read_file(&path) {
+            match read_file(&path, headers) {
                 Ok(handler) => found.handlers.extend(handler),
                 Err(reason) => found.ignored.push(IgnoredFile::new(path, &reason)),
             }
@@ -300,7 +301,7 @@ fn is_documentation(path: &Path) -> bool {
 }
 
 /// Reads the handler that a file defines. Returns `None` if the file is not meant as a handler.
-fn read_file(path: &Path) -> Result<Option<HandlerSpec>, IgnoreReason> {
+fn read_file(path: &Path, headers: &mut HeaderCache) -> Result<Option<HandlerSpec>, IgnoreReason> {
     let metadata = match fs::metadata(path) {
         Ok(metadata) if metadata.is_file() => metadata,
         Err(error) if Cause::of(&error) != Cause::Invalid => return Err(IgnoreReason::Unreadable(error)),
@@ -313,7 +314,7 @@ fn read_file(path: &Path) -> Result<Option<HandlerSpec>, IgnoreReason> {
         mut definition,
         parse_result: result,
         misplaced,
-    } = match read_header(path) {
+    } = match headers.read(path) {
         Ok(found) => found,
         // A held file fails the start, which one that cannot run anyway must not do.
         Err(error) if is_sharing_violation(&error) && !is_executable(path, &metadata) => return Ok(None),
@@ -374,126 +375,6 @@ fn event_from_file_name(path: &Path) -> Option<String> {
     EventFilter::parse(&event).is_valid().then_some(event)
 }
 
-/// The lines `fyrd-KEY: VALUE` among the comments at the start of a file.
-struct Header {
-    definition: RawDefinition,
-    /// The first error in these lines.
-    parse_result: Result<(), DefinitionError>,
-    /// Lines that look like header lines but have no effect.
-    misplaced: Vec<MisplacedHeaderLine>,
-}
-
-/// A line that is meant as a header line, but is in the wrong place or has the wrong syntax.
-#[derive(Debug, thiserror::Error)]
-#[error("line {line} has fyrd-{key}; {cure}")]
-struct MisplacedHeaderLine {
-    line: usize,
-    key: String,
-    /// Advice on how to fix the line.
-    cure: &'static str,
-}
-
-fn read_header(path: &Path) -> io::Result<Header> {
-    let mut start = Vec::new();
-    fs::File::open(path)?
-        .take(MISPLACED_HEADER_SEARCH_BYTES)
-        .read_to_end(&mut start)?;
-
-    let mut definition = RawDefinition::default();
-    let mut result = Ok(());
-    let header = start.get(..HEADER_MAX_BYTES).unwrap_or(&start);
-    for line in String::from_utf8_lossy(header).lines() {
-        let Some(comment) = comment_text(line) else { break };
-        if let Some((key, value)) = key_and_value(comment) {
-            let set = definition.set(key.trim(), value.trim());
-            result = result.and(set);
-        }
-    }
-
-    Ok(Header {
-        definition,
-        parse_result: result,
-        misplaced: find_misplaced_lines(&start),
-    })
-}
-
-fn key_and_value(comment: &str) -> Option<(&str, &str)> {
-    comment.strip_prefix("fyrd-")?.split_once(':')
-}
-
-/// Finds lines that look like header lines but that [`read_header`] skips.
-fn find_misplaced_lines(content: &[u8]) -> Vec<MisplacedHeaderLine> {
-    static LINE: LazyLock<Regex> =
-        LazyLock::new(|| pattern(r"(?i)^\W*(?:rem\s+)?fyrd([-_])(on|of|at|once|timeout)\s*(?:[:=]|\s\w)"));
-    let marks: [&[u8]; 3] = [b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff"];
-    let has_bom = marks.iter().any(|mark| content.starts_with(mark));
-    // If all lines end with CR alone, the system sees a single line.
-    let has_cr_line_endings = content.contains(&b'\r') && !content.contains(&b'\n');
-    let text = Text::decode(content);
-
-    let mut is_code = false;
-    let mut end = 0;
-    let mut found = Vec::new();
-    for (line, number) in text.as_str().lines().zip(1..) {
-        let comment = comment_text(line);
-        is_code |= comment.is_none();
-        end += line.len() + 1;
-
-        let Some((_, [mark, key])) = LINE.captures(line).map(|found| found.extract()) else {
-            continue;
-        };
-        // Outside a comment, a name such as `fyrd_on` may be a variable of the script.
-        if mark == "_" && comment.is_none() {
-            continue;
-        }
-
-        let cure = if has_cr_line_endings {
-            "that line only works with Unix line endings, so save the file with LF"
-        } else if has_bom {
-            "that line does not work after a byte-order mark, so save the file as UTF-8 without one"
-        } else if is_code {
-            "it must be a comment before the first line of code"
-        } else if comment.and_then(key_and_value).is_none() {
-            "it must have the form '# fyrd-on: EVENT'"
-        } else if end > HEADER_MAX_BYTES {
-            "it must be within the first 4096 bytes"
-        } else {
-            continue;
-        };
-        found.push(MisplacedHeaderLine {
-            line: number,
-            key: key.to_lowercase(),
-            cure,
-        });
-    }
-    found
-}
-
-/// The text of a comment line in the usual script languages. `None` for a line of code.
-fn comment_text(line: &str) -> Option<&str> {
-    let line = line.trim();
-    if line.is_empty() {
-        return Some(line);
-    }
-
-    let marks = [
-        "#",
-        "//",
-        "--",
-        ";",
-        "::",
-        "@rem ",
-        "rem ",
-        "REM ",
-        "@echo off",
-        "<?php",
-    ];
-    marks
-        .into_iter()
-        .find_map(|mark| line.strip_prefix(mark))
-        .map(str::trim)
-}
-
 #[cfg(unix)]
 fn is_executable(_: &Path, metadata: &fs::Metadata) -> bool {
     use std::os::unix::fs::PermissionsExt;
@@ -533,6 +414,7 @@ fn check_permissions(_: &fs::Metadata, _: String) -> Result<(), IgnoreReason> {
 mod tests {
     use std::os::unix::fs::PermissionsExt;
 
+    use super::header::HEADER_MAX_BYTES;
     use super::*;
 
     fn write_file(directory: &Path, name: &str, mode: u32, text: &str) {

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 use super::Handlers;
-use crate::events::directory::{self, Cause, HandlerDirectory, IgnoredFile};
+use crate::events::directory::{self, Cause, HandlerDirectory, HeaderCache, IgnoredFile};
 use crate::go;
 use fyrd_runtime::blocking;
 use fyrd_runtime::problem::Problem;
@@ -44,9 +44,13 @@ impl Handlers {
     /// Rescans the handler directory at once and then at intervals, and applies its changes.
     pub async fn watch_directory(self: Rc<Self>, directory: PathBuf) {
         let mut skipped_scans = 0;
+        let mut headers = HeaderCache::default();
         loop {
             let path = directory.clone();
-            if let Ok(read) = blocking::run(move || HandlerDirectory::read(&path)).await {
+            let mut cache = std::mem::take(&mut headers);
+            let scan = move || (HandlerDirectory::reread(&path, &mut cache), cache);
+            if let Ok((read, cache)) = blocking::run(scan).await {
+                headers = cache;
                 self.apply_directory_if_stable(&directory, read, &mut skipped_scans);
             }
             sleep(DIRECTORY_SCAN_INTERVAL).await;
