@@ -1,8 +1,12 @@
 //! The tags file holds the tags that are set at run time, on top of the configured ones, and operators may edit it.
 
+use std::fs;
+use std::io::Write;
+use std::process::Command;
+
 use serde_json::{Value, json};
 
-use crate::support::{Agent, AgentBuilder, Kind, until};
+use crate::support::{Agent, AgentBuilder, Kind, run_in_parallel, until};
 
 const FILE: &str = "tags.json";
 
@@ -121,4 +125,46 @@ fn a_rejected_tag_change_is_not_kept_in_the_tags_file() {
     assert_eq!(stored_tags(&agent), json!({"a": "1"}));
     agent.cli(&["tags", "-set=c=1"]).success();
     assert_eq!(stored_tags(&agent), json!({"a": "1", "c": "1"}));
+}
+
+/// Reading a FIFO hangs as a disk can, and its writer knows when the read has begun.
+#[test]
+fn a_change_that_hangs_on_the_tags_file_yields_to_a_later_drain_unless_that_is_refused() {
+    let too_long = format!("drain={}", "x".repeat(600));
+    // The command that hangs, the file that it reads, the later tag, and the result.
+    let cases = [
+        ("tags -set v=2 -delete drain", "{}", "drain=new", "new"),
+        ("tags -set v=2", r#"{"drain": "no"}"#, "drain=new", "new"),
+        ("tags -set v=2 -set drain=old", "{}", &too_long, "old"),
+    ];
+    run_in_parallel(&cases, |&(command, contents, later, expected)| {
+        let agent = AgentBuilder::new(Kind::Fyrd, "a").arg("-tags-file=tags").start();
+        let path = agent.file("tags");
+        let _ = fs::remove_file(&path);
+        assert!(
+            Command::new("mkfifo")
+                .arg(&path)
+                .status()
+                .expect("mkfifo")
+                .success()
+        );
+
+        std::thread::scope(|scope| {
+            scope.spawn(|| agent.cli(&command.split(' ').collect::<Vec<_>>()).success());
+            let mut fifo = fs::File::create(&path).expect("the FIFO");
+            fs::remove_file(&path).expect("the FIFO");
+            agent.write("tags", contents);
+
+            agent.cli(&["tags", "-set", later]);
+            fifo.write_all(contents.as_bytes()).expect("a reader");
+        });
+
+        until("the drain is saved", || {
+            !agent.info()["fyrd"].contains_key("drain_unsaved")
+        });
+        let tags = &agent.info()["tags"];
+        assert_eq!(tags.get("drain").map(String::as_str), Some(expected), "{command}");
+        assert_eq!(tags["v"], "2");
+        assert!(agent.read("tags").contains(expected), "{command}");
+    });
 }

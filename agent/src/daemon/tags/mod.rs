@@ -7,6 +7,7 @@
 //! * A *drain* is an operator's request to take the host out of service, advertised in the tag `drain`. The
 //!   tag `unready` lists the failing health checks.
 
+mod drain_requests;
 pub(super) mod layers;
 pub(super) mod readiness;
 mod store;
@@ -20,6 +21,7 @@ use tracing::{error, info, warn};
 
 use super::command_result;
 use crate::checks::Checks;
+use drain_requests::RequestNumber;
 use fyrd_core::node::Input;
 use fyrd_core::serf::{Command, MemberStatus, Tags};
 use fyrd_runtime::clock;
@@ -36,6 +38,8 @@ use store::TagStore;
 /// gossip to spread, and another because the time of the join is only known to the second.
 const SERF_COALESCE_WINDOW: Duration = Duration::from_secs(5);
 
+const DRAINED_AGAIN: &str = "it has been drained again";
+
 /// Applies changes to this node's tags, and persists them.
 #[derive(Debug)]
 pub(super) struct OwnTags {
@@ -46,13 +50,14 @@ pub(super) struct OwnTags {
     /// Held while the live tags change, because each change builds on them. It is never held during disk access, so
     /// that a hanging disk cannot keep a host in service.
     live_lock: Mutex<()>,
-    /// Notifies when an operator drains this host.
-    drain_notifier: watch::Sender<()>,
+    /// The last request that has drained this host.
+    last_drain: watch::Sender<RequestNumber>,
 }
 
 /// The tags that result from the edits in the tags file and the configuration. The agent does not write the tags
 /// file while this value exists.
 pub(super) struct ReloadedTags<'a> {
+    number: RequestNumber,
     layers_guard: MutexGuard<'a, TagLayers>,
     layers: TagLayers,
     pub tags: Tags,
@@ -75,7 +80,7 @@ impl OwnTags {
             store: Rc::new(TagStore::new(name.clone(), file, layers, snapshot)),
             name,
             live_lock: Mutex::default(),
-            drain_notifier: watch::Sender::new(()),
+            last_drain: watch::Sender::default(),
         }
     }
 
@@ -100,14 +105,15 @@ impl OwnTags {
             return Err(reason.into());
         }
 
+        let number = self.next_number();
         let names: BTreeSet<String> = set.keys().chain(delete).cloned().collect();
         match self.file() {
             // An invalid edit in the tags file must not prevent a drain, so a drain does not reload that file.
             Some(path) if names.iter().any(|name| name != DRAIN) => {
-                self.apply(checks, self.reload(None).await?).await?;
-                self.change_with_file(checks, path, &names, &set).await
+                self.apply(checks, self.reload_as(number, None).await?).await?;
+                self.change_with_file(checks, number, path, &names, &set).await
             }
-            _ => self.change_even_if_unsaved(checks, &names, &set).await,
+            _ => self.change_even_if_unsaved(checks, number, &names, &set).await,
         }
     }
 
@@ -115,16 +121,17 @@ impl OwnTags {
     async fn change_even_if_unsaved(
         &self,
         checks: &Checks,
+        number: RequestNumber,
         names: &BTreeSet<String>,
         values: &Tags,
     ) -> Result<(), Problem> {
         self.edited_live_tags(checks, names, values).await?;
         if names.contains(DRAIN) {
-            self.request_drain(values);
+            self.propose_drain(number, values);
         }
         self.save_drain_if_due(names).await;
 
-        let published = self.publish(checks, names, values).await;
+        let published = self.publish(checks, number, names, values).await;
         if published.is_err() && names.contains(DRAIN) {
             self.store.save_drain().await;
         }
@@ -134,11 +141,13 @@ impl OwnTags {
     async fn change_with_file(
         &self,
         checks: &Checks,
+        number: RequestNumber,
         path: &str,
         names: &BTreeSet<String>,
         values: &Tags,
     ) -> Result<(), Problem> {
         let mut layers = self.store.layers.lock().await;
+        let names = &self.without_overruled_drain(number, names);
         let new = self.edited_live_tags(checks, names, values).await?;
         let before = layers.run_time.clone();
         let mut run_time = before.clone();
@@ -153,11 +162,8 @@ impl OwnTags {
         store::write_file(path, &mut layers, run_time)
             .await
             .inspect_err(log)?;
-        if names.contains(DRAIN) {
-            self.request_drain(values);
-        }
 
-        if let Err(problem) = self.publish(checks, names, values).await {
+        if let Err(problem) = self.publish(checks, number, names, values).await {
             // After a timeout, the node may have the new tags. After another error, it has the old tags. The
             // stored tags must agree with the node's.
             let lacks_change = |live: Tags| !changed_names(&live, &new).is_disjoint(names);
@@ -190,6 +196,14 @@ impl OwnTags {
     /// Reads the tags file, and computes the tags that result from it and the `configured` tags. Nothing
     /// changes until [`OwnTags::apply`].
     pub async fn reload(&self, configured: Option<&Tags>) -> Result<ReloadedTags<'_>, Problem> {
+        self.reload_as(self.next_number(), configured).await
+    }
+
+    async fn reload_as(
+        &self,
+        number: RequestNumber,
+        configured: Option<&Tags>,
+    ) -> Result<ReloadedTags<'_>, Problem> {
         let locked = self.store.layers.lock().await;
         let mut layers = locked.clone();
         let live = self.live_tags().await?;
@@ -206,6 +220,7 @@ impl OwnTags {
         }
 
         Ok(ReloadedTags {
+            number,
             layers_guard: locked,
             layers,
             changed: changed_names(&live, &tags),
@@ -219,10 +234,7 @@ impl OwnTags {
         let path = self.file().unwrap_or_default();
 
         if !reloaded.changed.is_empty() {
-            if reloaded.changed.contains(DRAIN) {
-                self.request_drain(&reloaded.tags);
-            }
-            let published = self.publish(checks, &reloaded.changed, &reloaded.tags);
+            let published = self.publish(checks, reloaded.number, &reloaded.changed, &reloaded.tags);
             published.await.map_err(|problem| {
                 if reloaded.edited.is_empty() {
                     problem
@@ -245,18 +257,23 @@ impl OwnTags {
     /// Reruns the health checks, and ends the drain of this host once all have passed, or after `timeout`.
     /// Checks that still fail then keep the host out of service, and the error names them.
     pub async fn end_drain(&self, checks: &Checks, timeout: Duration) -> Result<(), Problem> {
-        let mut drains = self.drain_notifier.subscribe();
+        let number = self.next_number();
+        let mut drains = self.last_drain.subscribe();
         // A restart during the wait ends the drain too, which is safe because a restart also runs the checks.
-        self.request_drain(&Tags::new());
+        self.propose_drain(number, &Tags::new());
         self.store.save_drain().await;
 
         tokio::select! {
             biased;
-            _ = drains.changed() => return Err("it has been drained again".into()),
+            _ = drains.wait_for(|last| *last > number) => return Err(DRAINED_AGAIN.into()),
             () = checks.renew(timeout) => {}
         }
 
-        self.change(checks, Tags::new(), &[DRAIN.to_owned()]).await?;
+        self.change_even_if_unsaved(checks, number, &[DRAIN.to_owned()].into(), &Tags::new())
+            .await?;
+        if *self.last_drain.borrow() > number {
+            return Err(DRAINED_AGAIN.into());
+        }
         match checks.failing() {
             failing if failing.is_empty() => Ok(()),
             failing => Err(format!(
@@ -318,31 +335,72 @@ impl OwnTags {
         with_check_results(&tags, checks)
     }
 
-    /// Records a new value of the `drain` tag. It overrides a `drain -off` that is waiting for the health checks.
-    fn request_drain(&self, tags: &Tags) {
-        self.store.requested_drain.replace(tags.get(DRAIN).cloned());
-        if is_drained(tags) {
-            self.drain_notifier.send_replace(());
-        }
+    fn next_number(&self) -> RequestNumber {
+        self.store.drain_requests.borrow_mut().next_number()
     }
 
-    /// Advertises [`OwnTags::edited_live_tags`]. If that fails, the live drain state replaces the requested one.
-    async fn publish(&self, checks: &Checks, names: &BTreeSet<String>, values: &Tags) -> Result<(), Problem> {
-        let _alone = self.live_lock.lock().await;
-        // A newer drain request may have come while this change waited for the disk.
-        let mut values = values.clone();
-        self.store.apply_requested_drain(&mut values);
-        let tags = self.edited_live_tags(checks, names, &values).await?;
+    /// Lets the `drain` tag of a request be saved before it is published.
+    fn propose_drain(&self, number: RequestNumber, tags: &Tags) {
+        self.store
+            .drain_requests
+            .borrow_mut()
+            .propose(number, tags.get(DRAIN));
+    }
 
-        if let Err(problem) = command_result(self.driver.command(Command::SetTags(tags.clone())).await) {
-            if names.contains(DRAIN)
-                && let Ok(live) = self.live_tags().await
-                && live.get(DRAIN) != tags.get(DRAIN)
-            {
-                self.request_drain(&live);
-            }
-            return Err(problem);
+    /// The tags that a request may still change. A newer one may have set `drain` while it waited for the disk.
+    fn without_overruled_drain(&self, number: RequestNumber, names: &BTreeSet<String>) -> BTreeSet<String> {
+        let mut names = names.clone();
+        if self.store.drain_requests.borrow().is_overruled(number) {
+            names.remove(DRAIN);
         }
+        names
+    }
+
+    /// Advertises a request's tags, and records whether its `drain` tag has taken effect.
+    async fn publish(
+        &self,
+        checks: &Checks,
+        number: RequestNumber,
+        names: &BTreeSet<String>,
+        values: &Tags,
+    ) -> Result<(), Problem> {
+        let _alone = self.live_lock.lock().await;
+        let names = self.without_overruled_drain(number, names);
+        let result = self.set_live_tags(checks, &names, values).await;
+        if !names.contains(DRAIN) {
+            return result;
+        }
+
+        // After a timeout, the node may have the new tags.
+        if result.is_err()
+            && let Ok(live) = self.live_tags().await
+            && !changed_names(&live, values).is_disjoint(&names)
+        {
+            self.store
+                .drain_requests
+                .borrow_mut()
+                .mark_refused(number, live.get(DRAIN));
+        } else {
+            self.store
+                .drain_requests
+                .borrow_mut()
+                .mark_published(number, values.get(DRAIN));
+            if is_drained(values) {
+                self.last_drain.send_replace(number);
+            }
+        }
+        result
+    }
+
+    /// Advertises [`OwnTags::edited_live_tags`].
+    async fn set_live_tags(
+        &self,
+        checks: &Checks,
+        names: &BTreeSet<String>,
+        values: &Tags,
+    ) -> Result<(), Problem> {
+        let tags = self.edited_live_tags(checks, names, values).await?;
+        command_result(self.driver.command(Command::SetTags(tags.clone())).await)?;
 
         checks.learn_tags(&tags);
         // A drain often precedes maintenance, so a drained gateway prepares to stop relaying.

@@ -12,6 +12,7 @@ use tokio::task::spawn_local;
 use tokio::time::timeout;
 use tracing::warn;
 
+use super::drain_requests::DrainRequests;
 use super::layers::{TagLayers, changed_names, set_or_remove};
 use crate::daemon::config::tags_file;
 use crate::go;
@@ -30,9 +31,8 @@ pub(super) struct TagStore {
     pub file: Option<String>,
     /// Locked while the tags file is read or written, which can take any time.
     pub layers: Mutex<TagLayers>,
-    /// The value of the `drain` tag that an operator has requested last.
-    pub requested_drain: RefCell<Option<String>>,
-    /// Why that value is not saved; `None` if it is.
+    pub drain_requests: RefCell<DrainRequests>,
+    /// Why the requested drain state is not saved; `None` if it is.
     pub drain_save_error: RefCell<Option<String>>,
     /// The number of calls of [`TagStore::save_drain`]. Only the last one may clear the error.
     drain_save_count: Cell<u64>,
@@ -51,7 +51,7 @@ impl TagStore {
         TagStore {
             file,
             layers: Mutex::new(layers),
-            requested_drain: RefCell::default(),
+            drain_requests: RefCell::default(),
             drain_save_error: RefCell::default(),
             drain_save_count: Cell::default(),
             snapshot: snapshot.map(Mutex::new),
@@ -132,8 +132,8 @@ impl TagStore {
         stored.flatten().map_err(|error| go::os_error(&error).into())
     }
 
-    pub fn apply_requested_drain(&self, tags: &mut Tags) {
-        set_or_remove(tags, DRAIN, self.requested_drain.borrow().as_ref());
+    fn apply_requested_drain(&self, tags: &mut Tags) {
+        set_or_remove(tags, DRAIN, self.drain_requests.borrow().value_to_save());
     }
 }
 
