@@ -279,3 +279,38 @@ fn a_panic_over_one_mdns_query_does_not_end_the_discovery() {
     let two = builder(&network, Kind::Fyrd, "two", "testc").start();
     wait_all_alive(&[&one, &two]);
 }
+
+/// That must hold whether or not the IPv6 socket could be opened meanwhile.
+#[test]
+#[ignore = "namespaces"]
+fn discovery_resumes_if_a_new_address_arrives_before_its_route() {
+    support::run_in_parallel(&[true, false], |&has_ipv6| {
+        let network = network();
+        let launcher = network.launcher();
+        let run = |script: &str| {
+            let status = Command::new(&launcher[0])
+                .args(&launcher[1..])
+                .args(["sh", "-ec", script])
+                .status();
+            assert!(status.expect("a shell").success());
+        };
+        let moved = builder(&network, Kind::Fyrd, "moved", "c")
+            .host("0.0.0.0")
+            .arg("-log-level=debug")
+            .args((!has_ipv6).then_some("-mdns-disable-ipv6"))
+            .start();
+
+        run("ip route del default; ip addr add 10.77.1.1/24 dev here; ip addr del 10.77.0.1/24 dev here");
+        moved.wait_for_log_count("one address family is unavailable", 2);
+        run("ip route add default via 10.77.1.254");
+
+        let other = builder(&network, Kind::Fyrd, "other", "c")
+            .host("10.77.1.1")
+            .arg("-mdns-disable-ipv6")
+            .start();
+        wait_all_alive(&[&moved, &other]);
+        assert_eq!(moved.log_count("Error restarting mDNS"), usize::from(!has_ipv6));
+        assert_eq!(moved.log_count("Restarted the mDNS listener"), 1);
+        assert_eq!(other.log_count("Restarted the mDNS listener"), 0);
+    });
+}

@@ -19,7 +19,7 @@ use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
-use tracing::{debug, error};
+use tracing::{debug, error, info};
 
 use crate::daemon::Agent;
 use crate::go;
@@ -35,7 +35,8 @@ const MDNS_PORT: u16 = 5353;
 /// The interval between mDNS queries.
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The initial backoff if the first query cannot be sent. It is doubled before each retry, even the first.
+/// The initial backoff if the sockets cannot be opened, or the first query cannot be sent. It is doubled
+/// before each retry, even the first.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 
 /// How long to wait for replies to a query.
@@ -154,9 +155,12 @@ impl Discovery {
     pub(crate) async fn run(self, agent: Agent) {
         let settings = self.settings.clone();
         let mut address = agent.0.driver.watch_address();
+        let mut local = address.borrow().local;
         let mut discovery = Some(self).filter(|discovery| !discovery.multicast_sockets.is_empty());
 
         loop {
+            let is_complete = discovery.as_ref().is_some_and(|open| open.covers(local));
+            let reopen = Discovery::reopen(&settings, &agent.0.name, local, discovery.is_some());
             let serve = async {
                 match discovery.take() {
                     Some(discovery) => discovery.serve(&agent).await,
@@ -165,16 +169,48 @@ impl Discovery {
             };
             tokio::select! {
                 () = serve => return,
+                reopened = reopen, if !is_complete && !local.ip().is_unspecified() => {
+                    discovery = Some(reopened);
+                    continue;
+                }
                 changed = address.changed() => if changed.is_err() { return },
             }
 
             // The new address may be on a link whose multicast group the old sockets have not joined.
-            let opened = Discovery::open(&settings, &agent.0.name, address.borrow().local);
+            local = address.borrow().local;
+            let opened = Discovery::open(&settings, &agent.0.name, local);
             discovery = opened
                 .inspect_err(
                     |problem| error!(target: "agent.mdns", "Error restarting mDNS listener: {problem}"),
                 )
                 .ok();
+        }
+    }
+
+    /// False if the IP version of this address is enabled, but has no socket.
+    fn covers(&self, addr: SocketAddr) -> bool {
+        let is_enabled = if addr.is_ipv4() {
+            self.settings.ipv4
+        } else {
+            self.settings.ipv6
+        };
+        let mut targets = self.query_sockets.iter().flat_map(|(_, targets)| targets);
+        !is_enabled || targets.any(|target| target.is_ipv4() == addr.is_ipv4())
+    }
+
+    /// Retries [`Discovery::open`], because an address can arrive before the route that its multicast group
+    /// needs. With `is_partly_open`, the other IP version already works, and is not enough.
+    async fn reopen(settings: &Settings, node: &str, addr: SocketAddr, is_partly_open: bool) -> Discovery {
+        let mut pause = INITIAL_BACKOFF;
+        loop {
+            pause = next_backoff(pause);
+            sleep(pause).await;
+            if let Ok(discovery) = Discovery::open(settings, node, addr)
+                && (!is_partly_open || discovery.covers(addr))
+            {
+                info!(target: "agent.mdns", "Restarted the mDNS listener");
+                return discovery;
+            }
         }
     }
 
@@ -202,14 +238,14 @@ impl Discovery {
             let begin = Instant::now();
             let asked = run_discovery_round(&self.service, &query_sockets, &mut reply_receiver, agent).await;
             // After a failure, retry sooner than usual, because the host's network may still be starting.
-            pause = if asked {
-                POLL_INTERVAL
-            } else {
-                (2 * pause).min(POLL_INTERVAL)
-            };
+            pause = if asked { POLL_INTERVAL } else { next_backoff(pause) };
             sleep_until(begin + pause).await;
         }
     }
+}
+
+fn next_backoff(pause: Duration) -> Duration {
+    (2 * pause).min(POLL_INTERVAL)
 }
 
 /// Sends a query, collects the replies, and passes the members found to the node. Returns false if the query
