@@ -103,6 +103,13 @@ groups:
         annotations:
           summary: The agent at {{ $labels.instance }} cannot write its snapshot
           description: "`fyrd info` shows the reason, most likely a full or failing disk. A restart would lose all changes since the last flush."
+      # The damage lasts until a restart, which also resets the counter.
+      - alert: FyrdPanicked
+        expr: fyrd_panics_total > 0
+        labels: {severity: warning}
+        annotations:
+          summary: The agent at {{ $labels.instance }} has caught an internal error
+          description: Its state may be inconsistent. Restart it, and report the panic in its log as a bug.
       - alert: FyrdCheckFailing
         expr: fyrd_check_passing == 0
         for: 5m

@@ -17,11 +17,12 @@ tests:
       - {series: 'fyrd_primary_key_info{job="web",instance="b",fingerprint="bb"}', values: '1x40'}
       - {series: 'fyrd_rejected_sender{job="web",instance="a",address="10.0.0.9"}', values: '1x40'}
       - {series: 'fyrd_snapshot_degraded{job="web",instance="a"}', values: '1x40'}
+      - {series: 'fyrd_panics_total{job="web",instance="a"}', values: '1x40'}
       - {series: 'fyrd_template_current{job="web",instance="a",file="/var/lib/fyrd/nginx.conf"}', values: '0x40'}
       - {series: 'fyrd_handler_runs_total{job="web",instance="a",handler="user=x",result="failed"}', values: '0x20 1x20'}
       - {series: 'fyrd_check_passing{job="web",instance="a",check="web"}', values: '0x40'}
     promql_expr_test:
-      - {expr: 'count(count by (alertname) (ALERTS{alertstate="firing"}))', eval_time: 25m, exp_samples: [{value: 13}]}
+      - {expr: 'count(count by (alertname) (ALERTS{alertstate="firing"}))', eval_time: 25m, exp_samples: [{value: 14}]}
 
   - name: failed members are named, and still counted if the agents are too old to name them
     interval: 1m
@@ -133,6 +134,7 @@ tests:
       - {series: 'fyrd_primary_key_info{job="other",instance="c",fingerprint="bb"}', values: '1x40'}
       - {series: 'fyrd_template_current{job="web",instance="a",file="/var/lib/fyrd/nginx.conf"}', values: '1x3 0x3 1x34'}
       - {series: 'fyrd_snapshot_degraded{job="web",instance="a"}', values: '0x40'}
+      - {series: 'fyrd_panics_total{job="web",instance="a"}', values: '0x40'}
       - {series: 'process_start_time_seconds{job="web",instance="a"}', values: '100x40'}
       - {series: 'fyrd_handler_runs_total{job="web",instance="a",handler="user=x",result="done"}', values: '0+1x40'}
       - {series: 'fyrd_handler_runs_total{job="web",instance="a",handler="user=x",result="failed"}', values: '2x40'}

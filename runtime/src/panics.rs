@@ -9,6 +9,7 @@
 use std::future::poll_fn;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
 use std::thread::{self, JoinHandle};
 
@@ -76,9 +77,15 @@ pub fn isolate_task(what: &'static str, task: impl Future) -> impl Future<Output
 /// Like [`isolate`], for a function.
 pub fn isolate_call<T>(what: &'static str, work: impl FnOnce() -> T) -> Result<T, Panicked> {
     catch(what, work).map_err(|_| {
+        ISOLATED_COUNT.fetch_add(1, Ordering::Relaxed);
         error!(target: "agent", "Internal error (panic) in {what}. {REPORT_ADVICE}");
         Panicked(what)
     })
+}
+
+/// The number of panics that this process has survived in isolated work, on any thread.
+pub fn isolated_count() -> u64 {
+    ISOLATED_COUNT.load(Ordering::Relaxed)
 }
 
 fn supervise_call<T>(part: &'static str, run: impl FnOnce() -> T) -> T {
@@ -116,6 +123,8 @@ pub(crate) fn panic_if_planted(name: &str) {
 pub(crate) fn panic_if_planted(_: &str) {}
 
 const REPORT_ADVICE: &str = "Please report this bug, with the details from standard error";
+
+static ISOLATED_COUNT: AtomicU64 = AtomicU64::new(0);
 
 thread_local! {
     /// Each agent runs its tasks on one thread, so a panic does not stop other agents in the same program.

@@ -25,7 +25,7 @@ use fyrd_core::time::Time;
 use fyrd_runtime::clock;
 use fyrd_runtime::members::reach;
 use fyrd_runtime::members::sites::count_ready;
-use fyrd_runtime::snapshot;
+use fyrd_runtime::{panics, snapshot};
 
 /// The media type of [`text`].
 pub(super) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -156,6 +156,11 @@ impl Collector for AgentCollector {
         self.handlers(writer)?;
         self.templates(writer)?;
         self.host_keys(writer)?;
+        writer.counter(
+            "panics",
+            "Internal errors that the agent has caught and survived",
+            panics::isolated_count(),
+        )?;
         self.snapshot(writer)
     }
 }

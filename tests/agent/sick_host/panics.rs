@@ -62,6 +62,11 @@ fn a_panic_over_one_request_is_logged_and_costs_only_that_request() {
     let fails = |args: &[&str]| assert_eq!(agent.cli(args).code, Some(1), "{args:?}");
     let join = ["join", &agent.address()];
 
+    assert!(
+        http::get(&agent, "/metrics")
+            .body
+            .contains("\nfyrd_panics_total 0\n")
+    );
     provoke("an RPC connection", &|| fails(&["members"]));
     provoke("a command", &|| fails(&["event", "lost"]));
     provoke("an HTTP connection", &|| drop(http::connect(&agent)));
@@ -87,7 +92,11 @@ fn a_panic_over_one_request_is_logged_and_costs_only_that_request() {
 
     agent.cli(&join).success();
     until("DNS answers", || answers_dns(&dns));
-    assert_eq!(http::get(&agent, "/metrics").status, 200);
+    let counted = format!(
+        "\nfyrd_panics_total {}\n",
+        agent.log_count("Internal error (panic)")
+    );
+    assert!(http::get(&agent, "/metrics").body.contains(&counted), "{counted}");
     assert_all_parts_work(&agent);
     agent.assert_running();
 }
