@@ -10,7 +10,6 @@ use crate::support::{AgentBuilder, Kind, http};
 /// Three for each agent that the script starts, and one for a proxy.
 const PORTS: usize = 37;
 
-/// With `FYRD_SCREENSHOTS=DIRECTORY`, this also writes the screenshots for `docs/images`.
 #[test]
 #[ignore = "tools"]
 fn the_web_ui_shows_the_cluster_in_real_browsers() {

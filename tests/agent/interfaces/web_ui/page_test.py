@@ -1,11 +1,10 @@
 """Opens an agent's page in Chromium, beside a cluster of agents on this host.
 
-Usage: page_test.py PROGRAM FOLDER PORT,PORT... [TEST...]. With FYRD_SCREENSHOTS=FOLDER, the pictures of the manual are written there.
+Usage: page_test.py PROGRAM FOLDER PORT,PORT... [TEST...].
 """
 
 import contextlib
 import json
-import os
 import re
 import signal
 import subprocess
@@ -17,7 +16,6 @@ from http.client import HTTPException
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
-import browser
 import large_cluster
 from browser import Browser, Keys, until
 
@@ -349,6 +347,14 @@ class LargeTest(BrowserTest):
         self.assertEqual(table[0].split(), ["ms", "Hosts", "fra", "nyc", "sgp"])
         self.assertEqual(table[1].split()[:2] + table[1].split()[-2:], ["fra", "30", "80", "163"])
 
+    def test_an_empty_map_does_not_deny_the_round_trips_in_the_list(self):
+        cluster = self.cluster(2, in_trouble=False)
+        cluster.members[1]["coordinate"]["error"] = 1.5
+        page = self.browser
+        page.open(cluster.address)
+        until(lambda: "stable network coordinates" in page.text(), "the map says what it waits for", page.text)
+        self.assertTrue(any(row["rtt"].endswith("ms") for row in page.rows()))
+
     def test_3000_hosts_that_are_all_far_from_each_other_are_one_place(self):
         cluster = self.cluster(3000, in_trouble=False)
         for member in cluster.members:
@@ -457,21 +463,6 @@ class LargeTest(BrowserTest):
                 self.assertLessEqual(wide, width, show)
                 covered = self.browser.script("const list = document.querySelector('#members'); return list.scrollWidth - list.clientWidth")
                 self.assertLessEqual(covered, 0, f"the members cover the events at {width}")
-
-    @unittest.skipUnless("FYRD_SCREENSHOTS" in os.environ, "pictures are written on demand")
-    def test_pictures_of_the_manual(self):
-        folder = Path(os.environ["FYRD_SCREENSHOTS"])
-        cluster = self.cluster(60, sites=list(large_cluster.SITES))
-        reason = "check: exit status 1, output: nginx: [emerg] host not found in upstream \"10.0.0.7:http\""
-        cluster.this.update(profile="wan", encryption={"keys": 1, "primary": "0", "cipher": "AES-256-GCM", "state": "current"})
-        cluster.this["reachability"]["text"] = "directly at 10.0.0.1:7946"
-        cluster.this["templates"] = [{"name": "/etc/nginx/conf.d/web.conf", "state": "failed", "since": large_cluster.stamp(190), "reason": reason}]
-        for name, width, height, is_dark in [("page", 1280, 900, False), ("page-narrow", 360, 700, True)]:
-            self.browser.size(width, height, is_dark)
-            self.browser.open(f"{cluster.address}?{name}")
-            until(lambda: "Template" in self.browser.text() and self.browser.names(), "the page is there")
-            size = browser.write_png(self.browser, folder / f"{name}.png")
-            self.assertLess(size, 150_000, name)
 
 
 if __name__ == "__main__":
