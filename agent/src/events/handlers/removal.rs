@@ -139,7 +139,10 @@ mod tests {
 
             host.settle().await;
             assert_eq!(handlers.statistics()[&job.text].dropped, 0);
+            missed.skip(&handlers.shared, SkipReason::NoQuorum);
         }
+        let dropped = |host: &TestHost| host.handlers.statistics()[&job.text].dropped;
+        assert_eq!(dropped(&a) + dropped(&b), 1, "only the owner loses a job");
         tokio::join!(a.stop(), b.stop());
     }
 }
