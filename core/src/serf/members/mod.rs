@@ -166,9 +166,8 @@ pub(super) struct MemberList {
     /// The failed and left members, each with the time at which it failed or left. This index avoids a scan
     /// of all members.
     gone_since: BTreeMap<MemberId, Time>,
-    /// The members that have recently left gracefully and may be restarting, with the times. `force-leave`
-    /// removes one.
-    recent_leaves: VecDeque<(Time, Arc<str>)>,
+    /// The members that have recently left gracefully and may be restarting. `force-leave` removes one.
+    recent_leaves: VecDeque<status::RecentLeave>,
     /// Failed or left members that peers report as alive again, but that have not answered this node yet. The
     /// value is the previous entry, which users still see.
     unconfirmed_returns: BTreeMap<MemberId, MemberEntry>,

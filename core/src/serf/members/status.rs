@@ -17,6 +17,15 @@ use crate::time::Time;
 /// The time after a leave in which a member may be only restarting.
 pub(crate) const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(120);
 
+/// A graceful leave within the last [`RESTART_GRACE_PERIOD`].
+#[derive(Debug)]
+pub(super) struct RecentLeave {
+    name: Arc<str>,
+    at: Time,
+    /// True if the member's dead message has overtaken its leave intent, which has not arrived yet.
+    awaits_intent: bool,
+}
+
 impl MemberList {
     /// Lists a node as alive that the SWIM layer has newly discovered, or that had failed or left.
     ///
@@ -142,14 +151,19 @@ impl MemberList {
         if !entry.is_gone() {
             self.gone_since.insert(id, cx.now);
         }
+        let awaits_intent = entry.status != Leaving;
         entry.status = status;
         if kind.is_some() && gone == State::Left {
             while self
                 .recent_leaves
-                .pop_front_if(|(at, _)| cx.now.since(*at) >= RESTART_GRACE_PERIOD)
+                .pop_front_if(|leave| cx.now.since(leave.at) >= RESTART_GRACE_PERIOD)
                 .is_some()
             {}
-            self.recent_leaves.push_back((cx.now, Arc::clone(&facts.name)));
+            self.recent_leaves.push_back(RecentLeave {
+                name: Arc::clone(&facts.name),
+                at: cx.now,
+                awaits_intent,
+            });
         }
         if !self.is_isolated {
             self.changes_without_event += u64::from(self.failed_in_isolation.remove(&id));
@@ -203,18 +217,28 @@ impl MemberList {
         let recent = self
             .recent_leaves
             .iter()
-            .filter(move |(at, _)| now.since(*at) < RESTART_GRACE_PERIOD);
-        let names = recent.map(|(_, name)| name);
+            .filter(move |leave| now.since(leave.at) < RESTART_GRACE_PERIOD);
+        let names = recent.map(|leave| &leave.name);
         let away = names.filter(|name| self.status_of(name) == Some(MemberStatus::Left));
         let unannounced = self.unconfirmed_returns.values();
         let returning = unannounced.filter(|known| known.status == MemberStatus::Left);
         away.chain(returning.map(|known| &known.facts.name))
     }
 
-    /// Stops treating a left member as restarting. A new leave intent for it can only come from
-    /// `force-leave`.
+    /// Stops treating a left member as restarting, because a new leave intent for it comes from `force-leave`.
+    /// The exception is the member's own intent, if that is late.
     pub fn forget_recent_leave(&mut self, name: &str) {
-        self.recent_leaves.retain(|(_, left)| **left != *name);
+        self.recent_leaves
+            .retain(|leave| *leave.name != *name || leave.awaits_intent);
+    }
+
+    /// Records that any further leave intent for this member is not its own.
+    pub fn stop_awaiting_leave_intent(&mut self, name: &str) {
+        for leave in &mut self.recent_leaves {
+            if *leave.name == *name {
+                leave.awaits_intent = false;
+            }
+        }
     }
 
     /// Updates the tags or the address of a live member, and emits the update event.

@@ -89,6 +89,23 @@ fn a_member_that_fails_again_before_it_answers_causes_no_event() {
 }
 
 #[test]
+fn a_members_own_late_leave_intent_is_not_taken_for_a_force_leave() {
+    let mut node = cluster(&["a", "b", "c"]);
+    node.leave_intent("a", 1);
+    for name in ["a", "b", "c"] {
+        node.left(name);
+    }
+    node.leave_intent("b", 2);
+    node.push_pull(state_with_left("c", 3));
+    assert_eq!(recently_left(&node), ["a", "b", "c"]);
+
+    for name in ["a", "b", "c"] {
+        node.leave_intent(name, 4);
+    }
+    assert_eq!(recently_left(&node), [""; 0]);
+}
+
+#[test]
 fn a_stale_report_about_a_left_member_changes_nothing() {
     let mut node = cluster(&["a"]);
     node.left("a");
