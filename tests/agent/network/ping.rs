@@ -51,6 +51,10 @@ fn ping_passes_for_a_live_member_and_reports_a_dead_one() {
         (Some(3), &"no-agent".into()),
         "{result}"
     );
+    assert!(
+        result["problems"][0]["advice"].to_string().contains("-advertise"),
+        "{result}"
+    );
     let all = a.cli(&["ping", "-all"]).success();
     assert!(all.contains("\nFailed members skipped: 1 "), "{all}");
 }

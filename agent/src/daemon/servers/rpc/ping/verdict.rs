@@ -196,7 +196,8 @@ impl Fault {
             ),
             Fault::NotListening => format!(
                 "The connection was refused. No agent listens on port {port}, or a firewall rejects it. Check that \
-                 the agent is running, and its -bind."
+                 the agent is running, and its -bind and -advertise. An -advertise without a port means port \
+                 {DEFAULT_PORT}, not the bound one."
             ),
             Fault::NotAnAgent => format!(
                 "TCP port {port} is open, but does not answer like a gossip port. Check that it is not the RPC port \
