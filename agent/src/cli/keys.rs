@@ -23,6 +23,7 @@ mod missed;
 mod names;
 mod offline;
 mod progress;
+mod reboot;
 mod recipients;
 mod rejoin;
 mod request;
@@ -65,8 +66,8 @@ pub(super) fn define() -> Command {
              member confirms it. It is safe to run a failed command again.\n\n\
              Run 'rotate' on one host only: rotations that start at the same time can stop each other. \
              A rotation waits for all members to confirm each step. If a member has failed, the rotation stops \
-             safely and prints the command that resumes it. 'use', 'remove' and 'rotate' wait up to -timeout (at most \
-             2m) for a member that has just left, in case it is restarting. Members that have left, such as hosts \
+             safely and prints the command that resumes it. 'use', 'remove' and 'rotate' wait up to two minutes \
+             for a member that has just left, in case it is rebooting. After that, members that have left, such as hosts \
              that were shut down cleanly, only cause a warning, and are locked out if they miss the new key.\n\n\
              An agent needs a keyring file or a snapshot to keep key changes across restarts. 'use', \
              'remove' and 'rotate' warn about members that would lose them.\n\n\
@@ -138,7 +139,8 @@ fn general_flags() -> [Arg; 5] {
             "timeout",
             "30s",
             "Time to wait for missing members in each step of 'rotate', or when 'remove' cancels an \
-             unfinished rotation. Also the wait for members that have just left, up to 2m.",
+             unfinished rotation. If given, it also limits the wait for members that have just left, which is \
+             otherwise 2m, or 30s with -offline.",
         ),
     ]
 }
@@ -410,12 +412,9 @@ async fn change_keys(
                 return Ok(());
             }
             if !flags.is_set("force") {
-                let waited = missed::wait_for_restarting_members(
-                    terminal,
-                    client,
-                    progress::timeout_from_flags(flags),
-                )
-                .await;
+                let waited =
+                    reboot::wait_for_restarting_members(terminal, client, progress::explicit_timeout(flags))
+                        .await;
                 waited.map_err(rpc::failed(messages.failure))?;
             }
 

@@ -28,6 +28,8 @@ pub struct RotateRequest {
     pub members: Vec<String>,
     /// For `switch`: the keys to remove at the end.
     pub old: Vec<Zeroizing<String>>,
+    /// For `start`: how long to wait for a member that has just left, in nanoseconds; 0 to use `timeout`.
+    pub rejoin_wait: u64,
     /// For `exclude`: the day of the theft. Only hosts that were known before it get the key.
     pub since: String,
     /// For the actions that start a rotation: how long each stage waits for missing members, in nanoseconds.
@@ -98,6 +100,8 @@ pub struct RotateResponse {
     pub primary: RotationPrimary,
     /// With the cause `rival`, the name of the other leader if it is known. With `error`, the error.
     pub reason: String,
+    /// The `rejoin_wait` of the request. An older agent ignores that field, and omits this one.
+    pub rejoin_wait: u64,
     /// In the stage `remove`: the fingerprint of the key; empty if all old keys are removed at once.
     pub removes: String,
     /// With `stopped`: the members in `doubts` that are listed as alive but have not answered.

@@ -49,13 +49,22 @@ use crate::time::Time;
 use follower::{Follower, Source};
 use leader::{Leader, RequestId};
 
-/// How long a key change waits by default for a member that has just left, in case that member is restarting.
+/// How long the library's key changes wait for a member that has just left, in case that member is restarting.
 #[doc(hidden)]
 pub const RETURN_WAIT: Duration = Duration::from_secs(30);
 
-/// The longest such wait that an operator's timeout can select.
+/// The longest such wait, which is the default of the key commands.
 #[doc(hidden)]
 pub const RETURN_WAIT_MAX: Duration = crate::serf::RESTART_GRACE_PERIOD;
+
+/// The time after the start of a key change from which a member that leaves is no longer given `rejoin_wait` to
+/// return. Otherwise the change would never finish in a cluster that keeps shrinking.
+#[doc(hidden)]
+pub fn rejoin_wait_cutoff(rejoin_wait: Duration) -> Duration {
+    REJOIN_WAIT_CUTOFF_MIN.max(2 * rejoin_wait)
+}
+
+const REJOIN_WAIT_CUTOFF_MIN: Duration = Duration::from_secs(60);
 
 /// The parts of the endpoint that the leader and the follower borrow while they handle an input.
 pub(crate) struct Context<'a> {

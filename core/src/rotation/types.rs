@@ -178,6 +178,14 @@ pub enum Plan {
         /// True to proceed without the members that are not alive.
         is_forced: bool,
     },
+    /// Like `Ordinary`, but the wait for a member that has just left is independent of the rotation's timeout.
+    #[doc(hidden)]
+    OrdinaryWithRejoinWait {
+        /// Members that the rotation does not wait for while they are not alive.
+        skip: BTreeSet<String>,
+        /// How long to wait for each such member. The wait ends two minutes after the leave at the latest.
+        rejoin_wait: Duration,
+    },
 }
 
 /// An operator's command to a running rotation.

@@ -1,5 +1,6 @@
 //! Key rotations: under loss, with restarts, with two operators, and against a thief.
 
+mod reboots;
 mod theft;
 
 use std::collections::BTreeSet;

@@ -251,6 +251,7 @@ fn key_changes_wait_for_a_restarting_member_and_name_an_absent_one() {
             a.read("out")
         );
         assert_uses(&b, key);
+        assert_eq!(a.read("err").matches("up to 120 s").count(), 1, "{args:?}");
     }
 
     leave(&mut b);

@@ -48,7 +48,7 @@ fn a_host_that_missed_a_key_rotation_is_named_and_logs_why_it_is_alone() {
     wait_for_statuses(&agents.iter().collect::<Vec<_>>(), &left);
 
     agents[0].cli(&["keys", "install", NEW_KEY]).success();
-    let rotated = agents[0].cli(&["keys", "rotate", NEW_KEY]);
+    let rotated = agents[0].cli(&["keys", "rotate", "-timeout=5s", NEW_KEY]);
     assert!(
         rotated
             .stderr

@@ -405,9 +405,9 @@ impl Cluster {
         let new = key(self.keys.current + 1).to_text();
         let args = match step {
             KeyStep::Install => vec!["install", &new],
-            KeyStep::Use => vec!["use", &new],
-            KeyStep::Remove => vec!["remove", &old],
-            KeyStep::Rotate => vec!["rotate", &new],
+            KeyStep::Use => vec!["use", KEY_TIMEOUT, &new],
+            KeyStep::Remove => vec!["remove", KEY_TIMEOUT, &old],
+            KeyStep::Rotate => vec!["rotate", KEY_TIMEOUT, &new],
             KeyStep::RotateOffline => vec!["rotate", "-offline=1h", &new],
         };
 
@@ -464,6 +464,9 @@ impl Cluster {
         }
     }
 }
+
+/// Without this flag, a key command waits longer than [`TIMEOUT`] for a host that has left and stays down.
+pub const KEY_TIMEOUT: &str = "-timeout=30s";
 
 impl Drop for KeyCommand {
     fn drop(&mut self) {

@@ -5,7 +5,7 @@ use std::thread;
 use std::time::Instant;
 
 use super::actions::{SERF_HOST, Signal};
-use super::cluster::{Cluster, POLL_INTERVAL, TIMEOUT};
+use super::cluster::{Cluster, KEY_TIMEOUT, POLL_INTERVAL, TIMEOUT};
 use super::findings::{Finding, Violation};
 use super::host::{Host, key};
 use super::model::events::Observations;
@@ -119,7 +119,7 @@ impl Cluster {
         };
 
         if self.hosts[host].log_since_start().contains(&advice(number)) {
-            let is_refused = self.cli(host, &["keys", "use", &fingerprint]).code != Some(0);
+            let is_refused = self.cli(host, &["keys", "use", KEY_TIMEOUT, &fingerprint]).code != Some(0);
             let behind = rings.iter().filter(|(_, ring)| ring[0] != number).count();
             if is_refused && 2 * behind >= rings.len() {
                 self.cli(host, &["keys", "use", "-force", &fingerprint]);
@@ -196,7 +196,7 @@ impl Cluster {
             let Some((host, ring)) = cluster.rings().into_iter().find(|(_, ring)| *ring != [new]) else {
                 return Vec::new();
             };
-            cluster.cli(0, &["keys", "rotate", &key(new).to_text()]);
+            cluster.cli(0, &["keys", "rotate", KEY_TIMEOUT, &key(new).to_text()]);
             vec![Finding::pending(
                 Violation::StuckRotation,
                 host,

@@ -192,7 +192,7 @@ impl RotationRunner<'_, '_> {
             Some(title.to_owned())
         };
 
-        let response = send_and_print_progress(self.terminal, self.client, request, title).await;
+        let response = send_and_print_progress(self.terminal, self.client, request, None, title).await;
         let response = response.map_err(|error| match error {
             ClientError::Closed | ClientError::Write(_) => Failure::error(format!(
                 "\n{ERROR_PREFIX}: the agent has stopped ({error}), and the stolen host is not locked out yet.\nRun the \

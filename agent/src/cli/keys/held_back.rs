@@ -63,7 +63,9 @@ pub(super) fn print_held_back_keys(terminal: &mut Terminal<'_>, held: &[HeldBack
     if !held.is_empty() {
         terminal.help(
             "A rotation with -without or -here is unfinished and blocks other key changes. Finish it, or \
-             cancel it on one of these hosts with: fyrd keys remove FINGERPRINT\n",
+             cancel it.\n\
+             To cancel -without, run on one of these hosts: fyrd keys remove FINGERPRINT\n\
+             To cancel -here, run on each of them: fyrd keys remove -here FINGERPRINT\n",
         );
     }
 }

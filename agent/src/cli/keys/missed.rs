@@ -1,22 +1,19 @@
-//! Members that miss a key change keep their old keys, and are locked out when they return. This module waits
-//! for those that are restarting, and warns about the others.
+//! Members that miss a key change keep their old keys, and are locked out when they return. This module warns
+//! about them.
 //!
 //! See [`crate::cli::keys`] for the term *silent*.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
 
 use super::super::Terminal;
 use super::is_absent;
 pub(super) use super::names::join_names;
-use super::progress::{PING_ADVICE, has_host_keys, read_stat};
+use super::progress::{PING_ADVICE, has_host_keys};
 use super::survey::{Survey, all_known_members};
 use crate::cli::progress::Progress;
 use crate::go::printable::word;
-use crate::rpc::client::{Client, ClientError};
-use crate::rpc::stats;
+use crate::rpc::client::Client;
 use crate::rpc::types::{KeyResponse, Member};
-use fyrd_core::rotation::RETURN_WAIT_MAX;
 
 const RESTORE_WITH_TOKEN_ADVICE: &str = "To restore a member that missed the key, run 'fyrd keys token NAME' here and pass the token to \
      'fyrd keys install -here' on that host. If it runs Serf or has no host key, give it the current key or \
@@ -24,32 +21,6 @@ const RESTORE_WITH_TOKEN_ADVICE: &str = "To restore a member that missed the key
 
 const RESTORE_MANUALLY_ADVICE: &str = "To restore a member that missed the key, configure the current key on that host ('fyrd keys \
      list -print' shows it) and restart its agent.";
-
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
-
-/// Waits, at most for `timeout`, for members that have just left and may be restarting.
-pub(super) async fn wait_for_restarting_members(
-    terminal: &mut Terminal<'_>,
-    client: &mut Client,
-    timeout: Duration,
-) -> Result<(), ClientError> {
-    let end = Instant::now() + timeout.min(RETURN_WAIT_MAX);
-    let mut last_shown = String::new();
-
-    while Instant::now() < end
-        && let Some(names) = read_stat(client, stats::RESTARTING).await?
-    {
-        if names != last_shown {
-            terminal.help(&format!(
-                "Waiting for members that may be restarting: {}\n",
-                word(&names)
-            ));
-            last_shown = names;
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-    Ok(())
-}
 
 /// Warns on stderr about the members that have left, except those in `reported`. Adds the new names to
 /// `reported`.

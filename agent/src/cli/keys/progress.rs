@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::names::join_names;
+use super::reboot::WaitNotice;
 use crate::cli::Failure;
 use crate::cli::flags::Flags;
 use crate::cli::{Terminal, table};
@@ -33,12 +34,13 @@ pub(super) const PING_ADVICE: &str = "A member is listed as alive but does not a
 
 /// Reads `-timeout`: how long each stage of a rotation waits for missing members.
 pub(super) fn timeout_from_flags(flags: &Flags) -> Duration {
-    let nanos = flags
-        .duration("timeout")
-        .map(|timeout| u64::try_from(timeout.nanos));
-    nanos.map_or(DEFAULT_TIMEOUT, |nanos| {
-        Duration::from_nanos(nanos.unwrap_or_default())
-    })
+    explicit_timeout(flags).unwrap_or(DEFAULT_TIMEOUT)
+}
+
+/// The value of `-timeout`, if it is given. A negative one counts as zero.
+pub(super) fn explicit_timeout(flags: &Flags) -> Option<Duration> {
+    let nanos = u64::try_from(flags.duration("timeout")?.nanos);
+    Some(Duration::from_nanos(nanos.unwrap_or_default()))
 }
 
 pub(super) fn saturating_nanos(timeout: Duration) -> u64 {
@@ -91,16 +93,21 @@ pub(super) async fn read_stat(client: &mut Client, stat: Stat) -> Result<Option<
 }
 
 /// Sends a `rotate` request, and prints progress until the rotation pauses or ends. `title` returns the
-/// heading to print when a stage begins.
+/// heading to print when a stage begins. Only an ordinary rotation has a `notice`.
 pub(super) async fn send_and_print_progress(
     terminal: &mut Terminal<'_>,
     client: &mut Client,
     mut request: RotateRequest,
+    mut notice: Option<&mut WaitNotice>,
     title: impl Fn(&RotateResponse) -> Option<String>,
 ) -> Result<RotateResponse, ClientError> {
     let mut last_line = String::new();
     loop {
         let response = client.rotate(std::mem::take(&mut request)).await?;
+        if let Some(notice) = &mut notice {
+            notice.handle_response(terminal, &response);
+        }
+
         let line = match response.event {
             RotateEvent::None => None,
             RotateEvent::Began => title(&response).map(|title| format!("==> {title}...")),

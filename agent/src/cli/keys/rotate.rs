@@ -15,6 +15,7 @@ use fyrd_keys::Key;
 use super::super::{Failure, Terminal};
 use super::offline::{self, OfflineMembers};
 use super::progress::{self, send_and_print_progress};
+use super::reboot::WaitNotice;
 use super::survey::{Survey, display_name};
 use super::{missed, restart};
 use crate::rpc::client::Client;
@@ -66,13 +67,15 @@ async fn rotate_through_agent(
     }
     let offline = OfflineMembers::find_and_print(terminal, client, options.offline).await?;
 
+    let mut notice = WaitNotice::new(options.step_timeout());
     let start = RotateRequest {
         action: RotateAction::Start,
         members: offline.failed.iter().cloned().collect(),
-        timeout: progress::saturating_nanos(options.timeout),
+        timeout: progress::saturating_nanos(options.step_timeout()),
+        rejoin_wait: options.rejoin_wait().map_or(0, progress::saturating_nanos),
         ..RotateRequest::default()
     };
-    let surveyed = send_and_print_progress(terminal, client, start, |_| None).await?;
+    let surveyed = send_and_print_progress(terminal, client, start, Some(&mut notice), |_| None).await?;
     let surveyed = expect_event(RotateEvent::Surveyed, surveyed, None, options)?;
     let survey = Survey::new(surveyed.survey, String::new(), &client.members().await?);
     if options.new.is_none() && survey.keys.len() > 1 {
@@ -105,7 +108,7 @@ async fn rotate_through_agent(
         fallback: choice.rollback_key.as_ref().map(Key::to_text).unwrap_or_default(),
         ..RotateRequest::default()
     };
-    let switched = send_and_print_progress(terminal, client, switch, title).await?;
+    let switched = send_and_print_progress(terminal, client, switch, Some(&mut notice), title).await?;
     if switched.event == RotateEvent::Stopped && switched.holders == 0 {
         // No member could resolve the fingerprint.
         *resume_command = None;
@@ -119,7 +122,7 @@ async fn rotate_through_agent(
         action: RotateAction::Finish,
         ..RotateRequest::default()
     };
-    let done = send_and_print_progress(terminal, client, finish, title).await?;
+    let done = send_and_print_progress(terminal, client, finish, Some(&mut notice), title).await?;
     let removed = removed_key_count(&choice, &done).unwrap_or(0);
     *resume_command = Some(outcome::resume_command(&choice, options, removed));
     missed::warn_of_left_members(terminal, client, &mut reported_left_members).await;
@@ -231,7 +234,7 @@ fn expect_event(
         _ => "not every member uses the new key",
     };
     let what = match response.cause {
-        StopCause::Timeout => format!("{what} (waited for {} s)", options.timeout.as_secs_f64()),
+        StopCause::Timeout => format!("{what} (waited for {} s)", options.step_timeout().as_secs_f64()),
         StopCause::Refused => what.to_owned(),
         StopCause::Rival => {
             let advice = progress::CONCURRENT_ROTATION_ADVICE;

@@ -34,6 +34,8 @@ pub struct MockAgent {
     pub unconfirmed_by_step: VecDeque<BTreeMap<String, String>>,
     /// A log of the key changes and rotation steps that the command has requested.
     pub changes: Vec<String>,
+    /// The last request that has started an ordinary rotation.
+    pub start_request: RotateRequest,
     /// True if the command is to treat its output as a terminal.
     pub is_screen: bool,
     /// The live members that do not ack a ping.
@@ -203,6 +205,9 @@ impl MockAgent {
                 ..
             }) => encode(&self.rotation_state),
             Request::Rotate(request) => {
+                if request.action == RotateAction::Start {
+                    self.start_request = request.clone();
+                }
                 if request.action == RotateAction::Finish {
                     self.members.append(&mut self.late_members);
                 }

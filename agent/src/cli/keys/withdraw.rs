@@ -42,7 +42,7 @@ pub(super) async fn remove_if_held_back(
         timeout: progress::saturating_nanos(progress::timeout_from_flags(flags)),
         ..RotateRequest::default()
     };
-    let response = progress::send_and_print_progress(terminal, client, request, |_| None).await;
+    let response = progress::send_and_print_progress(terminal, client, request, None, |_| None).await;
     let response = response.map_err(rpc::failed(ERROR_PREFIX))?;
 
     if response.event == RotateEvent::Done {

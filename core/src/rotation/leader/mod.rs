@@ -21,8 +21,8 @@ use fyrd_keys::{Key, Keyring};
 
 use super::follower::{Follower, Interference};
 use super::{
-    Cause, Command, Context, Doubt, Doubts, JobId, NOTE_MAX, Plan, Primary, Progress, RotationId, Stage,
-    Step, Stop, report_progress,
+    Cause, Command, Context, Doubt, Doubts, JobId, NOTE_MAX, Plan, Primary, Progress, RETURN_WAIT_MAX,
+    RotationId, Stage, Step, Stop, report_progress,
 };
 use crate::serf::{KeyReport, QueryKey};
 use crate::time::Time;
@@ -160,8 +160,10 @@ pub(super) struct Leader {
     in_flight: BTreeMap<RequestId, Arc<str>>,
     /// The members that have left, and that the rotation waits for in case they are restarting.
     restarting_members: BTreeSet<Arc<str>>,
-    /// When the wait for each member that has left ends. Entries stay, so no member is waited for twice.
+    /// When the wait for each member that has left ends.
     rejoin_deadlines: BTreeMap<Arc<str>, Time>,
+    /// How long such a wait lasts.
+    rejoin_wait: Duration,
     /// The version of the member list from which `peers` was last updated.
     members_version: Option<u64>,
     timeout: Duration,
@@ -189,8 +191,16 @@ impl Leader {
         }
 
         let mut key = None;
+        let mut rejoin_wait = timeout;
         let (kind, scope, tasks) = match plan {
             Plan::Ordinary { skip } => (Kind::Ordinary, Scope::AllBut(skip), vec![Task::Survey]),
+            Plan::OrdinaryWithRejoinWait {
+                skip,
+                rejoin_wait: wait,
+            } => {
+                rejoin_wait = wait;
+                (Kind::Ordinary, Scope::AllBut(skip), vec![Task::Survey])
+            }
             Plan::Exclusive { key: new, mut hosts } => {
                 hosts.insert(cx.node.local_name().to_owned());
                 key = Some(new);
@@ -257,6 +267,7 @@ impl Leader {
             in_flight: BTreeMap::new(),
             restarting_members: BTreeSet::new(),
             rejoin_deadlines: BTreeMap::new(),
+            rejoin_wait: rejoin_wait.min(RETURN_WAIT_MAX),
             members_version: None,
             timeout,
             started_at: cx.now,

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::requests::PendingRequest;
 use super::{Kind, Leader, Task};
-use crate::rotation::{Context, Doubt, LEASE, Primary, RETURN_WAIT_MAX};
+use crate::rotation::{Context, Doubt, LEASE, Primary, rejoin_wait_cutoff};
 use crate::serf::MemberStatus;
 use crate::serf::keyring::KeyBytes;
 use crate::time::Time;
@@ -22,10 +22,6 @@ const RENEWAL_AGE: Duration = Duration::from_secs(LEASE.as_secs() / 3);
 
 /// The number of refusals after which a member is not asked again. The first may be due to a restart.
 const REFUSALS_MAX: u32 = 2;
-
-/// A member that leaves later than this after the start of a rotation is not waited for. Otherwise a rotation
-/// would never finish in a cluster that keeps shrinking.
-const REJOIN_WAIT_CUTOFF: Duration = Duration::from_secs(60);
 
 /// The delay before the installation is repeated on a member that could not save the new key.
 const SAVE_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -229,25 +225,38 @@ impl Leader {
             return false;
         }
 
+        let left: BTreeSet<&Arc<str>> = cx.node.recently_left(cx.now).collect();
+        // A member that returns and leaves again gets a new wait.
+        self.rejoin_deadlines.retain(|name, _| left.contains(name));
+
+        let may_begin_wait = cx.now.since(self.started_at) < rejoin_wait_cutoff(self.rejoin_wait);
         let mut restarting = BTreeSet::new();
-        for name in cx.node.recently_left(cx.now) {
-            if !self.rejoin_deadlines.contains_key(name) && cx.now.since(self.started_at) < REJOIN_WAIT_CUTOFF
-            {
+        for name in left {
+            if may_begin_wait && !self.rejoin_deadlines.contains_key(name) {
                 self.rejoin_deadlines
-                    .insert(Arc::clone(name), cx.now + RETURN_WAIT_MAX.min(self.timeout));
+                    .insert(Arc::clone(name), cx.now + self.rejoin_wait);
             }
             if self.rejoin_deadlines.get(name).is_some_and(|end| cx.now < *end) {
                 restarting.insert(Arc::clone(name));
             }
         }
-        // The wait does not count against the timeout of a step.
-        if !self.restarting_members.is_empty() && !self.is_paused {
+        // The wait does not count against the timeout of a step, but gives other missing members no extra time.
+        if !self.restarting_members.is_empty() && !self.is_paused && !self.is_missing_other_members() {
             self.deadline = cx.now + self.timeout;
         }
 
         let has_changed = restarting != self.restarting_members;
         self.restarting_members = restarting;
         has_changed
+    }
+
+    /// Returns true if the current task waits for an unreachable member that is not restarting.
+    fn is_missing_other_members(&self) -> bool {
+        self.peers.iter().any(|(name, peer)| {
+            peer.confirmed_task_count < self.open_task_count
+                && peer.is_unreachable()
+                && !self.restarting_members.contains(name)
+        })
     }
 
     fn update_peers(&mut self, cx: &mut Context<'_>) {

@@ -10,6 +10,7 @@ use super::super::super::Failure;
 use super::super::super::flags::Flags;
 use super::super::survey::{Survey, display_name};
 use super::super::{offline, progress};
+use fyrd_core::rotation::RETURN_WAIT_MAX;
 use fyrd_runtime::problem::Problem;
 
 /// The options of a rotation, from the command line.
@@ -22,7 +23,8 @@ pub struct Options {
     pub cipher: Option<Cipher>,
     /// Prints the new key at the end.
     pub print_key: bool,
-    pub timeout: Duration,
+    /// The value of `-timeout`, if it is given.
+    pub timeout: Option<Duration>,
     /// The value of `-offline`: how long failed members may still fetch the new key when they return.
     pub offline: Option<Duration>,
 }
@@ -40,9 +42,20 @@ impl Options {
             old: flags.list("old").into_iter().map(Zeroizing::new).collect(),
             cipher,
             print_key: flags.is_set("print"),
-            timeout: progress::timeout_from_flags(flags),
+            timeout: progress::explicit_timeout(flags),
             offline: offline::duration_from_flags(flags)?,
         })
+    }
+
+    /// How long each step waits for missing members.
+    pub fn step_timeout(&self) -> Duration {
+        self.timeout.unwrap_or(progress::DEFAULT_TIMEOUT)
+    }
+
+    /// How long to wait for a member that has just left; `None` if the step timeout applies. It does with
+    /// `-offline`: in such a fleet, another host is likely to fail during a long wait, which stops the rotation.
+    pub fn rejoin_wait(&self) -> Option<Duration> {
+        (self.timeout.is_none() && self.offline.is_none()).then_some(RETURN_WAIT_MAX)
     }
 }
 
@@ -168,7 +181,7 @@ pub mod tests {
             cipher: None,
             print_key: false,
             offline: None,
-            timeout: Duration::from_secs(30),
+            timeout: None,
         }
     }
 

@@ -42,8 +42,8 @@ pub(super) async fn rotate(
     resume_command: &mut Option<String>,
 ) -> Result<(), RotationError> {
     let mut rotation = Rotation {
-        deadline: Instant::now() + options.timeout,
-        timeout: options.timeout,
+        deadline: Instant::now() + options.step_timeout(),
+        timeout: options.step_timeout(),
         last_waiting_for: String::new(),
         retry_interval: MIN_RETRY_INTERVAL,
         removed_key_count: 0,

@@ -5,7 +5,7 @@ use std::fmt::Display;
 use fyrd_keys::Key;
 use zeroize::Zeroizing;
 
-use super::super::progress::{DEFAULT_TIMEOUT, PING_ADVICE};
+use super::super::progress::PING_ADVICE;
 use super::super::survey::display_name;
 use super::{Options, RotationKeys};
 use crate::cli::{Failure, Terminal, table};
@@ -123,8 +123,8 @@ pub(super) fn repeated_flags(options: &Options) -> String {
     if let Some(offline) = options.offline {
         flags += &format!(" -offline={}s", offline.as_secs());
     }
-    if options.timeout != DEFAULT_TIMEOUT {
-        flags += &format!(" -timeout={}s", options.timeout.as_secs_f64());
+    if let Some(timeout) = options.timeout {
+        flags += &format!(" -timeout={}s", timeout.as_secs_f64());
     }
     if options.print_key {
         flags += " -print";

@@ -275,6 +275,8 @@ fn key_change_refused_by_a_member_shows_its_error_without_a_lockout_warning() {
          request: use <K2>
          K3 is held back on a
          stderr: A rotation with -without or -here is unfinished *
+         stderr: To cancel -without, *: fyrd keys remove FINGERPRINT
+         stderr: To cancel -here, *: fyrd keys remove -here FINGERPRINT
          failed: b disk full
          error: Error changing primary key: not all members have confirmed",
     );
@@ -288,6 +290,7 @@ fn keys_use_waits_for_a_restarting_member_unless_the_force_flag_is_set() {
     agent.run(&format!("use {K2}")).transcript.assert_is(
         "==> Changing primary key on all members...
          stderr: Waiting for members that may be restarting: c
+         stderr: Each member that has just left gets up to 120 s to return. *'fyrd force-leave NAME' ends the wait.
          request: list
          request: use <K2>
          ==> Successfully changed primary key!",

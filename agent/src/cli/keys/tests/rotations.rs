@@ -294,6 +294,61 @@ fn stopped_rotation_gives_advice_specific_to_the_cause() {
     }
 }
 
+const NANOS_PER_SECOND: u64 = 1_000_000_000;
+
+#[test]
+fn rotation_requests_the_long_rejoin_wait_only_without_timeout_and_offline() {
+    for (flags, seconds) in [("", 120), ("-timeout=30s", 0), ("-offline=1h", 0)] {
+        let mut agent = rotation_leader(&[K1]);
+        agent.set_stat(stats::HOST_KEY, "key-of-a");
+        assert!(agent.run(&format!("rotate {flags}")).is_ok);
+        assert_eq!(
+            agent.start_request.rejoin_wait,
+            seconds * NANOS_PER_SECOND,
+            "{flags}"
+        );
+        assert_eq!(agent.start_request.timeout, 30 * NANOS_PER_SECOND, "{flags}");
+    }
+}
+
+/// An older agent confirms no wait, and uses the timeout.
+#[test]
+fn rotation_states_once_how_long_the_agent_waits_for_members_that_have_left() {
+    let waiting_for = |name: &str| RotateResponse {
+        doubts: [(name.to_owned(), "left".to_owned())].into(),
+        ..response_with_event(RotateEvent::Waiting)
+    };
+    for (flags, confirmed, stated) in [
+        ("", 120, 120),
+        ("", 0, 30),
+        ("-timeout=5s", 0, 5),
+        ("-timeout=1h", 0, 120),
+    ] {
+        let mut agent = rotation_leader(&[K1]);
+        agent.rotation_responses[0].rejoin_wait = confirmed * NANOS_PER_SECOND;
+        agent.rotation_responses.insert(1, waiting_for("c"));
+        agent.rotation_responses.insert(3, waiting_for("d"));
+
+        let stderr = agent.run(&format!("rotate {flags}")).stderr;
+        assert!(stderr.contains(&format!("up to {stated} s")), "{stderr}");
+        assert_eq!(stderr.matches("'fyrd force-leave NAME'").count(), 1, "{stderr}");
+    }
+}
+
+/// `-timeout=30s` differs from the default, because it shortens the wait for members that have left.
+#[test]
+fn suggested_resume_command_has_a_timeout_exactly_if_one_was_given() {
+    for flags in ["", " -timeout=30s"] {
+        let mut agent = rotation_leader(&[K1]);
+        agent.rotation_responses[2] = stopped(StopCause::Timeout);
+        let stderr = agent.run(&format!("rotate{flags} {K2}")).stderr;
+        assert!(
+            stderr.ends_with(&format!("{}{flags}' to resume.", fingerprint(K2))),
+            "{stderr}"
+        );
+    }
+}
+
 /// It repeats `-offline`, `-timeout` and `-print`, and has `-old` only for the keys that are still installed.
 #[test]
 fn suggested_resume_command_has_the_flags_for_the_remaining_work() {

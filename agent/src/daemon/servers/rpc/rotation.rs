@@ -54,8 +54,15 @@ pub(super) async fn rotate(
     let command = match request.action {
         RotateAction::Start => {
             info!(target: "agent", "Initiating key rotation");
+            let plan = match request.rejoin_wait {
+                0 => Plan::Ordinary { skip: members },
+                nanos => Plan::OrdinaryWithRejoinWait {
+                    skip: members,
+                    rejoin_wait: Duration::from_nanos(nanos),
+                },
+            };
             *slot = None;
-            *slot = Some(Rotation::start(driver, hosts, Plan::Ordinary { skip: members }, timeout).await?);
+            *slot = Some(Rotation::start(driver, hosts, plan, timeout).await?);
             None
         }
         RotateAction::Exclude => {
@@ -116,6 +123,7 @@ pub(super) async fn rotate(
         .await?
         .map(progress_response)
         .unwrap_or_default();
+    response.rejoin_wait = request.rejoin_wait;
     if let (RotateEvent::Done, Ok(leading)) = (response.event, rotation.new_key()) {
         response.key = leading.key.to_text();
     }

@@ -347,8 +347,8 @@ fn a_full_disk_stops_a_rotation_only_while_no_member_uses_the_new_key() {
 }
 
 #[test]
-fn only_a_leave_in_the_first_minute_delays_a_rotation() {
-    for (pause, waits) in [(0, true), (31_000, false)] {
+fn only_a_leave_in_the_first_minute_delays_a_rotation_with_a_short_timeout() {
+    for (pause, waits) in [(0, true), (25_000, true), (31_000, false)] {
         let mut cluster = surveyed_cluster(5);
         cluster.run(pause);
         cluster.command(switch_command(&[OLD]), 300 + pause);
@@ -361,6 +361,23 @@ fn only_a_leave_in_the_first_minute_delays_a_rotation() {
             "{pause}"
         );
     }
+}
+
+/// In a large cluster with packet loss, some renewal has always just failed.
+#[test]
+fn a_lost_lease_renewal_does_not_end_the_wait_for_a_restarting_member() {
+    let mut cluster = Cluster::new();
+    cluster.a.receive_dead("b", "b");
+    let plan = Plan::OrdinaryWithRejoinWait {
+        skip: [].into(),
+        rejoin_wait: Duration::from_secs(120),
+    };
+    cluster.start(plan, 2);
+    cluster.c.is_unreachable = true;
+    cluster.run(13_000);
+
+    let leader = cluster.a.manager.leader.expect("the rotation is running");
+    assert!(leader.peers["c"].is_unreachable() && !leader.is_ending());
 }
 
 #[test]

@@ -246,7 +246,7 @@ async fn run_rotation(model: &mut MockCluster, timeout_ms: u64) -> (bool, String
     let mut err = Vec::new();
     let mut terminal = Terminal::new("fyrd".into(), &mut out, &mut err);
     let options = Options {
-        timeout: Duration::from_millis(timeout_ms),
+        timeout: Some(Duration::from_millis(timeout_ms)),
         ..options(Some(K2), model.old_flags)
     };
 

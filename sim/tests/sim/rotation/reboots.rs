@@ -1,0 +1,183 @@
+//! Hosts that reboot during `fyrd keys rotate` with default flags, on `wan`. The first host leads.
+
+use fyrd_core::rotation::RETURN_WAIT_MAX;
+
+use super::*;
+
+fn secs(seconds: u64) -> Duration {
+    Duration::from_secs(seconds)
+}
+
+fn wan_cluster(seed: u64, count: usize) -> (World, Vec<HostId>) {
+    let mut config = WorldConfig::new(seed);
+    config.key = Some(key(0));
+    config.link = Link::wan();
+    config.profile = Profile::builtin("wan").expect("a profile");
+    let mut world = World::new(config);
+    let hosts = world.cluster(count);
+    (world, hosts)
+}
+
+fn rotate_with_default_flags(world: &mut World, leader: HostId) {
+    let plan = Plan::OrdinaryWithRejoinWait {
+        skip: BTreeSet::new(),
+        rejoin_wait: RETURN_WAIT_MAX,
+    };
+    world.rotate(leader, plan, key(1), |_| {});
+}
+
+fn shut_down(world: &mut World, host: HostId) {
+    world.ask(host, Command::Leave);
+    world.stop(host);
+}
+
+fn boot(world: &mut World, host: HostId, seed: HostId) {
+    world.start(host);
+    world.join(host, seed);
+}
+
+#[track_caller]
+fn assert_all_get_the_key(world: &mut World, hosts: &[HostId]) {
+    let end = await_outcome(world, hosts[0]);
+    assert!(
+        matches!(end, Progress::Done { members, .. } if members == hosts.len()),
+        "{end:?}"
+    );
+    assert_keyrings(world, hosts, &[1]);
+}
+
+/// Asserts how long the rotation took, with a margin for its steps and for the leave.
+#[track_caller]
+fn assert_duration(world: &World, leader: HostId, seconds: u64) {
+    let progress = &last_rotation(world, leader).progress;
+    let took = progress[progress.len() - 1].0.since(progress[0].0).as_secs();
+    assert!(took.abs_diff(seconds) < 12, "{took} s instead of {seconds}");
+}
+
+#[test]
+fn a_host_that_reboots_in_any_stage_gets_the_new_key() {
+    let removal = Stage::Remove(Some(key(0).fingerprint()));
+    for seed in 0..5 {
+        for stage in [None, Some(Stage::Install), Some(Stage::Use), Some(removal)] {
+            let (mut world, hosts) = wan_cluster(seed, 4);
+            // The rotation lasts longer than the leave.
+            world.host_mut(hosts[2]).keys.save_time = millis(2500);
+            if let Some(stage) = stage {
+                rotate_with_default_flags(&mut world, hosts[0]);
+                run_to_stage(&mut world, hosts[0], stage);
+            }
+            shut_down(&mut world, hosts[3]);
+            if stage.is_none() {
+                rotate_with_default_flags(&mut world, hosts[0]);
+            }
+
+            world.run_for(secs(110));
+            boot(&mut world, hosts[3], hosts[1]);
+            assert_all_get_the_key(&mut world, &hosts);
+        }
+    }
+}
+
+/// The first host reboots twice. `-timeout=2m` has the same effect as the default.
+#[test]
+fn hosts_that_reboot_in_the_second_and_fourth_minute_get_the_new_key() {
+    for has_timeout in [false, true] {
+        let (mut world, hosts) = wan_cluster(1, 4);
+        shut_down(&mut world, hosts[2]);
+        if has_timeout {
+            let skip = BTreeSet::new();
+            world.rotate(hosts[0], Plan::Ordinary { skip }, key(1), |led| {
+                led.timeout = secs(120)
+            });
+        } else {
+            rotate_with_default_flags(&mut world, hosts[0]);
+        }
+
+        for (leaving, returning) in [(3, 2), (2, 3)] {
+            world.run_for(secs(95));
+            shut_down(&mut world, hosts[leaving]);
+            boot(&mut world, hosts[returning], hosts[0]);
+        }
+        world.run_for(secs(95));
+        boot(&mut world, hosts[2], hosts[0]);
+        assert_all_get_the_key(&mut world, &hosts);
+    }
+}
+
+#[test]
+fn the_wait_for_a_host_that_is_gone_ends_two_minutes_after_its_leave() {
+    for (age, seconds) in [(0, 120), (80, 40), (121, 0)] {
+        let (mut world, hosts) = wan_cluster(2, 4);
+        shut_down(&mut world, hosts[3]);
+        world.run_for(secs(age));
+        rotate_with_default_flags(&mut world, hosts[0]);
+
+        assert_all_get_the_key(&mut world, &hosts[..3]);
+        assert_duration(&world, hosts[0], seconds);
+    }
+}
+
+#[test]
+fn force_leave_on_any_host_ends_the_wait() {
+    for seed in 0..10 {
+        for operator in [0, 1] {
+            let (mut world, hosts) = wan_cluster(seed, 4);
+            shut_down(&mut world, hosts[3]);
+            rotate_with_default_flags(&mut world, hosts[0]);
+            world.run_for(secs(80));
+            let name = "n3".to_owned();
+            world.command(hosts[operator], Command::ForceLeave { name, prune: false });
+
+            assert_all_get_the_key(&mut world, &hosts[..3]);
+            assert_duration(&world, hosts[0], 80);
+        }
+    }
+}
+
+#[test]
+fn a_silent_or_failed_host_stops_the_rotation_after_30_s_even_during_a_reboot() {
+    for (down_for, has_reboot) in [(0, false), (0, true), (300, false), (300, true)] {
+        let (mut world, hosts) = wan_cluster(3, 5);
+        world.crash(hosts[4]);
+        world.run_for(secs(down_for));
+        if has_reboot {
+            shut_down(&mut world, hosts[3]);
+        }
+        rotate_with_default_flags(&mut world, hosts[0]);
+
+        await_outcome(&mut world, hosts[0]);
+        assert_eq!(last_rotation(&world, hosts[0]).cause(), Some(&Cause::Timeout));
+        // A host counts as silent once a request has timed out, and the releases take a few seconds.
+        assert_duration(&world, hosts[0], 35);
+        assert_keyrings(&world, &hosts[..3], &[0]);
+    }
+}
+
+/// In some of these worlds, the dead message of the leave reaches the leader before the leave intent.
+#[test]
+fn packet_loss_does_not_end_the_wait() {
+    for seed in 0..3 {
+        let (mut world, hosts) = wan_cluster(seed, 30);
+        world.net.links.change_all(|link| link.loss = 0.1);
+        shut_down(&mut world, hosts[3]);
+        rotate_with_default_flags(&mut world, hosts[0]);
+        world.run_for(secs(100));
+        boot(&mut world, hosts[3], hosts[0]);
+        assert_all_get_the_key(&mut world, &hosts);
+    }
+}
+
+#[test]
+fn a_cluster_that_keeps_shrinking_delays_a_rotation_by_at_most_six_minutes() {
+    let (mut world, hosts) = wan_cluster(4, 9);
+    shut_down(&mut world, hosts[8]);
+    rotate_with_default_flags(&mut world, hosts[0]);
+    let start = world.now();
+    for (host, second) in [(7, 100), (6, 200), (5, 230), (4, 260), (3, 320)] {
+        world.run_for((start + secs(second)).since(world.now()));
+        shut_down(&mut world, hosts[host]);
+    }
+
+    assert_all_get_the_key(&mut world, &hosts[..3]);
+    assert_duration(&world, hosts[0], 230 + 120);
+}
