@@ -47,10 +47,12 @@ pub async fn prepare() {
     let _ = timeout(DISK_TIMEOUT, prepared).await;
 }
 
-/// The variable for a handler; `None` if [`prepare`] has not provided the directory.
+/// The variable for a handler of the packaged service. It is set even if [`prepare`] has failed, because
+/// `"$TMPDIR"/*` would otherwise mean `/*`.
 pub fn variable() -> Option<(String, String)> {
-    let directory = DIRECTORY.clone()?;
-    IS_READY.load(Relaxed).then(|| ("TMPDIR".to_owned(), directory))
+    let directory = DIRECTORY.as_deref()?;
+    let path = if IS_READY.load(Relaxed) { directory } else { "/tmp" };
+    Some(("TMPDIR".to_owned(), path.to_owned()))
 }
 
 fn create(directory: &Path) -> io::Result<()> {

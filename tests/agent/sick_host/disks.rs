@@ -159,24 +159,7 @@ fn a_frozen_disk_delays_no_drain_or_check_and_then_stores_the_last_drain() {
 fn handlers_run_on_a_frozen_disk_and_their_tmpdir_comes_back() {
     let device = Device::format();
     let cache = device.path().join("fyrd-tmp");
-    let builder = || {
-        AgentBuilder::new(Kind::Fyrd, "a")
-            .launcher(&launcher(&format!(
-                "exec env -u TMPDIR CACHE_DIRECTORY={}",
-                cache.display()
-            )))
-            .arg("-event-handler=user=echo ${TMPDIR:-none} >>runs")
-    };
-    let closed = Port::reserve();
-    assert!(
-        builder()
-            .arg(format!("-join=127.0.0.1:{}", closed.number()))
-            .try_start()
-            .is_err()
-    );
-    assert!(!cache.exists(), "a failed start has left a directory");
-
-    let agent = builder().start();
+    let agent = recording_tmpdir(&format!("CACHE_DIRECTORY={}", cache.display())).start();
     let tmpdir_of_next_run = || {
         let before = agent.lines("runs").len();
         agent.cli(&["event", "-coalesce=false", "run"]).success();
@@ -199,10 +182,39 @@ fn handlers_run_on_a_frozen_disk_and_their_tmpdir_comes_back() {
 
     fs::remove_dir(&tmpdir).expect("the directory");
     let frozen = Frozen::new(&device);
-    assert_eq!(tmpdir_of_next_run(), "none");
+    assert_eq!(tmpdir_of_next_run(), "/tmp");
     drop(frozen);
     assert_eq!(tmpdir_of_next_run(), tmpdir);
     assert!(Path::new(&tmpdir).is_dir());
+}
+
+#[test]
+fn a_start_without_a_handler_run_creates_no_tmpdir() {
+    let mut agent = recording_tmpdir("CACHE_DIRECTORY=$PWD/fyrd-tmp").start();
+    agent.cli(&["leave"]).success();
+    agent.wait_for_exit();
+    assert!(!agent.file("fyrd-tmp").exists());
+}
+
+#[test]
+fn only_the_packaged_tmpdir_falls_back_to_tmp() {
+    for (variables, expected) in [
+        ("CACHE_DIRECTORY=$PWD/file/fyrd-tmp", "/tmp"),
+        ("CACHE_DIRECTORY=$PWD/file/fyrd-tmp TMPDIR=own", "own"),
+        ("CACHE_DIRECTORY=$PWD/file/other", "none"),
+    ] {
+        let agent = recording_tmpdir(variables).with_file("file", "").start();
+        agent.cli(&["event", "-coalesce=false", "run"]).success();
+        until("the handler runs", || !agent.lines("runs").is_empty());
+        assert_eq!(agent.lines("runs"), [expected], "{variables}");
+    }
+}
+
+/// An agent with these environment variables, whose handler appends its `TMPDIR` to the file `runs`.
+fn recording_tmpdir(variables: &str) -> AgentBuilder {
+    AgentBuilder::new(Kind::Fyrd, "a")
+        .launcher(&launcher(&format!("exec env -u TMPDIR {variables}")))
+        .arg("-event-handler=user=echo ${TMPDIR:-none} >>runs")
 }
 
 /// An agent with a stored keyring, whose syncs strace changes as `options` say.

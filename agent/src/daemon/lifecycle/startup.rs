@@ -44,7 +44,6 @@ use crate::rpc::server;
 use crate::scripts::environment::RpcAccess;
 #[cfg(target_os = "linux")]
 use crate::scripts::orphans;
-use crate::scripts::tmpdir;
 use fyrd_core::endpoint::NatMode;
 use fyrd_core::node::Input;
 use fyrd_core::serf::{MemberStatus, RetryJoin, Seeds};
@@ -54,7 +53,7 @@ use fyrd_runtime::clock;
 use fyrd_runtime::driver::{Handle, Sockets};
 use fyrd_runtime::instance::Instance;
 use fyrd_runtime::members::ready::is_drained;
-use fyrd_runtime::panics::{self, isolate, isolate_task, supervise};
+use fyrd_runtime::panics::{self, isolate, supervise};
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::seeds::Resolve;
 use fyrd_runtime::snapshot::Restored;
@@ -411,8 +410,6 @@ async fn finish_start(
         "the log summaries",
         summarise_suppressed_lines(console.clone()),
     ));
-    // Only now, so that failed starts leave no directories behind.
-    spawn_local(isolate_task("the setup of TMPDIR", tmpdir::prepare()));
     Ok(StartOutcome::Running(Box::new(running)))
 }
 
