@@ -168,7 +168,8 @@ async fn dial_any(
     for (untried, target) in (1..=count).rev().zip(targets) {
         // As in Go, an address that does not answer leaves time for the remaining addresses.
         let share = deadline.saturating_duration_since(tokio::time::Instant::now()) / untried;
-        let error = match tokio::time::timeout(share, TcpStream::connect(target)).await {
+        let error = match tokio::time::timeout(share, TcpStream::connect(wildcard_to_loopback(*target))).await
+        {
             Ok(Ok(stream)) => return Ok(stream),
             Ok(Err(source)) => DialError::Connect {
                 to: name(target),
@@ -179,6 +180,15 @@ async fn dial_any(
         first.get_or_insert(error);
     }
     Err(first.unwrap_or(DialError::NoAddress))
+}
+
+/// Replaces a wildcard address by loopback. Linux does that itself, but Windows refuses to connect.
+fn wildcard_to_loopback(target: SocketAddr) -> SocketAddr {
+    match target.ip() {
+        IpAddr::V4(Ipv4Addr::UNSPECIFIED) => (Ipv4Addr::LOCALHOST, target.port()).into(),
+        IpAddr::V6(Ipv6Addr::UNSPECIFIED) => (Ipv6Addr::LOCALHOST, target.port()).into(),
+        _ => target,
+    }
 }
 
 /// All addresses of a host, IPv4 first; `None` if it has none.
@@ -347,6 +357,17 @@ mod tests {
         ] {
             let error = dial(address, SECOND).await.err().unwrap();
             assert!(error.advice().unwrap().starts_with(expected), "{error}");
+        }
+    }
+
+    #[test]
+    fn only_wildcard_addresses_are_dialled_as_loopback() {
+        for (given, dialled) in [
+            ("0.0.0.0:1", "127.0.0.1:1"),
+            ("[::]:2", "[::1]:2"),
+            ("127.0.0.2:3", "127.0.0.2:3"),
+        ] {
+            assert_eq!(wildcard_to_loopback(given.parse().unwrap()).to_string(), dialled);
         }
     }
 }
