@@ -7,6 +7,8 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 
+use rand::TryRng;
+use rand::rngs::SysRng;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::{TcpListener, UdpSocket};
 
@@ -26,6 +28,9 @@ pub const LISTEN_BACKLOG: i32 = 1024;
 
 /// The number of attempts to find a port that is free for both TCP and UDP.
 const FREE_PORT_TRIES: u32 = 32;
+
+/// The first port of the dynamic range (RFC 6335), which ends at 65535.
+const FIRST_DYNAMIC_PORT: u16 = 0xc000;
 
 /// The sockets of one agent.
 #[derive(Debug)]
@@ -134,16 +139,7 @@ impl Sockets {
 
     /// Binds both sockets to one address. For port 0, the function chooses a port that is free for both.
     pub async fn bind(addr: SocketAddr) -> Result<Sockets, BindError> {
-        let tries = if addr.port() == 0 { FREE_PORT_TRIES } else { 1 };
-        let mut tried = 0;
-        loop {
-            tried += 1;
-            match Self::bind_once(addr) {
-                // The TCP port was free, but the UDP port is taken. Another port may be free for both.
-                Err(error) if error.source.kind() == io::ErrorKind::AddrInUse && tried < tries => {}
-                result => return result,
-            }
-        }
+        bind_with_retries(addr, Self::bind_once)
     }
 
     /// The bound address, with the actual port.
@@ -180,14 +176,39 @@ impl BindError {
     }
 }
 
+/// Calls `bind`. For port 0, retries if the port that the system has chosen for TCP is unavailable for UDP.
+fn bind_with_retries<T>(
+    mut addr: SocketAddr,
+    mut bind: impl FnMut(SocketAddr) -> Result<T, BindError>,
+) -> Result<T, BindError> {
+    let tries = if addr.port() == 0 { FREE_PORT_TRIES } else { 1 };
+    for _ in 1..tries {
+        match bind(addr) {
+            Err(error) if is_port_taken(&error.source) => {}
+            result => return result,
+        }
+        // Windows assigns ports in sequence, and Hyper-V excludes hundreds of consecutive ones.
+        if cfg!(windows) {
+            addr.set_port(
+                SysRng
+                    .try_next_u32()
+                    .map_or(0, |random| FIRST_DYNAMIC_PORT | random as u16),
+            );
+        }
+    }
+    bind(addr)
+}
+
+/// Windows reports an excluded or exclusively bound port as a lack of permission.
+fn is_port_taken(error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::AddrInUse
+        || (cfg!(windows) && error.kind() == io::ErrorKind::PermissionDenied)
+}
+
 /// True if this error of a dual-stack bind must not be followed by an IPv4-only bind. Windows would allow
 /// that although another agent has the port, and divert that agent's IPv4 traffic to this one.
 pub fn forbids_ipv4_fallback(error: &io::Error) -> bool {
-    cfg!(windows)
-        && matches!(
-            error.kind(),
-            io::ErrorKind::AddrInUse | io::ErrorKind::PermissionDenied
-        )
+    cfg!(windows) && is_port_taken(error)
 }
 
 /// Converts an address for a socket of the given family. Returns `None` if the socket cannot reach the address.
@@ -372,5 +393,29 @@ mod tests {
                 "{addr}"
             );
         }
+    }
+
+    #[test]
+    fn only_port_zero_on_windows_escapes_an_excluded_range() {
+        let excluded = 50_000..51_000;
+        let bind = |addr: SocketAddr| {
+            // The system's own choice is always in the range.
+            if addr.port() == 0 || excluded.contains(&addr.port()) {
+                return Err(BindError::new(
+                    "udp",
+                    addr,
+                    "bind",
+                    io::ErrorKind::PermissionDenied.into(),
+                ));
+            }
+            Ok(addr.port())
+        };
+        let bound = |port| bind_with_retries((Ipv4Addr::LOCALHOST, port).into(), bind);
+
+        assert_eq!(
+            bound(0).is_ok_and(|port| port >= FIRST_DYNAMIC_PORT),
+            cfg!(windows)
+        );
+        assert!(bound(excluded.start).is_err());
     }
 }
