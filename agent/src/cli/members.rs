@@ -167,7 +167,7 @@ async fn watch(
             match format {
                 Format::Json => rpc::json_line(terminal, &json(&members))?,
                 Format::Text => {
-                    if terminal.is_screen() {
+                    if terminal.has_escape_sequences() {
                         terminal.raw(CLEAR_SCREEN);
                     } else if shown.is_some() {
                         terminal.line("");

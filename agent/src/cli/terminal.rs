@@ -75,9 +75,14 @@ impl<'a> Terminal<'a> {
 
     /// True if stdout is a terminal that shows colours (no-color.org).
     pub fn has_colours(&self) -> bool {
-        let env_is = |name: &str, text: &str| std::env::var_os(name).is_some_and(|value| value == text);
         let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-        self.is_screen && !no_color && !env_is("TERM", "dumb")
+        !no_color && self.has_escape_sequences()
+    }
+
+    /// True if stdout is a terminal that interprets ANSI escape sequences. On Windows, this enables them.
+    pub fn has_escape_sequences(&self) -> bool {
+        let is_dumb = std::env::var_os("TERM").is_some_and(|name| name == "dumb");
+        self.is_screen && !is_dumb && enable_escape_sequences()
     }
 
     /// True if stderr is a terminal, so that a person reads the hints.
@@ -167,6 +172,25 @@ impl<'a> Terminal<'a> {
         self.record_write_result(flushed);
         !self.broken
     }
+}
+
+/// Enables virtual terminal processing, without which a classic console prints escape sequences as text.
+#[cfg(windows)]
+fn enable_escape_sequences() -> bool {
+    use winsafe::{HSTD, co};
+
+    let enabled = HSTD::GetStdHandle(co::STD_HANDLE::OUTPUT).and_then(|mut guard| {
+        // The guard would close stdout.
+        let console = guard.leak();
+        let wanted = co::CONSOLE::ENABLE_PROCESSED_OUTPUT | co::CONSOLE::ENABLE_VIRTUAL_TERMINAL_PROCESSING;
+        console.SetConsoleMode(console.GetConsoleMode()? | wanted)
+    });
+    enabled.is_ok()
+}
+
+#[cfg(not(windows))]
+fn enable_escape_sequences() -> bool {
+    true
 }
 
 /// True if stdout is a pipe, and stderr is another file.
