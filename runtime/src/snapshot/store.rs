@@ -384,7 +384,9 @@ fn is_lock_error(error: &io::Error) -> bool {
 
 /// True if sled could not lock its file because the lock is held.
 fn is_lock_held(error: &io::Error) -> bool {
-    is_lock_error(error) && error.to_string().contains("WouldBlock")
+    // Windows reports ERROR_LOCK_VIOLATION, which has no `ErrorKind`.
+    let cause = if cfg!(windows) { "code: 33," } else { "WouldBlock" };
+    is_lock_error(error) && error.to_string().contains(cause)
 }
 
 /// True if the error is caused by the environment, such as permissions or a full disk, so the file may be
@@ -441,7 +443,7 @@ mod tests {
     }
 
     /// Otherwise an intact store would be set aside as damaged.
-    #[cfg(target_os = "linux")]
+    #[cfg(any(target_os = "linux", windows))]
     #[test]
     fn opening_a_locked_store_waits_for_the_lock() {
         let directory = tempfile::tempdir().unwrap();
