@@ -11,7 +11,7 @@ use serde_json::error::Category;
 use zeroize::Zeroizing;
 
 use crate::key::{Key, KeyError, MAX_TEXT_LEN};
-use crate::replace::{Access, ReplaceError, leftovers, replace_bytes, sweep};
+use crate::replace::{Access, ReplaceError, leftovers, replace_bytes, retry_while_held, sweep};
 use crate::ring::{Keyring, RingError};
 use crate::text::Text;
 
@@ -282,7 +282,7 @@ fn reason(error: &io::Error) -> String {
 
 fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, KeyringFileError> {
     fs::metadata(path).map_err(KeyringFileError::io("stat", path))?;
-    let file = File::open(path).map_err(KeyringFileError::io("open", path))?;
+    let file = retry_while_held(|| File::open(path)).map_err(KeyringFileError::io("open", path))?;
     // The buffer has room for the longest file from the start. If it grew, the old buffer would stay in
     // memory with the keys.
     let limit = MAX_FILE_LEN.saturating_add(1);

@@ -23,7 +23,7 @@ use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
 
 use crate::cipher::TAG_LEN;
-use crate::replace::{Access, ReplaceError, replace_bytes, sweep};
+use crate::replace::{Access, ReplaceError, replace_bytes, retry_while_held, sweep};
 use crate::text::Text;
 
 type PublicKey = <X25519HkdfSha256 as Kem>::PublicKey;
@@ -110,7 +110,7 @@ impl HostKey {
         match fs::metadata(&path) {
             Ok(file) if file.len() > MAX_FILE_LEN => Err(HostFileError::NoPair { path }),
             Ok(_) => {
-                let content = fs::read(&path).map(Zeroizing::new);
+                let content = retry_while_held(|| fs::read(&path)).map(Zeroizing::new);
                 let content = content.map_err(HostFileError::io("read", &path))?;
                 HostKey::parse(&content).ok_or(HostFileError::NoPair { path })
             }

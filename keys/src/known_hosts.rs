@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::host::{HostFileError, HostId, sibling_path};
-use crate::replace::{Access, replace_bytes};
+use crate::replace::{Access, replace_bytes, retry_while_held};
 use crate::text::Text;
 
 /// The maximum number of hosts in a list.
@@ -70,7 +70,7 @@ impl KnownHosts {
             Ok(_) | Err(_) => {}
         }
 
-        let content = fs::read(path).map_err(HostFileError::io("read", path))?;
+        let content = retry_while_held(|| fs::read(path)).map_err(HostFileError::io("read", path))?;
         let text = Text::decode(&content);
         match text.damage() {
             // Fail, because the next save would make the damage permanent.

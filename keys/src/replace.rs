@@ -421,10 +421,24 @@ fn prefix(path: &Path) -> OsString {
 
 /// Repeats an action for up to 2 s while another program has the file open. Windows does not replace open
 /// files.
-fn until_free(mut attempt: impl FnMut() -> io::Result<()>) -> io::Result<()> {
+fn until_free(attempt: impl FnMut() -> io::Result<()>) -> io::Result<()> {
+    retry(attempt, is_held)
+}
+
+/// Repeats an attempt to open or remove a file for up to 2 s, while it fails with a sharing violation. Only Windows
+/// has those. Blocks the thread.
+#[doc(hidden)]
+pub fn retry_while_held<T>(attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    retry(attempt, is_sharing_violation)
+}
+
+fn retry<T>(
+    mut attempt: impl FnMut() -> io::Result<T>,
+    is_transient: fn(&io::Error) -> bool,
+) -> io::Result<T> {
     for _ in 1..HELD_TRIES {
         match attempt() {
-            Err(error) if is_held(&error) => std::thread::sleep(HELD_PAUSE),
+            Err(error) if is_transient(&error) => std::thread::sleep(HELD_PAUSE),
             result => return result,
         }
     }

@@ -26,7 +26,7 @@ use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
 
 use crate::file::{self, MAX_FILE_LEN};
-use crate::replace::{Access, is_sharing_violation, replace_bytes, sweep, sync_directory};
+use crate::replace::{Access, is_sharing_violation, replace_bytes, retry_while_held, sweep, sync_directory};
 use crate::{Fingerprint, Key, Keyring, NONCE_LEN, OVERHEAD};
 
 /// The files of a stored keyring. All methods block the thread.
@@ -323,7 +323,7 @@ impl StoredKeyring {
             }
         } else {
             for copy in copies.iter().rev().filter(|copy| copy.exists()) {
-                fs::remove_file(copy)?;
+                retry_while_held(|| fs::remove_file(copy))?;
                 sync_directory(&self.directory)?;
             }
         }
@@ -374,7 +374,9 @@ fn read(path: &Path) -> io::Result<Vec<u8>> {
         return Err(ErrorKind::InvalidData.into());
     }
     let mut content = Vec::new();
-    File::open(path)?.take(MAX_FILE_LEN).read_to_end(&mut content)?;
+    retry_while_held(|| File::open(path))?
+        .take(MAX_FILE_LEN)
+        .read_to_end(&mut content)?;
     Ok(content)
 }
 

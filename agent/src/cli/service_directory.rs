@@ -4,6 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
+use fyrd_keys::replace::retry_while_held;
 use fyrd_keys::{Key, access};
 use zeroize::Zeroizing;
 
@@ -20,7 +21,8 @@ pub fn default() -> Option<PathBuf> {
 
 /// The RPC token that `service install` has generated, if this user can read it.
 pub fn token() -> Option<Secret> {
-    let content = Zeroizing::new(fs::read(default()?.join(SERVICE_TOKEN_FILE)).ok()?);
+    let path = default()?.join(SERVICE_TOKEN_FILE);
+    let content = Zeroizing::new(retry_while_held(|| fs::read(&path)).ok()?);
     Some(decode(&content).ok()?.rpc_auth).filter(|token| !token.is_empty())
 }
 

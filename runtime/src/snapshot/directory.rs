@@ -27,7 +27,7 @@ use super::files::{
     POLL_INTERVAL, file_names, length_if_same, make_private, private_file_options, rename, timestamp,
 };
 use super::log;
-use fyrd_keys::replace::is_leftover;
+use fyrd_keys::replace::{is_leftover, retry_while_held};
 
 /// How long to wait for the lock. After a restart, the old process may still be exiting. If the agent was
 /// killed while it spawned a handler, the child process also holds the lock until it calls exec.
@@ -61,7 +61,7 @@ impl SnapshotDirectory {
         make_private(path);
 
         let lock = path.join(LOCK_FILE);
-        let opened = private_file_options().create(true).truncate(false).open(&lock);
+        let opened = retry_while_held(|| private_file_options().create(true).truncate(false).open(&lock));
         // On a read-only disk, the snapshot can still be read.
         let opened = opened.or_else(|error| File::open(&lock).map_err(|_| error));
         let (lock, reason) = match opened {
@@ -186,7 +186,7 @@ pub(super) fn store_path(path: &Path) -> PathBuf {
     let mut stores = file_names(path);
     stores.retain(|name| name.starts_with(STORE_PREFIX));
     stores.sort();
-    let current = fs::read_to_string(path.join(CURRENT_FILE)).unwrap_or_default();
+    let current = retry_while_held(|| fs::read_to_string(path.join(CURRENT_FILE))).unwrap_or_default();
     let current = stores.iter().find(|name| **name == current.trim_end());
     let name = current.or(stores.last()).map_or("gen-000001", String::as_str);
     path.join(name)

@@ -35,7 +35,7 @@ use super::error::StorageError;
 use super::files;
 use super::image::{Entries, Image, Owner};
 use super::store::is_environment_error;
-use fyrd_keys::replace::{Access, replace};
+use fyrd_keys::replace::{Access, replace, retry_while_held};
 
 /// The log's file name. It must not change, because older releases use it too.
 pub(super) const FILE_NAME: &str = "essence-1";
@@ -118,7 +118,7 @@ impl Log {
         .map_err(|error| error.source)?;
 
         Ok(Log {
-            file: Some(files::private_file_options().open(&path)?),
+            file: Some(retry_while_held(|| files::private_file_options().open(&path))?),
             path,
             owner: image.owner.clone(),
             len,
@@ -246,8 +246,8 @@ pub(super) fn read(dir: &Path) -> Result<LogState, StorageError> {
     let mut found = LogState::default();
     for name in [FILE_NAME, LEGACY_FILE_NAME] {
         let mut bytes = Vec::new();
-        let read =
-            File::open(dir.join(name)).and_then(|file| file.take(MAX_LOG_BYTES).read_to_end(&mut bytes));
+        let read = retry_while_held(|| File::open(dir.join(name)))
+            .and_then(|file| file.take(MAX_LOG_BYTES).read_to_end(&mut bytes));
         match read.map_err(StorageError::Io) {
             Err(StorageError::Io(error)) if error.kind() == ErrorKind::NotFound => continue,
             Err(error) if is_environment_error(&error) => found.refusal = Some(error),

@@ -25,7 +25,7 @@ use super::files;
 use super::image::{Entries, Image, Owner};
 use super::sled_threads::{self, Watchdog};
 use fyrd_core::time::Time;
-use fyrd_keys::replace::{is_sharing_violation, sync_directory};
+use fyrd_keys::replace::{is_sharing_violation, retry_while_held, sync_directory};
 
 /// The timeout for reading the store. After that, the store counts as unreadable. Reading 100,000 members takes a
 /// few seconds.
@@ -368,11 +368,16 @@ fn open_sled(dir: &Path) -> Result<sled::Db, StorageError> {
             .mode(sled::Mode::LowSpace)
             .segment_size(SEGMENT_BYTES as usize)
             .flush_every_ms(None);
-        match config.open() {
-            Err(sled::Error::Io(error)) if is_lock_held(&error) && Instant::now() < deadline => {
+        let opened = retry_while_held(|| match config.open() {
+            Err(sled::Error::Io(error)) => Err(error),
+            other => Ok(other),
+        });
+        match opened {
+            Err(error) if is_lock_held(&error) && Instant::now() < deadline => {
                 thread::sleep(LOCK_POLL_INTERVAL);
             }
-            result => return Ok(result?),
+            Err(error) => return Err(sled::Error::Io(error).into()),
+            Ok(result) => return Ok(result?),
         }
     }
 }

@@ -5,6 +5,7 @@ use std::fs;
 use std::io;
 use std::path::{Component, Path, PathBuf};
 
+use fyrd_keys::replace::retry_while_held;
 use fyrd_keys::text::Text;
 use fyrd_runtime::problem::Problem;
 use serde_json::Value;
@@ -350,7 +351,7 @@ fn list_config_dir(path: &str) -> io::Result<Vec<ConfigDirEntry>> {
 
 /// Reads a configuration file. The text is erased from memory on drop, because it may contain the encryption key.
 fn read_config_file(path: &str) -> Result<Text, Problem> {
-    let content = fs::read(path).map(Zeroizing::new);
+    let content = retry_while_held(|| fs::read(path)).map(Zeroizing::new);
     content
         .map(|content| Text::decode(&content))
         .map_err(|e| read_error(path, &e))

@@ -6,6 +6,7 @@ use std::io;
 use std::path::Path;
 
 use fyrd_keys::Key;
+use fyrd_keys::replace::retry_while_held;
 use fyrd_keys::text::Text;
 use fyrd_runtime::problem::Problem;
 use zeroize::Zeroizing;
@@ -65,7 +66,7 @@ pub fn read_token(path: &str) -> Result<Zeroizing<String>, Problem> {
 /// Reads a file that contains only a secret. For errors, `what` names the secret and `expected` describes
 /// valid content.
 fn read_secret_file(path: &str, what: &str, expected: &str) -> Result<Text, Problem> {
-    let content = fs::read(path)
+    let content = retry_while_held(|| fs::read(path))
         .map(Zeroizing::new)
         .map_err(|e| format!("Error reading {what} file '{path}': {}", go::open_error(path, &e)))?;
     let text = Text::decode(&content);

@@ -5,7 +5,7 @@ use std::io;
 use std::path::Path;
 
 use fyrd_core::serf::Tags;
-use fyrd_keys::replace::{Access, replace_bytes};
+use fyrd_keys::replace::{Access, replace_bytes, retry_while_held};
 use fyrd_keys::text::Text;
 use fyrd_runtime::problem::Problem;
 use serde_json::Value;
@@ -63,7 +63,7 @@ pub fn tags_encoding_warning(path: &str) -> Option<String> {
 }
 
 fn read_tags_text(path: &str) -> Result<Option<Text>, Problem> {
-    match fs::read(path) {
+    match retry_while_held(|| fs::read(path)) {
         Ok(content) => Ok(Some(Text::decode(&content))),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(e) => Err(format!("Failed to read tags file: {}", go::open_error(path, &e)).into()),
