@@ -137,14 +137,13 @@ pub fn tidy(path: &Path) -> Result<bool, KeyringFileError> {
         return Ok(false);
     }
 
-    let is_corrupt = matches!(
-        load(path),
-        Err(KeyringFileError::Json { .. } | KeyringFileError::NoKeys { .. })
-    );
-    let recovered = if is_corrupt {
-        files.iter().find_map(|file| load(file).ok())
-    } else {
-        None
+    let recovered = match load(path) {
+        Err(KeyringFileError::Json { .. } | KeyringFileError::NoKeys { .. }) => {
+            files.iter().find_map(|file| load(file).ok())
+        }
+        // The keyring may be corrupt too, and a temporary file its only intact copy.
+        Err(KeyringFileError::Io { source, .. }) if source.kind() != ErrorKind::NotFound => return Ok(false),
+        _ => None,
     };
     if let Some(ring) = &recovered {
         save(path, ring)?;
@@ -675,5 +674,21 @@ mod tests {
             let (_dir, path) = file_with(&content);
             assert_eq!(describe_invalid(&path).as_deref(), expected, "{content}");
         }
+    }
+
+    #[test]
+    fn temporary_files_are_kept_while_the_keyring_cannot_be_read() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("ring");
+        let leftover = directory.path().join(".ring-a0bcde");
+        fs::write(&leftover, "").unwrap();
+
+        fs::create_dir(&path).unwrap();
+        assert!(!tidy(&path).unwrap());
+        assert!(leftover.exists());
+
+        fs::remove_dir(&path).unwrap();
+        assert!(!tidy(&path).unwrap());
+        assert!(!leftover.exists());
     }
 }

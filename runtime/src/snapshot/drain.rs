@@ -4,13 +4,11 @@
 //! members.
 
 use std::fs;
-use std::io;
+use std::io::{self, ErrorKind};
 use std::path::Path;
 
-use fyrd_keys::replace::{Access, is_sharing_violation, replace_bytes, sync_directory};
+use fyrd_keys::replace::{Access, replace_bytes, retry_while_held, sync_directory};
 use serde::{Deserialize, Serialize};
-
-use super::error::OpenError;
 
 /// The name of the file in the snapshot's directory.
 pub(super) const DRAIN_FILE: &str = "drain";
@@ -27,14 +25,15 @@ struct Drain {
 /// # Errors
 /// If the file cannot be written or removed.
 pub fn store_drain(path: &Path, node: &str, reason: Option<&str>) -> io::Result<()> {
-    if stored_drain(path, node).as_deref() == reason {
+    let file = path.join(DRAIN_FILE);
+    if read(&file, node).is_ok_and(|stored| stored.as_deref() == reason) {
         return Ok(());
     }
-    let file = path.join(DRAIN_FILE);
 
     let Some(reason) = reason else {
+        retry_while_held(|| fs::remove_file(&file))?;
         // Without the sync, a power cut could bring the drain back.
-        return fs::remove_file(&file).and_then(|()| sync_directory(path));
+        return sync_directory(path);
     };
     let drain = Drain {
         node: node.to_owned(),
@@ -44,19 +43,23 @@ pub fn store_drain(path: &Path, node: &str, reason: Option<&str>) -> io::Result<
 }
 
 /// The stored reason why `node` is drained; `None` if it is not.
-pub fn stored_drain(path: &Path, node: &str) -> Option<String> {
-    let drain: Drain = serde_json::from_slice(&fs::read(path.join(DRAIN_FILE)).ok()?).ok()?;
-    (drain.node == node).then_some(drain.reason)
+///
+/// # Errors
+/// If the file is unreadable or damaged.
+pub fn stored_drain(path: &Path, node: &str) -> io::Result<Option<String>> {
+    retry_while_held(|| read(&path.join(DRAIN_FILE), node))
 }
 
-/// Fails if another program has the drain file open exclusively. Starting without reading it would put a
-/// drained host back into service.
-pub(super) fn check_not_locked(path: &Path) -> Result<(), OpenError> {
-    let file = path.join(DRAIN_FILE);
-    match fs::read(&file) {
-        Err(error) if is_sharing_violation(&error) => Err(OpenError::io("open", file)(error)),
-        _ => Ok(()),
-    }
+fn read(file: &Path, node: &str) -> io::Result<Option<String>> {
+    let content = match fs::read(file) {
+        // The snapshot is a file if it is Serf's, and could not be imported.
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
+            return Ok(None);
+        }
+        result => result?,
+    };
+    let drain: Drain = serde_json::from_slice(&content)?;
+    Ok((drain.node == node).then_some(drain.reason))
 }
 
 #[cfg(test)]
@@ -67,20 +70,40 @@ mod tests {
     fn a_stored_drain_applies_only_to_the_same_node_until_cleared() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path();
-        assert_eq!(stored_drain(path, "a"), None);
+        assert_eq!(stored_drain(path, "a").unwrap(), None);
         store_drain(path, "a", None).unwrap();
 
         for reason in ["disk\nreplaced", ""] {
             store_drain(path, "a", Some(reason)).unwrap();
-            assert_eq!(stored_drain(path, "a").as_deref(), Some(reason));
-            assert_eq!(stored_drain(path, "b"), None);
+            assert_eq!(stored_drain(path, "a").unwrap().as_deref(), Some(reason));
+            assert_eq!(stored_drain(path, "b").unwrap(), None);
         }
 
         store_drain(path, "a", None).unwrap();
-        assert_eq!(stored_drain(path, "a"), None);
+        assert_eq!(stored_drain(path, "a").unwrap(), None);
 
-        fs::write(path.join(DRAIN_FILE), "{").unwrap();
-        assert_eq!(stored_drain(path, "a"), None);
         assert!(store_drain(&path.join("gone"), "a", Some("x")).is_err());
+    }
+
+    #[test]
+    fn a_damaged_or_unreadable_drain_does_not_count_as_absent() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path();
+        let file = path.join(DRAIN_FILE);
+
+        fs::write(&file, "{").unwrap();
+        assert!(stored_drain(path, "a").is_err());
+        store_drain(path, "a", None).unwrap();
+        assert!(!file.exists());
+
+        fs::create_dir(&file).unwrap();
+        assert!(stored_drain(path, "a").is_err());
+        assert!(store_drain(path, "a", None).is_err());
+    }
+
+    #[test]
+    fn a_serf_snapshot_has_no_drain() {
+        let snapshot = tempfile::NamedTempFile::new().unwrap();
+        assert_eq!(stored_drain(snapshot.path(), "a").unwrap(), None);
     }
 }

@@ -21,7 +21,7 @@ use super::recorder::Recorder;
 use super::recovery::{self, Recovered};
 use super::runs::{Run, RunId};
 use super::worker::{self, Progress, Worker};
-use super::{Loaded, SnapshotConfig, drain, import};
+use super::{Loaded, SnapshotConfig, import};
 use crate::panics::supervise_thread;
 use fyrd_core::node::memory::Record;
 use fyrd_core::serf::MemberStatus;
@@ -68,7 +68,6 @@ fn open_directory(
 ) -> Result<Recorder, OpenError> {
     let path = &directory.path;
     loaded.warnings.extend(directory.warning.clone());
-    drain::check_not_locked(path)?;
     let Recovered { image, store } = recovery::recover(&directory, loaded)?;
     load_memory(&image, path, now, loaded);
     let stored_runs = image.runs();

@@ -189,6 +189,16 @@ fn handlers_run_on_a_frozen_disk_and_their_tmpdir_comes_back() {
 }
 
 #[test]
+fn an_unreadable_drain_is_reported_and_does_not_fail_the_start() {
+    let builder = AgentBuilder::new(Kind::Fyrd, "a").arg("-snapshot=state");
+    // Not even root can read a directory as a file.
+    let agent = builder.with_file("state/drain/file", "").start();
+    let output = agent.cli(&["drain", "-off"]);
+    assert!(output.stderr.contains("could not be saved"), "{output:?}");
+    agent.wait_for_log("Failed to read the drain state");
+}
+
+#[test]
 fn a_start_without_a_handler_run_creates_no_tmpdir() {
     let mut agent = recording_tmpdir("CACHE_DIRECTORY=$PWD/fyrd-tmp").start();
     agent.cli(&["leave"]).success();

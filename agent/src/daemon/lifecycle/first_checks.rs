@@ -3,15 +3,20 @@
 //! The tag `unready` lists the failing checks. The tag `drain`, with which an operator takes the host out of
 //! service, is restored here too.
 
+use std::path::Path;
 use std::time::Duration;
+
+use tracing::warn;
 
 use super::boot;
 use super::signals::Signals;
 use crate::checks::Checks;
 use crate::daemon::setup::Setup;
 use crate::daemon::tags::readiness::{add_drain, check_room_for_unready, with_failing_checks};
+use crate::go;
 use crate::rpc::dial::UNIX_PREFIX;
 use fyrd_core::node::NodeConfig;
+use fyrd_keys::replace::is_sharing_violation;
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::snapshot;
 
@@ -28,7 +33,7 @@ pub(super) async fn start(
     let NodeConfig { name, tags, .. } = &mut setup.driver.node;
     if setup.tags_file.is_none()
         && let Some(path) = setup.snapshot.as_deref()
-        && let Some(reason) = snapshot::stored_drain(path, name)
+        && let Some(reason) = read_drain(path, name)?
     {
         add_drain(tags, reason, !setup.reloadable.checks.is_empty());
     }
@@ -54,4 +59,17 @@ pub(super) async fn start(
     *tags = with_failing_checks(tags, &checks);
     checks.learn_tags(tags);
     Ok(Some(checks))
+}
+
+/// The reason for the drain in a snapshot. A file that another program holds fails the start, because a later start
+/// can read it. Other errors may be permanent, so they cause only a warning.
+fn read_drain(path: &Path, node: &str) -> Result<Option<String>, Problem> {
+    snapshot::stored_drain(path, node).or_else(|error| {
+        let problem = format!("Failed to read the drain state in the snapshot {}: {}", path.display(), go::os_error(&error));
+        if is_sharing_violation(&error) {
+            return Err(problem.into());
+        }
+        warn!(target: "agent", "{problem}; starting without it. Run 'fyrd drain' or 'fyrd drain -off' to replace it");
+        Ok(None)
+    })
 }
