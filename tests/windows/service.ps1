@@ -17,9 +17,19 @@ function Assert-Refused([string] $What, [scriptblock] $Command) {
 function Assert-HandlerRuns([string] $Name) {
     Invoke-Checked { & $fyrd event $Name }
     $file = "$directory\$Name.txt"
+    Wait-Until "a handler has run as SYSTEM for the event $Name" {
+        (Test-Path $file) -and (Get-Content $file -ErrorAction SilentlyContinue) -match 'system'
+    }
+}
+
+function Get-AgentService {
+    Get-CimInstance Win32_Service -Filter "Name='fyrd'"
+}
+
+function Wait-Until([string] $What, [scriptblock] $Condition) {
     $deadline = (Get-Date).AddSeconds(60)
-    while (-not ((Test-Path $file) -and (Get-Content $file -ErrorAction SilentlyContinue) -match 'system')) {
-        if ((Get-Date) -gt $deadline) { throw "no handler has run as SYSTEM for the event $Name" }
+    while (-not (& $Condition)) {
+        if ((Get-Date) -gt $deadline) { throw "timed out waiting until $What" }
         Start-Sleep -Milliseconds 200
     }
 }
@@ -35,6 +45,7 @@ Set-Content "$directory\keyring" "[`"$key`"]"
 @{
     keyring_file   = "$directory\keyring"
     snapshot_path  = 'snapshot'
+    log_file       = 'agent.log'
     event_handlers = @('user=whoami>%SERF_USER_EVENT%.txt')
 } | ConvertTo-Json | Out-File -Encoding Unicode "$directory\agent.json"
 $token = Get-Content "$directory\00-rpc.json"
@@ -61,4 +72,30 @@ if (-not "$keys".Contains("$rotated")) { throw 'the restart has lost the new key
 Assert-HandlerRuns second
 Assert-Refused 'RPC needs no token' { & $fyrd members '-rpc-addr=127.0.0.1:7373' }
 Assert-Refused 'a second agent got the gossip port' { & $fyrd agent -node=second '-rpc-addr=127.0.0.1:7374' }
+Invoke-Checked { & $fyrd members '-rpc-addr=0.0.0.0:7373' "-rpc-auth=$(("$token" | ConvertFrom-Json).rpc_auth)" }
+
+$crashed = (Get-AgentService).ProcessId
+Stop-Process -Id $crashed -Force
+Wait-Until 'Windows has restarted the crashed service' {
+    $service = Get-AgentService
+    $service.State -eq 'Running' -and $service.ProcessId -ne $crashed
+}
+Assert-HandlerRuns third
+
+$process = Get-Process -Id (Get-AgentService).ProcessId
+Invoke-Checked { net stop fyrd }
+$process.WaitForExit()
+$scanner = [IO.File]::Open("$directory\agent.log", 'Open', 'Read', 'None')
+Invoke-Checked { sc.exe start fyrd }
+Wait-Until 'the event log says why the service waits' {
+    (Get-WinEvent -ProviderName Fyrd -MaxEvents 20).Properties.Value -match 'Waiting up to .* for the log file'
+}
+$scanner.Close()
+Wait-Until 'the service runs' { (Get-AgentService).State -eq 'Running' }
+
+Invoke-Checked { net stop fyrd }
+Set-Content "$directory\broken.json" '{'
+Assert-Refused 'the service has started with an invalid configuration' { net start fyrd }
+Remove-Item "$directory\broken.json"
+Wait-Until 'Windows has retried the failed start' { (Get-AgentService).State -eq 'Running' }
 Invoke-Checked { & $fyrd service uninstall }

@@ -41,8 +41,9 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The time that the service manager gives an agent to start. The first results of checks take up to 10 s.
-const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// The time that the service manager gives an agent to start. It may wait 50 s for its address, and 10 s for the first
+/// results of checks.
+const START_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The delay before a failed agent is restarted.
 const RESTART_DELAY: Duration = Duration::from_secs(2);

@@ -12,6 +12,7 @@ mod first_checks;
 mod predecessor;
 mod reload;
 pub mod service_manager;
+mod service_wait;
 mod shutdown;
 pub mod signals;
 pub(super) mod startup;

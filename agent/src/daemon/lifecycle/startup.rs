@@ -17,7 +17,7 @@ use super::reload::Reloader;
 use super::service_manager::{self, Notification, STATUS_SERVING};
 use super::shutdown::{self, EXIT_FAILURE, RunningAgent, ScriptShutdownPolicy};
 use super::signals::{Signal, SignalSource, Signals};
-use super::{file_limit, first_checks, predecessor};
+use super::{file_limit, first_checks, predecessor, service_wait};
 use crate::checks::Checks;
 use crate::daemon::config::files;
 use crate::daemon::config::options::{NO_GATEWAY, Options, limit_to_usize};
@@ -129,7 +129,8 @@ fn configure_and_run(
     for notice in &sources.notices {
         console.warning(notice);
     }
-    if matches!(signals, SignalSource::ServiceManager(_)) {
+    let is_windows_service = matches!(signals, SignalSource::ServiceManager(_));
+    if is_windows_service {
         sources.require_service_config()?;
         #[cfg(windows)]
         for warning in crate::daemon::config::permissions::warnings(paths, &options) {
@@ -147,7 +148,11 @@ fn configure_and_run(
     found.to_result().map_err(explain)?;
 
     console.set_level(reloadable.log_level);
-    setup::open_logs(&options, console).map_err(explain)?;
+    if is_windows_service {
+        service_wait::open_logs_and_wait_for_addresses(&options, console).map_err(explain)?;
+    } else {
+        setup::open_logs(&options, console).map_err(explain)?;
+    }
     setup::recover_interrupted_writes(&options);
 
     let setup = Setup::resolve(options.clone(), reloadable, &mut found);

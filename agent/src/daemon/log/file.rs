@@ -61,7 +61,8 @@ pub fn open(path: &str, form: LogFormat) -> Result<(Sink, ReopenHandle), Problem
     Ok((sink, reopen))
 }
 
-fn append_to(path: &Path) -> io::Result<File> {
+/// Opens or creates a log file.
+pub(crate) fn append_to(path: &Path) -> io::Result<File> {
     let mut options = OpenOptions::new();
     options.append(true);
     // Only the file's owner and group can read it, because names, tags and payloads are not meant for every user of the
