@@ -85,6 +85,9 @@ pub fn install(name: &str, config: Option<&str>) -> Result<String, Problem> {
         .create_service(&info, access)
         .map_err(|e| format!("Service '{name}' was not installed: {}", reason(&e)))?;
 
+    // If this fails, Windows waits its default of 10 s, which suffices unless the disk hangs.
+    let _ = service.set_preshutdown_timeout(STOP_TIMEOUT);
+
     // If the description or the event source cannot be set, the service still works.
     let described = service.set_description(DESCRIPTION).map_err(|e| reason(&e));
     let registered = event_log::register().map_err(|e| e.to_string());
@@ -248,7 +251,7 @@ fn serve(name: &str, config: &Path) -> Result<(), Problem> {
     let is_stopping = Arc::clone(&stopping);
 
     let control = move |control| match control {
-        ServiceControl::Stop | ServiceControl::Shutdown => {
+        ServiceControl::Stop | ServiceControl::Preshutdown => {
             stopping.store(true, Ordering::Release);
             if let Some(handle) = control_handle.get() {
                 // If this fails, the service manager only shows an older state.
@@ -328,7 +331,11 @@ fn status(current_state: ServiceState, exit_code: ServiceExitCode) -> ServiceSta
         service_type: ServiceType::OWN_PROCESS,
         current_state,
         controls_accepted: if running {
-            ServiceControlAccept::STOP | ServiceControlAccept::SHUTDOWN | ServiceControlAccept::PARAM_CHANGE
+            // SHUTDOWN comes only after Windows has begun to end other processes, so queued handlers would start
+            // and be killed.
+            ServiceControlAccept::STOP
+                | ServiceControlAccept::PRESHUTDOWN
+                | ServiceControlAccept::PARAM_CHANGE
         } else {
             ServiceControlAccept::empty()
         },
@@ -355,5 +362,16 @@ fn os_code(error: &windows_service::Error) -> Option<i32> {
     match error {
         windows_service::Error::Winapi(error) => error.raw_os_error(),
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_running_service_asks_to_be_stopped_before_a_shutdown() {
+        let accepted = status(ServiceState::Running, ServiceExitCode::NO_ERROR).controls_accepted;
+        assert!(accepted.contains(ServiceControlAccept::PRESHUTDOWN));
     }
 }
