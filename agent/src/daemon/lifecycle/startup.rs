@@ -312,7 +312,7 @@ async fn spawn_tasks(
         let handler_dir = std::path::absolute(handler_dir).unwrap_or_else(|_| handler_dir.into());
         // The handlers are ready before the join, which causes the first events.
         let handlers = &agent.0.handlers;
-        handlers.apply_directory(&handler_dir, HandlerDirectory::read(&handler_dir));
+        handlers.load_directory(&handler_dir, HandlerDirectory::read(&handler_dir))?;
         spawn_local(supervise(
             "the handler directory watcher",
             Rc::clone(handlers).watch_directory(handler_dir),
