@@ -3,6 +3,7 @@
 //! `tests/run windows` builds the binary and makes the wine prefix; without them these tests fail.
 
 mod backup;
+mod boot;
 mod powershell;
 mod wine;
 
@@ -415,6 +416,29 @@ fn features_that_windows_lacks_are_refused() {
         drive.code == Some(1) && drive.stdout.contains(r"C:\fyrd.sock"),
         "{drive:?}"
     );
+}
+
+/// Wine stores the console's mode, but does not interpret the sequences.
+#[test]
+#[ignore = "wine"]
+fn members_enables_escape_sequences_in_a_console_if_it_prints_colours() {
+    let wine = Wine::boot();
+    let agent = AgentBuilder::new(Kind::Fyrd, "a").start();
+    let program = windows_path(Path::new(Kind::Windows.program()));
+    let command = format!("\"{program}\" members -rpc-addr=127.0.0.1:{}", agent.rpc_port());
+
+    for (no_color, code) in [("", 0), ("1", 1)] {
+        let mut console = wine.test_program("console");
+        console
+            .env("COMMAND", &command)
+            .env("NO_COLOR", no_color)
+            .env_remove("TERM");
+        assert_eq!(
+            console.status().unwrap().code(),
+            Some(code),
+            "NO_COLOR={no_color}"
+        );
+    }
 }
 
 /// A service with its configuration.

@@ -1,12 +1,11 @@
-//! A start while another program, such as a backup, has files of the snapshot open exclusively.
+//! Another program, such as a backup, has the agent's files open exclusively.
 
 use std::io::Read;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use super::wine::Wine;
-use crate::support::tier::tool;
-use crate::support::{Agent, AgentBuilder, KEY_16, KEY_32, Kind, wait_all_alive};
+use crate::support::{Agent, AgentBuilder, KEY_16, KEY_32, Kind, until, wait_all_alive};
 
 const STORE: &str = "state/gen-000001/db";
 const LOG: &str = "state/essence-1";
@@ -16,7 +15,6 @@ const LOG: &str = "state/essence-1";
 fn files_that_another_program_holds_do_not_count_as_damaged() {
     let wine = Wine::boot();
     let peer = AgentBuilder::new(Kind::Fyrd, "peer").key(Some(KEY_32)).start();
-    let holder = build_holder(&peer);
     let builder = wine.agent("w1").key(Some(KEY_32));
     let mut agent = builder.args(["-snapshot=state", "-rejoin"]).start();
     agent.cli(&["join", &peer.address()]).success();
@@ -27,12 +25,12 @@ fn files_that_another_program_holds_do_not_count_as_damaged() {
 
     let keyring = ["state/.keyring-1", "state/.keyring-2"];
     for files in [&[STORE, LOG][..], &keyring, &["state/drain"]] {
-        let _backup = Backup::start(&wine, &holder, &agent, files);
+        let _backup = Backup::hold(&wine, &agent.file("."), files);
         assert!(agent.try_restart().is_err(), "{files:?}");
     }
 
     for file in [STORE, LOG] {
-        let _backup = Backup::start(&wine, &holder, &agent, &[file]);
+        let _backup = Backup::hold(&wine, &agent.file("."), &[file]);
         agent.restart();
         wait_all_alive(&[&peer, &agent]);
         leave(&mut agent);
@@ -41,11 +39,59 @@ fn files_that_another_program_holds_do_not_count_as_damaged() {
 
     // The log is now the only copy.
     std::fs::remove_dir_all(agent.file("state/gen-000001")).unwrap();
-    let backup = Backup::start(&wine, &holder, &agent, &[LOG]);
+    let backup = Backup::hold(&wine, &agent.file("."), &[LOG]);
     assert!(agent.try_restart().is_err());
     drop(backup);
     agent.restart();
     wait_all_alive(&[&peer, &agent]);
+}
+
+#[test]
+#[ignore = "wine"]
+fn ending_a_drain_warns_while_its_file_is_held() {
+    let wine = Wine::boot();
+    let agent = wine.agent("w").arg("-snapshot=state").start();
+    agent.cli(&["drain"]).success();
+
+    let backup = Backup::hold(&wine, &agent.file("."), &["state/drain"]);
+    let output = agent.cli(&["drain", "-off"]);
+    assert!(output.stderr.contains("could not be saved"), "{output:?}");
+
+    drop(backup);
+    let output = agent.cli(&["drain", "-off"]);
+    assert!(!output.stderr.contains("could not be saved"), "{output:?}");
+    assert!(!agent.file("state/drain").exists());
+}
+
+#[test]
+#[ignore = "wine"]
+fn a_held_handler_keeps_its_queued_runs() {
+    const HANDLER: &str = "handlers/user-deploy.cmd";
+    let wine = Wine::boot();
+    let block =
+        "@echo off\r\necho.>blocked\r\n:wait\r\nping -n 2 127.0.0.1 >nul\r\nif exist blocked goto wait\r\n";
+    let mut agent = wine
+        .agent("w")
+        .with_file("handlers/user-block.cmd", block)
+        .with_file(HANDLER, "@echo run>>runs\r\n")
+        .args(["-snapshot=state", "-handler-dir=handlers"])
+        .start();
+    for event in ["block", "deploy"] {
+        agent.cli(&["event", "-coalesce=false", event]).success();
+    }
+    until("the queue is blocked", || agent.file("blocked").exists());
+
+    let backup = Backup::hold(&wine, &agent.file("."), &[HANDLER]);
+    agent.wait_for_log("user-deploy.cmd: ");
+    agent.cli(&["event", "-coalesce=false", "deploy"]).success();
+    leave(&mut agent);
+    assert!(agent.try_restart().is_err());
+    assert_eq!(agent.read("runs"), "");
+
+    drop(backup);
+    std::fs::remove_file(agent.file("blocked")).unwrap();
+    agent.restart();
+    until("both events are handled", || agent.lines("runs").len() == 2);
 }
 
 fn leave(agent: &mut Agent) {
@@ -54,15 +100,21 @@ fn leave(agent: &mut Agent) {
 }
 
 /// A process that holds files until it is dropped.
-struct Backup(Child);
+pub struct Backup(Child);
 
 impl Backup {
-    fn start(wine: &Wine, holder: &Path, agent: &Agent, files: &[&str]) -> Backup {
-        let mut child = Command::new("env")
-            .args(wine.launcher())
-            .arg(holder)
-            .args(files)
-            .current_dir(agent.file("."))
+    /// Holds these files exclusively.
+    pub fn hold(wine: &Wine, directory: &Path, files: &[&str]) -> Backup {
+        Backup::start(wine.test_program("holder").args(files).current_dir(directory))
+    }
+
+    /// Keeps opening all files below a directory, in turn shared and exclusively.
+    pub fn scan(wine: &Wine, directory: &Path) -> Backup {
+        Backup::start(wine.test_program("scanner").current_dir(directory))
+    }
+
+    fn start(program: &mut Command) -> Backup {
+        let mut child = program
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
@@ -80,28 +132,3 @@ impl Drop for Backup {
         let _ = self.0.wait();
     }
 }
-
-fn build_holder(beside: &Agent) -> PathBuf {
-    beside.write("holder.c", HOLDER_SOURCE);
-    let built = tool("x86_64-w64-mingw32-gcc")
-        .args(["-o", "holder.exe", "holder.c"])
-        .current_dir(beside.file("."))
-        .status();
-    assert!(built.unwrap().success());
-    beside.file("holder.exe")
-}
-
-/// Opens its arguments without sharing, prints a byte, and exits at the end of its input.
-const HOLDER_SOURCE: &str = r"
-#include <stdio.h>
-#include <windows.h>
-int main(int count, char **paths)
-{
-    for (int i = 1; i < count; i++)
-        if (CreateFileA(paths[i], GENERIC_READ, 0, NULL, OPEN_EXISTING, 0, NULL) == INVALID_HANDLE_VALUE)
-            return 1;
-    putchar('.');
-    fflush(stdout);
-    getchar();
-}
-";

@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use crate::support::tier::Tier;
+use crate::support::tier::{Tier, tool};
 use crate::support::{Agent, AgentBuilder, CommandOutput, Kind};
 
 /// Debian's `wine` wrapper complains about missing 32-bit support at each start; this binary does not.
@@ -20,7 +20,7 @@ pub struct Wine {
     /// An idle program that keeps the server running. Otherwise the next command would start a new server, which
     /// inherits its stdout, and the test would wait for EOF forever.
     keepalive: Option<Child>,
-    _prefix: tempfile::TempDir,
+    prefix: tempfile::TempDir,
 }
 
 impl Wine {
@@ -43,7 +43,7 @@ impl Wine {
         let mut wine = Wine {
             environment: [launcher, &env.map(str::to_owned)].concat(),
             keepalive: None,
-            _prefix: prefix,
+            prefix,
         };
         wine.start();
         wine
@@ -61,6 +61,22 @@ impl Wine {
     /// Runs a command of the Windows binary to its end.
     pub fn run(&self, args: &[&str]) -> CommandOutput {
         Kind::Windows.run_with(args, &self.launcher(), &[])
+    }
+
+    /// The command that runs the program NAME.c of this directory. The first call compiles it.
+    pub fn test_program(&self, name: &str) -> Command {
+        let program = self.prefix.path().join(format!("{name}.exe"));
+        if !program.exists() {
+            let source = format!("{}/tests/agent/windows/{name}.c", env!("CARGO_MANIFEST_DIR"));
+            let built = tool("x86_64-w64-mingw32-gcc")
+                .args([source.as_str(), "-o"])
+                .arg(&program)
+                .status();
+            assert!(built.unwrap().success());
+        }
+        let mut command = Command::new("env");
+        command.args(self.launcher()).arg(program);
+        command
     }
 
     /// Kills an agent, and restarts the server. If a program is killed in the middle of a send or a receive, the server
