@@ -285,6 +285,11 @@ async fn execute(
     background: BackgroundPolicy,
     started: impl FnOnce(&RunningScript),
 ) -> Outcome {
+    #[cfg(windows)]
+    let _batch_file = match system::open_batch_file(script.command).await {
+        Ok(file) => file,
+        Err(error) => return Outcome::failed(spawn_failure(&error)),
+    };
     let mut process = match RunningScript::start(script, background) {
         Ok(process) => process,
         Err(error) => return Outcome::failed(diagnose_failure(spawn_failure(&error), script).await),

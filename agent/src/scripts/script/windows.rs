@@ -1,7 +1,9 @@
 //! Scripts on Windows. Each script has a job object, and terminating the job kills all its processes.
 
 use std::borrow::Cow;
+use std::fs::File;
 use std::io::{self, Read, Write};
+use std::path::PathBuf;
 use std::process::ExitStatus;
 
 use process_wrap::tokio::{ChildWrapper, CommandWrap, CreationFlags, JobObject};
@@ -12,6 +14,8 @@ use winsafe::{MultiByteToWideChar, co};
 
 use crate::scripts::script::{OutputBuffer, OutputLimit};
 use crate::scripts::shell::{Shell, split};
+use fyrd_keys::replace::{is_sharing_violation, retry_while_held};
+use fyrd_runtime::blocking;
 
 /// The number of bytes that can be written to a pipe without a reader. A longer write would block the agent.
 const PIPE_CAPACITY: usize = 4000;
@@ -77,6 +81,23 @@ impl Output {
         }
         self.is_eof = true;
         Ok(())
+    }
+}
+
+/// Opens the batch file that a command line begins with, if any. While it is open, no backup program can open it
+/// exclusively. cmd would then skip the script, and may still report success.
+///
+/// Fails only if another program keeps holding the file. Other errors are left to cmd, which also searches the PATH.
+pub async fn open_batch_file(line: &str) -> io::Result<Option<File>> {
+    let path = PathBuf::from(split(line).map_or("", |(program, _)| program));
+    let extension = path.extension().unwrap_or_default().to_ascii_lowercase();
+    if extension != "cmd" && extension != "bat" {
+        return Ok(None);
+    }
+    let opened = blocking::run(move || retry_while_held(|| File::open(&path))).await;
+    match opened.flatten() {
+        Err(error) if is_sharing_violation(&error) => Err(error),
+        result => Ok(result.ok()),
     }
 }
 

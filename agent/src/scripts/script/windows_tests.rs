@@ -145,3 +145,23 @@ async fn timeout_kills_the_whole_process_tree() {
         }
     }
 }
+
+#[tokio::test(flavor = "current_thread")]
+async fn a_batch_file_that_another_program_holds_fails_to_start() {
+    let directory = tempfile::tempdir().unwrap();
+    for name in ["a.cmd", "b.BAT"] {
+        let path = directory.path().join(name);
+        let command = format!("\"{}\" argument", path.display());
+        let missing = run_for(Shell::System, &format!("{command} & exit 7"), None).await;
+        assert_eq!(missing.result, Err(Failure::ExitStatus(7)));
+
+        std::fs::write(&path, "@exit 0\r\n").unwrap();
+        let _backup = std::fs::File::options()
+            .read(true)
+            .share_mode(0)
+            .open(&path)
+            .unwrap();
+        let held = run_for(Shell::System, &command, None).await;
+        assert!(matches!(held.result, Err(Failure::NotStarted(_))), "{held:?}");
+    }
+}
