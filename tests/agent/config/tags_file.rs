@@ -168,3 +168,12 @@ fn a_change_that_hangs_on_the_tags_file_yields_to_a_later_drain_unless_that_is_r
         assert!(agent.read("tags").contains(expected), "{command}");
     });
 }
+
+#[test]
+fn ending_a_drain_warns_if_the_tags_file_cannot_be_read() {
+    let agent = AgentBuilder::new(Kind::Fyrd, "a").arg("-tags-file=tags").start();
+    agent.cli(&["drain"]).success();
+    agent.write("tags", &format!("{},", agent.read("tags")));
+    let output = agent.cli(&["drain", "-off"]);
+    assert!(output.stderr.contains("could not be saved"), "{output:?}");
+}

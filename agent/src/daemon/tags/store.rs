@@ -23,8 +23,8 @@ use fyrd_runtime::panics::supervise;
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::snapshot::{self, Watch};
 
-/// How long a drain waits for the disk.
-const DISK_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a drain waits for the disk. On Windows, a file that another program holds is reported only after 2 s.
+const DISK_TIMEOUT: Duration = Duration::from_secs(if cfg!(windows) { 5 } else { 2 });
 
 #[derive(Debug)]
 pub(super) struct TagStore {
@@ -105,8 +105,8 @@ impl TagStore {
             return Ok(());
         };
 
-        let stored = read_file(path).await.ok().flatten().unwrap_or_default();
-        if stored.get(DRAIN) == layers.run_time.get(DRAIN) {
+        let stored = read_file(path).await.map(Option::unwrap_or_default);
+        if stored.is_ok_and(|stored| stored.get(DRAIN) == layers.run_time.get(DRAIN)) {
             Ok(())
         } else {
             Err(problem)
