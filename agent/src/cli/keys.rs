@@ -20,16 +20,16 @@ mod held_back;
 mod hosts;
 mod local;
 mod missed;
+mod missed_switch;
 mod names;
 mod offline;
 mod progress;
 mod reboot;
 mod recipients;
-mod rejoin;
 mod request;
-mod restart;
 mod rotate;
 mod survey;
+mod unsaved;
 mod withdraw;
 
 use std::collections::BTreeMap;
@@ -314,7 +314,7 @@ async fn run_serf_form(
     }
     if can_lock_out {
         missed::warn_of_lockout(terminal, client, &response).await;
-        restart::warn_if_not_persisted(terminal, client).await;
+        unsaved::warn_if_not_persisted(terminal, client).await;
     }
     print_keys(terminal, &response);
     Ok(())
@@ -407,7 +407,7 @@ async fn change_keys(
         }
         KeyChange::Use | KeyChange::Remove => {
             if verb == KeyChange::Use
-                && rejoin::switch_if_rotation_missed(terminal, client, key_argument).await?
+                && missed_switch::switch_if_rotation_missed(terminal, client, key_argument).await?
             {
                 return Ok(());
             }
@@ -458,7 +458,7 @@ async fn change_keys(
         .await
         .map_err(rpc::failed(messages.failure))?;
     if matches!(verb, KeyChange::Use | KeyChange::Remove) {
-        restart::warn_if_not_persisted(terminal, client).await;
+        unsaved::warn_if_not_persisted(terminal, client).await;
     }
     Ok(())
 }

@@ -136,7 +136,7 @@ pub(super) async fn rotate(
     }
 
     let has_key = |name: &str| name == plan.local_name || plan.live_recipients.contains(name);
-    super::restart::warn_if_not_persisted_on(terminal, client, has_key).await;
+    super::unsaved::warn_if_not_persisted_on(terminal, client, has_key).await;
     Ok(())
 }
 

@@ -17,7 +17,7 @@ use super::offline::{self, OfflineMembers};
 use super::progress::{self, send_and_print_progress};
 use super::reboot::WaitNotice;
 use super::survey::{Survey, display_name};
-use super::{missed, restart};
+use super::{missed, unsaved};
 use crate::rpc::client::Client;
 use crate::rpc::types::{
     RotateAction, RotateEvent, RotateRequest, RotateResponse, RotationPrimary, RotationStage, StopCause,
@@ -50,7 +50,7 @@ pub(super) async fn rotate(
         return Err(stop.report(terminal, resume_command.as_deref(), suggests_offline));
     }
 
-    restart::warn_if_not_persisted(terminal, client).await;
+    unsaved::warn_if_not_persisted(terminal, client).await;
     Ok(())
 }
 
