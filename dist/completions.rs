@@ -23,7 +23,10 @@ const VALUES: [(&str, &str, bool); 11] = [
 /// The subcommands of each command.
 const WORDS: [(&str, &str); 4] = [
     ("handlers", "list run"),
-    ("keys", "install use remove list rotate hosts trust renew token"),
+    (
+        "keys",
+        "install use remove list export rotate hosts trust renew token",
+    ),
     ("service", "install uninstall run"),
     ("snapshot", "inspect export"),
 ];

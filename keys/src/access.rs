@@ -32,8 +32,12 @@ pub fn administrators_only(directory: &Path) -> io::Result<()> {
 /// Whether a file or directory is owned by the administrators, SYSTEM, or the user of this process.
 pub fn is_trusted(path: &Path) -> io::Result<bool> {
     let user = utilities::current_process_sid()?.to_string();
-    let owner = security_descriptor(path)?.owner().map(ToString::to_string);
-    Ok(owner.is_some_and(|owner| [ADMINISTRATORS, SYSTEM, &user].contains(&owner.as_str())))
+    Ok(owner(path)?.is_some_and(|owner| [ADMINISTRATORS, SYSTEM, &user].contains(&owner.as_str())))
+}
+
+#[doc(hidden)]
+pub fn have_same_owner(one: &Path, other: &Path) -> io::Result<bool> {
+    Ok(owner(one)? == owner(other)?)
 }
 
 /// What ordinary users may do with a file or directory.
@@ -60,6 +64,10 @@ pub(crate) fn copy_list(from: &Path, to: &Path) -> io::Result<()> {
         let kind = SeObjectType::SE_FILE_OBJECT;
         wrappers::SetNamedSecurityInfo(to, kind, what, None, None, Some(list), None)
     })
+}
+
+fn owner(path: &Path) -> io::Result<Option<String>> {
+    Ok(security_descriptor(path)?.owner().map(ToString::to_string))
 }
 
 fn security_descriptor(path: &Path) -> io::Result<LocalBox<SecurityDescriptor>> {

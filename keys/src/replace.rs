@@ -14,7 +14,7 @@ use std::io::{self, ErrorKind, Read, Seek, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use tempfile::TempPath;
+use tempfile::{PathPersistError, TempPath};
 use zeroize::Zeroizing;
 
 /// The number of tries while another program holds the file open, and the pause between tries: 2 s in all.
@@ -125,12 +125,33 @@ impl Staged {
             .and_then(|bytes| write_in_place(&target, access, &bytes))
             .map_err(ReplaceError::new("write", &target))
     }
+
+    /// Like [`Staged::commit`], but never writes in place.
+    #[doc(hidden)]
+    pub fn rename(self) -> Result<(), ReplaceError> {
+        rename(self.file, &self.target).map_err(|(error, _)| error)
+    }
+
+    /// Like [`Staged::rename`], but fails with [`ErrorKind::AlreadyExists`] instead of replacing a file.
+    #[doc(hidden)]
+    pub fn rename_unless_exists(self) -> Result<(), ReplaceError> {
+        let persist = |file: TempPath| file.persist_noclobber(&self.target);
+        rename_with(self.file, &self.target, persist).map_err(|(error, _)| error)
+    }
 }
 
 /// Renames a new file over the old one. An error comes with the new file, if that still exists.
 fn rename(file: TempPath, target: &Path) -> Result<(), (ReplaceError, Option<TempPath>)> {
+    rename_with(file, target, |file| file.persist(target))
+}
+
+fn rename_with(
+    file: TempPath,
+    target: &Path,
+    persist: impl Fn(TempPath) -> Result<(), PathPersistError>,
+) -> Result<(), (ReplaceError, Option<TempPath>)> {
     let mut kept = Some(file);
-    until_free(|| match kept.take().map(|file| file.persist(target)) {
+    until_free(|| match kept.take().map(&persist) {
         Some(Err(error)) => {
             kept = Some(error.path);
             Err(error.error)
@@ -168,7 +189,22 @@ pub fn stage(
 ) -> Result<Staged, ReplaceError> {
     let target = destination(path).map_err(ReplaceError::new("open", path))?;
     let dir = parent(&target).to_owned();
-    stage_in(&dir, target, access, write)
+    let old = fs::metadata(&target).ok();
+    stage_in(&dir, target, old, access, write)
+}
+
+/// Like [`stage`], but for the directory entry `path` itself, even if that is a symbolic link. `old` is the file whose
+/// owner and permissions are passed on, if any.
+#[doc(hidden)]
+pub fn stage_entry(
+    path: &Path,
+    old: Option<fs::Metadata>,
+    access: Access,
+    bytes: &[u8],
+) -> Result<Staged, ReplaceError> {
+    stage_in(parent(path), path.to_owned(), old, access, |file| {
+        file.write_all(bytes)
+    })
 }
 
 /// Like [`stage`], but if no file can be created next to the old one, falls back to the system's temporary directory or
@@ -185,7 +221,8 @@ pub fn stage_anywhere(
 
     match destination(path) {
         Ok(target) if OpenOptions::new().write(true).open(&target).is_ok() => {
-            let stage_in = |dir: &Path| stage_in(dir, target.clone(), access, &write);
+            let old = fs::metadata(&target).ok();
+            let stage_in = |dir: &Path| stage_in(dir, target.clone(), old.clone(), access, &write);
             let staged = stage_in(&std::env::temp_dir());
             let mut staged = staged.or_else(|error| stage_in(Path::new(SHARED_MEMORY)).map_err(|_| error))?;
             staged.apart = true;
@@ -198,10 +235,10 @@ pub fn stage_anywhere(
 fn stage_in(
     dir: &Path,
     target: PathBuf,
+    old: Option<fs::Metadata>,
     access: Access,
     write: impl FnOnce(&mut File) -> io::Result<()>,
 ) -> Result<Staged, ReplaceError> {
-    let old = fs::metadata(&target).ok();
     let rights = old.as_ref().map(fs::Metadata::permissions);
     // With a letter and a digit, [`leftovers`] never takes the name for a word or a date.
     let mut start = prefix(&target);
@@ -227,7 +264,7 @@ fn stage_in(
 
     write(new.as_file_mut())
         .and_then(|()| match rights {
-            Some(rights) if access == Access::Kept => fs::set_permissions(new.path(), rights),
+            Some(rights) if access == Access::Kept => new.as_file().set_permissions(rights),
             _ => Ok(()),
         })
         .and_then(|()| new.as_file().sync_all())
@@ -298,8 +335,7 @@ pub fn replace(
     access: Access,
     write: impl FnOnce(&mut File) -> io::Result<()>,
 ) -> Result<(), ReplaceError> {
-    let staged = stage(path, access, write)?;
-    rename(staged.file, &staged.target).map_err(|(error, _)| error)
+    stage(path, access, write)?.rename()
 }
 
 /// Replaces a file with these bytes. The file is written in place if it cannot be renamed over, or if no file can be

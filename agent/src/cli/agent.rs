@@ -32,8 +32,9 @@ pub(super) fn define() -> Command {
         ))
         .after_help(
             "# Start the first node of an encrypted cluster\n\
-             (umask 077; fyrd keygen > cluster.key)\n\
-             fyrd agent -node=web-1 -bind=10.0.0.1 -encrypt-file=cluster.key\n\
+             fyrd keygen -out=cluster.key\n\
+             fyrd agent -node=web-1 -bind=10.0.0.1 -encrypt-file=cluster.key \\\n\
+             \t-snapshot=snapshot -rejoin\n\
              # Join it from a second host that has a copy of the key\n\
              fyrd agent -node=web-2 -bind=10.0.0.2 -encrypt-file=cluster.key \\\n\
              \t-retry-join=10.0.0.1 -tag role=web -snapshot=snapshot -rejoin\n\

@@ -169,6 +169,14 @@ pub(super) fn find<'a>(command: &'a Command, word: &OsStr) -> Option<&'a Arg> {
         .find(|arg| arg.get_long() == Some(name.as_str()))
 }
 
+/// Names an argument in a warning: a flag without its value, and anything else by its position. Either could be a secret.
+pub(super) fn describe_argument(word: &OsStr, index: usize) -> String {
+    match name(word) {
+        Some(name) => format!("-{}", redact(&name)),
+        None => format!("argument {}", index + 1),
+    }
+}
+
 /// The flag's name, if the argument has the form of a flag.
 fn name(word: &OsStr) -> Option<String> {
     split_flag(&flag_text(word)?).map(|(name, _)| name.to_owned())

@@ -1,13 +1,17 @@
-//! `keygen`: prints a new random encryption key.
+//! `keygen`: generates a random encryption key, and prints it or writes it to a file.
 
 use std::ffi::OsString;
+use std::path::Path;
 
 use clap::Command;
 use fyrd_keys::{Cipher, Key};
 use rand::TryRng;
 use rand::rngs::SysRng;
 
+use super::flags::Flags;
+use super::key_file::{self, Creation};
 use super::{Failure, Terminal, flags};
+use crate::daemon::config::secret_files::world_readable_warning;
 
 const CHACHA: &str = "chacha20poly1305";
 
@@ -20,7 +24,7 @@ pub(super) fn define() -> Command {
         )
         .after_help(
             "# Create a key file that only you can read\n\
-             (umask 077; fyrd keygen > cluster.key)",
+             fyrd keygen -out=cluster.key",
         )
         .override_usage("keygen [options]")
         .arg(flags::string(
@@ -28,32 +32,69 @@ pub(super) fn define() -> Command {
             CHACHA,
             "Generate a ChaCha20-Poly1305 key instead. Serf agents do not support this cipher.",
         ))
+        .arg(flags::string(
+            "out",
+            "<file>",
+            "Write the key to a file that only its owner can read, instead of printing it. Use the file with \
+             -encrypt-file or -keyring-file. A file that already has a key or a keyring is kept.",
+        ))
 }
 
-/// Serf's `keygen` ignores all arguments, so this command reads only Fyrd's own flag and ignores everything else.
 pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), Failure> {
-    let is_cipher_flag = |word: &&OsString| {
-        word.to_string_lossy()
-            .trim_start_matches('-')
-            .starts_with("cipher")
-    };
-    let cipher = if words.first().filter(is_cipher_flag).is_some() {
-        match flags::parse(define(), words)?.string("cipher") {
-            Some(CHACHA) => Cipher::ChaCha20Poly1305,
-            other => {
-                let name = other.unwrap_or_default();
-                let problem = format!("Error: Unknown cipher '{name}'; leave it out, or use {CHACHA}");
-                return Err(Failure::error(problem));
-            }
+    let flags = parse_known_flags(terminal, words)?;
+    let cipher = match flags.string("cipher") {
+        None => Cipher::Aes256Gcm,
+        Some(CHACHA) => Cipher::ChaCha20Poly1305,
+        Some(name) => {
+            let problem = format!("Error: Unknown cipher '{name}'; leave it out, or use {CHACHA}");
+            return Err(Failure::error(problem));
         }
-    } else {
-        Cipher::Aes256Gcm
     };
-
     let key = Key::generate(cipher, |bytes| SysRng.try_fill_bytes(bytes))
         .map_err(|error| Failure::error(format!("Error reading random data: {error}")))?;
-    terminal.line(key.to_text().as_str());
+
+    let Some(path) = key_file::path_from_flags(&flags)? else {
+        terminal.line(key.to_text().as_str());
+        return Ok(());
+    };
+    match key_file::create(Path::new(path), &key).map_err(|error| error.into_failure(path))? {
+        Creation::Written => terminal.line(format!("Wrote a new {cipher} key to {path}")),
+        Creation::Kept => terminal.line(format!("{path} already has a key, which is kept")),
+    }
+    if let Some(warning) = world_readable_warning(path) {
+        terminal.help(&format!("Warning: {warning}\n"));
+    }
     Ok(())
+}
+
+/// Serf's `keygen` ignores all arguments, so this reads Fyrd's own flags wherever they are, and only warns of the rest.
+fn parse_known_flags(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<Flags, Failure> {
+    let command = define();
+    let mut known = Vec::new();
+    let mut ignored = Vec::new();
+    let mut rest = words.iter().enumerate();
+
+    while let Some((index, word)) = rest.next() {
+        let text = word.to_string_lossy();
+        // A typo such as `-cipher:NAME` is an error, instead of a key for the wrong cipher.
+        let means_cipher = index == 0 && (text.starts_with("-cipher") || text.starts_with("--cipher"));
+        if means_cipher || flags::find(&command, word).is_some() {
+            known.push(word.clone());
+            if !text.contains('=') {
+                known.extend(rest.next().map(|(_, value)| value.clone()));
+            }
+        } else {
+            ignored.push(flags::describe_argument(word, index));
+        }
+    }
+
+    if !ignored.is_empty() {
+        terminal.help(&format!(
+            "Warning: ignoring {}; keygen takes only -out=FILE and -cipher={CHACHA}\n",
+            ignored.join(", ")
+        ));
+    }
+    Ok(flags::parse(command, &known)?)
 }
 
 #[cfg(test)]
@@ -74,6 +115,40 @@ mod tests {
         assert_ne!(first, second);
         for key in [first, second] {
             assert_eq!(Key::parse(key.trim_end()).unwrap().cipher(), Cipher::Aes256Gcm);
+        }
+    }
+
+    #[test]
+    fn out_and_cipher_work_in_either_order_and_print_no_key() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("key");
+        let name = path.to_str().unwrap();
+        let out = format!("-out={name}");
+        for words in [
+            [&out, "-cipher", CHACHA].as_slice(),
+            &["-cipher", CHACHA, &out],
+            &["junk", "--out", name, "-x", "-cipher=chacha20poly1305"],
+        ] {
+            let written = format!("Wrote a new ChaCha20-Poly1305 key to {name}\n");
+            assert_eq!(keygen(words), (Ok(()), written));
+            let kept = format!("{name} already has a key, which is kept\n");
+            assert_eq!(keygen(words), (Ok(()), kept));
+            assert!(std::fs::read_to_string(&path).unwrap().starts_with(CHACHA));
+            std::fs::remove_file(&path).unwrap();
+        }
+    }
+
+    #[test]
+    fn a_malformed_flag_prints_no_key() {
+        for flag in [
+            "-out",
+            "-out=",
+            "-out=-",
+            "-out=missing/",
+            "-cipher:chacha20poly1305",
+        ] {
+            let (result, printed) = keygen(&[flag]);
+            assert!(result.is_err() && printed.is_empty(), "{flag}");
         }
     }
 

@@ -15,6 +15,7 @@
 
 mod action;
 mod exclude;
+mod export;
 mod guard;
 mod held_back;
 mod hosts;
@@ -59,10 +60,12 @@ pub(super) fn define() -> Command {
              use\tMake an installed key the primary key.\n\
              remove\tRemove an old key. Refuses if that could lock out a live or failed member.\n\
              list\tList the installed keys and how many members have each.\n\
+             export\tPrint the cluster's current key, for a new host or one that missed a rotation. Refuses \
+             if the members that answer use different primary keys.\n\
              rotate\tReplace the current key: install a new key, use it, and remove the old one. Generates \
              the new key unless you supply one.\n\n\
              All keys in a keyring decrypt; the primary key encrypts. Keys are shown by fingerprint, and \
-             you can refer to an installed key by its fingerprint. A command fails unless every live \
+             you can refer to an installed key by its fingerprint. A change fails unless every live \
              member confirms it. It is safe to run a failed command again.\n\n\
              Run 'rotate' on one host only: rotations that start at the same time can stop each other. \
              A rotation waits for all members to confirm each step. If a member has failed, the rotation stops \
@@ -101,13 +104,15 @@ pub(super) fn define() -> Command {
              fyrd keys use \"$key\"\n\
              fyrd keys list\n\
              fyrd keys remove OLD_FINGERPRINT\n\
+             # Save the current key for a new host\n\
+             fyrd keys export -out=cluster.key\n\
              # Lock out a stolen host\n\
              fyrd keys rotate -without=laptop-7",
         )
         .override_usage(
             "keys [options]...\n\
              keys install|use|remove [options] key\n\
-             keys list [options]\n\
+             keys list|export [options]\n\
              keys rotate [options] [key]\n\
              keys hosts|renew [options]\n\
              keys trust fingerprint\n\
@@ -119,7 +124,7 @@ pub(super) fn define() -> Command {
         .args(rpc::arguments())
 }
 
-fn general_flags() -> [Arg; 5] {
+fn general_flags() -> [Arg; 6] {
     [
         flags::boolean(
             "force",
@@ -131,16 +136,23 @@ fn general_flags() -> [Arg; 5] {
             "With 'list' and 'hosts': output format, text or json.",
         ),
         flags::boolean("here", "Change or list only the local agent's keys."),
+        flags::string(
+            "out",
+            "<file>",
+            "With 'export': write the key to this file instead of printing it. An existing file must be empty or \
+             have one key.",
+        ),
         flags::boolean(
             "print",
             "With 'list' and 'rotate': print the keys themselves, not just their fingerprints.",
         ),
         flags::duration(
             "timeout",
-            "30s",
-            "Time to wait for missing members in each step of 'rotate', or when 'remove' cancels an \
-             unfinished rotation. If given, it also limits the wait for members that have just left, which is \
-             otherwise 2m, or 30s with -offline.",
+            "<duration>",
+            "Without this flag, a member that has just left gets 2m to rejoin (30s with -offline). Any value \
+             replaces that, so -timeout=30s shortens the wait; only 'rotate' can wait longer than 2m. The flag also \
+             sets how long each step of 'rotate' waits for other missing members, as does 'remove' when it cancels \
+             an unfinished rotation: 30s by default.",
         ),
     ]
 }
@@ -202,7 +214,16 @@ fn serf_flags() -> [Arg; 4] {
 }
 
 pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), Failure> {
-    let (action, flags) = Action::parse(words)?;
+    let parsed = Action::parse(words);
+    let is_export = match &parsed {
+        Ok((action, _)) => matches!(action, Action::Export { .. }),
+        Err(_) => words.iter().any(|word| word == "export"),
+    };
+    if is_export {
+        terminal.reserve_stdout();
+    }
+
+    let (action, flags) = parsed?;
     for flag in action.ignored_flags(&flags) {
         terminal.help(&format!("Warning: -{flag} has no effect on this command\n"));
     }
@@ -220,6 +241,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
             Action::Change(verb, key) => change_keys(terminal, client, verb, &key, &flags).await,
             Action::List { json: true } => list_as_json(terminal, client, flags.is_set("print")).await,
             Action::List { json: false } => list_as_text(terminal, client, flags.is_set("print")).await,
+            Action::Export { path } => export::run(terminal, client, path.as_deref()).await,
             Action::Rotate(options) => rotate::rotate(terminal, client, &options).await,
             Action::RotateWithout(options) => exclude::rotate(terminal, client, &options).await,
             Action::HostKeys { request, json } => hosts::run(terminal, client, request, json).await,

@@ -16,6 +16,7 @@ mod from_serf;
 mod handlers;
 mod info;
 mod join;
+mod key_file;
 mod key_flags;
 mod keygen;
 mod keys;

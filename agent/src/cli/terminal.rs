@@ -13,6 +13,7 @@ pub struct Terminal<'a> {
     is_screen: bool,
     shows_hints: bool,
     is_piped: bool,
+    is_stdout_reserved: bool,
     broken: bool,
 }
 
@@ -34,6 +35,7 @@ impl<'a> Terminal<'a> {
             is_screen: false,
             shows_hints: false,
             is_piped: false,
+            is_stdout_reserved: false,
             broken: false,
         }
     }
@@ -55,6 +57,12 @@ impl<'a> Terminal<'a> {
     pub fn with_pipe(mut self, is_piped: bool) -> Terminal<'a> {
         self.is_piped = is_piped;
         self
+    }
+
+    /// Sends all further lines to stderr, including errors and usage. Only [`Terminal::raw`] still reaches stdout, so
+    /// that a script cannot take an error for the result.
+    pub fn reserve_stdout(&mut self) {
+        self.is_stdout_reserved = true;
     }
 
     /// True if stdout is a pipe to another program while stderr goes elsewhere.
@@ -105,7 +113,11 @@ impl<'a> Terminal<'a> {
     /// Writes a line of results, and flushes it because a reader may wait for it. Control characters other than line
     /// breaks and tabs are escaped, because the text may come from another member.
     pub fn line(&mut self, line: impl AsRef<str>) {
-        self.raw(printable::lines(line.as_ref()).as_bytes());
+        if self.is_stdout_reserved {
+            self.help(&format!("{}\n", line.as_ref()));
+        } else {
+            self.raw(printable::lines(line.as_ref()).as_bytes());
+        }
     }
 
     /// Writes a payload after `prefix`. A program gets the payload's exact bytes. On a terminal, control characters

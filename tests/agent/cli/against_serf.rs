@@ -729,7 +729,8 @@ fn keygen_prints_a_key_that_serf_accepts() {
     for program in [Kind::Serf.program(), FYRD] {
         for args in [&["keygen"][..], &["keygen", "-x", "junk"]] {
             let outcome = run(program, args, &[]);
-            assert_eq!((outcome.code, outcome.stderr.as_str()), (Some(0), ""));
+            let warns = program == FYRD && args.len() > 1;
+            assert_eq!((outcome.code, !outcome.stderr.is_empty()), (Some(0), warns));
             assert_eq!(outcome.stdout.len(), 45, "{program} {args:?}");
         }
     }

@@ -64,6 +64,36 @@ fn unquoted_flags_form_an_encrypted_cluster_that_survives_a_rotation_and_a_power
     }
 }
 
+#[test]
+#[ignore = "wine"]
+fn key_files_that_are_written_on_windows_work_on_both_systems() {
+    let wine = Wine::boot();
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("fyrd.key");
+    let on_windows = format!("Z:{}", path.display()).replace('/', "\\");
+    let read = || std::fs::read_to_string(&path).unwrap();
+
+    let keygen = format!("keygen -out={on_windows} -cipher=chacha20poly1305");
+    wine.run(&split(&keygen)).success();
+    let first = read();
+    assert!(first.starts_with("chacha20poly1305:"));
+    assert!(wine.run(&split(&keygen)).success().contains("is kept"));
+    assert_eq!(read(), first);
+
+    let windows = wine
+        .agent("w1")
+        .arg(format!("-encrypt-file={on_windows}"))
+        .start();
+    let rpc = format!("-rpc-addr=127.0.0.1:{}", windows.rpc_port());
+    wine.run(&split(&format!("keys rotate {rpc}"))).success();
+    wine.run(&split(&format!("keys export -out={on_windows} {rpc}")))
+        .success();
+    assert_ne!(read(), first);
+
+    let linux = AgentBuilder::new(Kind::Fyrd, "l1").arg(format!("-keyring-file={}", path.display()));
+    wait_all_alive(&[&windows, &linux.join(&windows).start()]);
+}
+
 /// Splits a command line at spaces, and each flag before its first dot.
 fn split(line: &str) -> Vec<&str> {
     let mut words = Vec::new();

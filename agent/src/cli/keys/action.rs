@@ -13,7 +13,7 @@ use super::{
 };
 use crate::cli::flags::{self, Flags};
 use crate::cli::info::Format;
-use crate::cli::{BadSubcommand, Failure, rpc};
+use crate::cli::{BadSubcommand, Failure, key_file, rpc};
 use crate::rpc::client::KeyOperation;
 use crate::rpc::types::{HostsRequest, OwnKeysRequest};
 
@@ -25,6 +25,9 @@ pub(super) enum Action {
     Change(KeyChange, Zeroizing<String>),
     List {
         json: bool,
+    },
+    Export {
+        path: Option<String>,
     },
     Rotate(rotate::Options),
     /// `rotate -without`: a rotation that locks out stolen hosts.
@@ -62,7 +65,14 @@ impl Action {
         let locks_out = !flags.list("without").is_empty() || flags.words().iter().any(is_without);
         let is_rotation = serf.is_none() && !is_here && words.first().is_some_and(|verb| verb == "rotate");
 
+        // Ignoring -out would leave an old key in a file that the user takes for updated.
+        let is_export = words.first().is_some_and(|verb| verb == "export");
+        if flags.string("out").is_some() && !is_export {
+            return usage_error(OUT_USAGE_ERROR);
+        }
+
         let action = match serf {
+            _ if is_export && is_here => return usage_error("-here cannot be used with 'export'."),
             _ if locks_out && !is_rotation => return usage_error(WITHOUT_USAGE_ERROR),
             Some(_) if is_here => return usage_error(HERE_USAGE_ERROR),
             Some((operation, _)) if conflicts_with_subcommand(&words, &operation) => {
@@ -83,6 +93,7 @@ impl Action {
             Action::SerfFlag(KeyOperation::Remove(_), _) => &["force", "timeout"],
             Action::Change(KeyChange::Use | KeyChange::Remove, _) => &["force", "timeout"],
             Action::List { .. } => &["format", "print"],
+            Action::Export { .. } => &["out"],
             Action::Rotate(_) => &["cipher", "print", "timeout", "old", "offline"],
             Action::RotateWithout(_) => &["cipher", "print", "timeout", "without", "since", "trust"],
             Action::HostKeys { .. } => &["format"],
@@ -116,6 +127,11 @@ impl Action {
 
         match (verb, key, exclude::Options::from_flags(flags)?) {
             ("list", ..) if words.len() > 1 => usage_error("list takes no key."),
+            ("export", ..) if words.len() > 1 => usage_error(EXPORT_USAGE_ERROR),
+            ("export", ..) if is_json(flags)? => usage_error(FORMAT_USAGE_ERROR),
+            ("export", ..) => Ok(Action::Export {
+                path: key_file::path_from_flags(flags)?.map(str::to_owned),
+            }),
             _ if words.len() > 2 => usage_error("Too many command line arguments."),
             ("list", ..) => is_json(flags).map(|json| Action::List { json }),
             ("rotate", key, None) => rotate::Options::from_flags(flags, key).map(Action::Rotate),
@@ -182,16 +198,18 @@ fn usage_error<T>(text: &'static str) -> Result<T, Failure> {
 }
 
 const SUBCOMMANDS: &[&str] = &[
-    "install", "use", "remove", "list", "rotate", "hosts", "trust", "renew", "token",
+    "install", "use", "remove", "list", "export", "rotate", "hosts", "trust", "renew", "token",
 ];
 
 const CONFLICTING_FORMS_ERROR: &str =
     "The subcommand conflicts with -install, -use, -remove or -list. Use only one form.";
+const EXPORT_USAGE_ERROR: &str = "export takes no argument. To write the key to a file, use -out=FILE.";
 const FORMAT_USAGE_ERROR: &str = "-format can only be used with 'list' and 'hosts'.";
 const HERE_USAGE_ERROR: &str = "-install, -use, -remove and -list apply to all members. Use -here with a subcommand, as in: \
     keys install -here";
 const OFFLINE_USAGE_ERROR: &str = "-offline can only be used with 'rotate', and not with -without: an offline host may be the \
     stolen one.";
+const OUT_USAGE_ERROR: &str = "-out can only be used with 'export'.";
 const WITHOUT_USAGE_ERROR: &str = "-without can only be used with 'rotate', and without a key argument or -here: it generates \
     the new key.";
 
@@ -251,6 +269,11 @@ mod tests {
         let stray = "-since and -trust can only be used with 'rotate -without=NAME'.";
         for (line, problem) in [
             ("list abc", "list takes no key."),
+            ("export file", EXPORT_USAGE_ERROR),
+            ("export -here", "-here cannot be used with 'export'."),
+            ("export -format=json", FORMAT_USAGE_ERROR),
+            ("rotate -out=file", OUT_USAGE_ERROR),
+            ("-list -out=file", OUT_USAGE_ERROR),
             ("install", "A key must be specified."),
             ("use -here a b", "Too many command line arguments."),
             ("use a b", "Too many command line arguments."),

@@ -1,0 +1,169 @@
+//! `keys export`: prints or saves the cluster's current key, for a new host or one that has missed a rotation.
+//!
+//! See [`crate::cli::keys`] for the terms *survey* and *held-back key*.
+
+use std::path::Path;
+
+use fyrd_keys::Key;
+
+use super::request;
+use super::survey::{Survey, display_name};
+use crate::cli::{Failure, Terminal, key_file, rpc};
+use crate::rpc::client::Client;
+use crate::rpc::stats;
+use fyrd_runtime::problem::Advice;
+
+pub(super) async fn run(
+    terminal: &mut Terminal<'_>,
+    client: &mut Client,
+    path: Option<&str>,
+) -> Result<(), Failure> {
+    if stats::ENCRYPTED.get(&rpc::stats(client).await?) == Some("false") {
+        return Err(rpc::failed(FAILURE)(ExportError::NotEncrypted));
+    }
+    let survey = request::list_member_keys(terminal, client)
+        .await
+        .map_err(rpc::failed(FAILURE))?;
+    let key = current_key(&survey).map_err(rpc::failed(FAILURE))?;
+    if survey.response_count < survey.queried_count {
+        terminal.help(&format!(
+            "Warning: only {} of {} live members answered\n",
+            survey.response_count, survey.queried_count
+        ));
+    }
+
+    match path {
+        Some(path) => {
+            key_file::update(Path::new(path), key).map_err(|error| error.into_failure(path))?;
+            terminal.help(&format!("Wrote the key {} to {path}\n", display_name(key)));
+        }
+        None => terminal.raw(key.to_text().as_bytes()),
+    }
+    Ok(())
+}
+
+/// The key with which all members that have answered encrypt.
+fn current_key(survey: &Survey) -> Result<&Key, ExportError> {
+    // Members that hold a key back do not say which key is their primary.
+    if let Some(held) = survey.held_back.first() {
+        return Err(ExportError::HeldBack(held.describe()));
+    }
+
+    let primaries: Vec<_> = survey.keys.iter().filter(|key| key.primary_count > 0).collect();
+    let current = match (primaries.as_slice(), survey.keys.as_slice()) {
+        (&[only], _) | ([], [only]) => only,
+        ([], []) => return Err(ExportError::NoAnswer),
+        ([], _) => return Err(ExportError::PrimaryUnknown),
+        _ => return Err(ExportError::DifferentPrimaries),
+    };
+    let key = current.key.as_ref().ok_or(ExportError::UnknownCipher)?;
+
+    // Serf members before 0.9.4 report no primary key.
+    if survey.lacking_count(key) > 0 {
+        return Err(ExportError::DifferentPrimaries);
+    }
+    Ok(key)
+}
+
+#[derive(Debug, thiserror::Error)]
+enum ExportError {
+    #[error(
+        "encryption is not enabled on this agent, or not fully. See docs/keys.md#encrypt-an-existing-cluster"
+    )]
+    NotEncrypted,
+    #[error("{0}, so a rotation is unfinished. 'fyrd keys list' shows how to finish or cancel it")]
+    HeldBack(String),
+    #[error("no member has listed a key. Run 'fyrd keys list' to see why")]
+    NoAnswer,
+    #[error(
+        "several keys are installed, and this agent does not report which is the primary key. Run the command on a \
+         member with a current version of Fyrd"
+    )]
+    PrimaryUnknown,
+    #[error(
+        "the members use different primary keys. If a rotation is running, try again when it has finished. \
+         Otherwise choose a key from 'fyrd keys list', and run 'fyrd keys use FINGERPRINT'"
+    )]
+    DifferentPrimaries,
+    #[error("this version of Fyrd does not know the key's cipher. Upgrade it")]
+    UnknownCipher,
+}
+
+impl Advice for ExportError {}
+
+const FAILURE: &str = "Error exporting key";
+
+#[cfg(test)]
+mod tests {
+    use super::super::survey::tests::{K1, K2};
+    use super::super::testing::{MockAgent, listing, member};
+
+    /// Two members that have `K1` and `K2`, with the number of members that report each as their primary key.
+    fn cluster(primaries: &[(&str, i64)]) -> MockAgent {
+        let mut agent = MockAgent::new();
+        let counts = primaries
+            .iter()
+            .map(|&(key, users)| (key.to_owned().into(), users));
+        agent.keys.primary_keys = Some(counts.collect());
+        agent
+    }
+
+    #[track_caller]
+    fn assert_refused(mut agent: MockAgent, reason: &str) {
+        let expected = format!("request: list\nerror: Error exporting key: {reason}*");
+        agent.run("export").transcript.assert_is(&expected);
+    }
+
+    #[test]
+    fn export_prints_only_the_primary_key_despite_a_failed_member() {
+        for key in [K1, K2] {
+            let mut agent = cluster(&[(key, 2)]);
+            agent.members.push(member("c", "failed"));
+            let outcome = agent.run("export");
+            assert_eq!(outcome.stdout, format!("{key}\n"));
+            assert_eq!(outcome.stderr, "");
+        }
+    }
+
+    #[test]
+    fn a_silent_member_causes_only_a_warning() {
+        let mut agent = cluster(&[(K2, 2)]);
+        agent.keys.num_nodes = 3;
+        agent.run("export").transcript.assert_is(
+            "request: list
+             stderr: Warning: only 2 of 3 live members answered
+             <K2>",
+        );
+    }
+
+    #[test]
+    fn export_refuses_different_primary_keys() {
+        assert_refused(cluster(&[(K1, 1), (K2, 1)]), "the members use different");
+    }
+
+    #[test]
+    fn a_member_that_reports_no_primary_key_must_have_the_exported_one() {
+        let mut agent = cluster(&[(K2, 1)]);
+        assert_eq!(agent.run("export").stdout, format!("{K2}\n"));
+        agent.keys.keys.as_mut().unwrap()[1].1 = 1;
+        assert_refused(agent, "the members use different");
+    }
+
+    #[test]
+    fn export_does_not_guess_the_primary_key() {
+        let mut agent = MockAgent::new();
+        agent.keys = listing(&[K2]);
+        assert_eq!(agent.run("export").stdout, format!("{K2}\n"));
+        agent.keys = listing(&[]);
+        assert_refused(agent, "no member has listed");
+        assert_refused(MockAgent::new(), "several keys are installed");
+    }
+
+    #[test]
+    fn export_refuses_while_another_member_holds_a_key_back() {
+        let mut agent = cluster(&[(K1, 1)]);
+        let held = fyrd_keys::Key::random().unwrap().fingerprint();
+        agent.keys.messages = [("b".to_owned(), format!("holds back {held}"))].into();
+        assert_refused(agent, "* is held back on b");
+    }
+}
