@@ -400,6 +400,7 @@ fn conversations() -> Vec<Vec<u8>> {
             4,
             "",
             Some(&JoinResponse {
+                advice: String::new(),
                 num: 1,
                 failed: vec!["Failed to join b: no such host".to_owned()],
             }),

@@ -4,7 +4,7 @@
 //! changes its tag `version`, and the user event `retire` makes it leave:
 //!
 //! ```text
-//! printf '["%s"]' "$(fyrd keygen)" >/tmp/keyring
+//! fyrd keygen -out=/tmp/keyring
 //! fyrd agent -bind=127.0.0.1 -keyring-file=/tmp/keyring
 //! cargo run -p fyrd-core --example member -- web-7 127.0.0.1:7947 /tmp/keyring 127.0.0.1:7946
 //! fyrd event deploy v2

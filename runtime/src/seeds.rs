@@ -6,8 +6,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fyrd_core::node::Input;
-use fyrd_core::serf::dial::{join_errors, list_errors};
+use fyrd_core::envelope::Mismatch;
+use fyrd_core::node::{Input, Node};
+use fyrd_core::serf::dial::{OTHER_KEY_ADVICE, join_errors, list_errors};
 use fyrd_core::serf::{Answer, Command, JoinTarget, LookedUp};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -49,9 +50,16 @@ pub enum JoinError {
     /// No address answered. The list has an error for each address.
     #[error("{}", list_errors(.0))]
     Unreachable(Vec<String>),
+    /// Like [`JoinError::Unreachable`], but one of the addresses uses a different key.
+    #[error("{}", list_errors(.0))]
+    OtherKey(Vec<String>),
 }
 
-impl Advice for JoinError {}
+impl Advice for JoinError {
+    fn advice(&self) -> Option<&'static str> {
+        matches!(self, JoinError::OtherKey(_)).then_some(OTHER_KEY_ADVICE)
+    }
+}
 
 /// Resolves seed names, and joins the cluster through them. Lookups run concurrently, so that a slow one does not
 /// delay the others.
@@ -172,8 +180,18 @@ impl SeedJoiner {
             _ if contacted > 0 => Ok(Joined { contacted, failed }),
             Some(refusal) => Err(refusal),
             None if failed.is_empty() => Ok(Joined::default()),
+            None if self.has_met_other_key(&failures).await => Err(JoinError::OtherKey(failed)),
             None => Err(JoinError::Unreachable(failed)),
         }
+    }
+
+    /// True if the node is alone, and has found a different key at one of these addresses.
+    async fn has_met_other_key(&self, failures: &[(SocketAddr, String)]) -> bool {
+        let Ok(Some(refusal)) = self.driver.read(Node::mismatch).await else {
+            return false;
+        };
+        refusal.mismatch == Mismatch::OtherKey
+            && failures.iter().any(|(addr, _)| addr.to_string() == *refusal.name)
     }
 
     /// Serves the node's requests to resolve seeds. Once some names are resolved, it replies without waiting for slow

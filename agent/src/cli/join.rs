@@ -5,8 +5,11 @@ use std::ffi::OsString;
 use clap::Command;
 
 use super::progress::Progress;
-use super::{Failure, Terminal, flags, rpc};
+use super::{FAILED, Failure, Terminal, flags, rpc};
 use crate::daemon::config::seeds;
+use crate::rpc::client::ClientError;
+
+const FAILURE: &str = "Error joining the cluster";
 
 pub(super) fn define() -> Command {
     Command::new("join")
@@ -45,9 +48,17 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
     }
 
     rpc::with_agent(&flags, terminal, async |terminal, mut client| {
-        let join = client.join(addresses, flags.is_set("replay"));
+        let join = client.try_join(addresses, flags.is_set("replay"));
         let joined = Progress::start().wait(terminal, "joining", join).await;
-        let joined = joined.map_err(rpc::failed("Error joining the cluster"))?;
+        let (joined, error) = joined.map_err(rpc::failed(FAILURE))?;
+        if !joined.advice.is_empty() {
+            terminal.line(format!("{FAILURE}: {error}"));
+            terminal.help(&format!("{}.\n", joined.advice));
+            return Err(Failure::Exit(FAILED));
+        }
+        if !error.is_empty() {
+            return Err(rpc::failed(FAILURE)(ClientError::Refused(error)));
+        }
 
         terminal.line(format!(
             "Successfully joined cluster by contacting {} nodes.",

@@ -12,6 +12,9 @@ use super::codec::{list_or_nil, payload};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct JoinResponse {
+    /// What to do about a failed join, if the request asks for details. The error itself is Serf's.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub advice: String,
     /// The errors of the addresses that failed, if the request asks for them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub failed: Vec<String>,

@@ -226,12 +226,24 @@ impl Client {
     /// Joins a cluster. Returns the number of addresses that answered, and the errors of the other addresses if the
     /// agent sends them.
     pub async fn join(&mut self, existing: Vec<String>, replay: bool) -> Result<JoinResponse, ClientError> {
+        match self.try_join(existing, replay).await? {
+            (response, error) if error.is_empty() => Ok(response),
+            (_, error) => Err(ClientError::Refused(error)),
+        }
+    }
+
+    /// Like [`Client::join`], but a failed join returns its response too, beside the agent's error.
+    pub async fn try_join(
+        &mut self,
+        existing: Vec<String>,
+        replay: bool,
+    ) -> Result<(JoinResponse, String), ClientError> {
         let request = Request::Join(JoinRequest {
             detail: true,
             existing,
             replay,
         });
-        self.fetch(&request).await
+        self.fetch_with_error(&request).await
     }
 
     /// Makes the agent leave the cluster and exit. Returns when the agent has left.
@@ -326,13 +338,7 @@ impl Client {
             KeyOperation::Remove(key) => Request::RemoveKey(KeyRequest { key }),
             KeyOperation::List => Request::ListKeys,
         };
-
-        let seq = self.send(&request).await?;
-        let error = self.read_response(seq).await?;
-        match self.body::<KeyResponse>(&error).await? {
-            Some(response) => Ok((response, error)),
-            None => Err(ClientError::Refused(error)),
-        }
+        self.fetch_with_error(&request).await
     }
 
     /// Changes or lists the keys of this agent alone.
@@ -439,11 +445,22 @@ impl Client {
         &mut self,
         request: &Request,
     ) -> Result<B, ClientError> {
+        match self.fetch_with_error(request).await? {
+            (body, error) if error.is_empty() => Ok(body),
+            (_, error) => Err(ClientError::Refused(error)),
+        }
+    }
+
+    /// Returns the body of the response, and the agent's error, which is empty on success. There is no timeout.
+    async fn fetch_with_error<B: DeserializeOwned>(
+        &mut self,
+        request: &Request,
+    ) -> Result<(B, String), ClientError> {
         let seq = self.send(request).await?;
         let error = self.read_response(seq).await?;
         match self.body(&error).await? {
-            Some(body) if error.is_empty() => Ok(body),
-            _ => Err(ClientError::Refused(error)),
+            Some(body) => Ok((body, error)),
+            None => Err(ClientError::Refused(error)),
         }
     }
 

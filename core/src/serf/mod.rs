@@ -40,7 +40,7 @@ mod types;
 
 #[doc(hidden)]
 pub mod dial {
-    pub use super::join::{join_errors, list_errors};
+    pub use super::join::{OTHER_KEY_ADVICE, join_errors, list_errors};
 }
 
 pub use config::NodeConfig;

@@ -3,7 +3,9 @@
 use std::fmt;
 
 use super::reach::UNREACHABLE;
+use fyrd_core::envelope::Mismatch;
 use fyrd_core::node::Obstacle;
+use fyrd_core::serf::dial::OTHER_KEY_ADVICE;
 use fyrd_core::serf::keyring::MissedPrimaryKeyChange;
 use fyrd_core::serf::{Member, MemberStatus, Refusal, Tags};
 
@@ -46,6 +48,9 @@ impl Reason {
 impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Reason::Refused(refusal) if refusal.mismatch == Mismatch::OtherKey => {
+                write!(f, "{refusal}. {OTHER_KEY_ADVICE}")
+            }
             Reason::Refused(refusal) => refusal.fmt(f),
             Reason::Unreachable(obstacle) => write!(f, "{UNREACHABLE}: {obstacle}"),
             Reason::MissedKeyChange(missed) => missed.fmt(f),

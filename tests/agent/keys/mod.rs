@@ -1,10 +1,12 @@
 //! Encryption, the keyring, rotations and host keys.
 
+mod advice;
 mod ciphers;
 mod commands;
 mod encryption;
 pub mod host_keys;
 pub mod interrupted_rotations;
+mod key_files;
 mod missed_switch;
 mod offline;
 pub mod recovery_tokens;

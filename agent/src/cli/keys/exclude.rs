@@ -130,7 +130,7 @@ pub(super) async fn rotate(
     if !joined_meanwhile.is_empty() || plan.excluded.len() > options.selection.without.len() {
         terminal.help(
             "To bring another host back, stop its agent, replace its configured key or its keyring file with the key \
-             that 'fyrd keys list -print' shows here, and start it again. If its host key is revoked, also \
+             that 'fyrd keys export' shows here, and start it again. If its host key is revoked, also \
              run 'fyrd keys trust FINGERPRINT' here.\n",
         );
     }

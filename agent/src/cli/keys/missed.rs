@@ -20,7 +20,7 @@ const RESTORE_WITH_TOKEN_ADVICE: &str = "To restore a member that missed the key
      keyring file and restart it.";
 
 const RESTORE_MANUALLY_ADVICE: &str = "To restore a member that missed the key, configure the current key on that host ('fyrd keys \
-     list -print' shows it) and restart its agent.";
+     export' shows it) and restart its agent.";
 
 /// Warns on stderr about the members that have left, except those in `reported`. Adds the new names to
 /// `reported`.

@@ -59,8 +59,8 @@ fn warnings_by_cause(reports: &[(Member, MemberReport)]) -> Vec<String> {
             Some(KeysAtRestart::Kept) => return None,
             Some(KeysAtRestart::NoStorage) => (
                 "no snapshot and no keyring file",
-                "Put the current key in the configuration ('fyrd keys list -print' shows it), and add \
-                 -snapshot to persist future changes.",
+                "Put the current key in the configuration ('fyrd keys export' shows it), and add \
+                 -snapshot=PATH -rejoin, so that the agent keeps future changes and rejoins after a restart.",
             ),
             Some(KeysAtRestart::Unsaved) => (
                 "the keyring cannot be written",
@@ -69,7 +69,7 @@ fn warnings_by_cause(reports: &[(Member, MemberReport)]) -> Vec<String> {
             ),
             Some(KeysAtRestart::Reconfigured) => (
                 "the configured key has changed since the agent started",
-                "Put the current key in the configuration ('fyrd keys list -print' shows it).",
+                "Put the current key in the configuration ('fyrd keys export' shows it).",
             ),
             Some(KeysAtRestart::FileChanged) => (
                 "another program has changed the keyring file",
@@ -79,7 +79,7 @@ fn warnings_by_cause(reports: &[(Member, MemberReport)]) -> Vec<String> {
                 return Some(format!(
                     "cannot tell whether {names} will keep this change after a restart (Serf, an older Fyrd, \
                      or no answer). On hosts without a keyring file, put the current key in the \
-                     configuration ('fyrd keys list -print' shows it)."
+                     configuration ('fyrd keys export' shows it)."
                 ));
             }
         };
@@ -124,6 +124,7 @@ mod tests {
         let all = warnings_by_cause(&reports);
         assert_eq!(all.len(), 2, "{all:?}");
         assert!(all[0].starts_with("c and d will lose this change at the next restart: no snapshot"));
+        assert!(all[0].contains("-snapshot=PATH -rejoin"));
         assert!(all[1].starts_with("cannot tell whether e and f will keep"));
     }
 

@@ -115,8 +115,8 @@ pub fn keyring_file_advice(path: &str) -> Option<String> {
     };
     match error.kind() {
         io::ErrorKind::NotFound => Some(format!(
-            "Create the keyring file {path} on the first host of the cluster, and copy it to the others. Its \
-             content is [\"KEY\"], where KEY comes from 'fyrd keygen'."
+            "Create the keyring file {path} on the first host of the cluster, with 'fyrd keygen -out={path}'. Other \
+             hosts need a copy of that file, or the key from 'fyrd keys export' on a member."
         )),
         io::ErrorKind::PermissionDenied if cfg!(windows) => Some(format!(
             "Only the agent's account and administrators can read the keyring {path}. Use a console with \

@@ -54,7 +54,7 @@ use fyrd_runtime::driver::{Handle, Sockets};
 use fyrd_runtime::instance::Instance;
 use fyrd_runtime::members::ready::is_drained;
 use fyrd_runtime::panics::{self, isolate, supervise};
-use fyrd_runtime::problem::Problem;
+use fyrd_runtime::problem::{Advice, Problem};
 use fyrd_runtime::seeds::Resolve;
 use fyrd_runtime::snapshot::Restored;
 
@@ -481,6 +481,10 @@ async fn create_node(setup: &mut Setup) -> Result<Instance, Problem> {
     let expects_join = config.has_seeds || config.uses_mdns;
     if !expects_join {
         warn_if_all_members_left(&config.restored);
+        if setup.snapshot.is_none() {
+            info!(target: "agent", "This agent has no snapshot and no seeds, so it will not rejoin its cluster after a \
+                restart. To change that, add -snapshot=PATH -rejoin");
+        }
     }
 
     let port = sockets.local_addr().port();
@@ -776,7 +780,11 @@ async fn first_join(
                     console.detail(&format!("Join completed. Synced with {contacted} initial agents"));
                     return None;
                 }
-                Err(error) => return Some(Err(error.into())),
+                Err(error) => {
+                    // Only causes also reach the log of a host that boots unattended.
+                    let advice = error.advice().map(|advice| format!("{advice}."));
+                    return Some(Err(Problem::from(error.to_string()).with_causes(advice)));
+                }
             },
             panicked = panics::failure() => return Some(Err(panicked.into())),
             signal = running.signals.next() => {

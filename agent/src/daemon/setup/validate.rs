@@ -107,7 +107,7 @@ impl Findings {
     fn check_security(&mut self, options: &Options) {
         self.warn_of_missing_option(if options.has_key() { options.encryption_step().ok().and_then(encryption::step_warning) } else { Some(
                 "gossip is not encrypted: anyone who can reach this host can join, read and forge messages; create a \
-                 key with 'fyrd keygen' and set encrypt_key_file or keyring_file",
+                 key with 'fyrd keygen -out=FILE' and set encrypt_key_file or keyring_file",
             ) });
 
         let token_file = &options.http_token_file;

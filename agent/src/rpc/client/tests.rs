@@ -40,6 +40,7 @@ async fn a_call_sends_its_request_and_returns_the_response() {
     let (mut client, mut agent) = FakeAgent::handshake().await;
     agent.answer(2, "").await;
     let joined = JoinResponse {
+        advice: String::new(),
         num: 3,
         failed: vec!["b".into()],
     };

@@ -340,10 +340,19 @@ impl<B: Backend> Session<B> {
 
     /// Joins a cluster. The answer has a body even with an error, because clients read it.
     async fn join(&self, reply: &Reply, request: JoinRequest) -> Result<(), Problem> {
-        let (error, joined) = split_error(self.backend.join(request.existing, request.replay).await);
-        let num = i32::try_from(joined.contacted).unwrap_or(i32::MAX);
-        let failed = if request.detail { joined.failed } else { Vec::new() };
-        reply.send(&error, Some(&JoinResponse { num, failed })).await
+        let result = self.backend.join(request.existing, request.replay).await;
+        let advice = result.as_ref().err().and_then(Problem::advice);
+        let (error, joined) = split_error(result);
+
+        let mut response = JoinResponse {
+            num: i32::try_from(joined.contacted).unwrap_or(i32::MAX),
+            ..JoinResponse::default()
+        };
+        if request.detail {
+            response.advice = advice.unwrap_or_default().to_owned();
+            response.failed = joined.failed;
+        }
+        reply.send(&error, Some(&response)).await
     }
 
     async fn leave(&self, reply: &Reply) -> Result<Next, Problem> {

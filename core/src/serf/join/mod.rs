@@ -30,7 +30,7 @@ use rand::seq::IteratorRandom;
 use tracing::{debug, error, info, warn};
 
 pub use errors::{join_errors, list_errors};
-pub use refusals::Refusal;
+pub use refusals::{OTHER_KEY_ADVICE, Refusal};
 
 use super::context::Context;
 use super::members::MemberList;

@@ -25,6 +25,10 @@ const REFUSAL_LIFETIME_INTERVALS: u32 = 24;
 /// The maximum number of remembered refusals. A single one is enough to explain why this node cannot join.
 const MAX_REFUSALS: usize = 64;
 
+/// What to do about a different key. Both sides see the same mismatch, so this does not say which has the old key.
+pub const OTHER_KEY_ADVICE: &str = "If the key was rotated, get the current key with 'fyrd keys export' on a member, \
+    configure it on the host that lacks it, and restart that agent";
+
 /// A node that answered this node but cannot be joined.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
@@ -74,13 +78,21 @@ impl Refusals {
             let name = members.name_at(*addr);
             let refusal = Refusal { name, mismatch };
             let known = self.0.get(addr).map(|(_, refusal)| refusal);
-            if known != Some(&refusal) {
+            if mismatch == Mismatch::OtherKey && !self.has_other_key() {
+                warn!(target: "serf", "{refusal}: cannot join {addr}. {OTHER_KEY_ADVICE}");
+            } else if known != Some(&refusal) {
                 warn!(target: "serf", "{refusal}: cannot join {addr}");
             }
             if known.is_some() || self.0.len() < MAX_REFUSALS {
                 self.0.insert(*addr, (now, refusal));
             }
         }
+    }
+
+    fn has_other_key(&self) -> bool {
+        self.0
+            .values()
+            .any(|(_, refusal)| refusal.mismatch == Mismatch::OtherKey)
     }
 
     /// Removes the refusals of addresses that have not been dialled for a long time.

@@ -3,9 +3,55 @@
 //! A *host key* is a host's public key. A *recovery token* is the cluster key, encrypted for one host. A
 //! *grant* allows an offline host to fetch its token automatically when it returns.
 
+use std::sync::Arc;
+
+use crate::daemon::Agent;
 use crate::rpc::types::{HostReport, HostsRequest, HostsResponse};
 use fyrd_runtime::host_keys::{Exclusion, HostKeys, ListedHost, recovery_token};
 use fyrd_runtime::problem::Problem;
+
+/// What a request needs host keys for. Each purpose has its own alternative for an agent that has none.
+#[derive(Clone, Copy)]
+pub(super) enum Purpose {
+    Exclusion,
+    Recovery,
+    Management,
+}
+
+impl Purpose {
+    pub(super) fn of(request: &HostsRequest) -> Purpose {
+        if !request.without.is_empty() {
+            Purpose::Exclusion
+        } else if !request.tokens.is_empty() {
+            Purpose::Recovery
+        } else {
+            Purpose::Management
+        }
+    }
+
+    fn advice(self) -> &'static str {
+        match self {
+            Purpose::Exclusion => {
+                "To lock out a stolen host without them, start with 'fyrd keys install -here' (see 'fyrd keys -help')"
+            }
+            Purpose::Recovery => {
+                "Instead of a recovery token, get the current key with 'fyrd keys export' on a member, configure \
+                 it on the host that lacks it, and restart that agent"
+            }
+            Purpose::Management => "To get them, see docs/key-recovery.md#switch-to-a-keyring-file",
+        }
+    }
+}
+
+pub(super) fn require(agent: &Agent, purpose: Purpose) -> Result<&Arc<HostKeys>, Problem> {
+    agent.0.host_keys.as_ref().ok_or_else(|| {
+        Problem::from(format!(
+            "This agent keeps no host keys, because it has no keyring_file or cannot write to that file's \
+             directory. {}",
+            purpose.advice()
+        ))
+    })
+}
 
 /// Handles a `hosts` request. `address` is the gossip address of this agent.
 pub(super) async fn handle_request(

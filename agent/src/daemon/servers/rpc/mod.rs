@@ -38,7 +38,7 @@ use fyrd_runtime::members::sites::count_ready;
 use fyrd_runtime::panics::isolate_task;
 use fyrd_runtime::problem::Problem;
 use fyrd_runtime::seeds::Joined;
-use rotation::NO_HOST_KEYS_ERROR;
+use host_keys::Purpose;
 
 /// How long a client's user event may wait to be sent. Python's serfclient times out after 3 s.
 const USER_EVENT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -234,7 +234,7 @@ impl Backend for Agent {
     }
 
     async fn redeem_recovery_token(&self, text: &str) -> Result<Vec<LocalKey>, Problem> {
-        let hosts = self.0.host_keys.as_ref().ok_or(NO_HOST_KEYS_ERROR)?;
+        let hosts = host_keys::require(self, Purpose::Recovery)?;
         encryption::require_full_encryption(&self.0.driver).await?;
         let member = recovery_token::open(hosts, &self.0.driver, text).await?;
         // Join at once, rather than wait for the next automatic attempt. The result is only logged.
@@ -264,7 +264,7 @@ impl Backend for Agent {
 
     async fn hosts(&self, request: HostsRequest) -> Result<HostsResponse, Problem> {
         encryption::require_full_encryption(&self.0.driver).await?;
-        let hosts = self.0.host_keys.as_ref().ok_or(NO_HOST_KEYS_ERROR)?;
+        let hosts = host_keys::require(self, Purpose::of(&request))?;
         let address = self.0.driver.address().announced.to_string();
         host_keys::handle_request(hosts, &address, request).await
     }

@@ -12,6 +12,7 @@ use std::time::Duration;
 use fyrd_keys::{Cipher, Key};
 use tracing::info;
 
+use super::host_keys::{self, Purpose};
 use crate::daemon::Agent;
 use crate::daemon::status::member_reports;
 use crate::rpc::server::key_response;
@@ -29,11 +30,6 @@ use fyrd_runtime::problem::Problem;
 /// How long a request waits for progress. It is short, because the server notices a disconnected client only
 /// between two requests.
 const PROGRESS_TIMEOUT: Duration = Duration::from_millis(200);
-
-/// The error for an agent that does not store host keys.
-pub(super) const NO_HOST_KEYS_ERROR: &str = "This agent keeps no host keys, because it has no keyring_file \
-    or cannot write to that file's directory. To lock out a stolen host without them, start with \
-    'fyrd keys install -here' (see 'fyrd keys -help')";
 
 const NOT_STARTED_ERROR: &str =
     "no rotation was started on this connection, or the agent has restarted: start the rotation again";
@@ -78,7 +74,13 @@ pub(super) async fn rotate(
             };
             *slot = None;
             *slot = Some(
-                Rotation::start_exclusive(driver, hosts.ok_or(NO_HOST_KEYS_ERROR)?, options, timeout).await?,
+                Rotation::start_exclusive(
+                    driver,
+                    host_keys::require(agent, Purpose::Exclusion)?,
+                    options,
+                    timeout,
+                )
+                .await?,
             );
             None
         }
@@ -104,7 +106,9 @@ pub(super) async fn rotate(
         RotateAction::Wait => None,
         RotateAction::Inspect => return Ok(inspect_member_keys(agent).await),
         RotateAction::Grants => {
-            let (granted, behind) = hosts.ok_or(NO_HOST_KEYS_ERROR)?.absent_hosts().await?;
+            let (granted, behind) = host_keys::require(agent, Purpose::Recovery)?
+                .absent_hosts()
+                .await?;
             return Ok(RotateResponse {
                 behind,
                 granted,
@@ -138,7 +142,7 @@ pub(super) async fn run_client_driven_step(
     mut members: Vec<String>,
 ) -> Result<RotateWithoutResponse, Problem> {
     let driver = &agent.0.driver;
-    let hosts = agent.0.host_keys.as_ref().ok_or(NO_HOST_KEYS_ERROR)?;
+    let hosts = host_keys::require(agent, Purpose::Exclusion)?;
     let mut answer = RotateWithoutResponse::default();
 
     let step = match step {

@@ -9,6 +9,7 @@ use fyrd_core::addr::is_private;
 use fyrd_core::endpoint::{PingReport, Route, TcpResult};
 use fyrd_core::envelope::Mismatch;
 use fyrd_core::node::Cause;
+use fyrd_core::serf::dial::OTHER_KEY_ADVICE;
 use fyrd_runtime::address::DEFAULT_PORT;
 
 /// The number of lost datagrams that is not reported, because every network loses one now and then.
@@ -214,10 +215,10 @@ impl Fault {
                                 compare 'fyrd keys list -here' on both hosts. With replay_window, compare their \
                                 clocks too."
                 .to_owned(),
-            Fault::Encryption(Mismatch::OtherKey) => "The target uses a key that this host does not have. Compare \
-                                                      'fyrd keys list -here' on both hosts, and install the missing \
-                                                      key."
-                .to_owned(),
+            Fault::Encryption(Mismatch::OtherKey) => format!(
+                "The target uses a key that this host does not have. Compare 'fyrd keys list -here' on both hosts. \
+                 {OTHER_KEY_ADVICE}."
+            ),
             Fault::Encryption(Mismatch::PeerIsPlain) => "This host encrypts gossip, and the target does not. Give \
                                                          it the cluster's key (-encrypt or keyring_file)."
                 .to_owned(),
