@@ -4,7 +4,7 @@
 #     docker compose -f dist/compose.yaml up --detach
 #     docker compose -f dist/compose.yaml exec --index 1 fyrd fyrd members
 #
-# Restarted containers keep a rotated key. New ones need it in dist/.env; `fyrd keys list -print` shows it.
+# Restarted containers keep a rotated key. New ones need it in dist/.env; `fyrd keys export` shows it.
 #
 # Replicas cannot have fixed hostnames, so a recreated one is a new member, which misses events despite its volume. For
 # lasting use, define one service for each agent, with its own `hostname` and volume.

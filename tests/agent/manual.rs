@@ -25,8 +25,11 @@
 //! | `<!-- cable HOSTS out -->`, `in` | pulls the network cable of hosts, or plugs it in again |
 //! | `<!-- not run: WHY -->` | skips the block |
 //!
-//! docs/keys.md runs under a pseudo-terminal, so that it shows what people see. With `MANUAL_ON_TERMINAL=1` all
-//! documents do. Their output is then not compared, but no command may warn about its own flags.
+//! In docs/wan.md, real keys replace the placeholders `KEY` and `NEW_KEY`.
+//!
+//! The README and docs/keys.md run under a pseudo-terminal, so that they show what people see. With
+//! `MANUAL_ON_TERMINAL=1` all documents do. Their output is then not compared, but no command may warn about its
+//! own flags.
 //!
 //! A document runs with `tests/run agent manual::NAME`, as root. To try its steps by hand, start hosts with
 //! `tests/hosts.sh up DIR 3 --names alpha,beta,gamma --network 10.0.0 --package "$(tests/deb)"`.
@@ -56,6 +59,14 @@ printf '[Service]\nExecStart=/usr/sbin/dropbear -F -R -B\n[Install]\nWantedBy=mu
 systemctl enable --now ssh
 echo 'APT::Get::Assume-Yes "true";' >/etc/apt/apt.conf.d/yes
 "#;
+
+/// Ends the quick start with Ctrl-C, so that it can be pasted again. The old log would satisfy the second run's checks.
+const STOP_QUICK_START: &str = "
+<!-- do 1 pkill -INT -x fyrd -->
+<!-- wait 1 ! systemctl is-active a b-again -->
+<!-- do 1 journalctl --rotate; find /run/log /var/log -name '*@*.journal' -delete -->
+<!-- do 1 ! journalctl -u a -u b-again | grep 'Received event' -->
+";
 
 /// Commands print these lines until the agent has joined.
 const PRE_JOIN_NOTICES: [&str; 3] = [
@@ -363,12 +374,21 @@ fn run(document: &str) {
 
 /// Runs a document on hosts that are prepared in this way.
 fn run_with(document: &str, prepare: impl FnOnce(&Hosts)) {
-    let steps = steps(&read(document));
+    let mut text = read(document);
+    if document == "wan.md" {
+        text = text
+            .replace("NEW_KEY", support::KEY_16)
+            .replace("KEY", support::KEY_32);
+    }
+    if document == "../README.md" {
+        text = format!("{text}{STOP_QUICK_START}{text}");
+    }
+    let steps = steps(&text);
     assert!(steps.len() > 2, "{steps:?}");
     let hosts = start();
     prepare(&hosts);
     let output = match document {
-        "keys.md" => Output::Terminal,
+        "../README.md" | "keys.md" => Output::Terminal,
         _ if std::env::var_os("MANUAL_ON_TERMINAL").is_some() => Output::ForcedTerminal,
         _ => Output::Pipe,
     };
@@ -377,16 +397,23 @@ fn run_with(document: &str, prepare: impl FnOnce(&Hosts)) {
     }
 }
 
-/// The first host has a git clone with a built binary instead of an installed one.
+/// The first host has no `fyrd` until a stand-in for `cargo install` copies the built binary.
 #[test]
 #[ignore = "root"]
 fn readme() {
     run_with("../README.md", |hosts| {
-        let clone = "cd; mkdir -p target/release; mv /usr/bin/fyrd target/release/
-            printf '#!/bin/sh\\ntest \"$*\" = \"build --release\"\\n' >/usr/local/bin/cargo
-            chmod 755 /usr/local/bin/cargo";
-        hosts.succeed(0, clone);
+        let script = r#"mv /usr/bin/fyrd /opt
+            echo '#!/bin/sh
+                test "$*" = "install --locked --path ." && install /opt/fyrd /usr/local/bin' >/usr/local/bin/cargo
+            chmod 755 /usr/local/bin/cargo"#;
+        hosts.succeed(0, script);
     });
+}
+
+#[test]
+#[ignore = "root"]
+fn wan() {
+    run("wan.md");
 }
 
 #[test]

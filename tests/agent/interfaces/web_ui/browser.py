@@ -22,15 +22,15 @@ FOCUS = """const at = document.activeElement;
     return [(at.id && at.tagName === 'SELECT' ? at.id : name || at.id).trim(), style.outlineStyle !== 'none' && style.outlineWidth !== '0px']"""
 
 
-def until(probe, what, state=None):
+def until(probe, what, state=None, timeout=PATIENCE):
     """Waits for what `probe` gives to be true. `state` tells how it is instead."""
-    end = time.monotonic() + PATIENCE
+    end = time.monotonic() + timeout
     while True:
         found = probe()
         if found:
             return found
         if time.monotonic() > end:
-            raise AssertionError(f"not within {PATIENCE} s: {what}\n{state() if state else ''}")
+            raise AssertionError(f"not within {timeout} s: {what}\n{state() if state else ''}")
         time.sleep(0.02)
 
 

@@ -20,7 +20,7 @@ SITES = ["fra", "nyc", "sgp"]
 ROLES = ["web", "web", "cache", "db", "web"]
 ROUND_TRIPS_S = {("fra", "nyc"): 0.080, ("fra", "sgp"): 0.160, ("nyc", "sgp"): 0.210}
 # The time that network coordinates need to converge.
-SETTLE_S = 420
+SETTLE_S = 1200
 # Keeps the pictures from going stale with each release.
 HIDE_VERSION = "$('about').textContent = $('about').textContent.replace(/ · Fyrd.*/, ''); renderSelf = () => {}"
 
@@ -32,7 +32,6 @@ class Agent:
         self.rpc = config["rpc_addr"]
         directory.mkdir()
         (directory / "config.json").write_text(json.dumps(config))
-        (directory / "web.j2").write_text("{% for m in alive | role('web') %}server {{ m.host }}:{{ m.tags.port }};{% endfor %}")
         with network.entered():
             self.process = subprocess.Popen([binary, "agent", "-config-file=config.json"], cwd=directory, stdout=subprocess.DEVNULL)
 
@@ -54,6 +53,7 @@ def start_cluster(stack: ExitStack, binary: Path, networks: dict[str, Network]) 
         name = f"{role}-{site}-{index + 1:02}"
         config: dict[str, object] = {
             "node_name": name,
+            "profile": "wan",
             "bind": networks[site].address(index),
             "rpc_addr": f"{networks[site].rpc_address}:{8000 + index}",
             "encrypt_key": key,
@@ -63,7 +63,6 @@ def start_cluster(stack: ExitStack, binary: Path, networks: dict[str, Network]) 
         }
         if index == 0:
             config["http_addr"] = "127.0.0.1:7380"
-            config["templates"] = [{"src": "web.j2", "dst": "web.conf"}]
         agents.append(stack.enter_context(closing(Agent(binary, directory / name, networks[site], config))))
     return agents
 
@@ -83,7 +82,7 @@ def take_picture(page: Browser, name: str, width: int, height: int, is_dark: boo
     page.size(width, height, is_dark)
     page.open("http://127.0.0.1:7380/")
     until(lambda: page.script("return document.querySelector('#map table')"), "the map is drawn", page.text)
-    until(lambda: page.count("Failed") == page.count("Unready") == "3", "the trouble is shown", page.text)
+    until(lambda: page.count("Failed") == page.count("Unready") == "3", "the trouble is shown", page.text, timeout=180)
     page.script(HIDE_VERSION)
     write_png(page, IMAGES / f"{name}.png")
 
