@@ -175,7 +175,7 @@ fn are_linked(sight: &Sight<'_>, hosts: [HostId; 2], guests_are_served: bool) ->
             && keys.is_none_or(|(own, other)| other.contains(own.primary()))
             && !host.is_blocked()
             && host.status_of(sight.name(to)) == Some(MemberStatus::Alive)
-            && (guests_are_served || is_direct(sight, from))
+            && (is_direct(sight, from) || guests_are_served && is_guest(sight, from))
             && !links.is_cut(from, to)
             && !links.lacks_hairpin(from, to)
             && link.loss + link.corrupt <= LOSS_MAX
@@ -190,6 +190,11 @@ fn is_direct(sight: &Sight<'_>, id: HostId) -> bool {
     !net.links.is_behind_nat(id)
         && net.is_routable(id, node.address().ip())
         && node.reachability().obstacle().is_none()
+}
+
+/// Returns true if a host uses a gateway, or needs one.
+fn is_guest(sight: &Sight<'_>, id: HostId) -> bool {
+    sight.world.node(id).via().is_some() || sight.world.net.links.is_behind_nat(id)
 }
 
 fn has_path(sight: &Sight<'_>, asker: HostId, member: HostId, guests_are_served: bool) -> bool {

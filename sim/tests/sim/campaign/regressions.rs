@@ -1,6 +1,8 @@
 //! Regression tests for bugs that the campaign has found. Any change of behaviour alters a seed's run, so each bug has
 //! an explicit scenario.
 
+mod query_paths;
+
 use std::net::SocketAddr;
 use std::time::Duration;
 
