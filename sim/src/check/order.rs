@@ -169,6 +169,10 @@ impl InOrder {
             let mut starts = world.host(relay).sent.starts.iter();
             starts.any(|start| self.offers_only_successor((relay, start), receiver, late, overtaker))
         };
+        let has_replaced_predecessor = |host| {
+            let mut starts = world.host(host).sent.starts.iter();
+            starts.any(|start| self.replaces_predecessor((host, start), receiver, late, overtaker))
+        };
         let room = sender.config.profile.udp_buffer_size - PACKET_OVERHEAD;
 
         if let Some(reason) = self.reason_from_sender_restart(sight, late, overtaker) {
@@ -188,6 +192,8 @@ impl InOrder {
             .any(|id| world.host(id).config.profile.behaves_as_serf())
         {
             Some("late: through a Serf member")
+        } else if world.hosts().any(has_replaced_predecessor) {
+            Some("late: gossiped with another host's event as its predecessor")
         } else {
             None
         }
@@ -292,6 +298,42 @@ impl InOrder {
             && start.restored.iter().any(is_offered_successor)
     }
 
+    /// Returns true if this start has chained a successor of `late` to another sender's event, and a third host has
+    /// received that successor since. A push/pull would include `late`, but the gossip of that host need not.
+    fn replaces_predecessor(
+        &self,
+        (restarted, start): (HostId, &Start),
+        receiver: HostId,
+        late: &Delivery,
+        overtaker: &Delivery,
+    ) -> bool {
+        if restarted == receiver {
+            return false;
+        }
+
+        let sender = late.origin.sender;
+        let is_relayed = |successor: &SeenEvent| {
+            let relays = self
+                .hosts
+                .iter()
+                .filter(|(id, _)| ![restarted, receiver].contains(id));
+            relays.flat_map(|(_, relay)| &relay.deliveries).any(|delivery| {
+                delivery.origin.sender == sender
+                    && delivery.ltime == successor.ltime
+                    && (start.at..=overtaker.at).contains(&delivery.at)
+            })
+        };
+
+        let is_link =
+            |event: &&SeenEvent| event.place == 0 && (late.ltime..=overtaker.ltime).contains(&event.ltime);
+        let mut chain: Vec<&SeenEvent> = start.restored.iter().filter(is_link).collect();
+        chain.sort_by_key(|event| event.ltime);
+        let mut links = chain.iter().zip(chain.iter().skip(1));
+        links.any(|(predecessor, successor)| {
+            !self.is_from(sender, predecessor) && self.is_from(sender, successor) && is_relayed(successor)
+        })
+    }
+
     fn origins_from(&self, ltime: u64) -> impl Iterator<Item = &Origin> {
         let events = self.origins.range((ltime, String::new(), Vec::new())..);
         events.flat_map(|(_, origins)| origins)
@@ -368,6 +410,37 @@ mod tests {
     const RELAY: HostId = HostId(1);
     const RECEIVER: HostId = HostId(2);
 
+    fn time(secs: u64) -> Time {
+        Time::ZERO + Duration::from_secs(secs)
+    }
+
+    fn origin(sender: HostId) -> Origin {
+        Origin {
+            sender,
+            sent: Time::ZERO,
+        }
+    }
+
+    fn delivery(ltime: u64, secs: u64) -> Delivery {
+        Delivery {
+            ltime,
+            at: time(secs),
+            origin: origin(SENDER),
+            held_for: Duration::ZERO,
+        }
+    }
+
+    fn add_event(checker: &mut InOrder, sender: HostId, ltime: u64, place: u32) -> SeenEvent {
+        let key = (ltime, "deploy".to_owned(), Vec::new());
+        checker.origins.insert(key, vec![origin(sender)]);
+        SeenEvent {
+            ltime,
+            place,
+            name: "deploy".into(),
+            payload: Vec::new().into(),
+        }
+    }
+
     /// A host that has restarted with one event. The sender's event 7 overtakes its event 5 after 10 s.
     struct Restart {
         host: HostId,
@@ -387,26 +460,8 @@ mod tests {
         };
         change(&mut restart);
 
-        let time = |secs| Time::ZERO + Duration::from_secs(secs);
-        let origin = |sender| Origin {
-            sender,
-            sent: Time::ZERO,
-        };
-        let delivery = |ltime, secs| Delivery {
-            ltime,
-            at: time(secs),
-            origin: origin(SENDER),
-            held_for: Duration::ZERO,
-        };
-        let event = SeenEvent {
-            ltime: restart.restored_ltime,
-            place: 0,
-            name: "deploy".into(),
-            payload: Vec::new().into(),
-        };
         let mut checker = InOrder::default();
-        let key = (event.ltime, event.name.to_string(), Vec::new());
-        checker.origins.insert(key, vec![origin(restart.restored_from)]);
+        let event = add_event(&mut checker, restart.restored_from, restart.restored_ltime, 0);
         let start = Start {
             at: time(restart.at_secs),
             local_time: Time::ZERO,
@@ -445,5 +500,86 @@ mod tests {
         assert!(!is_excused(|restart| restart.restored_ltime = 5));
         assert!(!is_excused(|restart| restart.restored_ltime = 8));
         assert!(!is_excused(|restart| restart.restored_from = RELAY));
+    }
+
+    /// A host restarts after 5 s with events 6 and 7. The sender's event 7 overtakes an earlier one after 10 s.
+    struct Chain {
+        restarted: HostId,
+        predecessor_from: HostId,
+        predecessor_place: u32,
+        successor_from: HostId,
+        relay: HostId,
+        relayed: Delivery,
+        late: Delivery,
+        overtaker: Delivery,
+    }
+
+    fn is_chain_excused(change: fn(&mut Chain)) -> bool {
+        let mut chain = Chain {
+            restarted: SENDER,
+            predecessor_from: RELAY,
+            predecessor_place: 0,
+            successor_from: SENDER,
+            relay: RELAY,
+            relayed: delivery(7, 8),
+            late: delivery(5, 20),
+            overtaker: delivery(7, 10),
+        };
+        change(&mut chain);
+
+        let mut checker = InOrder::default();
+        let relay = checker.hosts.entry(chain.relay).or_default();
+        relay.deliveries.push(chain.relayed);
+        let restored = vec![
+            add_event(&mut checker, chain.successor_from, 7, 0),
+            add_event(&mut checker, chain.predecessor_from, 6, chain.predecessor_place),
+        ];
+        let start = Start {
+            at: time(5),
+            local_time: Time::ZERO,
+            restored,
+            event_floor: 0,
+            expects_to_rejoin: true,
+        };
+        checker.replaces_predecessor((chain.restarted, &start), RECEIVER, &chain.late, &chain.overtaker)
+    }
+
+    #[test]
+    fn a_relayed_successor_that_is_chained_to_another_senders_event_excuses_a_late_event() {
+        assert!(is_chain_excused(|_| {}));
+        assert!(is_chain_excused(|chain| chain.restarted = HostId(3)));
+        assert!(is_chain_excused(|chain| chain.late.ltime = 6));
+        assert!(is_chain_excused(|chain| chain.overtaker.ltime = 8));
+    }
+
+    #[test]
+    fn only_a_link_from_the_senders_event_to_another_senders_is_an_excuse() {
+        assert!(!is_chain_excused(|chain| chain.predecessor_from = SENDER));
+        assert!(!is_chain_excused(|chain| chain.successor_from = RELAY));
+        assert!(!is_chain_excused(|chain| chain.predecessor_place = 1));
+    }
+
+    #[test]
+    fn a_link_before_the_late_event_or_after_the_overtaker_is_no_excuse() {
+        assert!(!is_chain_excused(|chain| chain.overtaker.ltime = 6));
+        assert!(!is_chain_excused(|chain| {
+            chain.late.ltime = 7;
+            chain.overtaker.ltime = 8;
+        }));
+    }
+
+    #[test]
+    fn a_replaced_predecessor_is_no_excuse_without_a_third_host() {
+        assert!(!is_chain_excused(|chain| chain.restarted = RECEIVER));
+        assert!(!is_chain_excused(|chain| chain.relay = RECEIVER));
+        assert!(!is_chain_excused(|chain| chain.relay = SENDER));
+    }
+
+    #[test]
+    fn the_third_host_must_get_the_successor_between_the_restart_and_the_overtaking() {
+        assert!(!is_chain_excused(|chain| chain.relayed.at = time(4)));
+        assert!(!is_chain_excused(|chain| chain.relayed.at = time(11)));
+        assert!(!is_chain_excused(|chain| chain.relayed.ltime = 5));
+        assert!(!is_chain_excused(|chain| chain.relayed.origin.sender = RELAY));
     }
 }

@@ -2,6 +2,7 @@
 //! an explicit scenario.
 
 mod query_paths;
+mod restored_chains;
 
 use std::net::SocketAddr;
 use std::time::Duration;
