@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::lasting::ConditionTimer;
-use super::{Checker, Sight, Standing};
+use super::{Checker, Sight, Standing, Timeouts};
 use crate::HostId;
 use crate::Power;
 use fyrd_core::serf::{Event, Member, MemberEventKind, MemberStatus};
@@ -52,9 +52,14 @@ pub struct DeadFail {
 }
 
 /// Promises that all nodes have the same address, tags and status for each living node.
+///
+/// The deadline does not run while either host has lost contact with all members, because it then waits for a seed
+/// (docs/internals/networking.md#address-selection). That wait has the deadline of [`LivingStay`].
 #[derive(Debug, Default)]
 pub struct ViewsAgree {
     wrong: ConditionTimer<(HostId, HostId)>,
+    wrong_in_contact: ConditionTimer<(HostId, HostId)>,
+    wrong_without_contact: ConditionTimer<(HostId, HostId)>,
 }
 
 pub(super) fn find<'a>(view: &'a [Arc<Member>], name: &str) -> Option<&'a Member> {
@@ -250,6 +255,21 @@ impl Checker for DeadFail {
     }
 }
 
+/// Returns true if a host lists no running member at an address that still exists, and none of them lists it at one.
+fn has_lost_contact(sight: &Sight<'_>, id: HostId) -> bool {
+    let knows_address = |observer: HostId, subject: HostId| {
+        let view = sight.views.and_then(|views| views[observer.0].as_deref());
+        let Some(member) = find(view.unwrap_or_default(), sight.name(subject)) else {
+            return false;
+        };
+        // A guest is listed at its gateway's address.
+        let mut hosts = sight.world.hosts();
+        hosts.any(|host| sight.world.net.is_routable(host, member.addr.ip()))
+    };
+    let mut others = sight.citizens().filter(|&other| other != id);
+    !others.any(|other| knows_address(id, other) || knows_address(other, id))
+}
+
 impl Checker for ViewsAgree {
     fn promise(&self) -> &'static str {
         "all views agree once the network is whole"
@@ -257,7 +277,7 @@ impl Checker for ViewsAgree {
 
     fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
         if sight.calm_since.is_none() {
-            self.wrong.clear();
+            *self = ViewsAgree::default();
             return;
         }
         let Some(views) = sight.views else { return };
@@ -279,10 +299,24 @@ impl Checker for ViewsAgree {
             let addr = member.addr;
             if own != member && (own.addr.ip() != addr.ip() || Member { addr, ..own.clone() } != *member) {
                 self.wrong.note((observer, subject));
+                if has_lost_contact(sight, observer) || has_lost_contact(sight, subject) {
+                    self.wrong_without_contact.note((observer, subject));
+                } else {
+                    self.wrong_in_contact.note((observer, subject));
+                }
             }
         }
 
-        for (observer, subject) in self.wrong.take_overdue(sight.now, sight.timeouts.spread) {
+        let Timeouts { spread, recover, .. } = sight.timeouts;
+        let mut overdue = self.wrong_in_contact.take_overdue(sight.now, spread);
+        overdue.extend(self.wrong_without_contact.take_overdue(sight.now, recover));
+        for pair in self.wrong.take_overdue(sight.now, spread) {
+            if !overdue.contains(&pair) {
+                sight.count_exemption("stale: a host and all its peers have changed addresses");
+            }
+        }
+
+        for (observer, subject) in overdue {
             let view = views
                 .get(observer.0)
                 .and_then(|view| find(view.as_ref()?, sight.name(subject)));

@@ -1,6 +1,7 @@
 //! Regression tests for bugs that the campaign has found. Any change of behaviour alters a seed's run, so each bug has
 //! an explicit scenario.
 
+mod lost_contact;
 mod query_paths;
 mod restored_chains;
 
