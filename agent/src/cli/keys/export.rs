@@ -18,7 +18,8 @@ pub(super) async fn run(
     client: &mut Client,
     path: Option<&str>,
 ) -> Result<(), Failure> {
-    if stats::ENCRYPTED.get(&rpc::stats(client).await?) == Some("false") {
+    let agent = rpc::stats(client).await?;
+    if stats::ENCRYPTED.get(&agent) == Some("false") {
         return Err(rpc::failed(FAILURE)(ExportError::NotEncrypted));
     }
     let survey = request::list_member_keys(terminal, client)
@@ -30,6 +31,12 @@ pub(super) async fn run(
             "Warning: only {} of {} live members answered\n",
             survey.response_count, survey.queried_count
         ));
+    }
+    // This is no error, because the host that has rotated the key in a pair is alone too.
+    if survey.response_count == 1 && stats::DOUBTS.get(&agent).is_some() {
+        terminal.help(
+            "Warning: this is only the key of this host. If it has missed a rotation, run the command on another one\n",
+        );
     }
 
     match path {
@@ -134,6 +141,20 @@ mod tests {
              stderr: Warning: only 2 of 3 live members answered
              <K2>",
         );
+    }
+
+    #[test]
+    fn a_host_that_has_lost_its_cluster_warns_that_its_key_may_be_old() {
+        for (answers, has_doubts, warns) in [(1, true, true), (1, false, false), (2, true, false)] {
+            let mut agent = cluster(&[(K1, answers)]);
+            agent.keys.num_resp = answers;
+            if has_doubts {
+                agent.set_stat(super::stats::DOUBTS, "b uses a different key");
+            }
+            let outcome = agent.run("export");
+            assert_eq!(outcome.stdout, format!("{K1}\n"));
+            assert_eq!(outcome.stderr.contains("only the key of this host"), warns);
+        }
     }
 
     #[test]
