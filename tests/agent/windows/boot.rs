@@ -133,6 +133,59 @@ fn only_the_service_waits_and_only_for_its_log_file_and_addresses() {
     assert_waits_for_address(&service);
 }
 
+#[test]
+#[ignore = "wine"]
+fn a_waiting_service_stops_without_a_failure_and_can_be_uninstalled() {
+    let network = Network::new().expect("a network namespace");
+    let wine = Wine::boot_in(&network.launcher());
+    let service = Service::new(&wine, "waiting");
+    service.write(
+        "agent.json",
+        &json!({"bind": LATE_ADDRESS, "rpc_addr": service.rpc, "log_file": "agent.log"}),
+    );
+    service.fyrd("install").success();
+    let start = || {
+        until("the service starts", || {
+            service.run_service_tool("sc", "start").is_ok()
+        });
+    };
+
+    start();
+    assert_waits_for_address(&service);
+    assert_stops_without_a_failure(&service);
+
+    fs::write(service.dir.path().join("agent.log"), "").unwrap();
+    let backup = Backup::hold(&wine, service.dir.path(), &["agent.log"]);
+    start();
+    service.wait_for_state("START_PENDING");
+    assert_stops_without_a_failure(&service);
+    drop(backup);
+
+    start();
+    assert_waits_for_address(&service);
+    service.fyrd("uninstall").success();
+    assert!(log(&service).contains("Stopped while waiting for the address"));
+}
+
+fn assert_stops_without_a_failure(service: &Service<'_>) {
+    let state = eventually("the service stops before its wait ends", SERVICE_WAIT / 2, || {
+        // The request is refused until the process has reported its first state.
+        let stop = service.run_service_tool("net", "stop");
+        let state = service.run_service_tool("sc", "query")?;
+        if state.contains("STOPPED") {
+            Ok(state)
+        } else {
+            Err(format!("{stop:?}\n{state}"))
+        }
+    });
+
+    // Windows restarts a service after any other exit code.
+    let is_success = |line: &str| line.contains("WIN32_EXIT_CODE") && line.contains("(0x0)");
+    assert!(state.lines().any(is_success), "{state}");
+    let log = log(service);
+    assert!(!log.contains("Serf agent"), "the start has continued: {log}");
+}
+
 /// Installs a service as in docs/windows.md. Its handler appends the names of user events to `runs`.
 fn install_member<'a>(wine: &'a Wine, seed: &Agent, runs: &Path) -> Service<'a> {
     let service = Service::new(wine, "member");

@@ -326,18 +326,20 @@ fn run_agent(config: &Path, signals: SignalSource) -> u8 {
 }
 
 fn status(current_state: ServiceState, exit_code: ServiceExitCode) -> ServiceStatus {
-    let running = current_state == ServiceState::Running;
     ServiceStatus {
         service_type: ServiceType::OWN_PROCESS,
         current_state,
-        controls_accepted: if running {
+        controls_accepted: match current_state {
+            // The start can wait a long time for an address that never comes.
+            ServiceState::StartPending => ServiceControlAccept::STOP,
             // SHUTDOWN comes only after Windows has begun to end other processes, so queued handlers would start
             // and be killed.
-            ServiceControlAccept::STOP
-                | ServiceControlAccept::PRESHUTDOWN
-                | ServiceControlAccept::PARAM_CHANGE
-        } else {
-            ServiceControlAccept::empty()
+            ServiceState::Running => {
+                ServiceControlAccept::STOP
+                    | ServiceControlAccept::PRESHUTDOWN
+                    | ServiceControlAccept::PARAM_CHANGE
+            }
+            _ => ServiceControlAccept::empty(),
         },
         exit_code,
         checkpoint: 0,
@@ -373,5 +375,12 @@ mod tests {
     fn a_running_service_asks_to_be_stopped_before_a_shutdown() {
         let accepted = status(ServiceState::Running, ServiceExitCode::NO_ERROR).controls_accepted;
         assert!(accepted.contains(ServiceControlAccept::PRESHUTDOWN));
+    }
+
+    /// The wait for an address takes any signal for a stop.
+    #[test]
+    fn a_starting_service_accepts_only_a_stop() {
+        let accepted = status(ServiceState::StartPending, ServiceExitCode::NO_ERROR).controls_accepted;
+        assert_eq!(accepted, ServiceControlAccept::STOP);
     }
 }

@@ -8,7 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use socket2::Type;
-use tracing::warn;
+use tracing::{info, warn};
 
 use crate::daemon::config::options::Options;
 use crate::daemon::log::console::Console;
@@ -20,17 +20,24 @@ use fyrd_runtime::address;
 use fyrd_runtime::problem::Problem;
 
 /// Opens the logs once the log file is free, then waits until the host has the addresses to listen on. After the
-/// timeout, the start continues, and fails with its usual error.
-pub(super) fn open_logs_and_wait_for_addresses(options: &Options, console: &Console) -> Result<(), Problem> {
+/// timeout, the start continues, and fails with its usual error. Returns early once the service is stopped.
+pub(super) fn open_logs_and_wait_for_addresses(
+    options: &Options,
+    console: &Console,
+    is_stopped: &dyn Fn() -> bool,
+) -> Result<(), Problem> {
     let deadline = Instant::now() + TIMEOUT;
     // While this handle is open, no other program can open the file exclusively.
-    let _log = wait_for_log_file(&options.log_file, deadline);
+    let _log = wait_for_log_file(&options.log_file, deadline, is_stopped);
+    if is_stopped() {
+        return Ok(());
+    }
     setup::open_logs(options, console)?;
-    wait_for_addresses(options, deadline);
+    wait_for_addresses(options, deadline, is_stopped);
     Ok(())
 }
 
-fn wait_for_log_file(path: &str, deadline: Instant) -> Option<File> {
+fn wait_for_log_file(path: &str, deadline: Instant, is_stopped: &dyn Fn() -> bool) -> Option<File> {
     if path.is_empty() {
         return None;
     }
@@ -38,12 +45,13 @@ fn wait_for_log_file(path: &str, deadline: Instant) -> Option<File> {
     retry(
         &what,
         deadline,
+        is_stopped,
         || append_to(Path::new(path)),
         is_sharing_violation,
     )
 }
 
-fn wait_for_addresses(options: &Options, deadline: Instant) {
+fn wait_for_addresses(options: &Options, deadline: Instant, is_stopped: &dyn Fn() -> bool) {
     let gossip =
         address::parse_bind(&options.bind).and_then(|bind| address::with_scope(bind, &options.interface));
     let servers =
@@ -55,14 +63,15 @@ fn wait_for_addresses(options: &Options, deadline: Instant) {
         let what = format!("the address {}", addr.ip());
         // Not UDP, which wine 8 binds even to a missing address.
         let bind = || listen::socket(addr, Type::STREAM)?.bind(&addr.into());
-        retry(&what, deadline, bind, is_missing);
+        retry(&what, deadline, is_stopped, bind, is_missing);
     }
 }
 
-/// Repeats `attempt` while its error is transient, and logs the first such error.
+/// Repeats `attempt` while its error is transient and the service is not stopped, and logs the first such error.
 fn retry<T>(
     what: &str,
     deadline: Instant,
+    is_stopped: &dyn Fn() -> bool,
     mut attempt: impl FnMut() -> io::Result<T>,
     is_transient: fn(&io::Error) -> bool,
 ) -> Option<T> {
@@ -73,6 +82,10 @@ fn retry<T>(
             Err(error) if is_transient(&error) && !remaining.is_zero() => error,
             result => return result.ok(),
         };
+        if is_stopped() {
+            info!(target: "agent", "Stopped while waiting for {what}");
+            return None;
+        }
         if !has_warned {
             let seconds = remaining.as_secs_f64();
             warn!(target: "agent", "Waiting up to {seconds:.0} s for {what}: {}", go::os_error(&error));
@@ -92,16 +105,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_transient_errors_are_retried_and_only_until_the_deadline() {
-        for (kind, timeout, expected) in [
-            (ErrorKind::WouldBlock, TIMEOUT, Some(())),
-            (ErrorKind::WouldBlock, Duration::ZERO, None),
-            (ErrorKind::NotFound, TIMEOUT, None),
+    fn only_transient_errors_are_retried_and_only_until_the_deadline_or_a_stop() {
+        for (kind, timeout, is_stopped, expected) in [
+            (ErrorKind::WouldBlock, TIMEOUT, false, Some(())),
+            (ErrorKind::WouldBlock, TIMEOUT, true, None),
+            (ErrorKind::WouldBlock, Duration::ZERO, false, None),
+            (ErrorKind::NotFound, TIMEOUT, false, None),
         ] {
             let mut results = [Err(kind.into()), Ok(())].into_iter();
             let attempt = || results.next().unwrap();
             let is_transient = |error: &io::Error| error.kind() == ErrorKind::WouldBlock;
-            let result = retry("a test", Instant::now() + timeout, attempt, is_transient);
+            let result = retry(
+                "a test",
+                Instant::now() + timeout,
+                &|| is_stopped,
+                attempt,
+                is_transient,
+            );
             assert_eq!(result, expected, "{kind}, {timeout:?}");
         }
     }

@@ -148,8 +148,13 @@ fn configure_and_run(
     found.to_result().map_err(explain)?;
 
     console.set_level(reloadable.log_level);
-    if is_windows_service {
-        service_wait::open_logs_and_wait_for_addresses(&options, console).map_err(explain)?;
+    if let SignalSource::ServiceManager(pending) = &signals {
+        // A starting service accepts no other request than a stop.
+        let is_stopped = || !pending.is_empty();
+        service_wait::open_logs_and_wait_for_addresses(&options, console, &is_stopped).map_err(explain)?;
+        if is_stopped() {
+            return Ok(0);
+        }
     } else {
         setup::open_logs(&options, console).map_err(explain)?;
     }
