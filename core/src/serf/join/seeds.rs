@@ -93,8 +93,13 @@ impl SeedSchedule {
     }
 
     /// Makes the next look-up due now. If an attempt is in progress and fails, it is repeated at once.
+    ///
+    /// Does nothing while `-retry-max` limits the attempts, because extra ones would make the agent exit early.
     pub fn look_up_now(&mut self, now: Time) {
         if let Some(retry) = &mut self.retry {
+            if retry.join.max.is_some() {
+                return;
+            }
             retry.skips_next_pause = self.next_lookup.is_none();
         }
         self.next_lookup = self.next_lookup.map(|next| next.min(now));
@@ -240,6 +245,38 @@ mod tests {
             assert_eq!(after, expected);
             assert_eq!(schedule.names().len(), if given_up { 0 } else { 2 });
         }
+    }
+
+    #[test]
+    fn address_changes_cause_extra_attempts_only_without_an_attempt_limit() {
+        let now = Time::ZERO;
+        for (max, expected) in [
+            (Some(3), SeedStep::Wait(Some(now + secs(7)))),
+            (None, SeedStep::RetryJoin),
+        ] {
+            let mut schedule = SeedSchedule::new(INTERVAL, 1);
+            schedule.set_seeds(now, seeds_with_retry_join(max));
+            assert_eq!(schedule.poll(now), SeedStep::RetryJoin);
+            schedule.look_up_now(now);
+            schedule.handle_failed_attempt(now);
+            assert_eq!(schedule.poll(now), expected, "during an attempt");
+
+            schedule.set_seeds(now, seeds_with_retry_join(max));
+            assert_eq!(schedule.poll(now), SeedStep::RetryJoin);
+            schedule.handle_failed_attempt(now);
+            schedule.look_up_now(now);
+            assert_eq!(schedule.poll(now), expected, "between attempts");
+        }
+    }
+
+    #[test]
+    fn the_attempt_limit_delays_no_look_up_after_the_first_join() {
+        let now = Time::ZERO;
+        let mut schedule = SeedSchedule::new(INTERVAL, 1);
+        schedule.set_seeds(now, seeds_with_retry_join(Some(3)));
+        schedule.schedule_next_lookup(now, false);
+        schedule.look_up_now(now);
+        assert_eq!(schedule.poll(now), SeedStep::LookUp);
     }
 
     #[test]
