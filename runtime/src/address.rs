@@ -305,19 +305,27 @@ pub fn announced(bound: IpAddr) -> Result<RawAddr, Problem> {
     }
 
     let interfaces = local::interfaces().map_err(|e| go::os_error(&e))?;
-    let routed = default_route_source();
+    let addresses = order_for_announcing(&interfaces, default_route_source());
+    let private = pick_private(&addresses).ok_or(NO_PRIVATE_ADDRESS)?;
+    Ok(to_16_byte_form(private))
+}
+
+/// Lists the addresses with floating ones last, and marks those on the interface of the default route, whose source
+/// is `default`.
+fn order_for_announcing(interfaces: &[Interface], default: Option<IpAddr>) -> Vec<(IpAddr, bool)> {
     let is_routed = |name: &str| {
         interfaces
             .iter()
-            .any(|entry| entry.name == name && Some(entry.ip()) == routed)
+            .any(|entry| entry.name == name && Some(entry.ip()) == default)
     };
-    let addresses: Vec<(IpAddr, bool)> = interfaces
+    let mut sorted = interfaces.to_vec();
+    sorted.sort_by_key(|entry| {
+        is_routed(&entry.name) && local::is_floating(entry.ip(), local::prefix_len(entry), default)
+    });
+    sorted
         .iter()
         .map(|entry| (entry.ip(), is_routed(&entry.name)))
-        .collect();
-
-    let private = pick_private(&addresses).ok_or(NO_PRIVATE_ADDRESS)?;
-    Ok(to_16_byte_form(private))
+        .collect()
 }
 
 /// The source address of packets on the default route. This sends no packet.
@@ -459,6 +467,35 @@ mod tests {
                 expected.map(|ip| ip.parse().unwrap()),
                 "{list:?}"
             );
+        }
+    }
+
+    #[test]
+    fn a_fixed_address_avoids_a_floating_one_only_on_the_default_route() {
+        let entry = |name: &str, ip: &str, prefixlen| Interface {
+            name: name.to_owned(),
+            addr: if_addrs::IfAddr::V4(if_addrs::Ifv4Addr {
+                ip: ip.parse().unwrap(),
+                netmask: Ipv4Addr::UNSPECIFIED,
+                prefixlen,
+                broadcast: None,
+            }),
+            // The other fields differ between systems.
+            ..if_addrs::get_if_addrs().unwrap().remove(0)
+        };
+        let interfaces = [
+            entry("e0", "10.0.0.9", 32),
+            entry("e0", "10.0.0.1", 24),
+            entry("e1", "8.8.8.8", 24),
+        ];
+
+        for (default, expected) in [
+            ("10.0.0.1", "10.0.0.1"),
+            ("10.0.0.9", "10.0.0.9"),
+            ("8.8.8.8", "10.0.0.9"),
+        ] {
+            let addresses = order_for_announcing(&interfaces, default.parse().ok());
+            assert_eq!(pick_private(&addresses), expected.parse().ok(), "{default}");
         }
     }
 

@@ -394,7 +394,7 @@ impl Network {
     }
 
     /// Runs `ip` commands in the namespace, one per line.
-    fn ip(&self, batch: &str) -> Result<(), String> {
+    pub fn ip(&self, batch: &str) -> Result<(), String> {
         self.run_with_stdin(&["ip", "-batch", "-"], batch)
     }
 

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 
-use if_addrs::Interface;
+use if_addrs::{IfAddr, Interface};
 
 use fyrd_core::addr::is_private;
 use fyrd_core::node::LocalAddress;
@@ -54,6 +54,7 @@ impl Scope {
 #[derive(Clone, Debug)]
 struct SystemAddress {
     ip: IpAddr,
+    prefix_len: u8,
     interface: String,
     /// True on `lo`, on a link that is down, and on a bridge without ports.
     is_inactive: bool,
@@ -92,6 +93,7 @@ fn candidates(peer: Option<SocketAddr>) -> std::io::Result<Vec<LocalAddress>> {
         .filter(|entry| !entry.is_loopback() && !entry.is_link_local());
     let found = usable.map(|entry| SystemAddress {
         ip: entry.ip(),
+        prefix_len: prefix_len(entry),
         interface: entry.name.clone(),
         is_inactive: !entry.is_oper_up() || is_loopback(&entry.name) || is_empty_bridge(&entry.name),
         is_temporary: has_flag(&table, entry.ip(), IFA_F_TEMPORARY),
@@ -137,6 +139,7 @@ fn rank(mut found: Vec<SystemAddress>, default: Option<IpAddr>, routed: Option<I
             !is_main(entry),
             entry.ip.is_ipv6(),
             entry.is_deprecated,
+            is_main(entry) && is_floating(entry.ip, entry.prefix_len, default),
         )
     });
 
@@ -155,6 +158,20 @@ fn rank(mut found: Vec<SystemAddress>, default: Option<IpAddr>, routed: Option<I
     let local =
         |entry: SystemAddress| LocalAddress::new(entry.ip, entry.interface).routed(Some(entry.ip) == routed);
     found.into_iter().map(local).collect()
+}
+
+/// True if an address of the default route's interface probably moves between hosts: tools like keepalived add a
+/// /32. Some clouds also assign the host's own address as a /32, but that one is `default`, the route's source.
+/// IPv6 gives no such hint, because each DHCPv6 lease is a /128.
+pub(super) fn is_floating(ip: IpAddr, prefix_len: u8, default: Option<IpAddr>) -> bool {
+    ip.is_ipv4() && prefix_len == 32 && Some(ip) != default
+}
+
+pub(super) fn prefix_len(entry: &Interface) -> u8 {
+    match &entry.addr {
+        IfAddr::V4(addr) => addr.prefixlen,
+        IfAddr::V6(addr) => addr.prefixlen,
+    }
 }
 
 fn is_empty_bridge(name: &str) -> bool {
@@ -179,13 +196,15 @@ fn has_flag(table: &str, ip: IpAddr, flag: u32) -> bool {
 mod tests {
     use super::*;
 
-    /// Ranks addresses of the form `interface=IP`. A trailing `-` marks an inactive one, `~` a temporary one and `!`
-    /// a deprecated one. In the result, `*` marks the source of the route.
+    /// Ranks addresses of the form `interface=IP[/PREFIX]`. A trailing `-` marks an inactive one, `~` a temporary one
+    /// and `!` a deprecated one. In the result, `*` marks the source of the route.
     fn ranked(list: &str, default: &str, routed: &str) -> String {
         let found = list.split(' ').map(|text| {
             let (interface, ip) = text.trim_end_matches(['-', '~', '!']).split_once('=').unwrap();
+            let (ip, prefix_len) = ip.split_once('/').unwrap_or((ip, "24"));
             SystemAddress {
                 ip: ip.parse().unwrap(),
+                prefix_len: prefix_len.parse().unwrap(),
                 interface: interface.to_owned(),
                 is_inactive: text.ends_with('-'),
                 is_temporary: text.ends_with('~'),
@@ -212,6 +231,26 @@ mod tests {
 
         for (list, default, routed, expected) in table {
             assert_eq!(ranked(list, default, routed), expected, "{list}");
+        }
+    }
+
+    #[test]
+    fn only_a_floating_address_on_the_main_interface_loses_its_place() {
+        #[rustfmt::skip]
+        let table = [
+            ("e0=10.0.0.9/32 e0=10.0.0.1", "10.0.0.1", "10.0.0.1 10.0.0.9"),
+            ("e0=10.0.0.9/32 e0=10.0.0.1/32", "10.0.0.1", "10.0.0.1 10.0.0.9"),
+            ("e0=10.0.0.1/32 e0=10.1.0.1", "10.0.0.1", "10.0.0.1 10.1.0.1"),
+            ("e0=10.1.0.1 e0=10.0.0.1", "10.0.0.1", "10.1.0.1 10.0.0.1"),
+            ("e0=8.8.8.8 w0=10.8.0.1/32 d0=172.17.0.1", "8.8.8.8", "10.8.0.1 172.17.0.1 8.8.8.8"),
+            ("d0=172.17.0.1 e0=8.8.8.8 e0=10.0.0.1/32", "8.8.8.8", "10.0.0.1 172.17.0.1 8.8.8.8"),
+            ("e0=8.8.8.8 e0=10.0.0.1/32 e0=fd00::1", "8.8.8.8", "10.0.0.1 fd00::1 8.8.8.8"),
+            ("e0=fd00::9/128 e0=fd00::8/32 e0=fd00::1", "fd00::1", "fd00::9 fd00::8 fd00::1"),
+            ("e0=10.0.0.9/32 e0=10.0.0.1", "", "10.0.0.9 10.0.0.1"),
+        ];
+
+        for (list, default, expected) in table {
+            assert_eq!(ranked(list, default, ""), expected, "{list}");
         }
     }
 

@@ -115,6 +115,27 @@ fn the_default_bind_finds_the_address_that_serf_finds() {
 }
 
 #[test]
+#[ignore = "namespaces"]
+fn a_floating_address_that_is_listed_first_is_not_advertised() {
+    let network = network();
+    let layout = format!(
+        "addr flush dev here
+        addr add 10.77.0.100/32 dev here
+        addr add {PRIVATE_ADDRESS}/24 dev here
+        route replace default via 10.77.0.254\n"
+    );
+    network.ip(&layout).expect("the addresses");
+
+    for kind in BOTH_KINDS {
+        let agent = AgentBuilder::new(kind, "a")
+            .host("0.0.0.0")
+            .launcher(&network.launcher())
+            .start();
+        assert_eq!(own_ip(&agent), PRIVATE_ADDRESS, "{kind:?}");
+    }
+}
+
+#[test]
 #[ignore = "tools"]
 fn a_mixed_cluster_works_over_ipv6() {
     let builder = |kind, name: &str| {
