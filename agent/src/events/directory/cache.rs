@@ -20,6 +20,8 @@ pub(in crate::events) struct HeaderCache {
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct FileVersion {
     path: PathBuf,
+    /// Files in two images with fixed timestamps, as squashfs has them, can differ in nothing else.
+    device: u64,
     inode: u64,
     size: u64,
     changed: SystemTime,
@@ -52,9 +54,11 @@ impl FileVersion {
         if time_since_change(metadata)? < WRITE_SETTLE_TIME {
             return None;
         }
+        let (device, inode) = device_and_inode(metadata)?;
         Some(FileVersion {
             path: path.to_owned(),
-            inode: inode(metadata)?,
+            device,
+            inode,
             size: metadata.len(),
             changed: change_time(metadata)?,
         })
@@ -62,13 +66,14 @@ impl FileVersion {
 }
 
 #[cfg(unix)]
-fn inode(metadata: &Metadata) -> Option<u64> {
-    Some(std::os::unix::fs::MetadataExt::ino(metadata))
+fn device_and_inode(metadata: &Metadata) -> Option<(u64, u64)> {
+    use std::os::unix::fs::MetadataExt;
+    Some((metadata.dev(), metadata.ino()))
 }
 
 /// Nothing is cached on Windows, where a replaced file can keep its timestamp.
 #[cfg(not(unix))]
-fn inode(_: &Metadata) -> Option<u64> {
+fn device_and_inode(_: &Metadata) -> Option<(u64, u64)> {
     None
 }
 
