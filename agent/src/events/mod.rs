@@ -19,6 +19,7 @@ pub mod filter;
 pub mod handlers;
 pub mod hub;
 pub(crate) mod label;
+mod lint;
 mod once;
 mod quorum;
 pub mod rule;

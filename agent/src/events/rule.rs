@@ -9,6 +9,7 @@ use std::time::Duration;
 use regex::Regex;
 
 use super::filter::EventFilter;
+use super::lint;
 use crate::definition::{Object, ObjectError};
 use fyrd_core::serf::{Event, Tags};
 use fyrd_core::{duration, re2};
@@ -137,8 +138,8 @@ impl TagCondition {
             .is_some_and(|own| own.trim() == self.value || matches(own))
     }
 
-    /// A warning if the condition is probably not what the operator meant: it has quotes, or is an invalid
-    /// regular expression. `key` is `of` or `at`.
+    /// A warning if the condition is probably not what the operator meant: it has quotes, fails a check of
+    /// [`lint`], or is an invalid regular expression. `key` is `of` or `at`.
     fn warning(&self, key: &str) -> Option<String> {
         const QUOTES: [char; 2] = ['"', '\''];
         let given = format!("{}={}", self.key, self.value);
@@ -147,6 +148,9 @@ impl TagCondition {
             return Some(format!(
                 "{key} is '{given}', and the quotes would be matched literally; write {bare}"
             ));
+        }
+        if let Some(warning) = lint::tag_warning(key, &given) {
+            return Some(warning);
         }
         let error = re2::whole(&self.value).err()?;
         let is_text = self.value.chars().all(|letter| !"|()[]*".contains(letter));
@@ -197,6 +201,11 @@ impl RawDefinition {
             Some(bad) => Err(DefinitionError::UnknownEvent(bad.event.clone())),
             None => Ok(filters),
         }
+    }
+
+    /// A warning if the name of a user event or query in `on` is probably not what the operator meant.
+    pub(super) fn filter_warning(&self) -> Option<String> {
+        lint::value_warning("on", self.on.as_deref()?)
     }
 
     pub(super) fn parse_conditions(
@@ -394,6 +403,10 @@ mod tests {
             ("role=web.*", "web1", true),
             ("role=1.2+b3", "1.2+b3", true),
             ("role=c++", "c++", true),
+            ("role=web # 1", "web # 1", true),
+            ("role=web # 1", "web", false),
+            ("role=web, site=north", "web, site=north", true),
+            ("role=web, site=north", "web", false),
             ("role=", "", true),
             ("role=.*", "x", true),
             ("dc=.*", "x", false),

@@ -132,7 +132,7 @@ impl HandlerSpec {
                 "{}={script}",
                 definition.on.as_deref().unwrap_or("*").replace(' ', "")
             ),
-            warning: rule.warning(),
+            warning: rule.warning().or_else(|| definition.filter_warning()),
             conditions: rule,
             filters,
             script: script.to_string(),

@@ -6,6 +6,7 @@ use std::sync::LazyLock;
 use fyrd_keys::text::Text;
 use regex::Regex;
 
+use crate::events::lint::PASTED_DASH;
 use crate::events::rule::{DefinitionError, RawDefinition};
 use crate::pattern::pattern;
 
@@ -63,8 +64,11 @@ fn key_and_value(comment: &str) -> Option<(&str, &str)> {
 
 /// Finds lines that look like header lines but that [`read_header`] skips.
 fn find_misplaced_lines(content: &[u8]) -> Vec<MisplacedHeaderLine> {
-    static LINE: LazyLock<Regex> =
-        LazyLock::new(|| pattern(r"(?i)^\W*(?:rem\s+)?fyrd([-_])(on|of|at|once|timeout)\s*(?:[:=]|\s\w)"));
+    static LINE: LazyLock<Regex> = LazyLock::new(|| {
+        pattern(&format!(
+            r"(?i)^\W*(?:rem\s+)?fyrd([-_]|{PASTED_DASH})(on|of|at|once|timeout)\s*(?:[:=]|\s\w)"
+        ))
+    });
     let marks: [&[u8]; 3] = [b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff"];
     let has_bom = marks.iter().any(|mark| content.starts_with(mark));
     // If all lines end with CR alone, the system sees a single line.
@@ -91,6 +95,8 @@ fn find_misplaced_lines(content: &[u8]) -> Vec<MisplacedHeaderLine> {
             "that line only works with Unix line endings, so save the file with LF"
         } else if has_bom {
             "that line does not work after a byte-order mark, so save the file as UTF-8 without one"
+        } else if !mark.is_ascii() {
+            "its dash is not an ASCII hyphen, so retype it"
         } else if is_code {
             "it must be a comment before the first line of code"
         } else if comment.and_then(key_and_value).is_none() {
