@@ -30,7 +30,8 @@ pub(super) fn value_warning(key: &str, given: &str) -> Option<String> {
 
 /// Like [`value_warning`] for a condition `NAME=VALUE`, which must also name only one tag.
 pub(super) fn tag_warning(key: &str, given: &str) -> Option<String> {
-    static NEXT_TAG: LazyLock<Regex> = LazyLock::new(|| pattern(r"[\s,;&]+(?:(?:and|or)\s+)?[^\s,;&=]+\s*="));
+    static NEXT_TAG: LazyLock<Regex> =
+        LazyLock::new(|| pattern(r"[\s,;&]+(?:(?:and|or)\s+)?[^\s,;&=\[]+\s*="));
     let (name, value) = without_comment(given).split_once('=').unwrap_or_default();
     let Some(next) = NEXT_TAG.find(value) else {
         return value_warning(key, given);
