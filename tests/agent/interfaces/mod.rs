@@ -5,6 +5,7 @@ mod dns_hostile;
 mod http;
 mod http_hostile;
 mod http_proxies;
+mod raw_client;
 mod rpc_against_serf;
 mod rpc_clients;
 mod rpc_hostile;

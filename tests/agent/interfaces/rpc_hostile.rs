@@ -2,13 +2,10 @@
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpStream};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
+use super::raw_client::{HANDSHAKE, RawClient, request};
 use crate::support::{self, Agent, AgentBuilder, Kind, TIMEOUT, eventually};
-use fyrd_agent::rpc::frame::scan;
-
-const HANDSHAKE: &[u8] = b"\x82\xa7Command\xa9handshake\xa3Seq\x01\x81\xa7Version\x01";
-const HANDSHAKE_REPLY: &[u8] = b"\x82\xa5Error\xa0\xa3Seq\x01";
 
 /// Every command that has a body.
 const COMMANDS_WITH_BODY: &[&str] = &[
@@ -43,7 +40,7 @@ const GROWTH_MAX_KB: u64 = 48 << 10;
 #[test]
 fn malformed_requests_close_their_connection_and_no_other() {
     let mut agent = AgentBuilder::new(Kind::Fyrd, "n1").arg("-profile=local").start();
-    let mut good = Client::connect(&agent);
+    let mut good = RawClient::connect(&agent);
     let before = resident_kb(&agent);
     let deep = |byte: u8| vec![byte; 100_000];
     let bodies: &[&[u8]] = &[
@@ -101,7 +98,7 @@ fn malformed_requests_close_their_connection_and_no_other() {
 #[test]
 fn requests_with_absurd_values_get_a_response() {
     let mut agent = AgentBuilder::new(Kind::Fyrd, "n1").arg("-profile=local").start();
-    let mut client = Client::connect(&agent);
+    let mut client = RawClient::connect(&agent);
     let many_filters = {
         let mut body = b"\x82\xa4Name\xa1q\xaaFilterTags\xde\x03\xe8".to_vec();
         for n in 0..1000 {
@@ -154,7 +151,7 @@ fn requests_with_absurd_values_get_a_response() {
 #[test]
 fn a_thousand_idle_or_half_open_clients_do_not_affect_others() {
     let mut agent = AgentBuilder::new(Kind::Fyrd, "n1").arg("-profile=local").start();
-    let mut good = Client::connect(&agent);
+    let mut good = RawClient::connect(&agent);
     let before = resident_kb(&agent);
 
     let mut held = Vec::new();
@@ -203,7 +200,7 @@ fn a_thousand_idle_or_half_open_clients_do_not_affect_others() {
 fn a_client_that_never_reads_loses_records_and_delays_no_other() {
     const EVENTS: u32 = 20_000;
     let mut agent = AgentBuilder::new(Kind::Fyrd, "n1").arg("-profile=local").start();
-    let mut stalled = Client::connect(&agent);
+    let mut stalled = RawClient::connect(&agent);
     for seq in 2..12 {
         let subscribed = stalled.call(&request("stream", seq), b"\x81\xa4Type\xa1*");
         assert!(
@@ -215,9 +212,9 @@ fn a_client_that_never_reads_loses_records_and_delays_no_other() {
     stalled.send(&[&request("monitor", 12), &b"\x81\xa8LogLevel\xa5DEBUG"[..]].concat());
     stalled.send(&[&request("query", 13), &b"\x82\xa4Name\xa1q\xaaRequestAck\xc3"[..]].concat());
 
-    let mut reader = Client::connect(&agent);
+    let mut reader = RawClient::connect(&agent);
     reader.call(&request("stream", 2), b"\x81\xa4Type\xa6user:e");
-    let mut sender = Client::connect(&agent);
+    let mut sender = RawClient::connect(&agent);
     let before = resident_kb(&agent);
     let start = Instant::now();
     let payload = [b'x'; 400];
@@ -286,7 +283,7 @@ fn concurrent_tag_changes_all_take_effect() {
     let agent = AgentBuilder::new(Kind::Fyrd, "n1")
         .args(["-profile=local", "-tags-file=tags.json"])
         .start();
-    let mut clients: Vec<Client> = (0..16).map(|_| Client::connect(&agent)).collect();
+    let mut clients: Vec<RawClient> = (0..16).map(|_| RawClient::connect(&agent)).collect();
 
     agent.signal("STOP");
     for (letter, client) in (b'a'..).zip(&mut clients) {
@@ -304,54 +301,9 @@ fn concurrent_tag_changes_all_take_effect() {
     assert_eq!(kept.matches(": \"1\"").count(), 16, "{kept}");
 }
 
-/// An RPC client that has completed the handshake.
-struct Client {
-    stream: TcpStream,
-    /// Bytes that were received but not parsed yet.
-    buffer: Vec<u8>,
-}
-
-impl Client {
-    fn connect(agent: &Agent) -> Client {
-        let stream = TcpStream::connect(("127.0.0.1", agent.rpc_port())).expect("a connection");
-        stream
-            .set_read_timeout(Some(Duration::from_secs(60)))
-            .expect("a deadline");
-        let buffer = Vec::new();
-        let mut client = Client { stream, buffer };
-        client.send(HANDSHAKE);
-        assert_eq!(client.read_object(), HANDSHAKE_REPLY);
-        client
-    }
-
-    fn send(&mut self, bytes: &[u8]) {
-        self.stream.write_all(bytes).expect("the request is taken");
-    }
-
-    /// Reads the next MessagePack object.
-    fn read_object(&mut self) -> Vec<u8> {
-        let mut scan = scan(1 << 20);
-        loop {
-            if let Some(length) = scan.advance(&self.buffer).expect("well-formed") {
-                return self.buffer.drain(..length).collect();
-            }
-            let mut bytes = [0; 4096];
-            let count = self.stream.read(&mut bytes).expect("an answer");
-            assert!(count > 0, "the agent has closed the connection");
-            self.buffer.extend(&bytes[..count]);
-        }
-    }
-
-    /// Sends a request, and returns the header of its response.
-    fn call(&mut self, header: &[u8], body: &[u8]) -> Vec<u8> {
-        self.send(&[header, body].concat());
-        self.read_object()
-    }
-}
-
 /// Sends `bytes` after a handshake, and asserts that the agent closes the connection.
 fn assert_closed(agent: &Agent, bytes: &[u8]) {
-    let mut stream = Client::connect(agent).stream;
+    let mut stream = RawClient::connect(agent).socket;
     // The agent may hang up before all is sent, and closing over unread bytes may look like a reset.
     let _ = stream.write_all(bytes);
     let mut rest = Vec::new();
@@ -360,18 +312,6 @@ fn assert_closed(agent: &Agent, bytes: &[u8]) {
     let open = end.is_err_and(|error| waiting.contains(&error.kind()));
     let shown = bytes.get(..80).unwrap_or(bytes).escape_ascii();
     assert!(!open && rest.is_empty(), "after {shown}: {}", rest.escape_ascii());
-}
-
-fn request(command: &str, seq: u8) -> Vec<u8> {
-    let length = 0xa0 | u8::try_from(command.len()).expect("a short name");
-    [
-        b"\x82\xa7Command",
-        &[length][..],
-        command.as_bytes(),
-        b"\xa3Seq",
-        &[seq],
-    ]
-    .concat()
 }
 
 fn count_log_lines(agent: &Agent, text: &str) -> usize {

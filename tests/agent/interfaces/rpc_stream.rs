@@ -2,20 +2,17 @@
 //! a third-party client get the same results, down to the bytes.
 
 use std::fs;
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
+use super::raw_client::{RawClient, request, unhex};
 use crate::support::tier::tool;
 use crate::support::{
     self, Agent, AgentBuilder, CommandOutput, KEY_16, KEY_32, Kind, TIMEOUT, eventually, until,
     wait_all_alive,
 };
-use fyrd_agent::rpc::frame::scan;
 
 const BOTH_KINDS: [Kind; 2] = [Kind::Fyrd, Kind::Serf];
 
@@ -542,151 +539,6 @@ fn run_quietly(command: &mut Command) -> Result<(), String> {
     ))
 }
 
-/// A byte stream.
-trait Socket: Read + Write {}
-impl<T: Read + Write> Socket for T {}
-
-/// An RPC client that sends and compares raw bytes. It parses only the boundaries of MessagePack objects.
-struct RawClient {
-    socket: Box<dyn Socket>,
-    buffer: Vec<u8>,
-}
-
-impl RawClient {
-    fn new(socket: impl Socket + 'static) -> RawClient {
-        RawClient {
-            socket: Box::new(socket),
-            buffer: Vec::new(),
-        }
-    }
-
-    fn connect(agent: &Agent) -> RawClient {
-        let socket = TcpStream::connect(("127.0.0.1", agent.rpc_port())).expect("a connection");
-        socket
-            .set_read_timeout(Some(Duration::from_secs(30)))
-            .expect("a deadline");
-        let mut client = RawClient::new(socket);
-        client.handshake();
-        client
-    }
-
-    fn handshake(&mut self) {
-        self.send_hex("82a7436f6d6d616e64a968616e647368616b65a35365710181a756657273696f6e01");
-        self.expect("82a54572726f72a0a353657101");
-    }
-
-    fn send(&mut self, bytes: &[u8]) {
-        self.socket.write_all(bytes).expect("the request is taken");
-    }
-
-    fn send_hex(&mut self, hex: &str) {
-        self.send(&unhex(hex));
-    }
-
-    /// The next object's bytes.
-    fn read_object(&mut self) -> Vec<u8> {
-        let mut scan = scan(1 << 20);
-        loop {
-            if let Some(length) = scan.advance(&self.buffer).expect("well-formed") {
-                return self.buffer.drain(..length).collect();
-            }
-            let mut bytes = [0; 4096];
-            let count = self.socket.read(&mut bytes).expect("an answer");
-            assert!(count > 0, "the agent has closed the connection");
-            self.buffer.extend(&bytes[..count]);
-        }
-    }
-
-    /// The next record, header and body.
-    fn read_record(&mut self) -> Vec<u8> {
-        [self.read_object(), self.read_object()].concat()
-    }
-
-    /// Returns the next record that `wanted` accepts, skipping others.
-    fn read_until(&mut self, wanted: impl Fn(&[u8]) -> bool) -> Vec<u8> {
-        loop {
-            let record = self.read_record();
-            if wanted(&record) {
-                return record;
-            }
-        }
-    }
-
-    /// Expects exactly these bytes next.
-    #[track_caller]
-    fn expect(&mut self, hex: &str) {
-        let expected = unhex(hex);
-        let mut got = Vec::new();
-        while got.len() < expected.len() {
-            got.extend(self.read_object());
-        }
-        assert_eq!(
-            got.escape_ascii().to_string(),
-            expected.escape_ascii().to_string()
-        );
-    }
-
-    #[track_caller]
-    fn expect_error(&mut self, seq: u8, error: &str) {
-        let mut header = unhex("82a54572726f72");
-        match u8::try_from(error.len()).expect("a short text") {
-            length @ 0..32 => header.push(0xa0 | length),
-            length => header.extend([0xd9, length]),
-        }
-        header.extend(error.as_bytes());
-        header.extend(unhex("a3536571"));
-        header.push(seq);
-
-        // Log lines may come in between.
-        let got = loop {
-            let got = self.read_object();
-            if got.starts_with(&unhex("82a54572726f72a0a353657103")) && seq != 3 {
-                self.read_object();
-                continue;
-            }
-            break got;
-        };
-        assert_eq!(got.escape_ascii().to_string(), header.escape_ascii().to_string());
-    }
-
-    /// The next log line.
-    #[track_caller]
-    fn read_log_line(&mut self, seq: u8) -> String {
-        let record = self.read_record();
-        let header = [unhex("82a54572726f72a0a3536571"), vec![seq], unhex("81a34c6f67")].concat();
-        let text = record.strip_prefix(header.as_slice()).expect("a log record");
-        // The text follows a length of one or two bytes.
-        let start = text
-            .iter()
-            .position(|byte| byte.is_ascii_digit())
-            .expect("a time");
-        String::from_utf8(text[start..].to_vec()).expect("text")
-    }
-}
-
-/// A request's header.
-fn request(command: &str, seq: u8) -> Vec<u8> {
-    let length = 0xa0 | u8::try_from(command.len()).expect("a short name");
-    [
-        unhex("82a7436f6d6d616e64"),
-        vec![length],
-        command.into(),
-        unhex("a3536571"),
-        vec![seq],
-    ]
-    .concat()
-}
-
 fn contains(bytes: &[u8], part: &[u8]) -> bool {
     bytes.windows(part.len()).any(|window| window == part)
-}
-
-fn unhex(text: &str) -> Vec<u8> {
-    let digits: Vec<u8> = text.bytes().filter(|byte| !byte.is_ascii_whitespace()).collect();
-    digits
-        .chunks(2)
-        .map(|read_record| {
-            u8::from_str_radix(std::str::from_utf8(read_record).expect("hex"), 16).expect("hex")
-        })
-        .collect()
 }

@@ -1,8 +1,6 @@
 //! The runtime's `Driver` with a real node, in a cluster with a Serf agent.
 
 use std::net::SocketAddr;
-use std::process::{Child, Command as Program, Stdio};
-use std::time::{Duration, Instant};
 
 use fyrd_core::node::NodeConfig;
 use fyrd_core::serf::{Answer, Command, Event, JoinTarget, MemberStatus, Tags};
@@ -10,60 +8,13 @@ use fyrd_core::swim::profile::Profile;
 use fyrd_keys::Keyring;
 use fyrd_runtime::driver::{Driver, DriverConfig, Handle, Sockets, StopReason};
 
-use crate::support::{Kind, TIMEOUT};
+use crate::support::{Agent, AgentBuilder, KEY_32, Kind, until};
 
-const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
-
-/// A Serf agent that is killed on drop.
-struct Serf {
-    agent: Child,
-    gossip: SocketAddr,
-    rpc: SocketAddr,
-}
-
-impl Serf {
-    fn start(name: &str, flags: &[&str]) -> Serf {
-        let (gossip, rpc) = (free_addr(), free_addr());
-        let agent = Program::new(Kind::Serf.program())
-            .args(["agent", "-profile=local", &format!("-node={name}")])
-            .args([format!("-bind={gossip}"), format!("-rpc-addr={rpc}")])
-            .args(flags)
-            .stdout(Stdio::null())
-            .spawn()
-            .expect("serf starts");
-        let serf = Serf { agent, gossip, rpc };
-        until("the Serf agent answers", || serf.run(&["members"]).contains(name));
-        serf
-    }
-
-    fn run(&self, args: &[&str]) -> String {
-        let (command, rest) = args.split_first().unwrap();
-        let output = Program::new(Kind::Serf.program())
-            .arg(command)
-            .arg(format!("-rpc-addr={}", self.rpc))
-            .args(rest)
-            .output();
-        String::from_utf8(output.unwrap().stdout).unwrap()
-    }
-}
-
-impl Drop for Serf {
-    fn drop(&mut self) {
-        let _ = self.agent.kill();
-        let _ = self.agent.wait();
-    }
-}
-
-fn free_addr() -> SocketAddr {
-    SocketAddr::from(([127, 0, 0, 1], crate::support::port::Port::reserve_until_exit()))
-}
-
-fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let started_at = Instant::now();
-    while !holds() {
-        assert!(started_at.elapsed() < TIMEOUT, "{what}: not within {TIMEOUT:?}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+fn start_serf(name: &str, key: Option<&str>) -> Agent {
+    AgentBuilder::new(Kind::Serf, name)
+        .arg("-profile=local")
+        .key(key)
+        .start()
 }
 
 fn profile() -> Profile {
@@ -115,15 +66,14 @@ fn join(to: SocketAddr) -> Command {
 #[test]
 #[ignore = "tools"]
 fn a_driver_interoperates_with_serf() {
-    for key in [None, Some(KEY)] {
-        let encrypt = key.map(|key| format!("-encrypt={key}"));
-        let flags: Vec<&str> = encrypt.iter().map(String::as_str).collect();
-        let serf = Serf::start("serf", &flags);
+    for key in [None, Some(KEY_32)] {
+        let serf = start_serf("serf", key);
         let (handle, thread) = run_in_thread(key);
         let executor = runtime();
         let mut events = executor.block_on(handle.subscribe(1000)).unwrap();
 
-        let joined = executor.block_on(handle.command(join(serf.gossip))).unwrap();
+        let gossip = serf.address().parse().unwrap();
+        let joined = executor.block_on(handle.command(join(gossip))).unwrap();
         assert_eq!(
             joined,
             Answer::Joined {
@@ -132,7 +82,7 @@ fn a_driver_interoperates_with_serf() {
             }
         );
         until("Serf sees us", || {
-            let members = serf.run(&["members", "-status=alive"]);
+            let members = serf.cli(&["members", "-status=alive"]).stdout;
             members
                 .lines()
                 .any(|line| line.starts_with("fyrd ") && line.ends_with("role=test"))
@@ -144,7 +94,7 @@ fn a_driver_interoperates_with_serf() {
             .count();
         assert_eq!(alive, 2, "{members:?}");
 
-        serf.run(&["event", "-coalesce=false", "deploy", "v1"]);
+        serf.cli(&["event", "-coalesce=false", "deploy", "v1"]).success();
         until("the event comes", || {
             loop {
                 match events.try_recv() {
@@ -177,7 +127,7 @@ fn a_driver_interoperates_with_serf() {
             Ok(Answer::Done)
         );
         until("Serf sees us leave", || {
-            serf.run(&["members", "-status=left"]).starts_with("fyrd ")
+            serf.cli(&["members", "-status=left"]).stdout.starts_with("fyrd ")
         });
         executor.block_on(handle.stop());
         assert_eq!(thread.join().unwrap(), StopReason::Stopped);
@@ -199,9 +149,8 @@ fn a_driver_interoperates_with_serf() {
 #[test]
 #[ignore = "tools"]
 fn a_missing_or_wrong_key_is_reported_when_joining_real_serf() {
-    let encrypt = format!("-encrypt={KEY}");
-    let keyed = Serf::start("keyed", &[&encrypt]);
-    let plain = Serf::start("plain", &[]);
+    let keyed = start_serf("keyed", Some(KEY_32));
+    let plain = start_serf("plain", None);
     let cases = [
         (
             None,
@@ -209,7 +158,7 @@ fn a_missing_or_wrong_key_is_reported_when_joining_real_serf() {
             "Remote state is encrypted and encryption is not configured",
         ),
         (
-            Some(KEY),
+            Some(KEY_32),
             &plain,
             "Encryption is configured but remote state is not encrypted",
         ),
@@ -223,13 +172,16 @@ fn a_missing_or_wrong_key_is_reported_when_joining_real_serf() {
     for (key, serf, reason) in cases {
         let (handle, thread) = run_in_thread(key);
         let executor = runtime();
-        let answer = executor.block_on(handle.command(join(serf.gossip))).unwrap();
-        let errors = vec![(serf.gossip, reason.to_owned())];
+        let gossip = serf.address().parse().unwrap();
+        let answer = executor.block_on(handle.command(join(gossip))).unwrap();
+        let errors = vec![(gossip, reason.to_owned())];
         assert_eq!(answer, Answer::Joined { contacted: 0, errors });
 
         // In the other direction, Serf reports an encryption error too.
         let sockets = executor.block_on(handle.read(|node| node.members())).unwrap();
-        let output = serf.run(&["join", &format!("127.0.0.1:{}", sockets[0].port)]);
+        let output = serf
+            .cli(&["join", &format!("127.0.0.1:{}", sockets[0].port)])
+            .stdout;
         assert!(
             output.contains("encrypt") || output.contains("decrypt"),
             "{output}"
