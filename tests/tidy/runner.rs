@@ -9,6 +9,8 @@ struct Sandbox {
     directory: tempfile::TempDir,
     timeout: &'static str,
     is_ci: bool,
+    /// A tier for which the test binary lists no test.
+    empty_tier: &'static str,
 }
 
 impl Sandbox {
@@ -18,6 +20,7 @@ impl Sandbox {
             directory: tempfile::tempdir().expect("a directory"),
             timeout: "600",
             is_ci: false,
+            empty_tier: "",
         };
         let script = include_str!("../run").replacen("\nflaky=(", &format!("\nflaky=({flaky} "), 1);
         sandbox.write("tests/run", &script);
@@ -39,18 +42,30 @@ impl Sandbox {
         fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).expect("an own file");
     }
 
-    /// Gives the test binary one test, `a::races`, which runs this script and is ignored if there is a reason.
+    /// Gives the test binary the test `a::races`, which runs this script and is ignored if there is a reason. Each
+    /// other tier gets a test that passes.
     fn test(&self, reason: Option<&str>, script: &str) {
+        let line = |name: &str, reason: &str| format!("test {name} ... ignored{reason}\n");
+        let reason = reason.unwrap_or(", plain");
+        let mut tests = line("a::races", reason);
+        for tier in ["plain", "tools", "namespaces", "root", "wine", "slow"] {
+            let other = format!(", {tier}");
+            if tier != self.empty_tier && other != reason {
+                tests.push_str(&line(&format!("b::{tier}"), &other));
+            }
+        }
+        self.write("list", &tests);
+
         let program = format!(
-            "#!/bin/sh
+            r#"#!/bin/sh
+            names() {{ awk '{{ print $2 ": test" }}'; }}
             case $* in
-                --list*--ignored) ! {is_ignored} || echo 'a::races: test' ;;
-                --list*) echo 'a::races: test' ;;
-                *--include-ignored*) {script} ;;
-                *) echo 'test a::races ... ignored{reason}' ;;
-            esac",
-            is_ignored = reason.is_some(),
-            reason = reason.unwrap_or_default(),
+                --list*--ignored) grep -v plain list | names ;;
+                --list*) names <list ;;
+                *--include-ignored\ a::races) {script} ;;
+                *--include-ignored*) ;;
+                *) grep -v plain list ;;
+            esac"#
         );
         self.write("program", &program);
     }
@@ -62,6 +77,7 @@ impl Sandbox {
             .arg(self.directory.path().join("tests/run"))
             .args(arguments.split(' '))
             .env("CI", self.is_ci.to_string())
+            .env("TMPDIR", self.directory.path())
             .env("SECONDS", "6000")
             .env("PATH", format!("{}:{path}", self.directory.path().display()))
             .env("FYRD_TEST_TIMEOUT", self.timeout)
@@ -84,7 +100,7 @@ fn a_test_that_passes_only_alone_fails_the_run_unless_it_is_listed() {
     ] {
         let sandbox = Sandbox::new(flaky);
         sandbox.test(None, &format!("! mkdir tried && {passes_alone}"));
-        let (said, has_succeeded) = sandbox.run("agent");
+        let (said, has_succeeded) = sandbox.run("agent a::");
         assert_eq!(has_succeeded, succeeds, "{said}");
         assert_eq!(
             said.contains("passed alone: look for a race\nagent a::races\n"),
@@ -145,6 +161,64 @@ fn a_test_without_a_tier_fails_the_run() {
             "{reason}: {said}"
         );
     }
+}
+
+#[test]
+fn a_selected_test_without_a_result_fails_the_run() {
+    for script in [
+        // As on a full disk, the runner's own file stays empty.
+        "ln -sf /dev/null tmp.*/*.times; false",
+        "echo 'test result: ok. 0 passed; 0 failed; 0 ignored'",
+    ] {
+        let sandbox = Sandbox::new("");
+        sandbox.test(Some(", slow"), script);
+        let (said, succeeds) = sandbox.run("slow");
+        assert!(
+            !succeeds && said.contains("slow a::races has no result"),
+            "{said}"
+        );
+        assert!(said.ends_with("0 passed, 1 failed, 0 skipped\n"), "{said}");
+    }
+}
+
+#[test]
+fn a_failure_that_cannot_be_written_down_fails_the_run() {
+    let sandbox = Sandbox::new("");
+    sandbox.test(Some(", slow"), "ln -sf /dev/full tmp.*/failed; false");
+    let (said, succeeds) = sandbox.run("slow");
+    assert!(!succeeds, "{said}");
+}
+
+#[test]
+fn an_empty_tier_fails_only_the_kind_that_runs_it() {
+    for (tier, arguments, must_succeed) in [
+        ("slow", "slow", false),
+        ("root", "agent a::", false),
+        ("root", "slow", true),
+    ] {
+        let mut sandbox = Sandbox::new("");
+        sandbox.empty_tier = tier;
+        sandbox.test(None, "true");
+        let (said, succeeds) = sandbox.run(arguments);
+        assert_eq!(succeeds, must_succeed, "{said}");
+        assert_eq!(
+            said.contains(&format!("the tier {tier} lists no test")),
+            !must_succeed,
+            "{said}"
+        );
+    }
+}
+
+#[test]
+fn systems_checks_all_targets_for_both_windows_toolchains() {
+    let sandbox = Sandbox::new("");
+    sandbox.write("rustup", "#!/bin/sh\n");
+    sandbox.write("cargo", "#!/bin/sh\n! echo \"$*\" | grep -e --all-targets\n");
+    let (said, _) = sandbox.run("systems");
+    assert!(
+        said.contains("=== FAILED\nsystems x86_64-pc-windows-gnu\nsystems x86_64-pc-windows-msvc\n"),
+        "{said}"
+    );
 }
 
 #[test]
