@@ -3,8 +3,11 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
+use crate::support::disk::Disk;
+use crate::support::tier::Tier;
 use crate::support::{Agent, AgentBuilder, Kind, until, wait_all_alive, wait_for_statuses};
 
 /// An agent with the directory `handlers`.
@@ -400,4 +403,115 @@ fn runs_dropped_for_a_missing_directory_are_counted_and_logged_without_a_snapsho
 
     agent.wait_for_log("Dropping queued runs whose handler file is missing: 2 (");
     assert!(shows("done=1 failed=0 ended=0 dropped=2"));
+}
+
+#[test]
+fn header_lines_that_cannot_work_as_meant_are_logged_with_the_right_form() {
+    let cases = [
+        (
+            "fyrd-at: role=web  # not the databases",
+            "the comment would be matched literally; write role=web",
+        ),
+        (
+            "fyrd-of: role=db, site=north",
+            "the rest would be matched literally; write role=db",
+        ),
+        (
+            "fyrd-on: user:deploy # from CI",
+            "the comment would be matched literally; write user:deploy",
+        ),
+        (
+            "fyrd\u{2013}at: role=web",
+            "line 2 has fyrd-at; its dash is not an ASCII hyphen",
+        ),
+    ];
+    let mut builder = builder("a");
+    for (number, (line, _)) in cases.iter().enumerate() {
+        let name = format!("handlers/member-join.{number}");
+        builder = builder.with_file(&name, &format!("#!/bin/sh\n# {line}\n"));
+    }
+    let agent = builder.start();
+
+    agent.wait_for_log("/handlers: 4");
+    let listed = agent.cli(&["handlers", "list"]).stdout;
+    for (_, warning) in cases {
+        assert!(listed.contains(warning), "{warning}: {listed}");
+        agent.wait_for_log(warning);
+    }
+}
+
+/// The two files have the same path, inode number, size and timestamps.
+#[test]
+#[ignore = "root"]
+fn a_switch_between_images_with_fixed_timestamps_applies_the_new_header() {
+    Tier::Root.require();
+    let disk = Disk::new(1 << 20).expect("a mount namespace");
+    for version in ["old", "new"] {
+        let script = format!(
+            "set -e
+            mkdir {version}
+            printf '#!/bin/sh\\n# fyrd-on: user:{version}\\n' >{version}/handler
+            chmod 755 {version}/handler
+            mksquashfs {version} {version}.image -all-time 1
+            mount -o loop,ro {version}.image {version}"
+        );
+        disk.shell(&script).success();
+    }
+    disk.shell("ln -s old handlers").success();
+    let agent = AgentBuilder::new(Kind::Fyrd, "a")
+        .launcher(&disk.launcher())
+        .arg(format!("-handler-dir={}/handlers", disk.path().display()))
+        .start();
+
+    // The first switch can come before the agent has cached a header.
+    for version in ["new", "old"] {
+        disk.shell(&format!("ln -s {version} link && mv -T link handlers"))
+            .success();
+        until(&format!("the {version} header applies"), || {
+            agent
+                .cli(&["info"])
+                .success()
+                .contains(&format!("user:{version}"))
+        });
+    }
+}
+
+#[test]
+#[ignore = "root"]
+fn the_manuals_replacement_is_readable_despite_a_strict_umask() {
+    assert_replacement_is_readable("chmod -R 755 new-handlers; umask 027");
+}
+
+#[test]
+#[ignore = "root"]
+fn the_manuals_replacement_is_readable_although_the_copy_loses_its_group() {
+    assert_replacement_is_readable("chmod -R 750 new-handlers; chgrp -R nogroup new-handlers; umask 022");
+}
+
+/// Runs `preparation` and docs/handlers.md#replace-the-directory as root, and then a handler as another user.
+fn assert_replacement_is_readable(preparation: &str) {
+    Tier::Root.require();
+    let manual = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/handlers.md")).unwrap();
+    let (_, section) = manual.split_once("### Replace the directory").unwrap();
+    let (_, block) = section.split_once("```sh\n").unwrap();
+    let (recipe, _) = block.split_once("```").unwrap();
+
+    let directory = tempfile::tempdir().unwrap();
+    let recipe = recipe.replace("/etc/fyrd", directory.path().to_str().unwrap());
+    let script = format!(
+        "chmod 755 .
+        mkdir -p new-handlers/hooks
+        echo '#!/bin/sh' >new-handlers/hooks/user
+        {preparation}
+        touch new-handlers/user-disabled
+        {recipe}
+        setpriv --reuid=nobody --regid=nogroup --clear-groups handlers/hooks/user
+        test ! -x handlers/user-disabled"
+    );
+    let output = Command::new("sh")
+        .args(["-exc", &script])
+        .current_dir(&directory)
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
 }
