@@ -81,6 +81,8 @@ spec:
               containerPort: 7946
               protocol: UDP
           # A pod that uses more than it requests is evicted first. Add what your handlers need (docs/tuning.md#sizing).
+          # A full handler queue takes up to 150 MB, and again at the next start. Set handler_timeout, and keep any
+          # memory limit above that (docs/handlers.md#dropped-runs).
           resources:
             requests:
               cpu: 10m

@@ -85,6 +85,8 @@ spec:
             - name: http
               containerPort: 7380
           # A pod that uses more than it requests is evicted first. Add what your handlers need (docs/tuning.md#sizing).
+          # A full handler queue takes up to 150 MB, and again at the next start. Set handler_timeout, and keep any
+          # memory limit above that (docs/handlers.md#dropped-runs).
           resources:
             requests:
               cpu: 10m
