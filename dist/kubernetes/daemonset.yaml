@@ -8,7 +8,7 @@
 #     kubectl label namespace NAMESPACE pod-security.kubernetes.io/enforce=privileged
 #
 # A new pod has no snapshot, so it starts with the key in the secret. After each key rotation, put the current key there
-# (`fyrd keys list -print`), and replace the pods: kubectl rollout restart daemonset fyrd
+# (`fyrd keys export`), and replace the pods: kubectl rollout restart daemonset fyrd
 #
 # Build the image, and load it onto the nodes, or push it to your registry and change `image` below:
 #

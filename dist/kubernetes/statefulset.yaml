@@ -5,7 +5,7 @@
 #     kubectl apply -f statefulset.yaml
 #
 # After a key rotation, each volume keeps the new key for as long as the secret stays the same. Before you add replicas,
-# put the current key into the secret (`fyrd keys list -print`), and run: kubectl rollout restart statefulset fyrd
+# put the current key into the secret (`fyrd keys export`), and run: kubectl rollout restart statefulset fyrd
 #
 # Build the image, and load it onto the nodes, or push it to your registry and change `image` below:
 #
