@@ -92,6 +92,25 @@ fn an_old_leave_does_not_override_a_later_failure() {
 }
 
 #[test]
+fn a_host_that_hears_of_the_failure_but_not_of_the_return_spreads_no_leave() {
+    for seed in 0..10 {
+        let mut world = four_hosts(seed);
+        leave(&mut world, D);
+        world.net.links.partition(&[B], &[A, C, D]);
+        world.start(D);
+        world.run_for(secs(10));
+        world.crash(D);
+        assert!(world.run_until(secs(120), |world| world.all_see(&[A], D, MemberStatus::Failed)));
+
+        world.net.links.heal();
+        world.run_for(secs(2));
+        world.join(B, A);
+        world.run_for(secs(120));
+        assert!(world.all_see(&[A, C], D, MemberStatus::Failed), "seed {seed}");
+    }
+}
+
+#[test]
 fn a_disagreement_on_a_leave_causes_no_extra_push_pulls() {
     let mut world = after_missed_return(1, false, 200);
     assert!(world.all_see(&[B], D, MemberStatus::Left));

@@ -1,7 +1,10 @@
 //! Failure detection with real processes. `sim/tests/sim/refused_connections.rs` and `stalls.rs` check the timing, and
 //! that slow, partitioned, restarted or firewalled members are not declared failed.
 
+use std::net::UdpSocket;
 use std::time::{Duration, Instant};
+
+use fyrd_core::wire::Dead;
 
 use crate::support::{Agent, AgentBuilder, Kind, wait_all_alive};
 
@@ -45,6 +48,34 @@ fn refused_connections_mark_a_killed_agent_failed_and_serf_agrees() {
     wait_for_one_failure(&agents);
     let marked = |agent: &Agent| agent.log_count("as failed, its host refuses connections") > 0;
     assert!(agents.iter().any(marked), "a suspicion ran out first");
+}
+
+#[test]
+fn each_member_logs_one_reason_for_a_failure_and_none_for_a_leave() {
+    let mut agents = cluster(&[Kind::Fyrd; 5]);
+    agents[4].cli(&["leave"]).success();
+    agents[3].kill();
+    wait_for_one_failure(&agents[..3]);
+    for agent in &agents[..3] {
+        assert_eq!(agent.log_count("Marking n3 as failed"), 1, "{}", agent.log());
+        assert_eq!(agent.log_count("Marking n4"), 0, "{}", agent.log());
+    }
+}
+
+#[test]
+fn the_log_names_the_member_that_reported_a_failure_without_its_control_characters() {
+    let agents = cluster(&[Kind::Fyrd; 2]);
+    let dead = Dead {
+        incarnation: 100,
+        node: "n1",
+        from: "n2\n[ERR] \x1b[2J",
+    };
+    let mut packet = Vec::new();
+    dead.encode(&mut packet);
+    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+    socket.send_to(&packet, agents[0].address()).unwrap();
+
+    agents[0].wait_for_log(r"Marking n1 as failed, reported by n2\n[ERR] \x1b[2J");
 }
 
 /// The survivors stall periodically, as overloaded virtual machines do.

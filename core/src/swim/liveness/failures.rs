@@ -273,14 +273,22 @@ impl Liveness {
         let is_late = (state, gone) == (State::Dead, State::Left);
         if state.is_gone() && !is_late {
             // The member is gone already. Its record gets the incarnation of this death, so that no older
-            // alive message brings it back.
+            // alive message brings it back. It gets the state too: a push/pull would otherwise report an old
+            // leave with this incarnation, which overrides the failure on all peers.
             self.view.note_duplicate(cx, id);
-            if let Some(record) = self.view.members.get_mut(id) {
+            if let Some(record) = self.view.members.get_mut(id)
+                && incarnation > record.incarnation
+            {
                 record.incarnation = incarnation;
+                record.state = gone;
             }
             return;
         }
 
+        // If this node declares the failure, it has already logged the reason.
+        if gone == State::Dead && !cx.is_me(from) {
+            info!(target: "memberlist", "Marking {node} as failed, reported by {from}");
+        }
         self.note_outage(cx, id, gone);
         cx.measures.dead += 1;
         self.view.repair.note_change(cx.now);

@@ -231,6 +231,10 @@ fn alive_suspect_and_dead_messages_override_by_incarnation() {
         (Received::Dead(8), Some((L, 8))),
         (Received::Alive(8), Some((L, 8))),
         (Received::Alive(9), Some((A, 9))),
+        // The member has rejoined unnoticed, and then failed.
+        (Received::Left(9), Some((L, 9))),
+        (Received::Left(10), Some((L, 10))),
+        (Received::Dead(11), Some((D, 11))),
     ]
     .into_iter()
     .enumerate()
@@ -253,7 +257,7 @@ fn alive_suspect_and_dead_messages_override_by_incarnation() {
     }
 
     assert_eq!(env.joined, ["me", "b", "b", "b"]);
-    assert_eq!(env.gone, ["b", "b"]);
+    assert_eq!(env.gone, ["b", "b", "b"]);
 }
 
 /// After a failure it does.
