@@ -3,7 +3,7 @@
 use std::sync::PoisonError;
 use std::time::Duration;
 
-use fyrd_core::rotation::RETURN_WAIT;
+use fyrd_core::rotation::LIBRARY_REJOIN_WAIT;
 use fyrd_core::serf::keyring::{KeyBytes, KeyOp, KeyText};
 use fyrd_core::serf::{Answer, Command, KeyReport};
 use fyrd_keys::Key;
@@ -21,8 +21,8 @@ const RESTART_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// confirmed it, and can be repeated.
 ///
 /// A member that has left in the last two minutes may be restarting. A step waits up to 30 s for it; if it does not
-/// return, this step and later ones proceed without it. [`Agent::force_leave`] ends the wait, and removes a member that
-/// has failed permanently.
+/// return, this step and later ones proceed without it. [`Agent::force_leave`] on this agent ends the wait, and
+/// removes a member that has failed permanently.
 ///
 /// Members that are down are not asked, so **a rotation locks them out**. The check below catches only the failures
 /// that this agent has seen before the first step. Prefer `fyrd keys rotate`, which stops for any failed member.
@@ -128,13 +128,14 @@ impl<'a> Keys<'a> {
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner)
         };
-        let after = Some(*awaited_before());
+        let after = *awaited_before();
+        // A member that is missing since the start has no time, so only the first step waits for it.
         let is_awaited = move |node: &Node| {
             node.recently_left(clock::now())
-                .any(|name| node.since(name) >= after)
+                .any(|name| node.since(name).unwrap_or_default() >= after)
         };
 
-        while clock::now() < start + RETURN_WAIT
+        while clock::now() < start + LIBRARY_REJOIN_WAIT
             && agent
                 .with_stop_reason(agent.0.driver.read(is_awaited).await)
                 .await?

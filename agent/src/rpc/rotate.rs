@@ -100,7 +100,8 @@ pub struct RotateResponse {
     pub primary: RotationPrimary,
     /// With the cause `rival`, the name of the other leader if it is known. With `error`, the error.
     pub reason: String,
-    /// The `rejoin_wait` of the request. An older agent ignores that field, and omits this one.
+    /// For `start`: the rejoin wait that applies, in nanoseconds. An older agent omits it, or repeats that of the
+    /// request.
     pub rejoin_wait: u64,
     /// In the stage `remove`: the fingerprint of the key; empty if all old keys are removed at once.
     pub removes: String,

@@ -5,10 +5,11 @@
 //! runs it.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::{Effect, KeyringId, Node};
 use crate::serf::keyring::{KeyRestriction, KeyringResult, MissedPrimaryKeyChange};
-use crate::serf::{QueryKey, QueryOwner, QueryParams};
+use crate::serf::{QueryKey, QueryOwner, QueryParams, REJOIN_WAIT};
 use crate::time::Time;
 use crate::wire::rotation::Claim;
 use crate::wire::{Message, STREAM_MESSAGE_MAX, Scratch, StreamMessage, decode_datagram, decode_stream};
@@ -79,10 +80,15 @@ impl Node {
         self.output_hold.hold_datagrams_until_stored();
     }
 
-    /// The members that are listed as left, but may be restarting.
+    /// The members that have left within the default rejoin wait, and so may be rebooting.
     #[doc(hidden)]
     pub fn recently_left(&self, now: Time) -> impl Iterator<Item = &Arc<str>> {
-        self.serf.recently_left(now)
+        self.left_within(now, REJOIN_WAIT)
+    }
+
+    /// Like [`Node::recently_left`], for reboots that take up to `window`.
+    pub(crate) fn left_within(&self, now: Time, window: Duration) -> impl Iterator<Item = &Arc<str>> {
+        self.serf.left_within(now, window)
     }
 
     /// Evidence that this node or another member has missed a change of the primary key, if there is any.

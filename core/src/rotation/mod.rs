@@ -14,6 +14,7 @@
 //! | held-back key | an installed key that the node omits from key lists; meanwhile it refuses key queries |
 //! | withdrawal | removes the held-back key of an unfinished exclusive rotation from all members |
 //! | lease | a member's permission for one rotation at a time to change its keyring |
+//! | rejoin wait | the time for which a key change waits for a left member, which may be rebooting |
 //! | order | a request that is encrypted with the held-back key, which authenticates it |
 //!
 //! | file | subject |
@@ -49,19 +50,27 @@ use crate::time::Time;
 use follower::{Follower, Source};
 use leader::{Leader, RequestId};
 
-/// How long the library's key changes wait for a member that has just left, in case that member is restarting.
+/// The default rejoin wait of the key commands, and the longest one of `use` and `remove`.
 #[doc(hidden)]
-pub const RETURN_WAIT: Duration = Duration::from_secs(30);
+pub const REJOIN_WAIT: Duration = crate::serf::REJOIN_WAIT;
 
-/// The longest such wait, which is the default of the key commands.
+/// The rejoin wait of the library's key changes.
 #[doc(hidden)]
-pub const RETURN_WAIT_MAX: Duration = crate::serf::RESTART_GRACE_PERIOD;
+pub const LIBRARY_REJOIN_WAIT: Duration = Duration::from_secs(30);
+
+/// A released alias of [`LIBRARY_REJOIN_WAIT`].
+#[doc(hidden)]
+pub const RETURN_WAIT: Duration = LIBRARY_REJOIN_WAIT;
+
+/// A released alias of [`REJOIN_WAIT`].
+#[doc(hidden)]
+pub const RETURN_WAIT_MAX: Duration = REJOIN_WAIT;
 
 /// The time after the start of a key change from which a member that leaves is no longer given `rejoin_wait` to
 /// return. Otherwise the change would never finish in a cluster that keeps shrinking.
 #[doc(hidden)]
 pub fn rejoin_wait_cutoff(rejoin_wait: Duration) -> Duration {
-    REJOIN_WAIT_CUTOFF_MIN.max(2 * rejoin_wait)
+    REJOIN_WAIT_CUTOFF_MIN.max(rejoin_wait.saturating_mul(2))
 }
 
 const REJOIN_WAIT_CUTOFF_MIN: Duration = Duration::from_secs(60);

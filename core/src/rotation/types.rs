@@ -183,7 +183,8 @@ pub enum Plan {
     OrdinaryWithRejoinWait {
         /// Members that the rotation does not wait for while they are not alive.
         skip: BTreeSet<String>,
-        /// How long to wait for each such member. The wait ends two minutes after the leave at the latest.
+        /// How long to wait for each such member. The wait also ends once the member has been gone for
+        /// that long, and for at least two minutes.
         rejoin_wait: Duration,
     },
 }

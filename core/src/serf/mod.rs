@@ -50,7 +50,7 @@ pub use join::Refusal;
 pub use keys::{MAX_OPEN_QUERIES, host_keys};
 pub use limits::USER_EVENT_HARD_LIMIT;
 pub use members::{MAX_RECENT_INTENTS, coordinate};
-pub(crate) use members::{MemberEntry, Members, RESTART_GRACE_PERIOD};
+pub(crate) use members::{MemberEntry, Members, REJOIN_WAIT};
 pub(crate) use queries::QueryOwner;
 pub use queries::{CACHED_ANSWER_BYTES_MAX, MAX_OWN_QUERIES, PAST_DEADLINE};
 pub use responses::{PING_QUERY, STREAM_ANSWER_MAX};
@@ -162,7 +162,7 @@ impl Serf {
     pub fn new(config: NodeConfig, facts: Facts, memory: &Memory, now: Time) -> Self {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(config.seed);
         let coordinates = Coordinates::new(Xoshiro256PlusPlus::seed_from_u64(rng.random()));
-        let mut members = MemberList::new(coordinates, rng.random());
+        let mut members = MemberList::new(coordinates, rng.random(), now);
         members.restore_clock(memory.marks.member, config.left);
         let reconnect_interval = config.profile.serf.reconnect_interval;
         let dialer = Dialer::new(reconnect_interval, rng.random());

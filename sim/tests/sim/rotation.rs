@@ -539,8 +539,8 @@ fn a_failed_member_that_returns_does_not_count_as_restarting() {
 
 #[test]
 fn the_wait_for_a_member_that_has_left_is_limited() {
-    // The seconds since the leave, whether another member forces the leave after 5 s, and the duration.
-    for (age, is_forced, seconds) in [(0, false, 30), (0, true, 5), (121, false, 0)] {
+    // The seconds since the leave, whether the leader forces the leave after 5 s, and the duration.
+    for (age, is_forced, seconds) in [(0, false, 30), (60, false, 30), (0, true, 5), (121, false, 0)] {
         let (mut world, hosts) = cluster(13, 4);
         leave(&mut world, hosts[3]);
         world.run_for(Duration::from_secs(age));
@@ -550,7 +550,7 @@ fn the_wait_for_a_member_that_has_left_is_limited() {
             world.run_for(Duration::from_secs(5));
             let name = "n3".to_owned();
             let prune = false;
-            world.command(hosts[1], Command::ForceLeave { name, prune });
+            world.command(hosts[0], Command::ForceLeave { name, prune });
         }
 
         let end = await_outcome(&mut world, hosts[0]);
@@ -721,8 +721,13 @@ fn the_checker_detects_a_member_that_cannot_decrypt_its_peers() {
 }
 
 #[test]
-fn a_rotation_waits_for_a_rebooting_member_as_long_as_its_timeout_but_at_most_two_minutes() {
-    for (timeout, down_for, is_awaited) in [(30, 33, false), (120, 110, true), (600, 125, false)] {
+fn a_rotation_waits_for_a_rebooting_member_as_long_as_its_timeout() {
+    for (timeout, down_for, is_awaited) in [
+        (30, 33, false),
+        (120, 110, true),
+        (240, 150, true),
+        (240, 245, false),
+    ] {
         let (mut world, hosts) = cluster(1, 3);
         world.ask(hosts[2], Command::Leave);
         world.stop(hosts[2]);

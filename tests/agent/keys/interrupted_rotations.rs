@@ -140,6 +140,8 @@ fn the_key_of_an_interrupted_rotation_is_listed_and_can_be_removed() {
     keys_here(&n2, &["install"]).success();
     keys_here(&n2, &["remove", OTHER_KEY]).success();
     assert_eq!(keys(&n2), [KEY_32]);
+    // The force-leave above has ended the rejoin wait only on the host that ran it.
+    n2.cli(&["force-leave", "lost"]).success();
     n2.cli(&["keys", "rotate"]).success();
 }
 
@@ -329,4 +331,22 @@ fn check_exclusion_with_broken_disk(damage: &str, repair: &str) {
             .is_ok_and(|seen| seen.get("lead").is_some_and(|status| status == "alive"))
     });
     assert!(full.cli(&["keys", "token", "lost"]).stdout.contains("revoked"));
+}
+
+#[test]
+fn the_agent_confirms_its_rejoin_wait_even_if_that_is_over_two_minutes() {
+    const MINUTE: u64 = 60_000_000_000;
+    for (rejoin_wait, confirmed) in [(0, 4 * MINUTE), (MINUTE, MINUTE)] {
+        let lead = AgentBuilder::new(Kind::Fyrd, "lead").key(Some(KEY_32)).start();
+        with_clients(&lead, async |[mut client]| {
+            let start = RotateRequest {
+                action: RotateAction::Start,
+                timeout: 4 * MINUTE,
+                rejoin_wait,
+                ..RotateRequest::default()
+            };
+            let response = client.rotate(start).await.expect("an answer");
+            assert_eq!(response.rejoin_wait, confirmed);
+        });
+    }
 }

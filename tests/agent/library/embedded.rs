@@ -538,6 +538,41 @@ fn a_rotation_waits_only_once_for_a_member_that_stays_away() {
 }
 
 #[test]
+fn a_key_change_waits_for_a_member_that_left_while_this_agent_was_down() {
+    let ports = [(); 3].map(|()| Port::reserve());
+    let directory = tempfile::tempdir().unwrap();
+    let builder_on = |port, name| builder_on(port, name).key(Key::parse(KEY_16).unwrap());
+    let seed = block_on(builder_on(&ports[0], "seed").start()).unwrap();
+    let start = |port, name| {
+        let builder = builder_on(port, name).snapshot(directory.path().join(name));
+        block_on(builder.join([seed.address()]).start()).unwrap()
+    };
+    let b = start(&ports[2], "b");
+    let a = start(&ports[1], "a");
+    wait_for_status(&a, "b", MemberStatus::Alive);
+    block_on(a.leave()).unwrap();
+    block_on(b.leave()).unwrap();
+    wait_for_status(&seed, "b", MemberStatus::Left);
+
+    let a = start(&ports[1], "a");
+    let new = Key::parse(KEY_32).unwrap();
+    thread::scope(|scope| {
+        let (done, result) = std::sync::mpsc::channel();
+        let keys = a.keys();
+        scope.spawn(move || done.send(block_on(keys.install(&new))));
+        assert!(
+            result.recv_timeout(Duration::from_secs(3)).is_err(),
+            "it does not wait"
+        );
+
+        let b = start(&ports[2], "b");
+        result.recv().unwrap().unwrap();
+        let keys = block_on(b.keys().list()).unwrap();
+        assert!(keys.iter().all(|key| key.members == 3), "{keys:?}");
+    });
+}
+
+#[test]
 fn a_member_that_is_forced_to_leave_counts_for_no_quorum_and_delays_no_key_change() {
     let ports = [(); 4].map(|()| Port::reserve());
     let builder_on = |port, name| {

@@ -1,4 +1,4 @@
-//! The wait for members that have just left. They may be rebooting, and a key change would lock them out.
+//! The rejoin wait: members that have just left may be rebooting, and a key change would lock them out.
 //!
 //! `use` and `remove` wait here. In a rotation the agent waits, and the command only explains the delay.
 
@@ -9,7 +9,7 @@ use crate::go::printable::word;
 use crate::rpc::client::{Client, ClientError};
 use crate::rpc::stats;
 use crate::rpc::types::{RotateEvent, RotateResponse};
-use fyrd_core::rotation::{RETURN_WAIT_MAX, rejoin_wait_cutoff};
+use fyrd_core::rotation::{REJOIN_WAIT, rejoin_wait_cutoff};
 use fyrd_core::serf::MemberStatus;
 
 /// Waits until the agent reports no member as restarting, which it does for two minutes after a leave.
@@ -20,7 +20,7 @@ pub(super) async fn wait_for_restarting_members(
     timeout: Option<Duration>,
 ) -> Result<(), ClientError> {
     let end = Instant::now() + total_wait(timeout);
-    let mut notice = WaitNotice::new(timeout.unwrap_or(RETURN_WAIT_MAX));
+    let mut notice = WaitNotice::new(timeout.unwrap_or(REJOIN_WAIT));
     let mut last_shown = String::new();
 
     while Instant::now() < end
@@ -46,10 +46,11 @@ pub(super) struct WaitNotice {
 }
 
 impl WaitNotice {
-    /// `wait` applies unless the agent confirms another one.
+    /// `wait` applies unless the agent confirms another one. It is capped, because `use`, `remove` and older
+    /// agents never wait longer than [`REJOIN_WAIT`].
     pub fn new(wait: Duration) -> WaitNotice {
         WaitNotice {
-            wait,
+            wait: wait.min(REJOIN_WAIT),
             is_printed: false,
         }
     }
@@ -72,8 +73,8 @@ impl WaitNotice {
         self.is_printed = true;
         terminal.help(&format!(
             "Each member that has just left gets up to {} s to return. If it is gone for good, 'fyrd force-leave \
-             NAME' ends the wait.\n",
-            self.wait.min(RETURN_WAIT_MAX).as_secs_f64()
+             NAME' on this host ends the wait.\n",
+            self.wait.as_secs_f64()
         ));
     }
 }
@@ -82,8 +83,8 @@ impl WaitNotice {
 /// rotation does.
 fn total_wait(timeout: Option<Duration>) -> Duration {
     match timeout {
-        Some(timeout) => timeout.min(RETURN_WAIT_MAX),
-        None => rejoin_wait_cutoff(RETURN_WAIT_MAX) + RETURN_WAIT_MAX,
+        Some(timeout) => timeout.min(REJOIN_WAIT),
+        None => rejoin_wait_cutoff(REJOIN_WAIT) + REJOIN_WAIT,
     }
 }
 

@@ -21,8 +21,8 @@ use fyrd_keys::{Key, Keyring};
 
 use super::follower::{Follower, Interference};
 use super::{
-    Cause, Command, Context, Doubt, Doubts, JobId, NOTE_MAX, Plan, Primary, Progress, RETURN_WAIT_MAX,
-    RotationId, Stage, Step, Stop, report_progress,
+    Cause, Command, Context, Doubt, Doubts, JobId, NOTE_MAX, Plan, Primary, Progress, RotationId, Stage,
+    Step, Stop, report_progress,
 };
 use crate::serf::{KeyReport, QueryKey};
 use crate::time::Time;
@@ -267,7 +267,7 @@ impl Leader {
             in_flight: BTreeMap::new(),
             restarting_members: BTreeSet::new(),
             rejoin_deadlines: BTreeMap::new(),
-            rejoin_wait: rejoin_wait.min(RETURN_WAIT_MAX),
+            rejoin_wait,
             members_version: None,
             timeout,
             started_at: cx.now,

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::requests::PendingRequest;
 use super::{Kind, Leader, Task};
-use crate::rotation::{Context, Doubt, LEASE, Primary, rejoin_wait_cutoff};
+use crate::rotation::{Context, Doubt, LEASE, Primary, REJOIN_WAIT, rejoin_wait_cutoff};
 use crate::serf::MemberStatus;
 use crate::serf::keyring::KeyBytes;
 use crate::time::Time;
@@ -225,7 +225,9 @@ impl Leader {
             return false;
         }
 
-        let left: BTreeSet<&Arc<str>> = cx.node.recently_left(cx.now).collect();
+        // A short wait still applies to a member that left earlier, because its reboot may be about to end.
+        let window = self.rejoin_wait.max(REJOIN_WAIT);
+        let left: BTreeSet<&Arc<str>> = cx.node.left_within(cx.now, window).collect();
         // A member that returns and leaves again gets a new wait.
         self.rejoin_deadlines.retain(|name, _| left.contains(name));
 

@@ -10,6 +10,7 @@ pub mod host_keys;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 pub use changes::MAX_OPEN_QUERIES;
 
@@ -65,8 +66,8 @@ impl Serf {
         std::mem::replace(&mut self.cx.missed_primary_key_change, missed)
     }
 
-    pub(crate) fn recently_left(&self, now: Time) -> impl Iterator<Item = &Arc<str>> {
-        self.members.recently_left(now)
+    pub(crate) fn left_within(&self, now: Time, window: Duration) -> impl Iterator<Item = &Arc<str>> {
+        self.members.left_within(now, window)
     }
 
     /// The rotation that has sent a pending key query, if any.

@@ -97,7 +97,7 @@ impl MemberList {
     pub fn announce_leave(&mut self, cx: &mut Context, node: &str, prune: bool, token: Token) -> bool {
         let ltime = self.clock.stamp();
         let intent = LeaveIntent { ltime, node, prune };
-        self.stop_awaiting_leave_intent(node);
+        self.end_rejoin_wait(node);
         self.handle_leave(cx, &intent);
         let is_heard = self.has_peers(cx);
         if is_heard {
@@ -149,8 +149,6 @@ impl MemberList {
             return false;
         }
 
-        self.forget_recent_leave(node);
-        self.stop_awaiting_leave_intent(node);
         self.apply_leave_intent(cx, id, ltime);
         if prune {
             erase_once_gone(cx, self, id, ltime);
@@ -221,7 +219,6 @@ impl MemberList {
         if !cx.is_leaving && cx.is_me(node) {
             self.announce_join(cx);
         } else {
-            self.stop_awaiting_leave_intent(node);
             self.apply_leave_intent(cx, id, ltime);
         }
     }

@@ -16,6 +16,8 @@ impl MemberList {
         };
 
         entry.status_ltime = ltime;
+        // The intent refutes any `force-leave`, so the member's next leave may be a reboot.
+        self.forced_here.remove(name);
         // The member has rejoined while this node was offline, so its stored join time no longer applies.
         if self
             .alive_in_last_run

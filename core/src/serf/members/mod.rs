@@ -13,6 +13,7 @@
 //! | lost | reaped after at least half of the cluster failed, and still dialled |
 //! | inherited failure | one that a peer has reported, of a member that this node does not list |
 //! | unconfirmed return | gone, then reported alive by peers; the join event waits until the member answers |
+//! | rejoin wait | the time for which a key change waits for a left member, which may be rebooting |
 
 pub mod coordinate;
 mod inherited;
@@ -20,11 +21,12 @@ mod intent_gossip;
 mod intent_status;
 mod lost;
 mod reaping;
+mod rejoin_wait;
 mod restart;
 mod status;
 mod unlisted;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,7 +48,8 @@ use crate::wire::near::{address_near, may_have_near_address};
 use coordinate::Coordinates;
 use inherited::InheritedFailures;
 use lost::LostMembers;
-pub(crate) use status::RESTART_GRACE_PERIOD;
+pub(crate) use rejoin_wait::REJOIN_WAIT;
+use status::UnconfirmedReturn;
 
 /// The maximum number of buffered join and leave intents for members that are not listed yet.
 pub const MAX_RECENT_INTENTS: usize = 1 << 14;
@@ -166,11 +169,13 @@ pub(super) struct MemberList {
     /// The failed and left members, each with the time at which it failed or left. This index avoids a scan
     /// of all members.
     gone_since: BTreeMap<MemberId, Time>,
-    /// The members that have recently left gracefully and may be restarting. `force-leave` removes one.
-    recent_leaves: VecDeque<status::RecentLeave>,
-    /// Failed or left members that peers report as alive again, but that have not answered this node yet. The
-    /// value is the previous entry, which users still see.
-    unconfirmed_returns: BTreeMap<MemberId, MemberEntry>,
+    /// The members for which `force-leave` has run on this node, until they rejoin or refute it. They get no
+    /// rejoin wait.
+    forced_here: BTreeSet<Arc<str>>,
+    /// Failed or left members that peers report as alive again, but that have not answered this node yet.
+    unconfirmed_returns: BTreeMap<MemberId, UnconfirmedReturn>,
+    /// The start of this run.
+    started_at: Time,
     is_isolated: bool,
     /// The members whose last failure was declared during this node's present or last isolation.
     failed_in_isolation: BTreeSet<MemberId>,
@@ -197,14 +202,15 @@ pub(super) struct MemberList {
 }
 
 impl MemberList {
-    pub fn new(coordinates: Coordinates, seed: u64) -> MemberList {
+    pub fn new(coordinates: Coordinates, seed: u64, now: Time) -> MemberList {
         MemberList {
             table: Members::new(seed),
             clock: LamportClock::from_time(0),
             must_announce_return: false,
             gone_since: BTreeMap::new(),
-            recent_leaves: VecDeque::new(),
+            forced_here: BTreeSet::new(),
             unconfirmed_returns: BTreeMap::new(),
+            started_at: now,
             is_isolated: false,
             failed_in_isolation: BTreeSet::new(),
             has_partition_healed: false,
@@ -273,14 +279,14 @@ impl MemberList {
     /// counts with its previous status.
     pub fn count_gone(&self, status: MemberStatus) -> usize {
         let gone = self.gone_since.keys().filter_map(|&id| self.table.get(id));
-        let entries = gone.chain(self.unconfirmed_returns.values());
+        let entries = gone.chain(self.unconfirmed_returns.values().map(|known| &known.entry));
         entries.filter(|entry| entry.status == status).count()
     }
 
     /// All members, sorted by name. A member whose return is unconfirmed has its previous status.
     pub fn sorted_members(&self) -> Vec<Arc<Member>> {
         let shown = self.table.iter().map(|(id, entry)| {
-            let known = self.unconfirmed_returns.get(&id).unwrap_or(entry);
+            let known = self.entry_before_return(id).unwrap_or(entry);
             MemberEntry::member_with_status(&entry.facts, known.status)
         });
         let mut members: Vec<_> = shown.collect();
@@ -386,6 +392,11 @@ impl MemberList {
                 Timer::ExpireMissingMembers,
             );
         }
+    }
+
+    /// The previous entry of a member whose return is unconfirmed.
+    fn entry_before_return(&self, id: MemberId) -> Option<&MemberEntry> {
+        self.unconfirmed_returns.get(&id).map(|known| &known.entry)
     }
 
     /// Requests a snapshot record for a member, unless it is this node.

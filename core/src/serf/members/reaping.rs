@@ -77,6 +77,7 @@ impl MemberList {
         } else {
             info!(target: "serf", "EventMemberReap: {name}");
         }
+        self.forced_here.remove(name);
         self.coordinates.forget(name);
         cx.emit_record(|| Record::ForgetMember(Arc::clone(name)));
     }

@@ -121,13 +121,16 @@ impl MemberList {
     /// [`MemberList::expire_missing_members`] would give them now. Those whose failure a peer has reported
     /// are excluded.
     pub fn presumed_gone(&self) -> Vec<Arc<Member>> {
-        let member = |record: &MemberRecord| {
-            MemberEntry::member_with_status(&record.facts, self.presumed_status(record).0)
-        };
+        self.presumed_statuses()
+            .map(|(facts, status)| MemberEntry::member_with_status(facts, status))
+            .collect()
+    }
+
+    /// Like [`MemberList::presumed_gone`], without copying the members.
+    pub(super) fn presumed_statuses(&self) -> impl Iterator<Item = (&Arc<Facts>, MemberStatus)> {
         self.missing_since_restart()
             .filter(|record| !self.inherited_failures.is_unresolved(&record.facts.name))
-            .map(member)
-            .collect()
+            .map(|record| (&record.facts, self.presumed_status(record).0))
     }
 
     /// Whether a missing member has left or failed, with the Lamport time of its last intent.

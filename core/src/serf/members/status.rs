@@ -4,7 +4,6 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use tracing::{debug, info};
 
@@ -14,16 +13,12 @@ use crate::serf::types::{MemberEventKind, MemberStatus};
 use crate::swim::members::{Facts, State};
 use crate::time::Time;
 
-/// The time after a leave in which a member may be only restarting.
-pub(crate) const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(120);
-
-/// A graceful leave within the last [`RESTART_GRACE_PERIOD`].
+/// The state of a gone member before peers reported it as alive.
 #[derive(Debug)]
-pub(super) struct RecentLeave {
-    name: Arc<str>,
-    at: Time,
-    /// True if the member's dead message has overtaken its leave intent, which has not arrived yet.
-    awaits_intent: bool,
+pub(super) struct UnconfirmedReturn {
+    /// The previous entry, which users still see.
+    pub entry: MemberEntry,
+    gone_since: Time,
 }
 
 impl MemberList {
@@ -39,18 +34,22 @@ impl MemberList {
 
         let mut must_answer = false;
         let id = if let Some(id) = self.table.find(&facts.name) {
+            let gone_since = self.gone_since.remove(&id).unwrap_or(cx.now);
             if let Some(entry) = self.table.get_mut(id) {
                 // A peer that was partitioned may still report the node's state from before its leave.
                 let has_left = entry.status == MemberStatus::Left && !is_restarted;
                 must_answer = has_left || entry.status == MemberStatus::Failed;
                 if must_answer {
-                    self.unconfirmed_returns.insert(id, entry.clone());
+                    let known = UnconfirmedReturn {
+                        entry: entry.clone(),
+                        gone_since,
+                    };
+                    self.unconfirmed_returns.insert(id, known);
                 }
                 entry.facts = Arc::clone(facts);
                 entry.status = MemberStatus::Alive;
                 entry.joined_at_secs = joined_at_secs;
             }
-            self.gone_since.remove(&id);
             id
         } else {
             let intent = self.buffered_intents.get(&*facts.name);
@@ -82,6 +81,7 @@ impl MemberList {
         if must_answer {
             debug!(target: "serf", "{} is reported alive; waiting for it to answer", facts.name);
         } else {
+            self.forced_here.remove(&facts.name);
             self.log_and_emit_event(cx, MemberEventKind::Join, id, "");
         }
         must_answer
@@ -101,6 +101,7 @@ impl MemberList {
         let id = self.table.find(&facts.name);
         if let Some(id) = id.filter(|id| self.unconfirmed_returns.remove(id).is_some()) {
             self.changes_outside_table += 1;
+            self.forced_here.remove(&facts.name);
             self.log_and_emit_event(cx, MemberEventKind::Join, id, "");
         }
     }
@@ -119,7 +120,7 @@ impl MemberList {
         };
 
         let known = self.unconfirmed_returns.remove(&id);
-        let is_known_as = |status| known.as_ref().is_some_and(|known| known.status == status);
+        let is_known_as = |status| known.as_ref().is_some_and(|known| known.entry.status == status);
         let intent = self.buffered_intents.get(&*facts.name);
         let left_before =
             intent.is_some_and(|intent| intent.is_leave_complete && intent.supersedes(entry.status_ltime));
@@ -139,32 +140,24 @@ impl MemberList {
             }
             (Alive, _) => (Failed, Some(MemberEventKind::Failed)),
         };
-        if let Some(known) = known.filter(|known| known.status == Left) {
-            entry.facts = known.facts;
-            entry.joined_at_secs = known.joined_at_secs;
+        let mut gone_since = cx.now;
+        if let Some(known) = known.filter(|known| known.entry.status == Left) {
+            entry.facts = known.entry.facts;
+            entry.joined_at_secs = known.entry.joined_at_secs;
             // With the time of a later join, the old leave would override the failure that peers have seen.
             if entry.status == Alive && gone != State::Left {
-                entry.status_ltime = known.status_ltime;
+                entry.status_ltime = known.entry.status_ltime;
+            }
+            // A stale report must not restart the rejoin wait, but a second leave does.
+            if entry.status_ltime == known.entry.status_ltime {
+                gone_since = known.gone_since;
             }
         }
 
         if !entry.is_gone() {
-            self.gone_since.insert(id, cx.now);
+            self.gone_since.insert(id, gone_since);
         }
-        let awaits_intent = entry.status != Leaving;
         entry.status = status;
-        if kind.is_some() && gone == State::Left {
-            while self
-                .recent_leaves
-                .pop_front_if(|leave| cx.now.since(leave.at) >= RESTART_GRACE_PERIOD)
-                .is_some()
-            {}
-            self.recent_leaves.push_back(RecentLeave {
-                name: Arc::clone(&facts.name),
-                at: cx.now,
-                awaits_intent,
-            });
-        }
         if !self.is_isolated {
             self.changes_without_event += u64::from(self.failed_in_isolation.remove(&id));
         } else if kind == Some(MemberEventKind::Failed) {
@@ -206,39 +199,9 @@ impl MemberList {
             }
         };
         let ids = self.failed_in_isolation.iter();
-        let shown = ids.filter_map(|id| self.unconfirmed_returns.get(id).or(listed(*id)));
+        let shown = ids.filter_map(|id| self.entry_before_return(*id).or(listed(*id)));
         let failed = shown.filter(|entry| entry.status == MemberStatus::Failed);
         failed.map(|entry| Arc::clone(&entry.facts.name)).collect()
-    }
-
-    /// The members that are listed as left, but may be restarting: they have left gracefully within
-    /// [`RESTART_GRACE_PERIOD`], or are reported alive and have not answered yet. A name may repeat.
-    pub fn recently_left(&self, now: Time) -> impl Iterator<Item = &Arc<str>> {
-        let recent = self
-            .recent_leaves
-            .iter()
-            .filter(move |leave| now.since(leave.at) < RESTART_GRACE_PERIOD);
-        let names = recent.map(|leave| &leave.name);
-        let away = names.filter(|name| self.status_of(name) == Some(MemberStatus::Left));
-        let unannounced = self.unconfirmed_returns.values();
-        let returning = unannounced.filter(|known| known.status == MemberStatus::Left);
-        away.chain(returning.map(|known| &known.facts.name))
-    }
-
-    /// Stops treating a left member as restarting, because a new leave intent for it comes from `force-leave`.
-    /// The exception is the member's own intent, if that is late.
-    pub fn forget_recent_leave(&mut self, name: &str) {
-        self.recent_leaves
-            .retain(|leave| *leave.name != *name || leave.awaits_intent);
-    }
-
-    /// Records that any further leave intent for this member is not its own.
-    pub fn stop_awaiting_leave_intent(&mut self, name: &str) {
-        for leave in &mut self.recent_leaves {
-            if *leave.name == *name {
-                leave.awaits_intent = false;
-            }
-        }
     }
 
     /// Updates the tags or the address of a live member, and emits the update event.

@@ -2,6 +2,7 @@
 
 mod failures;
 mod intents;
+mod rejoin_wait;
 mod restart;
 mod status;
 
@@ -93,4 +94,10 @@ fn changes_version(node: &mut TestNode, input: impl FnOnce(&mut TestNode)) -> bo
     let before = node.serf.members_version();
     input(node);
     node.serf.members_version() > before
+}
+
+/// The members that get the default rejoin wait.
+fn recently_left(node: &TestNode) -> Vec<String> {
+    let names = node.serf.left_within(node.now, super::REJOIN_WAIT);
+    names.map(ToString::to_string).collect()
 }

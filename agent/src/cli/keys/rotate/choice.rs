@@ -10,7 +10,7 @@ use super::super::super::Failure;
 use super::super::super::flags::Flags;
 use super::super::survey::{Survey, display_name};
 use super::super::{offline, progress};
-use fyrd_core::rotation::RETURN_WAIT_MAX;
+use fyrd_core::rotation::REJOIN_WAIT;
 use fyrd_runtime::problem::Problem;
 
 /// The options of a rotation, from the command line.
@@ -55,7 +55,7 @@ impl Options {
     /// How long to wait for a member that has just left; `None` if the step timeout applies. It does with
     /// `-offline`: in such a fleet, another host is likely to fail during a long wait, which stops the rotation.
     pub fn rejoin_wait(&self) -> Option<Duration> {
-        (self.timeout.is_none() && self.offline.is_none()).then_some(RETURN_WAIT_MAX)
+        (self.timeout.is_none() && self.offline.is_none()).then_some(REJOIN_WAIT)
     }
 }
 

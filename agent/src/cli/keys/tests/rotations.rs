@@ -323,6 +323,7 @@ fn rotation_states_once_how_long_the_agent_waits_for_members_that_have_left() {
         ("", 0, 30),
         ("-timeout=5s", 0, 5),
         ("-timeout=1h", 0, 120),
+        ("-timeout=1h", 3600, 3600),
     ] {
         let mut agent = rotation_leader(&[K1]);
         agent.rotation_responses[0].rejoin_wait = confirmed * NANOS_PER_SECOND;

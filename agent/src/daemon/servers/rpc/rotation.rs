@@ -46,16 +46,18 @@ pub(super) async fn rotate(
     let hosts = agent.0.host_keys.as_ref();
     let timeout = Duration::from_nanos(request.timeout);
     let members = request.members.iter().cloned().collect();
+    let mut rejoin_wait = 0;
 
     let command = match request.action {
         RotateAction::Start => {
             info!(target: "agent", "Initiating key rotation");
-            let plan = match request.rejoin_wait {
-                0 => Plan::Ordinary { skip: members },
-                nanos => Plan::OrdinaryWithRejoinWait {
-                    skip: members,
-                    rejoin_wait: Duration::from_nanos(nanos),
-                },
+            rejoin_wait = match request.rejoin_wait {
+                0 => request.timeout,
+                nanos => nanos,
+            };
+            let plan = Plan::OrdinaryWithRejoinWait {
+                skip: members,
+                rejoin_wait: Duration::from_nanos(rejoin_wait),
             };
             *slot = None;
             *slot = Some(Rotation::start(driver, hosts, plan, timeout).await?);
@@ -127,7 +129,7 @@ pub(super) async fn rotate(
         .await?
         .map(progress_response)
         .unwrap_or_default();
-    response.rejoin_wait = request.rejoin_wait;
+    response.rejoin_wait = rejoin_wait;
     if let (RotateEvent::Done, Ok(leading)) = (response.event, rotation.new_key()) {
         response.key = leading.key.to_text();
     }

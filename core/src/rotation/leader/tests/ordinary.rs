@@ -717,3 +717,8 @@ fn a_member_on_the_skip_list_leaves_the_rotation_when_it_fails() {
     assert!(matches!(cluster.last_progress(), Progress::Surveyed(report) if report.nodes == 2));
     assert!(cluster.a.manager.leader.unwrap().in_flight.is_empty());
 }
+
+#[test]
+fn the_longest_rejoin_wait_does_not_overflow() {
+    assert_eq!(crate::rotation::rejoin_wait_cutoff(Duration::MAX), Duration::MAX);
+}

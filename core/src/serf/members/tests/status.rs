@@ -5,13 +5,6 @@ use crate::bounds::MAX_MEMBERS;
 use crate::serf::Serf;
 use crate::serf::testing::facts_at;
 
-fn recently_left(node: &TestNode) -> Vec<String> {
-    node.serf
-        .recently_left(node.now)
-        .map(ToString::to_string)
-        .collect()
-}
-
 fn unconfirmed_failures(node: &TestNode) -> Vec<String> {
     let names = node.serf.unconfirmed_failures();
     names.iter().map(ToString::to_string).collect()
@@ -89,23 +82,6 @@ fn a_member_that_fails_again_before_it_answers_causes_no_event() {
 }
 
 #[test]
-fn a_members_own_late_leave_intent_is_not_taken_for_a_force_leave() {
-    let mut node = cluster(&["a", "b", "c"]);
-    node.leave_intent("a", 1);
-    for name in ["a", "b", "c"] {
-        node.left(name);
-    }
-    node.leave_intent("b", 2);
-    node.push_pull(state_with_left("c", 3));
-    assert_eq!(recently_left(&node), ["a", "b", "c"]);
-
-    for name in ["a", "b", "c"] {
-        node.leave_intent(name, 4);
-    }
-    assert_eq!(recently_left(&node), [""; 0]);
-}
-
-#[test]
 fn a_stale_report_about_a_left_member_changes_nothing() {
     let mut node = cluster(&["a"]);
     node.left("a");
@@ -146,32 +122,6 @@ fn an_unconfirmed_return_keeps_the_time_of_the_old_leave_unless_the_member_leave
         node.dead("a");
     };
     assert_eq!(stored_ltime(force_leave), 7);
-}
-
-#[test]
-fn a_member_counts_as_restarting_for_two_minutes_after_a_graceful_leave() {
-    let mut node = cluster(&["a", "b", "c", "d", "e"]);
-    node.left("a");
-    node.wait(secs(60));
-    for name in ["b", "c", "d"] {
-        node.left(name);
-    }
-    node.leave_intent("e", 1);
-    node.dead("e");
-    assert_eq!(recently_left(&node), ["a", "b", "c", "d"]);
-
-    node.serf.force_leave(node.now, "c", false, Token(1));
-    node.serf.member_joined(node.now, &facts_of("d"), true);
-    node.wait(secs(59));
-    assert_eq!(recently_left(&node), ["a", "b"]);
-    node.wait(secs(1));
-    assert_eq!(recently_left(&node), ["b"]);
-    node.left("d");
-    assert_eq!(
-        node.serf.members.recent_leaves.len(),
-        3,
-        "the leave of a is dropped"
-    );
 }
 
 /// Other updates of a member do emit one.
