@@ -3,7 +3,8 @@
 //!
 //! One seed is one world and one run of it ([`run`]). First the cluster forms. Then random faults and load are injected
 //! for a while. Then the faults end, and the cluster has time to heal. Finally, in a network that loses nothing, there
-//! is some more load, and the key rotation begins or continues. In some worlds, a host is then stolen.
+//! is some more load, and the key rotation begins or continues. In some worlds, a host is then stolen. In the other
+//! encrypted ones, hosts reboot during a further rotation.
 
 mod encryption;
 mod events;
@@ -12,6 +13,7 @@ mod journal;
 mod manual_joins;
 mod networks;
 mod plan;
+mod reboots;
 mod rotation;
 mod setup;
 mod theft;
@@ -164,6 +166,7 @@ impl Run {
         self.finish_rotation();
         self.change_networks();
         self.steal_a_host();
+        self.rotate_during_reboots();
         self.outcome()
     }
 

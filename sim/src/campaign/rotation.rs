@@ -12,7 +12,7 @@ use super::plan::KEYS;
 use super::{Role, Run};
 use crate::check::Finding;
 use crate::{HostId, Power};
-use fyrd_core::rotation::{LEASE, Plan};
+use fyrd_core::rotation::{LEASE, Plan, REJOIN_WAIT};
 
 /// The new key of the second operator.
 pub(super) const SECOND_OPERATOR_KEY: &str = "QEFCQ0RFRkdISUpLTE1OTw==";
@@ -154,12 +154,22 @@ impl Run {
         self.world.host(host).keys.led.iter().any(|led| led.is_running())
     }
 
-    fn start_rotation(&mut self, leader: HostId, new: Key, skip: BTreeSet<String>, least_members: usize) {
+    /// Starts a rotation as `fyrd keys rotate` does with default flags.
+    pub(super) fn start_rotation(
+        &mut self,
+        leader: HostId,
+        new: Key,
+        skip: BTreeSet<String>,
+        least_members: usize,
+    ) {
         self.log(format!("{} rotates the key", self.world.host(leader).name()));
         self.rotation.has_begun = true;
-        self.world.rotate(leader, Plan::Ordinary { skip }, new, |led| {
-            led.least_members = least_members
-        });
+        let plan = Plan::OrdinaryWithRejoinWait {
+            skip,
+            rejoin_wait: REJOIN_WAIT,
+        };
+        self.world
+            .rotate(leader, plan, new, |led| led.least_members = least_members);
     }
 
     /// Marks the rotation complete and returns true if these hosts all have only the same new key. Hosts added later

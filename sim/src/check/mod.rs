@@ -36,7 +36,7 @@ pub use host_keys::KnowHostKeys;
 pub use members::{DeadFail, LivingStay, NoFalseFailure, ViewsAgree};
 pub use order::InOrder;
 pub use queries::QueriesComplete;
-pub use rotation::{QuietRotation, Readable};
+pub use rotation::{QuietRotation, Readable, SurvivesReboot};
 pub use secrecy::Sealed;
 pub use stored::{HandledOnce, KeepsWord, Recorded};
 pub use theft::{HandWins, TrueSuccess};

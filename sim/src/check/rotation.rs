@@ -1,9 +1,12 @@
 //! Checks that a key rotation locks no member out, causes no suspicion and loses no packet.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use fyrd_keys::{Fingerprint, Keyring};
 
 use super::{Checker, Sight};
 use crate::{HostId, Power};
+use fyrd_core::rotation::REJOIN_WAIT;
 use fyrd_core::time::Time;
 
 /// Promises that without a thief, the remaining members can always decrypt each other's messages: each has the primary
@@ -47,6 +50,51 @@ impl Checker for Readable {
                     "{} cannot read {}",
                     sight.name(*reader),
                     sight.name(*writer)
+                ));
+            }
+        }
+    }
+}
+
+/// Promises that a host that leaves, and starts again within the default rejoin wait, has the primary key of all members.
+/// The world must stay within the limits in docs/internals/keyring.md#members-that-have-just-left.
+#[derive(Debug, Default)]
+pub struct SurvivesReboot {
+    left_at: BTreeMap<HostId, Time>,
+    /// The hosts that have returned in time from their last leave.
+    rebooted: BTreeSet<HostId>,
+}
+
+impl Checker for SurvivesReboot {
+    fn promise(&self) -> &'static str {
+        "a short reboot locks no host out"
+    }
+
+    fn look(&mut self, sight: &Sight<'_>, report: &mut Vec<String>) {
+        for id in sight.world.hosts() {
+            if sight.standing(id).departed {
+                self.left_at.entry(id).or_insert(sight.now);
+                self.rebooted.remove(&id);
+            } else if let Some(left_at) = self.left_at.remove(&id)
+                && sight.now.since(left_at) < REJOIN_WAIT
+            {
+                self.rebooted.insert(id);
+                sight.count(1);
+            }
+        }
+
+        let keyring = |id| sight.world.host(id).keyring();
+        for &id in &self.rebooted {
+            let Some(own) = keyring(id) else {
+                continue;
+            };
+            let is_unreadable =
+                |other: &HostId| keyring(*other).is_some_and(|ring| !own.contains(ring.primary()));
+            if let Some(other) = sight.citizens().find(is_unreadable) {
+                report.push(format!(
+                    "{} lacks the key of {}",
+                    sight.name(id),
+                    sight.name(other)
                 ));
             }
         }

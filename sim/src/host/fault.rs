@@ -18,6 +18,7 @@ use fyrd_core::endpoint::Output;
 use fyrd_core::envelope::Envelope;
 use fyrd_core::node::memory::Record;
 use fyrd_core::node::{Effect, Input, LocalAddress, StoreNews};
+use fyrd_core::rotation::Plan;
 use fyrd_core::serf::Event;
 use fyrd_core::wire::{
     Ack, Alive, Message, PushNodeState, Scratch, StreamDecoder, StreamMessage, decode_datagram,
@@ -78,6 +79,8 @@ pub enum Fault {
     InventAddress(HostId),
     /// From its next start on, the host stamps its events at once, even before it has joined.
     SendBeforeJoin(HostId),
+    /// A rotation that the host leads does not wait for members that have just left.
+    SkipRejoinWait(HostId),
 }
 
 impl Fault {
@@ -106,6 +109,7 @@ impl Fault {
             | Fault::RepeatQuery(id)
             | Fault::ObeyLate(id)
             | Fault::SkipLock(id)
+            | Fault::SkipRejoinWait(id)
             | Fault::StopGossip(id) => id,
         }
     }
@@ -454,4 +458,14 @@ fn strip_message(mut message: StreamMessage<'_>, unwanted: &dyn Fn(&str, u32) ->
     let mut out = Vec::new();
     message.encode(&mut out);
     out
+}
+
+/// Returns the plan that a host's node gets for a rotation.
+pub(super) fn apply_to_plan(host: &Host, mut plan: Plan) -> Plan {
+    if let Plan::OrdinaryWithRejoinWait { rejoin_wait, .. } = &mut plan
+        && host.faults.has(Fault::SkipRejoinWait(host.id))
+    {
+        *rejoin_wait = Duration::ZERO;
+    }
+    plan
 }

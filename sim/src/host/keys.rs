@@ -128,11 +128,14 @@ impl World {
         });
         let led = host.keys.led.last_mut().expect("it was just added");
         change(led);
+        let timeout = led.timeout;
 
+        #[cfg(feature = "campaign")]
+        let plan = super::fault::apply_to_plan(host, plan);
         let start = Input::Start {
             id: rotation,
             plan,
-            timeout: led.timeout,
+            timeout,
         };
         host.handle_key_input(&self.net, start);
         host.drain_outputs(&mut self.net);

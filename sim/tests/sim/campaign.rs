@@ -107,6 +107,7 @@ const MIN_CHECKED_CASES: &[(&str, u64)] = &[
     ("a living, connected node", 900_000),
     ("a member's broadcasts", 1500),
     ("a query", 10_000),
+    ("a short reboot", 80),
     ("a thief", 200),
     ("all views agree", 900_000),
     ("clocks never run back", 1200),

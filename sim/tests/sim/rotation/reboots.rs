@@ -1,6 +1,7 @@
 //! Hosts that reboot during `fyrd keys rotate` with default flags, on `wan`. The first host leads.
 
-use fyrd_core::rotation::RETURN_WAIT_MAX;
+use fyrd_core::rotation::REJOIN_WAIT;
+use fyrd_sim::check::SurvivesReboot;
 
 use super::*;
 
@@ -21,7 +22,7 @@ fn wan_cluster(seed: u64, count: usize) -> (World, Vec<HostId>) {
 fn rotate_with_default_flags(world: &mut World, leader: HostId) {
     let plan = Plan::OrdinaryWithRejoinWait {
         skip: BTreeSet::new(),
-        rejoin_wait: RETURN_WAIT_MAX,
+        rejoin_wait: REJOIN_WAIT,
     };
     world.rotate(leader, plan, key(1), |_| {});
 }
@@ -118,9 +119,9 @@ fn the_wait_for_a_host_that_is_gone_ends_two_minutes_after_its_leave() {
 }
 
 #[test]
-fn force_leave_on_any_host_ends_the_wait() {
+fn force_leave_ends_the_wait_only_on_the_leader() {
     for seed in 0..10 {
-        for operator in [0, 1] {
+        for (operator, seconds) in [(0, 80), (1, 120)] {
             let (mut world, hosts) = wan_cluster(seed, 4);
             shut_down(&mut world, hosts[3]);
             rotate_with_default_flags(&mut world, hosts[0]);
@@ -129,7 +130,7 @@ fn force_leave_on_any_host_ends_the_wait() {
             world.command(hosts[operator], Command::ForceLeave { name, prune: false });
 
             assert_all_get_the_key(&mut world, &hosts[..3]);
-            assert_duration(&world, hosts[0], 80);
+            assert_duration(&world, hosts[0], seconds);
         }
     }
 }
@@ -180,4 +181,117 @@ fn a_cluster_that_keeps_shrinking_delays_a_rotation_by_at_most_six_minutes() {
 
     assert_all_get_the_key(&mut world, &hosts[..3]);
     assert_duration(&world, hosts[0], 230 + 120);
+}
+
+/// Four hosts that have snapshots, and rejoin after a leave.
+fn cluster_with_snapshots(seed: u64) -> (World, Vec<HostId>) {
+    let (mut world, hosts) = wan_cluster(seed, 4);
+    for &host in &hosts {
+        world.stop(host);
+        let config = &mut world.host_mut(host).config;
+        config.records = true;
+        config.rejoin_after_leave = true;
+    }
+    world.start(hosts[0]);
+    for &host in &hosts[1..] {
+        boot(&mut world, host, hosts[0]);
+    }
+    world.run_for(secs(30));
+    (world, hosts)
+}
+
+/// Runs `before_rotation`, which shuts the last host down. That host boots 110 s later.
+#[track_caller]
+fn assert_reboot_is_awaited(before_rotation: fn(&mut World, &[HostId])) {
+    for seed in 0..5 {
+        let (mut world, hosts) = cluster_with_snapshots(seed);
+        let boot_at = world.now() + secs(110);
+        before_rotation(&mut world, &hosts);
+        rotate_with_default_flags(&mut world, hosts[0]);
+
+        world.run_for(boot_at.since(world.now()));
+        world.start(hosts[3]);
+        assert_all_get_the_key(&mut world, &hosts);
+    }
+}
+
+#[test]
+fn a_leader_that_has_restarted_since_the_leave_waits() {
+    assert_reboot_is_awaited(|world, hosts| {
+        shut_down(world, hosts[3]);
+        world.run_for(secs(10));
+        world.stop(hosts[0]);
+        world.start(hosts[0]);
+        world.run_for(secs(5));
+    });
+}
+
+#[test]
+fn a_leader_that_was_rebooting_during_the_leave_waits() {
+    assert_reboot_is_awaited(|world, hosts| {
+        shut_down(world, hosts[0]);
+        shut_down(world, hosts[3]);
+        world.run_for(secs(20));
+        world.start(hosts[0]);
+        world.run_for(secs(5));
+    });
+}
+
+#[test]
+fn a_leader_that_was_offline_during_the_leave_waits() {
+    assert_reboot_is_awaited(|world, hosts| {
+        world.net.links.partition(&hosts[..1], &hosts[1..]);
+        shut_down(world, hosts[3]);
+        world.run_for(secs(75));
+        world.net.links.heal();
+        world.run_for(secs(10));
+    });
+}
+
+#[test]
+fn a_host_that_sends_its_leave_intent_but_no_dead_message_is_awaited() {
+    assert_reboot_is_awaited(|world, hosts| {
+        world.command(hosts[3], Command::Leave);
+        world.run_for(millis(1));
+        world.vanish(hosts[3]);
+        world.run_for(secs(5));
+        assert!(world.all_see(&hosts[..1], hosts[3], MemberStatus::Leaving));
+        world.run_for(secs(80));
+    });
+}
+
+#[test]
+fn a_long_timeout_also_covers_a_host_that_left_over_two_minutes_ago() {
+    for (age, seconds) in [(130, 110), (241, 0)] {
+        let (mut world, hosts) = wan_cluster(2, 4);
+        shut_down(&mut world, hosts[3]);
+        world.run_for(secs(age));
+        let skip = BTreeSet::new();
+        world.rotate(hosts[0], Plan::Ordinary { skip }, key(1), |led| {
+            led.timeout = secs(240)
+        });
+
+        assert_all_get_the_key(&mut world, &hosts[..3]);
+        assert_duration(&world, hosts[0], seconds);
+    }
+}
+
+#[test]
+fn the_checker_detects_a_lock_out_only_after_a_short_reboot() {
+    for (has_bug, down_for, is_found) in [(true, 60, true), (false, 60, false), (false, 150, false)] {
+        let (mut world, hosts) = wan_cluster(1, 3);
+        let mut watch = Watch::with(vec![Box::new(SurvivesReboot::default())]);
+        if has_bug {
+            world.plant(Fault::SkipRejoinWait(hosts[0]));
+        }
+        world.command(hosts[2], Command::Leave);
+        watch.run_for(&mut world, secs(10));
+        world.stop(hosts[2]);
+
+        rotate_with_default_flags(&mut world, hosts[0]);
+        watch.run_for(&mut world, secs(down_for));
+        boot(&mut world, hosts[2], hosts[0]);
+        watch.run_for(&mut world, secs(20));
+        assert_eq!(findings(&watch).contains("n2 lacks"), is_found, "{down_for} s");
+    }
 }
