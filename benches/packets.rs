@@ -2,6 +2,9 @@
 //!
 //! All cases run in turn, round after round. So each case and the bare cipher, to which it is compared, are
 //! measured under the same conditions, even on a busy machine. See benches/README.md.
+//!
+//! The targets are 40 % of the bare cipher's speed for "nothing new" and "fill, seal", and 20 % for "all new". Check
+//! them without `--profile`, because only the default profile optimises that baseline.
 
 use std::cell::Cell;
 use std::hint::black_box;

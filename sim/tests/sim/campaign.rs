@@ -130,6 +130,7 @@ const MIN_CHECKED_CASES: &[(&str, u64)] = &[
 const CEILINGS: &[(&str, u64)] = &[
     ("late: after the timeout", 85),
     ("late: another event has the predecessor's hash", 10),
+    ("late: gossiped with another host's event as its predecessor", 10),
     ("late: merged with another sender's event", 605),
     ("late: no longer among the last 512", 65),
     ("late: the restarted sender had not recognised its cluster", 10),
@@ -147,6 +148,7 @@ const CEILINGS: &[(&str, u64)] = &[
     ("missed: the host arrived while the sender was out of touch", 250),
     ("missed: the host's seed knew none of the cluster's events", 10),
     ("slow return: a member is listed at a lost address", 10),
+    ("stale: a host and all its peers have changed addresses", 10),
     ("suspected: while waiting for the first port", 10),
 ];
 
