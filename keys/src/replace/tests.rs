@@ -246,7 +246,8 @@ fn a_file_that_is_staged_elsewhere_overwrites_its_target_in_place() {
         let inode = fs::metadata(&path).unwrap().ino();
         let elsewhere = tempfile::tempdir().unwrap();
         let write = |file: &mut File| file.write_all(content.as_bytes());
-        let mut staged = stage_in(elsewhere.path(), path.clone(), access, write).unwrap();
+        let old = fs::metadata(&path).ok();
+        let mut staged = stage_in(elsewhere.path(), path.clone(), old, access, write).unwrap();
         staged.apart = true;
         staged.commit().unwrap();
 

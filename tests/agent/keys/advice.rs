@@ -36,8 +36,7 @@ fn every_way_to_join_with_an_old_key_gives_the_advice_once() {
         .join(&a)
         .join(&b)
         .try_start()
-        .err()
-        .expect("a failed start");
+        .expect_err("a failed start");
     assert_eq!(exit.output.matches(serfs_line).count(), 2, "{exit:?}");
     assert_eq!(exit.output.matches(EXPORT_ADVICE).count(), 1, "{exit:?}");
 
