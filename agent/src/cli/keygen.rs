@@ -69,18 +69,21 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
 
 /// Serf's `keygen` ignores all arguments, so this reads Fyrd's own flags wherever they are, and only warns of the rest.
 fn parse_known_flags(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<Flags, Failure> {
+    // A command line that begins with -cipher was not written for Serf, so an unknown flag in it is an error.
+    let first = words.first().map(|word| word.to_string_lossy());
+    if first.is_some_and(|word| word.trim_start_matches('-').starts_with("cipher")) {
+        flags::parse_leading(define(), words)?;
+    }
+
     let command = define();
     let mut known = Vec::new();
     let mut ignored = Vec::new();
     let mut rest = words.iter().enumerate();
 
     while let Some((index, word)) = rest.next() {
-        let text = word.to_string_lossy();
-        // A typo such as `-cipher:NAME` is an error, instead of a key for the wrong cipher.
-        let means_cipher = index == 0 && (text.starts_with("-cipher") || text.starts_with("--cipher"));
-        if means_cipher || flags::find(&command, word).is_some() {
+        if flags::find(&command, word).is_some() {
             known.push(word.clone());
-            if !text.contains('=') {
+            if !word.as_encoded_bytes().contains(&b'=') {
                 known.extend(rest.next().map(|(_, value)| value.clone()));
             }
         } else {
