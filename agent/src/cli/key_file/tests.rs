@@ -33,7 +33,13 @@ fn assert_private_with_new_key(path: &Path) {
     #[cfg(unix)]
     assert_eq!(on_unix::mode(path), 0o600);
     #[cfg(windows)]
-    assert!(!fyrd_keys::access::user_access(path).unwrap().can_read);
+    {
+        let users = fyrd_keys::access::user_access(path).unwrap();
+        // Wine, which maps the Unix root to drive Z, lets everyone read whatever the access list says.
+        let is_wine = Path::new(r"Z:\proc\self").exists();
+        assert!(!users.can_write);
+        assert!(!users.can_read || is_wine);
+    }
 }
 
 #[test]
