@@ -58,6 +58,9 @@ struct Join {
     ignore_old: bool,
     /// True if this node had no other member when the join began.
     began_alone: bool,
+    /// For each target that has acked a ping, whether it accepts range digests. This saves a second ping after
+    /// its preview.
+    accepts_ranges: BTreeMap<SocketAddr, bool>,
     contacted: usize,
     errors: Vec<(SocketAddr, Failure)>,
 }
@@ -93,6 +96,7 @@ impl Joins {
             running: 0,
             ignore_old,
             began_alone: !members.has_others(),
+            accepts_ranges: BTreeMap::new(),
             contacted: 0,
             errors: Vec::new(),
         };
@@ -183,6 +187,7 @@ impl Joins {
                 .min(MAX_PARALLEL_JOINS),
             JoinMode::Closed => 0,
         };
+        let mut ready = Vec::new();
         while join.running < limit
             && let Some(Contact { addr: to, name }) = join.waiting.pop_front()
         {
@@ -197,6 +202,8 @@ impl Joins {
                 // This node skips all events that a target has when the request arrives. During a ping to a
                 // distant target, a near one would already list this node, and scripts would send it events.
                 ranges::request(cx, members, Exchange::Join(id, to), to);
+            } else if let Some(&accepts_ranges) = join.accepts_ranges.get(&to) {
+                ready.push((to, accepts_ranges));
             } else {
                 let seq_no = cx.questions.open(Purpose::Join(id, to, Arc::default()));
                 cx.dial(
@@ -214,6 +221,9 @@ impl Joins {
         {
             cx.delegate.join_ended(cx.now, id, join.contacted, join.errors);
         }
+        for (to, accepts_ranges) in ready {
+            self.queue_push_pull(cx, members, (id, to), accepts_ranges);
+        }
     }
 
     /// Continues with a target after its TCP ping. The push/pull begins if the node there has acked the
@@ -230,6 +240,9 @@ impl Joins {
         let failure = match answer {
             StreamPingResult::Failed(failure) if name.is_empty() => failure,
             StreamPingResult::Ack => {
+                if let Some(join) = self.open.get_mut(&id) {
+                    join.accepts_ranges.insert(to, accepts_ranges);
+                }
                 self.queue_push_pull(cx, members, (id, to), accepts_ranges);
                 return;
             }

@@ -424,3 +424,30 @@ fn only_the_first_join_of_a_new_node_sends_digests_without_a_ping() {
         assert_eq!(next_steps(&mut node), expected);
     }
 }
+
+/// Previews "n2" after a ping whose ack has this payload.
+fn node_after_preview(payload: &[u8]) -> TestNode {
+    let mut node = node_with_many_events();
+    begin_join(&mut node, 1, &[2], JoinMode::ReadOnly);
+    let ping = node.take_dial("ping");
+    ack_ping(&mut node, &ping, payload);
+    assert_eq!(node.take_dials().len(), 1);
+    node.swim.detector.joins.end_preview(JoinId(1), addr(2));
+    node
+}
+
+#[test]
+fn a_target_is_not_pinged_again_after_its_preview() {
+    for (payload, expected) in [(ACCEPTS_RANGES, "ranges 10.0.0.2"), (&[], "join 10.0.0.2")] {
+        let mut node = node_after_preview(payload);
+        set_mode(&mut node, JoinMode::Open);
+        assert_eq!(next_steps(&mut node), expected);
+    }
+}
+
+#[test]
+fn another_join_pings_a_previewed_target_again() {
+    let mut node = node_after_preview(ACCEPTS_RANGES);
+    begin_join(&mut node, 2, &[2], JoinMode::Open);
+    assert_eq!(next_steps(&mut node), "ping 10.0.0.2");
+}
