@@ -19,7 +19,7 @@ pub enum Timer {
     Relay(u32),
     /// The suspicion may have timed out: declare the member failed.
     Suspicion(NodeId),
-    /// Ping this suspect again with the suspect message, so that it can refute.
+    /// Repeat the suspect message to this suspect and its relay, to get a refutation.
     PingSuspect(NodeId),
     /// The ack of the ping with this sequence number is late: ping the target over a stream as well.
     LateAck(u32),

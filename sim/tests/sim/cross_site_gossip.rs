@@ -9,6 +9,7 @@ use fyrd_core::swim::profile::Profile;
 use fyrd_sim::link::Map;
 use fyrd_sim::{HostId, World, WorldConfig};
 
+use crate::campaign::chosen_seeds;
 use crate::secs;
 
 const SITES: usize = 3;
@@ -313,8 +314,20 @@ fn events_reach_sites_that_are_linked_only_to_a_hub() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn both_sites_report_a_dead_link_until_it_recovers() {
-    let (mut world, hosts) = three_sites(1, 18, 0.1, true);
+    for seed in chosen_seeds(0).unwrap_or(0..8) {
+        cut_and_restore_link(seed);
+    }
+}
+
+/// A host probes other sites only in every fourth turn, so a pass over its 17 peers takes up to 19 times 20 s. It repeats
+/// that pass if it has skipped the right turn, as it does when an ack brings a later turn number.
+const DEAD_LINK_DEADLINE: Duration = Duration::from_secs(2 * 19 * 20);
+
+fn cut_and_restore_link(seed: u64) {
+    println!("seed {seed}");
+    let (mut world, hosts) = three_sites(seed, 18, 0.1, true);
     let dead = |world: &World| -> Vec<Vec<String>> {
         let of = |&host: &HostId| {
             world
@@ -340,7 +353,7 @@ fn both_sites_report_a_dead_link_until_it_recovers() {
     let expected: Vec<&[&str]> = host_sites.iter().map(|&site| ends[site]).collect();
     let begin = world.now();
     assert!(
-        world.run_until(secs(300), |world| dead(world) == expected),
+        world.run_until(DEAD_LINK_DEADLINE, |world| dead(world) == expected),
         "{:?}",
         dead(&world)
     );

@@ -17,6 +17,7 @@ mod guest_load;
 mod guests;
 mod host_keys;
 mod hostile;
+mod hub_outages;
 mod isolation;
 mod known_serf_bugs;
 mod membership;

@@ -14,7 +14,7 @@ use crate::campaign::chosen_seeds;
 use crate::event_traffic::bytes_sent;
 use crate::secs;
 
-fn world(seed: u64, profile: &str) -> World {
+pub(crate) fn world(seed: u64, profile: &str) -> World {
     World::new(WorldConfig {
         key: Key::from_bytes(Cipher::Aes256Gcm, &[1; 32]).ok(),
         profile: Profile::builtin(profile).unwrap(),

@@ -32,7 +32,7 @@ impl Detector {
             Timer::LateAck(seq_no) => prober.handle_late_ack(cx, seq_no),
             Timer::Relay(seq_no) => answers::end_relay(cx, &mut liveness.view, seq_no, false),
             Timer::Suspicion(id) => liveness.handle_suspicion_timeout(cx, id),
-            Timer::PingSuspect(id) => reminders::send(cx, &liveness.view.members, &liveness.suspects, id),
+            Timer::PingSuspect(id) => reminders::send(cx, &liveness.view, &liveness.suspects, id),
             Timer::Evidence(id) => liveness.tick_evidence(cx, id),
             Timer::Dispute(id) => liveness.tick_dispute(cx, id),
             Timer::Return(id) => liveness.returns.tick(cx, &liveness.view.members, id),

@@ -44,15 +44,8 @@ impl Liveness {
     /// Handles a suspect message from a datagram. Beyond the suspicion itself, it may report a refused
     /// connection, or show that its sender has missed a refutation or a dead message.
     pub fn handle_suspect(&mut self, cx: &mut Context<'_>, source: SocketAddr, suspect: &Suspect<'_>) {
-        let members = &self.view.members;
-        let is_old = members
-            .own()
-            .is_some_and(|me| suspect.incarnation < me.incarnation);
-        if cx.is_me(suspect.node) && is_old && cx.refusals_are_evidence() {
-            if !self.has_left() && !members.is_withdrawn {
-                evidence::resend_refutation(cx, members, source, suspect.from);
-            }
-            return;
+        if cx.refusals_are_evidence() && !self.has_left() && !self.view.members.is_withdrawn {
+            evidence::resend_refutation(cx, &self.view.members, source, suspect);
         }
 
         let was_broadcast = self.accuse(cx, suspect);
@@ -66,10 +59,19 @@ impl Liveness {
             let record = members.get(*id);
             record.is_some_and(|record| record.incarnation == suspect.incarnation)
         };
-        if let Some(id) = members.find(suspect.node).filter(is_current)
-            && self
-                .suspects
-                .handle_accusation(cx, &mut self.view, id, suspect, was_broadcast)
+        let Some(id) = members.find(suspect.node).filter(is_current) else {
+            return;
+        };
+
+        if !was_broadcast
+            && evidence::direct_accuser(members, source, suspect.from).is_some()
+            && let (Some(suspicion), Some(record)) = (self.suspects.get_mut(id), members.get(id))
+        {
+            reminders::forward(cx, suspicion, record);
+        }
+        if self
+            .suspects
+            .handle_accusation(cx, &mut self.view, id, suspect, was_broadcast)
         {
             self.declare_failed(cx, id);
         }
@@ -204,6 +206,7 @@ impl Liveness {
         let suspicion = Suspicion::new(cx.now, k, min, max, from);
         cx.timers.set(suspicion.deadline(), Timer::Suspicion(id));
         self.suspects.insert(id, suspicion);
+        reminders::schedule_first(cx, id, min);
 
         if let Some(record) = self.view.members.get_mut(id) {
             record.incarnation = incarnation;

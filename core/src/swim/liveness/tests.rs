@@ -1,6 +1,7 @@
 mod accusations;
 mod claims;
 mod isolation;
+mod reminders;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -99,6 +100,8 @@ fn confirmations_after_the_minimum_timeout_end_a_suspicion_at_once() {
         .liveness
         .suspect(&mut env.at(T0 + Duration::from_secs(2)), "d", 1, "c");
     let now = T0 + Duration::from_secs(10);
+    // An overdue reminder would look like a pause of the process.
+    run_suspicions(&mut swim, &mut env, now);
     let others_end = swim.detector.liveness.suspects.deadlines().into_iter().max();
     for from in ["d", "e"] {
         swim.detector.liveness.suspect(&mut env.at(now), "b", 1, from);

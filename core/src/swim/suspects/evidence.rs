@@ -587,15 +587,19 @@ fn send_refusal(cx: &mut Context<'_>, members: &Members, id: NodeId, witness: &s
     }
 }
 
-/// Repeats a refutation to a member that has missed it. Call this when this node is accused in an old
-/// incarnation.
+/// Repeats a refutation to a member that has missed it, if this node lists the suspect as alive with a higher
+/// incarnation. The suspect may be this node.
 ///
 /// Otherwise the accuser would wait in vain for a refutation. Only the accuser itself gets this answer,
 /// because other members may only be passing on an old message.
-pub fn resend_refutation(cx: &mut Context<'_>, members: &Members, source: SocketAddr, accuser: &str) {
-    if let Some(me) = members.own() {
-        let plain = encoded(|out| me.facts.alive(me.incarnation).encode(out));
-        reply_to_accuser(cx, members, source, accuser, plain);
+pub fn resend_refutation(cx: &mut Context<'_>, members: &Members, source: SocketAddr, suspect: &Suspect<'_>) {
+    if let Some(record) = members.by_name(suspect.node)
+        && record.state == State::Alive
+        && record.incarnation > suspect.incarnation
+        && let Some(accuser) = direct_accuser(members, source, suspect.from)
+    {
+        let plain = encoded(|out| record.facts.alive(record.incarnation).encode(out));
+        cx.send(&accuser.facts, plain);
     }
 }
 
@@ -614,29 +618,24 @@ pub fn resend_dead_message(
     }
     let known = members.by_name(suspect.node);
     let is_dead = |record: &&Record| record.state == State::Dead && record.incarnation >= suspect.incarnation;
-    if let Some(record) = known.filter(is_dead) {
+    if let Some(record) = known.filter(is_dead)
+        && let Some(accuser) = direct_accuser(members, source, suspect.from)
+    {
         let dead = Dead {
             incarnation: record.incarnation,
             node: suspect.node,
             from: &cx.config.facts.name,
         };
         let plain = encoded(|out| dead.encode(out));
-        reply_to_accuser(cx, members, source, suspect.from, plain);
+        cx.send(&accuser.facts, plain);
     }
 }
 
-/// Sends `plain` to the accuser, if the accusation comes from the accuser itself.
-fn reply_to_accuser(
-    cx: &mut Context<'_>,
-    members: &Members,
-    source: SocketAddr,
-    accuser: &str,
-    plain: Vec<u8>,
-) {
-    let accuser = members.by_name(accuser).map(|record| &record.facts);
-    if let Some(accuser) = accuser.filter(|accuser| accuser.socket() == source) {
-        cx.send(accuser, plain);
-    }
+/// The accuser, if the accusation comes from its own address and not through another member's gossip.
+pub fn direct_accuser<'a>(members: &'a Members, source: SocketAddr, name: &str) -> Option<&'a Record> {
+    members
+        .by_name(name)
+        .filter(|accuser| accuser.facts.socket() == source)
 }
 
 /// The XOR distance between two addresses, which is small if they share a long prefix.

@@ -30,6 +30,8 @@ pub struct Suspicion {
     pub fast: Option<FastTime>,
     /// True if the suspect has not answered a probe of this node.
     pub has_failed_own_probe: bool,
+    /// The earliest time at which this node pings the suspect for another member.
+    pub next_forward_at: Time,
 }
 
 impl Suspicion {
@@ -44,6 +46,7 @@ impl Suspicion {
             evidence: Evidence::default(),
             fast: None,
             has_failed_own_probe: false,
+            next_forward_at: started,
         }
     }
 
