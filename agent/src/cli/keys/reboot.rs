@@ -1,4 +1,4 @@
-//! The rejoin wait: members that have just left may be rebooting, and a key change would lock them out.
+//! The rejoin wait: members that have left may be rebooting, and a key change would lock them out.
 //!
 //! `use` and `remove` wait here. In a rotation the agent waits, and the command only explains the delay.
 
@@ -12,8 +12,8 @@ use crate::rpc::types::{RotateEvent, RotateResponse};
 use fyrd_core::rotation::{REJOIN_WAIT, rejoin_wait_cutoff};
 use fyrd_core::serf::MemberStatus;
 
-/// Waits until the agent reports no member as restarting, which it does for two minutes after a leave.
-/// `timeout` is the value of `-timeout`, if that is given.
+/// Waits until the agent reports no member as restarting, which it does for two minutes after a leave or
+/// its own start. `timeout` is the value of `-timeout`, if that is given.
 pub(super) async fn wait_for_restarting_members(
     terminal: &mut Terminal<'_>,
     client: &mut Client,
@@ -72,8 +72,8 @@ impl WaitNotice {
         }
         self.is_printed = true;
         terminal.help(&format!(
-            "Each member that has just left gets up to {} s to return. If it is gone for good, 'fyrd force-leave \
-             NAME' on this host ends the wait.\n",
+            "Each member that has left gets up to {} s to return. If it is gone for good, \
+             'fyrd force-leave -prune NAME' ends the wait.\n",
             self.wait.as_secs_f64()
         ));
     }

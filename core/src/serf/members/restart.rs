@@ -134,7 +134,7 @@ impl MemberList {
     }
 
     /// Whether a missing member has left or failed, with the Lamport time of its last intent.
-    fn presumed_status(&self, record: &MemberRecord) -> (MemberStatus, u64) {
+    pub(super) fn presumed_status(&self, record: &MemberRecord) -> (MemberStatus, u64) {
         let intent = self.buffered_intents.get(&*record.facts.name);
         let (leaves, ltime) = match intent.filter(|intent| intent.supersedes(record.status_ltime)) {
             Some(intent) => (intent.is_leave, intent.ltime),

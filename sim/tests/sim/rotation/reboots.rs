@@ -183,9 +183,9 @@ fn a_cluster_that_keeps_shrinking_delays_a_rotation_by_at_most_six_minutes() {
     assert_duration(&world, hosts[0], 230 + 120);
 }
 
-/// Four hosts that have snapshots, and rejoin after a leave.
-fn cluster_with_snapshots(seed: u64) -> (World, Vec<HostId>) {
-    let (mut world, hosts) = wan_cluster(seed, 4);
+/// Hosts that have snapshots, and rejoin after a leave.
+fn cluster_with_snapshots(seed: u64, count: usize) -> (World, Vec<HostId>) {
+    let (mut world, hosts) = wan_cluster(seed, count);
     for &host in &hosts {
         world.stop(host);
         let config = &mut world.host_mut(host).config;
@@ -204,7 +204,7 @@ fn cluster_with_snapshots(seed: u64) -> (World, Vec<HostId>) {
 #[track_caller]
 fn assert_reboot_is_awaited(before_rotation: fn(&mut World, &[HostId])) {
     for seed in 0..5 {
-        let (mut world, hosts) = cluster_with_snapshots(seed);
+        let (mut world, hosts) = cluster_with_snapshots(seed, 4);
         let boot_at = world.now() + secs(110);
         before_rotation(&mut world, &hosts);
         rotate_with_default_flags(&mut world, hosts[0]);
@@ -235,6 +235,50 @@ fn a_leader_that_was_rebooting_during_the_leave_waits() {
         world.start(hosts[0]);
         world.run_for(secs(5));
     });
+}
+
+#[test]
+fn a_rebooted_leader_waits_for_a_host_that_has_returned_in_its_absence() {
+    for seed in 0..6 {
+        let (mut world, hosts) = cluster_with_snapshots(seed, 2);
+        shut_down(&mut world, hosts[1]);
+        world.run_for(secs(50));
+        shut_down(&mut world, hosts[0]);
+        world.run_for(secs(28));
+        world.start(hosts[1]);
+        world.run_for(secs(52));
+        world.start(hosts[0]);
+        world.run_for(secs(2));
+
+        rotate_with_default_flags(&mut world, hosts[0]);
+        assert_all_get_the_key(&mut world, &hosts);
+    }
+}
+
+/// Three hosts, whose first has restarted ten minutes after a fourth has left and was forced to leave.
+fn restarted_after_force_leave(prune: bool) -> (World, Vec<HostId>) {
+    let (mut world, mut hosts) = cluster_with_snapshots(1, 4);
+    shut_down(&mut world, hosts.remove(3));
+    let name = "n3".to_owned();
+    world.ask(hosts[0], Command::ForceLeave { name, prune });
+    world.run_for(secs(600));
+
+    world.stop(hosts[0]);
+    world.start(hosts[0]);
+    world.run_for(secs(2));
+    (world, hosts)
+}
+
+#[test]
+fn a_retired_host_delays_a_rotation_only_after_the_leaders_start_and_unless_it_is_pruned() {
+    for (prune, uptime, seconds) in [(false, 0, 120), (false, 80, 40), (false, 120, 0), (true, 0, 0)] {
+        let (mut world, hosts) = restarted_after_force_leave(prune);
+        world.run_for(secs(uptime));
+        rotate_with_default_flags(&mut world, hosts[0]);
+
+        assert_all_get_the_key(&mut world, &hosts);
+        assert_duration(&world, hosts[0], seconds);
+    }
 }
 
 #[test]

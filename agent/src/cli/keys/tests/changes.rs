@@ -290,7 +290,7 @@ fn keys_use_waits_for_a_restarting_member_unless_the_force_flag_is_set() {
     agent.run(&format!("use {K2}")).transcript.assert_is(
         "==> Changing primary key on all members...
          stderr: Waiting for members that may be restarting: c
-         stderr: Each member that has just left gets up to 120 s to return. *force-leave NAME' on this host ends the wait.
+         stderr: Each member that has left gets up to 120 s to return. *force-leave -prune NAME' ends the wait.
          request: list
          request: use <K2>
          ==> Successfully changed primary key!",

@@ -332,7 +332,11 @@ fn rotation_states_once_how_long_the_agent_waits_for_members_that_have_left() {
 
         let stderr = agent.run(&format!("rotate {flags}")).stderr;
         assert!(stderr.contains(&format!("up to {stated} s")), "{stderr}");
-        assert_eq!(stderr.matches("'fyrd force-leave NAME'").count(), 1, "{stderr}");
+        assert_eq!(
+            stderr.matches("'fyrd force-leave -prune NAME'").count(),
+            1,
+            "{stderr}"
+        );
     }
 }
 

@@ -30,9 +30,9 @@ fn a_left_member_is_awaited_for_two_minutes_however_its_leave_became_known() {
 }
 
 #[test]
-fn a_restart_neither_ends_nor_extends_the_wait() {
+fn a_member_that_left_before_the_start_is_awaited_for_two_minutes_from_the_start() {
     let mut node = restored(&[record("a", Left, 1)]);
-    node.wait(secs(19));
+    node.wait(secs(119));
     assert_eq!(recently_left(&node), ["a"]);
     node.wait(secs(1));
     assert_eq!(recently_left(&node), NOBODY);
@@ -156,4 +156,28 @@ fn a_member_that_leaves_again_before_it_answers_gets_a_new_wait() {
     node.leave_intent("a", 9);
     node.left("a");
     assert_eq!(recently_left(&node), ["a"]);
+}
+
+#[test]
+fn a_member_that_was_pruned_while_this_node_was_down_is_not_awaited() {
+    for status in [Alive, Leaving, Left] {
+        let mut node = restored(&[record("a", status, 5)]);
+        node.push_pull_with_failures(&[prune_tombstone("a", 6)]);
+        assert_eq!(recently_left(&node), NOBODY, "{status:?}");
+        node.wait(secs(60));
+        assert_eq!(recently_left(&node), NOBODY, "{status:?}");
+    }
+}
+
+#[test]
+fn a_prune_from_before_the_last_leave_does_not_end_the_wait() {
+    let mut node = restored(&[record("a", Leaving, 7), record("b", Alive, 5)]);
+    node.serf.member_joined(node.now, &facts_of("b"), true);
+    node.leave_intent("b", 8);
+    node.left("b");
+
+    node.push_pull_with_failures(&[prune_tombstone("a", 6), prune_tombstone("b", 6)]);
+    let mut awaited = recently_left(&node);
+    awaited.sort();
+    assert_eq!(awaited, ["a", "b"]);
 }
