@@ -19,7 +19,7 @@ const PACKET_OVERHEAD: usize = 100;
 
 /// Promises that a host delivers one sender's events in the order in which they were sent.
 ///
-/// An event may be late only if the host counts it, and only for the reasons in docs/events.md#event-order. Hosts that
+/// An event may be late only if the host counts it, and only for the reasons in docs/internals/user-events.md. Hosts that
 /// behave as Serf promise nothing.
 #[derive(Debug, Default)]
 pub struct InOrder {
@@ -43,8 +43,10 @@ struct Receiver {
     read_sent: usize,
     /// The late events that the host had counted at the last check.
     late_count: u64,
-    /// Since when the host has been holding events back at every check.
+    /// Since when the host has been holding events back at every check, on its own clock.
     holds_since: Option<Time>,
+    /// How far the host's clock had jumped ahead at the last check.
+    clock_ahead: Duration,
     /// All deliveries in order, across restarts.
     deliveries: Vec<Delivery>,
     /// The number of deliveries before the last restart. A node counts an event as late only relative to those since
@@ -52,12 +54,20 @@ struct Receiver {
     delivered_before: usize,
 }
 
+impl Receiver {
+    /// Computes [`Delivery::held_for`] for a delivery since the last check.
+    fn held_for(&self, at: Time, clock_ahead: Duration) -> Duration {
+        let since = self.holds_since.unwrap_or(at + self.clock_ahead);
+        (at + clock_ahead).since(since) + CHECK_INTERVAL
+    }
+}
+
 #[derive(Clone, Copy, Debug)]
 struct Delivery {
     ltime: u64,
     at: Time,
     origin: Origin,
-    /// An upper bound on how long the host had been holding events back before this delivery.
+    /// An upper bound on how long the host had been holding events back before this delivery, on its own clock.
     held_for: Duration,
 }
 
@@ -93,12 +103,11 @@ impl InOrder {
             };
             let origins = self.origins.get(&(*ltime, name.clone(), payload.clone()))?;
             let origin = *origins.iter().min_by_key(|origin| origin.sender != id)?;
-            let holds_since = self.hosts[&id].holds_since.unwrap_or(at);
             let delivery = Delivery {
                 ltime: *ltime,
                 at,
                 origin,
-                held_for: at.since(holds_since) + CHECK_INTERVAL,
+                held_for: self.hosts[&id].held_for(at, sight.world.host(id).clock_ahead),
             };
             Some((id, name.clone(), delivery))
         };
@@ -114,12 +123,7 @@ impl InOrder {
         overtaker: &Delivery,
     ) -> Option<&'static str> {
         let host = sight.world.host(id);
-        // A clock that jumps ahead ends the timeout early.
-        let timeout = host
-            .config
-            .profile
-            .gap_timeout(1)
-            .saturating_sub(host.clock_ahead);
+        let timeout = host.config.profile.gap_timeout(1);
         let is_gap_hidden = self.is_gap_hidden(id, sight.standing(id).born, late.ltime);
         let has_waited = self.hosts[&id].deliveries.iter().any(|delivery| {
             let shows_gap = !is_gap_hidden || delivery.origin.sender == late.origin.sender;
@@ -134,7 +138,7 @@ impl InOrder {
         {
             Some("late: no longer among the last 512")
         } else if is_gap_hidden {
-            self.reason_for_broken_chain(sight, id, late, overtaker)
+            self.reason_for_broken_chain(sight, late, overtaker)
         } else {
             None
         }
@@ -153,7 +157,6 @@ impl InOrder {
     fn reason_for_broken_chain(
         &self,
         sight: &Sight<'_>,
-        receiver: HostId,
         late: &Delivery,
         overtaker: &Delivery,
     ) -> Option<&'static str> {
@@ -165,14 +168,7 @@ impl InOrder {
         };
         let keys = sender.sent.events.iter().map(|event| &event.key);
         let mut predecessors = keys.filter(|key| (late.ltime..overtaker.ltime).contains(&key.0));
-        let has_restored_alone = |relay| {
-            let mut starts = world.host(relay).sent.starts.iter();
-            starts.any(|start| self.offers_only_successor((relay, start), receiver, late, overtaker))
-        };
-        let has_replaced_predecessor = |host| {
-            let mut starts = world.host(host).sent.starts.iter();
-            starts.any(|start| self.replaces_predecessor((host, start), receiver, late, overtaker))
-        };
+        let mut starts = world.hosts().flat_map(|id| &world.host(id).sent.starts);
         let room = sender.config.profile.udp_buffer_size - PACKET_OVERHEAD;
 
         if let Some(reason) = self.reason_from_sender_restart(sight, late, overtaker) {
@@ -183,17 +179,13 @@ impl InOrder {
             Some("late: merged with another sender's event")
         } else if predecessors.any(|key| self.has_hash_collision(key)) {
             Some("late: another event has the predecessor's hash")
-        } else if self.may_have_lost_predecessor(sight, late, overtaker)
-            || world.hosts().any(has_restored_alone)
-        {
-            Some("late: through a snapshot and a member that skipped it")
+        } else if starts.any(|start| self.restores_unlinked_successor(start, late, overtaker)) {
+            Some("late: a successor was restored without its predecessor")
         } else if world
             .hosts()
             .any(|id| world.host(id).config.profile.behaves_as_serf())
         {
             Some("late: through a Serf member")
-        } else if world.hosts().any(has_replaced_predecessor) {
-            Some("late: gossiped with another host's event as its predecessor")
         } else {
             None
         }
@@ -252,86 +244,23 @@ impl InOrder {
         origins.any(|origin| origin.sender == sender)
     }
 
-    /// Returns true if a host has restored a successor of `late` from its snapshot without a chain back to `late`,
-    /// and a host has had one without `late`.
-    fn may_have_lost_predecessor(&self, sight: &Sight<'_>, late: &Delivery, overtaker: &Delivery) -> bool {
-        let had = |id: HostId, ltimes: RangeInclusive<u64>, before: Time| {
-            self.hosts[&id].deliveries.iter().any(|delivery| {
-                delivery.origin.sender == late.origin.sender
-                    && ltimes.contains(&delivery.ltime)
-                    && delivery.at < before
-            })
-        };
-
-        let successors = || late.ltime + 1..=overtaker.ltime;
-        let has_restored = |id| {
-            let mut starts = sight.world.host(id).sent.starts.iter();
-            starts.any(|start| {
-                let leads_back = start.restored.iter().any(|event| event.ltime == late.ltime)
-                    && self.is_chained(start, late.origin.sender, late.ltime..=overtaker.ltime);
-                start.at <= overtaker.at && had(id, successors(), start.at) && !leads_back
-            })
-        };
-        let has_skipped =
-            |id| had(id, successors(), overtaker.at) && !had(id, late.ltime..=late.ltime, overtaker.at);
-
-        let hosts = || sight.world.hosts();
-        hosts().any(has_restored) && hosts().any(has_skipped)
-    }
-
-    /// Returns true if, from this start on, the relay can pass a restored successor of `late` to the receiver
-    /// without `late`. Even a host that has handled `late` does not offer it below its event floor.
-    fn offers_only_successor(
-        &self,
-        (relay, start): (HostId, &Start),
-        receiver: HostId,
-        late: &Delivery,
-        overtaker: &Delivery,
-    ) -> bool {
-        let is_offered_successor = |event: &SeenEvent| {
-            (start.event_floor..=overtaker.ltime).contains(&event.ltime)
-                && self.is_from(late.origin.sender, event)
-        };
-        relay != receiver
-            && start.at <= overtaker.at
-            && late.ltime < start.event_floor
-            && start.restored.iter().any(is_offered_successor)
-    }
-
-    /// Returns true if this start has chained a successor of `late` to another sender's event, and a third host has
-    /// received that successor since. A push/pull would include `late`, but the gossip of that host need not.
-    fn replaces_predecessor(
-        &self,
-        (restarted, start): (HostId, &Start),
-        receiver: HostId,
-        late: &Delivery,
-        overtaker: &Delivery,
-    ) -> bool {
-        if restarted == receiver {
+    /// Returns true if this start has restored a later event of the sender, whose links do not lead back to `late`.
+    /// Even a host that has stored `late` does not restore it below its event floor.
+    fn restores_unlinked_successor(&self, start: &Start, late: &Delivery, overtaker: &Delivery) -> bool {
+        if start.at > overtaker.at {
             return false;
         }
 
         let sender = late.origin.sender;
-        let is_relayed = |successor: &SeenEvent| {
-            let relays = self
-                .hosts
-                .iter()
-                .filter(|(id, _)| ![restarted, receiver].contains(id));
-            relays.flat_map(|(_, relay)| &relay.deliveries).any(|delivery| {
-                delivery.origin.sender == sender
-                    && delivery.ltime == successor.ltime
-                    && (start.at..=overtaker.at).contains(&delivery.at)
-            })
-        };
+        let ltimes = start
+            .restored
+            .iter()
+            .filter(|event| event.ltime >= start.event_floor && self.is_from(sender, event))
+            .map(|event| event.ltime);
+        let has_late = ltimes.clone().any(|ltime| ltime == late.ltime);
 
-        let is_link =
-            |event: &&SeenEvent| event.place == 0 && (late.ltime..=overtaker.ltime).contains(&event.ltime);
-        let mut chain: Vec<&SeenEvent> = start.restored.iter().filter(is_link).collect();
-        chain.sort_by_key(|event| event.ltime);
-        let mut links = chain.iter().zip(chain.iter().skip(1));
-        links.any(|(predecessor, successor)| {
-            !self.is_from(sender, predecessor) && self.is_from(sender, successor) && is_relayed(successor)
-        })
+        let mut successors = ltimes.filter(|&ltime| late.ltime < ltime && ltime <= overtaker.ltime);
+        successors.any(|ltime| !has_late || !self.is_chained(start, sender, late.ltime..=ltime))
     }
 
     fn origins_from(&self, ltime: u64) -> impl Iterator<Item = &Origin> {
@@ -388,10 +317,13 @@ impl Checker for InOrder {
                 receiver.holds_since = None;
             }
             if host.node().is_some_and(holds_events) {
-                receiver.holds_since.get_or_insert(sight.now);
+                receiver
+                    .holds_since
+                    .get_or_insert(sight.now + receiver.clock_ahead);
             } else {
                 receiver.holds_since = None;
             }
+            receiver.clock_ahead = host.clock_ahead;
             receiver.late_count = host.node().map_or(0, |node| node.late_events());
         }
     }
@@ -407,8 +339,7 @@ mod tests {
     use super::*;
 
     const SENDER: HostId = HostId(0);
-    const RELAY: HostId = HostId(1);
-    const RECEIVER: HostId = HostId(2);
+    const OTHER: HostId = HostId(1);
 
     fn time(secs: u64) -> Time {
         Time::ZERO + Duration::from_secs(secs)
@@ -430,156 +361,82 @@ mod tests {
         }
     }
 
-    fn add_event(checker: &mut InOrder, sender: HostId, ltime: u64, place: u32) -> SeenEvent {
-        let key = (ltime, "deploy".to_owned(), Vec::new());
-        checker.origins.insert(key, vec![origin(sender)]);
-        SeenEvent {
-            ltime,
-            place,
-            name: "deploy".into(),
-            payload: Vec::new().into(),
+    /// The sender's event 7 overtakes its event 5 after 10 s. A host starts with these events, by sender and Lamport time.
+    fn is_excused(events: &[(HostId, u64)], change: fn(&mut Start)) -> bool {
+        let mut checker = InOrder::default();
+        let mut restored: Vec<SeenEvent> = Vec::new();
+        for &(sender, ltime) in events {
+            let name = format!("from {}", sender.0);
+            restored.push(SeenEvent {
+                ltime,
+                place: restored.iter().filter(|event| event.ltime == ltime).count() as u32,
+                name: name.as_str().into(),
+                payload: Vec::new().into(),
+            });
+            checker
+                .origins
+                .insert((ltime, name, Vec::new()), vec![origin(sender)]);
         }
-    }
 
-    /// A host that has restarted with one event. The sender's event 7 overtakes its event 5 after 10 s.
-    struct Restart {
-        host: HostId,
-        at_secs: u64,
-        event_floor: u64,
-        restored_ltime: u64,
-        restored_from: HostId,
-    }
-
-    fn is_excused(change: fn(&mut Restart)) -> bool {
-        let mut restart = Restart {
-            host: RELAY,
-            at_secs: 10,
-            event_floor: 6,
-            restored_ltime: 6,
-            restored_from: SENDER,
-        };
-        change(&mut restart);
-
-        let mut checker = InOrder::default();
-        let event = add_event(&mut checker, restart.restored_from, restart.restored_ltime, 0);
-        let start = Start {
-            at: time(restart.at_secs),
-            local_time: Time::ZERO,
-            restored: vec![event],
-            event_floor: restart.event_floor,
-            expects_to_rejoin: true,
-        };
-        checker.offers_only_successor(
-            (restart.host, &start),
-            RECEIVER,
-            &delivery(5, 20),
-            &delivery(7, 10),
-        )
-    }
-
-    #[test]
-    fn a_relay_that_restores_a_successor_above_its_floor_excuses_a_late_event() {
-        assert!(is_excused(|_| {}));
-        assert!(is_excused(|restart| restart.restored_ltime = 7));
-    }
-
-    #[test]
-    fn a_restart_of_the_receiver_or_after_the_overtaking_is_no_excuse() {
-        assert!(!is_excused(|restart| restart.host = RECEIVER));
-        assert!(!is_excused(|restart| restart.at_secs = 11));
-    }
-
-    #[test]
-    fn a_floor_that_admits_both_events_or_neither_is_no_excuse() {
-        assert!(!is_excused(|restart| restart.event_floor = 5));
-        assert!(!is_excused(|restart| restart.event_floor = 7));
-    }
-
-    #[test]
-    fn a_restored_event_outside_the_chain_is_no_excuse() {
-        assert!(!is_excused(|restart| restart.restored_ltime = 5));
-        assert!(!is_excused(|restart| restart.restored_ltime = 8));
-        assert!(!is_excused(|restart| restart.restored_from = RELAY));
-    }
-
-    /// A host restarts after 5 s with events 6 and 7. The sender's event 7 overtakes an earlier one after 10 s.
-    struct Chain {
-        restarted: HostId,
-        predecessor_from: HostId,
-        predecessor_place: u32,
-        successor_from: HostId,
-        relay: HostId,
-        relayed: Delivery,
-        late: Delivery,
-        overtaker: Delivery,
-    }
-
-    fn is_chain_excused(change: fn(&mut Chain)) -> bool {
-        let mut chain = Chain {
-            restarted: SENDER,
-            predecessor_from: RELAY,
-            predecessor_place: 0,
-            successor_from: SENDER,
-            relay: RELAY,
-            relayed: delivery(7, 8),
-            late: delivery(5, 20),
-            overtaker: delivery(7, 10),
-        };
-        change(&mut chain);
-
-        let mut checker = InOrder::default();
-        let relay = checker.hosts.entry(chain.relay).or_default();
-        relay.deliveries.push(chain.relayed);
-        let restored = vec![
-            add_event(&mut checker, chain.successor_from, 7, 0),
-            add_event(&mut checker, chain.predecessor_from, 6, chain.predecessor_place),
-        ];
-        let start = Start {
-            at: time(5),
+        let mut start = Start {
+            at: time(10),
             local_time: Time::ZERO,
             restored,
-            event_floor: 0,
+            event_floor: 5,
             expects_to_rejoin: true,
         };
-        checker.replaces_predecessor((chain.restarted, &start), RECEIVER, &chain.late, &chain.overtaker)
+        change(&mut start);
+        checker.restores_unlinked_successor(&start, &delivery(5, 20), &delivery(7, 10))
     }
 
     #[test]
-    fn a_relayed_successor_that_is_chained_to_another_senders_event_excuses_a_late_event() {
-        assert!(is_chain_excused(|_| {}));
-        assert!(is_chain_excused(|chain| chain.restarted = HostId(3)));
-        assert!(is_chain_excused(|chain| chain.late.ltime = 6));
-        assert!(is_chain_excused(|chain| chain.overtaker.ltime = 8));
+    fn only_a_clock_jump_during_the_wait_counts_towards_the_timeout() {
+        let mut receiver = Receiver {
+            clock_ahead: Duration::from_secs(60),
+            ..Receiver::default()
+        };
+        let held_for = |receiver: &Receiver, ahead| {
+            receiver.held_for(time(10), Duration::from_secs(ahead)) - CHECK_INTERVAL
+        };
+        assert_eq!(held_for(&receiver, 60).as_secs(), 0);
+        assert_eq!(held_for(&receiver, 100).as_secs(), 40);
+
+        receiver.holds_since = Some(time(65));
+        assert_eq!(held_for(&receiver, 60).as_secs(), 5);
     }
 
     #[test]
-    fn only_a_link_from_the_senders_event_to_another_senders_is_an_excuse() {
-        assert!(!is_chain_excused(|chain| chain.predecessor_from = SENDER));
-        assert!(!is_chain_excused(|chain| chain.successor_from = RELAY));
-        assert!(!is_chain_excused(|chain| chain.predecessor_place = 1));
+    fn a_successor_that_is_restored_without_the_late_event_is_an_excuse() {
+        assert!(is_excused(&[(SENDER, 6)], |_| {}));
+        assert!(is_excused(&[(SENDER, 7)], |_| {}));
+        assert!(is_excused(&[(SENDER, 5), (SENDER, 7)], |start| start
+            .event_floor =
+            6));
     }
 
     #[test]
-    fn a_link_before_the_late_event_or_after_the_overtaker_is_no_excuse() {
-        assert!(!is_chain_excused(|chain| chain.overtaker.ltime = 6));
-        assert!(!is_chain_excused(|chain| {
-            chain.late.ltime = 7;
-            chain.overtaker.ltime = 8;
-        }));
+    fn a_successor_whose_link_another_hosts_event_has_replaced_is_an_excuse() {
+        assert!(is_excused(&[(SENDER, 5), (OTHER, 6), (SENDER, 7)], |_| {}));
+        assert!(is_excused(&[(OTHER, 5), (SENDER, 5), (SENDER, 7)], |_| {}));
+        assert!(is_excused(&[(SENDER, 5), (OTHER, 7), (SENDER, 7)], |_| {}));
     }
 
     #[test]
-    fn a_replaced_predecessor_is_no_excuse_without_a_third_host() {
-        assert!(!is_chain_excused(|chain| chain.restarted = RECEIVER));
-        assert!(!is_chain_excused(|chain| chain.relay = RECEIVER));
-        assert!(!is_chain_excused(|chain| chain.relay = SENDER));
+    fn an_intact_chain_is_no_excuse() {
+        assert!(!is_excused(&[(SENDER, 5), (OTHER, 5), (SENDER, 7)], |_| {}));
+        assert!(!is_excused(&[(SENDER, 5), (SENDER, 6), (OTHER, 7)], |_| {}));
     }
 
     #[test]
-    fn the_third_host_must_get_the_successor_between_the_restart_and_the_overtaking() {
-        assert!(!is_chain_excused(|chain| chain.relayed.at = time(4)));
-        assert!(!is_chain_excused(|chain| chain.relayed.at = time(11)));
-        assert!(!is_chain_excused(|chain| chain.relayed.ltime = 5));
-        assert!(!is_chain_excused(|chain| chain.relayed.origin.sender = RELAY));
+    fn a_restart_without_a_successor_is_no_excuse() {
+        assert!(!is_excused(&[(OTHER, 5), (SENDER, 5)], |_| {}));
+        assert!(!is_excused(&[(SENDER, 8)], |_| {}));
+        assert!(!is_excused(&[(OTHER, 6)], |_| {}));
+        assert!(!is_excused(&[(SENDER, 6)], |start| start.event_floor = 7));
+    }
+
+    #[test]
+    fn a_restart_after_the_overtaking_is_no_excuse() {
+        assert!(!is_excused(&[(SENDER, 7)], |start| start.at = time(11)));
     }
 }

@@ -128,9 +128,9 @@ const MIN_CHECKED_CASES: &[(&str, u64)] = &[
 /// seeds other runs, and one world can have dozens of cases. So a ceiling is about one and a half times the highest
 /// count in at least six sets of 200 worlds (`fresh_seeds` prints them), and at least 10.
 const CEILINGS: &[(&str, u64)] = &[
-    ("late: after the timeout", 85),
+    ("late: a successor was restored without its predecessor", 12),
+    ("late: after the timeout", 15),
     ("late: another event has the predecessor's hash", 10),
-    ("late: gossiped with another host's event as its predecessor", 10),
     ("late: merged with another sender's event", 605),
     ("late: no longer among the last 512", 65),
     ("late: the restarted sender had not recognised its cluster", 10),
@@ -138,7 +138,6 @@ const CEILINGS: &[(&str, u64)] = &[
     ("late: the sender restarted without the event", 10),
     ("late: the sender restored another host's later event", 10),
     ("late: through a Serf member", 30),
-    ("late: through a snapshot and a member that skipped it", 12),
     ("late: too large to name its predecessor", 10),
     ("lost: the sender crashed before its join", 125),
     ("merged: equal to a concurrent event", 1120),

@@ -1,12 +1,14 @@
 //! A sender's events keep their order across its restart, and peers wait for no stored event that it withholds
 //! (docs/internals/user-events.md#the-order-of-events).
 
+use std::time::Duration;
+
 use fyrd_core::serf::{Answer, Command, JoinTarget};
 use fyrd_core::swim::profile::Profile;
 use fyrd_keys::{Cipher, Key};
 use fyrd_sim::check::{InOrder, Watch};
 use fyrd_sim::link::Link;
-use fyrd_sim::{HostId, World, WorldConfig};
+use fyrd_sim::{HostId, Tapped, World, WorldConfig};
 
 use crate::secs;
 
@@ -103,7 +105,7 @@ fn events_from_an_outage_precede_the_event_at_the_next_boot() {
 /// A join after a leave skips the old events, including those that the host has handled.
 #[test]
 fn a_rejoined_relay_breaks_the_order_only_if_it_restores_the_later_event() {
-    let excuse = "late: through a snapshot and a member that skipped it";
+    let excuse = "late: a successor was restored without its predecessor";
     for (restarts, expected, excuses) in [(true, ["v2", "v1"], &[excuse][..]), (false, ["v1", "v2"], &[])] {
         let mut world = wan(1);
         let hosts = add_cluster(&mut world, "n", 3);
@@ -140,6 +142,56 @@ fn a_rejoined_relay_breaks_the_order_only_if_it_restores_the_later_event() {
         assert_eq!(watch.findings(), []);
         assert_eq!(Vec::from_iter(watch.exemptions().keys().copied()), excuses);
     }
+}
+
+/// Returns a relay and a receiver. The relay has restarted with `v1` and `v2`, and withholds them
+/// until late gossip brings it `v2` again. The receiver has neither, and its own event hides `v1`.
+fn relay_with_late_gossip() -> (World, HostId, HostId) {
+    let mut world = wan(1);
+    let hosts = add_cluster(&mut world, "n", 3);
+    let [sender, relay, receiver] = hosts[..].try_into().unwrap();
+    world.net.links.partition(&[sender, relay], &[receiver]);
+    send(&mut world, sender, &["v1"]);
+    send(&mut world, receiver, &["other"]);
+    world.run_for(secs(5));
+    world.tap();
+    send(&mut world, sender, &["v2"]);
+    world.run_for(secs(5));
+
+    let relay_addr = world.host(relay).addr();
+    let is_v2 = |packet: &Tapped| packet.plain.windows(2).any(|bytes| bytes == b"v2");
+    let mut packets = world.tapped().into_iter().filter(is_v2);
+    let late = packets.find(|packet| packet.is_datagram && packet.to == relay_addr);
+
+    world.vanish(sender);
+    world.crash(relay);
+    world.start(relay);
+    world.replay(&late.expect("gossip to the relay"));
+    world.run_for(Duration::from_millis(10));
+    world.net.links.heal();
+    world.join(relay, receiver);
+    (world, relay, receiver)
+}
+
+#[test]
+fn a_restored_event_that_late_gossip_releases_keeps_its_predecessor() {
+    let (mut world, _, receiver) = relay_with_late_gossip();
+    world.run_for(secs(10));
+    assert_eq!(versions(&world, receiver), ["v1", "v2"]);
+}
+
+#[test]
+fn a_released_event_waits_for_one_gap_timeout_if_its_sender_and_relay_die() {
+    let (mut world, relay, receiver) = relay_with_late_gossip();
+    let is_held = |world: &World| {
+        let mut lengths = world.node(receiver).lengths().into_iter();
+        lengths.any(|(name, length)| name == "bytes of held events" && length > 0)
+    };
+    assert!(world.run_until(secs(5), is_held));
+    world.vanish(relay);
+
+    world.run_for(secs(35));
+    assert_eq!(versions(&world, receiver), ["v2"]);
 }
 
 /// A host whose snapshot has `v1` and `v2`, and a seed in another cluster that has used the same Lamport times.

@@ -238,14 +238,20 @@ impl UserEvents {
     /// Handles a gossiped user event. If it is new, queues it for delivery and rebroadcasts `message`.
     pub fn receive(&mut self, cx: &mut Context, event: UserEvent<'_>, message: &[u8]) {
         let is_first_at_ltime = event.ltime >= self.cache.clock.time();
-        let Some(seen) = self.accept(cx, &event, Source::Gossip) else {
+        // Most messages are duplicates, whose predecessor is not worth decoding.
+        let is_repair_enabled = cx.is_repair_enabled();
+        let decode_previous = || {
+            if is_repair_enabled {
+                Previous::of(message, event.ltime)
+            } else {
+                None
+            }
+        };
+        let Some(seen) = self.accept(cx, &event, Source::Gossip, decode_previous) else {
             return;
         };
-        let previous = if cx.is_repair_enabled() {
-            Previous::of(message, event.ltime)
-        } else {
-            None
-        };
+
+        let previous = decode_previous();
         self.cache.set_previous(&seen, previous);
         let has_caught_up = self.absence.has_caught_up() && event.ltime >= self.floor();
         self.reassigned.classify_gossiped(cx.now, &seen, has_caught_up);
@@ -285,7 +291,13 @@ impl UserEvents {
     }
 
     /// Witnesses and caches a user event. Returns it if it is new, and not too old.
-    fn accept(&mut self, cx: &mut Context, event: &UserEvent<'_>, source: Source) -> Option<SeenEvent> {
+    fn accept(
+        &mut self,
+        cx: &mut Context,
+        event: &UserEvent<'_>,
+        source: Source,
+        previous: impl FnOnce() -> Option<Previous>,
+    ) -> Option<SeenEvent> {
         let UserEvent {
             ltime, name, payload, ..
         } = *event;
@@ -312,7 +324,7 @@ impl UserEvents {
 
         let seen = SeenEvent {
             ltime,
-            place: self.cache.index_if_new(&mut self.admission, event)?,
+            place: self.cache.index_if_new(&mut self.admission, event, previous)?,
             name: name.into(),
             payload: payload.into(),
         };

@@ -183,11 +183,11 @@ impl UserEvents {
                     coalesce,
                 };
 
-                let Some(seen) = self.accept(cx, &event, Source::NotGossip) else {
+                let previous = predecessors.get(ltime, index);
+                let Some(seen) = self.accept(cx, &event, Source::NotGossip, || previous) else {
                     continue;
                 };
                 self.reassigned.classify_fetched(cx.now, &seen);
-                let previous = predecessors.get(ltime, index);
                 self.cache.set_previous(&seen, previous);
                 self.ordering.push(cx.now, seen, coalesce, previous);
 

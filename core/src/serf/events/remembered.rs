@@ -242,7 +242,13 @@ impl EventCache {
 
     /// Returns the index that a new event gets among those with its Lamport time, or `None` for a duplicate.
     /// If the duplicate was withheld from peers, it is released, because this cluster evidently has it.
-    pub fn index_if_new(&mut self, admission: &mut Admission, event: &UserEvent<'_>) -> Option<u32> {
+    /// It then takes its predecessor from the arriving copy, which `previous` decodes.
+    pub fn index_if_new(
+        &mut self,
+        admission: &mut Admission,
+        event: &UserEvent<'_>,
+        previous: impl FnOnce() -> Option<Previous>,
+    ) -> Option<u32> {
         let UserEvent {
             ltime, name, payload, ..
         } = *event;
@@ -250,8 +256,8 @@ impl EventCache {
         for (&(_, last), cached) in self.recent.range_mut((ltime, 0)..=(ltime, u32::MAX)) {
             if *cached.event.name == *name && *cached.event.payload == *payload {
                 if admission.withheld_events.remove(&(ltime, last)) {
-                    // The rest of its chain may stay withheld, and peers would wait for it in vain.
-                    cached.previous = None;
+                    // The restored link may lead to another cluster's event, for which peers would wait in vain.
+                    cached.previous = previous();
                 }
                 return None;
             }

@@ -159,7 +159,7 @@ impl UserEvents {
             .filter(|last| last.ltime >= self.cache.ring_start());
         // The event bypasses the reorder buffer: the caller is told that it was sent, so it must be stored
         // now.
-        if let Some(seen) = self.accept(cx, &event, Source::NotGossip) {
+        if let Some(seen) = self.accept(cx, &event, Source::NotGossip, || previous) {
             self.cache.set_previous(&seen, previous);
             deliver_event(cx, &self.cache, seen, event.coalesce);
         }

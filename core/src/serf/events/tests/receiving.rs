@@ -248,6 +248,7 @@ fn an_event_is_not_redelivered_after_its_hash_is_evicted() {
                 ..UserEvent::default()
             },
             Source::Gossip,
+            || None,
         );
     }
     (0..2).for_each(|_| events.compact_old_events(cx));

@@ -94,7 +94,7 @@ impl Scenario {
 
 #[test]
 fn a_gossiped_event_may_overtake_if_it_was_restored_after_another_hosts_event() {
-    let excuse = "late: gossiped with another host's event as its predecessor";
+    let excuse = "late: a successor was restored without its predecessor";
     for seed in 1..=4 {
         let mut scenario = Scenario::new(seed, &["between"]);
         scenario.restart_sender();
