@@ -133,9 +133,17 @@ impl Staged {
     }
 
     /// Like [`Staged::rename`], but fails with [`ErrorKind::AlreadyExists`] instead of replacing a file.
+    ///
+    /// Some file systems, such as exFAT over FUSE, have neither an exclusive rename nor hard links. There, the check and
+    /// the rename are separate steps.
     #[doc(hidden)]
     pub fn rename_unless_exists(self) -> Result<(), ReplaceError> {
-        let persist = |file: TempPath| file.persist_noclobber(&self.target);
+        let is_missing =
+            || fs::symlink_metadata(&self.target).is_err_and(|error| error.kind() == ErrorKind::NotFound);
+        let persist = |file: TempPath| match file.persist_noclobber(&self.target) {
+            Err(error) if is_missing() => error.path.persist(&self.target),
+            result => result,
+        };
         rename_with(self.file, &self.target, persist).map_err(|(error, _)| error)
     }
 }
@@ -194,17 +202,15 @@ pub fn stage(
 }
 
 /// Like [`stage`], but for the directory entry `path` itself, even if that is a symbolic link. `old` is the file whose
-/// owner and permissions are passed on, if any.
+/// owner and permissions are passed on, if any. `write` runs after the owner is set, and before the mode is.
 #[doc(hidden)]
 pub fn stage_entry(
     path: &Path,
     old: Option<fs::Metadata>,
     access: Access,
-    bytes: &[u8],
+    write: impl FnOnce(&mut File) -> io::Result<()>,
 ) -> Result<Staged, ReplaceError> {
-    stage_in(parent(path), path.to_owned(), old, access, |file| {
-        file.write_all(bytes)
-    })
+    stage_in(parent(path), path.to_owned(), old, access, write)
 }
 
 /// Like [`stage`], but if no file can be created next to the old one, falls back to the system's temporary directory or
@@ -264,7 +270,7 @@ fn stage_in(
 
     write(new.as_file_mut())
         .and_then(|()| match rights {
-            Some(rights) if access == Access::Kept => new.as_file().set_permissions(rights),
+            Some(rights) if access == Access::Kept => ensure_permissions(new.as_file(), rights),
             _ => Ok(()),
         })
         .and_then(|()| new.as_file().sync_all())
@@ -275,6 +281,14 @@ fn stage_in(
         access,
         apart: false,
     })
+}
+
+/// A file system that gives all files the same mode may refuse even a `chmod` that changes nothing.
+fn ensure_permissions(file: &File, permissions: fs::Permissions) -> io::Result<()> {
+    if file.metadata()?.permissions() == permissions {
+        return Ok(());
+    }
+    file.set_permissions(permissions)
 }
 
 // The standard library's form, `\\?\C:\...`, is refused by cmd and many other programs.

@@ -3,23 +3,26 @@
 //! Root runs these commands in directories that another user controls, such as /var/lib/fyrd. So neither the path nor
 //! an existing file is trusted.
 
+#[cfg(target_os = "linux")]
+mod acl;
 #[cfg(unix)]
 mod unix;
 #[cfg(windows)]
 mod windows;
 
 use std::fs::{self, Metadata};
-use std::io::{self, ErrorKind, Read};
+use std::io::{self, ErrorKind, Read, Write};
 use std::path::{self, Path, PathBuf};
 
 use fyrd_keys::Key;
-use fyrd_keys::file::{self, MAX_FILE_LEN};
-use fyrd_keys::replace::{self, Access, ReplaceError};
+use fyrd_keys::file::{self, KeyringFileError, MAX_FILE_LEN};
+use fyrd_keys::replace::{self, Access, ReplaceError, Staged};
 use fyrd_keys::text::Text;
 use zeroize::Zeroizing;
 
-use super::Failure;
 use super::flags::Flags;
+use super::{Failure, Terminal};
+use crate::daemon::config::secret_files::world_readable_warning;
 use crate::go;
 #[cfg(unix)]
 use unix::Location;
@@ -46,11 +49,10 @@ pub(super) enum Creation {
 /// Writes the key to a file that is missing or empty.
 pub(super) fn create(path: &Path, key: &Key) -> Result<Creation, KeyFileError> {
     let location = Location::resolve(path)?;
-    let stage = || replace::stage_entry(&location.path, None, Access::Owner, as_line(key).as_bytes());
 
     let mut content = inspect(&location)?;
     if matches!(content, Content::Missing) {
-        match stage()?.rename_unless_exists() {
+        match stage_private(&location, key)?.rename_unless_exists() {
             Ok(()) => return Ok(Creation::Written),
             // A concurrent command was faster.
             Err(error) if error.source.kind() == ErrorKind::AlreadyExists => content = inspect(&location)?,
@@ -60,7 +62,7 @@ pub(super) fn create(path: &Path, key: &Key) -> Result<Creation, KeyFileError> {
 
     match content {
         Content::Missing | Content::Empty => {
-            stage()?.rename()?;
+            stage_private(&location, key)?.rename()?;
             Ok(Creation::Written)
         }
         Content::OneKey { .. } | Content::Keyring(_) => Ok(Creation::Kept),
@@ -69,46 +71,67 @@ pub(super) fn create(path: &Path, key: &Key) -> Result<Creation, KeyFileError> {
 
 /// Writes the key to a file that is missing, is empty, or has one key.
 ///
-/// An agent may depend on a file that has a key. So that file keeps its owner, its permissions unless all users can
-/// read it, and its JSON form, which Serf requires.
+/// An agent may depend on a file that has a key. So the same users can read that file afterwards, and it keeps its JSON
+/// form, which Serf requires.
 pub(super) fn update(path: &Path, key: &Key) -> Result<(), KeyFileError> {
     let location = Location::resolve(path)?;
     let staged = match inspect(&location)? {
-        Content::Missing | Content::Empty => {
-            replace::stage_entry(&location.path, None, Access::Owner, as_line(key).as_bytes())?
-        }
+        Content::Missing | Content::Empty => stage_private(&location, key)?,
         Content::OneKey { metadata, is_json } => {
             let text = if is_json { as_json(key) } else { as_line(key) };
-            let access = if location.is_open_to_all(&metadata)? {
-                Access::Owner
-            } else {
-                Access::Kept
-            };
-            replace::stage_entry(&location.path, Some(metadata), access, text.as_bytes())?
+            replace::stage_entry(&location.path, Some(metadata.clone()), Access::Kept, |new| {
+                #[cfg(unix)]
+                location.keep_readers(&metadata, new).map_err(io::Error::other)?;
+                new.write_all(text.as_bytes())
+            })?
         }
         Content::Keyring(count) => return Err(KeyFileError::Keyring(count)),
     };
     Ok(staged.rename()?)
 }
 
-/// The reason why a key file was not written. No error quotes the file's content.
+pub(super) fn warn_if_world_readable(terminal: &mut Terminal<'_>, path: &str) {
+    if let Some(warning) = world_readable_warning(path) {
+        terminal.help(&format!("Warning: {warning}\n"));
+    }
+}
+
+/// The reason why a key file was not written. No error quotes the file's content, or advises deleting the file: it may
+/// have the only copy of a key.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum KeyFileError {
-    #[error("{}. Check that its directory exists, is writable and has free space", go::os_error(.0))]
+    #[error("{}", go::os_error(.0))]
     Io(#[from] io::Error),
-    #[error("the existing file cannot be read: {}. Run the command as its owner, or choose another path", go::os_error(.0))]
+    #[error("the existing file cannot be read: {}", go::os_error(.0))]
     Unreadable(io::Error),
     #[error("it is not a regular file. Choose another path")]
     NotRegular,
-    #[error(
-        "it contains something other than keys, so it is unchanged. Choose another path, or delete the file"
-    )]
+    #[error("it contains something other than keys, so it is unchanged. Choose another path")]
     OtherContent,
-    #[error("it is a keyring with {0} keys, so it is unchanged. Choose another path, or delete the file")]
-    Keyring(usize),
     #[error(
-        "it belongs to neither you nor the owner of its directory, so someone else may have planted it. Delete the \
-         file, or change its owner if you trust it"
+        "it looks like a keyring with invalid JSON, so it is unchanged. Correct line {line}, column {column}"
+    )]
+    InvalidJson { line: usize, column: usize },
+    #[error("it is a keyring with {0} keys, so it is unchanged. Choose another path")]
+    Keyring(usize),
+    #[cfg(unix)]
+    #[error(
+        "replacing it would change its owner, and with that who can read it, so it is unchanged. Run the \
+         command as its owner"
+    )]
+    OwnerNotKept,
+    #[cfg(unix)]
+    #[error(
+        "replacing it would change its group, and with that who can read it, so it is unchanged. Run the \
+         command as a member of its group, as with 'sudo -g GROUP'"
+    )]
+    GroupNotKept,
+    #[cfg(target_os = "linux")]
+    #[error("its ACL cannot be preserved ({}), so it is unchanged. Choose another path", go::os_error(.0))]
+    AclNotKept(io::Error),
+    #[error(
+        "it belongs to neither you nor the owner of its directory, so someone else may have planted it. \
+         If you trust it, run the command as its owner"
     )]
     ForeignOwner,
     #[error(
@@ -120,13 +143,39 @@ pub(super) enum KeyFileError {
 
 impl KeyFileError {
     pub(super) fn into_failure(self, path: &str) -> Failure {
-        Failure::error(format!("Error writing the key to {path}: {self}"))
+        let absolute = path::absolute(path).unwrap_or_else(|_| path.into());
+        let problem = format!("Error writing the key to {}: {self}", absolute.display());
+        match self.io_advice(path) {
+            Some(advice) => Failure::error(format!("{problem}. {advice}")),
+            None => Failure::error(problem),
+        }
+    }
+
+    fn io_advice(&self, path: &str) -> Option<&'static str> {
+        match self {
+            KeyFileError::Io(error) => match error.kind() {
+                ErrorKind::NotFound if path.starts_with('~') => {
+                    Some("The shell has not expanded '~', so pass the full path")
+                }
+                ErrorKind::NotFound => Some("Create its directory first"),
+                ErrorKind::PermissionDenied => Some("Run the command as the owner of its directory"),
+                ErrorKind::ResourceBusy => {
+                    Some("A mount point cannot be replaced, so mount its directory instead")
+                }
+                _ => None,
+            },
+            KeyFileError::Unreadable(error) if error.kind() == ErrorKind::PermissionDenied => {
+                Some("Run the command as a user who can read it")
+            }
+            _ => None,
+        }
     }
 }
 
 impl From<ReplaceError> for KeyFileError {
     fn from(error: ReplaceError) -> KeyFileError {
-        KeyFileError::Io(error.source)
+        // `update` passes its own errors through the function that writes the file.
+        error.source.downcast().unwrap_or_else(KeyFileError::Io)
     }
 }
 
@@ -165,13 +214,26 @@ fn inspect(location: &Location) -> Result<Content, KeyFileError> {
         return Ok(Content::Empty);
     }
 
-    let ring = file::parse(&bytes, &location.path).map_err(|_| KeyFileError::OtherContent)?;
+    let is_json = text.entries().first().is_some_and(|line| line.starts_with('['));
+    let ring = file::parse(&bytes, &location.path).map_err(|error| match error {
+        KeyringFileError::Json { line, column, .. } if is_json && contains_quoted_key(&text) => {
+            KeyFileError::InvalidJson { line, column }
+        }
+        _ => KeyFileError::OtherContent,
+    })?;
     Ok(match ring.len() {
-        1 => Content::OneKey {
-            metadata,
-            is_json: text.as_str().contains('['),
-        },
+        1 => Content::OneKey { metadata, is_json },
         count => Content::Keyring(count),
+    })
+}
+
+fn contains_quoted_key(text: &Text) -> bool {
+    text.as_str().split('"').any(|part| Key::parse(part).is_ok())
+}
+
+fn stage_private(location: &Location, key: &Key) -> Result<Staged, ReplaceError> {
+    replace::stage_entry(&location.path, None, Access::Owner, |new| {
+        new.write_all(as_line(key).as_bytes())
     })
 }
 

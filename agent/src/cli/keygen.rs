@@ -11,7 +11,6 @@ use rand::rngs::SysRng;
 use super::flags::Flags;
 use super::key_file::{self, Creation};
 use super::{Failure, Terminal, flags};
-use crate::daemon::config::secret_files::world_readable_warning;
 
 const CHACHA: &str = "chacha20poly1305";
 
@@ -61,9 +60,7 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
         Creation::Written => terminal.line(format!("Wrote a new {cipher} key to {path}")),
         Creation::Kept => terminal.line(format!("{path} already has a key, which is kept")),
     }
-    if let Some(warning) = world_readable_warning(path) {
-        terminal.help(&format!("Warning: {warning}\n"));
-    }
+    key_file::warn_if_world_readable(terminal, path);
     Ok(())
 }
 

@@ -2,9 +2,9 @@
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, lchown, symlink};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use crate::support::tier::Tier;
+use crate::support::tier::{Tier, tool};
 use crate::support::{
     Agent, AgentBuilder, CommandOutput, KEY_16, KEY_24, KEY_32, Kind, wait_all_alive, wait_for_statuses,
 };
@@ -22,6 +22,56 @@ fn keygen(path: &Path) -> CommandOutput {
 
 fn export(agent: &Agent, path: &Path) -> CommandOutput {
     agent.cli(&["keys", "export", &flag("out", path)])
+}
+
+/// Runs `keys export -out` through another program, whose arguments are separated by spaces.
+fn export_with(launcher: &str, agent: &Agent, path: &Path) -> CommandOutput {
+    let rpc = format!("-rpc-addr=127.0.0.1:{}", agent.rpc_port());
+    run_with(launcher, &["keys", "export", &rpc, &flag("out", path)])
+}
+
+fn run_with(launcher: &str, args: &[&str]) -> CommandOutput {
+    Tier::Tools.require();
+    let launcher: Vec<String> = launcher.split(' ').map(str::to_owned).collect();
+    Kind::Fyrd.run_with(args, &launcher, &[])
+}
+
+/// A launcher that makes system calls fail, as in `linkat:error=EPERM`.
+fn failing(calls: &[&str]) -> String {
+    format!("strace -f -o /dev/null --inject={}", calls.join(" --inject="))
+}
+
+/// A file with `KEY_16`, alone in its directory.
+fn old_key_file(mode: u32) -> (tempfile::TempDir, PathBuf) {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("key");
+    fs::write(&path, KEY_16).unwrap();
+    fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
+    (directory, path)
+}
+
+fn set_acl(path: &Path, entries: &str) {
+    assert!(
+        tool("setfacl")
+            .args(["-m", entries])
+            .arg(path)
+            .status()
+            .unwrap()
+            .success()
+    );
+}
+
+/// The mode and the ACL of a file.
+fn permissions(path: &Path) -> String {
+    let output = tool("getfacl").arg("--omit-header").arg(path).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+#[track_caller]
+fn assert_only_the_old_key_is_left(path: &Path) {
+    assert_eq!(read(path), KEY_16);
+    assert_eq!(fs::read_dir(path.parent().unwrap()).unwrap().count(), 1);
 }
 
 fn read(path: &Path) -> String {
@@ -159,8 +209,173 @@ fn a_failed_write_leaves_the_old_key_and_no_other_file() {
         &[],
     );
     assert_fails_on_stderr(output, "Error writing the key");
-    assert_eq!(read(&path), KEY_16);
+    assert_only_the_old_key_is_left(&path);
+}
+
+#[test]
+fn export_warns_only_if_the_host_is_alone_or_members_have_failed() {
+    let a = encrypted(Kind::Fyrd, "a").start();
+    let assert_warns = |reason| {
+        let output = a.cli(&["keys", "export"]);
+        assert!(output.stderr.contains(reason), "{output:?}");
+        assert!(output.stderr.contains("a host that took part in the rotation"));
+        assert_eq!(output.success(), format!("{KEY_32}\n"));
+    };
+    assert_warns("only this host answered");
+
+    let [b, mut c] = ["b", "c"].map(|name| encrypted(Kind::Fyrd, name).join(&a).start());
+    wait_all_alive(&[&a, &b, &c]);
+    assert_eq!(a.cli(&["keys", "export"]).stderr, "");
+
+    c.kill();
+    wait_for_statuses(&[&a], &[("a", "alive"), ("b", "alive"), ("c", "failed")]);
+    assert_warns("c (failed)");
+}
+
+#[test]
+fn export_keeps_the_mode_and_warns_if_it_is_world_readable() {
+    let a = encrypted(Kind::Fyrd, "a").start();
+    for (mode, warns) in [(0o644, true), (0o640, false)] {
+        let (_directory, path) = old_key_file(mode);
+        let before = owner_group_and_mode(&path);
+        let output = export(&a, &path);
+        assert_eq!(owner_group_and_mode(&path), before);
+        assert_eq!(output.stderr.contains("world-readable"), warns, "{output:?}");
+        assert_eq!(output.success(), "");
+    }
+}
+
+#[test]
+#[ignore = "tools"]
+fn export_keeps_the_acl_and_inherits_none_or_changes_nothing() {
+    let a = encrypted(Kind::Fyrd, "a").start();
+    for (name, acl, call) in [
+        ("key", "user:4001:r,group::-", "fsetxattr"),
+        ("key", "user:4001:r", "lgetxattr"),
+        (".", "default:user:4002:r", "fremovexattr"),
+    ] {
+        let (directory, path) = old_key_file(0o640);
+        set_acl(&directory.path().join(name), acl);
+        let before = permissions(&path);
+
+        export(&a, &path).success();
+        assert_eq!(permissions(&path), before);
+        assert_eq!(read(&path).trim(), KEY_32);
+
+        fs::write(&path, KEY_16).unwrap();
+        let launcher = failing(&[&format!("{call}:error=EIO")]);
+        assert_fails_on_stderr(export_with(&launcher, &a, &path), "ACL cannot be preserved");
+        assert_only_the_old_key_is_left(&path);
+    }
+}
+
+#[test]
+#[ignore = "tools"]
+fn both_commands_work_without_hard_links_modes_or_acls() {
+    let a = encrypted(Kind::Fyrd, "a").start();
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("key");
+    let fuse = failing(&[
+        "renameat2:error=EINVAL",
+        "linkat,fchmod:error=EPERM",
+        "/xattr:error=EOPNOTSUPP",
+    ]);
+
+    for result in ["Wrote a new", "is kept"] {
+        let output = run_with(&fuse, &["keygen", &flag("out", &path)]);
+        assert!(output.success().contains(result));
+    }
+    export_with(&fuse, &a, &path).success();
+    assert_eq!(read(&path).trim(), KEY_32);
     assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
+}
+
+#[test]
+fn no_error_advises_deleting_a_file() {
+    let a = encrypted(Kind::Fyrd, "a").start();
+    for (content, advice) in [
+        (format!("[\"{KEY_16}\",]"), "Correct line 1, column 29"),
+        (format!("{:?}", [KEY_16, KEY_24]), "Choose another path"),
+        (
+            format!("{{\"encrypt_key\": \"{KEY_16}\"}}"),
+            "Choose another path",
+        ),
+        ("[Service]".to_owned(), "Choose another path"),
+    ] {
+        a.write("key", &content);
+        let output = export(&a, &a.file("key"));
+        assert!(!output.stderr.contains("delete"), "{output:?}");
+        assert!(!output.stderr.contains(KEY_16));
+        assert_fails_on_stderr(output, advice);
+        assert_eq!(a.read("key"), content);
+    }
+}
+
+#[test]
+fn an_error_shows_the_absolute_path_and_only_advice_that_fits() {
+    for (path, ending) in [
+        ("~/k", "so pass the full path"),
+        ("missing/k", "Create its directory first"),
+        ("Cargo.toml/k", "not a directory"),
+    ] {
+        let output = keygen(Path::new(path));
+        let absolute = std::path::absolute(path).unwrap();
+        assert_eq!(output.code, Some(1));
+        assert!(output.stdout.contains(absolute.to_str().unwrap()), "{output:?}");
+        assert!(output.stdout.trim_end().ends_with(ending), "{output:?}");
+    }
+}
+
+#[test]
+#[ignore = "root"]
+fn an_ordinary_user_is_refused_only_if_the_readers_would_change() {
+    const CALLER: u32 = 4003;
+    const SHARED: u32 = 4004;
+    const FOREIGN: u32 = 4005;
+    Tier::Root.require();
+    let a = encrypted(Kind::Fyrd, "a").start();
+    // The binary may be in root's home directory.
+    let caller = format!(
+        "setpriv --reuid={CALLER} --regid={CALLER} --groups={SHARED} \
+         --inh-caps=+dac_read_search --ambient-caps=+dac_read_search"
+    );
+
+    for (owner, group, mode, acl, refusal) in [
+        (CALLER, FOREIGN, 0o640, None, Some("change its group")),
+        (CALLER, FOREIGN, 0o604, None, Some("change its group")),
+        (
+            CALLER,
+            FOREIGN,
+            0o604,
+            Some("user:4001:r"),
+            Some("change its group"),
+        ),
+        (CALLER, FOREIGN, 0o600, Some("user:4001:r,mask::-"), None),
+        (CALLER, FOREIGN, 0o600, None, None),
+        (CALLER, FOREIGN, 0o644, None, None),
+        (CALLER, SHARED, 0o640, None, None),
+        (SERVICE_USER, SHARED, 0o640, None, Some("change its owner")),
+        (0, SHARED, 0o640, None, None),
+    ] {
+        let (directory, path) = old_key_file(mode);
+        chown(directory.path(), Some(owner), Some(SHARED)).unwrap();
+        fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o770)).unwrap();
+        chown(&path, Some(owner), Some(group)).unwrap();
+        if let Some(acl) = acl {
+            set_acl(&path, acl);
+        }
+        let before = permissions(&path);
+
+        let output = export_with(&caller, &a, &path);
+        assert_eq!(permissions(&path), before);
+        if let Some(reason) = refusal {
+            assert_fails_on_stderr(output, reason);
+            assert_only_the_old_key_is_left(&path);
+        } else {
+            output.success();
+            assert_eq!(read(&path).trim(), KEY_32);
+        }
+    }
 }
 
 fn service_directory() -> tempfile::TempDir {

@@ -149,12 +149,12 @@ mod on_unix {
     }
 
     #[test]
-    fn an_update_keeps_the_permissions_unless_all_users_have_access() {
-        for (before, after) in [(0o640, 0o640), (0o400, 0o400), (0o644, 0o600)] {
+    fn an_update_keeps_the_permissions() {
+        for before in [0o640, 0o400, 0o644] {
             let (_directory, path) = file_with(Some(OLD));
             fs::set_permissions(&path, fs::Permissions::from_mode(before)).unwrap();
             update(&path, &new_key()).unwrap();
-            assert_eq!(mode(&path), after, "{before:o}");
+            assert_eq!(mode(&path), before, "{before:o}");
         }
     }
 
@@ -187,7 +187,9 @@ mod on_unix {
         symlink(directory.path(), at("checked")).unwrap();
         symlink(&victim, at("moved/key")).unwrap();
         assert!(location.open().is_err());
-        let staged = replace::stage_entry(&location.path, None, Access::Owner, NEW.as_bytes());
+        let staged = replace::stage_entry(&location.path, None, Access::Owner, |new| {
+            new.write_all(NEW.as_bytes())
+        });
         staged.unwrap().rename().unwrap();
 
         assert_eq!(read(&victim), OLD);

@@ -1,4 +1,4 @@
-//! Finds a key file on Unix without following another user's symbolic links.
+//! Finds a key file on Unix without following another user's symbolic links, and preserves who can read it.
 
 use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{self, ErrorKind};
@@ -12,6 +12,8 @@ use nix::fcntl::OFlag;
 use nix::unistd::geteuid;
 
 use super::KeyFileError;
+#[cfg(target_os = "linux")]
+use super::acl;
 
 /// The directory entry of a key file, which need not exist.
 pub(super) struct Location {
@@ -44,9 +46,36 @@ impl Location {
         Ok(file.uid() == geteuid().as_raw() || file.uid() == self.directory.metadata()?.uid())
     }
 
-    pub fn is_open_to_all(&self, file: &Metadata) -> io::Result<bool> {
-        Ok(file.mode() & OTHERS_PERMISSIONS != 0)
+    /// Ensures that the same users can read `new` as the old file, once it has the old mode.
+    #[cfg(target_os = "linux")]
+    pub fn keep_readers(&self, old: &Metadata, new: &File) -> Result<(), KeyFileError> {
+        let acl = acl::read(&self.path).map_err(KeyFileError::AclNotKept)?;
+        check_ownership(old, &new.metadata()?, acl.is_some())?;
+        acl::write(new, acl.as_deref()).map_err(KeyFileError::AclNotKept)
     }
+
+    /// Other systems do not expose ACLs as extended attributes, so only the owner and group are checked.
+    #[cfg(not(target_os = "linux"))]
+    pub fn keep_readers(&self, old: &Metadata, new: &File) -> Result<(), KeyFileError> {
+        check_ownership(old, &new.metadata()?, false)
+    }
+}
+
+/// Fails if the caller could not give the new file the old owner or group, and that changes who can read it.
+fn check_ownership(old: &Metadata, new: &Metadata, has_acl: bool) -> Result<(), KeyFileError> {
+    // Root can read the file without owning it.
+    if new.uid() != old.uid() && old.uid() != ROOT_ID {
+        return Err(KeyFileError::OwnerNotKept);
+    }
+
+    // With an ACL, the mode's group bits are only an upper bound of the group's permissions.
+    let group = (old.mode() >> 3) & 0o7;
+    let others = old.mode() & 0o7;
+    let group_matters = group != others || (has_acl && group != 0);
+    if new.gid() != old.gid() && group_matters {
+        return Err(KeyFileError::GroupNotKept);
+    }
+    Ok(())
 }
 
 /// Resolves the links in an absolute path. Each link and its directory must belong to the caller or to root.
@@ -89,5 +118,4 @@ fn open_with(path: &Path, flags: OFlag) -> io::Result<File> {
 
 /// Linux follows as many.
 const LINKS_MAX: usize = 40;
-const OTHERS_PERMISSIONS: u32 = 0o007;
 const ROOT_ID: u32 = 0;

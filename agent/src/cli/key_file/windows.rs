@@ -1,4 +1,4 @@
-//! Finds a key file on Windows, and reads its owner and its access list.
+//! Finds a key file on Windows, and reads its owner.
 
 use std::fs::{File, Metadata};
 use std::io;
@@ -30,10 +30,5 @@ impl Location {
     /// The files that an administrator or the service creates belong to the administrators or to SYSTEM.
     pub fn has_trusted_owner(&self, _: &Metadata) -> io::Result<bool> {
         Ok(access::is_trusted(&self.path)? || access::have_same_owner(&self.path, parent(&self.path))?)
-    }
-
-    pub fn is_open_to_all(&self, _: &Metadata) -> io::Result<bool> {
-        let users = access::user_access(&self.path)?;
-        Ok(users.can_read || users.can_write)
     }
 }

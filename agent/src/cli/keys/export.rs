@@ -6,9 +6,11 @@ use std::path::Path;
 
 use fyrd_keys::Key;
 
+use super::names::join_names;
 use super::request;
 use super::survey::{Survey, display_name};
 use crate::cli::{Failure, Terminal, key_file, rpc};
+use crate::go::printable::word;
 use crate::rpc::client::Client;
 use crate::rpc::stats;
 use fyrd_runtime::problem::Advice;
@@ -26,27 +28,50 @@ pub(super) async fn run(
         .await
         .map_err(rpc::failed(FAILURE))?;
     let key = current_key(&survey).map_err(rpc::failed(FAILURE))?;
-    if survey.response_count < survey.queried_count {
-        terminal.help(&format!(
-            "Warning: only {} of {} live members answered\n",
-            survey.response_count, survey.queried_count
-        ));
-    }
-    // This is no error, because the host that has rotated the key in a pair is alone too.
-    if survey.response_count == 1 && stats::DOUBTS.get(&agent).is_some() {
-        terminal.help(
-            "Warning: this is only the key of this host. If it has missed a rotation, run the command on another one\n",
-        );
-    }
+    warn_of_missing_answers(terminal, &survey);
 
     match path {
         Some(path) => {
             key_file::update(Path::new(path), key).map_err(|error| error.into_failure(path))?;
             terminal.help(&format!("Wrote the key {} to {path}\n", display_name(key)));
+            key_file::warn_if_world_readable(terminal, path);
         }
         None => terminal.raw(key.to_text().as_bytes()),
     }
     Ok(())
+}
+
+/// Hosts that have missed a rotation agree on the retired key, and cannot reach the others. This is only a warning,
+/// because the hosts that have the new key see the same.
+fn warn_of_missing_answers(terminal: &mut Terminal<'_>, survey: &Survey) {
+    let mut warnings = Vec::new();
+    if survey.response_count < survey.queried_count {
+        warnings.push(format!(
+            "only {} of {} live members answered",
+            survey.response_count, survey.queried_count
+        ));
+    } else if survey.response_count == 1 {
+        warnings.push("only this host answered".to_owned());
+    }
+
+    let absent: Vec<String> = survey
+        .failed_or_leaving
+        .iter()
+        .map(|(name, status)| format!("{} ({status})", word(name)))
+        .collect();
+    if !absent.is_empty() {
+        warnings.push(format!(
+            "these members were not asked: {}",
+            join_names(&absent, ", ")
+        ));
+    }
+
+    if !warnings.is_empty() {
+        terminal.help(&format!(
+            "Warning: {}. {OUTDATED_KEY_ADVICE}\n",
+            warnings.join(", and ")
+        ));
+    }
 }
 
 /// The key with which all members that have answered encrypt.
@@ -99,6 +124,8 @@ enum ExportError {
 impl Advice for ExportError {}
 
 const FAILURE: &str = "Error exporting key";
+const OUTDATED_KEY_ADVICE: &str = "If this host has missed a key rotation, its key is out of date: run the \
+    command on a host that took part in the rotation.";
 
 #[cfg(test)]
 mod tests {
@@ -122,13 +149,13 @@ mod tests {
     }
 
     #[test]
-    fn export_prints_only_the_primary_key_despite_a_failed_member() {
+    fn export_prints_only_the_primary_key_and_names_a_failed_member() {
         for key in [K1, K2] {
             let mut agent = cluster(&[(key, 2)]);
             agent.members.push(member("c", "failed"));
             let outcome = agent.run("export");
             assert_eq!(outcome.stdout, format!("{key}\n"));
-            assert_eq!(outcome.stderr, "");
+            assert!(outcome.stderr.contains("not asked: c (failed). If this host"));
         }
     }
 
@@ -138,23 +165,16 @@ mod tests {
         agent.keys.num_nodes = 3;
         agent.run("export").transcript.assert_is(
             "request: list
-             stderr: Warning: only 2 of 3 live members answered
+             stderr: Warning: only 2 of 3 live members answered. If this host *
              <K2>",
         );
     }
 
     #[test]
-    fn a_host_that_has_lost_its_cluster_warns_that_its_key_may_be_old() {
-        for (answers, has_doubts, warns) in [(1, true, true), (1, false, false), (2, true, false)] {
-            let mut agent = cluster(&[(K1, answers)]);
-            agent.keys.num_resp = answers;
-            if has_doubts {
-                agent.set_stat(super::stats::DOUBTS, "b uses a different key");
-            }
-            let outcome = agent.run("export");
-            assert_eq!(outcome.stdout, format!("{K1}\n"));
-            assert_eq!(outcome.stderr.contains("only the key of this host"), warns);
-        }
+    fn a_member_that_has_left_causes_no_warning() {
+        let mut agent = cluster(&[(K1, 2)]);
+        agent.members.push(member("c", "left"));
+        assert_eq!(agent.run("export").stderr, "");
     }
 
     #[test]
