@@ -142,3 +142,48 @@ a_host_that_was_alone_needs_no_member() {
     done
     runs go
 }
+
+# The host is alone, so it can use any key.
+serf_can_read_the_keyring_after_each_rollback() {
+    ring='/var/lib/serf/key ring'
+    serf_has_key() { runs go && serf keys -list | grep -F "$key"; }
+
+    migrate-serf replace-binary
+    fyrd keygen -out="$ring"
+    key=$(cat "$ring")
+    echo '{"keyring_file": "var/lib/serf/key ring"}' >/etc/serf/keyring.json
+    systemctl restart serf
+    eventually 'fyrd info'
+
+    mount --bind "$ring" "$ring"
+    is_refused 'cannot convert' restore-binary
+    umount "$ring"
+    MIGRATE_TIMEOUT=20 migrate-serf restore-binary
+    serf_has_key
+    [ "$(stat -c %U:%a "$ring")" = nobody:600 ]
+
+    migrate-serf switch-service
+    rm /var/lib/fyrd/keyring
+    fyrd keys export -out=/var/lib/fyrd/keyring
+    MIGRATE_TIMEOUT=20 migrate-serf restore-service
+    serf_has_key
+
+    # A stopped agent cannot name its keyring file.
+    migrate-serf replace-binary
+    systemctl stop serf
+    second=$(fyrd keygen)
+    printf '# two keys\n%s\r\n\n%s' "$key" "$second" >"$ring"
+    is_refused 'no keyring file' restore-binary serf /var/lib/serf/snap /missing
+    : >$NOTED
+    migrate-serf restore-binary serf /var/lib/serf/snap "$ring"
+    serf_has_key
+    [ "$(cat "$ring")" = "[\"$key\",\"$second\"]" ]
+
+    for content in '# no key' "$key"$'\nnotes' $'# held back: 0\n'"[\"$key\"]"; do
+        echo "$content" >other
+        systemctl stop serf
+        : >$NOTED
+        migrate-serf restore-binary serf '' "$PWD/other"
+        [ "$(cat other)" = "$content" ]
+    done
+}

@@ -160,6 +160,7 @@ fn migrate_serf_succeeds_only_when_the_host_has_rejoined() {
         "lost_members_fail_every_run",
         "a_second_run_applies_the_fix",
         "a_host_that_was_alone_needs_no_member",
+        "serf_can_read_the_keyring_after_each_rollback",
     ] {
         run_shell_test(&hosts, case);
     }
@@ -299,7 +300,7 @@ fn assert_runs_serf(hosts: &Hosts) {
 }
 
 /// The block of a section of the manual that contains this text.
-fn recipe(page: &str, heading: &str, text: &str) -> String {
+pub(super) fn recipe(page: &str, heading: &str, text: &str) -> String {
     let page = read(page);
     let section = section(&page, heading);
     let mut blocks = section
@@ -308,7 +309,7 @@ fn recipe(page: &str, heading: &str, text: &str) -> String {
     blocks.find(|block| block.contains(text)).expect(text)
 }
 
-fn run_script(hosts: &Hosts, on: &[usize], script: &str) {
+pub(super) fn run_script(hosts: &Hosts, on: &[usize], script: &str) {
     run_step(hosts, &step(on, script, false), Output::Pipe);
 }
 
