@@ -35,6 +35,7 @@
 //! `tests/hosts.sh up DIR 3 --names alpha,beta,gamma --network 10.0.0 --package "$(tests/deb)"`.
 //! tests/tidy looks for blocks without a comment, and for documents that do not run.
 
+mod http_token;
 mod migrated;
 
 use std::fs;
