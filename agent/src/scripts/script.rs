@@ -6,6 +6,7 @@
 //! The script's process is reaped last. Until then, no other process group can get its ID, so a signal to the
 //! group reaches no other process. On Windows, a job object replaces the group.
 
+mod stopped;
 #[cfg(unix)]
 #[path = "script/unix.rs"]
 mod system;
@@ -18,6 +19,7 @@ use std::convert::Infallible;
 use std::io;
 use std::pin::pin;
 use std::process::{ExitStatus, Stdio};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use tokio::io::AsyncWriteExt;
@@ -206,11 +208,7 @@ async fn diagnose_failure(failure: Failure, script: &Script<'_>) -> Failure {
 /// Runs a script until it exits, times out, or `stop` completes. In the last two cases, its whole process
 /// group is killed.
 pub(crate) async fn run(script: &Script<'_>, stop: impl Future<Output = ()>) -> Outcome {
-    with_slow_warning(
-        script,
-        execute(script, stop, BackgroundPolicy::KeepRunning, |_| {}),
-    )
-    .await
+    execute_with_warnings(script, stop, BackgroundPolicy::KeepRunning, |_| {}).await
 }
 
 /// Like [`run`], but the script keeps running after `stop`, and after the agent exits. `started` is called as
@@ -228,17 +226,26 @@ pub(crate) async fn run_as_handler(
                 .and_then(|id| survivor::identify_process(id, process.pipe_inode)),
         )
     };
-    with_slow_warning(
-        script,
-        execute(script, stop, BackgroundPolicy::OutliveAgent, on_start),
-    )
-    .await
+    execute_with_warnings(script, stop, BackgroundPolicy::OutliveAgent, on_start).await
 }
 
-async fn with_slow_warning(script: &Script<'_>, run: impl Future<Output = Outcome>) -> Outcome {
+/// Like [`execute`], but logs if the script is slow or stopped.
+async fn execute_with_warnings(
+    script: &Script<'_>,
+    stop: impl Future<Output = ()>,
+    background: BackgroundPolicy,
+    started: impl FnOnce(&RunningScript),
+) -> Outcome {
+    let process_id = OnceLock::new();
+    let on_start = |process: &RunningScript| {
+        if let Some(id) = process.child.id() {
+            process_id.get_or_init(|| id);
+        }
+        started(process);
+    };
     tokio::select! {
-        outcome = run => outcome,
-        never = warn_when_slow(script.command) => match never {},
+        outcome = execute(script, stop, background, on_start) => outcome,
+        never = warn_when_slow(script.command, &process_id) => match never {},
     }
 }
 
@@ -366,10 +373,13 @@ fn drain_in_background(mut output: Output) {
     }));
 }
 
-/// Logs one warning if the command runs for too long. The future never completes.
-async fn warn_when_slow(command: &str) -> Infallible {
+/// Logs one warning if the command runs for too long, and one if it is stopped. The future never completes.
+async fn warn_when_slow(command: &str, process_id: &OnceLock<u32>) -> Infallible {
     sleep(SLOW_SCRIPT_THRESHOLD).await;
     warn!(target: "agent", "Script '{command}' slow, execution exceeding {SLOW_SCRIPT_THRESHOLD:?}");
+    if let Some(&id) = process_id.get() {
+        stopped::warn_when_stopped(command, id).await;
+    }
     std::future::pending().await
 }
 

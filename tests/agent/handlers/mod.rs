@@ -8,4 +8,5 @@ mod only_candidate;
 mod outages;
 mod restarts;
 mod scripts;
+mod stopped;
 mod typical_uses;
