@@ -99,6 +99,9 @@ pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(),
             }
             text
         })?;
+        for result in results.iter().filter(|result| is_answered(result)) {
+            warn_if_listed_as_gone(terminal, &members, &result.name);
+        }
 
         code.filter(|code| *code != 0)
             .map_or(Ok(()), |code| Err(Failure::Exit(code)))
@@ -129,6 +132,20 @@ fn requests(members: &[Member], target: Option<&str>) -> Result<Vec<PingRequest>
         ..PingRequest::default()
     };
     Ok(addresses.iter().map(request).collect())
+}
+
+/// A ping names no member, so any agent at the address answers it.
+fn warn_if_listed_as_gone(terminal: &mut Terminal<'_>, members: &[Member], name: &str) {
+    if let Some(member) = members.iter().find(|member| member.name == name)
+        && matches!(member.status.as_str(), "failed" | "left")
+    {
+        terminal.help(&format!(
+            "Warning: {} is listed as {}. A ping tests only the address, so another agent may have answered; \
+             'fyrd info' on that host shows its name\n",
+            word(name),
+            member.status
+        ));
+    }
 }
 
 fn is_answered(result: &PingResult) -> bool {

@@ -60,6 +60,30 @@ fn ping_passes_for_a_live_member_and_reports_a_dead_one() {
 }
 
 #[test]
+fn ping_warns_if_another_agent_answers_for_a_member_that_is_gone() {
+    let a = builder("a").arg("-profile=local").start();
+    let mut b = builder("b").arg("-profile=local").start();
+    b.cli(&["join", &a.address()]).success();
+    wait_all_alive(&[&a, &b]);
+    assert_eq!(a.cli(&["ping", "b"]).stderr, "");
+
+    b.kill();
+    wait_for_statuses(&[&a], &[("a", "alive"), ("b", "failed")]);
+    assert_eq!(a.cli(&["ping", "b"]).stderr, "");
+
+    b.rename("stranger");
+    b.restart();
+    let assert_warns = |warning| {
+        let run = a.cli(&["ping", "b"]);
+        assert!(run.stderr.contains(warning), "{run:?}");
+        assert!(!run.success().contains(warning));
+    };
+    assert_warns("b is listed as failed");
+    a.cli(&["force-leave", "b"]).success();
+    assert_warns("b is listed as left");
+}
+
+#[test]
 fn ping_reports_that_its_target_is_an_rpc_port() {
     let [own, other] = ["own", "other"].map(|name| builder(name).key(Some(KEY_32)).start());
     let (code, result) = ping(&own, &format!("127.0.0.1:{}", other.rpc_port()));
