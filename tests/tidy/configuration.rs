@@ -57,17 +57,20 @@ error, nothing is applied.
 A reload updates only the tags that changed in the files, so tags set with `fyrd tags` are kept. It also applies edits
 to the [tags file](members.md#set-tags), and reopens the log file.
 
-A reload applies removals from `retry_join`, including that of the last seed. While the agent has other live members, it starts
-no join, and new seeds wait for a restart, because they could merge two clusters. If every seed is replaced, the old ones stay
-in use until then.
-`retry_max_attempts` does not apply to the new seeds.
+The addresses in `retry_join` are called seeds. What a reload does with them depends on the change:
 
-A key that is removed from the files stays in use until the restart, and its
-[encryption step](keys.md#encrypt-an-existing-cluster) does not advance.
+- **Removed seeds** are no longer contacted, even if that leaves none.
+- **Added seeds** are contacted only if the agent has no other live member, and then without the limit of
+  `retry_max_attempts`. Otherwise they take effect at the next restart, because joining them could merge two clusters.
+- **If you replace all seeds** while the agent has other live members, it keeps the old ones until it restarts.
+
+If you remove the encryption key from the files, the agent keeps using it until it restarts. Until then, a reload does not
+move it to a later step of [turning on encryption](keys.md#encrypt-an-existing-cluster).
 
 ## Errors and warnings
 
-A start, a reload and `fyrd validate` share their checks. `systemctl reload` runs `fyrd validate` before it sends SIGHUP.
+A start, a reload and `fyrd validate` run the same checks, but differ in which problems are fatal.
+`systemctl reload` runs `fyrd validate` before it sends SIGHUP.
 
 | problem | start | `fyrd validate` | `systemctl reload` | SIGHUP |
 | --- | --- | --- | --- | --- |

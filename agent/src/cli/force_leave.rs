@@ -35,8 +35,8 @@ pub(super) fn define() -> Command {
                 "failed-for",
                 "1h",
                 "Instead of one named member, select all members that failed at least this long ago, and \
-                 print their names. On the smaller side of a network partition, this creates a second \
-                 majority.",
+                 print their names. Do not use this on the smaller side of a network partition: that side \
+                 would stop counting the other members, so both sides would have a quorum.",
             ),
         ])
         .args(rpc::arguments())

@@ -70,8 +70,8 @@ pub(super) fn define() -> Command {
              Run 'rotate' on one host only: rotations that start at the same time can stop each other. \
              A rotation waits for all members to confirm each step. If a member has failed, the rotation stops \
              safely and prints the command that resumes it. 'use', 'remove' and 'rotate' wait up to two minutes \
-             for a member that has just left, in case it is rebooting. After that, members that have left, such as hosts \
-             that were shut down cleanly, only cause a warning, and are locked out if they miss the new key.\n\n\
+             for a member that has left, in case it is rebooting (see -timeout). If it does not return, they \
+             print a warning and continue, and the member is locked out unless it has the new key.\n\n\
              An agent needs a keyring file or a snapshot to keep key changes across restarts. 'use', \
              'remove' and 'rotate' warn about members that would lose them.\n\n\
              Put the new key in the configuration (-encrypt or encrypt_key) only after 'use' or 'rotate' has \
@@ -149,10 +149,11 @@ fn general_flags() -> [Arg; 6] {
         flags::duration(
             "timeout",
             "<duration>",
-            "Without this flag, a member that has just left gets 2m to rejoin (30s with -offline). Any value \
-             replaces that, so -timeout=30s shortens the wait; only 'rotate' can wait longer than 2m. The flag also \
-             sets how long each step of 'rotate' waits for other missing members, as does 'remove' when it cancels \
-             an unfinished rotation: 30s by default.",
+            "How long to wait for members that are offline. 'rotate', 'use' and 'remove' wait for a member that \
+             has left, in case it is rebooting: by default for 2m (30s with -offline), counted from its leave or \
+             from this agent's start, whichever is later. 'use' and 'remove' treat a value above 2m as 2m. Each \
+             step of a rotation, or of cancelling one with 'remove', also waits this long for members that have \
+             failed or do not answer: by default for 30s.",
         ),
     ]
 }
@@ -203,9 +204,14 @@ fn serf_flags() -> [Arg; 4] {
         flags::string(
             "use",
             "<key>",
-            "Like 'use', with Serf's output. Refuses only if a live member reports that it lacks the key.",
+            "Like 'use', with Serf's output, but never waits for rebooting members. Refuses only if a live \
+             member reports that it lacks the key.",
         ),
-        flags::string("remove", "<key>", "Like 'remove', with Serf's output."),
+        flags::string(
+            "remove",
+            "<key>",
+            "Like 'remove', with Serf's output, but never waits for rebooting members.",
+        ),
         flags::boolean(
             "list",
             "Like 'list', with Serf's output, which shows the keys themselves.",

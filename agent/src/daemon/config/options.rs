@@ -276,8 +276,9 @@ options! {
         them answers. Use exec=COMMAND to join the addresses that a command prints."
         { flag: "join", value_placeholder: "<address>" }
     List retry_join: "Like -join, but keep retrying until a member answers. Each attempt resolves names and
-        runs exec=COMMAND again. Can be repeated. A reload applies removals, unless it replaces every seed. It
-        applies new seeds only while the agent has no other live member."
+        runs exec=COMMAND again. Can be repeated. After a reload, the agent stops contacting addresses that
+        were removed. If it has other live members, added addresses take effect only at the next restart, and
+        so does replacing the whole list."
         { flag: "retry-join", value_placeholder: "<address>", is_reloadable: true }
     Time reconnect_interval: "Interval between attempts to reconnect to a failed member."
         { default: Profile("30s") }
@@ -349,8 +350,9 @@ options! {
         { flag: "dns-zone", default: Literal("fyrd") }
     Time dns_ttl: "TTL of DNS answers."
         { default: Literal("1s"), min_duration: MIN_DNS_TTL }
-    Text dns_ready: "Readiness threshold from 0 to 1, such as 0.5. If a smaller fraction of the members
-        behind a name is ready, DNS returns all of them except drained ones."
+    Text dns_ready: "Fraction from 0 to 1, such as 0.5. DNS normally omits members whose health checks fail.
+        If less than this fraction of a name's members passes, DNS ignores the checks, so that the remaining
+        hosts are not overloaded. Drained members do not count."
         { default: Literal("0"), value_placeholder: "<fraction>" }
     Count dns_addresses: "Maximum number of addresses in a DNS answer, chosen at random. By default, all are
         returned." {}
@@ -373,8 +375,8 @@ options! {
         { is_reloadable: true }
     Switch disable_coordinates: "Disable the network coordinates that 'fyrd rtt' uses to estimate round-trip
         times." {}
-    Switch disable_name_resolution: "Keep running after a node name conflict, even if most members side with
-        the other node." {}
+    Switch disable_name_resolution: "Keep running if another node has the same name. By default, the members
+        vote on which of the two keeps the name, and the loser exits." {}
     Text statsite_addr: "Address of a statsite server to send metrics to (TCP)." {}
     Text statsd_addr: "Address of a StatsD server to send metrics to (UDP)." {}
     Bytes user_event_size_limit: "Maximum encoded size of a user event, up to 9216. An event that does not
