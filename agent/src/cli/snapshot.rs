@@ -126,8 +126,8 @@ fn export(terminal: &mut Terminal<'_>, flags: &Flags, path: &Path) -> Result<(),
     if StoredKeyring::in_directory(path).exists() {
         terminal.help(
             "Warning: the cluster's keys have changed since this agent was configured, and Serf cannot read \
-             the stored keyring. Configure Serf with the current key; 'fyrd keys export' on another \
-             member shows it\n",
+             the stored keyring. Configure Serf with the current key; 'fyrd keys export' on a host that \
+             took part in the rotation shows it\n",
         );
     }
 

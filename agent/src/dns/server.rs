@@ -16,11 +16,9 @@ use super::answer::{Transport, answer};
 use super::directory::MemberCache;
 use super::zone::Zone;
 use crate::events::source::MemberSource;
-use crate::go;
-use crate::listen::{self, Connection, Listener, Slot, Slots};
+use crate::listen::{self, Connection, ListenError, Listener, Slot, Slots};
 use fyrd_runtime::driver::{ACCEPT_ERROR_BACKOFF, SourceAddresses, is_per_datagram_error};
 use fyrd_runtime::panics::{isolate, supervise};
-use fyrd_runtime::problem::Problem;
 
 /// The maximum size of a question. A name has at most 255 bytes. The other bytes are room for options.
 const DNS_QUESTION_MAX: usize = 4096;
@@ -43,9 +41,9 @@ pub struct Sockets {
 
 impl Sockets {
     /// Opens both sockets. `0.0.0.0` and `[::]` stand for all addresses, of IPv4 and of IPv6.
-    pub async fn bind(addr: SocketAddr) -> Result<Sockets, Problem> {
+    pub async fn bind(addr: SocketAddr) -> Result<Sockets, ListenError> {
         let udp = listen::bind(addr, bind_udp);
-        let udp = udp.map_err(|e| format!("listen udp {addr}: bind: {}", go::os_error(&e)))?;
+        let udp = udp.map_err(|error| ListenError::new("udp", addr, error))?;
         let tcp = Listener::tcp(addr).await?;
         Ok(Sockets { udp, tcp })
     }

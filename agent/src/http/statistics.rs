@@ -82,7 +82,9 @@ impl Statistics {
 
     /// All reasons why this host is not ready. They contain names of members only if `may_read` is true.
     pub fn reasons(&self, may_read: bool) -> Vec<String> {
-        let of_agent = self.unready.iter().map(|reason| reason.text(may_read));
+        let text = |reason: &Reason| reason.text(may_read);
+        let of_agent = self.unready.iter().filter(|it| !it.is_about_key()).map(text);
+        let of_key = self.unready.iter().filter(|it| it.is_about_key()).map(text);
         let failing = self
             .checks
             .iter()
@@ -90,7 +92,11 @@ impl Statistics {
         let failing: Vec<&str> = failing.map(|check| check.name.as_str()).collect();
         let of_checks = (!failing.is_empty()).then(|| format!("failing checks: {}", failing.join(", ")));
         let of_operator = self.is_drained.then(|| "this host is drained".to_owned());
-        of_agent.chain(of_checks).chain(of_operator).collect()
+        of_agent
+            .chain(of_checks)
+            .chain(of_operator)
+            .chain(of_key)
+            .collect()
     }
 }
 

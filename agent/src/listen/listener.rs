@@ -8,9 +8,9 @@ use std::time::Duration;
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 use tokio::net::TcpListener;
 
-use crate::go;
 use crate::listen::connection::Connection;
 use crate::listen::connection::Origin;
+use crate::listen::error::ListenError;
 use fyrd_runtime::driver::{LISTEN_BACKLOG, forbids_ipv4_fallback};
 use fyrd_runtime::problem::Problem;
 
@@ -43,10 +43,10 @@ enum Kind {
 
 impl Listener {
     /// Listens on a TCP address. Both `0.0.0.0` and `[::]` mean all IPv4 and IPv6 addresses, as in Serf.
-    pub async fn tcp(addr: SocketAddr) -> Result<Listener, Problem> {
+    pub async fn tcp(addr: SocketAddr) -> Result<Listener, ListenError> {
         bind(addr, listen)
             .map(Listener::from)
-            .map_err(|error| format!("listen tcp {addr}: bind: {}", go::os_error(&error)).into())
+            .map_err(|error| ListenError::new("tcp", addr, error))
     }
 
     /// Listens on a Unix socket that only the file's owner can use. The file of a dead agent is replaced. Dropping the
@@ -155,7 +155,7 @@ impl From<Kind> for Listener {
 #[cfg(unix)]
 fn bind_unix(path: &str, mode: u32) -> Result<crate::listen::unix::Listener, Problem> {
     let bound = crate::listen::unix::Listener::bind(path.as_ref(), mode);
-    bound.map_err(|error| format!("listen unix {path}: bind: {}", go::os_error(&error)).into())
+    bound.map_err(|error| format!("listen unix {path}: bind: {}", crate::go::os_error(&error)).into())
 }
 
 /// Binds to an address. Both `0.0.0.0` and `[::]` mean all addresses of both families, or all IPv4 addresses

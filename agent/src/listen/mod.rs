@@ -2,6 +2,7 @@
 
 mod clients;
 mod connection;
+mod error;
 mod listener;
 mod loss;
 mod slots;
@@ -10,6 +11,7 @@ mod unix;
 
 pub(crate) use clients::serve;
 pub use connection::{Connection, Origin, Reader, Writer};
+pub use error::ListenError;
 pub use listener::Listener;
 pub(crate) use listener::{bind, is_port_in_use, is_socket_in_use, socket};
 pub(crate) use loss::LossCounter;

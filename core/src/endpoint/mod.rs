@@ -182,6 +182,13 @@ impl Endpoint {
         }
     }
 
+    /// Records that the socket cannot send to other hosts, because it is bound to a loopback address, and that
+    /// the caller has logged this. It changes only the advice that the node gives.
+    #[doc(hidden)]
+    pub fn note_confined_to_loopback(&mut self) {
+        self.node.note_confined_to_loopback();
+    }
+
     /// Handles the host's current addresses, the preferred one first. With [`Addresses::Local`], call this
     /// when they change, and for each [`Output::FindRoute`].
     pub fn handle_addresses(&mut self, now: Time, addresses: Vec<LocalAddress>) {

@@ -151,6 +151,23 @@ impl Node {
         Some(Refusal { name, mismatch })
     }
 
+    /// True once a user's join has failed at some address in a way that a wrong key can cause. Unlike
+    /// [`Node::mismatch`], this includes peers that close the connection without an answer.
+    #[doc(hidden)]
+    pub fn key_may_explain_failed_join(&self) -> bool {
+        self.serf.key_may_explain_failed_join()
+    }
+
+    /// True once a send to another host has failed because the socket is bound to a loopback address.
+    #[doc(hidden)]
+    pub fn is_confined_to_loopback(&self) -> bool {
+        self.swim.is_confined_to_loopback()
+    }
+
+    pub(crate) fn note_confined_to_loopback(&mut self) {
+        self.swim.note_confined_to_loopback();
+    }
+
     /// Whether another node with this node's name has answered a ping; `None` while that check is pending.
     pub fn has_rival(&self) -> Option<bool> {
         self.swim.has_name_conflict()

@@ -553,6 +553,11 @@ impl Serf {
         self.dialer.refusal()
     }
 
+    /// Returns true once a user's join has failed at some address in a way that a wrong key can cause.
+    pub(crate) fn key_may_explain_failed_join(&self) -> bool {
+        self.dialer.key_may_explain_failed_join
+    }
+
     /// User events before this Lamport time were sent while peers listed this node as failed or left, or did
     /// not know it. Such events may still arrive.
     pub fn missed_before(&self) -> u64 {

@@ -60,6 +60,17 @@ impl Failure {
             Cause::Stalled | Cause::Reset | Cause::Closed | Cause::Protocol | Cause::Encryption(_) => false,
         }
     }
+
+    /// Returns true if a wrong key can cause this failure. A peer that cannot decrypt a request may reply with
+    /// an error, or just close the connection.
+    pub(crate) fn may_be_due_to_key(&self) -> bool {
+        match self.cause {
+            Cause::Reset | Cause::Closed => true,
+            Cause::Encryption(mismatch) => mismatch != Mismatch::PeerIsPlain,
+            Cause::Refused | Cause::Unanswered | Cause::Unreachable | Cause::Local => false,
+            Cause::Stalled | Cause::Protocol => false,
+        }
+    }
 }
 
 impl From<Mismatch> for Failure {

@@ -402,6 +402,15 @@ impl Swim {
         self.detector.joins.mismatch
     }
 
+    /// Records that the socket cannot send to other hosts, because it is bound to a loopback address.
+    pub(crate) fn note_confined_to_loopback(&mut self) {
+        self.detector.liveness.accusations.is_confined_to_loopback = true;
+    }
+
+    pub(crate) fn is_confined_to_loopback(&self) -> bool {
+        self.detector.liveness.accusations.is_confined_to_loopback
+    }
+
     /// Returns true if this node seems to be isolated from most of the cluster, or if no member reaches its
     /// address.
     pub fn is_isolated(&self) -> bool {

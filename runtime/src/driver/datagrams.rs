@@ -46,6 +46,8 @@ pub(super) struct DatagramSocket {
     unsent: VecDeque<(SocketAddr, Vec<u8>)>,
     /// The destination and error of each failed send that has not been reported to the endpoint yet.
     unreported_failures: Vec<(SocketAddr, String)>,
+    /// True once a send has failed because the socket is bound to a loopback address.
+    is_confined_to_loopback: bool,
     /// Consecutive receive errors.
     consecutive_errors: u32,
     /// Until when reading is suspended after too many receive errors, if it is.
@@ -67,6 +69,7 @@ impl DatagramSocket {
             stats,
             unsent: VecDeque::new(),
             unreported_failures: Vec::new(),
+            is_confined_to_loopback: false,
             consecutive_errors: 0,
             backoff_until: None,
         }
@@ -161,7 +164,8 @@ impl DatagramSocket {
     /// Sends a packet, or queues it if the socket's send buffer is full.
     pub fn send(&mut self, to: SocketAddr, packet: &[u8]) {
         let Some(target) = to_socket_family(to, self.socket_is_v6) else {
-            self.record_send_failure(to, "the socket's address family does not match the destination");
+            let reason = "the socket's address family does not match the destination";
+            self.record_send_error(to, &io::Error::new(io::ErrorKind::InvalidInput, reason));
             return;
         };
         if !self.unsent.is_empty() {
@@ -173,7 +177,7 @@ impl DatagramSocket {
         match self.try_send(packet, target) {
             Ok(len) => self.stats.count_sent_datagram(len),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.enqueue(target, packet),
-            Err(error) => self.record_send_failure(to, &go::os_error(&error)),
+            Err(error) => self.record_send_error(to, &error),
         }
     }
 
@@ -212,7 +216,7 @@ impl DatagramSocket {
             match self.try_send(packet, to) {
                 Ok(len) => self.stats.count_sent_datagram(len),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
-                Err(error) => self.record_send_failure(unmap_ipv4(to), &go::os_error(&error)),
+                Err(error) => self.record_send_error(unmap_ipv4(to), &error),
             }
             self.unsent.pop_front();
         }
@@ -226,13 +230,42 @@ impl DatagramSocket {
         }
     }
 
+    /// Like [`DatagramSocket::record_send_failure`]. If the bind address is the cause, all further sends to other
+    /// hosts fail too, so that is logged only once.
+    fn record_send_error(&mut self, to: SocketAddr, error: &io::Error) {
+        let reason = go::os_error(error);
+        let bound = self.socket.local_addr().ok();
+        let Some(bound) = bound.filter(|bound| is_due_to_loopback(*bound, to, error.kind())) else {
+            self.record_send_failure(to, &reason);
+            return;
+        };
+
+        if !self.is_confined_to_loopback {
+            self.is_confined_to_loopback = true;
+            self.stats.log_peer_error(format_args!(
+                "Failed to send UDP packet to {to}: {reason}. This agent is bound to the loopback address \
+                 {bound}, so it cannot gossip with other hosts. Set -bind to an address that they can reach"
+            ));
+        }
+        self.count_send_failure(to, &reason);
+    }
+
+    /// True once a send has failed because the socket is bound to a loopback address.
+    pub fn is_confined_to_loopback(&self) -> bool {
+        self.is_confined_to_loopback
+    }
+
     /// Counts and logs a failed send, and keeps it for [`DatagramSocket::take_failures`].
     pub fn record_send_failure(&mut self, to: SocketAddr, reason: &str) {
-        increment(&self.stats.counters.datagrams_unsent);
         let advice = self.link_scope.missing_scope_hint(to);
         self.stats.log_peer_error(format_args!(
             "Failed to send UDP packet to {to}: {reason}{advice}"
         ));
+        self.count_send_failure(to, reason);
+    }
+
+    fn count_send_failure(&mut self, to: SocketAddr, reason: &str) {
+        increment(&self.stats.counters.datagrams_unsent);
         if self.unreported_failures.len() < SEND_QUEUE_LEN {
             self.unreported_failures.push((to, reason.to_owned()));
         }
@@ -241,5 +274,36 @@ impl DatagramSocket {
     /// Returns the failed sends since the last call.
     pub fn take_failures(&mut self) -> Vec<(SocketAddr, String)> {
         std::mem::take(&mut self.unreported_failures)
+    }
+}
+
+/// True if a send has failed because a loopback socket cannot reach other hosts. It does reach the other
+/// addresses of its own host, so an error such as a firewall's does not count.
+fn is_due_to_loopback(bound: SocketAddr, to: SocketAddr, error: io::ErrorKind) -> bool {
+    use io::ErrorKind::{AddrNotAvailable, InvalidInput, NetworkUnreachable};
+    let is_loopback = |addr: SocketAddr| addr.ip().to_canonical().is_loopback();
+    // These are the errors of Linux, the BSDs and Windows.
+    let is_unroutable = matches!(error, InvalidInput | AddrNotAvailable | NetworkUnreachable);
+    is_unroutable && is_loopback(bound) && !is_loopback(to)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_bind_address_is_blamed_only_if_a_loopback_socket_has_no_route_to_another_host() {
+        use io::ErrorKind::*;
+        for (bound, to, error, expected) in [
+            ("127.0.1.1:1", "10.0.0.1:1", InvalidInput, true),
+            ("127.0.0.1:1", "10.0.0.1:1", AddrNotAvailable, true),
+            ("[::1]:1", "[fd00::1]:1", NetworkUnreachable, true),
+            ("127.0.0.1:1", "10.0.0.1:1", PermissionDenied, false),
+            ("127.0.0.1:1", "[::1]:1", InvalidInput, false),
+            ("10.0.0.2:1", "10.0.0.1:1", InvalidInput, false),
+        ] {
+            let is_blamed = is_due_to_loopback(bound.parse().unwrap(), to.parse().unwrap(), error);
+            assert_eq!(is_blamed, expected, "{bound} to {to}: {error}");
+        }
     }
 }

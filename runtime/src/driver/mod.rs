@@ -76,7 +76,7 @@ pub use key_events::KeyUpdate;
 pub use keyring::{KeyStore, KeyStoreStatus, LocalKey, LocalKeysResult, RotationUpdate};
 pub use lead::RotationHandle;
 pub use sockets::{BindError, LISTEN_BACKLOG, LinkScope, Sockets};
-pub use sockets::{forbids_ipv4_fallback, is_per_datagram_error};
+pub use sockets::{forbids_ipv4_fallback, is_per_datagram_error, missing_address_advice};
 pub use source::SourceAddresses;
 pub use stream_limits::STREAMS_MAX;
 pub use streams::{ACCEPT_ERROR_BACKOFF, DIALS_MAX};

@@ -21,6 +21,9 @@ impl Driver {
     /// reaction to that are reported after the next input, which prevents an endless loop.
     pub(super) fn execute_pending_outputs(&mut self) {
         self.drain_outputs();
+        if self.datagrams.is_confined_to_loopback() {
+            self.endpoint.note_confined_to_loopback();
+        }
         for (to, reason) in self.datagrams.take_failures() {
             let event = LinkEvent::SendFailed { to, reason: &reason };
             self.endpoint.handle_link(clock::now(), event);

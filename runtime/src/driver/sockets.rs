@@ -4,8 +4,10 @@
 //! also accepts IPv4. Such peers appear with v4-mapped addresses, which this file converts, so the rest of the agent
 //! sees plain IPv4 addresses.
 
+use std::env::consts::OS;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
+use std::sync::LazyLock;
 
 use rand::TryRng;
 use rand::rngs::SysRng;
@@ -107,18 +109,31 @@ impl Advice for BindError {
                 "Another program, perhaps another agent, is using this port. Choose a different one with \
                     -bind=IP:PORT.",
             ),
-            io::ErrorKind::AddrNotAvailable if !is_private(self.addr.ip()) => Some(
-                "This host does not have that address; 'ip address' lists its addresses. If a cloud provider or \
-                 router translates it (NAT), bind to the private address, and pass the public one as \
-                 -advertise=IP:PORT.",
-            ),
-            io::ErrorKind::AddrNotAvailable => {
-                Some("This host does not have that address; 'ip address' lists its addresses.")
+            io::ErrorKind::AddrNotAvailable if !is_private(self.addr.ip()) => {
+                Some(&MISSING_PUBLIC_ADDRESS_ADVICE)
             }
+            io::ErrorKind::AddrNotAvailable => Some(missing_address_advice(OS)),
             _ => None,
         }
     }
 }
+
+/// The advice if a socket cannot be bound because this host lacks the address. `os` is a value of [`OS`].
+pub fn missing_address_advice(os: &str) -> &'static str {
+    match os {
+        "linux" => "This host does not have that address; 'ip address' lists its addresses.",
+        "windows" => "This host does not have that address; 'ipconfig' lists its addresses.",
+        _ => "This host does not have that address; 'ifconfig' lists its addresses.",
+    }
+}
+
+static MISSING_PUBLIC_ADDRESS_ADVICE: LazyLock<String> = LazyLock::new(|| {
+    format!(
+        "{} If a cloud provider or router translates it (NAT), bind to the private \
+         address, and pass the public one as -advertise=IP:PORT.",
+        missing_address_advice(OS)
+    )
+});
 
 impl Sockets {
     /// Like [`Sockets::bind`], but binds the IPv4 wildcard as dual-stack if the host has IPv6. Serf does the
@@ -392,6 +407,18 @@ mod tests {
                 expected,
                 "{addr}"
             );
+        }
+    }
+
+    #[test]
+    fn the_advice_for_a_missing_address_names_a_command_of_that_system() {
+        for (os, command) in [
+            ("linux", "'ip address'"),
+            ("windows", "'ipconfig'"),
+            ("macos", "'ifconfig'"),
+            ("freebsd", "'ifconfig'"),
+        ] {
+            assert!(missing_address_advice(os).contains(command), "{os}");
         }
     }
 

@@ -343,7 +343,7 @@ async fn install(
 }
 
 const NEW_TOKEN_ADVICE: &str = "Get a new token with 'fyrd keys token NAME' on a long-standing member, or install the \
-    key directly: 'fyrd keys export' on a member shows it";
+    key directly: 'fyrd keys export' on a host that took part in the rotation shows it";
 
 #[cfg(test)]
 mod tests {

@@ -161,8 +161,8 @@ impl PeerSearch {
     pub fn list_trust(&self, node: &Node) -> ListTrust {
         let stats = node.stats();
         let is_starting_up = self.is_starting_up();
-        let refusal = node.refusal().cloned().map(Reason::Refused);
-        let mut states = Vec::from_iter(refusal.map(|reason| (State::Isolated, reason)));
+        let key_state = key_state(node);
+        let mut states = Vec::new();
 
         let obstacle = node.reachability().obstacle().map(Reason::Unreachable);
         let is_in_minority = node.is_in_minority(clock::now());
@@ -175,20 +175,22 @@ impl PeerSearch {
 
         if !self.has_reached_peer(node) {
             let waiting = self.state_without_peers(&stats, node.is_seed(), node.misses_all());
-            states.extend(waiting.map(|(state, text)| (state, Reason::Other(text))));
+            if let Some((state, text)) = waiting {
+                // The hint for a cluster's first host is wrong if a peer has rejected this one.
+                let is_explained = state == State::Joining && key_state.is_some();
+                let text = if is_explained { NO_SEED_ANSWERED } else { text };
+                states.push((state, Reason::Other(text)));
+            }
             if self.skips_rejoin_after_leave {
                 states.push((State::NotRejoined, Reason::Other(NOT_REJOINED)));
             }
         }
 
-        if node.has_lost_cluster()
-            && let Some(missed) = node.missed_primary_key_change()
-        {
-            states.push((State::MissedKeyChange, Reason::MissedKeyChange(missed)));
-        }
         if node.status_of(node.local_name()) != Some(MemberStatus::Alive) {
             states.push((State::Left, Reason::Other("this agent has left or is leaving")));
         }
+        // Its text ends with the cure, which belongs after the list.
+        states.extend(key_state);
 
         ListTrust {
             states,
@@ -231,6 +233,20 @@ impl PeerSearch {
 
     fn is_starting_up(&self) -> bool {
         clock::now().since(self.started) < STARTUP_PERIOD
+    }
+}
+
+/// The state of a node whose encryption differs from its cluster's. If the node has the cluster's key, that is the
+/// only reason given, because `keys use` cures it without a restart.
+fn key_state(node: &Node) -> Option<(State, Reason)> {
+    let missed = node.missed_primary_key_change().map(Reason::MissedKeyChange);
+    match node.refusal() {
+        Some(refusal) => {
+            let reason = missed.unwrap_or_else(|| Reason::Refused(refusal.clone()));
+            Some((State::Isolated, reason))
+        }
+        None if node.has_lost_cluster() => missed.map(|reason| (State::MissedKeyChange, reason)),
+        None => None,
     }
 }
 

@@ -35,10 +35,18 @@ pub enum Reason {
 }
 
 impl Reason {
+    /// True if this host's encryption differs from its cluster's. The text may then end with a cure, so it
+    /// belongs at the end of a list.
+    pub fn is_about_key(&self) -> bool {
+        matches!(self, Reason::Refused(_) | Reason::MissedKeyChange(_))
+    }
+
     /// The message for a client. It contains names of members only if `may_read` is true.
     pub fn text(&self, may_read: bool) -> String {
         match self {
-            Reason::Refused(_) if !may_read => "another member refuses this agent".to_owned(),
+            Reason::Refused(_) | Reason::MissedKeyChange(_) if !may_read => {
+                "another member refuses this agent".to_owned()
+            }
             Reason::Unreachable(obstacle) if !may_read => format!("{UNREACHABLE}: {}", obstacle.text()),
             reason => reason.to_string(),
         }

@@ -118,3 +118,28 @@ fn the_node_name_localhost_causes_a_warning() {
     let agent = AgentBuilder::new(Kind::Fyrd, "localhost").start();
     agent.wait_for_log("the node name 'localhost' is not unique to this host");
 }
+
+#[test]
+fn a_listener_that_cannot_start_gets_only_the_advice_for_its_error() {
+    let taken = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    let taken = taken.local_addr().expect("its address").to_string();
+    for flag in ["-rpc-addr", "-http-addr", "-dns-addr"] {
+        let in_use = format!("Choose a different one with {flag}=");
+        let missing = "This host does not have that address";
+        for (address, advice) in [
+            (taken.as_str(), Some(in_use.as_str())),
+            ("192.0.2.1:7000", Some(missing)),
+            ("127.0.0.1:abc", None),
+        ] {
+            let line = format!(
+                "timeout --foreground 30 {} agent -bind=127.0.0.1:0 -rpc-addr=127.0.0.1:0 {flag}={address}",
+                Kind::Fyrd.program()
+            );
+            let shown = Command::new("script").args(["-qec", &line, "/dev/null"]).output();
+            let shown = String::from_utf8(shown.expect("util-linux's script").stdout).unwrap();
+            for text in [in_use.as_str(), missing, "CAP_NET_BIND_SERVICE"] {
+                assert_eq!(shown.contains(text), advice == Some(text), "{line}: {shown}");
+            }
+        }
+    }
+}

@@ -1,9 +1,12 @@
 //! The messages that lead from the bare command line to a host that rejoins, and out of a lockout.
 
+use std::net::TcpListener;
+use std::thread;
+
 use crate::support::{Agent, AgentBuilder, KEY_16, KEY_32, Kind, until, wait_all_alive};
 
 const REJOIN_FLAGS: &str = "-snapshot=PATH -rejoin";
-const EXPORT_ADVICE: &str = "get the current key with 'fyrd keys export' on a member";
+const EXPORT_ADVICE: &str = "'fyrd keys export' on a host that took part in the rotation";
 
 fn agent(name: &str, key: &str) -> AgentBuilder {
     AgentBuilder::new(Kind::Fyrd, name).key(Some(key))
@@ -70,6 +73,39 @@ fn other_join_errors_give_no_advice_about_a_rotation() {
     }
 }
 
+#[test]
+fn a_failed_start_after_a_rotation_mentions_keys_only_if_they_can_be_the_cause() {
+    let mut peer = agent("peer", KEY_32).start();
+    let mut host = agent("host", KEY_32).arg("-snapshot=state").join(&peer).start();
+    wait_all_alive(&[&peer, &host]);
+    host.cli(&["keys", "rotate"]).success();
+    host.signal("TERM");
+    host.wait_for_exit();
+    peer.kill();
+
+    let plain = AgentBuilder::new(Kind::Fyrd, "plain").start();
+    let other_key = agent("other", KEY_16).start();
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let closing = listener.local_addr().expect("its address").to_string();
+    thread::spawn(move || listener.incoming().for_each(drop));
+
+    for (seeds, is_about_keys) in [
+        (vec![peer.address()], false),
+        (vec![plain.address()], false),
+        (vec![other_key.address()], true),
+        (vec![closing, peer.address()], true),
+    ] {
+        let mut args = vec![format!("-encrypt={KEY_32}"), "-snapshot=state".to_owned()];
+        args.extend(seeds.iter().map(|seed| format!("-join={seed}")));
+        host.set_args(args);
+
+        let output = host.try_restart().expect_err("a failed start").output;
+        assert_eq!(output.contains("stored keyring"), is_about_keys, "{output}");
+        assert_eq!(output.contains(EXPORT_ADVICE), is_about_keys, "{output}");
+        assert_eq!(output.contains("-retry-join"), !is_about_keys, "{output}");
+    }
+}
+
 /// In a pair, each host is alone and sees a different key, so `export` must work on such a host.
 #[test]
 fn the_advice_brings_back_a_host_that_missed_a_rotation() {
@@ -88,7 +124,11 @@ fn the_advice_brings_back_a_host_that_missed_a_rotation() {
 
     b.restart();
     b.wait_for_log(EXPORT_ADVICE);
-    assert!(b.cli(&["members"]).stderr.contains(EXPORT_ADVICE));
+    let warning = b.cli(&["members"]).stderr;
+    assert!(
+        warning.contains(EXPORT_ADVICE) && warning.ends_with("restart that agent\n"),
+        "{warning}"
+    );
 
     b.write("key", &a.cli(&["keys", "export"]).success());
     b.signal("INT");
@@ -101,12 +141,23 @@ fn the_advice_brings_back_a_host_that_missed_a_rotation() {
 fn an_agent_without_host_keys_gives_advice_that_fits_the_command() {
     let a = agent("a", KEY_32).start();
     for (command, advice) in [
-        (["keys", "token", "b"].as_slice(), "'fyrd keys export'"),
+        (["keys", "token", "b"].as_slice(), EXPORT_ADVICE),
         (&["keys", "rotate", "-without=b"], "To lock out a stolen host"),
         (&["keys", "hosts"], "#switch-to-a-keyring-file"),
     ] {
         let output = a.cli(command);
         assert_eq!(output.code, Some(1));
         assert!(output.stdout.contains(advice), "{output:?}");
+    }
+}
+
+#[test]
+fn only_the_help_of_serfs_use_and_remove_flags_says_that_they_never_wait() {
+    let help = Kind::Fyrd.run(&["keys", "-help"]);
+    let help = help.stdout + &help.stderr;
+    let help = Vec::from_iter(help.split_whitespace()).join(" ");
+    for (name, expected) in [("use", true), ("remove", true), ("install", false)] {
+        let text = format!("Like '{name}', with Serf's output, but never waits for rebooting members");
+        assert_eq!(help.contains(&text), expected, "{help}");
     }
 }

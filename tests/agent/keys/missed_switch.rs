@@ -3,20 +3,25 @@
 
 use super::interrupted_rotations::fingerprint;
 use crate::support::{
-    Agent, AgentBuilder, KEY_16 as NEW, KEY_32 as OLD, Kind, run_in_parallel, until, wait_all_alive,
+    Agent, AgentBuilder, KEY_16 as NEW, KEY_32 as OLD, Kind, http, run_in_parallel, until, wait_all_alive,
 };
+
+const TOKEN: &str = "a-token-for-the-http-server";
 
 /// Agents with the names `n0`, `n1` and so on, which have only the old key.
 fn cluster(size: usize) -> Vec<Agent> {
     let builder = |number| {
         AgentBuilder::new(Kind::Fyrd, &format!("n{number}"))
             .with_file("ring", OLD)
+            .with_file("token", TOKEN)
             .with_file("agent.json", r#"{"reconnect_interval":"1s"}"#)
             .args([
                 "-keyring-file=ring",
                 "-config-file=agent.json",
                 "-snapshot=snapshot",
                 "-profile=local",
+                http::FLAG,
+                "-http-token-file=token",
             ])
     };
     let agents: Vec<Agent> = (0..size).map(|number| builder(number).start()).collect();
@@ -109,4 +114,40 @@ fn two_hosts_that_missed_a_rotation_rejoin_after_keys_use_on_one_of_them() {
     agents[3].cli(&["keys", "use", &fingerprint(NEW)]).success();
     wait_all_alive(&Vec::from_iter(&agents));
     assert!(agents.iter().all(|agent| uses(agent, NEW)));
+}
+
+#[test]
+fn a_host_that_has_the_new_key_is_told_only_to_use_it_after_all_other_reasons() {
+    let mut agents = cluster(2);
+    agents[0].cli(&["keys", "install", NEW]).success();
+    agents[1].cli(&["drain", "-wait=0s"]).success();
+    for agent in &mut agents {
+        agent.signal("TERM");
+        agent.wait_for_exit();
+    }
+    agents[0].write("ring", NEW);
+    agents.iter_mut().for_each(Agent::restart);
+
+    let host = &agents[1];
+    host.wait_for_log("uses a different key: cannot join");
+    let authorization = format!("Authorization: Bearer {TOKEN}");
+    let readiness = http::request(host, "GET", "/readyz", &[&authorization]).body;
+    assert!(readiness.contains("drained"), "{readiness}");
+    for text in [host.cli(&["members"]).stderr, readiness] {
+        assert!(!text.contains("keys export"), "{text}");
+        assert!(
+            text.trim_end().ends_with(&format!("{} on this host", advice())),
+            "{text}"
+        );
+    }
+    assert_eq!(host.log_count("keys export"), 0);
+
+    let anonymous = http::get(host, "/readyz").body;
+    assert!(
+        anonymous.contains("another member refuses this agent"),
+        "{anonymous}"
+    );
+
+    host.cli(&["keys", "use", &fingerprint(NEW)]).success();
+    wait_all_alive(&Vec::from_iter(&agents));
 }

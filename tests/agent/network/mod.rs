@@ -10,6 +10,7 @@ mod hostile;
 mod islands;
 mod labels;
 mod link_local;
+mod loopback;
 mod mdns;
 mod moves;
 mod ping;

@@ -19,8 +19,8 @@ const RESTORE_WITH_TOKEN_ADVICE: &str = "To restore a member that missed the key
      'fyrd keys install -here' on that host. If it runs Serf or has no host key, give it the current key or \
      keyring file and restart it.";
 
-const RESTORE_MANUALLY_ADVICE: &str = "To restore a member that missed the key, configure the current key on that host ('fyrd keys \
-     export' shows it) and restart its agent.";
+const RESTORE_MANUALLY_ADVICE: &str = "To restore a member that missed the key, configure the current key on \
+     that host and restart its agent. 'fyrd keys export' on a host that took part in the rotation shows the key.";
 
 /// Warns on stderr about the members that have left, except those in `reported`. Adds the new names to
 /// `reported`.

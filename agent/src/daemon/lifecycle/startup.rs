@@ -45,7 +45,8 @@ use crate::scripts::environment::RpcAccess;
 #[cfg(target_os = "linux")]
 use crate::scripts::orphans;
 use fyrd_core::endpoint::NatMode;
-use fyrd_core::node::Input;
+use fyrd_core::node::{Input, Node};
+use fyrd_core::serf::dial::OTHER_KEY_ADVICE;
 use fyrd_core::serf::{MemberStatus, RetryJoin, Seeds};
 use fyrd_runtime::address::{self, DEFAULT_PORT};
 use fyrd_runtime::blocking;
@@ -54,8 +55,8 @@ use fyrd_runtime::driver::{Handle, Sockets};
 use fyrd_runtime::instance::Instance;
 use fyrd_runtime::members::ready::is_drained;
 use fyrd_runtime::panics::{self, isolate, supervise};
-use fyrd_runtime::problem::{Advice, Problem};
-use fyrd_runtime::seeds::Resolve;
+use fyrd_runtime::problem::Problem;
+use fyrd_runtime::seeds::{JoinError, Resolve};
 use fyrd_runtime::snapshot::Restored;
 
 /// The interval at which the host name of the gateway (the relay in `-via`) is resolved again.
@@ -222,12 +223,10 @@ async fn start_agent(
         return Ok(StartOutcome::Exited(EXIT_FAILURE));
     };
     let offline = AddressWaiter::if_host_has_no_address(&mut setup);
-    let advice = parts.has_members_to_rejoin.then(|| RETRY_JOIN_ADVICE.to_owned());
+    let has_members_to_rejoin = parts.has_members_to_rejoin;
 
     let running = spawn_tasks(parts, &mut setup, reload, signals, console).await?;
-    let joined = finish_start(running, &setup, offline, console).await;
-    // Add the advice as a cause, because only causes also reach the log of a host that boots unattended.
-    joined.map_err(|problem| problem.with_causes(advice))
+    finish_start(running, &setup, offline, has_members_to_rejoin, console).await
 }
 
 /// The components of an agent after their files and sockets are opened, and before their tasks are started.
@@ -378,15 +377,12 @@ async fn finish_start(
     mut running: RunningAgent,
     setup: &Setup,
     offline: Option<AddressWaiter>,
+    has_members_to_rejoin: bool,
     console: &Console,
 ) -> Result<StartOutcome, Problem> {
-    if let Some(outcome) = first_join(setup, &mut running, console).await {
-        // A failed start prints no log, so the error has to say which key was used.
-        let hint = running.agent.0.driver.key_store().join_hint();
+    if let Some(outcome) = first_join(setup, &mut running, has_members_to_rejoin, console).await {
         shutdown::shut_down(running, ScriptShutdownPolicy::Detach).await;
-        return outcome
-            .map(StartOutcome::Exited)
-            .map_err(|problem| problem.with_causes(hint));
+        return outcome.map(StartOutcome::Exited);
     }
 
     console.print_plain("");
@@ -692,14 +688,10 @@ async fn listen_for_rpc(text: &str, socket: Option<&str>) -> Result<Listener, Pr
 }
 
 async fn listen_for_rpc_on_tcp(text: &str) -> Result<Listener, Problem> {
-    let listening = match address::parse(text, None) {
-        Ok(addr) => Listener::tcp(addr).await,
-        Err(problem) => Err(problem.about("listen tcp")),
-    };
-    listening.map_err(|problem| {
-        problem.with_advice(
-            "Another agent may be using this address. Choose a different one with -rpc-addr=IP:PORT or \
-             -rpc-addr=unix:PATH.",
+    let addr = address::parse(text, None).map_err(|problem| problem.about("listen tcp"))?;
+    Listener::tcp(addr).await.map_err(|error| {
+        error.explain(
+            "This port is in use, perhaps by another agent. Choose a different one with -rpc-addr=IP:PORT.",
         )
     })
 }
@@ -722,13 +714,8 @@ async fn listen_for_dns(setup: &mut Setup, console: &Console) -> Result<Option<D
     if let Some(warning) = dns.exposure_warning() {
         console.warning(&warning);
     }
-    let listening = dns.listen().await;
-    listening.map(Some).map_err(|problem| {
-        problem.about("Error starting DNS listener").with_advice(
-            "Another program may be using this port, and ports below 1024 need CAP_NET_BIND_SERVICE. Choose a \
-             different one with -dns-addr=IP:PORT.",
-        )
-    })
+    let failed = |problem: Problem| problem.about("Error starting DNS listener");
+    dns.listen().await.map(Some).map_err(failed)
 }
 
 fn print_banner(setup: &Setup, encrypted: bool, console: &Console) {
@@ -765,6 +752,7 @@ fn print_banner(setup: &Setup, encrypted: bool, console: &Console) {
 async fn first_join(
     setup: &Setup,
     running: &mut RunningAgent,
+    has_members_to_rejoin: bool,
     console: &Console,
 ) -> Option<Result<u8, Problem>> {
     if setup.options.start_join.is_empty() {
@@ -787,7 +775,7 @@ async fn first_join(
                 }
                 Err(error) => {
                     // Only causes also reach the log of a host that boots unattended.
-                    let advice = error.advice().map(|advice| format!("{advice}."));
+                    let advice = join_advice(&agent.0.driver, &error, has_members_to_rejoin).await;
                     return Some(Err(Problem::from(error.to_string()).with_causes(advice)));
                 }
             },
@@ -802,6 +790,22 @@ async fn first_join(
             }
         }
     }
+}
+
+/// The advice for a failed first join: about the key if that can be the cause, and otherwise about `-retry-join`.
+async fn join_advice(driver: &Handle, error: &JoinError, has_members_to_rejoin: bool) -> Vec<String> {
+    let mut lines = Vec::new();
+    if matches!(driver.read(Node::key_may_explain_failed_join).await, Ok(true)) {
+        // A failed start prints no log, so the error has to say which key was used.
+        lines.extend(driver.key_store().join_hint());
+    }
+
+    if !lines.is_empty() || matches!(error, JoinError::OtherKey(_)) {
+        lines.push(format!("{OTHER_KEY_ADVICE}."));
+    } else if has_members_to_rejoin {
+        lines.push(RETRY_JOIN_ADVICE.to_owned());
+    }
+    lines
 }
 
 #[cfg(test)]

@@ -55,7 +55,9 @@ impl DnsConfig {
 
     /// Opens the DNS port.
     pub async fn listen(self) -> Result<DnsListener, Problem> {
-        let sockets = Sockets::bind(self.addr).await?;
+        let sockets = Sockets::bind(self.addr).await.map_err(|error| {
+            error.explain("This port is in use. Choose a different one with -dns-addr=IP:PORT.")
+        })?;
         info!(target: "agent", "Serving DNS on {}", self.addr);
         Ok(DnsListener(sockets, self))
     }

@@ -61,7 +61,9 @@ impl HttpConfig {
             Some(path) => Listener::unix(path)?,
             None => {
                 let addr = address::parse(&addr, None).map_err(|e| format!("listen tcp: {e}"))?;
-                Listener::tcp(addr).await?
+                Listener::tcp(addr).await.map_err(|error| {
+                    error.explain("This port is in use. Choose a different one with -http-addr=IP:PORT.")
+                })?
             }
         };
         info!(target: "agent", "Serving HTTP on {addr}");

@@ -79,6 +79,8 @@ pub(super) struct Dialer {
     is_seed: bool,
     /// True if this node has started with members of its last run to rejoin.
     pub is_rejoining: bool,
+    /// True once a user's join has failed at some address in a way that a wrong key can cause.
+    pub key_may_explain_failed_join: bool,
     /// Until this time, peers are dialled in quick succession, because the delivery of user events waits for
     /// a peer that has all recent ones.
     pub fast_dial_until: Option<Time>,
@@ -101,6 +103,7 @@ impl Dialer {
             last_rejoin_warning: None,
             is_seed: false,
             is_rejoining: false,
+            key_may_explain_failed_join: false,
             fast_dial_until: None,
         }
     }
@@ -172,12 +175,13 @@ impl Dialer {
         // A user may join the wrong cluster by accident. The errors of such a join say nothing about this
         // node's own cluster.
         if !matches!(purpose, Some(JoinPurpose::Command(_))) {
-            self.refusals
-                .record_join_result(cx.now, members, contacted, &errors);
+            self.refusals.record_join_result(cx, members, contacted, &errors);
         }
 
         let by_user = match purpose {
             Some(JoinPurpose::Command(id)) => {
+                self.key_may_explain_failed_join |=
+                    errors.iter().any(|(_, failure)| failure.may_be_due_to_key());
                 let errors = errors.into_iter();
                 let errors = errors.map(|(addr, failure)| (addr, failure.text)).collect();
                 cx.answer_command(id, Answer::Joined { contacted, errors });

@@ -14,6 +14,7 @@ use std::time::Duration;
 use tracing::warn;
 
 use crate::envelope::Mismatch;
+use crate::serf::context::Context;
 use crate::serf::members::MemberList;
 use crate::swim::failure::{Cause, Failure};
 use crate::time::Time;
@@ -26,8 +27,8 @@ const REFUSAL_LIFETIME_INTERVALS: u32 = 24;
 const MAX_REFUSALS: usize = 64;
 
 /// What to do about a different key. Both sides see the same mismatch, so this does not say which has the old key.
-pub const OTHER_KEY_ADVICE: &str = "If the key was rotated, get the current key with 'fyrd keys export' on a member, \
-    configure it on the host that lacks it, and restart that agent";
+pub const OTHER_KEY_ADVICE: &str = "If the key was rotated, get the current key with 'fyrd keys export' on a \
+    host that took part in the rotation, configure it on the host that lacks it, and restart that agent";
 
 /// A node that answered this node but cannot be joined.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -62,7 +63,7 @@ impl Refusals {
     /// Updates the refusals from the result of an automatic join. A successful join clears the earlier ones.
     pub fn record_join_result(
         &mut self,
-        now: Time,
+        cx: &Context,
         members: &MemberList,
         contacted: usize,
         errors: &[(SocketAddr, Failure)],
@@ -78,13 +79,15 @@ impl Refusals {
             let name = members.name_at(*addr);
             let refusal = Refusal { name, mismatch };
             let known = self.0.get(addr).map(|(_, refusal)| refusal);
-            if mismatch == Mismatch::OtherKey && !self.has_other_key() {
+            // A host that has the peer's key has been told to make it the primary one.
+            let is_advised = self.has_other_key() || cx.missed_primary_key_change.is_some();
+            if mismatch == Mismatch::OtherKey && !is_advised {
                 warn!(target: "serf", "{refusal}: cannot join {addr}. {OTHER_KEY_ADVICE}");
             } else if known != Some(&refusal) {
                 warn!(target: "serf", "{refusal}: cannot join {addr}");
             }
             if known.is_some() || self.0.len() < MAX_REFUSALS {
-                self.0.insert(*addr, (now, refusal));
+                self.0.insert(*addr, (cx.now, refusal));
             }
         }
     }

@@ -527,7 +527,7 @@ impl Prober {
             let text = format!(
                 "Was able to connect to {name} over TCP but UDP probes failed, network may be misconfigured"
             );
-            if self.note_udp_miss(cx, name) {
+            if self.note_udp_miss(cx, name) && !liveness.accusations.is_confined_to_loopback {
                 warn!(target: "memberlist", "{text}");
             } else {
                 debug!(target: "memberlist", "{text}");

@@ -208,8 +208,8 @@ impl KeyStore {
         (primary != configured).then(|| {
             format!(
                 "This agent used the key {primary} from its stored keyring instead of the configured key \
-                 {configured}, which is normal after a rotation. If the cluster uses neither, configure its current \
-                 key. Only if it uses {configured} ('fyrd keys list' on a member), delete {files}."
+                 {configured}, which is normal after a rotation. Keep {files} unless 'fyrd keys list' on a member \
+                 shows that the cluster uses {configured}; in that case, delete them."
             )
         })
     }

@@ -35,8 +35,8 @@ impl Purpose {
                 "To lock out a stolen host without them, start with 'fyrd keys install -here' (see 'fyrd keys -help')"
             }
             Purpose::Recovery => {
-                "Instead of a recovery token, get the current key with 'fyrd keys export' on a member, configure \
-                 it on the host that lacks it, and restart that agent"
+                "Instead of a recovery token, get the current key with 'fyrd keys export' on a host that \
+                 took part in the rotation, configure it on the host that lacks it, and restart that agent"
             }
             Purpose::Management => "To get them, see docs/key-recovery.md#switch-to-a-keyring-file",
         }

@@ -15,6 +15,7 @@ use fyrd_core::node::{Cause, Node};
 use fyrd_core::serf::MemberStatus;
 use fyrd_runtime::driver::Handle;
 use fyrd_runtime::problem::Problem;
+use verdict::OwnAddress;
 
 /// The number of members that `-all` pings at the same time. Each takes a TCP connection.
 const MAX_CONCURRENT_PINGS: usize = 64;
@@ -45,7 +46,13 @@ pub(super) async fn ping(driver: &Handle, request: PingRequest) -> Result<Vec<Pi
         }
         match running.join_next().await {
             Some(Ok(Ok(Ok(report)))) => {
-                results.push(to_ping_result(&report, advertised, is_rpc_port(&report).await));
+                // This is read after the ping, whose own datagrams may have revealed it.
+                let is_confined = matches!(driver.read(Node::is_confined_to_loopback).await, Ok(true));
+                let own = OwnAddress {
+                    advertised,
+                    is_loopback: is_confined || advertised.ip().to_canonical().is_loopback(),
+                };
+                results.push(to_ping_result(&report, own, is_rpc_port(&report).await));
             }
             // The member was reaped meanwhile.
             Some(Ok(Ok(Err(PingError::UnknownMember(_))))) if request.all => {}
@@ -80,7 +87,7 @@ async fn is_rpc_port(report: &PingReport) -> bool {
     matches!(handshake.await, Ok(Ok(_)))
 }
 
-fn to_ping_result(report: &PingReport, advertised: SocketAddr, is_rpc_port: bool) -> PingResult {
+fn to_ping_result(report: &PingReport, own: OwnAddress, is_rpc_port: bool) -> PingResult {
     let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
     let (path, gateway) = match &report.route {
         Route::Inside => ("inside", None),
@@ -115,7 +122,7 @@ fn to_ping_result(report: &PingReport, advertised: SocketAddr, is_rpc_port: bool
         path: path.to_owned(),
         problems: faults
             .into_iter()
-            .map(|fault| fault.explain(report, advertised))
+            .map(|fault| fault.explain(report, own))
             .collect(),
         sent: report.sent,
         tcp,

@@ -244,7 +244,10 @@ impl AddressSelector {
             Some(at) if cx.now < at => self.wake_at(cx, at),
             Some(_) => {
                 let reason = self.refine_obstacle(obstacle);
-                warn!(target: "memberlist", "No member can reach this host at {}: {reason}", cx.config.facts.socket());
+                if !detector.liveness.accusations.is_confined_to_loopback {
+                    let own = cx.config.facts.socket();
+                    warn!(target: "memberlist", "No member can reach this host at {own}: {reason}");
+                }
                 let tell_at = None;
                 self.enter_state(State::Unreachable { obstacle, tell_at }, TransitionReason::Failed);
             }
@@ -642,6 +645,7 @@ impl AddressSelector {
                 Some(via) if via.is_gateway_answering() => Obstacle::GatewayIsolated,
                 Some(_) => Obstacle::GatewayDown,
                 None if self.candidates.vanished_at().is_some() => Obstacle::Vanished,
+                None if is_hidden_on_loopback(cx, detector) => Obstacle::Loopback,
                 None => Obstacle::Blocked,
             };
             self.become_unreachable(cx, detector, obstacle);
@@ -681,4 +685,13 @@ impl AddressSelector {
         }
         is_allowed && !is_fresh_verdict
     }
+}
+
+/// Returns true if this node's loopback address explains why members do not reach it. In a cluster that runs
+/// entirely on loopback, it does not.
+fn is_hidden_on_loopback(cx: &Context<'_>, detector: &Detector) -> bool {
+    let is_loopback = |addr: SocketAddr| addr.ip().to_canonical().is_loopback();
+    let mut members = detector.members().iter();
+    detector.liveness.accusations.is_confined_to_loopback
+        || is_loopback(cx.config.facts.socket()) && members.any(|member| !is_loopback(member.facts.socket()))
 }

@@ -76,6 +76,8 @@ pub enum Obstacle {
     GatewayDown,
     /// The gateway in use answers, but members do not reach it.
     GatewayIsolated,
+    /// The node is bound to a loopback address, or announces one, but has members on other hosts.
+    Loopback,
 }
 
 impl Reachability {
@@ -103,6 +105,10 @@ impl Obstacle {
             Obstacle::Blocked => {
                 "a firewall or NAT blocks its gossip port; open the port for UDP and TCP, correct -advertise, or \
                  run a gateway (-gateway)"
+            }
+            Obstacle::Loopback => {
+                "it uses a loopback address; set -bind, and -advertise if you use it, to an address that other \
+                 hosts can reach"
             }
             Obstacle::NoPort => {
                 "no gateway has allocated it a port; check the gateways and their gateway_ports"

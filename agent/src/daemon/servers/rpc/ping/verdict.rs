@@ -8,7 +8,7 @@ use crate::rpc::types::PingProblem;
 use fyrd_core::addr::is_private;
 use fyrd_core::endpoint::{PingReport, Route, TcpResult};
 use fyrd_core::envelope::Mismatch;
-use fyrd_core::node::Cause;
+use fyrd_core::node::{Cause, Obstacle};
 use fyrd_core::serf::dial::OTHER_KEY_ADVICE;
 use fyrd_runtime::address::DEFAULT_PORT;
 
@@ -29,6 +29,14 @@ pub(super) struct PingObservations {
     pub is_rpc_port: bool,
     /// The number of small datagrams without an answer.
     pub lost_datagrams: u32,
+}
+
+/// The address of the host that has sent a ping.
+#[derive(Clone, Copy)]
+pub(super) struct OwnAddress {
+    pub advertised: SocketAddr,
+    /// True if the agent is bound to a loopback address, or advertises one.
+    pub is_loopback: bool,
 }
 
 /// The likely cause of a failed or partly failed ping.
@@ -105,8 +113,20 @@ impl Fault {
         }
     }
 
-    /// Describes the fault and its fix. `advertised` is this host's advertise address.
-    pub(super) fn explain(self, report: &PingReport, advertised: SocketAddr) -> PingProblem {
+    /// Describes the fault and its fix.
+    pub(super) fn explain(self, report: &PingReport, own: OwnAddress) -> PingProblem {
+        let kind = self.kind().to_owned();
+        let is_target_remote = !report.to.ip().to_canonical().is_loopback();
+        let lacks_only_udp = matches!(self, Fault::UdpBlocked | Fault::AdvertisedAddrUnreachable);
+        if own.is_loopback && is_target_remote && lacks_only_udp {
+            let advice = format!(
+                "This agent gets no UDP from other hosts, because {}.",
+                Obstacle::Loopback
+            );
+            return PingProblem { advice, kind };
+        }
+
+        let advertised = own.advertised;
         let mut advice = match (self, family_advice(report, advertised)) {
             (Fault::AdvertisedAddrUnreachable, Some(families)) => format!(
                 "The target receives this host's pings, but its answers to the advertise address {advertised} do not \
@@ -134,7 +154,6 @@ impl Fault {
         {
             advice += " The target is a guest, so this address and port belong to its gateway.";
         }
-        let kind = self.kind().to_owned();
         PingProblem { advice, kind }
     }
 
