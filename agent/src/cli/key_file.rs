@@ -109,7 +109,8 @@ pub(super) enum KeyFileError {
     #[error("it contains something other than keys, so it is unchanged. Choose another path")]
     OtherContent,
     #[error(
-        "it looks like a keyring with invalid JSON, so it is unchanged. Correct line {line}, column {column}"
+        "it looks like a keyring with invalid JSON, so it is unchanged. Fix the error at or before \
+         line {line}, column {column}"
     )]
     InvalidJson { line: usize, column: usize },
     #[error("it is a keyring with {0} keys, so it is unchanged. Choose another path")]
@@ -158,7 +159,9 @@ impl KeyFileError {
                     Some("The shell has not expanded '~', so pass the full path")
                 }
                 ErrorKind::NotFound => Some("Create its directory first"),
-                ErrorKind::PermissionDenied => Some("Run the command as the owner of its directory"),
+                ErrorKind::PermissionDenied => {
+                    Some("Run the command as a user who can write to its directory")
+                }
                 ErrorKind::ResourceBusy => {
                     Some("A mount point cannot be replaced, so mount its directory instead")
                 }

@@ -294,7 +294,7 @@ fn both_commands_work_without_hard_links_modes_or_acls() {
 fn no_error_advises_deleting_a_file() {
     let a = encrypted(Kind::Fyrd, "a").start();
     for (content, advice) in [
-        (format!("[\"{KEY_16}\",]"), "Correct line 1, column 29"),
+        (format!("[\"{KEY_16}\",]"), "at or before line 1, column 29"),
         (format!("{:?}", [KEY_16, KEY_24]), "Choose another path"),
         (
             format!("{{\"encrypt_key\": \"{KEY_16}\"}}"),
