@@ -84,6 +84,28 @@ fn ping_warns_if_another_agent_answers_for_a_member_that_is_gone() {
 }
 
 #[test]
+fn ping_does_not_blame_the_network_if_another_agent_has_the_address_of_a_live_member() {
+    let a = builder("a")
+        .with_file("slow.toml", "base = \"lan\"\nprobe_interval = \"10m\"\n")
+        .arg("-profile=slow.toml")
+        .start();
+    let mut b = builder("b").start();
+    b.cli(&["join", &a.address()]).success();
+    wait_all_alive(&[&a, &b]);
+    b.kill();
+    b.rename("stranger");
+    b.restart();
+
+    let (code, result) = ping(&a, "b");
+    assert_eq!(code, Some(3), "{result}");
+    let problems = result["problems"].to_string();
+    assert!(
+        problems.contains("Another agent") && !problems.contains("NAT"),
+        "{result}"
+    );
+}
+
+#[test]
 fn ping_reports_that_its_target_is_an_rpc_port() {
     let [own, other] = ["own", "other"].map(|name| builder(name).key(Some(KEY_32)).start());
     let (code, result) = ping(&own, &format!("127.0.0.1:{}", other.rpc_port()));

@@ -54,6 +54,7 @@ pub(super) enum Fault {
     NoRoute,
     NotListening,
     NotAnAgent,
+    OtherAgent,
     LocalConnectFailure,
     LabelMismatch,
     Rejected,
@@ -66,6 +67,11 @@ pub(super) fn diagnose(seen: &PingObservations) -> Vec<Fault> {
         TcpResult::Failed(cause) => Some(cause),
         _ => return vec![Fault::Rejected],
     };
+    // An agent ignores pings for another name, over UDP and TCP, but answers the anonymous one that tests for
+    // NAT. Behind NAT, TCP works.
+    if seen.is_advertised_addr_unreachable && cause == Some(Cause::Closed) {
+        return vec![Fault::OtherAgent];
+    }
 
     let mut faults =
         Vec::from_iter((seen.udp_answered && !seen.full_size_udp_answered).then_some(Fault::MtuTooSmall));
@@ -106,7 +112,9 @@ impl Fault {
             Fault::LinkBlocked => "link-blocked",
             Fault::HostDown => "no-answer",
             Fault::NoRoute => "no-route",
-            Fault::NotListening | Fault::NotAnAgent | Fault::TargetIsRpcPort => "no-agent",
+            Fault::NotListening | Fault::NotAnAgent | Fault::OtherAgent | Fault::TargetIsRpcPort => {
+                "no-agent"
+            }
             Fault::LocalConnectFailure => "local",
             Fault::LabelMismatch => "label",
             Fault::Rejected | Fault::Encryption(_) => "key",
@@ -223,6 +231,9 @@ impl Fault {
                 "TCP port {port} is open, but does not answer like a gossip port. Check that it is not the RPC port \
                  or another program's port, and that the agent is not frozen."
             ),
+            Fault::OtherAgent => "An agent answers at this address, but not to this member's name. Another agent \
+                                  has probably taken over the address; 'fyrd info' on that host shows its name."
+                .to_owned(),
             Fault::LocalConnectFailure => "This host could not open a connection. Check its outbound firewall rules and the \
                              agent's limit on open files. With IPv6, a firewall that rejects the port has the same \
                              effect."
