@@ -25,9 +25,10 @@
 //! | `<!-- cable HOSTS out -->`, `in` | pulls the network cable of hosts, or plugs it in again |
 //! | `<!-- not run: WHY -->` | skips the block |
 //!
-//! In docs/wan.md, real keys replace the placeholders `KEY` and `NEW_KEY`.
+//! In docs/wan.md, real keys replace the placeholders `KEY` and `NEW_KEY`. The README has no directives; see
+//! [`readme`].
 //!
-//! The README and docs/keys.md run under a pseudo-terminal, so that they show what people see. With
+//! docs/keys.md runs under a pseudo-terminal, so that it shows what people see. With
 //! `MANUAL_ON_TERMINAL=1` all documents do. Their output is then not compared, but no command may warn about its
 //! own flags.
 //!
@@ -37,6 +38,7 @@
 
 mod http_token;
 mod migrated;
+mod readme;
 
 use std::fs;
 use std::path::Path;
@@ -60,14 +62,6 @@ printf '[Service]\nExecStart=/usr/sbin/dropbear -F -R -B\n[Install]\nWantedBy=mu
 systemctl enable --now ssh
 echo 'APT::Get::Assume-Yes "true";' >/etc/apt/apt.conf.d/yes
 "#;
-
-/// Ends the quick start with Ctrl-C, so that it can be pasted again. The old log would satisfy the second run's checks.
-const STOP_QUICK_START: &str = "
-<!-- do 1 pkill -INT -x fyrd -->
-<!-- wait 1 ! systemctl is-active a b-again -->
-<!-- do 1 journalctl --rotate; find /run/log /var/log -name '*@*.journal' -delete -->
-<!-- do 1 ! journalctl -u a -u b-again | grep 'Received event' -->
-";
 
 /// Commands print these lines until the agent has joined.
 const PRE_JOIN_NOTICES: [&str; 3] = [
@@ -271,7 +265,8 @@ fn steps(text: &str) -> Vec<Step> {
             "do" | "wait" => commands.to_owned(),
             "start" => format!(
                 "cat >{commands}.sh <<'BLOCK'\n{}\nBLOCK\n\
-                 systemd-run --quiet --collect --unit={commands} --working-directory=\"$PWD\" bash {commands}.sh",
+                 systemd-run --quiet --collect --unit={commands} --setenv=HOME \
+                 --working-directory=\"$PWD\" bash {commands}.sh",
                 next_code_block(after)
             ),
             "cluster" => {
@@ -381,15 +376,12 @@ fn run_with(document: &str, prepare: impl FnOnce(&Hosts)) {
             .replace("NEW_KEY", support::KEY_16)
             .replace("KEY", support::KEY_32);
     }
-    if document == "../README.md" {
-        text = format!("{text}{STOP_QUICK_START}{text}");
-    }
     let steps = steps(&text);
     assert!(steps.len() > 2, "{steps:?}");
     let hosts = start();
     prepare(&hosts);
     let output = match document {
-        "../README.md" | "keys.md" => Output::Terminal,
+        "keys.md" => Output::Terminal,
         _ if std::env::var_os("MANUAL_ON_TERMINAL").is_some() => Output::ForcedTerminal,
         _ => Output::Pipe,
     };
@@ -398,23 +390,16 @@ fn run_with(document: &str, prepare: impl FnOnce(&Hosts)) {
     }
 }
 
-/// The first host has no `fyrd` until a stand-in for `cargo install` copies the built binary.
-#[test]
-#[ignore = "root"]
-fn readme() {
-    run_with("../README.md", |hosts| {
-        let script = r#"mv /usr/bin/fyrd /opt
-            echo '#!/bin/sh
-                test "$*" = "install --locked --path ." && install /opt/fyrd /usr/local/bin' >/usr/local/bin/cargo
-            chmod 755 /usr/local/bin/cargo"#;
-        hosts.succeed(0, script);
-    });
-}
-
+/// The host that becomes a service starts with only the binary. The steps run as root, so `env` stands in for `sudo`.
 #[test]
 #[ignore = "root"]
 fn wan() {
-    run("wan.md");
+    run_with("wan.md", |hosts| {
+        let script = "mv /usr/bin/fyrd /usr/local/bin
+            dpkg --purge fyrd
+            ln -s /usr/bin/env /usr/local/bin/sudo";
+        hosts.succeed(1, script);
+    });
 }
 
 #[test]

@@ -37,8 +37,8 @@ fn every_command_of_the_manual_is_run_or_says_why_not() {
     let runner = read("tests/agent/manual.rs");
     let pages: String = documents().iter().map(|name| read(name)).collect();
     let mut run = 0;
-    for name in documents().into_iter().chain(["../README.md".to_owned()]) {
-        let text = read(name.trim_start_matches("../"));
+    for name in documents() {
+        let text = read(&name);
         let lines: Vec<&str> = text.lines().collect();
         for (number, _) in lines.iter().enumerate().filter(|(_, line)| **line == "```sh") {
             let before = number.checked_sub(1).map_or("", |before| lines[before]);
@@ -69,6 +69,28 @@ fn every_command_of_the_manual_is_run_or_says_why_not() {
         }
     }
     assert!(run > 0, "no document is run");
+}
+
+#[test]
+fn the_readme_has_no_hidden_directives_and_no_block_that_scrolls_sideways() {
+    let text = read("README.md");
+    for line in text.split("```").skip(1).step_by(2).flat_map(str::lines) {
+        assert!(line.chars().count() <= 100, "too long: {line}");
+    }
+    assert!(!text.contains("<!--"));
+}
+
+#[test]
+fn the_windows_service_test_creates_its_key_as_the_manual_does() {
+    let page = read("docs/windows.md");
+    let mut blocks = page
+        .split("```")
+        .filter_map(|block| block.strip_prefix("powershell"));
+    let recipe = blocks.find(|block| block.contains("keygen")).expect("the recipe");
+    let script = read("tests/windows/service.ps1");
+    for line in recipe.lines() {
+        assert!(script.contains(line), "service.ps1 does not run: {line}");
+    }
 }
 
 #[test]

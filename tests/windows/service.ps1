@@ -22,6 +22,13 @@ function Assert-HandlerRuns([string] $Name) {
     }
 }
 
+function Assert-NoPermissionWarning {
+    Set-Location $directory
+    # PowerShell splits this flag.
+    $findings = Invoke-Checked { & $fyrd validate -config-dir=..\Fyrd }
+    if ($findings -match 'can be changed by|every user') { throw "$findings" }
+}
+
 function Get-AgentService {
     Get-CimInstance Win32_Service -Filter "Name='fyrd'"
 }
@@ -40,8 +47,10 @@ $fyrd = (Copy-Item $Binary (New-Item -ItemType Directory "$env:ProgramFiles\Fyrd
 Invoke-Checked { & $fyrd service install }
 if ((Get-Acl $directory).Access.IdentityReference -contains 'BUILTIN\Users') { throw 'users can still read the directory' }
 
-$key = Invoke-Checked { & $fyrd keygen }
-Set-Content "$directory\keyring" "[`"$key`"]"
+# The recipe of docs/windows.md#configure.
+Invoke-Checked { & $fyrd keygen -out=C:\ProgramData\Fyrd\keyring }
+Invoke-Checked { icacls C:\ProgramData\Fyrd\keyring /reset }
+$key = Get-Content "$directory\keyring"
 @{
     keyring_file   = "$directory\keyring"
     snapshot_path  = 'snapshot'
@@ -51,6 +60,8 @@ Set-Content "$directory\keyring" "[`"$key`"]"
 $token = Get-Content "$directory\00-rpc.json"
 $token | Out-File -Encoding Unicode "$directory\00-rpc.json"
 
+# A rotation replaces the keyring file, so the permissions that the recipe leaves are checked first.
+Assert-NoPermissionWarning
 Invoke-Checked { net start fyrd }
 Assert-HandlerRuns first
 Invoke-Checked { & $fyrd keys rotate }
@@ -58,10 +69,7 @@ $rotated = @(Get-Content -Raw "$directory\keyring" | ConvertFrom-Json)[0]
 if ($rotated -ceq $key) { throw 'the keyring file has the old key' }
 Invoke-Checked { net stop fyrd }
 
-Set-Location $directory
-# PowerShell splits this flag.
-$findings = Invoke-Checked { & $fyrd validate -config-dir=..\Fyrd }
-if ($findings -match 'can be changed by|every user') { throw "$findings" }
+Assert-NoPermissionWarning
 $stray = (Copy-Item $Binary $env:USERPROFILE -PassThru).FullName
 $findings = Invoke-Checked { & $stray validate "-config-dir=$directory" }
 if (-not ($findings -match 'can be changed by')) { throw "a binary in a user's directory causes no warning: $findings" }
