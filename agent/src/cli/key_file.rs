@@ -93,6 +93,8 @@ pub(super) fn update(path: &Path, key: &Key) -> Result<(), KeyFileError> {
 pub(super) fn warn_if_world_readable(terminal: &mut Terminal<'_>, path: &str) {
     if let Some(warning) = world_readable_warning(path) {
         terminal.help(&format!("Warning: {warning}\n"));
+        // This command cannot know under which user the agent runs.
+        terminal.help("Make sure that the agent's user can still read the file afterwards.\n");
     }
 }
 

@@ -69,7 +69,8 @@ fn warnings_by_cause(reports: &[(Member, MemberReport)]) -> Vec<String> {
             ),
             Some(KeysAtRestart::Reconfigured) => (
                 "the configured key has changed since the agent started",
-                "Put the current key in the configuration ('fyrd keys export' shows it).",
+                "Put the current key in the configuration ('fyrd keys export' shows it), and restart the \
+                 agent.",
             ),
             Some(KeysAtRestart::FileChanged) => (
                 "another program has changed the keyring file",
