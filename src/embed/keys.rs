@@ -20,9 +20,9 @@ const RESTART_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// To replace a key, install the new key, use it, and then remove the old key. A step fails if a live member has not
 /// confirmed it, and can be repeated.
 ///
-/// A member that has left in the last two minutes may be restarting. A step waits up to 30 s for it; if it does not
-/// return, this step and later ones proceed without it. [`Agent::force_leave`] on this agent ends the wait, and
-/// removes a member that has failed permanently.
+/// A member that has left may be restarting, for two minutes after its leave or this agent's start. A step waits up to
+/// 30 s for it; if it does not return, this step and later ones proceed without it. [`Agent::force_leave`] on this agent
+/// ends the wait, and removes a member that has failed permanently.
 ///
 /// Members that are down are not asked, so **a rotation locks them out**. The check below catches only the failures
 /// that this agent has seen before the first step. Prefer `fyrd keys rotate`, which stops for any failed member.
