@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use tracing::{error, info};
 
-pub use lifecycle::startup::{run, run_with};
+pub use lifecycle::run::{run, run_with};
 pub use lifecycle::{service_manager, signals};
 pub use setup::keys::keyring_at_next_start;
 pub use setup::{findings, validate};
