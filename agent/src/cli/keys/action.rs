@@ -7,10 +7,10 @@ use std::ffi::OsString;
 
 use zeroize::Zeroizing;
 
-use super::{
-    INSTALL_MESSAGES, LIST_MESSAGES, OperationMessages, REMOVE_MESSAGES, USE_MESSAGES, define, exclude,
-    hosts, local, offline, rotate,
-};
+use super::definition::{define, general_flags, rotation_flags};
+use super::messages::{INSTALL_MESSAGES, LIST_MESSAGES, OperationMessages, REMOVE_MESSAGES, USE_MESSAGES};
+use super::rotate::{self, offline, without};
+use super::{here, hosts};
 use crate::cli::flags::{self, Flags};
 use crate::cli::info::Format;
 use crate::cli::{BadSubcommand, Failure, key_file, rpc};
@@ -31,7 +31,7 @@ pub(super) enum Action {
     },
     Rotate(rotate::Options),
     /// `rotate -without`: a rotation that locks out stolen hosts.
-    RotateWithout(exclude::Options),
+    RotateWithout(without::Options),
     /// `hosts`, `trust`, `renew` or `token`.
     HostKeys {
         request: HostsRequest,
@@ -80,7 +80,7 @@ impl Action {
             }
             Some((operation, wording)) => Action::SerfFlag(operation, wording),
             None if is_here && is_json(&flags)? => return usage_error("-format cannot be used with -here."),
-            None if is_here => Action::LocalKeyring(local::read_request(&words)?),
+            None if is_here => Action::LocalKeyring(here::read_request(&words)?),
             None => Action::from_subcommand(&words, &flags)?,
         };
         Ok((action, flags))
@@ -100,7 +100,7 @@ impl Action {
             Action::LocalKeyring(_) => &["here"],
             Action::SerfFlag(..) | Action::Change(KeyChange::Install, _) => &[],
         };
-        let all = super::general_flags().into_iter().chain(super::rotation_flags());
+        let all = general_flags().into_iter().chain(rotation_flags());
         all.map(|flag| flag.get_id().to_string())
             .filter(|name| !accepted.contains(&name.as_str()) && flags.texts(name).next().is_some())
             .collect()
@@ -125,7 +125,7 @@ impl Action {
             return usage_error(OFFLINE_USAGE_ERROR);
         }
 
-        match (verb, key, exclude::Options::from_flags(flags)?) {
+        match (verb, key, without::Options::from_flags(flags)?) {
             ("list", ..) if words.len() > 1 => usage_error("list takes no key."),
             ("export", ..) if words.len() > 1 => usage_error(EXPORT_USAGE_ERROR),
             ("export", ..) if is_json(flags)? => usage_error(FORMAT_USAGE_ERROR),

@@ -9,8 +9,8 @@ use std::ffi::OsString;
 
 use serde::Serialize;
 
-use super::missed::join_names;
-use super::progress;
+use super::agent_state;
+use super::names::join_names;
 use crate::cli::{Failure, Terminal, rpc, table};
 use crate::go;
 use crate::go::printable::word;
@@ -91,7 +91,7 @@ pub(super) async fn run(
 
     if is_json || terminal.is_screen() {
         let members = client.members().await.map_err(rpc::failed(failed))?;
-        let inspected = progress::query_rotation_state(client, RotateAction::Inspect).await;
+        let inspected = agent_state::query_rotation_state(client, RotateAction::Inspect).await;
         let cannot_save = inspected.map_err(rpc::failed(failed))?.cannot_save;
         let problem = "cannot save its keyring: the directory is read-only, or the disk is full";
         answer.problems.extend(

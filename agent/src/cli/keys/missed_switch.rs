@@ -3,9 +3,10 @@
 
 use fyrd_keys::Key;
 
-use super::progress::read_stat;
+use super::agent_state::read_stat;
+use super::messages::USE_MESSAGES;
 use super::survey::Survey;
-use super::{USE_MESSAGES, missed, request};
+use super::{lockout_warnings, request};
 use crate::cli::{Failure, Terminal, rpc};
 use crate::rpc::client::{Client, KeyOperation};
 use crate::rpc::stats;
@@ -40,9 +41,9 @@ pub(super) async fn switch_if_rotation_missed(
         return Ok(false);
     }
 
-    let silent = missed::find_silent_members(terminal, client, &survey).await;
+    let silent = lockout_warnings::find_silent_members(terminal, client, &survey).await;
     if !(silent.is_empty() && survey.failed_or_leaving.is_empty()) {
-        missed::warn_of_missing_members(terminal, &survey, &silent);
+        lockout_warnings::warn_of_missing_members(terminal, &survey, &silent);
         terminal.help(
             "This host seems to have missed a rotation, so it switches without them. Any of them that lacks this \
              key will be locked out.\n",

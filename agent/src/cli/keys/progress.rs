@@ -2,21 +2,17 @@
 //! stops when the command exits.
 //!
 //! In responses, `doubts` maps each member that has not confirmed a step to the reason.
-//!
-//! See [`crate::cli::keys`] for the term *held-back key*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::names::join_names;
-use super::reboot::WaitNotice;
-use crate::cli::Failure;
+use super::rejoin_wait::WaitNotice;
 use crate::cli::flags::Flags;
 use crate::cli::{Terminal, table};
 use crate::go::printable::word;
 use crate::rpc::client::{Client, ClientError};
-use crate::rpc::stats::{self, Stat};
-use crate::rpc::types::{RotateAction, RotateEvent, RotateRequest, RotateResponse};
+use crate::rpc::types::{RotateEvent, RotateRequest, RotateResponse};
 
 pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -45,51 +41,6 @@ pub(super) fn explicit_timeout(flags: &Flags) -> Option<Duration> {
 
 pub(super) fn saturating_nanos(timeout: Duration) -> u64 {
     u64::try_from(timeout.as_nanos()).unwrap_or(u64::MAX)
-}
-
-/// Fails if the agent does not encrypt. The error points to the procedure for enabling encryption.
-pub(super) async fn require_encryption(client: &mut Client) -> Result<(), Failure> {
-    let stats = client.stats().await.unwrap_or_default();
-    match stats::ENCRYPTED.get(&stats) {
-        Some("false") => Err(Failure::error(
-            "Error rotating key: encryption is not enabled on this agent, or not fully. To turn it on without \
-             downtime, see docs/keys.md#encrypt-an-existing-cluster",
-        )),
-        _ => Ok(()),
-    }
-}
-
-/// The agent's statistic that lists its held-back keys. `None` if the agent does not encrypt, or cannot run a
-/// rotation: Serf and older releases. Those close the connection on a `rotate` request, so check this first.
-pub(super) async fn read_held_back_keys(client: &mut Client) -> Result<Option<String>, ClientError> {
-    read_stat(client, stats::HELD_BACK).await
-}
-
-/// True if the agent is known to have host keys, so that tokens, `-offline` and `-without` work on it.
-pub(super) async fn has_host_keys(client: &mut Client) -> bool {
-    matches!(read_stat(client, stats::HOST_KEY).await, Ok(Some(_)))
-}
-
-/// Sends a read-only `rotate` request, such as `Grants` or `Inspect`. The response is empty if the agent has
-/// no host keys, or is too old to support the request.
-pub(super) async fn query_rotation_state(
-    client: &mut Client,
-    action: RotateAction,
-) -> Result<RotateResponse, ClientError> {
-    if !has_host_keys(client).await {
-        return Ok(RotateResponse::default());
-    }
-    client
-        .rotate(RotateRequest {
-            action,
-            ..RotateRequest::default()
-        })
-        .await
-}
-
-/// Reads one value from the agent's `stats`; `None` if the agent does not report it.
-pub(super) async fn read_stat(client: &mut Client, stat: Stat) -> Result<Option<String>, ClientError> {
-    Ok(stat.get(&client.stats().await?).map(str::to_owned))
 }
 
 /// Sends a `rotate` request, and prints progress until the rotation pauses or ends. `title` returns the

@@ -1,7 +1,8 @@
 //! Sends one key operation to all members, and reports those that refuse it or do not answer.
 
+use super::messages::OperationMessages;
 use super::survey::Survey;
-use super::{OperationMessages, held_back, missed};
+use super::{held_back, lockout_warnings};
 use crate::cli::progress::Progress;
 use crate::cli::{Failure, Terminal, rpc, table};
 use crate::rpc::client::{Client, ClientError, KeyOperation};
@@ -58,9 +59,9 @@ pub(super) async fn run_or_show_partial_keys(
 
     // If some members have changed their keys and others did not answer, the latter may be locked out.
     if can_lock_out && response.num_resp > response.num_err && response.num_resp < response.num_nodes {
-        missed::warn_of_lockout(terminal, client, &response).await;
+        lockout_warnings::warn_of_lockout(terminal, client, &response).await;
     } else {
-        missed::warn_if_unanswered(terminal, client, &response).await;
+        lockout_warnings::warn_if_unanswered(terminal, client, &response).await;
     }
     Err(rpc::failed(messages.failure)(ClientError::Refused(error)))
 }

@@ -337,6 +337,11 @@ impl MembersByStatus {
     }
 }
 
+/// True for a member that is neither alive nor has left, such as a failed one. It may still return.
+pub(super) fn is_absent(member: &Member) -> bool {
+    !["alive", "left"].contains(&member.status.as_str())
+}
+
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;

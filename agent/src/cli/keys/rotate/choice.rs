@@ -6,10 +6,11 @@ use fyrd_keys::{Cipher, Key};
 use rand::TryRng;
 use zeroize::Zeroizing;
 
-use super::super::super::Failure;
-use super::super::super::flags::Flags;
-use super::super::survey::{Survey, display_name};
-use super::super::{offline, progress};
+use super::offline;
+use crate::cli::Failure;
+use crate::cli::flags::Flags;
+use crate::cli::keys::progress;
+use crate::cli::keys::survey::{Survey, display_name};
 use fyrd_core::rotation::REJOIN_WAIT;
 use fyrd_runtime::problem::Problem;
 

@@ -17,12 +17,12 @@ use std::time::{Duration, Instant};
 
 use fyrd_keys::Key;
 
-use super::super::missed;
-use super::super::progress::ABANDONED_ADVICE;
-use super::super::survey::{Survey, display_name};
 use super::outcome::{self, RotationError, describe_interrupted_switch};
 use super::{Options, RotationKeys};
 use crate::cli::Terminal;
+use crate::cli::keys::lockout_warnings;
+use crate::cli::keys::progress::ABANDONED_ADVICE;
+use crate::cli::keys::survey::{Survey, display_name};
 use crate::go::printable::word;
 use crate::rpc::client::{Client, KeyOperation};
 
@@ -131,7 +131,8 @@ impl Rotation<'_, '_> {
             self.removed_key_count += 1;
         }
         let survey = self.list_keys().await?;
-        missed::warn_of_left_members(self.terminal, self.client, &mut self.reported_left_members).await;
+        lockout_warnings::warn_of_left_members(self.terminal, self.client, &mut self.reported_left_members)
+            .await;
         outcome::print_success(self.terminal, survey.alive.len(), &choice.new, print_key);
         Ok(())
     }

@@ -10,9 +10,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::BufRead;
 
-use super::hosts::{default_since, describe_confirmation, host_key_state};
-use super::missed::join_names;
 use crate::cli::flags::Flags;
+use crate::cli::keys::hosts::{default_since, describe_confirmation, host_key_state};
+use crate::cli::keys::names::join_names;
 use crate::cli::plural::counted;
 use crate::cli::{Failure, Terminal, rpc, table};
 use crate::rpc::client::Client;

@@ -12,7 +12,7 @@ use fyrd_keys::Key;
 use fyrd_keys::text::Text;
 use zeroize::Zeroizing;
 
-use super::progress;
+use super::agent_state;
 use crate::cli::{BadSubcommand, Failure, Terminal, rpc, table};
 use crate::go;
 use crate::rpc::client::Client;
@@ -60,7 +60,7 @@ pub(super) async fn run(
     terminal.help(if is_repeated { ALREADY_DONE_MESSAGE } else { help });
 
     // The keys have changed already, so an error of this request does not fail the command.
-    if let Ok(Some(warning)) = progress::read_stat(client, stats::KEY_WARNING).await {
+    if let Ok(Some(warning)) = agent_state::read_stat(client, stats::KEY_WARNING).await {
         terminal.help(&format!("Warning: {warning}.\n"));
     }
     super::hosts::print_revocations(terminal, client).await;

@@ -8,10 +8,10 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::hosts::{host_key_state, print_tokens};
-use super::names::join_names;
-use super::progress;
 use crate::cli::flags::Flags;
+use crate::cli::keys::agent_state;
+use crate::cli::keys::hosts::{host_key_state, print_tokens};
+use crate::cli::keys::names::join_names;
 use crate::cli::{Failure, Terminal, table};
 use crate::go::printable::word;
 use crate::rpc::client::{Client, ClientError};
@@ -21,12 +21,12 @@ use crate::rpc::types::{HostReport, HostsRequest, RotateAction};
 const MAX_FORMER_MEMBERS_SHOWN: usize = 50;
 
 /// The error if the agent has no host key.
-pub(super) const NO_HOST_KEYS_ERROR: &str = "-offline needs host keys, and this agent has no keyring_file or cannot \
+pub const NO_HOST_KEYS_ERROR: &str = "-offline needs host keys, and this agent has no keyring_file or cannot \
     write to that file's directory. Rotate without -offline: first start the failed members, or remove them with \
     'fyrd force-leave NAME' and configure the new key on them later";
 
 /// Reads the value of `-offline`; `None` if the flag is not given.
-pub(super) fn duration_from_flags(flags: &Flags) -> Result<Option<Duration>, Failure> {
+pub fn duration_from_flags(flags: &Flags) -> Result<Option<Duration>, Failure> {
     let nanos = flags
         .duration("offline")
         .map(|duration| u64::try_from(duration.nanos));
@@ -38,9 +38,9 @@ pub(super) fn duration_from_flags(flags: &Flags) -> Result<Option<Duration>, Fai
 
 /// Warns on stderr if offline hosts are still waiting to fetch the key of an earlier rotation. A rotation
 /// without `-offline` cancels their grants.
-pub(super) async fn warn_if_offline_hosts_await_key(terminal: &mut Terminal<'_>, client: &mut Client) {
+pub async fn warn_if_offline_hosts_await_key(terminal: &mut Terminal<'_>, client: &mut Client) {
     // The next request of the rotation reports an error, if there is one.
-    let grants = progress::query_rotation_state(client, RotateAction::Grants)
+    let grants = agent_state::query_rotation_state(client, RotateAction::Grants)
         .await
         .unwrap_or_default();
     let names: Vec<String> = grants
@@ -85,7 +85,7 @@ fn warn_of_former_members<'h>(terminal: &mut Terminal<'_>, hosts: impl Iterator<
 
 /// The members that a rotation does not wait for.
 #[derive(Debug, Default)]
-pub(super) struct OfflineMembers {
+pub struct OfflineMembers {
     pub failed: BTreeSet<String>,
     /// The failed members whose host key is trusted, so that a recovery token can be encrypted for them.
     token_recipients: Vec<String>,
@@ -112,7 +112,7 @@ impl OfflineMembers {
         let failed = members.all().filter(|member| member.status == "failed");
         offline.failed = failed.map(|member| member.name.clone()).collect();
         let hosts = client.hosts(HostsRequest::default()).await?.hosts;
-        let grants = progress::query_rotation_state(client, RotateAction::Grants).await?;
+        let grants = agent_state::query_rotation_state(client, RotateAction::Grants).await?;
 
         let mut rows = Vec::new();
         for name in &offline.failed {

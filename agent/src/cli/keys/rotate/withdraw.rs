@@ -3,9 +3,9 @@
 //!
 //! See [`crate::cli::keys`] for the term *held-back key*.
 
-use super::held_back::is_fingerprint;
-use super::progress;
 use crate::cli::flags::Flags;
+use crate::cli::keys::held_back::is_fingerprint;
+use crate::cli::keys::{agent_state, progress};
 use crate::cli::{Failure, Terminal, rpc};
 use crate::rpc::client::Client;
 use crate::rpc::types::{RotateAction, RotateEvent, RotateRequest, StopCause};
@@ -14,7 +14,7 @@ const ERROR_PREFIX: &str = "Error removing key";
 
 /// Removes a held-back key from all members, if `key_argument` is the fingerprint of a key that the agent
 /// holds back. Otherwise changes nothing and returns false.
-pub(super) async fn remove_if_held_back(
+pub async fn remove_if_held_back(
     terminal: &mut Terminal<'_>,
     client: &mut Client,
     key_argument: &str,
@@ -25,7 +25,7 @@ pub(super) async fn remove_if_held_back(
         return Ok(false);
     }
 
-    let held = progress::read_held_back_keys(client)
+    let held = agent_state::read_held_back_keys(client)
         .await
         .map_err(rpc::failed(ERROR_PREFIX))?;
     if !held.is_some_and(|held| held.contains(&fingerprint)) {

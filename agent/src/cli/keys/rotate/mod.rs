@@ -6,24 +6,28 @@
 
 mod choice;
 mod fallback;
+pub(super) mod offline;
 mod outcome;
+mod recipients;
+pub(super) mod withdraw;
+pub(super) mod without;
 
 use std::collections::BTreeSet;
 
 use fyrd_keys::Key;
 
-use super::super::{Failure, Terminal};
-use super::offline::{self, OfflineMembers};
 use super::progress::{self, send_and_print_progress};
-use super::reboot::WaitNotice;
+use super::rejoin_wait::WaitNotice;
 use super::survey::{Survey, display_name};
-use super::{missed, unsaved};
+use super::{agent_state, lockout_warnings, unsaved};
+use crate::cli::{Failure, Terminal};
 use crate::rpc::client::Client;
 use crate::rpc::types::{
     RotateAction, RotateEvent, RotateRequest, RotateResponse, RotationPrimary, RotationStage, StopCause,
 };
+pub(super) use choice::Options;
 use choice::RotationKeys;
-pub(super) use choice::{Options, cipher_from_flags};
+use offline::OfflineMembers;
 use outcome::RotationError;
 
 /// Runs the command.
@@ -32,10 +36,10 @@ pub(super) async fn rotate(
     client: &mut Client,
     options: &Options,
 ) -> Result<(), Failure> {
-    progress::require_encryption(client).await?;
+    agent_state::require_encryption(client).await?;
 
     let mut resume_command = None;
-    let result = match progress::read_held_back_keys(client).await {
+    let result = match agent_state::read_held_back_keys(client).await {
         Ok(Some(_)) => rotate_through_agent(terminal, client, options, &mut resume_command).await,
         Ok(None) if options.offline.is_some() => Err(RotationError::Other(
             "the agent is too old for -offline; upgrade and restart it".into(),
@@ -46,7 +50,7 @@ pub(super) async fn rotate(
     if let Err(stop) = result {
         let suggests_offline = options.offline.is_none()
             && matches!(stop, RotationError::Unconfirmed { .. })
-            && progress::has_host_keys(client).await;
+            && agent_state::has_host_keys(client).await;
         return Err(stop.report(terminal, resume_command.as_deref(), suggests_offline));
     }
 
@@ -62,7 +66,7 @@ async fn rotate_through_agent(
     options: &Options,
     resume_command: &mut Option<String>,
 ) -> Result<(), RotationError> {
-    if options.offline.is_some() && !progress::has_host_keys(client).await {
+    if options.offline.is_some() && !agent_state::has_host_keys(client).await {
         return Err(RotationError::Other(offline::NO_HOST_KEYS_ERROR.into()));
     }
     let offline = OfflineMembers::find_and_print(terminal, client, options.offline).await?;
@@ -125,7 +129,7 @@ async fn rotate_through_agent(
     let done = send_and_print_progress(terminal, client, finish, Some(&mut notice), title).await?;
     let removed = removed_key_count(&choice, &done).unwrap_or(0);
     *resume_command = Some(outcome::resume_command(&choice, options, removed));
-    missed::warn_of_left_members(terminal, client, &mut reported_left_members).await;
+    lockout_warnings::warn_of_left_members(terminal, client, &mut reported_left_members).await;
     let done = expect_event(RotateEvent::Done, done, Some(&choice), options)?;
 
     outcome::print_success(terminal, done.members, &choice.new, options.print_key);
@@ -174,7 +178,7 @@ async fn choose_and_announce_keys(
     }
 
     let choice = choice::choose_keys(survey, options).map_err(RotationError::Other)?;
-    missed::warn_of_left_members(terminal, client, reported_left_members).await;
+    lockout_warnings::warn_of_left_members(terminal, client, reported_left_members).await;
 
     let old = match choice.old.iter().map(display_name).collect::<Vec<_>>() {
         names if names.is_empty() => "no other key".to_owned(),

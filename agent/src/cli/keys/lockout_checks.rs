@@ -122,8 +122,8 @@ fn missing_key_row(lacking: i64, asked: i64, key: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::survey::tests::{K1, K2, K3, survey};
     use super::*;
+    use crate::cli::keys::survey::tests::{K1, K2, K3, survey};
 
     fn survey_with_refusal(keys: &[(&str, i64)]) -> Survey {
         Survey {

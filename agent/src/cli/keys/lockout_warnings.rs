@@ -5,11 +5,11 @@
 
 use std::collections::BTreeSet;
 
-use super::super::Terminal;
-use super::is_absent;
-pub(super) use super::names::join_names;
-use super::progress::{PING_ADVICE, has_host_keys};
-use super::survey::{Survey, all_known_members};
+use super::agent_state::has_host_keys;
+use super::names::join_names;
+use super::progress::PING_ADVICE;
+use super::survey::{Survey, all_known_members, is_absent};
+use crate::cli::Terminal;
 use crate::cli::progress::Progress;
 use crate::go::printable::word;
 use crate::rpc::client::Client;

@@ -16,11 +16,13 @@ use std::time::{Duration, Instant};
 
 use zeroize::Zeroizing;
 
-use super::hosts::print_tokens;
-use super::names::join_names;
-use super::progress::{self, send_and_print_progress};
 use super::recipients::{RecipientPlan, RecipientSelection};
 use crate::cli::flags::Flags;
+use crate::cli::keys::agent_state;
+use crate::cli::keys::hosts::print_tokens;
+use crate::cli::keys::names::join_names;
+use crate::cli::keys::progress::{self, send_and_print_progress};
+use crate::cli::keys::unsaved;
 use crate::cli::plural::counted;
 use crate::cli::{Failure, Terminal, rpc};
 use crate::go::printable::word;
@@ -34,7 +36,7 @@ const ERROR_PREFIX: &str = "Error rotating keys";
 
 /// The options from the command line.
 #[derive(Debug)]
-pub(super) struct Options {
+pub struct Options {
     selection: RecipientSelection,
     timeout: Duration,
     /// The value of `-cipher`; empty if the flag is not given.
@@ -48,7 +50,7 @@ impl Options {
         let Some(selection) = RecipientSelection::from_flags(flags)? else {
             return Ok(None);
         };
-        super::rotate::cipher_from_flags(flags)?;
+        super::choice::cipher_from_flags(flags)?;
         Ok(Some(Options {
             selection,
             timeout: progress::timeout_from_flags(flags),
@@ -59,13 +61,13 @@ impl Options {
 }
 
 /// Runs the command.
-pub(super) async fn rotate(
+pub async fn rotate(
     terminal: &mut Terminal<'_>,
     client: &mut Client,
     options: &Options,
 ) -> Result<(), Failure> {
-    progress::require_encryption(client).await?;
-    let can_lead = progress::read_held_back_keys(client)
+    agent_state::require_encryption(client).await?;
+    let can_lead = agent_state::read_held_back_keys(client)
         .await
         .map_err(rpc::failed(ERROR_PREFIX))?
         .is_some();
@@ -136,7 +138,7 @@ pub(super) async fn rotate(
     }
 
     let has_key = |name: &str| name == plan.local_name || plan.live_recipients.contains(name);
-    super::unsaved::warn_if_not_persisted_on(terminal, client, has_key).await;
+    unsaved::warn_if_not_persisted_on(terminal, client, has_key).await;
     Ok(())
 }
 
@@ -339,9 +341,9 @@ fn describe_cluster_state(step: &str) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    use super::super::action::Action;
-    use super::super::testing::MockAgent;
     use super::*;
+    use crate::cli::keys::action::Action;
+    use crate::cli::keys::testing::MockAgent;
 
     /// Runs the part of the command that follows the operator's confirmation, as it does for an older agent.
     fn run_confirmed_plan(terminal: &mut Terminal<'_>, words: &[std::ffi::OsString]) -> Result<(), Failure> {
@@ -404,7 +406,7 @@ mod tests {
         }
 
         rpc::with_agent(&flags, terminal, async |terminal, mut client| {
-            let can_lead = progress::read_held_back_keys(&mut client)
+            let can_lead = agent_state::read_held_back_keys(&mut client)
                 .await
                 .unwrap()
                 .is_some();

@@ -1,0 +1,87 @@
+//! `keys`: changes or lists the encryption keys of all members.
+//!
+//! The command has two forms. The form with flags, such as `-install=KEY`, has Serf's output. The form with
+//! subcommands shows fingerprints, and accepts a fingerprint instead of a key if a member holds that key.
+//!
+//! Terms that the files of this directory share (see also docs/internals/keyring.md):
+//!
+//! * A *survey* is the result of one key operation on all members, together with the agent's member list.
+//! * An *absent* member is failed or leaving, so it is not asked but may return. A *silent* member is listed
+//!   as alive but does not answer. Both are *unconfirmed*, like a member that refuses an operation.
+//! * A *held-back* key is a new key that a member has installed but does not reveal to its peers until the
+//!   rotation is complete. `-without` and `-here` install such keys.
+//! * A *host key* is a host's own key pair. A *recovery token* is the cluster's new key, encrypted to the
+//!   host key of an offline host. A *grant* lets that host fetch its token automatically when it returns.
+
+mod action;
+mod agent_state;
+mod change;
+mod definition;
+mod export;
+mod held_back;
+mod here;
+mod hosts;
+mod list;
+mod lockout_checks;
+mod lockout_warnings;
+mod messages;
+mod missed_switch;
+mod names;
+mod progress;
+mod rejoin_wait;
+mod request;
+mod rotate;
+mod serf_form;
+mod survey;
+mod unsaved;
+
+use std::ffi::OsString;
+
+use super::{Failure, Terminal, rpc};
+use action::Action;
+use change::change_keys;
+pub(super) use definition::define;
+use list::{list_as_json, list_as_text};
+use serf_form::run_serf_form;
+
+pub(super) fn run(terminal: &mut Terminal<'_>, words: &[OsString]) -> Result<(), Failure> {
+    let parsed = Action::parse(words);
+    let is_export = match &parsed {
+        Ok((action, _)) => matches!(action, Action::Export { .. }),
+        Err(_) => words.iter().any(|word| word == "export"),
+    };
+    if is_export {
+        terminal.reserve_stdout();
+    }
+
+    let (action, flags) = parsed?;
+    for flag in action.ignored_flags(&flags) {
+        terminal.help(&format!("Warning: -{flag} has no effect on this command\n"));
+    }
+
+    rpc::with_agent(&flags, terminal, async |terminal, mut client| {
+        let client = &mut client;
+        if !matches!(action, Action::LocalKeyring(_)) {
+            rpc::warn_if_list_incomplete(terminal, client).await;
+        }
+
+        match action {
+            Action::SerfFlag(operation, wording) => {
+                run_serf_form(terminal, client, operation, &wording, &flags).await
+            }
+            Action::Change(verb, key) => change_keys(terminal, client, verb, &key, &flags).await,
+            Action::List { json: true } => list_as_json(terminal, client, flags.is_set("print")).await,
+            Action::List { json: false } => list_as_text(terminal, client, flags.is_set("print")).await,
+            Action::Export { path } => export::run(terminal, client, path.as_deref()).await,
+            Action::Rotate(options) => rotate::rotate(terminal, client, &options).await,
+            Action::RotateWithout(options) => rotate::without::rotate(terminal, client, &options).await,
+            Action::HostKeys { request, json } => hosts::run(terminal, client, request, json).await,
+            Action::LocalKeyring(request) => here::run(terminal, client, request).await,
+        }
+    })
+}
+
+#[cfg(test)]
+mod testing;
+#[cfg(test)]
+mod tests;
